@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use quorate_placement::core::settings::KNOWN;
+use quorate_placement::core::settings::DEFINITIONS;
 
 use super::*;
 use crate::tidy::{Workspace, names};
@@ -39,14 +39,15 @@ fn named(command: &Command) -> names::CliCommand {
 }
 
 #[test]
-fn what_texts_name_is_there() {
+fn docs_name_only_existing_commands_flags_and_settings() {
     let mut command = command();
     command.build();
     let mut program = named(&command);
     let own_flags = program.flags.clone();
     let help = [StoreConfig::HELP, PlacementConfig::HELP, settings::LOG_HELP];
     let settings = help.into_iter().flatten().map(|(name, _)| *name);
-    let known: BTreeSet<&str> = settings.chain(KNOWN.iter().map(|known| known.name)).collect();
+    let known: BTreeSet<&str> =
+        settings.chain(DEFINITIONS.iter().map(|known| known.name)).collect();
     let workspace = Workspace::open().unwrap();
     let scripts = workspace.texts("sh").unwrap();
     let mut wrong = Vec::new();

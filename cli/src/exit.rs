@@ -48,27 +48,27 @@ pub(crate) struct CliFailure {
     /// The process's exit code.
     pub(crate) code: Code,
     /// The message for stderr; empty if the command has already printed everything.
-    pub(crate) words: String,
+    pub(crate) message: String,
 }
 
 impl CliFailure {
     /// Creates a failure with exit code 1.
-    pub(crate) fn error(words: impl Into<String>) -> Self {
-        Self { code: Code::Error, words: words.into() }
+    pub(crate) fn error(message: impl Into<String>) -> Self {
+        Self { code: Code::Error, message: message.into() }
     }
     /// Creates a failure with exit code 3.
-    pub(crate) fn unavailable(words: impl Into<String>) -> Self {
-        Self { code: Code::Unavailable, words: words.into() }
+    pub(crate) fn unavailable(message: impl Into<String>) -> Self {
+        Self { code: Code::Unavailable, message: message.into() }
     }
     /// Creates a failure that only sets the exit code.
     pub(crate) fn quiet(code: Code) -> Self {
-        Self { code, words: String::new() }
+        Self { code, message: String::new() }
     }
     /// Writes the message to stderr and returns the exit code.
     pub(crate) fn finish(self) -> ExitCode {
-        if !self.words.is_empty() {
+        if !self.message.is_empty() {
             // If stderr is closed, there is nowhere to report that.
-            let _ = writeln!(std::io::stderr(), "quorate: {}", self.words);
+            let _ = writeln!(std::io::stderr(), "quorate: {}", self.message);
         }
         self.code.into()
     }

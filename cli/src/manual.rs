@@ -17,15 +17,15 @@ pub(crate) fn completions(shell: Shell) -> CliResult {
 }
 
 /// Writes a man page for each command.
-pub(crate) fn man(folder: &Path) -> CliResult {
-    let name = folder.display();
-    fs::create_dir_all(folder)
-        .and_then(|()| clap_mangen::generate_to(args::command(), folder))
-        .map_err(|error| {
+pub(crate) fn man(dir: &Path) -> CliResult {
+    let name = dir.display();
+    fs::create_dir_all(dir).and_then(|()| clap_mangen::generate_to(args::command(), dir)).map_err(
+        |error| {
             CliFailure::error(format!(
                 "cannot write into {name}: {error}; choose another directory"
             ))
-        })?;
-    output::note(&format!("pages written; begin with: man {}", folder.join("quorate.1").display()));
+        },
+    )?;
+    output::note(&format!("pages written; begin with: man {}", dir.join("quorate.1").display()));
     Ok(())
 }

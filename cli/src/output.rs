@@ -29,8 +29,8 @@ pub(crate) enum Format {
 
 impl Format {
     /// Returns the requested format, or else `Table` on a terminal and `Plain` otherwise.
-    pub(crate) fn choose(asked: Option<Self>) -> Self {
-        match asked {
+    pub(crate) fn choose(requested: Option<Self>) -> Self {
+        match requested {
             Some(format) => format,
             None if io::stdout().is_terminal() => Self::Table,
             None => Self::Plain,
@@ -148,8 +148,9 @@ impl Table {
         let record = |row: &Vec<Value>| {
             let cells = self.columns.iter().zip(row);
             let line = |(name, cell): (&&str, &Value)| {
-                let room = if self.sentences.contains(name) { columns } else { usize::MAX };
-                fold_beside(&format!("{:names$}  ", name.to_uppercase()), &shown(cell), room) + "\n"
+                let width = if self.sentences.contains(name) { columns } else { usize::MAX };
+                fold_beside(&format!("{:names$}  ", name.to_uppercase()), &shown(cell), width)
+                    + "\n"
             };
             cells.map(line).collect::<String>()
         };
@@ -255,7 +256,7 @@ fn filled<'a>(pieces: impl Iterator<Item = &'a str>, gap: &str, columns: usize) 
 
 /// Escapes a key or other user data as a cell. A literal `-` is escaped too, because `-` marks an
 /// empty cell.
-pub(crate) fn written(bytes: &[u8]) -> Value {
+pub(crate) fn escaped(bytes: &[u8]) -> Value {
     Value::String(if bytes == b"-" { r"\x2d".to_owned() } else { key::display(bytes) })
 }
 
@@ -326,7 +327,7 @@ pub(crate) fn time(time: Duration) -> String {
 }
 
 /// Formats Unix milliseconds as a UTC time: `2026-01-31T09:30:05Z`, or `-` for 0.
-pub(crate) fn moment(unix_ms: u64) -> String {
+pub(crate) fn utc_time(unix_ms: u64) -> String {
     if unix_ms == 0 {
         return "-".to_owned();
     }

@@ -24,9 +24,9 @@ fn tables_are_aligned_with_numbers_to_the_right() {
 #[test]
 fn columns_are_as_wide_as_they_look_and_one_long_cell_moves_only_its_own_line() {
     let mut table = Table::new(&["key", "value"]);
-    table.push(vec![written("日本".as_bytes()), json!(1)]);
-    table.push(vec![written(b"abcde"), json!(2)]);
-    table.push(vec![written(&[b'k'; MAX_WIDTH + 1]), json!(3)]);
+    table.push(vec![escaped("日本".as_bytes()), json!(1)]);
+    table.push(vec![escaped(b"abcde"), json!(2)]);
+    table.push(vec![escaped(&[b'k'; MAX_WIDTH + 1]), json!(3)]);
     let long = "k".repeat(MAX_WIDTH + 1);
     assert_eq!(
         table.render(Format::Table),
@@ -35,9 +35,9 @@ fn columns_are_as_wide_as_they_look_and_one_long_cell_moves_only_its_own_line() 
 }
 
 #[test]
-fn a_dash_is_told_from_nothing() {
+fn a_literal_dash_differs_from_an_empty_cell() {
     let mut table = Table::new(&["start", "end"]);
-    table.push(vec![written(b""), written(b"-")]);
+    table.push(vec![escaped(b""), escaped(b"-")]);
     assert_eq!(table.render(Format::Plain), "-\t\\x2d\n");
     assert_eq!(key::parse(r"\x2d").as_deref(), Ok(&b"-"[..]));
 }
@@ -72,10 +72,10 @@ fn sentences_are_folded_between_their_words() {
 }
 
 #[test]
-fn only_our_own_words_are_folded_in_a_table() {
+fn only_prose_columns_are_wrapped() {
     let words = "one two three four five";
     let mut table = Table::new(&["key", "why"]).with_sentences(&["why"]);
-    table.push(vec![written(words.as_bytes()), json!(words)]);
+    table.push(vec![escaped(words.as_bytes()), json!(words)]);
     let narrow = format!("KEY  {words}\nWHY  one two three\n     four five\n");
     assert_eq!(table.fitting(Some(20)), narrow);
     assert_eq!(table.fitting(None), table.aligned());
@@ -100,12 +100,12 @@ fn json_keeps_types_and_names_fields() {
 
 #[test]
 fn moments_are_dates_in_utc() {
-    assert_eq!(moment(0), "-");
-    assert_eq!(moment(1_000), "1970-01-01T00:00:01Z");
-    assert_eq!(moment(951_782_399_999), "2000-02-28T23:59:59Z");
-    assert_eq!(moment(951_782_400_000), "2000-02-29T00:00:00Z");
-    assert_eq!(moment(1_709_251_199_000), "2024-02-29T23:59:59Z");
-    assert_eq!(moment(1_767_225_600_000), "2026-01-01T00:00:00Z");
+    assert_eq!(utc_time(0), "-");
+    assert_eq!(utc_time(1_000), "1970-01-01T00:00:01Z");
+    assert_eq!(utc_time(951_782_399_999), "2000-02-28T23:59:59Z");
+    assert_eq!(utc_time(951_782_400_000), "2000-02-29T00:00:00Z");
+    assert_eq!(utc_time(1_709_251_199_000), "2024-02-29T23:59:59Z");
+    assert_eq!(utc_time(1_767_225_600_000), "2026-01-01T00:00:00Z");
     let now = SystemTime::UNIX_EPOCH + Duration::from_secs(10);
     assert_eq!(ago(4_000, now), Duration::from_secs(6));
     assert_eq!(ago(14_000, now), Duration::ZERO, "another machine's clock may be ahead");

@@ -13,7 +13,7 @@ use crate::output;
 /// Interval between status lines if stderr is not a terminal.
 const LINE_EVERY: Duration = Duration::from_secs(5);
 /// Width of a progress bar.
-const BAR: usize = 24;
+const BAR_WIDTH: usize = 24;
 
 /// The progress display of one command.
 pub(crate) struct Screen {
@@ -46,7 +46,7 @@ impl Screen {
     }
 
     /// Prints a permanent line, prefixed with the seconds since the start.
-    pub(crate) fn say(&self, text: &str) {
+    pub(crate) fn println(&self, text: &str) {
         let line = format!("{:>5.1} s  {text}", self.begun.elapsed().as_secs_f64());
         match &self.drawn {
             // Ignore terminal write errors.
@@ -66,7 +66,7 @@ impl Screen {
             drawn.show(&rows);
         } else if rows != self.last_rows && self.last_line.elapsed() >= LINE_EVERY {
             self.last_line = Instant::now();
-            self.say(&rows.join(" · "));
+            self.println(&rows.join(" · "));
         }
         self.last_rows = rows;
     }
@@ -110,7 +110,7 @@ impl Drawn {
 
 /// Renders a progress bar: `██████······`.
 pub(crate) fn bar(part: u64, whole: u64) -> String {
-    bar_of(part, whole, BAR)
+    bar_of(part, whole, BAR_WIDTH)
 }
 
 /// Like [`bar`], with a given width.
@@ -126,11 +126,14 @@ mod tests {
 
     #[test]
     fn a_bar_shows_a_share() {
-        assert_eq!(bar(0, 10), "·".repeat(BAR));
-        assert_eq!(bar(10, 10), "█".repeat(BAR));
-        assert_eq!(bar(5, 10), format!("{}{}", "█".repeat(BAR / 2), "·".repeat(BAR / 2)));
-        assert_eq!(bar(20, 10), "█".repeat(BAR), "capped at 100 %");
-        assert_eq!(bar(1, 0), "·".repeat(BAR));
+        assert_eq!(bar(0, 10), "·".repeat(BAR_WIDTH));
+        assert_eq!(bar(10, 10), "█".repeat(BAR_WIDTH));
+        assert_eq!(
+            bar(5, 10),
+            format!("{}{}", "█".repeat(BAR_WIDTH / 2), "·".repeat(BAR_WIDTH / 2))
+        );
+        assert_eq!(bar(20, 10), "█".repeat(BAR_WIDTH), "capped at 100 %");
+        assert_eq!(bar(1, 0), "·".repeat(BAR_WIDTH));
         assert!(bar(1, 1_000).starts_with('█'), "any progress is visible");
     }
 }

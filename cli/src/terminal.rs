@@ -26,13 +26,13 @@ pub(crate) fn signalled(kinds: &[SignalKind]) -> CliResult<impl Future<Output = 
     let mut signals = signals
         .map_err(|error| CliFailure::error(format!("cannot install signal handlers: {error}")))?;
     Ok(std::future::poll_fn(move |context| {
-        let heard = signals.iter_mut().any(|signal| signal.poll_recv(context).is_ready());
-        if heard { Poll::Ready(()) } else { Poll::Pending }
+        let received = signals.iter_mut().any(|signal| signal.poll_recv(context).is_ready());
+        if received { Poll::Ready(()) } else { Poll::Pending }
     }))
 }
 
 /// Like [`signalled`], for every signal that asks a command to exit.
-pub(crate) fn told_to_end() -> CliResult<impl Future<Output = ()>> {
+pub(crate) fn exit_signal() -> CliResult<impl Future<Output = ()>> {
     signalled(&[INTERRUPT, TERMINATE].concat())
 }
 

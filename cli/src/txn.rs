@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use crate::cluster::find::ConnectArgs;
 use crate::exit::{CliFailure, CliResult, Code};
-use crate::kv::written;
+use crate::kv::parse_bytes;
 use crate::output::{self, Table};
 
 /// Inspects and resolves transactions.
@@ -81,24 +81,24 @@ impl From<TxnError> for CliFailure {
 pub(crate) async fn run(command: Txn) -> CliResult {
     match command {
         Txn::Show { key: text, limit, options } => {
-            let key = written(&text, "key")?;
+            let key = parse_bytes(&text, "key")?;
             let client = options.connection.client().await?;
             let versions = client.key_versions(key.clone(), limit).await?;
             let behind = [key.as_ref(), &[0]].concat();
             let locks = client.txn_locks(key, behind, 1).await?;
             let waits = waits(&client, &locks).await?;
             if versions.is_empty() && locks.is_empty() {
-                let words = format!(
+                let message = format!(
                     "no transaction has left a value under {text}; `quorate kv get` reads values \
                      written without one"
                 );
-                return Err(CliFailure { code: Code::Error, words });
+                return Err(CliFailure { code: Code::Error, message });
             }
             output::emit(&history(&locks, &waits, &versions).render(options.shape.format()))
         }
         Txn::Locks { start, end, limit, options } => {
-            let start = written(start.as_deref().unwrap_or(""), "start")?;
-            let end = written(end.as_deref().unwrap_or(""), "end")?;
+            let start = parse_bytes(start.as_deref().unwrap_or(""), "start")?;
+            let end = parse_bytes(end.as_deref().unwrap_or(""), "end")?;
             let client = options.connection.client().await?;
             let locks = client.txn_locks(start, end, limit).await?;
             if locks.is_empty() {
@@ -113,12 +113,12 @@ pub(crate) async fn run(command: Txn) -> CliResult {
 
 /// Resolves the transaction that locks the key `text`, and prints its outcome.
 async fn resolve(text: &str, force: bool, options: &Options) -> CliResult {
-    let key = written(text, "key")?;
+    let key = parse_bytes(text, "key")?;
     let client = options.connection.client().await?;
     let behind = [key.as_ref(), &[0]].concat();
     let Some(lock) = client.txn_locks(key, behind, 1).await?.pop() else {
-        let words = format!("no transaction holds {text}; `quorate txn locks` lists the locks");
-        return Err(CliFailure::error(words));
+        let message = format!("no transaction holds {text}; `quorate txn locks` lists the locks");
+        return Err(CliFailure::error(message));
     };
     let start = lock.start.as_u64();
     let resolved = match client.resolve_transaction(&lock, force).await {
@@ -152,7 +152,7 @@ fn waiters<'a>(waits: &'a [LockWait], lock: &'a TxnLock) -> impl Iterator<Item =
 
 /// Formats a timestamp's physical part as a UTC time.
 fn moment(at: Timestamp) -> Value {
-    json!(output::moment(at.physical_ms))
+    json!(output::utc_time(at.physical_ms))
 }
 
 fn history(locks: &[TxnLock], waits: &[LockWait], versions: &[KeyVersion]) -> Table {
@@ -166,7 +166,7 @@ fn history(locks: &[TxnLock], waits: &[LockWait], versions: &[KeyVersion]) -> Ta
     }
     for version in versions {
         let at = version.committed;
-        let value = output::written(&version.value);
+        let value = output::escaped(&version.value);
         table.push(vec![json!("committed"), json!(at.as_u64()), moment(at), value]);
     }
     table
@@ -188,13 +188,13 @@ fn held(locks: &[TxnLock], waits: &[LockWait], now: SystemTime) -> Table {
             waiters(waits, lock).map(|waiter| waiter.as_u64().to_string()).collect();
         let age = output::time(output::ago(lock.start.physical_ms, now));
         table.push(vec![
-            output::written(&lock.key),
+            output::escaped(&lock.key),
             json!(lock.kind),
             json!(lock.start.as_u64()),
             moment(lock.start),
             json!(age),
             json!(if lock.expired { "silent" } else { "alive" }),
-            output::written(&lock.primary),
+            output::escaped(&lock.primary),
             if waiters.is_empty() { Value::Null } else { json!(waiters.join(",")) },
         ]);
     }

@@ -38,7 +38,7 @@ type Replies<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 /// A stub of both placement and a store, for a cluster with one store and one region.
 #[derive(Clone)]
-struct Echo {
+struct StubCluster {
     address: String,
     messages: Arc<AtomicU64>,
 }
@@ -132,7 +132,7 @@ fn serve(messages: Arc<AtomicU64>, started: &mpsc::Sender<(String, String)>) {
         let me = fs::read_link("/proc/thread-self").ok();
         let thread = me.and_then(|path| Some(path.file_name()?.to_str()?.to_owned()));
         let _ = started.send((address.clone(), thread.unwrap_or_default()));
-        let echo = Echo { address, messages };
+        let echo = StubCluster { address, messages };
         let served = Server::builder()
             .tcp_nodelay(true)
             .initial_stream_window_size(8 * 1024 * 1024)
@@ -147,12 +147,12 @@ fn serve(messages: Arc<AtomicU64>, started: &mpsc::Sender<(String, String)>) {
     });
 }
 
-impl Echo {
+impl StubCluster {
     fn header(&self) -> Option<pdpb::ResponseHeader> {
         Some(pdpb::ResponseHeader { cluster_id: 1, error: None })
     }
 
-    fn answer(&self, message: BatchCommandsRequest) -> BatchCommandsResponse {
+    fn respond(&self, message: BatchCommandsRequest) -> BatchCommandsResponse {
         self.messages.fetch_add(1, Ordering::Relaxed);
         let value = Bytes::from_static(&[7; 256]);
         let responses = message
@@ -188,7 +188,7 @@ macro_rules! refuse {
 }
 
 #[tonic::async_trait]
-impl tikv_server::Tikv for Echo {
+impl tikv_server::Tikv for StubCluster {
     type BatchCommandsStream = Replies<BatchCommandsResponse>;
 
     async fn batch_commands(
@@ -196,8 +196,8 @@ impl tikv_server::Tikv for Echo {
         request: Request<Streaming<BatchCommandsRequest>>,
     ) -> Reply<Self::BatchCommandsStream> {
         let echo = self.clone();
-        let answers = request.into_inner().map(move |message| Ok(echo.answer(message?)));
-        Ok(Response::new(Box::pin(answers)))
+        let responses = request.into_inner().map(move |message| Ok(echo.respond(message?)));
+        Ok(Response::new(Box::pin(responses)))
     }
 
     refuse! {
@@ -233,7 +233,7 @@ impl tikv_server::Tikv for Echo {
 }
 
 #[tonic::async_trait]
-impl pd_server::Pd for Echo {
+impl pd_server::Pd for StubCluster {
     async fn get_members(
         &self,
         _: Request<pdpb::GetMembersRequest>,

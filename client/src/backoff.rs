@@ -31,12 +31,12 @@ impl Backoff {
     }
 
     /// Returns the next delay, which is at least `floor` (the backoff that a store requested).
-    pub(crate) fn next(&mut self, pace: BackoffKind, floor: Duration) -> Duration {
-        let most_ms = match pace {
+    pub(crate) fn next(&mut self, kind: BackoffKind, floor: Duration) -> Duration {
+        let max_ms = match kind {
             BackoffKind::Election => 20,
             BackoffKind::Ordinary => 200,
         };
-        let full = (FIRST_MS << self.step.min(10)).min(most_ms) * 1_000;
+        let full = (FIRST_MS << self.step.min(10)).min(max_ms) * 1_000;
         self.step += 1;
         Duration::from_micros(self.random.random_range(full / 2..=full)).max(floor)
     }
@@ -48,20 +48,20 @@ mod tests {
 
     #[test]
     fn waits_grow_to_their_bound_and_spread() {
-        for (pace, most) in [(BackoffKind::Election, 20), (BackoffKind::Ordinary, 200)] {
+        for (kind, max) in [(BackoffKind::Election, 20), (BackoffKind::Ordinary, 200)] {
             let mut backoff = Backoff::new(7);
-            let waits: Vec<_> = (0..12).map(|_| backoff.next(pace, Duration::ZERO)).collect();
+            let waits: Vec<_> = (0..12).map(|_| backoff.next(kind, Duration::ZERO)).collect();
             assert!(waits[0] >= Duration::from_millis(1) && waits[0] <= Duration::from_millis(2));
-            assert!(waits[11] >= Duration::from_millis(most / 2));
-            assert!(waits.iter().all(|wait| *wait <= Duration::from_millis(most)));
+            assert!(waits[11] >= Duration::from_millis(max / 2));
+            assert!(waits.iter().all(|wait| *wait <= Duration::from_millis(max)));
             let mut other = Backoff::new(8);
-            let others: Vec<_> = (0..12).map(|_| other.next(pace, Duration::ZERO)).collect();
+            let others: Vec<_> = (0..12).map(|_| other.next(kind, Duration::ZERO)).collect();
             assert_ne!(waits, others);
         }
     }
 
     #[test]
-    fn a_store_that_asks_for_more_gets_it() {
+    fn store_requested_backoff_is_a_lower_bound() {
         let wait = Backoff::new(1).next(BackoffKind::Ordinary, Duration::from_millis(500));
         assert_eq!(wait, Duration::from_millis(500));
     }

@@ -52,7 +52,7 @@ impl Client {
         let shape = PartShape {
             key: |key| key,
             bytes: Bytes::len,
-            most_items: READ_ITEMS,
+            max_items: READ_ITEMS,
             make: |keys: &[Bytes], context| {
                 RequestCmd::RawBatchGet(kvrpcpb::RawBatchGetRequest {
                     context: Some(context),
@@ -111,7 +111,7 @@ impl Client {
             let shape = PartShape {
                 key: |pair: &KvPair| &pair.0,
                 bytes: |pair| pair.0.len() + pair.1.len() + 8,
-                most_items: WRITE_ITEMS,
+                max_items: WRITE_ITEMS,
                 make: |pairs: &[KvPair], context| {
                     let pair = |(key, value): &KvPair| kvrpcpb::KvPair {
                         error: None,
@@ -144,7 +144,7 @@ impl Client {
         let shape = PartShape {
             key: |key| key,
             bytes: |key: &Bytes| key.len() + 4,
-            most_items: WRITE_ITEMS,
+            max_items: WRITE_ITEMS,
             make: |keys: &[Bytes], context| {
                 RequestCmd::RawBatchDelete(kvrpcpb::RawBatchDeleteRequest {
                     context: Some(context),
@@ -179,8 +179,8 @@ impl Inner {
                 Err(error) => failures.push(error),
             }
         }
-        let gravest = failures.iter().position(Error::is_undetermined).unwrap_or(0);
-        match failures.into_iter().nth(gravest) {
+        let most_severe = failures.iter().position(Error::is_undetermined).unwrap_or(0);
+        match failures.into_iter().nth(most_severe) {
             None => Ok(()),
             Some(error) if only || (done == 0 && !error.is_undetermined()) => Err(error),
             Some(error) => Err(Error::Partial { operation, done, total, first: Box::new(error) }),

@@ -92,10 +92,10 @@ impl BulkScan {
     pub async fn next_page(&mut self) -> TxnResult<Option<Vec<BulkRecord>>> {
         let paging = match &mut self.paging {
             BulkPaging::Raw(paging) => paging,
-            BulkPaging::Transactional(paging) => return paging.turn(&self.client).await,
+            BulkPaging::Transactional(paging) => return paging.read_next_page(&self.client).await,
         };
         let (inner, mut pairs) = (&self.client.inner, Vec::new());
-        if !inner.turn_page(&mut inner.read("scan", inner.reads), paging, &mut pairs).await? {
+        if !inner.read_next_page(&mut inner.read("scan", inner.reads), paging, &mut pairs).await? {
             return Ok(None);
         }
         let records = pairs.into_iter().map(|(key, mut value)| {
@@ -135,7 +135,7 @@ impl Client {
         let shape = PartShape {
             key: |record: &BulkRecord| &record.key,
             bytes: BulkRecord::size,
-            most_items: WRITE_ITEMS,
+            max_items: WRITE_ITEMS,
             make: |records: &[BulkRecord], context| {
                 RequestCmd::RawBatchPut(kvrpcpb::RawBatchPutRequest {
                     context: Some(context),

@@ -28,7 +28,7 @@ impl Client {
     pub async fn checksum(&self, range: impl IntoKeyRange) -> Result<Checksum> {
         let (keys, mut sum) = (range.into_key_range(), Checksum::default());
         check_range(&keys.start, &keys.end)?;
-        let ask = |KeyRange { start, end }, context| {
+        let make_request = |KeyRange { start, end }, context| {
             let ranges = vec![kvrpcpb::KeyRange { start_key: start, end_key: end }];
             RequestCmd::RawChecksum(RawChecksumRequest {
                 context: Some(context),
@@ -36,44 +36,44 @@ impl Client {
                 ranges,
             })
         };
-        let read = |answer: &StoreResponse| {
-            let ResponseCmd::RawChecksum(part) = answer.other()? else { return None };
+        let read = |response: &StoreResponse| {
+            let ResponseCmd::RawChecksum(part) = response.other()? else { return None };
             sum += Checksum { crc64: part.checksum, keys: part.total_kvs, bytes: part.total_bytes };
             Some(())
         };
         // Reading a whole region can be slow, and a retry would not be faster.
-        let patient = self.with(|inner| inner.options.read_attempt = inner.options.deadline / 2);
-        patient.inner.read_regions("checksum", self.inner.reads, &keys, ask, read).await?;
+        let client = self.with(|inner| inner.options.read_attempt = inner.options.deadline / 2);
+        client.inner.read_regions("checksum", self.inner.reads, &keys, make_request, read).await?;
         Ok(sum)
     }
 }
 
 impl Inner {
-    /// Sends one request to each region of `keys`. `ask` builds it for the remaining range; `read`
+    /// Sends one request to each region of `keys`. `make_request` builds it for the remaining range; `read`
     /// consumes the response, and returns `None` if it is of the wrong kind.
     pub(crate) async fn read_regions(
         &self,
         operation: &'static str,
         options: ReadOptions,
         keys: &KeyRange,
-        ask: impl Fn(KeyRange, Context) -> RequestCmd + Sync,
+        make_request: impl Fn(KeyRange, Context) -> RequestCmd + Sync,
         mut read: impl FnMut(&StoreResponse) -> Option<()>,
     ) -> Result<()> {
-        let mut left = keys.clone();
+        let mut remaining = keys.clone();
         loop {
-            let (mut attempt, place) =
-                (self.read(operation, options), RegionLookup::At(left.start.clone()));
-            let make = |_: &Region, context| Some(ask(left.clone(), context));
-            let (answer, route) = match self.exchange(&mut attempt, &place, &make).await? {
-                Exchange::Answered(answer, route) => (answer, route),
+            let (mut attempt, lookup) =
+                (self.read(operation, options), RegionLookup::At(remaining.start.clone()));
+            let make = |_: &Region, context| Some(make_request(remaining.clone(), context));
+            let (response, route) = match self.exchange(&mut attempt, &lookup, &make).await? {
+                Exchange::Answered(response, route) => (response, route),
                 Exchange::TooLarge(reason) => return Err(Error::Refused { operation, reason }),
                 Exchange::Moved => continue,
             };
-            read(&answer).ok_or_else(|| unexpected(&attempt, &answer))?;
-            if route.region.range.covers(&left) {
+            read(&response).ok_or_else(|| unexpected(&attempt, &response))?;
+            if route.region.range.covers(&remaining) {
                 return Ok(());
             }
-            left.start = route.region.range.end.clone();
+            remaining.start = route.region.range.end.clone();
         }
     }
 }

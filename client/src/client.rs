@@ -22,8 +22,8 @@ use crate::{
     ClientOptions, Error, PlacementClient, PlacementOptions, ReadFrom, ReadOptions, Result,
     command::StoreResponse,
     execute::{Exchange, OperationKind, RegionLookup, RetryState},
-    idempotency::Tickets,
-    nearby::Nearby,
+    idempotency::OperationIdIssuer,
+    replica_selector::ReplicaSelector,
     routers::Routers,
     stores::{StoreDirectory, StoreLanes},
 };
@@ -32,9 +32,9 @@ use crate::{
 pub type KvPair = (Bytes, Bytes);
 
 /// Maximum concurrent lookups of uncached regions.
-const LEARNING: usize = 4;
+const MAX_LOOKUPS: usize = 4;
 /// Maximum concurrent watch polls: half of a store's request limit per stream.
-const POLLING: usize = 2_048;
+const MAX_POLLS: usize = 2_048;
 
 /// A key-value client of one cluster. Cheap to clone; all clones share connections and caches.
 ///
@@ -72,31 +72,31 @@ pub(crate) struct Inner {
     pub(crate) placement: PlacementClient,
     pub(crate) routers: Arc<Routers>,
     pub(crate) stores: Arc<StoreLanes>,
-    pub(crate) learning: Arc<Semaphore>,
-    pub(crate) polling: Arc<Semaphore>,
-    pub(crate) refreshing: Arc<Refreshing>,
-    pub(crate) nearby: Arc<Nearby>,
-    pub(crate) tickets: Arc<Tickets>,
+    pub(crate) lookup_permits: Arc<Semaphore>,
+    pub(crate) poll_permits: Arc<Semaphore>,
+    pub(crate) refreshing: Arc<PendingLookups>,
+    pub(crate) replica_selector: Arc<ReplicaSelector>,
+    pub(crate) operation_ids: Arc<OperationIdIssuer>,
     turn: Arc<AtomicUsize>,
 }
 
 /// Regions with a lookup in flight, which deduplicates concurrent lookups.
 #[derive(Default)]
-pub(crate) struct Refreshing(Mutex<BTreeSet<RegionId>>);
+pub(crate) struct PendingLookups(Mutex<BTreeSet<RegionId>>);
 
 /// Marks a lookup as finished when dropped.
-pub(crate) struct RefreshGuard<'a>(&'a Refreshing, RegionId);
+pub(crate) struct LookupGuard<'a>(&'a PendingLookups, RegionId);
 
-impl Refreshing {
+impl PendingLookups {
     /// Registers a lookup of `region`, or returns `None` if one is in flight.
-    pub(crate) fn start(&self, region: RegionId) -> Option<RefreshGuard<'_>> {
+    pub(crate) fn start(&self, region: RegionId) -> Option<LookupGuard<'_>> {
         // Create the guard after releasing the lock, because dropping it takes the lock.
         let first = self.0.lock().insert(region);
-        first.then(|| RefreshGuard(self, region))
+        first.then(|| LookupGuard(self, region))
     }
 }
 
-impl Drop for RefreshGuard<'_> {
+impl Drop for LookupGuard<'_> {
     fn drop(&mut self) {
         self.0.0.lock().remove(&self.1);
     }
@@ -124,9 +124,9 @@ impl Inner {
         key: Bytes,
         make: impl Fn(kvrpcpb::Context) -> RequestCmd + Sync,
     ) -> Result<StoreResponse> {
-        let place = RegionLookup::At(key);
-        match self.exchange(attempt, &place, &|_, context| Some(make(context))).await? {
-            Exchange::Answered(answer, _) => Ok(answer),
+        let lookup = RegionLookup::At(key);
+        match self.exchange(attempt, &lookup, &|_, context| Some(make(context))).await? {
+            Exchange::Answered(response, _) => Ok(response),
             Exchange::TooLarge(reason) => {
                 Err(Error::Refused { operation: attempt.operation, reason })
             }
@@ -185,17 +185,18 @@ impl Client {
             StoreDirectory::new(options.clone(), placement.clone(), Arc::clone(&routers), runtime);
         Ok(Self {
             inner: Arc::new(Inner {
-                polling: Semaphore::new((options.max_in_flight / 2).clamp(1, POLLING)).into(),
+                poll_permits: Semaphore::new((options.max_in_flight / 2).clamp(1, MAX_POLLS))
+                    .into(),
                 options,
                 reads: ReadOptions::default(),
                 has_operation_ids: true,
                 placement,
                 routers,
                 stores: StoreLanes::new(Arc::new(directory)).into(),
-                learning: Semaphore::new(LEARNING).into(),
+                lookup_permits: Semaphore::new(MAX_LOOKUPS).into(),
                 refreshing: Arc::default(),
-                nearby: Arc::default(),
-                tickets: Tickets::new().into(),
+                replica_selector: Arc::default(),
+                operation_ids: OperationIdIssuer::new().into(),
                 turn: Arc::default(),
             }),
         })
@@ -297,11 +298,11 @@ fn invalid(key: &[u8], why: OutOfBounds) -> Error {
 }
 
 /// Builds the error for a response of the wrong kind, which indicates a broken server.
-pub(crate) fn unexpected(attempt: &RetryState, answer: &StoreResponse) -> Error {
+pub(crate) fn unexpected(attempt: &RetryState, response: &StoreResponse) -> Error {
     let operation = attempt.operation;
     let reason = format!(
         "unexpected response type ({}); check that the address belongs to a store",
-        answer.kind()
+        response.kind()
     );
     match attempt.kind {
         OperationKind::Read(_) => Error::Refused { operation, reason },
@@ -317,8 +318,8 @@ mod refreshing_tests {
     use super::*;
 
     #[test]
-    fn a_region_is_asked_about_once_at_a_time() {
-        let refreshing = Refreshing::default();
+    fn concurrent_lookups_of_a_region_are_deduplicated() {
+        let refreshing = PendingLookups::default();
         let asking = refreshing.start(RegionId(7));
         assert!(asking.is_some());
         assert!(refreshing.start(RegionId(7)).is_none());

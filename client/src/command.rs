@@ -14,11 +14,11 @@ use quorate_proto::{
     },
 };
 
-use crate::{execute::RequestMode, refusal::RegionRefusal, router::Route};
+use crate::{execute::RequestMode, region_error::RegionError, router::Route};
 
 /// Builds the context of a request to `peer` of `route`.
-pub(crate) fn context(route: &Route, peer: Peer, ask: RequestMode) -> kvrpcpb::Context {
-    let stale_ms = match ask {
+pub(crate) fn context(route: &Route, peer: Peer, mode: RequestMode) -> kvrpcpb::Context {
+    let stale_ms = match mode {
         // 0 would select the store's default bound.
         RequestMode::Stale(bound) => u64::try_from(bound.as_millis()).unwrap_or(u64::MAX).max(1),
         RequestMode::Leader | RequestMode::Replica => 0,
@@ -28,7 +28,7 @@ pub(crate) fn context(route: &Route, peer: Peer, ask: RequestMode) -> kvrpcpb::C
         region_epoch: Some(route.region.epoch.into()),
         peer: Some(peer.into()),
         term: 0,
-        replica_read: ask == RequestMode::Replica,
+        replica_read: mode == RequestMode::Replica,
         stale_read: stale_ms > 0,
         api_version: 0,
         stale_ms,
@@ -96,7 +96,7 @@ pub(crate) enum StoreResponse {
     /// The store does not support the request and has not executed it.
     Nothing,
     /// A region error.
-    Refused(Box<RegionRefusal>),
+    Refused(Box<RegionError>),
     /// A request error, with the store's message.
     Failed(Box<str>),
 }
@@ -133,15 +133,15 @@ impl From<ResponseCmd> for StoreResponse {
     fn from(wire: ResponseCmd) -> Self {
         fn parse(
             region_error: Option<Box<errorpb::Error>>,
-            words: String,
-            answer: impl FnOnce() -> StoreResponse,
+            message: String,
+            response: impl FnOnce() -> StoreResponse,
         ) -> StoreResponse {
             match region_error {
                 // A region error that accompanies a message only repeats it for TiKV's clients (ADR
                 // 0060).
-                _ if !words.is_empty() => StoreResponse::Failed(words.into()),
+                _ if !message.is_empty() => StoreResponse::Failed(message.into()),
                 Some(error) => StoreResponse::Refused(Box::new((*error).into())),
-                None => answer(),
+                None => response(),
             }
         }
         /// `region_error` has already been taken out of `wire`.

@@ -24,10 +24,10 @@ use crate::{
     backoff::{Backoff, BackoffKind},
     client::Inner,
     command::{self, StoreResponse},
-    idempotency::{self, WriteTicket},
+    idempotency::{self, OperationIdGuard},
     lane::{AttemptDeadline, Outcome},
-    options::LONGEST,
-    refusal::RegionRefusal,
+    options::MAX_TIMEOUT,
+    region_error::RegionError,
     router::Route,
     routers::KeyMode,
 };
@@ -64,7 +64,7 @@ pub(crate) enum RegionLookup {
 }
 
 /// Time reserved for the last check of a lock: three round trips.
-const LAST_LOOK: Duration = Duration::from_millis(200);
+const LAST_LOCK_CHECK: Duration = Duration::from_millis(200);
 
 /// The deadline of an operation and its state across attempts.
 pub(crate) struct RetryState {
@@ -81,15 +81,15 @@ pub(crate) struct RetryState {
     /// Number of responses saying that the region has lost its quorum.
     pub(crate) without_quorum: usize,
     /// True if an attempt got no response, and so may have been applied.
-    pub(crate) open: bool,
+    pub(crate) maybe_applied: bool,
     /// Number of attempts that timed out.
     pub(crate) expired: u32,
     /// The operation id of a write, assigned at its first attempt.
-    pub(crate) ticket: Option<WriteTicket>,
+    pub(crate) operation_id: Option<OperationIdGuard>,
     /// The id derived from the user's name for the write.
     pub(crate) name: Option<Box<OperationId>>,
     /// Why the last attempt failed.
-    pub(crate) last: String,
+    pub(crate) last_error: String,
 }
 
 /// Maximum redirects without a backoff. Two stores may name each other as the leader.
@@ -100,17 +100,17 @@ impl RetryState {
         Self {
             operation,
             kind,
-            deadline: Instant::now() + allowed.min(LONGEST),
+            deadline: Instant::now() + allowed.min(MAX_TIMEOUT),
             allowed,
             backoff: None,
             replicas_tried: 0,
             hops: 0,
             without_quorum: 0,
-            open: false,
+            maybe_applied: false,
             expired: 0,
-            ticket: None,
+            operation_id: None,
             name: None,
-            last: String::new(),
+            last_error: String::new(),
         }
     }
 
@@ -120,11 +120,15 @@ impl RetryState {
     }
 
     pub(crate) fn timeout(&self) -> Error {
-        let last = match self.last.as_str() {
+        let last_error = match self.last_error.as_str() {
             "" => "no response",
-            last => last,
+            last_error => last_error,
         };
-        Error::Timeout { operation: self.operation, after: self.allowed, last: last.to_owned() }
+        Error::Timeout {
+            operation: self.operation,
+            after: self.allowed,
+            last: last_error.to_owned(),
+        }
     }
 
     pub(crate) fn undetermined(&self, cause: &str) -> Error {
@@ -133,8 +137,10 @@ impl RetryState {
 
     /// Turns the final error of a write into `Undetermined` if an earlier attempt got no response.
     pub(crate) fn conclude(&self, error: Error) -> Error {
-        match self.kind == OperationKind::Write && self.open && !error.is_undetermined() {
-            true => self.undetermined(&format!("a response was lost, and then: {}", self.last)),
+        match self.kind == OperationKind::Write && self.maybe_applied && !error.is_undetermined() {
+            true => {
+                self.undetermined(&format!("a response was lost, and then: {}", self.last_error))
+            }
             false => error,
         }
     }
@@ -145,7 +151,7 @@ impl RetryState {
         if !AccessDenial::is_told_by(&reason) {
             return Error::Refused { operation: self.operation, reason };
         }
-        self.last.clone_from(&reason);
+        self.last_error.clone_from(&reason);
         self.conclude(Error::Refused { operation: self.operation, reason })
     }
 
@@ -157,7 +163,7 @@ impl RetryState {
     /// Waits for another transaction's lock. Gives up if the next check might not finish in time,
     /// because that timeout would not name the lock.
     pub(crate) async fn pause_for_lock(&mut self) -> Result<()> {
-        let look = (self.allowed / 2).min(LAST_LOOK);
+        let look = (self.allowed / 2).min(LAST_LOCK_CHECK);
         self.pause_before(self.deadline - look, BackoffKind::Ordinary, Duration::ZERO).await
     }
 
@@ -195,10 +201,10 @@ impl RetryState {
     }
 
     /// Returns true if a request that got no response may be sent again.
-    pub(crate) fn may_repeat(&self) -> bool {
+    pub(crate) fn may_retry(&self) -> bool {
         match self.kind {
             OperationKind::Read(_) | OperationKind::Transactional => true,
-            OperationKind::Write => self.ticket.is_some(),
+            OperationKind::Write => self.operation_id.is_some(),
         }
     }
 }
@@ -217,7 +223,7 @@ pub(crate) enum Exchange {
 }
 
 impl Inner {
-    /// Sends a request to the region at `place`, retrying until there is a response. `make` builds
+    /// Sends a request to the region at `lookup`, retrying until there is a response. `make` builds
     /// the request for a region.
     ///
     /// Like other large futures of this crate it is boxed, because every crate that awaits an
@@ -225,13 +231,13 @@ impl Inner {
     pub(crate) fn exchange<'a>(
         &'a self,
         attempt: &'a mut RetryState,
-        place: &'a RegionLookup,
+        lookup: &'a RegionLookup,
         make: &'a RequestMaker<'a>,
     ) -> BoxFuture<'a, Result<Exchange>> {
         Box::pin(async move {
-            let error = match self.ask(attempt, place, make).await {
-                Ok(Exchange::Answered(StoreResponse::Failed(words), _)) => {
-                    return Err(attempt.failed(words.into()));
+            let error = match self.ask(attempt, lookup, make).await {
+                Ok(Exchange::Answered(StoreResponse::Failed(message), _)) => {
+                    return Err(attempt.failed(message.into()));
                 }
                 Ok(exchange) => return Ok(exchange),
                 Err(error) => error,
@@ -243,16 +249,16 @@ impl Inner {
     async fn ask(
         &self,
         attempt: &mut RetryState,
-        place: &RegionLookup,
+        lookup: &RegionLookup,
         make: &RequestMaker<'_>,
     ) -> Result<Exchange> {
         loop {
-            let route = match self.cached(attempt.keys(), place) {
+            let route = match self.cached(attempt.keys(), lookup) {
                 Some(route) => route,
-                None => self.learn(attempt, place).await?,
+                None => self.fetch_route(attempt, lookup).await?,
             };
             let Some((peer, ask)) = self.choose(attempt, &route) else {
-                attempt.last = format!("{} has no peers", route.region.id);
+                attempt.last_error = format!("{} has no peers", route.region.id);
                 self.routers.of(attempt.keys()).write().invalidate(&route.region);
                 Box::pin(attempt.pause(BackoffKind::Ordinary, Duration::ZERO)).await?;
                 continue;
@@ -260,16 +266,17 @@ impl Inner {
             let context = command::context(&route, peer, ask);
             let Some(request) = make(&route.region, context) else { return Ok(Exchange::Moved) };
             if attempt.kind == OperationKind::Write
-                && attempt.ticket.is_none()
+                && attempt.operation_id.is_none()
                 && (self.has_operation_ids || attempt.name.is_some())
             {
-                attempt.ticket = self.tickets.issue(attempt.name.as_deref());
+                attempt.operation_id = self.operation_ids.issue(attempt.name.as_deref());
             }
-            let request = match &attempt.ticket {
-                Some(ticket) => idempotency::wrap(&ticket.id, request),
+            let request = match &attempt.operation_id {
+                Some(operation_id) => idempotency::wrap(&operation_id.id, request),
                 None => request,
             };
-            let timed = (ask != RequestMode::Leader).then(|| self.nearby.begin(peer.store));
+            let timed =
+                (ask != RequestMode::Leader).then(|| self.replica_selector.begin(peer.store));
             let bytes = command::size(&request);
             let outcome = match self.stores.lane(peer.store, bytes) {
                 Ok(lane) => {
@@ -289,34 +296,34 @@ impl Inner {
             }
             match outcome {
                 Outcome::Answer(StoreResponse::Refused(refusal)) => {
-                    if let (true, RegionRefusal::TooLarge(words)) =
+                    if let (true, RegionError::TooLarge(message)) =
                         (attempt.kind != OperationKind::Write, &*refusal)
                     {
-                        return Ok(Exchange::TooLarge(words.clone()));
+                        return Ok(Exchange::TooLarge(message.clone()));
                     }
-                    Box::pin(self.refused(attempt, &route, peer, ask, *refusal)).await?;
+                    Box::pin(self.on_region_error(attempt, &route, peer, ask, *refusal)).await?;
                 }
                 Outcome::Answer(StoreResponse::Nothing) => {
-                    let refusal = match (&attempt.ticket, &attempt.name) {
-                        (Some(_), None) => RegionRefusal::NoOperationIds,
-                        _ => RegionRefusal::Hopeless(format!(
+                    let refusal = match (&attempt.operation_id, &attempt.name) {
+                        (Some(_), None) => RegionError::NoOperationIds,
+                        _ => RegionError::Hopeless(format!(
                             "{} does not support this request: upgrade the cluster",
                             peer.store
                         )),
                     };
-                    Box::pin(self.refused(attempt, &route, peer, ask, refusal)).await?;
+                    Box::pin(self.on_region_error(attempt, &route, peer, ask, refusal)).await?;
                 }
-                Outcome::Answer(answer) => {
+                Outcome::Answer(response) => {
                     if ask == RequestMode::Leader && route.known_leader() != Some(peer) {
                         self.routers
                             .of(attempt.keys())
                             .write()
                             .confirm_leader(route.region.id, peer);
                     }
-                    return Ok(Exchange::Answered(answer, route));
+                    return Ok(Exchange::Answered(response, route));
                 }
                 Outcome::NotSent(_) | Outcome::Lost(_) | Outcome::Expired { .. } => {
-                    Box::pin(self.unanswered(attempt, &route, peer, ask, outcome)).await?;
+                    Box::pin(self.on_no_response(attempt, &route, peer, ask, outcome)).await?;
                 }
             }
         }
@@ -325,18 +332,18 @@ impl Inner {
     /// Returns the deadline of one attempt with a request of `bytes` bytes.
     fn attempt_deadline(&self, attempt: &RetryState, bytes: usize) -> Instant {
         let times = match attempt.kind {
-            OperationKind::Write if attempt.ticket.is_none() => return attempt.deadline,
+            OperationKind::Write if attempt.operation_id.is_none() => return attempt.deadline,
             // Retrying a write that is merely slow would slow it further.
             OperationKind::Write => (1 + (bytes >> 20) as u32) << attempt.expired.min(8),
             OperationKind::Read(_) | OperationKind::Transactional => 1,
         };
-        attempt.deadline.min(Instant::now() + self.options.read_attempt.min(LONGEST) * times)
+        attempt.deadline.min(Instant::now() + self.options.read_attempt.min(MAX_TIMEOUT) * times)
     }
 
-    /// Returns the cached route for `place`.
-    pub(crate) fn cached(&self, keys: KeyMode, place: &RegionLookup) -> Option<Arc<Route>> {
+    /// Returns the cached route for `lookup`.
+    pub(crate) fn cached(&self, keys: KeyMode, lookup: &RegionLookup) -> Option<Arc<Route>> {
         let router = self.routers.of(keys).read();
-        match place {
+        match lookup {
             RegionLookup::At(key) => router.lookup(key).cloned(),
             RegionLookup::Below(end) => router.lookup_below(end).cloned(),
         }
@@ -356,7 +363,7 @@ impl Inner {
             }
             // Try one replica, then the leader if that one is too stale, then the other replicas.
             OperationKind::Read(ReadFrom::Stale(bound)) => {
-                let order = self.nearby.order(&route.region.peers, self.replica_turn());
+                let order = self.replica_selector.order(&route.region.peers, self.replica_turn());
                 match attempt.replicas_tried % (order.len() + 1) {
                     1 => as_leader,
                     turn => order
@@ -384,7 +391,7 @@ impl Inner {
             return leader.map(|peer| (peer, RequestMode::Replica));
         }
         let turn = attempt.replicas_tried % (others.len() + 1);
-        let order = self.nearby.order(&others, self.replica_turn());
+        let order = self.replica_selector.order(&others, self.replica_turn());
         let as_leader = leader.map(|peer| (peer, RequestMode::Leader));
         order.get(turn).map(|peer| (*peer, RequestMode::Replica)).or(as_leader)
     }

@@ -3,11 +3,11 @@
 use super::*;
 
 #[test]
-fn a_right_that_is_missing_now_says_nothing_of_a_lost_attempt() {
+fn permission_error_after_a_lost_attempt_is_undetermined() {
     let denied = || AccessDenial::Forbidden("shop lacks the role write".to_owned()).to_string();
     let mut write = RetryState::new("increment", OperationKind::Write, Duration::from_secs(1));
     assert!(matches!(write.failed(denied()), Error::Refused { .. }));
-    write.open = true;
+    write.maybe_applied = true;
     let error = write.failed(denied());
     assert!(error.is_undetermined() && error.to_string().contains("lacks the role"), "{error}");
     let replayed = write.failed("the value is not a decimal integer".to_owned());

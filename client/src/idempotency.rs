@@ -27,30 +27,33 @@ use quorate_proto::wire::{
 /// it is treated as acknowledged.
 const WINDOW: u64 = 500_000;
 /// How long writes omit ids after a store has reported that it does not support them.
-const WITHOUT_IDS: Duration = Duration::from_secs(1);
+const SUSPEND_DURATION: Duration = Duration::from_secs(1);
 
 /// Assigns sequence numbers to the writes of one client. It does no IO.
 #[derive(Debug)]
 pub struct WriteSession {
     client: Bytes,
     last: u64,
-    open: BTreeSet<u64>,
+    in_flight: BTreeSet<u64>,
 }
 
 impl WriteSession {
     /// Creates a session. `random` must be unique among all clients.
     pub fn new(random: u64) -> Self {
         let client = [&b"c"[..], &random.to_be_bytes()].concat().into();
-        Self { client, last: 0, open: BTreeSet::new() }
+        Self { client, last: 0, in_flight: BTreeSet::new() }
     }
 
     /// Returns the id for a new write. `issued_ms` is the current time by placement's clock.
     pub fn begin(&mut self, issued_ms: u64) -> OperationId {
         self.last += 1;
         let sequence = self.last;
-        self.open.insert(sequence);
-        let acked_below =
-            self.open.range(sequence.saturating_sub(WINDOW)..).next().map_or(sequence, |it| *it);
+        self.in_flight.insert(sequence);
+        let acked_below = self
+            .in_flight
+            .range(sequence.saturating_sub(WINDOW)..)
+            .next()
+            .map_or(sequence, |it| *it);
         OperationId {
             client: self.client.clone(),
             sequence,
@@ -62,7 +65,7 @@ impl WriteSession {
 
     /// Marks a write as completed or abandoned.
     pub fn end(&mut self, id: &OperationId) {
-        self.open.remove(&id.sequence);
+        self.in_flight.remove(&id.sequence);
     }
 }
 
@@ -78,29 +81,29 @@ pub fn wrap(id: &OperationId, write: RequestCmd) -> RequestCmd {
 }
 
 /// Issues the operation ids of one client.
-pub(crate) struct Tickets {
+pub(crate) struct OperationIdIssuer {
     session: Mutex<WriteSession>,
     origin: Instant,
     /// Placement's time at `origin`. It is the local wall clock until a region reports clock skew.
     origin_ms: AtomicU64,
     /// Writes omit ids until this many milliseconds after `origin`.
-    without_until_ms: AtomicU64,
+    suspended_until_ms: AtomicU64,
 }
 
 /// The id of a write in flight. Dropping it marks the write as completed.
-pub(crate) struct WriteTicket {
+pub(crate) struct OperationIdGuard {
     pub(crate) id: OperationId,
-    tickets: Arc<Tickets>,
+    issuer: Arc<OperationIdIssuer>,
 }
 
-impl Tickets {
+impl OperationIdIssuer {
     pub(crate) fn new() -> Self {
         let wall = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
         Self {
             session: Mutex::new(WriteSession::new(rand::random())),
             origin: Instant::now(),
             origin_ms: AtomicU64::new(wall.as_millis() as u64),
-            without_until_ms: AtomicU64::new(0),
+            suspended_until_ms: AtomicU64::new(0),
         }
     }
 
@@ -109,15 +112,15 @@ impl Tickets {
     }
 
     /// Issues an id. Returns `None` for an unnamed operation while ids are suspended.
-    pub(crate) fn issue(self: &Arc<Self>, name: Option<&OperationId>) -> Option<WriteTicket> {
+    pub(crate) fn issue(self: &Arc<Self>, name: Option<&OperationId>) -> Option<OperationIdGuard> {
         let elapsed_ms = self.elapsed_ms();
         let issued_ms = self.origin_ms.load(Relaxed).wrapping_add(elapsed_ms);
         let id = match name {
             Some(name) => OperationId { issued_ms, ..name.clone() },
-            None if elapsed_ms < self.without_until_ms.load(Relaxed) => return None,
+            None if elapsed_ms < self.suspended_until_ms.load(Relaxed) => return None,
             None => self.session.lock().begin(issued_ms),
         };
-        Some(WriteTicket { id, tickets: Arc::clone(self) })
+        Some(OperationIdGuard { id, issuer: Arc::clone(self) })
     }
 
     pub(crate) fn set_time(&self, time_ms: u64) {
@@ -125,12 +128,13 @@ impl Tickets {
     }
 
     pub(crate) fn suspend(&self) {
-        self.without_until_ms.store(self.elapsed_ms() + WITHOUT_IDS.as_millis() as u64, Relaxed);
+        self.suspended_until_ms
+            .store(self.elapsed_ms() + SUSPEND_DURATION.as_millis() as u64, Relaxed);
     }
 }
 
-impl Drop for WriteTicket {
+impl Drop for OperationIdGuard {
     fn drop(&mut self) {
-        self.tickets.session.lock().end(&self.id);
+        self.issuer.session.lock().end(&self.id);
     }
 }

@@ -20,7 +20,7 @@ const OPERATION: &str = "ingest";
 /// Approximate message size. It is small enough to stay in the CPU cache between copies.
 const CHUNK_BYTES: usize = 128 * 1024;
 /// Timeout of each step of an upload. It exceeds the store's own timeouts.
-const PATIENCE: Duration = Duration::from_secs(90);
+const STEP_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Loads many keys at a fraction of the cost of ordinary writes. It pays off from a few MiB per
 /// region.
@@ -63,12 +63,12 @@ impl Ingestion {
         while let Some(first) = records.as_slice().first() {
             let mut upload = match self.upload.take() {
                 Some(upload) => upload,
-                None => self.open(self.stored(first)).await?,
+                None => self.open(self.routing_key(first)).await?,
             };
             let (rest, mut bytes) = (records.as_slice(), 0);
-            let inside =
-                rest.partition_point(|it| upload.end.is_empty() || self.stored(it) < upload.end);
-            if !upload.end.is_empty() && self.stored(first) >= upload.end {
+            let inside = rest
+                .partition_point(|it| upload.end.is_empty() || self.routing_key(it) < upload.end);
+            if !upload.end.is_empty() && self.routing_key(first) >= upload.end {
                 upload.finish().await?;
                 continue;
             }
@@ -98,7 +98,7 @@ impl Ingestion {
     }
 
     /// Returns the key in the encoding of region boundaries.
-    fn stored(&self, record: &BulkRecord) -> Bytes {
+    fn routing_key(&self, record: &BulkRecord) -> Bytes {
         match self.transactional {
             true => memcomparable::encode(&record.key).into(),
             false => record.key.clone(),
@@ -135,30 +135,30 @@ impl RegionUpload {
         let sent = async {
             tokio::select! {
                             Ok(()) = self.parts.send(part) => Ok(()),
-                            ended = &mut self.call => ended.and(Err(unanswered())),
+                            ended = &mut self.call => ended.and(Err(no_response())),
             }
         };
-        timeout(PATIENCE, sent).await.map_err(|_| unanswered())?
+        timeout(STEP_TIMEOUT, sent).await.map_err(|_| no_response())?
     }
 
     async fn finish(mut self) -> Result<()> {
         self.send(Part::End(true)).await?;
         drop(self.parts);
-        timeout(PATIENCE, self.call).await.map_err(|_| unanswered())?
+        timeout(STEP_TIMEOUT, self.call).await.map_err(|_| no_response())?
     }
 }
 
-fn unanswered() -> Error {
+fn no_response() -> Error {
     failed(Status::unknown("no response from the store"))
 }
 
 fn failed(status: Status) -> Error {
-    let words = status.message().to_owned();
+    let message = status.message().to_owned();
     match status.code() {
         Code::FailedPrecondition
         | Code::PermissionDenied
         | Code::Unauthenticated
-        | Code::Unimplemented => Error::Refused { operation: OPERATION, reason: words },
-        _ => Error::Undetermined { operation: OPERATION, cause: words },
+        | Code::Unimplemented => Error::Refused { operation: OPERATION, reason: message },
+        _ => Error::Undetermined { operation: OPERATION, cause: message },
     }
 }

@@ -133,18 +133,18 @@ impl Operation {
 
     async fn status_in(&self, keys: KeyRange) -> Result<OperationStatus> {
         let client = idempotency::named(self.name()?, 0).client;
-        let ask = |context| {
+        let make_request = |context| {
             RequestCmd::Operation(OperationRequest {
                 context: Some(context),
                 client: client.clone(),
                 sequence: 0,
             })
         };
-        let mut status = self.ask_replicas(&keys, &ask).await?;
+        let mut status = self.query_replicas(&keys, &make_request).await?;
         if status == OperationStatus::Unknown {
             // Only leaders can confirm that the write does not exist.
-            let read = |answer: &StoreResponse| {
-                status = status.max(parse(answer)?);
+            let read = |response: &StoreResponse| {
+                status = status.max(parse(response)?);
                 Some(())
             };
             self.client
@@ -153,7 +153,7 @@ impl Operation {
                     "status",
                     ReadOptions::default(),
                     &keys,
-                    |_, context| ask(context),
+                    |_, context| make_request(context),
                     read,
                 )
                 .await?;
@@ -163,10 +163,10 @@ impl Operation {
 
     /// Returns the most advanced status on any replica. This needs no quorum, which matters because
     /// operations stay pending when the quorum is lost.
-    async fn ask_replicas(
+    async fn query_replicas(
         &self,
         keys: &KeyRange,
-        ask: &impl Fn(Context) -> RequestCmd,
+        make_request: &impl Fn(Context) -> RequestCmd,
     ) -> Result<OperationStatus> {
         let inner = &self.client.inner;
         let routes = stream::try_unfold(Some(keys.start.clone()), |from| async move {
@@ -179,18 +179,19 @@ impl Operation {
         let known = routes.map_ok(|route| async move {
             let wait =
                 inner.options.read_attempt.min(inner.options.deadline).min(Duration::from_secs(1));
-            let answers = route.region.peers.iter().map(|peer| {
-                let request = ask(command::context(&route, *peer, RequestMode::Stale(wait)));
+            let responses = route.region.peers.iter().map(|peer| {
+                let request =
+                    make_request(command::context(&route, *peer, RequestMode::Stale(wait)));
                 async move {
                     let (bytes, end) = (command::size(&request), Instant::now() + wait);
                     let deadline = AttemptDeadline { attempt: end, operation: end };
                     let sent =
                         inner.stores.lane(peer.store, bytes).ok()?.send(request, bytes, deadline);
-                    let Outcome::Answer(answer) = sent.ok()?.await.ok()? else { return None };
-                    parse(&answer)
+                    let Outcome::Answer(response) = sent.ok()?.await.ok()? else { return None };
+                    parse(&response)
                 }
             });
-            Ok(join_all(answers)
+            Ok(join_all(responses)
                 .await
                 .into_iter()
                 .flatten()
@@ -198,13 +199,13 @@ impl Operation {
         });
         let mut known =
             std::pin::pin!(known.try_buffer_unordered(inner.options.batch_concurrency.max(1)));
-        let mut most = OperationStatus::Unknown;
-        while most < OperationStatus::Failed
+        let mut max = OperationStatus::Unknown;
+        while max < OperationStatus::Failed
             && let Some(status) = known.next().await
         {
-            most = most.max(status?);
+            max = max.max(status?);
         }
-        Ok(most)
+        Ok(max)
     }
 
     fn name(&self) -> Result<&str> {
@@ -217,9 +218,9 @@ impl Operation {
     }
 }
 
-fn parse(answer: &StoreResponse) -> Option<OperationStatus> {
-    let ResponseCmd::Operation(answer) = answer.other()? else { return None };
-    Some(match answer.status() {
+fn parse(response: &StoreResponse) -> Option<OperationStatus> {
+    let ResponseCmd::Operation(response) = response.other()? else { return None };
+    Some(match response.status() {
         Status::Unknown => OperationStatus::Unknown,
         Status::Pending => OperationStatus::Pending,
         Status::Replicated => OperationStatus::Replicated,

@@ -5,7 +5,7 @@ use std::time::Duration;
 use crate::client::DEFAULT_DEADLINE;
 
 /// The maximum timeout. Adding a larger duration to an `Instant` could overflow.
-pub(crate) const LONGEST: Duration = Duration::from_secs(365 * 24 * 3_600);
+pub(crate) const MAX_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3_600);
 
 /// The configuration of a [`Client`](crate::Client). Start from [`Default`].
 ///
@@ -60,14 +60,14 @@ impl Default for ClientOptions {
 }
 
 impl ClientOptions {
-    /// Limits every duration to [`LONGEST`].
+    /// Limits every duration to [`MAX_TIMEOUT`].
     pub(crate) fn clamped(self) -> Self {
         Self {
-            deadline: self.deadline.min(LONGEST),
-            read_attempt: self.read_attempt.min(LONGEST),
-            connect_timeout: self.connect_timeout.min(LONGEST),
-            keepalive: self.keepalive.min(LONGEST),
-            address_ttl: self.address_ttl.min(LONGEST),
+            deadline: self.deadline.min(MAX_TIMEOUT),
+            read_attempt: self.read_attempt.min(MAX_TIMEOUT),
+            connect_timeout: self.connect_timeout.min(MAX_TIMEOUT),
+            keepalive: self.keepalive.min(MAX_TIMEOUT),
+            address_ttl: self.address_ttl.min(MAX_TIMEOUT),
             ..self
         }
     }

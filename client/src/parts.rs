@@ -22,7 +22,7 @@ pub(crate) const PART_BYTES: usize = 512 * 1024;
 pub(crate) struct PartShape<T, M> {
     pub(crate) key: fn(&T) -> &Bytes,
     pub(crate) bytes: fn(&T) -> usize,
-    pub(crate) most_items: usize,
+    pub(crate) max_items: usize,
     pub(crate) make: M,
 }
 
@@ -31,7 +31,7 @@ pub(crate) struct BatchPart<T> {
     pub(crate) items: Vec<T>,
     pub(crate) result: Result<StoreResponse>,
     /// True if an attempt got no response and so may have been applied, regardless of `result`.
-    pub(crate) open: bool,
+    pub(crate) maybe_applied: bool,
 }
 
 impl Inner {
@@ -50,7 +50,7 @@ impl Inner {
         if items.len() == 1 {
             return self.run_part(attempt.part(), items, shape).await;
         }
-        let (parts, failed) = self.cut(attempt, items, shape).await;
+        let (parts, failed) = self.partition(attempt, items, shape).await;
         let running = parts.into_iter().map(|part| self.run_part(attempt.part(), part, shape));
         let concurrency = self.options.batch_concurrency.max(1);
         let done = stream::iter(running).buffer_unordered(concurrency).collect::<Vec<_>>().await;
@@ -59,7 +59,7 @@ impl Inner {
 
     /// Partitions `items` by the cached routes. If a region lookup fails, the remaining items are
     /// returned as a failed part.
-    pub(crate) async fn cut<T, M>(
+    pub(crate) async fn partition<T, M>(
         &self,
         attempt: &RetryState,
         mut items: Vec<T>,
@@ -69,21 +69,24 @@ impl Inner {
         let mut parts = Vec::new();
         items.reverse();
         while let Some(first) = items.last() {
-            let place = RegionLookup::At(keys.place((shape.key)(first)));
-            let route = match self.route(&mut attempt.part(), &place).await {
+            let lookup = RegionLookup::At(keys.routing_key((shape.key)(first)));
+            let route = match self.route(&mut attempt.part(), &lookup).await {
                 Ok(route) => route,
                 Err(error) => {
                     items.reverse();
-                    return (parts, Some(BatchPart { items, result: Err(error), open: false }));
+                    return (
+                        parts,
+                        Some(BatchPart { items, result: Err(error), maybe_applied: false }),
+                    );
                 }
             };
             let mut part = Vec::new();
             let mut bytes = 0;
             while let Some(next) = items.pop_if(|item| {
                 part.is_empty()
-                    || (part.len() < shape.most_items
+                    || (part.len() < shape.max_items
                         && bytes + (shape.bytes)(item) <= PART_BYTES
-                        && route.region.range.contains(&keys.place((shape.key)(item))))
+                        && route.region.range.contains(&keys.routing_key((shape.key)(item))))
             }) {
                 bytes += (shape.bytes)(&next);
                 part.push(next);
@@ -109,16 +112,20 @@ impl Inner {
         let mut done = Vec::new();
         while let Some(mut items) = waiting.pop() {
             let (Some(first), Some(last)) = (items.first(), items.last()) else { continue };
-            let place = RegionLookup::At(keys.place((shape.key)(first)));
-            let last = keys.place((shape.key)(last));
+            let lookup = RegionLookup::At(keys.routing_key((shape.key)(first)));
+            let last = keys.routing_key((shape.key)(last));
             let exchanged = self
-                .exchange(&mut attempt, &place, &|region, context| {
+                .exchange(&mut attempt, &lookup, &|region, context| {
                     region.range.contains(&last).then(|| (shape.make)(&items, context))
                 })
                 .await;
             let moved = match exchanged {
-                Ok(Exchange::Answered(answer, _)) => {
-                    done.push(BatchPart { items, result: Ok(answer), open: attempt.open });
+                Ok(Exchange::Answered(response, _)) => {
+                    done.push(BatchPart {
+                        items,
+                        result: Ok(response),
+                        maybe_applied: attempt.maybe_applied,
+                    });
                     continue;
                 }
                 Ok(Exchange::TooLarge(_)) if items.len() > 1 => {
@@ -130,21 +137,24 @@ impl Inner {
                     Err(Error::Refused { operation: attempt.operation, reason })
                 }
                 Ok(Exchange::Moved) => {
-                    self.route(&mut attempt, &place).await.map_err(|error| attempt.conclude(error))
+                    self.route(&mut attempt, &lookup).await.map_err(|error| attempt.conclude(error))
                 }
                 Err(error) => Err(error),
             };
             match moved {
                 Ok(route) => {
                     let range = &route.region.range;
-                    let inside = items
-                        .partition_point(|item| range.contains(&keys.place((shape.key)(item))));
+                    let inside = items.partition_point(|item| {
+                        range.contains(&keys.routing_key((shape.key)(item)))
+                    });
                     let beyond = items.split_off(inside.max(1));
                     waiting.extend([beyond, items]);
                 }
-                Err(error) => {
-                    done.push(BatchPart { items, result: Err(error), open: attempt.open })
-                }
+                Err(error) => done.push(BatchPart {
+                    items,
+                    result: Err(error),
+                    maybe_applied: attempt.maybe_applied,
+                }),
             }
         }
         done

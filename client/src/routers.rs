@@ -22,7 +22,7 @@ pub(crate) enum KeyMode {
 
 impl KeyMode {
     /// Encodes a key for region lookup.
-    pub(crate) fn place(self, key: &Bytes) -> Bytes {
+    pub(crate) fn routing_key(self, key: &Bytes) -> Bytes {
         match self {
             Self::Raw => key.clone(),
             Self::Transactional => memcomparable::encode(key).into(),
@@ -31,18 +31,18 @@ impl KeyMode {
 
     /// Decodes a region boundary to a plain key. A boundary that is not a valid encoding is
     /// returned unchanged.
-    pub(crate) fn plain(self, place: &Bytes) -> Bytes {
+    pub(crate) fn plain_key(self, routing_key: &Bytes) -> Bytes {
         match self {
-            Self::Raw => place.clone(),
+            Self::Raw => routing_key.clone(),
             Self::Transactional => {
-                memcomparable::decode(place).map_or_else(|_| place.clone(), Bytes::from)
+                memcomparable::decode(routing_key).map_or_else(|_| routing_key.clone(), Bytes::from)
             }
         }
     }
 
     /// Rounds a region's boundaries for this mode. Returns `None` if no key of this mode lies in
     /// the region.
-    pub(crate) fn seen(self, region: Region) -> Option<Region> {
+    pub(crate) fn round_region(self, region: Region) -> Option<Region> {
         match self {
             Self::Raw => Some(region),
             Self::Transactional => {
@@ -55,7 +55,7 @@ impl KeyMode {
     /// Returns the key with which to look up `region` in placement.
     pub(crate) fn start(self, region: &Region) -> Bytes {
         match self {
-            Self::Transactional if region.range.start.is_empty() => self.place(&Bytes::new()),
+            Self::Transactional if region.range.start.is_empty() => self.routing_key(&Bytes::new()),
             Self::Transactional | Self::Raw => region.range.start.clone(),
         }
     }

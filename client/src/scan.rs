@@ -22,7 +22,7 @@ use crate::{
 pub(crate) const PAGE_BYTES: usize = 1024 * 1024;
 /// The factor by which the page limit shrinks after an oversized response, and the maximum factor
 /// by which it grows after a small one.
-const STEP: u32 = 8;
+const PAGE_LIMIT_FACTOR: u32 = 8;
 
 /// The parameters of a scan.
 #[derive(Clone)]
@@ -43,7 +43,7 @@ pub(crate) struct Paging {
     /// the end.
     cursor: Option<Bytes>,
     /// Maximum pairs in the next page.
-    most: u32,
+    page_limit: u32,
     pub(crate) page_bytes: usize,
 }
 
@@ -169,8 +169,8 @@ impl Client {
                     cf: String::new(),
                 }))
             };
-            let place = RegionLookup::At(cursor.clone());
-            match self.inner.exchange(&mut attempt, &place, &make).await {
+            let lookup = RegionLookup::At(cursor.clone());
+            match self.inner.exchange(&mut attempt, &lookup, &make).await {
                 Ok(Exchange::Answered(StoreResponse::Done, route)) => {
                     if route.region.range.end.is_empty() {
                         break;
@@ -204,21 +204,21 @@ impl Inner {
         let mut paging = self.paging(scan)?;
         let mut attempt = self.read(operation, options);
         let mut found = Vec::new();
-        while self.turn_page(&mut attempt, &mut paging, &mut found).await? {}
+        while self.read_next_page(&mut attempt, &mut paging, &mut found).await? {}
         Ok(found)
     }
 
     pub(crate) fn paging(&self, scan: ScanRequest) -> Result<Paging> {
         check_range(&scan.start, &scan.end)?;
         let cursor = Some(if scan.reverse { scan.end.clone() } else { scan.start.clone() });
-        Ok(Paging { scan, cursor, most: self.longest_page(), page_bytes: PAGE_BYTES })
+        Ok(Paging { scan, cursor, page_limit: self.max_page_limit(), page_bytes: PAGE_BYTES })
     }
 
     /// Appends the next page, which may be empty, to `found`. Returns false at the end of the scan.
-    pub(crate) fn turn_page<'a>(
+    pub(crate) fn read_next_page<'a>(
         &'a self,
         attempt: &'a mut RetryState,
-        Paging { scan, cursor, most, page_bytes }: &'a mut Paging,
+        Paging { scan, cursor, page_limit, page_bytes }: &'a mut Paging,
         found: &'a mut Vec<KvPair>,
     ) -> BoxFuture<'a, Result<bool>> {
         Box::pin(async move {
@@ -227,28 +227,28 @@ impl Inner {
             };
             let before = found.len();
             while cursor.as_ref() == Some(&from) {
-                *cursor = self.page(attempt, scan, &from, (most, *page_bytes), found).await?;
+                *cursor = self.page(attempt, scan, &from, (page_limit, *page_bytes), found).await?;
             }
             scan.limit = scan.limit.saturating_sub(found.len() - before);
             Ok(true)
         })
     }
 
-    fn longest_page(&self) -> u32 {
+    fn max_page_limit(&self) -> u32 {
         self.options.scan_page.clamp(1, limits::MAX_SCAN_LIMIT)
     }
 
-    /// Reads one page of at most `most` pairs. Returns the next cursor, or `None` at the end of the
+    /// Reads one page of at most `page_limit` pairs. Returns the next cursor, or `None` at the end of the
     /// key space.
     async fn page(
         &self,
         attempt: &mut RetryState,
         scan: &ScanRequest,
         cursor: &Bytes,
-        (most, page_bytes): (&mut u32, usize),
+        (page_limit, page_bytes): (&mut u32, usize),
         found: &mut Vec<KvPair>,
     ) -> Result<Option<Bytes>> {
-        let limit = u32::try_from(scan.limit).map_or(*most, |left| left.min(*most));
+        let limit = u32::try_from(scan.limit).map_or(*page_limit, |left| left.min(*page_limit));
         let make = |region: &Region, context| {
             let (start_key, end_key) = scan.clip(cursor, region);
             Some(RequestCmd::RawScan(kvrpcpb::RawScanRequest {
@@ -261,29 +261,29 @@ impl Inner {
                 end_key,
             }))
         };
-        let place = match scan.reverse {
+        let lookup = match scan.reverse {
             false => RegionLookup::At(cursor.clone()),
             true => RegionLookup::Below(cursor.clone()),
         };
-        let (answer, route) = match self.exchange(attempt, &place, &make).await? {
-            Exchange::Answered(answer, route) => (answer, route),
+        let (response, route) = match self.exchange(attempt, &lookup, &make).await? {
+            Exchange::Answered(response, route) => (response, route),
             Exchange::Moved => return Ok(Some(cursor.clone())),
             Exchange::TooLarge(_) if limit > 1 => {
-                *most = (limit / STEP).max(1);
+                *page_limit = (limit / PAGE_LIMIT_FACTOR).max(1);
                 return Ok(Some(cursor.clone()));
             }
             Exchange::TooLarge(reason) => {
                 return Err(Error::Refused { operation: attempt.operation, reason });
             }
         };
-        let pairs = match answer {
+        let pairs = match response {
             StoreResponse::Pairs(pairs) => pairs,
             other => return Err(unexpected(attempt, &other)),
         };
         let full = pairs.len() >= limit as usize;
         let bytes: usize = pairs.iter().map(|pair| pair.key.len() + pair.value.len()).sum();
-        let grown = most.saturating_mul(STEP).min(self.longest_page());
-        *most = next_page(page_bytes, pairs.len(), bytes).clamp(1, grown);
+        let grown = page_limit.saturating_mul(PAGE_LIMIT_FACTOR).min(self.max_page_limit());
+        *page_limit = next_page_limit(page_bytes, pairs.len(), bytes).clamp(1, grown);
         for pair in pairs {
             if let Some(error) = pair.error {
                 let operation = attempt.operation;
@@ -317,14 +317,14 @@ impl Inner {
 
 /// Estimates how many pairs fill `page_bytes`, from a page that had `pairs` pairs and `bytes`
 /// bytes.
-pub(crate) fn next_page(page_bytes: usize, pairs: usize, bytes: usize) -> u32 {
+pub(crate) fn next_page_limit(page_bytes: usize, pairs: usize, bytes: usize) -> u32 {
     let fits = (page_bytes * pairs.max(1)) / bytes.max(1);
     u32::try_from(fits).unwrap_or(u32::MAX)
 }
 
 impl ScanRequest {
     /// Advances the scan past `key`, in the scan's direction.
-    pub(crate) fn pass(&mut self, key: &Bytes) {
+    pub(crate) fn skip_past(&mut self, key: &Bytes) {
         match self.reverse {
             false => self.start = after(key),
             true => self.end = key.clone(),

@@ -94,9 +94,9 @@ impl Client {
                 cf: String::new(),
             })
         };
-        let answer = self.inner.single(&mut attempt, key.clone(), make).await?;
-        let Some(ResponseCmd::RawGetKeyTtl(found)) = answer.other() else {
-            return Err(unexpected(&attempt, &answer));
+        let response = self.inner.single(&mut attempt, key.clone(), make).await?;
+        let Some(ResponseCmd::RawGetKeyTtl(found)) = response.other() else {
+            return Err(unexpected(&attempt, &response));
         };
         Ok((!found.not_found).then_some(match found.ttl {
             0 => Ttl::Forever,
@@ -193,8 +193,8 @@ pub(crate) fn check_swap(key: &[u8], expected: Option<&Bytes>, value: &[u8]) -> 
     }
 }
 
-fn done(answer: &StoreResponse) -> Option<()> {
-    matches!(answer, StoreResponse::Done).then_some(())
+fn done(response: &StoreResponse) -> Option<()> {
+    matches!(response, StoreResponse::Done).then_some(())
 }
 
 /// Single-key writes. `name` is the idempotency key of an [`Operation`](crate::Operation), if any.
@@ -251,7 +251,7 @@ impl Inner {
                 ttl,
             }))
         };
-        let read = |answer: &StoreResponse| match answer.other()? {
+        let read = |response: &StoreResponse| match response.other()? {
             ResponseCmd::RawCas(it) if it.succeed => Some(Swap::Swapped),
             ResponseCmd::RawCas(it) => {
                 Some(Swap::Found((!it.previous_not_exist).then(|| it.previous_value.clone())))
@@ -265,7 +265,7 @@ impl Inner {
         check_key(&key)?;
         let make =
             |context| RequestCmd::Increment(IncrementRequest { context, key: key.clone(), by });
-        let read = |answer: &StoreResponse| match answer.other()? {
+        let read = |response: &StoreResponse| match response.other()? {
             ResponseCmd::Increment(it) => Some(it.value),
             _ => None,
         };
@@ -282,11 +282,12 @@ impl Inner {
     ) -> Result<T> {
         let mut attempt = self.write(operation);
         if let Some(name) = name {
-            let mut asked = Vec::new();
-            make(None).encode(&mut asked);
-            attempt.name = Some(Box::new(idempotency::named(name, crc64(&[&asked]))));
+            let mut encoded = Vec::new();
+            make(None).encode(&mut encoded);
+            attempt.name = Some(Box::new(idempotency::named(name, crc64(&[&encoded]))));
         }
-        let answer = self.single(&mut attempt, key.clone(), |context| make(Some(context))).await?;
-        read(&answer).ok_or_else(|| unexpected(&attempt, &answer))
+        let response =
+            self.single(&mut attempt, key.clone(), |context| make(Some(context))).await?;
+        read(&response).ok_or_else(|| unexpected(&attempt, &response))
     }
 }

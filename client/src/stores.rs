@@ -27,13 +27,13 @@ use tokio::runtime::Handle;
 use tonic::transport::{Channel, Endpoint};
 use tracing::debug;
 
-use crate::{ClientOptions, PlacementClient, lane::Lane, routers::Routers, standstill::answers};
+use crate::{ClientOptions, PlacementClient, health_check::probe, lane::Lane, routers::Routers};
 
 /// The initial and the maximum reconnect backoff.
-const REDIAL_FIRST: Duration = Duration::from_millis(20);
-const REDIAL_MOST: Duration = Duration::from_millis(500);
+const MIN_RECONNECT_BACKOFF: Duration = Duration::from_millis(20);
+const MAX_RECONNECT_BACKOFF: Duration = Duration::from_millis(500);
 /// Requests of at least this many bytes use a separate lane, so that they do not block small ones.
-const LARGE: usize = 1024 * 1024;
+const LARGE_REQUEST_BYTES: usize = 1024 * 1024;
 /// Maximum large requests in flight per lane. Others wait in the client, where they cost the store
 /// nothing.
 const LARGE_IN_FLIGHT: usize = 4;
@@ -50,11 +50,11 @@ pub(crate) struct StoreDirectory {
     pub(crate) background_percent: Option<u8>,
     fresh: Cache<StoreId, Arc<str>>,
     last_known: Mutex<BTreeMap<StoreId, Arc<str>>>,
-    resting: Mutex<BTreeMap<StoreId, Rest>>,
+    backoffs: Mutex<BTreeMap<StoreId, ReconnectBackoff>>,
 }
 
 /// The reconnect backoff of an unreachable or unresponsive store.
-struct Rest {
+struct ReconnectBackoff {
     failures: u32,
     until: Instant,
     why: Arc<str>,
@@ -77,7 +77,7 @@ impl StoreDirectory {
             background_percent: None,
             fresh,
             last_known: Mutex::default(),
-            resting: Mutex::default(),
+            backoffs: Mutex::default(),
         }
     }
 
@@ -110,7 +110,7 @@ impl StoreDirectory {
                 Err(format!("{store} was removed from the cluster"))
             }
             Ok(found) => {
-                let address: Arc<str> = Arc::from(bare(&found.address));
+                let address: Arc<str> = Arc::from(strip_scheme(&found.address));
                 self.fresh.insert(store, Arc::clone(&address));
                 self.last_known.lock().insert(store, Arc::clone(&address));
                 Ok(address)
@@ -137,7 +137,7 @@ impl StoreDirectory {
         let connected = dialer.connect_monitored(&endpoint, self.options.keepalive).await;
         let (channel, activity) =
             connected.map_err(|why| format!("{store} at {address}: {why}"))?;
-        match answers(&channel, within).await {
+        match probe(&channel, within).await {
             true => Ok((channel, activity)),
             false => {
                 Err(format!("{store} at {address}: connected, but no response within {within:?}"))
@@ -147,7 +147,7 @@ impl StoreDirectory {
 
     /// Records that a stream to `store` was opened, and clears its backoff.
     pub(crate) fn opened(&self, store: StoreId) {
-        if self.resting.lock().remove(&store).is_some() {
+        if self.backoffs.lock().remove(&store).is_some() {
             self.routers.store_up(store);
         }
     }
@@ -158,13 +158,15 @@ impl StoreDirectory {
         let now = Instant::now();
         let why = Arc::from(why);
         let first = {
-            let mut resting = self.resting.lock();
-            let fresh = Rest { failures: 0, until: now, why: Arc::clone(&why) };
-            let rest = resting.entry(store).or_insert(fresh);
-            rest.until = now + (REDIAL_FIRST * (1 << rest.failures.min(5))).min(REDIAL_MOST);
-            rest.failures += 1;
-            rest.why = why;
-            rest.failures == 1
+            let mut backoffs = self.backoffs.lock();
+            let fresh = ReconnectBackoff { failures: 0, until: now, why: Arc::clone(&why) };
+            let backoff = backoffs.entry(store).or_insert(fresh);
+            backoff.until = now
+                + (MIN_RECONNECT_BACKOFF * (1 << backoff.failures.min(5)))
+                    .min(MAX_RECONNECT_BACKOFF);
+            backoff.failures += 1;
+            backoff.why = why;
+            backoff.failures == 1
         };
         if first {
             debug!(%store, "store is down");
@@ -179,9 +181,11 @@ impl StoreDirectory {
 
     /// Returns the last connection error of `store` and whether its backoff is still running, or
     /// `None` if it has responded since.
-    fn trouble(&self, store: StoreId) -> Option<(Arc<str>, bool)> {
-        let resting = self.resting.lock();
-        resting.get(&store).map(|rest| (Arc::clone(&rest.why), Instant::now() < rest.until))
+    fn last_failure(&self, store: StoreId) -> Option<(Arc<str>, bool)> {
+        let backoffs = self.backoffs.lock();
+        backoffs
+            .get(&store)
+            .map(|backoff| (Arc::clone(&backoff.why), Instant::now() < backoff.until))
     }
 }
 
@@ -267,7 +271,7 @@ impl Lanes {
     ) -> Result<Arc<Lane>, Arc<str>> {
         let in_flight = directory.options.max_in_flight.max(1);
         match self.slots.as_slice() {
-            _ if bytes >= LARGE => {
+            _ if bytes >= LARGE_REQUEST_BYTES => {
                 self.large.lane(store, in_flight.min(LARGE_IN_FLIGHT), directory)
             }
             [only] => only.lane(store, in_flight, directory),
@@ -299,13 +303,13 @@ impl LaneSlot {
         if let Some(lane) = usable(self.lane.load_full()) {
             return Ok(lane);
         }
-        let trouble = directory.trouble(store);
-        let lane = match (usable(opening.take()), &trouble) {
+        let last_failure = directory.last_failure(store);
+        let lane = match (usable(opening.take()), &last_failure) {
             (Some(lane), _) => lane,
             (None, Some((why, true))) => return Err(Arc::clone(why)),
             (None, Some((_, false)) | None) => Lane::open(store, in_flight, Arc::clone(directory)),
         };
-        if let Some((why, _)) = trouble {
+        if let Some((why, _)) = last_failure {
             // Fail fast while reconnecting, because the store may still be down.
             *opening = Some(lane);
             return Err(why);
@@ -316,7 +320,7 @@ impl LaneSlot {
 }
 
 /// Returns an address without its URL scheme.
-pub(crate) fn bare(address: &str) -> &str {
+pub(crate) fn strip_scheme(address: &str) -> &str {
     let bare = address.strip_prefix("http://").or_else(|| address.strip_prefix("https://"));
     bare.unwrap_or(address).trim_end_matches('/')
 }
@@ -328,7 +332,7 @@ pub(crate) fn endpoint(
     connect_timeout: Duration,
     keepalive: Duration,
 ) -> Result<Endpoint, tonic::transport::Error> {
-    Ok(tls::endpoint(bare(address))?
+    Ok(tls::endpoint(strip_scheme(address))?
         .user_agent(quorate_proto::USER_AGENT)?
         .connect_timeout(connect_timeout)
         .tcp_nodelay(true)

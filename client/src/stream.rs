@@ -42,7 +42,8 @@ impl Client {
                 let (mut paging, mut page) = (paging?, Vec::new());
                 // Each page gets its own deadline, including the empty page of an empty region.
                 let mut attempt = client.inner.read("scan", client.inner.reads);
-                let more = client.inner.turn_page(&mut attempt, &mut paging, &mut page).await?;
+                let more =
+                    client.inner.read_next_page(&mut attempt, &mut paging, &mut page).await?;
                 Ok(more.then(|| (page, (client, Ok(paging)))))
             })
             .boxed()
@@ -83,7 +84,7 @@ impl Scan {
     fn rest(&mut self) -> &mut ScanRequest {
         self.pairs = None;
         if let Some(last) = self.last.take() {
-            self.request.pass(&last);
+            self.request.skip_past(&last);
         }
         &mut self.request
     }

@@ -40,11 +40,11 @@ fn main() -> Result<(), Failure> {
         (number("memtable", options.memtable_bytes as u64 >> 20)? as usize) << 20;
     options.bytes_per_sync = number("sync_bytes", options.bytes_per_sync >> 10)? << 10;
     let duration = Duration::from_secs(number("seconds", 2)?);
-    let folder = match arguments.get("dir") {
+    let dir = match arguments.get("dir") {
         Some(parent) => tempfile::tempdir_in(parent)?,
         None => tempfile::tempdir()?,
     };
-    let engine = Arc::new(RocksEngine::open(folder.path(), &options)?);
+    let engine = Arc::new(RocksEngine::open(dir.path(), &options)?);
     let value = Bytes::from((0..VALUE_BYTES).map(|at| (at * 7 % 251) as u8).collect::<Vec<_>>());
 
     // Warm up until log files are recycled, as they are on a store that has run for a minute.
@@ -68,7 +68,7 @@ fn main() -> Result<(), Failure> {
     report.line("unsynced data batch of 32", 32, || {
         Ok(engine.write(data_batch(&mut random, 32, &value))?)
     })?;
-    beside_an_applier(&mut report, &engine, &mut next, &value)?;
+    with_concurrent_apply(&mut report, &engine, &mut next, &value)?;
 
     if number("reads", 1)? == 0 {
         return Ok(());
@@ -80,13 +80,13 @@ fn main() -> Result<(), Failure> {
     }
     for place in ["memtable and files", "files"] {
         report.line(&format!("get, {place}"), 1, || {
-            assert!(engine.get(Cf::Data, &data_key(draw(&mut random) % KEYS))?.is_some());
+            assert!(engine.get(Cf::Data, &data_key(next_random(&mut random) % KEYS))?.is_some());
             Ok(())
         })?;
         let mut from_disk = 0;
         report.line(&format!("non-blocking get, {place}"), 1, || {
-            let key = data_key(draw(&mut random) % KEYS);
-            let found = match engine.get_briefly(Cf::Data, &key) {
+            let key = data_key(next_random(&mut random) % KEYS);
+            let found = match engine.get_nonblocking(Cf::Data, &key) {
                 Err(EngineError::Incomplete) => {
                     from_disk += 1;
                     engine.get(Cf::Data, &key)?
@@ -100,23 +100,23 @@ fn main() -> Result<(), Failure> {
         engine.flush()?;
     }
     report.line("get of a missing key", 1, || {
-        assert!(engine.get(Cf::Data, &data_key(KEYS + draw(&mut random)))?.is_none());
+        assert!(engine.get(Cf::Data, &data_key(KEYS + next_random(&mut random)))?.is_none());
         Ok(())
     })?;
     report.line("multi_get of 32", 32, || {
-        let keys: Vec<_> = (0..32).map(|_| data_key(draw(&mut random) % KEYS)).collect();
+        let keys: Vec<_> = (0..32).map(|_| data_key(next_random(&mut random) % KEYS)).collect();
         let keys: Vec<&[u8]> = keys.iter().map(|key| key.as_ref()).collect();
         assert_eq!(engine.multi_get(Cf::Data, &keys)?.len(), 32);
         Ok(())
     })?;
     report.line("snapshot and get", 1, || {
         let snapshot = engine.snapshot();
-        assert!(snapshot.get(Cf::Data, &data_key(draw(&mut random) % KEYS))?.is_some());
+        assert!(snapshot.get(Cf::Data, &data_key(next_random(&mut random) % KEYS))?.is_some());
         Ok(())
     })?;
     report.line("scan of 50", 1, || {
         let mut left = 50;
-        let start = data_key(draw(&mut random) % KEYS);
+        let start = data_key(next_random(&mut random) % KEYS);
         engine.scan(Cf::Data, &start, &[], Direction::Forward, &mut |_, _| {
             left -= 1;
             if left == 0 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
@@ -128,7 +128,7 @@ fn main() -> Result<(), Failure> {
 }
 
 /// Measures synced log batches of 16 while another thread applies unsynced batches of 16.
-fn beside_an_applier(
+fn with_concurrent_apply(
     report: &mut Report,
     engine: &Arc<RocksEngine>,
     next: &mut u64,
@@ -215,7 +215,7 @@ fn log_batch(next: &mut u64, entries: u64, value: &Bytes) -> WriteBatch {
 fn data_batch(random: &mut u64, entries: u64, value: &Bytes) -> WriteBatch {
     let mut batch = WriteBatch::with_capacity(entries as usize);
     for _ in 0..entries {
-        batch.put(Cf::Data, data_key(draw(random) % KEYS), value.clone());
+        batch.put(Cf::Data, data_key(next_random(random) % KEYS), value.clone());
     }
     batch
 }
@@ -235,7 +235,7 @@ fn data_key(number: u64) -> Bytes {
 }
 
 /// A linear congruential generator: cheap, and good enough to spread keys.
-fn draw(random: &mut u64) -> u64 {
+fn next_random(random: &mut u64) -> u64 {
     *random =
         random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
     *random >> 33

@@ -151,14 +151,13 @@ fn main() -> Result<(), EngineError> {
     };
     let rocks = arguments.iter().any(|argument| argument == "--rocks");
     let (groups, value) = (option("--groups", 100), option("--value", 256) as usize);
-    let folder =
-        std::env::temp_dir().join(format!("quorate-multi-raft-bench-{}", std::process::id()));
+    let dir = std::env::temp_dir().join(format!("quorate-multi-raft-bench-{}", std::process::id()));
     let now = Instant::from_millis(1_000);
     let mut processes = Vec::new();
     for number in 1..=3 {
         let engine: Arc<dyn Engine> = if rocks {
             let options = RocksOptions::default();
-            Arc::new(RocksEngine::open(folder.join(number.to_string()), &options)?)
+            Arc::new(RocksEngine::open(dir.join(number.to_string()), &options)?)
         } else {
             Arc::new(MemoryEngine::new())
         };
@@ -212,8 +211,8 @@ fn main() -> Result<(), EngineError> {
         bench.run(batch, &Bytes::from(vec![7; value]))?;
     }
     drop(bench);
-    if rocks && let Err(error) = std::fs::remove_dir_all(&folder) {
-        eprintln!("could not remove {}: {error}", folder.display());
+    if rocks && let Err(error) = std::fs::remove_dir_all(&dir) {
+        eprintln!("could not remove {}: {error}", dir.display());
     }
     Ok(())
 }

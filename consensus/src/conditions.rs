@@ -19,22 +19,22 @@ use crate::engine::Space;
 use crate::time::Instant;
 
 /// Interval between samples.
-pub const SAMPLE_EVERY: Duration = Duration::from_millis(250);
+pub const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum number of incidents queued for placement. Older ones remain only in the log.
 pub const MAX_INCIDENTS: usize = 64;
 /// Consecutive samples without progress of some Raft worker that count as a stall (5 s or more).
 const STALLED_SAMPLES: u32 = 20;
 /// Samples with progress of all workers that end a stall.
-const MOVING_SAMPLES: u32 = 4;
+const RECOVERY_SAMPLES: u32 = 4;
 /// Minimum gap between samples that counts as a process pause.
 pub const PAUSE: Duration = Duration::from_secs(10);
 /// Minimum wall clock jump that is reported, in milliseconds. A leap second exceeds it.
 const JUMP_MS: u64 = 500;
 /// Descriptors are low below this many free ones, until twice as many are free.
-const FEW_DESCRIPTORS: u64 = 128;
+const MIN_FREE_DESCRIPTORS: u64 = 128;
 /// A node with a full disk stops blocking writes after this long without a heartbeat, because
 /// nothing is sent to it any more.
-const FORGOTTEN: Duration = Duration::from_secs(5);
+const FULL_DISK_EXPIRY: Duration = Duration::from_secs(5);
 
 /// One sample of the host. Values that the OS does not report are `None` and change nothing.
 #[derive(Debug, Clone, Copy, Default)]
@@ -48,7 +48,7 @@ pub struct MachineSample {
     /// File descriptor usage of the process.
     pub descriptors: Option<Descriptors>,
     /// Time of the last progress of the Raft worker that has been stalled longest.
-    pub moved: Option<Instant>,
+    pub last_progress: Option<Instant>,
 }
 
 /// File descriptors of a process.
@@ -98,8 +98,8 @@ pub struct FaultDetector {
     holds: [bool; ConditionKind::ALL.len()],
     /// Descriptions of unrepaired damage, by the component that found it.
     damage: BTreeMap<&'static str, String>,
-    still: u32,
-    moving: u32,
+    stalled_samples: u32,
+    progress_samples: u32,
     incidents: VecDeque<Incident>,
     number: u64,
     /// Number of wall clock jumps detected.
@@ -124,13 +124,14 @@ impl FaultDetector {
             ..sample
         };
         self.compare_clocks(&before);
-        if sample.moved.is_some() && sample.moved == before.moved {
-            self.still = self.still.saturating_add(1);
+        if sample.last_progress.is_some() && sample.last_progress == before.last_progress {
+            self.stalled_samples = self.stalled_samples.saturating_add(1);
         } else {
-            (self.still, self.moving) = (0, self.moving.saturating_add(1));
+            (self.stalled_samples, self.progress_samples) =
+                (0, self.progress_samples.saturating_add(1));
         }
-        if self.still >= STALLED_SAMPLES {
-            self.moving = 0;
+        if self.stalled_samples >= STALLED_SAMPLES {
+            self.progress_samples = 0;
         }
         ConditionKind::ALL.into_iter().for_each(|kind| self.update(kind));
     }
@@ -146,20 +147,20 @@ impl FaultDetector {
     }
 
     fn update(&mut self, kind: ConditionKind) {
-        let holds = self.judge(kind);
+        let holds = self.evaluate(kind);
         if std::mem::replace(&mut self.holds[kind as usize], holds) != holds {
-            self.tell_change(kind);
+            self.record_change(kind);
         }
     }
 
     /// Records a storage failure that stops the process.
     pub fn failed(&mut self, reason: &str) {
-        self.tell(Level::Critical, "disk-failed", format!("stopped: {reason}"));
+        self.record_incident(Level::Critical, "disk-failed", format!("stopped: {reason}"));
     }
 
     /// Records a storage failure that stopped the previous run before it could be reported.
-    pub fn had_failed(&mut self, reason: &str) {
-        self.tell(
+    pub fn previous_run_failed(&mut self, reason: &str) {
+        self.record_incident(
             Level::Critical,
             "disk-failed",
             format!("restarted after a storage failure: {reason}"),
@@ -204,7 +205,7 @@ impl FaultDetector {
     }
 
     /// Returns true if `bytes` more can be written without using the reserve.
-    pub fn has_room_for(&self, bytes: u64) -> bool {
+    pub fn has_space_for(&self, bytes: u64) -> bool {
         let fits = |space: Space| space.available >= self.reserve().saturating_add(bytes);
         !self.holds(ConditionKind::DiskFull) && self.last.space.is_none_or(fits)
     }
@@ -216,22 +217,22 @@ impl FaultDetector {
     }
 
     /// Returns the free bytes at which the disk-full condition ends.
-    fn enough(&self) -> u64 {
+    fn recovery_threshold(&self) -> u64 {
         self.reserve() + self.reserve() / 4
     }
 
-    fn judge(&self, kind: ConditionKind) -> bool {
+    fn evaluate(&self, kind: ConditionKind) -> bool {
         let held = self.holds(kind);
         match kind {
             ConditionKind::DiskFull => {
-                let wanted = if held { self.enough() } else { self.reserve() };
+                let wanted = if held { self.recovery_threshold() } else { self.reserve() };
                 self.last.space.is_some_and(|space| space.available < wanted)
             }
             ConditionKind::DataDamaged => !self.damage.is_empty(),
-            ConditionKind::DiskStalled if held => self.moving < MOVING_SAMPLES,
-            ConditionKind::DiskStalled => self.still >= STALLED_SAMPLES,
+            ConditionKind::DiskStalled if held => self.progress_samples < RECOVERY_SAMPLES,
+            ConditionKind::DiskStalled => self.stalled_samples >= STALLED_SAMPLES,
             ConditionKind::DescriptorsLow => {
-                let wanted = if held { 2 * FEW_DESCRIPTORS } else { FEW_DESCRIPTORS };
+                let wanted = if held { 2 * MIN_FREE_DESCRIPTORS } else { MIN_FREE_DESCRIPTORS };
                 self.last.descriptors.is_some_and(|it| it.limit.saturating_sub(it.open) < wanted)
             }
         }
@@ -242,7 +243,7 @@ impl FaultDetector {
         let Descriptors { open, limit } = self.last.descriptors.unwrap_or_default();
         match (kind, self.holds(kind)) {
             (ConditionKind::DiskFull, true) => {
-                let needed = self.enough().div_ceil(1 << 20);
+                let needed = self.recovery_threshold().div_ceil(1 << 20);
                 format!("has a full disk ({free} MiB free, needs {needed})")
             }
             (ConditionKind::DiskFull, false) => {
@@ -260,7 +261,7 @@ impl FaultDetector {
         }
     }
 
-    fn tell_change(&mut self, kind: ConditionKind) {
+    fn record_change(&mut self, kind: ConditionKind) {
         let (name, text) = (kind.name(), self.describe(kind));
         let (level, advice) = match kind {
             ConditionKind::DiskFull => (Level::Critical, "free some space or grow the disk"),
@@ -270,8 +271,8 @@ impl FaultDetector {
             ConditionKind::DescriptorsLow => (Level::Warning, "raise its limit on open files"),
         };
         match self.holds(kind) {
-            true => self.tell(level, name, format!("{text}; {advice}")),
-            false => self.tell(Level::Info, &format!("{name}-ended"), text),
+            true => self.record_incident(level, name, format!("{text}; {advice}")),
+            false => self.record_incident(Level::Info, &format!("{name}-ended"), text),
         }
     }
 
@@ -283,7 +284,7 @@ impl FaultDetector {
                 "did not run for {} s: it was suspended, stopped or swapped out",
                 gap.as_secs()
             );
-            self.tell(Level::Warning, "process-paused", text);
+            self.record_incident(Level::Warning, "process-paused", text);
         }
         if let (Some(old), Some(new)) = (before.wall_offset_ms, self.last.wall_offset_ms)
             && old.abs_diff(new) >= JUMP_MS
@@ -293,11 +294,11 @@ impl FaultDetector {
             let seconds = (old.abs_diff(new) + 500) / 1_000;
             let text =
                 format!("saw its wall clock jump {way} by {seconds} s; check its time service");
-            self.tell(Level::Warning, "clock-jumped", text);
+            self.record_incident(Level::Warning, "clock-jumped", text);
         }
     }
 
-    pub(crate) fn tell(&mut self, level: Level, kind: &str, text: String) {
+    pub(crate) fn record_incident(&mut self, level: Level, kind: &str, text: String) {
         match level {
             Level::Info => tracing::info!(kind, "this process {text}"),
             Level::Warning | Level::Critical => tracing::warn!(kind, "this process {text}"),
@@ -317,8 +318,8 @@ pub struct FullDisks(BTreeMap<NodeId, Instant>);
 
 impl FullDisks {
     /// Records whether a node reports its disk as full.
-    pub fn heard(&mut self, node: NodeId, is_full: bool, now: Instant) {
-        self.0.retain(|other, at| *other != node && now.since(*at) < FORGOTTEN);
+    pub fn update(&mut self, node: NodeId, is_full: bool, now: Instant) {
+        self.0.retain(|other, at| *other != node && now.since(*at) < FULL_DISK_EXPIRY);
         self.0.extend(is_full.then_some((node, now)));
     }
 

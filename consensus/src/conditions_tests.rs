@@ -18,7 +18,7 @@ fn disk(capacity: u64, available: u64) -> MachineSample {
 }
 
 fn moved(at: u64) -> MachineSample {
-    MachineSample { moved: Some(Instant(at)), ..MachineSample::default() }
+    MachineSample { last_progress: Some(Instant(at)), ..MachineSample::default() }
 }
 
 fn wall(offset_ms: i64) -> MachineSample {
@@ -28,7 +28,7 @@ fn wall(offset_ms: i64) -> MachineSample {
 #[test]
 fn a_disk_is_full_below_its_reserve_until_clearly_more_is_free() {
     let mut detector = FaultDetector::new(GIB);
-    for (free_mib, told, takes_snapshot, reclaims) in [
+    for (free_mib, expected, takes_snapshot, reclaims) in [
         (2_048, "", true, false),
         (1_024, "", false, false),
         (1_023, "disk-full", false, true),
@@ -37,19 +37,22 @@ fn a_disk_is_full_below_its_reserve_until_clearly_more_is_free() {
         (1_280, "disk-full-ended", true, false),
         (1_200, "", true, false),
     ] {
-        assert_eq!(after(&mut detector, SAMPLE_EVERY, disk(16_000 * GIB, free_mib * MIB)), told);
-        assert_eq!(detector.has_room_for(96 * MIB), takes_snapshot, "{free_mib}");
+        assert_eq!(
+            after(&mut detector, SAMPLE_INTERVAL, disk(16_000 * GIB, free_mib * MIB)),
+            expected
+        );
+        assert_eq!(detector.has_space_for(96 * MIB), takes_snapshot, "{free_mib}");
         assert_eq!(detector.should_reclaim(), reclaims, "{free_mib}");
-        assert_eq!(after(&mut detector, SAMPLE_EVERY, MachineSample::default()), "");
+        assert_eq!(after(&mut detector, SAMPLE_INTERVAL, MachineSample::default()), "");
     }
 }
 
 #[test]
-fn small_disks_and_those_that_tell_nothing_can_be_used() {
+fn small_disks_and_disks_of_unknown_size_are_usable() {
     for (reserve, sample) in [(GIB, disk(GIB, 300 * MIB)), (GIB, disk(0, 0)), (0, disk(GIB, MIB))] {
         let mut detector = FaultDetector::new(reserve);
-        assert_eq!(after(&mut detector, SAMPLE_EVERY, sample), "");
-        assert!(detector.has_room_for(MIB));
+        assert_eq!(after(&mut detector, SAMPLE_INTERVAL, sample), "");
+        assert!(detector.has_space_for(MIB));
     }
 }
 
@@ -57,7 +60,7 @@ fn small_disks_and_those_that_tell_nothing_can_be_used() {
 fn a_stall_does_not_end_with_one_sync_that_gets_through() {
     let mut detector = FaultDetector::default();
     let mut stand = |at, samples| -> String {
-        (0..samples).map(|_| after(&mut detector, SAMPLE_EVERY, moved(at))).collect()
+        (0..samples).map(|_| after(&mut detector, SAMPLE_INTERVAL, moved(at))).collect()
     };
     assert_eq!(stand(1, STALLED_SAMPLES), "");
     assert_eq!(stand(1, 1), "disk-stalled");
@@ -66,11 +69,11 @@ fn a_stall_does_not_end_with_one_sync_that_gets_through() {
 }
 
 #[test]
-fn a_process_that_does_not_run_blames_neither_disk_nor_clock() {
+fn a_pause_is_neither_a_disk_stall_nor_a_clock_jump() {
     let mut detector = FaultDetector::default();
     let sample = MachineSample { wall_offset_ms: Some(7), ..moved(1) };
-    for (seconds, told) in [(9_999, ""), (9, ""), (9, ""), (600, "process-paused"), (1, "")] {
-        assert_eq!(after(&mut detector, Duration::from_secs(seconds), sample), told);
+    for (seconds, expected) in [(9_999, ""), (9, ""), (9, ""), (600, "process-paused"), (1, "")] {
+        assert_eq!(after(&mut detector, Duration::from_secs(seconds), sample), expected);
     }
     assert_eq!((detector.conditions(), detector.pauses), (Vec::new(), 1));
 }
@@ -90,10 +93,10 @@ fn a_clock_may_drift_but_not_jump() {
 fn descriptors_are_low_until_twice_as_many_are_free() {
     let mut detector = FaultDetector::default();
     let steps = [(896, ""), (897, "descriptors-low"), (2_000, ""), (769, "")];
-    for (open, told) in steps.into_iter().chain([(768, "descriptors-low-ended")]) {
+    for (open, expected) in steps.into_iter().chain([(768, "descriptors-low-ended")]) {
         let descriptors = Some(Descriptors { open, limit: 1_024 });
         let sample = MachineSample { descriptors, ..MachineSample::default() };
-        assert_eq!(after(&mut detector, SAMPLE_EVERY, sample), told);
+        assert_eq!(after(&mut detector, SAMPLE_INTERVAL, sample), expected);
     }
 }
 
@@ -110,7 +113,7 @@ fn the_newest_incidents_wait_until_they_are_confirmed() {
 fn a_full_disk_counts_until_its_process_has_room_or_is_silent() {
     let mut full = FullDisks::default();
     let mut hear = |node, is_full, millis| {
-        full.heard(NodeId(node), is_full, Instant::from_millis(millis));
+        full.update(NodeId(node), is_full, Instant::from_millis(millis));
         full.nodes().into_iter().map(|node| node.0).collect::<Vec<_>>()
     };
     assert_eq!(hear(2, true, 0), [2]);

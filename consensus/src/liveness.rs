@@ -30,26 +30,26 @@ use quorate_proto::wire::peer::{Beat, Vouch};
 
 use crate::quiescence::QuiescentGroups;
 use crate::time::Instant;
-use crate::view::Quiesced;
+use crate::view::QuiescentPeriod;
 
 /// Interval between liveness heartbeats.
-pub const BEAT: Duration = Duration::from_millis(100);
+pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
 /// Heartbeats stop if a worker makes no progress for this long. It is blocked on the disk or hung,
 /// so the groups that it leads must not appear alive.
-pub const STALL: Duration = Duration::from_millis(300);
+pub const STALL_TIMEOUT: Duration = Duration::from_millis(300);
 /// How long heartbeats are sent to a node after it announced quiescent groups with a member here.
-const ANSWERED: Duration = Duration::from_secs(2);
+const RESPOND_FOR: Duration = Duration::from_secs(2);
 /// Number of sent heartbeats for which a confirmation is still accepted.
-const KEPT: usize = 128;
+const MAX_UNCONFIRMED: usize = 128;
 
 /// The confirmed quiescence times for the groups that one node leads.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Vouched {
+pub struct QuiescenceProof {
     /// For each node, the time by placement's clock (ms) up to which the leader's quiescent groups
     /// are known to have been quiescent there.
     pub times: Vec<(NodeId, u64)>,
     /// When this was received, by the local clock.
-    pub heard: Instant,
+    pub received: Instant,
 }
 
 /// Builds liveness heartbeats and tracks their confirmations.
@@ -64,11 +64,11 @@ pub struct StoreLiveness {
     /// when the confirmation arrived.
     confirmed: BTreeMap<NodeId, (u64, u64, Instant)>,
     /// Each node's latest heartbeat that we confirm: incarnation, sequence.
-    confirms: BTreeMap<NodeId, (u64, u64)>,
+    to_confirm: BTreeMap<NodeId, (u64, u64)>,
     /// Each node's latest heartbeat with a matching digest: comparison round, contents.
-    heard: BTreeMap<NodeId, (u64, Vouched)>,
+    received: BTreeMap<NodeId, (u64, QuiescenceProof)>,
     /// When each node last announced quiescent groups with a member here.
-    told: BTreeMap<NodeId, Instant>,
+    last_announced: BTreeMap<NodeId, Instant>,
 }
 
 impl StoreLiveness {
@@ -80,15 +80,15 @@ impl StoreLiveness {
             sequence: 0,
             sent: VecDeque::new(),
             confirmed: BTreeMap::new(),
-            confirms: BTreeMap::new(),
-            heard: BTreeMap::new(),
-            told: BTreeMap::new(),
+            to_confirm: BTreeMap::new(),
+            received: BTreeMap::new(),
+            last_announced: BTreeMap::new(),
         }
     }
 
     /// Returns one heartbeat for each node in `to`, and for each node that expects one from here.
     /// `time_ms` is a lower bound on placement's clock, read before this call, or 0 if unknown.
-    pub fn beats(
+    pub fn heartbeats(
         &mut self,
         to: &[NodeId],
         time_ms: u64,
@@ -96,13 +96,13 @@ impl StoreLiveness {
         quiescent: &QuiescentGroups,
     ) -> Vec<(NodeId, Beat)> {
         self.sequence += 1;
-        self.told.retain(|_, at| now.since(*at) < ANSWERED);
-        let to: BTreeSet<NodeId> = to.iter().chain(self.told.keys()).copied().collect();
+        self.last_announced.retain(|_, at| now.since(*at) < RESPOND_FOR);
+        let to: BTreeSet<NodeId> = to.iter().chain(self.last_announced.keys()).copied().collect();
         let round = quiescent.round();
         let led: Vec<u64> = to.iter().map(|node| quiescent.led(*node)).collect();
         // A group that woke up meanwhile may be missing from the digests, so claim no time.
         let time_ms = if quiescent.is_undisturbed(round) { time_ms } else { 0 };
-        if self.sent.len() == KEPT {
+        if self.sent.len() == MAX_UNCONFIRMED {
             self.sent.pop_front();
         }
         self.sent.push_back((self.sequence, time_ms, round));
@@ -114,10 +114,10 @@ impl StoreLiveness {
             time_ms: *time_ms,
         };
         let vouches: Vec<Vouch> = self.confirmed.iter().map(vouch).collect();
-        let beat = |(node, quiescent): (NodeId, u64)| {
+        let heartbeat = |(node, quiescent): (NodeId, u64)| {
             let (echo_incarnation, echo_sequence) =
-                self.confirms.get(&node).copied().unwrap_or_default();
-            let beat = Beat {
+                self.to_confirm.get(&node).copied().unwrap_or_default();
+            let heartbeat = Beat {
                 incarnation: self.incarnation,
                 sequence: self.sequence,
                 sleepers: quiescent,
@@ -126,51 +126,58 @@ impl StoreLiveness {
                 vouches: vouches.clone(),
                 ..Beat::default()
             };
-            (node, beat)
+            (node, heartbeat)
         };
-        to.into_iter().zip(led).map(beat).collect()
+        to.into_iter().zip(led).map(heartbeat).collect()
     }
 
     /// Handles a heartbeat from another node.
-    pub fn heard(&mut self, from: NodeId, beat: &Beat, now: Instant, quiescent: &QuiescentGroups) {
-        if beat.echo_incarnation == self.incarnation
+    pub fn received(
+        &mut self,
+        from: NodeId,
+        heartbeat: &Beat,
+        now: Instant,
+        quiescent: &QuiescentGroups,
+    ) {
+        if heartbeat.echo_incarnation == self.incarnation
             && let Some((_, time_ms, round)) =
-                self.sent.iter().find(|(sequence, _, _)| *sequence == beat.echo_sequence)
+                self.sent.iter().find(|(sequence, _, _)| *sequence == heartbeat.echo_sequence)
             && *time_ms > 0
         {
             self.confirmed.insert(from, (*time_ms, *round, now));
         }
-        match beat.sleepers {
-            0 => self.told.remove(&from),
-            _ => self.told.insert(from, now),
+        match heartbeat.sleepers {
+            0 => self.last_announced.remove(&from),
+            _ => self.last_announced.insert(from, now),
         };
         let round = quiescent.round();
-        let is_equal = quiescent.followed(from) == beat.sleepers;
+        let is_equal = quiescent.followed(from) == heartbeat.sleepers;
         quiescent.compared(from, is_equal, now);
         // A group that woke up meanwhile may be missing from the digest; await the next heartbeat.
         if !is_equal || !quiescent.is_undisturbed(round) {
             return;
         }
-        self.confirms.insert(from, (beat.incarnation, beat.sequence));
-        let times = beat.vouches.iter().map(|vouch| (NodeId(vouch.node), vouch.time_ms));
-        self.heard.insert(from, (round, Vouched { times: times.collect(), heard: now }));
+        self.to_confirm.insert(from, (heartbeat.incarnation, heartbeat.sequence));
+        let times = heartbeat.vouches.iter().map(|vouch| (NodeId(vouch.node), vouch.time_ms));
+        self.received
+            .insert(from, (round, QuiescenceProof { times: times.collect(), received: now }));
     }
 
     /// Returns the confirmed times that apply to a local group with this period of quiescence.
-    pub fn vouched(&self, quiesced: Quiesced) -> Option<Vouched> {
+    pub fn proof(&self, quiesced: QuiescentPeriod) -> Option<QuiescenceProof> {
         if quiesced.leader != self.me {
-            let (round, vouched) = self.heard.get(&quiesced.leader)?;
-            return quiesced.was_seen_by(*round).then(|| vouched.clone());
+            let (round, proof) = self.received.get(&quiesced.leader)?;
+            return quiesced.covers_round(*round).then(|| proof.clone());
         }
-        let seen = self.confirmed.iter().filter(|(_, (_, round, _))| quiesced.was_seen_by(*round));
+        let seen = self.confirmed.iter().filter(|(_, (_, round, _))| quiesced.covers_round(*round));
         let times: Vec<(NodeId, u64)> = seen.map(|(node, (time, _, _))| (*node, *time)).collect();
-        let heard = self.confirmed.get(&self.me).map(|(_, _, heard)| *heard)?;
-        Some(Vouched { times, heard })
+        let received = self.confirmed.get(&self.me).map(|(_, _, received)| *received)?;
+        Some(QuiescenceProof { times, received })
     }
 }
 
 /// Returns the time up to which a quorum of `voters` is known to have been quiescent, or 0.
-pub fn agreed(times: &[(NodeId, u64)], voters: &[NodeId]) -> u64 {
+pub fn quorum_time(times: &[(NodeId, u64)], voters: &[NodeId]) -> u64 {
     let of = |voter: &NodeId| times.iter().find(|(node, _)| node == voter).map_or(0, |(_, t)| *t);
     let mut known: Vec<u64> = voters.iter().map(of).collect();
     known.sort_unstable_by(|a, b| b.cmp(a));

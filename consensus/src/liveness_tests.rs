@@ -2,10 +2,10 @@
 
 use quorate_proto::{NodeId, RegionId};
 
-use super::{StoreLiveness, agreed};
+use super::{StoreLiveness, quorum_time};
 use crate::quiescence::{QuiescentGroups, QuiescentMark};
 use crate::time::Instant;
-use crate::view::Quiesced;
+use crate::view::QuiescentPeriod;
 
 /// Three processes, and one group that the first leads.
 struct World {
@@ -13,7 +13,7 @@ struct World {
     quiescent: Vec<QuiescentGroups>,
     marks: Vec<QuiescentMark>,
     /// The quiescence period in each node's view of the group.
-    quiesced: Vec<Quiesced>,
+    quiesced: Vec<QuiescentPeriod>,
 }
 
 const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
@@ -27,14 +27,14 @@ impl World {
             liveness: NODES.iter().map(|node| StoreLiveness::new(*node, node.0 * 100)).collect(),
             quiescent: NODES.iter().map(|_| QuiescentGroups::default()).collect(),
             marks,
-            quiesced: vec![Quiesced::default(); 3],
+            quiesced: vec![QuiescentPeriod::default(); 3],
         }
     }
 
     fn sleep(&mut self, on: &[usize]) {
         for node in on {
             let since = self.quiescent[*node].enter(&self.marks[*node]);
-            self.quiesced[*node] = Quiesced { leader: NODES[0], since, until: u64::MAX };
+            self.quiesced[*node] = QuiescentPeriod { leader: NODES[0], since, until: u64::MAX };
         }
     }
 
@@ -47,11 +47,11 @@ impl World {
         for (from, me) in NODES.into_iter().enumerate() {
             let to: Vec<NodeId> = NODES.into_iter().filter(|node| *node != me).collect();
             let now = Instant::from_millis(time_ms);
-            let beats = self.liveness[from].beats(&to, time_ms, now, &self.quiescent[from]);
+            let beats = self.liveness[from].heartbeats(&to, time_ms, now, &self.quiescent[from]);
             for (node, beat) in beats {
                 let to = node.0 as usize - 1;
                 if !cut.contains(&(from, to)) && !cut.contains(&(to, from)) {
-                    self.liveness[to].heard(me, &beat, now, &self.quiescent[to]);
+                    self.liveness[to].received(me, &beat, now, &self.quiescent[to]);
                 }
             }
         }
@@ -59,8 +59,8 @@ impl World {
 
     /// Returns the group's closed timestamp on that node.
     fn fresh(&self, on: usize) -> u64 {
-        let vouched = self.liveness[on].vouched(self.quiesced[on]);
-        vouched.map_or(0, |vouched| agreed(&vouched.times, &NODES))
+        let vouched = self.liveness[on].proof(self.quiesced[on]);
+        vouched.map_or(0, |vouched| quorum_time(&vouched.times, &NODES))
     }
 }
 
@@ -99,16 +99,16 @@ fn a_leader_alone_vouches_for_nothing() {
     for time in [2_000, 2_100] {
         let beats = {
             let now = Instant::from_millis(time);
-            world.liveness[0].beats(&[NODES[2]], time, now, &world.quiescent[0])
+            world.liveness[0].heartbeats(&[NODES[2]], time, now, &world.quiescent[0])
         };
         let now = Instant::from_millis(time);
-        world.liveness[2].heard(NODES[0], &beats[0].1, now, &world.quiescent[2]);
+        world.liveness[2].received(NODES[0], &beats[0].1, now, &world.quiescent[2]);
     }
     assert_eq!([world.fresh(0), world.fresh(2)], [1_200, 1_200]);
 }
 
 #[test]
-fn who_voted_for_another_leader_confirms_nothing() {
+fn a_node_that_voted_for_another_leader_confirms_nothing() {
     let mut world = World::new();
     world.sleep(&[0, 1, 2]);
     world.round(1_000, &[]);
@@ -131,7 +131,7 @@ fn who_voted_for_another_leader_confirms_nothing() {
 }
 
 #[test]
-fn what_woke_up_at_its_leader_is_not_vouched_for() {
+fn a_group_awake_on_its_leader_is_not_covered() {
     let mut world = World::new();
     world.sleep(&[0, 1, 2]);
     world.round(1_000, &[]);
@@ -146,7 +146,7 @@ fn what_woke_up_at_its_leader_is_not_vouched_for() {
 }
 
 #[test]
-fn what_was_said_before_it_slept_does_not_count() {
+fn heartbeats_from_before_quiescence_do_not_count() {
     let mut world = World::new();
     for time in [1_000, 1_100, 1_200] {
         world.round(time, &[]);
@@ -160,7 +160,7 @@ fn what_was_said_before_it_slept_does_not_count() {
 }
 
 #[test]
-fn an_echo_of_an_earlier_life_is_no_confirmation() {
+fn an_echo_of_an_earlier_incarnation_is_no_confirmation() {
     let mut world = World::new();
     world.sleep(&[0, 1, 2]);
     world.round(1_000, &[]);
@@ -170,7 +170,7 @@ fn an_echo_of_an_earlier_life_is_no_confirmation() {
     // The leader's node restarts, and the group is no longer quiescent there.
     world.liveness[0] = StoreLiveness::new(NODES[0], 999);
     world.quiescent[0] = QuiescentGroups::default();
-    world.quiesced[0] = Quiesced::default();
+    world.quiesced[0] = QuiescentPeriod::default();
     for time in [2_000, 2_100] {
         world.round(time, &[]);
     }
@@ -181,25 +181,25 @@ fn an_echo_of_an_earlier_life_is_no_confirmation() {
 fn a_majority_of_the_voters_counts() {
     let times = [(NodeId(1), 50), (NodeId(2), 40), (NodeId(3), 30), (NodeId(9), 90)];
     let voters = |numbers: &[u64]| numbers.iter().map(|n| NodeId(*n)).collect::<Vec<_>>();
-    assert_eq!(agreed(&times, &voters(&[1])), 50);
-    assert_eq!(agreed(&times, &voters(&[1, 2, 3])), 40);
-    assert_eq!(agreed(&times, &voters(&[1, 2, 3, 4, 5])), 30);
-    assert_eq!(agreed(&times, &voters(&[1, 4, 5])), 0, "two are not known");
-    assert_eq!(agreed(&times, &[]), 0);
+    assert_eq!(quorum_time(&times, &voters(&[1])), 50);
+    assert_eq!(quorum_time(&times, &voters(&[1, 2, 3])), 40);
+    assert_eq!(quorum_time(&times, &voters(&[1, 2, 3, 4, 5])), 30);
+    assert_eq!(quorum_time(&times, &voters(&[1, 4, 5])), 0, "two are not known");
+    assert_eq!(quorum_time(&times, &[]), 0);
 }
 
 #[test]
-fn whoever_tells_of_quiescent_groups_is_answered_by_one_that_has_none() {
+fn a_node_without_groups_responds_to_announced_quiescent_groups() {
     let mut world = World::new();
     world.sleep(&[0]);
     let at = Instant::from_millis;
-    let told = world.liveness[0].beats(&[NODES[1]], 5, at(1), &world.quiescent[0]);
-    world.liveness[1].heard(NODES[0], &told[0].1, at(1), &world.quiescent[1]);
-    let mut answered = |now| -> Vec<NodeId> {
-        let beats = world.liveness[1].beats(&[], 0, at(now), &world.quiescent[1]);
+    let sent = world.liveness[0].heartbeats(&[NODES[1]], 5, at(1), &world.quiescent[0]);
+    world.liveness[1].received(NODES[0], &sent[0].1, at(1), &world.quiescent[1]);
+    let mut recipients = |now| -> Vec<NodeId> {
+        let beats = world.liveness[1].heartbeats(&[], 0, at(now), &world.quiescent[1]);
         assert!(beats.iter().all(|(_, beat)| beat.sleepers == 0), "no response is requested");
         beats.into_iter().map(|(node, _)| node).collect()
     };
-    assert_eq!(answered(1_000), [NODES[0]]);
-    assert_eq!(answered(3_000), [], "the announcement has expired");
+    assert_eq!(recipients(1_000), [NODES[0]]);
+    assert_eq!(recipients(3_000), [], "the announcement has expired");
 }

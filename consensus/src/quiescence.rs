@@ -25,18 +25,18 @@ use quorate_proto::{NodeId, RegionId};
 use crate::time::Instant;
 
 /// A mismatch that lasts this long is not caused by groups that are just quiescing or waking.
-const AT_ODDS_AFTER: Duration = Duration::from_secs(5);
+const MISMATCH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The digests of a process's quiescent groups, for each other node. Shared by all its workers.
 #[derive(Debug, Default)]
 pub struct QuiescentGroups {
     /// Numbers the comparison rounds, so that a group can tell which rounds included it.
     rounds: AtomicU64,
-    nodes: RwLock<BTreeMap<NodeId, Arc<QuiescentSums>>>,
+    nodes: RwLock<BTreeMap<NodeId, Arc<QuiescentDigests>>>,
 }
 
 #[derive(Debug, Default)]
-struct QuiescentSums {
+struct QuiescentDigests {
     led: AtomicU64,
     followed: AtomicU64,
     /// Since when the node's heartbeats have differed from the local digest; 0 if they match.
@@ -111,33 +111,33 @@ impl QuiescentGroups {
     }
 
     /// Returns the nodes whose heartbeats have mismatched for too long.
-    pub(crate) fn at_odds(&self, now: Instant) -> Vec<NodeId> {
-        let is_at_odds = |sums: &QuiescentSums| {
-            let since = sums.unequal_since.load(Ordering::Relaxed);
-            since != 0 && now.since(Instant(since)) >= AT_ODDS_AFTER
+    pub(crate) fn mismatched_nodes(&self, now: Instant) -> Vec<NodeId> {
+        let is_mismatched = |digests: &QuiescentDigests| {
+            let since = digests.unequal_since.load(Ordering::Relaxed);
+            since != 0 && now.since(Instant(since)) >= MISMATCH_TIMEOUT
         };
         let nodes = self.nodes.read();
-        nodes.iter().filter(|(_, sums)| is_at_odds(sums)).map(|(node, _)| *node).collect()
+        nodes.iter().filter(|(_, digests)| is_mismatched(digests)).map(|(node, _)| *node).collect()
     }
 
     /// Returns the digest of the quiescent groups that are led here and have a member on `node`.
     pub fn led(&self, node: NodeId) -> u64 {
-        self.read(node, |sums| &sums.led)
+        self.read(node, |digests| &digests.led)
     }
 
     /// Returns the digest of the local quiescent groups that `node` leads.
     pub fn followed(&self, node: NodeId) -> u64 {
-        self.read(node, |sums| &sums.followed)
+        self.read(node, |digests| &digests.followed)
     }
 
-    fn read(&self, node: NodeId, which: impl Fn(&QuiescentSums) -> &AtomicU64) -> u64 {
+    fn read(&self, node: NodeId, which: impl Fn(&QuiescentDigests) -> &AtomicU64) -> u64 {
         let nodes = self.nodes.read();
-        nodes.get(&node).map_or(0, |sums| which(sums).load(Ordering::SeqCst))
+        nodes.get(&node).map_or(0, |digests| which(digests).load(Ordering::SeqCst))
     }
 
-    fn of(&self, node: NodeId) -> Arc<QuiescentSums> {
-        if let Some(sums) = self.nodes.read().get(&node) {
-            return Arc::clone(sums);
+    fn of(&self, node: NodeId) -> Arc<QuiescentDigests> {
+        if let Some(digests) = self.nodes.read().get(&node) {
+            return Arc::clone(digests);
         }
         Arc::clone(self.nodes.write().entry(node).or_default())
     }
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_lasts_is_at_odds() {
+    fn only_a_lasting_mismatch_is_reported() {
         let (quiescent, node) = (QuiescentGroups::default(), NodeId(2));
         let at = |seconds: u64| Instant::from_millis(seconds * 1_000);
         for second in 1..4 {
@@ -196,14 +196,14 @@ mod tests {
         quiescent.compared(node, true, at(4));
         quiescent.compared(node, false, at(5));
         quiescent.compared(node, false, at(9));
-        assert!(quiescent.at_odds(at(9)).is_empty());
-        assert_eq!(quiescent.at_odds(at(10)), [node]);
+        assert!(quiescent.mismatched_nodes(at(9)).is_empty());
+        assert_eq!(quiescent.mismatched_nodes(at(10)), [node]);
         quiescent.compared(node, true, at(11));
-        assert!(quiescent.at_odds(at(60)).is_empty());
+        assert!(quiescent.mismatched_nodes(at(60)).is_empty());
     }
 
     #[test]
-    fn a_comparison_counts_for_those_that_slept_before() {
+    fn a_round_covers_groups_that_were_quiescent_before_it() {
         let quiescent = QuiescentGroups::default();
         let mark = QuiescentMark::led(RegionId(1), 6, 10, vec![NodeId(2)]);
         let before = quiescent.round();

@@ -30,18 +30,18 @@ pub struct GroupView {
     quarantined: AtomicBool,
     lost_entries: AtomicBool,
     /// Locked when the closed timestamp advances (about ten times a second) and for stale reads.
-    age: Mutex<(ClosedTimestamp, Quiesced)>,
+    staleness: Mutex<(ClosedTimestamp, QuiescentPeriod)>,
     /// Since when the leader has been unresponsive; 0 if it is responsive.
-    silent_since: AtomicU64,
+    unresponsive_since: AtomicU64,
     /// Read only when a request is being rejected anyway.
     lost_quorum: Mutex<Option<Arc<LostQuorum>>>,
     /// Locked about once per tick by the worker, and occasionally by readers.
-    replication: Mutex<Option<Box<Replication>>>,
+    replication: Mutex<Option<Box<ReplicationStatus>>>,
 }
 
 /// The replication progress of a group's other members, as known to its leader.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Replication {
+pub struct ReplicationStatus {
     /// The leader's last log index.
     pub last: LogIndex,
     /// The leader's commit index.
@@ -63,7 +63,7 @@ pub struct PeerProgress {
     /// True while the member is being sent a snapshot, or needs a rebuild.
     pub snapshot: bool,
     /// Since when the member or its node has been unresponsive, to within about a second.
-    pub silent_since: Option<Instant>,
+    pub unresponsive_since: Option<Instant>,
 }
 
 /// Returns the number of committed entries that a member has not applied; 0 if it is not known.
@@ -71,7 +71,7 @@ pub fn unapplied(committed: LogIndex, applied: Option<LogIndex>) -> u64 {
     applied.map_or(0, |applied| committed.0.saturating_sub(applied.0))
 }
 
-impl Replication {
+impl ReplicationStatus {
     /// Returns the number of committed entries that `peer` has not applied; 0 if it is not known.
     pub fn unapplied(&self, peer: &PeerProgress) -> u64 {
         unapplied(self.committed, peer.applied)
@@ -85,7 +85,7 @@ pub struct LostQuorum {
     /// Number of voters on the side of the configuration that lacks a majority.
     pub voters: usize,
     /// The nodes of the unreachable voters.
-    pub silent: Vec<NodeId>,
+    pub unreachable: Vec<NodeId>,
 }
 
 /// The time up to which a replica has applied every acknowledged write.
@@ -94,13 +94,13 @@ pub struct ClosedTimestamp {
     /// The time by placement's clock, in milliseconds since the Unix epoch; 0 if unknown.
     pub time_ms: u64,
     /// When it was received, by the local clock. The timestamp is at least that old.
-    pub heard: Instant,
+    pub received_at: Instant,
 }
 
 /// A peer's latest period of quiescence, in comparison rounds of the process's
 /// [`QuiescentGroups`](crate::quiescence::QuiescentGroups).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Quiesced {
+pub struct QuiescentPeriod {
     /// The leader's node during the period.
     pub leader: NodeId,
     /// The first round that included the peer.
@@ -110,9 +110,9 @@ pub struct Quiesced {
     pub until: u64,
 }
 
-impl Quiesced {
+impl QuiescentPeriod {
     /// Returns true if the peer was quiescent in that comparison round.
-    pub fn was_seen_by(&self, round: u64) -> bool {
+    pub fn covers_round(&self, round: u64) -> bool {
         (self.since..self.until).contains(&round)
     }
 }
@@ -144,8 +144,8 @@ impl GroupView {
             kept_awake: AtomicBool::new(false),
             quarantined: AtomicBool::new(false),
             lost_entries: AtomicBool::new(false),
-            age: Mutex::default(),
-            silent_since: AtomicU64::new(0),
+            staleness: Mutex::default(),
+            unresponsive_since: AtomicU64::new(0),
             lost_quorum: Mutex::new(None),
             replication: Mutex::new(None),
         })
@@ -220,16 +220,16 @@ impl GroupView {
     }
     /// Returns the closed timestamp derived from the leader's appends and heartbeats.
     pub fn closed_timestamp(&self) -> ClosedTimestamp {
-        self.age.lock().0
+        self.staleness.lock().0
     }
     /// Returns the closed timestamp and the latest period of quiescence.
-    pub fn age(&self) -> (ClosedTimestamp, Quiesced) {
-        *self.age.lock()
+    pub fn staleness(&self) -> (ClosedTimestamp, QuiescentPeriod) {
+        *self.staleness.lock()
     }
     /// Returns since when the leader has been unresponsive, on an awake follower. Returns `None`
     /// for the first two seconds.
-    pub fn silent_since(&self) -> Option<Instant> {
-        match self.silent_since.load(Ordering::Relaxed) {
+    pub fn unresponsive_since(&self) -> Option<Instant> {
+        match self.unresponsive_since.load(Ordering::Relaxed) {
             0 => None,
             since => Some(Instant(since)),
         }
@@ -243,7 +243,7 @@ impl GroupView {
     /// Returns the other members' progress as of the last tick. Returns `None` unless this peer is
     /// the leader and the group has a learner, a joint configuration, or a lagging or unresponsive
     /// member.
-    pub fn replication(&self) -> Option<Replication> {
+    pub fn replication(&self) -> Option<ReplicationStatus> {
         self.replication.lock().as_deref().cloned()
     }
     /// Returns the lease if it is valid at `now` and all known committed entries are applied here.
@@ -304,27 +304,27 @@ impl GroupView {
         self.lowest_match.store(index.0, Ordering::Release);
     }
     /// Owner only: sets since when the leader has been unresponsive.
-    pub fn set_silent_since(&self, since: Option<Instant>) {
-        self.silent_since.store(since.map_or(0, |since| since.0.max(1)), Ordering::Relaxed);
+    pub fn set_unresponsive_since(&self, since: Option<Instant>) {
+        self.unresponsive_since.store(since.map_or(0, |since| since.0.max(1)), Ordering::Relaxed);
     }
     /// Owner only: sets whether the quorum is lost.
     pub fn set_lost_quorum(&self, lost: Option<LostQuorum>) {
         *self.lost_quorum.lock() = lost.map(Arc::new);
     }
     /// Owner only: sets the other members' progress.
-    pub fn set_replication(&self, replication: Option<Replication>) {
+    pub fn set_replication(&self, replication: Option<ReplicationStatus>) {
         *self.replication.lock() = replication.map(Box::new);
     }
     /// Owner only: records that the peer became quiescent or woke up.
-    pub fn set_quiesced(&self, quiesced: Quiesced) {
+    pub fn set_quiesced(&self, quiesced: QuiescentPeriod) {
         self.quiescent.store(u64::from(quiesced.until == u64::MAX), Ordering::Relaxed);
-        self.age.lock().1 = quiesced;
+        self.staleness.lock().1 = quiesced;
     }
-    /// Owner only: advances the closed timestamp to `time_ms`, which was received at `heard`.
-    pub fn set_closed_timestamp(&self, time_ms: u64, heard: Instant) {
-        let mut age = self.age.lock();
-        if time_ms > age.0.time_ms {
-            age.0 = ClosedTimestamp { time_ms, heard };
+    /// Owner only: advances the closed timestamp to `time_ms`, which was received at `received_at`.
+    pub fn set_closed_timestamp(&self, time_ms: u64, received_at: Instant) {
+        let mut staleness = self.staleness.lock();
+        if time_ms > staleness.0.time_ms {
+            staleness.0 = ClosedTimestamp { time_ms, received_at };
         }
     }
 }

@@ -14,24 +14,24 @@ use std::time::{Duration, Instant as Clock};
 use quorate_consensus::time::Instant;
 use quorate_placement::core::limit::{LimitRates, StoreLimits};
 use quorate_placement::core::load::Loads;
-use quorate_placement::core::operators::{Draft, Goal};
+use quorate_placement::core::operators::{OperatorCandidate, OperatorGoal};
 use quorate_placement::core::policy::Policy;
 use quorate_placement::core::report::{ReceivedReport, StoreStats};
 use quorate_placement::core::rule::RuleSet;
 use quorate_placement::core::schedule::Schedulers;
-use quorate_placement::core::state::{StoreInfo, StoreLife};
+use quorate_placement::core::state::{PersistedStoreState, StoreInfo};
 use quorate_placement::core::stores::StoreContacts;
 use quorate_placement::core::tree::{RegionStats, RegionStatus, RegionTree};
 use quorate_placement::core::view::{ClusterView, Sources};
 use quorate_proto::{Epoch, KeyRange, Peer, PeerId, Region, RegionId, Role, StoreId, Term};
 
 /// The system allocator, wrapped to count the bytes in use.
-struct Counting;
+struct CountingAllocator;
 
 static IN_USE: AtomicUsize = AtomicUsize::new(0);
 
 // SAFETY: everything is handed to the system's allocator unchanged.
-unsafe impl GlobalAlloc for Counting {
+unsafe impl GlobalAlloc for CountingAllocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         IN_USE.fetch_add(layout.size(), Ordering::Relaxed);
         // SAFETY: as promised by the caller.
@@ -45,7 +45,7 @@ unsafe impl GlobalAlloc for Counting {
 }
 
 #[global_allocator]
-static ALLOCATOR: Counting = Counting;
+static ALLOCATOR: CountingAllocator = CountingAllocator;
 
 fn in_use() -> usize {
     IN_USE.load(Ordering::Relaxed)
@@ -67,7 +67,7 @@ fn main() {
 
     let before = in_use();
     for number in 0..regions {
-        tree.offer(region(number, regions, stores - 1)).unwrap();
+        tree.insert(region(number, regions, stores - 1)).unwrap();
     }
     let tree_bytes = in_use() - before;
     let before = in_use();
@@ -75,7 +75,7 @@ fn main() {
         let at = now + Duration::from_secs(10 * round);
         for id in 1..=stores {
             let report = report(StoreId(id), &tree);
-            alive.heard(&report, at);
+            alive.last_seen(&report, at);
             loads.report(&report, at);
         }
     }
@@ -90,27 +90,27 @@ fn main() {
         limits: &limits,
         policy: &policy,
     };
-    let see = |under_way: &BTreeMap<RegionId, Goal>| {
-        let busy: BTreeSet<RegionId> = under_way.keys().copied().collect();
-        ClusterView::of(sources, under_way.iter().map(|(id, goal)| (*id, goal)), busy, now)
+    let build_view = |running: &BTreeMap<RegionId, OperatorGoal>| {
+        let busy: BTreeSet<RegionId> = running.keys().copied().collect();
+        ClusterView::of(sources, running.iter().map(|(id, goal)| (*id, goal)), busy, now)
     };
     let before = in_use();
-    let view = see(&BTreeMap::new());
+    let view = build_view(&BTreeMap::new());
     println!("a view {} KiB", (in_use() - before) / 1_024);
     drop(view);
 
-    let (mut seeing, mut planning, mut drafted) = (Vec::new(), Vec::new(), 0);
+    let (mut view_times, mut plan_times, mut drafted) = (Vec::new(), Vec::new(), 0);
     for _ in 0..200 {
         let mut schedulers = Schedulers::default();
         let start = Clock::now();
-        let view = see(&BTreeMap::new());
-        seeing.push(start.elapsed());
+        let view = build_view(&BTreeMap::new());
+        view_times.push(start.elapsed());
         let start = Clock::now();
         drafted = schedulers.plan(&view, 256, now).len();
-        planning.push(start.elapsed());
+        plan_times.push(start.elapsed());
     }
-    print("to build a view", seeing);
-    print(&format!("to plan {drafted} moves"), planning);
+    print("to build a view", view_times);
+    print(&format!("to plan {drafted} moves"), plan_times);
 
     // The worst case: the stores are unbalanced, but the rules forbid every move. The new store is
     // eligible for a key range that has no regions, so it counts but can receive nothing.
@@ -120,16 +120,18 @@ fn main() {
     let (mut stuck, mut again) = (Vec::new(), Vec::new());
     for _ in 0..50 {
         let mut schedulers = Schedulers::default();
-        let mut view = see(&BTreeMap::new());
+        let mut view = build_view(&BTreeMap::new());
         view.policy = Arc::clone(&policy);
         let start = Clock::now();
-        let drafts = schedulers.plan(&view, 256, now);
+        let candidates = schedulers.plan(&view, 256, now);
         stuck.push(start.elapsed());
         let start = Clock::now();
         schedulers.plan(&view, 256, now + Duration::from_millis(250));
         again.push(start.elapsed());
-        let uses_new = |draft: &Draft| draft.goal.moves_replica().1 == Some(StoreId(stores));
-        assert!(!drafts.iter().any(uses_new));
+        let uses_new = |candidate: &OperatorCandidate| {
+            candidate.goal.moves_replica().1 == Some(StoreId(stores))
+        };
+        assert!(!candidates.iter().any(uses_new));
     }
     print("to find that nothing may move", stuck);
     print("to plan again from the cached result", again);
@@ -138,8 +140,8 @@ fn main() {
 fn print(what: &str, mut times: Vec<Duration>) {
     times.sort_unstable();
     let millis = |time: Duration| time.as_secs_f64() * 1_000.0;
-    let (median, most) = (times[times.len() / 2], times[times.len() - 1]);
-    println!("{what}: median {:.2} ms, maximum {:.2} ms", millis(median), millis(most));
+    let (median, max) = (times[times.len() / 2], times[times.len() - 1]);
+    println!("{what}: median {:.2} ms, maximum {:.2} ms", millis(median), millis(max));
 }
 
 fn store(id: u64) -> StoreInfo {
@@ -151,7 +153,7 @@ fn store(id: u64) -> StoreInfo {
         version: String::new(),
         incarnation: 1,
         data_id: id,
-        life: StoreLife::Active,
+        persisted_state: PersistedStoreState::Active,
     }
 }
 
@@ -187,7 +189,7 @@ fn region(number: u64, of: u64, stores: u64) -> RegionStatus {
             read_keys: number % 7 * 100,
             ..RegionStats::default()
         },
-        led: true,
+        leader_reported: true,
     }
 }
 
@@ -200,11 +202,11 @@ fn report(store: StoreId, tree: &RegionTree) -> ReceivedReport {
         regions: led.map(|info| info.as_ref().clone()).collect(),
         full: true,
         sequence: 1,
-        answered: None,
+        acked: None,
         refusals: Vec::new(),
-        unled: Vec::new(),
+        leaderless: Vec::new(),
         hosted: Vec::new(),
         traffic: Vec::new(),
-        unheard: Vec::new(),
+        unreachable: Vec::new(),
     }
 }

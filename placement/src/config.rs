@@ -240,7 +240,7 @@ impl PlacementConfig {
 
     /// Returns the configured name, or `placement-ID` if there is none.
     pub fn effective_name(&self) -> String {
-        if self.name.is_empty() { name_of(NodeId(self.id)) } else { self.name.clone() }
+        if self.name.is_empty() { default_name(NodeId(self.id)) } else { self.name.clone() }
     }
 
     /// Parses `members` and returns the group sorted by id. The result is empty if `members` is.
@@ -261,7 +261,7 @@ impl PlacementConfig {
             listen::dialable(&address)
                 .map_err(|reason| bad_address("members", &address, reason))?;
             let own = id.0 == self.id;
-            let name = if own { self.effective_name() } else { name_of(id) };
+            let name = if own { self.effective_name() } else { default_name(id) };
             group.push(PlacementMember { id, name, address, role: Role::Voter });
         }
         if group.is_empty() {
@@ -309,6 +309,6 @@ fn bad_address(key: &str, address: &str, reason: &str) -> String {
     format!("{key}: {address:?} cannot be used: {reason}")
 }
 
-fn name_of(id: NodeId) -> String {
+fn default_name(id: NodeId) -> String {
     format!("placement-{}", id.0)
 }

@@ -20,5 +20,5 @@ mod shell;
 
 pub use config::PlacementConfig;
 pub use error::PlacementError;
-pub use shell::recovery::MemberFolder;
+pub use shell::recovery::MemberDataDir;
 pub use shell::{ExtraPages, run, run_with};

@@ -90,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_cannot_be_seen_is_written_out_and_everything_is_read_back() {
+    fn unprintable_bytes_are_escaped_and_round_trip() {
         for (key, shown) in [
             (&b"plain key"[..], "plain key"),
             (b"a\tb\nc\x7f\0", r"a\x09b\x0ac\x7f\x00"),

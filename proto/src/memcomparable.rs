@@ -79,29 +79,29 @@ pub fn decode(encoded: &[u8]) -> Result<Vec<u8>, NotMemcomparable> {
 
 /// Rounds a region boundary up to the smallest valid encoding at or above it. An empty boundary,
 /// which stands for either end of the key space, stays empty.
-pub fn up(border: &[u8]) -> Vec<u8> {
-    if border.is_empty() {
+pub fn up(boundary: &[u8]) -> Vec<u8> {
+    if boundary.is_empty() {
         return Vec::new();
     }
     // Leading groups with a continuation marker are already a valid prefix.
-    let (groups, _) = border.as_chunks::<ENCODED>();
+    let (groups, _) = boundary.as_chunks::<ENCODED>();
     let kept = groups.iter().take_while(|group| group[GROUP] == MORE).count() * ENCODED;
     let mut out = Vec::with_capacity(kept + 2 * ENCODED);
-    out.extend_from_slice(&border[..kept]);
-    let rest = &border[kept..];
+    out.extend_from_slice(&boundary[..kept]);
+    let rest = &boundary[kept..];
     let mut group = [0; GROUP];
     let data = rest.len().min(GROUP);
     group[..data].copy_from_slice(&rest[..data]);
     out.extend_from_slice(&group);
     // The smallest marker that is not below the boundary: its own marker, plus one if bytes follow
     // it.
-    let least = match rest.get(GROUP) {
+    let min_marker = match rest.get(GROUP) {
         Some(marker) => marker + u8::from(rest.len() > ENCODED),
         None => 0,
     };
     // The smallest valid marker for this group treats all trailing zeros as padding.
     let zeros = group.iter().rev().take_while(|byte| **byte == 0).count() as u8;
-    let marker = least.max(MORE - zeros);
+    let marker = min_marker.max(MORE - zeros);
     out.push(marker);
     if marker == MORE {
         put_last(&mut out, &[]);

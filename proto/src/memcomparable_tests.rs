@@ -15,7 +15,7 @@ fn key() -> impl Strategy<Value = Vec<u8>> {
 }
 
 /// Generates region boundaries: raw keys, encodings, and truncated, extended or altered encodings.
-fn border() -> impl Strategy<Value = Vec<u8>> {
+fn boundary() -> impl Strategy<Value = Vec<u8>> {
     let mangled =
         (key(), any::<prop::sample::Index>(), byte(), key()).prop_map(|(key, at, byte, behind)| {
             let mut border = encode(&key);
@@ -32,10 +32,10 @@ fn border() -> impl Strategy<Value = Vec<u8>> {
     prop_oneof![key(), key().prop_map(|key| encode(&key)), mangled, cut]
 }
 
-/// Returns keys whose encodings may be adjacent to `border`: its data bytes, truncated or with an
+/// Returns keys whose encodings may be adjacent to `boundary`: its data bytes, truncated or with an
 /// altered end.
-fn near(border: &[u8]) -> Vec<Vec<u8>> {
-    let data: Vec<u8> = border
+fn near(boundary: &[u8]) -> Vec<Vec<u8>> {
+    let data: Vec<u8> = boundary
         .chunks(ENCODED)
         .flat_map(|group| &group[..group.len().min(GROUP)])
         .copied()
@@ -57,7 +57,7 @@ fn near(border: &[u8]) -> Vec<Vec<u8>> {
 }
 
 #[test]
-fn forms_are_those_of_tikv() {
+fn encoding_matches_tikv() {
     let forms: [(&[u8], &[u8]); 5] = [
         (b"", b"\0\0\0\0\0\0\0\0\xf7"),
         (b"abc", b"abc\0\0\0\0\0\xfa"),
@@ -65,14 +65,14 @@ fn forms_are_those_of_tikv() {
         (b"abcdefghi", b"abcdefgh\xffi\0\0\0\0\0\0\0\xf8"),
         (b"\xff", crate::limits::SENTINEL_START),
     ];
-    for (key, form) in forms {
-        assert_eq!(encode(key), form);
-        assert_eq!(decode(form).unwrap(), key);
+    for (key, encoded) in forms {
+        assert_eq!(encode(key), encoded);
+        assert_eq!(decode(encoded).unwrap(), key);
     }
 }
 
 #[test]
-fn what_is_no_form_is_refused() {
+fn invalid_encodings_are_rejected() {
     let bad: [&[u8]; 7] = [
         b"",
         b"abc",
@@ -88,7 +88,7 @@ fn what_is_no_form_is_refused() {
 }
 
 #[test]
-fn a_region_between_two_forms_has_no_transactional_key() {
+fn region_between_adjacent_encodings_has_no_transactional_key() {
     let rounded = |start: &'static [u8], end: &'static [u8]| round(&KeyRange::new(start, end));
     assert_eq!(rounded(b"", b""), Some(KeyRange::default()));
     assert_eq!(rounded(b"", b"\0"), None, "only the empty raw key lies there");
@@ -100,7 +100,7 @@ fn a_region_between_two_forms_has_no_transactional_key() {
 
 proptest! {
     #[test]
-    fn forms_sort_as_keys_do_and_come_back(left in key(), right in key()) {
+    fn encoding_preserves_order_and_round_trips(left in key(), right in key()) {
         let (one, other) = (encode(&left), encode(&right));
         prop_assert_eq!(one.len(), encoded_len(left.len()));
         prop_assert_eq!(one.cmp(&other), left.cmp(&right));
@@ -109,33 +109,33 @@ proptest! {
     }
 
     #[test]
-    fn only_forms_are_decoded(bytes in border()) {
+    fn only_valid_encodings_are_decoded(bytes in boundary()) {
         if let Ok(key) = decode(&bytes) {
             prop_assert_eq!(encode(&key), bytes);
         }
     }
 
     #[test]
-    fn up_is_the_smallest_form_at_or_above(border in border(), any in prop::collection::vec(key(), 8)) {
+    fn up_is_the_smallest_encoding_at_or_above(border in boundary(), any in prop::collection::vec(key(), 8)) {
         let rounded = up(&border);
         prop_assert!(rounded >= border);
         prop_assert!(border.is_empty() == rounded.is_empty());
         prop_assert!(border.is_empty() || decode(&rounded).is_ok(), "{rounded:?} is not a valid encoding");
         for key in near(&border).iter().chain(&any) {
-            let form = encode(key);
-            prop_assert_eq!(form >= border, form >= rounded, "{:?} lies in between", key);
+            let encoded = encode(key);
+            prop_assert_eq!(encoded >= border, encoded >= rounded, "{:?} lies in between", key);
             // The same holds for all versions of the key.
-            let version = [&form[..], &[0xff; 8]].concat();
-            prop_assert_eq!(form >= rounded, version >= rounded);
+            let version = [&encoded[..], &[0xff; 8]].concat();
+            prop_assert_eq!(encoded >= rounded, version >= rounded);
         }
     }
 
     #[test]
-    fn every_key_is_in_the_region_that_its_form_is_in(one in border(), other in border(), key in key()) {
+    fn rounding_preserves_the_region_of_every_key(one in boundary(), other in boundary(), key in key()) {
         let range = KeyRange::new(one.clone().min(other.clone()), one.max(other));
         prop_assume!(range.end.is_empty() || range.start < range.end);
-        let form = encode(&key);
+        let encoded = encode(&key);
         let rounded = round(&range);
-        prop_assert_eq!(range.contains(&form), rounded.is_some_and(|range| range.contains(&form)));
+        prop_assert_eq!(range.contains(&encoded), rounded.is_some_and(|range| range.contains(&encoded)));
     }
 }

@@ -5,9 +5,9 @@
 //!
 //! Responses are limited too, because they accumulate if a client does not read them. Memory for a
 //! potentially large response is reserved before the read and released when the response is written
-//! to the socket. Each connection has a quota ([`AnswerPlaces`]), so a slow client blocks only
+//! to the socket. Each connection has a quota ([`ResponseQuota`]), so a slow client blocks only
 //! itself. If the store runs out of response memory, it closes the stalled connections that hold
-//! some ([`RoomHolders`]).
+//! some ([`MemoryHolders`]).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -17,7 +17,7 @@ use quorate_consensus::node::listen::Caller;
 use quorate_proto::limits::{MAX_FRAME_BYTES, MAX_READ_BYTES};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::outbox::{Outbox, RoomHolder, RoomHolders};
+use crate::outbox::{MemoryHolder, MemoryHolders, Outbox};
 
 /// Number of in-flight requests that each stream is allowed, regardless of the store-wide limits.
 pub(crate) const ALWAYS_ADMITTED: usize = 4;
@@ -27,19 +27,21 @@ const UNIT: usize = 1_024;
 /// Bytes reserved for a value of unknown size.
 pub(crate) const VALUE_BYTES: usize = 1 << 20;
 /// Size of the largest response, in units.
-const LARGEST: usize = units(MAX_READ_BYTES);
+const MAX_RESPONSE_UNITS: usize = units(MAX_READ_BYTES);
 /// Minimum of `limits.answer_bytes`: fits the largest response, or four full messages.
-pub(crate) const LEAST_ANSWER_BYTES: u64 = MAX_FRAME_BYTES as u64;
+pub(crate) const MIN_RESPONSE_BYTES: u64 = MAX_FRAME_BYTES as u64;
 /// A connection's quota is the response memory divided by this, but at least the largest response.
-const PARTS: usize = 8;
+const QUOTA_DIVISOR: usize = 8;
 /// One streamed response may be in progress per this many units. Streamed responses use less than
 /// half of the memory unless their rows are very large, so other reads do not wait for them.
 const UNITS_PER_STREAMED: usize = (8 << 20) / UNIT;
 /// Interval at which a read that waits for memory checks for stalled connections.
 const EVICTION_INTERVAL: Duration = Duration::from_millis(250);
 
-const _: () =
-    assert!(LARGEST * UNIT <= MAX_FRAME_BYTES, "the largest response must fit in a frame");
+const _: () = assert!(
+    MAX_RESPONSE_UNITS * UNIT <= MAX_FRAME_BYTES,
+    "the largest response must fit in a frame"
+);
 
 /// Converts bytes to units.
 const fn units(bytes: usize) -> usize {
@@ -48,11 +50,11 @@ const fn units(bytes: usize) -> usize {
 
 /// The response memory quota of one connection, shared by all of its streams and calls.
 #[derive(Debug, Clone)]
-pub(crate) struct AnswerPlaces(Arc<Semaphore>, Option<Arc<Outbox>>);
+pub(crate) struct ResponseQuota(Arc<Semaphore>, Option<Arc<Outbox>>);
 
-impl AnswerPlaces {
+impl ResponseQuota {
     /// Ties future reservations to the response body of one call.
-    pub(crate) fn of_call(self, outbox: Option<Arc<Outbox>>) -> Self {
+    pub(crate) fn for_call(self, outbox: Option<Arc<Outbox>>) -> Self {
         Self(self.0, outbox)
     }
 
@@ -67,37 +69,37 @@ impl AnswerPlaces {
 pub(crate) struct Budget {
     requests: AtomicUsize,
     bytes: AtomicU64,
-    most_requests: usize,
-    most_bytes: u64,
-    answers: Arc<Semaphore>,
-    answer_units: usize,
+    max_requests: usize,
+    max_bytes: u64,
+    response_memory: Arc<Semaphore>,
+    response_units: usize,
     streamed: Arc<Semaphore>,
-    holders: Arc<RoomHolders>,
+    holders: Arc<MemoryHolders>,
 }
 
 impl Budget {
     /// Creates an unused budget with the given limits.
-    pub(crate) fn new(most_requests: usize, most_bytes: u64, answer_bytes: u64) -> Arc<Self> {
-        let units = usize::try_from(answer_bytes / UNIT as u64).unwrap_or(usize::MAX);
-        let answer_units = units.min(Semaphore::MAX_PERMITS);
+    pub(crate) fn new(max_requests: usize, max_bytes: u64, response_bytes: u64) -> Arc<Self> {
+        let units = usize::try_from(response_bytes / UNIT as u64).unwrap_or(usize::MAX);
+        let response_units = units.min(Semaphore::MAX_PERMITS);
         Arc::new(Self {
-            answers: Arc::new(Semaphore::new(answer_units)),
-            answer_units,
-            streamed: Arc::new(Semaphore::new((answer_units / UNITS_PER_STREAMED).max(1))),
+            response_memory: Arc::new(Semaphore::new(response_units)),
+            response_units,
+            streamed: Arc::new(Semaphore::new((response_units / UNITS_PER_STREAMED).max(1))),
             holders: Arc::default(),
             requests: AtomicUsize::new(0),
             bytes: AtomicU64::new(0),
-            most_requests,
-            most_bytes,
+            max_requests,
+            max_bytes,
         })
     }
 
     /// Returns true if a stream with `own` requests in flight may start another. The check is not
     /// atomic with [`Self::take`], so the limit can be exceeded by at most one request per stream.
-    pub(crate) fn has_room(&self, own: usize) -> bool {
+    pub(crate) fn has_capacity(&self, own: usize) -> bool {
         own < ALWAYS_ADMITTED
-            || (self.requests.load(Ordering::Relaxed) < self.most_requests
-                && self.bytes.load(Ordering::Relaxed) < self.most_bytes)
+            || (self.requests.load(Ordering::Relaxed) < self.max_requests
+                && self.bytes.load(Ordering::Relaxed) < self.max_bytes)
     }
 
     /// Counts one request of `bytes` bytes until the permit is dropped.
@@ -109,19 +111,23 @@ impl Budget {
     }
 
     /// Returns the response quota of `caller`'s connection, or a fresh quota if there is no caller.
-    pub(crate) fn lines(&self, caller: Option<&Caller>) -> AnswerPlaces {
-        let most = (self.answer_units / PARTS).max(LARGEST);
-        let own = || Arc::new(Semaphore::new(most));
-        AnswerPlaces(caller.map_or_else(own, |caller| caller.room(most)), None)
+    pub(crate) fn quota(&self, caller: Option<&Caller>) -> ResponseQuota {
+        let max = (self.response_units / QUOTA_DIVISOR).max(MAX_RESPONSE_UNITS);
+        let own = || Arc::new(Semaphore::new(max));
+        ResponseQuota(caller.map_or_else(own, |caller| caller.response_quota(max)), None)
     }
 
     /// Reserves memory for a response of `bytes` bytes. Returns `None` if it is not available now.
-    pub(crate) fn try_room(&self, bytes: usize, lines: &AnswerPlaces) -> Option<Room> {
+    pub(crate) fn try_reserve(&self, bytes: usize, quota: &ResponseQuota) -> Option<MemoryPermit> {
         let units = u32::try_from(units(bytes)).ok()?;
-        let line = Arc::clone(&lines.0).try_acquire_many_owned(units).ok()?;
-        let taken = Arc::clone(&self.answers).try_acquire_many_owned(units);
-        let taken = taken.inspect_err(|_| self.holders.evict_stalled()).ok()?;
-        Some(Room { taken, line, holder: lines.outbox().map(|it| self.holders.add(it)) })
+        let connection_permit = Arc::clone(&quota.0).try_acquire_many_owned(units).ok()?;
+        let store_permit = Arc::clone(&self.response_memory).try_acquire_many_owned(units);
+        let store_permit = store_permit.inspect_err(|_| self.holders.evict_stalled()).ok()?;
+        Some(MemoryPermit {
+            store_permit,
+            connection_permit,
+            holder: quota.outbox().map(|it| self.holders.add(it)),
+        })
     }
 
     /// Waits for response memory, and for one of the `readers` permits that limit concurrent reads.
@@ -129,17 +135,24 @@ impl Budget {
     /// Waiters are served in FIFO order. The connection's quota is acquired first and the shared
     /// memory last, so a read that waits for its quota blocks no other connection, and a read that
     /// waits for a reader permit holds no shared memory.
-    pub(crate) async fn room(
+    pub(crate) async fn reserve(
         &self,
         bytes: usize,
-        lines: &AnswerPlaces,
+        quota: &ResponseQuota,
         readers: &Arc<Semaphore>,
-    ) -> Option<(Room, OwnedSemaphorePermit)> {
+    ) -> Option<(MemoryPermit, OwnedSemaphorePermit)> {
         let units = u32::try_from(units(bytes)).ok()?;
-        let line = Arc::clone(&lines.0).acquire_many_owned(units).await.ok()?;
+        let connection_permit = Arc::clone(&quota.0).acquire_many_owned(units).await.ok()?;
         let reader = Arc::clone(readers).acquire_owned().await.ok()?;
-        let taken = self.acquire(&self.answers, units).await?;
-        Some((Room { taken, line, holder: lines.outbox().map(|it| self.holders.add(it)) }, reader))
+        let store_permit = self.acquire(&self.response_memory, units).await?;
+        Some((
+            MemoryPermit {
+                store_permit,
+                connection_permit,
+                holder: quota.outbox().map(|it| self.holders.add(it)),
+            },
+            reader,
+        ))
     }
 
     /// Waits until one more response may be streamed.
@@ -157,15 +170,15 @@ impl Budget {
         };
         tokio::select! {
             biased;
-            taken = Arc::clone(shared).acquire_many_owned(permits) => taken.ok(),
+            store_permit = Arc::clone(shared).acquire_many_owned(permits) => store_permit.ok(),
             never = evict => never,
         }
     }
 
     /// Returns the bytes reserved for large responses that are being read or wait for the
     /// transport.
-    pub(crate) fn answer_bytes(&self) -> u64 {
-        ((self.answer_units - self.answers.available_permits()) * UNIT) as u64
+    pub(crate) fn response_bytes(&self) -> u64 {
+        ((self.response_units - self.response_memory.available_permits()) * UNIT) as u64
     }
 
     /// Returns the number of in-flight requests.
@@ -181,27 +194,27 @@ impl Budget {
 
 /// Memory reserved for one response. Released on drop.
 #[derive(Debug)]
-pub(crate) struct Room {
-    taken: OwnedSemaphorePermit,
-    line: OwnedSemaphorePermit,
-    holder: Option<RoomHolder>,
+pub(crate) struct MemoryPermit {
+    store_permit: OwnedSemaphorePermit,
+    connection_permit: OwnedSemaphorePermit,
+    holder: Option<MemoryHolder>,
 }
 
-impl Room {
+impl MemoryPermit {
     /// Transfers the reservation from a response that has been encoded to its encoded bytes.
-    pub(crate) fn pass_on(self) {
-        if let Some(outbox) = self.holder.as_ref().and_then(RoomHolder::outbox) {
+    pub(crate) fn transfer_to_frame(self) {
+        if let Some(outbox) = self.holder.as_ref().and_then(MemoryHolder::outbox) {
             outbox.keep_for_next_frame(self);
         }
     }
 
     /// Resizes the reservation to the response's actual size. Returns false if it cannot grow
     /// enough.
-    pub(crate) fn fit(&mut self, bytes: usize) -> bool {
+    pub(crate) fn resize(&mut self, bytes: usize) -> bool {
         let needed = units(bytes);
-        let grows = needed > self.line.num_permits();
+        let grows = needed > self.connection_permit.num_permits();
         // The connection's quota is acquired first and released last, so it is never exceeded.
-        let mut permits = [&mut self.line, &mut self.taken];
+        let mut permits = [&mut self.connection_permit, &mut self.store_permit];
         if !grows {
             permits.reverse();
         }
@@ -210,8 +223,8 @@ impl Room {
             // Dropping the excess permits releases them.
             drop(permit.split(have.saturating_sub(needed)));
             let more = u32::try_from(needed.saturating_sub(have)).unwrap_or(u32::MAX);
-            let taken = Arc::clone(permit.semaphore()).try_acquire_many_owned(more);
-            taken.map(|taken| permit.merge(taken)).is_ok()
+            let store_permit = Arc::clone(permit.semaphore()).try_acquire_many_owned(more);
+            store_permit.map(|store_permit| permit.merge(store_permit)).is_ok()
         })
     }
 }
@@ -247,38 +260,43 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_full_budget_admits_only_streams_with_little_under_way() {
-        let budget = Budget::new(2, 100, LEAST_ANSWER_BYTES);
-        assert!(budget.has_room(1_000));
+    fn full_budget_admits_only_streams_with_few_requests_in_flight() {
+        let budget = Budget::new(2, 100, MIN_RESPONSE_BYTES);
+        assert!(budget.has_capacity(1_000));
         let first = budget.take(100);
-        assert!(!budget.has_room(ALWAYS_ADMITTED), "the byte limit is reached");
-        assert!(budget.has_room(ALWAYS_ADMITTED - 1));
+        assert!(!budget.has_capacity(ALWAYS_ADMITTED), "the byte limit is reached");
+        assert!(budget.has_capacity(ALWAYS_ADMITTED - 1));
         drop(first);
         let _two = [budget.take(0), budget.take(0)];
-        assert!(!budget.has_room(1_000), "the request limit is reached");
+        assert!(!budget.has_capacity(1_000), "the request limit is reached");
         assert_eq!((budget.requests(), budget.bytes()), (2, 0));
     }
 
     #[tokio::test]
-    async fn a_connection_has_a_part_of_the_room_and_gives_back_what_it_does_not_need() {
-        let all = PARTS * LARGEST;
+    async fn connection_is_limited_to_its_quota_and_releases_unused_memory() {
+        let all = QUOTA_DIVISOR * MAX_RESPONSE_UNITS;
         let budget = Budget::new(2, 100, (all * UNIT) as u64);
-        let (one, other) = (budget.lines(None), budget.lines(None));
-        let mut largest = budget.try_room(MAX_READ_BYTES, &one).unwrap();
-        assert!(budget.try_room(1, &one).is_none(), "the connection's quota is used up");
-        assert!(budget.try_room(1, &other).is_some(), "other connections are unaffected");
-        assert!(!largest.fit(MAX_READ_BYTES + UNIT) && largest.fit(10 * UNIT));
-        assert_eq!(budget.answer_bytes(), 11 * UNIT as u64);
-        assert!(largest.fit(20 * UNIT) && largest.fit(10 * UNIT), "a reservation can be resized");
+        let (one, other) = (budget.quota(None), budget.quota(None));
+        let mut largest = budget.try_reserve(MAX_READ_BYTES, &one).unwrap();
+        assert!(budget.try_reserve(1, &one).is_none(), "the connection's quota is used up");
+        assert!(budget.try_reserve(1, &other).is_some(), "other connections are unaffected");
+        assert!(!largest.resize(MAX_READ_BYTES + UNIT) && largest.resize(10 * UNIT));
+        assert_eq!(budget.response_bytes(), 11 * UNIT as u64);
+        assert!(
+            largest.resize(20 * UNIT) && largest.resize(10 * UNIT),
+            "a reservation can be resized"
+        );
         let readers = Arc::new(Semaphore::new(1));
-        let (room, reader) = budget.room(MAX_READ_BYTES / 2, &one, &readers).await.unwrap();
-        let asked = [budget.room(MAX_READ_BYTES, &one, &readers), budget.room(1, &one, &readers)];
-        assert!(join_all(asked).now_or_never().is_none());
-        assert_eq!(budget.answer_bytes(), (11 * UNIT + units(MAX_READ_BYTES / 2) * UNIT) as u64);
-        drop((largest, room, reader));
-        assert_eq!((budget.answer_bytes(), readers.available_permits()), (0, 1));
-        let many: Vec<_> =
-            (0..PARTS).map(|_| budget.try_room(MAX_READ_BYTES, &budget.lines(None))).collect();
-        assert!(many.iter().all(Option::is_some) && budget.try_room(1, &one).is_none(), "full");
+        let (reserve, reader) = budget.reserve(MAX_READ_BYTES / 2, &one, &readers).await.unwrap();
+        let waiters =
+            [budget.reserve(MAX_READ_BYTES, &one, &readers), budget.reserve(1, &one, &readers)];
+        assert!(join_all(waiters).now_or_never().is_none());
+        assert_eq!(budget.response_bytes(), (11 * UNIT + units(MAX_READ_BYTES / 2) * UNIT) as u64);
+        drop((largest, reserve, reader));
+        assert_eq!((budget.response_bytes(), readers.available_permits()), (0, 1));
+        let many: Vec<_> = (0..QUOTA_DIVISOR)
+            .map(|_| budget.try_reserve(MAX_READ_BYTES, &budget.quota(None)))
+            .collect();
+        assert!(many.iter().all(Option::is_some) && budget.try_reserve(1, &one).is_none(), "full");
     }
 }

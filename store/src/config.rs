@@ -198,12 +198,12 @@ impl StoreConfig {
     /// Returns the number of network threads: the setting, or a default based on the number of
     /// cores.
     pub fn effective_network_threads(&self) -> usize {
-        by_cores(self.network_threads)
+        threads_or_default(self.network_threads)
     }
 
     /// Returns the number of Raft workers: the setting, or a default based on the number of cores.
     pub fn effective_raft_workers(&self) -> usize {
-        by_cores(self.raft_workers)
+        threads_or_default(self.raft_workers)
     }
 
     /// Returns the queue limit of one Raft worker, in bytes.
@@ -274,7 +274,7 @@ fn split_label(label: &str) -> Option<(String, String)> {
 pub(crate) static CORES: LazyLock<usize> =
     LazyLock::new(|| std::thread::available_parallelism().map_or(1, usize::from));
 
-fn by_cores(setting: usize) -> usize {
+fn threads_or_default(setting: usize) -> usize {
     if setting > 0 { setting } else { (*CORES / 4).max(1) }
 }
 

@@ -13,11 +13,11 @@ use quorate_proto::{NodeId, PeerId, RegionId};
 
 use crate::core::command::{self, Stamp};
 use crate::core::directory::members;
-use crate::core::serving::RequestFailure;
+use crate::core::request::RequestFailure;
 use crate::damage::DamageHandler;
 use crate::placement::AgentDriver;
 use crate::placement_time::PlacementTime;
-use crate::serve::Serving;
+use crate::service::RequestHandler;
 
 /// Creates the store's service. `checks` are those of its state machine.
 pub(crate) fn service(
@@ -27,42 +27,42 @@ pub(crate) fn service(
     damage: DamageHandler,
 ) -> ConsistencyService {
     let host =
-        StoreCheckHost { serving: Arc::clone(&store.serving), time: Arc::clone(time), damage };
+        StoreCheckHost { handler: Arc::clone(&store.handler), time: Arc::clone(time), damage };
     let (addresses, monitor) = (store.joiner.addresses.clone(), Arc::clone(store.node.monitor()));
     ConsistencyService::new(Arc::new(host), checks, addresses, monitor)
 }
 
 struct StoreCheckHost {
-    serving: Arc<Serving>,
+    handler: Arc<RequestHandler>,
     time: Arc<PlacementTime>,
     damage: DamageHandler,
 }
 
 impl CheckHost for StoreCheckHost {
     fn node(&self) -> NodeId {
-        self.serving.directory().store().into()
+        self.handler.directory().store().into()
     }
 
     fn cluster_version(&self) -> u32 {
-        self.serving.directory().version()
+        self.handler.directory().version()
     }
 
     fn peer(&self, region: RegionId) -> Option<PeerId> {
-        let local = self.serving.directory().get(region)?;
+        let local = self.handler.directory().get(region)?;
         local.replicated().map(|_| local.peer())
     }
 
     fn led_members(&self, region: RegionId) -> Option<Vec<GroupMember>> {
-        let local = self.serving.directory().get(region).filter(|it| it.view().is_leader())?;
+        let local = self.handler.directory().get(region).filter(|it| it.view().is_leader())?;
         local.region().map(|region| members(&region))
     }
 
     fn propose_marker(&self, region: RegionId, id: CheckId) -> BoxFuture<'_, Result<(), String>> {
         Box::pin(async move {
-            let current = self.serving.directory().get(region).and_then(|local| local.region());
+            let current = self.handler.directory().get(region).and_then(|local| local.region());
             let current = current.ok_or_else(|| format!("{region} is not hosted on this store"))?;
             let tick = command::tick(Stamp::of(&current, self.time.at(clock::now())));
-            match self.serving.replicate(region, mark(tick, id)).await {
+            match self.handler.replicate(region, mark(tick, id)).await {
                 Ok(()) => Ok(()),
                 Err(RequestFailure::Region(error)) => Err(error.to_string()),
                 Err(_) => Err(format!("{region} has lost its leader")),

@@ -12,9 +12,9 @@ use quorate_proto::{PeerId, RegionId};
 
 use crate::core::quarantine::{DamageFinding, rebuilding, repair};
 use crate::core::{Applier, RegionDirectory};
-use crate::fatal::Fatal;
+use crate::fatal::FatalErrors;
 use crate::placement::AgentDriver;
-use crate::serve::RequestToken;
+use crate::service::RequestToken;
 
 /// Interval between checks for damage that the engine has detected.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -27,7 +27,7 @@ pub(crate) struct DamageHandler {
     directory: Arc<RegionDirectory>,
     applier: Arc<Mutex<Applier>>,
     node: Arc<Node<RequestToken>>,
-    fatal: Fatal,
+    fatal: FatalErrors,
 }
 
 impl DamageHandler {
@@ -91,7 +91,7 @@ impl DamageHandler {
                 regions => format!("it rebuilds its replicas of {}", list(regions)),
             };
             let text = format!("found a damaged file ({reason}); {effect}");
-            self.node.monitor().tell(Level::Warning, "damage-found", text);
+            self.node.monitor().record_event(Level::Warning, "damage-found", text);
         }
     }
 

@@ -5,7 +5,7 @@ use quorate_consensus::node::listen::ListenError;
 use quorate_proto::StoreId;
 use thiserror::Error;
 
-use crate::core::recover::BootstrapError;
+use crate::core::startup::BootstrapError;
 
 /// An error that prevents a store from starting or forces it to stop. None loses acknowledged data.
 #[derive(Debug, Error)]
@@ -21,12 +21,12 @@ pub enum StoreError {
     Engine(#[from] EngineError),
     /// The data directory belongs to another cluster.
     #[error(
-        "the data directory {folder} belongs to cluster {found}, placement leads cluster {expected}; \
+        "the data directory {dir} belongs to cluster {found}, placement leads cluster {expected}; \
          check the placement addresses, or use another data directory"
     )]
     OtherCluster {
         /// The data directory.
-        folder: String,
+        dir: String,
         /// The cluster id stored in the directory.
         found: u64,
         /// The cluster id that placement reported.
@@ -34,12 +34,12 @@ pub enum StoreError {
     },
     /// The store id in the data directory differs from the one that placement reported.
     #[error(
-        "the data directory {folder} belongs to {found}, but placement identifies this store as \
+        "the data directory {dir} belongs to {found}, but placement identifies this store as \
          {expected}; use the correct data directory"
     )]
     OtherStore {
         /// The data directory.
-        folder: String,
+        dir: String,
         /// The store id stored in the directory.
         found: StoreId,
         /// The store id that placement reported.
@@ -47,22 +47,22 @@ pub enum StoreError {
     },
     /// A newer version wrote the data directory.
     #[error(
-        "the data directory {folder} has format {found}, this version reads up to {known}; start the \
+        "the data directory {dir} has format {found}, this version reads up to {known}; start the \
          newer version that wrote it"
     )]
     NewerFormat {
         /// The data directory.
-        folder: String,
+        dir: String,
         /// The directory's format version.
         found: u32,
         /// The newest format that this version reads.
         known: u32,
     },
     /// The contents of the data directory are corrupt.
-    #[error("the data directory {folder} is damaged: {what}; run `quorate store replace`")]
+    #[error("the data directory {dir} is damaged: {what}; run `quorate store replace`")]
     Damaged {
         /// The data directory.
-        folder: String,
+        dir: String,
         /// A description of the damage.
         what: String,
     },

@@ -12,11 +12,11 @@ use crate::error::StoreError;
 
 /// Holds the first fatal error; clones share it. Any thread may report one.
 #[derive(Clone, Default)]
-pub(crate) struct Fatal {
+pub(crate) struct FatalErrors {
     shared: Arc<(Mutex<Option<StoreError>>, Notify)>,
 }
 
-impl Fatal {
+impl FatalErrors {
     /// Reports a fatal error. Only the first is kept, because later ones are usually its
     /// consequences.
     pub(crate) fn report(&self, error: StoreError) {
@@ -29,7 +29,7 @@ impl Fatal {
     }
 
     /// Reports an engine error if it leaves the engine unusable.
-    pub(crate) fn engine(&self, error: &EngineError) {
+    pub(crate) fn report_engine_error(&self, error: &EngineError) {
         if error.is_fatal() {
             self.report(StoreError::Engine(error.clone()));
         }
@@ -69,8 +69,8 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_panic_ends_the_process_in_its_own_words() {
-        let fatal = Fatal::default();
+    async fn panic_stops_the_process_with_its_message() {
+        let fatal = FatalErrors::default();
         fatal.spawn(async { panic!("no plan for this") });
         let error = fatal.wait().await.to_string();
         assert!(error.contains("no plan for this") && error.contains("start it again"), "{error}");

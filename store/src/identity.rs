@@ -26,16 +26,16 @@ pub struct StoreIdentity {
 
 impl StoreIdentity {
     /// Reads the identity from the engine. An empty directory is assigned `data_id`, with an fsync,
-    /// so that a join can be retried if its response is lost. `folder` is used only in error
+    /// so that a join can be retried if its response is lost. `dir` is used only in error
     /// messages.
     ///
     /// # Errors
     /// Fails if the directory has a newer format or is damaged.
-    pub fn open(engine: &dyn Engine, folder: &Path, data_id: u64) -> Result<Self, StoreError> {
-        let shown = || folder.display().to_string();
+    pub fn open(engine: &dyn Engine, dir: &Path, data_id: u64) -> Result<Self, StoreError> {
+        let shown = || dir.display().to_string();
         let ident = keys::read_ident(engine).map_err(|error| match error {
-            EngineError::Newer { found, supported, .. } => {
-                StoreError::NewerFormat { folder: shown(), found, known: supported }
+            EngineError::NewerFormat { found, supported, .. } => {
+                StoreError::NewerFormat { dir: shown(), found, known: supported }
             }
             error => StoreError::Engine(error),
         })?;
@@ -46,7 +46,7 @@ impl StoreIdentity {
         }
         if !keys::region_states(engine)?.is_empty() {
             let what = "it contains regions but no store identity".to_owned();
-            return Err(StoreError::Damaged { folder: shown(), what });
+            return Err(StoreError::Damaged { dir: shown(), what });
         }
         let identity = Self { cluster_id: 0, store: StoreId(0), data_id };
         identity.write(engine)?;
@@ -60,34 +60,34 @@ impl StoreIdentity {
     /// Fails if placement reports another cluster id or store id, or if the engine fails.
     pub fn confirm(
         &mut self,
-        answer: &JoinResponse,
+        response: &JoinResponse,
         engine: &dyn Engine,
-        folder: &Path,
+        dir: &Path,
     ) -> Result<(), StoreError> {
-        let told = StoreId(answer.store_id);
-        if answer.cluster_id == 0 || answer.store_id == 0 {
+        let assigned = StoreId(response.store_id);
+        if response.cluster_id == 0 || response.store_id == 0 {
             let reason =
                 "the join response has no cluster or store id; check the placement addresses";
             return Err(StoreError::Refused(reason.to_owned()));
         }
-        if self.cluster_id != 0 && self.cluster_id != answer.cluster_id {
+        if self.cluster_id != 0 && self.cluster_id != response.cluster_id {
             return Err(StoreError::OtherCluster {
-                folder: folder.display().to_string(),
+                dir: dir.display().to_string(),
                 found: self.cluster_id,
-                expected: answer.cluster_id,
+                expected: response.cluster_id,
             });
         }
-        if self.store.0 != 0 && self.store != told {
+        if self.store.0 != 0 && self.store != assigned {
             return Err(StoreError::OtherStore {
-                folder: folder.display().to_string(),
+                dir: dir.display().to_string(),
                 found: self.store,
-                expected: told,
+                expected: assigned,
             });
         }
-        if self.store == told && self.cluster_id == answer.cluster_id {
+        if self.store == assigned && self.cluster_id == response.cluster_id {
             return Ok(());
         }
-        (self.cluster_id, self.store) = (answer.cluster_id, told);
+        (self.cluster_id, self.store) = (response.cluster_id, assigned);
         self.write(engine)
     }
 
@@ -108,15 +108,15 @@ impl StoreIdentity {
 ///
 /// # Errors
 /// Fails if a region is invalid.
-pub fn first_regions(answer: &JoinResponse) -> Result<Option<Vec<Region>>, StoreError> {
-    let regions = answer.initial_regions.iter().cloned().map(Region::try_from);
-    let regions = answer.bootstrapped.then(|| regions.collect()).transpose();
+pub fn bootstrap_regions(response: &JoinResponse) -> Result<Option<Vec<Region>>, StoreError> {
+    let regions = response.initial_regions.iter().cloned().map(Region::try_from);
+    let regions = response.bootstrapped.then(|| regions.collect()).transpose();
     regions.map_err(|error| StoreError::Refused(format!("invalid bootstrap regions: {error}")))
 }
 
 /// Returns a random nonzero id for a data directory or an incarnation. The randomness comes from
 /// the operating system, through the seed of `RandomState`.
-pub(crate) fn draw() -> u64 {
+pub(crate) fn random_id() -> u64 {
     RandomState::new().build_hasher().finish().max(1)
 }
 

@@ -13,55 +13,55 @@ use quorate_wire::command::StoreIdent;
 
 use super::StoreIdentity;
 use crate::core::{Applier, keys};
-use crate::testing::{HERE, LEFT, region};
+use crate::testing::{LEFT, LOCAL_STORE, region};
 
-fn answer(cluster_id: u64, store_id: u64) -> JoinResponse {
+fn response(cluster_id: u64, store_id: u64) -> JoinResponse {
     JoinResponse { cluster_id, store_id, ..Default::default() }
 }
 
 fn open(engine: &Arc<dyn Engine>) -> Result<StoreIdentity, String> {
-    StoreIdentity::open(engine.as_ref(), Path::new("data/s1"), super::draw())
+    StoreIdentity::open(engine.as_ref(), Path::new("data/s1"), super::random_id())
         .map_err(|error| error.to_string())
 }
 
 #[test]
-fn an_identity_is_drawn_once_and_given_once() {
+fn identity_is_generated_and_assigned_once() {
     let memory = MemoryEngine::new();
     let engine: Arc<dyn Engine> = Arc::new(memory.clone());
-    let folder = Path::new("data/s1");
+    let dir = Path::new("data/s1");
     let mut fresh = open(&engine).unwrap();
     assert_eq!((fresh.cluster_id, fresh.store), (0, StoreId(0)));
     assert_eq!(memory.unsynced(), 0, "a join can be retried if its response is lost");
     assert_eq!(open(&engine).unwrap(), fresh, "the data id is persisted");
 
-    fresh.confirm(&answer(7, 1), &memory, folder).unwrap();
+    fresh.confirm(&response(7, 1), &memory, dir).unwrap();
     assert_eq!(memory.unsynced(), 0);
     let mut known = open(&engine).unwrap();
-    assert_eq!((known.cluster_id, known.store, known.data_id), (7, HERE, fresh.data_id));
-    known.confirm(&answer(7, 1), &memory, folder).unwrap();
+    assert_eq!((known.cluster_id, known.store, known.data_id), (7, LOCAL_STORE, fresh.data_id));
+    known.confirm(&response(7, 1), &memory, dir).unwrap();
 
-    let other_cluster = known.confirm(&answer(8, 1), &memory, folder).unwrap_err().to_string();
+    let other_cluster = known.confirm(&response(8, 1), &memory, dir).unwrap_err().to_string();
     assert!(other_cluster.contains("data/s1 belongs to cluster 7"), "{other_cluster}");
-    let other_store = known.confirm(&answer(7, 2), &memory, folder).unwrap_err().to_string();
+    let other_store = known.confirm(&response(7, 2), &memory, dir).unwrap_err().to_string();
     assert!(other_store.contains("s1, but placement identifies this store as s2"), "{other_store}");
-    assert!(known.confirm(&answer(0, 0), &memory, folder).is_err());
+    assert!(known.confirm(&response(0, 0), &memory, dir).is_err());
     assert_eq!(open(&engine).unwrap(), known, "a refusal changes nothing");
 }
 
 #[test]
-fn a_newer_or_a_headless_folder_is_refused() {
+fn newer_format_or_missing_identity_is_rejected() {
     let engine: Arc<dyn Engine> = Arc::new(MemoryEngine::new());
     let ident = StoreIdent { cluster_id: 7, store_id: 1, format: 1_000, data_id: 3 };
     let mut batch = WriteBatch::new();
     keys::put_ident(&mut batch, &ident);
     engine.write(batch).unwrap();
     let newer = open(&engine).unwrap_err();
-    let words = format!("data/s1 has format 1000, this version reads up to {KNOWN_VERSION}");
-    assert!(newer.contains(&words), "{newer}");
+    let expected = format!("data/s1 has format 1000, this version reads up to {KNOWN_VERSION}");
+    assert!(newer.contains(&expected), "{newer}");
 
     let engine: Arc<dyn Engine> = Arc::new(MemoryEngine::new());
-    let (mut applier, _) = Applier::recover(Arc::clone(&engine), HERE).unwrap();
+    let (mut applier, _) = Applier::recover(Arc::clone(&engine), LOCAL_STORE).unwrap();
     applier.bootstrap(vec![region(LEFT, "", "")]).unwrap();
-    let headless = open(&engine).unwrap_err();
-    assert!(headless.contains("no store identity"), "{headless}");
+    let no_identity = open(&engine).unwrap_err();
+    assert!(no_identity.contains("no store identity"), "{no_identity}");
 }

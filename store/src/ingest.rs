@@ -10,7 +10,7 @@ use futures::future::try_join_all;
 use parking_lot::Mutex;
 use quorate_consensus::engine::Engine;
 use quorate_consensus::node::listen::Caller;
-use quorate_consensus::node::{Addresses as _, Monitor, background, clock};
+use quorate_consensus::node::{AddressResolver as _, Monitor, background, clock};
 use quorate_proto::access::Requirement;
 use quorate_proto::limits::MAX_FRAME_BYTES;
 use quorate_proto::{RegionId, StoreId};
@@ -27,28 +27,28 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::addresses::AddressBook;
 use crate::core::ingest::{self, IngestPlan, IngestWriter};
-use crate::core::serving::RequestFailure;
-use crate::fatal::Fatal;
+use crate::core::request::RequestFailure;
+use crate::fatal::FatalErrors;
 use crate::placement::AgentDriver;
 use crate::placement_time::PlacementTime;
-use crate::serve::{ClusterServices, Serving};
+use crate::service::{ClusterServices, RequestHandler};
 
 /// Maximum time that a stream may make no progress.
-const PATIENCE: Duration = Duration::from_secs(30);
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout and poll interval of a follower's wait to apply a split that its leader has applied.
-const CATCHING_UP: (Duration, Duration) = (Duration::from_secs(1), Duration::from_millis(10));
+const SPLIT_WAIT: (Duration, Duration) = (Duration::from_secs(1), Duration::from_millis(10));
 /// Interval between sweeps for leftover staged files.
-const SWEEP_EVERY: Duration = Duration::from_secs(20);
+const SWEEP_INTERVAL: Duration = Duration::from_secs(20);
 /// Maximum number of regions staged concurrently, one thread each. Further uploads are rejected.
-const WRITERS: usize = 64;
+const MAX_WRITERS: usize = 64;
 /// Maximum number of chunks queued for one replica.
-const QUEUE: usize = 2;
+const QUEUE_CHUNKS: usize = 2;
 
 /// Receives uploads, stages them as SST files on every replica, and proposes their ingestion.
 #[derive(Clone)]
 pub(crate) struct IngestService {
     engine: Arc<dyn Engine>,
-    serving: Arc<Serving>,
+    handler: Arc<RequestHandler>,
     cluster: Arc<dyn ClusterServices>,
     addresses: Arc<AddressBook>,
     monitor: Arc<Monitor>,
@@ -72,31 +72,34 @@ impl IngestService {
     pub(crate) fn start(store: &AgentDriver, time: &Arc<PlacementTime>) -> IngestServer<Self> {
         let service = Self {
             engine: Arc::clone(&store.joiner.engine),
-            serving: Arc::clone(&store.serving),
+            handler: Arc::clone(&store.handler),
             cluster: store.placement.clone(),
             addresses: Arc::clone(&store.joiner.addresses),
             monitor: Arc::clone(store.node.monitor()),
             time: Arc::clone(time),
-            writers: Arc::new(Semaphore::new(WRITERS)),
+            writers: Arc::new(Semaphore::new(MAX_WRITERS)),
             loading: Arc::default(),
         };
-        store.fatal.spawn(service.clone().keep_sweeping(store.fatal.clone()));
+        store.fatal.spawn(service.clone().sweep_loop(store.fatal.clone()));
         IngestServer::new(service).max_decoding_message_size(MAX_FRAME_BYTES)
     }
 
-    async fn keep_sweeping(self, fatal: Fatal) {
+    async fn sweep_loop(self, fatal: FatalErrors) {
         loop {
-            sleep(SWEEP_EVERY).await;
+            sleep(SWEEP_INTERVAL).await;
             let engine = Arc::clone(&self.engine);
-            let swept = tokio::task::spawn_blocking(move || ingest::sweep(engine.as_ref()));
+            let swept =
+                tokio::task::spawn_blocking(move || ingest::remove_stale_files(engine.as_ref()));
             let Ok(swept) = swept.await else { return };
-            for region in swept.inspect_err(|error| fatal.engine(error)).unwrap_or_default() {
+            for region in
+                swept.inspect_err(|error| fatal.report_engine_error(error)).unwrap_or_default()
+            {
                 if let Some(_idle) = self.claim(region)
                     && let Some(command) =
-                        ingest::abort(self.serving.directory(), region, self.time_ms())
+                        ingest::abort(self.handler.directory(), region, self.time_ms())
                 {
                     // On failure, the next sweep retries.
-                    let _ = timeout(PATIENCE, self.serving.replicate(region, command)).await;
+                    let _ = timeout(STALL_TIMEOUT, self.handler.replicate(region, command)).await;
                 }
             }
         }
@@ -120,13 +123,13 @@ impl IngestService {
     ) -> Result<IngestFiles, Status> {
         let (mut queues, mut replicas) = (Vec::new(), Vec::new());
         for (store, header) in headers {
-            let (queue, parts) = mpsc::channel(QUEUE);
+            let (queue, parts) = mpsc::channel(QUEUE_CHUNKS);
             queues.push(queue);
             replicas.push(async move {
-                match store == self.serving.directory().store() {
-                    true => self.stage_here(header, parts).await.map(Some),
+                match store == self.handler.directory().store() {
+                    true => self.stage_local(header, parts).await.map(Some),
                     false => {
-                        let staged = self.stage_on(store, header, parts).await;
+                        let staged = self.stage_remote(store, header, parts).await;
                         staged
                             .map(|()| None)
                             .map_err(|why| refused(format!("{store}: {}", why.message())))
@@ -140,10 +143,11 @@ impl IngestService {
                 let part = next(&mut chunks).await?;
                 for queue in &queues {
                     // Ignore a closed queue: that replica's own future returns the error.
-                    let _ = timeout(PATIENCE, queue.send(part.clone())).await.map_err(stalled)?;
+                    let _ =
+                        timeout(STALL_TIMEOUT, queue.send(part.clone())).await.map_err(stalled)?;
                 }
                 if matches!(part, Part::End(_)) {
-                    return timeout(PATIENCE, std::future::pending()).await.map_err(stalled);
+                    return timeout(STALL_TIMEOUT, std::future::pending()).await.map_err(stalled);
                 }
             }
         };
@@ -155,7 +159,7 @@ impl IngestService {
         }
     }
 
-    async fn stage_on(
+    async fn stage_remote(
         &self,
         store: StoreId,
         header: IngestHeader,
@@ -172,24 +176,25 @@ impl IngestService {
         IngestClient::new(channel).stage(chunks).await.map(drop)
     }
 
-    async fn stage_here(
+    async fn stage_local(
         &self,
         header: IngestHeader,
         mut parts: mpsc::Receiver<Part>,
     ) -> Result<IngestFiles, Status> {
-        let place = Arc::clone(&self.writers).try_acquire_owned();
-        let place = place
-            .map_err(|_| refused(format!("already ingesting {WRITERS} regions; retry later")))?;
-        let until = Instant::now() + CATCHING_UP.0;
+        let permit = Arc::clone(&self.writers).try_acquire_owned();
+        let permit = permit.map_err(|_| {
+            refused(format!("already ingesting {MAX_WRITERS} regions; retry later"))
+        })?;
+        let until = Instant::now() + SPLIT_WAIT.0;
         let mut writer = loop {
-            match IngestWriter::new(Arc::clone(&self.engine), self.serving.directory(), header) {
-                Err(_) if Instant::now() < until => sleep(CATCHING_UP.1).await,
+            match IngestWriter::new(Arc::clone(&self.engine), self.handler.directory(), header) {
+                Err(_) if Instant::now() < until => sleep(SPLIT_WAIT.1).await,
                 writer => break writer.map_err(refused)?,
             }
         };
         let monitor = Arc::clone(&self.monitor);
         let writing = background::spawn("ingest", move || {
-            let _place = place;
+            let _place = permit;
             loop {
                 match parts.blocking_recv() {
                     Some(Part::Records(records)) => {
@@ -197,7 +202,7 @@ impl IngestService {
                         writer.add(records).map_err(refused)?;
                     }
                     Some(Part::End(_)) => return writer.finish().map_err(refused),
-                    Some(Part::Header(_)) | None => return Err(broken()),
+                    Some(Part::Header(_)) | None => return Err(malformed()),
                 }
             }
         });
@@ -213,7 +218,7 @@ impl Ingest for IngestService {
     ) -> Result<Response<IngestResponse>, Status> {
         let caller = Caller::of(request.extensions())?.clone();
         let mut chunks = request.into_inner();
-        let Part::Header(mut header) = next(&mut chunks).await? else { return Err(broken()) };
+        let Part::Header(mut header) = next(&mut chunks).await? else { return Err(malformed()) };
         let region = RegionId(header.context.as_ref().map_or(0, |context| context.region_id));
         let _loading = self
             .claim(region)
@@ -226,14 +231,14 @@ impl Ingest for IngestService {
                 .ok_or_else(|| refused("cannot get a timestamp from placement"))?
                 .0;
         }
-        let plan = IngestPlan::new(self.serving.directory(), *header).map_err(refused)?;
+        let plan = IngestPlan::new(self.handler.directory(), *header).map_err(refused)?;
         let files = self.stage_all(plan.headers(), chunks).await?;
         // The role may have been revoked during the upload.
         if let Err(denial) = caller.permissions().check(Requirement::Admin) {
             caller.security().denied(&caller, &denial);
             return Err(Status::permission_denied(denial.to_string()));
         }
-        match self.serving.replicate(region, plan.command(files, self.time_ms())).await {
+        match self.handler.replicate(region, plan.command(files, self.time_ms())).await {
             Ok(()) => Ok(Response::new(IngestResponse {})),
             Err(RequestFailure::Region(error)) => Err(refused(error)),
             Err(_) => Err(Status::unknown(format!("{region} has lost its leader"))),
@@ -245,15 +250,15 @@ impl Ingest for IngestService {
         request: Request<Streaming<IngestChunk>>,
     ) -> Result<Response<IngestResponse>, Status> {
         let mut chunks = request.into_inner();
-        let Part::Header(header) = next(&mut chunks).await? else { return Err(broken()) };
-        self.stage_all(vec![(self.serving.directory().store(), *header)], chunks).await?;
+        let Part::Header(header) = next(&mut chunks).await? else { return Err(malformed()) };
+        self.stage_all(vec![(self.handler.directory().store(), *header)], chunks).await?;
         Ok(Response::new(IngestResponse {}))
     }
 }
 
 async fn next(chunks: &mut Streaming<IngestChunk>) -> Result<Part, Status> {
-    let chunk = timeout(PATIENCE, chunks.message()).await.map_err(stalled)??;
-    chunk.and_then(|chunk| chunk.part).ok_or_else(broken)
+    let chunk = timeout(STALL_TIMEOUT, chunks.message()).await.map_err(stalled)??;
+    chunk.and_then(|chunk| chunk.part).ok_or_else(malformed)
 }
 
 /// Returns `FAILED_PRECONDITION`, which guarantees to the client that nothing was applied.
@@ -262,9 +267,9 @@ fn refused(why: impl Display) -> Status {
 }
 
 fn stalled(_: tokio::time::error::Elapsed) -> Status {
-    refused(format!("the upload made no progress for {PATIENCE:?}"))
+    refused(format!("the upload made no progress for {STALL_TIMEOUT:?}"))
 }
 
-fn broken() -> Status {
+fn malformed() -> Status {
     refused("malformed ingest stream: expected a header, records and an end marker")
 }

@@ -21,20 +21,20 @@ pub mod roles;
 mod run;
 
 mod addresses;
-mod answering;
 mod budget;
 mod consistency;
 mod damage;
 mod fatal;
 mod ingest;
-mod leaving;
 mod metrics;
 mod outbox;
-mod pages;
 mod placement;
 mod raft;
+mod raft_callbacks;
 mod recovery;
-mod serve;
+mod service;
+mod shutdown;
+mod status_pages;
 #[cfg(test)]
 mod testing;
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use quorate_consensus::node::status::Exposition;
 
-use crate::core::serving::RequestKind;
+use crate::core::request::RequestKind;
 
 /// The outcome of a request, as a metric label.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -84,7 +84,12 @@ pub(crate) struct StoreMetrics {
 
 impl StoreMetrics {
     /// Records a completed request, and its latency if `took` was measured.
-    pub(crate) fn ended(&self, kind: RequestKind, outcome: RequestOutcome, took: Option<Duration>) {
+    pub(crate) fn record_request(
+        &self,
+        kind: RequestKind,
+        outcome: RequestOutcome,
+        took: Option<Duration>,
+    ) {
         self.requests[kind as usize][outcome as usize].fetch_add(1, Ordering::Relaxed);
         if let Some(took) = took {
             self.latency[kind as usize].record(took);
@@ -204,9 +209,17 @@ mod tests {
     #[test]
     fn requests_appear_by_kind_and_outcome_with_cumulative_buckets() {
         let metrics = StoreMetrics::default();
-        metrics.ended(RequestKind::Get, RequestOutcome::Ok, Some(Duration::from_micros(20)));
-        metrics.ended(RequestKind::Get, RequestOutcome::Ok, Some(Duration::from_micros(200)));
-        metrics.ended(RequestKind::Put, RequestOutcome::Busy, None);
+        metrics.record_request(
+            RequestKind::Get,
+            RequestOutcome::Ok,
+            Some(Duration::from_micros(20)),
+        );
+        metrics.record_request(
+            RequestKind::Get,
+            RequestOutcome::Ok,
+            Some(Duration::from_micros(200)),
+        );
+        metrics.record_request(RequestKind::Put, RequestOutcome::Busy, None);
         let mut page = Exposition::default();
         metrics.write(&mut page);
         let page = page.finish();

@@ -21,9 +21,9 @@ use quorate_consensus::time::Instant;
 use quorate_proto::limits::SLOWEST_LINK_BYTES_PER_SEC;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
-use crate::budget::Room;
-use crate::core::serving::{PagedRead, ResponseSize};
-use crate::fatal::Fatal;
+use crate::budget::MemoryPermit;
+use crate::core::request::{PagedRead, ResponseSize};
+use crate::fatal::FatalErrors;
 
 /// Maximum number of bytes that are passed to the transport at once.
 pub(crate) const CHUNK_BYTES: usize = 256 << 10;
@@ -45,7 +45,7 @@ pub(crate) struct Outbox {
 
 #[derive(Debug, Default)]
 struct OutboxQueue {
-    rooms: Vec<Room>,
+    reservations: Vec<MemoryPermit>,
     /// With their request ids, on a batched stream. Each holds one of the connection's slots.
     responses: VecDeque<(Option<u64>, Box<StreamedResponse>)>,
     is_closed: bool,
@@ -57,13 +57,13 @@ pub(crate) struct StreamedResponse {
     pub(crate) size: ResponseSize,
     pub(crate) reservation: Arc<StreamReservation>,
     pub(crate) outbox: Weak<Outbox>,
-    pub(crate) fatal: Fatal,
+    pub(crate) fatal: FatalErrors,
 }
 
 /// The resources that a streamed response holds until its last byte is written.
 #[derive(Debug)]
 pub(crate) struct StreamReservation {
-    pub(crate) _room: Room,
+    pub(crate) _memory: MemoryPermit,
     /// The streaming slots of the connection and of the store.
     pub(crate) _slots: [OwnedSemaphorePermit; 2],
     /// Ends the response's watchdog when it is dropped.
@@ -107,16 +107,16 @@ impl Outbox {
     }
 
     /// Holds the memory reservation of a response that the encoder has consumed.
-    pub(crate) fn keep_for_next_frame(&self, room: Room) {
+    pub(crate) fn keep_for_next_frame(&self, reservation: MemoryPermit) {
         let mut queue = self.queue.lock();
         if !queue.is_closed {
-            queue.rooms.push(room);
+            queue.reservations.push(reservation);
         }
     }
 
     /// Returns the reservations of the responses that the encoder has consumed since the last call.
-    pub(crate) fn take_rooms(&self) -> Vec<Room> {
-        std::mem::take(&mut self.queue.lock().rooms)
+    pub(crate) fn take_reservations(&self) -> Vec<MemoryPermit> {
+        std::mem::take(&mut self.queue.lock().reservations)
     }
 
     /// Returns true if a streamed response replaces that of the unary call.
@@ -141,11 +141,11 @@ impl Outbox {
         self.blocked_since.store(if is_blocked { clock::now().0 } else { 0 }, Ordering::Relaxed);
     }
 
-    /// Closes the connection if the client has accepted no frame of this call for `longest`.
-    pub(crate) fn disconnect_if_stalled(&self, longest: Duration) {
+    /// Closes the connection if the client has accepted no frame of this call for `timeout`.
+    pub(crate) fn disconnect_if_stalled(&self, timeout: Duration) {
         let since = self.blocked_since.load(Ordering::Relaxed);
         let stalled = clock::now().since(Instant(since));
-        if since != 0 && stalled >= longest && self.caller.disconnect() {
+        if since != 0 && stalled >= timeout && self.caller.disconnect() {
             let client = &self.caller;
             tracing::warn!(%client, ?stalled, "disconnected a client that does not read its responses");
         }
@@ -154,40 +154,40 @@ impl Outbox {
 
 /// The calls that hold response memory.
 #[derive(Debug, Default)]
-pub(crate) struct RoomHolders(Mutex<HolderTable>);
+pub(crate) struct MemoryHolders(Mutex<HolderTable>);
 
 #[derive(Debug, Default)]
 struct HolderTable {
     outboxes: BTreeMap<u64, Weak<Outbox>>,
     last_id: u64,
-    searched: Instant,
+    last_search: Instant,
 }
 
-/// An entry of [`RoomHolders`], which is removed when this is dropped.
+/// An entry of [`MemoryHolders`], which is removed when this is dropped.
 #[derive(Debug)]
-pub(crate) struct RoomHolder {
+pub(crate) struct MemoryHolder {
     id: u64,
     outbox: Weak<Outbox>,
-    table: Arc<RoomHolders>,
+    table: Arc<MemoryHolders>,
 }
 
-impl RoomHolders {
+impl MemoryHolders {
     /// Records that a call has reserved response memory.
-    pub(crate) fn add(self: &Arc<Self>, outbox: &Arc<Outbox>) -> RoomHolder {
+    pub(crate) fn add(self: &Arc<Self>, outbox: &Arc<Outbox>) -> MemoryHolder {
         let mut table = self.0.lock();
         table.last_id += 1;
         let id = table.last_id;
         table.outboxes.insert(id, Arc::downgrade(outbox));
-        RoomHolder { id, outbox: Arc::downgrade(outbox), table: Arc::clone(self) }
+        MemoryHolder { id, outbox: Arc::downgrade(outbox), table: Arc::clone(self) }
     }
 
     /// Closes the stalled connections that hold response memory.
     pub(crate) fn evict_stalled(&self) {
         let (now, mut table) = (clock::now(), self.0.lock());
-        if now.since(table.searched) < SEARCH_INTERVAL {
+        if now.since(table.last_search) < SEARCH_INTERVAL {
             return;
         }
-        table.searched = now;
+        table.last_search = now;
         let outboxes: Vec<_> = table.outboxes.values().cloned().collect();
         // Dropping the last reference to an outbox drops its reservations, which takes this lock.
         drop(table);
@@ -197,14 +197,14 @@ impl RoomHolders {
     }
 }
 
-impl RoomHolder {
+impl MemoryHolder {
     /// Returns the outbox of the call, unless the call is over.
     pub(crate) fn outbox(&self) -> Option<Arc<Outbox>> {
         self.outbox.upgrade()
     }
 }
 
-impl Drop for RoomHolder {
+impl Drop for MemoryHolder {
     fn drop(&mut self) {
         self.table.0.lock().outboxes.remove(&self.id);
     }

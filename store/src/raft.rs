@@ -1,13 +1,13 @@
 //! The interface between request handling and the Raft node, as a trait so that tests can fake it.
 
 use bytes::Bytes;
-use quorate_consensus::liveness::Vouched;
+use quorate_consensus::liveness::QuiescenceProof;
 use quorate_consensus::node::status::Exposition;
 use quorate_consensus::node::{Node, SnapshotProgress};
-use quorate_consensus::view::Quiesced;
+use quorate_consensus::view::QuiescentPeriod;
 use quorate_proto::{NodeId, RegionId};
 
-use crate::serve::RequestToken;
+use crate::service::RequestToken;
 
 /// The Raft groups of this store. No method blocks, and each token is completed exactly once.
 pub(crate) trait Raft: Send + Sync + 'static {
@@ -18,7 +18,7 @@ pub(crate) trait Raft: Send + Sync + 'static {
     /// Renews a lease that is in use and about to expire.
     fn renew_lease(&self, region: RegionId);
     /// Returns what liveness heartbeats confirm about a quiescent group (see [`Node::vouched`]).
-    fn vouched(&self, quiesced: Quiesced) -> Option<Vouched>;
+    fn vouched(&self, quiesced: QuiescentPeriod) -> Option<QuiescenceProof>;
     /// Returns the stores with a full disk, among those that share a region with this one.
     fn full_nodes(&self) -> Vec<NodeId> {
         Vec::new()
@@ -43,8 +43,8 @@ impl Raft for Node<RequestToken> {
     fn renew_lease(&self, region: RegionId) {
         Node::renew_lease(self, region);
     }
-    fn vouched(&self, quiesced: Quiesced) -> Option<Vouched> {
-        Node::vouched(self, quiesced)
+    fn vouched(&self, quiesced: QuiescentPeriod) -> Option<QuiescenceProof> {
+        Node::quiescence_proof(self, quiesced)
     }
     fn full_nodes(&self) -> Vec<NodeId> {
         self.monitor().full_nodes()
@@ -72,7 +72,7 @@ pub(crate) fn write(node: &Node<RequestToken>, page: &mut Exposition) {
 }
 
 /// Extracts a metric's value from a snapshot transfer.
-type Figure = fn(&SnapshotProgress) -> u64;
+type SnapshotMetric = fn(&SnapshotProgress) -> u64;
 
 /// Writes the progress of snapshot transfers.
 fn write_snapshots(all: &[SnapshotProgress], page: &mut Exposition) {
@@ -86,7 +86,7 @@ fn write_snapshots(all: &[SnapshotProgress], page: &mut Exposition) {
             page.sample(name, &[("direction", direction), ("state", state)], count);
         }
     }
-    let bytes: [(&str, &str, Figure); 2] = [
+    let bytes: [(&str, &str, SnapshotMetric); 2] = [
         ("quorate_raft_snapshot_progress_bytes", "Bytes of a snapshot transferred so far.", |s| {
             s.bytes
         }),

@@ -14,13 +14,13 @@ use quorate_proto::wire::recovery::{
 use tonic::{Request, Response, Status};
 
 use crate::addresses::AddressBook;
-use crate::core::recovery::{RecoveryOrderError, survey};
+use crate::core::unsafe_recovery::{RecoveryOrderError, survey};
 use crate::core::{Applier, RegionDirectory};
-use crate::fatal::Fatal;
+use crate::fatal::FatalErrors;
 use crate::identity::StoreIdentity;
 use crate::placement::AgentDriver;
 use crate::placement_time::PlacementTime;
-use crate::serve::RequestToken;
+use crate::service::RequestToken;
 
 /// Serves the survey, fence and recover calls of an unsafe recovery.
 #[derive(Clone)]
@@ -32,7 +32,7 @@ pub(crate) struct StoreRecoveryService {
     node: Arc<Node<RequestToken>>,
     addresses: Arc<AddressBook>,
     time: Arc<PlacementTime>,
-    fatal: Fatal,
+    fatal: FatalErrors,
 }
 
 impl StoreRecoveryService {
@@ -71,8 +71,8 @@ impl StoreRecoveryService {
 
     fn check_cluster(&self, theirs: u64) -> Result<(), Status> {
         let ours = self.identity.cluster_id;
-        let words = || format!("this store belongs to cluster {ours}, not to {theirs}");
-        if ours == theirs { Ok(()) } else { Err(Status::failed_precondition(words())) }
+        let message = || format!("this store belongs to cluster {ours}, not to {theirs}");
+        if ours == theirs { Ok(()) } else { Err(Status::failed_precondition(message())) }
     }
 
     /// Stops the store after a write failed partway. The next start completes the operation.
@@ -82,13 +82,13 @@ impl StoreRecoveryService {
         status
     }
 
-    fn surveyed(&self) -> Result<StoreSurvey, EngineError> {
+    fn collect_survey(&self) -> Result<StoreSurvey, EngineError> {
         let mut all = survey(self.engine.snapshot().as_ref(), &self.directory)?;
         (all.cluster_id, all.data_id) = (self.identity.cluster_id, self.identity.data_id);
         all.time_ms = all.time_ms.max(self.time.latest(clock::now())).max(clock::wall_ms());
-        all.roles = crate::roles::kept(self.engine.as_ref())?;
-        all.hears_placement = self.addresses.is_told.load(Ordering::Relaxed);
-        self.addresses.known.complete(&mut all);
+        all.roles = crate::roles::load(self.engine.as_ref())?;
+        all.hears_placement = self.addresses.placement_connected.load(Ordering::Relaxed);
+        self.addresses.cluster.fill_survey(&mut all);
         Ok(all)
     }
 }
@@ -96,7 +96,8 @@ impl StoreRecoveryService {
 #[tonic::async_trait]
 impl StoreRecovery for StoreRecoveryService {
     async fn survey(&self, _: Request<SurveyRequest>) -> Result<Response<StoreSurvey>, Status> {
-        self.blocking(|this| this.surveyed().map_err(|bad| Status::internal(bad.to_string()))).await
+        self.blocking(|this| this.collect_survey().map_err(|bad| Status::internal(bad.to_string())))
+            .await
     }
 
     async fn fence(
@@ -109,7 +110,7 @@ impl StoreRecovery for StoreRecoveryService {
             return Err(Status::failed_precondition(format!("{} is alive", self.identity.store)));
         }
         self.blocking(move |this| {
-            this.addresses.known.fence(&lost, id_floor).map_err(|error| this.stop(error))?;
+            this.addresses.cluster.fence(&lost, id_floor).map_err(|error| this.stop(error))?;
             tracing::warn!(?lost, id_floor, "fenced for a recovery");
             Ok(RecoveryDone {})
         })
@@ -123,11 +124,14 @@ impl StoreRecovery for StoreRecoveryService {
         let order = request.into_inner();
         self.check_cluster(order.cluster_id)?;
         self.blocking(move |this| {
-            let groups = this.applier.lock().carry_out(order).map_err(|error| match error {
-                RecoveryOrderError::Changed(_) => Status::failed_precondition(error.to_string()),
-                RecoveryOrderError::Invalid(_) => Status::invalid_argument(error.to_string()),
-                RecoveryOrderError::Engine(error) => this.stop(error),
-            })?;
+            let groups =
+                this.applier.lock().execute_recovery(order).map_err(|error| match error {
+                    RecoveryOrderError::Changed(_) => {
+                        Status::failed_precondition(error.to_string())
+                    }
+                    RecoveryOrderError::Invalid(_) => Status::invalid_argument(error.to_string()),
+                    RecoveryOrderError::Engine(error) => this.stop(error),
+                })?;
             for (region, peer) in groups.retired {
                 this.node.destroy(region, peer);
             }

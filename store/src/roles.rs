@@ -13,17 +13,17 @@ use quorate_proto::access::AccessRules;
 use quorate_proto::wire::access::RoleBindings;
 
 /// The key of the role bindings in [`Cf::Meta`].
-const GRANTS: &[u8] = b"grants";
+const GRANTS_KEY: &[u8] = b"grants";
 
 /// Reads the persisted role bindings.
-pub(crate) fn kept(engine: &dyn Engine) -> Result<Option<RoleBindings>, EngineError> {
-    let kept = engine.get(Cf::Meta, GRANTS)?.map(RoleBindings::decode);
+pub(crate) fn load(engine: &dyn Engine) -> Result<Option<RoleBindings>, EngineError> {
+    let kept = engine.get(Cf::Meta, GRANTS_KEY)?.map(RoleBindings::decode);
     kept.transpose().map_err(|error| unreadable(error.to_string()))
 }
 
 /// Enforces the persisted role bindings, unless they are empty.
-pub(crate) fn recall(engine: &dyn Engine, security: &Security) -> Result<(), EngineError> {
-    let Some(kept) = kept(engine)? else { return Ok(()) };
+pub(crate) fn restore(engine: &dyn Engine, security: &Security) -> Result<(), EngineError> {
+    let Some(kept) = load(engine)? else { return Ok(()) };
     let rules = AccessRules::try_from(kept).map_err(unreadable)?;
     if !rules.is_empty() {
         security.enforce(&Arc::new(rules));
@@ -32,17 +32,17 @@ pub(crate) fn recall(engine: &dyn Engine, security: &Security) -> Result<(), Eng
 }
 
 /// Persists and enforces role bindings from placement, unless newer ones are in force. Blocks.
-pub(crate) fn learn(
+pub(crate) fn update(
     engine: &dyn Engine,
     security: &Security,
-    told: RoleBindings,
+    bindings: RoleBindings,
 ) -> Result<(), EngineError> {
-    if security.rules_revision() >= Some(told.revision) {
+    if security.rules_revision() >= Some(bindings.revision) {
         return Ok(());
     }
     let mut batch = WriteBatch::default();
-    batch.put(Cf::Meta, GRANTS, told.encode_to_vec());
-    let rules = AccessRules::try_from(told).map_err(unreadable)?;
+    batch.put(Cf::Meta, GRANTS_KEY, bindings.encode_to_vec());
+    let rules = AccessRules::try_from(bindings).map_err(unreadable)?;
     if rules.revision() > 0 {
         // Sync, so that a crash cannot restore a permission whose revocation was acknowledged.
         engine.write_synced(batch)?;

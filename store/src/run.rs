@@ -22,7 +22,7 @@ use quorate_consensus::node::security::{Authorized, Security};
 use quorate_consensus::node::status::{
     Exposition, HealthService, StatusPages as _, serve_pages, supervisor,
 };
-use quorate_consensus::node::{Addresses, Node, NodeOptions, refuse_stale};
+use quorate_consensus::node::{AddressResolver, Node, NodeOptions, refuse_stale};
 use quorate_proto::limits::{MAX_FRAME_BYTES, MAX_REQUEST_BYTES};
 use quorate_proto::wire::health::health_server::HealthServer;
 use quorate_wire::ingest::ingest_server::IngestServer;
@@ -34,34 +34,37 @@ use tokio::time::Instant;
 use self::entry::runtime;
 pub use self::entry::{run, run_with};
 use crate::addresses::AddressBook;
-use crate::answering::{self, Answering, Nudge};
 use crate::config::StoreConfig;
-use crate::config::dynamic::StoreTuning;
+use crate::config::dynamic::DynamicSettings;
 use crate::core::agent::placement_time::PlacementTime;
 use crate::core::agent::{Agent, AgentOptions};
-use crate::core::known::KnownCluster;
+use crate::core::cluster_cache::ClusterCache;
 use crate::core::{Applier, StoreMachine};
 use crate::damage::DamageHandler;
 use crate::error::StoreError;
-use crate::fatal::Fatal;
+use crate::fatal::FatalErrors;
 use crate::identity::{self, StoreIdentity};
 use crate::ingest::IngestService;
-use crate::leaving;
 use crate::metrics::StoreMetrics;
-use crate::pages::{Running, StorePages, StorePhase};
-use crate::placement::{AgentDriver, ConditionReporter, DrainRequest, Inputs, Joiner, Placement};
-use crate::raft::Raft;
-use crate::recovery::StoreRecoveryService;
-use crate::serve::{
-    ApplyNotifier, ClusterServices, Delivery, Forwarding, Parts, RequestToken, Serving, TikvService,
+use crate::placement::{
+    AgentDriver, ConditionReporter, DrainRequest, Inputs, Joiner, PlacementHandle,
 };
+use crate::raft::Raft;
+use crate::raft_callbacks::{self, ChangedRegions, StoreCallbacks};
+use crate::recovery::StoreRecoveryService;
+use crate::service::{
+    ApplyNotifier, ClusterServices, Delivery, Forwarding, HandlerDeps, RequestHandler,
+    RequestToken, TikvService,
+};
+use crate::shutdown;
+use crate::status_pages::{RunningComponents, StorePages, StorePhase};
 
 /// The service names that the gRPC health service knows.
 const SERVICES: [&str; 2] = ["tikvpb.Tikv", "quorate.peer.Peer"];
 /// Maximum size of an HTTP/2 frame, in bytes.
-const FRAME: u32 = 64 << 10;
+const MAX_HTTP2_FRAME_BYTES: u32 = 64 << 10;
 /// Maximum size of a received HTTP/2 header list, in bytes.
-const HEADERS: u32 = 16 << 10;
+const MAX_HEADER_BYTES: u32 = 16 << 10;
 
 /// The shutdown signal. Boxed, so that this module is not monomorphized for each caller.
 type Shutdown = Pin<Box<dyn Future<Output = ()> + Send>>;
@@ -85,9 +88,9 @@ fn start(
     security.advertise(&address).map_err(StoreError::Config)?;
     let rocks = RocksEngine::open(&config.data, &config.engine.options())?;
     let engine: Arc<dyn Engine> = Arc::new(rocks.clone());
-    let identity = StoreIdentity::open(engine.as_ref(), &config.data, identity::draw())?;
+    let identity = StoreIdentity::open(engine.as_ref(), &config.data, identity::random_id())?;
     refuse_stale(engine.as_ref(), &config.data)?;
-    crate::roles::recall(engine.as_ref(), &security)?;
+    crate::roles::restore(engine.as_ref(), &security)?;
     let runtime = runtime(&config)?;
     let metrics = Arc::new(StoreMetrics::default());
     let pages = StorePages::new(address.clone(), Arc::clone(&engine), Arc::clone(&metrics));
@@ -100,10 +103,10 @@ fn start(
             address,
             status_address,
             labels: config.parsed_labels(),
-            incarnation: identity::draw(),
-            folder: config.data.clone(),
+            incarnation: identity::random_id(),
+            dir: config.data.clone(),
             addresses: AddressBook::new(
-                KnownCluster::open(Arc::clone(&engine))?,
+                ClusterCache::open(Arc::clone(&engine))?,
                 security.dialer(),
             ),
             security: Arc::clone(&security),
@@ -116,7 +119,7 @@ fn start(
         identity,
         metrics,
         pages,
-        fatal: Fatal::default(),
+        fatal: FatalErrors::default(),
     };
     let result = runtime.block_on(async move {
         security.watch_files();
@@ -147,15 +150,15 @@ struct Store {
     joiner: Joiner,
     metrics: Arc<StoreMetrics>,
     pages: Arc<StorePages>,
-    fatal: Fatal,
+    fatal: FatalErrors,
 }
 
 /// The components of a store that is serving.
-struct Service {
+struct RunningStore {
     node: Arc<Node<RequestToken>>,
-    serving: Arc<Serving>,
-    tuning: Arc<StoreTuning>,
-    hand_over: mpsc::Sender<DrainRequest>,
+    handler: Arc<RequestHandler>,
+    dynamic_settings: Arc<DynamicSettings>,
+    drain_sender: mpsc::Sender<DrainRequest>,
     conditions: ConditionReporter,
     recovery: StoreRecoveryService,
     ingest: IngestServer<IngestService>,
@@ -168,8 +171,9 @@ impl Store {
         listener: std::net::TcpListener,
         mut shutdown: Shutdown,
     ) -> Result<(), StoreError> {
-        let (given, fatal) = (self.config.placement.clone(), self.fatal.clone());
-        let placement = Placement::new(given, &self.joiner, &self.identity, fatal.clone());
+        let (configured_members, fatal) = (self.config.placement.clone(), self.fatal.clone());
+        let placement =
+            PlacementHandle::new(configured_members, &self.joiner, &self.identity, fatal.clone());
         let (applier, groups) = tokio::select! {
             prepared = self.prepare(&placement) => prepared?,
             error = fatal.wait() => return Err(error),
@@ -187,12 +191,12 @@ impl Store {
         })?;
         let connections = incoming.open();
         let (stop_accepting, server) = self.serve(&service, incoming, health);
-        self.show(&service, connections);
+        self.publish_status(&service, connections);
         tracing::info!(
             store = %self.identity.store,
             cluster = self.identity.cluster_id,
             address = self.joiner.address,
-            regions = service.serving.directory().len(),
+            regions = service.handler.directory().len(),
             "serving"
         );
 
@@ -207,14 +211,14 @@ impl Store {
         healthy.send_replace(false);
         self.pages.set_phase(StorePhase::Stopping);
         // After a failure, skip the graceful shutdown: acknowledged writes are already durable.
-        service.conditions.conclude(result).await?;
+        service.conditions.report_exit(result).await?;
         // One deadline covers the whole shutdown. The last quarter is reserved for the Raft
         // workers.
         let (all, now) = (Duration::from_secs(self.config.shutdown_secs), Instant::now());
         tokio::select! {
-            () = leaving::leave(
-                &service.hand_over,
-                &service.serving,
+            () = shutdown::drain_store(
+                &service.drain_sender,
+                &service.handler,
                 &self.metrics,
                 stop_accepting,
                 now + all / 4 * 3,
@@ -239,7 +243,7 @@ impl Store {
     /// Recovers the store's regions. A store that has none joins the cluster first.
     async fn prepare(
         &mut self,
-        placement: &Placement,
+        placement: &PlacementHandle,
     ) -> Result<(Applier, Vec<NewGroup>), StoreError> {
         let known = self.identity.store.0 != 0;
         if known {
@@ -266,13 +270,14 @@ impl Store {
         &self,
         applier: Applier,
         groups: Vec<NewGroup>,
-        placement: Placement,
-    ) -> Result<Service, StoreError> {
+        placement: PlacementHandle,
+    ) -> Result<RunningStore, StoreError> {
         let directory = Arc::clone(applier.directory());
-        directory.learn_cluster_id(self.identity.cluster_id);
-        directory.learn_version(self.joiner.addresses.known.version());
-        let (nudge, time) = (Arc::new(Nudge::default()), Arc::new(PlacementTime::default()));
-        let (missing, strangers) = mpsc::channel(answering::STRANGERS);
+        directory.set_cluster_id(self.identity.cluster_id);
+        directory.set_cluster_version(self.joiner.addresses.cluster.version());
+        let (changed_regions, time) =
+            (Arc::new(ChangedRegions::default()), Arc::new(PlacementTime::default()));
+        let (unknown_peer_sender, unknown_peers) = mpsc::channel(raft_callbacks::MAX_UNKNOWN_PEERS);
         let options = NodeOptions {
             node: self.identity.store.into(),
             cluster_id: self.identity.cluster_id,
@@ -288,19 +293,19 @@ impl Store {
             options,
             Arc::clone(&self.engine),
             CheckedMachine::new(machine, &checks),
-            Arc::new(Answering {
-                nudge: Arc::clone(&nudge),
-                strangers: missing,
+            Arc::new(StoreCallbacks {
+                changed_regions: Arc::clone(&changed_regions),
+                unknown_peers: unknown_peer_sender,
                 directory: Arc::clone(&directory),
                 time: Arc::clone(&time),
             }),
-            Arc::clone(&self.joiner.addresses) as Arc<dyn Addresses>,
+            Arc::clone(&self.joiner.addresses) as Arc<dyn AddressResolver>,
             groups,
             Handle::current(),
         )
         .map_err(|error| StoreError::System { what: "start the Raft workers", error })?;
         let placement = Arc::new(placement);
-        let serving = Serving::new(Parts {
+        let handler = RequestHandler::new(HandlerDeps {
             cluster: Arc::clone(&placement) as Arc<dyn ClusterServices>,
             directory: Arc::clone(&directory),
             engine: Arc::clone(&self.engine),
@@ -316,7 +321,7 @@ impl Store {
             joiner: self.joiner.clone(),
             identity: self.identity.clone(),
             node: Arc::clone(&node),
-            serving: Arc::clone(&serving),
+            handler: Arc::clone(&handler),
             metrics: Arc::clone(&self.metrics),
             fatal: self.fatal.clone(),
         };
@@ -333,30 +338,41 @@ impl Store {
             concurrent_splits: split.concurrent,
             ..AgentOptions::default()
         };
-        let (tuning, split) = StoreTuning::new(&driver, &self.rocks, &self.config);
-        let (hand_over, hand_overs) = mpsc::channel(1);
+        let (dynamic_settings, split) = DynamicSettings::new(&driver, &self.rocks, &self.config);
+        let (drain_sender, drain_requests) = mpsc::channel(1);
         let agent = Agent::new(directory, time, options);
-        self.fatal.spawn(driver.run(agent, Inputs { nudge, strangers, hand_overs, split }));
-        Ok(Service { node, serving, tuning, hand_over, conditions, recovery, ingest, consistency })
+        self.fatal.spawn(
+            driver.run(agent, Inputs { changed_regions, unknown_peers, drain_requests, split }),
+        );
+        Ok(RunningStore {
+            node,
+            handler,
+            dynamic_settings,
+            drain_sender,
+            conditions,
+            recovery,
+            ingest,
+            consistency,
+        })
     }
 
     /// Starts the gRPC server. Returns a sender that stops it from accepting, and the server's
     /// task.
     fn serve(
         &self,
-        service: &Service,
+        service: &RunningStore,
         incoming: Incoming,
         health: watch::Receiver<bool>,
     ) -> (watch::Sender<bool>, tokio::task::JoinHandle<Result<(), tonic::transport::Error>>) {
         let (stop_accepting, mut stopping) = watch::channel(false);
-        let tikv = TikvServer::new(TikvService::new(Arc::clone(&service.serving)))
+        let tikv = TikvServer::new(TikvService::new(Arc::clone(&service.handler)))
             // The limit also bounds the decompressed size. Responses are not compressed.
             .accept_compressed(tonic::codec::CompressionEncoding::Gzip)
             .max_decoding_message_size(MAX_REQUEST_BYTES)
             .max_encoding_message_size(MAX_FRAME_BYTES);
         let server = listen::grpc_server(self.config.limits.streams_per_connection)
-            .max_frame_size(FRAME)
-            .http2_max_header_list_size(HEADERS)
+            .max_frame_size(MAX_HTTP2_FRAME_BYTES)
+            .http2_max_header_list_size(MAX_HEADER_BYTES)
             .layer(Authorized::layer())
             .add_service(Forwarding::new(
                 Delivery(tikv),
@@ -364,7 +380,10 @@ impl Store {
                 Arc::clone(&self.joiner.addresses),
                 self.config.limits.connections,
             ))
-            .add_service(ConfigService::server(self.source.clone(), service.tuning.clone()))
+            .add_service(ConfigService::server(
+                self.source.clone(),
+                service.dynamic_settings.clone(),
+            ))
             .add_service(HealthServer::new(HealthService::new(&SERVICES, health)))
             .add_service(service.recovery.server())
             .add_service(service.ingest.clone())
@@ -378,7 +397,7 @@ impl Store {
     }
 
     /// Makes a storage failure in a Raft worker stop the process.
-    fn watch(&self, service: &Service) {
+    fn watch(&self, service: &RunningStore) {
         let (node, fatal) = (Arc::clone(&service.node), self.fatal.clone());
         self.fatal.spawn(async move {
             let error = node.failed().await;
@@ -386,10 +405,10 @@ impl Store {
         });
     }
 
-    fn show(&self, service: &Service, connections: Arc<AtomicUsize>) {
+    fn publish_status(&self, service: &RunningStore, connections: Arc<AtomicUsize>) {
         let node = Arc::clone(&service.node);
-        self.pages.set_running(Running {
-            serving: Arc::clone(&service.serving),
+        self.pages.set_running(RunningComponents {
+            handler: Arc::clone(&service.handler),
             raft: Box::new(move |page: &mut Exposition| crate::raft::write(&node, page)),
             connections,
         });

@@ -13,10 +13,10 @@ use futures::future::BoxFuture;
 use futures::{StreamExt, stream};
 use parking_lot::Mutex;
 use quorate_consensus::engine::{Engine, MemoryEngine};
-use quorate_consensus::liveness::Vouched;
-use quorate_consensus::multi_raft::{ApplyTask, Committed, RaftRefusal, Reply};
-use quorate_consensus::node::{Machine, clock};
-use quorate_consensus::view::Quiesced;
+use quorate_consensus::liveness::QuiescenceProof;
+use quorate_consensus::multi_raft::{ApplyTask, CommittedEntry, RaftRefusal, Reply};
+use quorate_consensus::node::{StateMachine, clock};
+use quorate_consensus::view::QuiescentPeriod;
 use quorate_proto::limits::{INITIAL_INDEX, KNOWN_VERSION};
 use quorate_proto::wire::metapb;
 use quorate_proto::{
@@ -32,16 +32,18 @@ use tonic::Status;
 
 use crate::config::StoreLimitsConfig;
 use crate::core::command::Commands;
-use crate::core::txn::Wait;
+use crate::core::mvcc::WaitFor;
 use crate::core::{Applier, RegionDirectory, StoreMachine};
-use crate::fatal::Fatal;
+use crate::fatal::FatalErrors;
 use crate::metrics::StoreMetrics;
 use crate::placement_time::PlacementTime;
 use crate::raft::Raft;
-use crate::serve::{ApplyNotifier, BatchStream, ClusterServices, Parts, RequestToken, Serving};
+use crate::service::{
+    ApplyNotifier, BatchStream, ClusterServices, HandlerDeps, RequestHandler, RequestToken,
+};
 
 /// The store under test.
-pub(crate) const HERE: StoreId = StoreId(1);
+pub(crate) const LOCAL_STORE: StoreId = StoreId(1);
 /// The region below `m`.
 pub(crate) const LEFT: RegionId = RegionId(1);
 /// The region from `m` on.
@@ -62,7 +64,7 @@ pub(crate) struct FakeRaft {
     pub(crate) refusal: Mutex<Option<RaftRefusal>>,
     pub(crate) renewals: AtomicUsize,
     /// Number of entries that count as applied by followers on this store.
-    pub(crate) followed: AtomicU64,
+    pub(crate) follower_entries: AtomicU64,
 }
 
 impl FakeRaft {
@@ -95,7 +97,7 @@ impl FakeRaft {
                 let changes_members =
                     Commands::new(data.clone()).any(|command| command.is_ok_and(change));
                 let tokens = vec![token];
-                let entry = Committed { index, term: TERM, data, changes_members, tokens };
+                let entry = CommittedEntry { index, term: TERM, data, changes_members, tokens };
                 let task = ApplyTask { group: region, entries: vec![entry] };
                 self.machine.lock().apply(vec![task]).unwrap();
             }
@@ -135,19 +137,19 @@ impl Raft for FakeRaft {
     fn renew_lease(&self, _region: RegionId) {
         self.renewals.fetch_add(1, Ordering::Relaxed);
     }
-    fn vouched(&self, _slept: Quiesced) -> Option<Vouched> {
+    fn vouched(&self, _slept: QuiescentPeriod) -> Option<QuiescenceProof> {
         None
     }
     fn applied_entries(&self) -> u64 {
-        self.followed.load(Ordering::Relaxed)
+        self.follower_entries.load(Ordering::Relaxed)
     }
 }
 
 /// A fake cluster that issues consecutive timestamps and never resolves abandoned transactions.
 #[derive(Default)]
-struct Counting(AtomicU64);
+struct FakeCluster(AtomicU64);
 
-impl ClusterServices for Counting {
+impl ClusterServices for FakeCluster {
     fn timestamp(&self) -> BoxFuture<'_, Option<Tso>> {
         // Start above the timestamps that tests hard-code.
         let next = (1 << 40) + self.0.fetch_add(1, Ordering::Relaxed);
@@ -162,7 +164,7 @@ impl ClusterServices for Counting {
         Box::pin(std::future::ready(Err("the test store has no peers".to_owned())))
     }
 
-    fn detect_deadlock(&self, _wait: Wait) -> BoxFuture<'_, Vec<Wait>> {
+    fn detect_deadlock(&self, _wait: WaitFor) -> BoxFuture<'_, Vec<WaitFor>> {
         Box::pin(std::future::ready(Vec::new()))
     }
 
@@ -188,7 +190,7 @@ pub(crate) struct TestStore {
     pub(crate) directory: Arc<RegionDirectory>,
     pub(crate) raft: Arc<FakeRaft>,
     pub(crate) metrics: Arc<StoreMetrics>,
-    pub(crate) serving: Arc<Serving>,
+    pub(crate) handler: Arc<RequestHandler>,
 }
 
 impl TestStore {
@@ -199,31 +201,31 @@ impl TestStore {
 
     /// Creates a store on an empty `engine`. Needs a Tokio runtime.
     pub(crate) fn on(engine: Arc<dyn Engine>, limits: StoreLimitsConfig) -> Self {
-        let (mut applier, _) = Applier::recover(Arc::clone(&engine), HERE).unwrap();
+        let (mut applier, _) = Applier::recover(Arc::clone(&engine), LOCAL_STORE).unwrap();
         applier.bootstrap(vec![region(LEFT, "", "m"), region(RIGHT, "m", "")]).unwrap();
         let directory = Arc::clone(applier.directory());
-        directory.learn_version(KNOWN_VERSION);
+        directory.set_cluster_version(KNOWN_VERSION);
         let raft = Arc::new(FakeRaft {
             machine: Mutex::new(StoreMachine::new(applier, ApplyNotifier::default())),
             last: Mutex::default(),
             holding: Mutex::default(),
             refusal: Mutex::default(),
             renewals: AtomicUsize::new(0),
-            followed: AtomicU64::new(0),
+            follower_entries: AtomicU64::new(0),
         });
         let metrics = Arc::new(StoreMetrics::default());
-        let serving = Serving::new(Parts {
+        let handler = RequestHandler::new(HandlerDeps {
             directory: Arc::clone(&directory),
             engine,
             raft: Arc::clone(&raft) as Arc<dyn Raft>,
             metrics: Arc::clone(&metrics),
             time: Arc::new(PlacementTime::default()),
-            fatal: Fatal::default(),
+            fatal: FatalErrors::default(),
             limits,
             blocking: tokio::runtime::Handle::current(),
-            cluster: Arc::new(Counting::default()),
+            cluster: Arc::new(FakeCluster::default()),
         });
-        let store = Self { directory, raft, metrics, serving };
+        let store = Self { directory, raft, metrics, handler };
         store.lead(LEFT);
         store.lead(RIGHT);
         store
@@ -258,7 +260,7 @@ impl TestStore {
         let requests = asked.into_iter().map(|asked| Request { cmd: Some(asked) }).collect();
         let inbound = stream::iter([Ok(BatchCommandsRequest { requests, request_ids })]);
         let inbound = inbound.chain(stream::pending::<Result<_, Status>>());
-        BatchStream::new(Arc::clone(&self.serving), inbound)
+        BatchStream::new(Arc::clone(&self.handler), inbound)
     }
 }
 
@@ -267,9 +269,9 @@ macro_rules! ask {
     ($store:expr, $kind:ident($request:expr)) => {
         crate::testing::ask!($store, $kind = RequestCmd::$kind($request))
     };
-    ($store:expr, $kind:ident = $asked:expr) => {
-        match $store.serving.call($asked).await {
-            ResponseCmd::$kind(answer) => answer,
+    ($store:expr, $kind:ident = $command:expr) => {
+        match $store.handler.call($command).await {
+            ResponseCmd::$kind(response) => response,
             other => panic!("unexpected response type: {other:?}"),
         }
     };

@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use quorate_client::{Client, KvPair};
-use quorate_tests::process::{Cluster, ClusterShape, TestProcess, letters};
+use quorate_tests::process::{Cluster, ClusterShape, TestProcess, key_prefixes};
 use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
 
@@ -29,7 +29,7 @@ const BATCH: u64 = 128;
 /// Number of concurrent batches.
 const FILLERS: u64 = 4;
 /// Timeout of a transfer.
-const PATIENCE: Duration = Duration::from_secs(300);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(300);
 
 struct Arguments {
     rounds: usize,
@@ -76,7 +76,7 @@ async fn fill(client: &Client, keys: u64) {
         tasks.spawn(async move {
             let mut random = SmallRng::seed_from_u64(filler);
             for first in (filler * BATCH..keys).step_by((FILLERS * BATCH) as usize) {
-                for letter in letters() {
+                for letter in key_prefixes() {
                     let numbers = first..(first + BATCH).min(keys);
                     let pair = |number| (key(letter, number), value(&mut random));
                     let pairs: Vec<KvPair> = numbers.map(pair).collect();
@@ -107,7 +107,7 @@ impl Writers {
         tokio::spawn(async move {
             let mut random = SmallRng::seed_from_u64(7);
             let origin = Instant::now();
-            let all: Vec<u8> = letters().collect();
+            let all: Vec<u8> = key_prefixes().collect();
             for number in 0u64.. {
                 let due = origin + Duration::from_nanos(number * 1_000_000_000 / rate);
                 tokio::time::sleep_until(due.into()).await;
@@ -182,7 +182,7 @@ fn written(nodes: &[TestProcess]) -> u64 {
 /// most 1.5 times `usual` bytes per second.
 async fn rest(nodes: &[TestProcess], usual: u64) {
     const SPAN: u64 = 3;
-    for _ in 0..PATIENCE.as_secs() / SPAN {
+    for _ in 0..TRANSFER_TIMEOUT.as_secs() / SPAN {
         let before = written(nodes);
         tokio::time::sleep(Duration::from_secs(SPAN)).await;
         if written(nodes) - before <= usual * SPAN * 3 / 2 {
@@ -204,9 +204,9 @@ async fn main() {
         shape = shape.store_flag(flag);
     }
     let mut cluster = Cluster::start(shape).await;
-    cluster.spread().await;
+    cluster.split_and_spread_leaders().await;
     let client = cluster.client().await;
-    let regions = letters().count() as u64;
+    let regions = key_prefixes().count() as u64;
     let keys = (arguments.mib << 20) / regions / VALUE_BYTES as u64;
     println!("{} MiB in {regions} regions, {} writes/s", arguments.mib, arguments.rate);
     fill(&client, keys).await;
@@ -218,7 +218,7 @@ async fn main() {
     tokio::time::sleep(Duration::from_secs(window)).await;
     let usual = (written(&cluster.stores[..away]) - read) / window;
     for round in 1..=arguments.rounds {
-        cluster.healthy().await;
+        cluster.wait_healthy().await;
         cluster.stores[away].kill();
         fill(&client, keys).await;
         rest(&cluster.stores[..away], usual).await;
@@ -230,7 +230,7 @@ async fn main() {
 
         cluster.stores[away].start();
         let node = &cluster.stores[away];
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TRANSFER_TIMEOUT;
         let installed = || metric(node, "quorate_raft_snapshots_installed_total").unwrap_or(0.0);
         let received = || metric(node, "quorate_raft_snapshot_bytes_received_total").unwrap_or(0.0);
         while received() == 0.0 {

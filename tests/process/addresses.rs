@@ -5,15 +5,15 @@ use std::process::Command;
 use std::time::Duration;
 
 use quorate_tests::process::{
-    ClusterPermit, HostNames, TestProcess, apart, finish, free_port, program, run, until,
+    ClusterPermit, FakeDns, TestProcess, finish, free_port, isolated, program, run, until,
 };
 
-use crate::RECOVERY;
+use crate::RECOVERY_TIMEOUT;
 
-const SOON: Duration = Duration::from_secs(15);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Runs two placement members, a store and CLI commands that all address each other by `host`.
-fn serves_at(host: &str, names: Option<&HostNames>) {
+fn serves_at(host: &str, names: Option<&FakeDns>) {
     let _permit = ClusterPermit::take();
     let home = tempfile::tempdir().unwrap();
     let free = || format!("{host}:{}", free_port());
@@ -23,7 +23,7 @@ fn serves_at(host: &str, names: Option<&HostNames>) {
         let name = format!("{role}-{number}");
         let mut node = TestProcess::at(home.path(), role, &name, (listen.to_owned(), free()), more);
         if let Some(names) = names {
-            names.give(&mut node);
+            names.install(&mut node);
             // Otherwise a store would advertise its IP address, and its name would never be
             // resolved.
             node.replace_flag(&format!("--advertise={listen}"));
@@ -33,15 +33,15 @@ fn serves_at(host: &str, names: Option<&HostNames>) {
         node.start();
         node
     };
-    let ask = |arguments: &[&str]| {
-        let mut command = apart(Command::new(program()), home.path());
+    let run_cli = |arguments: &[&str]| {
+        let mut command = isolated(Command::new(program()), home.path());
         if let Some(names) = names {
-            names.give_command(&mut command);
+            names.install_in_command(&mut command);
         }
         finish(command.args(arguments), arguments)
     };
     let ready = |node: &TestProcess| {
-        until(&format!("{} is ready at {}", node.name, node.address), RECOVERY, || {
+        until(&format!("{} is ready at {}", node.name, node.address), RECOVERY_TIMEOUT, || {
             let page = node.page("/ready").map_err(|error| error.to_string())?;
             if page.status == 200 { Ok(()) } else { Err(page.body) }
         });
@@ -54,15 +54,15 @@ fn serves_at(host: &str, names: Option<&HostNames>) {
     let joined = node("placement", 2, &second, &flags);
     let store = node("store", 1, &free(), &[format!("--placement={member}")]);
     ready(&store);
-    let log = until("the store says who it is", RECOVERY, || {
+    let log = until("the store says who it is", RECOVERY_TIMEOUT, || {
         let log = store.log_text();
         let says = |line: &str| line.starts_with("joined as s") || line.starts_with("serving as s");
         if log.lines().any(says) { Ok(log) } else { Err(log) }
     });
     assert!(!log.contains("panicked"), "{log}");
-    ask(&["kv", "put", "a", "b", "--placement", &member]).with_code(0);
-    let members = until("the second member is there", RECOVERY, || {
-        let ran = ask(&["status", "-o", "plain", "--placement", &member]);
+    run_cli(&["kv", "put", "a", "b", "--placement", &member]).with_code(0);
+    let members = until("the second member is there", RECOVERY_TIMEOUT, || {
+        let ran = run_cli(&["status", "-o", "plain", "--placement", &member]);
         if ran.stdout.contains(&second) { Ok(ran.stdout) } else { Err(ran.stdout + &ran.stderr) }
     });
     assert!(members.contains(&member), "{members}");
@@ -76,16 +76,16 @@ fn localhost_is_an_address() {
 }
 
 #[test]
-fn a_host_name_is_one() {
+fn host_names_are_accepted() {
     let home = tempfile::tempdir().unwrap();
-    match HostNames::new(home.path()) {
+    match FakeDns::new(home.path()) {
         Ok(names) => serves_at("db-1.quorate.test", Some(&names)),
         Err(error) => println!("skipped: {error}"),
     }
 }
 
 #[test]
-fn an_address_of_ipv6_is_one() {
+fn ipv6_addresses_are_accepted() {
     if TcpListener::bind("[::1]:0").is_err() {
         println!("skipped: this machine has no IPv6");
         return;
@@ -94,7 +94,7 @@ fn an_address_of_ipv6_is_one() {
 }
 
 #[test]
-fn what_is_no_address_is_refused_with_the_right_form() {
+fn invalid_addresses_are_rejected_with_a_hint() {
     let home = tempfile::tempdir().unwrap();
     let free = format!("127.0.0.1:{}", free_port());
     let flags = |role| match role {
@@ -125,12 +125,12 @@ fn what_is_no_address_is_refused_with_the_right_form() {
     }
     for bad in ["localhost", "::1:2379", "host:port"] {
         let ran = run(home.path(), &["status", "--placement", bad, "--timeout", "1"]);
-        ran.refused(1, &[bad, "write HOST:PORT"]);
+        ran.assert_fails(1, &[bad, "write HOST:PORT"]);
     }
 }
 
 #[test]
-fn a_name_that_nobody_knows_and_an_address_of_another_machine_end_quickly() {
+fn unresolvable_and_nonlocal_listen_addresses_fail_fast() {
     let home = tempfile::tempdir().unwrap();
     // Too long for a DNS name, so no DNS query is sent.
     let name = format!("{}:20160", "n".repeat(64));
@@ -139,6 +139,9 @@ fn a_name_that_nobody_knows_and_an_address_of_another_machine_end_quickly() {
         let addresses = (bad.to_owned(), status);
         let mut node = TestProcess::at(home.path(), "store", "elsewhere", addresses, Vec::new());
         node.start();
-        node.refuses(SOON, &["listen", bad, "write HOST:PORT of this machine"]);
+        node.assert_exits_with_error(
+            EXIT_TIMEOUT,
+            &["listen", bad, "write HOST:PORT of this machine"],
+        );
     }
 }

@@ -5,10 +5,10 @@ use std::time::Duration;
 use quorate_tests::process::{Cluster, ClusterShape, TestProcess, eventually, until};
 use serde_json::Value;
 
-use crate::RECOVERY;
+use crate::RECOVERY_TIMEOUT;
 
 /// Timeout of a membership or leader change on a busy machine.
-const CHANGE: Duration = Duration::from_secs(90);
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(90);
 
 fn json(cluster: &Cluster, arguments: &[&str]) -> Value {
     let mut all = arguments.to_vec();
@@ -18,15 +18,15 @@ fn json(cluster: &Cluster, arguments: &[&str]) -> Value {
 }
 
 /// The region of a key and the ids of the stores with and without a replica.
-struct Place {
+struct RegionLayout {
     region: String,
     leader: String,
     follower: String,
     fourth: String,
 }
 
-impl Place {
-    fn of(cluster: &Cluster, key: &str) -> Place {
+impl RegionLayout {
+    fn of(cluster: &Cluster, key: &str) -> RegionLayout {
         let shown = json(cluster, &["region", "show", "--key", key]);
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
         let replicas = shown["replicas"].as_array().unwrap();
@@ -34,7 +34,7 @@ impl Place {
         let leader = text(&shown["leader"]);
         let stores = json(cluster, &["store", "list"]);
         let ids = stores.as_array().unwrap().iter().map(|store| text(&store["store"]));
-        Place {
+        RegionLayout {
             region: text(&shown["region"]),
             follower: hosts.iter().find(|host| **host != leader).cloned().unwrap(),
             fourth: ids.into_iter().find(|id| !hosts.contains(id)).unwrap(),
@@ -44,7 +44,7 @@ impl Place {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_an_operator_types() {
+async fn admin_commands() {
     let cluster = Cluster::start(ClusterShape { stores: 4, ..ClusterShape::default() }).await;
     for name in ["balance-region", "balance-leader", "hot-region"] {
         cluster.quorate(&["scheduler", "pause", name]).with_code(0);
@@ -52,7 +52,7 @@ async fn what_an_operator_types() {
     let schedulers = cluster.quorate(&["scheduler", "list"]).with_code(0).stdout;
     assert!(schedulers.contains("balance-region\tpaused"), "{schedulers}");
     assert!(schedulers.contains("replica-checker\trunning"), "{schedulers}");
-    cluster.quorate(&["scheduler", "pause", "nobody"]).refused(1, &["no scheduler nobody"]);
+    cluster.quorate(&["scheduler", "pause", "nobody"]).assert_fails(1, &["no scheduler nobody"]);
     let client = cluster.client().await;
     client.put("a", "1").await.unwrap();
 
@@ -71,19 +71,19 @@ fn settings(cluster: &Cluster) {
     let changed = cluster.quorate(&set).with_code(0).stdout;
     assert!(changed.contains("lifecycle.stable_ms\t500\t2000\t"), "{changed}");
     assert_eq!(changed.lines().count(), 2, "only what was changed: {changed}");
-    cluster.quorate(&["settings", "set", "replicas=4"]).refused(1, &["replicas", "1, 3, 5"]);
-    cluster.quorate(&["settings", "set", "nothing=1"]).refused(1, &["no setting nothing"]);
+    cluster.quorate(&["settings", "set", "replicas=4"]).assert_fails(1, &["replicas", "1, 3, 5"]);
+    cluster.quorate(&["settings", "set", "nothing=1"]).assert_fails(1, &["no setting nothing"]);
 }
 
 async fn replicas(cluster: &Cluster) {
-    let Place { region, follower, fourth, .. } = Place::of(cluster, "a");
+    let RegionLayout { region, follower, fourth, .. } = RegionLayout::of(cluster, "a");
     let ran = cluster.quorate(&["region", "move-replica", &region, &follower, &fourth]);
     let operator = ran.with_code(0).stdout.trim().to_owned();
     let shown = cluster.quorate(&["operator", "show", &operator, "-o", "table"]).with_code(0);
     assert!(shown.stdout.contains("move-replica"), "{}", shown.stdout);
     let twice = cluster.quorate(&["region", "move-replica", &region, &follower, &fourth]);
     assert!(twice.code == 0 || twice.code == 1, "taken or refused, in words: {twice:?}");
-    until("the replica has moved", CHANGE, || {
+    until("the replica has moved", CHANGE_TIMEOUT, || {
         let peers = cluster.quorate(&["region", "peers", &region]).with_code(0).stdout;
         let (old, new) = (format!("\t{follower}\t"), format!("\t{fourth}\tvoter"));
         if peers.contains(&new) && !peers.contains(&old) { Ok(()) } else { Err(peers) }
@@ -102,13 +102,13 @@ async fn replicas(cluster: &Cluster) {
 
     // Add a permanent learner on the store that lost the replica.
     let add = ["region", "add-replica", &region, &follower, "--learner"];
-    eventually("a learner is taken", RECOVERY, || async {
+    eventually("a learner is taken", RECOVERY_TIMEOUT, || async {
         let ran = cluster.quorate(&add);
         if ran.code == 0 { Ok(()) } else { Err(ran.stderr) }
     })
     .await;
     let member = format!("{region}/{follower}");
-    until("the learner stays one", CHANGE, || {
+    until("the learner stays one", CHANGE_TIMEOUT, || {
         let members = cluster.quorate(&["member", "list", &region]).with_code(0).stdout;
         let line = members.lines().find(|line| line.starts_with(&format!("{member}\t")));
         let kept = line.is_some_and(|line| line.contains("\tKeepAsLearner\tanalytics\t"));
@@ -121,28 +121,28 @@ async fn replicas(cluster: &Cluster) {
         assert!(events.contains(&format!("\t{kind}\t{region} ")), "{kind} is not in\n{events}");
     }
     cluster.quorate(&["member", "remove", &member]).with_code(0);
-    until("the learner is gone", CHANGE, || {
+    until("the learner is gone", CHANGE_TIMEOUT, || {
         let peers = cluster.quorate(&["region", "peers", &region]).with_code(0).stdout;
         if peers.lines().count() == 3 { Ok(()) } else { Err(peers) }
     });
     let gone = cluster.quorate(&["member", "promote", "r999999/s1"]);
-    gone.refused(1, &["r999999"]);
-    cluster.quorate(&["region", "explain", "999999"]).refused(1, &["r999999"]);
-    cluster.quorate(&["operator", "cancel", &operator]).refused(1, &[&operator]);
+    gone.assert_fails(1, &["r999999"]);
+    cluster.quorate(&["region", "explain", "999999"]).assert_fails(1, &["r999999"]);
+    cluster.quorate(&["operator", "cancel", &operator]).assert_fails(1, &[&operator]);
     let member = cluster.quorate(&["member", "list", "placement"]).with_code(0).stdout;
     assert!(member.lines().count() == 3 && member.contains("placement/1\t"), "{member}");
 }
 
 fn leaders(cluster: &Cluster) {
-    let Place { region, leader, follower, fourth } = Place::of(cluster, "a");
+    let RegionLayout { region, leader, follower, fourth } = RegionLayout::of(cluster, "a");
     cluster.quorate(&["region", "transfer-leader", &region, &follower]).with_code(0);
-    until("another store leads", CHANGE, || {
+    until("another store leads", CHANGE_TIMEOUT, || {
         let shown = json(cluster, &["region", "show", &region]);
         if shown["leader"] == follower { Ok(()) } else { Err(shown.to_string()) }
     });
     assert_ne!(leader, follower);
     let refused = cluster.quorate(&["region", "transfer-leader", &region, &fourth]);
-    refused.refused(1, &[&region, &fourth]);
+    refused.assert_fails(1, &[&region, &fourth]);
 
     let leads = |status: &Value| {
         let members = status["placement"].as_array().unwrap().clone();
@@ -152,7 +152,7 @@ fn leaders(cluster: &Cluster) {
     let ran = cluster.quorate(&["placement", "transfer-leader"]).with_code(0);
     assert!(ran.stderr.contains("placement/"), "{}", ran.stderr);
     // The cluster is unhealthy until the stores have reported to the new leader.
-    until("another member leads placement", CHANGE, || {
+    until("another member leads placement", CHANGE_TIMEOUT, || {
         let ran = cluster.quorate(&["status", "-o", "json"]);
         if ran.code != 0 {
             return Err(ran.stdout);
@@ -165,7 +165,7 @@ fn leaders(cluster: &Cluster) {
 }
 
 fn a_store_leaves(cluster: &Cluster) {
-    let Place { follower, .. } = Place::of(cluster, "a");
+    let RegionLayout { follower, .. } = RegionLayout::of(cluster, "a");
     cluster.quorate(&["scheduler", "resume", "balance-region"]).with_code(0);
     let replace = ["store", "replace", &follower, "--with", "s1"];
     let refused = cluster.quorate(&replace);
@@ -176,9 +176,11 @@ fn a_store_leaves(cluster: &Cluster) {
     let others = json(cluster, &["store", "list"]);
     let other = others.as_array().unwrap().iter().find(|store| store["state"] == "up").unwrap();
     let other = other["store"].as_str().unwrap();
-    cluster.quorate(&["store", "remove", other]).refused(1, &["cannot leave", "add a store first"]);
-    cluster.quorate(&["store", "remove", other, "--cancel"]).refused(1, &["not leaving"]);
-    cluster.quorate(&["store", "remove", &follower, "--cancel"]).refused(1, &["has left"]);
+    cluster
+        .quorate(&["store", "remove", other])
+        .assert_fails(1, &["cannot leave", "add a store first"]);
+    cluster.quorate(&["store", "remove", other, "--cancel"]).assert_fails(1, &["not leaving"]);
+    cluster.quorate(&["store", "remove", &follower, "--cancel"]).assert_fails(1, &["has left"]);
 }
 
 /// Joins a store with only placement's address, as on another machine.
@@ -186,8 +188,8 @@ fn a_store_joins(cluster: &Cluster) {
     let join = format!("--join={}", cluster.placement_addresses().join(","));
     let mut node = TestProcess::new(cluster.home(), "store", 5, vec![join]);
     node.start();
-    node.ready(RECOVERY);
-    let said = until("the store says who it is", RECOVERY, || {
+    node.wait_ready(RECOVERY_TIMEOUT);
+    let said = until("the store says who it is", RECOVERY_TIMEOUT, || {
         let log = node.log_text();
         let line = log.lines().find(|line| line.starts_with("joined as s")).map(str::to_owned);
         line.ok_or(log)

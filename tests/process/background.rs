@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use quorate_tests::process::{Cluster, ClusterShape, eventually};
 
-use crate::RECOVERY;
+use crate::RECOVERY_TIMEOUT;
 use crate::conditions::metric;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -26,12 +26,14 @@ async fn stores_have_a_backup_pause_for_writers_unless_its_limits_are_lifted() {
     };
     create(&["--mib-per-sec", "0"]);
     assert_eq!(pauses(), 0);
-    eventually("a backup meets the writer", RECOVERY, || async {
+    eventually("a backup meets the writer", RECOVERY_TIMEOUT, || async {
         create(&["--cpu-percent", "1"]);
         (pauses() > 0).then_some(()).ok_or("no pause".to_owned())
     })
     .await;
     assert!(!writer.is_finished());
     writer.abort();
-    cluster.quorate(&["backup", "create", "repo", "--cpu-percent", "0"]).refused(1, &["1..=100"]);
+    cluster
+        .quorate(&["backup", "create", "repo", "--cpu-percent", "0"])
+        .assert_fails(1, &["1..=100"]);
 }

@@ -11,31 +11,31 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_client::{Client, Timestamp, Ttl};
 use quorate_tests::process::{
-    BackgroundCommand, Cluster, ClusterShape, Ran, apart, eventually, finish, free_port, program,
-    until,
+    BackgroundCommand, Cluster, ClusterShape, CommandOutput, eventually, finish, free_port,
+    isolated, program, until,
 };
 use serde_json::Value;
 use tikv_client::{Config, RawClient, TransactionClient};
 
-const PATIENCE: Duration = Duration::from_secs(90);
+const TIMEOUT: Duration = Duration::from_secs(90);
 const DAY: Duration = Duration::from_secs(86_400);
-const SLOWLY: &str = "create repo --chunk-kib 16 --mib-per-sec 1";
+const SLOW_BACKUP: &str = "create repo --chunk-kib 16 --mib-per-sec 1";
 
 fn command(cluster: &Cluster, line: &str) -> Command {
     let mut command = Command::new(program());
     // Do not inherit the user's credentials or proxy.
     command.env_clear().arg("backup").args(line.split(' ')).args(["-o", "json"]);
-    let mut command = apart(command, cluster.home());
+    let mut command = isolated(command, cluster.home());
     command.env("QUORATE_PLACEMENT", cluster.placement_addresses().join(","));
     command
 }
 
-fn backup(cluster: &Cluster, line: &str) -> Ran {
+fn backup(cluster: &Cluster, line: &str) -> CommandOutput {
     finish(&mut command(cluster, line), &[line])
 }
 
 #[track_caller]
-fn json(ran: Ran) -> Value {
+fn json(ran: CommandOutput) -> Value {
     serde_json::from_str(&ran.with_code(0).stdout).unwrap()
 }
 
@@ -43,7 +43,7 @@ fn json(ran: Ran) -> Value {
 async fn start(stores: usize, repository: &tempfile::TempDir) -> (Cluster, Client) {
     let cluster = Cluster::start(ClusterShape { stores, ..ClusterShape::small() }).await;
     std::os::unix::fs::symlink(repository, cluster.home().join("repo")).unwrap();
-    let client = cluster.client().await.with_deadline(PATIENCE);
+    let client = cluster.client().await.with_deadline(TIMEOUT);
     (cluster, client)
 }
 
@@ -67,20 +67,20 @@ async fn contents(client: &Client) -> [BTreeMap<Bytes, Bytes>; 2] {
 
 /// Returns the inodes of all chunk files. A rewritten chunk has a new inode.
 fn chunks(repository: &tempfile::TempDir) -> BTreeSet<u64> {
-    let inside = |folder: PathBuf| folder.read_dir().unwrap().map(|item| item.unwrap().path());
+    let inside = |dir: PathBuf| dir.read_dir().unwrap().map(|item| item.unwrap().path());
     let files = inside(repository.path().join("chunks")).flat_map(inside);
     files.map(|file| file.metadata().unwrap().ino()).collect()
 }
 
 /// Starts a backup and kills it after its first checkpoint. Returns its name and timestamp.
 fn interrupted(cluster: &Cluster) -> (String, Timestamp) {
-    let _running = BackgroundCommand::start(command(cluster, SLOWLY));
+    let _running = BackgroundCommand::start(command(cluster, SLOW_BACKUP));
     unfinished(cluster)
 }
 
 /// Waits for a backup that has stored something.
 fn unfinished(cluster: &Cluster) -> (String, Timestamp) {
-    until("a checkpoint", PATIENCE, || {
+    until("a checkpoint", TIMEOUT, || {
         let listed = json(backup(cluster, "list repo"));
         let last = listed.as_array().unwrap().last();
         let last = last.filter(|last| last["state"] == "unfinished" && last["keys"] != 0);
@@ -90,21 +90,21 @@ fn unfinished(cluster: &Cluster) -> (String, Timestamp) {
     })
 }
 
-/// Shortens the GC retention until the safe point reaches `least`, and returns the safe point.
-async fn collect(cluster: &Cluster, least: u64) -> Timestamp {
+/// Shortens the GC retention until the safe point reaches `target_ts`, and returns the safe point.
+async fn advance_safe_point(cluster: &Cluster, target_ts: u64) -> Timestamp {
     let placement = cluster.placement().await;
     // The safe point has a minimum step, so it could otherwise stall just below a held timestamp.
-    let due_ms = Timestamp::from_u64(least).physical_ms + 1_500;
-    eventually("one step is enough", PATIENCE, || async {
+    let due_ms = Timestamp::from_u64(target_ts).physical_ms + 1_500;
+    eventually("one step is enough", TIMEOUT, || async {
         let now = placement.timestamp().await.map_err(|error| error.to_string())?;
         (now.physical_ms > due_ms).then_some(()).ok_or(format!("{now:?}"))
     })
     .await;
     cluster.quorate(&["settings", "set", "gc.retention_ms=1000"]).with_code(0);
-    let reached = eventually("the safe point rises", PATIENCE, || async {
+    let reached = eventually("the safe point rises", TIMEOUT, || async {
         let now = placement.hold_safe_point("test", Timestamp::from_u64(0), Duration::ZERO).await;
         let now = now.map_err(|error| error.to_string())?;
-        (now.as_u64() >= least).then_some(now).ok_or(format!("{now:?}"))
+        (now.as_u64() >= target_ts).then_some(now).ok_or(format!("{now:?}"))
     })
     .await;
     cluster.quorate(&["settings", "set", "gc.retention_ms=3600000"]).with_code(0);
@@ -124,7 +124,7 @@ async fn everything_comes_back_in_a_larger_cluster_across_kills() {
     commit(&client, &pairs).await;
     client.batch_put(pairs).await.unwrap();
     client.put_with_ttl("lease", "mine", DAY).await.unwrap();
-    let config = Config::default().with_timeout(PATIENCE);
+    let config = Config::default().with_timeout(TIMEOUT);
     let v2 = config.clone().with_default_keyspace();
     let raw = RawClient::new_with_config(source.placement_addresses(), v2.clone()).await.unwrap();
     raw.put("of".to_owned(), "version 2").await.unwrap();
@@ -138,9 +138,9 @@ async fn everything_comes_back_in_a_larger_cluster_across_kills() {
 
     // The backup excludes later commits, and holds back GC.
     let (name, at) = interrupted(&source);
-    backup(&source, "restore repo latest").refused(1, &["no complete backup"]);
+    backup(&source, "restore repo latest").assert_fails(1, &["no complete backup"]);
     commit(&client, &[(vec![0xff; 3].into(), "later".into()), ("z".into(), "later".into())]).await;
-    assert_eq!(collect(&source, at.as_u64()).await, at);
+    assert_eq!(advance_safe_point(&source, at.as_u64()).await, at);
     let first = json(backup(&source, "create repo --chunk-kib 16"));
     assert_eq!(first["name"], name);
     assert_ne!(first["resumed_keys"], 0);
@@ -155,7 +155,7 @@ async fn everything_comes_back_in_a_larger_cluster_across_kills() {
         .hold_safe_point(&format!("backup {late}"), at, Duration::ZERO)
         .await
         .unwrap();
-    collect(&source, at.as_u64() + 1).await;
+    advance_safe_point(&source, at.as_u64() + 1).await;
     let second = backup(&source, "create repo --chunk-kib 16");
     assert!(second.stderr.contains("the safe point has passed"), "{second:?}");
     let (second, number) = (json(second), |value: &Value| value.as_u64().unwrap());
@@ -166,14 +166,14 @@ async fn everything_comes_back_in_a_larger_cluster_across_kills() {
     let after = chunks(&repository);
     let new = after.difference(&before).count();
     assert!(before.len() > 20 && (1..=5).contains(&new), "{new} beside {}", before.len());
-    backup(&source, "restore repo latest").refused(1, &["not empty", "--overwrite"]);
-    backup(&source, "restore repo latest --into-prefix p").refused(1, &["leaves 0 bytes"]);
+    backup(&source, "restore repo latest").assert_fails(1, &["not empty", "--overwrite"]);
+    backup(&source, "restore repo latest --into-prefix p").assert_fails(1, &["leaves 0 bytes"]);
     drop(source);
 
     let (target, client) = start(3, &repository).await;
     let restore = format!("restore repo {name} --region-mib 1");
     let running = BackgroundCommand::start(command(&target, &format!("{restore} --mib-per-sec 1")));
-    eventually("a checkpoint", PATIENCE, || async {
+    eventually("a checkpoint", TIMEOUT, || async {
         let marker = client.get("\0quorate/unfinished-restore").await.unwrap().ok_or("none")?;
         let marker: Value = serde_json::from_slice(&marker).unwrap();
         (marker["chunks"] != 0).then_some(()).ok_or(marker.to_string())
@@ -181,8 +181,8 @@ async fn everything_comes_back_in_a_larger_cluster_across_kills() {
     .await;
     drop(running);
     let other = format!("restore repo {}", second["name"].as_str().unwrap());
-    backup(&target, &other).refused(1, &[&name, "unfinished"]);
-    backup(&target, "create repo").refused(1, &["unfinished"]);
+    backup(&target, &other).assert_fails(1, &[&name, "unfinished"]);
+    backup(&target, "create repo").assert_fails(1, &["unfinished"]);
     assert_ne!(json(backup(&target, "restore repo latest"))["resumed_chunks"], 0);
     assert!(contents(&client).await == wanted, "the restored data differs");
     let ttl = client.ttl("lease").await.unwrap();
@@ -190,11 +190,11 @@ async fn everything_comes_back_in_a_larger_cluster_across_kills() {
     assert_eq!(client.ttl("k/00001").await.unwrap(), Some(Ttl::Forever));
     assert!(client.placement().scan_regions("k", "m", 0).await.unwrap().len() > 1, "not split");
     backup(&target, "create repo --chunk-kib 16").with_code(0);
-    backup(&target, "restore repo latest").refused(1, &["different clusters"]);
+    backup(&target, "restore repo latest").assert_fails(1, &["different clusters"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_resumed_is_recent_and_goes_on_as_it_began() {
+async fn only_recent_backups_resume_and_restores_keep_their_mode() {
     let repository = tempfile::tempdir().unwrap();
     let (cluster, client) = start(1, &repository).await;
     client.batch_put(rows(40_000)).await.unwrap();
@@ -221,7 +221,7 @@ async fn what_is_resumed_is_recent_and_goes_on_as_it_began() {
 
     let over = command(&cluster, "restore repo latest --overwrite --mib-per-sec 1");
     let running = BackgroundCommand::start(over);
-    eventually("it has begun", PATIENCE, || async {
+    eventually("it has begun", TIMEOUT, || async {
         client.get("\0quorate/unfinished-restore").await.unwrap().ok_or("no marker".to_owned())
     })
     .await;
@@ -230,12 +230,12 @@ async fn what_is_resumed_is_recent_and_goes_on_as_it_began() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn of_two_runs_of_one_backup_the_first_to_end_counts() {
+async fn first_of_two_concurrent_backups_wins() {
     let repository = tempfile::tempdir().unwrap();
     let (cluster, client) = start(1, &repository).await;
     client.batch_put(rows(80_000)).await.unwrap();
-    let (mut slow, said) = (command(&cluster, SLOWLY), cluster.home().join("said"));
-    slow.stdout(std::fs::File::create(&said).unwrap()).stderr(Stdio::inherit());
+    let (mut slow, output_file) = (command(&cluster, SLOW_BACKUP), cluster.home().join("said"));
+    slow.stdout(std::fs::File::create(&output_file).unwrap()).stderr(Stdio::inherit());
     let mut slow = BackgroundCommand::start(slow);
     // SAFETY: a signal to a child of our own that has not been waited for.
     let signal = |signal| assert_eq!(unsafe { libc::kill(slow.id().cast_signed(), signal) }, 0);
@@ -248,8 +248,8 @@ async fn of_two_runs_of_one_backup_the_first_to_end_counts() {
     // use.
     client.put("z", "later").await.unwrap();
     signal(libc::SIGCONT);
-    assert!(until("the slow one has ended", PATIENCE, || slow.ended()).success());
-    let slow: Value = serde_json::from_slice(&std::fs::read(&said).unwrap()).unwrap();
+    assert!(until("the slow one has ended", TIMEOUT, || slow.exit_status()).success());
+    let slow: Value = serde_json::from_slice(&std::fs::read(&output_file).unwrap()).unwrap();
     assert!(manifest() == first, "the manifest was replaced");
     assert_eq!((&slow["name"], &slow["keys"]), (&quick["name"], &quick["keys"]));
     backup(&cluster, "verify repo").with_code(0);
@@ -261,7 +261,7 @@ async fn a_flipped_byte_is_named_never_restored_and_repaired() {
     let (cluster, client) = start(1, &repository).await;
     client.batch_put(rows(10)).await.unwrap();
     let name = json(backup(&cluster, "create repo"))["name"].as_str().unwrap().to_owned();
-    let only = |folder: PathBuf| folder.read_dir().unwrap().next().unwrap().unwrap().path();
+    let only = |dir: PathBuf| dir.read_dir().unwrap().next().unwrap().unwrap().path();
     let flip = |file: &std::path::Path| {
         let mut bytes = std::fs::read(file).unwrap();
         bytes[40] ^= 1;
@@ -273,10 +273,10 @@ async fn a_flipped_byte_is_named_never_restored_and_repaired() {
         flip(file);
         let words = format!("{} is damaged", file.file_name().unwrap().display());
         assert!(backup(&cluster, "verify repo").with_code(1).stdout.contains(&words));
-        backup(&cluster, &restore).refused(1, &[&words]);
+        backup(&cluster, &restore).assert_fails(1, &[&words]);
         assert_eq!(client.scan("old/k", "", 1).await.unwrap(), []);
     }
-    backup(&cluster, "list repo").refused(2, &[&name, "is damaged"]);
+    backup(&cluster, "list repo").assert_fails(2, &[&name, "is damaged"]);
     flip(&manifest);
     // Make a chunk unreadable even for root, as on a bad sector.
     let chunk = only(only(repository.path().join("chunks")));
@@ -293,7 +293,7 @@ async fn a_flipped_byte_is_named_never_restored_and_repaired() {
     client.put_with_ttl("brief", "", Duration::from_secs(2)).await.unwrap();
     let keys = json(backup(&cluster, "create repo"))["keys"].as_u64().unwrap();
     let over_ms = client.placement().timestamp().await.unwrap().physical_ms + 3_000;
-    eventually("it expires", PATIENCE, || async {
+    eventually("it expires", TIMEOUT, || async {
         let is_over = client.placement().timestamp().await.unwrap().physical_ms > over_ms;
         (is_over && client.get("brief").await.unwrap().is_none()).then_some(()).ok_or(String::new())
     })
@@ -306,7 +306,7 @@ async fn a_flipped_byte_is_named_never_restored_and_repaired() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_replica_gets_files_and_writes_stand_in_where_one_is_away() {
+async fn restore_ingests_on_all_replicas_or_falls_back_to_writes() {
     let repository = tempfile::tempdir().unwrap();
     let (source, client) = start(1, &repository).await;
     // Values on both sides of the limit for inlining in the write record.
@@ -321,7 +321,7 @@ async fn every_replica_gets_files_and_writes_stand_in_where_one_is_away() {
 
     let (mut target, client) = start(3, &repository).await;
     target.split(client.placement(), vec!["k/02000".into()]).await;
-    target.healthy().await;
+    target.wait_healthy().await;
     let ran = backup(&target, "restore repo latest --concurrency 1");
     let (notes, restored) = (ran.stderr.clone(), json(ran));
     assert_eq!(restored["ingested_bytes"], restored["bytes"], "{notes}");
@@ -331,7 +331,7 @@ async fn every_replica_gets_files_and_writes_stand_in_where_one_is_away() {
         assert!(contents(&client).await == wanted, "the data differs without store {store}");
         if store < 2 {
             target.stores[store].start();
-            target.healthy().await;
+            target.wait_healthy().await;
         }
     }
     assert!(matches!(client.ttl("k/lease").await.unwrap(), Some(Ttl::Left(_))));
@@ -354,19 +354,19 @@ fn s3_server() -> (BackgroundCommand, String) {
         .stderr(Stdio::null());
     moto.env("AWS_EC2_METADATA_DISABLED", "true");
     let (server, address) = (BackgroundCommand::start(moto), format!("127.0.0.1:{port}"));
-    let mut socket = until("moto listens", PATIENCE, || {
+    let mut socket = until("moto listens", TIMEOUT, || {
         TcpStream::connect(&address).map_err(|error| error.to_string())
     });
-    socket.set_read_timeout(Some(PATIENCE)).unwrap();
+    socket.set_read_timeout(Some(TIMEOUT)).unwrap();
     write!(socket, "PUT /vault HTTP/1.0\r\nHost: {address}\r\nContent-Length: 0\r\n\r\n").unwrap();
-    let mut answer = String::new();
-    socket.read_to_string(&mut answer).unwrap();
-    assert!(answer.contains(" 200 "), "{answer}");
+    let mut response = String::new();
+    socket.read_to_string(&mut response).unwrap();
+    assert!(response.contains(" 200 "), "{response}");
     (server, format!("http://{address}"))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_bucket_gets_what_dead_clients_had_committed_and_no_more() {
+async fn s3_backup_resolves_locks_of_crashed_clients() {
     let (cluster, client) = start(1, &tempfile::tempdir().unwrap()).await;
     for death in ["locked", "committed"] {
         let mut dying = Command::new(std::env::current_exe().unwrap());
@@ -383,8 +383,8 @@ async fn a_bucket_gets_what_dead_clients_had_committed_and_no_more() {
         finish(&mut command, &[line])
     };
     let key = &[("AWS_ACCESS_KEY_ID", "test"), ("AWS_SECRET_ACCESS_KEY", "test")];
-    s3("list s3://vault/a/b", &[]).refused(1, &["no credentials", "AWS_ACCESS_KEY_ID"]);
-    s3("create s3://absent", key).refused(1, &["s3://absent", "NoSuchBucket"]);
+    s3("list s3://vault/a/b", &[]).assert_fails(1, &["no credentials", "AWS_ACCESS_KEY_ID"]);
+    s3("create s3://absent", key).assert_fails(1, &["s3://absent", "NoSuchBucket"]);
     let create = "create s3://vault/a/b --chunk-kib 16";
     assert_eq!(json(s3(create, key))["keys"], 503);
     assert_eq!(json(s3(create, key))["written_bytes"], 0);

@@ -1,8 +1,8 @@
 //! A TiKV client that sends everything on its batched stream, as the Go client does.
 
 use quorate_tests::process::tikv::batch::{
-    Batches, Empty, KeyRange, MOST, RawBatchDeleteRequest, RawBatchGetRequest, RawBatchPutRequest,
-    RawBatchScanRequest, RawDeleteRangeRequest, RawRequest, RawResponse,
+    BatchStream, Empty, KeyRange, MAX_BATCH_SIZE, RawBatchDeleteRequest, RawBatchGetRequest,
+    RawBatchPutRequest, RawBatchScanRequest, RawDeleteRangeRequest, RawRequest, RawResponse,
 };
 use quorate_tests::process::tikv::{
     Context, KvPair, RawDeleteRequest, RawDeleteResponse, RawGetRequest, RawPutRequest,
@@ -41,16 +41,16 @@ async fn a_tikv_client_batches_mixed_requests() {
 
     // Three full messages at once, before any response is read.
     for message in 0..3 {
-        let numbers = message * MOST..(message + 1) * MOST;
+        let numbers = message * MAX_BATCH_SIZE..(message + 1) * MAX_BATCH_SIZE;
         stream.send(numbers.map(|number| put(&context, key(number), value(number))).collect());
     }
-    let answers = stream.answers().await.unwrap();
-    assert_eq!(answers.len(), 3 * MOST);
-    for (id, answer) in answers {
-        assert_eq!(answer, RawResponse::Put(RawPutResponse::default()), "{id}");
+    let responses = stream.responses().await.unwrap();
+    assert_eq!(responses.len(), 3 * MAX_BATCH_SIZE);
+    for (id, response) in responses {
+        assert_eq!(response, RawResponse::Put(RawPutResponse::default()), "{id}");
     }
     mixed(&mut stream, &context).await;
-    what_the_writes_left(&mut stream, &context).await;
+    check_writes(&mut stream, &context).await;
     refusals(&mut stream, &context).await;
 
     // A second stream works concurrently.
@@ -58,35 +58,39 @@ async fn a_tikv_client_batches_mixed_requests() {
     let id = second.send(vec![get(&context, key(1))])[0];
     stream.send(vec![get(&context, key(2))]);
     assert!(
-        matches!(&second.answers().await.unwrap()[&id], RawResponse::Get(got) if got.value == value(1))
+        matches!(&second.responses().await.unwrap()[&id], RawResponse::Get(got) if got.value == value(1))
     );
-    stream.answers().await.unwrap();
+    stream.responses().await.unwrap();
 }
 
 /// Sends every request kind in one full message. Its reads and writes touch different keys.
-async fn mixed(stream: &mut Batches, context: &Context) {
+async fn mixed(stream: &mut BatchStream, context: &Context) {
     let some = || Some(context.clone());
     let cf = String::new;
-    let mut asks: Vec<RawRequest> =
-        (0..MOST - 10).map(|number| get(context, key(number))).collect();
-    asks.push(RawRequest::BatchGet(RawBatchGetRequest {
+    let mut requests: Vec<RawRequest> =
+        (0..MAX_BATCH_SIZE - 10).map(|number| get(context, key(number))).collect();
+    requests.push(RawRequest::BatchGet(RawBatchGetRequest {
         context: some(),
         keys: vec![key(5), b"batch/none".to_vec(), key(3)],
         cf: cf(),
     }));
     let pairs = (900..910).map(|number| KvPair { key: key(number), value: value(number) });
-    asks.push(RawRequest::BatchPut(RawBatchPutRequest {
+    requests.push(RawRequest::BatchPut(RawBatchPutRequest {
         context: some(),
         pairs: pairs.collect(),
         cf: cf(),
     }));
-    asks.push(RawRequest::Delete(RawDeleteRequest { context: some(), key: key(300), cf: cf() }));
-    asks.push(RawRequest::BatchDelete(RawBatchDeleteRequest {
+    requests.push(RawRequest::Delete(RawDeleteRequest {
+        context: some(),
+        key: key(300),
+        cf: cf(),
+    }));
+    requests.push(RawRequest::BatchDelete(RawBatchDeleteRequest {
         context: some(),
         keys: vec![key(301), key(302)],
         cf: cf(),
     }));
-    asks.push(RawRequest::DeleteRange(RawDeleteRangeRequest {
+    requests.push(RawRequest::DeleteRange(RawDeleteRangeRequest {
         context: some(),
         start_key: key(310),
         end_key: key(320),
@@ -99,9 +103,9 @@ async fn mixed(stream: &mut Batches, context: &Context) {
         limit: 100,
         ..RawScanRequest::default()
     };
-    asks.push(RawRequest::Scan(scan.clone()));
+    requests.push(RawRequest::Scan(scan.clone()));
     let (start_key, end_key) = (scan.end_key.clone(), scan.start_key.clone());
-    asks.push(RawRequest::Scan(RawScanRequest {
+    requests.push(RawRequest::Scan(RawScanRequest {
         start_key,
         end_key,
         reverse: true,
@@ -110,22 +114,22 @@ async fn mixed(stream: &mut Batches, context: &Context) {
     }));
     let ranges = [(20, 22), (40, 60)]
         .map(|(start, end)| KeyRange { start_key: key(start), end_key: key(end) });
-    asks.push(RawRequest::BatchScan(RawBatchScanRequest {
+    requests.push(RawRequest::BatchScan(RawBatchScanRequest {
         context: some(),
         ranges: ranges.to_vec(),
         each_limit: 3,
     }));
-    asks.push(RawRequest::Empty(Empty { test_id: 77 }));
-    asks.push(get(context, b"batch/none".to_vec()));
-    assert_eq!(asks.len(), MOST);
-    let ids = stream.send(asks);
-    let mut answers = stream.answers().await.unwrap();
-    for (number, id) in ids.iter().enumerate().take(MOST - 10) {
-        let found = matches!(&answers[id], RawResponse::Get(got) if got.value == value(number));
-        assert!(found, "{number}: {:?}", answers[id]);
+    requests.push(RawRequest::Empty(Empty { test_id: 77 }));
+    requests.push(get(context, b"batch/none".to_vec()));
+    assert_eq!(requests.len(), MAX_BATCH_SIZE);
+    let ids = stream.send(requests);
+    let mut responses = stream.responses().await.unwrap();
+    for (number, id) in ids.iter().enumerate().take(MAX_BATCH_SIZE - 10) {
+        let found = matches!(&responses[id], RawResponse::Get(got) if got.value == value(number));
+        assert!(found, "{number}: {:?}", responses[id]);
     }
     let rest: Vec<RawResponse> =
-        ids[MOST - 10..].iter().map(|id| answers.remove(id).unwrap()).collect();
+        ids[MAX_BATCH_SIZE - 10..].iter().map(|id| responses.remove(id).unwrap()).collect();
     let [
         batch_get,
         batch_put,
@@ -147,7 +151,7 @@ async fn mixed(stream: &mut Batches, context: &Context) {
     assert_eq!(delete, RawResponse::Delete(RawDeleteResponse::default()));
     assert_eq!(batch_delete, RawResponse::BatchDelete(RawDeleteResponse::default()));
     assert_eq!(delete_range, RawResponse::DeleteRange(RawDeleteResponse::default()));
-    let pairs = |answer: &RawResponse| match answer {
+    let pairs = |response: &RawResponse| match response {
         RawResponse::Scan(page) | RawResponse::BatchScan(page) => keys_of(&page.kvs),
         other => panic!("{other:?}"),
     };
@@ -162,13 +166,13 @@ async fn mixed(stream: &mut Batches, context: &Context) {
 }
 
 /// Checks that the mixed message's writes were applied and nothing else changed.
-async fn what_the_writes_left(stream: &mut Batches, context: &Context) {
+async fn check_writes(stream: &mut BatchStream, context: &Context) {
     let gone = [300, 301, 302, 310, 315, 319];
     let there = [299, 303, 309, 320, 900, 909];
-    let asks = gone.iter().chain(&there).map(|number| get(context, key(*number))).collect();
-    let ids = stream.send(asks);
-    let answers = stream.answers().await.unwrap();
-    let found = |id: &u64| match &answers[id] {
+    let requests = gone.iter().chain(&there).map(|number| get(context, key(*number))).collect();
+    let ids = stream.send(requests);
+    let responses = stream.responses().await.unwrap();
+    let found = |id: &u64| match &responses[id] {
         RawResponse::Get(got) => (!got.not_found).then(|| got.value.clone()),
         other => panic!("{other:?}"),
     };
@@ -179,7 +183,7 @@ async fn what_the_writes_left(stream: &mut Batches, context: &Context) {
 }
 
 /// Checks that a rejected request does not affect the others in its message.
-async fn refusals(stream: &mut Batches, context: &Context) {
+async fn refusals(stream: &mut BatchStream, context: &Context) {
     let epoch = RegionEpoch { conf_ver: 1, version: 1_000 };
     let nowhere = Context { region_id: 999_999, ..context.clone() };
     let stale = Context { region_epoch: Some(epoch), ..context.clone() };
@@ -190,27 +194,27 @@ async fn refusals(stream: &mut Batches, context: &Context) {
         put(context, Vec::new(), b"3".to_vec()),
         put(context, b"batch/last".to_vec(), b"4".to_vec()),
     ]);
-    let answers = stream.answers().await.unwrap();
-    let answers: Vec<&RawResponse> = ids.iter().map(|id| &answers[id]).collect();
+    let responses = stream.responses().await.unwrap();
+    let responses: Vec<&RawResponse> = ids.iter().map(|id| &responses[id]).collect();
     let taken = RawResponse::Put(RawPutResponse::default());
-    assert_eq!((answers[0], answers[4]), (&taken, &taken));
-    let not_found = |answer: &RawResponse| match answer {
+    assert_eq!((responses[0], responses[4]), (&taken, &taken));
+    let not_found = |response: &RawResponse| match response {
         RawResponse::Get(got) => {
             got.region_error.as_ref().is_some_and(|e| e.region_not_found.is_some())
         }
         _ => false,
     };
-    assert!(not_found(answers[1]), "{:?}", answers[1]);
-    let RawResponse::Put(stale) = answers[2] else { panic!("{:?}", answers[2]) };
+    assert!(not_found(responses[1]), "{:?}", responses[1]);
+    let RawResponse::Put(stale) = responses[2] else { panic!("{:?}", responses[2]) };
     let error = stale.region_error.as_ref().expect("another epoch is refused");
     assert!(error.epoch_not_match.is_some(), "{error:?}");
-    let RawResponse::Put(empty) = answers[3] else { panic!("{:?}", answers[3]) };
+    let RawResponse::Put(empty) = responses[3] else { panic!("{:?}", responses[3]) };
     assert!(empty.region_error.is_none() && empty.error.contains("empty"), "{empty:?}");
 
     let ids = stream.send(
         ["batch/first", "batch/stale", "batch/last"].map(|key| get(context, key.into())).to_vec(),
     );
-    let answers = stream.answers().await.unwrap();
-    let there = |id: &u64| matches!(&answers[id], RawResponse::Get(got) if !got.not_found);
+    let responses = stream.responses().await.unwrap();
+    let there = |id: &u64| matches!(&responses[id], RawResponse::Get(got) if !got.not_found);
     assert_eq!([there(&ids[0]), there(&ids[1]), there(&ids[2])], [true, false, true]);
 }

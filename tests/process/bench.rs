@@ -47,8 +47,8 @@ async fn workloads_run_and_their_results_are_compared() {
     assert!(compared.contains("\nlatency_us.p99\t"), "{compared}");
 
     std::fs::write(cluster.home().join("other"), "[]").unwrap();
-    quorate("bench compare open other").refused(1, &["other", "-o json"]);
-    bench("--workload cas --clients 101").refused(1, &["at least --clients"]);
-    bench("--watchers 101").refused(1, &["raise --keys"]);
-    bench("--watchers 1 --target transactions").refused(1, &["--target quorate"]);
+    quorate("bench compare open other").assert_fails(1, &["other", "-o json"]);
+    bench("--workload cas --clients 101").assert_fails(1, &["at least --clients"]);
+    bench("--watchers 101").assert_fails(1, &["raise --keys"]);
+    bench("--watchers 1 --target transactions").assert_fails(1, &["--target quorate"]);
 }

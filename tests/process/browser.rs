@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use quorate_tests::process::{eventually, free_port, spawner};
 
 /// A generous timeout for the browser to start or a page to update.
-const PATIENCE: Duration = Duration::from_secs(90);
+const TIMEOUT: Duration = Duration::from_secs(90);
 
 const FLAGS: [&str; 11] = [
     "--headless",
@@ -47,11 +47,11 @@ impl Browser {
         // Another test may have installed it already.
         #[allow(deprecated, reason = "reqwest wants a provider even for plain HTTP")]
         let _ = rustls::crypto::ring::default_provider().install_default();
-        let http = reqwest::Client::builder().no_proxy().timeout(PATIENCE);
+        let http = reqwest::Client::builder().no_proxy().timeout(TIMEOUT);
         let http = http.pool_max_idle_per_host(0).build().expect("an HTTP client");
         let session = format!("http://127.0.0.1:{port}/session");
         let mut browser = Browser { driver, http, session, _home: home };
-        eventually("chromedriver listens", PATIENCE, || async {
+        eventually("chromedriver listens", TIMEOUT, || async {
             let status = browser.http.get(format!("http://127.0.0.1:{port}/status"));
             status.send().await.map_err(|error| error.to_string())
         })
@@ -93,7 +93,7 @@ impl Browser {
     /// Waits until the expression is true.
     pub(crate) async fn until(&self, expression: &str) {
         let look = format!("Boolean({expression}) || document.body.innerText");
-        eventually(expression, PATIENCE, || async {
+        eventually(expression, TIMEOUT, || async {
             let seen = self.evaluate(&look).await;
             if seen == true { Ok(()) } else { Err(seen.to_string()) }
         })

@@ -10,7 +10,9 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use quorate_proto::tls::{Certificates, TlsFiles};
-use quorate_tests::process::{Cluster, ClusterShape, Ran, apart, finish, program, run};
+use quorate_tests::process::{
+    Cluster, ClusterShape, CommandOutput, finish, isolated, program, run,
+};
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
 
 #[derive(Default)]
@@ -95,11 +97,11 @@ impl MockBucket {
     }
 }
 
-fn backup(home: &Path, endpoint: &str, line: &str, variables: &[(&str, &str)]) -> Ran {
+fn backup(home: &Path, endpoint: &str, line: &str, variables: &[(&str, &str)]) -> CommandOutput {
     let mut command = Command::new(program());
     command.env_clear().arg("backup").args(line.split(' ')).args(["--s3-endpoint", endpoint]);
     command.envs([("AWS_ACCESS_KEY_ID", "test"), ("AWS_SECRET_ACCESS_KEY", "test")]);
-    finish(apart(command, home).envs(variables.iter().copied()), &[line])
+    finish(isolated(command, home).envs(variables.iter().copied()), &[line])
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -111,9 +113,9 @@ async fn a_backup_outlasts_outages_and_ignores_stray_keys() {
     let backup = |line: &str| {
         backup(cluster.home(), &endpoint, line, &[("QUORATE_PLACEMENT", &placement[0])])
     };
-    for folder in ["backups", "pending"] {
+    for dir in ["backups", "pending"] {
         for stray in ["", "README", "Icon&#13;", "/x", "20990101T000000.000Z.bak"] {
-            bucket.lock().objects.insert(format!("p/{folder}/{stray}"), Vec::new());
+            bucket.lock().objects.insert(format!("p/{dir}/{stray}"), Vec::new());
         }
     }
     // More failures in a row than the ten that object_store retries by default.
@@ -128,9 +130,9 @@ async fn a_backup_outlasts_outages_and_ignores_stray_keys() {
     assert_eq!(client.get("old/a").await.unwrap().unwrap(), "1");
 
     bucket.lock().faults.push_back((403, "AccessDenied"));
-    backup("list s3://vault/p").refused(1, &["AccessDenied: mock"]);
+    backup("list s3://vault/p").assert_fails(1, &["AccessDenied: mock"]);
     bucket.lock().faults.push_back((503, "SlowDown"));
-    backup("list s3://vault/p --s3-retry 0").refused(1, &["SlowDown: mock"]);
+    backup("list s3://vault/p --s3-retry 0").assert_fails(1, &["SlowDown: mock"]);
 }
 
 #[test]
@@ -146,6 +148,6 @@ fn a_private_authority_is_trusted_through_aws_ca_bundle() {
         backup(home.path(), endpoint, "list s3://vault/p", &[("AWS_CA_BUNDLE", bundle)])
     };
     list(&endpoint, "certs/ca.crt").with_code(0);
-    list(&endpoint, "other/ca.crt").refused(1, &["unknown authority", "AWS_CA_BUNDLE"]);
-    list(&endpoint, "absent").refused(1, &["AWS_CA_BUNDLE: absent cannot be read"]);
+    list(&endpoint, "other/ca.crt").assert_fails(1, &["unknown authority", "AWS_CA_BUNDLE"]);
+    list(&endpoint, "absent").assert_fails(1, &["AWS_CA_BUNDLE: absent cannot be read"]);
 }

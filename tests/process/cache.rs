@@ -5,15 +5,16 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use quorate_client::Client;
 use quorate_proto::StoreId;
-use quorate_tests::process::{Cluster, ClusterShape, eventually, letter_key, letters};
+use quorate_tests::process::{Cluster, ClusterShape, eventually, key_prefixes, prefixed_key};
 
-use crate::RECOVERY;
+use crate::RECOVERY_TIMEOUT;
 
 /// Writes and reads `times` keys under every prefix.
-async fn work(client: &Client, times: usize, tag: &str) {
+async fn write_and_read(client: &Client, times: usize, tag: &str) {
     for number in 0..times {
-        for letter in letters() {
-            let (key, value) = (letter_key(letter, number), Bytes::from(format!("{tag}{number}")));
+        for letter in key_prefixes() {
+            let (key, value) =
+                (prefixed_key(letter, number), Bytes::from(format!("{tag}{number}")));
             client.put(key.clone(), value.clone()).await.unwrap_or_else(|e| panic!("{tag}: {e}"));
             let found = client.get(key).await.unwrap_or_else(|e| panic!("{tag}: {e}"));
             assert_eq!(found, Some(value), "{tag}");
@@ -26,9 +27,9 @@ async fn an_old_cache_works_after_splits_moves_and_without_placement() {
     let mut cluster = Cluster::start(ClusterShape::default()).await;
     // This client caches the single initial region.
     let old = cluster.client().await;
-    work(&old, 1, "one region").await;
-    cluster.spread().await;
-    work(&old, 2, "after the splits").await;
+    write_and_read(&old, 1, "one region").await;
+    cluster.split_and_spread_leaders().await;
+    write_and_read(&old, 2, "after the splits").await;
 
     // Transfer every leader without the client's knowledge.
     let placement = cluster.placement().await;
@@ -37,7 +38,7 @@ async fn an_old_cache_works_after_splits_moves_and_without_placement() {
         let at = ids.iter().position(|id| id == store).unwrap();
         ids[(at + 1) % ids.len()]
     };
-    eventually("every leader has moved", RECOVERY, || async {
+    eventually("every leader has moved", RECOVERY_TIMEOUT, || async {
         let mut waiting = Vec::new();
         for (letter, store) in &before {
             let info = placement.get_region(Bytes::copy_from_slice(&[*letter])).await;
@@ -51,14 +52,14 @@ async fn an_old_cache_works_after_splits_moves_and_without_placement() {
         if waiting.is_empty() { Ok(()) } else { Err(format!("{waiting:?} stay")) }
     })
     .await;
-    work(&old, 2, "after the moves").await;
+    write_and_read(&old, 2, "after the moves").await;
 
     // Pause placement. Requests with cached routes must not time out.
     for node in &cluster.placements {
         node.pause();
     }
     let begun = Instant::now();
-    work(&old, 5, "placement paused").await;
+    write_and_read(&old, 5, "placement paused").await;
     println!("120 operations while placement stood still: {:?}", begun.elapsed());
     for node in &cluster.placements {
         node.resume();
@@ -69,16 +70,16 @@ async fn an_old_cache_works_after_splits_moves_and_without_placement() {
     }
     let gone = Instant::now();
     while gone.elapsed() < Duration::from_secs(2) {
-        work(&old, 1, "placement killed").await;
+        write_and_read(&old, 1, "placement killed").await;
     }
     let options = ["--timeout", "1"];
     cluster
         .quorate(&[&["kv", "get", "a"], &options[..]].concat())
-        .refused(3, &["placement", "unreachable"]);
+        .assert_fails(3, &["placement", "unreachable"]);
     for node in &mut cluster.placements {
         node.start();
     }
-    cluster.healthy().await;
-    work(&old, 1, "placement is back").await;
-    work(&cluster.client().await, 1, "a new client").await;
+    cluster.wait_healthy().await;
+    write_and_read(&old, 1, "placement is back").await;
+    write_and_read(&cluster.client().await, 1, "a new client").await;
 }

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use quorate_proto::wire::kvrpcpb;
-use quorate_tests::process::tikv::Wire;
+use quorate_tests::process::tikv::TikvConnection;
 use quorate_tests::process::{Cluster, ClusterShape, WallClock, eventually};
 
-use crate::RECOVERY;
+use crate::RECOVERY_TIMEOUT;
 use crate::conditions::{event, metric};
-use crate::placement::Asking;
+use crate::placement::TimestampLoad;
 
 const HOUR: Duration = Duration::from_secs(3_600);
 
@@ -17,7 +17,7 @@ async fn replicas_serve(cluster: &Cluster, when: &str) {
     let client = cluster.client().await;
     client.put("k", when.to_owned()).await.unwrap();
     for (node, id) in cluster.stores.iter().zip(cluster.store_ids()) {
-        eventually(&format!("{} knows its age {when}", node.name), RECOVERY, || async {
+        eventually(&format!("{} knows its age {when}", node.name), RECOVERY_TIMEOUT, || async {
             let region = client.locate("k").await.map_err(|error| error.to_string())?.region;
             let context = kvrpcpb::Context {
                 region_id: region.id.0,
@@ -31,10 +31,10 @@ async fn replicas_serve(cluster: &Cluster, when: &str) {
             let request =
                 kvrpcpb::RawGetRequest { context: Some(context), key, ..Default::default() };
             let mut store =
-                Wire::connect(&node.address).await.map_err(|error| error.to_string())?;
-            let answer = store.kv::<_, kvrpcpb::RawGetResponse>("RawGet", request).await;
-            let answer = answer.map_err(|error| error.to_string())?;
-            match answer.region_error {
+                TikvConnection::connect(&node.address).await.map_err(|error| error.to_string())?;
+            let response = store.kv::<_, kvrpcpb::RawGetResponse>("RawGet", request).await;
+            let response = response.map_err(|error| error.to_string())?;
+            match response.region_error {
                 None => Ok(()),
                 Some(error) => Err(format!("{error:?}")),
             }
@@ -55,22 +55,22 @@ async fn a_wall_clock_an_hour_ahead_is_corrected_while_timestamps_are_given() {
     };
     // Give one member the fake clock, and later make it the leader.
     let wrong = (cluster.placement_leader().await + 1) % 3;
-    clock.give(&mut cluster.placements[wrong]);
+    clock.install(&mut cluster.placements[wrong]);
     cluster.placements[wrong].kill();
     cluster.placements[wrong].start();
-    cluster.healthy().await;
-    let asking = Asking::start(&cluster, 2).await;
+    cluster.wait_healthy().await;
+    let asking = TimestampLoad::start(&cluster, 2).await;
     let placement = cluster.placement().await;
     let right = placement.timestamp().await.unwrap();
     clock.set_ahead(HOUR).unwrap();
     placement.transfer_placement_leader(wrong as u64 + 1).await.unwrap();
-    let ahead = eventually("time is an hour ahead", RECOVERY, || async {
+    let ahead = eventually("time is an hour ahead", RECOVERY_TIMEOUT, || async {
         let now = placement.timestamp().await.map_err(|error| error.to_string())?;
         let ahead = now.physical_ms - right.physical_ms;
         if ahead >= 3_500_000 { Ok(now) } else { Err(format!("{ahead} ms")) }
     })
     .await;
-    asking.some_more("an hour ahead").await;
+    asking.await_progress("an hour ahead").await;
     replicas_serve(&cluster, "an hour ahead").await;
 
     let name = cluster.placements[wrong].name.clone();
@@ -80,7 +80,7 @@ async fn a_wall_clock_an_hour_ahead_is_corrected_while_timestamps_are_given() {
     clock.set_ahead(Duration::ZERO).unwrap();
     let after = placement.timestamp().await.unwrap();
     assert!(after > ahead, "{after:?} after {ahead:?}");
-    asking.some_more("by a clock that was corrected").await;
+    asking.await_progress("by a clock that was corrected").await;
     replicas_serve(&cluster, "corrected").await;
     event(&cluster, "clock-jumped", &[&name, "back by 3600 s"]).await;
     assert_eq!(metric(&cluster.placements[wrong], "quorate_clock_jumps_total"), 2);
@@ -90,14 +90,14 @@ async fn a_wall_clock_an_hour_ahead_is_corrected_while_timestamps_are_given() {
     cluster.stores[0].kill();
     cluster.stores[0].start();
     cluster.placements[wrong].kill();
-    eventually("another one leads", RECOVERY, || async {
+    eventually("another one leads", RECOVERY_TIMEOUT, || async {
         let now = placement.timestamp().await.map_err(|error| error.to_string())?;
         if now > after { Ok(()) } else { Err(format!("{now:?} after {after:?}")) }
     })
     .await;
     cluster.placements[wrong].start();
-    cluster.healthy().await;
+    cluster.wait_healthy().await;
     replicas_serve(&cluster, "another leader").await;
-    asking.some_more("by another leader").await;
+    asking.await_progress("by another leader").await;
     asking.check().await;
 }

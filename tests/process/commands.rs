@@ -1,23 +1,23 @@
 //! CLI commands on a cluster started by `quorate up`.
 
 use parking_lot::Mutex;
-use quorate_tests::process::{Up, run};
+use quorate_tests::process::{UpCluster, run};
 
 use crate::up::{is_alive, kill_9};
 
 /// Serializes these tests: `quorate up` finds free ports before binding them, so two runs would
 /// race.
-static ALONE: Mutex<()> = Mutex::new(());
+static SERIAL: Mutex<()> = Mutex::new(());
 
 /// Returns the cluster's topology from `cluster.toml`, without process ids.
-fn description(cluster: &Up) -> [Vec<String>; 4] {
-    ["role", "number", "address", "status_address"].map(|key| cluster.described(key))
+fn description(cluster: &UpCluster) -> [Vec<String>; 4] {
+    ["role", "number", "address", "status_address"].map(|key| cluster.manifest_values(key))
 }
 
 #[test]
 fn a_cluster_from_nothing_and_the_same_one_again() {
-    let _alone = ALONE.lock();
-    let cluster = Up::new();
+    let _alone = SERIAL.lock();
+    let cluster = UpCluster::new();
     let up = cluster.up(&[]).with_code(0);
     for words in ["placement-1..3", "store-1..3", "2 regions, 3/3 replicas", "kv put hello world"] {
         assert!(up.stdout.contains(words), "{words:?} is not in {}", up.stdout);
@@ -36,7 +36,7 @@ fn a_cluster_from_nothing_and_the_same_one_again() {
     let reverse = cluster.run(&["kv", "scan", "--reverse", "--limit", "1"]).with_code(0);
     assert_eq!(reverse.stdout, "hello\tworld\n");
     cluster.run(&["kv", "delete", r"b\x00c"]).with_code(0);
-    cluster.run(&["kv", "get", r"b\x00c"]).refused(1, &[r"no value under b\x00c"]);
+    cluster.run(&["kv", "get", r"b\x00c"]).assert_fails(1, &[r"no value under b\x00c"]);
     cluster.run(&["kv", "delete", r"b\x00c"]).with_code(0);
 
     let status = cluster.run(&["status"]).with_code(0).stdout;
@@ -63,21 +63,21 @@ fn a_cluster_from_nothing_and_the_same_one_again() {
     assert!(cluster.down().with_code(0).stdout.contains("not running"));
     cluster
         .run(&["kv", "get", "hello", "--timeout", "1"])
-        .refused(3, &["placement", "unreachable"]);
+        .assert_fails(3, &["placement", "unreachable"]);
 
     cluster.up(&[]).with_code(0);
     assert_eq!(description(&cluster), before.0, "the addresses are the same");
     assert_eq!(cluster.run(&["kv", "get", "hello"]).with_code(0).stdout, "world\n");
     let again = cluster.run(&["region", "list"]).with_code(0).stdout;
     assert_eq!(again.lines().count(), 4, "{again}");
-    cluster.up(&["--stores", "4"]).refused(1, &["has 3 store processes, not 4", "--data"]);
+    cluster.up(&["--stores", "4"]).assert_fails(1, &["has 3 store processes, not 4", "--data"]);
     cluster.down().with_code(0);
 }
 
 #[test]
 fn one_more_store_is_remembered_and_every_process_restarted() {
-    let _alone = ALONE.lock();
-    let cluster = Up::new();
+    let _alone = SERIAL.lock();
+    let cluster = UpCluster::new();
     cluster.up(&["--placements", "1"]).with_code(0);
     cluster.run(&["kv", "put", "hello", "world"]).with_code(0);
     let added = cluster.run(&["store", "add"]).with_code(0).stdout;
@@ -99,7 +99,7 @@ fn one_more_store_is_remembered_and_every_process_restarted() {
     // With one store down, a restart could lose a quorum.
     kill_9(&[after[1]]);
     let refused = cluster.run(&["rolling-restart", "--only", "stores", "--wait", "4"]);
-    refused.refused(2, &["stopped before store-1: store-1 is not running", "could cost"]);
+    refused.assert_fails(2, &["stopped before store-1: store-1 is not running", "could cost"]);
     let left = cluster.pids().into_iter().filter(|pid| is_alive(*pid)).count();
     assert_eq!(left, 4, "no other process was stopped");
 
@@ -122,10 +122,10 @@ fn one_more_store_is_remembered_and_every_process_restarted() {
 }
 
 #[test]
-fn what_is_not_there_is_refused_in_words() {
+fn missing_cluster_and_bad_arguments_give_clear_errors() {
     let home = tempfile::tempdir().unwrap();
-    run(home.path(), &["store", "add"]).refused(3, &["no cluster is known", "quorate up"]);
-    run(home.path(), &["rolling-restart"]).refused(3, &["no cluster is known"]);
-    run(home.path(), &["member", "promote", "r7"]).refused(1, &["r7/s4", "placement/4"]);
-    run(home.path(), &["settings", "set", "replicas"]).refused(1, &["NAME=VALUE"]);
+    run(home.path(), &["store", "add"]).assert_fails(3, &["no cluster is known", "quorate up"]);
+    run(home.path(), &["rolling-restart"]).assert_fails(3, &["no cluster is known"]);
+    run(home.path(), &["member", "promote", "r7"]).assert_fails(1, &["r7/s4", "placement/4"]);
+    run(home.path(), &["settings", "set", "replicas"]).assert_fails(1, &["NAME=VALUE"]);
 }

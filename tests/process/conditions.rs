@@ -10,12 +10,12 @@ use quorate_proto::wire::placement::{Event, EventsRequest};
 use quorate_tests::process::{Cluster, TestProcess, eventually, until};
 
 /// Timeout for a fault to be detected and reported on a busy machine.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Waits for an event of `kind` that contains all of `words`, and returns all events so far.
 pub(crate) async fn event(cluster: &Cluster, kind: &str, words: &[&str]) -> Vec<Event> {
     let placement = cluster.placement().await;
-    eventually(&format!("an event {kind} says {words:?}"), PATIENCE, || async {
+    eventually(&format!("an event {kind} says {words:?}"), TIMEOUT, || async {
         let events = placement.events(EventsRequest::default()).await;
         let events = events.map_err(|error| error.to_string())?.try_collect().await;
         let events: Vec<Event> = events.map_err(|error| error.to_string())?;
@@ -27,7 +27,7 @@ pub(crate) async fn event(cluster: &Cluster, kind: &str, words: &[&str]) -> Vec<
 
 /// Returns the value of one metric sample.
 pub(crate) fn metric(node: &TestProcess, sample: &str) -> u64 {
-    until(&format!("{} shows {sample}", node.name), PATIENCE, || {
+    until(&format!("{} shows {sample}", node.name), TIMEOUT, || {
         let page = node.page("/metrics").map_err(|error| error.to_string())?.body;
         let value = page.lines().find_map(|line| line.strip_prefix(sample)?.trim().parse().ok());
         value.ok_or(page)
@@ -36,10 +36,10 @@ pub(crate) fn metric(node: &TestProcess, sample: &str) -> u64 {
 
 /// Waits until metrics, events and status report a condition. Returns the output of
 /// `quorate status`.
-pub(crate) async fn begins(cluster: &Cluster, node: &TestProcess, kind: &str) -> String {
+pub(crate) async fn await_condition(cluster: &Cluster, node: &TestProcess, kind: &str) -> String {
     let name = shown(cluster, node, kind, true).await;
     event(cluster, kind, &[&format!("{name} ")]).await;
-    eventually("the status names it", PATIENCE, || async {
+    eventually("the status names it", TIMEOUT, || async {
         let ran = cluster.quorate(&["status", "-o", "plain"]);
         let is_named =
             ["has", "uses"].iter().any(|it| ran.stdout.contains(&format!("· {name} {it}")));
@@ -49,7 +49,7 @@ pub(crate) async fn begins(cluster: &Cluster, node: &TestProcess, kind: &str) ->
 }
 
 /// Waits until the condition is reported as ended.
-pub(crate) async fn ends(cluster: &Cluster, node: &TestProcess, kind: &str) {
+pub(crate) async fn await_condition_end(cluster: &Cluster, node: &TestProcess, kind: &str) {
     let name = shown(cluster, node, kind, false).await;
     event(cluster, &format!("{kind}-ended"), &[&format!("{name} ")]).await;
 }
@@ -57,10 +57,10 @@ pub(crate) async fn ends(cluster: &Cluster, node: &TestProcess, kind: &str) {
 /// Waits until the process and placement agree on a condition. Returns the process's name in
 /// placement.
 async fn shown(cluster: &Cluster, node: &TestProcess, kind: &str, holds: bool) -> String {
-    let page = until("it answers", PATIENCE, || node.health().map_err(|error| error.to_string()));
+    let page = until("it answers", TIMEOUT, || node.health().map_err(|error| error.to_string()));
     let name = if page["role"] == "store" { format!("s{}", page["id"]) } else { node.name.clone() };
     let placement = cluster.placement().await;
-    eventually(&format!("{kind} of {name} is {holds}"), PATIENCE, || async {
+    eventually(&format!("{kind} of {name} is {holds}"), TIMEOUT, || async {
         let all = placement.status().await.map_err(|error| error.to_string())?.conditions;
         let is_so = all.iter().any(|it| it.process == name && it.kind == kind) == holds
             && metric(node, &format!("quorate_condition{{kind=\"{kind}\"}}")) == u64::from(holds);
@@ -86,7 +86,7 @@ mod on_linux {
         let shape = ClusterShape::small().store_flag("--engine-memtable-mib=2");
         let mut cluster = Cluster::start(shape).await;
         descriptors_run_out(&mut cluster).await;
-        the_only_member_tells_of_its_failure_later(&mut cluster).await;
+        disk_failure_is_reported_after_restart(&mut cluster).await;
         everything_is_suspended(&mut cluster).await;
     }
 
@@ -104,12 +104,15 @@ mod on_linux {
             node.kill();
             node.limit_open_files(256, HARD_LIMIT);
             node.start();
-            node.refuses(PATIENCE, &["allows this process 1024", "connections to at most 128"]);
+            node.assert_exits_with_error(
+                TIMEOUT,
+                &["allows this process 1024", "connections to at most 128"],
+            );
             node.replace_flag("--limits-connections=128");
             node.start();
             assert_eq!(metric(node, "process_max_fds"), HARD_LIMIT);
         }
-        cluster.healthy().await;
+        cluster.wait_healthy().await;
         let (client, store) = (cluster.client().await, &cluster.stores[0]);
         client.put("kept", "value").await.unwrap();
         set_soft_limit(store, 140);
@@ -118,25 +121,25 @@ mod on_linux {
         for number in 0..16 {
             client.put(format!("large/{number}"), vec![7; 256 << 10]).await.unwrap();
         }
-        begins(cluster, store, "descriptors-low").await;
+        await_condition(cluster, store, "descriptors-low").await;
         drop(crowd);
         set_soft_limit(store, HARD_LIMIT);
-        ends(cluster, store, "descriptors-low").await;
+        await_condition_end(cluster, store, "descriptors-low").await;
         cluster.quorate(&["kv", "get", "kept"]).with_code(0);
     }
 
-    async fn the_only_member_tells_of_its_failure_later(cluster: &mut Cluster) {
+    async fn disk_failure_is_reported_after_restart(cluster: &mut Cluster) {
         let home = cluster.home().to_owned();
         let member = &mut cluster.placements[0];
-        let disk = StuckDisk::of(member, &home).unwrap();
+        let disk = StuckDisk::install(member, &home).unwrap();
         member.kill();
         member.start();
-        member.ready(PATIENCE);
+        member.wait_ready(TIMEOUT);
         disk.set_failing(true).unwrap();
-        member.refuses(PATIENCE, &["Input/output error"]);
+        member.assert_exits_with_error(TIMEOUT, &["Input/output error"]);
         disk.set_failing(false).unwrap();
         member.start();
-        member.ready(PATIENCE);
+        member.wait_ready(TIMEOUT);
         assert!(
             !member.data.join("FAILURE").exists(),
             "the failure would be reported at every start"
@@ -147,11 +150,11 @@ mod on_linux {
     async fn everything_is_suspended(cluster: &mut Cluster) {
         let clock = WallClock::new(cluster.home()).unwrap();
         for node in cluster.placements.iter_mut().chain(&mut cluster.stores) {
-            clock.give(node);
+            clock.install(node);
             node.kill();
             node.start();
         }
-        cluster.healthy().await;
+        cluster.wait_healthy().await;
         let (client, id) = (cluster.client().await, cluster.store_ids()[0]);
         client.put_with_ttl("brief", "value", HOUR / 2).await.unwrap();
         let (member, store) = (&cluster.placements[0], &cluster.stores[0]);
@@ -166,7 +169,7 @@ mod on_linux {
         let is_wrong = |it: &&Event| it.kind == "store-down" || it.kind == "clock-jumped";
         assert_eq!(events.iter().find(is_wrong), None);
         assert!(metric(store, "quorate_pauses_total") > 0);
-        cluster.healthy().await;
+        cluster.wait_healthy().await;
         assert_eq!(client.get("kept").await.unwrap().as_deref(), Some(&b"value"[..]));
         assert_eq!(client.get("brief").await.unwrap(), None);
         client.put("after", "it goes on").await.unwrap();

@@ -8,15 +8,15 @@ use quorate_proto::wire::placement_state::{ChangedSettings, Record, Setting, rec
 use quorate_tests::process::{Cluster, ClusterShape, TestProcess, eventually, until};
 use serde_json::{Value, json};
 
-use crate::ask;
-use crate::conditions::{PATIENCE, event, metric};
+use crate::conditions::{TIMEOUT, event, metric};
+use crate::run_cli;
 
 const UNRESOLVED: &str = "quorate_consistency_unresolved";
 
 /// Stops a process, puts or deletes one entry in its engine, and starts it again.
 fn tamper(node: &mut TestProcess, cf: Cf, key: &[u8], value: Option<&[u8]>) {
     node.terminate();
-    assert_eq!(node.ended(PATIENCE).code(), Some(0));
+    assert_eq!(node.wait_for_exit(TIMEOUT).code(), Some(0));
     let mut batch = WriteBatch::new();
     match value {
         Some(value) => batch.put(cf, key.to_vec(), value.to_vec()),
@@ -26,14 +26,14 @@ fn tamper(node: &mut TestProcess, cf: Cf, key: &[u8], value: Option<&[u8]>) {
     engine.write_synced(batch).unwrap();
     drop(engine);
     node.start();
-    node.ready(PATIENCE);
+    node.wait_ready(TIMEOUT);
 }
 
 /// Repeats a check until `replicas` checksums were compared in every row. Returns exit code and
 /// rows.
 fn check(cluster: &Cluster, target: &str, replicas: usize) -> (i32, Vec<Value>) {
-    until(&format!("{target} is checked"), PATIENCE, || {
-        let ran = ask(cluster, &format!("region check {target} -o json"));
+    until(&format!("{target} is checked"), TIMEOUT, || {
+        let ran = run_cli(cluster, &format!("region check {target} -o json"));
         let rows: Vec<Value> = serde_json::from_str(&ran.stdout).map_err(|_| ran.stderr)?;
         let members = cluster.placements.len();
         let expected = |row: &Value| if row["region"] == "placement" { members } else { replicas };
@@ -53,17 +53,17 @@ fn expect(cluster: &Cluster, target: &str, code: i32, verdict: &str) -> Value {
 
 async fn cluster_with_data(placements: usize) -> Cluster {
     let cluster = Cluster::start(ClusterShape { placements, ..ClusterShape::default() }).await;
-    ask(&cluster, "region split g p").with_code(0);
+    run_cli(&cluster, "region split g p").with_code(0);
     let client = cluster.client().await;
     let _watcher = client.watch("a".."z").await.unwrap();
     for key in ["a", "h", "q"] {
-        crate::retried("a put", PATIENCE, || client.put(key, "value")).await;
+        crate::retried("a put", TIMEOUT, || client.put(key, "value")).await;
         let write = || async {
             let transaction = client.begin().await?;
             transaction.put(key, vec![7; 4_096])?;
             transaction.commit().await
         };
-        crate::retried("a commit", PATIENCE, write).await;
+        crate::retried("a commit", TIMEOUT, write).await;
     }
     expect(&cluster, "all", 0, "consistent");
     cluster
@@ -71,7 +71,7 @@ async fn cluster_with_data(placements: usize) -> Cluster {
 
 /// Waits until every store reports `regions` unresolved regions. Followers learn the result late.
 fn await_unresolved(cluster: &Cluster, regions: u64) {
-    until("all stores know the verdict", PATIENCE, || {
+    until("all stores know the verdict", TIMEOUT, || {
         let counts: Vec<_> = cluster.stores.iter().map(|store| metric(store, UNRESOLVED)).collect();
         counts.iter().all(|count| *count == regions).then_some(()).ok_or(format!("{counts:?}"))
     });
@@ -80,8 +80,8 @@ fn await_unresolved(cluster: &Cluster, regions: u64) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_divergent_minority_is_found_in_every_kind_of_data() {
     let mut cluster = cluster_with_data(1).await;
-    ask(&cluster, "region check").refused(1, &["required"]);
-    ask(&cluster, "region check r999999").refused(1, &["there is no region r999999"]);
+    run_cli(&cluster, "region check").assert_fails(1, &["required"]);
+    run_cli(&cluster, "region check r999999").assert_fails(1, &["there is no region r999999"]);
     let (ids, placement) = (cluster.store_ids(), cluster.placement().await);
     let stray = |key: &[u8]| [memcomparable::encode(key), b"strayed!".to_vec()].concat();
     for (victim, (key, cf, stored, value, part)) in [
@@ -95,7 +95,7 @@ async fn a_divergent_minority_is_found_in_every_kind_of_data() {
         tamper(&mut cluster.stores[victim], cf, &stored, value);
         let store = ids[victim];
         // The first victim leads its region.
-        eventually("the victim leads", PATIENCE, || async {
+        eventually("the victim leads", TIMEOUT, || async {
             let info = placement.get_region(key).await.map_err(|error| error.to_string())?;
             if victim > 0 || info.leader.is_some_and(|leader| leader.store == store) {
                 return Ok(());
@@ -109,7 +109,7 @@ async fn a_divergent_minority_is_found_in_every_kind_of_data() {
         let region = format!("of {} ", row["region"].as_str().unwrap());
         event(&cluster, "replica-diverged", &[&format!("{store} "), &region, part]).await;
         // The event precedes the quarantine, so one more check can find the same difference.
-        until("the replica is rebuilt", PATIENCE, || {
+        until("the replica is rebuilt", TIMEOUT, || {
             match check(&cluster, &format!("--key {key}"), 3) {
                 (0, _) => Ok(()),
                 (_, rows) => Err(format!("{rows:?}")),
@@ -123,21 +123,21 @@ async fn the_schedule_raises_an_alert_for_replicas_without_a_majority() {
     let mut cluster = cluster_with_data(1).await;
     tamper(&mut cluster.stores[0], Cf::Data, b"b", Some(b"one\0"));
     tamper(&mut cluster.stores[1], Cf::Data, b"b", Some(b"two\0"));
-    ask(&cluster, "settings set consistency.interval_ms=2000").with_code(0);
+    run_cli(&cluster, "settings set consistency.interval_ms=2000").with_code(0);
     let events = event(&cluster, "replicas-differ", &["without a majority"]).await;
     assert!(events.iter().all(|event| event.kind != "replica-diverged"), "{events:?}");
-    ask(&cluster, "settings set consistency.interval_ms=0").with_code(0);
+    run_cli(&cluster, "settings set consistency.interval_ms=0").with_code(0);
     let region = expect(&cluster, "--key b", 2, "unresolved")["region"].clone();
     await_unresolved(&cluster, 1);
-    until("the status names the region", PATIENCE, || {
-        let ran = ask(&cluster, "status -o plain");
+    until("the status names the region", TIMEOUT, || {
+        let ran = run_cli(&cluster, "status -o plain");
         let named = format!("without a majority ({})", region.as_str().unwrap());
         if ran.code == 2 && ran.stdout.contains(&named) { Ok(()) } else { Err(ran.stdout) }
     });
 
     // Overwriting the key makes the replicas equal again.
     let client = cluster.client().await;
-    crate::retried("a put", PATIENCE, || client.put("b", "three")).await;
+    crate::retried("a put", TIMEOUT, || client.put("b", "three")).await;
     expect(&cluster, "--key b", 0, "consistent");
     await_unresolved(&cluster, 0);
     event(&cluster, "replicas-differ-ended", &["agrees again"]).await;
@@ -156,8 +156,8 @@ async fn a_divergent_placement_member_stops_and_stays_stopped() {
     let row = expect(&cluster, "placement", 2, "divergent");
     assert_eq!(row["divergent"], json!(["placement/2"]));
     let (member, advice) = (&mut cluster.placements[1], ["majority", "quorate member replace"]);
-    member.refuses(PATIENCE, &advice);
+    member.assert_exits_with_error(TIMEOUT, &advice);
     member.start();
-    member.refuses(PATIENCE, &advice);
+    member.assert_exits_with_error(TIMEOUT, &advice);
     event(&cluster, "replica-diverged", &["placement-2 "]).await;
 }

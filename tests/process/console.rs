@@ -11,7 +11,7 @@ use quorate_proto::wire::placement::SplitRegionRequest;
 use quorate_tests::process::{Cluster, ClusterShape, TestProcess, eventually, until};
 use serde_json::{Value, json};
 
-use crate::RECOVERY;
+use crate::RECOVERY_TIMEOUT;
 
 const MARKUP: &str = "<img src=x onerror=alert(1)>&amp;#";
 
@@ -31,7 +31,7 @@ async fn an_operator_finds_a_hot_spot_and_sees_the_cluster_fail() {
     let mut cluster = Cluster::start(ClusterShape::default()).await;
     cluster.quorate(&["settings", "set", "merge.enabled=off"]).with_code(0);
     // Rejected until the stores learn that the cluster version allows long keys.
-    eventually("the regions are split", RECOVERY, || async {
+    eventually("the regions are split", RECOVERY_TIMEOUT, || async {
         let keys = vec![MARKUP.into(), "hot".into(), "read".into(), longest_key()];
         let request = SplitRegionRequest { keys, region_id: 0 };
         cluster.placement().await.split_region(request).await.map_err(|error| error.to_string())
@@ -90,8 +90,8 @@ async fn only_reads_and_refuses_nonsense(browser: &Browser) {
         ("'api/regions/s1'", "400 a region is written as"),
     ] {
         let ask = format!("fetch({request}).then(async (it) => it.status + ' ' + await it.text())");
-        let answer = browser.evaluate(&ask).await;
-        assert!(answer.as_str().unwrap().contains(expected), "{request}: {answer}");
+        let response = browser.evaluate(&ask).await;
+        assert!(response.as_str().unwrap().contains(expected), "{request}: {response}");
     }
     assert_eq!(browser.errors().await, Vec::<Value>::new());
     let parse = "(async () => { $('footer').innerHTML = '<b>' })().catch((error) => error.name)";
@@ -207,7 +207,7 @@ fn agrees_with_the_command_line(cluster: &Cluster, member: &TestProcess) {
         let names: Option<Vec<_>> = status.as_object().map(|fields| fields.keys().collect());
         json!([names, status["health"], status["under_replicated"], status["placement"]])
     };
-    until("the console shows what `quorate status` prints", RECOVERY, || {
+    until("the console shows what `quorate status` prints", RECOVERY_TIMEOUT, || {
         let parsed = |text: &str| serde_json::from_str::<Value>(text).map_err(|_| text.to_owned());
         let printed = steady(&parsed(&cluster.quorate(&["status", "-o", "json"]).stdout)?);
         let page = member.page("/console/api/overview").map_err(|error| error.to_string())?;

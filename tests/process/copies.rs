@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use quorate_proto::StoreId;
 use quorate_tests::process::{
-    Cluster, ClusterShape, TestProcess, copy_folder, eventually, free_pair, program, until,
+    Cluster, ClusterShape, TestProcess, copy_dir, eventually, free_pair, program, until,
 };
 
-use crate::RECOVERY;
+use crate::RECOVERY_TIMEOUT;
 
-const SOON: Duration = Duration::from_secs(15);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(15);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_copy_of_a_placement_member_does_not_vote_beside_it() {
@@ -24,7 +24,7 @@ async fn a_copy_of_a_placement_member_does_not_vote_beside_it() {
         .map(|(id, address)| format!("{id}={address}"))
         .collect();
     let copy = cluster.home().join("copy");
-    copy_folder(&cluster.placements[1].data, &copy);
+    copy_dir(&cluster.placements[1].data, &copy);
     let known = cluster.placements[1].address.clone();
     // Start the copy with the original member list, and with only its data directory.
     for list in [vec![format!("--members={}", members.join(","))], Vec::new()] {
@@ -33,9 +33,9 @@ async fn a_copy_of_a_placement_member_does_not_vote_beside_it() {
         twin.replace_flag(&format!("--data={}", copy.display()));
         twin.start();
         let words = ["placement-2", "runs at", &known, "stop that one first", "--join"];
-        twin.refuses(SOON, &words);
+        twin.assert_exits_with_error(EXIT_TIMEOUT, &words);
     }
-    cluster.healthy().await;
+    cluster.wait_healthy().await;
     assert_eq!(client.get("kept").await.unwrap().as_deref(), Some(&b"value"[..]));
 }
 
@@ -48,7 +48,7 @@ async fn a_lone_placement_member_is_started_at_another_port() {
     let flags = vec!["--initial-stores=1".to_owned(), "--replicas=1".to_owned()];
     let mut lone = TestProcess::at(cluster.home(), "placement", "lone", (address, status), flags);
     lone.start();
-    lone.ready(RECOVERY);
+    lone.wait_ready(RECOVERY_TIMEOUT);
     let named = |node: &TestProcess| {
         let flag = format!("--placement={}", node.address);
         let status = cluster.quorate(&["status", "-o", "json", &flag, "--timeout", "3"]);
@@ -58,27 +58,27 @@ async fn a_lone_placement_member_is_started_at_another_port() {
             Err(status.stdout + &status.stderr)
         }
     };
-    until("it names itself", RECOVERY, || named(&lone));
+    until("it names itself", RECOVERY_TIMEOUT, || named(&lone));
     for _ in 0..2 {
         lone.terminate();
-        assert_eq!(lone.ended(RECOVERY).code(), Some(0));
+        assert_eq!(lone.wait_for_exit(RECOVERY_TIMEOUT).code(), Some(0));
         lone.move_to(free_pair());
         lone.start();
-        lone.ready(RECOVERY);
-        until("it names itself where it is now", RECOVERY, || named(&lone));
+        lone.wait_ready(RECOVERY_TIMEOUT);
+        until("it names itself where it is now", RECOVERY_TIMEOUT, || named(&lone));
     }
     // A copy is rejected while the original runs.
     let copy = cluster.home().join("copy");
-    copy_folder(&lone.data, &copy);
+    copy_dir(&lone.data, &copy);
     let mut twin = TestProcess::at(cluster.home(), "placement", "twin", free_pair(), Vec::new());
     twin.replace_flag(&format!("--data={}", copy.display()));
     twin.start();
-    twin.refuses(SOON, &["placement-1", "runs at", &lone.address]);
-    cluster.healthy().await;
+    twin.assert_exits_with_error(EXIT_TIMEOUT, &["placement-1", "runs at", &lone.address]);
+    cluster.wait_healthy().await;
 }
 
 async fn leaves(cluster: &Cluster, store: StoreId) {
-    eventually("a store leaves", RECOVERY * 3, || async {
+    eventually("a store leaves", RECOVERY_TIMEOUT * 3, || async {
         let ran = cluster.quorate(&["store", "remove", &store.to_string(), "--watch"]);
         if ran.code == 0 { Ok(()) } else { Err(ran.stderr) }
     })
@@ -95,15 +95,18 @@ async fn a_new_store_takes_the_address_of_one_that_has_left() {
     leaves(&cluster, first).await;
     let mut gone = cluster.stores.remove(0);
     gone.terminate();
-    assert_eq!(gone.ended(RECOVERY * 2).code(), Some(0));
+    assert_eq!(gone.wait_for_exit(RECOVERY_TIMEOUT * 2).code(), Some(0));
     gone.start();
-    gone.refuses(SOON, &["was removed from this cluster", "empty data directory"]);
+    gone.assert_exits_with_error(
+        EXIT_TIMEOUT,
+        &["was removed from this cluster", "empty data directory"],
+    );
 
     let placement = format!("--placement={}", cluster.placement_addresses().join(","));
     let addresses = (gone.address.clone(), gone.status_address.clone());
     let mut new = TestProcess::at(cluster.home(), "store", "new", addresses, vec![placement]);
     new.start();
-    new.ready(RECOVERY);
+    new.wait_ready(RECOVERY_TIMEOUT);
     cluster.stores.push(new);
     assert_ne!(cluster.store_ids()[1], first);
     // The client remembers another store at that address.
@@ -113,14 +116,14 @@ async fn a_new_store_takes_the_address_of_one_that_has_left() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn files_that_nobody_knows_are_left_alone() {
+async fn unknown_files_are_left_alone() {
     let mut cluster = Cluster::start(ClusterShape::small()).await;
     let client = cluster.client().await;
     client.put("kept", "value").await.unwrap();
     let litter = ["notes.txt", "lost+found/inode", "db/notes.txt", ".nfs0001", "db/old.sst.bak"];
     for node in cluster.placements.iter_mut().chain(&mut cluster.stores) {
         node.terminate();
-        assert_eq!(node.ended(RECOVERY * 2).code(), Some(0), "{}", node.log_text());
+        assert_eq!(node.wait_for_exit(RECOVERY_TIMEOUT * 2).code(), Some(0), "{}", node.log_text());
         for name in litter {
             let path = node.data.join(name);
             std::fs::create_dir_all(path.parent().unwrap()).unwrap();
@@ -128,7 +131,7 @@ async fn files_that_nobody_knows_are_left_alone() {
         }
         node.start();
     }
-    cluster.healthy().await;
+    cluster.wait_healthy().await;
     assert_eq!(client.get("kept").await.unwrap().as_deref(), Some(&b"value"[..]));
     for node in cluster.placements.iter().chain(&cluster.stores) {
         for name in litter {
@@ -153,7 +156,10 @@ fn a_folder_that_cannot_be_written_is_named() {
         let mut node = TestProcess::at(home.path(), role, "node", free_pair(), Vec::new());
         node.replace_flag(&format!("--data={}", data.display()));
         node.start();
-        node.refuses(SOON, &[&data.display().to_string(), "cannot be used", "another directory"]);
+        node.assert_exits_with_error(
+            EXIT_TIMEOUT,
+            &[&data.display().to_string(), "cannot be used", "another directory"],
+        );
     }
     assert_eq!(std::fs::read(&file).unwrap(), b"a file");
 }

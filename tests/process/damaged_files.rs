@@ -11,12 +11,12 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use quorate_proto::StoreId;
-use quorate_tests::process::{Cluster, ClusterShape, TestProcess, copy_folder, eventually, until};
+use quorate_tests::process::{Cluster, ClusterShape, TestProcess, copy_dir, eventually, until};
 use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
 
-use crate::conditions::PATIENCE;
-use crate::{ask, retried};
+use crate::conditions::TIMEOUT;
+use crate::{retried, run_cli};
 
 const FILE_KINDS: [&str; 8] =
     [".sst", "MANIFEST", ".log", "CURRENT", ".sst", "SYNCED", "FORMAT", "OPTIONS"];
@@ -34,7 +34,7 @@ struct Subject {
 impl Subject {
     async fn start() -> Self {
         let cluster = Cluster::start(ClusterShape::default()).await;
-        ask(&cluster, "scheduler pause balance-leader").with_code(0);
+        run_cli(&cluster, "scheduler pause balance-leader").with_code(0);
         Self { store: cluster.store_ids()[0], cluster, values: BTreeMap::new(), seed: 0 }
     }
 
@@ -49,17 +49,16 @@ impl Subject {
             (Bytes::from(format!("key{:03}", rng.random_range(0..300))), Bytes::from(value))
         };
         let pairs: BTreeMap<_, _> = (0..60).map(|_| pair()).collect();
-        retried("a batch", PATIENCE, || client.batch_put(pairs.clone().into_iter().collect()))
-            .await;
-        retried("a commit", PATIENCE, || async {
+        retried("a batch", TIMEOUT, || client.batch_put(pairs.clone().into_iter().collect())).await;
+        retried("a commit", TIMEOUT, || async {
             let transaction = client.begin().await?;
             transaction.put("seed", seed.to_string())?;
             transaction.commit().await
         })
         .await;
         let setting = format!("settings set merge.min_age_ms={}", 7_000_000 + seed);
-        until("a setting", PATIENCE, || {
-            let ran = ask(&self.cluster, &setting);
+        until("a setting", TIMEOUT, || {
+            let ran = run_cli(&self.cluster, &setting);
             if ran.code == 0 { Ok(()) } else { Err(ran.stderr) }
         });
         self.values.extend(pairs);
@@ -70,12 +69,12 @@ impl Subject {
     async fn promote(&mut self, is_store: bool) {
         let (placement, store) = (self.cluster.placement().await, self.store);
         let pid = self.victim(is_store).pid().unwrap();
-        eventually("the victim leads or has stopped", PATIENCE, || async {
+        eventually("the victim leads or has stopped", TIMEOUT, || async {
             if has_ended(pid) {
                 return Ok(());
             }
             if !is_store {
-                let ran = ask(&self.cluster, "placement transfer-leader 1");
+                let ran = run_cli(&self.cluster, "placement transfer-leader 1");
                 return if ran.code == 0 { Ok(()) } else { Err(ran.stderr) };
             }
             let info = placement.get_region("key").await.map_err(|error| error.to_string())?;
@@ -90,14 +89,14 @@ impl Subject {
     async fn verify(&self, trial: &str) {
         let client = self.cluster.client().await;
         for (key, value) in &self.values {
-            let found = retried("a read", PATIENCE, || client.get(key.clone())).await;
+            let found = retried("a read", TIMEOUT, || client.get(key.clone())).await;
             assert!(found.as_ref() == Some(value), "{trial}: {key:?} is wrong");
         }
         let found =
-            retried("a read", PATIENCE, || async { client.begin().await?.get("seed").await }).await;
+            retried("a read", TIMEOUT, || async { client.begin().await?.get("seed").await }).await;
         assert_eq!(found, Some(self.seed.to_string().into()), "{trial}");
-        let settings = until("the settings", PATIENCE, || {
-            let ran = ask(&self.cluster, "settings list -o plain");
+        let settings = until("the settings", TIMEOUT, || {
+            let ran = run_cli(&self.cluster, "settings list -o plain");
             if ran.code == 0 { Ok(ran.stdout) } else { Err(ran.stderr) }
         });
         let expected = format!("merge.min_age_ms\t{}\t", 7_000_000 + self.seed);
@@ -116,22 +115,17 @@ fn has_ended(pid: u32) -> bool {
 }
 
 /// Reads all files of a data directory, skipping those that a running process removes meanwhile.
-fn read_files(folder: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
-    let entries = [folder.to_owned(), folder.join("db")].map(|it| fs::read_dir(it).unwrap());
+fn read_files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+    let entries = [dir.to_owned(), dir.join("db")].map(|it| fs::read_dir(it).unwrap());
     let paths = entries.into_iter().flatten().flatten().map(|entry| entry.path());
     paths.filter_map(|path| Some((path.clone(), fs::read(path).ok()?))).collect()
 }
 
 /// Damages one file and returns what was done.
-fn damage(
-    folder: &Path,
-    older: &BTreeMap<PathBuf, Vec<u8>>,
-    seed: u64,
-    rng: &mut SmallRng,
-) -> String {
+fn damage(dir: &Path, older: &BTreeMap<PathBuf, Vec<u8>>, seed: u64, rng: &mut SmallRng) -> String {
     let kind = FILE_KINDS[seed as usize % FILE_KINDS.len()];
     let fault = FAULTS[rng.random_range(0..FAULTS.len())];
-    let mut files: Vec<_> = read_files(folder).into_iter().filter(|it| !it.1.is_empty()).collect();
+    let mut files: Vec<_> = read_files(dir).into_iter().filter(|it| !it.1.is_empty()).collect();
     let is_of_kind = |path: &Path| path.file_name().unwrap().to_str().unwrap().contains(kind);
     // A new directory has no SST file yet.
     if files.iter().any(|(path, _)| is_of_kind(path)) {
@@ -176,15 +170,15 @@ async fn no_damaged_file_causes_a_wrong_answer_or_a_lost_write() {
             // SAFETY: the process is our child and has not been waited for.
             unsafe { libc::kill(victim.pid().unwrap() as i32, libc::SIGKILL) };
         }
-        victim.ended(PATIENCE);
+        victim.wait_for_exit(TIMEOUT);
         let intact = tempfile::tempdir().unwrap();
-        copy_folder(&victim.data, &intact.path().join("copy"));
+        copy_dir(&victim.data, &intact.path().join("copy"));
         let trial = damage(&victim.data, &older, seed, &mut rng);
         println!("{trial}");
         let log_length = victim.log_text().len();
         victim.start();
         let pid = victim.pid().unwrap();
-        let refused = until(&trial, PATIENCE, || match victim.page("/ready") {
+        let refused = until(&trial, TIMEOUT, || match victim.page("/ready") {
             Ok(page) if page.status == 200 => Ok(false),
             _ => has_ended(pid).then_some(true).ok_or("it is starting".to_owned()),
         });
@@ -200,14 +194,14 @@ async fn no_damaged_file_causes_a_wrong_answer_or_a_lost_write() {
         let outcome = if is_running {
             if log.contains("damage") { "reported" } else { "served" }
         } else if refused && !has_served {
-            assert_eq!(victim.ended(PATIENCE).code(), Some(1), "{trial}: {log}");
+            assert_eq!(victim.wait_for_exit(TIMEOUT).code(), Some(1), "{trial}: {log}");
             // Restoring the copy is safe: the process has acknowledged nothing since.
             fs::remove_dir_all(&victim.data).unwrap();
-            copy_folder(&intact.path().join("copy"), &victim.data);
+            copy_dir(&intact.path().join("copy"), &victim.data);
             victim.start();
             "refused"
         } else {
-            assert_eq!(victim.ended(PATIENCE).code(), Some(1), "{trial}: {log}");
+            assert_eq!(victim.wait_for_exit(TIMEOUT).code(), Some(1), "{trial}: {log}");
             "stopped"
         };
         *outcomes.entry(outcome).or_default() += 1;
@@ -222,7 +216,7 @@ async fn no_damaged_file_causes_a_wrong_answer_or_a_lost_write() {
                 subject.victim(is_store).start();
             }
         }
-        [true, false].into_iter().for_each(|is_store| subject.victim(is_store).ready(PATIENCE));
+        [true, false].into_iter().for_each(|is_store| subject.victim(is_store).wait_ready(TIMEOUT));
     }
     println!("{outcomes:?}");
 }

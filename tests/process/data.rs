@@ -5,32 +5,32 @@ use bytes::Bytes;
 use quorate_client::Client;
 use quorate_proto::limits::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 use quorate_tests::process::tikv::{RawGetRequest, RawGetResponse, RawPutRequest, RawPutResponse};
-use quorate_tests::process::{Cluster, ClusterShape, Ran, finish, until};
+use quorate_tests::process::{Cluster, ClusterShape, CommandOutput, finish, until};
 use quorate_tests::tidy::{Workspace, names};
 
 use crate::wire::TikvClient;
-use crate::{RECOVERY, attended};
+use crate::{RECOVERY_TIMEOUT, interactive};
 
 /// The width of a narrow terminal.
 const COLUMNS: usize = 40;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_people_bring_comes_back_as_it_was() {
+async fn unusual_data_round_trips() {
     let cluster = Cluster::start(ClusterShape::default()).await;
     let client = cluster.client().await;
     the_largest_are_read_back_in_every_way(&cluster, &client).await;
     keys_of_any_bytes(&cluster, &client).await;
     ranges_without_bounds(&client).await;
-    files_as_people_save_them(&cluster, &client).await;
+    import_handles_common_encodings(&cluster, &client).await;
     // Only a cluster that gave a timestamp has a safe point.
     client.placement().timestamp().await.unwrap();
     output_for_pipes_and_narrow_windows(&cluster);
-    only_our_own_words_are_folded(&cluster);
-    names_in_our_texts(&cluster);
+    only_prose_is_wrapped(&cluster);
+    documented_metrics_and_endpoints_exist(&cluster);
 }
 
-fn bash(cluster: &Cluster, line: &str) -> Ran {
-    finish(&mut attended::script("bash", cluster, line), &[line])
+fn bash(cluster: &Cluster, line: &str) -> CommandOutput {
+    finish(&mut interactive::script("bash", cluster, line), &[line])
 }
 
 async fn the_largest_are_read_back_in_every_way(cluster: &Cluster, client: &Client) {
@@ -71,7 +71,9 @@ async fn the_largest_are_read_back_in_every_way(cluster: &Cluster, client: &Clie
     let read_back = "$Q kv put large --file large && $Q kv get large --raw | cmp - large";
     bash(cluster, read_back).with_code(0);
     std::fs::write(&file, vec![0; MAX_VALUE_BYTES + 1]).unwrap();
-    cluster.quorate(&["kv", "put", "large", "--file", "large"]).refused(1, &["maximum value size"]);
+    cluster
+        .quorate(&["kv", "put", "large", "--file", "large"])
+        .assert_fails(1, &["maximum value size"]);
     client.delete_range("k", "m").await.unwrap();
 }
 
@@ -98,11 +100,11 @@ async fn keys_of_any_bytes(cluster: &Cluster, client: &Client) {
     // Negative numbers are values. Keys that look like flags need `--`.
     assert_eq!(cluster.quorate(&["kv", "get", "-5"]).with_code(0).stdout, "-1\n");
     cluster.quorate(&["kv", "put", "temperature", "-3.5"]).with_code(0);
-    cluster.quorate(&["kv", "get", "--all"]).refused(1, &["'--all'", "'-- --all'"]);
+    cluster.quorate(&["kv", "get", "--all"]).assert_fails(1, &["'--all'", "'-- --all'"]);
     assert_eq!(cluster.quorate(&["kv", "get", "--", "--all"]).with_code(0).stdout, "-\n");
     for command in [&["put", "", "v"][..], &["get", ""], &["delete", ""]] {
         let arguments = [&["kv"][..], command].concat();
-        cluster.quorate(&arguments).refused(1, &["empty key", "at least one byte"]);
+        cluster.quorate(&arguments).assert_fails(1, &["empty key", "at least one byte"]);
     }
     let everything = cluster.quorate(&["kv", "scan", "--prefix", ""]).with_code(0).stdout;
     assert_eq!(everything, cluster.quorate(&["kv", "scan", "", ""]).with_code(0).stdout);
@@ -131,7 +133,7 @@ async fn ranges_without_bounds(client: &Client) {
     assert_eq!(client.scan_keys("", "", usize::MAX).await.unwrap(), [""; 0]);
 }
 
-async fn files_as_people_save_them(cluster: &Cluster, client: &Client) {
+async fn import_handles_common_encodings(cluster: &Cluster, client: &Client) {
     let text = "é\teins\r\nb\tzwei\r\n\r\nb\tdrei\r\n";
     let utf16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
     let marked = ["\u{feff}".as_bytes(), text.as_bytes()].concat();
@@ -152,19 +154,19 @@ async fn files_as_people_save_them(cluster: &Cluster, client: &Client) {
         ("spaces", b"a 1\n", "line 1: no TAB"),
     ] {
         std::fs::write(cluster.home().join(name), bytes).unwrap();
-        cluster.quorate(&["kv", "import", name, "--strict"]).refused(1, &[words]);
+        cluster.quorate(&["kv", "import", name, "--strict"]).assert_fails(1, &[words]);
     }
     assert_eq!(client.scan_keys("", "", 10).await.unwrap(), [""; 0], "nothing was misread");
     let piped = "printf 'a\\t1\\n' | $Q kv import - && $Q kv import <(printf 'b\\t2\\n')";
     bash(cluster, piped).with_code(0);
     let twice = bash(cluster, "$Q kv import --verify <(printf 'c\\t3\\n')");
-    twice.refused(1, &["cannot be read twice"]);
+    twice.assert_fails(1, &["cannot be read twice"]);
     assert_eq!(client.scan_keys("", "", 10).await.unwrap(), ["a", "b"]);
 }
 
 /// Runs each command that prints data into a closed pipe and into a narrow terminal.
 fn output_for_pipes_and_narrow_windows(cluster: &Cluster) {
-    until("the status has its sentence about the safe point", RECOVERY, || {
+    until("the status has its sentence about the safe point", RECOVERY_TIMEOUT, || {
         let status = cluster.quorate(&["status"]).stdout;
         status.contains("safe point").then_some(()).ok_or(status)
     });
@@ -238,7 +240,7 @@ fn too_wide<'a>(command: &str, shown: &'a str) -> Vec<&'a str> {
 }
 
 /// Checks that wrapping loses no words, and never splits keys, values or machine-readable output.
-fn only_our_own_words_are_folded(cluster: &Cluster) {
+fn only_prose_is_wrapped(cluster: &Cluster) {
     let words = |text: &str| text.split_whitespace().collect::<Vec<_>>().join(" ");
     let settings = cluster.quorate(&["settings", "list"]).with_code(0).stdout;
     assert_eq!(in_a_narrow_window(cluster, "settings list -o plain"), settings);
@@ -253,7 +255,7 @@ fn only_our_own_words_are_folded(cluster: &Cluster) {
     let regions: serde_json::Value = serde_json::from_str(&split.stdout).unwrap();
     let region = regions.as_array().unwrap().iter().find(|it| it["start"] == text.as_str());
     let region = region.unwrap()["region"].as_str().unwrap();
-    until("both halves are listed", RECOVERY, || {
+    until("both halves are listed", RECOVERY_TIMEOUT, || {
         let list = cluster.quorate(&["region", "list"]).stdout;
         (list.matches(text.as_str()).count() == 2).then_some(()).ok_or(list)
     });
@@ -271,7 +273,7 @@ fn only_our_own_words_are_folded(cluster: &Cluster) {
 
 /// Checks that the metrics and HTTP endpoints mentioned in docs and scripts exist, as do the
 /// endpoints mentioned in source messages, help and comments.
-fn names_in_our_texts(cluster: &Cluster) {
+fn documented_metrics_and_endpoints_exist(cluster: &Cluster) {
     let nodes = || cluster.placements.iter().chain(&cluster.stores);
     let metrics: String = nodes().map(|node| node.page("/metrics").unwrap().body).collect();
     // Include family names, since some have no samples yet.

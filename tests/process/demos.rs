@@ -5,17 +5,19 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use quorate_tests::process::{ClusterPermit, Ran, apart, finish_within, program, run, until};
+use quorate_tests::process::{
+    ClusterPermit, CommandOutput, finish_within, isolated, program, run, until,
+};
 
 /// Timeout of a demo while other tests are running.
 const LIMIT: Duration = Duration::from_secs(420);
 
 /// Runs a demo on generated records.
-fn demo(name: &str, records: usize) -> Ran {
+fn demo(name: &str, records: usize) -> CommandOutput {
     demo_with(name, records, &[])
 }
 
-fn demo_with(name: &str, records: usize, more: &[&str]) -> Ran {
+fn demo_with(name: &str, records: usize, more: &[&str]) -> CommandOutput {
     let _permit = ClusterPermit::take();
     let home = tempfile::Builder::new().prefix("quorate-demo-test-").tempdir().unwrap();
     let file = home.path().join("records.tsv");
@@ -25,7 +27,7 @@ fn demo_with(name: &str, records: usize, more: &[&str]) -> Ran {
     arguments.extend(more);
     let temporary = home.path().join("temporary");
     std::fs::create_dir(&temporary).unwrap();
-    let mut command = apart(Command::new(program()), home.path());
+    let mut command = isolated(Command::new(program()), home.path());
     command.args(&arguments).env("TMPDIR", &temporary);
     let ran = finish_within(&mut command, &arguments, LIMIT + Duration::from_secs(60));
     println!("{}{}", ran.stderr, ran.stdout);
@@ -50,7 +52,7 @@ fn lines(count: usize) -> String {
 }
 
 /// Asserts that stdout is a single PASS line that contains `words`.
-fn passed(ran: Ran, name: &str, words: &[&str]) {
+fn passed(ran: CommandOutput, name: &str, words: &[&str]) {
     let ran = ran.with_code(0);
     let last = ran.stdout.lines().last().unwrap_or_default();
     assert!(last.starts_with(&format!("PASS: {name}: ")), "{last}");
@@ -119,9 +121,9 @@ fn without_records_a_demo_says_what_to_give() {
     assert!(ran.stdout.starts_with("FAIL: split: no records: give a file"), "{}", ran.stdout);
 }
 
-/// Returns the command lines of store processes that mention `folder`.
-fn processes_of(folder: &Path) -> Vec<String> {
-    let wanted = folder.to_string_lossy().into_owned();
+/// Returns the command lines of store processes that mention `dir`.
+fn processes_of(dir: &Path) -> Vec<String> {
+    let wanted = dir.to_string_lossy().into_owned();
     let all = std::fs::read_dir("/proc").unwrap().flatten();
     let lines = all.filter_map(|entry| std::fs::read(entry.path().join("cmdline")).ok());
     let lines = lines.map(|line| String::from_utf8_lossy(&line).replace('\0', " "));
@@ -142,11 +144,11 @@ fn interrupted(stores: usize) {
     let home = tempfile::tempdir().unwrap();
     let file = home.path().join("records.tsv");
     std::fs::write(&file, lines(40_000)).unwrap();
-    let folder = home.path().join("temporary");
-    std::fs::create_dir(&folder).unwrap();
+    let dir = home.path().join("temporary");
+    std::fs::create_dir(&dir).unwrap();
     let child = Command::new(program())
         .args(["demo", "split", "--records", file.to_str().unwrap()])
-        .env("TMPDIR", &folder)
+        .env("TMPDIR", &dir)
         .env("XDG_STATE_HOME", home.path().join("state"))
         .current_dir(home.path())
         .stdin(Stdio::null())
@@ -155,7 +157,7 @@ fn interrupted(stores: usize) {
         .spawn()
         .unwrap();
     until("its stores run", LIMIT, || {
-        let running = processes_of(&folder);
+        let running = processes_of(&dir);
         if running.len() >= stores { Ok(()) } else { Err(format!("{running:?}")) }
     });
     // SAFETY: a signal to a child of our own that has not been waited for.
@@ -166,9 +168,9 @@ fn interrupted(stores: usize) {
     assert_eq!(ended.status.code(), Some(1), "{said}");
     assert!(said.starts_with("FAIL: split: interrupted"), "{said}");
     until("its processes are gone", LIMIT, || {
-        let running = processes_of(&folder);
+        let running = processes_of(&dir);
         if running.is_empty() { Ok(()) } else { Err(format!("{running:?}")) }
     });
-    let left: Vec<_> = std::fs::read_dir(&folder).unwrap().flatten().collect();
+    let left: Vec<_> = std::fs::read_dir(&dir).unwrap().flatten().collect();
     assert!(left.is_empty(), "left behind: {left:?}");
 }

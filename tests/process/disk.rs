@@ -10,11 +10,11 @@ use bytes::Bytes;
 use quorate_client::{Client, Error};
 use quorate_consensus::engine::space;
 use quorate_proto::StoreId;
-use quorate_tests::process::{Cluster, ClusterShape, copy_folder, eventually, until};
+use quorate_tests::process::{Cluster, ClusterShape, copy_dir, eventually, until};
 use rand::rngs::SmallRng;
 use rand::{RngCore as _, SeedableRng as _};
 
-use crate::conditions::{PATIENCE, begins, ends, event, metric};
+use crate::conditions::{TIMEOUT, await_condition, await_condition_end, event, metric};
 use crate::retried;
 
 const DISK_MIB: u64 = 320;
@@ -42,7 +42,7 @@ impl Disk {
     }
 
     /// Resizes a filler file so that `mib` MiB are free.
-    fn leave(&self, mib: u64) {
+    fn set_free_mib(&self, mib: u64) {
         let other =
             File::options().create(true).append(true).open(self.path.join("other")).unwrap();
         let taken = other.metadata().unwrap().len();
@@ -54,16 +54,16 @@ impl Disk {
         }
     }
 
-    /// Keeps slightly less than the reserve free while `story` runs.
-    async fn kept_full(&self, story: impl Future<Output = ()>) {
+    /// Keeps slightly less than the reserve free while `scenario` runs.
+    async fn kept_full(&self, scenario: impl Future<Output = ()>) {
         let filling = async {
             loop {
-                self.leave(RESERVE_MIB - 2);
+                self.set_free_mib(RESERVE_MIB - 2);
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         };
         tokio::select! {
-            () = story => {}
+            () = scenario => {}
             () = filling => {}
         }
     }
@@ -109,7 +109,7 @@ fn value(number: usize) -> Bytes {
 /// Writes a key, retrying until it succeeds.
 async fn put(client: &Client, key: impl Into<Bytes>, value: impl Into<Bytes>) {
     let (key, value) = (key.into(), value.into());
-    retried("a write is taken", PATIENCE, || client.put(key.clone(), value.clone())).await;
+    retried("a write is taken", TIMEOUT, || client.put(key.clone(), value.clone())).await;
 }
 
 /// Checks that with `leader`, puts are rejected because of the `full` store, but reads and deletes
@@ -117,7 +117,7 @@ async fn put(client: &Client, key: impl Into<Bytes>, value: impl Into<Bytes>) {
 async fn only_values_are_refused(cluster: &Cluster, leader: StoreId, full: StoreId) {
     let (client, placement) = (cluster.client().await, cluster.placement().await);
     let words = format!("disk full: no room on {full}");
-    eventually("values are refused, and nothing else", PATIENCE, || async {
+    eventually("values are refused, and nothing else", TIMEOUT, || async {
         let attempt = async {
             let info = placement.get_region(key(0)).await?;
             if info.leader.map(|peer| peer.store) != Some(leader) {
@@ -149,8 +149,8 @@ async fn only_values_are_refused(cluster: &Cluster, leader: StoreId, full: Store
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_full_disk_loses_nothing_that_was_acknowledged() {
-    let folder = tempfile::tempdir().unwrap();
-    let disk = match Disk::mount(&folder.path().join("disk")) {
+    let dir = tempfile::tempdir().unwrap();
+    let disk = match Disk::mount(&dir.path().join("disk")) {
         Ok(disk) => disk,
         Err(error) => {
             println!("skipped: no small disk can be mounted ({error}); it takes root");
@@ -165,10 +165,10 @@ async fn a_full_disk_loses_nothing_that_was_acknowledged() {
     let ids = cluster.store_ids();
     let store = &mut cluster.stores[0];
     store.kill();
-    copy_folder(&store.data, &disk.path.join("store"));
+    copy_dir(&store.data, &disk.path.join("store"));
     store.replace_flag(&format!("--data={}", disk.path.join("store").display()));
     store.start();
-    cluster.healthy().await;
+    cluster.wait_healthy().await;
     cluster.quorate(&["scheduler", "pause", "balance-leader"]).with_code(0);
     let client = cluster.client().await;
     for number in 0..WRITES {
@@ -177,15 +177,15 @@ async fn a_full_disk_loses_nothing_that_was_acknowledged() {
 
     // The filler file takes the space, including any that compactions free.
     let is_full = async {
-        begins(&cluster, &cluster.stores[0], "disk-full").await;
+        await_condition(&cluster, &cluster.stores[0], "disk-full").await;
         only_values_are_refused(&cluster, ids[0], ids[0]).await;
         only_values_are_refused(&cluster, ids[1], ids[0]).await;
     };
     disk.kept_full(is_full).await;
 
     // Deleting data frees space without manual intervention.
-    retried("most is deleted", PATIENCE, || client.delete_range(key(KEPT), key(WRITES))).await;
-    ends(&cluster, &cluster.stores[0], "disk-full").await;
+    retried("most is deleted", TIMEOUT, || client.delete_range(key(KEPT), key(WRITES))).await;
+    await_condition_end(&cluster, &cluster.stores[0], "disk-full").await;
     put(&client, "more", "room").await;
 
     // The others continue without the full store, which accepts no snapshot until it has space.
@@ -194,14 +194,14 @@ async fn a_full_disk_loses_nothing_that_was_acknowledged() {
     for number in KEPT..KEPT + MISSED {
         put(&client, key(number), value(number)).await;
     }
-    disk.leave(RESERVE_MIB / 2);
+    disk.set_free_mib(RESERVE_MIB / 2);
     cluster.stores[0].start();
-    until("a snapshot is refused", PATIENCE, || {
+    until("a snapshot is refused", TIMEOUT, || {
         let logs: String = cluster.stores.iter().map(|store| store.log_text()).collect();
         logs.contains("disk has no room for").then_some(()).ok_or("none is".to_owned())
     });
     disk.free();
-    until("the snapshot is taken", PATIENCE, || {
+    until("the snapshot is taken", TIMEOUT, || {
         let installed = metric(&cluster.stores[0], "quorate_raft_snapshots_installed_total");
         (installed > 0).then_some(()).ok_or("it is not".to_owned())
     });
@@ -211,25 +211,25 @@ async fn a_full_disk_loses_nothing_that_was_acknowledged() {
     store.kill();
     store.replace_flag("--engine-reserve-mib=0");
     store.start();
-    cluster.healthy().await;
+    cluster.wait_healthy().await;
     let words = ["no space left", "free some space", "no acknowledged write is lost"];
-    eventually("the disk runs out", PATIENCE, || async {
-        disk.leave(0);
+    eventually("the disk runs out", TIMEOUT, || async {
+        disk.set_free_mib(0);
         // The other replicas may commit this, or it may fail with its leader.
         let _ = client.put("more", value(0)).await;
         cluster.stores[0].log_text().contains(words[0]).then_some(()).ok_or("not yet".to_owned())
     })
     .await;
     let store = &mut cluster.stores[0];
-    store.refuses(PATIENCE, &words);
-    disk.leave(0);
+    store.assert_exits_with_error(TIMEOUT, &words);
+    disk.set_free_mib(0);
     store.start();
-    store.refuses(PATIENCE, &words);
+    store.assert_exits_with_error(TIMEOUT, &words);
     disk.free();
     store.start();
     event(&cluster, "disk-failed", &[&format!("{} ", ids[0])]).await;
     let placement = cluster.placement().await;
-    eventually("it leads again", PATIENCE, || async {
+    eventually("it leads again", TIMEOUT, || async {
         let info = placement.get_region(key(0)).await.map_err(|error| error.to_string())?;
         placement.transfer_leader(info.region.id, ids[0]).await.map_err(|error| error.to_string())
     })

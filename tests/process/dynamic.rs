@@ -4,15 +4,15 @@ use std::time::Duration;
 
 use quorate_tests::process::{Cluster, ClusterShape, TestProcess, eventually, until};
 
-use crate::ask;
 use crate::conditions::metric;
+use crate::run_cli;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[track_caller]
 fn shows(cluster: &Cluster, line: &str, words: &str) {
-    until(&format!("{line} shows {words}"), PATIENCE, || {
-        let ran = ask(cluster, line);
+    until(&format!("{line} shows {words}"), TIMEOUT, || {
+        let ran = run_cli(cluster, line);
         if ran.stdout.contains(words) { Ok(()) } else { Err(ran.stdout + &ran.stderr) }
     });
 }
@@ -38,13 +38,13 @@ async fn settings_change_at_once_and_stay() {
         ("placement log.level=debgu", "is invalid"),
         ("s9 log.level=debug", "no such process"),
     ] {
-        ask(&cluster, &format!("config set {line}")).refused(1, &[words]);
+        run_cli(&cluster, &format!("config set {line}")).assert_fails(1, &[words]);
     }
-    assert!(!ask(&cluster, "config get s1").with_code(0).stdout.contains("config set"));
+    assert!(!run_cli(&cluster, "config get s1").with_code(0).stdout.contains("config set"));
 
     let member = &cluster.placements[0];
     assert!(!member.log_text().contains("DEBUG"));
-    ask(&cluster, "config set placement/1 log.level=debug").with_code(0);
+    run_cli(&cluster, "config set placement/1 log.level=debug").with_code(0);
     shows(&cluster, "config reset placement log.level", "placement/1\tlog.level\tinfo\tdefault");
     assert!(member.log_text().contains("DEBUG"));
     shows(&cluster, "events", r#"placement-1 changed log.level from "info" to "debug""#);
@@ -62,16 +62,16 @@ async fn settings_change_at_once_and_stay() {
         cached_mib(&cluster.stores[0])
     };
     assert!(read_all().await < 3);
-    ask(&cluster, "config set s1 engine.block_cache_mib=6").with_code(0);
-    eventually("the cache grows", PATIENCE, || async {
+    run_cli(&cluster, "config set s1 engine.block_cache_mib=6").with_code(0);
+    eventually("the cache grows", TIMEOUT, || async {
         let mib = read_all().await;
         if mib >= 3 { Ok(()) } else { Err(format!("{mib} MiB")) }
     })
     .await;
 
     let placement = cluster.placement().await;
-    ask(&cluster, "config set stores split.region_keys=100").with_code(0);
-    eventually("a region that nobody writes to is split", PATIENCE, || async {
+    run_cli(&cluster, "config set stores split.region_keys=100").with_code(0);
+    eventually("a region that nobody writes to is split", TIMEOUT, || async {
         let regions = placement.scan_regions("k", "l", 10).await;
         if regions.as_ref().is_ok_and(|all| all.len() > 1) {
             Ok(())
@@ -84,12 +84,12 @@ async fn settings_change_at_once_and_stay() {
 
     // If one store rejects a value, none gets it. A store that is down does not block the others.
     let second = cluster.join_store(&[]);
-    ask(&cluster, "config set stores engine.block_cache_mib=100").refused(1, &["s1: "]);
+    run_cli(&cluster, "config set stores engine.block_cache_mib=100").assert_fails(1, &["s1: "]);
     shows(&cluster, &format!("config get {second}"), "block_cache_mib\t64\tdefault");
     cluster.stores[0].kill();
-    ask(&cluster, "config set stores snapshot.sending=1").refused(2, &["s1 at", "repeat"]);
+    run_cli(&cluster, "config set stores snapshot.sending=1").assert_fails(2, &["s1 at", "repeat"]);
     shows(&cluster, &format!("config get {second}"), "sending\t1\tconfig set");
-    ask(&cluster, "config get s1").refused(3, &["does not respond"]);
+    run_cli(&cluster, "config get s1").assert_fails(3, &["does not respond"]);
 
     let kept = "block_cache_mib\t6\tconfig set";
     shows(&cluster, "config show store --data store-1 --origin", kept);
@@ -101,5 +101,5 @@ async fn settings_change_at_once_and_stay() {
     store.kill();
     std::fs::write(store.data.join("overrides.toml"), "log.level = ").unwrap();
     store.start();
-    store.refuses(PATIENCE, &["overrides.toml line 1", "correct or remove"]);
+    store.assert_exits_with_error(TIMEOUT, &["overrides.toml line 1", "correct or remove"]);
 }

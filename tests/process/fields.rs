@@ -14,7 +14,7 @@ use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 use quorate_wire::tikvpb::tikv_client::TikvClient;
 use tonic::transport::Channel;
 
-use crate::RECOVERY;
+use crate::RECOVERY_TIMEOUT;
 
 /// A replica of the first region.
 pub(crate) struct Replica {
@@ -39,8 +39,8 @@ impl Replica {
     }
 
     /// Sends a command in a `BatchCommands` stream, as the Go client does.
-    pub(crate) async fn ask(&mut self, asked: RequestCmd) -> ResponseCmd {
-        let requests = vec![Request { cmd: Some(asked) }];
+    pub(crate) async fn send(&mut self, command: RequestCmd) -> ResponseCmd {
+        let requests = vec![Request { cmd: Some(command) }];
         let batch =
             futures::stream::iter([BatchCommandsRequest { requests, request_ids: vec![1] }]);
         let mut responses = self.store.batch_commands(batch).await.unwrap().into_inner();
@@ -50,7 +50,7 @@ impl Replica {
 
 /// Checks for the region error that all clients report without a retry.
 #[track_caller]
-pub(crate) fn is_final(error: Option<Box<errorpb::Error>>, wanted: &str) {
+pub(crate) fn assert_not_retryable(error: Option<Box<errorpb::Error>>, wanted: &str) {
     let error = error.expect("there is a region error");
     assert!(error.raft_entry_too_large.is_some() && error.message.contains(wanted), "{error:?}");
 }
@@ -74,13 +74,13 @@ async fn fields_are_obeyed_and_refusals_are_errors() {
     commit(&client, &["a"], "new").await;
     let after = now(&client).await;
     // The first write makes the store split off the sentinel, which changes the epoch.
-    eventually("the split", RECOVERY, || async {
+    eventually("the split", RECOVERY_TIMEOUT, || async {
         let region = client.placement().get_region("a").await.unwrap().region;
         if region.range.end.is_empty() { Err(format!("{region:?}")) } else { Ok(()) }
     })
     .await;
     client.put("a", "raw").await.unwrap();
-    let mut at = eventually("its leader", RECOVERY, || async {
+    let mut at = eventually("its leader", RECOVERY_TIMEOUT, || async {
         client.placement().get_region("a").await.unwrap().leader.ok_or("none is known")?;
         Ok(Replica::find(&client, &Dialer::default(), true).await)
     })
@@ -94,7 +94,7 @@ async fn fields_are_obeyed_and_refusals_are_errors() {
     ] {
         let context = Some(TxnContext { isolation_level, ..at.txn.clone() });
         let get = GetRequest { context, key: "a".into(), version, need_commit_ts: false };
-        let response = format!("{:?}", at.ask(RequestCmd::Get(get.into())).await);
+        let response = format!("{:?}", at.send(RequestCmd::Get(get.into())).await);
         assert!(response.contains(wanted), "{response}");
     }
     let scan = ScanRequest { context: txn.clone(), version: after, limit: 9, ..Default::default() };
@@ -131,7 +131,7 @@ async fn fields_are_obeyed_and_refusals_are_errors() {
         let range = UnsafeDestroyRangeRequest { context: context.clone(), start_key, end_key };
         let destroyed = at.store.unsafe_destroy_range(range).await.unwrap().into_inner().error;
         let commit = CommitRequest { context, start_version: after, ..Default::default() };
-        let commit = format!("{:?}", at.ask(RequestCmd::Commit(commit.into())).await);
+        let commit = format!("{:?}", at.send(RequestCmd::Commit(commit.into())).await);
         for response in [put, destroyed, commit] {
             assert_eq!(response.contains("is for cluster"), is_refused, "{response}");
         }
@@ -146,20 +146,30 @@ async fn fields_are_obeyed_and_refusals_are_errors() {
     let found = at.store.raw_batch_get(get(Bytes::new())).await.unwrap().into_inner();
     assert_eq!(found.pairs.iter().map(|it| &it.value).collect::<Vec<_>>(), ["raw"]);
     let long = at.store.raw_batch_get(get(vec![b'a'; 9_000].into())).await.unwrap();
-    is_final(long.into_inner().region_error, "9000 bytes");
+    assert_not_retryable(long.into_inner().region_error, "9000 bytes");
     let scan = RawScanRequest { context: raw, cf: "write".into(), ..Default::default() };
-    is_final(at.store.raw_scan(scan).await.unwrap().into_inner().region_error, "column family");
+    assert_not_retryable(
+        at.store.raw_scan(scan).await.unwrap().into_inner().region_error,
+        "column family",
+    );
     let scan = RawBatchScanRequest { context: raw, cf: "lock".into(), ..Default::default() };
-    is_final(at.store.raw_batch_scan(scan).await.unwrap().into_inner().region_error, "family");
+    assert_not_retryable(
+        at.store.raw_batch_scan(scan).await.unwrap().into_inner().region_error,
+        "family",
+    );
     let sum = RawChecksumRequest { context: raw, algorithm: 1, ranges: Vec::new() };
-    is_final(at.store.raw_checksum(sum).await.unwrap().into_inner().region_error, "algorithm");
+    assert_not_retryable(
+        at.store.raw_checksum(sum).await.unwrap().into_inner().region_error,
+        "algorithm",
+    );
     let check = CheckSecondaryLocksRequest { context: txn, ..Default::default() };
     let checked = at.store.kv_check_secondary_locks(check).await.unwrap();
-    is_final(checked.into_inner().region_error, "timestamp");
-    let ResponseCmd::Flush(flushed) = at.ask(RequestCmd::Flush(UnsupportedRequest {})).await else {
+    assert_not_retryable(checked.into_inner().region_error, "timestamp");
+    let ResponseCmd::Flush(flushed) = at.send(RequestCmd::Flush(UnsupportedRequest {})).await
+    else {
         panic!("expected a Flush response")
     };
-    is_final(flushed.region_error, "pipelined transactions");
+    assert_not_retryable(flushed.region_error, "pipelined transactions");
 
     let (key, previous_value) = ("a".into(), "raw".into());
     let cas =
@@ -169,7 +179,7 @@ async fn fields_are_obeyed_and_refusals_are_errors() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn followers_serve_snapshots_and_do_not_pass_for_leaders() {
+async fn followers_serve_snapshot_reads_and_reject_leader_probes() {
     let cluster = Cluster::start(ClusterShape { placements: 1, ..ClusterShape::default() }).await;
     let client = cluster.client().await;
     commit(&client, &["a", "b"], "old").await;
@@ -178,7 +188,7 @@ async fn followers_serve_snapshots_and_do_not_pass_for_leaders() {
     let after = now(&client).await;
 
     // Leadership may move at any time, so each attempt verifies that it reached a follower.
-    eventually("reads on a follower", RECOVERY, || async {
+    eventually("reads on a follower", RECOVERY_TIMEOUT, || async {
         let mut at = Replica::find(&client, &Dialer::default(), false).await;
         let mut responses = Vec::new();
         for (version, stale_read, wanted) in [(before, true, "old"), (after, false, "new")] {
@@ -187,12 +197,12 @@ async fn followers_serve_snapshots_and_do_not_pass_for_leaders() {
             let get = GetRequest { context: context.clone(), version, ..Default::default() };
             let scan = ScanRequest { context: context.clone(), version, ..Default::default() };
             let batch = BatchGetRequest { context, keys, version, need_commit_ts: false };
-            for (asked, values) in [
+            for (command, values) in [
                 (RequestCmd::Get(GetRequest { key: "a".into(), ..get }.into()), 1),
                 (RequestCmd::BatchGet(batch.into()), 2),
                 (RequestCmd::Scan(ScanRequest { limit: 9, ..scan }.into()), 2),
             ] {
-                responses.push((format!("{:?}", at.ask(asked).await), wanted, values));
+                responses.push((format!("{:?}", at.send(command).await), wanted, values));
             }
         }
         // The Java client's probe for the leader of the first region.

@@ -4,10 +4,10 @@ use std::time::{Duration, Instant};
 
 use quorate_client::Client;
 use quorate_proto::{Peer, Region};
-use quorate_tests::process::tikv::{self, Wire};
+use quorate_tests::process::tikv::{self, TikvConnection};
 use quorate_tests::process::{Cluster, ClusterShape, until};
 
-use crate::{RECOVERY, all_letters, led_by, retried, running_load};
+use crate::{RECOVERY_TIMEOUT, all_prefixes, led_by, retried, running_load};
 
 /// Timeout for a store to transfer its leaders and exit.
 const DRAIN: Duration = Duration::from_secs(30);
@@ -17,8 +17,8 @@ const BEFORE_ELECTIONS: Duration = Duration::from_millis(500);
 const PAUSE: Duration = Duration::from_secs(2);
 
 /// Retries a put until it is acknowledged. Safe because the key has no other writer.
-async fn put_for_certain(client: &Client, key: &str, value: &'static str) {
-    retried("a put is acknowledged", RECOVERY, || client.put(key.to_owned(), value)).await;
+async fn put_until_acknowledged(client: &Client, key: &str, value: &'static str) {
+    retried("a put is acknowledged", RECOVERY_TIMEOUT, || client.put(key.to_owned(), value)).await;
 }
 
 /// Builds a TiKV request context for `region`, addressed to `peer`.
@@ -33,17 +33,17 @@ pub(crate) fn context_of(region: &Region, peer: Peer) -> tikv::Context {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_store_that_is_told_to_end_hands_over_first() {
+async fn terminated_store_transfers_its_leaders_first() {
     let mut cluster = Cluster::start(ClusterShape::default()).await;
-    cluster.spread().await;
-    let all = all_letters();
+    cluster.split_and_spread_leaders().await;
+    let all = all_prefixes();
     let load = running_load(&cluster).await;
     let ids = cluster.store_ids();
     for (number, id) in ids.iter().enumerate().take(2) {
         let led = led_by(&cluster, *id).await;
         let (from, begun) = (load.elapsed(), Instant::now());
         cluster.stores[number].terminate();
-        let status = cluster.stores[number].ended(DRAIN);
+        let status = cluster.stores[number].wait_for_exit(DRAIN);
         assert_eq!(status.code(), Some(0), "{}", cluster.stores[number].log_text());
         println!("{id} with {} leaders ended after {:?}", led.len(), begun.elapsed());
         // Leaders were transferred, not re-elected: they move faster than an election could.
@@ -54,20 +54,20 @@ async fn a_store_that_is_told_to_end_hands_over_first() {
             // 12 prefixes and the sentinel region.
             if led == Some(13) { Ok(()) } else { Err(format!("{led:?}")) }
         });
-        load.progress(&all, 20, RECOVERY).await;
+        load.wait_for_progress(&all, 20, RECOVERY_TIMEOUT).await;
         let to = load.elapsed();
         cluster.stores[number].start();
-        cluster.healthy().await;
+        cluster.wait_healthy().await;
         println!("{id} was away from {from:?} to {to:?}");
     }
     load.stop().await.check(500);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_that_stood_still_does_not_answer_with_the_past() {
+async fn paused_leader_serves_no_stale_read() {
     let mut cluster = Cluster::start(ClusterShape::default()).await;
-    cluster.spread().await;
-    let all = all_letters();
+    cluster.split_and_spread_leaders().await;
+    let all = all_prefixes();
     let client = cluster.client().await;
     let load = running_load(&cluster).await;
     let ids = cluster.store_ids();
@@ -78,11 +78,11 @@ async fn a_leader_that_stood_still_does_not_answer_with_the_past() {
         }
         let letter = *led_by(&cluster, *id).await.first().expect("every store leads something");
         let key = format!("{}/probe", char::from(letter));
-        put_for_certain(&client, &key, "old").await;
+        put_until_acknowledged(&client, &key, "old").await;
         let route = client.locate(key.clone()).await.unwrap();
         let peer = route.region.peers.iter().find(|peer| peer.store == *id).copied().unwrap();
         let context = context_of(&route.region, peer);
-        let mut direct = Wire::connect(&cluster.stores[number].address).await.unwrap();
+        let mut direct = TikvConnection::connect(&cluster.stores[number].address).await.unwrap();
         let request = tikv::RawGetRequest {
             context: Some(context),
             key: key.clone().into_bytes(),
@@ -99,8 +99,8 @@ async fn a_leader_that_stood_still_does_not_answer_with_the_past() {
         cluster.stores[number].pause();
         let paused = Instant::now();
         // A new leader acknowledges a write while the old one is paused.
-        load.progress(&all, 5, RECOVERY).await;
-        put_for_certain(&client, &key, "new").await;
+        load.wait_for_progress(&all, 5, RECOVERY_TIMEOUT).await;
+        put_until_acknowledged(&client, &key, "new").await;
         // This read waits in the old leader's socket until it resumes.
         let waiting =
             tokio::spawn(
@@ -108,13 +108,13 @@ async fn a_leader_that_stood_still_does_not_answer_with_the_past() {
             );
         tokio::time::sleep(PAUSE.saturating_sub(paused.elapsed())).await;
         cluster.stores[number].resume();
-        let answer = waiting.await.unwrap().unwrap();
+        let response = waiting.await.unwrap().unwrap();
         assert!(
-            answer.region_error.is_some() || answer.value == b"new",
-            "the old leader served a stale read: {answer:?}"
+            response.region_error.is_some() || response.value == b"new",
+            "the old leader served a stale read: {response:?}"
         );
-        load.progress(&all, 10, RECOVERY).await;
-        cluster.healthy().await;
+        load.wait_for_progress(&all, 10, RECOVERY_TIMEOUT).await;
+        cluster.wait_healthy().await;
     }
     assert_eq!(probed, 2, "no store led a region for long enough");
     load.stop().await.check(500);

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use quorate_tests::process::{Cluster, ClusterShape, TestProcess, until};
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 async fn start(placements: usize) -> Cluster {
     let cluster = Cluster::start(ClusterShape { placements, ..ClusterShape::default() }).await;
@@ -17,9 +17,9 @@ async fn start(placements: usize) -> Cluster {
 }
 
 /// Waits until the command exits with that code and prints all of the words.
-fn says(cluster: &Cluster, command: &str, code: i32, words: &[&str]) {
+fn await_output(cluster: &Cluster, command: &str, code: i32, words: &[&str]) {
     let arguments: Vec<&str> = command.split(' ').collect();
-    until(&format!("{command} says {words:?}"), PATIENCE, || {
+    until(&format!("{command} says {words:?}"), TIMEOUT, || {
         let ran = cluster.quorate(&arguments);
         let text = format!("{}{}", ran.stdout, ran.stderr);
         let is_expected = ran.code == code && words.iter().all(|word| text.contains(word));
@@ -28,7 +28,7 @@ fn says(cluster: &Cluster, command: &str, code: i32, words: &[&str]) {
 }
 
 fn has_metric(member: &TestProcess, sample: &str) {
-    until(sample, PATIENCE, || {
+    until(sample, TIMEOUT, || {
         let page = member.page("/metrics").map_err(|error| error.to_string())?.body;
         if page.lines().any(|line| line == sample) { Ok(()) } else { Err(page) }
     });
@@ -39,29 +39,34 @@ async fn health_follows_paused_and_killed_stores() {
     let mut cluster = start(1).await;
     let ids = cluster.store_ids();
     let may_stop = format!("may-stop {}", ids[0]);
-    says(&cluster, &may_stop, 0, &["yes"]);
-    says(&cluster, "may-stop placement/1", 2, &["no", "only voter"]);
-    cluster.quorate(&["may-stop", "s999"]).refused(1, &["no store or placement member"]);
+    await_output(&cluster, &may_stop, 0, &["yes"]);
+    await_output(&cluster, "may-stop placement/1", 2, &["no", "only voter"]);
+    cluster.quorate(&["may-stop", "s999"]).assert_fails(1, &["no store or placement member"]);
 
     cluster.stores[1].pause();
     // Ask only once: the result must not rely on a report from before the pause.
     let refused = cluster.quorate(&["may-stop", &ids[0].to_string()]).with_code(2);
     assert!(refused.stdout.contains("no majority"), "{}", refused.stdout);
     let silent = format!("{} silent", ids[1]);
-    says(&cluster, "status", 2, &["DEGRADED", &silent, "survives no store failure"]);
-    says(&cluster, &format!("may-stop {}", cluster.stores[1].address), 0, &["yes"]);
+    await_output(&cluster, "status", 2, &["DEGRADED", &silent, "survives no store failure"]);
+    await_output(&cluster, &format!("may-stop {}", cluster.stores[1].address), 0, &["yes"]);
     has_metric(&cluster.placements[0], "quorate_placement_tolerated_store_failures 0");
 
     cluster.stores[2].kill();
-    says(&cluster, "status", 3, &["UNAVAILABLE", "quorate recover plan"]);
+    await_output(&cluster, "status", 3, &["UNAVAILABLE", "quorate recover plan"]);
     has_metric(&cluster.placements[0], "quorate_placement_regions_without_quorum 2");
     has_metric(&cluster.placements[0], "quorate_placement_stores_by_state{state=\"Silent\"} 2");
-    says(&cluster, &format!("store remove {} --dead", ids[2]), 1, &["quorate recover plan"]);
+    await_output(
+        &cluster,
+        &format!("store remove {} --dead", ids[2]),
+        1,
+        &["quorate recover plan"],
+    );
 
     cluster.stores[1].resume();
     cluster.stores[2].start();
     cluster.quorate(&["may-stop", &ids[0].to_string(), "--wait", "50"]).with_code(0);
-    says(&cluster, "status", 0, &["HEALTHY · survives 1 store failure"]);
+    await_output(&cluster, "status", 0, &["HEALTHY · survives 1 store failure"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -74,20 +79,20 @@ async fn health_returns_only_when_a_wiped_store_is_repaired() {
     std::fs::remove_dir_all(&cluster.stores[2].data).unwrap();
     cluster.stores[2].start();
     let lost = format!("{} has lost its data", ids[2]);
-    says(&cluster, "status", 2, &[&lost, "survives no store failure"]);
+    await_output(&cluster, "status", 2, &[&lost, "survives no store failure"]);
     cluster.quorate(&["may-stop", &ids[0].to_string()]).with_code(2);
 
     cluster.quorate(&["scheduler", "resume", "replica-checker"]).with_code(0);
-    says(&cluster, "status", 0, &["HEALTHY · survives 1 store failure"]);
+    await_output(&cluster, "status", 0, &["HEALTHY · survives 1 store failure"]);
     cluster.stores[0].kill();
-    says(&cluster, "kv get a", 0, &["1"]);
+    await_output(&cluster, "kv get a", 0, &["1"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn health_covers_placement_members_and_rules() {
     let mut cluster = start(3).await;
     let program = quorate_tests::process::run(&std::env::temp_dir(), &["--version"]).stdout;
-    until("every process has its version", PATIENCE, || {
+    until("every process has its version", TIMEOUT, || {
         let status = cluster.quorate(&["status", "-o", "json"]).stdout;
         let document: serde_json::Value = serde_json::from_str(&status).unwrap_or_default();
         let processes = ["placement", "stores"].map(|kind| document[kind].as_array());
@@ -99,14 +104,14 @@ async fn health_covers_placement_members_and_rules() {
     let rule = "placement.rules=3 voters where zone=nowhere";
     let warned = cluster.quorate(&["settings", "set", rule]).with_code(0).stderr;
     assert!(warned.contains("cannot satisfy the rule"), "{warned}");
-    says(&cluster, "status", 2, &["zone=nowhere", "add 3 matching stores"]);
+    await_output(&cluster, "status", 2, &["zone=nowhere", "add 3 matching stores"]);
 
     let leader = cluster.placement_leader().await;
     let (away, other) = ((leader + 1) % 3, (leader + 2) % 3);
     let may_stop = format!("may-stop {}", cluster.placements[other].address);
-    says(&cluster, &may_stop, 0, &["2 of 3 voters"]);
+    await_output(&cluster, &may_stop, 0, &["2 of 3 voters"]);
     cluster.placements[away].kill();
-    says(&cluster, &may_stop, 2, &["no majority", "is unreachable"]);
+    await_output(&cluster, &may_stop, 2, &["no majority", "is unreachable"]);
     let leader = cluster.placement_leader().await;
     has_metric(&cluster.placements[leader], "quorate_placement_silent_members 1");
     has_metric(&cluster.placements[leader], "quorate_placement_unsatisfiable_rules 1");

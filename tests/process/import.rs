@@ -41,7 +41,7 @@ async fn twenty_thousand_lines_while_regions_split() {
     let path = path.to_str().unwrap().to_owned();
 
     let strict = cluster.quorate(&["kv", "import", &path, "--strict"]);
-    strict.refused(1, &["line 12", "no TAB", "omit --strict"]);
+    strict.assert_fails(1, &["line 12", "no TAB", "omit --strict"]);
 
     let import = cluster.quorate(&["kv", "import", &path, "--verify", "-o", "json"]).with_code(2);
     let said: serde_json::Value = serde_json::from_str(&import.stdout).unwrap();
@@ -74,5 +74,5 @@ async fn twenty_thousand_lines_while_regions_split() {
     let regions = cluster.covering_regions().await.len();
     println!("{regions} regions");
     assert!(regions >= 8, "only {regions} regions: nothing has split");
-    cluster.healthy().await;
+    cluster.wait_healthy().await;
 }

@@ -9,17 +9,17 @@ use std::process::Command;
 use std::time::Duration;
 
 use quorate_tests::process::{
-    ClusterPermit, Ran, TestProcess, finish, free_pair, program, run, until,
+    ClusterPermit, CommandOutput, TestProcess, finish, free_pair, program, run, until,
 };
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn script(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../scripts").join(name)
 }
 
 #[track_caller]
-fn succeeds(command: &mut Command) -> Ran {
+fn succeeds(command: &mut Command) -> CommandOutput {
     let asked = format!("{command:?}");
     finish(command, &[&asked]).with_code(0)
 }
@@ -42,7 +42,7 @@ fn edit(file: &Path, changes: &[(&str, &str)]) {
 }
 
 fn serves(home: &Path, placement: &str) {
-    until("a write", PATIENCE, || {
+    until("a write", TIMEOUT, || {
         let ran = run(home, &["kv", "put", "hello", "world", "--placement", placement]);
         if ran.code == 0 { Ok(()) } else { Err(ran.stderr) }
     });
@@ -80,7 +80,7 @@ impl Unit {
     }
 
     /// Prepares the first member of a group whose other members never start.
-    fn founder(root: &Path) -> Self {
+    fn lone_member(root: &Path) -> Self {
         let (mut process, (two, three)) =
             (TestProcess::new(root, "placement", 2, Vec::new()), free_pair());
         process.replace_flag(&format!("--members=1={},2={two},3={three}", process.address));
@@ -91,12 +91,12 @@ impl Unit {
         let path = root.join(format!("{}.socket", process.name));
         process.set_variable("NOTIFY_SOCKET", &path);
         let socket = UnixDatagram::bind(path).unwrap();
-        socket.set_read_timeout(Some(PATIENCE)).unwrap();
+        socket.set_read_timeout(Some(TIMEOUT)).unwrap();
         Self { process, socket }
     }
 
     /// Waits for a notification that contains `line`, and returns it.
-    fn says(&self, line: &str) -> String {
+    fn await_notification(&self, line: &str) -> String {
         let mut message = [0; 1024];
         loop {
             let size = self.socket.recv(&mut message);
@@ -158,15 +158,17 @@ fn the_package_is_installed_serves_and_is_purged() {
         ],
     );
     // A process that waits for other machines must not block its own machine's boot.
-    let mut founder = Unit::founder(root);
-    founder.process.start();
+    let mut lone_member = Unit::lone_member(root);
+    lone_member.process.start();
     store.process.start();
-    assert!(founder.says("READY=1").contains("STATUS=waiting for the other members"));
-    assert!(store.says("READY=1").contains("waiting for a response from placement"));
-    drop(founder);
+    assert!(
+        lone_member.await_notification("READY=1").contains("STATUS=waiting for the other members")
+    );
+    assert!(store.await_notification("READY=1").contains("waiting for a response from placement"));
+    drop(lone_member);
     member.process.start();
-    member.says("READY=1");
-    store.says("STATUS=serving");
+    member.await_notification("READY=1");
+    store.await_notification("STATUS=serving");
     serves(root, &placement);
 
     assert!(dpkg(root, &["--install", package.trim()]).contains("nothing was restarted"));
@@ -174,8 +176,8 @@ fn the_package_is_installed_serves_and_is_purged() {
     serves(root, &placement);
     for unit in [&mut store, &mut member] {
         unit.process.terminate();
-        unit.says("STOPPING=1");
-        assert!(unit.process.ended(PATIENCE).success());
+        unit.await_notification("STOPPING=1");
+        assert!(unit.process.wait_for_exit(TIMEOUT).success());
     }
 
     let data = root.join("var/lib/quorate/store");
@@ -223,11 +225,11 @@ fn the_commands_of_the_compose_file_make_a_cluster() {
     }
     assert_eq!(processes.len(), 6);
     for process in &mut processes {
-        process.ready(PATIENCE);
+        process.wait_ready(TIMEOUT);
         assert!(process.data.exists(), "{} writes beside its volume", process.name);
     }
     let placement = on_loopback(value("QUORATE_PLACEMENT"), "");
-    until("it survives a failure", PATIENCE, || {
+    until("it survives a failure", TIMEOUT, || {
         let ran = run(home.path(), &["status", "--placement", &placement]);
         if ran.code == 0 && ran.stdout.contains("survives 1") { Ok(()) } else { Err(ran.stdout) }
     });

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use quorate_proto::memcomparable::encode;
 use quorate_proto::wire::metapb;
-use quorate_tests::process::tikv::Wire;
+use quorate_tests::process::tikv::TikvConnection;
 use quorate_tests::process::{Cluster, ClusterShape, eventually};
 use quorate_wire::kvrpcpb::*;
 use quorate_wire::pdpb::{GetRegionRequest, GetRegionResponse, GetStoreRequest, GetStoreResponse};
@@ -12,7 +12,7 @@ use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 use quorate_wire::tikvpb::{BatchCommandsRequest, tikv_client::TikvClient};
 use tikv_client::{RawClient, TransactionClient};
 
-use crate::RECOVERY;
+use crate::RECOVERY_TIMEOUT;
 
 /// The keys 248, 504, 760 and so on are memcomparable forms.
 fn key(number: u64) -> Vec<u8> {
@@ -21,7 +21,7 @@ fn key(number: u64) -> Vec<u8> {
 
 /// Looks up `key` on a new connection. Returns the address of the leader and the request context.
 async fn route(cluster: &Cluster, key: &[u8]) -> (String, Context) {
-    let mut pd = Wire::connect(&cluster.placement_addresses()[0]).await.unwrap();
+    let mut pd = TikvConnection::connect(&cluster.placement_addresses()[0]).await.unwrap();
     let request = GetRegionRequest { region_key: key.to_vec().into(), header: None };
     let found: GetRegionResponse = pd.pd("GetRegion", request).await.unwrap();
     let (region, peer) = (found.region.unwrap(), found.leader);
@@ -31,7 +31,7 @@ async fn route(cluster: &Cluster, key: &[u8]) -> (String, Context) {
     (store.store.unwrap().address, Context { region_id, region_epoch, peer, ..Default::default() })
 }
 
-fn borders(regions: &[metapb::Region]) -> Vec<Vec<u8>> {
+fn boundaries(regions: &[metapb::Region]) -> Vec<Vec<u8>> {
     assert!(regions.windows(2).all(|pair| pair[0].end_key == pair[1].start_key), "{regions:?}");
     let end = regions.last().map(|last| last.end_key.to_vec());
     regions.iter().map(|region| region.start_key.to_vec()).chain(end).collect()
@@ -87,14 +87,14 @@ async fn a_wrong_guess_of_the_key_form_loses_no_keys() {
     let streamed = stream.message().await.unwrap().unwrap().responses.remove(0).cmd;
     assert_eq!(streamed, Some(ResponseCmd::RawGet(called.clone())));
     let current = called.region_error.unwrap().epoch_not_match.unwrap().current_regions;
-    assert_eq!(borders(&current), [Vec::new(), quorate_proto::memcomparable::up(&key(600))]);
+    assert_eq!(boundaries(&current), [Vec::new(), quorate_proto::memcomparable::up(&key(600))]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tikv_clients_split_regions_through_a_store() {
     let cluster = &Cluster::start(ClusterShape::small()).await;
     let send = |address: String, request: SplitRegionRequest| async move {
-        let mut store = Wire::connect(&address).await.unwrap();
+        let mut store = TikvConnection::connect(&address).await.unwrap();
         store.kv::<_, SplitRegionResponse>("SplitRegion", request).await.unwrap()
     };
     let request = |context, keys: &[&[u8]], is_raw_kv| {
@@ -103,7 +103,7 @@ async fn tikv_clients_split_regions_through_a_store() {
     };
     // Retries until a new region has a leader.
     let split = |keys: &'static [&'static [u8]], is_raw_kv: bool, api_version: u32| {
-        eventually("the split succeeds", RECOVERY, move || async move {
+        eventually("the split succeeds", RECOVERY_TIMEOUT, move || async move {
             let is_plain = is_raw_kv && api_version == 0;
             let first = if is_plain { keys[0].to_vec() } else { encode(keys[0]) };
             let (address, context) = route(cluster, &first).await;
@@ -119,14 +119,14 @@ async fn tikv_clients_split_regions_through_a_store() {
 
     let (address, before) = route(cluster, b"a").await;
     let raw = split(&[b"t", b"c", b"t"], true, 0).await;
-    assert_eq!(borders(&raw.regions), [&b""[..], b"c", b"t", last]);
+    assert_eq!(boundaries(&raw.regions), [&b""[..], b"c", b"t", last]);
     assert_eq!(raw.regions[2].id, before.region_id, "the Go client scatters all but the last");
     // The route is tagged here, and the response has rounded boundaries.
     let transactional = split(&[b"m"], false, 0).await;
-    assert_eq!(borders(&transactional.regions), [b"c", b"m", b"t"].map(|key| encode(key)));
+    assert_eq!(boundaries(&transactional.regions), [b"c", b"m", b"t"].map(|key| encode(key)));
     assert_eq!(transactional.left.as_ref(), transactional.regions.first());
     let v2 = split(&[b"r\0\0\0k"], true, 2).await;
-    assert_eq!(borders(&v2.regions), [encode(b"m"), encode(b"r\0\0\0k"), encode(b"t")]);
+    assert_eq!(boundaries(&v2.regions), [encode(b"m"), encode(b"r\0\0\0k"), encode(b"t")]);
     assert_eq!(split(&[b"m"], false, 0).await.regions.len(), 1, "a repeat changes nothing");
 
     let refused = |request| async { send(address.clone(), request).await.region_error.unwrap() };

@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use quorate_tests::process::{Cluster, ClusterShape, LoadOptions, TestLoad};
 
-use crate::{RECOVERY, all_letters, clients, led_by, running_load};
+use crate::{RECOVERY_TIMEOUT, all_prefixes, clients, led_by, running_load};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_store_in_turn_and_the_placement_leader() {
     let mut cluster = Cluster::start(ClusterShape::default()).await;
-    cluster.spread().await;
-    let all = all_letters();
+    cluster.split_and_spread_leaders().await;
+    let all = all_prefixes();
     let load = running_load(&cluster).await;
     let ids = cluster.store_ids();
     let mut outages = Vec::new();
@@ -18,16 +18,16 @@ async fn each_store_in_turn_and_the_placement_leader() {
         let led = led_by(&cluster, *id).await;
         let from = load.elapsed();
         cluster.stores[number].kill();
-        load.progress(&all, 20, RECOVERY).await;
+        load.wait_for_progress(&all, 20, RECOVERY_TIMEOUT).await;
         outages.push((format!("{id}"), led, from, load.elapsed()));
         cluster.stores[number].start();
-        cluster.healthy().await;
-        load.progress(&all, 10, RECOVERY).await;
+        cluster.wait_healthy().await;
+        load.wait_for_progress(&all, 10, RECOVERY_TIMEOUT).await;
     }
     let leader = cluster.placement_leader().await;
     let from = load.elapsed();
     cluster.placements[leader].kill();
-    load.progress(&all, 20, RECOVERY).await;
+    load.wait_for_progress(&all, 20, RECOVERY_TIMEOUT).await;
     outages.push((
         format!("the placement leader, {}", leader + 1),
         all.clone(),
@@ -35,8 +35,8 @@ async fn each_store_in_turn_and_the_placement_leader() {
         load.elapsed(),
     ));
     cluster.placements[leader].start();
-    cluster.healthy().await;
-    load.progress(&all, 10, RECOVERY).await;
+    cluster.wait_healthy().await;
+    load.wait_for_progress(&all, 10, RECOVERY_TIMEOUT).await;
     let accounts = load.stop().await;
     for (who, led, from, to) in outages {
         let gap = accounts.longest_gap(&led, from, to);
@@ -49,18 +49,18 @@ async fn each_store_in_turn_and_the_placement_leader() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn all_processes_at_once() {
     let mut cluster = Cluster::start(ClusterShape::default()).await;
-    cluster.spread().await;
-    let all = all_letters();
+    cluster.split_and_spread_leaders().await;
+    let all = all_prefixes();
     let load = TestLoad::start(&clients(&cluster).await, LoadOptions::default());
-    load.progress(&all, 30, RECOVERY).await;
+    load.wait_for_progress(&all, 30, RECOVERY_TIMEOUT).await;
     for node in cluster.stores.iter_mut().chain(&mut cluster.placements) {
         node.kill();
     }
     for node in cluster.stores.iter_mut().chain(&mut cluster.placements) {
         node.start();
     }
-    cluster.healthy().await;
-    load.progress(&all, 20, Duration::from_secs(40)).await;
+    cluster.wait_healthy().await;
+    load.wait_for_progress(&all, 20, Duration::from_secs(40)).await;
     load.stop().await.check(500);
     // 12 prefixes and the sentinel region.
     assert_eq!(cluster.covering_regions().await.len(), 13);

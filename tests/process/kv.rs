@@ -6,7 +6,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use quorate_tests::process::{Cluster, ClusterShape};
 use serde_json::{Value, json};
 
-use crate::attended::{Attended, sh};
+use crate::interactive::{InteractiveCommand, sh};
 
 #[track_caller]
 fn kv(cluster: &Cluster, line: &str, code: i32) -> String {
@@ -22,13 +22,13 @@ fn document(cluster: &Cluster, line: &str, code: i32) -> Value {
 async fn scripts_can_rely_on_what_is_printed() {
     let cluster = Cluster::start(ClusterShape::small()).await;
     sh(&cluster, "$Q region split f/0300").with_code(0);
-    an_import_goes_on_where_it_stopped(&cluster);
-    a_killed_export_goes_on_and_keeps_every_byte(&cluster).await;
-    writes_say_what_they_did(&cluster);
-    a_watch_goes_on_from_the_revision_it_told(&cluster);
+    import_resumes(&cluster);
+    killed_export_resumes_without_loss(&cluster).await;
+    writes_report_their_results(&cluster);
+    watch_resumes_from_its_revision(&cluster);
 }
 
-fn an_import_goes_on_where_it_stopped(cluster: &Cluster) {
+fn import_resumes(cluster: &Cluster) {
     let file = cluster.home().join("in.csv");
     fs::write(&file, "key,value\ni/a,1\nbad\ni/b,2\n").unwrap();
     kv(cluster, "import in.csv --strict", 1);
@@ -36,11 +36,11 @@ fn an_import_goes_on_where_it_stopped(cluster: &Cluster) {
     assert_eq!(document(cluster, "import in.csv --resume", 2)["records"], 1);
     assert_eq!(kv(cluster, "export --prefix i/", 0), "i/a\tnewer\ni/b\t2\n");
     sh(cluster, "$Q kv import in.csv --resume --strict")
-        .refused(1, &["nothing to resume", "line 3"]);
+        .assert_fails(1, &["nothing to resume", "line 3"]);
     fs::write(&file, "key,value\ni/c,3\n").unwrap();
-    sh(cluster, "$Q kv import in.csv --resume").refused(1, &["cannot resume", "start over"]);
-    sh(cluster, "$Q kv import - --resume").refused(1, &["give a file"]);
-    sh(cluster, "$Q kv export in.csv").refused(1, &["exists", "--force"]);
+    sh(cluster, "$Q kv import in.csv --resume").assert_fails(1, &["cannot resume", "start over"]);
+    sh(cluster, "$Q kv import - --resume").assert_fails(1, &["give a file"]);
+    sh(cluster, "$Q kv export in.csv").assert_fails(1, &["exists", "--force"]);
     fs::set_permissions(&file, Permissions::from_mode(0o400)).unwrap();
     kv(cluster, "export in.csv --prefix i/a --force", 0);
     assert_eq!(
@@ -50,7 +50,7 @@ fn an_import_goes_on_where_it_stopped(cluster: &Cluster) {
     assert_eq!(file.metadata().unwrap().permissions().mode() & 0o777, 0o400, "as it was");
 }
 
-async fn a_killed_export_goes_on_and_keeps_every_byte(cluster: &Cluster) {
+async fn killed_export_resumes_without_loss(cluster: &Cluster) {
     let client = cluster.client().await;
     let pair = |(at, byte): (usize, u8)| (format!("f/{at:04}").into(), vec![byte; 60].into());
     let pairs: Vec<_> = (0..=255).cycle().take(600).enumerate().map(pair).collect();
@@ -61,7 +61,7 @@ async fn a_killed_export_goes_on_and_keeps_every_byte(cluster: &Cluster) {
         let export = format!("$Q kv export {file} --prefix f/");
         sh(cluster, &format!("ulimit -c 0; ulimit -f 20; exec {export}"));
         assert!(!cluster.home().join(&file).exists());
-        sh(cluster, &format!("{export}0 --resume")).refused(1, &["cannot resume"]);
+        sh(cluster, &format!("{export}0 --resume")).assert_fails(1, &["cannot resume"]);
         let resumed = sh(cluster, &format!("{export} --resume")).with_code(0);
         assert!(resumed.stderr.contains("resuming after"), "{resumed:?}");
         assert!(resumed.stdout.starts_with("exported 600 records"), "{resumed:?}");
@@ -76,7 +76,7 @@ async fn a_killed_export_goes_on_and_keeps_every_byte(cluster: &Cluster) {
     assert_ne!(document(cluster, "checksum f/ f0", 0)["crc64"], sum["crc64"]);
 }
 
-fn writes_say_what_they_did(cluster: &Cluster) {
+fn writes_report_their_results(cluster: &Cluster) {
     for (line, code, printed) in [
         ("cas c 1 --expect ''", 4, ""),
         (r"cas c '\xff' --absent", 0, ""),
@@ -116,14 +116,14 @@ fn writes_say_what_they_did(cluster: &Cluster) {
         ("checksum b a", "smaller key first"),
         ("watch --revision nonsense", "invalid value"),
     ] {
-        sh(cluster, &format!("$Q kv {line}")).refused(1, &[words]);
+        sh(cluster, &format!("$Q kv {line}")).assert_fails(1, &[words]);
     }
 }
 
-fn a_watch_goes_on_from_the_revision_it_told(cluster: &Cluster) {
+fn watch_resumes_from_its_revision(cluster: &Cluster) {
     let [mut prefix, mut key, mut range] =
         ["--prefix w/", "w/a --limit 1", "w/ w/aa -o json"].map(|keys| {
-            let watch = Attended::piped(cluster, &format!("$Q kv watch {keys}"));
+            let watch = InteractiveCommand::piped(cluster, &format!("$Q kv watch {keys}"));
             assert!(watch.expect("\n").starts_with("watching from revision "));
             watch
         });
@@ -141,7 +141,8 @@ fn a_watch_goes_on_from_the_revision_it_told(cluster: &Cluster) {
 
     kv(cluster, "delete w/a", 0);
     for revision in [&prefix.expect("\n"), event["revision"].as_str().unwrap()] {
-        let watch = Attended::piped(cluster, &format!("$Q kv watch --revision {revision}"));
+        let watch =
+            InteractiveCommand::piped(cluster, &format!("$Q kv watch --revision {revision}"));
         watch.expect("\n");
         assert_eq!(watch.expect("\n"), "delete\tw/a");
     }

@@ -16,7 +16,7 @@ use quorate_tests::process::{Cluster, ClusterShape, eventually};
 use tonic::Streaming;
 use tonic::transport::Channel;
 
-use crate::RECOVERY;
+use crate::RECOVERY_TIMEOUT;
 
 /// This many values of [`VALUE_BYTES`] exceed [`MAX_FRAME_BYTES`].
 const ROWS: usize = 280;
@@ -47,17 +47,17 @@ impl StoreConnection {
     }
 
     /// Sends the requests in one message, with ids from 0, and leaves the stream open.
-    async fn send(&mut self, asked: Vec<RequestCmd>) -> Streaming<BatchCommandsResponse> {
-        let request_ids = (0..asked.len() as u64).collect();
-        let requests = asked.into_iter().map(|cmd| Request { cmd: Some(cmd) }).collect();
+    async fn send(&mut self, commands: Vec<RequestCmd>) -> Streaming<BatchCommandsResponse> {
+        let request_ids = (0..commands.len() as u64).collect();
+        let requests = commands.into_iter().map(|cmd| Request { cmd: Some(cmd) }).collect();
         let message = stream::iter([BatchCommandsRequest { requests, request_ids }]);
         self.rpc.batch_commands(message.chain(stream::pending())).await.unwrap().into_inner()
     }
 
     /// Returns the responses in the order of the requests.
-    async fn batch(&mut self, asked: Vec<RequestCmd>) -> Vec<ResponseCmd> {
-        let (count, mut responses) = (asked.len(), BTreeMap::new());
-        let mut stream = self.send(asked).await;
+    async fn batch(&mut self, commands: Vec<RequestCmd>) -> Vec<ResponseCmd> {
+        let (count, mut responses) = (commands.len(), BTreeMap::new());
+        let mut stream = self.send(commands).await;
         while responses.len() < count {
             let message = stream.message().await.unwrap().unwrap();
             assert_eq!(message.request_ids.len(), message.responses.len());
@@ -111,8 +111,8 @@ async fn now(sdk: &Client) -> u64 {
 }
 
 /// Waits until the bytes that the store holds for responses satisfy `wanted`.
-async fn room_in_use(cluster: &Cluster, wanted: impl Fn(u64) -> bool) {
-    eventually("the room for responses", RECOVERY, || async {
+async fn await_buffered_bytes(cluster: &Cluster, wanted: impl Fn(u64) -> bool) {
+    eventually("the room for responses", RECOVERY_TIMEOUT, || async {
         let page = cluster.stores[0].page("/metrics").unwrap().body;
         let metric =
             |line: &str| line.strip_prefix("quorate_store_answer_bytes_waiting ")?.parse().ok();
@@ -218,17 +218,17 @@ async fn every_kind_of_large_read_is_served_whole() {
     assert!(response.into_inner().region_error.unwrap().raft_entry_too_large.is_some());
     assert_eq!(sdk.scan("k", "l", 10_240).await.unwrap().len(), ROWS);
     assert_eq!(sdk.txn_locks("l", "m", 10_240).await.unwrap().len(), locked.len());
-    room_in_use(&cluster, |bytes| bytes == 0).await;
+    await_buffered_bytes(&cluster, |bytes| bytes == 0).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn clients_that_do_not_read_make_way_for_others() {
+async fn stalled_clients_do_not_block_others() {
     // The minimum limit, which allows two streamed responses at a time.
     let shape = ClusterShape::small().store_flag("--limits-answer-bytes=16777216");
     let (cluster, sdk, rows) = loaded(shape).await;
     let mut stalled = StoreConnection::open(&cluster, &sdk).await;
     let mut unread = stalled.send(vec![RequestCmd::RawScan(stalled.raw_scan(10_240)); 20]).await;
-    room_in_use(&cluster, |bytes| bytes > 0).await;
+    await_buffered_bytes(&cluster, |bytes| bytes > 0).await;
 
     let other = StoreConnection::open(&cluster, &sdk).await;
     let scan = |limit| {
@@ -243,14 +243,14 @@ async fn clients_that_do_not_read_make_way_for_others() {
             Err(error.message)
         }
     };
-    assert!(eventually("a small scan", RECOVERY, || scan(30)).await == rows[..30]);
-    eventually("the end of the stalled connection", RECOVERY, || async {
+    assert!(eventually("a small scan", RECOVERY_TIMEOUT, || scan(30)).await == rows[..30]);
+    eventually("the end of the stalled connection", RECOVERY_TIMEOUT, || async {
         assert!(scan(10_240).await? == rows);
         let is_closed = cluster.stores[0].log_text().contains("does not read its responses");
         if is_closed { Ok(()) } else { Err("it is still open".to_owned()) }
     })
     .await;
     let ended = async { while unread.message().await.is_ok_and(|message| message.is_some()) {} };
-    tokio::time::timeout(RECOVERY, ended).await.unwrap();
-    room_in_use(&cluster, |bytes| bytes == 0).await;
+    tokio::time::timeout(RECOVERY_TIMEOUT, ended).await.unwrap();
+    await_buffered_bytes(&cluster, |bytes| bytes == 0).await;
 }

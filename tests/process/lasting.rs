@@ -7,49 +7,51 @@ use bytes::Bytes;
 use quorate_client::{Client, ClientOptions};
 use quorate_tests::process::tikv::CachingClient;
 use quorate_tests::process::{
-    Cluster, ClusterShape, TestProcess, eventually, free_pair, letters, until,
+    Cluster, ClusterShape, TestProcess, eventually, free_pair, key_prefixes, until,
 };
 
-use crate::grow::{GROWN, all_active, members};
-use crate::{RECOVERY, retried};
+use crate::placement_growth::{PROMOTION_TIMEOUT, all_active, members};
+use crate::{RECOVERY_TIMEOUT, retried};
 
 /// The SDK client and the TiKV-style client.
 struct Clients {
-    ours: Client,
-    theirs: CachingClient,
+    sdk: Client,
+    tikv: CachingClient,
 }
 
 impl Clients {
     /// Each client writes under every prefix and reads the other's write.
     async fn work(&mut self, when: &str) {
-        for letter in letters() {
+        for letter in key_prefixes() {
             let key = |who: &str| [&[letter], who.as_bytes()].concat();
-            self.theirs.put(&key("/theirs"), when.as_bytes(), RECOVERY).await;
-            retried(when, RECOVERY, || self.ours.put(key("/ours"), Bytes::from(when.to_owned())))
-                .await;
-            let read = self.ours.get(key("/theirs")).await;
+            self.tikv.put(&key("/theirs"), when.as_bytes(), RECOVERY_TIMEOUT).await;
+            retried(when, RECOVERY_TIMEOUT, || {
+                self.sdk.put(key("/ours"), Bytes::from(when.to_owned()))
+            })
+            .await;
+            let read = self.sdk.get(key("/theirs")).await;
             let read = read.unwrap_or_else(|error| panic!("{when}: {error}"));
             assert_eq!(read.as_deref(), Some(when.as_bytes()), "{when}");
-            let read = self.theirs.get(&key("/ours"), RECOVERY).await;
+            let read = self.tikv.get(&key("/ours"), RECOVERY_TIMEOUT).await;
             assert_eq!(read.as_deref(), Some(when.as_bytes()), "{when}");
         }
     }
 
     /// Checks that clients and stores discover a placement member's new address by themselves.
     async fn follow(&mut self, cluster: &mut Cluster, number: usize, when: &str) {
-        cluster.healthy().await;
+        cluster.wait_healthy().await;
         let address = cluster.placements[number].address.as_str();
-        let placement = self.ours.placement();
-        until(when, RECOVERY, || {
+        let placement = self.sdk.placement();
+        until(when, RECOVERY_TIMEOUT, || {
             let known = placement.known_members();
             if known.iter().any(|it| it == address) { Ok(()) } else { Err(known.join(",")) }
         });
         // Force placement requests, since reads and writes would use cached routes.
-        retried(when, RECOVERY, || placement.timestamp()).await;
-        self.theirs.refresh(address, RECOVERY).await;
+        retried(when, RECOVERY_TIMEOUT, || placement.timestamp()).await;
+        self.tikv.refresh(address, RECOVERY_TIMEOUT).await;
         self.work(when).await;
         for store in &cluster.stores {
-            until(&format!("{} keeps {address}", store.name), RECOVERY, || {
+            until(&format!("{} keeps {address}", store.name), RECOVERY_TIMEOUT, || {
                 let log = store.log_text();
                 let kept = log.lines().rfind(|line| line.contains("saving placement member list"));
                 let kept = kept.unwrap_or_default();
@@ -66,7 +68,7 @@ fn replace_founder(cluster: &mut Cluster, number: usize) {
     let name = cluster.placements.len() + number + 1;
     let mut new = TestProcess::new(cluster.home(), "placement", name, flags);
     new.start();
-    let with = until("the new member stands by", GROWN, || {
+    let with = until("the new member stands by", PROMOTION_TIMEOUT, || {
         let members = members(cluster, &all)?;
         let ready = members.iter().find(|(_, state)| state == "Pairing");
         ready.map(|(name, _)| name.clone()).ok_or_else(|| format!("{members:?}"))
@@ -74,10 +76,10 @@ fn replace_founder(cluster: &mut Cluster, number: usize) {
     let founder = format!("placement/{}", number + 1);
     cluster.quorate(&["member", "replace", &founder, "--with", &with]).with_code(0);
     // A removed member exits by itself.
-    cluster.placements[number].ended(GROWN);
+    cluster.placements[number].wait_for_exit(PROMOTION_TIMEOUT);
     cluster.placements[number] = new;
     let all = cluster.placement_addresses().join(",");
-    until("three members are active", GROWN, || {
+    until("three members are active", PROMOTION_TIMEOUT, || {
         let mut members = members(cluster, &all)?;
         members.retain(|(_, state)| state != "Removed");
         all_active(&members, 3)
@@ -92,22 +94,22 @@ fn absence() -> Duration {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn clients_live_through_whatever_happens_to_a_cluster() {
+async fn long_lived_clients_survive_cluster_changes() {
     let absence = absence();
     let mut cluster = Cluster::start(ClusterShape::default()).await;
     // Shorten the store address cache's TTL from a minute to a second.
     let options = ClientOptions { address_ttl: Duration::from_secs(1), ..ClientOptions::default() };
-    let ours = Client::connect(&cluster.placement_addresses(), options).await.unwrap();
-    let theirs = CachingClient::new(cluster.placement_addresses());
-    let mut clients = Clients { ours, theirs };
+    let sdk = Client::connect(&cluster.placement_addresses(), options).await.unwrap();
+    let tikv = CachingClient::new(cluster.placement_addresses());
+    let mut clients = Clients { sdk, tikv };
     clients.work("one region").await;
-    cluster.spread().await;
+    cluster.split_and_spread_leaders().await;
     clients.work("twelve regions").await;
     for letter in ["b", "d", "f"] {
         let shown = cluster.quorate(&["region", "show", "--key", letter, "-o", "json"]);
         let shown: serde_json::Value = serde_json::from_str(&shown.with_code(0).stdout).unwrap();
         let region = shown["region"].as_str().unwrap().to_owned();
-        eventually("regions are merged", RECOVERY * 3, || async {
+        eventually("regions are merged", RECOVERY_TIMEOUT * 3, || async {
             let ran = cluster.quorate(&["region", "merge", &region]);
             if ran.code == 0 { Ok(()) } else { Err(ran.stderr) }
         })
@@ -122,18 +124,18 @@ async fn clients_live_through_whatever_happens_to_a_cluster() {
             store.kill();
         } else {
             store.terminate();
-            assert_eq!(store.ended(RECOVERY * 2).code(), Some(0));
+            assert_eq!(store.wait_for_exit(RECOVERY_TIMEOUT * 2).code(), Some(0));
         }
         store.move_to(free_pair());
         store.start();
         clients.work(&format!("store {number} moved")).await;
-        cluster.healthy().await;
+        cluster.wait_healthy().await;
     }
     for number in 0..cluster.placements.len() {
         cluster.placements[number].kill();
         cluster.placements[number].start();
         clients.work(&format!("placement {number} restarted")).await;
-        cluster.healthy().await;
+        cluster.wait_healthy().await;
     }
     // Change all of placement's ports twice, so that no configured address remains valid. Initial
     // members cannot move and are replaced; joined members move with their data directories.
@@ -144,7 +146,7 @@ async fn clients_live_through_whatever_happens_to_a_cluster() {
     for number in 0..cluster.placements.len() {
         let member = &mut cluster.placements[number];
         member.terminate();
-        assert_eq!(member.ended(RECOVERY * 2).code(), Some(0));
+        assert_eq!(member.wait_for_exit(RECOVERY_TIMEOUT * 2).code(), Some(0));
         member.move_to(free_pair());
         member.start();
         clients.work(&format!("placement {number} moves")).await;
@@ -160,19 +162,19 @@ async fn clients_live_through_whatever_happens_to_a_cluster() {
         clients.work("placement is gone").await;
     }
     cluster.stores[1].kill();
-    for letter in letters() {
-        retried("others take over without placement", RECOVERY, || {
-            clients.ours.put(vec![letter], "without placement")
+    for letter in key_prefixes() {
+        retried("others take over without placement", RECOVERY_TIMEOUT, || {
+            clients.sdk.put(vec![letter], "without placement")
         })
         .await;
     }
     // The store returns and is needed again when another one dies.
     cluster.stores[1].start();
-    cluster.stores[1].ready(RECOVERY);
+    cluster.stores[1].wait_ready(RECOVERY_TIMEOUT);
     cluster.stores[2].kill();
-    for letter in letters() {
-        retried("one that was away is believed in again", RECOVERY, || {
-            clients.ours.put(vec![letter], "still without placement")
+    for letter in key_prefixes() {
+        retried("one that was away is believed in again", RECOVERY_TIMEOUT, || {
+            clients.sdk.put(vec![letter], "still without placement")
         })
         .await;
     }
@@ -181,5 +183,5 @@ async fn clients_live_through_whatever_happens_to_a_cluster() {
         node.start();
     }
     clients.work("placement is back").await;
-    cluster.healthy().await;
+    cluster.wait_healthy().await;
 }

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use quorate_tests::process::{TestProcess, free_pair, until};
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 #[track_caller]
 fn wait_for_line(path: &Path, wanted: &str) {
-    until(wanted, PATIENCE, || {
+    until(wanted, TIMEOUT, || {
         let text = fs::read_to_string(path).map_err(|error| error.to_string())?;
         if text.contains(wanted) { Ok(()) } else { Err(text) }
     });

@@ -7,10 +7,9 @@
 
 mod addresses;
 mod admin;
-mod alone;
-mod attended;
 mod background;
 mod backup;
+mod bad_input;
 mod batches;
 mod bench;
 mod browser;
@@ -29,11 +28,14 @@ mod demos;
 mod disk;
 mod dynamic;
 mod fields;
-mod grow;
 mod handover;
+mod hangs;
 mod health;
+mod http_endpoints;
+mod idempotency;
 mod import;
 mod install;
+mod interactive;
 mod key_forms;
 mod kills;
 mod kv;
@@ -45,10 +47,9 @@ mod merges;
 mod metrics;
 mod numbers;
 mod older_copies;
-mod once;
-mod pages;
 mod pd_service;
 mod placement;
+mod placement_growth;
 mod quorum;
 mod rebuild;
 mod recovery;
@@ -56,14 +57,13 @@ mod released;
 mod sdk;
 mod security;
 mod settings;
+mod single_replica;
 mod snapshots;
 mod splits;
 mod stale;
-mod standstill;
 mod steps;
 mod terminal;
 mod transactions;
-mod trouble;
 mod up;
 mod upgrade;
 mod wire;
@@ -73,10 +73,12 @@ use std::time::Duration;
 
 use quorate_client::Client;
 use quorate_proto::StoreId;
-use quorate_tests::process::{Cluster, LoadOptions, Ran, TestLoad, eventually, letters};
+use quorate_tests::process::{
+    Cluster, CommandOutput, LoadOptions, TestLoad, eventually, key_prefixes,
+};
 
 /// A generous timeout for writes to resume after a fault.
-const RECOVERY: Duration = Duration::from_secs(20);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Returns three clients, each with its own connections and caches.
 async fn clients(cluster: &Cluster) -> Vec<Client> {
@@ -90,7 +92,7 @@ async fn clients(cluster: &Cluster) -> Vec<Client> {
 /// Starts a workload and waits until it has written under every prefix.
 async fn running_load(cluster: &Cluster) -> TestLoad {
     let load = TestLoad::start(&clients(cluster).await, LoadOptions::default());
-    load.progress(&all_letters(), 20, RECOVERY).await;
+    load.wait_for_progress(&all_prefixes(), 20, RECOVERY_TIMEOUT).await;
     load
 }
 
@@ -104,12 +106,12 @@ where
 
 /// Runs a command whose arguments have no spaces.
 #[track_caller]
-fn ask(cluster: &Cluster, line: &str) -> Ran {
+fn run_cli(cluster: &Cluster, line: &str) -> CommandOutput {
     cluster.quorate(&line.split(' ').collect::<Vec<_>>())
 }
 
-fn all_letters() -> Vec<u8> {
-    letters().collect()
+fn all_prefixes() -> Vec<u8> {
+    key_prefixes().collect()
 }
 
 /// Returns the key prefixes whose regions `store` leads.

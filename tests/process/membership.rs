@@ -8,18 +8,18 @@ use quorate_proto::wire::placement as wire;
 use quorate_proto::{Region, Role, StoreId};
 use quorate_tests::process::{Cluster, ClusterShape, eventually};
 
-use crate::{RECOVERY, all_letters, retried, running_load};
+use crate::{RECOVERY_TIMEOUT, all_prefixes, retried, running_load};
 
 /// Timeout of a membership change on a busy machine.
-pub(crate) const CHANGE: Duration = Duration::from_secs(90);
+pub(crate) const CHANGE_TIMEOUT: Duration = Duration::from_secs(90);
 
 pub(crate) async fn region_of(placement: &PlacementClient, letter: u8) -> Region {
     let find = || placement.get_region(Bytes::copy_from_slice(&[letter]));
-    retried("a region is known", RECOVERY, find).await.region
+    retried("a region is known", RECOVERY_TIMEOUT, find).await.region
 }
 
 async fn leader_of(placement: &PlacementClient, letter: u8) -> StoreId {
-    eventually("a region has a leader", RECOVERY, || async {
+    eventually("a region has a leader", RECOVERY_TIMEOUT, || async {
         let found = placement.get_region(Bytes::copy_from_slice(&[letter])).await;
         let info = found.map_err(|error| error.to_string())?;
         info.leader.map(|leader| leader.store).ok_or_else(|| "none".to_owned())
@@ -32,7 +32,8 @@ pub(crate) async fn change(
     placement: &PlacementClient,
     request: wire::ChangeReplicaRequest,
 ) -> u64 {
-    retried("a change of replicas begins", RECOVERY, || placement.change_replica(request)).await
+    retried("a change of replicas begins", RECOVERY_TIMEOUT, || placement.change_replica(request))
+        .await
 }
 
 /// Waits until a region has voters on exactly these stores, and no other peers.
@@ -40,7 +41,7 @@ pub(crate) async fn settled(placement: &PlacementClient, letter: u8, stores: &[S
     let mut wanted = stores.to_vec();
     wanted.sort_unstable();
     let wanted = &wanted;
-    eventually("the replicas are where they should be", CHANGE, || async {
+    eventually("the replicas are where they should be", CHANGE_TIMEOUT, || async {
         let region = region_of(placement, letter).await;
         let mut on: Vec<StoreId> = region.peers.iter().map(|peer| peer.store).collect();
         on.sort_unstable();
@@ -70,12 +71,12 @@ pub(crate) fn without(stores: &[StoreId], gone: StoreId, new: StoreId) -> Vec<St
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn replicas_move_to_a_fourth_store_while_placement_fails_over() {
     let mut cluster = Cluster::start(ClusterShape::default()).await;
-    cluster.spread().await;
+    cluster.split_and_spread_leaders().await;
     let placement = cluster.placement().await;
     pause_balance(&placement).await;
     let three = cluster.store_ids();
     let load = running_load(&cluster).await;
-    let all = all_letters();
+    let all = all_prefixes();
     let fourth = cluster.join_store(&[]);
 
     // Moving the leader's replica transfers leadership first.
@@ -91,14 +92,14 @@ async fn replicas_move_to_a_fourth_store_while_placement_fails_over() {
     let moved = settled(&placement, b'a', &without(&three, from, fourth)).await;
     // Add the learner, enter joint, leave joint, remove the old peer.
     assert_eq!(moved.epoch.conf_ver, region.epoch.conf_ver + 4);
-    let ended = eventually("the operator has ended", RECOVERY, || async {
-        let told = placement.operators(id, true).await.map_err(|error| error.to_string())?;
-        let one = told.first().cloned().ok_or("unknown")?;
+    let ended = eventually("the operator has ended", RECOVERY_TIMEOUT, || async {
+        let listed = placement.operators(id, true).await.map_err(|error| error.to_string())?;
+        let one = listed.first().cloned().ok_or("unknown")?;
         if one.ended.is_empty() { Err(format!("{one:?}")) } else { Ok(one) }
     })
     .await;
     assert_eq!(ended.ended, "done", "{ended:?}");
-    load.progress(&all, 20, RECOVERY).await;
+    load.wait_for_progress(&all, 20, RECOVERY_TIMEOUT).await;
 
     // Move another replica while placement's leader is killed.
     let region = region_of(&placement, b'b').await;
@@ -110,8 +111,8 @@ async fn replicas_move_to_a_fourth_store_while_placement_fails_over() {
     cluster.placements[leader].kill();
     settled(&placement, b'b', &without(&three, from, fourth)).await;
     cluster.placements[leader].start();
-    cluster.healthy().await;
-    load.progress(&all, 20, RECOVERY).await;
+    cluster.wait_healthy().await;
+    load.wait_for_progress(&all, 20, RECOVERY_TIMEOUT).await;
 
     // Add a permanent analytics learner, then remove it.
     let region = region_of(&placement, b'c').await;
@@ -122,11 +123,11 @@ async fn replicas_move_to_a_fourth_store_while_placement_fails_over() {
         analytics: true,
     };
     change(&placement, add).await;
-    eventually("the learner is kept", CHANGE, || async {
+    eventually("the learner is kept", CHANGE_TIMEOUT, || async {
         let request = wire::MembersRequest { region_id: region.id.0, placement: false };
-        let told = placement.lifecycles(request).await;
-        let told = told.map_err(|error| error.to_string())?;
-        let one = told.iter().find(|one| one.node_id == fourth.0).ok_or("no lifecycle")?;
+        let listed = placement.lifecycles(request).await;
+        let listed = listed.map_err(|error| error.to_string())?;
+        let one = listed.iter().find(|one| one.node_id == fourth.0).ok_or("no lifecycle")?;
         if one.state == "KeepAsLearner" { Ok(()) } else { Err(format!("{one:?}")) }
     })
     .await;
@@ -136,15 +137,15 @@ async fn replicas_move_to_a_fourth_store_while_placement_fails_over() {
 
     let events = placement.events(wire::EventsRequest::default()).await;
     let mut events = events.unwrap();
-    let mut told = Vec::new();
+    let mut listed = Vec::new();
     while let Some(event) = events.message().await.unwrap() {
-        told.push(event.text);
+        listed.push(event.text);
     }
     let region = region_of(&placement, b'a').await;
-    let promoted = told
+    let promoted = listed
         .iter()
         .find(|text| text.starts_with(&format!("{} {fourth} promoted in place of", region.id)));
-    assert!(promoted.is_some(), "{told:#?}");
+    assert!(promoted.is_some(), "{listed:#?}");
     load.stop().await.check(300);
 }
 
@@ -152,8 +153,8 @@ pub(crate) fn removal(store: StoreId) -> wire::RemoveStoreRequest {
     wire::RemoveStoreRequest { store_id: store.0, cancel: false, dead: false, with_store_id: 0 }
 }
 
-pub(crate) async fn has_left(placement: &PlacementClient, leaving: StoreId) {
-    eventually("the store has left", CHANGE * 2, || async {
+pub(crate) async fn await_removal(placement: &PlacementClient, leaving: StoreId) {
+    eventually("the store has left", CHANGE_TIMEOUT * 2, || async {
         let status = placement.status().await.map_err(|error| error.to_string())?;
         let mut stores = status.stores.iter();
         let store = stores.find(|it| it.store.as_ref().is_some_and(|it| it.id == leaving.0));
@@ -168,7 +169,7 @@ pub(crate) async fn has_left(placement: &PlacementClient, leaving: StoreId) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_store_leaves_and_does_not_come_back() {
     let mut cluster = Cluster::start(ClusterShape::default()).await;
-    cluster.spread().await;
+    cluster.split_and_spread_leaders().await;
     let placement = cluster.placement().await;
     pause_balance(&placement).await;
     let three = cluster.store_ids();
@@ -178,48 +179,52 @@ async fn a_store_leaves_and_does_not_come_back() {
     assert!(refused.contains("add a store first, or lower `replicas`"), "{refused}");
 
     let load = running_load(&cluster).await;
-    let all = all_letters();
+    let all = all_prefixes();
     let fourth = cluster.join_store(&[]);
     let replicas =
-        retried("the removal begins", RECOVERY, || placement.remove_store(request)).await;
+        retried("the removal begins", RECOVERY_TIMEOUT, || placement.remove_store(request)).await;
     // Twelve prefixes and the sentinel region.
     assert_eq!(replicas, 13);
-    has_left(&placement, leaving).await;
+    await_removal(&placement, leaving).await;
     let wanted = without(&three, leaving, fourth);
     for letter in all.iter().copied() {
         settled(&placement, letter, &wanted).await;
     }
-    load.progress(&all, 20, RECOVERY).await;
+    load.wait_for_progress(&all, 20, RECOVERY_TIMEOUT).await;
     let mut gone = cluster.stores.remove(0);
     gone.terminate();
-    gone.ended(Duration::from_secs(60));
+    gone.wait_for_exit(Duration::from_secs(60));
     gone.start();
-    gone.refuses(RECOVERY, &["was removed from this cluster", "empty data directory"]);
+    gone.assert_exits_with_error(
+        RECOVERY_TIMEOUT,
+        &["was removed from this cluster", "empty data directory"],
+    );
     load.stop().await.check(300);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn all_stores_are_exchanged_for_others_at_once() {
     let mut cluster = Cluster::start(ClusterShape::default()).await;
-    cluster.spread().await;
+    cluster.split_and_spread_leaders().await;
     let placement = cluster.placement().await;
     let old = cluster.store_ids();
     let load = running_load(&cluster).await;
-    let all = all_letters();
+    let all = all_prefixes();
     let new: Vec<StoreId> = old.iter().map(|_| cluster.join_store(&[])).collect();
     for store in &old {
-        retried("the removal begins", RECOVERY, || placement.remove_store(removal(*store))).await;
+        retried("the removal begins", RECOVERY_TIMEOUT, || placement.remove_store(removal(*store)))
+            .await;
     }
     for store in &old {
-        has_left(&placement, *store).await;
+        await_removal(&placement, *store).await;
     }
     for letter in all.iter().copied() {
         settled(&placement, letter, &new).await;
     }
     for mut gone in cluster.stores.drain(..old.len()) {
         gone.terminate();
-        gone.ended(Duration::from_secs(60));
+        gone.wait_for_exit(Duration::from_secs(60));
     }
-    load.progress(&all, 20, RECOVERY).await;
+    load.wait_for_progress(&all, 20, RECOVERY_TIMEOUT).await;
     load.stop().await.check(300);
 }

@@ -8,17 +8,17 @@ use bytes::Bytes;
 use quorate_client::PlacementClient;
 use quorate_proto::RegionId;
 use quorate_tests::process::{
-    Cluster, ClusterShape, LoadOptions, Ran, TestLoad, eventually, letters, until,
+    Cluster, ClusterShape, CommandOutput, LoadOptions, TestLoad, eventually, key_prefixes, until,
 };
 
 use crate::membership::region_of;
-use crate::{RECOVERY, all_letters, clients, running_load};
+use crate::{RECOVERY_TIMEOUT, all_prefixes, clients, running_load};
 
 const RECORDS: usize = 12_000;
 /// Every nth record is kept.
 const KEPT: usize = 40;
 /// Timeout for all small regions to be merged.
-const MERGED: Duration = Duration::from_secs(180);
+const MERGE_TIMEOUT: Duration = Duration::from_secs(180);
 
 fn key(number: usize) -> String {
     format!("record/{number:05}")
@@ -49,7 +49,7 @@ async fn regions_that_were_emptied_are_merged_by_themselves() {
         .store_flag("--split-check-interval-ms=100");
     let mut cluster = Cluster::start(shape).await;
     cluster.quorate(&["settings", "set", "merge.enabled=off"]).with_code(0);
-    cluster.spread().await;
+    cluster.split_and_spread_leaders().await;
     let placement = cluster.placement().await;
     let mut file = String::new();
     for number in 0..RECORDS {
@@ -60,13 +60,13 @@ async fn regions_that_were_emptied_are_merged_by_themselves() {
     let path = cluster.home().join("records.tsv");
     std::fs::write(&path, file).unwrap();
     cluster.quorate(&["kv", "import", path.to_str().unwrap()]).with_code(0);
-    let many = eventually("the records are split", MERGED, || async {
+    let many = eventually("the records are split", MERGE_TIMEOUT, || async {
         let regions = record_regions(&placement).await?;
         if regions >= 8 { Ok(regions) } else { Err(format!("{regions} regions")) }
     })
     .await;
 
-    let all = all_letters();
+    let all = all_prefixes();
     let load = TestLoad::start(&clients(&cluster).await, LoadOptions::default());
     let client = cluster.client().await;
     let gone: Vec<Bytes> =
@@ -81,25 +81,25 @@ async fn regions_that_were_emptied_are_merged_by_themselves() {
     cluster.quorate(&["settings", "set", "merge.enabled=on"]).with_code(0);
     // Restarted processes measure their regions again, while merges begin.
     for number in 0..cluster.stores.len() {
-        load.progress(&all, 10, RECOVERY).await;
+        load.wait_for_progress(&all, 10, RECOVERY_TIMEOUT).await;
         cluster.stores[number].kill();
-        load.progress(&all, 10, RECOVERY).await;
+        load.wait_for_progress(&all, 10, RECOVERY_TIMEOUT).await;
         cluster.stores[number].start();
-        cluster.healthy().await;
+        cluster.wait_healthy().await;
         let leader = cluster.placement_leader().await;
         cluster.placements[leader].kill();
-        load.progress(&all, 10, RECOVERY).await;
+        load.wait_for_progress(&all, 10, RECOVERY_TIMEOUT).await;
         cluster.placements[leader].start();
-        cluster.healthy().await;
+        cluster.wait_healthy().await;
     }
-    let few = eventually("the regions are merged", MERGED, || async {
+    let few = eventually("the regions are merged", MERGE_TIMEOUT, || async {
         let regions = record_regions(&placement).await?;
         if regions <= 2 { Ok(regions) } else { Err(format!("{regions} regions")) }
     })
     .await;
-    eventually("no merge is under way", MERGED, || settled(&placement)).await;
+    eventually("no merge is under way", MERGE_TIMEOUT, || settled(&placement)).await;
     println!("{many} regions became {few}");
-    load.progress(&all, 20, RECOVERY).await;
+    load.wait_for_progress(&all, 20, RECOVERY_TIMEOUT).await;
     load.stop().await.check(500);
 
     let mut found = BTreeMap::new();
@@ -116,17 +116,17 @@ async fn regions_that_were_emptied_are_merged_by_themselves() {
         .collect();
     assert_eq!(found, kept);
     cluster.covering_regions().await;
-    let status = cluster.healthy().await;
+    let status = cluster.wait_healthy().await;
     assert_eq!(status.stopped, 0);
 }
 
 /// Requests a merge, retrying until placement considers the replicas of both regions healthy. A
 /// process that was just killed may still be catching up.
 #[track_caller]
-fn merge(cluster: &Cluster, source: RegionId, into: RegionId, more: &[&str]) -> Ran {
+fn merge(cluster: &Cluster, source: RegionId, into: RegionId, more: &[&str]) -> CommandOutput {
     let (source, into) = (source.to_string(), into.to_string());
     let asked = [&["region", "merge", &source, "--into", &into], more].concat();
-    until("the merge is taken on", RECOVERY, || {
+    until("the merge is taken on", RECOVERY_TIMEOUT, || {
         let ran = cluster.quorate(&asked);
         let is_refused = ran.code == 1 && ran.stderr.contains("merge_region refused");
         let waits = is_refused && ran.stderr.contains("retry once it is healthy");
@@ -135,10 +135,10 @@ fn merge(cluster: &Cluster, source: RegionId, into: RegionId, more: &[&str]) -> 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn letters_are_merged_by_hand_while_processes_are_killed() {
+async fn manual_merges_survive_process_kills() {
     let mut cluster = Cluster::start(ClusterShape::default()).await;
-    cluster.spread().await;
-    let all = all_letters();
+    cluster.split_and_spread_leaders().await;
+    let all = all_prefixes();
     let load = running_load(&cluster).await;
     let placement = cluster.placement().await;
     let before = cluster.covering_regions().await.len();
@@ -146,11 +146,11 @@ async fn letters_are_merged_by_hand_while_processes_are_killed() {
     let sentinel = cluster.covering_regions().await.last().unwrap().region.id.to_string();
     let first = region_of(&placement, b'a').await.id.to_string();
     let refused = cluster.quorate(&["region", "merge", &sentinel]);
-    refused.refused(1, &["the cluster's last region, which is never merged"]);
+    refused.assert_fails(1, &["the cluster's last region, which is never merged"]);
     let refused = cluster.quorate(&["region", "merge", &first, "--into", &first]);
-    refused.refused(1, &["cannot be merged into itself"]);
+    refused.assert_fails(1, &["cannot be merged into itself"]);
 
-    for (round, letter) in letters().skip(1).enumerate() {
+    for (round, letter) in key_prefixes().skip(1).enumerate() {
         let taken = region_of(&placement, letter).await.id;
         let into = region_of(&placement, letter - 1).await.id;
         match round % 4 {
@@ -165,13 +165,13 @@ async fn letters_are_merged_by_hand_while_processes_are_killed() {
                     1 => {
                         let store = round % cluster.stores.len();
                         cluster.stores[store].kill();
-                        load.progress(&all, 5, RECOVERY).await;
+                        load.wait_for_progress(&all, 5, RECOVERY_TIMEOUT).await;
                         cluster.stores[store].start();
                     }
                     2 => {
                         let leader = cluster.placement_leader().await;
                         cluster.placements[leader].kill();
-                        load.progress(&all, 5, RECOVERY).await;
+                        load.wait_for_progress(&all, 5, RECOVERY_TIMEOUT).await;
                         cluster.placements[leader].start();
                     }
                     // The cancellation may come too late. The merge is atomic either way.
@@ -179,11 +179,11 @@ async fn letters_are_merged_by_hand_while_processes_are_killed() {
                         cluster.quorate(&["region", "merge", &taken.to_string(), "--cancel"]);
                     }
                 }
-                cluster.healthy().await;
-                eventually("the merge has ended", MERGED, || settled(&placement)).await;
+                cluster.wait_healthy().await;
+                eventually("the merge has ended", MERGE_TIMEOUT, || settled(&placement)).await;
                 // If the merge was rolled back, request it again. It must succeed in a healthy
                 // cluster.
-                eventually("the regions are one", MERGED, || async {
+                eventually("the regions are one", MERGE_TIMEOUT, || async {
                     if region_of(&placement, letter).await.id == into {
                         return Ok(());
                     }
@@ -193,15 +193,15 @@ async fn letters_are_merged_by_hand_while_processes_are_killed() {
                 .await;
             }
         }
-        load.progress(&all, 5, RECOVERY).await;
+        load.wait_for_progress(&all, 5, RECOVERY_TIMEOUT).await;
     }
-    eventually("no merge is under way", MERGED, || settled(&placement)).await;
-    load.progress(&all, 20, RECOVERY).await;
+    eventually("no merge is under way", MERGE_TIMEOUT, || settled(&placement)).await;
+    load.wait_for_progress(&all, 20, RECOVERY_TIMEOUT).await;
     load.stop().await.check(1_000);
     let after = cluster.covering_regions().await.len();
-    assert_eq!(after, before - (letters().count() - 1));
+    assert_eq!(after, before - (key_prefixes().count() - 1));
     let events = cluster.quorate(&["events", "-o", "plain"]).with_code(0);
     assert!(events.stdout.contains("merged"), "{}", events.stdout);
-    let status = cluster.healthy().await;
+    let status = cluster.wait_healthy().await;
     assert_eq!(status.stopped, 0);
 }

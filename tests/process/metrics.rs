@@ -48,13 +48,13 @@ fn families(page: &str) -> BTreeMap<String, Family> {
 }
 
 /// Generates a process's table. Labels of metrics without samples come from the `old` table.
-fn made(page: &str, old: &str) -> String {
+fn generate_table(page: &str, old: &str) -> String {
     let mut table = "| Name | Type | Labels | Meaning |\n|---|---|---|---|\n".to_owned();
     for (name, family) in families(page) {
         let name = format!("`{name}`");
         let row = old.lines().find(|row| row.starts_with(&format!("| {name} |")));
-        let told = row.and_then(|row| row.split(" | ").nth(2)).unwrap_or(UNKNOWN);
-        let labels = family.labels.as_deref().unwrap_or(told);
+        let documented = row.and_then(|row| row.split(" | ").nth(2)).unwrap_or(UNKNOWN);
+        let labels = family.labels.as_deref().unwrap_or(documented);
         table += &tables::row([name.as_str(), &family.kind, labels, &family.help]);
     }
     table
@@ -72,7 +72,7 @@ async fn the_page_of_metrics_has_them_all() {
     let nodes = [("store", &cluster.stores[0]), ("placement", &cluster.placements[0])];
     let tables = nodes.map(|(name, node)| {
         let old = tables::table(manual, name).unwrap_or_default();
-        (name, made(&node.page("/metrics").unwrap().body, old))
+        (name, generate_table(&node.page("/metrics").unwrap().body, old))
     });
     let command = "cargo test --workspace --test process the_page_of_metrics";
     let held = tables::hold(&workspace, PATH, &tables, command);

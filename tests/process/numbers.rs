@@ -5,14 +5,14 @@ use quorate_client::Client;
 use quorate_proto::wire::kvrpcpb::{CommitRequest, Mutation, PrewriteRequest, TxnContext};
 use quorate_proto::wire::metapb;
 use quorate_proto::wire::tikvpb::tikv_client::TikvClient;
-use quorate_tests::process::{Cluster, ClusterShape, Ran, eventually};
+use quorate_tests::process::{Cluster, ClusterShape, CommandOutput, eventually};
 use tonic::transport::Channel;
 
-use crate::RECOVERY;
+use crate::RECOVERY_TIMEOUT;
 
 const DAY_MS: u64 = 86_400_000;
 
-fn run(cluster: &Cluster, line: &str) -> Ran {
+fn run(cluster: &Cluster, line: &str) -> CommandOutput {
     cluster.quorate(&line.split(' ').chain(["-o", "plain"]).collect::<Vec<_>>())
 }
 
@@ -83,8 +83,8 @@ async fn a_stuck_transaction_is_resolved_through_its_primary() {
     assert!(refusal.unwrap().contains("in the future"));
     assert_eq!(dead.commit(committed, "x", now).await, None);
 
-    run(&cluster, "txn resolve nothing").refused(1, &["no transaction holds"]);
-    run(&cluster, "txn resolve b").refused(1, &["may still be running", "--force"]);
+    run(&cluster, "txn resolve nothing").assert_fails(1, &["no transaction holds"]);
+    run(&cluster, "txn resolve b").assert_fails(1, &["may still be running", "--force"]);
     assert_eq!(dead.client.txn_locks("", "", 9).await.unwrap().len(), 5);
     let shown = run(&cluster, "txn resolve b --force").with_code(0).stdout;
     assert!(shown.starts_with(&format!("{open}\trolled back\t")), "{shown}");
@@ -111,7 +111,7 @@ async fn collection_ends_malformed_transactions() {
     assert_eq!(dead.commit(start, "x", commit).await, None);
 
     run(&cluster, "settings set gc.retention_ms=1000").with_code(0);
-    eventually("all locks are resolved", RECOVERY, || async {
+    eventually("all locks are resolved", RECOVERY_TIMEOUT, || async {
         let locks = dead.client.txn_locks("", "", 9).await.unwrap();
         if locks.is_empty() { Ok(()) } else { Err(format!("{locks:?}")) }
     })
@@ -139,8 +139,8 @@ async fn settings_take_units_have_limits_and_can_be_reset() {
         ("config set s1 snapshot.send_mib_per_sec=17592186044416", "or less"),
         ("bench --seconds 1e19", "at most"),
     ] {
-        run(&cluster, line).refused(1, &[reason]);
+        run(&cluster, line).assert_fails(1, &[reason]);
     }
     let rules = "placement.rules=4294967295 learners; 1 learner";
-    cluster.quorate(&["settings", "set", rules]).refused(1, &["at most 8"]);
+    cluster.quorate(&["settings", "set", rules]).assert_fails(1, &["at most 8"]);
 }

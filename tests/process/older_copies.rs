@@ -3,30 +3,30 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use quorate_tests::process::{Cluster, ClusterShape, TestProcess, copy_folder, until};
+use quorate_tests::process::{Cluster, ClusterShape, TestProcess, copy_dir, until};
 
-use crate::conditions::PATIENCE;
-use crate::{ask, retried};
+use crate::conditions::TIMEOUT;
+use crate::{retried, run_cli};
 
 const REFUSAL: [&str; 2] = ["older copy", "replace"];
 
 fn stop(process: &mut TestProcess) {
     process.terminate();
-    assert_eq!(process.ended(PATIENCE).code(), Some(0), "{}", process.log_text());
+    assert_eq!(process.wait_for_exit(TIMEOUT).code(), Some(0), "{}", process.log_text());
 }
 
 /// Copies the directory of a process between a crash and a restart.
 fn copy(process: &mut TestProcess) -> PathBuf {
     process.kill();
     let copy = process.data.with_extension("copy");
-    copy_folder(&process.data, &copy);
+    copy_dir(&process.data, &copy);
     process.start();
     copy
 }
 
 fn restore(process: &mut TestProcess, copy: &Path) {
     fs::remove_dir_all(&process.data).unwrap();
-    copy_folder(copy, &process.data);
+    copy_dir(copy, &process.data);
     process.start();
 }
 
@@ -39,9 +39,9 @@ async fn a_store_and_a_member_on_older_copies_stop_and_stay_stopped() {
     cluster.stores[2].kill();
     cluster.placements[2].kill();
     let client = cluster.client().await;
-    retried("a put", PATIENCE, || client.put("key", "value")).await;
-    until("a setting", PATIENCE, || {
-        let ran = ask(&cluster, "settings set merge.min_age_ms=7000000");
+    retried("a put", TIMEOUT, || client.put("key", "value")).await;
+    until("a setting", TIMEOUT, || {
+        let ran = run_cli(&cluster, "settings set merge.min_age_ms=7000000");
         if ran.code == 0 { Ok(()) } else { Err(ran.stderr) }
     });
 
@@ -53,20 +53,20 @@ async fn a_store_and_a_member_on_older_copies_stop_and_stay_stopped() {
         stop(witness);
         witness.start();
         restore(stale, copy);
-        stale.refuses(PATIENCE, &REFUSAL);
+        stale.assert_exits_with_error(TIMEOUT, &REFUSAL);
         // Without a witness, it would now elect the third process, which lacks the writes too.
         witness.kill();
         stale.start();
-        stale.refuses(PATIENCE, &REFUSAL);
+        stale.assert_exits_with_error(TIMEOUT, &REFUSAL);
         processes[1..].iter_mut().for_each(TestProcess::start);
     }
-    let found = retried("a read", PATIENCE, || client.get("key")).await;
+    let found = retried("a read", TIMEOUT, || client.get("key")).await;
     assert_eq!(found.as_deref(), Some(&b"value"[..]));
 
     for stale in [&mut cluster.stores[0], &mut cluster.placements[0]] {
         fs::write(stale.data.join("ACCEPT_STALE"), "").unwrap();
         stale.start();
     }
-    cluster.healthy().await;
+    cluster.wait_healthy().await;
     assert!(!cluster.stores[0].data.join("ACCEPT_STALE").exists());
 }

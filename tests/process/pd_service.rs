@@ -17,7 +17,7 @@ use tonic::codec::CompressionEncoding::Gzip;
 use tonic::transport::Channel;
 use tonic::{Code, Request};
 
-use crate::RECOVERY;
+use crate::RECOVERY_TIMEOUT;
 
 async fn dial(address: &str) -> Channel {
     Dialer::default().dial(address).await.unwrap()
@@ -43,7 +43,7 @@ async fn leader_and_follower(cluster: &Cluster) -> (String, String) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn followers_answer_at_start_and_forward_to_the_leader() {
     let mut cluster = Cluster::start(ClusterShape { stores: 1, ..ClusterShape::default() }).await;
-    cluster.healthy().await;
+    cluster.wait_healthy().await;
     cluster.split(&cluster.placement().await, vec!["m".into()]).await;
     let addresses = cluster.placement_addresses();
     let urls: Vec<String> = addresses.iter().map(|address| format!("http://{address}")).collect();
@@ -110,7 +110,7 @@ async fn followers_answer_at_start_and_forward_to_the_leader() {
     };
     let before = timestamp(txn.clone()).await.unwrap();
     cluster.placements.iter_mut().find(|it| it.address == leader).unwrap().kill();
-    let after = eventually("a timestamp from the next leader", RECOVERY, || async {
+    let after = eventually("a timestamp from the next leader", RECOVERY_TIMEOUT, || async {
         timestamp(txn.clone()).await.map_err(|status| status.to_string())
     });
     assert!(after.await > before);
@@ -123,7 +123,7 @@ async fn scatter_spreads_regions_and_stores_accept_gzip() {
         cluster.quorate(&["scheduler", "pause", scheduler]).with_code(0);
     }
     cluster.join_store(&[]);
-    cluster.healthy().await;
+    cluster.wait_healthy().await;
     let keys = [b"b", b"c", b"d", b"e"];
     cluster.split(&cluster.placement().await, keys.map(|key| encode(key).into()).into()).await;
     let pd = PdClient::new(dial(&cluster.placement_addresses()[0]).await);
@@ -164,7 +164,7 @@ async fn scatter_spreads_regions_and_stores_accept_gzip() {
         100
     );
     for &region_id in &regions_id {
-        eventually("the region is scattered", RECOVERY, || async {
+        eventually("the region is scattered", RECOVERY_TIMEOUT, || async {
             let request = pdpb::GetOperatorRequest { header: None, region_id };
             let operator = pd.clone().get_operator(request).await.unwrap().into_inner();
             let is_done = operator.status() == OperatorStatus::Success;

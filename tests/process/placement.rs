@@ -6,42 +6,42 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use quorate_client::{PlacementClient, PlacementOptions, Timestamp};
-use quorate_tests::process::{Cluster, ClusterShape, eventually, letters};
+use quorate_tests::process::{Cluster, ClusterShape, eventually, key_prefixes};
 
 use tokio::task::JoinHandle;
 
-use crate::{RECOVERY, retried};
+use crate::{RECOVERY_TIMEOUT, retried};
 
 /// A timestamp with the times of its request and response.
-struct Given {
-    asked: Instant,
-    answered: Instant,
+struct IssuedTimestamp {
+    requested: Instant,
+    received: Instant,
     timestamp: Timestamp,
 }
 
 /// Clients that request timestamps until stopped.
-pub(crate) struct Asking {
-    clients: Vec<JoinHandle<Vec<Given>>>,
+pub(crate) struct TimestampLoad {
+    clients: Vec<JoinHandle<Vec<IssuedTimestamp>>>,
     stop: Arc<AtomicBool>,
     given: Arc<AtomicUsize>,
 }
 
-impl Asking {
-    pub(crate) async fn start(cluster: &Cluster, clients: usize) -> Asking {
+impl TimestampLoad {
+    pub(crate) async fn start(cluster: &Cluster, clients: usize) -> TimestampLoad {
         let mut asking =
-            Asking { clients: Vec::new(), stop: Arc::default(), given: Arc::default() };
+            TimestampLoad { clients: Vec::new(), stop: Arc::default(), given: Arc::default() };
         for _ in 0..clients {
             let client = cluster.placement().await;
             let (stop, given) = (Arc::clone(&asking.stop), Arc::clone(&asking.given));
-            asking.clients.push(tokio::spawn(ask(client, stop, given)));
+            asking.clients.push(tokio::spawn(request_timestamps(client, stop, given)));
         }
         asking
     }
 
     /// Waits for 20 more timestamps, so that every phase of a test is covered.
-    pub(crate) async fn some_more(&self, when: &str) {
+    pub(crate) async fn await_progress(&self, when: &str) {
         let enough = self.given.load(Ordering::Relaxed) + 20;
-        eventually(&format!("timestamps are given {when}"), RECOVERY, || async {
+        eventually(&format!("timestamps are given {when}"), RECOVERY_TIMEOUT, || async {
             let given = self.given.load(Ordering::Relaxed);
             if given >= enough { Ok(()) } else { Err(format!("{given} of {enough}")) }
         })
@@ -61,16 +61,16 @@ impl Asking {
 }
 
 /// Requests timestamps until stopped, ignoring failures.
-async fn ask(
+async fn request_timestamps(
     client: PlacementClient,
     stop: Arc<AtomicBool>,
     count: Arc<AtomicUsize>,
-) -> Vec<Given> {
+) -> Vec<IssuedTimestamp> {
     let mut given = Vec::new();
     while !stop.load(Ordering::Relaxed) {
-        let asked = Instant::now();
+        let requested = Instant::now();
         if let Ok(timestamp) = client.timestamp().await {
-            given.push(Given { asked, answered: Instant::now(), timestamp });
+            given.push(IssuedTimestamp { requested, received: Instant::now(), timestamp });
             count.fetch_add(1, Ordering::Relaxed);
         }
         tokio::time::sleep(Duration::from_millis(2)).await;
@@ -79,17 +79,17 @@ async fn ask(
 }
 
 /// Asserts that timestamps are unique and consistent with real-time order.
-fn check_order(mut given: Vec<Given>) {
+fn check_order(mut given: Vec<IssuedTimestamp>) {
     let mut all: Vec<Timestamp> = given.iter().map(|one| one.timestamp).collect();
     all.sort_unstable();
     assert!(all.windows(2).all(|pair| pair[0] < pair[1]), "a timestamp was given twice");
-    given.sort_unstable_by_key(|one| one.asked);
+    given.sort_unstable_by_key(|one| one.requested);
     let mut ended: Vec<(Instant, Timestamp)> =
-        given.iter().map(|one| (one.answered, one.timestamp)).collect();
+        given.iter().map(|one| (one.received, one.timestamp)).collect();
     ended.sort_unstable();
     let (mut latest, mut ended) = (None, ended.into_iter().peekable());
     for one in &given {
-        while let Some((_, timestamp)) = ended.next_if(|(answered, _)| *answered < one.asked) {
+        while let Some((_, timestamp)) = ended.next_if(|(received, _)| *received < one.requested) {
             latest = latest.max(Some(timestamp));
         }
         assert!(Some(one.timestamp) > latest, "{:?} after {latest:?}", one.timestamp);
@@ -99,20 +99,21 @@ fn check_order(mut given: Vec<Given>) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn timestamps_grow_and_routes_are_there_when_leaders_are_killed() {
     let mut cluster = Cluster::start(ClusterShape::default()).await;
-    let before = cluster.spread().await;
-    let asking = Asking::start(&cluster, 3).await;
+    let before = cluster.split_and_spread_leaders().await;
+    let asking = TimestampLoad::start(&cluster, 3).await;
     let leading = cluster.placement().await;
-    retried("timestamps are given", RECOVERY, || leading.timestamp()).await;
+    retried("timestamps are given", RECOVERY_TIMEOUT, || leading.timestamp()).await;
     for _ in 0..2 {
         let leader = cluster.placement_leader().await;
         let last = leading.timestamp().await.unwrap();
         cluster.placements[leader].kill();
         let killed = Instant::now();
         // A new client with no cached routes, so that the new leader must respond.
-        let options = PlacementOptions { deadline: RECOVERY, ..PlacementOptions::default() };
+        let options =
+            PlacementOptions { deadline: RECOVERY_TIMEOUT, ..PlacementOptions::default() };
         let fresh = PlacementClient::connect(&cluster.placement_addresses(), options).await;
         let fresh = fresh.unwrap();
-        for letter in letters() {
+        for letter in key_prefixes() {
             // Routes are available at once, but may predate the last splits, which are persisted
             // asynchronously. A store corrects such a route with `EpochNotMatch`.
             let info = fresh.get_region(Bytes::copy_from_slice(&[letter])).await.unwrap();
@@ -122,8 +123,8 @@ async fn timestamps_grow_and_routes_are_there_when_leaders_are_killed() {
             // Leaders may move meanwhile, but only to a known store.
             assert!(before.values().any(|store| *store == known.store));
         }
-        for letter in letters() {
-            eventually("a route is as new as the stores", RECOVERY, || async {
+        for letter in key_prefixes() {
+            eventually("a route is as new as the stores", RECOVERY_TIMEOUT, || async {
                 let info = fresh.get_region(Bytes::copy_from_slice(&[letter])).await;
                 let info = info.map_err(|error| error.to_string())?;
                 let start = info.region.range.start.first().copied();
@@ -138,8 +139,8 @@ async fn timestamps_grow_and_routes_are_there_when_leaders_are_killed() {
         let client = cluster.client().await;
         client.put(format!("a/{leader}"), "through the new leader").await.unwrap();
         cluster.placements[leader].start();
-        cluster.healthy().await;
-        asking.some_more("through the new leader").await;
+        cluster.wait_healthy().await;
+        asking.await_progress("through the new leader").await;
     }
     asking.check().await;
 }

@@ -6,14 +6,14 @@ use quorate_client::{Client, ClientOptions, Error, ReadOptions};
 use quorate_proto::StoreId;
 use quorate_tests::process::{Cluster, ClusterShape, eventually};
 
-use crate::{RECOVERY, retried};
+use crate::{RECOVERY_TIMEOUT, retried};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_a_quorum_writes_fail_fast_and_stale_reads_go_on() {
+async fn without_a_quorum_writes_fail_fast_and_stale_reads_succeed() {
     let mut cluster =
         Cluster::start(ClusterShape { placements: 1, ..ClusterShape::default() }).await;
     // Longer than any wait in this test, so that no error is due to the deadline.
-    let options = ClientOptions { deadline: 4 * RECOVERY, ..ClientOptions::default() };
+    let options = ClientOptions { deadline: 4 * RECOVERY_TIMEOUT, ..ClientOptions::default() };
     let client = Client::connect(&cluster.placement_addresses(), options).await.unwrap();
     client.put("k", "1").await.unwrap();
     let ids = cluster.store_ids();
@@ -24,7 +24,7 @@ async fn without_a_quorum_writes_fail_fast_and_stale_reads_go_on() {
     gone.iter().for_each(|place| cluster.stores[*place].kill());
 
     // Once the remaining store detects the lost quorum, it returns that as the reason.
-    let refused = eventually("a write is refused with the reason", RECOVERY, || async {
+    let refused = eventually("a write is refused with the reason", RECOVERY_TIMEOUT, || async {
         match client.put("k", "2").await {
             Err(error @ Error::NoQuorum { .. }) => Ok(error),
             other => Err(format!("{other:?}")),
@@ -35,8 +35,10 @@ async fn without_a_quorum_writes_fail_fast_and_stale_reads_go_on() {
     names.sort_unstable();
     let silent = format!("2 of its 3 voters are unreachable ({}, {})", names[0], names[1]);
     assert!(refused.to_string().contains(&silent), "{refused}");
-    cluster.quorate(&["kv", "put", "k", "2"]).refused(3, &[&silent, "start those stores again"]);
-    cluster.quorate(&["kv", "get", "k"]).refused(3, &[&silent]);
+    cluster
+        .quorate(&["kv", "put", "k", "2"])
+        .assert_fails(3, &[&silent, "start those stores again"]);
+    cluster.quorate(&["kv", "get", "k"]).assert_fails(3, &[&silent]);
 
     // Stale reads still work.
     let shown = cluster.quorate(&["kv", "get", "k", "--read", "stale:3600000"]).with_code(0);
@@ -46,6 +48,6 @@ async fn without_a_quorum_writes_fail_fast_and_stale_reads_go_on() {
 
     // One more store restores the quorum.
     cluster.stores[gone[0]].start();
-    retried("writes go on", RECOVERY, || client.put("k", "3")).await;
+    retried("writes go on", RECOVERY_TIMEOUT, || client.put("k", "3")).await;
     assert_eq!(client.get("k").await.unwrap().as_deref(), Some(&b"3"[..]));
 }

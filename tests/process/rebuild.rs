@@ -9,7 +9,7 @@ use quorate_tests::process::{Cluster, ClusterShape, TestProcess, until};
 use rand::rngs::SmallRng;
 use rand::{RngCore as _, SeedableRng as _};
 
-use crate::conditions::{PATIENCE, event, metric};
+use crate::conditions::{TIMEOUT, event, metric};
 use crate::retried;
 
 const KEYS_PER_REGION: usize = 600;
@@ -34,7 +34,7 @@ async fn filled(stores: usize) -> Cluster {
     cluster.client().await.batch_put(pairs()).await.unwrap();
     cluster.quorate(&["region", "split", "b"]).with_code(0);
     // A store that is stopped before it has the data could get it as a snapshot of either region.
-    until("all replicas have the data", PATIENCE, || {
+    until("all replicas have the data", TIMEOUT, || {
         let ran = cluster.quorate(&["region", "check", "all"]);
         if ran.code == 0 { Ok(()) } else { Err(ran.stdout + &ran.stderr) }
     });
@@ -43,14 +43,14 @@ async fn filled(stores: usize) -> Cluster {
 
 fn stop(store: &mut TestProcess) {
     store.terminate();
-    assert!(store.ended(PATIENCE).success());
+    assert!(store.wait_for_exit(TIMEOUT).success());
 }
 
 /// Flips the first bit of `value` in place, in every SST file of a column family that has it.
-fn flip_bit(folder: &Path, family: &str, value: &[u8]) -> usize {
+fn flip_bit(dir: &Path, family: &str, value: &[u8]) -> usize {
     let find = |bytes: &[u8], part: &[u8]| bytes.windows(part.len()).position(|it| it == part);
     let mut flipped = 0;
-    for entry in std::fs::read_dir(folder.join("db")).unwrap() {
+    for entry in std::fs::read_dir(dir.join("db")).unwrap() {
         let path = entry.unwrap().path();
         let Ok(bytes) = std::fs::read(&path) else { continue };
         let is_sst = path.extension().is_some_and(|it| it == "sst");
@@ -70,21 +70,21 @@ fn damage(store: &mut TestProcess, family: &str, pair: usize) {
     let value = &pairs()[pair].1[100..132];
     stop(store);
     // A start flushes what it has replayed to SST files.
-    until("the pair is in an SST file", PATIENCE, || {
+    until("the pair is in an SST file", TIMEOUT, || {
         store.start();
-        store.ready(PATIENCE);
+        store.wait_ready(TIMEOUT);
         stop(store);
         (flip_bit(&store.data, family, value) > 0).then_some(()).ok_or("not yet".to_owned())
     });
     store.start();
-    store.ready(PATIENCE);
+    store.wait_ready(TIMEOUT);
 }
 
 /// Moves the leaders of both regions to a store and reads every pair.
 async fn read_all_from(cluster: &Cluster, store: usize) {
     let id = cluster.store_ids()[store].to_string();
     for key in ["a", "b"] {
-        until("the store leads", PATIENCE, || {
+        until("the store leads", TIMEOUT, || {
             let shown = cluster.quorate(&["region", "show", "--key", key, "-o", "json"]).stdout;
             let region: serde_json::Value = serde_json::from_str(&shown).map_err(|_| &shown)?;
             if region["leader"] == id {
@@ -112,11 +112,11 @@ async fn two_of_three_stores_with_damaged_blocks_rebuild_their_replicas() {
         event(&cluster, "damage-found", &[&format!("{id} "), ".sst"]).await;
         event(&cluster, "data-damaged-ended", &[&format!("{id} ")]).await;
     }
-    until("the scrub has run", PATIENCE, || {
+    until("the scrub has run", TIMEOUT, || {
         let bytes = metric(&cluster.stores[0], "quorate_scrub_bytes_total");
         (bytes > 0).then_some(()).ok_or("no bytes verified".to_owned())
     });
-    cluster.healthy().await;
+    cluster.wait_healthy().await;
     for store in 0..2 {
         read_all_from(&cluster, store).await;
         // A request that crosses the snapshot, or a change of leader, can cause a second one.
@@ -144,7 +144,7 @@ async fn a_single_replica_reports_its_damage_and_serves_the_other_keys() {
     event(&cluster, "data-damaged", &["no other voter"]).await;
     let (key, value) = pairs().remove(0);
     assert!(cluster.client().await.get(key).await.unwrap() == Some(value));
-    until("the status names the damage", PATIENCE, || {
+    until("the status names the damage", TIMEOUT, || {
         let ran = cluster.quorate(&["status"]);
         if ran.code == 2 && ran.stdout.contains("no other voter") {
             Ok(())
@@ -162,15 +162,15 @@ async fn a_damaged_placement_leader_is_rebuilt_and_a_damaged_applied_log_costs_n
     stop(&mut cluster.stores[2]);
     let client = cluster.client().await;
     for (key, value) in pairs().into_iter().take(20) {
-        retried("a put", PATIENCE, || client.put(key.clone(), value.clone())).await;
+        retried("a put", TIMEOUT, || client.put(key.clone(), value.clone())).await;
     }
 
     // A start flushes the member's state to an SST file, which begins with a data block.
     let member = &mut cluster.placements[0];
     stop(member);
     member.start();
-    member.ready(PATIENCE);
-    until("the state is in an SST file", PATIENCE, || {
+    member.wait_ready(TIMEOUT);
+    until("the state is in an SST file", TIMEOUT, || {
         (flip_bit(&member.data, "data", b"cluster") > 0).then_some(()).ok_or("not yet".to_owned())
     });
     damage(&mut cluster.stores[0], "raft", 10);
@@ -179,7 +179,7 @@ async fn a_damaged_placement_leader_is_rebuilt_and_a_damaged_applied_log_costs_n
     event(&cluster, "data-damaged", &["placement-1 ", "waits for a snapshot"]).await;
     event(&cluster, "data-damaged-ended", &["placement-1 "]).await;
     assert_ne!(cluster.placement_leader().await, 0);
-    until("the store has dropped the block", PATIENCE, || {
+    until("the store has dropped the block", TIMEOUT, || {
         let log = cluster.stores[0].log_text();
         log.contains("replaced a damaged SST file without loss").then_some(()).ok_or(log)
     });
@@ -188,8 +188,8 @@ async fn a_damaged_placement_leader_is_rebuilt_and_a_damaged_applied_log_costs_n
         process.start();
     }
     cluster.stores[2].start();
-    cluster.healthy().await;
-    until("all replicas agree", PATIENCE, || {
+    cluster.wait_healthy().await;
+    until("all replicas agree", TIMEOUT, || {
         let ran = cluster.quorate(&["region", "check", "all"]);
         if ran.code == 0 { Ok(()) } else { Err(ran.stdout + &ran.stderr) }
     });

@@ -8,19 +8,19 @@ use quorate_client::placement::RecoveryLink;
 use quorate_client::{Client, Dialer, WatchEvent};
 use quorate_proto::StoreId;
 use quorate_tests::process::{
-    Cluster, ClusterShape, Ran, TestProcess, WallClock, eventually, until,
+    Cluster, ClusterShape, CommandOutput, TestProcess, WallClock, eventually, until,
 };
 use serde_json::Value;
 
-use crate::{ask, retried};
+use crate::{retried, run_cli};
 
-const PATIENCE: Duration = Duration::from_secs(90);
+const TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Repeats a command until it exits with `code` and prints `words`.
 #[track_caller]
-fn says(cluster: &Cluster, line: &str, code: i32, words: &str) -> Ran {
-    until(line, PATIENCE, || {
-        let ran = ask(cluster, line);
+fn await_output(cluster: &Cluster, line: &str, code: i32, words: &str) -> CommandOutput {
+    until(line, TIMEOUT, || {
+        let ran = run_cli(cluster, line);
         let is_said = ran.stdout.contains(words) || ran.stderr.contains(words);
         if ran.code == code && is_said { Ok(ran) } else { Err(format!("{ran:?}")) }
     })
@@ -28,11 +28,15 @@ fn says(cluster: &Cluster, line: &str, code: i32, words: &str) -> Ran {
 
 /// Makes a plan and runs the printed apply command. Replans if a survivor changed in between.
 fn recover(cluster: &Cluster, lost: &str) -> (Vec<Value>, String) {
-    until("a plan is carried out", PATIENCE, || {
-        let plan =
-            says(cluster, &format!("recover plan -o json --lost {lost}"), 0, "recover apply");
+    until("a plan is carried out", TIMEOUT, || {
+        let plan = await_output(
+            cluster,
+            &format!("recover plan -o json --lost {lost}"),
+            0,
+            "recover apply",
+        );
         let apply = plan.stderr.rsplit_once("quorate ").unwrap().1.trim();
-        let applied = ask(cluster, &format!("{apply} --timeout 60"));
+        let applied = run_cli(cluster, &format!("{apply} --timeout 60"));
         if applied.stderr.contains("the plan was made") {
             return Err(applied.stderr);
         }
@@ -42,12 +46,12 @@ fn recover(cluster: &Cluster, lost: &str) -> (Vec<Value>, String) {
 }
 
 async fn read(client: &Client, key: &'static str) -> Option<String> {
-    let value = retried(key, PATIENCE, || client.get(key)).await;
+    let value = retried(key, TIMEOUT, || client.get(key)).await;
     value.map(|value| String::from_utf8(value.into()).unwrap())
 }
 
 async fn write(client: &Client, key: &'static str, value: &'static str) {
-    retried(key, PATIENCE, || client.put(key, value)).await;
+    retried(key, TIMEOUT, || client.put(key, value)).await;
 }
 
 /// Swaps the value of a transactional key.
@@ -72,9 +76,9 @@ async fn one_store_of_three_is_enough_and_the_others_never_come_back() {
     cluster.split(&cluster.placement().await, vec!["m".into()]).await;
     let (client, ids) = (cluster.client().await, cluster.store_ids());
     let lost = format!("{},{}", ids[1], ids[2]);
-    says(&cluster, "recover plan", 0, "nothing to recover");
-    ask(&cluster, &format!("recover plan --lost {lost}")).refused(1, &["is alive"]);
-    ask(&cluster, "recover plan --lost s999").refused(1, &["no store s999"]);
+    await_output(&cluster, "recover plan", 0, "nothing to recover");
+    run_cli(&cluster, &format!("recover plan --lost {lost}")).assert_fails(1, &["is alive"]);
+    run_cli(&cluster, "recover plan --lost s999").assert_fails(1, &["no store s999"]);
 
     // From now on, every acknowledged write is in the survivor's log.
     fs::remove_dir_all(&kill_store(&mut cluster, ids[2]).data).unwrap();
@@ -82,27 +86,33 @@ async fn one_store_of_three_is_enough_and_the_others_never_come_back() {
     write(&client, "a", "first").await;
     swap(&client, "100").await;
     cluster.stores[1].kill();
-    ask(&cluster, "recover plan").refused(3, &["no response from", "--lost"]);
-    says(&cluster, &format!("recover plan early.plan --lost {lost}"), 0, "3 ranges without");
+    run_cli(&cluster, "recover plan").assert_fails(3, &["no response from", "--lost"]);
+    await_output(
+        &cluster,
+        &format!("recover plan early.plan --lost {lost}"),
+        0,
+        "3 ranges without",
+    );
 
     // The store was only temporarily down.
     cluster.stores[1].start();
     write(&client, "a", "second").await;
-    ask(&cluster, "recover apply early.plan").refused(1, &["is alive"]);
+    run_cli(&cluster, "recover apply early.plan").assert_fails(1, &["is alive"]);
     let place = client.watch("w".."x").await.unwrap().revision();
     write(&client, "a", "third").await;
     let mut fenced = kill_store(&mut cluster, ids[1]);
-    says(&cluster, "recover apply early.plan", 1, "the plan was made");
-    ask(&cluster, "settings set store.suspect_ms=3000").with_code(0);
-    says(&cluster, "status", 3, "quorate recover plan");
-    ask(&cluster, "settings set store.suspect_ms=20000").with_code(0);
+    await_output(&cluster, "recover apply early.plan", 1, "the plan was made");
+    run_cli(&cluster, "settings set store.suspect_ms=3000").with_code(0);
+    await_output(&cluster, "status", 3, "quorate recover plan");
+    run_cli(&cluster, "settings set store.suspect_ms=20000").with_code(0);
 
     let mut bytes = fs::read(cluster.home().join("early.plan")).unwrap();
     *bytes.last_mut().unwrap() ^= 1;
     fs::write(cluster.home().join("early.plan"), bytes).unwrap();
-    ask(&cluster, "recover apply early.plan").refused(1, &["damaged"]);
-    ask(&cluster, "recover apply store-1.log").refused(1, &["not a plan"]);
-    ask(&cluster, &format!("recover plan store-1.log --lost {lost}")).refused(1, &["not a plan"]);
+    run_cli(&cluster, "recover apply early.plan").assert_fails(1, &["damaged"]);
+    run_cli(&cluster, "recover apply store-1.log").assert_fails(1, &["not a plan"]);
+    run_cli(&cluster, &format!("recover plan store-1.log --lost {lost}"))
+        .assert_fails(1, &["not a plan"]);
 
     let (ranges, apply) = recover(&cluster, &lost);
     assert!(ranges.iter().all(|range| range["survivor"] == ids[0].to_string()), "{ranges:?}");
@@ -110,43 +120,46 @@ async fn one_store_of_three_is_enough_and_the_others_never_come_back() {
     assert_eq!(read(&client, "z").await.unwrap(), "last");
     assert_eq!(swap(&client, "90").await.unwrap(), "100");
     let mut watcher = client.resume_watch(&place);
-    let event = tokio::time::timeout(PATIENCE, watcher.next()).await.unwrap();
+    let event = tokio::time::timeout(TIMEOUT, watcher.next()).await.unwrap();
     assert!(matches!(event, Some(Ok(WatchEvent::Missed { .. }))), "{event:?}");
 
     // Neither a crash nor reapplying the plan undoes later writes.
     write(&client, "a", "fourth").await;
     cluster.stores[0].kill();
     cluster.stores[0].start();
-    says(&cluster, &apply, 0, "3 ranges recovered");
+    await_output(&cluster, &apply, 0, "3 ranges recovered");
     assert_eq!(
-        says(&cluster, "events", 0, "recovery-done").stdout.matches("recovery-done").count(),
+        await_output(&cluster, "events", 0, "recovery-done")
+            .stdout
+            .matches("recovery-done")
+            .count(),
         1
     );
-    ask(&cluster, &format!("store remove {} --cancel", ids[1])).refused(1, &["has left"]);
+    run_cli(&cluster, &format!("store remove {} --cancel", ids[1])).assert_fails(1, &["has left"]);
 
     // The survivor rejects the fenced store on its own, and later placement does too.
     cluster.placements[0].kill();
     fenced.start();
-    until("the survivor refuses", PATIENCE, || {
+    until("the survivor refuses", TIMEOUT, || {
         let log = fenced.log_text();
         log.contains(&format!("n{} was taken out", ids[1].0)).then_some(()).ok_or(log)
     });
     cluster.placements[0].start();
-    fenced.refuses(PATIENCE, &["was removed"]);
+    fenced.assert_exits_with_error(TIMEOUT, &["was removed"]);
 
     fs::remove_dir_all(&fenced.data).unwrap();
     cluster.join_store(&[]);
     cluster.join_store(&[]);
-    cluster.healthy().await;
+    cluster.wait_healthy().await;
     assert!(cluster.covering_regions().await.iter().all(|it| it.region.voters() == (3, 3)));
     cluster.stores[0].kill();
     assert_eq!(read(&client, "a").await.unwrap(), "fourth");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn keys_that_nobody_has_are_given_up_only_by_name() {
+async fn ranges_without_survivors_need_accept_empty() {
     let mut cluster = Cluster::start(ClusterShape::small()).await;
-    ask(&cluster, "scheduler pause balance-region").with_code(0);
+    run_cli(&cluster, "scheduler pause balance-region").with_code(0);
     let placement = cluster.placement().await;
     cluster.split(&placement, vec!["g".into(), "p".into()]).await;
     let client = cluster.client().await;
@@ -155,17 +168,22 @@ async fn keys_that_nobody_has_are_given_up_only_by_name() {
     }
     let (first, second) = (cluster.store_ids()[0], cluster.join_store(&[]));
     let before = cluster.covering_regions().await;
-    says(&cluster, &format!("region move-replica {} {first} {second}", before[1].region.id), 0, "");
-    until("the first store has let go", PATIENCE, || {
+    await_output(
+        &cluster,
+        &format!("region move-replica {} {first} {second}", before[1].region.id),
+        0,
+        "",
+    );
+    until("the first store has let go", TIMEOUT, || {
         let log = cluster.stores[0].log_text();
         log.contains("removed a replica").then_some(()).ok_or(log)
     });
     kill_store(&mut cluster, second);
 
-    says(&cluster, &format!("recover plan --lost {second}"), 0, "ALL KEYS");
+    await_output(&cluster, &format!("recover plan --lost {second}"), 0, "ALL KEYS");
     for flags in ["", " --accept-empty r1"] {
-        let refused = ask(&cluster, &format!("recover apply recovery.plan{flags}"));
-        refused.refused(1, &["any data of [g, p):", "--accept-empty"]);
+        let refused = run_cli(&cluster, &format!("recover apply recovery.plan{flags}"));
+        refused.assert_fails(1, &["any data of [g, p):", "--accept-empty"]);
     }
     let (ranges, _) = recover(&cluster, &second.to_string());
     assert_eq!(ranges.len(), 1, "{ranges:?}");
@@ -182,41 +200,41 @@ async fn keys_that_nobody_has_are_given_up_only_by_name() {
 fn rebuild(cluster: &mut Cluster, name: &str, flags: &str) -> Vec<TestProcess> {
     let TestProcess { address, status_address, .. } = &cluster.placements[0];
     let line = format!("recover placement --data {name} --advertise {address} {flags}");
-    says(cluster, &line, 0, "Nothing has changed");
+    await_output(cluster, &line, 0, "Nothing has changed");
     assert!(!cluster.home().join(name).exists());
-    ask(cluster, &format!("{line} --apply")).with_code(0);
-    ask(cluster, &format!("{line} --apply")).refused(1, &["is not empty"]);
+    run_cli(cluster, &format!("{line} --apply")).with_code(0);
+    run_cli(cluster, &format!("{line} --apply")).assert_fails(1, &["is not empty"]);
     let addresses = (address.clone(), status_address.clone());
     let mut member = TestProcess::at(cluster.home(), "placement", name, addresses, Vec::new());
     member.start();
-    member.ready(PATIENCE);
+    member.wait_ready(TIMEOUT);
     std::mem::replace(&mut cluster.placements, vec![member])
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn placement_is_rebuilt_from_a_folder_and_then_from_one_store() {
     let mut cluster = Cluster::start(ClusterShape::default()).await;
-    let (before, ids) = (cluster.healthy().await, cluster.store_ids());
+    let (before, ids) = (cluster.wait_healthy().await, cluster.store_ids());
     let client = cluster.client().await;
     swap(&client, "100").await;
     // From now on, the third member has every acknowledged entry until it is stopped.
     cluster.placements[1].kill();
-    says(&cluster, "settings set store.down_ms=7654321", 0, "");
+    await_output(&cluster, "settings set store.down_ms=7654321", 0, "");
     cluster.placements[0].kill();
     let (store, address) =
         (cluster.stores[0].address.clone(), cluster.placements[0].address.clone());
     let line = format!("recover placement --data new --advertise {address}");
-    says(&cluster, "status --timeout 1", 3, "quorate recover placement");
-    says(&cluster, &format!("{line} --stores {store}"), 1, "is alive");
-    ask(&cluster, &format!("{line} --from nowhere")).refused(1, &["holds no placement"]);
+    await_output(&cluster, "status --timeout 1", 3, "quorate recover placement");
+    await_output(&cluster, &format!("{line} --stores {store}"), 1, "is alive");
+    run_cli(&cluster, &format!("{line} --from nowhere")).assert_fails(1, &["holds no placement"]);
     cluster.placements[2].kill();
 
     let mut former = rebuild(&mut cluster, "second", "--from placement-3");
-    assert_eq!(cluster.healthy().await.cluster_id, before.cluster_id);
-    says(&cluster, "settings list", 0, "7654321");
+    assert_eq!(cluster.wait_healthy().await.cluster_id, before.cluster_id);
+    await_output(&cluster, "settings list", 0, "7654321");
     assert_eq!(swap(&client, "90").await.unwrap(), "100");
     former[2].start();
-    former[2].refuses(PATIENCE, &["was rebuilt"]);
+    former[2].assert_exits_with_error(TIMEOUT, &["was rebuilt"]);
 
     // Issue timestamps an hour ahead, without writing with them.
     fs::remove_dir_all(&kill_store(&mut cluster, ids[2]).data).unwrap();
@@ -226,12 +244,12 @@ async fn placement_is_rebuilt_from_a_folder_and_then_from_one_store() {
     let highest = cluster.covering_regions().await.iter().map(|it| it.region.id).max().unwrap();
     let clock = WallClock::new(cluster.home()).unwrap();
     clock.set_ahead(Duration::from_secs(3_600)).unwrap();
-    clock.give(&mut cluster.placements[0]);
+    clock.install(&mut cluster.placements[0]);
     cluster.placements[0].kill();
     cluster.placements[0].start();
     let last = cluster.placement().await.timestamp().await.unwrap();
     let link = RecoveryLink::new(&Dialer::default(), &store, Default::default()).unwrap();
-    eventually("the store has heard the time", PATIENCE, || async {
+    eventually("the store has heard the time", TIMEOUT, || async {
         let time_ms = link.survey().await?.time_ms;
         (time_ms >= last.physical_ms).then_some(()).ok_or(time_ms.to_string())
     })
@@ -243,11 +261,11 @@ async fn placement_is_rebuilt_from_a_folder_and_then_from_one_store() {
     cluster.stores[0].kill();
     cluster.stores[0].start();
     let lost = format!("{},{}", ids[1], ids[2]);
-    says(&cluster, &format!("{line} --stores {store}"), 3, "--lost");
+    await_output(&cluster, &format!("{line} --stores {store}"), 3, "--lost");
     let mut former = rebuild(&mut cluster, "third", &format!("--stores {store} --lost {lost}"));
     cluster.placements[0].kill();
     former[0].start();
-    until("the store refuses the former group", PATIENCE, || {
+    until("the store refuses the former group", TIMEOUT, || {
         let log = cluster.stores[0].log_text();
         log.contains("its former group responded").then_some(()).ok_or(log)
     });
@@ -266,9 +284,9 @@ async fn placement_is_rebuilt_from_a_folder_and_then_from_one_store() {
     let client = cluster.client().await;
     assert_eq!(read(&client, "a").await.unwrap(), "kept");
     assert_eq!(swap(&client, "80").await.unwrap(), "90");
-    says(&cluster, "events", 0, "from the stores alone");
+    await_output(&cluster, "events", 0, "from the stores alone");
     let mut joins =
         TestProcess::new(cluster.home(), "placement", 4, vec![format!("--join={address}")]);
     joins.start();
-    says(&cluster, "member list placement", 0, "Pairing");
+    await_output(&cluster, "member list placement", 0, "Pairing");
 }

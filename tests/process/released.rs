@@ -5,13 +5,13 @@
 use std::path::Path;
 use std::process::Command;
 
-use quorate_tests::process::{Up, until};
+use quorate_tests::process::{UpCluster, until};
 
-use crate::RECOVERY;
+use crate::RECOVERY_TIMEOUT;
 
 /// Unpacks a release's data directory. Its processes listen on fixed ports from 21370, because
 /// initial placement members cannot change their addresses.
-fn unpack(commit: &str, up: &Up) {
+fn unpack(commit: &str, up: &UpCluster) {
     let archive =
         Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../released/{commit}.tar.gz"));
     std::fs::create_dir_all(&up.data).unwrap();
@@ -20,8 +20,8 @@ fn unpack(commit: &str, up: &Up) {
 }
 
 /// Starts a release's cluster and checks its data.
-fn open(commit: &str) -> Up {
-    let up = Up::new();
+fn open(commit: &str) -> UpCluster {
+    let up = UpCluster::new();
     unpack(commit, &up);
     up.up(&[]).with_code(0);
 
@@ -41,7 +41,7 @@ fn open(commit: &str) -> Up {
 }
 
 /// Checks the counter, the TTL and the transaction, in the cluster and in its restored backup.
-fn keeps_expiries_and_transactions_and_so_does_its_backup(up: &Up) {
+fn keeps_expiries_and_transactions_and_so_does_its_backup(up: &UpCluster) {
     let printed = |arguments: &[&str]| up.run(arguments).with_code(0).stdout;
     assert_eq!(printed(&["kv", "get", "visits"]), "42\n");
     printed(&["settings", "set", "cluster_version=10"]);
@@ -76,10 +76,10 @@ fn a_cluster_of_version_10_goes_on_with_watched_keys_that_lie_apart() {
         let ran = next(&std::fs::read_to_string(up.data.join("revisions").join(name)).unwrap());
         // Journaling expires about an hour after the archive was made. After that the watch must
         // report `missed`, and never skip the write silently.
-        let told =
+        let expected =
             [(0, format!("put\t{key}\tafter\n")), (2, format!("missed\t{key}\t{key}\\x00\n"))];
         let event = (ran.code, ran.stdout);
-        assert!(told.contains(&event), "{event:?}: {}", ran.stderr);
+        assert!(expected.contains(&event), "{event:?}: {}", ran.stderr);
     }
     assert_eq!(up.run(&["kv", "get", "watched/m"]).with_code(0).stdout, "before\n");
     for key in ["watched/m", "watched/a", "watched/z"] {
@@ -95,7 +95,7 @@ fn a_cluster_of_version_10_goes_on_with_watched_keys_that_lie_apart() {
 /// one.
 #[test]
 fn a_backup_of_format_2_is_restored() {
-    let up = Up::new();
+    let up = UpCluster::new();
     up.first(1, 3).with_code(0);
     unpack("8b91ee6-backup", &up);
     let printed = |arguments: &[&str]| up.run(arguments).with_code(0).stdout;
@@ -118,10 +118,10 @@ fn a_cluster_of_version_7_gets_the_whole_raw_api_once_it_is_raised() {
     let up = open("09dba6d");
     up.run(&["kv", "put", "visits", "41"]).with_code(0);
     let count = ["kv", "incr", "visits", "--operation", "first", "-o", "plain"];
-    up.run(&count).refused(1, &["cluster_version=8"]);
+    up.run(&count).assert_fails(1, &["cluster_version=8"]);
     up.run(&["settings", "set", "cluster_version=8"]).with_code(0);
     let counts_once = || {
-        until("the increment", RECOVERY, || {
+        until("the increment", RECOVERY_TIMEOUT, || {
             let ran = up.run(&count);
             if ran.stdout == "42\n" { Ok(()) } else { Err(ran.stdout + &ran.stderr) }
         })
@@ -134,7 +134,7 @@ fn a_cluster_of_version_7_gets_the_whole_raw_api_once_it_is_raised() {
     counts_once();
     let left = up.run(&["kv", "ttl", "session"]).with_code(0).stdout;
     assert!(left.trim().parse::<u64>().is_ok_and(|seconds| seconds > 0), "{left}");
-    up.run(&["settings", "set", "cluster_version=8"]).refused(1, &["cannot be lowered"]);
+    up.run(&["settings", "set", "cluster_version=8"]).assert_fails(1, &["cannot be lowered"]);
 }
 
 #[test]
@@ -147,7 +147,7 @@ fn a_cluster_of_version_6_gets_transactions_once_it_is_raised() {
         refused.stderr
     );
     up.run(&["settings", "set", "cluster_version=7"]).with_code(0);
-    until("transactions", RECOVERY, || {
+    until("transactions", RECOVERY_TIMEOUT, || {
         let ran =
             up.run(&["bench", "--target", "transactions", "--keys", "50", "--load", "--prepare"]);
         if ran.code == 0 { Ok(()) } else { Err(ran.stderr) }
@@ -164,9 +164,9 @@ fn a_cluster_of_version_5_goes_on_and_is_raised() {
     let large = up.home().join("large");
     std::fs::write(&large, vec![b'v'; 2 << 20]).unwrap();
     let put = ["kv", "put", "large", "--file", "large"];
-    up.run(&put).refused(1, &["1048576"]);
+    up.run(&put).assert_fails(1, &["1048576"]);
     up.run(&["settings", "set", "cluster_version=7"]).with_code(0);
-    until("the stores know it", RECOVERY, || {
+    until("the stores know it", RECOVERY_TIMEOUT, || {
         let ran = up.run(&put);
         if ran.code == 0 { Ok(()) } else { Err(ran.stderr) }
     });

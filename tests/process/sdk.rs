@@ -13,7 +13,7 @@ use quorate_proto::KeyRange;
 use quorate_proto::limits::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 use quorate_tests::process::{Cluster, ClusterShape};
 
-use crate::RECOVERY;
+use crate::RECOVERY_TIMEOUT;
 
 const SECOND: Duration = Duration::from_secs(1);
 const HOUR: Duration = Duration::from_secs(3_600);
@@ -37,8 +37,8 @@ async fn the_fake_and_a_cluster_conform() {
 async fn the_examples_run() {
     let cluster = Cluster::start(ClusterShape::small()).await;
     // Cargo builds them with all tests: target/debug/deps/process-0123 → target/debug/examples
-    let folder = std::env::current_exe().unwrap().with_file_name("../examples");
-    for (name, says) in [
+    let dir = std::env::current_exe().unwrap().with_file_name("../examples");
+    for (name, expected) in [
         (
             "counter",
             "visits: 100\nsold with order-17: 3\nsold with order-17: 3\nsold with order-18: 5\n",
@@ -47,10 +47,13 @@ async fn the_examples_run() {
         ("configuration", "{b\"config/level\": b\"info\"}\n{b\"config/level\": b\"debug\"}\n{}\n"),
         ("transfer", "3 of 5 transfers done\nada 10, bob 90\n"),
     ] {
-        assert!(folder.join(name).is_file(), "first: cargo build --workspace --examples");
-        let mut example = Command::new(folder.join(name));
+        assert!(dir.join(name).is_file(), "first: cargo build --workspace --examples");
+        let mut example = Command::new(dir.join(name));
         example.env("QUORATE_PLACEMENT", cluster.placement_addresses().join(","));
-        assert_eq!(quorate_tests::process::finish(&mut example, &[name]).with_code(0).stdout, says);
+        assert_eq!(
+            quorate_tests::process::finish(&mut example, &[name]).with_code(0).stdout,
+            expected
+        );
     }
 }
 
@@ -75,7 +78,7 @@ async fn keys(scan: Scan) -> String {
 }
 
 async fn next(watch: &mut impl WatchStream) -> WatchEvent {
-    tokio::time::timeout(RECOVERY, watch.next()).await.unwrap().unwrap().unwrap()
+    tokio::time::timeout(RECOVERY_TIMEOUT, watch.next()).await.unwrap().unwrap().unwrap()
 }
 
 async fn ranges(kv: &impl RawKv) {

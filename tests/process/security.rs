@@ -19,21 +19,21 @@ use std::time::Duration;
 use quorate_client::{Client, ClientOptions, Dialer, PlacementClient, PlacementOptions, TlsFiles};
 use quorate_proto::tls::server_name;
 use quorate_tests::process::{
-    Cluster, ClusterShape, LoadOptions, Ran, TestLoad, TestProcess, Up, eventually, free_ports,
-    run, until,
+    Cluster, ClusterShape, CommandOutput, LoadOptions, TestLoad, TestProcess, UpCluster,
+    eventually, free_ports, run, until,
 };
 use rustls::{ClientConnection, StreamOwned};
 
-use crate::all_letters;
+use crate::all_prefixes;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn words(line: &str) -> Vec<&str> {
     line.split_whitespace().collect()
 }
 
 #[track_caller]
-fn quorate(home: &Path, line: &str) -> Ran {
+fn quorate(home: &Path, line: &str) -> CommandOutput {
     run(home, &words(line))
 }
 
@@ -51,20 +51,20 @@ fn https(dialer: &Dialer, address: &str, path: &str) -> String {
     let config = dialer.certificates().unwrap().current().client.clone();
     let get = || {
         let socket = TcpStream::connect(address)?;
-        socket.set_read_timeout(Some(PATIENCE))?;
+        socket.set_read_timeout(Some(TIMEOUT))?;
         let mut stream =
             StreamOwned::new(ClientConnection::new(config, server_name(address)?).unwrap(), socket);
         stream.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes())?;
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).map(|_| answer)
+        let mut response = String::new();
+        stream.read_to_string(&mut response).map(|_| response)
     };
     get().unwrap_or_else(|error| error.to_string())
 }
 
 /// Waits until `text` returns a string that contains `wanted`.
 #[track_caller]
-fn shows(wanted: &str, text: impl Fn() -> String) {
-    until(wanted, PATIENCE, || {
+fn await_text(wanted: &str, text: impl Fn() -> String) {
+    until(wanted, TIMEOUT, || {
         let text = text();
         if text.contains(wanted) { Ok(()) } else { Err(text) }
     });
@@ -76,7 +76,7 @@ fn make_certificates(home: &Path) {
     }
 }
 
-fn give_certificates(node: &mut TestProcess, certs: &Path) {
+fn use_certificates(node: &mut TestProcess, certs: &Path) {
     for (flag, file) in [("ca", "ca.crt"), ("cert", "node.crt"), ("key", "node.key")] {
         node.replace_flag(&format!("--tls-{flag}={}", certs.join(file).display()));
     }
@@ -86,7 +86,7 @@ fn give_certificates(node: &mut TestProcess, certs: &Path) {
 fn wrong_certificates_are_refused_before_anything_is_opened() {
     let home = tempfile::tempdir().unwrap();
     let run = |line: &str| quorate(home.path(), line);
-    run("cert client early").refused(1, &["quorate cert ca"]);
+    run("cert client early").assert_fails(1, &["quorate cert ca"]);
     make_certificates(home.path());
     for key in ["certs/ca.key", "certs/node.key", "certs/admin.key"] {
         assert_eq!(
@@ -94,8 +94,8 @@ fn wrong_certificates_are_refused_before_anything_is_opened() {
             0o600
         );
     }
-    run("cert ca").refused(1, &["exists already"]);
-    run("cert node admin localhost --renew").refused(1, &["choose another name"]);
+    run("cert ca").assert_fails(1, &["exists already"]);
+    run("cert node admin localhost --renew").assert_fails(1, &["choose another name"]);
     for line in ["cert client quorate-node", "cert client ../up", "cert node n localhost:1"] {
         assert!(run(line).with_code(1).stderr.contains("invalid value"));
     }
@@ -104,7 +104,7 @@ fn wrong_certificates_are_refused_before_anything_is_opened() {
     assert!(run("cert list -o plain").stdout.contains("named.crt\tquorate-node\tlocalhost\t"));
     for role in ["store --placement=127.0.0.1:0", "placement"] {
         let start = format!("{role} --listen=127.0.0.1:0 --status-address= --data=never");
-        run(&format!("{start} --tls-ca=certs/ca.crt")).refused(1, &["set all three"]);
+        run(&format!("{start} --tls-ca=certs/ca.crt")).assert_fails(1, &["set all three"]);
         for (ca, cert, key, why) in [
             ("ca", "named.crt", "named.key", "lacks the host of the advertised address 127.0.0.1"),
             ("ca", "admin.crt", "admin.key", "not a node's certificate"),
@@ -114,7 +114,7 @@ fn wrong_certificates_are_refused_before_anything_is_opened() {
         ] {
             let files =
                 format!("--tls-ca=certs/{ca}.crt --tls-cert=certs/{cert} --tls-key=certs/{key}");
-            run(&format!("{start} {files}")).refused(1, &[why]);
+            run(&format!("{start} {files}")).assert_fails(1, &[why]);
         }
     }
     assert!(!home.path().join("never").exists());
@@ -122,38 +122,38 @@ fn wrong_certificates_are_refused_before_anything_is_opened() {
 
 #[test]
 fn a_local_cluster_changes_its_authority_without_a_restart() {
-    let up = Up::new();
+    let up = UpCluster::new();
     let ports = format!("--placement-port={} --store-port={}", free_ports(1), free_ports(2));
     up.up(&words(&format!("--tls --placements=1 --stores=1 {ports}"))).with_code(0);
     let certs = up.home().join("certs");
     std::os::unix::fs::symlink(up.data.join("certs"), &certs).unwrap();
     let run = |line: &str| quorate(up.home(), line);
-    let (addresses, pages) = (up.described("address"), up.described("status_address"));
+    let (addresses, pages) = (up.manifest_values("address"), up.manifest_values("status_address"));
 
     // A stalled handshake blocks no other connection.
     let mut stalled = TcpStream::connect(&addresses[0]).unwrap();
     stalled.write_all(&[0x16]).unwrap();
     run("kv put hello world").with_code(0);
     run("config set s1 snapshot.sending=3").with_code(0);
-    shows("TLS mode require", || run("status").stdout);
+    await_text("TLS mode require", || run("status").stdout);
     let get = |more: &str| run(&format!("kv get hello --placement={} {more}", addresses[0]));
-    get("").refused(1, &["requires TLS"]);
-    get("--tls-ca=certs/ca.crt").refused(1, &["requires a client certificate"]);
+    get("").assert_fails(1, &["requires TLS"]);
+    get("--tls-ca=certs/ca.crt").assert_fails(1, &["requires a client certificate"]);
 
-    shows("\"tls\"", || https(&dialer(&certs, "admin"), &pages[0], "/console/api/overview"));
+    await_text("\"tls\"", || https(&dialer(&certs, "admin"), &pages[0], "/console/api/overview"));
 
     let (old, own) = (dialer(&certs, "admin"), fs::read(certs.join("node.crt")).unwrap());
     fs::write(certs.join("node.crt"), &own[..100]).unwrap();
-    shows("s1 keeps its old certificates", || run("status").stdout);
+    await_text("s1 keeps its old certificates", || run("status").stdout);
     for event in [
         "certificate-reload-failed\ts1",
         "certificate-reload-failed\tplacement-1",
         "by \"admin\" at 127.0.0.1",
     ] {
-        shows(event, || run("events").stdout);
+        await_text(event, || run("events").stdout);
     }
     for page in &pages {
-        shows("\nquorate_tls_reload_failing 1\n", || https(&old, page, "/metrics"));
+        await_text("\nquorate_tls_reload_failing 1\n", || https(&old, page, "/metrics"));
     }
     run("kv get hello").with_code(0);
     fs::write(certs.join("node.crt"), own).unwrap();
@@ -164,21 +164,21 @@ fn a_local_cluster_changes_its_authority_without_a_restart() {
     run("cert ca --rotate").with_code(0);
     run("cert node node --renew --days=10").with_code(0);
     for address in addresses.iter().chain(&pages) {
-        shows("UnknownIssuer", || https(&old, address, "/ready"));
+        await_text("UnknownIssuer", || https(&old, address, "/ready"));
     }
-    get("--tls-ca=ca.crt").refused(1, &["unknown authority"]);
-    shows("expires in 9 days: renew it", || run("status").stdout);
+    get("--tls-ca=ca.crt").assert_fails(1, &["unknown authority"]);
+    await_text("expires in 9 days: renew it", || run("status").stdout);
     run("cert client admin --renew").with_code(0);
     let former = "--tls-ca=certs/ca.crt --tls-cert=admin.crt --tls-key=certs/admin.key";
     get(former).with_code(0);
     run("cert ca --retire").with_code(0);
-    shows("UnknownCA", || get(former).stderr);
+    await_text("UnknownCA", || get(former).stderr);
 
     // Moving the replicas also sends snapshots over TLS.
     run("store add").with_code(0);
     run("store remove s1 --watch").with_code(0);
     assert_eq!(run("kv get hello").with_code(0).stdout.trim(), "world");
-    stalled.set_read_timeout(Some(PATIENCE)).unwrap();
+    stalled.set_read_timeout(Some(TIMEOUT)).unwrap();
     assert_eq!(stalled.read(&mut [0]).unwrap(), 0, "it is closed in the end");
 }
 
@@ -192,7 +192,7 @@ async fn tls_is_switched_on_under_load() {
         PlacementClient::connect_with(admin.clone(), 0, &members, PlacementOptions::default());
     let early = early.await.err().unwrap().to_string();
     assert!(early.contains("connect refused") && early.contains("does not speak TLS"), "{early}");
-    cluster.quorate(&words("role grant admin=admin")).refused(1, &["switch TLS on first"]);
+    cluster.quorate(&words("role grant admin=admin")).assert_fails(1, &["switch TLS on first"]);
 
     // The clients switch to TLS between the rounds. Both workloads use the same keys, so each
     // round starts by deleting them.
@@ -202,19 +202,19 @@ async fn tls_is_switched_on_under_load() {
         let load = TestLoad::start(std::slice::from_ref(&client), LoadOptions::default());
         for mode in modes {
             for node in cluster.placements.iter_mut().chain(&mut cluster.stores) {
-                give_certificates(node, &certs);
+                use_certificates(node, &certs);
                 node.replace_flag(&format!("--tls-mode={mode}"));
                 node.terminate();
-                assert!(node.ended(PATIENCE).success());
+                assert!(node.wait_for_exit(TIMEOUT).success());
                 node.start();
-                shows("200 OK", || https(&admin, &node.status_address, "/ready"));
-                load.progress(&all_letters(), 1, PATIENCE).await;
+                await_text("200 OK", || https(&admin, &node.status_address, "/ready"));
+                load.wait_for_progress(&all_prefixes(), 1, TIMEOUT).await;
             }
         }
         load.stop().await.check(10);
         client = connect(admin.clone(), &members).await;
     }
-    eventually("all require TLS", PATIENCE, || async {
+    eventually("all require TLS", TIMEOUT, || async {
         let all = client.placement().status().await.map_err(|error| error.to_string())?.transports;
         let required = all.iter().filter(|it| it.tls_mode == "require").count();
         if required == 6 { Ok(()) } else { Err(format!("{all:?}")) }

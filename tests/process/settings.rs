@@ -3,15 +3,15 @@
 
 use std::path::Path;
 
-use quorate_tests::process::{Ran, run};
+use quorate_tests::process::{CommandOutput, run};
 
-fn show(home: &Path, file: &Path, more: &[&str]) -> Ran {
+fn show(home: &Path, file: &Path, more: &[&str]) -> CommandOutput {
     let file = file.display().to_string();
     run(home, &[&["config", "show", "store", "-o", "plain", "--config", &file], more].concat())
 }
 
 #[test]
-fn marks_and_line_ends_of_editors_are_understood() {
+fn bom_and_crlf_are_accepted() {
     let home = tempfile::tempdir().unwrap();
     let file = home.path().join("my settings.toml");
     let text = "# with a comment\n\n[split]\nregion_bytes = 7_000\n\n[raft]\ntick_ms = 50\n";
@@ -29,7 +29,7 @@ fn marks_and_line_ends_of_editors_are_understood() {
 }
 
 #[test]
-fn what_is_wrong_is_said_in_one_sentence() {
+fn config_errors_take_one_line() {
     let home = tempfile::tempdir().unwrap();
     let file = home.path().join("bad.toml");
     let wide: Vec<u8> = "[raft]\r\n".encode_utf16().flat_map(u16::to_le_bytes).collect();
@@ -57,8 +57,8 @@ fn what_is_wrong_is_said_in_one_sentence() {
         assert!(words.iter().all(|word| said.contains(word)), "{text}: {said}");
     }
     show(home.path(), home.path(), &[])
-        .refused(1, &["cannot read the configuration", "check the path"]);
+        .assert_fails(1, &["cannot read the configuration", "check the path"]);
     let nowhere = home.path().join("nowhere.toml");
-    show(home.path(), &nowhere, &[]).refused(1, &["nowhere.toml", "check the path"]);
+    show(home.path(), &nowhere, &[]).assert_fails(1, &["nowhere.toml", "check the path"]);
     show(home.path(), &nowhere, &["--raft-tick-ms", "x"]).with_code(1);
 }

@@ -15,7 +15,7 @@ const STALL_MS: u64 = 4_000;
 /// The size of the snapshot, which is sent at 1 MiB/s.
 const MIB: u64 = 12;
 /// Timeout of the transfer on a busy machine.
-const LONG: Duration = Duration::from_secs(120);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(120);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_snapshot_that_takes_longer_than_the_stall_limit_is_seen_and_waited_for() {
@@ -46,15 +46,15 @@ async fn a_snapshot_that_takes_longer_than_the_stall_limit_is_seen_and_waited_fo
     };
     let id = change(&placement, request).await;
 
-    let on_its_way = |told: &wire::ExplainRegionResponse| {
+    let incoming_replica = |told: &wire::ExplainRegionResponse| {
         let is_there = |replica: &&wire::ReplicaStatus| {
             replica.peer.as_ref().is_some_and(|peer| StoreId(peer.store_id) == fourth)
         };
         told.replicas.iter().find(is_there).cloned()
     };
-    let seen = eventually("some of the snapshot is there", LONG, || async {
+    let seen = eventually("some of the snapshot is there", TRANSFER_TIMEOUT, || async {
         let told = placement.explain_region(region.id).await.map_err(|error| error.to_string())?;
-        let replica = on_its_way(&told).ok_or("no replica yet")?;
+        let replica = incoming_replica(&told).ok_or("no replica yet")?;
         let (sent, all) = (replica.snapshot_sent_bytes, replica.snapshot_total_bytes);
         let seen = sent > 0 && sent < all && replica.pending;
         if seen { Ok(replica) } else { Err(format!("{replica:?}")) }
@@ -64,7 +64,7 @@ async fn a_snapshot_that_takes_longer_than_the_stall_limit_is_seen_and_waited_fo
     let listed = cluster.quorate(&["region", "snapshot-info", &region.id.0.to_string()]);
     assert!(listed.with_code(0).stdout.contains(&fourth.to_string()), "it is listed");
 
-    let ended = eventually("the move has ended", LONG, || async {
+    let ended = eventually("the move has ended", TRANSFER_TIMEOUT, || async {
         let told = placement.operators(id, true).await.map_err(|error| error.to_string())?;
         let one = told.first().cloned().ok_or("unknown")?;
         if one.ended.is_empty() { Err(format!("{one:?}")) } else { Ok(one) }
@@ -103,7 +103,7 @@ async fn the_largest_values_arrive_by_snapshot() {
 
     let (first, second) = (cluster.store_ids()[0], cluster.join_store(&[]));
     cluster.quorate(&["store", "remove", &first.0.to_string()]).with_code(0);
-    eventually("the other store has the only replica", LONG, || async {
+    eventually("the other store has the only replica", TRANSFER_TIMEOUT, || async {
         let region = cluster.covering_regions().await.remove(0).region;
         let moved = region.peers.iter().all(|peer| peer.store == second);
         if moved { Ok(()) } else { Err(format!("{region:?}")) }

@@ -1,9 +1,11 @@
 //! A hundred splits under load lose no write.
 
 use bytes::Bytes;
-use quorate_tests::process::{Cluster, ClusterShape, LoadOptions, TestLoad, letter_key, letters};
+use quorate_tests::process::{
+    Cluster, ClusterShape, LoadOptions, TestLoad, key_prefixes, prefixed_key,
+};
 
-use crate::{RECOVERY, all_letters, clients};
+use crate::{RECOVERY_TIMEOUT, all_prefixes, clients};
 
 /// Number of splits per key prefix.
 const ROUNDS: usize = 9;
@@ -13,19 +15,19 @@ const STEP: usize = 6;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_hundred_splits_under_load() {
     let mut cluster = Cluster::start(ClusterShape::default()).await;
-    let all = all_letters();
+    let all = all_prefixes();
     // Start with a single region, so that the prefix splits also happen under load.
     let load = TestLoad::start(&clients(&cluster).await, LoadOptions::default());
-    load.progress(&all, 5, RECOVERY).await;
+    load.wait_for_progress(&all, 5, RECOVERY_TIMEOUT).await;
     let placement = cluster.placement().await;
     let begun = load.elapsed();
-    let mut splits = letters().skip(1).count();
-    cluster.spread().await;
+    let mut splits = key_prefixes().skip(1).count();
+    cluster.split_and_spread_leaders().await;
     for round in 0..ROUNDS {
         // Split among the most recent keys, where the next writes go too.
-        load.progress(&all, STEP, RECOVERY).await;
+        load.wait_for_progress(&all, STEP, RECOVERY_TIMEOUT).await;
         let mut keys: Vec<Bytes> =
-            letters().map(|letter| letter_key(letter, (round + 1) * STEP)).collect();
+            key_prefixes().map(|letter| prefixed_key(letter, (round + 1) * STEP)).collect();
         // Do one of the splits through the CLI.
         let typed = keys.pop().unwrap();
         splits += keys.len() + 1;
@@ -34,11 +36,11 @@ async fn a_hundred_splits_under_load() {
         cluster.quorate(&["region", "split", &typed]).with_code(0);
     }
     let took = load.elapsed() - begun;
-    load.progress(&all, 20, RECOVERY).await;
+    load.wait_for_progress(&all, 20, RECOVERY_TIMEOUT).await;
     load.stop().await.check(1_000);
     println!("{splits} splits in {took:?}");
     assert!(splits >= 100);
     // The split-off regions, plus the first region and the sentinel.
     assert_eq!(cluster.covering_regions().await.len(), splits + 2);
-    cluster.healthy().await;
+    cluster.wait_healthy().await;
 }

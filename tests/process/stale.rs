@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use quorate_client::{Client, ReadOptions};
 use quorate_tests::process::{Cluster, ClusterShape, eventually};
 
-use crate::RECOVERY;
+use crate::RECOVERY_TIMEOUT;
 
 /// The acknowledgement time of each number that the writer wrote.
 #[derive(Default)]
@@ -50,8 +50,8 @@ async fn read(client: &Client, written: &Written, bound: Duration) -> Result<u64
     let value = client.get_with("k", options).await.map_err(|error| error.to_string())?;
     let text = value.map_or(String::new(), |value| String::from_utf8(value.to_vec()).unwrap());
     let number = text.parse().unwrap_or(0);
-    let least = begun.checked_sub(bound).map_or(0, |then| written.before(then));
-    assert!(number >= least, "read {number}, but {least} was there {bound:?} before");
+    let min = begun.checked_sub(bound).map_or(0, |then| written.before(then));
+    assert!(number >= min, "read {number}, but {min} was there {bound:?} before");
     Ok(number)
 }
 
@@ -71,14 +71,14 @@ fn served(cluster: &Cluster) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn stale_reads_keep_their_bound_and_go_on_without_a_quorum() {
+async fn stale_reads_keep_their_bound_and_survive_quorum_loss() {
     let mut cluster =
         Cluster::start(ClusterShape { placements: 1, ..ClusterShape::default() }).await;
     let client = cluster.client().await;
     let (written, stop) = (Arc::new(Written::default()), Arc::new(AtomicBool::new(false)));
     let writer = write(cluster.client().await, Arc::clone(&written), Arc::clone(&stop));
     let second = Duration::from_secs(1);
-    eventually("replicas serve", RECOVERY, || async {
+    eventually("replicas serve", RECOVERY_TIMEOUT, || async {
         read(&client, &written, second).await?;
         if served(&cluster) >= 20 { Ok(()) } else { Err(format!("{} reads", served(&cluster))) }
     })
@@ -98,14 +98,14 @@ async fn stale_reads_keep_their_bound_and_go_on_without_a_quorum() {
     let last = written.before(Instant::now());
 
     // The group becomes quiescent. The two remaining stores' liveness heartbeats keep it fresh.
-    eventually("all groups sleep", RECOVERY * 2, || async {
+    eventually("all groups sleep", RECOVERY_TIMEOUT * 2, || async {
         let asleep = metric(&cluster, "quorate_store_regions_asleep");
         let all = metric(&cluster, "quorate_store_regions");
         if asleep == all { Ok(()) } else { Err(format!("{asleep} of {all}")) }
     })
     .await;
     let before = served(&cluster);
-    eventually("a quiescent group is fresh", RECOVERY, || async {
+    eventually("a quiescent group is fresh", RECOVERY_TIMEOUT, || async {
         let number = read(&client, &written, second).await?;
         assert!(number >= last, "read {number} after {last}");
         if served(&cluster) > before { Ok(()) } else { Err("the leader answered".to_owned()) }
@@ -117,14 +117,14 @@ async fn stale_reads_keep_their_bound_and_go_on_without_a_quorum() {
     cluster.stores[leads].kill();
     let hour = Duration::from_secs(3_600);
     for _ in 0..20 {
-        eventually("reads go on", RECOVERY, || async {
+        eventually("reads go on", RECOVERY_TIMEOUT, || async {
             let number = read(&client, &written, hour).await?;
             assert!(number >= last, "read {number} after {last}");
             Ok(())
         })
         .await;
     }
-    eventually("a read of the last second is refused", RECOVERY, || async {
+    eventually("a read of the last second is refused", RECOVERY_TIMEOUT, || async {
         match read(&client, &written, second).await {
             Ok(number) => Err(format!("read {number}")),
             Err(_) => Ok(()),
@@ -139,5 +139,5 @@ async fn stale_reads_keep_their_bound_and_go_on_without_a_quorum() {
     let scanned = cluster.quorate(&["kv", "scan", "--read", "stale:3600000"]).with_code(0);
     assert!(scanned.stdout.contains('k'), "{}", scanned.stdout);
     let wrong = cluster.quorate(&["kv", "get", "k", "--read", "anybody"]);
-    wrong.refused(1, &["leader, follower, learner, stale"]);
+    wrong.assert_fails(1, &["leader, follower, learner, stale"]);
 }

@@ -10,8 +10,8 @@
 //! running, no even voter count was observed, each promotion has exactly one event, and the
 //! workload's checks pass.
 
-mod look;
-mod story;
+mod progress;
+mod scenario;
 
 use bytes::Bytes;
 use quorate_client::KvPair;
@@ -19,14 +19,14 @@ use quorate_proto::wire::placement as wire;
 use quorate_proto::{RegionId, Role, StoreId};
 use quorate_tests::process::{Cluster, eventually};
 
-use self::look::{Look, Step, Wanted};
-use self::story::{Change, Down, Story, Victim};
-use crate::membership::{CHANGE, change, region_of, settled, without};
+use self::progress::{ChangeGoal, ChangeProgress, Step};
+use self::scenario::{Change, Down, KillScenario, Victim};
+use crate::membership::{CHANGE_TIMEOUT, change, region_of, settled, without};
 
 /// Maximum number of regions to grow. At least two are needed.
-const GROWTHS: usize = 5;
+const MAX_GROWTHS: usize = 5;
 /// Maximum number of regions in which to move a replica. At least four are needed.
-const SWAPS: usize = 9;
+const MAX_SWAPS: usize = 9;
 /// Settings that allow and forbid placement to add replicas.
 const ADDITIONS: (&str, &str) = ("store_limit.additions", "1000");
 const NO_ADDITIONS: (&str, &str) = ("store_limit.additions", "0");
@@ -36,94 +36,98 @@ const DATA_KIB: usize = 3_072;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_step_of_a_join_and_a_promotion_survives_either_leader() {
     let steps = [Step::Added, Step::Syncing, Step::Pairing, Step::Joint, Step::Left];
-    let mut story = Story::begin(2, &steps).await;
+    let mut scenario = KillScenario::begin(2, &steps).await;
     let (mut grown, mut rules) = (Vec::new(), Vec::new());
     // Skip the first region: it starts before its prefix, so no rule would cover exactly its range.
-    for letter in (b'b'..).take(GROWTHS) {
+    for letter in (b'b'..).take(MAX_GROWTHS) {
         let (from, to) = (char::from(letter), char::from(letter + 1));
         rules.push(format!("5 voters from \"{from}\" to \"{to}\""));
-        grown.push(grow(&mut story, letter, rules.join("; ")).await);
-        if story.is_done() {
+        grown.push(grow(&mut scenario, letter, rules.join("; ")).await);
+        if scenario.is_done() {
             break;
         }
     }
-    story.end(&grown).await;
+    scenario.end(&grown).await;
 }
 
 /// Grows a region from three voters to five, performing the outstanding kills.
-async fn grow(story: &mut Story, letter: u8, rules: String) -> RegionId {
-    let region = region_of(&story.placement, letter).await.id;
-    let change = Change { region, wanted: Wanted::Growth };
-    fill(&story.cluster, letter).await;
-    story.set(&[("placement.rules", &rules), ADDITIONS]).await;
-    story.strike(change, Step::Added).await;
+async fn grow(scenario: &mut KillScenario, letter: u8, rules: String) -> RegionId {
+    let region = region_of(&scenario.placement, letter).await.id;
+    let change = Change { region, wanted: ChangeGoal::Growth };
+    fill(&scenario.cluster, letter).await;
+    scenario.set(&[("placement.rules", &rules), ADDITIONS]).await;
+    scenario.kill_at_step(change, Step::Added).await;
     // Block the second learner, so that the first one enters the pairing state.
-    story.set(&[NO_ADDITIONS]).await;
-    story.strike(change, Step::Syncing).await;
-    story.strike(change, Step::Pairing).await;
-    story.set(&[ADDITIONS]).await;
+    scenario.set(&[NO_ADDITIONS]).await;
+    scenario.kill_at_step(change, Step::Syncing).await;
+    scenario.kill_at_step(change, Step::Pairing).await;
+    scenario.set(&[ADDITIONS]).await;
 
     // Until the second learner is released, the first one has no partner.
-    let first = story.look(change).await.with(Role::Learner)[0];
-    let second = eventually("a partner comes", CHANGE, || async {
-        let look = Look::at(&story.placement, region).await?;
-        let mut others = look.states.iter().filter(|(store, _)| *store != first);
-        others.next().map(|(store, _)| *store).ok_or_else(|| format!("{look:?}"))
+    let first = scenario.look(change).await.with(Role::Learner)[0];
+    let second = eventually("a partner comes", CHANGE_TIMEOUT, || async {
+        let progress = ChangeProgress::at(&scenario.placement, region).await?;
+        let mut others = progress.states.iter().filter(|(store, _)| *store != first);
+        others.next().map(|(store, _)| *store).ok_or_else(|| format!("{progress:?}"))
     })
     .await;
-    story.hold(change, second, true).await;
-    if story.ready(change, &[first, second]).await {
-        strike_in_joint(story, change, &[first, second], second, Step::Joint).await;
+    scenario.hold(change, second, true).await;
+    if scenario.ready(change, &[first, second]).await {
+        kill_in_joint(scenario, change, &[first, second], second, Step::Joint).await;
     }
 
-    story.strike(change, Step::Left).await;
-    let stores = story.stores.clone();
-    settled(&story.placement, letter, &stores).await;
-    story.rests().await;
+    scenario.kill_at_step(change, Step::Left).await;
+    let stores = scenario.stores.clone();
+    settled(&scenario.placement, letter, &stores).await;
+    scenario.await_idle().await;
     region
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_step_of_a_move_survives_either_leader() {
     let steps = [Step::Added, Step::Joint, Step::Left, Step::Removed];
-    let mut story = Story::begin(1, &steps).await;
+    let mut scenario = KillScenario::begin(1, &steps).await;
     let mut moved = Vec::new();
-    for letter in (b'b'..).take(SWAPS) {
-        moved.push(swap(&mut story, letter).await);
-        if story.is_done() {
+    for letter in (b'b'..).take(MAX_SWAPS) {
+        moved.push(swap(&mut scenario, letter).await);
+        if scenario.is_done() {
             break;
         }
     }
-    story.end(&moved).await;
+    scenario.end(&moved).await;
 }
 
 /// Moves a replica to the fourth store, performing the outstanding kills.
-async fn swap(story: &mut Story, letter: u8) -> RegionId {
-    let region = region_of(&story.placement, letter).await;
-    let to = story.stores[3];
-    let look = Look::at(&story.placement, region.id).await.unwrap();
-    let from =
-        look.with(Role::Voter).into_iter().find(|store| Some(*store) != look.leader).unwrap();
+async fn swap(scenario: &mut KillScenario, letter: u8) -> RegionId {
+    let region = region_of(&scenario.placement, letter).await;
+    let to = scenario.stores[3];
+    let progress = ChangeProgress::at(&scenario.placement, region.id).await.unwrap();
+    let from = progress
+        .with(Role::Voter)
+        .into_iter()
+        .find(|store| Some(*store) != progress.leader)
+        .unwrap();
     let request = wire::ChangeReplicaRequest {
         region_id: region.id.0,
         add_store_id: to.0,
         remove_store_id: from.0,
         analytics: false,
     };
-    let wanted = Wanted::Swap { from, to };
+    let wanted = ChangeGoal::Swap { from, to };
     let moving = Change { region: region.id, wanted };
-    change(&story.placement, request).await;
-    story.hold(moving, to, true).await;
-    story.strike(moving, Step::Added).await;
-    if story.ready(moving, &[to]).await {
-        let step = if story.owed(Step::Joint).is_some() { Step::Joint } else { Step::Left };
-        strike_in_joint(story, moving, &[to], to, step).await;
+    change(&scenario.placement, request).await;
+    scenario.hold(moving, to, true).await;
+    scenario.kill_at_step(moving, Step::Added).await;
+    if scenario.ready(moving, &[to]).await {
+        let step =
+            if scenario.outstanding(Step::Joint).is_some() { Step::Joint } else { Step::Left };
+        kill_in_joint(scenario, moving, &[to], to, step).await;
     }
 
-    story.strike(moving, Step::Removed).await;
+    scenario.kill_at_step(moving, Step::Removed).await;
     let stores: Vec<StoreId> = region.peers.iter().map(|peer| peer.store).collect();
-    settled(&story.placement, letter, &without(&stores, from, to)).await;
-    story.rests().await;
+    settled(&scenario.placement, letter, &without(&stores, from, to)).await;
+    scenario.await_idle().await;
     region.id
 }
 
@@ -132,62 +136,62 @@ async fn swap(story: &mut Story, letter: u8) -> RegionId {
 /// With the new voters and one old voter paused, the old majority can enter the joint configuration
 /// but the new majority cannot leave it. After it is left, placement persists the members' states
 /// before it orders the next step, so pausing placement's followers holds the region there.
-async fn strike_in_joint(
-    story: &mut Story,
+async fn kill_in_joint(
+    scenario: &mut KillScenario,
     change: Change,
     newcomers: &[StoreId],
     held: StoreId,
     step: Step,
 ) {
-    let Some(victim) = story.owed(step) else {
-        return story.hold(change, held, false).await;
+    let Some(victim) = scenario.outstanding(step) else {
+        return scenario.hold(change, held, false).await;
     };
-    let leader = story.cluster.placement_leader().await;
-    let look = story.look(change).await;
+    let leader = scenario.cluster.placement_leader().await;
+    let progress = scenario.look(change).await;
     let goes = match change.wanted {
-        Wanted::Growth => None,
-        Wanted::Swap { from, .. } => Some(from),
+        ChangeGoal::Growth => None,
+        ChangeGoal::Swap { from, .. } => Some(from),
     };
-    let stays = |store: &StoreId| Some(*store) != look.leader && Some(*store) != goes;
-    let mut still = newcomers.to_vec();
-    still.extend(look.with(Role::Voter).into_iter().find(stays));
+    let stays = |store: &StoreId| Some(*store) != progress.leader && Some(*store) != goes;
+    let mut paused = newcomers.to_vec();
+    paused.extend(progress.with(Role::Voter).into_iter().find(stays));
 
-    story.pause(&still);
-    story.hold(change, held, false).await;
-    let joint = story.glimpse(change, Step::Joint).await;
+    scenario.pause(&paused);
+    scenario.hold(change, held, false).await;
+    let joint = scenario.await_brief_step(change, Step::Joint).await;
     let down = match (joint, step) {
         (Some(joint), Step::Joint) => {
-            let down = story.kill(victim, leader, &joint);
-            story.hit(step, victim);
-            story.resume(&still);
+            let down = scenario.kill(victim, leader, &joint);
+            scenario.hit(step, victim);
+            scenario.resume(&paused);
             down
         }
-        (Some(_), _) => strike_after_joint(story, change, &still, victim, leader).await,
+        (Some(_), _) => kill_after_joint(scenario, change, &paused, victim, leader).await,
         (None, _) => {
-            story.resume(&still);
+            scenario.resume(&paused);
             None
         }
     };
-    story.restart(down).await;
+    scenario.restart(down).await;
 }
 
-async fn strike_after_joint(
-    story: &mut Story,
+async fn kill_after_joint(
+    scenario: &mut KillScenario,
     change: Change,
-    still: &[StoreId],
+    paused: &[StoreId],
     victim: Victim,
     leader: usize,
 ) -> Option<Down> {
-    let members = &story.cluster.placements;
+    let members = &scenario.cluster.placements;
     let followers: Vec<usize> = (0..members.len()).filter(|member| *member != leader).collect();
     followers.iter().for_each(|member| members[*member].pause());
-    story.resume(still);
-    let left = story.glimpse(change, Step::Left).await;
-    let down = left.and_then(|left| story.kill(victim, leader, &left));
+    scenario.resume(paused);
+    let left = scenario.await_brief_step(change, Step::Left).await;
+    let down = left.and_then(|left| scenario.kill(victim, leader, &left));
     if down.is_some() {
-        story.hit(Step::Left, victim);
+        scenario.hit(Step::Left, victim);
     }
-    followers.iter().for_each(|member| story.cluster.placements[*member].resume());
+    followers.iter().for_each(|member| scenario.cluster.placements[*member].resume());
     down
 }
 

@@ -5,8 +5,8 @@ use std::os::unix::fs::MetadataExt as _;
 use quorate_tests::process::{Cluster, ClusterShape, until};
 use serde_json::Value;
 
-use crate::RECOVERY;
-use crate::attended::{Attended, sh};
+use crate::RECOVERY_TIMEOUT;
+use crate::interactive::{InteractiveCommand, sh};
 
 /// The escape sequence that the line editor prints when it starts reading a line.
 const EDITING: &str = "\x1b[?2004h";
@@ -31,7 +31,7 @@ fn a_script_ends_at_its_first_failure(cluster: &Cluster) {
     assert_eq!((&*ran.stdout, &*ran.stderr), ("b c\n", "quorate: line 5: no value under none\n"));
     let ran = sh(cluster, "$Q kv shell --keep-going < script");
     assert_eq!(ran.stdout, "b c\nb c\n");
-    ran.refused(1, &["line 6: stdin holds", "line 7: a quote is not closed"]);
+    ran.assert_fails(1, &["line 6: stdin holds", "line 7: a quote is not closed"]);
     let ran = sh(cluster, r"yes 'get a\x00' | { $Q kv shell; echo ended $? >&2; } | head -1");
     assert_eq!((&*ran.stdout, ran.stderr.contains("quorate")), ("b c\n", false));
     assert!(ran.stderr.contains("ended 1"), "{}", ran.stderr);
@@ -39,7 +39,7 @@ fn a_script_ends_at_its_first_failure(cluster: &Cluster) {
 
 fn the_shell_completes_hints_and_remembers(cluster: &Cluster) {
     cluster.quorate(&["kv", "put", "user/ada l", "Lovelace"]).with_code(0);
-    let mut shell = Attended::on_terminal(cluster, "$Q kv shell");
+    let mut shell = InteractiveCommand::on_terminal(cluster, "$Q kv shell");
     shell.expect(EDITING);
     shell.send("nonsense\r").expect("unrecognized");
     shell.expect(EDITING);
@@ -61,7 +61,7 @@ fn the_shell_completes_hints_and_remembers(cluster: &Cluster) {
     assert_eq!(shell.signal(libc::SIGTERM).code(), Some(1));
     assert!(!shell.is_raw());
 
-    let mut shell = Attended::on_terminal(cluster, "$Q kv shell");
+    let mut shell = InteractiveCommand::on_terminal(cluster, "$Q kv shell");
     shell.expect(EDITING);
     shell.send("\x1b[A\r").expect("Lovelace");
     shell.expect(EDITING);
@@ -72,7 +72,7 @@ fn the_shell_completes_hints_and_remembers(cluster: &Cluster) {
 
 fn top_puts_the_hot_range_first(cluster: &Cluster) {
     sh(cluster, r"$Q region split 'v\x1b]0;title\x07'").with_code(0);
-    until("the written region is the first", RECOVERY, || {
+    until("the written region is the first", RECOVERY_TIMEOUT, || {
         sh(cluster, "seq -f 'w%g,1' 500 | $Q kv import - --no-header").with_code(0);
         let top: Value = serde_json::from_str(&sh(cluster, "$Q top -o json").stdout).unwrap();
         let first = top["regions"][0]["start"] == r"v\x1b]0;title\x07";
@@ -84,7 +84,7 @@ fn top_puts_the_hot_range_first(cluster: &Cluster) {
 }
 
 fn top_restores_the_terminal_at_any_end(cluster: &Cluster) {
-    let mut top = Attended::on_terminal(cluster, "env NO_COLOR=1 $Q top --interval 3600");
+    let mut top = InteractiveCommand::on_terminal(cluster, "env NO_COLOR=1 $Q top --interval 3600");
     let wide = top.expect("by load");
     assert!(wide.contains(r"v\x1b]0;title\x07") && wide.contains("ADDRESS"), "{wide:?}");
     assert!(!wide.contains('\x07') && !wide.contains("\x1b[7m"), "{wide:?}");
@@ -96,7 +96,7 @@ fn top_restores_the_terminal_at_any_end(cluster: &Cluster) {
     assert_eq!((top.code(), top.is_raw()), (Some(0), false));
 
     for signal in [libc::SIGINT, libc::SIGTERM, libc::SIGHUP, libc::SIGQUIT] {
-        let mut top = Attended::on_terminal(cluster, "$Q top");
+        let mut top = InteractiveCommand::on_terminal(cluster, "$Q top");
         assert!(top.expect("q quit").contains("\x1b[7m") && top.is_raw());
         top.signal(signal).expect(LEFT);
         assert_eq!((top.code(), top.is_raw()), (Some(0), false));
@@ -114,5 +114,5 @@ fn completions_and_pages_know_the_commands(cluster: &Cluster) {
     }
     let page = sh(cluster, "$Q man pages/man1 && cat pages/man1/quorate-kv-cas.1").stdout;
     assert!(page.contains(r"\-\-absent") && page.contains(r"\-\-placement"), "{page}");
-    cluster.quorate(&["man", "script"]).refused(1, &["cannot write into script"]);
+    cluster.quorate(&["man", "script"]).assert_fails(1, &["cannot write into script"]);
 }

@@ -11,7 +11,7 @@ use quorate_proto::memcomparable;
 use quorate_tests::process::{Cluster, ClusterShape, eventually};
 use tikv_client::{KvPair, TransactionClient};
 
-use super::RECOVERY;
+use super::RECOVERY_TIMEOUT;
 
 /// Number of account keys. They initially span three regions.
 const ACCOUNTS: u32 = 12;
@@ -21,14 +21,14 @@ fn account(number: u32) -> Vec<u8> {
 }
 
 /// Returns a split key in memcomparable form, so that all clients see the same boundary.
-fn border(key: &[u8]) -> Bytes {
+fn boundary(key: &[u8]) -> Bytes {
     memcomparable::encode(key).into()
 }
 
 /// Starts a cluster with accounts in three regions, and connects TiKV's client.
 async fn start() -> (Cluster, TransactionClient) {
     let cluster = Cluster::start(ClusterShape::default()).await;
-    let borders = [4, 8].map(|number| border(&account(number)));
+    let borders = [4, 8].map(|number| boundary(&account(number)));
     cluster.split(&cluster.placement().await, borders.to_vec()).await;
     let client = TransactionClient::new(cluster.placement_addresses()).await.unwrap();
     (cluster, client)
@@ -76,17 +76,17 @@ async fn a_transactional_client_of_tikv_reads_writes_and_meets_others() {
     assert_eq!(last.get(account(3)).await.unwrap().unwrap(), b"locked");
     assert!(last.insert(account(3), "again").await.is_err() || last.commit().await.is_err());
     last.rollback().await.unwrap();
-    who_waits_is_seen(&cluster, &client).await;
+    lock_waiters_are_listed(&cluster, &client).await;
 }
 
 /// Checks that `quorate txn locks` shows the waiter for a key, which then gets the lock.
-async fn who_waits_is_seen(cluster: &Cluster, client: &TransactionClient) {
+async fn lock_waiters_are_listed(cluster: &Cluster, client: &TransactionClient) {
     let mut holder = client.begin_pessimistic().await.unwrap();
     holder.put(account(5), "held").await.unwrap();
     let waiter = cluster.client().await.begin().await.unwrap();
     let name = waiter.start().as_u64().to_string();
     let waits = tokio::spawn(async move { waiter.get_for_update(account(5)).await });
-    eventually("the wait is seen", RECOVERY, || async {
+    eventually("the wait is seen", RECOVERY_TIMEOUT, || async {
         let locks = cluster.quorate(&["txn", "locks", "-o", "plain"]).with_code(0).stdout;
         let is_seen = |line: &str| line.starts_with("account05\t") && line.ends_with(&name);
         if locks.lines().any(is_seen) { Ok(()) } else { Err(locks) }
@@ -102,7 +102,7 @@ async fn a_closure_that_only_writes_commits_with_its_start_and_a_later_commit_st
     let client = cluster.client().await;
     // A leader's first commit, and the first after a read at the maximum timestamp, fetch a
     // timestamp from placement.
-    eventually("a store takes the offer", RECOVERY, || async {
+    eventually("a store takes the offer", RECOVERY_TIMEOUT, || async {
         let put = |txn: Transaction| async move { txn.put("k", "old").map(|()| txn.start()) };
         client.transaction(put).await.unwrap();
         let start = client.transaction(put).await.unwrap().as_u64();

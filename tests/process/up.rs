@@ -6,12 +6,14 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use quorate_tests::process::{Ran, TestProcess, Up, copy_folder, program, run, until};
+use quorate_tests::process::{
+    CommandOutput, TestProcess, UpCluster, copy_dir, program, run, until,
+};
 
-use crate::RECOVERY;
+use crate::RECOVERY_TIMEOUT;
 
 /// Timeout for a new placement member to be promoted. It normally takes seconds.
-const GROWN: Duration = Duration::from_secs(90);
+const PROMOTION_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Returns whether a process is running and not a zombie.
 pub(crate) fn is_alive(pid: u32) -> bool {
@@ -25,21 +27,22 @@ pub(crate) fn kill_9(pids: &[u32]) {
         let number = libc::pid_t::try_from(*pid).unwrap();
         // SAFETY: kill has no memory effects; the pid is that of a process of our own cluster.
         assert_eq!(unsafe { libc::kill(number, libc::SIGKILL) }, 0);
-        until("a process is gone", RECOVERY, || {
+        until("a process is gone", RECOVERY_TIMEOUT, || {
             if is_alive(*pid) { Err(String::new()) } else { Ok(()) }
         });
     }
 }
 
-fn one_sentence(ran: &Ran) {
+fn one_sentence(ran: &CommandOutput) {
     assert_eq!(ran.stderr.trim_end().lines().count(), 1, "{}", ran.stderr);
 }
 
 #[test]
 fn folders_are_moved_and_copied_and_processes_die() {
-    let mut up = Up::new();
+    let mut up = UpCluster::new();
     let said = up.first(1, 1).with_code(0).stdout;
-    let console = format!("\nConsole http://{}/console/\n", up.described("status_address")[0]);
+    let console =
+        format!("\nConsole http://{}/console/\n", up.manifest_values("status_address")[0]);
     assert!(said.contains(&console), "{said}");
     up.run(&["kv", "put", "hello", "world"]).with_code(0);
     let pids = up.pids();
@@ -47,14 +50,16 @@ fn folders_are_moved_and_copied_and_processes_die() {
 
     // A copy is a separate cluster with no running processes.
     let copy = up.home().join("copy");
-    copy_folder(&up.data, &copy);
+    copy_dir(&up.data, &copy);
     let of_copy = copy.display().to_string();
     let down = up.run(&["down", "--data", &of_copy]).with_code(0);
     assert!(down.stdout.starts_with("not running"), "{}", down.stdout);
     let refused = up.run(&["up", "--data", &of_copy]);
     one_sentence(&refused);
-    refused
-        .refused(1, &["placement-1 cannot start", "in use by quorate (pid", "stop that process"]);
+    refused.assert_fails(
+        1,
+        &["placement-1 cannot start", "in use by quorate (pid", "stop that process"],
+    );
     assert!(pids.iter().all(|pid| is_alive(*pid)), "the original goes on");
     assert_eq!(up.run(&["kv", "get", "hello"]).with_code(0).stdout, "world\n");
 
@@ -64,7 +69,7 @@ fn folders_are_moved_and_copied_and_processes_die() {
     up.data = moved;
     let refused = up.up(&[]);
     one_sentence(&refused);
-    refused.refused(1, &["placement-1 still runs from", "my data", "quorate down --data"]);
+    refused.assert_fails(1, &["placement-1 still runs from", "my data", "quorate down --data"]);
     let down = up.down().with_code(0);
     assert!(down.stdout.starts_with("stopped 2 processes"), "{}", down.stdout);
     up.up(&[]).with_code(0);
@@ -73,14 +78,14 @@ fn folders_are_moved_and_copied_and_processes_die() {
     // Restart from another working directory, after all processes were killed.
     let pids = up.pids();
     kill_9(&pids);
-    up.run(&["status", "--timeout", "1"]).refused(3, &["placement", "unreachable"]);
+    up.run(&["status", "--timeout", "1"]).assert_fails(3, &["placement", "unreachable"]);
     let far = up.home().join("a/b c");
     std::fs::create_dir_all(&far).unwrap();
-    let folder = up.data.display().to_string();
+    let dir = up.data.display().to_string();
     // Share the CLI state of the original working directory.
     let link = far.join("state");
     std::os::unix::fs::symlink(up.home().join("state"), &link).unwrap();
-    run(&far, &["up", "--data", &folder]).with_code(0);
+    run(&far, &["up", "--data", &dir]).with_code(0);
     assert_eq!(run(&far, &["kv", "get", "hello"]).with_code(0).stdout, "world\n");
     assert!(up.pids().iter().all(|pid| !pids.contains(pid)));
 
@@ -95,33 +100,34 @@ fn folders_are_moved_and_copied_and_processes_die() {
 }
 
 #[test]
-fn a_port_in_use_names_who_has_it_and_two_commands_at_once_take_turns() {
-    let up = Up::new();
+fn port_conflicts_name_their_owner_and_concurrent_commands_are_serialized() {
+    let up = UpCluster::new();
     up.first(1, 1).with_code(0);
     up.down().with_code(0);
-    let taken = TcpListener::bind(&up.described("address")[1]).unwrap();
+    let taken = TcpListener::bind(&up.manifest_values("address")[1]).unwrap();
     let refused = up.up(&[]);
     one_sentence(&refused);
     let port = format!("port {} is in use by", taken.local_addr().unwrap().port());
     let pid = format!("(pid {})", std::process::id());
-    refused.refused(1, &["store-1 cannot start", &port, &pid, "left running", "quorate down"]);
+    refused.assert_fails(1, &["store-1 cannot start", &port, &pid, "left running", "quorate down"]);
     drop(taken);
-    let both: Vec<Ran> = std::thread::scope(|scope| {
+    let both: Vec<CommandOutput> = std::thread::scope(|scope| {
         let started = [(); 2].map(|()| scope.spawn(|| up.up(&[])));
         started.map(|one| one.join().unwrap()).into()
     });
-    let (done, refused): (Vec<Ran>, Vec<Ran>) = both.into_iter().partition(|ran| ran.code == 0);
+    let (done, refused): (Vec<CommandOutput>, Vec<CommandOutput>) =
+        both.into_iter().partition(|ran| ran.code == 0);
     assert!(!done.is_empty(), "{refused:?}");
     for ran in refused {
         one_sentence(&ran);
-        ran.refused(1, &["another `quorate` command is using", "wait for it to finish"]);
+        ran.assert_fails(1, &["another `quorate` command is using", "wait for it to finish"]);
     }
     up.run(&["status"]).with_code(0);
     up.down().with_code(0);
 
     // Another cluster has taken the addresses. No command may mistake it for this one.
     let port = |address: &String| address.rsplit_once(':').unwrap().1.to_owned();
-    let ports: Vec<String> = up.described("address").iter().map(port).collect();
+    let ports: Vec<String> = up.manifest_values("address").iter().map(port).collect();
     let other = up.home().join("other").display().to_string();
     let shape = ["--placements=1", "--stores=1", "--placement-port", &ports[0]];
     up.run(&[&["up", "--data", &other, "--store-port", &ports[1]], &shape[..]].concat())
@@ -137,23 +143,23 @@ fn a_port_in_use_names_who_has_it_and_two_commands_at_once_take_turns() {
 }
 
 #[test]
-fn settings_that_are_none_stop_nothing_that_runs() {
-    let up = Up::new();
+fn invalid_settings_are_rejected_before_anything_starts() {
+    let up = UpCluster::new();
     let file = up.home().join("my stores.toml");
     std::fs::write(&file, "[split]\nregion_byte = 7\n").unwrap();
     let file = file.display().to_string();
     let refused = up.up(&["--store-config", &file]);
     one_sentence(&refused);
-    refused.refused(1, &["my stores.toml line 2", "did you mean `split.region_bytes`"]);
+    refused.assert_fails(1, &["my stores.toml line 2", "did you mean `split.region_bytes`"]);
     assert!(!up.data.join("cluster.toml").exists(), "nothing was begun");
 }
 
 /// Returns the number of active placement members in a listing.
-fn active(ran: &Ran) -> usize {
+fn active(ran: &CommandOutput) -> usize {
     ran.stdout.lines().filter(|line| line.contains("\tActive\t")).count()
 }
 
-fn placement(up: &Up, number: usize, join: &str) -> TestProcess {
+fn placement(up: &UpCluster, number: usize, join: &str) -> TestProcess {
     let home: &Path = up.home();
     let mut node = TestProcess::new(home, "placement", number, vec![format!("--join={join}")]);
     node.start();
@@ -162,19 +168,19 @@ fn placement(up: &Up, number: usize, join: &str) -> TestProcess {
 
 #[test]
 fn placement_grows_and_its_first_member_goes() {
-    let up = Up::new();
+    let up = UpCluster::new();
     up.first(1, 1).with_code(0);
     up.run(&["kv", "put", "hello", "world"]).with_code(0);
-    let first = up.described("address")[0].clone();
+    let first = up.manifest_values("address")[0].clone();
     let mut joined = vec![placement(&up, 2, &first), placement(&up, 3, &first)];
-    until("three members vote", GROWN, || {
+    until("three members vote", PROMOTION_TIMEOUT, || {
         let ran = up.run(&["member", "list", "placement", "-o", "plain"]);
         if active(&ran) == 3 { Ok(()) } else { Err(ran.stdout + &ran.stderr) }
     });
 
     // Kill the only member that `up` started.
     kill_9(&up.pids()[..1]);
-    until("commands go on with the others", RECOVERY, || {
+    until("commands go on with the others", RECOVERY_TIMEOUT, || {
         let ran = up.run(&["kv", "get", "hello", "--timeout", "2"]);
         if ran.stdout == "world\n" { Ok(()) } else { Err(ran.stderr) }
     });
@@ -185,7 +191,7 @@ fn placement_grows_and_its_first_member_goes() {
 
     // Replace the first member. `up` must not start it again.
     joined.push(placement(&up, 4, &first));
-    let id = until("a fourth one stands by", GROWN, || {
+    let id = until("a fourth one stands by", PROMOTION_TIMEOUT, || {
         let ran = up.run(&["member", "list", "placement", "-o", "json"]);
         let rows: serde_json::Value =
             serde_json::from_str(&ran.stdout).map_err(|error| error.to_string())?;
@@ -197,7 +203,7 @@ fn placement_grows_and_its_first_member_goes() {
         one.map(str::to_owned).ok_or(ran.stdout)
     });
     up.run(&["member", "replace", "placement/1", "--with", &id]).with_code(0);
-    until("the first one has left", GROWN, || {
+    until("the first one has left", PROMOTION_TIMEOUT, || {
         let ran = up.run(&["member", "list", "placement", "-o", "plain"]);
         let gone = active(&ran) == 3 && !is_alive(up.pids()[0]);
         if gone { Ok(()) } else { Err(ran.stdout + &ran.stderr) }

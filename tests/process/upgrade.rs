@@ -9,19 +9,19 @@ use quorate_tests::process::{
     Cluster, ClusterShape, LoadOptions, TestLoad, TestProcess, program, until,
 };
 
-use crate::{all_letters, clients};
+use crate::{all_prefixes, clients};
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn restart(process: &mut TestProcess, program: &Path) {
     process.terminate();
-    assert!(process.ended(PATIENCE).success(), "{}", process.log_text());
+    assert!(process.wait_for_exit(TIMEOUT).success(), "{}", process.log_text());
     process.program = program.to_owned();
     process.start();
 }
 
 fn is_refused(process: &mut TestProcess, words: &[&str]) {
-    process.refuses(PATIENCE, words);
+    process.assert_exits_with_error(TIMEOUT, words);
     println!("{}: {}", process.name, process.log_text().lines().last().unwrap());
 }
 
@@ -31,25 +31,25 @@ async fn a_cluster_rolls_forward_under_load_and_not_back() {
     let older = std::env::var_os("QUORATE_OLDER_PROGRAM").expect("run scripts/upgrade.sh");
     let older = PathBuf::from(older);
     let mut cluster = Cluster::start_program(ClusterShape::default(), &older).await;
-    cluster.spread().await;
-    let version = cluster.healthy().await.cluster_version;
+    cluster.split_and_spread_leaders().await;
+    let version = cluster.wait_healthy().await.cluster_version;
     assert!(version < KNOWN_VERSION, "the older program knows version {version} already");
     let options = LoadOptions { pause: Duration::from_millis(20), ..LoadOptions::default() };
-    let (load, all) = (TestLoad::start(&clients(&cluster).await, options), all_letters());
+    let (load, all) = (TestLoad::start(&clients(&cluster).await, options), all_prefixes());
     let raise = ["settings", "set", &format!("cluster_version={KNOWN_VERSION}")];
-    load.progress(&all, 20, PATIENCE).await;
+    load.wait_for_progress(&all, 20, TIMEOUT).await;
 
     // Upgrade machine by machine, so that old and new stores meet old and new members.
     for machine in 0..3 {
         restart(&mut cluster.stores[machine], &program());
-        cluster.healthy().await;
-        load.progress(&all, 20, PATIENCE).await;
+        cluster.wait_healthy().await;
+        load.wait_for_progress(&all, 20, TIMEOUT).await;
         restart(&mut cluster.placements[machine], &program());
-        cluster.healthy().await;
-        load.progress(&all, 20, PATIENCE).await;
+        cluster.wait_healthy().await;
+        load.wait_for_progress(&all, 20, TIMEOUT).await;
         if machine == 1 {
             let store = format!("{} runs an older program", cluster.store_ids()[2]);
-            until("a newer leader names who holds the version back", PATIENCE, || {
+            until("a newer leader names who holds the version back", TIMEOUT, || {
                 cluster.quorate(&["placement", "transfer-leader", "1"]);
                 let ran = cluster.quorate(&raise);
                 assert_ne!(ran.code, 0, "raised too early");
@@ -74,21 +74,21 @@ async fn a_cluster_rolls_forward_under_load_and_not_back() {
         for next in [&older, &program()] {
             restart(&mut cluster.stores[0], next);
             restart(&mut cluster.placements[0], next);
-            cluster.healthy().await;
-            load.progress(&all, 20, PATIENCE).await;
+            cluster.wait_healthy().await;
+            load.wait_for_progress(&all, 20, TIMEOUT).await;
         }
     }
-    assert_eq!(cluster.healthy().await.cluster_version, version);
-    until("all have answered, and the version is raised", PATIENCE, || {
+    assert_eq!(cluster.wait_healthy().await.cluster_version, version);
+    until("all have answered, and the version is raised", TIMEOUT, || {
         let ran = cluster.quorate(&raise);
         if ran.code == 0 { Ok(()) } else { Err(ran.stderr) }
     });
-    until("what is new works", PATIENCE, || {
+    until("what is new works", TIMEOUT, || {
         let ran = cluster.quorate(&["kv", "incr", "visits", "--operation", "first", "-o", "plain"]);
         if ran.stdout == "1\n" { Ok(()) } else { Err(ran.stderr) }
     });
     let lower = ["settings", "set", &format!("cluster_version={version}")];
-    cluster.quorate(&lower).refused(1, &["cannot be lowered"]);
+    cluster.quorate(&lower).assert_fails(1, &["cannot be lowered"]);
 
     // Placement rejects an older binary that joins with an empty directory.
     let join = format!("--join={}", cluster.placement_addresses().join(","));
@@ -98,7 +98,7 @@ async fn a_cluster_rolls_forward_under_load_and_not_back() {
         late.start();
         is_refused(&mut late, &["too old", &format!("cluster_version {KNOWN_VERSION}")]);
     }
-    load.progress(&all, 100, PATIENCE).await;
+    load.wait_for_progress(&all, 100, TIMEOUT).await;
     // The older binary rejects a directory of the newer one, and leaves it usable.
     for process in [&mut cluster.stores[0], &mut cluster.placements[0]] {
         restart(process, &older);
@@ -106,9 +106,9 @@ async fn a_cluster_rolls_forward_under_load_and_not_back() {
         process.program = program();
         process.start();
     }
-    let status = cluster.healthy().await;
+    let status = cluster.wait_healthy().await;
     assert_eq!((status.stores.len(), status.members.len()), (3, 3));
-    load.progress(&all, 20, PATIENCE).await;
+    load.wait_for_progress(&all, 20, TIMEOUT).await;
     load.stop().await.check(1_000);
     cluster.covering_regions().await;
 }

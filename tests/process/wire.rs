@@ -5,16 +5,16 @@ use quorate_tests::process::tikv::{
     Context, GetMembersRequest, GetMembersResponse, GetRegionByIdRequest, GetRegionRequest,
     GetRegionResponse, GetStoreRequest, GetStoreResponse, RawDeleteRequest, RawDeleteResponse,
     RawGetRequest, RawGetResponse, RawPutRequest, RawPutResponse, RawScanRequest, RawScanResponse,
-    RegionEpoch, RequestHeader, TsoRequest, Wire,
+    RegionEpoch, RequestHeader, TikvConnection, TsoRequest,
 };
 use quorate_tests::process::{Cluster, ClusterShape, eventually};
 
-use crate::RECOVERY;
+use crate::RECOVERY_TIMEOUT;
 
 /// A minimal TiKV client: it connects to placement's leader and looks up the route for every
 /// request.
 pub(crate) struct TikvClient {
-    pd: Wire,
+    pd: TikvConnection,
     header: Option<RequestHeader>,
 }
 
@@ -22,27 +22,27 @@ impl TikvClient {
     pub(crate) async fn connect(cluster: &Cluster) -> TikvClient {
         let (mut ids, mut leader) = (Vec::new(), None);
         for address in cluster.placement_addresses() {
-            let mut wire = Wire::connect(&address).await.unwrap();
+            let mut wire = TikvConnection::connect(&address).await.unwrap();
             // No header, since the client does not know the cluster id yet.
             let request = GetMembersRequest { header: None };
-            let answer: GetMembersResponse = wire.pd("GetMembers", request).await.unwrap();
-            let header = answer.header.expect("every answer has a header");
+            let response: GetMembersResponse = wire.pd("GetMembers", request).await.unwrap();
+            let header = response.header.expect("every answer has a header");
             assert_eq!(header.error, None);
-            assert_eq!(answer.members.len(), 3);
+            assert_eq!(response.members.len(), 3);
             assert!(
-                answer.members.iter().all(|member| member.client_urls[0].starts_with("http://"))
+                response.members.iter().all(|member| member.client_urls[0].starts_with("http://"))
             );
             ids.push(header.cluster_id);
-            leader = leader.or(answer.leader);
+            leader = leader.or(response.leader);
         }
         assert!(ids[0] != 0 && ids.iter().all(|id| *id == ids[0]), "{ids:?}");
         let url = &leader.expect("some member knows the leader").client_urls[0];
-        let pd = Wire::connect(url).await.unwrap();
+        let pd = TikvConnection::connect(url).await.unwrap();
         TikvClient { pd, header: Some(RequestHeader { cluster_id: ids[0] }) }
     }
 
     /// Returns a connection to the leader of a key's region, and the request context.
-    pub(crate) async fn route(&mut self, key: &[u8]) -> (Wire, Context) {
+    pub(crate) async fn route(&mut self, key: &[u8]) -> (TikvConnection, Context) {
         let request = GetRegionRequest { header: self.header.clone(), region_key: key.to_vec() };
         let found: GetRegionResponse = self.pd.pd("GetRegion", request).await.unwrap();
         assert_eq!(found.header.unwrap().error, None);
@@ -63,7 +63,7 @@ impl TikvClient {
             peer: Some(leader),
             term: 0,
         };
-        (Wire::connect(&store.address).await.unwrap(), context)
+        (TikvConnection::connect(&store.address).await.unwrap(), context)
     }
 
     async fn put(&mut self, key: &[u8], value: &[u8]) -> RawPutResponse {
@@ -91,9 +91,9 @@ async fn a_tikv_client_starts_reads_and_writes() {
     let mut stream = client.pd.tso(requests.to_vec()).await.unwrap();
     let mut last = 0;
     for count in [1u32, 10, 3] {
-        let answer = stream.message().await.unwrap().unwrap();
-        assert_eq!(answer.count, count);
-        let given = answer.timestamp.unwrap();
+        let response = stream.message().await.unwrap().unwrap();
+        assert_eq!(response.count, count);
+        let given = response.timestamp.unwrap();
         let highest = given.physical << 18 | given.logical;
         assert!(highest - i64::from(count) >= last, "{highest} after {last}");
         last = highest;
@@ -156,24 +156,24 @@ async fn refusals(cluster: &mut Cluster, client: &mut TikvClient) {
     let ids = cluster.store_ids();
     let led_by = old.peer.as_ref().unwrap().store_id;
     let other = ids.iter().position(|id| id.0 != led_by).unwrap();
-    let mut follower = Wire::connect(&cluster.stores[other].address).await.unwrap();
-    let answer: RawGetResponse = follower.kv("RawGet", get(&old)).await.unwrap();
-    let error = answer.region_error.expect("the peer named is on another store");
+    let mut follower = TikvConnection::connect(&cluster.stores[other].address).await.unwrap();
+    let response: RawGetResponse = follower.kv("RawGet", get(&old)).await.unwrap();
+    let error = response.region_error.expect("the peer named is on another store");
     assert!(error.store_not_match.is_some() || error.not_leader.is_some(), "{error:?}");
 
-    cluster.spread().await;
-    let answer: RawGetResponse = leader.kv("RawGet", get(&old)).await.unwrap();
-    let error = answer.region_error.expect("the region has split");
+    cluster.split_and_spread_leaders().await;
+    let response: RawGetResponse = leader.kv("RawGet", get(&old)).await.unwrap();
+    let error = response.region_error.expect("the region has split");
     let current = error.epoch_not_match.expect("the epoch is old").current_regions;
     assert!(current.iter().any(|region| region.id == old.region_id), "{current:?}");
 
     let epoch = Some(RegionEpoch { conf_ver: 1, version: 1 });
     let nowhere = Context { region_id: 999_999, region_epoch: epoch, ..old.clone() };
-    let answer: RawGetResponse = leader.kv("RawGet", get(&nowhere)).await.unwrap();
-    assert!(answer.region_error.unwrap().region_not_found.is_some());
+    let response: RawGetResponse = leader.kv("RawGet", get(&nowhere)).await.unwrap();
+    assert!(response.region_error.unwrap().region_not_found.is_some());
 
     // A new lookup returns the new route once the split is done.
-    let found = eventually("the new route is known", RECOVERY, || async {
+    let found = eventually("the new route is known", RECOVERY_TIMEOUT, || async {
         let mut again = TikvClient::connect(cluster).await;
         let (_, context) = again.route(b"scan5").await;
         let same = context.region_id == old.region_id && context.region_epoch == old.region_epoch;
@@ -183,8 +183,8 @@ async fn refusals(cluster: &mut Cluster, client: &mut TikvClient) {
 
     let header = Some(RequestHeader { cluster_id: client.header.as_ref().unwrap().cluster_id + 1 });
     let request = GetRegionRequest { header, region_key: b"one".to_vec() };
-    let answer: GetRegionResponse = client.pd.pd("GetRegion", request).await.unwrap();
-    let error = answer.header.unwrap().error.expect("another cluster's id is refused");
+    let response: GetRegionResponse = client.pd.pd("GetRegion", request).await.unwrap();
+    let error = response.header.unwrap().error.expect("another cluster's id is refused");
     assert!(error.message.contains("cluster"), "{error:?}");
-    assert!(answer.region.is_none());
+    assert!(response.region.is_none());
 }

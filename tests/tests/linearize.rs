@@ -101,7 +101,7 @@ fn refuses_every_mutation() {
 }
 
 #[test]
-fn names_the_operations_of_a_refusal() {
+fn names_the_operations_of_a_violation() {
     for seed in 0..100 {
         let mut rng = SmallRng::seed_from_u64(seed);
         let mut history = BUSY.run(&mut rng);

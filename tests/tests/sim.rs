@@ -52,7 +52,7 @@ thread_local! {
 }
 
 /// Runs a case. A panic counts as a violation, since raft-rs detects some bugs itself.
-fn live(case: Case) -> Result<SeedOutcome, String> {
+fn run_case(case: Case) -> Result<SeedOutcome, String> {
     static HOOK: Once = Once::new();
     HOOK.call_once(|| {
         let loud = std::panic::take_hook();
@@ -66,12 +66,13 @@ fn live(case: Case) -> Result<SeedOutcome, String> {
     let outcome = catch_unwind(AssertUnwindSafe(|| run(case)));
     QUIET.set(false);
     let outcome = outcome.map_err(|panic| {
-        let words = panic.downcast_ref::<String>().cloned();
-        let words = words.or_else(|| panic.downcast_ref::<&str>().map(|&words| words.to_owned()));
-        format!("panicked: {}", words.unwrap_or_default())
+        let message = panic.downcast_ref::<String>().cloned();
+        let message =
+            message.or_else(|| panic.downcast_ref::<&str>().map(|&message| message.to_owned()));
+        format!("panicked: {}", message.unwrap_or_default())
     })?;
-    match &outcome.broken {
-        Some(words) => Err(words.clone()),
+    match &outcome.violation {
+        Some(message) => Err(message.clone()),
         None => Ok(outcome),
     }
 }
@@ -83,22 +84,22 @@ const REPLAY: &str =
 /// `QUORATE_SEED`, runs only that seed and prints its events.
 fn sweep(case: impl Fn(u64) -> Option<Case>) -> Vec<SeedOutcome> {
     if let Some(seed) = from_environment("QUORATE_SEED") {
-        return vec![live(case(seed).unwrap().printed()).unwrap()];
+        return vec![run_case(case(seed).unwrap().printed()).unwrap()];
     }
     let first = from_environment("QUORATE_FIRST").unwrap_or(0);
     let count = from_environment("QUORATE_SEEDS").unwrap_or(30) as usize;
     let cases: Vec<Case> = (first..).filter_map(case).take(count).collect();
-    let lived = for_all(&cases, |case| {
-        live(case.clone()).map_err(|words| format!("QUORATE_SEED={}: {words}", case.seed))
+    let results = for_all(&cases, |case| {
+        run_case(case.clone()).map_err(|message| format!("QUORATE_SEED={}: {message}", case.seed))
     });
-    let broken: Vec<String> = lived.iter().filter_map(|lived| lived.clone().err()).collect();
+    let broken: Vec<String> = results.iter().filter_map(|results| results.clone().err()).collect();
     assert!(broken.is_empty(), "{}", broken.join("\n"));
-    lived.into_iter().flatten().collect()
+    results.into_iter().flatten().collect()
 }
 
 #[test]
 fn a_lost_majority_is_recovered_from() {
-    let outcomes = sweep(|seed| Case::of(seed).with_disaster());
+    let outcomes = sweep(|seed| Case::from_seed(seed).with_disaster());
     let met: Vec<_> = outcomes.iter().map(|outcome| outcome.recovered).collect();
     let whole = met.iter().filter(|it| it.ranges > 0 && !it.lossy).count();
     let counts = met.iter().map(|it| [it.ranges, it.holes, it.merging, it.crashes]);
@@ -117,7 +118,7 @@ fn a_lost_majority_is_recovered_from() {
 fn files_go_in_like_puts() {
     // Unsafe recovery also applies logged entries, including ingestions.
     let outcomes = sweep(|seed| {
-        let case = Case::of(seed).with_ingestion();
+        let case = Case::from_seed(seed).with_ingestion();
         case.clone().with_disaster().filter(|_| seed % 2 == 0).or(Some(case))
     });
     let count = outcomes.len() as u64;
@@ -128,7 +129,7 @@ fn files_go_in_like_puts() {
 
 #[test]
 fn damaged_replicas_are_rebuilt() {
-    let outcomes = sweep(|seed| Some(Case::of(seed).with_damage()));
+    let outcomes = sweep(|seed| Some(Case::from_seed(seed).with_damage()));
     let count = outcomes.len() as u64;
     let quarantined: u64 = outcomes.iter().map(|outcome| outcome.quarantined).sum();
     println!("{quarantined} quarantines in {count} seeds");
@@ -138,7 +139,7 @@ fn damaged_replicas_are_rebuilt() {
 #[test]
 fn consistency_checks_find_divergence_and_raise_no_false_alarm() {
     let outcomes = sweep(|seed| {
-        let case = Case::of(seed).with_consistency_checks();
+        let case = Case::from_seed(seed).with_consistency_checks();
         Some(if seed % 3 == 0 { case.with_ingestion() } else { case })
     });
     let count = outcomes.len() as u64;
@@ -155,47 +156,47 @@ fn seeds_keep_all_promises() {
     let only_transactions = from_environment("QUORATE_TRANSACTIONS").is_some();
     let only_raw = from_environment("QUORATE_RAW").is_some();
     let is_wanted = |seed: &u64| {
-        let case = Case::of(*seed);
+        let case = Case::from_seed(*seed);
         (!only_transactions || case.has_transactions()) && (!only_raw || case.has_whole_raw_api())
     };
     let seeds: Vec<u64> = (first..).filter(is_wanted).take(count as usize).collect();
-    let lived = for_all(&seeds, |seed| {
-        live(Case::of(*seed)).map_err(|words| {
-            let words = format!("seed {seed}: {words}");
+    let results = for_all(&seeds, |seed| {
+        run_case(Case::from_seed(*seed)).map_err(|message| {
+            let message = format!("seed {seed}: {message}");
             // Print at once, since a long sweep may be interrupted.
-            eprintln!("{words}");
-            format!("{words}\nreplay it with:\n  QUORATE_SEED={seed} {REPLAY}\n")
+            eprintln!("{message}");
+            format!("{message}\nreplay it with:\n  QUORATE_SEED={seed} {REPLAY}\n")
         })
     });
-    let broken: Vec<String> = lived.iter().filter_map(|lived| lived.clone().err()).collect();
+    let broken: Vec<String> = results.iter().filter_map(|results| results.clone().err()).collect();
     assert!(broken.is_empty(), "\n{}", broken.join("\n"));
-    let outcomes: Vec<SeedOutcome> = lived.into_iter().flatten().collect();
+    let outcomes: Vec<SeedOutcome> = results.into_iter().flatten().collect();
     let sum = |of: fn(&SeedOutcome) -> u64| outcomes.iter().map(of).sum::<u64>();
     // Minimum coverage of each kind of event, well below the typical counts.
     let mut rare = Vec::new();
-    for (what, seen, least) in [
+    for (what, seen, min) in [
         ("merges", sum(|outcome| outcome.merges), count / 5),
-        ("prepared merges", sum(|outcome| outcome.stops), count / 4),
+        ("prepared merges", sum(|outcome| outcome.merge_freezes), count / 4),
         ("rolled-back merges", sum(|outcome| outcome.rollbacks), count / 20),
-        ("targeted faults", sum(|outcome| outcome.spoiled), count / 3),
+        ("targeted faults", sum(|outcome| outcome.targeted_faults), count / 3),
         ("transactions", sum(|outcome| outcome.transactions), count * 10),
         ("commits at an offered timestamp", sum(|outcome| outcome.offers_taken), count / 10),
         ("follower reads", sum(|outcome| outcome.follower_reads), count),
         ("deadlocks", sum(|outcome| outcome.deadlocks), count / 50),
         ("collected versions", sum(|outcome| outcome.collected), count),
         ("stale reads", sum(|outcome| outcome.stale), count),
-        ("redirects by a stalled store", sum(|outcome| outcome.sent_away), count),
+        ("redirects by a stalled store", sum(|outcome| outcome.redirected), count),
         ("elections", sum(|outcome| outcome.elections), count),
         ("resumed snapshots", sum(|outcome| outcome.transfers.resumed), count / 10),
         ("resumed after a restart", sum(|outcome| outcome.transfers.restored), count / 50),
         ("damaged chunks", sum(|outcome| outcome.transfers.damaged), count / 10),
         ("stopped snapshots", sum(|outcome| outcome.transfers.stopped), count / 20),
         ("removals", sum(|outcome| outcome.removals), count / 10),
-        ("placement voters added", sum(|outcome| outcome.grown), count / 5),
+        ("placement voters added", sum(|outcome| outcome.joined_voters), count / 5),
         ("processes lost", sum(|outcome| outcome.lost), count / 20),
     ] {
         println!("{what}: {seen} in {count} seeds");
-        if count >= 50 && !only_raw && seen < least {
+        if count >= 50 && !only_raw && seen < min {
             rare.push(what);
         }
     }
@@ -204,9 +205,9 @@ fn seeds_keep_all_promises() {
 
 /// Loads the pinned cases, each of which once found a bug.
 fn pinned() -> Vec<(PathBuf, Case)> {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("pinned");
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("pinned");
     let mut paths: Vec<PathBuf> =
-        std::fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()).collect();
+        std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()).collect();
     paths.sort();
     paths.into_iter().map(|path| (path.clone(), read(&path))).collect()
 }
@@ -218,12 +219,12 @@ fn read(path: &Path) -> Case {
 }
 
 #[test]
-fn what_was_found_stays_fixed() {
+fn pinned_cases_pass() {
     let broken = for_all(&pinned(), |(path, case)| {
-        live(case.clone()).err().map(|words| {
+        run_case(case.clone()).err().map(|message| {
             let (name, story) = (path.display(), &case.story);
             format!(
-                "{story}\nRegression: {words}\nreplay it with:\n  QUORATE_CASE={name} {REPLAY}\n"
+                "{story}\nRegression: {message}\nreplay it with:\n  QUORATE_CASE={name} {REPLAY}\n"
             )
         })
     });
@@ -233,26 +234,28 @@ fn what_was_found_stays_fixed() {
 
 /// Number of following seeds to try with a pinned case's settings. Code changes shift a seed's
 /// events, so its bug may now show in another seed.
-const NEIGHBOURS: u64 = 400;
+const NEARBY_SEEDS: u64 = 400;
 
 /// `QUORATE_REWRITE=1` saves the seed that was found, and `QUORATE_SEEDS` then sets how many to try.
 #[test]
 fn pinned_cases_show_their_bugs() {
     let rewrites = std::env::var("QUORATE_REWRITE").is_ok();
-    let most = from_environment("QUORATE_SEEDS").filter(|_| rewrites).unwrap_or(NEIGHBOURS);
+    let max_seeds = from_environment("QUORATE_SEEDS").filter(|_| rewrites).unwrap_or(NEARBY_SEEDS);
     let hidden = for_all(&pinned(), |(path, case)| {
         let mutant = case.shows?;
         let shows = |seed: &u64| {
-            let case = case.another(*seed);
-            live(case.clone().with(mutant)).is_err() && live(case).is_ok()
+            let case = case.with_seed(*seed);
+            run_case(case.clone().with_mutant(mutant)).is_err() && run_case(case).is_ok()
         };
-        let Some(seed) = (case.seed..case.seed + most).find(shows) else {
+        let Some(seed) = (case.seed..case.seed + max_seeds).find(shows) else {
             let name = path.display();
-            return Some(format!("{name} no longer detects {mutant:?}, in any of {most} seeds"));
+            return Some(format!(
+                "{name} no longer detects {mutant:?}, in any of {max_seeds} seeds"
+            ));
         };
         println!("{} detects {mutant:?} at seed offset {}", path.display(), seed - case.seed);
         if rewrites && seed != case.seed {
-            std::fs::write(path, case.another(seed).to_text()).unwrap();
+            std::fs::write(path, case.with_seed(seed).to_text()).unwrap();
         }
         None
     });
@@ -263,13 +266,13 @@ fn pinned_cases_show_their_bugs() {
 #[test]
 fn a_seed_replays_exactly() {
     for seed in [3, 8, 14, 62] {
-        let (first, second) = (run(Case::of(seed)), run(Case::of(seed)));
+        let (first, second) = (run(Case::from_seed(seed)), run(Case::from_seed(seed)));
         assert!(first.lines > 1_000, "seed {seed} did nothing");
         assert_eq!(first.hash, second.hash, "seed {seed} is not deterministic");
-        let written = Case::parse(&Case::of(seed).to_text()).unwrap();
+        let written = Case::parse(&Case::from_seed(seed).to_text()).unwrap();
         assert_eq!(first.hash, run(written).hash, "seed {seed} differs after serialization");
     }
-    assert_ne!(run(Case::of(3)).hash, run(Case::of(5)).hash);
+    assert_ne!(run(Case::from_seed(3)).hash, run(Case::from_seed(5)).hash);
 }
 
 /// Prints every event of the seed in `QUORATE_SEED` or the case file in `QUORATE_CASE`, with the
@@ -277,14 +280,16 @@ fn a_seed_replays_exactly() {
 #[test]
 fn replay() {
     let case = match (from_environment("QUORATE_SEED"), std::env::var("QUORATE_CASE")) {
-        (Some(seed), _) => Case::of(seed),
+        (Some(seed), _) => Case::from_seed(seed),
         (None, Ok(path)) => read(Path::new(&path)),
         (None, Err(_)) => return,
     };
     let case = match std::env::var("QUORATE_MUTANT") {
         Ok(name) => {
             let mutant = Mutant::ALL.into_iter().find(|mutant| format!("{mutant:?}") == name);
-            case.with(mutant.unwrap_or_else(|| panic!("{name} is none of {:?}", Mutant::ALL)))
+            case.with_mutant(
+                mutant.unwrap_or_else(|| panic!("{name} is none of {:?}", Mutant::ALL)),
+            )
         }
         Err(_) => case,
     };
@@ -292,14 +297,14 @@ fn replay() {
         let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("pinned/{name}.json"));
         std::fs::write(path, case.clone().with_story(&story).to_text()).unwrap();
     }
-    let outcome = live(case.printed());
+    let outcome = run_case(case.printed());
     println!("{outcome:#?}");
     outcome.unwrap();
 }
 
 /// Returns the violation with which a seed detects a mutant, if it does.
 fn noticed(mutant: Mutant, seed: u64) -> Option<String> {
-    live(Case::of(seed).with(mutant)).err()
+    run_case(Case::from_seed(seed).with_mutant(mutant)).err()
 }
 
 /// Mutants that may need more seeds than a test can run. Each has a pinned case.
@@ -319,15 +324,15 @@ const RARELY_NOTICED: [Mutant; 8] = [
 
 #[test]
 fn mutants_are_noticed() {
-    const MOST: u64 = 250;
+    const MAX_SEEDS: u64 = 250;
     let shown: Vec<_> = pinned().into_iter().filter_map(|(_, case)| case.shows).collect();
     let unpinned: Vec<_> = RARELY_NOTICED.iter().filter(|rare| !shown.contains(rare)).collect();
     assert!(unpinned.is_empty(), "no pinned case shows {unpinned:?}");
     let mutants: Vec<Mutant> =
         Mutant::ALL.into_iter().filter(|mutant| !RARELY_NOTICED.contains(mutant)).collect();
     let unnoticed = for_all(&mutants, |mutant| {
-        let found = (0..MOST).find_map(|seed| noticed(*mutant, seed));
-        found.is_none().then(|| format!("{mutant:?} goes unnoticed in {MOST} seeds"))
+        let found = (0..MAX_SEEDS).find_map(|seed| noticed(*mutant, seed));
+        found.is_none().then(|| format!("{mutant:?} goes unnoticed in {MAX_SEEDS} seeds"))
     });
     let unnoticed: Vec<String> = unnoticed.into_iter().flatten().collect();
     assert!(unnoticed.is_empty(), "\n{}", unnoticed.join("\n"));
@@ -345,17 +350,17 @@ fn mutation_score() {
             continue;
         }
         let seeds: Vec<u64> = (0..count).collect();
-        let words = for_all(&seeds, |seed| match &like {
-            Some(case) => live(case.another(*seed).with(mutant)).err(),
+        let message = for_all(&seeds, |seed| match &like {
+            Some(case) => run_case(case.with_seed(*seed).with_mutant(mutant)).err(),
             None => noticed(mutant, *seed),
         });
-        let noticed = words.iter().flatten().count();
-        let first = words.iter().position(Option::is_some);
-        let (first, words) = match first {
-            Some(at) => (at.to_string(), words[at].clone().unwrap_or_default()),
+        let noticed = message.iter().flatten().count();
+        let first = message.iter().position(Option::is_some);
+        let (first, message) = match first {
+            Some(at) => (at.to_string(), message[at].clone().unwrap_or_default()),
             None => ("never".to_owned(), String::new()),
         };
-        let words: String = words.lines().next().unwrap_or_default().chars().take(90).collect();
-        println!("| {mutant:?} | {noticed} | {count} | {first} | {words} |");
+        let message: String = message.lines().next().unwrap_or_default().chars().take(90).collect();
+        println!("| {mutant:?} | {noticed} | {count} | {first} | {message} |");
     }
 }

@@ -102,7 +102,7 @@ fn known_faults_are_found() {
 }
 
 #[test]
-fn what_was_acknowledged_is_seen_by_whoever_begins_then() {
+fn later_transactions_must_see_acknowledged_commits() {
     let mut late = history("A 10-50 w:x=1 \n B 30-31 r:x=-");
     assert_eq!(check(&late), Ok(()));
     // A commit in the future: B begins after A was acknowledged, but does not see it.
@@ -111,7 +111,7 @@ fn what_was_acknowledged_is_seen_by_whoever_begins_then() {
 }
 
 #[test]
-fn a_pessimistic_writer_answers_for_what_it_locked() {
+fn pessimistic_conflicts_count_from_the_lock_timestamp() {
     let mut locked = history("A 10-20 w:x=1 \n B 11-30 w:x=2");
     let Step::Write { since, .. } = &mut locked[1].steps[0] else { panic!() };
     *since = 25;
@@ -128,7 +128,7 @@ fn versions(text: &str) -> BTreeSet<Version> {
 }
 
 #[test]
-fn the_data_knows_what_became_of_a_transaction() {
+fn unknown_outcomes_are_inferred_from_versions() {
     let outcome = |found: &str| {
         let mut history = history("A 10-? w:x=1 w:y=2 w:z=-");
         settle(&mut history, &versions(found)).map(|()| history[0].outcome)
@@ -142,7 +142,7 @@ fn the_data_knows_what_became_of_a_transaction() {
     assert_eq!(told("A 10-20 w:x=1", "x@20=1"), [].into());
     assert_eq!(told("A 10-20 w:x=1", "x@21=1"), [ViolationKind::Torn].into());
     assert_eq!(told("A 10-20 w:x=1", ""), [ViolationKind::Torn].into());
-    assert_eq!(told("A 10-! w:x=1", "x@20=1"), [ViolationKind::Undead].into());
+    assert_eq!(told("A 10-! w:x=1", "x@20=1"), [ViolationKind::AbortedWriteVisible].into());
     assert_eq!(told("A 10-? w:x=-", ""), [ViolationKind::Undecidable].into());
 }
 

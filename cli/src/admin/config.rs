@@ -13,7 +13,7 @@ use crate::exit::{CliFailure, CliResult, Code};
 use crate::output::{self, Table};
 
 /// Maximum number of processes contacted concurrently.
-const AT_ONCE: usize = 32;
+const MAX_CONCURRENT_REQUESTS: usize = 32;
 
 // Flattened next to `config show`. (A doc comment would become the help text of `config`.)
 #[derive(Debug, clap::Subcommand)]
@@ -67,7 +67,7 @@ struct SelectedProcess {
     id: ProcessId,
 }
 
-type ConfigAnswer = (SelectedProcess, Result<Vec<ConfigEntry>, Error>);
+type ConfigResponse = (SelectedProcess, Result<Vec<ConfigEntry>, Error>);
 
 fn selector(text: &str) -> Result<ProcessSelector, String> {
     let member = id::target(&text.replacen("placement-", "placement/", 1));
@@ -100,12 +100,12 @@ pub(crate) async fn config(command: ConfigCommand) -> CliResult {
                 let request = GetConfigRequest { process: Some(process.id), keys: keys.clone() };
                 client.config(&process.address, request).await
             };
-            let answers = ask(processes, get).await;
+            let responses = call_each(processes, get).await;
             // During an upgrade some processes reject the request; still show the other responses.
-            if answers.iter().all(|(_, answer)| answer.is_err()) {
-                check(&answers)?;
+            if responses.iter().all(|(_, response)| response.is_err()) {
+                check(&responses)?;
             }
-            of.show(answers)
+            of.show(responses)
         }
         ConfigCommand::Set { of, changes } => change(&of, changes).await,
         ConfigCommand::Reset { of, keys } => {
@@ -124,30 +124,31 @@ async fn change(of: &ConfigArgs, changes: Vec<ConfigChange>) -> CliResult {
             ChangeConfigRequest { process: Some(to.id), changes: changes.clone(), dry_run };
         client.change_config(&to.address, request).await
     };
-    let tried = ask(processes, async |to| send(to, true).await).await;
-    check(&tried)?;
-    let (willing, away): (Vec<_>, Vec<_>) = tried.into_iter().partition(|(_, said)| said.is_ok());
-    let willing = willing.into_iter().map(|(process, _)| process).collect();
-    let mut answers = ask(willing, async |to| send(to, false).await).await;
-    answers.extend(away);
-    of.show(answers)
+    let dry_runs = call_each(processes, async |to| send(to, true).await).await;
+    check(&dry_runs)?;
+    let (accepted, unreachable): (Vec<_>, Vec<_>) =
+        dry_runs.into_iter().partition(|(_, response)| response.is_ok());
+    let accepted = accepted.into_iter().map(|(process, _)| process).collect();
+    let mut responses = call_each(accepted, async |to| send(to, false).await).await;
+    responses.extend(unreachable);
+    of.show(responses)
 }
 
-async fn ask(
+async fn call_each(
     processes: Vec<SelectedProcess>,
     call: impl AsyncFn(&SelectedProcess) -> Result<Vec<ConfigEntry>, Error>,
-) -> Vec<ConfigAnswer> {
+) -> Vec<ConfigResponse> {
     let call = &call;
     let calls = stream::iter(processes).map(|process| async move {
-        let answer = call(&process).await;
-        (process, answer)
+        let response = call(&process).await;
+        (process, response)
     });
-    calls.buffered(AT_ONCE).collect().await
+    calls.buffered(MAX_CONCURRENT_REQUESTS).collect().await
 }
 
 /// Returns the first rejection as an error. Ignores unreachable processes.
-fn check(answers: &[ConfigAnswer]) -> CliResult {
-    answers.iter().try_for_each(|(process, answer)| match answer {
+fn check(responses: &[ConfigResponse]) -> CliResult {
+    responses.iter().try_for_each(|(process, response)| match response {
         Ok(_) | Err(Error::Unavailable { .. }) => Ok(()),
         Err(error) => Err(process.failure(error)),
     })
@@ -191,12 +192,12 @@ impl ConfigArgs {
         Ok((client, found))
     }
 
-    fn show(&self, answers: Vec<ConfigAnswer>) -> CliResult {
+    fn show(&self, responses: Vec<ConfigResponse>) -> CliResult {
         let mut table = Table::new(&["process", "key", "value", "origin", "dynamic"]);
         let mut failures = Vec::new();
-        for (process, answer) in answers {
-            failures.extend(answer.as_ref().err().map(|error| process.failure(error)));
-            for ConfigEntry { key, value, origin, dynamic } in answer.unwrap_or_default() {
+        for (process, response) in responses {
+            failures.extend(response.as_ref().err().map(|error| process.failure(error)));
+            for ConfigEntry { key, value, origin, dynamic } in response.unwrap_or_default() {
                 let texts = [&process.name, &key, &value, &origin].map(|text| json!(text));
                 table.push(texts.into_iter().chain([json!(dynamic)]).collect());
             }
@@ -206,7 +207,7 @@ impl ConfigArgs {
         }
         let Some(first) = failures.first() else { return Ok(()) };
         let code = if table.is_empty() { first.code } else { Code::Degraded };
-        let words: Vec<String> = failures.into_iter().map(|failure| failure.words).collect();
-        Err(CliFailure { code, words: words.join("\n") })
+        let message: Vec<String> = failures.into_iter().map(|failure| failure.message).collect();
+        Err(CliFailure { code, message: message.join("\n") })
     }
 }

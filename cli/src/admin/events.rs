@@ -14,9 +14,9 @@ use crate::exit::{CliFailure, CliResult};
 use crate::output::{self, Format, Table};
 
 /// Delay before reconnecting.
-const PAUSE: Duration = Duration::from_millis(500);
+const RECONNECT_DELAY: Duration = Duration::from_millis(500);
 /// Maximum number of consecutive reconnects without an event.
-const ATTEMPTS: u32 = 20;
+const MAX_RECONNECTS: u32 = 20;
 
 /// Lists events.
 #[derive(Clone, Debug, clap::Args)]
@@ -46,40 +46,40 @@ pub(crate) async fn events(args: &EventsArgs) -> CliResult {
         let show = |event: &Event| output::emit(&line(event, format)).map(|()| true);
         return follow(&placement, request, show).await;
     }
-    let kept = kept(&placement, request).await?;
+    let kept = retained(&placement, request).await?;
     let mut table = Table::new(&["at", "severity", "event", "what"]).with_sentences(&["what"]);
     kept.iter().for_each(|event| table.push(row(event)));
     output::emit(&match format {
-        Format::Json => format!("{}\n", Value::Array(kept.iter().map(object).collect())),
+        Format::Json => format!("{}\n", Value::Array(kept.iter().map(to_json).collect())),
         Format::Table | Format::Plain => table.render(format),
     })
 }
 
 /// Returns the events that placement has retained, oldest first.
-pub(super) async fn kept(
+pub(super) async fn retained(
     placement: &PlacementClient,
     request: EventsRequest,
 ) -> CliResult<Vec<Event>> {
     let mut kept = Vec::new();
     let mut stream = placement.events(request).await?;
-    while let Some(event) = stream.message().await.map_err(broken)? {
+    while let Some(event) = stream.message().await.map_err(stream_error)? {
         kept.push(event);
     }
     Ok(kept)
 }
 
-fn broken(status: impl std::fmt::Display) -> CliFailure {
+fn stream_error(status: impl std::fmt::Display) -> CliFailure {
     CliFailure::unavailable(format!("placement's event stream failed: {status}; try again"))
 }
 
-/// Passes each event to `take` until it returns false.
+/// Passes each event to `on_event` until it returns false.
 ///
 /// # Errors
-/// Placement stops responding, or `take` fails.
+/// Placement stops responding, or `on_event` fails.
 pub(crate) async fn follow(
     placement: &PlacementClient,
     mut request: EventsRequest,
-    mut take: impl FnMut(&Event) -> CliResult<bool>,
+    mut on_event: impl FnMut(&Event) -> CliResult<bool>,
 ) -> CliResult {
     let mut attempts = 0;
     loop {
@@ -93,7 +93,7 @@ pub(crate) async fn follow(
                     }
                     attempts = 0;
                     request.after = event.sequence;
-                    if !take(&event)? {
+                    if !on_event(&event)? {
                         return Ok(());
                     }
                 }
@@ -104,17 +104,17 @@ pub(crate) async fn follow(
         // After a reconnect, fetch all missed events, without a limit.
         request.limit = 0;
         attempts += 1;
-        if attempts >= ATTEMPTS {
-            return Err(broken(ended));
+        if attempts >= MAX_RECONNECTS {
+            return Err(stream_error(ended));
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RECONNECT_DELAY).await;
     }
 }
 
 /// Formats an event as one line.
 pub(super) fn line(event: &Event, format: Format) -> String {
     match format {
-        Format::Json => format!("{}\n", object(event)),
+        Format::Json => format!("{}\n", to_json(event)),
         Format::Plain => {
             let mut table = Table::new(&["at", "severity", "event", "what"]);
             table.push(row(event));
@@ -122,7 +122,7 @@ pub(super) fn line(event: &Event, format: Format) -> String {
         }
         Format::Table => {
             let Event { at_ms, severity, kind, text, .. } = event;
-            let label = format!("{}  {severity:<8}  {kind:<18}  ", output::moment(*at_ms));
+            let label = format!("{}  {severity:<8}  {kind:<18}  ", output::utc_time(*at_ms));
             output::folded_beside(&label, text) + "\n"
         }
     }
@@ -130,7 +130,7 @@ pub(super) fn line(event: &Event, format: Format) -> String {
 
 fn row(event: &Event) -> Vec<Value> {
     vec![
-        json!(output::moment(event.at_ms)),
+        json!(output::utc_time(event.at_ms)),
         json!(event.severity),
         json!(event.kind),
         json!(event.text),
@@ -138,10 +138,10 @@ fn row(event: &Event) -> Vec<Value> {
 }
 
 /// Converts an event to JSON.
-pub(super) fn object(event: &Event) -> Value {
+pub(super) fn to_json(event: &Event) -> Value {
     json!({
         "sequence": event.sequence,
-        "at": output::moment(event.at_ms),
+        "at": output::utc_time(event.at_ms),
         "severity": event.severity,
         "event": event.kind,
         "what": event.text,
@@ -155,7 +155,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_event_is_a_line_in_every_shape() {
+    fn an_event_is_one_line_in_every_format() {
         let event = Event {
             sequence: 7,
             at_ms: 1_000,

@@ -54,12 +54,12 @@ pub(crate) struct Health {
     /// Overall health.
     pub(crate) level: Level,
     /// Descriptions of the problems, most severe first.
-    pub(crate) troubles: Vec<String>,
+    pub(crate) problems: Vec<String>,
     /// Stores that may fail before the worst region has no majority of live, caught-up voters.
     pub(crate) survives: u64,
     /// Placement members that may fail before placement loses its quorum.
     pub(crate) placement_survives: u64,
-    /// Number of `troubles` that are placement rules which the stores cannot satisfy.
+    /// Number of `problems` that are placement rules which the stores cannot satisfy.
     unsatisfiable_rules: usize,
     /// Number of regions, including the sentinel.
     pub(crate) regions: u64,
@@ -82,15 +82,15 @@ impl Health {
     /// Returns whether no problem remains that waiting could fix. An unsatisfiable rule needs
     /// manual action.
     pub(crate) fn is_settled(&self) -> bool {
-        self.troubles.len() == self.unsatisfiable_rules
+        self.problems.len() == self.unsatisfiable_rules
     }
 }
 
 impl fmt::Display for Health {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.level)?;
-        for trouble in &self.troubles {
-            write!(f, " · {trouble}")?;
+        for problem in &self.problems {
+            write!(f, " · {problem}")?;
         }
         match self.survives {
             0 => f.write_str(" · survives no store failure")?,
@@ -110,72 +110,72 @@ impl fmt::Display for Health {
 }
 
 /// Evaluates the cluster's health from placement's report.
-pub(crate) fn judge(report: &ClusterReport) -> Health {
+pub(crate) fn evaluate(report: &ClusterReport) -> Health {
     let status = &report.status;
-    let mut grave = Vec::new();
+    let mut severe = Vec::new();
     let mut unknown = Vec::new();
-    let mut mild = Vec::new();
+    let mut minor = Vec::new();
     if !status.bootstrapped {
-        grave.push(match status.missing_stores {
+        severe.push(match status.missing_stores {
             0 => "not bootstrapped yet".to_owned(),
             1 => "waiting for 1 more store".to_owned(),
             n => format!("waiting for {n} more stores"),
         });
     }
     if status.leaderless > 0 {
-        grave.push(format!("{} regions without a leader", status.leaderless));
+        severe.push(format!("{} regions without a leader", status.leaderless));
     }
     if status.without_quorum > 0 {
         let regions = output::plural(status.without_quorum, "region");
-        grave.push(format!(
+        severe.push(format!(
             "{regions} without a majority: start their stores, or see `quorate recover plan`"
         ));
     }
     if status.stopped > 0 {
-        grave.push(format!("{} regions blocked by a stalled merge", status.stopped));
+        severe.push(format!("{} regions blocked by a stalled merge", status.stopped));
     }
     // An older placement release reports neither number, so both are 0.
     if status.reported_stores < status.reporting_stores {
-        let (told, of) = (status.reported_stores, status.reporting_stores);
-        unknown.push(format!("only {told} of {of} stores have reported to the new leader"));
+        let (reported, of) = (status.reported_stores, status.reporting_stores);
+        unknown.push(format!("only {reported} of {of} stores have reported to the new leader"));
     }
-    mild.extend(status.stores.iter().filter_map(|store| store_trouble(report, store)));
+    minor.extend(status.stores.iter().filter_map(|store| store_problem(report, store)));
     let mut rules = Vec::new();
     for condition in &status.conditions {
-        let troubles = match condition.kind.as_str() {
-            KEYS_WITHOUT_REGION => &mut grave,
+        let problems = match condition.kind.as_str() {
+            KEYS_WITHOUT_REGION => &mut severe,
             RULE_UNSATISFIABLE => &mut rules,
             // Already reported through the store's state.
             STORE_SILENT if is_shown_as_silent(report, &condition.process) => continue,
-            _ => &mut mild,
+            _ => &mut minor,
         };
-        troubles.push(format!("{} {}", condition.process, condition.text));
+        problems.push(format!("{} {}", condition.process, condition.text));
     }
-    if status.under_replicated > 0 && mild.is_empty() {
-        mild.push("replicas are missing".to_owned());
+    if status.under_replicated > 0 && minor.is_empty() {
+        minor.push("replicas are missing".to_owned());
     }
     for member in &status.members {
         if !member.healthy {
-            mild.push(format!("{} is unreachable", member.name));
+            minor.push(format!("{} is unreachable", member.name));
         } else if !member.learner && is_lagging(report, member) {
-            mild.push(format!("{} is catching up", member.name));
+            minor.push(format!("{} is catching up", member.name));
         }
     }
     let unsatisfiable_rules = rules.len();
-    mild.extend(rules);
-    let level = match (grave.is_empty(), unknown.is_empty(), mild.is_empty()) {
+    minor.extend(rules);
+    let level = match (severe.is_empty(), unknown.is_empty(), minor.is_empty()) {
         (false, _, _) => Level::Unavailable,
         (true, false, _) => Level::Unknown,
         (true, true, false) => Level::Degraded,
         (true, true, true) => Level::Healthy,
     };
-    grave.extend(unknown);
-    grave.extend(mild);
+    severe.extend(unknown);
+    severe.extend(minor);
     let voters = status.members.iter().filter(|member| !member.learner);
     let caught_up = voters.clone().filter(|member| member.healthy && !is_lagging(report, member));
     Health {
         level,
-        troubles: grave,
+        problems: severe,
         survives: match &report.resilience {
             Some(measured) => measured.tolerated_store_failures.into(),
             // An older leader does not measure this: claim fault tolerance only if healthy.
@@ -193,7 +193,7 @@ pub(crate) fn judge(report: &ClusterReport) -> Health {
 }
 
 /// Describes what is wrong with a store according to its state, if anything.
-fn store_trouble(report: &ClusterReport, entry: &StoreStatus) -> Option<String> {
+fn store_problem(report: &ClusterReport, entry: &StoreStatus) -> Option<String> {
     let (id, silent) = (store_id(entry), entry.silent_ms / 1000);
     if entry.store.as_ref().is_some_and(|store| store.state() == metapb::StoreState::Offline) {
         // A leader of this release reports a condition for as long as replicas remain there.
@@ -245,8 +245,8 @@ mod tests {
     use super::*;
 
     /// Evaluates the status as if it came from an older leader.
-    fn judge(status: &StatusResponse) -> Health {
-        super::judge(&ClusterReport::new(status.clone(), None))
+    fn evaluate(status: &StatusResponse) -> Health {
+        super::evaluate(&ClusterReport::new(status.clone(), None))
     }
 
     fn store(id: u64, state: &str) -> StoreStatus {
@@ -282,7 +282,7 @@ mod tests {
 
     #[test]
     fn all_is_well() {
-        let health = judge(&status());
+        let health = evaluate(&status());
         assert_eq!(health.level, Level::Healthy);
         assert_eq!(
             health.to_string(),
@@ -292,11 +292,11 @@ mod tests {
     }
 
     #[test]
-    fn a_store_that_is_down_degrades_and_costs_the_reserve() {
+    fn a_down_store_degrades_health_and_fault_tolerance() {
         let mut status = status();
         status.stores[1] = store(2, "Down");
         status.under_replicated = 24;
-        let health = judge(&status);
+        let health = evaluate(&status);
         assert_eq!(health.level, Level::Degraded);
         let line = health.to_string();
         assert!(line.starts_with("DEGRADED · s2 down (silent 12 s) · survives no store failure"));
@@ -307,9 +307,9 @@ mod tests {
     fn an_older_leader_is_not_believed_that_a_silent_store_is_up() {
         let mut status = status();
         status.stores[1].silent_ms = 3_000;
-        let health = judge(&status);
+        let health = evaluate(&status);
         assert_eq!((health.level, health.survives), (Level::Degraded, 0));
-        assert_eq!(health.troubles, ["s2 silent (3 s)"]);
+        assert_eq!(health.problems, ["s2 silent (3 s)"]);
     }
 
     #[test]
@@ -318,7 +318,7 @@ mod tests {
         let kind = RULE_UNSATISFIABLE.to_owned();
         status.conditions.push(Condition { kind, ..Condition::default() });
         let measured = ResilienceResponse { tolerated_store_failures: 2, ..Default::default() };
-        let health = super::judge(&ClusterReport::new(status, Some(measured)));
+        let health = super::evaluate(&ClusterReport::new(status, Some(measured)));
         assert_eq!((health.level, health.survives), (Level::Degraded, 2));
         assert!(health.is_settled());
     }
@@ -328,18 +328,18 @@ mod tests {
         let mut status = status();
         status.leaderless = 2;
         status.members[0].healthy = false;
-        let health = judge(&status);
+        let health = evaluate(&status);
         assert_eq!(health.level.code(), Code::Unavailable);
-        assert_eq!(health.troubles, ["2 regions without a leader", "placement-1 is unreachable"]);
+        assert_eq!(health.problems, ["2 regions without a leader", "placement-1 is unreachable"]);
     }
 
     #[test]
-    fn a_region_that_a_merge_has_stopped_for_long_is_unavailable() {
+    fn a_region_blocked_by_a_stalled_merge_is_unavailable() {
         let mut status = status();
         status.stopped = 1;
-        let health = judge(&status);
+        let health = evaluate(&status);
         assert_eq!(health.level, Level::Unavailable);
-        assert_eq!(health.troubles, ["1 regions blocked by a stalled merge"]);
+        assert_eq!(health.problems, ["1 regions blocked by a stalled merge"]);
     }
 
     #[test]
@@ -351,36 +351,36 @@ mod tests {
         };
         let mut status = status();
         status.conditions.push(condition("s1", "disk-full", "has a full disk"));
-        assert_eq!(judge(&status).level, Level::Degraded);
+        assert_eq!(evaluate(&status).level, Level::Degraded);
         status.conditions.push(condition("placement", KEYS_WITHOUT_REGION, "knows no region"));
-        let health = judge(&status);
+        let health = evaluate(&status);
         assert_eq!(health.level, Level::Unavailable);
-        assert_eq!(health.troubles, ["placement knows no region", "s1 has a full disk"]);
+        assert_eq!(health.problems, ["placement knows no region", "s1 has a full disk"]);
     }
 
     #[test]
-    fn what_a_new_leader_of_placement_was_not_told_yet_is_not_known() {
+    fn health_is_unknown_until_all_stores_report_to_a_new_leader() {
         let mut status = status();
         (status.reported_stores, status.reporting_stores, status.unreported) = (1, 3, 20);
-        let health = judge(&status);
+        let health = evaluate(&status);
         assert_eq!((health.level, health.level.code()), (Level::Unknown, Code::Degraded));
         let line = health.to_string();
-        let told = "UNKNOWN · only 1 of 3 stores have reported to the new leader · survives no";
-        assert!(line.starts_with(told), "{line}");
+        let reported = "UNKNOWN · only 1 of 3 stores have reported to the new leader · survives no";
+        assert!(line.starts_with(reported), "{line}");
         // Known problems are listed too, and a more severe level takes precedence.
         status.stores[1] = store(2, "Suspect");
-        assert_eq!(judge(&status).level, Level::Unknown);
-        assert_eq!(judge(&status).troubles.len(), 2);
+        assert_eq!(evaluate(&status).level, Level::Unknown);
+        assert_eq!(evaluate(&status).problems.len(), 2);
         status.leaderless = 4;
-        assert_eq!(judge(&status).level, Level::Unavailable);
+        assert_eq!(evaluate(&status).level, Level::Unavailable);
         (status.reported_stores, status.leaderless, status.unreported) = (3, 0, 0);
-        assert_eq!(judge(&status).level, Level::Degraded);
+        assert_eq!(evaluate(&status).level, Level::Degraded);
     }
 
     #[test]
     fn a_fresh_cluster_says_what_it_waits_for() {
         let status = StatusResponse { missing_stores: 2, ..StatusResponse::default() };
-        let health = judge(&status);
+        let health = evaluate(&status);
         assert_eq!(health.level, Level::Unavailable);
         assert!(health.to_string().contains("waiting for 2 more stores"));
     }

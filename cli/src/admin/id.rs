@@ -29,14 +29,14 @@ pub(crate) enum MemberId {
 
 impl MemberId {
     /// Returns the wire representation: the region id (0 for placement) and the node id.
-    pub(crate) fn wire(self) -> (u64, u64) {
+    pub(crate) fn to_wire(self) -> (u64, u64) {
         match self {
             Self::Replica(region, store) => (region.get(), store.get()),
             Self::Placement(member) => (0, member),
         }
     }
     /// Creates an id from its wire representation.
-    pub(crate) fn of(region: u64, node: u64) -> Self {
+    pub(crate) fn from_wire(region: u64, node: u64) -> Self {
         match region {
             0 => Self::Placement(node),
             region => Self::Replica(RegionId(region), StoreId(node)),
@@ -109,13 +109,13 @@ mod tests {
         assert_eq!(target("7/4"), Ok(replica));
         assert_eq!(target("placement/4"), Ok(MemberId::Placement(4)));
         for wrong in ["r7", "s4/r7", "placement/", "placement/x", "r7/s4/1", ""] {
-            assert!(target(wrong).is_err_and(|words| words.contains("r7/s4")), "{wrong}");
+            assert!(target(wrong).is_err_and(|message| message.contains("r7/s4")), "{wrong}");
         }
         for shown in ["r7/s4", "placement/4"] {
-            let parsed = target(shown).map(|target| (target.to_string(), target.wire()));
+            let parsed = target(shown).map(|target| (target.to_string(), target.to_wire()));
             let (text, (region, node)) = parsed.unwrap_or_default();
             assert_eq!(
-                (text.as_str(), MemberId::of(region, node).to_string().as_str()),
+                (text.as_str(), MemberId::from_wire(region, node).to_string().as_str()),
                 (shown, shown)
             );
         }

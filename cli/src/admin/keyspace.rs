@@ -118,8 +118,8 @@ async fn create(args: &CreateArgs) -> CliResult<KeyspaceEntry> {
     // Placement refuses an id that belongs to another name, with a better reason.
     if !args.adopt && all.iter().all(|other| other.id != id || other.name == *name) {
         check_unused(&client, id, &grants).await.map_err(|failure| {
-            let words = format!("{name} was not created: {}", failure.words);
-            CliFailure { words, ..failure }
+            let message = format!("{name} was not created: {}", failure.message);
+            CliFailure { message, ..failure }
         })?;
     }
     let created = change(placement, id, name, State::Enabled).await?;
@@ -177,8 +177,9 @@ async fn remove(args: &RemoveArgs) -> CliResult<KeyspaceEntry> {
         change(placement, id, name, State::Removed).await
     };
     finish.await.map_err(|failure| {
-        let words = format!("{}; run the same command again to finish the removal", failure.words);
-        CliFailure { words, ..failure }
+        let message =
+            format!("{}; run the same command again to finish the removal", failure.message);
+        CliFailure { message, ..failure }
     })
 }
 
@@ -240,9 +241,9 @@ fn table(entries: &[KeyspaceEntry]) -> Table {
             json!(entry.name),
             json!(entry.id),
             json!(entry.state().as_str_name().to_lowercase()),
-            json!((entry.created_ms != 0).then(|| output::moment(entry.created_ms))),
-            output::written(&raw),
-            output::written(&transactional),
+            json!((entry.created_ms != 0).then(|| output::utc_time(entry.created_ms))),
+            output::escaped(&raw),
+            output::escaped(&transactional),
         ]);
     }
     table

@@ -15,7 +15,7 @@ use serde_json::json;
 use super::common::AdminArgs;
 use super::health;
 use super::id::{self, MemberId};
-use super::recover::without_placement;
+use super::recover::with_recovery_hint;
 use super::report::ClusterReport;
 use crate::exit::{CliFailure, CliResult, Code};
 use crate::output::{self, Format};
@@ -40,7 +40,7 @@ pub(crate) struct MayStopArgs {
 
 /// Whether a process is safe to stop, with the reason.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum StopVerdict {
+pub(crate) enum StopSafety {
     /// Every group keeps its majority.
     Safe(String),
     /// The process is the only voter of a group, so waiting does not help. All other groups keep
@@ -50,7 +50,7 @@ pub(crate) enum StopVerdict {
     Unsafe(String),
 }
 
-impl fmt::Display for StopVerdict {
+impl fmt::Display for StopSafety {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (Self::Safe(reason) | Self::OnlyVoter(reason) | Self::Unsafe(reason)) = self;
         f.write_str(reason)
@@ -64,28 +64,28 @@ impl fmt::Display for StopVerdict {
 /// (3).
 pub(crate) async fn may_stop(args: &MayStopArgs) -> CliResult {
     let deadline = Instant::now() + Duration::from_secs(args.wait);
-    let verdict = loop {
-        let verdict = match args.common.connection.placement_client().await {
-            Ok(placement) => stop_verdict(&placement, &args.process).await,
+    let safety = loop {
+        let safety = match args.common.connection.placement_client().await {
+            Ok(placement) => check_stop(&placement, &args.process).await,
             Err(failure) => Err(failure),
         };
-        let may_improve = match &verdict {
-            Ok(verdict) => matches!(verdict, StopVerdict::Unsafe(_)),
+        let may_improve = match &safety {
+            Ok(safety) => matches!(safety, StopSafety::Unsafe(_)),
             Err(failure) => failure.code == Code::Unavailable,
         };
         if !may_improve || Instant::now() >= deadline {
-            break verdict.map_err(without_placement)?;
+            break safety.map_err(with_recovery_hint)?;
         }
         tokio::time::sleep(POLL).await;
     };
-    let is_safe = matches!(verdict, StopVerdict::Safe(_));
+    let is_safe = matches!(safety, StopSafety::Safe(_));
     let line = match args.common.shape.format() {
         Format::Json => {
-            json!({ "process": args.process, "may_stop": is_safe, "reason": verdict.to_string() })
+            json!({ "process": args.process, "may_stop": is_safe, "reason": safety.to_string() })
                 .to_string()
         }
         Format::Table | Format::Plain => {
-            format!("{}: {verdict}", if is_safe { "yes" } else { "no" })
+            format!("{}: {safety}", if is_safe { "yes" } else { "no" })
         }
     };
     output::emit(&format!("{line}\n"))?;
@@ -97,16 +97,13 @@ pub(crate) async fn may_stop(args: &MayStopArgs) -> CliResult {
 ///
 /// # Errors
 /// No process has that name, or placement does not respond.
-pub(crate) async fn stop_verdict(
-    placement: &PlacementClient,
-    name: &str,
-) -> CliResult<StopVerdict> {
+pub(crate) async fn check_stop(placement: &PlacementClient, name: &str) -> CliResult<StopSafety> {
     let begun = Instant::now();
     loop {
         let waited_ms = begun.elapsed().as_millis() as u64;
         let report = ClusterReport::fetch(placement).await?;
         if let Some(member) = report.status.members.iter().find(|it| names_member(name, it)) {
-            return Ok(member_verdict(&report, member));
+            return Ok(member_safety(&report, member));
         }
         let store = find_store(&report, name)?;
         let is_awaited = |entry: &StoreStatus| {
@@ -114,14 +111,14 @@ pub(crate) async fn stop_verdict(
                 && health::store_id(entry) != store
                 && (waited_ms..LONGEST_WAIT_MS).contains(&entry.silent_ms)
         };
-        let verdict = store_verdict(&report, store);
-        if matches!(verdict, StopVerdict::Unsafe(_)) {
-            return Ok(verdict);
+        let safety = store_safety(&report, store);
+        if matches!(safety, StopSafety::Unsafe(_)) {
+            return Ok(safety);
         }
         if !report.status.stores.iter().any(is_awaited) {
             return match report.resilience {
-                Some(_) => Ok(verdict),
-                None => verdict_of_older_leader(placement, store).await,
+                Some(_) => Ok(safety),
+                None => check_with_older_leader(placement, store).await,
             };
         }
         tokio::time::sleep(POLL).await;
@@ -146,15 +143,15 @@ fn find_store(report: &ClusterReport, name: &str) -> CliResult<StoreId> {
     })
 }
 
-fn member_verdict(report: &ClusterReport, member: &MemberStatus) -> StopVerdict {
+fn member_safety(report: &ClusterReport, member: &MemberStatus) -> StopSafety {
     let name = &member.name;
     if member.learner {
-        return StopVerdict::Safe(format!("{name} does not vote"));
+        return StopSafety::Safe(format!("{name} does not vote"));
     }
     let voters = report.status.members.iter().filter(|it| !it.learner);
     let count = voters.clone().count();
     if count == 1 {
-        return StopVerdict::OnlyVoter(format!("{name} is the only voter of placement"));
+        return StopSafety::OnlyVoter(format!("{name} is the only voter of placement"));
     }
     let mut remaining = 0;
     let mut causes = String::new();
@@ -170,14 +167,14 @@ fn member_verdict(report: &ClusterReport, member: &MemberStatus) -> StopVerdict 
     let reason =
         format!("without {name}, placement has {remaining} of {count} voters live and caught up");
     match remaining > count / 2 {
-        true => StopVerdict::Safe(reason),
-        false => StopVerdict::Unsafe(format!("{reason}, which is no majority{causes}")),
+        true => StopSafety::Safe(reason),
+        false => StopSafety::Unsafe(format!("{reason}, which is no majority{causes}")),
     }
 }
 
-fn store_verdict(report: &ClusterReport, store: StoreId) -> StopVerdict {
-    let health = health::judge(report);
-    let causes: String = health.troubles.iter().map(|trouble| format!("; {trouble}")).collect();
+fn store_safety(report: &ClusterReport, store: StoreId) -> StopSafety {
+    let health = health::evaluate(report);
+    let causes: String = health.problems.iter().map(|trouble| format!("; {trouble}")).collect();
     let is_known = match report.resilience {
         Some(_) => {
             report.status.bootstrapped
@@ -186,23 +183,22 @@ fn store_verdict(report: &ClusterReport, store: StoreId) -> StopVerdict {
         None => health.is_healthy(),
     };
     if !is_known {
-        return StopVerdict::Unsafe(format!("some regions may need {store}{causes}"));
+        return StopSafety::Unsafe(format!("some regions may need {store}{causes}"));
     }
     let mut needed = report.resilience.iter().flat_map(|it| &it.needed_stores);
-    region_verdict(store, needed.find(|it| it.store_id == store.0), &causes)
+    region_safety(store, needed.find(|it| it.store_id == store.0), &causes)
 }
 
-fn region_verdict(store: StoreId, needed: Option<&NeededStore>, causes: &str) -> StopVerdict {
+fn region_safety(store: StoreId, needed: Option<&NeededStore>, causes: &str) -> StopSafety {
     match needed {
-        None => StopVerdict::Safe(format!(
+        None => StopSafety::Safe(format!(
             "without {store}, each of its regions keeps a majority of live, caught-up voters"
         )),
-        Some(NeededStore { region_id, voters: 1, .. }) => StopVerdict::OnlyVoter(format!(
-            "{store} has the only voter of {}",
-            RegionId(*region_id)
-        )),
+        Some(NeededStore { region_id, voters: 1, .. }) => {
+            StopSafety::OnlyVoter(format!("{store} has the only voter of {}", RegionId(*region_id)))
+        }
         Some(NeededStore { region_id, voters, remaining_voters, .. }) => {
-            StopVerdict::Unsafe(format!(
+            StopSafety::Unsafe(format!(
                 "without {store}, {} has {remaining_voters} of {voters} voters live and caught up, \
                  which is no majority{causes}",
                 RegionId(*region_id)
@@ -213,10 +209,10 @@ fn region_verdict(store: StoreId, needed: Option<&NeededStore>, causes: &str) ->
 
 /// Checks a healthy cluster region by region: during an upgrade the leader may not measure
 /// resilience.
-async fn verdict_of_older_leader(
+async fn check_with_older_leader(
     placement: &PlacementClient,
     store: StoreId,
-) -> CliResult<StopVerdict> {
+) -> CliResult<StopSafety> {
     let mut only_voter = None;
     for info in placement.scan_regions("", "", 0).await? {
         let id = info.region.id;
@@ -233,16 +229,13 @@ async fn verdict_of_older_leader(
             replica.pending || replica.silent_ms >= LONGEST_WAIT_MS || replica.store_state == "Down"
         });
         if let Some(peer) = behind.find_map(|it| it.peer.filter(|peer| peer.store_id != store.0)) {
-            return Ok(StopVerdict::Unsafe(format!(
-                "{id} has not caught up on s{}",
-                peer.store_id
-            )));
+            return Ok(StopSafety::Unsafe(format!("{id} has not caught up on s{}", peer.store_id)));
         }
         if explained.target_voters == 1 {
             only_voter = Some(NeededStore { region_id: id.0, voters: 1, ..NeededStore::default() });
         }
     }
-    Ok(region_verdict(store, only_voter.as_ref(), ""))
+    Ok(region_safety(store, only_voter.as_ref(), ""))
 }
 
 #[cfg(test)]
@@ -251,7 +244,7 @@ mod tests {
 
     use super::*;
 
-    fn verdict(members: &[(bool, bool)], lagging: &[u64]) -> StopVerdict {
+    fn safety(members: &[(bool, bool)], lagging: &[u64]) -> StopSafety {
         let member = |(id, &(healthy, learner)): (u64, &(bool, bool))| MemberStatus {
             id,
             name: format!("p{id}"),
@@ -264,20 +257,20 @@ mod tests {
             ResilienceResponse { lagging_member_ids: lagging.to_vec(), ..Default::default() };
         let report =
             ClusterReport::new(StatusResponse { members, ..Default::default() }, Some(resilience));
-        member_verdict(&report, &report.status.members[0])
+        member_safety(&report, &report.status.members[0])
     }
 
     #[test]
     fn a_member_may_stop_if_a_majority_of_caught_up_voters_remains() {
         let (up, away, learner) = ((true, false), (false, false), (true, true));
-        assert!(matches!(verdict(&[up, up, up], &[]), StopVerdict::Safe(_)));
-        assert!(matches!(verdict(&[away, up, up], &[]), StopVerdict::Safe(_)));
-        assert!(matches!(verdict(&[up, up, up, up, away], &[]), StopVerdict::Safe(_)));
-        assert!(matches!(verdict(&[learner, up], &[]), StopVerdict::Safe(_)));
-        assert!(matches!(verdict(&[up, learner], &[]), StopVerdict::OnlyVoter(_)));
-        assert!(matches!(verdict(&[up, up, away, learner], &[]), StopVerdict::Unsafe(_)));
+        assert!(matches!(safety(&[up, up, up], &[]), StopSafety::Safe(_)));
+        assert!(matches!(safety(&[away, up, up], &[]), StopSafety::Safe(_)));
+        assert!(matches!(safety(&[up, up, up, up, away], &[]), StopSafety::Safe(_)));
+        assert!(matches!(safety(&[learner, up], &[]), StopSafety::Safe(_)));
+        assert!(matches!(safety(&[up, learner], &[]), StopSafety::OnlyVoter(_)));
+        assert!(matches!(safety(&[up, up, away, learner], &[]), StopSafety::Unsafe(_)));
         let reason = "without p1, placement has 1 of 3 voters live and caught up, which is no \
                       majority; p3 is catching up";
-        assert_eq!(verdict(&[up, up, up], &[3]), StopVerdict::Unsafe(reason.to_owned()));
+        assert_eq!(safety(&[up, up, up], &[3]), StopSafety::Unsafe(reason.to_owned()));
     }
 }

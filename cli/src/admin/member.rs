@@ -90,7 +90,7 @@ pub(crate) async fn member(command: MemberCommand) -> CliResult {
     let (action, change, with) = match command {
         MemberCommand::List { group, shape, connection } => {
             let placement = connection.placement_client().await?;
-            let members = placement.lifecycles(asked(group)).await?;
+            let members = placement.lifecycles(members_request(group)).await?;
             return output::emit(&table(&members, SystemTime::now()).render(shape.format()));
         }
         MemberCommand::Watch { group, shape, connection } => {
@@ -102,7 +102,7 @@ pub(crate) async fn member(command: MemberCommand) -> CliResult {
                 // The most recent retained event only marks where the stream starts.
                 let old = std::mem::take(&mut first)
                     && output::ago(event.at_ms, SystemTime::now()).as_secs() > 60;
-                if !old && is_about(event, group) {
+                if !old && is_member_event_of(event, group) {
                     output::emit(&events::line(event, format))?;
                 }
                 Ok(true)
@@ -117,7 +117,7 @@ pub(crate) async fn member(command: MemberCommand) -> CliResult {
         MemberCommand::Remove(change) => (Action::Remove, change, 0),
         MemberCommand::Replace { change, with } => (Action::Replace, change, with),
     };
-    let (region_id, node_id) = change.member.wire();
+    let (region_id, node_id) = change.member.to_wire();
     if action == Action::Replace && with == node_id {
         return Err(CliFailure::error(format!(
             "{} cannot replace itself: name another member with --with",
@@ -133,12 +133,12 @@ pub(crate) async fn member(command: MemberCommand) -> CliResult {
         preview: false,
     };
     let placement = change.connection.placement_client().await?;
-    let along = placement.preview_member_change(request).await?;
-    if !along.is_empty() {
-        output::note(&go_along(region_id, &change.member, &along));
+    let partners = placement.preview_member_change(request).await?;
+    if !partners.is_empty() {
+        output::note(&partner_notice(region_id, &change.member, &partners));
     }
     let operator = placement.change_member(request).await?;
-    let words = match action {
+    let message = match action {
         Action::Promote => "will be promoted once it is ready",
         Action::Demote => "will be demoted to learner",
         Action::Hold => "is held",
@@ -149,27 +149,27 @@ pub(crate) async fn member(command: MemberCommand) -> CliResult {
     };
     if region_id == 0 && !matches!(action, Action::Hold | Action::Release) {
         // Placement's own group has no operators.
-        output::note(&format!("{} {words}; see `quorate member watch placement`", change.member));
+        output::note(&format!("{} {message}; see `quorate member watch placement`", change.member));
         return Ok(());
     }
     super::operator::accepted(
         operator,
-        &format!("{} {words}", change.member),
+        &format!("{} {message}", change.member),
         change.shape.format(),
     )
 }
 
 /// Formats the notice, printed before a change, of the other members that it affects.
-fn go_along(region_id: u64, member: &MemberId, along: &[u64]) -> String {
+fn partner_notice(region_id: u64, member: &MemberId, partners: &[u64]) -> String {
     let names: Vec<String> =
-        along.iter().map(|node| MemberId::of(region_id, *node).to_string()).collect();
+        partners.iter().map(|node| MemberId::from_wire(region_id, *node).to_string()).collect();
     format!(
         "changing {member} also changes {}: voters change in pairs to keep their number odd",
         names.join(" and ")
     )
 }
 
-fn asked(group: Option<GroupId>) -> MembersRequest {
+fn members_request(group: Option<GroupId>) -> MembersRequest {
     match group {
         None => MembersRequest { region_id: 0, placement: false },
         Some(GroupId::Placement) => MembersRequest { region_id: 0, placement: true },
@@ -180,7 +180,7 @@ fn asked(group: Option<GroupId>) -> MembersRequest {
 }
 
 /// Returns whether the event is a member transition in `group`.
-fn is_about(event: &Event, group: Option<GroupId>) -> bool {
+fn is_member_event_of(event: &Event, group: Option<GroupId>) -> bool {
     let of_group = match group {
         None => true,
         Some(GroupId::Placement) => event.region_id == 0,
@@ -198,7 +198,7 @@ pub(super) fn table(members: &[MemberLifecycle], now: SystemTime) -> Table {
     for member in members {
         let (last, reached) = (member.last_index, member.match_index);
         table.push(vec![
-            json!(MemberId::of(member.region_id, member.node_id).to_string()),
+            json!(MemberId::from_wire(member.region_id, member.node_id).to_string()),
             json!(format!("p{}", member.peer_id)),
             json!(member.state),
             json!(member.role),
@@ -244,23 +244,23 @@ mod tests {
     }
 
     #[test]
-    fn whoever_goes_along_is_named() {
-        let words = go_along(7, &MemberId::of(7, 4), &[5]);
-        assert!(words.starts_with("changing r7/s4 also changes r7/s5"), "{words}");
-        let words = go_along(0, &MemberId::of(0, 4), &[5]);
-        assert!(words.starts_with("changing placement/4 also changes placement/5"), "{words}");
+    fn the_notice_names_the_partners() {
+        let message = partner_notice(7, &MemberId::from_wire(7, 4), &[5]);
+        assert!(message.starts_with("changing r7/s4 also changes r7/s5"), "{message}");
+        let message = partner_notice(0, &MemberId::from_wire(0, 4), &[5]);
+        assert!(message.starts_with("changing placement/4 also changes placement/5"), "{message}");
     }
 
     #[test]
-    fn a_watcher_hears_of_members_of_the_group() {
+    fn watch_shows_only_member_events_of_the_group() {
         let event =
             |kind: &str, region_id| Event { kind: kind.to_owned(), region_id, ..Event::default() };
         let seven = Some(GroupId::Region(RegionId(7)));
-        assert!(is_about(&event("member-ready", 7), seven));
-        assert!(is_about(&event("member-ready", 7), None));
-        assert!(!is_about(&event("member-ready", 8), seven));
-        assert!(!is_about(&event("leader-lost", 7), seven));
-        assert!(is_about(&event("member-ready", 0), Some(GroupId::Placement)));
+        assert!(is_member_event_of(&event("member-ready", 7), seven));
+        assert!(is_member_event_of(&event("member-ready", 7), None));
+        assert!(!is_member_event_of(&event("member-ready", 8), seven));
+        assert!(!is_member_event_of(&event("leader-lost", 7), seven));
+        assert!(is_member_event_of(&event("member-ready", 0), Some(GroupId::Placement)));
         assert_eq!(node("s5"), Ok(5));
         assert_eq!(node("placement/5"), Ok(5));
     }

@@ -49,7 +49,7 @@ pub(crate) async fn operator(command: OperatorCommand) -> CliResult {
             let operators = placement.operators(0, ended).await?;
             let format = common.shape.format();
             if format == Format::Json {
-                let all: Vec<Value> = operators.iter().map(object).collect();
+                let all: Vec<Value> = operators.iter().map(to_json).collect();
                 return output::emit(&format!("{}\n", Value::Array(all)));
             }
             output::emit(&table(&operators, SystemTime::now()).render(format))
@@ -64,9 +64,9 @@ pub(crate) async fn operator(command: OperatorCommand) -> CliResult {
             };
             let now = SystemTime::now();
             output::emit(&match common.shape.format() {
-                Format::Table => story(found, now),
+                Format::Table => format_steps(found, now),
                 Format::Plain => table(std::slice::from_ref(found), now).render(Format::Plain),
-                Format::Json => format!("{}\n", object(found)),
+                Format::Json => format!("{}\n", to_json(found)),
             })
         }
         OperatorCommand::Cancel { operator, connection } => {
@@ -107,7 +107,7 @@ fn state(operator: &OperatorStatus) -> String {
 }
 
 /// Formats an operator with all its steps.
-pub(super) fn story(operator: &OperatorStatus, now: SystemTime) -> String {
+pub(super) fn format_steps(operator: &OperatorStatus, now: SystemTime) -> String {
     let title = format!(
         "operator {} {}: {}",
         operator.id,
@@ -133,9 +133,9 @@ pub(super) fn story(operator: &OperatorStatus, now: SystemTime) -> String {
     }
     let times = format!(
         "began {} ({} ago), deadline {}{}",
-        output::moment(operator.began_ms),
+        output::utc_time(operator.began_ms),
         output::time(output::ago(operator.began_ms, now)),
-        output::moment(operator.deadline_ms),
+        output::utc_time(operator.deadline_ms),
         if operator.ended.is_empty() {
             String::new()
         } else {
@@ -147,7 +147,7 @@ pub(super) fn story(operator: &OperatorStatus, now: SystemTime) -> String {
 }
 
 /// Converts an operator to JSON.
-pub(super) fn object(operator: &OperatorStatus) -> Value {
+pub(super) fn to_json(operator: &OperatorStatus) -> Value {
     json!({
         "operator": operator.id,
         "region": format!("r{}", operator.region_id),
@@ -155,8 +155,8 @@ pub(super) fn object(operator: &OperatorStatus) -> Value {
         "reason": operator.reason,
         "steps": operator.steps,
         "done": operator.done,
-        "began": output::moment(operator.began_ms),
-        "deadline": output::moment(operator.deadline_ms),
+        "began": output::utc_time(operator.began_ms),
+        "deadline": output::utc_time(operator.deadline_ms),
         "ended": operator.ended,
         "waits_for": operator.waits_for,
     })
@@ -166,15 +166,15 @@ pub(super) fn object(operator: &OperatorStatus) -> Value {
 ///
 /// # Errors
 /// Stdout cannot be written.
-pub(super) fn accepted(operator: u64, words: &str, format: Format) -> CliResult {
+pub(super) fn accepted(operator: u64, message: &str, format: Format) -> CliResult {
     match (format, operator) {
         (Format::Json, _) => output::emit(&format!("{}\n", json!({ "operator": operator }))),
         (Format::Table | Format::Plain, 0) => {
-            output::note(&format!("{words}; no operator was needed"));
+            output::note(&format!("{message}; no operator was needed"));
             Ok(())
         }
         (Format::Table | Format::Plain, operator) => {
-            output::note(&format!("{words}; see `quorate operator show {operator}`"));
+            output::note(&format!("{message}; see `quorate operator show {operator}`"));
             output::emit(&format!("{operator}\n"))
         }
     }
@@ -205,7 +205,7 @@ mod tests {
         );
         operator.ended = "cancelled".to_owned();
         assert!(plain(&operator).contains("\tcancelled\t"));
-        let text = story(&operator, SystemTime::UNIX_EPOCH);
+        let text = format_steps(&operator, SystemTime::UNIX_EPOCH);
         assert!(text.contains("✔ add learner on s4\n  · promote\n"), "{text}");
         assert!(text.contains("ended: cancelled"), "{text}");
     }

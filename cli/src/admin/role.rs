@@ -87,7 +87,7 @@ pub(crate) async fn role(command: RoleCommand) -> CliResult {
         RoleCommand::Grant(args) | RoleCommand::Revoke(args) => &args.common,
     };
     let placement = common.connection.placement_client().await?;
-    let mut answer = placement.roles().await?;
+    let mut response = placement.roles().await?;
     let keyspaces = placement.keyspaces().await?;
     let mut change = RoleChange::default();
     match &command {
@@ -99,7 +99,7 @@ pub(crate) async fn role(command: RoleCommand) -> CliResult {
         RoleCommand::Revoke(args) => {
             let grants = args.expanded(&keyspaces, false)?;
             // A mistyped grant must not look like a successful revocation.
-            let known = &answer.rules.get_or_insert_default().bindings;
+            let known = &response.rules.get_or_insert_default().bindings;
             if let Some(grant) = grants.iter().find(|it| !known.contains(&(*it).into())) {
                 return Err(CliFailure::error(format!(
                     "there is no grant {grant}; see `quorate role list`"
@@ -109,13 +109,13 @@ pub(crate) async fn role(command: RoleCommand) -> CliResult {
         }
     }
     if change != RoleChange::default() {
-        answer = placement.change_roles(&change).await?;
+        response = placement.change_roles(&change).await?;
     }
     let mut table = Table::new(&["name", "role", "prefix", "keyspace"]);
-    for RoleBinding { name, role, prefix } in answer.rules.unwrap_or_default().bindings {
+    for RoleBinding { name, role, prefix } in response.rules.unwrap_or_default().bindings {
         let id = keyspace::id_of(&prefix);
         let keyspace = keyspaces.iter().find(|it| Some(it.id) == id).map(|it| &it.name);
-        table.push(vec![json!(name), json!(role), output::written(&prefix), json!(keyspace)]);
+        table.push(vec![json!(name), json!(role), output::escaped(&prefix), json!(keyspace)]);
     }
     // Scripts read the prefix as the last field of a plain line.
     if common.shape.format() == Format::Plain {
@@ -125,13 +125,13 @@ pub(crate) async fn role(command: RoleCommand) -> CliResult {
     if table.is_empty() {
         output::note("no grants: every client that can connect may do everything");
     }
-    let behind: Vec<String> = answer.behind_store_ids.iter().map(|id| format!("s{id}")).collect();
+    let behind: Vec<String> = response.behind_store_ids.iter().map(|id| format!("s{id}")).collect();
     if behind.is_empty() {
         return Ok(());
     }
-    let words = format!(
+    let message = format!(
         "changed, but not confirmed by {}: a store enforces the old roles until it reaches placement",
         behind.join(", ")
     );
-    Err(CliFailure { code: Code::Degraded, words })
+    Err(CliFailure { code: Code::Degraded, message })
 }

@@ -80,10 +80,10 @@ pub(crate) async fn settings(command: SettingsCommand) -> CliResult {
             (placement.change_settings(settings.clone()).await?, Some(settings), common)
         }
     };
-    let is_meant = |setting: &&Setting| {
+    let is_selected = |setting: &&Setting| {
         changed.as_ref().is_none_or(|changed| changed.iter().any(|(name, _)| *name == setting.name))
     };
-    output::emit(&table(settings.iter().filter(is_meant)).render(common.shape.format()))
+    output::emit(&table(settings.iter().filter(is_selected)).render(common.shape.format()))
 }
 
 fn table<'a>(settings: impl Iterator<Item = &'a Setting>) -> Table {

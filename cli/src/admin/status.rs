@@ -5,7 +5,7 @@ use quorate_proto::wire::placement::{CollectionStatus, MemberStatus, ProcessBuil
 use serde_json::{Value, json};
 
 use super::health::{self, Health, Level};
-use super::recover::without_placement;
+use super::recover::with_recovery_hint;
 use super::report::ClusterReport;
 use super::store::stores;
 use super::transport;
@@ -27,10 +27,10 @@ pub(crate) struct StatusArgs {
 /// # Errors
 /// Placement does not respond, or the cluster is not healthy.
 pub(crate) async fn status(args: &StatusArgs) -> CliResult {
-    let placement = args.connection.placement_client().await.map_err(without_placement)?;
+    let placement = args.connection.placement_client().await.map_err(with_recovery_hint)?;
     let report = ClusterReport::fetch(&placement).await;
-    let report = report.map_err(|error| without_placement(error.into()))?;
-    let health = health::judge(&report);
+    let report = report.map_err(|error| with_recovery_hint(error.into()))?;
+    let health = health::evaluate(&report);
     output::emit(&render(&report, &health, args.shape.format()))?;
     match health.level {
         Level::Healthy => Ok(()),
@@ -43,20 +43,20 @@ pub(crate) async fn status(args: &StatusArgs) -> CliResult {
 fn render(report: &ClusterReport, health: &Health, format: Format) -> String {
     let (status, builds) = (&report.status, builds(report));
     let (members, stores) = (members(&status.members), stores(&status.stores));
-    let kept = status.collection.as_ref().and_then(kept);
+    let kept = status.collection.as_ref().and_then(safe_point_line);
     let tls = transport::lines(&status.transports, crate::cert::now_ms());
     let program = format!("quorate {} ({})", build_info::VERSION, build_info::commit());
     match format {
         Format::Table => {
             let health = output::folded(&health.to_string());
-            let kept = kept.map(|words| output::folded(&words) + "\n").unwrap_or_default();
+            let kept = kept.map(|message| output::folded(&message) + "\n").unwrap_or_default();
             let tls: String = tls.iter().map(|line| output::folded(line) + "\n").collect();
             let [members, stores] =
                 [members, stores].map(|it| with_builds(it, builds).render(format));
             format!("{health}\n{tls}{kept}\n{members}\n{stores}\n{program}\n")
         }
         Format::Plain => {
-            let kept = kept.map(|words| format!("collection\t{words}\n")).unwrap_or_default();
+            let kept = kept.map(|message| format!("collection\t{message}\n")).unwrap_or_default();
             let (members, stores) = (members.labelled("placement"), stores.labelled("store"));
             let tls: String = tls.iter().map(|line| format!("tls\t{line}\n")).collect();
             // Builds get separate lines, so that the fields of the other lines stay stable.
@@ -79,7 +79,7 @@ pub(super) fn document(report: &ClusterReport, health: &Health) -> Value {
         "version": build_info::VERSION,
         "commit": build_info::commit(),
         "health": health.level.to_string(),
-        "troubles": health.troubles,
+        "troubles": health.problems,
         "survives_store_failures": health.survives,
         "survives_placement_failures": health.placement_survives,
         "regions": status.regions,
@@ -117,7 +117,7 @@ fn with_builds(table: Table, builds: &[ProcessBuild]) -> Table {
 }
 
 /// Describes the GC safe point and anything that holds it back.
-fn kept(collection: &CollectionStatus) -> Option<String> {
+fn safe_point_line(collection: &CollectionStatus) -> Option<String> {
     let CollectionStatus { now_ms, gc_safe_point_ms, held_by, held_until_ms, .. } = collection;
     let minutes = |later: &u64, earlier: &u64| later.saturating_sub(*earlier).div_ceil(60_000);
     let until = match held_until_ms {
@@ -132,9 +132,9 @@ fn kept(collection: &CollectionStatus) -> Option<String> {
     } else {
         String::new()
     };
-    let (point, age) = (output::moment(*gc_safe_point_ms), minutes(now_ms, gc_safe_point_ms));
-    let words = format!("safe point {point}: versions older than {age} min are removed{why}");
-    (*gc_safe_point_ms != 0).then_some(words)
+    let (point, age) = (output::utc_time(*gc_safe_point_ms), minutes(now_ms, gc_safe_point_ms));
+    let message = format!("safe point {point}: versions older than {age} min are removed{why}");
+    (*gc_safe_point_ms != 0).then_some(message)
 }
 
 fn collection(collection: &CollectionStatus) -> Value {
@@ -178,7 +178,7 @@ mod tests {
     }
 
     fn judge(status: &StatusResponse) -> Health {
-        health::judge(&ClusterReport::new(status.clone(), None))
+        health::evaluate(&ClusterReport::new(status.clone(), None))
     }
 
     fn example() -> StatusResponse {
@@ -252,7 +252,7 @@ mod tests {
         let builds = vec![ProcessBuild { process: "placement-2".into(), version, commit }];
         let report =
             ClusterReport::new(status, Some(ResilienceResponse { builds, ..Default::default() }));
-        let shown = |format| super::render(&report, &health::judge(&report), format);
+        let shown = |format| super::render(&report, &health::evaluate(&report), format);
         assert!(shown(Format::Table).contains("9.8.7    abc1234\n"));
         assert!(shown(Format::Plain).ends_with("\taway\nbuild\tplacement-2\t9.8.7\tabc1234\n"));
         let document: Value = serde_json::from_str(&shown(Format::Json)).unwrap();

@@ -44,11 +44,11 @@ fn modes(all: &[TransportStatus]) -> String {
     for one in all {
         modes.entry(&one.tls_mode).or_default().push(&one.process);
     }
-    let said = modes.iter().map(|(mode, who)| match modes.len() {
+    let labels = modes.iter().map(|(mode, processes)| match modes.len() {
         1 => format!("mode {mode}"),
-        _ => format!("mode {mode} ({})", who.join(", ")),
+        _ => format!("mode {mode} ({})", processes.join(", ")),
     });
-    said.collect::<Vec<_>>().join(", ")
+    labels.collect::<Vec<_>>().join(", ")
 }
 
 /// Converts the TLS status of all processes to JSON.
@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn plain_beyond_loopback_and_an_expired_certificate_are_told() {
+    fn exposed_plaintext_and_an_expired_certificate_are_reported() {
         let at = |ip: [u8; 4]| {
             let security =
                 Security::open(&TlsConfig::default(), [(ip, 1).into()]).expect("it has no files");

@@ -34,9 +34,9 @@ impl Chunker {
 
     /// Adds a record. Returns the chunk if it ends with this record.
     pub(super) fn push(&mut self, record: BulkRecord) -> Option<Vec<BulkRecord>> {
-        let (size, least) = (record.size() as u64 + OVERHEAD, self.average / 4);
+        let (size, min_bytes) = (record.size() as u64 + OVERHEAD, self.average / 4);
         self.bytes += size;
-        let ends = self.bytes >= least && hash(&record.key) % (self.average - least) < size;
+        let ends = self.bytes >= min_bytes && hash(&record.key) % (self.average - min_bytes) < size;
         self.records.push(record);
         if ends || self.bytes >= self.average * 4 { self.flush() } else { None }
     }
@@ -86,8 +86,8 @@ pub(super) fn encode(
     body.encode(&mut plain).expect("encoding into a Vec cannot fail");
     let compressed = lz4_flex::compress_prepend_size(&plain[UNCOMPRESSED.len()..]);
     // Compress only if it saves at least an eighth, the threshold that the stores use.
-    let pays = format == BackupFormat::V1 || compressed.len() <= plain.len() / 8 * 7;
-    let file = if pays { compressed } else { plain };
+    let use_compressed = format == BackupFormat::V1 || compressed.len() <= plain.len() / 8 * 7;
+    let file = if use_compressed { compressed } else { plain };
     let entry = ChunkEntry {
         kind,
         digest: format.digest(&file),

@@ -13,9 +13,10 @@ use tokio::{sync::mpsc, task::JoinHandle};
 use super::chunk::{self, Chunker};
 use super::manifest::{BackupFormat, BackupManifest, ChunkEntry, DataKind};
 use super::repository::{Repository, RepositoryArgs};
-use super::restore::MARKER;
+use super::restore::CHECKPOINT_KEY;
 use super::{
-    ByteThrottle, CHECKPOINT_EVERY, TIMEOUTS, TRANSFERS, joined, report, require_version, resumable,
+    ByteThrottle, CHECKPOINT_EVERY, MAX_TRANSFERS, TIMEOUT_FACTOR, joined, report, require_version,
+    with_resume_hint,
 };
 use crate::cluster::find::ConnectArgs;
 use crate::exit::{CliFailure, CliResult};
@@ -23,7 +24,7 @@ use crate::kv::progress::FileProgress;
 use crate::output::{self, OutputArgs};
 
 /// How long an interrupted backup holds back the GC safe point and can be resumed.
-const HOLD: Duration = BACKUP_HOLD;
+const HOLD_TTL: Duration = BACKUP_HOLD;
 const RENEW_EVERY: Duration = Duration::from_secs(30);
 /// Pages per second and minimum page size in bytes for a rate-limited scan. Pages are kept small
 /// because each one delays writers.
@@ -66,8 +67,8 @@ struct BackupJob<'a> {
 
 pub(super) async fn create(args: &BackupCreateArgs) -> CliResult {
     // This process may share its CPUs with a store.
-    background::yield_to_others();
-    let deadline = Duration::from_secs(args.connection.timeout * TIMEOUTS);
+    background::lower_priority();
+    let deadline = Duration::from_secs(args.connection.timeout * TIMEOUT_FACTOR);
     let percent = args.cpu_percent.unwrap_or(if args.mib_per_sec == 0 { 100 } else { CPU_PERCENT });
     let job = BackupJob {
         args,
@@ -75,18 +76,18 @@ pub(super) async fn create(args: &BackupCreateArgs) -> CliResult {
         client: args.connection.client().await?.with_deadline(deadline).in_background(percent),
     };
     require_version(&job.client, TRANSACTIONS_SINCE).await?;
-    if job.client.get(MARKER).await?.is_some() {
+    if job.client.get(CHECKPOINT_KEY).await?.is_some() {
         return Err(CliFailure::error(format!(
             "a restore into this cluster is unfinished: resume it, or delete the key `{}`",
-            quorate_proto::key::display(MARKER)
+            quorate_proto::key::display(CHECKPOINT_KEY)
         )));
     }
     let (started, begun) = (Instant::now(), job.begin().await?);
-    let (uploads, uploading) = mpsc::channel(TRANSFERS);
+    let (uploads, uploading) = mpsc::channel(MAX_TRANSFERS);
     let work =
         futures::future::try_join(job.read(&begun, uploads), job.record(begun.clone(), uploading));
     let ((), (manifest, written)) = tokio::select! {
-        done = work => done.map_err(explained)?,
+        done = work => done.map_err(with_hint)?,
         failure = job.keep_holding(&begun) => return Err(failure),
     };
     let name = manifest.name();
@@ -97,7 +98,7 @@ pub(super) async fn create(args: &BackupCreateArgs) -> CliResult {
         .repository
         .put_new(&path, manifest.encode())
         .await
-        .map_err(resumable)?
+        .map_err(with_resume_hint)?
     {
         true => manifest,
         false => Some(job.repository.manifest(&path).await?)
@@ -107,9 +108,13 @@ pub(super) async fn create(args: &BackupCreateArgs) -> CliResult {
             })?,
     };
     let released = job.hold(&manifest, Duration::ZERO).await;
-    let tidied = job.repository.delete(&job.pending()).await.and(job.repository.sweep(HOLD).await);
-    if let Err(failure) = released.and(tidied) {
-        output::note(&format!("the backup is complete, but its cleanup failed: {}", failure.words));
+    let cleaned_up =
+        job.repository.delete(&job.pending()).await.and(job.repository.sweep(HOLD_TTL).await);
+    if let Err(failure) = released.and(cleaned_up) {
+        output::note(&format!(
+            "the backup is complete, but its cleanup failed: {}",
+            failure.message
+        ));
     }
     let (keys, bytes) = (manifest.sum(|chunk| chunk.keys), manifest.sum(|chunk| chunk.bytes));
     let sentence = format!(
@@ -143,12 +148,12 @@ impl BackupJob<'_> {
                 let now = self.client.placement().timestamp().await?;
                 if is_complete || self.args.repair {
                     self.hold(&earlier, Duration::ZERO).await?;
-                } else if earlier.idle_for(now) > HOLD {
+                } else if earlier.idle_for(now) > HOLD_TTL {
                     // A scheduled run must not present an earlier run's data as current.
                     output::note(&format!(
                         "starting over: backup {name} was abandoned too long ago"
                     ));
-                } else if self.hold(&earlier, HOLD).await? {
+                } else if self.hold(&earlier, HOLD_TTL).await? {
                     output::note(&format!("resuming backup {name}"));
                     return Ok(earlier.resumed(now));
                 } else {
@@ -163,7 +168,7 @@ impl BackupJob<'_> {
             let at = self.client.placement().timestamp().await?;
             let mut manifest = BackupManifest::new(format, self.client.cluster_id(), at);
             manifest.keyspaces = super::keyspaces::read(&self.client).await?;
-            if !self.hold(&manifest, HOLD).await? {
+            if !self.hold(&manifest, HOLD_TTL).await? {
                 continue;
             }
             if let Err(failure) = self.repository.put(&self.pending(), manifest.encode()).await {
@@ -193,18 +198,18 @@ impl BackupJob<'_> {
             let send = async |chunk: Option<Vec<BulkRecord>>| {
                 // A closed channel means that the receiver has already failed the backup.
                 if let Some(records) = chunk
-                    && let Ok(place) = uploads.reserve().await
+                    && let Ok(permit) = uploads.reserve().await
                 {
                     let repository = self.repository.clone();
                     let upload = upload(repository, begun.format, kind, records, self.args.repair);
-                    place.send(tokio::spawn(upload));
+                    permit.send(tokio::spawn(upload));
                 }
             };
             let mut chunker = Chunker::new(self.args.chunk_kib << 10);
             while let Some(page) = scan.next_page().await? {
                 throttle.admit(page.iter().map(|record| record.size() as u64).sum()).await;
                 for record in page {
-                    if kind == DataKind::Raw && record.key.ends_with(MARKER) {
+                    if kind == DataKind::Raw && record.key.ends_with(CHECKPOINT_KEY) {
                         output::note(
                             "a restore into this cluster is unfinished: this backup will contain partial data",
                         );
@@ -250,7 +255,7 @@ impl BackupJob<'_> {
     async fn keep_holding(&self, manifest: &BackupManifest) -> CliFailure {
         loop {
             tokio::time::sleep(RENEW_EVERY).await;
-            if self.hold(manifest, HOLD).await == Ok(false) {
+            if self.hold(manifest, HOLD_TTL).await == Ok(false) {
                 return CliFailure::error(
                     "the safe point has passed this backup: run the command again",
                 );
@@ -279,20 +284,20 @@ async fn upload(
     let (entry, file) =
         joined(tokio::task::spawn_blocking(move || chunk::encode(format, kind, records))).await?;
     let (path, size) = (entry.path(), entry.stored_bytes);
-    let is_there = match repair {
+    let exists = match repair {
         // An unreadable chunk is rewritten too.
         true => to.get(&path).await.is_ok_and(|there| there.as_ref() == Some(&file)),
         false => to.size(&path).await? == Some(size),
     };
-    if is_there {
+    if exists {
         return Ok((entry, 0));
     }
     to.put_chunk(&path, file).await?;
     Ok((entry, size))
 }
 
-fn explained(failure: CliFailure) -> CliFailure {
-    resumable(match failure.words.contains(EXPIRY_CF) {
+fn with_hint(failure: CliFailure) -> CliFailure {
+    with_resume_hint(match failure.message.contains(EXPIRY_CF) {
         true => {
             CliFailure::error("a store runs a version without backup support and must be upgraded")
         }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use futures::{StreamExt as _, stream};
 use serde_json::{Value, json};
 
-use super::TRANSFERS;
+use super::MAX_TRANSFERS;
 use super::manifest::BackupManifest;
 use super::repository::{Repository, RepositoryArgs};
 use crate::exit::{CliFailure, CliResult, Code};
@@ -39,18 +39,18 @@ pub(super) async fn list(args: &BackupListArgs) -> CliResult {
     let mut table =
         Table::new(&["name", "state", "cluster", "timestamp", "keys", "bytes", "stored_bytes"]);
     let mut outcome = Ok(());
-    for (folder, state) in [("backups", "complete"), ("pending", "unfinished")] {
-        let (files, strays) = repository.listing(folder).await?;
+    for (dir, state) in [("backups", "complete"), ("pending", "unfinished")] {
+        let (files, strays) = repository.listing(dir).await?;
         for stray in strays {
             let stray = quorate_proto::key::display(stray.as_bytes());
-            output::note(&format!("ignoring {folder}/{stray}: not the name of a backup"));
+            output::note(&format!("ignoring {dir}/{stray}: not the name of a backup"));
         }
         for file in files {
-            let name = output::written(file.as_bytes());
-            table.push(match repository.manifest(&format!("{folder}/{file}")).await {
+            let name = output::escaped(file.as_bytes());
+            table.push(match repository.manifest(&format!("{dir}/{file}")).await {
                 // 64-bit numbers are strings, because JSON parsers would round them.
                 Ok(manifest) => vec![
-                    if folder == "backups" { name } else { json!(manifest.name()) },
+                    if dir == "backups" { name } else { json!(manifest.name()) },
                     json!(state),
                     json!(manifest.cluster_id.to_string()),
                     json!(manifest.at().as_u64().to_string()),
@@ -59,7 +59,7 @@ pub(super) async fn list(args: &BackupListArgs) -> CliResult {
                     size(manifest.sum(|chunk| chunk.stored_bytes)),
                 ],
                 Err(failure) => {
-                    output::note(&failure.words);
+                    output::note(&failure.message);
                     outcome = Err(CliFailure::quiet(Code::Degraded));
                     [vec![name, json!("unreadable")], vec![Value::Null; 5]].concat()
                 }
@@ -82,9 +82,9 @@ pub(super) async fn verify(args: &BackupVerifyArgs) -> CliResult {
             Ok(manifest) => {
                 (manifest.name(), problems(&repository, &manifest, &mut checked).await?)
             }
-            Err(failure) => (name, vec![failure.words]),
+            Err(failure) => (name, vec![failure.message]),
         };
-        let name = output::written(name.as_bytes());
+        let name = output::escaped(name.as_bytes());
         match problems.is_empty() {
             true => table.push(vec![name.clone(), json!("intact"), Value::Null]),
             false => failed += 1,
@@ -114,9 +114,9 @@ async fn problems(
     let mut progress = FileProgress::new("verify", Some(new.iter().map(|chunk| chunk.bytes).sum()));
     let reads =
         stream::iter(new).map(|entry| async move { (entry, repository.check(entry).await) });
-    let (mut reads, mut position) = (reads.buffer_unordered(TRANSFERS), 0);
+    let (mut reads, mut position) = (reads.buffer_unordered(MAX_TRANSFERS), 0);
     while let Some((entry, read)) = reads.next().await {
-        checked.insert(entry.path(), read?.err().map(|failure| failure.words));
+        checked.insert(entry.path(), read?.err().map(|failure| failure.message));
         position += entry.bytes;
         progress.advance(entry.keys, position);
     }

@@ -32,9 +32,9 @@ use crate::output::{self, Format, OutputArgs, Table};
 /// Minimum interval between checkpoints.
 const CHECKPOINT_EVERY: Duration = Duration::from_secs(1);
 /// Deadline for a page or chunk as a multiple of `--timeout`, to outlast locks and elections.
-const TIMEOUTS: u64 = 6;
+const TIMEOUT_FACTOR: u64 = 6;
 /// Maximum number of concurrent chunk transfers.
-const TRANSFERS: usize = 4;
+const MAX_TRANSFERS: usize = 4;
 
 /// Subcommands of `quorate backup`.
 #[derive(Debug, clap::Subcommand)]
@@ -112,9 +112,9 @@ async fn joined<T>(task: JoinHandle<T>) -> CliResult<T> {
     task.await.map_err(|error| CliFailure::error(error.to_string()))
 }
 
-fn resumable(failure: CliFailure) -> CliFailure {
-    let words = format!("{}; after fixing that, the same command resumes", failure.words);
-    CliFailure { words, ..failure }
+fn with_resume_hint(failure: CliFailure) -> CliFailure {
+    let message = format!("{}; after fixing that, the same command resumes", failure.message);
+    CliFailure { message, ..failure }
 }
 
 /// Prints the result: a sentence in table format, otherwise one row or JSON object.

@@ -24,17 +24,17 @@ pub(super) fn spans(chunks: &[ChunkEntry], region_bytes: u64) -> Vec<&[ChunkEntr
 
 /// Returns the split keys between spans of the same kind. Each is a real key in storage encoding,
 /// so that clients can decode it. The stores split off the sentinel themselves.
-pub(super) fn borders(spans: &[&[ChunkEntry]], prefix: &[u8]) -> Vec<Bytes> {
+pub(super) fn split_keys(spans: &[&[ChunkEntry]], prefix: &[u8]) -> Vec<Bytes> {
     let mut borders = Vec::new();
     for pair in spans.windows(2).filter(|pair| pair[0][0].kind == pair[1][0].kind) {
         let chunk = &pair[1][0];
         let key = [prefix, &chunk.first_key].concat();
-        let border = match chunk.kind {
+        let split_key = match chunk.kind {
             DataKind::Transactional => memcomparable::encode(&key),
             DataKind::Raw => key,
         };
-        if (1..=MAX_KEY_BYTES).contains(&border.len()) && border.as_slice() < SENTINEL_START {
-            borders.push(Bytes::from(border));
+        if (1..=MAX_KEY_BYTES).contains(&split_key.len()) && split_key.as_slice() < SENTINEL_START {
+            borders.push(Bytes::from(split_key));
         }
     }
     borders.sort();

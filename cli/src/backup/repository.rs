@@ -26,7 +26,7 @@ use super::{chunk, http, joined};
 use crate::exit::{CliFailure, CliResult};
 
 /// File name prefix of a chunk that is being written.
-const PARTIAL: &str = ".chunk-";
+const PARTIAL_PREFIX: &str = ".chunk-";
 
 /// The location of a repository.
 #[derive(Clone, Debug, clap::Args)]
@@ -45,7 +45,7 @@ pub(super) struct Repository {
     store: Arc<dyn ObjectStore>,
     location: String,
     /// The root directory, or `None` for a bucket.
-    folder: Option<PathBuf>,
+    dir: Option<PathBuf>,
 }
 
 impl RepositoryArgs {
@@ -67,13 +67,13 @@ impl RepositoryArgs {
             Some(_) => return Err(self.unusable("expected a directory or s3://BUCKET/PREFIX")),
             None => {
                 std::fs::read_dir(&self.repository).map_err(|error| self.unusable(error))?;
-                let folder = LocalFileSystem::new_with_prefix(&self.repository);
-                Arc::new(folder.map_err(|error| self.unusable(error))?.with_fsync(true))
+                let dir = LocalFileSystem::new_with_prefix(&self.repository);
+                Arc::new(dir.map_err(|error| self.unusable(error))?.with_fsync(true))
             }
         };
         let location = self.repository.trim_end_matches('/').to_owned();
-        let folder = (!self.repository.contains("://")).then(|| self.repository.clone().into());
-        Ok(Repository { store, location, folder })
+        let dir = (!self.repository.contains("://")).then(|| self.repository.clone().into());
+        Ok(Repository { store, location, dir })
     }
 
     fn unusable(&self, why: impl Display) -> CliFailure {
@@ -89,37 +89,37 @@ fn is_backup_name(name: &str) -> bool {
 
 impl Repository {
     /// Returns the names of the manifests in `backups` or `pending`, sorted.
-    pub(super) async fn names(&self, folder: &str) -> CliResult<Vec<String>> {
-        Ok(self.listing(folder).await?.0)
+    pub(super) async fn names(&self, dir: &str) -> CliResult<Vec<String>> {
+        Ok(self.listing(dir).await?.0)
     }
 
     /// Returns the manifests in `backups` or `pending`, and the other files that are not hidden;
     /// sorted.
-    pub(super) async fn listing(&self, folder: &str) -> CliResult<(Vec<String>, Vec<String>)> {
-        let mut names = self.files(folder).await?;
+    pub(super) async fn listing(&self, dir: &str) -> CliResult<(Vec<String>, Vec<String>)> {
+        let mut names = self.files(dir).await?;
         names.retain(|name| !name.starts_with('.'));
         names.sort();
-        Ok(names.into_iter().partition(|name| match folder {
+        Ok(names.into_iter().partition(|name| match dir {
             "pending" => name.parse::<u64>().is_ok(),
             _ => is_backup_name(name),
         }))
     }
 
-    async fn files(&self, folder: &str) -> CliResult<Vec<String>> {
-        let Some(root) = &self.folder else {
-            let listed = self.store.list_with_delimiter(Some(&folder.into())).await;
-            let files = listed.map_err(|error| self.failed(folder, "listed", &error))?.objects;
+    async fn files(&self, dir: &str) -> CliResult<Vec<String>> {
+        let Some(root) = &self.dir else {
+            let listed = self.store.list_with_delimiter(Some(&dir.into())).await;
+            let files = listed.map_err(|error| self.failed(dir, "listed", &error))?.objects;
             // S3 lists a directory marker under the path of the directory itself.
-            let files = files.iter().filter(|file| file.location.as_ref() != folder);
+            let files = files.iter().filter(|file| file.location.as_ref() != dir);
             return Ok(files.filter_map(|file| file.location.filename()).map(Into::into).collect());
         };
         // object_store fails a whole listing if one file name has a control character or is not
         // UTF-8.
         let name = |entry: fs::DirEntry| entry.file_name().to_string_lossy().into_owned();
-        let entries = fs::read_dir(root.join(folder));
+        let entries = fs::read_dir(root.join(dir));
         match entries.and_then(|entries| entries.map(|entry| entry.map(name)).collect()) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-            names => names.map_err(|error| self.failed(folder, "listed", &error)),
+            names => names.map_err(|error| self.failed(dir, "listed", &error)),
         }
     }
 
@@ -153,9 +153,9 @@ impl Repository {
     /// Returns the format of the oldest intact manifest. A backup in another format would share no
     /// chunks with earlier ones.
     pub(super) async fn format(&self) -> CliResult<BackupFormat> {
-        for folder in ["backups", "pending"] {
-            for name in self.names(folder).await? {
-                if let Ok(file) = self.read(&format!("{folder}/{name}")).await?
+        for dir in ["backups", "pending"] {
+            for name in self.names(dir).await? {
+                if let Ok(file) = self.read(&format!("{dir}/{name}")).await?
                     && let Ok(manifest) = BackupManifest::decode(&file)
                 {
                     return Ok(manifest.format);
@@ -194,7 +194,7 @@ impl Repository {
         match self.get(path).await {
             Ok(file) => Ok(file.ok_or_else(|| self.fault(path, "is missing"))),
             // In a directory, the file is at fault; in a bucket, it is usually the network.
-            Err(failure) if self.folder.is_some() => Ok(Err(failure)),
+            Err(failure) if self.dir.is_some() => Ok(Err(failure)),
             Err(failure) => Err(failure),
         }
     }
@@ -234,9 +234,9 @@ impl Repository {
     /// Like [`Self::put`], but writes to a directory in pieces. The disk may be shared with a
     /// store, whose log fsync would otherwise wait for the whole file.
     pub(super) async fn put_chunk(&self, path: &str, file: Bytes) -> CliResult {
-        let Some(folder) = &self.folder else { return self.put(path, file).await };
-        let name = format!("pending/{PARTIAL}{:016x}", rand::random::<u64>());
-        let (partial, target) = (folder.join(&name), folder.join(&name));
+        let Some(dir) = &self.dir else { return self.put(path, file).await };
+        let name = format!("pending/{PARTIAL_PREFIX}{:016x}", rand::random::<u64>());
+        let (partial, target) = (dir.join(&name), dir.join(&name));
         let write = tokio::task::spawn_blocking(move || {
             writeback::write_in_pieces(&fs::File::create_new(target)?, &file)
         });
@@ -252,10 +252,12 @@ impl Repository {
 
     /// Removes partial chunks older than `age`, left behind by interrupted runs.
     pub(super) async fn sweep(&self, age: Duration) -> CliResult {
-        let Some(folder) = &self.folder else { return Ok(()) };
-        for name in self.files("pending").await?.iter().filter(|name| name.starts_with(PARTIAL)) {
+        let Some(dir) = &self.dir else { return Ok(()) };
+        for name in
+            self.files("pending").await?.iter().filter(|name| name.starts_with(PARTIAL_PREFIX))
+        {
             let path = format!("pending/{name}");
-            let modified = fs::metadata(folder.join(&path)).and_then(|file| file.modified());
+            let modified = fs::metadata(dir.join(&path)).and_then(|file| file.modified());
             if modified.is_ok_and(|at| at.elapsed().is_ok_and(|elapsed| elapsed > age)) {
                 self.delete(&path).await?;
             }
@@ -297,15 +299,15 @@ mod tests {
 
     use super::*;
 
-    fn in_folder(folder: &tempfile::TempDir) -> Repository {
-        let repository = folder.path().to_str().unwrap().to_owned();
+    fn in_dir(dir: &tempfile::TempDir) -> Repository {
+        let repository = dir.path().to_str().unwrap().to_owned();
         RepositoryArgs { repository, bucket: BucketArgs::default() }.open().unwrap()
     }
 
     #[tokio::test]
     async fn the_oldest_intact_manifest_has_the_format() {
-        let folder = tempfile::tempdir().unwrap();
-        let repository = in_folder(&folder);
+        let dir = tempfile::tempdir().unwrap();
+        let repository = in_dir(&dir);
         let manifest = |format| BackupManifest::new(format, 1, Timestamp::from_u64(1)).encode();
         repository.put("backups/20260101T000000.000Z", "no manifest").await.unwrap();
         assert_eq!(repository.format().await.unwrap(), BackupFormat::LATEST);
@@ -319,23 +321,23 @@ mod tests {
 
     #[tokio::test]
     async fn stray_files_are_not_backups() {
-        let folder = tempfile::tempdir().unwrap();
-        let repository = in_folder(&folder);
+        let dir = tempfile::tempdir().unwrap();
+        let repository = in_dir(&dir);
         let manifest = BackupManifest::new(BackupFormat::LATEST, 1, Timestamp::from_u64(1));
         let name = manifest.name();
         repository.put(&format!("backups/{name}"), manifest.encode()).await.unwrap();
         let strays = [format!("{name}.bak"), "Icon\r".to_owned(), "Thumbs.db".to_owned()];
         for stray in strays.iter().map(String::as_str).chain([".DS_Store"]) {
-            fs::write(folder.path().join("backups").join(stray), "").unwrap();
+            fs::write(dir.path().join("backups").join(stray), "").unwrap();
         }
         assert_eq!(repository.listing("backups").await.unwrap(), (vec![name], strays.to_vec()));
         assert_eq!(repository.backup("latest").await.unwrap(), manifest);
     }
 
     #[tokio::test]
-    async fn a_new_file_replaces_none_and_says_where_it_cannot_be_written() {
-        let folder = tempfile::tempdir().unwrap();
-        let repository = in_folder(&folder);
+    async fn put_new_never_overwrites_and_reports_write_errors() {
+        let dir = tempfile::tempdir().unwrap();
+        let repository = in_dir(&dir);
         assert!(repository.put_new("backups/1", "first").await.unwrap());
         assert!(!repository.put_new("backups/1", "second").await.unwrap());
         assert_eq!(repository.get("backups/1").await.unwrap().unwrap(), "first");

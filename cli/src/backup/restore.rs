@@ -18,20 +18,22 @@ use serde_json::json;
 
 use super::manifest::{BackupManifest, ChunkEntry, DataKind, sha256};
 use super::repository::{Repository, RepositoryArgs};
-use super::{ByteThrottle, CHECKPOINT_EVERY, TIMEOUTS, plan, report, require_version, resumable};
+use super::{
+    ByteThrottle, CHECKPOINT_EVERY, TIMEOUT_FACTOR, plan, report, require_version, with_resume_hint,
+};
 use crate::cluster::find::ConnectArgs;
 use crate::exit::{CliFailure, CliResult};
 use crate::kv::{self, progress::FileProgress};
 use crate::output::{self, OutputArgs};
 
 /// The key of the restore checkpoint, appended to the restore's prefix.
-pub(super) const MARKER: &[u8] = b"\0quorate/unfinished-restore";
+pub(super) const CHECKPOINT_KEY: &[u8] = b"\0quorate/unfinished-restore";
 /// Split keys per request: the most that a region accepts in one split.
 const SPLIT_KEYS: usize = 64;
 /// Minimum span size for SST ingestion. Smaller spans use ordinary writes.
-const FILE_BYTES: u64 = 1 << 20;
+const MIN_INGEST_BYTES: u64 = 1 << 20;
 /// Backoff between ingestion attempts, to wait out a new region's election or a leader transfer.
-const PAUSES_MS: [u64; 5] = [20, 100, 400, 1_000, 3_000];
+const INGEST_BACKOFF_MS: [u64; 5] = [20, 100, 400, 1_000, 3_000];
 
 /// Arguments of `backup restore`.
 #[derive(Debug, clap::Args)]
@@ -61,7 +63,7 @@ pub(crate) struct BackupRestoreArgs {
     connection: ConnectArgs,
 }
 
-/// The value under [`MARKER`].
+/// The value under [`CHECKPOINT_KEY`].
 #[derive(Serialize, Deserialize)]
 struct RestoreCheckpoint {
     backup: String,
@@ -97,25 +99,29 @@ struct RestoreJob<'a> {
 }
 
 pub(super) async fn restore(args: &BackupRestoreArgs) -> CliResult {
-    let prefix = kv::written(args.into_prefix.as_deref().unwrap_or_default(), "prefix")?;
+    let prefix = kv::parse_bytes(args.into_prefix.as_deref().unwrap_or_default(), "prefix")?;
     let repository = args.from.open()?;
     let options = ClientOptions { batch_concurrency: 4, ..ClientOptions::default() };
     let client = args.connection.client_with(options).await?;
     require_version(&client, OPERATIONS_SINCE).await?;
-    let client = client.with_deadline(Duration::from_secs(args.connection.timeout * TIMEOUTS));
+    let client =
+        client.with_deadline(Duration::from_secs(args.connection.timeout * TIMEOUT_FACTOR));
     // Repeating the command resumes the same backup, even if `latest` has changed since.
     let marker =
-        client.get([&prefix[..], MARKER].concat()).await?.filter(|_| args.name == "latest");
+        client.get([&prefix[..], CHECKPOINT_KEY].concat()).await?.filter(|_| args.name == "latest");
     let unfinished =
         marker.and_then(|value| serde_json::from_slice::<RestoreCheckpoint>(&value).ok());
     let name = unfinished.map_or_else(|| args.name.clone(), |earlier| earlier.backup);
     let manifest = repository.backup(&name).await?;
-    let longest =
-        manifest.chunks.iter().map(|chunk| chunk.longest_key).fold(MARKER.len(), usize::max);
-    let room = MAX_KEY_BYTES.saturating_sub(longest);
-    if prefix.len() > room {
+    let longest = manifest
+        .chunks
+        .iter()
+        .map(|chunk| chunk.longest_key)
+        .fold(CHECKPOINT_KEY.len(), usize::max);
+    let max_prefix = MAX_KEY_BYTES.saturating_sub(longest);
+    if prefix.len() > max_prefix {
         return Err(CliFailure::error(format!(
-            "the backup's longest key leaves {room} bytes for a prefix: shorten it"
+            "the backup's longest key leaves {max_prefix} bytes for a prefix: shorten it"
         )));
     }
     // Prefixed keys no longer belong to a keyspace.
@@ -134,13 +140,16 @@ pub(super) async fn restore(args: &BackupRestoreArgs) -> CliResult {
 
     let started = std::time::Instant::now();
     let checkpoint = job.begin(&manifest).await?;
-    super::keyspaces::create(&job.client, saved_keyspaces).await.map_err(resumable)?;
+    super::keyspaces::create(&job.client, saved_keyspaces).await.map_err(with_resume_hint)?;
     let (resumed, done) = (checkpoint.chunks, Cell::new((checkpoint.chunks, checkpoint.expired)));
     let expired = tokio::select! {
-        written = job.write_all(&manifest, &done) => written.map_err(resumable)?,
-        failure = job.keep_recording(checkpoint, &done) => return Err(failure),
+        written = job.write_all(&manifest, &done) => written.map_err(with_resume_hint)?,
+        failure = job.checkpoint_loop(checkpoint, &done) => return Err(failure),
     };
-    job.client.delete(job.prefixed(MARKER)).await.map_err(|error| resumable(error.into()))?;
+    job.client
+        .delete(job.prefixed(CHECKPOINT_KEY))
+        .await
+        .map_err(|error| with_resume_hint(error.into()))?;
 
     let (keys, bytes) = (manifest.sum(|chunk| chunk.keys), manifest.sum(|chunk| chunk.bytes));
     let sentence = format!(
@@ -166,7 +175,7 @@ impl RestoreJob<'_> {
     /// Claims the cluster by writing the checkpoint, resuming an unfinished restore if it matches.
     async fn begin(&self, manifest: &BackupManifest) -> CliResult<RestoreCheckpoint> {
         let (backup, manifest_sha256) = (manifest.name(), sha256(&manifest.encode()));
-        let found = self.client.get(self.prefixed(MARKER)).await?;
+        let found = self.client.get(self.prefixed(CHECKPOINT_KEY)).await?;
         let earlier = found
             .as_ref()
             .and_then(|value| serde_json::from_slice::<RestoreCheckpoint>(value).ok());
@@ -223,11 +232,11 @@ impl RestoreJob<'_> {
         let fills =
             spans.iter().map(async |span| self.fill(span).await.map(|expired| (*span, expired)));
         // Limit concurrency at low rates: stores abort a stream that is throttled for too long.
-        let most = match self.args.mib_per_sec {
+        let max_streams = match self.args.mib_per_sec {
             0 => usize::MAX,
             rate => rate.div_ceil(2) as usize,
         };
-        let mut fills = stream::iter(fills).buffered(most.min(self.args.concurrency.into()));
+        let mut fills = stream::iter(fills).buffered(max_streams.min(self.args.concurrency.into()));
         while let Some((span, left_out)) = fills.try_next().await? {
             expired += left_out;
             done.set((done.get().0 + span.len(), expired));
@@ -242,7 +251,7 @@ impl RestoreJob<'_> {
     /// Pre-splits the regions. This is only an optimization, since regions also split
     /// automatically.
     async fn split(&self, spans: &[&[ChunkEntry]]) {
-        for keys in plan::borders(spans, &self.prefix).chunks(SPLIT_KEYS) {
+        for keys in plan::split_keys(spans, &self.prefix).chunks(SPLIT_KEYS) {
             let request = SplitRegionRequest { keys: keys.to_vec(), region_id: 0 };
             if let Err(error) = self.client.placement().split_region(request).await {
                 return output::note(&format!("continuing without pre-splitting: {error}"));
@@ -254,10 +263,10 @@ impl RestoreJob<'_> {
     async fn fill(&self, span: &[ChunkEntry]) -> CliResult<usize> {
         let bytes: u64 = span.iter().map(|chunk| chunk.bytes).sum();
         // Only ordinary writes respect the locks and snapshots of clients that use existing keys.
-        if self.overwrites.get() || bytes < FILE_BYTES {
+        if self.overwrites.get() || bytes < MIN_INGEST_BYTES {
             return self.write(span).await;
         }
-        let mut pauses = PAUSES_MS.into_iter().filter(|_| !self.is_falling_back.get());
+        let mut pauses = INGEST_BACKOFF_MS.into_iter().filter(|_| !self.is_falling_back.get());
         let error = loop {
             match (self.ingest(span).await?, pauses.next()) {
                 (Ok(expired), _) => {
@@ -320,7 +329,7 @@ impl RestoreJob<'_> {
         })
     }
 
-    async fn keep_recording(
+    async fn checkpoint_loop(
         &self,
         mut checkpoint: RestoreCheckpoint,
         done: &Cell<(usize, usize)>,
@@ -337,13 +346,16 @@ impl RestoreJob<'_> {
 
     /// Writes the checkpoint by compare-and-swap, so that a delayed write cannot recreate the key.
     async fn record(&self, before: Option<Bytes>, checkpoint: &RestoreCheckpoint) -> CliResult {
-        match self.client.compare_and_swap(self.prefixed(MARKER), before, checkpoint.encode()).await
+        match self
+            .client
+            .compare_and_swap(self.prefixed(CHECKPOINT_KEY), before, checkpoint.encode())
+            .await
         {
             Ok(Swap::Swapped) => Ok(()),
             Ok(Swap::Found(_)) => {
                 Err(CliFailure::error("another restore into this cluster has taken over"))
             }
-            Err(error) => Err(resumable(error.into())),
+            Err(error) => Err(with_resume_hint(error.into())),
         }
     }
 

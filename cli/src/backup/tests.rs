@@ -44,12 +44,12 @@ fn a_deletion_changes_only_the_chunks_around_it() {
 }
 
 #[test]
-fn every_flipped_bit_and_every_cut_is_found() {
-    fn check(file: &[u8], is_taken: impl Fn(&[u8]) -> bool) {
+fn every_bit_flip_and_truncation_is_detected() {
+    fn check(file: &[u8], is_accepted: impl Fn(&[u8]) -> bool) {
         for bit in 0..file.len() * 8 {
             let mut flipped = file.to_vec();
             flipped[bit / 8] ^= 1 << (bit % 8);
-            assert!(!is_taken(&flipped) && !is_taken(&file[..bit / 8]), "bit {bit}");
+            assert!(!is_accepted(&flipped) && !is_accepted(&file[..bit / 8]), "bit {bit}");
         }
     }
     let alike: Vec<_> = (0..9).map(record).collect();
@@ -101,7 +101,7 @@ fn a_backup_resumes_right_behind_its_last_key() {
 }
 
 #[test]
-fn a_plan_has_every_chunk_once_and_legal_borders() {
+fn a_plan_has_every_chunk_once_and_valid_split_keys() {
     for kind in [DataKind::Raw, DataKind::Transactional] {
         let chunks = chunks(kind, 0..5_000);
         for count in 0..chunks.len() {
@@ -109,15 +109,15 @@ fn a_plan_has_every_chunk_once_and_legal_borders() {
             assert!(spans.into_iter().flatten().eq(&chunks[..count]));
         }
         let spans = plan::spans(&chunks, 50_000);
-        let borders = plan::borders(&spans, b"old/");
-        assert!((7..=12).contains(&borders.len()), "{}", borders.len());
-        for border in borders {
+        let split_keys = plan::split_keys(&spans, b"old/");
+        assert!((7..=12).contains(&split_keys.len()), "{}", split_keys.len());
+        for split_key in split_keys {
             let key = match kind {
-                DataKind::Raw => Ok(border.to_vec()),
-                DataKind::Transactional => memcomparable::decode(&border),
+                DataKind::Raw => Ok(split_key.to_vec()),
+                DataKind::Transactional => memcomparable::decode(&split_key),
             };
             assert!(key.is_ok_and(|key| key.starts_with(b"old/key/")));
         }
-        assert!(plan::borders(&spans, b"\xff\xff").is_empty());
+        assert!(plan::split_keys(&spans, b"\xff\xff").is_empty());
     }
 }

@@ -13,7 +13,7 @@ use crate::output::{self, Table};
 /// Maximum size of a result file; far larger than any real one.
 const MAX_BYTES: u64 = 1 << 20;
 /// The measurements that are compared.
-const FIGURES: [&str; 7] = [
+const MEASUREMENTS: [&str; 7] = [
     "operations_per_second",
     "latency_us",
     "read_latency_us",
@@ -23,9 +23,9 @@ const FIGURES: [&str; 7] = [
     "syncs_per_second",
 ];
 /// Totals that differ between any two runs, and are not shown.
-const AMOUNTS: [&str; 3] = ["seconds", "operations", "deliveries"];
+const TOTALS: [&str; 3] = ["seconds", "operations", "deliveries"];
 /// Counters that make a run unreliable if they are not zero.
-const FLAWS: [&str; 3] = ["errors", "misses", "unsent"];
+const ERROR_COUNTERS: [&str; 3] = ["errors", "misses", "unsent"];
 
 /// Arguments of `quorate bench compare`.
 #[derive(Clone, Debug, clap::Args)]
@@ -56,7 +56,7 @@ fn read(path: &Path) -> CliResult<Value> {
     };
     let file = BufReader::new(File::open(path).map_err(|error| wrong(&error))?.take(MAX_BYTES));
     let result: Value = serde_json::from_reader(file).map_err(|error| wrong(&error))?;
-    if result[FIGURES[0]].is_number() { Ok(result) } else { Err(wrong(&"it has no rate")) }
+    if result[MEASUREMENTS[0]].is_number() { Ok(result) } else { Err(wrong(&"it has no rate")) }
 }
 
 /// Lists differing parameters and error counts first, then the measurements that both runs have.
@@ -64,9 +64,10 @@ fn side_by_side(before: &Value, after: &Value) -> Table {
     let mut table = Table::new(&["what", "before", "after", "ratio"]);
     let fields = [before, after].into_iter().filter_map(Value::as_object).flatten();
     let names: std::collections::BTreeSet<&str> = fields.map(|(name, _)| name.as_str()).collect();
-    for name in names.into_iter().filter(|name| !FIGURES.contains(name) && !AMOUNTS.contains(name))
+    for name in
+        names.into_iter().filter(|name| !MEASUREMENTS.contains(name) && !TOTALS.contains(name))
     {
-        if before[name] != after[name] || (FLAWS.contains(&name) && before[name] != 0) {
+        if before[name] != after[name] || (ERROR_COUNTERS.contains(&name) && before[name] != 0) {
             table.push(vec![json!(name), before[name].clone(), after[name].clone(), Value::Null]);
         }
     }
@@ -75,7 +76,7 @@ fn side_by_side(before: &Value, after: &Value) -> Table {
             table.push(vec![json!(name), before.clone(), after.clone(), rounded(new / old)]);
         }
     };
-    for name in FIGURES {
+    for name in MEASUREMENTS {
         figure(name.to_owned(), &before[name], &after[name]);
         for part in PARTS {
             figure(format!("{name}.{part}"), &before[name][part], &after[name][part]);

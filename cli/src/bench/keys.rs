@@ -68,12 +68,12 @@ impl BenchKeys {
     }
 
     /// Returns extra key `which`, which sorts between loaded key `number` and the next one.
-    pub(super) fn behind(&self, number: u64, which: u64) -> Bytes {
+    pub(super) fn extra_key(&self, number: u64, which: u64) -> Bytes {
         format!("{}{number:013}.{which:x}.{:x}", self.prefix, self.run).into()
     }
 
     /// Returns the first key of one of `parts` equal ranges.
-    pub(super) fn edge(&self, part: u64, parts: u64) -> Bytes {
+    pub(super) fn boundary(&self, part: u64, parts: u64) -> Bytes {
         self.key(part * self.loaded / parts)
     }
 
@@ -83,7 +83,7 @@ impl BenchKeys {
         let number = record % self.loaded * SHUFFLE % self.loaded;
         match record / self.loaded {
             0 => self.key(number),
-            lap => self.behind(number, lap),
+            lap => self.extra_key(number, lap),
         }
     }
 
@@ -106,7 +106,7 @@ impl BenchKeys {
 
 /// A seeded generator of keys and values.
 #[derive(Clone, Debug)]
-pub(super) struct Draw {
+pub(super) struct KeyGenerator {
     random: SmallRng,
     keys: Arc<BenchKeys>,
     distribution: Distribution,
@@ -115,7 +115,7 @@ pub(super) struct Draw {
     value_bytes: usize,
 }
 
-impl Draw {
+impl KeyGenerator {
     /// Creates a generator over `keys`. The same seed gives the same sequence.
     pub(super) fn new(
         seed: u64,
@@ -216,9 +216,9 @@ mod tests {
         BenchKeys::new("key", loaded, 7)
     }
 
-    fn counts(draw: &mut Draw) -> BTreeMap<Bytes, u32> {
+    fn counts(generator: &mut KeyGenerator) -> BTreeMap<Bytes, u32> {
         let mut counts = BTreeMap::new();
-        (0..20_000).for_each(|_| *counts.entry(draw.key()).or_default() += 1);
+        (0..20_000).for_each(|_| *counts.entry(generator.key()).or_default() += 1);
         counts
     }
 
@@ -226,20 +226,20 @@ mod tests {
     fn the_hottest_key_is_as_hot_as_in_ycsb() {
         // The sum that YCSB publishes for its ranks; the first has 1 / 26.47 of all draws.
         assert!((Zipfian::new(RANKS).zeta - 26.469_028_2).abs() < 1e-6);
-        let counts = counts(&mut Draw::new(1, keys(100_000), Distribution::Zipfian, 1));
+        let counts = counts(&mut KeyGenerator::new(1, keys(100_000), Distribution::Zipfian, 1));
         assert!(matches!(counts.values().max(), Some(680..830)));
     }
 
     #[test]
-    fn latest_prefers_the_newest_record_below_all_that_are_on_their_way() {
+    fn latest_prefers_the_newest_record_below_all_inserts_in_flight() {
         for loaded in [1, 2, 1_000] {
-            let mut draw = Draw::new(1, keys(loaded), Distribution::Latest, 1);
-            let keys = Arc::clone(&draw.keys);
+            let mut generator = KeyGenerator::new(1, keys(loaded), Distribution::Latest, 1);
+            let keys = Arc::clone(&generator.keys);
             let (slow, quick) = (keys.begin_insert(), keys.begin_insert());
             keys.end_insert(quick);
-            assert!(counts(&mut draw).keys().all(|key| key.len() == 16));
+            assert!(counts(&mut generator).keys().all(|key| key.len() == 16));
             keys.end_insert(slow);
-            let hottest = counts(&mut draw).into_iter().max_by_key(|(_, count)| *count);
+            let hottest = counts(&mut generator).into_iter().max_by_key(|(_, count)| *count);
             assert_eq!(hottest.map(|(key, _)| key), Some(keys.record(quick)));
         }
     }
@@ -248,7 +248,7 @@ mod tests {
     fn inserts_are_new_and_lie_all_over_the_keys() {
         let keys = keys(1_000);
         assert_eq!((0..3_000).map(|n| keys.record(n)).collect::<BTreeSet<_>>().len(), 3_000);
-        let low = (1_000..1_100).filter(|n| keys.record(*n) < keys.edge(1, 2)).count();
+        let low = (1_000..1_100).filter(|n| keys.record(*n) < keys.boundary(1, 2)).count();
         assert!((40..60).contains(&low), "{low}");
     }
 
@@ -281,10 +281,12 @@ mod tests {
 
     #[test]
     fn a_seed_draws_the_same_again_and_values_have_their_size() {
-        let [draw, reseeded] =
-            [3, 4].map(|seed| Draw::new(seed, keys(1_000), Distribution::Zipfian, 256));
-        let (mut one, mut two, mut other) = (draw.fork(5), draw.fork(5), draw.fork(6));
-        let keys = |draw: &mut Draw| (0..50).map(|_| draw.key()).collect::<Vec<_>>();
+        let [generator, reseeded] =
+            [3, 4].map(|seed| KeyGenerator::new(seed, keys(1_000), Distribution::Zipfian, 256));
+        let (mut one, mut two, mut other) =
+            (generator.fork(5), generator.fork(5), generator.fork(6));
+        let keys =
+            |generator: &mut KeyGenerator| (0..50).map(|_| generator.key()).collect::<Vec<_>>();
         let drawn = keys(&mut one);
         assert_eq!(drawn, keys(&mut two));
         assert_ne!(drawn, keys(&mut other));
@@ -295,6 +297,6 @@ mod tests {
 
     #[test]
     fn uniform_reaches_every_key() {
-        assert_eq!(counts(&mut Draw::new(1, keys(10), Distribution::Uniform, 1)).len(), 10);
+        assert_eq!(counts(&mut KeyGenerator::new(1, keys(10), Distribution::Uniform, 1)).len(), 10);
     }
 }

@@ -8,15 +8,15 @@ use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
 
-use super::pace::{Timetable, Until};
-use super::usage::{Usage, Watched};
+use super::pace::{Schedule, Until};
+use super::usage::{MonitoredProcesses, Usage};
 use super::workload::BenchClient;
 use crate::exit::{CliFailure, CliResult};
 
 /// Maximum recorded latency in microseconds: a day, because an open loop can fall far behind.
 const MAX_MICROS: u64 = 86_400_000_000;
 /// Client backoff after an error, so that a dead system is not hammered.
-const AFTER_ERROR: Duration = Duration::from_millis(20);
+const ERROR_BACKOFF: Duration = Duration::from_millis(20);
 
 /// The measurements of a run. Histograms are in microseconds.
 #[derive(Clone)]
@@ -62,7 +62,7 @@ impl BenchResult {
     }
 }
 
-/// Runs all clients and measures; `rate` and `grace` as in [`Timetable::start`].
+/// Runs all clients and measures; `rate` and `grace` as in [`Schedule::start`].
 ///
 /// # Errors
 /// The histograms cannot be created.
@@ -71,23 +71,23 @@ pub(super) async fn run(
     until: Until,
     rate: Option<u32>,
     grace: Duration,
-    watched: &Watched,
+    monitored: &MonitoredProcesses,
 ) -> CliResult<BenchResult> {
     let tally = Arc::new(Mutex::new(BenchResult::empty()?));
-    let before = watched.read();
-    let table = Timetable::start(until, rate, grace);
+    let before = monitored.read();
+    let table = Schedule::start(until, rate, grace);
     let work = |client| work(client, table.clone(), tally.clone(), rate.is_some());
     let running: JoinSet<_> = clients.drain(..).map(work).collect();
     tokio::select! {
         ended = running.join_all() => *clients = ended,
         () = show(&table, until) => {}
     }
-    let (elapsed, usage) = (table.begun.elapsed(), watched.read().since(&before));
+    let (elapsed, usage) = (table.begun.elapsed(), monitored.read().since(&before));
     Ok(BenchResult { elapsed, usage, unsent: table.unsent(), ..tally.lock().clone() })
 }
 
 /// Shows the progress until it is dropped.
-async fn show(table: &Timetable, until: Until) {
+async fn show(table: &Schedule, until: Until) {
     let bar = ProgressBar::new(100).with_finish(ProgressFinish::AndClear);
     if let Ok(style) = ProgressStyle::with_template("[{bar:30}] {msg}") {
         bar.set_style(style.progress_chars("=> "));
@@ -106,16 +106,16 @@ async fn show(table: &Timetable, until: Until) {
 
 async fn work(
     mut client: BenchClient,
-    table: Arc<Timetable>,
+    table: Arc<Schedule>,
     tally: Arc<Mutex<BenchResult>>,
     open: bool,
 ) -> BenchClient {
     let micros = |since: Instant| (since.elapsed().as_micros() as u64).max(1);
     while let Some(due) = table.next().await {
-        let reads = client.draw.below(100) < usize::from(client.reads_percent);
+        let reads = client.generator.below(100) < usize::from(client.reads_percent);
         let sent = open.then(Instant::now);
-        let answer = if reads { client.read().await } else { client.write().await };
-        match answer {
+        let result = if reads { client.read().await } else { client.write().await };
+        match result {
             Ok(found) => {
                 let mut tally = tally.lock();
                 if let Some(sent) = sent {
@@ -125,10 +125,10 @@ async fn work(
                 side.saturating_record(micros(due));
                 tally.misses += u64::from(!found);
             }
-            Err(words) => {
+            Err(message) => {
                 tally.lock().errors += 1;
-                tally.lock().first_error.get_or_insert(words);
-                tokio::time::sleep(AFTER_ERROR).await;
+                tally.lock().first_error.get_or_insert(message);
+                tokio::time::sleep(ERROR_BACKOFF).await;
             }
         }
     }

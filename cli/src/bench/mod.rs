@@ -22,13 +22,13 @@ use futures::future::try_join_all;
 use quorate_proto::limits::MAX_VALUE_BYTES;
 use serde_json::json;
 
-use self::keys::{BenchKeys, Distribution, Draw};
+use self::keys::{BenchKeys, Distribution, KeyGenerator};
 use self::load::BenchResult;
 use self::pace::Until;
 use self::report::BenchReport;
 use self::target::{BenchTarget, System};
-use self::usage::Watched;
-use self::watchers::{Audience, WatchShape};
+use self::usage::MonitoredProcesses;
+use self::watchers::{WatchShape, WatcherSet};
 use self::workload::{BenchClient, Workload};
 use crate::cluster::find::{self, ConnectArgs};
 use crate::exit::{CliFailure, CliResult};
@@ -170,7 +170,7 @@ pub(crate) async fn bench(args: BenchArgs) -> CliResult {
             .map_err(|error| CliFailure::error(format!("--{flag} {seconds}: {error}")))
     };
     let (warm_up, time) = (length(args.warm_up, "warm-up")?, length(args.seconds, "seconds")?);
-    let watched = watched(&args)?;
+    let watched = monitored(&args)?;
     let targets = BenchTarget::connect(
         args.target,
         &args.connection,
@@ -181,14 +181,14 @@ pub(crate) async fn bench(args: BenchArgs) -> CliResult {
     )
     .await?;
     let keys = BenchKeys::new(&args.prefix, args.keys, rand::random());
-    let draw = Draw::new(args.seed, keys, distribution, args.value_size);
-    prepare(&args, &targets, &draw).await?;
+    let generator = KeyGenerator::new(args.seed, keys, distribution, args.value_size);
+    prepare(&args, &targets, &generator).await?;
     if args.prepare {
         return Ok(());
     }
     let until = args.ops.map_or(Until::Elapsed(time), Until::Operations);
-    let measured = measure(&args, targets, &draw, warm_up, until, &watched).await?;
-    let mut asked = vec![
+    let measured = measure(&args, targets, &generator, warm_up, until, &watched).await?;
+    let mut requested = vec![
         ("system", json!(args.target.name())),
         ("workload", json!(workload)),
         ("reads_percent", json!(reads)),
@@ -198,15 +198,15 @@ pub(crate) async fn bench(args: BenchArgs) -> CliResult {
         ("keys", json!(args.keys)),
         ("value_bytes", json!(args.value_size)),
     ];
-    asked.extend(args.rate.map(|rate| ("rate", json!(rate))));
-    asked.extend(args.no_operation_ids.then_some(("operation_ids", json!(false))));
+    requested.extend(args.rate.map(|rate| ("rate", json!(rate))));
+    requested.extend(args.no_operation_ids.then_some(("operation_ids", json!(false))));
     if let Some(watchers) = args.watchers {
-        asked.extend([("watchers", json!(watchers)), ("watch", json!(args.watch.name()))]);
+        requested.extend([("watchers", json!(watchers)), ("watch", json!(args.watch.name()))]);
     }
-    let report = BenchReport { asked, measured };
+    let report = BenchReport { parameters: requested, measured };
     output::emit(&report.render(args.shape.format()))?;
     output::note(&report.line());
-    judge(&report)
+    check_result(&report)
 }
 
 /// Validates the arguments before connecting.
@@ -218,13 +218,13 @@ fn check(args: &BenchArgs) -> Result<(), String> {
         ));
     }
     let swaps = args.workload == Workload::Cas;
-    for (asked, flag) in [
+    for (requested, flag) in [
         (swaps, "--workload cas"),
         (args.no_operation_ids, "--no-operation-ids"),
         (args.watchers.is_some(), "--watchers"),
         (args.expiring > 0, "--expiring"),
     ] {
-        if asked && args.target != System::Quorate {
+        if requested && args.target != System::Quorate {
             return Err(format!("{flag} needs --target quorate"));
         }
     }
@@ -232,14 +232,14 @@ fn check(args: &BenchArgs) -> Result<(), String> {
         return Err(format!("each watcher needs a key of its own: raise --keys {keys}"));
     }
     // A cached pair has about 100 bytes of overhead.
-    let most = MAX_REMEMBERED_BYTES / (args.prefix.len() + value_size + 100) as u64;
-    if swaps && !(u64::from(clients)..=most).contains(&keys) {
+    let max_keys = MAX_REMEMBERED_BYTES / (args.prefix.len() + value_size + 100) as u64;
+    if swaps && !(u64::from(clients)..=max_keys).contains(&keys) {
         return Err(format!(
             "with --workload cas each client caches its own keys: --keys must be at least --clients \
-             ({clients}), and with this --value-size at most {most}"
+             ({clients}), and with this --value-size at most {max_keys}"
         ));
     }
-    if swaps && args.distribution.is_some_and(|asked| asked != Distribution::Uniform) {
+    if swaps && args.distribution.is_some_and(|requested| requested != Distribution::Uniform) {
         return Err("--workload cas picks keys uniformly: omit --distribution".to_owned());
     }
     Ok(())
@@ -249,43 +249,44 @@ fn check(args: &BenchArgs) -> Result<(), String> {
 async fn measure(
     args: &BenchArgs,
     targets: Vec<BenchTarget>,
-    draw: &Draw,
+    generator: &KeyGenerator,
     warm_up: Duration,
     until: Until,
-    watched: &Watched,
+    monitored: &MonitoredProcesses,
 ) -> CliResult<BenchResult> {
-    let audience = Arc::new(Audience::new(draw.space(), args.watchers.unwrap_or(0), args.watch));
+    let watcher_set =
+        Arc::new(WatcherSet::new(generator.space(), args.watchers.unwrap_or(0), args.watch));
     let _readers = match args.watchers {
-        Some(_) => Some(audience.listen(&args.connection.client().await?).await?),
+        Some(_) => Some(watcher_set.listen(&args.connection.client().await?).await?),
         None => None,
     };
     let client = |(number, target)| BenchClient {
         target,
-        draw: draw.fork(number),
+        generator: generator.fork(number),
         workload: args.workload,
         reads_percent: args.workload.shape(args.reads).1,
-        audience: Arc::clone(&audience),
+        watcher_set: Arc::clone(&watcher_set),
         own: Vec::new(),
     };
     let mut clients: Vec<_> = (1..).zip(targets).map(client).collect();
     if args.workload == Workload::Cas {
         let own = |first| (first..args.keys).step_by(usize::from(args.clients));
-        let reads = (0..).zip(&mut clients).map(|(first, client)| client.adopt(own(first)));
+        let reads = (0..).zip(&mut clients).map(|(first, client)| client.load_own_keys(own(first)));
         try_join_all(reads).await.map_err(CliFailure::error)?;
     }
-    let patience = Duration::from_secs(args.connection.timeout);
-    let (warm_up, nobody) = (Until::Elapsed(warm_up), Watched::default());
-    load::run(&mut clients, warm_up, args.rate, Duration::ZERO, &nobody).await?;
-    audience.deliveries(patience).await?;
-    let mut measured = load::run(&mut clients, until, args.rate, patience, watched).await?;
+    let timeout = Duration::from_secs(args.connection.timeout);
+    let (warm_up, unmonitored) = (Until::Elapsed(warm_up), MonitoredProcesses::default());
+    load::run(&mut clients, warm_up, args.rate, Duration::ZERO, &unmonitored).await?;
+    watcher_set.deliveries(timeout).await?;
+    let mut measured = load::run(&mut clients, until, args.rate, timeout, monitored).await?;
     if args.watchers.is_some() && measured.errors == 0 {
-        measured.deliveries = Some(audience.deliveries(patience).await?);
+        measured.deliveries = Some(watcher_set.deliveries(timeout).await?);
     }
     Ok(measured)
 }
 
 /// Fails if any operation failed or was never sent, because the measurement is then invalid.
-fn judge(report: &BenchReport) -> CliResult {
+fn check_result(report: &BenchReport) -> CliResult {
     let measured = &report.measured;
     if measured.misses > 0 {
         output::note(&format!(
@@ -300,20 +301,20 @@ fn judge(report: &BenchReport) -> CliResult {
             measured.unsent
         ))),
         None => Ok(()),
-        Some(words) => Err(CliFailure::error(format!(
-            "{} operations failed, the first one with: {words}",
+        Some(message) => Err(CliFailure::error(format!(
+            "{} operations failed, the first one with: {message}",
             measured.errors
         ))),
     }
 }
 
-async fn prepare(args: &BenchArgs, targets: &[BenchTarget], draw: &Draw) -> CliResult {
+async fn prepare(args: &BenchArgs, targets: &[BenchTarget], generator: &KeyGenerator) -> CliResult {
     match args.target {
         System::Etcd | System::EtcdTransactions => {}
         System::Quorate | System::Transactions | System::Snapshots => {
             let placement = args.connection.placement_client().await?;
             if let Some(regions) = args.regions {
-                prepare::split(&placement, args.target, draw.space(), regions).await?;
+                prepare::split(&placement, args.target, generator.space(), regions).await?;
             }
             if args.balanced {
                 prepare::balance(&placement).await?;
@@ -321,15 +322,16 @@ async fn prepare(args: &BenchArgs, targets: &[BenchTarget], draw: &Draw) -> CliR
         }
     }
     if args.load {
-        prepare::load(targets, draw, args.versions, args.expiring).await?;
+        prepare::load(targets, generator, args.versions, args.expiring).await?;
         tokio::time::sleep(SETTLE).await;
     }
     Ok(())
 }
 
 /// Returns the processes whose CPU time and fsyncs are measured.
-fn watched(args: &BenchArgs) -> CliResult<Watched> {
-    let mut watched = Watched { pids: args.pids.clone(), ..Watched::default() };
+fn monitored(args: &BenchArgs) -> CliResult<MonitoredProcesses> {
+    let mut watched =
+        MonitoredProcesses { pids: args.pids.clone(), ..MonitoredProcesses::default() };
     match args.target {
         System::Etcd | System::EtcdTransactions => {
             watched.status = args.endpoints.clone();

@@ -21,7 +21,7 @@ pub(super) enum Until {
 }
 
 /// Hands out the operations of one run to its clients.
-pub(super) struct Timetable {
+pub(super) struct Schedule {
     pub(super) begun: Instant,
     /// Operations per second, for an open loop.
     rate: Option<u32>,
@@ -33,7 +33,7 @@ pub(super) struct Timetable {
     released: Semaphore,
 }
 
-impl Timetable {
+impl Schedule {
     /// Starts the schedule now. An open loop that is behind at its end has `grace` to catch up.
     pub(super) fn start(until: Until, rate: Option<u32>, grace: Duration) -> Arc<Self> {
         let (operations, cutoff) = match (until, rate) {
@@ -108,7 +108,7 @@ mod tests {
 
     #[tokio::test]
     async fn an_open_loop_keeps_its_times_and_is_never_early() {
-        let table = Timetable::start(SHORT, Some(500), Duration::MAX);
+        let table = Schedule::start(SHORT, Some(500), Duration::MAX);
         for number in 1..=10 {
             let due = table.begun + Duration::from_millis(2 * number);
             assert_eq!(table.next().await, Some(due));
@@ -118,8 +118,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_a_stall_kept_from_being_sent_is_told() {
-        let table = Timetable::start(SHORT, Some(500), Duration::ZERO);
+    async fn operations_missed_during_a_stall_count_as_unsent() {
+        let table = Schedule::start(SHORT, Some(500), Duration::ZERO);
         tokio::time::sleep_until((table.begun + table.cutoff).into()).await;
         assert_eq!((table.next().await, table.unsent()), (None, 10));
     }

@@ -9,7 +9,7 @@ use quorate_client::PlacementClient;
 use quorate_proto::memcomparable;
 use quorate_proto::wire::placement::{SplitRegionRequest, StatusResponse};
 
-use super::keys::{BenchKeys, Draw};
+use super::keys::{BenchKeys, KeyGenerator};
 use super::target::{BenchTarget, System};
 use crate::exit::{CliFailure, CliResult};
 use crate::output;
@@ -19,7 +19,7 @@ const SPLIT_KEYS: usize = 16;
 /// Concurrent writes while loading.
 const LOAD_CONCURRENCY: usize = 256;
 /// Timeout for leaders to become balanced.
-const BALANCE: Duration = Duration::from_secs(120);
+const BALANCE_TIMEOUT: Duration = Duration::from_secs(120);
 /// TTL of the keys written for `--expiring`.
 const TTL: Duration = Duration::from_secs(5);
 const POLL: Duration = Duration::from_millis(200);
@@ -39,7 +39,7 @@ pub(super) async fn split(
         existing.into_iter().map(|info| info.region.range.start).collect();
     let wanted: Vec<Bytes> = (1..regions)
         .map(|number| {
-            let key = keys.edge(number, regions);
+            let key = keys.boundary(number, regions);
             match system {
                 // Transactional keys are stored in memcomparable encoding.
                 System::Transactions | System::Snapshots => memcomparable::encode(&key).into(),
@@ -62,25 +62,28 @@ pub(super) async fn split(
 /// A write failed.
 pub(super) async fn load(
     targets: &[BenchTarget],
-    draw: &Draw,
+    generator: &KeyGenerator,
     versions: u32,
     expiring: u16,
 ) -> CliResult {
     let begun = Instant::now();
-    let mut draw = draw.fork(0);
+    let mut generator = generator.fork(0);
     let mut writing = FuturesUnordered::new();
     let group = 1 + u64::from(expiring);
-    let keys = draw.space().loaded * group;
+    let keys = generator.space().loaded * group;
     let writes = keys * u64::from(versions);
     for number in 0..writes {
         if writing.len() >= LOAD_CONCURRENCY {
             written(writing.next().await)?;
         }
         let at = usize::try_from(number).unwrap_or(0) % targets.len();
-        let (mut target, value) = (targets[at].clone(), draw.value());
+        let (mut target, value) = (targets[at].clone(), generator.value());
         let (number, which) = (number % keys / group, number % group);
-        let key =
-            if which == 0 { draw.space().key(number) } else { draw.space().behind(number, which) };
+        let key = if which == 0 {
+            generator.space().key(number)
+        } else {
+            generator.space().extra_key(number, which)
+        };
         writing.push(async move {
             match which {
                 0 => target.put(key, value).await,
@@ -100,7 +103,7 @@ pub(super) async fn load(
 fn written(done: Option<Result<(), String>>) -> CliResult {
     done.transpose()
         .map(|_| ())
-        .map_err(|words| CliFailure::error(format!("loading stopped: {words}")))
+        .map_err(|message| CliFailure::error(format!("loading stopped: {message}")))
 }
 
 /// Waits until the stores' leader counts differ by at most a tenth of their mean.
@@ -108,7 +111,7 @@ fn written(done: Option<Result<(), String>>) -> CliResult {
 /// # Errors
 /// The leaders are not balanced within the timeout.
 pub(super) async fn balance(placement: &PlacementClient) -> CliResult {
-    let deadline = Instant::now() + BALANCE;
+    let deadline = Instant::now() + BALANCE_TIMEOUT;
     loop {
         let leaders = leaders(&placement.status().await?);
         if is_balanced(&leaders) {
@@ -118,7 +121,7 @@ pub(super) async fn balance(placement: &PlacementClient) -> CliResult {
         if Instant::now() >= deadline {
             return Err(CliFailure::error(format!(
                 "leaders are not balanced within {} s: {leaders:?} per store; see `quorate store list`",
-                BALANCE.as_secs()
+                BALANCE_TIMEOUT.as_secs()
             )));
         }
         tokio::time::sleep(POLL).await;
@@ -131,11 +134,11 @@ fn leaders(status: &StatusResponse) -> Vec<u32> {
 }
 
 fn is_balanced(leaders: &[u32]) -> bool {
-    let (Some(least), Some(most)) = (leaders.iter().min(), leaders.iter().max()) else {
+    let (Some(min), Some(max)) = (leaders.iter().min(), leaders.iter().max()) else {
         return false;
     };
     let mean = leaders.iter().sum::<u32>() as f64 / leaders.len() as f64;
-    f64::from(most - least) <= (mean / 10.0).max(1.0)
+    f64::from(max - min) <= (mean / 10.0).max(1.0)
 }
 
 #[cfg(test)]

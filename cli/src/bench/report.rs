@@ -13,7 +13,7 @@ pub(super) const PARTS: [&str; 9] =
 /// The parameters and measurements of a run.
 pub(super) struct BenchReport {
     /// The run's parameters (system, workload, clients…), in display order.
-    pub(super) asked: Vec<(&'static str, Value)>,
+    pub(super) parameters: Vec<(&'static str, Value)>,
     /// The measurements.
     pub(super) measured: BenchResult,
 }
@@ -85,7 +85,7 @@ impl BenchReport {
         let seconds = elapsed.as_secs_f64();
         let operations = self.operations().max(1) as f64;
         let each = |micros: u64| rounded(micros as f64 / operations);
-        let mut fields = self.asked.clone();
+        let mut fields = self.parameters.clone();
         fields.push(("seconds", rounded(seconds)));
         fields.push(("operations", json!(self.operations())));
         fields.push(("operations_per_second", json!(self.rate().round() as u64)));
@@ -111,8 +111,8 @@ impl BenchReport {
         fields.push(("syncs_per_second", per_second.unwrap_or(Value::Null)));
         fields.push(("misses", json!(misses)));
         fields.push(("errors", json!(errors)));
-        if let Some(words) = first_error {
-            fields.push(("first_error", json!(words)));
+        if let Some(message) = first_error {
+            fields.push(("first_error", json!(message)));
         }
         fields
     }
@@ -147,7 +147,7 @@ mod tests {
         let mut writes = empty.writes.clone();
         (1..=1_000).for_each(|micros| writes.record(micros).unwrap());
         BenchReport {
-            asked: vec![("system", json!("quorate"))],
+            parameters: vec![("system", json!("quorate"))],
             measured: BenchResult {
                 elapsed: Duration::from_secs(2),
                 writes,
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn a_person_sees_the_same_without_a_header() {
+    fn table_output_has_no_header() {
         let text = report().render(Format::Table);
         assert!(text.starts_with("system"), "{text}");
         assert!(text.contains("system 30.0  generator 5.0  total 35.0"), "{text}");

@@ -67,19 +67,19 @@ pub(super) enum BenchTarget {
 #[derive(Clone)]
 pub(super) struct TxnTarget {
     client: Client,
-    reads_of_one: u32,
+    reads_per_txn: u32,
     /// The open transaction and the number of reads that it has served.
     open: Option<(Transaction, u32)>,
 }
 
 impl TxnTarget {
-    fn new(client: Client, reads_of_one: u32) -> Self {
-        Self { client, reads_of_one, open: None }
+    fn new(client: Client, reads_per_txn: u32) -> Self {
+        Self { client, reads_per_txn, open: None }
     }
 
     async fn snapshot(&mut self) -> TxnResult<&Transaction> {
         let next = match self.open.take() {
-            Some((open, reads)) if reads < self.reads_of_one => (open, reads + 1),
+            Some((open, reads)) if reads < self.reads_per_txn => (open, reads + 1),
             Some(_) | None => (self.client.begin().await?, 1),
         };
         Ok(&self.open.insert(next).0)
@@ -209,15 +209,15 @@ async fn range(
     client: &mut KvClient<Channel>,
     request: wire::RangeRequest,
 ) -> Result<bool, String> {
-    let answer = client.range(request).await.map_err(|status| status.to_string())?;
-    Ok(!answer.into_inner().kvs.is_empty())
+    let response = client.range(request).await.map_err(|status| status.to_string())?;
+    Ok(!response.into_inner().kvs.is_empty())
 }
 
 /// Runs one operation as an unconditional etcd transaction.
-async fn transact(client: &mut KvClient<Channel>, asked: Asked) -> Result<Option<Given>, String> {
-    let request = wire::TxnRequest { success: vec![wire::RequestOp { request: Some(asked) }] };
-    let answer = client.txn(request).await.map_err(|status| status.to_string())?;
-    Ok(answer.into_inner().responses.pop().and_then(|one| one.response))
+async fn transact(client: &mut KvClient<Channel>, op: Asked) -> Result<Option<Given>, String> {
+    let request = wire::TxnRequest { success: vec![wire::RequestOp { request: Some(op) }] };
+    let response = client.txn(request).await.map_err(|status| status.to_string())?;
+    Ok(response.into_inner().responses.pop().and_then(|one| one.response))
 }
 
 async fn etcd(endpoint: &str, timeout: u64) -> CliResult<KvClient<Channel>> {

@@ -7,7 +7,7 @@ use crate::cluster::probe;
 
 /// The processes that are measured.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Watched {
+pub(super) struct MonitoredProcesses {
     /// Pids of the measured system.
     pub(super) pids: Vec<u32>,
     /// Status addresses that serve the processes' metrics.
@@ -39,7 +39,7 @@ impl Usage {
     }
 }
 
-impl Watched {
+impl MonitoredProcesses {
     /// Reads all counters.
     pub(super) fn read(&self) -> Usage {
         let counted = self.status.iter().filter_map(|address| {
@@ -48,8 +48,8 @@ impl Watched {
         });
         let syncs: Vec<f64> = counted.collect();
         Usage {
-            system_micros: self.pids.iter().map(|pid| processor_micros(*pid).unwrap_or(0)).sum(),
-            own_micros: processor_micros(std::process::id()).unwrap_or(0),
+            system_micros: self.pids.iter().map(|pid| cpu_micros(*pid).unwrap_or(0)).sum(),
+            own_micros: cpu_micros(std::process::id()).unwrap_or(0),
             syncs: (!syncs.is_empty()).then(|| syncs.iter().sum()),
         }
     }
@@ -57,7 +57,7 @@ impl Watched {
 
 /// Returns the user and system time of all threads of a process, in microseconds. The resolution
 /// is one clock tick.
-fn processor_micros(pid: u32) -> Option<u64> {
+fn cpu_micros(pid: u32) -> Option<u64> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     let fields = fields_after_name(&stat)?;
     let ticks: u64 = fields.get(11)?.parse::<u64>().ok()? + fields.get(12)?.parse::<u64>().ok()?;
@@ -96,7 +96,8 @@ mod tests {
 
     #[test]
     fn work_takes_processor_time() {
-        let me = Watched { pids: vec![std::process::id()], ..Watched::default() };
+        let me =
+            MonitoredProcesses { pids: vec![std::process::id()], ..MonitoredProcesses::default() };
         let before = me.read();
         while me.read().since(&before).system_micros == 0 {
             std::hint::black_box((0..100_000u64).sum::<u64>());

@@ -16,7 +16,7 @@ use super::keys::BenchKeys;
 use crate::exit::{CliFailure, CliResult};
 
 /// Maximum number of watches opened concurrently.
-const OPENING: usize = 32;
+const MAX_CONCURRENT_OPENS: usize = 32;
 const POLL: Duration = Duration::from_millis(5);
 
 /// The keys that one watcher watches.
@@ -40,18 +40,18 @@ impl WatchShape {
 
 /// All watchers of a run; there may be none.
 #[derive(Default)]
-pub(super) struct Audience {
+pub(super) struct WatcherSet {
     /// The watched ranges, sorted and disjoint.
     ranges: Vec<Range<Bytes>>,
     due: AtomicU64,
     delivered: AtomicU64,
-    trouble: Mutex<Option<String>>,
+    first_error: Mutex<Option<String>>,
 }
 
-impl Audience {
+impl WatcherSet {
     /// Spreads watchers evenly over the keys. There must be no more watchers than keys.
     pub(super) fn new(keys: &BenchKeys, watchers: u64, shape: WatchShape) -> Self {
-        let edge = |watcher| keys.edge(watcher, watchers);
+        let edge = |watcher| keys.boundary(watcher, watchers);
         let range = |watcher| match shape {
             WatchShape::Key => edge(watcher)..[&edge(watcher)[..], &[0]].concat().into(),
             WatchShape::Share => edge(watcher)..edge(watcher + 1),
@@ -62,12 +62,12 @@ impl Audience {
     /// Opens the watches, which are consumed until the returned set is dropped.
     pub(super) async fn listen(self: &Arc<Self>, client: &Client) -> CliResult<JoinSet<()>> {
         let watches = self.ranges.iter().map(|range| client.watch(range.clone()));
-        let mut watches = stream::iter(watches).buffer_unordered(OPENING);
+        let mut watches = stream::iter(watches).buffer_unordered(MAX_CONCURRENT_OPENS);
         let mut readers = JoinSet::new();
         while let Some(watch) = watches.next().await {
-            let audience = Arc::clone(self);
+            let watcher_set = Arc::clone(self);
             readers.spawn(watch?.for_each(move |event| {
-                audience.count(event);
+                watcher_set.count(event);
                 std::future::ready(())
             }));
         }
@@ -75,7 +75,7 @@ impl Audience {
     }
 
     /// Records that `key` is about to be written, so that its delivery is expected.
-    pub(super) fn announce(&self, key: &Bytes) {
+    pub(super) fn expect_write(&self, key: &Bytes) {
         let at = self.ranges.partition_point(|range| range.end <= key);
         if self.ranges.get(at).is_some_and(|range| range.contains(key)) {
             self.due.fetch_add(1, Relaxed);
@@ -86,23 +86,23 @@ impl Audience {
     ///
     /// # Errors
     /// The number of deliveries differs from the number of writes.
-    pub(super) async fn deliveries(&self, patience: Duration) -> CliResult<u64> {
+    pub(super) async fn deliveries(&self, timeout: Duration) -> CliResult<u64> {
         let (due, begun) = (self.due.swap(0, Relaxed), Instant::now());
-        while self.delivered.load(Relaxed) < due && begun.elapsed() < patience {
+        while self.delivered.load(Relaxed) < due && begun.elapsed() < timeout {
             tokio::time::sleep(POLL).await;
         }
         let delivered = self.delivered.swap(0, Relaxed);
         if delivered == due {
             return Ok(delivered);
         }
-        let why = self.trouble.lock().take().unwrap_or_else(|| {
+        let why = self.first_error.lock().take().unwrap_or_else(|| {
             "allow a longer --timeout, and a --prefix that no other client writes to".to_owned()
         });
         Err(CliFailure::error(format!("watchers got {delivered} changes for {due} writes: {why}")))
     }
 
     fn count(&self, event: quorate_client::Result<WatchEvent>) {
-        let trouble = match event {
+        let first_error = match event {
             Ok(WatchEvent::Put { .. }) => {
                 self.delivered.fetch_add(1, Relaxed);
                 return;
@@ -115,6 +115,6 @@ impl Audience {
             Ok(WatchEvent::Missed { .. }) => "they fell behind; write at a lower --rate".to_owned(),
             Err(error) => error.to_string(),
         };
-        self.trouble.lock().get_or_insert(trouble);
+        self.first_error.lock().get_or_insert(first_error);
     }
 }

@@ -9,12 +9,12 @@ use std::sync::Arc;
 use bytes::Bytes;
 use quorate_client::Swap;
 
-use super::keys::{Distribution, Draw};
+use super::keys::{Distribution, KeyGenerator};
 use super::target::BenchTarget;
-use super::watchers::Audience;
+use super::watchers::WatcherSet;
 
 /// Keys per scan, and the maximum for YCSB E.
-const SCANNED: usize = 100;
+const SCAN_LENGTH: usize = 100;
 
 /// The mix of operations that clients run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -65,18 +65,21 @@ impl Workload {
 /// One client, with one operation at a time.
 pub(super) struct BenchClient {
     pub(super) target: BenchTarget,
-    pub(super) draw: Draw,
+    pub(super) generator: KeyGenerator,
     pub(super) workload: Workload,
     pub(super) reads_percent: u8,
-    pub(super) audience: Arc<Audience>,
+    pub(super) watcher_set: Arc<WatcherSet>,
     /// The keys that only this client swaps, with their values.
     pub(super) own: Vec<(Bytes, Option<Bytes>)>,
 }
 
 impl BenchClient {
     /// Reads and caches this client's keys, so that each compare-and-swap is a single request.
-    pub(super) async fn adopt(&mut self, numbers: impl Iterator<Item = u64>) -> Result<(), String> {
-        for key in numbers.map(|number| self.draw.space().key(number)) {
+    pub(super) async fn load_own_keys(
+        &mut self,
+        numbers: impl Iterator<Item = u64>,
+    ) -> Result<(), String> {
+        for key in numbers.map(|number| self.generator.space().key(number)) {
             let value = self.target.raw()?.get(key.clone()).await.map_err(|e| e.to_string())?;
             // Copied, or it would keep the whole message in memory.
             self.own.push((key, value.as_deref().map(Bytes::copy_from_slice)));
@@ -87,10 +90,10 @@ impl BenchClient {
     /// Performs one read. Returns whether it found anything.
     pub(super) async fn read(&mut self) -> Result<bool, String> {
         use Workload::{A, B, C, Cas, D, E, F, Get, Mixed, Put, Scan};
-        let key = self.draw.key();
+        let key = self.generator.key();
         match self.workload {
-            Scan => self.target.scan(key, SCANNED).await,
-            E => self.target.scan(key, self.draw.below(SCANNED) + 1).await,
+            Scan => self.target.scan(key, SCAN_LENGTH).await,
+            E => self.target.scan(key, self.generator.below(SCAN_LENGTH) + 1).await,
             Put | Get | Mixed | Cas | A | B | C | D | F => self.target.get(key).await,
         }
     }
@@ -101,33 +104,33 @@ impl BenchClient {
         match self.workload {
             Cas => self.swap().await.map(|()| true),
             D | E => {
-                let record = self.draw.space().begin_insert();
-                let put = self.put(self.draw.space().record(record)).await;
-                self.draw.space().end_insert(record);
+                let record = self.generator.space().begin_insert();
+                let put = self.put(self.generator.space().record(record)).await;
+                self.generator.space().end_insert(record);
                 put.map(|()| true)
             }
             // Two calls and no condition, as in YCSB.
             F => {
-                let key = self.draw.key();
+                let key = self.generator.key();
                 let found = self.target.get(key.clone()).await?;
                 self.put(key).await.map(|()| found)
             }
             Put | Get | Scan | Mixed | A | B | C => {
-                let key = self.draw.key();
+                let key = self.generator.key();
                 self.put(key).await.map(|()| true)
             }
         }
     }
 
     async fn put(&mut self, key: Bytes) -> Result<(), String> {
-        self.audience.announce(&key);
-        self.target.put(key, self.draw.value()).await
+        self.watcher_set.expect_write(&key);
+        self.target.put(key, self.generator.value()).await
     }
 
     async fn swap(&mut self) -> Result<(), String> {
-        let (at, value) = (self.draw.below(self.own.len()), self.draw.value());
+        let (at, value) = (self.generator.below(self.own.len()), self.generator.value());
         let (key, known) = &mut self.own[at];
-        self.audience.announce(key);
+        self.watcher_set.expect_write(key);
         let expected = known.replace(value.clone());
         match self.target.raw()?.compare_and_swap(key.clone(), expected, value).await {
             Ok(Swap::Swapped) => Ok(()),

@@ -1,6 +1,6 @@
 //! `quorate cert`: manages a private certificate authority and its certificates. Needs no cluster.
 
-mod folder;
+mod directory;
 mod retire;
 
 use std::path::PathBuf;
@@ -11,7 +11,7 @@ use quorate_proto::tls::{NODE_NAME, read_certificates};
 use rustls::pki_types::ServerName;
 use serde_json::json;
 
-pub(crate) use self::folder::{AUTHORITY, CertificateFolder, CertificateHolder};
+pub(crate) use self::directory::{AUTHORITY, CertificateDir, CertificateHolder};
 use crate::exit::{CliFailure, CliResult};
 use crate::output::{self, OutputArgs, Table};
 
@@ -109,14 +109,14 @@ fn host(text: &str) -> Result<String, String> {
 /// # Errors
 /// A file already exists, is missing, or cannot be written.
 pub(crate) fn run(args: &CertArgs) -> CliResult {
-    let certs = CertificateFolder(&args.dir);
+    let certs = CertificateDir(&args.dir);
     let name = match &args.command {
         CertCommand::List(shape) => return output::emit(&list(certs)?.render(shape.format())),
         CertCommand::Ca { retire: true, force, .. } => {
             retire::retire(certs, *force).map(|()| AUTHORITY)?
         }
         CertCommand::Ca { rotate, days, .. } => {
-            replaces(certs, AUTHORITY, *rotate, "--rotate")?;
+            check_replace(certs, AUTHORITY, *rotate, "--rotate")?;
             certs.add_authority(*days).map(|()| AUTHORITY)?
         }
         CertCommand::Node { issue, hosts } => issue.run(certs, CertificateHolder::Node(hosts))?,
@@ -126,7 +126,7 @@ pub(crate) fn run(args: &CertArgs) -> CliResult {
     if expires_ms < certs.info(name)?.expires_ms {
         output::note("its authority expires first: replace that with `quorate cert ca --rotate`");
     }
-    let until = output::moment(expires_ms);
+    let until = output::utc_time(expires_ms);
     output::emit(&format!(
         "{} is valid until {until}; its key is {}\n",
         certs.cert(name).display(),
@@ -135,8 +135,8 @@ pub(crate) fn run(args: &CertArgs) -> CliResult {
 }
 
 impl IssueArgs {
-    fn run(&self, certs: CertificateFolder<'_>, holder: CertificateHolder<'_>) -> CliResult<&str> {
-        replaces(certs, &self.name, self.renew, "--renew")?;
+    fn run(&self, certs: CertificateDir<'_>, holder: CertificateHolder<'_>) -> CliResult<&str> {
+        check_replace(certs, &self.name, self.renew, "--renew")?;
         let before = self.renew.then(|| certs.info(&self.name)).transpose()?;
         let holder = match (holder, &before) {
             // The key is reused, so its holder must not change between client and node.
@@ -158,19 +158,19 @@ impl IssueArgs {
 }
 
 /// Checks that the certificate exists if and only if its replacement was requested.
-fn replaces(certs: CertificateFolder<'_>, name: &str, asked: bool, flag: &str) -> CliResult {
+fn check_replace(certs: CertificateDir<'_>, name: &str, requested: bool, flag: &str) -> CliResult {
     let path = certs.cert(name);
-    let words = match (path.exists(), asked) {
+    let message = match (path.exists(), requested) {
         (true, false) => {
             format!("exists already; add {flag}, or choose another directory with --dir")
         }
         (false, true) => format!("does not exist; omit {flag}, or pass its directory with --dir"),
         (true, true) | (false, false) => return Ok(()),
     };
-    Err(CliFailure::error(format!("{} {words}", path.display())))
+    Err(CliFailure::error(format!("{} {message}", path.display())))
 }
 
-fn list(certs: CertificateFolder<'_>) -> CliResult<Table> {
+fn list(certs: CertificateDir<'_>) -> CliResult<Table> {
     let entries = std::fs::read_dir(certs.0).map_err(|error| {
         CliFailure::error(format!(
             "cannot read {}: {error}; pass the directory with --dir",
@@ -181,15 +181,15 @@ fn list(certs: CertificateFolder<'_>) -> CliResult<Table> {
     files.retain(|file| file.as_encoded_bytes().ends_with(b".crt"));
     files.sort();
     let mut table = Table::new(&["file", "name", "hosts", "issuer", "expires", "days"]);
-    let text = |text: &str| output::written(text.as_bytes());
+    let text = |text: &str| output::escaped(text.as_bytes());
     for file in files {
         for (_, info) in read_certificates(&certs.0.join(&file))? {
             table.push(vec![
-                output::written(file.as_encoded_bytes()),
+                output::escaped(file.as_encoded_bytes()),
                 text(info.names.first().map_or("", String::as_str)),
                 text(&info.hosts.join(",")),
                 text(&info.issuer),
-                json!(output::moment(info.expires_ms)),
+                json!(output::utc_time(info.expires_ms)),
                 json!(days_left(info.expires_ms, now_ms())),
             ]);
         }

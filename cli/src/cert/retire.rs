@@ -8,7 +8,7 @@ use std::fs;
 
 use quorate_proto::tls::{is_signed_by, read_certificates};
 
-use super::{AUTHORITY, CertificateFolder, now_ms};
+use super::{AUTHORITY, CertificateDir, now_ms};
 use crate::exit::{CliFailure, CliResult};
 use crate::output;
 
@@ -17,7 +17,7 @@ use crate::output;
 /// # Errors
 /// Without `force`: an unexpired certificate in the directory would no longer be trusted, or is
 /// unreadable.
-pub(super) fn retire(certs: CertificateFolder<'_>, force: bool) -> CliResult {
+pub(super) fn retire(certs: CertificateDir<'_>, force: bool) -> CliResult {
     let (path, (current, _)) = (certs.cert(AUTHORITY), certs.authority()?);
     let all: Vec<_> = read_certificates(&path)?.into_iter().map(|(der, _)| der).collect();
     if all.iter().all(|der| *der == current) {
@@ -48,7 +48,7 @@ pub(super) fn retire(certs: CertificateFolder<'_>, force: bool) -> CliResult {
 /// Returns the files with an unexpired certificate that one of `authorities` signed, but not
 /// `current`.
 fn dependants(
-    certs: CertificateFolder<'_>,
+    certs: CertificateDir<'_>,
     authorities: &[impl AsRef<[u8]>],
     current: &[u8],
 ) -> CliResult<Vec<String>> {

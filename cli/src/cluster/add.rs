@@ -8,7 +8,7 @@ use quorate_proto::wire::placement::StatusResponse;
 use super::description::ProcessRole;
 use super::find;
 use super::local::LocalCluster;
-use super::spawn::Bond;
+use super::spawn::Attachment;
 use crate::exit::{CliFailure, CliResult};
 use crate::output;
 
@@ -32,9 +32,9 @@ pub(crate) struct AddArgs {
 /// # Errors
 /// No cluster runs, or the store does not join in time.
 pub(crate) async fn add(args: &AddArgs) -> CliResult {
-    let folder = find::folder(args.data.as_deref())?;
-    let mut local = LocalCluster::open(&folder, Bond::None)?;
-    if !local.cluster().may_answer() {
+    let dir = find::dir(args.data.as_deref())?;
+    let mut local = LocalCluster::open(&dir, Attachment::None)?;
+    if !local.cluster().may_be_reachable() {
         return Err(CliFailure::unavailable(
             "the cluster is not running: start it with `quorate up`, then add the store",
         ));
@@ -72,7 +72,7 @@ impl LocalCluster {
                 return Err(CliFailure::unavailable(format!(
                     "{name} has not joined in time; see {}/logs, or wait longer with --wait \
                      SECONDS",
-                    self.folder().display()
+                    self.dir().display()
                 )));
             }
             tokio::time::sleep(POLL).await;

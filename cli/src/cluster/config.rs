@@ -11,7 +11,7 @@ use crate::exit::{CliFailure, CliResult};
 use crate::settings::{Layers, Settings};
 
 /// The settings of one process role.
-pub(super) trait OfRole: Settings {
+pub(super) trait RoleSettings: Settings {
     const ROLE: ProcessRole;
 
     /// Validates the settings.
@@ -21,7 +21,7 @@ pub(super) trait OfRole: Settings {
     fn check(&self) -> Result<(), String>;
 }
 
-impl OfRole for PlacementConfig {
+impl RoleSettings for PlacementConfig {
     const ROLE: ProcessRole = ProcessRole::Placement;
 
     fn check(&self) -> Result<(), String> {
@@ -29,7 +29,7 @@ impl OfRole for PlacementConfig {
     }
 }
 
-impl OfRole for StoreConfig {
+impl RoleSettings for StoreConfig {
     const ROLE: ProcessRole = ProcessRole::Store;
 
     fn check(&self) -> Result<(), String> {
@@ -42,17 +42,17 @@ impl OfRole for StoreConfig {
 ///
 /// # Errors
 /// The file cannot be read, or its settings are invalid; no process is started with them.
-pub(super) fn keep<S: OfRole>(folder: &Path, from: Option<&Path>) -> CliResult<bool> {
+pub(super) fn save_copy<S: RoleSettings>(dir: &Path, from: Option<&Path>) -> CliResult<bool> {
     let Some(from) = from else { return Ok(false) };
     let layers = Layers::of_file(from)?;
     let text = layers.text().to_owned();
     let invalid = |why: String| CliFailure::error(format!("{}: {why}", from.display()));
     layers.apply::<S>()?.node.check().map_err(invalid)?;
-    let path = folder.join(format!("{}.toml", S::ROLE));
+    let path = dir.join(format!("{}.toml", S::ROLE));
     if fs::read_to_string(&path).is_ok_and(|before| before == text) {
         return Ok(false);
     }
-    let fresh = folder.join(format!("{}.toml.new", S::ROLE));
+    let fresh = dir.join(format!("{}.toml.new", S::ROLE));
     fs::write(&fresh, text).and_then(|()| fs::rename(&fresh, &path)).map_err(|error| {
         CliFailure::error(format!("cannot write {}: {error}; check the disk", path.display()))
     })?;
@@ -65,23 +65,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn settings_are_checked_and_kept_also_from_the_very_file_that_is_kept() {
-        let folder = tempfile::tempdir().unwrap();
-        let given = folder.path().join("my stores.toml");
-        let keep = |from: &Path| keep::<StoreConfig>(folder.path(), Some(from));
+    fn settings_are_validated_and_saved_even_from_the_saved_copy() {
+        let dir = tempfile::tempdir().unwrap();
+        let given = dir.path().join("my stores.toml");
+        let keep = |from: &Path| save_copy::<StoreConfig>(dir.path(), Some(from));
         fs::write(&given, "[split]\nconcurrent = 2\n").unwrap();
         assert!(keep(&given).unwrap());
         assert!(!keep(&given).unwrap(), "nothing is new");
-        let kept = folder.path().join("store.toml");
+        let kept = dir.path().join("store.toml");
         assert!(!keep(&kept).unwrap());
         assert_eq!(fs::read_to_string(&kept).unwrap(), "[split]\nconcurrent = 2\n");
-        for (bad, words) in [
+        for (bad, message) in [
             ("[split]\nconcurent = 2\n", "did you mean `split.concurrent`"),
             ("[split]\nconcurrent = 0\n", "my stores.toml: split.concurrent is 0"),
         ] {
             fs::write(&given, bad).unwrap();
-            let refused = keep(&given).unwrap_err().words;
-            assert!(refused.contains(words), "{refused}");
+            let refused = keep(&given).unwrap_err().message;
+            assert!(refused.contains(message), "{refused}");
         }
         assert_eq!(fs::read_to_string(&kept).unwrap(), "[split]\nconcurrent = 2\n");
     }

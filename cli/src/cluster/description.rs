@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use quorate_client::{Dialer, PlacementClient, PlacementOptions};
 use serde::{Deserialize, Serialize};
 
+use super::location::ProcessLocation;
 use super::pid::ProcessIdentity;
-use super::whereabouts::Whereabouts;
 use super::{members, tls};
 use crate::exit::{CliFailure, CliResult};
 
@@ -140,7 +140,7 @@ impl ClusterDescription {
     /// Fills in the fields that older formats lack.
     fn complete(&mut self) {
         self.replicas = Some(self.replicas());
-        if self.founders.is_empty() && !self.has_grown() {
+        if self.founders.is_empty() && !self.has_external_members() {
             let own = self.of(ProcessRole::Placement);
             self.founders = own.map(|one| format!("{}={}", one.number, one.address)).collect();
         }
@@ -159,8 +159,8 @@ impl ClusterDescription {
     ///
     /// # Errors
     /// The file cannot be read, or has a newer format.
-    pub(crate) fn load(folder: &Path) -> CliResult<Option<Self>> {
-        let path = folder.join(FILE);
+    pub(crate) fn load(dir: &Path) -> CliResult<Option<Self>> {
+        let path = dir.join(FILE);
         let text = match fs::read_to_string(&path) {
             Ok(text) => text,
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
@@ -186,14 +186,14 @@ impl ClusterDescription {
             )));
         }
         let mut cluster: Self = toml::from_str(&text).map_err(damaged)?;
-        cluster.joined = members::load(folder);
+        cluster.joined = members::load(dir);
         if cluster.tls {
-            cluster.use_tls(folder);
+            cluster.use_tls(dir);
         }
         cluster.complete();
         for member in &mut cluster.members {
             // A copied directory still lists the processes of the original.
-            if Self::whereabouts(folder, member) == Some(Whereabouts::Elsewhere) {
+            if Self::process_location(dir, member) == Some(ProcessLocation::Elsewhere) {
                 member.process = None;
             }
         }
@@ -201,27 +201,30 @@ impl ClusterDescription {
     }
 
     /// Checks which data directory the member's process uses, if it is running.
-    pub(super) fn whereabouts(folder: &Path, member: &ProcessDescription) -> Option<Whereabouts> {
-        let (data, log) = (Self::folder_of(folder, member), Self::log_of(folder, member));
-        member.running().map(|process| Whereabouts::of(process.pid, &data, &log))
+    pub(super) fn process_location(
+        dir: &Path,
+        member: &ProcessDescription,
+    ) -> Option<ProcessLocation> {
+        let (data, log) = (Self::data_dir_of(dir, member), Self::log_of(dir, member));
+        member.running().map(|process| ProcessLocation::of(process.pid, &data, &log))
     }
 
     /// Writes the description atomically and durably.
     ///
     /// # Errors
     /// The directory cannot be written.
-    pub(crate) fn save(&self, folder: &Path) -> CliResult {
-        let path = folder.join(FILE);
+    pub(crate) fn save(&self, dir: &Path) -> CliResult {
+        let path = dir.join(FILE);
         let text = toml::to_string(self).map_err(|error| {
             CliFailure::error(format!("cannot serialize the cluster description: {error}"))
         })?;
-        let fresh = folder.join(format!("{FILE}.new"));
+        let fresh = dir.join(format!("{FILE}.new"));
         let write = || {
             let mut file = fs::File::create(&fresh)?;
             file.write_all(text.as_bytes())?;
             file.sync_all()?;
             fs::rename(&fresh, &path)?;
-            fs::File::open(folder)?.sync_all()
+            fs::File::open(dir)?.sync_all()
         };
         write().map_err(|error: std::io::Error| {
             CliFailure::error(format!(
@@ -275,8 +278,8 @@ impl ClusterDescription {
     }
 
     /// Enables TLS, which takes effect when the processes next start.
-    pub(super) fn use_tls(&mut self, folder: &Path) {
-        (self.tls, self.certificates) = (true, Some(folder.join(tls::FOLDER)));
+    pub(super) fn use_tls(&mut self, dir: &Path) {
+        (self.tls, self.certificates) = (true, Some(dir.join(tls::CERTS_DIR)));
     }
 
     /// Returns the addresses of the placement members managed from this directory.
@@ -291,45 +294,46 @@ impl ClusterDescription {
 
     /// Returns whether starting this member would bootstrap a second placement group: it has lost
     /// its data, and was the only initial member, so it would contact no other.
-    pub(super) fn would_found_again(&self, folder: &Path, member: &ProcessDescription) -> bool {
+    pub(super) fn would_bootstrap_again(&self, dir: &Path, member: &ProcessDescription) -> bool {
         let has_data = || {
-            let mut files = fs::read_dir(Self::folder_of(folder, member)).into_iter().flatten();
+            let mut files = fs::read_dir(Self::data_dir_of(dir, member)).into_iter().flatten();
             files.next().is_some()
         };
         member.role == ProcessRole::Placement
-            && self.has_grown()
+            && self.has_external_members()
             && self.founders.len() < 2
             && !has_data()
     }
 
     /// Returns whether placement has members that are not managed from this directory.
-    pub(super) fn has_grown(&self) -> bool {
+    pub(super) fn has_external_members(&self) -> bool {
         !self.joined.is_empty()
     }
 
     /// Returns whether placement may be reachable: a local member runs, or external members exist.
-    pub(super) fn may_answer(&self) -> bool {
-        self.has_grown() || self.of(ProcessRole::Placement).any(|member| member.running().is_some())
+    pub(super) fn may_be_reachable(&self) -> bool {
+        self.has_external_members()
+            || self.of(ProcessRole::Placement).any(|member| member.running().is_some())
     }
 
     /// Returns the number for a new member: above all current ones, and without an existing data
     /// directory. A removed member's directory stays on disk and must never be reused.
-    pub(super) fn next_number(&self, folder: &Path, role: ProcessRole) -> u16 {
+    pub(super) fn next_number(&self, dir: &Path, role: ProcessRole) -> u16 {
         let first = self.of(role).map(|member| member.number).max().unwrap_or(0) + 1;
         let is_free = |number: &u16| {
-            !Self::folder_of(folder, &ProcessDescription::at(role, *number, 0)).exists()
+            !Self::data_dir_of(dir, &ProcessDescription::at(role, *number, 0)).exists()
         };
         (first..u16::MAX).find(is_free).unwrap_or(u16::MAX)
     }
 
     /// Returns the member's data directory.
-    pub(crate) fn folder_of(folder: &Path, member: &ProcessDescription) -> PathBuf {
-        folder.join(member.name())
+    pub(crate) fn data_dir_of(dir: &Path, member: &ProcessDescription) -> PathBuf {
+        dir.join(member.name())
     }
 
     /// Returns the path of the member's log file.
-    pub(crate) fn log_of(folder: &Path, member: &ProcessDescription) -> PathBuf {
-        folder.join("logs").join(format!("{}.log", member.name()))
+    pub(crate) fn log_of(dir: &Path, member: &ProcessDescription) -> PathBuf {
+        dir.join("logs").join(format!("{}.log", member.name()))
     }
 }
 

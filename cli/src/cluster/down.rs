@@ -5,10 +5,10 @@ use std::time::Instant;
 use std::{fs, io};
 
 use super::description::{ClusterDescription, FILE, ProcessDescription, ProcessRole};
-use super::end::{PATIENCE, stop};
 use super::find;
-use super::lock::FolderLock;
+use super::lock::DirLock;
 use super::members;
+use super::shutdown::{STOP_TIMEOUT, stop};
 use crate::exit::{CliFailure, CliResult};
 use crate::output;
 
@@ -28,19 +28,19 @@ pub(crate) struct DownArgs {
 /// # Errors
 /// No cluster is found, or a process does not exit.
 pub(crate) fn down(args: &DownArgs) -> CliResult {
-    let (folder, cluster) = match &args.data {
-        Some(folder) => match ClusterDescription::load(folder)? {
-            Some(cluster) => (folder.canonicalize().unwrap_or_else(|_| folder.clone()), cluster),
+    let (dir, cluster) = match &args.data {
+        Some(dir) => match ClusterDescription::load(dir)? {
+            Some(cluster) => (dir.canonicalize().unwrap_or_else(|_| dir.clone()), cluster),
             None => {
                 return Err(CliFailure::error(format!(
                     "{} holds no cluster: pass the directory that `quorate up` was given",
-                    folder.display()
+                    dir.display()
                 )));
             }
         },
         None => find::local()?,
     };
-    let _lock = FolderLock::take(&folder)?;
+    let _lock = DirLock::take(&dir)?;
     let begun = Instant::now();
     // Stop stores first, because they need placement to transfer their leaders. Stop them one at a
     // time, so that each has another store to transfer them to.
@@ -55,22 +55,22 @@ pub(crate) fn down(args: &DownArgs) -> CliResult {
         return Err(CliFailure::error(format!(
             "still running after {} s: {}; wait and run `quorate down` again, or kill them with \
              --force",
-            PATIENCE.as_secs(),
+            STOP_TIMEOUT.as_secs(),
             left.join(", ")
         )));
     }
     let stopped = stores.len() + members.len();
     if cluster.ephemeral {
-        discard(&folder, &cluster)?;
+        discard(&dir, &cluster)?;
     }
     let kept = if cluster.ephemeral { "data discarded" } else { "data kept" };
-    let words = if stopped == 0 {
-        format!("not running; {kept} ({})\n", folder.display())
+    let message = if stopped == 0 {
+        format!("not running; {kept} ({})\n", dir.display())
     } else {
         let took = begun.elapsed().as_secs_f64();
-        format!("stopped {stopped} processes in {took:.1} s; {kept} ({})\n", folder.display())
+        format!("stopped {stopped} processes in {took:.1} s; {kept} ({})\n", dir.display())
     };
-    output::emit(&words)
+    output::emit(&message)
 }
 
 fn running(cluster: &ClusterDescription, role: ProcessRole) -> Vec<&ProcessDescription> {
@@ -79,19 +79,18 @@ fn running(cluster: &ClusterDescription, role: ProcessRole) -> Vec<&ProcessDescr
 
 /// Removes the files that `up` created for an ephemeral cluster, and the directory itself only if
 /// it is then empty.
-fn discard(folder: &Path, cluster: &ClusterDescription) -> CliResult {
-    find::forget(folder);
-    let folders =
-        cluster.members.iter().map(|member| ClusterDescription::folder_of(folder, member));
+fn discard(dir: &Path, cluster: &ClusterDescription) -> CliResult {
+    find::forget(dir);
+    let dirs = cluster.members.iter().map(|member| ClusterDescription::data_dir_of(dir, member));
     let files = [FILE, members::FILE, "placement.toml", "store.toml", "lock"];
     let remove = || {
-        for made in folders.chain([folder.join("logs")]) {
+        for made in dirs.chain([dir.join("logs")]) {
             absent_is_fine(fs::remove_dir_all(made))?;
         }
         for made in files {
-            absent_is_fine(fs::remove_file(folder.join(made)))?;
+            absent_is_fine(fs::remove_file(dir.join(made)))?;
         }
-        match fs::remove_dir(folder) {
+        match fs::remove_dir(dir) {
             Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty => Ok(()),
             other => other,
         }
@@ -99,7 +98,7 @@ fn discard(folder: &Path, cluster: &ClusterDescription) -> CliResult {
     remove().map_err(|error| {
         CliFailure::error(format!(
             "{} cannot be removed: {error}; remove it by hand",
-            folder.display()
+            dir.display()
         ))
     })
 }
@@ -118,7 +117,7 @@ mod tests {
 
     #[test]
     fn only_what_up_made_is_discarded() {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let member = ProcessDescription {
             role: ProcessRole::Store,
             number: 1,
@@ -127,14 +126,14 @@ mod tests {
             process: None,
         };
         let cluster = ClusterDescription::new(true, vec![member]);
-        cluster.save(folder.path()).unwrap();
-        fs::create_dir_all(folder.path().join("store-1")).unwrap();
-        fs::write(folder.path().join("letter.txt"), "mine").unwrap();
-        discard(folder.path(), &cluster).unwrap();
-        let left: Vec<_> = fs::read_dir(folder.path()).unwrap().collect();
+        cluster.save(dir.path()).unwrap();
+        fs::create_dir_all(dir.path().join("store-1")).unwrap();
+        fs::write(dir.path().join("letter.txt"), "mine").unwrap();
+        discard(dir.path(), &cluster).unwrap();
+        let left: Vec<_> = fs::read_dir(dir.path()).unwrap().collect();
         assert_eq!(left.len(), 1, "the unrelated file stays: {left:?}");
-        fs::remove_file(folder.path().join("letter.txt")).unwrap();
-        discard(folder.path(), &cluster).unwrap();
-        assert!(!folder.path().exists());
+        fs::remove_file(dir.path().join("letter.txt")).unwrap();
+        discard(dir.path(), &cluster).unwrap();
+        assert!(!dir.path().exists());
     }
 }

@@ -38,14 +38,14 @@ pub(crate) struct ConnectArgs {
 }
 
 /// The cluster that a command connects to.
-enum Meant {
+enum TargetCluster {
     /// A cluster given by the addresses of its placement members.
     Named(Vec<String>),
     /// The local cluster, with its data directory.
     Local(PathBuf, ClusterDescription),
 }
 
-impl Meant {
+impl TargetCluster {
     async fn connect(
         &self,
         dialer: Dialer,
@@ -55,10 +55,10 @@ impl Meant {
             Self::Named(addresses) => {
                 Ok(PlacementClient::connect_with(dialer, 0, addresses, options).await?)
             }
-            Self::Local(folder, cluster) => {
+            Self::Local(dir, cluster) => {
                 let placement = cluster.connect_with(dialer, options).await?;
                 // Record the current placement members for later commands.
-                members::keep(folder, cluster, &placement);
+                members::save(dir, cluster, &placement);
                 Ok(placement)
             }
         }
@@ -66,11 +66,11 @@ impl Meant {
 }
 
 impl ConnectArgs {
-    fn meant(&self) -> CliResult<Meant> {
+    fn target(&self) -> CliResult<TargetCluster> {
         if !self.placement.is_empty() {
-            return Ok(Meant::Named(self.placement.clone()));
+            return Ok(TargetCluster::Named(self.placement.clone()));
         }
-        local().map(|(folder, cluster)| Meant::Local(folder, cluster))
+        local().map(|(dir, cluster)| TargetCluster::Local(dir, cluster))
     }
 
     /// Returns the dialer for the cluster's processes.
@@ -78,9 +78,9 @@ impl ConnectArgs {
     /// # Errors
     /// A certificate cannot be used.
     pub(crate) fn dialer(&self) -> CliResult<Dialer> {
-        match self.meant() {
-            Ok(Meant::Local(_, cluster)) => self.tls.dialer(cluster.certificates()),
-            Ok(Meant::Named(_)) | Err(_) => self.tls.dialer(None),
+        match self.target() {
+            Ok(TargetCluster::Local(_, cluster)) => self.tls.dialer(cluster.certificates()),
+            Ok(TargetCluster::Named(_)) | Err(_) => self.tls.dialer(None),
         }
     }
 
@@ -100,8 +100,11 @@ impl ConnectArgs {
         let options = ClientOptions { deadline: Duration::from_secs(self.timeout), ..options };
         let ClientOptions { deadline, connect_timeout, keepalive, .. } = options;
         let placement = PlacementOptions { deadline, connect_timeout, keepalive };
-        Ok(Client::with_placement(self.meant()?.connect(self.dialer()?, placement).await?, options)
-            .await?)
+        Ok(Client::with_placement(
+            self.target()?.connect(self.dialer()?, placement).await?,
+            options,
+        )
+        .await?)
     }
 
     /// Connects a client to placement only.
@@ -111,7 +114,7 @@ impl ConnectArgs {
     pub(crate) async fn placement_client(&self) -> CliResult<PlacementClient> {
         let deadline = Duration::from_secs(self.timeout);
         let options = PlacementOptions { deadline, ..PlacementOptions::default() };
-        self.meant()?.connect(self.dialer()?, options).await
+        self.target()?.connect(self.dialer()?, options).await
     }
 }
 
@@ -140,17 +143,17 @@ pub(crate) fn local() -> CliResult<(PathBuf, ClusterDescription)> {
         CliFailure::error(format!("the current directory cannot be read: {error}"))
     })?;
     let named = env::var_os(DATA_VARIABLE).filter(|name| !name.is_empty()).map(PathBuf::from);
-    let folder = named.or_else(|| nearest(&here)).or_else(remembered).ok_or_else(|| {
+    let dir = named.or_else(|| nearest(&here)).or_else(remembered).ok_or_else(|| {
         CliFailure::unavailable(
             "no cluster is known: start one with `quorate up`, or name one with \
              --placement HOST:PORT",
         )
     })?;
-    match ClusterDescription::load(&folder)? {
-        Some(cluster) => Ok((folder, cluster)),
+    match ClusterDescription::load(&dir)? {
+        Some(cluster) => Ok((dir, cluster)),
         None => Err(CliFailure::unavailable(format!(
             "{} has no {FILE}: start a cluster with `quorate up`",
-            folder.display()
+            dir.display()
         ))),
     }
 }
@@ -159,7 +162,7 @@ pub(crate) fn local() -> CliResult<(PathBuf, ClusterDescription)> {
 ///
 /// # Errors
 /// No directory is given and no local cluster is found.
-pub(super) fn folder(named: Option<&Path>) -> CliResult<PathBuf> {
+pub(super) fn dir(named: Option<&Path>) -> CliResult<PathBuf> {
     match named {
         Some(folder) => Ok(folder.canonicalize().unwrap_or_else(|_| folder.to_owned())),
         None => Ok(local()?.0),
@@ -168,18 +171,18 @@ pub(super) fn folder(named: Option<&Path>) -> CliResult<PathBuf> {
 
 /// Returns the data directory of the nearest development cluster in or above `here`.
 fn nearest(here: &Path) -> Option<PathBuf> {
-    here.ancestors().map(|up| up.join(DEFAULT_DATA)).find(|folder| folder.join(FILE).is_file())
+    here.ancestors().map(|up| up.join(DEFAULT_DATA)).find(|dir| dir.join(FILE).is_file())
 }
 
 /// Records a data directory as the last one used. A failure is only a warning, because only
 /// commands run from unrelated directories need the record.
-pub(super) fn remember(folder: &Path) {
+pub(super) fn remember(dir: &Path) {
     let Some(pointer) = pointer() else { return };
     let written = pointer
         .parent()
         .map(fs::create_dir_all)
         .transpose()
-        .and_then(|_| fs::write(&pointer, format!("{}\n", folder.display())));
+        .and_then(|_| fs::write(&pointer, format!("{}\n", dir.display())));
     if let Err(error) = written {
         crate::output::note(&format!(
             "{} cannot be written ({error}); from other directories, name the cluster with \
@@ -190,15 +193,15 @@ pub(super) fn remember(folder: &Path) {
 }
 
 /// Removes the record of a deleted data directory.
-pub(super) fn forget(folder: &Path) {
-    if remembered_in(pointer().as_deref()).is_some_and(|remembered| remembered == folder) {
+pub(super) fn forget(dir: &Path) {
+    if remembered_in(pointer().as_deref()).is_some_and(|remembered| remembered == dir) {
         // If this fails, the stale record points to a directory without a cluster and is ignored.
         let _ = pointer().map(fs::remove_file);
     }
 }
 
 fn remembered() -> Option<PathBuf> {
-    remembered_in(pointer().as_deref()).filter(|folder| folder.join(FILE).is_file())
+    remembered_in(pointer().as_deref()).filter(|dir| dir.join(FILE).is_file())
 }
 
 fn remembered_in(pointer: Option<&Path>) -> Option<PathBuf> {
@@ -208,11 +211,11 @@ fn remembered_in(pointer: Option<&Path>) -> Option<PathBuf> {
 
 /// Returns the path of the file that records the last data directory.
 fn pointer() -> Option<PathBuf> {
-    Some(state()?.join("cluster"))
+    Some(state_dir()?.join("cluster"))
 }
 
 /// Returns Quorate's per-user state directory.
-pub(crate) fn state() -> Option<PathBuf> {
+pub(crate) fn state_dir() -> Option<PathBuf> {
     let set = |name| env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
     let state = set("XDG_STATE_HOME").or_else(|| Some(set("HOME")?.join(".local/state")))?;
     Some(state.join("quorate"))
@@ -224,7 +227,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_nearest_cluster_from_a_folder_up_is_found() {
+    fn the_nearest_cluster_in_a_parent_directory_is_found() {
         let root = tempfile::tempdir().unwrap();
         let deep = root.path().join("a/b");
         fs::create_dir_all(&deep).unwrap();
@@ -240,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pointer_names_a_folder_with_spaces_too() {
+    fn the_recorded_path_may_contain_spaces() {
         let root = tempfile::tempdir().unwrap();
         let pointer = root.path().join("cluster");
         assert_eq!(remembered_in(Some(&pointer)), None);

@@ -12,10 +12,10 @@ use quorate_proto::KeyRange;
 use quorate_proto::wire::placement::StatusResponse;
 
 use super::description::{ClusterDescription, ProcessDescription, ProcessRole};
-use super::end;
-use super::lock::FolderLock;
+use super::lock::DirLock;
 use super::pid::ProcessIdentity;
-use super::spawn::{Bond, Launch};
+use super::shutdown;
+use super::spawn::{Attachment, Launch};
 use super::{members, ports, probe};
 use crate::admin::health;
 use crate::admin::report::ClusterReport;
@@ -23,18 +23,18 @@ use crate::exit::{CliFailure, CliResult, Code};
 use crate::output;
 
 /// Timeout for getting the member list from external placement members.
-const OTHERS: Duration = Duration::from_secs(3);
+const EXTERNAL_MEMBER_TIMEOUT: Duration = Duration::from_secs(3);
 /// Interval for polling whether a process is ready.
 const POLL: Duration = Duration::from_millis(50);
 /// Delay before printing which processes are not ready yet.
-const REMARK_AFTER: Duration = Duration::from_secs(5);
+const NOTE_AFTER: Duration = Duration::from_secs(5);
 
 /// A local cluster, locked for exclusive management by this command.
 pub(crate) struct LocalCluster {
-    folder: PathBuf,
+    dir: PathBuf,
     cluster: ClusterDescription,
-    bond: Bond,
-    _lock: FolderLock,
+    attachment: Attachment,
+    _lock: DirLock,
 }
 
 impl LocalCluster {
@@ -42,31 +42,31 @@ impl LocalCluster {
     ///
     /// # Errors
     /// Another command holds the lock, or the directory has no cluster.
-    pub(crate) fn open(folder: &Path, bond: Bond) -> CliResult<Self> {
-        let lock = FolderLock::take(folder)?;
-        match ClusterDescription::load(folder)? {
-            Some(cluster) => Ok(Self::new(folder.to_owned(), cluster, bond, lock)),
+    pub(crate) fn open(dir: &Path, attachment: Attachment) -> CliResult<Self> {
+        let lock = DirLock::take(dir)?;
+        match ClusterDescription::load(dir)? {
+            Some(cluster) => Ok(Self::new(dir.to_owned(), cluster, attachment, lock)),
             None => Err(CliFailure::error(format!(
                 "{} holds no cluster: pass the directory that `quorate up` was given",
-                folder.display()
+                dir.display()
             ))),
         }
     }
 
     /// Wraps a cluster whose lock the caller already holds.
     pub(super) fn new(
-        folder: PathBuf,
+        dir: PathBuf,
         mut cluster: ClusterDescription,
-        bond: Bond,
-        lock: FolderLock,
+        attachment: Attachment,
+        lock: DirLock,
     ) -> Self {
-        cluster.configured_tls = super::tls::configured(&folder);
-        Self { folder, cluster, bond, _lock: lock }
+        cluster.configured_tls = super::tls::configured(&dir);
+        Self { dir, cluster, attachment, _lock: lock }
     }
 
     /// Returns the data directory.
-    pub(crate) fn folder(&self) -> &Path {
-        &self.folder
+    pub(crate) fn dir(&self) -> &Path {
+        &self.dir
     }
     /// Returns the cluster's description.
     pub(crate) fn cluster(&self) -> &ClusterDescription {
@@ -85,7 +85,7 @@ impl LocalCluster {
     }
 
     fn launch(&self) -> Launch<'_> {
-        Launch { folder: &self.folder, cluster: &self.cluster, bond: self.bond }
+        Launch { dir: &self.dir, cluster: &self.cluster, attachment: self.attachment }
     }
 
     /// Starts every member that is not running, and records each process immediately.
@@ -100,11 +100,11 @@ impl LocalCluster {
             let members = local.cluster.of(role);
             members.filter(|member| member.running().is_none()).cloned().collect()
         };
-        if self.cluster.has_grown() {
+        if self.cluster.has_external_members() {
             // Do not start removed members. If the external members are unreachable, start all of
             // ours.
-            let soon = deadline.min(Instant::now() + OTHERS);
-            let _ = self.forget_left(soon).await;
+            let soon = deadline.min(Instant::now() + EXTERNAL_MEMBER_TIMEOUT);
+            let _ = self.forget_removed(soon).await;
         }
         for member in missing(self, ProcessRole::Placement) {
             self.start(&member.name())?;
@@ -112,14 +112,14 @@ impl LocalCluster {
         if missing(self, ProcessRole::Store).is_empty() {
             return Ok(());
         }
-        self.ready(|member| member.role == ProcessRole::Placement, deadline).await?;
+        self.wait_ready(|member| member.role == ProcessRole::Placement, deadline).await?;
         if !fresh {
-            self.forget_left(deadline).await?;
+            self.forget_removed(deadline).await?;
         }
         for member in missing(self, ProcessRole::Store) {
             self.start(&member.name())?;
             if fresh {
-                self.joined(usize::from(member.number), deadline).await?;
+                self.wait_joined(usize::from(member.number), deadline).await?;
             }
         }
         Ok(())
@@ -130,7 +130,7 @@ impl LocalCluster {
     ///
     /// # Errors
     /// Placement does not respond, or the directory cannot be written.
-    pub(crate) async fn forget_left(&mut self, deadline: Instant) -> CliResult {
+    pub(crate) async fn forget_removed(&mut self, deadline: Instant) -> CliResult {
         let status = self.status(deadline).await?;
         let has = |member: &ProcessDescription, left: bool| {
             status.stores.iter().any(|entry| {
@@ -149,15 +149,15 @@ impl LocalCluster {
         let gone: Vec<ProcessDescription> =
             self.cluster.members.iter().filter(has_left).cloned().collect();
         for member in &gone {
-            end::stop(&[member], false)?;
+            shutdown::stop(&[member], false)?;
             output::note(&format!(
                 "{} has left the cluster and is not started any more; {} can be removed",
                 member.name(),
-                ClusterDescription::folder_of(&self.folder, member).display()
+                ClusterDescription::data_dir_of(&self.dir, member).display()
             ));
         }
         self.cluster.members.retain(|member| !gone.contains(member));
-        if gone.is_empty() { Ok(()) } else { self.cluster.save(&self.folder) }
+        if gone.is_empty() { Ok(()) } else { self.cluster.save(&self.dir) }
     }
 
     /// Starts one member and records its process.
@@ -166,22 +166,22 @@ impl LocalCluster {
     /// A port is in use, or the process cannot be started.
     pub(crate) fn start(&mut self, name: &str) -> CliResult {
         let member = self.member(name)?;
-        if self.cluster.would_found_again(&self.folder, member) {
+        if self.cluster.would_bootstrap_again(&self.dir, member) {
             return Err(CliFailure::error(format!(
                 "{name} has lost its data, and its placement group continues without it: restore \
                  {}, or replace it with `quorate member replace placement/{}`",
-                ClusterDescription::folder_of(&self.folder, member).display(),
+                ClusterDescription::data_dir_of(&self.dir, member).display(),
                 member.number
             )));
         }
-        free(member)?;
+        check_ports_free(member)?;
         let process = self.launch().start(member)?;
         for member in &mut self.cluster.members {
             if member.name() == name {
                 member.process = Some(process.clone());
             }
         }
-        self.cluster.save(&self.folder)
+        self.cluster.save(&self.dir)
     }
 
     /// Adds a member to the description, without starting it.
@@ -189,7 +189,7 @@ impl LocalCluster {
     /// # Errors
     /// No port is free, or the directory cannot be written.
     pub(crate) fn add(&mut self, role: ProcessRole) -> CliResult<String> {
-        let number = self.cluster.next_number(&self.folder, role);
+        let number = self.cluster.next_number(&self.dir, role);
         let taken: Vec<u16> =
             self.cluster.members.iter().flat_map(ProcessDescription::ports).collect();
         let base =
@@ -197,21 +197,21 @@ impl LocalCluster {
                 ProcessRole::Placement => ports::PLACEMENT_PORT,
                 ProcessRole::Store => ports::STORE_PORT,
             });
-        let port = ports::beside(base, &taken).ok_or_else(|| {
+        let port = ports::choose_additional(base, &taken).ok_or_else(|| {
             CliFailure::error(format!("no free port found from {base} up; stop what uses them"))
         })?;
         let member = ProcessDescription::at(role, number, port);
         let name = member.name();
         self.cluster.members.push(member);
         self.cluster.members.sort_by_key(|member| (member.role, member.number));
-        self.cluster.save(&self.folder)?;
+        self.cluster.save(&self.dir)?;
         Ok(name)
     }
 
     /// Waits until placement knows at least `stores` stores.
-    async fn joined(&self, stores: usize, deadline: Instant) -> CliResult {
+    async fn wait_joined(&self, stores: usize, deadline: Instant) -> CliResult {
         loop {
-            self.nobody_ended()?;
+            self.check_none_exited()?;
             // The call fails until placement has elected a leader.
             let known = match self.status(deadline).await {
                 Ok(status) => status.stores.len(),
@@ -224,17 +224,17 @@ impl LocalCluster {
                 return Err(CliFailure::unavailable(format!(
                     "store-{stores} has not joined in time; see {}/logs, or wait longer with \
                      --wait SECONDS",
-                    self.folder.display()
+                    self.dir.display()
                 )));
             }
             tokio::time::sleep(POLL).await;
         }
     }
 
-    fn nobody_ended(&self) -> CliResult {
+    fn check_none_exited(&self) -> CliResult {
         let members = &self.cluster.members;
         match members.iter().find(|member| member.process.is_some() && member.running().is_none()) {
-            Some(ended) => Err(self.launch().ended(ended)),
+            Some(ended) => Err(self.launch().exit_error(ended)),
             None => Ok(()),
         }
     }
@@ -254,7 +254,7 @@ impl LocalCluster {
     pub(crate) async fn report(&self, deadline: Instant) -> CliResult<ClusterReport> {
         let placement = self.placement(deadline).await?;
         let report = ClusterReport::fetch(&placement).await?;
-        members::keep(&self.folder, &self.cluster, &placement);
+        members::save(&self.dir, &self.cluster, &placement);
         Ok(report)
     }
 
@@ -285,23 +285,23 @@ impl LocalCluster {
         Ok(stores.filter_map(|store| Some((name_of(&store.address)?, store.id))).collect())
     }
 
-    /// Waits until every process selected by `counts` reports that it is ready.
+    /// Waits until every process selected by `selected` reports that it is ready.
     ///
     /// # Errors
     /// A process exits, or is not ready in time.
-    pub(crate) async fn ready(
+    pub(crate) async fn wait_ready(
         &self,
-        counts: impl Fn(&ProcessDescription) -> bool,
+        selected: impl Fn(&ProcessDescription) -> bool,
         deadline: Instant,
     ) -> CliResult {
         let dialer = self.cluster.dialer()?;
         let begun = Instant::now();
         let mut waiting: Vec<&ProcessDescription> =
-            self.cluster.members.iter().filter(|member| counts(member)).collect();
+            self.cluster.members.iter().filter(|member| selected(member)).collect();
         let mut remarked = false;
         loop {
             if let Some(ended) = waiting.iter().find(|member| member.running().is_none()) {
-                return Err(self.launch().ended(ended));
+                return Err(self.launch().exit_error(ended));
             }
             waiting.retain(|member| {
                 !probe::page(&dialer, &member.status_address, "/ready")
@@ -316,10 +316,10 @@ impl LocalCluster {
                 return Err(CliFailure::unavailable(format!(
                     "not ready in time: {}; see {}/logs, or wait longer with --wait SECONDS",
                     names(),
-                    self.folder.display()
+                    self.dir.display()
                 )));
             }
-            if !remarked && begun.elapsed() >= REMARK_AFTER {
+            if !remarked && begun.elapsed() >= NOTE_AFTER {
                 remarked = true;
                 output::note(&format!("waiting for {}", names()));
             }
@@ -331,25 +331,25 @@ impl LocalCluster {
     ///
     /// # Errors
     /// The cluster is not healthy by the deadline.
-    pub(crate) async fn healthy(&mut self, deadline: Instant) -> CliResult<StatusResponse> {
+    pub(crate) async fn wait_healthy(&mut self, deadline: Instant) -> CliResult<StatusResponse> {
         loop {
             let report = self.report(deadline).await?;
             let stores = self.cluster.of(ProcessRole::Store).count();
-            let (health, status) = (health::judge(&report), report.status);
-            let is_well = health.is_settled() && status.stores.len() >= stores;
-            if is_well && self.knows_all_regions(deadline).await? {
+            let (health, status) = (health::evaluate(&report), report.status);
+            let is_healthy = health.is_settled() && status.stores.len() >= stores;
+            if is_healthy && self.knows_all_regions(deadline).await? {
                 if self.cluster.cluster_id.is_none() {
                     self.cluster.cluster_id = Some(status.cluster_id);
-                    self.cluster.save(&self.folder)?;
+                    self.cluster.save(&self.dir)?;
                 }
                 return Ok(status);
             }
             if Instant::now() >= deadline {
-                let words = match is_well {
+                let message = match is_healthy {
                     true => "a region has not reported in time; see `quorate region list`".into(),
                     false => format!("not healthy in time: {health}; see `quorate status`"),
                 };
-                return Err(CliFailure { code: Code::Degraded, words });
+                return Err(CliFailure { code: Code::Degraded, message });
             }
             tokio::time::sleep(POLL).await;
         }
@@ -361,13 +361,13 @@ impl LocalCluster {
     /// The member does not exist, or is not running.
     pub(crate) fn process(&self, name: &str) -> CliResult<&ProcessIdentity> {
         let member = self.member(name)?;
-        member.running().ok_or_else(|| self.launch().ended(member))
+        member.running().ok_or_else(|| self.launch().exit_error(member))
     }
 }
 
 /// Checks that the member's ports are free.
-fn free(member: &ProcessDescription) -> CliResult {
-    match member.ports().find_map(ports::in_the_way) {
+fn check_ports_free(member: &ProcessDescription) -> CliResult {
+    match member.ports().find_map(ports::holder_if_taken) {
         Some(holder) => Err(CliFailure::error(format!(
             "{} cannot start: {holder}; stop that process, or start another cluster with --data \
              DIR",

@@ -13,31 +13,31 @@ use crate::output;
 /// Interval between attempts to take a contended lock.
 const POLL: Duration = Duration::from_millis(50);
 /// Attempts before a note about the wait is printed.
-const QUIETLY: u32 = 20;
+const QUIET_ATTEMPTS: u32 = 20;
 
 /// A file lock, held until dropped. The OS releases it however the process exits.
 #[derive(Debug)]
-pub(crate) struct FolderLock {
+pub(crate) struct DirLock {
     _file: File,
 }
 
-impl FolderLock {
+impl DirLock {
     /// Waits for the lock on port selection, to be held until the new cluster's processes listen.
     /// Returns `None` if locking is impossible; concurrent commands may then choose the same ports.
     pub(super) async fn ports() -> Option<Self> {
-        Self::ports_of(&find::state()?).await
+        Self::ports_of(&find::state_dir()?).await
     }
 
-    async fn ports_of(folder: &Path) -> Option<Self> {
-        std::fs::create_dir_all(folder).ok()?;
-        let file = File::create(folder.join("ports.lock")).ok()?;
+    async fn ports_of(dir: &Path) -> Option<Self> {
+        std::fs::create_dir_all(dir).ok()?;
+        let file = File::create(dir.join("ports.lock")).ok()?;
         for tries in 1.. {
             match lock(&file) {
                 Ok(()) => break,
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
                 Err(_) => return None,
             }
-            if tries == QUIETLY {
+            if tries == QUIET_ATTEMPTS {
                 output::note("waiting for another starting cluster to bind its ports");
             }
             tokio::time::sleep(POLL).await;
@@ -49,8 +49,8 @@ impl FolderLock {
     ///
     /// # Errors
     /// Another command holds it, or the directory cannot be written.
-    pub(super) fn take(folder: &Path) -> CliResult<Self> {
-        let path = folder.join("lock");
+    pub(super) fn take(dir: &Path) -> CliResult<Self> {
+        let path = dir.join("lock");
         let file = File::create(&path).map_err(|error| {
             CliFailure::error(format!(
                 "cannot write {}: {error}; choose another directory with --data",
@@ -59,10 +59,7 @@ impl FolderLock {
         })?;
         let Err(error) = lock(&file) else { return Ok(Self { _file: file }) };
         Err(CliFailure::error(if error.kind() == io::ErrorKind::WouldBlock {
-            format!(
-                "another `quorate` command is using {}; wait for it to finish",
-                folder.display()
-            )
+            format!("another `quorate` command is using {}; wait for it to finish", dir.display())
         } else {
             format!("cannot lock {}: {error}", path.display())
         }))
@@ -85,9 +82,9 @@ mod tests {
 
     #[tokio::test]
     async fn ports_are_chosen_by_one_after_the_other() {
-        let folder = tempfile::tempdir().unwrap();
-        let first = FolderLock::ports_of(folder.path()).await.unwrap();
-        let second = FolderLock::ports_of(folder.path());
+        let dir = tempfile::tempdir().unwrap();
+        let first = DirLock::ports_of(dir.path()).await.unwrap();
+        let second = DirLock::ports_of(dir.path());
         tokio::pin!(second);
         assert!(futures::poll!(&mut second).is_pending());
         drop(first);
@@ -95,13 +92,11 @@ mod tests {
     }
 
     #[test]
-    fn only_one_holds_it_and_letting_go_frees_it() {
-        let folder = tempfile::tempdir().unwrap();
-        let first = FolderLock::take(folder.path()).unwrap();
-        assert!(
-            FolderLock::take(folder.path()).unwrap_err().words.contains("wait for it to finish")
-        );
+    fn the_lock_is_exclusive_and_released_on_drop() {
+        let dir = tempfile::tempdir().unwrap();
+        let first = DirLock::take(dir.path()).unwrap();
+        assert!(DirLock::take(dir.path()).unwrap_err().message.contains("wait for it to finish"));
         drop(first);
-        FolderLock::take(folder.path()).unwrap();
+        DirLock::take(dir.path()).unwrap();
     }
 }

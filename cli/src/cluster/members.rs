@@ -14,21 +14,21 @@ use super::description::ClusterDescription;
 pub(super) const FILE: &str = "members";
 
 /// Loads the recorded addresses.
-pub(super) fn load(folder: &Path) -> Vec<String> {
-    let text = fs::read_to_string(folder.join(FILE)).unwrap_or_default();
+pub(super) fn load(dir: &Path) -> Vec<String> {
+    let text = fs::read_to_string(dir.join(FILE)).unwrap_or_default();
     text.lines().map(str::trim).filter(|line| !line.is_empty()).map(str::to_owned).collect()
 }
 
 /// Records the external members that placement currently reports. Ignores write errors, because
 /// the directory may belong to another user.
-pub(super) fn keep(folder: &Path, cluster: &ClusterDescription, placement: &PlacementClient) {
+pub(super) fn save(dir: &Path, cluster: &ClusterDescription, placement: &PlacementClient) {
     let named = placement.known_members();
     let own = cluster.own_placement();
     let others: Vec<String> = named.iter().filter(|one| !own.contains(one)).cloned().collect();
-    if named.is_empty() || others == load(folder) {
+    if named.is_empty() || others == load(dir) {
         return;
     }
-    let (path, fresh) = (folder.join(FILE), folder.join(format!("{FILE}.new")));
+    let (path, fresh) = (dir.join(FILE), dir.join(format!("{FILE}.new")));
     let lines: String = others.iter().map(|one| format!("{one}\n")).collect();
     let _ = fs::write(&fresh, lines).and_then(|()| fs::rename(&fresh, &path));
 }

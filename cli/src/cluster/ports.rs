@@ -10,7 +10,7 @@ pub(crate) const STORE_PORT: u16 = 20160;
 /// Distance between the ports of two processes of a role.
 const STEP: u16 = 10;
 /// Consecutive ports that one process needs: service, then status.
-const EACH: u16 = 2;
+const PORTS_PER_PROCESS: u16 = 2;
 /// Distance between two search attempts. The search stays below the ephemeral port range (32768 and
 /// up on Linux).
 const NEXT_ATTEMPT: u16 = 100;
@@ -18,12 +18,12 @@ const ATTEMPTS: u16 = 100;
 
 /// A port in use, with the listening process if it is visible.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Holder {
+pub(crate) struct PortHolder {
     port: u16,
     process: Option<(u32, String)>,
 }
 
-impl fmt::Display for Holder {
+impl fmt::Display for PortHolder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.process {
             Some((pid, name)) => write!(f, "port {} is in use by {name} (pid {pid})", self.port),
@@ -43,10 +43,11 @@ pub(crate) fn choose(base: u16, count: u16) -> Option<Vec<u16>> {
 
 /// Returns the first port for one more process, avoiding `taken`. Searches upward from `base` with
 /// the cluster's usual spacing.
-pub(crate) fn beside(base: u16, taken: &[u16]) -> Option<u16> {
+pub(crate) fn choose_additional(base: u16, taken: &[u16]) -> Option<u16> {
     let candidates = (0..ATTEMPTS).map_while(|step| base.checked_add(step * STEP));
     candidates.take_while(|port| *port < 32_000).find(|port| {
-        (*port..port + EACH).all(|port| !taken.contains(&port)) && first_taken(*port).is_none()
+        (*port..port + PORTS_PER_PROCESS).all(|port| !taken.contains(&port))
+            && first_taken(*port).is_none()
     })
 }
 
@@ -54,7 +55,7 @@ pub(crate) fn beside(base: u16, taken: &[u16]) -> Option<u16> {
 ///
 /// # Errors
 /// Returns the holder of a required port, or `None` if the ports would exceed 65535.
-pub(crate) fn fixed(base: u16, count: u16) -> Result<Vec<u16>, Option<Holder>> {
+pub(crate) fn fixed(base: u16, count: u16) -> Result<Vec<u16>, Option<PortHolder>> {
     let ports = spaced(base, count).ok_or(None)?;
     match ports.iter().find_map(|port| first_taken(*port)) {
         Some(port) => Err(Some(holder(port))),
@@ -63,25 +64,27 @@ pub(crate) fn fixed(base: u16, count: u16) -> Result<Vec<u16>, Option<Holder>> {
 }
 
 /// Returns the holder of a port if it cannot be bound.
-pub(crate) fn in_the_way(port: u16) -> Option<Holder> {
+pub(crate) fn holder_if_taken(port: u16) -> Option<PortHolder> {
     (!is_free(port)).then(|| holder(port))
 }
 
 fn spaced(base: u16, count: u16) -> Option<Vec<u16>> {
     let port = |number: u16| base.checked_add(number.checked_mul(STEP)?);
-    (0..count).map(|number| port(number).filter(|port| *port <= u16::MAX - EACH)).collect()
+    (0..count)
+        .map(|number| port(number).filter(|port| *port <= u16::MAX - PORTS_PER_PROCESS))
+        .collect()
 }
 
 fn first_taken(port: u16) -> Option<u16> {
-    (port..port + EACH).find(|port| !is_free(*port))
+    (port..port + PORTS_PER_PROCESS).find(|port| !is_free(*port))
 }
 
 fn is_free(port: u16) -> bool {
     TcpListener::bind(SocketAddr::from((Ipv4Addr::LOCALHOST, port))).is_ok()
 }
 
-fn holder(port: u16) -> Holder {
-    Holder { port, process: listening_inode(port).and_then(owner) }
+fn holder(port: u16) -> PortHolder {
+    PortHolder { port, process: listening_inode(port).and_then(owner) }
 }
 
 /// Returns the inode of the socket that listens on a port, from the kernel's tables.
@@ -135,7 +138,7 @@ mod tests {
             assert!(holder.to_string().contains("is in use by"));
         }
         drop(taken);
-        assert!(in_the_way(ports[1]).is_none());
+        assert!(holder_if_taken(ports[1]).is_none());
     }
 
     #[test]

@@ -12,12 +12,12 @@ use std::time::{Duration, Instant};
 use quorate_client::{PlacementClient, PlacementOptions};
 
 use super::description::ProcessRole;
-use super::end;
 use super::find;
 use super::local::LocalCluster;
 use super::probe;
-use super::spawn::Bond;
-use crate::admin::{StopVerdict, health, stop_verdict};
+use super::shutdown;
+use super::spawn::Attachment;
+use crate::admin::{StopSafety, check_stop, health};
 use crate::exit::{CliFailure, CliResult, Code};
 use crate::output;
 
@@ -53,15 +53,15 @@ pub(crate) enum Only {
 /// # Errors
 /// The cluster is not healthy, or a process does not exit or come back in time.
 pub(crate) async fn restart(args: &RestartArgs) -> CliResult {
-    let folder = find::folder(args.data.as_deref())?;
-    let mut local = LocalCluster::open(&folder, Bond::None)?;
+    let dir = find::dir(args.data.as_deref())?;
+    let mut local = LocalCluster::open(&dir, Attachment::None)?;
     let begun = Instant::now();
-    if !local.cluster().may_answer() {
+    if !local.cluster().may_be_reachable() {
         return Err(CliFailure::unavailable(
             "the cluster is not running: start it with `quorate up`",
         ));
     }
-    local.forget_left(begun + Duration::from_secs(args.wait)).await?;
+    local.forget_removed(begun + Duration::from_secs(args.wait)).await?;
     let names: Vec<String> = [ProcessRole::Store, ProcessRole::Placement]
         .into_iter()
         .filter(|role| match args.only {
@@ -73,12 +73,12 @@ pub(crate) async fn restart(args: &RestartArgs) -> CliResult {
         .collect();
     for (number, name) in (1..).zip(&names) {
         let deadline = Instant::now() + Duration::from_secs(args.wait);
-        whole(&local, name, deadline).await?;
-        let took = one(&mut local, name, deadline).await?;
+        wait_until_safe(&local, name, deadline).await?;
+        let took = restart_one(&mut local, name, deadline).await?;
         output::note(&format!("{number} of {}: {name}, {took}", names.len()));
     }
     let deadline = Instant::now() + Duration::from_secs(args.wait);
-    local.healthy(deadline).await?;
+    local.wait_healthy(deadline).await?;
     output::emit(&format!(
         "restarted {} in {}\n",
         output::plural(names.len() as u64, "process").replace("processs", "processes"),
@@ -87,13 +87,13 @@ pub(crate) async fn restart(args: &RestartArgs) -> CliResult {
 }
 
 /// Stops one process and starts it again. Returns a description of how long each step took.
-async fn one(local: &mut LocalCluster, name: &str, deadline: Instant) -> CliResult<String> {
+async fn restart_one(local: &mut LocalCluster, name: &str, deadline: Instant) -> CliResult<String> {
     let begun = Instant::now();
     let member = local.member(name)?.clone();
     if member.role == ProcessRole::Placement {
         step_down(local, &member.address, deadline).await?;
     }
-    let left = end::stop(&[&member], false)?;
+    let left = shutdown::stop(&[&member], false)?;
     if !left.is_empty() {
         return Err(CliFailure::error(format!(
             "{name} does not exit; see its log, then run `quorate down --force` and `quorate \
@@ -102,7 +102,7 @@ async fn one(local: &mut LocalCluster, name: &str, deadline: Instant) -> CliResu
     }
     let ended = begun.elapsed();
     local.start(name)?;
-    local.ready(|other| other.name() == name, deadline).await?;
+    local.wait_ready(|other| other.name() == name, deadline).await?;
     Ok(format!(
         "stopped gracefully in {}, ready again after {}",
         output::time(ended),
@@ -128,13 +128,13 @@ async fn client(local: &LocalCluster, deadline: Instant) -> CliResult<PlacementC
 }
 
 /// Waits until the process `next` can be stopped safely.
-async fn whole(local: &LocalCluster, next: &str, deadline: Instant) -> CliResult {
+async fn wait_until_safe(local: &LocalCluster, next: &str, deadline: Instant) -> CliResult {
     loop {
-        let Some(why) = in_the_way(local, next, deadline).await? else { return Ok(()) };
+        let Some(why) = stop_blocker(local, next, deadline).await? else { return Ok(()) };
         if Instant::now() >= deadline {
             return Err(CliFailure {
                 code: Code::Degraded,
-                words: format!(
+                message: format!(
                     "stopped before {next}: {why}; stopping one more process could cost a quorum. \
                      Fix that (see `quorate status`), then run this again"
                 ),
@@ -145,7 +145,7 @@ async fn whole(local: &LocalCluster, next: &str, deadline: Instant) -> CliResult
 }
 
 /// Returns why the process `next` must not be stopped now, if there is a reason.
-async fn in_the_way(
+async fn stop_blocker(
     local: &LocalCluster,
     next: &str,
     deadline: Instant,
@@ -160,18 +160,18 @@ async fn in_the_way(
     if let Some(busy) = members.iter().find(|member| !is_ready(&member.status_address)) {
         return Ok(Some(format!("{} is not ready", busy.name())));
     }
-    let health = health::judge(&local.report(deadline).await?);
+    let health = health::evaluate(&local.report(deadline).await?);
     if !health.is_settled() {
-        return Ok(health.troubles.first().cloned());
+        return Ok(health.problems.first().cloned());
     }
     let placement = client(local, deadline).await?;
-    match stop_verdict(&placement, &local.member(next)?.address).await? {
-        StopVerdict::Safe(_) => Ok(None),
+    match check_stop(&placement, &local.member(next)?.address).await? {
+        StopSafety::Safe(_) => Ok(None),
         // Waiting cannot help, so proceed.
-        StopVerdict::OnlyVoter(reason) => {
+        StopSafety::OnlyVoter(reason) => {
             output::note(&format!("{reason}: requests to it wait until {next} is back"));
             Ok(None)
         }
-        StopVerdict::Unsafe(reason) => Ok(Some(reason)),
+        StopSafety::Unsafe(reason) => Ok(Some(reason)),
     }
 }

@@ -29,16 +29,16 @@ const TAIL_BYTES: u64 = 4096;
 /// The context for starting a cluster's processes.
 pub(super) struct Launch<'a> {
     /// The cluster's data directory.
-    pub(super) folder: &'a Path,
+    pub(super) dir: &'a Path,
     /// The cluster's description.
     pub(super) cluster: &'a ClusterDescription,
     /// How the processes are tied to this command.
-    pub(super) bond: Bond,
+    pub(super) attachment: Attachment,
 }
 
 /// How a process is tied to the command that starts it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Bond {
+pub(crate) enum Attachment {
     /// Fully detached: the process has its own session.
     None,
     /// The process stays in this login session.
@@ -60,7 +60,7 @@ impl Launch<'_> {
         };
         let program = std::env::current_exe()
             .map_err(|error| failed("this program's own path is unknown", &error))?;
-        let log_path = ClusterDescription::log_of(self.folder, member);
+        let log_path = ClusterDescription::log_of(self.dir, member);
         let open = || {
             if let Some(parent) = log_path.parent() {
                 fs::create_dir_all(parent)?;
@@ -76,47 +76,47 @@ impl Launch<'_> {
             command.env_remove(variable);
         }
         command.stdin(Stdio::null()).stdout(log).stderr(errors);
-        let bond = self.bond;
+        let attachment = self.attachment;
         // SAFETY: only calls that are allowed between fork and exec; nothing is allocated.
         unsafe {
             command.pre_exec(move || {
                 // The terminal's hangup and Ctrl-C must not reach it.
-                if bond == Bond::None {
+                if attachment == Attachment::None {
                     return checked(libc::setsid());
                 }
                 libc::signal(libc::SIGHUP, libc::SIG_IGN);
                 checked(libc::setpgid(0, 0))?;
                 #[cfg(target_os = "linux")]
-                if bond == Bond::ThisProcess {
+                if attachment == Attachment::ThisProcess {
                     checked(libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL))?;
                 }
                 Ok(())
             });
         }
         let child = command.spawn().map_err(|error| failed("spawn", &error))?;
-        ProcessIdentity::of(child.id()).ok_or_else(|| self.ended(member))
+        ProcessIdentity::of(child.id()).ok_or_else(|| self.exit_error(member))
     }
 
     /// Builds the error for a process that has exited, from its final error or the end of its log.
-    pub(super) fn ended(&self, member: &ProcessDescription) -> CliFailure {
-        let path = ClusterDescription::log_of(self.folder, member);
+    pub(super) fn exit_error(&self, member: &ProcessDescription) -> CliFailure {
+        let path = ClusterDescription::log_of(self.dir, member);
         let last = tail(&path).unwrap_or_default();
         // Every failing command ends its output with such a line.
-        if let Some(words) = last.lines().last().and_then(|line| line.strip_prefix("quorate: ")) {
-            return CliFailure::error(format!("{} exited: {words}", member.name()));
+        if let Some(message) = last.lines().last().and_then(|line| line.strip_prefix("quorate: ")) {
+            return CliFailure::error(format!("{} exited: {message}", member.name()));
         }
         let last: Vec<&str> = last.lines().rev().take(3).collect();
-        let mut words =
+        let mut message =
             format!("{} exited; its log ({}) ends with:", member.name(), path.display());
         for line in last.iter().rev() {
-            words.push_str("\n  ");
-            words.push_str(line);
+            message.push_str("\n  ");
+            message.push_str(line);
         }
-        CliFailure::error(words)
+        CliFailure::error(message)
     }
 
     fn arguments(&self, member: &ProcessDescription) -> Vec<String> {
-        let data = ClusterDescription::folder_of(self.folder, member);
+        let data = ClusterDescription::data_dir_of(self.dir, member);
         let mut arguments = vec![
             member.role.to_string(),
             format!("--listen={}", member.address),
@@ -142,7 +142,7 @@ impl Launch<'_> {
             }
         }
         arguments.extend(self.cluster.certificates().into_iter().flat_map(super::tls::node_flags));
-        let config = self.folder.join(format!("{}.toml", member.role));
+        let config = self.dir.join(format!("{}.toml", member.role));
         if config.is_file() {
             arguments.push(format!("--config={}", config.display()));
         }

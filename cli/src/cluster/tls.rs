@@ -9,16 +9,16 @@ use quorate_consensus::node::security::TlsMode;
 use quorate_placement::PlacementConfig;
 use quorate_store::StoreConfig;
 
-use super::config::OfRole;
+use super::config::RoleSettings;
 use super::description::ClusterDescription;
 use super::probe;
-use crate::cert::{self, CertificateFolder, CertificateHolder};
+use crate::cert::{self, CertificateDir, CertificateHolder};
 use crate::exit::{CliFailure, CliResult};
 use crate::output;
 use crate::settings::Layers;
 
 /// The certificate directory within the data directory.
-pub(super) const FOLDER: &str = "certs";
+pub(super) const CERTS_DIR: &str = "certs";
 /// Name of the certificate that all processes of the cluster share.
 const NODE: &str = "node";
 /// Name of the client certificate that commands use by default.
@@ -44,7 +44,7 @@ impl TlsArgs {
     /// # Errors
     /// A file is missing, or cannot be used.
     pub(crate) fn dialer(&self, local: Option<&Path>) -> CliResult<Dialer> {
-        let local = local.map(CertificateFolder);
+        let local = local.map(CertificateDir);
         let ca = self.tls_ca.clone().or(local.map(|it| it.cert(cert::AUTHORITY)));
         let given = self.tls_cert.clone().zip(self.tls_key.clone());
         Ok(match (ca, given.or(local.map(|it| (it.cert(ADMIN), it.key(ADMIN))))) {
@@ -76,7 +76,7 @@ fn warn_of_expiry(dialer: &Dialer, cert: &Path) {
                 "warning: the certificate {} or its authority expires at {}; renew it \
                  (`quorate cert --help`)",
                 cert.display(),
-                output::moment(expires_ms)
+                output::utc_time(expires_ms)
             ));
         });
     }
@@ -89,14 +89,14 @@ impl From<CertificateError> for CliFailure {
 }
 
 /// Returns the TLS files that the config files in a data directory give the processes, if any.
-pub(super) fn configured(folder: &Path) -> Option<TlsFiles> {
+pub(super) fn configured(dir: &Path) -> Option<TlsFiles> {
     // A process that starts with invalid settings reports them itself.
-    fn kept<S: OfRole>(folder: &Path) -> Option<S> {
-        let layers = Layers::of_file(&folder.join(format!("{}.toml", S::ROLE))).ok()?;
+    fn kept<S: RoleSettings>(dir: &Path) -> Option<S> {
+        let layers = Layers::of_file(&dir.join(format!("{}.toml", S::ROLE))).ok()?;
         Some(layers.apply::<S>().ok()?.node)
     }
-    let placement = kept::<PlacementConfig>(folder).map(|settings| settings.tls);
-    let stores = kept::<StoreConfig>(folder).map(|settings| settings.tls);
+    let placement = kept::<PlacementConfig>(dir).map(|settings| settings.tls);
+    let stores = kept::<StoreConfig>(dir).map(|settings| settings.tls);
     // While `allow` is being rolled out, some processes do not serve TLS yet.
     let mut all = placement.into_iter().chain(stores);
     let tls = all.find(|tls| !tls.ca.is_empty() && tls.mode != TlsMode::Allow)?;
@@ -127,16 +127,16 @@ pub(super) fn local_dialer(cluster: &ClusterDescription) -> CliResult<Dialer> {
 ///
 /// # Errors
 /// TLS is requested for a cluster that is running without it, or the directory cannot be written.
-pub(super) fn prepare(cluster: &mut ClusterDescription, folder: &Path, wanted: bool) -> CliResult {
+pub(super) fn prepare(cluster: &mut ClusterDescription, dir: &Path, wanted: bool) -> CliResult {
     if wanted && cluster.certificates().is_none() {
         if cluster.members.iter().any(|member| member.running().is_some()) {
             return Err(CliFailure::error(
                 "this cluster runs without TLS: stop it with `quorate down` first",
             ));
         }
-        cluster.use_tls(folder);
+        cluster.use_tls(dir);
     }
-    let Some(certs) = cluster.certificates().map(CertificateFolder) else { return Ok(()) };
+    let Some(certs) = cluster.certificates().map(CertificateDir) else { return Ok(()) };
     if !certs.cert(cert::AUTHORITY).exists() {
         certs.add_authority(cert::AUTHORITY_DAYS)?;
     }
@@ -144,7 +144,7 @@ pub(super) fn prepare(cluster: &mut ClusterDescription, folder: &Path, wanted: b
     for (name, holder) in
         [(NODE, CertificateHolder::Node(&hosts)), (ADMIN, CertificateHolder::Client)]
     {
-        if certs.is_due(name)? {
+        if certs.needs_renewal(name)? {
             certs.issue(name, holder, cert::DAYS)?;
         }
     }
@@ -152,8 +152,8 @@ pub(super) fn prepare(cluster: &mut ClusterDescription, folder: &Path, wanted: b
 }
 
 /// Returns the TLS flags for each of the cluster's processes.
-pub(super) fn node_flags(folder: &Path) -> [String; 3] {
-    let certs = CertificateFolder(folder);
+pub(super) fn node_flags(dir: &Path) -> [String; 3] {
+    let certs = CertificateDir(dir);
     [
         ("--tls-ca", certs.cert(cert::AUTHORITY)),
         ("--tls-cert", certs.cert(NODE)),
@@ -165,6 +165,6 @@ pub(super) fn node_flags(folder: &Path) -> [String; 3] {
 /// Returns the TLS line of the `quorate up` summary.
 pub(super) fn summary(cluster: &ClusterDescription, data: &str) -> String {
     let line =
-        |_| format!("TLS     {data}/{FOLDER} (for clients: ca.crt, {ADMIN}.crt, {ADMIN}.key)\n");
+        |_| format!("TLS     {data}/{CERTS_DIR} (for clients: ca.crt, {ADMIN}.crt, {ADMIN}.key)\n");
     cluster.certificates().map(line).unwrap_or_default()
 }

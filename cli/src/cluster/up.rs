@@ -11,10 +11,10 @@ use super::config;
 use super::description::{ClusterDescription, ProcessDescription, ProcessRole};
 use super::find::{self, DATA_VARIABLE, DEFAULT_DATA};
 use super::local::LocalCluster;
-use super::lock::FolderLock;
+use super::location::ProcessLocation;
+use super::lock::DirLock;
 use super::ports;
-use super::spawn::Bond;
-use super::whereabouts::Whereabouts;
+use super::spawn::Attachment;
 use crate::exit::{CliFailure, CliResult};
 use crate::output;
 
@@ -72,21 +72,21 @@ fn odd(text: &str) -> Result<u16, String> {
 /// A port or directory is in use, a process exits, or the cluster is not healthy in time.
 pub(crate) async fn up(args: UpArgs) -> CliResult {
     let shown = args.data.display().to_string();
-    let folder = absolute(&args.data)?;
-    let lock = FolderLock::take(&folder)?;
-    let mut choosing = None;
-    let mut cluster = match ClusterDescription::load(&folder)? {
-        Some(cluster) => again(cluster, &args, &folder, &shown)?,
+    let dir = absolute(&args.data)?;
+    let lock = DirLock::take(&dir)?;
+    let mut ports_lock = None;
+    let mut cluster = match ClusterDescription::load(&dir)? {
+        Some(cluster) => check_existing(cluster, &args, &dir, &shown)?,
         None => {
-            choosing = FolderLock::ports().await;
-            demonstrate(&folder)?;
+            ports_lock = DirLock::ports().await;
+            write_default_store_config(&dir)?;
             plan(&args)?
         }
     };
-    super::tls::prepare(&mut cluster, &folder, args.tls)?;
-    let placement = config::keep::<PlacementConfig>(&folder, args.placement_config.as_deref())?;
-    let stores = config::keep::<StoreConfig>(&folder, args.store_config.as_deref())?;
-    find::remember(&folder);
+    super::tls::prepare(&mut cluster, &dir, args.tls)?;
+    let placement = config::save_copy::<PlacementConfig>(&dir, args.placement_config.as_deref())?;
+    let stores = config::save_copy::<StoreConfig>(&dir, args.store_config.as_deref())?;
+    find::remember(&dir);
 
     let already = cluster.members.iter().filter(|member| member.running().is_some()).count();
     if already == cluster.members.len() {
@@ -98,13 +98,13 @@ pub(crate) async fn up(args: UpArgs) -> CliResult {
         );
     }
     let deadline = Instant::now() + Duration::from_secs(args.wait);
-    let bond = if args.same_session { Bond::ThisSession } else { Bond::None };
-    let mut local = LocalCluster::new(folder, cluster, bond, lock);
+    let attachment = if args.same_session { Attachment::ThisSession } else { Attachment::None };
+    let mut local = LocalCluster::new(dir, cluster, attachment, lock);
     let started = async {
         local.start_missing(deadline).await?;
-        local.ready(|_| true, deadline).await?;
-        drop(choosing);
-        local.healthy(deadline).await
+        local.wait_ready(|_| true, deadline).await?;
+        drop(ports_lock);
+        local.wait_healthy(deadline).await
     }
     .await;
     let status = match started {
@@ -113,7 +113,7 @@ pub(crate) async fn up(args: UpArgs) -> CliResult {
             let runs = local.cluster().members.iter().filter(|one| one.running().is_some()).count();
             if runs > 0 {
                 let runs = output::plural(runs as u64, "process").replace("processs", "processes");
-                failure.words.push_str(&format!(
+                failure.message.push_str(&format!(
                     "; {runs} of this cluster left running: try again, or stop them with `quorate \
                      down`"
                 ));
@@ -127,31 +127,33 @@ pub(crate) async fn up(args: UpArgs) -> CliResult {
 /// Creates the directory if needed and returns its absolute path.
 fn absolute(data: &Path) -> CliResult<PathBuf> {
     let created = std::fs::create_dir_all(data).and_then(|()| data.canonicalize());
-    let folder = created.map_err(|error| {
+    let dir = created.map_err(|error| {
         CliFailure::error(format!(
             "cannot create the data directory {}: {error}; choose another with --data",
             data.display()
         ))
     })?;
     // Settings are strings, so paths in them must be UTF-8.
-    match folder.to_str() {
-        Some(_) => Ok(folder),
+    match dir.to_str() {
+        Some(_) => Ok(dir),
         None => Err(CliFailure::error(format!(
             "the path of the data directory {} is not UTF-8; choose another with --data",
-            folder.display()
+            dir.display()
         ))),
     }
 }
 
 /// Checks that the flags match an existing cluster, whose size and addresses cannot change here.
-fn again(
+fn check_existing(
     cluster: ClusterDescription,
     args: &UpArgs,
-    folder: &Path,
+    dir: &Path,
     shown: &str,
 ) -> CliResult<ClusterDescription> {
     for member in &cluster.members {
-        if let Some(Whereabouts::Moved(from)) = ClusterDescription::whereabouts(folder, member) {
+        if let Some(ProcessLocation::Moved(from)) =
+            ClusterDescription::process_location(dir, member)
+        {
             return Err(CliFailure::error(format!(
                 "{} still runs from {}, this directory's old location: stop it with `quorate down --data \
                  {shown}`, then start it again",
@@ -160,15 +162,17 @@ fn again(
             )));
         }
     }
-    let differs = |role: ProcessRole, asked: Option<u16>| {
+    let differs = |role: ProcessRole, requested: Option<u16>| {
         let count = cluster.of(role).count();
-        asked.filter(|asked| usize::from(*asked) != count).map(|asked| (role, count, asked))
+        requested
+            .filter(|requested| usize::from(*requested) != count)
+            .map(|requested| (role, count, requested))
     };
     let difference = differs(ProcessRole::Placement, args.placements)
         .or_else(|| differs(ProcessRole::Store, args.stores));
-    if let Some((role, count, asked)) = difference {
+    if let Some((role, count, requested)) = difference {
         return Err(CliFailure::error(format!(
-            "the cluster in {shown} has {count} {role} processes, not {asked}: omit the count, \
+            "the cluster in {shown} has {count} {role} processes, not {requested}: omit the count, \
              or choose another directory with --data"
         )));
     }
@@ -199,8 +203,8 @@ fn plan(args: &UpArgs) -> CliResult<ClusterDescription> {
         ),
         (ProcessRole::Store, args.stores.unwrap_or(3), args.store_port, ports::STORE_PORT),
     ];
-    for (role, count, asked, base) in roles {
-        let chosen = match asked {
+    for (role, count, requested, base) in roles {
+        let chosen = match requested {
             Some(port) => ports::fixed(port, count).map_err(|holder| {
                 let why = holder.map_or_else(
                     || format!("{count} processes do not fit above port {port}"),
@@ -232,9 +236,9 @@ fn plan(args: &UpArgs) -> CliResult<ClusterDescription> {
 pub(crate) async fn temporary(
     placements: u16,
     stores: u16,
-) -> CliResult<(ClusterDescription, Option<FolderLock>)> {
+) -> CliResult<(ClusterDescription, Option<DirLock>)> {
     let none = || CliFailure::error("no free ports found: stop what uses them");
-    let choosing = FolderLock::ports().await;
+    let ports_lock = DirLock::ports().await;
     let own = u16::try_from(std::process::id() % 40).unwrap_or(0);
     let mut base = 12_000 + 200 * own;
     let mut members = Vec::new();
@@ -245,7 +249,7 @@ pub(crate) async fn temporary(
             (1..).zip(chosen).map(|(number, port)| ProcessDescription::at(role, number, port)),
         );
     }
-    Ok((ClusterDescription::new(true, members), choosing))
+    Ok((ClusterDescription::new(true, members), ports_lock))
 }
 
 /// Default store settings of a new cluster: small regions, so that users can watch them split.
@@ -258,8 +262,8 @@ check_interval_ms = 500
 ";
 
 /// Writes the default store settings, unless a config file exists.
-fn demonstrate(folder: &Path) -> CliResult {
-    let path = folder.join("store.toml");
+fn write_default_store_config(dir: &Path) -> CliResult {
+    let path = dir.join("store.toml");
     if path.exists() {
         return Ok(());
     }

@@ -5,18 +5,18 @@ use quorate_client::Error;
 use quorate_proto::StoreId;
 use quorate_proto::wire::placement::RemoveStoreRequest;
 
+use super::demo_cluster::{ClusterShape, DemoCluster};
 use super::spread::Spread;
-use super::stage::{DemoStage, StageShape};
-use super::{DemoArgs, DemoVerdict, Faults};
-use crate::admin::LeaveWatcher;
-use crate::cluster::end;
+use super::{DemoArgs, DemoOutcome, Faults};
+use crate::admin::RemovalWatcher;
+use crate::cluster::shutdown;
 use crate::exit::{CliFailure, CliResult};
 use crate::output;
 
 /// Regions of the cluster.
 const REGIONS: usize = 30;
 /// Number of key ranges that the load writes to.
-const PLACES: usize = 24;
+const KEY_RANGES: usize = 24;
 /// The store to remove: one of the first three, so that it has many replicas.
 const LEAVING: &str = "store-1";
 
@@ -24,74 +24,74 @@ const LEAVING: &str = "store-1";
 ///
 /// # Errors
 /// The demo cannot run to completion.
-pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoVerdict> {
-    let shape = StageShape { placements: 3, stores: 4, store_settings: "" };
-    let mut stage = DemoStage::set("decommission", common, &shape).await?;
-    stage.move_fast().await?;
-    let load = stage.furnish(REGIONS, PLACES).await?;
+pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoOutcome> {
+    let shape = ClusterShape { placements: 3, stores: 4, store_settings: "" };
+    let mut cluster = DemoCluster::start("decommission", common, &shape).await?;
+    cluster.move_fast().await?;
+    let load = cluster.prepare(REGIONS, KEY_RANGES).await?;
 
-    let ids = stage.local.store_ids(stage.deadline).await?;
+    let ids = cluster.local.store_ids(cluster.deadline).await?;
     let id = |name: &str| ids.get(name).copied().map(StoreId);
     let leaving = id(LEAVING).ok_or_else(|| CliFailure::error(format!("{LEAVING} has no id")))?;
-    let began = stage.screen.elapsed();
-    let replicas = stage.placement.remove_store(remove(leaving)).await?;
-    stage.screen.say(&format!(
+    let began = cluster.screen.elapsed();
+    let replicas = cluster.placement.remove_store(remove(leaving)).await?;
+    cluster.screen.println(&format!(
         "{leaving} ({LEAVING}) is leaving: {} to move",
         output::plural(replicas, "replica")
     ));
-    let mut watcher = LeaveWatcher::new(leaving, replicas);
-    while let Some(mut rows) = watcher.look(&stage.placement).await? {
+    let mut watcher = RemovalWatcher::new(leaving, replicas);
+    while let Some(mut rows) = watcher.poll(&cluster.placement).await? {
         rows.push(load.line());
-        stage.screen.rows(rows);
-        stage.in_time(&format!("{leaving} has left"))?;
-        stage.pause().await;
+        cluster.screen.rows(rows);
+        cluster.check_deadline(&format!("{leaving} has left"))?;
+        cluster.pause().await;
     }
-    let took = stage.screen.elapsed() - began;
-    stage.screen.clear();
-    stage.screen.say(&format!("{leaving} has left after {}", output::time(took)));
+    let took = cluster.screen.elapsed() - began;
+    cluster.screen.clear();
+    cluster.screen.println(&format!("{leaving} has left after {}", output::time(took)));
     let stores: Vec<StoreId> = ids.values().copied().map(StoreId).collect();
-    let spread = Spread::of(&stage.regions().await?, &stores);
+    let spread = Spread::of(&cluster.regions().await?, &stores);
     let left = spread.on(leaving);
 
     let refused = match id("store-2") {
-        Some(next) => stage.placement.remove_store(remove(next)).await,
+        Some(next) => cluster.placement.remove_store(remove(next)).await,
         None => Ok(0),
     };
-    end::stop(&[stage.local.member(LEAVING)?], false)?;
-    stage.screen.say(&format!("{LEAVING} is stopped permanently"));
+    shutdown::stop(&[cluster.local.member(LEAVING)?], false)?;
+    cluster.screen.println(&format!("{LEAVING} is stopped permanently"));
     let silent = load.elapsed();
     while !load.silent(silent, 5).is_empty() {
-        stage.screen.rows(vec![load.line()]);
-        stage.in_time("all key ranges are written without it")?;
-        stage.pause().await;
+        cluster.screen.rows(vec![load.line()]);
+        cluster.check_deadline("all key ranges are written without it")?;
+        cluster.pause().await;
     }
-    stage.screen.clear();
+    cluster.screen.clear();
     let end = load.elapsed();
     let gap = load.with_timeline(|timeline| timeline.longest_gap(std::time::Duration::ZERO, end)).0;
-    let tally = load.stop(stage.deadline).await?;
+    let tally = load.stop(cluster.deadline).await?;
 
-    let mut verdict = DemoVerdict::default();
-    verdict.figure(format!(
+    let mut outcome = DemoOutcome::default();
+    outcome.figure(format!(
         "{leaving} moved {} and left in {}, longest gap of any region {}",
         output::plural(replicas, "replica"),
         output::time(took),
         output::time(gap)
     ));
-    verdict.check(
+    outcome.check(
         left.voters + left.learners == 0,
-        format!("{leaving} still has replicas: {}", spread.words()),
+        format!("{leaving} still has replicas: {}", spread.summary()),
     );
     match refused {
         Err(Error::Refused { reason, .. }) => {
-            stage.screen.say(&format!("removing another store is refused: {reason}"));
-            verdict.figure("a removal that could not finish was refused");
+            cluster.screen.println(&format!("removing another store is refused: {reason}"));
+            outcome.figure("a removal that could not finish was refused");
         }
-        Err(other) => verdict.check(false, other.to_string()),
-        Ok(_) => verdict.check(false, "a removal that can never finish was accepted"),
+        Err(other) => outcome.check(false, other.to_string()),
+        Ok(_) => outcome.check(false, "a removal that can never finish was accepted"),
     }
-    verdict.load(&tally, Faults::None);
-    verdict.records(stage.verify().await);
-    Ok(verdict)
+    outcome.load(&tally, Faults::None);
+    outcome.records(cluster.verify().await);
+    Ok(outcome)
 }
 
 fn remove(store: StoreId) -> RemoveStoreRequest {

@@ -7,22 +7,22 @@ use quorate_client::placement::RegionInfo;
 use quorate_proto::wire::placement::{ChangeReplicaRequest, RemoveStoreRequest};
 use quorate_proto::{Role, StoreId};
 
-use super::spread::{Spread, ordinary};
-use super::stage::{DemoStage, StageShape};
-use super::{DemoArgs, DemoVerdict, Faults};
+use super::demo_cluster::{ClusterShape, DemoCluster};
+use super::spread::{Spread, data_regions};
+use super::{DemoArgs, DemoOutcome, Faults};
 use crate::exit::CliResult;
 use crate::load::{CheckedLoad, WritePace};
 use crate::output;
 
 /// Number of key ranges written. At [`PACE`], they add up to about 500 writes per second.
-const PLACES: usize = 24;
+const KEY_RANGES: usize = 24;
 const PACE: Duration = Duration::from_millis(50);
 /// Number of replicas moved at once.
 const SWAPS: usize = 8;
 /// The cluster counts as idle after this long without an operator.
-const RESTS: Duration = Duration::from_secs(3);
+const IDLE_TIME: Duration = Duration::from_secs(3);
 /// Maximum allowed ratio of the p99 during a change to the p99 before it.
-const WANTED: f64 = 3.0;
+const MAX_P99_RATIO: f64 = 3.0;
 /// The scheduler that is paused to keep replicas in place, except while a store joins.
 const BALANCE: &str = "balance-region";
 
@@ -71,41 +71,41 @@ impl ImpactKind {
 ///
 /// # Errors
 /// The demo cannot run to completion.
-pub(super) async fn run(args: &ImpactArgs) -> CliResult<DemoVerdict> {
-    let shape = StageShape { placements: 3, stores: 5, store_settings: "" };
-    let mut stage = DemoStage::set("impact", &args.common, &shape).await?;
-    stage.import_all().await?;
-    stage.split_into(args.regions.into()).await?;
-    stage.screen.say(&format!(
+pub(super) async fn run(args: &ImpactArgs) -> CliResult<DemoOutcome> {
+    let shape = ClusterShape { placements: 3, stores: 5, store_settings: "" };
+    let mut cluster = DemoCluster::start("impact", &args.common, &shape).await?;
+    cluster.import_all().await?;
+    cluster.split_into(args.regions.into()).await?;
+    cluster.screen.println(&format!(
         "demo settings: all defaults; {BALANCE} is paused except while a store joins"
     ));
-    let load = stage.paced_load(PLACES, WritePace::Every(PACE))?;
+    let load = cluster.paced_load(KEY_RANGES, WritePace::Every(PACE))?;
     let window = Duration::from_secs(args.seconds.into());
-    let mut rounds = Rounds { stage, load, window, ratios: Vec::new() };
+    let mut rounds = Rounds { cluster, load, window, ratios: Vec::new() };
     for round in 1..=args.rounds {
         for kind in ImpactKind::ALL {
             rounds.measure(round, kind).await?;
         }
     }
-    let Rounds { mut stage, load, ratios, .. } = rounds;
-    stage.screen.clear();
-    let tally = load.stop(stage.deadline).await?;
+    let Rounds { mut cluster, load, ratios, .. } = rounds;
+    cluster.screen.clear();
+    let tally = load.stop(cluster.deadline).await?;
 
-    let mut verdict = DemoVerdict::default();
-    verdict.figure(format!(
-        "p99 of writes during each change relative to before, median of {} (wanted: at most {WANTED})",
+    let mut outcome = DemoOutcome::default();
+    outcome.figure(format!(
+        "p99 of writes during each change relative to before, median of {} (wanted: at most {MAX_P99_RATIO})",
         output::plural(args.rounds.into(), "round")
     ));
     for kind in ImpactKind::ALL {
         let of = ratios.iter().filter(|(of, _)| *of == kind).map(|(_, ratio)| *ratio);
         let median = median(of.collect());
-        verdict.figure(format!("{} × {median:.2}", kind.name()));
-        let words = format!("{}: p99 × {median:.2}", kind.name());
-        verdict.check(median <= WANTED, words);
+        outcome.figure(format!("{} × {median:.2}", kind.name()));
+        let message = format!("{}: p99 × {median:.2}", kind.name());
+        outcome.check(median <= MAX_P99_RATIO, message);
     }
-    verdict.load(&tally, Faults::None);
-    verdict.records(stage.verify().await);
-    Ok(verdict)
+    outcome.load(&tally, Faults::None);
+    outcome.records(cluster.verify().await);
+    Ok(outcome)
 }
 
 fn median(mut ratios: Vec<f64>) -> f64 {
@@ -114,7 +114,7 @@ fn median(mut ratios: Vec<f64>) -> f64 {
 }
 
 struct Rounds {
-    stage: DemoStage,
+    cluster: DemoCluster,
     load: CheckedLoad,
     window: Duration,
     ratios: Vec<(ImpactKind, f64)>,
@@ -123,13 +123,13 @@ struct Rounds {
 impl Rounds {
     /// Measures a baseline window, performs one change, and records the ratio of their p99.
     async fn measure(&mut self, round: u16, kind: ImpactKind) -> CliResult {
-        self.stage.placement.set_scheduler(BALANCE, kind != ImpactKind::Arrival).await?;
-        self.stage.rests(&self.load, RESTS).await?;
+        self.cluster.placement.set_scheduler(BALANCE, kind != ImpactKind::Arrival).await?;
+        self.cluster.wait_until_idle(&self.load, IDLE_TIME).await?;
         let from = self.load.elapsed();
         while self.load.elapsed() < from + self.window {
-            self.stage.screen.rows(vec![self.load.line()]);
-            self.stage.in_time("the window before a change")?;
-            self.stage.pause().await;
+            self.cluster.screen.rows(vec![self.load.line()]);
+            self.cluster.check_deadline("the window before a change")?;
+            self.cluster.pause().await;
         }
         let begun = self.load.elapsed();
         let arrived = match kind {
@@ -139,12 +139,12 @@ impl Rounds {
             ImpactKind::Arrival => Some(self.arrive().await?),
         };
         let ended = self.load.elapsed();
-        let (before, during) = self.load.with_timeline(|timeline| {
-            (timeline.figures(from, begun), timeline.figures(begun, ended))
-        });
+        let (before, during) = self
+            .load
+            .with_timeline(|timeline| (timeline.stats(from, begun), timeline.stats(begun, ended)));
         let ratio = during.p99.as_secs_f64() / before.p99.as_secs_f64().max(1e-6);
         self.ratios.push((kind, ratio));
-        self.stage.screen.say(&format!(
+        self.cluster.screen.println(&format!(
             "round {round}, {}: p99 {} before, {} during {} of it: × {ratio:.2}",
             kind.name(),
             output::time(before.p99),
@@ -152,7 +152,7 @@ impl Rounds {
             output::time(ended - begun),
         ));
         match arrived {
-            Some((name, id)) => self.take_out(&name, id).await,
+            Some((name, id)) => self.remove_store(&name, id).await,
             None => Ok(()),
         }
     }
@@ -160,42 +160,43 @@ impl Rounds {
     /// Waits until `done` holds for the regions and no operator is running.
     async fn until(&mut self, what: &str, done: impl Fn(&[RegionInfo]) -> bool) -> CliResult {
         loop {
-            let busy = self.stage.placement.operators(0, false).await?;
-            if busy.is_empty() && done(&self.stage.regions().await?) {
+            let busy = self.cluster.placement.operators(0, false).await?;
+            if busy.is_empty() && done(&self.cluster.regions().await?) {
                 return Ok(());
             }
             let row = format!("{what}: {} running", output::plural(busy.len() as u64, "operator"));
-            self.stage.screen.rows(vec![row, self.load.line()]);
-            self.stage.in_time(what)?;
-            self.stage.pause().await;
+            self.cluster.screen.rows(vec![row, self.load.line()]);
+            self.cluster.check_deadline(what)?;
+            self.cluster.pause().await;
         }
     }
 
     async fn replicas(&mut self, count: usize) -> CliResult<Option<(String, StoreId)>> {
-        self.stage.change(&[("replicas", &count.to_string())]).await?;
+        self.cluster.change_settings(&[("replicas", &count.to_string())]).await?;
         let what = format!("every region has {count} voters");
-        let all =
-            |regions: &[RegionInfo]| ordinary(regions).all(|r| r.region.voters() == (count, count));
+        let all = |regions: &[RegionInfo]| {
+            data_regions(regions).all(|r| r.region.voters() == (count, count))
+        };
         self.until(&what, all).await?;
         Ok(None)
     }
 
     /// Moves one follower of several evenly spaced regions to a store without a replica of theirs.
     async fn swap(&mut self) -> CliResult<Option<(String, StoreId)>> {
-        let stores = self.stage.ids().await?;
-        let regions = self.stage.regions().await?;
-        let all: Vec<&RegionInfo> = ordinary(&regions).collect();
+        let stores = self.cluster.ids().await?;
+        let regions = self.cluster.regions().await?;
+        let all: Vec<&RegionInfo> = data_regions(&regions).collect();
         let step = (all.len() / SWAPS).max(1);
         let mut moves = Vec::new();
         for (number, info) in all.iter().step_by(step).take(SWAPS).enumerate() {
-            let Some((from, to)) = exchange(info, &stores, number) else { continue };
+            let Some((from, to)) = pick_move(info, &stores, number) else { continue };
             let request = ChangeReplicaRequest {
                 region_id: info.region.id.get(),
                 add_store_id: to.get(),
                 remove_store_id: from.get(),
                 analytics: false,
             };
-            self.stage.placement.change_replica(request).await?;
+            self.cluster.placement.change_replica(request).await?;
             moves.push((info.region.id, from, to));
         }
         let what = format!("{} have moved", output::plural(moves.len() as u64, "replica"));
@@ -212,36 +213,36 @@ impl Rounds {
 
     /// Adds a store and waits until it has its share of replicas and leaders.
     async fn arrive(&mut self) -> CliResult<(String, StoreId)> {
-        let (name, id) = self.stage.add_store().await?;
-        let stores = self.stage.ids().await?;
+        let (name, id) = self.cluster.add_store().await?;
+        let stores = self.cluster.ids().await?;
         let even = |regions: &[RegionInfo]| Spread::of(regions, &stores).is_even();
         self.until(&format!("{name} has its share"), even).await?;
         Ok((name, id))
     }
 
     /// Removes the added store, so that every round starts from the same state.
-    async fn take_out(&mut self, name: &str, id: StoreId) -> CliResult {
+    async fn remove_store(&mut self, name: &str, id: StoreId) -> CliResult {
         let request =
             RemoveStoreRequest { store_id: id.get(), cancel: false, dead: false, with_store_id: 0 };
-        self.stage.placement.remove_store(request).await?;
+        self.cluster.placement.remove_store(request).await?;
         loop {
-            let status = self.stage.status().await?;
+            let status = self.cluster.status().await?;
             let left = status.stores.iter().any(|entry| {
                 entry.state == "Left" && entry.store.as_ref().is_some_and(|s| s.id == id.get())
             });
             if left {
-                return self.stage.local.forget_left(self.stage.deadline).await;
+                return self.cluster.local.forget_removed(self.cluster.deadline).await;
             }
-            self.stage.screen.rows(vec![format!("{name} leaves again"), self.load.line()]);
-            self.stage.in_time(&format!("{name} has left"))?;
-            self.stage.pause().await;
+            self.cluster.screen.rows(vec![format!("{name} leaves again"), self.load.line()]);
+            self.cluster.check_deadline(&format!("{name} has left"))?;
+            self.cluster.pause().await;
         }
     }
 }
 
 /// Picks a follower's store and a store without a replica of the region. `number` varies the
 /// choice.
-fn exchange(info: &RegionInfo, stores: &[StoreId], number: usize) -> Option<(StoreId, StoreId)> {
+fn pick_move(info: &RegionInfo, stores: &[StoreId], number: usize) -> Option<(StoreId, StoreId)> {
     let leader = info.leader.map(|leader| leader.store);
     let peers = info.region.peers.iter();
     let followers = peers.filter(|peer| peer.role == Role::Voter && Some(peer.store) != leader);
@@ -276,8 +277,8 @@ mod tests {
         };
         let info = RegionInfo { region, leader: Some(peer(1)) };
         let stores: Vec<StoreId> = (1..=5).map(StoreId).collect();
-        assert_eq!(exchange(&info, &stores, 0), Some((StoreId(2), StoreId(4))));
-        assert_eq!(exchange(&info, &stores, 1), Some((StoreId(3), StoreId(5))));
-        assert_eq!(exchange(&info, &stores[..3], 0), None);
+        assert_eq!(pick_move(&info, &stores, 0), Some((StoreId(2), StoreId(4))));
+        assert_eq!(pick_move(&info, &stores, 1), Some((StoreId(3), StoreId(5))));
+        assert_eq!(pick_move(&info, &stores[..3], 0), None);
     }
 }

@@ -6,10 +6,10 @@ use std::collections::BTreeSet;
 use quorate_proto::RegionId;
 use quorate_proto::wire::placement::MembersRequest;
 
-use super::spread::ordinary;
-use super::stage::{DemoStage, StageShape};
-use super::teller::Teller;
-use super::{DemoArgs, DemoVerdict, Faults};
+use super::demo_cluster::{ClusterShape, DemoCluster};
+use super::event_follower::EventFollower;
+use super::spread::data_regions;
+use super::{DemoArgs, DemoOutcome, Faults};
 use crate::exit::{CliFailure, CliResult};
 use crate::load::CheckedLoad;
 use crate::output;
@@ -17,7 +17,7 @@ use crate::output;
 /// Regions of the cluster.
 const REGIONS: usize = 6;
 /// Number of key ranges that the load writes to.
-const PLACES: usize = 12;
+const KEY_RANGES: usize = 12;
 /// The scheduler that would move replicas to the new stores during the demo.
 const PAUSED: &str = "balance-region";
 
@@ -25,89 +25,92 @@ const PAUSED: &str = "balance-region";
 ///
 /// # Errors
 /// The demo cannot run to completion.
-pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoVerdict> {
-    let shape = StageShape { placements: 3, stores: 3, store_settings: "" };
-    let mut stage = DemoStage::set("join", common, &shape).await?;
-    stage
-        .change(&[
+pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoOutcome> {
+    let shape = ClusterShape { placements: 3, stores: 3, store_settings: "" };
+    let mut cluster = DemoCluster::start("join", common, &shape).await?;
+    cluster
+        .change_settings(&[
             ("lifecycle.stable_ms", "1000"),
             ("lifecycle.pairing_ms", "15000"),
             ("store_limit.additions", "1000"),
         ])
         .await?;
-    stage.placement.set_scheduler(PAUSED, true).await?;
-    stage.screen.say(&format!("demo settings: {PAUSED} is paused"));
-    stage.import_all().await?;
-    stage.split_into(REGIONS).await?;
-    let regions = stage.regions().await?;
-    let watched = ordinary(&regions).nth(REGIONS / 2).map(|info| info.region.id);
+    cluster.placement.set_scheduler(PAUSED, true).await?;
+    cluster.screen.println(&format!("demo settings: {PAUSED} is paused"));
+    cluster.import_all().await?;
+    cluster.split_into(REGIONS).await?;
+    let regions = cluster.regions().await?;
+    let watched = data_regions(&regions).nth(REGIONS / 2).map(|info| info.region.id);
     let watched = watched.ok_or_else(|| CliFailure::error("there are no regions"))?;
-    let load = stage.load(PLACES)?;
-    let mut story =
-        JoinStory { watched, teller: Teller::listen(&stage.placement), even: Vec::new() };
+    let load = cluster.load(KEY_RANGES)?;
+    let mut observer = JoinObserver {
+        watched,
+        events: EventFollower::listen(&cluster.placement),
+        even: Vec::new(),
+    };
 
-    stage.change(&[("replicas", "5")]).await?;
-    stage.screen.say(&format!("showing the membership events of {watched}"));
-    let began = stage.screen.elapsed();
-    stage.add_store().await?;
-    stage.add_store().await?;
-    story.until(&mut stage, &load, 5, "every region has five voters").await?;
-    let took = stage.screen.elapsed() - began;
-    stage.screen.say(&format!("all regions have five voters after {}", output::time(took)));
+    cluster.change_settings(&[("replicas", "5")]).await?;
+    cluster.screen.println(&format!("showing the membership events of {watched}"));
+    let began = cluster.screen.elapsed();
+    cluster.add_store().await?;
+    cluster.add_store().await?;
+    observer.until(&mut cluster, &load, 5, "every region has five voters").await?;
+    let took = cluster.screen.elapsed() - began;
+    cluster.screen.println(&format!("all regions have five voters after {}", output::time(took)));
 
-    stage.change(&[("replicas", "7")]).await?;
-    let (name, alone) = stage.add_store().await?;
-    let standby = story.standby(&mut stage, &load, alone.get()).await?;
-    stage.screen.clear();
-    let tally = load.stop(stage.deadline).await?;
+    cluster.change_settings(&[("replicas", "7")]).await?;
+    let (name, alone) = cluster.add_store().await?;
+    let standby = observer.standby(&mut cluster, &load, alone.get()).await?;
+    cluster.screen.clear();
+    let tally = load.stop(cluster.deadline).await?;
 
-    let mut verdict = DemoVerdict::default();
-    let promoted = story.teller.promoted();
+    let mut outcome = DemoOutcome::default();
+    let promoted = observer.events.promoted();
     let ordinary_ids: BTreeSet<RegionId> =
-        ordinary(&stage.regions().await?).map(|info| info.region.id).collect();
+        data_regions(&cluster.regions().await?).map(|info| info.region.id).collect();
     let pairs: BTreeSet<RegionId> = promoted
         .iter()
         .filter(|one| one.together == 2 && one.voters == 5)
         .map(|one| one.region)
         .collect();
-    verdict.figure(format!(
+    outcome.figure(format!(
         "3→5 voters in {} regions after {}, promoted in pairs",
         REGIONS,
         output::time(took)
     ));
     let alone: Vec<String> =
         ordinary_ids.difference(&pairs).map(|region| region.to_string()).collect();
-    verdict.check(alone.is_empty(), format!("not promoted as a pair: {}", alone.join(", ")));
+    outcome.check(alone.is_empty(), format!("not promoted as a pair: {}", alone.join(", ")));
     // Each event reports a configuration that was applied.
     let even = promoted.iter().filter(|one| one.voters % 2 == 0);
-    story.even.extend(even.map(|one| format!("{} had {} voters", one.region, one.voters)));
-    verdict.figure(format!("{standby} lone learners on {name} stand by"));
-    verdict.figure(format!("{} even voter sets seen", story.even.len()));
-    verdict.check(story.even.is_empty(), story.even.join("; "));
-    let regions = stage.regions().await?;
-    let grown = ordinary(&regions).all(|info| info.region.voters() == (5, 5));
-    verdict.check(grown, "a lone learner was promoted, or a voter lost");
-    verdict.load(&tally, Faults::None);
-    verdict.records(stage.verify().await);
-    Ok(verdict)
+    observer.even.extend(even.map(|one| format!("{} had {} voters", one.region, one.voters)));
+    outcome.figure(format!("{standby} lone learners on {name} stand by"));
+    outcome.figure(format!("{} even voter sets seen", observer.even.len()));
+    outcome.check(observer.even.is_empty(), observer.even.join("; "));
+    let regions = cluster.regions().await?;
+    let grown = data_regions(&regions).all(|info| info.region.voters() == (5, 5));
+    outcome.check(grown, "a lone learner was promoted, or a voter lost");
+    outcome.load(&tally, Faults::None);
+    outcome.records(cluster.verify().await);
+    Ok(outcome)
 }
 
 /// The observations made while members join.
-struct JoinStory {
+struct JoinObserver {
     watched: RegionId,
-    teller: Teller,
+    events: EventFollower,
     /// Descriptions of configurations with an even number of voters, in either half of a joint one.
     even: Vec<String>,
 }
 
-impl JoinStory {
+impl JoinObserver {
     /// Prints new events and records even voter sets. Returns each region's old and new voter
     /// counts.
-    async fn look(&mut self, stage: &DemoStage) -> CliResult<Vec<(usize, usize)>> {
-        self.teller.tell(stage, self.watched);
-        let regions = stage.regions().await?;
+    async fn poll(&mut self, cluster: &DemoCluster) -> CliResult<Vec<(usize, usize)>> {
+        self.events.print_events(cluster, self.watched);
+        let regions = cluster.regions().await?;
         let mut all = Vec::new();
-        for info in ordinary(&regions) {
+        for info in data_regions(&regions) {
             let (before, after) = info.region.voters();
             if before % 2 == 0 || after % 2 == 0 {
                 self.even.push(format!("{} had {before}→{after} voters", info.region.id));
@@ -120,53 +123,53 @@ impl JoinStory {
     /// Waits until every region has `wanted` voters and has left joint consensus.
     async fn until(
         &mut self,
-        stage: &mut DemoStage,
+        cluster: &mut DemoCluster,
         load: &CheckedLoad,
         wanted: usize,
         what: &str,
     ) -> CliResult {
         loop {
-            let all = self.look(stage).await?;
+            let all = self.poll(cluster).await?;
             let done = all.iter().filter(|both| **both == (wanted, wanted)).count();
-            if done == all.len() && self.teller.has_said("member-promoted") {
+            if done == all.len() && self.events.has_printed("member-promoted") {
                 return Ok(());
             }
             let row = format!("{done} of {} regions have {wanted} voters", all.len());
-            stage.screen.rows(vec![row, load.line()]);
-            stage.in_time(what)?;
-            stage.pause().await;
+            cluster.screen.rows(vec![row, load.line()]);
+            cluster.check_deadline(what)?;
+            cluster.pause().await;
         }
     }
 
     /// Returns the id of the sentinel region, which holds no records.
-    async fn sentinel(&self, stage: &DemoStage) -> CliResult<u64> {
-        let regions = stage.regions().await?;
+    async fn sentinel(&self, cluster: &DemoCluster) -> CliResult<u64> {
+        let regions = cluster.regions().await?;
         Ok(regions.last().map_or(0, |info| info.region.id.get()))
     }
 
     /// Waits until every region's learner on `store` is a standby learner. Returns their number.
     async fn standby(
         &mut self,
-        stage: &mut DemoStage,
+        cluster: &mut DemoCluster,
         load: &CheckedLoad,
         store: u64,
     ) -> CliResult<usize> {
         loop {
-            let regions = self.look(stage).await?.len();
-            let last = self.sentinel(stage).await?;
+            let regions = self.poll(cluster).await?.len();
+            let last = self.sentinel(cluster).await?;
             let request = MembersRequest { region_id: 0, placement: false };
-            let members = stage.placement.lifecycles(request).await?;
+            let members = cluster.placement.lifecycles(request).await?;
             let alone = members
                 .iter()
                 .filter(|one| one.node_id == store && one.region_id != 0 && one.region_id != last);
             let standing = alone.filter(|one| one.state == "StandbyLearner").count();
-            if standing >= regions && self.teller.has_said("member-standby") {
+            if standing >= regions && self.events.has_printed("member-standby") {
                 return Ok(standing);
             }
             let row = format!("{standing} of {regions} lone learners stand by");
-            stage.screen.rows(vec![row, load.line()]);
-            stage.in_time("lone learners stand by")?;
-            stage.pause().await;
+            cluster.screen.rows(vec![row, load.line()]);
+            cluster.check_deadline("lone learners stand by")?;
+            cluster.pause().await;
         }
     }
 }

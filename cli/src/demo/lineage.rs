@@ -32,15 +32,15 @@ impl Lineage {
         let first = self.starts.is_empty();
         let known: Vec<RegionId> = self.starts.values().copied().collect();
         let mut splits = Vec::new();
-        for (place, (id, start)) in regions.iter().enumerate() {
+        for (index, (id, start)) in regions.iter().enumerate() {
             if first {
                 self.roots.push(*id);
             } else if !known.contains(id) && !self.is_child(*id) {
                 // A parent keeps the right end of its range, so it is the next known region.
-                let mut after = regions[place + 1..].iter().map(|(other, _)| *other);
+                let mut after = regions[index + 1..].iter().map(|(other, _)| *other);
                 let parent = after.find(|other| known.contains(other));
                 let Some(parent) = parent.or_else(|| self.covering(start)) else { continue };
-                let at = regions.get(place + 1).map_or(Bytes::new(), |(_, start)| start.clone());
+                let at = regions.get(index + 1).map_or(Bytes::new(), |(_, start)| start.clone());
                 self.children.entry(parent).or_default().push(*id);
                 splits.push(SeenSplit { parent, child: *id, at });
             }
@@ -58,16 +58,16 @@ impl Lineage {
         self.starts.range(..=key.clone()).next_back().map(|(_, id)| *id)
     }
 
-    /// Renders the tree with one region per line, truncated to `most` lines.
-    pub(super) fn tree(&self, most: usize) -> Vec<String> {
+    /// Renders the tree with one region per line, truncated to `max_lines` lines.
+    pub(super) fn tree(&self, max_lines: usize) -> Vec<String> {
         let starts: BTreeMap<RegionId, &Bytes> =
             self.starts.iter().map(|(start, id)| (*id, start)).collect();
         let mut lines = Vec::new();
         for root in &self.roots {
             self.branch(*root, "", "", &starts, &mut lines);
         }
-        let hidden = lines.len().saturating_sub(most);
-        lines.truncate(most);
+        let hidden = lines.len().saturating_sub(max_lines);
+        lines.truncate(max_lines);
         if hidden > 0 {
             lines.push(format!("… and {hidden} more"));
         }

@@ -10,6 +10,8 @@
 mod analytics;
 mod bank;
 mod decommission;
+mod demo_cluster;
+mod event_follower;
 mod failover;
 mod impact;
 mod join;
@@ -18,8 +20,6 @@ mod rebalance;
 mod records;
 mod split;
 mod spread;
-mod stage;
-mod teller;
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -69,14 +69,14 @@ pub(crate) struct DemoArgs {
 
 /// The result of a demo.
 #[derive(Debug, Default)]
-struct DemoVerdict {
+struct DemoOutcome {
     /// Measurements, printed in order whether the demo passes or fails.
     figures: Vec<String>,
     /// Descriptions of the failed checks.
     failed: Vec<String>,
 }
 
-impl DemoVerdict {
+impl DemoOutcome {
     /// Adds a measurement to the final line.
     fn figure(&mut self, text: impl Into<String>) {
         self.figures.push(text.into());
@@ -90,22 +90,29 @@ impl DemoVerdict {
     /// Checks the load's results: no write is lost, no read is wrong, and enough operations ran for
     /// that to be meaningful. Unless stores were killed, no operation may have failed either.
     fn load(&mut self, tally: &LoadTally, faults: Faults) {
-        let LoadTally { acknowledged, lost, reads, violated, words, undetermined, failures } =
-            tally;
+        let LoadTally {
+            acknowledged,
+            lost,
+            reads,
+            violated,
+            violations: message,
+            undetermined,
+            failures,
+        } = tally;
         self.figure(format!("{lost} of {acknowledged} acknowledged writes lost"));
         self.figure(format!("{violated} of {reads} reads wrong"));
         if *undetermined > 0 {
             self.figure(format!("{undetermined} writes undetermined"));
         }
         self.check(*lost == 0, format!("{lost} acknowledged writes are gone"));
-        self.check(*violated == 0, words.join("; "));
+        self.check(*violated == 0, message.join("; "));
         self.check(*acknowledged >= 500, format!("only {acknowledged} writes were acknowledged"));
         self.check(*reads >= 100, format!("only {reads} reads succeeded"));
         // Undetermined writes are reported above and allowed: a leader transfer may cause one.
         let failed = failures.iter().filter(|(kind, _)| **kind != UNDETERMINED);
-        let words: Vec<String> = failed.map(|(kind, count)| format!("{count} {kind}")).collect();
-        if !words.is_empty() {
-            self.figure(format!("operations that failed: {}", words.join(", ")));
+        let message: Vec<String> = failed.map(|(kind, count)| format!("{count} {kind}")).collect();
+        if !message.is_empty() {
+            self.figure(format!("operations that failed: {}", message.join(", ")));
         }
         let allowed: &[&str] = match faults {
             Faults::None => &[],
@@ -118,15 +125,15 @@ impl DemoVerdict {
     }
     /// Checks that the demo finished within its time limit.
     fn within(&mut self, took: Duration, limit: Duration) {
-        let words = format!("{} of {} allowed", output::time(took), output::time(limit));
-        self.check(took <= limit, format!("it took {words}"));
-        self.figure(words);
+        let message = format!("{} of {} allowed", output::time(took), output::time(limit));
+        self.check(took <= limit, format!("it took {message}"));
+        self.figure(message);
     }
     /// Records the result of reading back and comparing all records.
     fn records(&mut self, compared: CliResult<u64>) {
         match compared {
             Ok(count) => self.figure(format!("{count} records equal")),
-            Err(failure) => self.check(false, failure.words),
+            Err(failure) => self.check(false, failure.message),
         }
     }
 }
@@ -135,8 +142,10 @@ impl From<LoadError> for CliFailure {
     fn from(error: LoadError) -> Self {
         match error {
             LoadError::Client(error) => error.into(),
-            LoadError::Late => Self::error(format!("{error} (allow more with --limit SECONDS)")),
-            LoadError::Start(_) | LoadError::Broken => Self::error(error.to_string()),
+            LoadError::TimedOut => {
+                Self::error(format!("{error} (allow more with --limit SECONDS)"))
+            }
+            LoadError::Start(_) | LoadError::Panicked => Self::error(error.to_string()),
         }
     }
 }
@@ -172,8 +181,8 @@ pub(crate) async fn demo(demo: Demo) -> CliResult {
         Demo::Impact(args) => ("impact", &args.common),
     };
     let limit = Duration::from_secs(common.limit);
-    let told_to_end = crate::terminal::told_to_end()?;
-    let story = async {
+    let interrupted = crate::terminal::exit_signal()?;
+    let scenario = async {
         match demo {
             Demo::Split(common) => split::run(&common).await,
             Demo::Failover(args) => failover::run(&args).await,
@@ -185,26 +194,26 @@ pub(crate) async fn demo(demo: Demo) -> CliResult {
             Demo::Impact(args) => impact::run(&args).await,
         }
     };
-    let told = tokio::select! {
-        told = story => told,
-        () = told_to_end => Err(CliFailure::error("interrupted")),
+    let result = tokio::select! {
+        result = scenario => result,
+        () = interrupted => Err(CliFailure::error("interrupted")),
     };
     let took = begun.elapsed();
-    let told = told.map(|mut verdict| {
-        verdict.within(took, limit);
-        verdict
+    let result = result.map(|mut outcome| {
+        outcome.within(took, limit);
+        outcome
     });
     let took = output::time(took);
-    let (passed, words) = match told {
-        Ok(verdict) if verdict.failed.is_empty() => (true, verdict.figures.join(", ")),
-        Ok(verdict) => {
-            let figures = verdict.figures.join(", ");
-            (false, format!("{} ({figures})", verdict.failed.join("; ")))
+    let (passed, message) = match result {
+        Ok(outcome) if outcome.failed.is_empty() => (true, outcome.figures.join(", ")),
+        Ok(outcome) => {
+            let figures = outcome.figures.join(", ");
+            (false, format!("{} ({figures})", outcome.failed.join("; ")))
         }
-        Err(failure) => (false, failure.words),
+        Err(failure) => (false, failure.message),
     };
     let word = if passed { "PASS" } else { "FAIL" };
-    output::emit(&format!("{word}: {name}: {} ({took})\n", words.replace('\n', " ")))?;
+    output::emit(&format!("{word}: {name}: {} ({took})\n", message.replace('\n', " ")))?;
     if passed { Ok(()) } else { Err(CliFailure::quiet(Code::Error)) }
 }
 
@@ -218,39 +227,39 @@ mod tests {
 
     #[test]
     fn a_load_that_lost_nothing_passes() {
-        let mut verdict = DemoVerdict::default();
-        verdict.load(&tally(), Faults::None);
-        assert!(verdict.failed.is_empty(), "{:?}", verdict.failed);
-        assert_eq!(verdict.figures[0], "0 of 1000 acknowledged writes lost");
+        let mut outcome = DemoOutcome::default();
+        outcome.load(&tally(), Faults::None);
+        assert!(outcome.failed.is_empty(), "{:?}", outcome.failed);
+        assert_eq!(outcome.figures[0], "0 of 1000 acknowledged writes lost");
     }
 
     #[test]
-    fn a_lost_write_a_wrong_answer_and_an_idle_load_fail() {
+    fn a_lost_write_a_wrong_read_and_an_idle_load_fail() {
         let bad = [
             LoadTally { lost: 1, ..tally() },
-            LoadTally { violated: 1, words: vec!["went back".to_owned()], ..tally() },
+            LoadTally { violated: 1, violations: vec!["went back".to_owned()], ..tally() },
             LoadTally { acknowledged: 10, ..tally() },
             LoadTally { failures: [("wrong cluster", 1)].into(), ..tally() },
         ];
         for tally in bad {
-            let mut verdict = DemoVerdict::default();
-            verdict.load(&tally, Faults::Killed);
-            assert_eq!(verdict.failed.len(), 1, "{tally:?}: {:?}", verdict.failed);
+            let mut outcome = DemoOutcome::default();
+            outcome.load(&tally, Faults::Killed);
+            assert_eq!(outcome.failed.len(), 1, "{tally:?}: {:?}", outcome.failed);
         }
     }
 
     #[test]
-    fn operations_fail_only_where_processes_are_killed_and_are_told_in_any_case() {
+    fn failures_are_always_reported_and_allowed_only_after_kills() {
         let failures = [("timeout", 2), ("unavailable", 1), ("undetermined", 3)];
         let tally = LoadTally { failures: failures.into(), undetermined: 3, ..tally() };
-        let mut killed = DemoVerdict::default();
+        let mut killed = DemoOutcome::default();
         killed.load(&tally, Faults::Killed);
         assert!(killed.failed.is_empty(), "{:?}", killed.failed);
-        let mut calm = DemoVerdict::default();
+        let mut calm = DemoOutcome::default();
         calm.load(&tally, Faults::None);
         assert_eq!(calm.failed.len(), 2, "{:?}", calm.failed);
-        for verdict in [killed, calm] {
-            let figures = verdict.figures.join(", ");
+        for outcome in [killed, calm] {
+            let figures = outcome.figures.join(", ");
             assert!(figures.contains("failed: 2 timeout, 1 unavailable"), "{figures}");
         }
     }
@@ -258,10 +267,10 @@ mod tests {
     #[test]
     fn a_demo_that_took_too_long_fails() {
         let (second, limit) = (Duration::from_secs(1), Duration::from_secs(180));
-        let mut verdict = DemoVerdict::default();
-        verdict.within(limit - second, limit);
-        assert!(verdict.failed.is_empty() && verdict.figures[0].contains("allowed"));
-        verdict.within(limit + second, limit);
-        assert_eq!(verdict.failed.len(), 1);
+        let mut outcome = DemoOutcome::default();
+        outcome.within(limit - second, limit);
+        assert!(outcome.failed.is_empty() && outcome.figures[0].contains("allowed"));
+        outcome.within(limit + second, limit);
+        assert_eq!(outcome.failed.len(), 1);
     }
 }

@@ -3,23 +3,23 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use super::demo_cluster::{ClusterShape, DemoCluster};
 use super::spread::Spread;
-use super::stage::{DemoStage, StageShape};
-use super::{DemoArgs, DemoVerdict, Faults};
+use super::{DemoArgs, DemoOutcome, Faults};
 use crate::exit::CliResult;
 use crate::load::CheckedLoad;
 use crate::output;
 
 /// Number of key ranges that the load writes to.
-const PLACES: usize = 24;
+const KEY_RANGES: usize = 24;
 /// Maximum allowed skew, in percent of the mean.
-const WANTED: f64 = 10.0;
+const MAX_SKEW: f64 = 10.0;
 /// Rebalancing counts as finished after this long without an operator.
-const RESTS: Duration = Duration::from_secs(15);
+const IDLE_TIME: Duration = Duration::from_secs(15);
 /// Maximum number of unexpected operators that are reported.
 const SHOWN: usize = 5;
 /// How long the load runs undisturbed before the store joins.
-const BEFORE: Duration = Duration::from_secs(5);
+const WARM_UP: Duration = Duration::from_secs(5);
 
 /// Arguments of the rebalance demo.
 #[derive(Clone, Debug, clap::Args)]
@@ -43,105 +43,109 @@ pub(crate) struct RebalanceArgs {
 ///
 /// # Errors
 /// The demo cannot run to completion.
-pub(super) async fn run(args: &RebalanceArgs) -> CliResult<DemoVerdict> {
-    let shape = StageShape { placements: 3, stores: 3, store_settings: "" };
-    let mut stage = DemoStage::set("rebalance", &args.common, &shape).await?;
+pub(super) async fn run(args: &RebalanceArgs) -> CliResult<DemoOutcome> {
+    let shape = ClusterShape { placements: 3, stores: 3, store_settings: "" };
+    let mut cluster = DemoCluster::start("rebalance", &args.common, &shape).await?;
     if args.defaults {
-        stage.screen.say("demo settings: none, all defaults");
+        cluster.screen.println("demo settings: none, all defaults");
     } else {
-        stage.move_fast().await?;
+        cluster.move_fast().await?;
     }
-    stage.import_all().await?;
-    stage.split_into(args.regions.into()).await?;
-    let load = stage.load(PLACES)?;
-    while load.elapsed() < BEFORE {
-        stage.screen.rows(vec![load.line()]);
-        stage.pause().await;
+    cluster.import_all().await?;
+    cluster.split_into(args.regions.into()).await?;
+    let load = cluster.load(KEY_RANGES)?;
+    while load.elapsed() < WARM_UP {
+        cluster.screen.rows(vec![load.line()]);
+        cluster.pause().await;
     }
-    let calm = load.with_timeline(|timeline| timeline.figures(BEFORE / 2, BEFORE));
+    let calm = load.with_timeline(|timeline| timeline.stats(WARM_UP / 2, WARM_UP));
 
-    let (name, _) = stage.add_store().await?;
-    let (from, began) = (load.elapsed(), stage.screen.elapsed());
-    let mut verdict = DemoVerdict::default();
-    let spread = level(&mut stage, &load).await?;
-    let (to, took) = (load.elapsed(), stage.screen.elapsed() - began);
-    stage.screen.say(&format!("balanced after {}: {}", output::time(took), spread.words()));
-    let moving = load.with_timeline(|timeline| timeline.figures(from, to));
-    stage.rests(&load, RESTS).await?;
-    let rested = stage.screen.elapsed() - began - RESTS;
-    stage
+    let (name, _) = cluster.add_store().await?;
+    let (from, began) = (load.elapsed(), cluster.screen.elapsed());
+    let mut outcome = DemoOutcome::default();
+    let spread = wait_until_balanced(&mut cluster, &load).await?;
+    let (to, took) = (load.elapsed(), cluster.screen.elapsed() - began);
+    cluster.screen.println(&format!("balanced after {}: {}", output::time(took), spread.summary()));
+    let moving = load.with_timeline(|timeline| timeline.stats(from, to));
+    cluster.wait_until_idle(&load, IDLE_TIME).await?;
+    let rested = cluster.screen.elapsed() - began - IDLE_TIME;
+    cluster
         .screen
-        .say(&format!("the last operator ended {} after the arrival", output::time(rested)));
-    let tally = load.stop(stage.deadline).await?;
+        .println(&format!("the last operator ended {} after the arrival", output::time(rested)));
+    let tally = load.stop(cluster.deadline).await?;
     let still = Duration::from_secs(args.still);
-    let begun = begun_within(&mut stage, still).await?;
-    stage.screen.clear();
-    let spread = Spread::of(&stage.regions().await?, &stage.ids().await?);
+    let begun = operators_started_within(&mut cluster, still).await?;
+    cluster.screen.clear();
+    let spread = Spread::of(&cluster.regions().await?, &cluster.ids().await?);
 
-    verdict.figure(format!(
+    outcome.figure(format!(
         "{name} has its share after {}, skew of replicas {:.1} %, of leaders {:.1} % (wanted: at \
-         most {WANTED} %)",
+         most {MAX_SKEW} %)",
         output::time(took),
         spread.replica_skew(),
         spread.leader_skew()
     ));
     if begun.is_empty() {
-        verdict.figure(format!("then nothing moved for {}", output::time(RESTS + still)));
+        outcome.figure(format!("then nothing moved for {}", output::time(IDLE_TIME + still)));
     }
-    verdict.check(begun.is_empty(), format!("unexpected operators: {}", begun.join("; ")));
-    verdict.check(is_level(&spread), format!("uneven: {}", spread.words()));
-    verdict.load(&tally, Faults::None);
-    verdict.records(stage.verify().await);
-    verdict.figure(format!(
+    outcome.check(begun.is_empty(), format!("unexpected operators: {}", begun.join("; ")));
+    outcome.check(is_balanced(&spread), format!("uneven: {}", spread.summary()));
+    outcome.load(&tally, Faults::None);
+    outcome.records(cluster.verify().await);
+    outcome.figure(format!(
         "p99 of writes {} before, {} while moving",
         output::time(calm.p99),
         output::time(moving.p99)
     ));
-    Ok(verdict)
+    Ok(outcome)
 }
 
 /// Returns whether the skew is within the limit, or the counts are as even as they can be.
-fn is_level(spread: &Spread) -> bool {
-    spread.is_even() || (spread.replica_skew() <= WANTED && spread.leader_skew() <= WANTED)
+fn is_balanced(spread: &Spread) -> bool {
+    spread.is_even() || (spread.replica_skew() <= MAX_SKEW && spread.leader_skew() <= MAX_SKEW)
 }
 
 /// Waits until the skew is within the limit.
-async fn level(stage: &mut DemoStage, load: &CheckedLoad) -> CliResult<Spread> {
-    let stores = stage.ids().await?;
+async fn wait_until_balanced(cluster: &mut DemoCluster, load: &CheckedLoad) -> CliResult<Spread> {
+    let stores = cluster.ids().await?;
     loop {
-        let spread = Spread::of(&stage.regions().await?, &stores);
-        if is_level(&spread) {
+        let spread = Spread::of(&cluster.regions().await?, &stores);
+        if is_balanced(&spread) {
             return Ok(spread);
         }
-        show(stage, load, &spread);
-        stage.in_time(&format!("replicas and leaders are balanced ({})", spread.words()))?;
-        stage.pause().await;
+        show(cluster, load, &spread);
+        cluster
+            .check_deadline(&format!("replicas and leaders are balanced ({})", spread.summary()))?;
+        cluster.pause().await;
     }
 }
 
 /// Returns the operators that start within `still`, including those that have already ended.
-async fn begun_within(stage: &mut DemoStage, still: Duration) -> CliResult<Vec<String>> {
+async fn operators_started_within(
+    cluster: &mut DemoCluster,
+    still: Duration,
+) -> CliResult<Vec<String>> {
     let known: BTreeSet<u64> =
-        stage.placement.operators(0, true).await?.iter().map(|one| one.id).collect();
-    let since = stage.screen.elapsed();
+        cluster.placement.operators(0, true).await?.iter().map(|one| one.id).collect();
+    let since = cluster.screen.elapsed();
     let mut begun = BTreeMap::new();
-    while stage.screen.elapsed() - since < still && begun.len() < SHOWN {
-        for one in stage.placement.operators(0, true).await? {
+    while cluster.screen.elapsed() - since < still && begun.len() < SHOWN {
+        for one in cluster.placement.operators(0, true).await? {
             if !known.contains(&one.id) {
                 begun
                     .insert(one.id, format!("{} of r{} ({})", one.kind, one.region_id, one.reason));
             }
         }
-        let left = still.saturating_sub(stage.screen.elapsed() - since);
-        stage.screen.rows(vec![format!("no operator may start for {} more", output::time(left))]);
-        stage.in_time("no operator has started for long enough")?;
-        stage.pause().await;
+        let left = still.saturating_sub(cluster.screen.elapsed() - since);
+        cluster.screen.rows(vec![format!("no operator may start for {} more", output::time(left))]);
+        cluster.check_deadline("no operator has started for long enough")?;
+        cluster.pause().await;
     }
     Ok(begun.into_values().collect())
 }
 
-fn show(stage: &mut DemoStage, load: &CheckedLoad, spread: &Spread) {
+fn show(cluster: &mut DemoCluster, load: &CheckedLoad, spread: &Spread) {
     let mut rows = spread.rows();
     rows.push(load.line());
-    stage.screen.rows_or(rows, || format!("{} · {}", spread.words(), load.line()));
+    cluster.screen.rows_or(rows, || format!("{} · {}", spread.summary(), load.line()));
 }

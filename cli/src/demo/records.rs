@@ -24,16 +24,16 @@ pub(super) struct Records {
 }
 
 impl Records {
-    /// Copies the first `limit` valid lines of `given`, or else of the data set, into `folder`.
+    /// Copies the first `limit` valid lines of `given`, or else of the data set, into `dir`.
     ///
     /// # Errors
     /// There is no file and no data set, or it cannot be read, or has too few records.
-    pub(super) fn take(given: Option<&Path>, folder: &Path, limit: usize) -> CliResult<Self> {
+    pub(super) fn take(given: Option<&Path>, dir: &Path, limit: usize) -> CliResult<Self> {
         let whole = match given {
             Some(path) => path.to_owned(),
-            None => make(folder)?,
+            None => make(dir)?,
         };
-        let file = folder.join("records.tsv");
+        let file = dir.join("records.tsv");
         let failed = |error: std::io::Error| {
             CliFailure::error(format!("cannot copy records from {}: {error}", whole.display()))
         };
@@ -76,7 +76,7 @@ impl Records {
 const MIN_RECORDS: usize = 1_000;
 
 /// Runs the data set script of the checkout that contains the current directory.
-fn make(folder: &Path) -> CliResult<PathBuf> {
+fn make(dir: &Path) -> CliResult<PathBuf> {
     let missing = || {
         CliFailure::error(format!(
             "no records: give a file of KEY TAB VALUE lines with --records FILE, or run this in a \
@@ -89,7 +89,7 @@ fn make(folder: &Path) -> CliResult<PathBuf> {
         .map(|up| up.join(SCRIPT))
         .find(|path| path.is_file())
         .ok_or_else(missing)?;
-    let path = folder.join("dataset.tsv");
+    let path = dir.join("dataset.tsv");
     let to = File::create(&path)
         .map_err(|error| CliFailure::error(format!("cannot write {}: {error}", path.display())))?;
     let made = Command::new(&script)
@@ -114,12 +114,12 @@ mod tests {
 
     #[test]
     fn the_first_good_lines_are_taken() {
-        let folder = tempfile::tempdir().unwrap();
-        let given = folder.path().join("given");
+        let dir = tempfile::tempdir().unwrap();
+        let given = dir.path().join("given");
         let mut text = "no tab\n".to_owned();
         (0..3_000).for_each(|number| text += &format!("{:05}\tv\n", (number * 7) % 3_000));
         std::fs::write(&given, text).unwrap();
-        let records = Records::take(Some(&given), folder.path(), 2_000).unwrap();
+        let records = Records::take(Some(&given), dir.path(), 2_000).unwrap();
         assert_eq!(records.keys.len(), 2_000);
         assert!(records.keys.is_sorted());
         assert_eq!(std::fs::read_to_string(&records.file).unwrap().lines().count(), 2_000);
@@ -130,10 +130,10 @@ mod tests {
 
     #[test]
     fn too_few_records_are_refused() {
-        let folder = tempfile::tempdir().unwrap();
-        let given = folder.path().join("given");
+        let dir = tempfile::tempdir().unwrap();
+        let given = dir.path().join("given");
         std::fs::write(&given, "a\tb\n").unwrap();
-        let words = Records::take(Some(&given), folder.path(), 10).unwrap_err().words;
-        assert!(words.contains("has 1 records"), "{words}");
+        let message = Records::take(Some(&given), dir.path(), 10).unwrap_err().message;
+        assert!(message.contains("has 1 records"), "{message}");
     }
 }

@@ -30,7 +30,7 @@ impl Spread {
     pub(super) fn of(regions: &[RegionInfo], stores: &[StoreId]) -> Self {
         let mut counts: BTreeMap<StoreId, StoreCounts> =
             stores.iter().map(|store| (*store, StoreCounts::default())).collect();
-        for info in ordinary(regions) {
+        for info in data_regions(regions) {
             for peer in &info.region.peers {
                 let Some(count) = counts.get_mut(&peer.store) else { continue };
                 match peer.role {
@@ -64,8 +64,8 @@ impl Spread {
     pub(super) fn is_even(&self) -> bool {
         let even = |of: fn(&StoreCounts) -> u64| {
             let counts = self.stores.values().map(of);
-            let (least, most) = (counts.clone().min(), counts.clone().max());
-            let apart = most.unwrap_or(0) - least.unwrap_or(0);
+            let (min, max) = (counts.clone().min(), counts.clone().max());
+            let apart = max.unwrap_or(0) - min.unwrap_or(0);
             apart <= (counts.sum::<u64>() / self.stores.len().max(1) as u64 / 10).max(1)
         };
         even(|counts| counts.voters) && even(|counts| counts.leaders)
@@ -73,8 +73,8 @@ impl Spread {
 
     /// Renders one row of bars per store.
     pub(super) fn rows(&self) -> Vec<String> {
-        let most = |of: fn(&StoreCounts) -> u64| self.stores.values().map(of).max().unwrap_or(0);
-        let (replicas, leaders) = (most(|c| c.voters + c.learners), most(|c| c.leaders));
+        let max = |of: fn(&StoreCounts) -> u64| self.stores.values().map(of).max().unwrap_or(0);
+        let (replicas, leaders) = (max(|c| c.voters + c.learners), max(|c| c.leaders));
         self.stores
             .iter()
             .map(|(store, counts)| {
@@ -94,7 +94,7 @@ impl Spread {
     }
 
     /// Returns a short summary of all counts.
-    pub(super) fn words(&self) -> String {
+    pub(super) fn summary(&self) -> String {
         let each = |of: fn(&StoreCounts) -> u64| {
             let counts = self.stores.values().map(|counts| of(counts).to_string());
             counts.collect::<Vec<_>>().join("/")
@@ -104,28 +104,28 @@ impl Spread {
 }
 
 fn skew(counts: impl Iterator<Item = u64> + Clone) -> f64 {
-    let (least, most) = (counts.clone().min().unwrap_or(0), counts.clone().max().unwrap_or(0));
+    let (min, max) = (counts.clone().min().unwrap_or(0), counts.clone().max().unwrap_or(0));
     let (sum, count) = counts.fold((0, 0), |(sum, count), one| (sum + one, count + 1));
     if sum == 0 {
         return 0.0;
     }
-    (most - least) as f64 * 100.0 * f64::from(count) / sum as f64
+    (max - min) as f64 * 100.0 * f64::from(count) / sum as f64
 }
 
 /// Returns the regions other than the sentinel.
-pub(super) fn ordinary(regions: &[RegionInfo]) -> impl Iterator<Item = &RegionInfo> {
+pub(super) fn data_regions(regions: &[RegionInfo]) -> impl Iterator<Item = &RegionInfo> {
     regions.iter().filter(|info| !info.region.is_sentinel())
 }
 
-/// Returns the indexes of the keys in `places` whose region `store` leads. `regions` must be in
+/// Returns the indexes of the keys in `ranges` whose region `store` leads. `regions` must be in
 /// key order.
-pub(super) fn led_by(store: StoreId, regions: &[RegionInfo], places: &[Bytes]) -> BTreeSet<usize> {
-    let of = |place: &Bytes| {
-        let after = regions.partition_point(|info| info.region.range.start <= *place);
+pub(super) fn led_by(store: StoreId, regions: &[RegionInfo], ranges: &[Bytes]) -> BTreeSet<usize> {
+    let of = |range: &Bytes| {
+        let after = regions.partition_point(|info| info.region.range.start <= *range);
         after.checked_sub(1).and_then(|at| regions[at].leader)
     };
-    let led = |(_, place): &(usize, &Bytes)| of(place).is_some_and(|peer| peer.store == store);
-    places.iter().enumerate().filter(led).map(|(number, _)| number).collect()
+    let led = |(_, range): &(usize, &Bytes)| of(range).is_some_and(|peer| peer.store == store);
+    ranges.iter().enumerate().filter(led).map(|(number, _)| number).collect()
 }
 
 #[cfg(test)]
@@ -159,7 +159,7 @@ mod tests {
         ];
         let stores: Vec<StoreId> = (1..=4).map(StoreId).collect();
         let spread = Spread::of(&regions, &stores);
-        assert_eq!(spread.words(), "replicas 3/2/3/0, leaders 1/1/1/0");
+        assert_eq!(spread.summary(), "replicas 3/2/3/0, leaders 1/1/1/0");
         assert_eq!(spread.on(StoreId(4)), StoreCounts { learners: 1, ..StoreCounts::default() });
         assert_eq!(spread.replica_skew(), 150.0);
         assert_eq!(Spread::of(&regions, &stores[..3]).leader_skew(), 0.0);
@@ -171,10 +171,10 @@ mod tests {
     fn a_place_belongs_to_the_region_that_holds_it() {
         let led = |start: &'static [u8], store| region(start, &[(store, Role::Voter)]);
         let regions = [led(b"", 1), led(b"d", 2), led(b"m", 1)];
-        let places = ["a", "d", "k", "x"].map(Bytes::from);
-        assert_eq!(led_by(StoreId(1), &regions, &places), [0, 3].into());
-        assert_eq!(led_by(StoreId(2), &regions, &places), [1, 2].into());
-        assert_eq!(led_by(StoreId(3), &regions, &places), [].into());
+        let ranges = ["a", "d", "k", "x"].map(Bytes::from);
+        assert_eq!(led_by(StoreId(1), &regions, &ranges), [0, 3].into());
+        assert_eq!(led_by(StoreId(2), &regions, &ranges), [1, 2].into());
+        assert_eq!(led_by(StoreId(3), &regions, &ranges), [].into());
     }
 
     #[test]

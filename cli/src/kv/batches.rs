@@ -10,9 +10,9 @@ use encoding_rs_io::DecodeReaderBytesBuilder;
 use quorate_client::KvPair;
 use tokio::sync::mpsc;
 
+use super::csv_rows::{CsvColumns, rows};
 use super::formats::FileFormat;
-use super::lines::{BadLine, Line, LineReader, LineSyntax, Oddity};
-use super::rows::{CsvColumns, rows};
+use super::lines::{BadLine, Line, LineReader, LineSyntax, LineWarning};
 use super::tsv_header::TsvColumns;
 use crate::exit::{CliFailure, CliResult};
 
@@ -57,9 +57,9 @@ pub(super) enum ImportEvent {
     /// An invalid line, with its number.
     Bad(u64, BadLine),
     /// A warning, with the number of the first line that it applies to.
-    Odd(u64, Oddity),
+    Warning(u64, LineWarning),
     /// Reading the file failed.
-    Broken(io::Error),
+    ReadError(io::Error),
 }
 
 /// Opens a file, or stdin for `-`. Also returns the size if it is a regular file.
@@ -72,11 +72,11 @@ pub(super) fn open(path: &Path) -> CliResult<(Box<dyn Read + Send>, Option<u64>)
     }
     let open = || {
         let file = File::open(path)?;
-        let about = file.metadata()?;
-        if about.is_dir() {
+        let metadata = file.metadata()?;
+        if metadata.is_dir() {
             return Err(io::Error::other("it is a directory"));
         }
-        Ok((file, about.is_file().then_some(about.len())))
+        Ok((file, metadata.is_file().then_some(metadata.len())))
     };
     let (file, size) = open().map_err(|error| {
         CliFailure::error(format!("cannot read {}: {error}; check the path", path.display()))
@@ -126,10 +126,10 @@ pub(super) fn records<'a>(
         FileFormat::Tsv => LineSyntax::Tsv,
         FileFormat::Jsonl => LineSyntax::Json,
         FileFormat::Csv => {
-            let words = "does not begin with a header in UTF-8 that names the columns key and value: \
+            let message = "does not begin with a header in UTF-8 that names the columns key and value: \
                          add one, or use --no-header if every row is KEY,VALUE";
             let columns =
-                columns.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, words))?;
+                columns.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, message))?;
             return Ok(Box::new(rows(source, columns)));
         }
     };
@@ -151,7 +151,7 @@ pub(super) fn read_batches(
         let mut send = |event| sender.blocking_send(event).is_ok();
         match records(BufReader::with_capacity(1 << 18, decoded(source)), dialect, named) {
             Ok(next) => ImportBatch::default().read(next, &mut send),
-            Err(error) => send(ImportEvent::Broken(error)).then_some(()),
+            Err(error) => send(ImportEvent::ReadError(error)).then_some(()),
         }
     });
     receiver
@@ -173,18 +173,18 @@ impl ImportBatch {
         mut next: NextLine<'_>,
         send: &mut dyn FnMut(ImportEvent) -> bool,
     ) -> Option<()> {
-        let mut told = BTreeSet::new();
+        let mut warned = BTreeSet::new();
         loop {
             let line = match next() {
                 Ok(Some(line)) => line,
                 Ok(None) => return self.flush(send),
                 Err(error) => {
                     self.flush(send)?;
-                    return send(ImportEvent::Broken(error)).then_some(());
+                    return send(ImportEvent::ReadError(error)).then_some(());
                 }
             };
-            if let Some(odd) = line.odd.filter(|odd| told.insert(*odd)) {
-                send(ImportEvent::Odd(line.number, odd)).then_some(())?;
+            if let Some(warning) = line.warning.filter(|warning| warned.insert(*warning)) {
+                send(ImportEvent::Warning(line.number, warning)).then_some(())?;
             }
             match line.pair {
                 Ok((key, value)) => {
@@ -229,8 +229,8 @@ mod tests {
                     format!("{} to {position}", keys.collect::<Vec<_>>().join(" "))
                 }
                 ImportEvent::Bad(number, why) => format!("line {number}: {why}"),
-                ImportEvent::Odd(number, what) => format!("line {number}: {what}"),
-                ImportEvent::Broken(error) => error.to_string(),
+                ImportEvent::Warning(number, what) => format!("line {number}: {what}"),
+                ImportEvent::ReadError(error) => error.to_string(),
             });
             true
         };
@@ -244,13 +244,13 @@ mod tests {
     }
 
     #[test]
-    fn a_bad_line_comes_after_what_stands_before_it() {
+    fn a_bad_line_is_reported_in_file_order() {
         let seen = events("a\t1\nbad\nb\t2\n");
         assert_eq!(seen, ["a to 4", "line 2: no TAB between key and value", "b to 12"]);
     }
 
     #[test]
-    fn a_mark_before_the_text_is_no_part_of_the_first_key() {
+    fn a_byte_order_mark_is_not_part_of_the_first_key() {
         let utf16 = |mark: &[u8], bytes: fn(u16) -> [u8; 2]| {
             [
                 mark,
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn an_oddity_is_told_once() {
+    fn each_warning_is_reported_once() {
         let seen = events("a\t1\t\nb\t\"2\"\nc\t3\t\n");
         assert_eq!(seen.len(), 3, "{seen:?}");
         assert!(seen[0].starts_with("line 1: a second TAB"));

@@ -17,7 +17,7 @@ use crate::exit::{CliFailure, CliResult};
 use crate::output;
 
 /// Minimum interval between checkpoints.
-const EVERY: Duration = Duration::from_millis(500);
+const INTERVAL: Duration = Duration::from_millis(500);
 
 /// The checkpoint of one file. The default value saves nothing, which suits pipes.
 #[derive(Default)]
@@ -31,7 +31,7 @@ pub(super) struct FileCheckpoint {
 impl FileCheckpoint {
     pub(super) fn new(command: &str, file: &Metadata, job: String) -> Self {
         let name = format!("{command}-{}-{}", file.dev(), file.ino());
-        let path = find::state().map(|state| state.join("checkpoints").join(name));
+        let path = find::state_dir().map(|state| state.join("checkpoints").join(name));
         Self { path, job, saved: None }
     }
 
@@ -61,7 +61,7 @@ impl FileCheckpoint {
 
     /// Returns whether it is time to save a checkpoint.
     pub(super) fn is_due(&self) -> bool {
-        self.path.is_some() && self.saved.is_none_or(|saved| saved.elapsed() >= EVERY)
+        self.path.is_some() && self.saved.is_none_or(|saved| saved.elapsed() >= INTERVAL)
     }
 
     /// Saves the progress. On failure, warns once and continues without checkpoints.

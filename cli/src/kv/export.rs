@@ -47,7 +47,7 @@ pub(crate) struct ExportArgs {
     #[arg(long)]
     force: bool,
     #[command(flatten)]
-    from: super::from::From,
+    from: super::read_from::ReadFromArgs,
     #[command(flatten)]
     shape: output::OutputArgs,
 }
@@ -119,7 +119,7 @@ impl ExportArgs {
         if self.file == Path::new("-") || self.file == Path::new("/dev/stdout") {
             return Ok(Some(io::stdout().as_fd().try_clone_to_owned()?.into()));
         }
-        let special = self.file.metadata().is_ok_and(|about| !about.is_file());
+        let special = self.file.metadata().is_ok_and(|metadata| !metadata.is_file());
         special.then(|| File::options().write(true).open(&self.file)).transpose()
     }
 
@@ -142,21 +142,21 @@ impl ExportArgs {
         let path = self.file.canonicalize().unwrap_or_else(|_| self.file.clone());
         let mut partial = path.clone().into_os_string();
         partial.push(".partial");
-        let file = open_alone(partial.as_ref()).map_err(failed)?;
-        let replaced = path.metadata().ok().map(|about| about.permissions());
+        let file = open_exclusive(partial.as_ref()).map_err(failed)?;
+        let replaced = path.metadata().ok().map(|metadata| metadata.permissions());
         if let Some(replaced) = &replaced {
             // Apply the replaced file's permissions from the start, but keep it writable for a
             // resume.
             file.set_permissions(Permissions::from_mode(replaced.mode() | 0o200))
                 .map_err(failed)?;
         }
-        let about = file.metadata().map_err(failed)?;
-        let (keys, cluster) = (range::named(&range), client.cluster_id());
+        let metadata = file.metadata().map_err(failed)?;
+        let (keys, cluster) = (range::describe(&range), client.cluster_id());
         let formulas = if self.allow_formulas { " with --allow-formulas" } else { "" };
         let job = format!("{keys} of cluster {cluster} as {}{formulas}", self.file_format().name());
-        let mut checkpoint = FileCheckpoint::new("export", &about, job);
+        let mut checkpoint = FileCheckpoint::new("export", &metadata, job);
         let done = match checkpoint.begin::<Exported>(self.resume)? {
-            Some(done) if done.bytes <= about.len() => {
+            Some(done) if done.bytes <= metadata.len() => {
                 output::note(&format!("resuming after {}", output::plural(done.records, "record")));
                 range.start = done.next.clone().into();
                 done
@@ -169,7 +169,7 @@ impl ExportArgs {
         file.set_len(done.bytes).map_err(failed)?;
         let done = self.copy(client, range, &file, done, &mut checkpoint, progress).await;
         let done = done.map_err(|failure| CliFailure {
-            words: format!("{}; repeat the command with --resume to continue", failure.words),
+            message: format!("{}; repeat the command with --resume to continue", failure.message),
             ..failure
         })?;
         if let Some(replaced) = replaced {
@@ -212,7 +212,7 @@ impl ExportArgs {
 }
 
 /// Opens a file for appending. Fails if another export has locked it.
-fn open_alone(path: &Path) -> io::Result<File> {
+fn open_exclusive(path: &Path) -> io::Result<File> {
     let file = File::options().append(true).create(true).open(path)?;
     if lock(&file).is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock) {
         return Err(io::Error::other("another export is writing it"));

@@ -17,12 +17,12 @@ fn read(name: &str, source: impl io::Read) -> Vec<String> {
         let named = FileFormat::of(Path::new(name));
         let mut next = records(io::BufReader::new(source), Dialect::default(), named)?;
         while let Some(line) = next()? {
-            let said = match line.pair {
+            let text = match line.pair {
                 Ok((key, value)) => format!("{}={}", key::display(&key), key::display(&value)),
                 Err(why) => why.to_string(),
             };
-            seen.push(format!("{} {said}", line.number));
-            seen.extend(line.odd.map(|odd| format!("{odd:?}")));
+            seen.push(format!("{} {text}", line.number));
+            seen.extend(line.warning.map(|warning| format!("{warning:?}")));
         }
         io::Result::Ok(())
     };
@@ -45,7 +45,7 @@ fn any_bytes_come_back_and_the_format_is_recognised() {
         assert!(!text.contains(&0x1b), "{format:?} would reach a terminal");
         let mut next = records(&text[..], Dialect::default(), FileFormat::Tsv).unwrap();
         let lines =
-            std::iter::from_fn(|| next().unwrap()).inspect(|line| assert_eq!(line.odd, None));
+            std::iter::from_fn(|| next().unwrap()).inspect(|line| assert_eq!(line.warning, None));
         assert_eq!(lines.map(|line| line.pair.unwrap()).collect::<Vec<_>>(), pairs, "{format:?}");
     }
 }

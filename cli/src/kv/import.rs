@@ -30,7 +30,7 @@ use crate::exit::{CliFailure, CliResult, Code};
 use crate::output::{self, Format};
 
 /// Delay before a batch is retried.
-const PAUSE: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Loads records.
 #[derive(Clone, Debug, clap::Args)]
@@ -65,7 +65,7 @@ pub(crate) struct ImportArgs {
 
 /// The options of an import.
 #[derive(Clone, Debug)]
-pub(crate) struct Loading {
+pub(crate) struct ImportOptions {
     /// The file, or `-` for stdin.
     pub(crate) file: PathBuf,
     /// Stop at the first bad line instead of skipping it.
@@ -81,7 +81,7 @@ pub(crate) struct Loading {
 /// # Errors
 /// The file cannot be read, a batch is not accepted in time, or verification finds a difference.
 pub(super) async fn import(args: ImportArgs, cluster: &LazyClient) -> CliResult {
-    let loading = Loading {
+    let options = ImportOptions {
         file: args.file.clone(),
         strict: args.strict,
         concurrency: args.concurrency,
@@ -91,20 +91,20 @@ pub(super) async fn import(args: ImportArgs, cluster: &LazyClient) -> CliResult 
     if size.is_none() && (args.verify || args.resume) {
         return Err(CliFailure::error(format!(
             "{} cannot be read twice: give a file to use --verify or --resume",
-            named(&args.file)
+            display_name(&args.file)
         )));
     }
     let client = cluster.client().await?;
     let checkpoint = match args.file.metadata().ok().zip(size) {
-        Some((about, size)) => {
+        Some((metadata, size)) => {
             let job = format!(
                 "a file of {size} bytes changed at {}.{:09}, {}, for cluster {}",
-                about.mtime(),
-                about.mtime_nsec(),
+                metadata.mtime(),
+                metadata.mtime_nsec(),
                 args.dialect,
                 client.cluster_id()
             );
-            FileCheckpoint::new("import", &about, job)
+            FileCheckpoint::new("import", &metadata, job)
         }
         None => FileCheckpoint::default(),
     };
@@ -116,7 +116,7 @@ pub(super) async fn import(args: ImportArgs, cluster: &LazyClient) -> CliResult 
     }
     let in_flight = InFlight { position, checkpoint, ..InFlight::default() };
     let events = read_batches(source, &args.file, args.dialect);
-    let bad = load(client, events, &loading, in_flight, &mut progress).await?;
+    let bad = load(client, events, &options, in_flight, &mut progress).await?;
     let (records, seconds, rate) = (progress.records(), progress.seconds(), progress.rate());
     drop(progress);
 
@@ -157,12 +157,12 @@ pub(super) async fn import(args: ImportArgs, cluster: &LazyClient) -> CliResult 
 /// The same as for the command.
 pub(crate) async fn load_counted(
     client: &Client,
-    loading: &Loading,
+    options: &ImportOptions,
     counted: Arc<AtomicU64>,
 ) -> CliResult {
-    let (source, _) = open(&loading.file)?;
-    let events = read_batches(source, &loading.file, Dialect::default());
-    load(client, events, loading, InFlight::default(), &mut FileProgress::counted(counted))
+    let (source, _) = open(&options.file)?;
+    let events = read_batches(source, &options.file, Dialect::default());
+    load(client, events, options, InFlight::default(), &mut FileProgress::counted(counted))
         .await
         .map(|_| ())
 }
@@ -182,7 +182,7 @@ pub(crate) async fn verify_counted(
 }
 
 /// Returns the file's name for messages.
-fn named(path: &Path) -> std::borrow::Cow<'_, str> {
+fn display_name(path: &Path) -> std::borrow::Cow<'_, str> {
     if path.as_os_str() == "-" { "stdin".into() } else { path.to_string_lossy() }
 }
 
@@ -190,11 +190,11 @@ fn named(path: &Path) -> std::borrow::Cow<'_, str> {
 async fn load(
     client: &Client,
     mut events: mpsc::Receiver<ImportEvent>,
-    loading: &Loading,
+    options: &ImportOptions,
     mut in_flight: InFlight,
     progress: &mut FileProgress,
 ) -> CliResult<u64> {
-    let patience = loading.retry;
+    let retry_timeout = options.retry;
     let mut writing = FuturesUnordered::new();
     let mut bad = 0;
     while let Some(event) = events.recv().await {
@@ -202,17 +202,17 @@ async fn load(
             // Already written by an earlier run.
             ImportEvent::Batch(_, position) if position <= in_flight.position => {}
             ImportEvent::Batch(pairs, position) => {
-                while writing.len() >= usize::from(loading.concurrency) || in_flight.holds(&pairs) {
+                while writing.len() >= usize::from(options.concurrency) || in_flight.holds(&pairs) {
                     let Some(done) = writing.next().await else { break };
                     finished(done, &mut in_flight, progress)?;
                 }
                 let id = in_flight.add(&pairs, position);
-                writing.push(write(client.clone(), pairs, position, id, patience));
+                writing.push(write(client.clone(), pairs, position, id, retry_timeout));
             }
             ImportEvent::Bad(number, why) => {
                 bad += 1;
-                let line = format!("{} line {number}: {why}", named(&loading.file));
-                if loading.strict {
+                let line = format!("{} line {number}: {why}", display_name(&options.file));
+                if options.strict {
                     while let Some(done) = writing.next().await {
                         finished(done, &mut in_flight, progress)?;
                     }
@@ -222,25 +222,25 @@ async fn load(
                         progress.records()
                     )));
                 }
-                progress.remark(&line);
+                progress.warn(&line);
             }
-            ImportEvent::Odd(number, what) => {
-                progress.remark(&format!("{} line {number}: {what}", named(&loading.file)));
+            ImportEvent::Warning(number, what) => {
+                progress.warn(&format!("{} line {number}: {what}", display_name(&options.file)));
             }
-            ImportEvent::Broken(error) if error.kind() == std::io::ErrorKind::InvalidData => {
+            ImportEvent::ReadError(error) if error.kind() == std::io::ErrorKind::InvalidData => {
                 while let Some(done) = writing.next().await {
                     finished(done, &mut in_flight, progress)?;
                 }
-                let (file, records) = (named(&loading.file), progress.records());
+                let (file, records) = (display_name(&options.file), progress.records());
                 return Err(CliFailure::error(format!(
                     "{file} {error}; stopped, with {records} records written"
                 )));
             }
-            ImportEvent::Broken(error) => {
+            ImportEvent::ReadError(error) => {
                 return Err(CliFailure::error(format!(
                     "{} cannot be read to its end: {error}; run the import again: writing a record twice \
                      is harmless",
-                    named(&loading.file)
+                    display_name(&options.file)
                 )));
             }
         }
@@ -265,10 +265,10 @@ fn finished(
     progress: &mut FileProgress,
 ) -> CliResult {
     let done = done.map_err(|failure| CliFailure {
-        words: format!(
+        message: format!(
             "{}; {} records are written: run the import again, writing a record twice is harmless \
              (--resume skips the part of a file that is already imported)",
-            failure.words,
+            failure.message,
             progress.records()
         ),
         ..failure
@@ -284,15 +284,15 @@ async fn write(
     pairs: Vec<KvPair>,
     position: u64,
     id: u64,
-    patience: Duration,
+    retry_timeout: Duration,
 ) -> CliResult<WrittenBatch> {
     let records = pairs.len() as u64;
-    let deadline = Instant::now() + patience;
+    let deadline = Instant::now() + retry_timeout;
     loop {
         match client.batch_put(pairs.clone()).await {
             Ok(()) => return Ok(WrittenBatch { id, records, position }),
-            Err(error) if again(&error) && Instant::now() < deadline => {
-                tokio::time::sleep(PAUSE).await;
+            Err(error) if should_retry(&error) && Instant::now() < deadline => {
+                tokio::time::sleep(RETRY_DELAY).await;
             }
             Err(error) => return Err(error.into()),
         }
@@ -300,7 +300,7 @@ async fn write(
 }
 
 /// Returns whether a batch should be retried. Rewriting records that were applied is harmless.
-fn again(error: &Error) -> bool {
+fn should_retry(error: &Error) -> bool {
     error.is_undetermined() || error.is_retryable()
 }
 

@@ -81,7 +81,7 @@ pub(crate) enum BadLine {
 
 /// A warning about a line that is accepted, but perhaps not read as intended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Error)]
-pub(crate) enum Oddity {
+pub(crate) enum LineWarning {
     /// The key or value is in double quotes, as spreadsheets sometimes write them.
     #[error("double quotes around a key or value are taken as part of it: --unquote removes them")]
     Quoted,
@@ -102,7 +102,7 @@ pub(crate) enum Oddity {
     SkippedHeader,
 }
 
-impl Oddity {
+impl LineWarning {
     fn of(line: &[u8]) -> Option<Self> {
         let text = std::str::from_utf8(line).ok()?;
         let (key, value) = text.split_once('\t')?;
@@ -161,7 +161,7 @@ pub(super) struct Line {
     /// The parsed record.
     pub(super) pair: Result<(Bytes, Bytes), BadLine>,
     /// A warning about the line, if any.
-    pub(super) odd: Option<Oddity>,
+    pub(super) warning: Option<LineWarning>,
 }
 
 /// Reads a file line by line, with a bound on the line length.
@@ -173,7 +173,7 @@ pub(super) struct LineReader<R> {
     syntax: LineSyntax,
     header: TsvHeader,
     /// A warning to attach to the next record that has none of its own.
-    pending: Option<Oddity>,
+    pending: Option<LineWarning>,
 }
 
 /// The header detection state of a TSV file.
@@ -197,16 +197,17 @@ pub(super) enum LineSyntax {
 }
 
 /// A line's parsed record and its warning, if any.
-pub(super) type LineContent = (Result<(Bytes, Bytes), BadLine>, Option<Oddity>);
+pub(super) type LineContent = (Result<(Bytes, Bytes), BadLine>, Option<LineWarning>);
 
 impl LineSyntax {
     /// Parses one line, given without its line ending.
     pub(super) fn read(self, line: &[u8]) -> LineContent {
         match self {
-            Self::Tsv => (parse(line), Oddity::of(line)),
-            Self::QuotedTsv => {
-                (parse_unquoted(line), Oddity::of(line).filter(|odd| *odd != Oddity::Quoted))
-            }
+            Self::Tsv => (parse(line), LineWarning::of(line)),
+            Self::QuotedTsv => (
+                parse_unquoted(line),
+                LineWarning::of(line).filter(|warning| *warning != LineWarning::Quoted),
+            ),
             Self::Json => (super::formats::parse_json(line), None),
         }
     }
@@ -243,18 +244,18 @@ impl<R: BufRead> LineReader<R> {
             if matches!(self.header, TsvHeader::Possible) && line.contains(&b'\t') {
                 self.header = TsvColumns::of(line).map_or(TsvHeader::Absent, TsvHeader::Present);
                 if let TsvHeader::Present(columns) = self.header {
-                    self.pending = columns.could_be_record().then_some(Oddity::SkippedHeader);
+                    self.pending = columns.could_be_record().then_some(LineWarning::SkippedHeader);
                     continue;
                 }
             }
-            let (pair, odd) = match self.header {
+            let (pair, warning) = match self.header {
                 _ if !whole => (Err(BadLine::LongLine), None),
                 TsvHeader::Present(columns) => columns.read(line, self.syntax),
                 TsvHeader::Possible | TsvHeader::Absent => self.syntax.read(line),
             };
-            let odd = if pair.is_ok() { odd.or_else(|| self.pending.take()) } else { None };
+            let warning = if pair.is_ok() { warning.or_else(|| self.pending.take()) } else { None };
             let (number, position) = (self.number, self.position);
-            return Ok(Some(Line { number, position, pair, odd }));
+            return Ok(Some(Line { number, position, pair, warning }));
         }
         Ok(None)
     }
@@ -343,12 +344,12 @@ mod tests {
     }
 
     #[test]
-    fn quotes_of_spreadsheets_are_taken_off_on_request_and_told_of_otherwise() {
+    fn spreadsheet_quotes_are_removed_on_request_and_warned_about_otherwise() {
         let text = b"\"a, b\"\t\"{\"\"c\"\": 1}\"\n\"d\" e\t\"\nf\t\"\"\n";
         let read = |syntax| {
             let mut lines = LineReader::new(&text[..], syntax);
             let lines = std::iter::from_fn(move || lines.next().unwrap());
-            lines.map(|line| (line.pair.unwrap(), line.odd)).collect::<Vec<_>>()
+            lines.map(|line| (line.pair.unwrap(), line.warning)).collect::<Vec<_>>()
         };
         let pair = |key: &'static str, value: &'static str| (Bytes::from(key), Bytes::from(value));
         assert_eq!(
@@ -360,9 +361,9 @@ mod tests {
             ]
         );
         let plain = read(LineSyntax::Tsv);
-        assert_eq!(plain[0], (pair(r#""a, b""#, r#""{""c"": 1}""#), Some(Oddity::Quoted)));
-        assert_eq!((plain[1].1, plain[2].1), (None, Some(Oddity::Quoted)));
-        assert_eq!(Oddity::of(b"a\tb\t"), Some(Oddity::Tab));
+        assert_eq!(plain[0], (pair(r#""a, b""#, r#""{""c"": 1}""#), Some(LineWarning::Quoted)));
+        assert_eq!((plain[1].1, plain[2].1), (None, Some(LineWarning::Quoted)));
+        assert_eq!(LineWarning::of(b"a\tb\t"), Some(LineWarning::Tab));
     }
 
     #[test]

@@ -4,14 +4,14 @@
 
 mod batches;
 mod checkpoint;
+mod csv_rows;
 mod export;
 mod formats;
-mod from;
 pub(crate) mod import;
 pub(crate) mod lines;
 pub(crate) mod progress;
 mod range;
-mod rows;
+mod read_from;
 mod scan;
 mod shell;
 mod tsv_header;
@@ -83,7 +83,7 @@ enum Kv {
         #[arg(long)]
         raw: bool,
         #[command(flatten)]
-        from: from::From,
+        from: read_from::ReadFromArgs,
         #[command(flatten)]
         options: KvArgs,
     },
@@ -190,7 +190,7 @@ impl ValueArgs {
     fn bytes(&self) -> CliResult<Bytes> {
         match &self.file {
             Some(file) => read(file),
-            None => written(self.value.as_deref().unwrap_or_default(), "value"),
+            None => parse_bytes(self.value.as_deref().unwrap_or_default(), "value"),
         }
     }
 }
@@ -212,7 +212,7 @@ impl KvArgs {
         cluster: &'a LazyClient,
         key: &str,
     ) -> CliResult<(&'a Client, Bytes, TimedOperation)> {
-        let key = written(key, "key")?;
+        let key = parse_bytes(key, "key")?;
         let client = cluster.client().await?;
         let timed = TimedOperation::begin(client, &key, self.verbose).await?;
         Ok((client, key, timed))
@@ -252,13 +252,13 @@ async fn execute(command: Kv, cluster: &LazyClient) -> CliResult {
         Kv::Get { key, raw, from, options } => get(cluster, &key, raw, from, &options).await,
         Kv::Delete { key, options } => write::delete(cluster, &key, &options).await,
         Kv::Cas { key, expect, absent: _, value, options } => {
-            let expected = expect.map(|text| written(&text, "expected value")).transpose()?;
+            let expected = expect.map(|text| parse_bytes(&text, "expected value")).transpose()?;
             write::cas(cluster, &key, expected, value.bytes()?, value.ttl, &options).await
         }
         Kv::Incr { key, by, options } => write::incr(cluster, &key, by, &options).await,
         Kv::Ttl { key, options } => ttl(cluster, &key, &options).await,
         Kv::Operation { id, key, shape } => {
-            let key = key.map(|text| written(&text, "key")).transpose()?;
+            let key = key.map(|text| parse_bytes(&text, "key")).transpose()?;
             write::status(cluster, &id, key, shape.format()).await
         }
         Kv::Scan(args) => scan::scan(args, cluster).await,
@@ -270,7 +270,7 @@ async fn execute(command: Kv, cluster: &LazyClient) -> CliResult {
 }
 
 /// Parses a key or value from the command line. `what` names it in the error.
-pub(crate) fn written(text: &str, what: &str) -> CliResult<Bytes> {
+pub(crate) fn parse_bytes(text: &str, what: &str) -> CliResult<Bytes> {
     key::parse(text)
         .map(Bytes::from)
         .map_err(|error| CliFailure::error(format!("the {what} `{text}` cannot be read: {error}")))
@@ -296,7 +296,7 @@ async fn get(
     cluster: &LazyClient,
     text: &str,
     raw: bool,
-    from: from::From,
+    from: read_from::ReadFromArgs,
     options: &KvArgs,
 ) -> CliResult {
     use std::io::Write as _;
@@ -304,15 +304,15 @@ async fn get(
     let value = client.get_with(key.clone(), from.options()).await?;
     timed.report();
     let Some(value) = value else {
-        return Err(CliFailure { code: Code::Error, words: format!("no value under {text}") });
+        return Err(CliFailure { code: Code::Error, message: format!("no value under {text}") });
     };
     if raw {
         let mut stdout = std::io::stdout().lock();
-        let written = stdout.write_all(&value).and_then(|()| stdout.flush());
-        return written.map_err(output::write_failure);
+        let parse_bytes = stdout.write_all(&value).and_then(|()| stdout.flush());
+        return parse_bytes.map_err(output::write_failure);
     }
     let value = key::display(&value);
-    answer(options.shape.format(), &value, &json!({"key": key::display(&key), "value": value}))
+    emit_result(options.shape.format(), &value, &json!({"key": key::display(&key), "value": value}))
 }
 
 async fn ttl(cluster: &LazyClient, text: &str, options: &KvArgs) -> CliResult {
@@ -331,7 +331,7 @@ async fn ttl(cluster: &LazyClient, text: &str, options: &KvArgs) -> CliResult {
         Some(seconds) => seconds.to_string(),
         None => "forever".to_owned(),
     };
-    answer(format, shown, &json!({"key": key::display(&key), "ttl_seconds": seconds}))
+    emit_result(format, shown, &json!({"key": key::display(&key), "ttl_seconds": seconds}))
 }
 
 async fn checksum(cluster: &LazyClient, range: &range::RangeArgs, format: Format) -> CliResult {
@@ -339,11 +339,11 @@ async fn checksum(cluster: &LazyClient, range: &range::RangeArgs, format: Format
     let sum = cluster.client().await?.checksum(range).await?;
     let mut table = Table::new(&["crc64", "keys", "bytes"]);
     table.push(vec![json!(format!("{:016x}", sum.crc64)), json!(sum.keys), json!(sum.bytes)]);
-    answer(format, table.render(format).trim_end(), &table.to_json()[0])
+    emit_result(format, table.render(format).trim_end(), &table.to_json()[0])
 }
 
 /// Prints `text`, or `document` for JSON output.
-fn answer(format: Format, text: impl std::fmt::Display, document: &Value) -> CliResult {
+fn emit_result(format: Format, text: impl std::fmt::Display, document: &Value) -> CliResult {
     output::emit(&match format {
         Format::Table | Format::Plain => format!("{text}\n"),
         Format::Json => format!("{document}\n"),

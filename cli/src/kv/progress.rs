@@ -12,7 +12,7 @@ use crate::output;
 /// Interval between progress lines if stderr is not a terminal.
 const LINE_EVERY: Duration = Duration::from_secs(5);
 /// Maximum number of warnings printed. The caller only counts further ones.
-const MAX_REMARKS: u32 = 20;
+const MAX_WARNINGS: u32 = 20;
 
 /// Progress through a file of known or unknown size.
 pub(crate) struct FileProgress {
@@ -23,12 +23,12 @@ pub(crate) struct FileProgress {
     records: u64,
     /// Bytes already processed by an earlier run.
     skipped: u64,
-    shown: Shown,
-    remarks: u32,
+    shown: ProgressDisplay,
+    warnings: u32,
 }
 
 /// How progress is shown.
-enum Shown {
+enum ProgressDisplay {
     /// As a bar on a terminal.
     Bar(ProgressBar),
     /// As periodic lines.
@@ -41,23 +41,26 @@ impl FileProgress {
     /// Starts at 0 of `total` bytes.
     pub(crate) fn new(what: &'static str, total: Option<u64>) -> Self {
         let now = Instant::now();
-        let shown =
-            if io::stderr().is_terminal() { Shown::Bar(bar(what, total)) } else { Shown::Lines };
-        Self { what, total, begun: now, last_line: now, records: 0, skipped: 0, shown, remarks: 0 }
+        let shown = if io::stderr().is_terminal() {
+            ProgressDisplay::Bar(bar(what, total))
+        } else {
+            ProgressDisplay::Lines
+        };
+        Self { what, total, begun: now, last_line: now, records: 0, skipped: 0, shown, warnings: 0 }
     }
 
     /// Creates a tracker that only updates `count`, which the caller displays.
     pub(crate) fn counted(count: Arc<AtomicU64>) -> Self {
         let now = Instant::now();
-        let shown = Shown::Count(count);
+        let shown = ProgressDisplay::Count(count);
         let (what, total) = ("", None);
-        Self { what, total, begun: now, last_line: now, records: 0, skipped: 0, shown, remarks: 0 }
+        Self { what, total, begun: now, last_line: now, records: 0, skipped: 0, shown, warnings: 0 }
     }
 
     /// Sets the starting offset of a resumed run.
     pub(crate) fn skip(&mut self, position: u64) {
         self.skipped = position;
-        if let Shown::Bar(bar) = &self.shown {
+        if let ProgressDisplay::Bar(bar) = &self.shown {
             bar.set_position(position);
             bar.reset_eta();
         }
@@ -67,13 +70,13 @@ impl FileProgress {
     pub(crate) fn advance(&mut self, records: u64, position: u64) {
         self.records += records;
         match &self.shown {
-            Shown::Bar(bar) => {
+            ProgressDisplay::Bar(bar) => {
                 bar.set_position(position);
                 let rate = output::count(self.rate());
                 bar.set_message(format!("{} records, {rate}/s", self.records));
             }
-            Shown::Lines => self.line(position),
-            Shown::Count(count) => count.store(self.records, Ordering::Relaxed),
+            ProgressDisplay::Lines => self.line(position),
+            ProgressDisplay::Count(count) => count.store(self.records, Ordering::Relaxed),
         }
     }
 
@@ -93,16 +96,16 @@ impl FileProgress {
     }
 
     /// Prints a warning about a record above the bar. After twenty, prints one final note instead.
-    pub(crate) fn remark(&mut self, text: &str) {
-        self.remarks += 1;
-        let text = match self.remarks {
-            ..=MAX_REMARKS => text,
-            n if n == MAX_REMARKS + 1 => "further ones are counted, not shown",
+    pub(crate) fn warn(&mut self, text: &str) {
+        self.warnings += 1;
+        let text = match self.warnings {
+            ..=MAX_WARNINGS => text,
+            n if n == MAX_WARNINGS + 1 => "further ones are counted, not shown",
             _ => return,
         };
         match &self.shown {
-            Shown::Bar(bar) => bar.suspend(|| output::note(text)),
-            Shown::Lines | Shown::Count(_) => output::note(text),
+            ProgressDisplay::Bar(bar) => bar.suspend(|| output::note(text)),
+            ProgressDisplay::Lines | ProgressDisplay::Count(_) => output::note(text),
         }
     }
 
@@ -124,7 +127,7 @@ impl FileProgress {
 
 impl Drop for FileProgress {
     fn drop(&mut self) {
-        if let Shown::Bar(bar) = &self.shown {
+        if let ProgressDisplay::Bar(bar) = &self.shown {
             bar.finish_and_clear();
         }
     }

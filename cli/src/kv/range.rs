@@ -3,11 +3,11 @@
 use quorate_client::{Client, IntoKeyRange as _, KvPair, ReadOptions};
 use quorate_proto::{KeyRange, key};
 
-use super::written;
+use super::parse_bytes;
 use crate::exit::{CliFailure, CliResult};
 
 /// Pairs in the first page. Few enough to fit in memory even at the maximum value size.
-const FIRST: usize = 16;
+const FIRST_PAGE: usize = 16;
 /// Maximum pairs per page.
 pub(super) const PAGE: usize = 1024;
 /// Target page size in bytes.
@@ -31,10 +31,10 @@ impl RangeArgs {
     /// Parses the range without checking its order.
     pub(super) fn parse(&self) -> CliResult<KeyRange> {
         Ok(match &self.prefix {
-            Some(prefix) => quorate_client::prefix(written(prefix, "prefix")?).into_key_range(),
+            Some(prefix) => quorate_client::prefix(parse_bytes(prefix, "prefix")?).into_key_range(),
             None => KeyRange {
-                start: written(self.start.as_deref().unwrap_or(""), "start")?,
-                end: written(self.end.as_deref().unwrap_or(""), "end")?,
+                start: parse_bytes(self.start.as_deref().unwrap_or(""), "start")?,
+                end: parse_bytes(self.end.as_deref().unwrap_or(""), "end")?,
             },
         })
     }
@@ -44,8 +44,9 @@ impl RangeArgs {
     pub(super) fn ordered(&self) -> CliResult<KeyRange> {
         let range = self.parse()?;
         if is_empty(&range) {
-            let words = format!("there can be no {}: write the smaller key first", named(&range));
-            return Err(CliFailure::error(words));
+            let message =
+                format!("there can be no {}: write the smaller key first", describe(&range));
+            return Err(CliFailure::error(message));
         }
         Ok(range)
     }
@@ -56,7 +57,7 @@ fn is_empty(range: &KeyRange) -> bool {
 }
 
 /// Describes a range for use in a message.
-pub(super) fn named(range: &KeyRange) -> String {
+pub(super) fn describe(range: &KeyRange) -> String {
     let (start, end) = (key::display(&range.start), key::display(&range.end));
     match (start.is_empty(), end.is_empty()) {
         (true, true) => "all keys".to_owned(),
@@ -72,18 +73,18 @@ pub(super) struct RangeReader {
     pub(super) rest: Option<KeyRange>,
     reverse: bool,
     options: ReadOptions,
-    at_once: usize,
+    page_size: usize,
 }
 
 impl RangeReader {
     pub(super) fn new(range: KeyRange, reverse: bool, options: ReadOptions) -> Self {
-        Self { rest: Some(range), reverse, options, at_once: FIRST }
+        Self { rest: Some(range), reverse, options, page_size: FIRST_PAGE }
     }
 
     /// Returns the next page, of at most `limit` pairs.
     pub(super) async fn next(&mut self, client: &Client, limit: usize) -> CliResult<Vec<KvPair>> {
         let Some(mut rest) = self.rest.clone() else { return Ok(Vec::new()) };
-        let (KeyRange { start, end }, wanted) = (rest.clone(), limit.min(self.at_once));
+        let (KeyRange { start, end }, wanted) = (rest.clone(), limit.min(self.page_size));
         let part = if self.reverse {
             client.reverse_scan_with(start, end, wanted, self.options).await?
         } else {
@@ -96,15 +97,15 @@ impl RangeReader {
             None => {}
         }
         self.rest = (part.len() == wanted && !is_empty(&rest)).then_some(rest);
-        self.at_once = fitting(&part);
+        self.page_size = next_page_size(&part);
         Ok(part)
     }
 }
 
 /// Returns the size of the next page, based on the pairs in this one.
-pub(super) fn fitting(part: &[KvPair]) -> usize {
-    let most = (part.len() * 64).clamp(1, PAGE);
-    (PAGE_BYTES * part.len() / bytes(part).max(1)).clamp(1, most)
+pub(super) fn next_page_size(part: &[KvPair]) -> usize {
+    let max = (part.len() * 64).clamp(1, PAGE);
+    (PAGE_BYTES * part.len() / bytes(part).max(1)).clamp(1, max)
 }
 
 /// Returns the total size of the keys and values.

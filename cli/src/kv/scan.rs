@@ -10,7 +10,7 @@ use crate::exit::CliResult;
 use crate::output::{self, Format, Table};
 
 /// Maximum characters of a value shown in a table.
-const SHOWN: usize = 1_000;
+const MAX_VALUE_CHARS: usize = 1_000;
 
 /// Lists pairs.
 #[derive(Clone, Debug, clap::Args)]
@@ -27,7 +27,7 @@ pub(crate) struct ScanArgs {
     #[arg(long)]
     reverse: bool,
     #[command(flatten)]
-    from: super::from::From,
+    from: super::read_from::ReadFromArgs,
     #[command(flatten)]
     shape: output::OutputArgs,
 }
@@ -89,7 +89,7 @@ impl ScanOutput {
             Format::Table => {
                 let mut table = Table::new(&["key", "value"]);
                 for (key, value) in page {
-                    table.push(vec![output::written(key), brief(value)]);
+                    table.push(vec![output::escaped(key), brief(value)]);
                 }
                 let text = table.aligned();
                 if first {
@@ -112,12 +112,12 @@ impl ScanOutput {
 
 /// Formats a value as a table cell, truncating a long one.
 pub(super) fn brief(value: &[u8]) -> Value {
-    let shown = key::display(&value[..value.len().min(4 * SHOWN)]);
-    match shown.char_indices().nth(SHOWN) {
+    let shown = key::display(&value[..value.len().min(4 * MAX_VALUE_CHARS)]);
+    match shown.char_indices().nth(MAX_VALUE_CHARS) {
         Some((end, _)) => {
             json!(format!("{}… ({})", &shown[..end], output::bytes(value.len() as u64)))
         }
-        None => output::written(value),
+        None => output::escaped(value),
     }
 }
 
@@ -127,7 +127,7 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::kv::range::fitting;
+    use crate::kv::range::next_page_size;
 
     fn page(keys: &[&str]) -> Vec<KvPair> {
         keys.iter().map(|key| (Bytes::from((*key).to_owned()), Bytes::from("v\t"))).collect()
@@ -157,14 +157,14 @@ mod tests {
         assert_eq!(pages.take(page(&["b"]), true), "a\tv\\x09\nb\tv\\x09\n");
         assert_eq!(pages.take(Vec::new(), true), "");
         let large = vec![(Bytes::from("k"), Bytes::from(vec![b'x'; PAGE_BYTES]))];
-        assert_eq!(fitting(&large), 1);
+        assert_eq!(next_page_size(&large), 1);
         assert_eq!(pages.take(large, false).len(), PAGE_BYTES + 3);
-        assert_eq!((fitting(&page(&["a"; 16])), fitting(&[])), (PAGE, 1));
+        assert_eq!((next_page_size(&page(&["a"; 16])), next_page_size(&[])), (PAGE, 1));
     }
 
     #[test]
     fn a_table_shows_the_beginning_of_a_long_value() {
-        assert_eq!(brief(&vec![b'x'; SHOWN]), "x".repeat(SHOWN));
-        assert_eq!(brief(&vec![b'x'; 8 << 20]), "x".repeat(SHOWN) + "… (8.0 MiB)");
+        assert_eq!(brief(&vec![b'x'; MAX_VALUE_CHARS]), "x".repeat(MAX_VALUE_CHARS));
+        assert_eq!(brief(&vec![b'x'; 8 << 20]), "x".repeat(MAX_VALUE_CHARS) + "… (8.0 MiB)");
     }
 }

@@ -2,7 +2,7 @@
 //! TSV's escapes.
 
 use super::formats::TextRecord;
-use super::lines::{BadLine, LineContent, LineSyntax, Oddity};
+use super::lines::{BadLine, LineContent, LineSyntax, LineWarning};
 
 /// The positions of the columns, counted from 0.
 #[derive(Clone, Copy)]
@@ -52,7 +52,7 @@ impl TsvColumns {
         }
         let (key, value) = (row[self.key], row[self.value]);
         let encoding = self.encoding.and_then(|column| row.get(column).copied());
-        let (pair, odd) = match encoding.filter(|encoding| !encoding.trim_ascii().is_empty()) {
+        let (pair, warning) = match encoding.filter(|encoding| !encoding.trim_ascii().is_empty()) {
             Some(encoding) => {
                 let [key, value, encoding] = [key, value, encoding].map(String::from_utf8_lossy);
                 (TextRecord { key, value, encoding }.decode(), None)
@@ -61,7 +61,7 @@ impl TsvColumns {
         };
         let known = [Some(self.key), Some(self.value), self.encoding];
         let has_more = (0..row.len()).any(|at| !row[at].is_empty() && !known.contains(&Some(at)));
-        (pair, odd.or(has_more.then_some(Oddity::Columns)))
+        (pair, warning.or(has_more.then_some(LineWarning::Columns)))
     }
 }
 

@@ -15,7 +15,7 @@ use crate::exit::{CliFailure, CliResult};
 /// Number of batches read concurrently.
 const CONCURRENCY: usize = 16;
 /// Maximum number of differences tracked. Beyond that, verification fails immediately.
-const MAX_SUSPECTS: usize = 100_000;
+const MAX_MISMATCHES: usize = 100_000;
 
 /// Compares every record with the cluster and returns their number.
 ///
@@ -26,7 +26,7 @@ pub(super) async fn verify(
     mut events: mpsc::Receiver<ImportEvent>,
     mut progress: FileProgress,
 ) -> CliResult<u64> {
-    let mut suspects = Suspects::default();
+    let mut mismatches = Mismatches::default();
     let mut reading = FuturesOrdered::new();
     loop {
         let event = if reading.len() < CONCURRENCY { events.recv().await } else { None };
@@ -35,18 +35,18 @@ pub(super) async fn verify(
                 reading.push_back(read(client.clone(), pairs, position));
             }
             // The import has already reported these, and stopped at the same point.
-            Some(ImportEvent::Bad(..) | ImportEvent::Odd(..) | ImportEvent::Broken(_)) => {}
+            Some(ImportEvent::Bad(..) | ImportEvent::Warning(..) | ImportEvent::ReadError(_)) => {}
             None => {
                 let Some(done) = reading.next().await else { break };
                 let (pairs, found, position) = done?;
-                suspects.compare(&pairs, &found)?;
+                mismatches.compare(&pairs, &found)?;
                 progress.advance(pairs.len() as u64, position);
             }
         }
     }
     let records = progress.records();
     drop(progress);
-    suspects.verdict(records)
+    mismatches.result(records)
 }
 
 type ReadBack = (Vec<KvPair>, Vec<(Bytes, Option<Bytes>)>, u64);
@@ -60,7 +60,7 @@ async fn read(client: Client, pairs: Vec<KvPair>, position: u64) -> CliResult<Re
 /// Keys whose stored value differs from the file. Lines are compared in file order, so a later line
 /// with the same key overrides an earlier mismatch.
 #[derive(Default)]
-struct Suspects {
+struct Mismatches {
     keys: BTreeMap<Bytes, Difference>,
 }
 
@@ -70,7 +70,7 @@ enum Difference {
     OtherValue,
 }
 
-impl Suspects {
+impl Mismatches {
     fn compare(&mut self, pairs: &[KvPair], found: &[(Bytes, Option<Bytes>)]) -> CliResult {
         for (at, (key, wanted)) in pairs.iter().enumerate() {
             let value = found.get(at).filter(|(found, _)| found == key);
@@ -80,15 +80,15 @@ impl Suspects {
                 None => self.keys.insert(key.clone(), Difference::Missing),
             };
         }
-        if self.keys.len() > MAX_SUSPECTS {
+        if self.keys.len() > MAX_MISMATCHES {
             return Err(CliFailure::error(format!(
-                "more than {MAX_SUSPECTS} records differ from the file: is another client writing?"
+                "more than {MAX_MISMATCHES} records differ from the file: is another client writing?"
             )));
         }
         Ok(())
     }
 
-    fn verdict(&self, records: u64) -> CliResult<u64> {
+    fn result(&self, records: u64) -> CliResult<u64> {
         let Some((key, first)) = self.keys.first_key_value() else { return Ok(records) };
         let what = match first {
             Difference::Missing => "is missing",
@@ -116,26 +116,26 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_and_a_different_record_are_told() {
-        let mut suspects = Suspects::default();
+    fn missing_and_different_records_are_reported() {
+        let mut mismatches = Mismatches::default();
         let pairs = [pair("a", "1"), pair("b", "2")];
-        suspects.compare(&pairs, &[found("a", Some("1")), found("b", None)]).unwrap();
-        let words = suspects.verdict(2).unwrap_err().words;
-        assert!(words.contains("1 of 2") && words.contains("b is missing"), "{words}");
-        suspects.compare(&[pair("0", "1")], &[found("0", Some("x"))]).unwrap();
-        let words = suspects.verdict(3).unwrap_err().words;
-        assert!(words.contains("2 of 3") && words.contains("0 has another value"), "{words}");
+        mismatches.compare(&pairs, &[found("a", Some("1")), found("b", None)]).unwrap();
+        let message = mismatches.result(2).unwrap_err().message;
+        assert!(message.contains("1 of 2") && message.contains("b is missing"), "{message}");
+        mismatches.compare(&[pair("0", "1")], &[found("0", Some("x"))]).unwrap();
+        let message = mismatches.result(3).unwrap_err().message;
+        assert!(message.contains("2 of 3") && message.contains("0 has another value"), "{message}");
     }
 
     #[test]
     fn the_last_line_of_a_key_counts() {
-        let mut suspects = Suspects::default();
-        suspects.compare(&[pair("a", "old")], &[found("a", Some("new"))]).unwrap();
-        suspects.compare(&[pair("a", "new")], &[found("a", Some("new"))]).unwrap();
-        assert_eq!(suspects.verdict(2), Ok(2));
-        let mut lost = Suspects::default();
+        let mut mismatches = Mismatches::default();
+        mismatches.compare(&[pair("a", "old")], &[found("a", Some("new"))]).unwrap();
+        mismatches.compare(&[pair("a", "new")], &[found("a", Some("new"))]).unwrap();
+        assert_eq!(mismatches.result(2), Ok(2));
+        let mut lost = Mismatches::default();
         lost.compare(&[pair("a", "old")], &[found("a", Some("old"))]).unwrap();
         lost.compare(&[pair("a", "new")], &[found("a", Some("old"))]).unwrap();
-        assert!(lost.verdict(2).is_err());
+        assert!(lost.result(2).is_err());
     }
 }

@@ -8,7 +8,7 @@ use quorate_proto::key;
 use serde_json::json;
 
 use super::range::{self, RangeArgs};
-use super::{LazyClient, written};
+use super::{LazyClient, parse_bytes};
 use crate::exit::{CliFailure, CliResult, Code};
 use crate::output::{self, Format};
 use crate::terminal;
@@ -47,7 +47,7 @@ pub(crate) struct WatchArgs {
 pub(super) async fn watch(args: WatchArgs, cluster: &LazyClient) -> CliResult {
     let range = match (&args.range.start, &args.range.end) {
         (Some(key), None) if !key.is_empty() => {
-            quorate_client::only(written(key, "key")?).into_key_range()
+            quorate_client::only(parse_bytes(key, "key")?).into_key_range()
         }
         _ => args.range.ordered()?,
     };
@@ -56,7 +56,7 @@ pub(super) async fn watch(args: WatchArgs, cluster: &LazyClient) -> CliResult {
         Some(revision) => client.resume_watch(revision),
         None => client.watch(range).await?,
     };
-    let ended = terminal::told_to_end()?;
+    let ended = terminal::exit_signal()?;
     let mut printer =
         WatchPrinter { printed: watch.revision(), writing: false, missed: false, watch };
     output::note(&format!("watching from revision {}", printer.printed));
@@ -102,7 +102,7 @@ impl WatchPrinter {
             };
             if let WatchEvent::Missed { range } = &event {
                 self.missed = true;
-                let keys = range::named(range);
+                let keys = range::describe(range);
                 output::note(&format!(
                     "missed changes to {keys}, which are no longer kept: `quorate kv scan` reads \
                      the current values"

@@ -7,7 +7,7 @@ use quorate_client::{OperationStatus, Swap};
 use quorate_proto::key;
 use serde_json::json;
 
-use super::{KvArgs, LazyClient, answer, written};
+use super::{KvArgs, LazyClient, emit_result, parse_bytes};
 use crate::exit::{CliFailure, CliResult, Code};
 use crate::output::{self, Format};
 
@@ -63,8 +63,8 @@ pub(super) async fn delete(cluster: &LazyClient, key: &str, args: &WriteArgs) ->
 
 pub(super) async fn incr(cluster: &LazyClient, key: &str, by: i64, args: &WriteArgs) -> CliResult {
     let sum = send!(cluster, args, increment(key, by));
-    let key = key::display(&written(key, "key")?);
-    answer(args.common.shape.format(), sum, &json!({"key": key, "value": sum}))
+    let key = key::display(&parse_bytes(key, "key")?);
+    emit_result(args.common.shape.format(), sum, &json!({"key": key, "value": sum}))
 }
 
 /// Runs `kv cas`. On a mismatch, prints the current value as `kv get` does, ready for `--expect`.
@@ -81,7 +81,7 @@ pub(super) async fn cas(
         Some(ttl) => send!(cluster, args, compare_and_swap_with_ttl(key, expected, value, ttl)),
         None => send!(cluster, args, compare_and_swap(key, expected, value)),
     };
-    let (key, format) = (key::display(&written(key, "key")?), args.common.shape.format());
+    let (key, format) = (key::display(&parse_bytes(key, "key")?), args.common.shape.format());
     let found = match swap {
         Swap::Swapped if format != Format::Json => return Ok(()),
         Swap::Swapped => {
@@ -92,10 +92,10 @@ pub(super) async fn cas(
     if found.is_some() || format == Format::Json {
         let document = json!({"key": key, "swapped": false, "found": found});
         // A closed pipe must not turn a mismatch into success.
-        let _ = answer(format, found.as_deref().unwrap_or_default(), &document);
+        let _ = emit_result(format, found.as_deref().unwrap_or_default(), &document);
     }
     let why = if found.is_some() { other } else { "has no value" };
-    Err(CliFailure { code: Code::Mismatch, words: format!("not written: {key} {why}") })
+    Err(CliFailure { code: Code::Mismatch, message: format!("not written: {key} {why}") })
 }
 
 pub(super) async fn status(
@@ -116,6 +116,6 @@ pub(super) async fn status(
         OperationStatus::Replicated => ("replicated", Some(Code::Degraded)),
         OperationStatus::Unknown => ("unknown", Some(Code::Degraded)),
     };
-    let said = answer(format, word, &json!({"operation": id, "status": word}));
-    code.map_or(said, |code| Err(CliFailure::quiet(code)))
+    let emitted = emit_result(format, word, &json!({"operation": id, "status": word}));
+    code.map_or(emitted, |code| Err(CliFailure::quiet(code)))
 }

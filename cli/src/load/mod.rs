@@ -4,11 +4,11 @@
 //! are spread over the key space so that every region has some. Each range has one sequential
 //! writer, so the time that a range goes without an acknowledged write measures how long its region
 //! was unavailable. Readers concurrently read the same keys from leaders and followers, and
-//! [`account`] checks the results. At the end every key is read back.
+//! [`key_history`] checks the results. At the end every key is read back.
 //!
 //! The load has its own thread and connections, so that the caller's waits do not slow it down.
 
-mod account;
+mod key_history;
 mod tasks;
 mod timeline;
 
@@ -22,8 +22,8 @@ use bytes::{BufMut as _, Bytes, BytesMut};
 use parking_lot::Mutex;
 use quorate_client::{Dialer, Error};
 
-use self::account::{AccountViolation, KeyAccount};
-pub use self::timeline::{Figures, WriteTimeline};
+use self::key_history::{KeyHistory, ReadViolation};
+pub use self::timeline::{WriteStats, WriteTimeline};
 
 /// Number of keys that a writer cycles through with [`Keys::Same`].
 const KEYS: usize = 8;
@@ -32,7 +32,7 @@ pub const PAUSE: Duration = Duration::from_millis(20);
 /// The window in which the progress line looks for write gaps.
 const LOOK_BACK: Duration = Duration::from_secs(10);
 /// Maximum number of violations kept with their descriptions.
-const MAX_WORDS: usize = 5;
+const MAX_VIOLATIONS: usize = 5;
 
 /// The reason why a load could not produce a result.
 #[derive(Debug, thiserror::Error)]
@@ -45,10 +45,10 @@ pub enum LoadError {
     Client(#[from] Error),
     /// The load did not finish by the deadline.
     #[error("not done in time: stopping the load and reading its keys back")]
-    Late,
+    TimedOut,
     /// The load's thread panicked.
     #[error("the load's thread panicked")]
-    Broken,
+    Panicked,
 }
 
 /// The keys that a writer writes.
@@ -101,17 +101,17 @@ struct LoadShared {
     stop: AtomicBool,
     origin: Instant,
     options: LoadOptions,
-    places: Vec<Bytes>,
+    ranges: Vec<Bytes>,
     /// Which key ranges are being written. `since_ms` is when that last changed, after `origin`.
     busy: Vec<AtomicBool>,
     since_ms: AtomicU64,
     /// The histories of each range's keys, including keys that are no longer written.
-    slots: Vec<Mutex<Vec<KeyAccount>>>,
+    slots: Vec<Mutex<Vec<KeyHistory>>>,
     timeline: Mutex<WriteTimeline>,
     reads: AtomicU64,
     undetermined: AtomicU64,
     failures: Mutex<BTreeMap<&'static str, u64>>,
-    violations: Mutex<Vec<AccountViolation>>,
+    violations: Mutex<Vec<ReadViolation>>,
     violated: AtomicU64,
 }
 
@@ -133,7 +133,7 @@ pub struct LoadTally {
     /// Reads that contradict the write history.
     pub violated: u64,
     /// Descriptions of the first few violations.
-    pub words: Vec<String>,
+    pub violations: Vec<String>,
     /// Writes whose outcome is unknown.
     pub undetermined: u64,
     /// Operations that failed, by kind.
@@ -147,10 +147,10 @@ impl CheckedLoad {
     /// The thread cannot be started.
     pub fn start(
         placement: Vec<String>,
-        places: &[Bytes],
+        ranges: &[Bytes],
         options: LoadOptions,
     ) -> Result<Self, LoadError> {
-        Self::start_with(Dialer::default(), placement, places, options)
+        Self::start_with(Dialer::default(), placement, ranges, options)
     }
 
     /// Like [`Self::start`], with a given dialer.
@@ -160,25 +160,25 @@ impl CheckedLoad {
     pub fn start_with(
         dialer: Dialer,
         placement: Vec<String>,
-        places: &[Bytes],
+        ranges: &[Bytes],
         options: LoadOptions,
     ) -> Result<Self, LoadError> {
         let keys = match options.keys {
             Keys::Same => KEYS,
             Keys::New => 0,
         };
-        let slots = places.iter().map(|place| {
-            Mutex::new((0..keys).map(|number| KeyAccount::new(key(place, number, 0))).collect())
+        let slots = ranges.iter().map(|range| {
+            Mutex::new((0..keys).map(|number| KeyHistory::new(key(range, number, 0))).collect())
         });
         let shared = Arc::new(LoadShared {
             stop: AtomicBool::new(false),
             origin: Instant::now(),
             options,
-            places: places.to_vec(),
-            busy: places.iter().map(|_| AtomicBool::new(true)).collect(),
+            ranges: ranges.to_vec(),
+            busy: ranges.iter().map(|_| AtomicBool::new(true)).collect(),
             since_ms: AtomicU64::new(0),
             slots: slots.collect(),
-            timeline: Mutex::new(WriteTimeline::new(places.len())),
+            timeline: Mutex::new(WriteTimeline::new(ranges.len())),
             reads: AtomicU64::new(0),
             undetermined: AtomicU64::new(0),
             failures: Mutex::default(),
@@ -199,9 +199,9 @@ impl CheckedLoad {
     }
 
     /// Restricts writes to the key ranges with these indexes. All ranges are still read.
-    pub fn focus(&self, places: &BTreeSet<usize>) {
-        for (place, busy) in self.shared.busy.iter().enumerate() {
-            busy.store(places.contains(&place), Ordering::Relaxed);
+    pub fn focus(&self, ranges: &BTreeSet<usize>) {
+        for (range, busy) in self.shared.busy.iter().enumerate() {
+            busy.store(ranges.contains(&range), Ordering::Relaxed);
         }
         let now = u64::try_from(self.elapsed().as_millis()).unwrap_or(u64::MAX);
         self.shared.since_ms.store(now, Ordering::Relaxed);
@@ -210,23 +210,23 @@ impl CheckedLoad {
     /// Returns the indexes of the key ranges being written.
     pub fn busy(&self) -> BTreeSet<usize> {
         let busy = self.shared.busy.iter().enumerate();
-        busy.filter(|(_, busy)| busy.load(Ordering::Relaxed)).map(|(place, _)| place).collect()
+        busy.filter(|(_, busy)| busy.load(Ordering::Relaxed)).map(|(range, _)| range).collect()
     }
 
     /// Returns the prefixes of all key ranges, in order.
-    pub fn places(&self) -> &[Bytes] {
-        &self.shared.places
+    pub fn ranges(&self) -> &[Bytes] {
+        &self.shared.ranges
     }
 
-    /// Calls `look` with the timeline of the writes acknowledged so far.
-    pub fn with_timeline<T>(&self, look: impl FnOnce(&WriteTimeline) -> T) -> T {
-        look(&self.shared.timeline.lock())
+    /// Calls `inspect` with the timeline of the writes acknowledged so far.
+    pub fn with_timeline<T>(&self, inspect: impl FnOnce(&WriteTimeline) -> T) -> T {
+        inspect(&self.shared.timeline.lock())
     }
 
     /// Returns the active key ranges with fewer than `enough` acknowledged writes after `since`.
     pub fn silent(&self, since: Duration, enough: usize) -> Vec<usize> {
         let written = self.with_timeline(|timeline| timeline.writes_after(since));
-        self.busy().into_iter().filter(|place| written[*place] < enough).collect()
+        self.busy().into_iter().filter(|range| written[*range] < enough).collect()
     }
 
     /// Returns a one-line progress summary. The rate and p99 cover the last second.
@@ -237,8 +237,8 @@ impl CheckedLoad {
         let since = Duration::from_millis(self.shared.since_ms.load(Ordering::Relaxed));
         let from = since.max(now.saturating_sub(LOOK_BACK));
         let (figures, gap) = self.with_timeline(|timeline| {
-            let gap = timeline.longest_gap_of(|place| busy.contains(&place), from, now).0;
-            (timeline.figures(second, now), gap)
+            let gap = timeline.longest_gap_of(|range| busy.contains(&range), from, now).0;
+            (timeline.stats(second, now), gap)
         });
         let violated = self.shared.violated.load(Ordering::Relaxed);
         format!(
@@ -258,14 +258,14 @@ impl CheckedLoad {
         self.shared.stop.store(true, Ordering::Relaxed);
         while self.thread.as_ref().is_some_and(|thread| !thread.is_finished()) {
             if Instant::now() >= deadline {
-                return Err(LoadError::Late);
+                return Err(LoadError::TimedOut);
             }
             tokio::time::sleep(PAUSE).await;
         }
         let joined = self.thread.take().map(JoinHandle::join);
         match joined {
             Some(Ok(tally)) => tally,
-            Some(Err(_)) | None => Err(LoadError::Broken),
+            Some(Err(_)) | None => Err(LoadError::Panicked),
         }
     }
 }
@@ -278,8 +278,8 @@ impl Drop for CheckedLoad {
 
 /// Returns a key under a range's prefix. A new generation replaces a key that was retired after a
 /// write with an unknown outcome.
-pub fn key(place: &[u8], number: usize, generation: u64) -> Bytes {
-    let mut key = BytesMut::from(place);
+pub fn key(range: &[u8], number: usize, generation: u64) -> Bytes {
+    let mut key = BytesMut::from(range);
     key.put_slice(format!("/load/{number:07}.{generation}").as_bytes());
     key.freeze()
 }
@@ -291,10 +291,10 @@ impl LoadShared {
     fn failed(&self, error: &Error) {
         *self.failures.lock().entry(error.kind()).or_default() += 1;
     }
-    fn violation(&self, violation: AccountViolation) {
+    fn violation(&self, violation: ReadViolation) {
         self.violated.fetch_add(1, Ordering::Relaxed);
         let mut violations = self.violations.lock();
-        if violations.len() < MAX_WORDS {
+        if violations.len() < MAX_VIOLATIONS {
             violations.push(violation);
         }
     }

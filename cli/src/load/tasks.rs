@@ -10,7 +10,7 @@ use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
 use tokio::task::JoinSet;
 
-use super::account::KeyAccount;
+use super::key_history::KeyHistory;
 use super::{KEYS, LoadError, LoadShared, LoadTally, PAUSE, WritePace, key};
 
 /// Deadline for one operation, including its retries.
@@ -27,21 +27,21 @@ pub(super) async fn run(
     let options = ClientOptions { deadline: DEADLINE, ..ClientOptions::default() };
     let client = Client::connect_with(dialer, &placement, options).await?;
     let mut tasks = JoinSet::new();
-    for (number, place) in (0u16..).zip(&shared.places) {
-        tasks.spawn(write(Arc::clone(&shared), client.clone(), number, place.clone()));
+    for (number, range) in (0u16..).zip(&shared.ranges) {
+        tasks.spawn(write(Arc::clone(&shared), client.clone(), number, range.clone()));
     }
     for seed in 0..shared.options.readers {
         tasks.spawn(read(Arc::clone(&shared), client.clone(), seed));
     }
     while tasks.join_next().await.is_some() {}
-    judge(&shared, &client).await
+    verify(&shared, &client).await
 }
 
-async fn write(shared: Arc<LoadShared>, client: Client, place: u16, at: Bytes) {
-    let slots = &shared.slots[usize::from(place)];
+async fn write(shared: Arc<LoadShared>, client: Client, range: u16, at: Bytes) {
+    let slots = &shared.slots[usize::from(range)];
     let open_slot = |number, generation| {
         let mut slots = slots.lock();
-        slots.push(KeyAccount::new(key(&at, number, generation)));
+        slots.push(KeyHistory::new(key(&at, number, generation)));
         slots.len() - 1
     };
     // The index in `slots` of each key that the writer cycles through.
@@ -49,7 +49,7 @@ async fn write(shared: Arc<LoadShared>, client: Client, place: u16, at: Bytes) {
     let mut generation = 0;
     let mut due = Instant::now();
     for turn in 0.. {
-        while !shared.busy[usize::from(place)].load(Ordering::Relaxed) && !shared.stopped() {
+        while !shared.busy[usize::from(range)].load(Ordering::Relaxed) && !shared.stopped() {
             tokio::time::sleep(shared.options.pace.time()).await;
             due = Instant::now();
         }
@@ -61,12 +61,12 @@ async fn write(shared: Arc<LoadShared>, client: Client, place: u16, at: Bytes) {
             let mut slots = slots.lock();
             (slots[slot].key().clone(), slots[slot].begin_write())
         };
-        let answer = client.put(key, value).await;
+        let result = client.put(key, value).await;
         let (at_moment, took) = (shared.origin.elapsed(), due.elapsed());
-        match answer {
+        match result {
             Ok(()) => {
                 slots.lock()[slot].acknowledge(number);
-                shared.timeline.lock().record(place, at_moment, took);
+                shared.timeline.lock().record(range, at_moment, took);
             }
             Err(error) => {
                 shared.failed(&error);
@@ -96,9 +96,9 @@ async fn read(shared: Arc<LoadShared>, client: Client, seed: u64) {
             return;
         }
         tokio::time::sleep(PAUSE).await;
-        let place = &shared.slots[random.random_range(0..shared.slots.len())];
+        let range = &shared.slots[random.random_range(0..shared.slots.len())];
         let (at, key, floor) = {
-            let slots = place.lock();
+            let slots = range.lock();
             let at = random.random_range(0..slots.len().max(1));
             let Some(slot) = slots.get(at) else { continue };
             (at, slot.key().clone(), slot.floor())
@@ -108,7 +108,7 @@ async fn read(shared: Arc<LoadShared>, client: Client, seed: u64) {
         match client.get_with(key, from).await {
             Ok(found) => {
                 shared.reads.fetch_add(1, Ordering::Relaxed);
-                if let Err(violation) = place.lock()[at].judge(floor, found.as_deref()) {
+                if let Err(violation) = range.lock()[at].check_read(floor, found.as_deref()) {
                     shared.violation(violation);
                 }
             }
@@ -118,19 +118,19 @@ async fn read(shared: Arc<LoadShared>, client: Client, seed: u64) {
 }
 
 /// Reads every key back.
-async fn judge(shared: &LoadShared, client: &Client) -> Result<LoadTally, LoadError> {
+async fn verify(shared: &LoadShared, client: &Client) -> Result<LoadTally, LoadError> {
     let mut tally = LoadTally::default();
-    for place in &shared.slots {
-        let keys: Vec<Bytes> = place.lock().iter().map(|slot| slot.key().clone()).collect();
+    for range in &shared.slots {
+        let keys: Vec<Bytes> = range.lock().iter().map(|slot| slot.key().clone()).collect();
         for (page, keys) in keys.chunks(PAGE).enumerate() {
             let found = client.batch_get(keys.to_vec()).await?;
-            let mut slots = place.lock();
+            let mut slots = range.lock();
             for (offset, (_, value)) in found.into_iter().enumerate() {
                 let slot = &mut slots[page * PAGE + offset];
                 tally.acknowledged += slot.writes();
                 tally.lost += slot.lost(value.as_deref());
                 let floor = slot.floor();
-                if let Err(violation) = slot.judge(floor, value.as_deref()) {
+                if let Err(violation) = slot.check_read(floor, value.as_deref()) {
                     shared.violation(violation);
                 }
             }
@@ -138,7 +138,7 @@ async fn judge(shared: &LoadShared, client: &Client) -> Result<LoadTally, LoadEr
     }
     tally.reads = shared.reads.load(Ordering::Relaxed);
     tally.violated = shared.violated.load(Ordering::Relaxed);
-    tally.words = shared.violations.lock().iter().map(ToString::to_string).collect();
+    tally.violations = shared.violations.lock().iter().map(ToString::to_string).collect();
     tally.undetermined = shared.undetermined.load(Ordering::Relaxed);
     tally.failures = shared.failures.lock().clone();
     Ok(tally)

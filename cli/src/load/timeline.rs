@@ -10,7 +10,7 @@ const MAX_MICROS: u64 = 60_000_000;
 /// One acknowledged write.
 #[derive(Clone, Copy, Debug)]
 struct AcknowledgedWrite {
-    place: u16,
+    range: u16,
     /// Since the start of the load.
     at: Duration,
     took_micros: u32,
@@ -20,12 +20,12 @@ struct AcknowledgedWrite {
 #[derive(Clone, Debug, Default)]
 pub struct WriteTimeline {
     written: Vec<AcknowledgedWrite>,
-    places: u16,
+    ranges: u16,
 }
 
 /// The write rate and latencies in a time window.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Figures {
+pub struct WriteStats {
     /// Writes per second.
     pub rate: f64,
     /// Median latency.
@@ -36,13 +36,13 @@ pub struct Figures {
 
 impl WriteTimeline {
     /// Creates a timeline for this many key ranges.
-    pub(crate) fn new(places: usize) -> Self {
-        Self { written: Vec::new(), places: u16::try_from(places).unwrap_or(u16::MAX) }
+    pub(crate) fn new(ranges: usize) -> Self {
+        Self { written: Vec::new(), ranges: u16::try_from(ranges).unwrap_or(u16::MAX) }
     }
     /// Records an acknowledged write.
-    pub(crate) fn record(&mut self, place: u16, at: Duration, took: Duration) {
+    pub(crate) fn record(&mut self, range: u16, at: Duration, took: Duration) {
         let took_micros = u32::try_from(took.as_micros()).unwrap_or(u32::MAX);
-        self.written.push(AcknowledgedWrite { place, at, took_micros });
+        self.written.push(AcknowledgedWrite { range, at, took_micros });
     }
     /// Returns the writes from `from` to `to` inclusive. Uses binary search, so that the lock is
     /// held only briefly even in a long load.
@@ -53,9 +53,9 @@ impl WriteTimeline {
     }
     /// Returns the number of writes to each key range after a given time.
     pub fn writes_after(&self, after: Duration) -> Vec<usize> {
-        let mut writes = vec![0; usize::from(self.places)];
+        let mut writes = vec![0; usize::from(self.ranges)];
         for written in self.written.iter().rev().take_while(|written| written.at > after) {
-            if let Some(count) = writes.get_mut(usize::from(written.place)) {
+            if let Some(count) = writes.get_mut(usize::from(written.range)) {
                 *count += 1;
             }
         }
@@ -73,23 +73,23 @@ impl WriteTimeline {
         from: Duration,
         to: Duration,
     ) -> (Duration, usize) {
-        let mut last = vec![from; usize::from(self.places)];
+        let mut last = vec![from; usize::from(self.ranges)];
         let mut longest = (Duration::ZERO, 0);
         let inside = self.between(from, to).iter();
-        let inside = inside.filter(|written| counts(usize::from(written.place)));
-        for AcknowledgedWrite { place, at, .. } in inside {
-            let place = usize::from(*place);
-            let Some(last) = last.get_mut(place) else { continue };
-            longest = longest.max((at.saturating_sub(*last), place));
+        let inside = inside.filter(|written| counts(usize::from(written.range)));
+        for AcknowledgedWrite { range, at, .. } in inside {
+            let range = usize::from(*range);
+            let Some(last) = last.get_mut(range) else { continue };
+            longest = longest.max((at.saturating_sub(*last), range));
             *last = (*last).max(*at);
         }
-        for (place, last) in last.into_iter().enumerate().filter(|(place, _)| counts(*place)) {
-            longest = longest.max((to.saturating_sub(last), place));
+        for (range, last) in last.into_iter().enumerate().filter(|(range, _)| counts(*range)) {
+            longest = longest.max((to.saturating_sub(last), range));
         }
         longest
     }
     /// Returns the write rate and latencies in a time window.
-    pub fn figures(&self, from: Duration, to: Duration) -> Figures {
+    pub fn stats(&self, from: Duration, to: Duration) -> WriteStats {
         let mut histogram = Histogram::<u64>::new_with_max(MAX_MICROS, 3).ok();
         let mut count = 0u32;
         for written in self.between(from, to) {
@@ -103,7 +103,7 @@ impl WriteTimeline {
             let micros = histogram.as_ref().map_or(0, |all| all.value_at_quantile(quantile));
             Duration::from_micros(micros)
         };
-        Figures { rate: f64::from(count) / seconds, p50: at(0.5), p99: at(0.99) }
+        WriteStats { rate: f64::from(count) / seconds, p50: at(0.5), p99: at(0.99) }
     }
 }
 
@@ -123,13 +123,13 @@ mod tests {
         all.extend(second.map(|at| (at, 1)));
         // In response order, as a load records them.
         all.sort_unstable();
-        for (at, place) in all {
-            timeline.record(place, millis(at), millis(1 + u64::from(place)));
+        for (at, range) in all {
+            timeline.record(range, millis(at), millis(1 + u64::from(range)));
         }
         assert_eq!(timeline.longest_gap(millis(0), millis(510)), (millis(460), 0));
         assert_eq!(timeline.longest_gap(millis(0), millis(45)), (millis(30), 1));
         assert_eq!(timeline.longest_gap(millis(490), millis(2_000)), (millis(1_510), 1));
-        assert_eq!(timeline.longest_gap_of(|place| place == 1, millis(0), millis(510)).1, 1);
+        assert_eq!(timeline.longest_gap_of(|range| range == 1, millis(0), millis(510)).1, 1);
         assert_eq!(timeline.longest_gap_of(|_| false, millis(0), millis(510)).0, millis(0));
         assert_eq!(timeline.writes_after(millis(15)), [4, 2]);
     }
@@ -138,8 +138,8 @@ mod tests {
     fn figures_are_of_the_window() {
         let mut timeline = WriteTimeline::new(1);
         (1..=1_000).for_each(|at| timeline.record(0, millis(at), Duration::from_micros(at)));
-        let figures = timeline.figures(millis(501), millis(1_000));
-        assert_eq!((figures.rate.round(), figures.p50), (1_002.0, Duration::from_micros(750)));
-        assert_eq!(timeline.figures(millis(5_000), millis(6_000)).rate, 0.0);
+        let stats = timeline.stats(millis(501), millis(1_000));
+        assert_eq!((stats.rate.round(), stats.p50), (1_002.0, Duration::from_micros(750)));
+        assert_eq!(timeline.stats(millis(5_000), millis(6_000)).rate, 0.0);
     }
 }

@@ -27,16 +27,16 @@ pub(super) fn announce(config: &StoreConfig) {
         let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_all().build() else {
             return;
         };
-        let words = runtime.block_on(async {
+        let message = runtime.block_on(async {
             loop {
-                if let Some(words) = look(&dialer, &placement, &addresses).await {
-                    return words;
+                if let Some(message) = poll(&dialer, &placement, &addresses).await {
+                    return message;
                 }
                 tokio::time::sleep(POLL).await;
             }
         });
         // A closed stdout must not stop the store.
-        let _ = output::emit(&format!("{words}\n"));
+        let _ = output::emit(&format!("{message}\n"));
     };
     // The store also runs without this thread, and its log has the same information.
     drop(std::thread::Builder::new().name("joined".to_owned()).spawn(look));
@@ -52,16 +52,16 @@ fn addresses(config: &StoreConfig) -> Vec<String> {
     resolved.iter().filter(|one| one.port() != 0).map(ToString::to_string).collect()
 }
 
-async fn look(dialer: &Dialer, placement: &[String], addresses: &[String]) -> Option<String> {
+async fn poll(dialer: &Dialer, placement: &[String], addresses: &[String]) -> Option<String> {
     let client =
         PlacementClient::connect_with(dialer.clone(), 0, placement, PlacementOptions::default())
             .await
             .ok()?;
-    told(&client.status().await.ok()?, addresses)
+    announcement(&client.status().await.ok()?, addresses)
 }
 
 /// Describes the store at one of these addresses, or returns `None` if it is not up yet.
-fn told(status: &StatusResponse, addresses: &[String]) -> Option<String> {
+fn announcement(status: &StatusResponse, addresses: &[String]) -> Option<String> {
     let is_it = |entry: &&StoreStatus| {
         entry.store.as_ref().is_some_and(|store| addresses.contains(&store.address))
     };
@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_store_says_once_who_it_is() {
+    fn the_announcement_depends_on_the_stores_state() {
         let store = |id, state: &str, region_count| StoreStatus {
             store: Some(Store { id, address: format!("h:{id}"), ..Store::default() }),
             state: state.to_owned(),
@@ -102,7 +102,8 @@ mod tests {
             ..StoreStatus::default()
         };
         let stores = vec![store(1, "Up", 24), store(4, "Up", 0), store(5, "Suspect", 0)];
-        let told = |status: &StatusResponse, address: &str| told(status, &[address.to_owned()]);
+        let told =
+            |status: &StatusResponse, address: &str| announcement(status, &[address.to_owned()]);
         let mut status = StatusResponse {
             bootstrapped: true,
             regions: 24,
@@ -111,17 +112,19 @@ mod tests {
             ..StatusResponse::default()
         };
         assert_eq!(told(&status, "h:1").as_deref(), Some("serving as s1 with 24 regions"));
-        assert!(told(&status, "h:4").is_some_and(|words| words.starts_with("joined as s4; about")));
+        assert!(
+            told(&status, "h:4").is_some_and(|message| message.starts_with("joined as s4; about"))
+        );
         assert_eq!((told(&status, "h:5"), told(&status, "h:9")), (None, None));
         (status.bootstrapped, status.missing_stores) = (false, 2);
-        let words = told(&status, "h:4");
-        assert_eq!(words.as_deref(), Some("joined as s4; the cluster waits for 2 more stores"));
+        let message = told(&status, "h:4");
+        assert_eq!(message.as_deref(), Some("joined as s4; the cluster waits for 2 more stores"));
         status.missing_stores = 0;
         assert_eq!(told(&status, "h:4"), None);
     }
 
     #[test]
-    fn a_store_is_found_by_what_its_name_stands_for() {
+    fn a_store_is_found_by_its_resolved_address() {
         let of = |listen: &str, advertise: &str| {
             let (listen, advertise) = (listen.to_owned(), advertise.to_owned());
             addresses(&StoreConfig { listen, advertise, ..StoreConfig::default() })

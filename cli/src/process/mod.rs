@@ -4,10 +4,10 @@
 //! SIGINT starts a graceful shutdown that transfers leaders and drains requests; a second one exits
 //! immediately. SIGHUP reopens the log file.
 
+mod cpu_features;
 mod joined;
 mod log_file;
 pub(crate) mod panics;
-mod processor;
 pub(crate) mod telemetry;
 
 use std::io;
@@ -25,14 +25,14 @@ use crate::settings::dynamic::RunningSettings;
 use crate::settings::{Layered, Layers, Settings};
 
 /// The exit code after a second shutdown signal: 128 + SIGINT.
-const ENDED_AT_ONCE: i32 = 130;
+const FORCED_EXIT_CODE: i32 = 130;
 
 /// Runs a placement member until it stops.
 ///
 /// # Errors
 /// The CPU is unsupported, the settings are invalid, or the member fails.
 pub(crate) async fn placement(matches: &ArgMatches) -> CliResult {
-    processor::check()?;
+    cpu_features::check()?;
     let (node, source) = settings::<PlacementConfig>(matches)?;
     let ended = quorate_placement::run_with(node, crate::admin::console, source, shutdown()).await;
     conclude(ended.map_err(|error| error.to_string()))
@@ -43,7 +43,7 @@ pub(crate) async fn placement(matches: &ArgMatches) -> CliResult {
 /// # Errors
 /// The CPU is unsupported, the settings are invalid, or the store fails.
 pub(crate) fn store(matches: &ArgMatches) -> CliResult {
-    processor::check()?;
+    cpu_features::check()?;
     let (node, source) = settings::<StoreConfig>(matches)?;
     let announced = node.clone();
     let ended = quorate_store::run_with(node, source, async move {
@@ -74,9 +74,9 @@ fn conclude(ended: Result<(), String>) -> CliResult {
             info!("ended");
             Ok(())
         }
-        Err(words) => {
-            error!(reason = %words, "stopped");
-            Err(CliFailure::error(words))
+        Err(message) => {
+            error!(reason = %message, "stopped");
+            Err(CliFailure::error(message))
         }
     }
 }
@@ -100,7 +100,7 @@ async fn shutdown() {
     info!(signal = name, "shutting down gracefully; a second signal exits immediately");
     tokio::spawn(async move {
         either(&mut terminate, &mut interrupt).await;
-        std::process::exit(ENDED_AT_ONCE);
+        std::process::exit(FORCED_EXIT_CODE);
     });
 }
 

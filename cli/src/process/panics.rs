@@ -15,13 +15,13 @@ pub(crate) fn install() {
             .copied()
             .or_else(|| payload.downcast_ref::<String>().map(String::as_str))
             .unwrap_or("no description");
-        let place = info
-            .location()
-            .map_or_else(String::new, |place| format!(" at {}:{}", place.file(), place.line()));
+        let location = info.location().map_or_else(String::new, |location| {
+            format!(" at {}:{}", location.file(), location.line())
+        });
         // A single write, so that other threads' lines cannot interleave. Ignore a closed stderr.
         let _ = std::io::stderr().write_all(
             format!(
-                "quorate: aborting on a broken promise (internal invariant violated: {}{place}); no acknowledged \
+                "quorate: aborting on a broken promise (internal invariant violated: {}{location}); no acknowledged \
                  data is lost: start it again, and report this line as a bug\n",
                 what.replace('\n', " ")
             )

@@ -9,7 +9,7 @@ use std::path::Path;
 use parking_lot::Mutex;
 use quorate_consensus::engine::{RocksEngine, write_durably};
 use quorate_consensus::node::config::ConfigSource;
-use quorate_placement::core::settings::KNOWN;
+use quorate_placement::core::settings::DEFINITIONS;
 use quorate_proto::wire::placement::{ChangeConfigRequest, ConfigChange, ConfigEntry};
 use toml::Value;
 
@@ -38,8 +38,8 @@ fn is_dynamic<S: Settings>(key: &str) -> bool {
 ///
 /// # Errors
 /// The file is damaged.
-pub(super) fn load<S: Settings>(folder: &Path) -> CliResult<BTreeMap<String, Value>> {
-    let path = folder.join(FILE);
+pub(super) fn load<S: Settings>(dir: &Path) -> CliResult<BTreeMap<String, Value>> {
+    let path = dir.join(FILE);
     if !path.exists() {
         return Ok(BTreeMap::new());
     }
@@ -47,7 +47,7 @@ pub(super) fn load<S: Settings>(folder: &Path) -> CliResult<BTreeMap<String, Val
         CliFailure::error(format!("{what}; correct or remove that file of `quorate config set`"))
     };
     let found = file::parse(&path, &file::read(&path)?, &defaults::<S>()?)
-        .map_err(|failure| damaged(failure.words.trim_end_matches(file::ADVICE)))?;
+        .map_err(|failure| damaged(failure.message.trim_end_matches(file::ADVICE)))?;
     match found.iter().find(|(key, _)| !is_dynamic::<S>(key)) {
         Some((key, _)) => Err(damaged(&format!("{} cannot set {key}", path.display()))),
         None => Ok(found.into_iter().map(|setting| clamp::<S>(&path, setting)).collect()),
@@ -59,7 +59,7 @@ fn clamp<S: Settings>(path: &Path, (key, value): (String, Value)) -> (String, Va
     let range = S::RANGES.iter().find(|range| range.key == key);
     let stored = value.as_integer().and_then(|number| u64::try_from(number).ok());
     let (Some(range), Some(stored)) = (range, stored) else { return (key, value) };
-    let used = stored.clamp(range.least, range.most);
+    let used = stored.clamp(range.min, range.max);
     if used != stored {
         output::note(&format!(
             "{}: {key} = {stored} is out of range; using {used}",
@@ -69,8 +69,8 @@ fn clamp<S: Settings>(path: &Path, (key, value): (String, Value)) -> (String, Va
     (key, i64::try_from(used).map_or(value, Value::Integer))
 }
 
-fn save(folder: &Path, overrides: &BTreeMap<String, Value>) -> CliResult {
-    let path = folder.join(FILE);
+fn save(dir: &Path, overrides: &BTreeMap<String, Value>) -> CliResult {
+    let path = dir.join(FILE);
     let lines = overrides.iter().map(|(key, value)| format!("{key} = {value}\n"));
     let text: String = [HEADER.to_owned()].into_iter().chain(lines).collect();
     write_durably(&path, text.as_bytes()).map_err(|error| {
@@ -104,18 +104,18 @@ impl RunningSettings {
         let Layered { node, log, settings } = next.clone().apply::<S>()?;
         node.validate().map_err(CliFailure::error)?;
         let filter = telemetry::filter(&log.level)?;
-        let (cache, most) = (cache_mib(&settings), self.max_cache_mib);
-        if cache != cache_mib(&before) && !(1..=most).contains(&cache) {
+        let (cache, max) = (cache_mib(&settings), self.max_cache_mib);
+        if cache != cache_mib(&before) && !(1..=max).contains(&cache) {
             return Err(CliFailure::error(format!(
-                "{CACHE} would be {cache}; the running process accepts 1 to {most}, {} times what it \
+                "{CACHE} would be {cache}; the running process accepts 1 to {max}, {} times what it \
                  started with. For more, restart it with --{} and without that key in {}",
                 RocksEngine::CACHE_GROWTH,
                 flag(CACHE),
-                node.folder().join(FILE).display()
+                node.dir().join(FILE).display()
             )));
         }
         if !request.dry_run && settings != before {
-            save(node.folder(), &next.overrides)?;
+            save(node.dir(), &next.overrides)?;
             *layers = next;
             self.log.set(filter);
             apply(&node, &difference(&before, &settings));
@@ -129,7 +129,7 @@ impl<S: Settings> ConfigSource<S> for RunningSettings {
     fn get(&self, keys: &[String]) -> Result<Vec<ConfigEntry>, String> {
         let layered = self.layers.lock().clone().apply::<S>();
         let found = layered.and_then(|layered| entries::<S>(layered.settings, keys));
-        found.map_err(|failure| failure.words)
+        found.map_err(|failure| failure.message)
     }
 
     fn change(
@@ -137,7 +137,7 @@ impl<S: Settings> ConfigSource<S> for RunningSettings {
         request: &ChangeConfigRequest,
         apply: &dyn Fn(&S, &str),
     ) -> Result<Vec<ConfigEntry>, String> {
-        self.try_change(request, apply).map_err(|failure| failure.words)
+        self.try_change(request, apply).map_err(|failure| failure.message)
     }
 }
 
@@ -166,7 +166,7 @@ fn check_known<S: Settings>(key: &str) -> CliResult {
     if known.iter().any(|known| known == key) {
         return Ok(());
     }
-    let advice = if KNOWN.iter().any(|known| known.name == key) {
+    let advice = if DEFINITIONS.iter().any(|known| known.name == key) {
         "it is a cluster-wide setting, see `quorate settings list`".to_owned()
     } else if let Some(near) = file::nearest(key, &known) {
         format!("did you mean {near}?")

@@ -44,7 +44,7 @@ pub(crate) trait Settings: Default + Serialize + DeserializeOwned + 'static {
     /// The ranges of the numeric settings.
     const RANGES: &'static [SettingRange<Self>];
     /// Returns the data directory.
-    fn folder(&self) -> &Path;
+    fn dir(&self) -> &Path;
     /// Checks the bounds, and describes the first value that violates them.
     fn validate(&self) -> Result<(), String>;
 }
@@ -53,7 +53,7 @@ impl Settings for StoreConfig {
     const HELP: &'static [(&'static str, &'static str)] = quorate_store::config::HELP;
     const DYNAMIC: &'static [&'static str] = quorate_store::config::DYNAMIC;
     const RANGES: &'static [SettingRange<Self>] = quorate_store::config::RANGES;
-    fn folder(&self) -> &Path {
+    fn dir(&self) -> &Path {
         &self.data
     }
     fn validate(&self) -> Result<(), String> {
@@ -65,7 +65,7 @@ impl Settings for PlacementConfig {
     const HELP: &'static [(&'static str, &'static str)] = quorate_placement::config::HELP;
     const DYNAMIC: &'static [&'static str] = quorate_placement::config::DYNAMIC;
     const RANGES: &'static [SettingRange<Self>] = quorate_placement::config::RANGES;
-    fn folder(&self) -> &Path {
+    fn dir(&self) -> &Path {
         &self.data
     }
     fn validate(&self) -> Result<(), String> {
@@ -182,7 +182,7 @@ impl Layers {
         });
         let (environment, flags) = (environment.collect(), flags.collect());
         let given = Self { file, environment, flags, overrides: BTreeMap::new() };
-        let overrides = dynamic::load::<S>(given.clone().apply::<S>()?.node.folder())?;
+        let overrides = dynamic::load::<S>(given.clone().apply::<S>()?.node.dir())?;
         Ok(Self { overrides, ..given })
     }
 
@@ -250,8 +250,10 @@ impl Layers {
             .collect();
         settings.iter().try_for_each(value::check)?;
         let invalid = |error: toml::de::Error| {
-            let words = error.to_string().trim().replace('\n', " ");
-            CliFailure::error(format!("the settings are not valid: {words}; see --help for bounds"))
+            let message = error.to_string().trim().replace('\n', " ");
+            CliFailure::error(format!(
+                "the settings are not valid: {message}; see --help for bounds"
+            ))
         };
         let log = table.remove("log").unwrap_or_else(|| Value::Table(Table::new()));
         let log = LogSettings::deserialize(log).map_err(invalid)?;

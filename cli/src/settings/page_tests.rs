@@ -1,7 +1,7 @@
 //! Checks that the tables in `docs/settings.md` match the settings in the code.
 #![allow(clippy::unwrap_used)]
 
-use quorate_placement::core::settings::{KNOWN, SettingKind};
+use quorate_placement::core::settings::{DEFINITIONS, SettingKind};
 
 use super::*;
 use crate::output;
@@ -29,12 +29,12 @@ fn shown(key: &str, text: &str) -> String {
 
 fn of_cluster() -> String {
     let mut table = "| Name | Default | Takes | Meaning |\n|---|---|---|---|\n".to_owned();
-    for known in KNOWN {
+    for known in DEFINITIONS {
         let takes = match known.kind {
             SettingKind::Odd => "1, 3, 5 or 7".to_owned(),
-            SettingKind::Number(_, most) => format!("{} to {most}", known.minimum),
+            SettingKind::Number(_, max) => format!("{} to {max}", known.minimum),
             SettingKind::Switch => "`on` or `off`".to_owned(),
-            SettingKind::Text(most) => format!("a text of up to {most} bytes"),
+            SettingKind::Text(max) => format!("a text of up to {max} bytes"),
         };
         let (name, default) = (format!("`{}`", known.name), shown(known.name, known.default));
         table += &tables::row([name.as_str(), &default, &takes, known.help]);
@@ -59,12 +59,12 @@ fn of_process<S: Settings>() -> String {
 /// Renders the table of the numeric settings that have bounds.
 fn of_ranges<S: Settings>() -> String {
     let mut table = "| Key | At least | At most |\n|---|---|---|\n".to_owned();
-    for SettingRange { key, least, most, .. } in S::RANGES {
-        let is_capped = ![u64::MAX, u32::MAX.into()].contains(most);
-        if *least > 0 || is_capped {
-            let most = if is_capped { shown(key, &most.to_string()) } else { "any".to_owned() };
-            let (name, least) = (format!("`{key}`"), shown(key, &least.to_string()));
-            table += &tables::row([name.as_str(), &least, &most]);
+    for SettingRange { key, min, max, .. } in S::RANGES {
+        let is_capped = ![u64::MAX, u32::MAX.into()].contains(max);
+        if *min > 0 || is_capped {
+            let max = if is_capped { shown(key, &max.to_string()) } else { "any".to_owned() };
+            let (name, min) = (format!("`{key}`"), shown(key, &min.to_string()));
+            table += &tables::row([name.as_str(), &min, &max]);
         }
     }
     table

@@ -32,7 +32,7 @@ impl Default for Raft {
 impl Settings for TestSettings {
     const DYNAMIC: &'static [&'static str] = &[];
     const RANGES: &'static [SettingRange<Self>] = &[];
-    fn folder(&self) -> &Path {
+    fn dir(&self) -> &Path {
         Path::new("data")
     }
     fn validate(&self) -> Result<(), String> {
@@ -60,7 +60,7 @@ fn layers(file: &str, environment: &[(&str, &str)], flags: &[(&str, &str)]) -> L
 }
 
 fn refusal(file: &str, environment: &[(&str, &str)], flags: &[(&str, &str)]) -> String {
-    layers(file, environment, flags).apply::<TestSettings>().unwrap_err().words
+    layers(file, environment, flags).apply::<TestSettings>().unwrap_err().message
 }
 
 #[test]
@@ -92,33 +92,39 @@ fn flags_win_over_environment_over_file_over_defaults() {
 
 #[test]
 fn an_unknown_key_names_its_line_and_the_nearest_key() {
-    let words = refusal("listen = 'a'\n\n[raft]\ntick_mss = 10\n", &[], &[]);
-    assert!(words.contains("q.toml line 4"), "{words}");
-    assert!(words.contains("unknown key `raft.tick_mss`, did you mean `raft.tick_ms`?"), "{words}");
-    let words = refusal("tick_ms = 10\n", &[], &[]);
-    assert!(words.contains("did you mean `raft.tick_ms`?"), "{words}");
-    let words = refusal("elephants = 10\n", &[], &[]);
-    assert!(words.contains("unknown key `elephants` ("), "{words}");
-    let words = refusal("[engine]\n", &[], &[]);
-    assert!(words.contains("line 1: unknown key `engine`"), "{words}");
+    let message = refusal("listen = 'a'\n\n[raft]\ntick_mss = 10\n", &[], &[]);
+    assert!(message.contains("q.toml line 4"), "{message}");
+    assert!(
+        message.contains("unknown key `raft.tick_mss`, did you mean `raft.tick_ms`?"),
+        "{message}"
+    );
+    let message = refusal("tick_ms = 10\n", &[], &[]);
+    assert!(message.contains("did you mean `raft.tick_ms`?"), "{message}");
+    let message = refusal("elephants = 10\n", &[], &[]);
+    assert!(message.contains("unknown key `elephants` ("), "{message}");
+    let message = refusal("[engine]\n", &[], &[]);
+    assert!(message.contains("line 1: unknown key `engine`"), "{message}");
 }
 
 #[test]
 fn a_wrong_type_names_its_line_and_what_is_wanted() {
-    let words = refusal("\n[raft]\ntick_ms = 'soon'\n", &[], &[]);
-    assert!(words.contains("line 3: `raft.tick_ms` must be a whole number"), "{words}");
-    let words = refusal("placement = [1]\n", &[], &[]);
-    assert!(words.contains("`placement` must be a list of strings"), "{words}");
-    let words = refusal("raft = 1\n", &[], &[]);
-    assert!(words.contains("`raft` must be a section"), "{words}");
-    let words = refusal("listen = \n", &[], &[]);
-    assert!(words.contains("q.toml line 1"), "{words}");
-    let words = refusal("", &[("QUORATE_RAFT_TICK_MS", "x")], &[]);
-    assert!(words.contains("QUORATE_RAFT_TICK_MS=\"x\" is not a whole number"), "{words}");
-    let words = refusal("", &[], &[("raft.pre_vote", "perhaps")]);
-    assert!(words.contains("--raft-pre-vote=\"perhaps\" is not true or false"), "{words}");
-    let words = refusal("", &[], &[("raft.tick_ms", "-1")]);
-    assert!(words.contains("raft.tick_ms is -1 (flag --raft-tick-ms); write 0 or more"), "{words}");
+    let message = refusal("\n[raft]\ntick_ms = 'soon'\n", &[], &[]);
+    assert!(message.contains("line 3: `raft.tick_ms` must be a whole number"), "{message}");
+    let message = refusal("placement = [1]\n", &[], &[]);
+    assert!(message.contains("`placement` must be a list of strings"), "{message}");
+    let message = refusal("raft = 1\n", &[], &[]);
+    assert!(message.contains("`raft` must be a section"), "{message}");
+    let message = refusal("listen = \n", &[], &[]);
+    assert!(message.contains("q.toml line 1"), "{message}");
+    let message = refusal("", &[("QUORATE_RAFT_TICK_MS", "x")], &[]);
+    assert!(message.contains("QUORATE_RAFT_TICK_MS=\"x\" is not a whole number"), "{message}");
+    let message = refusal("", &[], &[("raft.pre_vote", "perhaps")]);
+    assert!(message.contains("--raft-pre-vote=\"perhaps\" is not true or false"), "{message}");
+    let message = refusal("", &[], &[("raft.tick_ms", "-1")]);
+    assert!(
+        message.contains("raft.tick_ms is -1 (flag --raft-tick-ms); write 0 or more"),
+        "{message}"
+    );
 }
 
 #[test]
@@ -204,7 +210,7 @@ fn no_extreme_number_panics_or_passes_its_range() {
     for range in StoreConfig::RANGES {
         for text in extremes {
             let accepted = from_every_layer(range.key, text).and_then(|value| value.as_integer());
-            let allowed = range.least..=range.most;
+            let allowed = range.min..=range.max;
             assert!(accepted.is_none_or(|it| allowed.contains(&(it as u64))), "{}", range.key);
         }
     }
@@ -223,10 +229,10 @@ fn every_number_has_a_range() {
 
 #[test]
 fn an_override_that_an_earlier_release_stored_is_clamped() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let stored = "split.region_bytes = 96\nsnapshot.sending = 5000\nsplit.concurrent = 7\n";
-    std::fs::write(folder.path().join("overrides.toml"), stored).unwrap();
-    let overrides = dynamic::load::<StoreConfig>(folder.path()).unwrap();
+    std::fs::write(dir.path().join("overrides.toml"), stored).unwrap();
+    let overrides = dynamic::load::<StoreConfig>(dir.path()).unwrap();
     let node = Layers { overrides, ..Layers::default() }.apply::<StoreConfig>().unwrap().node;
     assert_eq!(node.check(), Ok(()));
     let values = (node.split.region_bytes, node.snapshot.sending, node.split.concurrent);

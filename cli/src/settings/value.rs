@@ -19,9 +19,9 @@ pub(super) fn integer_form(key: &str) -> String {
 }
 
 /// Sets a value from text, read as the type that the default has.
-pub(super) fn assign(table: &mut Table, key: &str, text: &str, whence: &str) -> CliResult {
+pub(super) fn assign(table: &mut Table, key: &str, text: &str, source: &str) -> CliResult {
     let Some(default) = get(table, key) else { return Ok(()) };
-    let wanted = |what: &str| CliFailure::error(format!("{whence}={text:?} is not {what}"));
+    let wanted = |what: &str| CliFailure::error(format!("{source}={text:?} is not {what}"));
     let value = match default {
         Value::String(_) => Value::String(text.to_owned()),
         Value::Integer(_) => {
@@ -49,7 +49,7 @@ pub(super) fn check(Setting { key, value, origin }: &Setting) -> CliResult {
         }
         ("log.level", Value::String(level)) => {
             let checked = telemetry::check_levels(level).and_then(|()| telemetry::filter(level));
-            let named = |failure: CliFailure| format!("{origin}: {}", failure.words);
+            let named = |failure: CliFailure| format!("{origin}: {}", failure.message);
             return checked.map(drop).map_err(|failure| CliFailure::error(named(failure)));
         }
         _ => return Ok(()),

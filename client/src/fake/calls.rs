@@ -154,7 +154,7 @@ impl Fake {
         };
         let Some(pair) = self.read(first).await? else { return Ok(None) };
         scan.limit = left;
-        scan.pass(&pair.0);
+        scan.skip_past(&pair.0);
         Ok(Some((vec![pair], scan)))
     }
 }

@@ -45,7 +45,7 @@ pub struct Fake(Arc<Mutex<FakeShared>>);
 struct FakeShared {
     state: FakeState,
     failures: VecDeque<Error>,
-    answers_to_lose: usize,
+    responses_to_lose: usize,
     watchers: Vec<Weak<AtomicWaker>>,
 }
 
@@ -68,7 +68,7 @@ impl Fake {
 
     /// Makes the next write fail with [`Error::Undetermined`] after it is applied.
     pub fn lose_next_response(&self) {
-        self.0.lock().answers_to_lose += 1;
+        self.0.lock().responses_to_lose += 1;
     }
 
     /// The former name of [`Self::lose_next_response`].
@@ -100,20 +100,20 @@ impl Fake {
     ) -> Result<T> {
         self.arrive().await?;
         self.change(|shared| {
-            let answer = write(&mut shared.state);
-            if shared.answers_to_lose == 0 {
-                return Ok(answer);
+            let response = write(&mut shared.state);
+            if shared.responses_to_lose == 0 {
+                return Ok(response);
             }
-            shared.answers_to_lose -= 1;
+            shared.responses_to_lose -= 1;
             Err(Error::Undetermined { operation, cause: "the fake lost the response".to_owned() })
         })
     }
 
     fn change<T>(&self, change: impl FnOnce(&mut FakeShared) -> T) -> T {
         let mut shared = self.0.lock();
-        let answer = change(&mut shared);
+        let response = change(&mut shared);
         shared.watchers.iter().filter_map(Weak::upgrade).for_each(|waker| waker.wake());
-        answer
+        response
     }
 
     fn watch_from(&self, range: KeyRange, seen: u64) -> FakeWatch {

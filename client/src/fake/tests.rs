@@ -6,7 +6,7 @@ use super::*;
 use crate::{RawKv, Ttl};
 
 #[tokio::test]
-async fn a_failure_changes_nothing_and_a_lost_answer_does() {
+async fn injected_failure_is_not_applied_but_lost_response_is() {
     let kv = Fake::new();
     let error = Error::NoQuorum { operation: "any", reason: "as told".to_owned() };
     kv.lose_next_response();
@@ -34,7 +34,7 @@ async fn a_waiting_watcher_is_woken_when_the_time_is_up() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_watcher_that_is_too_far_behind_is_told_and_goes_on() -> Result<()> {
+async fn lagging_watcher_gets_missed_and_continues() -> Result<()> {
     let kv = Fake::new();
     let mut watch = kv.watch("a".."z").await?;
     let missed = Some(WatchEvent::Missed { range: KeyRange::new("a", "z") });

@@ -1,10 +1,10 @@
 //! A lane is one connection to a store, with one `BatchCommands` stream.
 //!
-//! All callers share one queue ([`core::LaneQueue`]), whose lock is held for tens of nanoseconds.
+//! All callers share one queue ([`queue::LaneQueue`]), whose lock is held for tens of nanoseconds.
 //! The connection's own task polls the outgoing half ([`outbound`]), which batches all queued
 //! requests into one message. It never delays a message to fill it, except that it yields once to
 //! other runnable tasks if there are several callers. One task ([`drive`]) handles responses and
-//! deadlines. Requests have no timers of their own: expired ones are removed every [`SWEEP`].
+//! deadlines. Requests have no timers of their own: expired ones are removed every [`SWEEP_INTERVAL`].
 //!
 //! A lane lives as long as its connection. When the connection breaks, each request fails with an
 //! [`Outcome`] that states whether it was sent, and the next request to that store opens a new
@@ -40,22 +40,22 @@ use tokio::{
 use tonic::{Code, Status, Streaming, transport::Channel};
 use tracing::{debug, info};
 
-use crate::{ClientOptions, command::StoreResponse, standstill::watch, stores::StoreDirectory};
+use crate::{ClientOptions, command::StoreResponse, health_check::monitor, stores::StoreDirectory};
 
-mod core;
 mod outbound;
+mod queue;
 mod table;
 #[cfg(test)]
 mod tests;
 mod transfer;
 mod unary;
 
-pub(crate) use self::core::AttemptDeadline;
-use self::core::{LaneLimits, LaneRequest, NotQueued, RequestFate};
+pub(crate) use self::queue::AttemptDeadline;
+use self::queue::{LaneLimits, LaneRequest, NotQueued, SendState};
 use self::transfer::TransferDetector;
 
 /// Interval between checks for expired requests, and thus the precision of deadlines.
-const SWEEP: Duration = Duration::from_millis(50);
+const SWEEP_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum bytes of requests per message. A single request may be larger.
 const MESSAGE_BYTES: usize = 768 * 1024;
 /// Maximum size of a message from a store, which may hold several maximum-size responses.
@@ -85,7 +85,7 @@ impl Outcome {
 }
 
 /// A request that could not be queued immediately.
-pub(crate) enum Held {
+pub(crate) enum DeferredRequest {
     /// The store supports only unary calls.
     Unary(TikvClient<Channel>, RequestCmd, Instant),
     /// The queue is full or closed.
@@ -96,11 +96,11 @@ type ReplySender = oneshot::Sender<Outcome>;
 
 /// One batching connection to a store.
 pub(crate) struct Lane {
-    queue: Mutex<core::LaneQueue<Request, ReplySender>>,
+    queue: Mutex<queue::LaneQueue<Request, ReplySender>>,
     /// Wakes the outgoing half.
     sender: AtomicWaker,
     /// Wakes callers that wait for space in a full queue.
-    room: Notify,
+    queue_space: Notify,
     /// The reason that the lane was closed.
     closed: OnceLock<Arc<str>>,
     /// The reason that the lane accepts no new requests. In-flight requests still complete.
@@ -108,7 +108,7 @@ pub(crate) struct Lane {
     /// Set if the store does not support `BatchCommands`.
     unary: OnceLock<TikvClient<Channel>>,
     /// Number of messages received.
-    heard: AtomicU64,
+    messages_received: AtomicU64,
     /// Byte counters of the connection, once it is open.
     activity: OnceLock<Arc<LinkActivity>>,
     transfer: Mutex<TransferDetector>,
@@ -123,13 +123,13 @@ impl Lane {
             bytes: MESSAGE_BYTES,
         };
         Self {
-            queue: Mutex::new(core::LaneQueue::new(bounds)),
+            queue: Mutex::new(queue::LaneQueue::new(bounds)),
             sender: AtomicWaker::new(),
-            room: Notify::new(),
+            queue_space: Notify::new(),
             closed: OnceLock::new(),
             retired: OnceLock::new(),
             unary: OnceLock::new(),
-            heard: AtomicU64::new(0),
+            messages_received: AtomicU64::new(0),
             activity: OnceLock::new(),
             transfer: Mutex::default(),
         }
@@ -155,26 +155,30 @@ impl Lane {
         command: RequestCmd,
         bytes: usize,
         deadline: AttemptDeadline,
-    ) -> Result<oneshot::Receiver<Outcome>, Box<Held>> {
+    ) -> Result<oneshot::Receiver<Outcome>, Box<DeferredRequest>> {
         if let Some(client) = self.unary.get() {
-            return Err(Box::new(Held::Unary(client.clone(), command, deadline.attempt)));
+            return Err(Box::new(DeferredRequest::Unary(
+                client.clone(),
+                command,
+                deadline.attempt,
+            )));
         }
         let (reply, outcome) = oneshot::channel();
         let command = Request { cmd: Some(command) };
         match self.push(LaneRequest { command, bytes, deadline, reply }) {
             Ok(()) => Ok(outcome),
-            Err(refused) => Err(Box::new(Held::Refused(refused, outcome))),
+            Err(refused) => Err(Box::new(DeferredRequest::Refused(refused, outcome))),
         }
     }
 
     /// Runs the slow path of [`Self::send`]: makes a unary call, or waits for space in the queue.
-    pub(crate) fn send_later(&self, held: Box<Held>) -> BoxFuture<'_, Outcome> {
+    pub(crate) fn send_later(&self, deferred: Box<DeferredRequest>) -> BoxFuture<'_, Outcome> {
         Box::pin(async move {
-            let (mut refused, outcome) = match *held {
-                Held::Unary(client, command, deadline) => {
+            let (mut refused, outcome) = match *deferred {
+                DeferredRequest::Unary(client, command, deadline) => {
                     return unary::call(client, command, deadline).await;
                 }
-                Held::Refused(refused, outcome) => (refused, outcome),
+                DeferredRequest::Refused(refused, outcome) => (refused, outcome),
             };
             loop {
                 let call = match refused {
@@ -182,13 +186,13 @@ impl Lane {
                     NotQueued::Full(call) => call,
                 };
                 let deadline = call.deadline.attempt;
-                let mut room = pin!(self.room.notified());
-                room.as_mut().enable();
+                let mut queue_space = pin!(self.queue_space.notified());
+                queue_space.as_mut().enable();
                 match self.push(call) {
                     Ok(()) => return outcome.await.unwrap_or_else(|_| Outcome::runtime_ended()),
                     Err(again) => refused = again,
                 }
-                if timeout_at(deadline.into(), room).await.is_err() {
+                if timeout_at(deadline.into(), queue_space).await.is_err() {
                     return Outcome::Expired { sent: false };
                 }
             }
@@ -198,8 +202,8 @@ impl Lane {
     /// Stops accepting requests and fails all pending ones.
     pub(crate) fn close(&self, reason: &str) {
         let reason = self.closed.get_or_init(|| Arc::from(reason));
-        let inside = self.queue.lock().close();
-        self.tell(inside, reason);
+        let pending = self.queue.lock().close();
+        self.fail_requests(pending, reason);
         self.sender.wake();
     }
 
@@ -207,19 +211,19 @@ impl Lane {
     pub(crate) fn retire(&self, reason: &str) {
         let reason = self.retired.get_or_init(|| Arc::from(reason));
         let queued = self.queue.lock().retire();
-        self.tell(queued, reason);
+        self.fail_requests(queued, reason);
     }
 
     /// Fails the given requests and wakes the callers that wait for queue space.
-    fn tell(&self, callers: Vec<(ReplySender, RequestFate)>, reason: &Arc<str>) {
-        for (reply, fate) in callers {
+    fn fail_requests(&self, callers: Vec<(ReplySender, SendState)>, reason: &Arc<str>) {
+        for (reply, send_state) in callers {
             // The caller may have cancelled.
-            let _ = reply.send(match fate {
-                RequestFate::NotSent => Outcome::NotSent(Arc::clone(reason)),
-                RequestFate::Sent => Outcome::Lost(Arc::clone(reason)),
+            let _ = reply.send(match send_state {
+                SendState::NotSent => Outcome::NotSent(Arc::clone(reason)),
+                SendState::Sent => Outcome::Lost(Arc::clone(reason)),
             });
         }
-        self.room.notify_waiters();
+        self.queue_space.notify_waiters();
     }
 
     /// Returns true if the lane is closed.
@@ -228,8 +232,8 @@ impl Lane {
     }
 
     /// Returns the number of requests in flight and the number of messages received so far.
-    pub(crate) fn pulse(&self) -> (usize, u64) {
-        (self.queue.lock().in_flight(), self.heard.load(Ordering::Relaxed))
+    pub(crate) fn progress(&self) -> (usize, u64) {
+        (self.queue.lock().in_flight(), self.messages_received.load(Ordering::Relaxed))
     }
 
     /// Records that a large request is still being uploaded.
@@ -261,12 +265,12 @@ impl Lane {
 
     /// Delivers each response in `message` to its caller.
     fn deliver(&self, message: BatchCommandsResponse) {
-        self.heard.fetch_add(1, Ordering::Relaxed);
+        self.messages_received.fetch_add(1, Ordering::Relaxed);
         let mut ready = Vec::with_capacity(message.responses.len());
         let blocked = {
             let mut queue = self.queue.lock();
             for (response, id) in message.responses.into_iter().zip(message.request_ids) {
-                if let Some(reply) = queue.answer(id) {
+                if let Some(reply) = queue.complete(id) {
                     ready.push((
                         reply,
                         response.cmd.map_or(StoreResponse::Nothing, StoreResponse::from),
@@ -286,29 +290,29 @@ impl Lane {
     fn sweep(&self, now: Instant) {
         let received = self.activity.get().map_or(0, |activity| activity.received());
         let mut transfer = self.transfer.lock();
-        transfer.observe(received, self.heard.load(Ordering::Relaxed), now);
+        transfer.observe(received, self.messages_received.load(Ordering::Relaxed), now);
         let expired = self.queue.lock().expire(now, transfer.is_active(now));
         drop(transfer);
         if !expired.is_empty() {
-            self.room.notify_waiters();
+            self.queue_space.notify_waiters();
         }
-        for (reply, fate) in expired {
-            let _ = reply.send(Outcome::Expired { sent: fate == RequestFate::Sent });
+        for (reply, send_state) in expired {
+            let _ = reply.send(Outcome::Expired { sent: send_state == SendState::Sent });
         }
     }
 
     /// Switches to unary calls. The store rejected the stream, so it executed none of the requests.
     fn fall_back(&self, client: TikvClient<Channel>) {
         let _ = self.unary.set(client);
-        let inside = self.queue.lock().close();
-        let unsent = inside.into_iter().map(|(reply, _)| (reply, RequestFate::NotSent)).collect();
-        self.tell(unsent, &Arc::from("the store supports only unary calls"));
+        let pending = self.queue.lock().close();
+        let unsent = pending.into_iter().map(|(reply, _)| (reply, SendState::NotSent)).collect();
+        self.fail_requests(unsent, &Arc::from("the store supports only unary calls"));
     }
 }
 
 /// Connects a lane, then receives responses and expires requests until it closes.
 async fn drive(lane: Arc<Lane>, store: StoreId, directory: Arc<StoreDirectory>) {
-    let mut sweep = interval(SWEEP);
+    let mut sweep = interval(SWEEP_INTERVAL);
     sweep.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut stream = {
         let mut opening = pin!(open(&lane, store, &directory));
@@ -340,7 +344,7 @@ async fn drive(lane: Arc<Lane>, store: StoreId, directory: Arc<StoreDirectory>) 
             message = stream.message() => match message {
                 Ok(Some(message)) => lane.deliver(message),
                 Ok(None) => break format!("{store} ended the stream"),
-                Err(status) => break format!("connection to {store} lost: {}", words(&status)),
+                Err(status) => break format!("connection to {store} lost: {}", status_message(&status)),
             },
             _ = sweep.tick() => {
                 lane.sweep(Instant::now());
@@ -362,8 +366,9 @@ async fn open(
 ) -> Result<Option<Streaming<BatchCommandsResponse>>, String> {
     let (channel, activity) = directory.dial(store).await?;
     let activity = Arc::clone(lane.activity.get_or_init(|| activity));
-    let look = watch(Arc::downgrade(lane), channel.clone(), activity, store, Arc::clone(directory));
-    directory.runtime().spawn(look);
+    let health_check =
+        monitor(Arc::downgrade(lane), channel.clone(), activity, store, Arc::clone(directory));
+    directory.runtime().spawn(health_check);
     let mut client = TikvClient::new(channel)
         .max_decoding_message_size(DECODE_BYTES)
         .max_encoding_message_size(DECODE_BYTES);
@@ -378,12 +383,12 @@ async fn open(
             lane.fall_back(client);
             Ok(None)
         }
-        Err(status) => Err(format!("{store} refused the stream: {}", words(&status))),
+        Err(status) => Err(format!("{store} refused the stream: {}", status_message(&status))),
     }
 }
 
 /// Formats a gRPC status and its causes as one line.
-pub(crate) fn words(status: &Status) -> String {
+pub(crate) fn status_message(status: &Status) -> String {
     let words = match status.message() {
         "" => status.code().to_string(),
         message => message.to_owned(),

@@ -49,13 +49,13 @@ impl Stream for Outbound {
                 context.waker().wake_by_ref();
                 return Poll::Pending;
             }
-            let most = queue.next_message();
-            (requests, request_ids) = (Vec::with_capacity(most), Vec::with_capacity(most));
+            let max = queue.next_batch_len();
+            (requests, request_ids) = (Vec::with_capacity(max), Vec::with_capacity(max));
             queue.drain(|reply| reply.is_closed(), &mut requests, &mut request_ids);
         }
         this.yielded = false;
         this.last = request_ids.len();
-        this.lane.room.notify_waiters();
+        this.lane.queue_space.notify_waiters();
         if request_ids.is_empty() {
             // All drained requests were cancelled, so poll again.
             context.waker().wake_by_ref();

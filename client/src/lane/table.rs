@@ -8,7 +8,7 @@ pub(crate) struct IdTable<T> {
 }
 
 struct TableSlot<T> {
-    uses: u32,
+    generation: u32,
     value: Option<T>,
 }
 
@@ -26,20 +26,20 @@ impl<T> IdTable<T> {
     /// Inserts an entry and returns its id, which is never 0.
     pub(crate) fn insert(&mut self, value: T) -> u64 {
         let at = self.free.pop().unwrap_or_else(|| {
-            self.slots.push(TableSlot { uses: 0, value: None });
+            self.slots.push(TableSlot { generation: 0, value: None });
             (self.slots.len() - 1) as u32
         });
         let slot = &mut self.slots[at as usize];
-        slot.uses = slot.uses.wrapping_add(1).max(1);
+        slot.generation = slot.generation.wrapping_add(1).max(1);
         slot.value = Some(value);
-        (u64::from(slot.uses) << 32) | u64::from(at)
+        (u64::from(slot.generation) << 32) | u64::from(at)
     }
 
     /// Removes and returns the entry with this id.
     pub(crate) fn remove(&mut self, id: u64) -> Option<T> {
         let at = id as u32;
         let slot = self.slots.get_mut(at as usize)?;
-        if u64::from(slot.uses) != id >> 32 {
+        if u64::from(slot.generation) != id >> 32 {
             return None;
         }
         let value = slot.value.take()?;

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use proptest::prelude::*;
 
 use super::{
-    core::{AttemptDeadline, LaneLimits, LaneQueue, LaneRequest, NotQueued, RequestFate},
+    queue::{AttemptDeadline, LaneLimits, LaneQueue, LaneRequest, NotQueued, SendState},
     table::IdTable,
 };
 
@@ -62,7 +62,7 @@ fn a_message_is_bounded_in_requests_and_bytes_but_one_request_always_fits() {
 }
 
 #[test]
-fn an_answer_makes_room_for_the_next() {
+fn response_frees_an_in_flight_slot() {
     let mut script = Script::new();
     for name in ["a", "b", "c", "d"] {
         script.push(name, 1, 9).unwrap();
@@ -70,14 +70,14 @@ fn an_answer_makes_room_for_the_next() {
     let (_, first) = script.drain();
     script.drain();
     assert!(!script.lane.ready());
-    assert_eq!(script.lane.answer(first[1]), Some("b"));
-    assert_eq!(script.lane.answer(first[1]), None, "a duplicate response is ignored");
+    assert_eq!(script.lane.complete(first[1]), Some("b"));
+    assert_eq!(script.lane.complete(first[1]), None, "a duplicate response is ignored");
     assert!(script.lane.ready());
     assert_eq!(script.drain().0, ["d"]);
 }
 
 #[test]
-fn the_abandoned_are_not_sent() {
+fn cancelled_requests_are_not_sent() {
     let mut script = Script::new();
     script.push("abandoned", 1, 9).unwrap();
     script.push("a", 1, 9).unwrap();
@@ -104,17 +104,17 @@ fn overdue_requests_learn_whether_they_were_sent() {
     script.push("later", 1, 50).unwrap();
     assert!(script.lane.expire(script.now + Duration::from_millis(4), false).is_empty());
     let expired = script.lane.expire(script.now + Duration::from_millis(5), false);
-    assert_eq!(expired, [("queued", RequestFate::NotSent), ("sent", RequestFate::Sent)]);
-    assert_eq!((script.lane.next_message(), script.lane.in_flight()), (1, 1));
+    assert_eq!(expired, [("queued", SendState::NotSent), ("sent", SendState::Sent)]);
+    assert_eq!((script.lane.next_batch_len(), script.lane.in_flight()), (1, 1));
 }
 
 #[test]
-fn closing_tells_everybody_and_takes_no_more() {
+fn close_fails_all_requests_and_rejects_new_ones() {
     let mut script = Script::new();
     script.push("a", 1, 9).unwrap();
     script.drain();
     script.push("b", 1, 9).unwrap();
-    assert_eq!(script.lane.close(), [("b", RequestFate::NotSent), ("a", RequestFate::Sent)]);
+    assert_eq!(script.lane.close(), [("b", SendState::NotSent), ("a", SendState::Sent)]);
     assert_eq!(script.push("c", 1, 9), Err("closed"));
     assert!(script.lane.close().is_empty());
 }
@@ -125,9 +125,9 @@ fn a_queue_that_retires_gives_back_what_was_not_sent_and_waits_for_the_rest() {
     script.push("sent", 1, 9).unwrap();
     let (_, ids) = script.drain();
     script.push("queued", 1, 9).unwrap();
-    assert_eq!(script.lane.retire(), [("queued", RequestFate::NotSent)]);
+    assert_eq!(script.lane.retire(), [("queued", SendState::NotSent)]);
     assert_eq!(script.push("late", 1, 9), Err("closed"));
-    assert_eq!(script.lane.answer(ids[0]), Some("sent"));
+    assert_eq!(script.lane.complete(ids[0]), Some("sent"));
 }
 
 proptest! {

@@ -8,7 +8,7 @@ use std::{
 use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 use tonic::{Code, Request, Status, transport::Channel};
 
-use super::{Outcome, RequestCmd, StoreResponse, TikvClient, words};
+use super::{Outcome, RequestCmd, StoreResponse, TikvClient, status_message};
 
 /// Sends one command as a unary call.
 pub(super) async fn call(
@@ -21,11 +21,11 @@ pub(super) async fn call(
         return Outcome::Expired { sent: false };
     }
     // The gRPC deadline is slightly later, so that this timeout fires first.
-    let answer = tokio::time::timeout(left, dispatch(&mut client, command, left)).await;
-    match answer {
-        Ok(Ok(answer)) => Outcome::Answer(answer),
+    let response = tokio::time::timeout(left, dispatch(&mut client, command, left)).await;
+    match response {
+        Ok(Ok(response)) => Outcome::Answer(response),
         Ok(Err(status)) => {
-            let reason = Arc::from(words(&status));
+            let reason = Arc::from(status_message(&status));
             match status.code() {
                 // The server rejected the call without executing it.
                 Code::Unimplemented

@@ -39,7 +39,7 @@ impl PlacementClient {
         reports: impl Stream<Item = wire::StoreReport> + Send + 'static,
     ) -> Result<Streaming<wire::StoreOrders>> {
         let call = |channel| async move { admin(channel).heartbeat(reports).await };
-        self.core.once("heartbeat", call).await
+        self.core.call_once("heartbeat", call).await
     }
 
     /// Reports the health conditions of a store's machine. Not retried, because reports are
@@ -51,7 +51,7 @@ impl PlacementClient {
         let call = |channel| async move {
             wire::conditions_client::ConditionsClient::new(channel).report(report).await
         };
-        self.core.once("report_conditions", call).await.map(drop)
+        self.core.call_once("report_conditions", call).await.map(drop)
     }
 
     /// Reports, for a store, that a connection to placement belongs to a raw API V1 client. Not
@@ -63,7 +63,7 @@ impl PlacementClient {
         let call = |channel| async move {
             wire::routes_client::RoutesClient::new(channel).report_raw_client(report).await
         };
-        self.core.once("report_raw_client", call).await.map(drop)
+        self.core.call_once("report_raw_client", call).await.map(drop)
     }
 
     /// Allocates ids for the new regions of a split.
@@ -90,7 +90,7 @@ impl PlacementClient {
     pub async fn detect_deadlock(&self, wait: wire::LockWait) -> Result<Vec<wire::LockWait>> {
         let request = wire::DetectDeadlockRequest { cluster_id: 0, wait: Some(wait) };
         let call = |channel| async move { admin(channel).detect_deadlock(request).await };
-        Ok(self.core.once("detect_deadlock", call).await?.way)
+        Ok(self.core.call_once("detect_deadlock", call).await?.way)
     }
 
     /// Lists the transactions that are waiting for another transaction's lock. Very short waits are
@@ -125,11 +125,11 @@ impl PlacementClient {
             async move { admin(channel).split_region(request).await }
         };
         // Placement responds only after the split has finished.
-        let patience = self.core.options().deadline;
-        let answer =
-            self.core.call_patiently("split_region", patience, self.deadline(), call).await?;
+        let timeout = self.core.options().deadline;
+        let response =
+            self.core.call_with_timeout("split_region", timeout, self.deadline(), call).await?;
         let parsed: Result<Vec<Region>, _> =
-            answer.regions.into_iter().map(Region::try_from).collect();
+            response.regions.into_iter().map(Region::try_from).collect();
         parsed.map_err(|invalid| Error::Refused {
             operation: "split_region",
             reason: format!("placement sent an invalid region: {invalid}"),
@@ -156,9 +156,10 @@ impl PlacementClient {
         let call = |channel| async move { admin(channel).transfer_placement_leader(request).await };
         // The leader responds only after the transfer. An early retry would cause a second
         // transfer.
-        let (operation, patience) = ("transfer_placement_leader", self.core.options().deadline);
-        let answer = self.core.call_patiently(operation, patience, self.deadline(), call).await?;
-        Ok(answer.leader)
+        let (operation, timeout) = ("transfer_placement_leader", self.core.options().deadline);
+        let response =
+            self.core.call_with_timeout(operation, timeout, self.deadline(), call).await?;
+        Ok(response.leader)
     }
 }
 

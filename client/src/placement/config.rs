@@ -8,7 +8,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
 
 use super::PlacementClient;
-use crate::{Error, Result, lane::words, stores::endpoint};
+use crate::{Error, Result, lane::status_message, stores::endpoint};
 
 impl PlacementClient {
     /// Returns the settings of the process at `address`, each with its origin. Not retried.
@@ -21,7 +21,7 @@ impl PlacementClient {
         address: &str,
         request: GetConfigRequest,
     ) -> Result<Vec<ConfigEntry>> {
-        self.config_answer(address, self.config_client(address)?.get(request)).await
+        self.config_call(address, self.config_client(address)?.get(request)).await
     }
 
     /// Atomically changes settings of the process at `address`. Not retried, but idempotent.
@@ -33,7 +33,7 @@ impl PlacementClient {
         address: &str,
         request: ChangeConfigRequest,
     ) -> Result<Vec<ConfigEntry>> {
-        self.config_answer(address, self.config_client(address)?.change(request)).await
+        self.config_call(address, self.config_client(address)?.change(request)).await
     }
 
     fn config_client(&self, address: &str) -> Result<ConfigClient<Channel>> {
@@ -47,13 +47,13 @@ impl PlacementClient {
         Ok(ConfigClient::new(self.dialer().connect_lazy(&endpoint)))
     }
 
-    async fn config_answer(
+    async fn config_call(
         &self,
         address: &str,
         call: impl Future<Output = Result<Response<ConfigResponse>, Status>>,
     ) -> Result<Vec<ConfigEntry>> {
         let status = match tokio::time::timeout_at(self.deadline().into(), call).await {
-            Ok(Ok(answer)) => return Ok(answer.into_inner().entries),
+            Ok(Ok(response)) => return Ok(response.into_inner().entries),
             Ok(Err(status)) => status,
             Err(_) => Status::unavailable("no response in time"),
         };
@@ -66,7 +66,7 @@ impl PlacementClient {
                 refused(status.message())
             }
             Code::Unimplemented => refused("the server runs an older version or is still starting"),
-            _ => Error::Unavailable { what: address.to_owned(), last: words(&status) },
+            _ => Error::Unavailable { what: address.to_owned(), last: status_message(&status) },
         })
     }
 }

@@ -11,32 +11,32 @@ use quorate_proto::wire::pdpb::{self, pd_client::PdClient};
 use tonic::{Code, Status, transport::Channel};
 use tracing::info;
 
-use super::leader::Core;
+use super::leader::LeaderClient;
 use crate::{
     Error, Result,
     backoff::{Backoff, BackoffKind},
-    lane::words,
-    stores::bare,
+    lane::status_message,
+    stores::strip_scheme,
 };
 
 /// Timeout of a `GetMembers` call.
-pub(super) const GREETING: Duration = Duration::from_millis(1_000);
+pub(super) const GET_MEMBERS_TIMEOUT: Duration = Duration::from_millis(1_000);
 /// On connect, how long to wait after the first response for other members to confirm the cluster
 /// id.
-const AGREEING: Duration = Duration::from_millis(100);
+const CONFIRMATION_WAIT: Duration = Duration::from_millis(100);
 
 fn address_of(member: &pdpb::Member) -> Option<String> {
-    member.client_urls.first().map(|url| bare(url).to_owned())
+    member.client_urls.first().map(|url| strip_scheme(url).to_owned())
 }
 
-impl Core {
+impl LeaderClient {
     /// Runs the initial discovery: waits for a leader, and checks that all members report the same
     /// cluster id.
-    pub(super) fn greet(&self, deadline: Instant) -> BoxFuture<'_, Result<()>> {
+    pub(super) fn discover_initially(&self, deadline: Instant) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
             let mut backoff = Backoff::new(rand::random());
             loop {
-                let last = match self.ask_all(deadline, AGREEING).await {
+                let last = match self.query_members(deadline, CONFIRMATION_WAIT).await {
                     Ok(()) => return Ok(()),
                     Err(error @ (Error::WrongCluster { .. } | Error::Refused { .. })) => {
                         return Err(error);
@@ -54,40 +54,41 @@ impl Core {
 
     /// Queries all members for the leader.
     pub(super) fn discover(&self, deadline: Instant) -> BoxFuture<'_, Result<()>> {
-        Box::pin(async move { self.ask_all(deadline, Duration::ZERO).await })
+        Box::pin(async move { self.query_members(deadline, Duration::ZERO).await })
     }
 
     /// Queries all members and adopts the first reported leader that differs from the cached one.
-    /// Keeps the cached one only if no member names another. Waits `agreeing` for late responses.
+    /// Keeps the cached one only if no member names another. Waits `confirmation_wait` for late responses.
     /// That is zero after the initial discovery, and members of other clusters are then ignored.
-    async fn ask_all(&self, deadline: Instant, agreeing: Duration) -> Result<()> {
+    async fn query_members(&self, deadline: Instant, confirmation_wait: Duration) -> Result<()> {
         let before = self.leader();
         let is_known = self.cluster_id() != 0;
-        let deadline = deadline.min(Instant::now() + GREETING);
+        let deadline = deadline.min(Instant::now() + GET_MEMBERS_TIMEOUT);
         let channels: Vec<_> =
             self.channels.lock().iter().map(|(a, c)| (Arc::clone(a), c.clone())).collect();
-        let mut answers: FuturesUnordered<_> = channels
+        let mut responses: FuturesUnordered<_> = channels
             .into_iter()
             .map(|(address, channel)| async move {
-                match who_leads(channel, deadline).await {
-                    Ok(answer) => Ok((address, answer)),
-                    Err(status) => {
-                        Err((format!("{address}: {}", words(&status)), is_rejection(&status)))
-                    }
+                match get_members(channel, deadline).await {
+                    Ok(response) => Ok((address, response)),
+                    Err(status) => Err((
+                        format!("{address}: {}", status_message(&status)),
+                        is_rejection(&status),
+                    )),
                 }
             })
             .collect();
         let mut failures = Vec::new();
-        let mut stranger = None;
-        let (asked, mut rejections) = (answers.len(), 0);
-        let mut again = None;
+        let mut wrong_cluster = None;
+        let (queried, mut rejections) = (responses.len(), 0);
+        let mut same_leader = None;
         let mut found: Option<Instant> = None;
         loop {
-            let until = found.map_or(deadline + GREETING, |at| at + agreeing);
-            let next = tokio::time::timeout_at(until.into(), answers.next()).await;
-            let Ok(Some(answer)) = next else { break };
-            let (address, members) = match answer {
-                Ok(answer) => answer,
+            let until = found.map_or(deadline + GET_MEMBERS_TIMEOUT, |at| at + confirmation_wait);
+            let next = tokio::time::timeout_at(until.into(), responses.next()).await;
+            let Ok(Some(response)) = next else { break };
+            let (address, members) = match response {
+                Ok(response) => response,
                 Err((failure, is_rejected)) => {
                     rejections += usize::from(is_rejected);
                     failures.push(failure);
@@ -95,46 +96,46 @@ impl Core {
                 }
             };
             if let Err(error) = self.check_cluster(&address, &members) {
-                if !agreeing.is_zero() && !is_known {
+                if !confirmation_wait.is_zero() && !is_known {
                     return Err(error);
                 }
                 // Another cluster now uses a former member's address. Try the other members.
-                stranger = Some(error);
+                wrong_cluster = Some(error);
                 continue;
             }
-            self.meet(&members);
+            self.update_members(&members);
             match members.leader.as_ref().and_then(address_of) {
                 Some(leader) if found.is_none() && before.as_deref() != Some(leader.as_str()) => {
                     self.set_leader(&Arc::from(leader));
                     found = Some(Instant::now());
-                    if agreeing.is_zero() {
+                    if confirmation_wait.is_zero() {
                         break;
                     }
                 }
-                Some(leader) => again = Some(leader),
+                Some(leader) => same_leader = Some(leader),
                 None => failures.push(format!("{address} knows no leader")),
             }
         }
         // Fail only if all members reject us: one may have a bad certificate while the others are
         // slow.
-        if rejections == asked
-            && !agreeing.is_zero()
+        if rejections == queried
+            && !confirmation_wait.is_zero()
             && let Some(reason) = failures.pop()
         {
             return Err(Error::Refused { operation: "connect", reason });
         }
-        match (found, again) {
+        match (found, same_leader) {
             (Some(_), _) => Ok(()),
             (None, Some(leader)) => {
                 self.set_leader(&Arc::from(leader));
                 Ok(())
             }
-            (None, None) => match stranger {
+            (None, None) => match wrong_cluster {
                 // None of the configured addresses belongs to this cluster, which is a
                 // configuration error.
-                Some(error) if !agreeing.is_zero() && failures.is_empty() => Err(error),
-                stranger => {
-                    failures.extend(stranger.map(|error| error.to_string()));
+                Some(error) if !confirmation_wait.is_zero() && failures.is_empty() => Err(error),
+                wrong_cluster => {
+                    failures.extend(wrong_cluster.map(|error| error.to_string()));
                     Err(self.unavailable(failures.join("; ")))
                 }
             },
@@ -143,20 +144,20 @@ impl Core {
 
     /// Refreshes the member list from the leader, because membership changes over time. Rediscovers
     /// the leader if it is unreachable. Errors are ignored until the next refresh.
-    pub(super) async fn learn(&self) {
-        let until = Instant::now() + GREETING;
+    pub(super) async fn refresh_members(&self) {
+        let until = Instant::now() + GET_MEMBERS_TIMEOUT;
         if let Some(leader) = self.leader()
             && let Ok(channel) = self.channel(&leader)
-            && let Ok(answer) = who_leads(channel, until).await
-            && self.check_cluster(&leader, &answer).is_ok()
+            && let Ok(response) = get_members(channel, until).await
+            && self.check_cluster(&leader, &response).is_ok()
         {
-            return self.meet(&answer);
+            return self.update_members(&response);
         }
-        let _ = self.discover(until + GREETING).await;
+        let _ = self.discover(until + GET_MEMBERS_TIMEOUT).await;
     }
 
-    pub(super) fn meet(&self, answer: &pdpb::GetMembersResponse) {
-        let members: Vec<String> = answer.members.iter().filter_map(address_of).collect();
+    pub(super) fn update_members(&self, response: &pdpb::GetMembersResponse) {
+        let members: Vec<String> = response.members.iter().filter_map(address_of).collect();
         if !members.is_empty() {
             members.clone_into(&mut self.members.lock());
         }
@@ -172,9 +173,9 @@ impl Core {
     pub(super) fn check_cluster(
         &self,
         address: &str,
-        answer: &pdpb::GetMembersResponse,
+        response: &pdpb::GetMembersResponse,
     ) -> Result<()> {
-        let found = answer.header.as_ref().map_or(0, |header| header.cluster_id);
+        let found = response.header.as_ref().map_or(0, |header| header.cluster_id);
         if found == 0 {
             return Ok(());
         }
@@ -196,16 +197,16 @@ fn is_rejection(status: &Status) -> bool {
 }
 
 /// Calls `GetMembers` on one member.
-pub(super) fn who_leads(
+pub(super) fn get_members(
     channel: Channel,
     deadline: Instant,
 ) -> BoxFuture<'static, Result<pdpb::GetMembersResponse, Status>> {
     Box::pin(async move {
         let mut client = PdClient::new(channel);
         // The header is omitted because a new client does not know the cluster id yet.
-        let asked = client.get_members(pdpb::GetMembersRequest { header: None });
-        match tokio::time::timeout_at(deadline.into(), asked).await {
-            Ok(Ok(answer)) => Ok(answer.into_inner()),
+        let queried = client.get_members(pdpb::GetMembersRequest { header: None });
+        match tokio::time::timeout_at(deadline.into(), queried).await {
+            Ok(Ok(response)) => Ok(response.into_inner()),
             Ok(Err(status)) => Err(status),
             Err(_) => Err(Status::deadline_exceeded("no response in time")),
         }

@@ -15,7 +15,7 @@ use super::calls::DECODE_BYTES;
 use crate::Result;
 
 /// Timeout of one attempt at a change, during which placement waits for the stores to drop grants.
-const CHANGE: Duration = Duration::from_secs(8);
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(8);
 
 impl PlacementClient {
     /// Returns all keyspaces by id, including the tombstones of removed ones.
@@ -45,6 +45,6 @@ impl PlacementClient {
     pub async fn change_keyspace(&self, change: &KeyspaceChange) -> Result<KeyspaceChangeResponse> {
         let call =
             |channel| async move { KeyspacesClient::new(channel).change(change.clone()).await };
-        self.core.call_patiently("change_keyspace", CHANGE, self.deadline(), call).await
+        self.core.call_with_timeout("change_keyspace", CHANGE_TIMEOUT, self.deadline(), call).await
     }
 }

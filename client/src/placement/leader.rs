@@ -17,12 +17,12 @@ use tonic::{Response, Status, transport::Channel};
 use tracing::debug;
 
 use super::PlacementOptions;
-use super::discovery::{GREETING, who_leads};
-use super::judge::{PlacementFailure, judge};
+use super::classify::{PlacementFailure, classify};
+use super::discovery::{GET_MEMBERS_TIMEOUT, get_members};
 use crate::{
     Dialer, Error, Result,
     backoff::{Backoff, BackoffKind},
-    stores::{bare, endpoint},
+    stores::{endpoint, strip_scheme},
 };
 
 #[cfg(test)]
@@ -30,25 +30,25 @@ use crate::{
 mod tests;
 
 /// Timeout of one attempt, because a member may be paused or partitioned.
-const ATTEMPT: Duration = Duration::from_secs(2);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of cached member addresses.
 const MAX_ENDPOINTS: usize = 64;
 
 /// The connections and leader cache that all clones of a placement client share.
-pub(super) struct Core {
+pub(super) struct LeaderClient {
     options: PlacementOptions,
     runtime: Handle,
     pub(super) dialer: Dialer,
     pub(super) channels: Mutex<BTreeMap<Arc<str>, Channel>>,
     leader: Mutex<Option<Arc<str>>>,
     /// The addresses that the client was configured with.
-    given: Vec<String>,
+    configured: Vec<String>,
     /// The most recently reported member addresses.
     pub(super) members: Mutex<Vec<String>>,
     pub(super) cluster_id: AtomicU64,
 }
 
-impl Core {
+impl LeaderClient {
     pub(super) fn new(
         endpoints: &[String],
         options: PlacementOptions,
@@ -57,25 +57,26 @@ impl Core {
         let runtime = Handle::try_current().map_err(|_| {
             Error::InvalidArgument("a client must be connected on a tokio runtime".to_owned())
         })?;
-        let given = endpoints.iter().map(|address| bare(address.trim()).to_owned()).collect();
+        let configured =
+            endpoints.iter().map(|address| strip_scheme(address.trim()).to_owned()).collect();
         let core = Self {
             options,
             runtime,
             dialer,
             channels: Mutex::default(),
             leader: Mutex::default(),
-            given,
+            configured,
             members: Mutex::default(),
             cluster_id: AtomicU64::new(0),
         };
-        for address in &core.given {
+        for address in &core.configured {
             core.channel(address)?;
         }
         Ok(core)
     }
 
     /// Sets the expected cluster id. With 0, the id of the first member to respond is adopted.
-    pub(super) fn of_cluster(self, cluster_id: u64) -> Self {
+    pub(super) fn with_cluster_id(self, cluster_id: u64) -> Self {
         Self { cluster_id: AtomicU64::new(cluster_id), ..self }
     }
 
@@ -118,14 +119,14 @@ impl Core {
         F: Fn(Channel) -> Answer,
         Answer: Future<Output = Result<Response<T>, Status>>,
     {
-        self.call_patiently(operation, ATTEMPT, deadline, call).await
+        self.call_with_timeout(operation, ATTEMPT_TIMEOUT, deadline, call).await
     }
 
     /// Like [`Self::call`], with a custom timeout per attempt, for calls that block on the server.
-    pub(super) async fn call_patiently<T, F, Answer>(
+    pub(super) async fn call_with_timeout<T, F, Answer>(
         &self,
         operation: &'static str,
-        patience: Duration,
+        timeout: Duration,
         deadline: Instant,
         call: F,
     ) -> Result<T>
@@ -136,9 +137,9 @@ impl Core {
         let mut backoff = Backoff::new(rand::random());
         let mut hops = 0;
         loop {
-            let attempt = (Instant::now() + patience).min(deadline);
+            let attempt = (Instant::now() + timeout).min(deadline);
             let failure = match self.attempt(operation, attempt, &call).await {
-                Ok(answer) => return Ok(answer),
+                Ok(response) => return Ok(response),
                 Err(failure) => failure,
             };
             let last = match failure {
@@ -168,17 +169,21 @@ impl Core {
 
     /// Makes one attempt at the leader. After a failure, updates the cached leader for the next
     /// call.
-    pub(super) async fn once<T, F, Answer>(&self, operation: &'static str, call: F) -> Result<T>
+    pub(super) async fn call_once<T, F, Answer>(
+        &self,
+        operation: &'static str,
+        call: F,
+    ) -> Result<T>
     where
         F: FnOnce(Channel) -> Answer,
         Answer: Future<Output = Result<Response<T>, Status>>,
     {
-        let deadline = Instant::now() + ATTEMPT;
+        let deadline = Instant::now() + ATTEMPT_TIMEOUT;
         if self.leader().is_none() {
             self.discover(deadline).await?;
         }
         let failure = match self.attempt(operation, deadline, call).await {
-            Ok(answer) => return Ok(answer),
+            Ok(response) => return Ok(response),
             Err(failure) => failure,
         };
         match failure {
@@ -190,7 +195,7 @@ impl Core {
             PlacementFailure::NotReady(last) => Err(self.unavailable(last)),
             PlacementFailure::Lost(last) => {
                 // The caller retries whether or not discovery succeeds.
-                let _ = self.discover(Instant::now() + ATTEMPT).await;
+                let _ = self.discover(Instant::now() + ATTEMPT_TIMEOUT).await;
                 Err(self.unavailable(last))
             }
         }
@@ -217,15 +222,15 @@ impl Core {
             Err(error) => return lost(&error.to_string()),
         };
         let failure = match tokio::time::timeout_at(until.into(), call(channel.clone())).await {
-            Ok(Ok(answer)) => return Ok(answer.into_inner()),
-            Ok(Err(status)) => judge(operation, &leader, &status),
+            Ok(Ok(response)) => return Ok(response.into_inner()),
+            Ok(Err(status)) => classify(operation, &leader, &status),
             Err(_) => return lost(&format!("{leader}: no response in time")),
         };
         if let PlacementFailure::Final(_) | PlacementFailure::NotReady(_) = failure
-            && let Ok(members) = who_leads(channel, Instant::now() + GREETING).await
-            && let Err(stranger) = self.check_cluster(&leader, &members)
+            && let Ok(members) = get_members(channel, Instant::now() + GET_MEMBERS_TIMEOUT).await
+            && let Err(wrong_cluster) = self.check_cluster(&leader, &members)
         {
-            return lost(&stranger.to_string());
+            return lost(&wrong_cluster.to_string());
         }
         Err(failure)
     }
@@ -241,7 +246,7 @@ impl Core {
             let members = self.members.lock();
             let stays = |known: &Arc<str>| {
                 let is = |other: &String| other.as_str() == known.as_ref();
-                self.given.iter().chain(members.iter()).any(is)
+                self.configured.iter().chain(members.iter()).any(is)
             };
             channels.retain(|known, _| stays(known));
         }

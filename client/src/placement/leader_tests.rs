@@ -3,26 +3,32 @@
 
 use quorate_proto::wire::pdpb;
 
-use super::{Core, MAX_ENDPOINTS};
+use super::{LeaderClient, MAX_ENDPOINTS};
 use crate::PlacementOptions;
 
 #[tokio::test]
 async fn members_that_moved_away_make_room_for_those_that_are_there() {
-    let core =
-        Core::new(&["given:1".to_owned()], PlacementOptions::default(), crate::Dialer::default())
-            .unwrap();
+    let core = LeaderClient::new(
+        &["given:1".to_owned()],
+        PlacementOptions::default(),
+        crate::Dialer::default(),
+    )
+    .unwrap();
     let moves = 3 * MAX_ENDPOINTS;
     for number in 0..moves {
         let member =
             pdpb::Member { client_urls: vec![format!("http://m{number}:1")], ..Default::default() };
-        core.meet(&pdpb::GetMembersResponse { members: vec![member], ..Default::default() });
+        core.update_members(&pdpb::GetMembersResponse {
+            members: vec![member],
+            ..Default::default()
+        });
     }
     let known = core.endpoints();
     assert!(known.contains(&format!("m{}:1", moves - 1)), "{known:?}");
     assert!(known.contains(&"given:1".to_owned()) && known.len() <= MAX_ENDPOINTS, "{known:?}");
 
     let many: Vec<String> = (0..=MAX_ENDPOINTS).map(|number| format!("given:{number}")).collect();
-    let refused = Core::new(&many, PlacementOptions::default(), crate::Dialer::default())
+    let refused = LeaderClient::new(&many, PlacementOptions::default(), crate::Dialer::default())
         .err()
         .unwrap()
         .to_string();

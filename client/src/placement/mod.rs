@@ -13,22 +13,22 @@ use std::{
 
 use quorate_proto::{Peer, Region};
 
-use crate::{Dialer, Error, Result, client::DEFAULT_DEADLINE, options::LONGEST};
+use crate::{Dialer, Error, Result, client::DEFAULT_DEADLINE, options::MAX_TIMEOUT};
 
+mod admin;
 mod calls;
+mod classify;
 mod config;
 mod discovery;
-mod judge;
 mod keyspaces;
 mod leader;
-mod manage;
 mod recovery;
 mod regions;
 mod resilience;
 mod roles;
 mod tso;
 
-use leader::Core;
+use leader::LeaderClient;
 pub use recovery::RecoveryLink;
 
 /// Interval between refreshes of the member list.
@@ -61,12 +61,12 @@ impl Default for PlacementOptions {
 }
 
 impl PlacementOptions {
-    /// Limits every duration to [`LONGEST`].
+    /// Limits every duration to [`MAX_TIMEOUT`].
     fn clamped(self) -> Self {
         Self {
-            deadline: self.deadline.min(LONGEST),
-            connect_timeout: self.connect_timeout.min(LONGEST),
-            keepalive: self.keepalive.min(LONGEST),
+            deadline: self.deadline.min(MAX_TIMEOUT),
+            connect_timeout: self.connect_timeout.min(MAX_TIMEOUT),
+            keepalive: self.keepalive.min(MAX_TIMEOUT),
         }
     }
 }
@@ -106,7 +106,7 @@ impl Timestamp {
 /// outlive the tokio runtime on which it was connected.
 #[derive(Clone)]
 pub struct PlacementClient {
-    core: Arc<Core>,
+    core: Arc<LeaderClient>,
     tso: tso::TimestampQueue,
 }
 
@@ -160,10 +160,11 @@ impl PlacementClient {
         }
         let options = options.clamped();
         let deadline = Instant::now() + options.deadline;
-        let core = Arc::new(Core::new(endpoints, options, dialer)?.of_cluster(cluster_id));
-        core.greet(deadline).await?;
+        let core =
+            Arc::new(LeaderClient::new(endpoints, options, dialer)?.with_cluster_id(cluster_id));
+        core.discover_initially(deadline).await?;
         let tso = tso::TimestampQueue::start(Arc::downgrade(&core));
-        core.runtime().spawn(learn(Arc::downgrade(&core)));
+        core.runtime().spawn(refresh_members(Arc::downgrade(&core)));
         Ok(Self { core, tso })
     }
 
@@ -212,10 +213,10 @@ impl PlacementClient {
 }
 
 /// Refreshes the member list periodically, until the client is dropped.
-async fn learn(core: Weak<Core>) {
+async fn refresh_members(core: Weak<LeaderClient>) {
     loop {
         tokio::time::sleep(MEMBER_REFRESH_INTERVAL).await;
         let Some(core) = core.upgrade() else { return };
-        core.learn().await;
+        core.refresh_members().await;
     }
 }

@@ -9,8 +9,8 @@ use quorate_proto::wire::recovery::{
 };
 use tonic::{Code, Response, Status, transport::Channel};
 
-use super::{PlacementClient, PlacementOptions, discovery::who_leads};
-use crate::{Dialer, Error, Result, lane::words, stores::endpoint};
+use super::{PlacementClient, PlacementOptions, discovery::get_members};
+use crate::{Dialer, Error, Result, lane::status_message, stores::endpoint};
 
 impl PlacementClient {
     /// Returns placement's metadata for a recovery from the loss of the stores `lost`, and
@@ -74,8 +74,9 @@ impl RecoveryLink {
     /// Returns the cluster id of the placement member at this address, or `None` if none responds.
     /// It does not need a placement leader.
     pub async fn placement_cluster_id(&self) -> Option<u64> {
-        let answer = who_leads(self.channel.clone(), Instant::now() + self.options.deadline).await;
-        Some(answer.ok()?.header?.cluster_id)
+        let response =
+            get_members(self.channel.clone(), Instant::now() + self.options.deadline).await;
+        Some(response.ok()?.header?.cluster_id)
     }
 
     /// The former name of [`Self::placement_cluster_id`].
@@ -89,7 +90,7 @@ impl RecoveryLink {
     /// # Errors
     /// Fails if no store responds.
     pub async fn survey(&self) -> Result<wire::StoreSurvey, String> {
-        self.answer(self.store().survey(wire::SurveyRequest {})).await
+        self.response(self.store().survey(wire::SurveyRequest {})).await
     }
 
     /// Instructs the store to ignore all further messages from the fenced stores.
@@ -97,7 +98,7 @@ impl RecoveryLink {
     /// # Errors
     /// Fails if the store does not respond or rejects the request.
     pub async fn fence(&self, request: &wire::FenceRequest) -> Result<(), String> {
-        self.answer(self.store().fence(request.clone())).await.map(drop)
+        self.response(self.store().fence(request.clone())).await.map(drop)
     }
 
     /// Instructs the store to execute a recovery order.
@@ -105,23 +106,23 @@ impl RecoveryLink {
     /// # Errors
     /// Fails if the store does not respond or rejects the order.
     pub async fn recover(&self, order: &wire::RecoveryOrder) -> Result<(), String> {
-        self.answer(self.store().recover(order.clone())).await.map(drop)
+        self.response(self.store().recover(order.clone())).await.map(drop)
     }
 
     fn store(&self) -> StoreRecoveryClient<Channel> {
         StoreRecoveryClient::new(self.channel.clone()).max_decoding_message_size(MAX_RECOVERY_BYTES)
     }
 
-    async fn answer<T>(
+    async fn response<T>(
         &self,
         call: impl Future<Output = Result<Response<T>, Status>>,
     ) -> Result<T, String> {
         match tokio::time::timeout(self.options.deadline, call).await {
-            Ok(Ok(answer)) => Ok(answer.into_inner()),
+            Ok(Ok(response)) => Ok(response.into_inner()),
             Ok(Err(status)) if status.code() == Code::Unimplemented => {
                 Err("not a store, or a store of an older version; if so, it is not lost: restart it with this version".to_owned())
             }
-            Ok(Err(status)) => Err(words(&status)),
+            Ok(Err(status)) => Err(status_message(&status)),
             Err(_) => Err("no response in time".to_owned()),
         }
     }

@@ -50,13 +50,13 @@ impl PlacementClient {
             let request =
                 pdpb::GetRegionByIdRequest { header: self.core.header(), region_id: id.0 };
             async move {
-                let answer = pd(channel).get_region_by_id(request).await?.into_inner();
-                if error_type(answer.header.as_ref()) == Some(pdpb::ErrorType::RegionNotFound) {
+                let response = pd(channel).get_region_by_id(request).await?.into_inner();
+                if error_type(response.header.as_ref()) == Some(pdpb::ErrorType::RegionNotFound) {
                     return Ok(Response::new(None));
                 }
-                checked(answer.header.as_ref())?;
-                match answer.region {
-                    Some(region) => Ok(Response::new(Some(parse(region, answer.leader)?))),
+                checked(response.header.as_ref())?;
+                match response.region {
+                    Some(region) => Ok(Response::new(Some(parse(region, response.leader)?))),
                     None => Ok(Response::new(None)),
                 }
             }
@@ -111,9 +111,9 @@ impl PlacementClient {
                 exclude_tombstone_stores: false,
             };
             async move {
-                let answer = pd(channel).get_all_stores(request).await?.into_inner();
-                checked(answer.header.as_ref())?;
-                Ok(Response::new(answer.stores))
+                let response = pd(channel).get_all_stores(request).await?.into_inner();
+                checked(response.header.as_ref())?;
+                Ok(Response::new(response.stores))
             }
         };
         self.core.call("get_all_stores", self.deadline(), call).await
@@ -139,9 +139,10 @@ impl PlacementClient {
                 safe_point: at.as_u64(),
             };
             async move {
-                let answer = pd(channel).update_service_gc_safe_point(request).await?.into_inner();
-                checked(answer.header.as_ref())?;
-                Ok(Response::new(Timestamp::from_u64(answer.min_safe_point)))
+                let response =
+                    pd(channel).update_service_gc_safe_point(request).await?.into_inner();
+                checked(response.header.as_ref())?;
+                Ok(Response::new(Timestamp::from_u64(response.min_safe_point)))
             }
         };
         self.core.call("hold_safe_point", self.deadline(), call).await
@@ -196,19 +197,19 @@ impl PlacementClient {
                 end_key: end.clone(),
             };
             async move {
-                let answer = pd(channel).scan_regions(request).await?.into_inner();
-                checked(answer.header.as_ref())?;
-                let parsed: Result<Vec<_>, Status> = if answer.regions.is_empty() {
+                let response = pd(channel).scan_regions(request).await?.into_inner();
+                checked(response.header.as_ref())?;
+                let parsed: Result<Vec<_>, Status> = if response.regions.is_empty() {
                     let leaders =
-                        answer.leaders.into_iter().map(Some).chain(std::iter::repeat(None));
-                    let metas = answer.region_metas.into_iter();
+                        response.leaders.into_iter().map(Some).chain(std::iter::repeat(None));
+                    let metas = response.region_metas.into_iter();
                     metas.zip(leaders).map(|(region, leader)| parse(region, leader)).collect()
                 } else {
                     let missing = || Status::internal("a response entry has no region");
                     let parse_one = |entry: pdpb::Region| {
                         parse(entry.region.ok_or_else(missing)?, entry.leader)
                     };
-                    answer.regions.into_iter().map(parse_one).collect()
+                    response.regions.into_iter().map(parse_one).collect()
                 };
                 parsed.map(Response::new)
             }
@@ -224,9 +225,9 @@ impl PlacementClient {
         let call = |channel| {
             let request = pdpb::GetStoreRequest { header: self.core.header(), store_id: id.0 };
             async move {
-                let answer = pd(channel).get_store(request).await?.into_inner();
-                checked(answer.header.as_ref())?;
-                let store = answer.store.filter(|store| store.id == id.0);
+                let response = pd(channel).get_store(request).await?.into_inner();
+                checked(response.header.as_ref())?;
+                let store = response.store.filter(|store| store.id == id.0);
                 store
                     .map(Response::new)
                     .ok_or_else(|| Status::not_found(format!("{id} is not in the cluster")))
@@ -281,11 +282,11 @@ fn checked(header: Option<&pdpb::ResponseHeader>) -> Result<(), Status> {
     }
 }
 
-fn region(answer: pdpb::GetRegionResponse) -> Result<Response<RegionInfo>, Status> {
-    checked(answer.header.as_ref())?;
+fn region(response: pdpb::GetRegionResponse) -> Result<Response<RegionInfo>, Status> {
+    checked(response.header.as_ref())?;
     let region =
-        answer.region.ok_or_else(|| Status::aborted("placement has no region for the key"))?;
-    parse(region, answer.leader).map(Response::new)
+        response.region.ok_or_else(|| Status::aborted("placement has no region for the key"))?;
+    parse(region, response.leader).map(Response::new)
 }
 
 fn parse(region: metapb::Region, leader: Option<metapb::Peer>) -> Result<RegionInfo, Status> {

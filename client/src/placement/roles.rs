@@ -11,7 +11,7 @@ use crate::Result;
 
 /// Timeout of one attempt at a role change, during which placement waits for the stores to apply
 /// it.
-const CHANGE: Duration = Duration::from_secs(8);
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(8);
 
 impl PlacementClient {
     /// Returns all role grants.
@@ -31,6 +31,6 @@ impl PlacementClient {
     pub async fn change_roles(&self, change: &RoleChange) -> Result<RolesResponse> {
         let call =
             |channel| async move { AccessClient::new(channel).change_roles(change.clone()).await };
-        self.core.call_patiently("change_roles", CHANGE, self.deadline(), call).await
+        self.core.call_with_timeout("change_roles", CHANGE_TIMEOUT, self.deadline(), call).await
     }
 }

@@ -12,19 +12,19 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 use tracing::debug;
 
-use super::{Timestamp, leader::Core};
+use super::{Timestamp, leader::LeaderClient};
 use crate::{
     Error, Result,
     backoff::{Backoff, BackoffKind},
 };
 
 /// Capacity of the request queue. Further callers wait for space.
-const WAITING: usize = 65_536;
+const QUEUE_CAPACITY: usize = 65_536;
 /// Maximum callers per batch. Their timestamps, a few each, must fit in the 2¹⁸ logical values of
 /// one millisecond.
-const BATCH: usize = 10_000;
+const MAX_BATCH: usize = 10_000;
 /// Timeout of one response.
-const ANSWER: Duration = Duration::from_secs(1);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A request for a number of consecutive timestamps, and the channel that receives the first.
 type TimestampCaller = (u8, oneshot::Sender<Timestamp>);
@@ -37,13 +37,13 @@ pub(super) struct TimestampQueue {
 
 struct TimestampStream {
     requests: mpsc::Sender<pdpb::TsoRequest>,
-    answers: Streaming<pdpb::TsoResponse>,
+    responses: Streaming<pdpb::TsoResponse>,
 }
 
 impl TimestampQueue {
     /// Spawns the task that serves the queue. It ends when the last handle is dropped.
-    pub(super) fn start(core: Weak<Core>) -> Self {
-        let (callers, waiting) = mpsc::channel(WAITING);
+    pub(super) fn start(core: Weak<LeaderClient>) -> Self {
+        let (callers, waiting) = mpsc::channel(QUEUE_CAPACITY);
         if let Some(runtime) = core.upgrade().map(|core| core.runtime().clone()) {
             runtime.spawn(serve(core, waiting));
         }
@@ -53,11 +53,11 @@ impl TimestampQueue {
     /// Allocates `count` consecutive timestamps and returns the first.
     pub(super) async fn next(&self, count: u8, allowed: Duration) -> Result<Timestamp> {
         let (caller, timestamp) = oneshot::channel();
-        let asked = async {
+        let request = async {
             self.callers.send((count, caller)).await.ok()?;
             timestamp.await.ok()
         };
-        match tokio::time::timeout(allowed, asked).await {
+        match tokio::time::timeout(allowed, request).await {
             Ok(Some(timestamp)) => Ok(timestamp),
             Ok(None) | Err(_) => Err(Error::Timeout {
                 operation: "timestamp",
@@ -68,11 +68,11 @@ impl TimestampQueue {
     }
 }
 
-async fn serve(core: Weak<Core>, mut callers: mpsc::Receiver<TimestampCaller>) {
+async fn serve(core: Weak<LeaderClient>, mut callers: mpsc::Receiver<TimestampCaller>) {
     let mut waiting: Vec<TimestampCaller> = Vec::new();
     let mut stream = None;
     let mut backoff = Backoff::new(rand::random());
-    while callers.recv_many(&mut waiting, BATCH).await > 0 {
+    while callers.recv_many(&mut waiting, MAX_BATCH).await > 0 {
         loop {
             waiting.retain(|(_, caller)| !caller.is_closed());
             if waiting.is_empty() {
@@ -103,7 +103,7 @@ async fn serve(core: Weak<Core>, mut callers: mpsc::Receiver<TimestampCaller>) {
 
 /// Requests `count` timestamps and returns the first.
 async fn batch(
-    core: &Core,
+    core: &LeaderClient,
     stream: &mut Option<TimestampStream>,
     count: u32,
 ) -> Result<Timestamp, String> {
@@ -113,20 +113,20 @@ async fn batch(
     };
     let request = pdpb::TsoRequest { header: core.header(), count };
     open.requests.send(request).await.map_err(|_| "the stream has ended".to_owned())?;
-    let answer = tokio::time::timeout(ANSWER, open.answers.message())
+    let response = tokio::time::timeout(RESPONSE_TIMEOUT, open.responses.message())
         .await
         .map_err(|_| "no response in time".to_owned())?
         .map_err(|status| status.to_string())?
         .ok_or("placement ended the stream")?;
-    if let Some(error) = answer.header.and_then(|header| header.error) {
+    if let Some(error) = response.header.and_then(|header| header.error) {
         return Err(error.message);
     }
-    let last = answer.timestamp.ok_or("the response has no timestamp")?;
+    let last = response.timestamp.ok_or("the response has no timestamp")?;
     // `logical` is the last one allocated.
     let (physical, logical) = (u64::try_from(last.physical), u64::try_from(last.logical));
     match (physical, logical) {
         (Ok(physical_ms), Ok(logical))
-            if answer.count == count && logical + 1 >= u64::from(count) =>
+            if response.count == count && logical + 1 >= u64::from(count) =>
         {
             Ok(Timestamp { physical_ms, logical: logical + 1 - u64::from(count) })
         }
@@ -134,18 +134,18 @@ async fn batch(
     }
 }
 
-async fn open(core: &Core) -> Result<TimestampStream, String> {
+async fn open(core: &LeaderClient) -> Result<TimestampStream, String> {
     let (requests, outgoing) = mpsc::channel(1);
     // Some servers accept a stream only after its first message, so queue one now.
     let first = pdpb::TsoRequest { header: core.header(), count: 1 };
     requests.send(first).await.map_err(|_| "the stream has ended".to_owned())?;
-    let opened = core.once("timestamp", |channel| async move {
+    let opened = core.call_once("timestamp", |channel| async move {
         PdClient::new(channel).tso(ReceiverStream::new(outgoing)).await
     });
-    let mut answers = opened.await.map_err(|error| error.to_string())?;
-    let deadline = Instant::now() + ANSWER;
-    match tokio::time::timeout_at(deadline.into(), answers.message()).await {
-        Ok(Ok(Some(_))) => Ok(TimestampStream { requests, answers }),
+    let mut responses = opened.await.map_err(|error| error.to_string())?;
+    let deadline = Instant::now() + RESPONSE_TIMEOUT;
+    match tokio::time::timeout_at(deadline.into(), responses.message()).await {
+        Ok(Ok(Some(_))) => Ok(TimestampStream { requests, responses }),
         Ok(Ok(None)) => Err("placement ended the stream".to_owned()),
         Ok(Err(status)) => Err(status.to_string()),
         Err(_) => Err("no response in time".to_owned()),

@@ -33,7 +33,7 @@ pub(super) struct FloorMap {
 
 impl FloorMap {
     /// Returns the region that contains `key`.
-    pub(super) fn holding(&self, key: &[u8]) -> Option<&Arc<Route>> {
+    pub(super) fn containing(&self, key: &[u8]) -> Option<&Arc<Route>> {
         let head = head(&self.prefix, key);
         let at = self.up_to(key, head).checked_sub(1)?;
         let route = &self.routes[at];

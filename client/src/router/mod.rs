@@ -135,7 +135,7 @@ pub struct Router {
 impl Router {
     /// Returns the cached region that contains `key`.
     pub fn lookup(&self, key: &[u8]) -> Option<&Arc<Route>> {
-        self.by_start.holding(key)
+        self.by_start.containing(key)
     }
 
     /// Returns the cached region that contains the keys just below `end`. An empty `end` selects
@@ -241,7 +241,7 @@ impl Router {
             let id = region.id;
             let fresh = self.by_id(id).is_none();
             if self.insert(region, None) && fresh {
-                self.ask_first(id, store);
+                self.try_first(id, store);
             }
         }
         match (self.by_id(refused.id), named) {
@@ -297,7 +297,7 @@ impl Router {
     }
 
     /// Makes the voter on `store` the next target, because that store is known to respond.
-    pub(crate) fn ask_first(&mut self, id: RegionId, store: StoreId) {
+    pub(crate) fn try_first(&mut self, id: RegionId, store: StoreId) {
         let Some(route) = self.route_mut(id) else { return };
         let position = route.voters().position(|peer| peer.store == store);
         if let Some(next) = position {

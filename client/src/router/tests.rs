@@ -59,7 +59,7 @@ fn lookup_below_finds_the_keys_before_an_end() {
 }
 
 #[test]
-fn a_split_is_learnt_from_the_refusal() {
+fn epoch_not_match_caches_a_split() {
     let mut router = router(&[(1, "a", "z")]);
     let refused = region(1, "a", "z", 1);
     let children = vec![region(1, "a", "m", 2), region(7, "m", "z", 2)];
@@ -70,7 +70,7 @@ fn a_split_is_learnt_from_the_refusal() {
 }
 
 #[test]
-fn a_second_request_with_the_old_epoch_goes_on_at_once() {
+fn second_request_with_the_old_epoch_retries_immediately() {
     let mut router = router(&[(1, "a", "z")]);
     let refused = region(1, "a", "z", 1);
     let children = || vec![region(1, "a", "m", 2), region(7, "m", "z", 2)];
@@ -83,9 +83,9 @@ fn a_second_request_with_the_old_epoch_goes_on_at_once() {
 fn a_store_that_is_behind_is_waited_for() {
     let mut router = Router::default();
     router.insert(region(1, "a", "m", 5), Some(PeerId(101)));
-    let advice =
+    let action =
         router.epoch_not_match(&region(1, "a", "m", 5), StoreId(1), vec![region(1, "a", "z", 4)]);
-    assert_eq!(advice, RetryAction::Pause);
+    assert_eq!(action, RetryAction::Pause);
     assert_eq!(found(&router, "b"), Some(1), "the newer description stays");
     assert_eq!(found(&router, "n"), None);
 }
@@ -93,8 +93,8 @@ fn a_store_that_is_behind_is_waited_for() {
 #[test]
 fn a_refusal_without_regions_asks_placement() {
     let mut router = router(&[(1, "a", "z")]);
-    let advice = router.epoch_not_match(&region(1, "a", "z", 1), StoreId(1), Vec::new());
-    assert_eq!(advice, RetryAction::Ask);
+    let action = router.epoch_not_match(&region(1, "a", "z", 1), StoreId(1), Vec::new());
+    assert_eq!(action, RetryAction::Ask);
     assert_eq!(found(&router, "b"), None);
 }
 
@@ -118,25 +118,25 @@ fn a_leader_hint_is_followed_and_a_late_one_is_not() {
 }
 
 #[test]
-fn without_a_leader_all_voters_are_asked_then_one_waits() {
+fn without_a_leader_all_voters_are_tried_before_backoff() {
     let mut router = router(&[(1, "a", "z")]);
-    let mut asked = Vec::new();
-    let mut advice = Vec::new();
+    let mut tried = Vec::new();
+    let mut action = Vec::new();
     for _ in 0..12 {
         let peer = router.lookup(b"b").unwrap().target().unwrap();
-        asked.push(peer.store.0);
-        advice.push(router.not_leader(RegionId(1), peer, None));
+        tried.push(peer.store.0);
+        action.push(router.not_leader(RegionId(1), peer, None));
     }
-    assert_eq!(asked, [1, 2, 3, 1, 2, 3, 1, 2, 3, 1, 2, 3]);
+    assert_eq!(tried, [1, 2, 3, 1, 2, 3, 1, 2, 3, 1, 2, 3]);
     use RetryAction::{Ask, Now, Pause};
     let want = [Now, Now, Pause, Now, Now, Pause, Now, Now, Pause, Now, Now, Ask];
-    assert_eq!(advice, want);
+    assert_eq!(action, want);
     router.confirm_leader(RegionId(1), peer(2));
     assert_eq!(target(&router, "b"), 2);
 }
 
 #[test]
-fn a_dead_leader_is_passed_over_although_its_followers_name_it() {
+fn hints_that_name_a_dead_leader_are_ignored() {
     let mut router = router(&[(1, "a", "z")]);
     router.store_down(StoreId(1));
     assert_eq!(router.unreachable(RegionId(1), peer(1)), RetryAction::Now);
@@ -152,22 +152,22 @@ fn a_dead_leader_is_passed_over_although_its_followers_name_it() {
 }
 
 #[test]
-fn a_leader_that_is_no_member_means_an_old_description() {
+fn hint_outside_the_peer_list_evicts_the_descriptor() {
     let mut router = router(&[(1, "a", "z")]);
     assert_eq!(router.not_leader(RegionId(1), peer(1), Some(peer(9))), RetryAction::Ask);
     assert_eq!(found(&router, "b"), None);
 }
 
 #[test]
-fn learners_are_never_asked_to_lead() {
+fn learners_are_never_tried_as_leader() {
     let mut router = Router::default();
     let mut mixed = region(1, "a", "z", 1);
     mixed.peers[0].role = Role::Learner;
     router.insert(mixed.clone(), None);
     for _ in 0..4 {
-        let asked = router.lookup(b"b").unwrap().target().unwrap();
-        assert_ne!(asked.store, StoreId(1));
-        router.not_leader(RegionId(1), asked, None);
+        let tried = router.lookup(b"b").unwrap().target().unwrap();
+        assert_ne!(tried.store, StoreId(1));
+        router.not_leader(RegionId(1), tried, None);
     }
     mixed.peers.iter_mut().for_each(|peer| peer.role = Role::Learner);
     mixed.epoch.conf_ver = 2;
@@ -221,7 +221,7 @@ impl Naive {
 }
 
 /// Maps numbers to keys in the same order: a few short keys, then many with a long common prefix.
-fn spelled(number: u8) -> Bytes {
+fn key_of(number: u8) -> Bytes {
     match number {
         0..4 => Bytes::from(vec![number; usize::from(number)]),
         _ => Bytes::from([b"a-table-with-a-long-name-".as_slice(), &[number, number]].concat()),
@@ -232,8 +232,8 @@ fn arbitrary_region() -> impl Strategy<Value = Region> {
     (1u64..8, 0u8..12, 1u8..13, 1u64..6, 1u64..4).prop_filter_map(
         "start below end",
         |(id, start, end, version, conf_ver)| {
-            let start = spelled(start);
-            let end = if end == 12 { Bytes::new() } else { spelled(end) };
+            let start = key_of(start);
+            let end = if end == 12 { Bytes::new() } else { key_of(end) };
             let peers = vec![peer(1), peer(2), peer(3)];
             let epoch = Epoch { conf_ver, version };
             (end.is_empty() || start < end).then(|| Region {
@@ -255,8 +255,8 @@ proptest! {
             naive.insert(region);
             prop_assert_eq!(router.len(), naive.0.len());
             prop_assert_eq!(router.starts.len(), router.by_start.len());
-            let between = |number: u8| [spelled(number), Bytes::from_static(b"x")].concat().into();
-            let keys = (0..13).flat_map(|number| [spelled(number), between(number)]);
+            let between = |number: u8| [key_of(number), Bytes::from_static(b"x")].concat().into();
+            let keys = (0..13).flat_map(|number| [key_of(number), between(number)]);
             for key in keys.chain([Bytes::from_static(&[255]), Bytes::from_static(b"a-t")]) {
                 prop_assert_eq!(router.lookup(&key).map(|r| &*r.region), naive.lookup(&key));
                 prop_assert_eq!(
@@ -271,7 +271,7 @@ proptest! {
     /// For any sequence of hints, the target is a voter of the region and the rotation never gets
     /// stuck.
     #[test]
-    fn any_voter_is_asked_again_and_again(
+    fn rotation_reaches_every_voter(
         steps in prop::collection::vec((0u64..4, 0u64..5, any::<bool>()), 1..60)
     ) {
         let mut router = router(&[(1, "a", "z")]);
@@ -281,22 +281,22 @@ proptest! {
                 router.insert(region(1, "a", "z", 1), None);
                 continue;
             };
-            let asked = route.target().unwrap();
-            prop_assert!(route.region.peer(asked.id).is_some());
+            let tried = route.target().unwrap();
+            prop_assert!(route.region.peer(tried.id).is_some());
             let hint = (hint > 0).then(|| peer(hint));
-            router.not_leader(RegionId(1), asked, hint);
+            router.not_leader(RegionId(1), tried, hint);
         }
         for store in 0..4 {
             router.store_up(StoreId(store));
         }
         if router.lookup(b"b").is_some() {
-            let mut asked = BTreeSet::new();
+            let mut tried = BTreeSet::new();
             for _ in 0..3 {
                 let target = router.lookup(b"b").unwrap().target().unwrap();
-                asked.insert(target.store);
+                tried.insert(target.store);
                 router.not_leader(RegionId(1), target, None);
             }
-            prop_assert_eq!(asked.len(), 3);
+            prop_assert_eq!(tried.len(), 3);
         }
     }
 }

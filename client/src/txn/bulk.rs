@@ -8,7 +8,7 @@ use crate::{
     Client, KeyRange, Result, Timestamp,
     bulk::BulkRecord,
     parts::{PART_BYTES, WRITE_ITEMS},
-    scan::{PAGE_BYTES, check_range, next_page},
+    scan::{PAGE_BYTES, check_range, next_page_limit},
 };
 
 /// An upper bound on a mutation's encoded size, excluding its key and value.
@@ -21,7 +21,7 @@ pub(crate) struct SnapshotPaging {
     cursor: Option<Bytes>,
     end: Bytes,
     /// Maximum pairs in the next page.
-    most: usize,
+    page_limit: usize,
     pub(crate) page_bytes: usize,
 }
 
@@ -29,17 +29,21 @@ impl SnapshotPaging {
     pub(crate) fn new(KeyRange { start, end }: KeyRange, at: Timestamp) -> Result<Self> {
         check_range(&start, &end)?;
         let cursor = Some(start).filter(|start| end.is_empty() || *start < end);
-        Ok(Self { at: Tso(at.as_u64()), cursor, end, most: 1, page_bytes: PAGE_BYTES })
+        Ok(Self { at: Tso(at.as_u64()), cursor, end, page_limit: 1, page_bytes: PAGE_BYTES })
     }
 
-    pub(crate) async fn turn(&mut self, client: &Client) -> TxnResult<Option<Vec<BulkRecord>>> {
+    pub(crate) async fn read_next_page(
+        &mut self,
+        client: &Client,
+    ) -> TxnResult<Option<Vec<BulkRecord>>> {
         let Some(from) = &self.cursor else { return Ok(None) };
-        let snapshot = TxnSnapshot { client, at: self.at, passed: &ResolvedLocks::default() };
-        let (pairs, next) = snapshot.page(from, &self.end, self.most).await?;
+        let snapshot =
+            TxnSnapshot { client, at: self.at, resolved_locks: &ResolvedLocks::default() };
+        let (pairs, next) = snapshot.page(from, &self.end, self.page_limit).await?;
         let record = |(key, value)| BulkRecord { key, value, expires_ms: None };
         let records: Vec<_> = pairs.into_iter().map(record).collect();
         let bytes = records.iter().map(BulkRecord::size).sum();
-        self.most = next_page(self.page_bytes, records.len(), bytes) as usize;
+        self.page_limit = next_page_limit(self.page_bytes, records.len(), bytes) as usize;
         self.cursor = next;
         Ok(Some(records))
     }

@@ -28,8 +28,8 @@ pub(super) trait TxnCall: Sized {
     fn response(wire: ResponseCmd) -> Option<Self::Response>;
 
     /// Extracts this request's response, or fails if the response has another type.
-    fn answer(attempt: &RetryState, answer: StoreResponse) -> Result<Self::Response> {
-        match answer {
+    fn reply(attempt: &RetryState, reply: StoreResponse) -> Result<Self::Response> {
+        match reply {
             StoreResponse::Transactional(wire) => {
                 Self::response(*wire).ok_or_else(|| unexpected(attempt, &StoreResponse::Nothing))
             }
@@ -82,7 +82,7 @@ calls! {
 }
 
 /// The result of a transactional request to one region.
-pub(super) enum RegionAnswer<R> {
+pub(super) enum RegionResponse<R> {
     /// The response, and the region's end as a plain key (empty for the last region).
     Answered(R, Bytes),
     /// The response would be too large. Holds the store's message.
@@ -102,21 +102,23 @@ impl Inner {
         attempt: &mut RetryState,
         key: &Bytes,
         make: impl Fn(&Bytes) -> C + Sync,
-    ) -> Result<RegionAnswer<C::Response>> {
+    ) -> Result<RegionResponse<C::Response>> {
         let keys = attempt.keys();
         let end = |region: &Region| match region.range.end.is_empty() {
             true => Bytes::new(),
-            false => keys.plain(&region.range.end),
+            false => keys.plain_key(&region.range.end),
         };
-        let place = RegionLookup::At(keys.place(key));
+        let lookup = RegionLookup::At(keys.routing_key(key));
         let exchanged = self
-            .exchange(attempt, &place, &|region, context| Some(make(&end(region)).command(context)))
+            .exchange(attempt, &lookup, &|region, context| {
+                Some(make(&end(region)).command(context))
+            })
             .await?;
         match exchanged {
-            Exchange::Answered(answer, route) => {
-                Ok(RegionAnswer::Answered(C::answer(attempt, answer)?, end(&route.region)))
+            Exchange::Answered(reply, route) => {
+                Ok(RegionResponse::Answered(C::reply(attempt, reply)?, end(&route.region)))
             }
-            Exchange::TooLarge(reason) => Ok(RegionAnswer::TooLarge(reason)),
+            Exchange::TooLarge(reason) => Ok(RegionResponse::TooLarge(reason)),
             Exchange::Moved => unreachable!("the request is made to fit every region"),
         }
     }
@@ -129,8 +131,8 @@ impl Inner {
         request: C,
     ) -> Result<C::Response> {
         match self.call(attempt, key, |_| request.clone()).await? {
-            RegionAnswer::Answered(response, _) => Ok(response),
-            RegionAnswer::TooLarge(reason) => {
+            RegionResponse::Answered(response, _) => Ok(response),
+            RegionResponse::TooLarge(reason) => {
                 Err(Error::Refused { operation: attempt.operation, reason })
             }
         }

@@ -46,7 +46,7 @@ enum CommitProtocol {
 pub(super) enum CommitStep {
     /// Get a commit timestamp, commit the primary, and pass the result to [`Committer::primary`].
     CommitPrimary,
-    /// Determine the transaction's outcome, and pass it to [`Committer::settled`].
+    /// Determine the transaction's outcome, and pass it to [`Committer::on_outcome`].
     Settle,
     /// The transaction is committed.
     Committed {
@@ -66,18 +66,18 @@ pub(super) struct Committer {
     /// Keys that were locked pessimistically, at the start timestamp.
     held: BTreeSet<Bytes>,
     keys: usize,
-    way: CommitProtocol,
+    protocol: CommitProtocol,
     /// The earliest commit timestamp that its locks allow.
-    least: Tso,
+    min_commit_ts: Tso,
     /// See [`Committer::offer`].
     offered: Option<Tso>,
     committed: Option<Tso>,
     /// True if a request that may have committed the transaction got no response.
-    open: bool,
+    maybe_applied: bool,
     /// True if some of its keys may be locked.
     locked: bool,
     /// Start timestamps of the transactions whose locks it has already encountered.
-    met: BTreeSet<u64>,
+    seen_txns: BTreeSet<u64>,
     failure: Option<TxnError>,
 }
 
@@ -85,7 +85,7 @@ impl Committer {
     /// Creates a committer for mutations that span `parts` requests. The first key is the primary.
     pub(super) fn new(start: Tso, mutations: &[Mutation], parts: usize) -> Self {
         let bytes: usize = mutations.iter().map(|mutation| mutation.key.len()).sum();
-        let way = match parts {
+        let protocol = match parts {
             1 => CommitProtocol::OnePhase,
             _ if mutations.len() <= ASYNC_KEYS && bytes <= ASYNC_BYTES => CommitProtocol::Async,
             _ => CommitProtocol::TwoPhases,
@@ -95,25 +95,25 @@ impl Committer {
             primary: mutations[0].key.clone(),
             held: BTreeSet::new(),
             keys: mutations.len(),
-            way,
-            least: start.next(),
+            protocol,
+            min_commit_ts: start.next(),
             offered: None,
             committed: None,
-            open: false,
+            maybe_applied: false,
             locked: false,
-            met: BTreeSet::new(),
+            seen_txns: BTreeSet::new(),
             failure: None,
         }
     }
 
     /// Records the pessimistic locks that the transaction holds, and the primary that they name.
-    pub(super) fn after(self, primary: Bytes, held: BTreeSet<Bytes>) -> Self {
+    pub(super) fn with_pessimistic_locks(self, primary: Bytes, held: BTreeSet<Bytes>) -> Self {
         Self { primary, locked: !held.is_empty(), held, ..self }
     }
 
     /// Returns true if the store can use a commit timestamp that the client proposes.
     pub(super) fn wants_offer(&self) -> bool {
-        self.way == CommitProtocol::OnePhase && self.held.is_empty()
+        self.protocol == CommitProtocol::OnePhase && self.held.is_empty()
     }
 
     /// Proposes a commit timestamp for 1PC. The store fetches another only if the keys were read at
@@ -127,8 +127,8 @@ impl Committer {
     pub(super) fn prewrite(&self, mutations: &[Mutation], all: &[Mutation]) -> PrewriteRequest {
         let primary = &self.primary;
         // Only the primary lock lists the secondaries.
-        let lists =
-            self.way == CommitProtocol::Async && mutations.iter().any(|one| one.key == *primary);
+        let lists = self.protocol == CommitProtocol::Async
+            && mutations.iter().any(|one| one.key == *primary);
         let secondaries = all.iter().filter(|one| lists && one.key != *primary);
         let mut mutations = mutations.to_vec();
         for one in mutations.iter_mut().filter(|one| self.held.contains(&one.key)) {
@@ -153,10 +153,10 @@ impl Committer {
             start_version: self.start.0,
             txn_size: all.len() as u64,
             min_commit_ts: self.offered.unwrap_or(self.start.next()).0,
-            use_async_commit: self.way == CommitProtocol::Async,
+            use_async_commit: self.protocol == CommitProtocol::Async,
             secondaries: secondaries.map(|one| one.key.clone()).collect(),
             // The region may have split since the protocol was chosen.
-            try_one_pc: self.way == CommitProtocol::OnePhase && mutations.len() == all.len(),
+            try_one_pc: self.protocol == CommitProtocol::OnePhase && mutations.len() == all.len(),
             assertion_level: level.into(),
             mutations,
             ..PrewriteRequest::default()
@@ -165,25 +165,25 @@ impl Committer {
 
     /// Handles the result of prewriting `keys` keys. Returns the conflicting locks of other
     /// transactions. After those are resolved, the same keys must be prewritten again.
-    pub(super) fn prewritten(
+    pub(super) fn on_prewrite_result(
         &mut self,
         keys: usize,
-        open: bool,
-        answer: Result<PrewriteResponse, Error>,
+        maybe_applied: bool,
+        response: Result<PrewriteResponse, Error>,
     ) -> Vec<LockInfo> {
         // With 2PC, a lost prewrite can leave locks but cannot commit.
-        self.open |= open && self.way != CommitProtocol::TwoPhases;
-        self.locked |= open;
-        let answer = match answer {
-            Ok(answer) => answer,
+        self.maybe_applied |= maybe_applied && self.protocol != CommitProtocol::TwoPhases;
+        self.locked |= maybe_applied;
+        let response = match response {
+            Ok(response) => response,
             Err(error) => {
                 self.fail(error.into());
                 return Vec::new();
             }
         };
-        self.locked |= answer.errors.is_empty();
+        self.locked |= response.errors.is_empty();
         let mut locks = Vec::new();
-        for error in answer.errors {
+        for error in response.errors {
             match error.locked {
                 Some(lock) => locks.push(lock),
                 None => self.fail(refused("commit", error)),
@@ -193,15 +193,15 @@ impl Committer {
             return locks;
         }
         let whole = keys == self.keys;
-        self.least = self.least.max(Tso(answer.min_commit_ts));
-        match self.way {
-            CommitProtocol::OnePhase if whole && answer.one_pc_commit_ts > 0 => {
-                self.committed = Some(Tso(answer.one_pc_commit_ts));
+        self.min_commit_ts = self.min_commit_ts.max(Tso(response.min_commit_ts));
+        match self.protocol {
+            CommitProtocol::OnePhase if whole && response.one_pc_commit_ts > 0 => {
+                self.committed = Some(Tso(response.one_pc_commit_ts));
             }
-            CommitProtocol::Async if answer.min_commit_ts > 0 => {}
+            CommitProtocol::Async if response.min_commit_ts > 0 => {}
             // The store fell back to 2PC for these locks, so the whole transaction must use 2PC.
             CommitProtocol::OnePhase | CommitProtocol::Async | CommitProtocol::TwoPhases => {
-                self.way = CommitProtocol::TwoPhases
+                self.protocol = CommitProtocol::TwoPhases
             }
         }
         Vec::new()
@@ -210,16 +210,16 @@ impl Committer {
     /// Handles the conflicting locks of a round of prewrites. The deadlock detector does not see
     /// these waits, so a transaction that holds locks keeps waiting only for older committing
     /// transactions. For any other it waits once, which rolls that one back if its client has died.
-    pub(super) fn meet(&mut self, locks: &[LockInfo]) {
+    pub(super) fn on_conflicting_locks(&mut self, locks: &[LockInfo]) {
         let may_wait_for_us = |lock: &&LockInfo| {
             self.locked
-                && self.met.contains(&lock.lock_version)
+                && self.seen_txns.contains(&lock.lock_version)
                 && (lock.lock_version > self.start.0 || is_pessimistic(lock))
         };
         if let Some(lock) = locks.iter().find(may_wait_for_us) {
             self.fail(blocked(lock));
         }
-        self.met.extend(locks.iter().map(|lock| lock.lock_version));
+        self.seen_txns.extend(locks.iter().map(|lock| lock.lock_version));
     }
 
     /// Marks the commit as failed. Only the first reason is kept.
@@ -242,16 +242,18 @@ impl Committer {
         if let Some(at) = self.committed {
             return CommitStep::Committed { at, locked: false };
         }
-        match (self.failure.take(), self.way) {
-            (Some(reason), _) if !self.open => CommitStep::Failed(reason),
+        match (self.failure.take(), self.protocol) {
+            (Some(reason), _) if !self.maybe_applied => CommitStep::Failed(reason),
             (Some(reason), _) => {
                 self.failure = Some(reason);
                 CommitStep::Settle
             }
-            (None, CommitProtocol::Async) => CommitStep::Committed { at: self.least, locked: true },
+            (None, CommitProtocol::Async) => {
+                CommitStep::Committed { at: self.min_commit_ts, locked: true }
+            }
             (None, CommitProtocol::OnePhase | CommitProtocol::TwoPhases) => {
                 // All retried prewrites succeeded, so the lost responses no longer matter.
-                self.open = false;
+                self.maybe_applied = false;
                 CommitStep::CommitPrimary
             }
         }
@@ -261,11 +263,11 @@ impl Committer {
     pub(super) fn primary(
         &mut self,
         at: Tso,
-        open: bool,
-        answer: Result<CommitResponse, Error>,
+        maybe_applied: bool,
+        response: Result<CommitResponse, Error>,
     ) -> CommitStep {
-        self.open = open && answer.is_err();
-        match answer {
+        self.maybe_applied = maybe_applied && response.is_err();
+        match response {
             Ok(CommitResponse { error: None, commit_version, .. }) => {
                 // An earlier attempt may have committed it at another timestamp.
                 let at = if commit_version > 0 { Tso(commit_version) } else { at };
@@ -277,14 +279,16 @@ impl Committer {
             }) => CommitStep::CommitPrimary,
             // The transaction is too old for the store to check, and the lost attempt may have
             // committed it.
-            Ok(CommitResponse { error: Some(error), .. }) if open && !error.abort.is_empty() => {
+            Ok(CommitResponse { error: Some(error), .. })
+                if maybe_applied && !error.abort.is_empty() =>
+            {
                 self.fail(refused("commit", error));
                 CommitStep::Settle
             }
             Ok(CommitResponse { error: Some(error), .. }) => {
                 CommitStep::Failed(refused("commit", error))
             }
-            Err(error) if self.open => {
+            Err(error) if self.maybe_applied => {
                 self.fail(error.into());
                 CommitStep::Settle
             }
@@ -293,8 +297,8 @@ impl Committer {
     }
 
     /// Handles the transaction's outcome, or the failure to determine it in time.
-    pub(super) fn settled(&mut self, fate: Result<TxnOutcome, TxnError>) -> CommitStep {
-        let cause = match (fate, self.failure.take()) {
+    pub(super) fn on_outcome(&mut self, outcome: Result<TxnOutcome, TxnError>) -> CommitStep {
+        let cause = match (outcome, self.failure.take()) {
             (Ok(TxnOutcome::Committed(at)), _) => {
                 return CommitStep::Committed { at, locked: true };
             }

@@ -20,7 +20,7 @@ fn begun(keys: usize, parts: usize) -> Committer {
     Committer::new(START, &puts(keys), parts)
 }
 
-fn answer(min_commit_ts: u64, one_pc_commit_ts: u64) -> Result<PrewriteResponse, Error> {
+fn prewrite_ok(min_commit_ts: u64, one_pc_commit_ts: u64) -> Result<PrewriteResponse, Error> {
     Ok(PrewriteResponse { min_commit_ts, one_pc_commit_ts, ..PrewriteResponse::default() })
 }
 
@@ -32,7 +32,7 @@ fn conflict() -> KeyError {
     KeyError { conflict: Some(WriteConflict::default()), ..KeyError::default() }
 }
 
-fn silence() -> Error {
+fn timeout() -> Error {
     let last = "no response".to_owned();
     Error::Timeout { operation: "commit", after: std::time::Duration::from_secs(1), last }
 }
@@ -56,63 +56,63 @@ fn one_part_commits_in_one_phase() {
     let (all, mut commit) = (puts(3), begun(3, 1));
     let request = commit.prewrite(&all, &all);
     assert!(request.try_one_pc && !request.use_async_commit && request.min_commit_ts == 101);
-    assert!(commit.prewritten(3, true, answer(0, 120)).is_empty());
+    assert!(commit.on_prewrite_result(3, true, prewrite_ok(0, 120)).is_empty());
     assert_eq!(committed(&commit.next()), Some((120, false)));
 }
 
 #[test]
 fn a_timestamp_is_offered_for_one_phase_without_locks_and_the_store_decides() {
     assert!(!begun(3, 2).wants_offer());
-    assert!(!begun(3, 1).after(key(0), [key(0)].into()).wants_offer());
+    assert!(!begun(3, 1).with_pessimistic_locks(key(0), [key(0)].into()).wants_offer());
     let (all, mut commit) = (puts(3), begun(3, 1));
     assert!(commit.wants_offer());
     commit.offer(Tso(110));
     assert_eq!(commit.prewrite(&all, &all).min_commit_ts, 110);
-    commit.prewritten(3, false, answer(0, 120));
+    commit.on_prewrite_result(3, false, prewrite_ok(0, 120));
     assert_eq!(committed(&commit.next()), Some((120, false)));
 }
 
 #[test]
-fn a_split_on_the_way_makes_two_phases_of_one() {
+fn split_during_1pc_falls_back_to_2pc() {
     let (all, mut commit) = (puts(3), begun(3, 1));
     let request = commit.prewrite(&all[..2], &all);
     assert!(!request.try_one_pc && !request.use_async_commit);
     // The first attempt, with all keys, was lost. If it committed, the primary reports that.
-    commit.prewritten(2, true, answer(0, 0));
-    commit.prewritten(1, false, answer(0, 0));
+    commit.on_prewrite_result(2, true, prewrite_ok(0, 0));
+    commit.on_prewrite_result(1, false, prewrite_ok(0, 0));
     assert!(matches!(commit.next(), CommitStep::CommitPrimary));
     let done = CommitResponse { commit_version: 111, ..CommitResponse::default() };
     assert_eq!(committed(&commit.primary(Tso(130), false, Ok(done))), Some((111, true)));
 }
 
 #[test]
-fn few_keys_in_several_regions_commit_with_their_locks() {
+fn few_keys_in_several_regions_use_async_commit() {
     let (all, mut commit) = (puts(3), begun(3, 2));
     let (first, second) = (commit.prewrite(&all[..2], &all), commit.prewrite(&all[2..], &all));
     assert!(first.use_async_commit && second.use_async_commit && !first.try_one_pc);
     assert_eq!(first.secondaries, vec![key(1), key(2)]);
     assert!(second.secondaries.is_empty() && second.primary_lock == key(0));
-    commit.prewritten(2, false, answer(140, 0));
-    commit.prewritten(1, false, answer(130, 0));
+    commit.on_prewrite_result(2, false, prewrite_ok(140, 0));
+    commit.on_prewrite_result(1, false, prewrite_ok(130, 0));
     assert_eq!(committed(&commit.next()), Some((140, true)), "the largest min_commit_ts");
 }
 
 #[test]
 fn one_part_that_falls_back_takes_all_others_with_it() {
     let (all, mut commit) = (puts(3), begun(3, 3));
-    commit.prewritten(1, false, answer(140, 0));
-    commit.prewritten(1, false, answer(0, 0));
+    commit.on_prewrite_result(1, false, prewrite_ok(140, 0));
+    commit.on_prewrite_result(1, false, prewrite_ok(0, 0));
     assert!(!commit.prewrite(&all[2..], &all).use_async_commit);
-    commit.prewritten(1, false, answer(0, 0));
+    commit.on_prewrite_result(1, false, prewrite_ok(0, 0));
     assert!(matches!(commit.next(), CommitStep::CommitPrimary));
 }
 
 #[test]
-fn many_keys_take_two_phases_whose_commit_may_come_too_early() {
+fn large_transaction_uses_2pc_and_retries_expired_commit_ts() {
     let mut commit = begun(ASYNC_KEYS + 1, 2);
     let all = puts(ASYNC_KEYS + 1);
     assert!(!commit.prewrite(&all, &all).use_async_commit);
-    commit.prewritten(all.len(), false, answer(0, 0));
+    commit.on_prewrite_result(all.len(), false, prewrite_ok(0, 0));
     assert!(matches!(commit.next(), CommitStep::CommitPrimary));
     let expired =
         KeyError { commit_ts_expired: Some(CommitTsExpired::default()), ..KeyError::default() };
@@ -126,9 +126,9 @@ fn many_keys_take_two_phases_whose_commit_may_come_too_early() {
 fn locks_of_others_are_handed_back_and_nothing_is_decided() {
     let mut commit = begun(1, 1);
     let locked = KeyError { locked: Some(LockInfo::default()), ..KeyError::default() };
-    assert_eq!(commit.prewritten(1, false, refusal(locked)).len(), 1);
+    assert_eq!(commit.on_prewrite_result(1, false, refusal(locked)).len(), 1);
     assert!(!commit.has_failed());
-    commit.prewritten(1, false, answer(0, 120));
+    commit.on_prewrite_result(1, false, prewrite_ok(0, 120));
     assert_eq!(committed(&commit.next()), Some((120, false)));
 }
 
@@ -136,12 +136,12 @@ fn locks_of_others_are_handed_back_and_nothing_is_decided() {
 fn a_conflict_fails_at_once_unless_a_lost_request_may_have_committed() {
     for parts in [1, 2] {
         let mut commit = begun(2, parts);
-        commit.prewritten(2, false, refusal(conflict()));
+        commit.on_prewrite_result(2, false, refusal(conflict()));
         assert!(matches!(failure(commit.next()), TxnError::Conflict { .. }));
         let mut commit = begun(2, parts);
-        commit.prewritten(2, true, refusal(conflict()));
+        commit.on_prewrite_result(2, true, refusal(conflict()));
         assert!(matches!(commit.next(), CommitStep::Settle));
-        let settled = commit.settled(Ok(TxnOutcome::RolledBack));
+        let settled = commit.on_outcome(Ok(TxnOutcome::RolledBack));
         assert!(matches!(failure(settled), TxnError::Conflict { .. }));
     }
 }
@@ -151,43 +151,47 @@ fn what_was_locked_before_or_after_a_failure_is_known() {
     for order in [[true, false], [false, true]] {
         let mut commit = begun(2, 2);
         for locks in order {
-            commit.prewritten(1, false, if locks { answer(120, 0) } else { refusal(conflict()) });
+            commit.on_prewrite_result(
+                1,
+                false,
+                if locks { prewrite_ok(120, 0) } else { refusal(conflict()) },
+            );
         }
         assert!(commit.has_locked());
     }
     let mut commit = begun(2, 1);
-    commit.prewritten(2, false, refusal(conflict()));
+    commit.on_prewrite_result(2, false, refusal(conflict()));
     assert!(!commit.has_locked(), "nothing is to be rolled back");
 }
 
 #[test]
-fn a_lost_lock_of_two_phases_commits_nothing() {
+fn lost_2pc_prewrite_is_retryable() {
     let mut commit = begun(ASYNC_KEYS + 1, 2);
-    commit.prewritten(1, true, Err(silence()));
+    commit.on_prewrite_result(1, true, Err(timeout()));
     assert!(failure(commit.next()).is_retryable());
 }
 
 #[test]
-fn what_the_primary_says_after_a_silence_counts() {
+fn primary_status_decides_after_a_lost_commit() {
     let lost = || {
         let mut commit = begun(ASYNC_KEYS + 1, 2);
-        commit.prewritten(ASYNC_KEYS + 1, false, answer(0, 0));
+        commit.on_prewrite_result(ASYNC_KEYS + 1, false, prewrite_ok(0, 0));
         assert!(matches!(commit.next(), CommitStep::CommitPrimary));
-        assert!(matches!(commit.primary(Tso(130), true, Err(silence())), CommitStep::Settle));
+        assert!(matches!(commit.primary(Tso(130), true, Err(timeout())), CommitStep::Settle));
         commit
     };
     let at = Tso(130);
-    assert_eq!(committed(&lost().settled(Ok(TxnOutcome::Committed(at)))), Some((130, true)));
-    assert!(failure(lost().settled(Ok(TxnOutcome::RolledBack))).is_retryable());
-    let unknown = failure(lost().settled(Err(silence().into())));
+    assert_eq!(committed(&lost().on_outcome(Ok(TxnOutcome::Committed(at)))), Some((130, true)));
+    assert!(failure(lost().on_outcome(Ok(TxnOutcome::RolledBack))).is_retryable());
+    let unknown = failure(lost().on_outcome(Err(timeout().into())));
     assert!(unknown.is_undetermined() && !unknown.is_retryable(), "{unknown}");
 }
 
 #[test]
-fn a_commit_that_was_never_sent_or_finds_no_lock_is_none() {
+fn unsent_commit_or_missing_lock_is_a_definite_failure() {
     let mut commit = begun(2, 1);
-    commit.prewritten(2, false, answer(0, 0));
-    let never = commit.primary(Tso(130), false, Err(silence()));
+    commit.on_prewrite_result(2, false, prewrite_ok(0, 0));
+    let never = commit.primary(Tso(130), false, Err(timeout()));
     assert!(!failure(never).is_undetermined());
     let missing =
         KeyError { txn_lock_not_found: Some(TxnLockNotFound::default()), ..KeyError::default() };
@@ -201,11 +205,11 @@ fn of_two_commits_that_hold_keys_of_each_other_the_older_gives_up() {
     let keys = ["x", "y"].map(|key| Mutation { key: key.into(), ..Mutation::default() });
     for (start, other, gives_up) in [(10, 20, true), (20, 10, false)] {
         let mut commit = Committer::new(Tso(start), &keys, 2);
-        commit.prewritten(1, false, Ok(PrewriteResponse::default()));
+        commit.on_prewrite_result(1, false, Ok(PrewriteResponse::default()));
         let locks = [LockInfo { lock_version: other, ..LockInfo::default() }];
-        commit.meet(&locks);
+        commit.on_conflicting_locks(&locks);
         assert!(!commit.has_failed(), "the other client may have died");
-        commit.meet(&locks);
+        commit.on_conflicting_locks(&locks);
         assert_eq!(commit.has_failed(), gives_up);
     }
 }

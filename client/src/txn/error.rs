@@ -124,7 +124,7 @@ pub(super) fn refused(operation: &'static str, error: kvrpcpb::KeyError) -> TxnE
     use kvrpcpb::write_conflict::Reason;
     if let Some(conflict) = error.conflict {
         return match conflict.reason() {
-            Reason::SelfRolledBack => silent(&conflict.key),
+            Reason::SelfRolledBack => lock_expired(&conflict.key),
             Reason::Unknown
             | Reason::Optimistic
             | Reason::PessimisticRetry
@@ -141,7 +141,7 @@ pub(super) fn refused(operation: &'static str, error: kvrpcpb::KeyError) -> TxnE
         return TxnError::AlreadyExists { key: failed.key };
     }
     if let Some(missing) = error.txn_lock_not_found {
-        return silent(&missing.key);
+        return lock_expired(&missing.key);
     }
     if let Some(lock) = error.locked {
         return blocked(&lock);
@@ -149,7 +149,7 @@ pub(super) fn refused(operation: &'static str, error: kvrpcpb::KeyError) -> TxnE
     if let Some(deadlock) = error.deadlock {
         return TxnError::Deadlock { key: deadlock.lock_key };
     }
-    let reason = [error.abort, error.retryable].into_iter().find(|words| !words.is_empty());
+    let reason = [error.abort, error.retryable].into_iter().find(|message| !message.is_empty());
     let reason = reason.unwrap_or_else(|| "the store gave no reason".to_owned());
     // This is TiKV's wording.
     if reason.starts_with("pessimistic lock not found") {
@@ -163,7 +163,7 @@ pub(super) fn blocked(lock: &kvrpcpb::LockInfo) -> TxnError {
     TxnError::Blocked { key: lock.key.clone(), by: Timestamp::from_u64(lock.lock_version) }
 }
 
-fn silent(key: &Bytes) -> TxnError {
+fn lock_expired(key: &Bytes) -> TxnError {
     let reason = format!("its lock on {} had expired", display(key));
     TxnError::RolledBack { reason }
 }

@@ -9,7 +9,7 @@ use quorate_proto::{
     wire::kvrpcpb::{GetRequest, IsolationLevel, LockInfo, Op, ScanLockRequest, TxnContext},
 };
 
-use super::{TxnResult, call::RegionAnswer, error::refused, lock::is_expired};
+use super::{TxnResult, call::RegionResponse, error::refused, lock::is_expired};
 use crate::{
     Client, Error, Timestamp,
     client::check_key,
@@ -68,18 +68,18 @@ impl Client {
             let isolation_level = IsolationLevel::Rc.into();
             let context = Some(TxnContext { isolation_level, ..TxnContext::default() });
             let request = GetRequest { context, key: key.clone(), version: at.0 };
-            let answer = self.inner.call_one(&mut attempt, &key, request).await?;
-            match answer.error {
+            let response = self.inner.call_one(&mut attempt, &key, request).await?;
+            match response.error {
                 // Older versions have been garbage-collected.
                 Some(error) if !found.is_empty() && !error.abort.is_empty() => break,
                 Some(error) => return Err(refused("key_versions", *error)),
-                None if answer.not_found => break,
+                None if response.not_found => break,
                 None => {}
             }
-            let committed = Tso(answer.commit_ts);
+            let committed = Tso(response.commit_ts);
             found.push(KeyVersion {
                 committed: Timestamp::from_u64(committed.0),
-                value: answer.value,
+                value: response.value,
             });
             // Without a commit timestamp in the response, the previous version cannot be requested.
             if committed.is_zero() || committed >= at {
@@ -106,16 +106,16 @@ impl Client {
         let now = Tso(self.placement().timestamp().await?.as_u64());
         let mut locks = self.scan_locks(start, end, limit).await?;
         // Heartbeats extend only the primary lock, so secondaries take their TTL from it.
-        let mut lives = BTreeMap::new();
+        let mut primary_ttls = BTreeMap::new();
         for lock in locks.iter_mut().filter(|lock| lock.key != lock.primary_lock) {
-            if let Entry::Vacant(life) = lives.entry(lock.lock_version) {
+            if let Entry::Vacant(life) = primary_ttls.entry(lock.lock_version) {
                 let primary = self
                     .scan_locks(lock.primary_lock.clone(), after(&lock.primary_lock), 1)
                     .await?;
                 let own = primary.iter().find(|it| it.lock_version == lock.lock_version);
                 life.insert(own.map_or(0, |it| it.lock_ttl));
             }
-            lock.lock_ttl = lock.lock_ttl.max(lives[&lock.lock_version]);
+            lock.lock_ttl = lock.lock_ttl.max(primary_ttls[&lock.lock_version]);
         }
         Ok(locks.into_iter().map(|lock| described(lock, now)).collect())
     }
@@ -138,24 +138,24 @@ impl Client {
                 ..ScanLockRequest::default()
             };
             let called = self.inner.call(&mut attempt, &cursor, make).await?;
-            let (answer, region_end) = match called {
-                RegionAnswer::Answered(answer, region_end) => (answer, region_end),
-                RegionAnswer::TooLarge(_) if page > 1 => {
+            let (response, region_end) = match called {
+                RegionResponse::Answered(response, region_end) => (response, region_end),
+                RegionResponse::TooLarge(_) if page > 1 => {
                     longest = page / 2;
                     continue;
                 }
-                RegionAnswer::TooLarge(reason) => {
+                RegionResponse::TooLarge(reason) => {
                     return Err(Error::Refused { operation: "txn_locks", reason }.into());
                 }
             };
-            if let Some(error) = answer.error {
+            if let Some(error) = response.error {
                 return Err(refused("txn_locks", error));
             }
-            let next = match answer.locks.last() {
-                Some(last) if answer.locks.len() >= page => after(&last.key),
+            let next = match response.locks.last() {
+                Some(last) if response.locks.len() >= page => after(&last.key),
                 Some(_) | None => lower_end(&end, &region_end),
             };
-            found.extend(answer.locks);
+            found.extend(response.locks);
             if next.is_empty() || (!end.is_empty() && next >= end) {
                 break;
             }

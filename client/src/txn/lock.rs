@@ -26,7 +26,7 @@ pub(super) enum TxnOutcome {
 
 /// The interpretation of a `CheckTxnStatus` response.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) enum StatusVerdict {
+pub(super) enum StatusDecision {
     Known(TxnOutcome),
     /// The async-commit lock has expired, and the secondaries determine whether it committed.
     AskSecondaries(LockInfo),
@@ -46,43 +46,43 @@ pub(super) fn is_pessimistic(lock: &LockInfo) -> bool {
     lock.lock_type() == Op::PessimisticLock
 }
 
-/// Interprets the `CheckTxnStatus` response from the primary of the lock `met`.
-pub(super) fn judge(
-    met: &LockInfo,
+/// Interprets the `CheckTxnStatus` response from the primary of the lock `encountered`.
+pub(super) fn interpret_status(
+    encountered: &LockInfo,
     now: Tso,
-    answer: CheckTxnStatusResponse,
-) -> Result<StatusVerdict, TxnError> {
-    if let Some(error) = answer.error {
-        let gone = is_expired(met, now);
+    response: CheckTxnStatusResponse,
+) -> Result<StatusDecision, TxnError> {
+    if let Some(error) = response.error {
+        let gone = is_expired(encountered, now);
         if error.txn_not_found.is_some() {
             // The request that locks the primary may still be in flight.
-            let alive = StatusVerdict::Known(TxnOutcome::Alive { pushed: false });
-            return Ok(if gone { StatusVerdict::Forbid } else { alive });
+            let alive = StatusDecision::Known(TxnOutcome::Alive { pushed: false });
+            return Ok(if gone { StatusDecision::Forbid } else { alive });
         }
-        if error.primary_mismatch.is_some() && is_pessimistic(met) {
+        if error.primary_mismatch.is_some() && is_pessimistic(encountered) {
             // The transaction has since chosen another primary, so this lock is stale.
-            let fate =
+            let outcome =
                 if gone { TxnOutcome::RolledBack } else { TxnOutcome::Alive { pushed: false } };
-            return Ok(StatusVerdict::Known(fate));
+            return Ok(StatusDecision::Known(outcome));
         }
         return Err(refused("check_txn_status", error));
     }
-    let pushed = answer.action() == Action::MinCommitTsPushed;
-    let fate = match (answer.lock_info, answer.commit_version) {
+    let pushed = response.action() == Action::MinCommitTsPushed;
+    let outcome = match (response.lock_info, response.commit_version) {
         (Some(lock), _) if lock.use_async_commit && is_expired(&lock, now) => {
-            return Ok(StatusVerdict::AskSecondaries(lock));
+            return Ok(StatusDecision::AskSecondaries(lock));
         }
         (Some(_), _) => TxnOutcome::Alive { pushed },
         (None, 0) => TxnOutcome::RolledBack,
         (None, commit) => TxnOutcome::Committed(Tso(commit)),
     };
-    Ok(StatusVerdict::Known(fate))
+    Ok(StatusDecision::Known(outcome))
 }
 
 /// Returns the outcome of an async-commit transaction from its primary lock and the responses for
 /// its secondaries, each paired with the number of keys checked. Returns `None` if it fell back to
 /// 2PC, in which case the primary determines the outcome.
-pub(super) fn recover(
+pub(super) fn async_commit_outcome(
     primary: &LockInfo,
     secondaries: &[(usize, CheckSecondaryLocksResponse)],
 ) -> Option<TxnOutcome> {

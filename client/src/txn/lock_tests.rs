@@ -24,46 +24,48 @@ const SOON: Tso = Tso::of_ms(150);
 const LATE: Tso = Tso::of_ms(151);
 
 #[test]
-fn the_primary_says_what_became_of_a_transaction() {
-    let judged = |now, answer| judge(&lock(0, false), now, answer).unwrap();
-    let known = StatusVerdict::Known;
+fn primary_determines_the_outcome() {
+    let judged = |now, response| interpret_status(&lock(0, false), now, response).unwrap();
+    let known = StatusDecision::Known;
     let committed = CheckTxnStatusResponse { commit_version: 7, ..Default::default() };
     assert_eq!(judged(SOON, committed), known(TxnOutcome::Committed(Tso(7))));
     assert_eq!(judged(SOON, CheckTxnStatusResponse::default()), known(TxnOutcome::RolledBack));
-    let answer = alive(lock(0, false), Action::NoAction);
-    assert_eq!(judged(LATE, answer), known(TxnOutcome::Alive { pushed: false }));
-    let answer = alive(lock(0, false), Action::MinCommitTsPushed);
-    assert_eq!(judged(SOON, answer), known(TxnOutcome::Alive { pushed: true }));
+    let response = alive(lock(0, false), Action::NoAction);
+    assert_eq!(judged(LATE, response), known(TxnOutcome::Alive { pushed: false }));
+    let response = alive(lock(0, false), Action::MinCommitTsPushed);
+    assert_eq!(judged(SOON, response), known(TxnOutcome::Alive { pushed: true }));
 }
 
 #[test]
-fn secondaries_are_asked_only_once_the_client_is_gone() {
-    let judged = |now| judge(&lock(0, true), now, alive(lock(9, true), Action::NoAction)).unwrap();
-    assert_eq!(judged(SOON), StatusVerdict::Known(TxnOutcome::Alive { pushed: false }));
-    assert_eq!(judged(LATE), StatusVerdict::AskSecondaries(lock(9, true)));
-    assert_eq!(judged(Tso::MAX), StatusVerdict::AskSecondaries(lock(9, true)));
+fn secondaries_are_checked_only_after_expiry() {
+    let judged = |now| {
+        interpret_status(&lock(0, true), now, alive(lock(9, true), Action::NoAction)).unwrap()
+    };
+    assert_eq!(judged(SOON), StatusDecision::Known(TxnOutcome::Alive { pushed: false }));
+    assert_eq!(judged(LATE), StatusDecision::AskSecondaries(lock(9, true)));
+    assert_eq!(judged(Tso::MAX), StatusDecision::AskSecondaries(lock(9, true)));
 }
 
 #[test]
-fn a_transaction_nobody_knows_is_forbidden_only_once_its_client_is_gone() {
+fn unknown_transaction_is_rolled_back_only_after_expiry() {
     let unknown =
         || KeyError { txn_not_found: Some(TxnNotFound::default()), ..KeyError::default() };
-    let judged = |now| judge(&lock(0, false), now, failed(unknown())).unwrap();
-    assert_eq!(judged(SOON), StatusVerdict::Known(TxnOutcome::Alive { pushed: false }));
-    assert_eq!(judged(LATE), StatusVerdict::Forbid);
+    let judged = |now| interpret_status(&lock(0, false), now, failed(unknown())).unwrap();
+    assert_eq!(judged(SOON), StatusDecision::Known(TxnOutcome::Alive { pushed: false }));
+    assert_eq!(judged(LATE), StatusDecision::Forbid);
 }
 
 #[test]
-fn only_a_pessimistic_lock_may_name_a_primary_that_is_none() {
+fn only_a_pessimistic_lock_may_have_a_mismatched_primary() {
     let mismatch = || {
         let primary_mismatch = Some(PrimaryMismatch::default());
         failed(KeyError { primary_mismatch, ..KeyError::default() })
     };
-    assert!(judge(&lock(0, false), LATE, mismatch()).is_err());
+    assert!(interpret_status(&lock(0, false), LATE, mismatch()).is_err());
     let taken = LockInfo { lock_type: Op::PessimisticLock.into(), ..lock(0, false) };
     assert_eq!(
-        judge(&taken, LATE, mismatch()).unwrap(),
-        StatusVerdict::Known(TxnOutcome::RolledBack)
+        interpret_status(&taken, LATE, mismatch()).unwrap(),
+        StatusDecision::Known(TxnOutcome::RolledBack)
     );
 }
 
@@ -73,7 +75,7 @@ fn a_transaction_with_all_its_locks_is_committed_at_the_latest_of_them() {
         let locks = locks.iter().map(|min| lock(*min, *min > 0)).collect();
         (keys, CheckSecondaryLocksResponse { locks, commit_ts, ..Default::default() })
     };
-    let recovered = |parts: &[_]| recover(&lock(5, true), parts);
+    let recovered = |parts: &[_]| async_commit_outcome(&lock(5, true), parts);
     let committed = |ts| Some(TxnOutcome::Committed(Tso(ts)));
     assert_eq!(recovered(&[]), committed(5), "the primary is its only key");
     assert_eq!(recovered(&[part(2, &[4, 8], 0), part(1, &[6], 0)]), committed(8));

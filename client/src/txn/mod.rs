@@ -2,7 +2,7 @@
 //!
 //! A [`Transaction`] reads at its start timestamp and buffers its writes ([`writes`]). Its commit
 //! locks all written keys and then makes the writes visible atomically ([`commit`] is the state
-//! machine, [`finish`] does the IO). A client that encounters another transaction's lock checks
+//! machine, [`commit_driver`] does the IO). A client that encounters another transaction's lock checks
 //! that transaction's status, and resolves it if it is abandoned ([`lock`] has the rules,
 //! [`resolve`] does the IO). Progress therefore does not depend on any client staying alive.
 //! Contended keys can be locked pessimistically ([`hold`]).
@@ -21,26 +21,26 @@ use quorate_proto::Tso;
 pub(crate) mod bulk;
 mod call;
 mod commit;
-mod end;
+mod commit_driver;
 mod error;
-mod finish;
-mod hold;
 mod inspect;
 mod lock;
+mod maintenance;
+mod pessimistic;
 mod read;
 mod resolve;
 mod run;
 mod writes;
 
 pub use self::{
-    end::ResolvedTransaction,
     error::{TxnError, TxnResult},
     inspect::{KeyVersion, TxnLock},
+    maintenance::ResolvedTransaction,
 };
 
 use self::{
-    finish::Finish,
-    hold::{Beginning, HeldLocks},
+    commit_driver::CommitDriver,
+    pessimistic::{PessimisticLocks, TxnStart},
     read::TxnSnapshot,
     resolve::ResolvedLocks,
     writes::WriteBuffer,
@@ -53,10 +53,10 @@ use crate::{
 
 /// The time limit, in multiples of the operation deadline, for determining the outcome of a commit
 /// whose response was lost, and for retrying a failed transaction.
-const PATIENCE: u32 = 3;
+const DEADLINE_MULTIPLIER: u32 = 3;
 /// Number of extra timestamps reserved after the start timestamp. The last can be proposed as the
 /// commit timestamp. `start + 1` cannot, because other clients send that value without owning it.
-const RESERVED: u8 = 2;
+const RESERVED_TIMESTAMPS: u8 = 2;
 /// Maximum bytes of keys and values that one transaction may write.
 const MAX_BYTES: usize = 64 * 1024 * 1024;
 
@@ -77,10 +77,10 @@ pub struct Transaction {
 
 struct TxnShared {
     client: Client,
-    beginning: Mutex<Beginning>,
-    passed: ResolvedLocks,
+    txn_start: Mutex<TxnStart>,
+    resolved_locks: ResolvedLocks,
     /// Serializes pessimistic lock requests.
-    holding: tokio::sync::Mutex<()>,
+    lock_requests: tokio::sync::Mutex<()>,
     /// `None` after the transaction has ended.
     open: Mutex<Option<PendingTxn>>,
 }
@@ -90,7 +90,7 @@ struct PendingTxn {
     writes: WriteBuffer,
     /// Total bytes written, including overwritten values.
     bytes: usize,
-    held: HeldLocks,
+    held: PessimisticLocks,
 }
 
 impl Client {
@@ -101,13 +101,16 @@ impl Client {
     pub async fn begin(&self) -> TxnResult<Transaction> {
         // Read the clock first, so that lock TTLs err on the long side.
         let at = Instant::now();
-        let start = self.placement().timestamps(1 + RESERVED, self.inner.options.deadline).await?;
+        let start = self
+            .placement()
+            .timestamps(1 + RESERVED_TIMESTAMPS, self.inner.options.deadline)
+            .await?;
         let start = Tso(start.as_u64());
         let shared = TxnShared {
             client: self.clone(),
-            beginning: Mutex::new(Beginning { start, at, is_fixed: false }),
-            passed: ResolvedLocks::default(),
-            holding: tokio::sync::Mutex::default(),
+            txn_start: Mutex::new(TxnStart { start, at, is_fixed: false }),
+            resolved_locks: ResolvedLocks::default(),
+            lock_requests: tokio::sync::Mutex::default(),
             open: Mutex::new(Some(PendingTxn::default())),
         };
         Ok(Transaction { shared: Arc::new(shared) })
@@ -119,7 +122,7 @@ impl Transaction {
     /// example in `quorate txn locks`. [`Transaction::get_for_update`] may advance it until the
     /// first read.
     pub fn start(&self) -> Timestamp {
-        Timestamp::from_u64(self.shared.beginning.lock().start.0)
+        Timestamp::from_u64(self.shared.txn_start.lock().start.0)
     }
 
     /// Returns the value of `key`, or `None` if it is absent.
@@ -149,7 +152,7 @@ impl Transaction {
     pub async fn get_for_update(&self, key: impl Into<Bytes>) -> TxnResult<Option<Bytes>> {
         let key = key.into();
         check_key(&key)?;
-        let committed = self.shared.hold(&key).await?;
+        let committed = self.shared.lock_pessimistic(&key).await?;
         Ok(self.shared.with(|pending| pending.writes.get(&key))?.unwrap_or(committed))
     }
 
@@ -170,7 +173,7 @@ impl Transaction {
         while let Some(from) = cursor.filter(|_| found.len() < limit) {
             let (pairs, next) = self.snapshot().page(&from, &end, limit - found.len()).await?;
             let to = next.as_ref().unwrap_or(&end);
-            found.extend(self.shared.with(|pending| pending.writes.over(pairs, &from, to))?);
+            found.extend(self.shared.with(|pending| pending.writes.overlay(pairs, &from, to))?);
             cursor = next;
         }
         found.truncate(limit);
@@ -229,17 +232,17 @@ impl Transaction {
         self.commit_offering(None).await
     }
 
-    /// Commits, proposing `offer` as the 1PC commit timestamp (see [`Finish::offer`]).
+    /// Commits, proposing `offer` as the 1PC commit timestamp (see [`CommitDriver::offer`]).
     async fn commit_offering(self, offer: Option<Tso>) -> TxnResult<Timestamp> {
         let pending = self.shared.open.lock().take().ok_or(TxnError::Ended)?;
         let mutations = pending.writes.into_mutations();
         let Some(first) = mutations.first().map(|one| one.key.clone()) else {
             return Ok(self.start());
         };
-        let (client, beginning) = (self.shared.client.clone(), *self.shared.beginning.lock());
-        let HeldLocks { primary, keys: held, .. } = pending.held;
+        let (client, txn_start) = (self.shared.client.clone(), *self.shared.txn_start.lock());
+        let PessimisticLocks { primary, keys: held, .. } = pending.held;
         let primary = primary.unwrap_or(first);
-        let at = Finish { client, beginning, primary, held, mutations, offer }.run().await?;
+        let at = CommitDriver { client, txn_start, primary, held, mutations, offer }.run().await?;
         Ok(Timestamp::from_u64(at.0))
     }
 
@@ -249,15 +252,15 @@ impl Transaction {
     /// [`TxnError::Ended`] if the transaction has already ended, possibly by committing.
     pub fn rollback(self) -> TxnResult<()> {
         let pending = self.shared.open.lock().take().ok_or(TxnError::Ended)?;
-        self.shared.let_go(self.shared.beginning.lock().start, pending.held.keys);
+        self.shared.release_locks(self.shared.txn_start.lock().start, pending.held.keys);
         Ok(())
     }
 
     fn snapshot(&self) -> TxnSnapshot<'_> {
-        let TxnShared { client, beginning, passed, .. } = &*self.shared;
-        let mut beginning = beginning.lock();
-        beginning.is_fixed = true;
-        TxnSnapshot { client, at: beginning.start, passed }
+        let TxnShared { client, txn_start, resolved_locks, .. } = &*self.shared;
+        let mut txn_start = txn_start.lock();
+        txn_start.is_fixed = true;
+        TxnSnapshot { client, at: txn_start.start, resolved_locks }
     }
 
     fn write<T>(&self, bytes: usize, what: impl FnOnce(&mut WriteBuffer) -> T) -> TxnResult<T> {

@@ -8,7 +8,7 @@ use quorate_proto::{
 };
 
 use super::{
-    call::RegionAnswer,
+    call::RegionResponse,
     error::{TxnResult, refused},
     resolve::{LockResolver, ResolvedLocks},
 };
@@ -22,7 +22,7 @@ use crate::{
 pub(super) struct TxnSnapshot<'a> {
     pub(super) client: &'a Client,
     pub(super) at: Tso,
-    pub(super) passed: &'a ResolvedLocks,
+    pub(super) resolved_locks: &'a ResolvedLocks,
 }
 
 impl TxnSnapshot<'_> {
@@ -30,12 +30,12 @@ impl TxnSnapshot<'_> {
     pub(super) async fn get(&self, key: &Bytes) -> TxnResult<Option<Bytes>> {
         let mut attempt = self.client.inner.transactional("get");
         loop {
-            let context = Some(self.passed.context());
+            let context = Some(self.resolved_locks.context());
             let request = GetRequest { context, key: key.clone(), version: self.at.0 };
-            let answer = self.client.inner.call_one(&mut attempt, key, request).await?;
-            match answer.error {
-                None => return Ok((!answer.not_found).then_some(answer.value)),
-                Some(error) => self.pass(&mut attempt, [*error]).await?,
+            let response = self.client.inner.call_one(&mut attempt, key, request).await?;
+            match response.error {
+                None => return Ok((!response.not_found).then_some(response.value)),
+                Some(error) => self.resolve_locks(&mut attempt, [*error]).await?,
             }
         }
     }
@@ -53,7 +53,7 @@ impl TxnSnapshot<'_> {
             let longest = self.client.inner.options.scan_page.clamp(1, limits::MAX_SCAN_LIMIT);
             let mut limit = u32::try_from(limit).unwrap_or(longest).clamp(1, longest);
             loop {
-                let context = self.passed.context();
+                let context = self.resolved_locks.context();
                 let make = |region_end: &Bytes| ScanRequest {
                     context: Some(context.clone()),
                     start_key: start.clone(),
@@ -62,29 +62,30 @@ impl TxnSnapshot<'_> {
                     version: self.at.0,
                     ..ScanRequest::default()
                 };
-                let (answer, region_end) =
+                let (response, region_end) =
                     match self.client.inner.call(&mut attempt, start, make).await? {
-                        RegionAnswer::Answered(answer, region_end) => (answer, region_end),
-                        RegionAnswer::TooLarge(_) if limit > 1 => {
+                        RegionResponse::Answered(response, region_end) => (response, region_end),
+                        RegionResponse::TooLarge(_) if limit > 1 => {
                             limit = (limit / 8).max(1);
                             continue;
                         }
-                        RegionAnswer::TooLarge(reason) => {
+                        RegionResponse::TooLarge(reason) => {
                             return Err(Error::Refused { operation: "scan", reason }.into());
                         }
                     };
-                let errors = answer.pairs.iter().filter_map(|pair| pair.error.as_deref().cloned());
-                let errors: Vec<KeyError> = answer.error.into_iter().chain(errors).collect();
+                let errors =
+                    response.pairs.iter().filter_map(|pair| pair.error.as_deref().cloned());
+                let errors: Vec<KeyError> = response.error.into_iter().chain(errors).collect();
                 if !errors.is_empty() {
-                    self.pass(&mut attempt, errors).await?;
+                    self.resolve_locks(&mut attempt, errors).await?;
                     continue;
                 }
-                let full = answer.pairs.len() >= limit as usize;
-                let next = match answer.pairs.last() {
+                let full = response.pairs.len() >= limit as usize;
+                let next = match response.pairs.last() {
                     Some(last) if full => after(&last.key),
                     Some(_) | None => lower_end(end, &region_end),
                 };
-                let pairs = answer.pairs.into_iter().map(|pair| (pair.key, pair.value)).collect();
+                let pairs = response.pairs.into_iter().map(|pair| (pair.key, pair.value)).collect();
                 let over = next.is_empty() || (!end.is_empty() && next >= *end);
                 return Ok((pairs, (!over).then_some(next)));
             }
@@ -92,7 +93,7 @@ impl TxnSnapshot<'_> {
     }
 
     /// Resolves the locks among `errors`. Any other error fails the read.
-    async fn pass(
+    async fn resolve_locks(
         &self,
         attempt: &mut RetryState,
         errors: impl IntoIterator<Item = KeyError>,
@@ -105,7 +106,11 @@ impl TxnSnapshot<'_> {
             }
         }
         // Boxed to keep the future of a read small.
-        Box::pin(self.client.clear(attempt, locks, LockResolver::Reader(self.at, self.passed)))
-            .await
+        Box::pin(self.client.resolve_locks(
+            attempt,
+            locks,
+            LockResolver::Reader(self.at, self.resolved_locks),
+        ))
+        .await
     }
 }

@@ -20,7 +20,10 @@ use tracing::debug;
 use super::{
     call::TxnCall,
     error::{TxnError, TxnResult, blocked},
-    lock::{StatusVerdict, TxnOutcome, is_expired, is_pessimistic, judge, recover},
+    lock::{
+        StatusDecision, TxnOutcome, async_commit_outcome, interpret_status, is_expired,
+        is_pessimistic,
+    },
     read::TxnSnapshot,
 };
 use crate::{
@@ -31,7 +34,7 @@ use crate::{
 };
 
 /// Maximum number of transactions whose locks a reader bypasses. Each request lists them all.
-const MOST_PASSED: usize = 1_024;
+const MAX_RESOLVED_LOCKS: usize = 1_024;
 
 /// Transactions whose status a reader knows, so that it can bypass their locks.
 #[derive(Debug, Default)]
@@ -45,13 +48,13 @@ impl ResolvedLocks {
 
     /// Records a transaction's status for a read at `reader`. Returns false if the read must wait
     /// for it.
-    fn add(&self, start: u64, fate: TxnOutcome, reader: Tso) -> bool {
+    fn add(&self, start: u64, outcome: TxnOutcome, reader: Tso) -> bool {
         let mut context = self.0.lock();
-        if context.resolved_locks.len() + context.committed_locks.len() >= MOST_PASSED {
+        if context.resolved_locks.len() + context.committed_locks.len() >= MAX_RESOLVED_LOCKS {
             // Reset the lists. A lock that is encountered again is checked again.
             *context = TxnContext::default();
         }
-        match fate {
+        match outcome {
             TxnOutcome::Committed(at) if at <= reader => context.committed_locks.push(start),
             TxnOutcome::Committed(_)
             | TxnOutcome::RolledBack
@@ -79,7 +82,7 @@ impl Client {
     ///
     /// # Errors
     /// [`TxnError::Blocked`] if a lock is still held at the deadline.
-    pub(super) fn clear<'a>(
+    pub(super) fn resolve_locks<'a>(
         &'a self,
         attempt: &'a mut RetryState,
         locks: Vec<LockInfo>,
@@ -94,21 +97,23 @@ impl Client {
                     LockResolver::Reader(at, _) => at,
                     LockResolver::Writer => Tso::ZERO,
                 };
-                let fate = self.fate(attempt, &locks[0], reader, now).await?;
+                let outcome = self.outcome(attempt, &locks[0], reader, now).await?;
                 let passes = match caller {
-                    LockResolver::Reader(at, passed) => passed.add(start, fate, at),
+                    LockResolver::Reader(at, resolved_locks) => {
+                        resolved_locks.add(start, outcome, at)
+                    }
                     LockResolver::Writer => false,
                 };
-                match fate {
+                match outcome {
                     TxnOutcome::Alive { .. } if passes => {}
                     TxnOutcome::Alive { .. } => waits_for = Some(locks[0].clone()),
                     TxnOutcome::Committed(_) | TxnOutcome::RolledBack if passes => {
                         let (client, attempt) = (self.clone(), attempt.part());
-                        let release = async move { client.release(&attempt, locks, fate).await };
+                        let release = async move { client.release(&attempt, locks, outcome).await };
                         self.inner.stores.directory().runtime().spawn(release);
                     }
                     TxnOutcome::Committed(_) | TxnOutcome::RolledBack => {
-                        self.release(attempt, locks, fate).await
+                        self.release(attempt, locks, outcome).await
                     }
                 }
             }
@@ -120,7 +125,7 @@ impl Client {
     }
 
     /// Returns the status of the lock's transaction, and resolves it if it has expired at `now`.
-    pub(super) async fn fate(
+    pub(super) async fn outcome(
         &self,
         attempt: &mut RetryState,
         lock: &LockInfo,
@@ -130,8 +135,8 @@ impl Client {
         let (mut rollback_if_not_exist, mut force_sync_commit) = (false, false);
         if lock.use_async_commit && lock.key == lock.primary_lock && is_expired(lock, now) {
             // This is the expired primary of an async commit, so skip straight to the secondaries.
-            match self.recover(attempt, lock).await? {
-                Some(fate) => return Ok(fate),
+            match self.resolve_async_commit(attempt, lock).await? {
+                Some(outcome) => return Ok(outcome),
                 None => force_sync_commit = true,
             }
         }
@@ -148,23 +153,23 @@ impl Client {
                 verify_is_primary: !visited.contains(&primary),
                 ..CheckTxnStatusRequest::default()
             };
-            let answer = self.inner.call_one(attempt, &primary, request).await?;
+            let response = self.inner.call_one(attempt, &primary, request).await?;
             // A faulty client can name a primary whose lock names another key. To end its
             // transaction anyway, follow the chain; in a cycle, the first key that is reached twice
             // decides.
             if now.is_max()
                 && !is_pessimistic(lock)
-                && let Some(named) = other_primary(&answer)
+                && let Some(named) = other_primary(&response)
             {
                 visited.insert(std::mem::replace(&mut primary, named));
                 continue;
             }
-            match judge(lock, now, answer)? {
-                StatusVerdict::Known(fate) => return Ok(fate),
-                StatusVerdict::Forbid => rollback_if_not_exist = true,
-                StatusVerdict::AskSecondaries(primary) => {
-                    match self.recover(attempt, &primary).await? {
-                        Some(fate) => return Ok(fate),
+            match interpret_status(lock, now, response)? {
+                StatusDecision::Known(outcome) => return Ok(outcome),
+                StatusDecision::Forbid => rollback_if_not_exist = true,
+                StatusDecision::AskSecondaries(primary) => {
+                    match self.resolve_async_commit(attempt, &primary).await? {
+                        Some(outcome) => return Ok(outcome),
                         None => force_sync_commit = true,
                     }
                 }
@@ -174,20 +179,22 @@ impl Client {
 
     /// Determines the outcome of an async-commit transaction and releases its locks. Returns `None`
     /// if it fell back to 2PC.
-    async fn recover(
+    async fn resolve_async_commit(
         &self,
         attempt: &RetryState,
         primary: &LockInfo,
     ) -> TxnResult<Option<TxnOutcome>> {
-        let Some(fate) = self.ask_secondaries(attempt, primary).await? else { return Ok(None) };
+        let Some(outcome) = self.check_secondaries(attempt, primary).await? else {
+            return Ok(None);
+        };
         let of = |key| LockInfo { key, lock_version: primary.lock_version, ..LockInfo::default() };
         let keys = primary.secondaries.iter().chain([&primary.primary_lock]);
         let all = keys.cloned().map(of).collect();
-        self.release(attempt, all, fate).await;
-        Ok(Some(fate))
+        self.release(attempt, all, outcome).await;
+        Ok(Some(outcome))
     }
 
-    async fn ask_secondaries(
+    async fn check_secondaries(
         &self,
         attempt: &RetryState,
         primary: &LockInfo,
@@ -195,7 +202,7 @@ impl Client {
         let shape = PartShape {
             key: |key: &Bytes| key,
             bytes: Bytes::len,
-            most_items: WRITE_ITEMS,
+            max_items: WRITE_ITEMS,
             make: |keys: &[Bytes], context| {
                 let request = CheckSecondaryLocksRequest {
                     keys: keys.to_vec(),
@@ -207,15 +214,15 @@ impl Client {
         };
         let mut keys = primary.secondaries.clone();
         keys.sort_unstable();
-        let mut answers = Vec::new();
+        let mut responses = Vec::new();
         for part in self.inner.run_parts(attempt, keys, &shape).await {
-            let answer = CheckSecondaryLocksRequest::answer(attempt, part.result?)?;
-            if let Some(error) = answer.error {
+            let response = CheckSecondaryLocksRequest::reply(attempt, part.result?)?;
+            if let Some(error) = response.error {
                 return Err(super::error::refused("check_secondary_locks", error));
             }
-            answers.push((part.items.len(), answer));
+            responses.push((part.items.len(), response));
         }
-        Ok(recover(primary, &answers))
+        Ok(async_commit_outcome(primary, &responses))
     }
 
     /// Releases the locks of one transaction with a known outcome. If that fails, the next client
@@ -224,9 +231,9 @@ impl Client {
         &self,
         attempt: &RetryState,
         mut locks: Vec<LockInfo>,
-        fate: TxnOutcome,
+        outcome: TxnOutcome,
     ) {
-        let commit_version = match fate {
+        let commit_version = match outcome {
             TxnOutcome::Committed(at) => at.0,
             TxnOutcome::RolledBack | TxnOutcome::Alive { .. } => 0,
         };
@@ -234,7 +241,7 @@ impl Client {
         let shape = PartShape {
             key: |lock: &LockInfo| &lock.key,
             bytes: |lock| lock.key.len(),
-            most_items: WRITE_ITEMS,
+            max_items: WRITE_ITEMS,
             make: |locks: &[LockInfo], context| unlock(locks, commit_version, context),
         };
         for part in self.inner.run_parts(attempt, locks, &shape).await {
@@ -246,25 +253,29 @@ impl Client {
 
     /// Returns the outcome of this client's abandoned commit, and rolls it back if it has not
     /// committed.
-    pub(super) async fn settle(&self, start: Tso, primary: &Bytes) -> TxnResult<TxnOutcome> {
+    pub(super) async fn determine_outcome(
+        &self,
+        start: Tso,
+        primary: &Bytes,
+    ) -> TxnResult<TxnOutcome> {
         let gone = LockInfo {
             primary_lock: primary.clone(),
             lock_version: start.0,
             key: primary.clone(),
             ..LockInfo::default()
         };
-        let within = self.inner.options.deadline.saturating_mul(super::PATIENCE);
+        let within = self.inner.options.deadline.saturating_mul(super::DEADLINE_MULTIPLIER);
         let mut attempt = RetryState::new("commit", OperationKind::Transactional, within);
         loop {
-            let last = match self.fate(&mut attempt, &gone, Tso::ZERO, Tso::MAX).await {
+            let last = match self.outcome(&mut attempt, &gone, Tso::ZERO, Tso::MAX).await {
                 Ok(TxnOutcome::RolledBack) => {
                     // A garbage-collected commit also looks rolled back. In that case, a read at
                     // the start timestamp fails.
-                    let passed = &ResolvedLocks::default();
-                    TxnSnapshot { client: self, at: start, passed }.get(primary).await?;
+                    let resolved_locks = &ResolvedLocks::default();
+                    TxnSnapshot { client: self, at: start, resolved_locks }.get(primary).await?;
                     return Ok(TxnOutcome::RolledBack);
                 }
-                Ok(fate) => return Ok(fate),
+                Ok(outcome) => return Ok(outcome),
                 Err(error @ TxnError::Failed(_)) if error.is_retryable() => error,
                 Err(error) => return Err(error),
             };
@@ -275,8 +286,8 @@ impl Client {
 }
 
 /// Returns the primary that the queried key's lock names, if that is another key.
-fn other_primary(answer: &CheckTxnStatusResponse) -> Option<Bytes> {
-    let mismatch = answer.error.as_ref()?.primary_mismatch.as_ref()?;
+fn other_primary(response: &CheckTxnStatusResponse) -> Option<Bytes> {
+    let mismatch = response.error.as_ref()?.primary_mismatch.as_ref()?;
     Some(mismatch.lock_info.as_ref()?.primary_lock.clone())
 }
 

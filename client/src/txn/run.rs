@@ -8,7 +8,7 @@ use std::{
 
 use quorate_proto::Tso;
 
-use super::{PATIENCE, RESERVED, Transaction, TxnError, TxnResult};
+use super::{DEADLINE_MULTIPLIER, RESERVED_TIMESTAMPS, Transaction, TxnError, TxnResult};
 use crate::{
     Client,
     backoff::{Backoff, BackoffKind},
@@ -47,7 +47,7 @@ impl Client {
         F: Future<Output = TxnResult<T>>,
     {
         let begun = Instant::now();
-        let allowed = self.inner.options.deadline.saturating_mul(PATIENCE);
+        let allowed = self.inner.options.deadline.saturating_mul(DEADLINE_MULTIPLIER);
         let mut backoff = Backoff::new(rand::random());
         loop {
             let error = match self.run_once(&body).await {
@@ -67,7 +67,7 @@ impl Client {
         F: Future<Output = TxnResult<T>>,
     {
         let transaction = self.begin().await?;
-        let reserved = Tso(transaction.start().as_u64() + u64::from(RESERVED));
+        let reserved = Tso(transaction.start().as_u64() + u64::from(RESERVED_TIMESTAMPS));
         let mut body = pin!(body(transaction.clone()));
         // A body that suspends may be waiting for another transaction and must commit after it, so
         // it cannot use the reserved timestamp.

@@ -72,7 +72,7 @@ impl WriteBuffer {
         self.keys.insert(key, write);
     }
 
-    pub(super) fn hold(&mut self, key: Bytes) {
+    pub(super) fn lock(&mut self, key: Bytes) {
         self.keys.entry(key).or_insert(BufferedWrite::Hold);
     }
 
@@ -83,7 +83,12 @@ impl WriteBuffer {
 
     /// Overlays the buffered writes on the committed pairs of `[start, end)`. An empty `end` is
     /// unbounded.
-    pub(super) fn over(&self, committed: Vec<KvPair>, start: &Bytes, end: &Bytes) -> Vec<KvPair> {
+    pub(super) fn overlay(
+        &self,
+        committed: Vec<KvPair>,
+        start: &Bytes,
+        end: &Bytes,
+    ) -> Vec<KvPair> {
         let upper = if end.is_empty() { Bound::Unbounded } else { Bound::Excluded(end) };
         if !end.is_empty() && start >= end {
             return committed;
@@ -134,7 +139,7 @@ mod tests {
                 "-" => writes.delete(key),
                 "!" => assert!(writes.insert(key, value), "{step}"),
                 "?" => assert!(!writes.insert(key, value), "{step}"),
-                "&" => writes.hold(key),
+                "&" => writes.lock(key),
                 other => panic!("no step {other}"),
             }
         }
@@ -144,13 +149,13 @@ mod tests {
     /// Formats all mutations as `op key=value assertion`.
     fn committed(steps: &str) -> String {
         let mutations = script(steps).into_mutations();
-        let words = mutations.iter().map(|mutation| {
+        let message = mutations.iter().map(|mutation| {
             let text = |bytes: &Bytes| String::from_utf8_lossy(bytes).into_owned();
             let absent = if mutation.assertion() == Assertion::NotExist { " absent" } else { "" };
             let (key, value) = (text(&mutation.key), text(&mutation.value));
             format!("{:?} {key}={value}{absent}", mutation.op())
         });
-        words.collect::<Vec<_>>().join(", ")
+        message.collect::<Vec<_>>().join(", ")
     }
 
     #[test]
@@ -174,7 +179,7 @@ mod tests {
         let pair = |key: &'static str, value: &'static str| (Bytes::from(key), Bytes::from(value));
         let seen = |start: &'static str, end: &'static str| {
             let below = vec![pair("b", "old"), pair("c", "old"), pair("d", "old")];
-            writes.over(below, &Bytes::from(start), &Bytes::from(end))
+            writes.overlay(below, &Bytes::from(start), &Bytes::from(end))
         };
         assert_eq!(seen("", ""), vec![pair("a", "1"), pair("c", "3"), pair("d", "old")]);
         assert_eq!(seen("b", "c"), vec![pair("c", "old"), pair("d", "old")], "only its own range");

@@ -50,28 +50,29 @@ impl Cursors {
         due
     }
 
-    /// Accepts the response to the poll of `asked`, unless that cursor is obsolete.
+    /// Accepts the response to the poll of `polled`, unless that cursor is obsolete.
     ///
     /// # Panics
     /// Panics if the previous response still has events.
-    pub fn handle_response(&mut self, asked: &Cursor, mut answer: WatchResponse) {
+    pub fn handle_response(&mut self, polled: &Cursor, mut response: WatchResponse) {
         assert!(self.reading.is_none(), "the previous response still has events");
-        if self.all.get(&asked.start) == Some(asked) {
+        if self.all.get(&polled.start) == Some(polled) {
             // Stop at a neighbour that waits in the same feed, or the two might never merge.
             let is_further = |it: &Cursor| {
-                (&it.feed_start, &it.feed_end) == (&asked.feed_start, &asked.feed_end)
-                    && it.revision > asked.revision
+                (&it.feed_start, &it.feed_end) == (&polled.feed_start, &polled.feed_end)
+                    && it.revision > polled.revision
             };
             let waits_at =
-                self.neighbours(asked).filter(|it| is_further(it)).map(|it| it.revision).min();
-            if let (Some(revision), [next], 1..) = (waits_at, &mut answer.next[..], asked.revision)
+                self.neighbours(polled).filter(|it| is_further(it)).map(|it| it.revision).min();
+            if let (Some(revision), [next], 1..) =
+                (waits_at, &mut response.next[..], polled.revision)
                 && is_further(next)
             {
                 next.revision = next.revision.min(revision);
-                answer.changes.retain(|change| change.revision < revision);
+                response.changes.retain(|change| change.revision < revision);
             }
-            self.idle.remove(&asked.start);
-            self.reading = Some((asked.start.clone(), answer.changes.into(), answer.next));
+            self.idle.remove(&polled.start);
+            self.reading = Some((polled.start.clone(), response.changes.into(), response.next));
         }
     }
 
@@ -97,8 +98,9 @@ impl Cursors {
         let (start, _, next) = self.reading.take()?;
         let before = self.all.remove(&start)?;
         // Report the gap only after recording has resumed, so that a re-read misses nothing more.
-        let anew = next.first().filter(|_| before.revision == 0);
-        let range = anew.map(|cursor| KeyRange::new(cursor.start.clone(), cursor.end.clone()));
+        let resubscribed = next.first().filter(|_| before.revision == 0);
+        let range =
+            resubscribed.map(|cursor| KeyRange::new(cursor.start.clone(), cursor.end.clone()));
         next.into_iter().for_each(|cursor| self.insert(cursor));
         range.map(|range| WatchEvent::Missed { range })
     }

@@ -40,7 +40,7 @@ use crate::{
 /// return at least one change.
 const BUFFER_BYTES: usize = 16 << 20;
 /// Added to the timeouts of a long poll. It exceeds the time for which a store holds a poll.
-const HELD: Duration = Duration::from_millis(1_500);
+const LONG_POLL_MARGIN: Duration = Duration::from_millis(1_500);
 
 /// A change to watched keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -131,12 +131,12 @@ impl Client {
                 limit_bytes,
             }))
         };
-        let answer = self.inner.single(&mut attempt, cursor.feed_start.clone(), make).await?;
-        match answer.other() {
-            Some(ResponseCmd::Watch(news)) if !news.next.is_empty() => {
-                Ok(WatchResponse::clone(news))
+        let response = self.inner.single(&mut attempt, cursor.feed_start.clone(), make).await?;
+        match response.other() {
+            Some(ResponseCmd::Watch(changes)) if !changes.next.is_empty() => {
+                Ok(WatchResponse::clone(changes))
             }
-            Some(_) | None => Err(unexpected(&attempt, &answer)),
+            Some(_) | None => Err(unexpected(&attempt, &response)),
         }
     }
 }
@@ -145,8 +145,8 @@ impl Watcher {
     fn new(client: &Client, cursors: Cursors) -> Self {
         let client = client.with(|inner| {
             let options = &mut inner.options;
-            options.deadline = options.deadline.saturating_add(HELD);
-            options.read_attempt = options.read_attempt.saturating_add(HELD);
+            options.deadline = options.deadline.saturating_add(LONG_POLL_MARGIN);
+            options.read_attempt = options.read_attempt.saturating_add(LONG_POLL_MARGIN);
         });
         Self {
             cluster_id: client.cluster_id(),
@@ -164,12 +164,12 @@ impl Watcher {
         Revision(Bookmark { cluster_id: self.cluster_id, cursors })
     }
 
-    fn ask(&mut self, cursor: Cursor) {
+    fn spawn_poll(&mut self, cursor: Cursor) {
         let (client, limit) = (self.client.clone(), BUFFER_BYTES / self.cursors.positions().len());
         let poll = async move {
-            let _turn = client.inner.polling.acquire().await;
-            let answer = client.changes(&cursor, limit as u64).await;
-            (cursor, answer)
+            let _turn = client.inner.poll_permits.acquire().await;
+            let response = client.changes(&cursor, limit as u64).await;
+            (cursor, response)
         };
         self.polls.spawn_on(poll, self.client.inner.stores.directory().runtime());
     }
@@ -182,18 +182,18 @@ impl Stream for Watcher {
         while !self.has_failed {
             if self.cluster_id != self.client.cluster_id() {
                 self.has_failed = true;
-                let words = "the revision belongs to another cluster; start a new watch";
-                return Poll::Ready(Some(Err(Error::InvalidArgument(words.to_owned()))));
+                let message = "the revision belongs to another cluster; start a new watch";
+                return Poll::Ready(Some(Err(Error::InvalidArgument(message.to_owned()))));
             }
             if let Some(event) = self.cursors.next_event() {
                 return Poll::Ready(Some(Ok(event)));
             }
-            self.cursors.due().into_iter().for_each(|cursor| self.ask(cursor));
+            self.cursors.due().into_iter().for_each(|cursor| self.spawn_poll(cursor));
             match ready!(self.polls.poll_join_next(cx)) {
-                Some(Ok((cursor, Ok(answer)))) => self.cursors.handle_response(&cursor, answer),
+                Some(Ok((cursor, Ok(response)))) => self.cursors.handle_response(&cursor, response),
                 Some(Ok((cursor, Err(error)))) => {
                     if error.is_retryable() {
-                        self.ask(cursor)
+                        self.spawn_poll(cursor)
                     } else {
                         self.has_failed = true
                     }

@@ -5,12 +5,12 @@ use std::time::Duration;
 use quorate_client::placement::RecoveryLink;
 use quorate_client::{ClientOptions, Dialer, PlacementOptions, ReadOptions};
 
-use crate::world::{CLUSTER, World};
+use crate::cluster::{CLUSTER, MockCluster};
 
 const MAX: Duration = Duration::MAX;
 
 async fn use_every_duration() {
-    let world = World::new(&["m"]);
+    let cluster = MockCluster::new(&["m"]);
     let options = ClientOptions {
         deadline: MAX,
         read_attempt: MAX,
@@ -19,10 +19,10 @@ async fn use_every_duration() {
         address_ttl: MAX,
         ..ClientOptions::default()
     };
-    for client in [world.client_with(options).await, world.client().await.with_deadline(MAX)] {
+    for client in [cluster.client_with(options).await, cluster.client().await.with_deadline(MAX)] {
         client.put("a", "1").await.unwrap();
         // A stale route is corrected through placement.
-        world.lead(1, Some(2));
+        cluster.set_leader(1, Some(2));
         let stale = ReadOptions { deadline: Some(MAX), ..ReadOptions::stale(MAX) };
         for options in [ReadOptions::default(), stale] {
             assert_eq!(client.scan_with("a", "z", 1, options).await.unwrap().len(), 1);
@@ -31,7 +31,7 @@ async fn use_every_duration() {
         client.placement().get_region("a").await.unwrap();
     }
     let options = PlacementOptions { deadline: MAX, connect_timeout: MAX, keepalive: MAX };
-    let link = RecoveryLink::new(&Dialer::default(), &world.endpoints()[0], options).unwrap();
+    let link = RecoveryLink::new(&Dialer::default(), &cluster.endpoints()[0], options).unwrap();
     assert_eq!(link.placement_cluster_id().await, Some(CLUSTER));
 }
 

@@ -7,14 +7,14 @@ use quorate_client::{ClientOptions, Error, KvPair, ReadOptions};
 use quorate_proto::{StoreId, wire::errorpb};
 
 use crate::{
+    cluster::{Fault, MockCluster},
     proxy::Proxy,
-    world::{Move, World},
 };
 
-fn error(set: impl FnOnce(&mut errorpb::Error)) -> Move {
+fn error(set: impl FnOnce(&mut errorpb::Error)) -> Fault {
     let mut error = errorpb::Error::default();
     set(&mut error);
-    Move::Refuse(error)
+    Fault::Refuse(error)
 }
 
 fn quick(deadline_ms: u64) -> ClientOptions {
@@ -23,23 +23,23 @@ fn quick(deadline_ms: u64) -> ClientOptions {
 
 #[tokio::test]
 async fn a_leader_hint_is_followed_without_asking_placement() {
-    let world = World::new(&[]);
-    let client = world.client().await;
+    let cluster = MockCluster::new(&[]);
+    let client = cluster.client().await;
     client.put("k", "1").await.unwrap();
-    let asked = world.state().region_questions;
-    world.lead(1, Some(3));
+    let lookups = cluster.state().region_lookups;
+    cluster.set_leader(1, Some(3));
     client.put("k", "2").await.unwrap();
     assert_eq!(client.get("k").await.unwrap(), Some(Bytes::from("2")));
-    assert_eq!(world.state().region_questions, asked);
+    assert_eq!(cluster.state().region_lookups, lookups);
     assert_eq!(client.locate("k").await.unwrap().leader.store, StoreId(3));
 }
 
 #[tokio::test]
 async fn an_election_is_waited_for_and_found_soon() {
-    let world = World::new(&[]);
-    let client = world.client().await;
+    let cluster = MockCluster::new(&[]);
+    let client = cluster.client().await;
     client.put("k", "1").await.unwrap();
-    world.lead(1, None);
+    cluster.set_leader(1, None);
     let writer = tokio::spawn({
         let client = client.clone();
         async move { client.put("k", "2").await.map(|()| Instant::now()) }
@@ -47,19 +47,19 @@ async fn an_election_is_waited_for_and_found_soon() {
     tokio::time::sleep(Duration::from_millis(300)).await;
     assert!(!writer.is_finished());
     let elected = Instant::now();
-    world.lead(1, Some(2));
+    cluster.set_leader(1, Some(2));
     let late = writer.await.unwrap().unwrap() - elected;
     assert!(late < Duration::from_millis(100), "{late:?} after the election");
-    assert_eq!(world.state().applied, 2, "rejected requests are not applied");
+    assert_eq!(cluster.state().applied, 2, "rejected requests are not applied");
 }
 
 #[tokio::test]
 async fn many_operations_wait_for_one_election_together() {
-    let world = World::new(&[]);
-    let client = world.client().await;
+    let cluster = MockCluster::new(&[]);
+    let client = cluster.client().await;
     client.put("k", "1").await.unwrap();
-    world.lead(1, None);
-    let asked = world.state().region_questions;
+    cluster.set_leader(1, None);
+    let lookups = cluster.state().region_lookups;
     let writers: Vec<_> = (0..64)
         .map(|at| {
             let client = client.clone();
@@ -67,23 +67,23 @@ async fn many_operations_wait_for_one_election_together() {
         })
         .collect();
     tokio::time::sleep(Duration::from_millis(400)).await;
-    assert_eq!(world.state().applied, 1);
+    assert_eq!(cluster.state().applied, 1);
     // Placement is queried repeatedly, but by one operation at a time.
-    let asked = world.state().region_questions - asked;
-    assert!((1..200).contains(&asked), "{asked} lookups");
-    world.lead(1, Some(3));
+    let lookups = cluster.state().region_lookups - lookups;
+    assert!((1..200).contains(&lookups), "{lookups} lookups");
+    cluster.set_leader(1, Some(3));
     for writer in writers {
         writer.await.unwrap().unwrap();
     }
-    assert_eq!(world.state().applied, 65);
+    assert_eq!(cluster.state().applied, 65);
 }
 
 #[tokio::test]
-async fn without_a_leader_the_deadline_ends_it_and_says_why() {
-    let world = World::new(&[]);
-    let client = world.client_with(quick(2_000)).await;
+async fn timeout_names_the_missing_leader() {
+    let cluster = MockCluster::new(&[]);
+    let client = cluster.client_with(quick(2_000)).await;
     client.put("k", "1").await.unwrap();
-    world.lead(1, None);
+    cluster.set_leader(1, None);
     let error = client.put("k", "2").await.unwrap_err();
     assert!(matches!(error, Error::Timeout { .. }) && error.is_retryable(), "{error}");
     assert!(error.to_string().contains("no leader"), "{error}");
@@ -94,16 +94,16 @@ async fn without_a_leader_the_deadline_ends_it_and_says_why() {
 }
 
 #[tokio::test]
-async fn splits_and_leader_changes_are_learnt_while_placement_is_away() {
-    let mut world = World::new(&["m"]);
-    let client = world.client().await;
+async fn routes_are_updated_while_placement_is_down() {
+    let mut cluster = MockCluster::new(&["m"]);
+    let client = cluster.client().await;
     client.put("a", "1").await.unwrap();
     client.put("z", "1").await.unwrap();
-    world.members.clear();
-    world.state().split("g");
-    world.state().split("d");
-    world.state().split("t");
-    world.lead(2, Some(1));
+    cluster.members.clear();
+    cluster.state().split("g");
+    cluster.state().split("d");
+    cluster.state().split("t");
+    cluster.set_leader(2, Some(1));
     for key in ["a", "e", "h", "n", "u", "z"] {
         client.put(key, "2").await.unwrap();
         assert_eq!(client.get(key).await.unwrap(), Some(Bytes::from("2")));
@@ -113,17 +113,17 @@ async fn splits_and_leader_changes_are_learnt_while_placement_is_away() {
 }
 
 #[tokio::test]
-async fn a_batch_meets_a_split_and_is_cut_anew() {
-    let world = World::new(&["m"]);
-    let client = world.client().await;
+async fn batch_is_repartitioned_after_a_split() {
+    let cluster = MockCluster::new(&["m"]);
+    let client = cluster.client().await;
     client.put("a", "1").await.unwrap();
     for cut in ["c", "e", "g", "r"] {
-        world.state().split(cut);
+        cluster.state().split(cut);
     }
     let pairs: Vec<KvPair> =
         (b'a'..=b'z').map(|key| (Bytes::from(vec![key]), Bytes::from("2"))).collect();
     client.batch_put(pairs.clone()).await.unwrap();
-    assert_eq!(world.state().data.len(), 26);
+    assert_eq!(cluster.state().data.len(), 26);
     let keys = pairs.iter().map(|(key, _)| key.clone()).collect();
     let values = client.batch_get(keys).await.unwrap();
     assert!(values.iter().all(|(_, value)| value.as_deref() == Some(b"2")));
@@ -131,10 +131,10 @@ async fn a_batch_meets_a_split_and_is_cut_anew() {
 
 #[tokio::test]
 async fn definite_refusals_are_tried_again() {
-    let world = World::new(&[]);
-    let client = world.client().await;
+    let cluster = MockCluster::new(&[]);
+    let client = cluster.client().await;
     client.put("k", "0").await.unwrap();
-    world.next(
+    cluster.inject(
         1,
         [
             error(|e| e.read_index_not_ready = Some(errorpb::ReadIndexNotReady::default())),
@@ -149,82 +149,82 @@ async fn definite_refusals_are_tried_again() {
         ],
     );
     client.put("k", "1").await.unwrap();
-    assert!(world.state().moves[&StoreId(1)].is_empty());
-    assert_eq!(world.state().applied, 2);
+    assert!(cluster.state().faults[&StoreId(1)].is_empty());
+    assert_eq!(cluster.state().applied, 2);
 }
 
 #[tokio::test]
 async fn a_region_that_is_merged_is_waited_for_and_looked_up_again() {
-    let world = World::new(&["m"]);
-    let client = world.client().await;
+    let cluster = MockCluster::new(&["m"]);
+    let client = cluster.client().await;
     client.put("a", "1").await.unwrap();
     client.put("z", "1").await.unwrap();
     let merging =
         || error(|e| e.proposal_in_merging_mode = Some(errorpb::ProposalInMergingMode::default()));
     // The region is frozen for a while, then merged.
     let leader = client.locate("a").await.unwrap().leader.store;
-    world.next(leader.0, (0..6).map(|_| merging()));
+    cluster.inject(leader.0, (0..6).map(|_| merging()));
     client.put("a", "2").await.unwrap();
-    assert!(world.state().moves[&leader].is_empty(), "all scripted errors were consumed");
-    world.state().merge("m");
+    assert!(cluster.state().faults[&leader].is_empty(), "all scripted errors were consumed");
+    cluster.state().merge("m");
     client.put("b", "3").await.unwrap();
     assert_eq!(client.get("a").await.unwrap(), Some(Bytes::from("2")));
     assert_eq!(client.get("z").await.unwrap(), Some(Bytes::from("1")));
     let all = client.locate("a").await.unwrap();
     assert_eq!(all.region.id, client.locate("z").await.unwrap().region.id);
     // If the region stays frozen, the write fails at its deadline.
-    let client = world.client_with(quick(300)).await;
-    world.next(all.leader.store.0, (0..10_000).map(|_| merging()));
+    let client = cluster.client_with(quick(300)).await;
+    cluster.inject(all.leader.store.0, (0..10_000).map(|_| merging()));
     let late = client.put("a", "4").await.unwrap_err();
     assert!(!late.is_undetermined() && late.to_string().contains("merged"), "{late}");
 }
 
 #[tokio::test]
-async fn a_busy_store_is_left_alone_for_as_long_as_it_asks() {
-    let world = World::new(&[]);
-    let client = world.client().await;
+async fn server_is_busy_backoff_is_honoured() {
+    let cluster = MockCluster::new(&[]);
+    let client = cluster.client().await;
     client.put("k", "0").await.unwrap();
     let busy = errorpb::ServerIsBusy { reason: "compaction".to_owned(), backoff_ms: 150 };
-    world.next(1, [error(|e| e.server_is_busy = Some(busy))]);
+    cluster.inject(1, [error(|e| e.server_is_busy = Some(busy))]);
     let began = Instant::now();
     client.put("k", "1").await.unwrap();
     assert!(began.elapsed() >= Duration::from_millis(150));
 }
 
 #[tokio::test]
-async fn hopeless_requests_are_not_tried_again() {
-    let world = World::new(&[]);
-    let client = world.client().await;
+async fn permanent_errors_are_not_retried() {
+    let cluster = MockCluster::new(&[]);
+    let client = cluster.client().await;
     let full = errorpb::DiskFull { store_id: vec![1], reason: "96 % of /data".to_owned() };
-    world.next(1, [error(|e| e.disk_full = Some(full))]);
+    cluster.inject(1, [error(|e| e.disk_full = Some(full))]);
     let refused = client.put("k", "1").await.unwrap_err();
     assert!(matches!(refused, Error::Refused { .. }), "{refused}");
     assert!(refused.to_string().contains("96 % of /data"), "{refused}");
     let large = errorpb::RaftEntryTooLarge { region_id: 1, entry_size: 9 };
-    world.next(1, [error(|e| e.raft_entry_too_large = Some(large))]);
+    cluster.inject(1, [error(|e| e.raft_entry_too_large = Some(large))]);
     let refused = client.put("k", "1").await.unwrap_err();
     assert!(matches!(refused, Error::Refused { .. }) && refused.to_string().contains("9 bytes"));
-    world.next(1, [Move::Fail("value has a bad colour")]);
+    cluster.inject(1, [Fault::Fail("value has a bad colour")]);
     let refused = client.put("k", "1").await.unwrap_err();
     assert!(refused.to_string().contains("bad colour") && !refused.is_undetermined());
-    assert_eq!(world.state().applied, 0);
+    assert_eq!(cluster.state().applied, 0);
 }
 
 #[tokio::test]
 async fn a_write_that_may_have_been_applied_is_undetermined_and_never_sent_again() {
-    let world = World::new(&[]);
-    let client = world.client().await;
+    let cluster = MockCluster::new(&[]);
+    let client = cluster.client().await;
     client.put("k", "0").await.unwrap();
     let stale = || error(|e| e.stale_command = Some(errorpb::StaleCommand {}));
     let unknown = || error(|e| e.message = "something else".to_owned());
     for (applied, next) in
-        [(2, Move::ApplyAndReset), (2, Move::Reset), (2, stale()), (2, unknown())]
+        [(2, Fault::ApplyAndReset), (2, Fault::Reset), (2, stale()), (2, unknown())]
     {
-        world.next(1, [next]);
+        cluster.inject(1, [next]);
         let error = client.put("k", "1").await.unwrap_err();
         assert!(matches!(error, Error::Undetermined { .. }), "{error}");
         assert!(error.is_undetermined() && !error.is_retryable());
-        assert_eq!(world.state().applied, applied, "{error}");
+        assert_eq!(cluster.state().applied, applied, "{error}");
     }
     // The next operation reopens the broken connection.
     client.put("k", "2").await.unwrap();
@@ -233,26 +233,26 @@ async fn a_write_that_may_have_been_applied_is_undetermined_and_never_sent_again
 
 #[tokio::test]
 async fn a_read_is_tried_again_whatever_happens() {
-    let world = World::new(&[]);
+    let cluster = MockCluster::new(&[]);
     let options =
         ClientOptions { read_attempt: Duration::from_millis(100), ..ClientOptions::default() };
-    let client = world.client_with(options).await;
+    let client = cluster.client_with(options).await;
     client.put("k", "v").await.unwrap();
     let stale = error(|e| e.stale_command = Some(errorpb::StaleCommand {}));
     let unknown = error(|e| e.message = "something else".to_owned());
-    world.next(1, [Move::Reset, stale, Move::Swallow, unknown, Move::ApplyAndReset]);
+    cluster.inject(1, [Fault::Reset, stale, Fault::NoResponse, unknown, Fault::ApplyAndReset]);
     assert_eq!(client.get("k").await.unwrap(), Some(Bytes::from("v")));
-    assert!(world.state().moves[&StoreId(1)].is_empty());
-    world.next(1, [Move::Reset]);
+    assert!(cluster.state().faults[&StoreId(1)].is_empty());
+    cluster.inject(1, [Fault::Reset]);
     assert_eq!(client.scan("", "", 5).await.unwrap().len(), 1);
 }
 
 #[tokio::test]
-async fn a_write_without_an_answer_is_undetermined_at_its_deadline() {
-    let world = World::new(&[]);
-    let client = world.client_with(quick(200)).await;
+async fn write_without_a_response_is_undetermined_at_its_deadline() {
+    let cluster = MockCluster::new(&[]);
+    let client = cluster.client_with(quick(200)).await;
     client.put("k", "0").await.unwrap();
-    world.next(1, [Move::Swallow]);
+    cluster.inject(1, [Fault::NoResponse]);
     let began = Instant::now();
     let error = client.put("k", "1").await.unwrap_err();
     assert!(error.is_undetermined(), "{error}");
@@ -261,11 +261,11 @@ async fn a_write_without_an_answer_is_undetermined_at_its_deadline() {
 }
 
 #[tokio::test]
-async fn after_a_kill_writes_go_on_at_the_next_leader() {
-    let mut world = World::new(&[]);
-    let client = world.client().await;
+async fn writes_fail_over_after_the_leader_is_killed() {
+    let mut cluster = MockCluster::new(&[]);
+    let client = cluster.client().await;
     client.put("k", "0").await.unwrap();
-    world.kill(1);
+    cluster.kill(1);
     // Its followers have not noticed yet, and still name it as the leader.
     let writer = tokio::spawn({
         let client = client.clone();
@@ -282,7 +282,7 @@ async fn after_a_kill_writes_go_on_at_the_next_leader() {
     tokio::time::sleep(Duration::from_millis(300)).await;
     assert!(!writer.is_finished());
     let elected = Instant::now();
-    world.lead(1, Some(3));
+    cluster.set_leader(1, Some(3));
     let late = writer.await.unwrap() - elected;
     assert!(late < Duration::from_millis(100), "{late:?} after the election");
     let values = client.batch_get(vec![Bytes::from("k")]).await.unwrap();
@@ -293,15 +293,15 @@ async fn after_a_kill_writes_go_on_at_the_next_leader() {
 
 #[tokio::test]
 async fn a_half_open_connection_is_noticed() {
-    let world = World::new(&[]);
-    let proxy = Proxy::start(world.stores[&StoreId(1)].address.to_string()).await;
-    world.state().addresses.insert(StoreId(1), proxy.address.clone());
+    let cluster = MockCluster::new(&[]);
+    let proxy = Proxy::start(cluster.stores[&StoreId(1)].address.to_string()).await;
+    cluster.state().addresses.insert(StoreId(1), proxy.address.clone());
     let options = ClientOptions {
         keepalive: Duration::from_millis(200),
         read_attempt: Duration::from_millis(200),
         ..ClientOptions::default()
     };
-    let client = world.client_with(options).await;
+    let client = cluster.client_with(options).await;
     client.put("k", "0").await.unwrap();
     proxy.freeze();
     let write = tokio::spawn({
@@ -314,7 +314,7 @@ async fn a_half_open_connection_is_noticed() {
         async move { client.get("k").await }
     });
     tokio::time::sleep(Duration::from_millis(50)).await;
-    world.lead(1, Some(2));
+    cluster.set_leader(1, Some(2));
     assert_eq!(read.await.unwrap().unwrap(), Some(Bytes::from("0")));
     assert!(began.elapsed() < Duration::from_secs(2), "{:?}", began.elapsed());
     let error = write.await.unwrap().unwrap_err();
@@ -324,14 +324,14 @@ async fn a_half_open_connection_is_noticed() {
 }
 
 #[tokio::test]
-async fn a_batch_that_fails_in_part_says_how_far_it_came() {
-    let world = World::new(&["m"]);
-    let client = world.client().await;
+async fn partial_batch_failure_reports_progress() {
+    let cluster = MockCluster::new(&["m"]);
+    let client = cluster.client().await;
     client
         .batch_put(vec![(Bytes::from("a"), Bytes::new()), (Bytes::from("z"), Bytes::new())])
         .await
         .unwrap();
-    world.next(2, [Move::Reset]);
+    cluster.inject(2, [Fault::Reset]);
     let pairs: Vec<KvPair> =
         ["a", "b", "z"].iter().map(|key| (Bytes::from(*key), Bytes::from("1"))).collect();
     let error = client.batch_put(pairs).await.unwrap_err();
@@ -341,17 +341,17 @@ async fn a_batch_that_fails_in_part_says_how_far_it_came() {
     }
     assert!(error.is_undetermined());
 
-    world.next(2, [Move::Reset]);
+    cluster.inject(2, [Fault::Reset]);
     let error = client.delete_range("", "").await.unwrap_err();
     assert!(error.is_undetermined() && error.to_string().contains("below m"), "{error}");
 }
 
 #[tokio::test]
 async fn a_request_whose_caller_went_away_is_forgotten() {
-    let world = World::new(&[]);
-    let client = world.client().await;
+    let cluster = MockCluster::new(&[]);
+    let client = cluster.client().await;
     client.put("k", "0").await.unwrap();
-    world.next(1, [Move::Swallow]);
+    cluster.inject(1, [Fault::NoResponse]);
     let waiting = tokio::time::timeout(Duration::from_millis(50), client.put("k", "1")).await;
     assert!(waiting.is_err());
     client.put("k", "2").await.unwrap();
@@ -360,13 +360,13 @@ async fn a_request_whose_caller_went_away_is_forgotten() {
 
 #[tokio::test]
 async fn placement_that_is_behind_is_waited_for() {
-    let world = World::new(&[]);
-    let behind: Vec<_> = world.state().known_regions();
-    world.state().split("m");
-    world.lead(2, Some(2));
-    world.state().placement_is_behind = Some(behind);
+    let cluster = MockCluster::new(&[]);
+    let behind: Vec<_> = cluster.state().known_regions();
+    cluster.state().split("m");
+    cluster.set_leader(2, Some(2));
+    cluster.state().placement_is_behind = Some(behind);
     // Placement returns the old descriptor, and the store corrects it.
-    let client = world.client().await;
+    let client = cluster.client().await;
     client.put("z", "1").await.unwrap();
     assert_eq!(client.get("z").await.unwrap(), Some(Bytes::from("1")));
 }

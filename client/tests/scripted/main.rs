@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, clippy::large_enum_variant, clippy::result_large_err)]
 //! Tests of the client against real gRPC servers on loopback with scripted responses.
 
+mod cluster;
 mod durations;
 mod failures;
 mod mvcc;
@@ -12,7 +13,6 @@ mod proxy;
 mod quorum;
 mod slow_links;
 mod stale;
-mod standstill;
 mod store;
 mod transactions;
-mod world;
+mod unresponsive;

@@ -160,7 +160,9 @@ impl Mvcc {
                 }
                 ResponseCmd::BatchRollback(Box::default())
             }
-            RequestCmd::PessimisticLock(m) => ResponseCmd::PessimisticLock(self.hold(&m).into()),
+            RequestCmd::PessimisticLock(m) => {
+                ResponseCmd::PessimisticLock(self.pessimistic_lock(&m).into())
+            }
             RequestCmd::PessimisticRollback(m) => {
                 for key in &m.keys {
                     self.key(key).lock.take_if(|(lock, _)| {
@@ -178,24 +180,24 @@ impl Mvcc {
             }
             RequestCmd::CheckTxnStatus(m) => ResponseCmd::CheckTxnStatus(self.status(&m).into()),
             RequestCmd::CheckSecondaryLocks(m) => {
-                let mut answer = kv::CheckSecondaryLocksResponse::default();
+                let mut response = kv::CheckSecondaryLocksResponse::default();
                 for key in &m.keys {
                     let key = self.key(key);
                     match &key.lock {
                         Some((lock, _)) if lock.lock_version == m.start_version => {
-                            answer.locks.push(lock.clone());
+                            response.locks.push(lock.clone());
                         }
                         _ => {
-                            answer.locks.clear();
+                            response.locks.clear();
                             match key.own_commit(m.start_version) {
-                                Some(at) => answer.commit_ts = at,
+                                Some(at) => response.commit_ts = at,
                                 None => drop(key.rollbacks.insert(m.start_version)),
                             }
                             break;
                         }
                     }
                 }
-                ResponseCmd::CheckSecondaryLocks(answer.into())
+                ResponseCmd::CheckSecondaryLocks(response.into())
             }
             RequestCmd::ResolveLock(m) => {
                 assert!(!m.keys.is_empty(), "would release all locks of the region");
@@ -224,8 +226,8 @@ impl Mvcc {
             return kv::PrewriteResponse { errors, ..Default::default() };
         }
         let repeated = checked.iter().flatten().flatten().max().copied();
-        let asked = m.try_one_pc || m.use_async_commit;
-        let at = if asked && !self.falls_back { repeated.unwrap_or(fresh) } else { 0 };
+        let wants_fast_commit = m.try_one_pc || m.use_async_commit;
+        let at = if wants_fast_commit && !self.falls_back { repeated.unwrap_or(fresh) } else { 0 };
         for (one, _) in m.mutations.iter().zip(&checked).filter(|(_, done)| **done == Ok(None)) {
             let lock = LockInfo {
                 primary_lock: m.primary_lock.clone(),
@@ -251,7 +253,7 @@ impl Mvcc {
     }
 
     /// Locks a single key pessimistically and returns its value.
-    fn hold(&mut self, m: &kv::PessimisticLockRequest) -> kv::PessimisticLockResponse {
+    fn pessimistic_lock(&mut self, m: &kv::PessimisticLockRequest) -> kv::PessimisticLockResponse {
         let key = &m.mutations[0].key;
         let held = self.key(key);
         let other = held.lock.as_ref().filter(|(lock, _)| lock.lock_version != m.start_version);
@@ -307,36 +309,36 @@ impl Mvcc {
     }
 
     fn status(&mut self, m: &kv::CheckTxnStatusRequest) -> kv::CheckTxnStatusResponse {
-        let mut answer = kv::CheckTxnStatusResponse::default();
+        let mut response = kv::CheckTxnStatusResponse::default();
         let key = self.key(&m.primary_key);
         let Some((lock, _)) = key.lock.as_mut().filter(|(lock, _)| lock.lock_version == m.lock_ts)
         else {
             match key.own_commit(m.lock_ts) {
-                Some(at) => answer.commit_version = at,
+                Some(at) => response.commit_version = at,
                 None if key.rollbacks.contains(&m.lock_ts) => {}
                 None if m.rollback_if_not_exist => {
                     key.rollbacks.insert(m.lock_ts);
-                    answer.action = kv::Action::LockNotExistRollback.into();
+                    response.action = kv::Action::LockNotExistRollback.into();
                 }
                 None => {
                     let txn_not_found = Some(kv::TxnNotFound::default());
-                    answer.error = Some(KeyError { txn_not_found, ..KeyError::default() });
+                    response.error = Some(KeyError { txn_not_found, ..KeyError::default() });
                 }
             }
-            return answer;
+            return response;
         };
         let untouched = lock.use_async_commit && !m.force_sync_commit;
         if !untouched && (lock.lock_version >> 18) + lock.lock_ttl < m.current_ts >> 18 {
             key.end(m.lock_ts, 0);
-            answer.action = kv::Action::TtlExpireRollback.into();
-            return answer;
+            response.action = kv::Action::TtlExpireRollback.into();
+            return response;
         }
         if !untouched && m.caller_start_ts > 0 {
             lock.min_commit_ts = lock.min_commit_ts.max(m.caller_start_ts + 1);
-            answer.action = kv::Action::MinCommitTsPushed.into();
+            response.action = kv::Action::MinCommitTsPushed.into();
         }
-        (answer.lock_ttl, answer.lock_info) = (lock.lock_ttl, Some(lock.clone()));
-        answer
+        (response.lock_ttl, response.lock_info) = (lock.lock_ttl, Some(lock.clone()));
+        response
     }
 }
 

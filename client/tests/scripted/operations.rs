@@ -7,7 +7,7 @@ use futures::future::try_join_all;
 use quorate_client::{ClientOptions, Error, KvPair, ReadOptions};
 use quorate_proto::limits;
 
-use crate::world::World;
+use crate::cluster::MockCluster;
 
 fn pair(key: &str, value: &str) -> KvPair {
     (Bytes::from(key.to_owned()), Bytes::from(value.to_owned()))
@@ -15,8 +15,8 @@ fn pair(key: &str, value: &str) -> KvPair {
 
 #[tokio::test]
 async fn put_get_delete_by_key_range() {
-    let world = World::new(&["g", "p"]);
-    let client = world.client().await;
+    let cluster = MockCluster::new(&["g", "p"]);
+    let client = cluster.client().await;
     for key in ["a", "g", "m", "p", "z"] {
         assert_eq!(client.get(key).await.unwrap(), None);
         client.put(key, format!("value of {key}")).await.unwrap();
@@ -27,20 +27,20 @@ async fn put_get_delete_by_key_range() {
     assert_eq!(client.get("m").await.unwrap(), None);
     client.put("empty", "").await.unwrap();
     assert_eq!(client.get("empty").await.unwrap(), Some(Bytes::new()), "an empty value is a value");
-    assert_eq!(world.state().region_questions, 1, "one lookup fetches the neighbours too");
+    assert_eq!(cluster.state().region_lookups, 1, "one lookup fetches the neighbours too");
     let route = client.locate("m").await.unwrap();
     assert_eq!((route.region.id.0, route.leader.store.0), (2, 2));
-    assert_eq!(route.address, world.stores[&route.leader.store].address.to_string());
+    assert_eq!(route.address, cluster.stores[&route.leader.store].address.to_string());
 }
 
 // Runs on one thread, so that batching does not depend on thread scheduling.
 #[tokio::test]
 async fn concurrent_operations_share_messages() {
-    let world = World::new(&[]);
-    let client = world.client().await;
+    let cluster = MockCluster::new(&[]);
+    let client = cluster.client().await;
     client.put("warm", "up").await.unwrap();
     let counted = || {
-        let state = world.state();
+        let state = cluster.state();
         (state.messages, state.requests)
     };
     let before = counted();
@@ -54,7 +54,7 @@ async fn concurrent_operations_share_messages() {
 
 #[tokio::test]
 async fn a_full_queue_makes_operations_wait_and_loses_none() {
-    let world = World::new(&[]);
+    let cluster = MockCluster::new(&[]);
     let options = ClientOptions {
         max_queued: 3,
         max_in_flight: 2,
@@ -62,18 +62,18 @@ async fn a_full_queue_makes_operations_wait_and_loses_none() {
         connections_per_store: 2,
         ..ClientOptions::default()
     };
-    let client = world.client_with(options).await;
+    let client = cluster.client_with(options).await;
     let puts = (0..300).map(|at| client.put(format!("k{at:04}"), "v"));
     try_join_all(puts).await.unwrap();
-    assert_eq!(world.state().applied, 300);
-    assert_eq!(world.state().data.len(), 300);
+    assert_eq!(cluster.state().applied, 300);
+    assert_eq!(cluster.state().data.len(), 300);
 }
 
 #[tokio::test]
 async fn scans_agree_with_a_map_across_regions_and_pages() {
-    let world = World::new(&["c", "f", "f5", "k", "x"]);
+    let cluster = MockCluster::new(&["c", "f", "f5", "k", "x"]);
     let options = ClientOptions { scan_page: 3, ..ClientOptions::default() };
-    let client = world.client_with(options).await;
+    let client = cluster.client_with(options).await;
     let mut model: BTreeMap<Bytes, Bytes> = BTreeMap::new();
     for first in b'a'..=b'z' {
         for second in 0..(first % 5) {
@@ -82,7 +82,7 @@ async fn scans_agree_with_a_map_across_regions_and_pages() {
         }
     }
     client.batch_put(model.clone().into_iter().collect()).await.unwrap();
-    assert_eq!(world.state().data, model);
+    assert_eq!(cluster.state().data, model);
 
     let ends = ["", "b", "c", "c1", "f", "f4", "f5", "j", "x", "zz"];
     for start in ends {
@@ -111,17 +111,17 @@ async fn scans_agree_with_a_map_across_regions_and_pages() {
 
     client.delete_range("c1", "k2").await.unwrap();
     model.retain(|key, _| key[..] < b"c1"[..] || key[..] >= b"k2"[..]);
-    assert_eq!(world.state().data, model);
+    assert_eq!(cluster.state().data, model);
     client.delete_range("y", "").await.unwrap();
     client.delete_range("b", "b").await.unwrap();
     model.retain(|key, _| key[..] < b"y"[..]);
-    assert_eq!(world.state().data, model);
+    assert_eq!(cluster.state().data, model);
 }
 
 #[tokio::test]
-async fn answers_too_large_to_decode_are_asked_for_in_parts() {
-    let world = World::new(&["k5"]);
-    let client = world.client().await;
+async fn oversized_responses_are_fetched_in_parts() {
+    let cluster = MockCluster::new(&["k5"]);
+    let client = cluster.client().await;
     let large = Bytes::from("x".repeat(900_000));
     let keys: Vec<Bytes> = (0..10).map(|at| Bytes::from(format!("k{at}"))).collect();
     client.batch_put(keys.iter().map(|key| (key.clone(), large.clone())).collect()).await.unwrap();
@@ -135,13 +135,13 @@ async fn answers_too_large_to_decode_are_asked_for_in_parts() {
 
 #[tokio::test]
 async fn batches_are_cut_by_region_and_size() {
-    let world = World::new(&["k2", "k5"]);
-    let client = world.client().await;
+    let cluster = MockCluster::new(&["k2", "k5"]);
+    let client = cluster.client().await;
     let pairs: Vec<KvPair> =
         (0..5_000).map(|at| pair(&format!("k{at:04}"), &format!("v{at}"))).collect();
     client.batch_put(pairs.clone()).await.unwrap();
-    assert_eq!(world.state().data.len(), 5_000);
-    assert!(world.state().applied >= 5, "parts of at most 1,024");
+    assert_eq!(cluster.state().data.len(), 5_000);
+    assert!(cluster.state().applied >= 5, "parts of at most 1,024");
 
     let mut keys: Vec<Bytes> = pairs.iter().rev().map(|(key, _)| key.clone()).collect();
     keys.push(Bytes::from("missing"));
@@ -150,10 +150,10 @@ async fn batches_are_cut_by_region_and_size() {
     assert_eq!(values.len(), keys.len());
     for ((key, value), wanted) in values.iter().zip(&keys) {
         assert_eq!(key, wanted, "in request order");
-        assert_eq!(value.as_ref(), world.state().data.get(key));
+        assert_eq!(value.as_ref(), cluster.state().data.get(key));
     }
     client.batch_delete(keys).await.unwrap();
-    assert!(world.state().data.is_empty());
+    assert!(cluster.state().data.is_empty());
 
     client.batch_put(vec![pair("a", "1"), pair("b", "1"), pair("a", "2")]).await.unwrap();
     assert_eq!(client.get("a").await.unwrap(), Some(Bytes::from("2")), "a key's last value wins");
@@ -163,8 +163,8 @@ async fn batches_are_cut_by_region_and_size() {
 
 #[tokio::test]
 async fn bad_arguments_are_refused_before_anything_is_sent() {
-    let world = World::new(&[]);
-    let client = world.client().await;
+    let cluster = MockCluster::new(&[]);
+    let client = cluster.client().await;
     let long = vec![b'k'; limits::MAX_KEY_BYTES + 1];
     let large = vec![0; limits::MAX_VALUE_BYTES + 1];
     let refused: Vec<Error> = vec![
@@ -184,21 +184,21 @@ async fn bad_arguments_are_refused_before_anything_is_sent() {
         assert!(matches!(error, Error::InvalidArgument(_)), "{error}");
         assert!(!error.is_retryable() && !error.is_undetermined());
     }
-    assert_eq!(world.state().requests, 0);
+    assert_eq!(cluster.state().requests, 0);
     let key = vec![b'k'; limits::MAX_KEY_BYTES];
     client.put(key, vec![1; limits::MAX_VALUE_BYTES]).await.unwrap();
 }
 
 #[tokio::test]
-async fn follower_reads_leave_the_leader_alone_while_a_replica_answers() {
-    let world = World::new(&[]);
-    let client = world.client().await;
+async fn follower_reads_avoid_the_leader() {
+    let cluster = MockCluster::new(&[]);
+    let client = cluster.client().await;
     client.put("k", "v").await.unwrap();
     for _ in 0..10 {
         let value = client.get_with("k", ReadOptions::follower()).await.unwrap();
         assert_eq!(value, Some(Bytes::from("v")));
     }
-    let reads = world.state().replica_reads.clone();
+    let reads = cluster.state().replica_reads.clone();
     let stores: Vec<u64> = reads.keys().map(|store| store.0).collect();
     assert_eq!(stores, [2, 3], "both followers, and not s1");
     assert_eq!(client.scan_with("", "", 9, ReadOptions::follower()).await.unwrap().len(), 1);
@@ -209,15 +209,15 @@ async fn follower_reads_leave_the_leader_alone_while_a_replica_answers() {
 
 #[tokio::test]
 async fn a_store_without_streams_gets_unary_calls() {
-    let world = World::new(&["m"]);
-    world.state().unary_only = true;
-    let client = world.client().await;
+    let cluster = MockCluster::new(&["m"]);
+    cluster.state().unary_only = true;
+    let client = cluster.client().await;
     client.batch_put(vec![pair("a", "1"), pair("z", "2")]).await.unwrap();
     client.put("k", "3").await.unwrap();
     assert_eq!(client.get("k").await.unwrap(), Some(Bytes::from("3")));
     assert_eq!(client.scan("", "", 10).await.unwrap().len(), 3);
     client.delete("k").await.unwrap();
     client.delete_range("", "").await.unwrap();
-    assert!(world.state().data.is_empty());
-    assert_eq!(world.state().messages, 0);
+    assert!(cluster.state().data.is_empty());
+    assert_eq!(cluster.state().messages, 0);
 }

@@ -21,10 +21,10 @@ use tokio::net::TcpListener;
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::{Request, Response, Status, Streaming, transport};
 
-use crate::world::Shared;
+use crate::cluster::Shared;
 
-type Answer<T> = Result<Response<T>, Status>;
-type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+type RpcResult<T> = Result<Response<T>, Status>;
+type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 #[derive(Clone)]
 struct Member {
@@ -49,24 +49,27 @@ impl Member {
     }
 
     /// Returns an error with a leader hint, unless this member is the leader.
-    fn lead(&self) -> Result<(), Status> {
+    fn check_leader(&self) -> Result<(), Status> {
         let state = self.state.lock().unwrap();
-        if state.member_leads == self.at {
+        if state.leader_index == self.at {
             return Ok(());
         }
         let mut status = Status::unavailable("not the leader");
-        let hint = state.members[state.member_leads].parse().unwrap();
+        let hint = state.members[state.leader_index].parse().unwrap();
         status.metadata_mut().insert("quorate-leader", hint);
         Err(status)
     }
 
-    fn answer(&self, found: Option<(Region, Option<StoreId>)>) -> Answer<pdpb::GetRegionResponse> {
-        let mut answer = pdpb::GetRegionResponse { header: self.header(), ..Default::default() };
+    fn response(
+        &self,
+        found: Option<(Region, Option<StoreId>)>,
+    ) -> RpcResult<pdpb::GetRegionResponse> {
+        let mut response = pdpb::GetRegionResponse { header: self.header(), ..Default::default() };
         if let Some((region, leader)) = found {
-            answer.leader = leader.map(|store| (*region.peer_on(store).unwrap()).into());
-            answer.region = Some((&region).into());
+            response.leader = leader.map(|store| (*region.peer_on(store).unwrap()).into());
+            response.region = Some((&region).into());
         }
-        Ok(Response::new(answer))
+        Ok(Response::new(response))
     }
 }
 
@@ -75,8 +78,8 @@ impl Pd for Member {
     async fn get_members(
         &self,
         request: Request<pdpb::GetMembersRequest>,
-    ) -> Answer<pdpb::GetMembersResponse> {
-        assert!(request.into_inner().header.is_none() || self.lead().is_ok());
+    ) -> RpcResult<pdpb::GetMembersResponse> {
+        assert!(request.into_inner().header.is_none() || self.check_leader().is_ok());
         let header = self.header();
         let state = self.state.lock().unwrap();
         let member = |(at, address): (usize, &String)| pdpb::Member {
@@ -86,18 +89,21 @@ impl Pd for Member {
             client_urls: vec![format!("http://{address}")],
         };
         let members: Vec<_> = state.members.iter().enumerate().map(member).collect();
-        let leader = members.get(state.member_leads).cloned();
+        let leader = members.get(state.leader_index).cloned();
         Ok(Response::new(pdpb::GetMembersResponse { header, members, leader, etcd_leader: None }))
     }
 
-    type TsoStream = Answers<pdpb::TsoResponse>;
+    type TsoStream = ResponseStream<pdpb::TsoResponse>;
 
-    async fn tso(&self, request: Request<Streaming<pdpb::TsoRequest>>) -> Answer<Self::TsoStream> {
-        self.lead()?;
+    async fn tso(
+        &self,
+        request: Request<Streaming<pdpb::TsoRequest>>,
+    ) -> RpcResult<Self::TsoStream> {
+        self.check_leader()?;
         let member = self.clone();
-        let answers = request.into_inner().map(move |request| {
+        let responses = request.into_inner().map(move |request| {
             let count = request?.count;
-            member.lead()?;
+            member.check_leader()?;
             let header = member.header();
             let mut state = member.state.lock().unwrap();
             state.timestamp += u64::from(count);
@@ -107,54 +113,54 @@ impl Pd for Member {
             });
             Ok(pdpb::TsoResponse { header, count, timestamp })
         });
-        Ok(Response::new(Box::pin(answers)))
+        Ok(Response::new(Box::pin(responses)))
     }
 
     async fn get_region(
         &self,
         request: Request<pdpb::GetRegionRequest>,
-    ) -> Answer<pdpb::GetRegionResponse> {
-        self.lead()?;
+    ) -> RpcResult<pdpb::GetRegionResponse> {
+        self.check_leader()?;
         let key = request.into_inner().region_key;
         let mut state = self.state.lock().unwrap();
-        state.region_questions += 1;
+        state.region_lookups += 1;
         let found =
             state.known_regions().into_iter().find(|(region, _)| region.range.contains(&key));
         drop(state);
-        self.answer(found)
+        self.response(found)
     }
 
     async fn get_prev_region(
         &self,
         request: Request<pdpb::GetRegionRequest>,
-    ) -> Answer<pdpb::GetRegionResponse> {
-        self.lead()?;
+    ) -> RpcResult<pdpb::GetRegionResponse> {
+        self.check_leader()?;
         let key = request.into_inner().region_key;
         let known = self.state.lock().unwrap().known_regions();
         let at = known.iter().position(|(region, _)| region.range.contains(&key));
         let found = at.and_then(|at| at.checked_sub(1)).map(|at| known[at].clone());
-        self.answer(found)
+        self.response(found)
     }
 
     async fn get_region_by_id(
         &self,
         request: Request<pdpb::GetRegionByIdRequest>,
-    ) -> Answer<pdpb::GetRegionResponse> {
-        self.lead()?;
+    ) -> RpcResult<pdpb::GetRegionResponse> {
+        self.check_leader()?;
         let id = request.into_inner().region_id;
         let known = self.state.lock().unwrap().known_regions();
-        self.answer(known.into_iter().find(|(region, _)| region.id.0 == id))
+        self.response(known.into_iter().find(|(region, _)| region.id.0 == id))
     }
 
     async fn scan_regions(
         &self,
         request: Request<pdpb::ScanRegionsRequest>,
-    ) -> Answer<pdpb::ScanRegionsResponse> {
-        self.lead()?;
+    ) -> RpcResult<pdpb::ScanRegionsResponse> {
+        self.check_leader()?;
         let request = request.into_inner();
         let header = self.header();
         let mut state = self.state.lock().unwrap();
-        state.region_questions += 1;
+        state.region_lookups += 1;
         let inside = |region: &Region| {
             (region.range.end.is_empty() || region.range.end > request.start_key)
                 && (request.end_key.is_empty() || region.range.start < request.end_key)
@@ -177,15 +183,15 @@ impl Pd for Member {
     async fn batch_scan_regions(
         &self,
         _: Request<pdpb::BatchScanRegionsRequest>,
-    ) -> Answer<pdpb::BatchScanRegionsResponse> {
+    ) -> RpcResult<pdpb::BatchScanRegionsResponse> {
         Err(Status::unimplemented("not in this script"))
     }
 
     async fn get_store(
         &self,
         request: Request<pdpb::GetStoreRequest>,
-    ) -> Answer<pdpb::GetStoreResponse> {
-        self.lead()?;
+    ) -> RpcResult<pdpb::GetStoreResponse> {
+        self.check_leader()?;
         let id = request.into_inner().store_id;
         let header = self.header();
         let address = self.state.lock().unwrap().addresses.get(&StoreId(id)).cloned();
@@ -196,8 +202,8 @@ impl Pd for Member {
     async fn get_all_stores(
         &self,
         request: Request<pdpb::GetAllStoresRequest>,
-    ) -> Answer<pdpb::GetAllStoresResponse> {
-        self.lead()?;
+    ) -> RpcResult<pdpb::GetAllStoresResponse> {
+        self.check_leader()?;
         let header = self.header();
         let state = self.state.lock().unwrap();
         if request.into_inner().header.unwrap().cluster_id != state.cluster_id {
@@ -215,50 +221,50 @@ impl Pd for Member {
     async fn update_gc_safe_point(
         &self,
         _: Request<pdpb::UpdateGcSafePointRequest>,
-    ) -> Answer<pdpb::UpdateGcSafePointResponse> {
+    ) -> RpcResult<pdpb::UpdateGcSafePointResponse> {
         Err(Status::unimplemented("not in this script"))
     }
 
     async fn get_gc_state(
         &self,
         _: Request<pdpb::GetGcStateRequest>,
-    ) -> Answer<pdpb::GetGcStateResponse> {
+    ) -> RpcResult<pdpb::GetGcStateResponse> {
         Err(Status::unimplemented("not in this script"))
     }
 
     async fn update_service_gc_safe_point(
         &self,
         _: Request<pdpb::UpdateServiceGcSafePointRequest>,
-    ) -> Answer<pdpb::UpdateServiceGcSafePointResponse> {
+    ) -> RpcResult<pdpb::UpdateServiceGcSafePointResponse> {
         Err(Status::unimplemented("not in this script"))
     }
 
     async fn advance_txn_safe_point(
         &self,
         _: Request<pdpb::AdvanceTxnSafePointRequest>,
-    ) -> Answer<pdpb::AdvanceTxnSafePointResponse> {
+    ) -> RpcResult<pdpb::AdvanceTxnSafePointResponse> {
         Err(Status::unimplemented("not in this script"))
     }
 
     async fn advance_gc_safe_point(
         &self,
         _: Request<pdpb::AdvanceGcSafePointRequest>,
-    ) -> Answer<pdpb::AdvanceGcSafePointResponse> {
+    ) -> RpcResult<pdpb::AdvanceGcSafePointResponse> {
         Err(Status::unimplemented("not in this script"))
     }
 
     async fn get_min_ts(
         &self,
         _: Request<pdpb::GetMinTsRequest>,
-    ) -> Answer<pdpb::GetMinTsResponse> {
+    ) -> RpcResult<pdpb::GetMinTsResponse> {
         Err(Status::unimplemented("not in this script"))
     }
 }
 
 #[tonic::async_trait]
 impl Placement for Member {
-    async fn join(&self, request: Request<own::JoinRequest>) -> Answer<own::JoinResponse> {
-        self.lead()?;
+    async fn join(&self, request: Request<own::JoinRequest>) -> RpcResult<own::JoinResponse> {
+        self.check_leader()?;
         let request = request.into_inner();
         let state = self.state.lock().unwrap();
         if state.addresses.contains_key(&StoreId(request.store_id)) {
@@ -271,25 +277,28 @@ impl Placement for Member {
     async fn join_placement(
         &self,
         _: Request<own::JoinPlacementRequest>,
-    ) -> Answer<own::JoinPlacementResponse> {
+    ) -> RpcResult<own::JoinPlacementResponse> {
         Err(Status::unimplemented("not in this script"))
     }
 
-    type HeartbeatStream = Answers<own::StoreOrders>;
+    type HeartbeatStream = ResponseStream<own::StoreOrders>;
 
     async fn heartbeat(
         &self,
         request: Request<Streaming<own::StoreReport>>,
-    ) -> Answer<Self::HeartbeatStream> {
-        self.lead()?;
+    ) -> RpcResult<Self::HeartbeatStream> {
+        self.check_leader()?;
         let orders = request.into_inner().map(|report| {
             Ok(own::StoreOrders { sequence: report?.sequence, time_ms: 5, ..Default::default() })
         });
         Ok(Response::new(Box::pin(orders)))
     }
 
-    async fn ask_split(&self, _: Request<own::AskSplitRequest>) -> Answer<own::AskSplitResponse> {
-        self.lead()?;
+    async fn ask_split(
+        &self,
+        _: Request<own::AskSplitRequest>,
+    ) -> RpcResult<own::AskSplitResponse> {
+        self.check_leader()?;
         let ids = vec![own::SplitIds { region_id: 900, peer_ids: vec![901, 902, 903] }];
         Ok(Response::new(own::AskSplitResponse { ids }))
     }
@@ -297,12 +306,12 @@ impl Placement for Member {
     async fn detect_deadlock(
         &self,
         _: Request<own::DetectDeadlockRequest>,
-    ) -> Answer<own::DetectDeadlockResponse> {
+    ) -> RpcResult<own::DetectDeadlockResponse> {
         Ok(Response::new(own::DetectDeadlockResponse::default()))
     }
 
-    async fn status(&self, _: Request<own::StatusRequest>) -> Answer<own::StatusResponse> {
-        self.lead()?;
+    async fn status(&self, _: Request<own::StatusRequest>) -> RpcResult<own::StatusResponse> {
+        self.check_leader()?;
         let state = self.state.lock().unwrap();
         let (cluster_id, regions) = (state.cluster_id, state.regions.len() as u64);
         Ok(Response::new(own::StatusResponse { cluster_id, regions, ..Default::default() }))
@@ -311,8 +320,8 @@ impl Placement for Member {
     async fn split_region(
         &self,
         request: Request<own::SplitRegionRequest>,
-    ) -> Answer<own::SplitRegionResponse> {
-        self.lead()?;
+    ) -> RpcResult<own::SplitRegionResponse> {
+        self.check_leader()?;
         let mut state = self.state.lock().unwrap();
         for key in request.into_inner().keys {
             state.split(std::str::from_utf8(&key).unwrap());
@@ -324,18 +333,18 @@ impl Placement for Member {
     async fn transfer_leader(
         &self,
         _: Request<own::TransferLeaderRequest>,
-    ) -> Answer<own::TransferLeaderResponse> {
-        self.lead()?;
+    ) -> RpcResult<own::TransferLeaderResponse> {
+        self.check_leader()?;
         Err(Status::failed_precondition("s9 has no peer of r1; choose one of s1, s2, s3"))
     }
 
     async fn transfer_placement_leader(
         &self,
         request: Request<own::TransferPlacementLeaderRequest>,
-    ) -> Answer<own::TransferPlacementLeaderResponse> {
-        self.lead()?;
+    ) -> RpcResult<own::TransferPlacementLeaderResponse> {
+        self.check_leader()?;
         let leader = request.into_inner().to_member;
-        self.state.lock().unwrap().member_leads = leader as usize - 1;
+        self.state.lock().unwrap().leader_index = leader as usize - 1;
         Ok(Response::new(own::TransferPlacementLeaderResponse { leader }))
     }
 }

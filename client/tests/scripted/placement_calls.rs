@@ -10,12 +10,12 @@ use quorate_client::{Error, PlacementClient, PlacementOptions};
 use quorate_proto::{RegionId, StoreId, wire::placement as wire};
 
 use crate::{
+    cluster::{CLUSTER, MockCluster, Server, Shared},
     placement,
-    world::{CLUSTER, Server, Shared, World},
 };
 
-async fn connect(world: &World) -> PlacementClient {
-    PlacementClient::connect(&world.endpoints(), PlacementOptions::default()).await.unwrap()
+async fn connect(cluster: &MockCluster) -> PlacementClient {
+    PlacementClient::connect(&cluster.endpoints(), PlacementOptions::default()).await.unwrap()
 }
 
 fn quick(deadline_ms: u64) -> PlacementOptions {
@@ -23,9 +23,9 @@ fn quick(deadline_ms: u64) -> PlacementOptions {
 }
 
 #[tokio::test]
-async fn questions_are_answered() {
-    let world = World::with_members(&["g", "p"], 1);
-    let placement = connect(&world).await;
+async fn queries_return_cluster_metadata() {
+    let cluster = MockCluster::with_members(&["g", "p"], 1);
+    let placement = connect(&cluster).await;
     assert_eq!(placement.cluster_id(), CLUSTER);
     let found = placement.get_region("h").await.unwrap();
     assert_eq!((found.region.id, found.leader().unwrap().store), (RegionId(2), StoreId(2)));
@@ -55,8 +55,8 @@ async fn questions_are_answered() {
 
 #[tokio::test]
 async fn a_store_joins_and_reports() {
-    let world = World::new(&[]);
-    let placement = connect(&world).await;
+    let cluster = MockCluster::new(&[]);
+    let placement = connect(&cluster).await;
     let joined = placement.join(wire::JoinRequest::default()).await.unwrap();
     assert_eq!((joined.cluster_id, joined.store_id), (CLUSTER, 4));
     let twice = wire::JoinRequest { store_id: 2, ..Default::default() };
@@ -73,32 +73,32 @@ async fn a_store_joins_and_reports() {
 }
 
 #[tokio::test]
-async fn the_leader_is_followed_by_its_hint_and_by_asking_around() {
-    let mut world = World::with_members(&[], 3);
+async fn leader_is_found_by_hint_and_by_discovery() {
+    let mut cluster = MockCluster::with_members(&[], 3);
     // Only a follower's address is configured. The others are discovered.
-    world.state().member_leads = 2;
-    let one = &world.endpoints()[..1];
+    cluster.state().leader_index = 2;
+    let one = &cluster.endpoints()[..1];
     let placement = PlacementClient::connect(one, PlacementOptions::default()).await.unwrap();
-    assert_eq!(placement.leader_address().unwrap(), world.endpoints()[2]);
+    assert_eq!(placement.leader_address().unwrap(), cluster.endpoints()[2]);
     assert_eq!(placement.endpoints().len(), 3);
     // After a transfer, the old leader returns a hint.
     assert_eq!(placement.transfer_placement_leader(2).await.unwrap(), 2);
     placement.status().await.unwrap();
-    assert_eq!(placement.leader_address().unwrap(), world.endpoints()[1]);
+    assert_eq!(placement.leader_address().unwrap(), cluster.endpoints()[1]);
     // After a kill, there is no hint.
-    world.members[1].kill();
-    world.state().member_leads = 0;
+    cluster.members[1].kill();
+    cluster.state().leader_index = 0;
     let began = Instant::now();
     placement.status().await.unwrap();
     assert!(began.elapsed() < Duration::from_secs(1), "{:?}", began.elapsed());
-    assert_eq!(placement.leader_address().unwrap(), world.endpoints()[0]);
+    assert_eq!(placement.leader_address().unwrap(), cluster.endpoints()[0]);
 }
 
 #[tokio::test]
 async fn a_stream_finds_the_new_leader_at_the_second_attempt() {
-    let world = World::with_members(&[], 3);
-    let placement = connect(&world).await;
-    world.state().member_leads = 1;
+    let cluster = MockCluster::with_members(&[], 3);
+    let placement = connect(&cluster).await;
+    cluster.state().leader_index = 1;
     let open = || placement.heartbeat(tokio_stream::pending());
     let error = open().await.unwrap_err();
     assert!(error.is_retryable(), "{error}");
@@ -107,8 +107,8 @@ async fn a_stream_finds_the_new_leader_at_the_second_attempt() {
 
 #[tokio::test]
 async fn timestamps_increase_across_callers_and_leaders() {
-    let mut world = World::with_members(&[], 3);
-    let placement = connect(&world).await;
+    let mut cluster = MockCluster::with_members(&[], 3);
+    let placement = connect(&cluster).await;
     let mut last = placement.timestamp().await.unwrap();
     for round in 0..6 {
         let many = join_all((0..100).map(|_| placement.timestamp())).await;
@@ -119,10 +119,10 @@ async fn timestamps_increase_across_callers_and_leaders() {
         assert!(many[0] > last && many[0].as_u64() > last.as_u64());
         last = many[99];
         match round {
-            1 => world.state().member_leads = 1,
+            1 => cluster.state().leader_index = 1,
             3 => {
-                world.members[1].kill();
-                world.state().member_leads = 2;
+                cluster.members[1].kill();
+                cluster.state().leader_index = 2;
             }
             _ => {}
         }
@@ -131,13 +131,13 @@ async fn timestamps_increase_across_callers_and_leaders() {
 
 #[tokio::test]
 async fn a_member_of_another_cluster_is_refused() {
-    let world = World::new(&[]);
+    let cluster = MockCluster::new(&[]);
     let other = Shared::default();
     other.lock().unwrap().cluster_id = 5;
-    let stranger = Server::start(|l| placement::serve(0, Arc::clone(&other), l));
-    other.lock().unwrap().members = vec![stranger.address.to_string()];
-    let mut endpoints = world.endpoints();
-    endpoints.push(stranger.address.to_string());
+    let other_member = Server::start(|l| placement::serve(0, Arc::clone(&other), l));
+    other.lock().unwrap().members = vec![other_member.address.to_string()];
+    let mut endpoints = cluster.endpoints();
+    endpoints.push(other_member.address.to_string());
     let error = PlacementClient::connect(&endpoints, quick(2_000)).await.err().unwrap();
     assert!(matches!(error, Error::WrongCluster { .. }), "{error}");
 
@@ -151,7 +151,7 @@ async fn a_member_of_another_cluster_is_refused() {
 }
 
 #[tokio::test]
-async fn nobody_there_and_bad_addresses_are_said_clearly() {
+async fn unreachable_and_invalid_addresses_give_clear_errors() {
     let free = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let address = free.local_addr().unwrap().to_string();
     drop(free);

@@ -31,14 +31,14 @@ impl Proxy {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let frozen = Arc::new(AtomicBool::new(false));
-        let ice = Arc::clone(&frozen);
+        let frozen_flag = Arc::clone(&frozen);
         tokio::spawn(async move {
             while let Ok((inbound, _)) = listener.accept().await {
                 let outbound = TcpStream::connect(&target).await.unwrap();
                 let (from_client, to_client) = inbound.into_split();
                 let (from_server, to_server) = outbound.into_split();
-                tokio::spawn(pump(from_client, to_server, Arc::clone(&ice), rate));
-                tokio::spawn(pump(from_server, to_client, Arc::clone(&ice), rate));
+                tokio::spawn(pump(from_client, to_server, Arc::clone(&frozen_flag), rate));
+                tokio::spawn(pump(from_server, to_client, Arc::clone(&frozen_flag), rate));
             }
         });
         Self { address, frozen }
@@ -53,7 +53,7 @@ impl Proxy {
 async fn pump(
     mut from: tokio::net::tcp::OwnedReadHalf,
     mut to: tokio::net::tcp::OwnedWriteHalf,
-    ice: Arc<AtomicBool>,
+    frozen_flag: Arc<AtomicBool>,
     rate: Option<u64>,
 ) {
     let (queue, mut queued) = mpsc::unbounded_channel::<Vec<u8>>();
@@ -68,7 +68,7 @@ async fn pump(
     });
     let mut buffer = vec![0; 16 * 1024];
     while let Ok(count) = from.read(&mut buffer).await {
-        if ice.load(Ordering::SeqCst) {
+        if frozen_flag.load(Ordering::SeqCst) {
             // Keep both ends open and discard the data.
             if count == 0 {
                 std::future::pending::<()>().await;

@@ -5,16 +5,16 @@ use std::time::{Duration, Instant};
 use quorate_client::{Client, Error, ReadOptions};
 use quorate_proto::{StoreId, wire::errorpb};
 
-use crate::world::{Move, World};
+use crate::cluster::{Fault, MockCluster};
 
 /// Far less than the deadline of an operation, which is ten seconds.
 const SOON: Duration = Duration::from_secs(4);
 
 /// Returns the error of a store that cannot reach the stores in `silent`.
-fn lost(silent: &[u64]) -> Move {
+fn lost(silent: &[u64]) -> Fault {
     let message = "r1 has lost its quorum: start s2 and s3 again".to_owned();
     let reason = message.clone();
-    Move::Refuse(errorpb::Error {
+    Fault::Refuse(errorpb::Error {
         message,
         server_is_busy: Some(errorpb::ServerIsBusy { reason, backoff_ms: 1_000 }),
         no_quorum: Some(errorpb::NoQuorum { region_id: 1, silent_store_ids: silent.to_vec() }),
@@ -30,59 +30,59 @@ async fn fails(client: &Client) -> Error {
 }
 
 #[tokio::test]
-async fn a_lost_quorum_ends_an_operation_after_one_more_look() {
-    let world = World::new(&[]);
-    let client = world.client().await;
+async fn lost_quorum_fails_after_one_retry() {
+    let cluster = MockCluster::new(&[]);
+    let client = cluster.client().await;
     client.put("k", "1").await.unwrap();
-    let asked = world.state().region_questions;
-    world.next(1, (0..8).map(|_| lost(&[2, 3])));
+    let lookups = cluster.state().region_lookups;
+    cluster.inject(1, (0..8).map(|_| lost(&[2, 3])));
     let error = fails(&client).await;
     assert!(matches!(error, Error::NoQuorum { .. }) && error.is_retryable(), "{error}");
     assert!(!error.is_undetermined(), "nothing was written");
     assert!(error.to_string().contains("start s2 and s3 again"), "{error}");
-    assert!(world.state().region_questions > asked, "placement is queried for the leader");
-    assert_eq!(world.state().moves[&StoreId(1)].len(), 6, "exactly two attempts");
+    assert!(cluster.state().region_lookups > lookups, "placement is queried for the leader");
+    assert_eq!(cluster.state().faults[&StoreId(1)].len(), 6, "exactly two attempts");
 }
 
 #[tokio::test]
-async fn a_write_does_not_go_to_a_store_that_is_said_to_be_silent() {
+async fn write_avoids_a_store_reported_as_unreachable() {
     // Placement still names s2 as the leader, but s2 never responds, so a write sent there would
     // have an unknown outcome.
-    let world = World::new(&[]);
-    let client = world.client().await;
+    let cluster = MockCluster::new(&[]);
+    let client = cluster.client().await;
     client.put("k", "1").await.unwrap();
-    world.state().regions[0].leader = Some(StoreId(2));
-    world.next(1, (0..8).map(|_| lost(&[2, 3])));
-    world.next(2, [Move::Swallow]);
+    cluster.state().regions[0].leader = Some(StoreId(2));
+    cluster.inject(1, (0..8).map(|_| lost(&[2, 3])));
+    cluster.inject(2, [Fault::NoResponse]);
     let error = fails(&client).await;
     assert!(matches!(error, Error::NoQuorum { .. }), "{error}");
-    assert_eq!(world.state().moves[&StoreId(2)].len(), 1);
+    assert_eq!(cluster.state().faults[&StoreId(2)].len(), 1);
 }
 
 #[tokio::test]
-async fn a_store_that_is_cut_off_is_left_for_the_leader() {
-    let world = World::new(&[]);
-    let client = world.client().await;
+async fn client_fails_over_from_a_partitioned_store() {
+    let cluster = MockCluster::new(&[]);
+    let client = cluster.client().await;
     client.put("k", "1").await.unwrap();
     // s1 is partitioned, but placement can reach s2, the new leader.
-    world.state().regions[0].leader = Some(StoreId(2));
-    world.next(1, (0..8).map(|_| lost(&[3])));
+    cluster.state().regions[0].leader = Some(StoreId(2));
+    cluster.inject(1, (0..8).map(|_| lost(&[3])));
     client.put("k", "2").await.unwrap();
     assert_eq!(client.locate("k").await.unwrap().leader.store, StoreId(2));
 }
 
 #[tokio::test]
-async fn stale_reads_go_on_without_a_quorum() {
-    let world = World::new(&[]);
-    let client = world.client().await;
+async fn stale_reads_work_without_a_quorum() {
+    let cluster = MockCluster::new(&[]);
+    let client = cluster.client().await;
     client.put("k", "1").await.unwrap();
     for store in [2, 3] {
-        world.state().ages.insert(StoreId(store), 60_000);
+        cluster.state().staleness_ms.insert(StoreId(store), 60_000);
     }
     // One replica is too stale and one has lost its quorum. In any order, the third serves the
     // read.
-    world.state().ages.remove(&StoreId(3));
-    world.next(1, (0..64).map(|_| lost(&[2])));
+    cluster.state().staleness_ms.remove(&StoreId(3));
+    cluster.inject(1, (0..64).map(|_| lost(&[2])));
     for _ in 0..8 {
         let options = ReadOptions::stale(Duration::from_secs(5));
         assert_eq!(client.get_with("k", options).await.unwrap().as_deref(), Some(&b"1"[..]));

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use quorate_client::{Client, ClientOptions};
 use quorate_proto::StoreId;
 
-use crate::{proxy::Proxy, world::World};
+use crate::{cluster::MockCluster, proxy::Proxy};
 
 /// The value takes five seconds at this rate.
 const BYTES_PER_SEC: u64 = 400_000;
@@ -15,35 +15,35 @@ fn large_value() -> Bytes {
     Bytes::from(vec![7; 2_000_000])
 }
 
-async fn client_on_slow_link(world: &World) -> Client {
-    let store = world.stores[&StoreId(1)].address.to_string();
+async fn client_on_slow_link(cluster: &MockCluster) -> Client {
+    let store = cluster.stores[&StoreId(1)].address.to_string();
     let proxy = Proxy::with_rate(store, Some(BYTES_PER_SEC)).await;
-    world.state().addresses.insert(StoreId(1), proxy.address);
+    cluster.state().addresses.insert(StoreId(1), proxy.address);
     let (deadline, keepalive) = (Duration::from_secs(30), Duration::from_secs(1));
-    world.client_with(ClientOptions { deadline, keepalive, ..ClientOptions::default() }).await
+    cluster.client_with(ClientOptions { deadline, keepalive, ..ClientOptions::default() }).await
 }
 
 #[tokio::test]
 async fn a_slow_download_is_not_retried() {
-    let world = World::new(&[]);
-    world.state().data.insert(Bytes::from("k"), large_value());
-    let client = client_on_slow_link(&world).await;
+    let cluster = MockCluster::new(&[]);
+    cluster.state().data.insert(Bytes::from("k"), large_value());
+    let client = client_on_slow_link(&cluster).await;
     assert!(client.get("k").await.unwrap() == Some(large_value()));
-    assert_eq!(world.state().requests, 1);
+    assert_eq!(cluster.state().requests, 1);
 }
 
 #[tokio::test]
 async fn a_slow_upload_keeps_its_connection() {
-    let world = World::new(&[]);
-    let client = client_on_slow_link(&world).await;
+    let cluster = MockCluster::new(&[]);
+    let client = client_on_slow_link(&cluster).await;
     client.put("k", large_value()).await.unwrap();
-    assert_eq!(world.state().applied, 1);
+    assert_eq!(cluster.state().applied, 1);
 }
 
 #[tokio::test]
 async fn a_transaction_commits_a_large_value() {
-    let world = World::new(&[]);
-    let transaction = client_on_slow_link(&world).await.begin().await.unwrap();
+    let cluster = MockCluster::new(&[]);
+    let transaction = client_on_slow_link(&cluster).await.begin().await.unwrap();
     transaction.put("k", large_value()).unwrap();
     transaction.commit().await.unwrap();
 }

@@ -21,8 +21,8 @@ use tokio_stream::wrappers::{ReceiverStream, TcpListenerStream};
 use tonic::{Request, Response, Status, Streaming, transport};
 
 use crate::{
+    cluster::{Fault, Shared, State},
     mvcc,
-    world::{Move, Shared, State},
 };
 
 #[derive(Clone)]
@@ -52,18 +52,18 @@ impl Store {
     fn handle(&self, command: RequestCmd) -> Done {
         let mut state = self.state.lock().unwrap();
         state.requests += 1;
-        let next = state.moves.get_mut(&self.id).and_then(|moves| moves.pop_front());
+        let next = state.faults.get_mut(&self.id).and_then(|faults| faults.pop_front());
         match next {
             None => Done::Answer(self.serve(&mut state, command)),
-            Some(Move::Swallow) => Done::Nothing,
-            Some(Move::Reset) => Done::Reset,
-            Some(Move::ApplyAndReset) => {
+            Some(Fault::NoResponse) => Done::Nothing,
+            Some(Fault::Reset) => Done::Reset,
+            Some(Fault::ApplyAndReset) => {
                 self.serve(&mut state, command);
                 Done::Reset
             }
-            Some(Move::Refuse(error)) => Done::Answer(refuse(&command, error)),
-            Some(Move::Fail(words)) => {
-                let error = words.to_owned();
+            Some(Fault::Refuse(error)) => Done::Answer(refuse(&command, error)),
+            Some(Fault::Fail(message)) => {
+                let error = message.to_owned();
                 Done::Answer(ResponseCmd::RawPut(kvrpcpb::RawPutResponse {
                     region_error: None,
                     error,
@@ -90,7 +90,7 @@ impl Store {
         let me = led.region.peer_on(self.id).unwrap();
         assert_eq!(context.peer.unwrap().id, me.id.0, "sent to the store of another peer");
         if context.stale_read && led.leader != Some(self.id) {
-            let age = state.ages.get(&self.id).copied().unwrap_or(0);
+            let age = state.staleness_ms.get(&self.id).copied().unwrap_or(0);
             if age > context.stale_ms {
                 let region_id = led.region.id.0;
                 let data_is_not_ready =
@@ -127,7 +127,7 @@ impl Store {
 
     fn unary(&self, command: RequestCmd) -> Result<ResponseCmd, Status> {
         match self.handle(command) {
-            Done::Answer(answer) => Ok(answer),
+            Done::Answer(response) => Ok(response),
             Done::Nothing => Err(Status::deadline_exceeded("swallowed")),
             Done::Reset => Err(Status::unavailable("reset")),
         }
@@ -210,15 +210,15 @@ fn refuse(command: &RequestCmd, error: errorpb::Error) -> ResponseCmd {
 
 /// Rejects a response that is too large for clients to decode, like a real store. It never
 /// truncates one.
-fn bounded(command: RequestCmd, answer: ResponseCmd) -> ResponseCmd {
-    let pairs = match &answer {
-        ResponseCmd::RawBatchGet(answer) => &answer.pairs,
-        ResponseCmd::RawScan(answer) => &answer.kvs,
-        _ => return answer,
+fn bounded(command: RequestCmd, response: ResponseCmd) -> ResponseCmd {
+    let pairs = match &response {
+        ResponseCmd::RawBatchGet(response) => &response.pairs,
+        ResponseCmd::RawScan(response) => &response.kvs,
+        _ => return response,
     };
     let bytes: usize = pairs.iter().map(|pair| pair.key.len() + pair.value.len()).sum();
     if bytes <= limits::MAX_ANSWER_BYTES {
-        return answer;
+        return response;
     }
     let message = "the response is too large; use a smaller limit".to_owned();
     let raft_entry_too_large = Some(errorpb::RaftEntryTooLarge::default());
@@ -347,31 +347,31 @@ macro_rules! unary {
 async fn pump(
     store: Store,
     mut messages: Streaming<BatchCommandsRequest>,
-    answers: mpsc::Sender<Result<BatchCommandsResponse, Status>>,
+    responses: mpsc::Sender<Result<BatchCommandsResponse, Status>>,
 ) {
     while let Ok(Some(message)) = messages.message().await {
         store.state.lock().unwrap().messages += 1;
-        let mut answer = BatchCommandsResponse::default();
+        let mut response = BatchCommandsResponse::default();
         for (request, id) in message.requests.into_iter().zip(message.request_ids) {
             if let Some(RequestCmd::Once(_)) = request.cmd {
                 // Respond like a store that predates operation ids.
-                answer.responses.push(Entry { cmd: None });
-                answer.request_ids.push(id);
+                response.responses.push(Entry { cmd: None });
+                response.request_ids.push(id);
                 continue;
             }
             match store.handle(request.cmd.unwrap()) {
                 Done::Answer(cmd) => {
-                    answer.responses.push(Entry { cmd: Some(cmd) });
-                    answer.request_ids.push(id);
+                    response.responses.push(Entry { cmd: Some(cmd) });
+                    response.request_ids.push(id);
                 }
                 Done::Nothing => {}
                 Done::Reset => {
-                    let _ = answers.send(Err(Status::unavailable("reset by the script"))).await;
+                    let _ = responses.send(Err(Status::unavailable("reset by the script"))).await;
                     return;
                 }
             }
         }
-        if !answer.request_ids.is_empty() && answers.send(Ok(answer)).await.is_err() {
+        if !response.request_ids.is_empty() && responses.send(Ok(response)).await.is_err() {
             return;
         }
     }

@@ -9,7 +9,7 @@ use quorate_proto::wire::{
     tikvpb::batch_commands_request::request::Cmd as RequestCmd,
 };
 
-use crate::world::{Move, World};
+use crate::cluster::{Fault, MockCluster};
 
 /// One key in each region, given boundaries at `g` and `p`.
 const KEYS: [&str; 3] = ["a", "h", "q"];
@@ -38,17 +38,22 @@ async fn all(client: &Client) -> String {
 }
 
 /// Waits until the background release of locks has finished.
-async fn unlocked(world: &World) {
+async fn unlocked(cluster: &MockCluster) {
     let until = Instant::now() + Duration::from_secs(5);
-    while !world.state().mvcc.locked().is_empty() {
-        assert!(Instant::now() < until, "{:?} are left", world.state().mvcc.locked());
+    while !cluster.state().mvcc.locked().is_empty() {
+        assert!(Instant::now() < until, "{:?} are left", cluster.state().mvcc.locked());
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
 }
 
 /// Leaves a dead client's locks on `keys`. The first key of `all` is the primary.
-fn abandon(world: &World, all: &[&'static str], keys: &[&'static str], with_locks: bool) -> u64 {
-    let mut state = world.state();
+fn abandon(
+    cluster: &MockCluster,
+    all: &[&'static str],
+    keys: &[&'static str],
+    async_commit: bool,
+) -> u64 {
+    let mut state = cluster.state();
     state.timestamp += 1;
     let start = state.now();
     let put = |key: &&'static str| Mutation {
@@ -63,7 +68,7 @@ fn abandon(world: &World, all: &[&'static str], keys: &[&'static str], with_lock
         start_version: start,
         lock_ttl: 3_000,
         min_commit_ts: start + 1,
-        use_async_commit: with_locks,
+        use_async_commit: async_commit,
         secondaries: all[1..].iter().map(|key| Bytes::from(*key)).collect(),
         ..PrewriteRequest::default()
     };
@@ -74,9 +79,9 @@ fn abandon(world: &World, all: &[&'static str], keys: &[&'static str], with_lock
 }
 
 #[tokio::test]
-async fn a_transaction_sees_one_moment_and_its_own_writes() {
-    let world = World::new(&["g", "p"]);
-    let client = world.client().await;
+async fn transaction_sees_a_snapshot_and_its_own_writes() {
+    let cluster = MockCluster::new(&["g", "p"]);
+    let client = cluster.client().await;
     write(&client, &KEYS, "1").await;
     let txn = client.begin().await.unwrap();
     write(&client, &KEYS, "2").await;
@@ -93,35 +98,35 @@ async fn a_transaction_sees_one_moment_and_its_own_writes() {
 }
 
 #[tokio::test]
-async fn one_region_takes_one_request_and_several_take_no_second_phase() {
-    let world = World::new(&["g", "p"]);
-    let client = world.client().await;
+async fn one_region_uses_1pc_and_several_use_async_commit() {
+    let cluster = MockCluster::new(&["g", "p"]);
+    let client = cluster.client().await;
     write(&client, &KEYS, "0").await;
-    unlocked(&world).await;
-    let before = world.state().requests;
+    unlocked(&cluster).await;
+    let before = cluster.state().requests;
     write(&client, &["a", "b", "c"], "1").await;
-    assert_eq!(world.state().requests - before, 1);
+    assert_eq!(cluster.state().requests - before, 1);
     write(&client, &KEYS, "2").await;
-    unlocked(&world).await;
-    assert_eq!(world.state().requests - before, 1 + 2 * KEYS.len());
+    unlocked(&cluster).await;
+    assert_eq!(cluster.state().requests - before, 1 + 2 * KEYS.len());
     assert_eq!(all(&client).await, "a=2 b=1 c=1 h=2 q=2");
 }
 
 #[tokio::test]
-async fn a_store_that_wants_two_phases_gets_them() {
-    let world = World::new(&["g", "p"]);
-    let client = world.client().await;
-    world.state().mvcc.falls_back = true;
+async fn commit_falls_back_to_2pc() {
+    let cluster = MockCluster::new(&["g", "p"]);
+    let client = cluster.client().await;
+    cluster.state().mvcc.falls_back = true;
     write(&client, &["a", "b"], "1").await;
     write(&client, &KEYS, "2").await;
-    unlocked(&world).await;
+    unlocked(&cluster).await;
     assert_eq!(all(&client).await, "a=2 b=1 h=2 q=2");
 }
 
 #[tokio::test]
-async fn of_two_that_change_one_key_one_fails_and_is_run_again() {
-    let world = World::new(&["g", "p"]);
-    let client = world.client().await;
+async fn write_conflict_fails_one_transaction_and_is_retried() {
+    let cluster = MockCluster::new(&["g", "p"]);
+    let client = cluster.client().await;
     let (first, second) = (client.begin().await.unwrap(), client.begin().await.unwrap());
     assert_eq!(first.get("a").await.unwrap(), None);
     first.put("a", "1").unwrap();
@@ -131,7 +136,7 @@ async fn of_two_that_change_one_key_one_fails_and_is_run_again() {
     let error = first.commit().await.unwrap_err();
     assert!(matches!(&error, TxnError::Conflict { key } if key == "a"), "{error}");
     assert!(error.is_retryable());
-    unlocked(&world).await;
+    unlocked(&cluster).await;
 
     let add = |client: Client| async move {
         let added = client.transaction(|txn| async move {
@@ -150,13 +155,13 @@ async fn of_two_that_change_one_key_one_fails_and_is_run_again() {
 
 #[tokio::test]
 async fn a_key_that_is_read_for_update_is_locked_until_the_end() {
-    let world = World::new(&["g", "p"]);
-    let client = world.client().await;
+    let cluster = MockCluster::new(&["g", "p"]);
+    let client = cluster.client().await;
     write(&client, &["a", "h"], "1").await;
-    unlocked(&world).await;
+    unlocked(&cluster).await;
     let (first, second) = (client.begin().await.unwrap(), client.begin().await.unwrap());
     assert_eq!(first.get_for_update("a").await.unwrap().as_deref(), Some(&b"1"[..]));
-    assert_eq!(world.state().mvcc.locked(), ["a"]);
+    assert_eq!(cluster.state().mvcc.locked(), ["a"]);
     first.put("a", "2").unwrap();
     first.put("h", "2").unwrap();
     assert_eq!(first.get_for_update("a").await.unwrap().as_deref(), Some(&b"2"[..]), "its own");
@@ -169,7 +174,7 @@ async fn a_key_that_is_read_for_update_is_locked_until_the_end() {
     };
     let (_, seen) = tokio::join!(first.commit(), waits);
     assert_eq!(seen.as_deref(), Some(&b"2"[..]));
-    unlocked(&world).await;
+    unlocked(&cluster).await;
     assert_eq!(all(&client).await, "a=3 h=2");
 
     let late = client.begin().await.unwrap();
@@ -183,21 +188,21 @@ async fn a_key_that_is_read_for_update_is_locked_until_the_end() {
         txn.get_for_update("a").await.unwrap();
         txn.get_for_update("q").await.unwrap();
         ends(txn).unwrap();
-        unlocked(&world).await;
+        unlocked(&cluster).await;
     }
     let txn = client.begin().await.unwrap();
     txn.get_for_update("a").await.unwrap();
     txn.insert("a", "5").unwrap();
     let error = txn.commit().await.unwrap_err();
     assert!(matches!(&error, TxnError::AlreadyExists { key } if key == "a"), "{error}");
-    unlocked(&world).await;
+    unlocked(&cluster).await;
     assert_eq!(all(&client).await, "a=4 h=2");
 }
 
 #[tokio::test]
 async fn an_insert_needs_a_key_without_a_value() {
-    let world = World::new(&["g", "p"]);
-    let client = world.client().await;
+    let cluster = MockCluster::new(&["g", "p"]);
+    let client = cluster.client().await;
     write(&client, &["a"], "1").await;
     for deleted_again in [false, true] {
         let txn = client.begin().await.unwrap();
@@ -209,23 +214,23 @@ async fn an_insert_needs_a_key_without_a_value() {
         let error = txn.commit().await.unwrap_err();
         assert!(matches!(&error, TxnError::AlreadyExists { key } if key == "a"), "{error}");
     }
-    unlocked(&world).await;
+    unlocked(&cluster).await;
     assert_eq!(all(&client).await, "a=1");
 }
 
 #[tokio::test]
-async fn answers_that_are_lost_change_nothing() {
-    let world = World::new(&["g", "p"]);
-    let client = world.client_with(quick()).await;
+async fn commit_survives_lost_responses() {
+    let cluster = MockCluster::new(&["g", "p"]);
+    let client = cluster.client_with(quick()).await;
     write(&client, &KEYS, "0").await;
-    unlocked(&world).await;
+    unlocked(&cluster).await;
     for keys in [&["a", "b"][..], &KEYS] {
-        for lost in [Move::ApplyAndReset, Move::Reset, Move::Swallow] {
-            world.next(1, [lost]);
+        for lost in [Fault::ApplyAndReset, Fault::Reset, Fault::NoResponse] {
+            cluster.inject(1, [lost]);
             let txn = client.begin().await.unwrap();
             keys.iter().for_each(|key| txn.put(*key, "1").unwrap());
             let at = txn.commit().await.unwrap();
-            unlocked(&world).await;
+            unlocked(&cluster).await;
             let version = &client.key_versions("a", 1).await.unwrap()[0];
             assert_eq!(version.committed, at, "commit returns the actual commit timestamp");
         }
@@ -235,60 +240,60 @@ async fn answers_that_are_lost_change_nothing() {
 
 #[tokio::test]
 async fn a_region_that_splits_on_the_way_is_followed() {
-    let world = World::new(&["p"]);
-    let client = world.client().await;
+    let cluster = MockCluster::new(&["p"]);
+    let client = cluster.client().await;
     write(&client, &["a", "h", "q"], "1").await;
-    world.state().split("g");
+    cluster.state().split("g");
     write(&client, &["a", "h"], "2").await;
-    unlocked(&world).await;
+    unlocked(&cluster).await;
     // This boundary is not a valid memcomparable encoding.
-    world.state().split("h\u{1}");
+    cluster.state().split("h\u{1}");
     assert_eq!(all(&client).await, "a=2 h=2 q=1");
     write(&client, &["h", "h\u{1}", "h\u{2}"], "3").await;
     assert_eq!(all(&client).await, "a=2 h=3 h\u{1}=3 h\u{2}=3 q=1");
 }
 
 #[tokio::test]
-async fn what_a_dead_client_left_is_finished_by_whoever_meets_it() {
+async fn locks_of_a_dead_client_are_resolved() {
     // Cases: 2PC locks, all locks of an async commit, and some locks of an async commit.
     let left: [(&[&str], bool, &str); 3] = [
         (&KEYS, false, "a=1 h=1 q=1"),
         (&KEYS, true, "a=left h=left q=left"),
         (&["a", "h"], true, "a=1 h=1 q=1"),
     ];
-    for (locked, with_locks, expected) in left {
-        let world = World::new(&["g", "p"]);
-        let client = world.client_with(quick()).await;
+    for (locked, async_commit, expected) in left {
+        let cluster = MockCluster::new(&["g", "p"]);
+        let client = cluster.client_with(quick()).await;
         write(&client, &KEYS, "1").await;
-        unlocked(&world).await;
-        abandon(&world, &KEYS, locked, with_locks);
-        world.state().clock_ms += 3_001;
+        unlocked(&cluster).await;
+        abandon(&cluster, &KEYS, locked, async_commit);
+        cluster.state().clock_ms += 3_001;
         assert_eq!(all(&client).await, expected);
         // Readers can bypass the locks of a resolved transaction, but writers must release them.
         write(&client, &KEYS, "2").await;
-        unlocked(&world).await;
+        unlocked(&cluster).await;
         assert_eq!(all(&client).await, "a=2 h=2 q=2");
     }
 }
 
 #[tokio::test]
 async fn a_secondary_without_its_primary_is_rolled_back_once_it_has_expired() {
-    let world = World::new(&["g", "p"]);
-    let client = world.client_with(quick()).await;
-    abandon(&world, &KEYS, &["h"], false);
+    let cluster = MockCluster::new(&["g", "p"]);
+    let client = cluster.client_with(quick()).await;
+    abandon(&cluster, &KEYS, &["h"], false);
     let txn = client.begin().await.unwrap();
     let error = txn.get("h").await.unwrap_err();
     assert!(matches!(error, TxnError::Blocked { .. }), "{error}");
-    world.state().clock_ms += 3_001;
+    cluster.state().clock_ms += 3_001;
     assert_eq!(txn.get("h").await.unwrap(), None);
-    unlocked(&world).await;
+    unlocked(&cluster).await;
 }
 
 #[tokio::test]
-async fn readers_pass_a_client_that_lives_and_writers_wait_for_it() {
-    let world = World::new(&["g", "p"]);
-    let client = world.client_with(quick()).await;
-    let start = abandon(&world, &KEYS, &KEYS, false);
+async fn live_locks_block_writers_but_not_readers() {
+    let cluster = MockCluster::new(&["g", "p"]);
+    let client = cluster.client_with(quick()).await;
+    let start = abandon(&cluster, &KEYS, &KEYS, false);
     assert_eq!(all(&client).await, "");
     let txn = client.begin().await.unwrap();
     txn.put("h", "2").unwrap();
@@ -302,33 +307,33 @@ async fn readers_pass_a_client_that_lives_and_writers_wait_for_it() {
 }
 
 #[tokio::test]
-async fn only_an_outcome_that_nobody_knows_is_undetermined() {
-    let mut world = World::new(&["g", "p"]);
-    let client = world.client_with(quick()).await;
+async fn only_an_unknown_outcome_is_undetermined() {
+    let mut cluster = MockCluster::new(&["g", "p"]);
+    let client = cluster.client_with(quick()).await;
     write(&client, &KEYS, "1").await;
-    unlocked(&world).await;
+    unlocked(&cluster).await;
     // The commit is applied, and then the store stops responding.
     let txn = client.begin().await.unwrap();
     txn.put("a", "2").unwrap();
-    world.next(1, [Move::ApplyAndReset]);
-    world.next(1, std::iter::repeat_with(|| Move::Swallow).take(1_000));
+    cluster.inject(1, [Fault::ApplyAndReset]);
+    cluster.inject(1, std::iter::repeat_with(|| Fault::NoResponse).take(1_000));
     let error = txn.commit().await.unwrap_err();
     assert!(error.is_undetermined() && !error.is_retryable(), "{error}");
-    world.state().moves.clear();
+    cluster.state().faults.clear();
     assert_eq!(read(&client, "a").await.as_deref(), Some(&b"2"[..]));
     // The commit is never sent.
     let txn = client.begin().await.unwrap();
     txn.put("a", "3").unwrap();
-    [1, 2, 3].into_iter().for_each(|store| world.kill(store));
+    [1, 2, 3].into_iter().for_each(|store| cluster.kill(store));
     tokio::time::sleep(Duration::from_millis(50)).await;
     let error = txn.commit().await.unwrap_err();
     assert!(!error.is_undetermined() && error.is_retryable(), "{error}");
 }
 
 #[tokio::test]
-async fn a_transaction_ends_once_and_takes_what_stores_take() {
-    let world = World::new(&[]);
-    let client = world.client().await;
+async fn transaction_validates_arguments_and_ends_once() {
+    let cluster = MockCluster::new(&[]);
+    let client = cluster.client().await;
     let txn = client.begin().await.unwrap();
     for refused in [txn.put("", "1"), txn.put("k", vec![0; 64 << 20]), txn.delete("")] {
         let error = refused.unwrap_err();

@@ -12,7 +12,7 @@ use quorate_proto::{LogIndex, NodeId, PeerId, RegionId, Role, Term, memcomparabl
 
 use super::*;
 use crate::engine::{Cf, Engine, MemoryEngine, WriteBatch};
-use crate::multi_raft::{ApplyTask, Committed, GroupMember};
+use crate::multi_raft::{ApplyTask, CommittedEntry, GroupMember};
 use crate::snapshot::SnapshotSource;
 use crate::worker::{ApplyOutcome, ApplyProgress};
 
@@ -89,7 +89,7 @@ fn applying_pauses_after_the_markers_of_pending_checks() {
     assert_eq!(Command::decode_length_delimited(marked(1)).unwrap(), command);
 
     let task = |group, entries: Vec<Bytes>| {
-        let entry = |(index, data)| Committed::<()> {
+        let entry = |(index, data)| CommittedEntry::<()> {
             index: LogIndex(index),
             term: Term(1),
             data,

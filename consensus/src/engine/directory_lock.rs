@@ -41,6 +41,6 @@ fn is_locked(path: &Path) -> bool {
     let mut query: libc::flock = unsafe { std::mem::zeroed() };
     query.l_type = libc::F_WRLCK as libc::c_short;
     // SAFETY: the descriptor is open, and `query` outlives the call.
-    let answered = unsafe { libc::fcntl(file.as_raw_fd(), libc::F_GETLK, &raw mut query) } == 0;
-    answered && query.l_type != libc::F_UNLCK as libc::c_short
+    let succeeded = unsafe { libc::fcntl(file.as_raw_fd(), libc::F_GETLK, &raw mut query) } == 0;
+    succeeded && query.l_type != libc::F_UNLCK as libc::c_short
 }

@@ -78,7 +78,7 @@ pub enum EngineError {
         "{path} has format {found}, this program reads up to {supported}; start the newer version \
          of quorate that wrote it"
     )]
-    Newer {
+    NewerFormat {
         /// The data directory.
         path: String,
         /// Its format.
@@ -113,7 +113,7 @@ pub enum EngineError {
     Incomplete,
     /// The result exceeds the size limit of a non-blocking read.
     #[error("result is too large for a non-blocking read; retry as a blocking read")]
-    TooMuch,
+    TooLarge,
     /// There is no finished staged file of that name.
     #[error("no staged file {name}; receive the snapshot again")]
     NotStaged {
@@ -146,12 +146,12 @@ impl EngineError {
             | EngineError::Full { .. }
             | EngineError::Locked { .. }
             | EngineError::Unusable { .. }
-            | EngineError::Newer { .. }
+            | EngineError::NewerFormat { .. }
             | EngineError::LostWrites { .. }
             | EngineError::Closed => true,
             EngineError::Damaged { .. }
             | EngineError::Incomplete
-            | EngineError::TooMuch
+            | EngineError::TooLarge
             | EngineError::NotStaged { .. }
             | EngineError::BadStaged { .. }
             | EngineError::Unordered { .. } => false,

@@ -62,7 +62,7 @@ impl Cf {
     }
 
     /// Returns the family with this [`Cf::number`], or `None` if this version does not know it.
-    pub fn of_number(number: u32) -> Option<Self> {
+    pub fn from_number(number: u32) -> Option<Self> {
         Cf::REGIONAL.get(number as usize).copied()
     }
 

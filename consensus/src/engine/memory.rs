@@ -21,8 +21,8 @@ use parking_lot::Mutex;
 use super::memory_stage::{MemoryStage, StagedRecord};
 use super::versions::{Entry, Versions};
 use super::{
-    Cf, Damage, Direction, Engine, EngineError, EngineStats, Op, Reader, Resumed, ScrubStep, Stage,
-    WriteBatch, check_staged_name,
+    Cf, Damage, Direction, Engine, EngineError, EngineStats, Op, Reader, ResumedStage, ScrubStep,
+    Stage, WriteBatch, check_staged_name,
 };
 
 /// A sorted store in memory with a simulated disk. Clones are handles of the same engine.
@@ -220,7 +220,7 @@ impl Engine for MemoryEngine {
         Ok(Box::new(MemoryStage::new(Arc::clone(&self.state), name, Vec::new())))
     }
 
-    fn resume_stage(&self, name: &str) -> Result<Option<Resumed>, EngineError> {
+    fn resume_stage(&self, name: &str) -> Result<Option<ResumedStage>, EngineError> {
         check_staged_name(name);
         let state = self.state.lock();
         state.writable()?;

@@ -18,7 +18,6 @@
 //! operators, RocksDB's TTL, and writes that bypass the write-ahead log.
 
 mod batch;
-mod brief;
 mod damage;
 mod deletions;
 mod directory_lock;
@@ -28,6 +27,7 @@ mod memory;
 mod memory_damage;
 mod memory_read;
 mod memory_stage;
+mod nonblocking;
 mod options;
 mod rocks;
 mod rocks_chain;
@@ -63,11 +63,11 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 
 pub use self::batch::{Op, WriteBatch};
-pub use self::brief::Brief;
 pub use self::damage::{Damage, LogDamageHandler, ScrubStep};
 pub use self::error::EngineError;
 pub use self::family::Cf;
 pub use self::memory::MemoryEngine;
+pub use self::nonblocking::NonBlocking;
 pub use self::options::RocksOptions;
 pub use self::rocks::RocksEngine;
 pub use self::space::{Space, space};
@@ -84,7 +84,7 @@ pub enum Direction {
 }
 
 /// Maximum number of bytes that a non-blocking read copies (about 0.1 ms of work).
-pub const BRIEF_BYTES: usize = 1 << 20;
+pub const MAX_NONBLOCKING_BYTES: usize = 1 << 20;
 
 /// A scan's callback, called with each key and value. `Break` ends the scan.
 pub type Visit<'a> = &'a mut dyn FnMut(&[u8], &[u8]) -> ControlFlow<()>;
@@ -103,8 +103,8 @@ pub trait Reader {
     /// copying a large value.
     ///
     /// # Errors
-    /// [`EngineError::Incomplete`] or [`EngineError::TooMuch`], or as [`Reader::get`].
-    fn get_briefly(&self, cf: Cf, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+    /// [`EngineError::Incomplete`] or [`EngineError::TooLarge`], or as [`Reader::get`].
+    fn get_nonblocking(&self, cf: Cf, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
         self.get(cf, key)
     }
 
@@ -117,8 +117,12 @@ pub trait Reader {
     /// The non-blocking form of [`Reader::multi_get`].
     ///
     /// # Errors
-    /// As [`Reader::get_briefly`]; the size limit applies to the total.
-    fn multi_get_briefly(&self, cf: Cf, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>, EngineError> {
+    /// As [`Reader::get_nonblocking`]; the size limit applies to the total.
+    fn multi_get_nonblocking(
+        &self,
+        cf: Cf,
+        keys: &[&[u8]],
+    ) -> Result<Vec<Option<Bytes>>, EngineError> {
         self.multi_get(cf, keys)
     }
 
@@ -140,8 +144,8 @@ pub trait Reader {
     /// tombstones or overwritten entries, doing disk IO, or copying a large amount of data.
     ///
     /// # Errors
-    /// [`EngineError::Incomplete`] or [`EngineError::TooMuch`], or as [`Reader::scan`].
-    fn scan_briefly(
+    /// [`EngineError::Incomplete`] or [`EngineError::TooLarge`], or as [`Reader::scan`].
+    fn scan_nonblocking(
         &self,
         cf: Cf,
         start: &[u8],
@@ -162,7 +166,7 @@ pub trait Reader {
 }
 
 /// A resumed staged file, and the note of its last checkpoint.
-pub type Resumed = (Box<dyn Stage>, Bytes);
+pub type ResumedStage = (Box<dyn Stage>, Bytes);
 
 /// An ordered key-value store. Shared as `Arc<dyn Engine>`.
 pub trait Engine: Reader + Send + Sync + 'static {
@@ -213,7 +217,7 @@ pub trait Engine: Reader + Send + Sync + 'static {
     ///
     /// # Panics
     /// As [`Engine::stage`].
-    fn resume_stage(&self, name: &str) -> Result<Option<Resumed>, EngineError>;
+    fn resume_stage(&self, name: &str) -> Result<Option<ResumedStage>, EngineError>;
 
     /// Returns the names and notes of unfinished staged files that have a checkpoint, sorted.
     ///
@@ -299,7 +303,7 @@ pub trait Engine: Reader + Send + Sync + 'static {
     /// Returns an error if writes are stalled and a background flush or compaction has failed. If
     /// this persists, the stall will not end and the process must stop. Poll it about once a second
     /// from a thread that does not write.
-    fn stuck(&self) -> Option<EngineError> {
+    fn stall_error(&self) -> Option<EngineError> {
         None
     }
 

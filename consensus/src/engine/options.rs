@@ -36,10 +36,10 @@ use super::{Cf, RocksEngine, rocks_ffi};
 const FILE_BYTES: u64 = 8 << 20;
 /// Window size and number of tombstones in it that mark an SST file for compaction. MVCC garbage
 /// collection and expiry delete keys in such runs, and every scan would have to skip them.
-const DELETED: (usize, usize) = (4_096, 2_048);
+const DELETION_TRIGGER: (usize, usize) = (4_096, 2_048);
 /// Number of level-0 files that triggers compaction of an append-mostly family. Twice RocksDB's
 /// default, because each such compaction rewrites the whole next level.
-const APPENDED_FILES: i32 = 8;
+const APPEND_MOSTLY_L0_TRIGGER: i32 = 8;
 /// RocksDB's mandatory column family. It holds the sync chain and the MANIFEST's checksum.
 pub(super) const DEFAULT_FAMILY: &str = "default";
 
@@ -106,7 +106,7 @@ impl RocksEngine {
 }
 
 /// The RocksDB options and shared objects needed to open a database.
-pub(super) struct Prepared {
+pub(super) struct PreparedOptions {
     pub(super) database: Options,
     pub(super) families: Vec<ColumnFamilyDescriptor>,
     pub(super) cache: Cache,
@@ -118,13 +118,13 @@ pub(super) struct Prepared {
 /// Options of files that are to be ingested into a family.
 pub(super) struct StagedOptions {
     pub(super) cf: Cf,
-    pub(super) usual: Options,
+    pub(super) compressed: Options,
     /// For incompressible data.
     pub(super) uncompressed: Options,
 }
 
 impl RocksOptions {
-    pub(super) fn prepare(&self) -> Prepared {
+    pub(super) fn prepare(&self) -> PreparedOptions {
         let cache = Cache::new_hyper_clock_cache(self.block_cache_bytes, 0);
         let families = self.families(&cache);
         let staged = |cf| {
@@ -134,12 +134,12 @@ impl RocksOptions {
             }
             let mut uncompressed = options.clone();
             never_compress(&mut uncompressed);
-            StagedOptions { cf, usual: options, uncompressed }
+            StagedOptions { cf, compressed: options, uncompressed }
         };
         let staged = Cf::REGIONAL.into_iter().map(staged).collect();
         let (mut database, suspects) = (self.database(), Arc::default());
         rocks_ffi::tolerate_damage(&mut database, &suspects);
-        Prepared { database, families, cache, staged, suspects }
+        PreparedOptions { database, families, cache, staged, suspects }
     }
 
     pub(super) fn families(&self, cache: &Cache) -> Vec<ColumnFamilyDescriptor> {
@@ -153,14 +153,14 @@ impl RocksOptions {
     fn family(&self, cf: Cf, cache: &Cache) -> Options {
         let mut options = match cf {
             Cf::Raft => self.raft(cache),
-            Cf::Meta => self.hinted(self.small(cache)),
+            Cf::Meta => self.with_insert_hints(self.small(cache)),
             // Lookups in these families usually hit.
             Cf::Data | Cf::Value | Cf::Journal => self.data(cache),
-            Cf::Lock | Cf::Rollback => self.absent(cache),
+            Cf::Lock | Cf::Rollback => self.mostly_missing(cache),
             Cf::Write => self.versions(cache),
         };
         if matches!(cf, Cf::Raft | Cf::Journal | Cf::Write) {
-            options.set_level_zero_file_num_compaction_trigger(APPENDED_FILES);
+            options.set_level_zero_file_num_compaction_trigger(APPEND_MOSTLY_L0_TRIGGER);
         }
         // Both are bounded for each region, and soon deleted.
         if matches!(cf, Cf::Raft | Cf::Journal) {
@@ -172,7 +172,7 @@ impl RocksOptions {
             options.set_memtable_whole_key_filtering(true);
         }
         if matches!(cf, Cf::Data | Cf::Write | Cf::Value | Cf::Rollback) {
-            let (of, deletions) = DELETED;
+            let (of, deletions) = DELETION_TRIGGER;
             options.add_compact_on_deletion_collector_factory(of, deletions, 0.5);
         }
         options
@@ -218,7 +218,7 @@ impl RocksOptions {
     /// Options for the Raft log, which is written once, soon deleted by range, and read only for a
     /// lagging follower. Large memtables keep much of it out of SST files. No Bloom filters.
     fn raft(&self, cache: &Cache) -> Options {
-        let mut options = self.hinted(family());
+        let mut options = self.with_insert_hints(family());
         options.set_write_buffer_size(self.memtable_bytes / 2);
         options.set_max_write_buffer_number(4);
         options.set_block_based_table_factory(&table(cache, 16 << 10));
@@ -226,7 +226,7 @@ impl RocksOptions {
     }
 
     /// Adds memtable insert hints, which RocksDB exposes only through option strings.
-    fn hinted(&self, mut options: Options) -> Options {
+    fn with_insert_hints(&self, mut options: Options) -> Options {
         if self.log_prefix_bytes == 0 {
             return options;
         }
@@ -255,16 +255,16 @@ impl RocksOptions {
         options.set_write_buffer_size(self.memtable_bytes / 2);
         options.set_max_write_buffer_number(4);
         options.set_optimize_filters_for_hits(true);
-        options.set_block_based_table_factory(&filtered(cache));
+        options.set_block_based_table_factory(&table_with_filter(cache));
         options
     }
 
     /// Options for families whose lookups mostly miss: Bloom filters in every level.
-    fn absent(&self, cache: &Cache) -> Options {
+    fn mostly_missing(&self, cache: &Cache) -> Options {
         let mut options = family();
         options.set_write_buffer_size((self.memtable_bytes / 4).max(1 << 20));
         options.set_max_write_buffer_number(4);
-        options.set_block_based_table_factory(&filtered(cache));
+        options.set_block_based_table_factory(&table_with_filter(cache));
         options
     }
 
@@ -278,7 +278,7 @@ impl RocksOptions {
             |key| without_version(key).unwrap_or(key),
             Some(|key| without_version(key).is_some()),
         ));
-        let mut table = filtered(cache);
+        let mut table = table_with_filter(cache);
         table.set_whole_key_filtering(false);
         options.set_block_based_table_factory(&table);
         options
@@ -321,7 +321,7 @@ fn table(cache: &Cache, block_bytes: usize) -> BlockBasedOptions {
 }
 
 /// Returns table options with a whole-key Bloom filter.
-fn filtered(cache: &Cache) -> BlockBasedOptions {
+fn table_with_filter(cache: &Cache) -> BlockBasedOptions {
     let mut table = table(cache, 4 << 10);
     table.set_bloom_filter(10.0, false);
     table.set_whole_key_filtering(true);

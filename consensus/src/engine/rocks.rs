@@ -26,7 +26,7 @@ use super::rocks_stage::{self, RocksStage};
 use super::row_cache::RowCache;
 use super::synced::SyncedFile;
 use super::{
-    Cf, Damage, Engine, EngineError, EngineStats, LogDamageHandler, Op, Reader, Resumed,
+    Cf, Damage, Engine, EngineError, EngineStats, LogDamageHandler, Op, Reader, ResumedStage,
     RocksOptions, ScrubStep, Stage, SyncNumbers, WriteBatch, check_staged_name, rocks_excise,
     rocks_ingest, rocks_list, rocks_reclaim, rocks_scrub, rocks_size,
 };
@@ -53,26 +53,26 @@ pub(super) struct RocksShared {
     pub(super) idle: IdleReclaimer,
     pub(super) reads: ReadOptions,
     /// Options for point reads that must not do disk IO.
-    pub(super) brief_reads: ReadOptions,
+    pub(super) nonblocking_reads: ReadOptions,
     writes: WriteOptions,
     pub(super) cache: Cache,
     pub(super) rows: RowCache,
     pub(super) damage: DamageTracker,
     /// Options for staged files, for each family of [`Cf::REGIONAL`].
     staged_options: Vec<StagedOptions>,
-    staged_folder: PathBuf,
+    staged_dir: PathBuf,
     can_link: bool,
     /// Number of the next segment of a staged file.
     segments: AtomicU64,
     /// Finished staged files whose segments this process wrote or has checked.
     verified: Mutex<BTreeSet<String>>,
     /// Count of background errors when no flush or compaction was last pending.
-    pub(super) made_good: AtomicU64,
+    pub(super) recovered_errors: AtomicU64,
     /// The first failure, which every later write returns.
     poison: OnceLock<EngineError>,
     /// Calls of `sync` so far.
     sync_calls: AtomicU64,
-    syncing: Mutex<Syncing>,
+    syncing: Mutex<SyncState>,
     /// See [`SyncNumbers`].
     recovered_sync: u64,
     durable_sync: AtomicU64,
@@ -84,7 +84,7 @@ pub(super) struct RocksShared {
 }
 
 /// Held during a sync.
-struct Syncing {
+struct SyncState {
     file: SyncedFile,
     chain: SyncChain,
     /// Number of calls of `sync` covered by the last fsync.
@@ -125,20 +125,20 @@ impl RocksEngine {
             manifest: Mutex::default(),
             idle: IdleReclaimer::default(),
             reads: ReadOptions::default(),
-            brief_reads: rocks_read::from_memory(),
+            nonblocking_reads: rocks_read::cache_only_options(),
             writes: WriteOptions::default(),
             cache: opened.cache,
             rows: RowCache::new(options.block_cache_bytes / 2),
             damage: DamageTracker { suspects: opened.suspects, ..DamageTracker::default() },
             staged_options: opened.staged_options,
-            staged_folder: opened.staged_folder,
+            staged_dir: opened.staged_dir,
             can_link: options.env.is_none(),
             segments: AtomicU64::new(opened.next_segment),
             verified: Mutex::default(),
-            made_good: AtomicU64::new(0),
+            recovered_errors: AtomicU64::new(0),
             poison: OnceLock::new(),
             sync_calls: AtomicU64::new(0),
-            syncing: Mutex::new(Syncing { file, chain: opened.chain, served: 0, readahead }),
+            syncing: Mutex::new(SyncState { file, chain: opened.chain, served: 0, readahead }),
             recovered_sync: opened.chain.number,
             durable_sync: AtomicU64::new(opened.chain.number),
             batches: AtomicU64::new(0),
@@ -167,8 +167,8 @@ impl RocksShared {
         found.expect("only region column families can be staged")
     }
 
-    pub(super) fn staged_folder(&self) -> &Path {
-        &self.staged_folder
+    pub(super) fn staged_dir(&self) -> &Path {
+        &self.staged_dir
     }
 
     pub(super) fn can_link(&self) -> bool {
@@ -204,8 +204,8 @@ impl RocksShared {
         sync: Option<&SyncChain>,
     ) -> Result<(), EngineError> {
         self.writable()?;
-        let room = batch.bytes() + OP_OVERHEAD * (batch.len() + 8);
-        let mut converted = rocksdb::WriteBatch::with_capacity_bytes(room);
+        let capacity = batch.bytes() + OP_OVERHEAD * (batch.len() + 8);
+        let mut converted = rocksdb::WriteBatch::with_capacity_bytes(capacity);
         for op in batch.ops() {
             match op {
                 Op::Put { cf, key, value } => converted.put_cf(&self.family(*cf), key, value),
@@ -230,7 +230,7 @@ impl RocksShared {
     }
 
     /// Writes the batch, then makes it and everything before it durable.
-    fn write_synced(&self, batch: &WriteBatch, syncing: &mut Syncing) -> Result<(), EngineError> {
+    fn write_synced(&self, batch: &WriteBatch, syncing: &mut SyncState) -> Result<(), EngineError> {
         // All callers of `sync` so far have completed their writes, so this fsync covers them.
         let served = self.sync_calls.load(Ordering::Acquire);
         self.write(batch, Some(&syncing.chain))?;
@@ -287,7 +287,7 @@ impl Engine for RocksEngine {
         Ok(Box::new(RocksStage::new(Arc::clone(&self.shared), name)?))
     }
 
-    fn resume_stage(&self, name: &str) -> Result<Option<Resumed>, EngineError> {
+    fn resume_stage(&self, name: &str) -> Result<Option<ResumedStage>, EngineError> {
         check_staged_name(name);
         self.shared.writable()?;
         let stage = RocksStage::resume(Arc::clone(&self.shared), name)?;
@@ -298,12 +298,12 @@ impl Engine for RocksEngine {
     }
 
     fn unfinished(&self) -> Result<Vec<(String, Bytes)>, EngineError> {
-        rocks_stage::unfinished(&self.shared.staged_folder)
+        rocks_stage::unfinished(&self.shared.staged_dir)
             .map_err(|error| EngineError::from_io("listing staged files", &error))
     }
 
     fn staged(&self) -> Result<Vec<String>, EngineError> {
-        rocks_list::names(&self.shared.staged_folder, "done")
+        rocks_list::names(&self.shared.staged_dir, "done")
             .map_err(|error| EngineError::from_io("listing staged files", &error))
     }
 
@@ -341,12 +341,12 @@ impl Engine for RocksEngine {
         rocks_reclaim::purge_deletions(&self.shared, cf);
     }
 
-    fn reclaim_space(&self, room: &dyn Fn() -> u64) {
-        rocks_reclaim::reclaim_space(&self.shared, room);
+    fn reclaim_space(&self, capacity: &dyn Fn() -> u64) {
+        rocks_reclaim::reclaim_space(&self.shared, capacity);
     }
 
-    fn maintain(&self, room: &dyn Fn() -> u64) -> Result<(), EngineError> {
-        rocks_idle::maintain(self, room)
+    fn maintain(&self, capacity: &dyn Fn() -> u64) -> Result<(), EngineError> {
+        rocks_idle::maintain(self, capacity)
     }
 
     fn approximate_size(&self, cf: Cf, start: &[u8], end: &[u8]) -> Result<u64, EngineError> {
@@ -374,7 +374,7 @@ impl Engine for RocksEngine {
         rocks_scrub::scrub(self, budget_bytes)
     }
 
-    fn stuck(&self) -> Option<EngineError> {
+    fn stall_error(&self) -> Option<EngineError> {
         let shared = &self.shared;
         let failures = shared.gauge(properties::BACKGROUND_ERRORS);
         if shared.gauge(properties::IS_WRITE_STOPPED) == 0 {
@@ -382,12 +382,12 @@ impl Engine for RocksEngine {
                 + shared.gauge(properties::COMPACTION_PENDING);
             if pending == 0 {
                 // No work is pending, so RocksDB has recovered from all earlier errors.
-                shared.made_good.store(failures, Ordering::Relaxed);
+                shared.recovered_errors.store(failures, Ordering::Relaxed);
             }
             return None;
         }
-        let stuck = failures > shared.made_good.load(Ordering::Relaxed);
-        stuck.then(|| rocks_open::background_failure(shared.database.path()))
+        let stall_error = failures > shared.recovered_errors.load(Ordering::Relaxed);
+        stall_error.then(|| rocks_open::background_failure(shared.database.path()))
     }
 
     fn stats(&self) -> EngineStats {

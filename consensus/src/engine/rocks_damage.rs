@@ -33,7 +33,7 @@ const STALL_LIMITS: [(&str, &str, &str); 4] = [
     ("hard_pending_compaction_bytes_limit", "274877906944", "0"),
 ];
 /// Below this many files in level 0, the default limits do not slow writers down.
-const UNSTALLED_FILES: u64 = 20;
+const L0_SLOWDOWN_FILES: u64 = 20;
 
 /// Attempts, and the delay between them, to have the Raft log's owner replace a damaged block.
 const LOG_ATTEMPTS: u32 = 50;
@@ -335,13 +335,15 @@ fn restore_stall_limits(
     for cf in findings.lifted.clone() {
         let level_0 = properties::num_files_at_level(0);
         let files = shared.database().property_int_value_cf(shared.family(cf), &level_0);
-        if files.ok().flatten().is_none_or(|files| files < UNSTALLED_FILES)
+        if files.ok().flatten().is_none_or(|files| files < L0_SLOWDOWN_FILES)
             && findings.files.values().all(|damaged| damaged.file.cf != Some(cf))
         {
             set_stall_limits(shared, cf, STALL_LIMITS.map(|(name, usual, _)| (name, usual)))?;
             findings.lifted.remove(&cf);
             // The compactions that failed on the damage must not count as a stuck engine.
-            shared.made_good.store(shared.gauge(properties::BACKGROUND_ERRORS), Ordering::Relaxed);
+            shared
+                .recovered_errors
+                .store(shared.gauge(properties::BACKGROUND_ERRORS), Ordering::Relaxed);
         }
     }
     Ok(())

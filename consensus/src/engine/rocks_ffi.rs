@@ -70,7 +70,7 @@ unsafe extern "C" fn on_background_error(
 pub(super) fn open_despite(
     error: rocksdb::Error,
     options: &Options,
-    folder: &Path,
+    dir: &Path,
     families: Vec<ColumnFamilyDescriptor>,
     suspects: &SuspectQueue,
 ) -> Result<DB, rocksdb::Error> {
@@ -80,7 +80,7 @@ pub(super) fn open_despite(
     suspects.report(error.as_ref());
     // The error names only the first damaged file.
     suspects.add(None, error.as_ref());
-    DB::open_cf_descriptors(&without_opening_files(options), folder, families)
+    DB::open_cf_descriptors(&without_opening_files(options), dir, families)
 }
 
 /// Returns options with which the database opens without opening its SST files first.

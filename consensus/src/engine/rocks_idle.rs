@@ -63,7 +63,10 @@ impl IdleReclaimer {
 }
 
 /// See [`Engine::maintain`](super::Engine::maintain).
-pub(super) fn maintain(engine: &RocksEngine, room: &dyn Fn() -> u64) -> Result<(), EngineError> {
+pub(super) fn maintain(
+    engine: &RocksEngine,
+    free_bytes: &dyn Fn() -> u64,
+) -> Result<(), EngineError> {
     let shared = &*engine.shared;
     rocks_manifest::record(shared)?;
     let written = shared.written_bytes.load(Ordering::Relaxed);
@@ -81,7 +84,7 @@ pub(super) fn maintain(engine: &RocksEngine, room: &dyn Fn() -> u64) -> Result<(
     let mut result = Ok(());
     for (cf, deletions) in Cf::ALL.into_iter().zip(families) {
         // A failure in one family does not hold up the others.
-        result = result.and(reclaim_family(engine, cf, deletions, probe, room));
+        result = result.and(reclaim_family(engine, cf, deletions, probe, free_bytes));
     }
     result.and(rocks_manifest::record(shared))
 }
@@ -98,7 +101,7 @@ fn reclaim_family(
     cf: Cf,
     mut deletions: FamilyDeletions,
     probe: bool,
-    room: &dyn Fn() -> u64,
+    free_bytes: &dyn Fn() -> u64,
 ) -> Result<(), EngineError> {
     let shared = &*engine.shared;
     let files = shared.database().live_files();
@@ -121,7 +124,7 @@ fn reclaim_family(
         let cost: u64 = overlapping(&files, &first.start, end).map(|file| file.size as u64).sum();
         let is_worthwhile = gain >= MIN_GAIN_BYTES && cost / MAX_COST_RATIO <= gain;
         // A quarter of the free space is left for the WAL.
-        if is_worthwhile && cost.min(STEP_BYTES) <= room() / 4 * 3 {
+        if is_worthwhile && cost.min(STEP_BYTES) <= free_bytes() / 4 * 3 {
             tracing::debug!(family = cf.name(), gain, cost, "compacting deleted data");
             shared.database().compact_range_cf(shared.family(cf), Some(&first.start), Some(end));
         } else if gain >= MIN_GAIN_BYTES && spans.len() > 1 {

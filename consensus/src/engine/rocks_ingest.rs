@@ -54,8 +54,8 @@ fn clear(
     (start, end): (&[u8], &[u8]),
 ) -> Result<(), EngineError> {
     let number = shared.segments().fetch_add(1, Ordering::Relaxed);
-    let path = segment_path(shared.staged_folder(), name, number);
-    let mut writer = SstFileWriter::create(&shared.staged_options(cf).usual);
+    let path = segment_path(shared.staged_dir(), name, number);
+    let mut writer = SstFileWriter::create(&shared.staged_options(cf).compressed);
     let opened = open(&writer, &path);
     let added = opened
         .and_then(|()| writer.delete_range(start, end).map_err(failed))
@@ -68,8 +68,8 @@ fn clear(
 
 /// Ingests one family of a staged file on top of all earlier writes. The staged file is kept.
 fn add_part(shared: &RocksShared, name: &str, part: &StagedFamily) -> Result<(), EngineError> {
-    let folder = shared.staged_folder();
-    let segment = |segment: &StagedSegment| segment_path(folder, name, segment.number);
+    let dir = shared.staged_dir();
+    let segment = |segment: &StagedSegment| segment_path(dir, name, segment.number);
     let paths: Vec<_> = part.segments.iter().map(segment).collect();
     let links: Vec<_> = paths.iter().map(|path| path.with_extension("link")).collect();
     // Give RocksDB hard links instead of copies if the file system supports them.

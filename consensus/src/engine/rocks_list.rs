@@ -15,12 +15,12 @@ use super::rocks_open::write_durably;
 /// Identifies a segment list and its format version.
 const MAGIC: &[u8] = b"quorate staged 2\n";
 /// Magic of format 1, which has no families: all data belongs to [`Cf::Data`].
-const MAGIC_OF_ONE: &[u8] = b"quorate staged 1\n";
+const MAGIC_V1: &[u8] = b"quorate staged 1\n";
 const READ_BYTES: usize = 1 << 20;
 
 /// The contents of a segment list.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct List {
+pub(super) struct SegmentList {
     /// Entries of all segments.
     pub(super) entries: u64,
     /// Bytes of their keys and values.
@@ -52,7 +52,7 @@ pub(super) struct StagedSegment {
     pub(super) crc: u32,
 }
 
-impl List {
+impl SegmentList {
     /// Returns all segments in order.
     pub(super) fn segments(&self) -> impl Iterator<Item = &StagedSegment> {
         self.parts.iter().flat_map(|part| &part.segments)
@@ -62,12 +62,12 @@ impl List {
         let mut out = MAGIC.to_vec();
         out.put_u64_le(self.entries);
         out.put_u64_le(self.bytes);
-        put_text(&mut out, &self.note);
+        put_prefixed(&mut out, &self.note);
         out.put_u8(self.parts.len() as u8);
         for part in &self.parts {
             out.put_u8(part.cf.number().unwrap_or_default());
-            put_text(&mut out, &part.first);
-            put_text(&mut out, &part.last);
+            put_prefixed(&mut out, &part.first);
+            put_prefixed(&mut out, &part.last);
             out.put_u32_le(part.segments.len() as u32);
             for segment in &part.segments {
                 out.put_u64_le(segment.number);
@@ -85,28 +85,30 @@ impl List {
         if crc32fast::hash(body) != crc.get_u32_le() {
             return None;
         }
-        if let Some(body) = body.strip_prefix(MAGIC_OF_ONE) {
-            return Self::decode_one(Bytes::copy_from_slice(body));
+        if let Some(body) = body.strip_prefix(MAGIC_V1) {
+            return Self::decode_v1(Bytes::copy_from_slice(body));
         }
         let mut body = Bytes::copy_from_slice(body.strip_prefix(MAGIC)?);
         let entries = body.try_get_u64_le().ok()?;
         let bytes = body.try_get_u64_le().ok()?;
-        let note = take_text(&mut body)?;
+        let note = take_prefixed(&mut body)?;
         let mut parts = Vec::new();
         for _ in 0..body.try_get_u8().ok()? {
-            let cf = Cf::of_number(body.try_get_u8().ok()?.into())?;
-            let (first, last) = (take_text(&mut body)?.to_vec(), take_text(&mut body)?.to_vec());
+            let cf = Cf::from_number(body.try_get_u8().ok()?.into())?;
+            let (first, last) =
+                (take_prefixed(&mut body)?.to_vec(), take_prefixed(&mut body)?.to_vec());
             parts.push(StagedFamily { cf, first, last, segments: take_segments(&mut body)? });
         }
         Some(Self { entries, bytes, note, parts })
     }
 
     /// Decodes format 1, which has no families.
-    fn decode_one(mut body: Bytes) -> Option<Self> {
+    fn decode_v1(mut body: Bytes) -> Option<Self> {
         let entries = body.try_get_u64_le().ok()?;
         let bytes = body.try_get_u64_le().ok()?;
-        let (first, last) = (take_text(&mut body)?.to_vec(), take_text(&mut body)?.to_vec());
-        let note = take_text(&mut body)?;
+        let (first, last) =
+            (take_prefixed(&mut body)?.to_vec(), take_prefixed(&mut body)?.to_vec());
+        let note = take_prefixed(&mut body)?;
         let segments = take_segments(&mut body)?;
         let part = StagedFamily { cf: Cf::Data, first, last, segments };
         let parts = if entries == 0 { Vec::new() } else { vec![part] };
@@ -131,9 +133,9 @@ impl List {
     }
 
     /// Returns true if all segments exist and match their checksums.
-    pub(super) fn is_intact(&self, folder: &Path, name: &str) -> io::Result<bool> {
+    pub(super) fn is_intact(&self, dir: &Path, name: &str) -> io::Result<bool> {
         for segment in self.segments() {
-            match StagedSegment::of(&segment_path(folder, name, segment.number), segment.number) {
+            match StagedSegment::of(&segment_path(dir, name, segment.number), segment.number) {
                 Ok(found) if found == *segment => {}
                 Ok(_) => return Ok(false),
                 Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
@@ -162,12 +164,12 @@ impl StagedSegment {
     }
 }
 
-fn put_text(out: &mut Vec<u8>, text: &[u8]) {
+fn put_prefixed(out: &mut Vec<u8>, text: &[u8]) {
     out.put_u32_le(text.len() as u32);
     out.put_slice(text);
 }
 
-fn take_text(body: &mut Bytes) -> Option<Bytes> {
+fn take_prefixed(body: &mut Bytes) -> Option<Bytes> {
     let length = body.try_get_u32_le().ok()? as usize;
     (length <= body.len()).then(|| body.split_to(length))
 }
@@ -185,17 +187,17 @@ fn take_segments(body: &mut Bytes) -> Option<Vec<StagedSegment>> {
 }
 
 /// Returns the path of an unfinished staged file's list.
-pub(super) fn open_path(folder: &Path, name: &str) -> PathBuf {
-    folder.join(format!("{name}.open"))
+pub(super) fn open_path(dir: &Path, name: &str) -> PathBuf {
+    dir.join(format!("{name}.open"))
 }
 
 /// Returns the path of a finished staged file's list.
-pub(super) fn done_path(folder: &Path, name: &str) -> PathBuf {
-    folder.join(format!("{name}.done"))
+pub(super) fn done_path(dir: &Path, name: &str) -> PathBuf {
+    dir.join(format!("{name}.done"))
 }
 
-pub(super) fn segment_path(folder: &Path, name: &str, number: u64) -> PathBuf {
-    folder.join(format!("{name}.{number}.seg"))
+pub(super) fn segment_path(dir: &Path, name: &str, number: u64) -> PathBuf {
+    dir.join(format!("{name}.{number}.seg"))
 }
 
 /// Parses a segment's file name into the staged file's name and the segment number.
@@ -205,9 +207,9 @@ fn parse_segment(file: &str) -> Option<(&str, u64)> {
 }
 
 /// Returns the sorted names that have a list with this extension (`open` or `done`).
-pub(super) fn names(folder: &Path, ending: &str) -> io::Result<Vec<String>> {
+pub(super) fn names(dir: &Path, ending: &str) -> io::Result<Vec<String>> {
     let mut names = Vec::new();
-    for entry in fs::read_dir(folder)? {
+    for entry in fs::read_dir(dir)? {
         let file = entry?.file_name();
         let name = file.to_str().and_then(|file| file.strip_suffix(ending)?.strip_suffix('.'));
         names.extend(name.map(str::to_owned));
@@ -217,15 +219,15 @@ pub(super) fn names(folder: &Path, ending: &str) -> io::Result<Vec<String>> {
 }
 
 /// Removes the segments of `name` that are in neither of its lists.
-pub(super) fn sweep(folder: &Path, name: &str) -> io::Result<()> {
+pub(super) fn remove_unlisted(dir: &Path, name: &str) -> io::Result<()> {
     let mut listed = Vec::new();
-    for path in [open_path(folder, name), done_path(folder, name)] {
+    for path in [open_path(dir, name), done_path(dir, name)] {
         // The segments of a damaged list are unusable, so they are removed.
-        if let Ok(Some(list)) = List::read(&path) {
+        if let Ok(Some(list)) = SegmentList::read(&path) {
             listed.extend(list.segments().map(|segment| segment.number));
         }
     }
-    for entry in fs::read_dir(folder)? {
+    for entry in fs::read_dir(dir)? {
         let entry = entry?;
         let file = entry.file_name();
         if let Some((owner, number)) = file.to_str().and_then(parse_segment)
@@ -240,10 +242,10 @@ pub(super) fn sweep(folder: &Path, name: &str) -> io::Result<()> {
 }
 
 /// Removes all unlisted files at startup. Returns the next unused segment number.
-pub(super) fn tidy_up(folder: &Path) -> io::Result<u64> {
+pub(super) fn remove_orphans(dir: &Path) -> io::Result<u64> {
     let mut next = 0;
     let mut owners = Vec::new();
-    for entry in fs::read_dir(folder)? {
+    for entry in fs::read_dir(dir)? {
         let path = entry?.path();
         let file = path.file_name().and_then(|file| file.to_str()).unwrap_or_default();
         if let Some((owner, number)) = parse_segment(file) {
@@ -255,7 +257,7 @@ pub(super) fn tidy_up(folder: &Path) -> io::Result<u64> {
     }
     owners.sort();
     owners.dedup();
-    owners.iter().try_for_each(|owner| sweep(folder, owner))?;
+    owners.iter().try_for_each(|owner| remove_unlisted(dir, owner))?;
     Ok(next)
 }
 
@@ -270,29 +272,29 @@ mod tests {
         let segments = vec![StagedSegment { number: 7, length: 100, crc: 5 }];
         let part =
             |cf, segments| StagedFamily { cf, first: b"a".to_vec(), last: b"c".to_vec(), segments };
-        let list = List {
+        let list = SegmentList {
             entries: 3,
             bytes: 12,
             note: Bytes::from_static(b"note"),
             parts: vec![part(Cf::Data, segments), part(Cf::Write, Vec::new())],
         };
         let encoded = list.encode();
-        assert_eq!(List::decode(&encoded), Some(list));
+        assert_eq!(SegmentList::decode(&encoded), Some(list));
         for at in 0..encoded.len() {
             let mut damaged = encoded.clone();
             damaged[at] ^= 1;
-            assert_eq!(List::decode(&damaged), None);
-            assert_eq!(List::decode(&encoded[..at]), None);
+            assert_eq!(SegmentList::decode(&damaged), None);
+            assert_eq!(SegmentList::decode(&encoded[..at]), None);
         }
     }
 
     #[test]
     fn a_list_without_families_is_one_of_data() {
-        let mut text = MAGIC_OF_ONE.to_vec();
+        let mut text = MAGIC_V1.to_vec();
         text.put_u64_le(3);
         text.put_u64_le(12);
         for part in [b"a", b"c", b"n"] {
-            put_text(&mut text, part);
+            put_prefixed(&mut text, part);
         }
         text.put_u32_le(1);
         text.put_u64_le(7);
@@ -300,7 +302,7 @@ mod tests {
         text.put_u32_le(5);
         let crc = crc32fast::hash(&text);
         text.put_u32_le(crc);
-        let list = List::decode(&text).unwrap();
+        let list = SegmentList::decode(&text).unwrap();
         assert_eq!((list.entries, list.bytes, &list.note[..]), (3, 12, &b"n"[..]));
         let segments = vec![StagedSegment { number: 7, length: 100, crc: 5 }];
         let part =

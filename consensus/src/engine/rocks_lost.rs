@@ -110,7 +110,7 @@ fn decode(mut bytes: &[u8]) -> Option<Vec<Damage>> {
     }
     let mut ranges = Vec::new();
     while let Some(number) = bytes.split_off_first() {
-        let cf = Cf::of_number(u32::from(*number))?;
+        let cf = Cf::from_number(u32::from(*number))?;
         let (start, end) = (field(&mut bytes)?, field(&mut bytes)?);
         let reason = String::from_utf8_lossy(&field(&mut bytes)?).into_owned();
         ranges.push(Damage { cf, start, end, reason });

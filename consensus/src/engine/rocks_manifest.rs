@@ -17,7 +17,7 @@ use rocksdb::DB;
 
 use super::EngineError;
 use super::rocks::RocksShared;
-use super::rocks_open::{open_failed, sync_folder};
+use super::rocks_open::{open_failed, sync_dir};
 
 /// In the default column family.
 const KEY: &[u8] = b"manifest";
@@ -57,10 +57,10 @@ impl ManifestPrefix {
     }
 
     /// Returns all of the current MANIFEST as a prefix, after making it durable.
-    fn refresh(self, folder: &Path) -> io::Result<Self> {
-        let (number, file) = match open_current(folder) {
+    fn refresh(self, dir: &Path) -> io::Result<Self> {
+        let (number, file) = match open_current(dir) {
             // RocksDB switched to a new file between the two steps.
-            Err(error) if error.kind() == io::ErrorKind::NotFound => open_current(folder)?,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => open_current(dir)?,
             opened => opened?,
         };
         let known = if number == self.number { self } else { Self { number, ..Self::default() } };
@@ -69,7 +69,7 @@ impl ManifestPrefix {
             file.sync_all()?;
         }
         if number != self.number {
-            sync_folder(folder)?;
+            sync_dir(dir)?;
         }
         Ok(next)
     }
@@ -92,14 +92,14 @@ pub(super) fn record(shared: &RocksShared) -> Result<(), EngineError> {
 
 /// Compares the MANIFEST of a database that was opened read-only with the recorded checksum.
 pub(super) fn verify(database: &DB) -> Result<(), EngineError> {
-    let (folder, during) = (database.path(), "verifying the MANIFEST");
+    let (dir, during) = (database.path(), "verifying the MANIFEST");
     let stored = database.get(KEY).map_err(|error| open_failed(database.path(), &error))?;
     // An earlier release wrote the directory.
     let Some(stored) = stored else { return Ok(()) };
     let io = |error| EngineError::from_io(during, &error);
-    let (number, file) = open_current(folder).map_err(io)?;
+    let (number, file) = open_current(dir).map_err(io)?;
     let corrupt = |reason: String| {
-        Err(EngineError::Corrupt { what: path(folder, number).display().to_string(), reason })
+        Err(EngineError::Corrupt { what: path(dir, number).display().to_string(), reason })
     };
     let Some(expected) = ManifestPrefix::decode(&stored) else {
         return corrupt("its recorded checksum is invalid".to_owned());
@@ -125,13 +125,13 @@ pub(super) fn verify(database: &DB) -> Result<(), EngineError> {
 ///
 /// # Errors
 /// `InvalidData` if `CURRENT` is damaged, `NotFound` if either file is missing.
-pub(super) fn open_current(folder: &Path) -> io::Result<(u64, File)> {
-    let text = fs::read_to_string(folder.join("CURRENT"))?;
+pub(super) fn open_current(dir: &Path) -> io::Result<(u64, File)> {
+    let text = fs::read_to_string(dir.join("CURRENT"))?;
     let number = text.strip_prefix("MANIFEST-").and_then(|rest| rest.strip_suffix('\n'));
     let number = number.and_then(|number| number.parse().ok()).ok_or(io::ErrorKind::InvalidData)?;
-    Ok((number, File::open(path(folder, number))?))
+    Ok((number, File::open(path(dir, number))?))
 }
 
-fn path(folder: &Path, number: u64) -> PathBuf {
-    folder.join(format!("MANIFEST-{number:06}"))
+fn path(dir: &Path, number: u64) -> PathBuf {
+    dir.join(format!("MANIFEST-{number:06}"))
 }

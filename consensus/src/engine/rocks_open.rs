@@ -30,7 +30,7 @@ pub(super) const FORMAT: u32 = 3;
 
 /// A failed flush or compaction is attributed to a full disk below this much free space, which
 /// exceeds the size of any output file.
-const SCARCE_BYTES: u64 = 64 << 20;
+const LOW_SPACE_BYTES: u64 = 64 << 20;
 
 /// An opened data directory.
 pub(super) struct OpenedDatabase {
@@ -38,7 +38,7 @@ pub(super) struct OpenedDatabase {
     pub(super) cache: Cache,
     pub(super) suspects: std::sync::Arc<super::rocks_suspects::SuspectQueue>,
     pub(super) staged_options: Vec<StagedOptions>,
-    pub(super) staged_folder: PathBuf,
+    pub(super) staged_dir: PathBuf,
     /// The next unused segment number for staged files.
     pub(super) next_segment: u64,
     pub(super) synced: SyncedFile,
@@ -47,37 +47,37 @@ pub(super) struct OpenedDatabase {
 }
 
 pub(super) fn open(path: &Path, options: &RocksOptions) -> Result<OpenedDatabase, EngineError> {
-    let io = |error: io::Error| refused(path, "opening the data directory", &error);
-    create_folder(path).map_err(io)?;
+    let io = |error: io::Error| directory_error(path, "opening the data directory", &error);
+    create_dir(path).map_err(io)?;
     let lock = DirectoryLock::acquire(path).map_err(io)?;
     let lock = lock.ok_or_else(|| EngineError::Locked { path: path.display().to_string() })?;
-    let database_folder = path.join("db");
-    let found = check_format(path, &database_folder)?;
+    let database_dir = path.join("db");
+    let found = check_format(path, &database_dir)?;
     let (synced, acknowledged) = SyncedFile::open(&path.join("SYNCED")).map_err(io)?;
     rocks_verify::verify(path, options, found, acknowledged)?;
-    let staged_folder = path.join("staged");
-    create_folder(&staged_folder).map_err(io)?;
+    let staged_dir = path.join("staged");
+    create_dir(&staged_dir).map_err(io)?;
 
     let prepared = options.prepare();
-    let database = DB::open_cf_descriptors(&prepared.database, &database_folder, prepared.families)
+    let database = DB::open_cf_descriptors(&prepared.database, &database_dir, prepared.families)
         .or_else(|error| {
             let families = options.families(&prepared.cache);
-            open_despite(error, &prepared.database, &database_folder, families, &prepared.suspects)
+            open_despite(error, &prepared.database, &database_dir, families, &prepared.suspects)
         })
         .map_err(|error| open_failed(path, &error))?;
     let chain = rocks_verify::recover_chain(path, &database, acknowledged)?;
-    sync_folder(path).map_err(io)?;
+    sync_dir(path).map_err(io)?;
     if found < FORMAT {
         write_format(path)?;
     }
-    let next_segment = rocks_list::tidy_up(&staged_folder).map_err(io)?;
+    let next_segment = rocks_list::remove_orphans(&staged_dir).map_err(io)?;
     let (cache, staged_options) = (prepared.cache, prepared.staged);
     Ok(OpenedDatabase {
         database,
         cache,
         suspects: prepared.suspects,
         staged_options,
-        staged_folder,
+        staged_dir,
         next_segment,
         synced,
         chain,
@@ -86,18 +86,18 @@ pub(super) fn open(path: &Path, options: &RocksOptions) -> Result<OpenedDatabase
 }
 
 /// Fsyncs a directory, which makes its entries durable.
-pub(super) fn sync_folder(path: &Path) -> io::Result<()> {
+pub(super) fn sync_dir(path: &Path) -> io::Result<()> {
     File::open(path)?.sync_all()
 }
 
 /// Durably creates a directory and any missing parents.
-fn create_folder(path: &Path) -> io::Result<()> {
+fn create_dir(path: &Path) -> io::Result<()> {
     if path.is_dir() {
         return Ok(());
     }
     let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
     if let Some(parent) = parent {
-        create_folder(parent)?;
+        create_dir(parent)?;
     }
     match fs::create_dir(path) {
         // Another process was faster, or a file has that name.
@@ -107,11 +107,11 @@ fn create_folder(path: &Path) -> io::Result<()> {
         }
         result => result?,
     }
-    sync_folder(parent.unwrap_or(Path::new(".")))
+    sync_dir(parent.unwrap_or(Path::new(".")))
 }
 
 /// Returns the directory's format version. A new directory gets the latest one.
-fn check_format(path: &Path, database_folder: &Path) -> Result<u32, EngineError> {
+fn check_format(path: &Path, database_dir: &Path) -> Result<u32, EngineError> {
     let file = path.join("FORMAT");
     let corrupt = |reason: &str| EngineError::Corrupt {
         what: file.display().to_string(),
@@ -122,24 +122,24 @@ fn check_format(path: &Path, database_folder: &Path) -> Result<u32, EngineError>
             let found = text.trim().parse::<u32>().map_err(|_| corrupt("not a number"))?;
             if found > FORMAT {
                 let path = path.display().to_string();
-                return Err(EngineError::Newer { path, found, supported: FORMAT });
+                return Err(EngineError::NewerFormat { path, found, supported: FORMAT });
             }
             Ok(found)
         }
         Err(error) if error.kind() == io::ErrorKind::InvalidData => Err(corrupt("not a number")),
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            if database_folder.join("CURRENT").exists() {
+            if database_dir.join("CURRENT").exists() {
                 return Err(corrupt("missing although a database exists"));
             }
             write_format(path).map(|()| FORMAT)
         }
-        Err(error) => Err(refused(path, "reading the file FORMAT", &error)),
+        Err(error) => Err(directory_error(path, "reading the file FORMAT", &error)),
     }
 }
 
 fn write_format(path: &Path) -> Result<(), EngineError> {
     write_durably(&path.join("FORMAT"), format!("{FORMAT}\n").as_bytes())
-        .map_err(|error| refused(path, "writing the file FORMAT", &error))
+        .map_err(|error| directory_error(path, "writing the file FORMAT", &error))
 }
 
 /// Writes a file durably and atomically: a crash never leaves a partial file under its name.
@@ -152,11 +152,11 @@ pub fn write_durably(path: &Path, bytes: &[u8]) -> io::Result<()> {
     file.write_all(bytes)?;
     file.sync_all()?;
     fs::rename(&unfinished, path)?;
-    sync_folder(path.parent().unwrap_or(Path::new(".")))
+    sync_dir(path.parent().unwrap_or(Path::new(".")))
 }
 
 /// Converts an OS error on the directory `path`. `during` names the operation.
-pub(super) fn refused(path: &Path, during: &str, error: &io::Error) -> EngineError {
+pub(super) fn directory_error(path: &Path, during: &str, error: &io::Error) -> EngineError {
     match error.kind() {
         io::ErrorKind::PermissionDenied
         | io::ErrorKind::ReadOnlyFilesystem
@@ -190,21 +190,21 @@ pub(super) fn open_failed(path: &Path, error: &rocksdb::Error) -> EngineError {
 }
 
 /// Returns the WAL files, or none if the directory cannot be read.
-pub(super) fn log_files(database_folder: &Path) -> impl Iterator<Item = fs::DirEntry> {
-    let entries = fs::read_dir(database_folder).into_iter().flatten().flatten();
+pub(super) fn log_files(database_dir: &Path) -> impl Iterator<Item = fs::DirEntry> {
+    let entries = fs::read_dir(database_dir).into_iter().flatten().flatten();
     entries.filter(|entry| entry.file_name().as_encoded_bytes().ends_with(b".log"))
 }
 
 /// Returns the total size of the WAL files in bytes.
-pub(super) fn wal_bytes(database_folder: &Path) -> u64 {
-    log_files(database_folder).filter_map(|entry| entry.metadata().ok()).map(|it| it.len()).sum()
+pub(super) fn wal_bytes(database_dir: &Path) -> u64 {
+    log_files(database_dir).filter_map(|entry| entry.metadata().ok()).map(|it| it.len()).sum()
 }
 
 /// Infers why flushes and compactions fail. RocksDB reports the cause only in its own log. On a
 /// full disk it keeps retrying while writes are stalled.
 pub(super) fn background_failure(path: &Path) -> EngineError {
     let during = "flushing or compacting".to_owned();
-    if space(path).is_some_and(|space| space.available < SCARCE_BYTES) {
+    if space(path).is_some_and(|space| space.available < LOW_SPACE_BYTES) {
         return EngineError::Full { during };
     }
     let reason = format!("see {} for the reason", path.join("LOG").display());

@@ -9,14 +9,14 @@ use rocksdb::{DB, ReadOptions, ReadTier, SnapshotWithThreadMode};
 use super::options::without_version;
 use super::rocks::{RocksEngine, RocksShared};
 use super::rocks_view::ReadView;
-use super::{BRIEF_BYTES, Cf, Damage, Direction, EngineError, Reader, Visit, row_cache};
+use super::{Cf, Damage, Direction, EngineError, MAX_NONBLOCKING_BYTES, Reader, Visit, row_cache};
 
 /// Readahead of [`Reader::sweep`] in bytes.
 const SWEEP_READAHEAD: usize = 1 << 20;
 
 /// Maximum number of tombstones or overwritten entries that a non-blocking scan skips to reach the
 /// next live one. Each costs a fraction of a microsecond.
-const BRIEF_SKIPS: u64 = 256;
+const MAX_NONBLOCKING_SKIPS: u64 = 256;
 /// A consistent view that keeps the database open.
 pub(super) struct RocksSnapshot {
     // Released before the database it belongs to: fields drop in this order.
@@ -44,8 +44,8 @@ impl RocksSnapshot {
         ReadView { shared: &self.shared, excised: self.excised }
     }
 
-    fn brief(&self) -> ReadOptions {
-        let mut options = from_memory();
+    fn nonblocking_options(&self) -> ReadOptions {
+        let mut options = cache_only_options();
         options.set_snapshot(&self.snapshot);
         options
     }
@@ -60,12 +60,16 @@ impl Reader for RocksSnapshot {
         multi_get(self.view(), cf, keys, &self.options)
     }
 
-    fn get_briefly(&self, cf: Cf, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        get_brief(self.view(), cf, key, &self.brief(), &mut 0)
+    fn get_nonblocking(&self, cf: Cf, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+        get_bounded(self.view(), cf, key, &self.nonblocking_options(), &mut 0)
     }
 
-    fn multi_get_briefly(&self, cf: Cf, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>, EngineError> {
-        let options = self.brief();
+    fn multi_get_nonblocking(
+        &self,
+        cf: Cf,
+        keys: &[&[u8]],
+    ) -> Result<Vec<Option<Bytes>>, EngineError> {
+        let options = self.nonblocking_options();
         keys.iter().map(|key| get(self.view(), cf, key, &options)).collect()
     }
 
@@ -82,7 +86,7 @@ impl Reader for RocksSnapshot {
         scan(self.view(), cf, (start, end), direction, options, visit)
     }
 
-    fn scan_briefly(
+    fn scan_nonblocking(
         &self,
         cf: Cf,
         start: &[u8],
@@ -90,9 +94,9 @@ impl Reader for RocksSnapshot {
         direction: Direction,
         visit: Visit<'_>,
     ) -> Result<(), EngineError> {
-        let mut options = brief();
+        let mut options = nonblocking_options();
         options.set_snapshot(&self.snapshot);
-        scan_brief(self.view(), cf, (start, end), direction, options, visit)
+        scan_bounded(self.view(), cf, (start, end), direction, options, visit)
     }
 
     fn sweep(&self, cf: Cf, start: &[u8], end: &[u8], visit: Visit<'_>) -> Result<(), EngineError> {
@@ -159,19 +163,23 @@ impl Reader for RocksEngine {
         multi_get(self.view(), cf, keys, &self.shared.reads)
     }
 
-    fn get_briefly(&self, cf: Cf, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        let read = || get_brief(self.view(), cf, key, &self.shared.brief_reads, &mut 0);
+    fn get_nonblocking(&self, cf: Cf, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+        let read = || get_bounded(self.view(), cf, key, &self.shared.nonblocking_reads, &mut 0);
         if cf == Cf::Lock { self.shared.rows.lock(key, read) } else { read() }
     }
 
-    fn multi_get_briefly(&self, cf: Cf, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>, EngineError> {
+    fn multi_get_nonblocking(
+        &self,
+        cf: Cf,
+        keys: &[&[u8]],
+    ) -> Result<Vec<Option<Bytes>>, EngineError> {
         // Read keys one by one: RocksDB's MultiGet does disk IO even for cache-only reads.
         let view = self.view();
         let snapshot = self.shared.database().snapshot();
-        let mut options = from_memory();
+        let mut options = cache_only_options();
         options.set_snapshot(&snapshot);
         let mut bytes = 0;
-        keys.iter().map(|key| get_brief(view, cf, key, &options, &mut bytes)).collect()
+        keys.iter().map(|key| get_bounded(view, cf, key, &options, &mut bytes)).collect()
     }
 
     fn scan(
@@ -187,7 +195,7 @@ impl Reader for RocksEngine {
         })
     }
 
-    fn scan_briefly(
+    fn scan_nonblocking(
         &self,
         cf: Cf,
         start: &[u8],
@@ -196,7 +204,7 @@ impl Reader for RocksEngine {
         visit: Visit<'_>,
     ) -> Result<(), EngineError> {
         self.scan_cached(cf, (start, end), direction, visit, |start, visit| {
-            scan_brief(self.view(), cf, (start, end), direction, brief(), visit)
+            scan_bounded(self.view(), cf, (start, end), direction, nonblocking_options(), visit)
         })
     }
 }
@@ -204,16 +212,16 @@ impl Reader for RocksEngine {
 /// Returns options that read only from memtables and the block cache, where the indexes and filters
 /// of open files are pinned. A cache miss fails the read as incomplete and does not load the block.
 /// The last level has no filters, so absent keys miss as often as present ones.
-pub(super) fn from_memory() -> ReadOptions {
+pub(super) fn cache_only_options() -> ReadOptions {
     let mut options = ReadOptions::default();
     options.set_read_tier(ReadTier::BlockCache);
     options
 }
 
 /// Returns the options for a non-blocking scan.
-fn brief() -> ReadOptions {
-    let mut options = from_memory();
-    options.set_max_skippable_internal_keys(BRIEF_SKIPS);
+fn nonblocking_options() -> ReadOptions {
+    let mut options = cache_only_options();
+    options.set_max_skippable_internal_keys(MAX_NONBLOCKING_SKIPS);
     options
 }
 
@@ -227,8 +235,8 @@ fn get(
     Ok(found.map(|value| Bytes::copy_from_slice(&value)))
 }
 
-/// Like [`get`], but fails if the running total `bytes` exceeds [`BRIEF_BYTES`].
-fn get_brief(
+/// Like [`get`], but fails if the running total `bytes` exceeds [`MAX_NONBLOCKING_BYTES`].
+fn get_bounded(
     view: ReadView<'_>,
     cf: Cf,
     key: &[u8],
@@ -238,7 +246,7 @@ fn get_brief(
     let found = view.get(cf, key, options)?;
     *bytes += found.as_ref().map_or(0, |value| value.len());
     match found {
-        Some(_) if *bytes > BRIEF_BYTES => Err(EngineError::TooMuch),
+        Some(_) if *bytes > MAX_NONBLOCKING_BYTES => Err(EngineError::TooLarge),
         found => Ok(found.map(|value| Bytes::copy_from_slice(&value))),
     }
 }
@@ -259,8 +267,8 @@ fn multi_get(
     found.into_iter().map(|value| value.map(copied).map_err(failed)).collect()
 }
 
-/// Like [`scan`], but fails after more than [`BRIEF_BYTES`].
-fn scan_brief(
+/// Like [`scan`], but fails after more than [`MAX_NONBLOCKING_BYTES`].
+fn scan_bounded(
     view: ReadView<'_>,
     cf: Cf,
     range: (&[u8], &[u8]),
@@ -271,10 +279,10 @@ fn scan_brief(
     let mut bytes = 0;
     let mut bounded = |key: &[u8], value: &[u8]| {
         bytes += key.len() + value.len();
-        if bytes > BRIEF_BYTES { ControlFlow::Break(()) } else { visit(key, value) }
+        if bytes > MAX_NONBLOCKING_BYTES { ControlFlow::Break(()) } else { visit(key, value) }
     };
     scan(view, cf, range, direction, options, &mut bounded)?;
-    if bytes > BRIEF_BYTES { Err(EngineError::TooMuch) } else { Ok(()) }
+    if bytes > MAX_NONBLOCKING_BYTES { Err(EngineError::TooLarge) } else { Ok(()) }
 }
 
 fn scan(

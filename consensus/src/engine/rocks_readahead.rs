@@ -24,10 +24,10 @@ const STEP: u64 = 128 << 10;
 /// next check is one step later.
 const AHEAD: u64 = 4 * STEP;
 /// With fewer fsyncs per step, most pages are overwritten completely and need not be read.
-const SMALL_SYNCS: u64 = 16;
+const MIN_SYNCS_PER_STEP: u64 = 16;
 /// Bytes written between directory listings. Modification times are coarse, so a file that is being
 /// written may appear unchanged.
-const LISTINGS_APART: u64 = 32 * STEP;
+const LISTING_INTERVAL: u64 = 32 * STEP;
 
 /// Tracks the estimated WAL write position and the range already prefetched.
 #[derive(Debug, Default)]
@@ -37,21 +37,21 @@ pub(super) struct LogReadahead {
     modified: Option<SystemTime>,
     /// Bytes logged since the engine was opened, at three times: when the file was started, when it
     /// was last seen to change, and at the last check.
-    began: u64,
+    file_start: u64,
     written: u64,
-    looked: u64,
+    last_check: u64,
     /// The directory is not listed until this many bytes are logged.
     list_from: u64,
     /// Number of fsyncs since the last check.
     syncs: u64,
     /// File offset up to which readahead was requested.
-    asked: u64,
+    requested: u64,
 }
 
 impl LogReadahead {
     /// Prefetches if needed; call it after each fsync. `logged` is the total of bytes logged.
-    pub(super) fn synced(&mut self, folder: &Path, logged: u64) {
-        let range = self.wanted(folder, logged);
+    pub(super) fn synced(&mut self, dir: &Path, logged: u64) {
+        let range = self.next_range(dir, logged);
         if !range.is_empty()
             && let Ok(file) = File::open(&self.file)
         {
@@ -60,35 +60,35 @@ impl LogReadahead {
     }
 
     /// Returns the file range that will be written soon and has not been prefetched.
-    fn wanted(&mut self, folder: &Path, logged: u64) -> Range<u64> {
+    fn next_range(&mut self, dir: &Path, logged: u64) -> Range<u64> {
         self.syncs += 1;
-        if logged < self.looked + STEP {
+        if logged < self.last_check + STEP {
             return 0..0;
         }
-        self.looked = logged;
-        self.find_file(folder);
-        if std::mem::take(&mut self.syncs) < SMALL_SYNCS {
+        self.last_check = logged;
+        self.find_file(dir);
+        if std::mem::take(&mut self.syncs) < MIN_SYNCS_PER_STEP {
             return 0..0;
         }
-        let at = (logged - self.began) / STEP * STEP;
-        std::mem::replace(&mut self.asked, at + AHEAD).max(at)..at + AHEAD
+        let at = (logged - self.file_start) / STEP * STEP;
+        std::mem::replace(&mut self.requested, at + AHEAD).max(at)..at + AHEAD
     }
 
     /// Finds the current WAL file. Lists the directory, which may be large, only if the known file
     /// seems to have stopped changing.
-    fn find_file(&mut self, folder: &Path) {
+    fn find_file(&mut self, dir: &Path) {
         let modified = |file: &Path| file.metadata().and_then(|it| it.modified()).ok();
         let before = std::mem::replace(&mut self.modified, modified(&self.file));
         if self.modified.is_some() && self.modified != before {
-            self.written = self.looked;
+            self.written = self.last_check;
         }
-        if self.written == self.looked || self.looked < self.list_from {
+        if self.written == self.last_check || self.last_check < self.list_from {
             return;
         }
-        self.list_from = self.looked + LISTINGS_APART;
-        let newest = log_files(folder).map(|entry| entry.path()).max_by_key(|it| number(it));
+        self.list_from = self.last_check + LISTING_INTERVAL;
+        let newest = log_files(dir).map(|entry| entry.path()).max_by_key(|it| number(it));
         if let Some(file) = newest.filter(|file| *file != self.file) {
-            (self.modified, self.began, self.asked) = (modified(&file), self.written, 0);
+            (self.modified, self.file_start, self.requested) = (modified(&file), self.written, 0);
             self.file = file;
         }
     }
@@ -119,15 +119,15 @@ mod tests {
 
     #[test]
     fn each_part_of_the_newest_file_is_asked_for_once_while_syncs_are_small() {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let (mut ahead, mut logged) = (LogReadahead::default(), 0);
         // Writes one step to a file with `syncs` fsyncs. Returns the prefetched steps.
         let mut write = |name: &str, syncs: u64| {
-            let file = File::create(folder.path().join(name)).unwrap();
+            let file = File::create(dir.path().join(name)).unwrap();
             file.set_modified(SystemTime::UNIX_EPOCH + Duration::from_secs(logged)).unwrap();
             let sync = |_| {
                 logged += STEP / syncs;
-                ahead.wanted(folder.path(), logged).step_by(STEP as usize).map(|at| at / STEP)
+                ahead.next_range(dir.path(), logged).step_by(STEP as usize).map(|at| at / STEP)
             };
             (0..syncs).flat_map(sync).collect::<Vec<_>>()
         };
@@ -137,6 +137,6 @@ mod tests {
         assert_eq!(write("999999.log", 16), [13, 14, 15, 16]);
         (0..19).for_each(|_| assert_eq!(write("1000000.log", 8), [0; 0]));
         assert_eq!(write("1000000.log", 64), [20, 21, 22, 23], "found late, at the right offset");
-        assert_eq!(ahead.file, folder.path().join("1000000.log"));
+        assert_eq!(ahead.file, dir.path().join("1000000.log"));
     }
 }

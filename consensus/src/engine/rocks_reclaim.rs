@@ -39,7 +39,7 @@ pub(super) fn purge_deletions(shared: &RocksShared, cf: Cf) {
 }
 
 /// See [`Engine::reclaim_space`](super::Engine::reclaim_space).
-pub(super) fn reclaim_space(shared: &RocksShared, room: &dyn Fn() -> u64) {
+pub(super) fn reclaim_space(shared: &RocksShared, free_bytes: &dyn Fn() -> u64) {
     let database = shared.database();
     // A failure surfaces on the next write.
     if flush_all(shared).is_err() {
@@ -51,12 +51,12 @@ pub(super) fn reclaim_space(shared: &RocksShared, room: &dyn Fn() -> u64) {
     };
     // A compaction consumes other files and creates new ones, which are left for the next call.
     let mut due: BTreeSet<String> = with_deletions().map(|file| file.name).collect();
-    while room() > 0
+    while free_bytes() > 0
         && let Some(file) = with_deletions().find(|file| due.remove(&file.name))
     {
-        let needed = room_needed(&file, &database.live_files().unwrap_or_default());
+        let needed = space_needed(&file, &database.live_files().unwrap_or_default());
         // A quarter of the free space is left for the WAL.
-        if needed <= room() / 4 * 3
+        if needed <= free_bytes() / 4 * 3
             && let Some(family) = database.cf_handle(&file.column_family_name)
         {
             database.compact_range_cf(family, file.start_key, file.end_key);
@@ -65,7 +65,7 @@ pub(super) fn reclaim_space(shared: &RocksShared, room: &dyn Fn() -> u64) {
 }
 
 /// Returns the worst-case temporary space in bytes for compacting a file's key range.
-fn room_needed(file: &LiveFile, all: &[LiveFile]) -> u64 {
+fn space_needed(file: &LiveFile, all: &[LiveFile]) -> u64 {
     let family = all.iter().filter(|it| it.column_family_name == file.column_family_name);
     let read = family.filter(|it| {
         it.level == 0 || (it.start_key <= file.end_key && file.start_key <= it.end_key)

@@ -22,9 +22,9 @@ use rocksdb::{Options, SstFileWriter};
 
 use super::rocks::RocksShared;
 use super::rocks_list::{
-    self, List, StagedFamily, StagedSegment, done_path, open_path, segment_path,
+    self, SegmentList, StagedFamily, StagedSegment, done_path, open_path, segment_path,
 };
-use super::rocks_open::sync_folder;
+use super::rocks_open::sync_dir;
 use super::{Cf, EngineError, Stage, StagedFile, writeback};
 
 /// A staged file being written.
@@ -37,7 +37,7 @@ pub(super) struct RocksStage {
     shared: Arc<RocksShared>,
     name: String,
     /// Everything written so far; its segments are those that are complete.
-    list: List,
+    list: SegmentList,
 }
 
 /// A segment being written.
@@ -82,11 +82,11 @@ impl OpenSegment {
 impl RocksStage {
     /// Starts a new staged file, and removes any unfinished one of this name.
     pub(super) fn new(shared: Arc<RocksShared>, name: &str) -> Result<Self, EngineError> {
-        let folder = shared.staged_folder();
-        remove(&open_path(folder, name))
-            .and_then(|()| rocks_list::sweep(folder, name))
+        let dir = shared.staged_dir();
+        remove(&open_path(dir, name))
+            .and_then(|()| rocks_list::remove_unlisted(dir, name))
             .map_err(|error| EngineError::from_io(WRITING, &error))?;
-        Ok(Self::with(shared, name, List::default()))
+        Ok(Self::with(shared, name, SegmentList::default()))
     }
 
     /// Resumes after the last checkpoint. Returns `None` if there is none or a segment is damaged.
@@ -94,9 +94,9 @@ impl RocksStage {
         shared: Arc<RocksShared>,
         name: &str,
     ) -> Result<Option<Self>, EngineError> {
-        let folder = shared.staged_folder();
-        let list = match List::read(&open_path(folder, name)) {
-            Ok(Some(list)) if list.is_intact(folder, name).map_err(reading)? => list,
+        let dir = shared.staged_dir();
+        let list = match SegmentList::read(&open_path(dir, name)) {
+            Ok(Some(list)) if list.is_intact(dir, name).map_err(reading)? => list,
             Ok(None) => return Ok(None),
             Ok(Some(_)) => return discard_open(&shared, name).map(|()| None),
             Err(error) if error.kind() == io::ErrorKind::InvalidData => {
@@ -105,11 +105,11 @@ impl RocksStage {
             Err(error) => return Err(reading(error)),
         };
         // Data written after the checkpoint is received again.
-        rocks_list::sweep(folder, name).map_err(reading)?;
+        rocks_list::remove_unlisted(dir, name).map_err(reading)?;
         Ok(Some(Self::with(shared, name, list)))
     }
 
-    fn with(shared: Arc<RocksShared>, name: &str, list: List) -> Self {
+    fn with(shared: Arc<RocksShared>, name: &str, list: SegmentList) -> Self {
         Self {
             current: None,
             sample: SegmentSample::default(),
@@ -129,7 +129,7 @@ impl RocksStage {
         }
         let Some(current) = &mut self.current else { return Ok(()) };
         current.writer.finish().map_err(failed)?;
-        let path = segment_path(self.shared.staged_folder(), &self.name, current.number);
+        let path = segment_path(self.shared.staged_dir(), &self.name, current.number);
         let segment = current
             .file
             .sync_all()
@@ -144,13 +144,14 @@ impl RocksStage {
     fn begin_segment(&mut self) -> Result<(), EngineError> {
         let cf = self.list.parts.last().expect("a sample has entries").cf;
         let options = self.shared.staged_options(cf);
-        let options = if self.sample.shrinks() { &options.usual } else { &options.uncompressed };
+        let options =
+            if self.sample.shrinks() { &options.compressed } else { &options.uncompressed };
         // SAFETY: the options live in the heap allocation of `shared`, which this struct holds
         // for longer than the writer; the extended lifetime never leaves the struct.
         let options: &'static Options = unsafe { &*std::ptr::from_ref(options) };
         let writer = SstFileWriter::create(options);
         let number = self.shared.segments().fetch_add(1, Ordering::Relaxed);
-        let path = segment_path(self.shared.staged_folder(), &self.name, number);
+        let path = segment_path(self.shared.staged_dir(), &self.name, number);
         open(&writer, &path)?;
         let file = File::open(&path).map_err(|error| EngineError::from_io(WRITING, &error))?;
         let mut rest = self.sample.bytes.as_slice();
@@ -211,19 +212,19 @@ impl Stage for RocksStage {
         self.end_segment()?;
         self.list.note = Bytes::copy_from_slice(note);
         self.list
-            .write(&open_path(self.shared.staged_folder(), &self.name))
+            .write(&open_path(self.shared.staged_dir(), &self.name))
             .map_err(|error| EngineError::from_io(WRITING, &error))
     }
 
     fn finish(mut self: Box<Self>) -> Result<StagedFile, EngineError> {
         self.end_segment()?;
         self.list.note = Bytes::new();
-        let folder = self.shared.staged_folder();
+        let dir = self.shared.staged_dir();
         self.list
-            .write(&done_path(folder, &self.name))
-            .and_then(|()| remove(&open_path(folder, &self.name)))
-            .and_then(|()| rocks_list::sweep(folder, &self.name))
-            .and_then(|()| sync_folder(folder))
+            .write(&done_path(dir, &self.name))
+            .and_then(|()| remove(&open_path(dir, &self.name)))
+            .and_then(|()| rocks_list::remove_unlisted(dir, &self.name))
+            .and_then(|()| sync_dir(dir))
             .map_err(|error| EngineError::from_io(WRITING, &error))?;
         self.shared.verified().lock().insert(self.name.clone());
         let (entries, bytes) = (self.list.entries, self.list.bytes);
@@ -234,7 +235,7 @@ impl Stage for RocksStage {
 impl Drop for RocksStage {
     fn drop(&mut self) {
         if let Some(current) = &self.current {
-            let path = segment_path(self.shared.staged_folder(), &self.name, current.number);
+            let path = segment_path(self.shared.staged_dir(), &self.name, current.number);
             // Otherwise the next start removes it.
             let _ = fs::remove_file(path);
         }
@@ -266,15 +267,15 @@ pub(super) fn remove(path: &Path) -> io::Result<()> {
 }
 
 /// Returns the names and notes of the unfinished files that can be resumed.
-pub(super) fn unfinished(folder: &Path) -> io::Result<Vec<(String, Bytes)>> {
+pub(super) fn unfinished(dir: &Path) -> io::Result<Vec<(String, Bytes)>> {
     let mut found = Vec::new();
-    for name in rocks_list::names(folder, "open")? {
-        match List::read(&open_path(folder, &name)) {
+    for name in rocks_list::names(dir, "open")? {
+        match SegmentList::read(&open_path(dir, &name)) {
             Ok(Some(list)) => found.push((name, list.note)),
             Ok(None) => {}
             Err(error) if error.kind() == io::ErrorKind::InvalidData => {
-                remove(&open_path(folder, &name))?;
-                rocks_list::sweep(folder, &name)?;
+                remove(&open_path(dir, &name))?;
+                rocks_list::remove_unlisted(dir, &name)?;
             }
             Err(error) => return Err(error),
         }
@@ -284,27 +285,29 @@ pub(super) fn unfinished(folder: &Path) -> io::Result<Vec<(String, Bytes)>> {
 
 fn discard_open(shared: &RocksShared, name: &str) -> Result<(), EngineError> {
     tracing::warn!(name, "discarding a damaged staged file; the snapshot will be received again");
-    let folder = shared.staged_folder();
-    remove(&open_path(folder, name)).and_then(|()| rocks_list::sweep(folder, name)).map_err(reading)
+    let dir = shared.staged_dir();
+    remove(&open_path(dir, name))
+        .and_then(|()| rocks_list::remove_unlisted(dir, name))
+        .map_err(reading)
 }
 
 /// Removes a staged file, finished or not.
 pub(super) fn discard(shared: &RocksShared, name: &str) -> io::Result<()> {
     shared.verified().lock().remove(name);
-    let folder = shared.staged_folder();
-    remove(&open_path(folder, name))?;
-    remove(&done_path(folder, name))?;
-    rocks_list::sweep(folder, name)
+    let dir = shared.staged_dir();
+    remove(&open_path(dir, name))?;
+    remove(&done_path(dir, name))?;
+    rocks_list::remove_unlisted(dir, name)
 }
 
 /// Returns the list of a finished file. Verifies the segments if an earlier process wrote them.
-pub(super) fn finished(shared: &RocksShared, name: &str) -> Result<List, EngineError> {
-    let folder = shared.staged_folder();
+pub(super) fn finished(shared: &RocksShared, name: &str) -> Result<SegmentList, EngineError> {
+    let dir = shared.staged_dir();
     let bad = |reason: &str| {
         let (name, reason) = (name.to_owned(), reason.to_owned());
         EngineError::BadStaged { name, reason }
     };
-    let list = match List::read(&done_path(folder, name)) {
+    let list = match SegmentList::read(&done_path(dir, name)) {
         Ok(Some(list)) => list,
         Ok(None) => return Err(EngineError::NotStaged { name: name.to_owned() }),
         Err(error) if error.kind() == io::ErrorKind::InvalidData => {
@@ -313,7 +316,7 @@ pub(super) fn finished(shared: &RocksShared, name: &str) -> Result<List, EngineE
         Err(error) => return Err(reading(error)),
     };
     if !shared.verified().lock().contains(name) {
-        if !list.is_intact(folder, name).map_err(reading)? {
+        if !list.is_intact(dir, name).map_err(reading)? {
             return Err(bad("a segment is missing or damaged"));
         }
         shared.verified().lock().insert(name.to_owned());

@@ -21,7 +21,7 @@ use std::{fs, io};
 use rocksdb::DB;
 
 use super::rocks_chain::SyncChain;
-use super::rocks_open::{FORMAT, open_failed, refused};
+use super::rocks_open::{FORMAT, directory_error, open_failed};
 use super::{Cf, EngineError, RocksOptions, rocks_ffi, rocks_manifest};
 
 /// Verifies the database in the data directory `path`. `synced` is the number in the file `SYNCED`.
@@ -31,36 +31,36 @@ pub(super) fn verify(
     format: u32,
     synced: u64,
 ) -> Result<(), EngineError> {
-    let folder = path.join("db");
-    let current = folder.join("CURRENT");
-    if let Err(error) = rocks_manifest::open_current(&folder) {
+    let dir = path.join("db");
+    let current = dir.join("CURRENT");
+    if let Err(error) = rocks_manifest::open_current(&dir) {
         return Err(match error.kind() {
             io::ErrorKind::NotFound if current.exists() => {
                 corrupt(&current, "the MANIFEST that it names is missing")
             }
             // A new directory, or a first start that was interrupted.
-            io::ErrorKind::NotFound if synced == 0 && !has_data_files(&folder) => return Ok(()),
-            io::ErrorKind::NotFound if folder.exists() => corrupt(&current, "the file is missing"),
-            io::ErrorKind::NotFound => corrupt(&folder, "the directory is missing"),
+            io::ErrorKind::NotFound if synced == 0 && !has_data_files(&dir) => return Ok(()),
+            io::ErrorKind::NotFound if dir.exists() => corrupt(&current, "the file is missing"),
+            io::ErrorKind::NotFound => corrupt(&dir, "the directory is missing"),
             io::ErrorKind::InvalidData => corrupt(&current, "it does not name a MANIFEST"),
-            _ => refused(path, "reading the file CURRENT", &error),
+            _ => directory_error(path, "reading the file CURRENT", &error),
         });
     }
 
     let prepared = options.prepare();
     let failed = |error| open_failed(path, &error);
-    let names = DB::list_cf(&prepared.database, &folder).map_err(failed)?;
+    let names = DB::list_cf(&prepared.database, &dir).map_err(failed)?;
     let (families, missing): (Vec<_>, Vec<_>) =
         prepared.families.into_iter().partition(|it| names.iter().any(|name| name == it.name()));
     let lazy = rocks_ffi::without_opening_files(&prepared.database);
     let database =
-        DB::open_cf_descriptors_read_only(&lazy, &folder, families, false).map_err(failed)?;
+        DB::open_cf_descriptors_read_only(&lazy, &dir, families, false).map_err(failed)?;
 
     rocks_manifest::verify(&database)?;
     recover_chain(path, &database, synced)?;
     // Older formats have fewer families, and so may a database that was never synced.
     if let Some(family) = missing.first().filter(|_| format == FORMAT && synced > 0) {
-        return Err(corrupt(&folder, &format!("column family {} is missing", family.name())));
+        return Err(corrupt(&dir, &format!("column family {} is missing", family.name())));
     }
     verify_sst_sizes(path, &database)
 }
@@ -93,7 +93,7 @@ fn verify_sst_sizes(path: &Path, database: &DB) -> Result<(), EngineError> {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 "the file is missing".to_owned()
             }
-            Err(error) => return Err(refused(path, "checking the SST files", &error)),
+            Err(error) => return Err(directory_error(path, "checking the SST files", &error)),
         };
         return Err(corrupt(&file, &reason));
     }
@@ -101,8 +101,8 @@ fn verify_sst_sizes(path: &Path, database: &DB) -> Result<(), EngineError> {
 }
 
 /// RocksDB creates WAL and SST files only after `CURRENT`.
-fn has_data_files(folder: &Path) -> bool {
-    let mut entries = fs::read_dir(folder).into_iter().flatten().flatten();
+fn has_data_files(dir: &Path) -> bool {
+    let mut entries = fs::read_dir(dir).into_iter().flatten().flatten();
     entries.any(|entry| entry.path().extension().is_some_and(|it| it == "log" || it == "sst"))
 }
 

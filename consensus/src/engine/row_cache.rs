@@ -76,7 +76,7 @@ impl RowCache {
     }
 
     /// Returns the capacity in bytes of one shard's young generation.
-    fn room(&self) -> usize {
+    fn young_capacity(&self) -> usize {
         self.bytes.load(Ordering::Relaxed) / SHARDS / 2
     }
 
@@ -86,7 +86,7 @@ impl RowCache {
         key: &[u8],
         read: impl FnOnce() -> Result<Option<Bytes>, EngineError>,
     ) -> Result<Option<Bytes>, EngineError> {
-        self.through(
+        self.read_through(
             key,
             |row| row.is_unlocked.then_some(None),
             read,
@@ -100,7 +100,7 @@ impl RowCache {
         key: &[u8],
         read: impl FnOnce() -> Result<NewestRecord, EngineError>,
     ) -> Result<NewestRecord, EngineError> {
-        self.through(
+        self.read_through(
             key,
             |row| row.newest.clone(),
             read,
@@ -108,7 +108,7 @@ impl RowCache {
         )
     }
 
-    fn through<T>(
+    fn read_through<T>(
         &self,
         key: &[u8],
         known: impl FnOnce(&CachedRow) -> Option<T>,
@@ -119,7 +119,7 @@ impl RowCache {
         let written = {
             let mut shard = shard.lock();
             if shard.writing == 0
-                && let Some(Some(known)) = shard.with(key, self.room(), |row| known(row))
+                && let Some(Some(known)) = shard.with(key, self.young_capacity(), |row| known(row))
             {
                 return Ok(known);
             }
@@ -131,7 +131,7 @@ impl RowCache {
             if !shard.young.contains_key(key) {
                 shard.old.entry(key.into()).or_default();
             }
-            shard.with(key, self.room(), |row| keep(row, &found));
+            shard.with(key, self.young_capacity(), |row| keep(row, &found));
         }
         Ok(found)
     }
@@ -171,7 +171,7 @@ impl RowCache {
             // The order of concurrent writes is unknown, so they invalidate the row.
             let is_alone = result.is_ok() && shard.writing == 1 && shard.written == written;
             for &(_, key, put) in changes {
-                shard.with(key, self.room(), |row| match (put, &mut row.newest) {
+                shard.with(key, self.young_capacity(), |row| match (put, &mut row.newest) {
                     (Some((stored, value)), Some(newest)) if is_alone => {
                         if newest.as_ref().is_none_or(|newest| version(stored) <= &newest[..8]) {
                             *newest = Some(record(stored, value));
@@ -212,11 +212,11 @@ impl CachedRow {
 }
 
 impl CacheShard {
-    /// Calls `act` on the row of a key, if cached. `room` is the young generation's capacity.
+    /// Calls `act` on the row of a key, if cached. `young_capacity` is the young generation's capacity.
     fn with<T>(
         &mut self,
         key: &[u8],
-        room: usize,
+        young_capacity: usize,
         act: impl FnOnce(&mut CachedRow) -> T,
     ) -> Option<T> {
         let row = match self.young.get_mut(key) {
@@ -232,7 +232,7 @@ impl CacheShard {
         };
         let result = act(row);
         self.young_bytes += row.bytes();
-        if self.young_bytes > room {
+        if self.young_bytes > young_capacity {
             (self.old, self.young_bytes) = (std::mem::take(&mut self.young), 0);
         }
         Some(result)

@@ -12,7 +12,7 @@ fn stored(key: &[u8], version: u64) -> Vec<u8> {
 }
 
 #[test]
-fn what_is_read_around_a_write_is_not_kept() {
+fn a_read_concurrent_with_a_write_is_not_cached() {
     let cache = RowCache::new(1 << 20);
     let (old, new) =
         (Some(record(&stored(b"k", 9), b"old")), Some(record(&stored(b"k", 8), b"new")));
@@ -39,7 +39,7 @@ fn a_batch_of_more_keys_than_shards_is_written_through() {
 }
 
 #[test]
-fn it_keeps_to_its_room() {
+fn it_stays_within_its_capacity() {
     let cache = RowCache::new(4 << 20);
     for key in 0..50_000u64 {
         cache.newest(&key.to_be_bytes(), || Ok(Some(vec![0; 1_000].into()))).unwrap();
@@ -51,8 +51,8 @@ fn it_keeps_to_its_room() {
 
 #[test]
 fn reads_equal_those_of_a_snapshot_after_any_changes() {
-    let folder = tempfile::tempdir().unwrap();
-    let engine = RocksEngine::open(folder.path(), &RocksOptions::default()).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let engine = RocksEngine::open(dir.path(), &RocksOptions::default()).unwrap();
     let mut draws =
         (0u64..).map(|number| FixedState.hash_one(FixedState.hash_one(number) >> 16) >> 24);
     let mut below = |end: u64| draws.next().unwrap() % end;

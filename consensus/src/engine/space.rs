@@ -14,15 +14,15 @@ pub struct Space {
 }
 
 /// Returns the space on the file system of a directory, or `None` if the query fails.
-pub fn space(folder: &Path) -> Option<Space> {
-    let path = CString::new(folder.as_os_str().as_bytes()).ok()?;
+pub fn space(dir: &Path) -> Option<Space> {
+    let path = CString::new(dir.as_os_str().as_bytes()).ok()?;
     // SAFETY: statvfs is a plain structure of integers, valid when zeroed.
-    let mut answer: libc::statvfs = unsafe { std::mem::zeroed() };
+    let mut stats: libc::statvfs = unsafe { std::mem::zeroed() };
     // SAFETY: `path` ends with a zero byte, and both live through the call.
-    let failed = unsafe { libc::statvfs(path.as_ptr(), &mut answer) } != 0;
-    let block = answer.f_frsize as u64;
+    let failed = unsafe { libc::statvfs(path.as_ptr(), &mut stats) } != 0;
+    let block = stats.f_frsize as u64;
     (!failed).then(|| Space {
-        capacity: answer.f_blocks as u64 * block,
-        available: answer.f_bavail as u64 * block,
+        capacity: stats.f_blocks as u64 * block,
+        available: stats.f_bavail as u64 * block,
     })
 }

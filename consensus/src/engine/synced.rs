@@ -41,7 +41,7 @@ impl SyncedFile {
         let file =
             OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path)?;
         let is_new = file.metadata()?.len() == 0;
-        take_room(&file)?;
+        allocate(&file)?;
         // SAFETY: this process holds the directory lock and maps the file once, so no other
         // writer modifies or truncates it.
         let bytes = unsafe { MmapMut::map_mut(&file)? };
@@ -59,7 +59,7 @@ impl SyncedFile {
 }
 
 /// Sets the file's length and allocates its blocks. Setting the length alone would leave a hole.
-fn take_room(file: &File) -> io::Result<()> {
+fn allocate(file: &File) -> io::Result<()> {
     let mut bytes = [0; BYTES];
     let mut read = 0;
     while read < BYTES {
@@ -96,9 +96,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_file_has_its_room_before_it_is_mapped() {
-        let folder = tempfile::tempdir().unwrap();
-        let (new, hole) = (folder.path().join("new"), folder.path().join("hole"));
+    fn the_file_is_allocated_before_it_is_mapped() {
+        let dir = tempfile::tempdir().unwrap();
+        let (new, hole) = (dir.path().join("new"), dir.path().join("hole"));
         File::create(&hole).unwrap().set_len(BYTES as u64).unwrap();
         assert_eq!(std::fs::metadata(&hole).unwrap().blocks(), 0, "expected a sparse file");
         for path in [&new, &hole] {
@@ -111,8 +111,8 @@ mod tests {
 
     #[test]
     fn a_number_is_found_again_and_a_damaged_file_counts_for_nothing() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("SYNCED");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("SYNCED");
         SyncedFile::open(&path).unwrap().0.set(77);
         let (mut file, number) = SyncedFile::open(&path).unwrap();
         assert_eq!(number, 77);
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn no_room_is_an_error_in_words_and_no_signal() {
+    fn a_full_disk_is_an_error_and_not_a_signal() {
         // Every write to `/dev/full` fails with ENOSPC.
         let error = SyncedFile::open(Path::new("/dev/full")).unwrap_err();
         let error = crate::engine::EngineError::from_io("opening the data directory", &error);

@@ -12,11 +12,11 @@ use super::{GroupContext, RaftGroup};
 use crate::time::Instant;
 
 /// Maximum number of claims waiting for their index. A lagging replica keeps the oldest ones.
-const KEPT: usize = 16;
+const MAX_PENDING_CLAIMS: usize = 16;
 /// An awake leader renews its lease and its claim at least this often, even without reads.
-const AT_LEAST: Duration = Duration::from_secs(1);
+const RENEW_INTERVAL: Duration = Duration::from_secs(1);
 /// Claims closer together than this are coalesced.
-const APART_MS: u64 = 50;
+const MIN_CLAIM_GAP_MS: u64 = 50;
 
 /// A leader's claim: a replica that has applied `commit` is up to date as of `time_ms`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -37,20 +37,20 @@ pub(super) struct ClosedTimestampTracker {
 
 impl ClosedTimestampTracker {
     /// Records a received claim.
-    pub(super) fn heard(&mut self, claim: ClosedTimestampClaim, now: Instant) {
+    pub(super) fn receive(&mut self, claim: ClosedTimestampClaim, now: Instant) {
         if claim.time_ms == 0 {
             return;
         }
         match self.waiting.back_mut() {
             // An outdated claim that was reordered in transit.
             Some((last, _)) if claim.time_ms <= last.time_ms => {}
-            Some((last, heard)) if claim.commit <= last.commit => {
+            Some((last, receive)) if claim.commit <= last.commit => {
                 last.time_ms = claim.time_ms;
-                *heard = now;
+                *receive = now;
             }
-            Some((last, _)) if claim.time_ms < last.time_ms + APART_MS => {}
+            Some((last, _)) if claim.time_ms < last.time_ms + MIN_CLAIM_GAP_MS => {}
             Some(_) | None => {
-                if self.waiting.len() < KEPT {
+                if self.waiting.len() < MAX_PENDING_CLAIMS {
                     self.waiting.push_back((claim, now));
                 }
             }
@@ -60,10 +60,10 @@ impl ClosedTimestampTracker {
     /// Removes the claims up to `index`. Returns the newest one's time, and when it was received.
     pub(super) fn applied(&mut self, index: u64) -> Option<(u64, Instant)> {
         let mut newest = None;
-        while let Some((claim, heard)) = self.waiting.front()
+        while let Some((claim, receive)) = self.waiting.front()
             && claim.commit <= index
         {
-            newest = Some((claim.time_ms, *heard));
+            newest = Some((claim.time_ms, *receive));
             self.waiting.pop_front();
         }
         newest
@@ -79,7 +79,7 @@ impl<T> RaftGroup<T> {
             let commit = self.node.raft.raft_log.committed;
             let claim = ClosedTimestampClaim { time_ms: context.time_ms, commit };
             self.closed_timestamp.claim = claim;
-            self.heard_claim(claim, context.now);
+            self.on_claim(claim, context.now);
         }
     }
 
@@ -88,22 +88,22 @@ impl<T> RaftGroup<T> {
         self.closed_timestamp.claim
     }
 
-    pub(super) fn heard_claim(&mut self, claim: ClosedTimestampClaim, now: Instant) {
-        self.closed_timestamp.heard(claim, now);
+    pub(super) fn on_claim(&mut self, claim: ClosedTimestampClaim, now: Instant) {
+        self.closed_timestamp.receive(claim, now);
         self.publish_closed_timestamp();
     }
 
     /// Publishes the newest claim whose index is applied.
     pub(super) fn publish_closed_timestamp(&mut self) {
         let applied = self.node.store().applied_index();
-        if let Some((time_ms, heard)) = self.closed_timestamp.applied(applied) {
-            self.view.set_closed_timestamp(time_ms, heard);
+        if let Some((time_ms, receive)) = self.closed_timestamp.applied(applied) {
+            self.view.set_closed_timestamp(time_ms, receive);
         }
     }
 
     /// Renews the lease of an awake leader whose closed timestamp is old. Called once per tick.
     pub(super) fn renew_closed_timestamp(&mut self, context: &GroupContext<'_>) {
-        let stale = context.now.since(self.view.closed_timestamp().heard) >= AT_LEAST;
+        let stale = context.now.since(self.view.closed_timestamp().received_at) >= RENEW_INTERVAL;
         if stale && context.time_ms > 0 && self.is_leader() && !self.quiescence.is_quiescent() {
             self.reads.renew();
         }
@@ -125,10 +125,10 @@ mod tests {
     #[test]
     fn a_claim_counts_once_its_index_is_applied() {
         let mut tracker = ClosedTimestampTracker::default();
-        tracker.heard(claim(1_000, 7), at(1));
+        tracker.receive(claim(1_000, 7), at(1));
         assert_eq!(tracker.applied(6), None);
-        tracker.heard(claim(1_100, 9), at(2));
-        tracker.heard(claim(1_200, 12), at(3));
+        tracker.receive(claim(1_100, 9), at(2));
+        tracker.receive(claim(1_200, 12), at(3));
         assert_eq!(tracker.applied(9), Some((1_100, at(2))));
         assert_eq!(tracker.applied(11), None);
         assert_eq!(tracker.applied(12), Some((1_200, at(3))));
@@ -136,41 +136,41 @@ mod tests {
     }
 
     #[test]
-    fn where_nothing_is_written_the_time_moves_on() {
+    fn the_timestamp_advances_without_writes() {
         let mut tracker = ClosedTimestampTracker::default();
-        tracker.heard(claim(1_000, 7), at(1));
-        tracker.heard(claim(1_010, 7), at(2));
+        tracker.receive(claim(1_000, 7), at(1));
+        tracker.receive(claim(1_010, 7), at(2));
         assert_eq!(tracker.applied(7), Some((1_010, at(2))));
-        tracker.heard(claim(1_020, 7), at(3));
+        tracker.receive(claim(1_020, 7), at(3));
         assert_eq!(tracker.applied(7), Some((1_020, at(3))));
-        tracker.heard(claim(0, 7), at(4));
+        tracker.receive(claim(0, 7), at(4));
         assert_eq!(tracker.applied(7), None, "a leader without a lease claims nothing");
     }
 
     #[test]
-    fn old_news_change_nothing() {
+    fn outdated_claims_are_ignored() {
         let mut tracker = ClosedTimestampTracker::default();
-        tracker.heard(claim(1_000, 7), at(1));
-        tracker.heard(claim(900, 9), at(2));
-        tracker.heard(claim(1_000, 3), at(3));
+        tracker.receive(claim(1_000, 7), at(1));
+        tracker.receive(claim(900, 9), at(2));
+        tracker.receive(claim(1_000, 3), at(3));
         assert_eq!(tracker.applied(8), Some((1_000, at(1))));
         assert_eq!(tracker.applied(9), None);
     }
 
     #[test]
-    fn one_that_lags_catches_up_step_by_step() {
+    fn a_lagging_replica_catches_up_step_by_step() {
         let mut tracker = ClosedTimestampTracker::default();
         // Ten seconds of claims, while nothing is applied.
         for step in 0..1_000 {
-            tracker.heard(claim(1_000 + step * 10, 10 + step), at(step));
+            tracker.receive(claim(1_000 + step * 10, 10 + step), at(step));
         }
         let mut seen = Vec::new();
         for index in 10..1_010 {
             seen.extend(tracker.applied(index).map(|(time, _)| time));
         }
-        assert_eq!(seen.len(), KEPT);
+        assert_eq!(seen.len(), MAX_PENDING_CLAIMS);
         assert_eq!(seen[..3], [1_000, 1_050, 1_100]);
-        tracker.heard(claim(20_000, 1_009), at(5_000));
+        tracker.receive(claim(20_000, 1_009), at(5_000));
         assert_eq!(tracker.applied(1_009), Some((20_000, at(5_000))));
     }
 }

@@ -18,7 +18,7 @@ use crate::multi_raft::{Effects, GroupMember, LeaderChange, RaftRefusal, Reply};
 use crate::time::Instant;
 
 /// Ranks beyond this one campaign together.
-pub(super) const RANKS: usize = 64;
+pub(super) const MAX_RANKS: usize = 64;
 
 impl<T> RaftGroup<T> {
     pub(super) fn is_only_voter(&self) -> bool {
@@ -44,13 +44,13 @@ impl<T> RaftGroup<T> {
             None => 0,
         };
         let (ticks, stagger) = self.election_ticks;
-        self.timeout = ticks + rank.min(RANKS - 1) * stagger;
+        self.timeout = ticks + rank.min(MAX_RANKS - 1) * stagger;
         self.stagger();
     }
 
     /// Overrides the random election timeout that raft-rs draws at every reset.
     pub(super) fn stagger(&mut self) {
-        let timeout = self.timeout + self.apart();
+        let timeout = self.timeout + self.tie_break_ticks();
         if self.node.raft.randomized_election_timeout() != timeout {
             self.node.raft.set_randomized_election_timeout(timeout);
         }
@@ -59,8 +59,8 @@ impl<T> RaftGroup<T> {
     /// Returns extra timeout ticks after a lost election. Two voters that disagree about the leader
     /// or the members may have the same rank and would split every vote. The delay is below the
     /// number of voters, and differs between voters and between consecutive terms.
-    fn apart(&self) -> usize {
-        if !self.has_campaigned_in_vain() {
+    fn tie_break_ticks(&self) -> usize {
+        if !self.has_lost_election() {
             return 0;
         }
         let voters = self.members.iter().filter(|member| member.role != Role::Learner);
@@ -69,15 +69,17 @@ impl<T> RaftGroup<T> {
     }
 
     /// Returns true if this peer voted for itself and no leader was elected.
-    fn has_campaigned_in_vain(&self) -> bool {
+    fn has_lost_election(&self) -> bool {
         self.node.raft.vote == self.peer.0 && self.node.raft.leader_id == 0
     }
 
     pub(super) fn may_vote(&self, context: &GroupContext<'_>) -> bool {
         let promise = context.options.vote_promise();
-        context.now >= context.votes_from
+        context.now >= context.no_votes_before
             && !self.has_lost_entries()
-            && self.contact.is_none_or(|contact| context.now.since(contact) >= promise)
+            && self
+                .leader_contact
+                .is_none_or(|leader_contact| context.now.since(leader_contact) >= promise)
     }
 
     /// Campaigns unless the vote promise forbids it.
@@ -95,8 +97,8 @@ impl<T> RaftGroup<T> {
             return false;
         }
         self.request_rebuild(context, effects);
-        self.abdicate(context);
-        self.ask_around(context, effects);
+        self.transfer_if_unfit(context);
+        self.probe_for_leader(context, effects);
         if self.propose_quiescence(context, effects) {
             return true;
         }
@@ -107,7 +109,7 @@ impl<T> RaftGroup<T> {
         }
         self.node.tick();
         self.stagger();
-        if let Some(node) = self.offered.take() {
+        if let Some(node) = self.pending_transfer.take() {
             self.transfer(node, context);
         }
         self.renew_closed_timestamp(context);
@@ -117,37 +119,37 @@ impl<T> RaftGroup<T> {
     /// Returns false for a vote request that the vote promise forbids granting. Otherwise expires
     /// raft-rs's own check, which counts ticks and can lag behind real time (a quiescent group does
     /// not tick at all).
-    pub(super) fn may_answer(&mut self, envelope: &Envelope, context: &GroupContext<'_>) -> bool {
-        let asks = message::asks_for_vote(envelope.kind);
-        if asks && self.has_lost_entries() {
+    pub(super) fn may_respond(&mut self, envelope: &Envelope, context: &GroupContext<'_>) -> bool {
+        let is_vote_request = message::is_vote_request(envelope.kind);
+        if is_vote_request && self.has_lost_entries() {
             return false;
         }
-        if !asks || envelope.context == CAMPAIGN_TRANSFER || self.is_leader() {
+        if !is_vote_request || envelope.context == CAMPAIGN_TRANSFER || self.is_leader() {
             return true;
         }
         if !self.may_vote(context) {
             return false;
         }
         // Peers that split a vote keep their timers. Aligning them would split the next vote too.
-        if self.node.raft.state == StateRole::Follower && !self.has_campaigned_in_vain() {
+        if self.node.raft.state == StateRole::Follower && !self.has_lost_election() {
             let raft = &mut self.node.raft;
             raft.election_elapsed = raft.election_elapsed.max(self.election_ticks.0);
         }
         true
     }
 
-    /// Wakes a quiescent follower whose leader's liveness heartbeats stopped at `contact`. The
+    /// Wakes a quiescent follower whose leader's liveness heartbeats stopped at `leader_contact`. The
     /// election timer is set as if it had been running since then.
-    pub(crate) fn wake_orphaned(&mut self, contact: Instant, context: &GroupContext<'_>) {
+    pub(crate) fn wake_orphaned(&mut self, leader_contact: Instant, context: &GroupContext<'_>) {
         if !self.quiescence.is_quiescent() || self.is_leader() {
             return;
         }
-        self.contact = self.contact.max(Some(contact));
+        self.leader_contact = self.leader_contact.max(Some(leader_contact));
         self.wake();
         let tick = context.options.tick_ms.max(1) * 1_000_000;
-        let elapsed = context.now.since(contact).as_nanos() as u64 / tick;
-        let least = self.election_ticks.0.saturating_sub(1);
-        self.node.raft.election_elapsed = (elapsed as usize).min(least);
+        let elapsed = context.now.since(leader_contact).as_nanos() as u64 / tick;
+        let min = self.election_ticks.0.saturating_sub(1);
+        self.node.raft.election_elapsed = (elapsed as usize).min(min);
     }
 
     pub(super) fn publish_leader(&mut self) {
@@ -157,28 +159,28 @@ impl<T> RaftGroup<T> {
     /// Publishes and reports a change of term or leader.
     pub(super) fn note_leader(&mut self, effects: &mut Effects<T>) {
         let (term, leader) = (self.node.raft.term, self.node.raft.leader_id);
-        if (term, leader) == self.known {
+        if (term, leader) == self.published_leader {
             return;
         }
         // One leader per term cannot be asserted here, because votes are network input.
-        let before = self.known.0;
+        let before = self.published_leader.0;
         assert!(term >= before, "{}: term regressed from {before} to {term}", self.id);
-        if term != self.known.0 || !self.is_leader() {
+        if term != self.published_leader.0 || !self.is_leader() {
             self.lease.reset();
             self.view.revoke();
             // Match indexes from another term do not apply to this term's log.
             self.view.set_lowest_match(LogIndex(0));
             self.node.skip_bcast_commit(true);
         }
-        self.known = (term, leader);
+        self.published_leader = (term, leader);
         if leader != 0 && leader != self.last_leader {
             self.last_leader = leader;
             self.set_timeout();
         }
         if self.is_leader() {
-            self.end_silence();
+            self.clear_unresponsive();
             self.safe_truncate = 0;
-            self.applied_there.clear();
+            self.peer_applied.clear();
             let (log, leader) = (&self.node.raft.raft_log, self.leader());
             let is_logged = |index, term| log.match_term(index, term);
             self.proposals.keep_logged(is_logged, |token| {
@@ -216,7 +218,7 @@ impl<T> RaftGroup<T> {
             if self.knows_members(to.peer) {
                 self.node.transfer_leader(to.peer.0);
             } else {
-                self.offered = Some(node);
+                self.pending_transfer = Some(node);
                 self.node.ping();
             }
         }
@@ -225,8 +227,8 @@ impl<T> RaftGroup<T> {
     /// Transfers leadership away if this leader is quarantined or no longer a voter. The latter
     /// happens if it was elected while being demoted, after its predecessor proposed to complete
     /// the demotion. raft-rs would let it keep leading, although vote requests no longer reach it.
-    fn abdicate(&mut self, context: &GroupContext<'_>) {
-        let may_lead = self.votes() && !self.view.is_quarantined();
+    fn transfer_if_unfit(&mut self, context: &GroupContext<'_>) {
+        let may_lead = self.is_voter() && !self.view.is_quarantined();
         if !self.is_leader() || may_lead || self.node.raft.lead_transferee.is_some() {
             return;
         }
@@ -241,7 +243,7 @@ impl<T> RaftGroup<T> {
 
     /// Returns true if the member is alive and does not lag in replication or apply.
     fn may_take_over(&self, member: &GroupMember, context: &GroupContext<'_>) -> bool {
-        !context.nodes.is_silent(member.node)
+        !context.nodes.is_down(member.node)
             && self.behind(member.peer).is_some_and(|behind| behind <= MAX_BEHIND)
             && self.unapplied(member.peer) <= MAX_BEHIND
     }

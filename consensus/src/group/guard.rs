@@ -10,9 +10,9 @@ use raft::Raft;
 use raft::eraftpb::{Message, MessageType};
 
 use super::GroupLog;
-use super::message::BadEnvelope;
+use super::message::EnvelopeError;
 
-pub(super) fn check(message: &Message, raft: &Raft<GroupLog>) -> Result<(), BadEnvelope> {
+pub(super) fn check(message: &Message, raft: &Raft<GroupLog>) -> Result<(), EnvelopeError> {
     let log = &raft.raft_log;
     let last = log.last_index();
     let (leader, term) = (raft.leader_id, raft.term);
@@ -21,17 +21,17 @@ pub(super) fn check(message: &Message, raft: &Raft<GroupLog>) -> Result<(), BadE
         && leader != 0
         && leader != message.from
     {
-        return Err(BadEnvelope::SecondLeader { term, leader, claims: message.from });
+        return Err(EnvelopeError::SecondLeader { term, leader, claims: message.from });
     }
     match message.msg_type {
         MessageType::MsgAppendResponse if message.index > last && message.term >= raft.term => {
-            Err(BadEnvelope::BeyondOurLog { last, claimed: message.index })
+            Err(EnvelopeError::BeyondOurLog { last, claimed: message.index })
         }
         // A vote request is sent only after the log is persisted, so this response is unsolicited.
         MessageType::MsgRequestVoteResponse | MessageType::MsgRequestPreVoteResponse
             if log.persisted != last =>
         {
-            Err(BadEnvelope::Unasked)
+            Err(EnvelopeError::UnsolicitedVote)
         }
         _ => Ok(()),
     }

@@ -14,17 +14,19 @@ use raft::{ProgressState, Storage};
 
 use super::{RaftGroup, message};
 use crate::engine::WriteBatch;
-use crate::multi_raft::{Effects, GroupMember, Install, MakeSnapshot, RaftRefusal, Reply};
+use crate::multi_raft::{
+    Effects, GroupMember, RaftRefusal, Reply, SnapshotInstall, SnapshotRequest,
+};
 
 /// A received snapshot: the name of the staged file and the state machine's description.
 #[derive(Debug, Default)]
-pub(crate) struct Staged {
+pub(crate) struct StagedSnapshot {
     pub(crate) id: String,
     pub(crate) state: Bytes,
 }
 
 /// A snapshot being installed, and the messages held until it is done.
-pub(crate) struct Installing {
+pub(crate) struct PendingInstall {
     id: String,
     index: u64,
     term: u64,
@@ -40,7 +42,7 @@ impl<T> RaftGroup<T> {
 
     /// Keeps the staged file of a snapshot message if raft-rs accepted the snapshot, and otherwise
     /// requests its removal. Call it after stepping the message.
-    pub(super) fn keep_or_discard(&mut self, staged: Staged, effects: &mut Effects<T>) {
+    pub(super) fn keep_or_discard(&mut self, staged: StagedSnapshot, effects: &mut Effects<T>) {
         let accepted = self.node.raft.raft_log.unstable_snapshot().is_some();
         if accepted && self.incoming.is_none() {
             self.incoming = Some(staged);
@@ -73,16 +75,16 @@ impl<T> RaftGroup<T> {
         self.node.mut_store().append(ready.take_entries(), &mut batch);
         let number = ready.number();
         self.node.advance_append_async(ready);
-        let Staged { id, state } = self.incoming.take().unwrap_or_default();
+        let StagedSnapshot { id, state } = self.incoming.take().unwrap_or_default();
         let group = self.id;
-        self.installing = Some(Box::new(Installing {
+        self.installing = Some(Box::new(PendingInstall {
             id: id.clone(),
             index,
             term,
             ready: number,
             held: held.into_iter().map(|message| message::pack(group, message)).collect(),
         }));
-        effects.installs.push(Install {
+        effects.installs.push(SnapshotInstall {
             group,
             id,
             index: LogIndex(index),
@@ -104,7 +106,7 @@ impl<T> RaftGroup<T> {
             return;
         };
         self.members = members;
-        self.callers.clear();
+        self.unknown_senders.clear();
         self.rebuilds.installed();
         self.node.mut_store().set_applied(index, installing.term);
         self.node.on_persist_ready(installing.ready);
@@ -123,21 +125,21 @@ impl<T> RaftGroup<T> {
     }
 
     /// Turns a snapshot message of raft-rs into a request to build and send a snapshot.
-    pub(super) fn ask_for_snapshot(&self, message: &Message, effects: &mut Effects<T>) {
+    pub(super) fn request_snapshot_send(&self, message: &Message, effects: &mut Effects<T>) {
         if let Some(node) = self.node_of(message.to) {
-            effects.snapshots.push(MakeSnapshot {
+            effects.snapshots.push(SnapshotRequest {
                 group: self.id,
                 from: self.peer,
                 to: PeerId(message.to),
                 node,
                 term: Term(message.term),
-                at_least: LogIndex(message.get_snapshot().get_metadata().index),
+                min_index: LogIndex(message.get_snapshot().get_metadata().index),
             });
         }
     }
 
     /// Returns true if raft-rs is still waiting for the outcome of this snapshot.
-    pub(crate) fn wants_snapshot(&self, make: &MakeSnapshot) -> bool {
+    pub(crate) fn wants_snapshot(&self, make: &SnapshotRequest) -> bool {
         let progress = self.node.raft.prs().get(make.to.0);
         self.is_leader()
             && self.node.raft.term == make.term.0

@@ -23,22 +23,22 @@ use std::time::Duration;
 use crate::time::Instant;
 
 #[derive(Debug)]
-pub(crate) struct LeaseClock {
+pub(crate) struct LeaderLease {
     length: Duration,
     until: Instant,
     proposed: VecDeque<(u64, Instant)>,
     suspended_until_applied: u64,
-    given_up: bool,
+    is_forfeited: bool,
 }
 
-impl LeaseClock {
+impl LeaderLease {
     pub(crate) fn new(length: Duration) -> Self {
         Self {
             length,
             until: Instant::default(),
             proposed: VecDeque::new(),
             suspended_until_applied: 0,
-            given_up: false,
+            is_forfeited: false,
         }
     }
 
@@ -93,14 +93,14 @@ impl LeaseClock {
     }
 
     /// Forfeits the lease for the rest of the term, because of a leadership transfer.
-    pub(crate) fn give_up(&mut self) {
-        self.given_up = true;
+    pub(crate) fn forfeit(&mut self) {
+        self.is_forfeited = true;
     }
 
     /// Returns the lease's expiry, given the applied index, or `None` if there is no usable lease.
     pub(crate) fn valid_until(&self, applied: u64) -> Option<Instant> {
         let valid =
-            !self.given_up && !self.is_suspended(applied) && self.until != Instant::default();
+            !self.is_forfeited && !self.is_suspended(applied) && self.until != Instant::default();
         valid.then_some(self.until)
     }
 }

@@ -262,9 +262,9 @@ impl GroupLog {
     }
 
     fn fail<A>(&self, error: EngineError) -> raft::Result<A> {
-        let words = error.to_string();
+        let message = error.to_string();
         *self.failed.borrow_mut() = Some(error);
-        Err(raft::Error::Store(StorageError::Other(words.into())))
+        Err(raft::Error::Store(StorageError::Other(message.into())))
     }
 
     /// Reads `low..high` from the engine. Returns a prefix only if `limit` bytes are exceeded.

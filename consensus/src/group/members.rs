@@ -23,10 +23,10 @@ use crate::multi_raft::members::{ConfigurationStep, replaces_only_voter, step_be
 use crate::multi_raft::{Effects, GroupMember, MembersRefusal, RaftRefusal, Reply, Side, conf_of};
 
 /// Maximum number of non-member senders whose nodes are remembered.
-const MAX_CALLERS: usize = 32;
+const MAX_UNKNOWN_SENDERS: usize = 32;
 
 /// The leader's view of its members' liveness and progress.
-pub(super) trait MemberKnowledge {
+pub(super) trait MemberProgress {
     /// Returns true if the member's node is alive.
     fn is_live(&self, member: &GroupMember) -> bool;
     /// Returns the number of entries that a peer lacks, or `None` if it needs a snapshot.
@@ -42,27 +42,27 @@ pub(super) fn check_step(
     step: &ConfigurationStep,
     (present, wanted): (&[GroupMember], &[GroupMember]),
     leader: PeerId,
-    standing: &impl MemberKnowledge,
+    progress: &impl MemberProgress,
 ) -> Result<(), MembersRefusal> {
     let keeps = |member: &GroupMember| member.peer == leader && member.is_incoming();
     if !wanted.iter().any(keeps) && !replaces_only_voter(present, wanted) {
         return Err(MembersRefusal::LeaderDemoted);
     }
-    check_quorum(Side::Present, present, leader, standing)?;
-    check_quorum(Side::Next, wanted, leader, standing)?;
+    check_quorum(Side::Present, present, leader, progress)?;
+    check_quorum(Side::Next, wanted, leader, progress)?;
     match step {
         ConfigurationStep::EnterJoint { promote, .. } => {
             let promoted = |member: &&GroupMember| promote.contains(&member.peer);
             for member in wanted.iter().filter(promoted) {
                 let peer = member.peer;
-                if !standing.is_live(member) {
-                    return Err(MembersRefusal::Silent(peer));
+                if !progress.is_live(member) {
+                    return Err(MembersRefusal::Unreachable(peer));
                 }
-                let behind = standing.behind(peer).ok_or(MembersRefusal::NoData(peer))?;
+                let behind = progress.behind(peer).ok_or(MembersRefusal::NoData(peer))?;
                 if behind > MAX_BEHIND {
                     return Err(MembersRefusal::Behind { peer, behind });
                 }
-                let behind = standing.unapplied(peer);
+                let behind = progress.unapplied(peer);
                 if behind > MAX_BEHIND {
                     return Err(MembersRefusal::Applying { peer, behind });
                 }
@@ -80,11 +80,11 @@ fn check_quorum(
     side: Side,
     members: &[GroupMember],
     leader: PeerId,
-    standing: &impl MemberKnowledge,
+    progress: &impl MemberProgress,
 ) -> Result<(), MembersRefusal> {
     let has_majority = |votes: fn(&GroupMember) -> bool| {
         let voters: Vec<&GroupMember> = members.iter().filter(|member| votes(member)).collect();
-        let live = |member: &&&GroupMember| member.peer == leader || standing.is_live(member);
+        let live = |member: &&&GroupMember| member.peer == leader || progress.is_live(member);
         voters.iter().filter(live).count() > voters.len() / 2
     };
     if has_majority(GroupMember::is_incoming) && has_majority(GroupMember::is_outgoing) {
@@ -121,15 +121,15 @@ pub(super) fn conf_change(step: &ConfigurationStep) -> ConfChangeV2 {
     change
 }
 
-/// Implements [`MemberKnowledge`] from a group's state.
-struct GroupKnowledge<'a, T> {
+/// Implements [`MemberProgress`] from a group's state.
+struct GroupProgress<'a, T> {
     group: &'a RaftGroup<T>,
     context: &'a GroupContext<'a>,
 }
 
-impl<T> MemberKnowledge for GroupKnowledge<'_, T> {
+impl<T> MemberProgress for GroupProgress<'_, T> {
     fn is_live(&self, member: &GroupMember) -> bool {
-        !self.context.nodes.is_silent(member.node)
+        !self.context.nodes.is_down(member.node)
     }
     fn behind(&self, peer: PeerId) -> Option<u64> {
         self.group.behind(peer)
@@ -172,7 +172,7 @@ impl<T> RaftGroup<T> {
         let raft = &self.node.raft;
         // A quarantined leader could otherwise remove the last intact replica.
         if raft.lead_transferee.is_some() || self.view.is_quarantined() {
-            return Err(MembersRefusal::HandingOver.into());
+            return Err(MembersRefusal::TransferringLeader.into());
         }
         if !raft.apply_to_current_term() {
             return Err(MembersRefusal::FreshLeader.into());
@@ -181,8 +181,8 @@ impl<T> RaftGroup<T> {
             return Err(MembersRefusal::Pending.into());
         }
         let step = step_between(&self.members, members)?;
-        let known = GroupKnowledge { group: &*self, context };
-        check_step(&step, (&self.members, members), self.peer, &known)?;
+        let progress = GroupProgress { group: &*self, context };
+        check_step(&step, (&self.members, members), self.peer, &progress)?;
 
         let change = conf_change(&step);
         if self.node.propose_conf_change(command.to_vec(), change).is_err() {
@@ -228,8 +228,8 @@ impl<T> RaftGroup<T> {
         self.members = members;
         let members = &self.members;
         let is_member = |peer: &u64| members.iter().any(|member| member.peer.0 == *peer);
-        self.callers.retain(|peer, _| !is_member(peer));
-        self.applied_there.retain(|peer, _| is_member(peer));
+        self.unknown_senders.retain(|peer, _| !is_member(peer));
+        self.peer_applied.retain(|peer, _| is_member(peer));
         self.set_timeout();
         self.wake();
         true
@@ -238,10 +238,13 @@ impl<T> RaftGroup<T> {
     /// Records the node of a sender that is not a known member, so that responses can reach it.
     /// This peer may be uninitialized, or may not have applied the change that added the sender.
     /// Without this, a new voter could not win the votes of lagging peers.
-    pub(crate) fn meet(&mut self, peer: u64, node: NodeId) {
+    pub(crate) fn record_sender(&mut self, peer: u64, node: NodeId) {
         let is_member = self.members.iter().any(|member| member.peer.0 == peer);
-        if !is_member && (self.callers.len() < MAX_CALLERS || self.callers.contains_key(&peer)) {
-            self.callers.insert(peer, node);
+        if !is_member
+            && (self.unknown_senders.len() < MAX_UNKNOWN_SENDERS
+                || self.unknown_senders.contains_key(&peer))
+        {
+            self.unknown_senders.insert(peer, node);
         }
     }
 }

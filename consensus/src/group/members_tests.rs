@@ -12,13 +12,13 @@ use super::*;
 /// Marks a peer that needs a snapshot.
 const NO_DATA: u64 = u64::MAX;
 
-struct Known {
+struct FakeProgress {
     silent: BTreeSet<u64>,
     behind: BTreeMap<u64, u64>,
     unapplied: BTreeMap<u64, u64>,
 }
 
-impl MemberKnowledge for Known {
+impl MemberProgress for FakeProgress {
     fn is_live(&self, member: &GroupMember) -> bool {
         !self.silent.contains(&member.node.0)
     }
@@ -65,8 +65,8 @@ fn a_step_needs_live_majorities_a_leader_that_stays_and_learners_that_are_close(
         ("1 2 3 4l", "1 2 3d 4i", &[3], None, Ok(())),
         ("1 2 3 4l", "1 2d 3 4i", &[3, 4], None, Err(R::NoQuorum(Side::Next))),
         ("1 2 3 4l 5l", "1 2d 3d 4i 5i", &[4, 5], None, Err(R::NoQuorum(Side::Next))),
-        ("1 2l 3l", "1 2i 3i", &[3], None, Err(R::Silent(PeerId(3)))),
-        ("1 2 3 4 5 6l", "1 2d 3 4 5 6i", &[6], None, Err(R::Silent(PeerId(6)))),
+        ("1 2l 3l", "1 2i 3i", &[3], None, Err(R::Unreachable(PeerId(3)))),
+        ("1 2 3 4 5 6l", "1 2d 3 4 5 6i", &[6], None, Err(R::Unreachable(PeerId(6)))),
         ("1 2 3 4l", "1 2 3d 4i", &[], Some((4, NO_DATA)), Err(R::NoData(PeerId(4)))),
         ("1 2l 3l", "1 2i 3i", &[2, 3], None, Err(R::NoQuorum(Side::Next))),
         // The leader would be demoted.
@@ -84,16 +84,16 @@ fn a_step_needs_live_majorities_a_leader_that_stays_and_learners_that_are_close(
         ("1 2 3 4l", "1 2 3d 4i", &[], Some((4, MAX_BEHIND + 1)), behind(4, MAX_BEHIND + 1)),
         ("1 2 3 4l 5l", "1 2 3 4l", &[], Some((5, 1_000_000)), Ok(())),
     ];
-    for (present, wanted, silent, lag, answer) in table {
-        let known = Known {
+    for (present, wanted, silent, lag, expected) in table {
+        let known = FakeProgress {
             silent: silent.iter().copied().collect(),
             behind: lag.into_iter().collect(),
             unapplied: BTreeMap::new(),
         };
         let (before, after) = (members(present), members(wanted));
         let step = step_between(&before, &after).unwrap();
-        let said = check_step(&step, (&before, &after), PeerId(1), &known);
-        assert_eq!(said, answer, "{present} to {wanted} without {silent:?}");
+        let result = check_step(&step, (&before, &after), PeerId(1), &known);
+        assert_eq!(result, expected, "{present} to {wanted} without {silent:?}");
     }
 }
 
@@ -101,18 +101,18 @@ fn a_step_needs_live_majorities_a_leader_that_stays_and_learners_that_are_close(
 fn a_learner_that_has_the_log_must_have_applied_it_too() {
     let (before, after) = (members("1 2 3 4l"), members("1 2 3d 4i"));
     let step = step_between(&before, &after).unwrap();
-    let answer = |peer, unapplied| {
-        let known = Known {
+    let expected = |peer, unapplied| {
+        let known = FakeProgress {
             silent: BTreeSet::new(),
             behind: BTreeMap::new(),
             unapplied: BTreeMap::from([(peer, unapplied)]),
         };
         check_step(&step, (&before, &after), PeerId(1), &known)
     };
-    assert_eq!(answer(4, MAX_BEHIND), Ok(()));
+    assert_eq!(expected(4, MAX_BEHIND), Ok(()));
     let behind = MAX_BEHIND + 1;
-    assert_eq!(answer(4, behind), Err(MembersRefusal::Applying { peer: PeerId(4), behind }));
-    assert_eq!(answer(2, behind), Ok(()), "existing voters are not checked");
+    assert_eq!(expected(4, behind), Err(MembersRefusal::Applying { peer: PeerId(4), behind }));
+    assert_eq!(expected(2, behind), Ok(()), "existing voters are not checked");
 }
 
 /// Creates a raft-rs node with these members, as after a restart.
@@ -124,9 +124,9 @@ fn raft_of(members: &[GroupMember]) -> RawNode<MemStorage> {
 }
 
 /// Derives a candidate member list by adding, removing, or changing the roles of members.
-fn next(present: &[GroupMember], turns: &[bool], what: u8) -> Vec<GroupMember> {
+fn next(present: &[GroupMember], flips: &[bool], kind: u8) -> Vec<GroupMember> {
     let mut wanted = present.to_vec();
-    match what {
+    match kind {
         0 => {
             let peer = present.iter().map(|member| member.peer.0).max().unwrap() + 1;
             let role = Role::Learner;
@@ -139,7 +139,7 @@ fn next(present: &[GroupMember], turns: &[bool], what: u8) -> Vec<GroupMember> {
             }
         }
         2 => {
-            for (member, turn) in wanted.iter_mut().zip(turns) {
+            for (member, turn) in wanted.iter_mut().zip(flips) {
                 member.role = match member.role {
                     Role::Learner if *turn => Role::IncomingVoter,
                     Role::Voter if *turn => Role::DemotingVoter,
@@ -167,12 +167,12 @@ proptest! {
     /// `conf_of`, also after a restart.
     #[test]
     fn raft_follows_the_members_through_any_steps(
-        asked in proptest::collection::vec((0..4u8, proptest::collection::vec(any::<bool>(), 12)), 1..60),
+        requests in proptest::collection::vec((0..4u8, proptest::collection::vec(any::<bool>(), 12)), 1..60),
     ) {
         let mut present = members("1 2 3");
         let mut node = raft_of(&present);
-        for (what, turns) in asked {
-            let wanted = next(&present, &turns, what);
+        for (kind, flips) in requests {
+            let wanted = next(&present, &flips, kind);
             let Ok(step) = step_between(&present, &wanted) else { continue };
             let conf = node.apply_conf_change(&conf_change(&step)).unwrap();
             let should = message::unpack_conf(conf_of(&wanted));

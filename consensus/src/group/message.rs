@@ -7,7 +7,7 @@ use quorate_proto::wire::peer::{self, Envelope};
 use quorate_proto::{PeerId, RegionId};
 use raft::eraftpb::{ConfState, Entry, Message, MessageType, Snapshot};
 
-use super::install::Staged;
+use super::install::StagedSnapshot;
 use super::records::entry_kind;
 use crate::multi_raft::Plane;
 
@@ -20,7 +20,7 @@ pub(crate) const REBUILD: u32 = 104;
 
 /// Why an envelope from the network was dropped.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
-pub(crate) enum BadEnvelope {
+pub(crate) enum EnvelopeError {
     #[error("message kind {0} is unknown or local only")]
     Kind(u32),
     #[error("unknown entry kind {0}")]
@@ -32,7 +32,7 @@ pub(crate) enum BadEnvelope {
     #[error("sender or receiver is missing")]
     NoPeer,
     #[error("invalid term or index")]
-    Numbers,
+    InvalidTermOrIndex,
     #[error("snapshot has an invalid configuration")]
     Configuration,
     #[error(
@@ -42,7 +42,7 @@ pub(crate) enum BadEnvelope {
     #[error("p{claims} claims to lead term {term}, but its leader is p{leader}")]
     SecondLeader { term: u64, leader: u64, claims: u64 },
     #[error("unsolicited vote response")]
-    Unasked,
+    UnsolicitedVote,
 }
 
 /// Greatest term and index accepted; raft-rs adds to them without a check.
@@ -134,13 +134,13 @@ pub(crate) fn pack(group: RegionId, message: Message) -> Envelope {
 }
 
 /// Returns true for a follower's append or heartbeat response, which carries its applied index.
-pub(super) fn is_answer(kind: u32) -> bool {
+pub(super) fn is_response(kind: u32) -> bool {
     kind == MessageType::MsgAppendResponse as u32
         || kind == MessageType::MsgHeartbeatResponse as u32
 }
 
 /// Returns true for a vote or pre-vote request.
-pub(super) fn asks_for_vote(kind: u32) -> bool {
+pub(super) fn is_vote_request(kind: u32) -> bool {
     kind == MessageType::MsgRequestVote as u32 || kind == MessageType::MsgRequestPreVote as u32
 }
 
@@ -148,10 +148,10 @@ pub(super) fn asks_for_vote(kind: u32) -> bool {
 ///
 /// # Errors
 /// The envelope is malformed and must not reach raft-rs.
-pub(crate) fn unpack(envelope: Envelope) -> Result<Message, BadEnvelope> {
-    let kind = kind_of(envelope.kind).ok_or(BadEnvelope::Kind(envelope.kind))?;
+pub(crate) fn unpack(envelope: Envelope) -> Result<Message, EnvelopeError> {
+    let kind = kind_of(envelope.kind).ok_or(EnvelopeError::Kind(envelope.kind))?;
     if envelope.from_peer == 0 || envelope.to_peer == 0 {
-        return Err(BadEnvelope::NoPeer);
+        return Err(EnvelopeError::NoPeer);
     }
     let numbers = [
         envelope.term,
@@ -163,13 +163,13 @@ pub(crate) fn unpack(envelope: Envelope) -> Result<Message, BadEnvelope> {
         envelope.applied,
     ];
     // Only ReadIndex requests have no term. raft-rs treats other messages of term 0 as local.
-    let asks = kind == MessageType::MsgReadIndex;
-    if numbers.iter().any(|number| *number > MAX_NUMBER) || (envelope.term == 0) != asks {
-        return Err(BadEnvelope::Numbers);
+    let is_read_index = kind == MessageType::MsgReadIndex;
+    if numbers.iter().any(|number| *number > MAX_NUMBER) || (envelope.term == 0) != is_read_index {
+        return Err(EnvelopeError::InvalidTermOrIndex);
     }
     // No peer sets `request_snapshot`, and raft-rs would keep sending snapshots in response.
     if envelope.request_snapshot != 0 {
-        return Err(BadEnvelope::Numbers);
+        return Err(EnvelopeError::InvalidTermOrIndex);
     }
     let mut message = Message::default();
     message.set_msg_type(kind);
@@ -188,7 +188,7 @@ pub(crate) fn unpack(envelope: Envelope) -> Result<Message, BadEnvelope> {
     let mut entries = Vec::with_capacity(envelope.entries.len());
     for from in envelope.entries {
         let mut entry = Entry::default();
-        entry.set_entry_type(entry_kind(from.kind).ok_or(BadEnvelope::EntryKind(from.kind))?);
+        entry.set_entry_type(entry_kind(from.kind).ok_or(EnvelopeError::EntryKind(from.kind))?);
         entry.term = from.term;
         entry.index = from.index;
         entry.data = from.data;
@@ -198,17 +198,17 @@ pub(crate) fn unpack(envelope: Envelope) -> Result<Message, BadEnvelope> {
     check_entries(&message, &entries)?;
     message.entries = entries.into();
     if kind == MessageType::MsgSnapshot {
-        let meta = envelope.snapshot.ok_or(BadEnvelope::NoSnapshot)?;
+        let meta = envelope.snapshot.ok_or(EnvelopeError::NoSnapshot)?;
         let mut snapshot = Snapshot::default();
         snapshot.mut_metadata().index = meta.index;
         snapshot.mut_metadata().term = meta.term;
-        let conf = meta.conf.ok_or(BadEnvelope::NoSnapshot)?;
+        let conf = meta.conf.ok_or(EnvelopeError::NoSnapshot)?;
         let fits = |number: u64| (1..=MAX_NUMBER).contains(&number);
         if !fits(meta.index) || !fits(meta.term) || meta.term > message.term {
-            return Err(BadEnvelope::Numbers);
+            return Err(EnvelopeError::InvalidTermOrIndex);
         }
-        if !is_staged_name(&meta.id) || !is_possible(&conf) {
-            return Err(BadEnvelope::Configuration);
+        if !is_staged_name(&meta.id) || !is_valid_conf(&conf) {
+            return Err(EnvelopeError::Configuration);
         }
         *snapshot.mut_metadata().mut_conf_state() = unpack_conf(conf);
         snapshot.data = meta.id.into();
@@ -219,7 +219,7 @@ pub(crate) fn unpack(envelope: Envelope) -> Result<Message, BadEnvelope> {
 
 /// Checks that the entries are contiguous after the message's index, with terms that do not
 /// decrease and do not exceed the sender's.
-fn check_entries(message: &Message, entries: &[Entry]) -> Result<(), BadEnvelope> {
+fn check_entries(message: &Message, entries: &[Entry]) -> Result<(), EnvelopeError> {
     let fits = match message.msg_type {
         MessageType::MsgReadIndex | MessageType::MsgReadIndexResp => entries.len() == 1,
         MessageType::MsgAppend => {
@@ -233,7 +233,7 @@ fn check_entries(message: &Message, entries: &[Entry]) -> Result<(), BadEnvelope
         }
         _ => entries.is_empty(),
     };
-    if fits { Ok(()) } else { Err(BadEnvelope::Entries) }
+    if fits { Ok(()) } else { Err(EnvelopeError::Entries) }
 }
 
 fn is_staged_name(name: &str) -> bool {
@@ -242,14 +242,14 @@ fn is_staged_name(name: &str) -> bool {
 }
 
 /// Returns the staged file of a snapshot message, if its name is valid.
-pub(crate) fn staged(envelope: &Envelope) -> Option<Staged> {
+pub(crate) fn staged(envelope: &Envelope) -> Option<StagedSnapshot> {
     let meta = envelope.snapshot.as_ref()?;
     let state = meta.state.clone();
-    is_staged_name(&meta.id).then(|| Staged { id: meta.id.clone(), state })
+    is_staged_name(&meta.id).then(|| StagedSnapshot { id: meta.id.clone(), state })
 }
 
 /// Returns true if raft-rs can restore the configuration. It panics on any other.
-fn is_possible(conf: &peer::ConfState) -> bool {
+fn is_valid_conf(conf: &peer::ConfState) -> bool {
     let set = |list: &[u64]| -> Option<BTreeSet<u64>> {
         let set: BTreeSet<u64> = list.iter().copied().collect();
         (set.len() == list.len() && !set.contains(&0)).then_some(set)
@@ -294,7 +294,7 @@ pub(crate) fn same_conf(one: &ConfState, other: &ConfState) -> bool {
 }
 
 /// Builds a message of one of the kinds that raft-rs does not know.
-pub(crate) fn own(
+pub(crate) fn control_message(
     group: RegionId,
     kind: u32,
     from: PeerId,

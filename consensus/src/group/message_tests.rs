@@ -6,7 +6,7 @@ use proptest::prelude::*;
 
 use super::*;
 
-fn travelling() -> impl Strategy<Value = Message> {
+fn network_message() -> impl Strategy<Value = Message> {
     let kinds: Vec<u32> = (0..20).filter(|kind| kind_of(*kind).is_some() && *kind != 7).collect();
     let data = || vec(any::<u8>(), 0..20).prop_map(Bytes::from);
     let numbers = (1..=MAX_NUMBER, 1..=MAX_NUMBER, 1..1_000_000u64, 0..=MAX_NUMBER, 0..=MAX_NUMBER);
@@ -45,7 +45,7 @@ fn travelling() -> impl Strategy<Value = Message> {
 
 proptest! {
     #[test]
-    fn messages_survive_the_way(message in travelling()) {
+    fn messages_round_trip(message in network_message()) {
         let envelope = pack(RegionId(9), message.clone());
         prop_assert_eq!(envelope.group, 9);
         prop_assert_eq!(unpack(envelope).unwrap(), message);
@@ -74,7 +74,7 @@ fn snapshot() -> Envelope {
 }
 
 /// Returns the error with which a valid envelope is rejected after `change`.
-fn refusal(mut envelope: Envelope, change: impl FnOnce(&mut Envelope)) -> BadEnvelope {
+fn refusal(mut envelope: Envelope, change: impl FnOnce(&mut Envelope)) -> EnvelopeError {
     assert!(unpack(envelope.clone()).is_ok(), "good before the change");
     change(&mut envelope);
     unpack(envelope).unwrap_err()
@@ -82,14 +82,14 @@ fn refusal(mut envelope: Envelope, change: impl FnOnce(&mut Envelope)) -> BadEnv
 
 #[test]
 fn what_raft_must_not_see_is_refused() {
-    use BadEnvelope as Bad;
+    use EnvelopeError as Bad;
     assert_eq!(refusal(vote(), |e| e.kind = 0), Bad::Kind(0));
     assert_eq!(refusal(vote(), |e| e.kind = 2), Bad::Kind(2));
     assert_eq!(refusal(vote(), |e| e.kind = 13), Bad::Kind(13));
     assert_eq!(refusal(vote(), |e| e.from_peer = 0), Bad::NoPeer);
-    assert_eq!(refusal(vote(), |e| e.term = 0), Bad::Numbers);
-    assert_eq!(refusal(vote(), |e| e.term = u64::MAX), Bad::Numbers);
-    assert_eq!(refusal(vote(), |e| e.request_snapshot = 1), Bad::Numbers);
+    assert_eq!(refusal(vote(), |e| e.term = 0), Bad::InvalidTermOrIndex);
+    assert_eq!(refusal(vote(), |e| e.term = u64::MAX), Bad::InvalidTermOrIndex);
+    assert_eq!(refusal(vote(), |e| e.request_snapshot = 1), Bad::InvalidTermOrIndex);
     assert_eq!(refusal(append(), |e| e.entries[1].index = 12), Bad::Entries);
     assert_eq!(refusal(append(), |e| e.entries[1].term = 4), Bad::Entries);
     assert_eq!(refusal(append(), |e| e.entries[1].term = 7), Bad::Entries);
@@ -105,12 +105,12 @@ fn snapshots_of_impossible_configurations_are_refused() {
             change(envelope.snapshot.as_mut().unwrap().conf.as_mut().unwrap());
         })
     };
-    assert_eq!(with(|conf| conf.voters.clear()), BadEnvelope::Configuration);
-    assert_eq!(with(|conf| conf.voters.push(1)), BadEnvelope::Configuration);
-    assert_eq!(with(|conf| conf.voters.push(0)), BadEnvelope::Configuration);
-    assert_eq!(with(|conf| conf.learners.push(1)), BadEnvelope::Configuration);
-    assert_eq!(with(|conf| conf.learners_next.push(3)), BadEnvelope::Configuration);
-    assert_eq!(with(|conf| conf.auto_leave = true), BadEnvelope::Configuration);
+    assert_eq!(with(|conf| conf.voters.clear()), EnvelopeError::Configuration);
+    assert_eq!(with(|conf| conf.voters.push(1)), EnvelopeError::Configuration);
+    assert_eq!(with(|conf| conf.voters.push(0)), EnvelopeError::Configuration);
+    assert_eq!(with(|conf| conf.learners.push(1)), EnvelopeError::Configuration);
+    assert_eq!(with(|conf| conf.learners_next.push(3)), EnvelopeError::Configuration);
+    assert_eq!(with(|conf| conf.auto_leave = true), EnvelopeError::Configuration);
 }
 
 #[test]
@@ -121,7 +121,7 @@ fn a_staged_file_has_a_plain_name() {
         let mut envelope = snapshot();
         envelope.snapshot.as_mut().unwrap().id = name.to_owned();
         assert!(staged(&envelope).is_none());
-        assert_eq!(unpack(envelope).unwrap_err(), BadEnvelope::Configuration);
+        assert_eq!(unpack(envelope).unwrap_err(), EnvelopeError::Configuration);
     }
 }
 

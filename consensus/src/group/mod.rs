@@ -7,13 +7,13 @@
 //! Deliberately absent: automatic leaving of joint configurations, raft-rs's own lease reads, and
 //! any clock (see `docs/ARCHITECTURE.md`).
 
-mod asking;
 mod closed_timestamp;
+mod durable_log;
 mod elections;
 mod guard;
-mod history;
 mod inbox;
 mod install;
+mod leader_probe;
 mod lease;
 mod log;
 mod members;
@@ -38,23 +38,24 @@ use raft::{RawNode, StateRole};
 
 use crate::engine::{Engine, EngineError};
 use crate::multi_raft::{
-    Effects, GroupMember, Merged, NewGroup, Nodes, RaftOptions, RaftRefusal, Reply, conf_of,
+    Effects, GroupMember, MergeNotice, NewGroup, NodeTracker, RaftOptions, RaftRefusal, Reply,
+    conf_of,
 };
 use crate::quiescence::QuiescentGroups;
 use crate::time::Instant;
 use crate::view::GroupView;
-pub(crate) use asking::disowned;
 use closed_timestamp::ClosedTimestampTracker;
-use elections::RANKS;
-pub use history::{durable_entries, has_records, last_entry};
-use install::{Installing, Staged};
-use lease::LeaseClock;
+pub use durable_log::{durable_entries, has_records, last_entry};
+use elections::MAX_RANKS;
+use install::{PendingInstall, StagedSnapshot};
+pub(crate) use leader_probe::unknown_follower_response;
+use lease::LeaderLease;
 use log::GroupLog;
 pub(crate) use message::{MERGED, WAKE};
 use proposals::Proposals;
 use quiescence::Quiescence;
 use reads::ReadQueue;
-pub(crate) use ready::RENEW_SHARE;
+pub(crate) use ready::RENEW_DIVISOR;
 use rebuild::Rebuilds;
 pub use records::forget_group;
 
@@ -64,8 +65,8 @@ pub(crate) fn staged_file(envelope: &Envelope) -> Option<String> {
 }
 
 /// Decodes a notification that the envelope's group was merged into another.
-pub(crate) fn merged(envelope: &Envelope) -> Option<Merged> {
-    (envelope.kind == message::MERGED).then(|| Merged {
+pub(crate) fn merged(envelope: &Envelope) -> Option<MergeNotice> {
+    (envelope.kind == message::MERGED).then(|| MergeNotice {
         group: RegionId(envelope.group),
         into: RegionId(envelope.merged_into),
         region: envelope.region.clone().unwrap_or_default(),
@@ -77,9 +78,9 @@ pub(crate) struct GroupContext<'a> {
     pub(crate) options: &'a RaftOptions,
     pub(crate) now: Instant,
     /// Liveness of the other nodes.
-    pub(crate) nodes: &'a Nodes,
+    pub(crate) nodes: &'a NodeTracker,
     /// No votes or campaigns before this time, because the previous run may have made a promise.
-    pub(crate) votes_from: Instant,
+    pub(crate) no_votes_before: Instant,
     /// A lower bound on placement's clock in milliseconds, or 0 if unknown.
     pub(crate) time_ms: u64,
     /// The quiescent groups of this process.
@@ -94,27 +95,27 @@ pub(crate) struct RaftGroup<T> {
     peer: PeerId,
     members: Vec<GroupMember>,
     /// The nodes of peers that have sent messages but are not known members.
-    callers: BTreeMap<u64, NodeId>,
+    unknown_senders: BTreeMap<u64, NodeId>,
     node: RawNode<GroupLog>,
     view: Arc<GroupView>,
     proposals: Proposals<T>,
     reads: ReadQueue<T>,
-    lease: LeaseClock,
+    lease: LeaderLease,
     quiescence: Quiescence,
     quiescent: Arc<QuiescentGroups>,
     closed_timestamp: ClosedTimestampTracker,
     /// The last known leader (kept while there is none), and the time of the last contact with it.
     last_leader: u64,
-    contact: Option<Instant>,
+    leader_contact: Option<Instant>,
     /// The base election timeout and the stagger between ranks, then this peer's timeout, in ticks.
     election_ticks: (usize, usize),
     timeout: usize,
     /// The target of a leadership transfer that waits for the target to learn the membership.
-    offered: Option<NodeId>,
+    pending_transfer: Option<NodeId>,
     /// Whether some member's node was down when the group became quiescent.
-    missed: bool,
-    installing: Option<Box<Installing>>,
-    incoming: Option<Staged>,
+    has_missed_member: bool,
+    installing: Option<Box<PendingInstall>>,
+    incoming: Option<StagedSnapshot>,
     rebuilds: Rebuilds,
     /// The index of each snapshot in flight, by receiver.
     transfers: BTreeMap<u64, u64>,
@@ -123,25 +124,25 @@ pub(crate) struct RaftGroup<T> {
     writing: Option<u64>,
     /// The highest read index returned to a follower. The response may overtake the entries, in
     /// which case the follower's reads wait for the next append.
-    awaited: u64,
+    max_read_index_sent: u64,
     /// From the leader: every member has the log up to here.
     safe_truncate: u64,
     is_log_damaged: bool,
     /// Leader only: inactive members, and since when.
-    quiet: BTreeMap<u64, Instant>,
+    inactive_since: BTreeMap<u64, Instant>,
     /// Leader only: the applied index that each member last reported. A member is absent if it has
     /// not reported since the group woke up, or runs an older version.
-    applied_there: BTreeMap<u64, u64>,
+    peer_applied: BTreeMap<u64, u64>,
     /// When the group was opened, and whether the leader is published as unresponsive.
     opened: Instant,
-    is_silent: bool,
+    is_unresponsive: bool,
     /// Consecutive ticks without a quorum, and whether replication progress is published.
     lost_ticks: u32,
     is_published: bool,
     /// When this peer, as a learner, last probed the other members.
-    asked: Instant,
+    last_probe: Instant,
     /// Term and leader as published.
-    known: (u64, u64),
+    published_leader: (u64, u64),
     pub(crate) touched: bool,
 }
 
@@ -172,7 +173,9 @@ impl<T> RaftGroup<T> {
             check_quorum: true,
             pre_vote: true,
             min_election_tick: options.election_ticks,
-            max_election_tick: options.election_ticks + options.election_stagger_ticks * RANKS + 1,
+            max_election_tick: options.election_ticks
+                + options.election_stagger_ticks * MAX_RANKS
+                + 1,
             skip_bcast_commit: true,
             // raft-rs 0.7 appends entries to a waiting *empty* append without looking at its index:
             // after a rejected probe the follower then acknowledges entries it never got.
@@ -189,38 +192,38 @@ impl<T> RaftGroup<T> {
             id: new.group,
             peer: new.peer,
             members: new.members.clone(),
-            callers: BTreeMap::new(),
+            unknown_senders: BTreeMap::new(),
             node,
             view: new.view.clone(),
             proposals: Proposals::new(),
             reads: ReadQueue::new(incarnation),
-            lease: LeaseClock::new(options.lease()),
+            lease: LeaderLease::new(options.lease()),
             quiescence: Quiescence::Awake { idle_ticks: 0 },
             quiescent: Arc::clone(context.quiescent),
             closed_timestamp: ClosedTimestampTracker::default(),
             last_leader: 0,
-            contact: None,
+            leader_contact: None,
             election_ticks: (options.election_ticks, options.election_stagger_ticks),
             timeout: options.election_ticks,
-            offered: None,
-            missed: false,
+            pending_transfer: None,
+            has_missed_member: false,
             installing: None,
             incoming: None,
             rebuilds,
             transfers: BTreeMap::new(),
             held: Vec::new(),
             writing: None,
-            awaited: 0,
+            max_read_index_sent: 0,
             safe_truncate: 0,
             is_log_damaged: false,
-            quiet: BTreeMap::new(),
-            applied_there: BTreeMap::new(),
+            inactive_since: BTreeMap::new(),
+            peer_applied: BTreeMap::new(),
             opened: context.now,
-            asked: context.now,
-            is_silent: false,
+            last_probe: context.now,
+            is_unresponsive: false,
             lost_ticks: 0,
             is_published: false,
-            known: (0, 0),
+            published_leader: (0, 0),
             touched: false,
         };
         group.view.set_applied(new.applied.0);
@@ -251,7 +254,7 @@ impl<T> RaftGroup<T> {
 
     /// Returns the nodes of the other members and of unknown senders.
     pub(crate) fn nodes(&self) -> impl Iterator<Item = NodeId> + '_ {
-        self.others().map(|member| member.node).chain(self.callers.values().copied())
+        self.others().map(|member| member.node).chain(self.unknown_senders.values().copied())
     }
 
     /// Returns all members except the local peer.
@@ -261,7 +264,7 @@ impl<T> RaftGroup<T> {
 
     pub(crate) fn node_of(&self, peer: u64) -> Option<NodeId> {
         let member = self.members.iter().find(|member| member.peer.0 == peer);
-        member.map(|member| member.node).or_else(|| self.callers.get(&peer).copied())
+        member.map(|member| member.node).or_else(|| self.unknown_senders.get(&peer).copied())
     }
 
     /// Returns the last index that is known to be persisted locally.
@@ -321,7 +324,7 @@ impl<T> RaftGroup<T> {
             effects.replies.push((token, Reply::Refused(RaftRefusal::NoQuorum(lost))));
             return;
         }
-        self.count_beats(context);
+        self.credit_liveness(context);
         self.wake();
         self.reads.push(token, context.now);
     }

@@ -13,13 +13,13 @@ use super::members::MAX_BEHIND;
 use super::{GroupContext, RaftGroup};
 use crate::multi_raft::GroupMember;
 use crate::time::Instant;
-use crate::view::{PeerProgress, Replication};
+use crate::view::{PeerProgress, ReplicationStatus};
 
 /// A leader counts as unresponsive after this long, which is longer than any election.
-pub(super) const LEADER_SILENCE: Duration = Duration::from_secs(2);
+pub(super) const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
 /// A member on a live node counts as unresponsive after this long. raft-rs updates its activity
 /// flag only once per election timeout.
-const MEMBER_SILENCE: Duration = Duration::from_secs(1);
+const MEMBER_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl<T> RaftGroup<T> {
     /// Updates the published state. Called once per tick and after a membership change.
@@ -34,26 +34,26 @@ impl<T> RaftGroup<T> {
             self.publish_quorum(context);
             return;
         }
-        self.quiet.clear();
-        self.applied_there.clear();
+        self.inactive_since.clear();
+        self.peer_applied.clear();
         self.view.set_lowest_match(LogIndex(0));
         self.set_replication(None);
-        let since = self.contact.unwrap_or(self.opened);
-        if !self.is_silent && context.now.since(since) >= LEADER_SILENCE {
-            self.is_silent = true;
-            self.view.set_silent_since(Some(since));
+        let since = self.leader_contact.unwrap_or(self.opened);
+        if !self.is_unresponsive && context.now.since(since) >= LEADER_TIMEOUT {
+            self.is_unresponsive = true;
+            self.view.set_unresponsive_since(Some(since));
         }
         self.publish_quorum(context);
     }
 
     /// Clears the unresponsive-leader state, after leader contact or on becoming the leader.
-    pub(super) fn end_silence(&mut self) {
-        if std::mem::take(&mut self.is_silent) {
-            self.view.set_silent_since(None);
+    pub(super) fn clear_unresponsive(&mut self) {
+        if std::mem::take(&mut self.is_unresponsive) {
+            self.view.set_unresponsive_since(None);
         }
     }
 
-    fn set_replication(&mut self, replication: Option<Replication>) {
+    fn set_replication(&mut self, replication: Option<ReplicationStatus>) {
         if replication.is_some() || self.is_published {
             self.is_published = replication.is_some();
             self.view.set_replication(replication);
@@ -64,9 +64,9 @@ impl<T> RaftGroup<T> {
         let progress = self.node.raft.prs();
         for peer in self.members.iter().map(|member| member.peer.0) {
             if progress.get(peer).is_none_or(|progress| progress.recent_active) {
-                self.quiet.remove(&peer);
+                self.inactive_since.remove(&peer);
             } else if peer != self.peer.0 {
-                self.quiet.entry(peer).or_insert(now);
+                self.inactive_since.entry(peer).or_insert(now);
             }
         }
     }
@@ -78,7 +78,7 @@ impl<T> RaftGroup<T> {
         self.members.iter().map(matched).min().unwrap_or(0)
     }
 
-    fn replication(&self, context: &GroupContext<'_>) -> Option<Replication> {
+    fn replication(&self, context: &GroupContext<'_>) -> Option<ReplicationStatus> {
         let last = self.node.raft.raft_log.last_index();
         let lags = |member: &GroupMember, progress: &Progress| {
             self.needs_snapshot(member.peer, progress)
@@ -98,12 +98,16 @@ impl<T> RaftGroup<T> {
         let peer = |(member, progress): (&GroupMember, &Progress)| PeerProgress {
             peer: member.peer,
             matched: LogIndex(progress.matched),
-            applied: self.applied_there.get(&member.peer.0).copied().map(LogIndex),
+            applied: self.peer_applied.get(&member.peer.0).copied().map(LogIndex),
             snapshot: self.needs_snapshot(member.peer, progress),
-            silent_since: self.silent_since(member, context),
+            unresponsive_since: self.silent_since(member, context),
         };
         let committed = LogIndex(self.node.raft.raft_log.committed);
-        Some(Replication { last: LogIndex(last), committed, peers: others().map(peer).collect() })
+        Some(ReplicationStatus {
+            last: LogIndex(last),
+            committed,
+            peers: others().map(peer).collect(),
+        })
     }
 
     fn needs_snapshot(&self, peer: PeerId, progress: &Progress) -> bool {
@@ -116,26 +120,26 @@ impl<T> RaftGroup<T> {
             return;
         }
         if applied == 0 {
-            self.applied_there.remove(&peer);
+            self.peer_applied.remove(&peer);
         } else {
             // Keep the latest value, not the maximum: a crash can lower a member's applied index.
-            self.applied_there.insert(peer, applied);
+            self.peer_applied.insert(peer, applied);
         }
     }
 
     /// Returns the number of committed entries that a member has not applied, by its last report.
     /// Returns 0 without a report. Older versions never report, so only their log is checked.
     pub(super) fn unapplied(&self, peer: PeerId) -> u64 {
-        let applied = self.applied_there.get(&peer.0);
+        let applied = self.peer_applied.get(&peer.0);
         applied.map_or(0, |applied| self.node.raft.raft_log.committed.saturating_sub(*applied))
     }
 
     fn silent_since(&self, member: &GroupMember, context: &GroupContext<'_>) -> Option<Instant> {
-        if context.nodes.is_silent(member.node) {
-            return context.nodes.last_beat(member.node);
+        if context.nodes.is_down(member.node) {
+            return context.nodes.last_heartbeat(member.node);
         }
-        let since = self.quiet.get(&member.peer.0).copied();
-        since.filter(|since| context.now.since(*since) >= MEMBER_SILENCE)
+        let since = self.inactive_since.get(&member.peer.0).copied();
+        since.filter(|since| context.now.since(*since) >= MEMBER_TIMEOUT)
     }
 
     /// Returns the number of entries that a member lacks, or `None` if its progress is unknown or

@@ -28,7 +28,7 @@ fn small_commands_share_an_entry() {
 }
 
 #[test]
-fn each_outcome_is_told_once() {
+fn each_outcome_is_reported_once() {
     let mut proposals = queue(&["a", "b", "c"]);
     let batch = proposals.take_batch(1);
     proposals.proposed(10, 6, Instant(1), batch.tokens);
@@ -47,7 +47,7 @@ fn each_outcome_is_told_once() {
 }
 
 #[test]
-fn who_leads_again_forgets_what_its_log_has_lost() {
+fn a_reelected_leader_fails_overwritten_proposals() {
     let mut proposals = queue(&["a", "b", "c"]);
     let batch = proposals.take_batch(1);
     proposals.proposed(10, 6, Instant(1), batch.tokens);
@@ -58,9 +58,9 @@ fn who_leads_again_forgets_what_its_log_has_lost() {
     proposals.keep_logged(log, |token| refused.push(token));
     assert_eq!((refused.as_slice(), proposals.len()), ([1, 2].as_slice(), 1));
     proposals.proposed(13, 8, Instant(2), vec![vec![3]]);
-    let nobody = |token| panic!("{token} is refused");
-    assert_eq!(proposals.committed(10, 6, nobody), [0]);
-    assert_eq!(proposals.committed(13, 8, nobody), [3]);
+    let unexpected = |token| panic!("{token} is refused");
+    assert_eq!(proposals.committed(10, 6, unexpected), [0]);
+    assert_eq!(proposals.committed(13, 8, unexpected), [3]);
     assert!(proposals.is_idle());
 }
 

@@ -17,17 +17,17 @@ use super::{GroupContext, RaftGroup};
 use crate::multi_raft::{Effects, GroupMember};
 use crate::quiescence::QuiescentMark;
 use crate::time::Instant;
-use crate::view::Quiesced;
+use crate::view::QuiescentPeriod;
 
 /// Ticks that a leader waits for its members' acknowledgements. It sends no heartbeats meanwhile.
-const ASK_TICKS: u32 = 3;
+const ACK_TIMEOUT_TICKS: u32 = 3;
 
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Quiescence {
     /// Ticking. Counts the ticks without work.
     Awake { idle_ticks: u32 },
     /// The leader waits for the `missing` members to acknowledge quiescence at (`term`, `last`).
-    Asking { term: u64, last: u64, missing: BTreeSet<PeerId>, ticks: u32, since: Instant },
+    AwaitingAcks { term: u64, last: u64, missing: BTreeSet<PeerId>, ticks: u32, since: Instant },
     /// Not ticking. Has a mark in the process's set of quiescent groups if the leader's node is
     /// known.
     Quiescent(Option<QuiescentMark>),
@@ -41,13 +41,13 @@ impl Quiescence {
     /// Records an acknowledgement. Returns true if it was the last one missing.
     pub(crate) fn acknowledged(&mut self, peer: PeerId, at: (u64, u64)) -> bool {
         match self {
-            Quiescence::Asking { term, last, missing, .. } if (*term, *last) == at => {
+            Quiescence::AwaitingAcks { term, last, missing, .. } if (*term, *last) == at => {
                 missing.remove(&peer);
                 missing.is_empty()
             }
-            Quiescence::Asking { .. } | Quiescence::Awake { .. } | Quiescence::Quiescent(_) => {
-                false
-            }
+            Quiescence::AwaitingAcks { .. }
+            | Quiescence::Awake { .. }
+            | Quiescence::Quiescent(_) => false,
         }
     }
 }
@@ -67,11 +67,11 @@ impl<T> RaftGroup<T> {
         let busy = !self.proposals.is_idle() || !self.reads.is_idle();
         match &mut self.quiescence {
             Quiescence::Quiescent(_) => return false,
-            Quiescence::Asking { ticks, .. } if *ticks < ASK_TICKS && !busy => {
+            Quiescence::AwaitingAcks { ticks, .. } if *ticks < ACK_TIMEOUT_TICKS && !busy => {
                 *ticks += 1;
                 return true;
             }
-            Quiescence::Asking { .. } => {
+            Quiescence::AwaitingAcks { .. } => {
                 self.quiescence = Quiescence::Awake { idle_ticks: 0 };
                 return false;
             }
@@ -93,38 +93,38 @@ impl<T> RaftGroup<T> {
             && self.node.store().applied_index() == last
             && raft.raft_log.persisted == last
             && raft.lead_transferee.is_none()
-            && self.votes()
+            && self.is_voter()
             && !joint;
         let (silent, live): (Vec<&GroupMember>, Vec<&GroupMember>) =
-            self.others().partition(|member| context.nodes.is_silent(member.node));
+            self.others().partition(|member| context.nodes.is_down(member.node));
         let voters = self.members.iter().filter(|m| m.role == Role::Voter).count();
         let live_voters = live.iter().filter(|m| m.role == Role::Voter).count();
         // The leader is a live voter too.
-        if !settled || !self.is_level(context) || live_voters < voters / 2 {
+        if !settled || !self.are_live_members_caught_up(context) || live_voters < voters / 2 {
             return false;
         }
         let missing: BTreeSet<PeerId> = live.iter().map(|member| member.peer).collect();
-        self.missed = !silent.is_empty();
+        self.has_missed_member = !silent.is_empty();
         let term = raft.term;
         let safe_truncate = self.truncation_for_quiescence();
         for to in &missing {
-            let envelope = message::own(self.id, HIBERNATE, self.peer, *to, term, last);
+            let envelope = message::control_message(self.id, HIBERNATE, self.peer, *to, term, last);
             self.send(Envelope { safe_truncate, ..envelope }, effects);
         }
         if missing.is_empty() {
             self.quiesce();
         } else {
             self.quiescence =
-                Quiescence::Asking { term, last, missing, ticks: 0, since: context.now };
+                Quiescence::AwaitingAcks { term, last, missing, ticks: 0, since: context.now };
         }
         true
     }
 
     /// Returns true if all members on live nodes have the whole log.
-    fn is_level(&self, context: &GroupContext<'_>) -> bool {
+    fn are_live_members_caught_up(&self, context: &GroupContext<'_>) -> bool {
         let raft = &self.node.raft;
         let last = raft.raft_log.last_index();
-        let mut live = self.members.iter().filter(|member| !context.nodes.is_silent(member.node));
+        let mut live = self.members.iter().filter(|member| !context.nodes.is_down(member.node));
         live.all(|member| raft.prs().get(member.peer.0).is_some_and(|p| p.matched == last))
     }
 
@@ -145,13 +145,13 @@ impl<T> RaftGroup<T> {
         let since = mark.as_ref().map_or(u64::MAX, |mark| self.quiescent.enter(mark));
         self.quiescence = Quiescence::Quiescent(mark);
         let leader = self.leader_node().unwrap_or_default();
-        self.view.set_quiesced(Quiesced { leader, since, until: u64::MAX });
+        self.view.set_quiesced(QuiescentPeriod { leader, since, until: u64::MAX });
         self.node.mut_store().shrink_tail(applied);
         self.node.raft.maybe_free_inflight_buffers();
         self.proposals.shrink();
         self.held = Vec::new();
         // Every member that agreed has applied the whole log.
-        self.applied_there.clear();
+        self.peer_applied.clear();
     }
 
     pub(super) fn quiescence_proposed(
@@ -177,20 +177,21 @@ impl<T> RaftGroup<T> {
         }
         let (term, index) = (envelope.term, envelope.index);
         let from = PeerId(envelope.from_peer);
-        self.contact = Some(context.now);
-        self.end_silence();
+        self.leader_contact = Some(context.now);
+        self.clear_unresponsive();
         self.safe_truncate = self.safe_truncate.max(envelope.safe_truncate);
         self.quiesce();
-        let answer = message::own(self.id, HIBERNATE_ACK, self.peer, from, term, index);
-        self.send(answer, effects);
+        let response =
+            message::control_message(self.id, HIBERNATE_ACK, self.peer, from, term, index);
+        self.send(response, effects);
     }
 
     /// Removes the group from the set of quiescent groups, when it wakes or is closed.
     pub(super) fn leave_quiescence(&mut self) {
         if let Quiescence::Quiescent(mark) = &mut self.quiescence {
             let until = mark.take().map_or(0, |mark| self.quiescent.leave(&mark));
-            let (_, quiesced) = self.view.age();
-            self.view.set_quiesced(Quiesced { until, ..quiesced });
+            let (_, quiesced) = self.view.staleness();
+            self.view.set_quiesced(QuiescentPeriod { until, ..quiesced });
         }
     }
 
@@ -204,7 +205,7 @@ impl<T> RaftGroup<T> {
         context: &GroupContext<'_>,
     ) {
         let at = (envelope.term, envelope.index);
-        if let Quiescence::Asking { since, .. } = &self.quiescence
+        if let Quiescence::AwaitingAcks { since, .. } = &self.quiescence
             && context.now.since(*since) >= context.options.lease()
         {
             self.quiescence = Quiescence::Awake { idle_ticks: 0 };
@@ -216,7 +217,7 @@ impl<T> RaftGroup<T> {
         {
             // A node that was down at the time of the request may be back. Its return is not
             // reported twice, so its replica would be left behind.
-            if self.is_level(context) {
+            if self.are_live_members_caught_up(context) {
                 self.quiesce();
             } else {
                 self.wake();
@@ -229,17 +230,18 @@ impl<T> RaftGroup<T> {
         let raft = &self.node.raft;
         let (term, last) = (raft.term, raft.raft_log.last_index());
         if self.is_leader() && raft.prs().get(to.0).is_some_and(|p| p.matched == last) {
-            let envelope = message::own(self.id, HIBERNATE, self.peer, to, term, last);
+            let envelope = message::control_message(self.id, HIBERNATE, self.peer, to, term, last);
             self.send(envelope, effects);
         }
     }
 
     /// Counts the leader's last liveness heartbeat as leader contact, if the group is quiescent.
-    pub(crate) fn count_beats(&mut self, context: &GroupContext<'_>) {
+    pub(crate) fn credit_liveness(&mut self, context: &GroupContext<'_>) {
         if self.quiescence.is_quiescent()
-            && let Some(beat) = self.leader_node().and_then(|node| context.nodes.last_beat(node))
+            && let Some(beat) =
+                self.leader_node().and_then(|node| context.nodes.last_heartbeat(node))
         {
-            self.contact = self.contact.max(Some(beat));
+            self.leader_contact = self.leader_contact.max(Some(beat));
         }
     }
 
@@ -247,7 +249,7 @@ impl<T> RaftGroup<T> {
     pub(crate) fn wake(&mut self) {
         if self.quiescence.is_quiescent() {
             self.leave_quiescence();
-            self.quiet.clear();
+            self.inactive_since.clear();
             if self.is_leader() {
                 self.node.raft.election_elapsed = 0;
             }
@@ -258,14 +260,14 @@ impl<T> RaftGroup<T> {
     /// Wakes a quiescent leader because a member's node is back.
     pub(crate) fn wake_for_return(&mut self) {
         if self.quiescence.is_quiescent() && self.is_leader() {
-            self.missed = false;
+            self.has_missed_member = false;
             self.wake();
             self.node.ping();
         }
     }
 
     /// Returns true if the group became quiescent while a member's node was down.
-    pub(crate) fn missed_someone(&self) -> bool {
-        self.missed
+    pub(crate) fn has_missed_member(&self) -> bool {
+        self.has_missed_member
     }
 }

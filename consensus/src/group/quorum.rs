@@ -9,7 +9,7 @@
 
 use quorate_proto::NodeId;
 
-use super::progress::LEADER_SILENCE;
+use super::progress::LEADER_TIMEOUT;
 use super::{GroupContext, RaftGroup};
 use crate::multi_raft::GroupMember;
 use crate::view::LostQuorum;
@@ -36,11 +36,11 @@ impl<T> RaftGroup<T> {
     /// Returns the details if the quorum is lost: there was no contact with a leader or with a
     /// majority for longer than any election takes.
     pub(super) fn without_quorum(&self, context: &GroupContext<'_>) -> Option<LostQuorum> {
-        if context.nodes.are_all_heard() {
+        if context.nodes.are_all_alive() {
             return None;
         }
-        let since = self.contact.unwrap_or(self.opened);
-        if !self.is_leader() && context.now.since(since) < LEADER_SILENCE {
+        let since = self.leader_contact.unwrap_or(self.opened);
+        if !self.is_leader() && context.now.since(since) < LEADER_TIMEOUT {
             return None;
         }
         self.lacks_majority(GroupMember::is_incoming, context)
@@ -52,18 +52,19 @@ impl<T> RaftGroup<T> {
         votes: fn(&GroupMember) -> bool,
         context: &GroupContext<'_>,
     ) -> Option<LostQuorum> {
-        let is_silent = |node: NodeId| {
-            context.nodes.is_silent(node)
+        let is_unresponsive = |node: NodeId| {
+            context.nodes.is_down(node)
                 && context
                     .nodes
-                    .last_beat(node)
-                    .is_none_or(|last| context.now.since(last) >= LEADER_SILENCE)
+                    .last_heartbeat(node)
+                    .is_none_or(|last| context.now.since(last) >= LEADER_TIMEOUT)
         };
         let voters = self.members.iter().filter(|member| votes(member));
         let others = voters.clone().filter(|member| member.peer != self.peer);
         let silent: Vec<NodeId> =
-            others.map(|member| member.node).filter(|node| is_silent(*node)).collect();
+            others.map(|member| member.node).filter(|node| is_unresponsive(*node)).collect();
         let voters = voters.count();
-        (voters > 0 && silent.len() * 2 >= voters).then_some(LostQuorum { voters, silent })
+        (voters > 0 && silent.len() * 2 >= voters)
+            .then_some(LostQuorum { voters, unreachable: silent })
     }
 }

@@ -17,7 +17,7 @@ const ROUND_TIMEOUT: Duration = Duration::from_millis(200);
 const MAX_ROUNDS: usize = 2;
 /// Maximum number of rounds whose responses are accepted. The reads of an evicted round join the
 /// round after it.
-const KEEP_ROUNDS: usize = 16;
+const MAX_REMEMBERED_ROUNDS: usize = 16;
 
 #[derive(Debug)]
 struct WaitingRead<T> {
@@ -81,13 +81,13 @@ impl<T> ReadQueue<T> {
         if self.rounds.iter().all(|round| round.readers.is_empty() && is_late(round)) {
             self.rounds.clear();
         }
-        let under_way = self.rounds.iter().filter(|round| !is_late(round)).count();
+        let in_flight = self.rounds.iter().filter(|round| !is_late(round)).count();
         let wanted = !self.waiting.is_empty() || self.renew;
-        let lost = under_way == 0 && !self.rounds.is_empty();
-        if (!wanted && !lost) || under_way >= MAX_ROUNDS {
+        let lost = in_flight == 0 && !self.rounds.is_empty();
+        if (!wanted && !lost) || in_flight >= MAX_ROUNDS {
             return None;
         }
-        if self.rounds.len() >= KEEP_ROUNDS
+        if self.rounds.len() >= MAX_REMEMBERED_ROUNDS
             && let Some(oldest) = self.rounds.pop_front()
             && let Some(next) = self.rounds.front_mut()
         {

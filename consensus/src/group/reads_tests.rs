@@ -72,7 +72,7 @@ fn readers_of_forgotten_rounds_are_not_forgotten() {
     let mut queue = ReadQueue::new(3);
     queue.push(1, at(1_000));
     let mut last = Vec::new();
-    for attempt in 0..=2 * KEEP_ROUNDS as u64 {
+    for attempt in 0..=2 * MAX_REMEMBERED_ROUNDS as u64 {
         last = queue.begin(6, at(1_000 + 200 * attempt)).unwrap();
     }
     queue.confirm(&last, 9);
@@ -90,7 +90,7 @@ fn a_renewal_that_is_lost_is_not_repeated() {
 }
 
 #[test]
-fn those_who_wait_too_long_are_taken_out_wherever_they_are() {
+fn reads_expire_in_every_state() {
     let mut queue = ReadQueue::new(3);
     queue.push(1, at(1_000));
     let context = queue.begin(6, at(1_000)).unwrap();
@@ -109,7 +109,7 @@ fn those_who_wait_too_long_are_taken_out_wherever_they_are() {
 }
 
 #[test]
-fn garbage_confirms_nobody() {
+fn an_invalid_context_confirms_nothing() {
     let mut queue = ReadQueue::new(3);
     queue.push(1, at(1_000));
     let context = queue.begin(6, at(1_000)).unwrap();

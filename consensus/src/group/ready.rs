@@ -9,12 +9,12 @@ use raft::prelude::Ready;
 use super::{GroupContext, GroupLog, RaftGroup, UNCOMMITTED, message};
 use crate::engine::WriteBatch;
 use crate::multi_raft::{
-    ApplyTask, Committed, Effects, OutgoingMessage, Plane, RaftRefusal, Reply,
+    ApplyTask, CommittedEntry, Effects, OutgoingMessage, Plane, RaftRefusal, Reply,
 };
 use crate::time::Instant;
 
 /// The lease is renewed when `1 / RENEW_SHARE` of it is left.
-pub(crate) const RENEW_SHARE: u32 = 2;
+pub(crate) const RENEW_DIVISOR: u32 = 2;
 /// Between heartbeats, the commit index sent to followers advances in steps of this many entries,
 /// because applying in batches is cheaper (`docs/adr/0004`).
 const COMMIT_STEP: u64 = 16;
@@ -46,7 +46,7 @@ impl<T> RaftGroup<T> {
         let mut sync = false;
         if self.node.has_ready() {
             let ready = self.node.ready();
-            sync = self.handle(ready, effects, batch);
+            sync = self.handle_ready(ready, effects, batch);
         }
         let applied = self.node.store().applied_index();
         self.reads.ready(applied, |token| {
@@ -140,12 +140,12 @@ impl<T> RaftGroup<T> {
         }
         if let Some(until) = self.lease_until(context.now) {
             self.reads.confirm_waiting(self.node.raft.raft_log.committed);
-            if until.since(context.now) * RENEW_SHARE < self.lease.length() {
+            if until.since(context.now) * RENEW_DIVISOR < self.lease.length() {
                 self.reads.renew();
             }
         }
         let can = if self.is_leader() {
-            self.votes() && self.node.raft.commit_to_current_term()
+            self.is_voter() && self.node.raft.commit_to_current_term()
         } else {
             self.node.raft.leader_id != 0
         };
@@ -154,7 +154,7 @@ impl<T> RaftGroup<T> {
         }
     }
 
-    fn handle(
+    fn handle_ready(
         &mut self,
         mut ready: Ready,
         effects: &mut Effects<T>,
@@ -164,10 +164,10 @@ impl<T> RaftGroup<T> {
         self.stagger();
         for message in ready.take_messages() {
             if message.msg_type == MessageType::MsgReadIndexResp {
-                self.awaited = self.awaited.max(message.index);
+                self.max_read_index_sent = self.max_read_index_sent.max(message.index);
             }
             if message.msg_type == MessageType::MsgTimeoutNow {
-                self.lease.give_up();
+                self.lease.forfeit();
                 self.view.revoke();
             }
             self.send_raft(message, effects);
@@ -230,7 +230,7 @@ impl<T> RaftGroup<T> {
                 EntryType::EntryNormal => (entry.data, false),
                 EntryType::EntryConfChange | EntryType::EntryConfChangeV2 => (entry.context, true),
             };
-            entries.push(Committed {
+            entries.push(CommittedEntry {
                 index: LogIndex(entry.index),
                 term: Term(entry.term),
                 data,
@@ -243,7 +243,7 @@ impl<T> RaftGroup<T> {
 
     fn send_raft(&self, mut message: Message, effects: &mut Effects<T>) {
         if message.msg_type == MessageType::MsgSnapshot {
-            return self.ask_for_snapshot(&message, effects);
+            return self.request_snapshot_send(&message, effects);
         }
         // A membership change must carry the exact commit index (`docs/adr/0021`).
         if message.msg_type == MessageType::MsgAppend
@@ -252,7 +252,7 @@ impl<T> RaftGroup<T> {
             && !self.node.raft.should_bcast_commit()
         {
             let step = message.commit - message.commit % COMMIT_STEP;
-            message.commit = step.max(self.awaited.min(message.commit));
+            message.commit = step.max(self.max_read_index_sent.min(message.commit));
         }
         let mut envelope = message::pack(self.id, message);
         if envelope.kind == MessageType::MsgAppend as u32
@@ -266,7 +266,7 @@ impl<T> RaftGroup<T> {
     }
 
     pub(super) fn send(&self, mut envelope: Envelope, effects: &mut Effects<T>) {
-        if message::is_answer(envelope.kind) {
+        if message::is_response(envelope.kind) {
             // Set at send time, because the message may have been held for a write.
             envelope.applied = self.node.store().applied_index();
         }
@@ -281,12 +281,13 @@ impl<T> RaftGroup<T> {
         let until = self.lease.valid_until(self.node.store().applied_index())?;
         // An entry of an earlier term may demote this leader, so all of them must be applied.
         let leads = self.is_leader() && self.node.raft.apply_to_current_term();
-        (until > now && leads && self.votes()).then_some(until)
+        (until > now && leads && self.is_voter()).then_some(until)
     }
 
     fn publish_lease(&mut self, context: &GroupContext<'_>) {
         if let Some(until) = self.lease_until(context.now) {
-            let renew_at = until.0 - self.lease.length().as_nanos() as u64 / u64::from(RENEW_SHARE);
+            let renew_at =
+                until.0 - self.lease.length().as_nanos() as u64 / u64::from(RENEW_DIVISOR);
             self.view.grant(until, Instant(renew_at));
         }
     }

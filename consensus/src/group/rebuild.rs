@@ -103,7 +103,10 @@ impl<T> RaftGroup<T> {
         self.rebuilds.requested = Some(now);
         let (term, last) = (self.node.raft.term, self.node.raft.raft_log.last_index());
         for to in self.others() {
-            self.send(message::own(self.id, REBUILD, self.peer, to.peer, term, last), effects);
+            self.send(
+                message::control_message(self.id, REBUILD, self.peer, to.peer, term, last),
+                effects,
+            );
         }
     }
 

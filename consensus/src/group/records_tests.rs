@@ -57,7 +57,7 @@ proptest! {
     }
 
     #[test]
-    fn garbage_panics_nobody(bytes in vec(any::<u8>(), 0..40)) {
+    fn garbage_never_panics(bytes in vec(any::<u8>(), 0..40)) {
         let _ = parse_entry(GROUP, 1, bytes.clone().into());
         let _ = parse_hard_state(GROUP, &bytes);
         let _ = parse_truncated(GROUP, &bytes);

@@ -36,13 +36,13 @@ impl<T> RaftGroup<T> {
         let progress = self.node.raft.prs();
         let known = |peer: u64| {
             let progress: &Progress = progress.get(peer)?;
-            let asked = match progress.state {
+            let requested = match progress.state {
                 ProgressState::Snapshot => progress.pending_snapshot,
                 ProgressState::Probe | ProgressState::Replicate => 0,
             };
             // The snapshot may have been taken at a later index than raft-rs requested.
             let taken = self.transfers.get(&peer).copied();
-            Some(taken.unwrap_or(asked).max(progress.matched))
+            Some(taken.unwrap_or(requested).max(progress.matched))
         };
         self.members
             .iter()
@@ -100,8 +100,8 @@ impl<T> RaftGroup<T> {
         if span > options.max_log_entries || bytes > options.max_log_bytes {
             let half = first + span.div_ceil(2);
             // A snapshot at the log's start has used up its limit, but later snapshots have not.
-            let spared = self.transfers.values().copied().filter(|index| *index > first).min();
-            to = to.max(spared.map_or(half, |index| half.min(index)));
+            let retained = self.transfers.values().copied().filter(|index| *index > first).min();
+            to = to.max(retained.map_or(half, |index| half.min(index)));
         }
         if !due(to.saturating_sub(first)) {
             return;

@@ -7,8 +7,8 @@ use quorate_proto::wire::peer::Envelope;
 use quorate_proto::{LogIndex, NodeId, PeerId, RegionId, Term};
 use thiserror::Error;
 
-use super::gone::{Merged, Stranger};
 use super::members::{GroupMember, MembersRefusal, Reconfigured};
+use super::unknown_peer::{MergeNotice, UnknownPeer};
 use crate::engine::WriteBatch;
 use crate::view::{GroupView, LostQuorum};
 
@@ -44,7 +44,7 @@ pub enum RaftEvent<T> {
         envelope: Box<Envelope>,
     },
     /// A liveness heartbeat, which also covers the quiescent groups that the sender leads.
-    Beat {
+    LivenessHeartbeat {
         /// The sender's node.
         from: NodeId,
         /// Identifies the sender's run. Changes at every restart.
@@ -127,7 +127,7 @@ pub enum RaftEvent<T> {
         /// Its term.
         term: Term,
     },
-    /// The snapshot requested by [`MakeSnapshot`] was taken at this index. The log after it is
+    /// The snapshot requested by [`SnapshotRequest`] was taken at this index. The log after it is
     /// retained, within its limits, until the receiver has caught up.
     SnapshotTaken {
         /// The group.
@@ -137,7 +137,7 @@ pub enum RaftEvent<T> {
         /// Last applied entry in it.
         index: LogIndex,
     },
-    /// The transfer of a snapshot requested by [`MakeSnapshot`] has ended.
+    /// The transfer of a snapshot requested by [`SnapshotRequest`] has ended.
     SnapshotSent {
         /// The group.
         group: RegionId,
@@ -146,7 +146,7 @@ pub enum RaftEvent<T> {
         /// False if the transfer failed and should be retried later.
         delivered: bool,
     },
-    /// An [`Install`] is done: data and applied state are durable.
+    /// An [`SnapshotInstall`] is done: data and applied state are durable.
     Installed {
         /// The group.
         group: RegionId,
@@ -190,12 +190,12 @@ pub struct ApplyTask<T> {
     /// The group.
     pub group: RegionId,
     /// The entries. Never empty, and contiguous with those of the previous task.
-    pub entries: Vec<Committed<T>>,
+    pub entries: Vec<CommittedEntry<T>>,
 }
 
 /// One committed entry.
 #[derive(Debug)]
-pub struct Committed<T> {
+pub struct CommittedEntry<T> {
     /// Its log index.
     pub index: LogIndex,
     /// The term it was proposed in.
@@ -237,7 +237,7 @@ pub enum RaftRefusal {
         reason: &'static str,
     },
     /// A majority of the voters is unreachable, so nothing can be committed.
-    #[error("{} of {} voters are unreachable: the quorum is lost", .0.silent.len(), .0.voters)]
+    #[error("{} of {} voters are unreachable: the quorum is lost", .0.unreachable.len(), .0.voters)]
     NoQuorum(LostQuorum),
     /// The command is larger than a log entry may be.
     #[error("a command of {bytes} bytes does not fit into a log entry")]
@@ -256,9 +256,9 @@ pub enum RaftRefusal {
     Undetermined,
 }
 
-/// A snapshot to produce and send. It must be taken at or after `at_least`.
+/// A snapshot to produce and send. It must be taken at or after `min_index`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct MakeSnapshot {
+pub struct SnapshotRequest {
     /// The group.
     pub group: RegionId,
     /// Sender.
@@ -270,14 +270,14 @@ pub struct MakeSnapshot {
     /// The sender's term, for the message that carries the snapshot.
     pub term: Term,
     /// Minimum index of the snapshot.
-    pub at_least: LogIndex,
+    pub min_index: LogIndex,
 }
 
 /// A received snapshot to install. `batch` holds the matching log and hard state. The state machine
 /// adds its `Installing` mark, writes the batch synced, ingests the file, and then sends
 /// [`RaftEvent::Installed`]. The group is paused until then.
 #[derive(Debug)]
-pub struct Install {
+pub struct SnapshotInstall {
     /// The group.
     pub group: RegionId,
     /// Name of the staged file.
@@ -316,9 +316,9 @@ pub struct Effects<T> {
     /// Committed entries: already durable on a majority and in the local log.
     pub apply: Vec<ApplyTask<T>>,
     /// Snapshots to produce.
-    pub snapshots: Vec<MakeSnapshot>,
+    pub snapshots: Vec<SnapshotRequest>,
     /// Snapshots to install.
-    pub installs: Vec<Install>,
+    pub installs: Vec<SnapshotInstall>,
     /// Peers removed by [`RaftEvent::Destroy`] or by a membership change. Nothing more is written
     /// for them. The state machine deletes their data, with [`crate::multi_raft::forget_group`] in
     /// the same batch, unless it now has another peer of the group.
@@ -328,13 +328,13 @@ pub struct Effects<T> {
     /// Changes of leadership to report.
     pub leaders: Vec<LeaderChange>,
     /// Peers that received messages but are not hosted here.
-    pub strangers: Vec<Stranger>,
+    pub unknown_peers: Vec<UnknownPeer>,
     /// Groups that other nodes report as merged.
-    pub merged: Vec<Merged>,
+    pub merged: Vec<MergeNotice>,
     /// The number of entries removed by each log truncation.
     pub truncated: Vec<u64>,
     /// The batch to write. Call [`crate::multi_raft::MultiRaft::persisted`] afterwards.
-    pub persist: Option<Persist>,
+    pub persist: Option<PersistTask>,
 }
 
 impl<T> Default for Effects<T> {
@@ -348,7 +348,7 @@ impl<T> Default for Effects<T> {
             destroyed: Vec::new(),
             discards: Vec::new(),
             leaders: Vec::new(),
-            strangers: Vec::new(),
+            unknown_peers: Vec::new(),
             merged: Vec::new(),
             truncated: Vec::new(),
             persist: None,
@@ -367,7 +367,7 @@ impl<T> Effects<T> {
             && self.destroyed.is_empty()
             && self.discards.is_empty()
             && self.leaders.is_empty()
-            && self.strangers.is_empty()
+            && self.unknown_peers.is_empty()
             && self.merged.is_empty()
             && self.truncated.is_empty()
             && self.persist.is_none()
@@ -376,7 +376,7 @@ impl<T> Effects<T> {
 
 /// The combined writes of all touched groups of a worker.
 #[derive(Debug)]
-pub struct Persist {
+pub struct PersistTask {
     /// Identifies the write when its completion is reported.
     pub number: u64,
     /// The batch to write.

@@ -4,7 +4,7 @@ use quorate_proto::wire::peer::Envelope;
 use quorate_proto::{NodeId, PeerId, RegionId};
 
 use super::{
-    GroupMember, MultiRaft, NewGroup, OutgoingMessage, Plane, Reconfigured, Stranger, context,
+    GroupMember, MultiRaft, NewGroup, OutgoingMessage, Plane, Reconfigured, UnknownPeer, context,
     touch,
 };
 use crate::group::RaftGroup;
@@ -20,40 +20,40 @@ impl<T> MultiRaft<T> {
             return;
         }
         let from_peer = PeerId(envelope.from_peer);
-        let asks = envelope.kind == crate::group::WAKE;
+        let is_probe = envelope.kind == crate::group::WAKE;
         // Peer ids only increase, so a local peer with a lower id than the addressee was replaced.
         if self.groups.get(&id).is_none_or(|group| group.peer() < peer) {
-            if let Some(envelope) = crate::group::disowned(&envelope) {
+            if let Some(envelope) = crate::group::unknown_follower_response(&envelope) {
                 // The sender is quiescent under a leader that no longer exists, so wake it.
                 let plane = Plane::Control;
                 return self.pending.send.push(OutgoingMessage { to: from, plane, envelope });
             }
-            let stranger = Stranger { group: id, peer, from, from_peer, asks };
-            if asks {
-                return self.pending.strangers.push(stranger);
+            let unknown_peer = UnknownPeer { group: id, peer, from, from_peer, is_probe };
+            if is_probe {
+                return self.pending.unknown_peers.push(unknown_peer);
             }
             // A split may be about to create the group here, or the peer may be about to be
             // replaced.
             let parking = self.parked.park(id, from, envelope, now);
             // Send liveness heartbeats to the sender while the peer is being resolved. Otherwise
             // the group may consider this node down and become quiescent without it.
-            self.nodes.meet(from, now);
+            self.nodes.track(from, now);
             self.pending.discards.extend(parking.discard);
-            if parking.ask {
-                self.pending.strangers.push(stranger);
+            if parking.should_report {
+                self.pending.unknown_peers.push(unknown_peer);
             }
             return;
         }
-        if asks {
+        if is_probe {
             // The sender may no longer be a member, so its node is not tracked.
-            return self.with(id, now, |group, context, _| group.is_asked(from_peer, context));
+            return self.with(id, now, |group, context, _| group.on_probe(from_peer, context));
         }
         if self.groups.get(&id).is_some_and(|group| !group.is_initialised()) {
             // The leader must get our liveness heartbeats, or the group may quiesce without us.
-            self.nodes.meet(from, now);
+            self.nodes.track(from, now);
         }
         self.with(id, now, |group, context, effects| {
-            group.meet(envelope.from_peer, from);
+            group.record_sender(envelope.from_peer, from);
             group.step(envelope, context, effects);
         });
     }
@@ -68,14 +68,14 @@ impl<T> MultiRaft<T> {
             // are in the engine, and unpersisted state was never sent to another peer.
             self.close(id);
         }
-        let context = context(&self.options, &self.nodes, &self.around, now);
+        let context = context(&self.options, &self.nodes, &self.shared, now);
         let engine = self.engine.clone();
         match RaftGroup::open(&new, engine, self.incarnation, &self.logger, &context) {
             Ok(mut group) => {
                 touch(&mut self.touched, &mut group);
                 self.groups.insert(id, group);
                 self.awake.insert(id);
-                self.meet(id, &new.members, now);
+                self.track_member_nodes(id, &new.members, now);
             }
             Err(error) => {
                 self.failed = Some(error);
@@ -108,7 +108,7 @@ impl<T> MultiRaft<T> {
         let Ok((group, _, _)) = self.find(id, now) else { return };
         if group.reconfigured(members.clone()) {
             self.awake.insert(id);
-            self.meet(id, &members, now);
+            self.track_member_nodes(id, &members, now);
             self.with(id, now, |group, context, _| group.publish_progress(context));
         } else {
             let peer = group.peer();
@@ -119,16 +119,21 @@ impl<T> MultiRaft<T> {
 
     /// Stops tracking, and sending liveness heartbeats to, nodes that share no group with this
     /// worker.
-    pub(super) fn part(&mut self) {
+    pub(super) fn prune_nodes(&mut self) {
         let shared = self.groups.values().flat_map(RaftGroup::nodes).collect();
         self.nodes.retain(&shared);
     }
 
     /// Starts sending liveness heartbeats to the nodes of a group's other members.
-    pub(super) fn meet(&mut self, group: RegionId, members: &[GroupMember], now: Instant) {
+    pub(super) fn track_member_nodes(
+        &mut self,
+        group: RegionId,
+        members: &[GroupMember],
+        now: Instant,
+    ) {
         let Some(group) = self.groups.get(&group) else { return };
         for member in members.iter().filter(|member| member.peer != group.peer()) {
-            self.nodes.meet(member.node, now);
+            self.nodes.track(member.node, now);
         }
     }
 }

@@ -104,10 +104,10 @@ pub enum MembersRefusal {
         "the change must be a single step: add a learner, enter a joint configuration, leave it, or \
          remove a learner"
     )]
-    NoStep,
+    InvalidStep,
     /// A peer or a node is listed twice.
     #[error("duplicate peer or store: each store can have at most one replica")]
-    Twice,
+    Duplicate,
     /// A new peer is not a learner.
     #[error("{0} must join as a learner before it can vote")]
     NotLearner(PeerId),
@@ -137,13 +137,13 @@ pub enum MembersRefusal {
     FreshLeader,
     /// A leadership transfer is in progress, or the leader is quarantined.
     #[error("leadership is being transferred: retry on the new leader")]
-    HandingOver,
+    TransferringLeader,
     /// Either the change or the entries after it could not be committed.
     #[error("the {0} configuration has no majority on reachable stores")]
     NoQuorum(Side),
     /// The learner's node is unreachable, so it would delay commits.
     #[error("{0} is unreachable and cannot be promoted")]
-    Silent(PeerId),
+    Unreachable(PeerId),
     /// The learner needs a snapshot, so it would delay commits.
     #[error("{0} has not received its first snapshot and cannot be promoted")]
     NoData(PeerId),
@@ -217,7 +217,7 @@ pub(crate) fn step_between(
     let peers: BTreeSet<PeerId> = wanted.iter().map(|member| member.peer).collect();
     let nodes: BTreeSet<NodeId> = wanted.iter().map(|member| member.node).collect();
     if peers.len() != wanted.len() || nodes.len() != wanted.len() {
-        return Err(MembersRefusal::Twice);
+        return Err(MembersRefusal::Duplicate);
     }
     let removed: Vec<&GroupMember> =
         present.iter().filter(|old| !peers.contains(&old.peer)).collect();
@@ -229,7 +229,7 @@ pub(crate) fn step_between(
             continue;
         };
         if old.node != new.node {
-            return Err(MembersRefusal::NoStep);
+            return Err(MembersRefusal::InvalidStep);
         }
         match (old.role, new.role) {
             (Role::Learner, Role::Learner)
@@ -245,7 +245,7 @@ pub(crate) fn step_between(
             | (Role::Voter, Role::Learner | Role::IncomingVoter)
             | (Role::IncomingVoter, Role::Learner | Role::DemotingVoter)
             | (Role::DemotingVoter, Role::Voter | Role::IncomingVoter) => {
-                return Err(MembersRefusal::NoStep);
+                return Err(MembersRefusal::InvalidStep);
             }
         }
     }
@@ -268,7 +268,7 @@ pub(crate) fn step_between(
             check_voters(Side::Next, wanted.iter().filter(|m| m.is_incoming()).count())?;
             Ok(ConfigurationStep::EnterJoint { promote, demote })
         }
-        _ => Err(MembersRefusal::NoStep),
+        _ => Err(MembersRefusal::InvalidStep),
     }
 }
 

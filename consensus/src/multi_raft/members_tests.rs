@@ -49,19 +49,19 @@ fn the_four_steps_are_recognised_in_any_order() {
 fn anything_else_is_refused_by_its_rule() {
     use MembersRefusal as R;
     let table = [
-        ("1 2 3", "1 2 3", R::NoStep),
+        ("1 2 3", "1 2 3", R::InvalidStep),
         ("1 2 3", "1 2 3 4", R::NotLearner(PeerId(4))),
         ("1 2 3", "1 2 3 4i", R::NotLearner(PeerId(4))),
         ("1 2 3", "1 2", R::VoterRemoved(PeerId(3))),
-        ("1 2 3", "1 2 3 4l 5l", R::NoStep),
-        ("1 2 3 4l 5l", "1 2 3", R::NoStep),
-        ("1 2 3 4l", "1 2 3 5l", R::NoStep),
-        ("1 2 3 4l", "1 2 3 4", R::NoStep),
-        ("1 2 3", "1 2 3l", R::NoStep),
-        ("1 2 3 4l", "1d 2 3 4i 5l", R::NoStep),
-        ("1 2 3", "1 2 3@9", R::NoStep),
-        ("1 2 3", "1 2 3 4l@3", R::Twice),
-        ("1 2 3", "1 2 3 3l@4", R::Twice),
+        ("1 2 3", "1 2 3 4l 5l", R::InvalidStep),
+        ("1 2 3 4l 5l", "1 2 3", R::InvalidStep),
+        ("1 2 3 4l", "1 2 3 5l", R::InvalidStep),
+        ("1 2 3 4l", "1 2 3 4", R::InvalidStep),
+        ("1 2 3", "1 2 3l", R::InvalidStep),
+        ("1 2 3 4l", "1d 2 3 4i 5l", R::InvalidStep),
+        ("1 2 3", "1 2 3@9", R::InvalidStep),
+        ("1 2 3", "1 2 3 4l@3", R::Duplicate),
+        ("1 2 3", "1 2 3 3l@4", R::Duplicate),
         // The number of voters on each side.
         ("1 2 3 4l", "1 2 3 4i", R::Voters { side: Side::Next, voters: 4 }),
         ("1 2 3", "1 2 3d", R::Voters { side: Side::Next, voters: 2 }),
@@ -74,10 +74,10 @@ fn anything_else_is_refused_by_its_rule() {
         ("1d 2 3 4i 5l", "1d 2 3 4i 5i", R::Joint),
         ("1d 2 3 4i", "1d 2d 3 4i", R::Joint),
         ("1d 2 3 4i", "2 3 4", R::Joint),
-        ("1d 2 3 4i", "1l 2 3 4i", R::NoStep),
-        ("1d 2 3 4i", "1d 2 3 4", R::NoStep),
+        ("1d 2 3 4i", "1l 2 3 4i", R::InvalidStep),
+        ("1d 2 3 4i", "1d 2 3 4", R::InvalidStep),
         // A joint configuration cannot be rolled back, only reversed by the next one.
-        ("1d 2 3 4i", "1 2 3 4l", R::NoStep),
+        ("1d 2 3 4i", "1 2 3 4l", R::InvalidStep),
     ];
     for (present, wanted, rule) in table {
         assert_eq!(step(present, wanted), Err(rule), "{present} to {wanted}");

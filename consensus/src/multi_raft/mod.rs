@@ -10,22 +10,21 @@
 //! per pair of nodes covers all quiescent ones.
 
 mod api;
-mod gone;
 mod hosting;
 pub(crate) mod members;
 mod nodes;
 mod options;
 mod parked;
+mod unknown_peer;
 mod waking;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 pub use api::{
-    ApplyTask, Committed, Effects, Install, LeaderChange, MakeSnapshot, NewGroup, OutgoingMessage,
-    Persist, Plane, RaftEvent, RaftRefusal, Reply,
+    ApplyTask, CommittedEntry, Effects, LeaderChange, NewGroup, OutgoingMessage, PersistTask,
+    Plane, RaftEvent, RaftRefusal, Reply, SnapshotInstall, SnapshotRequest,
 };
-pub use gone::{Merged, Stranger};
 pub use members::{
     GroupMember, MAX_BEHIND, MAX_VOTERS, MembersRefusal, Reconfigured, Side, check_members,
     conf_of, is_joint, replaces_only_voter,
@@ -34,6 +33,7 @@ pub use options::{LeaseTiming, RaftOptions};
 use quorate_proto::wire::peer::Envelope;
 use quorate_proto::{NodeId, PeerId, RegionId};
 use raft::eraftpb::MessageType;
+pub use unknown_peer::{MergeNotice, UnknownPeer};
 
 use crate::engine::{Engine, EngineError, WriteBatch};
 use crate::group::{GroupContext, RaftGroup};
@@ -41,12 +41,12 @@ pub use crate::group::{durable_entries, forget_group, has_records, last_entry};
 use crate::hash::FixedState;
 use crate::quiescence::QuiescentGroups;
 use crate::time::Instant;
-pub(crate) use nodes::Nodes;
+pub(crate) use nodes::NodeTracker;
 use parked::Parked;
-use waking::{Doubted, WakeReason};
+use waking::{ResyncQueue, WakeReason};
 
 /// Ticks between checks of which nodes still share a group with this worker.
-const PART_TICKS: u64 = 100;
+const PRUNE_INTERVAL_TICKS: u64 = 100;
 
 /// The groups of one raft worker.
 pub struct MultiRaft<T> {
@@ -54,13 +54,13 @@ pub struct MultiRaft<T> {
     engine: Arc<dyn Engine>,
     incarnation: u64,
     logger: slog::Logger,
-    around: Around,
+    shared: SharedContext,
     groups: HashMap<RegionId, RaftGroup<T>, FixedState>,
     awake: BTreeSet<RegionId>,
     touched: Vec<RegionId>,
-    nodes: Nodes,
+    nodes: NodeTracker,
     to_wake: BTreeMap<RegionId, WakeReason>,
-    doubted: Doubted,
+    resync: ResyncQueue,
     parked: Parked,
     /// Destroyed peers, reported after the write in flight, which may include their records.
     destroyed: Vec<(RegionId, PeerId)>,
@@ -73,7 +73,7 @@ pub struct MultiRaft<T> {
 }
 
 /// State that is common to all groups.
-struct Around {
+struct SharedContext {
     votes_from: Instant,
     time_ms: u64,
     quiescent: Arc<QuiescentGroups>,
@@ -95,17 +95,17 @@ impl<T> MultiRaft<T> {
     ) -> Self {
         let votes_from = now + options.vote_promise();
         Self {
-            nodes: Nodes::new(options.node_silence()),
+            nodes: NodeTracker::new(options.node_silence()),
             options: options.bounded(),
             engine,
             incarnation,
             logger,
-            around: Around { votes_from, time_ms: 0, quiescent: Arc::default() },
+            shared: SharedContext { votes_from, time_ms: 0, quiescent: Arc::default() },
             groups: HashMap::default(),
             awake: BTreeSet::new(),
             touched: Vec::new(),
             to_wake: BTreeMap::new(),
-            doubted: Doubted::default(),
+            resync: ResyncQueue::default(),
             parked: Parked::default(),
             destroyed: Vec::new(),
             pending: Effects::default(),
@@ -119,13 +119,13 @@ impl<T> MultiRaft<T> {
     /// Shares the set of quiescent groups with the process's other workers. Call it before any
     /// group is created.
     pub fn share_quiescent_groups(&mut self, quiescent: Arc<QuiescentGroups>) {
-        self.around.quiescent = quiescent;
+        self.shared.quiescent = quiescent;
     }
 
     /// Sets a lower bound on placement's clock for the following calls, in milliseconds since the
     /// Unix epoch. Closed timestamps do not advance without it.
-    pub fn tell_time(&mut self, time_ms: u64) {
-        self.around.time_ms = time_ms;
+    pub fn set_placement_time(&mut self, time_ms: u64) {
+        self.shared.time_ms = time_ms;
     }
 
     /// Handles one event.
@@ -133,7 +133,9 @@ impl<T> MultiRaft<T> {
         match event {
             RaftEvent::Tick => self.tick(now),
             RaftEvent::Message { from, envelope } => self.message(from, *envelope, now),
-            RaftEvent::Beat { from, incarnation } => self.beat(from, incarnation, now),
+            RaftEvent::LivenessHeartbeat { from, incarnation } => {
+                self.on_heartbeat(from, incarnation, now)
+            }
             RaftEvent::Create(new) => self.create(*new, now),
             RaftEvent::Destroy { group, peer } => self.destroy(group, peer),
             RaftEvent::Unreachable { node } => self.unreachable(node),
@@ -167,7 +169,7 @@ impl<T> MultiRaft<T> {
                 self.with(group, now, |group, _, _| group.renew_lease())
             }
             RaftEvent::Wake { group } => self.with(group, now, |group, context, _| {
-                group.count_beats(context);
+                group.credit_liveness(context);
                 group.wake();
             }),
             RaftEvent::LogDamaged { group } => {
@@ -187,7 +189,7 @@ impl<T> MultiRaft<T> {
                 self.with(group, now, |group, _, _| group.snapshot_sent(to, delivered));
             }
             RaftEvent::Installed { group, index, members } => {
-                self.meet(group, &members, now);
+                self.track_member_nodes(group, &members, now);
                 self.with(group, now, |group, _, effects| {
                     group.installed(index.0, members, effects);
                 });
@@ -203,7 +205,7 @@ impl<T> MultiRaft<T> {
             return effects;
         }
         effects.destroyed.append(&mut self.destroyed);
-        let context = context(&self.options, &self.nodes, &self.around, now);
+        let context = context(&self.options, &self.nodes, &self.shared, now);
         let mut batch = WriteBatch::new();
         let mut sync = false;
         let mut writing = Vec::with_capacity(self.touched.len());
@@ -217,7 +219,9 @@ impl<T> MultiRaft<T> {
             if group.is_writing() {
                 let durable = group.durable_index();
                 assert!(
-                    !effects.send[before..].iter().any(|message| vouches(message, durable)),
+                    !effects.send[before..]
+                        .iter()
+                        .any(|message| acknowledges_unpersisted(message, durable)),
                     "{id} sent a vote or acknowledgement before it was durable"
                 );
                 writing.push(id);
@@ -232,7 +236,7 @@ impl<T> MultiRaft<T> {
         if !batch.is_empty() || !writing.is_empty() {
             self.writes += 1;
             self.writing = Some((self.writes, writing));
-            effects.persist = Some(Persist { number: self.writes, batch, sync });
+            effects.persist = Some(PersistTask { number: self.writes, batch, sync });
         }
         effects
     }
@@ -260,7 +264,7 @@ impl<T> MultiRaft<T> {
     }
 
     /// Returns true if the group still needs this snapshot to be sent.
-    pub fn wants_snapshot(&self, make: &MakeSnapshot) -> bool {
+    pub fn wants_snapshot(&self, make: &SnapshotRequest) -> bool {
         self.groups.get(&make.group).is_some_and(|group| group.wants_snapshot(make))
     }
 
@@ -275,8 +279,8 @@ impl<T> MultiRaft<T> {
     }
 
     /// Returns the neighbours whose liveness heartbeats have timed out.
-    pub fn silent(&self) -> impl Iterator<Item = NodeId> + '_ {
-        self.nodes.neighbours().filter(|node| self.nodes.is_silent(*node))
+    pub fn unreachable_nodes(&self) -> impl Iterator<Item = NodeId> + '_ {
+        self.nodes.neighbours().filter(|node| self.nodes.is_down(*node))
     }
 
     /// Returns the number of hosted groups, and how many of them are awake.
@@ -295,7 +299,7 @@ impl<T> MultiRaft<T> {
                 if group.is_quiescent() {
                     self.awake.insert(group.id());
                 }
-                let context = context(&self.options, &self.nodes, &self.around, now);
+                let context = context(&self.options, &self.nodes, &self.shared, now);
                 Ok((group, context, &mut self.pending))
             }
             None => Err(&mut self.pending),
@@ -314,21 +318,21 @@ impl<T> MultiRaft<T> {
     }
 
     fn tick(&mut self, now: Instant) {
-        for change in self.nodes.silent_since(now) {
+        for change in self.nodes.detect_timeouts(now) {
             self.node_changed(change);
         }
         self.wake_some(now);
         self.compare_quiescent_groups(now);
         self.ticks += 1;
-        if self.ticks.is_multiple_of(PART_TICKS) {
-            self.part();
+        if self.ticks.is_multiple_of(PRUNE_INTERVAL_TICKS) {
+            self.prune_nodes();
         }
         self.pending.discards.extend(self.parked.expire(now));
-        let context = context(&self.options, &self.nodes, &self.around, now);
-        let mut asleep = Vec::new();
+        let context = context(&self.options, &self.nodes, &self.shared, now);
+        let mut quiescent_ids = Vec::new();
         for id in &self.awake {
             let Some(group) = self.groups.get_mut(id) else {
-                asleep.push(*id);
+                quiescent_ids.push(*id);
                 continue;
             };
             group.expire(&context, &mut self.pending);
@@ -337,10 +341,10 @@ impl<T> MultiRaft<T> {
             }
             group.publish_progress(&context);
             if group.is_quiescent() {
-                asleep.push(*id);
+                quiescent_ids.push(*id);
             }
         }
-        for id in asleep {
+        for id in quiescent_ids {
             self.awake.remove(&id);
         }
     }
@@ -356,11 +360,11 @@ impl<T> MultiRaft<T> {
 
 /// Returns true for a granted vote, or an acknowledgement of entries after `durable`. A newly
 /// elected leader may still acknowledge entries that it had already persisted.
-fn vouches(message: &OutgoingMessage, durable: u64) -> bool {
+fn acknowledges_unpersisted(message: &OutgoingMessage, durable: u64) -> bool {
     let Envelope { kind, index, reject, .. } = message.envelope;
-    let votes = kind == MessageType::MsgRequestVoteResponse as u32;
-    let has = kind == MessageType::MsgAppendResponse as u32 && index > durable;
-    (votes || has) && !reject
+    let is_vote = kind == MessageType::MsgRequestVoteResponse as u32;
+    let is_ack = kind == MessageType::MsgAppendResponse as u32 && index > durable;
+    (is_vote || is_ack) && !reject
 }
 
 fn touch<T>(touched: &mut Vec<RegionId>, group: &mut RaftGroup<T>) {
@@ -372,10 +376,10 @@ fn touch<T>(touched: &mut Vec<RegionId>, group: &mut RaftGroup<T>) {
 
 fn context<'a>(
     options: &'a RaftOptions,
-    nodes: &'a Nodes,
-    around: &'a Around,
+    nodes: &'a NodeTracker,
+    shared: &'a SharedContext,
     now: Instant,
 ) -> GroupContext<'a> {
-    let Around { votes_from, time_ms, quiescent } = around;
-    GroupContext { options, now, nodes, votes_from: *votes_from, time_ms: *time_ms, quiescent }
+    let SharedContext { votes_from, time_ms, quiescent } = shared;
+    GroupContext { options, now, nodes, no_votes_before: *votes_from, time_ms: *time_ms, quiescent }
 }

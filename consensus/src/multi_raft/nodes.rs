@@ -15,14 +15,14 @@ struct NodeLiveness {
     incarnation: u64,
     last: Instant,
     /// Whether the node hosts a member of a local group, and so is sent heartbeats.
-    met: bool,
+    is_neighbour: bool,
 }
 
 /// A change in a node's liveness.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum LivenessChange {
     /// Heartbeats timed out. The last one arrived at `last`.
-    Silent { node: NodeId, last: Instant },
+    TimedOut { node: NodeId, last: Instant },
     /// Heartbeats resumed, from the same incarnation.
     Returned { node: NodeId },
     /// The node has a new incarnation, so its earlier heartbeats cover no group any more.
@@ -30,55 +30,58 @@ pub(super) enum LivenessChange {
 }
 
 #[derive(Debug)]
-pub(crate) struct Nodes {
-    silence: Duration,
+pub(crate) struct NodeTracker {
+    timeout: Duration,
     nodes: BTreeMap<NodeId, NodeLiveness>,
-    silent: BTreeSet<NodeId>,
+    down: BTreeSet<NodeId>,
 }
 
-impl Nodes {
-    pub(super) fn new(silence: Duration) -> Self {
-        Self { silence, nodes: BTreeMap::new(), silent: BTreeSet::new() }
+impl NodeTracker {
+    pub(super) fn new(timeout: Duration) -> Self {
+        Self { timeout, nodes: BTreeMap::new(), down: BTreeSet::new() }
     }
 
     pub(super) fn neighbours(&self) -> impl Iterator<Item = NodeId> + '_ {
-        self.nodes.iter().filter(|(_, node)| node.met).map(|(id, _)| *id)
+        self.nodes.iter().filter(|(_, node)| node.is_neighbour).map(|(id, _)| *id)
     }
 
     /// Returns true if the node's heartbeats have timed out.
-    pub(crate) fn is_silent(&self, node: NodeId) -> bool {
-        self.silent.contains(&node)
+    pub(crate) fn is_down(&self, node: NodeId) -> bool {
+        self.down.contains(&node)
     }
 
     /// Returns true if no node has timed out.
-    pub(crate) fn are_all_heard(&self) -> bool {
-        self.silent.is_empty()
+    pub(crate) fn are_all_alive(&self) -> bool {
+        self.down.is_empty()
     }
 
     /// Returns the time of the node's last heartbeat.
-    pub(crate) fn last_beat(&self, node: NodeId) -> Option<Instant> {
+    pub(crate) fn last_heartbeat(&self, node: NodeId) -> Option<Instant> {
         self.nodes.get(&node).map(|known| known.last)
     }
 
     /// Starts tracking a node that hosts a member of a local group. A new node counts as alive for
     /// one timeout.
-    pub(super) fn meet(&mut self, node: NodeId, now: Instant) {
-        let fresh = NodeLiveness { incarnation: 0, last: now, met: true };
-        self.nodes.entry(node).or_insert(fresh).met = true;
+    pub(super) fn track(&mut self, node: NodeId, now: Instant) {
+        let fresh = NodeLiveness { incarnation: 0, last: now, is_neighbour: true };
+        self.nodes.entry(node).or_insert(fresh).is_neighbour = true;
     }
 
-    pub(super) fn beat(
+    pub(super) fn on_heartbeat(
         &mut self,
         node: NodeId,
         incarnation: u64,
         now: Instant,
     ) -> Option<LivenessChange> {
-        let known =
-            self.nodes.entry(node).or_insert(NodeLiveness { incarnation, last: now, met: false });
+        let known = self.nodes.entry(node).or_insert(NodeLiveness {
+            incarnation,
+            last: now,
+            is_neighbour: false,
+        });
         let (before, last) = (known.incarnation, known.last);
         known.incarnation = incarnation;
         known.last = now;
-        let was_silent = self.silent.remove(&node);
+        let was_silent = self.down.remove(&node);
         if before != 0 && before != incarnation {
             Some(LivenessChange::Restarted { node, last })
         } else {
@@ -89,15 +92,15 @@ impl Nodes {
     /// Forgets processes that share no group with this worker any more.
     pub(super) fn retain(&mut self, shared: &BTreeSet<NodeId>) {
         self.nodes.retain(|node, _| shared.contains(node));
-        self.silent.retain(|node| shared.contains(node));
+        self.down.retain(|node| shared.contains(node));
     }
 
     /// Marks and returns the nodes that have newly timed out by `now`.
-    pub(super) fn silent_since(&mut self, now: Instant) -> Vec<LivenessChange> {
+    pub(super) fn detect_timeouts(&mut self, now: Instant) -> Vec<LivenessChange> {
         let mut changes = Vec::new();
         for (node, known) in &self.nodes {
-            if now.since(known.last) >= self.silence && self.silent.insert(*node) {
-                changes.push(LivenessChange::Silent { node: *node, last: known.last });
+            if now.since(known.last) >= self.timeout && self.down.insert(*node) {
+                changes.push(LivenessChange::TimedOut { node: *node, last: known.last });
             }
         }
         changes

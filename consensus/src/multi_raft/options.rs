@@ -78,7 +78,7 @@ impl Default for RaftOptions {
 }
 
 /// Upper limit of every time setting, in milliseconds or ticks.
-const LONGEST: u64 = 3_600_000;
+const MAX_TIME_SETTING: u64 = 3_600_000;
 
 /// The two durations that make lease reads safe: during a leader's lease, no peer whose
 /// acknowledgement it counted votes for another candidate. This must hold between any two nodes.
@@ -101,9 +101,9 @@ impl LeaseTiming {
     ///
     /// # Errors
     /// A message that says which settings to change.
-    pub fn agree(self, theirs: LeaseTiming) -> Result<(), String> {
+    pub fn check_compatible(self, theirs: LeaseTiming) -> Result<(), String> {
         let default = RaftOptions::default().lease_timing();
-        let or = |said: u64, default: u64| if said == 0 { default } else { said };
+        let or = |reported: u64, default: u64| if reported == 0 { default } else { reported };
         let theirs = LeaseTiming {
             lease_ms: or(theirs.lease_ms, default.lease_ms),
             vote_promise_ms: or(theirs.vote_promise_ms, default.vote_promise_ms),
@@ -142,9 +142,9 @@ impl RaftOptions {
 
     /// Caps the message sizes at what every other node accepts.
     pub(crate) fn bounded(mut self) -> Self {
-        const MOST: usize = MAX_FRAME_BYTES / 2;
-        self.max_append_bytes = self.max_append_bytes.min(MOST as u64);
-        self.entry_bytes = self.entry_bytes.min(MOST);
+        const MAX: usize = MAX_FRAME_BYTES / 2;
+        self.max_append_bytes = self.max_append_bytes.min(MAX as u64);
+        self.entry_bytes = self.entry_bytes.min(MAX);
         self
     }
 
@@ -161,8 +161,10 @@ impl RaftOptions {
             ("request_timeout_ms", self.request_timeout_ms),
             ("election_ticks", self.election_ticks as u64),
         ];
-        if let Some((name, value)) = longest.iter().find(|(_, value)| *value > LONGEST) {
-            return Err(format!("{name} is {value}; set it to {LONGEST} (an hour) or less"));
+        if let Some((name, value)) = longest.iter().find(|(_, value)| *value > MAX_TIME_SETTING) {
+            return Err(format!(
+                "{name} is {value}; set it to {MAX_TIME_SETTING} (an hour) or less"
+            ));
         }
         if self.tick_ms == 0 || self.heartbeat_ticks == 0 || self.max_inflight == 0 {
             return Err("tick_ms, heartbeat_ticks and max_inflight must be at least 1".into());
@@ -202,14 +204,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lease_is_only_counted_on_where_everybody_promises_longer() {
+    fn a_lease_needs_a_longer_vote_promise_on_both_nodes() {
         let lease_timing = |lease_ms, vote_promise_ms| LeaseTiming { lease_ms, vote_promise_ms };
         let ours = RaftOptions::default().lease_timing();
-        assert_eq!(ours.agree(ours), Ok(()));
-        assert_eq!(ours.agree(lease_timing(200, 900)), Ok(()));
-        assert_eq!(ours.agree(lease_timing(0, 0)), Ok(()), "an older version");
-        let words = ours.agree(lease_timing(100, 300)).unwrap_err();
-        assert!(words.contains("vote_promise_ms") && words.contains("300"), "they vote too soon");
-        assert!(ours.agree(lease_timing(600, 900)).is_err(), "we vote too soon for their lease");
+        assert_eq!(ours.check_compatible(ours), Ok(()));
+        assert_eq!(ours.check_compatible(lease_timing(200, 900)), Ok(()));
+        assert_eq!(ours.check_compatible(lease_timing(0, 0)), Ok(()), "an older version");
+        let message = ours.check_compatible(lease_timing(100, 300)).unwrap_err();
+        assert!(
+            message.contains("vote_promise_ms") && message.contains("300"),
+            "they vote too soon"
+        );
+        assert!(
+            ours.check_compatible(lease_timing(600, 900)).is_err(),
+            "we vote too soon for their lease"
+        );
     }
 }

@@ -14,17 +14,17 @@ use crate::group::staged_file;
 use crate::time::Instant;
 
 /// Maximum time for which a group's messages are kept.
-const KEEP: Duration = Duration::from_secs(3);
+const MAX_AGE: Duration = Duration::from_secs(3);
 /// Maximum interval between reports that a group is missing. The first intervals are shorter,
 /// because placement may learn of a new replica slightly after its messages arrive.
-const ASK_AGAIN: Duration = Duration::from_millis(500);
-const ASK_SOON: Duration = Duration::from_millis(100);
+const MAX_REPORT_INTERVAL: Duration = Duration::from_millis(500);
+const REPORT_BACKOFF_STEP: Duration = Duration::from_millis(100);
 /// Maximum number of messages per group. Further ones are dropped, and Raft resends them.
-const PER_GROUP: usize = 16;
+const MAX_PER_GROUP: usize = 16;
 /// Maximum number of groups with parked messages.
-const GROUPS: usize = 4_096;
+const MAX_GROUPS: usize = 4_096;
 /// Maximum total bytes of parked entries.
-const BYTES: usize = 16 * 1024 * 1024;
+const MAX_BYTES: usize = 16 * 1024 * 1024;
 
 #[derive(Debug, Default)]
 pub(super) struct Parked {
@@ -36,17 +36,17 @@ pub(super) struct Parked {
 struct ParkedMessages {
     since: Instant,
     /// When the group was last reported missing, and the number of reports.
-    asked: Option<(Instant, u32)>,
+    reported: Option<(Instant, u32)>,
     kept: Vec<(NodeId, Envelope)>,
 }
 
 /// The result of parking a message.
 #[derive(Debug, Default)]
-pub(super) struct Parking {
+pub(super) struct ParkOutcome {
     /// The message's staged file, if the message was dropped.
     pub(super) discard: Option<String>,
     /// Whether to report the group as missing.
-    pub(super) ask: bool,
+    pub(super) should_report: bool,
 }
 
 fn size_of(envelope: &Envelope) -> usize {
@@ -61,31 +61,31 @@ impl Parked {
         from: NodeId,
         envelope: Envelope,
         now: Instant,
-    ) -> Parking {
+    ) -> ParkOutcome {
         let size = size_of(&envelope);
-        let is_full = self.groups.len() >= GROUPS && !self.groups.contains_key(&group);
-        if is_full || self.bytes + size > BYTES {
-            return Parking { discard: staged_file(&envelope), ask: false };
+        let is_full = self.groups.len() >= MAX_GROUPS && !self.groups.contains_key(&group);
+        if is_full || self.bytes + size > MAX_BYTES {
+            return ParkOutcome { discard: staged_file(&envelope), should_report: false };
         }
-        let fresh = || ParkedMessages { since: now, asked: None, kept: Vec::new() };
-        let place = self.groups.entry(group).or_insert_with(fresh);
-        let times = place.asked.map_or(0, |(_, times)| times);
-        let pause = (ASK_SOON * times).min(ASK_AGAIN);
-        let ask = place.asked.is_none_or(|(asked, _)| now.since(asked) >= pause);
-        if ask {
-            place.asked = Some((now, times + 1));
+        let fresh = || ParkedMessages { since: now, reported: None, kept: Vec::new() };
+        let slot = self.groups.entry(group).or_insert_with(fresh);
+        let times = slot.reported.map_or(0, |(_, times)| times);
+        let pause = (REPORT_BACKOFF_STEP * times).min(MAX_REPORT_INTERVAL);
+        let should_report = slot.reported.is_none_or(|(reported, _)| now.since(reported) >= pause);
+        if should_report {
+            slot.reported = Some((now, times + 1));
         }
-        if place.kept.len() >= PER_GROUP {
-            return Parking { discard: staged_file(&envelope), ask };
+        if slot.kept.len() >= MAX_PER_GROUP {
+            return ParkOutcome { discard: staged_file(&envelope), should_report };
         }
         self.bytes += size;
-        place.kept.push((from, envelope));
-        Parking { discard: None, ask }
+        slot.kept.push((from, envelope));
+        ParkOutcome { discard: None, should_report }
     }
 
     /// Removes and returns a group's parked messages, in order.
     pub(super) fn take(&mut self, group: RegionId) -> Vec<(NodeId, Envelope)> {
-        let kept = self.groups.remove(&group).map(|place| place.kept).unwrap_or_default();
+        let kept = self.groups.remove(&group).map(|slot| slot.kept).unwrap_or_default();
         self.bytes -= kept.iter().map(|(_, envelope)| size_of(envelope)).sum::<usize>();
         kept
     }
@@ -93,11 +93,11 @@ impl Parked {
     /// Drops expired messages and returns their staged files.
     pub(super) fn expire(&mut self, now: Instant) -> Vec<String> {
         let mut files = Vec::new();
-        self.groups.retain(|_, place| {
-            let keep = now.since(place.since) < KEEP;
+        self.groups.retain(|_, slot| {
+            let keep = now.since(slot.since) < MAX_AGE;
             if !keep {
-                self.bytes -= place.kept.iter().map(|(_, kept)| size_of(kept)).sum::<usize>();
-                files.extend(place.kept.iter().filter_map(|(_, kept)| staged_file(kept)));
+                self.bytes -= slot.kept.iter().map(|(_, kept)| size_of(kept)).sum::<usize>();
+                files.extend(slot.kept.iter().filter_map(|(_, kept)| staged_file(kept)));
             }
             keep
         });

@@ -32,17 +32,20 @@ fn messages_are_handed_out_in_order_and_once() {
 }
 
 #[test]
-fn somebody_is_asked_at_first_soon_and_now_and_then() {
+fn a_missing_group_is_reported_with_backoff() {
     let mut parked = Parked::default();
-    let mut asked = |millis| parked.park(GROUP, NodeId(1), with_bytes(0), at(millis)).ask;
-    assert!(asked(0) && !asked(99) && asked(100) && !asked(299) && asked(300));
-    assert!(asked(600) && asked(1_000) && asked(1_500) && !asked(1_999) && asked(2_000));
+    let mut reported =
+        |millis| parked.park(GROUP, NodeId(1), with_bytes(0), at(millis)).should_report;
+    assert!(reported(0) && !reported(99) && reported(100) && !reported(299) && reported(300));
+    assert!(
+        reported(600) && reported(1_000) && reported(1_500) && !reported(1_999) && reported(2_000)
+    );
 }
 
 #[test]
-fn what_is_not_kept_gives_its_file_back() {
+fn a_dropped_message_returns_its_staged_file() {
     let mut parked = Parked::default();
-    for _ in 0..PER_GROUP - 1 {
+    for _ in 0..MAX_PER_GROUP - 1 {
         parked.park(GROUP, NodeId(1), with_bytes(0), at(0));
     }
     assert_eq!(parked.park(GROUP, NodeId(1), with_file("a"), at(0)).discard, None);
@@ -56,17 +59,17 @@ fn what_is_not_kept_gives_its_file_back() {
 #[test]
 fn bytes_and_groups_are_bounded_and_given_back() {
     let mut parked = Parked::default();
-    parked.park(GROUP, NodeId(1), with_bytes(BYTES), at(0));
+    parked.park(GROUP, NodeId(1), with_bytes(MAX_BYTES), at(0));
     let other = RegionId(5);
     parked.park(other, NodeId(1), with_bytes(1), at(0));
     assert!(parked.take(other).is_empty(), "the buffer is full");
     parked.take(GROUP);
-    parked.park(other, NodeId(1), with_bytes(BYTES), at(0));
+    parked.park(other, NodeId(1), with_bytes(MAX_BYTES), at(0));
     parked.expire(at(9_000));
     assert_eq!(parked.bytes, 0);
-    for group in 0..GROUPS as u64 + 1 {
+    for group in 0..MAX_GROUPS as u64 + 1 {
         parked.park(RegionId(100 + group), NodeId(1), with_bytes(0), at(9_000));
     }
-    assert_eq!(parked.groups.len(), GROUPS);
+    assert_eq!(parked.groups.len(), MAX_GROUPS);
     assert_eq!(parked.take(RegionId(100)).len(), 1);
 }

@@ -11,9 +11,9 @@ use crate::group::RaftGroup;
 use crate::time::Instant;
 
 /// Maximum number of groups that repeat their quiescence acknowledgement in one tick.
-const SAY_PER_TICK: usize = 64;
+const MAX_RESYNCS_PER_TICK: usize = 64;
 /// Interval between such repetitions while a digest mismatch persists.
-const SAY_AGAIN: Duration = Duration::from_secs(60);
+const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Why a quiescent group is to be woken.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -26,26 +26,27 @@ pub(super) enum WakeReason {
 
 /// Quiescent groups that must repeat their acknowledgement to their leader.
 #[derive(Debug, Default)]
-pub(super) struct Doubted {
+pub(super) struct ResyncQueue {
     /// When the groups led by each node were last queued. Finding them scans all groups.
-    looked: BTreeMap<NodeId, Instant>,
+    last_scan: BTreeMap<NodeId, Instant>,
     groups: BTreeSet<RegionId>,
 }
 
-impl Doubted {
+impl ResyncQueue {
     /// Returns the nodes with a mismatched digest whose groups should be queued now.
-    fn due(&mut self, at_odds: &[NodeId], now: Instant) -> Vec<NodeId> {
-        self.looked.retain(|node, at| at_odds.contains(node) && now.since(*at) < SAY_AGAIN);
-        let due = at_odds.iter().filter(|node| !self.looked.contains_key(node));
+    fn due(&mut self, mismatched: &[NodeId], now: Instant) -> Vec<NodeId> {
+        self.last_scan
+            .retain(|node, at| mismatched.contains(node) && now.since(*at) < RESYNC_INTERVAL);
+        let due = mismatched.iter().filter(|node| !self.last_scan.contains_key(node));
         let due: Vec<NodeId> = due.copied().collect();
-        self.looked.extend(due.iter().map(|node| (*node, now)));
+        self.last_scan.extend(due.iter().map(|node| (*node, now)));
         due
     }
 }
 
 impl<T> MultiRaft<T> {
-    pub(super) fn beat(&mut self, from: NodeId, incarnation: u64, now: Instant) {
-        if let Some(change) = self.nodes.beat(from, incarnation, now) {
+    pub(super) fn on_heartbeat(&mut self, from: NodeId, incarnation: u64, now: Instant) {
+        if let Some(change) = self.nodes.on_heartbeat(from, incarnation, now) {
             self.node_changed(change);
             self.wake_some(now);
         }
@@ -54,7 +55,7 @@ impl<T> MultiRaft<T> {
     /// Queues for waking the quiescent groups that a node's timeout, return or restart affects.
     pub(super) fn node_changed(&mut self, change: LivenessChange) {
         let (node, orphaned, returned, restarted) = match change {
-            LivenessChange::Silent { node, last } => (node, Some(last), false, false),
+            LivenessChange::TimedOut { node, last } => (node, Some(last), false, false),
             LivenessChange::Restarted { node, last } => (node, Some(last), true, true),
             LivenessChange::Returned { node } => (node, None, true, false),
         };
@@ -66,7 +67,7 @@ impl<T> MultiRaft<T> {
             } else if returned
                 // A restarted node has forgotten that its peers were quiescent, so they would
                 // campaign.
-                && (restarted || group.missed_someone())
+                && (restarted || group.has_missed_member())
                 && group.nodes().any(|member| member == node)
             {
                 // A pending `Orphaned` reason takes precedence.
@@ -78,18 +79,19 @@ impl<T> MultiRaft<T> {
     /// Makes the quiescent followers of a node repeat their acknowledgements if the digest in its
     /// heartbeats differs from the local one.
     pub(super) fn compare_quiescent_groups(&mut self, now: Instant) {
-        let mut at_odds = self.around.quiescent.at_odds(now);
-        at_odds
-            .retain(|node| self.nodes.last_beat(*node).is_some() && !self.nodes.is_silent(*node));
-        let due = self.doubted.due(&at_odds, now);
+        let mut mismatched = self.shared.quiescent.mismatched_nodes(now);
+        mismatched.retain(|node| {
+            self.nodes.last_heartbeat(*node).is_some() && !self.nodes.is_down(*node)
+        });
+        let due = self.resync.due(&mismatched, now);
         if !due.is_empty() {
             let is_due = |group: &&RaftGroup<T>| {
-                group.is_quiescent_under().is_some_and(|it| due.contains(&it))
+                group.quiescent_leader_node().is_some_and(|it| due.contains(&it))
             };
-            self.doubted.groups.extend(self.groups.values().filter(is_due).map(RaftGroup::id));
+            self.resync.groups.extend(self.groups.values().filter(is_due).map(RaftGroup::id));
         }
-        for _ in 0..SAY_PER_TICK {
-            let Some(id) = self.doubted.groups.pop_first() else { return };
+        for _ in 0..MAX_RESYNCS_PER_TICK {
+            let Some(id) = self.resync.groups.pop_first() else { return };
             if let Some(group) = self.groups.get(&id) {
                 group.announce_quiescence(&mut self.pending);
             }
@@ -99,7 +101,7 @@ impl<T> MultiRaft<T> {
     pub(super) fn wake_some(&mut self, now: Instant) {
         for _ in 0..self.options.wakes_per_tick {
             let Some((id, why)) = self.to_wake.pop_first() else { return };
-            let context = context(&self.options, &self.nodes, &self.around, now);
+            let context = context(&self.options, &self.nodes, &self.shared, now);
             let Some(group) = self.groups.get_mut(&id) else { continue };
             match why {
                 WakeReason::Orphaned(last) => group.wake_orphaned(last, &context),
@@ -118,15 +120,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn groups_are_looked_for_once_in_a_while() {
-        let mut doubted = Doubted::default();
+    fn scans_for_mismatched_groups_are_rate_limited() {
+        let mut resync = ResyncQueue::default();
         let (one, other) = (NodeId(1), NodeId(2));
         let at = |seconds: u64| Instant::from_millis(seconds * 1_000);
-        assert_eq!(doubted.due(&[one], at(1)), [one]);
-        assert!((1..61).all(|second| doubted.due(&[one], at(second)).is_empty()));
-        assert_eq!(doubted.due(&[one, other], at(60)), [other]);
-        assert_eq!(doubted.due(&[one, other], at(61)), [one], "the mismatch persists");
-        assert!(doubted.due(&[other], at(62)).is_empty());
-        assert_eq!(doubted.due(&[one, other], at(63)), [one], "once more");
+        assert_eq!(resync.due(&[one], at(1)), [one]);
+        assert!((1..61).all(|second| resync.due(&[one], at(second)).is_empty()));
+        assert_eq!(resync.due(&[one, other], at(60)), [other]);
+        assert_eq!(resync.due(&[one, other], at(61)), [one], "the mismatch persists");
+        assert!(resync.due(&[other], at(62)).is_empty());
+        assert_eq!(resync.due(&[one, other], at(63)), [one], "once more");
     }
 }

@@ -4,12 +4,12 @@ use quorate_proto::tls::Dialer;
 use quorate_proto::wire::peer::{Envelope, Whereabouts};
 use quorate_proto::{NodeId, RegionId};
 
-use crate::multi_raft::{LeaderChange, OutgoingMessage, Reply, Stranger};
+use crate::multi_raft::{LeaderChange, OutgoingMessage, Reply, UnknownPeer};
 use crate::time::Instant;
 
 /// Callbacks for Raft events other than applied entries. They run on worker threads and must not
 /// block.
-pub trait Replies<T>: Send + Sync + 'static {
+pub trait RaftCallbacks<T>: Send + Sync + 'static {
     /// Completes the request identified by `token`.
     fn reply(&self, token: T, reply: Reply);
     /// Reports a change of a group's leader or term.
@@ -18,7 +18,7 @@ pub trait Replies<T>: Send + Sync + 'static {
     fn changed(&self, _group: RegionId) {}
     /// Reports a message for a peer that is not hosted here. If the peer should exist, pass it to
     /// [`Node::create`](super::Node::create). Returns a response if the group is known to be gone.
-    fn stranger(&self, _stranger: Stranger) -> Option<OutgoingMessage> {
+    fn unknown_peer(&self, _stranger: UnknownPeer) -> Option<OutgoingMessage> {
         None
     }
     /// Returns a lower bound on placement's clock at `now`, in milliseconds since the Unix epoch,
@@ -36,7 +36,7 @@ pub trait Replies<T>: Send + Sync + 'static {
 }
 
 /// Resolves node ids to addresses.
-pub trait Addresses: Send + Sync + 'static {
+pub trait AddressResolver: Send + Sync + 'static {
     /// Returns the `HOST:PORT` of a node, if known.
     fn address(&self, node: NodeId) -> Option<String>;
     /// Returns the dialer for connections to other nodes.
@@ -49,9 +49,9 @@ pub trait Addresses: Send + Sync + 'static {
     }
 
     /// Returns the address that this node announces when it connects to another.
-    fn own(&self) -> Option<Whereabouts> {
+    fn own_address(&self) -> Option<Whereabouts> {
         None
     }
     /// Records the address that another node has announced.
-    fn learn(&self, _node: NodeId, _at: Whereabouts) {}
+    fn learn_address(&self, _node: NodeId, _at: Whereabouts) {}
 }

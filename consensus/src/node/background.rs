@@ -21,7 +21,7 @@ pub fn spawn<R: Send + 'static>(
 ) -> oneshot::Receiver<R> {
     let (done, result) = oneshot::channel();
     let thread = std::thread::Builder::new().name(name.to_owned()).spawn(move || {
-        yield_to_others();
+        lower_priority();
         // The receiver is gone if the node is shutting down.
         let _ = done.send(work());
     });
@@ -33,7 +33,7 @@ pub fn spawn<R: Send + 'static>(
 
 /// Lowers the priority of the calling thread and of threads that it starts later. Has an effect
 /// only on Linux, where priorities are per thread.
-pub fn yield_to_others() {
+pub fn lower_priority() {
     #[cfg(target_os = "linux")]
     // SAFETY: 0 means the calling thread; the attributes are plain numbers, and outlive the call.
     unsafe {

@@ -63,20 +63,22 @@ impl<C: 'static> ConfigService<C> {
         ConfigServer::new(Self { source, target }).max_decoding_message_size(REQUEST_BYTES)
     }
 
-    async fn answer(
+    async fn handle(
         &self,
-        meant: Option<ProcessId>,
-        ask: impl FnOnce(&dyn ConfigSource<C>) -> Result<Vec<ConfigEntry>, String> + Send + 'static,
+        target_id: Option<ProcessId>,
+        operation: impl FnOnce(&dyn ConfigSource<C>) -> Result<Vec<ConfigEntry>, String>
+        + Send
+        + 'static,
     ) -> Result<Response<ConfigResponse>, Status> {
-        if meant != Some(self.target.id()) {
+        if target_id != Some(self.target.id()) {
             return Err(Status::unavailable("another process is listening at its address"));
         }
         let fixed =
             || Status::failed_precondition("its settings are fixed by the embedding program");
         let source = self.source.clone().ok_or_else(fixed)?;
-        match tokio::task::spawn_blocking(move || ask(source.as_ref())).await {
+        match tokio::task::spawn_blocking(move || operation(source.as_ref())).await {
             Ok(Ok(entries)) => Ok(Response::new(ConfigResponse { entries })),
-            Ok(Err(words)) => Err(Status::invalid_argument(words)),
+            Ok(Err(message)) => Err(Status::invalid_argument(message)),
             Err(error) => Err(Status::internal(error.to_string())),
         }
     }
@@ -89,7 +91,7 @@ impl<C: 'static> Config for ConfigService<C> {
         request: Request<GetConfigRequest>,
     ) -> Result<Response<ConfigResponse>, Status> {
         let GetConfigRequest { process, keys } = request.into_inner();
-        self.answer(process, move |source| source.get(&keys)).await
+        self.handle(process, move |source| source.get(&keys)).await
     }
 
     async fn change(
@@ -98,12 +100,16 @@ impl<C: 'static> Config for ConfigService<C> {
     ) -> Result<Response<ConfigResponse>, Status> {
         let caller = Caller::of(request.extensions())?.clone();
         let (request, target) = (request.into_inner(), Arc::clone(&self.target));
-        let apply = move |config: &C, what: &str| {
+        let apply = move |config: &C, description: &str| {
             target.apply(config);
-            caller.security().record(&caller, &format!("a change of {what}"));
-            target.monitor().tell(Level::Info, "config-changed", format!("changed {what}"));
+            caller.security().record(&caller, &format!("a change of {description}"));
+            target.monitor().record_event(
+                Level::Info,
+                "config-changed",
+                format!("changed {description}"),
+            );
         };
-        self.answer(request.process, move |source| source.change(&request, &apply)).await
+        self.handle(request.process, move |source| source.change(&request, &apply)).await
     }
 }
 

@@ -12,9 +12,9 @@ use quorate_proto::wire::peer::{self, Beat, Frame, Hello};
 use tokio::runtime::Handle;
 use tonic::transport::Channel;
 
-use super::outbox::{Frames, MOST_BYTES, Outbox};
+use super::outbox::{Frames, MAX_ACCEPTED_FRAME_BYTES, Outbox};
 use super::witness::Witness;
-use super::{Addresses, NodeCounters};
+use super::{AddressResolver, NodeCounters};
 use crate::hash::FixedState;
 use crate::multi_raft::{LeaseTiming, OutgoingMessage, Plane};
 
@@ -22,11 +22,11 @@ use crate::multi_raft::{LeaseTiming, OutgoingMessage, Plane};
 pub(super) const PROTOCOL: u32 = 1;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const FIRST_RETRY: Duration = Duration::from_millis(20);
-const LAST_RETRY: Duration = Duration::from_millis(500);
+const MAX_RETRY: Duration = Duration::from_millis(500);
 /// A link that lasted this long was accepted. Its failure is logged again and resets the backoff.
-const LASTING: Duration = Duration::from_secs(1);
+const STABLE_AFTER: Duration = Duration::from_secs(1);
 /// Maximum number of messages preallocated for each node and plane.
-const ROOM: usize = 32;
+const MAX_PREALLOCATED: usize = 32;
 /// Idle time after which the peer is pinged.
 const KEEPALIVE: Duration = Duration::from_secs(2);
 
@@ -63,7 +63,7 @@ impl NodeIdentity {
 pub(super) struct Links {
     identity: NodeIdentity,
     runtime: Handle,
-    addresses: Arc<dyn Addresses>,
+    addresses: Arc<dyn AddressResolver>,
     counters: Arc<NodeCounters>,
     witness: Arc<Witness>,
     outboxes: RwLock<HashMap<(NodeId, Plane), Arc<Outbox>, FixedState>>,
@@ -74,7 +74,7 @@ impl Links {
     pub(super) fn new(
         identity: NodeIdentity,
         runtime: Handle,
-        addresses: Arc<dyn Addresses>,
+        addresses: Arc<dyn AddressResolver>,
         counters: Arc<NodeCounters>,
         witness: Arc<Witness>,
         unreachable: Arc<dyn Fn(NodeId) + Send + Sync>,
@@ -110,13 +110,13 @@ impl Links {
     pub(super) fn send(&self, messages: Vec<OutgoingMessage>) {
         let mut groups: Vec<((NodeId, Plane), Vec<peer::Envelope>)> = Vec::new();
         // Preallocate, because envelopes are large. Most batches go to two nodes.
-        let room = messages.len().div_ceil(2).min(ROOM);
+        let capacity = messages.len().div_ceil(2).min(MAX_PREALLOCATED);
         for message in messages {
             let key = (message.to, message.plane);
-            match groups.iter_mut().find(|(known, _)| *known == key) {
+            match groups.iter_mut().find(|(last_error, _)| *last_error == key) {
                 Some((_, envelopes)) => envelopes.push(message.envelope),
                 None => {
-                    let mut envelopes = Vec::with_capacity(room);
+                    let mut envelopes = Vec::with_capacity(capacity);
                     envelopes.push(message.envelope);
                     groups.push((key, envelopes));
                 }
@@ -132,8 +132,8 @@ impl Links {
     }
 
     /// Sends a liveness heartbeat.
-    pub(super) fn beat(&self, to: NodeId, beat: Beat) {
-        self.outbox(to, Plane::Control).beat(beat);
+    pub(super) fn send_heartbeat(&self, to: NodeId, send_heartbeat: Beat) {
+        self.outbox(to, Plane::Control).heartbeat(send_heartbeat);
     }
 
     /// Closes all links.
@@ -155,13 +155,13 @@ async fn keep_link(
     outbox: Arc<Outbox>,
     identity: NodeIdentity,
     (to, plane): (NodeId, Plane),
-    addresses: Arc<dyn Addresses>,
+    addresses: Arc<dyn AddressResolver>,
     counters: Arc<NodeCounters>,
     witness: Arc<Witness>,
     unreachable: Arc<dyn Fn(NodeId) + Send + Sync>,
 ) {
     let mut wait = FIRST_RETRY;
-    let mut known = String::new();
+    let mut last_error = String::new();
     loop {
         let error = match addresses.address(to) {
             None => "its address is not known yet".to_owned(),
@@ -172,7 +172,7 @@ async fn keep_link(
                     let since = tokio::time::Instant::now();
                     let first = Frame {
                         hello: Some(identity.hello(to, plane)),
-                        at: addresses.own(),
+                        at: addresses.own_address(),
                         ..Frame::default()
                     };
                     let frames = Frames {
@@ -180,11 +180,12 @@ async fn keep_link(
                         first: Some(first),
                         counters: counters.clone(),
                     };
-                    let mut client = PeerClient::new(channel).max_encoding_message_size(MOST_BYTES);
-                    let ended = client.stream(witness.introduce(frames)).await;
-                    if since.elapsed() >= LASTING {
+                    let mut client = PeerClient::new(channel)
+                        .max_encoding_message_size(MAX_ACCEPTED_FRAME_BYTES);
+                    let ended = client.stream(witness.with_history(frames)).await;
+                    if since.elapsed() >= STABLE_AFTER {
                         wait = FIRST_RETRY;
-                        known.clear();
+                        last_error.clear();
                     }
                     match ended {
                         // The server ends the stream only when it shuts down, and this side when
@@ -204,12 +205,12 @@ async fn keep_link(
         if outbox.is_closed() {
             return;
         }
-        if error != known {
+        if error != last_error {
             // Log each distinct error once, because retries happen several times a second.
             tracing::warn!(node = %to, ?plane, %error, "link is down");
-            known = error;
+            last_error = error;
         }
         tokio::time::sleep(wait).await;
-        wait = (wait * 2).min(LAST_RETRY);
+        wait = (wait * 2).min(MAX_RETRY);
     }
 }

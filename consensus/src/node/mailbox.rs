@@ -25,18 +25,18 @@ use quorate_proto::wire::peer::Envelope;
 use quorate_proto::{NodeId, RegionId};
 
 use super::outbox::size_of;
-use super::transmit::TransmitterHost;
-use super::{NodeCounters, Replies};
-use crate::group::RENEW_SHARE;
-use crate::multi_raft::{MakeSnapshot, RaftEvent, RaftOptions, RaftRefusal, Reply};
+use super::snapshot_sender::SenderHost;
+use super::{NodeCounters, RaftCallbacks};
+use crate::group::RENEW_DIVISOR;
+use crate::multi_raft::{RaftEvent, RaftOptions, RaftRefusal, Reply, SnapshotRequest};
 use crate::snapshot::SendTicket;
-use crate::worker::{Mail, spread};
+use crate::worker::{WorkerMsg, worker_index};
 
 /// Maximum number of items in one worker's mailbox.
 const CAPACITY: usize = 65_536;
 
 struct MailQueue<T> {
-    mails: Vec<Mail<T>>,
+    msgs: Vec<WorkerMsg<T>>,
     /// Bytes of the queued commands, and of the queued peer messages.
     commands: usize,
     messages: usize,
@@ -48,56 +48,56 @@ struct MailQueue<T> {
 pub(super) struct Mailbox<T> {
     queue: Mutex<MailQueue<T>>,
     arrived: Condvar,
-    most_bytes: usize,
+    max_bytes: usize,
 }
 
 /// Returns the size of a client command in bytes, or 0 for any other item.
-fn command_bytes<T>(mail: &Mail<T>) -> usize {
-    match mail {
-        Mail::Event(
+fn command_bytes<T>(msg: &WorkerMsg<T>) -> usize {
+    match msg {
+        WorkerMsg::Event(
             RaftEvent::Propose { command, .. } | RaftEvent::ChangeMembers { command, .. },
         ) => command.len(),
-        Mail::Event(_) | Mail::Frame(..) | Mail::Snapshot(..) | Mail::Stop => 0,
+        WorkerMsg::Event(_) | WorkerMsg::Frame(..) | WorkerMsg::Snapshot(..) | WorkerMsg::Stop => 0,
     }
 }
 
 /// Returns true if `more` bytes fit into the budget, or if nothing is queued.
-fn fits(there: usize, more: usize, most: usize) -> bool {
-    there == 0 || there.saturating_add(more) <= most
+fn fits(queued: usize, more: usize, max: usize) -> bool {
+    queued == 0 || queued.saturating_add(more) <= max
 }
 
 impl<T> Mailbox<T> {
     /// Creates a mailbox with this byte budget for commands, and the same for messages.
-    pub(super) fn new(most_bytes: usize) -> Self {
+    pub(super) fn new(max_bytes: usize) -> Self {
         let queue = MailQueue {
-            mails: Vec::new(),
+            msgs: Vec::new(),
             commands: 0,
             messages: 0,
             sleeping: false,
             closed: false,
         };
-        Self { queue: Mutex::new(queue), arrived: Condvar::new(), most_bytes }
+        Self { queue: Mutex::new(queue), arrived: Condvar::new(), max_bytes }
     }
 
-    /// Adds an item. Returns it if the mailbox is closed, or is full and `must` is false.
-    fn push(&self, mail: Mail<T>, must: bool) -> Result<(), Mail<T>> {
-        let bytes = command_bytes(&mail);
+    /// Adds an item. Returns it if the mailbox is closed, or is full and `force` is false.
+    fn push(&self, msg: WorkerMsg<T>, force: bool) -> Result<(), WorkerMsg<T>> {
+        let bytes = command_bytes(&msg);
         let mut queue = self.queue.lock();
-        let has_room = queue.mails.len() < CAPACITY
-            && (bytes == 0 || fits(queue.commands, bytes, self.most_bytes));
-        if queue.closed || !(must || has_room) {
-            return Err(mail);
+        let has_capacity = queue.msgs.len() < CAPACITY
+            && (bytes == 0 || fits(queue.commands, bytes, self.max_bytes));
+        if queue.closed || !(force || has_capacity) {
+            return Err(msg);
         }
         queue.commands += bytes;
-        self.add(queue, mail);
+        self.add(queue, msg);
         Ok(())
     }
 
     /// Adds a hint without waking the worker, which finds it at its next item or tick.
-    fn push_quietly(&self, mail: Mail<T>) {
+    fn push_without_wake(&self, msg: WorkerMsg<T>) {
         let mut queue = self.queue.lock();
-        if !queue.closed && queue.mails.len() < CAPACITY {
-            queue.mails.push(mail);
+        if !queue.closed && queue.msgs.len() < CAPACITY {
+            queue.msgs.push(msg);
         }
     }
 
@@ -106,19 +106,19 @@ impl<T> Mailbox<T> {
         let count = envelopes.len();
         let mut bytes: usize = envelopes.iter().map(size_of).sum();
         let mut queue = self.queue.lock();
-        if queue.closed || queue.mails.len() >= CAPACITY {
+        if queue.closed || queue.msgs.len() >= CAPACITY {
             return count;
         }
-        if queue.messages + bytes > self.most_bytes {
-            let there = queue.messages;
+        if queue.messages + bytes > self.max_bytes {
+            let queued = queue.messages;
             bytes = 0;
             envelopes.retain(|envelope| {
-                let most = match envelope.entries.is_empty() {
-                    true => self.most_bytes.saturating_mul(2),
-                    false => self.most_bytes,
+                let max = match envelope.entries.is_empty() {
+                    true => self.max_bytes.saturating_mul(2),
+                    false => self.max_bytes,
                 };
                 let size = size_of(envelope);
-                let taken = fits(there + bytes, size, most);
+                let taken = fits(queued + bytes, size, max);
                 bytes += if taken { size } else { 0 };
                 taken
             });
@@ -126,13 +126,13 @@ impl<T> Mailbox<T> {
         let dropped = count - envelopes.len();
         if !envelopes.is_empty() {
             queue.messages += bytes;
-            self.add(queue, Mail::Frame(from, envelopes));
+            self.add(queue, WorkerMsg::Frame(from, envelopes));
         }
         dropped
     }
 
-    fn add(&self, mut queue: MutexGuard<'_, MailQueue<T>>, mail: Mail<T>) {
-        queue.mails.push(mail);
+    fn add(&self, mut queue: MutexGuard<'_, MailQueue<T>>, msg: WorkerMsg<T>) {
+        queue.msgs.push(msg);
         let wake = std::mem::take(&mut queue.sleeping);
         drop(queue);
         if wake {
@@ -141,22 +141,22 @@ impl<T> Mailbox<T> {
     }
 
     /// Swaps all queued items into `empty`. If there are none, waits for up to `wait`.
-    pub(super) fn take(&self, empty: &mut Vec<Mail<T>>, wait: Option<Duration>) {
+    pub(super) fn take(&self, empty: &mut Vec<WorkerMsg<T>>, wait: Option<Duration>) {
         let mut queue = self.queue.lock();
-        if let Some(wait) = wait.filter(|_| queue.mails.is_empty()) {
+        if let Some(wait) = wait.filter(|_| queue.msgs.is_empty()) {
             queue.sleeping = true;
             self.arrived.wait_for(&mut queue, wait);
             queue.sleeping = false;
         }
         (queue.commands, queue.messages) = (0, 0);
-        std::mem::swap(&mut queue.mails, empty);
+        std::mem::swap(&mut queue.msgs, empty);
     }
 
     /// Closes the mailbox when its worker stops, and returns the unprocessed items.
-    pub(super) fn close(&self) -> Vec<Mail<T>> {
+    pub(super) fn close(&self) -> Vec<WorkerMsg<T>> {
         let mut queue = self.queue.lock();
         queue.closed = true;
-        std::mem::take(&mut queue.mails)
+        std::mem::take(&mut queue.msgs)
     }
 
     /// Returns the bytes of the queued commands and messages.
@@ -167,27 +167,27 @@ impl<T> Mailbox<T> {
 
     /// Returns true if nothing is queued.
     pub(super) fn is_empty(&self) -> bool {
-        self.queue.lock().mails.is_empty()
+        self.queue.lock().msgs.is_empty()
     }
 }
 
 /// Returns true if at least two ticks of the lease remain when a renewal is requested.
-pub(super) fn renewals_can_wait(options: &RaftOptions) -> bool {
-    options.tick_ms <= options.lease_ms / u64::from(RENEW_SHARE) / 2
+pub(super) fn can_defer_renewals(options: &RaftOptions) -> bool {
+    options.tick_ms <= options.lease_ms / u64::from(RENEW_DIVISOR) / 2
 }
 
 /// The mailboxes of all workers.
 pub(super) struct Mailboxes<T> {
     pub(super) workers: Vec<Arc<Mailbox<T>>>,
-    pub(super) replies: Arc<dyn Replies<T>>,
+    pub(super) replies: Arc<dyn RaftCallbacks<T>>,
     pub(super) counters: Arc<NodeCounters>,
-    /// See [`renewals_can_wait`].
-    pub(super) renewals_can_wait: bool,
+    /// See [`can_defer_renewals`].
+    pub(super) can_defer_renewals: bool,
 }
 
 impl<T: 'static> Mailboxes<T> {
     pub(super) fn worker_of(&self, group: RegionId) -> usize {
-        spread(group, self.workers.len())
+        worker_index(group, self.workers.len())
     }
 
     /// Returns the bytes of the commands and messages queued for all workers.
@@ -201,18 +201,18 @@ impl<T: 'static> Mailboxes<T> {
 
     /// Queues a request, or rejects it if the mailbox is full.
     pub(super) fn request(&self, group: RegionId, event: RaftEvent<T>) {
-        if let Err(mail) = self.of(group).push(Mail::Event(event), false) {
+        if let Err(msg) = self.of(group).push(WorkerMsg::Event(event), false) {
             self.counters.mailbox_refused.add(1);
-            self.refuse(mail, RaftRefusal::Busy { reason: "Raft worker queue is full" });
+            self.refuse(msg, RaftRefusal::Busy { reason: "Raft worker queue is full" });
         }
     }
 
-    fn refuse(&self, mail: Mail<T>, refusal: RaftRefusal) {
-        if let Mail::Event(
+    fn refuse(&self, msg: WorkerMsg<T>, refusal: RaftRefusal) {
+        if let WorkerMsg::Event(
             RaftEvent::Propose { token, .. }
             | RaftEvent::ChangeMembers { token, .. }
             | RaftEvent::Read { token, .. },
-        ) = mail
+        ) = msg
         {
             self.replies.reply(token, Reply::Refused(refusal));
         }
@@ -220,40 +220,41 @@ impl<T: 'static> Mailboxes<T> {
 
     /// Closes the mailbox of a stopped worker and rejects its queued requests.
     pub(super) fn close(&self, worker: usize) {
-        for mail in self.workers[worker].close() {
-            self.refuse(mail, RaftRefusal::NoGroup);
+        for msg in self.workers[worker].close() {
+            self.refuse(msg, RaftRefusal::NoGroup);
         }
     }
 
     /// Queues an event that must not be lost. The senders bound the number of such events.
-    pub(super) fn tell(&self, group: RegionId, event: RaftEvent<T>) {
-        let _ = self.of(group).push(Mail::Event(event), true);
+    pub(super) fn notify(&self, group: RegionId, event: RaftEvent<T>) {
+        let _ = self.of(group).push(WorkerMsg::Event(event), true);
     }
 
     /// Queues an event that is dropped if the mailbox is full.
     pub(super) fn hint(&self, group: RegionId, event: RaftEvent<T>) {
-        let _ = self.of(group).push(Mail::Event(event), false);
+        let _ = self.of(group).push(WorkerMsg::Event(event), false);
     }
 
     /// Queues a lease renewal. If possible it is deferred to the worker's next turn, so that
     /// renewals share network frames and wake-ups on all replicas.
     pub(super) fn renew_lease(&self, group: RegionId) {
         let event = RaftEvent::RenewLease { group };
-        match self.renewals_can_wait {
-            true => self.of(group).push_quietly(Mail::Event(event)),
+        match self.can_defer_renewals {
+            true => self.of(group).push_without_wake(WorkerMsg::Event(event)),
             false => self.hint(group, event),
         }
     }
 
     pub(super) fn unreachable(&self, node: NodeId) {
         for worker in &self.workers {
-            let _ = worker.push(Mail::Event(RaftEvent::Unreachable { node }), false);
+            let _ = worker.push(WorkerMsg::Event(RaftEvent::Unreachable { node }), false);
         }
     }
 
-    pub(super) fn beat(&self, from: NodeId, incarnation: u64) {
+    pub(super) fn heartbeat(&self, from: NodeId, incarnation: u64) {
         for worker in &self.workers {
-            let _ = worker.push(Mail::Event(RaftEvent::Beat { from, incarnation }), false);
+            let _ = worker
+                .push(WorkerMsg::Event(RaftEvent::LivenessHeartbeat { from, incarnation }), false);
         }
     }
 
@@ -282,8 +283,8 @@ impl<T: 'static> Mailboxes<T> {
     }
 
     /// Asks the worker to take a snapshot for sending. The send slots bound these requests.
-    pub(super) fn snapshot(&self, ticket: SendTicket, make: MakeSnapshot) {
-        let _ = self.of(make.group).push(Mail::Snapshot(ticket, make), true);
+    pub(super) fn snapshot(&self, ticket: SendTicket, make: SnapshotRequest) {
+        let _ = self.of(make.group).push(WorkerMsg::Snapshot(ticket, make), true);
     }
 
     /// Queues peer messages. Returns false if any were dropped.
@@ -295,19 +296,19 @@ impl<T: 'static> Mailboxes<T> {
 
     pub(super) fn stop(&self) {
         for worker in &self.workers {
-            let _ = worker.push(Mail::Stop, true);
+            let _ = worker.push(WorkerMsg::Stop, true);
         }
     }
 }
 
-impl<T: Send + 'static> TransmitterHost for Mailboxes<T> {
-    fn take_snapshot(&self, ticket: SendTicket, make: MakeSnapshot) {
+impl<T: Send + 'static> SenderHost for Mailboxes<T> {
+    fn take_snapshot(&self, ticket: SendTicket, make: SnapshotRequest) {
         self.snapshot(ticket, make);
     }
 
-    fn sent(&self, make: &MakeSnapshot, delivered: bool) {
+    fn sent(&self, make: &SnapshotRequest, delivered: bool) {
         let (group, to) = (make.group, make.to);
-        self.tell(group, RaftEvent::SnapshotSent { group, to, delivered });
+        self.notify(group, RaftEvent::SnapshotSent { group, to, delivered });
     }
 }
 

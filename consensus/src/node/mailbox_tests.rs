@@ -11,7 +11,7 @@ fn groups_spread_over_workers_whatever_the_gaps_of_their_ids() {
     for (workers, gap) in [(1, 4), (2, 4), (3, 3), (4, 4), (8, 6)] {
         let mut groups = vec![0; workers];
         for number in 0..1_000 {
-            groups[spread(RegionId(2 + number * gap), workers)] += 1;
+            groups[worker_index(RegionId(2 + number * gap), workers)] += 1;
         }
         let fair = 1_000 / workers;
         let uneven = groups.iter().any(|count| count * 10 < fair * 9 || count * 10 > fair * 11);
@@ -19,16 +19,16 @@ fn groups_spread_over_workers_whatever_the_gaps_of_their_ids() {
     }
 }
 
-const MOST: usize = 10_000;
+const MAX_BYTES: usize = 10_000;
 
-fn command(bytes: usize) -> Mail<u64> {
+fn command(bytes: usize) -> WorkerMsg<u64> {
     let command = Bytes::from(vec![0; bytes]);
     let group = RegionId(1);
-    Mail::Event(RaftEvent::Propose { group, command, token: 0, suspends_lease: false })
+    WorkerMsg::Event(RaftEvent::Propose { group, command, token: 0, suspends_lease: false })
 }
 
-fn read() -> Mail<u64> {
-    Mail::Event(RaftEvent::Read { group: RegionId(1), token: 0 })
+fn read() -> WorkerMsg<u64> {
+    WorkerMsg::Event(RaftEvent::Read { group: RegionId(1), token: 0 })
 }
 
 fn message(entry_bytes: &[usize]) -> Envelope {
@@ -38,70 +38,74 @@ fn message(entry_bytes: &[usize]) -> Envelope {
 
 /// Drains the mailbox and returns the entry count of each message, in order.
 fn taken(mailbox: &Mailbox<u64>) -> Vec<usize> {
-    let mut mails = Vec::new();
-    mailbox.take(&mut mails, None);
-    let envelopes = mails.into_iter().flat_map(|mail| match mail {
-        Mail::Frame(_, envelopes) => envelopes,
-        Mail::Event(_) | Mail::Snapshot(..) | Mail::Stop => Vec::new(),
+    let mut msgs = Vec::new();
+    mailbox.take(&mut msgs, None);
+    let envelopes = msgs.into_iter().flat_map(|msg| match msg {
+        WorkerMsg::Frame(_, envelopes) => envelopes,
+        WorkerMsg::Event(_) | WorkerMsg::Snapshot(..) | WorkerMsg::Stop => Vec::new(),
     });
     envelopes.map(|envelope| envelope.entries.len()).collect()
 }
 
 #[test]
 fn commands_are_refused_beyond_their_bytes_and_nothing_else_is() {
-    let mailbox = Mailbox::new(MOST);
-    assert!(mailbox.push(command(MOST - 1), false).is_ok());
+    let mailbox = Mailbox::new(MAX_BYTES);
+    assert!(mailbox.push(command(MAX_BYTES - 1), false).is_ok());
     assert!(mailbox.push(command(1), false).is_ok());
     assert!(mailbox.push(command(1), false).is_err(), "full to the byte");
-    assert_eq!(mailbox.bytes(), MOST);
+    assert_eq!(mailbox.bytes(), MAX_BYTES);
     assert!(mailbox.push(read(), false).is_ok());
-    assert!(mailbox.push(Mail::Stop, true).is_ok());
-    assert_eq!(mailbox.push_messages(NodeId(2), vec![message(&[MOST / 2])]), 0, "own budget");
+    assert!(mailbox.push(WorkerMsg::Stop, true).is_ok());
+    assert_eq!(mailbox.push_messages(NodeId(2), vec![message(&[MAX_BYTES / 2])]), 0, "own budget");
     assert_eq!(taken(&mailbox), [1]);
     assert_eq!(mailbox.bytes(), 0);
-    assert!(mailbox.push(command(3 * MOST), false).is_ok(), "accepted if the queue is empty");
+    assert!(mailbox.push(command(3 * MAX_BYTES), false).is_ok(), "accepted if the queue is empty");
     assert!(mailbox.push(command(1), false).is_err());
     mailbox.take(&mut Vec::new(), None);
     assert!(mailbox.push(command(1), false).is_ok(), "accepted after draining");
 }
 
 #[test]
-fn of_messages_those_with_entries_are_dropped_first() {
-    let mailbox = Mailbox::<u64>::new(MOST);
+fn messages_with_entries_are_dropped_first() {
+    let mailbox = Mailbox::<u64>::new(MAX_BYTES);
     let from = NodeId(2);
     let mixed = || vec![message(&[]), message(&[2_000, 2_000]), message(&[])];
     assert_eq!(mailbox.push_messages(from, mixed()), 0);
     assert_eq!(mailbox.push_messages(from, mixed()), 0);
     assert_eq!(mailbox.push_messages(from, mixed()), 1, "the third one with entries");
-    assert!(mailbox.push(command(MOST), false).is_ok(), "own budget");
+    assert!(mailbox.push(command(MAX_BYTES), false).is_ok(), "own budget");
     assert_eq!(taken(&mailbox), [0, 2, 0, 0, 2, 0, 0, 0]);
 
     // Messages without entries are bounded too.
-    assert_eq!(mailbox.push_messages(from, vec![message(&[3 * MOST])]), 0, "the queue is empty");
+    assert_eq!(
+        mailbox.push_messages(from, vec![message(&[3 * MAX_BYTES])]),
+        0,
+        "the queue is empty"
+    );
     assert_eq!(mailbox.push_messages(from, mixed()), 3);
     assert_eq!(taken(&mailbox), [1]);
     let small = size_of(&message(&[]));
     let mut kept = 0;
     while mailbox.push_messages(from, vec![message(&[])]) == 0 {
         kept += 1;
-        assert!(kept * small <= 2 * MOST, "they are bounded");
+        assert!(kept * small <= 2 * MAX_BYTES, "they are bounded");
     }
-    assert_eq!(kept, 2 * MOST / small);
+    assert_eq!(kept, 2 * MAX_BYTES / small);
     assert_eq!(taken(&mailbox).len(), kept);
 }
 
 #[test]
 fn a_closed_mailbox_takes_nothing() {
-    let mailbox = Mailbox::new(MOST);
+    let mailbox = Mailbox::new(MAX_BYTES);
     assert!(mailbox.push(command(1), false).is_ok());
     assert_eq!(mailbox.close().len(), 1);
     assert!(mailbox.push(command(1), true).is_err());
     assert_eq!(mailbox.push_messages(NodeId(2), vec![message(&[]), message(&[1])]), 2);
 }
 
-struct Nobody;
+struct NoCallbacks;
 
-impl Replies<u64> for Nobody {
+impl RaftCallbacks<u64> for NoCallbacks {
     fn reply(&self, _token: u64, _reply: Reply) {}
     fn leader_changed(&self, _change: LeaderChange) {}
 }
@@ -111,20 +115,23 @@ fn a_renewal_wakes_its_worker_only_where_the_next_tick_may_come_too_late() {
     let usual = RaftOptions::default();
     let slow = RaftOptions { tick_ms: usual.lease_ms / 4 + 1, ..usual.clone() };
     for (options, sleeps_on) in [(usual, true), (slow, false)] {
-        let mailbox = Arc::new(Mailbox::new(MOST));
+        let mailbox = Arc::new(Mailbox::new(MAX_BYTES));
         let mailboxes = Mailboxes {
             workers: vec![Arc::clone(&mailbox)],
-            replies: Arc::new(Nobody),
+            replies: Arc::new(NoCallbacks),
             counters: Arc::default(),
-            renewals_can_wait: renewals_can_wait(&options),
+            can_defer_renewals: can_defer_renewals(&options),
         };
         mailbox.queue.lock().sleeping = true;
         mailboxes.renew_lease(RegionId(1));
         assert_eq!(mailbox.queue.lock().sleeping, sleeps_on, "ticks of {} ms", options.tick_ms);
         assert!(mailbox.push(read(), false).is_ok());
         assert!(!mailbox.queue.lock().sleeping);
-        let mut mails = Vec::new();
-        mailbox.take(&mut mails, None);
-        assert!(matches!(mails[..], [Mail::Event(RaftEvent::RenewLease { .. }), _]), "{mails:?}");
+        let mut msgs = Vec::new();
+        mailbox.take(&mut msgs, None);
+        assert!(
+            matches!(msgs[..], [WorkerMsg::Event(RaftEvent::RenewLease { .. }), _]),
+            "{msgs:?}"
+        );
     }
 }

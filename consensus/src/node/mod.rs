@@ -4,14 +4,12 @@
 //! and clock. It contains no protocol logic.
 
 mod api;
-mod attempt;
 pub mod background;
-mod beats;
 pub mod clock;
 pub mod config;
 pub mod consistency;
 mod counters;
-mod guard;
+mod heartbeats;
 mod links;
 pub mod listen;
 mod logger;
@@ -19,12 +17,14 @@ mod mailbox;
 mod monitor;
 mod outbox;
 pub mod ranges;
-mod receive;
 pub mod security;
 mod service;
+mod snapshot_attempt;
+mod snapshot_receiver;
+mod snapshot_sender;
 pub mod status;
-mod transmit;
 mod usage;
+mod watchdog;
 mod witness;
 mod worker;
 
@@ -41,7 +41,7 @@ use quorate_proto::{NodeId, PeerId, RegionId};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
-pub use api::{Addresses, Replies};
+pub use api::{AddressResolver, RaftCallbacks};
 pub use counters::{Counter, NodeCounters};
 pub use logger::raft_logger;
 pub use monitor::Monitor;
@@ -50,22 +50,22 @@ pub use usage::processor_time;
 pub use witness::refuse_stale;
 
 pub use crate::snapshot::{SnapshotOptions, SnapshotProgress, SnapshotSource};
-pub use crate::worker::{ApplyOutcome, ApplyProgress, Installed, Machine};
+pub use crate::worker::{ApplyOutcome, ApplyProgress, InstallOutcome, StateMachine};
 
 use crate::engine::{Engine, EngineError};
 use crate::group::records;
-use crate::liveness::Vouched;
+use crate::liveness::QuiescenceProof;
 use crate::multi_raft::{GroupMember, MultiRaft, NewGroup, RaftEvent, RaftOptions};
 use crate::quiescence::QuiescentGroups;
-use crate::view::Quiesced;
+use crate::view::QuiescentPeriod;
 use crate::worker::Worker;
-use beats::{Beats, send_beats};
+use heartbeats::{Heartbeats, send_heartbeats};
 use links::{Links, NodeIdentity};
 use mailbox::{Mailbox, Mailboxes};
-use receive::Receiver;
-use transmit::Transmitter;
+use snapshot_receiver::SnapshotReceiver;
+use snapshot_sender::SnapshotSender;
 use witness::Witness;
-use worker::{Pulse, WorkerContext};
+use worker::{WorkerContext, WorkerStatus};
 
 /// The options of a [`Node`].
 #[derive(Debug, Clone)]
@@ -96,14 +96,14 @@ pub const MAILBOX_BYTES: usize = 64 << 20;
 pub struct Node<T> {
     mailboxes: Arc<Mailboxes<T>>,
     links: Arc<Links>,
-    receiver: Arc<Receiver>,
-    transmitter: Arc<Transmitter>,
-    beats: Arc<Beats>,
+    receiver: Arc<SnapshotReceiver>,
+    transmitter: Arc<SnapshotSender>,
+    heartbeats: Arc<Heartbeats>,
     monitor: Arc<Monitor>,
     witness: Arc<Witness>,
     identity: NodeIdentity,
     counters: Arc<NodeCounters>,
-    pulses: Vec<Arc<Pulse>>,
+    worker_statuses: Vec<Arc<WorkerStatus>>,
     threads: Mutex<Vec<JoinHandle<()>>>,
     failed: watch::Receiver<Option<Arc<EngineError>>>,
 }
@@ -114,12 +114,12 @@ impl<T: Send + 'static> Node<T> {
     /// # Errors
     /// A thread cannot be started, or the engine failed.
     #[allow(clippy::too_many_arguments)]
-    pub fn start<M: Machine<Token = T> + Send + 'static>(
+    pub fn start<M: StateMachine<Token = T> + Send + 'static>(
         options: NodeOptions,
         engine: Arc<dyn Engine>,
         machine: M,
-        replies: Arc<dyn Replies<T>>,
-        addresses: Arc<dyn Addresses>,
+        replies: Arc<dyn RaftCallbacks<T>>,
+        addresses: Arc<dyn AddressResolver>,
         groups: Vec<NewGroup>,
         runtime: Handle,
     ) -> std::io::Result<Arc<Self>> {
@@ -135,7 +135,7 @@ impl<T: Send + 'static> Node<T> {
             workers: (0..workers).map(|_| Arc::new(Mailbox::new(options.mailbox_bytes))).collect(),
             replies: replies.clone(),
             counters: counters.clone(),
-            renewals_can_wait: mailbox::renewals_can_wait(&options.raft),
+            can_defer_renewals: mailbox::can_defer_renewals(&options.raft),
         });
         let (report, failed) = watch::channel(None);
         let report = Arc::new(report);
@@ -148,16 +148,16 @@ impl<T: Send + 'static> Node<T> {
                 owners.hint(group, RaftEvent::LogDamaged { group });
             }
         }));
-        let told = mailboxes.clone();
+        let link_mailboxes = mailboxes.clone();
         let links = Arc::new(Links::new(
             identity,
             runtime.clone(),
             addresses.clone(),
             counters.clone(),
             witness.clone(),
-            Arc::new(move |node| told.unreachable(node)),
+            Arc::new(move |node| link_mailboxes.unreachable(node)),
         ));
-        let transmitter = Transmitter::new(
+        let transmitter = SnapshotSender::new(
             &options.snapshots,
             identity,
             runtime.clone(),
@@ -168,7 +168,7 @@ impl<T: Send + 'static> Node<T> {
         );
         let monitor = Arc::new(Monitor::new(identity));
         let (admits, delivers) = (replies.clone(), mailboxes.clone());
-        let receiver = Arc::new(Receiver::new(
+        let receiver = Arc::new(SnapshotReceiver::new(
             &options.snapshots,
             engine.clone(),
             Box::new(move |message| admits.admit_snapshot(message)),
@@ -176,22 +176,22 @@ impl<T: Send + 'static> Node<T> {
             monitor.clone(),
             counters.clone(),
         ));
-        runtime.spawn(receive::sweep(Arc::downgrade(&receiver)));
+        runtime.spawn(snapshot_receiver::sweep(Arc::downgrade(&receiver)));
         let quiescent = Arc::new(QuiescentGroups::default());
-        let beats = Arc::new(Beats::new(identity, quiescent.clone(), monitor.clone()));
+        let heartbeats = Arc::new(Heartbeats::new(identity, quiescent.clone(), monitor.clone()));
         let machine = Arc::new(Mutex::new(machine));
-        runtime.spawn(guard::watch_engine(Arc::downgrade(&engine), Arc::downgrade(&report)));
+        runtime.spawn(watchdog::watch_engine(Arc::downgrade(&engine), Arc::downgrade(&report)));
         let now = clock::now();
         let mut parts: Vec<Vec<NewGroup>> = (0..workers).map(|_| Vec::new()).collect();
         for group in groups {
             parts[mailboxes.worker_of(group.group)].push(group);
         }
-        let mut pulses = Vec::new();
+        let mut worker_statuses = Vec::new();
         let mut threads = Vec::new();
         for (number, groups) in parts.into_iter().enumerate() {
-            let pulse = Arc::new(Pulse::default());
-            pulse.moved(now);
-            pulses.push(pulse.clone());
+            let worker_status = Arc::new(WorkerStatus::default());
+            worker_status.record_progress(now);
+            worker_statuses.push(worker_status.clone());
             let mut multi_raft = MultiRaft::new(
                 options.raft.clone(),
                 engine.clone(),
@@ -201,7 +201,7 @@ impl<T: Send + 'static> Node<T> {
             );
             multi_raft.share_quiescent_groups(quiescent.clone());
             let tick = Duration::from_millis(options.raft.tick_ms);
-            let surroundings = WorkerContext {
+            let context = WorkerContext {
                 number,
                 mailboxes: mailboxes.clone(),
                 engine: engine.clone(),
@@ -210,7 +210,7 @@ impl<T: Send + 'static> Node<T> {
                 links: links.clone(),
                 transmitter: transmitter.clone(),
                 counters: counters.clone(),
-                pulse,
+                worker_status,
             };
             let (report, mailboxes) = (report.clone(), mailboxes.clone());
             threads.push(std::thread::Builder::new().name(format!("raft-{number}")).spawn(
@@ -222,7 +222,7 @@ impl<T: Send + 'static> Node<T> {
                             multi_raft.step(RaftEvent::Create(Box::new(group)), clock::now());
                         }
                         let worker = Worker::new(multi_raft, tick, clock::now());
-                        worker::run(worker, &mailboxes.workers[number], surroundings)
+                        worker::run(worker, &mailboxes.workers[number], context)
                     });
                     let outcome = std::panic::catch_unwind(run).unwrap_or_else(|_| {
                         let during = format!("running raft worker {number}");
@@ -236,11 +236,11 @@ impl<T: Send + 'static> Node<T> {
                 },
             )?);
         }
-        runtime.spawn(send_beats(
-            beats.clone(),
+        runtime.spawn(send_heartbeats(
+            heartbeats.clone(),
             links.clone(),
             witness.clone(),
-            pulses.clone(),
+            worker_statuses.clone(),
             move |now| replies.placement_ms(now),
             failed.clone(),
         ));
@@ -249,12 +249,12 @@ impl<T: Send + 'static> Node<T> {
             links,
             receiver,
             transmitter,
-            beats,
+            heartbeats,
             monitor,
             witness,
             identity,
             counters,
-            pulses,
+            worker_statuses,
             threads: Mutex::new(threads),
             failed,
         }))
@@ -297,17 +297,17 @@ impl<T: Send + 'static> Node<T> {
 
     /// Ends the quiescence of a group whose local replica was quarantined.
     pub fn wake(&self, group: RegionId) {
-        self.mailboxes.tell(group, RaftEvent::Wake { group });
+        self.mailboxes.notify(group, RaftEvent::Wake { group });
     }
 
     /// Starts hosting a group.
     pub fn create(&self, group: NewGroup) {
-        self.mailboxes.tell(group.group, RaftEvent::Create(Box::new(group)));
+        self.mailboxes.notify(group.group, RaftEvent::Create(Box::new(group)));
     }
 
     /// Stops hosting a peer and deletes its stored data.
     pub fn destroy(&self, group: RegionId, peer: PeerId) {
-        self.mailboxes.tell(group, RaftEvent::Destroy { group, peer });
+        self.mailboxes.notify(group, RaftEvent::Destroy { group, peer });
     }
 
     /// Returns the gRPC service for other nodes, to be added to the process's server.
@@ -317,10 +317,10 @@ impl<T: Send + 'static> Node<T> {
             addresses: self.transmitter.addresses.clone(),
             mailboxes: self.mailboxes.clone(),
             receiver: self.receiver.clone(),
-            beats: self.beats.clone(),
+            heartbeats: self.heartbeats.clone(),
             witness: self.witness.clone(),
         };
-        PeerServer::new(service).max_decoding_message_size(outbox::MOST_BYTES)
+        PeerServer::new(service).max_decoding_message_size(outbox::MAX_ACCEPTED_FRAME_BYTES)
     }
 
     /// Returns the node's counters.
@@ -334,13 +334,16 @@ impl<T: Send + 'static> Node<T> {
     }
 
     /// Returns the nodes that share a group with this one and whose heartbeats have timed out.
-    pub fn unheard(&self) -> BTreeSet<NodeId> {
-        self.pulses.iter().flat_map(|pulse| pulse.silent.lock().clone()).collect()
+    pub fn unreachable_nodes(&self) -> BTreeSet<NodeId> {
+        self.worker_statuses
+            .iter()
+            .flat_map(|worker_status| worker_status.unreachable_nodes.lock().clone())
+            .collect()
     }
 
     /// Returns the confirmed times that apply to a local group with this period of quiescence.
-    pub fn vouched(&self, quiesced: Quiesced) -> Option<Vouched> {
-        self.beats.vouched(quiesced)
+    pub fn quiescence_proof(&self, quiesced: QuiescentPeriod) -> Option<QuiescenceProof> {
+        self.heartbeats.quiescence_proof(quiesced)
     }
 
     /// Returns the running and queued snapshot transfers in both directions.
@@ -352,10 +355,10 @@ impl<T: Send + 'static> Node<T> {
 
     /// Returns the number of hosted groups and how many are awake, as of the last tick.
     pub fn group_counts(&self) -> (u64, u64) {
-        self.pulses.iter().fold((0, 0), |(groups, awake), pulse| {
+        self.worker_statuses.iter().fold((0, 0), |(groups, awake), worker_status| {
             (
-                groups + pulse.groups.load(Ordering::Relaxed),
-                awake + pulse.awake.load(Ordering::Relaxed),
+                groups + worker_status.groups.load(Ordering::Relaxed),
+                awake + worker_status.awake.load(Ordering::Relaxed),
             )
         })
     }

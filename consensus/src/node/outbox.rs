@@ -23,13 +23,13 @@ const CAPACITY_DOWN: usize = 4_096;
 const FRAME_BYTES: usize = MAX_FRAME_BYTES / 4;
 /// Maximum frame size that a receiver accepts. Only a frame's last message can take it beyond
 /// [`FRAME_BYTES`], and the groups keep each message far smaller.
-pub(super) const MOST_BYTES: usize = MAX_FRAME_BYTES * 2;
+pub(super) const MAX_ACCEPTED_FRAME_BYTES: usize = MAX_FRAME_BYTES * 2;
 
 #[derive(Default)]
 struct EnvelopeQueue {
     envelopes: Vec<Envelope>,
     bytes: usize,
-    beat: Option<Beat>,
+    heartbeat: Option<Beat>,
     up: bool,
     closed: bool,
 }
@@ -70,8 +70,8 @@ impl Outbox {
     }
 
     /// Sets the next heartbeat to send, replacing an unsent one.
-    pub(super) fn beat(&self, beat: Beat) {
-        self.queue.lock().beat = Some(beat);
+    pub(super) fn heartbeat(&self, heartbeat: Beat) {
+        self.queue.lock().heartbeat = Some(heartbeat);
         self.waker.wake();
     }
 
@@ -81,7 +81,7 @@ impl Outbox {
         let was_up = std::mem::replace(&mut queue.up, up);
         if was_up && !up {
             queue.bytes = 0;
-            queue.beat = None;
+            queue.heartbeat = None;
             return std::mem::take(&mut queue.envelopes).len();
         }
         0
@@ -100,10 +100,10 @@ impl Outbox {
 
     fn take(&self) -> NextFrame {
         let mut queue = self.queue.lock();
-        if queue.envelopes.is_empty() && queue.beat.is_none() {
+        if queue.envelopes.is_empty() && queue.heartbeat.is_none() {
             return if queue.closed { NextFrame::Closed } else { NextFrame::Empty };
         }
-        let mut frame = Frame { beat: queue.beat.take(), ..Frame::default() };
+        let mut frame = Frame { beat: queue.heartbeat.take(), ..Frame::default() };
         if queue.bytes <= FRAME_BYTES {
             queue.bytes = 0;
             frame.envelopes = std::mem::take(&mut queue.envelopes);
@@ -118,7 +118,10 @@ impl Outbox {
                 }
             }
             // Uses the same estimate as `push`, so the check costs nothing extra.
-            assert!(bytes <= MOST_BYTES, "a frame of {bytes} bytes exceeds the receiver's limit");
+            assert!(
+                bytes <= MAX_ACCEPTED_FRAME_BYTES,
+                "a frame of {bytes} bytes exceeds the receiver's limit"
+            );
             queue.bytes -= bytes;
             let rest = queue.envelopes.split_off(count);
             frame.envelopes = std::mem::replace(&mut queue.envelopes, rest);

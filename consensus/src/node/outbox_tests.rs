@@ -37,8 +37,8 @@ fn the_handshake_comes_first_and_messages_stay_in_order() {
     outbox.set_up(true);
     assert_eq!(outbox.push((0..3).map(numbered)), 0);
     assert_eq!(outbox.push((3..5).map(numbered)), 0);
-    outbox.beat(Beat { incarnation: 1, sequence: 1, ..Beat::default() });
-    outbox.beat(Beat { incarnation: 1, sequence: 2, ..Beat::default() });
+    outbox.heartbeat(Beat { incarnation: 1, sequence: 1, ..Beat::default() });
+    outbox.heartbeat(Beat { incarnation: 1, sequence: 2, ..Beat::default() });
     let first = Some(Frame { hello: Some(Hello::default()), ..Frame::default() });
     let mut stream = Frames { first, ..frames(&outbox) };
     let (all, ended) = drain(&mut stream);

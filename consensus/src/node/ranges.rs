@@ -20,9 +20,9 @@ pub struct SettingRange<C> {
     /// The setting's key, such as `raft.tick_ms`.
     pub key: &'static str,
     /// The smallest value.
-    pub least: u64,
+    pub min: u64,
     /// The largest value.
-    pub most: u64,
+    pub max: u64,
     /// Reads the value.
     pub get: fn(&C) -> u64,
 }
@@ -33,23 +33,23 @@ impl<C> SettingRange<C> {
     /// # Errors
     /// The key, its value, and the bound that it violates.
     pub fn check(&self, config: &C) -> Result<(), String> {
-        let Self { key, least, most, get } = self;
+        let Self { key, min, max, get } = self;
         match get(config) {
-            value if value < *least => Err(format!("{key} is {value}; set it to {least} or more")),
-            value if value > *most => Err(format!("{key} is {value}; set it to {most} or less")),
+            value if value < *min => Err(format!("{key} is {value}; set it to {min} or more")),
+            value if value > *max => Err(format!("{key} is {value}; set it to {max} or less")),
             _ => Ok(()),
         }
     }
 }
 
-/// Builds a slice of [`SettingRange`] from lines of `section.field: least, most;`.
+/// Builds a slice of [`SettingRange`] from lines of `section.field: min, max;`.
 #[macro_export]
 macro_rules! setting_ranges {
-    ($($first:ident $(. $rest:ident)*: $least:expr, $most:expr;)*) => {
+    ($($first:ident $(. $rest:ident)*: $min:expr, $max:expr;)*) => {
         &[$($crate::node::ranges::SettingRange {
             key: concat!(stringify!($first) $(, ".", stringify!($rest))*),
-            least: $least,
-            most: $most,
+            min: $min,
+            max: $max,
             get: |config| config.$first $(.$rest)* as u64,
         }),*]
     };

@@ -9,30 +9,30 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::Addresses;
-use super::beats::Beats;
+use super::AddressResolver;
+use super::heartbeats::Heartbeats;
 use super::links::{NodeIdentity, PROTOCOL};
 use super::listen::{self, Caller};
 use super::mailbox::Mailboxes;
-use super::receive::Receiver;
+use super::snapshot_receiver::SnapshotReceiver;
 use super::witness::Witness;
 use crate::multi_raft::LeaseTiming;
 
 /// Responses of one snapshot RPC: the resume position and the result.
-const ANSWERS: usize = 2;
+const MAX_RESPONSES: usize = 2;
 
 /// The gRPC service for the other nodes of the cluster.
 pub struct PeerService<T> {
     pub(super) identity: NodeIdentity,
-    pub(super) addresses: Arc<dyn Addresses>,
+    pub(super) addresses: Arc<dyn AddressResolver>,
     pub(super) mailboxes: Arc<Mailboxes<T>>,
-    pub(super) receiver: Arc<Receiver>,
-    pub(super) beats: Arc<Beats>,
+    pub(super) receiver: Arc<SnapshotReceiver>,
+    pub(super) heartbeats: Arc<Heartbeats>,
     pub(super) witness: Arc<Witness>,
 }
 
 /// Validates the handshake and returns the caller's node id.
-pub(super) fn check(identity: &NodeIdentity, hello: Option<Hello>) -> Result<NodeId, Status> {
+pub(super) fn check_hello(identity: &NodeIdentity, hello: Option<Hello>) -> Result<NodeId, Status> {
     let hello =
         hello.ok_or_else(|| Status::invalid_argument("the first frame must contain a hello"))?;
     if hello.protocol > PROTOCOL {
@@ -60,14 +60,14 @@ pub(super) fn check(identity: &NodeIdentity, hello: Option<Hello>) -> Result<Nod
         )));
     }
     let theirs = LeaseTiming { lease_ms: hello.lease_ms, vote_promise_ms: hello.vote_promise_ms };
-    identity.lease_timing.agree(theirs).map_err(Status::failed_precondition)?;
+    identity.lease_timing.check_compatible(theirs).map_err(Status::failed_precondition)?;
     Ok(NodeId(hello.from_node))
 }
 
 /// Marks the connection as a peer's, so that it does not count against the client limit.
-fn welcome(caller: Option<Caller>) {
+fn mark_peer_connection(caller: Option<Caller>) {
     if let Some(caller) = caller {
-        caller.is_peer();
+        caller.mark_as_peer();
     }
 }
 
@@ -90,22 +90,22 @@ impl<T: Send + 'static> Peer for PeerService<T> {
         let Some(first) = frames.message().await? else {
             return Ok(Response::new(Closed {}));
         };
-        let from = check(&self.identity, first.hello)?;
+        let from = check_hello(&self.identity, first.hello)?;
         let run = self.witness.admit(from, &metadata)?;
-        welcome(caller);
+        mark_peer_connection(caller);
         if let Some(at) = first.at.filter(|at| listen::dialable(&at.address).is_ok()) {
-            self.addresses.learn(from, at);
+            self.addresses.learn_address(from, at);
         }
         while let Some(mut frame) = frames.message().await? {
             self.check_fence(from)?;
             // Snapshot messages are accepted only through the snapshot RPC, after their data.
             frame.envelopes.retain(|envelope| envelope.snapshot.is_none());
-            if let Some(mut beat) = frame.beat {
+            if let Some(mut heartbeat) = frame.beat {
                 if let Some(run) = run {
-                    self.witness.observe(from, run, &mut beat);
+                    self.witness.observe(from, run, &mut heartbeat);
                 }
-                self.beats.heard(from, &beat);
-                self.mailboxes.beat(from, beat.incarnation);
+                self.heartbeats.on_heartbeat(from, &heartbeat);
+                self.mailboxes.heartbeat(from, heartbeat.incarnation);
             }
             if !frame.envelopes.is_empty() {
                 self.mailboxes.frame(from, frame.envelopes);
@@ -127,13 +127,13 @@ impl<T: Send + 'static> Peer for PeerService<T> {
         };
         let header =
             first.header.ok_or_else(|| Status::invalid_argument("a snapshot without a header"))?;
-        let from = check(&self.identity, header.hello)?;
+        let from = check_hello(&self.identity, header.hello)?;
         self.check_fence(from)?;
-        welcome(caller);
-        let (answers, stream) = mpsc::channel(ANSWERS);
+        mark_peer_connection(caller);
+        let (responses, stream) = mpsc::channel(MAX_RESPONSES);
         // Use a separate task: this one is dropped when the connection breaks, but the received
         // data must still be saved.
-        tokio::spawn(Arc::clone(&self.receiver).receive(from, header, chunks, answers));
+        tokio::spawn(Arc::clone(&self.receiver).receive(from, header, chunks, responses));
         Ok(Response::new(ReceiverStream::new(stream)))
     }
 }

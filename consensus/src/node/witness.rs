@@ -40,7 +40,7 @@ const SYNC_NUMBER: u64 = 0;
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 /// A run that sent a heartbeat this recently may still be alive. A second process with its id is
 /// rejected, but not as stale: if a copy is started by mistake, the original must not be stopped.
-const ALIVE: Duration = Duration::from_secs(2);
+const ALIVE_WINDOW: Duration = Duration::from_secs(2);
 
 /// Refuses a data directory that a peer has found to be stale, unless the operator has accepted it.
 ///
@@ -80,7 +80,7 @@ pub(super) struct Witness {
 struct WitnessedPeer {
     seen: RunPoint,
     saved: Option<RunPoint>,
-    last_beat: Option<Instant>,
+    last_heartbeat: Option<Instant>,
 }
 
 impl Witness {
@@ -99,7 +99,7 @@ impl Witness {
         let KeyRange { start, end } = KeyRange::with_prefix(SEEN_PREFIX);
         engine.scan(Cf::Meta, &start, &end, Direction::Forward, &mut |key, value| {
             if let (Some(node), Some(seen)) = (key.last_chunk(), RunPoint::decode(value)) {
-                let peer = WitnessedPeer { seen, saved: Some(seen), last_beat: None };
+                let peer = WitnessedPeer { seen, saved: Some(seen), last_heartbeat: None };
                 peers.insert(NodeId(u64::from_be_bytes(*node)), peer);
             }
             ControlFlow::Continue(())
@@ -108,7 +108,7 @@ impl Witness {
     }
 
     /// Returns a request that carries this process's history.
-    pub(super) fn introduce<T>(&self, message: T) -> Request<T> {
+    pub(super) fn with_history<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
         request.metadata_mut().insert_bin(METADATA, MetadataValue::from_bytes(&self.history));
         request
@@ -133,7 +133,7 @@ impl Witness {
         let Some(peer) = peers.get(&from).filter(|peer| history.lacks(&peer.seen)) else {
             return Ok(history.current());
         };
-        if peer.last_beat.is_some_and(|at| clock::now().since(at) < ALIVE) {
+        if peer.last_heartbeat.is_some_and(|at| clock::now().since(at) < ALIVE_WINDOW) {
             let message = format!("another process with the id {from} was running a moment ago");
             return Err(Status::failed_precondition(message));
         }
@@ -142,12 +142,14 @@ impl Witness {
     }
 
     /// Removes the sync number from a heartbeat of an admitted `run`, and records it.
-    pub(super) fn observe(&self, from: NodeId, run: RunPoint, beat: &mut Beat) {
-        let Some(vouch) = beat.vouches.pop_if(|vouch| vouch.node == SYNC_NUMBER) else { return };
+    pub(super) fn observe(&self, from: NodeId, run: RunPoint, heartbeat: &mut Beat) {
+        let Some(vouch) = heartbeat.vouches.pop_if(|vouch| vouch.node == SYNC_NUMBER) else {
+            return;
+        };
         let seen = RunPoint { synced: vouch.time_ms, ..run };
         let mut peers = self.peers.lock();
         let saved = peers.get(&from).and_then(|peer| peer.saved);
-        peers.insert(from, WitnessedPeer { seen, saved, last_beat: Some(clock::now()) });
+        peers.insert(from, WitnessedPeer { seen, saved, last_heartbeat: Some(clock::now()) });
     }
 
     /// Marks the directory and stops the process if `status` is a witness's verdict that it is

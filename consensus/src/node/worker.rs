@@ -16,25 +16,27 @@ use quorate_proto::{NodeId, RegionId};
 
 use super::links::Links;
 use super::mailbox::{Mailbox, Mailboxes};
-use super::transmit::Transmitter;
-use super::{Machine, NodeCounters, Replies, clock};
+use super::snapshot_sender::SnapshotSender;
+use super::{NodeCounters, RaftCallbacks, StateMachine, clock};
 use crate::engine::{Engine, EngineError, WriteBatch};
-use crate::multi_raft::{LeaderChange, MakeSnapshot, OutgoingMessage, RaftEvent, Reply, Stranger};
+use crate::multi_raft::{
+    LeaderChange, OutgoingMessage, RaftEvent, Reply, SnapshotRequest, UnknownPeer,
+};
 use crate::snapshot::{SendTicket, SnapshotSource};
 use crate::time::Instant;
-use crate::worker::{Environment, Mail, TurnStep, Worker};
+use crate::worker::{Environment, TurnStep, Worker, WorkerMsg};
 
 /// The status that a worker publishes to the rest of the node.
 #[derive(Default)]
-pub(super) struct Pulse {
+pub(super) struct WorkerStatus {
     /// When the worker last made progress.
-    pub(super) at: AtomicU64,
+    pub(super) last_progress: AtomicU64,
     /// Whether the worker has opened its groups, which can be slow even on a healthy disk.
     pub(super) has_started: AtomicBool,
     /// The nodes that share a group with the worker.
     pub(super) neighbours: Mutex<Vec<NodeId>>,
     /// The neighbours whose heartbeats have timed out.
-    pub(super) silent: Mutex<Vec<NodeId>>,
+    pub(super) unreachable_nodes: Mutex<Vec<NodeId>>,
     /// Groups hosted.
     pub(super) groups: AtomicU64,
     /// Groups awake.
@@ -42,33 +44,33 @@ pub(super) struct Pulse {
 }
 
 /// The production [`Environment`] of a worker.
-pub(super) struct WorkerContext<M: Machine> {
+pub(super) struct WorkerContext<M: StateMachine> {
     pub(super) number: usize,
     pub(super) mailboxes: Arc<Mailboxes<M::Token>>,
     pub(super) engine: Arc<dyn Engine>,
     pub(super) machine: Arc<Mutex<M>>,
-    pub(super) replies: Arc<dyn Replies<M::Token>>,
+    pub(super) replies: Arc<dyn RaftCallbacks<M::Token>>,
     pub(super) links: Arc<Links>,
-    pub(super) transmitter: Arc<Transmitter>,
+    pub(super) transmitter: Arc<SnapshotSender>,
     pub(super) counters: Arc<NodeCounters>,
-    pub(super) pulse: Arc<Pulse>,
+    pub(super) worker_status: Arc<WorkerStatus>,
 }
 
 /// Runs a worker until it is stopped or the engine fails.
-pub(super) fn run<M: Machine>(
+pub(super) fn run<M: StateMachine>(
     mut worker: Worker<M::Token>,
     mailbox: &Mailbox<M::Token>,
     mut node: WorkerContext<M>,
 ) -> Result<(), EngineError> {
-    let mut mails = Vec::new();
-    node.pulse.has_started.store(true, Ordering::Relaxed);
+    let mut msgs = Vec::new();
+    node.worker_status.has_started.store(true, Ordering::Relaxed);
     while !(worker.has_ended() && mailbox.is_empty()) {
         let wait = worker.sleeps_until().map(|until| until.since(clock::now()));
-        mailbox.take(&mut mails, wait);
-        node.pulse.moved(clock::now());
-        node.counters.count_mails(&mails);
-        if worker.begin(&mut mails, &mut node)? {
-            node.pulse.tell(&worker);
+        mailbox.take(&mut msgs, wait);
+        node.worker_status.record_progress(clock::now());
+        node.counters.count_msgs(&msgs);
+        if worker.begin(&mut msgs, &mut node)? {
+            node.worker_status.update(&worker);
         }
         while let Some(step) = worker.next() {
             node.counters.count_step(step);
@@ -78,8 +80,8 @@ pub(super) fn run<M: Machine>(
     Ok(())
 }
 
-impl<M: Machine> Environment<M::Token> for WorkerContext<M> {
-    type Machine = M;
+impl<M: StateMachine> Environment<M::Token> for WorkerContext<M> {
+    type StateMachine = M;
 
     fn now(&self) -> Instant {
         clock::now()
@@ -106,11 +108,11 @@ impl<M: Machine> Environment<M::Token> for WorkerContext<M> {
         self.replies.changed(group);
     }
 
-    fn stranger(&mut self, stranger: Stranger) -> Option<OutgoingMessage> {
-        self.replies.stranger(stranger)
+    fn unknown_peer(&mut self, stranger: UnknownPeer) -> Option<OutgoingMessage> {
+        self.replies.unknown_peer(stranger)
     }
 
-    fn admits(&mut self, message: &Envelope) -> bool {
+    fn admits_snapshot(&mut self, message: &Envelope) -> bool {
         let admitted = self.replies.admit_snapshot(message);
         if let Err(reason) = &admitted {
             tracing::info!(group = %RegionId(message.group), %reason, "rejected a received snapshot");
@@ -118,7 +120,7 @@ impl<M: Machine> Environment<M::Token> for WorkerContext<M> {
         admitted.is_ok()
     }
 
-    fn pass_on(
+    fn forward(
         &mut self,
         group: RegionId,
         event: RaftEvent<M::Token>,
@@ -126,12 +128,12 @@ impl<M: Machine> Environment<M::Token> for WorkerContext<M> {
         if self.mailboxes.worker_of(group) == self.number {
             return Some(event);
         }
-        self.mailboxes.tell(group, event);
+        self.mailboxes.notify(group, event);
         None
     }
 
-    fn ask_for_turn(&mut self, make: MakeSnapshot) {
-        self.transmitter.ask(make);
+    fn enqueue_snapshot(&mut self, request: SnapshotRequest) {
+        self.transmitter.enqueue(request);
     }
 
     fn snapshot_taken(&mut self, ticket: SendTicket, source: Option<SnapshotSource>) {
@@ -147,12 +149,12 @@ impl<M: Machine> Environment<M::Token> for WorkerContext<M> {
         }
         let done = clock::now();
         self.counters.log_nanoseconds.add(done.since(began).as_nanos() as u64);
-        self.pulse.moved(done);
+        self.worker_status.record_progress(done);
         Ok(())
     }
 
     fn discard(&mut self, id: &str) {
-        super::receive::remove(&*self.engine, id);
+        super::snapshot_receiver::remove(&*self.engine, id);
     }
 
     fn machine(&mut self) -> impl DerefMut<Target = M> {
@@ -161,15 +163,18 @@ impl<M: Machine> Environment<M::Token> for WorkerContext<M> {
 }
 
 impl NodeCounters {
-    fn count_mails<T>(&self, mails: &[Mail<T>]) {
+    fn count_msgs<T>(&self, msgs: &[WorkerMsg<T>]) {
         let (mut proposals, mut reads) = (0, 0);
-        for mail in mails {
-            match mail {
-                Mail::Event(RaftEvent::Propose { .. } | RaftEvent::ChangeMembers { .. }) => {
+        for msg in msgs {
+            match msg {
+                WorkerMsg::Event(RaftEvent::Propose { .. } | RaftEvent::ChangeMembers { .. }) => {
                     proposals += 1
                 }
-                Mail::Event(RaftEvent::Read { .. }) => reads += 1,
-                Mail::Event(_) | Mail::Frame(..) | Mail::Snapshot(..) | Mail::Stop => {}
+                WorkerMsg::Event(RaftEvent::Read { .. }) => reads += 1,
+                WorkerMsg::Event(_)
+                | WorkerMsg::Frame(..)
+                | WorkerMsg::Snapshot(..)
+                | WorkerMsg::Stop => {}
             }
         }
         self.proposals.add(proposals);
@@ -193,10 +198,10 @@ impl NodeCounters {
             TurnStep::Collect(_)
             | TurnStep::Send(_)
             | TurnStep::Reply(_)
-            | TurnStep::Strangers(_)
+            | TurnStep::UnknownPeers(_)
             | TurnStep::Applied(_)
             | TurnStep::Written(_)
-            | TurnStep::AskForTurn(_)
+            | TurnStep::EnqueueSnapshot(_)
             | TurnStep::Install(_)
             | TurnStep::Merged(_)
             | TurnStep::Destroy(..)
@@ -205,17 +210,17 @@ impl NodeCounters {
     }
 }
 
-impl Pulse {
-    pub(super) fn moved(&self, now: Instant) {
-        self.at.store(now.0, Ordering::Relaxed);
+impl WorkerStatus {
+    pub(super) fn record_progress(&self, now: Instant) {
+        self.last_progress.store(now.0, Ordering::Relaxed);
     }
 
     /// Returns true if the worker has made progress within `limit`.
-    pub(super) fn beats(&self, now: Instant, limit: Duration) -> bool {
-        now.since(Instant(self.at.load(Ordering::Relaxed))) < limit
+    pub(super) fn is_making_progress(&self, now: Instant, limit: Duration) -> bool {
+        now.since(Instant(self.last_progress.load(Ordering::Relaxed))) < limit
     }
 
-    fn tell<T>(&self, worker: &Worker<T>) {
+    fn update<T>(&self, worker: &Worker<T>) {
         let multi_raft = worker.multi_raft();
         let (groups, awake) = multi_raft.counts();
         self.groups.store(groups as u64, Ordering::Relaxed);
@@ -223,8 +228,8 @@ impl Pulse {
         let mut neighbours = self.neighbours.lock();
         neighbours.clear();
         neighbours.extend(multi_raft.neighbours());
-        let mut silent = self.silent.lock();
-        silent.clear();
-        silent.extend(multi_raft.silent());
+        let mut unreachable_nodes = self.unreachable_nodes.lock();
+        unreachable_nodes.clear();
+        unreachable_nodes.extend(multi_raft.unreachable_nodes());
     }
 }

@@ -13,13 +13,13 @@ pub struct TokenBucket {
     /// Bytes per second; 0: no limit.
     rate: u64,
     /// The time by which the rate covers all bytes taken so far.
-    paid: Instant,
+    busy_until: Instant,
 }
 
 impl TokenBucket {
     /// Creates a bucket for `rate` bytes per second; 0 means no limit.
     pub fn new(rate: u64) -> Self {
-        Self { rate, paid: Instant::default() }
+        Self { rate, busy_until: Instant::default() }
     }
 
     /// Reserves `bytes` and returns how long to wait before using them. Callers are served in
@@ -29,9 +29,9 @@ impl TokenBucket {
             return Duration::ZERO;
         }
         let earliest = Instant(now.0.saturating_sub(BURST.as_nanos() as u64));
-        let start = self.paid.max(earliest);
+        let start = self.busy_until.max(earliest);
         let nanos = u128::from(bytes) * 1_000_000_000 / u128::from(self.rate);
-        self.paid = start + Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX));
+        self.busy_until = start + Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX));
         start.since(now)
     }
 }
@@ -68,7 +68,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_not_used_is_made_up_for_a_little() {
+    fn unused_budget_allows_only_a_small_burst() {
         let mut bucket = TokenBucket::new(MIB);
         run(&mut bucket, 10_000, 10, MIB);
         // An hour later no more than a tenth of a second is saved.

@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use quorate_proto::wire::peer::SnapshotChunk;
 
-use super::{ChunkMark, Cutter, Marks};
+use super::{ChunkIndex, ChunkMark, Chunker};
 use crate::engine::Cf;
 
 /// Encoded size of one test record.
@@ -15,9 +15,9 @@ fn records() -> Vec<(String, String)> {
 }
 
 /// Cuts all records from chunk `sequence` on, as a sender would read them.
-fn cut(marks: &mut Marks, sequence: u64, size: usize) -> Vec<SnapshotChunk> {
-    let mut cutter = Cutter::new(marks, sequence, size).unwrap();
-    let start = cutter.rest(b"")[0].1.start.clone();
+fn cut(marks: &mut ChunkIndex, sequence: u64, size: usize) -> Vec<SnapshotChunk> {
+    let mut cutter = Chunker::new(marks, sequence, size).unwrap();
+    let start = cutter.remaining_ranges(b"")[0].1.start.clone();
     let mut chunks = Vec::new();
     for (key, value) in records().iter().filter(|(key, _)| key.as_bytes() >= &start[..]) {
         chunks.extend(cutter.add(Cf::Data, key.as_bytes(), value.as_bytes()));
@@ -28,7 +28,7 @@ fn cut(marks: &mut Marks, sequence: u64, size: usize) -> Vec<SnapshotChunk> {
 
 #[test]
 fn every_attempt_cuts_at_the_same_places() {
-    let mut marks = Marks::new(Bytes::from_static(b"k"));
+    let mut marks = ChunkIndex::new(Bytes::from_static(b"k"));
     let all = cut(&mut marks, 0, 3 * RECORD as usize);
     let bytes: Vec<u64> = all.iter().map(|chunk| chunk.data.len() as u64).collect();
     assert_eq!(bytes, [3 * RECORD, 3 * RECORD, 3 * RECORD, RECORD]);
@@ -41,27 +41,27 @@ fn every_attempt_cuts_at_the_same_places() {
 
 #[test]
 fn a_record_may_end_the_last_chunk() {
-    let mut marks = Marks::new(Bytes::from_static(b"k"));
+    let mut marks = ChunkIndex::new(Bytes::from_static(b"k"));
     let all = cut(&mut marks, 0, 5 * RECORD as usize);
     assert_eq!(all.len(), 3);
     assert!(all[2].last && all[2].data.is_empty() && all[2].records == 10);
 }
 
 #[test]
-fn what_was_never_read_is_not_gone_on_with() {
-    let mut marks = Marks::new(Bytes::from_static(b"k"));
+fn a_chunk_that_was_never_read_cannot_be_resumed() {
+    let mut marks = ChunkIndex::new(Bytes::from_static(b"k"));
     let start = Bytes::from_static(b"k");
     assert_eq!(
         marks.at(0),
         Some(&ChunkMark { cf: Cf::Data, start, records: 0, bytes: 0, digest: 0 })
     );
-    assert!(Cutter::new(&mut marks, 1, 100).is_none());
-    let mut cutter = Cutter::new(&mut marks, 0, 1).unwrap();
+    assert!(Chunker::new(&mut marks, 1, 100).is_none());
+    let mut cutter = Chunker::new(&mut marks, 0, 1).unwrap();
     assert!(cutter.add(Cf::Data, b"k0", b"value").is_some());
     assert_eq!(cutter.bytes(), RECORD);
     // The connection breaks. The receiver may have this chunk, but no later one.
     let start = Bytes::from_static(b"k0\0");
     let mark = marks.at(1).unwrap();
     assert_eq!((&mark.start, mark.records, mark.bytes), (&start, 1, RECORD));
-    assert!(Cutter::new(&mut marks, 2, 100).is_none());
+    assert!(Chunker::new(&mut marks, 2, 100).is_none());
 }

@@ -1,28 +1,28 @@
 //! The state of one incoming snapshot transfer.
 
-use super::receiving::{Arrival, GONE, Position};
+use super::receiving::{TransferPosition, TransferRequest, WAITER_TIMEOUT};
 use crate::time::Instant;
 
 #[derive(Debug)]
 pub(super) struct IncomingTransfer {
-    pub(super) arrival: Arrival,
+    pub(super) request: TransferRequest,
     /// Its position in the queue. Lower values go first.
-    pub(super) turn: u64,
+    pub(super) queue_position: u64,
     pub(super) state: TransferState,
-    pub(super) staged: Position,
+    pub(super) staged: TransferPosition,
     /// The time of its last activity.
-    pub(super) touched: Instant,
+    pub(super) last_activity: Instant,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum TransferState {
-    /// Rejected for lack of a free slot at the time `asked`, or interrupted.
+    /// Rejected for lack of a free slot at the time `last_request`, or interrupted.
     Waiting {
-        asked: Option<Instant>,
+        last_request: Option<Instant>,
     },
     Running,
     /// Replaced by another transfer, but its RPC has not ended yet.
-    Overtaken,
+    Superseded,
     Finished,
 }
 
@@ -31,15 +31,15 @@ impl IncomingTransfer {
         self.state == TransferState::Running
     }
 
-    /// Returns true if this transfer is actively waiting ahead of position `turn`.
-    pub(super) fn is_before(&self, turn: u64, now: Instant) -> bool {
+    /// Returns true if this transfer is actively waiting ahead of position `queue_position`.
+    pub(super) fn is_before(&self, queue_position: u64, now: Instant) -> bool {
         match self.state {
-            TransferState::Waiting { asked: Some(asked) } => {
-                self.turn < turn && now.since(asked) < GONE
+            TransferState::Waiting { last_request: Some(last_request) } => {
+                self.queue_position < queue_position && now.since(last_request) < WAITER_TIMEOUT
             }
-            TransferState::Waiting { asked: None }
+            TransferState::Waiting { last_request: None }
             | TransferState::Running
-            | TransferState::Overtaken
+            | TransferState::Superseded
             | TransferState::Finished => false,
         }
     }

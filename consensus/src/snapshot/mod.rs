@@ -2,8 +2,8 @@
 //!
 //! The sender's [`SendQueue`] has one job for each snapshot that Raft requests, in request order. A
 //! job whose receiver is busy, or whose connection broke, waits without losing its position. It
-//! reads chunks from an [`OutgoingSnapshot`]. The receiver's [`ReceiveDesk`] tracks which transfers
-//! are running, which have staged chunks, and which were rejected first. A [`Staging`] verifies the
+//! reads chunks from an [`OutgoingSnapshot`]. The receiver's [`ReceiveRegistry`] tracks which transfers
+//! are running, which have staged chunks, and which were rejected first. A [`ChunkWriter`] verifies the
 //! chunks of one transfer and writes them to its staged file. Both sides limit their rate with a
 //! [`TokenBucket`].
 //!
@@ -13,25 +13,27 @@
 //! Deliberately absent: priorities (placement limits the moves that it schedules), and transfers
 //! with several senders.
 
-mod answers;
 mod bucket;
-mod cutting;
+mod chunking;
 mod incoming;
 mod options;
 mod outgoing;
 mod receiving;
+mod responses;
 mod sending;
 mod staging;
 
 use quorate_proto::{NodeId, PeerId, RegionId};
 
-pub use answers::{DeliveryOutcome, busy, go_on, result};
 pub use bucket::TokenBucket;
 pub use options::SnapshotOptions;
 pub use outgoing::{OutgoingSnapshot, SnapshotSource};
-pub use receiving::{Arrival, ArrivalAnswer, CallVerdict, Position, ReceiveDesk, ReceiveEnd};
+pub use receiving::{
+    Admission, CallOutcome, ReceiveOutcome, ReceiveRegistry, TransferPosition, TransferRequest,
+};
+pub use responses::{DeliveryOutcome, busy, result, resume_at};
 pub use sending::{SendQueue, SendTask, SendTicket};
-pub use staging::{ChunkTaken, Staging};
+pub use staging::{ChunkTaken, ChunkWriter};
 
 /// The progress of a running or queued snapshot transfer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -56,7 +58,7 @@ pub struct SnapshotProgress {
 }
 
 /// Folds a chunk's checksum into the digest of all chunks.
-fn fold(digest: u32, crc: u32) -> u32 {
+fn fold_digest(digest: u32, crc: u32) -> u32 {
     let mut pair = [0; 8];
     pair[..4].copy_from_slice(&digest.to_le_bytes());
     pair[4..].copy_from_slice(&crc.to_le_bytes());

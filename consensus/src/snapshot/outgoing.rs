@@ -14,9 +14,9 @@ use quorate_proto::{LogIndex, Term};
 use raft::eraftpb::MessageType;
 
 use super::DeliveryOutcome;
-use super::cutting::{Cutter, Marks};
+use super::chunking::{ChunkIndex, Chunker};
 use crate::engine::{EngineError, Reader};
-use crate::multi_raft::{GroupMember, MakeSnapshot, conf_of};
+use crate::multi_raft::{GroupMember, SnapshotRequest, conf_of};
 
 /// A consistent snapshot of a group's state machine, ready to be sent.
 pub struct SnapshotSource {
@@ -49,7 +49,7 @@ pub struct OutgoingSnapshot {
     pub message: Envelope,
     /// The data.
     pub source: SnapshotSource,
-    marks: Marks,
+    chunk_index: ChunkIndex,
     /// Estimated total size of all chunks; 0 until it is computed.
     pub total_bytes: u64,
 }
@@ -58,14 +58,14 @@ impl OutgoingSnapshot {
     /// Creates a transfer whose id consists of the group, the receiver, the index, the process's
     /// incarnation and the sequence number `number`.
     pub(super) fn new(
-        make: &MakeSnapshot,
+        request: &SnapshotRequest,
         incarnation: u64,
         number: u64,
         source: SnapshotSource,
     ) -> Self {
-        let (group, index) = (make.group, source.index.0);
+        let (group, index) = (request.group, source.index.0);
         let meta = SnapshotMeta {
-            id: format!("{group}-{}-{index}-{incarnation:x}-{number}", make.to),
+            id: format!("{group}-{}-{index}-{incarnation:x}-{number}", request.to),
             index,
             term: source.term.0,
             conf: Some(conf_of(&source.members)),
@@ -73,15 +73,15 @@ impl OutgoingSnapshot {
         };
         let message = Envelope {
             group: group.0,
-            from_peer: make.from.0,
-            to_peer: make.to.0,
+            from_peer: request.from.0,
+            to_peer: request.to.0,
             kind: MessageType::MsgSnapshot as u32,
-            term: make.term.0,
+            term: request.term.0,
             snapshot: Some(meta),
             ..Envelope::default()
         };
-        let marks = Marks::new(source.start.clone());
-        Self { message, source, marks, total_bytes: 0 }
+        let chunk_index = ChunkIndex::new(source.start.clone());
+        Self { message, source, chunk_index, total_bytes: 0 }
     }
 
     /// Returns the transfer id.
@@ -99,12 +99,12 @@ impl OutgoingSnapshot {
     ///
     /// # Errors
     /// The RPC's outcome, if the response ends it.
-    pub fn goes_on_at(&self, answer: SnapshotAnswer) -> Result<(u64, u64), DeliveryOutcome> {
-        let Some(Answer::GoOn(go_on)) = answer.answer else {
-            return Err(DeliveryOutcome::of(answer));
+    pub fn resume_position(&self, response: SnapshotAnswer) -> Result<(u64, u64), DeliveryOutcome> {
+        let Some(Answer::GoOn(resume_at)) = response.answer else {
+            return Err(DeliveryOutcome::of(response));
         };
-        let next = go_on.next_sequence;
-        match self.marks.at(next) {
+        let next = resume_at.next_sequence;
+        match self.chunk_index.at(next) {
             Some(mark) => Ok((next, mark.bytes)),
             None => Err(DeliveryOutcome::Refused(format!(
                 "the receiver asked to resume at chunk {next}, which was never reached"
@@ -124,10 +124,12 @@ impl OutgoingSnapshot {
         size: usize,
         take: &mut dyn FnMut(SnapshotChunk, u64) -> bool,
     ) -> Result<(), EngineError> {
-        // `goes_on_at` has already checked that this chunk is known.
-        let Some(mut cutter) = Cutter::new(&mut self.marks, from, size) else { return Ok(()) };
+        // `resume_position` has already checked that this chunk is known.
+        let Some(mut cutter) = Chunker::new(&mut self.chunk_index, from, size) else {
+            return Ok(());
+        };
         let mut more = true;
-        for (cf, range) in cutter.rest(&self.source.end) {
+        for (cf, range) in cutter.remaining_ranges(&self.source.end) {
             let visit = &mut |key: &[u8], value: &[u8]| {
                 if let Some(chunk) = cutter.add(cf, key, value) {
                     more = take(chunk, cutter.bytes());

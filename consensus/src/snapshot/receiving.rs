@@ -14,15 +14,15 @@ use crate::group::staged_file;
 use crate::time::Instant;
 
 /// The delay after which a rejected sender should retry.
-const COME_AGAIN: Duration = Duration::from_millis(500);
+const RETRY_AFTER: Duration = Duration::from_millis(500);
 /// A rejected sender that has not retried for this long no longer blocks the queue.
-pub(super) const GONE: Duration = Duration::from_millis(2_500);
+pub(super) const WAITER_TIMEOUT: Duration = Duration::from_millis(2_500);
 /// Maximum number of tracked transfers. Further senders get no queue position.
 const CAPACITY: usize = 4_096;
 
 /// The progress of a transfer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Position {
+pub struct TransferPosition {
     /// The chunk to send next; all before it are staged.
     pub next: u64,
     /// Number of records in the staged chunks.
@@ -35,7 +35,7 @@ pub struct Position {
 
 /// A sender's request to start or resume a transfer.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Arrival {
+pub struct TransferRequest {
     /// The transfer id.
     pub id: String,
     /// The group.
@@ -50,14 +50,14 @@ pub struct Arrival {
 
 /// The admission decision for a transfer request.
 #[derive(Debug, PartialEq, Eq)]
-pub enum ArrivalAnswer {
-    /// Start or resume the transfer. It supersedes the transfers in `gone`, which are for the same
+pub enum Admission {
+    /// Start or resume the transfer. It supersedes the transfers in `superseded`, which are for the same
     /// peer: stop them and remove their staged data.
-    GoOn {
+    Resume {
         /// The position to resume at.
-        from: Position,
+        from: TransferPosition,
         /// Ids of the superseded transfers.
-        gone: Vec<String>,
+        superseded: Vec<String>,
     },
     /// An earlier RPC of the same transfer is still open, although its sender abandoned it. Stop
     /// it, then request admission again.
@@ -70,34 +70,34 @@ pub enum ArrivalAnswer {
 
 /// Tracks the incoming transfers of a process and assigns receive slots in FIFO order.
 #[derive(Debug)]
-pub struct ReceiveDesk {
-    places: usize,
+pub struct ReceiveRegistry {
+    slots: usize,
     keep: Duration,
-    arrivals: u64,
+    last_position: u64,
     transfers: BTreeMap<String, IncomingTransfer>,
 }
 
 /// How the receiving of an RPC's chunks ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum ReceiveEnd {
+pub enum ReceiveOutcome {
     /// The staged file is complete and durable.
     Finished,
     /// The RPC was interrupted or a chunk was damaged. The data so far is durable.
-    Broken(String),
+    Interrupted(String),
     /// The transfer failed permanently.
     Failed(String),
 }
 
 /// The actions to take after an RPC has ended.
 #[derive(Debug, PartialEq)]
-pub struct CallVerdict {
+pub struct CallOutcome {
     /// The final response, or the error with which to abort the RPC so that the sender can resume.
-    pub answer: Result<SnapshotAnswer, String>,
+    pub response: Result<SnapshotAnswer, String>,
     /// Whether to keep the staged data. If false, it must be removed.
     pub keep: bool,
 }
 
-impl Position {
+impl TransferPosition {
     /// Returns the position recorded in a checkpoint note.
     pub fn of(staged: &StagedTransfer) -> Self {
         Self {
@@ -109,25 +109,25 @@ impl Position {
     }
 }
 
-impl Arrival {
+impl TransferRequest {
     /// Parses an RPC's header into the request and the Raft message for the group.
     ///
     /// # Errors
     /// The reason, for the sender, why the header is invalid.
     pub fn of(from: NodeId, header: SnapshotHeader) -> Result<(Self, Envelope), String> {
         let message = header.message.ok_or("a snapshot without its message")?;
-        let arrival = Self {
+        let request = Self {
             id: staged_file(&message).ok_or("the snapshot has an invalid id")?,
             group: RegionId(message.group),
             to: PeerId(message.to_peer),
             from,
             total_bytes: header.total_bytes,
         };
-        Ok((arrival, message))
+        Ok((request, message))
     }
 
     /// Returns the checkpoint note from which a later run can resume at `position`.
-    pub fn note(&self, position: Position) -> StagedTransfer {
+    pub fn note(&self, position: TransferPosition) -> StagedTransfer {
         StagedTransfer {
             group: self.group.0,
             to_peer: self.to.0,
@@ -141,15 +141,15 @@ impl Arrival {
     }
 }
 
-impl ReceiveDesk {
-    /// Allows `places` concurrent transfers. An interrupted one can be resumed for `keep`.
-    pub fn new(places: usize, keep: Duration) -> Self {
-        Self { places, keep, arrivals: 0, transfers: BTreeMap::new() }
+impl ReceiveRegistry {
+    /// Allows `slots` concurrent transfers. An interrupted one can be resumed for `keep`.
+    pub fn new(slots: usize, keep: Duration) -> Self {
+        Self { slots, keep, last_position: 0, transfers: BTreeMap::new() }
     }
 
     /// Sets the maximum number of concurrent transfers. Running ones continue.
-    pub fn set_places(&mut self, places: usize) {
-        self.places = places;
+    pub fn set_slots(&mut self, slots: usize) {
+        self.slots = slots;
     }
 
     /// Restores the unfinished staged files of earlier runs from their notes. Returns the ids of
@@ -167,8 +167,8 @@ impl ReceiveDesk {
 
     /// Restores an unfinished transfer that was found at startup.
     pub fn restore(&mut self, id: String, staged: &StagedTransfer, now: Instant) {
-        self.arrivals += 1;
-        let arrival = Arrival {
+        self.last_position += 1;
+        let request = TransferRequest {
             id: id.clone(),
             group: RegionId(staged.group),
             to: PeerId(staged.to_peer),
@@ -176,97 +176,103 @@ impl ReceiveDesk {
             total_bytes: staged.total_bytes,
         };
         let transfer = IncomingTransfer {
-            arrival,
-            turn: self.arrivals,
-            state: TransferState::Waiting { asked: None },
-            staged: Position::of(staged),
-            touched: now,
+            request,
+            queue_position: self.last_position,
+            state: TransferState::Waiting { last_request: None },
+            staged: TransferPosition::of(staged),
+            last_activity: now,
         };
         self.transfers.insert(id, transfer);
     }
 
-    /// Decides whether to admit a transfer. After [`ArrivalAnswer::GoOn`], it holds a slot until it
+    /// Decides whether to admit a transfer. After [`Admission::Resume`], it holds a slot until it
     /// is interrupted or ends.
-    pub fn arrive(&mut self, arrival: Arrival, now: Instant) -> ArrivalAnswer {
-        let known = self.transfers.get(&arrival.id);
+    pub fn admit(&mut self, request: TransferRequest, now: Instant) -> Admission {
+        let known = self.transfers.get(&request.id);
         match known.map(|transfer| transfer.state) {
             // Two calls must never write to one file.
-            Some(TransferState::Running | TransferState::Overtaken) => {
-                return ArrivalAnswer::TakeOver;
+            Some(TransferState::Running | TransferState::Superseded) => {
+                return Admission::TakeOver;
             }
-            Some(TransferState::Finished) => return ArrivalAnswer::Finished,
+            Some(TransferState::Finished) => return Admission::Finished,
             Some(TransferState::Waiting { .. }) | None => {}
         }
         let same = |other: &IncomingTransfer| {
-            other.arrival.group == arrival.group
-                && other.arrival.to == arrival.to
-                && !matches!(other.state, TransferState::Finished | TransferState::Overtaken)
+            other.request.group == request.group
+                && other.request.to == request.to
+                && !matches!(other.state, TransferState::Finished | TransferState::Superseded)
         };
         // Earlier transfers to the same peer are obsolete, and this one inherits their slot and
         // queue position. (A rejected sender retries with a newer snapshot.)
-        let turn =
-            self.transfers.values().filter(|other| same(other)).map(|other| other.turn).min();
-        let turn = turn.unwrap_or(self.arrivals + 1);
-        let held = self.transfers.values().filter(|other| other.is_running() && !same(other));
-        let ahead = self.transfers.values().filter(|other| other.is_before(turn, now));
-        if held.count() + ahead.count() >= self.places {
-            self.remember(arrival, turn, now);
-            return ArrivalAnswer::Busy(COME_AGAIN);
-        }
-        let gone: Vec<String> = self
+        let queue_position = self
             .transfers
             .values()
-            .filter(|other| same(other) && other.arrival.id != arrival.id)
-            .map(|other| other.arrival.id.clone())
+            .filter(|other| same(other))
+            .map(|other| other.queue_position)
+            .min();
+        let queue_position = queue_position.unwrap_or(self.last_position + 1);
+        let held = self.transfers.values().filter(|other| other.is_running() && !same(other));
+        let ahead = self.transfers.values().filter(|other| other.is_before(queue_position, now));
+        if held.count() + ahead.count() >= self.slots {
+            self.enqueue(request, queue_position, now);
+            return Admission::Busy(RETRY_AFTER);
+        }
+        let superseded: Vec<String> = self
+            .transfers
+            .values()
+            .filter(|other| same(other) && other.request.id != request.id)
+            .map(|other| other.request.id.clone())
             .collect();
         self.transfers.retain(|id, other| {
-            let is_gone = gone.contains(id);
+            let is_superseded = superseded.contains(id);
             let runs = other.is_running();
-            if is_gone && runs {
-                other.state = TransferState::Overtaken;
+            if is_superseded && runs {
+                other.state = TransferState::Superseded;
             }
-            !is_gone || runs
+            !is_superseded || runs
         });
-        self.arrivals = self.arrivals.max(turn);
-        let id = arrival.id.clone();
-        let from = self.transfers.get(&id).map_or(Position::default(), |known| known.staged);
+        self.last_position = self.last_position.max(queue_position);
+        let id = request.id.clone();
+        let from =
+            self.transfers.get(&id).map_or(TransferPosition::default(), |known| known.staged);
         let transfer = IncomingTransfer {
-            arrival,
-            turn,
+            request,
+            queue_position,
             state: TransferState::Running,
             staged: from,
-            touched: now,
+            last_activity: now,
         };
         self.transfers.insert(id, transfer);
-        ArrivalAnswer::GoOn { from, gone }
+        Admission::Resume { from, superseded }
     }
 
-    fn remember(&mut self, arrival: Arrival, turn: u64, now: Instant) {
-        let state = TransferState::Waiting { asked: Some(now) };
+    fn enqueue(&mut self, request: TransferRequest, queue_position: u64, now: Instant) {
+        let state = TransferState::Waiting { last_request: Some(now) };
         // Queue each peer once. Staged or running transfers stay until they are superseded.
         self.transfers.retain(|id, other| {
-            *id == arrival.id
-                || other.arrival.group != arrival.group
-                || other.arrival.to != arrival.to
+            *id == request.id
+                || other.request.group != request.group
+                || other.request.to != request.to
                 || other.staged.next > 0
                 || !matches!(other.state, TransferState::Waiting { .. })
         });
-        if let Some(known) = self.transfers.get_mut(&arrival.id) {
+        if let Some(known) = self.transfers.get_mut(&request.id) {
             known.state = state;
-            known.touched = now;
+            known.last_activity = now;
         } else if self.transfers.len() < CAPACITY {
-            self.arrivals = self.arrivals.max(turn);
-            let staged = Position::default();
-            let transfer = IncomingTransfer { arrival, turn, state, staged, touched: now };
-            self.transfers.insert(transfer.arrival.id.clone(), transfer);
+            self.last_position = self.last_position.max(queue_position);
+            let staged = TransferPosition::default();
+            let transfer =
+                IncomingTransfer { request, queue_position, state, staged, last_activity: now };
+            self.transfers.insert(transfer.request.id.clone(), transfer);
         }
     }
 
     /// Records that more chunks were staged.
-    pub fn progressed(&mut self, id: &str, staged: Position, now: Instant) {
+    pub fn progressed(&mut self, id: &str, staged: TransferPosition, now: Instant) {
         if let Some(transfer) = self.transfers.get_mut(id) {
             transfer.staged = staged;
-            transfer.touched = now;
+            transfer.last_activity = now;
         }
     }
 
@@ -275,21 +281,24 @@ impl ReceiveDesk {
     pub fn ended(
         &mut self,
         id: &str,
-        ended: ReceiveEnd,
-        durable: Position,
+        ended: ReceiveOutcome,
+        durable: TransferPosition,
         now: Instant,
         deliver: impl FnOnce() -> bool,
-    ) -> CallVerdict {
+    ) -> CallOutcome {
         let outcome = match ended {
-            ReceiveEnd::Broken(reason) => {
-                return CallVerdict { answer: Err(reason), keep: self.broke(id, durable, now) };
+            ReceiveOutcome::Interrupted(reason) => {
+                return CallOutcome {
+                    response: Err(reason),
+                    keep: self.interrupted(id, durable, now),
+                };
             }
-            ReceiveEnd::Finished if !self.runs(id) => {
+            ReceiveOutcome::Finished if !self.runs(id) => {
                 Err("superseded by another transfer".to_owned())
             }
-            ReceiveEnd::Finished if deliver() => Ok(()),
-            ReceiveEnd::Finished => Err("Raft worker queue is full".to_owned()),
-            ReceiveEnd::Failed(reason) => Err(reason),
+            ReceiveOutcome::Finished if deliver() => Ok(()),
+            ReceiveOutcome::Finished => Err("Raft worker queue is full".to_owned()),
+            ReceiveOutcome::Failed(reason) => Err(reason),
         };
         let keep = outcome.is_ok();
         if keep {
@@ -297,19 +306,19 @@ impl ReceiveDesk {
         } else {
             self.transfers.remove(id);
         }
-        CallVerdict { answer: Ok(result(outcome)), keep }
+        CallOutcome { response: Ok(result(outcome)), keep }
     }
 
     /// Records an interruption at `staged`. Returns false if the staged data should be removed.
-    fn broke(&mut self, id: &str, staged: Position, now: Instant) -> bool {
+    fn interrupted(&mut self, id: &str, staged: TransferPosition, now: Instant) -> bool {
         let Some(transfer) = self.transfers.get_mut(id) else { return false };
-        if staged.next == 0 || transfer.state == TransferState::Overtaken {
+        if staged.next == 0 || transfer.state == TransferState::Superseded {
             self.transfers.remove(id);
             return false;
         }
-        transfer.state = TransferState::Waiting { asked: None };
+        transfer.state = TransferState::Waiting { last_request: None };
         transfer.staged = staged;
-        transfer.touched = now;
+        transfer.last_activity = now;
         true
     }
 
@@ -317,31 +326,31 @@ impl ReceiveDesk {
     fn finished(&mut self, id: &str, now: Instant) {
         if let Some(transfer) = self.transfers.get_mut(id) {
             transfer.state = TransferState::Finished;
-            transfer.touched = now;
+            transfer.last_activity = now;
         }
     }
 
     /// Forgets transfers that were not resumed in time. Returns the ids of their staged files.
     pub fn expire(&mut self, now: Instant) -> Vec<String> {
         let keep = self.keep;
-        let mut gone = Vec::new();
+        let mut superseded = Vec::new();
         self.transfers.retain(|id, transfer| {
             let staged = transfer.staged.next > 0;
             let over = match transfer.state {
-                TransferState::Running | TransferState::Overtaken => false,
-                TransferState::Waiting { asked: Some(asked) } if !staged => {
-                    now.since(asked) >= GONE
+                TransferState::Running | TransferState::Superseded => false,
+                TransferState::Waiting { last_request: Some(last_request) } if !staged => {
+                    now.since(last_request) >= WAITER_TIMEOUT
                 }
                 TransferState::Waiting { .. } | TransferState::Finished => {
-                    now.since(transfer.touched) >= keep
+                    now.since(transfer.last_activity) >= keep
                 }
             };
             if over && staged && transfer.state != TransferState::Finished {
-                gone.push(id.clone());
+                superseded.push(id.clone());
             }
             !over
         });
-        gone
+        superseded
     }
 
     /// Returns true if the transfer still holds its slot and was not superseded.
@@ -359,25 +368,25 @@ impl ReceiveDesk {
         let is_shown = |transfer: &&IncomingTransfer| match transfer.state {
             TransferState::Running => true,
             TransferState::Waiting { .. } => transfer.staged.next > 0,
-            TransferState::Overtaken | TransferState::Finished => false,
+            TransferState::Superseded | TransferState::Finished => false,
         };
         let mut all: Vec<&IncomingTransfer> = self.transfers.values().filter(is_shown).collect();
-        all.sort_by_key(|transfer| transfer.turn);
+        all.sort_by_key(|transfer| transfer.queue_position);
         let shown = |transfer: &IncomingTransfer| SnapshotProgress {
-            group: transfer.arrival.group,
-            peer: transfer.arrival.to,
-            node: transfer.arrival.from,
+            group: transfer.request.group,
+            peer: transfer.request.to,
+            node: transfer.request.from,
             sending: false,
             running: transfer.is_running(),
             bytes: transfer.staged.bytes,
-            total_bytes: transfer.arrival.total_bytes.max(transfer.staged.bytes),
+            total_bytes: transfer.request.total_bytes.max(transfer.staged.bytes),
             queue: 0,
         };
         all.into_iter().map(shown).collect()
     }
 
     /// Returns the free space needed for `total_bytes` plus the remainder of all running transfers.
-    pub fn room_for(&self, total_bytes: u64) -> u64 {
+    pub fn space_needed(&self, total_bytes: u64) -> u64 {
         let coming = self.list().into_iter().filter(|it| it.running);
         coming
             .map(|it| it.total_bytes.saturating_sub(it.bytes))

@@ -6,7 +6,7 @@ use std::time::Duration;
 use quorate_proto::NodeId;
 
 use super::{DeliveryOutcome, OutgoingSnapshot, SnapshotProgress, SnapshotSource};
-use crate::multi_raft::{LeaderChange, MakeSnapshot};
+use crate::multi_raft::{LeaderChange, SnapshotRequest};
 use crate::time::Instant;
 
 /// Maximum number of jobs, far more than placement schedules. Further requests fail immediately,
@@ -15,7 +15,7 @@ const CAPACITY: usize = 4_096;
 /// Initial and maximum backoff between the attempts of an interrupted transfer.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
 /// Delay before a failure is reported to Raft, which would otherwise retry in a tight loop.
-const COOLING: Duration = Duration::from_millis(500);
+const FAILURE_REPORT_DELAY: Duration = Duration::from_millis(500);
 
 /// Identifies a job and gives its queue position. Lower values go first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -24,8 +24,8 @@ pub struct SendTicket(pub u64);
 /// The queue of outgoing snapshots. Methods report events, and [`SendQueue::next`] returns tasks.
 #[derive(Debug)]
 pub struct SendQueue {
-    places: usize,
-    patience: Duration,
+    slots: usize,
+    resume_timeout: Duration,
     incarnation: u64,
     tickets: u64,
     snapshots: u64,
@@ -38,7 +38,7 @@ pub struct SendQueue {
 
 #[derive(Debug)]
 struct SendJob {
-    make: MakeSnapshot,
+    request: SnapshotRequest,
     state: SendState,
     /// Kept between two attempts.
     snapshot: Option<Box<OutgoingSnapshot>>,
@@ -49,7 +49,7 @@ struct SendJob {
     /// Bytes sent, and the estimated total.
     bytes: (u64, u64),
     /// Number of busy responses from the receiver.
-    answers: u64,
+    busy_responses: u64,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -62,22 +62,22 @@ enum SendState {
 #[derive(Debug)]
 pub enum SendTask {
     /// Take the snapshot and pass it to [`SendQueue::snapshot_taken`].
-    TakeSnapshot(SendTicket, MakeSnapshot),
+    TakeSnapshot(SendTicket, SnapshotRequest),
     /// Send the snapshot, and report the outcome to [`SendQueue::ended`].
-    Call(SendTicket, MakeSnapshot, Box<OutgoingSnapshot>),
+    Call(SendTicket, SnapshotRequest, Box<OutgoingSnapshot>),
     /// Cancel the job's RPC, if there is one.
     Stop(SendTicket),
     /// After the delay, report to Raft whether the snapshot was delivered.
-    Tell(MakeSnapshot, bool, Duration),
+    Report(SnapshotRequest, bool, Duration),
 }
 
 impl SendQueue {
-    /// Allows `places` concurrent transfers. An interrupted one fails after `patience` without
+    /// Allows `slots` concurrent transfers. An interrupted one fails after `resume_timeout` without
     /// progress. `incarnation` must differ from that of every other run of any process.
-    pub fn new(places: usize, patience: Duration, incarnation: u64) -> Self {
+    pub fn new(slots: usize, resume_timeout: Duration, incarnation: u64) -> Self {
         Self {
-            places,
-            patience,
+            slots,
+            resume_timeout,
             incarnation,
             tickets: 0,
             snapshots: 0,
@@ -88,26 +88,26 @@ impl SendQueue {
     }
 
     /// Sets the maximum number of concurrent transfers. Running ones continue.
-    pub fn set_places(&mut self, places: usize) {
-        self.places = places;
+    pub fn set_slots(&mut self, slots: usize) {
+        self.slots = slots;
     }
 
     /// Queues a request from Raft. It supersedes any earlier one for the same receiver.
-    pub fn ask(&mut self, make: MakeSnapshot) {
+    pub fn enqueue(&mut self, request: SnapshotRequest) {
         let before = self.jobs.len();
-        self.stop(|job| job.make.group == make.group && job.make.to == make.to);
+        self.stop(|job| job.request.group == request.group && job.request.to == request.to);
         if before == self.jobs.len() && before >= CAPACITY {
-            return self.tasks.push_back(SendTask::Tell(make, false, Duration::ZERO));
+            return self.tasks.push_back(SendTask::Report(request, false, Duration::ZERO));
         }
         self.tickets += 1;
         let job = SendJob {
-            make,
+            request,
             state: SendState::Waiting { until: Instant::default() },
             snapshot: None,
             attempts: 0,
             progress: None,
             bytes: (0, 0),
-            answers: 0,
+            busy_responses: 0,
         };
         self.jobs.insert(SendTicket(self.tickets), job);
     }
@@ -117,8 +117,8 @@ impl SendQueue {
     pub fn leader_changed(&mut self, change: &LeaderChange) {
         let LeaderChange { group, term, is_local, .. } = *change;
         self.stop(|job| {
-            job.make.group == group
-                && (job.make.term < term || (job.make.term == term && !is_local))
+            job.request.group == group
+                && (job.request.term < term || (job.request.term == term && !is_local))
         });
     }
 
@@ -142,8 +142,9 @@ impl SendQueue {
         // The job may have been superseded meanwhile.
         let Some(job) = self.jobs.get(&ticket) else { return };
         self.snapshots += 1;
-        let snapshot = OutgoingSnapshot::new(&job.make, self.incarnation, self.snapshots, source);
-        self.tasks.push_back(SendTask::Call(ticket, job.make.clone(), Box::new(snapshot)));
+        let snapshot =
+            OutgoingSnapshot::new(&job.request, self.incarnation, self.snapshots, source);
+        self.tasks.push_back(SendTask::Call(ticket, job.request.clone(), Box::new(snapshot)));
     }
 
     /// Records that the receiver admitted the job or accepted a chunk. `bytes` is (sent, total).
@@ -166,18 +167,19 @@ impl SendQueue {
     ) -> bool {
         // The job was cancelled.
         let Some(job) = self.jobs.get_mut(&ticket) else { return false };
-        let is_patient = job.progress.map(|at| now.since(at) < self.patience);
+        let is_resumable = job.progress.map(|at| now.since(at) < self.resume_timeout);
         let wait = match outcome {
             DeliveryOutcome::Busy(wait) => {
-                self.busy.insert(job.make.node, now + *wait);
-                job.answers += 1;
-                Some(*wait).filter(|_| is_patient != Some(false))
+                self.busy.insert(job.request.node, now + *wait);
+                job.busy_responses += 1;
+                Some(*wait).filter(|_| is_resumable != Some(false))
             }
-            DeliveryOutcome::Broken(_) => {
+            DeliveryOutcome::Interrupted(_) => {
                 let wait = BACKOFF.0 * 2_u32.saturating_pow(job.attempts.min(16));
                 job.attempts += 1;
                 // If the transfer never started or cannot be resumed, Raft must request it again.
-                Some(wait.min(BACKOFF.1)).filter(|_| is_patient == Some(true) && snapshot.is_some())
+                Some(wait.min(BACKOFF.1))
+                    .filter(|_| is_resumable == Some(true) && snapshot.is_some())
             }
             DeliveryOutcome::Delivered | DeliveryOutcome::Refused(_) => None,
         };
@@ -188,10 +190,10 @@ impl SendQueue {
             job.snapshot = snapshot.filter(|_| job.progress.is_some());
             return true;
         }
-        if let Some(SendJob { make, .. }) = self.jobs.remove(&ticket) {
+        if let Some(SendJob { request, .. }) = self.jobs.remove(&ticket) {
             let delivered = *outcome == DeliveryOutcome::Delivered;
-            let wait = if delivered { Duration::ZERO } else { COOLING };
-            self.tasks.push_back(SendTask::Tell(make, delivered, wait));
+            let wait = if delivered { Duration::ZERO } else { FAILURE_REPORT_DELAY };
+            self.tasks.push_back(SendTask::Report(request, delivered, wait));
         }
         false
     }
@@ -202,29 +204,31 @@ impl SendQueue {
             return Some(task);
         }
         self.busy.retain(|_, until| *until > now);
-        if self.running() >= self.places {
+        if self.running() >= self.slots {
             return None;
         }
         let (ticket, job) = self.jobs.iter_mut().find(|(_, job)| match job.state {
-            SendState::Waiting { until } => until <= now && !self.busy.contains_key(&job.make.node),
+            SendState::Waiting { until } => {
+                until <= now && !self.busy.contains_key(&job.request.node)
+            }
             SendState::Running => false,
         })?;
         job.state = SendState::Running;
         Some(match job.snapshot.take() {
-            Some(snapshot) => SendTask::Call(*ticket, job.make.clone(), snapshot),
-            None => SendTask::TakeSnapshot(*ticket, job.make.clone()),
+            Some(snapshot) => SendTask::Call(*ticket, job.request.clone(), snapshot),
+            None => SendTask::TakeSnapshot(*ticket, job.request.clone()),
         })
     }
 
     /// Returns when [`SendQueue::next`] may next have a task, or `None` if only an event can cause
     /// one.
     pub fn next_time(&self) -> Option<Instant> {
-        if self.running() >= self.places {
+        if self.running() >= self.slots {
             return None;
         }
         let waits = |job: &SendJob| match job.state {
             SendState::Waiting { until } => {
-                let busy = self.busy.get(&job.make.node).copied().unwrap_or_default();
+                let busy = self.busy.get(&job.request.node).copied().unwrap_or_default();
                 Some(until.max(busy))
             }
             SendState::Running => None,
@@ -241,12 +245,12 @@ impl SendQueue {
         let mut ahead = 0_u64;
         let shown = |job: &SendJob| {
             let (bytes, total) = job.bytes;
-            let queue = ahead.wrapping_add(job.answers);
+            let queue = ahead.wrapping_add(job.busy_responses);
             ahead = ahead.wrapping_add(bytes).wrapping_add(1);
             SnapshotProgress {
-                group: job.make.group,
-                peer: job.make.to,
-                node: job.make.node,
+                group: job.request.group,
+                peer: job.request.to,
+                node: job.request.node,
                 sending: true,
                 running: job.state == SendState::Running,
                 bytes,

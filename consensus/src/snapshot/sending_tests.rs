@@ -9,24 +9,24 @@ use quorate_proto::{LogIndex, NodeId, PeerId, RegionId, Term};
 
 use super::{DeliveryOutcome, OutgoingSnapshot, SendQueue, SendTask, SendTicket, SnapshotSource};
 use crate::engine::{Engine, MemoryEngine};
-use crate::multi_raft::{LeaderChange, MakeSnapshot};
+use crate::multi_raft::{LeaderChange, SnapshotRequest};
 use crate::time::Instant;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const RESUME_TIMEOUT: Duration = Duration::from_secs(60);
 
 fn at(millis: u64) -> Instant {
     Instant::from_millis(millis)
 }
 
 /// Returns a request for a snapshot of `group` to its peer on `node`.
-fn make(group: u64, node: u64, term: u64) -> MakeSnapshot {
-    MakeSnapshot {
+fn request(group: u64, node: u64, term: u64) -> SnapshotRequest {
+    SnapshotRequest {
         group: RegionId(group),
         from: PeerId(1),
         to: PeerId(node),
         node: NodeId(node),
         term: Term(term),
-        at_least: LogIndex(7),
+        min_index: LogIndex(7),
     }
 }
 
@@ -50,9 +50,9 @@ struct Sender {
 
 impl Sender {
     /// Creates a sender with a request for each (group, node).
-    fn new(places: usize, wanted: &[(u64, u64)]) -> Self {
-        let mut queue = SendQueue::new(places, PATIENCE, 0x2a);
-        wanted.iter().for_each(|(group, node)| queue.ask(make(*group, *node, 6)));
+    fn new(slots: usize, wanted: &[(u64, u64)]) -> Self {
+        let mut queue = SendQueue::new(slots, RESUME_TIMEOUT, 0x2a);
+        wanted.iter().for_each(|(group, node)| queue.enqueue(request(*group, *node, 6)));
         Self { queue, snapshots: BTreeMap::new() }
     }
 
@@ -66,15 +66,15 @@ impl Sender {
                     self.queue.snapshot_taken(ticket, Some(source()));
                     continue;
                 }
-                SendTask::Call(ticket, make, snapshot) => {
+                SendTask::Call(ticket, request, snapshot) => {
                     let id = snapshot.message.snapshot.as_ref().unwrap().id.clone();
                     self.snapshots.insert(ticket.0, snapshot);
-                    format!("{} #{}", make.group, id.rsplit_once('-').unwrap().1)
+                    format!("{} #{}", request.group, id.rsplit_once('-').unwrap().1)
                 }
                 SendTask::Stop(ticket) => format!("stop {}", ticket.0),
-                SendTask::Tell(make, true, _) => format!("{} delivered", make.group),
-                SendTask::Tell(make, false, wait) => {
-                    format!("{} not delivered, in {}", make.group, wait.as_millis())
+                SendTask::Report(request, true, _) => format!("{} delivered", request.group),
+                SendTask::Report(request, false, wait) => {
+                    format!("{} not delivered, in {}", request.group, wait.as_millis())
                 }
             });
         }
@@ -97,7 +97,7 @@ fn busy() -> DeliveryOutcome {
 }
 
 fn broken() -> DeliveryOutcome {
-    DeliveryOutcome::Broken("cut".to_owned())
+    DeliveryOutcome::Interrupted("cut".to_owned())
 }
 
 #[test]
@@ -112,28 +112,28 @@ fn two_at_once_and_the_others_in_turn() {
 }
 
 #[test]
-fn who_is_refused_keeps_its_turn() {
+fn a_rejected_job_keeps_its_position() {
     let mut sender = Sender::new(2, &[(1, 4), (2, 4), (3, 5), (4, 5)]);
     assert_eq!(sender.work(1_000), "r1 #1, r2 #2");
     // Node 4 is busy. Its snapshots wait while the others proceed.
     assert!(sender.end(1, &busy(), 1_000));
     assert_eq!(sender.work(1_000), "r3 #3");
     assert!(sender.end(2, &busy(), 1_100));
-    let answers: Vec<u64> = sender.queue.list().iter().map(|shown| shown.queue).collect();
-    assert_eq!(answers, [1, 2, 2, 3], "busy responses count as progress");
+    let responses: Vec<u64> = sender.queue.list().iter().map(|shown| shown.queue).collect();
+    assert_eq!(responses, [1, 2, 2, 3], "busy responses count as progress");
     assert_eq!(sender.work(1_100), "r4 #4");
     sender.end(3, &DeliveryOutcome::Delivered, 1_200);
     assert_eq!(sender.work(1_500), "r3 delivered", "node 4 was asked again at 1100");
     assert_eq!(sender.queue.next_time(), Some(at(1_600)));
     // The first job is still first, although others were queued since. The receiver has none of
     // the first snapshot, so it gets a newer one.
-    sender.queue.ask(make(5, 5, 6));
+    sender.queue.enqueue(request(5, 5, 6));
     sender.end(4, &DeliveryOutcome::Delivered, 1_600);
     assert_eq!(sender.work(1_600), "r4 delivered, r1 #5, r2 #6");
 }
 
 #[test]
-fn a_broken_transfer_is_tried_again_sooner_than_later_until_patience_ends() {
+fn an_interrupted_transfer_backs_off_until_it_times_out() {
     let mut sender = Sender::new(1, &[(1, 4), (2, 5)]);
     assert_eq!(sender.work(0), "r1 #1");
     sender.progressed(1, 1_000);
@@ -160,7 +160,7 @@ fn a_broken_transfer_is_tried_again_sooner_than_later_until_patience_ends() {
 }
 
 #[test]
-fn progress_renews_patience() {
+fn progress_resets_the_timeout() {
     let mut sender = Sender::new(1, &[(1, 4)]);
     for minute in 0..10 {
         let now = minute * 59_000;
@@ -174,7 +174,7 @@ fn progress_renews_patience() {
 }
 
 #[test]
-fn what_cannot_be_gone_on_with_is_raft_s_to_ask_for_again() {
+fn a_transfer_that_cannot_resume_is_reported_to_raft() {
     let mut sender = Sender::new(1, &[(1, 4), (2, 4)]);
     assert_eq!(sender.work(0), "r1 #1");
     assert!(!sender.end(1, &broken(), 10), "it had not begun");
@@ -186,10 +186,10 @@ fn what_cannot_be_gone_on_with_is_raft_s_to_ask_for_again() {
 }
 
 #[test]
-fn a_newer_request_for_the_same_peer_overtakes() {
+fn a_newer_request_supersedes_the_old_one() {
     let mut sender = Sender::new(1, &[(1, 4), (2, 5)]);
     assert_eq!(sender.work(0), "r1 #1");
-    sender.queue.ask(make(1, 4, 7));
+    sender.queue.enqueue(request(1, 4, 7));
     // It is a new transfer, at the end of the queue.
     assert_eq!(sender.work(0), "stop 1, r2 #2");
     // The old transfer's outcome is ignored.
@@ -200,7 +200,7 @@ fn a_newer_request_for_the_same_peer_overtakes() {
 }
 
 #[test]
-fn a_leader_that_is_one_no_more_sends_no_snapshots() {
+fn a_deposed_leader_sends_no_snapshots() {
     let mut sender = Sender::new(2, &[(1, 4), (1, 5), (2, 4)]);
     assert_eq!(sender.work(0), "r1 #1, r1 #2");
     let mut change = |group, term, is_local| {
@@ -225,18 +225,18 @@ fn there_may_be_nothing_to_send() {
 #[test]
 fn too_many_requests_are_given_back() {
     let mut sender = Sender::new(0, &[]);
-    (0..4_096).for_each(|group| sender.queue.ask(make(group, 4, 6)));
+    (0..4_096).for_each(|group| sender.queue.enqueue(request(group, 4, 6)));
     assert_eq!(sender.work(0), "");
-    sender.queue.ask(make(9_999, 4, 6));
+    sender.queue.enqueue(request(9_999, 4, 6));
     assert_eq!(sender.work(0), "r9999 not delivered, in 0");
-    sender.queue.ask(make(5, 4, 6));
+    sender.queue.enqueue(request(5, 4, 6));
     assert_eq!(sender.work(0), "", "a queued request may be replaced");
 }
 
 #[test]
 fn no_two_transfers_have_the_same_name() {
     let name = |incarnation, number| {
-        let snapshot = OutgoingSnapshot::new(&make(7, 9, 6), incarnation, number, source());
+        let snapshot = OutgoingSnapshot::new(&request(7, 9, 6), incarnation, number, source());
         let message = snapshot.message;
         assert_eq!((message.group, message.from_peer, message.to_peer, message.term), (7, 1, 9, 6));
         message.snapshot.unwrap().id

@@ -7,17 +7,17 @@ use bytes::{Buf, Bytes};
 use prost::Message;
 use quorate_proto::wire::peer::{SnapshotChunk, StagedTransfer};
 
-use super::cutting::FAMILY_SHIFT;
-use super::{Arrival, Position, ReceiveEnd, fold};
+use super::chunking::FAMILY_SHIFT;
+use super::{ReceiveOutcome, TransferPosition, TransferRequest, fold_digest};
 use crate::engine::{Cf, Engine, EngineError, Stage};
 
 /// Writes the chunks of one transfer to its staged file and tracks the position.
-pub struct Staging {
-    arrival: Arrival,
+pub struct ChunkWriter {
+    request: TransferRequest,
     stage: Box<dyn Stage>,
-    position: Position,
+    position: TransferPosition,
     /// The position at the last checkpoint.
-    durable: Position,
+    durable: TransferPosition,
     checkpoint_bytes: u64,
 }
 
@@ -30,7 +30,7 @@ pub enum ChunkTaken {
     Last,
 }
 
-impl Staging {
+impl ChunkWriter {
     /// Opens a transfer's staged file. If `expected` is past the start, resumes at the checkpoint
     /// found on disk, which takes precedence. Takes a checkpoint every `checkpoint_bytes`.
     ///
@@ -38,70 +38,72 @@ impl Staging {
     /// The file can be neither read nor created.
     pub fn open(
         engine: &dyn Engine,
-        arrival: Arrival,
-        expected: Position,
+        request: TransferRequest,
+        expected: TransferPosition,
         checkpoint_bytes: u64,
     ) -> Result<Self, EngineError> {
         let resumed = match expected.next {
             0 => None,
-            _ => engine.resume_stage(&arrival.id)?,
+            _ => engine.resume_stage(&request.id)?,
         };
         if let Some((stage, note)) = resumed
             && let Ok(staged) = StagedTransfer::decode(note)
         {
-            return Ok(Self::new(arrival, stage, Position::of(&staged), checkpoint_bytes));
+            return Ok(Self::new(request, stage, TransferPosition::of(&staged), checkpoint_bytes));
         }
-        let stage = engine.stage(&arrival.id)?;
-        Ok(Self::new(arrival, stage, Position::default(), checkpoint_bytes))
+        let stage = engine.stage(&request.id)?;
+        Ok(Self::new(request, stage, TransferPosition::default(), checkpoint_bytes))
     }
 
     /// Wraps a staged file that is durable up to `durable`.
     pub fn new(
-        arrival: Arrival,
+        request: TransferRequest,
         stage: Box<dyn Stage>,
-        durable: Position,
+        durable: TransferPosition,
         checkpoint_bytes: u64,
     ) -> Self {
-        Self { arrival, stage, position: durable, durable, checkpoint_bytes }
+        Self { request, stage, position: durable, durable, checkpoint_bytes }
     }
 
     /// Returns the current position, which may be ahead of the durable one.
-    pub fn position(&self) -> Position {
+    pub fn position(&self) -> TransferPosition {
         self.position
     }
 
     /// Verifies and writes the next chunk.
     ///
     /// # Errors
-    /// The outcome to pass to [`Staging::end`]: [`ReceiveEnd::Broken`] if the chunk is out of order
-    /// or was damaged in transit, so that it is resent; [`ReceiveEnd::Failed`] if the transfer
+    /// The outcome to pass to [`ChunkWriter::end`]: [`ReceiveOutcome::Interrupted`] if the chunk is out of order
+    /// or was damaged in transit, so that it is resent; [`ReceiveOutcome::Failed`] if the transfer
     /// cannot succeed.
-    pub fn take(&mut self, chunk: SnapshotChunk) -> Result<ChunkTaken, ReceiveEnd> {
-        let failed = |error: EngineError| ReceiveEnd::Failed(error.to_string());
+    pub fn take(&mut self, chunk: SnapshotChunk) -> Result<ChunkTaken, ReceiveOutcome> {
+        let failed = |error: EngineError| ReceiveOutcome::Failed(error.to_string());
         let next = self.position.next;
         if chunk.sequence != next || crc32fast::hash(&chunk.data) != chunk.crc {
-            return Err(ReceiveEnd::Broken(format!("chunk {next} is damaged or out of order")));
+            return Err(ReceiveOutcome::Interrupted(format!(
+                "chunk {next} is damaged or out of order"
+            )));
         }
         let length = chunk.data.len() as u64;
         let (mut data, mut records) = (chunk.data, 0);
         while !data.is_empty() {
             let record = take_record(&mut data);
             let (cf, key, value) =
-                record.ok_or_else(|| ReceiveEnd::Failed("truncated record".to_owned()))?;
+                record.ok_or_else(|| ReceiveOutcome::Failed("truncated record".to_owned()))?;
             self.stage.add(cf, &key, &value).map_err(failed)?;
             records += 1;
         }
-        self.position = Position {
+        self.position = TransferPosition {
             next: next + 1,
             records: self.position.records + records,
             bytes: self.position.bytes + length,
-            digest: fold(self.position.digest, chunk.crc),
+            digest: fold_digest(self.position.digest, chunk.crc),
         };
         if chunk.last {
             let (position, records) = (self.position, chunk.records);
             if position.records != records || position.digest != chunk.digest {
                 let came = position.records;
-                return Err(ReceiveEnd::Failed(format!(
+                return Err(ReceiveOutcome::Failed(format!(
                     "snapshot digest or record count mismatch: {came} records of {records}"
                 )));
             }
@@ -114,7 +116,7 @@ impl Staging {
     }
 
     fn checkpoint(&mut self) -> Result<(), EngineError> {
-        let note = self.arrival.note(self.position);
+        let note = self.request.note(self.position);
         self.stage.checkpoint(&note.encode_to_vec())?;
         self.durable = self.position;
         Ok(())
@@ -124,23 +126,23 @@ impl Staging {
     /// for the next RPC to resume from. Returns the durable position.
     pub fn end(
         mut self,
-        taken: Result<(), ReceiveEnd>,
+        taken: Result<(), ReceiveOutcome>,
         engine: &dyn Engine,
-    ) -> (Position, ReceiveEnd) {
+    ) -> (TransferPosition, ReceiveOutcome) {
         match taken {
             Ok(()) => {
                 let finished = self.stage.finish();
-                let finished = finished.and_then(|_| engine.prepare_ingest(&self.arrival.id));
-                let failed = |error: EngineError| ReceiveEnd::Failed(error.to_string());
-                (self.position, finished.map_or_else(failed, |()| ReceiveEnd::Finished))
+                let finished = finished.and_then(|_| engine.prepare_ingest(&self.request.id));
+                let failed = |error: EngineError| ReceiveOutcome::Failed(error.to_string());
+                (self.position, finished.map_or_else(failed, |()| ReceiveOutcome::Finished))
             }
-            Err(ReceiveEnd::Broken(reason)) => {
+            Err(ReceiveOutcome::Interrupted(reason)) => {
                 if self.position != self.durable
                     && let Err(error) = self.checkpoint()
                 {
-                    return (self.durable, ReceiveEnd::Failed(error.to_string()));
+                    return (self.durable, ReceiveOutcome::Failed(error.to_string()));
                 }
-                (self.durable, ReceiveEnd::Broken(reason))
+                (self.durable, ReceiveOutcome::Interrupted(reason))
             }
             Err(ended) => (self.position, ended),
         }
@@ -154,7 +156,7 @@ fn take_record(data: &mut Bytes) -> Option<(Cf, Bytes, Bytes)> {
         return None;
     }
     let (head, value) = (data.get_u32_le(), data.get_u32_le() as usize);
-    let cf = Cf::of_number(head >> FAMILY_SHIFT)?;
+    let cf = Cf::from_number(head >> FAMILY_SHIFT)?;
     let key = (head & ((1 << FAMILY_SHIFT) - 1)) as usize;
     if data.len() < key.checked_add(value)? {
         return None;

@@ -5,13 +5,13 @@ use bytes::Bytes;
 use quorate_proto::wire::peer::SnapshotChunk;
 use quorate_proto::{NodeId, PeerId, RegionId};
 
-use super::{ChunkTaken, Staging};
+use super::{ChunkTaken, ChunkWriter};
 use crate::engine::{Cf, Direction, Engine, MemoryEngine, Reader, WriteBatch};
-use crate::snapshot::cutting::{Cutter, Marks};
-use crate::snapshot::{Arrival, Position, ReceiveEnd};
+use crate::snapshot::chunking::{ChunkIndex, Chunker};
+use crate::snapshot::{ReceiveOutcome, TransferPosition, TransferRequest};
 
-fn arrival() -> Arrival {
-    Arrival {
+fn request() -> TransferRequest {
+    TransferRequest {
         id: "r1-p9-40-1-1".to_owned(),
         group: RegionId(1),
         to: PeerId(9),
@@ -22,8 +22,8 @@ fn arrival() -> Arrival {
 
 /// Returns six chunks of one record each, and an empty last chunk.
 fn chunks() -> Vec<SnapshotChunk> {
-    let mut marks = Marks::new(Bytes::new());
-    let mut cutter = Cutter::new(&mut marks, 0, 1).unwrap();
+    let mut marks = ChunkIndex::new(Bytes::new());
+    let mut cutter = Chunker::new(&mut marks, 0, 1).unwrap();
     let key = |number| format!("k{number}");
     let mut chunks: Vec<_> = (0..6)
         .filter_map(|number| cutter.add(Cf::Data, key(number).as_bytes(), b"value"))
@@ -33,96 +33,97 @@ fn chunks() -> Vec<SnapshotChunk> {
 }
 
 /// Opens a staged file that takes a checkpoint after every second chunk.
-fn open(engine: &MemoryEngine, expected: Position) -> Staging {
-    Staging::open(engine, arrival(), expected, 30).unwrap()
+fn open(engine: &MemoryEngine, expected: TransferPosition) -> ChunkWriter {
+    ChunkWriter::open(engine, request(), expected, 30).unwrap()
 }
 
-fn take(staging: &mut Staging, chunks: &[SnapshotChunk]) {
+fn take(writer: &mut ChunkWriter, chunks: &[SnapshotChunk]) {
     for chunk in chunks {
-        assert_eq!(staging.take(chunk.clone()), Ok(ChunkTaken::More));
+        assert_eq!(writer.take(chunk.clone()), Ok(ChunkTaken::More));
     }
 }
 
-fn next(expected: u64) -> Position {
-    Position { next: expected, ..Position::default() }
+fn next(expected: u64) -> TransferPosition {
+    TransferPosition { next: expected, ..TransferPosition::default() }
 }
 
 #[test]
 fn a_snapshot_is_complete_with_its_last_chunk() {
     let (engine, chunks) = (MemoryEngine::new(), chunks());
-    let mut staging = open(&engine, Position::default());
-    take(&mut staging, &chunks[..6]);
-    assert_eq!(staging.take(chunks[6].clone()), Ok(ChunkTaken::Last));
-    assert_eq!(staging.position().records, 6);
-    assert_eq!(staging.end(Ok(()), &engine).1, ReceiveEnd::Finished);
-    engine.ingest(&arrival().id, b"", b"").unwrap();
+    let mut writer = open(&engine, TransferPosition::default());
+    take(&mut writer, &chunks[..6]);
+    assert_eq!(writer.take(chunks[6].clone()), Ok(ChunkTaken::Last));
+    assert_eq!(writer.position().records, 6);
+    assert_eq!(writer.end(Ok(()), &engine).1, ReceiveOutcome::Finished);
+    engine.ingest(&request().id, b"", b"").unwrap();
     assert_eq!(engine.get(Cf::Data, b"k5").unwrap().unwrap(), "value");
 }
 
 #[test]
-fn what_was_not_durable_is_asked_for_again() {
+fn chunks_after_the_last_checkpoint_are_requested_again() {
     let (engine, chunks) = (MemoryEngine::new(), chunks());
-    let mut staging = open(&engine, Position::default());
-    take(&mut staging, &chunks[..5]);
-    assert_eq!(staging.position().next, 5);
+    let mut writer = open(&engine, TransferPosition::default());
+    take(&mut writer, &chunks[..5]);
+    assert_eq!(writer.position().next, 5);
     // The process crashes one chunk after the last checkpoint.
-    drop(staging);
+    drop(writer);
     let engine = engine.crash(|unsynced| unsynced);
-    let mut staging = open(&engine, next(5));
-    assert_eq!(staging.position().next, 4);
-    take(&mut staging, &chunks[4..6]);
+    let mut writer = open(&engine, next(5));
+    assert_eq!(writer.position().next, 4);
+    take(&mut writer, &chunks[4..6]);
     // After an interruption, all received chunks are kept.
-    let (durable, ended) = staging.end(Err(ReceiveEnd::Broken("cut".to_owned())), &engine);
-    assert_eq!((durable.next, ended), (6, ReceiveEnd::Broken("cut".to_owned())));
-    let mut staging = open(&engine, durable);
-    assert_eq!(staging.position(), durable);
-    assert_eq!(staging.take(chunks[6].clone()), Ok(ChunkTaken::Last));
-    assert_eq!(staging.end(Ok(()), &engine).1, ReceiveEnd::Finished);
+    let (durable, ended) = writer.end(Err(ReceiveOutcome::Interrupted("cut".to_owned())), &engine);
+    assert_eq!((durable.next, ended), (6, ReceiveOutcome::Interrupted("cut".to_owned())));
+    let mut writer = open(&engine, durable);
+    assert_eq!(writer.position(), durable);
+    assert_eq!(writer.take(chunks[6].clone()), Ok(ChunkTaken::Last));
+    assert_eq!(writer.end(Ok(()), &engine).1, ReceiveOutcome::Finished);
 }
 
 #[test]
-fn who_is_to_begin_anew_keeps_nothing() {
+fn a_restarted_transfer_keeps_nothing() {
     let (engine, chunks) = (MemoryEngine::new(), chunks());
-    let mut staging = open(&engine, Position::default());
-    take(&mut staging, &chunks[..4]);
-    drop(staging);
-    assert_eq!(open(&engine, Position::default()).position(), Position::default());
-    assert_eq!(open(&engine, next(4)).position(), Position::default(), "and it is gone");
+    let mut writer = open(&engine, TransferPosition::default());
+    take(&mut writer, &chunks[..4]);
+    drop(writer);
+    assert_eq!(open(&engine, TransferPosition::default()).position(), TransferPosition::default());
+    assert_eq!(open(&engine, next(4)).position(), TransferPosition::default(), "and it is gone");
 }
 
 #[test]
 fn a_damaged_chunk_is_sent_again() {
     let (engine, chunks) = (MemoryEngine::new(), chunks());
-    let mut staging = open(&engine, Position::default());
-    take(&mut staging, &chunks[..1]);
-    let broken =
-        |chunk| Err(ReceiveEnd::Broken(format!("chunk {chunk} is damaged or out of order")));
+    let mut writer = open(&engine, TransferPosition::default());
+    take(&mut writer, &chunks[..1]);
+    let broken = |chunk| {
+        Err(ReceiveOutcome::Interrupted(format!("chunk {chunk} is damaged or out of order")))
+    };
     let damaged = SnapshotChunk { data: Bytes::from_static(b"other"), ..chunks[1].clone() };
-    assert_eq!(staging.take(damaged), broken(1));
-    assert_eq!(staging.take(chunks[2].clone()), broken(1), "not before the one that is missing");
-    assert_eq!(staging.take(chunks[0].clone()), broken(1), "and none twice");
-    take(&mut staging, &chunks[1..6]);
-    assert_eq!(staging.take(chunks[6].clone()), Ok(ChunkTaken::Last));
+    assert_eq!(writer.take(damaged), broken(1));
+    assert_eq!(writer.take(chunks[2].clone()), broken(1), "not before the one that is missing");
+    assert_eq!(writer.take(chunks[0].clone()), broken(1), "and none twice");
+    take(&mut writer, &chunks[1..6]);
+    assert_eq!(writer.take(chunks[6].clone()), Ok(ChunkTaken::Last));
 }
 
 #[test]
-fn what_is_not_what_was_sent_is_refused_as_a_whole() {
+fn a_digest_mismatch_fails_the_transfer() {
     let (engine, chunks) = (MemoryEngine::new(), chunks());
-    let mut staging = open(&engine, Position::default());
+    let mut writer = open(&engine, TransferPosition::default());
     let other =
         Bytes::from_static(&[2, 0, 0, 0, 5, 0, 0, 0, b'k', b'0', b'o', b't', b'h', b'e', b'r']);
     let crc = crc32fast::hash(&other);
-    take(&mut staging, &[SnapshotChunk { data: other, crc, ..chunks[0].clone() }]);
-    take(&mut staging, &chunks[1..6]);
-    let words = "snapshot digest or record count mismatch: 6 records of 6";
-    assert_eq!(staging.take(chunks[6].clone()), Err(ReceiveEnd::Failed(words.to_owned())));
+    take(&mut writer, &[SnapshotChunk { data: other, crc, ..chunks[0].clone() }]);
+    take(&mut writer, &chunks[1..6]);
+    let message = "snapshot digest or record count mismatch: 6 records of 6";
+    assert_eq!(writer.take(chunks[6].clone()), Err(ReceiveOutcome::Failed(message.to_owned())));
     let cut_off = SnapshotChunk {
         data: Bytes::from_static(b"abc"),
         crc: crc32fast::hash(b"abc"),
         ..SnapshotChunk::default()
     };
-    let ended = open(&engine, Position::default()).take(cut_off);
-    assert_eq!(ended, Err(ReceiveEnd::Failed("truncated record".to_owned())));
+    let ended = open(&engine, TransferPosition::default()).take(cut_off);
+    assert_eq!(ended, Err(ReceiveOutcome::Failed("truncated record".to_owned())));
 }
 
 /// Every family of a region is transferred, and a transfer can resume inside any family.
@@ -139,13 +140,13 @@ fn every_family_of_a_region_arrives() {
     }
     sender.write(batch).unwrap();
     let receiver = MemoryEngine::new();
-    let (mut marks, mut next) = (Marks::new(Bytes::from_static(b"b")), 0);
-    let mut staging = open(&receiver, Position::default());
+    let (mut marks, mut next) = (ChunkIndex::new(Bytes::from_static(b"b")), 0);
+    let mut writer = open(&receiver, TransferPosition::default());
     loop {
         // Each chunk is sent by a separate attempt.
-        let mut cutter = Cutter::new(&mut marks, next, 1).unwrap();
+        let mut cutter = Chunker::new(&mut marks, next, 1).unwrap();
         let mut chunk = None;
-        for (cf, range) in cutter.rest(b"d") {
+        for (cf, range) in cutter.remaining_ranges(b"d") {
             let visit = &mut |key: &[u8], value: &[u8]| {
                 chunk = cutter.add(cf, key, value);
                 std::ops::ControlFlow::Break(())
@@ -155,14 +156,14 @@ fn every_family_of_a_region_arrives() {
                 break;
             }
         }
-        let taken = staging.take(chunk.unwrap_or_else(|| cutter.finish())).unwrap();
+        let taken = writer.take(chunk.unwrap_or_else(|| cutter.finish())).unwrap();
         next += 1;
         if taken == ChunkTaken::Last {
             break;
         }
     }
-    assert_eq!(staging.end(Ok(()), &receiver).1, ReceiveEnd::Finished);
-    receiver.ingest(&arrival().id, b"b", b"d").unwrap();
+    assert_eq!(writer.end(Ok(()), &receiver).1, ReceiveOutcome::Finished);
+    receiver.ingest(&request().id, b"b", b"d").unwrap();
     for (cf, range) in Cf::region(b"", b"") {
         let mut found = 0;
         let visit = &mut |_: &[u8], value: &[u8]| {

@@ -7,8 +7,8 @@ use quorate_proto::{LogIndex, PeerId, RegionId, Term};
 
 use crate::engine::{EngineError, WriteBatch};
 use crate::multi_raft::{
-    ApplyTask, GroupMember, Install, LeaderChange, MakeSnapshot, Merged, NewGroup, OutgoingMessage,
-    RaftEvent, Reconfigured, Reply, Stranger,
+    ApplyTask, GroupMember, LeaderChange, MergeNotice, NewGroup, OutgoingMessage, RaftEvent,
+    Reconfigured, Reply, SnapshotInstall, SnapshotRequest, UnknownPeer,
 };
 use crate::snapshot::{SendTicket, SnapshotSource};
 use crate::time::Instant;
@@ -16,12 +16,12 @@ use crate::time::Instant;
 /// All IO of a worker. Only disk writes and the state machine may block for long.
 pub trait Environment<T> {
     /// The state machine of all groups of the process.
-    type Machine: Machine<Token = T>;
+    type StateMachine: StateMachine<Token = T>;
 
     /// Returns the monotonic time.
     fn now(&self) -> Instant;
     /// Returns a lower bound on placement's clock at `now`; see
-    /// [`MultiRaft::tell_time`](crate::multi_raft::MultiRaft::tell_time).
+    /// [`MultiRaft::set_placement_time`](crate::multi_raft::MultiRaft::set_placement_time).
     fn placement_ms(&self, now: Instant) -> u64;
 
     /// Sends messages, in order for each process and plane. They may get lost.
@@ -33,14 +33,14 @@ pub trait Environment<T> {
     /// Reports a change of a group's members or other metadata.
     fn changed(&mut self, group: RegionId);
     /// Reports a message for a peer that is not hosted here. Returns an immediate response, if any.
-    fn stranger(&mut self, stranger: Stranger) -> Option<OutgoingMessage>;
+    fn unknown_peer(&mut self, unknown_peer: UnknownPeer) -> Option<OutgoingMessage>;
     /// Returns true if the fully received snapshot of this message is still acceptable.
-    fn admits(&mut self, message: &Envelope) -> bool;
+    fn admits_snapshot(&mut self, message: &Envelope) -> bool;
     /// Forwards an event to the worker that hosts the group. Returns it if that is this worker.
-    fn pass_on(&mut self, group: RegionId, event: RaftEvent<T>) -> Option<RaftEvent<T>>;
-    /// Queues a snapshot for sending. The worker receives [`Mail::Snapshot`](super::Mail::Snapshot)
+    fn forward(&mut self, group: RegionId, event: RaftEvent<T>) -> Option<RaftEvent<T>>;
+    /// Queues a snapshot for sending. The worker receives [`WorkerMsg::Snapshot`](super::WorkerMsg::Snapshot)
     /// when a send slot is free.
-    fn ask_for_turn(&mut self, make: MakeSnapshot);
+    fn enqueue_snapshot(&mut self, request: SnapshotRequest);
     /// Supplies the snapshot for a ticket. `None` means that there is nothing to send.
     fn snapshot_taken(&mut self, ticket: SendTicket, source: Option<SnapshotSource>);
 
@@ -53,11 +53,11 @@ pub trait Environment<T> {
     /// Removes the staged file of an unwanted snapshot.
     fn discard(&mut self, id: &str);
     /// Locks the state machine for one call. Other workers block meanwhile.
-    fn machine(&mut self) -> impl DerefMut<Target = Self::Machine>;
+    fn machine(&mut self) -> impl DerefMut<Target = Self::StateMachine>;
 }
 
 /// The replicated state machine of all groups of a process.
-pub trait Machine {
+pub trait StateMachine {
     /// Identifies a request.
     type Token: Send + 'static;
 
@@ -79,13 +79,13 @@ pub trait Machine {
     ///
     /// # Errors
     /// An error of the engine stops the process.
-    fn install(&mut self, install: Install) -> Result<Installed, EngineError>;
+    fn install(&mut self, install: SnapshotInstall) -> Result<InstallOutcome, EngineError>;
 
     /// Handles another node's notice that a group was merged. Returns the local peers to remove.
     ///
     /// # Errors
     /// An error of the engine stops the process.
-    fn merged(&mut self, _told: Merged) -> Result<Vec<(RegionId, PeerId)>, EngineError> {
+    fn merged(&mut self, _told: MergeNotice) -> Result<Vec<(RegionId, PeerId)>, EngineError> {
         Ok(Vec::new())
     }
 
@@ -121,7 +121,7 @@ pub struct ApplyOutcome {
     /// listed and has no effect on Raft.
     pub reconfigured: Vec<Reconfigured>,
     /// Groups of any worker that were merged into another, with their local peers, which are no
-    /// longer hosted. Their data now belongs to the target, so [`Machine::destroy`] deletes only
+    /// longer hosted. Their data now belongs to the target, so [`StateMachine::destroy`] deletes only
     /// their Raft records.
     pub merged: Vec<(RegionId, PeerId)>,
     /// Groups with other metadata changes to report through [`Environment::changed`].
@@ -130,7 +130,7 @@ pub struct ApplyOutcome {
 
 /// The results of installing a snapshot.
 #[derive(Debug, Default)]
-pub struct Installed {
+pub struct InstallOutcome {
     /// The members recorded in the snapshot.
     pub members: Vec<GroupMember>,
     /// Groups of any worker that the snapshot replaced, with their local peers; see

@@ -19,32 +19,32 @@ use std::time::Duration;
 use quorate_proto::wire::peer::Envelope;
 use quorate_proto::{NodeId, PeerId, RegionId};
 
-pub use environment::{ApplyOutcome, ApplyProgress, Environment, Installed, Machine};
+pub use environment::{ApplyOutcome, ApplyProgress, Environment, InstallOutcome, StateMachine};
 pub use order::TurnStep;
 
 use crate::engine::EngineError;
 use crate::group::staged_file;
 use crate::hash::FixedState;
-use crate::multi_raft::{MakeSnapshot, MultiRaft, RaftEvent};
+use crate::multi_raft::{MultiRaft, RaftEvent, SnapshotRequest};
 use crate::snapshot::SendTicket;
 use crate::time::Instant;
 
 /// An input to a worker.
 #[derive(Debug)]
-pub enum Mail<T> {
+pub enum WorkerMsg<T> {
     /// An event for the worker's groups.
     Event(RaftEvent<T>),
     /// Raft messages from another node.
     Frame(NodeId, Vec<Envelope>),
     /// A send slot is free for this snapshot, so take it now.
-    Snapshot(SendTicket, MakeSnapshot),
+    Snapshot(SendTicket, SnapshotRequest),
     /// Finish the queued work and stop.
     Stop,
 }
 
 /// Returns the index of the worker that hosts a group. Region ids have regular gaps, because peer
 /// ids come from the same sequence, so a plain modulo could leave workers without groups.
-pub fn spread(group: RegionId, workers: usize) -> usize {
+pub fn worker_index(group: RegionId, workers: usize) -> usize {
     (((FixedState.hash_one(group) >> 32) * workers as u64) >> 32) as usize
 }
 
@@ -94,23 +94,25 @@ impl<T> Worker<T> {
     /// As [`Worker::step`].
     pub fn begin(
         &mut self,
-        mails: &mut Vec<Mail<T>>,
+        msgs: &mut Vec<WorkerMsg<T>>,
         environment: &mut impl Environment<T>,
     ) -> Result<bool, EngineError> {
         assert!(self.steps.is_empty(), "one turn at a time");
         // Read the clock after taking the input, so that every queued read arrived before `now`.
         let now = environment.now();
-        self.multi_raft.tell_time(environment.placement_ms(now));
-        for mail in mails.drain(..) {
-            match mail {
-                Mail::Event(event) => self.multi_raft.step(event, now),
-                Mail::Frame(from, envelopes) => {
+        self.multi_raft.set_placement_time(environment.placement_ms(now));
+        for msg in msgs.drain(..) {
+            match msg {
+                WorkerMsg::Event(event) => self.multi_raft.step(event, now),
+                WorkerMsg::Frame(from, envelopes) => {
                     for envelope in envelopes {
-                        self.hear(from, envelope, now, environment);
+                        self.on_message(from, envelope, now, environment);
                     }
                 }
-                Mail::Snapshot(ticket, make) => self.take_snapshot(ticket, &make, environment)?,
-                Mail::Stop => self.stopping = true,
+                WorkerMsg::Snapshot(ticket, request) => {
+                    self.take_snapshot(ticket, &request, environment)?
+                }
+                WorkerMsg::Stop => self.stopping = true,
             }
         }
         let ticks = now >= self.next_tick;
@@ -126,14 +128,14 @@ impl<T> Worker<T> {
 
     /// Handles a peer message. A snapshot's admission is checked again, because neighbouring
     /// regions may have changed since its first chunk arrived.
-    fn hear(
+    fn on_message(
         &mut self,
         from: NodeId,
         envelope: Envelope,
         now: Instant,
         environment: &mut impl Environment<T>,
     ) {
-        if envelope.snapshot.is_some() && !environment.admits(&envelope) {
+        if envelope.snapshot.is_some() && !environment.admits_snapshot(&envelope) {
             tracing::info!(group = %RegionId(envelope.group), "dropped a snapshot");
             return staged_file(&envelope).iter().for_each(|id| environment.discard(id));
         }
@@ -143,14 +145,14 @@ impl<T> Worker<T> {
     fn take_snapshot(
         &mut self,
         ticket: SendTicket,
-        make: &MakeSnapshot,
+        request: &SnapshotRequest,
         environment: &mut impl Environment<T>,
     ) -> Result<(), EngineError> {
         let mut source = None;
-        if self.multi_raft.wants_snapshot(make) {
-            let (group, to) = (make.group, make.to);
+        if self.multi_raft.wants_snapshot(request) {
+            let (group, to) = (request.group, request.to);
             source = environment.machine().snapshot(group)?;
-            source = source.filter(|source| source.index >= make.at_least);
+            source = source.filter(|source| source.index >= request.min_index);
             let event = match &source {
                 Some(source) => RaftEvent::SnapshotTaken { group, to, index: source.index },
                 None => RaftEvent::SnapshotSent { group, to, delivered: false },
@@ -184,11 +186,11 @@ impl<T> Worker<T> {
             TurnStep::Leaders(changes) => {
                 changes.into_iter().for_each(|change| environment.leader_changed(change));
             }
-            TurnStep::Strangers(strangers) => {
-                let known = |stranger| environment.stranger(stranger);
-                let answers: Vec<_> = strangers.into_iter().filter_map(known).collect();
-                if !answers.is_empty() {
-                    environment.send(answers);
+            TurnStep::UnknownPeers(unknown_peers) => {
+                let known = |unknown_peer| environment.unknown_peer(unknown_peer);
+                let responses: Vec<_> = unknown_peers.into_iter().filter_map(known).collect();
+                if !responses.is_empty() {
+                    environment.send(responses);
                 }
             }
             TurnStep::Apply(tasks) => {
@@ -208,21 +210,21 @@ impl<T> Worker<T> {
                 self.written = number;
                 self.multi_raft.persisted(number);
             }
-            TurnStep::AskForTurn(make) => environment.ask_for_turn(make),
+            TurnStep::EnqueueSnapshot(request) => environment.enqueue_snapshot(request),
             TurnStep::Install(install) => {
                 let (group, index) = (install.group, install.index);
                 let installed = environment.machine().install(install)?;
                 tracing::info!(%group, %index, "installed a snapshot");
                 self.steps.push_front(TurnStep::Installed(group, index, installed));
             }
-            TurnStep::Installed(group, index, Installed { members, merged }) => {
+            TurnStep::Installed(group, index, InstallOutcome { members, merged }) => {
                 let event = RaftEvent::Installed { group, index, members };
                 self.multi_raft.step(event, environment.now());
                 self.stop_hosting(merged, environment);
             }
-            TurnStep::Merged(told) => {
-                let gone = environment.machine().merged(told)?;
-                self.stop_hosting(gone, environment);
+            TurnStep::Merged(notice) => {
+                let removed = environment.machine().merged(notice)?;
+                self.stop_hosting(removed, environment);
             }
             TurnStep::Destroy(group, peer) => {
                 environment.machine().destroy(group, peer)?;
@@ -236,7 +238,7 @@ impl<T> Worker<T> {
     fn applied(&mut self, outcome: ApplyOutcome, environment: &mut impl Environment<T>) {
         let now = environment.now();
         for new in outcome.created {
-            self.tell(new.group, RaftEvent::Create(Box::new(new)), environment);
+            self.dispatch(new.group, RaftEvent::Create(Box::new(new)), environment);
         }
         for change in outcome.reconfigured {
             let group = change.group;
@@ -257,18 +259,18 @@ impl<T> Worker<T> {
         environment: &mut impl Environment<T>,
     ) {
         for (group, peer) in merged {
-            self.tell(group, RaftEvent::Destroy { group, peer }, environment);
+            self.dispatch(group, RaftEvent::Destroy { group, peer }, environment);
         }
     }
 
     /// Sends an event to the worker that hosts the group, which may be this one.
-    fn tell(
+    fn dispatch(
         &mut self,
         group: RegionId,
         event: RaftEvent<T>,
         environment: &mut impl Environment<T>,
     ) {
-        if let Some(event) = environment.pass_on(group, event) {
+        if let Some(event) = environment.forward(group, event) {
             self.multi_raft.step(event, environment.now());
         }
     }

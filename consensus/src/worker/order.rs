@@ -4,10 +4,10 @@ use std::collections::VecDeque;
 
 use quorate_proto::{LogIndex, PeerId, RegionId};
 
-use super::{ApplyOutcome, Installed};
+use super::{ApplyOutcome, InstallOutcome};
 use crate::multi_raft::{
-    ApplyTask, Effects, Install, LeaderChange, MakeSnapshot, Merged, OutgoingMessage, Persist,
-    Reply, Stranger,
+    ApplyTask, Effects, LeaderChange, MergeNotice, OutgoingMessage, PersistTask, Reply,
+    SnapshotInstall, SnapshotRequest, UnknownPeer,
 };
 use crate::time::Instant;
 
@@ -23,23 +23,23 @@ pub enum TurnStep<T> {
     /// Report leader changes.
     Leaders(Vec<LeaderChange>),
     /// Report messages for peers that are not hosted here.
-    Strangers(Vec<Stranger>),
+    UnknownPeers(Vec<UnknownPeer>),
     /// Apply committed entries.
     Apply(Vec<ApplyTask<T>>),
     /// Pass the results of applying to the groups.
     Applied(ApplyOutcome),
     /// Write the log, with an fsync if needed. Also lists the entry counts of its truncations.
-    Write(Persist, Vec<u64>),
+    Write(PersistTask, Vec<u64>),
     /// Report to the groups that the write with this number is durable.
     Written(u64),
     /// Queue a snapshot for sending.
-    AskForTurn(MakeSnapshot),
+    EnqueueSnapshot(SnapshotRequest),
     /// Replace a group's data with a received snapshot.
-    Install(Install),
+    Install(SnapshotInstall),
     /// Report the installation to the group.
-    Installed(RegionId, LogIndex, Installed),
+    Installed(RegionId, LogIndex, InstallOutcome),
     /// Notify the state machine that a group was merged.
-    Merged(Merged),
+    Merged(MergeNotice),
     /// Delete the stored data of a removed replica.
     Destroy(RegionId, PeerId),
     /// Remove an unwanted staged file.
@@ -68,7 +68,7 @@ pub(super) fn order<T>(effects: Effects<T>, steps: &mut VecDeque<TurnStep<T>>) {
         destroyed,
         discards,
         leaders,
-        strangers,
+        unknown_peers,
         merged,
         truncated,
         persist,
@@ -79,11 +79,11 @@ pub(super) fn order<T>(effects: Effects<T>, steps: &mut VecDeque<TurnStep<T>>) {
     steps.extend((!send.is_empty()).then_some(TurnStep::Send(send)));
     steps.extend((!replies.is_empty()).then_some(TurnStep::Reply(replies)));
     steps.extend((!leaders.is_empty()).then_some(TurnStep::Leaders(leaders)));
-    steps.extend((!strangers.is_empty()).then_some(TurnStep::Strangers(strangers)));
+    steps.extend((!unknown_peers.is_empty()).then_some(TurnStep::UnknownPeers(unknown_peers)));
     steps.extend((!waited_for.is_empty()).then_some(TurnStep::Apply(waited_for)));
     steps.extend(persist.map(|persist| TurnStep::Write(persist, truncated)));
     steps.extend((!rest.is_empty()).then_some(TurnStep::Apply(rest)));
-    steps.extend(snapshots.into_iter().map(TurnStep::AskForTurn));
+    steps.extend(snapshots.into_iter().map(TurnStep::EnqueueSnapshot));
     steps.extend(installs.into_iter().map(TurnStep::Install));
     steps.extend(merged.into_iter().map(TurnStep::Merged));
     steps.extend(destroyed.into_iter().map(|(group, peer)| TurnStep::Destroy(group, peer)));

@@ -20,8 +20,8 @@ fn noise(number: u32) -> Vec<u8> {
 /// Ingests `count` values, the first `noisy` of them incompressible. Returns the SST size in bytes.
 fn stored_bytes(count: u32, noisy: u32) -> u64 {
     let value = |number| if number < noisy { noise(number) } else { vec![7; VALUE_BYTES] };
-    let folder = tempfile::tempdir().unwrap();
-    let engine = open(folder.path()).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let engine = open(dir.path()).unwrap();
     let mut stage = engine.stage("file").unwrap();
     for number in 0..count {
         stage.add(Cf::Data, &number.to_be_bytes(), &value(number)).unwrap();
@@ -35,7 +35,7 @@ fn stored_bytes(count: u32, noisy: u32) -> u64 {
 }
 
 #[test]
-fn a_segment_is_judged_by_its_beginning() {
+fn compression_depends_on_a_segments_first_entries() {
     // The smaller count is less than one sample.
     for count in [60, 1_000] {
         let plain = u64::from(count) * VALUE_BYTES as u64;

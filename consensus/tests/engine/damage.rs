@@ -31,13 +31,13 @@ fn put(engine: &dyn Engine, cf: Cf, numbers: impl Iterator<Item = u32>) {
 }
 
 /// Lists the SST files of a column family, oldest first.
-pub(crate) fn files(folder: &Path, cf: Cf) -> Vec<PathBuf> {
+pub(crate) fn files(dir: &Path, cf: Cf) -> Vec<PathBuf> {
     let marker = format!("name{}", cf.name());
     let has_marker = |bytes: Vec<u8>| {
         let tail = &bytes[bytes.len().saturating_sub(2_000)..];
         tail.windows(marker.len()).any(|window| window == marker.as_bytes())
     };
-    let all = fs::read_dir(folder.join("db")).unwrap().map(|entry| entry.unwrap().path());
+    let all = fs::read_dir(dir.join("db")).unwrap().map(|entry| entry.unwrap().path());
     let all = all.filter(|path| path.extension().is_some_and(|it| it == "sst"));
     let mut files: Vec<_> = all.filter(|path| fs::read(path).is_ok_and(has_marker)).collect();
     files.sort();
@@ -76,12 +76,12 @@ pub(crate) fn scrub(engine: &dyn Engine) -> Result<u64, EngineError> {
 
 /// Creates a database with one level 0 file of `cf`, and returns that file too.
 fn one_file(cf: Cf) -> (TempDir, RocksEngine, PathBuf) {
-    let folder = tempfile::tempdir().unwrap();
-    let engine = open(folder.path()).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let engine = open(dir.path()).unwrap();
     put(&engine, cf, 0..KEYS);
     engine.flush().unwrap();
-    let file = files(folder.path(), cf).pop().unwrap();
-    (folder, engine, file)
+    let file = files(dir.path(), cf).pop().unwrap();
+    (dir, engine, file)
 }
 
 fn count(reader: &dyn Reader, cf: Cf, direction: Direction) -> Result<u32, EngineError> {
@@ -174,7 +174,7 @@ fn reads_that_began_before_an_excision_fail_instead_of_missing_keys() {
 
 #[test]
 fn failing_compactions_report_the_damage_and_do_not_stall_writers() {
-    let (folder, engine, file) = one_file(Cf::Data);
+    let (dir, engine, file) = one_file(Cf::Data);
     flip(&file, |size| size / 2);
     let add_file = || {
         put(&engine, Cf::Data, [0, KEYS - 1].into_iter());
@@ -184,9 +184,9 @@ fn failing_compactions_report_the_damage_and_do_not_stall_writers() {
     wait_until(|| !engine.damage().is_empty());
     // More files than RocksDB allows in level 0 by default.
     (0..40).for_each(|_| add_file());
-    assert_eq!(engine.stuck(), None);
+    assert_eq!(engine.stall_error(), None);
     check_reads_and_excise(&engine);
-    wait_until(|| files(folder.path(), Cf::Data).len() < 10);
+    wait_until(|| files(dir.path(), Cf::Data).len() < 10);
 }
 
 #[test]
@@ -221,11 +221,11 @@ fn a_database_opens_without_a_files_metadata() {
         },
     ];
     for fault in faults {
-        let (folder, engine, file) = one_file(Cf::Data);
+        let (dir, engine, file) = one_file(Cf::Data);
         put(&engine, Cf::Data, KEYS..KEYS + 5);
         drop(engine);
         fault(&file);
-        let engine = open(folder.path()).unwrap();
+        let engine = open(dir.path()).unwrap();
         assert_damaged(engine.get(Cf::Data, &key(7)));
         let [damage] = &engine.damage()[..] else { panic!("{:?}", engine.damage()) };
         assert_eq!((0..KEYS + 5).filter(|it| covers(damage, &key(*it))).count(), KEYS as usize);
@@ -233,7 +233,7 @@ fn a_database_opens_without_a_files_metadata() {
         assert_eq!(count(&engine, Cf::Data, Direction::Forward), Ok(5));
         wait_until(|| !file.exists());
         drop(engine);
-        let engine = open(folder.path()).unwrap();
+        let engine = open(dir.path()).unwrap();
         assert_eq!(count(&engine, Cf::Data, Direction::Forward), Ok(5));
         assert_eq!(engine.damage(), []);
     }
@@ -243,22 +243,22 @@ fn a_database_opens_without_a_files_metadata() {
 fn the_rest_of_a_partly_excised_range_stays_unreadable() {
     for is_whole_file in [false, true] {
         // An older version of every key lies below the damaged file.
-        let (folder, engine, _) = one_file(Cf::Data);
+        let (dir, engine, _) = one_file(Cf::Data);
         put(&engine, Cf::Data, 0..KEYS);
         engine.flush().unwrap();
         drop(engine);
-        let file = files(folder.path(), Cf::Data).pop().unwrap();
+        let file = files(dir.path(), Cf::Data).pop().unwrap();
         if is_whole_file {
             truncate(&file)
         } else {
             flip(&file, |size| size / 2)
         }
-        let engine = open(folder.path()).unwrap();
+        let engine = open(dir.path()).unwrap();
         scrub(&engine).unwrap();
         let damage = engine.damage().remove(0);
         let lost: Vec<_> = (0..KEYS).filter(|it| covers(&damage, &key(*it))).collect();
-        let (first, border) = (key(lost[0]), key(lost[lost.len() / 2]));
-        let left = quorate_proto::KeyRange::new(Vec::new(), border.clone());
+        let (first, boundary) = (key(lost[0]), key(lost[lost.len() / 2]));
+        let left = quorate_proto::KeyRange::new(Vec::new(), boundary.clone());
         engine.excise(&damage.inside(Cf::Data, &left).unwrap()).unwrap();
         wait_until(|| !file.exists());
         put(&engine, Cf::Data, lost[..1].iter().copied());
@@ -266,30 +266,30 @@ fn the_rest_of_a_partly_excised_range_stays_unreadable() {
         let check = |engine: &RocksEngine| {
             assert_eq!(engine.get(Cf::Data, &first).unwrap().unwrap(), value(lost[0]));
             assert_eq!(engine.get(Cf::Data, &key(lost[1])), Ok(None));
-            assert_damaged(engine.get(Cf::Data, &border));
-            assert_damaged(engine.multi_get(Cf::Data, &[&first, &border]));
+            assert_damaged(engine.get(Cf::Data, &boundary));
+            assert_damaged(engine.multi_get(Cf::Data, &[&first, &boundary]));
             for direction in [Direction::Forward, Direction::Reverse] {
                 assert_damaged(engine.scan(Cf::Data, b"", b"", direction, &mut |key, _| {
-                    assert!(*key < *border || !covers(&damage, key), "{key:?} is lost");
+                    assert!(*key < *boundary || !covers(&damage, key), "{key:?} is lost");
                     ControlFlow::Continue(())
                 }));
             }
             let stop = &mut |_: &[u8], _: &[u8]| ControlFlow::Break(());
             engine.scan(Cf::Data, b"", b"", Direction::Forward, stop).unwrap();
-            engine.sweep(Cf::Data, b"", &border, &mut |_, _| ControlFlow::Continue(())).unwrap();
+            engine.sweep(Cf::Data, b"", &boundary, &mut |_, _| ControlFlow::Continue(())).unwrap();
             assert_eq!(
                 engine.damage(),
-                [Damage { start: border.clone().into(), ..damage.clone() }]
+                [Damage { start: boundary.clone().into(), ..damage.clone() }]
             );
         };
         check(&engine);
         drop(engine);
-        let engine = open(folder.path()).unwrap();
+        let engine = open(dir.path()).unwrap();
         check(&engine);
 
         engine.excise(&engine.damage()[0]).unwrap();
         drop(engine);
-        let left = count(&open(folder.path()).unwrap(), Cf::Data, Direction::Forward);
+        let left = count(&open(dir.path()).unwrap(), Cf::Data, Direction::Forward);
         assert_eq!(left, Ok(KEYS + 1 - lost.len() as u32));
     }
 }
@@ -308,7 +308,7 @@ fn damaged_metadata_of_an_open_file_is_repaired_from_memory() {
 
 #[test]
 fn a_level_0_file_truncated_while_open_needs_a_restart() {
-    let (folder, engine, file) = one_file(Cf::Data);
+    let (dir, engine, file) = one_file(Cf::Data);
     put(&engine, Cf::Data, KEYS..KEYS + 5);
     truncate(&file);
     scrub(&engine).unwrap();
@@ -319,14 +319,14 @@ fn a_level_0_file_truncated_while_open_needs_a_restart() {
         matches!(engine.write(WriteBatch::new()), Err(EngineError::Fatal { .. }))
     });
     drop(engine);
-    let engine = open(folder.path()).unwrap();
+    let engine = open(dir.path()).unwrap();
     assert_eq!(count(&engine, Cf::Data, Direction::Reverse), Ok(5));
 }
 
 #[test]
 fn lost_log_entries_and_metadata_are_fatal() {
     for cf in [Cf::Raft, Cf::Meta] {
-        let (folder, engine, file) = one_file(cf);
+        let (dir, engine, file) = one_file(cf);
         flip(&file, |size| size / 2);
         let read = count(&engine, cf, Direction::Forward);
         assert!(matches!(read, Err(EngineError::Corrupt { .. })), "{read:?}");
@@ -335,13 +335,13 @@ fn lost_log_entries_and_metadata_are_fatal() {
         assert_eq!(engine.damage(), []);
         drop(engine);
         fs::remove_file(file).unwrap();
-        assert!(matches!(open(folder.path()).err(), Some(EngineError::Corrupt { .. })));
+        assert!(matches!(open(dir.path()).err(), Some(EngineError::Corrupt { .. })));
     }
 }
 
 #[test]
 fn damage_in_a_truncated_part_of_the_log_is_harmless() {
-    let (folder, engine, file) = one_file(Cf::Raft);
+    let (dir, engine, file) = one_file(Cf::Raft);
     let mut batch = WriteBatch::new();
     batch.delete_range(Cf::Raft, key(0), key(900));
     engine.write(batch).unwrap();
@@ -350,7 +350,7 @@ fn damage_in_a_truncated_part_of_the_log_is_harmless() {
     scrub(&engine).unwrap();
     wait_until(|| !file.exists());
     drop(engine);
-    assert_eq!(count(&open(folder.path()).unwrap(), Cf::Raft, Direction::Reverse), Ok(120));
+    assert_eq!(count(&open(dir.path()).unwrap(), Cf::Raft, Direction::Reverse), Ok(120));
 }
 
 #[test]

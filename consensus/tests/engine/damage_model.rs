@@ -18,9 +18,9 @@ const KEYS: u64 = 600;
 type Model = BTreeMap<Vec<u8>, Vec<u8>>;
 
 /// SplitMix64.
-struct Dice(u64);
+struct Rng(u64);
 
-impl Dice {
+impl Rng {
     fn below(&mut self, bound: u64) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mixed = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -34,11 +34,11 @@ impl Dice {
     }
 }
 
-fn write(engine: &RocksEngine, cf: Cf, model: &mut Model, dice: &mut Dice) {
+fn write(engine: &RocksEngine, cf: Cf, model: &mut Model, rng: &mut Rng) {
     let mut batch = WriteBatch::new();
     for _ in 0..300 {
-        let (key, end) = dice.range(30);
-        match dice.below(100) {
+        let (key, end) = rng.range(30);
+        match rng.below(100) {
             0 => {
                 model.retain(|it, _| !(&key..&end).contains(&it));
                 batch.delete_range(cf, key, end);
@@ -48,7 +48,7 @@ fn write(engine: &RocksEngine, cf: Cf, model: &mut Model, dice: &mut Dice) {
                 batch.delete(cf, key);
             }
             _ => {
-                let value = dice.below(u64::MAX).to_le_bytes().repeat(dice.below(60) as usize);
+                let value = rng.below(u64::MAX).to_le_bytes().repeat(rng.below(60) as usize);
                 model.insert(key.clone(), value.clone());
                 batch.put(cf, key, value);
             }
@@ -58,7 +58,7 @@ fn write(engine: &RocksEngine, cf: Cf, model: &mut Model, dice: &mut Dice) {
 }
 
 /// Compares reads with the model; returns how many failed on damage.
-fn check(engine: &RocksEngine, cf: Cf, model: &Model, dice: &mut Dice) -> usize {
+fn check(engine: &RocksEngine, cf: Cf, model: &Model, rng: &mut Rng) -> usize {
     let mut failed = Vec::new();
     for key in (0..KEYS as u32).map(key) {
         match engine.get(cf, &key) {
@@ -67,7 +67,7 @@ fn check(engine: &RocksEngine, cf: Cf, model: &Model, dice: &mut Dice) -> usize 
         }
     }
     for direction in [Direction::Forward, Direction::Reverse].repeat(10) {
-        let ((start, end), mut found) = (dice.range(KEYS), Vec::new());
+        let ((start, end), mut found) = (rng.range(KEYS), Vec::new());
         let result = engine.scan(cf, &start, &end, direction, &mut |key, value| {
             found.push((key.to_vec(), value.to_vec()));
             ControlFlow::Continue(())
@@ -89,34 +89,34 @@ fn check(engine: &RocksEngine, cf: Cf, model: &Model, dice: &mut Dice) -> usize 
 
 /// Returns how many ranges were excised.
 fn run(seed: u64) -> usize {
-    let (mut dice, mut model) = (Dice(seed), Model::new());
+    let (mut rng, mut model) = (Rng(seed), Model::new());
     let cf = Cf::REGIONAL[seed as usize % Cf::REGIONAL.len()];
-    let folder = tempfile::tempdir().unwrap();
-    let engine = open(folder.path()).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let engine = open(dir.path()).unwrap();
     // Snapshots keep several versions of a key in one file.
     let mut snapshots = Vec::new();
-    for _ in 0..1 + dice.below(9) {
-        write(&engine, cf, &mut model, &mut dice);
+    for _ in 0..1 + rng.below(9) {
+        write(&engine, cf, &mut model, &mut rng);
         snapshots.extend((seed % 4 == 1).then(|| engine.snapshot()));
-        write(&engine, cf, &mut model, &mut dice);
+        write(&engine, cf, &mut model, &mut rng);
         engine.flush().unwrap();
     }
-    write(&engine, cf, &mut model, &mut dice);
+    write(&engine, cf, &mut model, &mut rng);
     drop((snapshots, engine));
-    let mut files = files(folder.path(), cf);
-    for _ in 0..files.len().min(1 + dice.below(3) as usize) {
-        let file = files.swap_remove(dice.below(files.len() as u64) as usize);
-        match dice.below(10) {
+    let mut files = files(dir.path(), cf);
+    for _ in 0..files.len().min(1 + rng.below(3) as usize) {
+        let file = files.swap_remove(rng.below(files.len() as u64) as usize);
+        match rng.below(10) {
             0 => truncate(&file),
             1 => fs::remove_file(file).unwrap(),
-            2 => flip(&file, |size| size - 1 - dice.below(53)),
-            3..6 => flip(&file, |size| size - 1 - dice.below(size.min(2_500))),
-            _ => (0..3).for_each(|_| flip(&file, |size| dice.below(size))),
+            2 => flip(&file, |size| size - 1 - rng.below(53)),
+            3..6 => flip(&file, |size| size - 1 - rng.below(size.min(2_500))),
+            _ => (0..3).for_each(|_| flip(&file, |size| rng.below(size))),
         }
     }
-    let mut engine = open(folder.path()).unwrap();
-    if dice.below(2) == 0 {
-        check(&engine, cf, &model, &mut dice);
+    let mut engine = open(dir.path()).unwrap();
+    if rng.below(2) == 0 {
+        check(&engine, cf, &model, &mut rng);
     }
     let mut excised = 0;
     loop {
@@ -131,16 +131,16 @@ fn run(seed: u64) -> usize {
         model.retain(|key, _| !covers(&damage, key));
         excised += 1;
         assert!(excised < 30, "{damage:?} remains");
-        write(&engine, cf, &mut model, &mut dice);
-        if dice.below(4) == 0 || needs_restart {
+        write(&engine, cf, &mut model, &mut rng);
+        if rng.below(4) == 0 || needs_restart {
             drop(engine);
-            engine = open(folder.path()).unwrap();
+            engine = open(dir.path()).unwrap();
         }
-        check(&engine, cf, &model, &mut dice);
+        check(&engine, cf, &model, &mut rng);
     }
-    assert_eq!(check(&engine, cf, &model, &mut dice), 0);
+    assert_eq!(check(&engine, cf, &model, &mut rng), 0);
     drop(engine);
-    assert_eq!(check(&open(folder.path()).unwrap(), cf, &model, &mut dice), 0);
+    assert_eq!(check(&open(dir.path()).unwrap(), cf, &model, &mut rng), 0);
     excised
 }
 

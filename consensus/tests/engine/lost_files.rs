@@ -16,8 +16,8 @@ fn put(engine: &RocksEngine, key: &'static str) {
     engine.write_synced(batch).unwrap();
 }
 
-fn names(folder: &Path) -> Vec<String> {
-    let entries = fs::read_dir(folder.join("db")).unwrap();
+fn names(dir: &Path) -> Vec<String> {
+    let entries = fs::read_dir(dir.join("db")).unwrap();
     let mut names: Vec<_> =
         entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
     names.sort();
@@ -26,8 +26,8 @@ fn names(folder: &Path) -> Vec<String> {
 
 #[test]
 fn seeded_damage_is_refused_or_harmless() {
-    let folder = tempfile::tempdir().unwrap();
-    let engine = open(folder.path()).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let engine = open(dir.path()).unwrap();
     for key in &KEYS[..3] {
         put(&engine, key);
         engine.flush().unwrap();
@@ -38,12 +38,12 @@ fn seeded_damage_is_refused_or_harmless() {
     engine.ingest_over("file").unwrap();
     put(&engine, "d");
     drop(engine);
-    let files = names(folder.path());
+    let files = names(dir.path());
     for seed in 0..30_u32 {
         let draw = |salt: &str| crc32fast::hash(format!("{salt}{seed}").as_bytes()) as usize >> 4;
         let kind = ["MANIFEST", "MANIFEST", ".log", ".sst", "CURRENT"][seed as usize % 5];
         let candidates: Vec<_> = files.iter().filter(|name| name.contains(kind)).collect();
-        let damaged = copy(folder.path());
+        let damaged = copy(dir.path());
         let file = damaged.path().join("db").join(candidates[draw("file") % candidates.len()]);
         let size = length(&file) as usize;
         let at = size - 1 - draw("offset") % size.min(1_000);
@@ -69,24 +69,24 @@ fn seeded_damage_is_refused_or_harmless() {
             }
         }
     }
-    fs::remove_dir_all(folder.path().join("db")).unwrap();
-    assert!(matches!(open(folder.path()).err(), Some(EngineError::Corrupt { .. })));
+    fs::remove_dir_all(dir.path().join("db")).unwrap();
+    assert!(matches!(open(dir.path()).err(), Some(EngineError::Corrupt { .. })));
 }
 
 #[test]
 fn a_lost_flush_is_refused_and_a_torn_manifest_tail_is_not() {
-    let folder = tempfile::tempdir().unwrap();
-    let engine = open(folder.path()).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let engine = open(dir.path()).unwrap();
     put(&engine, "a");
-    let name = names(folder.path()).into_iter().rfind(|name| name.starts_with("MANIFEST"));
-    let manifest = folder.path().join("db").join(name.unwrap());
+    let name = names(dir.path()).into_iter().rfind(|name| name.starts_with("MANIFEST"));
+    let manifest = dir.path().join("db").join(name.unwrap());
     let before = length(&manifest);
     for key in ["b", "c"] {
         engine.flush().unwrap();
         put(&engine, key);
     }
     drop(engine);
-    let lost = copy(folder.path());
+    let lost = copy(dir.path());
     truncate(&lost.path().join("db").join(manifest.file_name().unwrap()), before);
     let error = open(lost.path()).err().expect("two flushes are lost");
     assert!(error.to_string().contains("are missing"), "{error}");
@@ -94,5 +94,5 @@ fn a_lost_flush_is_refused_and_a_torn_manifest_tail_is_not() {
     let mut bytes = fs::read(&manifest).unwrap();
     bytes.extend([1, 2, 3, 4, 200, 0, 1, 9, 9]);
     fs::write(&manifest, bytes).unwrap();
-    assert!(open(folder.path()).unwrap().get(Cf::Data, b"a").unwrap().is_some());
+    assert!(open(dir.path()).unwrap().get(Cf::Data, b"a").unwrap().is_some());
 }

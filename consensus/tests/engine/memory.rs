@@ -89,7 +89,7 @@ fn a_failed_sync_is_never_repeated() {
 }
 
 #[test]
-fn a_disk_that_takes_no_more_poisons_the_engine_until_it_restarts() {
+fn a_failed_write_poisons_the_engine_until_it_restarts() {
     let engine = MemoryEngine::new();
     engine.fail_after(2);
     engine.write_synced(put("a", "1")).unwrap();

@@ -105,7 +105,7 @@ pub(crate) fn to_batch(changes: &[Change]) -> WriteBatch {
 
 /// Runs the steps and returns their results.
 fn run(mut subject: Subject, steps: &[Step]) -> Vec<String> {
-    let mut answers = Vec::new();
+    let mut responses = Vec::new();
     let mut snapshots: Vec<Box<dyn Reader + Send>> = Vec::new();
     let direction = |reverse| if reverse { Direction::Reverse } else { Direction::Forward };
     for step in steps {
@@ -119,9 +119,9 @@ fn run(mut subject: Subject, steps: &[Step]) -> Vec<String> {
                 let single: Vec<Option<Bytes>> =
                     keys.iter().map(|key| engine.get(*cf, key).unwrap()).collect();
                 assert_eq!(values, single);
-                answers.push(format!("{values:?}"));
+                responses.push(format!("{values:?}"));
             }
-            Step::Scan(cf, start, end, reverse, limit) => answers.push(format!(
+            Step::Scan(cf, start, end, reverse, limit) => responses.push(format!(
                 "{:?}",
                 collect(engine.as_ref(), *cf, (start, end), direction(*reverse), *limit)
             )),
@@ -130,7 +130,7 @@ fn run(mut subject: Subject, steps: &[Step]) -> Vec<String> {
                 let Some(snapshot) = snapshots.get(*slot) else { continue };
                 let direction = direction(*reverse);
                 let seen = collect(snapshot.as_ref(), *cf, (start, end), direction, usize::MAX);
-                answers.push(format!("{seen:?}"));
+                responses.push(format!("{seen:?}"));
             }
             Step::Release(slot) if *slot < snapshots.len() => drop(snapshots.remove(*slot)),
             Step::Release(_) => {}
@@ -141,7 +141,7 @@ fn run(mut subject: Subject, steps: &[Step]) -> Vec<String> {
                         stage.add(cf, key, b"ingested").unwrap();
                     }
                 }
-                answers.push(format!("{:?}", stage.finish().unwrap()));
+                responses.push(format!("{:?}", stage.finish().unwrap()));
                 if end.is_empty() || start < end {
                     engine.ingest("file", start, end).unwrap();
                 }
@@ -161,16 +161,16 @@ fn run(mut subject: Subject, steps: &[Step]) -> Vec<String> {
     for cf in Cf::ALL {
         let engine = subject.engine();
         let all = collect(engine.as_ref(), cf, (b"", b""), Direction::Forward, usize::MAX);
-        answers.push(format!("{all:?} {}", engine.approximate_size(cf, b"", b"").unwrap()));
+        responses.push(format!("{all:?} {}", engine.approximate_size(cf, b"", b"").unwrap()));
     }
-    answers
+    responses
 }
 
 proptest! {
     #![proptest_config(ProptestConfig { cases: 48, ..ProptestConfig::default() })]
 
     #[test]
-    fn both_engines_answer_the_same(steps in prop::collection::vec(step(), 1..60)) {
+    fn both_engines_return_the_same_results(steps in prop::collection::vec(step(), 1..60)) {
         prop_assert_eq!(run(Subject::memory(), &steps), run(Subject::rocks(), &steps));
     }
 }

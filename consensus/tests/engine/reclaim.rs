@@ -7,8 +7,8 @@ use crate::disk::open;
 #[test]
 fn space_returns_after_deletes_and_range_deletes() {
     for by_range in [false, true] {
-        let folder = tempfile::tempdir().unwrap();
-        let engine = open(folder.path()).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let engine = open(dir.path()).unwrap();
         let idle = || (0..8).for_each(|_| engine.maintain(&|| 1 << 40).unwrap());
         let (mut puts, mut deletes) = (WriteBatch::new(), WriteBatch::new());
         for number in 0..40 {

@@ -52,12 +52,12 @@ fn run(name: &str, script: &str, subject: Subject) {
             continue;
         }
         let mut expected = Vec::new();
-        while let Some((_, answer)) = lines.next_if(|(_, line)| line.starts_with('=')) {
-            expected.push(answer[1..].trim().to_owned());
+        while let Some((_, response)) = lines.next_if(|(_, line)| line.starts_with('=')) {
+            expected.push(response[1..].trim().to_owned());
         }
-        let answer = runner.execute(line).unwrap_or_else(|error| vec![format!("error: {error}")]);
+        let response = runner.execute(line).unwrap_or_else(|error| vec![format!("error: {error}")]);
         let engine = runner.subject.name();
-        assert_eq!(answer, expected, "{name}.txt:{}: `{line}` on the {engine} engine", at + 1);
+        assert_eq!(response, expected, "{name}.txt:{}: `{line}` on the {engine} engine", at + 1);
     }
 }
 

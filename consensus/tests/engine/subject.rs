@@ -21,7 +21,7 @@ pub(crate) fn small_options() -> RocksOptions {
 
 pub(crate) enum Subject {
     Memory(MemoryEngine),
-    Rocks { engine: Option<RocksEngine>, folder: TempDir },
+    Rocks { engine: Option<RocksEngine>, dir: TempDir },
 }
 
 impl Subject {
@@ -30,9 +30,9 @@ impl Subject {
     }
 
     pub(crate) fn rocks() -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        let engine = RocksEngine::open(folder.path(), &small_options()).unwrap();
-        Subject::Rocks { engine: Some(engine), folder }
+        let dir = tempfile::tempdir().unwrap();
+        let engine = RocksEngine::open(dir.path(), &small_options()).unwrap();
+        Subject::Rocks { engine: Some(engine), dir }
     }
 
     pub(crate) fn name(&self) -> &'static str {
@@ -54,9 +54,9 @@ impl Subject {
     pub(crate) fn restart(&mut self) {
         match self {
             Subject::Memory(engine) => *engine = engine.crash(|unsynced| unsynced),
-            Subject::Rocks { engine, folder } => {
+            Subject::Rocks { engine, dir } => {
                 drop(engine.take());
-                *engine = Some(RocksEngine::open(folder.path(), &small_options()).unwrap());
+                *engine = Some(RocksEngine::open(dir.path(), &small_options()).unwrap());
             }
         }
     }

@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use quorate_consensus::engine::{Engine, MemoryEngine, RocksEngine, RocksOptions};
-use quorate_consensus::multi_raft::{GroupMember, NewGroup, RaftOptions, Stranger};
+use quorate_consensus::multi_raft::{GroupMember, NewGroup, RaftOptions, UnknownPeer};
 use quorate_consensus::node::listen::grpc_server;
-use quorate_consensus::node::{Addresses, MAILBOX_BYTES, Node, NodeOptions, SnapshotOptions};
+use quorate_consensus::node::{AddressResolver, MAILBOX_BYTES, Node, NodeOptions, SnapshotOptions};
 use quorate_consensus::view::GroupView;
 use quorate_proto::wire::peer::Whereabouts;
 use quorate_proto::{LogIndex, NodeId, PeerId, RegionId, Role, Term};
@@ -20,28 +20,30 @@ use tokio::runtime::Runtime;
 use tokio::sync::oneshot;
 use tokio_stream::wrappers::TcpListenerStream;
 
-use crate::machine::{Answer, Answers, Numbers, Token, applied, change_members, checksum, count};
+use crate::machine::{
+    Numbers, Response, TestCallbacks, Token, applied, change_members, checksum, count,
+};
 use crate::proxy::Proxy;
 
 pub(crate) const CLUSTER: u64 = 7;
 
 /// Waits until the condition is true, and fails the test after 30 seconds.
-pub(crate) async fn eventually(what: &str, mut is_so: impl FnMut() -> bool) {
+pub(crate) async fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
     let deadline = Instant::now() + Duration::from_secs(30);
-    while !is_so() {
+    while !condition() {
         assert!(Instant::now() < deadline, "timed out waiting until {what}");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
 
 #[derive(Default)]
-struct Book(Mutex<HashMap<NodeId, String>>);
+struct AddressBook(Mutex<HashMap<NodeId, String>>);
 
-impl Addresses for Book {
+impl AddressResolver for AddressBook {
     fn address(&self, node: NodeId) -> Option<String> {
         self.0.lock().get(&node).cloned()
     }
-    fn learn(&self, node: NodeId, at: Whereabouts) {
+    fn learn_address(&self, node: NodeId, at: Whereabouts) {
         self.0.lock().insert(node, at.address);
     }
 }
@@ -56,7 +58,7 @@ struct Running {
     node: Arc<Node<Token>>,
     engine: Arc<dyn Engine>,
     views: HashMap<u64, Arc<GroupView>>,
-    strangers: mpsc::Receiver<Stranger>,
+    unknown_peers: mpsc::Receiver<UnknownPeer>,
     runtime: Runtime,
 }
 
@@ -74,7 +76,7 @@ pub(crate) struct Cluster {
     /// The proxies in front of nodes.
     proxies: BTreeMap<u64, Proxy>,
     groups: Vec<u64>,
-    book: Arc<Book>,
+    address_book: Arc<AddressBook>,
     disks: BTreeMap<u64, Disk>,
     nodes: BTreeMap<u64, Running>,
     starts: u64,
@@ -101,7 +103,7 @@ impl Cluster {
             setup,
             proxies: BTreeMap::new(),
             groups: groups.to_vec(),
-            book: Arc::default(),
+            address_book: Arc::default(),
             disks: (2..=nodes).map(memory).chain([(1, rocks)]).collect(),
             nodes: BTreeMap::new(),
             starts: 0,
@@ -114,8 +116,8 @@ impl Cluster {
 
     pub(crate) async fn start_node(&mut self, node: u64) {
         let engine: Arc<dyn Engine> = match &self.disks[&node] {
-            Disk::Rocks(folder) => {
-                Arc::new(RocksEngine::open(folder.path(), &RocksOptions::default()).unwrap())
+            Disk::Rocks(dir) => {
+                Arc::new(RocksEngine::open(dir.path(), &RocksOptions::default()).unwrap())
             }
             Disk::Memory(engine) => Arc::new(engine.clone()),
         };
@@ -148,13 +150,13 @@ impl Cluster {
         let machine = Numbers { engine: engine.clone(), members, padding };
         // Each node has its own runtime, so that stopping it closes all its connections.
         let runtime = runtime();
-        let (told, strangers) = mpsc::sync_channel(64);
+        let (sender, unknown_peers) = mpsc::sync_channel(64);
         let running = Node::start(
             options,
             engine.clone(),
             machine,
-            Arc::new(Answers(told)),
-            self.book.clone(),
+            Arc::new(TestCallbacks(sender)),
+            self.address_book.clone(),
             groups,
             runtime.handle().clone(),
         )
@@ -163,14 +165,14 @@ impl Cluster {
         let listener = runtime.spawn(bind).await.unwrap().unwrap();
         let address = listener.local_addr().unwrap().to_string();
         match self.proxies.get(&node) {
-            Some(proxy) => proxy.lead_to(address),
-            None => drop(self.book.0.lock().insert(NodeId(node), address)),
+            Some(proxy) => proxy.set_target(address),
+            None => drop(self.address_book.0.lock().insert(NodeId(node), address)),
         }
         let serving = grpc_server(16)
             .add_service(running.peer_service())
             .serve_with_incoming(TcpListenerStream::new(listener));
         runtime.spawn(serving);
-        self.nodes.insert(node, Running { node: running, engine, views, strangers, runtime });
+        self.nodes.insert(node, Running { node: running, engine, views, unknown_peers, runtime });
     }
 
     pub(crate) async fn stop_node(&mut self, node: u64) {
@@ -197,7 +199,7 @@ impl Cluster {
     /// Routes all connections to a node through a proxy, also after restarts.
     pub(crate) async fn put_proxy_before(&mut self, node: u64) {
         let proxy = Proxy::start(self.address(node)).await;
-        self.book.0.lock().insert(NodeId(node), proxy.address());
+        self.address_book.0.lock().insert(NodeId(node), proxy.address());
         self.proxies.insert(node, proxy);
     }
 
@@ -206,7 +208,7 @@ impl Cluster {
     }
 
     /// Waits until all replicas of a group hold the same data.
-    pub(crate) async fn assert_level(&self, group: u64) {
+    pub(crate) async fn assert_replicas_equal(&self, group: u64) {
         let level = || {
             let sums: Vec<u32> = self
                 .nodes
@@ -233,7 +235,7 @@ impl Cluster {
     }
 
     pub(crate) fn address(&self, node: u64) -> String {
-        self.book.address(NodeId(node)).unwrap()
+        self.address_book.address(NodeId(node)).unwrap()
     }
 
     pub(crate) fn fail_next_sync(&mut self, node: u64) {
@@ -266,7 +268,7 @@ impl Cluster {
 
     /// Transfers leadership, with retries: a leader ignores the request until the target has
     /// responded to it.
-    pub(crate) async fn hand_over(&self, group: u64, from: u64, to: u64) {
+    pub(crate) async fn transfer_leader(&self, group: u64, from: u64, to: u64) {
         let done = || {
             self.node(from).transfer_leader(RegionId(group), NodeId(to));
             self.leads(to, group)
@@ -279,25 +281,25 @@ impl Cluster {
         node: u64,
         group: u64,
         number: u64,
-    ) -> impl Future<Output = Result<Answer, oneshot::error::RecvError>> + use<> {
-        let (token, answer) = oneshot::channel();
+    ) -> impl Future<Output = Result<Response, oneshot::error::RecvError>> + use<> {
+        let (token, response) = oneshot::channel();
         let command = bytes::Bytes::copy_from_slice(&number.to_be_bytes());
         self.node(node).propose(RegionId(group), command, token, false);
-        answer
+        response
     }
 
     pub(crate) async fn propose_all(&self, node: u64, group: u64, numbers: Range<u64>) {
-        let answers: Vec<_> = numbers.map(|number| self.propose(node, group, number)).collect();
-        for answer in answers {
-            let answer = answer.await.unwrap();
-            assert!(matches!(answer, Answer::Applied), "{answer:?}");
+        let responses: Vec<_> = numbers.map(|number| self.propose(node, group, number)).collect();
+        for response in responses {
+            let response = response.await.unwrap();
+            assert!(matches!(response, Response::Applied), "{response:?}");
         }
     }
 
-    pub(crate) async fn read(&self, node: u64, group: u64) -> Answer {
-        let (token, answer) = oneshot::channel();
+    pub(crate) async fn read(&self, node: u64, group: u64) -> Response {
+        let (token, response) = oneshot::channel();
         self.node(node).read(RegionId(group), token);
-        answer.await.unwrap()
+        response.await.unwrap()
     }
 
     /// Proposes a membership change until it is applied. It is rejected while the leader is new or
@@ -305,14 +307,14 @@ impl Cluster {
     pub(crate) async fn change(&self, node: u64, group: u64, members: &[GroupMember]) {
         let deadline = Instant::now() + Duration::from_secs(60);
         loop {
-            let (token, answer) = oneshot::channel();
+            let (token, response) = oneshot::channel();
             let command = change_members(members);
             self.node(node).change_members(RegionId(group), members.to_vec(), command, token);
-            let answer = answer.await.unwrap();
-            if matches!(answer, Answer::Applied) {
+            let response = response.await.unwrap();
+            if matches!(response, Response::Applied) {
                 return;
             }
-            assert!(Instant::now() < deadline, "{answer:?}");
+            assert!(Instant::now() < deadline, "{response:?}");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
@@ -321,11 +323,13 @@ impl Cluster {
     pub(crate) async fn host(&mut self, node: u64, group: u64, peer: u64) {
         let running = self.nodes.get_mut(&node).unwrap();
         let (group, peer) = (RegionId(group), PeerId(peer));
-        let strangers = &running.strangers;
-        let spoken_to = || {
-            strangers.try_iter().any(|stranger| (stranger.group, stranger.peer) == (group, peer))
+        let unknown_peers = &running.unknown_peers;
+        let is_addressed = || {
+            unknown_peers
+                .try_iter()
+                .any(|unknown_peer| (unknown_peer.group, unknown_peer.peer) == (group, peer))
         };
-        eventually("a message for the peer arrives", spoken_to).await;
+        eventually("a message for the peer arrives", is_addressed).await;
         let view = GroupView::new(group, peer);
         running.views.insert(group.0, view.clone());
         running.node.create(NewGroup {

@@ -8,22 +8,22 @@ use std::sync::{Arc, mpsc};
 use bytes::Bytes;
 use quorate_consensus::engine::{Cf, Direction, Engine, EngineError, Reader, WriteBatch};
 use quorate_consensus::multi_raft::{
-    ApplyTask, GroupMember, Install, LeaderChange, OutgoingMessage, Reconfigured, Reply, Stranger,
-    forget_group,
+    ApplyTask, GroupMember, LeaderChange, OutgoingMessage, Reconfigured, Reply, SnapshotInstall,
+    UnknownPeer, forget_group,
 };
 use quorate_consensus::node::{
-    ApplyOutcome, ApplyProgress, Installed, Machine, Replies, SnapshotSource,
+    ApplyOutcome, ApplyProgress, InstallOutcome, RaftCallbacks, SnapshotSource, StateMachine,
 };
 use quorate_proto::{LogIndex, NodeId, PeerId, RegionId, Role, Term};
 use tokio::sync::oneshot;
 
 #[derive(Debug)]
-pub(crate) enum Answer {
+pub(crate) enum Response {
     Applied,
     Reply(Reply),
 }
 
-pub(crate) type Token = oneshot::Sender<Answer>;
+pub(crate) type Token = oneshot::Sender<Response>;
 
 pub(crate) struct Numbers {
     pub(crate) engine: Arc<dyn Engine>,
@@ -108,19 +108,19 @@ pub(crate) fn checksum(reader: &dyn Reader, group: RegionId) -> u32 {
     hasher.finalize()
 }
 
-impl Machine for Numbers {
+impl StateMachine for Numbers {
     type Token = Token;
 
     fn apply(&mut self, tasks: Vec<ApplyTask<Token>>) -> Result<ApplyOutcome, EngineError> {
         let mut outcome = ApplyOutcome::default();
         let mut batch = WriteBatch::new();
-        let mut answers = Vec::new();
+        let mut responses = Vec::new();
         for task in tasks {
             let (mut index, mut term) = applied(&*self.engine, task.group)?;
             for entry in task.entries {
                 assert_eq!(entry.index, index.next(), "entries come without a gap");
                 (index, term) = (entry.index, entry.term);
-                answers.extend(entry.tokens);
+                responses.extend(entry.tokens);
                 if let Some(members) = members_in(&entry.data) {
                     self.members.insert(task.group, members.clone());
                     outcome.reconfigured.push(Reconfigured { group: task.group, members });
@@ -138,8 +138,8 @@ impl Machine for Numbers {
             outcome.progress.push(ApplyProgress { group: task.group, index, term });
         }
         self.engine.write(batch)?;
-        for token in answers {
-            let _ = token.send(Answer::Applied);
+        for token in responses {
+            let _ = token.send(Response::Applied);
         }
         Ok(outcome)
     }
@@ -157,7 +157,7 @@ impl Machine for Numbers {
         }))
     }
 
-    fn install(&mut self, install: Install) -> Result<Installed, EngineError> {
+    fn install(&mut self, install: SnapshotInstall) -> Result<InstallOutcome, EngineError> {
         let group = install.group;
         self.members.insert(group, members_in(&install.state).unwrap());
         self.engine.write_synced(install.batch)?;
@@ -167,7 +167,7 @@ impl Machine for Numbers {
         put_applied(group, install.index, install.term, &mut batch);
         self.engine.write_synced(batch)?;
         self.engine.discard_staged(&install.id)?;
-        Ok(Installed { members: self.members[&group].clone(), merged: Vec::new() })
+        Ok(InstallOutcome { members: self.members[&group].clone(), merged: Vec::new() })
     }
 
     fn destroy(&mut self, group: RegionId, _peer: PeerId) -> Result<(), EngineError> {
@@ -181,15 +181,15 @@ impl Machine for Numbers {
 }
 
 /// Completes tokens, and forwards reports of unknown peers to a channel.
-pub(crate) struct Answers(pub(crate) mpsc::SyncSender<Stranger>);
+pub(crate) struct TestCallbacks(pub(crate) mpsc::SyncSender<UnknownPeer>);
 
-impl Replies<Token> for Answers {
+impl RaftCallbacks<Token> for TestCallbacks {
     fn reply(&self, token: Token, reply: Reply) {
-        let _ = token.send(Answer::Reply(reply));
+        let _ = token.send(Response::Reply(reply));
     }
     fn leader_changed(&self, _: LeaderChange) {}
-    fn stranger(&self, stranger: Stranger) -> Option<OutgoingMessage> {
-        let _ = self.0.try_send(stranger);
+    fn unknown_peer(&self, unknown_peer: UnknownPeer) -> Option<OutgoingMessage> {
+        let _ = self.0.try_send(unknown_peer);
         None
     }
 }

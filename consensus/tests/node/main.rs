@@ -14,7 +14,7 @@ use quorate_proto::wire::peer::{Frame, Hello, Plane, SnapshotChunk, SnapshotHead
 use quorate_proto::{NodeId, PeerId, Role};
 
 use cluster::{CLUSTER, Cluster, Setup, eventually};
-use machine::Answer;
+use machine::Response;
 
 fn small_logs() -> RaftOptions {
     RaftOptions {
@@ -34,7 +34,7 @@ async fn ten_thousand_commands_reach_every_replica() {
         cluster.propose_all(leader, group, 0..10_000).await;
         for node in [1, 2, 3] {
             // A follower's read index makes it wait until it has applied what the leader has.
-            assert!(matches!(cluster.read(node, group).await, Answer::Reply(Reply::ReadAt(_))));
+            assert!(matches!(cluster.read(node, group).await, Response::Reply(Reply::ReadAt(_))));
             assert_eq!(cluster.count(node, group), 10_000, "n{node} r{group}");
         }
     }
@@ -44,7 +44,7 @@ async fn ten_thousand_commands_reach_every_replica() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_comes_back_from_its_engine() {
+async fn a_node_recovers_from_its_engine() {
     let mut cluster = Cluster::start(RaftOptions::default(), &[1]).await;
     let leader = cluster.leader(1).await;
     cluster.propose_all(leader, 1, 0..100).await;
@@ -96,11 +96,11 @@ async fn leadership_is_handed_over_and_refusals_name_the_leader() {
     let cluster = Cluster::start(RaftOptions::default(), &[1]).await;
     let leader = cluster.leader(1).await;
     let next = 1 + leader % 3;
-    cluster.hand_over(1, leader, next).await;
+    cluster.transfer_leader(1, leader, next).await;
     eventually("the old leader knows", || cluster.view(leader, 1).leader() == Some(PeerId(next)))
         .await;
     let refused = cluster.propose(leader, 1, 1).await.unwrap();
-    let Answer::Reply(Reply::Refused(RaftRefusal::NotLeader { leader: Some(named) })) = refused
+    let Response::Reply(Reply::Refused(RaftRefusal::NotLeader { leader: Some(named) })) = refused
     else {
         panic!("unexpected {refused:?}");
     };
@@ -110,7 +110,7 @@ async fn leadership_is_handed_over_and_refusals_name_the_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_calls_says_who_and_where_it_is() {
+async fn the_handshake_is_validated_and_announces_an_address() {
     let cluster = Cluster::start(RaftOptions::default(), &[1]).await;
     let good = Hello {
         protocol: 1,
@@ -131,25 +131,25 @@ async fn who_calls_says_who_and_where_it_is() {
         (Hello { from_node: 1, ..good }, "two processes use the id"),
     ];
     let address = format!("http://{}", cluster.address(1));
-    for (hello, words) in cases {
+    for (hello, message) in cases {
         let mut client = PeerClient::connect(address.clone()).await.unwrap();
         let frame = Frame { hello: Some(hello), ..Frame::default() };
         let status = client.stream(tokio_stream::iter([frame])).await.unwrap_err();
         assert_eq!(status.code(), tonic::Code::FailedPrecondition);
-        assert!(status.message().contains(words), "{}", status.message());
+        assert!(status.message().contains(message), "{}", status.message());
         let header = SnapshotHeader { hello: Some(hello), ..SnapshotHeader::default() };
         let chunk = SnapshotChunk { header: Some(header), ..SnapshotChunk::default() };
         let status = client.snapshot(tokio_stream::iter([chunk])).await.unwrap_err();
-        assert!(status.message().contains(words), "{}", status.message());
+        assert!(status.message().contains(message), "{}", status.message());
     }
     let mut client = PeerClient::connect(address).await.unwrap();
     let hello = Some(Hello { from_node: 9, ..good });
-    let says = |address: &str| {
+    let announce = |address: &str| {
         let at = Some(Whereabouts { address: address.to_owned(), as_of: 6 });
         tokio_stream::iter([Frame { hello, at, ..Frame::default() }])
     };
-    client.stream(says("elsewhere:1")).await.unwrap();
-    client.stream(says("nowhere")).await.unwrap();
+    client.stream(announce("elsewhere:1")).await.unwrap();
+    client.stream(announce("nowhere")).await.unwrap();
     assert_eq!(cluster.address(9), "elsewhere:1");
     let status = client.stream(tokio_stream::iter([Frame::default()])).await.unwrap_err();
     assert!(status.message().contains("hello"), "{}", status.message());
@@ -163,10 +163,10 @@ async fn a_failed_sync_stops_the_node() {
     cluster.propose_all(leader, 1, 0..1).await;
     cluster.fail_next_sync(leader);
     // The command may still commit elsewhere, but this node must not acknowledge it.
-    let answer = cluster.propose(leader, 1, 1);
+    let response = cluster.propose(leader, 1, 1);
     let failed = tokio::time::timeout(Duration::from_secs(20), cluster.node(leader).failed());
     assert!(failed.await.unwrap().is_fatal());
-    assert!(!matches!(answer.await, Ok(Answer::Applied)));
+    assert!(!matches!(response.await, Ok(Response::Applied)));
     // The other nodes continue without it.
     cluster.stop_node(leader).await;
     let next = cluster.leader(1).await;
@@ -180,10 +180,10 @@ async fn a_replica_moves_to_another_node_while_commands_come() {
     let mut cluster = Cluster::set_up(setup, &[1], 4).await;
     let leader = cluster.leader(1).await;
     cluster.propose_all(leader, 1, 0..100).await;
-    let goes = 1 + leader % 3;
-    let stays = 1 + goes % 3;
+    let removed = 1 + leader % 3;
+    let kept = 1 + removed % 3;
     let step = |out, new| {
-        let roles = [(leader, Role::Voter), (stays, Role::Voter), (goes, out), (4, new)];
+        let roles = [(leader, Role::Voter), (kept, Role::Voter), (removed, out), (4, new)];
         let member = |(peer, role)| GroupMember { peer: PeerId(peer), node: NodeId(peer), role };
         roles.map(member).to_vec()
     };
@@ -198,14 +198,14 @@ async fn a_replica_moves_to_another_node_while_commands_come() {
     cluster.change(leader, 1, &step(Role::Learner, Role::Voter)).await;
     cluster.propose_all(leader, 1, 300..400).await;
     let mut rest = step(Role::Learner, Role::Voter);
-    rest.retain(|member| member.peer != PeerId(goes));
+    rest.retain(|member| member.peer != PeerId(removed));
     cluster.change(leader, 1, &rest).await;
-    eventually("the data of the removed one is gone", || cluster.count(goes, 1) == 0).await;
-    assert_eq!(cluster.view(goes, 1).leader(), None);
+    eventually("the data of the removed one is gone", || cluster.count(removed, 1) == 0).await;
+    assert_eq!(cluster.view(removed, 1).leader(), None);
 
     // The new replica is a voter, so the group survives the loss of the old leader.
     cluster.stop_node(leader).await;
-    let leads = || [4, stays].into_iter().find(|node| cluster.leads(*node, 1));
+    let leads = || [4, kept].into_iter().find(|node| cluster.leads(*node, 1));
     eventually("another leads", || leads().is_some()).await;
     let next = cluster.leader(1).await;
     cluster.propose_all(next, 1, 400..500).await;

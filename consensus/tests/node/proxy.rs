@@ -8,7 +8,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
 #[derive(Default)]
-struct Orders {
+struct ProxyState {
     target: String,
     /// Cut the next connection that has carried this many bytes.
     cut_after: Option<u64>,
@@ -23,7 +23,7 @@ struct Orders {
 /// A fault-injecting proxy on a loopback port.
 pub(crate) struct Proxy {
     address: String,
-    orders: Arc<Mutex<Orders>>,
+    state: Arc<Mutex<ProxyState>>,
     accepting: tokio::task::JoinHandle<()>,
 }
 
@@ -31,14 +31,14 @@ impl Proxy {
     pub(crate) async fn start(target: String) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        let orders = Arc::new(Mutex::new(Orders { target, ..Orders::default() }));
-        let shared = Arc::clone(&orders);
+        let state = Arc::new(Mutex::new(ProxyState { target, ..ProxyState::default() }));
+        let shared = Arc::clone(&state);
         let accepting = tokio::spawn(async move {
             while let Ok((caller, _)) = listener.accept().await {
-                tokio::spawn(carry(caller, Arc::clone(&shared)));
+                tokio::spawn(forward(caller, Arc::clone(&shared)));
             }
         });
-        Self { address, orders, accepting }
+        Self { address, state, accepting }
     }
 
     pub(crate) fn address(&self) -> String {
@@ -46,29 +46,29 @@ impl Proxy {
     }
 
     /// Sets the node's new address after a restart.
-    pub(crate) fn lead_to(&self, target: String) {
-        self.orders.lock().target = target;
+    pub(crate) fn set_target(&self, target: String) {
+        self.state.lock().target = target;
     }
 
     /// Cuts the next connection that has carried `bytes` to the node, once.
     pub(crate) fn cut_after(&self, bytes: u64) {
-        self.orders.lock().cut_after = Some(bytes);
+        self.state.lock().cut_after = Some(bytes);
     }
 
     /// Flips one bit in the next connection that has carried `bytes` to the node, once.
     pub(crate) fn flip_after(&self, bytes: u64) {
-        self.orders.lock().flip_after = Some(bytes);
+        self.state.lock().flip_after = Some(bytes);
     }
 
     /// Limits each connection to `rate` bytes per second toward the node.
     pub(crate) fn limit_rate(&self, rate: u64) {
-        self.orders.lock().rate = Some(rate);
+        self.state.lock().rate = Some(rate);
     }
 
     /// Returns the numbers of cut connections and flipped bits.
-    pub(crate) fn done(&self) -> (usize, usize) {
-        let orders = self.orders.lock();
-        (orders.cuts, orders.flips)
+    pub(crate) fn fault_counts(&self) -> (usize, usize) {
+        let state = self.state.lock();
+        (state.cuts, state.flips)
     }
 }
 
@@ -78,8 +78,8 @@ impl Drop for Proxy {
     }
 }
 
-async fn carry(caller: TcpStream, orders: Arc<Mutex<Orders>>) {
-    let target = orders.lock().target.clone();
+async fn forward(caller: TcpStream, state: Arc<Mutex<ProxyState>>) {
+    let target = state.lock().target.clone();
     let Ok(node) = TcpStream::connect(target).await else { return };
     let (mut from_caller, mut to_caller) = caller.into_split();
     let (mut from_node, mut to_node) = node.into_split();
@@ -91,22 +91,22 @@ async fn carry(caller: TcpStream, orders: Arc<Mutex<Orders>>) {
     while let Ok(read @ 1..) = from_caller.read(&mut buffer).await {
         carried += read as u64;
         {
-            let mut orders = orders.lock();
-            if orders.cut_after.is_some_and(|limit| carried >= limit) {
-                orders.cut_after = None;
-                orders.cuts += 1;
+            let mut state = state.lock();
+            if state.cut_after.is_some_and(|limit| carried >= limit) {
+                state.cut_after = None;
+                state.cuts += 1;
                 break;
             }
-            if orders.flip_after.is_some_and(|limit| carried >= limit) {
-                orders.flip_after = None;
-                orders.flips += 1;
+            if state.flip_after.is_some_and(|limit| carried >= limit) {
+                state.flip_after = None;
+                state.flips += 1;
                 buffer[read / 2] ^= 0x10;
             }
         }
         if to_node.write_all(&buffer[..read]).await.is_err() {
             break;
         }
-        let rate = orders.lock().rate;
+        let rate = state.lock().rate;
         if let Some(rate) = rate {
             tokio::time::sleep(Duration::from_secs_f64(read as f64 / rate as f64)).await;
         }

@@ -31,18 +31,18 @@ fn slow() -> SnapshotOptions {
     SnapshotOptions { send_mib_per_sec: 2, checkpoint_mib: 1, ..SnapshotOptions::default() }
 }
 
-/// Stops `away` and writes until the other nodes have truncated the log that it needs.
-async fn leave_behind(cluster: &mut Cluster, away: u64, groups: &[u64]) {
+/// Stops `lagging` and writes until the other nodes have truncated the log that it needs.
+async fn leave_behind(cluster: &mut Cluster, lagging: u64, groups: &[u64]) {
     for group in groups {
         let leader = cluster.leader(*group).await;
-        if leader == away {
-            let next = 1 + away % 3;
-            cluster.hand_over(*group, away, next).await;
+        if leader == lagging {
+            let next = 1 + lagging % 3;
+            cluster.transfer_leader(*group, lagging, next).await;
         }
         let leader = cluster.leader(*group).await;
         cluster.propose_all(leader, *group, 0..10).await;
     }
-    cluster.stop_node(away).await;
+    cluster.stop_node(lagging).await;
     for group in groups {
         let leader = cluster.leader(*group).await;
         for first in (10..NUMBERS).step_by(50) {
@@ -51,11 +51,11 @@ async fn leave_behind(cluster: &mut Cluster, away: u64, groups: &[u64]) {
     }
 }
 
-/// Returns a cluster with one group, in which `away` has just restarted and needs a snapshot.
-async fn catching_up(snapshots: SnapshotOptions, away: u64) -> Cluster {
+/// Returns a cluster with one group, in which `lagging` has just restarted and needs a snapshot.
+async fn catching_up(snapshots: SnapshotOptions, lagging: u64) -> Cluster {
     let mut cluster = start(snapshots, &[1]).await;
-    leave_behind(&mut cluster, away, &[1]).await;
-    cluster.start_node(away).await;
+    leave_behind(&mut cluster, lagging, &[1]).await;
+    cluster.start_node(lagging).await;
     cluster
 }
 
@@ -73,7 +73,7 @@ async fn staged(cluster: &Cluster, node: u64, bytes: u64) -> u64 {
 async fn has_everything(cluster: &Cluster, node: u64, group: u64) {
     let all = || cluster.count(node, group) as u64 == NUMBERS;
     eventually("the snapshot is installed", all).await;
-    cluster.assert_level(group).await;
+    cluster.assert_replicas_equal(group).await;
     // The counter is updated just after the data becomes visible.
     let counted = || cluster.node(node).counters().snapshots_installed.get() >= 1;
     eventually("it came by a snapshot, not by the log", counted).await;
@@ -85,15 +85,15 @@ async fn has_everything(cluster: &Cluster, node: u64, group: u64) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cut_connection_goes_on_where_it_was() {
+async fn a_transfer_resumes_after_a_cut_connection() {
     // Node 1 is on RocksDB, node 3 in memory.
-    for away in [1, 3] {
-        let mut cluster = catching_up(slow(), away).await;
-        cluster.put_proxy_before(away).await;
-        cluster.proxy(away).cut_after(BYTES / 2);
+    for lagging in [1, 3] {
+        let mut cluster = catching_up(slow(), lagging).await;
+        cluster.put_proxy_before(lagging).await;
+        cluster.proxy(lagging).cut_after(BYTES / 2);
         let leader = cluster.leader(1).await;
-        has_everything(&cluster, away, 1).await;
-        assert_eq!(cluster.proxy(away).done().0, 1, "the connection was cut");
+        has_everything(&cluster, lagging, 1).await;
+        assert_eq!(cluster.proxy(lagging).fault_counts().0, 1, "the connection was cut");
         let counters = cluster.node(leader).counters();
         assert!(counters.snapshots_broken.get() >= 1);
         assert!(counters.snapshots_resumed.get() >= 1);
@@ -101,41 +101,41 @@ async fn a_cut_connection_goes_on_where_it_was() {
         // A restart from the beginning would have sent 50% more.
         let (chunks, all) = (counters.snapshot_chunks_sent.get(), BYTES / (256 * 1024));
         assert!(chunks < all + all / 4, "{chunks} chunks were sent of {all}");
-        let received = cluster.node(away).counters().snapshot_chunks_received.get();
+        let received = cluster.node(lagging).counters().snapshot_chunks_received.get();
         assert!(received <= all + 1, "{received} chunks were staged of {all}");
         cluster.stop().await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_receiver_that_is_restarted_goes_on_where_it_was() {
-    for (away, killed) in [(1, false), (3, false), (3, true)] {
-        let mut cluster = catching_up(slow(), away).await;
-        let before = staged(&cluster, away, BYTES / 2).await;
+async fn a_transfer_resumes_after_a_receiver_restart() {
+    for (lagging, killed) in [(1, false), (3, false), (3, true)] {
+        let mut cluster = catching_up(slow(), lagging).await;
+        let before = staged(&cluster, lagging, BYTES / 2).await;
         if killed {
-            cluster.kill_node(away).await;
+            cluster.kill_node(lagging).await;
         } else {
-            cluster.stop_node(away).await;
+            cluster.stop_node(lagging).await;
         }
-        cluster.start_node(away).await;
-        let found = receiving(&cluster, away).expect("what was staged is remembered");
+        cluster.start_node(lagging).await;
+        let found = receiving(&cluster, lagging).expect("what was staged is remembered");
         assert!(found.bytes >= BYTES / 4, "{found:?}");
         let leader = cluster.leader(1).await;
-        has_everything(&cluster, away, 1).await;
+        has_everything(&cluster, lagging, 1).await;
         let counters = cluster.node(leader).counters();
         assert!(counters.snapshots_resumed.get() >= 1);
         let (chunks, all) = (counters.snapshot_chunks_sent.get(), BYTES / (256 * 1024));
         // After a kill, the data since the last checkpoint is resent: up to 1 MiB, plus the chunks
         // in flight.
         assert!(chunks < all + before, "{chunks} chunks were sent of {all}, {before} before");
-        let after = cluster.node(away).counters().snapshot_chunks_received.get();
+        let after = cluster.node(lagging).counters().snapshot_chunks_received.get();
         assert!(after < all, "{after} chunks of {all} after the restart");
         cluster.stop().await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_sender_that_is_restarted_begins_anew() {
+async fn a_restarted_sender_starts_a_new_transfer() {
     let mut cluster = catching_up(slow(), 3).await;
     let before = staged(&cluster, 3, BYTES / 2).await;
     let old = cluster.engine(3).unfinished().unwrap();
@@ -151,12 +151,12 @@ async fn a_sender_that_is_restarted_begins_anew() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_damaged_on_the_way_is_sent_again() {
+async fn a_chunk_damaged_in_transit_is_resent() {
     let mut cluster = catching_up(slow(), 1).await;
     cluster.put_proxy_before(1).await;
     cluster.proxy(1).flip_after(BYTES / 3);
     has_everything(&cluster, 1, 1).await;
-    assert_eq!(cluster.proxy(1).done().1, 1, "a byte was flipped");
+    assert_eq!(cluster.proxy(1).fault_counts().1, 1, "a byte was flipped");
     let leader = cluster.leader(1).await;
     assert!(cluster.node(leader).counters().snapshots_broken.get() >= 1, "and noticed");
     cluster.stop().await;
@@ -182,35 +182,35 @@ async fn limits_hold() {
     eventually("one leads them all", || groups.iter().all(|group| cluster.leads(2, *group))).await;
     cluster.start_node(3).await;
     let began = Instant::now();
-    let (mut most_sent, mut most_received) = (0, 0);
+    let (mut max_sent, mut max_received) = (0, 0);
     let done = || {
         let count = |node: u64, sending: bool| {
             let all = cluster.node(node).snapshots();
             all.iter().filter(|one| one.running && one.sending == sending).count()
         };
-        most_sent = most_sent.max(count(2, true));
-        most_received = most_received.max(count(3, false));
+        max_sent = max_sent.max(count(2, true));
+        max_received = max_received.max(count(3, false));
         groups.iter().all(|group| cluster.count(3, *group) as u64 == NUMBERS)
     };
     eventually("all are installed", done).await;
     let took = began.elapsed();
-    assert!(most_sent <= 2 && most_received == 1, "{most_sent} sent, {most_received} received");
+    assert!(max_sent <= 2 && max_received == 1, "{max_sent} sent, {max_received} received");
     let counters = cluster.node(2).counters();
     // The sender counts a delivery slightly after the receiver has it.
     eventually("all are delivered", || counters.snapshots_sent.get() == 3).await;
     assert!(counters.snapshots_postponed.get() >= 1, "the second transfer was postponed");
     // Allow for the 100 ms burst, and for the last chunk, whose duration is not awaited.
     let bytes = counters.snapshot_bytes_sent.get();
-    let least = Duration::from_secs_f64(bytes as f64 / f64::from(8 << 20));
-    assert!(took + Duration::from_millis(250) >= least, "{bytes} bytes in {took:?}");
+    let min = Duration::from_secs_f64(bytes as f64 / f64::from(8 << 20));
+    assert!(took + Duration::from_millis(250) >= min, "{bytes} bytes in {took:?}");
     for group in groups {
-        cluster.assert_level(group).await;
+        cluster.assert_replicas_equal(group).await;
     }
     cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_nobody_goes_on_with_is_removed() {
+async fn an_abandoned_transfer_is_removed() {
     let options = SnapshotOptions { resume_secs: 1, ..slow() };
     let mut cluster = catching_up(options, 3).await;
     staged(&cluster, 3, BYTES / 3).await;
@@ -226,7 +226,7 @@ async fn what_nobody_goes_on_with_is_removed() {
 /// A sender that the test drives chunk by chunk.
 struct Sender {
     chunks: mpsc::Sender<SnapshotChunk>,
-    answers: Streaming<quorate_proto::wire::peer::SnapshotAnswer>,
+    responses: Streaming<quorate_proto::wire::peer::SnapshotAnswer>,
 }
 
 impl Sender {
@@ -267,19 +267,19 @@ impl Sender {
             .unwrap();
         let mut client =
             PeerClient::connect(format!("http://{}", cluster.address(to))).await.unwrap();
-        let answers = client.snapshot(ReceiverStream::new(receiver)).await.unwrap().into_inner();
-        Self { chunks, answers }
+        let responses = client.snapshot(ReceiverStream::new(receiver)).await.unwrap().into_inner();
+        Self { chunks, responses }
     }
 
-    async fn answer(&mut self) -> Result<Answer, Status> {
-        self.answers.message().await.map(|answer| answer.unwrap().answer.unwrap())
+    async fn response(&mut self) -> Result<Answer, Status> {
+        self.responses.message().await.map(|response| response.unwrap().answer.unwrap())
     }
 
     /// Starts an RPC and asserts that the receiver asks to resume at `sequence`.
-    async fn going_on(cluster: &Cluster, to: u64, sequence: u64) -> Self {
+    async fn resume(cluster: &Cluster, to: u64, sequence: u64) -> Self {
         let mut sender = Self::call(cluster, to).await;
-        let answer = sender.answer().await.unwrap();
-        let Answer::GoOn(go_on) = answer else { panic!("unexpected {answer:?}") };
+        let response = sender.response().await.unwrap();
+        let Answer::GoOn(go_on) = response else { panic!("unexpected {response:?}") };
         assert_eq!(go_on.next_sequence, sequence);
         sender
     }
@@ -304,43 +304,43 @@ fn digest(chunks: u64) -> u32 {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_damaged_chunk_is_refused_and_what_came_before_is_kept() {
     let cluster = start(SnapshotOptions::default(), &[1]).await;
-    let mut sender = Sender::going_on(&cluster, 1, 0).await;
+    let mut sender = Sender::resume(&cluster, 1, 0).await;
     for sequence in 0..3 {
         sender.chunks.send(chunk(sequence)).await.unwrap();
     }
     let damaged = SnapshotChunk { crc: 1, ..chunk(3) };
     sender.chunks.send(damaged).await.unwrap();
-    let status = sender.answer().await.unwrap_err();
+    let status = sender.response().await.unwrap_err();
     assert!(status.message().contains("chunk 3 is damaged"), "{}", status.message());
 
     // A skipped chunk and a repeated chunk are rejected too.
     for wrong in [4, 2] {
-        let mut sender = Sender::going_on(&cluster, 1, 3).await;
+        let mut sender = Sender::resume(&cluster, 1, 3).await;
         sender.chunks.send(chunk(wrong)).await.unwrap();
-        let status = sender.answer().await.unwrap_err();
+        let status = sender.response().await.unwrap_err();
         assert!(status.message().contains("out of order"), "{}", status.message());
     }
 
     // The final digest must cover the chunks of all RPCs.
-    let mut sender = Sender::going_on(&cluster, 1, 3).await;
+    let mut sender = Sender::resume(&cluster, 1, 3).await;
     sender.chunks.send(chunk(3)).await.unwrap();
     let end = SnapshotChunk { last: true, records: 5, digest: digest(5) ^ 1, ..chunk(4) };
     sender.chunks.send(end).await.unwrap();
-    let Answer::Result(result) = sender.answer().await.unwrap() else { panic!("no result") };
+    let Answer::Result(result) = sender.response().await.unwrap() else { panic!("no result") };
     assert!(!result.accepted && result.reason.contains("count mismatch"), "{result:?}");
 
     // That failure is final. A new RPC starts from the beginning, and succeeds.
-    let mut sender = Sender::going_on(&cluster, 1, 0).await;
+    let mut sender = Sender::resume(&cluster, 1, 0).await;
     for sequence in 0..4 {
         sender.chunks.send(chunk(sequence)).await.unwrap();
     }
     let end = SnapshotChunk { last: true, records: 5, digest: digest(5), ..chunk(4) };
     sender.chunks.send(end).await.unwrap();
-    let Answer::Result(result) = sender.answer().await.unwrap() else { panic!("no result") };
+    let Answer::Result(result) = sender.response().await.unwrap() else { panic!("no result") };
     assert!(result.accepted, "{result:?}");
     // Repeat the RPC, as if the response had been lost.
     let mut sender = Sender::call(&cluster, 1).await;
-    let Answer::Result(result) = sender.answer().await.unwrap() else { panic!("no result") };
+    let Answer::Result(result) = sender.response().await.unwrap() else { panic!("no result") };
     assert!(result.accepted, "{result:?}");
     // The group discards the outdated snapshot.
     eventually("it is removed", || cluster.engine(1).staged().unwrap().is_empty()).await;

@@ -23,7 +23,7 @@ enum Step {
     /// Add a learner on that node, if it has no replica.
     Add(u64),
     /// Enter a joint configuration: promote the flagged learners and demote the flagged voters.
-    Turn(Vec<bool>),
+    FlipRoles(Vec<bool>),
     Leave,
     /// Remove the nth learner.
     Remove(usize),
@@ -41,7 +41,7 @@ fn step() -> impl Strategy<Value = Step> {
     let node = || 1..=NODES;
     prop_oneof![
         4 => node().prop_map(Step::Add),
-        6 => vec(any::<bool>(), 8).prop_map(Step::Turn),
+        6 => vec(any::<bool>(), 8).prop_map(Step::FlipRoles),
         4 => Just(Step::Leave),
         3 => (0..3usize).prop_map(Step::Remove),
         2 => node().prop_map(Step::Transfer),
@@ -62,7 +62,7 @@ struct Chaos {
     joined: u64,
     changes: usize,
     /// Versions of the configurations that replaced a group's only voter.
-    exchanges: BTreeSet<u64>,
+    replacements: BTreeSet<u64>,
 }
 
 impl Chaos {
@@ -81,8 +81,8 @@ impl Chaos {
             cluster.create(node, GROUP, (1..=voters).collect(), false);
         }
         cluster.settle();
-        let (applied, exchanges) = (BTreeMap::new(), BTreeSet::new());
-        Self { cluster, applied, joined: 1, changes: 0, exchanges }
+        let (applied, replacements) = (BTreeMap::new(), BTreeSet::new());
+        Self { cluster, applied, joined: 1, changes: 0, replacements }
     }
 
     /// Returns the leader of the highest term and its applied members.
@@ -110,8 +110,8 @@ impl Chaos {
                     members.push(GroupMember { peer, node: NodeId(node), role: Role::Learner });
                 });
             }
-            Step::Turn(turns) => self.change(|members| {
-                for (member, turn) in members.iter_mut().zip(turns) {
+            Step::FlipRoles(flips) => self.change(|members| {
+                for (member, turn) in members.iter_mut().zip(flips) {
                     member.role = match member.role {
                         Role::Learner if turn => Role::IncomingVoter,
                         Role::Voter if turn => Role::DemotingVoter,
@@ -176,7 +176,7 @@ impl Chaos {
         let newest = self.cluster.hosts.values().filter_map(|host| host.groups.get(&GROUP));
         let newest = newest.max_by_key(|hosted| hosted.applied.conf_ver);
         let members = newest.map(|hosted| hosted.applied.members.clone()).unwrap_or_default();
-        for (node, peer) in std::mem::take(&mut self.cluster.strangers) {
+        for (node, peer) in std::mem::take(&mut self.cluster.unknown_peers) {
             let belongs = members.iter().any(|member| member.peer.0 == peer);
             let here = self.cluster.host(node).groups.get(&GROUP).map(|hosted| hosted.peer);
             if belongs && here.is_some_and(|here| here < peer) {
@@ -211,7 +211,7 @@ impl Chaos {
             let vote = |role| applied.members.iter().filter(|member| member.role == role).count();
             let (comes, goes) = (vote(Role::IncomingVoter), vote(Role::DemotingVoter));
             if (comes, goes, vote(Role::Voter)) == (1, 1, 0) {
-                self.exchanges.insert(applied.conf_ver);
+                self.replacements.insert(applied.conf_ver);
             }
         }
         let mut leaders = BTreeMap::new();
@@ -229,10 +229,10 @@ impl Chaos {
         }
         self.run(Step::Tick(60));
         for _ in 0..4 {
-            let before = self.cluster.said.len();
+            let before = self.cluster.output.len();
             self.run(Step::Propose);
             self.run(Step::Tick(30));
-            self.cluster.said.drain(..before);
+            self.cluster.output.drain(..before);
         }
         let (leader, members) = self.leader().expect("a healed group has a leader");
         let applied = self.cluster.hosts[&leader].groups[&GROUP].applied.clone();
@@ -260,13 +260,13 @@ fn run(voters: u64) -> (usize, usize, usize) {
                 chaos.run(step);
             }
             chaos.heal();
-            let (changes, exchanges) = seen.get();
-            seen.set((changes + chaos.changes, exchanges + chaos.exchanges.len()));
+            let (changes, replacements) = seen.get();
+            seen.set((changes + chaos.changes, replacements + chaos.replacements.len()));
             Ok(())
         })
         .unwrap();
-    let (changes, exchanges) = seen.get();
-    (changes, exchanges, cases)
+    let (changes, replacements) = seen.get();
+    (changes, replacements, cases)
 }
 
 #[test]
@@ -277,16 +277,19 @@ fn members_change_under_failures() {
 
 #[test]
 fn a_group_of_one_goes_from_process_to_process_under_failures() {
-    let (changes, exchanges, cases) = run(1);
+    let (changes, replacements, cases) = run(1);
     assert!(changes > cases * 3, "only {changes} changes were applied");
-    assert!(exchanges > cases / 8, "only {exchanges} sole voters were replaced in {cases} runs");
+    assert!(
+        replacements > cases / 8,
+        "only {replacements} sole voters were replaced in {cases} runs"
+    );
 }
 
 #[test]
 fn a_removed_peer_that_asks_for_votes_does_not_keep_two_candidates_in_step() {
-    use Step::{Leave, Remove, Stop, Tick, Turn};
+    use Step::{FlipRoles, Leave, Remove, Stop, Tick};
     let mut chaos = Chaos::new(3);
-    let first_two = || Turn(vec![true, true]);
+    let first_two = || FlipRoles(vec![true, true]);
     for step in
         [Tick(8), Stop(2, 0), Tick(6), first_two(), Leave, Remove(1), first_two(), Stop(3, 1)]
     {

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use quorate_consensus::engine::MemoryEngine;
 use quorate_consensus::multi_raft::{
-    MakeSnapshot, OutgoingMessage, Plane, RaftEvent, RaftOptions, conf_of,
+    OutgoingMessage, Plane, RaftEvent, RaftOptions, SnapshotRequest, conf_of,
 };
 use quorate_consensus::snapshot::{SendTicket, SnapshotSource};
 use quorate_consensus::time::Instant;
-use quorate_consensus::worker::{Mail, Worker};
+use quorate_consensus::worker::{Worker, WorkerMsg};
 use quorate_proto::wire::peer::{Beat, Envelope, SnapshotMeta};
 use quorate_proto::{NodeId, RegionId};
 
@@ -18,17 +18,17 @@ use crate::show::describe;
 
 /// A message in flight between two nodes.
 #[derive(Clone)]
-pub(crate) enum Wire {
+pub(crate) enum InFlight {
     Message(Box<Envelope>),
-    Beat(Box<Beat>),
+    Heartbeat(Box<Beat>),
 }
 
 /// A snapshot that Raft has requested.
 pub(crate) struct Snapshot {
     from: u64,
     ticket: SendTicket,
-    make: MakeSnapshot,
-    has_turn: bool,
+    request: SnapshotRequest,
+    is_started: bool,
     /// Set once the snapshot is taken.
     message: Option<Box<Envelope>>,
 }
@@ -41,7 +41,7 @@ pub(crate) struct Cluster {
     pub(crate) time_ms: u64,
     pub(crate) hosts: BTreeMap<u64, Host>,
     workers: BTreeMap<u64, Worker<u64>>,
-    pub(crate) wires: Vec<(u64, u64, Wire)>,
+    pub(crate) in_flight: Vec<(u64, u64, InFlight)>,
     pub(crate) cuts: BTreeSet<(u64, u64)>,
     /// If true, snapshots are delivered only on command.
     pub(crate) holds_snapshots: bool,
@@ -51,9 +51,9 @@ pub(crate) struct Cluster {
     tokens: u64,
     /// The (term, node) of each elected leader, and the (node, peer) of each unknown peer report.
     pub(crate) leaders: Vec<(u64, u64)>,
-    pub(crate) strangers: Vec<(u64, u64)>,
+    pub(crate) unknown_peers: Vec<(u64, u64)>,
     /// The output since the last command.
-    pub(crate) said: Vec<String>,
+    pub(crate) output: Vec<String>,
 }
 
 impl Cluster {
@@ -61,8 +61,8 @@ impl Cluster {
         Self { options, now: Instant::from_millis(10_000), ..Self::default() }
     }
 
-    pub(crate) fn say(&mut self, words: String) {
-        self.said.push(words);
+    pub(crate) fn emit(&mut self, words: String) {
+        self.output.push(words);
     }
 
     pub(crate) fn host(&mut self, node: u64) -> &mut Host {
@@ -127,7 +127,7 @@ impl Cluster {
 
     /// Queues an event for the node's next turn.
     pub(crate) fn step(&mut self, node: u64, event: RaftEvent<u64>) {
-        self.host(node).mails.push(Mail::Event(event));
+        self.host(node).msgs.push(WorkerMsg::Event(event));
     }
 
     /// Crashes a node. The first `keep` of its unsynced writes survive.
@@ -135,7 +135,7 @@ impl Cluster {
         let host = self.host(node);
         host.runs = false;
         host.engine = host.engine.crash(|unsynced| unsynced.min(keep));
-        self.wires.retain(|(from, to, _)| *from != node && *to != node);
+        self.in_flight.retain(|(from, to, _)| *from != node && *to != node);
         self.snapshots.retain(|snapshot| snapshot.from != node);
     }
 
@@ -159,21 +159,22 @@ impl Cluster {
         for node in nodes {
             let Some(host) = self.hosts.get_mut(node).filter(|host| host.runs) else { continue };
             let neighbours: Vec<NodeId> = self.workers[node].multi_raft().neighbours().collect();
-            let beats = host.liveness.beats(&neighbours, self.time_ms, self.now, &host.quiescent);
+            let beats =
+                host.liveness.heartbeats(&neighbours, self.time_ms, self.now, &host.quiescent);
             for (to, beat) in beats {
-                self.post(*node, to.0, Wire::Beat(Box::new(beat)));
+                self.post(*node, to.0, InFlight::Heartbeat(Box::new(beat)));
             }
             // A busy worker skips ticks.
-            let is_tick = |mail: &Mail<u64>| matches!(mail, Mail::Event(RaftEvent::Tick));
-            if !self.host(*node).mails.iter().any(is_tick) {
+            let is_tick = |msg: &WorkerMsg<u64>| matches!(msg, WorkerMsg::Event(RaftEvent::Tick));
+            if !self.host(*node).msgs.iter().any(is_tick) {
                 self.step(*node, RaftEvent::Tick);
             }
         }
     }
 
-    fn post(&mut self, from: u64, to: u64, wire: Wire) {
+    fn post(&mut self, from: u64, to: u64, wire: InFlight) {
         if self.runs(to) && !self.cuts.contains(&(from, to)) {
-            self.wires.push((from, to, wire));
+            self.in_flight.push((from, to, wire));
         }
     }
 
@@ -195,35 +196,35 @@ impl Cluster {
 
     /// Delivers the first message on a link.
     pub(crate) fn deliver_one(&mut self, link: (u64, u64)) {
-        let Some(at) = self.wires.iter().position(|(from, to, _)| (*from, *to) == link) else {
+        let Some(at) = self.in_flight.iter().position(|(from, to, _)| (*from, *to) == link) else {
             return;
         };
-        let later = self.wires.split_off(at + 1);
+        let later = self.in_flight.split_off(at + 1);
         self.deliver(|from, to| (from, to) == link);
-        self.wires.extend(later);
+        self.in_flight.extend(later);
     }
 
     /// Delivers, in order, the messages on the links that `which` selects.
     pub(crate) fn deliver(&mut self, which: impl Fn(u64, u64) -> bool) -> bool {
-        let wires = std::mem::take(&mut self.wires);
+        let in_flight = std::mem::take(&mut self.in_flight);
         let mut moved = false;
-        for (from, to, wire) in wires {
+        for (from, to, wire) in in_flight {
             if !which(from, to) {
-                self.wires.push((from, to, wire));
+                self.in_flight.push((from, to, wire));
                 continue;
             }
             moved = true;
             let from_node = NodeId(from);
             let event = match wire {
-                Wire::Message(envelope) => {
+                InFlight::Message(envelope) => {
                     if self.traces {
-                        self.say(format!("{from}->{to} {}", describe(&envelope)));
+                        self.emit(format!("{from}->{to} {}", describe(&envelope)));
                     }
                     RaftEvent::Message { from: from_node, envelope }
                 }
-                Wire::Beat(beat) => {
+                InFlight::Heartbeat(beat) => {
                     let now = self.now;
-                    self.host(to).heard(from_node, &beat, now)
+                    self.host(to).on_heartbeat(from_node, &beat, now)
                 }
             };
             if self.runs(to) {
@@ -239,14 +240,14 @@ impl Cluster {
         let worker = self.workers.get_mut(&node).unwrap();
         (host.now, host.time_ms) = (self.now, self.time_ms);
         if worker.next().is_none() {
-            let mut mails = std::mem::take(&mut host.mails);
-            if mails.is_empty() && worker.sleeps_until().is_some() {
+            let mut msgs = std::mem::take(&mut host.msgs);
+            if msgs.is_empty() && worker.sleeps_until().is_some() {
                 return false;
             }
-            worker.begin(&mut mails, host).unwrap();
+            worker.begin(&mut msgs, host).unwrap();
         }
         let mut moved = false;
-        while worker.next().is_some_and(|step| !host.waits_with(step)) {
+        while worker.next().is_some_and(|step| !host.is_paused_at(step)) {
             worker.step(host).unwrap();
             moved = true;
         }
@@ -255,7 +256,7 @@ impl Cluster {
     }
 
     /// Executes the node's paused step and finishes its turn.
-    pub(crate) fn go_on(&mut self, node: u64) {
+    pub(crate) fn resume(&mut self, node: u64) {
         let (host, worker) = (self.hosts.get_mut(&node).unwrap(), self.workers.get_mut(&node));
         let worker = worker.filter(|worker| host.runs && worker.next().is_some());
         if let Some(worker) = worker {
@@ -266,21 +267,22 @@ impl Cluster {
 
     fn show(&mut self, node: u64) {
         let host = self.host(node);
-        let (done, is_older) = (std::mem::take(&mut host.done), host.is_older);
+        let (done, is_older) = (std::mem::take(&mut host.done), host.is_old_version);
         for OutgoingMessage { to, plane, mut envelope } in done.sent {
             if is_older {
                 envelope.applied = 0;
             }
             assert_ne!(plane, Plane::Bulk, "snapshots are sent separately");
-            self.post(node, to.0, Wire::Message(Box::new(envelope)));
+            self.post(node, to.0, InFlight::Message(Box::new(envelope)));
         }
-        self.said.extend(done.said);
+        self.output.extend(done.output);
         self.leaders.extend(done.led.into_iter().map(|term| (term, node)));
-        self.strangers.extend(done.strangers.into_iter().map(|peer| (node, peer)));
-        for make in done.snapshots {
+        self.unknown_peers.extend(done.unknown_peers.into_iter().map(|peer| (node, peer)));
+        for request in done.snapshots {
             self.tickets += 1;
             let ticket = SendTicket(self.tickets);
-            let snapshot = Snapshot { from: node, ticket, make, has_turn: false, message: None };
+            let snapshot =
+                Snapshot { from: node, ticket, request, is_started: false, message: None };
             self.snapshots.push(snapshot);
         }
         done.snapshot_sources
@@ -294,12 +296,15 @@ impl Cluster {
     /// Takes all requested snapshots.
     pub(crate) fn take_snapshots(&mut self) {
         let mut turns = Vec::new();
-        for snapshot in self.snapshots.iter_mut().filter(|snapshot| !snapshot.has_turn) {
-            snapshot.has_turn = true;
-            turns.push((snapshot.from, Mail::Snapshot(snapshot.ticket, snapshot.make.clone())));
+        for snapshot in self.snapshots.iter_mut().filter(|snapshot| !snapshot.is_started) {
+            snapshot.is_started = true;
+            turns.push((
+                snapshot.from,
+                WorkerMsg::Snapshot(snapshot.ticket, snapshot.request.clone()),
+            ));
         }
         for (from, turn) in turns {
-            self.host(from).mails.push(turn);
+            self.host(from).msgs.push(turn);
             self.work(from);
         }
     }
@@ -311,7 +316,7 @@ impl Cluster {
         };
         match source {
             Some(source) => {
-                self.snapshots[at].message = Some(message(&self.snapshots[at].make, source))
+                self.snapshots[at].message = Some(message(&self.snapshots[at].request, source))
             }
             None => drop(self.snapshots.remove(at)),
         }
@@ -324,11 +329,11 @@ impl Cluster {
                 self.snapshots.push(snapshot);
                 continue;
             };
-            let (from, make) = (snapshot.from, snapshot.make);
-            let (group, peer, to) = (make.group, make.to, make.node.0);
+            let (from, request) = (snapshot.from, snapshot.request);
+            let (group, peer, to) = (request.group, request.to, request.node.0);
             let reaches = arrive && !self.cuts.contains(&(from, to)) && self.runs(to);
             if reaches {
-                self.post(from, to, Wire::Message(message));
+                self.post(from, to, InFlight::Message(message));
             }
             self.step(from, RaftEvent::SnapshotSent { group, to: peer, delivered: reaches });
         }
@@ -336,16 +341,16 @@ impl Cluster {
 }
 
 /// Builds the Raft message for a snapshot.
-fn message(make: &MakeSnapshot, source: SnapshotSource) -> Box<Envelope> {
+fn message(request: &SnapshotRequest, source: SnapshotSource) -> Box<Envelope> {
     let SnapshotSource { index, term, members, state, .. } = source;
     Box::new(Envelope {
-        group: make.group.0,
-        from_peer: make.from.0,
-        to_peer: make.to.0,
+        group: request.group.0,
+        from_peer: request.from.0,
+        to_peer: request.to.0,
         kind: 7,
-        term: make.term.0,
+        term: request.term.0,
         snapshot: Some(SnapshotMeta {
-            id: format!("{}-{}-{}", make.group, make.to, index.0),
+            id: format!("{}-{}-{}", request.group, request.to, index.0),
             index: index.0,
             term: term.0,
             conf: Some(conf_of(&members)),

@@ -5,19 +5,19 @@ use std::ops::DerefMut;
 use bytes::Bytes;
 use quorate_consensus::engine::{Cf, Engine, EngineError, WriteBatch};
 use quorate_consensus::multi_raft::{
-    ApplyTask, Install, LeaderChange, MakeSnapshot, OutgoingMessage, RaftEvent, RaftRefusal, Reply,
-    Stranger,
+    ApplyTask, LeaderChange, OutgoingMessage, RaftEvent, RaftRefusal, Reply, SnapshotInstall,
+    SnapshotRequest, UnknownPeer,
 };
 use quorate_consensus::snapshot::{SendTicket, SnapshotSource};
 use quorate_consensus::time::Instant;
-use quorate_consensus::worker::{ApplyOutcome, Environment, Installed, Machine};
+use quorate_consensus::worker::{ApplyOutcome, Environment, InstallOutcome, StateMachine};
 use quorate_proto::wire::peer::Envelope;
 use quorate_proto::{LogIndex, PeerId, RegionId, Term};
 
 use crate::host::{Host, parse, stored};
 
 impl Environment<u64> for Host {
-    type Machine = Self;
+    type StateMachine = Self;
 
     fn now(&self) -> Instant {
         self.now
@@ -29,7 +29,7 @@ impl Environment<u64> for Host {
         self.done.sent.extend(messages);
     }
     fn reply(&mut self, token: u64, reply: Reply) {
-        self.say(match reply {
+        self.emit(match reply {
             Reply::ReadAt(index) => format!("#{token} may read at {index}"),
             Reply::Refused(RaftRefusal::Members(rule)) => format!("#{token} refused: {rule}"),
             Reply::Refused(refusal) => format!("#{token} refused: {refusal:?}"),
@@ -38,24 +38,24 @@ impl Environment<u64> for Host {
     fn leader_changed(&mut self, change: LeaderChange) {
         if change.is_local {
             self.done.led.push(change.term.0);
-            self.say(format!("leads {} in term {}", change.group, change.term));
+            self.emit(format!("leads {} in term {}", change.group, change.term));
         }
     }
     fn changed(&mut self, _group: RegionId) {}
-    fn stranger(&mut self, stranger: Stranger) -> Option<OutgoingMessage> {
-        self.done.strangers.push(stranger.peer.0);
-        self.say(format!("is asked for {} {}", stranger.group, stranger.peer));
+    fn unknown_peer(&mut self, unknown_peer: UnknownPeer) -> Option<OutgoingMessage> {
+        self.done.unknown_peers.push(unknown_peer.peer.0);
+        self.emit(format!("is asked for {} {}", unknown_peer.group, unknown_peer.peer));
         None
     }
-    fn admits(&mut self, _message: &Envelope) -> bool {
+    fn admits_snapshot(&mut self, _message: &Envelope) -> bool {
         true
     }
-    fn pass_on(&mut self, _group: RegionId, event: RaftEvent<u64>) -> Option<RaftEvent<u64>> {
+    fn forward(&mut self, _group: RegionId, event: RaftEvent<u64>) -> Option<RaftEvent<u64>> {
         Some(event)
     }
-    fn ask_for_turn(&mut self, make: MakeSnapshot) {
-        self.say(format!("{} sends a snapshot to {}", make.group, make.to));
-        self.done.snapshots.push(make);
+    fn enqueue_snapshot(&mut self, request: SnapshotRequest) {
+        self.emit(format!("{} sends a snapshot to {}", request.group, request.to));
+        self.done.snapshots.push(request);
     }
     fn snapshot_taken(&mut self, ticket: SendTicket, source: Option<SnapshotSource>) {
         self.done.snapshot_sources.push((ticket, source));
@@ -64,14 +64,14 @@ impl Environment<u64> for Host {
         if sync { self.engine.write_synced(batch) } else { self.engine.write(batch) }
     }
     fn discard(&mut self, id: &str) {
-        self.say(format!("discards {id}"));
+        self.emit(format!("discards {id}"));
     }
     fn machine(&mut self) -> impl DerefMut<Target = Self> {
         self
     }
 }
 
-impl Machine for Host {
+impl StateMachine for Host {
     type Token = u64;
 
     fn apply(&mut self, tasks: Vec<ApplyTask<u64>>) -> Result<ApplyOutcome, EngineError> {
@@ -94,9 +94,9 @@ impl Machine for Host {
         }))
     }
 
-    fn install(&mut self, install: Install) -> Result<Installed, EngineError> {
-        let Install { group, index, term, state, mut batch, .. } = install;
-        self.say(format!("{group} gets a snapshot at {index}"));
+    fn install(&mut self, install: SnapshotInstall) -> Result<InstallOutcome, EngineError> {
+        let SnapshotInstall { group, index, term, state, mut batch, .. } = install;
+        self.emit(format!("{group} gets a snapshot at {index}"));
         let hosted = self.groups.get_mut(&group.0).unwrap();
         hosted.applied = parse(&state);
         hosted.view.set_quarantined(false);
@@ -104,11 +104,11 @@ impl Machine for Host {
         let members = hosted.applied.members.clone();
         batch.put(Cf::Meta, group.0.to_be_bytes().to_vec(), state);
         self.engine.write_synced(batch)?;
-        Ok(Installed { members, merged: Vec::new() })
+        Ok(InstallOutcome { members, merged: Vec::new() })
     }
 
     fn destroy(&mut self, group: RegionId, peer: PeerId) -> Result<(), EngineError> {
-        self.say(format!("removes {group}"));
+        self.emit(format!("removes {group}"));
         if self.groups.get(&group.0).is_none_or(|hosted| hosted.peer == peer.0) {
             self.remove(group.0);
         }

@@ -20,7 +20,7 @@ enum Step {
     Tick,
     Work,
     /// Complete the write or installation in flight.
-    GoOn,
+    Resume,
     Propose,
     Change(bool),
     Read,
@@ -137,7 +137,7 @@ fn step() -> impl Strategy<Value = Step> {
         16 => envelope().prop_map(|envelope| Step::Message(Box::new(envelope))),
         6 => Just(Step::Tick),
         8 => Just(Step::Work),
-        8 => Just(Step::GoOn),
+        8 => Just(Step::Resume),
         2 => Just(Step::Propose),
         2 => any::<bool>().prop_map(Step::Change),
         2 => Just(Step::Read),
@@ -167,7 +167,7 @@ fn run(cluster: &mut Cluster, step: Step) {
         }
         Step::Tick => cluster.tick(&[1]),
         Step::Work => _ = cluster.work(1),
-        Step::GoOn => cluster.go_on(1),
+        Step::Resume => cluster.resume(1),
         Step::Propose => cluster.propose(1, 1, "x", false),
         // The state machine rejects the change, so only snapshots change the members.
         Step::Change(joint) => {
@@ -184,7 +184,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 2_000, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn garbage_from_the_network_panics_nobody(
+    fn garbage_from_the_network_never_panics(
         quiet in 0..10usize,
         steps in vec(step(), 1..80),
     ) {
@@ -192,7 +192,7 @@ proptest! {
         for _ in 0..quiet {
             run(&mut subject, Step::Tick);
             run(&mut subject, Step::Work);
-            run(&mut subject, Step::GoOn);
+            run(&mut subject, Step::Resume);
         }
         for step in steps {
             run(&mut subject, step);

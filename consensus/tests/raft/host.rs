@@ -8,14 +8,14 @@ use bytes::Bytes;
 use quorate_consensus::engine::{Cf, Direction, Engine, MemoryEngine, Reader, WriteBatch};
 use quorate_consensus::liveness::StoreLiveness;
 use quorate_consensus::multi_raft::{
-    ApplyTask, GroupMember, MakeSnapshot, MultiRaft, NewGroup, OutgoingMessage, RaftEvent,
-    RaftOptions, Reconfigured, check_members, forget_group,
+    ApplyTask, GroupMember, MultiRaft, NewGroup, OutgoingMessage, RaftEvent, RaftOptions,
+    Reconfigured, SnapshotRequest, check_members, forget_group,
 };
 use quorate_consensus::quiescence::QuiescentGroups;
 use quorate_consensus::snapshot::{SendTicket, SnapshotSource};
 use quorate_consensus::time::Instant;
 use quorate_consensus::view::{GroupView, Lease};
-use quorate_consensus::worker::{ApplyOutcome, ApplyProgress, Mail, TurnStep, Worker};
+use quorate_consensus::worker::{ApplyOutcome, ApplyProgress, TurnStep, Worker, WorkerMsg};
 use quorate_proto::wire::peer::Beat;
 use quorate_proto::{LogIndex, NodeId, PeerId, RegionId, Role, Term};
 
@@ -43,28 +43,28 @@ pub(crate) struct Host {
     pub(crate) engine: MemoryEngine,
     pub(crate) groups: BTreeMap<u64, Hosted>,
     /// Input for the worker's next turn.
-    pub(crate) mails: Vec<Mail<u64>>,
-    pub(crate) done: Done,
+    pub(crate) msgs: Vec<WorkerMsg<u64>>,
+    pub(crate) done: TurnOutput,
     /// Whether log writes, installations and apply, respectively, wait for a script command.
     pub(crate) stalls: bool,
     pub(crate) installs_slowly: bool,
     pub(crate) applies_slowly: bool,
     /// Simulates an older version, which does not report its applied index.
-    pub(crate) is_older: bool,
+    pub(crate) is_old_version: bool,
     pub(crate) runs: bool,
     pub(crate) starts: u64,
 }
 
 /// The observable output of a node.
 #[derive(Default)]
-pub(crate) struct Done {
-    pub(crate) said: Vec<String>,
+pub(crate) struct TurnOutput {
+    pub(crate) output: Vec<String>,
     pub(crate) sent: Vec<OutgoingMessage>,
     /// Terms in which it was elected.
     pub(crate) led: Vec<u64>,
     /// Unknown peers for which it received messages.
-    pub(crate) strangers: Vec<u64>,
-    pub(crate) snapshots: Vec<MakeSnapshot>,
+    pub(crate) unknown_peers: Vec<u64>,
+    pub(crate) snapshots: Vec<SnapshotRequest>,
     pub(crate) snapshot_sources: Vec<(SendTicket, Option<SnapshotSource>)>,
 }
 
@@ -157,33 +157,38 @@ impl Host {
             liveness: StoreLiveness::new(NodeId(node), incarnation),
             engine,
             groups: BTreeMap::new(),
-            mails: Vec::new(),
-            done: Done::default(),
+            msgs: Vec::new(),
+            done: TurnOutput::default(),
             stalls: false,
             installs_slowly: false,
             applies_slowly: false,
-            is_older: false,
+            is_old_version: false,
             runs: true,
             starts,
         };
         (host, Worker::new(multi_raft, Duration::MAX, now))
     }
 
-    pub(crate) fn say(&mut self, words: String) {
-        self.done.said.push(format!("n{} {words}", self.node));
+    pub(crate) fn emit(&mut self, words: String) {
+        self.done.output.push(format!("n{} {words}", self.node));
     }
 
     /// Returns true if the step must wait for a script command.
-    pub(crate) fn waits_with(&self, step: &TurnStep<u64>) -> bool {
+    pub(crate) fn is_paused_at(&self, step: &TurnStep<u64>) -> bool {
         (self.stalls && matches!(step, TurnStep::Write(..)))
             || (self.installs_slowly && matches!(step, TurnStep::Install(_)))
             || (self.applies_slowly && matches!(step, TurnStep::Apply(_)))
     }
 
     /// Handles a liveness heartbeat and returns the event for the worker.
-    pub(crate) fn heard(&mut self, from: NodeId, beat: &Beat, now: Instant) -> RaftEvent<u64> {
-        self.liveness.heard(from, beat, now, &self.quiescent);
-        RaftEvent::Beat { from, incarnation: beat.incarnation }
+    pub(crate) fn on_heartbeat(
+        &mut self,
+        from: NodeId,
+        beat: &Beat,
+        now: Instant,
+    ) -> RaftEvent<u64> {
+        self.liveness.received(from, beat, now, &self.quiescent);
+        RaftEvent::LivenessHeartbeat { from, incarnation: beat.incarnation }
     }
 
     /// Opens a stored group, or a new one. Returns `None` if the local peer was removed.
@@ -261,7 +266,7 @@ impl Host {
                 let what: Vec<&str> = commands.iter().map(|command| short(command)).collect();
                 let (at, what, whose) = (entry.index, what.join(","), tokens.join(" "));
                 let words = format!("n{node} {group} applied {at}: {what} for {whose}");
-                self.done.said.push(words);
+                self.done.output.push(words);
             }
             if !applied.members.iter().any(|member| member.peer.0 == hosted.peer) {
                 break;

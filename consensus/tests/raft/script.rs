@@ -67,8 +67,8 @@ pub(crate) fn run(name: &str) {
         if !runner.manual {
             runner.cluster.settle();
         }
-        for said in std::mem::take(&mut runner.cluster.said) {
-            writeln!(written, "= {said}").unwrap();
+        for output in std::mem::take(&mut runner.cluster.output) {
+            writeln!(written, "= {output}").unwrap();
         }
     }
     if std::env::var_os("QUORATE_REWRITE").is_some() {
@@ -205,7 +205,7 @@ impl Runner {
             ["cut", which @ ..] => cluster.cuts.extend(links(which)),
             ["heal"] => cluster.cuts.clear(),
             ["stall", node] => cluster.host(number(node)).stalls = true,
-            ["persist" | "install" | "apply", node] => cluster.go_on(number(node)),
+            ["persist" | "install" | "apply", node] => cluster.resume(number(node)),
             ["flow", node] => {
                 let host = cluster.host(number(node));
                 (host.stalls, host.applies_slowly) = (false, false);
@@ -229,7 +229,7 @@ impl Runner {
             }
             ["copy-disk", node] => self.copy = Some(copy_of(&cluster.host(number(node)).engine)),
             ["restore-disk", node] => cluster.host(number(node)).engine = self.copy.take().unwrap(),
-            ["older", node] => cluster.host(number(node)).is_older = true,
+            ["older", node] => cluster.host(number(node)).is_old_version = true,
             ["trace", switch] => cluster.traces = *switch == "on",
             ["clock", millis] => cluster.time_ms = number(millis),
             ["fresh", id] => cluster.fresh(group(id)),
@@ -244,17 +244,17 @@ impl Runner {
                         format!("i{first} to i{last}")
                     }
                 };
-                cluster.say(words);
+                cluster.emit(words);
             }
             ["data", node, id] => {
                 let commands =
                     cluster.host(number(node)).groups[&group(id)].applied.commands.join(" ");
-                cluster.say(commands);
+                cluster.emit(commands);
             }
             [command @ ("lease" | "hold-lease" | "holds"), node, id] => {
                 self.lease(command, number(node), group(id));
             }
-            other => self.by_hand(other),
+            other => self.execute_manual(other),
         }
     }
 
@@ -264,7 +264,7 @@ impl Runner {
             self.cluster.propose(node, group, &number.to_string(), false);
             self.cluster.settle();
         }
-        self.cluster.said.retain(|words| !words.contains(" applied "));
+        self.cluster.output.retain(|words| !words.contains(" applied "));
     }
 
     fn lease(&mut self, command: &str, node: u64, id: u64) {
@@ -287,10 +287,10 @@ impl Runner {
                 }
             }
         };
-        self.cluster.say(words.to_owned());
+        self.cluster.emit(words.to_owned());
     }
 
-    fn by_hand(&mut self, words: &[&str]) {
+    fn execute_manual(&mut self, words: &[&str]) {
         let cluster = &mut self.cluster;
         match words {
             ["manual"] => self.manual = true,
@@ -311,14 +311,14 @@ impl Runner {
             }
             ["drop", which @ ..] => {
                 let which = links(which);
-                cluster.wires.retain(|(from, to, _)| !which.contains(&(*from, *to)));
+                cluster.in_flight.retain(|(from, to, _)| !which.contains(&(*from, *to)));
             }
             ["repeat", which @ ..] => {
                 let which = links(which);
                 let again =
-                    cluster.wires.iter().filter(|(from, to, _)| which.contains(&(*from, *to)));
+                    cluster.in_flight.iter().filter(|(from, to, _)| which.contains(&(*from, *to)));
                 let again: Vec<_> = again.cloned().collect();
-                cluster.wires.extend(again);
+                cluster.in_flight.extend(again);
             }
             other => panic!("unknown command {other:?}"),
         }

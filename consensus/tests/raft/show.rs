@@ -1,6 +1,6 @@
 //! Formats the state of nodes and messages for the scripts' output.
 
-use quorate_consensus::liveness::agreed;
+use quorate_consensus::liveness::quorum_time;
 use quorate_consensus::multi_raft::GroupMember;
 use quorate_consensus::time::Instant;
 use quorate_proto::wire::peer::Envelope;
@@ -22,7 +22,7 @@ impl Cluster {
             })
         };
         let lines: Vec<String> = hosts.filter_map(line).collect();
-        self.said.extend(lines);
+        self.output.extend(lines);
     }
 
     /// Prints the other members' progress, and since when the leader has been unresponsive.
@@ -36,37 +36,38 @@ impl Cluster {
                 lines.push(format!("up to {}", replication.last));
                 lines.extend(replication.peers.iter().map(|peer| {
                     let snapshot = if peer.snapshot { ", gets a snapshot" } else { "" };
-                    let silent = peer.silent_since.map(ago).map(|ago| format!(", {ago}"));
+                    let silent = peer.unresponsive_since.map(ago).map(|ago| format!(", {ago}"));
                     let (id, matched) = (peer.peer, peer.matched);
                     format!("{id} has {matched}{snapshot}{}", silent.unwrap_or_default())
                 }));
             }
             None => lines.push("settled".to_owned()),
         }
-        lines.extend(view.silent_since().map(|since| format!("its leader is {}", ago(since))));
+        lines
+            .extend(view.unresponsive_since().map(|since| format!("its leader is {}", ago(since))));
         lines.extend(view.lost_quorum().map(|lost| {
-            let silent: Vec<String> = lost.silent.iter().map(ToString::to_string).collect();
+            let silent: Vec<String> = lost.unreachable.iter().map(ToString::to_string).collect();
             format!("no quorum of {}: {} are silent", lost.voters, silent.join(", "))
         }));
-        self.said.extend(lines);
+        self.output.extend(lines);
     }
 
     /// Prints each member's committed but unapplied entries, as the leader publishes them.
     pub(crate) fn unapplied(&mut self, node: u64, group: u64) {
         let Some(replication) = self.hosts[&node].groups[&group].view.replication() else {
-            return self.say("settled".to_owned());
+            return self.emit("settled".to_owned());
         };
         let lines = replication.peers.iter().map(|peer| match peer.applied {
             None => format!("{} does not say what it has applied", peer.peer),
             Some(_) => format!("{} has {} not applied", peer.peer, replication.unapplied(peer)),
         });
-        self.said.extend(lines);
+        self.output.extend(lines);
     }
 
     /// Prints the minimum match index that a peer publishes.
     pub(crate) fn lowest_match(&mut self, node: u64, group: u64) {
         let index = self.hosts[&node].groups[&group].view.lowest_match();
-        self.said.push(format!("all have {index}"));
+        self.output.push(format!("all have {index}"));
     }
 
     /// Prevents or allows the group's quiescence on all nodes.
@@ -86,7 +87,7 @@ impl Cluster {
                 time => format!("n{node} is fresh as of {time}"),
             })
             .collect();
-        self.said.extend(lines);
+        self.output.extend(lines);
     }
 
     /// Prints the closed timestamp that liveness heartbeats give a quiescent replica.
@@ -96,13 +97,13 @@ impl Cluster {
         let is_voter = |member: &&GroupMember| member.role == Role::Voter;
         let voters = hosted.applied.members.iter().filter(is_voter);
         let voters: Vec<NodeId> = voters.map(|member| member.node).collect();
-        let (_, quiesced) = hosted.view.age();
-        let vouched = host.liveness.vouched(quiesced);
-        let words = match vouched.map_or(0, |vouched| agreed(&vouched.times, &voters)) {
+        let (_, quiesced) = hosted.view.staleness();
+        let vouched = host.liveness.proof(quiesced);
+        let words = match vouched.map_or(0, |vouched| quorum_time(&vouched.times, &voters)) {
             0 => "nobody vouches for it".to_owned(),
             time => format!("it has everything as of {time}"),
         };
-        self.say(words);
+        self.emit(words);
     }
 
     pub(crate) fn status(&mut self, group: u64) {
@@ -121,7 +122,7 @@ impl Cluster {
                 "n{node} term {term} leader {leader} committed {committed} applied {applied}{asleep}"
             ));
         }
-        self.said.extend(lines);
+        self.output.extend(lines);
     }
 }
 

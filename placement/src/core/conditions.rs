@@ -12,16 +12,16 @@ use quorate_proto::NodeId;
 use quorate_proto::wire::placement::incident::Level;
 use quorate_proto::wire::placement::{Condition, ConditionReport, Incident};
 
-use super::events::{News, Severity};
+use super::events::{PendingEvent, Severity};
 
 /// A condition expires if it is not repeated within this time; its process is assumed stopped.
 const EXPIRY: Duration = Duration::from_secs(10);
 /// Maximum conditions per process. A newer binary may report kinds that this one does not know.
 const MAX_CONDITIONS: usize = 16;
 /// Maximum length of a kind, in characters.
-const KIND_CHARS: usize = 64;
+const MAX_KIND_CHARS: usize = 64;
 /// Maximum length of a message, in characters.
-const TEXT_CHARS: usize = 1_024;
+const MAX_TEXT_CHARS: usize = 1_024;
 
 /// The latest reported conditions, with at most one entry per process in the cluster.
 #[derive(Debug, Default)]
@@ -31,7 +31,7 @@ pub struct ClusterConditions(BTreeMap<(bool, u64), ProcessConditions>);
 struct ProcessConditions {
     incarnation: u64,
     /// The number of the last incident recorded as an event.
-    told: u64,
+    last_incident: u64,
     at: Instant,
     conditions: Vec<Condition>,
 }
@@ -44,48 +44,48 @@ impl ClusterConditions {
         report: &ConditionReport,
         now: Instant,
         now_ms: u64,
-    ) -> Vec<News> {
+    ) -> Vec<PendingEvent> {
         let known = self.0.entry((report.placement, report.node_id)).or_default();
         if known.incarnation != report.incarnation {
-            (known.incarnation, known.told) = (report.incarnation, 0);
+            (known.incarnation, known.last_incident) = (report.incarnation, 0);
         }
-        let condition = |said: &Condition| Condition {
-            kind: one_line(&said.kind, KIND_CHARS),
-            text: one_line(&said.text, TEXT_CHARS),
+        let condition = |reported: &Condition| Condition {
+            kind: one_line(&reported.kind, MAX_KIND_CHARS),
+            text: one_line(&reported.text, MAX_TEXT_CHARS),
             process: process.to_owned(),
         };
         known.conditions = report.conditions.iter().take(MAX_CONDITIONS).map(condition).collect();
         known.at = now;
-        let mut news = Vec::new();
+        let mut events = Vec::new();
         for incident in report.incidents.iter().take(MAX_INCIDENTS) {
-            if incident.number > known.told {
-                known.told = incident.number;
-                news.push(event(process, incident, now_ms).about(NodeId(report.node_id)));
+            if incident.number > known.last_incident {
+                known.last_incident = incident.number;
+                events.push(event(process, incident, now_ms).with_node(NodeId(report.node_id)));
             }
         }
-        news
+        events
     }
 
     /// Returns all unexpired conditions, those of stores first.
-    pub fn holding(&self, now: Instant) -> Vec<Condition> {
+    pub fn active(&self, now: Instant) -> Vec<Condition> {
         let recent = self.0.values().filter(|known| now.since(known.at) < EXPIRY);
         recent.flat_map(|known| known.conditions.iter().cloned()).collect()
     }
 }
 
-fn event(process: &str, incident: &Incident, now_ms: u64) -> News {
+fn event(process: &str, incident: &Incident, now_ms: u64) -> PendingEvent {
     let severity = match incident.level() {
         Level::Info => Severity::Info,
         Level::Warning => Severity::Warning,
         Level::Critical => Severity::Critical,
     };
-    let text = format!("{process} {}", one_line(&incident.text, TEXT_CHARS));
-    News::new(severity, &one_line(&incident.kind, KIND_CHARS), text, now_ms)
+    let text = format!("{process} {}", one_line(&incident.text, MAX_TEXT_CHARS));
+    PendingEvent::new(severity, &one_line(&incident.kind, MAX_KIND_CHARS), text, now_ms)
 }
 
 /// Truncates `text` and replaces control characters: an error may contain an arbitrary path.
-fn one_line(text: &str, most: usize) -> String {
-    text.chars().take(most).map(|c| if c.is_control() { ' ' } else { c }).collect()
+fn one_line(text: &str, max: usize) -> String {
+    text.chars().take(max).map(|c| if c.is_control() { ' ' } else { c }).collect()
 }
 
 #[cfg(test)]
@@ -93,9 +93,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn incidents_are_told_once_and_conditions_end_with_their_process() {
+    fn incidents_are_recorded_once_and_conditions_expire() {
         let (mut all, now) = (ClusterConditions::default(), Instant::from_millis(1));
-        let mut tell = |incarnation, numbers: &[u64]| -> Vec<String> {
+        let mut report_incidents = |incarnation, numbers: &[u64]| -> Vec<String> {
             let incident = |number: &u64| Incident {
                 number: *number,
                 text: format!("says\n{number}"),
@@ -107,11 +107,11 @@ mod tests {
                 incidents: numbers.iter().map(incident).collect(),
                 ..ConditionReport::default()
             };
-            all.reported("s1", &report, now, 0).into_iter().map(|news| news.text).collect()
+            all.reported("s1", &report, now, 0).into_iter().map(|events| events.text).collect()
         };
-        assert_eq!(tell(7, &[1]), ["s1 says 1"]);
-        assert_eq!(tell(7, &[1, 2]), ["s1 says 2"]);
-        assert_eq!(tell(8, &[1]), ["s1 says 1"]);
-        assert_eq!((all.holding(now).len(), all.holding(now + EXPIRY).len()), (1, 0));
+        assert_eq!(report_incidents(7, &[1]), ["s1 says 1"]);
+        assert_eq!(report_incidents(7, &[1, 2]), ["s1 says 2"]);
+        assert_eq!(report_incidents(8, &[1]), ["s1 says 1"]);
+        assert_eq!((all.active(now).len(), all.active(now + EXPIRY).len()), (1, 0));
     }
 }

@@ -15,33 +15,33 @@ use quorate_consensus::time::Instant;
 use quorate_proto::wire::placement::LockWait;
 
 /// Time to live of a wait. Stores repeat their report more than twice within it.
-const COUNTS: Duration = Duration::from_millis(600);
+const WAIT_TTL: Duration = Duration::from_millis(600);
 /// Maximum number of tracked waits. Further waits are ignored.
-const MOST: usize = 65_536;
+const MAX_WAITS: usize = 65_536;
 
 /// The wait-for graph. Maps (waiter, holder) to the key and the expiry time.
 #[derive(Debug, Default)]
-pub struct Deadlocks(BTreeMap<(u64, u64), (Bytes, Instant)>);
+pub struct DeadlockDetector(BTreeMap<(u64, u64), (Bytes, Instant)>);
 
-impl Deadlocks {
+impl DeadlockDetector {
     /// Records a wait. If it would close a cycle, drops it instead and returns the chain of waits
     /// from its holder to its waiter.
     pub fn wait(&mut self, wait: &LockWait, now: Instant) -> Vec<LockWait> {
-        if self.0.len() >= MOST {
+        if self.0.len() >= MAX_WAITS {
             self.0.retain(|_, (_, until)| *until > now);
         }
         let id = (wait.waiter, wait.holder);
-        let way = self.way(wait.holder, wait.waiter, now);
-        if !way.is_empty() {
+        let chain = self.chain(wait.holder, wait.waiter, now);
+        if !chain.is_empty() {
             self.0.remove(&id);
-        } else if self.0.len() < MOST {
-            self.0.insert(id, (wait.key.clone(), now + COUNTS));
+        } else if self.0.len() < MAX_WAITS {
+            self.0.insert(id, (wait.key.clone(), now + WAIT_TTL));
         }
-        way
+        chain
     }
 
     /// Returns all unexpired waits.
-    pub fn known(&self, now: Instant) -> Vec<LockWait> {
+    pub fn waits(&self, now: Instant) -> Vec<LockWait> {
         let waits = self.0.iter().filter(|(_, (_, until))| *until > now);
         let wait = |(&(waiter, holder), (key, _)): (&(u64, u64), &(Bytes, Instant))| LockWait {
             waiter,
@@ -52,7 +52,7 @@ impl Deadlocks {
     }
 
     /// Returns a chain of waits that leads from `from` to `to`; empty if there is none.
-    fn way(&self, from: u64, to: u64, now: Instant) -> Vec<LockWait> {
+    fn chain(&self, from: u64, to: u64, now: Instant) -> Vec<LockWait> {
         // The edge by which each transaction was reached.
         let mut reached: BTreeMap<u64, LockWait> = BTreeMap::new();
         let mut next = vec![from];
@@ -65,14 +65,14 @@ impl Deadlocks {
                 }
             }
         }
-        let mut way = Vec::new();
+        let mut chain = Vec::new();
         let mut at = to;
         while let Some(wait) = reached.remove(&at) {
             at = wait.waiter;
-            way.push(wait);
+            chain.push(wait);
         }
-        way.reverse();
-        way
+        chain.reverse();
+        chain
     }
 }
 
@@ -85,8 +85,8 @@ mod tests {
     }
 
     #[test]
-    fn whoever_closes_a_circle_gives_up_and_the_others_wait_on() {
-        let (mut all, start) = (Deadlocks::default(), Instant::from_millis(1_000));
+    fn the_wait_that_closes_a_cycle_is_aborted() {
+        let (mut all, start) = (DeadlockDetector::default(), Instant::from_millis(1_000));
         for open in [wait(1, 2), wait(2, 3), wait(2, 4), wait(4, 5), wait(5, 4)] {
             let closes = open.waiter == 5;
             assert_eq!(all.wait(&open, start).is_empty(), !closes, "{open:?}");
@@ -96,12 +96,12 @@ mod tests {
     }
 
     #[test]
-    fn waits_are_over_unless_they_are_told_again() {
-        let (mut all, start) = (Deadlocks::default(), Instant::from_millis(1_000));
+    fn waits_expire_unless_reported_again() {
+        let (mut all, start) = (DeadlockDetector::default(), Instant::from_millis(1_000));
         all.wait(&wait(1, 2), start);
-        assert_eq!(all.known(start), [wait(1, 2)]);
-        let later = start + COUNTS;
-        assert!(all.known(later).is_empty());
+        assert_eq!(all.waits(start), [wait(1, 2)]);
+        let later = start + WAIT_TTL;
+        assert!(all.waits(later).is_empty());
         assert!(all.wait(&wait(2, 1), later).is_empty(), "1 does not wait any more");
         assert_eq!(all.wait(&wait(1, 2), later), [wait(2, 1)]);
     }

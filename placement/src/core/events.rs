@@ -12,9 +12,9 @@ use std::collections::BTreeMap;
 use quorate_proto::{NodeId, RegionId, Term};
 
 /// Number of informational events that are retained.
-pub const KEPT: usize = 2_000;
+pub const MAX_INFO_EVENTS: usize = 2_000;
 /// Number of warnings and critical events that are retained.
-pub const KEPT_GRAVE: usize = 1_000;
+pub const MAX_SEVERE_EVENTS: usize = 1_000;
 /// Maximum number of events per batch. The rest go in later batches.
 pub const MAX_BATCH: usize = 256;
 
@@ -42,7 +42,7 @@ impl Severity {
 
 /// An event that has no sequence number yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct News {
+pub struct PendingEvent {
     /// Placement time.
     pub at_ms: u64,
     /// The event's severity.
@@ -57,7 +57,7 @@ pub struct News {
     pub node: NodeId,
 }
 
-impl News {
+impl PendingEvent {
     /// Creates an event that has no region and no node.
     pub fn new(severity: Severity, kind: &str, text: String, at_ms: u64) -> Self {
         let kind = kind.to_owned();
@@ -70,12 +70,12 @@ impl News {
     }
 
     /// Sets the affected store or member.
-    pub fn about(self, node: impl Into<NodeId>) -> Self {
+    pub fn with_node(self, node: impl Into<NodeId>) -> Self {
         Self { node: node.into(), ..self }
     }
 
     /// Returns whether the event is a warning or critical.
-    pub fn is_grave(&self) -> bool {
+    pub fn is_severe(&self) -> bool {
         match self.severity {
             Severity::Info => false,
             Severity::Warning | Severity::Critical => true,
@@ -89,7 +89,7 @@ pub struct ClusterEvent {
     /// The consecutive, cluster-wide sequence number.
     pub sequence: u64,
     /// The event's content.
-    pub news: News,
+    pub content: PendingEvent,
     /// The term of the leader that recorded the event.
     pub term: Term,
     /// The event's number within that term.
@@ -104,7 +104,7 @@ pub struct EventBatch {
     /// The number of the first event within the term, counted from 1.
     pub first: u64,
     /// The events, in order.
-    pub news: Vec<News>,
+    pub content: Vec<PendingEvent>,
 }
 
 /// The retained events. Replicated.
@@ -124,22 +124,22 @@ impl EventLog {
     }
 
     /// Appends a batch. Returns the new events and the sequence numbers of evicted ones.
-    pub(super) fn take(&mut self, batch: EventBatch) -> (Vec<ClusterEvent>, Vec<u64>) {
-        let known = self.told_by(batch.term);
+    pub(super) fn append(&mut self, batch: EventBatch) -> (Vec<ClusterEvent>, Vec<u64>) {
+        let known = self.replicated_in(batch.term);
         let mut added = Vec::new();
-        for (number, news) in (batch.first..).zip(batch.news) {
+        for (number, content) in (batch.first..).zip(batch.content) {
             if number <= known {
                 continue;
             }
             self.last += 1;
-            let event = ClusterEvent { sequence: self.last, news, term: batch.term, number };
+            let event = ClusterEvent { sequence: self.last, content, term: batch.term, number };
             self.kept.insert(event.sequence, event.clone());
             added.push(event);
         }
         let mut dropped = Vec::new();
-        for (grave, most) in [(false, KEPT), (true, KEPT_GRAVE)] {
-            let of = self.kept.values().filter(|event| event.news.is_grave() == grave);
-            let surplus = of.clone().count().saturating_sub(most);
+        for (severe, max) in [(false, MAX_INFO_EVENTS), (true, MAX_SEVERE_EVENTS)] {
+            let of = self.kept.values().filter(|event| event.content.is_severe() == severe);
+            let surplus = of.clone().count().saturating_sub(max);
             dropped.extend(of.take(surplus).map(|event| event.sequence));
         }
         dropped.sort_unstable();
@@ -160,7 +160,7 @@ impl EventLog {
     }
 
     /// Returns how many events the leader of `term` has replicated, judging by the last event.
-    pub fn told_by(&self, term: Term) -> u64 {
+    pub fn replicated_in(&self, term: Term) -> u64 {
         let last = self.kept.last_key_value().map(|(_, last)| last);
         last.filter(|last| last.term == term).map_or(0, |last| last.number)
     }

@@ -15,18 +15,18 @@ use quorate_proto::{Peer, StoreId};
 
 use super::labels::Isolation;
 use super::rule::RuleRole;
-use super::rule::fit::{fit, role_of, wants};
+use super::rule::fit::{fills_slot, fit, role_of};
 use super::stores::StoreState;
 use super::tree::RegionStatus;
 use super::view::{ClusterView, StoreTally, StoreView};
 
 /// The reason why a store cannot receive or give up a replica.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Filtered {
+pub enum FilterReason {
     /// The store is not up.
     State(StoreState),
     /// The store has not yet reported which regions it leads.
-    Unheard,
+    Unreported,
     /// The store is shutting down.
     Stopping,
     /// The store is low on disk space.
@@ -37,30 +37,30 @@ pub enum Filtered {
         capacity: u64,
     },
     /// The store has reached its rate limit for adding replicas.
-    Additions {
+    AddLimit {
         /// The limit, in full-size regions per minute.
         per_minute: f64,
     },
     /// The store has reached its rate limit for removing replicas.
-    Removals {
+    RemoveLimit {
         /// The limit, in full-size regions per minute.
         per_minute: f64,
     },
     /// The store has too many snapshot transfers in flight.
     Snapshots(u32),
     /// Too many replicas are being added to the store.
-    Arriving(usize),
+    TooManyIncoming(usize),
     /// A replica of the region recently failed to join on the store.
     Failed {
         /// Number of consecutive failures.
         times: u32,
         /// Remaining backoff, in milliseconds.
-        rests_ms: u64,
+        backoff_ms: u64,
     },
     /// The store already has a replica of the region.
     HasReplica,
     /// The placement rules allow no such replica on the store.
-    Unwanted,
+    RuleMismatch,
     /// The replicas would be less isolated.
     Isolation {
         /// The isolation level that would get worse.
@@ -68,70 +68,70 @@ pub enum Filtered {
     },
 }
 
-impl Filtered {
+impl FilterReason {
     /// Returns whether the reason persists until an administrator changes something.
-    pub(crate) fn lasts(&self) -> bool {
+    pub(crate) fn is_permanent(&self) -> bool {
         match self {
-            Filtered::NearlyFull { .. }
-            | Filtered::HasReplica
-            | Filtered::Unwanted
-            | Filtered::Isolation { .. } => true,
-            Filtered::State(_)
-            | Filtered::Unheard
-            | Filtered::Stopping
-            | Filtered::Failed { .. }
-            | Filtered::Additions { .. }
-            | Filtered::Removals { .. }
-            | Filtered::Snapshots(_)
-            | Filtered::Arriving(_) => false,
+            FilterReason::NearlyFull { .. }
+            | FilterReason::HasReplica
+            | FilterReason::RuleMismatch
+            | FilterReason::Isolation { .. } => true,
+            FilterReason::State(_)
+            | FilterReason::Unreported
+            | FilterReason::Stopping
+            | FilterReason::Failed { .. }
+            | FilterReason::AddLimit { .. }
+            | FilterReason::RemoveLimit { .. }
+            | FilterReason::Snapshots(_)
+            | FilterReason::TooManyIncoming(_) => false,
         }
     }
 
     /// Returns whether the reason clears by itself within minutes, so that waiting is better than
     /// choosing a worse store.
-    pub(super) fn passes(&self) -> bool {
+    pub(super) fn is_transient(&self) -> bool {
         match self {
-            Filtered::Additions { .. }
-            | Filtered::Removals { .. }
-            | Filtered::Snapshots(_)
-            | Filtered::Arriving(_) => true,
-            Filtered::State(_)
-            | Filtered::Unheard
-            | Filtered::Stopping
-            | Filtered::NearlyFull { .. }
-            | Filtered::Failed { .. }
-            | Filtered::HasReplica
-            | Filtered::Unwanted
-            | Filtered::Isolation { .. } => false,
+            FilterReason::AddLimit { .. }
+            | FilterReason::RemoveLimit { .. }
+            | FilterReason::Snapshots(_)
+            | FilterReason::TooManyIncoming(_) => true,
+            FilterReason::State(_)
+            | FilterReason::Unreported
+            | FilterReason::Stopping
+            | FilterReason::NearlyFull { .. }
+            | FilterReason::Failed { .. }
+            | FilterReason::HasReplica
+            | FilterReason::RuleMismatch
+            | FilterReason::Isolation { .. } => false,
         }
     }
 }
 
-impl fmt::Display for Filtered {
+impl fmt::Display for FilterReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Filtered::State(state) => write!(f, "is {}", state.name()),
-            Filtered::Unheard => f.write_str("has not yet reported the regions it leads"),
-            Filtered::Stopping => f.write_str("is stopping"),
-            Filtered::NearlyFull { available, capacity } => {
+            FilterReason::State(state) => write!(f, "is {}", state.name()),
+            FilterReason::Unreported => f.write_str("has not yet reported the regions it leads"),
+            FilterReason::Stopping => f.write_str("is stopping"),
+            FilterReason::NearlyFull { available, capacity } => {
                 let mib = |bytes: &u64| bytes / (1024 * 1024);
                 write!(f, "has {} of {} MiB free", mib(available), mib(capacity))
             }
-            Filtered::Additions { per_minute } => {
+            FilterReason::AddLimit { per_minute } => {
                 write!(f, "has reached its add limit of {per_minute} full regions a minute")
             }
-            Filtered::Removals { per_minute } => {
+            FilterReason::RemoveLimit { per_minute } => {
                 write!(f, "has reached its remove limit of {per_minute} full regions a minute")
             }
-            Filtered::Snapshots(count) => write!(f, "is busy with {count} snapshots"),
-            Filtered::Arriving(count) => write!(f, "has {count} incoming replicas"),
-            Filtered::Failed { times, rests_ms } => {
-                let seconds = rests_ms.div_ceil(1_000);
+            FilterReason::Snapshots(count) => write!(f, "is busy with {count} snapshots"),
+            FilterReason::TooManyIncoming(count) => write!(f, "has {count} incoming replicas"),
+            FilterReason::Failed { times, backoff_ms } => {
+                let seconds = backoff_ms.div_ceil(1_000);
                 write!(f, "failed to add this replica {times} times, next retry in {seconds} s")
             }
-            Filtered::HasReplica => f.write_str("has a replica already"),
-            Filtered::Unwanted => f.write_str("does not match the placement rules"),
-            Filtered::Isolation { level } => {
+            FilterReason::HasReplica => f.write_str("has a replica already"),
+            FilterReason::RuleMismatch => f.write_str("does not match the placement rules"),
+            FilterReason::Isolation { level } => {
                 write!(f, "would reduce replica isolation by {level}")
             }
         }
@@ -139,7 +139,7 @@ impl fmt::Display for Filtered {
 }
 
 /// Formats the filtered stores and their reasons as one readable sentence.
-pub fn in_words(filtered: &[(StoreId, Filtered)]) -> String {
+pub fn describe_filtered(filtered: &[(StoreId, FilterReason)]) -> String {
     if filtered.is_empty() {
         return "there is no other store".to_owned();
     }
@@ -147,49 +147,53 @@ pub fn in_words(filtered: &[(StoreId, Filtered)]) -> String {
 }
 
 /// Returns why a store cannot receive a replica of `bytes` bytes, if it cannot.
-pub fn cannot_get(
+pub fn filter_target(
     view: &ClusterView,
     store: &StoreView,
     tally: &StoreTally,
     bytes: u64,
-) -> Option<Filtered> {
+) -> Option<FilterReason> {
     if store.state != StoreState::Up {
-        return Some(Filtered::State(store.state));
+        return Some(FilterReason::State(store.state));
     }
     if !store.complete {
-        return Some(Filtered::Unheard);
+        return Some(FilterReason::Unreported);
     }
     if store.stopping {
-        return Some(Filtered::Stopping);
+        return Some(FilterReason::Stopping);
     }
     let (capacity, available) = (store.stats.capacity_bytes, store.stats.available_bytes);
     let reserve = (capacity as f64 * view.policy.min_free) as u64;
     // A store that reports no capacity is not considered full.
     if store.stats.disk_full || (capacity > 0 && available < reserve.saturating_add(bytes)) {
-        return Some(Filtered::NearlyFull { available, capacity });
+        return Some(FilterReason::NearlyFull { available, capacity });
     }
     if store.stats.snapshots_receiving >= view.rates.snapshots {
-        return Some(Filtered::Snapshots(store.stats.snapshots_receiving));
+        return Some(FilterReason::Snapshots(store.stats.snapshots_receiving));
     }
-    if tally.incoming >= view.rates.arriving {
-        return Some(Filtered::Arriving(tally.incoming));
+    if tally.incoming >= view.rates.max_incoming {
+        return Some(FilterReason::TooManyIncoming(tally.incoming));
     }
     if tally.additions <= 0.0 {
-        return Some(Filtered::Additions { per_minute: view.rates.additions });
+        return Some(FilterReason::AddLimit { per_minute: view.rates.additions });
     }
     None
 }
 
 /// Returns why no replica may be moved off a store for balance, if none may.
-pub fn cannot_give(view: &ClusterView, store: &StoreView, tally: &StoreTally) -> Option<Filtered> {
+pub fn filter_source(
+    view: &ClusterView,
+    store: &StoreView,
+    tally: &StoreTally,
+) -> Option<FilterReason> {
     if store.state != StoreState::Up {
-        Some(Filtered::State(store.state))
+        Some(FilterReason::State(store.state))
     } else if !store.complete {
-        Some(Filtered::Unheard)
+        Some(FilterReason::Unreported)
     } else if store.stopping {
-        Some(Filtered::Stopping)
+        Some(FilterReason::Stopping)
     } else if tally.removals <= 0.0 {
-        Some(Filtered::Removals { per_minute: view.rates.removals })
+        Some(FilterReason::RemoveLimit { per_minute: view.rates.removals })
     } else {
         None
     }
@@ -197,21 +201,22 @@ pub fn cannot_give(view: &ClusterView, store: &StoreView, tally: &StoreTally) ->
 
 /// Returns why a store cannot hold a replica of the region in `role`, regardless of the store's
 /// state. A recent failure to join counts. The replica on `replacing` is treated as removed.
-pub fn cannot_hold(
+pub fn filter_placement(
     view: &ClusterView,
     info: &RegionStatus,
     store: StoreId,
     role: RuleRole,
     replacing: Option<StoreId>,
-) -> Option<Filtered> {
+) -> Option<FilterReason> {
     if info.region.peer_on(store).is_some() {
-        return Some(Filtered::HasReplica);
+        return Some(FilterReason::HasReplica);
     }
-    if let Some((times, rests_ms)) = view.failed.get(&(info.region.id, store)).copied() {
-        return Some(Filtered::Failed { times, rests_ms });
+    if let Some((times, backoff_ms)) = view.failed.get(&(info.region.id, store)).copied() {
+        return Some(FilterReason::Failed { times, backoff_ms });
     }
     let others = info.region.peers.iter().filter(|peer| Some(peer.store) != replacing);
-    (!wants(view.rules_of(info), role, others, store, view)).then_some(Filtered::Unwanted)
+    (!fills_slot(view.rules_of(info), role, others, store, view))
+        .then_some(FilterReason::RuleMismatch)
 }
 
 /// Returns how isolated a replica on `store` is from the other replicas in `role`, ignoring the one
@@ -231,37 +236,41 @@ pub fn isolation_on(
 }
 
 /// Returns a reason if moving the replica from `from` to `to` would reduce the region's isolation.
-pub fn closer(
+pub fn filter_isolation(
     view: &ClusterView,
     info: &RegionStatus,
     from: StoreId,
     to: StoreId,
     role: RuleRole,
-) -> Option<Filtered> {
+) -> Option<FilterReason> {
     let now = isolation_on(view, info, from, role, None);
     let then = isolation_on(view, info, to, role, Some(from));
-    worse(view, &then, &now)
+    isolation_loss(view, &then, &now)
 }
 
 /// Returns a reason if the isolation `then` is worse than `now`.
-pub(super) fn worse(view: &ClusterView, then: &Isolation, now: &Isolation) -> Option<Filtered> {
+pub(super) fn isolation_loss(
+    view: &ClusterView,
+    then: &Isolation,
+    now: &Isolation,
+) -> Option<FilterReason> {
     let level = then.worse_at(now)?;
     let level = view.policy.levels.names().get(level).cloned().unwrap_or_default();
-    Some(Filtered::Isolation { level })
+    Some(FilterReason::Isolation { level })
 }
 
 /// Returns why a store cannot take a replica in `role` now. Region filters are checked first, so
 /// that users see permanent reasons before transient ones.
-pub(super) fn hindrance(
+pub(super) fn filter_store(
     view: &ClusterView,
     info: &RegionStatus,
     there: &StoreView,
     role: RuleRole,
     replacing: Option<StoreId>,
-) -> Option<Filtered> {
+) -> Option<FilterReason> {
     let id = there.store.id;
-    cannot_hold(view, info, id, role, replacing)
-        .or_else(|| cannot_get(view, there, &view.tallies.of(id), info.stats.bytes))
+    filter_placement(view, info, id, role, replacing)
+        .or_else(|| filter_target(view, there, &view.tallies.of(id), info.stats.bytes))
 }
 
 /// Selects the best store for an additional voter, or for one that replaces the voter on
@@ -274,7 +283,7 @@ pub fn select_target(
     view: &ClusterView,
     info: &RegionStatus,
     replacing: Option<StoreId>,
-) -> Result<StoreId, Vec<(StoreId, Filtered)>> {
+) -> Result<StoreId, Vec<(StoreId, FilterReason)>> {
     select_target_for(view, info, RuleRole::Voters, replacing)
 }
 
@@ -287,14 +296,14 @@ pub fn select_target_for(
     info: &RegionStatus,
     role: RuleRole,
     replacing: Option<StoreId>,
-) -> Result<StoreId, Vec<(StoreId, Filtered)>> {
+) -> Result<StoreId, Vec<(StoreId, FilterReason)>> {
     let mut filtered = Vec::new();
     let mut best = None;
     let mut awaited = Isolation::default();
     for (id, store) in &view.stores {
         let tally = view.tallies.of(*id);
         let isolation = isolation_on(view, info, *id, role, replacing);
-        match hindrance(view, info, store, role, replacing) {
+        match filter_store(view, info, store, role, replacing) {
             None => {
                 let rank = (Reverse(isolation), tally.replicas, tally.bytes, *id);
                 if best.is_none_or(|best| rank < best) {
@@ -302,7 +311,7 @@ pub fn select_target_for(
                 }
             }
             Some(why) => {
-                if why.passes() {
+                if why.is_transient() {
                     awaited = awaited.max(isolation);
                 }
                 filtered.push((*id, why));
@@ -331,7 +340,7 @@ pub fn better_isolated(view: &ClusterView, info: &RegionStatus) -> Option<(Store
         }
         let Ok(to) = select_target(view, info, Some(from)) else { continue };
         let then = on(to);
-        if then > now && best.is_none_or(|(most, ..)| then > most) {
+        if then > now && best.is_none_or(|(max, ..)| then > max) {
             best = Some((then, from, to));
         }
     }

@@ -12,7 +12,7 @@ use super::operators::{EndedOperator, Operator};
 use super::state::ClusterState;
 
 /// Maximum number of decisions per region.
-pub const KEPT_PER_REGION: usize = 16;
+pub const MAX_PER_REGION: usize = 16;
 /// Maximum number of regions with a history. The least recently updated one is evicted.
 pub const MAX_REGIONS: usize = 4_096;
 
@@ -35,9 +35,9 @@ pub struct DecisionHistory {
 
 impl DecisionHistory {
     /// Rebuilds the history from what previous leaders replicated.
-    pub fn of_former(state: &ClusterState) -> Self {
-        let events = state.events().after(0, 0).into_iter().map(|event| event.news);
-        let told = events.map(|news| (news.at_ms, news.region, news.kind, news.text));
+    pub fn from_state(state: &ClusterState) -> Self {
+        let events = state.events().after(0, 0).into_iter().map(|event| event.content);
+        let from_events = events.map(|news| (news.at_ms, news.region, news.kind, news.text));
         let begun = |operator: &Operator| {
             let what = format!("{}: {}", operator.goal, operator.reason);
             (operator.began_ms, operator.region, operator.by.clone(), what)
@@ -48,20 +48,20 @@ impl DecisionHistory {
             [begun(operator), (*at_ms, operator.region, operator.by.clone(), what)]
         };
         let ended = state.ended().iter().flat_map(over);
-        let under_way = state.operators().values().map(begun);
-        let mut all: Vec<_> = told.chain(ended).chain(under_way).collect();
+        let running = state.operators().values().map(begun);
+        let mut all: Vec<_> = from_events.chain(ended).chain(running).collect();
         all.sort_by_key(|(at_ms, ..)| *at_ms);
         let mut history = Self::default();
         for (at_ms, region, by, what) in all {
             if region != RegionId(0) {
-                history.note(region, &by, what, at_ms);
+                history.record(region, &by, what, at_ms);
             }
         }
         history
     }
 
     /// Records a decision. A repeat of the last one only updates its time.
-    pub fn note(&mut self, region: RegionId, by: &str, what: impl Into<String>, at_ms: u64) {
+    pub fn record(&mut self, region: RegionId, by: &str, what: impl Into<String>, at_ms: u64) {
         let what = what.into();
         if !self.regions.contains_key(&region) && self.regions.len() >= MAX_REGIONS {
             let last = |decisions: &VecDeque<Decision>| {
@@ -80,7 +80,7 @@ impl DecisionHistory {
             last.at_ms = at_ms;
             return;
         }
-        if decisions.len() == KEPT_PER_REGION {
+        if decisions.len() == MAX_PER_REGION {
             decisions.pop_front();
         }
         decisions.push_back(Decision { at_ms, by: by.to_owned(), what });

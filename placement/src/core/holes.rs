@@ -16,25 +16,25 @@ use super::tree::RegionTree;
 pub const KEYS_WITHOUT_REGION: &str = "keys-without-region";
 /// A hole is reported after this long. By then each store has reported to a new leader or is
 /// suspect, and each replica without a leader has reported its region.
-pub const HOLE_FOR_LONG: Duration = SUSPECT_AFTER;
+pub const REPORT_HOLE_AFTER: Duration = SUSPECT_AFTER;
 /// Maximum age that one scan adds to a hole: a leader that was paused received no reports.
-const LONGEST_STEP: Duration = Duration::from_secs(2);
+const MAX_AGE_STEP: Duration = Duration::from_secs(2);
 /// Maximum number of holes that the condition lists.
-const NAMED: usize = 3;
+const MAX_LISTED: usize = 3;
 
 /// The current holes in the region tree.
 #[derive(Debug, Default)]
 pub struct Holes {
     /// The holes in key order, with their ages.
     open: Vec<(KeyRange, Duration)>,
-    looked: Instant,
+    last_scan: Instant,
 }
 
 impl Holes {
     /// Scans the tree, in time linear in the number of regions. A hole that grew or shrank keeps
     /// its age.
-    pub fn look(&mut self, tree: &RegionTree, now: Instant) {
-        let step = now.since(std::mem::replace(&mut self.looked, now)).min(LONGEST_STEP);
+    pub fn scan(&mut self, tree: &RegionTree, now: Instant) {
+        let step = now.since(std::mem::replace(&mut self.last_scan, now)).min(MAX_AGE_STEP);
         let before = std::mem::take(&mut self.open);
         let all = KeyRange::default();
         for hole in all.holes(tree.overlapping(&all).map(|info| &info.region.range)) {
@@ -48,9 +48,9 @@ impl Holes {
 
     /// Returns the status condition for the lasting holes, as of the last scan.
     pub fn condition(&self) -> Option<Condition> {
-        let mut lasting = self.open.iter().filter(|(_, age)| *age >= HOLE_FOR_LONG);
+        let mut lasting = self.open.iter().filter(|(_, age)| *age >= REPORT_HOLE_AFTER);
         let named: Vec<String> =
-            lasting.by_ref().take(NAMED).map(|(keys, _)| keys.to_string()).collect();
+            lasting.by_ref().take(MAX_LISTED).map(|(keys, _)| keys.to_string()).collect();
         if named.is_empty() {
             return None;
         }

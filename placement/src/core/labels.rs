@@ -97,12 +97,12 @@ impl Location {
 
 /// Interns store labels as [`Location`]s. Locations from different instances are not comparable.
 #[derive(Debug)]
-pub struct Map<'a> {
+pub struct LocationInterner<'a> {
     levels: &'a Levels,
     numbers: BTreeMap<(usize, &'a str), u16>,
 }
 
-impl<'a> Map<'a> {
+impl<'a> LocationInterner<'a> {
     /// Creates an empty instance for the given levels.
     pub fn new(levels: &'a Levels) -> Self {
         Self { levels, numbers: BTreeMap::new() }

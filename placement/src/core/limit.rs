@@ -3,7 +3,7 @@
 //! Every addition sends and ingests a snapshot, and every removal deletes a range; too many at once
 //! take disk and network from client requests. Each store therefore has two token buckets, one for
 //! additions and one for removals. A full region ([`FULL_REGION_BYTES`]) costs one token and a
-//! smaller one proportionally less, but at least [`SMALLEST_COST`], because even an empty region
+//! smaller one proportionally less, but at least [`MIN_COST`], because even an empty region
 //! needs a configuration change. A bucket's capacity is [`BURST`] worth of tokens, at least one.
 //!
 //! A bucket with any tokens left may go into debt by less than one region, so that small regions
@@ -16,12 +16,12 @@ use std::time::Duration;
 use quorate_consensus::time::Instant;
 use quorate_proto::StoreId;
 
-use super::operators::Goal;
+use super::operators::OperatorGoal;
 
 /// The size at which regions are split by default.
 pub const FULL_REGION_BYTES: u64 = 96 * 1024 * 1024;
 /// The minimum cost in tokens, which even an empty region has.
-pub const SMALLEST_COST: f64 = 0.05;
+pub const MIN_COST: f64 = 0.05;
 /// A bucket holds the tokens that accrue in this time.
 pub const BURST: Duration = Duration::from_secs(10);
 
@@ -35,19 +35,19 @@ pub struct LimitRates {
     /// Maximum number of snapshots in flight to or from a store.
     pub snapshots: u32,
     /// Maximum number of replicas being added to a store at once.
-    pub arriving: usize,
+    pub max_incoming: usize,
 }
 
 impl Default for LimitRates {
     /// 15 per minute is the default of TiKV's PD. With full regions that is 25 MB/s.
     fn default() -> Self {
-        Self { additions: 15.0, removals: 15.0, snapshots: 8, arriving: 16 }
+        Self { additions: 15.0, removals: 15.0, snapshots: 8, max_incoming: 16 }
     }
 }
 
 /// Selects one of a store's two token buckets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Burden {
+pub enum LimitKind {
     /// Adding a replica.
     Addition,
     /// Removing a replica.
@@ -64,12 +64,12 @@ struct Bucket {
 #[derive(Debug, Default)]
 pub struct StoreLimits {
     rates: LimitRates,
-    buckets: BTreeMap<(StoreId, Burden), Bucket>,
+    buckets: BTreeMap<(StoreId, LimitKind), Bucket>,
 }
 
 /// Returns the cost in tokens of a replica of `bytes` bytes.
 pub fn cost(bytes: u64) -> f64 {
-    (bytes as f64 / FULL_REGION_BYTES as f64).clamp(SMALLEST_COST, 1.0)
+    (bytes as f64 / FULL_REGION_BYTES as f64).clamp(MIN_COST, 1.0)
 }
 
 impl StoreLimits {
@@ -88,40 +88,40 @@ impl StoreLimits {
         self.rates = rates;
     }
 
-    fn per_second(&self, burden: Burden) -> f64 {
-        let per_minute = match burden {
-            Burden::Addition => self.rates.additions,
-            Burden::Removal => self.rates.removals,
+    fn per_second(&self, kind: LimitKind) -> f64 {
+        let per_minute = match kind {
+            LimitKind::Addition => self.rates.additions,
+            LimitKind::Removal => self.rates.removals,
         };
         per_minute.max(0.0) / 60.0
     }
 
     /// Returns the tokens in a store's bucket. It may be drawn from while the result is positive.
-    pub fn tokens(&self, store: StoreId, burden: Burden, now: Instant) -> f64 {
-        let gain = self.per_second(burden);
+    pub fn tokens(&self, store: StoreId, kind: LimitKind, now: Instant) -> f64 {
+        let gain = self.per_second(kind);
         if gain == 0.0 {
             return 0.0;
         }
-        let most = (gain * BURST.as_secs_f64()).max(1.0);
-        match self.buckets.get(&(store, burden)) {
-            Some(bucket) => (bucket.tokens + gain * now.since(bucket.at).as_secs_f64()).min(most),
-            None => most,
+        let max = (gain * BURST.as_secs_f64()).max(1.0);
+        match self.buckets.get(&(store, kind)) {
+            Some(bucket) => (bucket.tokens + gain * now.since(bucket.at).as_secs_f64()).min(max),
+            None => max,
         }
     }
 
-    fn take(&mut self, store: StoreId, burden: Burden, bytes: u64, now: Instant) {
-        let tokens = self.tokens(store, burden, now) - cost(bytes);
-        self.buckets.insert((store, burden), Bucket { tokens, at: now });
+    fn take(&mut self, store: StoreId, kind: LimitKind, bytes: u64, now: Instant) {
+        let tokens = self.tokens(store, kind, now) - cost(bytes);
+        self.buckets.insert((store, kind), Bucket { tokens, at: now });
     }
 
     /// Takes the tokens for an operator that starts on a region of `bytes` bytes.
-    pub fn began(&mut self, goal: &Goal, bytes: u64, now: Instant) {
+    pub fn consume(&mut self, goal: &OperatorGoal, bytes: u64, now: Instant) {
         let (from, to) = goal.moves_replica();
         if let Some(from) = from {
-            self.take(from, Burden::Removal, bytes, now);
+            self.take(from, LimitKind::Removal, bytes, now);
         }
         if let Some(to) = to {
-            self.take(to, Burden::Addition, bytes, now);
+            self.take(to, LimitKind::Addition, bytes, now);
         }
     }
 }

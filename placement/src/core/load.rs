@@ -2,7 +2,7 @@
 //!
 //! A report carries the counts since the previous one and is sent once they are large enough, so
 //! the intervals vary. A rate is an exponentially weighted moving average: after `dt` seconds with
-//! a count of `d`, `rate ← rate·w + (d/dt)·(1 − w)`, where `w = e^(−dt/τ)` and τ = [`MEMORY`]. A
+//! a count of `d`, `rate ← rate·w + (d/dt)·(1 − w)`, where `w = e^(−dt/τ)` and τ = [`TIME_CONSTANT`]. A
 //! rate that is read later has decayed by the same factor. A load that lasts for τ reaches 63 % of
 //! its rate, and a burst of a tenth of τ reaches 10 %, so scheduling follows trends, not bursts.
 //!
@@ -24,7 +24,7 @@ use super::report::ReceivedReport;
 use super::tree::{RegionStatus, RegionTree};
 
 /// The time constant of the moving average.
-pub const MEMORY: Duration = Duration::from_secs(60);
+pub const TIME_CONSTANT: Duration = Duration::from_secs(60);
 /// Number of written bytes that cost as much as one additional written key.
 pub const BYTES_PER_WRITE: f64 = 1024.0;
 /// Number of key reads that cost as much as one write. A read is not replicated, synced or applied.
@@ -53,7 +53,7 @@ impl RegionLoad {
         self.writes() + self.read_keys / READS_PER_WRITE
     }
 
-    fn faded(&self, by: f64) -> RegionLoad {
+    fn decayed(&self, by: f64) -> RegionLoad {
         RegionLoad {
             written_bytes: self.written_bytes * by,
             written_keys: self.written_keys * by,
@@ -70,7 +70,7 @@ struct KnownLoad {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Processor {
+struct CpuUsage {
     incarnation: u64,
     at: Instant,
     used_us: u64,
@@ -82,26 +82,26 @@ struct Processor {
 #[derive(Debug, Default)]
 pub struct Loads {
     regions: BTreeMap<RegionId, KnownLoad>,
-    processors: BTreeMap<StoreId, Processor>,
+    cpu_usage: BTreeMap<StoreId, CpuUsage>,
 }
 
 /// Returns the factor by which a rate decays in `elapsed`.
-fn kept(elapsed: Duration) -> f64 {
-    (-elapsed.as_secs_f64() / MEMORY.as_secs_f64()).exp()
+fn decay_factor(elapsed: Duration) -> f64 {
+    (-elapsed.as_secs_f64() / TIME_CONSTANT.as_secs_f64()).exp()
 }
 
 impl Loads {
     /// Records a store's report.
     pub fn report(&mut self, report: &ReceivedReport, now: Instant) {
-        self.processor(report.store, report.incarnation, report.stats.cpu_us, now);
+        self.cpu(report.store, report.incarnation, report.stats.cpu_us, now);
         for info in &report.regions {
             self.region(report.store, info, now);
         }
     }
 
-    fn processor(&mut self, store: StoreId, incarnation: u64, used_us: u64, now: Instant) {
-        let fresh = Processor { incarnation, at: now, used_us, rate: 0.0 };
-        let known = self.processors.entry(store).or_insert(fresh);
+    fn cpu(&mut self, store: StoreId, incarnation: u64, used_us: u64, now: Instant) {
+        let fresh = CpuUsage { incarnation, at: now, used_us, rate: 0.0 };
+        let known = self.cpu_usage.entry(store).or_insert(fresh);
         if known.incarnation != incarnation || used_us < known.used_us {
             *known = fresh;
             return;
@@ -112,9 +112,9 @@ impl Loads {
             return;
         }
         let rate = (used_us - known.used_us) as f64 / 1e6 / elapsed.as_secs_f64();
-        let keep = kept(elapsed);
+        let keep = decay_factor(elapsed);
         *known =
-            Processor { at: now, used_us, rate: known.rate * keep + rate * (1.0 - keep), ..fresh };
+            CpuUsage { at: now, used_us, rate: known.rate * keep + rate * (1.0 - keep), ..fresh };
     }
 
     fn region(&mut self, store: StoreId, info: &RegionStatus, now: Instant) {
@@ -126,7 +126,7 @@ impl Loads {
             known.at = now;
             return;
         }
-        let keep = kept(elapsed);
+        let keep = decay_factor(elapsed);
         let seconds = elapsed.as_secs_f64();
         let mean = |rate: f64, counted: u64| rate * keep + counted as f64 / seconds * (1.0 - keep);
         known.load = RegionLoad {
@@ -140,19 +140,21 @@ impl Loads {
     /// Returns a region's current rates; zero for an unknown region.
     pub fn of(&self, region: RegionId, now: Instant) -> RegionLoad {
         let known = self.regions.get(&region);
-        known.map_or(RegionLoad::default(), |known| known.load.faded(kept(now.since(known.at))))
+        known.map_or(RegionLoad::default(), |known| {
+            known.load.decayed(decay_factor(now.since(known.at)))
+        })
     }
 
     /// Iterates over the current rates of all known regions, in id order.
     pub fn iter(&self, now: Instant) -> impl Iterator<Item = (RegionId, RegionLoad)> + '_ {
-        self.regions
-            .iter()
-            .map(move |(region, known)| (*region, known.load.faded(kept(now.since(known.at)))))
+        self.regions.iter().map(move |(region, known)| {
+            (*region, known.load.decayed(decay_factor(now.since(known.at))))
+        })
     }
 
     /// Returns the CPU usage of a store's process, in cores.
     pub fn cores(&self, store: StoreId) -> f64 {
-        self.processors.get(&store).map_or(0.0, |processor| processor.rate)
+        self.cpu_usage.get(&store).map_or(0.0, |cpu| cpu.rate)
     }
 
     /// Drops regions that are not in the tree. Linear, but skipped unless there is a surplus.

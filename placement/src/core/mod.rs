@@ -5,30 +5,30 @@
 //! * **Replicated state**: [`state::ClusterState`] applies [`command::Command`]s in log order and
 //!   returns a result and a write batch ([`record`] defines the on-disk format). The same commands
 //!   yield the same state on every member. It holds what must survive a failover: [`stores`], ids,
-//!   [`settings`], [`safe_points`], running and [`ended`] [`operators`], [`lifecycle`] records and
+//!   [`settings`], [`safe_points`], running and [`operator_history`] [`operators`], [`lifecycle`] records and
 //!   [`events`].
 //! * **Leader state**: [`leader::Leader`] holds the [`tree::RegionTree`], what stores report
-//!   ([`report`], [`load`], [`deadlocks`]), and the running [`operators::Operators`], including
+//!   ([`report`], [`load`], [`deadlocks`]), and the running [`operators::OperatorController`], including
 //!   [`merge`]s. [`schedule::Schedulers`] and [`checker`]s plan from an immutable
 //!   [`view::ClusterView`]. They follow the cluster's [`policy::Policy`] (placement [`rule`]s and
 //!   the failure domains in [`labels`]), the store [`filter`]s and [`limit`]s, and any requested
-//!   store [`replacement`]. [`oracle::Oracle`] issues timestamps below a replicated ceiling.
+//!   store [`replacement`]. [`oracle::TimestampOracle`] issues timestamps below a replicated ceiling.
 //!
 //! Time is always an argument: the monotonic clock as [`Instant`], and the wall clock as
 //! milliseconds since the Unix epoch.
 //!
 //! [`Instant`]: quorate_consensus::time::Instant
 
+pub(crate) mod bootstrap;
+pub mod change_detector;
 pub mod checker;
 pub mod command;
 pub mod conditions;
 pub mod consistency;
 pub mod deadlocks;
 pub mod driver;
-pub mod ended;
 pub mod events;
 pub mod filter;
-pub(crate) mod founding;
 pub mod heat;
 pub mod history;
 pub mod holes;
@@ -38,10 +38,11 @@ pub mod keyspaces;
 pub mod labels;
 pub mod leader;
 pub mod lifecycle;
+pub mod lifecycle_records;
 pub mod limit;
 pub mod load;
-pub mod members;
 pub mod merge;
+pub mod operator_history;
 pub mod operators;
 pub mod oracle;
 pub mod partition;
@@ -60,4 +61,3 @@ pub mod state;
 pub mod stores;
 pub mod tree;
 pub mod view;
-pub mod watch;

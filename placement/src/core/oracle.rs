@@ -13,12 +13,12 @@
 //! it. If the wall clock passes the ceiling, the physical part waits for the ceiling to be raised.
 //! A clock reading that is older than a previous one has no effect.
 //!
-//! Deliberately absent: blocking. [`Oracle::allocate`] returns a timestamp or an error at once.
+//! Deliberately absent: blocking. [`TimestampOracle::allocate`] returns a timestamp or an error at once.
 
 use quorate_consensus::time::Instant;
 use thiserror::Error;
 
-use super::driver::Moment;
+use super::driver::ClockReading;
 
 /// Number of bits in the logical part.
 pub const LOGICAL_BITS: u32 = 18;
@@ -29,7 +29,7 @@ pub const LOGICAL_PER_MS: u64 = 1 << LOGICAL_BITS;
 pub const CEILING_AHEAD_MS: u64 = 3_000;
 
 /// A clock that is ahead runs 1/64 slower, so it loses a failover's three seconds in three minutes.
-const SLOWER: u32 = 64;
+const SLOWDOWN_DIVISOR: u32 = 64;
 
 /// The highest timestamp granted to one request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -49,8 +49,8 @@ impl GrantedTimestamp {
 
 /// The reason why no timestamp could be allocated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-pub enum NoTimestamp {
-    /// The ceiling has been reached. Raise it (see [`Oracle::wants`]) and retry.
+pub enum TimestampError {
+    /// The ceiling has been reached. Raise it (see [`TimestampOracle::next_ceiling`]) and retry.
     #[error("the timestamp ceiling is being raised; try again")]
     Ceiling,
     /// The requested count is out of range.
@@ -60,7 +60,7 @@ pub enum NoTimestamp {
 
 /// Issues timestamps for one term of leadership.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Oracle {
+pub struct TimestampOracle {
     /// The current millisecond. No timestamp was issued in a later one.
     physical_ms: u64,
     /// The next logical value in that millisecond.
@@ -71,10 +71,10 @@ pub struct Oracle {
     from: (u64, Instant),
 }
 
-impl Oracle {
+impl TimestampOracle {
     /// Creates the oracle for a leader that has raised the ceiling from `previous_ms` to
     /// `ceiling_ms` in its own term. Any timestamp below `previous_ms` may have been issued.
-    pub fn new(previous_ms: u64, ceiling_ms: u64, at: Moment) -> Self {
+    pub fn new(previous_ms: u64, ceiling_ms: u64, at: ClockReading) -> Self {
         let from = (previous_ms, at.now);
         let mut oracle = Self { physical_ms: previous_ms, logical: 0, ceiling_ms, from };
         oracle.advance(at);
@@ -89,11 +89,15 @@ impl Oracle {
     /// Allocates `count` consecutive timestamps within one millisecond and returns the highest.
     ///
     /// # Errors
-    /// [`NoTimestamp::Ceiling`] until the ceiling is raised, [`NoTimestamp::Count`] for a count
+    /// [`TimestampError::Ceiling`] until the ceiling is raised, [`TimestampError::Count`] for a count
     /// that is 0 or does not fit into a millisecond.
-    pub fn allocate(&mut self, count: u64, at: Moment) -> Result<GrantedTimestamp, NoTimestamp> {
+    pub fn allocate(
+        &mut self,
+        count: u64,
+        at: ClockReading,
+    ) -> Result<GrantedTimestamp, TimestampError> {
         if count == 0 || count >= LOGICAL_PER_MS {
-            return Err(NoTimestamp::Count(count));
+            return Err(TimestampError::Count(count));
         }
         let unused = (self.physical_ms, self.logical);
         self.advance(at);
@@ -102,7 +106,7 @@ impl Oracle {
             self.logical = 0;
         }
         if self.physical_ms >= self.ceiling_ms {
-            return Err(NoTimestamp::Ceiling);
+            return Err(TimestampError::Ceiling);
         }
         assert!((self.physical_ms, self.logical) >= unused, "a timestamp would be issued twice");
         self.logical += count;
@@ -112,31 +116,31 @@ impl Oracle {
 
     /// Returns the clock that is sent to stores, in milliseconds since the Unix epoch. It never
     /// goes backwards, even across leaders.
-    pub fn clock_ms(&mut self, at: Moment) -> u64 {
+    pub fn clock_ms(&mut self, at: ClockReading) -> u64 {
         self.advance(at);
         self.physical_ms
     }
 
     /// Returns a new ceiling to propose, once half of the headroom is used.
-    pub fn wants(&self, at: Moment) -> Option<u64> {
+    pub fn next_ceiling(&self, at: ClockReading) -> Option<u64> {
         let now = self.physical_at(at);
         (now + CEILING_AHEAD_MS / 2 >= self.ceiling_ms).then_some(now + CEILING_AHEAD_MS)
     }
 
     /// Records that the ceiling was raised through the log.
-    pub fn raised(&mut self, ceiling_ms: u64) {
+    pub fn set_ceiling(&mut self, ceiling_ms: u64) {
         self.ceiling_ms = self.ceiling_ms.max(ceiling_ms);
     }
 
     /// Returns the physical part at `at`, ignoring the ceiling.
-    fn physical_at(&self, at: Moment) -> u64 {
+    fn physical_at(&self, at: ClockReading) -> u64 {
         let (from_ms, since) = self.from;
         let passed = at.now.since(since);
-        let runs_on = from_ms + (passed - passed / SLOWER).as_millis() as u64;
+        let runs_on = from_ms + (passed - passed / SLOWDOWN_DIVISOR).as_millis() as u64;
         at.wall_ms.max(runs_on).max(self.physical_ms)
     }
 
-    fn advance(&mut self, at: Moment) {
+    fn advance(&mut self, at: ClockReading) {
         let now = self.physical_at(at);
         let allowed = now.min(self.ceiling_ms.saturating_sub(1));
         if allowed > self.physical_ms {

@@ -10,62 +10,68 @@ use std::time::Duration;
 use quorate_consensus::time::Instant;
 use quorate_proto::StoreId;
 
-use super::events::{News, Severity};
+use super::events::{PendingEvent, Severity};
 
 /// Both stores must report at least this long after the first complaint. That is longer than a
 /// restart takes, or than a dead store's reports take to stop.
-const PATIENCE: Duration = Duration::from_secs(3);
+const CONFIRM_AFTER: Duration = Duration::from_secs(3);
 /// If more stores than this are affected, a single event covers all of them.
-const MOST_EVENTS: usize = 8;
+const MAX_EVENTS: usize = 8;
 
 /// A broken link in one direction.
 #[derive(Clone, Copy, Debug)]
-struct Cut {
+struct BrokenLink {
     since: Instant,
-    told: bool,
+    announced: bool,
 }
 
 /// The broken links between stores. Its size is bounded by that of the reports.
 #[derive(Debug, Default)]
 pub struct Partitions {
     /// Keyed by the reporting store and the store that it cannot reach.
-    cuts: BTreeMap<(StoreId, StoreId), Cut>,
+    links: BTreeMap<(StoreId, StoreId), BrokenLink>,
     /// Announced links that have healed since the last scan.
     over: BTreeSet<(StoreId, StoreId)>,
 }
 
 impl Partitions {
     /// Returns the number of broken links that were announced in an event.
-    pub fn told(&self) -> usize {
-        self.cuts.values().filter(|cut| cut.told).count()
+    pub fn announced(&self) -> usize {
+        self.links.values().filter(|link| link.announced).count()
     }
 
     /// Records the peers that a store reports as unreachable.
-    pub fn reported(&mut self, store: StoreId, unheard: &[StoreId], now: Instant) {
+    pub fn reported(&mut self, store: StoreId, unreachable: &[StoreId], now: Instant) {
         let over = &mut self.over;
-        self.cuts.retain(|pair, cut| {
-            let is_over = pair.0 == store && !unheard.contains(&pair.1);
-            if is_over && cut.told {
+        self.links.retain(|pair, link| {
+            let is_over = pair.0 == store && !unreachable.contains(&pair.1);
+            if is_over && link.announced {
                 over.insert(*pair);
             }
             !is_over
         });
-        for other in unheard.iter().filter(|other| **other != store) {
-            let told = self.over.remove(&(store, *other));
-            self.cuts.entry((store, *other)).or_insert(Cut { since: now, told });
+        for other in unreachable.iter().filter(|other| **other != store) {
+            let announced = self.over.remove(&(store, *other));
+            self.links.entry((store, *other)).or_insert(BrokenLink { since: now, announced });
         }
     }
 
-    /// Returns events for partitions that were confirmed or have healed. `heard_at` returns the
+    /// Returns events for partitions that were confirmed or have healed. `last_seen` returns the
     /// time of a live store's last report.
-    pub fn look(&mut self, heard_at: impl Fn(StoreId) -> Option<Instant>, at_ms: u64) -> Vec<News> {
+    pub fn scan(
+        &mut self,
+        last_seen: impl Fn(StoreId) -> Option<Instant>,
+        at_ms: u64,
+    ) -> Vec<PendingEvent> {
         let mut found: BTreeMap<StoreId, Vec<StoreId>> = BTreeMap::new();
-        self.cuts.retain(|(store, other), cut| {
+        self.links.retain(|(store, other), link| {
             // If either store is down, that is reported instead of a partition.
-            let (Some(one), Some(two)) = (heard_at(*store), heard_at(*other)) else { return false };
-            let proven = one.min(two) >= cut.since + PATIENCE;
-            if proven && !cut.told {
-                cut.told = true;
+            let (Some(one), Some(two)) = (last_seen(*store), last_seen(*other)) else {
+                return false;
+            };
+            let proven = one.min(two) >= link.since + CONFIRM_AFTER;
+            if proven && !link.announced {
+                link.announced = true;
                 found.entry(*store).or_default().push(*other);
             }
             true
@@ -74,41 +80,46 @@ impl Partitions {
         for (store, other) in std::mem::take(&mut self.over) {
             healed.entry(store).or_default().push(other);
         }
-        let mut news = tell(found, Severity::Critical, "partition-found", at_ms, |one, others| {
-            format!("{one} cannot reach {others}, though placement reaches both")
-        });
-        news.extend(tell(healed, Severity::Info, "partition-healed", at_ms, |one, others| {
-            format!("{one} can reach {others} again")
-        }));
-        news
+        let mut events =
+            to_events(found, Severity::Critical, "partition-found", at_ms, |one, others| {
+                format!("{one} cannot reach {others}, though placement reaches both")
+            });
+        events.extend(to_events(
+            healed,
+            Severity::Info,
+            "partition-healed",
+            at_ms,
+            |one, others| format!("{one} can reach {others} again"),
+        ));
+        events
     }
 }
 
-fn tell(
+fn to_events(
     pairs: BTreeMap<StoreId, Vec<StoreId>>,
     severity: Severity,
     kind: &str,
     at_ms: u64,
-    words: impl Fn(&str, &str) -> String,
-) -> Vec<News> {
-    let news = |text| News::new(severity, kind, text, at_ms);
-    if pairs.len() > MOST_EVENTS {
+    describe: impl Fn(&str, &str) -> String,
+) -> Vec<PendingEvent> {
+    let events = |text| PendingEvent::new(severity, kind, text, at_ms);
+    if pairs.len() > MAX_EVENTS {
         let others: BTreeSet<StoreId> = pairs.values().flatten().copied().collect();
-        let all = names(pairs.keys().copied());
-        return vec![news(words(&all, &names(others.into_iter())))];
+        let all = format_list(pairs.keys().copied());
+        return vec![events(describe(&all, &format_list(others.into_iter())))];
     }
     let each = |(store, others): (StoreId, Vec<StoreId>)| {
-        news(words(&store.to_string(), &names(others.into_iter()))).about(store)
+        events(describe(&store.to_string(), &format_list(others.into_iter()))).with_node(store)
     };
     pairs.into_iter().map(each).collect()
 }
 
 /// Lists the first few items, followed by a count of the rest.
-pub(super) fn names<T: ToString>(all: impl ExactSizeIterator<Item = T>) -> String {
+pub(super) fn format_list<T: ToString>(all: impl ExactSizeIterator<Item = T>) -> String {
     /// Maximum number of items listed.
-    const NAMED: usize = 8;
-    let more = all.len().saturating_sub(NAMED);
-    let mut text = all.take(NAMED).map(|one| one.to_string()).collect::<Vec<_>>().join(", ");
+    const MAX_LISTED: usize = 8;
+    let more = all.len().saturating_sub(MAX_LISTED);
+    let mut text = all.take(MAX_LISTED).map(|one| one.to_string()).collect::<Vec<_>>().join(", ");
     if more > 0 {
         text.push_str(&format!(" and {more} more"));
     }

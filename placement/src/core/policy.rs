@@ -83,7 +83,7 @@ pub struct MergeSettings {
     /// Milliseconds for which both regions must have had the same range and leader.
     pub min_age_ms: u64,
     /// Maximum number of concurrent merges.
-    pub at_once: usize,
+    pub max_concurrent: usize,
 }
 
 impl Default for MergeSettings {
@@ -95,7 +95,7 @@ impl Default for MergeSettings {
             max_bytes: 20 * 1024 * 1024,
             max_keys: 200_000,
             min_age_ms: 3_600_000,
-            at_once: 8,
+            max_concurrent: 8,
         }
     }
 }

@@ -18,9 +18,9 @@ use quorate_proto::{NodeId, Region, RegionId, Role, StoreId, Tso};
 use quorate_wire::placement_state::{self as wire, record::Kind};
 
 use super::command::{
-    BadCommand, CLUSTER_VERSION, Candidate, MEMBERS_SINCE, NOTES_SINCE, PLANS_SINCE,
-    PlacementMember, SAFE_POINTS_SINCE, SavedRegion, labels_from_wire, labels_to_wire, notes, plan,
-    safe_points,
+    BadCommand, CLUSTER_VERSION, MEMBERS_SINCE, MemberCandidate, OUTCOMES_SINCE, PLANS_SINCE,
+    PlacementMember, SAFE_POINTS_SINCE, SavedRegion, labels_from_wire, labels_to_wire, plan,
+    safe_points, v5_encoding,
 };
 use super::events::ClusterEvent;
 use super::lifecycle::MemberRecord;
@@ -36,7 +36,7 @@ pub(crate) enum StoredRecord {
     Counters(ClusterCounters),
     Initial(Vec<Region>),
     Member(PlacementMember),
-    Candidate(Candidate),
+    Candidate(MemberCandidate),
     Store(StoreInfo),
     Region(SavedRegion),
     /// The last known state of a region that no longer exists. An older version reads it as a stale
@@ -98,12 +98,12 @@ impl StoredRecord {
                 Role::Learner | Role::IncomingVoter | Role::DemotingVoter => MEMBERS_SINCE,
             },
             StoredRecord::Candidate(_) => MEMBERS_SINCE,
-            StoredRecord::Store(store) => notes::life_since(store.life),
+            StoredRecord::Store(store) => v5_encoding::store_state_since(store.persisted_state),
             StoredRecord::Operator(operator) => operator.since(),
             StoredRecord::Roles(_) => quorate_proto::limits::OPERATIONS_SINCE,
             StoredRecord::Keyspace(_) => quorate_proto::limits::KEYSPACES_SINCE,
-            StoredRecord::Ended(..) => NOTES_SINCE,
-            StoredRecord::Lifecycle(_, records) => notes::lifecycle_since(records),
+            StoredRecord::Ended(..) => OUTCOMES_SINCE,
+            StoredRecord::Lifecycle(_, records) => v5_encoding::lifecycle_since(records),
             StoredRecord::Event(_) | StoredRecord::Settings(_) => PLANS_SINCE,
             StoredRecord::SafePoints(..) => SAFE_POINTS_SINCE,
         }
@@ -135,7 +135,9 @@ impl StoredRecord {
                 Kind::Region(wire::SavedRegion { gone: true, ..saved.into() })
             }
             StoredRecord::Operator(operator) => Kind::Operator(operator.into()),
-            StoredRecord::Ended(number, ended) => Kind::Ended(notes::ended_to_wire(ended, *number)),
+            StoredRecord::Ended(number, ended) => {
+                Kind::Ended(v5_encoding::ended_to_wire(ended, *number))
+            }
             StoredRecord::Lifecycle(region, records) => {
                 Kind::Lifecycle(plan::lifecycle_to_wire(*region, records))
             }
@@ -186,7 +188,7 @@ impl StoredRecord {
             }
             Kind::Operator(wire) => StoredRecord::Operator(wire.try_into()?),
             Kind::Ended(wire) => {
-                let (number, ended) = notes::ended_from_wire(wire)?;
+                let (number, ended) = v5_encoding::ended_from_wire(wire)?;
                 StoredRecord::Ended(number, ended)
             }
             Kind::Lifecycle(wire) => {
@@ -209,7 +211,7 @@ impl StoredRecord {
 }
 
 fn store_to_wire(store: &StoreInfo) -> wire::Store {
-    let (life, to_store_id) = notes::life_to_wire(store.life);
+    let (persisted_state, to_store_id) = v5_encoding::store_state_to_wire(store.persisted_state);
     wire::Store {
         id: store.id.0,
         address: store.address.clone(),
@@ -218,13 +220,13 @@ fn store_to_wire(store: &StoreInfo) -> wire::Store {
         version: store.version.clone(),
         incarnation: store.incarnation,
         data_id: store.data_id,
-        life: life.into(),
+        life: persisted_state.into(),
         to_store_id,
     }
 }
 
 fn store_from_wire(wire: wire::Store) -> Result<StoreInfo, BadCommand> {
-    let life = notes::life_from_wire(wire.life, wire.to_store_id)?;
+    let persisted_state = v5_encoding::store_state_from_wire(wire.life, wire.to_store_id)?;
     Ok(StoreInfo {
         id: StoreId(wire.id),
         address: wire.address,
@@ -233,7 +235,7 @@ fn store_from_wire(wire: wire::Store) -> Result<StoreInfo, BadCommand> {
         version: wire.version,
         incarnation: wire.incarnation,
         data_id: wire.data_id,
-        life,
+        persisted_state,
     })
 }
 

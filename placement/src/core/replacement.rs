@@ -6,9 +6,9 @@
 
 use quorate_proto::StoreId;
 
-use super::filter::{Filtered, hindrance, isolation_on, select_target, worse};
+use super::filter::{FilterReason, filter_store, isolation_loss, isolation_on, select_target};
 use super::rule::RuleRole;
-use super::state::StoreLife;
+use super::state::PersistedStoreState;
 use super::tree::RegionStatus;
 use super::view::ClusterView;
 
@@ -22,10 +22,10 @@ pub fn select(
     view: &ClusterView,
     info: &RegionStatus,
     from: StoreId,
-) -> Result<StoreId, Vec<(StoreId, Filtered)>> {
+) -> Result<StoreId, Vec<(StoreId, FilterReason)>> {
     let best = select_target(view, info, Some(from));
     let Some(named) = named(view, from) else { return best };
-    match judge(view, info, from, named, best.as_ref().ok()) {
+    match check_named(view, info, from, named, best.as_ref().ok()) {
         Err(_) => best,
         Ok(Some(why)) => Err(vec![(named, why)]),
         // If a store with better isolation is busy, wait for it, as any other move does.
@@ -35,32 +35,34 @@ pub fn select(
 
 /// Returns why the voter on `from` currently cannot go to `named`; `None` if it can, possibly after
 /// a wait.
-pub fn why_not(
+pub fn named_store_obstacle(
     view: &ClusterView,
     info: &RegionStatus,
     from: StoreId,
     named: StoreId,
-) -> Option<Filtered> {
+) -> Option<FilterReason> {
     let best = select_target(view, info, Some(from)).ok();
-    judge(view, info, from, named, best.as_ref()).err()
+    check_named(view, info, from, named, best.as_ref()).err()
 }
 
 /// Returns what delays the voter's move to `named`, if anything, or as an error why it must go
 /// elsewhere.
-fn judge(
+fn check_named(
     view: &ClusterView,
     info: &RegionStatus,
     from: StoreId,
     named: StoreId,
     best: Option<&StoreId>,
-) -> Result<Option<Filtered>, Filtered> {
-    let there = view.stores.get(&named).ok_or(Filtered::Unwanted)?;
-    let why = hindrance(view, info, there, ROLE, Some(from));
-    if let Some(lasts) = why.clone().filter(|why| !why.passes() && *why != Filtered::Unheard) {
+) -> Result<Option<FilterReason>, FilterReason> {
+    let there = view.stores.get(&named).ok_or(FilterReason::RuleMismatch)?;
+    let why = filter_store(view, info, there, ROLE, Some(from));
+    if let Some(lasts) =
+        why.clone().filter(|why| !why.is_transient() && *why != FilterReason::Unreported)
+    {
         return Err(lasts);
     }
     let on = |store| isolation_on(view, info, store, ROLE, Some(from));
-    match best.and_then(|best| worse(view, &on(named), &on(*best))) {
+    match best.and_then(|best| isolation_loss(view, &on(named), &on(*best))) {
         Some(worse) => Err(worse),
         None => Ok(why),
     }
@@ -68,8 +70,10 @@ fn judge(
 
 /// Returns the replacement that a user named for `store`.
 fn named(view: &ClusterView, store: StoreId) -> Option<StoreId> {
-    match view.stores.get(&store)?.store.life {
-        StoreLife::Leaving { to, .. } => to,
-        StoreLife::Joining | StoreLife::Active | StoreLife::Left => None,
+    match view.stores.get(&store)?.store.persisted_state {
+        PersistedStoreState::Leaving { to, .. } => to,
+        PersistedStoreState::Joining | PersistedStoreState::Active | PersistedStoreState::Left => {
+            None
+        }
     }
 }

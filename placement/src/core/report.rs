@@ -14,7 +14,7 @@ use super::tree::{RegionStats, RegionStatus, ReplicaProgress, ReportedMerge};
 pub const MAX_REPORTED_REGIONS: usize = 50_000;
 
 /// Maximum number of unreachable stores per report. The rest are ignored.
-pub const MAX_UNHEARD: usize = 64;
+pub const MAX_UNREACHABLE: usize = 64;
 
 /// Store-level statistics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -92,17 +92,17 @@ pub struct ReceivedReport {
     pub sequence: u64,
     /// The newest report whose response the store had received when it built this one; 0 for none.
     /// `None` from an older version, which does not send it.
-    pub answered: Option<u64>,
+    pub acked: Option<u64>,
     /// Orders that it could not execute since its last report.
     pub refusals: Vec<OrderRefusal>,
     /// Leaderless regions that placement has said it does not know.
-    pub unled: Vec<RegionStatus>,
+    pub leaderless: Vec<RegionStatus>,
     /// A rotating subset of the replicas that it does not lead.
     pub hosted: Vec<HostedReplica>,
     /// The traffic that its replicas have served since its last regular report.
     pub traffic: Vec<(RegionId, KeyTraffic)>,
     /// Stores that share a region with it and that it cannot reach.
-    pub unheard: Vec<StoreId>,
+    pub unreachable: Vec<StoreId>,
 }
 
 /// The reason why a report is rejected. The rejection ends the report stream.
@@ -120,7 +120,7 @@ pub enum BadReport {
     #[error("{0} is reported as frozen for a merge without the target's id and epoch")]
     Merging(RegionId),
     #[error("{0} is reported by a store that does not lead it")]
-    NotLed(RegionId),
+    NotLeader(RegionId),
     #[error("{0} is reported by a store that is not in its peer list")]
     NotHosted(RegionId),
 }
@@ -132,9 +132,9 @@ impl TryFrom<wire::StoreReport> for ReceivedReport {
         if wire.store_id == 0 {
             return Err(BadReport::NoStore);
         }
-        let told = wire.regions.len() + wire.unled.len() + wire.hosted.len();
-        if told > MAX_REPORTED_REGIONS {
-            return Err(BadReport::TooManyRegions(told));
+        let count = wire.regions.len() + wire.unled.len() + wire.hosted.len();
+        if count > MAX_REPORTED_REGIONS {
+            return Err(BadReport::TooManyRegions(count));
         }
         let store = StoreId(wire.store_id);
         let stats = StoreStats {
@@ -160,8 +160,8 @@ impl TryFrom<wire::StoreReport> for ReceivedReport {
             region: RegionId(refusal.region_id),
             reason: refusal.reason,
         });
-        let regions = wire.regions.into_iter().map(|region| led_from_wire(store, region));
-        let unled = wire.unled.into_iter().map(|region| unled_from_wire(store, region));
+        let regions = wire.regions.into_iter().map(|region| led_region_from_wire(store, region));
+        let leaderless = wire.unled.into_iter().map(|region| leaderless_from_wire(store, region));
         let hosted = wire.hosted.into_iter().map(|replica| HostedReplica {
             region: RegionId(replica.region_id),
             peer: PeerId(replica.peer_id),
@@ -177,27 +177,43 @@ impl TryFrom<wire::StoreReport> for ReceivedReport {
             regions: regions.collect::<Result<_, _>>()?,
             full: wire.full,
             sequence: wire.sequence,
-            answered: wire.answered.checked_sub(1),
+            acked: wire.answered.checked_sub(1),
             refusals: refusals.collect(),
-            unled: unled.collect::<Result<_, _>>()?,
+            leaderless: leaderless.collect::<Result<_, _>>()?,
             hosted: hosted.collect(),
             traffic: traffic.collect(),
-            unheard: wire.unheard_store_ids.into_iter().take(MAX_UNHEARD).map(StoreId).collect(),
+            unreachable: wire
+                .unheard_store_ids
+                .into_iter()
+                .take(MAX_UNREACHABLE)
+                .map(StoreId)
+                .collect(),
         })
     }
 }
 
-fn led_from_wire(store: StoreId, wire: wire::RegionReport) -> Result<RegionStatus, BadReport> {
+fn led_region_from_wire(
+    store: StoreId,
+    wire: wire::RegionReport,
+) -> Result<RegionStatus, BadReport> {
     let info = region_from_wire(wire)?;
     match info.leader {
         Some(leader) if leader.store == store => Ok(info),
-        Some(_) | None => Err(BadReport::NotLed(info.region.id)),
+        Some(_) | None => Err(BadReport::NotLeader(info.region.id)),
     }
 }
 
 /// Parses a leaderless region, discarding any leader and term in the report.
-fn unled_from_wire(store: StoreId, wire: wire::RegionReport) -> Result<RegionStatus, BadReport> {
-    let info = RegionStatus { leader: None, term: Term(0), led: false, ..region_from_wire(wire)? };
+fn leaderless_from_wire(
+    store: StoreId,
+    wire: wire::RegionReport,
+) -> Result<RegionStatus, BadReport> {
+    let info = RegionStatus {
+        leader: None,
+        term: Term(0),
+        leader_reported: false,
+        ..region_from_wire(wire)?
+    };
     match info.region.peer_on(store) {
         Some(_) => Ok(info),
         None => Err(BadReport::NotHosted(info.region.id)),
@@ -227,7 +243,7 @@ fn region_from_wire(wire: wire::RegionReport) -> Result<RegionStatus, BadReport>
             collected: Tso(wire.collected_safe_point),
             resolved: Tso(wire.resolved_safe_point),
         },
-        led: true,
+        leader_reported: true,
     })
 }
 
@@ -241,7 +257,7 @@ fn merging_from_wire(
             target: RegionId(wire.target_id),
             target_epoch,
             frozen: LogIndex(wire.frozen_index),
-            on_all: wire.everywhere,
+            replicated_to_all: wire.everywhere,
         }),
         None => Err(BadReport::Merging(region)),
     }

@@ -28,11 +28,11 @@ pub const UNREACHABLE_AFTER: Duration = Duration::from_secs(2);
 /// leader makes replicas pending for one report.
 const LAGGING_AFTER: Duration = Duration::from_millis(1_500);
 /// Maximum silence that one interval between two ticks of the leader can add.
-const LONGEST_TICK: Duration = Duration::from_millis(500);
+const MAX_TICK: Duration = Duration::from_millis(500);
 
 /// The state of the detector. Its size is bounded by that of the reports.
 #[derive(Debug)]
-pub struct Responsiveness {
+pub struct FailureDetector {
     /// The last tick, and for how long the leader had been running then.
     tick: (Instant, Duration),
     stores: BTreeMap<StoreId, LastReport>,
@@ -46,10 +46,10 @@ struct LastReport {
     at: Duration,
     connected: bool,
     /// The stores that it cannot reach, and since when.
-    unheard: BTreeMap<StoreId, Duration>,
+    unreachable: BTreeMap<StoreId, Duration>,
 }
 
-impl Responsiveness {
+impl FailureDetector {
     /// Creates the detector for a leader that begins at `now`.
     pub fn new(now: Instant) -> Self {
         Self { tick: (now, Duration::ZERO), stores: BTreeMap::new(), behind: BTreeMap::new() }
@@ -61,12 +61,13 @@ impl Responsiveness {
     }
 
     /// Records a store's report, with the peers that it cannot reach.
-    pub fn store_reported(&mut self, store: StoreId, unheard: &[StoreId], now: Instant) {
+    pub fn store_reported(&mut self, store: StoreId, unreachable: &[StoreId], now: Instant) {
         let at = self.running(now);
         let before = self.stores.remove(&store).filter(|last| last.connected);
-        let since = |other| before.as_ref().and_then(|last| last.unheard.get(other)).copied();
-        let unheard = unheard.iter().map(|other| (*other, since(other).unwrap_or(at))).collect();
-        self.stores.insert(store, LastReport { at, connected: true, unheard });
+        let since = |other| before.as_ref().and_then(|last| last.unreachable.get(other)).copied();
+        let unreachable =
+            unreachable.iter().map(|other| (*other, since(other).unwrap_or(at))).collect();
+        self.stores.insert(store, LastReport { at, connected: true, unreachable });
     }
 
     /// Records the end of a store's report stream.
@@ -109,7 +110,7 @@ impl Responsiveness {
     pub fn is_silent(&self, store: StoreId, now: Instant) -> bool {
         let is_confirmed = || {
             let mut others = self.stores.iter();
-            others.any(|(id, last)| last.unheard.contains_key(&store) && self.reports(*id, now))
+            others.any(|(id, last)| last.unreachable.contains_key(&store) && self.reports(*id, now))
         };
         (self.stores.contains_key(&store) && !self.reports(store, now))
             || (self.silence(store, now) >= CONFIRMED_SILENT_AFTER && is_confirmed())
@@ -119,7 +120,7 @@ impl Responsiveness {
     pub fn is_link_broken(&self, one: StoreId, other: StoreId) -> bool {
         let misses = |from, to| {
             self.stores.get(&from).is_some_and(|last: &LastReport| {
-                last.unheard.get(&to).is_some_and(|since| last.at >= *since + BROKEN_LINK_AFTER)
+                last.unreachable.get(&to).is_some_and(|since| last.at >= *since + BROKEN_LINK_AFTER)
             })
         };
         misses(one, other) || misses(other, one)
@@ -139,7 +140,7 @@ impl Responsiveness {
 
     fn running(&self, now: Instant) -> Duration {
         let (at, running) = self.tick;
-        running + now.since(at).min(LONGEST_TICK)
+        running + now.since(at).min(MAX_TICK)
     }
 }
 

@@ -7,7 +7,7 @@ use quorate_proto::limits::{OutOfBounds, check_key};
 use quorate_proto::{RegionId, key};
 use thiserror::Error;
 
-use super::operators::{Draft, Goal};
+use super::operators::{OperatorCandidate, OperatorGoal};
 use super::tree::{RegionStatus, RegionTree};
 
 /// Maximum number of keys per request.
@@ -58,7 +58,10 @@ pub fn check_keys(keys: &[Bytes]) -> Result<BTreeSet<Bytes>, SplitRefusal> {
 ///
 /// # Errors
 /// If no known region contains one of the keys.
-pub fn plan(tree: &RegionTree, keys: &BTreeSet<Bytes>) -> Result<Vec<Draft>, SplitRefusal> {
+pub fn plan(
+    tree: &RegionTree,
+    keys: &BTreeSet<Bytes>,
+) -> Result<Vec<OperatorCandidate>, SplitRefusal> {
     let mut cuts: BTreeMap<RegionId, (&RegionStatus, Vec<Bytes>)> = BTreeMap::new();
     for split_key in keys {
         let info =
@@ -71,26 +74,26 @@ pub fn plan(tree: &RegionTree, keys: &BTreeSet<Bytes>) -> Result<Vec<Draft>, Spl
             cut.push(split_key.clone());
         }
     }
-    let draft = |(info, keys): (&RegionStatus, Vec<Bytes>)| Draft {
+    let candidate = |(info, keys): (&RegionStatus, Vec<Bytes>)| OperatorCandidate {
         region: info.region.id,
         epoch: info.region.epoch,
         reason: format!("split at {} keys on request", keys.len()),
-        goal: Goal::Split { keys },
+        goal: OperatorGoal::Split { keys },
         by: "request",
     };
-    Ok(cuts.into_values().map(draft).collect())
+    Ok(cuts.into_values().map(candidate).collect())
 }
 
 /// Returns a split of one region in half by size.
 ///
 /// # Errors
 /// If the region is not known.
-pub fn halve(tree: &RegionTree, region: RegionId) -> Result<Draft, SplitRefusal> {
+pub fn halve(tree: &RegionTree, region: RegionId) -> Result<OperatorCandidate, SplitRefusal> {
     let info = tree.get(region).ok_or(SplitRefusal::UnknownRegion(region))?;
-    Ok(Draft {
+    Ok(OperatorCandidate {
         region,
         epoch: info.region.epoch,
-        goal: Goal::Split { keys: Vec::new() },
+        goal: OperatorGoal::Split { keys: Vec::new() },
         by: "request",
         reason: "split in half on request".to_owned(),
     })

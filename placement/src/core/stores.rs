@@ -11,7 +11,7 @@ use quorate_consensus::time::Instant;
 use quorate_proto::StoreId;
 
 use super::report::{ReceivedReport, StoreStats};
-use super::state::{StoreInfo, StoreLife};
+use super::state::{PersistedStoreState, StoreInfo};
 
 /// A store is suspect after this long without a report: nothing is moved to it, and its leaders
 /// count as lost.
@@ -70,11 +70,11 @@ pub struct StoreContact {
     pub connected: bool,
     /// The last report's sequence number and acknowledgement; see [`ReceivedReport`].
     sequence: u64,
-    answered: Option<u64>,
+    acked: Option<u64>,
     /// Reports up to this sequence number (or this time, for older versions) are out of date.
     outdated: (u64, Instant),
     /// How long the leader was paused since `at`.
-    excused: Duration,
+    paused: Duration,
 }
 
 impl StoreContact {
@@ -83,8 +83,8 @@ impl StoreContact {
     /// response that was sent later.
     pub fn is_current(&self) -> bool {
         let (sequence, at) = self.outdated;
-        match self.answered {
-            Some(answered) => answered > sequence,
+        match self.acked {
+            Some(acked) => acked > sequence,
             // An older version sends no acknowledgement.
             None => self.at > at,
         }
@@ -96,8 +96,8 @@ impl StoreContact {
 pub struct StoreContacts {
     since: Instant,
     /// When the leader was last known to be running.
-    listened: Instant,
-    heard: BTreeMap<StoreId, StoreContact>,
+    last_running: Instant,
+    last_seen: BTreeMap<StoreId, StoreContact>,
     suspect_after: Duration,
     down_after: Duration,
 }
@@ -107,8 +107,8 @@ impl StoreContacts {
     pub fn new(now: Instant) -> Self {
         Self {
             since: now,
-            listened: now,
-            heard: BTreeMap::new(),
+            last_running: now,
+            last_seen: BTreeMap::new(),
             suspect_after: SUSPECT_AFTER,
             down_after: DOWN_AFTER,
         }
@@ -122,35 +122,36 @@ impl StoreContacts {
 
     /// Records that the leader is running; call it many times a second. Without it, a leader that
     /// resumes from a pause would declare all stores down at once.
-    pub fn listens(&mut self, now: Instant) {
-        let pause = now.since(std::mem::replace(&mut self.listened, now));
+    pub fn note_running(&mut self, now: Instant) {
+        let pause = now.since(std::mem::replace(&mut self.last_running, now));
         if pause >= PAUSE {
             self.since = self.since + pause;
-            for heard in self.heard.values_mut() {
-                heard.excused += pause.min(now.since(heard.at));
+            for last_seen in self.last_seen.values_mut() {
+                last_seen.paused += pause.min(now.since(last_seen.at));
             }
         }
     }
 
     /// Records a store's report.
-    pub fn heard(&mut self, report: &ReceivedReport, now: Instant) {
-        let ReceivedReport { store, incarnation, stats, full, sequence, answered, .. } = *report;
-        let before = self.heard.get(&store).filter(|heard| heard.incarnation == incarnation);
-        let complete = full || before.is_some_and(|heard| heard.complete);
-        let operations_per_second = before.map_or(0, |heard| {
-            let done = stats.operations.saturating_sub(heard.stats.operations);
-            match u64::try_from(now.since(heard.at).as_millis()).unwrap_or(u64::MAX) {
+    pub fn last_seen(&mut self, report: &ReceivedReport, now: Instant) {
+        let ReceivedReport { store, incarnation, stats, full, sequence, acked, .. } = *report;
+        let before =
+            self.last_seen.get(&store).filter(|last_seen| last_seen.incarnation == incarnation);
+        let complete = full || before.is_some_and(|last_seen| last_seen.complete);
+        let operations_per_second = before.map_or(0, |last_seen| {
+            let done = stats.operations.saturating_sub(last_seen.stats.operations);
+            match u64::try_from(now.since(last_seen.at).as_millis()).unwrap_or(u64::MAX) {
                 // Pushed reports can arrive in quick succession; a rate needs a minimum interval.
-                0..100 => heard.operations_per_second,
+                0..100 => last_seen.operations_per_second,
                 millis => done.saturating_mul(1_000) / millis,
             }
         });
         // Responses from another placement leader do not count.
         let first = (sequence.saturating_sub(1), Instant::default());
-        let outdated = before.map_or(first, |heard| heard.outdated);
+        let outdated = before.map_or(first, |last_seen| last_seen.outdated);
         // A report from an older stream may arrive out of order.
-        let sequence = before.map_or(sequence, |heard| heard.sequence.max(sequence));
-        let heard = StoreContact {
+        let sequence = before.map_or(sequence, |last_seen| last_seen.sequence.max(sequence));
+        let last_seen = StoreContact {
             incarnation,
             at: now,
             stats,
@@ -158,49 +159,53 @@ impl StoreContacts {
             operations_per_second,
             connected: true,
             sequence,
-            answered,
+            acked,
             outdated,
-            excused: Duration::ZERO,
+            paused: Duration::ZERO,
         };
-        self.heard.insert(store, heard);
+        self.last_seen.insert(store, last_seen);
     }
     /// Marks all of a store's reports so far as out of date, including those in flight.
     pub fn outdate(&mut self, store: StoreId, now: Instant) {
-        if let Some(heard) = self.heard.get_mut(&store) {
-            heard.outdated = (heard.sequence, now);
+        if let Some(last_seen) = self.last_seen.get_mut(&store) {
+            last_seen.outdated = (last_seen.sequence, now);
         }
     }
 
     /// Records that a store's stream ended. It may have stopped, or may be reconnecting.
     pub fn disconnected(&mut self, store: StoreId) {
-        if let Some(heard) = self.heard.get_mut(&store) {
-            heard.connected = false;
+        if let Some(last_seen) = self.last_seen.get_mut(&store) {
+            last_seen.connected = false;
         }
     }
 
     /// Returns the latest information from a store in this term.
     pub fn last(&self, store: StoreId) -> Option<&StoreContact> {
-        self.heard.get(&store)
+        self.last_seen.get(&store)
     }
 
     /// Returns the time since a store's last report, or since this leader started if it has none.
     pub fn silence(&self, store: StoreId, now: Instant) -> Duration {
-        now.since(self.heard.get(&store).map_or(self.since, |heard| heard.at + heard.excused))
+        now.since(
+            self.last_seen
+                .get(&store)
+                .map_or(self.since, |last_seen| last_seen.at + last_seen.paused),
+        )
     }
 
     /// Returns a store's state.
     pub fn state(&self, store: &StoreInfo, now: Instant) -> StoreState {
-        match store.life {
-            StoreLife::Left => return StoreState::Left,
-            StoreLife::Leaving { .. } => return StoreState::Leaving,
-            StoreLife::Joining | StoreLife::Active => {}
+        match store.persisted_state {
+            PersistedStoreState::Left => return StoreState::Left,
+            PersistedStoreState::Leaving { .. } => return StoreState::Leaving,
+            PersistedStoreState::Joining | PersistedStoreState::Active => {}
         }
         let silence = self.silence(store.id, now);
         if silence >= self.down_after || self.is_displaced(store) {
             StoreState::Down
         } else if silence >= self.suspect_after {
             StoreState::Suspect
-        } else if store.life == StoreLife::Joining {
+        } else if store.persisted_state == PersistedStoreState::Joining {
             StoreState::Joining
         } else {
             StoreState::Up
@@ -215,7 +220,7 @@ impl StoreContacts {
     /// Returns whether the store's replicas must be replaced: it is removed, dead or displaced, or
     /// has not reported for the down timeout.
     pub fn is_lost(&self, store: &StoreInfo, now: Instant) -> bool {
-        store.life.is_gone()
+        store.persisted_state.is_gone()
             || self.is_displaced(store)
             || self.silence(store.id, now) >= self.down_after
     }
@@ -223,12 +228,13 @@ impl StoreContacts {
     /// Returns whether another store has taken this store's address, which happens if its process
     /// restarts with an empty disk. Its replicas are unreachable, so repair does not wait for them.
     pub fn is_displaced(&self, store: &StoreInfo) -> bool {
-        store.address.is_empty() && self.heard.get(&store.id).is_none_or(|heard| !heard.connected)
+        store.address.is_empty()
+            && self.last_seen.get(&store.id).is_none_or(|last_seen| !last_seen.connected)
     }
 
     /// Returns whether the store is connected and has reported within the suspect timeout.
     pub fn is_alive(&self, store: StoreId, now: Instant) -> bool {
-        self.heard.get(&store).is_some_and(|heard| heard.connected)
+        self.last_seen.get(&store).is_some_and(|last_seen| last_seen.connected)
             && self.silence(store, now) < self.suspect_after
     }
 }

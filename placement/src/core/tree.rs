@@ -78,7 +78,7 @@ pub struct ReportedMerge {
     /// The index of the log entry that froze the source.
     pub frozen: LogIndex,
     /// Whether every replica, including learners, has durably stored the log up to that entry.
-    pub on_all: bool,
+    pub replicated_to_all: bool,
 }
 
 /// Placement's knowledge of a region.
@@ -105,7 +105,7 @@ pub struct RegionStatus {
     pub stats: RegionStats,
     /// Whether its leader has reported it to this placement leader, and has not since reported
     /// losing the leadership.
-    pub led: bool,
+    pub leader_reported: bool,
 }
 
 impl RegionStatus {
@@ -123,7 +123,7 @@ impl RegionStatus {
             last_index: LogIndex(0),
             merging: None,
             stats,
-            led: false,
+            leader_reported: false,
         }
     }
 
@@ -168,7 +168,7 @@ impl RegionStatus {
 
 /// The changes that a report made to the tree.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Offered {
+pub struct InsertResult {
     /// Whether the route changed: its range, epoch, leader or term.
     pub routes: bool,
     /// The regions that it replaced.
@@ -212,7 +212,7 @@ impl RegionTree {
     ///
     /// # Errors
     /// If the report is stale. No route changes in that case.
-    pub fn offer(&mut self, mut info: RegionStatus) -> Result<Offered, Stale> {
+    pub fn insert(&mut self, mut info: RegionStatus) -> Result<InsertResult, Stale> {
         let id = info.region.id;
         let known = self.by_id.get(&id);
         let mut routes = true;
@@ -227,14 +227,14 @@ impl RegionTree {
                 }
                 info.leader = known.leader.and_then(|leader| info.region.peer(leader.id).copied());
                 info.term = known.term;
-                info.led = known.led;
+                info.leader_reported = known.leader_reported;
             } else if info.leader.is_none() && info.term == known.term {
                 info.leader = known.leader.and_then(|leader| info.region.peer(leader.id).copied());
             }
             routes = !same_epoch || info.leader != known.leader || info.term != known.term;
             if same_epoch && info.region == known.region {
                 self.by_id.insert(id, Arc::new(info));
-                return Ok(Offered { routes, evicted: Vec::new() });
+                return Ok(InsertResult { routes, evicted: Vec::new() });
             }
         }
         let others: Vec<&Region> = self
@@ -262,7 +262,7 @@ impl RegionTree {
         assert!(is_free, "{id} {} overlaps another region", info.region.range);
         self.by_start.insert(info.region.range.start.clone(), id);
         self.by_id.insert(id, Arc::new(info));
-        Ok(Offered { routes, evicted })
+        Ok(InsertResult { routes, evicted })
     }
 
     /// Inserts a leaderless region as reported by one of its replicas. Returns false and changes
@@ -350,17 +350,17 @@ impl RegionTree {
     /// Returns the timestamp up to which all regions have resolved their locks, if it exceeds
     /// `known`. Stops at the first hole, or at the first region that does not exceed `known`.
     pub fn resolved_beyond(&self, known: Tso) -> Option<Tso> {
-        let (all, mut least) = (KeyRange::default(), Tso::MAX);
+        let (all, mut min) = (KeyRange::default(), Tso::MAX);
         let mut covered = Some(Bytes::new());
         for info in self.overlapping(&all) {
             let KeyRange { start, end } = &info.region.range;
-            least = least.min(info.stats.resolved);
-            if covered.as_ref() != Some(start) || least <= known {
+            min = min.min(info.stats.resolved);
+            if covered.as_ref() != Some(start) || min <= known {
                 return None;
             }
             covered = (!end.is_empty()).then(|| end.clone());
         }
-        covered.is_none().then_some(least)
+        covered.is_none().then_some(min)
     }
 
     /// Returns the number of regions.
@@ -375,12 +375,12 @@ impl RegionTree {
 
     /// Records that `store` no longer leads the region, until a report says otherwise. It remains
     /// the last known leader.
-    pub fn not_led_by(&mut self, region: RegionId, store: StoreId) {
+    pub fn clear_leader(&mut self, region: RegionId, store: StoreId) {
         let led_by_it = |info: &&mut Arc<RegionStatus>| {
-            info.led && info.leader.is_some_and(|leader| leader.store == store)
+            info.leader_reported && info.leader.is_some_and(|leader| leader.store == store)
         };
         if let Some(info) = self.by_id.get_mut(&region).filter(led_by_it) {
-            Arc::make_mut(info).led = false;
+            Arc::make_mut(info).leader_reported = false;
         }
     }
 }

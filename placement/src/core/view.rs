@@ -15,10 +15,10 @@ use std::sync::Arc;
 use quorate_consensus::time::Instant;
 use quorate_proto::{RegionId, StoreId};
 
-use super::labels::{Location, Map};
-use super::limit::{Burden, LimitRates, StoreLimits, cost};
+use super::labels::{Location, LocationInterner};
+use super::limit::{LimitKind, LimitRates, StoreLimits, cost};
 use super::load::{Loads, RegionLoad};
-use super::operators::{Draft, Goal};
+use super::operators::{OperatorCandidate, OperatorGoal};
 use super::policy::Policy;
 use super::report::StoreStats;
 use super::rule::Rule;
@@ -100,16 +100,17 @@ impl Tallies {
     }
 
     /// Adds the effects of an operator that have not been reported yet.
-    fn promise(&mut self, info: &RegionStatus, goal: &Goal) {
-        let leads = |store| info.led && info.leader.is_some_and(|leader| leader.store == store);
+    fn add_expected(&mut self, info: &RegionStatus, goal: &OperatorGoal) {
+        let leads =
+            |store| info.leader_reported && info.leader.is_some_and(|leader| leader.store == store);
         match goal {
-            Goal::TransferLeader { from, to } => {
+            OperatorGoal::TransferLeader { from, to } => {
                 if leads(*from) {
                     self.change(*from, |tally| tally.leaders = tally.leaders.saturating_sub(1));
                     self.change(*to, |tally| tally.leaders += 1);
                 }
             }
-            Goal::Members(_) => {
+            OperatorGoal::Members(_) => {
                 let (from, to) = goal.moves_replica();
                 if let Some(from) = from {
                     self.departs(info, from);
@@ -123,7 +124,7 @@ impl Tallies {
                 }
             }
             // The source's replicas disappear, but their bytes stay on the same stores.
-            Goal::MergeInto { .. } => {
+            OperatorGoal::MergeInto { .. } => {
                 for peer in &info.region.peers {
                     self.change(peer.store, |tally| {
                         tally.replicas = tally.replicas.saturating_sub(1);
@@ -135,7 +136,9 @@ impl Tallies {
                     }
                 }
             }
-            Goal::Split { .. } | Goal::LeaveJoint | Goal::RollBackMerge { .. } => {}
+            OperatorGoal::Split { .. }
+            | OperatorGoal::LeaveJoint
+            | OperatorGoal::RollBackMerge { .. } => {}
         }
     }
 
@@ -160,7 +163,7 @@ impl Tallies {
     }
 
     /// Deducts the tokens that a new operator costs.
-    fn spend(&mut self, info: &RegionStatus, goal: &Goal) {
+    fn spend(&mut self, info: &RegionStatus, goal: &OperatorGoal) {
         let cost = cost(info.stats.bytes);
         let (from, to) = goal.moves_replica();
         if let Some(from) = from {
@@ -172,8 +175,8 @@ impl Tallies {
     }
 
     /// Accounts for an operator that is about to start.
-    pub fn begin(&mut self, info: &RegionStatus, goal: &Goal) {
-        self.promise(info, goal);
+    pub fn begin(&mut self, info: &RegionStatus, goal: &OperatorGoal) {
+        self.add_expected(info, goal);
         self.spend(info, goal);
     }
 }
@@ -208,7 +211,7 @@ pub struct ClusterView {
 
 /// A store's current leaders, replicas and bytes.
 #[derive(Clone, Debug, Default)]
-struct Has {
+struct StoreContents {
     leads: Vec<u32>,
     replicas: Vec<u32>,
     bytes: u64,
@@ -232,11 +235,11 @@ pub struct Sources<'a> {
 }
 
 impl ClusterView {
-    /// Builds the view. `under_way` lists the running operators, and `busy` the regions that must
+    /// Builds the view. `running` lists the running operators, and `busy` the regions that must
     /// be skipped.
     pub fn of<'a>(
         sources: Sources<'_>,
-        under_way: impl Iterator<Item = (RegionId, &'a Goal)>,
+        running: impl Iterator<Item = (RegionId, &'a OperatorGoal)>,
         busy: BTreeSet<RegionId>,
         now: Instant,
     ) -> Self {
@@ -255,26 +258,26 @@ impl ClusterView {
         };
         view.add_stores(&sources, now);
         view.add_regions(&sources, now);
-        for (region, goal) in under_way {
-            view.transfers += usize::from(matches!(goal, Goal::TransferLeader { .. }));
+        for (region, goal) in running {
+            view.transfers += usize::from(matches!(goal, OperatorGoal::TransferLeader { .. }));
             view.moves += usize::from(goal.moves_replica() != (None, None));
-            view.merges += usize::from(matches!(goal, Goal::MergeInto { .. }));
+            view.merges += usize::from(matches!(goal, OperatorGoal::MergeInto { .. }));
             if let Some(region) = view.region(region) {
                 let info = Arc::clone(&region.info);
-                view.tallies.promise(&info, goal);
+                view.tallies.add_expected(&info, goal);
             }
         }
         view
     }
 
     fn add_stores(&mut self, sources: &Sources<'_>, now: Instant) {
-        let mut map = Map::new(&sources.policy.levels);
+        let mut map = LocationInterner::new(&sources.policy.levels);
         for store in sources.known.values() {
-            let heard = sources.alive.last(store.id);
-            let stats = heard.map(|heard| heard.stats).unwrap_or_default();
+            let contact = sources.alive.last(store.id);
+            let stats = contact.map(|contact| contact.stats).unwrap_or_default();
             let tally = StoreTally {
-                additions: sources.limits.tokens(store.id, Burden::Addition, now),
-                removals: sources.limits.tokens(store.id, Burden::Removal, now),
+                additions: sources.limits.tokens(store.id, LimitKind::Addition, now),
+                removals: sources.limits.tokens(store.id, LimitKind::Removal, now),
                 ..StoreTally::default()
             };
             self.tallies.0.insert(store.id, tally);
@@ -283,7 +286,7 @@ impl ClusterView {
                 StoreView {
                     store: Arc::clone(store),
                     state: sources.alive.state(store, now),
-                    complete: heard.is_some_and(|heard| heard.complete),
+                    complete: contact.is_some_and(|contact| contact.complete),
                     stopping: stats.stopping,
                     stats,
                     cores: sources.loads.cores(store.id),
@@ -298,7 +301,7 @@ impl ClusterView {
     fn add_regions(&mut self, sources: &Sources<'_>, now: Instant) {
         let ids: Vec<StoreId> = self.stores.keys().copied().collect();
         let place = |store: StoreId| ids.binary_search(&store).ok();
-        let mut has: Vec<Has> = vec![Has::default(); ids.len()];
+        let mut has: Vec<StoreContents> = vec![StoreContents::default(); ids.len()];
         let mut loads = sources.loads.iter(now).peekable();
         for info in sources.tree.iter().filter(|info| !info.is_sentinel()) {
             let id = info.region.id;
@@ -309,7 +312,7 @@ impl ClusterView {
                 has[store].replicas.push(at);
                 has[store].bytes += info.stats.bytes;
             }
-            let leader = info.leader.filter(|_| info.led);
+            let leader = info.leader.filter(|_| info.leader_reported);
             if let Some(store) = leader.and_then(|leader| place(leader.store)) {
                 has[store].leads.push(at);
             }
@@ -356,16 +359,16 @@ impl ClusterView {
     }
 
     /// Accounts for an operator that has just started, so that later decisions see it.
-    pub fn begin(&mut self, draft: &Draft) {
-        if let Some(region) = self.region(draft.region) {
+    pub fn begin(&mut self, candidate: &OperatorCandidate) {
+        if let Some(region) = self.region(candidate.region) {
             let info = Arc::clone(&region.info);
-            self.tallies.begin(&info, &draft.goal);
+            self.tallies.begin(&info, &candidate.goal);
         }
-        if let Goal::MergeInto { target, .. } = &draft.goal {
+        if let OperatorGoal::MergeInto { target, .. } = &candidate.goal {
             self.busy.insert(*target);
             self.merges += 1;
         }
-        self.busy.insert(draft.region);
+        self.busy.insert(candidate.region);
     }
 }
 

@@ -17,12 +17,12 @@ use quorate_proto::wire::placement::StoreOrders;
 use tonic::{Request, Response, Status};
 
 use super::GrpcResult;
-use super::cluster::ServiceContext;
+use super::context::ServiceContext;
 use crate::core::driver::LeaderRequest;
-use crate::core::driver::requests::audit::{AdminAct, AuditEntry};
+use crate::core::driver::requests::audit::{AdminAction, AuditEntry};
 
 /// Maximum time that a role change waits for the stores and the other members to confirm it.
-const CONFIRMED: Duration = Duration::from_secs(3);
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(3);
 /// Interval at which another member is polled for the revision of its role bindings.
 const MEMBER_POLL: Duration = Duration::from_millis(20);
 
@@ -35,21 +35,21 @@ pub(crate) struct AccessService(pub(crate) Arc<ServiceContext>);
 #[tonic::async_trait]
 impl Access for AccessService {
     async fn roles(&self, request: Request<RolesRequest>) -> GrpcResult<RolesResponse> {
-        let rules = Some(self.0.ask(request.into_inner()).await?);
+        let rules = Some(self.0.execute(request.into_inner()).await?);
         Ok(Response::new(RolesResponse { rules, ..RolesResponse::default() }))
     }
 
     async fn change_roles(&self, request: Request<RoleChange>) -> GrpcResult<RolesResponse> {
         // Role bindings disable plaintext. Requiring TLS first ensures that no process is cut off.
         if !self.0.security.requires_tls() && !request.get_ref().grant.is_empty() {
-            let words =
+            let message =
                 "roles are bound to certificates: switch TLS on first, up to tls.mode=require";
-            return Err(Status::failed_precondition(words));
+            return Err(Status::failed_precondition(message));
         }
-        self.check_first(&request)?;
+        self.check_first_grant(&request)?;
         let rules = self.0.administer(request, |change| change).await?.into_inner();
         let (behind_store_ids, ()) =
-            tokio::join!(self.0.spread(&rules), self.0.await_members(rules.revision));
+            tokio::join!(self.0.distribute_roles(&rules), self.0.await_members(rules.revision));
         Ok(Response::new(RolesResponse { rules: Some(rules), behind_store_ids }))
     }
 
@@ -60,17 +60,17 @@ impl Access for AccessService {
 
 impl AccessService {
     /// Rejects a first grant that would leave the caller without the admin role.
-    fn check_first(&self, request: &Request<RoleChange>) -> Result<(), Status> {
+    fn check_first_grant(&self, request: &Request<RoleChange>) -> Result<(), Status> {
         let rules = self.0.state.read().roles().cloned().filter(|rules| rules.is_empty());
         let Some(Ok(after)) = rules.map(|rules| rules.changed(request.get_ref())) else {
             return Ok(());
         };
-        let who = Caller::of(request.extensions())?.principal();
-        if Permissions::new(who.clone(), Some(&after)).has(AccessRole::Admin) {
+        let principal = Caller::of(request.extensions())?.principal();
+        if Permissions::new(principal.clone(), Some(&after)).has(AccessRole::Admin) {
             return Ok(());
         }
         Err(Status::failed_precondition(format!(
-            "that would lock {who} out; grant admin to that name too"
+            "that would lock {principal} out; grant admin to that name too"
         )))
     }
 }
@@ -80,26 +80,26 @@ impl ServiceContext {
     /// written first, because afterwards the caller may have disconnected or leadership may be lost.
     ///
     /// # Errors
-    /// See [`ServiceContext::ask`].
-    pub(crate) async fn administer<A: AdminAct, R>(
+    /// See [`ServiceContext::execute`].
+    pub(crate) async fn administer<A: AdminAction, R>(
         &self,
         request: Request<A>,
         into: impl FnOnce(A) -> R,
-    ) -> GrpcResult<R::Answer>
+    ) -> GrpcResult<R::Response>
     where
         R: LeaderRequest + Send,
-        R::Answer: Send,
+        R::Response: Send,
     {
-        self.may_lead()?;
+        self.check_leader()?;
         let (_, extensions, act) = request.into_parts();
-        let (caller, words) = (Caller::of(&extensions)?, act.words());
-        self.audit(caller, format!("asked to {words}")).await?;
-        let answer = self.ask(into(act)).await;
-        if let Err(status) = &answer {
+        let (caller, message) = (Caller::of(&extensions)?, act.description());
+        self.audit(caller, format!("asked to {message}")).await?;
+        let result = self.execute(into(act)).await;
+        if let Err(status) = &result {
             // Ignore an audit failure: the caller must get the original error.
-            let _ = self.audit(caller, format!("failed to {words}: {}", status.message())).await;
+            let _ = self.audit(caller, format!("failed to {message}: {}", status.message())).await;
         }
-        answer.map(Response::new)
+        result.map(Response::new)
     }
 
     async fn audit(&self, caller: &Caller, act: String) -> Result<(), Status> {
@@ -108,13 +108,17 @@ impl ServiceContext {
         if *caller.principal() == Principal::Plain {
             return Ok(());
         }
-        self.ask(AuditEntry(format!("{caller} {act}"))).await
+        self.execute(AuditEntry(format!("{caller} {act}"))).await
     }
 
     /// Records a store's transport status. Returns the role bindings if the store's are outdated.
-    pub(super) fn rules_for(&self, store: StoreId, told: TransportStatus) -> Option<RoleBindings> {
-        let revision = told.rules_revision;
-        self.transports.send_modify(|all| drop(all.insert(store, told)));
+    pub(super) fn rules_for(
+        &self,
+        store: StoreId,
+        status: TransportStatus,
+    ) -> Option<RoleBindings> {
+        let revision = status.rules_revision;
+        self.transports.send_modify(|all| drop(all.insert(store, status)));
         let rules = self.state.read().roles().cloned()?;
         (revision < Some(rules.revision())).then(|| rules.as_ref().into())
     }
@@ -135,14 +139,14 @@ impl ServiceContext {
                 tokio::time::sleep(MEMBER_POLL).await;
             }
         });
-        let _ = tokio::time::timeout(CONFIRMED, join_all(confirmations)).await;
+        let _ = tokio::time::timeout(CONFIRM_TIMEOUT, join_all(confirmations)).await;
     }
 
     /// Pushes new role bindings to all stores. Returns the stores that do not confirm them in time.
-    pub(super) async fn spread(&self, rules: &RoleBindings) -> Vec<u64> {
+    pub(super) async fn distribute_roles(&self, rules: &RoleBindings) -> Vec<u64> {
         let stores = self.state.read().stores().clone().into_values();
         let mut behind: Vec<StoreId> =
-            stores.filter(|it| !it.life.is_gone()).map(|it| it.id).collect();
+            stores.filter(|it| !it.persisted_state.is_gone()).map(|it| it.id).collect();
         for store in &behind {
             // If the push fails, the bindings are sent in the next heartbeat response.
             self.streams
@@ -155,7 +159,8 @@ impl ServiceContext {
             behind.is_empty()
         };
         let _ =
-            tokio::time::timeout(CONFIRMED, self.transports.subscribe().wait_for(confirmed)).await;
+            tokio::time::timeout(CONFIRM_TIMEOUT, self.transports.subscribe().wait_for(confirmed))
+                .await;
         behind.into_iter().map(StoreId::get).collect()
     }
 }

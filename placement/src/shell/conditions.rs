@@ -14,12 +14,12 @@ use tokio::time::timeout;
 use tonic::Request;
 
 use super::GrpcResult;
-use super::cluster::ServiceContext;
+use super::context::ServiceContext;
 
 /// Free space below which the disk is reported as full. A member writes little and rejects nothing.
 pub(super) const RESERVE_BYTES: u64 = 64 << 20;
 /// Timeout for sending a report.
-const PATIENCE: Duration = Duration::from_secs(4);
+const RPC_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Implements the `Conditions` gRPC service.
 pub(crate) struct ConditionsService(pub(crate) Arc<ServiceContext>);
@@ -30,7 +30,7 @@ impl Conditions for ConditionsService {
         &self,
         request: Request<ConditionReport>,
     ) -> GrpcResult<ConditionReportResponse> {
-        self.0.answer(request).await
+        self.0.handle(request).await
     }
 }
 
@@ -52,12 +52,12 @@ async fn send(cluster: &ServiceContext, report: ConditionReport, may_lead: bool)
     for member in members {
         calls.push(async move {
             match member.id == cluster.local.me.id {
-                true => may_lead && cluster.ask(report.clone()).await.is_ok(),
+                true => may_lead && cluster.execute(report.clone()).await.is_ok(),
                 false => call(cluster, &member.address, report.clone()).await.is_some(),
             }
         });
     }
-    timeout(PATIENCE, calls.any(std::future::ready)).await.unwrap_or(false)
+    timeout(RPC_TIMEOUT, calls.any(std::future::ready)).await.unwrap_or(false)
 }
 
 async fn call(cluster: &ServiceContext, address: &str, report: ConditionReport) -> Option<()> {

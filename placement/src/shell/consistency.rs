@@ -17,8 +17,8 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 use tonic::Status;
 
-use super::cluster::ServiceContext;
-use super::machine::AppliedMembers;
+use super::context::ServiceContext;
+use super::state_machine::MemberAddresses;
 use crate::core::command::{Command, PlacementMember};
 use crate::core::consistency::{CheckSchedule, state_checksum};
 use crate::core::driver::RaftOutcome;
@@ -51,7 +51,7 @@ impl MemberChecks {
     ) -> Self {
         let (diverged, divergence) = mpsc::channel(1);
         let host = Arc::new(MemberCheckHost { cluster: Arc::clone(cluster), diverged });
-        let addresses = Arc::new(AppliedMembers(Arc::downgrade(cluster)));
+        let addresses = Arc::new(MemberAddresses(Arc::downgrade(cluster)));
         let service = ConsistencyService::new(host, checks, addresses, Arc::clone(monitor));
         Self { service, cluster: Arc::clone(cluster), engine: Arc::clone(engine), divergence }
     }
@@ -65,7 +65,7 @@ impl MemberChecks {
                 Some(_) = running.join_next() => {}
                 () = sleep(TICK) => {}
             }
-            let leads = self.cluster.look(|leader, state| {
+            let leads = self.cluster.with_leader(|leader, state| {
                 let is_allowed = state.cluster().is_some_and(|it| it.version >= CONSISTENCY_SINCE);
                 let interval = if is_allowed { state.settings().number(CHECK_INTERVAL) } else { 0 };
                 let regions = leader.tree().iter().map(|info| info.region.id);
@@ -121,7 +121,7 @@ async fn check(cluster: Arc<ServiceContext>, own: ConsistencyService, group: Reg
 }
 
 async fn check_region(cluster: &ServiceContext, region: RegionId) -> Result<(), Status> {
-    let address = cluster.look(|leader, state| {
+    let address = cluster.with_leader(|leader, state| {
         let store = leader.tree().get(region)?.leader?.store;
         Some(state.stores().get(&store)?.address.clone())
     });
@@ -158,8 +158,9 @@ impl CheckHost for MemberCheckHost {
         // Saving no routes changes no record.
         let command = mark(Command::SaveRegions(Vec::new()).encode(), id);
         Box::pin(async move {
-            let ended =
-                self.cluster.ask_raft(|raft, token| raft.propose(group, command, token, false));
+            let ended = self
+                .cluster
+                .submit_to_raft(|raft, token| raft.propose(group, command, token, false));
             match ended.await {
                 Some(RaftOutcome::Applied(_)) => Ok(()),
                 Some(RaftOutcome::Refused(refusal)) => Err(refusal.to_string()),

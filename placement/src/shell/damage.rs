@@ -11,8 +11,8 @@ use quorate_consensus::engine::Engine;
 use quorate_consensus::node::Node;
 use quorate_proto::{NodeId, Role};
 
-use super::cluster::ServiceContext;
-use super::machine::ProposalToken;
+use super::context::ServiceContext;
+use super::state_machine::ProposalToken;
 use crate::core::driver::applied::GROUP;
 
 /// Interval at which the engine is polled for detected damage.

@@ -20,29 +20,29 @@ use quorate_proto::NodeId;
 use quorate_proto::limits::{KNOWN_VERSION, OPERATIONS_SINCE};
 use quorate_wire::placement_state as wire;
 
+use crate::core::bootstrap::DataDirIds;
 use crate::core::command::PlacementMember;
 use crate::core::driver::applied::AppliedStatus;
-use crate::core::founding::Folders;
 use crate::core::state::ClusterState;
 use crate::error::PlacementError;
 
 /// Newest data directory format that this version can read.
 const FORMAT: u32 = KNOWN_VERSION;
 /// Format of an initial member's data directory.
-const FOUNDING: u32 = 1;
+const INITIAL_MEMBER_FORMAT: u32 = 1;
 /// Format of a joined member's directory. An older version would mistake it for another group's.
-const JOINED: u32 = 2;
+const JOINED_MEMBER_FORMAT: u32 = 2;
 
 const IDENTITY: &[u8] = b"identity";
-const FOLDERS: &[u8] = b"folders";
+const DATA_DIR_IDS: &[u8] = b"folders";
 
 /// The contents of a data directory.
 #[derive(Debug)]
-pub(crate) struct OpenedFolder {
+pub(crate) struct OpenedDataDir {
     pub(crate) applied: AppliedStatus,
     pub(crate) state: ClusterState,
     /// The initial members of the group.
-    pub(crate) first: Vec<PlacementMember>,
+    pub(crate) initial_members: Vec<PlacementMember>,
 }
 
 /// Identifies the member that owns a data directory.
@@ -51,7 +51,7 @@ pub(crate) struct Identity {
     /// The member id, or 0 while the join request is pending.
     pub(crate) member: NodeId,
     /// The initial members of the group. For a joined member, those in the join response.
-    pub(crate) first: Vec<PlacementMember>,
+    pub(crate) initial_members: Vec<PlacementMember>,
     /// Set if the member joined a running group; `None` for an initial member.
     pub(crate) joined: Option<JoinedMember>,
 }
@@ -75,37 +75,37 @@ pub(crate) struct JoinedMember {
 /// Fails if the directory is damaged, or belongs to another member, another group or a store.
 pub(crate) fn open(
     engine: &Arc<dyn Engine>,
-    folder: &Path,
+    dir: &Path,
     id: NodeId,
     group: &[PlacementMember],
-) -> Result<OpenedFolder, PlacementError> {
-    let first = match identity(engine.as_ref(), folder)? {
+) -> Result<OpenedDataDir, PlacementError> {
+    let initial_members = match identity(engine.as_ref(), dir)? {
         Some(known) if known.member != id => {
             let (found, configured) = (known.member.0, id.0);
-            let folder = folder.display().to_string();
-            return Err(PlacementError::OtherMember { folder, found, configured });
+            let dir = dir.display().to_string();
+            return Err(PlacementError::OtherMember { folder: dir, found, configured });
         }
-        Some(known) => known.first,
+        Some(known) => known.initial_members,
         None => {
-            must_be_empty(engine.as_ref(), folder)?;
+            must_be_empty(engine.as_ref(), dir)?;
             // The directory id also distinguishes a new one-member group from one that lost its disk.
-            let folders = match group.len() {
-                1 => Folders::from([(id, waiting(engine.as_ref(), folder)?)]),
-                _ => Folders::new(),
+            let dir_ids = match group.len() {
+                1 => DataDirIds::from([(id, pending_dir_id(engine.as_ref(), dir)?)]),
+                _ => DataDirIds::new(),
             };
-            begin(engine.as_ref(), id, group, &folders)?;
+            init(engine.as_ref(), id, group, &dir_ids)?;
             group.to_vec()
         }
     };
-    let (applied, state) = load(engine, folder)?;
-    if !is_same_group(&first, group) && !is_same_group(&applied.members, group) {
+    let (applied, state) = load(engine, dir)?;
+    if !is_same_group(&initial_members, group) && !is_same_group(&applied.members, group) {
         return Err(PlacementError::MembersChanged {
-            first: list(&first),
-            present: list(&applied.members),
-            now: list(group),
+            first: format_members(&initial_members),
+            present: format_members(&applied.members),
+            now: format_members(group),
         });
     }
-    Ok(OpenedFolder { applied, state, first })
+    Ok(OpenedDataDir { applied, state, initial_members })
 }
 
 /// Loads an initialized data directory.
@@ -114,10 +114,10 @@ pub(crate) fn open(
 /// Fails if the directory is damaged.
 pub(crate) fn load(
     engine: &Arc<dyn Engine>,
-    folder: &Path,
+    dir: &Path,
 ) -> Result<(AppliedStatus, ClusterState), PlacementError> {
     let found = AppliedStatus::load(engine.as_ref())?;
-    found.ok_or_else(|| damaged(&folder.display().to_string(), "the applied state is missing"))
+    found.ok_or_else(|| damaged(&dir.display().to_string(), "the applied state is missing"))
 }
 
 /// Returns the directory's identity, or `None` if it is not initialized.
@@ -126,20 +126,20 @@ pub(crate) fn load(
 /// Fails if the identity cannot be read or decoded, or has a newer format.
 pub(crate) fn identity(
     engine: &dyn Engine,
-    folder: &Path,
+    dir: &Path,
 ) -> Result<Option<Identity>, PlacementError> {
-    let shown = folder.display().to_string();
+    let dir_name = dir.display().to_string();
     let Some(bytes) = engine.get(Cf::Meta, IDENTITY)? else { return Ok(None) };
-    let known: wire::Identity = decode(&shown, "its identity", &bytes)?;
+    let known: wire::Identity = decode(&dir_name, "its identity", &bytes)?;
     if known.format > FORMAT {
         let found = known.format;
-        return Err(PlacementError::NewerFormat { folder: shown, found, known: FORMAT });
+        return Err(PlacementError::NewerFormat { folder: dir_name, found, known: FORMAT });
     }
     let wire::Identity { member_id, initial_members, data_id, fingerprint, name, address, .. } =
         known;
     let joined = (data_id != 0).then_some(JoinedMember { data_id, fingerprint, name, address });
-    let first = members_from_wire(&shown, initial_members)?;
-    Ok(Some(Identity { member: NodeId(member_id), first, joined }))
+    let first = members_from_wire(&dir_name, initial_members)?;
+    Ok(Some(Identity { member: NodeId(member_id), initial_members: first, joined }))
 }
 
 /// Raises the directory's format to the cluster version, from [`OPERATIONS_SINCE`] on. An older
@@ -164,14 +164,14 @@ pub(crate) fn require_version(
 ///
 /// # Errors
 /// Fails if the directory is not empty.
-pub(crate) fn begin_joining(
+pub(crate) fn init_joining(
     engine: &dyn Engine,
-    folder: &Path,
+    dir: &Path,
     joined: &JoinedMember,
 ) -> Result<(), PlacementError> {
-    must_be_empty(engine, folder)?;
+    must_be_empty(engine, dir)?;
     let mut batch = joined_batch(NodeId(0), joined, &[]);
-    batch.delete(Cf::Meta, FOLDERS);
+    batch.delete(Cf::Meta, DATA_DIR_IDS);
     Ok(engine.write_synced(batch)?)
 }
 
@@ -183,10 +183,10 @@ pub(crate) fn joined(
     engine: &dyn Engine,
     member: NodeId,
     joined: &JoinedMember,
-    told: &[PlacementMember],
+    members: &[PlacementMember],
 ) -> Result<(), PlacementError> {
-    let mut batch = joined_batch(member, joined, told);
-    AppliedStatus::nothing().put(&mut batch);
+    let mut batch = joined_batch(member, joined, members);
+    AppliedStatus::empty().put(&mut batch);
     Ok(engine.write_synced(batch)?)
 }
 
@@ -194,20 +194,20 @@ pub(crate) fn joined(
 ///
 /// # Errors
 /// Fails if the write fails.
-pub(crate) fn moved(
+pub(crate) fn save_address(
     engine: &dyn Engine,
     member: NodeId,
     joined: &JoinedMember,
-    told: &[PlacementMember],
+    members: &[PlacementMember],
 ) -> Result<(), PlacementError> {
-    Ok(engine.write_synced(joined_batch(member, joined, told))?)
+    Ok(engine.write_synced(joined_batch(member, joined, members))?)
 }
 
-fn joined_batch(member: NodeId, joined: &JoinedMember, told: &[PlacementMember]) -> WriteBatch {
+fn joined_batch(member: NodeId, joined: &JoinedMember, members: &[PlacementMember]) -> WriteBatch {
     let identity = wire::Identity {
-        format: JOINED,
+        format: JOINED_MEMBER_FORMAT,
         member_id: member.0,
-        initial_members: told.iter().map(Into::into).collect(),
+        initial_members: members.iter().map(Into::into).collect(),
         data_id: joined.data_id,
         fingerprint: joined.fingerprint,
         name: joined.name.clone(),
@@ -225,10 +225,10 @@ fn is_same_group(one: &[PlacementMember], other: &[PlacementMember]) -> bool {
     places(one) == places(other)
 }
 
-fn must_be_empty(engine: &dyn Engine, folder: &Path) -> Result<(), PlacementError> {
+fn must_be_empty(engine: &dyn Engine, dir: &Path) -> Result<(), PlacementError> {
     match is_empty(engine)? {
         true => Ok(()),
-        false => Err(PlacementError::ForeignFolder { folder: folder.display().to_string() }),
+        false => Err(PlacementError::ForeignFolder { folder: dir.display().to_string() }),
     }
 }
 
@@ -237,7 +237,7 @@ pub(super) fn is_empty(engine: &dyn Engine) -> Result<bool, EngineError> {
     for cf in Cf::ALL {
         engine.scan(cf, b"", b"", Direction::Forward, &mut |key, _| {
             // A directory that only waited for the bootstrap counts as empty.
-            let waited = cf == Cf::Meta && key == FOLDERS;
+            let waited = cf == Cf::Meta && key == DATA_DIR_IDS;
             empty &= waited;
             if waited { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         })?;
@@ -249,15 +249,15 @@ pub(super) fn is_empty(engine: &dyn Engine) -> Result<bool, EngineError> {
 ///
 /// # Errors
 /// Fails if the directory is not empty or is damaged.
-pub(crate) fn waiting(engine: &dyn Engine, folder: &Path) -> Result<u64, PlacementError> {
-    must_be_empty(engine, folder)?;
-    if let Some(number) = folders(engine, folder)?.values().next() {
+pub(crate) fn pending_dir_id(engine: &dyn Engine, dir: &Path) -> Result<u64, PlacementError> {
+    must_be_empty(engine, dir)?;
+    if let Some(number) = dir_ids(engine, dir)?.values().next() {
         return Ok(*number);
     }
     let number = rand::random::<u64>().max(1);
     let mut batch = WriteBatch::new();
     // The member id is not fixed until the bootstrap, so use 0.
-    put_folders(&Folders::from([(NodeId(0), number)]), &mut batch);
+    put_dir_ids(&DataDirIds::from([(NodeId(0), number)]), &mut batch);
     engine.write_synced(batch)?;
     Ok(number)
 }
@@ -266,73 +266,77 @@ pub(crate) fn waiting(engine: &dyn Engine, folder: &Path) -> Result<u64, Placeme
 ///
 /// # Errors
 /// Fails if the record is damaged.
-pub(crate) fn folders(engine: &dyn Engine, folder: &Path) -> Result<Folders, PlacementError> {
-    let shown = folder.display().to_string();
-    let Some(bytes) = engine.get(Cf::Meta, FOLDERS)? else { return Ok(Folders::new()) };
+pub(crate) fn dir_ids(engine: &dyn Engine, dir: &Path) -> Result<DataDirIds, PlacementError> {
+    let dir_name = dir.display().to_string();
+    let Some(bytes) = engine.get(Cf::Meta, DATA_DIR_IDS)? else { return Ok(DataDirIds::new()) };
     let known: wire::FoundingFolders =
-        decode(&shown, "the list of initial data directories", &bytes)?;
+        decode(&dir_name, "the list of initial data directories", &bytes)?;
     Ok(known.folders.iter().map(|one| (NodeId(one.member_id), one.number)).collect())
 }
 
-fn put_folders(folders: &Folders, batch: &mut WriteBatch) {
+fn put_dir_ids(dir_ids: &DataDirIds, batch: &mut WriteBatch) {
     let one = |(member, number): (&NodeId, &u64)| wire::FoundingFolder {
         member_id: member.0,
         number: *number,
     };
-    let folders = wire::FoundingFolders { folders: folders.iter().map(one).collect() };
-    batch.put(Cf::Meta, FOLDERS, folders.encode_to_vec());
+    let dir_ids = wire::FoundingFolders { folders: dir_ids.iter().map(one).collect() };
+    batch.put(Cf::Meta, DATA_DIR_IDS, dir_ids.encode_to_vec());
 }
 
-/// Initializes an initial member's directory, in a group that is bootstrapped with `folders`.
+/// Initializes an initial member's directory, in a group that is bootstrapped with `dir_ids`.
 ///
 /// # Errors
 /// Fails if the write fails.
-pub(crate) fn begin(
+pub(crate) fn init(
     engine: &dyn Engine,
     id: NodeId,
     group: &[PlacementMember],
-    folders: &Folders,
+    dir_ids: &DataDirIds,
 ) -> Result<(), EngineError> {
-    engine.write_synced(beginning(id, group, folders))
+    engine.write_synced(init_batch(id, group, dir_ids))
 }
 
-/// Returns the batch that [`begin`] writes.
-pub(super) fn beginning(id: NodeId, group: &[PlacementMember], folders: &Folders) -> WriteBatch {
+/// Returns the batch that [`init`] writes.
+pub(super) fn init_batch(
+    id: NodeId,
+    group: &[PlacementMember],
+    dir_ids: &DataDirIds,
+) -> WriteBatch {
     let identity = wire::Identity {
-        format: FOUNDING,
+        format: INITIAL_MEMBER_FORMAT,
         member_id: id.0,
         initial_members: group.iter().map(Into::into).collect(),
         ..wire::Identity::default()
     };
     let mut batch = WriteBatch::new();
     batch.put(Cf::Meta, IDENTITY, identity.encode_to_vec());
-    put_folders(folders, &mut batch);
-    AppliedStatus::founded(group.to_vec()).put(&mut batch);
+    put_dir_ids(dir_ids, &mut batch);
+    AppliedStatus::bootstrapped(group.to_vec()).put(&mut batch);
     batch
 }
 
 fn members_from_wire(
-    shown: &str,
+    dir_name: &str,
     members: Vec<wire::Member>,
 ) -> Result<Vec<PlacementMember>, PlacementError> {
     let members = members.into_iter().map(PlacementMember::try_from).collect::<Result<_, _>>();
-    members.map_err(|error| damaged(shown, &format!("its list of members: {error}")))
+    members.map_err(|error| damaged(dir_name, &format!("its list of members: {error}")))
 }
 
 fn decode<T: Message + Default>(
-    shown: &str,
+    dir_name: &str,
     what: &str,
     bytes: &[u8],
 ) -> Result<T, PlacementError> {
-    T::decode(bytes).map_err(|error| damaged(shown, &format!("{what}: {error}")))
+    T::decode(bytes).map_err(|error| damaged(dir_name, &format!("{what}: {error}")))
 }
 
-fn damaged(shown: &str, what: &str) -> PlacementError {
-    PlacementError::Damaged { folder: shown.to_owned(), what: what.to_owned() }
+fn damaged(dir_name: &str, what: &str) -> PlacementError {
+    PlacementError::Damaged { folder: dir_name.to_owned(), what: what.to_owned() }
 }
 
 /// Formats a group in the syntax of the `members` setting.
-pub(crate) fn list(group: &[PlacementMember]) -> String {
+pub(crate) fn format_members(group: &[PlacementMember]) -> String {
     let one = |member: &PlacementMember| format!("{}={}", member.id.0, member.address);
     group.iter().map(one).collect::<Vec<_>>().join(",")
 }
@@ -340,7 +344,7 @@ pub(crate) fn list(group: &[PlacementMember]) -> String {
 /// Hashes the member list with FNV-1a, to distinguish groups that have no cluster id yet. Members
 /// started with the same list get the same value. Never 0.
 pub(crate) fn fingerprint(group: &[PlacementMember]) -> u64 {
-    let hash = list(group).bytes().fold(0xcbf2_9ce4_8422_2325u64, |hash, byte| {
+    let hash = format_members(group).bytes().fold(0xcbf2_9ce4_8422_2325u64, |hash, byte| {
         (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3)
     });
     hash.max(1)

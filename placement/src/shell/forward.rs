@@ -28,8 +28,8 @@ use tonic::codegen::http::{HeaderValue, Request, Response};
 use tonic::service::Routes;
 use tonic::transport::Channel;
 
-use super::cluster::ServiceContext;
-use super::server::told_to_stop;
+use super::context::ServiceContext;
+use super::server::shutdown_signal;
 
 /// Metadata with the URL of the member that the client believes to be the leader.
 const FORWARDED_HOST: &str = "pd-forwarded-host";
@@ -155,7 +155,7 @@ impl Forwarder {
         let data = axum::body::Body::new(body)
             .into_data_stream()
             .take_while(move |_| ready(caller.permissions().check(requirement).is_ok()))
-            .take_until(told_to_stop(&self.cluster));
+            .take_until(shutdown_signal(&self.cluster));
         let request = Request::from_parts(head, Body::new(axum::body::Body::from_stream(data)));
         async move {
             let mut channel = upstream.channel.clone();

@@ -8,13 +8,13 @@ use quorate_proto::wire::placement::{
     JoinPlacementRequest, JoinPlacementResponse, placement_client::PlacementClient,
 };
 
-use super::refusals::refused;
-use crate::core::driver::{Inquiry, MemberAnswer};
+use super::grpc_errors::from_status;
+use crate::core::driver::{LeaderSearch, MemberResponse};
 
 /// Timeout for one member's response.
-const PATIENCE: Duration = Duration::from_secs(5);
+const RPC_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval between rounds of attempts.
-const PAUSE: Duration = Duration::from_millis(500);
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Retries the join request until the leader responds.
 ///
@@ -25,19 +25,19 @@ pub(crate) async fn join(
     seeds: &[String],
     request: &JoinPlacementRequest,
 ) -> Result<JoinPlacementResponse, String> {
-    let mut said = String::new();
+    let mut logged_reason = String::new();
     loop {
-        let mut inquiry = Inquiry::new(seeds.iter().cloned());
-        while let Some(address) = inquiry.ask() {
-            if let Some(answer) = inquiry.heard(call(dialer, &address, request).await) {
-                return answer.map_err(|refusal| refusal.words);
+        let mut inquiry = LeaderSearch::new(seeds.iter().cloned());
+        while let Some(address) = inquiry.next_address() {
+            if let Some(response) = inquiry.on_response(call(dialer, &address, request).await) {
+                return response.map_err(|refusal| refusal.message);
             }
         }
-        if said != inquiry.why() {
-            inquiry.why().clone_into(&mut said);
-            tracing::warn!(reason = said, "cannot join the placement group yet; retrying");
+        if logged_reason != inquiry.last_error() {
+            inquiry.last_error().clone_into(&mut logged_reason);
+            tracing::warn!(reason = logged_reason, "cannot join the placement group yet; retrying");
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }
 
@@ -46,19 +46,21 @@ pub(crate) async fn call(
     dialer: &Dialer,
     address: &str,
     request: &JoinPlacementRequest,
-) -> MemberAnswer<JoinPlacementResponse> {
+) -> MemberResponse<JoinPlacementResponse> {
     let call = async {
         let channel = match dialer.dial(address).await {
             Ok(channel) => channel,
-            Err(why) => return MemberAnswer::Silence(why),
+            Err(why) => return MemberResponse::NoResponse(why),
         };
         match PlacementClient::new(channel).join_placement(request.clone()).await {
-            Ok(answer) => MemberAnswer::Yes(answer.into_inner()),
+            Ok(response) => MemberResponse::Accepted(response.into_inner()),
             // The connection broke.
-            Err(status) if status.source().is_some() => MemberAnswer::Silence(status.to_string()),
-            Err(status) => refused(&status, &request.address),
+            Err(status) if status.source().is_some() => {
+                MemberResponse::NoResponse(status.to_string())
+            }
+            Err(status) => from_status(&status, &request.address),
         }
     };
-    let answered = tokio::time::timeout(PATIENCE, call).await;
-    answered.unwrap_or_else(|_| MemberAnswer::Silence("request timed out".to_owned()))
+    let result = tokio::time::timeout(RPC_TIMEOUT, call).await;
+    result.unwrap_or_else(|_| MemberResponse::NoResponse("request timed out".to_owned()))
 }

@@ -2,7 +2,7 @@
 //!
 //! The state of a connection is one word in its [`Caller`]: three flags, and above them its number. A
 //! connection gets a number with its first rounded route. None of this is replicated, and losing it
-//! costs a client one retry. [`borders`](crate::core::driver::requests::borders) makes the decisions.
+//! costs a client one retry. [`key_lookup`](crate::core::driver::requests::key_lookup) makes the decisions.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
@@ -16,8 +16,8 @@ use quorate_wire::route::{MAX_CONNECTION, TAGS_SINCE};
 use tonic::{Request, Response};
 
 use super::GrpcResult;
-use super::cluster::ServiceContext;
-use crate::core::driver::requests::borders::{FormHints, KeyForm};
+use super::context::ServiceContext;
+use crate::core::driver::requests::key_lookup::{FormHints, KeyForm};
 
 const RAW: u32 = 1;
 const MEMCOMPARABLE: u32 = 1 << 1;
@@ -116,7 +116,7 @@ impl Routes for RoutesService {
         &self,
         request: Request<RawClientReport>,
     ) -> GrpcResult<RawClientReportResponse> {
-        self.0.may_lead()?;
+        self.0.check_leader()?;
         let table = self.0.connections.0.lock();
         if let Some(note) = table.notes.get(&request.get_ref().connection).and_then(Weak::upgrade) {
             note.fetch_or(RAW, Relaxed);

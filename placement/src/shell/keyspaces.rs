@@ -13,7 +13,7 @@ use quorate_wire::keyspacepb::{self, keyspace_server::Keyspace};
 use tonic::Request;
 
 use super::GrpcResult;
-use super::cluster::ServiceContext;
+use super::context::ServiceContext;
 
 /// Implements the `Keyspace` and `Keyspaces` gRPC services.
 pub(crate) struct KeyspaceService(pub(crate) Arc<ServiceContext>);
@@ -25,14 +25,14 @@ impl Keyspace for KeyspaceService {
         request: Request<keyspacepb::LoadKeyspaceRequest>,
     ) -> GrpcResult<keyspacepb::LoadKeyspaceResponse> {
         super::key_forms::note_decoder(Caller::of(request.extensions())?);
-        self.0.answer(request).await
+        self.0.handle(request).await
     }
 
     async fn get_all_keyspaces(
         &self,
         request: Request<keyspacepb::GetAllKeyspacesRequest>,
     ) -> GrpcResult<keyspacepb::GetAllKeyspacesResponse> {
-        self.0.answer(request).await
+        self.0.handle(request).await
     }
 }
 
@@ -42,7 +42,7 @@ impl Keyspaces for KeyspaceService {
         &self,
         request: Request<ListKeyspacesRequest>,
     ) -> GrpcResult<ListKeyspacesResponse> {
-        self.0.answer(request).await
+        self.0.handle(request).await
     }
 
     async fn change(&self, request: Request<KeyspaceChange>) -> GrpcResult<KeyspaceChangeResponse> {
@@ -50,9 +50,9 @@ impl Keyspaces for KeyspaceService {
         let mut response = self.0.administer(request, |change| change).await?;
         if begins_removal {
             // The caller deletes the data next, so the stores must refuse the revoked writers by then.
-            let rules = self.0.ask(RolesRequest {}).await?;
+            let rules = self.0.execute(RolesRequest {}).await?;
             if !rules.bindings.is_empty() {
-                response.get_mut().behind_store_ids = self.0.spread(&rules).await;
+                response.get_mut().behind_store_ids = self.0.distribute_roles(&rules).await;
             }
         }
         Ok(response)

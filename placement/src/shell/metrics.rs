@@ -8,12 +8,12 @@ use quorate_consensus::node::Counter;
 use quorate_consensus::node::status::Exposition;
 use quorate_proto::Term;
 
-use super::cluster::ServiceContext;
+use super::context::ServiceContext;
 use crate::core::events::EventLog;
-use crate::core::leader::PeerStanding;
+use crate::core::leader::RaftProgress;
 use crate::core::leader::availability::SILENT;
 use crate::core::lifecycle::MemberState;
-use crate::core::operators::{End, Goal};
+use crate::core::operators::{OperatorGoal, OperatorOutcome};
 use crate::core::stores::StoreState;
 
 /// Event kinds used by alerts. They are exported at 0, so that the first event shows as an increase.
@@ -34,24 +34,24 @@ pub(crate) struct PlacementMetrics {
     pub(crate) reports: Counter,
     pub(crate) stale_regions: Counter,
     pub(crate) orders: Counter,
-    events: Mutex<Counted>,
+    events: Mutex<EventCounts>,
 }
 
 /// Event counts by kind.
 #[derive(Default)]
-struct Counted {
+struct EventCounts {
     /// Sequence number of the last counted event.
     last: u64,
     kinds: BTreeMap<String, u64>,
 }
 
-impl Counted {
+impl EventCounts {
     /// Counts the events replicated since the last call. A snapshot may skip sequence numbers; the
     /// skipped events are not counted.
     fn count(&mut self, events: &EventLog) {
         for event in events.after(self.last, 0) {
             self.last = event.sequence;
-            *self.kinds.entry(event.news.kind).or_default() += 1;
+            *self.kinds.entry(event.content.kind).or_default() += 1;
         }
     }
 }
@@ -63,14 +63,14 @@ pub(super) fn write(cluster: &ServiceContext, engine: &dyn Engine, page: &mut Ex
     }
     let view = &cluster.local.view;
     let (metrics, engine) = (&cluster.metrics, engine.stats());
-    let leads = cluster.leads_in() != Term(0);
+    let leads = cluster.leader_term() != Term(0);
     let streams = cluster.streams.count() as u64;
     cluster.with_driver(|driver, state, at| {
-        let leader = driver.planner();
+        let leader = driver.leader_state();
         let counts = leader.map(|leader| leader.counts(state, at.now)).unwrap_or_default();
         let regions = leader.map_or(state.saved_regions().len() as u64, |_| counts.regions);
         let unsatisfiable = leader.map_or(0, |leader| leader.rule_conditions(state, at.now).len());
-        let standing = PeerStanding::of(cluster.local.me.id, view, |_| None, at.now);
+        let raft_progress = RaftProgress::of(cluster.local.me.id, view, |_| None, at.now);
         let operators = || leader.into_iter().flat_map(|leader| leader.operators().iter());
         for (name, help, value) in [
             ("leading", "1 if this member is the placement leader, else 0", leads.into()),
@@ -116,7 +116,7 @@ pub(super) fn write(cluster: &ServiceContext, engine: &dyn Engine, page: &mut Ex
             (
                 "silent_members",
                 "placement members that do not respond (leader only)",
-                standing.silent().count() as u64,
+                raft_progress.silent().count() as u64,
             ),
             (
                 "unsatisfiable_rules",
@@ -138,18 +138,18 @@ pub(super) fn write(cluster: &ServiceContext, engine: &dyn Engine, page: &mut Ex
         });
         let help = "stores by state (leader only)";
         let names = [&StoreState::NAMES[..], &[SILENT]].concat();
-        tally(page, "stores_by_state", help, "state", &names, states);
+        write_labeled_gauge(page, "stores_by_state", help, "state", &names, states);
         let members = leader.into_iter().flat_map(|leader| leader.members().iter());
         let states = members.map(|(_, record)| (record.state.name(), 1));
         let help = "replicas in a membership change, by lifecycle state (leader only)";
-        tally(page, "members_by_state", help, "state", &MemberState::NAMES, states);
+        write_labeled_gauge(page, "members_by_state", help, "state", &MemberState::NAMES, states);
         let kinds = operators().map(|operator| (operator.goal.kind(), 1));
         let help = "running operators by kind (leader only)";
-        tally(page, "operators_by_kind", help, "kind", &Goal::KINDS, kinds);
-        let ends = leader.into_iter().flat_map(|leader| leader.operators().ends());
+        write_labeled_gauge(page, "operators_by_kind", help, "kind", &OperatorGoal::KINDS, kinds);
+        let ends = leader.into_iter().flat_map(|leader| leader.operators().outcome_counts());
         let ends = ends.map(|(end, count)| (*end, *count));
         let help = "operators finished since this member became leader, by outcome";
-        tally(page, "operators_ended", help, "end", &End::NAMES, ends);
+        write_labeled_gauge(page, "operators_ended", help, "end", &OperatorOutcome::NAMES, ends);
         metrics.events.lock().count(state.events());
     });
     let name = "quorate_placement_events_total";
@@ -176,19 +176,19 @@ pub(super) fn write(cluster: &ServiceContext, engine: &dyn Engine, page: &mut Ex
 
 /// Writes one sample per label value, with the sum of its counts. Values in `always` are written
 /// even at 0, so that alerts have a series before the first occurrence.
-fn tally(
+fn write_labeled_gauge(
     page: &mut Exposition,
     name: &str,
     help: &str,
     label: &str,
     always: &[&'static str],
-    words: impl Iterator<Item = (&'static str, u64)>,
+    values: impl Iterator<Item = (&'static str, u64)>,
 ) {
     let name = format!("quorate_placement_{name}");
     page.family(&name, "gauge", help);
-    let mut counts: BTreeMap<&str, u64> = always.iter().map(|word| (*word, 0)).collect();
-    words.for_each(|(word, count)| *counts.entry(word).or_default() += count);
-    for (word, count) in counts {
-        page.sample(&name, &[(label, word)], count);
+    let mut counts: BTreeMap<&str, u64> = always.iter().map(|value| (*value, 0)).collect();
+    values.for_each(|(value, count)| *counts.entry(value).or_default() += count);
+    for (value, count) in counts {
+        page.sample(&name, &[(label, value)], count);
     }
 }

@@ -7,31 +7,31 @@
 //! the calls, stop the Raft node.
 
 mod access;
-mod admin;
-mod beside;
-mod cluster;
+mod address_check;
+mod admin_service;
+mod bootstrap;
+mod compat_services;
 mod conditions;
 mod consistency;
-mod control;
+mod context;
 mod damage;
 mod disk;
-mod follow;
+mod dispatch;
+mod event_stream;
 mod forward;
-mod founding;
+mod grpc_errors;
+mod heartbeat;
 mod joining;
 mod key_forms;
 mod keyspaces;
-mod machine;
 mod metrics;
-mod orders;
 mod pages;
 mod pd;
-mod place;
+mod placement_service;
 pub(crate) mod recovery;
-mod refusals;
 mod server;
-mod services;
 mod start;
+mod state_machine;
 mod status;
 mod streams;
 mod tuning;
@@ -58,10 +58,10 @@ use crate::core::driver::PlacementDriver;
 use crate::core::driver::requests::group::TransferPlacementLeader;
 use crate::core::state::ClusterState;
 use crate::error::PlacementError;
-use cluster::{ServiceContext, drive};
-use founding::{FoundingService, Sockets};
-use machine::{AppliedMembers, DriverReplies, ProposalToken, StateMachine};
+use bootstrap::{BootstrapService, Sockets};
+use context::{ServiceContext, drive};
 pub use pages::ExtraPages;
+use state_machine::{DriverReplies, MemberAddresses, PlacementStateMachine, ProposalToken};
 
 /// The result of a gRPC handler.
 type GrpcResult<T> = Result<tonic::Response<T>, tonic::Status>;
@@ -137,18 +137,20 @@ async fn member(
         // Shutdown while waiting for the join response or for the group's bootstrap.
         () = &mut shutdown => return Ok(()),
     };
-    let start = place::settle(&config, &engine, bound, start, &security.dialer()).await?;
+    let start =
+        address_check::check_address(&config, &engine, bound, start, &security.dialer()).await?;
     security.advertise(&start.me.address).map_err(PlacementError::Config)?;
     let Sockets { serving, pages: status_socket, .. } = sockets;
     let incoming =
         Incoming::new(serving, ListenerLimits::serving(config.limits.connections), &security)
             .map_err(|error| PlacementError::System { what: "watch the listen address", error })?;
-    let answers = FoundingService::founded(start.me.id, start.fingerprint, &start.folders);
+    let bootstrap_service =
+        BootstrapService::bootstrapped(start.me.id, start.fingerprint, &start.dir_ids);
     check_initial_stores(&config, &start.state)?;
 
     let (local, applied, fingerprint) = (start.local(&config), start.applied, start.fingerprint);
-    let (cluster, happened) =
-        ServiceContext::new(local, start.certainty, start.state, &config, &security);
+    let (cluster, event_rx) =
+        ServiceContext::new(local, start.membership, start.state, &config, &security);
     let me = &cluster.local.me;
     let new_group = applied.group(&cluster.local);
     let options = NodeOptions {
@@ -161,15 +163,19 @@ async fn member(
         snapshots: SnapshotOptions::default(),
     };
     options.raft.validate().map_err(PlacementError::Config)?;
-    let machine =
-        StateMachine::new(Arc::clone(&engine), Arc::clone(&cluster.state), applied, &cluster);
+    let machine = PlacementStateMachine::new(
+        Arc::clone(&engine),
+        Arc::clone(&cluster.state),
+        applied,
+        &cluster,
+    );
     let checks = Arc::default();
     let node = Node::<ProposalToken>::start(
         options,
         Arc::clone(&engine),
         CheckedMachine::new(machine, &checks),
         Arc::new(DriverReplies(cluster.events.clone())),
-        Arc::new(AppliedMembers(Arc::downgrade(&cluster))),
+        Arc::new(MemberAddresses(Arc::downgrade(&cluster))),
         vec![new_group],
         tokio::runtime::Handle::current(),
     )
@@ -183,7 +189,7 @@ async fn member(
     let checks = consistency::MemberChecks::new(&cluster, &engine, checks, node.monitor());
     tracing::info!(member = %me.name, address = %me.address, "placement member started");
 
-    let duties = tokio::spawn(drive(Arc::clone(&cluster), happened));
+    let driver_task = tokio::spawn(drive(Arc::clone(&cluster), event_rx));
     let monitor = Arc::clone(node.monitor());
     let reports = tokio::spawn(conditions::keep_reporting(Arc::clone(&cluster), monitor));
     let pages =
@@ -208,7 +214,7 @@ async fn member(
         monitor: Arc::clone(node.monitor()),
     };
     let (healthy, health) = watch::channel(true);
-    let routes = server::routes(&cluster, answers, health)
+    let routes = server::routes(&cluster, bootstrap_service, health)
         .add_service(ConfigService::server(source, Arc::new(tuning)))
         .add_service(checks.service.server())
         .add_service(node.peer_service());
@@ -219,14 +225,14 @@ async fn member(
         never = supervisor::report(move || state.ready()) => match never {},
     };
     if let Err(PlacementError::Engine(error)) = &ended {
-        [duties, pages, reports].iter().for_each(tokio::task::JoinHandle::abort);
+        [driver_task, pages, reports].iter().for_each(tokio::task::JoinHandle::abort);
         cluster.stopping.send_replace(true);
         conditions::report_failure(&cluster, node.monitor(), error).await;
         // Exit without waiting: acknowledged writes are durable, and the Raft worker may be stuck in
         // a write that never returns.
         return ended;
     }
-    for task in [duties, pages, reports] {
+    for task in [driver_task, pages, reports] {
         task.abort();
         // Returns a cancellation error.
         let _ = task.await;
@@ -256,8 +262,8 @@ async fn serve(
     let mut server = std::pin::pin!(server);
     tokio::select! {
         ended = &mut server => {
-            let words = ended.map_or_else(|error| error.to_string(), |()| "unexpected exit".to_owned());
-            return Err(PlacementError::Server(words));
+            let message = ended.map_or_else(|error| error.to_string(), |()| "unexpected exit".to_owned());
+            return Err(PlacementError::Server(message));
         }
         error = node.failed() => return Err(PlacementError::Engine((*error).clone())),
         ending = cluster.ended() => return Err(ending.into()),
@@ -265,15 +271,15 @@ async fn serve(
     }
     // The other half of the timeout is reserved for the Raft worker.
     let limit = Duration::from_secs(config.shutdown_secs) / 2;
-    let hand_over = async {
+    let transfer_leadership = async {
         let is_wanted = |driver: &mut PlacementDriver, state: &ClusterState, _| {
             let voters = driver.local().members(state).filter(|member| member.votes());
-            driver.leads() && voters.count() > 1
+            driver.is_leader() && voters.count() > 1
         };
         if !cluster.with_driver(is_wanted) {
             return;
         }
-        match cluster.ask(TransferPlacementLeader::default()).await {
+        match cluster.execute(TransferPlacementLeader::default()).await {
             Ok(to) => tracing::info!(to = to.0, "transferred leadership"),
             Err(status) => tracing::warn!(
                 reason = status.message(),
@@ -284,7 +290,7 @@ async fn serve(
     // The transfer needs Raft traffic, so the server keeps running. If it times out, the other
     // members hold an election.
     tokio::select! {
-        _ = tokio::time::timeout(limit, hand_over) => {}
+        _ = tokio::time::timeout(limit, transfer_leadership) => {}
         ended = &mut server => {
             return ended.map_err(|error| PlacementError::Server(error.to_string()));
         }

@@ -9,7 +9,7 @@ use quorate_consensus::node::status::{Exposition, StatusPages};
 use quorate_proto::tls::Dialer;
 use serde_json::{Value, json};
 
-use super::cluster::ServiceContext;
+use super::context::ServiceContext;
 use super::metrics;
 use crate::core::command::PlacementMember;
 
@@ -62,7 +62,7 @@ impl StatusPages for MemberPages {
             "regions": saved,
         });
         let now = clock::now();
-        let led = cluster.look(|leader, state| {
+        let leader_info = cluster.with_leader(|leader, state| {
             let counts = leader.counts(state, now);
             let states = state.stores().values().map(|store| {
                 let word = leader.state_name(store, now);
@@ -71,7 +71,8 @@ impl StatusPages for MemberPages {
             let states: serde_json::Map<String, Value> = states.collect();
             (counts, states, leader.operators().iter().count())
         });
-        if let (Some((counts, states, operators)), Some(page)) = (led, page.as_object_mut()) {
+        if let (Some((counts, states, operators)), Some(page)) = (leader_info, page.as_object_mut())
+        {
             page.insert("regions".to_owned(), counts.regions.into());
             page.insert("under_replicated".to_owned(), counts.under_replicated.into());
             page.insert("leaderless".to_owned(), counts.leaderless.into());
@@ -91,17 +92,17 @@ impl StatusPages for MemberPages {
             return Err("stopping".to_owned());
         }
         if !cluster.is_attached() {
-            let words = match cluster.local.data_id {
+            let message = match cluster.local.data_id {
                 0 => {
                     "the first start of a placement group waits for all of its members; later a \
                      majority is enough"
                 }
                 _ => "waiting for the group to confirm this member's membership",
             };
-            return Err(words.to_owned());
+            return Err(message.to_owned());
         }
         let (leader, takes_over) = cluster.with_driver(|driver, state, _| {
-            (driver.leader(state), driver.takes_over() && !driver.leads())
+            (driver.leader(state), driver.is_raft_leader() && !driver.is_leader())
         });
         if leader.is_none() {
             return Err("no placement leader is known; a majority of the members must be up".into());

@@ -17,14 +17,14 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::GrpcResult;
-use super::cluster::ServiceContext;
+use super::context::ServiceContext;
 use super::forward::Upstream;
 use super::key_forms::{is_sdk, key_form, note_decoder};
-use super::server::told_to_stop;
+use super::server::shutdown_signal;
 use crate::core::driver::PlacementRefusal;
-use crate::core::driver::requests::borders::{ByKey, Lookup};
+use crate::core::driver::requests::key_lookup::{ByKey, Lookup};
 use crate::core::driver::requests::routes::Previous;
-use crate::core::driver::requests::time::Timestamps;
+use crate::core::driver::requests::tso::Timestamps;
 
 /// Maximum number of timestamp requests served in one batch.
 const TSO_BATCH: usize = 256;
@@ -43,7 +43,7 @@ impl Pd for PdService {
         &self,
         request: Request<pdpb::GetMembersRequest>,
     ) -> GrpcResult<pdpb::GetMembersResponse> {
-        let scheme = super::services::scheme(Caller::of(request.extensions())?);
+        let scheme = super::dispatch::scheme(Caller::of(request.extensions())?);
         let request = request.into_inner();
         let mut members =
             self.0.with_driver(|driver, state, _| driver.get_members(&request, state));
@@ -62,7 +62,7 @@ impl Pd for PdService {
         request: Request<Streaming<pdpb::TsoRequest>>,
     ) -> GrpcResult<Self::TsoStream> {
         let cluster = Arc::clone(&self.0);
-        cluster.may_lead()?;
+        cluster.check_leader()?;
         let caller = Caller::of(request.extensions())?.clone();
         let (sender, receiver) = mpsc::channel(TSO_BATCH);
         tokio::spawn(async move {
@@ -80,7 +80,7 @@ impl Pd for PdService {
         request: Request<pdpb::GetRegionRequest>,
     ) -> GrpcResult<pdpb::GetRegionResponse> {
         self.0.metrics.lookups.add(1);
-        self.0.answer(lookup(&self.0, request)).await
+        self.0.handle(lookup(&self.0, request)).await
     }
 
     async fn get_prev_region(
@@ -88,7 +88,7 @@ impl Pd for PdService {
         request: Request<pdpb::GetRegionRequest>,
     ) -> GrpcResult<pdpb::GetRegionResponse> {
         self.0.metrics.lookups.add(1);
-        self.0.answer(lookup(&self.0, request.map(Previous))).await
+        self.0.handle(lookup(&self.0, request.map(Previous))).await
     }
 
     async fn get_region_by_id(
@@ -97,7 +97,7 @@ impl Pd for PdService {
     ) -> GrpcResult<pdpb::GetRegionResponse> {
         self.0.metrics.lookups.add(1);
         let form = key_form(&self.0, &request, []);
-        self.0.answer(request.map(|request| Lookup { request, form })).await
+        self.0.handle(request.map(|request| Lookup { request, form })).await
     }
 
     async fn scan_regions(
@@ -105,7 +105,7 @@ impl Pd for PdService {
         request: Request<pdpb::ScanRegionsRequest>,
     ) -> GrpcResult<pdpb::ScanRegionsResponse> {
         self.0.metrics.lookups.add(1);
-        Ok(self.0.answer(lookup(&self.0, request)).await?.map(Into::into))
+        Ok(self.0.handle(lookup(&self.0, request)).await?.map(Into::into))
     }
 
     async fn batch_scan_regions(
@@ -113,7 +113,7 @@ impl Pd for PdService {
         request: Request<pdpb::BatchScanRegionsRequest>,
     ) -> GrpcResult<pdpb::BatchScanRegionsResponse> {
         self.0.metrics.lookups.add(request.get_ref().ranges.len() as u64);
-        Ok(self.0.answer(lookup(&self.0, request)).await?.map(Into::into))
+        Ok(self.0.handle(lookup(&self.0, request)).await?.map(Into::into))
     }
 
     type QueryRegionStream =
@@ -123,7 +123,7 @@ impl Pd for PdService {
         &self,
         request: Request<Streaming<pdpb::QueryRegionRequest>>,
     ) -> GrpcResult<Self::QueryRegionStream> {
-        self.0.may_lead()?;
+        self.0.check_leader()?;
         let (metadata, extensions, requests) = request.into_parts();
         let opened = Request::from_parts(metadata, extensions, ());
         // Driven by the response body, so a client that does not read gets backpressure.
@@ -140,21 +140,21 @@ impl Pd for PdService {
         &self,
         request: Request<pdpb::ScatterRegionRequest>,
     ) -> GrpcResult<pdpb::ScatterRegionResponse> {
-        self.0.answer(request).await
+        self.0.handle(request).await
     }
 
     async fn get_operator(
         &self,
         request: Request<pdpb::GetOperatorRequest>,
     ) -> GrpcResult<pdpb::GetOperatorResponse> {
-        self.0.answer(request).await
+        self.0.handle(request).await
     }
 
     async fn get_gc_safe_point(
         &self,
         request: Request<pdpb::GetGcSafePointRequest>,
     ) -> GrpcResult<pdpb::GetGcSafePointResponse> {
-        self.0.answer(request).await
+        self.0.handle(request).await
     }
 
     async fn get_store(
@@ -162,7 +162,7 @@ impl Pd for PdService {
         request: Request<pdpb::GetStoreRequest>,
     ) -> GrpcResult<pdpb::GetStoreResponse> {
         let is_sdk = is_sdk(&request);
-        let mut response = self.0.answer(request).await?;
+        let mut response = self.0.handle(request).await?;
         report_protocol_version(is_sdk, &mut response.get_mut().store);
         Ok(response)
     }
@@ -172,7 +172,7 @@ impl Pd for PdService {
         request: Request<pdpb::GetAllStoresRequest>,
     ) -> GrpcResult<pdpb::GetAllStoresResponse> {
         let is_sdk = is_sdk(&request);
-        let mut response = self.0.answer(request).await?;
+        let mut response = self.0.handle(request).await?;
         report_protocol_version(is_sdk, &mut response.get_mut().stores);
         Ok(response)
     }
@@ -181,14 +181,14 @@ impl Pd for PdService {
         &self,
         request: Request<pdpb::UpdateGcSafePointRequest>,
     ) -> GrpcResult<pdpb::UpdateGcSafePointResponse> {
-        self.0.answer(request).await
+        self.0.handle(request).await
     }
 
     async fn get_gc_state(
         &self,
         request: Request<pdpb::GetGcStateRequest>,
     ) -> GrpcResult<pdpb::GetGcStateResponse> {
-        self.0.answer(request).await
+        self.0.handle(request).await
     }
 
     async fn update_service_gc_safe_point(
@@ -205,28 +205,28 @@ impl Pd for PdService {
             let mut leader = PdClient::new(upstream.channel.clone());
             return leader.update_service_gc_safe_point(request.into_inner()).await;
         }
-        self.0.answer(request).await
+        self.0.handle(request).await
     }
 
     async fn advance_txn_safe_point(
         &self,
         request: Request<pdpb::AdvanceTxnSafePointRequest>,
     ) -> GrpcResult<pdpb::AdvanceTxnSafePointResponse> {
-        self.0.answer(request).await
+        self.0.handle(request).await
     }
 
     async fn advance_gc_safe_point(
         &self,
         request: Request<pdpb::AdvanceGcSafePointRequest>,
     ) -> GrpcResult<pdpb::AdvanceGcSafePointResponse> {
-        self.0.answer(request).await
+        self.0.handle(request).await
     }
 
     async fn get_min_ts(
         &self,
         request: Request<pdpb::GetMinTsRequest>,
     ) -> GrpcResult<pdpb::GetMinTsResponse> {
-        self.0.answer(request).await
+        self.0.handle(request).await
     }
 }
 
@@ -254,7 +254,7 @@ async fn next_query(
 ) -> Result<Option<pdpb::QueryRegionResponse>, Status> {
     let query = tokio::select! {
         query = requests.message() => query?,
-        () = told_to_stop(cluster) => return Err(cluster.not_leader()),
+        () = shutdown_signal(cluster) => return Err(cluster.not_leader()),
     };
     let Some(query) = query else { return Ok(None) };
     // The caller's role may have been revoked since the stream was opened.
@@ -270,7 +270,7 @@ async fn next_query(
     // The response lists each region once, so one key form applies to the whole request.
     let keys = query.keys.iter().chain(&query.prev_keys);
     let form = key_form(cluster, opened, keys.map(|key| &key[..]));
-    Ok(Some(cluster.ask(Lookup { request: query, form }).await?.into()))
+    Ok(Some(cluster.execute(Lookup { request: query, form }).await?.into()))
 }
 
 /// Serves a TSO stream, batching the requests that have already arrived.
@@ -281,7 +281,7 @@ async fn serve_tso(
     sender: &mpsc::Sender<Result<pdpb::TsoResponse, Status>>,
 ) -> Result<(), Status> {
     let mut batches = std::pin::pin!(futures::StreamExt::ready_chunks(requests, TSO_BATCH));
-    let mut stopped = std::pin::pin!(told_to_stop(cluster));
+    let mut stopped = std::pin::pin!(shutdown_signal(cluster));
     loop {
         let batch = tokio::select! {
             batch = batches.next() => batch,
@@ -294,7 +294,7 @@ async fn serve_tso(
         note_decoder(caller);
         let counts: Vec<u64> = batch.iter().map(|request| u64::from(request.count)).collect();
         let given = counts.iter().sum();
-        let timestamps = cluster.ask(Timestamps(counts)).await?;
+        let timestamps = cluster.execute(Timestamps(counts)).await?;
         let cluster_id = cluster.cluster_id();
         cluster.metrics.timestamps.add(given);
         for (request, timestamp) in batch.into_iter().zip(timestamps) {
@@ -302,12 +302,12 @@ async fn serve_tso(
             if theirs != 0 && theirs != cluster_id {
                 return Err(PlacementRefusal::wrong_cluster(theirs, cluster_id).into());
             }
-            let answer = pdpb::TsoResponse {
+            let response = pdpb::TsoResponse {
                 header: Some(pdpb::ResponseHeader { cluster_id, error: None }),
                 count: request.count,
                 timestamp: Some(timestamp.into()),
             };
-            if sender.send(Ok(answer)).await.is_err() {
+            if sender.send(Ok(response)).await.is_err() {
                 return Ok(());
             }
         }

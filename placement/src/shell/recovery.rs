@@ -13,11 +13,11 @@ use quorate_proto::wire::recovery::{
 };
 use tonic::Request;
 
-use super::cluster::ServiceContext;
+use super::context::ServiceContext;
 use super::{GrpcResult, disk};
 use crate::config::PlacementConfig;
-use crate::core::founding::Folders;
-use crate::core::recovery::rebuild::{PlacementRemains, RebuiltPlacement};
+use crate::core::bootstrap::DataDirIds;
+use crate::core::recovery::rebuild::{RebuiltPlacement, SurvivingState};
 use crate::error::PlacementError;
 
 /// Key in [`Cf::Meta`] that marks a data directory from which a new group was rebuilt.
@@ -36,25 +36,25 @@ pub(super) fn server(
 #[tonic::async_trait]
 impl PlacementRecovery for PlacementRecoveryService {
     async fn prepare(&self, request: Request<PrepareRequest>) -> GrpcResult<PrepareResponse> {
-        self.0.answer(request).await
+        self.0.handle(request).await
     }
 
     async fn fence(&self, request: Request<FenceRequest>) -> GrpcResult<RecoveryDone> {
-        self.0.answer(request).await
+        self.0.handle(request).await
     }
 
     async fn announce(&self, request: Request<AnnounceRequest>) -> GrpcResult<RecoveryDone> {
-        self.0.answer(request).await
+        self.0.handle(request).await
     }
 }
 
 /// The data directory of a stopped member. It is locked, so the member cannot start meanwhile.
-pub struct MemberFolder {
+pub struct MemberDataDir {
     engine: RocksEngine,
     path: PathBuf,
 }
 
-impl MemberFolder {
+impl MemberDataDir {
     fn open(path: &Path) -> Result<Self, PlacementError> {
         let engine = RocksEngine::open(path, &PlacementConfig::default().engine.options())?;
         Ok(Self { engine, path: path.to_owned() })
@@ -64,25 +64,25 @@ impl MemberFolder {
     ///
     /// # Errors
     /// Fails if the member is running or the directory cannot be read.
-    pub fn former(path: &Path) -> Result<Option<(Self, PlacementRemains)>, PlacementError> {
+    pub fn open_former(path: &Path) -> Result<Option<(Self, SurvivingState)>, PlacementError> {
         // Opening would create it.
         if !path.join("db").is_dir() {
             return Ok(None);
         }
-        let folder = Self::open(path)?;
-        if disk::identity(&folder.engine, path)?.is_none() {
+        let dir = Self::open(path)?;
+        if disk::identity(&dir.engine, path)?.is_none() {
             return Ok(None);
         }
-        Ok(PlacementRemains::read(&folder.engine)?.map(|remains| (folder, remains)))
+        Ok(SurvivingState::read(&dir.engine)?.map(|remains| (dir, remains)))
     }
 
     /// Opens a directory for the new group. Returns `None` if it is not empty.
     ///
     /// # Errors
     /// Fails if the directory cannot be created.
-    pub fn empty(path: &Path) -> Result<Option<Self>, PlacementError> {
-        let folder = Self::open(path)?;
-        Ok(disk::is_empty(&folder.engine)?.then_some(folder))
+    pub fn open_empty(path: &Path) -> Result<Option<Self>, PlacementError> {
+        let dir = Self::open(path)?;
+        Ok(disk::is_empty(&dir.engine)?.then_some(dir))
     }
 
     /// Marks the directory so that its member never starts again. It remains usable for a rebuild.
@@ -99,10 +99,11 @@ impl MemberFolder {
     ///
     /// # Errors
     /// Fails if the write fails.
-    pub fn found(&self, rebuilt: RebuiltPlacement) -> Result<(), PlacementError> {
+    pub fn bootstrap(&self, rebuilt: RebuiltPlacement) -> Result<(), PlacementError> {
         let RebuiltPlacement { member, mut batch, .. } = rebuilt;
-        let folders = Folders::from([(member.id, disk::waiting(&self.engine, &self.path)?)]);
-        batch.append(disk::beginning(member.id, &[member], &folders));
+        let dir_ids =
+            DataDirIds::from([(member.id, disk::pending_dir_id(&self.engine, &self.path)?)]);
+        batch.append(disk::init_batch(member.id, &[member], &dir_ids));
         Ok(self.engine.write_synced(batch)?)
     }
 }

@@ -26,14 +26,14 @@ use tonic::codec::CompressionEncoding::Gzip;
 use tonic::service::Routes;
 
 use super::access::AccessService;
-use super::cluster::ServiceContext;
-use super::founding::{FoundingService, Sockets};
+use super::bootstrap::{BootstrapService, Sockets};
+use super::context::ServiceContext;
+use super::dispatch::Dispatcher;
 use super::key_forms::RoutesService;
 use super::keyspaces::KeyspaceService;
 use super::pages::MemberPages;
-use super::services::Door;
 use super::status::ResilienceService;
-use super::{admin, beside, conditions, control, pd};
+use super::{admin_service, compat_services, conditions, pd, placement_service};
 use crate::config::PlacementConfig;
 use crate::error::PlacementError;
 
@@ -45,16 +45,16 @@ const GRACE: Duration = Duration::from_millis(300);
 /// Returns all services except the Raft transport. `health` tracks whether this member is serving.
 pub(crate) fn routes(
     cluster: &Arc<ServiceContext>,
-    founding: FoundingService,
+    founding: BootstrapService,
     health: watch::Receiver<bool>,
 ) -> Routes {
     // TiKV's clients may compress requests. Responses are never compressed.
-    let etcd = || beside::EtcdService(Arc::clone(cluster));
+    let etcd = || compat_services::EtcdService(Arc::clone(cluster));
     let pd = PdServer::new(pd::PdService(Arc::clone(cluster))).accept_compressed(Gzip);
-    let placement = PlacementServer::new(admin::PlacementService(Arc::clone(cluster)))
+    let placement = PlacementServer::new(placement_service::PlacementService(Arc::clone(cluster)))
         .max_decoding_message_size(MAX_FRAME_BYTES)
         .max_encoding_message_size(MAX_FRAME_BYTES);
-    let admin = AdminServer::new(control::AdminService(Arc::clone(cluster)))
+    let admin = AdminServer::new(admin_service::AdminService(Arc::clone(cluster)))
         .max_encoding_message_size(MAX_FRAME_BYTES);
     Routes::default()
         .add_service(pd)
@@ -89,12 +89,12 @@ pub(crate) async fn serve(
     incoming: Incoming,
 ) -> Result<(), tonic::transport::Error> {
     let server = grpc_server(config.limits.streams_per_connection).accept_http1(true);
-    let door = Door::new(routes, cluster);
-    server.serve_with_incoming_shutdown(door, incoming, told_to_stop(cluster)).await
+    let dispatcher = Dispatcher::new(routes, cluster);
+    server.serve_with_incoming_shutdown(dispatcher, incoming, shutdown_signal(cluster)).await
 }
 
 /// Resolves once shutdown is signaled.
-pub(crate) fn told_to_stop(cluster: &ServiceContext) -> impl Future<Output = ()> + Send + use<> {
+pub(crate) fn shutdown_signal(cluster: &ServiceContext) -> impl Future<Output = ()> + Send + use<> {
     let mut stopping = cluster.stopping.subscribe();
     async move {
         // The context owns the sender and outlives the server. If it is gone anyway, stop.
@@ -102,16 +102,16 @@ pub(crate) fn told_to_stop(cluster: &ServiceContext) -> impl Future<Output = ()>
     }
 }
 
-/// Serves without taking part in Raft until `come` resolves, and returns its output.
+/// Serves without taking part in Raft until `awaited` resolves, and returns its output.
 ///
 /// # Errors
 /// Fails if the server cannot start or exits.
-pub(crate) async fn until<T>(
-    come: impl Future<Output = T>,
+pub(crate) async fn serve_until<T>(
+    awaited: impl Future<Output = T>,
     config: &PlacementConfig,
     engine: &Arc<dyn Engine>,
     cluster: &Arc<ServiceContext>,
-    answers: FoundingService,
+    bootstrap_service: BootstrapService,
     sockets: &Sockets,
 ) -> Result<T, PlacementError> {
     let incoming = sockets
@@ -126,7 +126,7 @@ pub(crate) async fn until<T>(
         })
         .map_err(|error| PlacementError::System { what: "watch the listen address", error })?;
     let (healthy, health) = watch::channel(true);
-    let server = serve(config, cluster, routes(cluster, answers, health), incoming);
+    let server = serve(config, cluster, routes(cluster, bootstrap_service, health), incoming);
     let about = MemberPages {
         cluster: Arc::clone(cluster),
         engine: Arc::clone(engine),
@@ -135,22 +135,23 @@ pub(crate) async fn until<T>(
     let pages = async {
         if let Some(socket) = sockets.pages.as_ref().and_then(|socket| socket.try_clone().ok())
             && let Err(error) =
-                serve_pages(socket, Arc::new(about), &sockets.security, told_to_stop(cluster)).await
+                serve_pages(socket, Arc::new(about), &sockets.security, shutdown_signal(cluster))
+                    .await
         {
             tracing::error!(%error, "cannot serve the status pages during startup");
         }
     };
     let served = async { tokio::join!(server, pages).0 };
     let mut served = std::pin::pin!(served);
-    let come = tokio::select! {
-        come = come => come,
+    let awaited = tokio::select! {
+        awaited = awaited => awaited,
         ended = &mut served => {
-            let words = ended.map_or_else(|error| error.to_string(), |()| "unexpected exit".to_owned());
-            return Err(PlacementError::Server(words));
+            let message = ended.map_or_else(|error| error.to_string(), |()| "unexpected exit".to_owned());
+            return Err(PlacementError::Server(message));
         }
     };
     cluster.stop(healthy);
     // Clients will rediscover the leader. Connections that stay open are closed later.
     let _ = tokio::time::timeout(GRACE, served).await;
-    Ok(come)
+    Ok(awaited)
 }

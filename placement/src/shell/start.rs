@@ -19,45 +19,46 @@ use quorate_proto::wire::placement::JoinPlacementRequest;
 use quorate_proto::{NodeId, PeerId, Role};
 use tokio::task::JoinSet;
 
-use super::cluster::{ServiceContext, drive};
-use super::disk::{self, Identity, JoinedMember, OpenedFolder};
-use super::founding::{self, FoundingService, Sockets};
+use super::bootstrap::{self, BootstrapService, Sockets};
+use super::context::{ServiceContext, drive};
+use super::disk::{self, Identity, JoinedMember, OpenedDataDir};
 use super::{joining, server};
 use crate::config::{DEFAULT_INITIAL_STORES, PlacementConfig};
+use crate::core::bootstrap::DataDirIds;
 use crate::core::command::{CLUSTER_VERSION, PlacementMember};
 use crate::core::driver::applied::{AppliedStatus, GROUP};
-use crate::core::driver::starting::{FolderHistory, MemberOrigin, StartPath, StartRefusal};
-use crate::core::driver::{Certainty, DriverOptions, LocalMember, MemberEnding};
-use crate::core::founding::Folders;
+use crate::core::driver::startup::{DataDirState, MemberOrigin, StartPath, StartRefusal};
+use crate::core::driver::{DriverOptions, ExitReason, LocalMember, MembershipStatus};
 use crate::core::state::ClusterState;
 use crate::error::PlacementError;
 
 /// Time to wait for the membership check before starting to serve the checks of other members,
 /// which may be waiting too.
-const QUICK: Duration = Duration::from_millis(500);
+const QUICK_CHECK_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The identity and state that a member starts with.
-pub(crate) struct Start {
+pub(crate) struct StartState {
     pub(crate) me: PlacementMember,
     pub(crate) applied: AppliedStatus,
     pub(crate) state: ClusterState,
     /// Identifies the group: a hash of its initial member list.
     pub(crate) fingerprint: u64,
     /// The members listed in the join response.
-    pub(crate) told: Vec<PlacementMember>,
+    pub(crate) join_members: Vec<PlacementMember>,
     /// The id of the data directory, or 0 for an initial member.
     pub(crate) data_id: u64,
     /// The data directories that the group was bootstrapped with, if known.
-    pub(crate) folders: Folders,
+    pub(crate) dir_ids: DataDirIds,
     /// Whether the membership is confirmed.
-    pub(crate) certainty: Certainty,
+    pub(crate) membership: MembershipStatus,
 }
 
-impl Start {
+impl StartState {
     /// Returns the driver's description of this member.
     pub(crate) fn local(&self, config: &PlacementConfig) -> LocalMember {
         // The join response may list members that are not in the local state yet.
-        let first = if self.told.is_empty() { &self.applied.members } else { &self.told };
+        let first =
+            if self.join_members.is_empty() { &self.applied.members } else { &self.join_members };
         let data_id = self.data_id;
         LocalMember { data_id, ..local(config, &self.me, first, self.fingerprint) }
     }
@@ -79,7 +80,7 @@ pub(super) fn local(
         },
         replicas: config.replicas,
         version: CLUSTER_VERSION,
-        save_every: Duration::from_millis(config.save_interval_ms),
+        save_interval: Duration::from_millis(config.save_interval_ms),
     };
     LocalMember {
         me: me.clone(),
@@ -87,7 +88,7 @@ pub(super) fn local(
         data_id: 0,
         known_address: me.address.clone(),
         seeds: config.join.clone(),
-        first: first.to_vec(),
+        initial_members: first.to_vec(),
         view: GroupView::new(GROUP, PeerId(me.id.0)),
         options,
     }
@@ -104,28 +105,29 @@ pub(crate) async fn start(
     engine: &Arc<dyn Engine>,
     bound: SocketAddr,
     sockets: &Sockets,
-) -> Result<Start, PlacementError> {
+) -> Result<StartState, PlacementError> {
     super::recovery::check_not_superseded(engine.as_ref(), &config.data)?;
     let known = disk::identity(engine.as_ref(), &config.data)?;
     let history = match &known {
-        None => FolderHistory::Empty,
-        Some(Identity { joined: None, member, .. }) => FolderHistory::Founded(*member),
-        Some(Identity { member: NodeId(0), .. }) => FolderHistory::Joining,
-        Some(Identity { member, .. }) => FolderHistory::Joined(*member),
+        None => DataDirState::Empty,
+        Some(Identity { joined: None, member, .. }) => DataDirState::InitialMember(*member),
+        Some(Identity { member: NodeId(0), .. }) => DataDirState::Joining,
+        Some(Identity { member, .. }) => DataDirState::Joined(*member),
     };
     // 1 is the default, so treat it as unset.
     let id = (config.id != 1).then_some(NodeId(config.id));
     let path = history.path(!config.join.is_empty(), id).map_err(|why| refused(config, why))?;
-    let (joined, first) = known.map(|known| (known.joined, known.first)).unwrap_or_default();
+    let (joined, first) =
+        known.map(|known| (known.joined, known.initial_members)).unwrap_or_default();
     match path {
-        StartPath::Found => {
+        StartPath::Bootstrap => {
             let group = group_of(config, engine.as_ref(), bound)?;
             if group.len() > 1 {
-                founding::found(config, engine, &group, sockets).await?;
+                bootstrap::bootstrap(config, engine, &group, sockets).await?;
             }
-            founding_member(config, engine, bound)
+            initial_member(config, engine, bound)
         }
-        StartPath::Resume => founding_member(config, engine, bound),
+        StartPath::Resume => initial_member(config, engine, bound),
         StartPath::Join => {
             let address = listen::advertised(&config.advertise, bound)?;
             let joined = match joined {
@@ -133,18 +135,18 @@ pub(crate) async fn start(
                 None => {
                     let (data_id, name) = (rand::random::<u64>().max(1), config.name.clone());
                     let joined = JoinedMember { data_id, fingerprint: 0, name, address };
-                    disk::begin_joining(engine.as_ref(), &config.data, &joined)?;
+                    disk::init_joining(engine.as_ref(), &config.data, &joined)?;
                     joined
                 }
             };
             join(config, engine, sockets, joined).await
         }
-        StartPath::Reenter(member) => {
+        StartPath::Rejoin(member) => {
             let joined = joined.expect("the identity of a joined member has join data");
             let address = listen::advertised(&config.advertise, bound)?;
             let origin = MemberOrigin::JoinedBefore;
             let start = joined_member(config, engine, member, &joined, first, address, origin)?;
-            enter(config, engine, sockets, start, joined).await
+            confirm_membership(config, engine, sockets, start, joined).await
         }
     }
 }
@@ -154,7 +156,7 @@ async fn join(
     engine: &Arc<dyn Engine>,
     sockets: &Sockets,
     mut joined: JoinedMember,
-) -> Result<Start, PlacementError> {
+) -> Result<StartState, PlacementError> {
     let request = JoinPlacementRequest {
         cluster_id: 0,
         member_id: 0,
@@ -165,25 +167,29 @@ async fn join(
         known_version: CLUSTER_VERSION,
     };
     tracing::info!(through = %config.join.join(","), "requesting to join the placement group");
-    let answer = joining::join(&sockets.security.dialer(), &config.join, &request)
+    let response = joining::join(&sockets.security.dialer(), &config.join, &request)
         .await
         .map_err(PlacementError::JoinRefused)?;
-    let member = NodeId(answer.member_id);
-    joined.fingerprint = answer.fingerprint;
+    let member = NodeId(response.member_id);
+    joined.fingerprint = response.fingerprint;
     if joined.name.is_empty() {
         joined.name = format!("placement-{}", member.0);
     }
-    let told = answer.members.into_iter().map(|told| PlacementMember {
-        id: NodeId(told.id),
-        name: told.name,
-        address: told.address,
-        role: if told.learner { Role::Learner } else { Role::Voter },
+    let join_members = response.members.into_iter().map(|join_members| PlacementMember {
+        id: NodeId(join_members.id),
+        name: join_members.name,
+        address: join_members.address,
+        role: if join_members.learner { Role::Learner } else { Role::Voter },
     });
-    let told: Vec<PlacementMember> = told.collect();
-    disk::joined(engine.as_ref(), member, &joined, &told)?;
-    tracing::info!(member = member.0, members = told.len(), "joined; waiting for a snapshot");
+    let join_members: Vec<PlacementMember> = join_members.collect();
+    disk::joined(engine.as_ref(), member, &joined, &join_members)?;
+    tracing::info!(
+        member = member.0,
+        members = join_members.len(),
+        "joined; waiting for a snapshot"
+    );
     let address = joined.address.clone();
-    joined_member(config, engine, member, &joined, told, address, MemberOrigin::JustJoined)
+    joined_member(config, engine, member, &joined, join_members, address, MemberOrigin::JustJoined)
 }
 
 fn joined_member(
@@ -191,12 +197,13 @@ fn joined_member(
     engine: &Arc<dyn Engine>,
     member: NodeId,
     joined: &JoinedMember,
-    told: Vec<PlacementMember>,
+    join_members: Vec<PlacementMember>,
     address: String,
     origin: MemberOrigin,
-) -> Result<Start, PlacementError> {
+) -> Result<StartState, PlacementError> {
     let (applied, state) = disk::load(engine, &config.data)?;
-    let certainty = applied.certainty(member, origin).ok_or_else(|| left(config, member))?;
+    let membership =
+        applied.membership(member, origin).ok_or_else(|| removed_error(config, member))?;
     let me = applied.members.iter().find(|one| one.id == member).cloned();
     let me = match me {
         Some(me) => PlacementMember { address, ..me },
@@ -205,18 +212,18 @@ fn joined_member(
         }
     };
     let JoinedMember { data_id, fingerprint, .. } = *joined;
-    let folders = Folders::new();
-    Ok(Start { me, applied, state, fingerprint, told, data_id, folders, certainty })
+    let dir_ids = DataDirIds::new();
+    Ok(StartState { me, applied, state, fingerprint, join_members, data_id, dir_ids, membership })
 }
 
 /// Waits until the group confirms the membership and has registered the current address.
-async fn enter(
+async fn confirm_membership(
     config: &PlacementConfig,
     engine: &Arc<dyn Engine>,
     sockets: &Sockets,
-    mut start: Start,
+    mut start: StartState,
     mut joined: JoinedMember,
-) -> Result<Start, PlacementError> {
+) -> Result<StartState, PlacementError> {
     let moves = joined.address != start.me.address;
     if moves {
         tracing::info!(
@@ -226,75 +233,83 @@ async fn enter(
         );
     }
     let local = LocalMember { known_address: joined.address.clone(), ..start.local(config) };
-    let (cluster, happened) =
-        ServiceContext::new(local, start.certainty, start.state.clone(), config, &sockets.security);
+    let (cluster, event_rx) = ServiceContext::new(
+        local,
+        start.membership,
+        start.state.clone(),
+        config,
+        &sockets.security,
+    );
     // Dropping the set aborts the task on every return path.
     let mut driving = JoinSet::new();
-    driving.spawn(drive(Arc::clone(&cluster), happened));
-    let mut certainty = cluster.entered.subscribe();
+    driving.spawn(drive(Arc::clone(&cluster), event_rx));
+    let mut membership = cluster.membership.subscribe();
     let mut entered = std::pin::pin!(async {
         tokio::select! {
-            Ok(certainty) = certainty.wait_for(|now| *now != Certainty::Asks) => Ok(*certainty),
+            Ok(membership) = membership.wait_for(|now| *now != MembershipStatus::Unchecked) => Ok(*membership),
             ending = cluster.ended() => Err(PlacementError::from(ending)),
         }
     });
-    let entered = match tokio::time::timeout(QUICK, &mut entered).await {
+    let entered = match tokio::time::timeout(QUICK_CHECK_TIMEOUT, &mut entered).await {
         Ok(entered) => entered,
         Err(_) => {
             tracing::info!("waiting for the group to confirm this member and its address");
-            let answers = FoundingService::founded(start.me.id, start.fingerprint, &start.folders);
-            server::until(entered, config, engine, &cluster, answers, sockets).await?
+            let bootstrap_service =
+                BootstrapService::bootstrapped(start.me.id, start.fingerprint, &start.dir_ids);
+            server::serve_until(entered, config, engine, &cluster, bootstrap_service, sockets)
+                .await?
         }
     };
-    start.certainty = entered?;
+    start.membership = entered?;
     if moves {
         tracing::info!(to = start.me.address, "the group registered this member's new address");
         joined.address.clone_from(&start.me.address);
-        disk::moved(engine.as_ref(), start.me.id, &joined, &start.told)?;
+        disk::save_address(engine.as_ref(), start.me.id, &joined, &start.join_members)?;
     }
     Ok(start)
 }
 
-impl From<MemberEnding> for PlacementError {
-    fn from(ending: MemberEnding) -> Self {
+impl From<ExitReason> for PlacementError {
+    fn from(ending: ExitReason) -> Self {
         match ending {
-            MemberEnding::Left(words) => PlacementError::Left(words),
-            MemberEnding::Misplaced(words) => PlacementError::MoveRefused(words),
+            ExitReason::Removed(message) => PlacementError::Left(message),
+            ExitReason::WrongAddress(message) => PlacementError::MoveRefused(message),
         }
     }
 }
 
 fn refused(config: &PlacementConfig, refusal: StartRefusal) -> PlacementError {
-    let folder = config.data.display().to_string();
+    let dir = config.data.display().to_string();
     match refusal {
-        StartRefusal::NotEmpty(member) => PlacementError::NotEmpty { folder, found: member.0 },
-        StartRefusal::JoinBegun => PlacementError::JoinBegun { folder },
+        StartRefusal::NotEmpty(member) => PlacementError::NotEmpty { folder: dir, found: member.0 },
+        StartRefusal::JoinIncomplete => PlacementError::JoinBegun { folder: dir },
         StartRefusal::OtherMember(member) => {
-            PlacementError::OtherMember { folder, found: member.0, configured: config.id }
+            PlacementError::OtherMember { folder: dir, found: member.0, configured: config.id }
         }
     }
 }
 
-fn founding_member(
+fn initial_member(
     config: &PlacementConfig,
     engine: &Arc<dyn Engine>,
     bound: SocketAddr,
-) -> Result<Start, PlacementError> {
+) -> Result<StartState, PlacementError> {
     let id = NodeId(config.id);
     let group = group_of(config, engine.as_ref(), bound)?;
-    let OpenedFolder { applied, state, first } = disk::open(engine, &config.data, id, &group)?;
+    let OpenedDataDir { applied, state, initial_members: first } =
+        disk::open(engine, &config.data, id, &group)?;
     let me = applied.members.iter().find(|member| member.id == id).cloned();
-    let certainty = applied.certainty(id, MemberOrigin::Founder);
-    let (me, certainty) = me.zip(certainty).ok_or_else(|| left(config, id))?;
-    let folders = disk::folders(engine.as_ref(), &config.data)?;
+    let membership = applied.membership(id, MemberOrigin::Initial);
+    let (me, membership) = me.zip(membership).ok_or_else(|| removed_error(config, id))?;
+    let dir_ids = disk::dir_ids(engine.as_ref(), &config.data)?;
     let mut fingerprint = disk::fingerprint(&first);
     // Members that join a single-member group get the fingerprint from it, so it can include the
     // directory id. If the first member restarts with an empty directory, the group rejects it.
-    if let ([_], Some(number)) = (first.as_slice(), folders.get(&id)) {
+    if let ([_], Some(number)) = (first.as_slice(), dir_ids.get(&id)) {
         fingerprint = (fingerprint ^ number).max(1);
     }
-    let (told, data_id) = (Vec::new(), 0);
-    Ok(Start { me, applied, state, fingerprint, told, data_id, folders, certainty })
+    let (join_members, data_id) = (Vec::new(), 0);
+    Ok(StartState { me, applied, state, fingerprint, join_members, data_id, dir_ids, membership })
 }
 
 /// Returns the address that this member advertises according to its configuration.
@@ -314,7 +329,7 @@ fn group_of(
         return Ok(configured);
     }
     if let Some(identity) = disk::identity(engine, &config.data)? {
-        return Ok(identity.first);
+        return Ok(identity.initial_members);
     }
     Ok(vec![PlacementMember {
         id: NodeId(config.id),
@@ -324,10 +339,10 @@ fn group_of(
     }])
 }
 
-fn left(config: &PlacementConfig, member: NodeId) -> PlacementError {
-    let folder = config.data.display().to_string();
+fn removed_error(config: &PlacementConfig, member: NodeId) -> PlacementError {
+    let dir = config.data.display().to_string();
     PlacementError::Left(format!(
-        "placement-{}, whose data directory is {folder}, was removed from its placement group; start \
+        "placement-{}, whose data directory is {dir}, was removed from its placement group; start \
          it with an empty data directory and join to get a new id",
         member.0
     ))

@@ -15,10 +15,10 @@ use quorate_proto::wire::placement::resilience_server::Resilience;
 use tonic::{Request, Response, Status};
 
 use super::GrpcResult;
-use super::cluster::ServiceContext;
+use super::context::ServiceContext;
 
 /// Timeout for probing another member.
-const PATIENCE: Duration = Duration::from_secs(1);
+const RPC_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Serves a status request.
 ///
@@ -28,7 +28,7 @@ pub(crate) async fn status(
     cluster: &ServiceContext,
     request: wire::StatusRequest,
 ) -> Result<wire::StatusResponse, Status> {
-    let mut status = cluster.ask(request).await?;
+    let mut status = cluster.execute(request).await?;
     probe_members(cluster, &mut status).await;
     Ok(status)
 }
@@ -42,7 +42,7 @@ impl Resilience for ResilienceService {
         &self,
         request: Request<wire::ResilienceRequest>,
     ) -> GrpcResult<wire::ResilienceResponse> {
-        let mut response = self.0.ask(request.into_inner()).await?;
+        let mut response = self.0.execute(request.into_inner()).await?;
         if let Some(status) = &mut response.status {
             response.builds.extend(probe_members(&self.0, status).await);
         }
@@ -62,7 +62,7 @@ fn own_build() -> wire::ProcessBuild {
 /// A member's report about itself. An older release omits the optional parts.
 #[derive(Default)]
 struct MemberProbe {
-    is_well: bool,
+    is_healthy: bool,
     transport: Option<TransportStatus>,
     build: Option<wire::ProcessBuild>,
 }
@@ -73,18 +73,19 @@ async fn probe_members(
     status: &mut wire::StatusResponse,
 ) -> Vec<wire::ProcessBuild> {
     let members = status.members.iter_mut().map(|member| async move {
-        let MemberProbe { is_well, transport, build } = match member.leader {
+        let MemberProbe { is_healthy, transport, build } = match member.leader {
             true => MemberProbe {
-                is_well: true,
+                is_healthy: true,
                 transport: Some(cluster.security.status()),
                 build: Some(own_build()),
             },
             false => {
-                let asked = tokio::time::timeout(PATIENCE, ask(cluster, &member.address)).await;
-                asked.ok().flatten().unwrap_or_default()
+                let result =
+                    tokio::time::timeout(RPC_TIMEOUT, probe(cluster, &member.address)).await;
+                result.ok().flatten().unwrap_or_default()
             }
         };
-        member.healthy &= is_well;
+        member.healthy &= is_healthy;
         (
             transport.map(|it| TransportStatus { process: member.name.clone(), ..it }),
             build.map(|it| wire::ProcessBuild { process: member.name.clone(), ..it }),
@@ -92,17 +93,17 @@ async fn probe_members(
     });
     let (transports, builds): (Vec<_>, Vec<_>) = join_all(members).await.into_iter().unzip();
     status.transports = transports.into_iter().flatten().collect();
-    let told = cluster.transports.borrow();
+    let reported = cluster.transports.borrow();
     let reporting = status.stores.iter().filter(|it| it.last.is_some() && it.state != "Left");
     status.transports.extend(reporting.filter_map(|entry| {
         let store = StoreId(entry.store.as_ref()?.id);
-        Some(TransportStatus { process: store.to_string(), ..told.get(&store)?.clone() })
+        Some(TransportStatus { process: store.to_string(), ..reported.get(&store)?.clone() })
     }));
     builds.into_iter().flatten().collect()
 }
 
 /// Queries a member's health, TLS status and version.
-async fn ask(cluster: &ServiceContext, address: &str) -> Option<MemberProbe> {
+async fn probe(cluster: &ServiceContext, address: &str) -> Option<MemberProbe> {
     let channel = cluster.security.dialer().dial(address).await.ok()?;
     let mut resilience = ResilienceClient::new(channel.clone());
     let (mut health, mut access) = (HealthClient::new(channel.clone()), AccessClient::new(channel));
@@ -112,7 +113,7 @@ async fn ask(cluster: &ServiceContext, address: &str) -> Option<MemberProbe> {
         resilience.build(wire::BuildRequest {})
     );
     Some(MemberProbe {
-        is_well: health.ok()?.into_inner().status() == ServingStatus::Serving,
+        is_healthy: health.ok()?.into_inner().status() == ServingStatus::Serving,
         transport: transport.ok().map(Response::into_inner),
         build: build.ok().map(Response::into_inner),
     })

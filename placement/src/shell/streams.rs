@@ -9,15 +9,15 @@ use tokio::sync::mpsc;
 use tonic::Status;
 
 /// The bounded sender of a stream's responses.
-pub(crate) type Orders = mpsc::Sender<Result<wire::StoreOrders, Status>>;
+pub(crate) type OrderSender = mpsc::Sender<Result<wire::StoreOrders, Status>>;
 
 /// Keeps one stream per store: the one with the highest number, regardless of registration order.
 #[derive(Default)]
-pub(crate) struct Streams(Mutex<BTreeMap<StoreId, (u64, Orders)>>);
+pub(crate) struct Streams(Mutex<BTreeMap<StoreId, (u64, OrderSender)>>);
 
 impl Streams {
     /// Registers a stream, unless the store already has a newer one.
-    pub(crate) fn open(&self, store: StoreId, number: u64, orders: Orders) {
+    pub(crate) fn open(&self, store: StoreId, number: u64, orders: OrderSender) {
         let mut streams = self.0.lock();
         if streams.get(&store).is_none_or(|(known, _)| *known < number) {
             streams.insert(store, (number, orders));

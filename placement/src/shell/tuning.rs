@@ -7,7 +7,7 @@ use quorate_consensus::node::Monitor;
 use quorate_consensus::node::config::ConfigTarget;
 use quorate_proto::wire::placement::ProcessId;
 
-use super::cluster::ServiceContext;
+use super::context::ServiceContext;
 use crate::config::PlacementConfig;
 
 /// The components of a member that have dynamic settings.

@@ -6,13 +6,13 @@ use futures::future::join_all;
 use quorate_proto::wire::placement::ChangeSettingsRequest;
 use tonic::Status;
 
-use super::cluster::ServiceContext;
-use super::founding;
+use super::bootstrap;
+use super::context::ServiceContext;
 use crate::core::driver::requests::upgrade::CheckUpgrade;
 use crate::core::settings::CLUSTER_VERSION_NAME;
 
 /// Timeout for another member's response.
-const PATIENCE: Duration = Duration::from_secs(1);
+const RPC_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Checks that the running binaries support the `cluster_version` that the request sets, if any.
 ///
@@ -28,11 +28,14 @@ pub(super) async fn check(
     let me = cluster.local.me.id;
     let members: Vec<_> = cluster.local.members(&cluster.state.read()).cloned().collect();
     let dialer = &cluster.security.dialer();
-    let asked = members.into_iter().filter(|member| member.id != me).map(|member| async move {
-        let said =
-            tokio::time::timeout(PATIENCE, founding::call(dialer, &member, me)).await.ok()?.ok()?;
-        (said.fingerprint == cluster.local.fingerprint).then_some((member.id, said.known_version))
+    let queries = members.into_iter().filter(|member| member.id != me).map(|member| async move {
+        let response = tokio::time::timeout(RPC_TIMEOUT, bootstrap::call(dialer, &member, me))
+            .await
+            .ok()?
+            .ok()?;
+        (response.fingerprint == cluster.local.fingerprint)
+            .then_some((member.id, response.known_version))
     });
-    let members = join_all(asked).await.into_iter().flatten().collect();
-    cluster.ask(CheckUpgrade { version, members }).await
+    let members = join_all(queries).await.into_iter().flatten().collect();
+    cluster.execute(CheckUpgrade { version, members }).await
 }

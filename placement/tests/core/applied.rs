@@ -6,9 +6,9 @@ use prost::Message;
 use quorate_consensus::engine::{
     Cf, Direction, Engine, EngineError, MemoryEngine, Reader, WriteBatch,
 };
-use quorate_consensus::multi_raft::{ApplyTask, Committed, Install};
+use quorate_consensus::multi_raft::{ApplyTask, CommittedEntry, SnapshotInstall};
 use quorate_placement::core::command::{
-    CLUSTER_VERSION, Command, CommandOutcome, JoiningMember, PlacementMember,
+    CLUSTER_VERSION, Command, CommandOutcome, MemberJoinRequest, PlacementMember,
 };
 use quorate_placement::core::driver::applied::{AppliedStatus, GROUP};
 use quorate_placement::core::state::ClusterState;
@@ -33,33 +33,34 @@ impl Replica {
     /// Starts a member from its disk, or as an initial member if the disk is empty.
     fn open(engine: MemoryEngine) -> Self {
         let found = AppliedStatus::load(&engine).unwrap();
-        let (applied, state) =
-            found.unwrap_or_else(|| (AppliedStatus::founded(group()), ClusterState::default()));
+        let (applied, state) = found
+            .unwrap_or_else(|| (AppliedStatus::bootstrapped(group()), ClusterState::default()));
         Self { engine, state, applied }
     }
 
-    fn enter(&mut self, data: bytes::Bytes) -> Result<Vec<CommandOutcome>, EngineError> {
+    fn apply_entry(&mut self, data: bytes::Bytes) -> Result<Vec<CommandOutcome>, EngineError> {
         let (index, term) = (self.applied.index.next(), Term(6));
-        let entry = Committed { index, term, data, changes_members: false, tokens: vec![(); 9] };
+        let entry =
+            CommittedEntry { index, term, data, changes_members: false, tokens: vec![(); 9] };
         let task = ApplyTask { group: GROUP, entries: vec![entry] };
         let mut changes = self.applied.apply(&mut self.state, vec![task])?;
         changes.write(&self.engine)?;
         assert_eq!(changes.outcome.progress[0].index, index);
-        Ok(changes.answers.into_iter().map(|((), answer)| answer).collect())
+        Ok(changes.responses.into_iter().map(|((), response)| response).collect())
     }
 
     /// Applies one entry with these commands and returns their results.
     fn apply(&mut self, commands: &[Command]) -> Vec<CommandOutcome> {
-        self.enter(commands.iter().flat_map(Command::encode).collect()).unwrap()
+        self.apply_entry(commands.iter().flat_map(Command::encode).collect()).unwrap()
     }
 
     /// Returns a member of a bootstrapped cluster with one store.
-    fn filled() -> Self {
+    fn bootstrapped() -> Self {
         let mut replica = Self::open(MemoryEngine::new());
         let commands = [initialize(9, 1), Command::JoinStore(joining(1)), Command::Bootstrap];
-        let answers = replica.apply(&commands);
+        let responses = replica.apply(&commands);
         assert_eq!(
-            answers[1..],
+            responses[1..],
             [CommandOutcome::Joined(StoreId(1)), CommandOutcome::Bootstrapped(true)]
         );
         // The empty entry that a new leader appends.
@@ -68,7 +69,7 @@ impl Replica {
     }
 
     /// Stages the snapshot that `from` would send, and returns the request to install it.
-    fn receive(&self, from: &Replica) -> Install {
+    fn receive(&self, from: &Replica) -> SnapshotInstall {
         let source = from.applied.snapshot(&from.state, &from.engine);
         let mut stage = self.engine.stage("received").unwrap();
         let visit = &mut |key: &[u8], value: &[u8]| {
@@ -80,10 +81,10 @@ impl Replica {
         let mut batch = WriteBatch::new();
         batch.put(Cf::Raft, "hard state", "of the snapshot");
         let (index, term, state) = (source.index, source.term, source.state);
-        Install { group: GROUP, id: "received".to_owned(), index, term, state, batch }
+        SnapshotInstall { group: GROUP, id: "received".to_owned(), index, term, state, batch }
     }
 
-    fn install(&mut self, install: Install) {
+    fn install(&mut self, install: SnapshotInstall) {
         let loaded = self.applied.install(&self.engine, install).unwrap();
         self.state.replace(loaded);
     }
@@ -91,33 +92,35 @@ impl Replica {
 
 #[test]
 fn a_crash_loses_only_what_the_log_replays() {
-    let replica = Replica::filled();
+    let replica = Replica::bootstrapped();
     assert!(replica.engine.unsynced() > 0, "applying does not sync");
     // No write survives the crash, so the member starts over and replays the log.
     let again = Replica::open(replica.engine.crash(|_| 0));
     assert_eq!(again.applied.index, LogIndex(INITIAL_INDEX));
     assert!(again.state.cluster().is_none());
-    assert_eq!(Replica::filled().state, replica.state);
+    assert_eq!(Replica::bootstrapped().state, replica.state);
 }
 
 #[test]
-fn a_change_of_members_outlives_a_loss_of_power() {
-    let mut replica = Replica::filled();
+fn a_membership_change_survives_a_power_loss() {
+    let mut replica = Replica::bootstrapped();
     let address = "127.0.0.1:44".to_owned();
-    let joining = JoiningMember { address, data_id: 8, ..JoiningMember::default() };
-    let answers = replica.apply(&[Command::JoinMember(joining)]);
-    let CommandOutcome::MemberJoined(id) = answers[0] else { panic!("not admitted: {answers:?}") };
+    let joining = MemberJoinRequest { address, data_id: 8, ..MemberJoinRequest::default() };
+    let responses = replica.apply(&[Command::JoinMember(joining)]);
+    let CommandOutcome::MemberJoined(id) = responses[0] else {
+        panic!("not admitted: {responses:?}")
+    };
     let version = replica.state.counters().members_version;
     let members =
         (1..=3).map(|id| (NodeId(id), Role::Voter)).chain([(id, Role::Learner)]).collect();
-    let answers = replica.apply(&[Command::ChangeMembers { version, members }]);
-    assert_eq!(answers, [CommandOutcome::MembersChanged]);
+    let responses = replica.apply(&[Command::ChangeMembers { version, members }]);
+    assert_eq!(responses, [CommandOutcome::MembersChanged]);
     assert_eq!(Replica::open(replica.engine.crash(|_| 0)).applied, replica.applied);
 }
 
 #[test]
 fn a_snapshot_replaces_everything_and_the_next_entry_follows_it() {
-    let mut sender = Replica::filled();
+    let mut sender = Replica::bootstrapped();
     let mut receiver = Replica::open(MemoryEngine::new());
     receiver.apply(&[Command::AllocateIds { count: 400 }]);
     receiver.install(receiver.receive(&sender));
@@ -133,7 +136,7 @@ fn a_snapshot_replaces_everything_and_the_next_entry_follows_it() {
 
 #[test]
 fn an_installation_that_a_crash_interrupted_is_finished_at_the_next_start() {
-    let sender = Replica::filled();
+    let sender = Replica::bootstrapped();
     let mut receiver = Replica::open(MemoryEngine::new());
     let install = receiver.receive(&sender);
     // Make the ingestion fail, so that only the marker and the Raft state are written.
@@ -152,28 +155,30 @@ fn an_installation_that_a_crash_interrupted_is_finished_at_the_next_start() {
 
 #[test]
 fn a_command_of_a_newer_version_stops_the_member() {
-    let mut replica = Replica::filled();
+    let mut replica = Replica::bootstrapped();
     let newer = wire::Command { version: CLUSTER_VERSION + 1, kind: None };
-    let error = replica.enter(newer.encode_length_delimited_to_vec().into()).unwrap_err();
+    let error = replica.apply_entry(newer.encode_length_delimited_to_vec().into()).unwrap_err();
     assert!(error.is_fatal());
     assert!(error.to_string().contains("at least as new as the rest"), "{error}");
 }
 
 #[test]
 fn members_that_joined_are_found_after_a_restart_and_in_a_snapshot() {
-    let mut replica = Replica::filled();
+    let mut replica = Replica::bootstrapped();
     let at = |address: &str| {
         let (address, data_id) = (address.to_owned(), 8);
-        Command::JoinMember(JoiningMember { address, data_id, ..JoiningMember::default() })
+        Command::JoinMember(MemberJoinRequest { address, data_id, ..MemberJoinRequest::default() })
     };
-    let answers = replica.apply(&[at("127.0.0.1:44")]);
-    let CommandOutcome::MemberJoined(id) = answers[0] else { panic!("not admitted: {answers:?}") };
+    let responses = replica.apply(&[at("127.0.0.1:44")]);
+    let CommandOutcome::MemberJoined(id) = responses[0] else {
+        panic!("not admitted: {responses:?}")
+    };
     assert!(id.0 > 3, "the ids of the initial members are skipped");
     let version = replica.state.counters().members_version;
     let voters = (1..=3).map(|id| (NodeId(id), Role::Voter));
     let members = voters.chain([(id, Role::Learner)]).collect();
-    let answers = replica.apply(&[Command::ChangeMembers { version, members }]);
-    assert_eq!(answers, [CommandOutcome::MembersChanged]);
+    let responses = replica.apply(&[Command::ChangeMembers { version, members }]);
+    assert_eq!(responses, [CommandOutcome::MembersChanged]);
     // The member changes its address, which must survive a restart.
     assert_eq!(replica.apply(&[at("127.0.0.1:55")]), [CommandOutcome::MemberJoined(id)]);
     let replica = Replica::open(replica.engine.crash(|written| written));
@@ -182,7 +187,7 @@ fn members_that_joined_are_found_after_a_restart_and_in_a_snapshot() {
     assert_eq!(replica.state.members()[&id], *known);
 
     let (engine, state) = (MemoryEngine::new(), ClusterState::default());
-    let mut newcomer = Replica { engine, state, applied: AppliedStatus::nothing() };
+    let mut newcomer = Replica { engine, state, applied: AppliedStatus::empty() };
     newcomer.install(newcomer.receive(&replica));
     assert_eq!(newcomer.applied.members.len(), 4);
     assert_eq!(newcomer.state.members(), replica.state.members());

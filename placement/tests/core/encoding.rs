@@ -24,9 +24,9 @@ fn operator(kind: Kind) -> wire::Operator {
 }
 
 #[test]
-fn goals_and_ends_of_operators() {
+fn operator_goals_and_outcomes() {
     let (stores, start) = (vec![4, 5], Bytes::from_static(b"a"));
-    for (version, kind, words) in [
+    for (version, kind, message) in [
         (
             2,
             Kind::TransferLeader(goal::TransferLeader { from: 1, to: 2 }),
@@ -60,9 +60,9 @@ fn goals_and_ends_of_operators() {
         ),
     ] {
         let plan = wire::SavePlan { operators: vec![operator(kind)], ..Default::default() };
-        assert_eq!(read(version, plan).operators[0].goal.to_string(), words);
+        assert_eq!(read(version, plan).operators[0].goal.to_string(), message);
     }
-    for (end, why, words) in [
+    for (end, why, message) in [
         (End::Done, "", "done"),
         (End::Overtaken, "", "overtaken"),
         (End::TimedOut, "", "timed out"),
@@ -74,20 +74,20 @@ fn goals_and_ends_of_operators() {
         let (end, why) = (end.into(), why.to_owned());
         let note = wire::EndedOperator { operator, end, why, ..Default::default() };
         let plan = wire::SavePlan { notes: vec![note], ..Default::default() };
-        assert_eq!(read(5, plan).notes[0].end.to_string(), words);
+        assert_eq!(read(5, plan).outcomes[0].end.to_string(), message);
     }
 }
 
 #[test]
-fn states_and_aims_of_members() {
-    let told = |state: State, (ready_ms, deadline_ms), aim: Aim, aim_node| {
-        let (state, aim) = (state.into(), aim.into());
+fn member_states_and_intents() {
+    let decoded = |state: State, (ready_ms, deadline_ms), intent: Aim, aim_node| {
+        let (state, intent) = (state.into(), intent.into());
         let (node_id, peer_id) = (4, 41);
         let member = wire::Lifecycle {
             node_id,
             peer_id,
             state,
-            aim,
+            aim: intent,
             aim_node,
             ready_ms,
             deadline_ms,
@@ -96,9 +96,9 @@ fn states_and_aims_of_members() {
         let group = wire::GroupLifecycle { region_id: 7, members: vec![member] };
         let plan = read(2, wire::SavePlan { lifecycles: vec![group], ..Default::default() });
         let record = &plan.lifecycles[0].1[0];
-        format!("{:?} {:?}", record.state, record.aim)
+        format!("{:?} {:?}", record.state, record.intent)
     };
-    for (state, times, words) in [
+    for (state, times, message) in [
         (State::StateJoining, (0, 9), "Joining { deadline_ms: 9 }"),
         (State::Syncing, (0, 0), "Syncing"),
         (State::Ready, (8, 0), "Ready { ready_ms: 8 }"),
@@ -110,14 +110,14 @@ fn states_and_aims_of_members() {
         (State::Zombie, (0, 0), "Zombie"),
         (State::Removed, (0, 0), "Removed"),
     ] {
-        assert_eq!(told(state, times, Aim::Learn, 0), format!("{words} Learn"));
+        assert_eq!(decoded(state, times, Aim::Learn, 0), format!("{message} Learn"));
     }
-    for (aim, node, words) in [
+    for (intent, node, message) in [
         (Aim::Vote, 0, "Vote { replacing: None }"),
         (Aim::Vote, 2, "Vote { replacing: Some(n2) }"),
         (Aim::Leave, 0, "Leave { replaced_by: None }"),
         (Aim::Leave, 2, "Leave { replaced_by: Some(n2) }"),
     ] {
-        assert_eq!(told(State::Syncing, (0, 0), aim, node), format!("Syncing {words}"));
+        assert_eq!(decoded(State::Syncing, (0, 0), intent, node), format!("Syncing {message}"));
     }
 }

@@ -12,7 +12,7 @@ use quorate_proto::{RegionId, Term};
 use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
 
-use crate::support::{Machine, led, region, report, seconds};
+use crate::support::{TestState, led, region, report, seconds};
 
 /// A time at which a column of every period starts.
 const START_MS: u64 = 86_400_000;
@@ -22,9 +22,9 @@ fn writes(region: u64, written_keys: u64) -> (RegionId, KeyTraffic) {
 }
 
 /// Returns regions with these boundaries, with ids from 100.
-fn regions(borders: &[impl AsRef<str>]) -> Vec<RegionStatus> {
+fn regions(boundaries: &[impl AsRef<str>]) -> Vec<RegionStatus> {
     let keys: Vec<&str> =
-        [""].into_iter().chain(borders.iter().map(AsRef::as_ref)).chain([""]).collect();
+        [""].into_iter().chain(boundaries.iter().map(AsRef::as_ref)).chain([""]).collect();
     (100..)
         .zip(keys.windows(2))
         .map(|(id, ends)| led(&region(id, ends[0], ends[1], 9), 1, 6))
@@ -44,18 +44,18 @@ struct Sampled {
 }
 
 impl Sampled {
-    fn new(borders: &[impl AsRef<str>]) -> Self {
+    fn new(boundaries: &[impl AsRef<str>]) -> Self {
         let (tree, history) = Default::default();
         let windows = TrafficWindows::new(START_MS);
         let mut sampled = Self { now_ms: START_MS, tree, windows, history };
-        sampled.cut(borders);
+        sampled.cut(boundaries);
         sampled
     }
 
-    fn cut(&mut self, borders: &[impl AsRef<str>]) {
+    fn cut(&mut self, boundaries: &[impl AsRef<str>]) {
         self.tree = RegionTree::default();
-        for info in regions(borders) {
-            self.tree.offer(info).unwrap();
+        for info in regions(boundaries) {
+            self.tree.insert(info).unwrap();
         }
     }
 
@@ -86,7 +86,7 @@ fn traffic_stays_with_its_keys_through_splits_and_merges() {
 
     // r101 is written to, and merged away before the window closes.
     heat.windows.record(&[writes(101, 5)], &heat.tree, heat.now_ms);
-    heat.tree.offer(led(&region(100, "", "t", 10), 1, 6)).unwrap();
+    heat.tree.insert(led(&region(100, "", "t", 10), 1, 6)).unwrap();
     heat.window(&[]);
     assert_eq!(heat.counts(HeatPeriod::TenMinutes), [[41, 30], [0, 40], [5, 0]]);
     assert_eq!(heat.counts(HeatPeriod::Day), [[46, 70]]);
@@ -146,11 +146,11 @@ fn over_days_of_changing_regions_every_count_is_kept_in_bounded_memory() {
         let mut heat = Sampled::new(&["m"]);
         let mut written = Vec::new();
         for _ in 0..400 {
-            let (mut borders, share) = (numbered(400), random.random());
-            borders.retain(|_| random.random_bool(share));
-            heat.cut(&borders);
+            let (mut boundaries, share) = (numbered(400), random.random());
+            boundaries.retain(|_| random.random_bool(share));
+            heat.cut(&boundaries);
             heat.now_ms += WINDOW_MS * [0, 0, 7, 300][random.random_range(0..4)];
-            let ids = 100..=100 + borders.len() as u64;
+            let ids = 100..=100 + boundaries.len() as u64;
             let traffic: Vec<_> = ids.map(|id| writes(id, random.random_range(0..99))).collect();
             let sum: u64 = traffic.iter().map(|(_, one)| one.of(TrafficMetric::WrittenKeys)).sum();
             written.push((heat.now_ms, sum));
@@ -172,7 +172,7 @@ fn over_days_of_changing_regions_every_count_is_kept_in_bounded_memory() {
 
 #[test]
 fn ten_thousand_regions_are_filtered_sorted_and_paged() {
-    let machine = Machine::active(3);
+    let machine = TestState::active(3);
     let state = &machine.state;
     let mut leader = Leader::new(Term(1), state, seconds(0));
     let mut all = regions(&numbered(10_000));

@@ -1,31 +1,31 @@
 //! Tests that the status reports a hole in the region tree only if it lasts.
 
-use quorate_placement::core::holes::{HOLE_FOR_LONG, KEYS_WITHOUT_REGION};
+use quorate_placement::core::holes::{KEYS_WITHOUT_REGION, REPORT_HOLE_AFTER};
 use quorate_placement::core::leader::Leader;
 use quorate_proto::limits::SENTINEL_START;
 use quorate_proto::{KeyRange, Region, StoreId, Term};
 
-use crate::support::{Machine, initialize, led, region, report, seconds};
+use crate::support::{TestState, initialize, led, region, report, seconds};
 
-const LONG: u64 = HOLE_FOR_LONG.as_secs();
+const LONG: u64 = REPORT_HOLE_AFTER.as_secs();
 
 struct Placement {
-    machine: Machine,
+    machine: TestState,
     leader: Leader,
     second: u64,
 }
 
 impl Placement {
-    fn of(machine: Machine) -> Self {
+    fn of(machine: TestState) -> Self {
         let leader = Leader::new(Term(1), &machine.state, seconds(0));
         Self { machine, leader, second: 0 }
     }
 
     fn new() -> Self {
-        Self::of(Machine::active(3))
+        Self::of(TestState::active(3))
     }
 
-    fn told(&mut self, region: &Region) {
+    fn report_region(&mut self, region: &Region) {
         let store = self.machine.state.stores()[&StoreId(1)].clone();
         let report = report(1, false, vec![led(region, 1, 6)]);
         assert_eq!(self.leader.report(&store, report, seconds(self.second)).stale, 0);
@@ -36,7 +36,7 @@ impl Placement {
         let mut first = self.machine.state.initial_regions().unwrap()[0].clone();
         first.range = KeyRange::new(start.as_bytes().to_vec(), first.range.end);
         first.epoch.version = version;
-        self.told(&first);
+        self.report_region(&first);
     }
 
     /// Advances `count` seconds and returns the text of the hole condition, if any.
@@ -55,33 +55,33 @@ fn keys(start: &'static str, end: &'static str) -> KeyRange {
 }
 
 #[test]
-fn a_hole_that_lasts_is_said_until_it_is_filled() {
+fn a_lasting_hole_is_reported_until_it_is_filled() {
     let mut placement = Placement::new();
     assert_eq!(placement.after(2 * LONG), None);
     placement.split("m", 2);
     assert_eq!(placement.after(LONG), None);
-    let said = placement.after(1).unwrap();
-    assert!(said.contains(&format!("keys {}:", keys("", "m"))), "{said}");
-    assert!(said.contains("`quorate recover plan`"), "{said}");
+    let text = placement.after(1).unwrap();
+    assert!(text.contains(&format!("keys {}:", keys("", "m"))), "{text}");
+    assert!(text.contains("`quorate recover plan`"), "{text}");
 
-    placement.told(&region(40, "c", "f", 2));
-    let said = placement.after(1).unwrap();
-    assert!(said.contains(&format!("keys {}, {}:", keys("", "c"), keys("f", "m"))), "{said}");
-    placement.told(&region(41, "", "c", 2));
-    placement.told(&region(42, "f", "m", 2));
+    placement.report_region(&region(40, "c", "f", 2));
+    let text = placement.after(1).unwrap();
+    assert!(text.contains(&format!("keys {}, {}:", keys("", "c"), keys("f", "m"))), "{text}");
+    placement.report_region(&region(41, "", "c", 2));
+    placement.report_region(&region(42, "f", "m", 2));
     assert_eq!(placement.after(1), None);
 }
 
 #[test]
-fn the_holes_of_splits_are_not_said_though_there_always_is_one() {
+fn transient_holes_from_splits_are_not_reported() {
     let mut placement = Placement::new();
     let mut start = String::new();
     for version in 2..2 * LONG {
-        let border = format!("k{version:03}");
-        placement.split(&border, version);
+        let boundary = format!("k{version:03}");
+        placement.split(&boundary, version);
         assert_eq!(placement.after(2), None);
-        placement.told(&region(100 + version, &start, &border, version));
-        start = border;
+        placement.report_region(&region(100 + version, &start, &boundary, version));
+        start = boundary;
     }
 }
 
@@ -90,10 +90,10 @@ fn only_the_first_holes_are_named() {
     let mut placement = Placement::new();
     placement.split("m", 2);
     for (id, start, end) in [(40, "a", "b"), (41, "c", "d"), (42, "e", "f"), (43, "g", "h")] {
-        placement.told(&region(id, start, end, 2));
+        placement.report_region(&region(id, start, end, 2));
     }
-    let said = placement.after(LONG + 1).unwrap();
-    assert!(said.contains(&format!("{} and 2 more:", keys("d", "e"))), "{said}");
+    let text = placement.after(LONG + 1).unwrap();
+    assert!(text.contains(&format!("{} and 2 more:", keys("d", "e"))), "{text}");
 }
 
 #[test]
@@ -101,9 +101,9 @@ fn a_hole_may_reach_to_the_end_of_all_keys() {
     let mut placement = Placement::new();
     let mut lower = region(40, "", "", 2);
     lower.range.end = [SENTINEL_START, b"m".as_slice()].concat().into();
-    placement.told(&lower);
-    let said = placement.after(LONG + 1).unwrap();
-    assert!(said.contains(&KeyRange::new(lower.range.end, "").to_string()), "{said}");
+    placement.report_region(&lower);
+    let text = placement.after(LONG + 1).unwrap();
+    assert!(text.contains(&KeyRange::new(lower.range.end, "").to_string()), "{text}");
 }
 
 #[test]
@@ -117,7 +117,7 @@ fn time_in_which_the_leader_did_not_run_does_not_count() {
 
 #[test]
 fn a_cluster_that_waits_for_its_stores_has_no_hole() {
-    let mut machine = Machine::default();
+    let mut machine = TestState::default();
     machine.apply(initialize(77, 3));
     assert_eq!(Placement::of(machine).after(2 * LONG), None);
 }

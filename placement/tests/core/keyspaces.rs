@@ -8,7 +8,7 @@ use quorate_proto::wire::access::{RoleBindings, RoleChange};
 use quorate_proto::wire::placement::KeyspaceChange;
 use quorate_proto::wire::placement::keyspace_entry::State::{self, Enabled, Removed, Removing};
 
-use crate::support::Machine;
+use crate::support::TestState;
 
 fn command(name: &str, id: u32, state: State) -> Command {
     let name = name.to_owned();
@@ -17,7 +17,7 @@ fn command(name: &str, id: u32, state: State) -> Command {
 
 /// Applies a change twice, as after a lost response, and checks that a restart keeps it.
 #[track_caller]
-fn change(machine: &mut Machine, name: &str, id: u32, state: State) {
+fn change(machine: &mut TestState, name: &str, id: u32, state: State) {
     for _ in 0..2 {
         assert_eq!(machine.apply(command(name, id, state)), CommandOutcome::Done);
     }
@@ -27,7 +27,7 @@ fn change(machine: &mut Machine, name: &str, id: u32, state: State) {
 }
 
 #[track_caller]
-fn refused(machine: &mut Machine, name: &str, id: u32, state: State, expected: &str) {
+fn refused(machine: &mut TestState, name: &str, id: u32, state: State, expected: &str) {
     let before = machine.state.keyspaces().clone();
     let outcome = machine.apply(command(name, id, state));
     let is_expected = matches!(&outcome, CommandOutcome::Refused(why) if why.contains(expected));
@@ -37,7 +37,7 @@ fn refused(machine: &mut Machine, name: &str, id: u32, state: State, expected: &
 
 #[test]
 fn invalid_names_and_ids_are_refused() {
-    let machine = &mut Machine::older(CLUSTER_VERSION, 1);
+    let machine = &mut TestState::older(CLUSTER_VERSION, 1);
     for name in ["", "-a", "a b", "a/b", "é", "a\n", &"a".repeat(65)] {
         refused(machine, name, 1, Enabled, "1 to 64");
     }
@@ -51,7 +51,7 @@ fn invalid_names_and_ids_are_refused() {
 
 #[test]
 fn an_id_never_goes_to_another_name() {
-    let machine = &mut Machine::older(CLUSTER_VERSION, 1);
+    let machine = &mut TestState::older(CLUSTER_VERSION, 1);
     refused(machine, "shop", 2, Removing, "there is no keyspace");
     change(machine, "shop", 2, Enabled);
     refused(machine, "shop", 3, Enabled, "exists already");
@@ -79,7 +79,7 @@ fn an_id_never_goes_to_another_name() {
 
 #[test]
 fn a_removal_revokes_the_grants_within_the_keyspace_only() {
-    let machine = &mut Machine::older(CLUSTER_VERSION, 1);
+    let machine = &mut TestState::older(CLUSTER_VERSION, 1);
     let bindings = |texts: &[&str]| -> Vec<_> {
         texts.iter().map(|text| (&text.parse::<RoleGrant>().unwrap()).into()).collect()
     };
@@ -87,7 +87,7 @@ fn a_removal_revokes_the_grants_within_the_keyspace_only() {
     let own = bindings(&[r"s=write:r\x00\x00\x01", r"s=read:x\x00\x00\x01news/"]);
     let grant = [kept.clone(), own].concat();
     machine.apply(Command::ChangeRoles(RoleChange { grant, ..Default::default() }));
-    let rules = |machine: &Machine| RoleBindings::from(machine.state.roles().unwrap().as_ref());
+    let rules = |machine: &TestState| RoleBindings::from(machine.state.roles().unwrap().as_ref());
     let before = rules(machine);
     change(machine, "shop", 1, Enabled);
     assert_eq!(rules(machine), before);
@@ -98,7 +98,7 @@ fn a_removal_revokes_the_grants_within_the_keyspace_only() {
 
 #[test]
 fn the_number_of_keyspaces_is_bounded() {
-    let machine = &mut Machine::older(CLUSTER_VERSION, 1);
+    let machine = &mut TestState::older(CLUSTER_VERSION, 1);
     for id in 1..MAX_KEYSPACES as u32 {
         assert_eq!(machine.apply(command(&format!("k{id}"), id, Enabled)), CommandOutcome::Done);
     }

@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 
 use proptest::prelude::*;
-use quorate_placement::core::labels::{BadLevels, Isolation, Levels, Location, Map};
+use quorate_placement::core::labels::{BadLevels, Isolation, Levels, Location, LocationInterner};
 
 fn labels(labels: &[(&str, &str)]) -> BTreeMap<String, String> {
     labels.iter().map(|(name, value)| (name.to_string(), value.to_string())).collect()
 }
 
 fn places(levels: &Levels, stores: &[BTreeMap<String, String>]) -> Vec<Location> {
-    let mut map = Map::new(levels);
+    let mut map = LocationInterner::new(levels);
     stores.iter().map(|labels| map.locate(labels)).collect()
 }
 

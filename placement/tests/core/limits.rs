@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use quorate_placement::core::lifecycle::ReplicaRole;
-use quorate_placement::core::limit::{Burden, FULL_REGION_BYTES, LimitRates, StoreLimits, cost};
-use quorate_placement::core::operators::Goal;
+use quorate_placement::core::limit::{FULL_REGION_BYTES, LimitKind, LimitRates, StoreLimits, cost};
+use quorate_placement::core::operators::OperatorGoal;
 use quorate_proto::StoreId;
 
 use crate::support::seconds;
@@ -16,22 +16,22 @@ fn limits(additions: f64) -> StoreLimits {
     StoreLimits::new(LimitRates { additions, ..LimitRates::default() })
 }
 
-fn add(to: StoreId) -> Goal {
-    Goal::add_replica(to, ReplicaRole::Standard)
+fn add(to: StoreId) -> OperatorGoal {
+    OperatorGoal::add_replica(to, ReplicaRole::Standard)
 }
 
 #[test]
 fn a_bucket_empties_and_fills_again() {
     let mut limits = limits(30.0);
-    let tokens = |limits: &StoreLimits, now| limits.tokens(S1, Burden::Addition, now);
+    let tokens = |limits: &StoreLimits, now| limits.tokens(S1, LimitKind::Addition, now);
     assert_eq!(tokens(&limits, seconds(0)), 5.0, "ten seconds' worth");
     let mut begun = 0;
     while tokens(&limits, seconds(0)) > 0.0 {
-        limits.began(&add(S1), FULL_REGION_BYTES, seconds(0));
+        limits.consume(&add(S1), FULL_REGION_BYTES, seconds(0));
         begun += 1;
     }
     assert_eq!(begun, 5);
-    assert_eq!(limits.tokens(S2, Burden::Addition, seconds(0)), 5.0, "each store has its own");
+    assert_eq!(limits.tokens(S2, LimitKind::Addition, seconds(0)), 5.0, "each store has its own");
     assert!((tokens(&limits, seconds(3)) - 1.5).abs() < 1e-9);
     assert_eq!(tokens(&limits, seconds(60)), 5.0, "no more than it holds");
 }
@@ -42,8 +42,8 @@ fn in_a_minute_no_more_than_the_rate_and_the_burst_begin() {
     let mut begun = 0;
     for tenth in 0..600 {
         let now = seconds(0) + Duration::from_millis(tenth * 100);
-        if limits.tokens(S1, Burden::Addition, now) > 0.0 {
-            limits.began(&add(S1), FULL_REGION_BYTES, now);
+        if limits.tokens(S1, LimitKind::Addition, now) > 0.0 {
+            limits.consume(&add(S1), FULL_REGION_BYTES, now);
             begun += 1;
         }
     }
@@ -60,21 +60,25 @@ fn small_regions_cost_their_part_and_large_ones_one_token() {
 #[test]
 fn a_move_costs_both_stores_and_a_transfer_none() {
     let mut limits = StoreLimits::new(LimitRates::default());
-    let full = limits.tokens(S1, Burden::Removal, seconds(0));
-    limits.began(&Goal::move_replica(S1, S2), FULL_REGION_BYTES, seconds(0));
-    assert_eq!(limits.tokens(S1, Burden::Removal, seconds(0)), full - 1.0);
-    assert_eq!(limits.tokens(S1, Burden::Addition, seconds(0)), full);
-    assert_eq!(limits.tokens(S2, Burden::Addition, seconds(0)), full - 1.0);
-    limits.began(&Goal::TransferLeader { from: S1, to: S2 }, FULL_REGION_BYTES, seconds(0));
-    limits.began(&Goal::remove_replica(S2), 0, seconds(0));
-    assert_eq!(limits.tokens(S2, Burden::Removal, seconds(0)), full - 0.05);
-    assert_eq!(limits.tokens(S2, Burden::Addition, seconds(0)), full - 1.0);
+    let full = limits.tokens(S1, LimitKind::Removal, seconds(0));
+    limits.consume(&OperatorGoal::move_replica(S1, S2), FULL_REGION_BYTES, seconds(0));
+    assert_eq!(limits.tokens(S1, LimitKind::Removal, seconds(0)), full - 1.0);
+    assert_eq!(limits.tokens(S1, LimitKind::Addition, seconds(0)), full);
+    assert_eq!(limits.tokens(S2, LimitKind::Addition, seconds(0)), full - 1.0);
+    limits.consume(
+        &OperatorGoal::TransferLeader { from: S1, to: S2 },
+        FULL_REGION_BYTES,
+        seconds(0),
+    );
+    limits.consume(&OperatorGoal::remove_replica(S2), 0, seconds(0));
+    assert_eq!(limits.tokens(S2, LimitKind::Removal, seconds(0)), full - 0.05);
+    assert_eq!(limits.tokens(S2, LimitKind::Addition, seconds(0)), full - 1.0);
 }
 
 #[test]
 fn a_rate_of_zero_lets_nothing_begin() {
     let mut limits = limits(0.0);
-    assert_eq!(limits.tokens(S1, Burden::Addition, seconds(9_999)), 0.0);
+    assert_eq!(limits.tokens(S1, LimitKind::Addition, seconds(9_999)), 0.0);
     limits.set_rates(LimitRates::default());
-    assert!(limits.tokens(S1, Burden::Addition, seconds(9_999)) > 0.0);
+    assert!(limits.tokens(S1, LimitKind::Addition, seconds(9_999)) > 0.0);
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_placement::core::load::{Loads, MEMORY, RegionLoad};
+use quorate_placement::core::load::{Loads, RegionLoad, TIME_CONSTANT};
 use quorate_placement::core::tree::RegionTree;
 use quorate_proto::{RegionId, StoreId};
 
@@ -26,7 +26,7 @@ fn near(a: f64, b: f64) -> bool {
 }
 
 #[test]
-fn steady_work_is_found_at_its_rate_however_often_it_is_told() {
+fn a_steady_rate_is_independent_of_the_report_interval() {
     for every in [1, 7, 30] {
         let mut loads = Loads::default();
         for report in 0..=(600 / every) {
@@ -52,15 +52,15 @@ fn the_first_report_gives_no_rate_and_a_burst_a_small_one() {
 }
 
 #[test]
-fn silence_lets_it_fade() {
+fn a_rate_decays_without_reports() {
     let mut loads = Loads::default();
     for at in 0..=600 {
         counted(&mut loads, 1, at, 100, 0);
     }
-    let later = 600 + MEMORY.as_secs();
+    let later = 600 + TIME_CONSTANT.as_secs();
     assert!(near(load(&loads, later).written_keys, 100.0 / std::f64::consts::E));
     // A late report with the counts for the whole interval restores the rate.
-    counted(&mut loads, 1, later, 100 * MEMORY.as_secs(), 0);
+    counted(&mut loads, 1, later, 100 * TIME_CONSTANT.as_secs(), 0);
     assert!(near(load(&loads, later).written_keys, 100.0));
 }
 
@@ -78,22 +78,22 @@ fn a_new_leader_keeps_the_rate() {
 }
 
 #[test]
-fn a_process_keeps_cores_busy_and_starts_anew() {
+fn cpu_usage_is_measured_and_reset_by_a_restart() {
     let mut loads = Loads::default();
-    let mut told = |at: u64, incarnation: u64, cpu_us: u64| {
+    let mut report_cpu = |at: u64, incarnation: u64, cpu_us: u64| {
         let mut report = report(1, false, Vec::new());
         report.incarnation = incarnation;
         report.stats.cpu_us = cpu_us;
         loads.report(&report, seconds(at));
         loads.cores(StoreId(1))
     };
-    assert_eq!(told(0, 1, 5_000_000), 0.0);
+    assert_eq!(report_cpu(0, 1, 5_000_000), 0.0);
     let mut cores = 0.0;
     for second in 1..=600 {
-        cores = told(second, 1, 5_000_000 + second * 1_500_000);
+        cores = report_cpu(second, 1, 5_000_000 + second * 1_500_000);
     }
     assert!(near(cores, 1.5), "{cores}");
-    assert_eq!(told(601, 2, 10), 0.0, "another process");
+    assert_eq!(report_cpu(601, 2, 10), 0.0, "another process");
 }
 
 #[test]
@@ -103,7 +103,7 @@ fn regions_that_are_gone_are_forgotten() {
         counted(&mut loads, 1, at, 100, 0);
     }
     let mut tree = RegionTree::default();
-    tree.offer(led(&region(7, "a", "b", 1), 1, 6)).unwrap();
+    tree.insert(led(&region(7, "a", "b", 1), 1, 6)).unwrap();
     loads.prune(&tree);
     assert_eq!(loads.iter(seconds(60) + Duration::ZERO).count(), 1);
     loads.prune(&RegionTree::default());

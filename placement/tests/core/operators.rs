@@ -2,22 +2,23 @@
 
 use std::time::Duration;
 
-use quorate_placement::core::command::{Command, JoinRefusal, Joining};
+use quorate_placement::core::command::{Command, JoinRefusal, StoreJoinRequest};
 use quorate_placement::core::leader::{Leader, StatusCounts, TransferRefusal};
 use quorate_placement::core::operators::{
-    Draft, End, Goal, MAX_OPERATORS, Operators, RESEND_AFTER, REST_AFTER_FAILURE, Refused,
+    FAILURE_BACKOFF, MAX_OPERATORS, OperatorCandidate, OperatorController, OperatorError,
+    OperatorGoal, OperatorOutcome, RESEND_AFTER,
 };
 use quorate_placement::core::stores::{DOWN_AFTER, SUSPECT_AFTER, StoreState};
 use quorate_placement::core::tree::RegionTree;
 use quorate_proto::{Epoch, RegionId, StoreId, Term};
 
-use crate::support::{Machine, joining, led, region, report, seconds};
+use crate::support::{TestState, joining, led, region, report, seconds};
 
-fn transfer(id: u64, from: u64, to: u64) -> Draft {
-    Draft {
+fn transfer(id: u64, from: u64, to: u64) -> OperatorCandidate {
+    OperatorCandidate {
         region: RegionId(id),
         epoch: Epoch { conf_ver: 1, version: 1 },
-        goal: Goal::TransferLeader { from: StoreId(from), to: StoreId(to) },
+        goal: OperatorGoal::TransferLeader { from: StoreId(from), to: StoreId(to) },
         by: "test",
         reason: "a test".to_owned(),
     }
@@ -27,16 +28,16 @@ fn ms(seconds: u64) -> u64 {
     1_000 + seconds * 1_000
 }
 
-fn one_region() -> (Operators, RegionTree) {
+fn one_region() -> (OperatorController, RegionTree) {
     let mut tree = RegionTree::default();
-    tree.offer(led(&region(1, "", "", 1), 1, 6)).unwrap();
-    (Operators::new(Term(3), [], [], ms(0)), tree)
+    tree.insert(led(&region(1, "", "", 1), 1, 6)).unwrap();
+    (OperatorController::new(Term(3), [], [], ms(0)), tree)
 }
 
 #[test]
 fn an_order_is_sent_once_repeated_and_seen_done() {
     let (mut operators, mut tree) = one_region();
-    let id = operators.begin(transfer(1, 1, 2), ms(0)).unwrap();
+    let id = operators.start(transfer(1, 1, 2), ms(0)).unwrap();
     assert_eq!(id >> 32, 3, "ids of two leaders differ");
     assert_eq!(operators.due(&tree, ms(0)).into_iter().collect::<Vec<_>>(), [StoreId(1)]);
     assert!(operators.send(StoreId(2), &tree, 9, ms(0)).is_empty());
@@ -49,50 +50,54 @@ fn an_order_is_sent_once_repeated_and_seen_done() {
     let later = ms(0) + RESEND_AFTER.as_millis() as u64;
     assert_eq!(operators.send(StoreId(1), &tree, 9, later).len(), 1);
     let done = led(&region(1, "", "", 1), 2, 7);
-    tree.offer(done.clone()).unwrap();
+    tree.insert(done.clone()).unwrap();
     operators.observe(&done, later);
     assert!(operators.of(RegionId(1)).is_none());
-    assert_eq!(operators.ended().last().unwrap().end, End::Done);
+    assert_eq!(operators.ended().last().unwrap().end, OperatorOutcome::Done);
     assert!(operators.busy(later).is_empty());
 }
 
 #[test]
-fn what_is_not_done_in_time_is_given_up_and_the_region_rests() {
+fn an_operator_times_out_and_the_region_backs_off() {
     let (mut operators, _) = one_region();
-    operators.begin(transfer(1, 1, 2), ms(0)).unwrap();
+    operators.start(transfer(1, 1, 2), ms(0)).unwrap();
     operators.expire(|_| false, ms(4));
     assert!(operators.of(RegionId(1)).is_some());
     operators.expire(|_| false, ms(5));
-    assert_eq!(operators.ended().last().unwrap().end, End::TimedOut);
+    assert_eq!(operators.ended().last().unwrap().end, OperatorOutcome::TimedOut);
     assert!(operators.busy(ms(5)).contains(&RegionId(1)));
-    let rested = ms(5) + REST_AFTER_FAILURE.as_millis() as u64;
+    let rested = ms(5) + FAILURE_BACKOFF.as_millis() as u64;
     operators.expire(|_| false, rested);
     assert!(operators.busy(rested).is_empty());
 }
 
 #[test]
-fn a_region_that_changes_otherwise_overtakes_its_operator() {
+fn another_change_supersedes_the_operator() {
     for news in [led(&region(1, "", "", 1), 3, 7), led(&region(1, "", "m", 2), 1, 6)] {
         let (mut operators, _) = one_region();
-        operators.begin(transfer(1, 1, 2), ms(0)).unwrap();
+        operators.start(transfer(1, 1, 2), ms(0)).unwrap();
         operators.observe(&news, ms(1));
-        assert_eq!(operators.ended().last().unwrap().end, End::Overtaken);
+        assert_eq!(operators.ended().last().unwrap().end, OperatorOutcome::Superseded);
     }
     let (mut operators, _) = one_region();
-    operators.begin(transfer(1, 1, 2), ms(0)).unwrap();
+    operators.start(transfer(1, 1, 2), ms(0)).unwrap();
     operators.expire(|_| true, ms(1));
-    assert_eq!(operators.ended().last().unwrap().end, End::Overtaken);
+    assert_eq!(operators.ended().last().unwrap().end, OperatorOutcome::Superseded);
 }
 
 #[test]
 fn a_split_is_done_when_the_region_ends_at_a_key() {
-    let split = |keys: &[&'static str]| Draft {
-        goal: Goal::Split { keys: keys.iter().map(|key| (*key).into()).collect() },
+    let split = |keys: &[&'static str]| OperatorCandidate {
+        goal: OperatorGoal::Split { keys: keys.iter().map(|key| (*key).into()).collect() },
         ..transfer(1, 1, 1)
     };
-    for (keys, end) in [(&["f", "m"][..], End::Done), (&["x"], End::Overtaken), (&[], End::Done)] {
+    for (keys, end) in [
+        (&["f", "m"][..], OperatorOutcome::Done),
+        (&["x"], OperatorOutcome::Superseded),
+        (&[], OperatorOutcome::Done),
+    ] {
         let (mut operators, _) = one_region();
-        operators.begin(split(keys), ms(0)).unwrap();
+        operators.start(split(keys), ms(0)).unwrap();
         operators.observe(&led(&region(1, "", "", 1), 3, 7), ms(1));
         assert!(operators.of(RegionId(1)).is_some(), "a new leader does not matter");
         operators.observe(&led(&region(1, "", "f", 2), 1, 6), ms(1));
@@ -103,21 +108,21 @@ fn a_split_is_done_when_the_region_ends_at_a_key() {
 #[test]
 fn one_operator_a_region_and_a_bound_on_all() {
     let (mut operators, _) = one_region();
-    let first = operators.begin(transfer(1, 1, 2), ms(0)).unwrap();
-    match operators.begin(transfer(1, 1, 3), ms(0)) {
-        Err(Refused::Busy { operator, .. }) => assert_eq!(operator, first),
+    let first = operators.start(transfer(1, 1, 2), ms(0)).unwrap();
+    match operators.start(transfer(1, 1, 3), ms(0)) {
+        Err(OperatorError::Busy { operator, .. }) => assert_eq!(operator, first),
         other => panic!("{other:?}"),
     }
     for id in 2..=MAX_OPERATORS as u64 {
-        operators.begin(transfer(id, 1, 2), ms(0)).unwrap();
+        operators.start(transfer(id, 1, 2), ms(0)).unwrap();
     }
-    assert_eq!(operators.begin(transfer(9_999, 1, 2), ms(0)), Err(Refused::Full));
-    assert_eq!(operators.room(), 0);
+    assert_eq!(operators.start(transfer(9_999, 1, 2), ms(0)), Err(OperatorError::Full));
+    assert_eq!(operators.free_slots(), 0);
 }
 
 #[test]
 fn transfers_on_request_are_checked_first() {
-    let machine = Machine::cluster(3, 3);
+    let machine = TestState::cluster(3, 3);
     let mut leader = Leader::new(Term(1), &machine.state, seconds(0));
     let unknown = TransferRefusal::UnknownRegion(RegionId(8_888));
     assert_eq!(leader.transfer(RegionId(8_888), StoreId(1), seconds(0)), Err(unknown));
@@ -130,7 +135,7 @@ fn transfers_on_request_are_checked_first() {
     leader.report(&store, report(1, true, vec![info]), seconds(0));
     assert_eq!(leader.transfer(first.id, StoreId(1), seconds(0)), Ok(None));
     match leader.transfer(first.id, StoreId(3), seconds(0)) {
-        Err(TransferRefusal::NotAble { voters, .. }) => assert_eq!(voters, "s1, s2"),
+        Err(TransferRefusal::NoEligibleVoter { voters, .. }) => assert_eq!(voters, "s1, s2"),
         other => panic!("{other:?}"),
     }
     let begun = leader.transfer(first.id, StoreId(2), seconds(0)).unwrap().unwrap();
@@ -139,10 +144,10 @@ fn transfers_on_request_are_checked_first() {
 
 #[test]
 fn a_store_is_suspected_then_down_and_back_with_its_next_report() {
-    let mut machine = Machine::cluster(3, 3);
+    let mut machine = TestState::cluster(3, 3);
     let id = StoreId(1);
     let mut leader = Leader::new(Term(1), &machine.state, seconds(0));
-    let state = |leader: &Leader, machine: &Machine, now| {
+    let state = |leader: &Leader, machine: &TestState, now| {
         leader.stores().state(&machine.state.stores()[&id], now)
     };
     assert_eq!(state(&leader, &machine, seconds(1)), StoreState::Joining);
@@ -162,11 +167,11 @@ fn a_store_is_suspected_then_down_and_back_with_its_next_report() {
 
 #[test]
 fn the_address_of_a_living_store_is_taken() {
-    let machine = Machine::cluster(2, 2);
+    let machine = TestState::cluster(2, 2);
     let mut leader = Leader::new(Term(1), &machine.state, seconds(0));
     let store = machine.state.stores()[&StoreId(1)].clone();
     leader.report(&store, report(1, true, Vec::new()), seconds(0));
-    let newcomer = Joining { address: joining(1).address, ..joining(7) };
+    let newcomer = StoreJoinRequest { address: joining(1).address, ..joining(7) };
     let address = joining(1).address;
     let refused = leader.may_use_address(&machine.state, &newcomer, seconds(1));
     assert_eq!(refused, Err(JoinRefusal::AddressInUse { store: StoreId(1), address }));
@@ -178,12 +183,12 @@ fn the_address_of_a_living_store_is_taken() {
 }
 
 #[test]
-fn a_copied_folder_does_not_join_beside_the_store_it_was_copied_from() {
-    let machine = Machine::cluster(2, 2);
+fn a_copied_directory_cannot_join_while_the_original_runs() {
+    let machine = TestState::cluster(2, 2);
     let mut leader = Leader::new(Term(1), &machine.state, seconds(0));
     let store = machine.state.stores()[&StoreId(1)].clone();
     leader.report(&store, report(1, true, Vec::new()), seconds(0));
-    let copy = Joining {
+    let copy = StoreJoinRequest {
         address: joining(7).address,
         incarnation: joining(1).incarnation + 1,
         ..joining(1)
@@ -192,7 +197,7 @@ fn a_copied_folder_does_not_join_beside_the_store_it_was_copied_from() {
     let refused = leader.may_use_address(&machine.state, &copy, seconds(1));
     assert_eq!(refused, Err(JoinRefusal::IdInUse { store: StoreId(1), address }));
     // A restart at the old address may join at once. At a new address it waits for the timeout.
-    let again = Joining { address: joining(1).address, ..copy.clone() };
+    let again = StoreJoinRequest { address: joining(1).address, ..copy.clone() };
     assert_eq!(leader.may_use_address(&machine.state, &again, seconds(1)), Ok(()));
     let moved = seconds(0) + SUSPECT_AFTER;
     assert_eq!(leader.may_use_address(&machine.state, &copy, moved), Ok(()));
@@ -200,7 +205,7 @@ fn a_copied_folder_does_not_join_beside_the_store_it_was_copied_from() {
 
 #[test]
 fn a_new_leader_routes_at_once_and_saves_what_changes() {
-    let mut machine = Machine::cluster(3, 3);
+    let mut machine = TestState::cluster(3, 3);
     let first = machine.state.initial_regions().unwrap()[0].clone();
     let mut leader = Leader::new(Term(1), &machine.state, seconds(0));
     let store = machine.state.stores()[&StoreId(1)].clone();
@@ -208,7 +213,7 @@ fn a_new_leader_routes_at_once_and_saves_what_changes() {
     let saved = leader.to_save(100);
     assert_eq!(saved.len(), 1);
     assert!(leader.to_save(100).is_empty());
-    leader.not_saved(&saved);
+    leader.mark_unsaved(&saved);
     machine.apply(Command::SaveRegions(leader.to_save(100)));
     // An identical report changes no route.
     leader.report(&store, report(1, false, vec![led(&first, 1, 6)]), seconds(1));
@@ -225,8 +230,8 @@ fn a_new_leader_routes_at_once_and_saves_what_changes() {
 }
 
 #[test]
-fn a_new_leader_does_not_know_who_leads_before_the_stores_have_told() {
-    let machine = Machine::active(3);
+fn regions_are_unreported_until_the_stores_report() {
+    let machine = TestState::active(3);
     let first = machine.state.initial_regions().unwrap()[0].clone();
     let stores = machine.state.stores().clone();
     let mut leader = Leader::new(Term(2), &machine.state, seconds(0));

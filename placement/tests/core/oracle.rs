@@ -5,70 +5,70 @@ use std::time::Duration;
 use proptest::prelude::*;
 use quorate_consensus::time::Instant;
 use quorate_placement::core::command::{Command, CommandOutcome};
-use quorate_placement::core::driver::Moment;
+use quorate_placement::core::driver::ClockReading;
 use quorate_placement::core::oracle::{
-    CEILING_AHEAD_MS, GrantedTimestamp, LOGICAL_PER_MS, NoTimestamp, Oracle,
+    CEILING_AHEAD_MS, GrantedTimestamp, LOGICAL_PER_MS, TimestampError, TimestampOracle,
 };
 
-use crate::support::Machine;
+use crate::support::TestState;
 
-const NOON: u64 = 1_700_000_000_000;
+const START_MS: u64 = 1_700_000_000_000;
 
 /// Returns a reading at which both clocks agree.
-fn at(wall_ms: u64) -> Moment {
-    Moment { now: Instant::from_millis(wall_ms - NOON + 3_600_000), wall_ms }
+fn at(wall_ms: u64) -> ClockReading {
+    ClockReading { now: Instant::from_millis(wall_ms - START_MS + 3_600_000), wall_ms }
 }
 
-fn pass(at: &mut Moment, millis: u64) {
+fn pass(at: &mut ClockReading, millis: u64) {
     at.now = at.now + Duration::from_millis(millis);
     at.wall_ms += millis;
 }
 
 /// Raises the ceiling and creates the oracle, as a new leader does.
-fn take_over(machine: &mut Machine, at: Moment) -> Oracle {
+fn take_over(machine: &mut TestState, at: ClockReading) -> TimestampOracle {
     let known = machine.state.counters().time_ceiling_ms;
-    let ceiling_ms = Oracle::first_ceiling(known, at.wall_ms);
+    let ceiling_ms = TimestampOracle::first_ceiling(known, at.wall_ms);
     let CommandOutcome::Time { previous_ms, ceiling_ms } =
         machine.apply(Command::ExtendTime { ceiling_ms })
     else {
         panic!("no ceiling")
     };
-    Oracle::new(previous_ms, ceiling_ms, at)
+    TimestampOracle::new(previous_ms, ceiling_ms, at)
 }
 
-fn raise(machine: &mut Machine, oracle: &mut Oracle, at: Moment) {
-    let Some(ceiling_ms) = oracle.wants(at) else { return };
+fn raise(machine: &mut TestState, oracle: &mut TimestampOracle, at: ClockReading) {
+    let Some(ceiling_ms) = oracle.next_ceiling(at) else { return };
     match machine.apply(Command::ExtendTime { ceiling_ms }) {
-        CommandOutcome::Time { ceiling_ms, .. } => oracle.raised(ceiling_ms),
+        CommandOutcome::Time { ceiling_ms, .. } => oracle.set_ceiling(ceiling_ms),
         other => panic!("{other:?}"),
     }
 }
 
 #[test]
 fn follows_the_clock_and_counts_within_a_millisecond() {
-    let mut oracle = take_over(&mut Machine::default(), at(NOON));
+    let mut oracle = take_over(&mut TestState::default(), at(START_MS));
     let given = |physical_ms, logical| Ok(GrantedTimestamp { physical_ms, logical });
-    assert_eq!(oracle.allocate(1, at(NOON)), given(NOON, 0));
-    assert_eq!(oracle.allocate(10, at(NOON)), given(NOON, 10));
-    assert_eq!(oracle.allocate(1, at(NOON + 5)), given(NOON + 5, 0));
-    let composed = oracle.allocate(1, at(NOON + 5)).unwrap().composed();
-    assert_eq!(composed, ((NOON + 5) << 18) | 1);
+    assert_eq!(oracle.allocate(1, at(START_MS)), given(START_MS, 0));
+    assert_eq!(oracle.allocate(10, at(START_MS)), given(START_MS, 10));
+    assert_eq!(oracle.allocate(1, at(START_MS + 5)), given(START_MS + 5, 0));
+    let composed = oracle.allocate(1, at(START_MS + 5)).unwrap().composed();
+    assert_eq!(composed, ((START_MS + 5) << 18) | 1);
 }
 
 #[test]
 fn a_clock_that_jumps_back_does_not_take_time_along() {
-    let mut oracle = take_over(&mut Machine::default(), at(NOON));
-    let before = oracle.allocate(1, at(NOON + 100)).unwrap();
-    let corrected = Moment { wall_ms: NOON - 3_600_000, ..at(NOON + 100) };
+    let mut oracle = take_over(&mut TestState::default(), at(START_MS));
+    let before = oracle.allocate(1, at(START_MS + 100)).unwrap();
+    let corrected = ClockReading { wall_ms: START_MS - 3_600_000, ..at(START_MS + 100) };
     let after = oracle.allocate(1, corrected).unwrap();
     assert!(after > before);
-    assert_eq!(oracle.clock_ms(corrected), NOON + 100);
+    assert_eq!(oracle.clock_ms(corrected), START_MS + 100);
 }
 
 #[test]
 fn moments_that_come_in_the_wrong_order_move_nothing() {
-    let mut oracle = take_over(&mut Machine::default(), at(NOON));
-    let (earlier, later) = (at(NOON + 10), at(NOON + 20));
+    let mut oracle = take_over(&mut TestState::default(), at(START_MS));
+    let (earlier, later) = (at(START_MS + 10), at(START_MS + 20));
     let mut last = oracle.allocate(1, later).unwrap();
     for _ in 0..1_000 {
         for at in [earlier, later] {
@@ -77,23 +77,23 @@ fn moments_that_come_in_the_wrong_order_move_nothing() {
             last = next;
         }
     }
-    assert_eq!(oracle.clock_ms(later), NOON + 20);
+    assert_eq!(oracle.clock_ms(later), START_MS + 20);
 }
 
 #[test]
 fn a_clock_that_was_ahead_runs_on_and_is_caught_up_with() {
-    let mut machine = Machine::default();
+    let mut machine = TestState::default();
     let hour = 3_600_000;
-    let mut at = at(NOON + hour);
+    let mut at = at(START_MS + hour);
     let mut oracle = take_over(&mut machine, at);
     // The clock is corrected. Then a leader whose clock was always right takes over.
     for failover in [false, true] {
-        at.wall_ms = NOON;
+        at.wall_ms = START_MS;
         if failover {
             oracle = take_over(&mut machine, at);
         }
         let begun = oracle.clock_ms(at);
-        assert!(begun >= NOON + hour);
+        assert!(begun >= START_MS + hour);
         for _ in 0..10_000 {
             pass(&mut at, 1);
             raise(&mut machine, &mut oracle, at);
@@ -114,46 +114,46 @@ fn a_clock_that_was_ahead_runs_on_and_is_caught_up_with() {
 
 #[test]
 fn a_full_millisecond_moves_on_to_the_next() {
-    let mut oracle = take_over(&mut Machine::default(), at(NOON));
-    let most = LOGICAL_PER_MS - 1;
-    assert_eq!(oracle.allocate(most, at(NOON)).unwrap().physical_ms, NOON);
-    let next = oracle.allocate(2, at(NOON)).unwrap();
-    assert_eq!((next.physical_ms, next.logical), (NOON + 1, 1));
+    let mut oracle = take_over(&mut TestState::default(), at(START_MS));
+    let max = LOGICAL_PER_MS - 1;
+    assert_eq!(oracle.allocate(max, at(START_MS)).unwrap().physical_ms, START_MS);
+    let next = oracle.allocate(2, at(START_MS)).unwrap();
+    assert_eq!((next.physical_ms, next.logical), (START_MS + 1, 1));
 }
 
 #[test]
 fn nothing_at_or_above_the_ceiling_is_given() {
-    let mut machine = Machine::default();
-    let mut oracle = take_over(&mut machine, at(NOON));
+    let mut machine = TestState::default();
+    let mut oracle = take_over(&mut machine, at(START_MS));
     let ceiling = machine.state.counters().time_ceiling_ms;
-    assert_eq!(ceiling, NOON + CEILING_AHEAD_MS);
-    let most = LOGICAL_PER_MS - 1;
+    assert_eq!(ceiling, START_MS + CEILING_AHEAD_MS);
+    let max = LOGICAL_PER_MS - 1;
     let mut last = 0;
     let refused = loop {
-        match oracle.allocate(most, at(NOON)) {
+        match oracle.allocate(max, at(START_MS)) {
             Ok(timestamp) => last = timestamp.physical_ms,
             Err(why) => break why,
         }
     };
-    assert_eq!((refused, last), (NoTimestamp::Ceiling, ceiling - 1));
-    raise(&mut machine, &mut oracle, at(NOON));
-    assert_eq!(oracle.allocate(1, at(NOON)).unwrap().physical_ms, ceiling);
+    assert_eq!((refused, last), (TimestampError::Ceiling, ceiling - 1));
+    raise(&mut machine, &mut oracle, at(START_MS));
+    assert_eq!(oracle.allocate(1, at(START_MS)).unwrap().physical_ms, ceiling);
 }
 
 #[test]
 fn the_ceiling_is_raised_when_half_of_it_is_used() {
-    let oracle = take_over(&mut Machine::default(), at(NOON));
-    assert_eq!(oracle.wants(at(NOON)), None);
-    assert_eq!(oracle.wants(at(NOON + CEILING_AHEAD_MS / 2 - 1)), None);
-    let half = NOON + CEILING_AHEAD_MS / 2;
-    assert_eq!(oracle.wants(at(half)), Some(half + CEILING_AHEAD_MS));
+    let oracle = take_over(&mut TestState::default(), at(START_MS));
+    assert_eq!(oracle.next_ceiling(at(START_MS)), None);
+    assert_eq!(oracle.next_ceiling(at(START_MS + CEILING_AHEAD_MS / 2 - 1)), None);
+    let half = START_MS + CEILING_AHEAD_MS / 2;
+    assert_eq!(oracle.next_ceiling(at(half)), Some(half + CEILING_AHEAD_MS));
 }
 
 #[test]
 fn requests_are_bounded() {
-    let mut oracle = take_over(&mut Machine::default(), at(NOON));
+    let mut oracle = take_over(&mut TestState::default(), at(START_MS));
     for count in [0, LOGICAL_PER_MS, u64::from(u32::MAX)] {
-        assert_eq!(oracle.allocate(count, at(NOON)), Err(NoTimestamp::Count(count)));
+        assert_eq!(oracle.allocate(count, at(START_MS)), Err(TimestampError::Count(count)));
     }
 }
 
@@ -191,10 +191,10 @@ proptest! {
     fn strictly_increasing_whatever_happens(
         moves in proptest::collection::vec(moves(), 1..200)
     ) {
-        let mut machine = Machine::default();
-        let mut at = at(NOON);
+        let mut machine = TestState::default();
+        let mut at = at(START_MS);
         let mut oracle = take_over(&mut machine, at);
-        let mut deposed: Option<Oracle> = None;
+        let mut deposed: Option<TimestampOracle> = None;
         let (mut last, mut last_clock) = (0u64, 0u64);
         for step in moves {
             match step {

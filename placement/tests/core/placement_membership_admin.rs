@@ -10,14 +10,14 @@ use crate::support::seconds;
 
 #[test]
 fn a_join_that_a_person_cancelled_is_not_tried_again_by_itself() {
-    let mut group = Group::founded(1);
-    let second = group.ask(2);
+    let mut group = Group::bootstrapped(1);
+    let second = group.request_join(2);
     let ask_again = |group: &mut Group| {
-        group.leader.ask_again(&group.machine.state, second, group.now);
-        group.look();
+        group.leader.retry_join(&group.machine.state, second, group.now);
+        group.tick();
     };
     // The member is not added yet, and its process keeps retrying.
-    group.look_without_a_step();
+    group.tick_without_step();
     group.change(second, MemberAction::Cancel, false).unwrap();
     // The cancellation holds an hour later, and across a failover.
     for _ in 0..20 {
@@ -35,14 +35,14 @@ fn a_join_that_a_person_cancelled_is_not_tried_again_by_itself() {
 }
 
 #[test]
-fn a_member_that_falls_silent_is_told_of_and_so_is_its_return() {
-    let mut group = Group::founded(3);
+fn a_silent_member_and_its_return_raise_events() {
+    let mut group = Group::bootstrapped(3);
     group.until("time passes", |group| group.now >= seconds(2));
     group.dead.insert(NodeId(3), group.now);
     group.until("it is silent for long", |group| group.now >= seconds(12));
     let silent = "placement-3 is silent";
-    assert_eq!(group.told(), [silent]);
+    assert_eq!(group.events(), [silent]);
     group.dead.clear();
-    group.until("it responds", |group| group.told().len() > 1);
-    assert_eq!(group.told(), [silent, "placement-3 is responding again"]);
+    group.until("it responds", |group| group.events().len() > 1);
+    assert_eq!(group.events(), [silent, "placement-3 is responding again"]);
 }

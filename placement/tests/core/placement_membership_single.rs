@@ -1,7 +1,7 @@
 //! Tests of replacing the only member of a placement group.
 
 use quorate_placement::core::command::MemberRefusal;
-use quorate_placement::core::leader::{MemberAction, OWN};
+use quorate_placement::core::leader::{MemberAction, PLACEMENT_GROUP};
 use quorate_proto::NodeId;
 
 use super::{Group, joining};
@@ -11,8 +11,8 @@ const FIRST: NodeId = NodeId(1);
 
 /// Returns a single-member group, and a joined learner that is ready to replace that member.
 fn group() -> (Group, NodeId) {
-    let mut group = Group::founded(1);
-    let new = group.ask(2);
+    let mut group = Group::bootstrapped(1);
+    let new = group.request_join(2);
     group.until("it is ready", |group| group.state_of(new) == Some("Pairing"));
     group.done.clear();
     (group, new)
@@ -36,7 +36,7 @@ fn a_lone_member_is_replaced_by_the_one_that_joined() {
     );
     assert_eq!((group.voters(), group.me), ([new].into(), new));
     assert_eq!(group.machine.state.may_join_group(&joining(2)), Ok(Some(new)));
-    let back = super::JoiningMember {
+    let back = super::MemberJoinRequest {
         id: Some(FIRST),
         address: "10.0.1.1:2379".to_owned(),
         ..Default::default()
@@ -45,17 +45,17 @@ fn a_lone_member_is_replaced_by_the_one_that_joined() {
 }
 
 #[test]
-fn whoever_leads_at_whatever_look_the_lone_member_is_replaced() {
+fn the_lone_member_is_replaced_despite_a_crash_at_any_tick() {
     for crash_at in 0..40 {
         let (mut group, new) = group();
         group.replace(FIRST, new.0).unwrap();
         // Replicate the plan first, or the crash would lose it.
-        group.look();
+        group.tick();
         for look in 0..40 {
             if look == crash_at {
                 group.crash();
             }
-            group.look();
+            group.tick();
         }
         group.until("the first one is out", |group| {
             !group.machine.state.members().contains_key(&FIRST)
@@ -65,7 +65,7 @@ fn whoever_leads_at_whatever_look_the_lone_member_is_replaced() {
 }
 
 #[test]
-fn a_lone_member_does_not_just_go() {
+fn a_lone_member_cannot_be_removed() {
     let (mut group, new) = group();
     for goes in [removes(FIRST.0), demotes([FIRST.0])] {
         assert_eq!(
@@ -75,5 +75,5 @@ fn a_lone_member_does_not_just_go() {
         );
     }
     assert_eq!(group.voters(), [FIRST].into());
-    assert!(group.leader.members().of(OWN).iter().all(|record| record.node == new));
+    assert!(group.leader.members().of(PLACEMENT_GROUP).iter().all(|record| record.node == new));
 }

@@ -6,11 +6,11 @@ use quorate_proto::NodeId;
 use super::Group;
 
 #[test]
-fn a_voter_that_is_lost_for_long_is_replaced_by_one_that_stands_by() {
-    let mut group = Group::founded(3);
+fn a_standby_replaces_a_lost_voter() {
+    let mut group = Group::bootstrapped(3);
     let change = vec![("store.down_ms".to_owned(), "60000".to_owned())];
     assert_eq!(group.machine.apply(Command::ChangeSettings(change)), CommandOutcome::Done);
-    let new = group.ask(4);
+    let new = group.request_join(4);
     group.until("it stands by", |group| group.state_of(new) == Some("StandbyLearner"));
     group.dead.insert(NodeId(3), group.now);
     group.until("it votes", |group| group.voters().contains(&new));
@@ -18,27 +18,27 @@ fn a_voter_that_is_lost_for_long_is_replaced_by_one_that_stands_by() {
         !group.machine.state.members().contains_key(&NodeId(3))
     });
     // The next replacement does not wait ten minutes for the removed member's record to expire.
-    let next = group.ask(5);
+    let next = group.request_join(5);
     group.until("it is ready", |group| group.state_of(next) == Some("Pairing"));
     group.dead.insert(NodeId(2), group.now);
     for _ in 0..500 {
-        group.look();
+        group.tick();
     }
-    assert!(group.voters().contains(&next), "waits: {}", group.leader.own_waits());
+    assert!(group.voters().contains(&next), "waits: {}", group.leader.placement_wait_reason());
 }
 
 #[test]
-fn one_that_does_not_get_on_is_not_chosen_again() {
-    let mut group = Group::founded(3);
+fn a_stale_standby_is_not_chosen_again() {
+    let mut group = Group::bootstrapped(3);
     let change = vec![("store.down_ms".to_owned(), "60000".to_owned())];
     assert_eq!(group.machine.apply(Command::ChangeSettings(change)), CommandOutcome::Done);
-    let stuck = group.ask(4);
+    let stuck = group.request_join(4);
     group.until("it stands by", |group| group.state_of(stuck) == Some("StandbyLearner"));
     group.stuck.insert(stuck, group.last);
     group.last += 100_000;
     group.dead.insert(NodeId(3), group.now);
-    group.until("it is stale", |group| group.told().iter().any(|told| told.contains("is stale")));
-    let healthy = group.ask(5);
+    group.until("it is stale", |group| group.events().iter().any(|told| told.contains("is stale")));
+    let healthy = group.request_join(5);
     group.until("the other one votes", |group| group.voters().contains(&healthy));
     assert_eq!(group.voters(), [NodeId(1), NodeId(2), healthy].into());
 }

@@ -36,7 +36,7 @@ fn known() -> PrepareResponse {
     PrepareResponse { first_id: 10_000, ..Default::default() }
 }
 
-fn told(surveys: &[StoreSurvey]) -> String {
+fn describe_plan(surveys: &[StoreSurvey]) -> String {
     let ranges = plan(&known(), surveys).unwrap().ranges.into_iter().map(|range| {
         let from =
             range.survivor.as_ref().map(|it| format!("{}/{}", it.region_id(), range.store()));
@@ -51,15 +51,21 @@ const ALL: (&str, &str) = ("", "");
 #[test]
 fn the_last_term_counts_before_the_last_index_and_a_learner_as_any() {
     let r1 = region(1, ALL, 1, "VLVV");
-    assert_eq!(told(&[store(1, &[(&r1, (6, 90))]), store(2, &[(&r1, (7, 20))])]), "[, ∞) r1/s2");
-    assert_eq!(told(&[store(1, &[(&r1, (7, 21))]), store(2, &[(&r1, (7, 20))])]), "[, ∞) r1/s1");
+    assert_eq!(
+        describe_plan(&[store(1, &[(&r1, (6, 90))]), store(2, &[(&r1, (7, 20))])]),
+        "[, ∞) r1/s2"
+    );
+    assert_eq!(
+        describe_plan(&[store(1, &[(&r1, (7, 21))]), store(2, &[(&r1, (7, 20))])]),
+        "[, ∞) r1/s1"
+    );
 }
 
 #[test]
-fn a_majority_is_one_of_both_sides_that_would_really_vote() {
+fn a_quorum_needs_real_votes_in_both_halves() {
     let of = |one: &str, other: &str, index| {
         let (one, other) = (region(1, ALL, 1, one), region(1, ALL, 1, other));
-        told(&[store(1, &[(&one, (6, 9))]), store(2, &[(&other, (6, index))])])
+        describe_plan(&[store(1, &[(&one, (6, 9))]), store(2, &[(&other, (6, index))])])
     };
     assert_eq!(of("VVDI", "VVDI", 9), "");
     assert_eq!(of("VDVI", "VDVI", 9), "[, ∞) r1/s1");
@@ -67,36 +73,39 @@ fn a_majority_is_one_of_both_sides_that_would_really_vote() {
     // The first replica needs a vote that it can never get.
     assert_eq!(of("VVVL", "LVVV", 11), "[, ∞) r1/s2");
     // A voter without data is created on its first Raft message.
-    assert_eq!(told(&[store(1, &[(&region(1, ALL, 1, "VVV"), (6, 9))]), store(2, &[])]), "");
+    assert_eq!(
+        describe_plan(&[store(1, &[(&region(1, ALL, 1, "VVV"), (6, 9))]), store(2, &[])]),
+        ""
+    );
 }
 
 #[test]
 fn a_replica_that_missed_a_split_is_better_than_nothing() {
     let (before, after) = (region(1, ALL, 1, "VVVVV"), region(1, ("m", ""), 2, "VVVVV"));
     let (behind, ahead) = (store(1, &[(&before, (6, 9))]), store(2, &[(&after, (6, 30))]));
-    assert_eq!(told(std::slice::from_ref(&ahead)), "[, m) empty; [m, ∞) r1/s2");
-    assert_eq!(told(&[behind, ahead]), "[, m) r1/s1 outdated; [m, ∞) r1/s2");
+    assert_eq!(describe_plan(std::slice::from_ref(&ahead)), "[, m) empty; [m, ∞) r1/s2");
+    assert_eq!(describe_plan(&[behind, ahead]), "[, m) r1/s1 outdated; [m, ∞) r1/s2");
 }
 
 #[test]
-fn a_merge_in_a_log_goes_before_its_stopped_source() {
+fn a_logged_merge_takes_precedence_over_its_frozen_source() {
     let (source, target) =
         (region(2, ("", "m"), 70_000, "VVVVV"), region(1, ("m", ""), 2, "VVVVV"));
     let mut surveys = [
         store(1, &[(&source, (6, 12)), (&target, (6, 20))]),
         store(2, &[(&source, (6, 11)), (&target, (6, 25))]),
     ];
-    assert_eq!(told(&surveys), "[, m) r2/s1; [m, ∞) r1/s2");
+    assert_eq!(describe_plan(&surveys), "[, m) r2/s1; [m, ∞) r1/s2");
     surveys[1].replicas[1].pending_merges.push((&source).into());
-    assert_eq!(told(&surveys), "[, ∞) r1/s2");
+    assert_eq!(describe_plan(&surveys), "[, ∞) r1/s2");
 }
 
 #[test]
-fn a_source_goes_with_its_target_and_stays_for_one_that_needs_it() {
+fn a_source_is_recovered_with_its_target_or_kept_for_a_live_one() {
     let (source, target) = (region(2, ("", "m"), 70_000, "VLL"), region(1, ("m", ""), 2, "VVV"));
     let mut alone = store(1, &[(&source, (6, 12)), (&target, (6, 20))]);
     alone.replicas[0].merge_target = 1;
-    assert_eq!(told(&[alone]), "[, m) r2/s1; [m, ∞) r1/s1");
+    assert_eq!(describe_plan(&[alone]), "[, m) r2/s1; [m, ∞) r1/s1");
 
     let (source, merged) = (region(2, ("", "m"), 70_000, "VVV"), region(1, ALL, 70_001, "VVV"));
     let mut surveys =
@@ -158,7 +167,7 @@ fn holders(surveys: &[StoreSurvey], key: &[u8]) -> Vec<(Region, ReplicaSurvey)> 
 }
 
 /// Executes the plan, checking it after each order, and returns the resulting surveys.
-fn carried_out(
+fn execute_plan(
     planned: &RecoveryPlan,
     mut surveys: Vec<StoreSurvey>,
     seed: u64,
@@ -193,7 +202,7 @@ fn every_key_ends_in_one_region_that_can_serve_with_its_newest_data() {
             planned => planned.unwrap(),
         };
         plans += 1;
-        let after = carried_out(&planned, before.clone(), seed);
+        let after = execute_plan(&planned, before.clone(), seed);
         assert_eq!(plan(&known(), &after).unwrap().orders, [], "seed {seed}");
         for key in (b'a'..=b'z').map(|letter| [letter]) {
             let (had, mut has) = (holders(&before, &key).pop(), holders(&after, &key));

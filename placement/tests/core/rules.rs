@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use proptest::prelude::*;
-use quorate_placement::core::rule::fit::{fit, role_of, wants};
+use quorate_placement::core::rule::fit::{fills_slot, fit, role_of};
 use quorate_placement::core::rule::{BadRules, Rule, RuleRole, RuleSet};
 use quorate_proto::{KeyRange, Peer, PeerId, Role, StoreId};
 
@@ -43,7 +43,7 @@ fn rules_are_read_and_shown_alike() {
 }
 
 #[test]
-fn what_cannot_be_read_says_what_to_write() {
+fn syntax_errors_explain_the_syntax() {
     for (text, why) in [
         ("voters", "it begins with \"voters\", not a number"),
         ("0 voters", "the count must be at least 1"),
@@ -62,7 +62,7 @@ fn what_cannot_be_read_says_what_to_write() {
 }
 
 #[test]
-fn sets_that_cannot_be_are_refused() {
+fn invalid_rule_sets_are_refused() {
     let refused = |text: &str| RuleSet::parse(text, 3).unwrap_err();
     assert!(matches!(refused("2 voters"), BadRules::Voters(_, 2)));
     assert!(matches!(refused("9 voters"), BadRules::Voters(_, 9)));
@@ -104,12 +104,12 @@ fn the_narrowest_range_governs_each_role_by_itself() {
 }
 
 #[test]
-fn what_a_region_lacks_and_has_too_much() {
+fn missing_and_surplus_replicas_are_found() {
     let stores = stores(&[&[], &[], &[], &[], &[]]);
     let set = RuleSet::of_replicas(3).unwrap();
     let rules = set.at(b"");
     let whole = peers(&[1, 2, 3], &[]);
-    assert!(fit(rules, &whole, &stores).is_whole());
+    assert!(fit(rules, &whole, &stores).is_satisfied());
     assert_eq!(fit(rules, &peers(&[1, 2], &[]), &stores).lacking_voters(), 1);
     let more = peers(&[1, 2, 3, 4], &[5]);
     let more = fit(rules, &more, &stores);
@@ -135,7 +135,7 @@ fn a_voter_where_no_rule_wants_it_is_misplaced() {
         now.lacking().map(|(rule, missing)| (rule.role, missing)).collect();
     assert_eq!(lacking, [(RuleRole::Voters, 1), (RuleRole::Learners, 1)]);
     let without = peers(&[1, 2], &[]);
-    let wanted = |role, store| wants(rules, role, without.iter(), StoreId(store), &stores);
+    let wanted = |role, store| fills_slot(rules, role, without.iter(), StoreId(store), &stores);
     assert!(wanted(RuleRole::Voters, 4) && !wanted(RuleRole::Voters, 5));
     assert!(wanted(RuleRole::Learners, 5) && !wanted(RuleRole::Learners, 4));
     assert!(!wanted(RuleRole::Voters, 9), "the store is unknown");
@@ -178,7 +178,7 @@ fn most_served(rules: &[Rule], peers: &[Peer], stores: &Stores, left: &mut Vec<u
 
 proptest! {
     #[test]
-    fn a_fit_serves_as_many_as_can_be(
+    fn the_matching_is_maximal(
         zones in proptest::collection::vec(0u8..3, 6),
         disks in proptest::collection::vec(0u8..2, 6),
         learners in proptest::collection::vec(any::<bool>(), 6),

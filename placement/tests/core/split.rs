@@ -1,7 +1,7 @@
 //! Tests of grouping the requested split keys by region.
 
 use bytes::Bytes;
-use quorate_placement::core::operators::Goal;
+use quorate_placement::core::operators::OperatorGoal;
 use quorate_placement::core::split::{
     MAX_KEYS_PER_SPLIT, MAX_SPLIT_KEYS, SplitRefusal, check_keys, halve, plan,
 };
@@ -13,13 +13,13 @@ use crate::support::{led, region};
 
 fn tree() -> RegionTree {
     let mut tree = RegionTree::default();
-    tree.offer(led(&region(1, "", "m", 1), 1, 6)).unwrap();
+    tree.insert(led(&region(1, "", "m", 1), 1, 6)).unwrap();
     let mut second = region(2, "m", "", 1);
     second.range.end = SENTINEL_START.into();
-    tree.offer(led(&second, 2, 6)).unwrap();
+    tree.insert(led(&second, 2, 6)).unwrap();
     let mut sentinel = region(3, "", "", 1);
     sentinel.range.start = SENTINEL_START.into();
-    tree.offer(led(&sentinel, 3, 6)).unwrap();
+    tree.insert(led(&sentinel, 3, 6)).unwrap();
     tree
 }
 
@@ -30,33 +30,33 @@ fn keys(keys: &[&'static str]) -> Vec<Bytes> {
 #[test]
 fn keys_are_grouped_by_region_and_boundaries_are_done() {
     let wanted = check_keys(&keys(&["x", "c", "m", "f", "c"])).unwrap();
-    let drafts = plan(&tree(), &wanted).unwrap();
-    assert_eq!(drafts.len(), 2);
-    assert_eq!(drafts[0].region, RegionId(1));
-    assert_eq!(drafts[0].goal, Goal::Split { keys: keys(&["c", "f"]) });
-    assert_eq!(drafts[1].region, RegionId(2));
-    assert_eq!(drafts[1].goal, Goal::Split { keys: keys(&["x"]) });
+    let candidates = plan(&tree(), &wanted).unwrap();
+    assert_eq!(candidates.len(), 2);
+    assert_eq!(candidates[0].region, RegionId(1));
+    assert_eq!(candidates[0].goal, OperatorGoal::Split { keys: keys(&["c", "f"]) });
+    assert_eq!(candidates[1].region, RegionId(2));
+    assert_eq!(candidates[1].goal, OperatorGoal::Split { keys: keys(&["x"]) });
     assert_eq!(plan(&tree(), &check_keys(&keys(&["m"])).unwrap()), Ok(Vec::new()));
 }
 
 #[test]
 fn the_last_region_is_split_like_any_other() {
     let beyond = check_keys(&[Bytes::from_static(&[0xff, 0xff])]).unwrap();
-    let drafts = plan(&tree(), &beyond).unwrap();
-    assert_eq!((drafts.len(), drafts[0].region), (1, RegionId(3)));
+    let candidates = plan(&tree(), &beyond).unwrap();
+    assert_eq!((candidates.len(), candidates[0].region), (1, RegionId(3)));
     assert_eq!(halve(&tree(), RegionId(3)).unwrap().region, RegionId(3));
 }
 
 #[test]
 fn a_long_list_is_cut_into_steps() {
     let many: Vec<Bytes> = (0..200).map(|number| format!("a{number:04}").into()).collect();
-    let drafts = plan(&tree(), &check_keys(&many).unwrap()).unwrap();
-    let Goal::Split { keys } = &drafts[0].goal else { panic!("not a split") };
-    assert_eq!((drafts.len(), keys.len()), (1, MAX_KEYS_PER_SPLIT));
+    let candidates = plan(&tree(), &check_keys(&many).unwrap()).unwrap();
+    let OperatorGoal::Split { keys } = &candidates[0].goal else { panic!("not a split") };
+    assert_eq!((candidates.len(), keys.len()), (1, MAX_KEYS_PER_SPLIT));
 }
 
 #[test]
-fn requests_that_cannot_be_are_refused() {
+fn invalid_requests_are_refused() {
     assert_eq!(check_keys(&[]), Err(SplitRefusal::Nothing));
     assert_eq!(check_keys(&keys(&["a", ""])), Err(SplitRefusal::EmptyKey));
     let long = Bytes::from(vec![b'a'; 9_000]);

@@ -1,15 +1,16 @@
 //! The replicated state: bootstrap, joining, ids, saved routes, reload.
 
 use quorate_placement::core::command::{
-    BadCommand, CLUSTER_VERSION, Command, CommandOutcome, JoinRefusal, Joining, SavedRegion,
+    BadCommand, CLUSTER_VERSION, Command, CommandOutcome, JoinRefusal, SavedRegion,
+    StoreJoinRequest,
 };
 use quorate_placement::core::ids::IdRange;
 use quorate_placement::core::safe_points::{SafePointChange, SafePoints, ServiceSafePoint};
-use quorate_placement::core::state::{ClusterState, StoreLife};
+use quorate_placement::core::state::{ClusterState, PersistedStoreState};
 use quorate_proto::limits::SENTINEL_START;
 use quorate_proto::{Epoch, RegionId, StoreId, Term, Tso};
 
-use crate::support::{Machine, initialize, joining, led, region};
+use crate::support::{TestState, initialize, joining, led, region};
 
 /// Compares the replicated state, ignoring the process-local generation counters.
 fn assert_same(left: &ClusterState, right: &ClusterState) {
@@ -24,7 +25,7 @@ fn assert_same(left: &ClusterState, right: &ClusterState) {
 
 #[test]
 fn cluster_is_initialised_once() {
-    let mut machine = Machine::default();
+    let mut machine = TestState::default();
     assert_eq!(machine.apply(initialize(77, 3)), CommandOutcome::Initialized(77));
     assert_eq!(machine.apply(initialize(99, 5)), CommandOutcome::Initialized(77));
     let cluster = machine.state.cluster().unwrap();
@@ -34,7 +35,7 @@ fn cluster_is_initialised_once() {
 
 #[test]
 fn bootstrap_waits_for_the_initial_stores_and_happens_once() {
-    let mut machine = Machine::cluster(3, 2);
+    let mut machine = TestState::cluster(3, 2);
     assert_eq!(machine.state.missing_stores(), 1);
     assert_eq!(machine.apply(Command::Bootstrap), CommandOutcome::Bootstrapped(false));
     machine.apply(Command::JoinStore(joining(3)));
@@ -67,7 +68,7 @@ fn bootstrap_waits_for_the_initial_stores_and_happens_once() {
 #[test]
 fn first_regions_have_an_odd_number_of_voters() {
     for (stores, voters) in [(1, 1), (2, 1), (3, 3), (4, 3), (5, 3)] {
-        let machine = Machine::cluster(stores as u32, stores);
+        let machine = TestState::cluster(stores as u32, stores);
         for region in machine.state.initial_regions().unwrap() {
             assert_eq!(region.peers.len(), voters, "of {stores} stores");
         }
@@ -76,11 +77,11 @@ fn first_regions_have_an_odd_number_of_voters() {
 
 #[test]
 fn joining_again_is_the_same_store() {
-    let mut machine = Machine::cluster(1, 1);
+    let mut machine = TestState::cluster(1, 1);
     // The response was lost, so the store has no id yet.
     assert_eq!(machine.apply(Command::JoinStore(joining(1))), CommandOutcome::Joined(StoreId(1)));
     // It restarts with its id, at another address.
-    let restarted = Joining {
+    let restarted = StoreJoinRequest {
         cluster_id: 77,
         store: Some(StoreId(1)),
         address: "127.0.0.1:30000".to_owned(),
@@ -95,30 +96,30 @@ fn joining_again_is_the_same_store() {
 
 #[test]
 fn joins_that_would_mix_up_stores_are_refused() {
-    let mut machine = Machine::cluster(2, 2);
+    let mut machine = TestState::cluster(2, 2);
     let before = machine.state.clone();
-    let mut refused = |joining: Joining| match machine.apply(Command::JoinStore(joining)) {
+    let mut refused = |joining: StoreJoinRequest| match machine.apply(Command::JoinStore(joining)) {
         CommandOutcome::JoinRefused(refusal) => refusal,
         other => panic!("joined: {other:?}"),
     };
-    let copied = Joining { store: Some(StoreId(1)), data_id: 5, ..joining(3) };
+    let copied = StoreJoinRequest { store: Some(StoreId(1)), data_id: 5, ..joining(3) };
     let address = "127.0.0.1:20001".to_owned();
     assert_eq!(refused(copied), JoinRefusal::IdInUse { store: StoreId(1), address });
-    let foreign = Joining { cluster_id: 78, ..joining(3) };
+    let foreign = StoreJoinRequest { cluster_id: 78, ..joining(3) };
     assert_eq!(refused(foreign), JoinRefusal::WrongCluster { theirs: 78, ours: 77 });
-    let unknown = Joining { store: Some(StoreId(9)), ..joining(3) };
+    let unknown = StoreJoinRequest { store: Some(StoreId(9)), ..joining(3) };
     assert_eq!(refused(unknown), JoinRefusal::UnknownStore { store: StoreId(9) });
-    let nameless = Joining { address: String::new(), ..joining(3) };
+    let nameless = StoreJoinRequest { address: String::new(), ..joining(3) };
     assert!(matches!(refused(nameless), JoinRefusal::Incomplete(_)));
-    let folderless = Joining { data_id: 0, ..joining(3) };
+    let folderless = StoreJoinRequest { data_id: 0, ..joining(3) };
     assert!(matches!(refused(folderless), JoinRefusal::Incomplete(_)));
     assert_same(&machine.state, &before);
 }
 
 #[test]
 fn an_address_belongs_to_the_last_store_that_joined_with_it() {
-    let mut machine = Machine::cluster(2, 2);
-    let replacement = Joining { address: joining(1).address, ..joining(3) };
+    let mut machine = TestState::cluster(2, 2);
+    let replacement = StoreJoinRequest { address: joining(1).address, ..joining(3) };
     let CommandOutcome::Joined(newcomer) = machine.apply(Command::JoinStore(replacement)) else {
         panic!("not joined")
     };
@@ -128,19 +129,19 @@ fn an_address_belongs_to_the_last_store_that_joined_with_it() {
 
 #[test]
 fn a_store_is_active_once_it_reported() {
-    let mut machine = Machine::cluster(1, 1);
-    assert_eq!(machine.state.stores()[&StoreId(1)].life, StoreLife::Joining);
+    let mut machine = TestState::cluster(1, 1);
+    assert_eq!(machine.state.stores()[&StoreId(1)].persisted_state, PersistedStoreState::Joining);
     machine.apply(Command::ActivateStore(StoreId(1)));
     machine.apply(Command::ActivateStore(StoreId(9)));
-    assert_eq!(machine.state.stores()[&StoreId(1)].life, StoreLife::Active);
+    assert_eq!(machine.state.stores()[&StoreId(1)].persisted_state, PersistedStoreState::Active);
     machine.apply(Command::JoinStore(joining(1)));
-    assert_eq!(machine.state.stores()[&StoreId(1)].life, StoreLife::Active);
+    assert_eq!(machine.state.stores()[&StoreId(1)].persisted_state, PersistedStoreState::Active);
     assert_eq!(machine.state.stores().len(), 1);
 }
 
 #[test]
 fn ids_are_never_handed_out_twice_across_leaders() {
-    let mut machine = Machine::cluster(3, 3);
+    let mut machine = TestState::cluster(3, 3);
     let mut seen = std::collections::BTreeSet::new();
     for _leader in 0..4 {
         let CommandOutcome::Ids { first, count } =
@@ -168,7 +169,7 @@ fn ids_are_never_handed_out_twice_across_leaders() {
 
 #[test]
 fn counters_only_grow() {
-    let mut machine = Machine::default();
+    let mut machine = TestState::default();
     let raise = |ceiling_ms| Command::ExtendTime { ceiling_ms };
     let time = |previous_ms, ceiling_ms| CommandOutcome::Time { previous_ms, ceiling_ms };
     assert_eq!(machine.apply(raise(5_000)), time(0, 5_000));
@@ -180,7 +181,7 @@ fn counters_only_grow() {
 
 #[test]
 fn routes_are_saved_by_the_rules_of_the_tree_and_loaded_as_they_were() {
-    let mut machine = Machine::cluster(3, 3);
+    let mut machine = TestState::cluster(3, 3);
     let parent = machine.state.initial_regions().unwrap()[0].clone();
     let mut left = parent.clone();
     left.range.end = "m".into();
@@ -197,12 +198,12 @@ fn routes_are_saved_by_the_rules_of_the_tree_and_loaded_as_they_were() {
     assert_eq!(tree.find(b"a").unwrap().leader.unwrap().store, StoreId(1));
     assert_eq!(tree.find(b"x").unwrap().region.id, RegionId(500));
     assert_eq!(tree.find(b"x").unwrap().term, Term(7));
-    assert!(!tree.find(b"x").unwrap().led, "a saved route has no reporting leader");
+    assert!(!tree.find(b"x").unwrap().leader_reported, "a saved route has no reporting leader");
     assert_same(&machine.reloaded(), &machine.state);
 }
 
 #[test]
-fn what_a_newer_member_wrote_is_told_from_damage() {
+fn a_newer_command_is_distinguished_from_corruption() {
     use prost::Message;
     use quorate_wire::placement_state as wire;
     let newer = wire::Command { version: CLUSTER_VERSION + 1, kind: None };
@@ -234,7 +235,7 @@ mod random {
             (1u64..6, proptest::bool::ANY, 0u64..8).prop_map(|(number, known, address)| {
                 let store = known.then_some(StoreId(number));
                 let address = format!("127.0.0.1:{address}");
-                Command::JoinStore(Joining { store, address, ..joining(number) })
+                Command::JoinStore(StoreJoinRequest { store, address, ..joining(number) })
             }),
             (1u64..6).prop_map(|store| Command::ActivateStore(StoreId(store))),
             Just(Command::Bootstrap),
@@ -261,12 +262,12 @@ mod random {
             commands in proptest::collection::vec(commands(), 1..60),
             restart_every in 1usize..20,
         ) {
-            let (mut steady, mut restarting) = (Machine::default(), Machine::default());
+            let (mut steady, mut restarting) = (TestState::default(), TestState::default());
             steady.apply(initialize(7, 2));
             restarting.apply(initialize(7, 2));
             for (number, command) in commands.into_iter().enumerate() {
-                let answers = (steady.apply(command.clone()), restarting.apply(command));
-                prop_assert_eq!(answers.0, answers.1);
+                let responses = (steady.apply(command.clone()), restarting.apply(command));
+                prop_assert_eq!(responses.0, responses.1);
                 if number % restart_every == 0 {
                     restarting.state = restarting.reloaded();
                     assert_same(&restarting.state, &steady.state);

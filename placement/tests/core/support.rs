@@ -3,7 +3,7 @@
 use quorate_consensus::engine::{Engine, MemoryEngine};
 use quorate_consensus::time::Instant;
 use quorate_placement::core::command::{
-    CLUSTER_VERSION, Command, CommandOutcome, Joining, PlacementMember,
+    CLUSTER_VERSION, Command, CommandOutcome, PlacementMember, StoreJoinRequest,
 };
 use quorate_placement::core::lifecycle::{MemberChange, ReplicaRole};
 use quorate_placement::core::report::{ReceivedReport, StoreStats};
@@ -13,19 +13,19 @@ use quorate_proto::{Epoch, KeyRange, NodeId, Peer, PeerId, Region, RegionId, Rol
 
 /// A state machine with its disk, as a member runs it.
 #[derive(Default)]
-pub struct Machine {
+pub struct TestState {
     pub state: ClusterState,
     pub engine: MemoryEngine,
 }
 
-impl Machine {
+impl TestState {
     /// Creates a cluster at the given version, with `stores` active stores.
     pub fn older(version: u32, stores: u64) -> Self {
         let mut founded = initialize(77, 3);
         if let Command::Initialize { version: now, .. } = &mut founded {
             *now = version;
         }
-        let mut machine = Machine::default();
+        let mut machine = TestState::default();
         machine.apply(founded);
         for store in 1..=stores {
             machine.apply(Command::JoinStore(joining(store)));
@@ -40,9 +40,9 @@ impl Machine {
         let decoded = Command::decode(&mut bytes).unwrap();
         assert_eq!(decoded, command, "a command survives its encoding");
         assert!(bytes.is_empty(), "a command is decoded to its end");
-        let (answer, batch) = self.state.apply(decoded);
+        let (response, batch) = self.state.apply(decoded);
         self.engine.write(batch).unwrap();
-        answer
+        response
     }
 
     /// Returns the state that a restarted member would load.
@@ -52,11 +52,11 @@ impl Machine {
 
     /// Creates a cluster with `stores` stores. It is bootstrapped if that reaches `initial_stores`.
     pub fn cluster(initial_stores: u32, stores: u64) -> Self {
-        let mut machine = Machine::default();
+        let mut machine = TestState::default();
         machine.apply(initialize(77, initial_stores));
         for number in 1..=stores {
-            let answer = machine.apply(Command::JoinStore(joining(number)));
-            assert_eq!(answer, CommandOutcome::Joined(StoreId(number)));
+            let response = machine.apply(Command::JoinStore(joining(number)));
+            assert_eq!(response, CommandOutcome::Joined(StoreId(number)));
         }
         machine.apply(Command::Bootstrap);
         machine
@@ -114,14 +114,14 @@ pub fn demotes(nodes: impl IntoIterator<Item = u64>) -> MemberChange {
 }
 
 /// Returns the join request of a store with an empty data directory.
-pub fn joining(number: u64) -> Joining {
-    Joining {
+pub fn joining(number: u64) -> StoreJoinRequest {
+    StoreJoinRequest {
         address: format!("127.0.0.1:{}", 20_000 + number),
         status_address: format!("127.0.0.1:{}", 21_000 + number),
         version: "0.1.0".to_owned(),
         incarnation: 1,
         data_id: 1_000 + number,
-        ..Joining::default()
+        ..StoreJoinRequest::default()
     }
 }
 
@@ -149,7 +149,7 @@ pub fn led(region: &Region, store: u64, term: u64) -> RegionStatus {
         last_index: Default::default(),
         merging: None,
         stats: RegionStats::default(),
-        led: true,
+        leader_reported: true,
     }
 }
 
@@ -163,12 +163,12 @@ pub fn report(store: u64, full: bool, regions: Vec<RegionStatus>) -> ReceivedRep
         regions,
         full,
         sequence: 1,
-        answered: None,
+        acked: None,
         refusals: Vec::new(),
-        unled: Vec::new(),
+        leaderless: Vec::new(),
         hosted: Vec::new(),
         traffic: Vec::new(),
-        unheard: Vec::new(),
+        unreachable: Vec::new(),
     }
 }
 

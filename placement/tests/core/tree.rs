@@ -9,7 +9,7 @@ use crate::support::{led, region};
 fn tree_of(infos: impl IntoIterator<Item = RegionStatus>) -> RegionTree {
     let mut tree = RegionTree::default();
     for info in infos {
-        tree.offer(info).unwrap();
+        tree.insert(info).unwrap();
     }
     tree
 }
@@ -22,20 +22,20 @@ fn a_split_replaces_the_parent_in_either_order() {
     for order in [[&left, &right], [&right, &left]] {
         let mut tree = tree_of([parent.clone()]);
         for child in order {
-            assert!(tree.offer(child.clone()).unwrap().routes);
+            assert!(tree.insert(child.clone()).unwrap().routes);
         }
         assert_eq!(tree.len(), 2);
         assert_eq!(tree.find(b"").unwrap().region.id, RegionId(1));
         assert_eq!(tree.find(b"m").unwrap().region.id, RegionId(2));
         // A late report of the parent, from a store that missed the split.
-        assert_eq!(tree.offer(parent.clone()), Err(Stale::Epoch(RegionId(1))));
+        assert_eq!(tree.insert(parent.clone()), Err(Stale::Epoch(RegionId(1))));
     }
     // Only the right part is known yet: the late parent must not come back over it.
     let mut tree = tree_of([parent.clone()]);
-    let offered = tree.offer(right.clone()).unwrap();
+    let offered = tree.insert(right.clone()).unwrap();
     assert_eq!(offered.evicted, [RegionId(1)]);
     let stale = Stale::Overlap { region: RegionId(1), known: RegionId(2) };
-    assert_eq!(tree.offer(parent), Err(stale));
+    assert_eq!(tree.insert(parent), Err(stale));
     assert!(tree.find(b"a").is_none(), "a hole rather than a stale route");
 }
 
@@ -43,33 +43,33 @@ fn a_split_replaces_the_parent_in_either_order() {
 fn a_leader_of_an_older_term_is_not_believed() {
     let mut tree = tree_of([led(&region(1, "", "", 1), 2, 7)]);
     let late = led(&region(1, "", "", 1), 1, 6);
-    assert_eq!(tree.offer(late.clone()), Err(Stale::Term(RegionId(1))));
+    assert_eq!(tree.insert(late.clone()), Err(Stale::Term(RegionId(1))));
     // With a newer epoch, the epoch is accepted but the leader is not.
     let mut newer = late;
     newer.region.epoch.conf_ver = 2;
-    assert!(tree.offer(newer).unwrap().routes);
+    assert!(tree.insert(newer).unwrap().routes);
     let info = tree.get(RegionId(1)).unwrap();
     assert_eq!((info.region.epoch.conf_ver, info.term), (2, Term(7)));
     assert_eq!(info.leader.unwrap().store, StoreId(2));
 }
 
 #[test]
-fn news_without_a_new_route_say_so() {
+fn a_report_without_a_route_change_is_flagged() {
     let mut tree = tree_of([led(&region(1, "", "", 1), 1, 6)]);
     let mut again = led(&region(1, "", "", 1), 1, 6);
     again.stats.keys = 5;
-    let offered = tree.offer(again).unwrap();
+    let offered = tree.insert(again).unwrap();
     assert!(!offered.routes);
     assert_eq!(tree.get(RegionId(1)).unwrap().stats.keys, 5);
-    assert!(tree.offer(led(&region(1, "", "", 1), 3, 7)).unwrap().routes);
+    assert!(tree.insert(led(&region(1, "", "", 1), 3, 7)).unwrap().routes);
 }
 
 #[test]
-fn so_many_regions_that_are_gone_are_remembered() {
+fn former_regions_are_bounded() {
     let mut tree = tree_of([]);
     for version in 1..MAX_FORMER as u64 + 4 {
         // Each takes the place of the one before.
-        tree.offer(led(&region(version, "", "", version), 1, 6)).unwrap();
+        tree.insert(led(&region(version, "", "", version), 1, 6)).unwrap();
     }
     let (first, second) = (RegionId(1), RegionId(2));
     assert!(tree.former(first).is_some());
@@ -115,9 +115,9 @@ fn ten_thousand_regions_are_cheap() {
     for number in 0..regions {
         let looked_up = tree.find(format!("{number:08}x").as_bytes()).unwrap();
         assert_eq!(looked_up.region.id.0, number + 1);
-        tree.not_led_by(RegionId(number + 1), StoreId(1));
+        tree.clear_leader(RegionId(number + 1), StoreId(1));
     }
-    assert_eq!(tree.iter().filter(|info| !info.led).count(), 3_334);
+    assert_eq!(tree.iter().filter(|info| !info.leader_reported).count(), 3_334);
 }
 
 /// A naive implementation of the same rules over a list.
@@ -182,7 +182,7 @@ proptest! {
         for info in offers {
             let known = tree.get(info.region.id).map(|known| known.region.epoch);
             let id = info.region.id;
-            let _ = tree.offer(info.clone());
+            let _ = tree.insert(info.clone());
             naive.offer(info);
             if let (Some(before), Some(after)) = (known, tree.get(id)) {
                 prop_assert!(!after.region.epoch.is_stale_against(before));

@@ -75,8 +75,8 @@ async fn a_client_starts_finds_its_regions_and_gets_timestamps() {
 
     let raise = |safe_point| pdpb::UpdateGcSafePointRequest { header: header(id), safe_point };
     for (asked, now) in [(100, 100), (50, 100), (200, 200)] {
-        let answer = pd.update_gc_safe_point(raise(asked)).await.unwrap().into_inner();
-        assert_eq!(answer.new_safe_point, now);
+        let response = pd.update_gc_safe_point(raise(asked)).await.unwrap().into_inner();
+        assert_eq!(response.new_safe_point, now);
     }
     let state = pdpb::GetGcStateRequest { header: header(id), keyspace_scope: None };
     let state = pd.get_gc_state(state).await.unwrap().into_inner().gc_state.unwrap();
@@ -109,9 +109,9 @@ async fn a_transactional_client_finds_what_it_looks_for() {
     let unknown = keyspaces.load_keyspace(load("mine")).await.unwrap().into_inner();
     assert!(unknown.header.unwrap().error.unwrap().message.contains("does not exist"));
 
-    let least = pd.get_min_ts(pdpb::GetMinTsRequest { header: header(id) }).await.unwrap();
-    let least = least.into_inner().timestamp.unwrap();
-    let target = (least.physical as u64) << 18 | least.logical as u64;
+    let min = pd.get_min_ts(pdpb::GetMinTsRequest { header: header(id) }).await.unwrap();
+    let min = min.into_inner().timestamp.unwrap();
+    let target = (min.physical as u64) << 18 | min.logical as u64;
     let service = pdpb::UpdateServiceGcSafePointRequest {
         header: header(id),
         service_id: "backup".into(),
@@ -137,7 +137,7 @@ async fn a_transactional_client_finds_what_it_looks_for() {
 
 /// A transactional client and a raw client that scans all regions look up the same key.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_connection_that_names_plain_keys_gets_exact_borders() {
+async fn a_connection_with_plain_keys_gets_exact_boundaries() {
     let (_folder, member) = Member::lone().await;
     let mut store = FakeStore::start(member.placement(), join_request(1), true).await;
     store.split_at("m").await;
@@ -175,15 +175,15 @@ async fn timestamps_come_in_order_with_their_counts() {
     let id = cluster_id(&mut pd).await;
     let counts = [1u32, 10, 3, 200_000, 200_000, 1, 262_143];
     let requests = counts.map(|count| pdpb::TsoRequest { header: header(id), count });
-    let answers = pd.tso(tokio_stream::iter(requests)).await.unwrap().into_inner();
-    let answers: Vec<_> = answers.collect().await;
-    assert_eq!(answers.len(), counts.len());
+    let responses = pd.tso(tokio_stream::iter(requests)).await.unwrap().into_inner();
+    let responses: Vec<_> = responses.collect().await;
+    assert_eq!(responses.len(), counts.len());
     let mut last = 0;
-    for (answer, count) in answers.into_iter().zip(counts) {
-        let answer = answer.unwrap();
-        assert_eq!(answer.count, count);
-        assert_eq!(answer.header.unwrap().cluster_id, id);
-        let timestamp = answer.timestamp.unwrap();
+    for (response, count) in responses.into_iter().zip(counts) {
+        let response = response.unwrap();
+        assert_eq!(response.count, count);
+        assert_eq!(response.header.unwrap().cluster_id, id);
+        let timestamp = response.timestamp.unwrap();
         let highest = (timestamp.physical << 18) | timestamp.logical;
         assert!(timestamp.logical >= i64::from(count) - 1);
         assert!(highest - i64::from(count) >= last, "overlap");
@@ -191,8 +191,8 @@ async fn timestamps_come_in_order_with_their_counts() {
     }
     for count in [0, 1 << 18] {
         let asked = tokio_stream::iter([pdpb::TsoRequest { header: header(id), count }]);
-        let mut answers = pd.tso(asked).await.unwrap().into_inner();
-        let refused = answers.message().await.unwrap_err();
+        let mut responses = pd.tso(asked).await.unwrap().into_inner();
+        let refused = responses.message().await.unwrap_err();
         assert_eq!(refused.code(), tonic::Code::InvalidArgument);
     }
     let asked = tokio_stream::iter([pdpb::TsoRequest { header: header(id + 1), count: 1 }]);
@@ -202,12 +202,12 @@ async fn timestamps_come_in_order_with_their_counts() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn health_and_pages_tell_how_it_is() {
+async fn health_and_pages_report_the_status() {
     let (_folder, member) = Member::lone().await;
     let mut health = HealthClient::new(channel(&member.address));
     let ask = |service: &str| HealthCheckRequest { service: service.to_owned() };
-    let answer = health.check(ask("")).await.unwrap().into_inner();
-    assert_eq!(answer.status(), ServingStatus::Serving);
+    let response = health.check(ask("")).await.unwrap().into_inner();
+    assert_eq!(response.status(), ServingStatus::Serving);
     assert_eq!(health.check(ask("x")).await.unwrap_err().code(), tonic::Code::NotFound);
     let mut watch = health.watch(ask("pdpb.PD")).await.unwrap().into_inner();
     assert_eq!(watch.message().await.unwrap().unwrap().status(), ServingStatus::Serving);

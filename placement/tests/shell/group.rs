@@ -13,15 +13,15 @@ use crate::support::{
 
 pub async fn timestamp(pd: &mut PdClient<Channel>) -> Option<i64> {
     let asked = tokio_stream::iter([pdpb::TsoRequest { header: None, count: 1 }]);
-    let answer = pd.tso(asked).await.ok()?.into_inner().message().await.ok()??;
-    let timestamp = answer.timestamp.unwrap();
+    let response = pd.tso(asked).await.ok()?.into_inner().message().await.ok()??;
+    let timestamp = response.timestamp.unwrap();
     Some((timestamp.physical << 18) | timestamp.logical)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restart_remembers_everything_and_routes_at_once() {
-    let folder = tempfile::tempdir().unwrap();
-    let config = alone(folder.path());
+    let dir = tempfile::tempdir().unwrap();
+    let config = alone(dir.path());
     let member = Member::serving(config.clone()).await;
     let id = cluster_id(&mut member.pd()).await;
     let mut store = FakeStore::start(member.placement(), join_request(1), true).await;
@@ -64,8 +64,8 @@ async fn a_restart_remembers_everything_and_routes_at_once() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn three_members_hand_over_and_timestamps_go_on() {
-    let folder = tempfile::tempdir().unwrap();
-    let configs = group(folder.path(), 3);
+    let dir = tempfile::tempdir().unwrap();
+    let configs = group(dir.path(), 3);
     let mut members: Vec<Option<Member>> =
         configs.iter().map(|config| Some(Member::start(config.clone()))).collect();
     for member in members.iter().flatten() {
@@ -137,8 +137,8 @@ async fn three_members_hand_over_and_timestamps_go_on() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_without_a_majority_still_names_the_members() {
-    let folder = tempfile::tempdir().unwrap();
-    let configs = group(folder.path(), 3);
+    let dir = tempfile::tempdir().unwrap();
+    let configs = group(dir.path(), 3);
     let member = Member::start(configs[0].clone());
     let mut pd = member.pd();
     let mut members = None;
@@ -154,8 +154,8 @@ async fn a_member_without_a_majority_still_names_the_members() {
     let refused = pd.get_region(pdpb::GetRegionRequest::default()).await.unwrap_err();
     assert_eq!(refused.code(), Code::Unavailable);
     assert!(refused.message().contains("a majority of the members must be up"), "{refused}");
-    let (status, words) = crate::support::page(&member.status_address, "/ready").await.unwrap();
+    let (status, message) = crate::support::page(&member.status_address, "/ready").await.unwrap();
     assert_eq!(status, 503);
-    assert!(words.contains("majority"), "{words}");
+    assert!(message.contains("majority"), "{message}");
     member.stop().await;
 }

@@ -16,14 +16,14 @@ use crate::group::timestamp;
 use crate::support::{Member, alone, channel, cluster_id, eventually, free_address, within};
 
 /// Timeout for a membership change, allowing for a busy machine.
-pub const GROWN: Duration = Duration::from_secs(120);
+pub const CHANGE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Returns the configuration of a member that joins.
-pub fn newcomer(folder: &Path, name: &str, through: &[&Member]) -> PlacementConfig {
+pub fn newcomer(dir: &Path, name: &str, through: &[&Member]) -> PlacementConfig {
     PlacementConfig {
         listen: free_address(),
         status_address: free_address(),
-        data: folder.join(name),
+        data: dir.join(name),
         join: through.iter().map(|member| member.address.clone()).collect(),
         ..PlacementConfig::default()
     }
@@ -49,7 +49,7 @@ pub async fn members(addresses: &[String]) -> Vec<(u64, String)> {
     let listed = at_leader(addresses, async |mut admin| {
         admin.members(wire::MembersRequest { region_id: 0, placement: true }).await
     });
-    let listed = listed.await.map(|answer| answer.into_inner().members).unwrap_or_default();
+    let listed = listed.await.map(|response| response.into_inner().members).unwrap_or_default();
     listed.into_iter().map(|member| (member.node_id, member.state)).collect()
 }
 
@@ -82,7 +82,7 @@ pub async fn change(
 }
 
 /// Requests timestamps from the leader until stopped, and checks that they increase.
-async fn ask_for_time(addresses: Vec<String>, stop: Arc<AtomicBool>) -> usize {
+async fn request_timestamps(addresses: Vec<String>, stop: Arc<AtomicBool>) -> usize {
     let mut pds: Vec<PdClient<Channel>> =
         addresses.iter().map(|address| PdClient::new(channel(address))).collect();
     let (mut last, mut given) = (0, 0);
@@ -99,24 +99,24 @@ async fn ask_for_time(addresses: Vec<String>, stop: Arc<AtomicBool>) -> usize {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_group_grows_under_load_and_replaces_a_member_that_died() {
-    let (folder, first) = Member::lone().await;
+    let (dir, first) = Member::lone().await;
     let id = cluster_id(&mut first.pd()).await;
     let configs: Vec<PlacementConfig> =
-        ["b", "c", "d"].map(|name| newcomer(folder.path(), name, &[&first])).into();
+        ["b", "c", "d"].map(|name| newcomer(dir.path(), name, &[&first])).into();
     let stop = Arc::new(AtomicBool::new(false));
     let addresses = [first.address.clone()].into_iter();
     let addresses = addresses.chain(configs.iter().map(|config| config.listen.clone()));
     let all: Vec<String> = addresses.collect();
-    let asking = tokio::spawn(ask_for_time(all.clone(), Arc::clone(&stop)));
+    let asking = tokio::spawn(request_timestamps(all.clone(), Arc::clone(&stop)));
 
     let second = Member::start(configs[0].clone());
-    within(GROWN, "the second one waits for a partner", async || {
+    within(CHANGE_TIMEOUT, "the second one waits for a partner", async || {
         let listed = members(&all).await;
         listed.iter().any(|(_, state)| state == "Pairing")
     })
     .await;
     let third = Member::start(configs[1].clone());
-    within(GROWN, "three vote", async || active(&all).await.len() == 3).await;
+    within(CHANGE_TIMEOUT, "three vote", async || active(&all).await.len() == 3).await;
     let three = active(&all).await;
     assert_eq!(cluster_id(&mut third.pd()).await, id, "it knows the cluster");
     assert_eq!(second.members().await.unwrap().members.len(), 3, "every member knows all");
@@ -129,7 +129,7 @@ async fn a_group_grows_under_load_and_replaces_a_member_that_died() {
     second.stop().await;
     let fourth = Member::start(configs[2].clone());
     let mut fresh = 0;
-    within(GROWN, "the fourth one is ready", async || {
+    within(CHANGE_TIMEOUT, "the fourth one is ready", async || {
         let listed = members(&all).await;
         let ready = listed
             .iter()
@@ -139,7 +139,7 @@ async fn a_group_grows_under_load_and_replaces_a_member_that_died() {
     })
     .await;
     change(&all, dead, Action::Replace, fresh).await.unwrap();
-    within(GROWN, "it votes in the place of the dead one", async || {
+    within(CHANGE_TIMEOUT, "it votes in the place of the dead one", async || {
         let now = active(&all).await;
         now.len() == 3 && now.contains(&fresh) && !now.contains(&dead)
     })
@@ -168,33 +168,29 @@ async fn eventually_listed(member: &Member, address: &str) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_that_cannot_join_is_told_why_in_one_sentence() {
-    let (folder, first) = Member::lone().await;
+async fn a_refused_join_reports_the_reason() {
+    let (dir, first) = Member::lone().await;
     let refused = async |config: PlacementConfig| {
         let ended = run(config, std::future::pending());
-        tokio::time::timeout(crate::support::PATIENCE, ended)
-            .await
-            .unwrap()
-            .unwrap_err()
-            .to_string()
+        tokio::time::timeout(crate::support::TIMEOUT, ended).await.unwrap().unwrap_err().to_string()
     };
     // The data directory of another group's initial member.
-    let founded = alone(&folder.path().join("founded"));
+    let founded = alone(&dir.path().join("founded"));
     let other = Member::serving(founded.clone()).await;
     other.stop().await;
     let mut config = founded;
     config.join = vec![first.address.clone()];
-    let words = refused(config).await;
-    assert!(words.contains("remove join, or use an empty data directory"), "{words}");
+    let message = refused(config).await;
+    assert!(message.contains("remove join, or use an empty data directory"), "{message}");
     // A live member has that address.
-    let mut config = newcomer(folder.path(), "taken", &[&first]);
+    let mut config = newcomer(dir.path(), "taken", &[&first]);
     config.advertise = first.address.clone();
-    let words = refused(config).await;
-    assert!(words.contains("is the address of placement-1, which is alive"), "{words}");
+    let message = refused(config).await;
+    assert!(message.contains("is the address of placement-1, which is alive"), "{message}");
     // Both `members` and `join` are set.
-    let mut config = newcomer(folder.path(), "both", &[&first]);
+    let mut config = newcomer(dir.path(), "both", &[&first]);
     config.members = vec![format!("1={}", config.listen)];
-    let words = refused(config).await;
-    assert!(words.contains("remove one of them"), "{words}");
+    let message = refused(config).await;
+    assert!(message.contains("remove one of them"), "{message}");
     first.stop().await;
 }

@@ -1,8 +1,8 @@
 //! Tests of the placement shell, with real members on the loopback interface.
 #![allow(clippy::unwrap_used, missing_docs, unreachable_pub)]
 
+mod bootstrap;
 mod clients;
-mod founding;
 mod group;
 mod grow;
 mod merges;
@@ -10,6 +10,6 @@ mod moves;
 #[path = "../../../tests/src/process/ports.rs"]
 #[allow(dead_code)]
 mod ports;
-mod refusals;
+mod startup_errors;
 mod stores;
 mod support;

@@ -9,8 +9,8 @@ use crate::support::{FakeStore, Member, alone, channel, eventually, header, join
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_merge_on_request_is_followed_until_it_is_done() {
-    let folder = tempfile::tempdir().unwrap();
-    let member = Member::serving(PlacementConfig { replicas: 1, ..alone(folder.path()) }).await;
+    let dir = tempfile::tempdir().unwrap();
+    let member = Member::serving(PlacementConfig { replicas: 1, ..alone(dir.path()) }).await;
     let mut store = FakeStore::start(member.placement(), join_request(1), true).await;
     let cluster = store.joined.cluster_id;
     let right = store.split_at("m").await.regions[0].id;
@@ -19,7 +19,7 @@ async fn a_merge_on_request_is_followed_until_it_is_done() {
 
     let mut admin = AdminClient::new(channel(&member.address));
     let request = |source_id, target_id| wire::MergeRegionRequest { source_id, target_id };
-    for (source, target, code, words) in [
+    for (source, target, code, message) in [
         (0, 0, Code::InvalidArgument, "name a region"),
         (999, 0, Code::NotFound, "r999 is not known"),
         (left, 999, Code::NotFound, "r999 is not known"),
@@ -29,32 +29,32 @@ async fn a_merge_on_request_is_followed_until_it_is_done() {
     ] {
         let refused = admin.merge_region(request(source, target)).await.unwrap_err();
         assert_eq!(refused.code(), code, "{refused}");
-        assert!(refused.message().contains(words), "{refused}");
+        assert!(refused.message().contains(message), "{refused}");
     }
 
     let begun = admin.merge_region(request(right, 0)).await.unwrap().into_inner();
     assert_eq!(begun.target_id, left);
     let ask = wire::OperatorsRequest { operator_id: begun.operator_id, ended: true };
-    let told = admin.operators(ask).await.unwrap().into_inner().operators;
+    let operators = admin.operators(ask).await.unwrap().into_inner().operators;
     let steps = [
         format!("freeze r{right}"),
         format!("every replica of r{right} has its log"),
         format!("r{left} absorbs r{right}"),
     ];
-    assert_eq!((told[0].kind.as_str(), told[0].steps.as_slice()), ("merge", &steps[..]));
+    assert_eq!((operators[0].kind.as_str(), operators[0].steps.as_slice()), ("merge", &steps[..]));
     let busy = admin.merge_region(request(left, right)).await.unwrap_err();
     assert!(busy.message().contains("is busy with operator"), "{busy}");
-    assert!(matches!(store.obey().await, wire::order::Step::PrepareMerge(_)));
+    assert!(matches!(store.execute_order().await, wire::order::Step::PrepareMerge(_)));
     let explain = wire::ExplainRegionRequest { region_id: right };
     let stopped = format!("frozen for a merge into r{left}");
     eventually("the region is known to be frozen", async || {
         admin.explain_region(explain).await.unwrap().into_inner().state == stopped
     })
     .await;
-    assert!(matches!(store.obey().await, wire::order::Step::CommitMerge(_)));
+    assert!(matches!(store.execute_order().await, wire::order::Step::CommitMerge(_)));
     eventually("the operator has ended", async || {
-        let told = admin.operators(ask).await.unwrap().into_inner().operators;
-        told[0].ended == "done" && told[0].done == 3
+        let operators = admin.operators(ask).await.unwrap().into_inner().operators;
+        operators[0].ended == "done" && operators[0].done == 3
     })
     .await;
     let find = pdpb::GetRegionRequest { header: header(cluster), region_key: "z".into() };

@@ -4,7 +4,7 @@
 use quorate_placement::PlacementConfig;
 use quorate_proto::wire::placement::change_member_request::Action;
 
-use crate::grow::{GROWN, active, change, members, newcomer};
+use crate::grow::{CHANGE_TIMEOUT, active, change, members, newcomer};
 use crate::support::{Member, cluster_id, free_address, within};
 
 /// Returns the addresses of all members, as `member` knows them.
@@ -20,13 +20,13 @@ fn elsewhere(config: &PlacementConfig) -> PlacementConfig {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_lone_member_is_replaced_and_the_one_in_its_place_moves() {
-    let (folder, first) = Member::lone().await;
+    let (dir, first) = Member::lone().await;
     let id = cluster_id(&mut first.pd()).await;
-    let config = newcomer(folder.path(), "b", &[&first]);
+    let config = newcomer(dir.path(), "b", &[&first]);
     let all = [first.address.clone(), config.listen.clone()];
     let second = Member::start(config.clone());
     let mut fresh = 0;
-    within(GROWN, "the second one is ready", async || {
+    within(CHANGE_TIMEOUT, "the second one is ready", async || {
         let listed = members(&all).await;
         let ready = listed.iter().find(|(_, state)| state == "Pairing" || state == "Ready");
         fresh = ready.map_or(0, |(id, _)| *id);
@@ -34,7 +34,7 @@ async fn a_lone_member_is_replaced_and_the_one_in_its_place_moves() {
     })
     .await;
     change(&all, 1, Action::Replace, fresh).await.unwrap();
-    within(GROWN, "it is alone", async || active(&all[1..]).await == [fresh]).await;
+    within(CHANGE_TIMEOUT, "it is alone", async || active(&all[1..]).await == [fresh]).await;
     let ended = first.ended().await.unwrap_err().to_string();
     assert!(ended.contains("was removed from its placement group"), "{ended}");
     assert_eq!(cluster_id(&mut second.pd()).await, id);
@@ -44,7 +44,7 @@ async fn a_lone_member_is_replaced_and_the_one_in_its_place_moves() {
     let config = elsewhere(&config);
     let to = config.listen.clone();
     let moved = Member::start(config);
-    within(GROWN, "it leads at its new address", async || {
+    within(CHANGE_TIMEOUT, "it leads at its new address", async || {
         known_to(&moved).await == [to.clone()] && active(std::slice::from_ref(&to)).await == [fresh]
     })
     .await;

@@ -9,8 +9,8 @@ use crate::support::{FakeStore, Member, alone, cluster_id, eventually, header, j
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stores_join_once_and_the_cluster_starts_when_enough_have() {
-    let folder = tempfile::tempdir().unwrap();
-    let config = PlacementConfig { initial_stores: 3, ..alone(folder.path()) };
+    let dir = tempfile::tempdir().unwrap();
+    let config = PlacementConfig { initial_stores: 3, ..alone(dir.path()) };
     let member = Member::serving(config).await;
     let mut client = member.placement();
     for number in 1..=2 {
@@ -68,7 +68,7 @@ async fn splits_on_request_go_to_the_leader_and_show_at_once() {
     let cluster = store.joined.cluster_id;
     let obeying = tokio::spawn(async move {
         for _ in 0..2 {
-            store.obey().await;
+            store.execute_order().await;
         }
         store
     });
@@ -114,8 +114,8 @@ async fn splits_on_request_go_to_the_leader_and_show_at_once() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leaders_move_on_request_and_the_status_tells() {
-    let folder = tempfile::tempdir().unwrap();
-    let config = PlacementConfig { initial_stores: 3, ..alone(folder.path()) };
+    let dir = tempfile::tempdir().unwrap();
+    let config = PlacementConfig { initial_stores: 3, ..alone(dir.path()) };
     let member = Member::serving(config).await;
     let mut client = member.placement();
     for number in 1..=3 {
@@ -129,7 +129,7 @@ async fn leaders_move_on_request_and_the_status_tells() {
         let request = wire::TransferLeaderRequest { region_id: region.id, to_store: 2 };
         async move { client.transfer_leader(request).await }
     });
-    match first.obey().await {
+    match first.execute_order().await {
         wire::order::Step::TransferLeader(step) => {
             assert_eq!((step.region_id, step.to_store), (region.id, 2));
         }
@@ -162,7 +162,7 @@ async fn leaders_move_on_request_and_the_status_tells() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn reports_that_cannot_be_are_refused() {
+async fn invalid_reports_are_refused() {
     let (_folder, member) = Member::lone().await;
     let mut client = member.placement();
     let id = cluster_id(&mut member.pd()).await;

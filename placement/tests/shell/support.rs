@@ -16,7 +16,7 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Status, Streaming};
 
 /// Default timeout for a condition.
-pub const PATIENCE: Duration = Duration::from_secs(30);
+pub const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Returns a free loopback address whose port no outgoing connection will take.
 pub fn free_address() -> String {
@@ -31,12 +31,12 @@ pub struct Member {
     running: JoinHandle<Result<(), PlacementError>>,
 }
 
-/// Returns the configuration of a single-member group in `folder`.
-pub fn alone(folder: &Path) -> PlacementConfig {
+/// Returns the configuration of a single-member group in `dir`.
+pub fn alone(dir: &Path) -> PlacementConfig {
     PlacementConfig {
         listen: free_address(),
         status_address: free_address(),
-        data: folder.join("placement"),
+        data: dir.join("placement"),
         initial_stores: 1,
         save_interval_ms: 50,
         ..PlacementConfig::default()
@@ -44,7 +44,7 @@ pub fn alone(folder: &Path) -> PlacementConfig {
 }
 
 /// Returns the configurations of a group of `count` members.
-pub fn group(folder: &Path, count: u64) -> Vec<PlacementConfig> {
+pub fn group(dir: &Path, count: u64) -> Vec<PlacementConfig> {
     let addresses: Vec<String> = (0..count).map(|_| free_address()).collect();
     let list = addresses.iter().enumerate();
     let members: Vec<String> =
@@ -53,7 +53,7 @@ pub fn group(folder: &Path, count: u64) -> Vec<PlacementConfig> {
         id: number as u64 + 1,
         listen: listen.clone(),
         status_address: free_address(),
-        data: folder.join(format!("placement-{}", number + 1)),
+        data: dir.join(format!("placement-{}", number + 1)),
         members: members.clone(),
         initial_stores: 1,
         save_interval_ms: 50,
@@ -81,15 +81,15 @@ impl Member {
 
     /// Starts a single-member group and returns its directory and the ready member.
     pub async fn lone() -> (TempDir, Self) {
-        let folder = tempfile::tempdir().unwrap();
-        let member = Self::serving(alone(folder.path())).await;
-        (folder, member)
+        let dir = tempfile::tempdir().unwrap();
+        let member = Self::serving(alone(dir.path())).await;
+        (dir, member)
     }
 
     /// Shuts the member down gracefully.
     pub async fn stop(mut self) {
         self.stop.take().unwrap().send(()).unwrap();
-        tokio::time::timeout(PATIENCE, self.running).await.unwrap().unwrap().unwrap();
+        tokio::time::timeout(TIMEOUT, self.running).await.unwrap().unwrap().unwrap();
     }
 
     /// Waits for the member to exit by itself.
@@ -126,14 +126,14 @@ pub fn channel(address: &str) -> Channel {
 
 /// Polls `check` until it returns true.
 pub async fn eventually(what: &str, check: impl AsyncFnMut() -> bool) {
-    within(PATIENCE, what, check).await;
+    within(TIMEOUT, what, check).await;
 }
 
 /// Like [`eventually`], with a custom timeout.
-pub async fn within(patience: Duration, what: &str, mut check: impl AsyncFnMut() -> bool) {
+pub async fn within(timeout: Duration, what: &str, mut check: impl AsyncFnMut() -> bool) {
     let start = Instant::now();
     while !check().await {
-        assert!(start.elapsed() < patience, "not in time: {what}");
+        assert!(start.elapsed() < timeout, "not in time: {what}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
@@ -209,15 +209,15 @@ impl FakeStore {
         let orders = client.heartbeat(ReceiverStream::new(receiver)).await.unwrap().into_inner();
         let merging = BTreeMap::new();
         let mut store = Self { joined, regions, merging, client, reports, orders, sequence: 1 };
-        let answer = store.next().await.unwrap();
-        assert_eq!(answer.sequence, 1);
-        assert!(answer.time_ms > 0);
-        assert!(!answer.stores.is_empty(), "the first response lists the stores");
+        let response = store.next().await.unwrap();
+        assert_eq!(response.sequence, 1);
+        assert!(response.time_ms > 0);
+        assert!(!response.stores.is_empty(), "the first response lists the stores");
         store
     }
 
     pub async fn next(&mut self) -> Result<wire::StoreOrders, Status> {
-        let next = tokio::time::timeout(PATIENCE, self.orders.message()).await.unwrap();
+        let next = tokio::time::timeout(TIMEOUT, self.orders.message()).await.unwrap();
         next.map(|orders| orders.expect("the stream stays open"))
     }
 
@@ -229,7 +229,7 @@ impl FakeStore {
     }
 
     /// Reads responses until one has an order, and executes that order.
-    pub async fn obey(&mut self) -> wire::order::Step {
+    pub async fn execute_order(&mut self) -> wire::order::Step {
         loop {
             let orders = self.next().await.unwrap().orders;
             let Some(order) = orders.into_iter().next() else { continue };
@@ -255,7 +255,7 @@ impl FakeStore {
     pub async fn split_at(&mut self, key: &'static str) -> wire::SplitRegionResponse {
         let mut client = self.client.clone();
         let request = wire::SplitRegionRequest { keys: vec![key.into()], region_id: 0 };
-        let (split, _) = tokio::join!(client.split_region(request), self.obey());
+        let (split, _) = tokio::join!(client.split_region(request), self.execute_order());
         split.unwrap().into_inner()
     }
 

@@ -2,18 +2,18 @@
 //! server derives the [`Permissions`] of each connection's peer from them
 //! (`docs/adr/0048-certificate-roles.md`).
 
-mod hold;
 mod permissions;
 mod rules;
+mod safe_point;
 mod table;
 #[cfg(test)]
 mod tests;
 
 use std::fmt;
 
-pub use hold::{BACKUP_HOLD, BACKUP_SERVICE, authorize_hold};
 pub use permissions::{AccessDenial, Permissions};
 pub use rules::{AccessRole, AccessRules, MAX_GRANTS, RoleGrant};
+pub use safe_point::{BACKUP_HOLD, BACKUP_SERVICE, authorize_hold};
 pub use table::{Requirement, audited_as, page_requirement, rpc_requirement};
 
 /// The name of a client that presents no certificate.

@@ -25,16 +25,16 @@ const FORBIDDEN: &str = "permission denied: ";
 impl AccessDenial {
     /// Returns true if an error message reports a missing permission. TiKV's responses carry such
     /// errors only as text.
-    pub fn is_told_by(words: &str) -> bool {
-        words.starts_with(FORBIDDEN)
+    pub fn is_told_by(message: &str) -> bool {
+        message.starts_with(FORBIDDEN)
     }
 }
 
 /// The permissions of one principal.
 #[derive(Clone, Debug)]
 pub struct Permissions {
-    pub(super) who: Principal,
-    reach: PermissionScope,
+    pub(super) principal: Principal,
+    scope: PermissionScope,
 }
 
 #[derive(Clone, Debug)]
@@ -53,11 +53,11 @@ enum PermissionScope {
 }
 
 impl Permissions {
-    /// Computes the permissions of `who`. `rules` is `None` if the server has not received them
+    /// Computes the permissions of `principal`. `rules` is `None` if the server has not received them
     /// yet.
-    pub fn new(who: Principal, rules: Option<&AccessRules>) -> Self {
-        let unknown = |words| PermissionScope::Nothing(AccessDenial::Unauthenticated(words));
-        let reach = match (&who, rules) {
+    pub fn new(principal: Principal, rules: Option<&AccessRules>) -> Self {
+        let unknown = |message| PermissionScope::Nothing(AccessDenial::Unauthenticated(message));
+        let scope = match (&principal, rules) {
             (Principal::Plain, Some(rules)) if !rules.is_empty() => unknown(
                 "this cluster has roles, so it requires TLS: give certificates to its nodes and clients",
             ),
@@ -85,7 +85,7 @@ impl Permissions {
                 }
             }
         };
-        Self { who, reach }
+        Self { principal, scope }
     }
 
     /// Returns true if the principal has `role` on all keys.
@@ -99,9 +99,9 @@ impl Permissions {
     /// Returns a denial that names the missing permission.
     pub fn check(&self, requirement: Requirement) -> Result<(), AccessDenial> {
         let (is_met, missing) = match requirement {
-            Requirement::Connected => (self.who != Principal::LacksTls, "TLS"),
+            Requirement::Connected => (self.principal != Principal::LacksTls, "TLS"),
             Requirement::Authenticated => (
-                !matches!(self.reach, PermissionScope::Nothing(AccessDenial::Unauthenticated(_))),
+                !matches!(self.scope, PermissionScope::Nothing(AccessDenial::Unauthenticated(_))),
                 "a certificate",
             ),
             Requirement::AnyRole => (
@@ -115,7 +115,7 @@ impl Permissions {
             Requirement::Monitor => (self.has(AccessRole::Monitor), "the role monitor"),
             Requirement::Admin => (self.has(AccessRole::Admin), "the role admin"),
             Requirement::Node => {
-                (matches!(self.reach, PermissionScope::Everything), "a node's certificate")
+                (matches!(self.scope, PermissionScope::Everything), "a node's certificate")
             }
         };
         if is_met { Ok(()) } else { Err(self.lacks(missing)) }
@@ -156,7 +156,7 @@ impl Permissions {
 
     /// Returns the key ranges that the principal's `read` and `write` grants cover.
     pub fn readable(&self) -> &[KeyRange] {
-        if let PermissionScope::Granted { read, .. } = &self.reach { read } else { &[] }
+        if let PermissionScope::Granted { read, .. } = &self.scope { read } else { &[] }
     }
 
     /// Returns true if these permissions allow reading every key that `other` allows.
@@ -174,7 +174,7 @@ impl Permissions {
     /// Returns the end of the range around `key` on which the principal has `role`. An empty end is
     /// unbounded.
     fn end_of(&self, role: AccessRole, key: &[u8]) -> Option<&[u8]> {
-        let ranges = match &self.reach {
+        let ranges = match &self.scope {
             PermissionScope::Everything | PermissionScope::Admin => return Some(&[]),
             PermissionScope::Nothing(_) => return None,
             PermissionScope::Granted { read, write, monitor } => match role {
@@ -189,10 +189,13 @@ impl Permissions {
     }
 
     fn lacks(&self, missing: &str) -> AccessDenial {
-        if let PermissionScope::Nothing(denial) = &self.reach {
+        if let PermissionScope::Nothing(denial) = &self.scope {
             return denial.clone();
         }
-        AccessDenial::Forbidden(format!("{} lacks {missing}; see `quorate role --help`", self.who))
+        AccessDenial::Forbidden(format!(
+            "{} lacks {missing}; see `quorate role --help`",
+            self.principal
+        ))
     }
 }
 

@@ -154,7 +154,7 @@ impl AccessRules {
         }
         let is_switched_off = change.clear && grants.is_empty();
         if !is_switched_off && grants.iter().all(|grant| grant.role != AccessRole::Admin) {
-            let words = match self.is_empty() {
+            let message = match self.is_empty() {
                 true => {
                     "the first grant enables access control and denies everything else, so it must include an administrator: add NAME=admin"
                 }
@@ -162,7 +162,7 @@ impl AccessRules {
                     "that would remove the last administrator; grant NAME=admin to another one first"
                 }
             };
-            return Err(words.to_owned());
+            return Err(message.to_owned());
         }
         Ok(Self { revision: change.at_ms.max(self.revision + 1), grants })
     }

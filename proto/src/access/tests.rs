@@ -46,12 +46,12 @@ fn every_call_of_the_proto_files_is_classified() {
 }
 
 #[test]
-fn who_meets_which_requirement() {
+fn requirements_by_principal() {
     use Requirement::*;
     let all = [Connected, Authenticated, AnyRole, Reader, WriteAll, Monitor, Admin, Node];
     let some = granted(bindings("a=admin m=monitor r=read w=write p=write:p")).unwrap();
     let none = AccessRules::default();
-    for (who, rules, expected) in [
+    for (principal, rules, expected) in [
         (Principal::Node, None, "xxxxxxxx"),
         (Principal::Plain, Some(&none), "xxxxxxxx"),
         (Principal::Plain, Some(&some), "x......."),
@@ -66,37 +66,38 @@ fn who_meets_which_requirement() {
         (client("p"), Some(&some), "xxxx...."),
         (client("w"), Some(&some), "xxxxx..."),
     ] {
-        let may = Permissions::new(who, rules);
-        let met = all.map(|needed| if may.check(needed).is_ok() { "x" } else { "." });
-        assert_eq!(met.concat(), expected, "{may:?}");
+        let permissions = Permissions::new(principal, rules);
+        let met = all.map(|needed| if permissions.check(needed).is_ok() { "x" } else { "." });
+        assert_eq!(met.concat(), expected, "{permissions:?}");
     }
 }
 
 #[test]
 fn a_reader_of_all_keys_holds_the_safe_point_only_for_its_own_backup() {
     let rules = granted(bindings("a=admin w=write r=read p=write:p m=monitor")).unwrap();
-    let hold = |who, service: &str, ttl| {
+    let hold = |principal, service: &str, ttl| {
         let service_id = service.to_owned().into();
         let mut request = crate::wire::pdpb::UpdateServiceGcSafePointRequest {
             service_id,
             ttl,
             ..Default::default()
         };
-        let verdict = authorize_hold(&Permissions::new(client(who), Some(&rules)), &mut request);
-        verdict.ok().map(|()| String::from_utf8(request.service_id.to_vec()).unwrap())
+        let result =
+            authorize_hold(&Permissions::new(client(principal), Some(&rules)), &mut request);
+        result.ok().map(|()| String::from_utf8(request.service_id.to_vec()).unwrap())
     };
     assert_eq!(hold("w", "gc_worker", i64::MAX).unwrap(), "gc_worker");
     assert_eq!(hold("a", "backup 1", 1_200).unwrap(), "backup 1");
     for ttl in [0, 1_200] {
         assert_eq!(hold("r", "backup 1", ttl).unwrap(), "backup 1 by \"common name\"");
     }
-    for (who, service, ttl) in [
+    for (principal, service, ttl) in [
         ("r", "gc_worker", 1),
         ("r", "backup 1", 1_201),
         ("p", "backup 1", 1),
         ("m", "backup 1", 1),
     ] {
-        assert_eq!(hold(who, service, ttl), None, "{who} {service} {ttl}");
+        assert_eq!(hold(principal, service, ttl), None, "{principal} {service} {ttl}");
     }
 }
 
@@ -153,16 +154,16 @@ proptest! {
         let mut grant = bindings("a=admin");
         let read = bindings("r=read").remove(0);
         grant.extend(prefixes.iter().map(|it| RoleBinding { prefix: it.clone().into(), ..read.clone() }));
-        let may = Permissions::new(client("r"), Some(&granted(grant).unwrap()));
+        let permissions = Permissions::new(client("r"), Some(&granted(grant).unwrap()));
         let has = |key: &[u8]| prefixes.iter().any(|prefix| key.starts_with(prefix));
-        prop_assert_eq!(may.check_key(AccessRole::Read, &start).is_ok(), has(&start));
-        prop_assert!(may.check_key(AccessRole::Write, &start).is_err());
+        prop_assert_eq!(permissions.check_key(AccessRole::Read, &start).is_ok(), has(&start));
+        prop_assert!(permissions.check_key(AccessRole::Write, &start).is_err());
 
         let bytes = [0, 1, 2, 254, 255];
         let mut keys: Vec<Vec<u8>> = bytes.map(|a| vec![a]).into();
         keys.extend(bytes.iter().flat_map(|a| bytes.map(|b| vec![*a, b])));
         keys.retain(|key| *key >= start && (end.is_empty() || *key < end));
         let expected = has(&start) && keys.iter().all(|key| has(key));
-        prop_assert_eq!(may.check_range(AccessRole::Read, &start, &end).is_ok(), expected);
+        prop_assert_eq!(permissions.check_range(AccessRole::Read, &start, &end).is_ok(), expected);
     }
 }

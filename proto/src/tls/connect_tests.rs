@@ -14,7 +14,7 @@ use super::keepalive::{DialedStream, MonitoredStream};
 use super::resolve::NameResolver;
 use super::tcp;
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 #[tokio::test]
 async fn a_slow_lookup_serves_later_attempts() {
@@ -36,12 +36,12 @@ async fn a_slow_lookup_serves_later_attempts() {
     RESPONSES.store(1, Ordering::SeqCst);
     // The second lookup hangs, so the result of the first is used.
     for _ in 0..2 {
-        assert_eq!(timeout(PATIENCE, resolve()).await.unwrap().unwrap(), at(1));
+        assert_eq!(timeout(TIMEOUT, resolve()).await.unwrap().unwrap(), at(1));
     }
     assert!(LOOKUPS.load(Ordering::SeqCst) <= 2, "attempts share a lookup");
     RESPONSES.store(2, Ordering::SeqCst);
     let updated = async { while resolve().await.unwrap() != at(2) {} };
-    timeout(PATIENCE, updated).await.expect("the new address is used");
+    timeout(TIMEOUT, updated).await.expect("the new address is used");
 }
 
 #[tokio::test]
@@ -74,9 +74,9 @@ async fn an_address_that_drops_packets_does_not_hide_the_others() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let addresses = [dropping, refusing, listener.local_addr().unwrap()];
     let connecting = tcp::connect(&addresses, Duration::from_secs(1));
-    let stream = timeout(PATIENCE, connecting).await.unwrap().unwrap();
+    let stream = timeout(TIMEOUT, connecting).await.unwrap().unwrap();
     assert_eq!(stream.peer_addr().unwrap(), addresses[2]);
-    let error = tcp::connect(&[refusing], PATIENCE).await.unwrap_err();
+    let error = tcp::connect(&[refusing], TIMEOUT).await.unwrap_err();
     assert_eq!(error.kind(), io::ErrorKind::ConnectionRefused);
 }
 
@@ -87,7 +87,7 @@ async fn a_connection_that_accepts_no_data_is_closed() {
     let mut stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
     tcp::set_user_timeout(&stream, Duration::from_millis(300)).unwrap();
     let writing = async { while stream.write_all(&[0; 4096]).await.is_ok() {} };
-    timeout(PATIENCE, writing).await.expect("a write fails");
+    timeout(TIMEOUT, writing).await.expect("a write fails");
 }
 
 /// Sends `bytes` to a silent peer and waits for the keepalive timeout. The peer responds to the
@@ -105,7 +105,7 @@ async fn probes_until_timeout(bytes: usize, responses: u8) -> u8 {
     let silence = Duration::from_millis(40);
     let mut stream = MonitoredStream::new(Box::new(near), Arc::default(), silence, redial);
     stream.write_all(&vec![0; bytes]).await.unwrap();
-    let error = timeout(PATIENCE, stream.read_u8()).await.unwrap().unwrap_err();
+    let error = timeout(TIMEOUT, stream.read_u8()).await.unwrap().unwrap_err();
     assert_eq!(error.kind(), io::ErrorKind::TimedOut);
     probes.load(Ordering::SeqCst)
 }

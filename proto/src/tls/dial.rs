@@ -211,7 +211,7 @@ async fn handshake(
 
 fn explained(error: io::Error) -> DialError {
     use rustls::CertificateError::{BadSignature, UnknownIssuer};
-    let words = match error.get_ref().and_then(|inner| inner.downcast_ref()) {
+    let message = match error.get_ref().and_then(|inner| inner.downcast_ref()) {
         Some(rustls::Error::InvalidMessage(_)) => "it does not speak TLS".to_owned(),
         Some(rustls::Error::InvalidCertificate(UnknownIssuer | BadSignature)) => {
             "its certificate is signed by an unknown authority; use the ca.crt of that cluster"
@@ -223,7 +223,7 @@ fn explained(error: io::Error) -> DialError {
         Some(other) => other.to_string(),
         None => return error.into(),
     };
-    HandshakeError(words).into()
+    HandshakeError(message).into()
 }
 
 /// Returns true if a call failed because either side rejected the TLS handshake.
@@ -236,17 +236,17 @@ pub fn is_handshake_failure(error: &(dyn Error + 'static)) -> bool {
 }
 
 /// Appends the causes of `error` to a message, on one line.
-pub fn with_causes(mut words: String, error: &dyn Error) -> String {
+pub fn with_causes(mut message: String, error: &dyn Error) -> String {
     let mut source = error.source();
     while let Some(cause) = source {
-        let cause_words = cause.to_string();
-        if !words.contains(&cause_words) {
-            words = format!("{words}: {cause_words}");
+        let cause_message = cause.to_string();
+        if !message.contains(&cause_message) {
+            message = format!("{message}: {cause_message}");
         }
         source = cause.source();
     }
-    match diagnose::alert(&words) {
-        Some(meaning) if !words.contains(meaning) => format!("{words} ({meaning})"),
-        Some(_) | None => words,
+    match diagnose::alert(&message) {
+        Some(meaning) if !message.contains(meaning) => format!("{message} ({meaning})"),
+        Some(_) | None => message,
     }
 }

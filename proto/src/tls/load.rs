@@ -22,7 +22,7 @@ const MAX_FILE_BYTES: u64 = 1 << 20;
 const H2: &[u8] = b"h2";
 const HTTP1: &[u8] = b"http/1.1";
 
-type Listed = Vec<ParsedCertificate>;
+type CertificateList = Vec<ParsedCertificate>;
 
 /// The rustls configurations built from one version of the files.
 #[derive(Debug)]
@@ -219,16 +219,16 @@ pub fn server_name(address: &str) -> std::io::Result<ServerName<'static>> {
 ///
 /// # Errors
 /// Fails if the file is unreadable, is damaged or contains no certificate.
-pub fn read_certificates(path: &Path) -> Result<Listed, CertificateError> {
+pub fn read_certificates(path: &Path) -> Result<CertificateList, CertificateError> {
     certificates(path, &read(path)?)
 }
 
-fn certificates(path: &Path, pem: &[u8]) -> Result<Listed, CertificateError> {
+fn certificates(path: &Path, pem: &[u8]) -> Result<CertificateList, CertificateError> {
     let parsed = CertificateDer::pem_slice_iter(pem).map(|der| {
         let der = der.ok()?;
         CertificateInfo::parse(&der).map(|info| (der, info))
     });
-    match parsed.collect::<Option<Listed>>() {
+    match parsed.collect::<Option<CertificateList>>() {
         Some(all) if !all.is_empty() => Ok(all),
         Some(_) => Err(CertificateError::new(path, diagnose::missing_certificate(pem))),
         None => Err(CertificateError::new(path, "holds a damaged certificate; copy it again")),

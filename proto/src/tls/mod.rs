@@ -50,8 +50,8 @@ impl TlsFiles {
     }
 
     /// Uses `ca.crt`, `NAME.crt` and `NAME.key` in a directory, as `quorate cert` writes them.
-    pub fn in_folder(folder: impl AsRef<Path>, name: &str) -> Self {
-        let file = |name, extension| folder.as_ref().join(format!("{name}.{extension}"));
+    pub fn in_folder(dir: impl AsRef<Path>, name: &str) -> Self {
+        let file = |name, extension| dir.as_ref().join(format!("{name}.{extension}"));
         Self::new(file("ca", "crt")).with_identity(file(name, "crt"), file(name, "key"))
     }
 }

@@ -10,7 +10,7 @@ use tokio::sync::watch;
 
 use super::{SplitConfig, StoreConfig};
 use crate::placement::AgentDriver;
-use crate::serve::{RequestToken, Serving};
+use crate::service::{RequestHandler, RequestToken};
 
 /// The settings that can be changed while a store runs.
 pub const DYNAMIC: &[&str] = &[
@@ -30,15 +30,15 @@ pub const DYNAMIC: &[&str] = &[
 ];
 
 /// The components of a store that have dynamic settings.
-pub(crate) struct StoreTuning {
+pub(crate) struct DynamicSettings {
     id: ProcessId,
     engine: RocksEngine,
     node: Arc<Node<RequestToken>>,
-    serving: Arc<Serving>,
+    handler: Arc<RequestHandler>,
     split: watch::Sender<SplitConfig>,
 }
 
-impl StoreTuning {
+impl DynamicSettings {
     /// Also returns the channel on which the agent receives changes of the split settings.
     pub(crate) fn new(
         driver: &AgentDriver,
@@ -47,20 +47,20 @@ impl StoreTuning {
     ) -> (Arc<Self>, watch::Receiver<SplitConfig>) {
         let (cluster_id, node_id) = (driver.identity.cluster_id, driver.identity.store.0);
         let id = ProcessId { cluster_id, node_id, placement: false };
-        let (node, serving) = (Arc::clone(&driver.node), Arc::clone(&driver.serving));
+        let (node, handler) = (Arc::clone(&driver.node), Arc::clone(&driver.handler));
         let (split, changes) = watch::channel(config.split.clone());
-        (Arc::new(Self { id, engine: engine.clone(), node, serving, split }), changes)
+        (Arc::new(Self { id, engine: engine.clone(), node, handler, split }), changes)
     }
 }
 
-impl ConfigTarget<StoreConfig> for StoreTuning {
+impl ConfigTarget<StoreConfig> for DynamicSettings {
     fn id(&self) -> ProcessId {
         self.id
     }
 
     fn apply(&self, config: &StoreConfig) {
         self.engine.resize_cache(config.engine.options().block_cache_bytes);
-        self.serving.limits.set(&config.limits);
+        self.handler.limits.set(&config.limits);
         self.node.limit_snapshots(&config.snapshot);
         self.split.send_replace(config.split.clone());
     }

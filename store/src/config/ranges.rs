@@ -6,7 +6,7 @@ use quorate_consensus::node::ranges::{
 use quorate_consensus::setting_ranges;
 
 use super::StoreConfig;
-use crate::budget::LEAST_ANSWER_BYTES;
+use crate::budget::MIN_RESPONSE_BYTES;
 
 /// Maximum of a setting in ticks. With the longest tick, elections still fit into `u64`
 /// nanoseconds.
@@ -30,7 +30,7 @@ pub const RANGES: &[SettingRange<StoreConfig>] = setting_ranges! {
     limits.requests_per_stream: 1, UNLIMITED;
     limits.requests: 1, UNLIMITED;
     limits.write_bytes: 64 << 10, UNLIMITED;
-    limits.answer_bytes: LEAST_ANSWER_BYTES, UNLIMITED;
+    limits.answer_bytes: MIN_RESPONSE_BYTES, UNLIMITED;
     limits.request_timeout_ms: 100, DAY_MS;
     limits.stale_read_ms: 0, UNLIMITED;
     limits.inline_scan_pairs: 0, u32::MAX as u64;

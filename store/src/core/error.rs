@@ -13,10 +13,10 @@ use thiserror::Error;
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum RegionError {
     /// The request names another store.
-    #[error("this is {actual}, not {asked}: look the region up again")]
+    #[error("this is {actual}, not {requested}: look the region up again")]
     StoreNotMatch {
         /// The requested store.
-        asked: StoreId,
+        requested: StoreId,
         /// This store.
         actual: StoreId,
     },
@@ -24,10 +24,10 @@ pub enum RegionError {
     #[error("{0} is not on this store: look it up again")]
     RegionNotFound(RegionId),
     /// The local peer is not the requested one.
-    #[error("{asked} is not on this store, {actual} is: look the region up again")]
+    #[error("{requested} is not on this store, {actual} is: look the region up again")]
     MismatchPeer {
         /// The requested peer.
-        asked: PeerId,
+        requested: PeerId,
         /// The local peer.
         actual: PeerId,
     },
@@ -49,7 +49,7 @@ pub enum RegionError {
         region: Arc<Region>,
     },
     /// Another replica leads the region.
-    #[error("not leader of {region}, {}", hint(leader))]
+    #[error("not leader of {region}, {}", leader_hint(leader))]
     NotLeader {
         /// The region.
         region: RegionId,
@@ -117,7 +117,7 @@ pub enum RegionError {
     },
     /// The response does not fit into a message.
     #[error("the response is over the limit of {limit} bytes: request fewer keys, or keys only")]
-    AnswerTooLarge {
+    ResponseTooLarge {
         /// The region.
         region: RegionId,
         /// The limit in bytes.
@@ -162,7 +162,7 @@ pub enum RegionError {
     },
 }
 
-fn hint(leader: &Option<Peer>) -> String {
+fn leader_hint(leader: &Option<Peer>) -> String {
     match leader {
         Some(peer) => format!("try {}", peer.store),
         None => "and no leader is known: try again".to_owned(),
@@ -179,7 +179,7 @@ const NO_QUORUM_BACKOFF_MS: u64 = 1_000;
 impl RegionError {
     /// Returns the error for a region that has lost its quorum.
     pub fn no_quorum(region: RegionId, lost: &LostQuorum) -> Self {
-        let silent = lost.silent.iter().copied().map(StoreId::from).collect();
+        let silent = lost.unreachable.iter().copied().map(StoreId::from).collect();
         Self::NoQuorum { region, voters: lost.voters, silent }
     }
 
@@ -188,18 +188,18 @@ impl RegionError {
     pub fn to_wire(&self) -> errorpb::Error {
         let mut error = errorpb::Error { message: self.to_string(), ..Default::default() };
         match self {
-            RegionError::StoreNotMatch { asked, actual } => {
+            RegionError::StoreNotMatch { requested, actual } => {
                 error.store_not_match = Some(errorpb::StoreNotMatch {
-                    request_store_id: asked.0,
+                    request_store_id: requested.0,
                     actual_store_id: actual.0,
                 });
             }
             RegionError::RegionNotFound(region) => {
                 error.region_not_found = Some(errorpb::RegionNotFound { region_id: region.0 });
             }
-            RegionError::MismatchPeer { asked, actual } => {
+            RegionError::MismatchPeer { requested, actual } => {
                 error.mismatch_peer_id = Some(errorpb::MismatchPeerId {
-                    request_peer_id: asked.0,
+                    request_peer_id: requested.0,
                     store_peer_id: actual.0,
                 });
             }
@@ -267,7 +267,7 @@ impl RegionError {
                 });
             }
             RegionError::EntryTooLarge { region, bytes: size }
-            | RegionError::AnswerTooLarge { region, limit: size }
+            | RegionError::ResponseTooLarge { region, limit: size }
             | RegionError::TooManyItems { region, items: size, .. } => {
                 error.raft_entry_too_large = Some(errorpb::RaftEntryTooLarge {
                     region_id: region.0,

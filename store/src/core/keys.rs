@@ -28,10 +28,10 @@ const APPLY: u8 = b'a';
 const QUARANTINE: u8 = b'q';
 
 /// Length of a key that names a region.
-const REGION_KEY: usize = 9;
+const REGION_KEY_LEN: usize = 9;
 
-fn region_key(letter: u8, region: RegionId) -> Bytes {
-    let mut key = [letter; REGION_KEY];
+fn region_key(prefix: u8, region: RegionId) -> Bytes {
+    let mut key = [prefix; REGION_KEY_LEN];
     key[1..].copy_from_slice(&region.0.to_be_bytes());
     Bytes::copy_from_slice(&key)
 }
@@ -67,7 +67,11 @@ pub fn read_ident(reader: &dyn Reader) -> Result<Option<StoreIdent>, EngineError
         StoreIdent::decode(bytes).map_err(|error| corrupt("the store's identity", &error))?;
     if ident.format > KNOWN_VERSION {
         let path = "this store's data directory".to_owned();
-        return Err(EngineError::Newer { path, found: ident.format, supported: KNOWN_VERSION });
+        return Err(EngineError::NewerFormat {
+            path,
+            found: ident.format,
+            supported: KNOWN_VERSION,
+        });
     }
     Ok(Some(ident))
 }
@@ -142,19 +146,19 @@ pub(super) fn read_apply_state(
 
 fn scan<M: Message + Default>(
     reader: &dyn Reader,
-    letter: u8,
+    prefix: u8,
     what: &str,
 ) -> Result<Vec<(RegionId, M)>, EngineError> {
     let mut found = Vec::new();
     let mut bad = None;
-    reader.scan(Cf::Meta, &[letter], &[letter + 1], Direction::Forward, &mut |key, value| {
+    reader.scan(Cf::Meta, &[prefix], &[prefix + 1], Direction::Forward, &mut |key, value| {
         let id: Result<[u8; 8], _> = key[1..].try_into();
         let reason = match (id, M::decode(value)) {
             (Ok(id), Ok(message)) => {
                 found.push((RegionId(u64::from_be_bytes(id)), message));
                 return ControlFlow::Continue(());
             }
-            (Err(_), _) => format!("its key has {} bytes instead of {REGION_KEY}", key.len()),
+            (Err(_), _) => format!("its key has {} bytes instead of {REGION_KEY_LEN}", key.len()),
             (Ok(_), Err(error)) => error.to_string(),
         };
         bad = Some(EngineError::Corrupt { what: what.to_owned(), reason });

@@ -1,20 +1,20 @@
-//! Adapts the applier to the `Machine` trait of the production Raft workers.
+//! Adapts the applier to the `StateMachine` trait of the production Raft workers.
 
 use std::sync::Arc;
 
 use parking_lot::Mutex;
 use quorate_consensus::engine::EngineError;
-use quorate_consensus::multi_raft::{ApplyTask, Install, Merged};
-use quorate_consensus::node::{ApplyOutcome, Installed, Machine, SnapshotSource};
+use quorate_consensus::multi_raft::{ApplyTask, MergeNotice, SnapshotInstall};
+use quorate_consensus::node::{ApplyOutcome, InstallOutcome, SnapshotSource, StateMachine};
 use quorate_proto::{PeerId, RegionId};
 
-use super::applier::{AppliedRequest, Applier};
+use super::apply::{AppliedRequest, Applier};
 
 /// Receives the results of applied requests.
 pub trait ApplyListener<T>: Send + 'static {
     /// Drains the responses from the vector, keeping its capacity. Runs on a Raft worker thread
-    /// after each [`Machine::apply`] that produces responses, so it must not block.
-    fn answer(&mut self, answers: &mut Vec<AppliedRequest<T>>);
+    /// after each [`StateMachine::apply`] that produces responses, so it must not block.
+    fn on_applied(&mut self, answers: &mut Vec<AppliedRequest<T>>);
 }
 
 /// An [`Applier`] and the listener for its responses.
@@ -37,14 +37,14 @@ impl<T, A: ApplyListener<T>> StoreMachine<T, A> {
     }
 }
 
-impl<T: Send + 'static, A: ApplyListener<T>> Machine for StoreMachine<T, A> {
+impl<T: Send + 'static, A: ApplyListener<T>> StateMachine for StoreMachine<T, A> {
     type Token = T;
 
     fn apply(&mut self, tasks: Vec<ApplyTask<T>>) -> Result<ApplyOutcome, EngineError> {
         let outcome = self.applier.lock().apply(tasks, &mut self.buffer);
         // Deliver even after an error: the writes behind these responses have succeeded.
         if !self.buffer.is_empty() {
-            self.answers.answer(&mut self.buffer);
+            self.answers.on_applied(&mut self.buffer);
             self.buffer.clear();
         }
         outcome
@@ -54,7 +54,7 @@ impl<T: Send + 'static, A: ApplyListener<T>> Machine for StoreMachine<T, A> {
         self.applier.lock().snapshot(group)
     }
 
-    fn install(&mut self, install: Install) -> Result<Installed, EngineError> {
+    fn install(&mut self, install: SnapshotInstall) -> Result<InstallOutcome, EngineError> {
         self.applier.lock().install(install)
     }
 
@@ -62,7 +62,10 @@ impl<T: Send + 'static, A: ApplyListener<T>> Machine for StoreMachine<T, A> {
         self.applier.lock().remove_replica(group, peer).map(drop)
     }
 
-    fn merged(&mut self, told: Merged) -> Result<Vec<(RegionId, PeerId)>, EngineError> {
-        Ok(self.applier.lock().merged(told).into_iter().collect())
+    fn merged(
+        &mut self,
+        notification: MergeNotice,
+    ) -> Result<Vec<(RegionId, PeerId)>, EngineError> {
+        Ok(self.applier.lock().on_merge_notification(notification).into_iter().collect())
     }
 }

@@ -66,7 +66,7 @@ pub enum MergeError {
 ///
 /// # Errors
 /// The two regions cannot be merged.
-pub(super) fn union(target: &Region, source: &Region) -> Result<Region, &'static str> {
+pub(super) fn merged_region(target: &Region, source: &Region) -> Result<Region, &'static str> {
     check_pair(target, source)?;
     let (left, right) = ordered(target, source);
     let range = KeyRange::new(left.range.start.clone(), right.range.end.clone());
@@ -78,7 +78,7 @@ pub(super) fn union(target: &Region, source: &Region) -> Result<Region, &'static
 
 /// Returns true for the region that starts at the initial sentinel boundary. Early versions refuse
 /// to merge it, and all replicas must decide alike, so that boundary is permanent.
-pub(super) fn is_fixed(region: &Region) -> bool {
+pub(super) fn starts_at_initial_sentinel(region: &Region) -> bool {
     region.range.start == SENTINEL_START
 }
 
@@ -95,7 +95,7 @@ fn check_pair(target: &Region, source: &Region) -> Result<(), &'static str> {
     if left.range.end.is_empty() || left.range.end != right.range.start {
         return Err("source and target are not adjacent");
     }
-    if is_fixed(target) || is_fixed(source) {
+    if starts_at_initial_sentinel(target) || starts_at_initial_sentinel(source) {
         return Err("one of them starts at the initial sentinel boundary and is never merged");
     }
     if is_joint(&members(target)) || is_joint(&members(source)) {
@@ -135,32 +135,32 @@ pub fn prepare(
     if here.is_sentinel() || region.is_sentinel() {
         return Err(rule("the cluster's last region is kept empty, and never merged"));
     }
-    if waiting_for(directory, id).is_some() {
+    if pending_source(directory, id).is_some() {
         return Err(rule("another region waits to be merged into it"));
     }
-    if waiting_for(directory, target).is_some() {
+    if pending_source(directory, target).is_some() {
         return Err(rule("another region waits to be merged into the target"));
     }
-    check_in_step(source).map_err(rule)?;
+    check_replicas_caught_up(source).map_err(rule)?;
     Ok(command::prepare_merge(Stamp::of(&region, time_ms), target, target_epoch)?)
 }
 
 /// Checks that every replica has responded in this term, is reachable and does not lag far behind.
-fn check_in_step(local: &LocalRegion) -> Result<(), &'static str> {
+fn check_replicas_caught_up(local: &LocalRegion) -> Result<(), &'static str> {
     let view = local.view();
     let (lowest_match, committed) = (view.lowest_match().0, view.committed().0);
     if lowest_match == 0 || lowest_match + MAX_BEHIND < committed {
         return Err("a replica lags behind, or its progress is unknown");
     }
     let peers = view.replication().map(|replication| replication.peers).unwrap_or_default();
-    match peers.iter().any(|peer| peer.snapshot || peer.silent_since.is_some()) {
+    match peers.iter().any(|peer| peer.snapshot || peer.unresponsive_since.is_some()) {
         true => Err("a replica is unreachable or is receiving a snapshot"),
         false => Ok(()),
     }
 }
 
 /// Returns a local region that is frozen for a merge into `target` at its current epoch, if any.
-fn waiting_for(directory: &RegionDirectory, target: RegionId) -> Option<RegionId> {
+fn pending_source(directory: &RegionDirectory, target: RegionId) -> Option<RegionId> {
     let at = directory.get(target)?.replicated()?.epoch;
     let all = directory.all();
     let waits = |local: &LocalRegion| {
@@ -185,19 +185,19 @@ pub fn commit(
     let rule = |reason: &str| MergeError::Rule { region: id, reason: reason.to_owned() };
     check_leader(target)?;
     check_epoch(&region, step.epoch)?;
-    let asked = Region::try_from(step.source.clone().unwrap_or_default());
-    let asked = asked.map_err(|error| rule(&error.to_string()))?;
+    let requested = Region::try_from(step.source.clone().unwrap_or_default());
+    let requested = requested.map_err(|error| rule(&error.to_string()))?;
     let frozen = LogIndex(step.frozen_index);
     let expected = PendingMerge { target: id, target_epoch: region.epoch, frozen };
-    let here = directory.get(asked.id).and_then(|source| source.merging());
+    let here = directory.get(requested.id).and_then(|source| source.merging());
     let Some((source, merging)) = here else {
         let reason = "the source is not frozen on this store";
         return Err(MergeError::NotYet { region: id, reason });
     };
-    if merging != expected || *source != asked {
+    if merging != expected || *source != requested {
         return Err(rule("the source is frozen for another target or at another log index"));
     }
-    union(&region, &source).map_err(rule)?;
+    merged_region(&region, &source).map_err(rule)?;
     if target.view().lowest_match().0 < INITIAL_INDEX {
         let reason = "a replica of the target has no data yet, or its progress is unknown";
         return Err(MergeError::NotYet { region: id, reason });
@@ -229,7 +229,7 @@ pub fn rollback(
             "only the target itself can prove that the region is never merged into it",
         ));
     }
-    check_proof(&region, &merging, target.epoch).map_err(rule)?;
+    check_rollback_proof(&region, &merging, target.epoch).map_err(rule)?;
     Ok(command::rollback_merge(Stamp::of(&region, time_ms), merging.frozen, target.epoch)?)
 }
 
@@ -238,7 +238,7 @@ pub fn rollback(
 ///
 /// # Errors
 /// Returns the reason why it is no proof.
-pub(super) fn check_proof(
+pub(super) fn check_rollback_proof(
     source: &Region,
     merging: &PendingMerge,
     seen: Epoch,

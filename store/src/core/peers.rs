@@ -14,7 +14,7 @@ use quorate_proto::{Epoch, Peer, PeerId, Region, RegionId, Role, StoreId};
 use thiserror::Error;
 
 use super::command::{self, CommandError};
-use super::directory::{Admitted, LocalRegion, ReplicaState, members};
+use super::directory::{AdmittedRegion, LocalRegion, ReplicaState, members};
 use super::error::RegionError;
 
 /// The leader's action for a membership step.
@@ -29,7 +29,7 @@ pub enum PeersPlan {
     },
     /// The leader would lose its vote, so first transfer leadership to this store. Placement then
     /// repeats the step there.
-    HandOver(StoreId),
+    TransferLeader(StoreId),
 }
 
 /// The reason why a membership step is not proposed.
@@ -96,7 +96,11 @@ fn role(role: Role) -> &'static str {
 ///
 /// # Errors
 /// Returns the failed precondition; nothing must be proposed.
-pub fn plan(admitted: &Admitted, step: &ConfChange, time_ms: u64) -> Result<PeersPlan, PeersError> {
+pub fn plan(
+    admitted: &AdmittedRegion,
+    step: &ConfChange,
+    time_ms: u64,
+) -> Result<PeersPlan, PeersError> {
     admitted.check_leader()?;
     let region = &admitted.region;
     if admitted.local.merging().is_some() {
@@ -110,17 +114,17 @@ pub fn plan(admitted: &Admitted, step: &ConfChange, time_ms: u64) -> Result<Peer
     let after = Region { peers, ..region.as_ref().clone() };
     let wanted = members(&after);
     check_members(&members(region), &wanted)?;
-    let stays = after.peer(admitted.local.peer()).is_some_and(keeps_its_vote);
+    let stays = after.peer(admitted.local.peer()).is_some_and(remains_voter);
     // A sole voter can transfer leadership only once it is in a joint configuration.
     if !stays && !replaces_only_voter(&members(region), &wanted) {
         let next = successor(region, &after, admitted.local.view());
-        return next.map(PeersPlan::HandOver).ok_or(PeersError::NoSuccessor(region.id));
+        return next.map(PeersPlan::TransferLeader).ok_or(PeersError::NoSuccessor(region.id));
     }
     let command = command::change_peers(admitted.stamp(time_ms), &after.peers)?;
     Ok(PeersPlan::Change { members: wanted, command })
 }
 
-fn keeps_its_vote(peer: &Peer) -> bool {
+fn remains_voter(peer: &Peer) -> bool {
     match peer.role {
         Role::Voter | Role::IncomingVoter => true,
         Role::Learner | Role::DemotingVoter => false,
@@ -144,7 +148,7 @@ pub fn check_successor(region: &Region, view: &GroupView, peer: &Peer) -> Result
     };
     let behind = replication.last.0.saturating_sub(known.matched.0);
     let unapplied = replication.unapplied(known);
-    let reason = if known.silent_since.is_some() {
+    let reason = if known.unresponsive_since.is_some() {
         "it is unreachable".to_owned()
     } else if known.snapshot || behind > MAX_BEHIND {
         format!("it is {behind} entries behind")
@@ -163,7 +167,7 @@ fn successor(region: &Region, after: &Region, view: &GroupView) -> Option<StoreI
         let known = replication.as_ref()?.peers.iter().find(|known| known.peer == peer.id)?;
         Some(known.matched)
     };
-    let stays = |peer: &Peer| after.peer(peer.id).is_some_and(keeps_its_vote);
+    let stays = |peer: &Peer| after.peer(peer.id).is_some_and(remains_voter);
     let fit = |peer: &&Peer| {
         peer.id != view.peer() && stays(peer) && check_successor(region, view, peer).is_ok()
     };
@@ -182,10 +186,10 @@ fn peers_after(region: &Region, step: &ConfChange) -> Result<Vec<Peer>, PeersErr
         }
         ConfChange::EnterJoint(step) => {
             for id in &step.promote {
-                turn(region, &mut peers, *id, Role::Learner, Role::IncomingVoter)?;
+                change_role(region, &mut peers, *id, Role::Learner, Role::IncomingVoter)?;
             }
             for id in &step.demote {
-                turn(region, &mut peers, *id, Role::Voter, Role::DemotingVoter)?;
+                change_role(region, &mut peers, *id, Role::Voter, Role::DemotingVoter)?;
             }
         }
         ConfChange::LeaveJoint(_) => {
@@ -204,14 +208,14 @@ fn peers_after(region: &Region, step: &ConfChange) -> Result<Vec<Peer>, PeersErr
             }
         }
         ConfChange::RemoveLearner(step) => {
-            turn(region, &mut peers, step.peer_id, Role::Learner, Role::Learner)?;
+            change_role(region, &mut peers, step.peer_id, Role::Learner, Role::Learner)?;
             peers.retain(|peer| peer.id.0 != step.peer_id);
         }
     }
     Ok(peers)
 }
 
-fn turn(
+fn change_role(
     region: &Region,
     peers: &mut [Peer],
     id: u64,

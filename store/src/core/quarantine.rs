@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use quorate_consensus::engine::{Cf, Damage, EngineError, Reader, WriteBatch};
 use quorate_proto::{KeyRange, Region, RegionId, Role};
 
-use super::applier::{AppliedRegion, Applier};
+use super::apply::{AppliedRegion, Applier};
 use super::directory::{LocalRegion, RegionDirectory};
 use super::keys;
 

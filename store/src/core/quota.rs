@@ -10,9 +10,9 @@ use std::time::Duration;
 use quorate_consensus::time::Instant;
 
 /// How long after foreground work the store still counts as busy.
-const IN_USE: Duration = Duration::from_secs(1);
+const BUSY_WINDOW: Duration = Duration::from_secs(1);
 /// Maximum pause, well below the timeout after which clients retry.
-const LONGEST_PAUSE: Duration = Duration::from_millis(500);
+const MAX_PAUSE: Duration = Duration::from_millis(500);
 
 /// The quota of one request stream.
 #[derive(Debug)]
@@ -20,34 +20,40 @@ pub(crate) struct BackgroundQuota {
     /// The share in percent of one core.
     share: u32,
     /// The foreground work counter at the last check.
-    others: u64,
-    in_use_until: Instant,
+    foreground_work: u64,
+    busy_until: Instant,
     /// Start of the current service period, if requests are in progress.
     since: Option<Instant>,
     paused_until: Instant,
 }
 
 impl BackgroundQuota {
-    /// Creates a quota of `percent` of `cores`. `others` is a counter of foreground work.
-    pub(crate) fn new(percent: u8, cores: u32, others: u64) -> Self {
+    /// Creates a quota of `percent` of `cores`. `foreground_work` is a counter of foreground work.
+    pub(crate) fn new(percent: u8, cores: u32, foreground_work: u64) -> Self {
         let share = u32::from(percent).saturating_mul(cores).clamp(1, 100);
-        Self { share, others, in_use_until: Instant(0), since: None, paused_until: Instant(0) }
+        Self {
+            share,
+            foreground_work,
+            busy_until: Instant(0),
+            since: None,
+            paused_until: Instant(0),
+        }
     }
 
     /// Records that the store has started to serve requests.
-    pub(crate) fn began(&mut self, now: Instant) {
+    pub(crate) fn on_request(&mut self, now: Instant) {
         self.since.get_or_insert(now);
     }
 
     /// Records that responses were sent; `more` means that requests are still in progress.
-    pub(crate) fn answered(&mut self, now: Instant, others: u64, more: bool) {
-        if std::mem::replace(&mut self.others, others) < others {
-            self.in_use_until = now + IN_USE;
+    pub(crate) fn on_response(&mut self, now: Instant, foreground_work: u64, more: bool) {
+        if std::mem::replace(&mut self.foreground_work, foreground_work) < foreground_work {
+            self.busy_until = now + BUSY_WINDOW;
         }
         let since = std::mem::replace(&mut self.since, more.then_some(now));
-        if let Some(since) = since.filter(|_| now < self.in_use_until) {
+        if let Some(since) = since.filter(|_| now < self.busy_until) {
             let pause = now.since(since) * (100 - self.share) / self.share;
-            self.paused_until = (self.paused_until.max(now) + pause).min(now + LONGEST_PAUSE);
+            self.paused_until = (self.paused_until.max(now) + pause).min(now + MAX_PAUSE);
         }
     }
 
@@ -62,14 +68,14 @@ mod tests {
     use super::*;
 
     /// Serves a request from `from` to `to` and returns the resulting pause, all in milliseconds.
-    fn serve(quota: &mut BackgroundQuota, (from, to): (u64, u64), others: u64) -> u128 {
-        quota.began(Instant::from_millis(from));
-        quota.answered(Instant::from_millis(to), others, false);
+    fn serve(quota: &mut BackgroundQuota, (from, to): (u64, u64), foreground_work: u64) -> u128 {
+        quota.on_request(Instant::from_millis(from));
+        quota.on_response(Instant::from_millis(to), foreground_work, false);
         quota.pause(Instant::from_millis(to)).as_millis()
     }
 
     #[test]
-    fn it_keeps_to_its_share_while_others_are_there_and_no_longer() {
+    fn throttles_only_under_foreground_load() {
         let quota = &mut BackgroundQuota::new(5, 2, 70);
         assert_eq!(serve(quota, (10, 12), 70), 0, "no foreground load");
         assert_eq!(serve(quota, (12, 14), 71), 18);
@@ -79,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn a_share_of_a_whole_core_never_pauses_and_none_is_not_nothing() {
+    fn share_is_clamped_to_between_one_percent_and_one_core() {
         assert_eq!(serve(&mut BackgroundQuota::new(5, 32, 0), (1, 9), 1), 0);
         assert_eq!(serve(&mut BackgroundQuota::new(255, u32::MAX, 0), (1, 9), 1), 0);
         assert_eq!(serve(&mut BackgroundQuota::new(0, 2, 0), (1, 2), 1), 99);
@@ -88,8 +94,8 @@ mod tests {
     #[test]
     fn requests_that_overlap_count_once() {
         let quota = &mut BackgroundQuota::new(10, 1, 0);
-        quota.began(Instant::from_millis(10));
-        quota.answered(Instant::from_millis(11), 1, true);
+        quota.on_request(Instant::from_millis(10));
+        quota.on_response(Instant::from_millis(11), 1, true);
         assert_eq!(serve(quota, (12, 13), 1), 25, "3 ms cost a 27 ms pause, 2 already past");
     }
 }

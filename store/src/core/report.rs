@@ -23,12 +23,12 @@ use std::time::Duration;
 use quorate_consensus::multi_raft::MAX_BEHIND;
 use quorate_consensus::node::SnapshotProgress;
 use quorate_consensus::time::Instant;
-use quorate_consensus::view::{PeerProgress, Replication};
+use quorate_consensus::view::{PeerProgress, ReplicationStatus};
 use quorate_proto::wire::placement::{self as wire, HostedReplica, RegionReport, StoreReport};
 use quorate_proto::{Region, RegionId, Term, Tso};
 
 use super::directory::{LocalRegion, RegionDirectory};
-use super::hosted::ReplicaCycle;
+use super::follower_report::ReplicaCycle;
 use super::traffic::TrafficMeter;
 
 /// Minimum size change that triggers a report.
@@ -41,16 +41,16 @@ const WRITTEN_KEYS: u64 = 4096;
 const READ_KEYS: u64 = 65_536;
 /// A replica that lags by more entries than this, in its log or in applying, is reported as
 /// pending.
-const PENDING: u64 = MAX_BEHIND;
+const PENDING_LAG: u64 = MAX_BEHIND;
 /// A replica that is unreachable for this long is reported as down. A restart takes less.
-const DOWN: Duration = Duration::from_secs(10);
+const DOWN_AFTER: Duration = Duration::from_secs(10);
 
 /// Tracks what was reported on the current stream, in order to send only changes.
 #[derive(Debug, Default)]
 pub struct Reporter {
     sent: BTreeMap<RegionId, ReportedRegion>,
     started: bool,
-    round: ReplicaCycle,
+    cycle: ReplicaCycle,
     meter: TrafficMeter,
 }
 
@@ -61,9 +61,9 @@ struct ReportedRegion {
     bytes: u64,
     counters: RegionCounters,
     /// The replicas' progress, if the group was not in a steady state.
-    replication: Option<Replication>,
+    replication: Option<ReplicationStatus>,
     /// Whether the region was frozen for a merge.
-    stopped: bool,
+    frozen: bool,
     /// The timestamp up to which locks were resolved.
     resolved: Tso,
     collected: Tso,
@@ -78,13 +78,13 @@ struct RegionCounters {
 
 /// The region-level part of a store report.
 #[derive(Debug, Default, PartialEq)]
-pub struct Regions {
+pub struct RegionReports {
     /// Ordered by region id. `written_*` and `read_keys` count since the region was last reported.
     pub reports: Vec<RegionReport>,
     /// True if `reports` covers all regions that this store leads.
     pub full: bool,
-    /// Regions that placement does not know: see [`unled`](super::unled).
-    pub unled: Vec<RegionReport>,
+    /// Regions that placement does not know: see [`leaderless`](super::leaderless).
+    pub leaderless: Vec<RegionReport>,
     /// The next replicas in the rotation of those that this store does not lead.
     pub hosted: Vec<HostedReplica>,
     /// The traffic that replicas have served since the last report.
@@ -100,7 +100,7 @@ impl Reporter {
     /// Starts a new stream, so that the next report is full. Traffic counters are not reset.
     pub fn restart(&mut self) {
         self.started = false;
-        self.round = ReplicaCycle::default();
+        self.cycle = ReplicaCycle::default();
     }
 
     /// Returns true if the region's current metadata and term were reported on this stream.
@@ -113,7 +113,7 @@ impl Reporter {
     }
 
     /// Builds the next report. It visits every region, so call it on a timer.
-    pub fn report(&mut self, directory: &RegionDirectory, now: Instant) -> Regions {
+    pub fn report(&mut self, directory: &RegionDirectory, now: Instant) -> RegionReports {
         let all = directory.all();
         // Only a full report withdraws a leadership claim, and no intact replica may remain to
         // replace it.
@@ -129,19 +129,19 @@ impl Reporter {
                 led.extend(before.filter(|_| !full).map(|before| (local.id(), before)));
                 continue;
             }
-            let Some((sent, report)) = look(local, before, full, now) else { continue };
+            let Some((sent, report)) = build_report(local, before, full, now) else { continue };
             led.insert(local.id(), sent);
             reports.extend(report);
         }
         self.sent = led;
         reports.sort_by_key(|report| report.region.as_ref().map_or(0, |region| region.id));
-        let hosted = self.round.next(&all, now);
+        let hosted = self.cycle.next(&all, now);
         let mut traffic = self.meter.take(&all);
         if full {
             // Traffic accumulated while the stream was down would look like a burst.
             traffic.clear();
         }
-        Regions { reports, full, unled: Vec::new(), hosted, traffic }
+        RegionReports { reports, full, leaderless: Vec::new(), hosted, traffic }
     }
 
     /// Builds an immediate report of one region after a split, election or membership change.
@@ -151,7 +151,7 @@ impl Reporter {
             return None;
         }
         let before = self.sent.remove(&local.id());
-        let (sent, report) = look(local, before, false, now)?;
+        let (sent, report) = build_report(local, before, false, now)?;
         self.sent.insert(local.id(), sent);
         report
     }
@@ -159,7 +159,7 @@ impl Reporter {
 
 /// Returns the state that placement will know, and a report if one is due. Returns `None` if this
 /// store does not lead the region.
-fn look(
+fn build_report(
     local: &LocalRegion,
     before: Option<ReportedRegion>,
     full: bool,
@@ -190,7 +190,7 @@ fn look(
         read_keys: stats.read_keys(),
     };
     let replication = view.replication();
-    let stopped = merging.is_some();
+    let frozen = merging.is_some();
     let (bytes, resolved) = (stats.bytes(), local.resolved(region.epoch.version));
     let now = ReportedRegion {
         region,
@@ -198,7 +198,7 @@ fn look(
         bytes,
         counters,
         replication,
-        stopped,
+        frozen,
         resolved,
         collected: local.collected(),
     };
@@ -237,19 +237,21 @@ fn look(
     Some((now, Some(report)))
 }
 
-fn add_replication(report: &mut RegionReport, replication: &Replication, now: Instant) {
+fn add_replication(report: &mut RegionReport, replication: &ReplicationStatus, now: Instant) {
     let silence =
-        |peer: &PeerProgress| peer.silent_since.map_or(Duration::ZERO, |at| now.since(at));
+        |peer: &PeerProgress| peer.unresponsive_since.map_or(Duration::ZERO, |at| now.since(at));
     let last = replication.last.0;
     report.last_index = last;
     // Use the commit index sampled with the applied indexes, which are compared with it.
     report.commit_index = replication.committed.0;
     for peer in &replication.peers {
-        if peer.snapshot || peer.matched.0 + PENDING < last || replication.unapplied(peer) > PENDING
+        if peer.snapshot
+            || peer.matched.0 + PENDING_LAG < last
+            || replication.unapplied(peer) > PENDING_LAG
         {
             report.pending_peers.push(peer.peer.0);
         }
-        if silence(peer) >= DOWN {
+        if silence(peer) >= DOWN_AFTER {
             report.down_peers.push(peer.peer.0);
         }
         report.progress.push(wire::PeerProgress {
@@ -264,10 +266,10 @@ fn add_replication(report: &mut RegionReport, replication: &Replication, now: In
 
 fn differs(before: &ReportedRegion, now: &ReportedRegion, since: RegionCounters) -> bool {
     !Arc::ptr_eq(&before.region, &now.region)
-        || gets_on(before.replication.as_ref(), now.replication.as_ref())
+        || replication_changed(before.replication.as_ref(), now.replication.as_ref())
         || before.term != now.term
-        || before.stopped
-        || now.stopped
+        || before.frozen
+        || now.frozen
         || (before.resolved, before.collected) != (now.resolved, now.collected)
         || before.bytes.abs_diff(now.bytes) >= SIZE_STEP.max(before.bytes / 8)
         || since.written_bytes >= WRITTEN_BYTES
@@ -276,8 +278,11 @@ fn differs(before: &ReportedRegion, now: &ReportedRegion, since: RegionCounters)
 }
 
 /// Returns true if replication progress has changed, or a peer is unreachable or gets a snapshot.
-fn gets_on(before: Option<&Replication>, now: Option<&Replication>) -> bool {
-    let moves = |peer: &PeerProgress| peer.snapshot || peer.silent_since.is_some();
+fn replication_changed(
+    before: Option<&ReplicationStatus>,
+    now: Option<&ReplicationStatus>,
+) -> bool {
+    let moves = |peer: &PeerProgress| peer.snapshot || peer.unresponsive_since.is_some();
     before != now || now.is_some_and(|now| now.peers.iter().any(moves))
 }
 
@@ -295,13 +300,13 @@ pub fn add_snapshots(report: &mut StoreReport, snapshots: &[SnapshotProgress]) {
                 one.sending && (one.group.0, one.peer.0) == (region, progress.peer_id)
             };
             let Some(one) = snapshots.iter().find(leaves) else { continue };
-            let roughly = match one.total_bytes {
+            let estimated_bytes = match one.total_bytes {
                 0 => report.approximate_bytes,
                 known => known,
             };
             progress.snapshot_sent_bytes = one.bytes;
             // Report at least 1, because 0 means that there is no snapshot.
-            progress.snapshot_total_bytes = roughly.max(one.bytes).max(1);
+            progress.snapshot_total_bytes = estimated_bytes.max(one.bytes).max(1);
             progress.snapshot_queue = one.queue;
         }
     }

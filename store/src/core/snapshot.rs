@@ -24,17 +24,17 @@ use std::sync::Arc;
 use bytes::Bytes;
 use prost::Message;
 use quorate_consensus::engine::{Cf, EngineError, WriteBatch};
-use quorate_consensus::multi_raft::Install;
-use quorate_consensus::node::{Installed, SnapshotSource};
+use quorate_consensus::multi_raft::SnapshotInstall;
+use quorate_consensus::node::{InstallOutcome, SnapshotSource};
 use quorate_proto::{KeyRange, PeerId, Region, RegionId};
 use quorate_wire::command::{ApplyState, PeerState, RegionState, SnapshotRef, SnapshotState};
 
-use super::applier::{AppliedRegion, Applier};
-use super::directory::{Gone, LocalRegion, PendingMerge, ReplicaState, members};
+use super::apply::{AppliedRegion, Applier};
+use super::directory::{LocalRegion, MergedRegion, PendingMerge, ReplicaState, members};
 use super::keys::{self, corrupt};
 
 /// Returns the stored state of a serving region.
-pub(super) fn serving(region: &Region, peer: PeerId) -> RegionState {
+pub(super) fn serving_state(region: &Region, peer: PeerId) -> RegionState {
     RegionState {
         state: PeerState::Serving.into(),
         region: Some(region.into()),
@@ -44,7 +44,7 @@ pub(super) fn serving(region: &Region, peer: PeerId) -> RegionState {
 }
 
 /// Returns the stored state of a region that is serving or frozen for a merge.
-pub(super) fn replicated(
+pub(super) fn replicated_state(
     region: &Region,
     peer: PeerId,
     merging: Option<PendingMerge>,
@@ -55,26 +55,30 @@ pub(super) fn replicated(
         state: state.into(),
         merging: merging.map(Into::into),
         taken_in: merged_regions.iter().map(|region| region.0).collect(),
-        ..serving(region, peer)
+        ..serving_state(region, peer)
     }
 }
 
 /// Returns the stored state of a removed replica, with the region's final metadata if it was merged
 /// and otherwise the last metadata that the replica knew.
-pub(super) fn tombstone(region: Option<&Region>, peer: PeerId, gone: Option<&Gone>) -> RegionState {
-    let region = gone.map(|gone| gone.region.as_ref()).or(region);
+pub(super) fn tombstone_state(
+    region: Option<&Region>,
+    peer: PeerId,
+    merged_region: Option<&MergedRegion>,
+) -> RegionState {
+    let region = merged_region.map(|merged_region| merged_region.region.as_ref()).or(region);
     RegionState {
         state: PeerState::Tombstone.into(),
         region: region.map(Into::into),
         peer_id: peer.0,
-        merged_into: gone.map_or(0, |gone| gone.into.0),
+        merged_into: merged_region.map_or(0, |merged_region| merged_region.into.0),
         ..RegionState::default()
     }
 }
 
 /// The region state that a snapshot carries besides its data.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Described {
+pub struct SnapshotMetadata {
     /// The region's metadata.
     pub region: Region,
     /// The region's clock, in milliseconds since the Unix epoch.
@@ -91,21 +95,21 @@ pub struct Described {
 ///
 /// # Errors
 /// The state is malformed, so the snapshot must be rejected.
-pub fn parse_state(state: Bytes) -> Result<Described, EngineError> {
-    let (what, state) = (DESCRIPTION, decode_state(state)?);
+pub fn parse_state(state: Bytes) -> Result<SnapshotMetadata, EngineError> {
+    let (what, state) = (METADATA_NAME, decode_state(state)?);
     let region = state.region.unwrap_or_default();
     let region = Region::try_from(region).map_err(|error| corrupt(what, &error))?;
     let merging = state.merging.map(PendingMerge::try_from).transpose();
     let merging = merging.map_err(|reason| corrupt(what, &reason))?;
     let merged_regions = state.taken_in.into_iter().map(RegionId).collect();
     let SnapshotState { time_ms, safe_point, .. } = state;
-    Ok(Described { region, time_ms, safe_point, merging, merged_regions })
+    Ok(SnapshotMetadata { region, time_ms, safe_point, merging, merged_regions })
 }
 
-const DESCRIPTION: &str = "the metadata of a snapshot";
+const METADATA_NAME: &str = "the metadata of a snapshot";
 
 fn decode_state(state: Bytes) -> Result<SnapshotState, EngineError> {
-    SnapshotState::decode(state).map_err(|error| corrupt(DESCRIPTION, &error))
+    SnapshotState::decode(state).map_err(|error| corrupt(METADATA_NAME, &error))
 }
 
 impl Applier {
@@ -144,8 +148,8 @@ impl Applier {
     /// # Errors
     /// The engine failed, or the snapshot was never admitted. Stop the process; at restart it
     /// either keeps the old state or finishes the installation, depending on what reached the disk.
-    pub fn install(&mut self, install: Install) -> Result<Installed, EngineError> {
-        let Install { group, id, index, term, state, mut batch } = install;
+    pub fn install(&mut self, install: SnapshotInstall) -> Result<InstallOutcome, EngineError> {
+        let SnapshotInstall { group, id, index, term, state, mut batch } = install;
         let here = |local: &Arc<LocalRegion>| match &*local.state() {
             ReplicaState::Uninitialized { .. }
             | ReplicaState::Serving(_)
@@ -155,10 +159,10 @@ impl Applier {
         };
         let Some(local) = self.directory.get(group).filter(here) else {
             tracing::warn!(region = %group, "dropped a snapshot of a region that was removed");
-            return Ok(Installed::default());
+            return Ok(InstallOutcome::default());
         };
         let raw = decode_state(state.clone())?.raw;
-        let Described { region, time_ms, safe_point, merging, merged_regions } =
+        let SnapshotMetadata { region, time_ms, safe_point, merging, merged_regions } =
             parse_state(state)?;
         let region = Arc::new(region);
         let refused = |reason: &dyn std::fmt::Display| EngineError::Fatal {
@@ -179,16 +183,16 @@ impl Applier {
         let installing = RegionState {
             state: PeerState::Installing.into(),
             installing: Some(reference),
-            ..replicated(&region, local.peer(), merging, &merged_regions)
+            ..replicated_state(&region, local.peer(), merging, &merged_regions)
         };
         keys::put_region_state(&mut batch, group, &installing);
         if let Some(old) = old {
             delete_outside(&mut batch, &old.range, &region.range);
         }
         let mut merged = Vec::with_capacity(replaced.len());
-        for (other, old, gone) in replaced {
+        for (other, old, merged_region) in replaced {
             self.slots.remove(&other.id());
-            let state = tombstone(None, other.peer(), Some(&gone));
+            let state = tombstone_state(None, other.peer(), Some(&merged_region));
             keys::put_region_state(&mut batch, other.id(), &state);
             keys::delete_apply_state(&mut batch, other.id());
             delete_outside(&mut batch, &old.range, &region.range);
@@ -198,7 +202,7 @@ impl Applier {
         let applied = ApplyState { index: at, term, time_ms, safe_point, raw };
         self.finish_install(&local, &region, (merging, merged_regions), &id, &applied)?;
         self.engine.discard_staged(&id)?;
-        Ok(Installed { members: members(&region), merged })
+        Ok(InstallOutcome { members: members(&region), merged })
     }
 
     /// Runs steps 2 and 3 for a replica in the state `Installing`.
@@ -212,7 +216,7 @@ impl Applier {
     ) -> Result<(), EngineError> {
         self.ingest_despite_damage(id, region)?;
         let mut batch = WriteBatch::new();
-        let state = replicated(region, local.peer(), merging, &merged_regions);
+        let state = replicated_state(region, local.peer(), merging, &merged_regions);
         keys::put_region_state(&mut batch, region.id, &state);
         keys::put_apply_state(&mut batch, region.id, applied);
         let stays_quarantined = self.is_being_excised(region);

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use quorate_consensus::node::Addresses as _;
+use quorate_consensus::node::AddressResolver as _;
 use quorate_proto::{StoreId, tls};
 use quorate_wire::kvrpcpb::{ScanRequest, ScanResponse};
 use quorate_wire::tikvpb::tikv_client::TikvClient;
@@ -48,7 +48,7 @@ impl BarrierSender {
         if let Some(channel) = channels.get(&store) {
             return Some(channel.clone());
         }
-        let address = self.addresses.known.client_address(store.into())?;
+        let address = self.addresses.cluster.client_address(store.into())?;
         let endpoint = tls::endpoint(&address).ok()?.connect_timeout(TIMEOUT);
         let channel = self.addresses.dialer().connect_lazy(&endpoint);
         Some(channels.entry(store).or_insert(channel).clone())

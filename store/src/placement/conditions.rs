@@ -6,14 +6,14 @@ use std::sync::Arc;
 use quorate_consensus::node::Monitor;
 use quorate_proto::wire::placement::ConditionReport;
 
-use super::{AgentDriver, Placement};
+use super::{AgentDriver, PlacementHandle};
 use crate::config::StoreConfig;
 use crate::error::StoreError;
 
 /// Sends the monitor's conditions, such as a full or stalled disk, to placement.
 #[derive(Clone)]
 pub(crate) struct ConditionReporter {
-    placement: Arc<Placement>,
+    placement: Arc<PlacementHandle>,
     monitor: Arc<Monitor>,
     cluster_id: u64,
 }
@@ -34,7 +34,10 @@ impl ConditionReporter {
 
     /// Returns the store's exit `result`, after reporting it to placement if it is a storage
     /// failure.
-    pub(crate) async fn conclude(&self, result: Result<(), StoreError>) -> Result<(), StoreError> {
+    pub(crate) async fn report_exit(
+        &self,
+        result: Result<(), StoreError>,
+    ) -> Result<(), StoreError> {
         if let Err(StoreError::Engine(error)) = &result {
             self.monitor.report_failure(error, |report| self.send(report)).await;
         }

@@ -11,7 +11,7 @@ use std::time::Duration;
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt};
 use quorate_consensus::engine::EngineError;
-use quorate_consensus::multi_raft::Stranger;
+use quorate_consensus::multi_raft::UnknownPeer;
 use quorate_consensus::node::{Node, clock, processor_time};
 use quorate_consensus::time::Instant;
 use quorate_proto::wire::placement::{StoreOrders, StoreReport};
@@ -19,21 +19,21 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::sample::{self, Sample};
-use super::{Joiner, Placement};
-use crate::answering::Nudge;
+use super::disk_usage::{self, DiskUsage};
+use super::{Joiner, PlacementHandle};
 use crate::config::SplitConfig;
-use crate::core::agent::{Agent, AgentEffect, AgentEvent, UNKNOWN};
+use crate::core::agent::{Agent, AgentEffect, AgentEvent, OUTCOME_UNKNOWN};
 use crate::core::{add_snapshots, split};
-use crate::fatal::Fatal;
+use crate::fatal::FatalErrors;
 use crate::identity::StoreIdentity;
 use crate::metrics::StoreMetrics;
-use crate::serve::{ClusterServices, RequestToken, Serving, WaitOutcome};
+use crate::raft_callbacks::ChangedRegions;
+use crate::service::{ClusterServices, RequestHandler, RequestToken, WaitOutcome};
 
 /// Maximum number of reports queued for the network. If it is exceeded, the stream counts as stuck.
-const OUTBOX: usize = 64;
+const MAX_QUEUED_REPORTS: usize = 64;
 /// Maximum number of unreachable stores listed in a report.
-const UNHEARD: usize = 64;
+const MAX_UNREACHABLE: usize = 64;
 
 /// A request to transfer all leaders away by a deadline. The response is the number of leaders
 /// left.
@@ -41,47 +41,47 @@ pub(crate) type DrainRequest = (Instant, oneshot::Sender<usize>);
 
 /// The driver's inputs from the Raft workers, the shutdown sequence and the dynamic settings.
 pub(crate) struct Inputs {
-    pub(crate) nudge: Arc<Nudge>,
-    pub(crate) strangers: mpsc::Receiver<Stranger>,
-    pub(crate) hand_overs: mpsc::Receiver<DrainRequest>,
+    pub(crate) changed_regions: Arc<ChangedRegions>,
+    pub(crate) unknown_peers: mpsc::Receiver<UnknownPeer>,
+    pub(crate) drain_requests: mpsc::Receiver<DrainRequest>,
     pub(crate) split: watch::Receiver<SplitConfig>,
 }
 
 /// Executes the agent's effects.
 pub(crate) struct AgentDriver {
-    pub(crate) placement: Arc<Placement>,
+    pub(crate) placement: Arc<PlacementHandle>,
     pub(crate) joiner: Joiner,
     pub(crate) identity: StoreIdentity,
     pub(crate) node: Arc<Node<RequestToken>>,
-    pub(crate) serving: Arc<Serving>,
+    pub(crate) handler: Arc<RequestHandler>,
     pub(crate) metrics: Arc<StoreMetrics>,
-    pub(crate) fatal: Fatal,
+    pub(crate) fatal: FatalErrors,
 }
 
 /// The driver's running tasks and open streams.
 struct AgentWork {
-    sample: watch::Receiver<Sample>,
+    sample: watch::Receiver<DiskUsage>,
     tasks: JoinSet<AgentEvent>,
     reports: Option<mpsc::Sender<StoreReport>>,
     orders: BoxStream<'static, AgentEvent>,
-    handed_over: Option<oneshot::Sender<usize>>,
+    drain_response: Option<oneshot::Sender<usize>>,
 }
 
 impl AgentDriver {
     /// Runs until the process exits.
     pub(crate) async fn run(self, agent: Agent, inputs: Inputs) {
-        let last = watch::Sender::new(Sample::default());
-        sample::take(&self.joiner, &last).await;
+        let last = watch::Sender::new(DiskUsage::default());
+        disk_usage::take(&self.joiner, &last).await;
         let work = AgentWork {
             sample: last.subscribe(),
             tasks: JoinSet::new(),
             reports: None,
             orders: futures::stream::pending().boxed(),
-            handed_over: None,
+            drain_response: None,
         };
         tokio::select! {
             () = self.drive(agent, inputs, work) => {}
-            () = sample::keep_taking(&self.joiner, &last) => {}
+            () = disk_usage::sample_loop(&self.joiner, &last) => {}
         }
     }
 
@@ -89,8 +89,8 @@ impl AgentDriver {
         loop {
             let wait = agent.due().since(clock::now());
             let event = tokio::select! {
-                region = inputs.nudge.next() => AgentEvent::Changed(region),
-                Some(stranger) = inputs.strangers.recv() => AgentEvent::Stranger(stranger),
+                region = inputs.changed_regions.next() => AgentEvent::Changed(region),
+                Some(unknown_peer) = inputs.unknown_peers.recv() => AgentEvent::UnknownPeer(unknown_peer),
                 Some(ended) = work.tasks.join_next() => match ended {
                     Ok(event) => event,
                     Err(error) => {
@@ -99,23 +99,23 @@ impl AgentDriver {
                     }
                 },
                 Some(event) = work.orders.next() => event,
-                Some((deadline, done)) = inputs.hand_overs.recv() => {
-                    work.handed_over = Some(done);
+                Some((deadline, done)) = inputs.drain_requests.recv() => {
+                    work.drain_response = Some(done);
                     AgentEvent::Stop(deadline)
                 }
                 Ok(()) = inputs.split.changed() => {
                     let split = inputs.split.borrow_and_update();
                     let interval = Duration::from_millis(split.check_interval_ms);
-                    agent.set_splitting(split.options(), interval, split.concurrent);
+                    agent.set_split_options(split.options(), interval, split.concurrent);
                     AgentEvent::Tick
                 }
                 () = tokio::time::sleep(wait) => AgentEvent::Tick,
             };
-            let event = self.before(event, &mut work).await;
+            let event = self.prepare_event(event, &mut work).await;
             let mut next = VecDeque::from([event]);
             while let Some(event) = next.pop_front() {
                 for effect in agent.step(event, clock::now()) {
-                    next.extend(self.carry_out(effect, &mut work));
+                    next.extend(self.execute(effect, &mut work));
                 }
             }
             let counts = agent.split_counts();
@@ -125,13 +125,13 @@ impl AgentDriver {
     }
 
     /// Performs the IO that must precede the agent's handling of `event`.
-    async fn before(&self, mut event: AgentEvent, work: &mut AgentWork) -> AgentEvent {
+    async fn prepare_event(&self, mut event: AgentEvent, work: &mut AgentWork) -> AgentEvent {
         match &mut event {
-            AgentEvent::Connected => self.open(work).await,
-            AgentEvent::Orders(orders) => self.learn(orders).await,
+            AgentEvent::Connected => self.open_heartbeat_stream(work).await,
+            AgentEvent::Orders(orders) => self.persist_orders(orders).await,
             AgentEvent::Measured(Err(error))
             | AgentEvent::Halved(_, Err(error))
-            | AgentEvent::Swept(_, Err(error)) => self.fatal.engine(error),
+            | AgentEvent::Swept(_, Err(error)) => self.fatal.report_engine_error(error),
             AgentEvent::Tick
             | AgentEvent::Disconnected(_)
             | AgentEvent::Region(..)
@@ -139,19 +139,19 @@ impl AgentDriver {
             | AgentEvent::Measured(Ok(_))
             | AgentEvent::Halved(_, Ok(_))
             | AgentEvent::Swept(_, Ok(_))
-            | AgentEvent::Ended(..)
-            | AgentEvent::Chore(..)
-            | AgentEvent::TransactionsEnded(_)
+            | AgentEvent::ProposalDone(..)
+            | AgentEvent::Maintenance(..)
+            | AgentEvent::LocksResolved(_)
             | AgentEvent::Changed(_)
-            | AgentEvent::Stranger(_)
+            | AgentEvent::UnknownPeer(_)
             | AgentEvent::Stop(_) => {}
         }
         event
     }
 
     /// Opens the heartbeat stream. Placement responds to the call once it has the first report.
-    async fn open(&self, work: &mut AgentWork) {
-        let (reports, outbox) = mpsc::channel(OUTBOX);
+    async fn open_heartbeat_stream(&self, work: &mut AgentWork) {
+        let (reports, outbox) = mpsc::channel(MAX_QUEUED_REPORTS);
         let client = self.placement.client().await.clone();
         let call = async move { client.heartbeat(ReceiverStream::new(outbox)).await };
         let orders = futures::stream::once(call)
@@ -159,34 +159,39 @@ impl AgentDriver {
             .map_ok(|orders| orders.map_err(|status| status.message().to_owned()))
             .try_flatten()
             .chain(futures::stream::iter([Err("closed by placement".to_owned())]));
-        let ended = |why| AgentEvent::Disconnected(format!("the stream to placement ended: {why}"));
+        let ended =
+            |reason| AgentEvent::Disconnected(format!("the stream to placement ended: {reason}"));
         work.orders = orders.map(move |it| it.map_or_else(ended, AgentEvent::Orders)).boxed();
         work.reports = Some(reports);
     }
 
-    async fn learn(&self, orders: &mut StoreOrders) {
+    async fn persist_orders(&self, orders: &mut StoreOrders) {
         if let Some(rules) = orders.rules.take() {
             let Joiner { engine, security, .. } = self.joiner.clone();
-            self.keep(move || crate::roles::learn(engine.as_ref(), &security, rules)).await;
+            self.run_blocking(move || crate::roles::update(engine.as_ref(), &security, rules))
+                .await;
         }
         let book = Arc::clone(&self.joiner.addresses);
-        book.is_told.store(true, Ordering::Relaxed);
+        book.placement_connected.store(true, Ordering::Relaxed);
         let members = self.placement.client().await.known_members();
-        if let Some(news) = book.known.news(orders, members, clock::wall_ms()) {
-            let directory = Arc::clone(self.serving.directory());
-            self.keep(move || book.known.keep(news, &directory)).await;
+        if let Some(update) = book.cluster.pending_update(orders, members, clock::wall_ms()) {
+            let directory = Arc::clone(self.handler.directory());
+            self.run_blocking(move || book.cluster.persist(update, &directory)).await;
         }
     }
 
-    async fn keep(&self, learn: impl FnOnce() -> Result<(), EngineError> + Send + 'static) {
-        match tokio::task::spawn_blocking(learn).await {
-            Ok(learnt) => drop(learnt.inspect_err(|error| self.fatal.engine(error))),
+    async fn run_blocking(
+        &self,
+        persist_orders: impl FnOnce() -> Result<(), EngineError> + Send + 'static,
+    ) {
+        match tokio::task::spawn_blocking(persist_orders).await {
+            Ok(result) => drop(result.inspect_err(|error| self.fatal.report_engine_error(error))),
             Err(error) => self.fatal.task(&error),
         }
     }
 
     /// Executes an effect. Returns the resulting event if it is known immediately.
-    fn carry_out(&self, effect: AgentEffect, work: &mut AgentWork) -> Option<AgentEvent> {
+    fn execute(&self, effect: AgentEffect, work: &mut AgentWork) -> Option<AgentEvent> {
         let placement = Arc::clone(&self.placement);
         match effect {
             AgentEffect::Connect => {
@@ -195,31 +200,32 @@ impl AgentDriver {
                 work.tasks.spawn(connect(placement, joiner, identity, fatal));
             }
             AgentEffect::Disconnect => {
-                self.joiner.addresses.is_told.store(false, Ordering::Relaxed);
+                self.joiner.addresses.placement_connected.store(false, Ordering::Relaxed);
                 self.metrics.report_streams_lost.fetch_add(1, Ordering::Relaxed);
                 (work.reports, work.orders) = (None, futures::stream::pending().boxed());
             }
             AgentEffect::Report(mut report) => {
-                self.complete(&mut report, *work.sample.borrow());
+                self.fill_report(&mut report, *work.sample.borrow());
                 report.transport = Some(Box::new(self.joiner.security.status()));
                 self.metrics.reports.fetch_add(1, Ordering::Relaxed);
                 if work.reports.as_ref().is_some_and(|reports| reports.try_send(*report).is_err()) {
-                    let why = "the stream to placement ended: the report queue is full or closed";
-                    return Some(AgentEvent::Disconnected(why.to_owned()));
+                    let reason =
+                        "the stream to placement ended: the report queue is full or closed";
+                    return Some(AgentEvent::Disconnected(reason.to_owned()));
                 }
             }
-            AgentEffect::AskRegion(region) => {
+            AgentEffect::GetRegion(region) => {
                 work.tasks.spawn(async move {
-                    let answer = placement.client().await.get_region_by_id(region).await;
-                    let answer = answer.map(|info| info.map(|info| info.region));
-                    AgentEvent::Region(region, answer.map_err(|error| error.to_string()))
+                    let response = placement.client().await.get_region_by_id(region).await;
+                    let response = response.map(|info| info.map(|info| info.region));
+                    AgentEvent::Region(region, response.map_err(|error| error.to_string()))
                 });
             }
             AgentEffect::AskSplit(region, count) => {
-                let ask = split::ask(self.identity.cluster_id, &region, count);
+                let request = split::ids_request(self.identity.cluster_id, &region, count);
                 work.tasks.spawn(async move {
-                    let answer = placement.client().await.ask_split(ask).await;
-                    let ids = answer.map(|answer| answer.ids);
+                    let response = placement.client().await.ask_split(request).await;
+                    let ids = response.map(|response| response.ids);
                     AgentEvent::SplitIds(region.id, ids.map_err(|error| error.to_string()))
                 });
             }
@@ -235,24 +241,25 @@ impl AgentDriver {
                 let token = self.token(call, command.len(), work);
                 self.node.change_members(region, members, command, token);
             }
-            AgentEffect::Chore(call, transaction) => {
-                let serving = Arc::clone(&self.serving);
-                let chore =
-                    async move { AgentEvent::Chore(call, serving.carry_out(transaction).await) };
-                work.tasks.spawn(chore);
+            AgentEffect::Maintenance(call, transaction) => {
+                let handler = Arc::clone(&self.handler);
+                let task = async move {
+                    AgentEvent::Maintenance(call, handler.run_txn_task(transaction).await)
+                };
+                work.tasks.spawn(task);
             }
-            AgentEffect::EndTransactions(region, locks) => {
+            AgentEffect::ResolveLocks(region, locks) => {
                 work.tasks.spawn(async move {
                     placement.end_transactions(locks).await;
-                    AgentEvent::TransactionsEnded(region)
+                    AgentEvent::LocksResolved(region)
                 });
             }
             AgentEffect::TransferLeader(region, to) => self.node.transfer_leader(region, to),
             AgentEffect::Create(group) => self.node.create(*group),
             AgentEffect::Destroy(region, peer) => self.node.destroy(region, peer),
-            AgentEffect::HandedOver(left) => {
+            AgentEffect::LeadersDrained(left) => {
                 // The requester may have timed out.
-                let _ = work.handed_over.take().map(|done| done.send(left));
+                let _ = work.drain_response.take().map(|done| done.send(left));
             }
         }
         None
@@ -260,30 +267,30 @@ impl AgentDriver {
 
     /// Returns a token for a proposal of `bytes` bytes, whose result comes back as an event.
     fn token(&self, call: u64, bytes: usize, work: &mut AgentWork) -> RequestToken {
-        let (token, answer) = RequestToken::for_call(self.serving.budget().take(bytes));
+        let (token, response) = RequestToken::for_call(self.handler.budget().take(bytes));
         work.tasks.spawn(async move {
-            let result = match answer.await {
+            let result = match response.await {
                 Ok(WaitOutcome::Done) => Ok(()),
                 Ok(WaitOutcome::Refused(refusal)) => Err(refusal.to_string()),
                 Ok(WaitOutcome::Rejected(error)) => Err(error.to_string()),
                 Ok(
                     WaitOutcome::Undetermined
                     | WaitOutcome::Lost
-                    | WaitOutcome::Ready(_)
-                    | WaitOutcome::Read(_)
+                    | WaitOutcome::ReadReady(_)
+                    | WaitOutcome::Completed(_)
                     | WaitOutcome::Streamed(_),
                 )
-                | Err(_) => Err(UNKNOWN.to_owned()),
+                | Err(_) => Err(OUTCOME_UNKNOWN.to_owned()),
             };
-            AgentEvent::Ended(call, result)
+            AgentEvent::ProposalDone(call, result)
         });
         token
     }
 
     /// Fills in the report's fields that only the shell knows.
-    fn complete(&self, report: &mut StoreReport, Sample { disk, used }: Sample) {
+    fn fill_report(&self, report: &mut StoreReport, DiskUsage { disk, used }: DiskUsage) {
         let (counters, snapshots) = (self.node.counters(), self.node.snapshots());
-        let unheard = self.node.unheard().into_iter().map(|node| node.0);
+        let unreachable = self.node.unreachable_nodes().into_iter().map(|node| node.0);
         add_snapshots(report, &snapshots);
         report.cluster_id = self.identity.cluster_id;
         report.store_id = self.identity.store.0;
@@ -293,7 +300,7 @@ impl AgentDriver {
         report.disk_full = self.node.monitor().is_full();
         report.used_bytes = used;
         report.operations = self.metrics.operations();
-        report.unheard_store_ids = unheard.take(UNHEARD).collect();
+        report.unheard_store_ids = unreachable.take(MAX_UNREACHABLE).collect();
         report.log_truncations = counters.log_truncations.get();
         report.log_truncated_entries = counters.log_truncated_entries.get();
         report.cpu_us = processor_time().as_micros() as u64;
@@ -302,14 +309,14 @@ impl AgentDriver {
 
 /// Makes one attempt to join.
 async fn connect(
-    placement: Arc<Placement>,
+    placement: Arc<PlacementHandle>,
     joiner: Joiner,
     mut identity: StoreIdentity,
-    fatal: Fatal,
+    fatal: FatalErrors,
 ) -> AgentEvent {
-    match joiner.ask(placement.client().await, &mut identity).await {
+    match joiner.try_join(placement.client().await, &mut identity).await {
         Ok(Ok(_)) => AgentEvent::Connected,
-        Ok(Err(why)) => AgentEvent::Disconnected(why),
+        Ok(Err(reason)) => AgentEvent::Disconnected(reason),
         Err(error) => {
             fatal.report(error);
             // The process is exiting.

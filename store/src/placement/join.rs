@@ -13,14 +13,14 @@ use quorate_proto::limits::KNOWN_VERSION;
 use quorate_proto::wire::metapb::StoreLabel;
 use quorate_proto::wire::placement::{JoinRequest, JoinResponse};
 
-use super::{is_final, wait};
+use super::{is_permanent, wait};
 use crate::addresses::AddressBook;
-use crate::core::patience::Patience;
+use crate::core::backoff::Backoff;
 use crate::error::StoreError;
-use crate::identity::{StoreIdentity, first_regions};
+use crate::identity::{StoreIdentity, bootstrap_regions};
 
 /// Interval between join attempts while placement waits for more stores.
-const WAITING: Duration = Duration::from_millis(300);
+const BOOTSTRAP_POLL_INTERVAL: Duration = Duration::from_millis(300);
 
 /// The information and components that the store needs to join the cluster.
 #[derive(Clone)]
@@ -34,7 +34,7 @@ pub(crate) struct Joiner {
     /// A random id of this run of the process.
     pub(crate) incarnation: u64,
     /// The data directory.
-    pub(crate) folder: PathBuf,
+    pub(crate) dir: PathBuf,
     /// The store's certificates and access rules.
     pub(crate) security: Arc<Security>,
     /// The storage engine.
@@ -64,18 +64,20 @@ impl Joiner {
     ///
     /// # Errors
     /// Fails if placement rejects this store, or if the engine fails.
-    pub(crate) async fn ask(
+    pub(crate) async fn try_join(
         &self,
         client: &PlacementClient,
         identity: &mut StoreIdentity,
     ) -> Result<Result<JoinResponse, String>, StoreError> {
-        let answer = match client.join(self.request(identity)).await {
-            Ok(answer) => answer,
-            Err(error) if is_final(&error) => return Err(StoreError::Refused(error.to_string())),
+        let response = match client.join(self.request(identity)).await {
+            Ok(response) => response,
+            Err(error) if is_permanent(&error) => {
+                return Err(StoreError::Refused(error.to_string()));
+            }
             Err(error) => return Ok(Err(format!("cannot join yet: {error}"))),
         };
-        identity.confirm(&answer, self.engine.as_ref(), &self.folder)?;
-        Ok(self.addresses.known.joined(&answer)?.map(|()| answer))
+        identity.confirm(&response, self.engine.as_ref(), &self.dir)?;
+        Ok(self.addresses.cluster.on_joined(&response)?.map(|()| response))
     }
 
     /// Joins, and waits until the cluster is bootstrapped. Meanwhile calls `waiting` with the
@@ -89,30 +91,30 @@ impl Joiner {
         identity: &mut StoreIdentity,
         waiting: impl Fn(u32),
     ) -> Result<Vec<Region>, StoreError> {
-        let mut patience = Patience::default();
-        let mut told = None;
+        let mut backoff = Backoff::default();
+        let mut last_logged = None;
         loop {
-            let answer = match self.ask(client, identity).await? {
-                Ok(answer) => answer,
-                Err(why) => {
-                    wait(&mut patience, &why).await;
+            let response = match self.try_join(client, identity).await? {
+                Ok(response) => response,
+                Err(reason) => {
+                    wait(&mut backoff, &reason).await;
                     continue;
                 }
             };
-            patience = Patience::default();
-            if let Some(regions) = first_regions(&answer)? {
+            backoff = Backoff::default();
+            if let Some(regions) = bootstrap_regions(&response)? {
                 return Ok(regions);
             }
-            if told != Some(answer.missing_stores) {
+            if last_logged != Some(response.missing_stores) {
                 tracing::info!(
                     store = %identity.store,
-                    missing_stores = answer.missing_stores,
+                    missing_stores = response.missing_stores,
                     "joined; the cluster starts once the missing stores have joined"
                 );
-                told = Some(answer.missing_stores);
+                last_logged = Some(response.missing_stores);
             }
-            waiting(answer.missing_stores);
-            tokio::time::sleep(WAITING).await;
+            waiting(response.missing_stores);
+            tokio::time::sleep(BOOTSTRAP_POLL_INTERVAL).await;
         }
     }
 }

@@ -3,9 +3,9 @@
 
 mod barriers;
 mod conditions;
+mod disk_usage;
 mod driver;
 mod join;
-mod sample;
 
 pub(crate) use self::conditions::ConditionReporter;
 pub(crate) use self::driver::{AgentDriver, DrainRequest, Inputs};
@@ -18,7 +18,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use quorate_client::{Client, ClientOptions, Error, PlacementClient, PlacementOptions};
-use quorate_consensus::node::{Addresses as _, clock};
+use quorate_consensus::node::{AddressResolver as _, clock};
 use quorate_proto::wire::placement::{RawClientReport, SplitRegionRequest};
 use quorate_proto::{Region, StoreId, Tso};
 use quorate_wire::kvrpcpb::{LockInfo, ScanRequest, ScanResponse};
@@ -26,28 +26,28 @@ use tokio::sync::OnceCell;
 
 use self::barriers::BarrierSender;
 use crate::addresses::AddressBook;
-use crate::core::patience::Patience;
-use crate::core::txn::Wait;
+use crate::core::backoff::Backoff;
+use crate::core::mvcc::WaitFor;
 use crate::error::StoreError;
-use crate::fatal::Fatal;
+use crate::fatal::FatalErrors;
 use crate::identity::StoreIdentity;
-use crate::serve::ClusterServices;
+use crate::service::ClusterServices;
 
 /// Minimum and maximum backoff between attempts to reach placement.
-const PAUSES: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
+const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
 /// Timeout of the first connection to the configured members, which verifies their cluster id.
-const GREETING: Duration = Duration::from_secs(2);
+const FIRST_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Keys in one split request to placement, which takes at most 1,024. A group of this size
 /// completes well within the deadline of a call.
 const SPLIT_KEYS_PER_CALL: usize = 256;
 
 /// Waits before the next attempt.
-pub(crate) async fn wait(patience: &mut Patience, trouble: &str) {
-    tokio::time::sleep(patience.after(trouble, PAUSES, clock::now())).await;
+pub(crate) async fn wait(backoff: &mut Backoff, reason: &str) {
+    tokio::time::sleep(backoff.next_delay(reason, BACKOFF_RANGE, clock::now())).await;
 }
 
 /// Returns true if retrying cannot succeed without an operator's intervention.
-pub(crate) fn is_final(error: &Error) -> bool {
+pub(crate) fn is_permanent(error: &Error) -> bool {
     match error {
         Error::Refused { .. } | Error::InvalidArgument(_) => true,
         // Retryable: another cluster may have taken over a former address of placement.
@@ -61,37 +61,37 @@ pub(crate) fn is_final(error: &Error) -> bool {
 }
 
 /// The store's connection to placement and, through the SDK, to other stores.
-pub(crate) struct Placement {
+pub(crate) struct PlacementHandle {
     /// The placement members from the configuration.
-    given: Vec<String>,
+    configured_members: Vec<String>,
     /// Also holds the placement members that were persisted in earlier runs.
     addresses: Arc<AddressBook>,
     /// The expected cluster id; 0 accepts any.
     cluster_id: u64,
-    folder: PathBuf,
-    fatal: Fatal,
+    dir: PathBuf,
+    fatal: FatalErrors,
     client: OnceCell<PlacementClient>,
     /// The client for requests to other stores.
     stores: OnceCell<Client>,
     barriers: BarrierSender,
 }
 
-impl Placement {
-    /// Creates a handle that connects lazily, to the `given` members or those in the address book.
+impl PlacementHandle {
+    /// Creates a handle that connects lazily, to the `configured_members` members or those in the address book.
     pub(crate) fn new(
-        given: Vec<String>,
+        configured_members: Vec<String>,
         joiner: &Joiner,
         identity: &StoreIdentity,
-        fatal: Fatal,
+        fatal: FatalErrors,
     ) -> Self {
-        let (addresses, folder) = (Arc::clone(&joiner.addresses), joiner.folder.clone());
+        let (addresses, dir) = (Arc::clone(&joiner.addresses), joiner.dir.clone());
         let cluster_id = identity.cluster_id;
         Self {
-            given,
+            configured_members,
             barriers: BarrierSender::new(Arc::clone(&addresses)),
             addresses,
             cluster_id,
-            folder,
+            dir,
             fatal,
             client: OnceCell::new(),
             stores: OnceCell::new(),
@@ -119,7 +119,7 @@ impl Placement {
             let (dialer, options) = (self.addresses.dialer(), PlacementOptions::default());
             PlacementClient::connect_with(dialer, self.cluster_id, members, options)
         };
-        match tokio::time::timeout(GREETING, to(&self.given)).await {
+        match tokio::time::timeout(FIRST_CONNECT_TIMEOUT, to(&self.configured_members)).await {
             Ok(Ok(client)) => return client,
             Ok(Err(error @ Error::WrongCluster { .. })) => {
                 self.fatal.report(self.refused(error));
@@ -127,14 +127,14 @@ impl Placement {
             }
             Ok(Err(_)) | Err(_) => {}
         }
-        let mut all = self.given.clone();
-        all.extend(self.addresses.known.placement());
-        let mut patience = Patience::default();
+        let mut all = self.configured_members.clone();
+        all.extend(self.addresses.cluster.placement());
+        let mut backoff = Backoff::default();
         loop {
             match to(&all).await {
                 Ok(client) => return client,
                 Err(error) => {
-                    wait(&mut patience, &format!("placement cannot be reached: {error}")).await;
+                    wait(&mut backoff, &format!("placement cannot be reached: {error}")).await;
                 }
             }
         }
@@ -143,15 +143,15 @@ impl Placement {
     fn refused(&self, error: Error) -> StoreError {
         match error {
             Error::WrongCluster { expected, found, .. } if self.cluster_id == expected => {
-                let folder = self.folder.display().to_string();
-                StoreError::OtherCluster { folder, found: expected, expected: found }
+                let dir = self.dir.display().to_string();
+                StoreError::OtherCluster { dir, found: expected, expected: found }
             }
             error => StoreError::Refused(error.to_string()),
         }
     }
 }
 
-impl ClusterServices for Placement {
+impl ClusterServices for PlacementHandle {
     fn timestamp(&self) -> BoxFuture<'_, Option<Tso>> {
         Box::pin(async {
             // The future that connects is large; box it so that commits do not have to copy it.
@@ -182,15 +182,20 @@ impl ClusterServices for Placement {
         })
     }
 
-    fn read_barrier(&self, to: StoreId, ask: ScanRequest) -> BoxFuture<'_, Option<ScanResponse>> {
-        Box::pin(self.barriers.send(to, ask))
+    fn read_barrier(
+        &self,
+        to: StoreId,
+        request: ScanRequest,
+    ) -> BoxFuture<'_, Option<ScanResponse>> {
+        Box::pin(self.barriers.send(to, request))
     }
 
-    fn detect_deadlock(&self, wait: Wait) -> BoxFuture<'_, Vec<Wait>> {
+    fn detect_deadlock(&self, wait: WaitFor) -> BoxFuture<'_, Vec<WaitFor>> {
         Box::pin(async {
-            let way = self.client().await.detect_deadlock(wait.into()).await;
-            let way = way.inspect_err(|error| tracing::debug!(%error, "deadlock detection failed"));
-            way.unwrap_or_default().into_iter().map(Wait::from).collect()
+            let chain = self.client().await.detect_deadlock(wait.into()).await;
+            let chain =
+                chain.inspect_err(|error| tracing::debug!(%error, "deadlock detection failed"));
+            chain.unwrap_or_default().into_iter().map(WaitFor::from).collect()
         })
     }
 
@@ -206,11 +211,11 @@ impl ClusterServices for Placement {
     fn split(
         &self,
         start: Bytes,
-        borders: Vec<Bytes>,
+        split_keys: Vec<Bytes>,
     ) -> BoxFuture<'_, Result<Vec<Region>, String>> {
         let split = async move {
             let (placement, mut regions) = (self.client().await, Vec::new());
-            for keys in borders.chunks(SPLIT_KEYS_PER_CALL) {
+            for keys in split_keys.chunks(SPLIT_KEYS_PER_CALL) {
                 let request = SplitRegionRequest { keys: keys.to_vec(), region_id: 0 };
                 regions.extend(placement.split_region(request).await?);
             }

@@ -3,14 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_consensus::multi_raft::Stranger;
+use quorate_consensus::multi_raft::UnknownPeer;
 use quorate_consensus::time::Instant;
 use quorate_proto::limits::{MAX_FRAME_BYTES, MAX_KEY_BYTES};
 use quorate_proto::wire::placement::{StoreOrders, StoreReport};
 use quorate_proto::{Epoch, KeyRange, NodeId, Peer, PeerId, Region, RegionId, Term};
 use quorate_store::core::agent::placement_time::PlacementTime;
 use quorate_store::core::agent::{Agent, AgentEffect, AgentEvent, AgentOptions, SplitCounts};
-use quorate_store::core::{ApplyAnswer, SplitOptions};
+use quorate_store::core::{ApplyResponse, SplitOptions};
 
 use super::world::{World, peer, region};
 
@@ -85,15 +85,15 @@ impl Script {
             else {
                 continue;
             };
-            let (_, answer) = self.world.apply(region.0, command);
-            assert_eq!(answer, ApplyAnswer::Done);
-            next.extend(self.step(AgentEvent::Ended(call, Ok(()))));
+            let (_, result) = self.world.apply(region.0, command);
+            assert_eq!(result, ApplyResponse::Done);
+            next.extend(self.step(AgentEvent::ProposalDone(call, Ok(()))));
         }
         next
     }
 
     /// Advances the clock by `seconds`, while placement responds every second.
-    pub(crate) fn answered(&mut self, seconds: u64) -> Vec<AgentEffect> {
+    pub(crate) fn run_connected(&mut self, seconds: u64) -> Vec<AgentEffect> {
         let mut effects = Vec::new();
         for _ in 0..seconds {
             effects.extend(self.step(AgentEvent::Orders(StoreOrders::default())));
@@ -115,10 +115,10 @@ pub(crate) fn reports(effects: &[AgentEffect]) -> Vec<&StoreReport> {
 }
 
 /// Describes each effect briefly. Reports list their region ids.
-pub(crate) fn words(effects: &[AgentEffect]) -> Vec<String> {
-    let word = |effect: &AgentEffect| match effect {
-        AgentEffect::Chore(..) => "chore".to_owned(),
-        AgentEffect::EndTransactions(..) => "end transactions".to_owned(),
+pub(crate) fn describe(effects: &[AgentEffect]) -> Vec<String> {
+    let describe_one = |effect: &AgentEffect| match effect {
+        AgentEffect::Maintenance(..) => "chore".to_owned(),
+        AgentEffect::ResolveLocks(..) => "end transactions".to_owned(),
         AgentEffect::Connect => "connect".to_owned(),
         AgentEffect::Disconnect => "disconnect".to_owned(),
         AgentEffect::Report(report) => {
@@ -126,7 +126,7 @@ pub(crate) fn words(effects: &[AgentEffect]) -> Vec<String> {
             let ids: Vec<u64> = ids.map(|it| it.region.as_ref().unwrap().id).collect();
             format!("report {ids:?}")
         }
-        AgentEffect::AskRegion(id) => format!("ask for {id}"),
+        AgentEffect::GetRegion(id) => format!("ask for {id}"),
         AgentEffect::AskSplit(region, count) => format!("ask to split {} {count}", region.id),
         AgentEffect::Measure(_) => "measure".to_owned(),
         AgentEffect::Propose { region, .. } => format!("propose to {region}"),
@@ -134,23 +134,26 @@ pub(crate) fn words(effects: &[AgentEffect]) -> Vec<String> {
         AgentEffect::TransferLeader(region, to) => format!("{region} to {}", to.0),
         AgentEffect::Create(group) => format!("create {} of {}", group.peer, group.group),
         AgentEffect::Destroy(region, peer) => format!("destroy {peer} of {region}"),
-        AgentEffect::HandedOver(left) => format!("{left} left"),
+        AgentEffect::LeadersDrained(left) => format!("{left} left"),
     };
-    effects.iter().map(word).collect()
+    effects.iter().map(describe_one).collect()
 }
 
-/// Works like [`words`], but omits reports.
-fn deeds(effects: &[AgentEffect]) -> Vec<String> {
-    words(effects).into_iter().filter(|word| !word.starts_with("report")).collect()
+/// Works like [`describe`], but omits reports.
+fn actions(effects: &[AgentEffect]) -> Vec<String> {
+    describe(effects)
+        .into_iter()
+        .filter(|describe_one| !describe_one.starts_with("report"))
+        .collect()
 }
 
 #[test]
-fn a_stream_begins_with_everything_and_again_once_it_broke() {
+fn every_new_stream_starts_with_a_full_report() {
     let mut script = Script::new(vec![region(1, "", "m"), region(2, "m", "")]);
-    assert_eq!(words(&script.step(AgentEvent::Tick)), ["connect"]);
-    assert_eq!(words(&script.after(20_000)), [""; 0], "one at a time");
+    assert_eq!(describe(&script.step(AgentEvent::Tick)), ["connect"]);
+    assert_eq!(describe(&script.after(20_000)), [""; 0], "one at a time");
     let first = script.step(AgentEvent::Connected);
-    assert_eq!(words(&first), ["report [1, 2]"]);
+    assert_eq!(describe(&first), ["report [1, 2]"]);
     let report = reports(&first)[0].clone();
     assert_eq!((report.full, report.region_count, report.leader_count), (true, 2, 2));
 
@@ -158,30 +161,30 @@ fn a_stream_begins_with_everything_and_again_once_it_broke() {
     for id in [1, 2] {
         script.world.local(id).view().set_leader(Term(7), Some(PeerId(id * 10 + 1)));
     }
-    assert_eq!(words(&script.step(AgentEvent::Changed(RegionId(1)))), ["report [1]"]);
+    assert_eq!(describe(&script.step(AgentEvent::Changed(RegionId(1)))), ["report [1]"]);
     assert_eq!(
-        words(&script.step(AgentEvent::Changed(RegionId(2)))),
+        describe(&script.step(AgentEvent::Changed(RegionId(2)))),
         [""; 0],
         "reports are batched"
     );
-    assert_eq!(words(&script.after(20)), ["report [2]"]);
-    assert_eq!(words(&script.answered(10)), ["report []"; 10]);
-    assert_eq!(deeds(&script.after(6_000)), ["disconnect", "connect"]);
+    assert_eq!(describe(&script.after(20)), ["report [2]"]);
+    assert_eq!(describe(&script.run_connected(10)), ["report []"; 10]);
+    assert_eq!(actions(&script.after(6_000)), ["disconnect", "connect"]);
 
     // The backoff grows with each failed attempt.
     for pause in [200, 400, 800, 1_600, 2_000, 2_000] {
         assert_eq!(
-            words(&script.step(AgentEvent::Disconnected("connection refused".to_owned()))),
+            describe(&script.step(AgentEvent::Disconnected("connection refused".to_owned()))),
             [""; 0]
         );
-        assert_eq!(words(&script.after(pause - 1)), [""; 0]);
-        assert_eq!(words(&script.after(1)), ["connect"], "after {pause} ms");
+        assert_eq!(describe(&script.after(pause - 1)), [""; 0]);
+        assert_eq!(describe(&script.after(1)), ["connect"], "after {pause} ms");
     }
     assert!(reports(&script.step(AgentEvent::Connected))[0].full);
 }
 
 #[test]
-fn reports_of_long_keys_are_cut_into_messages_that_placement_takes() {
+fn reports_with_long_keys_are_split_to_fit_the_message_limit() {
     let key = |number: u32| {
         let mut key = vec![b'k'; MAX_KEY_BYTES];
         key[..4].copy_from_slice(&number.to_be_bytes());
@@ -203,80 +206,86 @@ fn reports_of_long_keys_are_cut_into_messages_that_placement_takes() {
     check(&script.step(AgentEvent::Connected), |report| report.regions.len());
 
     // The same holds for regions that lost their leader before placement learned of them.
-    let mut told = Vec::new();
+    let mut reported = Vec::new();
     for id in 1..=3_000 {
         script.world.local(id).view().set_leader(Term(7), None);
-        script.world.local(id).view().set_silent_since(Some(script.now));
-        told.extend(script.step(AgentEvent::Changed(RegionId(id))));
+        script.world.local(id).view().set_unresponsive_since(Some(script.now));
+        reported.extend(script.step(AgentEvent::Changed(RegionId(id))));
     }
-    told.extend(script.after(20));
-    check(&told, |report| report.unled.len());
+    reported.extend(script.after(20));
+    check(&reported, |report| report.unled.len());
 }
 
 #[test]
-fn a_replica_without_leader_is_asked_for_and_removed_where_its_region_went_on() {
+fn leaderless_replica_is_destroyed_if_placement_has_a_newer_config_without_it() {
     let mut script = Script::connected();
     let local = script.world.local(1);
     local.view().set_leader(Term(6), Some(PeerId(12)));
-    local.view().set_silent_since(Some(script.now));
-    assert_eq!(deeds(&script.answered(9)), [""; 0], "not silent for long");
-    assert_eq!(deeds(&script.answered(3)), ["ask for r1"]);
+    local.view().set_unresponsive_since(Some(script.now));
+    assert_eq!(actions(&script.run_connected(9)), [""; 0], "not silent for long");
+    assert_eq!(actions(&script.run_connected(3)), ["ask for r1"]);
     let mut known = Region::clone(&script.world.region(1));
     for (conf_ver, why) in [(1, "the epoch is not newer"), (0, "placement is behind")] {
         known.epoch = Epoch { conf_ver, version: 1 };
         known.peers.retain(|peer| peer.id != PeerId(11));
         let found = script.step(AgentEvent::Region(RegionId(1), Ok(Some(known.clone()))));
-        assert_eq!(words(&found), [""; 0], "{why}");
+        assert_eq!(describe(&found), [""; 0], "{why}");
     }
-    assert_eq!(deeds(&script.answered(7)), [""; 0], "queried recently");
-    assert_eq!(deeds(&script.answered(5)), ["ask for r1"]);
+    assert_eq!(actions(&script.run_connected(7)), [""; 0], "queried recently");
+    assert_eq!(actions(&script.run_connected(5)), ["ask for r1"]);
 
     // If placement does not know the region, the follower reports it.
     let unknown = script.soon(AgentEvent::Region(RegionId(1), Ok(None)));
-    assert_eq!(words(&unknown), ["report [1]"]);
+    assert_eq!(describe(&unknown), ["report [1]"]);
     assert_eq!(reports(&unknown)[0].unled.len(), 1);
 
     known.epoch.conf_ver = 2;
     let found = script.step(AgentEvent::Region(RegionId(1), Ok(Some(known))));
-    assert_eq!(words(&found), ["destroy p11 of r1"]);
+    assert_eq!(describe(&found), ["destroy p11 of r1"]);
 }
 
 #[test]
-fn a_stranger_is_hosted_where_it_belongs_here() {
+fn unknown_peer_is_created_if_placement_assigns_it_to_this_store() {
     let mut script = Script::connected();
-    let stranger = |group, peer, asks| {
+    let unknown_peer = |group, peer, asks| {
         let (group, peer) = (RegionId(group), PeerId(peer));
-        AgentEvent::Stranger(Stranger { group, peer, from: NodeId(2), from_peer: PeerId(2), asks })
+        AgentEvent::UnknownPeer(UnknownPeer {
+            group,
+            peer,
+            from: NodeId(2),
+            from_peer: PeerId(2),
+            is_probe: asks,
+        })
     };
     assert_eq!(
-        words(&script.step(stranger(7, 71, true))),
+        describe(&script.step(unknown_peer(7, 71, true))),
         [""; 0],
         "a query does not create a replica"
     );
-    assert_eq!(words(&script.step(stranger(7, 71, false))), ["ask for r7"]);
+    assert_eq!(describe(&script.step(unknown_peer(7, 71, false))), ["ask for r7"]);
     assert_eq!(
-        words(&script.step(stranger(7, 71, false))),
+        describe(&script.step(unknown_peer(7, 71, false))),
         [""; 0],
         "the lookup is already in flight"
     );
     let mut found =
-        |region: Region| words(&script.step(AgentEvent::Region(region.id, Ok(Some(region)))));
+        |region: Region| describe(&script.step(AgentEvent::Region(region.id, Ok(Some(region)))));
     assert_eq!(found(region(7, "a", "c")), [""; 0], "another region covers its range");
-    script.step(stranger(7, 71, false));
+    script.step(unknown_peer(7, 71, false));
 
     // Destroying region 1 frees its range.
     script.world.applier.destroy(RegionId(1)).unwrap();
     let mut found =
-        |region: Region| words(&script.step(AgentEvent::Region(region.id, Ok(Some(region)))));
+        |region: Region| describe(&script.step(AgentEvent::Region(region.id, Ok(Some(region)))));
     assert_eq!(found(region(7, "a", "c")), ["create p71 of r7"]);
 
     // A replica that was replaced while the store was down is destroyed first.
     let mut replaced = region(2, "m", "");
     replaced.epoch.conf_ver = 3;
     replaced.peers[0] = Peer { id: PeerId(29), ..peer(2, 1) };
-    assert_eq!(words(&script.step(stranger(2, 29, false))), ["ask for r2"]);
+    assert_eq!(describe(&script.step(unknown_peer(2, 29, false))), ["ask for r2"]);
     let found = script.step(AgentEvent::Region(RegionId(2), Ok(Some(replaced))));
-    assert_eq!(words(&found), ["destroy p21 of r2"]);
+    assert_eq!(describe(&found), ["destroy p21 of r2"]);
 }
 
 #[test]
@@ -284,39 +293,43 @@ fn leaders_are_spread_over_the_others_when_a_store_stops() {
     let mut script = Script::connected();
     let deadline = script.now + Duration::from_secs(10);
     let first = script.step(AgentEvent::Stop(deadline));
-    assert_eq!(words(&first), ["r1 to 2", "r2 to 3", "report []"]);
+    assert_eq!(describe(&first), ["r1 to 2", "r2 to 3", "report []"]);
     assert!(reports(&first)[0].stopping, "no leader should be moved here");
-    assert_eq!(deeds(&script.after(999)), [""; 0], "a transfer gets one second");
+    assert_eq!(actions(&script.after(999)), [""; 0], "a transfer gets one second");
     script.world.local(2).view().set_leader(Term(7), Some(PeerId(23)));
-    assert_eq!(deeds(&script.after(1)), ["r1 to 3"], "each round tries another target");
-    assert_eq!(deeds(&script.after(2_000)), ["r1 to 2", "1 left"], "no voter takes over");
+    assert_eq!(actions(&script.after(1)), ["r1 to 3"], "each round tries another target");
+    assert_eq!(actions(&script.after(2_000)), ["r1 to 2", "1 left"], "no voter takes over");
 
     script.world.local(1).view().set_leader(Term(7), Some(PeerId(13)));
-    assert_eq!(deeds(&script.step(AgentEvent::Stop(deadline))), ["0 left"]);
+    assert_eq!(actions(&script.step(AgentEvent::Stop(deadline))), ["0 left"]);
 }
 
 #[test]
-fn what_has_grown_is_split_step_by_step() {
+fn oversized_region_is_split() {
     let mut script = Script::connected();
     for number in 0..30 {
         script.world.put(1, &format!("a{number:02}"), "value");
     }
-    assert_eq!(deeds(&script.answered(4)), ["ask to split r1 4"], "once");
+    assert_eq!(actions(&script.run_connected(4)), ["ask to split r1 4"], "once");
     script.step(AgentEvent::SplitIds(RegionId(1), Err("placement is away".to_owned())));
-    assert_eq!(deeds(&script.answered(2)), [""; 0], "the retry backs off");
-    assert_eq!(deeds(&script.answered(3)), ["ask to split r1 4"]);
+    assert_eq!(actions(&script.run_connected(2)), [""; 0], "the retry backs off");
+    assert_eq!(actions(&script.run_connected(3)), ["ask to split r1 4"]);
 
     let proposed = script.step(AgentEvent::SplitIds(RegionId(1), Ok(ids(4))));
-    assert_eq!(words(&proposed), ["propose to r1"]);
+    assert_eq!(describe(&proposed), ["propose to r1"]);
     let [AgentEffect::Propose { call, command, .. }] = &proposed[..] else {
         panic!("{proposed:?}")
     };
-    assert_eq!(script.world.apply(1, command.clone()).1, ApplyAnswer::Done);
+    assert_eq!(script.world.apply(1, command.clone()).1, ApplyResponse::Done);
     assert_eq!(script.world.directory().len(), 6);
     // A new region may elect a leader before the agent learns that the split was applied.
     script.world.lead(100);
-    assert_eq!(words(&script.step(AgentEvent::Changed(RegionId(100)))), ["report [1, 100]"]);
-    assert_eq!(words(&script.soon(AgentEvent::Ended(*call, Ok(())))), [""; 0], "already reported");
+    assert_eq!(describe(&script.step(AgentEvent::Changed(RegionId(100)))), ["report [1, 100]"]);
+    assert_eq!(
+        describe(&script.soon(AgentEvent::ProposalDone(*call, Ok(())))),
+        [""; 0],
+        "already reported"
+    );
     assert_eq!(script.agent.split_counts(), SplitCounts { proposed: 1, failed: 1 });
 }
 

@@ -12,7 +12,7 @@ use quorate_proto::wire::placement::{
 use quorate_proto::{Epoch, LogIndex, PeerId, RegionId, Role, Term};
 use quorate_store::core::agent::{AgentEffect, AgentEvent};
 
-use super::agent::{Script, ids, reports, words};
+use super::agent::{Script, describe, ids, reports};
 use super::world::matched;
 
 /// Returns an epoch with this `conf_ver`.
@@ -53,35 +53,39 @@ impl Script {
     }
 
     /// Describes the effects of an order or, if it is refused, the reason reported to placement.
-    fn answer(&mut self, step: impl Into<Option<Step>>) -> String {
+    fn order_result(&mut self, step: impl Into<Option<Step>>) -> String {
         let effects = self.order(step);
         let refusals = reports(&effects).into_iter().flat_map(|report| &report.refusals);
-        let told: Vec<String> = refusals
+        let refusal_texts: Vec<String> = refusals
             .map(|refusal| {
                 assert_eq!(refusal.operator_id, 9);
                 format!("refused: {}", refusal.reason)
             })
             .collect();
-        if told.is_empty() { words(&effects).join(", ") } else { told.join(", ") }
+        if refusal_texts.is_empty() {
+            describe(&effects).join(", ")
+        } else {
+            refusal_texts.join(", ")
+        }
     }
 }
 
 #[test]
-fn an_order_is_checked_against_what_is_here() {
+fn order_is_checked_against_local_state() {
     let mut script = Script::connected();
     script.world.local(2).view().set_leader(Term(7), Some(PeerId(22)));
-    assert_eq!(script.answer(transfer(1, 1, 3)), "r1 to 3");
-    assert_eq!(script.answer(transfer(1, 1, 9)), "refused: r1 has no replica on s9");
+    assert_eq!(script.order_result(transfer(1, 1, 3)), "r1 to 3");
+    assert_eq!(script.order_result(transfer(1, 1, 9)), "refused: r1 has no replica on s9");
     // These are dropped silently, because reports reveal them: wrong epoch, wrong leader, no
     // replica.
-    for overtaken in [transfer(1, 2, 3), transfer(2, 1, 3), transfer(7, 1, 3)] {
-        assert_eq!(script.answer(overtaken), "");
+    for stale in [transfer(1, 2, 3), transfer(2, 1, 3), transfer(7, 1, 3)] {
+        assert_eq!(script.order_result(stale), "");
     }
-    assert!(script.answer(None).contains("not supported"));
+    assert!(script.order_result(None).contains("not supported"));
 
-    assert_eq!(script.answer(split(1, &["c", "b"])), "ask to split r1 2");
-    assert_eq!(script.answer(split(1, &["b"])), "", "one at a time");
-    assert!(script.answer(split(1, &["b", "z"])).starts_with("refused: z cannot split r1"));
+    assert_eq!(script.order_result(split(1, &["c", "b"])), "ask to split r1 2");
+    assert_eq!(script.order_result(split(1, &["b"])), "", "one at a time");
+    assert!(script.order_result(split(1, &["b", "z"])).starts_with("refused: z cannot split r1"));
 }
 
 #[test]
@@ -109,7 +113,7 @@ fn an_order_without_an_epoch_is_refused_whatever_it_is() {
         Step::RollbackMerge(RollbackMergeStep { region_id, epoch, frozen_index: 9, target }),
         Step::RefuseMerge(RefuseMergeStep { region_id, epoch }),
     ] {
-        assert_eq!(script.answer(step), "refused: the order names no epoch of r1");
+        assert_eq!(script.order_result(step), "refused: the order names no epoch of r1");
     }
 }
 
@@ -120,24 +124,24 @@ fn a_region_that_waits_for_its_merge_is_not_split() {
     let prepare =
         PrepareMergeStep { region_id: 1, epoch: at(1), target_id: 2, target_epoch: at(1) };
     let stops = script.order(Step::PrepareMerge(prepare));
-    assert_eq!(words(&stops), ["propose to r1"]);
+    assert_eq!(describe(&stops), ["propose to r1"]);
     script.apply(stops);
     let epoch = Some(script.world.local(1).merging().unwrap().0.epoch.into());
     let split = Step::Split(SplitStep { region_id: 1, epoch, keys: vec!["b".into()] });
-    assert!(script.answer(split).starts_with("refused: r1 is"), "it serves nobody");
+    assert!(script.order_result(split).starts_with("refused: r1 is"), "it serves nobody");
 }
 
 #[test]
-fn a_half_is_measured_first_and_refused_where_there_is_none() {
+fn split_in_half_is_refused_if_the_region_has_too_few_keys() {
     let mut script = Script::connected();
-    assert!(script.answer(split(1, &[])).contains("too few keys"));
+    assert!(script.order_result(split(1, &[])).contains("too few keys"));
     script.world.put(1, "a", "1");
     script.world.put(1, "b", "2");
-    assert_eq!(script.answer(split(1, &[])), "ask to split r1 1");
+    assert_eq!(script.order_result(split(1, &[])), "ask to split r1 1");
 
     // A planned split is dropped if the store has lost leadership since.
     script.world.local(1).view().set_leader(Term(7), Some(PeerId(12)));
-    assert_eq!(words(&script.soon(AgentEvent::SplitIds(RegionId(1), Ok(ids(1))))), [""; 0]);
+    assert_eq!(describe(&script.soon(AgentEvent::SplitIds(RegionId(1), Ok(ids(1))))), [""; 0]);
     assert_eq!(script.agent.split_counts().failed, 2);
 }
 
@@ -145,7 +149,7 @@ fn a_half_is_measured_first_and_refused_where_there_is_none() {
 fn leadership_goes_to_voters_that_have_the_log() {
     let mut script = Script::connected();
     let applied = |id, at| PeerProgress { applied: Some(LogIndex(at)), ..matched(id, 10_000) };
-    let silent = PeerProgress { silent_since: Some(script.now), ..matched(13, 10_000) };
+    let silent = PeerProgress { unresponsive_since: Some(script.now), ..matched(13, 10_000) };
     for (peers, why) in [
         ([matched(12, 8_976), matched(13, 8_975)], "it is 1025 entries behind"),
         ([matched(12, 10_000), silent], "it is unreachable"),
@@ -154,10 +158,10 @@ fn leadership_goes_to_voters_that_have_the_log() {
             "it has the log but is 1025 entries behind in applying",
         ),
     ] {
-        script.world.know(1, (10_000, 9_999), peers.to_vec());
-        assert_eq!(script.answer(transfer(1, 1, 2)), "r1 to 2");
+        script.world.set_progress(1, (10_000, 9_999), peers.to_vec());
+        assert_eq!(script.order_result(transfer(1, 1, 2)), "r1 to 2");
         let refused = format!("refused: p13 of r1 cannot take leadership over: {why}");
-        assert_eq!(script.answer(transfer(1, 1, 3)), refused);
+        assert_eq!(script.order_result(transfer(1, 1, 3)), refused);
     }
 }
 
@@ -172,9 +176,9 @@ fn a_replica_is_moved_step_by_step() {
         (4, Change::RemoveLearner(RemoveLearner { peer_id: 13 })),
     ] {
         let ordered = script.order(change(conf_ver, step.clone()));
-        assert_eq!(words(&ordered), ["change r1"]);
-        assert_eq!(words(&script.apply(ordered)), ["report [1]"], "reported immediately");
-        assert_eq!(script.answer(change(conf_ver, step)), "", "a repeated order is ignored");
+        assert_eq!(describe(&ordered), ["change r1"]);
+        assert_eq!(describe(&script.apply(ordered)), ["report [1]"], "reported immediately");
+        assert_eq!(script.order_result(change(conf_ver, step)), "", "a repeated order is ignored");
     }
     let region = script.world.region(1);
     let peers: Vec<_> = region.peers.iter().map(|peer| (peer.id.0, peer.role)).collect();
@@ -183,7 +187,7 @@ fn a_replica_is_moved_step_by_step() {
 }
 
 #[test]
-fn rules_about_replicas_are_told_to_placement() {
+fn membership_rule_violations_are_reported_to_placement() {
     let mut script = Script::connected();
     for (step, rule) in [
         (add(3, 14), "at most one replica"),
@@ -192,11 +196,14 @@ fn rules_about_replicas_are_told_to_placement() {
         (Change::RemoveLearner(RemoveLearner { peer_id: 13 }), "p13 of r1 is a voter"),
         (Change::LeaveJoint(LeaveJoint {}), "not in a joint"),
     ] {
-        let answer = script.answer(change(1, step));
-        assert!(answer.starts_with("refused: ") && answer.contains(rule), "{answer}");
+        let order_result = script.order_result(change(1, step));
+        assert!(
+            order_result.starts_with("refused: ") && order_result.contains(rule),
+            "{order_result}"
+        );
     }
     assert_eq!(
-        script.answer(change(1, joint(&[], &[11, 12]))),
+        script.order_result(change(1, joint(&[], &[11, 12]))),
         "r1 to 3",
         "leadership is transferred first"
     );
@@ -205,19 +212,19 @@ fn rules_about_replicas_are_told_to_placement() {
     let ordered = script.order(change(1, add(4, 14)));
     let [AgentEffect::ChangeMembers { call, .. }] = &ordered[..] else { panic!("{ordered:?}") };
     let pending = MembersRefusal::Pending.to_string();
-    let ended = script.soon(AgentEvent::Ended(*call, Err(pending.clone())));
+    let ended = script.soon(AgentEvent::ProposalDone(*call, Err(pending.clone())));
     assert_eq!(reports(&ended)[0].refusals[0].reason, pending);
     script.order(change(1, add(4, 14)));
-    let unknown = script.answered(11);
+    let unknown = script.run_connected(11);
     let unknown = reports(&unknown).into_iter().flat_map(|report| &report.refusals);
     assert!(unknown.map(|it| &it.reason).any(|reason| reason.contains("outcome unknown")));
 }
 
 #[test]
-fn a_replica_is_removed_only_if_its_region_went_on_without_it() {
+fn destroy_order_requires_a_newer_epoch() {
     let mut script = Script::connected();
-    assert_eq!(script.answer(destroy(1, 11, 2)), "destroy p11 of r1");
-    assert!(script.answer(destroy(1, 11, 1)).contains("at least as new"));
-    assert_eq!(script.answer(destroy(1, 12, 2)), "", "it is not on this store");
-    assert_eq!(script.answer(destroy(9, 91, 2)), "");
+    assert_eq!(script.order_result(destroy(1, 11, 2)), "destroy p11 of r1");
+    assert!(script.order_result(destroy(1, 11, 1)).contains("at least as new"));
+    assert_eq!(script.order_result(destroy(1, 12, 2)), "", "it is not on this store");
+    assert_eq!(script.order_result(destroy(9, 91, 2)), "");
 }

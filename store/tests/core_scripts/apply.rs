@@ -4,9 +4,9 @@
 use bytes::Bytes;
 use quorate_consensus::engine::{Engine, EngineError, MemoryEngine};
 use quorate_proto::RegionId;
-use quorate_store::core::applier::BATCH_BYTES;
+use quorate_store::core::apply::BATCH_BYTES;
 use quorate_store::core::command::{self, delete, delete_range, put, put_all};
-use quorate_store::core::{AppliedRequest, ApplyAnswer, RegionError, keys};
+use quorate_store::core::{AppliedRequest, ApplyResponse, RegionError, keys};
 
 use super::world::{World, region, stamp, task};
 
@@ -30,7 +30,7 @@ fn one_call_applies_many_regions_in_one_write() {
         world.task(1, &[Bytes::from(first.concat()), delete(one, b"a").unwrap()]),
         world.task(2, &[put_all(two, &[("x", "3"), ("y", "")]).unwrap(), Bytes::new()]),
     ];
-    let (outcome, answers) = world.try_apply(tasks);
+    let (outcome, results) = world.try_apply(tasks);
     let progress: Vec<_> = outcome
         .unwrap()
         .progress
@@ -38,9 +38,9 @@ fn one_call_applies_many_regions_in_one_write() {
         .map(|done| (done.group.0, done.index.0, done.term.0))
         .collect();
     assert_eq!(progress, [(1, 7, 6), (2, 7, 6)]);
-    let tokens: Vec<u64> = answers.iter().map(|answered| answered.token).collect();
+    let tokens: Vec<u64> = results.iter().map(|answered| answered.token).collect();
     assert_eq!(tokens, [600, 601, 700, 600]);
-    assert!(answers.iter().all(|answered| answered.answer == ApplyAnswer::Done));
+    assert!(results.iter().all(|answered| answered.response == ApplyResponse::Done));
     assert_eq!(world.keys(), ["b", "x", "y"]);
     assert_eq!(world.get("y").unwrap(), "");
     assert_eq!(applied(&world.engine, 1), (7, 30));
@@ -65,11 +65,11 @@ fn a_command_of_another_version_is_refused_and_only_that_one() {
     let stale = command::Stamp { version: 0, ..now };
     let both = [put(stale, b"a", b"1").unwrap(), put(now, b"b", b"2").unwrap()];
     let task = world.task(1, &[both.concat().into()]);
-    let (outcome, answers) = world.try_apply(vec![task]);
+    let (outcome, results) = world.try_apply(vec![task]);
     outcome.unwrap();
     let current = vec![world.region(1)];
-    assert_eq!(answers[0].answer, ApplyAnswer::Refused(RegionError::EpochNotMatch { current }));
-    assert_eq!(answers[1].answer, ApplyAnswer::Done);
+    assert_eq!(results[0].response, ApplyResponse::Refused(RegionError::EpochNotMatch { current }));
+    assert_eq!(results[1].response, ApplyResponse::Done);
     assert_eq!(world.keys(), ["b"]);
 }
 
@@ -77,13 +77,13 @@ fn a_command_of_another_version_is_refused_and_only_that_one() {
 fn a_command_that_reaches_into_another_region_writes_nothing() {
     let mut world = two_regions();
     let now = stamp(&world.region(1), 0);
-    let (_, answer) = world.apply(1, put_all(now, &[("a", "1"), ("x", "2")]).unwrap());
+    let (_, result) = world.apply(1, put_all(now, &[("a", "1"), ("x", "2")]).unwrap());
     assert!(matches!(
-        answer,
-        ApplyAnswer::Refused(RegionError::KeyNotInRegion { key, .. }) if key == "x"
+        result,
+        ApplyResponse::Refused(RegionError::KeyNotInRegion { key, .. }) if key == "x"
     ));
-    let (_, answer) = world.apply(1, delete_range(now, b"a", b"x").unwrap());
-    assert!(matches!(answer, ApplyAnswer::Refused(RegionError::KeyNotInRegion { .. })));
+    let (_, result) = world.apply(1, delete_range(now, b"a", b"x").unwrap());
+    assert!(matches!(result, ApplyResponse::Refused(RegionError::KeyNotInRegion { .. })));
     assert!(world.keys().is_empty());
 }
 
@@ -94,14 +94,17 @@ fn few_keys_are_deleted_one_by_one_and_many_by_range() {
     let all: Vec<(String, &str)> = (0..1500).map(|n| (format!("k{n:04}"), "v")).collect();
     world.apply(1, put_all(now, &all).unwrap());
     world.put(2, "x", "other");
-    assert_eq!(world.apply(1, delete_range(now, b"k0000", b"k0010").unwrap()).1, ApplyAnswer::Done);
+    assert_eq!(
+        world.apply(1, delete_range(now, b"k0000", b"k0010").unwrap()).1,
+        ApplyResponse::Done
+    );
     assert_eq!(world.keys().len(), 1491);
     // 1,490 keys exceed the limit for point deletes. An empty end key means the end of the region.
-    assert_eq!(world.apply(1, delete_range(now, b"", b"").unwrap()).1, ApplyAnswer::Done);
+    assert_eq!(world.apply(1, delete_range(now, b"", b"").unwrap()).1, ApplyResponse::Done);
     assert_eq!(world.keys(), ["x"]);
     // The last region has no end.
     world.put(2, "\u{10ffff}", "high");
-    assert_eq!(world.apply(2, delete_range(now, b"m", b"").unwrap()).1, ApplyAnswer::Done);
+    assert_eq!(world.apply(2, delete_range(now, b"m", b"").unwrap()).1, ApplyResponse::Done);
     assert!(world.keys().is_empty());
 }
 
@@ -132,10 +135,13 @@ fn entries_of_a_region_that_is_not_here_are_undetermined() {
     let now = stamp(&world.region(1), 0);
     let unknown = world.task(9, &[put(now, b"a", b"1").unwrap()]);
     let known = world.task(1, &[put(now, b"b", b"2").unwrap()]);
-    let (outcome, answers) = world.try_apply(vec![unknown, known]);
+    let (outcome, results) = world.try_apply(vec![unknown, known]);
     assert_eq!(outcome.unwrap().progress.len(), 1);
-    let undetermined = AppliedRequest { token: 600, answer: ApplyAnswer::Undetermined };
-    assert_eq!(answers, [undetermined, AppliedRequest { token: 600, answer: ApplyAnswer::Done }]);
+    let undetermined = AppliedRequest { token: 600, response: ApplyResponse::Undetermined };
+    assert_eq!(
+        results,
+        [undetermined, AppliedRequest { token: 600, response: ApplyResponse::Done }]
+    );
     assert_eq!(world.keys(), ["b"]);
 }
 
@@ -159,9 +165,12 @@ fn entries_that_were_applied_before_are_not_applied_again() {
     let now = stamp(&world.region(1), 0);
     let log = ["6", "7", "8"].map(|value| put(now, b"k", value.as_bytes()).unwrap());
     world.try_apply(vec![task(1, &log[..2], 0)]).0.unwrap();
-    let (_, answers) = world.try_apply(vec![task(1, &log, 0)]);
-    let answers: Vec<_> = answers.into_iter().map(|answered| answered.answer).collect();
-    assert_eq!(answers, [ApplyAnswer::Undetermined, ApplyAnswer::Undetermined, ApplyAnswer::Done]);
+    let (_, results) = world.try_apply(vec![task(1, &log, 0)]);
+    let results: Vec<_> = results.into_iter().map(|answered| answered.response).collect();
+    assert_eq!(
+        results,
+        [ApplyResponse::Undetermined, ApplyResponse::Undetermined, ApplyResponse::Done]
+    );
     assert_eq!(world.get("k").unwrap(), "8");
 }
 
@@ -169,29 +178,29 @@ fn entries_that_were_applied_before_are_not_applied_again() {
 fn an_unreadable_entry_stops_the_process() {
     let mut world = two_regions();
     let task = task(1, &[Bytes::from_static(b"\x05abc")], 0);
-    let (outcome, answers) = world.try_apply(vec![task]);
+    let (outcome, results) = world.try_apply(vec![task]);
     assert!(matches!(outcome, Err(EngineError::Corrupt { .. })));
-    assert!(answers.is_empty());
+    assert!(results.is_empty());
 }
 
 #[test]
-fn large_batches_are_cut_between_entries_and_nothing_unwritten_is_answered() {
+fn large_batches_split_between_entries_and_failed_writes_get_no_result() {
     let mut world = two_regions();
     let now = stamp(&world.region(1), 0);
     let before = world.engine.stats().batches;
     let value = vec![1; BATCH_BYTES / 4 * 3];
     let entries: Vec<Bytes> = (0..4u8).map(|n| put(now, &[b'a', n], &value).unwrap()).collect();
     let task = world.task(1, &entries);
-    let (outcome, answers) = world.try_apply(vec![task]);
+    let (outcome, results) = world.try_apply(vec![task]);
     outcome.unwrap();
-    assert_eq!(answers.len(), 4);
+    assert_eq!(results.len(), 4);
     assert_eq!(world.engine.stats().batches, before + 3, "two full batches and the rest");
 
     world.engine.fail_after(0);
     let task = world.task(1, &entries);
-    let (outcome, answers) = world.try_apply(vec![task]);
+    let (outcome, results) = world.try_apply(vec![task]);
     assert!(outcome.unwrap_err().is_fatal());
-    assert!(answers.is_empty());
+    assert!(results.is_empty());
     assert_eq!(applied(&world.engine, 1).0, 9);
 }
 
@@ -207,6 +216,6 @@ fn sizes_and_counters_follow_what_is_written() {
     assert_eq!((stats.bytes(), stats.keys()), (7 + 3, 2), "an estimate: what was put");
     assert_eq!((stats.written_bytes(), stats.written_keys()), (10, 3));
     assert_eq!(stats.unchecked_bytes(), 10);
-    stats.measure(3, 1);
+    stats.set_measured(3, 1);
     assert_eq!((stats.bytes(), stats.keys(), stats.unchecked_bytes()), (3, 1, 0));
 }

@@ -141,7 +141,7 @@ fn a_value_is_copied_once_and_never_when_parsed() {
 }
 
 #[test]
-fn every_limit_has_its_words() {
+fn every_limit_has_its_own_error() {
     let long = vec![b'k'; MAX_KEY_BYTES + 1];
     let large = vec![0; MAX_VALUE_BYTES + 1];
     let whole = vec![0; MAX_VALUE_BYTES];
@@ -170,7 +170,7 @@ fn every_limit_has_its_words() {
 }
 
 #[test]
-fn what_an_older_store_would_not_take_waits_until_all_are_new() {
+fn larger_size_limits_require_the_cluster_version() {
     let former = SizeLimits::of(5);
     let pair = |key: usize, value: usize| put(STAMP, &vec![b'k'; key], &vec![0; value]).unwrap();
     let both = |key: &[u8], value: usize| {
@@ -183,18 +183,21 @@ fn what_an_older_store_would_not_take_waits_until_all_are_new() {
     ] {
         assert_eq!(check_bounds(&command, SizeLimits::of(KNOWN_VERSION)), Ok(()));
         let refused = check_bounds(&command, former).unwrap_err();
-        assert_eq!(refused, CommandError::TooEarly { what, bytes, limit });
+        assert_eq!(refused, CommandError::OverClusterLimit { what, bytes, limit });
         assert!(refused.to_string().contains("`quorate settings set cluster_version=6`"));
     }
     let refused = check_bounds(&both(b"a", former.value), former);
-    assert!(matches!(refused, Err(CommandError::TooEarly { what: "batch", .. })), "{refused:?}");
+    assert!(
+        matches!(refused, Err(CommandError::OverClusterLimit { what: "batch", .. })),
+        "{refused:?}"
+    );
     assert_eq!(check_bounds(&pair(former.key, former.value), former), Ok(()));
     assert_eq!(check_bounds(&both(b"a", former.value / 2), former), Ok(()));
     assert_eq!(SizeLimits::of(0), former, "the cluster version is not known yet");
 }
 
 #[test]
-fn states_come_back_by_id_whatever_their_bytes() {
+fn region_states_are_listed_in_id_order() {
     let engine = MemoryEngine::new();
     let mut batch = WriteBatch::new();
     for id in [255, 256, 1, u64::MAX, 7] {
@@ -213,7 +216,7 @@ fn states_come_back_by_id_whatever_their_bytes() {
 }
 
 #[test]
-fn a_folder_of_a_later_format_is_refused() {
+fn newer_data_format_is_refused() {
     let engine = MemoryEngine::new();
     assert_eq!(keys::read_ident(&engine), Ok(None));
     let mut batch = WriteBatch::new();
@@ -221,5 +224,5 @@ fn a_folder_of_a_later_format_is_refused() {
     keys::put_ident(&mut batch, &StoreIdent { format: later, ..StoreIdent::default() });
     engine.write(batch).unwrap();
     let error = keys::read_ident(&engine).unwrap_err();
-    assert!(matches!(error, EngineError::Newer { found, .. } if found == later));
+    assert!(matches!(error, EngineError::NewerFormat { found, .. } if found == later));
 }

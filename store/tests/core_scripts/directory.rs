@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use quorate_proto::wire::metapb;
 use quorate_proto::{Epoch, PeerId, Region, RegionId, StoreId, Term};
-use quorate_store::core::directory::Conflict;
+use quorate_store::core::directory::RegionConflict;
 use quorate_store::core::peers::was_removed;
 use quorate_store::core::{PeerAdmission, RegionError, ReplicaState};
 use quorate_wire::kvrpcpb::Context;
@@ -24,17 +24,17 @@ fn a_request_must_name_store_region_replica_and_version() {
     assert_eq!(admit(&right), Ok(world.region(1)));
 
     let other = Context { peer: Some(peer(1, 2).into()), ..right };
-    let (asked, actual) = (StoreId(2), StoreId(1));
-    assert_eq!(admit(&other), Err(RegionError::StoreNotMatch { asked, actual }));
-    let nobody = Context { peer: None, ..right };
-    assert!(matches!(admit(&nobody), Err(RegionError::StoreNotMatch { .. })));
+    let (request, actual) = (StoreId(2), StoreId(1));
+    assert_eq!(admit(&other), Err(RegionError::StoreNotMatch { requested: request, actual }));
+    let no_peer = Context { peer: None, ..right };
+    assert!(matches!(admit(&no_peer), Err(RegionError::StoreNotMatch { .. })));
     let gone = Context { region_id: 8, ..right };
     assert_eq!(admit(&gone), Err(RegionError::RegionNotFound(RegionId(8))));
     let replaced = metapb::Peer { id: 99, store_id: 1, role: 0 };
-    let (asked, actual) = (PeerId(99), PeerId(11));
+    let (request, actual) = (PeerId(99), PeerId(11));
     assert_eq!(
         admit(&Context { peer: Some(replaced), ..right }),
-        Err(RegionError::MismatchPeer { asked, actual })
+        Err(RegionError::MismatchPeer { requested: request, actual })
     );
     for version in [0, 2] {
         let epoch = metapb::RegionEpoch { conf_ver: 1, version };
@@ -68,7 +68,7 @@ fn keys_and_ranges_are_checked_against_the_region() {
 }
 
 #[test]
-fn who_does_not_lead_says_who_does() {
+fn not_leader_error_names_the_leader() {
     let world = world();
     let admitted = world.admitted(1);
     let refusal = |leader| Err(RegionError::NotLeader { region: RegionId(1), leader });
@@ -83,7 +83,7 @@ fn who_does_not_lead_says_who_does() {
 }
 
 #[test]
-fn a_client_with_an_old_region_learns_all_that_came_of_it() {
+fn epoch_not_match_lists_all_regions_split_from_the_old_one() {
     let mut world = world();
     let old = context(&world.region(2));
     world.split(2, vec![child(3, "p"), child(4, "s")]);
@@ -102,7 +102,7 @@ fn a_client_with_an_old_region_learns_all_that_came_of_it() {
 }
 
 #[test]
-fn find_goes_by_key() {
+fn find_looks_up_regions_by_key() {
     let mut world = World::new(vec![region(1, "b", "m"), region(2, "p", "")]);
     let find =
         |world: &World, key: &str| world.directory().find(key.as_bytes()).map(|local| local.id().0);
@@ -138,15 +138,15 @@ fn first_regions_are_created_once_or_not_at_all() {
 }
 
 #[test]
-fn a_message_may_create_a_replica_only_where_nothing_is_in_its_way() {
+fn message_creates_a_replica_only_without_conflicts() {
     let mut world = World::new(vec![region(1, "", "m")]);
     let directory = world.directory();
     let here = directory.admit_peer(&region(1, "", "m"), PeerId(11));
     assert!(matches!(here, PeerAdmission::Exists));
     let replaced = directory.admit_peer(&region(1, "", "m"), PeerId(41));
-    assert!(matches!(replaced, PeerAdmission::Refuse(Conflict::OtherPeer { .. })));
+    assert!(matches!(replaced, PeerAdmission::Refuse(RegionConflict::OtherPeer { .. })));
     let elsewhere = directory.admit_peer(&region(5, "m", "p"), PeerId(52));
-    assert!(matches!(elsewhere, PeerAdmission::Refuse(Conflict::NotMember { .. })));
+    assert!(matches!(elsewhere, PeerAdmission::Refuse(RegionConflict::NotMember { .. })));
     let covered = directory.admit_peer(&region(5, "k", "p"), PeerId(51));
     assert!(matches!(covered, PeerAdmission::Hold));
 
@@ -169,10 +169,10 @@ fn a_message_may_create_a_replica_only_where_nothing_is_in_its_way() {
     // The removal is permanent, but a new replica of the same region may be created.
     world.applier.destroy(RegionId(5)).unwrap();
     let late = directory.admit_peer(&region(5, "m", "p"), PeerId(51));
-    assert!(matches!(late, PeerAdmission::Refuse(Conflict::Removed { .. })));
+    assert!(matches!(late, PeerAdmission::Refuse(RegionConflict::Removed { .. })));
     world.restart();
     let late = world.directory().admit_peer(&region(5, "m", "p"), PeerId(51));
-    assert!(matches!(late, PeerAdmission::Refuse(Conflict::Removed { .. })));
+    assert!(matches!(late, PeerAdmission::Refuse(RegionConflict::Removed { .. })));
     let mut next = region(5, "m", "p");
     next.peers[0].id = PeerId(58);
     let next = world.directory().admit_peer(&next, PeerId(58));
@@ -180,7 +180,7 @@ fn a_message_may_create_a_replica_only_where_nothing_is_in_its_way() {
 }
 
 #[test]
-fn snapshots_on_their_way_never_overlap() {
+fn in_flight_snapshots_never_overlap() {
     let world = World::new(vec![region(1, "", "d")]);
     let directory = world.directory();
     for id in [5, 6] {
@@ -192,17 +192,17 @@ fn snapshots_on_their_way_never_overlap() {
     };
     assert_eq!(snapshot(5, "m", "p"), Ok(()));
     let (five, six) = (RegionId(5), RegionId(6));
-    assert_eq!(snapshot(6, "n", "z"), Err(Conflict::Overlap { region: six, other: five }));
+    assert_eq!(snapshot(6, "n", "z"), Err(RegionConflict::Overlap { region: six, other: five }));
     assert_eq!(snapshot(6, "p", "z"), Ok(()));
-    assert_eq!(snapshot(5, "m", "q"), Err(Conflict::Overlap { region: five, other: six }));
+    assert_eq!(snapshot(5, "m", "q"), Err(RegionConflict::Overlap { region: five, other: six }));
     // A newer snapshot of the same region replaces the previous one.
     assert_eq!(snapshot(5, "m", "n"), Ok(()));
     assert_eq!(snapshot(6, "n", "z"), Ok(()));
-    let over = Err(Conflict::Overlap { region: five, other: RegionId(1) });
+    let over = Err(RegionConflict::Overlap { region: five, other: RegionId(1) });
     assert_eq!(snapshot(5, "c", "n"), over);
-    assert!(matches!(snapshot(7, "x", "y"), Err(Conflict::NotMember { .. })));
+    assert!(matches!(snapshot(7, "x", "y"), Err(RegionConflict::NotMember { .. })));
 
     let newer = Region { epoch: Epoch { conf_ver: 1, version: 0 }, ..region(1, "", "d") };
     let stale = directory.admit_snapshot(Arc::new(newer), &[], PeerId(11));
-    assert_eq!(stale, Err(Conflict::Stale { region: RegionId(1) }));
+    assert_eq!(stale, Err(RegionConflict::Stale { region: RegionId(1) }));
 }

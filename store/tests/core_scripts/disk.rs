@@ -10,18 +10,18 @@ use tempfile::TempDir;
 /// An engine that can be restarted and crashed.
 pub(crate) trait Disk: Engine + Clone {
     /// Keeps the engine's directory alive.
-    type Folder;
-    fn fresh() -> (Self, Self::Folder);
+    type Dir;
+    fn fresh() -> (Self, Self::Dir);
     /// Simulates a clean restart.
-    fn reopened(self, folder: Self::Folder) -> (Self, Self::Folder);
+    fn reopened(self, dir: Self::Dir) -> (Self, Self::Dir);
     /// Simulates a crash. The first `keep` unsynced writes survive, if the engine can control that.
-    fn crashed(self, folder: &Self::Folder, keep: usize) -> (Self, Self::Folder);
+    fn crashed(self, dir: &Self::Dir, keep: usize) -> (Self, Self::Dir);
     /// Returns the number of writes that a crash can lose individually.
     fn losable(&self) -> usize;
 }
 
 impl Disk for MemoryEngine {
-    type Folder = ();
+    type Dir = ();
     fn fresh() -> (Self, ()) {
         (MemoryEngine::new(), ())
     }
@@ -36,8 +36,8 @@ impl Disk for MemoryEngine {
     }
 }
 
-fn open(folder: TempDir) -> (RocksEngine, TempDir) {
-    (RocksEngine::open(folder.path(), &RocksOptions::default()).unwrap(), folder)
+fn open(dir: TempDir) -> (RocksEngine, TempDir) {
+    (RocksEngine::open(dir.path(), &RocksOptions::default()).unwrap(), dir)
 }
 
 /// Copies a directory, and returns the paths in it.
@@ -58,31 +58,31 @@ fn copy(from: &Path, to: &Path) -> std::io::Result<BTreeSet<PathBuf>> {
 }
 
 /// Returns a point-in-time copy of a directory. Retries if RocksDB adds or removes files meanwhile.
-fn frozen(folder: &Path) -> TempDir {
+fn consistent_copy(dir: &Path) -> TempDir {
     for _ in 0..100 {
         let (first, second) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        let copies = [&first, &second].map(|to| copy(folder, to.path()).ok());
+        let copies = [&first, &second].map(|to| copy(dir, to.path()).ok());
         if copies[0].is_some() && copies[0] == copies[1] {
             return first;
         }
     }
-    panic!("{} keeps changing", folder.display());
+    panic!("{} keeps changing", dir.display());
 }
 
 impl Disk for RocksEngine {
-    type Folder = TempDir;
+    type Dir = TempDir;
     fn fresh() -> (Self, TempDir) {
         open(tempfile::tempdir().unwrap())
     }
     /// Panics if another handle to the engine is still alive.
-    fn reopened(self, folder: TempDir) -> (Self, TempDir) {
+    fn reopened(self, dir: TempDir) -> (Self, TempDir) {
         drop(self);
-        open(folder)
+        open(dir)
     }
     /// Reopens a copy of the files, as after a killed process. Unsynced writes survive only if they
     /// have left the process's buffers.
-    fn crashed(self, folder: &TempDir, _keep: usize) -> (Self, TempDir) {
-        open(frozen(folder.path()))
+    fn crashed(self, dir: &TempDir, _keep: usize) -> (Self, TempDir) {
+        open(consistent_copy(dir.path()))
     }
     fn losable(&self) -> usize {
         0

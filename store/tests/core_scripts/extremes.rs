@@ -7,22 +7,22 @@ use prost::Message;
 use prost::encoding::{WireType, encode_key, encode_varint};
 use quorate_consensus::engine::Engine;
 use quorate_proto::{KeyRange, Tso};
-use quorate_store::core::Effort;
+use quorate_store::core::ReadMode;
 use quorate_store::core::agent::placement_time::PlacementTime;
-use quorate_store::core::serving::{
-    ClientRequest, FirstStep, ReadStep, RequestFailure, RequestOutput,
-};
-use quorate_store::core::transacting::{TxnStep, TxnTask};
-use quorate_store::core::txn::{
-    CommitMode, Lock, MAX_LOCK_TTL_MS, Prewrite, PrewriteStep, ReadAt, View, get, prewrite,
+use quorate_store::core::mvcc::{
+    CommitMode, Lock, MAX_LOCK_TTL_MS, MvccReader, Prewrite, PrewriteStep, ReadAt, get, prewrite,
     scan_locks,
 };
+use quorate_store::core::request::{
+    ClientRequest, FirstStep, ReadStep, RequestFailure, RequestOutput,
+};
+use quorate_store::core::txn_scheduler::{TxnStep, TxnTask};
 use quorate_wire::kvrpcpb::*;
 use quorate_wire::raw::{Cursor, IncrementRequest, OperationId, OperationRequest, WatchRequest};
 use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 use quorate_wire::tikvpb::{OnceRequest, batch_commands_request};
 
-use super::transacting::{NOW, Store, parse};
+use super::txn_scheduler::{NOW, Store, parse};
 use super::world::context;
 
 const PRESENT_MS: u64 = 1_800_000_000_000;
@@ -67,7 +67,7 @@ impl Store {
         let (txn, raw) = (Some(self.context()), Some(context(&self.world.region(1))));
         let (key, keys) = (Bytes::from("a"), vec![Bytes::from("a")]);
         let mutations = vec![Mutation { key: key.clone(), value: "1".into(), ..<_>::default() }];
-        macro_rules! ask {
+        macro_rules! request {
             ($kind:ident $message:ident $context:ident $($field:ident: $value:expr),*) => {{
                 let mut request = $message::default();
                 request.context = $context;
@@ -76,35 +76,39 @@ impl Store {
             }};
         }
         match kind {
-            0..=2 => ask!(Prewrite PrewriteRequest txn mutations: mutations, primary_lock: key,
+            0..=2 => request!(Prewrite PrewriteRequest txn mutations: mutations, primary_lock: key,
                 start_version: START, try_one_pc: kind == 1, use_async_commit: kind == 2),
-            3 => ask!(PessimisticLock PessimisticLockRequest txn mutations: mutations,
+            3 => request!(PessimisticLock PessimisticLockRequest txn mutations: mutations,
                 primary_lock: key, start_version: START, for_update_ts: START),
-            4 => ask!(Commit CommitRequest txn keys: keys, start_version: START,
+            4 => request!(Commit CommitRequest txn keys: keys, start_version: START,
                 commit_version: PRESENT),
-            5 => ask!(ResolveLock ResolveLockRequest txn start_version: START),
-            6 => ask!(TxnHeartBeat TxnHeartBeatRequest txn primary_lock: key, start_version: START),
-            7 => ask!(CheckTxnStatus CheckTxnStatusRequest txn primary_key: key, lock_ts: START),
-            8 => ask!(CheckSecondaryLocks CheckSecondaryLocksRequest txn keys: keys,
+            5 => request!(ResolveLock ResolveLockRequest txn start_version: START),
+            6 => {
+                request!(TxnHeartBeat TxnHeartBeatRequest txn primary_lock: key, start_version: START)
+            }
+            7 => {
+                request!(CheckTxnStatus CheckTxnStatusRequest txn primary_key: key, lock_ts: START)
+            }
+            8 => request!(CheckSecondaryLocks CheckSecondaryLocksRequest txn keys: keys,
                 start_version: START),
-            9 => ask!(BatchRollback BatchRollbackRequest txn keys: keys, start_version: START),
-            10 => ask!(Cleanup CleanupRequest txn key: key, start_version: START),
-            11 => ask!(PessimisticRollback PessimisticRollbackRequest txn start_version: START),
-            12 => ask!(ScanLock ScanLockRequest txn max_version: PRESENT),
-            13 => ask!(Get GetRequest txn key: key, version: PRESENT),
-            14 => ask!(BatchGet BatchGetRequest txn keys: keys, version: PRESENT),
-            15 => ask!(Scan ScanRequest txn limit: 1, version: PRESENT),
-            16 => ask!(RawPut RawPutRequest raw key: key, value: "1".into()),
-            17 => ask!(RawCas RawCasRequest raw key: key, value: "1".into()),
-            18 => ask!(RawScan RawScanRequest raw limit: 1),
-            19 => ask!(RawBatchScan RawBatchScanRequest raw ranges: vec![<_>::default()]),
-            20 => ask!(RawGetKeyTtl RawGetKeyTtlRequest raw key: key),
-            21 => ask!(Operation OperationRequest raw client: key),
-            22 => ask!(Watch WatchRequest raw cursor: Some(with(Cursor::default(), numbers))),
+            9 => request!(BatchRollback BatchRollbackRequest txn keys: keys, start_version: START),
+            10 => request!(Cleanup CleanupRequest txn key: key, start_version: START),
+            11 => request!(PessimisticRollback PessimisticRollbackRequest txn start_version: START),
+            12 => request!(ScanLock ScanLockRequest txn max_version: PRESENT),
+            13 => request!(Get GetRequest txn key: key, version: PRESENT),
+            14 => request!(BatchGet BatchGetRequest txn keys: keys, version: PRESENT),
+            15 => request!(Scan ScanRequest txn limit: 1, version: PRESENT),
+            16 => request!(RawPut RawPutRequest raw key: key, value: "1".into()),
+            17 => request!(RawCas RawCasRequest raw key: key, value: "1".into()),
+            18 => request!(RawScan RawScanRequest raw limit: 1),
+            19 => request!(RawBatchScan RawBatchScanRequest raw ranges: vec![<_>::default()]),
+            20 => request!(RawGetKeyTtl RawGetKeyTtlRequest raw key: key),
+            21 => request!(Operation OperationRequest raw client: key),
+            22 => request!(Watch WatchRequest raw cursor: Some(with(Cursor::default(), numbers))),
             _ => {
                 let id =
                     OperationId { client: "c".into(), issued_ms: PRESENT_MS, ..<_>::default() };
-                let cmd = Some(ask!(Increment IncrementRequest raw key: key));
+                let cmd = Some(request!(Increment IncrementRequest raw key: key));
                 let write = batch_commands_request::Request { cmd };
                 let (id, write) = (Some(with(id, numbers)), Some(write.into()));
                 RequestCmd::Once(Box::new(OnceRequest { id, write }))
@@ -115,8 +119,8 @@ impl Store {
     /// Serves a request as the shell does, with placement's clock at `PRESENT_MS`.
     fn serve(&mut self, asked: RequestCmd) -> Result<(), RequestFailure> {
         let time = PlacementTime::default();
-        time.ask(1, NOW);
-        time.learn(1, PRESENT_MS, NOW);
+        time.on_request_sent(1, NOW);
+        time.on_response(1, PRESENT_MS, NOW);
         let (_, request) = ClientRequest::parse(asked).unwrap();
         let read = match request?.begin(&self.world.directory(), &[], &time, NOW)? {
             FirstStep::Transaction(task) => {
@@ -132,11 +136,13 @@ impl Store {
                 polls.round(&self.reads, NOW, |(), _| {});
                 return Ok(());
             }
-            FirstStep::AskTime(read) => read.check_time(Some(Tso(PRESENT))).map(|()| read)?,
+            FirstStep::FetchTimestamp(read) => {
+                read.check_time(Some(Tso(PRESENT))).map(|()| read)?
+            }
             FirstStep::Read(read) => read,
         };
-        if let ReadStep::Look(pass) = read.next(&self.reads, NOW) {
-            read.look(&self.reads, &pass, Effort::Whole)?;
+        if let ReadStep::Execute(pass) = read.next(&self.reads, NOW) {
+            read.execute(&self.reads, &pass, ReadMode::Blocking)?;
         }
         Ok(())
     }
@@ -146,24 +152,32 @@ impl Store {
         mut task: TxnTask,
         fresh: Option<Tso>,
     ) -> Result<RequestOutput, RequestFailure> {
-        let mut step = TxnStep::Again;
+        let mut step = TxnStep::Continue;
         loop {
             step = match step {
-                TxnStep::Again | TxnStep::End(_) => self.advance(&mut task, "task"),
-                TxnStep::Stamp => task.dated(&self.all, fresh, 0, &mut self.called),
-                TxnStep::Confirm(_) => task.confirmed(&self.all, (NOW, 0), &mut self.called),
-                TxnStep::Propose(..) => self.replicate(&mut task, step),
-                TxnStep::WaitUntil(until, _) => {
-                    task.advance(&self.all, (until, 0), Effort::Whole, &"task", &mut self.called)
+                TxnStep::Continue | TxnStep::ResolveTxn(_) => self.advance(&mut task, "task"),
+                TxnStep::FetchTimestamp => {
+                    task.on_timestamp(&self.scheduler, fresh, 0, &mut self.woken)
                 }
-                TxnStep::Answer(answer) => return answer,
-                TxnStep::Wait | TxnStep::Elsewhere => panic!("nothing else runs: {step:?}"),
+                TxnStep::ConfirmLease(_) => {
+                    task.on_lease_checked(&self.scheduler, (NOW, 0), &mut self.woken)
+                }
+                TxnStep::Propose(..) => self.replicate(&mut task, step),
+                TxnStep::WaitUntil(until, _) => task.advance(
+                    &self.scheduler,
+                    (until, 0),
+                    ReadMode::Blocking,
+                    &"task",
+                    &mut self.woken,
+                ),
+                TxnStep::Respond(result) => return result,
+                TxnStep::Wait | TxnStep::ContinueBlocking => panic!("nothing else runs: {step:?}"),
             };
         }
     }
 
     fn lock_of_a(&self) -> Option<Lock> {
-        let view = View { reader: &self.world.engine, safe_point: Tso::ZERO };
+        let view = MvccReader { reader: &self.world.engine, safe_point: Tso::ZERO };
         let found = scan_locks(&view, &KeyRange::default(), 1, |_| true).unwrap();
         found.locks.into_iter().map(|(_, lock)| lock).next()
     }
@@ -171,13 +185,15 @@ impl Store {
     /// Asks for the status of a transaction as garbage collection does.
     fn collect_lock(&mut self, start: Tso) {
         let numbers = [(3, start.0), (5, u64::MAX)];
-        let RequestCmd::CheckTxnStatus(mut ask) = self.request(7, &numbers) else { unreachable!() };
-        ask.force_sync_commit = true;
-        self.serve(RequestCmd::CheckTxnStatus(ask)).unwrap();
+        let RequestCmd::CheckTxnStatus(mut request) = self.request(7, &numbers) else {
+            unreachable!()
+        };
+        request.force_sync_commit = true;
+        self.serve(RequestCmd::CheckTxnStatus(request)).unwrap();
     }
 
     fn newest_commit(&self) -> Tso {
-        let view = View { reader: &self.world.engine, safe_point: Tso::ZERO };
+        let view = MvccReader { reader: &self.world.engine, safe_point: Tso::ZERO };
         let at = ReadAt { ts: Tso::MAX, ..<_>::default() };
         let found = get(&view, &at, &"a".into()).unwrap();
         found.map_or(Tso::ZERO, |found| found.commit_ts)
@@ -251,7 +267,7 @@ fn locks_that_earlier_releases_accepted_can_be_ended() {
     for start in [START, u64::MAX - 1] {
         let puts = super::transactions::puts(start, &[("a", "1")]);
         let request = Prewrite { ttl_ms: u64::MAX, mode: CommitMode::TwoPhase, ..puts };
-        let view = View { reader: &store.world.engine, safe_point: Tso::ZERO };
+        let view = MvccReader { reader: &store.world.engine, safe_point: Tso::ZERO };
         let PrewriteStep::Ready(locked) = prewrite(&view, request).unwrap() else { panic!() };
         store.world.engine.write(locked.writes).unwrap();
         assert_eq!(store.lock_of_a().unwrap().ttl_ms, MAX_LOCK_TTL_MS);

@@ -8,7 +8,7 @@ use quorate_consensus::engine::{Cf, Engine, EngineError, MemoryEngine};
 use quorate_proto::RegionId;
 use quorate_proto::limits::{KNOWN_VERSION, MAX_KEY_BYTES};
 use quorate_store::core::ingest::{self, IngestError, IngestPlan, IngestWriter};
-use quorate_store::core::{Applier, ApplyAnswer, RegionError, command};
+use quorate_store::core::{Applier, ApplyResponse, RegionError, command};
 use quorate_wire::command::{Command, command::Raw};
 use quorate_wire::ingest::{IngestHeader, IngestRecord, IngestRecords};
 
@@ -18,7 +18,7 @@ use super::world::{STORE, World, context, dump, peer, stamp, task};
 crate::on_both!(
     files_are_added_once_and_in_the_order_of_the_log,
     bad_records_leave_nothing,
-    files_go_with_their_epoch
+    staged_files_are_discarded_when_the_epoch_changes
 );
 
 fn plan<D: Disk>(
@@ -27,7 +27,7 @@ fn plan<D: Disk>(
     transactional: bool,
 ) -> Result<IngestPlan, RegionError> {
     world.lead(id);
-    world.directory().learn_version(KNOWN_VERSION);
+    world.directory().set_cluster_version(KNOWN_VERSION);
     let context = Some(context(&world.region(id)));
     let start_ts = world.local(id).raw().time_ms() << 18;
     IngestPlan::new(
@@ -58,7 +58,7 @@ fn stage<D: Disk>(
 }
 
 fn is_refused<D: Disk>(world: &mut World<D>, command: Bytes) -> bool {
-    matches!(world.apply(1, command).1, ApplyAnswer::Refused(_))
+    matches!(world.apply(1, command).1, ApplyResponse::Refused(_))
 }
 
 fn files_are_added_once_and_in_the_order_of_the_log<D: Disk>() {
@@ -89,11 +89,11 @@ fn bad_records_leave_nothing<D: Disk>() {
     assert!(world.engine.staged().unwrap().is_empty());
 }
 
-fn files_go_with_their_epoch<D: Disk>() {
+fn staged_files_are_discarded_when_the_epoch_changes<D: Disk>() {
     let mut world = World::<D>::three();
     for is_aborted in [true, false] {
         let files = stage(&world, 1, false, &[("a", "file")]).unwrap();
-        assert_eq!(ingest::sweep(&world.engine).unwrap(), [RegionId(1)].into());
+        assert_eq!(ingest::remove_stale_files(&world.engine).unwrap(), [RegionId(1)].into());
         let change = if is_aborted {
             ingest::abort(&world.directory(), RegionId(1), 0).unwrap()
         } else {
@@ -103,7 +103,7 @@ fn files_go_with_their_epoch<D: Disk>() {
             command::change_peers(stamp(&world.region(1), 0), &peers).unwrap()
         };
         assert!(!is_refused(&mut world, change));
-        assert!(ingest::sweep(&world.engine).unwrap().is_empty());
+        assert!(ingest::remove_stale_files(&world.engine).unwrap().is_empty());
         assert!(world.engine.staged().unwrap().is_empty());
         world = world.crash(0);
         assert!(is_refused(&mut world, files));
@@ -143,7 +143,7 @@ fn a_crash_at_any_step_leaves_all_or_nothing() {
             world.try_apply(vec![task(1, &log, 0)]).0.unwrap();
         }
         assert_eq!(counts(&world), [2, 1], "step {step}");
-        ingest::sweep(&world.engine).unwrap();
+        ingest::remove_stale_files(&world.engine).unwrap();
         assert!(world.engine.staged().unwrap().is_empty());
         if is_through {
             return assert!(step > 3, "it has {step} steps");
@@ -152,7 +152,7 @@ fn a_crash_at_any_step_leaves_all_or_nothing() {
 }
 
 #[test]
-fn a_store_that_has_lost_its_files_does_not_go_on_without_them() {
+fn missing_staged_files_stop_the_store() {
     let mut world = World::<MemoryEngine>::three();
     let lost = stage(&world, 1, false, &[("a", "file")]).unwrap();
     world.engine.discard_staged(&world.engine.staged().unwrap()[0]).unwrap();

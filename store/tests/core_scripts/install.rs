@@ -5,11 +5,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_consensus::engine::{Cf, Engine, EngineError, Reader, WriteBatch};
-use quorate_consensus::multi_raft::{GroupMember, Install};
+use quorate_consensus::multi_raft::{GroupMember, SnapshotInstall};
 use quorate_proto::{LogIndex, NodeId, PeerId, RegionId, Role, Term};
 use quorate_store::core::command::{delete_range, put_all};
-use quorate_store::core::snapshot::{Described, parse_state};
-use quorate_store::core::{Applier, ApplyAnswer, PeerAdmission, ReplicaState, keys};
+use quorate_store::core::snapshot::{SnapshotMetadata, parse_state};
+use quorate_store::core::{Applier, ApplyResponse, PeerAdmission, ReplicaState, keys};
 
 use super::disk::Disk;
 use super::world::{STORE, World, child, dump, region, stage, stamp};
@@ -27,7 +27,7 @@ fn sender() -> World {
 }
 
 /// Stages the sender's snapshot of a region on `engine`, and returns the request to install it.
-pub(crate) fn receive(sender: &World<impl Disk>, id: u64, engine: &dyn Engine) -> Install {
+pub(crate) fn receive(sender: &World<impl Disk>, id: u64, engine: &dyn Engine) -> SnapshotInstall {
     let source = sender.applier.snapshot(RegionId(id)).unwrap().unwrap();
     let mut pairs = dump(source.reader.as_ref(), Cf::Data);
     pairs.retain(|key, _| sender.region(id).range.contains(key));
@@ -35,7 +35,7 @@ pub(crate) fn receive(sender: &World<impl Disk>, id: u64, engine: &dyn Engine) -
     let mut batch = WriteBatch::new();
     batch.put(Cf::Raft, "log of r1", "starts at the snapshot");
     let (group, id, state) = (RegionId(id), NAME.to_owned(), source.state);
-    Install { group, id, index: source.index, term: source.term, state, batch }
+    SnapshotInstall { group, id, index: source.index, term: source.term, state, batch }
 }
 
 /// Returns a receiver that is far behind: `r1` still spans `b` to `m`, between two neighbours.
@@ -48,7 +48,7 @@ fn receiver() -> World {
     world
 }
 
-fn installed(world: &World) {
+fn assert_installed(world: &World) {
     assert_eq!(world.keys(), ["a", "g", "h", "m"], "neighbours stay, the rest is replaced");
     assert_eq!(world.get("g").unwrap(), "new");
     assert_eq!(world.region(1).range, region(1, "f", "m").range);
@@ -69,7 +69,8 @@ fn a_snapshot_carries_region_time_and_applied_index() {
     let put = quorate_store::core::command::put(stamp, b"i", b"x").unwrap();
     sender.apply(1, put);
     let source = sender.applier.snapshot(RegionId(1)).unwrap().unwrap();
-    let Described { region: described, time_ms, .. } = parse_state(source.state.clone()).unwrap();
+    let SnapshotMetadata { region: described, time_ms, .. } =
+        parse_state(source.state.clone()).unwrap();
     assert_eq!((&described, time_ms), (sender.region(1).as_ref(), 77));
     assert_eq!((source.index, source.term), (LogIndex(10), Term(6)));
     assert_eq!((&source.start[..], &source.end[..]), (&b"f"[..], &b"m"[..]));
@@ -91,9 +92,9 @@ fn a_snapshot_replaces_data_range_and_applied_index() {
     assert!(world.directory().admit_snapshot(sender.region(1), &[], PeerId(11)).is_ok());
     let members = world.applier.install(install).unwrap().members;
     assert_eq!(members.len(), 3);
-    installed(&world);
+    assert_installed(&world);
     assert!(!before.unchanged(), "earlier reads are invalidated");
-    assert_eq!(world.put(1, "k", "1"), ApplyAnswer::Done, "the log continues after the snapshot");
+    assert_eq!(world.put(1, "k", "1"), ApplyResponse::Done, "the log continues after the snapshot");
 }
 
 #[test]
@@ -152,7 +153,7 @@ fn a_crash_at_any_step_leaves_the_old_region_or_leads_to_the_new_one() {
             let world = world.crash(kept);
             match &*world.local(1).state() {
                 ReplicaState::Serving(region) if region.epoch.version == 2 => {
-                    installed(&world);
+                    assert_installed(&world);
                     new += 1;
                 }
                 _ => {
@@ -187,12 +188,12 @@ fn a_crash_during_recovery_is_recovered_from() {
         let again = Applier::recover(Arc::new(engine.clone()), STORE).map(|_| ());
         assert!(matches!(again, Err(EngineError::Fatal { .. })), "step {steps} fails");
         world.engine = engine;
-        installed(&world.crash(0));
+        assert_installed(&world.crash(0));
     }
 }
 
 #[test]
-fn a_lost_staged_file_is_told_and_not_passed_over() {
+fn missing_staged_file_is_an_error() {
     let sender = sender();
     let mut world = receiver();
     let install = receive(&sender, 1, &world.engine);
@@ -213,9 +214,9 @@ fn staged_files_that_nothing_refers_to_are_discarded_at_the_start() {
     assert!(world.engine.staged().unwrap().is_empty());
 }
 
-crate::on_both!(keys_up_to_the_highest_come_and_go_with_their_region);
+crate::on_both!(snapshot_and_destroy_cover_keys_up_to_the_highest);
 
-fn keys_up_to_the_highest_come_and_go_with_their_region<D: Disk>() {
+fn snapshot_and_destroy_cover_keys_up_to_the_highest<D: Disk>() {
     let first = || World::<D>::on_disk(vec![region(1, "", "")]);
     let (mut sender, mut receiver) = (first(), first());
     let count = |world: &World<D>| dump(&world.engine, Cf::Data).len();

@@ -7,27 +7,27 @@ use quorate_proto::{Epoch, LogIndex, PeerId, Region, RegionId, Role};
 use quorate_store::core::command::{self, Stamp, put};
 use quorate_store::core::directory::PendingMerge;
 use quorate_store::core::merge::MERGE_LEAP;
-use quorate_store::core::{ApplyAnswer, RegionError, ReplicaState, keys};
+use quorate_store::core::{ApplyResponse, RegionError, ReplicaState, keys};
 use quorate_wire::command::PeerState;
 
 use super::disk::Disk;
 use super::world::{World, child, context, dump, region, stamp};
 
 crate::on_both!(
-    a_region_stops_and_its_right_neighbour_takes_it_in,
-    the_left_neighbour_can_take_it_in_as_well,
-    stops_that_do_not_fit_are_refused_and_change_nothing,
-    the_first_of_a_merge_and_another_change_of_the_target_counts,
-    a_source_goes_on_only_with_proof,
-    sources_that_do_not_fit_are_refused,
+    region_merges_into_its_right_neighbour,
+    region_merges_into_its_left_neighbour,
+    invalid_prepare_merge_is_refused_and_changes_nothing,
+    commit_merge_fails_if_the_target_changed_first,
+    rollback_requires_proof_that_the_merge_cannot_commit,
+    invalid_sources_are_refused,
     a_store_that_lost_the_source_stops,
-    a_stopped_region_is_stopped_after_a_restart_and_in_a_snapshot,
+    frozen_state_survives_a_restart_and_is_in_snapshots,
 );
 
 fn two<D: Disk>() -> World<D> {
     let mut world = World::<D>::three();
     for (id, key) in [(1, "a"), (2, "n"), (3, "z")] {
-        assert_eq!(world.put(id, key, key), ApplyAnswer::Done);
+        assert_eq!(world.put(id, key, key), ApplyResponse::Done);
     }
     world
 }
@@ -43,8 +43,8 @@ pub(crate) fn prepare(
     target: u64,
 ) -> (Region, LogIndex) {
     let command = prepare_command(&world.region(source), &world.region(target));
-    let (outcome, answer) = world.apply(source, command);
-    assert_eq!(answer, ApplyAnswer::Done);
+    let (outcome, result) = world.apply(source, command);
+    assert_eq!(result, ApplyResponse::Done);
     assert_eq!(outcome.changed, [RegionId(source)]);
     let (region, merging) = world.local(source).merging().unwrap();
     (region.as_ref().clone(), merging.frozen)
@@ -59,7 +59,7 @@ fn commit(
     target: u64,
     source: &Region,
     frozen: LogIndex,
-) -> (ApplyOutcome, ApplyAnswer) {
+) -> (ApplyOutcome, ApplyResponse) {
     let command = commit_command(&world.region(target), source, frozen);
     world.apply(target, command)
 }
@@ -69,21 +69,21 @@ fn rollback(
     source: &Region,
     frozen: LogIndex,
     seen: Epoch,
-) -> ApplyAnswer {
+) -> ApplyResponse {
     let command = command::rollback_merge(stamp(source, 0), frozen, seen).unwrap();
     world.apply(source.id.0, command).1
 }
 
 fn refuse(world: &mut World<impl Disk>, id: u64) {
     let command = command::refuse_merge(stamp(&world.region(id), 0)).unwrap();
-    assert_eq!(world.apply(id, command).1, ApplyAnswer::Done);
+    assert_eq!(world.apply(id, command).1, ApplyResponse::Done);
 }
 
-fn is_bad(answer: &ApplyAnswer) -> bool {
-    matches!(answer, ApplyAnswer::Refused(RegionError::BadMerge { .. }))
+fn is_bad(result: &ApplyResponse) -> bool {
+    matches!(result, ApplyResponse::Refused(RegionError::BadMerge { .. }))
 }
 
-fn a_region_stops_and_its_right_neighbour_takes_it_in<D: Disk>() {
+fn region_merges_into_its_right_neighbour<D: Disk>() {
     let mut world = two::<D>();
     let before = world.region(1);
     let (stopped, frozen) = prepare(&mut world, 1, 2);
@@ -98,20 +98,20 @@ fn a_region_stops_and_its_right_neighbour_takes_it_in<D: Disk>() {
     let wire = RegionError::Merging(RegionId(1)).to_wire();
     assert_eq!(wire.proposal_in_merging_mode.unwrap().region_id, 1);
     let late = world.apply(1, put(stamp(&before, 9_999), b"b", b"x").unwrap()).1;
-    assert!(matches!(late, ApplyAnswer::Refused(RegionError::EpochNotMatch { .. })), "{late:?}");
+    assert!(matches!(late, ApplyResponse::Refused(RegionError::EpochNotMatch { .. })), "{late:?}");
     let splits = command::split(stamp(&stopped, 0), vec![child(9, "c")]).unwrap();
     let writes = put(stamp(&stopped, 0), b"b", b"x").unwrap();
     let peers = command::change_peers(stamp(&stopped, 0), &stopped.peers).unwrap();
     let again = command::prepare_merge(stamp(&stopped, 0), RegionId(3), stopped.epoch).unwrap();
     let refuses = command::refuse_merge(stamp(&stopped, 0)).unwrap();
     for command in [splits, writes, peers, again, refuses] {
-        let answer = world.apply(1, command).1;
-        assert_eq!(answer, ApplyAnswer::Refused(RegionError::Merging(RegionId(1))));
+        let result = world.apply(1, command).1;
+        assert_eq!(result, ApplyResponse::Refused(RegionError::Merging(RegionId(1))));
     }
     assert!(world.local(1).view().is_kept_awake());
 
-    let (outcome, answer) = commit(&mut world, 2, &stopped, frozen);
-    assert_eq!(answer, ApplyAnswer::Done);
+    let (outcome, result) = commit(&mut world, 2, &stopped, frozen);
+    assert_eq!(result, ApplyResponse::Done);
     assert_eq!(outcome.merged, [(RegionId(1), PeerId(11))]);
     assert_eq!(outcome.changed, [RegionId(2)]);
     let after = world.region(2);
@@ -119,7 +119,7 @@ fn a_region_stops_and_its_right_neighbour_takes_it_in<D: Disk>() {
     assert_eq!(after.epoch, Epoch { conf_ver: 1, version: 2 + MERGE_LEAP });
     assert_eq!(world.directory().len(), 2);
     assert_eq!(world.directory().find(b"a").unwrap().id(), RegionId(2));
-    assert_eq!(world.put(2, "b", "1"), ApplyAnswer::Done);
+    assert_eq!(world.put(2, "b", "1"), ApplyResponse::Done);
     assert_eq!(world.keys(), ["a", "b", "n", "z"]);
     let refused = world.directory().admit(&context(&stopped)).unwrap_err();
     assert_eq!(refused, RegionError::RegionNotFound(RegionId(1)));
@@ -139,15 +139,15 @@ fn a_region_stops_and_its_right_neighbour_takes_it_in<D: Disk>() {
     assert_eq!((gone.into, gone.region.as_ref()), (RegionId(2), &stopped));
 }
 
-fn the_left_neighbour_can_take_it_in_as_well<D: Disk>() {
+fn region_merges_into_its_left_neighbour<D: Disk>() {
     let mut world = two::<D>();
     let (stopped, frozen) = prepare(&mut world, 2, 1);
-    assert_eq!(commit(&mut world, 1, &stopped, frozen).1, ApplyAnswer::Done);
+    assert_eq!(commit(&mut world, 1, &stopped, frozen).1, ApplyResponse::Done);
     assert_eq!(world.region(1).range, region(1, "", "t").range);
     assert_eq!(world.keys(), ["a", "n", "z"]);
 }
 
-fn stops_that_do_not_fit_are_refused_and_change_nothing<D: Disk>() {
+fn invalid_prepare_merge_is_refused_and_changes_nothing<D: Disk>() {
     let mut sentinel = region(4, "t", "");
     sentinel.range.start = Bytes::from_static(quorate_proto::limits::SENTINEL_START);
     let mut joint = region(5, "e", "f");
@@ -168,48 +168,48 @@ fn stops_that_do_not_fit_are_refused_and_change_nothing<D: Disk>() {
     }
     for stamp in [Stamp { version: 2, ..stamp(&one, 0) }, Stamp { conf_ver: 2, ..stamp(&one, 0) }] {
         let command = command::prepare_merge(stamp, end.id, end.epoch).unwrap();
-        let answer = world.apply(1, command).1;
-        assert!(matches!(answer, ApplyAnswer::Refused(RegionError::EpochNotMatch { .. })));
+        let result = world.apply(1, command).1;
+        assert!(matches!(result, ApplyResponse::Refused(RegionError::EpochNotMatch { .. })));
     }
     let mut after = dump(&world.engine, Cf::Meta);
     after.retain(|key, _| key[0] != b'a');
     assert!(before.iter().filter(|(key, _)| key[0] != b'a').eq(after.iter()));
 }
 
-fn the_first_of_a_merge_and_another_change_of_the_target_counts<D: Disk>() {
+fn commit_merge_fails_if_the_target_changed_first<D: Disk>() {
     let mut world = two::<D>();
     let target = world.region(2);
     let (stopped, frozen) = prepare(&mut world, 1, 2);
     refuse(&mut world, 2);
     assert_eq!(world.region(2).epoch, Epoch { conf_ver: 1, version: 2 });
-    let answer = world.apply(2, commit_command(&target, &stopped, frozen)).1;
+    let result = world.apply(2, commit_command(&target, &stopped, frozen)).1;
     assert!(
-        matches!(answer, ApplyAnswer::Refused(RegionError::EpochNotMatch { .. })),
-        "{answer:?}"
+        matches!(result, ApplyResponse::Refused(RegionError::EpochNotMatch { .. })),
+        "{result:?}"
     );
     let other = Stamp { conf_ver: 2, ..stamp(&world.region(2), 0) };
-    let answer = world.apply(2, command::commit_merge(other, &stopped, frozen).unwrap()).1;
+    let result = world.apply(2, command::commit_merge(other, &stopped, frozen).unwrap()).1;
     assert!(
-        matches!(answer, ApplyAnswer::Refused(RegionError::EpochNotMatch { .. })),
-        "{answer:?}"
+        matches!(result, ApplyResponse::Refused(RegionError::EpochNotMatch { .. })),
+        "{result:?}"
     );
 
     // The source rolls back, with the target's new epoch as proof.
     let seen = world.region(2).epoch;
-    assert_eq!(rollback(&mut world, &stopped, frozen, seen), ApplyAnswer::Done);
+    assert_eq!(rollback(&mut world, &stopped, frozen, seen), ApplyResponse::Done);
     assert_eq!(world.region(1).epoch.version, stopped.epoch.version + 1);
     assert!(!world.local(1).view().is_kept_awake());
-    assert_eq!(world.put(1, "b", "1"), ApplyAnswer::Done);
+    assert_eq!(world.put(1, "b", "1"), ApplyResponse::Done);
     world = world.restarted();
-    assert_eq!(world.put(1, "c", "1"), ApplyAnswer::Done);
+    assert_eq!(world.put(1, "c", "1"), ApplyResponse::Done);
 
     // A second attempt at the merge succeeds.
     let (stopped, frozen) = prepare(&mut world, 1, 2);
-    assert_eq!(commit(&mut world, 2, &stopped, frozen).1, ApplyAnswer::Done);
+    assert_eq!(commit(&mut world, 2, &stopped, frozen).1, ApplyResponse::Done);
     assert_eq!(world.keys(), ["a", "b", "c", "n", "z"]);
 }
 
-fn a_source_goes_on_only_with_proof<D: Disk>() {
+fn rollback_requires_proof_that_the_merge_cannot_commit<D: Disk>() {
     let mut world = two::<D>();
     let named = world.region(2).epoch;
     let (stopped, frozen) = prepare(&mut world, 1, 2);
@@ -227,10 +227,10 @@ fn a_source_goes_on_only_with_proof<D: Disk>() {
     let other = world.region(3);
     assert!(is_bad(&rollback(&mut world, &other, frozen, newer)), "it is not frozen");
     let members = Epoch { conf_ver: named.conf_ver + 1, ..named };
-    assert_eq!(rollback(&mut world, &stopped, frozen, members), ApplyAnswer::Done);
+    assert_eq!(rollback(&mut world, &stopped, frozen, members), ApplyResponse::Done);
 }
 
-fn sources_that_do_not_fit_are_refused<D: Disk>() {
+fn invalid_sources_are_refused<D: Disk>() {
     let mut world = two::<D>();
     let (stopped, frozen) = prepare(&mut world, 1, 3);
     assert!(is_bad(&commit(&mut world, 3, &stopped, frozen).1), "no neighbours");
@@ -263,7 +263,7 @@ fn a_store_that_lost_the_source_stops<D: Disk>() {
     }
 }
 
-fn a_stopped_region_is_stopped_after_a_restart_and_in_a_snapshot<D: Disk>() {
+fn frozen_state_survives_a_restart_and_is_in_snapshots<D: Disk>() {
     let mut world = two::<D>();
     let (stopped, frozen) = prepare(&mut world, 1, 2);
     let merging = PendingMerge { target: RegionId(2), target_epoch: world.region(2).epoch, frozen };
@@ -273,5 +273,5 @@ fn a_stopped_region_is_stopped_after_a_restart_and_in_a_snapshot<D: Disk>() {
     let source = world.applier.snapshot(RegionId(1)).unwrap().unwrap();
     let described = quorate_store::core::snapshot::parse_state(source.state).unwrap();
     assert_eq!((described.merging, described.region), (Some(merging), stopped.clone()));
-    assert_eq!(commit(&mut world, 2, &stopped, frozen).1, ApplyAnswer::Done);
+    assert_eq!(commit(&mut world, 2, &stopped, frozen).1, ApplyResponse::Done);
 }

@@ -9,7 +9,7 @@ use quorate_proto::wire::placement::{
 };
 use quorate_proto::{Epoch, LogIndex, PeerId, Region, Term};
 use quorate_store::core::merge::{self, MergeError};
-use quorate_store::core::{ApplyAnswer, RegionError, Reporter};
+use quorate_store::core::{ApplyResponse, RegionError, Reporter};
 
 use super::disk::Disk;
 use super::merge::prepare;
@@ -17,18 +17,18 @@ use super::world::{World, child, matched, peer, region};
 
 crate::on_both!(
     a_merge_step_by_step,
-    a_source_stops_only_where_all_is_well,
+    prepare_requires_healthy_adjacent_regions,
     replicas_must_be_on_the_same_stores,
     one_merge_at_a_time_for_each_target,
-    a_target_merges_what_it_knows_to_be_stopped_for_it,
-    a_source_goes_on_with_the_word_of_its_target_alone,
-    a_stopped_region_is_reported_until_it_is_not,
+    commit_requires_a_local_source_frozen_for_this_target,
+    rollback_requires_proof_from_the_target,
+    frozen_source_is_reported_until_the_merge_ends,
 );
 
 const NOW: Instant = Instant::from_millis(60_000);
 
 /// Returns a store that leads three regions whose replicas are all caught up.
-fn led<D: Disk>() -> World<D> {
+fn leader_world<D: Disk>() -> World<D> {
     let world = World::<D>::three();
     for id in 1..=3 {
         world.lead(id);
@@ -70,18 +70,18 @@ fn rollback_step(source: &Region, frozen: LogIndex, target: &Region) -> Rollback
 }
 
 fn a_merge_step_by_step<D: Disk>() {
-    let mut world = led::<D>();
+    let mut world = leader_world::<D>();
     let command = try_prepare(&world, 1, 2).unwrap();
-    assert_eq!(world.apply(1, command).1, ApplyAnswer::Done);
+    assert_eq!(world.apply(1, command).1, ApplyResponse::Done);
     let (stopped, merging) = world.local(1).merging().unwrap();
     let step = commit_step(&world.region(2), &stopped, merging.frozen);
     let command = merge::commit(&world.directory(), &world.local(2), &step, 1).unwrap();
-    assert_eq!(world.apply(2, command).1, ApplyAnswer::Done);
+    assert_eq!(world.apply(2, command).1, ApplyResponse::Done);
     assert_eq!(world.region(2).range, region(2, "", "t").range);
 }
 
-fn a_source_stops_only_where_all_is_well<D: Disk>() {
-    let world = led::<D>();
+fn prepare_requires_healthy_adjacent_regions<D: Disk>() {
+    let world = leader_world::<D>();
     assert!(matches!(try_prepare(&world, 1, 3), Err(MergeError::Rule { .. })), "no neighbours");
     let old = Region { epoch: Epoch { conf_ver: 1, version: 0 }, ..(*world.region(2)).clone() };
     let step = prepare_step(&world.region(1), &old);
@@ -97,8 +97,8 @@ fn a_source_stops_only_where_all_is_well<D: Disk>() {
     assert!(matches!(try_prepare(&world, 1, 2), Err(MergeError::Rule { .. })));
     view.set_lowest_match(LogIndex(4_990));
     assert!(try_prepare(&world, 1, 2).is_ok());
-    let silent = PeerProgress { silent_since: Some(NOW), ..matched(12, 5_000) };
-    world.know(1, (5_000, 5_000), vec![silent]);
+    let silent = PeerProgress { unresponsive_since: Some(NOW), ..matched(12, 5_000) };
+    world.set_progress(1, (5_000, 5_000), vec![silent]);
     assert!(matches!(try_prepare(&world, 1, 2), Err(MergeError::Rule { .. })));
     view.set_replication(None);
     view.set_lowest_match(LogIndex(0));
@@ -121,7 +121,7 @@ fn replicas_must_be_on_the_same_stores<D: Disk>() {
 }
 
 fn one_merge_at_a_time_for_each_target<D: Disk>() {
-    let mut world = led::<D>();
+    let mut world = leader_world::<D>();
     prepare(&mut world, 1, 2);
     let refused = try_prepare(&world, 3, 2).unwrap_err().to_string();
     assert!(refused.contains("waits to be merged into the target"), "{refused}");
@@ -129,8 +129,8 @@ fn one_merge_at_a_time_for_each_target<D: Disk>() {
     assert!(refused.contains("waits to be merged into it"), "{refused}");
 }
 
-fn a_target_merges_what_it_knows_to_be_stopped_for_it<D: Disk>() {
-    let mut world = led::<D>();
+fn commit_requires_a_local_source_frozen_for_this_target<D: Disk>() {
+    let mut world = leader_world::<D>();
     let target = world.region(2);
     let commit = |world: &World<D>, step| {
         merge::commit(&world.directory(), &world.local(2), &step, 1).map(|_| ())
@@ -155,8 +155,8 @@ fn a_target_merges_what_it_knows_to_be_stopped_for_it<D: Disk>() {
     assert_eq!(commit(&world, step()), Ok(()));
 }
 
-fn a_source_goes_on_with_the_word_of_its_target_alone<D: Disk>() {
-    let mut world = led::<D>();
+fn rollback_requires_proof_from_the_target<D: Disk>() {
+    let mut world = leader_world::<D>();
     let (stopped, frozen) = prepare(&mut world, 1, 2);
     let rollback = |world: &World<D>, target: &Region| {
         let step = rollback_step(&stopped, frozen, target);
@@ -166,7 +166,7 @@ fn a_source_goes_on_with_the_word_of_its_target_alone<D: Disk>() {
     assert!(matches!(rollback(&world, &target), Err(MergeError::Rule { .. })), "may still merge");
     let refuse = RefuseMergeStep { region_id: 2, epoch: Some(target.epoch.into()) };
     let command = merge::refuse(&world.local(2), &refuse, 1).unwrap();
-    assert_eq!(world.apply(2, command).1, ApplyAnswer::Done);
+    assert_eq!(world.apply(2, command).1, ApplyResponse::Done);
     assert!(merge::refuse(&world.local(2), &refuse, 1).is_err(), "another epoch by now");
     let other = Region { id: world.region(3).id, ..(*world.region(2)).clone() };
     assert!(matches!(rollback(&world, &other), Err(MergeError::Rule { .. })));
@@ -175,12 +175,12 @@ fn a_source_goes_on_with_the_word_of_its_target_alone<D: Disk>() {
     above.epoch.version = stopped.epoch.version + 2;
     assert!(matches!(rollback(&world, &above), Err(MergeError::Rule { .. })));
     let command = rollback(&world, &world.region(2)).unwrap();
-    assert_eq!(world.apply(1, command).1, ApplyAnswer::Done);
+    assert_eq!(world.apply(1, command).1, ApplyResponse::Done);
     assert!(world.local(1).region().is_some());
 }
 
-fn a_stopped_region_is_reported_until_it_is_not<D: Disk>() {
-    let mut world = led::<D>();
+fn frozen_source_is_reported_until_the_merge_ends<D: Disk>() {
+    let mut world = leader_world::<D>();
     let directory = world.directory();
     let mut reporter = Reporter::new();
     reporter.report(&directory, NOW);
@@ -199,7 +199,7 @@ fn a_stopped_region_is_reported_until_it_is_not<D: Disk>() {
     world.split(2, vec![child(9, "p")]);
     let step = rollback_step(&local.merging().unwrap().0, frozen, &world.region(2));
     let command = merge::rollback(&local, &step, 1).unwrap();
-    assert_eq!(world.apply(1, command).1, ApplyAnswer::Done);
+    assert_eq!(world.apply(1, command).1, ApplyResponse::Done);
     let report = reporter.report_one(&local, NOW).unwrap();
     assert_eq!(report.merging, None);
 }

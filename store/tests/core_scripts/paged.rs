@@ -5,11 +5,11 @@ use prost::Message;
 use quorate_consensus::time::Instant;
 use quorate_proto::memcomparable;
 use quorate_store::core::command::put_all;
-use quorate_store::core::serving::{
+use quorate_store::core::request::{
     ClientRequest, MAX_STREAMED_BYTES, Measurement, PagedRead, ReadStep, RequestFailure,
     RequestOutput,
 };
-use quorate_store::core::{Effort, RegionError};
+use quorate_store::core::{ReadMode, RegionError};
 use quorate_wire::kvrpcpb::{Context, KvPair, RawScanRequest, RawScanResponse};
 use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 
@@ -32,14 +32,17 @@ fn world() -> World {
 /// Returns a scan of all rows as a paged read, and the result of the same scan without paging.
 fn scan(world: &World, api_version: u32, reverse: bool) -> (PagedRead, Vec<KvPair>) {
     let context = Some(Context { api_version, ..context(&world.region(1)) });
-    let ask = RawScanRequest { context, limit: u32::MAX, reverse, ..Default::default() };
-    let Some((_, Ok(ClientRequest::Read(read)))) = ClientRequest::parse(RequestCmd::RawScan(ask))
+    let request = RawScanRequest { context, limit: u32::MAX, reverse, ..Default::default() };
+    let Some((_, Ok(ClientRequest::Read(read)))) =
+        ClientRequest::parse(RequestCmd::RawScan(request))
     else {
         panic!("not a read");
     };
     let reads = world.reads();
-    let ReadStep::Look(pass) = read.next(&reads, Instant::from_millis(1_000)) else { panic!() };
-    let Ok(RequestOutput::Pairs(whole)) = read.look(&reads, &pass, Effort::Whole) else { panic!() };
+    let ReadStep::Execute(pass) = read.next(&reads, Instant::from_millis(1_000)) else { panic!() };
+    let Ok(RequestOutput::Pairs(whole)) = read.execute(&reads, &pass, ReadMode::Blocking) else {
+        panic!()
+    };
     assert_eq!(whole.len(), ROWS);
     (read.paged(&reads, &pass).unwrap(), whole)
 }
@@ -71,10 +74,10 @@ fn the_first_pass_refuses_an_oversized_response_and_a_changed_region() {
     let mut world = world();
     let (paged, _) = scan(&world, 0, false);
     let refusal = |world: &World, limit| match paged.measure(&world.reads(), limit) {
-        Measurement::Answer(Err(RequestFailure::Region(error))) => error,
+        Measurement::Failed(Err(RequestFailure::Region(error))) => error,
         other => panic!("{other:?}"),
     };
-    assert!(matches!(refusal(&world, 1_000), RegionError::AnswerTooLarge { limit: 1_000, .. }));
+    assert!(matches!(refusal(&world, 1_000), RegionError::ResponseTooLarge { limit: 1_000, .. }));
     world.split(1, vec![child(3, "r01")]);
     assert!(matches!(refusal(&world, MAX_STREAMED_BYTES), RegionError::EpochNotMatch { .. }));
 }

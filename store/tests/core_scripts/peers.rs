@@ -9,9 +9,9 @@ use quorate_proto::wire::placement::change_peers_step::Change as Step;
 use quorate_proto::wire::placement::{EnterJoint, LeaveJoint};
 use quorate_proto::{Epoch, NodeId, Peer, PeerId, Region, RegionId, Role, StoreId};
 use quorate_store::core::command::{self, Stamp};
-use quorate_store::core::directory::Conflict;
+use quorate_store::core::directory::RegionConflict;
 use quorate_store::core::peers::{PeersPlan, plan};
-use quorate_store::core::{Applier, ApplyAnswer, PeerAdmission, RegionError, ReplicaState, keys};
+use quorate_store::core::{Applier, ApplyResponse, PeerAdmission, RegionError, ReplicaState, keys};
 
 use super::world::{STORE, World, context, dump, matched, region, stamp};
 
@@ -39,8 +39,8 @@ fn change(world: &World, id: u64, list: &str) -> Bytes {
 /// Applies a membership change and returns the configurations that are passed to Raft.
 fn apply(world: &mut World, id: u64, list: &str) -> Vec<Reconfigured> {
     let command = change(world, id, list);
-    let (outcome, answer) = world.apply(id, command);
-    assert_eq!(answer, ApplyAnswer::Done, "{list}");
+    let (outcome, result) = world.apply(id, command);
+    assert_eq!(result, ApplyResponse::Done, "{list}");
     outcome.reconfigured
 }
 
@@ -75,14 +75,14 @@ fn has_log(engine: &MemoryEngine, id: u64) -> bool {
 }
 
 #[test]
-fn a_change_is_applied_with_its_epoch_and_told_to_raft() {
+fn change_bumps_the_epoch_and_is_passed_to_raft() {
     let mut world = World::new(vec![region(1, "", "")]);
     let before = world.admitted(1);
-    let told = apply(&mut world, 1, "1 2 3 4l");
+    let reconfigured = apply(&mut world, 1, "1 2 3 4l");
     let member =
         |peer: Peer| GroupMember { peer: peer.id, node: NodeId(peer.store.0), role: peer.role };
     let members: Vec<GroupMember> = peers(1, "1 2 3 4l").into_iter().map(member).collect();
-    assert_eq!(told, [Reconfigured { group: RegionId(1), members }]);
+    assert_eq!(reconfigured, [Reconfigured { group: RegionId(1), members }]);
 
     let now = world.region(1);
     assert_eq!(now.epoch, Epoch { conf_ver: 2, version: 1 });
@@ -90,7 +90,7 @@ fn a_change_is_applied_with_its_epoch_and_told_to_raft() {
     assert!(!before.unchanged(), "plans for the old epoch are invalidated");
     world.restart();
     assert_eq!(world.region(1), now);
-    assert_eq!(world.put(1, "a", "1"), ApplyAnswer::Done);
+    assert_eq!(world.put(1, "a", "1"), ApplyResponse::Done);
 }
 
 #[test]
@@ -101,14 +101,14 @@ fn the_end_of_a_joint_configuration_outlives_a_loss_of_power() {
 }
 
 #[test]
-fn a_change_for_another_epoch_or_that_is_no_step_changes_nothing() {
+fn stale_or_invalid_change_changes_nothing() {
     let mut world = World::new(vec![region(1, "", "")]);
     let twice = change(&world, 1, "1 2 3 4l");
     apply(&mut world, 1, "1 2 3 4l");
-    let (outcome, answer) = world.apply(1, twice);
+    let (outcome, result) = world.apply(1, twice);
     assert!(outcome.reconfigured.is_empty());
     let current = vec![world.region(1)];
-    assert_eq!(answer, ApplyAnswer::Refused(RegionError::EpochNotMatch { current }));
+    assert_eq!(result, ApplyResponse::Refused(RegionError::EpochNotMatch { current }));
 
     for (list, rule) in [
         ("1 2 3 4i", "4 voters"),
@@ -117,28 +117,28 @@ fn a_change_for_another_epoch_or_that_is_no_step_changes_nothing() {
         ("1 2 3 4l 5i", "must join as a learner"),
     ] {
         let command = change(&world, 1, list);
-        let (outcome, answer) = world.apply(1, command);
+        let (outcome, result) = world.apply(1, command);
         assert!(outcome.reconfigured.is_empty());
-        let ApplyAnswer::Refused(refused) = answer else { panic!("{answer:?}") };
+        let ApplyResponse::Refused(refused) = result else { panic!("{result:?}") };
         assert!(refused.to_string().contains(rule), "{refused}");
     }
     let version = Stamp { version: 2, ..stamp(&world.region(1), 0) };
     let command = command::change_peers(version, &peers(1, "1 2 3")).unwrap();
-    assert!(matches!(world.apply(1, command).1, ApplyAnswer::Refused(_)));
+    assert!(matches!(world.apply(1, command).1, ApplyResponse::Refused(_)));
     assert_eq!(world.region(1).epoch, Epoch { conf_ver: 2, version: 1 });
 }
 
 #[test]
-fn a_change_comes_in_an_entry_of_its_own_kind_and_nothing_else_does() {
+fn entry_type_must_match_whether_the_command_changes_members() {
     let mut world = World::new(vec![region(1, "", "")]);
     let put = command::put(stamp(&world.region(1), 7), b"a", b"1").unwrap();
     for (data, changes_members) in [(change(&world, 1, "1 2 3 4l"), false), (put, true)] {
         let mut task = world.task(1, &[data]);
         task.entries[0].changes_members = changes_members;
-        let (outcome, answers) = world.try_apply(vec![task]);
+        let (outcome, results) = world.try_apply(vec![task]);
         assert!(outcome.unwrap().reconfigured.is_empty());
-        let refused = match &answers[0].answer {
-            ApplyAnswer::Refused(refused @ RegionError::BadPeers { .. }) => refused.to_string(),
+        let refused = match &results[0].response {
+            ApplyResponse::Refused(refused @ RegionError::BadPeers { .. }) => refused.to_string(),
             other => panic!("{other:?}"),
         };
         assert!(refused.contains("Raft"), "{refused}");
@@ -148,7 +148,7 @@ fn a_change_comes_in_an_entry_of_its_own_kind_and_nothing_else_does() {
 }
 
 #[test]
-fn leadership_goes_to_nobody_who_is_demoted_with_the_leader() {
+fn leadership_is_not_transferred_to_a_peer_being_demoted() {
     let mut world = World::new(vec![Region { peers: peers(1, "1 2 3 4 5"), ..region(1, "", "") }]);
     world.lead(1);
     let step = |promote: &[u64], demote: &[u64]| {
@@ -157,18 +157,18 @@ fn leadership_goes_to_nobody_who_is_demoted_with_the_leader() {
     };
     let know = |world: &World, list: &[(u64, u64)]| {
         let peers = list.iter().map(|(peer, at)| matched(*peer, *at)).collect();
-        world.know(1, (100, 100), peers);
+        world.set_progress(1, (100, 100), peers);
     };
     // The most up-to-date follower is being demoted too.
     know(&world, &[(12, 100), (13, 90), (14, 95), (15, 80)]);
     let planned = plan(&world.admitted(1), &step(&[], &[11, 12]), 7);
-    assert_eq!(planned, Ok(PeersPlan::HandOver(StoreId(4))));
+    assert_eq!(planned, Ok(PeersPlan::TransferLeader(StoreId(4))));
     // A learner that is about to be promoted is not a candidate either.
     apply(&mut world, 1, "1 2 3 4 5 6l");
     world.lead(1);
     know(&world, &[(12, 90), (13, 90), (14, 95), (15, 80), (16, 100)]);
     let planned = plan(&world.admitted(1), &step(&[16], &[11]), 7);
-    assert_eq!(planned, Ok(PeersPlan::HandOver(StoreId(4))));
+    assert_eq!(planned, Ok(PeersPlan::TransferLeader(StoreId(4))));
 }
 
 #[test]
@@ -186,7 +186,7 @@ fn the_only_voter_enters_the_joint_configuration_that_demotes_it_and_does_not_le
     apply(&mut world, 1, "1d 4i");
     world.lead(1);
     let leave = Step::LeaveJoint(LeaveJoint {});
-    assert_eq!(plan(&world.admitted(1), &leave, 7), Ok(PeersPlan::HandOver(StoreId(4))));
+    assert_eq!(plan(&world.admitted(1), &leave, 7), Ok(PeersPlan::TransferLeader(StoreId(4))));
     // The only voter cannot be demoted without a replacement.
     let world = World::new(vec![Region { peers: peers(1, "1"), ..region(1, "", "") }]);
     world.lead(1);
@@ -203,7 +203,7 @@ fn clients_need_not_know_the_newest_members() {
     apply(&mut world, 1, "1 2d 3 4i");
     assert!(world.directory().admit(&old).is_ok());
     let command = command::put(stamp(&region(1, "", ""), 0), b"a", b"1").unwrap();
-    assert_eq!(world.apply(1, command).1, ApplyAnswer::Done, "proposed before the change");
+    assert_eq!(world.apply(1, command).1, ApplyResponse::Done, "proposed before the change");
 }
 
 #[test]
@@ -216,8 +216,8 @@ fn a_split_passes_the_roles_on() {
         region_id: 9,
         peer_ids: stores.map(|store| 90 + store).to_vec(),
     };
-    let (outcome, answer) = world.split(1, vec![split("g", [1, 2, 3, 4])]);
-    assert_eq!(answer, ApplyAnswer::Done);
+    let (outcome, result) = world.split(1, vec![split("g", [1, 2, 3, 4])]);
+    assert_eq!(result, ApplyResponse::Done);
     assert_eq!(world.region(9).peers, peers(9, "1 2d 3 4i"));
     let roles: Vec<Role> = outcome.created[0].members.iter().map(|member| member.role).collect();
     assert_eq!(
@@ -230,7 +230,7 @@ fn a_split_passes_the_roles_on() {
 }
 
 #[test]
-fn a_replica_that_applies_its_own_removal_stops_serving_and_goes() {
+fn replica_that_applies_its_own_removal_stops_serving_and_is_destroyed() {
     let mut world = demoted();
     keep_log(&world.engine, 1);
     keep_log(&world.engine, 2);
@@ -240,11 +240,11 @@ fn a_replica_that_applies_its_own_removal_stops_serving_and_goes() {
     let put = command::put(stamp(&world.region(1), 0), b"b", b"1").unwrap();
     let entries = [change(&world, 1, "2 3 4"), put];
     let task = world.task(1, &entries);
-    let (outcome, answers) = world.try_apply(vec![task]);
+    let (outcome, results) = world.try_apply(vec![task]);
     let outcome = outcome.unwrap();
     assert!(outcome.reconfigured[0].members.iter().all(|member| member.peer != PeerId(11)));
-    assert_eq!(answers[0].answer, ApplyAnswer::Done);
-    assert_eq!(answers[1].answer, ApplyAnswer::Undetermined);
+    assert_eq!(results[0].response, ApplyResponse::Done);
+    assert_eq!(results[1].response, ApplyResponse::Undetermined);
     assert_eq!(world.get("b"), None);
 
     // It serves no requests, and cannot be replaced while its data exists.
@@ -259,7 +259,7 @@ fn a_replica_that_applies_its_own_removal_stops_serving_and_goes() {
     let other = region(7, "b", "c");
     assert!(matches!(directory.admit_peer(&other, PeerId(71)), PeerAdmission::Hold));
     let snapshot = directory.admit_snapshot(Arc::new(back.clone()), &[], PeerId(11));
-    assert_eq!(snapshot, Err(Conflict::Removed { region: id, peer: PeerId(11) }));
+    assert_eq!(snapshot, Err(RegionConflict::Removed { region: id, peer: PeerId(11) }));
     assert!(world.applier.snapshot(id).unwrap().is_none());
 
     world.applier.destroy(id).unwrap();
@@ -270,7 +270,7 @@ fn a_replica_that_applies_its_own_removal_stops_serving_and_goes() {
     // The old replica can never be recreated, even after a restart, but a new one can.
     for _ in 0..2 {
         let old = world.directory().admit_peer(&region(1, "", "m"), PeerId(11));
-        assert!(matches!(old, PeerAdmission::Refuse(Conflict::Removed { .. })), "{old:?}");
+        assert!(matches!(old, PeerAdmission::Refuse(RegionConflict::Removed { .. })), "{old:?}");
         world.restart();
     }
     let new = world.directory().admit_peer(&back, PeerId(19));
@@ -279,7 +279,7 @@ fn a_replica_that_applies_its_own_removal_stops_serving_and_goes() {
 }
 
 #[test]
-fn a_crash_while_a_replica_goes_leaves_it_or_removes_it_whole() {
+fn replica_removal_is_atomic_across_crashes() {
     let (mut there, mut gone) = (0, 0);
     for keep in 0..4 {
         // Crash before or after its data is destroyed.
@@ -328,7 +328,7 @@ fn a_replica_that_waits_for_its_snapshot_can_be_removed_as_well() {
     assert_eq!(directory.hosted().len(), 1);
     world.restart();
     let old = world.directory().admit_peer(&region(1, "", "m"), PeerId(11));
-    assert!(matches!(old, PeerAdmission::Refuse(Conflict::Removed { .. })));
+    assert!(matches!(old, PeerAdmission::Refuse(RegionConflict::Removed { .. })));
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use quorate_consensus::engine::{Cf, Damage, Engine, EngineError, Reader};
 use quorate_proto::RegionId;
-use quorate_store::core::ApplyAnswer;
+use quorate_store::core::ApplyResponse;
 use quorate_store::core::command::delete_range;
 use quorate_store::core::quarantine::{Containment, rebuilding, repair};
 
@@ -83,7 +83,7 @@ fn a_snapshot_installed_during_an_excision_does_not_end_the_quarantine() {
 fn regions_that_split_off_inherit_the_quarantine() {
     let mut world = filled();
     contain(&mut world);
-    assert_eq!(world.split(1, vec![child(2, "k")]).1, ApplyAnswer::Done);
+    assert_eq!(world.split(1, vec![child(2, "k")]).1, ApplyResponse::Done);
     assert_eq!(rebuilding(&world.directory()), [RegionId(2), RegionId(1)]);
     assert_eq!(rebuilding(&world.crash(usize::MAX).directory()), [RegionId(2), RegionId(1)]);
 }
@@ -93,8 +93,8 @@ fn a_command_that_meets_damage_quarantines_its_replica() {
     let mut world = filled();
     world.engine.corrupt(Cf::Data, b"g", b"h");
     let command = delete_range(stamp(&world.region(1), 0), b"a", b"k").unwrap();
-    assert_eq!(world.apply(1, command).1, ApplyAnswer::Undetermined);
-    assert_eq!(world.put(9, "y", "value"), ApplyAnswer::Done);
+    assert_eq!(world.apply(1, command).1, ApplyResponse::Undetermined);
+    assert_eq!(world.put(9, "y", "value"), ApplyResponse::Done);
     assert_eq!(rebuilding(&world.crash(usize::MAX).directory()), [RegionId(1)]);
 }
 

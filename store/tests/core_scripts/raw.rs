@@ -7,10 +7,10 @@ use quorate_consensus::time::Instant;
 use quorate_proto::limits::KNOWN_VERSION;
 use quorate_store::core::journal::{feed, operations};
 use quorate_store::core::read::FeedPolls;
-use quorate_store::core::serving::{
+use quorate_store::core::request::{
     ClientRequest, ReadStep, RequestFailure, RequestKind, RequestOutput, to_wire,
 };
-use quorate_store::core::{ApplyAnswer, Effort, RegionError, WriteOutput, command};
+use quorate_store::core::{ApplyResponse, ReadMode, RegionError, WriteOutput, command};
 use quorate_wire::kvrpcpb::{
     Context, RawCasRequest, RawDeleteRangeRequest, RawGetRequest, RawPutRequest,
 };
@@ -31,29 +31,29 @@ fn world() -> World {
     World::new(vec![region(1, "", "")])
 }
 
-fn parse(world: &World, id: u64, ask: impl Fn(Option<Context>) -> RequestCmd) -> ClientRequest {
+fn parse(world: &World, id: u64, request: impl Fn(Option<Context>) -> RequestCmd) -> ClientRequest {
     world.lead(id);
-    world.directory().learn_version(KNOWN_VERSION);
-    ClientRequest::parse(ask(Some(context(&world.region(id))))).unwrap().1.unwrap()
+    world.directory().set_cluster_version(KNOWN_VERSION);
+    ClientRequest::parse(request(Some(context(&world.region(id))))).unwrap().1.unwrap()
 }
 
 fn propose(
     world: &World,
     id: u64,
     time_ms: u64,
-    ask: impl Fn(Option<Context>) -> RequestCmd,
+    request: impl Fn(Option<Context>) -> RequestCmd,
 ) -> Bytes {
-    let ClientRequest::Write(write) = parse(world, id, ask) else { panic!("no write") };
-    write.propose(&world.directory(), time_ms).unwrap().1
+    let ClientRequest::Write(write) = parse(world, id, request) else { panic!("no write") };
+    write.prepare_command(&world.directory(), time_ms).unwrap().1
 }
 
 fn write(
     world: &mut World,
     id: u64,
     time_ms: u64,
-    ask: impl Fn(Option<Context>) -> RequestCmd,
-) -> ApplyAnswer {
-    world.apply(id, propose(world, id, time_ms, ask)).1
+    request: impl Fn(Option<Context>) -> RequestCmd,
+) -> ApplyResponse {
+    world.apply(id, propose(world, id, time_ms, request)).1
 }
 
 fn put(value: Bytes, ttl: u64) -> impl Fn(Option<Context>) -> RequestCmd {
@@ -86,14 +86,14 @@ fn increment(id: &OperationId) -> impl Fn(Option<Context>) -> RequestCmd {
 }
 
 #[test]
-fn a_late_put_does_not_overwrite_an_answered_swap() {
+fn delayed_put_does_not_overwrite_an_acknowledged_cas() {
     let (mut world, mut session) = (world(), WriteSession::new(1));
     let id = session.begin(NOW);
     let copy = propose(&world, 1, NOW, |context| wrap(&id, put("1".into(), 0)(context)));
     // In one batch: the compare-and-swap must see the put that is not in the engine yet.
     let log = [copy.clone(), propose(&world, 1, NOW, swap("1", "2")), copy.clone()];
     let task = world.task(1, &log);
-    assert_eq!(world.try_apply(vec![task]).1[2].answer, ApplyAnswer::Done);
+    assert_eq!(world.try_apply(vec![task]).1[2].response, ApplyResponse::Done);
     session.end(&id);
     assert_eq!(
         write(&mut world, 1, NOW, increment(&session.begin(NOW))),
@@ -101,12 +101,12 @@ fn a_late_put_does_not_overwrite_an_answered_swap() {
     );
     world.restart();
     let forgotten = RegionError::OperationOutOfTime { time_ms: NOW };
-    assert_eq!(world.apply(1, copy).1, ApplyAnswer::Refused(forgotten));
+    assert_eq!(world.apply(1, copy).1, ApplyResponse::Refused(forgotten));
     assert_eq!(world.get("a").unwrap(), "3");
 }
 
 #[test]
-fn a_repeated_id_tells_nothing_of_another_key() {
+fn reused_operation_id_reveals_nothing_about_another_key() {
     let mut world = world();
     let id = |name| OperationId { issued_ms: NOW, ..named(name, 7) };
     let (counted, swapped) = (id("counted"), id("swapped"));
@@ -119,11 +119,11 @@ fn a_repeated_id_tells_nothing_of_another_key() {
     let count =
         |context| RequestCmd::Increment(IncrementRequest { context, key: "b".into(), by: 1 });
     for id in [&counted, &swapped] {
-        for answer in [
+        for result in [
             write(&mut world, 1, NOW, |context| wrap(id, count(context))),
             write(&mut world, 1, NOW, |context| wrap(id, watch(&others)(context))),
         ] {
-            let ApplyAnswer::Output(output) = answer else { panic!("{answer:?}") };
+            let ApplyResponse::Output(output) = result else { panic!("{result:?}") };
             assert!(matches!(*output, WriteOutput::Failed(_)), "{output:?}");
         }
     }
@@ -131,7 +131,7 @@ fn a_repeated_id_tells_nothing_of_another_key() {
 }
 
 #[test]
-fn named_operations_outlast_a_split_and_a_restart_and_go_in_time() {
+fn named_operations_survive_a_split_and_a_restart_and_expire() {
     let mut world = world();
     let id = |sum: i64| OperationId { issued_ms: NOW, ..named(&format!("order-{sum}"), 7) };
     let all = |world: &mut World, region, time_ms| {
@@ -145,11 +145,11 @@ fn named_operations_outlast_a_split_and_a_restart_and_go_in_time() {
     all(&mut world, 1, NOW);
     world.restart();
     world.split(1, vec![child(7, "m")]);
-    all(&mut world, 7, NOW + operations::KEPT_MS);
+    all(&mut world, 7, NOW + operations::RETENTION_MS);
     assert!(!dump(&world.engine, Cf::Journal).is_empty());
 
-    let time_ms = NOW + 2 * operations::KEPT_MS;
-    let refused = ApplyAnswer::Refused(RegionError::OperationOutOfTime { time_ms });
+    let time_ms = NOW + 2 * operations::RETENTION_MS;
+    let refused = ApplyResponse::Refused(RegionError::OperationOutOfTime { time_ms });
     assert_eq!(write(&mut world, 7, time_ms, increment(&id(1))), refused);
     assert!(dump(&world.engine, Cf::Journal).is_empty());
 }
@@ -163,12 +163,12 @@ fn writes_that_had_one_name_in_two_regions_are_both_known_after_their_merge() {
             wrap(&id, RequestCmd::Increment(IncrementRequest { context, key: key.into(), by: 1 }))
         }
     };
-    let once = || ApplyAnswer::from(WriteOutput::Sum(1));
+    let once = || ApplyResponse::from(WriteOutput::Sum(1));
     assert_eq!(write(&mut world, 1, NOW, count("a", 7)), once());
     assert_eq!(write(&mut world, 2, NOW, count("n", 8)), once());
     let (stopped, frozen) = prepare(&mut world, 1, 2);
     let merge = commit_command(&world.region(2), &stopped, frozen);
-    assert_eq!(world.apply(2, merge).1, ApplyAnswer::Done);
+    assert_eq!(world.apply(2, merge).1, ApplyResponse::Done);
 
     assert_eq!(write(&mut world, 2, NOW, count("a", 7)), once());
     assert_eq!(write(&mut world, 2, NOW, count("n", 8)), once());
@@ -183,8 +183,8 @@ fn writes_that_had_one_name_in_two_regions_are_both_known_after_their_merge() {
 fn a_store_that_knows_no_version_does_not_say_that_the_cluster_is_too_old() {
     let world = world();
     let ClientRequest::Write(write) = parse(&world, 1, put("v".into(), 60)) else { panic!() };
-    world.directory().learn_version(0);
-    let refused = write.propose(&world.directory(), NOW);
+    world.directory().set_cluster_version(0);
+    let refused = write.prepare_command(&world.directory(), NOW);
     assert!(matches!(refused, Err(RequestFailure::Region(RegionError::Busy(_)))), "{refused:?}");
 }
 
@@ -194,37 +194,39 @@ fn a_repeated_range_delete_spares_what_it_has_covered() {
     for end in ["m", ""] {
         world.put(1, "a", "new");
         world.put(1, "z", "old");
-        let ask =
+        let request =
             |context| RawDeleteRangeRequest { context, end_key: end.into(), ..Default::default() };
-        write(&mut world, 1, NOW, |context| wrap(&id, RequestCmd::RawDeleteRange(ask(context))));
+        write(&mut world, 1, NOW, |context| {
+            wrap(&id, RequestCmd::RawDeleteRange(request(context)))
+        });
     }
     assert_eq!(world.keys(), ["a"]);
 }
 
 #[test]
-fn a_key_is_called_expired_only_once_the_log_says_so() {
+fn key_expires_only_once_the_log_time_has_passed_its_ttl() {
     let get = |world: &World, time_ms| {
-        let ask = |context| {
+        let request = |context| {
             RequestCmd::RawGet(RawGetRequest { context, key: "a".into(), cf: String::new() })
         };
-        let ClientRequest::Read(read) = parse(world, 1, ask) else { panic!("no read") };
+        let ClientRequest::Read(read) = parse(world, 1, request) else { panic!("no read") };
         let (mut read, reads) = (read.at(time_ms), world.reads());
-        read.indexed();
-        let ReadStep::Look(pass) = read.next(&reads, Instant(0)) else { panic!("refused") };
-        read.looked(&reads, &pass, read.look(&reads, &pass, Effort::Whole), Instant(0))
+        read.read_index_applied();
+        let ReadStep::Execute(pass) = read.next(&reads, Instant(0)) else { panic!("refused") };
+        read.on_executed(&reads, &pass, read.execute(&reads, &pass, ReadMode::Blocking), Instant(0))
     };
     let mut world = world();
     write(&mut world, 1, NOW, put("mine".into(), 5));
     assert!(matches!(
         get(&world, NOW + 4_999),
-        ReadStep::Answer(Ok(RequestOutput::Value(Some(_))))
+        ReadStep::Respond(Ok(RequestOutput::Value(Some(_))))
     ));
-    assert!(matches!(get(&world, 0), ReadStep::Answer(Err(_))), "expiry needs placement's time");
+    assert!(matches!(get(&world, 0), ReadStep::Respond(Err(_))), "expiry needs placement's time");
     let renewal = propose(&world, 1, NOW + 4_999, swap("mine", "mine"));
     let ReadStep::Tick(_, tick) = get(&world, NOW + 5_000) else { panic!("expected a tick") };
     world.apply(1, tick);
     // The key stays expired, regardless of the clock of a later reader or writer.
-    assert!(matches!(get(&world, NOW), ReadStep::Answer(Ok(RequestOutput::Value(None)))));
+    assert!(matches!(get(&world, NOW), ReadStep::Respond(Ok(RequestOutput::Value(None)))));
     assert_eq!(
         world.apply(1, renewal).1,
         WriteOutput::Compared { swapped: false, found: None }.into()
@@ -244,17 +246,17 @@ fn watch(cursor: &Cursor) -> impl Fn(Option<Context>) -> RequestCmd {
 fn poll(world: &World, revision: u64) -> WatchResponse {
     let cursor = Cursor { revision, ..Cursor::default() };
     let ClientRequest::Watch(poll) = parse(world, 1, watch(&cursor)) else { panic!("no poll") };
-    let (mut polls, mut told) = (FeedPolls::default(), None);
+    let (mut polls, mut polled) = (FeedPolls::default(), None);
     polls.push(poll, (), Instant(0));
-    polls.round(&world.reads(), Instant(0), |(), answer| {
-        told = Some(to_wire(RequestKind::Watch, answer))
+    polls.round(&world.reads(), Instant(0), |(), result| {
+        polled = Some(to_wire(RequestKind::Watch, result))
     });
-    let Some(ResponseCmd::Watch(answer)) = told else { panic!("it waits") };
-    *answer
+    let Some(ResponseCmd::Watch(result)) = polled else { panic!("it waits") };
+    *result
 }
 
 #[test]
-fn a_feed_is_bounded_and_says_where_it_has_a_gap() {
+fn feed_is_bounded_and_reports_gaps() {
     let missed = WatchResponse { next: vec![Cursor::default()], ..Default::default() };
     let mut world = world();
     write(&mut world, 1, NOW, watch(&Cursor::default()));
@@ -264,7 +266,7 @@ fn a_feed_is_bounded_and_says_where_it_has_a_gap() {
     assert_eq!(poll(&world, 1), missed);
     assert_eq!(poll(&world, 10).changes[0].revision, 10);
 
-    let later = NOW + 2 * feed::KEPT_MS;
+    let later = NOW + 2 * feed::RETENTION_MS;
     world.apply(1, command::tick(stamp(&world.region(1), later)));
     assert!(dump(&world.engine, Cf::Journal).is_empty());
     write(&mut world, 1, later, put("unwatched".into(), 0));
@@ -279,15 +281,15 @@ fn a_compare_and_delete_needs_its_version_and_is_seen_by_watchers() {
     let delete = |expected: &'static str| {
         move |context| {
             let (key, previous_value) = ("a".into(), expected.into());
-            let ask = RawCasRequest { context, key, previous_value, ..Default::default() };
-            RequestCmd::RawCas(Box::new(RawCasRequest { delete: true, ..ask }))
+            let request = RawCasRequest { context, key, previous_value, ..Default::default() };
+            RequestCmd::RawCas(Box::new(RawCasRequest { delete: true, ..request }))
         }
     };
     let mut world = world();
     write(&mut world, 1, NOW, put("1".into(), 0));
     let ClientRequest::Write(early) = parse(&world, 1, delete("1")) else { panic!("no write") };
-    world.directory().learn_version(10);
-    let refused = early.propose(&world.directory(), NOW).unwrap_err();
+    world.directory().set_cluster_version(10);
+    let refused = early.prepare_command(&world.directory(), NOW).unwrap_err();
     assert!(matches!(refused, RequestFailure::Invalid(why) if why.contains("cluster_version=11")));
 
     write(&mut world, 1, NOW, watch(&Cursor::default()));

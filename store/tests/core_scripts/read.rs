@@ -8,7 +8,7 @@ use quorate_proto::limits::{MAX_READ_BYTES, MAX_SCAN_LIMIT, MAX_VALUE_BYTES};
 use quorate_proto::{PeerId, RegionId, Term};
 use quorate_store::core::command::put_all;
 use quorate_store::core::{
-    AdmittedRead, Effort, RawScan, ReadAdmission, ReadError, RegionError, Unconfirmed,
+    AdmittedRead, ConfirmError, RawScan, ReadAdmission, ReadError, ReadMode, RegionError,
 };
 use quorate_wire::kvrpcpb::{Context, KeyRange, KvPair, RawBatchScanRequest};
 
@@ -44,7 +44,7 @@ fn refusal<T: std::fmt::Debug>(result: Result<T, ReadError>) -> RegionError {
     match result.unwrap_err() {
         ReadError::Region(error) => error,
         ReadError::Engine(error) => panic!("{error}"),
-        unsettled @ (ReadError::Unsettled | ReadError::Expiring) => panic!("{unsettled}"),
+        unsettled @ (ReadError::CommitPending | ReadError::Expiring) => panic!("{unsettled}"),
     }
 }
 
@@ -53,11 +53,11 @@ fn a_leader_with_a_lease_reads_at_once() {
     let world = world();
     let reads = world.reads();
     let pass = lease(&world, 1);
-    assert_eq!(reads.get(&pass, b"a", Effort::Whole).unwrap().unwrap(), "aaa");
-    assert_eq!(reads.get(&pass, b"e", Effort::Whole).unwrap(), None);
+    assert_eq!(reads.get(&pass, b"a", ReadMode::Blocking).unwrap().unwrap(), "aaa");
+    assert_eq!(reads.get(&pass, b"e", ReadMode::Blocking).unwrap(), None);
     assert_eq!(reads.confirm(&pass, SOON), Ok(()));
     assert!(!pass.renew());
-    let outside = refusal(reads.get(&pass, b"x", Effort::Whole));
+    let outside = refusal(reads.get(&pass, b"x", ReadMode::Blocking));
     assert!(matches!(outside, RegionError::KeyNotInRegion { .. }));
     assert_eq!(world.local(1).stats().read_keys(), 2);
 }
@@ -79,7 +79,7 @@ fn a_pause_between_admission_and_confirmation_voids_the_read() {
     let world = world();
     let pass = lease(&world, 1);
     let late = world.reads().confirm(&pass, LATE);
-    assert_eq!(late, Err(Unconfirmed::NeedsIndex(RegionId(1))));
+    assert_eq!(late, Err(ConfirmError::NeedsIndex(RegionId(1))));
 }
 
 #[test]
@@ -90,7 +90,7 @@ fn a_lease_that_was_taken_back_and_granted_anew_voids_the_read() {
     local.view().revoke();
     local.view().grant(Instant::from_millis(9_000), Instant::from_millis(8_000));
     let confirmed = world.reads().confirm(&pass, SOON);
-    assert_eq!(confirmed, Err(Unconfirmed::NeedsIndex(RegionId(1))));
+    assert_eq!(confirmed, Err(ConfirmError::NeedsIndex(RegionId(1))));
 }
 
 #[test]
@@ -103,8 +103,8 @@ fn a_split_voids_reads_of_either_kind() {
     world.split(1, vec![child(3, "c")]);
     let current = vec![world.region(1), world.region(3)];
     let changed = RegionError::EpochNotMatch { current };
-    assert_eq!(reads.confirm(&pass, SOON), Err(Unconfirmed::Region(changed.clone())));
-    assert_eq!(reads.confirm(&indexed, SOON), Err(Unconfirmed::Region(changed.clone())));
+    assert_eq!(reads.confirm(&pass, SOON), Err(ConfirmError::Region(changed.clone())));
+    assert_eq!(reads.confirm(&indexed, SOON), Err(ConfirmError::Region(changed.clone())));
     assert_eq!(reads.admit(&context, NOW).unwrap_err(), changed);
     assert_eq!(reads.admit_at_index(&context).unwrap_err(), changed);
 }
@@ -116,11 +116,11 @@ fn a_region_that_was_removed_voids_the_read() {
     let pass = lease(&world, 1);
     world.applier.destroy(RegionId(1)).unwrap();
     let gone = RegionError::RegionNotFound(RegionId(1));
-    assert_eq!(reads.confirm(&pass, SOON), Err(Unconfirmed::Region(gone)));
+    assert_eq!(reads.confirm(&pass, SOON), Err(ConfirmError::Region(gone)));
 }
 
 #[test]
-fn without_a_lease_the_leader_asks_its_group() {
+fn leader_without_a_lease_needs_read_index() {
     let world = world();
     let reads = world.reads();
     let context = context(&world.region(1));
@@ -129,7 +129,7 @@ fn without_a_lease_the_leader_asks_its_group() {
     // Once the read index is applied locally, a leader change does not matter.
     let pass = reads.admit_at_index(&context).unwrap();
     world.local(1).view().set_leader(Term(7), Some(PeerId(12)));
-    assert_eq!(reads.get(&pass, b"a", Effort::Whole).unwrap().unwrap(), "aaa");
+    assert_eq!(reads.get(&pass, b"a", ReadMode::Blocking).unwrap().unwrap(), "aaa");
     assert_eq!(reads.confirm(&pass, LATE), Ok(()));
 }
 
@@ -156,12 +156,12 @@ fn a_batch_of_keys_gives_the_pairs_that_are_there() {
     let reads = world.reads();
     let pass = lease(&world, 1);
     let keys = ["c", "e", "a", "c"].map(|key| Bytes::from_static(key.as_bytes()));
-    let pairs = reads.batch_get(&pass, &keys, Effort::Whole).unwrap();
+    let pairs = reads.batch_get(&pass, &keys, ReadMode::Blocking).unwrap();
     assert_eq!(shown(&pairs), ["c=ccc", "a=aaa", "c=ccc"]);
-    let outside = refusal(reads.batch_get(&pass, &[Bytes::from_static(b"z")], Effort::Whole));
+    let outside = refusal(reads.batch_get(&pass, &[Bytes::from_static(b"z")], ReadMode::Blocking));
     assert!(matches!(outside, RegionError::KeyNotInRegion { .. }));
     let many = vec![Bytes::from_static(b"a"); 10_241];
-    let refused = refusal(reads.batch_get(&pass, &many, Effort::Whole));
+    let refused = refusal(reads.batch_get(&pass, &many, ReadMode::Blocking));
     assert!(matches!(refused, RegionError::TooManyItems { items: 10_241, .. }));
 }
 
@@ -181,11 +181,11 @@ fn reverse(start: &str, end: &str, limit: u32) -> RawScan {
 
 fn scan(world: &World, id: u64, scan: &RawScan) -> Result<Vec<String>, RegionError> {
     let pass = lease(world, id);
-    match world.reads().scan(&pass, scan, Effort::Whole) {
+    match world.reads().scan(&pass, scan, ReadMode::Blocking) {
         Ok(pairs) => Ok(shown(&pairs)),
         Err(ReadError::Region(error)) => Err(error),
         Err(ReadError::Engine(error)) => panic!("{error}"),
-        Err(unsettled @ (ReadError::Unsettled | ReadError::Expiring)) => panic!("{unsettled}"),
+        Err(unsettled @ (ReadError::CommitPending | ReadError::Expiring)) => panic!("{unsettled}"),
     }
 }
 
@@ -235,7 +235,7 @@ fn a_scan_begins_in_its_region() {
 }
 
 #[test]
-fn an_answer_that_is_too_large_is_refused_and_never_cut() {
+fn oversized_response_is_refused_and_never_truncated() {
     let mut world = world();
     let value = vec![b'v'; MAX_READ_BYTES / 4];
     for key in ["e", "f", "g", "h"] {
@@ -243,7 +243,7 @@ fn an_answer_that_is_too_large_is_refused_and_never_cut() {
         world.apply(1, put_all(stamp, &[(key, &value)]).unwrap());
     }
     let refused = scan(&world, 1, &forward("", "", 100)).unwrap_err();
-    assert!(matches!(refused, RegionError::AnswerTooLarge { .. }));
+    assert!(matches!(refused, RegionError::ResponseTooLarge { .. }));
     let wire = refused.to_wire();
     assert!(wire.raft_entry_too_large.is_some(), "shown to users, not retried");
     assert!(wire.message.contains("request fewer keys"), "{}", wire.message);
@@ -251,8 +251,8 @@ fn an_answer_that_is_too_large_is_refused_and_never_cut() {
     let bare = RawScan { key_only: true, ..forward("", "", 100) };
     assert_eq!(scan(&world, 1, &bare).unwrap().len(), 8);
     let keys = ["e", "f", "g", "h"].map(|key| Bytes::from_static(key.as_bytes()));
-    let refused = refusal(world.reads().batch_get(&lease(&world, 1), &keys, Effort::Whole));
-    assert!(matches!(refused, RegionError::AnswerTooLarge { .. }));
+    let refused = refusal(world.reads().batch_get(&lease(&world, 1), &keys, ReadMode::Blocking));
+    assert!(matches!(refused, RegionError::ResponseTooLarge { .. }));
 }
 
 #[test]
@@ -262,22 +262,22 @@ fn the_largest_value_is_read_in_every_way_and_a_key_as_often_as_it_is_asked_for(
     let stamp = stamp(&world.region(1), 0);
     world.apply(1, put_all(stamp, &[("e", &value)]).unwrap());
     let (reads, pass) = (world.reads(), lease(&world, 1));
-    assert_eq!(reads.get(&pass, b"e", Effort::Whole).unwrap().unwrap().len(), MAX_VALUE_BYTES);
+    assert_eq!(reads.get(&pass, b"e", ReadMode::Blocking).unwrap().unwrap().len(), MAX_VALUE_BYTES);
     assert_eq!(scan(&world, 1, &forward("e", "", 1)).unwrap().len(), 1);
     let key = |name: &'static str| Bytes::from_static(name.as_bytes());
-    let found = reads.batch_get(&pass, &[key("e")], Effort::Whole).unwrap();
+    let found = reads.batch_get(&pass, &[key("e")], ReadMode::Blocking).unwrap();
     assert_eq!(found[0].value.len(), MAX_VALUE_BYTES);
     // More keys than one engine batch, including missing and duplicate ones.
-    let asked: Vec<Bytes> = ["a", "gone", "c", "a"].repeat(10).into_iter().map(key).collect();
-    let found = reads.batch_get(&pass, &asked, Effort::Whole).unwrap();
+    let request: Vec<Bytes> = ["a", "gone", "c", "a"].repeat(10).into_iter().map(key).collect();
+    let found = reads.batch_get(&pass, &request, ReadMode::Blocking).unwrap();
     let keys: Vec<&[u8]> = found.iter().map(|pair| pair.key.as_ref()).collect();
     assert_eq!(keys, [&b"a"[..], b"c", b"a"].repeat(10));
-    let refused = refusal(reads.batch_get(&pass, &vec![key("e"); 1_000], Effort::Whole));
-    assert!(matches!(refused, RegionError::AnswerTooLarge { .. }));
+    let refused = refusal(reads.batch_get(&pass, &vec![key("e"); 1_000], ReadMode::Blocking));
+    assert!(matches!(refused, RegionError::ResponseTooLarge { .. }));
 }
 
 #[test]
-fn a_batch_of_scans_reads_one_behind_the_other() {
+fn batch_scan_concatenates_its_ranges() {
     let world = world();
     let range = |start: &str, end: &str| KeyRange {
         start_key: Bytes::copy_from_slice(start.as_bytes()),
@@ -288,14 +288,14 @@ fn a_batch_of_scans_reads_one_behind_the_other() {
     let each_limit = 2;
     let request = RawBatchScanRequest { ranges, each_limit, ..RawBatchScanRequest::default() };
     let scans = RawScan::batch(&request);
-    let pairs = world.reads().batch_scan(&lease(&world, 1), &scans, Effort::Whole).unwrap();
+    let pairs = world.reads().batch_scan(&lease(&world, 1), &scans, ReadMode::Blocking).unwrap();
     assert_eq!(shown(&pairs), ["c=ccc", "d=ddd", "a=aaa", "b=bbb", "c=ccc"]);
     // If the next range starts at a lower key, it does not bound this one.
     let ranges = vec![range("c", ""), range("a", "b")];
     let request = RawBatchScanRequest { ranges, each_limit, ..RawBatchScanRequest::default() };
     let pairs = world
         .reads()
-        .batch_scan(&lease(&world, 1), &RawScan::batch(&request), Effort::Whole)
+        .batch_scan(&lease(&world, 1), &RawScan::batch(&request), ReadMode::Blocking)
         .unwrap();
     assert_eq!(shown(&pairs), ["c=ccc", "d=ddd", "a=aaa"]);
     let ranges = vec![range("d", ""), range("b", "")];
@@ -303,10 +303,10 @@ fn a_batch_of_scans_reads_one_behind_the_other() {
     request.reverse = true;
     let pairs = world
         .reads()
-        .batch_scan(&lease(&world, 1), &RawScan::batch(&request), Effort::Whole)
+        .batch_scan(&lease(&world, 1), &RawScan::batch(&request), ReadMode::Blocking)
         .unwrap();
     assert_eq!(shown(&pairs), ["c=ccc", "b=bbb", "a=aaa"]);
     let many = vec![forward("a", "b", 1); 10_241];
-    let refused = refusal(world.reads().batch_scan(&lease(&world, 1), &many, Effort::Whole));
+    let refused = refusal(world.reads().batch_scan(&lease(&world, 1), &many, ReadMode::Blocking));
     assert!(matches!(refused, RegionError::TooManyItems { .. }));
 }

@@ -8,11 +8,11 @@ use quorate_consensus::engine::Cf;
 use quorate_proto::wire::recovery::RecoveryOrder;
 use quorate_proto::{Epoch, LogIndex, Region};
 use quorate_store::core::merge::MERGE_LEAP;
-use quorate_store::core::recovery::{RecoveryOrderError, survey};
-use quorate_store::core::{Applier, ApplyAnswer, command};
+use quorate_store::core::unsafe_recovery::{RecoveryOrderError, survey};
+use quorate_store::core::{Applier, ApplyResponse, command};
 
-use super::catching_up::write_log;
 use super::merge::commit_command;
+use super::merge_catch_up::write_log;
 use super::world::{STORE, World, child, dump, peer, region, stamp};
 
 fn at(region: &Region, version: u64, conf_ver: u64) -> Region {
@@ -69,25 +69,25 @@ fn whole_logs_are_applied_wherever_the_store_crashes() {
         let mut world = behind(false);
         let order = order(&world);
         world.engine.fail_after(writes);
-        let first = world.applier.carry_out(order.clone());
+        let first = world.applier.execute_recovery(order.clone());
         assert!(first.is_ok() || writes < 15, "not every crash is tried: {first:?}");
         world.engine = world.engine.crash(|unsynced| keep.min(unsynced));
         world.restart();
-        world.applier.carry_out(order).unwrap();
+        world.applier.execute_recovery(order).unwrap();
 
         let (_, groups) = Applier::recover(Arc::new(world.engine.clone()), STORE).unwrap();
         assert_eq!(groups.iter().map(|it| it.group.0).collect::<Vec<_>>(), [3, 9]);
         assert_eq!(values(&world), ["target", "split", "merged", "beside"], "{writes}, {keep}");
         assert!(dump(&world.engine, Cf::Raft).is_empty());
-        assert_eq!(world.put(9, "d", "after"), ApplyAnswer::Done);
+        assert_eq!(world.put(9, "d", "after"), ApplyResponse::Done);
     }
 }
 
 #[test]
-fn a_log_ends_before_a_merge_whose_source_went_on() {
+fn replay_stops_before_a_merge_whose_source_rolled_back() {
     let mut world = behind(true);
     let order = order(&world);
-    world.applier.carry_out(order).unwrap();
+    world.applier.execute_recovery(order).unwrap();
     assert_eq!(values(&world), ["target", "source", "beside"]);
 }
 
@@ -103,7 +103,7 @@ fn an_order_that_does_not_fit_changes_nothing() {
         let mut world = behind(false);
         let (mut order, before) = (order(&world), dump(&world.engine, Cf::Meta));
         change(&mut order);
-        let refused = world.applier.carry_out(order).unwrap_err();
+        let refused = world.applier.execute_recovery(order).unwrap_err();
         assert!(!matches!(refused, RecoveryOrderError::Engine(_)), "{refused}");
         assert_eq!(dump(&world.engine, Cf::Meta), before);
     }

@@ -8,7 +8,7 @@ use quorate_consensus::time::Instant;
 use quorate_consensus::view::PeerProgress;
 use quorate_proto::wire::placement::{HostedReplica, RegionReport, StoreReport};
 use quorate_proto::{LogIndex, NodeId, PeerId, RegionId, Term};
-use quorate_store::core::{Reporter, add_snapshots, unled};
+use quorate_store::core::{Reporter, add_snapshots, leaderless_region};
 
 use super::world::{World, child, matched, region};
 
@@ -20,7 +20,7 @@ fn ids(reports: &[RegionReport]) -> Vec<u64> {
 }
 
 #[test]
-fn a_stream_starts_with_everything_and_goes_on_with_changes() {
+fn stream_starts_with_a_full_report_and_continues_with_changes() {
     let mut world = World::new(vec![region(5, "", "m"), region(2, "m", "t"), region(3, "t", "")]);
     let directory = world.directory();
     world.lead(5);
@@ -73,7 +73,7 @@ fn a_quarantined_leader_withdraws_its_claim_to_lead() {
 }
 
 #[test]
-fn the_least_traffic_is_reported_once_and_writes_by_the_leader_alone() {
+fn any_traffic_is_reported_once_and_writes_only_by_the_leader() {
     let mut world = World::new(vec![region(1, "", "m"), region(2, "m", "")]);
     let directory = world.directory();
     world.lead(1);
@@ -119,13 +119,13 @@ fn load_is_reported_once_there_is_enough_of_it() {
     assert!(reporter.report(&directory, NOW).reports.is_empty());
     world.local(1).stats().record_read(1);
     assert_eq!(reporter.report(&directory, NOW).reports[0].read_keys, 65_536);
-    world.local(1).stats().measure(1_000, 10);
+    world.local(1).stats().set_measured(1_000, 10);
     let shrunk = reporter.report(&directory, NOW).reports.remove(0);
     assert_eq!((shrunk.approximate_bytes, shrunk.read_keys), (1_000, 0));
 }
 
 #[test]
-fn replicas_that_are_not_settled_are_reported_until_they_are() {
+fn lagging_replicas_are_reported_until_they_catch_up() {
     let world = World::new(vec![region(1, "", "")]);
     let directory = world.directory();
     world.lead(1);
@@ -137,21 +137,21 @@ fn replicas_that_are_not_settled_are_reported_until_they_are() {
     let silent = |seconds: u64| Some(Instant::from_millis(60_000 - seconds * 1_000));
     let peers = vec![
         matched(12, 5_000),
-        PeerProgress { silent_since: silent(10), ..matched(13, 3_975) },
-        PeerProgress { snapshot: true, silent_since: silent(9), ..matched(14, 0) },
+        PeerProgress { unresponsive_since: silent(10), ..matched(13, 3_975) },
+        PeerProgress { snapshot: true, unresponsive_since: silent(9), ..matched(14, 0) },
     ];
-    world.know(1, (5_000, 4_990), peers);
+    world.set_progress(1, (5_000, 4_990), peers);
     for _ in 0..2 {
         let report = reporter.report(&directory, NOW).reports.remove(0);
         assert_eq!((report.last_index, report.commit_index), (5_000, 4_990));
         assert_eq!(report.pending_peers, [13, 14]);
         assert_eq!(report.down_peers, [13]);
-        let told: Vec<(u64, u64, u64)> = report
+        let reported: Vec<(u64, u64, u64)> = report
             .progress
             .iter()
             .map(|peer| (peer.peer_id, peer.match_index, peer.silent_ms))
             .collect();
-        assert_eq!(told, [(12, 5_000, 0), (13, 3_975, 10_000), (14, 0, 9_000)]);
+        assert_eq!(reported, [(12, 5_000, 0), (13, 3_975, 10_000), (14, 0, 9_000)]);
     }
     assert!(reporter.report_one(&world.local(1), NOW).is_some());
 
@@ -163,16 +163,16 @@ fn replicas_that_are_not_settled_are_reported_until_they_are() {
 }
 
 #[test]
-fn a_replica_that_has_the_log_and_does_not_apply_it_is_told_of() {
+fn replica_with_apply_lag_is_reported_as_pending() {
     let world = World::new(vec![region(1, "", "")]);
     world.lead(1);
     let applied = |peer, at| PeerProgress { applied: Some(LogIndex(at)), ..matched(peer, 5_000) };
     let peers = vec![applied(12, 3_976), applied(13, 3_975), matched(14, 5_000)];
-    world.know(1, (5_010, 5_000), peers);
+    world.set_progress(1, (5_010, 5_000), peers);
     let report = Reporter::new().report(&world.directory(), NOW).reports.remove(0);
     assert_eq!(report.pending_peers, [13], "over 1024 behind; old versions send no index");
-    let told: Vec<u64> = report.progress.iter().map(|peer| peer.applied_index).collect();
-    assert_eq!((told, report.commit_index), (vec![3_976, 3_975, 0], 5_000));
+    let reported: Vec<u64> = report.progress.iter().map(|peer| peer.applied_index).collect();
+    assert_eq!((reported, report.commit_index), (vec![3_976, 3_975, 0], 5_000));
 }
 
 fn hosted(reports: &[HostedReplica]) -> Vec<u64> {
@@ -180,7 +180,7 @@ fn hosted(reports: &[HostedReplica]) -> Vec<u64> {
 }
 
 #[test]
-fn replicas_that_others_lead_are_told_in_turn() {
+fn follower_replicas_are_reported_round_robin() {
     let key = |number: u64| if number == 0 { String::new() } else { format!("{number:04}") };
     let all = |number: u64| {
         let end = if number == 599 { String::new() } else { key(number + 1) };
@@ -192,22 +192,22 @@ fn replicas_that_others_lead_are_told_in_turn() {
     let mut reporter = Reporter::new();
     let mut seen = BTreeSet::new();
     for (turn, count) in [256, 256, 87].into_iter().enumerate() {
-        let told = reporter.report(&directory, NOW).hosted;
-        assert_eq!(told.len(), count, "turn {turn}");
-        seen.extend(hosted(&told));
+        let reported = reporter.report(&directory, NOW).hosted;
+        assert_eq!(reported.len(), count, "turn {turn}");
+        seen.extend(hosted(&reported));
     }
     assert_eq!(seen.len(), 599, "all but the one that is led here");
     assert!(!seen.contains(&100));
 
     // Then at a lower rate: all of them within 45 minutes, at any report interval.
     let mut now = NOW;
-    for (seconds, most) in [(1, 1), (10, 3), (60, 14)] {
+    for (seconds, max) in [(1, 1), (10, 3), (60, 14)] {
         let (mut seen, begun) = (BTreeSet::new(), now);
         while seen.len() < 599 {
             now = now + Duration::from_secs(seconds);
-            let told = reporter.report(&directory, now).hosted;
-            assert!(told.len() <= most, "{told:?}");
-            seen.extend(hosted(&told));
+            let reported = reporter.report(&directory, now).hosted;
+            assert!(reported.len() <= max, "{reported:?}");
+            seen.extend(hosted(&reported));
         }
         assert!(now.since(begun) <= Duration::from_secs(46 * 60), "{seconds} s apart");
     }
@@ -221,47 +221,47 @@ fn replicas_that_others_lead_are_told_in_turn() {
 }
 
 #[test]
-fn a_region_without_leader_is_told_as_its_replica_knows_it() {
+fn leaderless_region_is_reported_by_its_follower() {
     let mut world = World::new(vec![region(1, "", "m"), region(2, "m", "")]);
     world.put(1, "a", "value");
     let local = world.local(1);
-    assert_eq!(unled(&local), None, "its leader is responsive");
-    local.view().set_silent_since(Some(NOW));
-    let told = unled(&local).unwrap();
-    assert_eq!(told.region, Some(world.region(1).as_ref().into()));
-    assert_eq!((told.leader, told.term, told.approximate_keys), (None, 0, 1));
+    assert_eq!(leaderless_region(&local), None, "its leader is responsive");
+    local.view().set_unresponsive_since(Some(NOW));
+    let reported = leaderless_region(&local).unwrap();
+    assert_eq!(reported.region, Some(world.region(1).as_ref().into()));
+    assert_eq!((reported.leader, reported.term, reported.approximate_keys), (None, 0, 1));
 }
 
 #[test]
-fn a_learner_that_has_everything_is_told_of_once() {
+fn caught_up_learner_is_reported_once() {
     let world = World::new(vec![region(1, "", "")]);
     let directory = world.directory();
     world.lead(1);
     let learner = |at, snapshot| {
-        world.know(1, (9_000, 9_000), vec![PeerProgress { snapshot, ..matched(14, at) }]);
+        world.set_progress(1, (9_000, 9_000), vec![PeerProgress { snapshot, ..matched(14, at) }]);
     };
     let mut reporter = Reporter::new();
-    let mut told = || {
+    let mut reported = || {
         let reports = reporter.report(&directory, NOW).reports;
         reports.first().map(|report| report.progress[0].match_index)
     };
     learner(0, true);
-    assert_eq!((told(), told()), (Some(0), Some(0)), "repeated during a snapshot");
+    assert_eq!((reported(), reported()), (Some(0), Some(0)), "repeated during a snapshot");
     learner(8_000, false);
-    assert_eq!((told(), told()), (Some(8_000), None), "no progress, no report");
+    assert_eq!((reported(), reported()), (Some(8_000), None), "no progress, no report");
     learner(9_000, false);
-    assert_eq!((told(), told(), told()), (Some(9_000), None, None));
+    assert_eq!((reported(), reported(), reported()), (Some(9_000), None, None));
 }
 
 #[test]
-fn a_snapshot_is_told_of_with_its_bytes_and_its_place_in_the_queue() {
+fn snapshot_is_reported_with_its_bytes_and_queue_position() {
     let mut world = World::new(vec![region(1, "", "m"), region(2, "m", "")]);
     let directory = world.directory();
     world.put(1, "a", &"v".repeat(1_000));
     for id in [1, 2] {
         world.lead(id);
         let waits = |store| PeerProgress { snapshot: true, ..matched(id * 10 + store, 0) };
-        world.know(id, (9, 9), vec![waits(4), waits(5)]);
+        world.set_progress(id, (9, 9), vec![waits(4), waits(5)]);
     }
     let regions = Reporter::new().report(&directory, NOW).reports;
     let mut report = StoreReport { regions, ..StoreReport::default() };
@@ -286,7 +286,7 @@ fn a_snapshot_is_told_of_with_its_bytes_and_its_place_in_the_queue() {
         ],
     );
     assert_eq!((report.snapshots_sending, report.snapshots_receiving), (1, 1));
-    let told: Vec<(u64, u64, u64, u64)> = report
+    let reported: Vec<(u64, u64, u64, u64)> = report
         .regions
         .iter()
         .flat_map(|report| &report.progress)
@@ -298,5 +298,5 @@ fn a_snapshot_is_told_of_with_its_bytes_and_its_place_in_the_queue() {
     let size = report.regions[0].approximate_bytes;
     assert!(size > 1_000);
     // A queued snapshot is estimated at the size of its region, and at least 1 byte.
-    assert_eq!(told, [(14, 300, 900, 0), (15, 0, size, 301), (24, 0, 1, 302), (25, 0, 0, 0)]);
+    assert_eq!(reported, [(14, 300, 900, 0), (15, 0, size, 301), (24, 0, 1, 302), (25, 0, 0, 0)]);
 }

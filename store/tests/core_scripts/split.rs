@@ -7,7 +7,7 @@ use bytes::Bytes;
 use quorate_consensus::engine::Cf;
 use quorate_proto::{Epoch, LogIndex, PeerId, RegionId, Term};
 use quorate_store::core::command::{self, Stamp, put};
-use quorate_store::core::{ApplyAnswer, PeerAdmission, RegionError, ReplicaState, keys};
+use quorate_store::core::{ApplyResponse, PeerAdmission, RegionError, ReplicaState, keys};
 use quorate_wire::command::SplitTo;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
@@ -21,8 +21,8 @@ fn the_region_keeps_its_right_end_and_its_children_take_the_rest() {
         world.put(1, key, key);
     }
     world.lead(1);
-    let (outcome, answer) = world.split(1, vec![child(2, "g"), child(3, "n")]);
-    assert_eq!(answer, ApplyAnswer::Done);
+    let (outcome, result) = world.split(1, vec![child(2, "g"), child(3, "n")]);
+    assert_eq!(result, ApplyResponse::Done);
 
     let shown: Vec<String> = world
         .directory()
@@ -44,8 +44,8 @@ fn the_region_keeps_its_right_end_and_its_children_take_the_rest() {
     assert_eq!(world.keys(), ["a", "h", "n", "z"]);
 
     // The resulting regions accept writes.
-    assert_eq!(world.put(2, "b", "1"), ApplyAnswer::Done);
-    assert_eq!(world.put(1, "y", "1"), ApplyAnswer::Done);
+    assert_eq!(world.put(2, "b", "1"), ApplyResponse::Done);
+    assert_eq!(world.put(1, "y", "1"), ApplyResponse::Done);
     assert_eq!(world.keys(), ["a", "b", "h", "n", "y", "z"]);
 }
 
@@ -68,12 +68,12 @@ fn commands_proposed_before_a_split_are_refused_after_it() {
         put(before, b"z", b"3").unwrap(),
     ];
     let task = world.task(1, &entries);
-    let (outcome, answers) = world.try_apply(vec![task]);
+    let (outcome, results) = world.try_apply(vec![task]);
     assert_eq!(outcome.unwrap().progress[0].index, LogIndex(9));
     let current = vec![world.region(1), world.region(2)];
-    let refused = ApplyAnswer::Refused(RegionError::EpochNotMatch { current });
-    let answers: Vec<_> = answers.into_iter().map(|answered| answered.answer).collect();
-    assert_eq!(answers, [ApplyAnswer::Done, ApplyAnswer::Done, refused.clone(), refused]);
+    let refused = ApplyResponse::Refused(RegionError::EpochNotMatch { current });
+    let results: Vec<_> = results.into_iter().map(|answered| answered.response).collect();
+    assert_eq!(results, [ApplyResponse::Done, ApplyResponse::Done, refused.clone(), refused]);
     assert_eq!(world.keys(), ["a"]);
 }
 
@@ -84,14 +84,17 @@ fn a_split_within_an_entry_counts_for_the_commands_behind_it() {
     let both =
         [command::split(before, vec![child(2, "g")]).unwrap(), put(before, b"b", b"2").unwrap()];
     let task = world.task(1, &[Bytes::from(both.concat())]);
-    let (_, answers) = world.try_apply(vec![task]);
-    assert_eq!(answers[0].answer, ApplyAnswer::Done);
-    assert!(matches!(&answers[1].answer, ApplyAnswer::Refused(RegionError::EpochNotMatch { .. })));
+    let (_, results) = world.try_apply(vec![task]);
+    assert_eq!(results[0].response, ApplyResponse::Done);
+    assert!(matches!(
+        &results[1].response,
+        ApplyResponse::Refused(RegionError::EpochNotMatch { .. })
+    ));
     assert!(world.keys().is_empty());
 }
 
 #[test]
-fn splits_that_do_not_fit_are_refused_and_change_nothing() {
+fn invalid_splits_are_refused_and_change_nothing() {
     let mut world = World::new(vec![region(1, "b", "m"), region(2, "m", "")]);
     let before = dump(&world.engine, Cf::Data);
     let short = SplitTo { peer_ids: vec![31, 32], ..child(3, "c") };
@@ -107,17 +110,17 @@ fn splits_that_do_not_fit_are_refused_and_change_nothing() {
         vec![zero],
     ];
     for children in bad {
-        let (outcome, answer) = world.split(1, children.clone());
+        let (outcome, result) = world.split(1, children.clone());
         assert!(outcome.created.is_empty());
         assert!(
-            matches!(answer, ApplyAnswer::Refused(RegionError::BadSplit { .. })),
-            "{children:?} gave {answer:?}"
+            matches!(result, ApplyResponse::Refused(RegionError::BadSplit { .. })),
+            "{children:?} gave {result:?}"
         );
     }
     let now = stamp(&world.region(1), 0);
     let other = Stamp { conf_ver: 2, ..now };
-    let (_, answer) = world.apply(1, command::split(other, vec![child(3, "c")]).unwrap());
-    assert!(matches!(answer, ApplyAnswer::Refused(RegionError::EpochNotMatch { .. })));
+    let (_, result) = world.apply(1, command::split(other, vec![child(3, "c")]).unwrap());
+    assert!(matches!(result, ApplyResponse::Refused(RegionError::EpochNotMatch { .. })));
     assert_eq!(world.directory().len(), 2);
     assert_eq!(world.region(1).epoch.version, 1);
     assert_eq!(dump(&world.engine, Cf::Data), before);
@@ -135,8 +138,8 @@ fn a_replica_that_waited_for_its_region_keeps_its_view() {
     };
     // The range comes back under another id, and splits.
     world.applier.bootstrap(vec![region(3, "g", "m")]).unwrap();
-    let (outcome, answer) = world.split(3, vec![child(2, "h")]);
-    assert_eq!(answer, ApplyAnswer::Done);
+    let (outcome, result) = world.split(3, vec![child(2, "h")]);
+    assert_eq!(result, ApplyResponse::Done);
     assert!(Arc::ptr_eq(&outcome.created[0].view, &waiting.view));
     assert!(matches!(&*world.local(2).state(), ReplicaState::Serving(_)));
 }
@@ -156,8 +159,8 @@ fn a_child_that_was_removed_here_is_not_created_again() {
     quorate_consensus::engine::Engine::write_synced(&world.engine, batch).unwrap();
     world.restart();
 
-    let (outcome, answer) = world.split(1, vec![child(2, "g"), child(3, "h")]);
-    assert_eq!(answer, ApplyAnswer::Done);
+    let (outcome, result) = world.split(1, vec![child(2, "g"), child(3, "h")]);
+    assert_eq!(result, ApplyResponse::Done);
     let created: Vec<RegionId> = outcome.created.iter().map(|group| group.group).collect();
     assert_eq!(created, [RegionId(3)]);
     assert!(world.directory().get(RegionId(2)).is_none());
@@ -193,8 +196,8 @@ fn a_hundred_random_splits_keep_ranges_disjoint_and_covering() {
                 })
                 .collect();
             let old = parent.epoch.version;
-            let (_, answer) = world.split(parent.id.0, children);
-            assert_eq!(answer, ApplyAnswer::Done);
+            let (_, result) = world.split(parent.id.0, children);
+            assert_eq!(result, ApplyResponse::Done);
             assert_eq!(world.region(parent.id.0).epoch.version, old + cuts.len() as u64);
             splits += 1;
             check_cover(&world);

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_consensus::liveness::Vouched;
+use quorate_consensus::liveness::QuiescenceProof;
 use quorate_consensus::time::Instant;
-use quorate_consensus::view::Quiesced;
+use quorate_consensus::view::QuiescentPeriod;
 use quorate_proto::{NodeId, PeerId, RegionId, Term};
-use quorate_store::core::{AdmittedRead, Effort, RegionError, StaleClock, Unconfirmed};
+use quorate_store::core::{AdmittedRead, ConfirmError, ReadMode, RegionError, StaleClock};
 
 use super::world::{World, child, context, peer, region};
 
@@ -37,7 +37,7 @@ fn vouched(
     world: &World,
     now: u64,
     bound: u64,
-    vouched: &dyn Fn(Quiesced) -> Option<Vouched>,
+    vouched: &dyn Fn(QuiescentPeriod) -> Option<QuiescenceProof>,
 ) -> Result<AdmittedRead, RegionError> {
     let clock = StaleClock { now: at(now), latest_ms: 100_000 + now, vouched };
     world.reads().admit_stale(&context(&world.region(1)), millis(bound), &clock)
@@ -48,7 +48,7 @@ fn too_old(fresh_ms: u64) -> RegionError {
 }
 
 #[test]
-fn a_replica_that_cannot_tell_its_age_serves_nothing() {
+fn replica_with_unknown_staleness_serves_nothing() {
     let world = world();
     assert_eq!(admit(&world, 1_000, 1_000_000).unwrap_err(), too_old(0));
     world.local(1).view().set_closed_timestamp(101_000, at(1_000));
@@ -60,12 +60,12 @@ fn a_replica_that_cannot_tell_its_age_serves_nothing() {
 }
 
 #[test]
-fn it_serves_up_to_its_age() {
+fn read_is_served_within_its_staleness_bound() {
     let world = world();
     // At 1.0 s, the replica receives a closed timestamp of 0.9 s.
     world.local(1).view().set_closed_timestamp(100_900, at(1_000));
     let pass = admit(&world, 1_200, 300).unwrap();
-    let value = world.reads().get(&pass, b"a", Effort::Whole).unwrap();
+    let value = world.reads().get(&pass, b"a", ReadMode::Blocking).unwrap();
     assert_eq!(value.unwrap(), "1");
     assert_eq!(world.reads().confirm(&pass, at(1_200)), Ok(()));
     assert_eq!(admit(&world, 1_200, 299).unwrap_err(), too_old(100_900));
@@ -73,11 +73,11 @@ fn it_serves_up_to_its_age() {
     let pass = admit(&world, 1_200, 400).unwrap();
     assert_eq!(world.reads().confirm(&pass, at(1_300)), Ok(()));
     let late = world.reads().confirm(&pass, at(1_301));
-    assert_eq!(late, Err(Unconfirmed::Region(too_old(0))));
+    assert_eq!(late, Err(ConfirmError::Region(too_old(0))));
 }
 
 #[test]
-fn a_clock_that_jumps_at_placement_makes_nothing_younger() {
+fn placement_clock_jump_does_not_reduce_staleness() {
     let world = world();
     // Placement's clock has jumped by an hour. The leader's store knows that, but this one does
     // not.
@@ -88,7 +88,7 @@ fn a_clock_that_jumps_at_placement_makes_nothing_younger() {
 }
 
 #[test]
-fn older_news_do_not_count() {
+fn older_closed_timestamp_is_ignored() {
     let world = world();
     let view = Arc::clone(world.local(1).view());
     view.set_closed_timestamp(100_900, at(1_000));
@@ -97,44 +97,45 @@ fn older_news_do_not_count() {
 }
 
 #[test]
-fn while_it_sleeps_the_beats_tell_its_age() {
+fn liveness_heartbeats_bound_the_staleness_of_a_quiescent_group() {
     let world = world();
     let view = Arc::clone(world.local(1).view());
     view.set_closed_timestamp(100_900, at(1_000));
-    let quiesced = Quiesced { leader: NodeId(2), since: 7, until: u64::MAX };
+    let quiesced = QuiescentPeriod { leader: NodeId(2), since: 7, until: u64::MAX };
     view.set_quiesced(quiesced);
     assert!(view.is_quiescent());
     // A minute later, stores 2 and 3 have confirmed at 60.8 s and 60.7 s; this store is not listed.
-    let beats = |asked: Quiesced| {
-        assert_eq!(asked.leader, NodeId(2));
-        if !asked.was_seen_by(50) {
+    let heartbeats = |request: QuiescentPeriod| {
+        assert_eq!(request.leader, NodeId(2));
+        if !request.covers_round(50) {
             return None;
         }
         let times = vec![(NodeId(2), 160_800), (NodeId(3), 160_700)];
-        Some(Vouched { times, heard: at(60_850) })
+        Some(QuiescenceProof { times, received: at(60_850) })
     };
-    assert!(vouched(&world, 61_000, 300, &beats).is_ok());
-    assert_eq!(vouched(&world, 61_000, 299, &beats).unwrap_err(), too_old(160_700));
+    assert!(vouched(&world, 61_000, 300, &heartbeats).is_ok());
+    assert_eq!(vouched(&world, 61_000, 299, &heartbeats).unwrap_err(), too_old(160_700));
     // One voter of three is no majority.
-    let alone = |_| Some(Vouched { times: vec![(NodeId(2), 160_800)], heard: at(60_850) });
+    let alone =
+        |_| Some(QuiescenceProof { times: vec![(NodeId(2), 160_800)], received: at(60_850) });
     assert_eq!(vouched(&world, 61_000, 300, &alone).unwrap_err(), too_old(100_900));
     // If the group woke after that confirmation, the confirmation counts; if before, it does not.
-    view.set_quiesced(Quiesced { until: 51, ..quiesced });
+    view.set_quiesced(QuiescentPeriod { until: 51, ..quiesced });
     assert!(!view.is_quiescent());
-    assert!(vouched(&world, 61_000, 300, &beats).is_ok());
-    view.set_quiesced(Quiesced { until: 50, ..quiesced });
-    assert_eq!(vouched(&world, 61_000, 300, &beats).unwrap_err(), too_old(100_900));
+    assert!(vouched(&world, 61_000, 300, &heartbeats).is_ok());
+    view.set_quiesced(QuiescentPeriod { until: 50, ..quiesced });
+    assert_eq!(vouched(&world, 61_000, 300, &heartbeats).unwrap_err(), too_old(100_900));
 }
 
 #[test]
-fn a_region_that_changes_meanwhile_is_no_answer() {
+fn concurrent_split_invalidates_a_stale_read() {
     let mut world = world();
     world.local(1).view().set_closed_timestamp(100_900, at(1_000));
     let old = context(&world.region(1));
     let pass = admit(&world, 1_000, 500).unwrap();
     world.split(1, vec![child(2, "m")]);
     let reads = world.reads();
-    let Err(Unconfirmed::Region(changed)) = reads.confirm(&pass, at(1_000)) else {
+    let Err(ConfirmError::Region(changed)) = reads.confirm(&pass, at(1_000)) else {
         panic!("it was split")
     };
     assert!(matches!(changed, RegionError::EpochNotMatch { .. }));

@@ -2,15 +2,15 @@
 
 use bytes::Bytes;
 use quorate_consensus::engine::{Cf, Engine, WriteBatch};
-use quorate_consensus::multi_raft::Install;
+use quorate_consensus::multi_raft::SnapshotInstall;
 use quorate_proto::{KeyRange, Region, RegionId, Term, Tso, memcomparable};
-use quorate_store::core::command::{CommandError, delete_range, delete_versions, transact};
-use quorate_store::core::split::{SplitOptions, plan_half, plan_split};
-use quorate_store::core::txn::{
-    Assertion, CommitMode, Mutation, MutationKind, PessimisticAction, Prewrite, PrewriteStep,
-    ReadAt, View, encoded_range, get, prewrite,
+use quorate_store::core::command::{CommandError, delete_range, delete_versions, txn_writes};
+use quorate_store::core::mvcc::{
+    Assertion, CommitMode, Mutation, MutationKind, MvccReader, PessimisticAction, Prewrite,
+    PrewriteStep, ReadAt, encoded_range, get, prewrite,
 };
-use quorate_store::core::{ApplyAnswer, RegionError, keys};
+use quorate_store::core::split::{SplitOptions, plan_half, plan_split};
+use quorate_store::core::{ApplyResponse, RegionError, keys};
 use quorate_wire::command::Command;
 
 use super::merge;
@@ -43,37 +43,37 @@ pub(crate) fn puts(start: u64, pairs: &[(&str, &str)]) -> Prewrite {
 
 /// Returns the writes of that prewrite when it commits at [`NOW`] or later.
 fn writes(world: &World, start: u64, pairs: &[(&str, &str)]) -> WriteBatch {
-    let view = View { reader: &world.engine, safe_point: Tso::ZERO };
+    let view = MvccReader { reader: &world.engine, safe_point: Tso::ZERO };
     match prewrite(&view, puts(start, pairs)).unwrap() {
         PrewriteStep::NeedsTimestamp(undated) => undated.at(NOW).writes,
         PrewriteStep::Ready(effect) => panic!("{effect:?}"),
     }
 }
 
-fn write(world: &mut World, id: u64, pairs: &[(&str, &str)]) -> ApplyAnswer {
+fn write(world: &mut World, id: u64, pairs: &[(&str, &str)]) -> ApplyResponse {
     write_from(world, id, 10, pairs)
 }
 
-fn write_from(world: &mut World, id: u64, start: u64, pairs: &[(&str, &str)]) -> ApplyAnswer {
+fn write_from(world: &mut World, id: u64, start: u64, pairs: &[(&str, &str)]) -> ApplyResponse {
     let writes = writes(world, start, pairs);
-    let command = transact(stamp(&world.region(id), 0), Term(0), &writes, Tso::ZERO).unwrap();
+    let command = txn_writes(stamp(&world.region(id), 0), Term(0), &writes, Tso::ZERO).unwrap();
     world.apply(id, command).1
 }
 
 fn read(world: &World, key: &str) -> Option<String> {
-    let view = View { reader: &world.engine, safe_point: Tso::ZERO };
+    let view = MvccReader { reader: &world.engine, safe_point: Tso::ZERO };
     let found = get(&view, &ReadAt::new(NOW), &Bytes::copy_from_slice(key.as_bytes())).unwrap();
     found.map(|found| String::from_utf8(found.value.to_vec()).unwrap())
 }
 
 fn long() -> String {
-    "x".repeat(quorate_store::core::txn::SHORT_VALUE_BYTES + 1)
+    "x".repeat(quorate_store::core::mvcc::SHORT_VALUE_BYTES + 1)
 }
 
 fn collect(world: &mut World, id: u64, safe_point: u64) {
     let stamp = stamp(&world.region(id), 0);
-    let command = transact(stamp, Term(0), &WriteBatch::new(), Tso(safe_point)).unwrap();
-    assert_eq!(world.apply(id, command).1, ApplyAnswer::Done);
+    let command = txn_writes(stamp, Term(0), &WriteBatch::new(), Tso(safe_point)).unwrap();
+    assert_eq!(world.apply(id, command).1, ApplyResponse::Done);
 }
 
 fn safe_points(world: &World) -> Vec<(u64, u64)> {
@@ -84,12 +84,12 @@ fn safe_points(world: &World) -> Vec<(u64, u64)> {
 #[test]
 fn a_transaction_goes_through_the_log_of_its_region() {
     let mut world = World::new(vec![region(1, "", "m"), region(2, "m", "")]);
-    assert_eq!(write(&mut world, 1, &[("a", "1"), ("b", &long())]), ApplyAnswer::Done);
+    assert_eq!(write(&mut world, 1, &[("a", "1"), ("b", &long())]), ApplyResponse::Done);
     assert_eq!((read(&world, "a"), read(&world, "b")), (Some("1".into()), Some(long())));
     assert!(world.keys().is_empty(), "raw data is stored separately");
     let refused = write_from(&mut world, 1, 30, &[("a", "2"), ("m", "2")]);
     assert!(
-        matches!(refused, ApplyAnswer::Refused(RegionError::KeyNotInRegion { .. })),
+        matches!(refused, ApplyResponse::Refused(RegionError::KeyNotInRegion { .. })),
         "{refused:?}"
     );
     assert_eq!((dump(&world.engine, Cf::Write).len(), read(&world, "m")), (2, None));
@@ -98,12 +98,12 @@ fn a_transaction_goes_through_the_log_of_its_region() {
 /// A region boundary may sort between a key and its versions, but must not separate those versions.
 #[test]
 fn all_versions_of_a_key_are_in_one_region() {
-    let border = [&memcomparable::encode(b"k")[..], &[1]].concat();
+    let boundary = [&memcomparable::encode(b"k")[..], &[1]].concat();
     let with = |id, range| Region { range, ..region(id, "", "") };
-    let (left, right) = (KeyRange::new("", border.clone()), KeyRange::new(border, ""));
+    let (left, right) = (KeyRange::new("", boundary.clone()), KeyRange::new(boundary, ""));
     let mut world = World::new(vec![with(1, left), with(2, right.clone())]);
-    assert_eq!(write(&mut world, 1, &[("k", &long())]), ApplyAnswer::Done);
-    assert_ne!(write_from(&mut world, 2, 30, &[("k", "2")]), ApplyAnswer::Done);
+    assert_eq!(write(&mut world, 1, &[("k", &long())]), ApplyResponse::Done);
+    assert_ne!(write_from(&mut world, 2, 30, &[("k", "2")]), ApplyResponse::Done);
     let mut gone = WriteBatch::new();
     keys::delete_data(&mut gone, &right);
     world.engine.write(gone).unwrap();
@@ -111,15 +111,15 @@ fn all_versions_of_a_key_are_in_one_region() {
 }
 
 #[test]
-fn a_range_loses_its_versions_or_its_raw_data() {
+fn range_delete_removes_either_versions_or_raw_data() {
     let mut world = World::new(vec![region(1, "", "")]);
     let versions = |world: &World| dump(&world.engine, Cf::Write).len();
     for many in [false, true] {
         let names: Vec<String> =
             (0..if many { 1500 } else { 3 }).map(|n| format!("b{n}")).collect();
         let pairs: Vec<_> = names.iter().map(|name| (name.as_str(), "v")).collect();
-        assert_eq!(write(&mut world, 1, &pairs), ApplyAnswer::Done);
-        assert_eq!(write(&mut world, 1, &[("a", "1"), ("c", &long())]), ApplyAnswer::Done);
+        assert_eq!(write(&mut world, 1, &pairs), ApplyResponse::Done);
+        assert_eq!(write(&mut world, 1, &[("a", "1"), ("c", &long())]), ApplyResponse::Done);
         world.put(1, "b", "raw");
         let stamp = stamp(&world.region(1), 0);
         world.apply(1, delete_range(stamp, b"a", b"c").unwrap());
@@ -128,11 +128,11 @@ fn a_range_loses_its_versions_or_its_raw_data() {
         let range = encoded_range(b"b", b"c");
         assert_eq!(
             world.apply(1, delete_versions(stamp, Term(0), range).unwrap()).1,
-            ApplyAnswer::Done
+            ApplyResponse::Done
         );
         assert_eq!((world.keys().len(), versions(&world)), (1, 2));
         let all = delete_versions(stamp, Term(0), encoded_range(b"", b"")).unwrap();
-        assert_eq!(world.apply(1, all).1, ApplyAnswer::Done);
+        assert_eq!(world.apply(1, all).1, ApplyResponse::Done);
         assert_eq!((versions(&world), dump(&world.engine, Cf::Value).len()), (0, 0));
         let nothing = delete_versions(stamp, Term(0), encoded_range(b"b", b"b"));
         assert_eq!(nothing, Err(CommandError::EmptyRange));
@@ -140,7 +140,7 @@ fn a_range_loses_its_versions_or_its_raw_data() {
 }
 
 #[test]
-fn a_removed_region_takes_everything_along() {
+fn destroying_a_region_removes_its_transactional_data() {
     let mut world = World::new(vec![region(1, "", "m"), region(2, "m", "")]);
     write(&mut world, 1, &[("a", &long())]);
     write(&mut world, 2, &[("z", &long())]);
@@ -150,7 +150,7 @@ fn a_removed_region_takes_everything_along() {
 }
 
 #[test]
-fn the_safe_point_goes_with_the_region() {
+fn safe_point_survives_restart_split_and_merge() {
     let mut world = World::new(vec![region(1, "", "m"), region(2, "m", "")]);
     collect(&mut world, 1, 50);
     collect(&mut world, 1, 40);
@@ -160,7 +160,7 @@ fn the_safe_point_goes_with_the_region() {
     assert_eq!(safe_points(&world), [(1, 50), (2, 0), (3, 50)]);
     let (source, frozen) = merge::prepare(&mut world, 1, 2);
     let command = merge::commit_command(&world.region(2), &source, frozen);
-    assert_eq!(world.apply(2, command).1, ApplyAnswer::Done);
+    assert_eq!(world.apply(2, command).1, ApplyResponse::Done);
     assert_eq!(safe_points(&world), [(2, 50), (3, 50)]);
 }
 
@@ -186,7 +186,7 @@ fn a_snapshot_brings_all_families_and_the_safe_point() {
     stage.finish().unwrap();
     let (index, term, state) = (source.index, source.term, source.state);
     let (group, id, batch) = (RegionId(1), "s".to_owned(), WriteBatch::new());
-    receiver.applier.install(Install { group, id, index, term, state, batch }).unwrap();
+    receiver.applier.install(SnapshotInstall { group, id, index, term, state, batch }).unwrap();
     let receiver = receiver.crash(0);
     assert_eq!(safe_points(&receiver), [(1, 5), (8, 0)]);
     assert_eq!((read(&receiver, "c"), read(&receiver, "d")), (Some(long()), Some("new".into())));
@@ -195,7 +195,7 @@ fn a_snapshot_brings_all_families_and_the_safe_point() {
 }
 
 #[test]
-fn a_region_with_transactions_is_cut_at_borders_that_their_clients_know() {
+fn transactional_region_is_split_at_memcomparable_keys() {
     let mut world = World::new(vec![region(1, "", "")]);
     let names: Vec<String> = (0..100).map(|number| format!("key{number:02}")).collect();
     for name in &names {
@@ -206,7 +206,7 @@ fn a_region_with_transactions_is_cut_at_borders_that_their_clients_know() {
     assert!(raw.split_keys.is_empty(), "{} bytes", raw.bytes);
     let value = long();
     let pairs: Vec<_> = names.iter().map(|name| (name.as_str(), value.as_str())).collect();
-    assert_eq!(write(&mut world, 1, &pairs), ApplyAnswer::Done);
+    assert_eq!(write(&mut world, 1, &pairs), ApplyResponse::Done);
     let both = plan_split(&world.engine, &world.region(1), &small).unwrap();
     assert!(both.bytes > 2 * raw.bytes && both.complete);
     assert_eq!(both.split_keys.len(), 2, "{both:?}");

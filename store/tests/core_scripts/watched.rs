@@ -6,9 +6,9 @@ use quorate_client::only;
 use quorate_consensus::engine::Cf;
 use quorate_proto::KeyRange;
 use quorate_proto::limits::{KNOWN_VERSION, SPARSE_FEEDS_SINCE};
-use quorate_store::core::ApplyAnswer;
+use quorate_store::core::ApplyResponse;
 use quorate_store::core::journal::{feed, watched};
-use quorate_store::core::serving::ClientRequest;
+use quorate_store::core::request::ClientRequest;
 use quorate_wire::kvrpcpb::RawPutRequest;
 use quorate_wire::raw::{Cursor, WatchRequest};
 use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
@@ -30,15 +30,15 @@ impl Script {
         Self { world: World::new(vec![region(1, "", "")]), version, time_ms: NOW }
     }
 
-    fn write(&mut self, id: u64, asked: RequestCmd) {
+    fn write(&mut self, id: u64, request: RequestCmd) {
         self.world.lead(id);
-        self.world.directory().learn_version(self.version);
-        let Some((_, Ok(ClientRequest::Write(write)))) = ClientRequest::parse(asked) else {
+        self.world.directory().set_cluster_version(self.version);
+        let Some((_, Ok(ClientRequest::Write(write)))) = ClientRequest::parse(request) else {
             panic!("no write")
         };
-        let command = write.propose(&self.world.directory(), self.time_ms).unwrap().1;
-        let answer = self.world.apply(id, command).1;
-        assert!(!matches!(answer, ApplyAnswer::Refused(_)), "{answer:?}");
+        let command = write.prepare_command(&self.world.directory(), self.time_ms).unwrap().1;
+        let result = self.world.apply(id, command).1;
+        assert!(!matches!(result, ApplyResponse::Refused(_)), "{result:?}");
     }
 
     fn watch(&mut self, id: u64, KeyRange { start, end }: KeyRange) {
@@ -91,14 +91,14 @@ proptest! {
         script.world.restart();
         let (stopped, frozen) = prepare(&mut script.world, 7, 1);
         let merge = commit_command(&script.world.region(1), &stopped, frozen);
-        assert_eq!(script.world.apply(1, merge).1, ApplyAnswer::Done);
+        assert_eq!(script.world.apply(1, merge).1, ApplyResponse::Done);
         script.world.restart();
         check(&mut script, &ranges, 1);
     }
 }
 
 #[test]
-fn beside_older_stores_all_between_watched_keys_is_recorded() {
+fn older_cluster_version_records_all_keys_between_watched_ones() {
     let mut script = Script::new(SPARSE_FEEDS_SINCE - 1);
     script.watch(1, only("b"));
     script.watch(1, only("d"));
@@ -109,9 +109,9 @@ fn beside_older_stores_all_between_watched_keys_is_recorded() {
 }
 
 #[test]
-fn too_many_holes_are_filled_and_nothing_outlasts_the_watchers() {
+fn too_many_watched_ranges_are_coalesced_and_expire_with_their_watchers() {
     let mut script = Script::new(KNOWN_VERSION);
-    for number in 0..watched::MOST.0 {
+    for number in 0..watched::LOG_LIMITS.0 {
         script.watch(1, only(format!("{number:05}")));
     }
     assert!(!script.records(1, "00007+"));
@@ -120,7 +120,7 @@ fn too_many_holes_are_filled_and_nothing_outlasts_the_watchers() {
     assert!(script.records(1, "00007+"));
 
     script.watch(1, only("c"));
-    script.time_ms += 2 * feed::KEPT_MS;
+    script.time_ms += 2 * feed::RETENTION_MS;
     script.records(1, "b");
     assert!(dump(&script.world.engine, Cf::Journal).is_empty());
     script.watch(1, only("e"));

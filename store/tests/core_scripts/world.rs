@@ -6,15 +6,16 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_consensus::engine::{Cf, Direction, Engine, EngineError, MemoryEngine, Reader};
-use quorate_consensus::multi_raft::{ApplyTask, Committed};
+use quorate_consensus::multi_raft::{ApplyTask, CommittedEntry};
 use quorate_consensus::node::ApplyOutcome;
-use quorate_consensus::view::{PeerProgress, Replication};
+use quorate_consensus::view::{PeerProgress, ReplicationStatus};
 use quorate_proto::{
     Epoch, KeyRange, LogIndex, Peer, PeerId, Region, RegionId, Role, StoreId, Term,
 };
 use quorate_store::core::command::{self, Stamp};
 use quorate_store::core::{
-    Admitted, AppliedRequest, Applier, ApplyAnswer, LocalRegion, ReadPath, RegionDirectory, keys,
+    AdmittedRegion, AppliedRequest, Applier, ApplyResponse, LocalRegion, ReadPath, RegionDirectory,
+    keys,
 };
 use quorate_wire::command::{Command, SplitTo};
 use quorate_wire::kvrpcpb::Context;
@@ -60,12 +61,12 @@ pub(crate) fn stamp(region: &Region, time_ms: u64) -> Stamp {
 /// Returns the progress of a responsive follower that does not report its applied index.
 pub(crate) fn matched(peer: u64, matched: u64) -> PeerProgress {
     let (peer, matched) = (PeerId(peer), LogIndex(matched));
-    PeerProgress { peer, matched, applied: None, snapshot: false, silent_since: None }
+    PeerProgress { peer, matched, applied: None, snapshot: false, unresponsive_since: None }
 }
 
 /// Returns an apply task for `log[from..]`. Each entry's token is its index.
 pub(crate) fn task(id: u64, log: &[Bytes], from: usize) -> ApplyTask<u64> {
-    let entry = |(index, data): (u64, &Bytes)| Committed {
+    let entry = |(index, data): (u64, &Bytes)| CommittedEntry {
         index: LogIndex(index),
         term: Term(6),
         data: data.clone(),
@@ -91,7 +92,7 @@ pub(crate) struct World<D: Disk = MemoryEngine> {
     pub(crate) engine: D,
     pub(crate) applier: Applier,
     next: BTreeMap<RegionId, u64>,
-    folder: D::Folder,
+    dir: D::Dir,
 }
 
 impl World {
@@ -112,29 +113,29 @@ impl World {
 impl<D: Disk> World<D> {
     /// Bootstraps a store with these regions on any engine.
     pub(crate) fn on_disk(regions: Vec<Region>) -> Self {
-        let (engine, folder) = D::fresh();
+        let (engine, dir) = D::fresh();
         let (mut applier, groups) = Applier::recover(Arc::new(engine.clone()), STORE).unwrap();
         assert!(groups.is_empty());
         applier.bootstrap(regions).unwrap();
-        Self { engine, applier, next: BTreeMap::new(), folder }
+        Self { engine, applier, next: BTreeMap::new(), dir }
     }
     /// Bootstraps a store with three adjacent regions.
     pub(crate) fn three() -> Self {
         Self::on_disk(vec![region(1, "", "m"), region(2, "m", "t"), region(3, "t", "")])
     }
-    fn on((engine, folder): (D, D::Folder), next: BTreeMap<RegionId, u64>) -> Self {
+    fn on((engine, dir): (D, D::Dir), next: BTreeMap<RegionId, u64>) -> Self {
         let (applier, _) = Applier::recover(Arc::new(engine.clone()), STORE).unwrap();
-        Self { engine, applier, next, folder }
+        Self { engine, applier, next, dir }
     }
     /// Reopens the engine and restarts the store.
     pub(crate) fn restarted(self) -> Self {
-        let Self { engine, applier, next, folder } = self;
+        let Self { engine, applier, next, dir } = self;
         drop(applier);
-        Self::on(engine.reopened(folder), next)
+        Self::on(engine.reopened(dir), next)
     }
     /// Simulates a power loss that only the first `keep` unsynced writes survive, and restarts.
     pub(crate) fn crash(self, keep: usize) -> Self {
-        let crashed = self.engine.crashed(&self.folder, keep);
+        let crashed = self.engine.crashed(&self.dir, keep);
         // The log is replayed from the engine's applied index.
         let applied = keys::apply_states(&crashed.0).unwrap();
         let next = applied.into_iter().map(|(region, applied)| (region, applied.index + 1));
@@ -155,11 +156,16 @@ impl<D: Disk> World<D> {
         local.view().set_leader(Term(6), Some(local.peer()));
     }
     /// Sets the leader's view of its followers' progress.
-    pub(crate) fn know(&self, id: u64, (last, committed): (u64, u64), peers: Vec<PeerProgress>) {
+    pub(crate) fn set_progress(
+        &self,
+        id: u64,
+        (last, committed): (u64, u64),
+        peers: Vec<PeerProgress>,
+    ) {
         let (last, committed) = (LogIndex(last), LogIndex(committed));
-        self.local(id).view().set_replication(Some(Replication { last, committed, peers }));
+        self.local(id).view().set_replication(Some(ReplicationStatus { last, committed, peers }));
     }
-    pub(crate) fn admitted(&self, id: u64) -> Admitted {
+    pub(crate) fn admitted(&self, id: u64) -> AdmittedRegion {
         self.directory().admit(&context(&self.region(id))).unwrap()
     }
     /// Returns an apply task with one entry per element of `entries`, with tokens as on a leader.
@@ -172,7 +178,7 @@ impl<D: Disk> World<D> {
             let change = |one: &Result<_, _>| {
                 one.as_ref().is_ok_and(|one: &Command| one.change_peers.is_some())
             };
-            Committed {
+            CommittedEntry {
                 index: LogIndex(index),
                 term: Term(6),
                 data: data.clone(),
@@ -186,21 +192,25 @@ impl<D: Disk> World<D> {
         &mut self,
         tasks: Vec<ApplyTask<u64>>,
     ) -> (Result<ApplyOutcome, EngineError>, Vec<AppliedRequest<u64>>) {
-        let mut answers = Vec::new();
-        (self.applier.apply(tasks, &mut answers), answers)
+        let mut results = Vec::new();
+        (self.applier.apply(tasks, &mut results), results)
     }
     /// Applies an entry with one command to a region, and returns the command's result.
-    pub(crate) fn apply(&mut self, id: u64, command: Bytes) -> (ApplyOutcome, ApplyAnswer) {
+    pub(crate) fn apply(&mut self, id: u64, command: Bytes) -> (ApplyOutcome, ApplyResponse) {
         let task = self.task(id, &[command]);
-        let (outcome, mut answers) = self.try_apply(vec![task]);
-        assert_eq!(answers.len(), 1);
-        (outcome.unwrap(), answers.remove(0).answer)
+        let (outcome, mut results) = self.try_apply(vec![task]);
+        assert_eq!(results.len(), 1);
+        (outcome.unwrap(), results.remove(0).response)
     }
-    pub(crate) fn put(&mut self, id: u64, key: &str, value: &str) -> ApplyAnswer {
+    pub(crate) fn put(&mut self, id: u64, key: &str, value: &str) -> ApplyResponse {
         let stamp = stamp(&self.region(id), 0);
         self.apply(id, command::put(stamp, key.as_bytes(), value.as_bytes()).unwrap()).1
     }
-    pub(crate) fn split(&mut self, id: u64, children: Vec<SplitTo>) -> (ApplyOutcome, ApplyAnswer) {
+    pub(crate) fn split(
+        &mut self,
+        id: u64,
+        children: Vec<SplitTo>,
+    ) -> (ApplyOutcome, ApplyResponse) {
         let stamp = stamp(&self.region(id), 0);
         self.apply(id, command::split(stamp, children).unwrap())
     }

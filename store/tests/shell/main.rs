@@ -25,15 +25,15 @@ use tonic::transport::Channel;
 use self::placement::FakePlacement;
 
 /// A timeout that no step of these tests should reach.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A store on a thread of its own.
-struct Running {
+struct RunningStore {
     stop: oneshot::Sender<()>,
     ended: oneshot::Receiver<Result<(), StoreError>>,
 }
 
-impl Running {
+impl RunningStore {
     fn start(config: StoreConfig) -> Self {
         let (stop, stopped) = oneshot::channel::<()>();
         let (end, ended) = oneshot::channel();
@@ -48,12 +48,12 @@ impl Running {
 
     async fn stop(self) {
         self.stop.send(()).expect("the store runs");
-        tokio::time::timeout(PATIENCE, self.ended).await.unwrap().unwrap().unwrap();
+        tokio::time::timeout(TIMEOUT, self.ended).await.unwrap().unwrap().unwrap();
     }
 
     /// Waits for the store to fail, and returns its error message.
     async fn failure(self) -> String {
-        let ended = tokio::time::timeout(PATIENCE, self.ended).await.unwrap().unwrap();
+        let ended = tokio::time::timeout(TIMEOUT, self.ended).await.unwrap().unwrap();
         ended.unwrap_err().to_string()
     }
 }
@@ -71,7 +71,7 @@ fn config(data: &Path, placement: &str) -> StoreConfig {
 
 async fn connect(address: &str) -> Channel {
     let endpoint = Channel::from_shared(format!("http://{address}")).unwrap();
-    let patience = async {
+    let attempts = async {
         loop {
             if let Ok(channel) = endpoint.connect().await {
                 return channel;
@@ -79,16 +79,16 @@ async fn connect(address: &str) -> Channel {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, patience).await.unwrap()
+    tokio::time::timeout(TIMEOUT, attempts).await.unwrap()
 }
 
 async fn http(address: &str, path: &str) -> String {
     let mut stream = tokio::net::TcpStream::connect(address).await.unwrap();
     let request = format!("GET {path} HTTP/1.1\r\nhost: test\r\nconnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await.unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await.unwrap();
-    answer
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.unwrap();
+    response
 }
 
 fn context(region: &metapb::Region) -> Option<Context> {
@@ -106,34 +106,34 @@ async fn get(
     region: &metapb::Region,
     key: &'static str,
 ) -> RawGetResponse {
-    let patience = async {
+    let attempts = async {
         loop {
-            let ask =
+            let get_request =
                 RawGetRequest { context: context(region), key: key.into(), ..Default::default() };
-            let answer = client.raw_get(ask).await.unwrap().into_inner();
-            match &answer.region_error {
+            let response = client.raw_get(get_request).await.unwrap().into_inner();
+            match &response.region_error {
                 Some(error)
                     if error.not_leader.is_some() || error.read_index_not_ready.is_some() =>
                 {
                     tokio::time::sleep(Duration::from_millis(20)).await;
                 }
-                _ => return answer,
+                _ => return response,
             }
         }
     };
-    tokio::time::timeout(PATIENCE, patience).await.unwrap()
+    tokio::time::timeout(TIMEOUT, attempts).await.unwrap()
 }
 
 #[tokio::test]
 async fn a_store_joins_serves_splits_restarts_alone_and_is_refused_by_another_cluster() {
-    let folder = tempfile::tempdir().unwrap();
-    let data = folder.path().join("store-1");
+    let dir = tempfile::tempdir().unwrap();
+    let data = dir.path().join("store-1");
     let placement = FakePlacement::start(7, 1).await;
-    let store = Running::start(config(&data, &placement.address));
+    let store = RunningStore::start(config(&data, &placement.address));
 
     // The store waits for a second store to join, then creates the first region and leads it.
     let first = placement.until("the store leads its region", |known| known.regions().pop()).await;
-    let join = placement.known.lock().joins.pop().unwrap();
+    let join = placement.state.lock().joins.pop().unwrap();
     let mut client = TikvClient::new(connect(&join.address).await);
     let put = RawPutRequest {
         context: context(&first),
@@ -141,14 +141,15 @@ async fn a_store_joins_serves_splits_restarts_alone_and_is_refused_by_another_cl
         value: "red".into(),
         ..Default::default()
     };
-    let answer = client.raw_put(put).await.unwrap().into_inner();
-    assert_eq!((answer.region_error, answer.error.as_str()), (None, ""));
+    let response = client.raw_put(put).await.unwrap().into_inner();
+    assert_eq!((response.region_error, response.error.as_str()), (None, ""));
     assert_eq!(get(&mut client, &first, "apple").await.value, "red");
 
     // A batched stream returns the same value.
-    let ask = RawGetRequest { context: context(&first), key: "apple".into(), ..Default::default() };
+    let get_request =
+        RawGetRequest { context: context(&first), key: "apple".into(), ..Default::default() };
     let message = BatchCommandsRequest {
-        requests: vec![Request { cmd: Some(request::Cmd::RawGet(ask)) }],
+        requests: vec![Request { cmd: Some(request::Cmd::RawGet(get_request)) }],
         request_ids: vec![42],
     };
     let outbound =
@@ -161,8 +162,8 @@ async fn a_store_joins_serves_splits_restarts_alone_and_is_refused_by_another_cl
 
     // The health service and the status pages respond.
     let mut health = HealthClient::new(connect(&join.address).await);
-    let answer = health.check(HealthCheckRequest::default()).await.unwrap().into_inner();
-    assert_eq!(answer.status, 1, "serving");
+    let response = health.check(HealthCheckRequest::default()).await.unwrap().into_inner();
+    assert_eq!(response.status, 1, "serving");
     assert!(http(&join.status_address, "/ready").await.starts_with("HTTP/1.1 200"));
     let page = http(&join.status_address, "/health?regions=1").await;
     assert!(page.contains("\"id\":1") && page.contains("\"is_leader\":true"), "{page}");
@@ -171,7 +172,7 @@ async fn a_store_joins_serves_splits_restarts_alone_and_is_refused_by_another_cl
     assert!(page.lines().any(|found| found == line), "{page}");
 
     // A second process on the same data directory is refused.
-    let refusal = Running::start(config(&data, &placement.address)).failure().await;
+    let refusal = RunningStore::start(config(&data, &placement.address)).failure().await;
     assert!(refusal.contains("in use by another process"), "{refusal}");
 
     // The store splits on placement's order, and reports both parts.
@@ -199,21 +200,21 @@ async fn a_store_joins_serves_splits_restarts_alone_and_is_refused_by_another_cl
     let gone = placement.address.clone();
     placement.kill().await;
     let again = StoreConfig { listen: join.address.clone(), ..config(&data, &gone) };
-    let store = Running::start(again);
+    let store = RunningStore::start(again);
     let mut client = TikvClient::new(connect(&join.address).await);
     assert_eq!(get(&mut client, &regions[0], "apple").await.value, "red");
     store.stop().await;
 
     let other = FakePlacement::start(8, 0).await;
-    let refusal = Running::start(config(&data, &other.address)).failure().await;
+    let refusal = RunningStore::start(config(&data, &other.address)).failure().await;
     assert!(refusal.contains("belongs to cluster 7"), "{refusal}");
 }
 
 #[tokio::test]
 async fn a_store_that_waits_for_placement_can_be_stopped() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let placement = FakePlacement::start(7, u32::MAX).await;
-    let store = Running::start(config(folder.path(), &placement.address));
+    let store = RunningStore::start(config(dir.path(), &placement.address));
     let status = placement
         .until("it has joined", |known| Some(known.joins.last()?.status_address.clone()))
         .await;

@@ -20,7 +20,7 @@ type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 /// The state of the fake placement.
 #[derive(Default)]
-pub(crate) struct Known {
+pub(crate) struct PlacementState {
     pub(crate) joins: Vec<JoinRequest>,
     pub(crate) reports: Vec<StoreReport>,
     /// Number of further joins that are told to wait for another store.
@@ -31,7 +31,7 @@ pub(crate) struct Known {
 /// A handle to the running fake placement.
 pub(crate) struct FakePlacement {
     pub(crate) address: String,
-    pub(crate) known: Arc<Mutex<Known>>,
+    pub(crate) state: Arc<Mutex<PlacementState>>,
     orders: broadcast::Sender<Order>,
     server: tokio::task::JoinHandle<()>,
 }
@@ -40,25 +40,29 @@ pub(crate) struct FakePlacement {
 struct Member {
     address: String,
     cluster_id: u64,
-    known: Arc<Mutex<Known>>,
+    state: Arc<Mutex<PlacementState>>,
     orders: broadcast::Sender<Order>,
 }
 
 impl FakePlacement {
     pub(crate) async fn start(cluster_id: u64, missing: u32) -> Self {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let known = Arc::new(Mutex::new(Known { missing, last_id: 100, ..Known::default() }));
+        let state = Arc::new(Mutex::new(PlacementState {
+            missing,
+            last_id: 100,
+            ..PlacementState::default()
+        }));
         let (orders, _) = broadcast::channel(16);
         let address = listener.local_addr().unwrap().to_string();
-        let (known_too, orders_too) = (Arc::clone(&known), orders.clone());
+        let (known_too, orders_too) = (Arc::clone(&state), orders.clone());
         let member =
-            Member { address: address.clone(), cluster_id, known: known_too, orders: orders_too };
+            Member { address: address.clone(), cluster_id, state: known_too, orders: orders_too };
         let server = tonic::transport::Server::builder()
             .add_service(PdServer::new(member.clone()))
             .add_service(PlacementServer::new(member))
             .serve_with_incoming(tokio_stream::wrappers::TcpListenerStream::new(listener));
         let server = tokio::spawn(async move { server.await.unwrap() });
-        Self { address, known, orders, server }
+        Self { address, state, orders, server }
     }
 
     /// Sends an order on all open heartbeat streams.
@@ -66,17 +70,21 @@ impl FakePlacement {
         self.orders.send(order).expect("a store is connected");
     }
 
-    /// Waits until `look` returns a value. `what` describes the condition if it times out.
-    pub(crate) async fn until<T>(&self, what: &str, look: impl Fn(&Known) -> Option<T>) -> T {
-        let patience = async {
+    /// Waits until `check` returns a value. `what` describes the condition if it times out.
+    pub(crate) async fn until<T>(
+        &self,
+        what: &str,
+        check: impl Fn(&PlacementState) -> Option<T>,
+    ) -> T {
+        let polling = async {
             loop {
-                if let Some(found) = look(&self.known.lock()) {
+                if let Some(found) = check(&self.state.lock()) {
                     return found;
                 }
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         };
-        match tokio::time::timeout(crate::PATIENCE, patience).await {
+        match tokio::time::timeout(crate::TIMEOUT, polling).await {
             Ok(found) => found,
             Err(_) => panic!("timed out waiting until {what}"),
         }
@@ -89,7 +97,7 @@ impl FakePlacement {
     }
 }
 
-impl Known {
+impl PlacementState {
     /// Returns the latest reported state of each region, sorted by start key.
     pub(crate) fn regions(&self) -> Vec<metapb::Region> {
         let mut regions = std::collections::BTreeMap::new();
@@ -114,11 +122,11 @@ impl Placement for Member {
 
     async fn join(&self, request: Request<JoinRequest>) -> Answer<JoinResponse> {
         let request = request.into_inner();
-        let mut known = self.known.lock();
-        known.joins.push(request.clone());
+        let mut state = self.state.lock();
+        state.joins.push(request.clone());
         let store = metapb::Store { id: 1, address: request.address, ..metapb::Store::default() };
-        let missing_stores = known.missing;
-        known.missing = missing_stores.saturating_sub(1);
+        let missing_stores = state.missing;
+        state.missing = missing_stores.saturating_sub(1);
         let peer = metapb::Peer { id: 3, store_id: 1, role: 0 };
         let region = metapb::Region {
             id: 2,
@@ -144,19 +152,19 @@ impl Placement for Member {
         &self,
         request: Request<Streaming<StoreReport>>,
     ) -> Answer<Self::HeartbeatStream> {
-        let state = (request.into_inner(), self.orders.subscribe(), Arc::clone(&self.known));
+        let state = (request.into_inner(), self.orders.subscribe(), Arc::clone(&self.state));
         let stream =
             futures::stream::unfold(state, |(mut reports, mut orders, known)| async move {
-                let mut answer = StoreOrders { time_ms: 1_000_000, ..StoreOrders::default() };
+                let mut response = StoreOrders { time_ms: 1_000_000, ..StoreOrders::default() };
                 tokio::select! {
                     report = reports.message() => {
                         let report = report.ok()??;
-                        answer.sequence = report.sequence;
+                        response.sequence = report.sequence;
                         known.lock().reports.push(report);
                     }
-                    order = orders.recv() => answer.orders.push(order.ok()?),
+                    order = orders.recv() => response.orders.push(order.ok()?),
                 }
-                Some((Ok(answer), (reports, orders, known)))
+                Some((Ok(response), (reports, orders, known)))
             });
         Ok(Response::new(Box::pin(stream)))
     }
@@ -164,10 +172,10 @@ impl Placement for Member {
     async fn ask_split(&self, request: Request<AskSplitRequest>) -> Answer<AskSplitResponse> {
         let request = request.into_inner();
         let peers = request.region.unwrap().peers.len();
-        let mut known = self.known.lock();
+        let mut state = self.state.lock();
         let mut next = || {
-            known.last_id += 1;
-            known.last_id
+            state.last_id += 1;
+            state.last_id
         };
         let ids = (0..request.count)
             .map(|_| SplitIds { region_id: next(), peer_ids: (0..peers).map(|_| next()).collect() })

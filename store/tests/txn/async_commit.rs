@@ -1,12 +1,12 @@
 //! Tests of one-phase commit (1PC) and async commit.
 
 use quorate_proto::{KeyRange, Tso};
-use quorate_store::core::txn::*;
+use quorate_store::core::mvcc::*;
 
 use crate::pessimistic::request;
 use crate::world::{Txn, World, key, keys, long, ts};
 
-fn undated(world: &World, txn: &Txn) -> Undated {
+fn undated(world: &World, txn: &Txn) -> PendingPrewrite {
     match prewrite(&world.view(), txn.0.clone()).unwrap() {
         PrewriteStep::NeedsTimestamp(undated) => undated,
         PrewriteStep::Ready(effect) => panic!("it needs no timestamp: {effect:?}"),
@@ -19,7 +19,7 @@ fn one_phase_commits_without_locks() {
     world.write(10, "d", "old", 20);
     let long = long('x');
     let txn = Txn::put(30, "a", "1").and_put("b", &long).and("d", MutationKind::Delete);
-    assert_eq!(world.prewrite_at(&txn.one_phase(), 40), Ok(Prewritten::Committed(ts(40))));
+    assert_eq!(world.prewrite_at(&txn.one_phase(), 40), Ok(PrewriteOutcome::Committed(ts(40))));
     assert_eq!((world.get(39, "a"), world.get(39, "d")), ("none".into(), "old".into()));
     assert_eq!(
         (world.get(40, "a"), world.get(40, "b"), world.get(40, "d")),
@@ -33,40 +33,40 @@ fn one_phase_takes_pessimistic_locks_away() {
     let world = World::default();
     world.apply(pessimistic_lock(&world.view(), &request(30, "k", 35))).unwrap();
     let txn = Txn::put(30, "k", "v").locked(35).one_phase();
-    assert_eq!(world.prewrite_at(&txn, 40), Ok(Prewritten::Committed(ts(40))));
+    assert_eq!(world.prewrite_at(&txn, 40), Ok(PrewriteOutcome::Committed(ts(40))));
     assert_eq!((world.get(40, "k"), world.lock("k")), ("v".into(), None));
 }
 
 #[test]
-fn async_locks_say_when_the_transaction_commits_and_the_primary_where_the_others_are() {
+fn async_locks_hold_min_commit_ts_and_the_primary_lists_secondaries() {
     let world = World::default();
     let txn = Txn::put(30, "p", "1").and_put("k", "2").async_commit();
-    assert_eq!(world.prewrite_at(&txn, 40), Ok(Prewritten::Async(ts(40))));
+    assert_eq!(world.prewrite_at(&txn, 40), Ok(PrewriteOutcome::Async(ts(40))));
     let (primary, other) = (world.lock("p").unwrap(), world.lock("k").unwrap());
     assert_eq!((primary.min_commit_ts, other.min_commit_ts), (ts(40), ts(40)));
     assert_eq!(primary.async_commit, Some(keys("k")));
     assert_eq!(other.async_commit, Some(Vec::new()));
     // A retry with a newer timestamp returns the one stored in the locks.
-    assert_eq!(world.prewrite_at(&txn, 99), Ok(Prewritten::Async(ts(40))));
+    assert_eq!(world.prewrite_at(&txn, 99), Ok(PrewriteOutcome::Async(ts(40))));
     assert_eq!(world.commit(30, "p k", 40), Ok(40));
 }
 
 #[test]
-fn the_commit_is_above_all_that_anybody_asked_for() {
+fn commit_ts_respects_every_lower_bound() {
     let world = World::default();
     let at = |txn: Txn, fresh| world.prewrite_at(&txn.one_phase(), fresh).unwrap();
-    assert_eq!(at(Txn::put(30, "a", "v"), 0), Prewritten::Committed(ts(30).next()));
+    assert_eq!(at(Txn::put(30, "a", "v"), 0), PrewriteOutcome::Committed(ts(30).next()));
     let asked = Txn::put(30, "b", "v").with(|request| request.min_commit_ts = ts(50));
-    assert_eq!(at(asked, 40), Prewritten::Committed(ts(50)));
+    assert_eq!(at(asked, 40), PrewriteOutcome::Committed(ts(50)));
     let unlocked = Txn::put(30, "c", "v").with(|request| request.for_update_ts = Some(ts(60)));
-    assert_eq!(at(unlocked, 40), Prewritten::Committed(ts(60).next()));
+    assert_eq!(at(unlocked, 40), PrewriteOutcome::Committed(ts(60).next()));
     let promised = PessimisticLock { min_commit_ts: ts(70), ..request(30, "d", 30) };
     world.apply(pessimistic_lock(&world.view(), &promised)).unwrap();
-    assert_eq!(at(Txn::put(30, "d", "v").locked(30), 40), Prewritten::Committed(ts(70)));
+    assert_eq!(at(Txn::put(30, "d", "v").locked(30), 40), PrewriteOutcome::Committed(ts(70)));
 }
 
 #[test]
-fn a_commit_that_would_be_too_late_takes_two_phases() {
+fn commit_above_max_commit_ts_falls_back_to_2pc() {
     let max_commit_ts = ts(39);
     for mode in [
         CommitMode::OnePhase { max_commit_ts },
@@ -74,7 +74,7 @@ fn a_commit_that_would_be_too_late_takes_two_phases() {
     ] {
         let world = World::default();
         let txn = Txn::put(30, "k", "v").and_put("l", "v").with(|request| request.mode = mode);
-        assert_eq!(world.prewrite_at(&txn, 40), Ok(Prewritten::TwoPhase));
+        assert_eq!(world.prewrite_at(&txn, 40), Ok(PrewriteOutcome::TwoPhase));
         let locks = [world.lock("k").unwrap(), world.lock("l").unwrap()];
         assert!(locks.iter().all(|lock| lock.async_commit.is_none()));
         assert_eq!(world.commit(30, "k l", 50), Ok(50));
@@ -83,7 +83,7 @@ fn a_commit_that_would_be_too_late_takes_two_phases() {
 
 /// The client interprets 0 as a fallback to 2PC, and would report a commit that did not happen.
 #[test]
-fn an_async_prewrite_of_mere_checks_has_a_timestamp_all_the_same() {
+fn check_only_async_prewrite_still_returns_a_timestamp() {
     let world = World::default();
     let txn = Txn::new(30)
         .and("k", MutationKind::CheckNotExists)
@@ -93,9 +93,9 @@ fn an_async_prewrite_of_mere_checks_has_a_timestamp_all_the_same() {
     let mode = CommitMode::Async { secondaries: Vec::new(), max_commit_ts: ts(99) };
     assert_eq!(
         world.prewrite(&txn.clone().with(|request| request.mode = mode)),
-        Ok(Prewritten::Async(after))
+        Ok(PrewriteOutcome::Async(after))
     );
-    assert_eq!(world.prewrite(&txn.one_phase()), Ok(Prewritten::Committed(after)));
+    assert_eq!(world.prewrite(&txn.one_phase()), Ok(PrewriteOutcome::Committed(after)));
 }
 
 #[test]
@@ -116,14 +116,14 @@ fn a_reader_waits_for_a_commit_that_may_concern_it() {
     let pending = undated(&world, &txn);
     let published = memory.publish(&pending);
     let wanted = Key::new(b"k");
-    let meet = |memory: &MemoryLocks, at| memory.meet(&ReadAt::new(at), [&wanted]);
+    let meet = |memory: &MemoryLocks, at| memory.blocks_keys(&ReadAt::new(at), [&wanted]);
     assert!(!meet(&memory, ts(29)), "the transaction started after the read");
     assert!(meet(&memory, ts(35)) && meet(&memory, ts(45)) && meet(&memory, Tso::MAX));
-    assert!(!memory.meet(&ReadAt::new(ts(45)), [&Key::new(b"l"), &Key::new(b"m")]));
+    assert!(!memory.blocks_keys(&ReadAt::new(ts(45)), [&Key::new(b"l"), &Key::new(b"m")]));
     let committed = ReadAt { ignores_locks: true, ..ReadAt::new(ts(45)) };
-    assert!(!memory.meet(&committed, [&wanted]));
+    assert!(!memory.blocks_keys(&committed, [&wanted]));
 
-    memory.date(published, ts(40));
+    memory.set_commit_ts(published, ts(40));
     assert!(!meet(&memory, ts(35)));
     let newer = memory.publish(&undated(&world, &Txn::put(31, "m", "v").one_phase()));
     world.apply(Ok(pending.at(ts(40)))).unwrap();
@@ -133,21 +133,23 @@ fn a_reader_waits_for_a_commit_that_may_concern_it() {
     assert_eq!(world.get(45, "k"), "v");
 
     let range = |start: &[u8], end: &[u8]| {
-        memory.meet_range(&ReadAt::new(ts(45)), &encoded_range(start, end))
+        memory.blocks_range(&ReadAt::new(ts(45)), &encoded_range(start, end))
     };
     assert!(range(b"", b"") && range(b"m", b"n"));
     assert!(!range(b"n", b"") && !range(b"", b"m"));
     memory.withdraw(newer);
-    assert!(!memory.meet_range(&ReadAt::new(Tso::MAX), &KeyRange::default()));
+    assert!(!memory.blocks_range(&ReadAt::new(Tso::MAX), &KeyRange::default()));
 }
 
 /// Returns, for each lock, whether it uses async commit, and its `min_commit_ts`.
-fn promises(world: &World, at: &str) -> Vec<(bool, Tso)> {
-    let SecondaryLocks::Locked(locks) = look(world, at) else { panic!("{at} is not locked") };
+fn async_lock_info(world: &World, at: &str) -> Vec<(bool, Tso)> {
+    let SecondaryLocks::Locked(locks) = check_secondaries(world, at) else {
+        panic!("{at} is not locked")
+    };
     locks.iter().map(|it| (it.lock.async_commit.is_some(), it.lock.min_commit_ts)).collect()
 }
 
-fn look(world: &World, at: &str) -> SecondaryLocks {
+fn check_secondaries(world: &World, at: &str) -> SecondaryLocks {
     world.apply(check_secondary_locks(&world.view(), ts(30), &keys(at))).unwrap()
 }
 
@@ -158,7 +160,7 @@ fn a_transaction_whose_locks_all_exist_is_committed() {
     world.prewrite_at(&first.async_commit(), 40).unwrap();
     let second = second.async_commit().with(|request| request.primary = key("p"));
     world.prewrite_at(&second, 45).unwrap();
-    assert_eq!(promises(&world, "k l"), [(true, ts(40)), (true, ts(45))]);
+    assert_eq!(async_lock_info(&world, "k l"), [(true, ts(40)), (true, ts(45))]);
 }
 
 #[test]
@@ -167,19 +169,19 @@ fn a_transaction_that_lacks_a_lock_is_rolled_back_for_good() {
     let txn = Txn::put(30, "p", "1").and_put("k", "2").async_commit();
     world.prewrite_at(&txn, 40).unwrap();
     let late = Txn::put(30, "l", "3").async_commit().with(|request| request.primary = key("p"));
-    let parts = [look(&world, "k l")];
+    let parts = [check_secondaries(&world, "k l")];
     assert_eq!(parts, [SecondaryLocks::RolledBack]);
 
     assert!(world.prewrite_at(&late, 50).is_err(), "the missing lock comes too late");
 }
 
 #[test]
-fn a_transaction_that_somebody_finished_in_part_is_finished_so() {
+fn committed_secondary_decides_the_transaction() {
     let world = World::default();
     world.prewrite_at(&Txn::put(30, "p", "1").and_put("k l", "2").async_commit(), 40).unwrap();
     world.prewrite_at(&Txn::put(30, "m", "1").async_commit(), 41).unwrap();
     world.commit(30, "m", 41).unwrap();
-    assert_eq!(look(&world, "m"), SecondaryLocks::Committed(ts(41)));
+    assert_eq!(check_secondaries(&world, "m"), SecondaryLocks::Committed(ts(41)));
 }
 
 /// tidb #24384: such a transaction could not be resolved.
@@ -188,8 +190,9 @@ fn a_transaction_that_fell_back_in_part_is_decided_by_its_primary() {
     let world = World::default();
     world.prewrite_at(&Txn::put(30, "p", "1").and_put("k", "2").async_commit(), 40).unwrap();
     world.prewrite(&Txn::put(30, "l", "3").with(|request| request.primary = key("p"))).unwrap();
-    assert_eq!(promises(&world, "k l"), [(true, ts(40)), (false, Tso::ZERO)]);
-    let ask = CheckTxnStatus { force_sync_commit: true, ..crate::status::ask(30, "p", 999) };
+    assert_eq!(async_lock_info(&world, "k l"), [(true, ts(40)), (false, Tso::ZERO)]);
+    let ask =
+        CheckTxnStatus { force_sync_commit: true, ..crate::status::status_request(30, "p", 999) };
     assert_eq!(world.apply(check_txn_status(&world.view(), &ask)), Ok(TxnStatus::TtlExpired));
 }
 
@@ -199,17 +202,19 @@ fn a_secondary_that_is_only_checked_does_not_undo_the_commit() {
     let world = World::default();
     let txn = Txn::put(30, "p", "1").and("k", MutationKind::CheckNotExists).async_commit();
     world.prewrite_at(&txn, 40).unwrap();
-    assert_eq!(promises(&world, "k"), [(true, ts(40))]);
+    assert_eq!(async_lock_info(&world, "k"), [(true, ts(40))]);
     assert_eq!(world.commit(30, "p k", 40), Ok(40));
 }
 
 #[test]
-fn a_read_of_the_newest_waits_once() {
+fn max_ts_read_waits_for_memory_locks_only_once() {
     let (world, mut memory) = (World::default(), MemoryLocks::default());
     let (read, key) = (ReadAt::new(Tso::MAX), Key::new(b"k"));
     let first = memory.publish(&undated(&world, &Txn::put(30, "k", "1").one_phase()));
-    assert!(memory.meet(&read, [&key]) && memory.meet(&read, [&key]));
+    assert!(memory.blocks_keys(&read, [&key]) && memory.blocks_keys(&read, [&key]));
     memory.withdraw(first);
     memory.publish(&undated(&world, &Txn::put(31, "k", "2").one_phase()));
-    assert!(!memory.meet(&read, [&key]) && memory.meet(&ReadAt::new(Tso::MAX), [&key]));
+    assert!(
+        !memory.blocks_keys(&read, [&key]) && memory.blocks_keys(&ReadAt::new(Tso::MAX), [&key])
+    );
 }

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use prost::Message;
 use quorate_proto::{KeyRange, Tso};
-use quorate_store::core::txn::*;
+use quorate_store::core::mvcc::*;
 
 use crate::world::{Txn, World, key, ts};
 
@@ -26,15 +26,15 @@ fn world() -> World {
 fn scans_count_the_encoded_size_of_locks() {
     let (world, all) = (world(), KeyRange::default());
     let rows = |max_bytes| {
-        let request = wire::scan_of(&Default::default(), &all, max_bytes);
+        let request = wire::parse_scan(&Default::default(), &all, max_bytes);
         scan(&world.view(), &ReadAt::new(ts(50)), &TxnScan { limit: 100, ..request }).unwrap()
     };
-    let response = wire::scanned(Ok(rows(usize::MAX).unwrap()));
+    let response = wire::scan_response(Ok(rows(usize::MAX).unwrap()));
     assert_eq!(response.pairs.len(), LOCKS);
     assert!(rows(response.encoded_len() - 1).is_none());
 
     let locks = |max_bytes| collect_locks(&world.view(), ts(50), &all, 100, max_bytes).unwrap();
-    let response = wire::scanned_locks(locks(usize::MAX).unwrap());
+    let response = wire::scan_lock_response(locks(usize::MAX).unwrap());
     assert_eq!(response.locks.len(), LOCKS);
     assert!(locks(response.encoded_len() - 1).is_none());
     assert_eq!(scan_locks(&world.view(), &all, 100, |_| true).unwrap().locks.len(), 1);
@@ -43,7 +43,7 @@ fn scans_count_the_encoded_size_of_locks() {
 #[test]
 fn a_prewrite_reports_a_bounded_part_of_the_conflicting_locks() {
     let txn = (0..LOCKS).fold(Txn::new(20), |txn, at| txn.and_put(&format!("p{at}"), "w"));
-    let Ok(Prewritten::Locked(locks)) = world().prewrite(&txn) else { panic!("not locked") };
+    let Ok(PrewriteOutcome::Locked(locks)) = world().prewrite(&txn) else { panic!("not locked") };
     assert_eq!(locks.len(), 2);
 }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use proptest::prelude::*;
-use quorate_store::core::txn::*;
+use quorate_store::core::mvcc::*;
 
 fn keys(text: &str) -> Vec<Key> {
     text.split_whitespace().map(|key| Key::new(key.as_bytes())).collect()
@@ -12,47 +12,47 @@ fn keys(text: &str) -> Vec<Key> {
 #[test]
 fn requests_for_a_key_go_one_after_the_other() {
     let mut latches = Latches::default();
-    let (first, now) = latches.enter(keys("a b"));
+    let (first, now) = latches.acquire(keys("a b"));
     assert!(now);
-    let (second, now) = latches.enter(keys("b c"));
+    let (second, now) = latches.acquire(keys("b c"));
     assert!(!now);
-    let (third, now) = latches.enter(keys("c a"));
+    let (third, now) = latches.acquire(keys("c a"));
     assert!(!now, "it waits for both");
-    let (other, now) = latches.enter(keys("d"));
+    let (other, now) = latches.acquire(keys("d"));
     assert!(now);
-    assert_eq!(latches.leave(other), []);
-    assert_eq!(latches.leave(first), [second]);
-    assert_eq!(latches.leave(second), [third]);
-    assert_eq!(latches.leave(third), []);
+    assert_eq!(latches.release(other), []);
+    assert_eq!(latches.release(first), [second]);
+    assert_eq!(latches.release(second), [third]);
+    assert_eq!(latches.release(third), []);
     assert!(latches.is_empty());
 }
 
 #[test]
 fn a_range_waits_for_its_keys_and_they_for_it() {
     let mut latches = Latches::default();
-    let (inside, _) = latches.enter(keys("b"));
-    let (outside, _) = latches.enter(keys("x"));
-    let (range, now) = latches.enter_range(encoded_range(b"a", b"d"));
+    let (inside, _) = latches.acquire(keys("b"));
+    let (outside, _) = latches.acquire(keys("x"));
+    let (range, now) = latches.acquire_range(encoded_range(b"a", b"d"));
     assert!(!now);
-    let (later, now) = latches.enter(keys("c"));
+    let (later, now) = latches.acquire(keys("c"));
     assert!(!now);
-    assert!(latches.enter(keys("d")).1, "the end key is exclusive");
-    assert_eq!(latches.leave(outside), []);
-    assert_eq!(latches.leave(inside), [range]);
-    let (other, now) = latches.enter_range(encoded_range(b"c", b""));
+    assert!(latches.acquire(keys("d")).1, "the end key is exclusive");
+    assert_eq!(latches.release(outside), []);
+    assert_eq!(latches.release(inside), [range]);
+    let (other, now) = latches.acquire_range(encoded_range(b"c", b""));
     assert!(!now);
-    assert_eq!(latches.leave(range), [later]);
-    assert_eq!((latches.leave(later), latches.len()), (vec![], 2));
+    assert_eq!(latches.release(range), [later]);
+    assert_eq!((latches.release(later), latches.len()), (vec![], 2));
     let _ = other;
 }
 
 #[test]
 #[should_panic(expected = "only a holder")]
-fn nobody_leaves_before_his_turn() {
+fn releasing_an_unacquired_latch_panics() {
     let mut latches = Latches::default();
-    latches.enter(keys("a"));
-    let (waiting, _) = latches.enter(keys("a"));
-    latches.leave(waiting);
+    latches.acquire(keys("a"));
+    let (waiting, _) = latches.acquire(keys("a"));
+    latches.release(waiting);
 }
 
 proptest! {
@@ -61,7 +61,7 @@ proptest! {
     /// In any schedule, latches are exclusive, every request eventually acquires its latches, and
     /// requests that share a key acquire it in order of arrival.
     #[test]
-    fn nobody_shares_a_key_or_waits_for_ever(
+    fn latches_are_exclusive_fifo_and_deadlock_free(
         wanted in prop::collection::vec((prop::collection::btree_set(0_u8..6, 0..4), any::<bool>()), 1..40),
         leaving in prop::collection::vec(any::<prop::sample::Index>(), 200),
     ) {
@@ -76,11 +76,11 @@ proptest! {
                 let (set, (ticket, now)) = match (is_range, span) {
                     (true, Some((first, last))) => {
                         let range = encoded_range(&[first], &[last + 1]);
-                        ((first..=last).collect(), latches.enter_range(range))
+                        ((first..=last).collect(), latches.acquire_range(range))
                     }
                     _ => {
                         let keys = set.iter().map(|key| Key::new(&[*key])).collect();
-                        (set, latches.enter(keys))
+                        (set, latches.acquire(keys))
                     }
                 };
                 let line = if now { &mut active } else { &mut waiting };
@@ -88,7 +88,7 @@ proptest! {
             } else if !active.is_empty() {
                 let (ticket, _) = active.remove(index.index(active.len()));
                 served += 1;
-                for next in latches.leave(ticket) {
+                for next in latches.release(ticket) {
                     let at = waiting.iter().position(|(ticket, _)| *ticket == next).unwrap();
                     let next = waiting.remove(at);
                     let earlier = waiting.iter().filter(|(ticket, _)| *ticket < next.0);

@@ -3,14 +3,14 @@
 #![allow(clippy::unwrap_used)]
 
 mod async_commit;
-mod collect;
 mod commits;
+mod gc;
 mod large_locks;
 mod latches;
-mod late;
 mod pessimistic;
 mod prewrites;
 mod reads;
+mod retries;
 mod scans;
 mod status;
 mod wire;

@@ -1,7 +1,7 @@
 //! Tests of pessimistic locks.
 
 use quorate_proto::Tso;
-use quorate_store::core::txn::*;
+use quorate_store::core::mvcc::*;
 
 use crate::world::{Txn, World, key, keys, long, text, ts};
 
@@ -15,7 +15,7 @@ pub(crate) fn request(start: u64, at: &str, for_update: u64) -> PessimisticLock 
         ttl_ms: 100,
         for_update_ts: ts(for_update),
         min_commit_ts: Tso::ZERO,
-        wants: Wants::Nothing,
+        return_mode: ReturnMode::Nothing,
         only_if_exists: false,
         force: false,
     }
@@ -52,11 +52,11 @@ fn the_newest_values_come_with_the_locks() {
     world.write(10, "a", &long('x'), 20);
     world.write(10, "b", "1", 20);
     world.delete(30, "b", 40);
-    let wanted = PessimisticLock { wants: Wants::Values, ..request(15, "a b c", 50) };
+    let wanted = PessimisticLock { return_mode: ReturnMode::Values, ..request(15, "a b c", 50) };
     assert_eq!(values(lock(&world, &wanted).unwrap()), [Some(long('x')), None, None]);
     // A retry returns them too.
     assert_eq!(values(lock(&world, &wanted).unwrap()), [Some(long('x')), None, None]);
-    let wanted = PessimisticLock { wants: Wants::Existence, ..wanted };
+    let wanted = PessimisticLock { return_mode: ReturnMode::Existence, ..wanted };
     let exist: Vec<_> =
         lock(&world, &wanted).unwrap().into_iter().map(|key| (key.exists, key.value)).collect();
     assert_eq!(exist, [(true, None), (false, None), (false, None)]);
@@ -75,7 +75,7 @@ fn a_lock_is_taken_again_at_a_later_timestamp() {
 }
 
 #[test]
-fn who_has_not_seen_the_newest_commit_reads_again() {
+fn stale_for_update_ts_gets_a_write_conflict() {
     let world = World::default();
     world.write(20, "k", "new", 30);
     assert!(is_retry(&lock(&world, &request(10, "k", 29)), 30));
@@ -84,7 +84,7 @@ fn who_has_not_seen_the_newest_commit_reads_again() {
 
 /// tikv #10570: the response had the previous value.
 #[test]
-fn a_forced_lock_tells_of_the_conflict_and_the_newest_value() {
+fn forced_lock_returns_the_conflict_and_the_newest_value() {
     let world = World::default();
     world.write(20, "k", "new", 30);
     let forced = PessimisticLock { force: true, ..request(10, "k", 15) };
@@ -124,13 +124,13 @@ fn keys_without_a_value_may_stay_unlocked() {
         matches!(lock(&world, &only), Err(MvccError::Invalid(_))),
         "only_if_exists requires returning values"
     );
-    let only = PessimisticLock { wants: Wants::Values, ..only };
+    let only = PessimisticLock { return_mode: ReturnMode::Values, ..only };
     assert_eq!(values(lock(&world, &only).unwrap()), [Some("1".to_owned()), None]);
     assert!(world.lock("a").is_some() && world.lock("b").is_none());
 }
 
 #[test]
-fn who_was_rolled_back_gets_no_lock() {
+fn rolled_back_transaction_gets_no_lock() {
     let world = World::default();
     world.rollback(10, "k").unwrap();
     let refused = Err(MvccError::RolledBack { start_ts: ts(10), key: key("k") });

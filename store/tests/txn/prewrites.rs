@@ -1,12 +1,12 @@
 //! Tests of prewrite: conflict detection, assertions, and the locks that it writes.
 
 use quorate_proto::Tso;
-use quorate_store::core::txn::*;
+use quorate_store::core::mvcc::*;
 
 use crate::pessimistic::request;
 use crate::world::{Txn, World, key, long, ts};
 
-pub(crate) fn conflict(result: Result<Prewritten, MvccError>) -> (ConflictReason, u64) {
+pub(crate) fn conflict(result: Result<PrewriteOutcome, MvccError>) -> (ConflictReason, u64) {
     match result {
         Err(MvccError::WriteConflict { reason, conflict_commit_ts, .. }) => {
             (reason, conflict_commit_ts.physical_ms())
@@ -15,7 +15,7 @@ pub(crate) fn conflict(result: Result<Prewritten, MvccError>) -> (ConflictReason
     }
 }
 
-fn is_lost(result: &Result<Prewritten, MvccError>) -> bool {
+fn is_lost(result: &Result<PrewriteOutcome, MvccError>) -> bool {
     matches!(result, Err(MvccError::PessimisticLockNotFound { .. }))
 }
 
@@ -23,7 +23,7 @@ fn is_lost(result: &Result<Prewritten, MvccError>) -> bool {
 fn a_prewrite_locks_all_of_its_keys() {
     let world = World::default();
     let txn = Txn::put(10, "p", "v").and_put("k", &long('x')).with(|request| request.txn_size = 7);
-    assert_eq!(world.prewrite(&txn), Ok(Prewritten::TwoPhase));
+    assert_eq!(world.prewrite(&txn), Ok(PrewriteOutcome::TwoPhase));
     let lock = world.lock("k").unwrap();
     assert_eq!((lock.kind, lock.primary, lock.start_ts), (LockKind::Put, key("p"), ts(10)));
     assert_eq!((lock.ttl_ms, lock.txn_size, lock.async_commit), (100, 7, None));
@@ -31,7 +31,7 @@ fn a_prewrite_locks_all_of_its_keys() {
 }
 
 #[test]
-fn nothing_is_written_where_one_key_refuses() {
+fn conflict_on_one_key_writes_nothing() {
     let world = World::default();
     world.write(10, "b", "old", 30);
     let before = world.records();
@@ -41,23 +41,23 @@ fn nothing_is_written_where_one_key_refuses() {
 }
 
 #[test]
-fn all_locks_in_the_way_are_told_together() {
+fn all_conflicting_locks_are_returned_together() {
     let world = World::default();
     world.prewrite(&Txn::put(10, "a", "v")).unwrap();
     world.prewrite(&Txn::put(11, "c", "v")).unwrap();
     let txn = Txn::put(20, "a", "v").and_put("b", "v").and_put("c", "v");
-    let Ok(Prewritten::Locked(locks)) = world.prewrite(&txn) else { panic!("it is locked") };
+    let Ok(PrewriteOutcome::Locked(locks)) = world.prewrite(&txn) else { panic!("it is locked") };
     let locks: Vec<_> = locks.into_iter().map(|info| (info.key, info.lock.start_ts)).collect();
     assert_eq!(locks, [(key("a"), ts(10)), (key("c"), ts(11))]);
     assert!(world.lock("b").is_none());
 }
 
 #[test]
-fn who_read_before_a_commit_cannot_write_over_it() {
+fn commit_after_start_ts_is_a_write_conflict() {
     let world = World::default();
     world.write(10, "k", "old", 30);
     assert_eq!(conflict(world.prewrite(&Txn::put(29, "k", "v"))), (ConflictReason::Optimistic, 30));
-    assert_eq!(world.prewrite(&Txn::put(31, "k", "v")), Ok(Prewritten::TwoPhase));
+    assert_eq!(world.prewrite(&Txn::put(31, "k", "v")), Ok(PrewriteOutcome::TwoPhase));
 }
 
 /// A `Lock` mutation changes no value, but must still prevent concurrent writes to the key.
@@ -80,22 +80,22 @@ fn an_insert_fails_on_a_live_value_only() {
     world.commit(31, "k", 32).unwrap();
     assert_eq!(world.prewrite(&insert(33)), Err(MvccError::AlreadyExists { key: key("k") }));
     world.delete(40, "k", 50);
-    assert_eq!(world.prewrite(&insert(60)), Ok(Prewritten::TwoPhase));
+    assert_eq!(world.prewrite(&insert(60)), Ok(PrewriteOutcome::TwoPhase));
 }
 
 #[test]
-fn a_mere_check_writes_nothing() {
+fn check_not_exists_writes_nothing() {
     let world = World::default();
     world.write(10, "k", "old", 20);
     let check = |at: &str| Txn::put(30, "p", "v").and(at, MutationKind::CheckNotExists);
     assert_eq!(world.prewrite(&check("k")), Err(MvccError::AlreadyExists { key: key("k") }));
     assert!(world.lock("p").is_none());
-    assert_eq!(world.prewrite(&check("new")), Ok(Prewritten::TwoPhase));
+    assert_eq!(world.prewrite(&check("new")), Ok(PrewriteOutcome::TwoPhase));
     assert!(world.lock("p").is_some() && world.lock("new").is_none());
 }
 
 #[test]
-fn claims_are_checked_as_far_as_asked_and_told_last() {
+fn assertions_follow_their_level_and_are_reported_last() {
     let world = World::default();
     world.write(10, "k", "old", 20);
     world.write(31, "later", "v", 32);
@@ -119,11 +119,11 @@ fn claims_are_checked_as_far_as_asked_and_told_last() {
         assert_eq!(conflict(world.prewrite(&txn)), (ConflictReason::Optimistic, 32));
     }
     let off = claim("k", Assertion::NotExist, AssertionLevel::Off);
-    assert_eq!(world.prewrite(&off), Ok(Prewritten::TwoPhase));
+    assert_eq!(world.prewrite(&off), Ok(PrewriteOutcome::TwoPhase));
 }
 
 #[test]
-fn a_fast_claim_costs_no_read_that_a_pessimistic_lock_saves() {
+fn fast_assertion_is_skipped_under_a_pessimistic_lock() {
     let world = World::default();
     world.write(10, "k", "old", 20);
     world.apply(pessimistic_lock(&world.view(), &request(30, "k", 30))).unwrap();
@@ -135,28 +135,28 @@ fn a_fast_claim_costs_no_read_that_a_pessimistic_lock_saves() {
     };
     let strict = world.prewrite(&wrong(AssertionLevel::Strict));
     assert!(matches!(strict, Err(MvccError::AssertionFailed { .. })));
-    assert_eq!(world.prewrite(&wrong(AssertionLevel::Fast)), Ok(Prewritten::TwoPhase));
+    assert_eq!(world.prewrite(&wrong(AssertionLevel::Fast)), Ok(PrewriteOutcome::TwoPhase));
 }
 
 #[test]
-fn a_pessimistic_lock_becomes_the_real_one_and_keeps_its_promises() {
+fn prewrite_keeps_the_ttl_and_timestamps_of_its_pessimistic_lock() {
     let world = World::default();
     let lock = PessimisticLock { ttl_ms: 5000, min_commit_ts: ts(45), ..request(30, "k", 40) };
     world.apply(pessimistic_lock(&world.view(), &lock)).unwrap();
     let txn = Txn::put(30, "k", "v").locked(35);
-    assert_eq!(world.prewrite(&txn), Ok(Prewritten::TwoPhase));
+    assert_eq!(world.prewrite(&txn), Ok(PrewriteOutcome::TwoPhase));
     let lock = world.lock("k").unwrap();
     assert_eq!((lock.kind, lock.ttl_ms), (LockKind::Put, 5000));
     assert_eq!((lock.for_update_ts, lock.min_commit_ts), (ts(40), ts(45)));
 }
 
 #[test]
-fn who_lost_a_pessimistic_lock_goes_on_only_if_nothing_happened() {
+fn lost_pessimistic_lock_is_amended_only_if_the_key_is_unchanged() {
     let world = World::default();
     world.write(10, "k", "old", 20);
     let txn = |start| Txn::put(start, "k", "v").locked(start);
     assert!(is_lost(&world.prewrite(&txn(19))));
-    assert_eq!(world.prewrite(&txn(21)), Ok(Prewritten::TwoPhase));
+    assert_eq!(world.prewrite(&txn(21)), Ok(PrewriteOutcome::TwoPhase));
     assert!(is_lost(&world.prewrite(&txn(30))), "another transaction holds the lock");
 }
 
@@ -174,7 +174,7 @@ fn a_pessimistic_lock_must_be_the_one_that_the_client_knows() {
         })
     };
     assert!(is_lost(&world.prewrite(&txn(10))));
-    assert_eq!(world.prewrite(&txn(30)), Ok(Prewritten::TwoPhase));
+    assert_eq!(world.prewrite(&txn(30)), Ok(PrewriteOutcome::TwoPhase));
 }
 
 /// tikv #11187, #11264.
@@ -189,7 +189,7 @@ fn keys_that_were_never_locked_are_checked_again_on_a_repeat() {
         })
     };
     assert!(is_lost(&world.prewrite(&txn(true))));
-    assert_eq!(world.prewrite(&txn(false)), Ok(Prewritten::TwoPhase));
+    assert_eq!(world.prewrite(&txn(false)), Ok(PrewriteOutcome::TwoPhase));
 }
 
 #[test]
@@ -214,7 +214,7 @@ fn an_optimistic_transaction_has_no_pessimistic_lock() {
 }
 
 #[test]
-fn no_promise_is_forgotten_between_prewrite_and_commit() {
+fn commit_below_min_commit_ts_is_rejected() {
     let world = World::default();
     let txn = Txn::put(10, "k", "v").with(|request| request.min_commit_ts = ts(50));
     world.prewrite(&txn).unwrap();

@@ -1,7 +1,7 @@
 //! Tests of transactional point reads.
 
 use quorate_proto::Tso;
-use quorate_store::core::txn::*;
+use quorate_store::core::mvcc::*;
 
 use crate::world::{Txn, World, key, keys, long, text, ts};
 
@@ -24,7 +24,7 @@ fn a_read_sees_the_newest_commit_up_to_its_timestamp() {
 }
 
 #[test]
-fn keys_that_begin_alike_are_apart() {
+fn keys_with_a_common_prefix_are_distinct() {
     let world = World::default();
     for (at, value) in
         [("", "empty"), ("k", "1"), ("k\0", "2"), ("k\0\0\0\0\0\0\0", "3"), ("kk", "4")]
@@ -40,7 +40,7 @@ fn keys_that_begin_alike_are_apart() {
 }
 
 #[test]
-fn a_lock_blocks_whom_its_commit_could_concern() {
+fn lock_blocks_reads_at_or_above_its_start_ts() {
     let world = World::default();
     world.write(10, "k", "old", 20);
     world.prewrite(&Txn::put(30, "p", "v").and_put("k", "new")).unwrap();
@@ -68,7 +68,7 @@ fn locks_that_change_nothing_block_no_read() {
 }
 
 #[test]
-fn a_lock_that_promises_a_later_commit_is_passed() {
+fn read_below_min_commit_ts_skips_the_lock() {
     let world = World::default();
     world.write(10, "k", "old", 20);
     let txn = Txn::put(30, "k", "new").with(|request| request.min_commit_ts = ts(50));
@@ -77,7 +77,7 @@ fn a_lock_that_promises_a_later_commit_is_passed() {
 }
 
 #[test]
-fn what_the_client_knows_of_a_lock_counts() {
+fn read_honors_resolved_and_committed_locks() {
     let world = World::default();
     world.write(10, "k", "old", 20);
     world.prewrite(&Txn::put(30, "p", "v").and_put("k", "new")).unwrap();
@@ -94,7 +94,7 @@ fn what_the_client_knows_of_a_lock_counts() {
 }
 
 #[test]
-fn a_read_of_the_newest_passes_the_lock_of_its_own_primary() {
+fn max_ts_read_skips_a_primary_lock() {
     let world = World::default();
     world.write(10, "k", "old", 20);
     world.write(10, "l", "old", 20);
@@ -106,7 +106,7 @@ fn a_read_of_the_newest_passes_the_lock_of_its_own_primary() {
 
 /// tikv #8589, #18117: such a transaction may have been reported as committed.
 #[test]
-fn a_read_of_the_newest_does_not_pass_an_async_lock() {
+fn max_ts_read_does_not_skip_an_async_commit_lock() {
     let world = World::default();
     world.prewrite_at(&Txn::put(30, "k", "new").async_commit(), 40).unwrap();
     assert!(matches!(world.get_at(&ReadAt::new(Tso::MAX), "k"), Err(MvccError::Locked(_))));

@@ -2,7 +2,7 @@
 
 use proptest::prelude::*;
 use quorate_proto::{KeyRange, Tso};
-use quorate_store::core::txn::*;
+use quorate_store::core::mvcc::*;
 
 use crate::world::{Txn, World, key, long, text, ts};
 
@@ -59,7 +59,7 @@ fn the_start_belongs_to_a_scan_and_the_end_does_not() {
 }
 
 #[test]
-fn a_locked_key_is_a_row_in_its_place_and_the_scan_goes_on() {
+fn locked_key_is_returned_as_a_row_and_the_scan_continues() {
     let world = world();
     world.prewrite(&Txn::put(45, "p", "v").and_put("b", "x").and_put("d", "x")).unwrap();
     world.prewrite(&Txn::put(46, "q", "v").and("c", MutationKind::Delete)).unwrap();
@@ -74,7 +74,7 @@ fn a_locked_key_is_a_row_in_its_place_and_the_scan_goes_on() {
 
 /// To a client, fewer rows than its limit mean that the region has no more.
 #[test]
-fn a_scan_goes_on_where_a_committed_lock_takes_rows_away() {
+fn scan_fills_its_limit_past_committed_delete_locks() {
     let world = world();
     world
         .prewrite(&Txn::new(45).and("a", MutationKind::Delete).and("c", MutationKind::Delete))
@@ -84,7 +84,7 @@ fn a_scan_goes_on_where_a_committed_lock_takes_rows_away() {
 }
 
 #[test]
-fn an_answer_is_refused_as_a_whole_rather_than_cut() {
+fn oversized_scan_is_refused_rather_than_truncated() {
     let world = World::default();
     for at in ["a", "b", "c"] {
         world.write(10, at, &long('x'), 20);

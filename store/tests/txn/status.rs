@@ -1,13 +1,13 @@
 //! Tests of `CheckTxnStatus`, `CheckSecondaryLocks` and transaction heartbeats.
 
 use quorate_proto::Tso;
-use quorate_store::core::txn::*;
+use quorate_store::core::mvcc::*;
 
 use crate::pessimistic::request;
 use crate::world::{Txn, World, key, keys, ts};
 
 /// Returns a status check from a caller that is not a reader, so it pushes no `min_commit_ts`.
-pub(crate) fn ask(start: u64, primary: &str, now: u64) -> CheckTxnStatus {
+pub(crate) fn status_request(start: u64, primary: &str, now: u64) -> CheckTxnStatus {
     CheckTxnStatus {
         primary: key(primary),
         start_ts: ts(start),
@@ -20,8 +20,8 @@ pub(crate) fn ask(start: u64, primary: &str, now: u64) -> CheckTxnStatus {
     }
 }
 
-fn check(world: &World, ask: &CheckTxnStatus) -> Result<TxnStatus, MvccError> {
-    world.apply(check_txn_status(&world.view(), ask))
+fn check(world: &World, status_request: &CheckTxnStatus) -> Result<TxnStatus, MvccError> {
+    world.apply(check_txn_status(&world.view(), status_request))
 }
 
 fn pushed(status: Result<TxnStatus, MvccError>) -> (bool, Tso) {
@@ -41,7 +41,7 @@ fn a_heartbeat_keeps_a_transaction_alive() {
     assert_eq!(beat(10, 500), not_found);
     world.apply(pessimistic_lock(&world.view(), &request(10, "p", 10))).unwrap();
     assert_eq!((beat(10, 500), beat(10, 50)), (Ok(500), Ok(500)));
-    assert!(matches!(check(&world, &ask(10, "p", 510)), Ok(TxnStatus::Alive { .. })));
+    assert!(matches!(check(&world, &status_request(10, "p", 510)), Ok(TxnStatus::Alive { .. })));
     world.prewrite(&Txn::put(10, "p", "v").locked(10)).unwrap();
     assert_eq!((beat(10, 900), beat(11, 900).is_err()), (Ok(900), true));
     world.commit(10, "p", 20).unwrap();
@@ -52,9 +52,9 @@ fn a_heartbeat_keeps_a_transaction_alive() {
 fn an_expired_transaction_is_rolled_back() {
     let world = World::default();
     world.prewrite(&Txn::put(10, "p", "v").and_put("k", "v")).unwrap();
-    assert!(matches!(check(&world, &ask(10, "p", 110)), Ok(TxnStatus::Alive { .. })));
-    assert_eq!(check(&world, &ask(10, "p", 111)), Ok(TxnStatus::TtlExpired));
-    assert_eq!(check(&world, &ask(10, "p", 111)), Ok(TxnStatus::RolledBack));
+    assert!(matches!(check(&world, &status_request(10, "p", 110)), Ok(TxnStatus::Alive { .. })));
+    assert_eq!(check(&world, &status_request(10, "p", 111)), Ok(TxnStatus::TtlExpired));
+    assert_eq!(check(&world, &status_request(10, "p", 111)), Ok(TxnStatus::RolledBack));
     assert!(world.commit(10, "p", 200).is_err());
 }
 
@@ -63,52 +63,52 @@ fn the_outcome_of_a_transaction_is_remembered() {
     let world = World::default();
     world.write(10, "p", "v", 20);
     world.write(30, "p", "v", 40);
-    assert_eq!(check(&world, &ask(10, "p", 999)), Ok(TxnStatus::Committed(ts(20))));
+    assert_eq!(check(&world, &status_request(10, "p", 999)), Ok(TxnStatus::Committed(ts(20))));
 }
 
 #[test]
-fn nothing_known_is_an_error_or_a_rollback_for_good() {
+fn unknown_transaction_is_an_error_or_is_rolled_back() {
     let world = World::default();
     let not_found = Err(MvccError::TxnNotFound { start_ts: ts(10), primary: key("p") });
-    assert_eq!(check(&world, &ask(10, "p", 20)), not_found);
-    let end = CheckTxnStatus { rollback_if_not_exist: true, ..ask(10, "p", 20) };
+    assert_eq!(check(&world, &status_request(10, "p", 20)), not_found);
+    let end = CheckTxnStatus { rollback_if_not_exist: true, ..status_request(10, "p", 20) };
     assert_eq!(check(&world, &end), Ok(TxnStatus::LockNotExistRolledBack));
     assert!(world.prewrite(&Txn::put(10, "p", "late")).is_err());
     // Another transaction's lock on the key is unaffected.
     world.prewrite(&Txn::put(30, "p", "v")).unwrap();
-    assert_eq!(check(&world, &ask(10, "p", 999)), Ok(TxnStatus::RolledBack));
+    assert_eq!(check(&world, &status_request(10, "p", 999)), Ok(TxnStatus::RolledBack));
     assert!(world.lock("p").is_some());
 }
 
 #[test]
-fn readers_push_the_commit_behind_themselves() {
+fn readers_push_min_commit_ts() {
     let world = World::default();
-    let reads = |ms| CheckTxnStatus { caller_start_ts: ts(ms), ..ask(10, "p", 60) };
+    let reads = |ms| CheckTxnStatus { caller_start_ts: ts(ms), ..status_request(10, "p", 60) };
     world.prewrite(&Txn::put(10, "p", "v").with(|request| request.min_commit_ts = ts(20))).unwrap();
     assert_eq!(pushed(check(&world, &reads(19))), (true, ts(20)), "it is later anyway");
     assert_eq!(pushed(check(&world, &reads(50))), (true, ts(50).next()));
     assert!(matches!(world.commit(10, "p", 50), Err(MvccError::CommitTsExpired { .. })));
-    let newest = CheckTxnStatus { caller_start_ts: Tso::MAX, ..ask(10, "p", 60) };
+    let newest = CheckTxnStatus { caller_start_ts: Tso::MAX, ..status_request(10, "p", 60) };
     assert_eq!(pushed(check(&world, &newest)), (true, ts(50).next()), "reported, not pushed");
-    assert_eq!(pushed(check(&world, &ask(10, "p", 60))), (false, ts(50).next()));
+    assert_eq!(pushed(check(&world, &status_request(10, "p", 60))), (false, ts(50).next()));
 }
 
 /// An old client, which sets no `min_commit_ts`, would commit below the timestamp promised to
 /// readers.
 #[test]
-fn a_transaction_that_promised_nothing_is_not_pushed() {
+fn lock_without_min_commit_ts_is_not_pushed() {
     let world = World::default();
     world.prewrite(&Txn::put(10, "p", "v")).unwrap();
-    let reads = CheckTxnStatus { caller_start_ts: ts(50), ..ask(10, "p", 60) };
+    let reads = CheckTxnStatus { caller_start_ts: ts(50), ..status_request(10, "p", 60) };
     assert_eq!(pushed(check(&world, &reads)), (false, Tso::ZERO));
 }
 
 /// tidb #33641: a transaction that had been reported as committed was rolled back.
 #[test]
-fn a_transaction_that_commits_with_its_locks_is_neither_rolled_back_nor_pushed() {
+fn async_commit_transaction_is_neither_rolled_back_nor_pushed() {
     let world = World::default();
     world.prewrite_at(&Txn::put(10, "p", "v").and_put("k", "v").async_commit(), 20).unwrap();
-    let reads = CheckTxnStatus { caller_start_ts: ts(50), ..ask(10, "p", 9999) };
+    let reads = CheckTxnStatus { caller_start_ts: ts(50), ..status_request(10, "p", 9999) };
     assert_eq!(pushed(check(&world, &reads)), (false, ts(20)));
     let forced = CheckTxnStatus { force_sync_commit: true, ..reads };
     assert_eq!(check(&world, &forced), Ok(TxnStatus::TtlExpired));
@@ -117,11 +117,12 @@ fn a_transaction_that_commits_with_its_locks_is_neither_rolled_back_nor_pushed()
 /// client-rust #561: a client that meets such a lock releases all of the transaction's locks in the
 /// region.
 #[test]
-fn a_transaction_that_was_silent_under_a_pessimistic_lock_is_over() {
+fn expired_pessimistic_primary_rolls_the_transaction_back() {
     let world = World::default();
     let lock = |key| world.apply(pessimistic_lock(&world.view(), &request(10, key, 10)));
     lock("p").unwrap();
-    let met = |key| CheckTxnStatus { resolving_pessimistic_lock: true, ..ask(10, key, 999) };
+    let met =
+        |key| CheckTxnStatus { resolving_pessimistic_lock: true, ..status_request(10, key, 999) };
     assert_eq!(check(&world, &met("p")), Ok(TxnStatus::TtlExpired));
     assert!(lock("p").is_err() && world.prewrite(&Txn::put(10, "p", "late")).is_err());
     // A transaction that is known only from a secondary lock cannot lock its primary later either.
@@ -136,22 +137,23 @@ fn a_transaction_that_was_silent_under_a_pessimistic_lock_is_over() {
 fn a_key_that_is_no_primary_decides_nothing() {
     let world = World::default();
     world.prewrite(&Txn::put(10, "p", "v").and_put("k", "v")).unwrap();
-    let mismatch = check(&world, &ask(10, "k", 999));
+    let mismatch = check(&world, &status_request(10, "k", 999));
     assert!(
         matches!(mismatch, Err(MvccError::PrimaryMismatch(info)) if info.lock.primary == key("p"))
     );
     // A pessimistic lock with another primary is stale: prewritten locks name the true primary.
     let leftover = PessimisticLock { primary: key("p"), ..request(20, "l", 20) };
     world.apply(pessimistic_lock(&world.view(), &leftover)).unwrap();
-    let pessimistic = CheckTxnStatus { resolving_pessimistic_lock: true, ..ask(20, "l", 999) };
+    let pessimistic =
+        CheckTxnStatus { resolving_pessimistic_lock: true, ..status_request(20, "l", 999) };
     assert!(matches!(check(&world, &pessimistic), Err(MvccError::PrimaryMismatch(_))));
-    let end = CheckTxnStatus { rollback_if_not_exist: true, ..ask(20, "l", 999) };
+    let end = CheckTxnStatus { rollback_if_not_exist: true, ..status_request(20, "l", 999) };
     assert_eq!(check(&world, &end), Ok(TxnStatus::LockNotExistRolledBack));
     assert!(world.lock("l").is_none());
 }
 
 #[test]
-fn a_look_at_secondaries_ends_what_is_not_locked() {
+fn check_secondary_locks_rolls_back_keys_that_are_not_prewritten() {
     let world = World::default();
     world.prewrite_at(&Txn::put(10, "p", "v").and_put("a", "v").async_commit(), 20).unwrap();
     world.apply(pessimistic_lock(&world.view(), &request(10, "b", 10))).unwrap();

@@ -3,8 +3,8 @@
 
 use bytes::Bytes;
 use quorate_proto::{KeyRange, Tso, memcomparable};
-use quorate_store::core::txn::wire::*;
-use quorate_store::core::txn::*;
+use quorate_store::core::mvcc::wire::*;
+use quorate_store::core::mvcc::*;
 use quorate_wire::kvrpcpb::{self, Op, TxnContext};
 
 use crate::pessimistic::request;
@@ -20,37 +20,39 @@ fn lock_info(start: u64) -> LockInfo {
 #[test]
 fn an_error_of_a_whole_scan_is_in_its_first_pair_too() {
     let too_old = MvccError::TooOld { ts: ts(1), safe_point: ts(2) };
-    let answer = scanned(Err(too_old.clone()));
-    assert!(answer.error.unwrap().abort.contains("is too old"));
-    assert!(answer.pairs[0].error.as_ref().unwrap().abort.contains("is too old"));
-    assert_eq!(batch_got(Err(too_old), false).pairs.len(), 1);
+    let response = scan_response(Err(too_old.clone()));
+    assert!(response.error.unwrap().abort.contains("is too old"));
+    assert!(response.pairs[0].error.as_ref().unwrap().abort.contains("is too old"));
+    assert_eq!(batch_get_response(Err(too_old), false).pairs.len(), 1);
 }
 
 #[test]
 fn a_locked_key_is_a_pair_with_its_lock() {
-    let found = Found { value: key("v"), commit_ts: ts(1) };
+    let found = FoundValue { value: key("v"), commit_ts: ts(1) };
     let rows = vec![(key("a"), Ok(found)), (key("k"), Err(lock_info(10)))];
-    let answer = scanned(Ok(rows));
-    assert_eq!((&answer.pairs[0].value, &answer.pairs[0].error), (&key("v"), &None));
-    let locked = answer.pairs[1].error.clone().unwrap().locked.unwrap();
+    let response = scan_response(Ok(rows));
+    assert_eq!((&response.pairs[0].value, &response.pairs[0].error), (&key("v"), &None));
+    let locked = response.pairs[1].error.clone().unwrap().locked.unwrap();
     assert_eq!((locked.key, locked.lock_version), (key("k"), ts(10).0));
-    assert_eq!(answer.error, None);
+    assert_eq!(response.error, None);
 }
 
 /// Otherwise the Go client exits its process, and the Rust client panics.
 #[test]
-fn a_one_phase_commit_is_told_only_where_it_was_asked_for() {
+fn one_pc_commit_ts_is_set_only_if_requested() {
     let world = World::default();
     let txn = Txn::put(10, "k", "v");
-    let answer = |txn: &Txn| {
-        let answer = prewritten(world.prewrite_at(txn, 20));
-        (answer.one_pc_commit_ts, answer.min_commit_ts)
+    let response = |txn: &Txn| {
+        let response = prewrite_response(world.prewrite_at(txn, 20));
+        (response.one_pc_commit_ts, response.min_commit_ts)
     };
-    assert_eq!(answer(&txn.clone().one_phase()), (ts(20).0, 0));
-    assert_eq!(answer(&txn.clone().async_commit()), (0, ts(20).0));
-    assert_eq!(answer(&txn), (0, 0));
+    assert_eq!(response(&txn.clone().one_phase()), (ts(20).0, 0));
+    assert_eq!(response(&txn.clone().async_commit()), (0, ts(20).0));
+    assert_eq!(response(&txn), (0, 0));
     assert_eq!(
-        prewritten(Ok(Prewritten::Locked(vec![lock_info(1), lock_info(2)]))).errors.len(),
+        prewrite_response(Ok(PrewriteOutcome::Locked(vec![lock_info(1), lock_info(2)])))
+            .errors
+            .len(),
         2
     );
 }
@@ -60,7 +62,8 @@ fn a_one_phase_commit_is_told_only_where_it_was_asked_for() {
 fn the_status_has_a_lock_exactly_where_it_has_a_ttl() {
     let mut lock = lock_info(10);
     lock.lock.ttl_ms = 0;
-    let alive = checked_txn_status(Ok(TxnStatus::Alive { lock, min_commit_ts_pushed: true }));
+    let alive =
+        check_txn_status_response(Ok(TxnStatus::Alive { lock, min_commit_ts_pushed: true }));
     assert!(alive.lock_ttl > 0 && alive.lock_info.unwrap().lock_ttl > 0);
     for over in [
         TxnStatus::Committed(ts(1)),
@@ -68,38 +71,38 @@ fn the_status_has_a_lock_exactly_where_it_has_a_ttl() {
         TxnStatus::TtlExpired,
         TxnStatus::LockNotExistRolledBack,
     ] {
-        let answer = checked_txn_status(Ok(over));
-        assert_eq!((answer.lock_ttl, answer.lock_info), (0, None));
+        let response = check_txn_status_response(Ok(over));
+        assert_eq!((response.lock_ttl, response.lock_info), (0, None));
     }
 }
 
 /// JuiceFS matches this text.
 #[test]
-fn a_lost_lock_is_named_in_words_that_clients_look_for() {
+fn lost_lock_error_has_the_text_that_clients_match() {
     let lost = MvccError::TxnLockNotFound { start_ts: ts(1), key: key("k") };
-    let error = committed(Err(lost)).error.unwrap();
+    let error = commit_response(Err(lost)).error.unwrap();
     assert!(error.retryable.contains("TxnLockNotFound"), "{}", error.retryable);
     assert_eq!(error.txn_lock_not_found.unwrap().key, key("k"));
 }
 
 #[test]
-fn an_answer_to_a_lock_request_is_as_long_as_what_was_asked_for() {
+fn lock_response_fills_only_the_requested_fields() {
     let locked = || Ok(vec![LockedKey::default(), LockedKey::default()]);
     let lengths = |wants, force| {
-        let request = PessimisticLock { wants, force, ..request(10, "a b", 10) };
-        let answer = pessimistic_locked(&request, locked());
-        (answer.values.len(), answer.not_founds.len(), answer.results.len())
+        let request = PessimisticLock { return_mode: wants, force, ..request(10, "a b", 10) };
+        let response = pessimistic_lock_response(&request, locked());
+        (response.values.len(), response.not_founds.len(), response.results.len())
     };
-    assert_eq!(lengths(Wants::Values, false), (2, 2, 0));
-    assert_eq!(lengths(Wants::Existence, false), (0, 2, 0));
-    assert_eq!(lengths(Wants::Nothing, false), (0, 0, 0));
-    assert_eq!(lengths(Wants::Nothing, true), (0, 0, 2));
+    assert_eq!(lengths(ReturnMode::Values, false), (2, 2, 0));
+    assert_eq!(lengths(ReturnMode::Existence, false), (0, 2, 0));
+    assert_eq!(lengths(ReturnMode::Nothing, false), (0, 0, 0));
+    assert_eq!(lengths(ReturnMode::Nothing, true), (0, 0, 2));
 }
 
 #[test]
-fn a_cleanup_tells_of_the_commit_it_met() {
-    assert_eq!(cleaned(Ok(Cleaned::Committed(ts(5)))).commit_version, ts(5).0);
-    let unknown = cleaned(Ok(Cleaned::Unknown(lock_info(10))));
+fn cleanup_returns_the_commit_version() {
+    assert_eq!(cleanup_response(Ok(CleanupOutcome::Committed(ts(5)))).commit_version, ts(5).0);
+    let unknown = cleanup_response(Ok(CleanupOutcome::Unknown(lock_info(10))));
     assert!(unknown.error.unwrap().locked.is_some(), "the client retries");
 }
 
@@ -129,24 +132,24 @@ fn a_prewrite_is_parsed_with_all_that_belongs_to_its_keys() {
         context: Some(TxnContext { is_retry_request: true, ..Default::default() }),
         ..prewrite_request()
     };
-    let parsed = prewrite_of(request.clone()).unwrap();
+    let parsed = parse_prewrite(request.clone()).unwrap();
     let actions: Vec<_> = parsed.mutations.iter().map(|mutation| mutation.pessimistic).collect();
     assert_eq!(actions, [PessimisticAction::Locked, PessimisticAction::Skip]);
     assert_eq!(parsed.mutations[1].expected_for_update_ts, Some(Tso(7)));
     assert_eq!((parsed.for_update_ts, parsed.is_retry), (Some(ts(20)), true));
     let secondaries = vec![key("l")];
     assert_eq!(parsed.mode, CommitMode::Async { secondaries, max_commit_ts: Tso::ZERO });
-    let one = prewrite_of(kvrpcpb::PrewriteRequest { try_one_pc: true, ..request }).unwrap();
+    let one = parse_prewrite(kvrpcpb::PrewriteRequest { try_one_pc: true, ..request }).unwrap();
     assert_eq!(one.mode, CommitMode::OnePhase { max_commit_ts: Tso::ZERO });
-    assert_eq!(prewrite_of(prewrite_request()).unwrap().for_update_ts, None);
+    assert_eq!(parse_prewrite(prewrite_request()).unwrap().for_update_ts, None);
 }
 
 #[test]
-fn what_no_client_sends_is_refused_in_words() {
+fn invalid_prewrites_get_an_error_message() {
     let changed = |change: &dyn Fn(&mut kvrpcpb::PrewriteRequest)| {
         let mut request = prewrite_request();
         change(&mut request);
-        prewrite_of(request).unwrap_err().to_string()
+        parse_prewrite(request).unwrap_err().to_string()
     };
     assert!(changed(&|request| request.start_version = 0).contains("invalid start_ts"));
     assert!(changed(&|request| request.mutations[0].op = 99).contains("op 99 is not supported"));
@@ -175,7 +178,7 @@ fn a_scan_is_clipped_to_its_region() {
             reverse,
             ..Default::default()
         };
-        scan_of(&request, &region, 9).range
+        parse_scan(&request, &region, 9).range
     };
     let encoded = |text: &str| Bytes::from(memcomparable::encode(text.as_bytes()));
     let region = || KeyRange::new(encoded("c"), encoded("m"));
@@ -207,7 +210,7 @@ fn unknown_enum_values_and_unsupported_features_are_refused() {
     for (wanted, change) in changes {
         let mut request = prewrite_request();
         change(&mut request);
-        let error = prewrite_of(request).unwrap_err().to_string();
+        let error = parse_prewrite(request).unwrap_err().to_string();
         assert!(error.contains(wanted), "{error}");
     }
     for (wanted, op, assertion, wake_up_mode) in [
@@ -222,7 +225,7 @@ fn unknown_enum_values_and_unsupported_features_are_refused() {
             wake_up_mode,
             ..Default::default()
         };
-        let error = pessimistic_lock_of(request).unwrap_err().to_string();
+        let error = parse_pessimistic_lock(request).unwrap_err().to_string();
         assert!(error.contains(wanted), "{error}");
     }
 }
@@ -236,8 +239,9 @@ fn a_deadlock_has_the_fingerprint_of_the_clients_own_key() {
         ("k".repeat(128), 9_448_072_423_741_090_698),
     ] {
         let (start_ts, lock_ts) = (ts(1), ts(2));
-        let way = vec![Wait { waiter: lock_ts, holder: start_ts, key: key(&own) }];
-        let error = key_error(MvccError::Deadlock { start_ts, lock_ts, key: key("a"), way });
+        let chain = vec![WaitFor { waiter: lock_ts, holder: start_ts, key: key(&own) }];
+        let error =
+            key_error(MvccError::Deadlock { start_ts, lock_ts, key: key("a"), wait_chain: chain });
         let deadlock = error.deadlock.unwrap();
         assert_eq!((deadlock.deadlock_key_hash, deadlock.wait_chain[0].key_hash), (hash, hash));
     }

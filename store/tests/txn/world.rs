@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use quorate_consensus::engine::{Cf, Direction, Engine, MemoryEngine, Reader};
 use quorate_proto::{KeyRange, Tso};
-use quorate_store::core::txn::*;
+use quorate_store::core::mvcc::*;
 
 /// Returns the timestamp with this physical time and a logical part of 0.
 pub(crate) const fn ts(ms: u64) -> Tso {
@@ -106,8 +106,8 @@ pub(crate) struct World {
 }
 
 impl World {
-    pub(crate) fn view(&self) -> View<'_> {
-        View { reader: &self.engine, safe_point: self.safe_point }
+    pub(crate) fn view(&self) -> MvccReader<'_> {
+        MvccReader { reader: &self.engine, safe_point: self.safe_point }
     }
 
     /// Applies a request's writes and returns its result.
@@ -116,7 +116,7 @@ impl World {
         effect: Result<TxnEffect<A>, TxnFailure>,
     ) -> Result<A, MvccError> {
         match effect {
-            Ok(TxnEffect { writes, answer }) => {
+            Ok(TxnEffect { writes, output: answer }) => {
                 self.engine.write(writes).unwrap();
                 Ok(answer)
             }
@@ -126,14 +126,18 @@ impl World {
     }
 
     /// Runs a prewrite, which gets `fresh_ms` if it needs a timestamp.
-    pub(crate) fn prewrite_at(&self, txn: &Txn, fresh_ms: u64) -> Result<Prewritten, MvccError> {
+    pub(crate) fn prewrite_at(
+        &self,
+        txn: &Txn,
+        fresh_ms: u64,
+    ) -> Result<PrewriteOutcome, MvccError> {
         self.apply(prewrite(&self.view(), txn.0.clone()).map(|step| match step {
             PrewriteStep::Ready(effect) => effect,
             PrewriteStep::NeedsTimestamp(undated) => undated.at(ts(fresh_ms)),
         }))
     }
 
-    pub(crate) fn prewrite(&self, txn: &Txn) -> Result<Prewritten, MvccError> {
+    pub(crate) fn prewrite(&self, txn: &Txn) -> Result<PrewriteOutcome, MvccError> {
         self.prewrite_at(txn, 0)
     }
 
@@ -144,13 +148,13 @@ impl World {
 
     /// Prewrites and commits one value.
     pub(crate) fn write(&self, start_ms: u64, at: &str, value: &str, commit_ms: u64) {
-        assert_eq!(self.prewrite(&Txn::put(start_ms, at, value)), Ok(Prewritten::TwoPhase));
+        assert_eq!(self.prewrite(&Txn::put(start_ms, at, value)), Ok(PrewriteOutcome::TwoPhase));
         assert_eq!(self.commit(start_ms, at, commit_ms), Ok(commit_ms));
     }
 
     pub(crate) fn delete(&self, start_ms: u64, at: &str, commit_ms: u64) {
         let txn = Txn::new(start_ms).and(at, MutationKind::Delete);
-        assert_eq!(self.prewrite(&txn), Ok(Prewritten::TwoPhase));
+        assert_eq!(self.prewrite(&txn), Ok(PrewriteOutcome::TwoPhase));
         assert_eq!(self.commit(start_ms, at, commit_ms), Ok(commit_ms));
     }
 
@@ -179,7 +183,7 @@ impl World {
 
     pub(crate) fn lock(&self, of: &str) -> Option<Lock> {
         let page = scan_locks(&self.view(), &KeyRange::default(), 0, |_| true).unwrap();
-        page.locks.into_iter().find(|(at, _)| at.plain() == key(of)).map(|(_, lock)| lock)
+        page.locks.into_iter().find(|(at, _)| at.user_key() == key(of)).map(|(_, lock)| lock)
     }
 
     /// Returns the number of records in each non-empty column family, by name.

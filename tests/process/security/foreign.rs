@@ -23,20 +23,19 @@ mid() { key mid; sign mid ca $1 "${2:-$CA}" ${@:3}; node mid; }
 key ca; root ca 900; key n; node
 "#;
 
-fn made(script: &str) -> tempfile::TempDir {
-    let folder = tempfile::tempdir().unwrap();
+fn generate(script: &str) -> tempfile::TempDir {
+    let dir = tempfile::tempdir().unwrap();
     let mut shell = Command::new("bash");
-    let ran =
-        shell.arg("-c").arg([PRELUDE, script].concat()).current_dir(&folder).output().unwrap();
+    let ran = shell.arg("-c").arg([PRELUDE, script].concat()).current_dir(&dir).output().unwrap();
     assert!(ran.status.success(), "{script}: {}", String::from_utf8_lossy(&ran.stderr));
-    folder
+    dir
 }
 
 /// Loads the files as a node does, and returns the days until they expire.
 fn days_left(script: &str) -> u64 {
-    let folder = made(script);
+    let dir = generate(script);
     let names = vec!["quorate-node".to_owned()];
-    let own = Certificates::open(TlsFiles::in_folder(&folder, "n"), names);
+    let own = Certificates::open(TlsFiles::in_folder(&dir, "n"), names);
     let own = own.and_then(|own| own.advertise("127.0.0.1:1").map(|()| own));
     let expires_ms = own.unwrap_or_else(|error| panic!("{script}: {error}")).current().expires_ms;
     (expires_ms / 1_000 - std::time::UNIX_EPOCH.elapsed().unwrap().as_secs()).div_ceil(86_400)
@@ -111,13 +110,13 @@ fn a_refusal_names_the_cause() {
     ] {
         let start = "placement --listen=127.0.0.1:0 --status-address= --data=never";
         let files = "--tls-ca=ca.crt --tls-cert=n.crt --tls-key=n.key";
-        quorate(made(script).path(), &format!("{start} {files}")).refused(1, &[cause]);
+        quorate(generate(script).path(), &format!("{start} {files}")).assert_fails(1, &[cause]);
     }
 }
 
 #[test]
 fn a_client_certificate_is_refused_only_if_no_server_could_accept_it() {
-    let load = |script| Dialer::tls(TlsFiles::in_folder(made(script).path(), "n"));
+    let load = |script| Dialer::tls(TlsFiles::in_folder(generate(script).path(), "n"));
     let server_only = load("sign n ca 300 extendedKeyUsage=serverAuth").unwrap_err();
     assert!(server_only.to_string().contains("add clientAuth"), "{server_only}");
     // Servers may trust an authority that the client does not.

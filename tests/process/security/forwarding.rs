@@ -25,8 +25,8 @@ fn with<T>(metadata: &[(&'static str, &str)], message: T) -> tonic::Request<T> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_store_forwards_to_stores_only_and_with_the_callers_role() {
     let _permit = tokio::task::spawn_blocking(ClusterPermit::take).await.unwrap();
-    let folder = tempfile::tempdir().unwrap();
-    let (home, certs) = (folder.path(), &folder.path().join("certs"));
+    let dir = tempfile::tempdir().unwrap();
+    let (home, certs) = (dir.path(), &dir.path().join("certs"));
     make_certificates(home);
     quorate(home, "cert client shop").with_code(0);
     let flags = ["--id=1", "--initial-stores=1", "--replicas=1"].map(String::from).to_vec();
@@ -37,10 +37,10 @@ async fn a_store_forwards_to_stores_only_and_with_the_callers_role() {
         |number| TestProcess::new(home, "store", number, vec![format!("--placement={placement}")]);
     let (mut target, mut relay) = (store(1), store(2));
     for process in [&mut member, &mut target, &mut relay] {
-        give_certificates(process, certs);
+        use_certificates(process, certs);
     }
     let ready = |it: &TestProcess| {
-        shows("200 OK", || https(&dialer(certs, "admin"), &it.status_address, "/ready"))
+        await_text("200 OK", || https(&dialer(certs, "admin"), &it.status_address, "/ready"))
     };
     let tls = "--tls-ca=certs/ca.crt --tls-cert=certs/admin.crt --tls-key=certs/admin.key";
     let run = |line: &str| {

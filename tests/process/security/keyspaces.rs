@@ -14,15 +14,15 @@ use super::*;
 struct SmallCluster {
     member: TestProcess,
     store: TestProcess,
-    folder: tempfile::TempDir,
+    dir: tempfile::TempDir,
     _permit: ClusterPermit,
 }
 
 impl SmallCluster {
     async fn start() -> (Self, Client) {
         let _permit = tokio::task::spawn_blocking(ClusterPermit::take).await.unwrap();
-        let folder = tempfile::tempdir().unwrap();
-        let (home, certs) = (folder.path(), folder.path().join("certs"));
+        let dir = tempfile::tempdir().unwrap();
+        let (home, certs) = (dir.path(), dir.path().join("certs"));
         make_certificates(home);
         quorate(home, "cert client app").with_code(0);
         let alone = ["--initial-stores=1", "--replicas=1"].map(str::to_owned);
@@ -30,10 +30,10 @@ impl SmallCluster {
         let flags = vec![format!("--placement={}", member.address)];
         let mut store = TestProcess::new(home, "store", 1, flags);
         for node in [&mut member, &mut store] {
-            give_certificates(node, &certs);
+            use_certificates(node, &certs);
             node.start();
         }
-        let cluster = Self { member, store, folder, _permit };
+        let cluster = Self { member, store, dir, _permit };
         cluster.await_output("kv put other kept", "code: 0");
         let admin = connect(dialer(&certs, "admin"), &cluster.members()).await;
         (cluster, admin)
@@ -43,13 +43,13 @@ impl SmallCluster {
         vec![self.member.address.clone()]
     }
 
-    fn run_as(&self, name: &str, line: &str) -> Ran {
+    fn run_as(&self, name: &str, line: &str) -> CommandOutput {
         let tls =
             format!("--tls-ca=certs/ca.crt --tls-cert=certs/{name}.crt --tls-key=certs/{name}.key");
-        quorate(self.folder.path(), &format!("{line} --placement={} {tls}", self.member.address))
+        quorate(self.dir.path(), &format!("{line} --placement={} {tls}", self.member.address))
     }
 
-    fn run(&self, line: &str) -> Ran {
+    fn run(&self, line: &str) -> CommandOutput {
         self.run_as("admin", line)
     }
 
@@ -61,14 +61,14 @@ impl SmallCluster {
 
     #[track_caller]
     fn await_output(&self, line: &str, wanted: &str) {
-        shows(wanted, || format!("{:?}", self.run(line)));
+        await_text(wanted, || format!("{:?}", self.run(line)));
     }
 
     /// Opens a keyspace with the certificate `app`.
     async fn open(&self, keyspace: &str) -> tikv_client::Result<App> {
-        let certs = self.folder.path().join("certs");
+        let certs = self.dir.path().join("certs");
         let [ca, cert, key] = ["ca.crt", "app.crt", "app.key"].map(|file| certs.join(file));
-        let config = Config::default().with_security(ca, cert, key).with_timeout(PATIENCE);
+        let config = Config::default().with_security(ca, cert, key).with_timeout(TIMEOUT);
         let config = config.with_keyspace(keyspace);
         let raw = RawClient::new_with_config(self.members(), config.clone()).await?;
         Ok(App { raw, txn: TransactionClient::new_with_config(self.members(), config).await? })
@@ -121,13 +121,13 @@ async fn keyspaces_are_isolated_granted_and_removed() {
     // Keys of API V1 under the prefixes of ids 1 and 2.
     admin.put(&b"r\0\0\x01old"[..], "v1").await.unwrap();
     admin.transaction(|txn| async move { txn.put(&b"x\0\0\x02old"[..], "v1") }).await.unwrap();
-    cluster.run("keyspace create shop").refused(1, &[r"r\x00\x00\x01old", "--id 1 --adopt"]);
-    cluster.run("keyspace create shop --id 2").refused(1, &[r"x\x00\x00\x02old"]);
+    cluster.run("keyspace create shop").assert_fails(1, &[r"r\x00\x00\x01old", "--id 1 --adopt"]);
+    cluster.run("keyspace create shop --id 2").assert_fails(1, &[r"x\x00\x00\x02old"]);
     cluster.ok("keyspace create shop --id 255");
     let bank: serde_json::Value =
         serde_json::from_str(&cluster.ok("keyspace create bank -o json")).unwrap();
     assert_eq!(bank[0]["id"], 256);
-    cluster.run("keyspace create bank").refused(1, &["exists already"]);
+    cluster.run("keyspace create bank").assert_fails(1, &["exists already"]);
     assert!(cluster.run("keyspace create a/b").with_code(1).stderr.contains("1 to 64"));
     assert!(cluster.run("keyspace remove DEFAULT --yes").with_code(1).stderr.contains("built in"));
 
@@ -141,8 +141,8 @@ async fn keyspaces_are_isolated_granted_and_removed() {
     assert_eq!(bank.values().await, ["gold", "gold"]);
 
     cluster.ok("role grant admin=admin");
-    cluster.run("role grant app=admin --keyspace shop").refused(1, &["whole cluster"]);
-    cluster.run("role grant app=write --keyspace shp").refused(1, &["no keyspace"]);
+    cluster.run("role grant app=admin --keyspace shop").assert_fails(1, &["whole cluster"]);
+    cluster.run("role grant app=write --keyspace shp").assert_fails(1, &["no keyspace"]);
     let grants = cluster.ok("role grant app=write --keyspace shop -o json");
     assert_eq!(grants.matches(r#""keyspace":"shop""#).count(), 2, "{grants}");
     let shop = cluster.open("shop").await.unwrap();
@@ -155,16 +155,16 @@ async fn keyspaces_are_isolated_granted_and_removed() {
     fails(bank.put_raw("a", "lead").await, "lacks the role write");
     cluster.ok("role revoke app=write:own/ --keyspace bank");
     fails(bank.put_raw("own/1", "lead").await, "lacks the role write");
-    cluster.run_as("app", "keyspace remove bank --yes").refused(1, &["lacks the role admin"]);
+    cluster.run_as("app", "keyspace remove bank --yes").assert_fails(1, &["lacks the role admin"]);
 
     // A removal that is interrupted after its first step.
-    cluster.run("keyspace remove shop").refused(1, &["add --yes"]);
+    cluster.run("keyspace remove shop").assert_fails(1, &["add --yes"]);
     let (name, state) = ("shop".to_owned(), State::Removing.into());
     let begin = KeyspaceChange { id: 255, name, state, at_ms: 0 };
     admin.placement().change_keyspace(&begin).await.unwrap();
     assert!(cluster.ok("keyspace list").contains("shop\t255\tremoving"));
     assert!(!cluster.ok("role list").contains("app"));
-    cluster.run("role grant app=write --keyspace shop").refused(1, &["being removed"]);
+    cluster.run("role grant app=write --keyspace shop").assert_fails(1, &["being removed"]);
     cluster.ok("role grant app=write --keyspace bank");
     fails(shop.put_raw("a", "late").await, "lacks the role write");
     fails(shop.put_txn("a", "late").await, "lacks the role write");
@@ -174,7 +174,7 @@ async fn keyspaces_are_isolated_granted_and_removed() {
     let txn = admin.begin().await.unwrap();
     assert_eq!(txn.scan(&b"x\0\0\xff"[..], &b"x\0\x01"[..], 9).await.unwrap(), []);
     assert_eq!(bank.values().await, ["gold", "coin", "gold", "coin"]);
-    cluster.run("keyspace create next --id 255").refused(1, &["not reused"]);
+    cluster.run("keyspace create next --id 255").assert_fails(1, &["not reused"]);
     assert!(cluster.ok("keyspace create shop").starts_with("shop\t257\t"));
     cluster.await_output("events", "asked to remove the keyspace");
 }
@@ -187,7 +187,7 @@ async fn keyspaces_come_back_from_a_backup_and_after_a_rebuild() {
     cluster.ok("backup create repo");
     cluster.ok("keyspace remove shop --yes");
     cluster.ok("keyspace create shop");
-    cluster.run("backup restore repo latest --overwrite").refused(1, &["with id 7", "id 8"]);
+    cluster.run("backup restore repo latest --overwrite").assert_fails(1, &["with id 7", "id 8"]);
     cluster.ok("keyspace remove shop --yes");
     cluster.ok("kv delete other");
     cluster.ok("backup restore repo latest");

@@ -12,7 +12,7 @@ fn an_authority_is_not_retired_while_its_certificates_are_in_use() {
     make_certificates(home.path());
     run("cert ca --rotate").with_code(0);
     let both = read("ca.crt");
-    run("cert ca --retire").refused(1, &["admin.crt", "node.crt", "--renew"]);
+    run("cert ca --retire").assert_fails(1, &["admin.crt", "node.crt", "--renew"]);
     run("cert node node --renew").with_code(0);
     let refusal = run("cert ca --retire").with_code(1).stderr;
     assert!(refusal.contains("admin.crt") && !refusal.contains("node.crt"), "{refusal}");
@@ -26,7 +26,7 @@ fn an_authority_is_not_retired_while_its_certificates_are_in_use() {
 
 #[test]
 fn rolling_restarts_switch_tls_on_and_off() {
-    let up = Up::new();
+    let up = UpCluster::new();
     up.first(1, 3).with_code(0);
     make_certificates(up.home());
     let configure = |mode: &str| {
@@ -41,7 +41,7 @@ fn rolling_restarts_switch_tls_on_and_off() {
         configure(mode);
         up.run(&["rolling-restart"]).with_code(0);
         if mode == "require" {
-            up.run(&["status"]).refused(1, &["requires TLS"]);
+            up.run(&["status"]).assert_fails(1, &["requires TLS"]);
         }
     }
     up.run(&["kv", "put", "a", "1"]).with_code(0);
@@ -49,7 +49,7 @@ fn rolling_restarts_switch_tls_on_and_off() {
 
 #[test]
 fn a_reader_takes_a_backup_that_only_its_owner_can_read() {
-    let up = Up::new();
+    let up = UpCluster::new();
     let ports = format!("--placement-port={} --store-port={}", free_ports(1), free_ports(2));
     up.up(&words(&format!("--tls --placements=1 --stores=1 {ports}"))).with_code(0);
     std::os::unix::fs::symlink(up.data.join("certs"), up.home().join("certs")).unwrap();
@@ -61,13 +61,14 @@ fn a_reader_takes_a_backup_that_only_its_owner_can_read() {
         run(line).with_code(0);
     }
     run("role grant admin=admin all=read some=read:a").with_code(0);
-    as_holder("some", "backup create repo").refused(1, &["lacks the role read"]);
+    as_holder("some", "backup create repo").assert_fails(1, &["lacks the role read"]);
     let created = as_holder("all", "backup create repo -o json").with_code(0);
     assert!(
         created.stdout.contains("\"keys\":1,") && !created.stderr.contains("cleanup"),
         "{created:?}"
     );
-    as_holder("all", "backup restore repo latest --into-prefix b").refused(1, &["lacks the role"]);
+    as_holder("all", "backup restore repo latest --into-prefix b")
+        .assert_fails(1, &["lacks the role"]);
     run("backup verify repo").with_code(0);
 
     let mut paths: Vec<PathBuf> = vec![up.home().join("repo")];

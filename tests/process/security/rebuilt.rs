@@ -7,8 +7,8 @@ use super::*;
 #[test]
 fn a_placement_that_is_rebuilt_from_the_stores_has_their_roles() {
     let _permit = ClusterPermit::take();
-    let folder = tempfile::tempdir().unwrap();
-    let home = folder.path();
+    let dir = tempfile::tempdir().unwrap();
+    let home = dir.path();
     make_certificates(home);
     quorate(home, "cert client shop").with_code(0);
     let alone = ["--initial-stores=1", "--replicas=1"].map(str::to_owned);
@@ -16,28 +16,28 @@ fn a_placement_that_is_rebuilt_from_the_stores_has_their_roles() {
     let address = member.address.clone();
     let mut store = TestProcess::new(home, "store", 1, vec![format!("--placement={address}")]);
     for node in [&mut member, &mut store] {
-        give_certificates(node, &home.join("certs"));
+        use_certificates(node, &home.join("certs"));
         node.start();
     }
-    let says = |name: &str, line: &str, wanted: &str| {
+    let await_output = |name: &str, line: &str, wanted: &str| {
         let tls =
             format!("--tls-ca=certs/ca.crt --tls-cert=certs/{name}.crt --tls-key=certs/{name}.key");
-        shows(wanted, || {
+        await_text(wanted, || {
             format!("{:?}", quorate(home, &format!("{line} --placement={address} {tls}")))
         });
     };
-    says("admin", "kv put shop/1 kept", "code: 0");
-    says("admin", "role grant admin=admin shop=write:shop/", "code: 0");
+    await_output("admin", "kv put shop/1 kept", "code: 0");
+    await_output("admin", "role grant admin=admin shop=write:shop/", "code: 0");
     member.kill();
 
     let line = format!(
         "recover placement --data=new --advertise={address} --stores={} --apply",
         store.address
     );
-    says("shop", &line, "lacks the role admin");
-    says("admin", &line, "Rebuilt");
+    await_output("shop", &line, "lacks the role admin");
+    await_output("admin", &line, "Rebuilt");
     member.replace_flag("--data=new");
     member.start();
-    says("shop", "kv get shop/1", "kept");
-    says("shop", "settings set replicas=1", "lacks the role admin");
+    await_output("shop", "kv get shop/1", "kept");
+    await_output("shop", "settings set replicas=1", "lacks the role admin");
 }

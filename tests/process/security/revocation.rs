@@ -42,10 +42,10 @@ impl TlsCluster {
         let placement = vec![format!("--placement={}", addresses.join(","))];
         let mut store = TestProcess::new(home.path(), "store", 1, placement);
         for process in members.iter_mut().chain([&mut store]) {
-            give_certificates(process, certs);
+            use_certificates(process, certs);
             process.start();
         }
-        shows("200 OK", || https(&dialer(certs, "admin"), &store.status_address, "/ready"));
+        await_text("200 OK", || https(&dialer(certs, "admin"), &store.status_address, "/ready"));
         let admin = connect(dialer(certs, "admin"), &addresses).await;
         let shop = connect(dialer(certs, "shop"), &addresses).await;
         admin.put("first", "write").await.unwrap();
@@ -115,7 +115,7 @@ async fn every_member_enforces_the_revocation() {
     };
     for _ in 0..5 {
         cluster.role("grant admin=admin shop=monitor");
-        cluster.members.iter().for_each(|member| shows("200 OK", || page(member)));
+        cluster.members.iter().for_each(|member| await_text("200 OK", || page(member)));
         cluster.role("revoke shop=monitor");
         for member in &cluster.members {
             assert!(page(member).contains("lacks the role monitor"), "{}", member.name);

@@ -14,17 +14,17 @@ use tikv_client::{Config, RawClient, TransactionClient};
 use super::*;
 
 #[track_caller]
-fn lacks<T, E: Debug>(result: Result<T, E>, role: &str) {
+fn assert_lacks_role<T, E: Debug>(result: Result<T, E>, role: &str) {
     let error = format!("{:?}", result.err().expect("it is refused"));
     assert!(error.contains(&format!("lacks the role {role}")), "{error}");
     assert!(!error.contains("Timeout"), "it was tried again: {error}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn everybody_may_do_what_is_granted_and_no_more() {
+async fn clients_can_do_only_what_is_granted() {
     let _permit = tokio::task::spawn_blocking(ClusterPermit::take).await.unwrap();
-    let folder = tempfile::tempdir().unwrap();
-    let (home, certs) = (folder.path(), &folder.path().join("certs"));
+    let dir = tempfile::tempdir().unwrap();
+    let (home, certs) = (dir.path(), &dir.path().join("certs"));
     make_certificates(home);
     quorate(home, "cert client shop").with_code(0);
     let alone = ["--initial-stores=1", "--replicas=1", "--tls-client-auth=optional"];
@@ -33,9 +33,9 @@ async fn everybody_may_do_what_is_granted_and_no_more() {
     let mut store = TestProcess::new(home, "store", 1, vec![format!("--placement={}", members[0])]);
     let nameless = Dialer::tls(TlsFiles::new(certs.join("ca.crt"))).unwrap();
     let start = |node: &mut TestProcess| {
-        give_certificates(node, certs);
+        use_certificates(node, certs);
         node.start();
-        shows("200 OK", || https(&nameless, &node.status_address, "/ready"));
+        await_text("200 OK", || https(&nameless, &node.status_address, "/ready"));
     };
     let run = |name: &str, line: &str| {
         let own = format!("--tls-cert=certs/{name}.crt --tls-key=certs/{name}.key");
@@ -49,25 +49,25 @@ async fn everybody_may_do_what_is_granted_and_no_more() {
 
     // A store that missed the first grant must not assume that there are no roles.
     store.kill();
-    run("admin", "role grant shop=write:shop/").refused(1, &["NAME=admin"]);
-    run("admin", "role grant admn=admin").refused(1, &["would lock \"admin\" out"]);
+    run("admin", "role grant shop=write:shop/").assert_fails(1, &["NAME=admin"]);
+    run("admin", "role grant admn=admin").assert_fails(1, &["would lock \"admin\" out"]);
     run("admin", "role grant admin=admin shop=write:shop/ shop=read:news/ anonymous=monitor")
-        .refused(2, &["not confirmed by s1"]);
+        .assert_fails(2, &["not confirmed by s1"]);
     member.kill();
     store.start();
     let address = store.address.clone();
-    answers(&as_shop, &address, "the roles from placement").await;
+    await_response(&as_shop, &address, "the roles from placement").await;
     start(&mut member);
-    answers(&as_shop, &address, "permission denied").await;
+    await_response(&as_shop, &address, "permission denied").await;
     // The store has now persisted the roles, and enforces them even if started without TLS.
     member.kill();
     store.kill();
     store.start();
-    answers(&as_shop, &address, "permission denied").await;
+    await_response(&as_shop, &address, "permission denied").await;
     store.kill();
     ["--tls-ca=", "--tls-cert=", "--tls-key="].iter().for_each(|flag| store.replace_flag(flag));
     store.start();
-    answers(&Dialer::default(), &address, "has roles, so it requires TLS").await;
+    await_response(&Dialer::default(), &address, "has roles, so it requires TLS").await;
     store.kill();
     start(&mut member);
     start(&mut store);
@@ -87,14 +87,16 @@ async fn everybody_may_do_what_is_granted_and_no_more() {
     let mut pd = PdClient::new(as_shop.dial(&member.address).await.unwrap());
     let leader = pd.get_members(GetMembersRequest::default()).await.unwrap().into_inner().leader;
     assert_eq!(leader.unwrap().client_urls, [format!("https://{}", member.address)]);
-    shows("lacks the role monitor", || https(&as_shop, &store.status_address, "/metrics"));
-    shows("requires a client certificate", || https(&nameless, &store.status_address, "/metrics"));
-    shows("200 OK", || https(&nameless, &member.status_address, "/metrics"));
-    run("shop", "status").refused(1, &["\"shop\" lacks the role monitor"]);
-    run("shop", "role grant shop=admin").refused(1, &["lacks the role admin"]);
-    run("shop", "settings set replicas=3").refused(1, &["lacks the role admin"]);
-    run("admin", "role revoke admin=admin").refused(1, &["last administrator"]);
-    run("admin", "role revoke shop=write").refused(1, &["there is no grant"]);
+    await_text("lacks the role monitor", || https(&as_shop, &store.status_address, "/metrics"));
+    await_text("requires a client certificate", || {
+        https(&nameless, &store.status_address, "/metrics")
+    });
+    await_text("200 OK", || https(&nameless, &member.status_address, "/metrics"));
+    run("shop", "status").assert_fails(1, &["\"shop\" lacks the role monitor"]);
+    run("shop", "role grant shop=admin").assert_fails(1, &["lacks the role admin"]);
+    run("shop", "settings set replicas=3").assert_fails(1, &["lacks the role admin"]);
+    run("admin", "role revoke admin=admin").assert_fails(1, &["last administrator"]);
+    run("admin", "role revoke shop=write").assert_fails(1, &["there is no grant"]);
 
     assert!(!run("shop", "kv get shop/1").with_code(0).stderr.contains("expires"));
     quorate(home, "cert client shop --renew --days 29").with_code(0);
@@ -104,11 +106,11 @@ async fn everybody_may_do_what_is_granted_and_no_more() {
 
     // A revocation also applies to an open stream.
     run("admin", "role revoke shop=write:shop/");
-    answers_put(&shop, false).await;
+    await_put_result(&shop, false).await;
     run("admin", "role clear --yes");
-    answers_put(&shop, true).await;
+    await_put_result(&shop, true).await;
     for act in ["asked to revoke shop=write:shop/", "failed to revoke admin=admin"] {
-        shows(&format!("\"admin\" at 127.0.0.1 {act}"), || run("admin", "events").stdout);
+        await_text(&format!("\"admin\" at 127.0.0.1 {act}"), || run("admin", "events").stdout);
     }
 }
 
@@ -125,8 +127,8 @@ async fn only_an_administrator_splits(as_admin: &Dialer, as_shop: &Dialer, store
     }
 }
 
-async fn answers_put(client: &Client, is_allowed: bool) {
-    eventually("the change holds", PATIENCE, || async {
+async fn await_put_result(client: &Client, is_allowed: bool) {
+    eventually("the change holds", TIMEOUT, || async {
         match (client.put("shop/1", "again").await, is_allowed) {
             (Ok(()), true) | (Err(Error::Refused { .. }), false) => Ok(()),
             (other, _) => Err(format!("{other:?}")),
@@ -136,11 +138,12 @@ async fn answers_put(client: &Client, is_allowed: bool) {
 }
 
 /// Waits until a store's response to a read of `bank/1` contains `wanted`.
-async fn answers(dialer: &Dialer, store: &str, wanted: &str) {
-    eventually(wanted, PATIENCE, || async {
+async fn await_response(dialer: &Dialer, store: &str, wanted: &str) {
+    eventually(wanted, TIMEOUT, || async {
         let get = RawGetRequest { key: "bank/1".into(), ..Default::default() };
-        let answer = format!("{:?}", TikvClient::new(dialer.dial(store).await?).raw_get(get).await);
-        if answer.contains(wanted) { Ok(()) } else { Err(answer) }
+        let response =
+            format!("{:?}", TikvClient::new(dialer.dial(store).await?).raw_get(get).await);
+        if response.contains(wanted) { Ok(()) } else { Err(response) }
     })
     .await;
 }
@@ -150,34 +153,37 @@ async fn the_sdk_keeps_to_its_prefix(shop: &Client) {
     assert_eq!(shop.scan("shop/", "shop0", 9).await.unwrap().len(), 1);
     assert_eq!(shop.get("news/1").await, Ok(None));
     shop.watch(prefix("news/")).await.unwrap();
-    lacks(shop.put("news/1", "x").await, "write");
-    lacks(shop.get("bank/1").await, "read");
-    lacks(shop.batch_get(vec!["shop/1".into(), "bank/1".into()]).await, "read");
-    lacks(shop.scan("shop/", "shop1", 9).await, "read");
-    lacks(shop.scan("shop/", "", 9).await, "read");
-    lacks(shop.delete_range("bank/", "bank0").await, "write");
-    lacks(shop.watch(prefix("bank/")).await, "read");
+    assert_lacks_role(shop.put("news/1", "x").await, "write");
+    assert_lacks_role(shop.get("bank/1").await, "read");
+    assert_lacks_role(shop.batch_get(vec!["shop/1".into(), "bank/1".into()]).await, "read");
+    assert_lacks_role(shop.scan("shop/", "shop1", 9).await, "read");
+    assert_lacks_role(shop.scan("shop/", "", 9).await, "read");
+    assert_lacks_role(shop.delete_range("bank/", "bank0").await, "write");
+    assert_lacks_role(shop.watch(prefix("bank/")).await, "read");
     let both = shop.begin().await.unwrap();
-    lacks(both.get("bank/t").await, "read");
+    assert_lacks_role(both.get("bank/t").await, "read");
     both.put("shop/t", "x").unwrap();
     both.put("bank/t", "x").unwrap();
-    lacks(both.commit().await, "write");
+    assert_lacks_role(both.commit().await, "write");
     assert_eq!(shop.begin().await.unwrap().get("shop/t").await.unwrap(), None);
 }
 
 async fn tikvs_client_does_too(certs: &Path, members: &[String]) {
     let [ca, cert, key] = ["ca.crt", "shop.crt", "shop.key"].map(|file| certs.join(file));
-    let config = Config::default().with_security(ca, cert, key).with_timeout(PATIENCE);
+    let config = Config::default().with_security(ca, cert, key).with_timeout(TIMEOUT);
     let raw = RawClient::new_with_config(members.to_vec(), config.clone()).await.unwrap();
     assert_eq!(raw.get("shop/1".to_owned()).await.unwrap().unwrap(), b"tea");
-    lacks(raw.put("bank/1".to_owned(), "x").await, "write");
-    lacks(raw.batch_get(["bank/1".to_owned()]).await, "read");
-    lacks(raw.scan("bank/".to_owned().."bank0".to_owned(), 9).await, "read");
+    assert_lacks_role(raw.put("bank/1".to_owned(), "x").await, "write");
+    assert_lacks_role(raw.batch_get(["bank/1".to_owned()]).await, "read");
+    assert_lacks_role(raw.scan("bank/".to_owned().."bank0".to_owned(), 9).await, "read");
     let client = TransactionClient::new_with_config(members.to_vec(), config).await.unwrap();
     let mut own = client.begin_pessimistic().await.unwrap();
     own.put("shop/u".to_owned(), "x").await.unwrap();
     own.commit().await.unwrap();
-    lacks(client.unsafe_destroy_range("bank/".to_owned().."bank0".to_owned()).await, "write");
+    assert_lacks_role(
+        client.unsafe_destroy_range("bank/".to_owned().."bank0".to_owned()).await,
+        "write",
+    );
 }
 
 /// The Java client never names the end of a scan.
@@ -208,7 +214,7 @@ async fn a_scan_without_an_end_returns_the_readable_keys(admin: &Client, as_shop
         assert_eq!(keys(found.kvs), wanted);
     }
     let outside = at.store.raw_scan(raw("other/", 9)).await.unwrap().into_inner();
-    crate::fields::is_final(outside.region_error, "lacks the role read");
+    crate::fields::assert_not_retryable(outside.region_error, "lacks the role read");
 
     let (context, start_key) = (Some(at.txn.clone()), "news/z".into());
     let scan = wire::ScanRequest { context, start_key, version, limit: 9, ..Default::default() };

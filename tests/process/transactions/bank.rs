@@ -15,49 +15,50 @@ use quorate_tests::process::eventually;
 use tikv_client::{CheckLevel, Error, Transaction, TransactionClient, TransactionOptions};
 use tokio::task::JoinSet;
 
-use super::{ACCOUNTS, account, border, start};
+use super::{ACCOUNTS, account, boundary, start};
 
 /// The initial balance of each account.
-const FIRST: i64 = 100;
+const INITIAL_BALANCE: i64 = 100;
 /// The commit mode of each teller.
-const WAYS: [Way; 4] = [Way::TwoPhases, Way::Locks, Way::OnePhase, Way::Pessimistic];
+const COMMIT_MODES: [CommitMode; 4] =
+    [CommitMode::TwoPhases, CommitMode::AsyncCommit, CommitMode::OnePhase, CommitMode::Pessimistic];
 /// Number of transfers per teller, and of audits, required between two faults.
-const ENOUGH: u64 = 5;
+const MIN_PROGRESS: u64 = 5;
 /// Timeout for that progress. Abandoned locks live for 3 s, or 20 s if they are pessimistic.
-const PATIENCE: Duration = Duration::from_secs(150);
+const TIMEOUT: Duration = Duration::from_secs(150);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Way {
+enum CommitMode {
     TwoPhases,
     /// Async commit.
-    Locks,
+    AsyncCommit,
     /// 1PC if both accounts are in one region, otherwise async commit.
     OnePhase,
     Pessimistic,
 }
 
-impl Way {
+impl CommitMode {
     fn options(self) -> TransactionOptions {
         let optimistic = TransactionOptions::new_optimistic;
         let options = match self {
-            Way::TwoPhases => optimistic(),
-            Way::Locks => optimistic().use_async_commit(),
-            Way::OnePhase => optimistic().use_async_commit().try_one_pc(),
-            Way::Pessimistic => TransactionOptions::new_pessimistic(),
+            CommitMode::TwoPhases => optimistic(),
+            CommitMode::AsyncCommit => optimistic().use_async_commit(),
+            CommitMode::OnePhase => optimistic().use_async_commit().try_one_pc(),
+            CommitMode::Pessimistic => TransactionOptions::new_pessimistic(),
         };
         options.drop_check(CheckLevel::None)
     }
 }
 
 #[derive(Default)]
-struct Books {
+struct BankStats {
     closed: AtomicBool,
-    transfers: [AtomicU64; WAYS.len()],
+    transfers: [AtomicU64; COMMIT_MODES.len()],
     sums: AtomicU64,
     errors: Mutex<BTreeMap<String, u64>>,
 }
 
-impl Books {
+impl BankStats {
     fn failed(&self, who: &str, error: &Error) {
         let words: String = format!("{who}: {error:?}").chars().take(160).collect();
         *self.errors.lock().entry(words).or_default() += 1;
@@ -70,11 +71,11 @@ impl Books {
     }
 
     /// Waits until every teller and the auditor have made progress.
-    async fn works(&self, what: &str) {
+    async fn await_progress(&self, what: &str) {
         let before = self.progress();
-        eventually(what, PATIENCE, || async {
+        eventually(what, TIMEOUT, || async {
             let now = self.progress();
-            let enough = now.iter().zip(&before).all(|(now, before)| *now >= before + ENOUGH);
+            let enough = now.iter().zip(&before).all(|(now, before)| *now >= before + MIN_PROGRESS);
             if enough { Ok(()) } else { Err(format!("{before:?}, then {now:?}")) }
         })
         .await;
@@ -85,26 +86,28 @@ fn number(value: Option<Vec<u8>>) -> i64 {
     String::from_utf8(value.unwrap()).unwrap().parse().unwrap()
 }
 
-async fn balance(txn: &mut Transaction, way: Way, of: u32) -> Result<i64, Error> {
-    Ok(number(match way {
-        Way::Pessimistic => txn.get_for_update(account(of)).await?,
-        Way::TwoPhases | Way::Locks | Way::OnePhase => txn.get(account(of)).await?,
+async fn balance(txn: &mut Transaction, mode: CommitMode, of: u32) -> Result<i64, Error> {
+    Ok(number(match mode {
+        CommitMode::Pessimistic => txn.get_for_update(account(of)).await?,
+        CommitMode::TwoPhases | CommitMode::AsyncCommit | CommitMode::OnePhase => {
+            txn.get(account(of)).await?
+        }
     }))
 }
 
 async fn transfer(
     client: &TransactionClient,
-    way: Way,
+    mode: CommitMode,
     from: u32,
     to: u32,
 ) -> Result<(), (Option<Transaction>, Error)> {
-    let begun = client.begin_with_options(way.options()).await;
+    let begun = client.begin_with_options(mode.options()).await;
     let mut txn = begun.map_err(|error| (None, error))?;
     let moved: Result<(), Error> = async {
         // Lock in key order to avoid deadlocks.
         let (low, high) = (from.min(to), from.max(to));
         let (first, second) =
-            (balance(&mut txn, way, low).await?, balance(&mut txn, way, high).await?);
+            (balance(&mut txn, mode, low).await?, balance(&mut txn, mode, high).await?);
         let up = if low == to { 1 } else { -1 };
         txn.put(account(low), (first + up).to_string()).await?;
         txn.put(account(high), (second - up).to_string()).await
@@ -117,19 +120,19 @@ async fn transfer(
     }
 }
 
-async fn teller(client: Arc<TransactionClient>, books: Arc<Books>, number: usize) {
-    let way = WAYS[number];
+async fn teller(client: Arc<TransactionClient>, stats: Arc<BankStats>, number: usize) {
+    let mode = COMMIT_MODES[number];
     let mut round = number as u32;
-    while !books.closed.load(Ordering::Relaxed) {
+    while !stats.closed.load(Ordering::Relaxed) {
         round += 1;
         let (from, to) = (round * 5 % ACCOUNTS, (round * 7 + 1 + number as u32) % ACCOUNTS);
         if from == to {
             continue;
         }
-        match transfer(&client, way, from, to).await {
-            Ok(()) => drop(books.transfers[number].fetch_add(1, Ordering::Relaxed)),
+        match transfer(&client, mode, from, to).await {
+            Ok(()) => drop(stats.transfers[number].fetch_add(1, Ordering::Relaxed)),
             Err((txn, error)) => {
-                books.failed(&format!("{way:?}"), &error);
+                stats.failed(&format!("{mode:?}"), &error);
                 if let Some(mut txn) = txn {
                     // Any remaining locks expire with their TTL.
                     let _ = txn.rollback().await;
@@ -145,7 +148,7 @@ async fn sum(client: &TransactionClient) -> Result<(), Error> {
     let mut txn = client.begin_with_options(options).await?;
     let rows = txn.scan(account(0)..account(ACCOUNTS), 100).await?;
     let values: Vec<i64> = rows.map(|row| number(Some(row.value().clone()))).collect();
-    let expected = (ACCOUNTS as usize, FIRST * i64::from(ACCOUNTS));
+    let expected = (ACCOUNTS as usize, INITIAL_BALANCE * i64::from(ACCOUNTS));
     let at = txn.start_timestamp();
     assert_eq!((values.len(), values.iter().sum()), expected, "at {at:?}: {values:?}");
     let some = txn.batch_get((0..ACCOUNTS).map(account)).await?;
@@ -154,11 +157,11 @@ async fn sum(client: &TransactionClient) -> Result<(), Error> {
     Ok(())
 }
 
-async fn auditor(client: Arc<TransactionClient>, books: Arc<Books>) {
-    while !books.closed.load(Ordering::Relaxed) {
+async fn auditor(client: Arc<TransactionClient>, stats: Arc<BankStats>) {
+    while !stats.closed.load(Ordering::Relaxed) {
         match sum(&client).await {
-            Ok(()) => drop(books.sums.fetch_add(1, Ordering::Relaxed)),
-            Err(error) => books.failed("sum", &error),
+            Ok(()) => drop(stats.sums.fetch_add(1, Ordering::Relaxed)),
+            Err(error) => stats.failed("sum", &error),
         }
     }
 }
@@ -168,34 +171,34 @@ async fn money_moves_and_the_sum_stays_while_stores_are_killed_and_regions_split
     let (mut cluster, client) = start().await;
     let mut first = client.begin_optimistic().await.unwrap();
     for number in 0..ACCOUNTS {
-        first.put(account(number), FIRST.to_string()).await.unwrap();
+        first.put(account(number), INITIAL_BALANCE.to_string()).await.unwrap();
     }
     first.commit().await.unwrap();
-    let (client, books) = (Arc::new(client), Arc::new(Books::default()));
+    let (client, stats) = (Arc::new(client), Arc::new(BankStats::default()));
     let mut tasks = JoinSet::new();
-    for number in 0..WAYS.len() {
-        tasks.spawn(teller(Arc::clone(&client), Arc::clone(&books), number));
+    for number in 0..COMMIT_MODES.len() {
+        tasks.spawn(teller(Arc::clone(&client), Arc::clone(&stats), number));
     }
-    tasks.spawn(auditor(Arc::clone(&client), Arc::clone(&books)));
+    tasks.spawn(auditor(Arc::clone(&client), Arc::clone(&stats)));
 
-    books.works("the bank works").await;
+    stats.await_progress("the bank works").await;
     let placement = cluster.placement().await;
     for round in 0..2 {
         cluster.stores[round as usize].kill();
-        books.works("it works without a store").await;
-        let borders = [2, 6, 10].map(|number| border(&account(number + round)));
+        stats.await_progress("it works without a store").await;
+        let borders = [2, 6, 10].map(|number| boundary(&account(number + round)));
         cluster.split(&placement, borders.to_vec()).await;
-        books.works("it works after splits").await;
+        stats.await_progress("it works after splits").await;
         cluster.stores[round as usize].start();
-        cluster.healthy().await;
+        cluster.wait_healthy().await;
     }
-    books.works("it works in the end").await;
-    books.closed.store(true, Ordering::Relaxed);
+    stats.await_progress("it works in the end").await;
+    stats.closed.store(true, Ordering::Relaxed);
     while let Some(ended) = tasks.join_next().await {
         ended.unwrap();
     }
-    println!("{:?} transfers and sums; {:#?}", books.progress(), books.errors.lock());
-    eventually("the last sum", PATIENCE, || async {
+    println!("{:?} transfers and sums; {:#?}", stats.progress(), stats.errors.lock());
+    eventually("the last sum", TIMEOUT, || async {
         sum(&client).await.map_err(|error| error.to_string())
     })
     .await;

@@ -15,7 +15,7 @@ use quorate_tests::snapshot_isolation::{Outcome, Step, Transaction, Version, che
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
-use super::{ACCOUNTS, RECOVERY, account, start};
+use super::{ACCOUNTS, RECOVERY_TIMEOUT, account, start};
 
 /// Number of trailing bytes kept of a list, too many to inline in the write record.
 const KEPT: usize = 1_200;
@@ -60,9 +60,9 @@ impl Load {
         history
     }
 
-    async fn goes_on(&self, what: &str) {
+    async fn await_progress(&self, what: &str) {
         let wanted = self.committed.load(Ordering::Relaxed) + 100;
-        eventually(what, 3 * RECOVERY, || async {
+        eventually(what, 3 * RECOVERY_TIMEOUT, || async {
             let done = self.committed.load(Ordering::Relaxed);
             if done >= wanted { Ok(()) } else { Err(format!("{done} of {wanted}")) }
         })
@@ -111,35 +111,35 @@ async fn histories_are_those_of_snapshot_isolation() {
         committed: AtomicU64::new(0),
     });
     let clients: Vec<_> = (0..4).map(|seed| tokio::spawn(Arc::clone(&load).run(seed))).collect();
-    load.goes_on("at first").await;
+    load.await_progress("at first").await;
     for store in 0..3 {
         cluster.stores[store].kill();
-        load.goes_on("without a store").await;
+        load.await_progress("without a store").await;
         cluster.stores[store].start();
-        cluster.healthy().await;
+        cluster.wait_healthy().await;
     }
     // Split among the accounts at a boundary that is not a valid memcomparable key.
-    let border = super::border(&account(6)).slice(..10);
+    let border = super::boundary(&account(6)).slice(..10);
     cluster.split(client.placement(), vec![border.clone()]).await;
-    load.goes_on("after a split").await;
+    load.await_progress("after a split").await;
     let source = cluster.client().await.locate(border).await.unwrap().region.id;
-    eventually("a merge", RECOVERY, || async {
+    eventually("a merge", RECOVERY_TIMEOUT, || async {
         let asked = cluster.quorate(&["region", "merge", &source.to_string()]);
         let is_there = cluster.covering_regions().await.iter().any(|info| info.region.id == source);
         if is_there { Err(asked.stderr) } else { Ok(()) }
     })
     .await;
-    load.goes_on("after a merge").await;
+    load.await_progress("after a merge").await;
     let leader = cluster.placement_leader().await;
     cluster.placements[leader].kill();
-    load.goes_on("with another leader of placement").await;
+    load.await_progress("with another leader of placement").await;
 
     load.stopped.store(true, Ordering::Relaxed);
     let mut history = Vec::new();
     for one in clients {
         history.extend(one.await.unwrap());
     }
-    eventually("the end of all locks", RECOVERY, || async {
+    eventually("the end of all locks", RECOVERY_TIMEOUT, || async {
         // A scan resolves the locks that it hits.
         let _ = client.begin().await.unwrap().scan("", "", 100).await;
         let mut locks = client.txn_locks("", "", 100).await.unwrap();

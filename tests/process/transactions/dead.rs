@@ -13,40 +13,40 @@ use tikv_client::{CheckLevel, Error, TransactionClient, TransactionOptions};
 use super::{ACCOUNTS, account, start};
 
 /// The environment variable that holds the crash point and placement's address.
-const DEATH: &str = "TEST_DEATH";
+const CRASH_VARIABLE: &str = "TEST_DEATH";
 /// Timeout for locks to expire: pessimistic ones live for 20 s, others for 3 s.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The crash points. Each uses its own key in every region, so that they do not conflict.
-const DEATHS: [&str; 4] = ["locked", "async", "committed", "pessimistic"];
+const CRASH_POINTS: [&str; 4] = ["locked", "async", "committed", "pessimistic"];
 
 /// Returns the keys of a crash point, one in each of the three regions.
-fn keys(death: &str) -> [Vec<u8>; 3] {
-    let number = DEATHS.iter().position(|known| *known == death).unwrap() as u32;
+fn keys(crash_point: &str) -> [Vec<u8>; 3] {
+    let number = CRASH_POINTS.iter().position(|known| *known == crash_point).unwrap() as u32;
     [number, number + 4, number + 8].map(account)
 }
 
 #[test]
 #[ignore = "not a test: a crashing client that other tests spawn"]
 fn a_client_that_dies() {
-    let Ok(given) = std::env::var(DEATH) else { return };
-    let (death, placement) = given.split_once('@').unwrap();
+    let Ok(given) = std::env::var(CRASH_VARIABLE) else { return };
+    let (crash_point, placement) = given.split_once('@').unwrap();
     // With a single thread, the client's background tasks never run before the exit.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
         let client = TransactionClient::new(vec![placement]).await.unwrap();
         let optimistic = TransactionOptions::new_optimistic;
-        let options = match death {
+        let options = match crash_point {
             "async" => optimistic().use_async_commit(),
             "pessimistic" => TransactionOptions::new_pessimistic(),
             _ => optimistic(),
         };
         let options = options.drop_check(CheckLevel::None);
         let mut txn = client.begin_with_options(options).await.unwrap();
-        for key in keys(death) {
+        for key in keys(crash_point) {
             txn.put(key, "after").await.unwrap();
         }
-        match death {
+        match crash_point {
             "pessimistic" => {}
             "committed" => drop(txn.commit().await.unwrap()),
             _ => {
@@ -58,27 +58,27 @@ fn a_client_that_dies() {
     });
 }
 
-async fn read(client: &TransactionClient, death: &str) -> Result<Vec<String>, Error> {
+async fn read(client: &TransactionClient, crash_point: &str) -> Result<Vec<String>, Error> {
     let options = TransactionOptions::new_optimistic().read_only();
     let mut txn = client.begin_with_options(options).await?;
     let mut values = Vec::new();
-    for key in keys(death) {
+    for key in keys(crash_point) {
         values.push(String::from_utf8(txn.get(key).await?.unwrap()).unwrap());
     }
     Ok(values)
 }
 
-async fn write(client: &TransactionClient, death: &str) -> Result<(), Error> {
+async fn write(client: &TransactionClient, crash_point: &str) -> Result<(), Error> {
     let options = TransactionOptions::new_optimistic().drop_check(CheckLevel::None);
     let mut txn = client.begin_with_options(options).await?;
-    for key in keys(death) {
+    for key in keys(crash_point) {
         txn.put(key, "new").await?;
     }
     txn.commit().await.map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_dead_clients_leave_is_finished() {
+async fn locks_of_crashed_clients_are_resolved() {
     let (cluster, client) = start().await;
     let mut first = client.begin_optimistic().await.unwrap();
     for number in 0..ACCOUNTS {
@@ -86,41 +86,41 @@ async fn what_dead_clients_leave_is_finished() {
     }
     first.commit().await.unwrap();
     let placement = &cluster.placement_addresses()[0];
-    for death in DEATHS {
+    for crash_point in CRASH_POINTS {
         let died = Command::new(std::env::current_exe().unwrap())
             .args(["transactions::dead::a_client_that_dies", "--exact", "--ignored", "--nocapture"])
-            .env(DEATH, format!("{death}@{placement}"))
+            .env(CRASH_VARIABLE, format!("{crash_point}@{placement}"))
             .output()
             .unwrap();
-        assert!(died.status.success(), "{death}: {}", String::from_utf8_lossy(&died.stderr));
+        assert!(died.status.success(), "{crash_point}: {}", String::from_utf8_lossy(&died.stderr));
     }
     let left = cluster.quorate(&["txn", "locks", "-o", "plain"]).with_code(0).stdout;
-    let held = |death: &str| {
-        let names = keys(death).map(|key| String::from_utf8(key).unwrap());
+    let held = |crash_point: &str| {
+        let names = keys(crash_point).map(|key| String::from_utf8(key).unwrap());
         names.iter().filter(|name| left.lines().any(|line| line.starts_with(name.as_str()))).count()
     };
-    assert_eq!(DEATHS.map(held), [3, 3, 2, 3], "{left}");
+    assert_eq!(CRASH_POINTS.map(held), [3, 3, 2, 3], "{left}");
 
     // Pessimistic locks do not block readers.
-    for (death, value) in [
+    for (crash_point, value) in [
         ("pessimistic", "before"),
         ("committed", "after"),
         ("async", "after"),
         ("locked", "before"),
     ] {
-        let what = format!("reads of what a client left: {death}");
-        let found = eventually(&what, PATIENCE, || async {
-            read(&client, death).await.map_err(|error| error.to_string())
+        let what = format!("reads of what a client left: {crash_point}");
+        let found = eventually(&what, TIMEOUT, || async {
+            read(&client, crash_point).await.map_err(|error| error.to_string())
         });
-        assert_eq!(found.await, [value; 3], "{death}");
+        assert_eq!(found.await, [value; 3], "{crash_point}");
     }
-    for death in DEATHS {
-        let what = format!("writes of what a client left: {death}");
-        eventually(&what, PATIENCE, || async {
-            write(&client, death).await.map_err(|error| error.to_string())
+    for crash_point in CRASH_POINTS {
+        let what = format!("writes of what a client left: {crash_point}");
+        eventually(&what, TIMEOUT, || async {
+            write(&client, crash_point).await.map_err(|error| error.to_string())
         })
         .await;
-        assert_eq!(read(&client, death).await.unwrap(), ["new"; 3], "{death}");
+        assert_eq!(read(&client, crash_point).await.unwrap(), ["new"; 3], "{crash_point}");
     }
     let shown = cluster.quorate(&["txn", "show", "account00", "-o", "plain"]).with_code(0).stdout;
     let values: Vec<_> = shown.lines().filter_map(|line| line.rsplit('\t').next()).collect();

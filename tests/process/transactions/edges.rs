@@ -6,7 +6,7 @@ use quorate_proto::limits::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 use quorate_tests::process::eventually;
 use tikv_client::{Config, RawClient, Timestamp, TransactionClient, TransactionOptions};
 
-use super::{RECOVERY, account, start};
+use super::{RECOVERY_TIMEOUT, account, start};
 
 async fn put(client: &Client, key: impl Into<Bytes>, value: impl Into<Bytes>) {
     let (key, value) = (&key.into(), &value.into());
@@ -84,7 +84,7 @@ async fn both_apis_raw_and_transactional_share_regions_with_any_borders() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn of_two_that_wait_for_each_other_one_gives_up() {
+async fn deadlock_aborts_one_transaction() {
     let (cluster, _) = start().await;
     let client = cluster.client().await;
     let (one, other) = (client.begin().await.unwrap(), client.begin().await.unwrap());
@@ -101,7 +101,7 @@ async fn of_two_that_wait_for_each_other_one_gives_up() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn old_versions_and_old_locks_go_with_the_retention() {
+async fn gc_removes_old_versions_and_locks() {
     let (cluster, _) = start().await;
     let client = cluster.client().await;
     put(&client, account(1), "old").await;
@@ -112,7 +112,7 @@ async fn old_versions_and_old_locks_go_with_the_retention() {
     let written_ms = client.placement().timestamp().await.unwrap().physical_ms;
 
     cluster.quorate(&["settings", "set", "gc.retention_ms=2000"]).with_code(0);
-    eventually("the collection", 2 * RECOVERY, || async {
+    eventually("the collection", 2 * RECOVERY_TIMEOUT, || async {
         let status = client.placement().status().await.unwrap().collection.unwrap();
         if status.collected_ms > written_ms { Ok(()) } else { Err(format!("{status:?}")) }
     })

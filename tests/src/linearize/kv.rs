@@ -117,9 +117,9 @@ pub fn parts(
     batch: Operation<Vec<KeyedInput>, Vec<KvOutput>>,
 ) -> impl Iterator<Item = KvOperation> {
     let Operation { client, input, output, invoke, ret } = batch;
-    let mut answers = output.unwrap_or_default().into_iter();
+    let mut responses = output.unwrap_or_default().into_iter();
     input.into_iter().map(move |input| {
-        let output = answers.next();
+        let output = responses.next();
         let ret = if output.is_some() { ret } else { u64::MAX };
         Operation { client, input, output, invoke, ret }
     })
@@ -141,8 +141,8 @@ pub fn scanned(
     values
         .into_iter()
         .map(|(key, value)| {
-            let answer = KvOutput::Value(value.map(<[u8]>::to_vec));
-            (KeyedInput::new(key, KvInput::Get), answer)
+            let response = KvOutput::Value(value.map(<[u8]>::to_vec));
+            (KeyedInput::new(key, KvInput::Get), response)
         })
         .unzip()
 }
@@ -154,13 +154,13 @@ fn seen_values<'a>(ops: impl Iterator<Item = &'a KvOperation>) -> HashSet<&'a [u
             KvInput::Cas { expected, .. } => expected.as_deref(),
             KvInput::Get | KvInput::Put(_) | KvInput::Delete => None,
         };
-        let answered = match &op.output {
+        let response = match &op.output {
             Some(KvOutput::Value(value) | KvOutput::Cas { previous: value, .. }) => {
                 value.as_deref()
             }
             Some(KvOutput::Done) | None => None,
         };
-        [expected, answered].into_iter().flatten()
+        [expected, response].into_iter().flatten()
     };
     ops.flat_map(named).collect()
 }

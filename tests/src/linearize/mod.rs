@@ -165,7 +165,7 @@ pub fn check_within<M: Model>(model: &M, ops: &[OperationOf<M>], budget: u64) ->
     match search::search(model, ops, budget) {
         search::SearchOutcome::Ordered => Verdict::Linearizable,
         search::SearchOutcome::OutOfBudget { steps } => Verdict::Unknown { steps },
-        search::SearchOutcome::Refused { prefix, stuck } => {
+        search::SearchOutcome::NoOrder { prefix, stuck } => {
             let explanation = explain::explain(model, ops, &prefix, stuck);
             Verdict::Illegal(Illegal { prefix, stuck, explanation })
         }

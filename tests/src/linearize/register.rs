@@ -52,7 +52,7 @@ impl Model for Register {
         input: &RegisterInput,
         output: Option<&RegisterOutput>,
     ) -> Option<Option<i64>> {
-        let (answer, after) = match *input {
+        let (response, after) = match *input {
             RegisterInput::Read => (RegisterOutput::Value(*state), *state),
             RegisterInput::Write(value) => (RegisterOutput::Written, Some(value)),
             RegisterInput::Cas { from, to } if *state == Some(from) => {
@@ -60,7 +60,7 @@ impl Model for Register {
             }
             RegisterInput::Cas { .. } => (RegisterOutput::Swapped(false), *state),
         };
-        output.is_none_or(|seen| *seen == answer).then_some(after)
+        output.is_none_or(|seen| *seen == response).then_some(after)
     }
 
     fn observes(&self, _input: &RegisterInput, output: &RegisterOutput) -> bool {
@@ -164,7 +164,7 @@ impl Model for KvModel {
     }
 
     fn describe(&self, input: &KvInput, output: Option<&KvOutput>) -> String {
-        let asked = match input {
+        let request = match input {
             KvInput::Get => "get".to_owned(),
             KvInput::Put(value) => format!("put {}", show(value)),
             KvInput::Delete => "delete".to_owned(),
@@ -172,7 +172,7 @@ impl Model for KvModel {
                 format!("compare {} and set {}", show_option(expected), show(to))
             }
         };
-        let answered = match output {
+        let response = match output {
             None => "unknown".to_owned(),
             Some(KvOutput::Value(value)) => show_option(value),
             Some(KvOutput::Done) => "done".to_owned(),
@@ -181,7 +181,7 @@ impl Model for KvModel {
                 format!("not swapped, holds {}", show_option(previous))
             }
         };
-        format!("{asked} -> {answered}")
+        format!("{request} -> {response}")
     }
 
     fn describe_state(&self, state: &Option<Vec<u8>>) -> String {

@@ -35,7 +35,7 @@ pub(super) enum SearchOutcome {
     /// Every operation with a known outcome was placed.
     Ordered,
     /// No valid order exists. The fields are indices into the history.
-    Refused {
+    NoOrder {
         /// The order that gets furthest in time before it is blocked, and of
         /// several such the one with the most operations of known outcome and
         /// the fewest of unknown.
@@ -55,8 +55,8 @@ pub(super) fn search<M: Model>(model: &M, ops: &[OperationOf<M>], budget: u64) -
     let mut search = OrderSearch::new(model, ops);
     while search.open > 0 {
         match search.advance(budget) {
-            SearchProgress::Onward => {}
-            SearchProgress::Exhausted => return search.refusal(),
+            SearchProgress::Continue => {}
+            SearchProgress::Exhausted => return search.failure(),
             SearchProgress::OutOfBudget => {
                 return SearchOutcome::OutOfBudget { steps: search.steps };
             }
@@ -66,7 +66,7 @@ pub(super) fn search<M: Model>(model: &M, ops: &[OperationOf<M>], budget: u64) -
 }
 
 enum SearchProgress {
-    Onward,
+    Continue,
     Exhausted,
     OutOfBudget,
 }
@@ -155,7 +155,7 @@ impl<'a, M: Model> OrderSearch<'a, M> {
                 self.cursor = self.timeline.after(node);
                 let twin_first = self.twins[id.0].is_some_and(|twin| !self.placed.contains(twin));
                 if self.passes[id.0] != pass || twin_first {
-                    return SearchProgress::Onward;
+                    return SearchProgress::Continue;
                 }
                 if self.steps >= budget {
                     return SearchProgress::OutOfBudget;
@@ -168,7 +168,7 @@ impl<'a, M: Model> OrderSearch<'a, M> {
             (TimelineEvent::Return(_), CandidatePass::Known) => self.rewind(CandidatePass::Unknown),
             (TimelineEvent::Return(id), CandidatePass::Unknown) => {
                 self.blocked(id);
-                self.retreat()
+                self.backtrack()
             }
         }
     }
@@ -177,7 +177,7 @@ impl<'a, M: Model> OrderSearch<'a, M> {
     fn rewind(&mut self, pass: CandidatePass) -> SearchProgress {
         self.pass = pass;
         self.cursor = self.timeline.first();
-        SearchProgress::Onward
+        SearchProgress::Continue
     }
 
     /// Places `id`, called at `node`, if that leads somewhere new.
@@ -185,7 +185,7 @@ impl<'a, M: Model> OrderSearch<'a, M> {
         self.steps += 1;
         let op = &self.ops[self.timeline.index(id)];
         let Some(after) = self.model.step(&self.state, &op.input, op.output.as_ref()) else {
-            return SearchProgress::Onward;
+            return SearchProgress::Continue;
         };
         match self.pass {
             CandidatePass::Observers => assert!(
@@ -193,12 +193,12 @@ impl<'a, M: Model> OrderSearch<'a, M> {
                 "the model calls {:?} an observer, yet it changes the state",
                 op.input,
             ),
-            CandidatePass::Unknown if after == self.state => return SearchProgress::Onward,
+            CandidatePass::Unknown if after == self.state => return SearchProgress::Continue,
             CandidatePass::Known | CandidatePass::Unknown => {}
         }
 
         if self.pass != CandidatePass::Observers && self.hides_unknown(id, &after) {
-            return SearchProgress::Onward;
+            return SearchProgress::Continue;
         }
 
         self.placed.insert(id);
@@ -206,8 +206,8 @@ impl<'a, M: Model> OrderSearch<'a, M> {
             self.placed.remove(id);
             // An observer has no alternatives, so if its successor is pruned, this node fails too.
             return match self.pass {
-                CandidatePass::Observers => self.retreat(),
-                CandidatePass::Known | CandidatePass::Unknown => SearchProgress::Onward,
+                CandidatePass::Observers => self.backtrack(),
+                CandidatePass::Known | CandidatePass::Unknown => SearchProgress::Continue,
             };
         }
         self.timeline.lift(node, id);
@@ -247,7 +247,7 @@ impl<'a, M: Model> OrderSearch<'a, M> {
     }
 
     /// Undoes placements up to the latest one that has alternatives.
-    fn retreat(&mut self) -> SearchProgress {
+    fn backtrack(&mut self) -> SearchProgress {
         while let Some(frame) = self.stack.pop() {
             self.timeline.put_back(frame.node, frame.id);
             self.placed.remove(frame.id);
@@ -260,16 +260,16 @@ impl<'a, M: Model> OrderSearch<'a, M> {
                 CandidatePass::Known | CandidatePass::Unknown => {
                     self.pass = frame.pass;
                     self.cursor = self.timeline.after(frame.node);
-                    return SearchProgress::Onward;
+                    return SearchProgress::Continue;
                 }
             }
         }
         SearchProgress::Exhausted
     }
 
-    fn refusal(self) -> SearchOutcome {
+    fn failure(self) -> SearchOutcome {
         let best = self.best.expect("a search that ends without an order was blocked");
-        SearchOutcome::Refused {
+        SearchOutcome::NoOrder {
             prefix: best.order.into_iter().map(|id| self.timeline.index(id)).collect(),
             stuck: self.timeline.index(best.by),
         }

@@ -41,7 +41,7 @@ fn a_node_is_known_again_by_its_operations_and_its_state() {
 }
 
 #[test]
-fn a_node_gives_way_to_one_with_fewer_unknown_operations() {
+fn node_is_subsumed_by_one_with_fewer_unknown_operations() {
     let mut seen = SeenNodes::default();
     let known = [0, 1, 2];
     let (a, b, c) = (COMPLETED, COMPLETED + 64, TOTAL - 1);

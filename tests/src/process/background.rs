@@ -26,7 +26,7 @@ impl BackgroundCommand {
     ///
     /// # Errors
     /// If the process is still running.
-    pub fn ended(&mut self) -> Result<std::process::ExitStatus, String> {
+    pub fn exit_status(&mut self) -> Result<std::process::ExitStatus, String> {
         self.0
             .try_wait()
             .map_err(|error| error.to_string())?

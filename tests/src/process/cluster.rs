@@ -11,12 +11,12 @@ use quorate_proto::wire::placement::{SplitRegionRequest, StatusResponse};
 use quorate_proto::{RegionId, StoreId};
 use tempfile::TempDir;
 
-use super::load::{letters, split_keys};
+use super::load::{key_prefixes, split_keys};
 use super::permit::ClusterPermit;
-use super::{Ran, TestProcess, eventually, program, until};
+use super::{CommandOutput, TestProcess, eventually, program, until};
 
 /// Timeout for a cluster to become healthy; enough on two busy CPUs.
-const HEALTHY: Duration = Duration::from_secs(60);
+const HEALTH_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout of one client operation, including retries.
 const DEADLINE: Duration = Duration::from_secs(10);
 /// Number of log lines printed per process when a test fails.
@@ -80,12 +80,10 @@ impl Cluster {
         let permit =
             tokio::task::spawn_blocking(ClusterPermit::take).await.expect("a cluster permit");
         let home = tempfile::Builder::new().prefix("quorate-").tempdir().expect("a temp directory");
-        let folder = home.path();
+        let dir = home.path();
         let replicas = if shape.stores < 3 { 1 } else { 3 };
         let mut placements: Vec<TestProcess> = (1..=shape.placements)
-            .map(|number| {
-                TestProcess::new(folder, "placement", number, shape.placement_flags.clone())
-            })
+            .map(|number| TestProcess::new(dir, "placement", number, shape.placement_flags.clone()))
             .collect();
         let members: Vec<String> =
             (1..).zip(&placements).map(|(id, node)| format!("{id}={}", node.address)).collect();
@@ -98,15 +96,15 @@ impl Cluster {
         let addresses: Vec<&str> = placements.iter().map(|node| node.address.as_str()).collect();
         let mut flags = vec![format!("--placement={}", addresses.join(","))];
         flags.extend(shape.store_flags);
-        let stores = (1..=shape.stores)
-            .map(|number| TestProcess::new(folder, "store", number, flags.clone()));
+        let stores =
+            (1..=shape.stores).map(|number| TestProcess::new(dir, "store", number, flags.clone()));
         let stores = stores.collect();
         let mut cluster = Cluster { placements, stores, home: Some(home), _permit: permit };
         for node in cluster.placements.iter_mut().chain(&mut cluster.stores) {
             node.program = program.to_owned();
             node.start();
         }
-        cluster.healthy().await;
+        cluster.wait_healthy().await;
         cluster
     }
 
@@ -119,7 +117,7 @@ impl Cluster {
         all.extend(flags.iter().map(|flag| (*flag).to_owned()));
         let mut node = TestProcess::new(self.home(), "store", self.stores.len() + 1, all);
         node.start();
-        node.ready(HEALTHY);
+        node.wait_ready(HEALTH_TIMEOUT);
         self.stores.push(node);
         self.store_ids()[self.stores.len() - 1]
     }
@@ -156,7 +154,7 @@ impl Cluster {
 
     /// Runs a CLI command against this cluster and waits for it to exit.
     #[track_caller]
-    pub fn quorate(&self, arguments: &[&str]) -> Ran {
+    pub fn quorate(&self, arguments: &[&str]) -> CommandOutput {
         let mut command = program::command(self.home());
         command.env("QUORATE_PLACEMENT", self.placement_addresses().join(","));
         program::finish(command.args(arguments), arguments)
@@ -167,22 +165,22 @@ impl Cluster {
     ///
     /// # Panics
     /// When that takes longer than a minute.
-    pub async fn healthy(&mut self) -> StatusResponse {
+    pub async fn wait_healthy(&mut self) -> StatusResponse {
         for node in self.placements.iter_mut().chain(&mut self.stores) {
-            node.ready(HEALTHY);
+            node.wait_ready(HEALTH_TIMEOUT);
         }
         let placement = self.placement().await;
         let wanted = self.stores.len();
-        eventually("the cluster is healthy", HEALTHY, || async {
+        eventually("the cluster is healthy", HEALTH_TIMEOUT, || async {
             let status = placement.status().await.map_err(|error| error.to_string())?;
             let up = status.stores.iter().filter(|store| store.state == "Up").count();
-            let well = up == wanted
+            let is_healthy = up == wanted
                 && status.bootstrapped
                 && status.leaderless == 0
                 && status.reported_stores == status.reporting_stores
                 && status.under_replicated == 0
                 && status.members.iter().all(|member| member.healthy);
-            if well { Ok(status) } else { Err(format!("{status:?}")) }
+            if is_healthy { Ok(status) } else { Err(format!("{status:?}")) }
         })
         .await
     }
@@ -193,8 +191,9 @@ impl Cluster {
     /// If a store does not respond.
     pub fn store_ids(&self) -> Vec<StoreId> {
         let id = |node: &TestProcess| {
-            let page =
-                until(&node.name, HEALTHY, || node.health().map_err(|error| error.to_string()));
+            let page = until(&node.name, HEALTH_TIMEOUT, || {
+                node.health().map_err(|error| error.to_string())
+            });
             StoreId(page["id"].as_u64().unwrap_or_else(|| panic!("{}: {page}", node.name)))
         };
         self.stores.iter().map(id).collect()
@@ -220,28 +219,28 @@ impl Cluster {
     /// When placement refuses, or it takes longer than the client's deadline allows.
     pub async fn split(&self, placement: &PlacementClient, keys: Vec<Bytes>) {
         let count = keys.len();
-        let answer = placement.split_region(SplitRegionRequest { keys, region_id: 0 }).await;
-        answer.unwrap_or_else(|error| panic!("the split at {count} keys: {error}"));
+        let response = placement.split_region(SplitRegionRequest { keys, region_id: 0 }).await;
+        response.unwrap_or_else(|error| panic!("the split at {count} keys: {error}"));
     }
 
-    /// Creates one region per prefix in [`letters`] and spreads the leaders round-robin over the
+    /// Creates one region per prefix in [`key_prefixes`] and spreads the leaders round-robin over the
     /// stores. Returns the leader's store for each prefix.
     ///
     /// # Panics
     /// If that takes longer than a minute.
-    pub async fn spread(&mut self) -> BTreeMap<u8, StoreId> {
+    pub async fn split_and_spread_leaders(&mut self) -> BTreeMap<u8, StoreId> {
         let placement = self.placement().await;
         self.split(&placement, split_keys()).await;
-        self.healthy().await;
+        self.wait_healthy().await;
         let ids = self.store_ids();
-        let enough = letters().count() / ids.len() / 2;
-        eventually("every store leads some regions", HEALTHY, || async {
+        let enough = key_prefixes().count() / ids.len() / 2;
+        eventually("every store leads some regions", HEALTH_TIMEOUT, || async {
             let leaders = leaders(&placement).await?;
             let led = |id| leaders.values().filter(|leader| **leader == id).count();
             if ids.iter().all(|id| led(*id) >= enough) {
                 return Ok(leaders);
             }
-            for (number, letter) in letters().enumerate() {
+            for (number, letter) in key_prefixes().enumerate() {
                 let wanted = ids[number % ids.len()];
                 if leaders.get(&letter) != Some(&wanted) {
                     let region = region_of(&placement, letter).await?;
@@ -261,7 +260,7 @@ impl Cluster {
 /// If placement does not respond or a region has no leader.
 pub(super) async fn leaders(placement: &PlacementClient) -> Result<BTreeMap<u8, StoreId>, String> {
     let mut leaders = BTreeMap::new();
-    for letter in letters() {
+    for letter in key_prefixes() {
         let info = region(placement, letter).await?;
         let leader = info.leader.ok_or_else(|| format!("{} has no leader", info.region.id))?;
         leaders.insert(letter, leader.store);
@@ -285,7 +284,7 @@ impl Cluster {
     /// When that takes longer than a minute.
     pub async fn leaders(&self) -> BTreeMap<u8, StoreId> {
         let placement = self.placement().await;
-        eventually("every region has a leader", HEALTHY, || leaders(&placement)).await
+        eventually("every region has a leader", HEALTH_TIMEOUT, || leaders(&placement)).await
     }
 
     /// Checks that the regions cover the key space without a gap or an overlap, and returns them.

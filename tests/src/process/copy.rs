@@ -6,14 +6,14 @@ use std::path::Path;
 ///
 /// # Panics
 /// On any IO error.
-pub fn copy_folder(from: &Path, to: &Path) {
+pub fn copy_dir(from: &Path, to: &Path) {
     let copied = (|| {
         std::fs::create_dir_all(to)?;
         for entry in std::fs::read_dir(from)? {
             let entry = entry?;
             let target = to.join(entry.file_name());
             if entry.file_type()?.is_dir() {
-                copy_folder(&entry.path(), &target);
+                copy_dir(&entry.path(), &target);
             } else {
                 std::fs::copy(entry.path(), target)?;
             }

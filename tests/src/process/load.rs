@@ -1,6 +1,6 @@
 //! A workload that reads and writes while a test injects faults.
 //!
-//! Keys start with one of twelve one-letter prefixes ([`letters`]), each in its own region after
+//! Keys start with one of twelve one-letter prefixes ([`key_prefixes`]), each in its own region after
 //! [`Cluster::spread`](super::Cluster::spread). For each prefix, the demos' load generator writes
 //! new keys sequentially, so gaps between acknowledgements measure the region's unavailability.
 //! Other tasks contend on two keys per prefix with puts of unique values, deletes, and leader and
@@ -19,8 +19,8 @@ use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
 use tokio::task::JoinSet;
 
-use super::accounts::Accounts;
 use super::eventually;
+use super::load_report::LoadReport;
 use crate::linearize::history::Recorder;
 use crate::linearize::kv::KeyedInput;
 use crate::linearize::register::{KvInput, KvOutput};
@@ -28,22 +28,22 @@ use crate::linearize::register::{KvInput, KvOutput};
 /// Number of contended keys per prefix.
 const HOT_KEYS: u32 = 2;
 /// An operation that takes longer than this has hung: the client's deadline is 10 s.
-const NEVER_LONGER: Duration = Duration::from_secs(20);
+const HANG_TIMEOUT: Duration = Duration::from_secs(20);
 /// Timeout for reading back all writes.
-const READ_BACK: Duration = Duration::from_secs(120);
+const READ_BACK_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// First bytes of the keys that a load uses.
-pub fn letters() -> impl Iterator<Item = u8> + Clone {
+pub fn key_prefixes() -> impl Iterator<Item = u8> + Clone {
     b'a'..=b'l'
 }
 
 /// Returns the split keys that give each prefix its own region.
 pub fn split_keys() -> Vec<Bytes> {
-    letters().skip(1).map(|letter| Bytes::copy_from_slice(&[letter])).collect()
+    key_prefixes().skip(1).map(|letter| Bytes::copy_from_slice(&[letter])).collect()
 }
 
 /// Returns the workload's key number `number` under the prefix `letter`.
-pub fn letter_key(letter: u8, number: usize) -> Bytes {
+pub fn prefixed_key(letter: u8, number: usize) -> Bytes {
     load::key(&[letter], number, 0)
 }
 
@@ -81,8 +81,8 @@ impl TestLoad {
     /// # Panics
     /// If its thread cannot be spawned.
     pub fn start(clients: &[Client], options: LoadOptions) -> TestLoad {
-        let places: Vec<Bytes> =
-            letters().map(|letter| Bytes::copy_from_slice(&[letter])).collect();
+        let prefixes: Vec<Bytes> =
+            key_prefixes().map(|letter| Bytes::copy_from_slice(&[letter])).collect();
         let writing = load::LoadOptions {
             readers: 0,
             pace: WritePace::After(options.pause),
@@ -90,7 +90,7 @@ impl TestLoad {
         };
         let placement = clients[0].placement().endpoints();
         let dialer = clients[0].placement().dialer().clone();
-        let writers = load::CheckedLoad::start_with(dialer, placement, &places, writing);
+        let writers = load::CheckedLoad::start_with(dialer, placement, &prefixes, writing);
         let writers = writers.unwrap_or_else(|error| panic!("{error}"));
         let origin = Instant::now();
         let shared = Arc::new(TestLoadShared {
@@ -113,11 +113,11 @@ impl TestLoad {
     /// Waits until each prefix in `of` has had `more` further writes acknowledged.
     ///
     /// # Panics
-    /// When that takes longer than `patience`.
-    pub async fn progress(&self, of: &[u8], more: usize, patience: Duration) {
+    /// When that takes longer than `timeout`.
+    pub async fn wait_for_progress(&self, of: &[u8], more: usize, timeout: Duration) {
         let since = self.elapsed();
-        let all: Vec<u8> = letters().collect();
-        eventually("writes make progress", patience, || async {
+        let all: Vec<u8> = key_prefixes().collect();
+        eventually("writes make progress", timeout, || async {
             let behind = self.writers.silent(since, more).into_iter().map(|place| all[place]);
             let behind: String =
                 behind.filter(|letter| of.contains(letter)).map(char::from).collect();
@@ -134,22 +134,22 @@ impl TestLoad {
     ///
     /// # Panics
     /// When a task of it panicked, or what was written cannot be read back.
-    pub async fn stop(mut self) -> Accounts {
+    pub async fn stop(mut self) -> LoadReport {
         self.shared.stop.store(true, Ordering::Relaxed);
         while let Some(ended) = self.tasks.join_next().await {
             ended.unwrap_or_else(|error| panic!("a client of the load: {error}"));
         }
-        let lasted = self.elapsed();
+        let duration = self.elapsed();
         let timeline = self.writers.with_timeline(Clone::clone);
-        let tally = self.writers.stop(Instant::now() + READ_BACK).await;
+        let tally = self.writers.stop(Instant::now() + READ_BACK_TIMEOUT).await;
         let tally = tally.unwrap_or_else(|error| panic!("reading back: {error}"));
-        Accounts { history: self.shared.recorder.history(), tally, timeline, lasted }
+        LoadReport { history: self.shared.recorder.history(), tally, timeline, duration }
     }
 }
 
 async fn contend(shared: Arc<TestLoadShared>, client: Client, number: u64) {
     let mut random = SmallRng::seed_from_u64(number);
-    let all: Vec<u8> = letters().collect();
+    let all: Vec<u8> = key_prefixes().collect();
     for turn in 0u64.. {
         if shared.stop.load(Ordering::Relaxed) {
             return;
@@ -162,31 +162,34 @@ async fn contend(shared: Arc<TestLoadShared>, client: Client, number: u64) {
             _ => KvInput::Delete,
         };
         let pending = shared.recorder.invoke(number, KeyedInput::new(key.clone(), input.clone()));
-        let answer = match input {
+        let response = match input {
             KvInput::Get => {
                 let from =
                     if turn % 3 == 0 { ReadOptions::follower() } else { ReadOptions::default() };
-                let value = ends("get", &key.clone().into(), client.get_with(key, from)).await;
+                let value =
+                    assert_completes("get", &key.clone().into(), client.get_with(key, from)).await;
                 value.map(|value| KvOutput::Value(value.map(|value| value.to_vec())))
             }
             KvInput::Put(value) => {
-                let put = ends("put", &key.clone().into(), client.put(key, value)).await;
+                let put =
+                    assert_completes("put", &key.clone().into(), client.put(key, value)).await;
                 put.map(|()| KvOutput::Done)
             }
             KvInput::Delete => {
-                let delete = ends("delete", &key.clone().into(), client.delete(key)).await;
+                let delete =
+                    assert_completes("delete", &key.clone().into(), client.delete(key)).await;
                 delete.map(|()| KvOutput::Done)
             }
             KvInput::Cas { .. } => unreachable!("this load has no compare-and-set"),
         };
-        match answer {
+        match response {
             Ok(output) => pending.ok(output),
             Err(error) => {
-                let faults_explain_it = !matches!(
+                let is_expected = !matches!(
                     error,
                     Error::InvalidArgument(_) | Error::WrongCluster { .. } | Error::Partial { .. }
                 );
-                assert!(faults_explain_it, "unexpected error in the workload: {error}");
+                assert!(is_expected, "unexpected error in the workload: {error}");
                 // A definite error promises that nothing was applied; the checker verifies that.
                 if error.is_undetermined() { pending.unknown() } else { pending.fail() }
             }
@@ -196,14 +199,14 @@ async fn contend(shared: Arc<TestLoadShared>, client: Client, number: u64) {
 }
 
 /// Awaits an operation, and panics if it outlives its deadline.
-async fn ends<T>(
+async fn assert_completes<T>(
     what: &str,
     key: &Bytes,
     operation: impl Future<Output = Result<T, Error>>,
 ) -> Result<T, Error> {
-    match tokio::time::timeout(NEVER_LONGER, operation).await {
+    match tokio::time::timeout(HANG_TIMEOUT, operation).await {
         Ok(outcome) => outcome,
-        Err(_) => panic!("a {what} of {key:?} has not ended after {NEVER_LONGER:?}"),
+        Err(_) => panic!("a {what} of {key:?} has not ended after {HANG_TIMEOUT:?}"),
     }
 }
 

@@ -5,48 +5,48 @@
 //! store is a `quorate` child process that the test can kill, pause, terminate and restart.
 //! [`TestLoad`] reads and writes through the SDK. It records the history of a few contended keys
 //! for the linearizability checker, and all acknowledged writes, which it reads back at the end.
-//! A [`Witness`] polls all regions and records any configuration with an even number of voters.
+//! A [`VoterMonitor`] polls all regions and records any configuration with an even number of voters.
 //!
 //! Invariants:
 //! - Child processes never outlive a test. `Drop` kills them; if the test binary is killed, Linux
 //!   does (each child is bound to a thread that lives as long as the binary).
 //! - Only child processes are signalled, through their own handle.
 //! - Tests wait for conditions instead of sleeping, and every wait has a timeout.
-//! - At most [`CLUSTERS`] clusters run at once, however many tests do.
+//! - At most [`MAX_CLUSTERS`] clusters run at once, however many tests do.
 //!
 //! Network faults and lost disk writes are deliberately left to the simulator.
 
-mod accounts;
 mod background;
 mod cluster;
 mod copy;
+mod fake_dns;
 mod load;
-mod names;
+mod load_report;
 mod node;
 mod permit;
 mod ports;
 mod preload;
 mod program;
 pub mod spawner;
-mod stuck;
+mod stuck_disk;
 pub mod tikv;
 mod up;
+mod voter_monitor;
 mod wait;
-mod wall;
-mod witness;
+mod wall_clock;
 
-pub use accounts::Accounts;
 pub use background::BackgroundCommand;
 pub use cluster::{Cluster, ClusterShape};
-pub use copy::copy_folder;
-pub use load::{LoadOptions, TestLoad, letter_key, letters, split_keys};
-pub use names::HostNames;
+pub use copy::copy_dir;
+pub use fake_dns::FakeDns;
+pub use load::{LoadOptions, TestLoad, key_prefixes, prefixed_key, split_keys};
+pub use load_report::LoadReport;
 pub use node::{HttpPage, TestProcess};
-pub use permit::{CLUSTERS, ClusterPermit};
+pub use permit::{ClusterPermit, MAX_CLUSTERS};
 pub use ports::{free_pair, free_port, free_ports};
-pub use program::{Ran, apart, finish, finish_within, program, run};
-pub use stuck::StuckDisk;
-pub use up::Up;
+pub use program::{CommandOutput, finish, finish_within, isolated, program, run};
+pub use stuck_disk::StuckDisk;
+pub use up::UpCluster;
+pub use voter_monitor::{VoterMonitor, VoterReport};
 pub use wait::{eventually, until};
-pub use wall::WallClock;
-pub use witness::{Witness, WitnessReport};
+pub use wall_clock::WallClock;

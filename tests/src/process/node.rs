@@ -16,9 +16,9 @@ use super::spawner;
 use super::wait::until;
 
 /// Timeout for each step of an HTTP request.
-const HTTP: Duration = Duration::from_secs(2);
+const HTTP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for a process to exit after SIGKILL.
-const AFTER_KILL: Duration = Duration::from_secs(20);
+const KILL_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// An HTTP response from the status server.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -138,7 +138,7 @@ impl TestProcess {
         let log = OpenOptions::new().create(true).append(true).open(&self.log);
         let log = log.unwrap_or_else(|error| panic!("{}: {error}", self.log.display()));
         let errors = log.try_clone().expect("a file can be opened twice");
-        let mut command = program::apart(std::process::Command::new(&self.program), &self.home);
+        let mut command = program::isolated(std::process::Command::new(&self.program), &self.home);
         command.envs(self.environment.iter().cloned());
         command.args(&self.arguments).stdin(Stdio::null()).stdout(log).stderr(errors);
         if let Some((rlim_cur, rlim_max)) = self.open_files {
@@ -166,11 +166,11 @@ impl TestProcess {
     /// If it is not running.
     pub fn kill(&mut self) {
         self.signal(libc::SIGKILL);
-        let status = self.ended(AFTER_KILL);
+        let status = self.wait_for_exit(KILL_TIMEOUT);
         assert_eq!(status.signal(), Some(libc::SIGKILL), "{} ended before the kill", self.name);
     }
 
-    /// Sends SIGTERM. Use [`TestProcess::ended`] to wait for the exit.
+    /// Sends SIGTERM. Use [`TestProcess::wait_for_exit`] to wait for the exit.
     ///
     /// # Panics
     /// If it is not running.
@@ -205,12 +205,12 @@ impl TestProcess {
     /// Waits for the process to exit and returns its status.
     ///
     /// # Panics
-    /// When it does not end within `patience`, or was not started.
+    /// When it does not end within `timeout`, or was not started.
     #[track_caller]
-    pub fn ended(&mut self, patience: Duration) -> ExitStatus {
+    pub fn wait_for_exit(&mut self, timeout: Duration) -> ExitStatus {
         let child = self.child.as_mut().unwrap_or_else(|| panic!("{} is not running", self.name));
         let what = format!("{} exits", self.name);
-        let status = until(&what, patience, || {
+        let status = until(&what, timeout, || {
             let status = child.try_wait().map_err(|error| error.to_string())?;
             status.ok_or_else(|| "still running".to_owned())
         });
@@ -218,20 +218,20 @@ impl TestProcess {
         status
     }
 
-    /// Waits for the process to exit with code 1 and a last log line that contains all of `words`.
+    /// Waits for the process to exit with code 1 and a last log line that contains all of `fragments`.
     ///
     /// # Panics
-    /// If it exits in another way, or not within `patience`.
+    /// If it exits in another way, or not within `timeout`.
     #[track_caller]
-    pub fn refuses(&mut self, patience: Duration, words: &[&str]) {
-        let status = self.ended(patience);
+    pub fn assert_exits_with_error(&mut self, timeout: Duration, fragments: &[&str]) {
+        let status = self.wait_for_exit(timeout);
         let log = self.log_text();
         let last = log.lines().last().unwrap_or_default();
         assert_eq!(status.code(), Some(1), "{} ended with {status}: {log}", self.name);
-        for word in words {
+        for fragment in fragments {
             assert!(
-                last.contains(word),
-                "the last log line of {} lacks {word:?}: {log}",
+                last.contains(fragment),
+                "the last log line of {} lacks {fragment:?}: {log}",
                 self.name
             );
         }
@@ -246,15 +246,15 @@ impl TestProcess {
         let mut known = self.status_address.to_socket_addrs()?;
         let address =
             known.next().ok_or_else(|| io::Error::other("the address does not resolve"))?;
-        let mut stream = TcpStream::connect_timeout(&address, HTTP)?;
-        stream.set_read_timeout(Some(HTTP))?;
-        stream.set_write_timeout(Some(HTTP))?;
+        let mut stream = TcpStream::connect_timeout(&address, HTTP_TIMEOUT)?;
+        stream.set_read_timeout(Some(HTTP_TIMEOUT))?;
+        stream.set_write_timeout(Some(HTTP_TIMEOUT))?;
         write!(stream, "GET {path} HTTP/1.0\r\nHost: {address}\r\n\r\n")?;
-        let mut answer = Vec::new();
-        stream.read_to_end(&mut answer)?;
-        let answer = String::from_utf8_lossy(&answer);
-        let broken = || io::Error::other(format!("malformed HTTP response: {answer}"));
-        let (head, body) = answer.split_once("\r\n\r\n").ok_or_else(broken)?;
+        let mut response = Vec::new();
+        stream.read_to_end(&mut response)?;
+        let response = String::from_utf8_lossy(&response);
+        let broken = || io::Error::other(format!("malformed HTTP response: {response}"));
+        let (head, body) = response.split_once("\r\n\r\n").ok_or_else(broken)?;
         let status = head.split_whitespace().nth(1).and_then(|code| code.parse().ok());
         Ok(HttpPage { status: status.ok_or_else(broken)?, body: body.to_owned() })
     }
@@ -271,11 +271,11 @@ impl TestProcess {
     /// Waits until `/ready` returns 200.
     ///
     /// # Panics
-    /// When it does not within `patience`, or the process ended.
+    /// When it does not within `timeout`, or the process ended.
     #[track_caller]
-    pub fn ready(&mut self, patience: Duration) {
+    pub fn wait_ready(&mut self, timeout: Duration) {
         let name = self.name.clone();
-        until(&format!("{name} is ready"), patience, || {
+        until(&format!("{name} is ready"), timeout, || {
             if let Some(status) = self.child.as_mut().and_then(|child| child.try_wait().ok()?) {
                 panic!("{name} ended with {status}: {}", self.log_text());
             }

@@ -3,7 +3,7 @@
 use parking_lot::{Condvar, Mutex};
 
 /// Maximum number of concurrent clusters.
-pub const CLUSTERS: usize = 2;
+pub const MAX_CLUSTERS: usize = 2;
 
 static RUNNING: Mutex<usize> = Mutex::new(0);
 static ENDED: Condvar = Condvar::new();
@@ -16,7 +16,7 @@ impl ClusterPermit {
     /// Blocks until a permit is available.
     pub fn take() -> ClusterPermit {
         let mut running = RUNNING.lock();
-        while *running >= CLUSTERS {
+        while *running >= MAX_CLUSTERS {
             ENDED.wait(&mut running);
         }
         *running += 1;

@@ -42,15 +42,15 @@ pub fn free_ports(processes: u16) -> u16 {
 /// Reserves `width` consecutive free ports and returns the first.
 fn reserve(width: u16) -> u16 {
     let own = std::process::id() * 61;
-    let next = |_| row(own + NEXT.fetch_add(width.into(), Ordering::Relaxed), width);
+    let next = |_| port_range(own + NEXT.fetch_add(width.into(), Ordering::Relaxed), width);
     let is_free = |port| TcpListener::bind(("127.0.0.1", port)).is_ok();
     let found = (0..COUNT / width).filter_map(next).find(|ports| ports.clone().all(is_free));
     found.unwrap_or_else(|| panic!("no {width} ports in a row are free from {FIRST} on")).start
 }
 
-/// Returns `width` ports at offset `place`, or `None` if they would exceed the range.
-fn row(place: u32, width: u16) -> Option<Range<u16>> {
-    let first = u16::try_from(place % u32::from(COUNT)).ok()?;
+/// Returns `width` ports at offset `offset`, or `None` if they would exceed the range.
+fn port_range(offset: u32, width: u16) -> Option<Range<u16>> {
+    let first = u16::try_from(offset % u32::from(COUNT)).ok()?;
     (first + width <= COUNT).then(|| FIRST + first..FIRST + first + width)
 }
 
@@ -61,13 +61,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_port_is_given_twice_where_the_search_begins_again_at_the_first() {
-        let (mut place, mut given) = (u32::from(COUNT) - 100, BTreeSet::new());
+    fn no_port_is_reused_when_the_search_wraps_around() {
+        let (mut offset, mut given) = (u32::from(COUNT) - 100, BTreeSet::new());
         for width in [40, 1, 1, 60, 1, 40, 1, 1, 60, 1] {
-            for port in row(place, width).into_iter().flatten() {
+            for port in port_range(offset, width).into_iter().flatten() {
                 assert!((FIRST..FIRST + COUNT).contains(&port) && given.insert(port), "{port}");
             }
-            place += u32::from(width);
+            offset += u32::from(width);
         }
         assert_eq!(given.len(), 206 - 60, "one range crossed the upper limit");
     }

@@ -7,7 +7,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 /// Default timeout of a command.
-const PATIENCE: Duration = Duration::from_secs(90);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(90);
 /// Interval at which a command is polled for its exit.
 const POLL: Duration = Duration::from_millis(5);
 
@@ -36,11 +36,11 @@ pub fn program() -> PathBuf {
 
 /// Returns a `quorate` command that inherits no settings and keeps its CLI state in `home`.
 pub(super) fn command(home: &Path) -> Command {
-    apart(Command::new(program()), home)
+    isolated(Command::new(program()), home)
 }
 
 /// Isolates `command` from the caller's `QUORATE_*` variables and keeps its CLI state in `home`.
-pub fn apart(mut command: Command, home: &Path) -> Command {
+pub fn isolated(mut command: Command, home: &Path) -> Command {
     for (name, _) in std::env::vars_os() {
         if name.to_str().is_some_and(|name| name.starts_with("QUORATE_")) {
             command.env_remove(name);
@@ -52,9 +52,9 @@ pub fn apart(mut command: Command, home: &Path) -> Command {
 
 /// The exit code and output of a finished command.
 #[derive(Debug)]
-pub struct Ran {
+pub struct CommandOutput {
     /// The arguments, for failure messages.
-    pub asked: String,
+    pub command_line: String,
     /// The exit code; -1 after a signal.
     pub code: i32,
     /// Standard output.
@@ -63,39 +63,44 @@ pub struct Ran {
     pub stderr: String,
 }
 
-impl Ran {
+impl CommandOutput {
     /// Asserts the exit code and returns `self`.
     ///
     /// # Panics
     /// If the code differs. The message includes the command's output.
     #[track_caller]
-    pub fn with_code(self, code: i32) -> Ran {
+    pub fn with_code(self, code: i32) -> CommandOutput {
         assert_eq!(
             self.code, code,
             "`quorate {}` ended with {} instead of {code}\nstdout: {}\nstderr: {}",
-            self.asked, self.code, self.stdout, self.stderr
+            self.command_line, self.code, self.stdout, self.stderr
         );
         self
     }
 
-    /// Asserts that the command failed with `code`, printed all of `words` on stderr and did not
+    /// Asserts that the command failed with `code`, printed all of `fragments` on stderr and did not
     /// panic.
     ///
     /// # Panics
     /// If any of these checks fails.
     #[track_caller]
-    pub fn refused(self, code: i32, words: &[&str]) {
+    pub fn assert_fails(self, code: i32, fragments: &[&str]) {
         let ran = self.with_code(code);
-        for word in words {
+        for fragment in fragments {
             assert!(
-                ran.stderr.contains(word),
-                "`quorate {}` did not print {word:?}: {}",
-                ran.asked,
+                ran.stderr.contains(fragment),
+                "`quorate {}` did not print {fragment:?}: {}",
+                ran.command_line,
                 ran.stderr
             );
         }
         for trace in ["panicked", "RUST_BACKTRACE", "stack backtrace"] {
-            assert!(!ran.stderr.contains(trace), "{} shows {trace}: {}", ran.asked, ran.stderr);
+            assert!(
+                !ran.stderr.contains(trace),
+                "{} shows {trace}: {}",
+                ran.command_line,
+                ran.stderr
+            );
         }
     }
 }
@@ -105,14 +110,14 @@ impl Ran {
 /// # Panics
 /// When it does not end within 90 s.
 #[track_caller]
-pub fn run(home: &Path, arguments: &[&str]) -> Ran {
+pub fn run(home: &Path, arguments: &[&str]) -> CommandOutput {
     finish(command(home).args(arguments), arguments)
 }
 
 /// Runs a prepared command and waits for it to exit.
 #[track_caller]
-pub fn finish(command: &mut Command, arguments: &[&str]) -> Ran {
-    finish_within(command, arguments, PATIENCE)
+pub fn finish(command: &mut Command, arguments: &[&str]) -> CommandOutput {
+    finish_within(command, arguments, COMMAND_TIMEOUT)
 }
 
 /// Like [`finish`], with a custom timeout.
@@ -120,8 +125,12 @@ pub fn finish(command: &mut Command, arguments: &[&str]) -> Ran {
 /// # Panics
 /// When it does not end in time.
 #[track_caller]
-pub fn finish_within(command: &mut Command, arguments: &[&str], patience: Duration) -> Ran {
-    let asked: String = arguments.join(" ").chars().take(200).collect();
+pub fn finish_within(
+    command: &mut Command,
+    arguments: &[&str],
+    timeout: Duration,
+) -> CommandOutput {
+    let command_line: String = arguments.join(" ").chars().take(200).collect();
     let mut child = command
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
@@ -130,14 +139,14 @@ pub fn finish_within(command: &mut Command, arguments: &[&str], patience: Durati
         .unwrap_or_else(|error| panic!("{} cannot be started: {error}", program().display()));
     let stdout = drain(child.stdout.take().expect("stdout is piped"));
     let stderr = drain(child.stderr.take().expect("stderr is piped"));
-    let code = wait(&mut child, &asked, patience);
+    let code = wait(&mut child, &command_line, timeout);
     let text = |reader: JoinHandle<String>| reader.join().expect("a reader of a pipe ends");
-    Ran { asked, code, stdout: text(stdout), stderr: text(stderr) }
+    CommandOutput { command_line, code, stdout: text(stdout), stderr: text(stderr) }
 }
 
 #[track_caller]
-fn wait(child: &mut Child, asked: &str, patience: Duration) -> i32 {
-    let deadline = Instant::now() + patience;
+fn wait(child: &mut Child, command_line: &str, timeout: Duration) -> i32 {
+    let deadline = Instant::now() + timeout;
     loop {
         if let Some(status) = child.try_wait().expect("a child can be waited for") {
             return status.code().unwrap_or(-1);
@@ -146,7 +155,7 @@ fn wait(child: &mut Child, asked: &str, patience: Duration) -> i32 {
             // The child may have exited in the meantime.
             let _ = child.kill();
             let _ = child.wait();
-            panic!("`quorate {asked}` did not end within {patience:?}");
+            panic!("`quorate {command_line}` did not end within {timeout:?}");
         }
         std::thread::sleep(POLL);
     }

@@ -20,16 +20,16 @@ pub fn spawn(mut command: Command) -> io::Result<Child> {
     let spawner = SPAWNER.get_or_init(|| {
         let (sender, jobs) = channel::<SpawnJob>();
         std::thread::spawn(move || {
-            for (mut command, answer) in jobs {
+            for (mut command, reply) in jobs {
                 // The caller is blocked on this channel.
-                let _ = answer.send(command.spawn());
+                let _ = reply.send(command.spawn());
             }
         });
         Mutex::new(sender)
     });
-    let (answer, child) = channel();
+    let (reply, child) = channel();
     let gone = |_| io::Error::other("the thread that starts processes is gone");
-    spawner.lock().send((command, answer)).map_err(|_| gone(()))?;
+    spawner.lock().send((command, reply)).map_err(|_| gone(()))?;
     child.recv().map_err(|_| gone(()))?
 }
 

@@ -169,22 +169,22 @@ messages! {
 
 /// A connection to one server, as a TiKV client holds it.
 #[derive(Clone)]
-pub struct Wire {
+pub struct TikvConnection {
     grpc: Grpc<Channel>,
 }
 
-impl Wire {
+impl TikvConnection {
     /// Connects to `HOST:PORT`, with or without a scheme.
     ///
     /// # Errors
     /// If the connection fails.
-    pub async fn connect(address: &str) -> Result<Wire, tonic::transport::Error> {
+    pub async fn connect(address: &str) -> Result<TikvConnection, tonic::transport::Error> {
         let bare = address.trim_start_matches("http://");
         let endpoint = Channel::from_shared(format!("http://{bare}"));
         let endpoint = endpoint.unwrap_or_else(|error| panic!("{address}: {error}"));
         // No size limit: the Go client has none, and the Rust client's is configurable.
         let grpc = Grpc::new(endpoint.connect().await?).max_decoding_message_size(usize::MAX);
-        Ok(Wire { grpc })
+        Ok(TikvConnection { grpc })
     }
 
     /// A unary call of `/pdpb.PD/…`.
@@ -225,8 +225,8 @@ impl Wire {
         // The stream stays open after the last request, as a real client's does.
         let requests =
             futures::StreamExt::chain(futures::stream::iter(requests), futures::stream::pending());
-        let answer = self.grpc.streaming(Request::new(requests), path, codec).await?;
-        Ok(answer.into_inner())
+        let response = self.grpc.streaming(Request::new(requests), path, codec).await?;
+        Ok(response.into_inner())
     }
 
     async fn unary<Q, A>(&mut self, path: &str, request: Q) -> Result<A, Status>
@@ -237,8 +237,8 @@ impl Wire {
         self.ready().await?;
         let path =
             PathAndQuery::try_from(path).map_err(|error| Status::internal(error.to_string()))?;
-        let answer = self.grpc.unary(Request::new(request), path, ProstCodec::<Q, A>::default());
-        Ok(answer.await?.into_inner())
+        let response = self.grpc.unary(Request::new(request), path, ProstCodec::<Q, A>::default());
+        Ok(response.await?.into_inner())
     }
 
     async fn ready(&mut self) -> Result<(), Status> {

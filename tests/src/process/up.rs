@@ -2,33 +2,33 @@
 
 use std::path::{Path, PathBuf};
 
-use super::{ClusterPermit, Ran, free_ports, run};
+use super::{ClusterPermit, CommandOutput, free_ports, run};
 
 /// A `quorate up` cluster. Dropping it stops the cluster in `data`.
-pub struct Up {
+pub struct UpCluster {
     home: tempfile::TempDir,
     /// The current data directory.
     pub data: PathBuf,
     _permit: ClusterPermit,
 }
 
-impl Default for Up {
-    fn default() -> Up {
-        Up::new()
+impl Default for UpCluster {
+    fn default() -> UpCluster {
+        UpCluster::new()
     }
 }
 
-impl Up {
+impl UpCluster {
     /// Creates the temporary directory without starting anything.
     ///
     /// # Panics
     /// If the directory cannot be created.
-    pub fn new() -> Up {
+    pub fn new() -> UpCluster {
         let _permit = ClusterPermit::take();
         let home = tempfile::Builder::new().prefix("quorate up ").tempdir();
         let home = home.unwrap_or_else(|error| panic!("a temp directory: {error}"));
         let data = home.path().join("my data");
-        Up { home, data, _permit }
+        UpCluster { home, data, _permit }
     }
 
     /// Returns the directory that contains the cluster. Commands run in it.
@@ -38,13 +38,13 @@ impl Up {
 
     /// Runs a command and waits for it to exit.
     #[track_caller]
-    pub fn run(&self, arguments: &[&str]) -> Ran {
+    pub fn run(&self, arguments: &[&str]) -> CommandOutput {
         run(self.home(), arguments)
     }
 
     /// Creates the cluster on free ports and waits until it is healthy.
     #[track_caller]
-    pub fn first(&self, placements: u16, stores: u16) -> Ran {
+    pub fn first(&self, placements: u16, stores: u16) -> CommandOutput {
         let (first, second) = (free_ports(placements), free_ports(stores));
         let flags = [
             format!("--placements={placements}"),
@@ -57,14 +57,14 @@ impl Up {
 
     /// Runs `quorate up` on the data directory.
     #[track_caller]
-    pub fn up(&self, more: &[&str]) -> Ran {
-        let folder = self.data.display().to_string();
-        self.run(&[&["up", "--data", &folder, "--wait", "80"], more].concat())
+    pub fn up(&self, more: &[&str]) -> CommandOutput {
+        let dir = self.data.display().to_string();
+        self.run(&[&["up", "--data", &dir, "--wait", "80"], more].concat())
     }
 
     /// Runs `quorate down` on the data directory.
     #[track_caller]
-    pub fn down(&self) -> Ran {
+    pub fn down(&self) -> CommandOutput {
         self.run(&["down", "--data", &self.data.display().to_string()])
     }
 
@@ -72,7 +72,7 @@ impl Up {
     ///
     /// # Panics
     /// If the file cannot be read.
-    pub fn described(&self, key: &str) -> Vec<String> {
+    pub fn manifest_values(&self, key: &str) -> Vec<String> {
         let text = std::fs::read_to_string(self.data.join("cluster.toml"));
         let text = text.unwrap_or_else(|error| panic!("cluster.toml: {error}"));
         let values = text.lines().filter_map(|line| line.strip_prefix(&format!("{key} = ")));
@@ -84,15 +84,15 @@ impl Up {
     /// # Panics
     /// If `cluster.toml` cannot be read.
     pub fn pids(&self) -> Vec<u32> {
-        self.described("pid").iter().filter_map(|pid| pid.parse().ok()).collect()
+        self.manifest_values("pid").iter().filter_map(|pid| pid.parse().ok()).collect()
     }
 }
 
-impl Drop for Up {
+impl Drop for UpCluster {
     fn drop(&mut self) {
         if self.data.join("cluster.toml").is_file() {
-            let folder = self.data.display().to_string();
-            self.run(&["down", "--force", "--data", &folder]);
+            let dir = self.data.display().to_string();
+            self.run(&["down", "--force", "--data", &dir]);
         }
     }
 }

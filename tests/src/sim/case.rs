@@ -40,7 +40,7 @@ impl Case {
     }
 
     /// Creates the case for a seed.
-    pub fn of(seed: u64) -> Self {
+    pub fn from_seed(seed: u64) -> Self {
         let settings = SimSettings::draw(seed);
         Self { story: String::new(), shows: None, seed, settings, mutant: None, print: false }
     }
@@ -104,13 +104,13 @@ impl Case {
 
     /// Returns a case with the same settings and another seed.
     #[must_use]
-    pub fn another(&self, seed: u64) -> Self {
+    pub fn with_seed(&self, seed: u64) -> Self {
         Self { seed, ..self.clone() }
     }
 
     /// Enables a mutant and the settings that it needs.
     #[must_use]
-    pub fn with(mut self, mutant: Mutant) -> Self {
+    pub fn with_mutant(mut self, mutant: Mutant) -> Self {
         self.mutant = Some(mutant);
         self.settings.consistency |=
             matches!(mutant, Mutant::ChecksumAfterBatch | Mutant::ChecksumOfRawOnly);

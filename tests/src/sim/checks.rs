@@ -2,7 +2,7 @@
 
 mod clock;
 mod disks;
-mod lives;
+mod lifecycle;
 mod members;
 mod votes;
 
@@ -16,11 +16,11 @@ use quorate_proto::{Epoch, KeyRange, NodeId, Peer, PeerId, Region, RegionId, Ter
 use quorate_store::core::{RegionDirectory, ReplicaState, keys};
 
 use self::clock::ClockReadings;
-use self::disks::Told;
-use self::lives::Lives;
-use self::votes::Answers;
-use super::promises::Promises;
+use self::disks::Acknowledged;
+use self::lifecycle::Lifecycle;
+use self::votes::LeaderResponses;
 use super::trace::fnv;
+use super::txn_guarantees::TxnGuarantees;
 use crate::snapshot_isolation::Version;
 
 /// The term and data hash of an applied entry.
@@ -30,7 +30,7 @@ type AppliedEntry = (Term, u64);
 #[derive(Debug, Default)]
 pub(crate) struct Checks {
     /// The first invariant violation.
-    pub(crate) broken: Option<String>,
+    pub(crate) violation: Option<String>,
     leaders: BTreeMap<(RegionId, Term), PeerId>,
     entries: BTreeMap<(RegionId, u64), AppliedEntry>,
     states: BTreeMap<(RegionId, u64), (u64, NodeId)>,
@@ -55,11 +55,11 @@ pub(crate) struct Checks {
     /// Regions merged.
     pub(crate) merges: u64,
     /// Whether each prepared merge was rolled back, by source region and its version.
-    pub(crate) stops: BTreeMap<(RegionId, u64), bool>,
+    pub(crate) merge_freezes: BTreeMap<(RegionId, u64), bool>,
     /// Faults aimed at a specific step of an operation.
-    pub(crate) spoiled: u64,
+    pub(crate) targeted_faults: u64,
     /// Requests redirected by a store with a stalled disk.
-    pub(crate) sent_away: u64,
+    pub(crate) redirected: u64,
     /// Transactional reads that a follower served.
     pub(crate) follower_reads: u64,
     /// Snapshots installed.
@@ -70,15 +70,15 @@ pub(crate) struct Checks {
     pub(crate) elections: u64,
     /// Configurations of regions.
     pub(crate) configurations: u64,
-    pub(crate) lives: Lives,
+    pub(crate) lifecycle: Lifecycle,
     /// All committed MVCC versions, including those removed by GC.
     pub(crate) versions: BTreeSet<Version>,
-    pub(crate) promises: Promises,
+    pub(crate) promises: TxnGuarantees,
     pub(crate) clock: ClockReadings,
-    told: Told,
-    answers: Answers,
+    acknowledged: Acknowledged,
+    vote_responses: LeaderResponses,
     /// The highest applied index of each replica.
-    reached: BTreeMap<(RegionId, NodeId), u64>,
+    applied_index: BTreeMap<(RegionId, NodeId), u64>,
 }
 
 /// Identifies the contents of a snapshot.
@@ -112,9 +112,9 @@ pub struct Transfers {
 
 impl Checks {
     /// Records an invariant violation. Only the first is kept.
-    pub(crate) fn fail(&mut self, words: impl FnOnce() -> String) {
-        if self.broken.is_none() {
-            self.broken = Some(words());
+    pub(crate) fn fail(&mut self, message: impl FnOnce() -> String) {
+        if self.violation.is_none() {
+            self.violation = Some(message());
         }
     }
 
@@ -137,8 +137,8 @@ impl Checks {
     /// Checks that all replicas apply the same entry at each index, also on replay.
     pub(crate) fn entries<T>(&mut self, node: NodeId, task: &ApplyTask<T>) {
         if let Some(last) = task.entries.last() {
-            let reached = self.reached.entry((task.group, node)).or_default();
-            *reached = last.index.0.max(*reached);
+            let applied_index = self.applied_index.entry((task.group, node)).or_default();
+            *applied_index = last.index.0.max(*applied_index);
         }
         let mut before = None;
         for entry in &task.entries {
@@ -163,9 +163,9 @@ impl Checks {
     /// Checks that no replica has applied more than the one serving a lease read.
     pub(crate) fn read_under_lease(&mut self, node: NodeId, group: RegionId) {
         let all = (group, NodeId(0))..=(group, NodeId(u64::MAX));
-        let ahead = self.reached.range(all).max_by_key(|(_, reached)| **reached);
+        let ahead = self.applied_index.range(all).max_by_key(|(_, applied_index)| **applied_index);
         let Some((&(_, other), &ahead)) = ahead else { return };
-        let here = self.reached.get(&(group, node)).copied().unwrap_or_default();
+        let here = self.applied_index.get(&(group, node)).copied().unwrap_or_default();
         if here < ahead {
             self.fail(|| {
                 format!("{node} reads {group} at {here}, and {other} has applied {ahead}")
@@ -212,13 +212,13 @@ impl Checks {
             }
             match &*state {
                 ReplicaState::Merging(region, merging) => {
-                    self.stopped(region.id, merging.frozen);
-                    self.stops.entry((region.id, region.epoch.version)).or_default();
+                    self.record_freeze(region.id, merging.frozen);
+                    self.merge_freezes.entry((region.id, region.epoch.version)).or_default();
                 }
-                ReplicaState::Serving(region) if !self.stops.is_empty() => {
+                ReplicaState::Serving(region) if !self.merge_freezes.is_empty() => {
                     let (id, version) = (region.id, region.epoch.version);
-                    let mut before = self.stops.range_mut((id, 0)..(id, version));
-                    before.next_back().into_iter().for_each(|(_, went_on)| *went_on = true);
+                    let mut before = self.merge_freezes.range_mut((id, 0)..(id, version));
+                    before.next_back().into_iter().for_each(|(_, rolled_back)| *rolled_back = true);
                 }
                 ReplicaState::Serving(_)
                 | ReplicaState::Uninitialized { .. }
@@ -267,7 +267,7 @@ impl Checks {
     }
 
     /// Returns whether any replica has applied the merge of this region into a neighbour.
-    pub(crate) fn is_gone(&self, region: RegionId) -> bool {
+    pub(crate) fn is_merged_away(&self, region: RegionId) -> bool {
         self.gone.contains_key(&region)
     }
 
@@ -278,7 +278,7 @@ impl Checks {
             self.fail(|| format!("{node} destroyed {peer}, a replica of {group} at {epoch:?}"));
         }
         self.destroyed.insert((group, peer));
-        self.buried(node, group, peer);
+        self.record_tombstone(node, group, peer);
     }
 
     fn region(&mut self, node: NodeId, region: &Arc<Region>) {
@@ -321,7 +321,7 @@ impl Checks {
         if incoming % 2 == 0 || outgoing % 2 == 0 {
             self.fail(|| format!("{id} at {epoch:?} has {incoming} and {outgoing} voters"));
         }
-        self.living(region);
+        self.check_live_configuration(region);
         for peer in &region.peers {
             let removed = self.removed.get(&(id, peer.id));
             if removed.is_some_and(|removed| *removed <= epoch.conf_ver) {

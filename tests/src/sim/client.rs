@@ -9,17 +9,17 @@ use std::sync::Arc;
 use quorate_proto::{NodeId, Peer, Region, RegionId, StoreId};
 use quorate_wire::kvrpcpb::Context;
 
-use super::agenda::MS;
-use super::chance::{Concern, LinkLane};
 use super::cx::Cx;
+use super::event_queue::MS;
 use super::messages::{Body, ClientOp, ClientWake, OpOutput, PdRequest, SimEvent, StoreRequest};
 use super::placement::MEMBERS;
+use super::random::{LinkLane, StreamId};
 use crate::linearize;
 use crate::linearize::history::{PendingOp, Recorder};
 use crate::linearize::kv::{self, KeyedInput, KvOperation};
 use crate::linearize::register::{KvInput, KvOutput};
 
-mod answers;
+mod responses;
 
 /// The history shared by all clients.
 pub(crate) type ClientHistory = Recorder<KeyedInput, KvOutput>;
@@ -40,7 +40,7 @@ pub(crate) struct SimClient {
     placement: NodeId,
     /// Sends requests only to this store, regardless of the leader, so that a deposed leader still
     /// gets traffic.
-    sticks_to: Option<StoreId>,
+    pinned_to: Option<StoreId>,
     pub(crate) completed: u64,
     pub(crate) written: u64,
     /// Gets served as stale reads, without a lease or ReadIndex.
@@ -50,7 +50,7 @@ pub(crate) struct SimClient {
     /// Whether it has stopped generating random operations.
     pub(crate) stopped: bool,
     /// Scripted operations, which run before random ones.
-    pub(crate) errands: Vec<ClientOp>,
+    pub(crate) scripted_ops: Vec<ClientOp>,
     /// Extra history entries: the per-key parts of scans, and stale gets.
     pub(crate) reads: Vec<KvOperation>,
 }
@@ -66,12 +66,12 @@ struct CurrentOp {
     begun: u64,
     pending: Option<PendingOp<KeyedInput, KvOutput>>,
     /// The attempt in flight.
-    under_way: Option<SimAttempt>,
+    in_flight: Option<SimAttempt>,
     follower: bool,
     /// The staleness bound of a get, or zero if it is linearizable.
     stale_ms: u64,
     /// Whether the first attempt goes to a random replica, as if the leader were unknown.
-    wanders: bool,
+    ignores_leader: bool,
 }
 
 struct SimAttempt {
@@ -81,10 +81,10 @@ struct SimAttempt {
 }
 
 impl SimClient {
-    pub(crate) fn new(number: u64, sticks_to: Option<StoreId>) -> Self {
+    pub(crate) fn new(number: u64, pinned_to: Option<StoreId>) -> Self {
         Self {
             number,
-            sticks_to,
+            pinned_to,
             routes: BTreeMap::new(),
             current: None,
             operations: 0,
@@ -95,7 +95,7 @@ impl SimClient {
             stale: 0,
             unreached: 0,
             stopped: false,
-            errands: Vec::new(),
+            scripted_ops: Vec::new(),
             reads: Vec::new(),
         }
     }
@@ -105,17 +105,17 @@ impl SimClient {
     }
 
     /// Returns false if the client is pinned to one store and so may never make progress.
-    pub(crate) fn roams(&self) -> bool {
-        self.sticks_to.is_none()
+    pub(crate) fn follows_leader(&self) -> bool {
+        self.pinned_to.is_none()
     }
 
-    fn concern(&self) -> Concern {
-        Concern::Client(self.number)
+    fn concern(&self) -> StreamId {
+        StreamId::Client(self.number)
     }
 
     /// Returns whether no operation is running or queued.
     pub(crate) fn is_idle(&self) -> bool {
-        self.current.is_none() && self.errands.is_empty()
+        self.current.is_none() && self.scripted_ops.is_empty()
     }
 
     pub(crate) fn wake(&mut self, wake: ClientWake, history: &ClientHistory, cx: &mut Cx) {
@@ -131,25 +131,25 @@ impl SimClient {
         self.current.as_ref().is_some_and(|current| current.number == number)
     }
 
-    fn again(&self, after: u64, cx: &mut Cx) {
+    fn retry_after(&self, after: u64, cx: &mut Cx) {
         let wake = ClientWake::Retry(self.operations);
         cx.after(after, SimEvent::Client { client: self.number, wake });
     }
 
     fn begin(&mut self, history: &ClientHistory, cx: &mut Cx) {
-        let errand = self.errands.pop();
-        if errand.is_none() && self.stopped {
+        let scripted_op = self.scripted_ops.pop();
+        if scripted_op.is_none() && self.stopped {
             return;
         }
         let begun = cx.now();
         self.operations += 1;
         let me = self.concern();
-        let follower = errand.is_none() && cx.chance(me, cx.settings.followers);
-        let wanders = errand.is_none() && cx.chance(me, cx.settings.wander);
+        let follower = scripted_op.is_none() && cx.chance(me, cx.settings.followers);
+        let ignores_leader = scripted_op.is_none() && cx.chance(me, cx.settings.wander);
         // Packets held on cut links can delay an election for seconds after healing.
-        let patience = if errand.is_some() { 10_000 * MS } else { cx.settings.deadline };
-        let may_be_stale = errand.is_none();
-        let operation = errand.unwrap_or_else(|| self.draw(cx));
+        let timeout = if scripted_op.is_some() { 10_000 * MS } else { cx.settings.deadline };
+        let may_be_stale = scripted_op.is_none();
+        let operation = scripted_op.unwrap_or_else(|| self.draw(cx));
         let is_get = matches!(operation, ClientOp::Get { .. });
         let is_stale = may_be_stale && is_get && cx.chance(me, cx.settings.stale);
         let stale_ms = if is_stale { STALE_MS[cx.one_of(me, STALE_MS.len())] } else { 0 };
@@ -168,13 +168,13 @@ impl SimClient {
             number,
             begun,
             pending,
-            under_way: None,
+            in_flight: None,
             follower: follower || is_stale,
             stale_ms,
-            wanders,
+            ignores_leader,
         });
         let wake = ClientWake::Deadline(number);
-        cx.after(patience, SimEvent::Client { client: self.number, wake });
+        cx.after(timeout, SimEvent::Client { client: self.number, wake });
         self.attempt(cx);
     }
 
@@ -199,7 +199,7 @@ impl SimClient {
 
     fn attempt(&mut self, cx: &mut Cx) {
         let Some(current) = &mut self.current else { return };
-        if current.under_way.is_some() {
+        if current.in_flight.is_some() {
             return;
         }
         let key = current.operation.key();
@@ -207,19 +207,21 @@ impl SimClient {
         let Some(route) = route else {
             let ask = Box::new(PdRequest::Region(key.clone()));
             self.calls += 1;
-            let body = Body::Ask { call: self.calls, ask };
+            let body = Body::PdRequest { call: self.calls, request: ask };
             cx.send(self.node(), self.placement, LinkLane::Services, body);
             // Retry if placement does not respond.
-            self.again(200 * MS, cx);
+            self.retry_after(200 * MS, cx);
             return;
         };
         let region = Arc::clone(&route.region);
-        let random = region.peers[cx.one_of(Concern::Client(self.number), region.peers.len())];
+        let random = region.peers[cx.one_of(StreamId::Client(self.number), region.peers.len())];
         let reads_follower = current.follower && !current.operation.is_write();
-        let here = self.sticks_to.and_then(|store| region.peer_on(store).copied());
+        let here = self.pinned_to.and_then(|store| region.peer_on(store).copied());
         let peer = match here.or(route.leader) {
-            Some(here) if self.sticks_to.is_some() => here,
-            Some(leader) if !reads_follower && !std::mem::take(&mut current.wanders) => leader,
+            Some(here) if self.pinned_to.is_some() => here,
+            Some(leader) if !reads_follower && !std::mem::take(&mut current.ignores_leader) => {
+                leader
+            }
             Some(_) | None => random,
         };
         self.calls += 1;
@@ -234,7 +236,7 @@ impl SimClient {
             ..Context::default()
         };
         let operation = current.operation.clone();
-        current.under_way = Some(SimAttempt { call, region, peer });
+        current.in_flight = Some(SimAttempt { call, region, peer });
         let request = Box::new(StoreRequest { call, context, operation });
         cx.send(self.node(), peer.store.into(), LinkLane::Services, Body::Request(request));
     }
@@ -245,7 +247,7 @@ impl SimClient {
         let now = cx.now();
         self.completed += 1;
         self.written += u64::from(current.operation.is_write());
-        let answer = match output {
+        let kv_output = match output {
             OpOutput::Done => KvOutput::Done,
             OpOutput::Value(value) => KvOutput::Value(value.map(|value| value.to_vec())),
             // Checked as a linearizable get that was invoked at `since`.
@@ -274,14 +276,14 @@ impl SimClient {
             }
         };
         if let Some(pending) = pending {
-            pending.ok_at(answer, now);
+            pending.ok_at(kv_output, now);
         }
         self.end(cx);
     }
 
     fn give_up(&mut self, cx: &mut Cx) {
         let Some(current) = &mut self.current else { return };
-        match &current.under_way {
+        match &current.in_flight {
             // The peer did not respond, so the leader may have changed.
             Some(attempt) => {
                 if let Some(route) = self.routes.get_mut(&attempt.region.id) {

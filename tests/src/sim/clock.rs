@@ -21,7 +21,7 @@ impl SimClock {
     }
 
     /// Converts `local` nanoseconds of this clock to virtual time.
-    pub(crate) fn takes(&self, local: u64) -> u64 {
+    pub(crate) fn to_virtual(self, local: u64) -> u64 {
         (u128::from(local) * REAL / u128::from(self.rate)) as u64
     }
 }

@@ -12,14 +12,14 @@ use quorate_proto::{NodeId, PeerId, RegionId};
 use quorate_wire::kvrpcpb::LockInfo;
 use rand::Rng;
 
-use super::agenda::{Agenda, MS};
 use super::case::Case;
-use super::chance::{Chance, Concern, LinkLane, Span, happens, within};
 use super::checks::Checks;
-use super::messages::{Body, Packet, Piece, SimEvent, SnapshotCall};
+use super::event_queue::{EventQueue, MS};
+use super::messages::{Body, Packet, SimEvent, SnapshotCall, SnapshotPacket};
 use super::mutant::Mutant;
 use super::network::Network;
-use super::placement::{MEMBERS, founders};
+use super::placement::{MEMBERS, initial_members};
+use super::random::{LinkLane, RandomStreams, Span, StreamId, happens, within};
 use super::settings::SimSettings;
 use super::trace::Trace;
 
@@ -46,9 +46,9 @@ impl Campaigns {
 
 /// An operator step that is dangerous to interrupt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Delicate {
+pub(crate) enum CriticalStep {
     /// `PrepareMerge` freezes the source region.
-    Stop,
+    PrepareMerge,
     /// The target region absorbs the source.
     CommitMerge,
     EnterJoint,
@@ -58,14 +58,14 @@ pub(crate) enum Delicate {
 
 /// A critical step that a store was ordered to take. The nemesis aims faults at it.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Ordered {
+pub(crate) struct OrderedStep {
     pub(crate) at: u64,
     /// The region's leader or, for a removal, the store of the removed replica.
     pub(crate) node: NodeId,
     pub(crate) group: RegionId,
     /// The target region of a merge.
     pub(crate) target: RegionId,
-    pub(crate) step: Delicate,
+    pub(crate) step: CriticalStep,
 }
 
 /// The outcome of sending a packet.
@@ -77,12 +77,12 @@ struct SendResult {
 }
 
 /// Maximum time to detect a dead connection, as with the production keepalive.
-const KEPT_ALIVE: u64 = 4_000 * MS;
+const KEEPALIVE_TIMEOUT: u64 = 4_000 * MS;
 
 /// The state shared by all simulated processes and clients.
 pub(crate) struct Cx {
-    chance: Chance,
-    pub(crate) agenda: Agenda<SimEvent>,
+    chance: RandomStreams,
+    pub(crate) events: EventQueue<SimEvent>,
     pub(crate) net: Network,
     pub(crate) checks: Checks,
     pub(crate) trace: Trace,
@@ -92,19 +92,19 @@ pub(crate) struct Cx {
     pub(crate) envelopes: u64,
     pub(crate) campaigns: Campaigns,
     /// The most recently ordered critical step of each kind.
-    pub(crate) ordered: Vec<Ordered>,
+    pub(crate) ordered: Vec<OrderedStep>,
     /// Number of stores that have joined. They join in order, so each gets the expected id.
     pub(crate) joined: u64,
     /// The placement members known to all clients and stores.
     pub(crate) members: Vec<NodeId>,
     /// The data ids of placement members that joined after bootstrap.
-    pub(crate) grown: BTreeMap<NodeId, u64>,
+    pub(crate) joined_members: BTreeMap<NodeId, u64>,
     /// The data ids of stores.
     pub(crate) data_ids: BTreeMap<NodeId, u64>,
     /// Processes that were removed from the cluster and that the simulator has yet to stop.
     pub(crate) ended: Vec<NodeId>,
     /// Old locks that stores found during GC, queued for a client to resolve.
-    pub(crate) leftovers: Vec<LockInfo>,
+    pub(crate) stale_locks: Vec<LockInfo>,
     /// A put that the replicas of its region are to stage.
     pub(crate) ingestion: Option<Box<super::store::SimIngestion>>,
     /// Number of ingestions staged on all replicas.
@@ -117,10 +117,10 @@ pub(crate) struct Cx {
 impl Cx {
     pub(crate) fn new(case: Case) -> Self {
         let Case { seed, settings, mutant, print, .. } = case;
-        let members = founders(settings.members).iter().map(|member| member.node).collect();
+        let members = initial_members(settings.members).iter().map(|member| member.node).collect();
         Self {
-            chance: Chance::new(seed),
-            agenda: Agenda::new(),
+            chance: RandomStreams::new(seed),
+            events: EventQueue::new(),
             net: Network::default(),
             checks: Checks::default(),
             trace: Trace::new(print),
@@ -131,10 +131,10 @@ impl Cx {
             ordered: Vec::new(),
             joined: 0,
             members,
-            grown: BTreeMap::new(),
+            joined_members: BTreeMap::new(),
             data_ids: BTreeMap::new(),
             ended: Vec::new(),
-            leftovers: Vec::new(),
+            stale_locks: Vec::new(),
             ingestion: None,
             ingested: 0,
             quarantined: 0,
@@ -143,7 +143,7 @@ impl Cx {
     }
 
     pub(crate) fn now(&self) -> u64 {
-        self.agenda.now()
+        self.events.now()
     }
 
     pub(crate) fn is(&self, mutant: Mutant) -> bool {
@@ -152,7 +152,7 @@ impl Cx {
 
     /// Returns whether `node` is or was a placement member.
     pub(crate) fn is_member(&self, node: NodeId) -> bool {
-        node.0 > MEMBERS || self.grown.contains_key(&node)
+        node.0 > MEMBERS || self.joined_members.contains_key(&node)
     }
 
     /// Returns the placement member to try after `after`, round-robin.
@@ -164,17 +164,19 @@ impl Cx {
     /// Records an order received by a store, if it is a critical step.
     pub(crate) fn ordered(&mut self, mut node: NodeId, step: &Step) {
         let (group, target, step) = match step {
-            Step::PrepareMerge(step) => (step.region_id, step.target_id, Delicate::Stop),
-            Step::CommitMerge(step) => (step.region_id, step.region_id, Delicate::CommitMerge),
+            Step::PrepareMerge(step) => {
+                (step.region_id, step.target_id, CriticalStep::PrepareMerge)
+            }
+            Step::CommitMerge(step) => (step.region_id, step.region_id, CriticalStep::CommitMerge),
             Step::ChangePeers(ChangePeersStep { region_id: id, change: Some(change), .. }) => {
                 let step = match change {
-                    Change::EnterJoint(_) => Delicate::EnterJoint,
+                    Change::EnterJoint(_) => CriticalStep::EnterJoint,
                     Change::RemoveLearner(RemoveLearner { peer_id }) => {
                         let region = self.checks.newest(RegionId(*id));
                         let peer = region.and_then(|region| region.peer(PeerId(*peer_id)));
                         let Some(peer) = peer else { return };
                         node = peer.store.into();
-                        Delicate::Remove
+                        CriticalStep::Remove
                     }
                     Change::AddLearner(_) | Change::LeaveJoint(_) => return,
                 };
@@ -189,23 +191,23 @@ impl Cx {
         };
         let (at, group, target) = (self.now(), RegionId(group), RegionId(target));
         self.ordered.retain(|it| it.step != step);
-        self.ordered.push(Ordered { at, node, group, target, step });
+        self.ordered.push(OrderedStep { at, node, group, target, step });
     }
 
-    pub(crate) fn note(&mut self, words: fmt::Arguments<'_>) {
-        self.trace.note(self.agenda.now(), words);
+    pub(crate) fn note(&mut self, message: fmt::Arguments<'_>) {
+        self.trace.note(self.events.now(), message);
     }
 
-    pub(crate) fn chance(&mut self, concern: Concern, share: f64) -> bool {
+    pub(crate) fn chance(&mut self, concern: StreamId, share: f64) -> bool {
         happens(self.chance.of(concern), share)
     }
 
-    pub(crate) fn within(&mut self, concern: Concern, span: Span) -> u64 {
+    pub(crate) fn within(&mut self, concern: StreamId, span: Span) -> u64 {
         within(self.chance.of(concern), span)
     }
 
     /// Returns a random index below `count`.
-    pub(crate) fn one_of(&mut self, concern: Concern, count: usize) -> usize {
+    pub(crate) fn one_of(&mut self, concern: StreamId, count: usize) -> usize {
         within(self.chance.of(concern), (0, count as u64 - 1)) as usize
     }
 
@@ -216,11 +218,11 @@ impl Cx {
 
     fn at(&mut self, at: u64, event: SimEvent) {
         let tie = self.chance.of(event.concern()).random();
-        self.agenda.at(at, tie, event);
+        self.events.at(at, tie, event);
     }
 
     /// Sends Raft messages. `life` is the sender's incarnation.
-    pub(crate) fn frame(
+    pub(crate) fn send_frame(
         &mut self,
         (from, life): (NodeId, u64),
         to: NodeId,
@@ -233,7 +235,7 @@ impl Cx {
         let lane = LinkLane::Raft(plane);
         let body = Body::Frame(envelopes);
         if self.transmit(Packet { from, to, lane, body }, true).broken {
-            let delay = self.within(Concern::Link(from, to, lane), (0, 50 * MS));
+            let delay = self.within(StreamId::Link(from, to, lane), (0, 50 * MS));
             self.after(delay, SimEvent::Broken { node: from, life, to });
         }
     }
@@ -244,22 +246,22 @@ impl Cx {
     }
 
     /// Sends a message of a snapshot stream. Losing it breaks the connection.
-    pub(crate) fn piece(&mut self, from: NodeId, to: NodeId, piece: Piece) {
+    pub(crate) fn piece(&mut self, from: NodeId, to: NodeId, piece: SnapshotPacket) {
         let (call, lane) = (piece.call, LinkLane::Raft(Plane::Bulk));
-        let body = Body::Piece(Box::new(piece));
+        let body = Body::SnapshotPacket(Box::new(piece));
         let sent = self.transmit(Packet { from, to, lane, body }, false);
         if sent.lost || sent.broken {
-            self.hang_up(call, &[from, to]);
+            self.break_stream(call, &[from, to]);
         }
     }
 
     /// Breaks a snapshot stream. Each of `ends` detects that after its own random delay.
-    pub(crate) fn hang_up(&mut self, call: SnapshotCall, ends: &[NodeId]) {
+    pub(crate) fn break_stream(&mut self, call: SnapshotCall, ends: &[NodeId]) {
         for &node in ends {
-            let own = Concern::Transfers(node);
+            let own = StreamId::Transfers(node);
             let soon = self.chance(own, 0.5);
-            let after = self.within(own, (0, if soon { 50 * MS } else { KEPT_ALIVE }));
-            self.after(after, SimEvent::HungUp { node, call });
+            let after = self.within(own, (0, if soon { 50 * MS } else { KEEPALIVE_TIMEOUT }));
+            self.after(after, SimEvent::StreamBroken { node, call });
         }
     }
 
@@ -282,14 +284,14 @@ impl Cx {
     }
 
     /// Heals all links and delivers their held packets in order.
-    pub(crate) fn mend(&mut self) {
+    pub(crate) fn heal_all(&mut self) {
         let held = self.net.heal();
         self.release(held);
     }
 
     /// Heals one link and delivers its held packets in order.
-    pub(crate) fn join(&mut self, from: NodeId, to: NodeId) {
-        let held = self.net.join(from, to);
+    pub(crate) fn heal_link(&mut self, from: NodeId, to: NodeId) {
+        let held = self.net.heal_link(from, to);
         self.release(held);
     }
 

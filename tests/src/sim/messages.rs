@@ -3,8 +3,8 @@
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
-use quorate_consensus::multi_raft::MakeSnapshot;
-use quorate_placement::core::command::{Joining, JoiningMember};
+use quorate_consensus::multi_raft::SnapshotRequest;
+use quorate_placement::core::command::{MemberJoinRequest, StoreJoinRequest};
 use quorate_placement::core::driver::PlacementRefusal;
 use quorate_proto::wire::peer::{Beat, Envelope, SnapshotAnswer, SnapshotChunk, SnapshotHeader};
 use quorate_proto::wire::placement::{self as wire, LockWait, SplitIds, StoreOrders, StoreReport};
@@ -15,9 +15,9 @@ use quorate_wire::kvrpcpb::Context;
 use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
-use super::chance::{Concern, LinkLane};
 use super::network::Link;
-use super::world::Deed;
+use super::random::{LinkLane, StreamId};
+use super::world::Fault;
 
 /// Identifies a request within one incarnation of a process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -35,7 +35,7 @@ pub(crate) enum SimEvent {
     /// Runs the next step of a request in the process's services.
     Job { node: NodeId, life: u64, job: u64 },
     /// Periodic work of the process's services.
-    Duty { node: NodeId, life: u64 },
+    Tick { node: NodeId, life: u64 },
     /// A packet arrives.
     Packet(Box<Packet>),
     /// A process starts.
@@ -49,7 +49,7 @@ pub(crate) enum SimEvent {
     /// The nemesis injects its next fault.
     Nemesis,
     /// A previously scheduled fault.
-    Deed(Deed),
+    Fault(Fault),
     /// Advances the simulator's own replica moves.
     Move,
     /// Advances the simulator's own merges.
@@ -57,27 +57,27 @@ pub(crate) enum SimEvent {
     /// The next step of sending or receiving snapshots.
     Transfer { node: NodeId, life: u64, step: SnapshotStep },
     /// One end of a snapshot stream detects that its connection broke.
-    HungUp { node: NodeId, call: SnapshotCall },
+    StreamBroken { node: NodeId, call: SnapshotCall },
 }
 
 impl SimEvent {
     /// Returns the random stream that orders this event among simultaneous ones.
-    pub(crate) fn concern(&self) -> Concern {
+    pub(crate) fn concern(&self) -> StreamId {
         match self {
             SimEvent::Turn { node, .. }
             | SimEvent::Beat { node, .. }
             | SimEvent::Broken { node, .. }
-            | SimEvent::Start(node) => Concern::Process(*node),
-            SimEvent::Job { node, .. } | SimEvent::Duty { node, .. } => Concern::Services(*node),
+            | SimEvent::Start(node) => StreamId::Process(*node),
+            SimEvent::Job { node, .. } | SimEvent::Tick { node, .. } => StreamId::Services(*node),
             SimEvent::Packet(packet) => packet.concern(),
-            SimEvent::Client { client, .. } => Concern::Client(*client),
-            SimEvent::Stamp { client, .. } => Concern::Stamper(*client),
-            SimEvent::Transactor { client, .. } => Concern::Transactor(*client),
-            SimEvent::Nemesis | SimEvent::Deed(_) => Concern::Nemesis,
-            SimEvent::Move => Concern::Mover,
-            SimEvent::Merge => Concern::Merger,
-            SimEvent::Transfer { node, .. } | SimEvent::HungUp { node, .. } => {
-                Concern::Transfers(*node)
+            SimEvent::Client { client, .. } => StreamId::Client(*client),
+            SimEvent::Stamp { client, .. } => StreamId::Stamper(*client),
+            SimEvent::Transactor { client, .. } => StreamId::Transactor(*client),
+            SimEvent::Nemesis | SimEvent::Fault(_) => StreamId::Nemesis,
+            SimEvent::Move => StreamId::Mover,
+            SimEvent::Merge => StreamId::Merger,
+            SimEvent::Transfer { node, .. } | SimEvent::StreamBroken { node, .. } => {
+                StreamId::Transfers(*node)
             }
         }
     }
@@ -89,13 +89,13 @@ pub(crate) enum SnapshotStep {
     /// Polls the send queue.
     Dispatch,
     /// Sends a chunk that was read.
-    Leave(SnapshotCall, Box<SnapshotChunk>),
+    SendChunk(SnapshotCall, Box<SnapshotChunk>),
     /// Writes a received chunk.
     Write(SnapshotCall),
     /// Cancels a receiving stream.
-    GiveUp(SnapshotCall),
+    Cancel(SnapshotCall),
     /// Reports to Raft whether a snapshot was delivered.
-    Tell(MakeSnapshot, bool),
+    ReportStatus(SnapshotRequest, bool),
 }
 
 /// The reason for a client's wake-up.
@@ -123,8 +123,8 @@ impl Packet {
         (self.from, self.to, self.lane)
     }
 
-    pub(crate) fn concern(&self) -> Concern {
-        Concern::Link(self.from, self.to, self.lane)
+    pub(crate) fn concern(&self) -> StreamId {
+        StreamId::Link(self.from, self.to, self.lane)
     }
 }
 
@@ -132,40 +132,40 @@ impl Packet {
 pub(crate) enum Body {
     Frame(Vec<Envelope>),
     Beat(Box<Beat>),
-    Piece(Box<Piece>),
+    SnapshotPacket(Box<SnapshotPacket>),
     /// A raw request to a store.
     Request(Box<StoreRequest>),
     /// The response to a raw request.
-    ResponseCmd {
+    Response {
         call: u64,
         result: Result<OpOutput, OpFailure>,
     },
     /// A `BatchCommands` request to a store.
-    RequestCmd {
+    KvRequest {
         call: u64,
-        asked: Box<RequestCmd>,
+        request: Box<RequestCmd>,
     },
     /// The response to a `BatchCommands` request, or `None` if the store is down.
-    Answered {
+    KvResponse {
         call: u64,
-        answer: Option<Box<ResponseCmd>>,
+        response: Option<Box<ResponseCmd>>,
     },
     /// A request to placement.
-    Ask {
+    PdRequest {
         call: u64,
-        ask: Box<PdRequest>,
+        request: Box<PdRequest>,
     },
     /// A response from placement. Call 0 is an unsolicited push.
-    Told {
+    PdResponse {
         call: u64,
-        told: PdReply,
+        reply: PdReply,
     },
 }
 
 /// A request to placement.
 #[derive(Debug, Clone)]
 pub(crate) enum PdRequest {
-    Join(Joining),
+    Join(StoreJoinRequest),
     /// A store heartbeat, and the number of its stream.
     Report(StoreReport, u64),
     /// The heartbeat stream closed. Has no response.
@@ -192,7 +192,7 @@ pub(crate) enum PdRequest {
     /// Removes a store, or cancels its removal.
     RemoveStore(wire::RemoveStoreRequest),
     /// Joins placement, or checks that the process is still a member.
-    JoinMember(JoiningMember),
+    JoinMember(MemberJoinRequest),
     /// Replaces a placement member.
     ReplaceMember {
         member: NodeId,
@@ -231,10 +231,10 @@ pub(crate) struct SnapshotCall {
 
 /// One message of a snapshot stream. Each direction has its own sequence numbers.
 #[derive(Debug, Clone)]
-pub(crate) struct Piece {
+pub(crate) struct SnapshotPacket {
     pub(crate) call: SnapshotCall,
     pub(crate) number: u64,
-    pub(crate) words: SnapshotMessage,
+    pub(crate) message: SnapshotMessage,
 }
 
 #[derive(Debug, Clone)]
@@ -243,7 +243,7 @@ pub(crate) enum SnapshotMessage {
     Open(Box<SnapshotHeader>),
     Chunk(Box<SnapshotChunk>),
     /// The receiver's response.
-    Answer(SnapshotAnswer),
+    Response(SnapshotAnswer),
     /// The other end closed the stream, for this reason.
     Ended(String),
     /// The other end does not know the stream. Its sequence number is ignored.

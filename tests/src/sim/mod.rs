@@ -14,25 +14,25 @@
 //!
 //! [`MemoryEngine`]: quorate_consensus::engine::MemoryEngine
 
-mod agenda;
-mod careless;
+mod api_mutants;
 mod case;
-mod chance;
 mod checks;
 mod client;
 mod clock;
 mod cx;
+mod event_queue;
 mod messages;
 mod mutant;
 mod network;
 mod placement;
 mod process;
-mod promises;
+mod random;
 mod settings;
-mod stamper;
 mod store;
+mod timestamp_client;
 mod trace;
 mod transactor;
+mod txn_guarantees;
 mod world;
 
 pub use case::Case;

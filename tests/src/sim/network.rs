@@ -8,15 +8,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_proto::NodeId;
 use rand::rngs::SmallRng;
 
-use super::agenda::MS;
-use super::chance::{LinkLane, Span, happens, within};
+use super::event_queue::MS;
 use super::messages::Packet;
+use super::random::{LinkLane, Span, happens, within};
 use super::settings::SimSettings;
 
 /// The delay of a packet that gets through a cut link.
 const LATE: Span = (200 * MS, 3_000 * MS);
 /// Maximum number of packets held per lane of a cut link. Further ones are dropped.
-const MOST_HELD: usize = 64;
+const MAX_HELD: usize = 64;
 
 /// Sender, receiver and lane.
 pub(crate) type Link = (NodeId, NodeId, LinkLane);
@@ -41,7 +41,7 @@ pub(crate) struct Network {
     /// The arrival time of the last late packet.
     pub(crate) late_until: u64,
     /// Whether the fault phase is active, with loss, duplication and reordering.
-    pub(crate) bad: bool,
+    pub(crate) faulty: bool,
 }
 
 impl Network {
@@ -57,7 +57,7 @@ impl Network {
     }
 
     /// Heals one link and returns its held packets.
-    pub(crate) fn join(&mut self, from: NodeId, to: NodeId) -> Vec<Packet> {
+    pub(crate) fn heal_link(&mut self, from: NodeId, to: NodeId) -> Vec<Packet> {
         self.cut.remove(&(from, to));
         let (its, rest): (BTreeMap<Link, Vec<Packet>>, _) = std::mem::take(&mut self.held)
             .into_iter()
@@ -73,7 +73,7 @@ impl Network {
     /// Holds a packet on a cut link. Returns false if the buffer is full and it is dropped.
     pub(crate) fn hold(&mut self, packet: Packet) -> bool {
         let held = self.held.entry(packet.link()).or_default();
-        let fits = held.len() < MOST_HELD;
+        let fits = held.len() < MAX_HELD;
         if fits {
             held.push(packet);
         }
@@ -115,17 +115,17 @@ impl Network {
             }
             return FrameFate { arrivals, broken: happens(rng, 0.3), ..FrameFate::default() };
         }
-        if self.bad && happens(rng, settings.loss) {
+        if self.faulty && happens(rng, settings.loss) {
             return FrameFate { broken: happens(rng, 0.5), ..FrameFate::default() };
         }
         let mut arrivals = Vec::new();
-        if self.bad && happens(rng, settings.reorder) {
+        if self.faulty && happens(rng, settings.reorder) {
             let at = now + within(rng, settings.delay);
             arrivals.push(at + within(rng, (0, 4 * settings.delay.1)));
         } else {
             arrivals.push(self.in_order(link, now, settings, rng));
         }
-        if self.bad && happens(rng, settings.duplicate) {
+        if self.faulty && happens(rng, settings.duplicate) {
             arrivals.push(now + within(rng, (0, 300 * MS)));
         }
         FrameFate { arrivals, ..FrameFate::default() }

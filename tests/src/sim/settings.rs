@@ -11,8 +11,8 @@ use rand::Rng;
 use rand::rngs::SmallRng;
 use serde::{Deserialize, Serialize};
 
-use super::agenda::MS;
-use super::chance::{Span, pick, stream};
+use super::event_queue::MS;
+use super::random::{Span, pick, stream};
 
 /// The settings of one run. Times are in nanoseconds.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -31,7 +31,7 @@ pub(crate) struct SimSettings {
     pub(crate) chaos: u64,
     /// The interval between nemesis faults.
     pub(crate) nemesis: Span,
-    pub(crate) deeds: Deeds,
+    pub(crate) deeds: FaultWeights,
     pub(crate) delay: Span,
     pub(crate) loss: f64,
     pub(crate) duplicate: f64,
@@ -80,7 +80,7 @@ pub(crate) struct SimSettings {
     pub(crate) down_ms: u64,
     /// Whether placement starts with one member, and others join and replace each other.
     pub(crate) growth: bool,
-    pub(crate) snapshots: Snapshots,
+    pub(crate) snapshots: SnapshotSettings,
     /// Every nth key sorts at the end of the key space, near the last region. Zero for none.
     pub(crate) beyond: u64,
     /// The number of transactional clients, and of their bank accounts.
@@ -106,7 +106,7 @@ pub(crate) struct SimSettings {
 /// Snapshot transfer settings and fault rates.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Snapshots {
+pub(crate) struct SnapshotSettings {
     /// A chunk ends with the record that brings it to this size.
     pub(crate) chunk_bytes: usize,
     /// The receiver checkpoints after this many bytes.
@@ -129,7 +129,7 @@ pub(crate) struct Snapshots {
 }
 
 /// Unthrottled transfers without faults.
-impl Default for Snapshots {
+impl Default for SnapshotSettings {
     fn default() -> Self {
         Self {
             chunk_bytes: 1_000,
@@ -148,7 +148,7 @@ impl Default for Snapshots {
 /// The relative weights of the nemesis's faults.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Deeds {
+pub(crate) struct FaultWeights {
     pub(crate) kill: u64,
     pub(crate) pause: u64,
     pub(crate) cut: u64,
@@ -219,18 +219,18 @@ impl SimSettings {
             ..RaftOptions::default()
         };
         let calm = of("calm").random_bool(0.15);
-        let some = |name: &str, most: f64| {
+        let some = |name: &str, max: f64| {
             let mut rng = of(name);
-            if calm || rng.random_bool(0.4) { 0.0 } else { rng.random_range(0.0..most) }
+            if calm || rng.random_bool(0.4) { 0.0 } else { rng.random_range(0.0..max) }
         };
         let moving = of("moving").random_bool(0.6);
         let stores = pick(&mut of("stores"), &[1, 3, 3, 3, 3, 3, 3, 4, 5]);
         let stores = if moving { stores.max(3) + of("spare").random_range(0..=2) } else { stores };
-        let deed = |name: &str, weights: &[u64]| pick(&mut of(name), weights);
+        let weight = |name: &str, weights: &[u64]| pick(&mut of(name), weights);
         let planned = of("planned").random_bool(0.5);
         let leaving = planned && moving && of("leaving").random_bool(0.7);
         let growth = planned && of("growth").random_bool(0.6);
-        let merge = deed("merge", &[0, 2, 4, 8]);
+        let merge = weight("merge", &[0, 2, 4, 8]);
         let transactors = pick(&mut of("transactors"), &[0, 2, 3]);
         let owners = if transactors == 0 { pick(&mut of("owners"), &[0, 2]) } else { 0 };
         // MVCC versions and journals enlarge regions by this factor. Scale the chunk size to keep
@@ -248,31 +248,31 @@ impl SimSettings {
             split_keys: bulk.min(5) * pick(&mut of("split keys"), &[3, 8, 20, 1_000]),
             chaos: of("chaos").random_range(8_000..16_000) * MS,
             nemesis: (100 * MS, pick(&mut of("nemesis"), &[500, 1_500, 3_000]) * MS),
-            deeds: Deeds {
-                kill: deed("kill", &[0, 1, 1, 3]),
-                pause: deed("pause", &[0, 1, 1, 3]),
-                cut: deed("cut", &[0, 1, 1, 3]),
-                cut_off: deed("cut off", &[0, 1, 1, 3]),
+            deeds: FaultWeights {
+                kill: weight("kill", &[0, 1, 1, 3]),
+                pause: weight("pause", &[0, 1, 1, 3]),
+                cut: weight("cut", &[0, 1, 1, 3]),
+                cut_off: weight("cut off", &[0, 1, 1, 3]),
                 heal: 2,
-                transfer: deed("transfer", &[0, 1, 1, 3]),
-                placement_transfer: deed("placement transfer", &[0, 1, 1, 3]),
-                split: deed("split", &[0, 1, 1, 3]),
-                blackout: deed("blackout", &[0, 1, 1, 3]),
-                usurp: deed("usurp", &[0, 0, 2, 6]),
-                orphan: deed("orphan", &[0, 0, 2, 6]),
-                placement_kill: deed("placement kill", &[0, 1, 2]),
-                placement_cut: deed("placement cut", &[0, 1, 2]),
-                replace: if moving { deed("replace", &[0, 1, 2]) } else { 0 },
-                joint_kill: if moving { deed("joint kill", &[0, 1, 3]) } else { 0 },
+                transfer: weight("transfer", &[0, 1, 1, 3]),
+                placement_transfer: weight("placement transfer", &[0, 1, 1, 3]),
+                split: weight("split", &[0, 1, 1, 3]),
+                blackout: weight("blackout", &[0, 1, 1, 3]),
+                usurp: weight("usurp", &[0, 0, 2, 6]),
+                orphan: weight("orphan", &[0, 0, 2, 6]),
+                placement_kill: weight("placement kill", &[0, 1, 2]),
+                placement_cut: weight("placement cut", &[0, 1, 2]),
+                replace: if moving { weight("replace", &[0, 1, 2]) } else { 0 },
+                joint_kill: if moving { weight("joint kill", &[0, 1, 3]) } else { 0 },
                 merge,
-                merge_trouble: deed("merge trouble", &[0, 1, 4]),
-                snapshot_trouble: deed("snapshot trouble", &[0, 4, 8]),
-                leave: if leaving { deed("leave", &[1, 3, 6]) } else { 0 },
-                leave_trouble: if leaving { deed("leave trouble", &[1, 3, 6]) } else { 0 },
-                member: if growth { deed("member", &[0, 3, 6]) } else { 0 },
-                stop: deed("stop", &[0, 1, 3]),
-                spoil: if merge > 0 { deed("spoil", &[2, 6, 12]) } else { 0 },
-                disk: deed("disk", &[0, 0, 2]),
+                merge_trouble: weight("merge trouble", &[0, 1, 4]),
+                snapshot_trouble: weight("snapshot trouble", &[0, 4, 8]),
+                leave: if leaving { weight("leave", &[1, 3, 6]) } else { 0 },
+                leave_trouble: if leaving { weight("leave trouble", &[1, 3, 6]) } else { 0 },
+                member: if growth { weight("member", &[0, 3, 6]) } else { 0 },
+                stop: weight("stop", &[0, 1, 3]),
+                spoil: if merge > 0 { weight("spoil", &[2, 6, 12]) } else { 0 },
+                disk: weight("disk", &[0, 0, 2]),
                 damage: 0,
             },
             delay: pick(&mut of("delay"), &[(MS / 10, MS), (MS / 5, 5 * MS), (MS, 40 * MS)]),
@@ -309,7 +309,7 @@ impl SimSettings {
                 pick(&mut of("pause in read"), &[0.0, 0.000_5, 0.003])
             },
             stall_in_read: some("stall in read", 0.01),
-            snapshots: Snapshots {
+            snapshots: SnapshotSettings {
                 chunk_bytes: pick(&mut of("chunk"), &[1, 1, 30, 100]) + 20 * (bulk as usize - 1),
                 checkpoint_bytes: pick(&mut of("checkpoint"), &[1, 60, 1 << 20]),
                 rate: bulk * pick(&mut of("rate"), &[0, 4_000, 40_000]),
@@ -358,7 +358,7 @@ impl SimSettings {
     }
 
     /// Returns cluster settings that shorten production timeouts from minutes to seconds.
-    pub(crate) fn of_cluster(&self) -> Vec<(String, String)> {
+    pub(crate) fn cluster_settings(&self) -> Vec<(String, String)> {
         let down = self.down_ms;
         let settings = [
             ("store.suspect_ms", down / 2),

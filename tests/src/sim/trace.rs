@@ -24,13 +24,13 @@ impl Trace {
     }
 
     /// Adds one event.
-    pub(crate) fn note(&mut self, now: u64, words: fmt::Arguments<'_>) {
+    pub(crate) fn note(&mut self, now: u64, message: fmt::Arguments<'_>) {
         self.lines += 1;
         self.add(&now.to_le_bytes());
         // Formatting directly into the hash avoids an allocation.
-        let _ = fmt::write(self, words);
+        let _ = fmt::write(self, message);
         if self.print {
-            println!("{:>10.3} ms  {words}", now as f64 / 1e6);
+            println!("{:>10.3} ms  {message}", now as f64 / 1e6);
         }
     }
 
@@ -42,8 +42,8 @@ impl Trace {
 }
 
 impl fmt::Write for Trace {
-    fn write_str(&mut self, words: &str) -> fmt::Result {
-        self.add(words.as_bytes());
+    fn write_str(&mut self, message: &str) -> fmt::Result {
+        self.add(message.as_bytes());
         Ok(())
     }
 }

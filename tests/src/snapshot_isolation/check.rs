@@ -25,19 +25,19 @@ type Commits<'a> = BTreeMap<&'a Key, BTreeMap<u64, Commit<'a>>>;
 ///
 /// [`settle`]: super::settle
 pub fn check(transactions: &[Transaction]) -> Result<(), Vec<Violation>> {
-    let mut wrong = Vec::new();
-    let commits = sort(transactions, &mut wrong);
+    let mut violations = Vec::new();
+    let commits = sort(transactions, &mut violations);
     for (key, commits) in &commits {
-        check_writers(transactions, key, commits, &mut wrong);
+        check_writers(transactions, key, commits, &mut violations);
     }
     for transaction in transactions {
-        check_reads(transactions, transaction, &commits, &mut wrong);
+        check_reads(transactions, transaction, &commits, &mut violations);
     }
-    check_real_time(transactions, &mut wrong);
-    if wrong.is_empty() { Ok(()) } else { Err(wrong) }
+    check_real_time(transactions, &mut violations);
+    if violations.is_empty() { Ok(()) } else { Err(violations) }
 }
 
-fn sort<'a>(transactions: &'a [Transaction], wrong: &mut Vec<Violation>) -> Commits<'a> {
+fn sort<'a>(transactions: &'a [Transaction], violations: &mut Vec<Violation>) -> Commits<'a> {
     let mut commits = Commits::new();
     for (by, transaction) in transactions.iter().enumerate() {
         let commit_ts = match transaction.outcome {
@@ -55,13 +55,13 @@ fn sort<'a>(transactions: &'a [Transaction], wrong: &mut Vec<Violation>) -> Comm
                 let (name, other) = (&transaction.name, &transactions[other.by].name);
                 let explanation =
                     format!("{other} and {name} both wrote {} at {commit_ts}", show(key));
-                wrong.push(Violation { kind: ViolationKind::LostUpdate, explanation });
+                violations.push(Violation { kind: ViolationKind::LostUpdate, explanation });
             }
         }
         if writes && commit_ts <= transaction.start_ts {
             let Transaction { name, start_ts, .. } = transaction;
             let explanation = format!("{name} began at {start_ts} and committed at {commit_ts}");
-            wrong.push(Violation { kind: ViolationKind::CommittedTooEarly, explanation });
+            violations.push(Violation { kind: ViolationKind::CommittedTooEarly, explanation });
         }
     }
     commits
@@ -72,7 +72,7 @@ fn check_writers(
     transactions: &[Transaction],
     key: &Key,
     commits: &BTreeMap<u64, Commit<'_>>,
-    wrong: &mut Vec<Violation>,
+    violations: &mut Vec<Violation>,
 ) {
     let later = commits.iter().skip(1);
     for ((before_ts, before), (commit_ts, commit)) in commits.iter().zip(later) {
@@ -84,7 +84,7 @@ fn check_writers(
                 show(key),
                 commit.since
             );
-            wrong.push(Violation { kind: ViolationKind::LostUpdate, explanation });
+            violations.push(Violation { kind: ViolationKind::LostUpdate, explanation });
         }
     }
 }
@@ -93,7 +93,7 @@ fn check_reads(
     transactions: &[Transaction],
     transaction: &Transaction,
     commits: &Commits<'_>,
-    wrong: &mut Vec<Violation>,
+    violations: &mut Vec<Violation>,
 ) {
     let mut own: BTreeMap<&Key, &Value> = BTreeMap::new();
     for step in &transaction.steps {
@@ -120,7 +120,7 @@ fn check_reads(
             let (value, expected) = (show_value(value), show_value(expected));
             let explanation =
                 format!("{name} read {value} from {key} at {at}, expected {expected}");
-            wrong.push(Violation { kind: ViolationKind::WrongRead, explanation });
+            violations.push(Violation { kind: ViolationKind::WrongRead, explanation });
         }
     }
 }
@@ -148,7 +148,7 @@ fn read_newest<'a>(
 }
 
 /// Checks that each transaction sees all commits acknowledged before it began.
-fn check_real_time(transactions: &[Transaction], wrong: &mut Vec<Violation>) {
+fn check_real_time(transactions: &[Transaction], violations: &mut Vec<Violation>) {
     let mut begun: Vec<&Transaction> = transactions.iter().collect();
     begun.sort_by_key(|transaction| transaction.began);
     let writes = |step: &Step| matches!(step, Step::Write { .. });
@@ -175,7 +175,7 @@ fn check_real_time(transactions: &[Transaction], wrong: &mut Vec<Violation>) {
             let explanation = format!(
                 "{name} began after {other} had committed at {commit_ts}, and reads at {start_ts}"
             );
-            wrong.push(Violation { kind: ViolationKind::OutOfRealTime, explanation });
+            violations.push(Violation { kind: ViolationKind::OutOfRealTime, explanation });
         }
     }
 }

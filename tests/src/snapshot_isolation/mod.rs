@@ -113,7 +113,7 @@ pub enum ViolationKind {
     /// A transaction's writes are partly or wholly missing, or have the wrong commit timestamp.
     Torn,
     /// An aborted transaction's write was committed.
-    Undead,
+    AbortedWriteVisible,
     /// A transaction's outcome is unknown and cannot be inferred from its writes.
     Undecidable,
 }

@@ -55,8 +55,8 @@ fn settle_one(
     if let (Some((one, here)), Some((other, there))) = (first, kinds.next()) {
         let at = |ts: &Option<u64>| ts.map_or("never".to_owned(), |ts| format!("at {ts}"));
         let (here, there) = (show(here), show(there));
-        let words = format!("{name} wrote {here} {}, and {there} {}", at(one), at(other));
-        return wrong(ViolationKind::Torn, words);
+        let message = format!("{name} wrote {here} {}, and {there} {}", at(one), at(other));
+        return wrong(ViolationKind::Torn, message);
     }
     match (transaction.outcome, first.map(|(ts, _)| *ts)) {
         (Outcome::Unknown, Some(Some(commit_ts))) => {
@@ -66,16 +66,16 @@ fn settle_one(
         (Outcome::Unknown, None) => {
             return wrong(ViolationKind::Undecidable, format!("{name} put no value"));
         }
-        (Outcome::Committed(told), Some(found)) if found != Some(told) => {
+        (Outcome::Committed(reported), Some(found)) if found != Some(reported) => {
             let found = found.map_or("its writes are missing".to_owned(), |ts| {
                 format!("its writes are at {ts}")
             });
-            let words = format!("{name} was reported committed at {told}, but {found}");
-            return wrong(ViolationKind::Torn, words);
+            let message = format!("{name} was reported committed at {reported}, but {found}");
+            return wrong(ViolationKind::Torn, message);
         }
         (Outcome::Aborted, Some(Some(ts))) => {
-            let words = format!("{name} was reported aborted, but committed at {ts}");
-            return wrong(ViolationKind::Undead, words);
+            let message = format!("{name} was reported aborted, but committed at {ts}");
+            return wrong(ViolationKind::AbortedWriteVisible, message);
         }
         (Outcome::Committed(_) | Outcome::Aborted, _) => {}
     }

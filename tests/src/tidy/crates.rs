@@ -1,7 +1,7 @@
 //! Checks the direction of dependencies between workspace crates.
 
 /// Each crate, with the workspace crates that it may depend on.
-const ARROWS: [(&str, &[&str]); 9] = [
+const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 9] = [
     ("proto", &[]),
     ("wire", &["proto"]),
     ("consensus", &["proto"]),
@@ -15,7 +15,7 @@ const ARROWS: [(&str, &[&str]); 9] = [
 
 /// Checks that the manifest of the crate in `folder` has only allowed dependencies.
 pub fn point_down(folder: &str, manifest: &str) -> Result<(), String> {
-    let Some((_, allowed)) = ARROWS.iter().find(|(name, _)| *name == folder) else {
+    let Some((_, allowed)) = ALLOWED_DEPENDENCIES.iter().find(|(name, _)| *name == folder) else {
         return Err("has no allowed dependencies listed in tidy/crates.rs".to_owned());
     };
     for line in manifest.lines() {
@@ -33,7 +33,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn arrows_that_point_up_or_sideways_are_caught() {
+    fn upward_and_sideways_dependencies_are_rejected() {
         let uses = |name: &str| format!("[dependencies]\nquorate-{name}.workspace = true\n");
         assert!(point_down("store", &uses("consensus")).is_ok());
         assert!(point_down("store", &uses("placement")).is_err());

@@ -20,7 +20,7 @@ pub struct CliCommand {
 }
 
 /// Flags of `cargo test`, git and systemctl that our texts name.
-const OTHERS: [&str; 11] = [
+const FOREIGN_FLAGS: [&str; 11] = [
     "--release",
     "--workspace",
     "--test",
@@ -36,7 +36,7 @@ const OTHERS: [&str; 11] = [
 /// The prefix that [`joined`] gives to comments.
 const COMMENT: &str = "// ";
 /// File extensions, which distinguish file names from setting keys.
-const ENDINGS: [&str; 7] = ["rs", "md", "sh", "toml", "proto", "txt", "members"];
+const FILE_EXTENSIONS: [&str; 7] = ["rs", "md", "sh", "toml", "proto", "txt", "members"];
 
 impl CliCommand {
     /// Returns the flags of this command and all its subcommands.
@@ -88,8 +88,8 @@ pub fn commands(path: &str, text: &str, root: &CliCommand) -> Vec<String> {
     let is_script = path.ends_with(".sh") || path.ends_with(".md");
     let mut wrong = Vec::new();
     for line in joined(path, text).lines() {
-        let script = called(line.trim_start_matches(['$', ' '])).filter(|_| is_script);
-        for words in spans(line).filter_map(called).chain(script) {
+        let script = invocation_args(line.trim_start_matches(['$', ' '])).filter(|_| is_script);
+        for words in spans(line).filter_map(invocation_args).chain(script) {
             // A comment may refer to a command group.
             let run = !line.starts_with(COMMENT);
             wrong.extend(root.check(&words_of(words), run).err());
@@ -103,12 +103,12 @@ pub fn flags(path: &str, text: &str, root: &CliCommand) -> Vec<String> {
     let known = root.all_flags();
     let part_of_flag = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
     let mut wrong = Vec::new();
-    for part in said(path, text) {
+    for part in prose(path, text) {
         // These lines have cargo's flags.
         let ours = part.lines().filter(|line| !line.starts_with("cargo install "));
         for word in ours.flat_map(|line| line.split(|c: char| !part_of_flag(c))) {
             let is_flag = word.len() > 3 && word.starts_with("--") && !word.starts_with("---");
-            if is_flag && !known.contains(word) && !OTHERS.contains(&word) {
+            if is_flag && !known.contains(word) && !FOREIGN_FLAGS.contains(&word) {
                 wrong.push(format!("there is no {word}"));
             }
         }
@@ -122,12 +122,12 @@ pub fn settings(path: &str, text: &str, known: &BTreeSet<&str>) -> Vec<String> {
         known.iter().filter_map(|name| name.split_once('.')).map(|(section, _)| section).collect();
     let part_of_name = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || "._".contains(c);
     let mut wrong = Vec::new();
-    for part in said(path, text) {
+    for part in prose(path, text) {
         for word in part.split(|c: char| !part_of_name(c)) {
             let word = word.trim_end_matches('.');
             let Some((section, name)) = word.split_once('.') else { continue };
             let is_name =
-                sections.contains(section) && !name.is_empty() && !ENDINGS.contains(&name);
+                sections.contains(section) && !name.is_empty() && !FILE_EXTENSIONS.contains(&name);
             if is_name && !known.contains(word) {
                 wrong.push(format!("there is no setting {word}"));
             }
@@ -153,7 +153,7 @@ pub fn pages(text: &str) -> BTreeSet<&str> {
 /// Returns the HTTP endpoints in a source file's sentences, with or without backticks. A literal
 /// that is only a path is code, and is skipped.
 pub fn pages_in_source(path: &str, text: &str) -> BTreeSet<String> {
-    let said = said(path, text);
+    let said = prose(path, text);
     let words = said.iter().filter(|part| part.contains(' ')).flat_map(|part| part.split(' '));
     let bare = words.map(|word| {
         word.trim_start_matches(['`', '(']).trim_end_matches(['`', ')', ',', '.', ';', ':'])
@@ -167,7 +167,7 @@ fn is_page(word: &str) -> bool {
 }
 
 /// Returns the arguments, if the text starts with the program name.
-fn called(text: &str) -> Option<&str> {
+fn invocation_args(text: &str) -> Option<&str> {
     let names = ["quorate ", "./quorate ", "exec ./quorate ", "\"$QUORATE\" "];
     names.iter().find_map(|name| text.strip_prefix(name))
 }
@@ -186,7 +186,7 @@ fn spans(text: &str) -> impl Iterator<Item = &str> {
 
 /// Returns the human-readable text: a whole page, or a source file's non-test literals and
 /// comments.
-fn said(path: &str, text: &str) -> Vec<String> {
+fn prose(path: &str, text: &str) -> Vec<String> {
     if !path.ends_with(".rs") {
         return vec![joined(path, text)];
     }
@@ -209,7 +209,7 @@ fn joined(path: &str, text: &str) -> String {
         _ => "\n",
     };
     let mut lines: Vec<String> = Vec::new();
-    let (mut in_comment, mut goes_on) = (false, false);
+    let (mut in_comment, mut is_continued) = (false, false);
     for line in text.lines() {
         let start = line.trim_start();
         let comment = start.strip_prefix(mark).map(|text| text.trim_start_matches(['/', '!', ' ']));
@@ -217,10 +217,10 @@ fn joined(path: &str, text: &str) -> String {
         match (comment, lines.last_mut()) {
             (Some(words), Some(last)) if in_comment => last.extend([" ", words]),
             (Some(words), _) => lines.push(format!("{COMMENT}{words}")),
-            (None, Some(last)) if goes_on => last.push_str(start.trim_end_matches('\\')),
+            (None, Some(last)) if is_continued => last.push_str(start.trim_end_matches('\\')),
             (None, _) => lines.push(code.unwrap_or(line).to_owned()),
         }
-        (in_comment, goes_on) = (comment.is_some(), comment.is_none() && code.is_some());
+        (in_comment, is_continued) = (comment.is_some(), comment.is_none() && code.is_some());
     }
     lines.join("\n")
 }

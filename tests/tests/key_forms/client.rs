@@ -9,7 +9,7 @@
 //! Transactional scans, batch scans and range deletions end at the route's boundary.
 
 use bytes::Bytes;
-use quorate_placement::core::driver::requests::borders::{FormHints, KeyForm, Lookup};
+use quorate_placement::core::driver::requests::key_lookup::{FormHints, KeyForm, Lookup};
 use quorate_placement::core::driver::requests::routes::Previous;
 use quorate_proto::checksum::Checksum;
 use quorate_proto::memcomparable;
@@ -224,7 +224,7 @@ impl ModelClient {
     ) -> Outcome<(Region, ResponseCmd)> {
         for _ in 0..ATTEMPTS {
             let Some(route) = self.locate(cluster, key, below)? else { continue };
-            let asked = request(
+            let built = request(
                 &route,
                 Context {
                     region_id: route.id,
@@ -234,9 +234,9 @@ impl ModelClient {
                     ..Default::default()
                 },
             );
-            let reported = quorate_store::core::serving::route::misjudged_connection(&asked);
+            let reported = quorate_store::core::request::route::misjudged_connection(&built);
             self.hints.raw |= reported == Some(self.hints.connection);
-            let mut response = cluster.serve(asked);
+            let mut response = cluster.serve(built);
             let error = match &mut response {
                 ResponseCmd::Scan(it) => it.region_error.take(),
                 ResponseCmd::RawScan(it) => it.region_error.take(),
@@ -311,11 +311,12 @@ impl ModelClient {
 
     /// Decodes the boundaries as clients do: bytes after a complete form are ignored.
     fn decode(&self, region: Region) -> Outcome<Region> {
-        let decode = |border: &Bytes| {
-            if self.kind == ClientKind::RawV1 || border.is_empty() {
-                return Ok(border.clone());
+        let decode = |boundary: &Bytes| {
+            if self.kind == ClientKind::RawV1 || boundary.is_empty() {
+                return Ok(boundary.clone());
             }
-            let key = (0..=border.len()).find_map(|end| memcomparable::decode(&border[..end]).ok());
+            let key =
+                (0..=boundary.len()).find_map(|end| memcomparable::decode(&boundary[..end]).ok());
             key.map(Bytes::from).ok_or("a boundary cannot be decoded")
         };
         Ok(Region {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_consensus::engine::{Cf, Direction, MemoryEngine, Reader as _};
-use quorate_consensus::multi_raft::{ApplyTask, Committed};
+use quorate_consensus::multi_raft::{ApplyTask, CommittedEntry};
 use quorate_consensus::time::Instant;
 use quorate_placement::core::command::SavedRegion;
 use quorate_placement::core::tree::{RegionStatus, RegionTree};
@@ -15,12 +15,12 @@ use quorate_proto::{
     memcomparable,
 };
 use quorate_store::core::command::{self, Stamp};
-use quorate_store::core::serving::{ClientRequest, ReadStep, RequestOutput, route, to_wire};
-use quorate_store::core::txn::{
-    Assertion, CommitMode, Mutation, MutationKind, PessimisticAction, Prewrite, PrewriteStep, View,
-    prewrite,
+use quorate_store::core::mvcc::{
+    Assertion, CommitMode, Mutation, MutationKind, MvccReader, PessimisticAction, Prewrite,
+    PrewriteStep, prewrite,
 };
-use quorate_store::core::{Applier, ApplyAnswer, Effort, ReadPath};
+use quorate_store::core::request::{ClientRequest, ReadStep, RequestOutput, route, to_wire};
+use quorate_store::core::{Applier, ApplyResponse, ReadMode, ReadPath};
 use quorate_wire::command::SplitTo;
 use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
@@ -114,27 +114,29 @@ impl ModelCluster {
     }
 
     /// Serves a request in the same steps as the store's shell.
-    pub(crate) fn serve(&mut self, asked: RequestCmd) -> ResponseCmd {
-        let is_raw_v2 = route::is_raw_v2(&asked);
-        let (kind, request) = ClientRequest::parse(asked).unwrap();
+    pub(crate) fn serve(&mut self, wire_request: RequestCmd) -> ResponseCmd {
+        let is_raw_v2 = route::is_raw_v2(&wire_request);
+        let (kind, request) = ClientRequest::parse(wire_request).unwrap();
         let directory = Arc::clone(self.applier.directory());
         let result = match request.unwrap() {
             ClientRequest::Read(mut read) => {
                 let reads = ReadPath::new(directory, Arc::new(self.engine.clone()));
                 let now = Instant::from_millis(1);
-                read.indexed();
+                read.read_index_applied();
                 match read.next(&reads, now) {
-                    ReadStep::Look(pass) => {
-                        read.look(&reads, &pass, Effort::Whole).map_err(Into::into)
+                    ReadStep::Execute(pass) => {
+                        read.execute(&reads, &pass, ReadMode::Blocking).map_err(Into::into)
                     }
-                    ReadStep::Answer(result) => result,
+                    ReadStep::Respond(result) => result,
                     step => panic!("{step:?}"),
                 }
             }
-            ClientRequest::Write(write) => write.propose(&directory, 0).map(|(region, command)| {
-                self.apply(region, command);
-                RequestOutput::Done
-            }),
+            ClientRequest::Write(write) => {
+                write.prepare_command(&directory, 0).map(|(region, command)| {
+                    self.apply(region, command);
+                    RequestOutput::Done
+                })
+            }
             request => panic!("{request:?}"),
         };
         let mut response = to_wire(kind, result);
@@ -164,12 +166,12 @@ impl ModelCluster {
             assertion_level: Default::default(),
             is_retry: false,
         };
-        let view = View { reader: &self.engine, safe_point: Tso::ZERO };
+        let view = MvccReader { reader: &self.engine, safe_point: Tso::ZERO };
         let PrewriteStep::NeedsTimestamp(undated) = prewrite(&view, request).unwrap() else {
             panic!("a one-phase commit needs a timestamp")
         };
         let (writes, region) = (undated.at(Tso(20)).writes, self.region_at(b""));
-        let command = command::transact(Stamp::of(&region, 0), Term(0), &writes, Tso::ZERO);
+        let command = command::txn_writes(Stamp::of(&region, 0), Term(0), &writes, Tso::ZERO);
         self.apply(region.id, command.unwrap());
     }
 
@@ -181,10 +183,15 @@ impl ModelCluster {
         let index = self.last_index.entry(group).or_insert(quorate_proto::limits::INITIAL_INDEX);
         *index += 1;
         let (index, tokens) = (LogIndex(*index), vec![()]);
-        let entries = vec![Committed { index, term: TERM, data, changes_members: false, tokens }];
+        let entries =
+            vec![CommittedEntry { index, term: TERM, data, changes_members: false, tokens }];
         let mut answers = Vec::new();
         self.applier.apply(vec![ApplyTask { group, entries }], &mut answers).unwrap();
-        assert!(!matches!(answers[0].answer, ApplyAnswer::Refused(_)), "{:?}", answers[0].answer);
+        assert!(
+            !matches!(answers[0].response, ApplyResponse::Refused(_)),
+            "{:?}",
+            answers[0].response
+        );
     }
 
     fn elect_and_report(&mut self) {
@@ -193,7 +200,7 @@ impl ModelCluster {
             let region = Region::clone(&local.region().unwrap());
             let leader = Some(region.peers[0]);
             let saved = SavedRegion { region, leader, term: TERM, bytes: 0, keys: 0 };
-            self.tree.offer(RegionStatus::from_saved(saved)).unwrap();
+            self.tree.insert(RegionStatus::from_saved(saved)).unwrap();
         }
     }
 }

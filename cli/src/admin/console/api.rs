@@ -22,9 +22,9 @@ use crate::admin::{events, id, region};
 use crate::output;
 
 /// Time for which the overview is cached and shared by all browsers.
-const SHARED_FOR: Duration = Duration::from_millis(250);
+const OVERVIEW_TTL: Duration = Duration::from_millis(250);
 /// Regions per page.
-const PAGE: u32 = 50;
+const PAGE_SIZE: u32 = 50;
 
 type Source = State<Arc<ConsoleSource>>;
 /// Errors are returned as plain text.
@@ -41,7 +41,7 @@ pub(super) fn routes(source: Arc<ConsoleSource>) -> Router {
 }
 
 async fn overview(State(source): Source) -> Json<Value> {
-    Json(source.overview(SHARED_FOR).await)
+    Json(source.overview(OVERVIEW_TTL).await)
 }
 
 #[derive(Default, Deserialize)]
@@ -52,9 +52,9 @@ struct EventsQuery {
 
 async fn events_after(State(source): Source, Query(query): Query<EventsQuery>) -> ApiResult {
     let request = EventsRequest { after: query.after, ..EventsRequest::default() };
-    let kept = events::kept(source.client().await.map_err(failed)?, request).await;
-    let kept = kept.map_err(|failure| (StatusCode::SERVICE_UNAVAILABLE, failure.words))?;
-    Ok(Json(kept.iter().map(events::object).collect()))
+    let kept = events::retained(source.client().await.map_err(failed)?, request).await;
+    let kept = kept.map_err(|failure| (StatusCode::SERVICE_UNAVAILABLE, failure.message))?;
+    Ok(Json(kept.iter().map(events::to_json).collect()))
 }
 
 #[derive(Default, Deserialize)]
@@ -66,7 +66,7 @@ struct HeatQuery {
 
 async fn heat(State(source): Source, Query(query): Query<HeatQuery>) -> ApiResult<Response> {
     // Takes several milliseconds, so keep it off the thread that serves timestamps.
-    let answer = tokio::task::spawn_blocking(move || {
+    let response = tokio::task::spawn_blocking(move || {
         let map = source.heat.lock().map(query.period, query.metric);
         let columns = map.columns.iter().map(|column| {
             let regions = column.regions.iter().map(|region| region.map_or(0, RegionId::get));
@@ -85,7 +85,7 @@ async fn heat(State(source): Source, Query(query): Query<HeatQuery>) -> ApiResul
         });
         Json(document).into_response()
     });
-    answer.await.map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))
+    response.await.map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))
 }
 
 #[derive(Default, Deserialize)]
@@ -116,12 +116,12 @@ async fn regions(State(source): Source, Query(query): Query<RegionsQuery>) -> Ap
         unhealthy: query.unhealthy,
         order: order.into(),
         offset: query.offset,
-        limit: PAGE,
+        limit: PAGE_SIZE,
     };
     let client = source.client().await.map_err(failed)?;
     let page = client.list_regions(request).await.map_err(failed)?;
     let rows: Value = page.regions.into_iter().filter_map(|one| row(one, page.window_ms)).collect();
-    Ok(Json(json!({ "total": page.total, "page": PAGE, "regions": rows })))
+    Ok(Json(json!({ "total": page.total, "page": PAGE_SIZE, "regions": rows })))
 }
 
 /// Builds a row of `quorate region list`, extended with the region's state, size and traffic.
@@ -141,8 +141,9 @@ fn row(listed: ListedRegion, window_ms: u64) -> Option<Value> {
 
 async fn explanation(State(source): Source, Path(name): Path<String>) -> ApiResult {
     let id = id::region_id(&name).map_err(invalid)?;
-    let told = source.client().await.map_err(failed)?.explain_region(id).await.map_err(failed)?;
-    Ok(Json(region::explain::document(&told, SystemTime::now())))
+    let response =
+        source.client().await.map_err(failed)?.explain_region(id).await.map_err(failed)?;
+    Ok(Json(region::explain::document(&response, SystemTime::now())))
 }
 
 fn bound(text: &str) -> ApiResult<Bytes> {

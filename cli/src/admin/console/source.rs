@@ -20,7 +20,7 @@ const DEADLINE: Duration = Duration::from_secs(3);
 const SAMPLE_EVERY: Duration = Duration::from_millis(WINDOW_MS * 2 / 5);
 /// Refresh interval of the overview while no browser is open. Users tend to open the console only
 /// after a failure, when it may no longer be possible to fetch one.
-const UNWATCHED: Duration = Duration::from_secs(30);
+const IDLE_REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 /// Events in the overview.
 const EVENTS: u32 = 50;
 
@@ -37,11 +37,11 @@ pub(super) struct ConsoleSource {
 #[derive(Default)]
 struct CachedOverview {
     /// When the last attempt ended.
-    asked: Option<Instant>,
+    last_fetch: Option<Instant>,
     /// The error of the last attempt, if it failed.
     error: Option<String>,
     /// The last successful fetch and its time.
-    known: Option<(Instant, Value)>,
+    last_success: Option<(Instant, Value)>,
 }
 
 impl ConsoleSource {
@@ -70,24 +70,24 @@ impl ConsoleSource {
         json!({
             "member": self.member.name,
             "error": cached.error,
-            "age_ms": cached.known.as_ref().map(|(at, _)| at.elapsed().as_millis() as u64),
-            "cluster": cached.known.as_ref().map(|(_, cluster)| cluster),
+            "age_ms": cached.last_success.as_ref().map(|(at, _)| at.elapsed().as_millis() as u64),
+            "cluster": cached.last_success.as_ref().map(|(_, cluster)| cluster),
         })
     }
 
     async fn refreshed(&self, max_age: Duration) -> tokio::sync::MutexGuard<'_, CachedOverview> {
         let mut cached = self.overview.lock().await;
-        if cached.asked.is_none_or(|at| at.elapsed() >= max_age) {
+        if cached.last_fetch.is_none_or(|at| at.elapsed() >= max_age) {
             // The event stream has no deadline of its own.
-            let asked = tokio::time::timeout(2 * DEADLINE, self.cluster()).await;
+            let last_fetch = tokio::time::timeout(2 * DEADLINE, self.cluster()).await;
             let silent = |_| Err(CliFailure::unavailable("the leader stopped responding"));
-            match asked.unwrap_or_else(silent) {
+            match last_fetch.unwrap_or_else(silent) {
                 Ok(cluster) => {
-                    (cached.known, cached.error) = (Some((Instant::now(), cluster)), None)
+                    (cached.last_success, cached.error) = (Some((Instant::now(), cluster)), None)
                 }
-                Err(failure) => cached.error = Some(failure.words),
+                Err(failure) => cached.error = Some(failure.message),
             }
-            cached.asked = Some(Instant::now());
+            cached.last_fetch = Some(Instant::now());
         }
         cached
     }
@@ -100,12 +100,12 @@ impl ConsoleSource {
             client.operators(0, true)
         )?;
         let newest = EventsRequest { limit: EVENTS, ..EventsRequest::default() };
-        let newest = events::kept(client, newest).await?;
+        let newest = events::retained(client, newest).await?;
         Ok(json!({
-            "status": status::document(&report, &health::judge(&report)),
+            "status": status::document(&report, &health::evaluate(&report)),
             "schedulers": scheduler::table(&schedulers).to_json(),
-            "operators": operators.iter().map(operator::object).collect::<Value>(),
-            "events": newest.iter().map(events::object).collect::<Value>(),
+            "operators": operators.iter().map(operator::to_json).collect::<Value>(),
+            "events": newest.iter().map(events::to_json).collect::<Value>(),
         }))
     }
 
@@ -125,6 +125,6 @@ async fn keep_sampling(source: Weak<ConsoleSource>) {
         if let Err(error) = source.sample().await {
             tracing::debug!(%error, "failed to sample traffic for the heat map");
         }
-        drop(source.refreshed(UNWATCHED).await);
+        drop(source.refreshed(IDLE_REFRESH_INTERVAL).await);
     }
 }

@@ -24,7 +24,7 @@ use crate::exit::{CliFailure, CliResult};
 use crate::output::{self, plural};
 
 /// Interval for polling a cluster that is still changing.
-const LOOK: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(Clone, Debug, clap::Subcommand)]
 pub(crate) enum RecoverCommand {
@@ -87,9 +87,9 @@ pub(crate) async fn recover(command: RecoverCommand) -> CliResult {
 }
 
 /// Appends a recovery hint to an error caused by placement having no leader.
-pub(super) fn without_placement(mut failure: CliFailure) -> CliFailure {
-    if failure.words.contains("knows no leader") {
-        failure.words +=
+pub(super) fn with_recovery_hint(mut failure: CliFailure) -> CliFailure {
+    if failure.message.contains("knows no leader") {
+        failure.message +=
             "; if a majority of members is permanently lost, see `quorate recover placement`";
     }
     failure
@@ -102,14 +102,14 @@ impl From<RecoveryRefusal> for CliFailure {
 }
 
 async fn plan(lost: &[u64], admin: &AdminArgs) -> CliResult<RecoveryPlan> {
-    let placement = admin.connection.placement_client().await.map_err(without_placement)?;
+    let placement = admin.connection.placement_client().await.map_err(with_recovery_hint)?;
     let deadline = Instant::now() + Duration::from_secs(admin.connection.timeout);
     loop {
         let mut known = placement.prepare_recovery(lost, 0).await?;
-        let stores = SurveyedStores::of(&known, &admin.connection).await?;
+        let stores = SurveyedStores::survey_all(&known, &admin.connection).await?;
         match recovery::plan(&known, &stores.surveys) {
             Err(RecoveryRefusal::Unsettled(..)) if Instant::now() < deadline => {
-                tokio::time::sleep(LOOK).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
             draft => {
                 let ids = draft?.ranges.len() as u64 * IDS_PER_RANGE;
@@ -123,14 +123,14 @@ async fn plan(lost: &[u64], admin: &AdminArgs) -> CliResult<RecoveryPlan> {
 /// Checks that `accepted` names exactly the plan's empty regions. Their ids are unique to this
 /// plan, so a confirmation for another plan does not match.
 fn check_accepted(plan: &RecoveryPlan, accepted: &[RegionId]) -> CliResult {
-    let empty: BTreeSet<RegionId> = show::holes(plan).map(|hole| hole.region_id()).collect();
+    let empty: BTreeSet<RegionId> = show::lost_ranges(plan).map(|hole| hole.region_id()).collect();
     if empty == accepted.iter().copied().collect() {
         return Ok(());
     }
     if empty.is_empty() {
         return Err(CliFailure::error("no region of this plan is empty: omit --accept-empty"));
     }
-    let keys: Vec<String> = show::holes(plan).map(|hole| hole.keys().to_string()).collect();
+    let keys: Vec<String> = show::lost_ranges(plan).map(|hole| hole.keys().to_string()).collect();
     Err(CliFailure::error(format!(
         "no store has any data of {}: to accept the loss of these keys, pass --accept-empty {}",
         keys.join(", "),
@@ -139,18 +139,18 @@ fn check_accepted(plan: &RecoveryPlan, accepted: &[RegionId]) -> CliResult {
 }
 
 async fn apply(plan: &RecoveryPlan, admin: &AdminArgs) -> CliResult {
-    let placement = admin.connection.placement_client().await.map_err(without_placement)?;
+    let placement = admin.connection.placement_client().await.map_err(with_recovery_hint)?;
     let (cluster_id, found) = (plan.cluster_id, placement.cluster_id());
     if cluster_id != found {
-        let words = format!("the plan is for cluster {cluster_id}, and this is cluster {found}");
-        return Err(CliFailure::error(words));
+        let message = format!("the plan is for cluster {cluster_id}, and this is cluster {found}");
+        return Err(CliFailure::error(message));
     }
-    let stores = checked(plan, &placement, admin).await?;
+    let stores = survey_and_check(plan, &placement, admin).await?;
     let fence = FenceRequest { cluster_id, lost: plan.lost.clone(), id_floor: 0 };
     placement.fence(&fence).await?;
     stores.fence(&fence).await?;
     // Check again: until it was fenced, a lost store could still reach the others.
-    let stores = checked(plan, &placement, admin).await?;
+    let stores = survey_and_check(plan, &placement, admin).await?;
     for order in &plan.orders {
         stores.recover(order).await?;
         // Announce after each store: if this run is interrupted, the next plan omits these ranges.
@@ -169,20 +169,20 @@ async fn apply(plan: &RecoveryPlan, admin: &AdminArgs) -> CliResult {
                     region.id
                 )));
             }
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
     Ok(())
 }
 
 /// Surveys the surviving stores and checks that their state still matches the plan.
-async fn checked(
+async fn survey_and_check(
     plan: &RecoveryPlan,
     placement: &PlacementClient,
     admin: &AdminArgs,
 ) -> CliResult<SurveyedStores> {
     let known = placement.prepare_recovery(&plan.lost, 0).await?;
-    let stores = SurveyedStores::of(&known, &admin.connection).await?;
+    let stores = SurveyedStores::survey_all(&known, &admin.connection).await?;
     recovery::check(plan, &known, &stores.surveys)?;
     Ok(stores)
 }

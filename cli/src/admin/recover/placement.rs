@@ -6,9 +6,9 @@ use std::path::PathBuf;
 use futures::future::join_all;
 use quorate_consensus::node::listen;
 use quorate_placement::core::command::PlacementMember;
-use quorate_placement::core::recovery::rebuild::{PlacementRemains, RebuiltPlacement};
-use quorate_placement::core::state::StoreLife;
-use quorate_placement::{MemberFolder, PlacementError};
+use quorate_placement::core::recovery::rebuild::{RebuiltPlacement, SurvivingState};
+use quorate_placement::core::state::PersistedStoreState;
+use quorate_placement::{MemberDataDir, PlacementError};
 use quorate_proto::wire::recovery::FenceRequest;
 use quorate_proto::{NodeId, Role, StoreId, Tso};
 use serde_json::json;
@@ -55,9 +55,9 @@ fn failed(error: PlacementError) -> CliFailure {
 
 pub(super) async fn rebuild(args: &RebuildArgs) -> CliResult {
     let former = args.from.as_ref().map(|path| {
-        MemberFolder::former(path).map_err(failed)?.ok_or_else(|| {
-            let words = "holds no placement member's state: fix --from, or use only --stores";
-            CliFailure::error(format!("{} {words}", path.display()))
+        MemberDataDir::open_former(path).map_err(failed)?.ok_or_else(|| {
+            let message = "holds no placement member's state: fix --from, or use only --stores";
+            CliFailure::error(format!("{} {message}", path.display()))
         })
     });
     let (former, remains) = former.transpose()?.unzip();
@@ -87,12 +87,12 @@ pub(super) async fn rebuild(args: &RebuildArgs) -> CliResult {
     if args.from.as_ref() == Some(&args.data) {
         return Err(taken());
     }
-    let folder = MemberFolder::empty(&args.data).map_err(failed)?.ok_or_else(taken)?;
+    let dir = MemberDataDir::open_empty(&args.data).map_err(failed)?.ok_or_else(taken)?;
     let lost = args.lost.iter().map(|store| store.0).collect();
     let id_floor = rebuilt.counters.last_id;
     stores.fence(&FenceRequest { cluster_id: stores.cluster_id, lost, id_floor }).await?;
-    former.iter().try_for_each(MemberFolder::supersede).map_err(failed)?;
-    folder.found(rebuilt).map_err(failed)?;
+    former.iter().try_for_each(MemberDataDir::supersede).map_err(failed)?;
+    dir.bootstrap(rebuilt).map_err(failed)?;
     let quoted = |text| shlex::try_quote(text).unwrap_or_default();
     output::note(&format!(
         "Rebuilt. Never start a former member again. Start the new one, then let others join:\n  \
@@ -104,33 +104,35 @@ pub(super) async fn rebuild(args: &RebuildArgs) -> CliResult {
 }
 
 /// Surveys the stores given on the command line and, transitively, all stores that they know.
-async fn find_stores(args: &RebuildArgs, remains: &PlacementRemains) -> CliResult<SurveyedStores> {
+async fn find_stores(args: &RebuildArgs, remains: &SurvivingState) -> CliResult<SurveyedStores> {
     let mut stores = SurveyedStores::default();
     stores.cluster_id = remains.state().cluster().map_or(0, |cluster| cluster.id);
-    stores.ask(args.stores.clone(), &args.admin.connection).await;
-    if let Some((address, Some(why))) = stores.asked.iter().find(|(_, why)| why.is_some()) {
-        let words = format!("{address}: {why}; --stores must list running stores of this cluster");
-        return Err(CliFailure::unavailable(words));
+    stores.survey_addresses(args.stores.clone(), &args.admin.connection).await;
+    if let Some((address, Some(why))) = stores.contacted.iter().find(|(_, why)| why.is_some()) {
+        let message =
+            format!("{address}: {why}; --stores must list running stores of this cluster");
+        return Err(CliFailure::unavailable(message));
     }
     let known = loop {
         let known = remains.stores(&stores.surveys);
         // Try every address from every source, because some may be out of date.
-        let told =
+        let reported =
             stores.surveys.iter().flat_map(|it| &it.stores).map(|it| (StoreId(it.id), &it.address));
-        let all = told.chain(remains.state().stores().values().map(|it| (it.id, &it.address)));
-        let staying = all.filter(|(id, _)| known[id].life != StoreLife::Left);
+        let all = reported.chain(remains.state().stores().values().map(|it| (it.id, &it.address)));
+        let staying = all.filter(|(id, _)| known[id].persisted_state != PersistedStoreState::Left);
         let mut new: BTreeSet<String> = staying.map(|(_, address)| address.clone()).collect();
-        new.retain(|address| !stores.asked.contains_key(address));
+        new.retain(|address| !stores.contacted.contains_key(address));
         if new.is_empty() {
             break known;
         }
-        stores.ask(new.into_iter().collect(), &args.admin.connection).await;
+        stores.survey_addresses(new.into_iter().collect(), &args.admin.connection).await;
     };
     if let Some(store) = args.lost.iter().find(|store| !known.contains_key(store)) {
         return Err(CliFailure::error(format!("unknown store {store}: check --lost")));
     }
-    let expected =
-        known.values().filter(|it| it.life != StoreLife::Left && !args.lost.contains(&it.id));
+    let expected = known.values().filter(|it| {
+        it.persisted_state != PersistedStoreState::Left && !args.lost.contains(&it.id)
+    });
     stores.check(expected.map(|store| (store.id, store.address.as_str())), &args.lost)?;
     Ok(stores)
 }
@@ -138,7 +140,7 @@ async fn find_stores(args: &RebuildArgs, remains: &PlacementRemains) -> CliResul
 /// Checks that the old placement group is stopped. Otherwise both would allocate timestamps.
 async fn check_stopped(
     args: &RebuildArgs,
-    remains: &PlacementRemains,
+    remains: &SurvivingState,
     stores: &SurveyedStores,
 ) -> CliResult {
     let connection = &args.admin.connection;
@@ -146,11 +148,11 @@ async fn check_stopped(
     members.extend(remains.state().members().values().map(|member| &member.address));
     members.extend(&connection.placement);
     members.insert(&args.advertise);
-    let answers = members.into_iter().map(|address| async move {
+    let probes = members.into_iter().map(|address| async move {
         (connection.link(address).ok()?.placement_cluster_id().await? == stores.cluster_id)
             .then_some(address)
     });
-    match join_all(answers).await.into_iter().flatten().next() {
+    match join_all(probes).await.into_iter().flatten().next() {
         // The stores may reach a group that this command cannot.
         None => match stores.surveys.iter().find(|survey| survey.hears_placement) {
             None => Ok(()),
@@ -181,8 +183,8 @@ fn summary(args: &RebuildArgs, rebuilt: &RebuiltPlacement, stores: &SurveyedStor
         ("stores", surveyed.collect()),
         ("fenced for good", args.lost.iter().map(ToString::to_string).collect()),
         ("ids above", json!(counters.last_id)),
-        ("timestamps from", json!(output::moment(counters.time_ceiling_ms))),
-        ("safe point", json!(output::moment(Tso(counters.safe_point).physical_ms()))),
+        ("timestamps from", json!(output::utc_time(counters.time_ceiling_ms))),
+        ("safe point", json!(output::utc_time(Tso(counters.safe_point).physical_ms()))),
     ] {
         table.push(vec![json!(name), value]);
     }

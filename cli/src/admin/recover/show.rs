@@ -32,8 +32,8 @@ pub(super) fn ranges(plan: &RecoveryPlan, format: Format) -> CliResult {
         let leader_index = known.map(|known| known.last_index);
         table.push(vec![
             json!(region.map(|region| region.to_string())),
-            output::written(&keys.start),
-            output::written(&keys.end),
+            output::escaped(&keys.start),
+            output::escaped(&keys.end),
             json!(survivor.map(|_| range.store().to_string())),
             json!(survivor.map(|survivor| survivor.last_term)),
             json!(survivor.map(|survivor| survivor.last_index)),
@@ -52,7 +52,7 @@ fn risk(range: &RecoveredRange, leader_index: u64) -> String {
     let Some(survivor) = &range.survivor else { return "ALL KEYS: no replica is left".to_owned() };
     let writes = match survivor.time_ms {
         0 => format!("writes after entry {}", survivor.last_index),
-        time_ms => format!("writes after {}", output::moment(time_ms)),
+        time_ms => format!("writes after {}", output::utc_time(time_ms)),
     };
     match leader_index.saturating_sub(survivor.last_index) {
         _ if range.outdated => format!("{writes}; it missed a split or a merge"),
@@ -67,29 +67,30 @@ pub(super) fn advice(plan: &RecoveryPlan, file: &Path) -> String {
         return "every region has a majority: there is nothing to recover, and no plan was written"
             .to_owned();
     }
-    let mut words = match plan.ranges.len() {
+    let mut message = match plan.ranges.len() {
         0 => "every region has a majority; replicas of obsolete regions remain to be removed"
             .to_owned(),
         count => format!("{} without a majority", plural(count as u64, "range")),
     };
     if !plan.lost.is_empty() {
-        words += &format!(
+        message += &format!(
             "; {} will be fenced permanently",
             list(plan.lost.iter().copied().map(StoreId))
         );
     }
     let file = file.to_string_lossy();
     let file = shlex::try_quote(&file).unwrap_or_default();
-    words +=
+    message +=
         &format!("\nNothing has changed yet. To apply the plan:\n  quorate recover apply {file}");
-    if holes(plan).next().is_some() {
-        words += &format!(" --accept-empty {}", list(holes(plan).map(RecoveredRange::region_id)));
+    if lost_ranges(plan).next().is_some() {
+        message +=
+            &format!(" --accept-empty {}", list(lost_ranges(plan).map(RecoveredRange::region_id)));
     }
-    words
+    message
 }
 
 /// Returns the ranges that have no surviving replica.
-pub(super) fn holes(plan: &RecoveryPlan) -> impl Iterator<Item = &RecoveredRange> {
+pub(super) fn lost_ranges(plan: &RecoveryPlan) -> impl Iterator<Item = &RecoveredRange> {
     plan.ranges.iter().filter(|range| range.survivor.is_none())
 }
 

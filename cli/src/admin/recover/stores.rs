@@ -18,18 +18,21 @@ pub(super) struct SurveyedStores {
     pub(super) surveys: Vec<StoreSurvey>,
     links: BTreeMap<StoreId, RecoveryLink>,
     /// The addresses contacted, each with its error if it failed.
-    pub(super) asked: BTreeMap<String, Option<String>>,
+    pub(super) contacted: BTreeMap<String, Option<String>>,
     /// If 0, taken from the first store that responds.
     pub(super) cluster_id: u64,
 }
 
 impl SurveyedStores {
     /// Surveys all stores known to placement.
-    pub(super) async fn of(known: &PrepareResponse, connection: &ConnectArgs) -> CliResult<Self> {
+    pub(super) async fn survey_all(
+        known: &PrepareResponse,
+        connection: &ConnectArgs,
+    ) -> CliResult<Self> {
         let mut stores = Self { cluster_id: known.cluster_id, ..Self::default() };
         // Include the lost stores: one that is cut off from placement may still be serving.
         let all = known.survivors.iter().chain(&known.lost);
-        stores.ask(all.map(|store| store.address.clone()).collect(), connection).await;
+        stores.survey_addresses(all.map(|store| store.address.clone()).collect(), connection).await;
         let lost: Vec<_> = known.lost.iter().map(|store| StoreId(store.id)).collect();
         stores
             .check(known.survivors.iter().map(|it| (StoreId(it.id), it.address.as_str())), &lost)?;
@@ -37,18 +40,22 @@ impl SurveyedStores {
     }
 
     /// Surveys the stores at these addresses.
-    pub(super) async fn ask(&mut self, addresses: Vec<String>, connection: &ConnectArgs) {
+    pub(super) async fn survey_addresses(
+        &mut self,
+        addresses: Vec<String>,
+        connection: &ConnectArgs,
+    ) {
         let answers = addresses.iter().map(|address| async move {
-            let link = connection.link(address).map_err(|failure| failure.words)?;
+            let link = connection.link(address).map_err(|failure| failure.message)?;
             link.survey().await.map(|survey| (link, survey))
         });
         for (answer, address) in join_all(answers).await.into_iter().zip(addresses) {
-            let taken = answer.and_then(|(link, survey)| self.take(link, survey));
-            self.asked.insert(address, taken.err());
+            let taken = answer.and_then(|(link, survey)| self.record(link, survey));
+            self.contacted.insert(address, taken.err());
         }
     }
 
-    fn take(&mut self, link: RecoveryLink, survey: StoreSurvey) -> Result<(), String> {
+    fn record(&mut self, link: RecoveryLink, survey: StoreSurvey) -> Result<(), String> {
         if ![0, survey.cluster_id].contains(&self.cluster_id) {
             return Err(format!(
                 "it belongs to cluster {}, not {}",
@@ -69,13 +76,14 @@ impl SurveyedStores {
         lost: &[StoreId],
     ) -> CliResult {
         if let Some(store) = lost.iter().find(|store| self.links.contains_key(store)) {
-            let words = format!("{store} is alive: --lost must list only permanently lost stores");
-            return Err(CliFailure::error(words));
+            let message =
+                format!("{store} is alive: --lost must list only permanently lost stores");
+            return Err(CliFailure::error(message));
         }
         let silent: Vec<_> =
             expected.filter(|(store, _)| !self.links.contains_key(store)).collect();
         let Some((first, address)) = silent.first() else { return Ok(()) };
-        let why = self.asked.get(*address).and_then(Option::as_deref);
+        let why = self.contacted.get(*address).and_then(Option::as_deref);
         let silent = silent.iter().map(|(store, _)| store);
         Err(CliFailure::unavailable(format!(
             "no response from {} ({first} at {address}: {}); restart them if possible, which loses \
@@ -88,7 +96,7 @@ impl SurveyedStores {
 
     pub(super) async fn fence(&self, request: &FenceRequest) -> CliResult {
         for (store, link) in &self.links {
-            link.fence(request).await.map_err(|why| broken_off(*store, &why))?;
+            link.fence(request).await.map_err(|why| recovery_failed(*store, &why))?;
         }
         Ok(())
     }
@@ -96,8 +104,8 @@ impl SurveyedStores {
     pub(super) async fn recover(&self, order: &RecoveryOrder) -> CliResult {
         let store = StoreId(order.store_id);
         let link =
-            self.links.get(&store).ok_or_else(|| broken_off(store, "it was not surveyed"))?;
-        link.recover(order).await.map_err(|why| broken_off(store, &why))
+            self.links.get(&store).ok_or_else(|| recovery_failed(store, "it was not surveyed"))?;
+        link.recover(order).await.map_err(|why| recovery_failed(store, &why))
     }
 }
 
@@ -113,6 +121,6 @@ impl ConnectArgs {
     }
 }
 
-fn broken_off(store: StoreId, why: &str) -> CliFailure {
+fn recovery_failed(store: StoreId, why: &str) -> CliFailure {
     CliFailure::error(format!("the recovery failed at {store}: {why}; run this command again"))
 }

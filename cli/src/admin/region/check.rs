@@ -18,9 +18,9 @@ use crate::exit::{CliFailure, CliResult, Code};
 use crate::output::{self, Table};
 
 /// Maximum number of concurrent checks. A store accepts up to eight.
-const CONCURRENT: usize = 4;
+const MAX_CONCURRENT_CHECKS: usize = 4;
 /// Pause before a check that could not start is retried.
-const RETRY: Duration = Duration::from_millis(200);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Arguments of `quorate region check`.
 #[derive(Clone, Debug, clap::Args)]
@@ -53,7 +53,7 @@ fn scope(text: &str) -> Result<CheckScope, String> {
 }
 
 /// The outcome of checking one Raft group.
-enum CheckEnd {
+enum CheckOutcome {
     Report(CheckReport),
     /// No leader could run the check, for this reason.
     Unavailable(String),
@@ -79,11 +79,11 @@ pub(super) async fn check(RegionCheckArgs { scope, key, common }: RegionCheckArg
         }
         None => vec![super::find(&placement, None, key.as_deref()).await?.region.id],
     };
-    let (dialer, patience) =
+    let (dialer, timeout) =
         (common.connection.dialer()?, Duration::from_secs(common.connection.timeout));
-    let checks = groups.iter().map(|group| check_group(&placement, &dialer, *group, patience));
-    let ends: Vec<CheckEnd> =
-        futures::stream::iter(checks).buffered(CONCURRENT).try_collect().await?;
+    let checks = groups.iter().map(|group| check_group(&placement, &dialer, *group, timeout));
+    let ends: Vec<CheckOutcome> =
+        futures::stream::iter(checks).buffered(MAX_CONCURRENT_CHECKS).try_collect().await?;
 
     let columns =
         ["region", "verdict", "index", "entries", "bytes", "checked", "divergent", "note"];
@@ -105,15 +105,15 @@ pub(super) async fn check(RegionCheckArgs { scope, key, common }: RegionCheckArg
             ]
         };
         table.push(match end {
-            CheckEnd::Report(report) => {
+            CheckOutcome::Report(report) => {
                 degraded += usize::from(judge(report) != ConsistencyVerdict::Consistent);
                 row(report)
             }
-            CheckEnd::Unavailable(reason) => {
+            CheckOutcome::Unavailable(reason) => {
                 unavailable += 1;
                 unchecked("unavailable", reason)
             }
-            CheckEnd::Merged => {
+            CheckOutcome::Merged => {
                 unchecked("merged", "it was merged into a neighbour during the check")
             }
         });
@@ -123,8 +123,8 @@ pub(super) async fn check(RegionCheckArgs { scope, key, common }: RegionCheckArg
     match (unavailable, degraded) {
         (0, 0) => Ok(()),
         (0, _) => {
-            let words = format!("{degraded} of {total} checks did not find all replicas equal");
-            Err(CliFailure { code: Code::Degraded, words })
+            let message = format!("{degraded} of {total} checks did not find all replicas equal");
+            Err(CliFailure { code: Code::Degraded, message })
         }
         _ => Err(CliFailure::unavailable(format!(
             "{unavailable} of {total} checks could not run; see `quorate status`"
@@ -132,13 +132,13 @@ pub(super) async fn check(RegionCheckArgs { scope, key, common }: RegionCheckArg
     }
 }
 
-/// Requests a check from the group's leader. Retries for up to `patience` if it cannot start.
+/// Requests a check from the group's leader. Retries for up to `timeout` if it cannot start.
 async fn check_group(
     placement: &PlacementClient,
     dialer: &Dialer,
     group: RegionId,
-    patience: Duration,
-) -> CliResult<CheckEnd> {
+    timeout: Duration,
+) -> CliResult<CheckOutcome> {
     let started = Instant::now();
     loop {
         let address = if group == GROUP {
@@ -146,7 +146,7 @@ async fn check_group(
             members.into_iter().find(|member| member.leader).map(|member| member.address)
         } else {
             let Some(info) = placement.get_region_by_id(group).await? else {
-                return Ok(CheckEnd::Merged);
+                return Ok(CheckOutcome::Merged);
             };
             match info.leader {
                 Some(leader) => Some(placement.get_store(leader.store).await?.address),
@@ -158,7 +158,7 @@ async fn check_group(
             connect(dialer, &address).await?.check(CheckRequest { region_id: group.0 }).await
         };
         let status = match call.await {
-            Ok(report) => return Ok(CheckEnd::Report(report.into_inner())),
+            Ok(report) => return Ok(CheckOutcome::Report(report.into_inner())),
             Err(status) => status,
         };
         match status.code() {
@@ -170,10 +170,10 @@ async fn check_group(
             tonic::Code::FailedPrecondition
             | tonic::Code::PermissionDenied
             | tonic::Code::Unauthenticated => return Err(CliFailure::error(status.message())),
-            _ if started.elapsed() >= patience => {
-                return Ok(CheckEnd::Unavailable(status.message().to_owned()));
+            _ if started.elapsed() >= timeout => {
+                return Ok(CheckOutcome::Unavailable(status.message().to_owned()));
             }
-            _ => tokio::time::sleep(RETRY).await,
+            _ => tokio::time::sleep(RETRY_DELAY).await,
         }
     }
 }

@@ -12,27 +12,27 @@ use super::replicas;
 use crate::output::{self, Format, Table};
 
 /// Formats the response in the given output format.
-pub(super) fn render(told: &ExplainRegionResponse, format: Format, now: SystemTime) -> String {
+pub(super) fn render(response: &ExplainRegionResponse, format: Format, now: SystemTime) -> String {
     match format {
-        Format::Json => format!("{}\n", document(told, now)),
-        Format::Table => page(told, now),
-        Format::Plain => lines(told, now),
+        Format::Json => format!("{}\n", document(response, now)),
+        Format::Table => page(response, now),
+        Format::Plain => lines(response, now),
     }
 }
 
 /// Returns the region's properties as name-value pairs.
-fn facts(told: &ExplainRegionResponse) -> Vec<(&'static str, String)> {
-    let region = told.region.clone().unwrap_or_default();
+fn properties(response: &ExplainRegionResponse) -> Vec<(&'static str, String)> {
+    let region = response.region.clone().unwrap_or_default();
     let epoch = region.region_epoch.unwrap_or_default();
-    let leader = told.replicas.iter().find(|replica| replica.leader).and_then(|one| one.peer);
+    let leader = response.replicas.iter().find(|replica| replica.leader).and_then(|one| one.peer);
     let voters = region.peers.iter().filter(|peer| peer.role == 0).count();
     let rate =
         |bytes, keys| format!("{}/s, {} keys/s", output::bytes(bytes), output::count(keys as f64));
     vec![
         ("region", format!("r{}", region.id)),
-        ("state", told.state.clone()),
+        ("state", response.state.clone()),
         ("leader", leader.map_or("none".to_owned(), |peer| format!("s{}", peer.store_id))),
-        ("voters", format!("{voters} of {}", told.target_voters)),
+        ("voters", format!("{voters} of {}", response.target_voters)),
         ("start", key::display(&region.start_key)),
         ("end", key::display(&region.end_key)),
         ("epoch", format!("{}.{}", epoch.conf_ver, epoch.version)),
@@ -40,23 +40,23 @@ fn facts(told: &ExplainRegionResponse) -> Vec<(&'static str, String)> {
             "size",
             format!(
                 "{}, {} keys",
-                output::bytes(told.approximate_bytes),
-                output::count(told.approximate_keys as f64)
+                output::bytes(response.approximate_bytes),
+                output::count(response.approximate_keys as f64)
             ),
         ),
-        ("written", rate(told.written_bytes_per_second, told.written_keys_per_second)),
-        ("read", format!("{} keys/s", output::count(told.read_keys_per_second as f64))),
+        ("written", rate(response.written_bytes_per_second, response.written_keys_per_second)),
+        ("read", format!("{} keys/s", output::count(response.read_keys_per_second as f64))),
         // Reported only while the region is changing, so later writes are not reflected.
         (
             "last entry",
-            if told.last_index == 0 { String::new() } else { told.last_index.to_string() },
+            if response.last_index == 0 { String::new() } else { response.last_index.to_string() },
         ),
     ]
 }
 
-fn page(told: &ExplainRegionResponse, now: SystemTime) -> String {
+fn page(response: &ExplainRegionResponse, now: SystemTime) -> String {
     let mut text = String::new();
-    for (name, value) in facts(told) {
+    for (name, value) in properties(response) {
         let value = if value.is_empty() { "-" } else { value.as_str() };
         let label = format!("{name:<11}");
         let is_key = matches!(name, "start" | "end");
@@ -64,24 +64,25 @@ fn page(told: &ExplainRegionResponse, now: SystemTime) -> String {
         // Writing to a String cannot fail.
         let _ = writeln!(text, "{line}");
     }
-    let _ = write!(text, "\n{}", replicas::peers(told).render(Format::Table));
-    let _ = match &told.operator {
-        Some(operator) => write!(text, "\n{}", operator::story(operator, now)),
+    let _ = write!(text, "\n{}", replicas::peers(response).render(Format::Table));
+    let _ = match &response.operator {
+        Some(operator) => write!(text, "\n{}", operator::format_steps(operator, now)),
         None => writeln!(text, "\nno operator is running"),
     };
-    if !told.lifecycles.is_empty() {
-        let _ = write!(text, "\n{}", member::table(&told.lifecycles, now).render(Format::Table));
+    if !response.lifecycles.is_empty() {
+        let _ =
+            write!(text, "\n{}", member::table(&response.lifecycles, now).render(Format::Table));
     }
-    if !told.decisions.is_empty() {
-        let _ = write!(text, "\n{}", decisions(&told.decisions).render(Format::Table));
+    if !response.decisions.is_empty() {
+        let _ = write!(text, "\n{}", decisions(&response.decisions).render(Format::Table));
     }
     text
 }
 
 /// Formats plain output: one item per line, with its kind in the first field.
-fn lines(told: &ExplainRegionResponse, now: SystemTime) -> String {
+fn lines(response: &ExplainRegionResponse, now: SystemTime) -> String {
     let mut text = String::new();
-    for (name, value) in facts(told) {
+    for (name, value) in properties(response) {
         let _ = writeln!(text, "{name}\t{}", if value.is_empty() { "-" } else { &value });
     }
     let mut add = |kind: &str, table: &Table| {
@@ -89,31 +90,31 @@ fn lines(told: &ExplainRegionResponse, now: SystemTime) -> String {
             let _ = writeln!(text, "{kind}\t{line}");
         }
     };
-    add("replica", &replicas::peers(told));
-    add("operator", &operator::table(told.operator.as_slice(), now));
-    add("member", &member::table(&told.lifecycles, now));
-    add("decision", &decisions(&told.decisions));
+    add("replica", &replicas::peers(response));
+    add("operator", &operator::table(response.operator.as_slice(), now));
+    add("member", &member::table(&response.lifecycles, now));
+    add("decision", &decisions(&response.decisions));
     text
 }
 
 /// Converts the response to JSON.
-pub(in crate::admin) fn document(told: &ExplainRegionResponse, now: SystemTime) -> Value {
-    let facts = facts(told).into_iter();
+pub(in crate::admin) fn document(response: &ExplainRegionResponse, now: SystemTime) -> Value {
+    let facts = properties(response).into_iter();
     let mut document: serde_json::Map<String, Value> =
         facts.map(|(name, value)| (name.replace(' ', "_"), json!(value))).collect();
-    document.insert("replicas".to_owned(), replicas::peers(told).to_json());
-    document.insert("snapshots".to_owned(), replicas::snapshots(told).to_json());
-    let operator = told.operator.as_ref().map(operator::object);
+    document.insert("replicas".to_owned(), replicas::peers(response).to_json());
+    document.insert("snapshots".to_owned(), replicas::snapshots(response).to_json());
+    let operator = response.operator.as_ref().map(operator::to_json);
     document.insert("operator".to_owned(), operator.unwrap_or(Value::Null));
-    document.insert("members".to_owned(), member::table(&told.lifecycles, now).to_json());
-    document.insert("decisions".to_owned(), decisions(&told.decisions).to_json());
+    document.insert("members".to_owned(), member::table(&response.lifecycles, now).to_json());
+    document.insert("decisions".to_owned(), decisions(&response.decisions).to_json());
     Value::Object(document)
 }
 
 fn decisions(decisions: &[Decision]) -> Table {
     let mut table = Table::new(&["at", "by", "decision"]).with_sentences(&["decision"]);
     for Decision { at_ms, by, what } in decisions {
-        table.push(vec![json!(output::moment(*at_ms)), json!(by), json!(what)]);
+        table.push(vec![json!(output::utc_time(*at_ms)), json!(by), json!(what)]);
     }
     table
 }
@@ -126,7 +127,7 @@ mod tests {
 
     use super::*;
 
-    fn told() -> ExplainRegionResponse {
+    fn response() -> ExplainRegionResponse {
         let peer = |id, store_id| Peer { id, store_id, ..Peer::default() };
         let peers = vec![peer(1, 1), peer(2, 2), peer(3, 3)];
         let replica = |peer: &Peer| ReplicaStatus {
@@ -166,9 +167,9 @@ mod tests {
     }
 
     #[test]
-    fn a_person_reads_what_is_under_way_and_why() {
-        let text = render(&told(), Format::Table, SystemTime::UNIX_EPOCH);
-        for words in [
+    fn table_output_shows_the_operator_and_decisions() {
+        let text = render(&response(), Format::Table, SystemTime::UNIX_EPOCH);
+        for message in [
             "region     r17\nstate      healthy\nleader     s2\nvoters     3 of 3\n",
             "start      -\nend        m\nepoch      5.3\n",
             "last entry -\n",
@@ -177,18 +178,18 @@ mod tests {
             "→ promote s4, demote s1 (waits for s4 to catch up)",
             "1970-01-01T00:00:01Z  balance-region  s1→s4",
         ] {
-            assert!(text.contains(words), "{words:?} is not in\n{text}");
+            assert!(text.contains(message), "{message:?} is not in\n{text}");
         }
     }
 
     #[test]
-    fn programs_get_all_of_it() {
-        let text = render(&told(), Format::Json, SystemTime::UNIX_EPOCH);
+    fn json_and_plain_output_are_complete() {
+        let text = render(&response(), Format::Json, SystemTime::UNIX_EPOCH);
         let document: Value = serde_json::from_str(&text).unwrap();
         assert_eq!(document["replicas"].as_array().unwrap().len(), 3);
         assert_eq!(document["operator"]["steps"][1], "promote s4, demote s1");
         assert_eq!(document["decisions"][0]["by"], "balance-region");
-        let plain = render(&told(), Format::Plain, SystemTime::UNIX_EPOCH);
+        let plain = render(&response(), Format::Plain, SystemTime::UNIX_EPOCH);
         assert!(plain.contains("\nreplica\tp2\ts2\tvoter\tleader\t"), "{plain}");
         assert!(plain.lines().all(|line| line.contains('\t')), "{plain}");
     }

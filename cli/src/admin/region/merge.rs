@@ -13,7 +13,7 @@ use crate::exit::{CliFailure, CliResult};
 use crate::output::{self, Format};
 
 /// Interval for polling the operator.
-const GLANCE: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Arguments of `quorate region merge`.
 #[derive(Clone, Debug, clap::Args)]
@@ -42,7 +42,7 @@ pub(super) async fn merge(args: MergeArgs) -> CliResult {
     let MergeArgs { source, into, no_wait, cancel, common } = args;
     let placement = common.connection.placement_client().await?;
     if cancel {
-        return give_up(&placement, source).await;
+        return cancel_merge(&placement, source).await;
     }
     let (id, target) = placement.merge_region(source, into).await?;
     let format = common.shape.format();
@@ -51,7 +51,7 @@ pub(super) async fn merge(args: MergeArgs) -> CliResult {
     }
     output::note(&format!("merging {source} into {target} (operator {id})"));
     let ended = follow(&placement, id, source).await?;
-    let came_about = match &ended {
+    let merged = match &ended {
         None => true,
         Some(ended) => match ended.kind.as_str() {
             "merge" => ended.ended == "done",
@@ -59,7 +59,7 @@ pub(super) async fn merge(args: MergeArgs) -> CliResult {
             _ => placement.get_region_by_id(source).await?.is_none(),
         },
     };
-    if came_about {
+    if merged {
         return match format {
             Format::Json => output::emit(&format!(
                 "{}\n",
@@ -84,7 +84,7 @@ async fn follow(
     id: u64,
     source: RegionId,
 ) -> CliResult<Option<OperatorStatus>> {
-    let mut told = String::new();
+    let mut last_printed = String::new();
     loop {
         let status = match placement.operators(id, true).await {
             Ok(operators) => operators.into_iter().find(|operator| operator.id == id),
@@ -104,11 +104,11 @@ async fn follow(
             return Ok(Some(status));
         }
         let now = step(&status);
-        if now != told {
+        if now != last_printed {
             output::note(&now);
-            told = now;
+            last_printed = now;
         }
-        tokio::time::sleep(GLANCE).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -124,7 +124,7 @@ fn step(status: &OperatorStatus) -> String {
     }
 }
 
-async fn give_up(placement: &PlacementClient, source: RegionId) -> CliResult {
+async fn cancel_merge(placement: &PlacementClient, source: RegionId) -> CliResult {
     let operators = placement.operators(0, false).await?;
     let merge = operators
         .iter()
@@ -144,7 +144,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_step_is_told_with_what_it_waits_for() {
+    fn a_step_shows_what_it_waits_for() {
         let mut status = OperatorStatus {
             steps: vec!["r7 stops".to_owned(), "every replica of r7 has its log".to_owned()],
             done: 1,

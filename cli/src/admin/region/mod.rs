@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 use super::common::AdminArgs;
 use super::id::{region_id, store_id};
 use crate::exit::{CliFailure, CliResult};
-use crate::kv::written;
+use crate::kv::parse_bytes;
 use crate::output::{self, Format, Table};
 
 /// Inspects and changes regions.
@@ -152,7 +152,7 @@ pub(crate) async fn region(command: RegionCommand) -> CliResult {
         }
         RegionCommand::Split { keys, region, common } => {
             let keys: Vec<Bytes> =
-                keys.iter().map(|key| written(key, "key")).collect::<CliResult<_>>()?;
+                keys.iter().map(|key| parse_bytes(key, "key")).collect::<CliResult<_>>()?;
             let request = SplitRegionRequest { keys, region_id: region.map_or(0, RegionId::get) };
             let placement = common.connection.placement_client().await?;
             let regions = placement.split_region(request).await?;
@@ -170,34 +170,34 @@ pub(crate) async fn region(command: RegionCommand) -> CliResult {
         }
         RegionCommand::Explain { region, common } => {
             let placement = common.connection.placement_client().await?;
-            let told = placement.explain_region(region).await?;
-            output::emit(&explain::render(&told, common.shape.format(), SystemTime::now()))
+            let response = placement.explain_region(region).await?;
+            output::emit(&explain::render(&response, common.shape.format(), SystemTime::now()))
         }
         RegionCommand::Peers { region, common } => {
             let placement = common.connection.placement_client().await?;
-            let told = placement.explain_region(region).await?;
-            output::emit(&replicas::peers(&told).render(common.shape.format()))
+            let response = placement.explain_region(region).await?;
+            output::emit(&replicas::peers(&response).render(common.shape.format()))
         }
         RegionCommand::SnapshotInfo { region, common } => {
             let placement = common.connection.placement_client().await?;
-            let told = placement.explain_region(region).await?;
-            let snapshots = replicas::snapshots(&told);
+            let response = placement.explain_region(region).await?;
+            let snapshots = replicas::snapshots(&response);
             if snapshots.is_empty() {
                 output::note(&format!("no snapshot is being sent to a replica of {region}"));
             }
             output::emit(&snapshots.render(common.shape.format()))
         }
         RegionCommand::AddReplica { region, store, learner, common } => {
-            let words = format!("adding a replica of {region} on {store}");
-            change(region, None, Some(store), learner, &common, words).await
+            let message = format!("adding a replica of {region} on {store}");
+            change(region, None, Some(store), learner, &common, message).await
         }
         RegionCommand::RemoveReplica { region, store, common } => {
-            let words = format!("removing the replica of {region} on {store}");
-            change(region, Some(store), None, false, &common, words).await
+            let message = format!("removing the replica of {region} on {store}");
+            change(region, Some(store), None, false, &common, message).await
         }
         RegionCommand::MoveReplica { region, from, to, common } => {
-            let words = format!("moving the replica of {region} from {from} to {to}");
-            change(region, Some(from), Some(to), false, &common, words).await
+            let message = format!("moving the replica of {region} from {from} to {to}");
+            change(region, Some(from), Some(to), false, &common, message).await
         }
     }
 }
@@ -209,7 +209,7 @@ async fn change(
     add: Option<StoreId>,
     analytics: bool,
     common: &AdminArgs,
-    words: String,
+    message: String,
 ) -> CliResult {
     let request = ChangeReplicaRequest {
         region_id: region.get(),
@@ -219,7 +219,7 @@ async fn change(
     };
     let placement = common.connection.placement_client().await?;
     let operator = placement.change_replica(request).await?;
-    super::operator::accepted(operator, &words, common.shape.format())
+    super::operator::accepted(operator, &message, common.shape.format())
 }
 
 async fn find(
@@ -231,7 +231,7 @@ async fn find(
         Some(id) => placement.get_region_by_id(id).await?.ok_or_else(|| {
             CliFailure::error(format!("there is no region {id}: see `quorate region list`"))
         }),
-        None => Ok(placement.get_region(written(key.unwrap_or(""), "key")?).await?),
+        None => Ok(placement.get_region(parse_bytes(key.unwrap_or(""), "key")?).await?),
     }
 }
 
@@ -256,8 +256,8 @@ fn row(RegionInfo { region, leader }: &RegionInfo) -> Vec<Value> {
         .collect();
     vec![
         json!(region.id.to_string()),
-        output::written(&region.range.start),
-        output::written(&region.range.end),
+        output::escaped(&region.range.start),
+        output::escaped(&region.range.end),
         json!(format!("{}.{}", region.epoch.conf_ver, region.epoch.version)),
         leader.map_or(Value::Null, |leader| json!(leader.store.to_string())),
         json!(stores),

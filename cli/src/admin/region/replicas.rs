@@ -11,7 +11,7 @@ use super::role_name;
 use crate::output::{self, Table};
 
 /// Returns a table of the replicas with their roles and replication progress.
-pub(super) fn peers(told: &ExplainRegionResponse) -> Table {
+pub(super) fn peers(response: &ExplainRegionResponse) -> Table {
     let mut table = Table::new(&[
         "replica",
         "store",
@@ -23,7 +23,7 @@ pub(super) fn peers(told: &ExplainRegionResponse) -> Table {
         "unapplied",
         "silent",
     ]);
-    for replica in &told.replicas {
+    for replica in &response.replicas {
         let peer = replica.peer.unwrap_or_default();
         table.push(vec![
             json!(format!("p{}", peer.id)),
@@ -34,7 +34,7 @@ pub(super) fn peers(told: &ExplainRegionResponse) -> Table {
             known(replica.match_index),
             match replica.match_index {
                 0 => Value::Null,
-                index => json!(told.last_index.saturating_sub(index)),
+                index => json!(response.last_index.saturating_sub(index)),
             },
             known(replica.unapplied),
             json!(output::time(Duration::from_millis(replica.silent_ms))),
@@ -44,9 +44,9 @@ pub(super) fn peers(told: &ExplainRegionResponse) -> Table {
 }
 
 /// Returns a table of the snapshots in flight.
-pub(super) fn snapshots(told: &ExplainRegionResponse) -> Table {
+pub(super) fn snapshots(response: &ExplainRegionResponse) -> Table {
     let mut table = Table::new(&["replica", "store", "sent", "of", "share"]);
-    for replica in told.replicas.iter().filter(|replica| replica.snapshot_total_bytes > 0) {
+    for replica in response.replicas.iter().filter(|replica| replica.snapshot_total_bytes > 0) {
         let peer = replica.peer.unwrap_or_default();
         let (sent, all) = (replica.snapshot_sent_bytes, replica.snapshot_total_bytes);
         table.push(vec![
@@ -96,15 +96,15 @@ mod tests {
             silent_ms: 40,
             ..replica(9, 4, 1)
         };
-        let told = ExplainRegionResponse {
+        let response = ExplainRegionResponse {
             replicas: vec![leader, learner],
             last_index: 52,
             ..ExplainRegionResponse::default()
         };
         assert_eq!(
-            peers(&told).render(Format::Plain),
+            peers(&response).render(Format::Plain),
             "p7\ts1\tvoter\tleader\tup\t50\t2\t-\t0 µs\np9\ts4\tlearner\t-\tup\t-\t-\t1200\t40 ms\n"
         );
-        assert_eq!(snapshots(&told).render(Format::Plain), "p9\ts4\t512 B\t2.0 KiB\t25 %\n");
+        assert_eq!(snapshots(&response).render(Format::Plain), "p9\ts4\t512 B\t2.0 KiB\t25 %\n");
     }
 }

@@ -1,11 +1,11 @@
 //! `quorate store list|remove|replace`: lists and decommissions stores.
 
-mod leaving;
+mod progress;
 mod remove;
 mod watch;
 
 pub(crate) use remove::{RemoveArgs, ReplaceArgs, remove, replace};
-pub(crate) use watch::LeaveWatcher;
+pub(crate) use watch::RemovalWatcher;
 
 use quorate_proto::wire::placement::StoreStatus;
 use serde_json::{Value, json};

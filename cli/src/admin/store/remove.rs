@@ -62,12 +62,12 @@ pub(crate) async fn remove(args: &RemoveArgs) -> CliResult {
     let (store_id, cancel, dead) = (store.get(), *cancel, *dead);
     let request = RemoveStoreRequest { store_id, cancel, dead, with_store_id: 0 };
     let replicas = placement.remove_store(request).await?;
-    let words = if cancel {
+    let summary = if cancel {
         format!("removal cancelled: {store} stays and keeps the replicas that have not moved yet")
     } else {
         format!("{store} is leaving: {} to move", output::plural(replicas, "replica"))
     };
-    output::note(&words);
+    output::note(&summary);
     if args.shape.format() == Format::Json {
         output::emit(&format!("{}\n", json!({ "replicas": replicas })))?;
     }
@@ -87,19 +87,19 @@ pub(crate) async fn replace(args: &ReplaceArgs) -> CliResult {
         dead: true,
         with_store_id: args.with.get(),
     };
-    let answer = placement.replace_store(request).await?;
-    output::note(&words(args.store, &silent, args.with, &answer));
-    let RemoveStoreResponse { replicas, not_to_it, why } = answer;
+    let response = placement.replace_store(request).await?;
+    output::note(&summary(args.store, &silent, args.with, &response));
+    let RemoveStoreResponse { replicas, not_to_it, why } = response;
     if args.shape.format() == Format::Json {
-        let told = json!({ "replicas": replicas, "not_to_it": not_to_it, "why": why });
-        output::emit(&format!("{told}\n"))?;
+        let report = json!({ "replicas": replicas, "not_to_it": not_to_it, "why": why });
+        output::emit(&format!("{report}\n"))?;
     }
     if args.watch { watch(&placement, args.store, replicas).await } else { Ok(()) }
 }
 
 /// Describes where the old store's replicas will be rebuilt.
-fn words(old: StoreId, silent: &str, new: StoreId, answer: &RemoveStoreResponse) -> String {
-    let RemoveStoreResponse { replicas, not_to_it, why } = answer;
+fn summary(old: StoreId, silent: &str, new: StoreId, response: &RemoveStoreResponse) -> String {
+    let RemoveStoreResponse { replicas, not_to_it, why } = response;
     let replicas = output::plural(*replicas, "replica");
     let mut words = format!("{old} silent {silent}; {replicas} to rebuild on {new}");
     if *not_to_it > 0 {
@@ -156,9 +156,10 @@ mod tests {
         };
         let stores = vec![store(1, "Up"), store(3, "Down"), store(5, "Up"), store(6, "Suspect")];
         let status = StatusResponse { stores, ..StatusResponse::default() };
-        let ask = |old, new| check(&status, StoreId(old), StoreId(new));
-        assert_eq!(ask(3, 5).as_deref(), Ok("12 min 0 s"));
-        let refused = |old, new| ask(old, new).err().map_or(String::new(), |error| error.words);
+        let try_replace = |old, new| check(&status, StoreId(old), StoreId(new));
+        assert_eq!(try_replace(3, 5).as_deref(), Ok("12 min 0 s"));
+        let refused =
+            |old, new| try_replace(old, new).err().map_or(String::new(), |error| error.message);
         assert!(refused(1, 5).contains("store remove s1"), "{}", refused(1, 5));
         assert!(refused(3, 6).contains("s6 is suspect"), "{}", refused(3, 6));
         assert!(refused(3, 9).contains("no store s9"), "{}", refused(3, 9));
@@ -166,19 +167,20 @@ mod tests {
     }
 
     #[test]
-    fn what_goes_elsewhere_is_told_with_its_reason() {
-        let answer = |not_to_it, why: &[&str]| RemoveStoreResponse {
+    fn replicas_placed_elsewhere_are_listed_with_reasons() {
+        let response = |not_to_it, why: &[&str]| RemoveStoreResponse {
             replicas: 13,
             not_to_it,
             why: why.iter().map(ToString::to_string).collect(),
         };
-        let told = |answer: &RemoveStoreResponse| words(StoreId(3), "12 min", StoreId(5), answer);
-        assert_eq!(told(&answer(0, &[])), "s3 silent 12 min; 13 replicas to rebuild on s5");
+        let report =
+            |response: &RemoveStoreResponse| summary(StoreId(3), "12 min", StoreId(5), response);
+        assert_eq!(report(&response(0, &[])), "s3 silent 12 min; 13 replicas to rebuild on s5");
         assert_eq!(
-            told(&answer(1, &["r7: s5 has a replica already"])),
+            report(&response(1, &["r7: s5 has a replica already"])),
             "s3 silent 12 min; 13 replicas to rebuild on s5, except 1 placed on other stores: \
              r7: s5 has a replica already"
         );
-        assert!(told(&answer(9, &["r7: s5 has a replica already"])).ends_with("already; …"));
+        assert!(report(&response(9, &["r7: s5 has a replica already"])).ends_with("already; …"));
     }
 }

@@ -8,18 +8,18 @@ use quorate_client::placement::RegionInfo;
 use quorate_proto::StoreId;
 use quorate_proto::wire::placement::OperatorStatus;
 
-use super::leaving::{LeavingProgress, LeavingSample, longest_wait};
+use super::progress::{RemovalProgress, RemovalSample, longest_wait};
 use crate::exit::{CliFailure, CliResult};
 use crate::screen::Screen;
 
 /// Interval for polling placement.
 const POLL: Duration = Duration::from_secs(1);
 /// Consecutive failed polls that are tolerated, for example during a placement election.
-const PATIENCE: u32 = 5;
+const MAX_FAILED_POLLS: u32 = 5;
 /// Maximum number of regions scanned.
-const REGIONS: usize = 1_000_000;
+const MAX_REGIONS: usize = 1_000_000;
 /// If no replica moves for this long, the reason is fetched from placement.
-const STILL: Duration = Duration::from_secs(5);
+const STALL_THRESHOLD: Duration = Duration::from_secs(5);
 
 /// Watches until the store has left.
 ///
@@ -27,20 +27,21 @@ const STILL: Duration = Duration::from_secs(5);
 /// Placement stops responding, or the removal is cancelled.
 pub(super) async fn watch(placement: &PlacementClient, store: StoreId, total: u64) -> CliResult {
     let mut screen = Screen::new();
-    let mut watcher = LeaveWatcher::new(store, total);
+    let mut watcher = RemovalWatcher::new(store, total);
     let mut failures = 0;
     loop {
-        match watcher.look(placement).await {
+        match watcher.poll(placement).await {
             Ok(None) => {
                 screen.clear();
-                screen.say(&format!("{store} has left: its process can be stopped permanently"));
+                screen
+                    .println(&format!("{store} has left: its process can be stopped permanently"));
                 return Ok(());
             }
             Ok(Some(rows)) => {
                 failures = 0;
                 screen.rows(rows);
             }
-            Err(failure) if failures >= PATIENCE => return Err(failure),
+            Err(failure) if failures >= MAX_FAILED_POLLS => return Err(failure),
             Err(_) => failures += 1,
         }
         tokio::time::sleep(POLL).await;
@@ -48,23 +49,23 @@ pub(super) async fn watch(placement: &PlacementClient, store: StoreId, total: u6
 }
 
 /// Polls the progress of one store's removal.
-pub(crate) struct LeaveWatcher {
+pub(crate) struct RemovalWatcher {
     store: StoreId,
     begun: Instant,
-    leaving: LeavingProgress,
+    progress: RemovalProgress,
 }
 
-impl LeaveWatcher {
+impl RemovalWatcher {
     /// Creates a watcher for a store with `total` replicas.
     pub(crate) fn new(store: StoreId, total: u64) -> Self {
-        Self { store, begun: Instant::now(), leaving: LeavingProgress::new(total) }
+        Self { store, begun: Instant::now(), progress: RemovalProgress::new(total) }
     }
 
     /// Returns the current progress as display rows, or `None` if the store has left.
     ///
     /// # Errors
     /// Placement does not respond, or the removal was cancelled.
-    pub(crate) async fn look(
+    pub(crate) async fn poll(
         &mut self,
         placement: &PlacementClient,
     ) -> CliResult<Option<Vec<String>>> {
@@ -83,29 +84,29 @@ impl LeaveWatcher {
             }
             _ => {}
         }
-        let regions = placement.scan_regions(Bytes::new(), Bytes::new(), REGIONS).await?;
+        let regions = placement.scan_regions(Bytes::new(), Bytes::new(), MAX_REGIONS).await?;
         let hosted: Vec<&RegionInfo> = regions.iter().filter(|info| hosts(info, store)).collect();
         let leads =
             hosted.iter().filter(|info| info.leader.is_some_and(|peer| peer.store == store));
-        self.leaving.look(LeavingSample {
+        self.progress.sample(RemovalSample {
             at: self.begun.elapsed(),
             left: hosted.len() as u64,
             leaders: leads.count() as u64,
         });
-        let mut rows = vec![self.leaving.line()];
+        let mut rows = vec![self.progress.line()];
         match entry.filter(|_| hosted.is_empty()) {
             Some(entry) if entry.not_left_because.is_empty() => {}
             Some(entry) => {
                 rows.push(format!("{store} has not left yet: {}", entry.not_left_because));
             }
-            None => rows.extend(self.who_waits(placement, &hosted).await?),
+            None => rows.extend(self.describe_wait(placement, &hosted).await?),
         }
         Ok(Some(rows))
     }
 
     /// Describes the longest-waiting operator. If none waits and the removal has stalled, describes
     /// the last decision about a region that has no operator.
-    async fn who_waits(
+    async fn describe_wait(
         &self,
         placement: &PlacementClient,
         hosted: &[&RegionInfo],
@@ -118,11 +119,11 @@ impl LeaveWatcher {
             .iter()
             .filter(|operator| hosted.iter().any(|info| is_of(operator, info)))
             .collect();
-        if let Some(words) = longest_wait(&concerned) {
-            return Ok(Some(words));
+        if let Some(message) = longest_wait(&concerned) {
+            return Ok(Some(message));
         }
         let mut idle = hosted.iter().filter(|info| !concerned.iter().any(|one| is_of(one, info)));
-        match idle.next().filter(|_| self.leaving.still_for() >= STILL) {
+        match idle.next().filter(|_| self.progress.stalled_for() >= STALL_THRESHOLD) {
             Some(info) => reason(placement, info).await.map(Some),
             None => Ok(None),
         }
@@ -136,8 +137,8 @@ fn hosts(info: &RegionInfo, store: StoreId) -> bool {
 /// Explains why a region is not moving, using the last scheduling decision about it.
 async fn reason(placement: &PlacementClient, info: &RegionInfo) -> CliResult<String> {
     let id = info.region.id;
-    let told = placement.explain_region(id).await?;
-    Ok(match told.decisions.last() {
+    let response = placement.explain_region(id).await?;
+    Ok(match response.decisions.last() {
         Some(decision) => format!("{id} waits: {} ({})", decision.what, decision.by),
         None => format!("{id} waits to be scheduled"),
     })

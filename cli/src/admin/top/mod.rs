@@ -25,7 +25,7 @@ use crate::output::{self, Format};
 use crate::terminal::{self, TerminalGuard};
 
 /// Regions sampled per refresh, in addition to the busiest ones.
-const REGIONS_AT_ONCE: usize = 256;
+const REGIONS_PER_REFRESH: usize = 256;
 
 /// Shows stores and regions.
 #[derive(Clone, Debug, clap::Args)]
@@ -58,12 +58,12 @@ pub(crate) async fn top(args: &TopArgs) -> CliResult {
         let mut view = TopView::new(sampler.sample(usize::MAX).await?, args.sort);
         return output::emit(&view.report(format, SystemTime::now()));
     }
-    let mut view = TopView::new(sampler.sample(REGIONS_AT_ONCE).await?, args.sort);
+    let mut view = TopView::new(sampler.sample(REGIONS_PER_REFRESH).await?, args.sort);
     let mut samples = pin!(stream::unfold(sampler, |mut sampler| async {
         tokio::time::sleep(Duration::from_secs(args.interval)).await;
-        Some((sampler.sample(REGIONS_AT_ONCE).await, sampler))
+        Some((sampler.sample(REGIONS_PER_REFRESH).await, sampler))
     }));
-    let mut ended = pin!(terminal::told_to_end()?);
+    let mut ended = pin!(terminal::exit_signal()?);
     let _guard = TerminalGuard::full_screen().map_err(terminal::failure)?;
     let (sender, mut events) = mpsc::channel(16);
     std::thread::spawn(move || while sender.blocking_send(event::read()).is_ok() {});

@@ -100,16 +100,17 @@ impl TopSampler {
         let mut busiest: Vec<TopRegion> = self.known.values().cloned().collect();
         TopOrder::Load.sort(&mut busiest);
         let turn = self.waiting.split_off(self.waiting.len().saturating_sub(count));
-        let asked = busiest.into_iter().take(BUSIEST).chain(turn);
-        let asked: BTreeMap<_, _> = asked.map(|region| (region.id, region)).collect();
-        let mut answers = stream::iter(asked)
+        let selected = busiest.into_iter().take(BUSIEST).chain(turn);
+        let selected: BTreeMap<_, _> = selected.map(|region| (region.id, region)).collect();
+        let mut responses = stream::iter(selected)
             .map(|(id, region)| async move { (region, placement.explain_region(id).await) })
             .buffer_unordered(CONCURRENCY);
-        while let Some((region, answer)) = answers.next().await {
-            match answer {
-                Ok(told) => {
-                    let (reads, writes) = (told.read_keys_per_second, told.written_keys_per_second);
-                    let (bytes, keys) = (told.approximate_bytes, told.approximate_keys);
+        while let Some((region, result)) = responses.next().await {
+            match result {
+                Ok(response) => {
+                    let (reads, writes) =
+                        (response.read_keys_per_second, response.written_keys_per_second);
+                    let (bytes, keys) = (response.approximate_bytes, response.approximate_keys);
                     self.known.insert(region.id, TopRegion { reads, writes, bytes, keys, ..region })
                 }
                 // The region was merged after it was listed.

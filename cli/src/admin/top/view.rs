@@ -13,9 +13,9 @@ use crate::admin::operator;
 use crate::output::{self, Format, Table};
 
 /// Width of the load bar at 100 %.
-const BAR: usize = 10;
+const BAR_WIDTH: usize = 10;
 /// Columns that are dropped, in this order, to fit a narrow window.
-const DISPENSABLE: [&str; 10] =
+const OPTIONAL_COLUMNS: [&str; 10] =
     ["address", "keys", "load", "disk", "end", "data", "size", "regions", "leaders", "leader"];
 /// Width to which keys are truncated before any column is dropped.
 const KEY_WIDTH: usize = 16;
@@ -24,7 +24,7 @@ const KEY_WIDTH: usize = 16;
 pub(super) struct TopView {
     sample: TopSample,
     /// The error of the last refresh, if the sample is stale.
-    trouble: Option<String>,
+    refresh_error: Option<String>,
     order: TopOrder,
     /// Number of regions scrolled off the top; `page` is the number of visible ones.
     scrolled: usize,
@@ -33,11 +33,11 @@ pub(super) struct TopView {
 
 impl TopView {
     pub(super) fn new(sample: TopSample, order: TopOrder) -> Self {
-        Self { sample, trouble: None, order, scrolled: 0, page: 0 }
+        Self { sample, refresh_error: None, order, scrolled: 0, page: 0 }
     }
 
     pub(super) fn update(&mut self, sample: Result<TopSample, String>) {
-        self.trouble = sample.map(|sample| self.sample = sample).err();
+        self.refresh_error = sample.map(|sample| self.sample = sample).err();
     }
 
     pub(super) fn press(&mut self, key: KeyCode) {
@@ -60,7 +60,7 @@ impl TopView {
     /// Formats the whole sample, without truncating keys.
     pub(super) fn report(&mut self, format: Format, now: SystemTime) -> String {
         self.order.sort(&mut self.sample.regions);
-        let health = health::judge(&self.sample.report);
+        let health = health::evaluate(&self.sample.report);
         let tables = [
             ("store", self.stores(format)),
             ("operator", operator::table(&self.sample.operators, now)),
@@ -94,8 +94,8 @@ impl TopView {
         now: SystemTime,
     ) -> Vec<StyledContent<String>> {
         self.order.sort(&mut self.sample.regions);
-        let health = health::judge(&self.sample.report);
-        let (headline, colour) = match (&self.trouble, health.level) {
+        let health = health::evaluate(&self.sample.report);
+        let (headline, colour) = match (&self.refresh_error, health.level) {
             (Some(why), _) => (format!("NO ANSWER · these figures are stale · {why}"), Color::Red),
             (None, Level::Healthy) => (health.to_string(), Color::Green),
             (None, Level::Degraded | Level::Unknown) => (health.to_string(), Color::Yellow),
@@ -130,7 +130,7 @@ impl TopView {
         );
         lines.resize(height.saturating_sub(1), String::new().stylize());
         lines.push(help.dim());
-        lines.iter().map(|line| line.style().apply(cut(line.content(), width))).collect()
+        lines.iter().map(|line| line.style().apply(truncate(line.content(), width))).collect()
     }
 
     fn stores(&self, format: Format) -> Table {
@@ -158,7 +158,7 @@ impl TopView {
                 json!(last.map(|report| report.leader_count)),
                 json!(last.map(|report| size(report.used_bytes, format))),
                 json!(health::used_percent(entry).map(|percent| format!("{percent} %"))),
-                output::written(store.address.as_bytes()),
+                output::escaped(store.address.as_bytes()),
             ]);
         }
         table
@@ -169,7 +169,7 @@ impl TopView {
         let mut table = Table::new(&[
             "region", "leader", reads, writes, "load", "size", "keys", "start", "end",
         ]);
-        let key = |key| json!(output::written(key).as_str().map(|text| cut(text, key_width)));
+        let key = |key| json!(output::escaped(key).as_str().map(|text| truncate(text, key_width)));
         let total = self.total();
         for region in regions {
             table.push(vec![
@@ -202,7 +202,7 @@ fn rates(format: Format) -> [&'static str; 2] {
 /// Formats a share of the total load: a bar in a table, a percentage otherwise.
 fn share(part: u64, total: u64, format: Format) -> Value {
     match format {
-        Format::Table => json!(crate::screen::bar_of(part, total, BAR)),
+        Format::Table => json!(crate::screen::bar_of(part, total, BAR_WIDTH)),
         Format::Json | Format::Plain => json!(part * 100 / total.max(1)),
     }
 }
@@ -217,17 +217,17 @@ fn fits(table: &Table, width: usize) -> bool {
 
 /// Returns the fewest columns that must be dropped for the table to fit.
 fn dropped(table: &Table, width: usize) -> &'static [&'static str] {
-    let mut choices = (0..DISPENSABLE.len()).map(|count| &DISPENSABLE[..count]);
-    choices.find(|columns| fits(&table.without(columns), width)).unwrap_or(&DISPENSABLE)
+    let mut choices = (0..OPTIONAL_COLUMNS.len()).map(|count| &OPTIONAL_COLUMNS[..count]);
+    choices.find(|columns| fits(&table.without(columns), width)).unwrap_or(&OPTIONAL_COLUMNS)
 }
 
-/// Renders a blank line, the header, and up to `most` rows.
-fn section(table: &Table, most: usize, width: usize) -> Vec<StyledContent<String>> {
+/// Renders a blank line, the header, and up to `max_rows` rows.
+fn section(table: &Table, max_rows: usize, width: usize) -> Vec<StyledContent<String>> {
     let text = table.aligned();
     let (header, rows) = text.split_once('\n').unwrap_or_default();
     let mut rows: Vec<_> = rows.lines().map(|row| row.to_owned().stylize()).collect();
-    if rows.len() > most {
-        let hidden = rows.drain(most.saturating_sub(1)..).count();
+    if rows.len() > max_rows {
+        let hidden = rows.drain(max_rows.saturating_sub(1)..).count();
         rows.push(format!("and {hidden} more").dim());
     }
     [vec![String::new().stylize(), format!("{header:width$}").reverse()], rows].concat()
@@ -235,7 +235,7 @@ fn section(table: &Table, most: usize, width: usize) -> Vec<StyledContent<String
 
 /// Truncates text to `width` columns and blanks out control characters. Keys are already escaped,
 /// but error messages are not.
-fn cut(text: &str, width: usize) -> String {
+fn truncate(text: &str, width: usize) -> String {
     let text = text.replace(char::is_control, " ");
     if text.width() <= width {
         return text;

@@ -1,7 +1,7 @@
 //! Bank demo: transactions move money between accounts in many regions, while stores are killed and
 //! regions split. Every snapshot of all accounts must have the same total.
 
-mod office;
+mod workload;
 
 use std::time::Duration;
 
@@ -9,11 +9,11 @@ use bytes::Bytes;
 use quorate_proto::memcomparable;
 use quorate_proto::wire::placement::SplitRegionRequest;
 
-use self::office::{Office, Report};
-use super::spread::ordinary;
-use super::stage::{DemoStage, StageShape};
-use super::{DemoArgs, DemoVerdict};
-use crate::cluster::end;
+use self::workload::{BankWorkload, Report};
+use super::demo_cluster::{ClusterShape, DemoCluster};
+use super::spread::data_regions;
+use super::{DemoArgs, DemoOutcome};
+use crate::cluster::shutdown;
 use crate::exit::CliResult;
 use crate::output;
 
@@ -24,101 +24,111 @@ const ACCOUNTS: usize = 240;
 /// Initial number of regions. As many are added after each killed store.
 const REGIONS: usize = 12;
 /// Undisturbed time before the first kill.
-const BEFORE: Duration = Duration::from_secs(5);
+const WARM_UP: Duration = Duration::from_secs(5);
 /// Transfers that every teller must complete to show that the bank has recovered.
-const ENOUGH: u64 = 5;
+const MIN_TRANSFERS: u64 = 5;
 
 /// Runs the demo.
 ///
 /// # Errors
 /// The demo cannot run to completion.
-pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoVerdict> {
-    let shape = StageShape { placements: 3, stores: 3, store_settings: SETTINGS };
-    let mut stage = DemoStage::set("bank", common, &shape).await?;
-    let names = stage.records.spread(ACCOUNTS);
-    let office = Office::open(stage.local.cluster().placement(), &names)?;
-    let accounts = office.accounts().to_vec();
-    works(&mut stage, &office, "the accounts are opened").await?;
-    stage.screen.say(&format!(
+pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoOutcome> {
+    let shape = ClusterShape { placements: 3, stores: 3, store_settings: SETTINGS };
+    let mut cluster = DemoCluster::start("bank", common, &shape).await?;
+    let names = cluster.records.spread(ACCOUNTS);
+    let bank = BankWorkload::open(cluster.local.cluster().placement(), &names)?;
+    let accounts = bank.accounts().to_vec();
+    wait_for_transfers(&mut cluster, &bank, "the accounts are opened").await?;
+    cluster.screen.println(&format!(
         "{ACCOUNTS} accounts with {} each; {} tellers transfer, {} auditors add up",
-        office::DEPOSIT,
-        office::TELLERS,
-        office::AUDITORS
+        workload::DEPOSIT,
+        workload::TELLERS,
+        workload::AUDITORS
     ));
 
-    let stores = stage.stores();
+    let stores = cluster.stores();
     let rounds = stores.len() + 1;
-    split(&stage, &accounts, 0, rounds).await?;
-    stage.balanced().await?;
-    let calm = stage.screen.elapsed() + BEFORE;
-    while stage.screen.elapsed() < calm {
-        stage.screen.rows(vec![office.line()]);
-        stage.pause().await;
+    split(&cluster, &accounts, 0, rounds).await?;
+    cluster.balanced().await?;
+    let calm = cluster.screen.elapsed() + WARM_UP;
+    while cluster.screen.elapsed() < calm {
+        cluster.screen.rows(vec![bank.line()]);
+        cluster.pause().await;
     }
     for (round, name) in (1..).zip(&stores) {
-        let process = stage.local.process(name)?.pid;
-        end::kill(&[stage.local.member(name)?])?;
-        stage.screen.say(&format!("kill -9 {process}: {name}"));
-        works(&mut stage, &office, "all tellers transfer again").await?;
-        split(&stage, &accounts, round, rounds).await?;
-        works(&mut stage, &office, "all tellers transfer after splits").await?;
-        stage.local.start(name)?;
-        stage.local.ready(|member| member.name() == *name, stage.deadline).await?;
-        stage.local.healthy(stage.deadline).await?;
-        stage.screen.say(&format!("{name} is back"));
+        let process = cluster.local.process(name)?.pid;
+        shutdown::kill(&[cluster.local.member(name)?])?;
+        cluster.screen.println(&format!("kill -9 {process}: {name}"));
+        wait_for_transfers(&mut cluster, &bank, "all tellers transfer again").await?;
+        split(&cluster, &accounts, round, rounds).await?;
+        wait_for_transfers(&mut cluster, &bank, "all tellers transfer after splits").await?;
+        cluster.local.start(name)?;
+        cluster.local.wait_ready(|member| member.name() == *name, cluster.deadline).await?;
+        cluster.local.wait_healthy(cluster.deadline).await?;
+        cluster.screen.println(&format!("{name} is back"));
     }
-    works(&mut stage, &office, "all tellers transfer in the end").await?;
-    stage.screen.clear();
-    let report = office.close(stage.deadline).await?;
-    let regions = ordinary(&stage.regions().await?).count();
-    let mut verdict = DemoVerdict::default();
-    verdict.figure(format!("{} stores killed, {regions} regions", stores.len()));
-    verdict.check(regions >= rounds * REGIONS, format!("only {regions} regions"));
-    judge(&mut verdict, &report);
-    Ok(verdict)
+    wait_for_transfers(&mut cluster, &bank, "all tellers transfer in the end").await?;
+    cluster.screen.clear();
+    let report = bank.close(cluster.deadline).await?;
+    let regions = data_regions(&cluster.regions().await?).count();
+    let mut outcome = DemoOutcome::default();
+    outcome.figure(format!("{} stores killed, {regions} regions", stores.len()));
+    outcome.check(regions >= rounds * REGIONS, format!("only {regions} regions"));
+    check_report(&mut outcome, &report);
+    Ok(outcome)
 }
 
 /// Splits regions between accounts, at different ones in each round. In transactional data, a
 /// split key must be in memcomparable encoding.
-async fn split(stage: &DemoStage, accounts: &[Bytes], round: usize, rounds: usize) -> CliResult {
+async fn split(
+    cluster: &DemoCluster,
+    accounts: &[Bytes],
+    round: usize,
+    rounds: usize,
+) -> CliResult {
     let step = accounts.len() / (REGIONS * rounds);
     let at = |number: usize| &accounts[(number * rounds + round) * step];
     // Splitting at the very first account would create an empty region.
     let numbers = usize::from(round == 0)..REGIONS;
     let keys: Vec<Bytes> = numbers.map(|number| memcomparable::encode(at(number)).into()).collect();
     let count = keys.len();
-    stage.placement.split_region(SplitRegionRequest { keys, region_id: 0 }).await?;
-    stage.screen.say(&format!("{count} regions split, between accounts"));
+    cluster.placement.split_region(SplitRegionRequest { keys, region_id: 0 }).await?;
+    cluster.screen.println(&format!("{count} regions split, between accounts"));
     Ok(())
 }
 
 /// Waits until every teller has made some transfers.
-async fn works(stage: &mut DemoStage, office: &Office, what: &str) -> CliResult {
-    let before = office.transfers();
-    while !office.transfers().iter().zip(&before).all(|(now, before)| *now >= before + ENOUGH) {
-        stage.screen.rows(vec![office.line()]);
-        office.still_open()?;
-        stage.in_time(what)?;
-        stage.pause().await;
+async fn wait_for_transfers(
+    cluster: &mut DemoCluster,
+    bank: &BankWorkload,
+    what: &str,
+) -> CliResult {
+    let before = bank.transfers();
+    while !bank.transfers().iter().zip(&before).all(|(now, before)| *now >= before + MIN_TRANSFERS)
+    {
+        cluster.screen.rows(vec![bank.line()]);
+        bank.check_running()?;
+        cluster.check_deadline(what)?;
+        cluster.pause().await;
     }
     Ok(())
 }
 
-fn judge(verdict: &mut DemoVerdict, report: &Report) {
+fn check_report(outcome: &mut DemoOutcome, report: &Report) {
     let Report { transfers, lost, audits, wrong, undetermined, failures, p50, p99 } = report;
-    verdict.figure(format!("{lost} of {transfers} transfers lost"));
-    verdict.figure(format!("{} of {audits} sums wrong", wrong.len()));
-    verdict.figure(format!("transfers p50 {} p99 {}", output::time(*p50), output::time(*p99)));
+    outcome.figure(format!("{lost} of {transfers} transfers lost"));
+    outcome.figure(format!("{} of {audits} sums wrong", wrong.len()));
+    outcome.figure(format!("transfers p50 {} p99 {}", output::time(*p50), output::time(*p99)));
     if *undetermined > 0 {
-        verdict.figure(format!("{undetermined} transfers undetermined"));
+        outcome.figure(format!("{undetermined} transfers undetermined"));
     }
-    for (words, count) in failures {
-        verdict.figure(format!("{count} times: {words}"));
+    for (message, count) in failures {
+        outcome.figure(format!("{count} times: {message}"));
     }
-    verdict.check(*lost == 0, format!("{lost} acknowledged transfers are gone"));
-    verdict.check(wrong.is_empty(), wrong.iter().take(3).cloned().collect::<Vec<_>>().join("; "));
-    verdict.check(*transfers >= 500, format!("only {transfers} transfers committed"));
-    verdict.check(*audits >= 50, format!("only {audits} sums were taken"));
+    outcome.check(*lost == 0, format!("{lost} acknowledged transfers are gone"));
+    outcome.check(wrong.is_empty(), wrong.iter().take(3).cloned().collect::<Vec<_>>().join("; "));
+    outcome.check(*transfers >= 500, format!("only {transfers} transfers committed"));
+    outcome.check(*audits >= 50, format!("only {audits} sums were taken"));
 }
 
 #[cfg(test)]
@@ -130,13 +140,13 @@ mod tests {
     }
 
     fn failed(report: &Report) -> Vec<String> {
-        let mut verdict = DemoVerdict::default();
-        judge(&mut verdict, report);
-        verdict.failed
+        let mut outcome = DemoOutcome::default();
+        check_report(&mut outcome, report);
+        outcome.failed
     }
 
     #[test]
-    fn a_bank_passes_that_lost_nothing_and_was_looked_at() {
+    fn the_demo_passes_with_no_losses_and_enough_audits() {
         assert!(failed(&report()).is_empty());
         let undetermined = Report { undetermined: 2, ..report() };
         assert!(failed(&undetermined).is_empty());

@@ -26,9 +26,9 @@ use crate::{output, terminal};
 /// Maximum number of history lines.
 const HISTORY: usize = 1_000;
 /// Maximum number of keys that Tab offers.
-const OFFERED: usize = 40;
+const MAX_COMPLETIONS: usize = 40;
 /// Timeout for fetching key completions.
-const PATIENCE: Duration = Duration::from_secs(2);
+const COMPLETION_TIMEOUT: Duration = Duration::from_secs(2);
 const MENU: &str = "completions";
 
 /// Creates an editor. It must not be used on the runtime's thread.
@@ -67,9 +67,9 @@ pub(super) fn read(editor: &mut Reedline) -> io::Result<Signal> {
 }
 
 fn history() -> io::Result<FileBackedHistory> {
-    let folder = find::state().ok_or_else(|| io::Error::other("there is no home directory"))?;
-    fs::create_dir_all(&folder)?;
-    let path = folder.join("history");
+    let dir = find::state_dir().ok_or_else(|| io::Error::other("there is no home directory"))?;
+    fs::create_dir_all(&dir)?;
+    let path = dir.join("history");
     // The history contains values, so keep it private.
     File::options().append(true).create(true).mode(0o600).open(&path)?;
     FileBackedHistory::with_file(HISTORY, path).map_err(io::Error::other)
@@ -139,8 +139,8 @@ impl Completer for ShellCompleter {
             value,
             ..Suggestion::default()
         };
-        match self.offers(before, begun).filter(|offers| !offers.is_empty()) {
-            Some(offers) => offers.into_iter().map(suggestion).collect(),
+        match self.completions(before, begun).filter(|completions| !completions.is_empty()) {
+            Some(completions) => completions.into_iter().map(suggestion).collect(),
             // Suggest the unchanged word, so that no empty menu opens.
             None => vec![Suggestion { append_whitespace: false, ..suggestion(begun.to_owned()) }],
         }
@@ -148,16 +148,16 @@ impl Completer for ShellCompleter {
 }
 
 impl ShellCompleter {
-    fn offers(&self, before: &str, begun: &str) -> Option<Vec<String>> {
+    fn completions(&self, before: &str, begun: &str) -> Option<Vec<String>> {
         let words = syntax::words(before)?;
-        let mut offers: Vec<String> = if words.is_empty() || words == ["help"] {
+        let mut completions: Vec<String> = if words.is_empty() || words == ["help"] {
             self.grammar.get_subcommands().map(|command| command.get_name().to_owned()).collect()
         } else {
             let (command, arguments) = syntax::expected(&self.grammar, &words)?;
             match arguments.first().filter(|_| !begun.starts_with('-')) {
                 Some(arg) if ["key", "start", "end", "prefix"].contains(&arg.get_id().as_str()) => {
                     let keys = self.keys(key::parse(begun).ok()?.into());
-                    let keys = async { tokio::time::timeout(PATIENCE, keys).await };
+                    let keys = async { tokio::time::timeout(COMPLETION_TIMEOUT, keys).await };
                     return self.runtime.block_on(keys).ok()?.ok();
                 }
                 Some(arg) => {
@@ -169,35 +169,35 @@ impl ShellCompleter {
                 }
             }
         };
-        offers.retain(|offer| offer.starts_with(begun));
-        Some(offers)
+        completions.retain(|offer| offer.starts_with(begun));
+        Some(completions)
     }
 
     /// Returns the keys with this prefix, each cut after its next separator, like path completion.
     async fn keys(&self, begun: Bytes) -> quorate_client::Result<Vec<String>> {
         let KeyRange { mut start, end } = prefix(begun.clone()).into_key_range();
-        let folder = |key: &Bytes| {
+        let dir = |key: &Bytes| {
             let at = key.iter().skip(begun.len()).position(is_separator)?;
             Some(key.slice(..=begun.len() + at))
         };
-        let offer = |key: &Bytes| syntax::word(folder(key).as_ref().unwrap_or(key));
-        let mut offers = Vec::new();
-        while offers.len() < OFFERED - 1 {
+        let offer = |key: &Bytes| syntax::word(dir(key).as_ref().unwrap_or(key));
+        let mut completions = Vec::new();
+        while completions.len() < MAX_COMPLETIONS - 1 {
             let Some(key) = self.client.scan_keys(start, end.clone(), 1).await?.pop() else {
-                return Ok(offers);
+                return Ok(completions);
             };
-            offers.push(offer(&key));
-            start = match folder(&key) {
-                Some(folder) => prefix(folder).into_key_range().end,
+            completions.push(offer(&key));
+            start = match dir(&key) {
+                Some(dir) => prefix(dir).into_key_range().end,
                 None => [key.as_ref(), &[0]].concat().into(),
             };
         }
         // Tab inserts the common prefix of the offers. Adding the last key makes that the common
         // prefix of all matching keys.
-        offers.extend(
+        completions.extend(
             self.client.reverse_scan(start, end, 1).await?.iter().map(|(key, _)| offer(key)),
         );
-        Ok(offers)
+        Ok(completions)
     }
 }
 

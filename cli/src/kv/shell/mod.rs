@@ -28,9 +28,9 @@ pub(super) async fn shell(cluster: &LazyClient, keep_going: bool) -> CliResult {
     cluster.client().await?;
     let mut shell = KvShell { cluster, grammar: syntax::grammar() };
     if terminal::is_interactive() && io::stderr().is_terminal() {
-        until(terminal::signalled(terminal::TERMINATE)?, shell.converse()).await
+        until(terminal::signalled(terminal::TERMINATE)?, shell.interactive()).await
     } else {
-        until(terminal::told_to_end()?, shell.script(keep_going)).await
+        until(terminal::exit_signal()?, shell.script(keep_going)).await
     }
 }
 
@@ -53,7 +53,7 @@ struct KvShell<'a> {
 }
 
 impl KvShell<'_> {
-    async fn converse(&mut self) -> CliResult {
+    async fn interactive(&mut self) -> CliResult {
         let _guard = TerminalGuard;
         let mut editor = editor::new(self.cluster.client().await?.clone());
         output::note(&output::folded("help lists commands · Tab completes · Ctrl-D exits"));
@@ -71,8 +71,8 @@ impl KvShell<'_> {
                     Ok(ControlFlow::Continue(())) => {}
                     Ok(ControlFlow::Break(())) => return Ok(()),
                     Err(failure) => {
-                        if !failure.words.is_empty() {
-                            output::note(&failure.words);
+                        if !failure.message.is_empty() {
+                            output::note(&failure.message);
                         }
                         break;
                     }
@@ -104,7 +104,7 @@ impl KvShell<'_> {
                     return Err(CliFailure::quiet(Code::Error));
                 }
                 Ok(ControlFlow::Break(())) => break,
-                Err(CliFailure { code, words }) => {
+                Err(CliFailure { code, message: words }) => {
                     let words = if words.is_empty() { "did not succeed" } else { &words };
                     output::note(&format!("quorate: line {number}: {words}"));
                     outcome = outcome.and(Err(CliFailure::quiet(code)));

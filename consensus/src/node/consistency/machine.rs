@@ -13,9 +13,9 @@ use crate::consistency::{
     CheckHistory, CheckId, ConsistencyVerdict, PendingCheck, apply_with_markers,
 };
 use crate::engine::EngineError;
-use crate::multi_raft::{ApplyTask, Install, Merged};
+use crate::multi_raft::{ApplyTask, MergeNotice, SnapshotInstall};
 use crate::node::status::Exposition;
-use crate::node::{ApplyOutcome, Installed, Machine, SnapshotSource, clock};
+use crate::node::{ApplyOutcome, InstallOutcome, SnapshotSource, StateMachine, clock};
 use crate::snapshot::TokenBucket;
 
 /// Maximum number of concurrent checks in a process. Each holds one engine snapshot and one thread;
@@ -107,7 +107,7 @@ pub struct CheckedMachine<M> {
     checks: Arc<LocalChecks>,
 }
 
-impl<M: Machine> CheckedMachine<M> {
+impl<M: StateMachine> CheckedMachine<M> {
     /// Wraps `machine`.
     pub fn new(machine: M, checks: &Arc<LocalChecks>) -> Self {
         Self { machine, checks: Arc::clone(checks) }
@@ -125,7 +125,7 @@ impl<M: Machine> CheckedMachine<M> {
     }
 }
 
-impl<M: Machine> Machine for CheckedMachine<M> {
+impl<M: StateMachine> StateMachine for CheckedMachine<M> {
     type Token = M::Token;
 
     fn apply(&mut self, tasks: Vec<ApplyTask<M::Token>>) -> Result<ApplyOutcome, EngineError> {
@@ -138,14 +138,14 @@ impl<M: Machine> Machine for CheckedMachine<M> {
         self.machine.snapshot(group)
     }
 
-    fn install(&mut self, install: Install) -> Result<Installed, EngineError> {
+    fn install(&mut self, install: SnapshotInstall) -> Result<InstallOutcome, EngineError> {
         // A verdict on the old data says nothing about the new.
         self.checks.cancel(install.group);
         self.machine.install(install)
     }
 
-    fn merged(&mut self, told: Merged) -> Result<Vec<(RegionId, PeerId)>, EngineError> {
-        self.machine.merged(told)
+    fn merged(&mut self, notice: MergeNotice) -> Result<Vec<(RegionId, PeerId)>, EngineError> {
+        self.machine.merged(notice)
     }
 
     fn destroy(&mut self, group: RegionId, peer: PeerId) -> Result<(), EngineError> {

@@ -23,7 +23,7 @@ use tonic::transport::Channel;
 use tonic::{Request, Response, Status, Streaming};
 
 pub use self::machine::{CheckedMachine, LocalChecks};
-use super::{Addresses, Monitor, SnapshotSource};
+use super::{AddressResolver, Monitor, SnapshotSource};
 use crate::consistency::{CheckId, Pace};
 use crate::engine::EngineError;
 use crate::multi_raft::GroupMember;
@@ -75,7 +75,7 @@ pub trait CheckHost: Send + Sync + 'static {
 pub struct ConsistencyService {
     host: Arc<dyn CheckHost>,
     checks: Arc<LocalChecks>,
-    addresses: Arc<dyn Addresses>,
+    addresses: Arc<dyn AddressResolver>,
     monitor: Arc<Monitor>,
 }
 
@@ -84,7 +84,7 @@ impl ConsistencyService {
     pub fn new(
         host: Arc<dyn CheckHost>,
         checks: Arc<LocalChecks>,
-        addresses: Arc<dyn Addresses>,
+        addresses: Arc<dyn AddressResolver>,
         monitor: Arc<Monitor>,
     ) -> Self {
         monitor.watch_checks(Arc::clone(&checks));

@@ -104,10 +104,10 @@ impl ConsistencyService {
                 "found that the replicas of {name} differ at index {index} without a majority; \
                  nothing is rebuilt: see `quorate region check {name}`"
             );
-            self.monitor.tell(Level::Critical, UNRESOLVED, text);
+            self.monitor.record_event(Level::Critical, UNRESOLVED, text);
         } else if has_changed {
             let text = format!("found that a majority of the replicas of {name} agrees again");
-            self.monitor.tell(Level::Info, &format!("{UNRESOLVED}-ended"), text);
+            self.monitor.record_event(Level::Info, &format!("{UNRESOLVED}-ended"), text);
         }
         if let ConsistencyVerdict::Divergent { majority, minority } = verdict
             && minority.contains(&peer)
@@ -115,7 +115,7 @@ impl ConsistencyService {
             let parts = differing_parts(own, &majority);
             let reason = format!("differs from the majority at index {index} ({parts})");
             let text = format!("has a replica of {name} that {reason}");
-            self.monitor.tell(Level::Critical, "replica-diverged", text);
+            self.monitor.record_event(Level::Critical, "replica-diverged", text);
             self.host.diverged(group, peer, format!("the replica {reason}"));
         }
     }

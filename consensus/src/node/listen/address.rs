@@ -13,10 +13,10 @@ use thiserror::Error;
 #[derive(Debug, Error)]
 pub enum ListenError {
     /// The address is malformed, cannot be bound, or is a wildcard that others cannot dial.
-    #[error("{what} {address:?} cannot be used: {reason}")]
+    #[error("{setting} {address:?} cannot be used: {reason}")]
     BadAddress {
         /// The setting.
-        what: &'static str,
+        setting: &'static str,
         /// Its value.
         address: String,
         /// The problem and its remedy.
@@ -24,36 +24,39 @@ pub enum ListenError {
     },
     /// The port is already in use.
     #[error(
-        "{what} {address} is taken by another process; stop that one, or set {what} to a free port"
+        "{setting} {address} is taken by another process; stop that one, or set {setting} to a free port"
     )]
     PortInUse {
         /// The setting.
-        what: &'static str,
+        setting: &'static str,
         /// Its value.
         address: String,
     },
 }
 
-/// Binds the address of the setting `what`. Returns the listener and the bound address.
+/// Binds the address of the setting `setting`. Returns the listener and the bound address.
 ///
 /// # Errors
 /// The address is invalid or in use. The message says what to change.
-pub fn bind(what: &'static str, address: &str) -> Result<(TcpListener, SocketAddr), ListenError> {
+pub fn bind(
+    setting: &'static str,
+    address: &str,
+) -> Result<(TcpListener, SocketAddr), ListenError> {
     let bad = |reason: String| ListenError::BadAddress {
-        what,
+        setting,
         address: address.to_owned(),
         reason: format!("{reason}; write HOST:PORT of this machine"),
     };
     host_and_port(address).map_err(|reason| ListenError::BadAddress {
-        what,
+        setting,
         address: address.to_owned(),
         reason: reason.to_owned(),
     })?;
     let resolved = resolved(address).map_err(|error| bad(error.to_string()))?;
     let failed = |error: io::Error| match error.kind() {
-        io::ErrorKind::AddrInUse => ListenError::PortInUse { what, address: address.to_owned() },
+        io::ErrorKind::AddrInUse => ListenError::PortInUse { setting, address: address.to_owned() },
         io::ErrorKind::PermissionDenied => ListenError::BadAddress {
-            what,
+            setting,
             address: address.to_owned(),
             reason: "ports below 1024 need root privileges; use a higher port".to_owned(),
         },
@@ -91,8 +94,8 @@ pub fn resolved(address: &str) -> io::Result<Vec<SocketAddr>> {
 /// # Errors
 /// The address is not `HOST:PORT`, or is a wildcard that others cannot connect to.
 pub fn advertised(advertise: &str, bound: SocketAddr) -> Result<String, ListenError> {
-    let bad = |what: &'static str, address: &str, reason: &str| ListenError::BadAddress {
-        what,
+    let bad = |setting: &'static str, address: &str, reason: &str| ListenError::BadAddress {
+        setting,
         address: address.to_owned(),
         reason: reason.to_owned(),
     };

@@ -5,7 +5,7 @@
 use super::{advertised, bind};
 
 #[test]
-fn an_advertised_address_names_one_place() {
+fn an_advertised_address_must_be_dialable() {
     let bound = "127.0.0.1:20160".parse().unwrap();
     assert_eq!(advertised("", bound).unwrap(), "127.0.0.1:20160");
     assert_eq!(advertised("store-1.local:20160", bound).unwrap(), "store-1.local:20160");
@@ -34,7 +34,7 @@ fn an_advertised_address_names_one_place() {
 }
 
 #[test]
-fn a_port_in_use_is_said_to_be() {
+fn a_port_in_use_is_reported() {
     let (_first, bound) = bind("listen", "127.0.0.1:0").unwrap();
     let address = bound.to_string();
     let refusal = bind("listen", &address).unwrap_err().to_string();

@@ -45,9 +45,9 @@ struct CallerState {
     address: IpAddr,
     principal: OnceLock<Principal>,
     security: Arc<Security>,
-    place: Mutex<ConnectionClass>,
+    class: Mutex<ConnectionClass>,
     counts: Arc<ConnectionCounts>,
-    room: OnceLock<Arc<Semaphore>>,
+    response_quota: OnceLock<Arc<Semaphore>>,
     attachments: Mutex<Extensions>,
     is_disconnected: AtomicBool,
     /// Wakes the task that serves the connection.
@@ -60,15 +60,15 @@ impl Caller {
         counts: Arc<ConnectionCounts>,
         security: Arc<Security>,
     ) -> Self {
-        let (principal, room, attachments, is_disconnected, task) = Default::default();
-        let place = Mutex::new(ConnectionClass::Client);
+        let (principal, response_quota, attachments, is_disconnected, task) = Default::default();
+        let class = Mutex::new(ConnectionClass::Client);
         let shared = Arc::new(CallerState {
             address,
             principal,
             security,
-            place,
+            class,
             counts,
-            room,
+            response_quota,
             attachments,
             is_disconnected,
             task,
@@ -135,8 +135,8 @@ impl Caller {
 
     /// Returns the quota for unread responses, shared by all requests of the connection. The first
     /// call sets its size to `units`.
-    pub fn room(&self, units: usize) -> Arc<Semaphore> {
-        Arc::clone(self.shared.room.get_or_init(|| Arc::new(Semaphore::new(units))))
+    pub fn response_quota(&self, units: usize) -> Arc<Semaphore> {
+        Arc::clone(self.shared.response_quota.get_or_init(|| Arc::new(Semaphore::new(units))))
     }
 
     pub(in crate::node) fn address(&self) -> IpAddr {
@@ -144,10 +144,10 @@ impl Caller {
     }
 
     /// Marks the connection as another node's, so that it no longer counts as a client.
-    pub(in crate::node) fn is_peer(&self) {
-        let mut place = self.shared.place.lock();
-        if *place == ConnectionClass::Client {
-            *place = ConnectionClass::Peer;
+    pub(in crate::node) fn mark_as_peer(&self) {
+        let mut class = self.shared.class.lock();
+        if *class == ConnectionClass::Client {
+            *class = ConnectionClass::Peer;
             self.shared.counts.peers.fetch_add(1, Ordering::Relaxed);
         }
     }
@@ -158,16 +158,16 @@ impl Caller {
         }
     }
 
-    pub(super) fn is_stranger(&self) -> bool {
+    pub(super) fn is_unauthenticated(&self) -> bool {
         matches!(self.principal(), Principal::LacksTls | Principal::LacksCertificate)
     }
 
-    pub(super) fn proved(&self) -> bool {
-        *self.shared.place.lock() == ConnectionClass::Peer
+    pub(super) fn is_peer_confirmed(&self) -> bool {
+        *self.shared.class.lock() == ConnectionClass::Peer
     }
 
     pub(super) fn closed(&self) {
-        let before = std::mem::replace(&mut *self.shared.place.lock(), ConnectionClass::Closed);
+        let before = std::mem::replace(&mut *self.shared.class.lock(), ConnectionClass::Closed);
         if before == ConnectionClass::Peer {
             self.shared.counts.peers.fetch_sub(1, Ordering::Relaxed);
         }
@@ -207,7 +207,7 @@ impl LivePermissions {
     }
 
     /// Returns the current permissions.
-    pub fn now(&mut self) -> &Permissions {
+    pub fn current(&mut self) -> &Permissions {
         if self.generation != self.caller.security().generation() {
             let current = Self::new(self.caller.clone());
             let is_revoked = !current.permissions.reads_all_of(&self.permissions);
@@ -219,7 +219,7 @@ impl LivePermissions {
     /// Returns how often the caller has lost read access to some keys, up to now. A request that
     /// was authorized at a lower count may no longer be allowed.
     pub fn revocations(&mut self) -> u64 {
-        self.now();
+        self.current();
         self.revocations
     }
 }

@@ -15,9 +15,9 @@ use crate::conditions::Descriptors;
 
 /// Descriptors needed besides incoming connections and SST files: logs, staged snapshots, status
 /// pages, outgoing connections and the runtime.
-const OWN: u64 = 512;
+const INTERNAL_DESCRIPTORS: u64 = 512;
 /// Number of descriptors just below the limit that are never given to clients.
-const KEPT_FOR_FILES: u64 = 96;
+const RESERVED_FOR_FILES: u64 = 96;
 
 /// Raises the descriptor limit as far as allowed, and checks that it covers `connections` and the
 /// engine's `files`.
@@ -26,14 +26,14 @@ const KEPT_FOR_FILES: u64 = 96;
 /// The limit is too low. The message says what to change.
 pub fn reserve_descriptors(connections: usize, files: u32) -> Result<(), String> {
     let limit = raise().map_err(|error| format!("cannot read the limit on open files: {error}"))?;
-    enough(limit, connections as u64, u64::from(files))
+    check_limit(limit, connections as u64, u64::from(files))
 }
 
-fn enough(limit: u64, connections: u64, files: u64) -> Result<(), String> {
+fn check_limit(limit: u64, connections: u64, files: u64) -> Result<(), String> {
     let needed = connections
         .saturating_add(RESERVED_FOR_PEERS as u64)
         .saturating_add(files)
-        .saturating_add(OWN);
+        .saturating_add(INTERNAL_DESCRIPTORS);
     if needed <= limit {
         return Ok(());
     }
@@ -50,11 +50,11 @@ fn enough(limit: u64, connections: u64, files: u64) -> Result<(), String> {
 
 /// Returns the descriptor usage of this process, if the OS reports it (Linux).
 pub(in crate::node) fn count_descriptors() -> Option<Descriptors> {
-    const FOLDER: &str = "/proc/self/fd";
+    const FD_DIR: &str = "/proc/self/fd";
     let limit = limits().ok()?.rlim_cur;
     // Since Linux 6.2, the directory's size is the number of descriptors.
-    let open = match fs::metadata(FOLDER).ok()?.len() {
-        0 => match fs::read_dir(FOLDER) {
+    let open = match fs::metadata(FD_DIR).ok()?.len() {
+        0 => match fs::read_dir(FD_DIR) {
             Ok(all) => all.count() as u64,
             Err(error) if error.raw_os_error() == Some(libc::EMFILE) => limit,
             Err(_) => return None,
@@ -66,9 +66,9 @@ pub(in crate::node) fn count_descriptors() -> Option<Descriptors> {
 
 /// Returns true if a new connection took a descriptor that the engine may need, because of a
 /// lowered limit or a leak. The OS allocates the lowest free number, so all lower ones are in use.
-pub(super) fn is_among_the_last(connection: &impl AsRawFd) -> bool {
+pub(super) fn is_in_reserved_range(connection: &impl AsRawFd) -> bool {
     let number = u64::from(connection.as_raw_fd().unsigned_abs());
-    limits().is_ok_and(|limit| number + KEPT_FOR_FILES >= limit.rlim_cur)
+    limits().is_ok_and(|limit| number + RESERVED_FOR_FILES >= limit.rlim_cur)
 }
 
 fn limits() -> io::Result<libc::rlimit> {

@@ -2,18 +2,18 @@
 
 #![allow(clippy::unwrap_used)]
 
-use super::{enough, raise};
+use super::{check_limit, raise};
 
 #[test]
-fn too_few_descriptors_for_what_is_promised_are_refused_with_a_number_that_fits() {
-    assert_eq!(enough(1 << 20, 4_096, 1_024), Ok(()));
-    let words = enough(4_096, 4_096, 1_024).unwrap_err();
-    let fits = words.rsplit(' ').next().unwrap().parse::<u64>().unwrap();
-    assert!(fits > 0, "{words}");
-    assert_eq!(enough(4_096, fits, 1_024), Ok(()));
-    assert!(enough(4_096, fits + 1, 1_024).is_err());
-    let words = enough(700, 4_096, 1_024).unwrap_err();
-    assert!(words.ends_with("LimitNOFILE of systemd)"), "no number fits: {words}");
+fn a_low_limit_is_rejected_with_a_connection_count_that_fits() {
+    assert_eq!(check_limit(1 << 20, 4_096, 1_024), Ok(()));
+    let message = check_limit(4_096, 4_096, 1_024).unwrap_err();
+    let fits = message.rsplit(' ').next().unwrap().parse::<u64>().unwrap();
+    assert!(fits > 0, "{message}");
+    assert_eq!(check_limit(4_096, fits, 1_024), Ok(()));
+    assert!(check_limit(4_096, fits + 1, 1_024).is_err());
+    let message = check_limit(700, 4_096, 1_024).unwrap_err();
+    assert!(message.ends_with("LimitNOFILE of systemd)"), "no number fits: {message}");
 }
 
 #[test]

@@ -4,7 +4,7 @@
 //! the handshake of a peer stream, so clients can never lock out peers. Beyond the reserve for
 //! peers, a connection is closed immediately, and its client retries later or elsewhere. Keepalives
 //! start only after the HTTP/2 preface, so a connection that does not send it is closed after
-//! [`FIRST_BYTES`]. If `accept` fails, usually for lack of descriptors, the listener backs off.
+//! [`PREFACE_TIMEOUT`]. If `accept` fails, usually for lack of descriptors, the listener backs off.
 
 #[cfg(test)]
 #[path = "incoming_tests.rs"]
@@ -31,28 +31,28 @@ use crate::node::security::Security;
 
 /// Connections beyond the client limit that only other nodes of the cluster may use.
 pub(super) const RESERVED_FOR_PEERS: usize = 256;
-/// Time limit for receiving the first [`PREFACE`] bytes.
-const FIRST_BYTES: Duration = Duration::from_secs(10);
+/// Time limit for receiving the first [`PREFACE_BYTES`] bytes.
+const PREFACE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Length of the HTTP/2 connection preface.
-const PREFACE: usize = 24;
+const PREFACE_BYTES: usize = 24;
 /// Time limit for a connection beyond the client limit to identify itself as a peer.
-const PROOF: Duration = Duration::from_secs(3);
+const PEER_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Delay after a failed accept.
-const AFTER_ERROR: Duration = Duration::from_millis(100);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 /// The limits of a listener.
 #[derive(Debug, Clone, Copy)]
 pub struct ListenerLimits {
     connections: usize,
     reserved: usize,
-    silence: Option<Duration>,
+    idle_timeout: Option<Duration>,
     is_grpc: bool,
 }
 
 impl ListenerLimits {
     /// Returns the limits of the gRPC listener, which allows `connections` client connections.
     pub fn serving(connections: usize) -> Self {
-        Self { connections, reserved: RESERVED_FOR_PEERS, silence: None, is_grpc: true }
+        Self { connections, reserved: RESERVED_FOR_PEERS, idle_timeout: None, is_grpc: true }
     }
 
     /// Returns the limits of the status listener: 64 connections, closed after 30 s of idleness.
@@ -60,7 +60,7 @@ impl ListenerLimits {
         Self {
             connections: 64,
             reserved: 0,
-            silence: Some(Duration::from_secs(30)),
+            idle_timeout: Some(Duration::from_secs(30)),
             is_grpc: false,
         }
     }
@@ -69,9 +69,9 @@ impl ListenerLimits {
 /// A stream of accepted connections that enforces [`ListenerLimits`].
 pub struct Incoming {
     listener: TcpListener,
-    bounds: ListenerLimits,
+    limits: ListenerLimits,
     counts: Arc<ConnectionCounts>,
-    accepting: Accepting,
+    acceptor: Acceptor,
     security: Arc<Security>,
     refused: u64,
 }
@@ -83,12 +83,12 @@ impl Incoming {
     /// The socket cannot be registered with the runtime.
     pub fn new(
         listener: std::net::TcpListener,
-        bounds: ListenerLimits,
+        limits: ListenerLimits,
         security: &Arc<Security>,
     ) -> io::Result<Self> {
         let listener = TcpListener::from_std(listener)?;
-        let (counts, accepting) = (Arc::default(), Accepting::default());
-        Ok(Self { listener, bounds, counts, accepting, security: Arc::clone(security), refused: 0 })
+        let (counts, acceptor) = (Arc::default(), Acceptor::default());
+        Ok(Self { listener, limits, counts, acceptor, security: Arc::clone(security), refused: 0 })
     }
 
     /// Returns the live count of open connections.
@@ -100,10 +100,10 @@ impl Incoming {
     fn admit(&mut self, stream: TcpStream, from: SocketAddr) -> Option<Connection> {
         let open = self.counts.open.load(Ordering::Relaxed);
         let clients = open.saturating_sub(self.counts.peers.load(Ordering::Relaxed));
-        let ListenerLimits { connections, reserved, silence, is_grpc } = self.bounds;
-        let on_probation = clients >= connections;
+        let ListenerLimits { connections, reserved, idle_timeout, is_grpc } = self.limits;
+        let is_over_limit = clients >= connections;
         // Status connections are exempt: they are few, and most needed when descriptors run out.
-        let lacks_descriptors = is_grpc && super::descriptors::is_among_the_last(&stream);
+        let lacks_descriptors = is_grpc && super::descriptors::is_in_reserved_range(&stream);
         if lacks_descriptors || open >= connections.saturating_add(reserved) {
             self.refused += 1;
             if self.refused.is_power_of_two() {
@@ -121,16 +121,16 @@ impl Incoming {
             tracing::debug!(%error, "cannot set TCP_NODELAY");
         }
         self.counts.open.fetch_add(1, Ordering::Relaxed);
-        let (awaited, patience) = match on_probation {
-            true => (Awaited::Proof, PROOF),
-            false => (Awaited::Bytes(PREFACE), FIRST_BYTES),
+        let (awaited, timeout) = match is_over_limit {
+            true => (Awaited::PeerHandshake, PEER_HANDSHAKE_TIMEOUT),
+            false => (Awaited::Bytes(PREFACE_BYTES), PREFACE_TIMEOUT),
         };
         let caller = Caller::new(from.ip(), Arc::clone(&self.counts), Arc::clone(&self.security));
         let tls = self.security.certificates().map(|own| own.current());
         let tls = tls.and_then(|tls| if is_grpc { tls.grpc.clone() } else { tls.pages.clone() });
         let transport = Transport::new(stream, tls, &caller);
-        let deadline = Some(Box::pin(sleep(patience)));
-        Some(Connection { transport, caller, awaited, deadline, silence })
+        let deadline = Some(Box::pin(sleep(timeout)));
+        Some(Connection { transport, caller, awaited, deadline, idle_timeout })
     }
 }
 
@@ -151,7 +151,7 @@ impl Incoming {
     fn poll_connection(&mut self, cx: &mut Context<'_>) -> Poll<(Connection, SocketAddr)> {
         loop {
             let listener = &self.listener;
-            let (stream, from) = ready!(self.accepting.poll(cx, |cx| listener.poll_accept(cx)));
+            let (stream, from) = ready!(self.acceptor.poll(cx, |cx| listener.poll_accept(cx)));
             if let Some(connection) = self.admit(stream, from) {
                 return Poll::Ready((connection, from));
             }
@@ -169,12 +169,12 @@ impl Incoming {
 
 /// Accepts connections, and backs off after an error.
 #[derive(Default)]
-struct Accepting {
+struct Acceptor {
     pause: Option<Pin<Box<Sleep>>>,
     failed: u64,
 }
 
-impl Accepting {
+impl Acceptor {
     fn poll<T>(
         &mut self,
         cx: &mut Context<'_>,
@@ -193,7 +193,7 @@ impl Accepting {
                         let failed = self.failed;
                         tracing::warn!(%error, failed, "cannot accept a connection");
                     }
-                    self.pause = Some(Box::pin(sleep(AFTER_ERROR)));
+                    self.pause = Some(Box::pin(sleep(ACCEPT_BACKOFF)));
                 }
             }
         }
@@ -206,7 +206,7 @@ enum Awaited {
     /// This many more bytes of the preface.
     Bytes(usize),
     /// The handshake that identifies it as a peer.
-    Proof,
+    PeerHandshake,
     /// Nothing.
     Nothing,
 }
@@ -217,42 +217,44 @@ pub struct Connection {
     caller: Caller,
     awaited: Awaited,
     deadline: Option<Pin<Box<Sleep>>>,
-    silence: Option<Duration>,
+    idle_timeout: Option<Duration>,
 }
 
 impl Connection {
     /// Updates the deadline after `bytes` were read.
-    fn heard(&mut self, bytes: usize) {
+    fn on_read(&mut self, bytes: usize) {
         match self.awaited {
             // An unauthenticated caller will be rejected anyway, so it keeps its first deadline.
-            Awaited::Bytes(_) if self.caller.is_stranger() => return,
+            Awaited::Bytes(_) if self.caller.is_unauthenticated() => return,
             Awaited::Bytes(missing) if missing > bytes => {
                 self.awaited = Awaited::Bytes(missing - bytes);
                 return;
             }
             Awaited::Bytes(_) => self.awaited = Awaited::Nothing,
-            Awaited::Proof => return,
+            Awaited::PeerHandshake => return,
             Awaited::Nothing => {}
         }
-        match (self.silence, self.deadline.as_mut()) {
+        match (self.idle_timeout, self.deadline.as_mut()) {
             (None, _) => self.deadline = None,
-            (Some(silence), Some(deadline)) => deadline.as_mut().reset(Instant::now() + silence),
-            (Some(silence), None) => self.deadline = Some(Box::pin(sleep(silence))),
+            (Some(idle_timeout), Some(deadline)) => {
+                deadline.as_mut().reset(Instant::now() + idle_timeout)
+            }
+            (Some(idle_timeout), None) => self.deadline = Some(Box::pin(sleep(idle_timeout))),
         }
     }
 
     /// Returns the stream, or a timeout error. This also covers a client that stalls the TLS
     /// handshake or does not read.
     fn poll_stream(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Pin<&mut dyn ByteStream>>> {
-        if self.is_late(cx) || self.caller.is_disconnected(cx.waker()) {
+        if self.is_timed_out(cx) || self.caller.is_disconnected(cx.waker()) {
             return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
         }
         self.transport.poll_open(cx)
     }
 
     /// Returns true if the connection's deadline has passed.
-    fn is_late(&mut self, cx: &mut Context<'_>) -> bool {
-        if self.awaited == Awaited::Proof && self.caller.proved() {
+    fn is_timed_out(&mut self, cx: &mut Context<'_>) -> bool {
+        if self.awaited == Awaited::PeerHandshake && self.caller.is_peer_confirmed() {
             self.awaited = Awaited::Nothing;
             self.deadline = None;
         }
@@ -283,7 +285,7 @@ impl AsyncRead for Connection {
         let this = self.get_mut();
         let before = buffer.filled().len();
         ready!(ready!(this.poll_stream(cx))?.poll_read(cx, buffer))?;
-        this.heard(buffer.filled().len() - before);
+        this.on_read(buffer.filled().len() - before);
         Poll::Ready(Ok(()))
     }
 }

@@ -12,12 +12,12 @@ use super::*;
 use crate::node::listen::bind;
 
 /// A timeout that no passing test reaches.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 fn listen(connections: usize, reserved: usize) -> (Incoming, SocketAddr) {
     let (listener, address) = bind("listen", "127.0.0.1:0").unwrap();
-    let bounds = ListenerLimits { connections, reserved, ..ListenerLimits::serving(0) };
-    (Incoming::new(listener, bounds, &Arc::default()).unwrap(), address)
+    let limits = ListenerLimits { connections, reserved, ..ListenerLimits::serving(0) };
+    (Incoming::new(listener, limits, &Arc::default()).unwrap(), address)
 }
 
 /// Returns both ends of a new connection.
@@ -28,7 +28,7 @@ async fn pair(incoming: &mut Incoming, address: SocketAddr) -> (TcpStream, Conne
 
 #[tokio::test(start_paused = true)]
 async fn accepting_pauses_when_the_system_has_no_descriptors_left() {
-    let (mut accepting, mut tried) = (Accepting::default(), 0);
+    let (mut accepting, mut tried) = (Acceptor::default(), 0);
     let endless = std::future::poll_fn(|cx| {
         accepting.poll(cx, |_| {
             tried += 1;
@@ -40,19 +40,24 @@ async fn accepting_pauses_when_the_system_has_no_descriptors_left() {
 }
 
 #[tokio::test]
-async fn a_connection_that_says_nothing_is_closed_and_one_that_speaks_is_not() {
+async fn only_a_connection_without_a_preface_is_closed() {
     let (mut incoming, address) = listen(4, 0);
     let (_silent_client, mut silent) = pair(&mut incoming, address).await;
     let (mut speaking_client, mut speaking) = pair(&mut incoming, address).await;
     speaking_client.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await.unwrap();
-    let mut preface = [0; PREFACE];
+    let mut preface = [0; PREFACE_BYTES];
     speaking.read_exact(&mut preface).await.unwrap();
 
     tokio::time::pause();
     let mut byte = [0; 1];
-    let late = timeout(FIRST_BYTES + PROOF, silent.read_exact(&mut byte)).await.unwrap();
+    let late = timeout(PREFACE_TIMEOUT + PEER_HANDSHAKE_TIMEOUT, silent.read_exact(&mut byte))
+        .await
+        .unwrap();
     assert_eq!(late.unwrap_err().kind(), io::ErrorKind::TimedOut);
-    assert!(timeout(FIRST_BYTES * 10, speaking.read_exact(&mut byte)).await.is_err(), "it waits");
+    assert!(
+        timeout(PREFACE_TIMEOUT * 10, speaking.read_exact(&mut byte)).await.is_err(),
+        "it waits"
+    );
 }
 
 #[tokio::test]
@@ -70,10 +75,10 @@ async fn clients_cannot_lock_peers_out() {
             read = third.read_u8() => read,
         }
     };
-    assert!(timeout(PATIENCE, closed).await.unwrap().is_err());
-    peer.connect_info().is_peer();
+    assert!(timeout(TEST_TIMEOUT, closed).await.unwrap().is_err());
+    peer.connect_info().mark_as_peer();
     tokio::time::pause();
-    assert!(timeout(PROOF * 10, peer.read_u8()).await.is_err(), "a peer waits");
+    assert!(timeout(PEER_HANDSHAKE_TIMEOUT * 10, peer.read_u8()).await.is_err(), "a peer waits");
     drop(peer);
     tokio::time::resume();
 
@@ -81,7 +86,7 @@ async fn clients_cannot_lock_peers_out() {
     let (_other, mut other) = pair(&mut incoming, address).await;
     assert_eq!(open.load(Ordering::Relaxed), 2);
     tokio::time::pause();
-    let late = timeout(PROOF * 2, other.read_u8()).await.unwrap();
+    let late = timeout(PEER_HANDSHAKE_TIMEOUT * 2, other.read_u8()).await.unwrap();
     assert_eq!(late.unwrap_err().kind(), io::ErrorKind::TimedOut);
     drop(other);
     assert_eq!(open.load(Ordering::Relaxed), 1);

@@ -25,7 +25,7 @@ use crate::time::Instant;
 /// [`Node::watch_machine`](super::Node::watch_machine).
 pub struct Monitor {
     identity: NodeIdentity,
-    folder: OnceLock<PathBuf>,
+    dir: OnceLock<PathBuf>,
     checks: OnceLock<Arc<LocalChecks>>,
     detector: Mutex<FaultDetector>,
     full: Mutex<FullDisks>,
@@ -40,7 +40,7 @@ impl Monitor {
     pub(super) fn new(identity: NodeIdentity) -> Self {
         Self {
             identity,
-            folder: OnceLock::new(),
+            dir: OnceLock::new(),
             checks: OnceLock::new(),
             detector: Mutex::default(),
             full: Mutex::default(),
@@ -74,7 +74,7 @@ impl Monitor {
     /// # Errors
     /// The reason, for the sender.
     pub fn admit(&self, bytes: u64) -> Result<(), String> {
-        if self.detector.lock().has_room_for(bytes) {
+        if self.detector.lock().has_space_for(bytes) {
             return Ok(());
         }
         let mib = bytes.div_ceil(1 << 20);
@@ -82,8 +82,8 @@ impl Monitor {
     }
 
     /// Logs `text` and reports it as a cluster event, in which it follows this process's name.
-    pub fn tell(&self, level: Level, kind: &str, text: String) {
-        self.detector.lock().tell(level, kind, text);
+    pub fn record_event(&self, level: Level, kind: &str, text: String) {
+        self.detector.lock().record_incident(level, kind, text);
     }
 
     /// See [`FaultDetector::set_damage`].
@@ -97,9 +97,9 @@ impl Monitor {
     }
 
     /// Records whether a node reports its disk as full.
-    pub(super) fn heard(&self, node: NodeId, is_full: bool, now: Instant) {
+    pub(super) fn update_disk_full(&self, node: NodeId, is_full: bool, now: Instant) {
         let mut full = self.full.lock();
-        full.heard(node, is_full, now);
+        full.update(node, is_full, now);
         self.any_full.store(!full.is_empty(), Ordering::Relaxed);
     }
 
@@ -107,6 +107,10 @@ impl Monitor {
         let mut detector = self.detector.lock();
         detector.observe(sample);
         self.stalled.store(detector.holds(ConditionKind::DiskStalled), Ordering::Relaxed);
-        self.heard(self.identity.node, detector.holds(ConditionKind::DiskFull), sample.now);
+        self.update_disk_full(
+            self.identity.node,
+            detector.holds(ConditionKind::DiskFull),
+            sample.now,
+        );
     }
 }

@@ -13,11 +13,11 @@ use crate::engine::EngineError;
 use crate::node::background;
 
 /// Interval between reports.
-const EVERY: Duration = Duration::from_secs(1);
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a failing process tries to report the cause. Covers a placement leader election.
-const LAST_WORDS: Duration = Duration::from_secs(3);
+const FAILURE_REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Delay between those attempts.
-const AGAIN: Duration = Duration::from_millis(200);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// The file in the data directory that keeps a failure that could not be reported to placement.
 const FAILURE_FILE: &str = "FAILURE";
 /// Maximum number of bytes read from that file.
@@ -31,7 +31,7 @@ impl Monitor {
     ) {
         loop {
             self.report(&send).await;
-            sleep(EVERY).await;
+            sleep(REPORT_INTERVAL).await;
         }
     }
 
@@ -44,22 +44,24 @@ impl Monitor {
     ) {
         let reason = error.to_string();
         self.detector.lock().failed(&reason);
-        let telling = async {
+        let reporting = async {
             while !self.report(&send).await {
-                sleep(AGAIN).await;
+                sleep(RETRY_DELAY).await;
             }
         };
-        if timeout(LAST_WORDS, telling).await.is_err()
-            && let Some(file) = self.folder.get().map(|folder| folder.join(FAILURE_FILE))
+        if timeout(FAILURE_REPORT_TIMEOUT, reporting).await.is_err()
+            && let Some(file) = self.dir.get().map(|dir| dir.join(FAILURE_FILE))
         {
             // The write may fail or hang on this disk. The reason is also in the log.
-            let _ = timeout(EVERY, background::spawn("failure", || fs::write(file, reason))).await;
+            let _ =
+                timeout(REPORT_INTERVAL, background::spawn("failure", || fs::write(file, reason)))
+                    .await;
         }
     }
 
     /// Queues the failure that the previous run saved, if any.
-    pub(super) fn recall_failure(&self) {
-        let Some(path) = self.folder.get().map(|folder| folder.join(FAILURE_FILE)) else { return };
+    pub(super) fn load_previous_failure(&self) {
+        let Some(path) = self.dir.get().map(|dir| dir.join(FAILURE_FILE)) else { return };
         let Ok(file) = fs::File::open(&path) else { return };
         let mut bytes = Vec::new();
         let reason = match file.take(FAILURE_BYTES).read_to_end(&mut bytes) {
@@ -67,7 +69,7 @@ impl Monitor {
             Ok(0) | Err(_) => "its storage failed; see its log for details".to_owned(),
             Ok(_) => String::from_utf8_lossy(&bytes).replace(char::is_control, " "),
         };
-        self.detector.lock().had_failed(&reason);
+        self.detector.lock().previous_run_failed(&reason);
         if let Err(error) = fs::remove_file(&path) {
             tracing::warn!(%error, path = %path.display(), "cannot remove a file");
         }
@@ -87,10 +89,10 @@ impl Monitor {
         let (node_id, incarnation) = (self.identity.node.0, self.identity.incarnation);
         let report =
             ConditionReport { node_id, incarnation, conditions, incidents, ..Default::default() };
-        let is_taken = send(report).await;
-        if is_taken {
+        let is_accepted = send(report).await;
+        if is_accepted {
             self.detector.lock().confirmed(last);
         }
-        is_taken
+        is_accepted
     }
 }

@@ -9,18 +9,18 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 use super::Monitor;
-use crate::conditions::{FaultDetector, MachineSample, SAMPLE_EVERY};
+use crate::conditions::{FaultDetector, MachineSample, SAMPLE_INTERVAL};
 use crate::engine::{Engine, space};
 use crate::node::{Node, background, clock, listen};
 use crate::time::Instant;
 
 /// The two clocks are compared only if both were read within this time.
-const AT_ONCE: Duration = Duration::from_millis(50);
+const MAX_CLOCK_READ_GAP: Duration = Duration::from_millis(50);
 /// Interval between calls of [`Engine::maintain`], and between rounds of compactions on a full
 /// disk.
-const MAINTAIN_EVERY: Duration = Duration::from_secs(3);
+const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(3);
 /// Descriptors are counted in one of this many samples, because older kernels must list them.
-const COUNT_EVERY: u64 = 4;
+const DESCRIPTOR_SAMPLE_RATIO: u64 = 4;
 
 impl<T> Node<T> {
     /// Returns the host monitor.
@@ -36,31 +36,33 @@ impl<T> Node<T> {
     pub fn watch_machine(
         &self,
         engine: &Arc<dyn Engine>,
-        folder: &Path,
+        dir: &Path,
         reserve: u64,
     ) -> io::Result<()> {
         let monitor = Arc::clone(&self.monitor);
         *monitor.detector.lock() = FaultDetector::new(reserve);
-        let folder = monitor.folder.get_or_init(|| folder.to_owned()).clone();
-        monitor.recall_failure();
+        let dir = monitor.dir.get_or_init(|| dir.to_owned()).clone();
+        monitor.load_previous_failure();
         // Take the first sample before any request is served.
-        let first = probe(&folder, 0);
+        let first = probe(&dir, 0);
         monitor.observe(with_clocks(first));
         let (probes, probed) = watch::channel(first);
         let thread = std::thread::Builder::new().name("monitor".to_owned());
-        thread.spawn(move || keep_probing(folder, &probes))?;
+        thread.spawn(move || keep_probing(dir, &probes))?;
         let (scrubbed, files) = (Arc::clone(&monitor), Arc::downgrade(engine));
         drop(background::spawn("scrub", move || super::scrub::run(&scrubbed, &files)));
         let (shared, engine) = (Arc::clone(&monitor), Arc::downgrade(engine));
         let thread = std::thread::Builder::new().name("reclaim".to_owned());
         thread.spawn(move || keep_maintaining(&shared, &engine))?;
-        let (pulses, workers) = (self.pulses.clone(), self.failed.clone());
+        let (worker_statuses, workers) = (self.worker_statuses.clone(), self.failed.clone());
         tokio::spawn(async move {
             while workers.has_changed().is_ok() {
-                tokio::time::sleep(SAMPLE_EVERY).await;
-                let working = pulses.iter().filter(|it| it.has_started.load(Ordering::Relaxed));
-                let moved = working.map(|it| Instant(it.at.load(Ordering::Relaxed))).min();
-                let sample = MachineSample { moved, ..*probed.borrow() };
+                tokio::time::sleep(SAMPLE_INTERVAL).await;
+                let working =
+                    worker_statuses.iter().filter(|it| it.has_started.load(Ordering::Relaxed));
+                let last_progress =
+                    working.map(|it| Instant(it.last_progress.load(Ordering::Relaxed))).min();
+                let sample = MachineSample { last_progress, ..*probed.borrow() };
                 monitor.observe(with_clocks(sample));
             }
         });
@@ -68,15 +70,16 @@ impl<T> Node<T> {
     }
 }
 
-fn probe(folder: &Path, round: u64) -> MachineSample {
-    let descriptors = round.is_multiple_of(COUNT_EVERY).then(listen::count_descriptors).flatten();
-    MachineSample { space: space(folder), descriptors, ..MachineSample::default() }
+fn probe(dir: &Path, round: u64) -> MachineSample {
+    let descriptors =
+        round.is_multiple_of(DESCRIPTOR_SAMPLE_RATIO).then(listen::count_descriptors).flatten();
+    MachineSample { space: space(dir), descriptors, ..MachineSample::default() }
 }
 
-fn keep_probing(folder: PathBuf, probes: &watch::Sender<MachineSample>) {
+fn keep_probing(dir: PathBuf, probes: &watch::Sender<MachineSample>) {
     for round in (1..u64::MAX).take_while(|_| !probes.is_closed()) {
-        std::thread::sleep(SAMPLE_EVERY);
-        let new = probe(&folder, round);
+        std::thread::sleep(SAMPLE_INTERVAL);
+        let new = probe(&dir, round);
         probes.send_modify(|last| {
             *last = MachineSample { descriptors: new.descriptors.or(last.descriptors), ..new };
         });
@@ -86,29 +89,30 @@ fn keep_probing(folder: PathBuf, probes: &watch::Sender<MachineSample>) {
 fn with_clocks(sample: MachineSample) -> MachineSample {
     let (before, wall, now) = (clock::now(), clock::wall_clock(), clock::now());
     let offset_ms = wall.as_millis() as i64 - (now.0 / 1_000_000) as i64;
-    let wall_offset_ms = (now.since(before) < AT_ONCE).then_some(offset_ms);
+    let wall_offset_ms = (now.since(before) < MAX_CLOCK_READ_GAP).then_some(offset_ms);
     MachineSample { now, wall_offset_ms, ..sample }
 }
 
 /// Runs the engine's periodic work until the engine is dropped. Deletions free nothing until they
 /// are compacted, and without writes RocksDB starts no compaction.
 fn keep_maintaining(monitor: &Monitor, engine: &Weak<dyn Engine>) {
-    background::yield_to_others();
-    let room = || monitor.detector.lock().last().space.map_or(0, |space| space.available);
-    let room_if_full = || {
+    background::lower_priority();
+    let free_bytes = || monitor.detector.lock().last().space.map_or(0, |space| space.available);
+    let free_bytes_if_full = || {
         let is_due = monitor.detector.lock().should_reclaim();
-        if is_due { room() } else { 0 }
+        if is_due { free_bytes() } else { 0 }
     };
     let (mut reclaimed_at, mut last_result) = (None, Ok(()));
     loop {
-        std::thread::sleep(MAINTAIN_EVERY);
+        std::thread::sleep(MAINTENANCE_INTERVAL);
         let Some(engine) = engine.upgrade() else { return };
-        let written = (room_if_full() > 0).then(|| engine.stats().written_bytes);
+        let written = (free_bytes_if_full() > 0).then(|| engine.stats().written_bytes);
         if written.is_some() && written != reclaimed_at {
-            engine.reclaim_space(&room_if_full);
+            engine.reclaim_space(&free_bytes_if_full);
         }
         reclaimed_at = written;
-        let result = engine.maintain(&|| if monitor.is_full() { room_if_full() } else { room() });
+        let result = engine
+            .maintain(&|| if monitor.is_full() { free_bytes_if_full() } else { free_bytes() });
         if let (Err(error), true) = (&result, result != last_result) {
             tracing::warn!(%error, "engine maintenance failed");
         }

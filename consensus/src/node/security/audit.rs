@@ -22,23 +22,23 @@ const MAX_REFUSED: usize = 100;
 pub(super) struct AuditLog {
     pub(super) denied: Counter,
     pub(super) monitor: OnceLock<Weak<Monitor>>,
-    calls: Mutex<RecentlyTold>,
-    refusals: Mutex<RecentlyTold>,
+    calls: Mutex<RecentlyLogged>,
+    refusals: Mutex<RecentlyLogged>,
 }
 
 #[derive(Debug, Default)]
-struct RecentlyTold {
+struct RecentlyLogged {
     since: Instant,
-    told: BTreeSet<String>,
+    logged: BTreeSet<String>,
 }
 
-impl RecentlyTold {
-    fn is_new(&mut self, what: String, most: usize) -> bool {
+impl RecentlyLogged {
+    fn is_new(&mut self, key: String, max: usize) -> bool {
         let now = clock::now();
         if now.since(self.since) >= WINDOW {
-            *self = Self { since: now, told: BTreeSet::new() };
+            *self = Self { since: now, logged: BTreeSet::new() };
         }
-        self.told.len() < most && self.told.insert(what)
+        self.logged.len() < max && self.logged.insert(key)
     }
 }
 
@@ -73,14 +73,14 @@ impl Security {
     pub(in crate::node) fn record(&self, caller: &Caller, act: &str) {
         tracing::info!(target: "audit", %caller, act);
         if *caller.principal() != Principal::Plain {
-            self.tell(Level::Info, "audit", format!("was asked for {act} by {caller}"));
+            self.record_event(Level::Info, "audit", format!("was asked for {act} by {caller}"));
         }
     }
 
     /// Reports `text` as a cluster event, in which it follows this process's name.
-    pub(super) fn tell(&self, level: Level, kind: &str, text: String) {
+    pub(super) fn record_event(&self, level: Level, kind: &str, text: String) {
         match self.audit.monitor.get().and_then(Weak::upgrade) {
-            Some(monitor) => monitor.tell(level, kind, text),
+            Some(monitor) => monitor.record_event(level, kind, text),
             None => tracing::warn!(kind, "this process {text}"),
         }
     }

@@ -55,7 +55,7 @@ fn authorize_call(request: &Request<Body>) -> Result<(), Status> {
             .map_err(|_| Status::unimplemented(""));
     };
     check(caller, requirement).map_err(|denial| match denial {
-        AccessDenial::Unauthenticated(words) => Status::unauthenticated(words),
+        AccessDenial::Unauthenticated(message) => Status::unauthenticated(message),
         AccessDenial::Forbidden(_) => Status::permission_denied(denial.to_string()),
         AccessDenial::Pending => Status::unavailable(denial.to_string()),
     })?;

@@ -114,8 +114,8 @@ impl Security {
         self.generation.load(Ordering::Acquire)
     }
 
-    pub(super) fn permissions(&self, who: Principal) -> Permissions {
-        Permissions::new(who, self.rules.read().as_deref())
+    pub(super) fn permissions(&self, principal: Principal) -> Permissions {
+        Permissions::new(principal, self.rules.read().as_deref())
     }
 
     /// Derives the principal from the certificate that a TLS handshake has verified, if any.

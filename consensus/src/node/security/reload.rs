@@ -36,16 +36,17 @@ impl Security {
             (_, ReloadOutcome::Unchanged) => self.reload_error.lock().clear(),
             (_, ReloadOutcome::Reloaded) => {
                 self.reload_error.lock().clear();
-                self.tell(
+                self.record_event(
                     Level::Info,
                     "certificate-reloaded",
                     "has reloaded its certificates".to_owned(),
                 );
             }
             (ReloadOutcome::Failed(_), ReloadOutcome::Failed(error)) => {
-                let told = std::mem::replace(&mut *self.reload_error.lock(), error.to_string());
-                if told.is_empty() {
-                    self.tell(
+                let previous_error =
+                    std::mem::replace(&mut *self.reload_error.lock(), error.to_string());
+                if previous_error.is_empty() {
+                    self.record_event(
                         Level::Warning,
                         "certificate-reload-failed",
                         format!("keeps its old certificates: {error}"),

@@ -28,7 +28,7 @@ impl HealthService {
     }
 }
 
-fn answer(serving: bool) -> HealthCheckResponse {
+fn response(serving: bool) -> HealthCheckResponse {
     let status = if serving { ServingStatus::Serving } else { ServingStatus::NotServing };
     HealthCheckResponse { status: status.into() }
 }
@@ -43,7 +43,7 @@ impl Health for HealthService {
         if !self.knows(&service) {
             return Err(Status::not_found(format!("no service {service:?} here; ask for \"\"")));
         }
-        Ok(Response::new(answer(*self.serving.borrow())))
+        Ok(Response::new(response(*self.serving.borrow())))
     }
 
     type WatchStream = Pin<Box<dyn Stream<Item = Result<HealthCheckResponse, Status>> + Send>>;
@@ -59,7 +59,7 @@ impl Health for HealthService {
             // End the stream once the sender is dropped.
             serving.changed().await.ok()?;
             let status = if known {
-                answer(*serving.borrow_and_update())
+                response(*serving.borrow_and_update())
             } else {
                 HealthCheckResponse { status: ServingStatus::ServiceUnknown.into() }
             };

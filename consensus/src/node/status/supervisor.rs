@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep};
 /// Long enough for an election, and for placement to refuse a process.
 pub const GRACE: Duration = Duration::from_secs(5);
 /// Polling intervals during startup and afterwards.
-const LOOKS: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
+const POLL_INTERVALS: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
 
 /// Set when shutdown begins. Global, because a process has one supervisor.
 static STOPPING: AtomicBool = AtomicBool::new(false);
@@ -22,7 +22,7 @@ static STOPPING: AtomicBool = AtomicBool::new(false);
 /// Keeps systemd informed of whether the process is serving, and if not, why.
 pub async fn report(ready: impl Fn() -> Result<(), String>) -> Infallible {
     let is_supervised = std::env::var_os("NOTIFY_SOCKET").is_some();
-    let (began, mut started, mut told) = (Instant::now(), false, String::new());
+    let (began, mut started, mut last_status) = (Instant::now(), false, String::new());
     while is_supervised && !STOPPING.load(Ordering::Relaxed) {
         let state = ready();
         // A newline would start another field of the notification.
@@ -30,11 +30,11 @@ pub async fn report(ready: impl Fn() -> Result<(), String>) -> Infallible {
         if !started && (state.is_ok() || began.elapsed() >= GRACE) {
             started = true;
             notify(&[NotifyState::Ready, NotifyState::Status(&status)]);
-        } else if status != told {
+        } else if status != last_status {
             notify(&[NotifyState::Status(&status)]);
         }
-        told = status;
-        sleep(if started { LOOKS.1 } else { LOOKS.0 }).await;
+        last_status = status;
+        sleep(if started { POLL_INTERVALS.1 } else { POLL_INTERVALS.0 }).await;
     }
     std::future::pending().await
 }

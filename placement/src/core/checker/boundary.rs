@@ -5,7 +5,7 @@
 //! the stores, which know the sizes.
 
 use super::CheckResult;
-use crate::core::operators::{Draft, Goal};
+use crate::core::operators::{OperatorCandidate, OperatorGoal};
 use crate::core::split::MAX_KEYS_PER_SPLIT;
 use crate::core::tree::RegionStatus;
 use crate::core::view::ClusterView;
@@ -15,19 +15,19 @@ pub const NAME: &str = "split-checker";
 
 /// Proposes a split if the region spans a placement rule boundary.
 pub fn check(view: &ClusterView, info: &RegionStatus) -> CheckResult {
-    if info.is_sentinel() || !info.led {
-        return CheckResult::Fine;
+    if info.is_sentinel() || !info.leader_reported {
+        return CheckResult::Healthy;
     }
     let mut keys = view.policy.rules.split_keys(&info.region.range);
     // Any remaining boundaries are handled after this split.
     keys.truncate(MAX_KEYS_PER_SPLIT);
     if keys.is_empty() {
-        return CheckResult::Fine;
+        return CheckResult::Healthy;
     }
-    CheckResult::Repair(Draft {
+    CheckResult::Repair(OperatorCandidate {
         region: info.region.id,
         epoch: info.region.epoch,
-        goal: Goal::Split { keys },
+        goal: OperatorGoal::Split { keys },
         by: NAME,
         reason: "the region spans a placement rule boundary".to_owned(),
     })

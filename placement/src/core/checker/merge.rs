@@ -1,7 +1,7 @@
 //! The merge checker: merges small adjacent regions.
 //!
 //! The smaller region (the source) is merged into the larger one (the target) if it is small in
-//! both bytes and keys, and the result stays well below the split size: at most [`RESULT`] times
+//! both bytes and keys, and the result stays well below the split size: at most [`MERGED_SIZE_FACTOR`] times
 //! the maximum source size, or less if stores report a lower split threshold. A merged region is
 //! therefore not split again by size, and the halves of a split are too large to merge. In
 //! addition, both ranges must have been stable for a while, their boundary must not come from a
@@ -19,12 +19,12 @@
 use quorate_proto::{RegionId, Role, StoreId};
 
 use super::CheckResult;
-use crate::core::filter::{cannot_get, cannot_give, cannot_hold, closer};
+use crate::core::filter::{filter_isolation, filter_placement, filter_source, filter_target};
 use crate::core::load::RegionLoad;
-use crate::core::merge::ages::Ages;
+use crate::core::merge::ages::RegionAges;
 use crate::core::merge::neighbours;
-use crate::core::merge::rules::{self, CannotMerge};
-use crate::core::operators::{Draft, Goal};
+use crate::core::merge::rules::{self, MergeError};
+use crate::core::operators::{OperatorCandidate, OperatorGoal};
 use crate::core::policy::{HotSettings, MergeSettings};
 use crate::core::rule::RuleRole;
 use crate::core::tree::{RegionStatus, RegionTree};
@@ -34,11 +34,11 @@ use crate::core::view::{ClusterView, StoreView};
 pub const NAME: &str = "merge-checker";
 /// Maximum size of a merged region, as a multiple of the maximum source size. With the defaults
 /// this is 60 MiB and 600,000 keys; regions split at 96 MiB and 960,000 keys.
-pub const RESULT: u64 = 3;
+pub const MERGED_SIZE_FACTOR: u64 = 3;
 /// A merged region must also stay below 5/8 of the split threshold that its stores report.
-const NEAR: (u64, u64) = (8, 5);
+const SPLIT_MARGIN: (u64, u64) = (8, 5);
 /// Maximum load of a source, as a fraction of the hot-region threshold.
-const COLD: f64 = 0.125;
+const MAX_SOURCE_LOAD: f64 = 0.125;
 
 /// The checker's inputs other than the region.
 #[derive(Clone, Copy)]
@@ -48,25 +48,25 @@ pub struct MergeContext<'a> {
     /// All regions, used to find neighbours.
     pub tree: &'a RegionTree,
     /// Tracks how long each region has been unchanged.
-    pub ages: &'a Ages,
+    pub ages: &'a RegionAges,
     /// Returns whether a region has a replica change in progress.
-    pub on_its_way: &'a dyn Fn(RegionId) -> bool,
+    pub has_pending_change: &'a dyn Fn(RegionId) -> bool,
     /// Placement time.
     pub now_ms: u64,
 }
 
 /// Checks a region as the source of a merge.
-pub fn check(around: MergeContext<'_>, source: &RegionStatus) -> CheckResult {
-    let wanted = &around.view.policy.merge;
-    if !wanted.enabled
+pub fn check(ctx: MergeContext<'_>, source: &RegionStatus) -> CheckResult {
+    let settings = &ctx.view.policy.merge;
+    if !settings.enabled
         || source.never_merges()
         || source.merging.is_some()
-        || !source.led
-        || !is_small(wanted, source)
+        || !source.leader_reported
+        || !is_small(settings, source)
     {
-        return CheckResult::Fine;
+        return CheckResult::Healthy;
     }
-    let (right, left) = neighbours(around.tree, source);
+    let (right, left) = neighbours(ctx.tree, source);
     let others = [right, left].into_iter().flatten().filter(|info| !info.never_merges());
     // The smaller one of two is merged into the larger.
     let mut others: Vec<&RegionStatus> =
@@ -74,17 +74,17 @@ pub fn check(around: MergeContext<'_>, source: &RegionStatus) -> CheckResult {
     others.sort_by_key(|target| preference(source, target));
     let mut why = None;
     for target in others {
-        match judge(around, wanted, source, target) {
-            Ok(draft) => return CheckResult::Repair(draft),
-            Err(words) => why = why.or(Some(words)),
+        match check_pair(ctx, settings, source, target) {
+            Ok(candidate) => return CheckResult::Repair(candidate),
+            Err(message) => why = why.or(Some(message)),
         }
     }
-    why.map_or(CheckResult::Fine, CheckResult::Stuck)
+    why.map_or(CheckResult::Healthy, CheckResult::Blocked)
 }
 
-/// Returns whether `draft` is this checker's move of a source replica to a store of the target.
-pub fn moves_closer(draft: &Draft) -> bool {
-    draft.by == NAME && draft.goal.changes_members()
+/// Returns whether `candidate` is this checker's move of a source replica to a store of the target.
+pub fn is_colocating_move(candidate: &OperatorCandidate) -> bool {
+    candidate.by == NAME && candidate.goal.changes_members()
 }
 
 /// Returns the sort key of a merge target; lower is better.
@@ -97,27 +97,28 @@ fn rank(info: &RegionStatus) -> (u64, u64, RegionId) {
     (info.stats.bytes, info.stats.keys, info.region.id)
 }
 
-fn is_small(wanted: &MergeSettings, info: &RegionStatus) -> bool {
-    info.stats.bytes <= wanted.max_bytes && info.stats.keys <= wanted.max_keys
+fn is_small(settings: &MergeSettings, info: &RegionStatus) -> bool {
+    info.stats.bytes <= settings.max_bytes && info.stats.keys <= settings.max_keys
 }
 
-fn judge(
-    around: MergeContext<'_>,
-    wanted: &MergeSettings,
+fn check_pair(
+    ctx: MergeContext<'_>,
+    settings: &MergeSettings,
     source: &RegionStatus,
     target: &RegionStatus,
-) -> Result<Draft, String> {
-    let MergeContext { view, ages, on_its_way, now_ms, .. } = around;
+) -> Result<OperatorCandidate, String> {
+    let MergeContext { view, ages, has_pending_change, now_ms, .. } = ctx;
     let (id, into) = (source.region.id, target.region.id);
     let bytes = source.stats.bytes.saturating_add(target.stats.bytes);
     let keys = source.stats.keys.saturating_add(target.stats.keys);
-    if bytes > wanted.max_bytes.saturating_mul(RESULT)
-        || keys > wanted.max_keys.saturating_mul(RESULT)
+    if bytes > settings.max_bytes.saturating_mul(MERGED_SIZE_FACTOR)
+        || keys > settings.max_keys.saturating_mul(MERGED_SIZE_FACTOR)
     {
         return Err(format!("merging with {into} would exceed the size limit"));
     }
     let mut stores = target.region.peers.iter().filter_map(|peer| view.stores.get(&peer.store));
-    let is_near = |size: u64, split: u64| split > 0 && size / NEAR.1 >= split / NEAR.0;
+    let is_near =
+        |size: u64, split: u64| split > 0 && size / SPLIT_MARGIN.1 >= split / SPLIT_MARGIN.0;
     let splits = |store: &StoreView| {
         is_near(bytes, store.stats.split_bytes) || is_near(keys, store.stats.split_keys)
     };
@@ -125,44 +126,50 @@ fn judge(
         return Err(format!("merging with {into} would come too close to the split size"));
     }
     let checked = rules::check(view, source, target);
-    let elsewhere = match checked {
+    let needs_move = match checked {
         Ok(()) => false,
-        Err(CannotMerge::OtherStores { .. }) => true,
+        Err(MergeError::OtherStores { .. }) => true,
         Err(why) => return Err(why.to_string()),
     };
     if let Some(region) = [id, into].into_iter().find(|region| view.busy.contains(region)) {
         return Err(format!("{region} is busy or is backing off after a failure"));
     }
-    if let Some(region) = [id, into].into_iter().find(|region| on_its_way(*region)) {
-        return Err(CannotMerge::OnItsWay(region).to_string());
+    if let Some(region) = [id, into].into_iter().find(|region| has_pending_change(*region)) {
+        return Err(MergeError::PendingChange(region).to_string());
     }
     let load = |region| view.region(region).map(|region| region.load).unwrap_or_default();
-    if is_above(load(id), &view.policy.hot, COLD) {
+    if is_above(load(id), &view.policy.hot, MAX_SOURCE_LOAD) {
         return Err("the region has too much load".to_owned());
     }
     if is_above(load(into), &view.policy.hot, 1.0) {
         return Err(format!("{into} is hot"));
     }
     let boundary = rules::boundary(source, target);
-    if boundary.is_some_and(|key| ages.is_requested(key, now_ms)) {
+    if boundary.is_some_and(|key| ages.is_manual_boundary(key, now_ms)) {
         return Err(format!("the region was recently split from {into} on request"));
     }
     if let Some(region) =
-        [id, into].into_iter().find(|region| ages.of(*region, now_ms) < wanted.min_age_ms)
+        [id, into].into_iter().find(|region| ages.of(*region, now_ms) < settings.min_age_ms)
     {
         return Err(format!(
             "{region} has not yet had the same range and leader for {} s",
-            wanted.min_age_ms / 1_000
+            settings.min_age_ms / 1_000
         ));
     }
-    if view.merges >= wanted.at_once {
+    if view.merges >= settings.max_concurrent {
         return Err(format!("{} merges are already running", view.merges));
     }
     let (region, epoch) = (id, source.region.epoch);
-    if elsewhere {
-        let (from, to) = step_closer(around, source, target)?;
+    if needs_move {
+        let (from, to) = find_colocating_move(ctx, source, target)?;
         let reason = format!("merge target {into} has a replica on {to} but not on {from}");
-        return Ok(Draft { region, epoch, goal: Goal::move_replica(from, to), by: NAME, reason });
+        return Ok(OperatorCandidate {
+            region,
+            epoch,
+            goal: OperatorGoal::move_replica(from, to),
+            by: NAME,
+            reason,
+        });
     }
     let reason = format!(
         "the region has {} KiB and {} keys, {into} has {} KiB",
@@ -170,8 +177,8 @@ fn judge(
         source.stats.keys,
         target.stats.bytes / 1024
     );
-    let goal = Goal::MergeInto { target: into, start: source.region.range.start.clone() };
-    Ok(Draft { region, epoch, goal, by: NAME, reason })
+    let goal = OperatorGoal::MergeInto { target: into, start: source.region.range.start.clone() };
+    Ok(OperatorCandidate { region, epoch, goal, by: NAME, reason })
 }
 
 fn is_above(load: RegionLoad, hot: &HotSettings, part: f64) -> bool {
@@ -179,7 +186,7 @@ fn is_above(load: RegionLoad, hot: &HotSettings, part: f64) -> bool {
 }
 
 /// Finds a move of one source replica to a store of the target that keeps the stores balanced.
-fn step_closer(
+fn find_colocating_move(
     MergeContext { view, ages, .. }: MergeContext<'_>,
     source: &RegionStatus,
     target: &RegionStatus,
@@ -209,11 +216,11 @@ fn step_closer(
                 continue;
             };
             let role = RuleRole::Voters;
-            let hindered = cannot_hold(view, source, *to, role, Some(*from))
-                .or_else(|| closer(view, source, *from, *to, role))
-                .or_else(|| cannot_get(view, taker, &gets, source.stats.bytes))
-                .or_else(|| cannot_give(view, giver, &gives));
-            if evens && hindered.is_none() {
+            let obstacle = filter_placement(view, source, *to, role, Some(*from))
+                .or_else(|| filter_isolation(view, source, *from, *to, role))
+                .or_else(|| filter_target(view, taker, &gets, source.stats.bytes))
+                .or_else(|| filter_source(view, giver, &gives));
+            if evens && obstacle.is_none() {
                 return Ok((*from, *to));
             }
         }

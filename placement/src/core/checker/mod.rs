@@ -13,7 +13,7 @@ pub mod boundary;
 pub mod merge;
 pub mod replica;
 
-use super::operators::Draft;
+use super::operators::OperatorCandidate;
 use super::schedule::SchedulerStatus;
 use super::tree::RegionStatus;
 
@@ -45,17 +45,17 @@ impl Checker {
     /// Checks a region. The merge check is skipped if `merging` is `None`.
     fn check(
         self,
-        around: replica::ReplicaContext<'_>,
+        ctx: replica::ReplicaContext<'_>,
         merging: Option<merge::MergeContext<'_>>,
         info: &RegionStatus,
     ) -> CheckResult {
         match self {
-            Checker::Replica => replica::check(around, info),
-            Checker::Boundary => boundary::check(around.view, info),
-            Checker::Merge => match merging.map(|around| merge::check(around, info)) {
-                Some(CheckResult::Repair(draft)) => CheckResult::Repair(draft),
+            Checker::Replica => replica::check(ctx, info),
+            Checker::Boundary => boundary::check(ctx.view, info),
+            Checker::Merge => match merging.map(|ctx| merge::check(ctx, info)) {
+                Some(CheckResult::Repair(candidate)) => CheckResult::Repair(candidate),
                 // Report why a region cannot merge only on request: there may be thousands.
-                Some(CheckResult::Fine | CheckResult::Stuck(_)) | None => CheckResult::Fine,
+                Some(CheckResult::Healthy | CheckResult::Blocked(_)) | None => CheckResult::Healthy,
             },
         }
     }
@@ -97,7 +97,7 @@ impl Checkers {
     /// Runs the unpaused checkers on a region. Returns the first finding and its checker.
     pub fn check(
         &self,
-        around: replica::ReplicaContext<'_>,
+        ctx: replica::ReplicaContext<'_>,
         merging: Option<merge::MergeContext<'_>>,
         info: &RegionStatus,
     ) -> Option<(Checker, CheckResult)> {
@@ -105,19 +105,19 @@ impl Checkers {
             if status.paused {
                 continue;
             }
-            match checker.check(around, merging, info) {
-                CheckResult::Fine => {}
-                verdict => return Some((checker, verdict)),
+            match checker.check(ctx, merging, info) {
+                CheckResult::Healthy => {}
+                outcome => return Some((checker, outcome)),
             }
         }
         None
     }
 
     /// Records a checker's latest action and whether it started an operator.
-    pub fn did(&mut self, checker: Checker, what: String, begun: bool) {
+    pub fn record_action(&mut self, checker: Checker, what: String, started: bool) {
         let status = &mut self.status[checker as usize];
         status.last = what;
-        status.begun += u64::from(begun);
+        status.started += u64::from(started);
     }
 }
 
@@ -125,9 +125,9 @@ impl Checkers {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CheckResult {
     /// Nothing is wrong.
-    Fine,
+    Healthy,
     /// A problem exists but cannot be repaired now, for the given reason.
-    Stuck(String),
+    Blocked(String),
     /// The proposed repair.
-    Repair(Draft),
+    Repair(OperatorCandidate),
 }

@@ -9,9 +9,9 @@ use quorate_proto::{InvalidRegion, Peer, PeerId, Region, RegionId, StoreId, Term
 use quorate_wire::placement_state::{self as wire, command::Kind};
 
 use super::{
-    BadCommand, CLUSTER_VERSION, Command, Joining, JoiningMember, MAX_IDS, MAX_SAVED_REGIONS,
-    MEMBERS_SINCE, PLANS_SINCE, PlacementMember, SAFE_POINTS_SINCE, SavedRegion, member, notes,
-    plan,
+    BadCommand, CLUSTER_VERSION, Command, MAX_IDS, MAX_SAVED_REGIONS, MEMBERS_SINCE,
+    MemberJoinRequest, PLANS_SINCE, PlacementMember, SAFE_POINTS_SINCE, SavedRegion,
+    StoreJoinRequest, member, plan, v5_encoding,
 };
 use crate::core::settings;
 
@@ -28,7 +28,9 @@ impl Command {
             | Command::SaveRegions(_)
             | Command::RaiseSafePoint(_) => 1,
             Command::SavePlan(plan) => plan.since(),
-            Command::ChangeStore { life, .. } => notes::life_since(*life).max(PLANS_SINCE),
+            Command::ChangeStore { persisted_state, .. } => {
+                v5_encoding::store_state_since(*persisted_state).max(PLANS_SINCE)
+            }
             Command::ChangeRoles(_) => quorate_proto::limits::OPERATIONS_SINCE,
             Command::ChangeKeyspace(_) => quorate_proto::limits::KEYSPACES_SINCE,
             Command::ChangeSettings(_) => PLANS_SINCE,
@@ -72,10 +74,15 @@ impl Command {
             Command::ChangeSafePoints(change) => {
                 wire::command::Kind::ChangeSafePoints(change.into())
             }
-            Command::ChangeStore { store, life } => {
-                let (life, to_store_id) = notes::life_to_wire(*life);
-                let (store_id, life) = (store.0, life.into());
-                Kind::ChangeStore(wire::ChangeStore { store_id, life, to_store_id })
+            Command::ChangeStore { store, persisted_state } => {
+                let (persisted_state, to_store_id) =
+                    v5_encoding::store_state_to_wire(*persisted_state);
+                let (store_id, persisted_state) = (store.0, persisted_state.into());
+                Kind::ChangeStore(wire::ChangeStore {
+                    store_id,
+                    life: persisted_state,
+                    to_store_id,
+                })
             }
             Command::SavePlan(plan) => Kind::SavePlan(plan.into()),
             Command::ChangeSettings(settings) => {
@@ -150,21 +157,21 @@ impl Command {
             Kind::ChangeSafePoints(wire) => Command::ChangeSafePoints(wire.into()),
             wire::command::Kind::ChangeStore(wire) => Command::ChangeStore {
                 store: StoreId(wire.store_id),
-                life: notes::life_from_wire(wire.life, wire.to_store_id)?,
+                persisted_state: v5_encoding::store_state_from_wire(wire.life, wire.to_store_id)?,
             },
             Kind::SavePlan(wire) => Command::SavePlan(wire.try_into()?),
             Kind::ChangeSettings(wire) => {
-                if wire.settings.len() > settings::KNOWN.len() {
+                if wire.settings.len() > settings::DEFINITIONS.len() {
                     return Err(BadCommand::Bound("settings per command"));
                 }
                 let settings = wire.settings.into_iter().map(|set| (set.name, set.value));
                 Command::ChangeSettings(settings.collect())
             }
-            Kind::JoinMember(wire) => Command::JoinMember(JoiningMember {
+            Kind::JoinMember(wire) => Command::JoinMember(MemberJoinRequest {
                 name: wire.name,
                 address: wire.address,
                 data_id: wire.data_id,
-                ..JoiningMember::default()
+                ..MemberJoinRequest::default()
             }),
             Kind::ChangeMembers(wire) => Command::ChangeMembers {
                 version: wire.version,
@@ -174,8 +181,8 @@ impl Command {
     }
 }
 
-impl From<&Joining> for wire::JoinStore {
-    fn from(joining: &Joining) -> Self {
+impl From<&StoreJoinRequest> for wire::JoinStore {
+    fn from(joining: &StoreJoinRequest) -> Self {
         Self {
             cluster_id: joining.cluster_id,
             store_id: joining.store.map_or(0, StoreId::get),
@@ -189,7 +196,7 @@ impl From<&Joining> for wire::JoinStore {
     }
 }
 
-impl From<wire::JoinStore> for Joining {
+impl From<wire::JoinStore> for StoreJoinRequest {
     fn from(wire: wire::JoinStore) -> Self {
         Self {
             cluster_id: wire.cluster_id,

@@ -13,7 +13,7 @@ pub const MEMBERS_SINCE: u32 = 3;
 /// The cluster version from which a member that has joined may change its address.
 pub const MOVES_SINCE: u32 = 5;
 /// Maximum number of processes waiting to become members.
-pub const MAX_WAITING: usize = 16;
+pub const MAX_PENDING_MEMBERS: usize = 16;
 
 /// A member of the placement group.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -50,7 +50,7 @@ impl PlacementMember {
 
 /// A process's request to become a member, or to confirm that it still is one.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct JoiningMember {
+pub struct MemberJoinRequest {
     /// The id of the cluster that it belongs to; 0 if not yet known.
     pub cluster_id: u64,
     /// Its member id; `None` if not yet assigned.
@@ -66,7 +66,7 @@ pub struct JoiningMember {
 /// The record of a process that requested membership. It is kept forever, so that its id is never
 /// reused.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Candidate {
+pub struct MemberCandidate {
     /// Its member id.
     pub id: NodeId,
     /// Display name.
@@ -79,7 +79,7 @@ pub struct Candidate {
     pub left: bool,
 }
 
-impl Candidate {
+impl MemberCandidate {
     /// Returns this candidate as a member with the given role.
     pub fn member(&self, role: Role) -> PlacementMember {
         PlacementMember {
@@ -132,8 +132,10 @@ pub enum MemberRefusal {
         "placement-{} is or was recently running at {address}: it can move once it stops \
          responding there; never run two processes from copies of one data directory", member.0
     )]
-    StillThere { member: NodeId, address: String },
-    #[error("{MAX_WAITING} processes are already waiting to become members; try again later")]
+    StillRunning { member: NodeId, address: String },
+    #[error(
+        "{MAX_PENDING_MEMBERS} processes are already waiting to become members; try again later"
+    )]
     TooMany,
     #[error("a member's join request must include {0}")]
     Incomplete(&'static str),
@@ -162,8 +164,8 @@ impl TryFrom<wire::Member> for PlacementMember {
     }
 }
 
-impl From<&Candidate> for wire::Candidate {
-    fn from(candidate: &Candidate) -> Self {
+impl From<&MemberCandidate> for wire::Candidate {
+    fn from(candidate: &MemberCandidate) -> Self {
         Self {
             id: candidate.id.0,
             name: candidate.name.clone(),
@@ -174,7 +176,7 @@ impl From<&Candidate> for wire::Candidate {
     }
 }
 
-impl From<wire::Candidate> for Candidate {
+impl From<wire::Candidate> for MemberCandidate {
     fn from(wire: wire::Candidate) -> Self {
         let wire::Candidate { id, name, address, data_id, left } = wire;
         Self { id: NodeId(id), name, address, data_id, left }

@@ -12,21 +12,21 @@ use thiserror::Error;
 
 pub(crate) use self::encoding::{labels_from_wire, labels_to_wire, leader_from_wire};
 pub use self::member::{
-    Candidate, JoiningMember, MAX_WAITING, MEMBERS_SINCE, MOVES_SINCE, MemberRefusal,
-    PlacementMember,
+    MAX_PENDING_MEMBERS, MEMBERS_SINCE, MOVES_SINCE, MemberCandidate, MemberJoinRequest,
+    MemberRefusal, PlacementMember,
 };
 use super::events::EventBatch;
 use super::lifecycle::MemberRecord;
 use super::operators::{EndedOperator, Operator};
 use super::safe_points::{SafePointChange, SafePoints};
 use super::settings::BadSetting;
-use super::state::StoreLife;
+use super::state::PersistedStoreState;
 
 mod encoding;
 mod member;
-pub(crate) mod notes;
 pub(crate) mod plan;
 pub(crate) mod safe_points;
+pub(crate) mod v5_encoding;
 
 /// The newest cluster version (the format of commands and records) that this binary supports. A
 /// running cluster keeps its older format until an administrator raises `cluster_version`.
@@ -38,7 +38,7 @@ pub const PLANS_SINCE: u32 = 2;
 pub const MERGES_SINCE: u32 = 4;
 /// The cluster version from which operator outcomes and a learner's last ready period are
 /// replicated.
-pub const NOTES_SINCE: u32 = 5;
+pub const OUTCOMES_SINCE: u32 = 5;
 /// The cluster version that introduced the transaction safe point and service safe points.
 pub const SAFE_POINTS_SINCE: u32 = quorate_proto::limits::TRANSACTIONS_SINCE;
 /// Maximum number of ids that one command allocates.
@@ -48,7 +48,7 @@ pub const MAX_SAVED_REGIONS: usize = 2_000;
 
 /// A store's request to join the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Joining {
+pub struct StoreJoinRequest {
     /// The id of the cluster that it belongs to or is configured to join; 0 if not yet known.
     pub cluster_id: u64,
     /// Its store id; `None` if not yet assigned.
@@ -99,7 +99,7 @@ pub enum Command {
         version: u32,
     },
     /// Registers a store.
-    JoinStore(Joining),
+    JoinStore(StoreJoinRequest),
     /// Marks a joined store as active after its first heartbeat.
     ActivateStore(StoreId),
     /// Creates the first regions if enough stores have joined.
@@ -125,7 +125,7 @@ pub enum Command {
         /// The store.
         store: StoreId,
         /// Its new state.
-        life: StoreLife,
+        persisted_state: PersistedStoreState,
     },
     /// Persists the leader's scheduling changes.
     SavePlan(Plan),
@@ -136,7 +136,7 @@ pub enum Command {
     /// Changes settings, given as name and value.
     ChangeSettings(Vec<(String, String)>),
     /// Registers a process that wants to become a member of the placement group.
-    JoinMember(JoiningMember),
+    JoinMember(MemberJoinRequest),
     /// Sets the members of the placement group. Accompanies a Raft configuration change.
     ChangeMembers {
         /// The number of membership changes so far.
@@ -158,7 +158,7 @@ pub struct Plan {
     /// New events.
     pub events: EventBatch,
     /// Outcomes of ended operators, oldest first.
-    pub notes: Vec<EndedOperator>,
+    pub outcomes: Vec<EndedOperator>,
 }
 
 impl Plan {
@@ -168,7 +168,7 @@ impl Plan {
         self.operators.is_empty()
             && self.ended.is_empty()
             && self.lifecycles.is_empty()
-            && self.events.news.is_empty()
+            && self.events.content.is_empty()
     }
 }
 

@@ -4,14 +4,14 @@ use quorate_proto::{Epoch, NodeId, PeerId, RegionId, StoreId, Term};
 use quorate_wire::placement_state::goal::{self, Kind};
 use quorate_wire::placement_state::{self as wire, LifecycleState as Stage};
 
-use super::notes::{ended_from_wire, ended_to_wire};
+use super::v5_encoding::{ended_from_wire, ended_to_wire};
 use super::{BadCommand, MERGES_SINCE, PLANS_SINCE, Plan};
-use crate::core::ended::MAX_NOTES;
-use crate::core::events::{ClusterEvent, EventBatch, MAX_BATCH, News, Severity};
+use crate::core::events::{ClusterEvent, EventBatch, MAX_BATCH, PendingEvent, Severity};
 use crate::core::lifecycle::{
-    Aim, CatchUpPace, MemberChange, MemberRecord, MemberState, ReplicaRole,
+    CatchUpProgress, MemberChange, MemberIntent, MemberRecord, MemberState, ReplicaRole,
 };
-use crate::core::operators::{Goal, Operator};
+use crate::core::operator_history::MAX_OUTCOMES_PER_ENTRY;
+use crate::core::operators::{Operator, OperatorGoal};
 
 impl From<&Plan> for wire::SavePlan {
     fn from(plan: &Plan) -> Self {
@@ -25,8 +25,8 @@ impl From<&Plan> for wire::SavePlan {
                 .collect(),
             term: plan.events.term.0,
             first_news: plan.events.first,
-            news: plan.events.news.iter().map(Into::into).collect(),
-            notes: plan.notes.iter().map(|ended| ended_to_wire(ended, 0)).collect(),
+            news: plan.events.content.iter().map(Into::into).collect(),
+            notes: plan.outcomes.iter().map(|ended| ended_to_wire(ended, 0)).collect(),
         }
     }
 }
@@ -38,10 +38,11 @@ impl TryFrom<wire::SavePlan> for Plan {
         if wire.news.len() > MAX_BATCH {
             return Err(BadCommand::Bound("events per batch"));
         }
-        if wire.notes.len() > MAX_NOTES {
+        if wire.notes.len() > MAX_OUTCOMES_PER_ENTRY {
             return Err(BadCommand::Bound("operator outcomes per batch"));
         }
-        let news = wire.news.into_iter().map(News::try_from).collect::<Result<_, _>>()?;
+        let content =
+            wire.news.into_iter().map(PendingEvent::try_from).collect::<Result<_, _>>()?;
         Ok(Self {
             operators: wire
                 .operators
@@ -54,8 +55,8 @@ impl TryFrom<wire::SavePlan> for Plan {
                 .into_iter()
                 .map(lifecycle_from_wire)
                 .collect::<Result<_, _>>()?,
-            events: EventBatch { term: Term(wire.term), first: wire.first_news, news },
-            notes: wire
+            events: EventBatch { term: Term(wire.term), first: wire.first_news, content },
+            outcomes: wire
                 .notes
                 .into_iter()
                 .map(|note| ended_from_wire(note).map(|(_, ended)| ended))
@@ -67,7 +68,7 @@ impl TryFrom<wire::SavePlan> for Plan {
 impl Operator {
     /// Returns the cluster version that introduced this kind of operator.
     pub(crate) fn since(&self) -> u32 {
-        match self.goal.merges_with() {
+        match self.goal.merge_target() {
             Some(_) => MERGES_SINCE,
             None => PLANS_SINCE,
         }
@@ -108,52 +109,55 @@ impl TryFrom<wire::Operator> for Operator {
     }
 }
 
-fn goal_to_wire(goal: &Goal) -> Kind {
+fn goal_to_wire(goal: &OperatorGoal) -> Kind {
     let numbers = |nodes: &[NodeId]| nodes.iter().map(|node| node.0).collect();
     match goal {
-        Goal::TransferLeader { from, to } => {
+        OperatorGoal::TransferLeader { from, to } => {
             Kind::TransferLeader(goal::TransferLeader { from: from.0, to: to.0 })
         }
-        Goal::Split { keys } => Kind::Split(goal::Split { keys: keys.clone() }),
-        Goal::Members(MemberChange::Add { to, role }) => {
+        OperatorGoal::Split { keys } => Kind::Split(goal::Split { keys: keys.clone() }),
+        OperatorGoal::Members(MemberChange::Add { to, role }) => {
             let analytics = *role == ReplicaRole::Analytics;
             Kind::AddReplica(goal::AddReplica { to: to.0, analytics })
         }
-        Goal::Members(MemberChange::Move { from, to }) => {
+        OperatorGoal::Members(MemberChange::Move { from, to }) => {
             Kind::MoveReplica(goal::MoveReplica { from: from.0, to: to.0 })
         }
-        Goal::Members(MemberChange::Remove { from }) => {
+        OperatorGoal::Members(MemberChange::Remove { from }) => {
             Kind::RemoveReplica(goal::RemoveReplica { from: from.0 })
         }
-        Goal::Members(MemberChange::Promote { nodes }) => {
+        OperatorGoal::Members(MemberChange::Promote { nodes }) => {
             Kind::Promote(goal::Promote { stores: numbers(nodes) })
         }
-        Goal::Members(MemberChange::Demote { nodes }) => {
+        OperatorGoal::Members(MemberChange::Demote { nodes }) => {
             Kind::Demote(goal::Demote { stores: numbers(nodes) })
         }
-        Goal::LeaveJoint => Kind::LeaveJoint(goal::LeaveJoint {}),
-        Goal::MergeInto { target, start } => {
+        OperatorGoal::LeaveJoint => Kind::LeaveJoint(goal::LeaveJoint {}),
+        OperatorGoal::MergeInto { target, start } => {
             Kind::MergeInto(goal::MergeInto { target: target.0, start: start.clone() })
         }
-        Goal::RollBackMerge { target, start } => {
+        OperatorGoal::RollBackMerge { target, start } => {
             Kind::RollBackMerge(goal::RollBackMerge { target: target.0, start: start.clone() })
         }
     }
 }
 
-fn goal_from_wire(goal: Kind) -> Goal {
+fn goal_from_wire(goal: Kind) -> OperatorGoal {
     let nodes = |numbers: Vec<u64>| numbers.into_iter().map(NodeId).collect();
     let change = match goal {
         Kind::TransferLeader(goal) => {
-            return Goal::TransferLeader { from: StoreId(goal.from), to: StoreId(goal.to) };
+            return OperatorGoal::TransferLeader { from: StoreId(goal.from), to: StoreId(goal.to) };
         }
-        Kind::Split(goal) => return Goal::Split { keys: goal.keys },
-        Kind::LeaveJoint(goal::LeaveJoint {}) => return Goal::LeaveJoint,
+        Kind::Split(goal) => return OperatorGoal::Split { keys: goal.keys },
+        Kind::LeaveJoint(goal::LeaveJoint {}) => return OperatorGoal::LeaveJoint,
         Kind::MergeInto(goal) => {
-            return Goal::MergeInto { target: RegionId(goal.target), start: goal.start };
+            return OperatorGoal::MergeInto { target: RegionId(goal.target), start: goal.start };
         }
         Kind::RollBackMerge(goal) => {
-            return Goal::RollBackMerge { target: RegionId(goal.target), start: goal.start };
+            return OperatorGoal::RollBackMerge {
+                target: RegionId(goal.target),
+                start: goal.start,
+            };
         }
         Kind::AddReplica(goal) => MemberChange::Add {
             to: NodeId(goal.to),
@@ -169,7 +173,7 @@ fn goal_from_wire(goal: Kind) -> Goal {
         Kind::Promote(goal) => MemberChange::Promote { nodes: nodes(goal.stores) },
         Kind::Demote(goal) => MemberChange::Demote { nodes: nodes(goal.stores) },
     };
-    Goal::Members(change)
+    OperatorGoal::Members(change)
 }
 
 pub(crate) fn lifecycle_to_wire(
@@ -190,7 +194,7 @@ pub(crate) fn lifecycle_from_wire(
 }
 
 fn record_to_wire(record: &MemberRecord) -> wire::Lifecycle {
-    let (aim, aim_node) = aim_to_wire(record.aim);
+    let (intent, aim_node) = intent_to_wire(record.intent);
     let (state, ready_ms, deadline_ms) = match record.state {
         MemberState::Joining { deadline_ms } => (Stage::StateJoining, 0, deadline_ms),
         MemberState::Syncing => (Stage::Syncing, 0, 0),
@@ -206,7 +210,7 @@ fn record_to_wire(record: &MemberRecord) -> wire::Lifecycle {
     wire::Lifecycle {
         node_id: record.node.0,
         peer_id: record.peer.0,
-        aim: aim.into(),
+        aim: intent.into(),
         aim_node,
         state: state.into(),
         ready_ms,
@@ -218,38 +222,39 @@ fn record_to_wire(record: &MemberRecord) -> wire::Lifecycle {
         operator_id: record.operator,
         seen_conf_ver: record.seen,
         stale: record.stale,
-        former: record.former.map(|former| {
-            let (aim, node_id) = aim_to_wire(former);
-            wire::FormerAim { aim: aim.into(), node_id }
+        former: record.former_intent.map(|former| {
+            let (intent, node_id) = intent_to_wire(former);
+            wire::FormerAim { aim: intent.into(), node_id }
         }),
         was_ready_ms: record.was_ready_ms.map_or(0, |(since_ms, _)| since_ms),
         lapsed_ms: record.was_ready_ms.map_or(0, |(_, until_ms)| until_ms),
     }
 }
 
-fn aim_to_wire(aim: Aim) -> (wire::LifecycleAim, u64) {
+fn intent_to_wire(intent: MemberIntent) -> (wire::LifecycleAim, u64) {
     let number = |node: Option<NodeId>| node.map_or(0, NodeId::get);
-    match aim {
-        Aim::Vote { replacing } => (wire::LifecycleAim::Vote, number(replacing)),
-        Aim::Learn => (wire::LifecycleAim::Learn, 0),
-        Aim::Leave { replaced_by } => (wire::LifecycleAim::Leave, number(replaced_by)),
+    match intent {
+        MemberIntent::Vote { replacing } => (wire::LifecycleAim::Vote, number(replacing)),
+        MemberIntent::Learn => (wire::LifecycleAim::Learn, 0),
+        MemberIntent::Leave { replaced_by } => (wire::LifecycleAim::Leave, number(replaced_by)),
     }
 }
 
-fn aim_from_wire(aim: i32, node: u64) -> Result<Aim, BadCommand> {
+fn intent_from_wire(intent: i32, node: u64) -> Result<MemberIntent, BadCommand> {
     let other = (node != 0).then_some(NodeId(node));
     let bad = |_| BadCommand::Bound("a lifecycle's intent or state");
-    Ok(match wire::LifecycleAim::try_from(aim).map_err(bad)? {
-        wire::LifecycleAim::Vote => Aim::Vote { replacing: other },
-        wire::LifecycleAim::Learn => Aim::Learn,
-        wire::LifecycleAim::Leave => Aim::Leave { replaced_by: other },
+    Ok(match wire::LifecycleAim::try_from(intent).map_err(bad)? {
+        wire::LifecycleAim::Vote => MemberIntent::Vote { replacing: other },
+        wire::LifecycleAim::Learn => MemberIntent::Learn,
+        wire::LifecycleAim::Leave => MemberIntent::Leave { replaced_by: other },
     })
 }
 
 fn record_from_wire(wire: wire::Lifecycle) -> Result<MemberRecord, BadCommand> {
     let bad = |_| BadCommand::Bound("a lifecycle's intent or state");
-    let aim = aim_from_wire(wire.aim, wire.aim_node)?;
-    let former = wire.former.map(|former| aim_from_wire(former.aim, former.node_id)).transpose()?;
+    let intent = intent_from_wire(wire.aim, wire.aim_node)?;
+    let former =
+        wire.former.map(|former| intent_from_wire(former.aim, former.node_id)).transpose()?;
     let (ready_ms, deadline_ms) = (wire.ready_ms, wire.deadline_ms);
     let state = match Stage::try_from(wire.state).map_err(bad)? {
         Stage::StateJoining => MemberState::Joining { deadline_ms },
@@ -266,40 +271,40 @@ fn record_from_wire(wire: wire::Lifecycle) -> Result<MemberRecord, BadCommand> {
     Ok(MemberRecord {
         node: NodeId(wire.node_id),
         peer: PeerId(wire.peer_id),
-        aim,
+        intent,
         state,
         since_ms: wire.since_ms,
         joined_ms: wire.joined_ms,
-        former,
+        former_intent: former,
         stale: wire.stale,
         was_ready_ms: (wire.lapsed_ms != 0).then_some((wire.was_ready_ms, wire.lapsed_ms)),
         held: wire.held,
         reason: wire.reason,
         operator: wire.operator_id,
         seen: wire.seen_conf_ver,
-        pace: CatchUpPace::new(wire.since_ms),
+        catch_up: CatchUpProgress::new(wire.since_ms),
     })
 }
 
-impl From<&News> for wire::News {
-    fn from(news: &News) -> Self {
-        let severity = match news.severity {
+impl From<&PendingEvent> for wire::News {
+    fn from(content: &PendingEvent) -> Self {
+        let severity = match content.severity {
             Severity::Info => wire::Severity::Info,
             Severity::Warning => wire::Severity::Warning,
             Severity::Critical => wire::Severity::Critical,
         };
         Self {
-            at_ms: news.at_ms,
+            at_ms: content.at_ms,
             severity: severity.into(),
-            kind: news.kind.clone(),
-            text: news.text.clone(),
-            region_id: news.region.0,
-            node_id: news.node.0,
+            kind: content.kind.clone(),
+            text: content.text.clone(),
+            region_id: content.region.0,
+            node_id: content.node.0,
         }
     }
 }
 
-impl TryFrom<wire::News> for News {
+impl TryFrom<wire::News> for PendingEvent {
     type Error = BadCommand;
 
     fn try_from(wire: wire::News) -> Result<Self, BadCommand> {
@@ -322,15 +327,20 @@ impl TryFrom<wire::News> for News {
 pub(crate) fn event_to_wire(event: &ClusterEvent) -> wire::StoredEvent {
     wire::StoredEvent {
         sequence: event.sequence,
-        news: Some((&event.news).into()),
+        news: Some((&event.content).into()),
         term: event.term.0,
         number: event.number,
     }
 }
 
 pub(crate) fn event_from_wire(wire: wire::StoredEvent) -> Result<ClusterEvent, BadCommand> {
-    let news = wire.news.ok_or(BadCommand::Missing("its event"))?.try_into()?;
-    Ok(ClusterEvent { sequence: wire.sequence, news, term: Term(wire.term), number: wire.number })
+    let content = wire.news.ok_or(BadCommand::Missing("its event"))?.try_into()?;
+    Ok(ClusterEvent {
+        sequence: wire.sequence,
+        content,
+        term: Term(wire.term),
+        number: wire.number,
+    })
 }
 
 pub(crate) fn setting_to_wire(

@@ -8,7 +8,7 @@
 use bytes::Bytes;
 use prost::Message;
 use quorate_consensus::engine::{Cf, Engine, EngineError, WriteBatch};
-use quorate_consensus::multi_raft::{self, ApplyTask, Install, Reconfigured};
+use quorate_consensus::multi_raft::{self, ApplyTask, Reconfigured, SnapshotInstall};
 use quorate_consensus::node::{ApplyOutcome, ApplyProgress, SnapshotSource};
 use quorate_proto::limits::INITIAL_INDEX;
 use quorate_proto::{LogIndex, RegionId, Term};
@@ -36,16 +36,16 @@ pub struct AppliedStatus {
 
 /// The results of applying a batch of entries.
 #[derive(Debug)]
-pub struct Changes<T> {
-    /// The writes. Call [`Changes::write`] before acting on the other fields.
+pub struct AppliedChanges<T> {
+    /// The writes. Call [`AppliedChanges::write`] before acting on the other fields.
     pub batch: WriteBatch,
     /// The results of the commands that were proposed on this member.
-    pub answers: Vec<(T, CommandOutcome)>,
+    pub responses: Vec<(T, CommandOutcome)>,
     /// The apply progress and configuration changes to pass to Raft.
     pub outcome: ApplyOutcome,
 }
 
-impl<T> Changes<T> {
+impl<T> AppliedChanges<T> {
     /// Writes the batch. The log can replay it, so only a membership change is fsynced: a member
     /// that forgot leaving a joint configuration would wait for outgoing voters that may be gone.
     ///
@@ -62,12 +62,12 @@ impl<T> Changes<T> {
 
 impl AppliedStatus {
     /// Returns the initial status of a group bootstrapped with these members.
-    pub fn founded(members: Vec<PlacementMember>) -> Self {
+    pub fn bootstrapped(members: Vec<PlacementMember>) -> Self {
         Self { index: LogIndex(INITIAL_INDEX), term: Term(INITIAL_INDEX), members }
     }
 
     /// Returns the initial status of a member that joins an existing group.
-    pub fn nothing() -> Self {
+    pub fn empty() -> Self {
         Self { index: LogIndex(0), term: Term(0), members: Vec::new() }
     }
 
@@ -111,10 +111,10 @@ impl AppliedStatus {
         &mut self,
         state: &mut ClusterState,
         tasks: Vec<ApplyTask<T>>,
-    ) -> Result<Changes<T>, EngineError> {
-        let mut changes = Changes {
+    ) -> Result<AppliedChanges<T>, EngineError> {
+        let mut changes = AppliedChanges {
             batch: WriteBatch::new(),
-            answers: Vec::new(),
+            responses: Vec::new(),
             outcome: ApplyOutcome::default(),
         };
         for entry in tasks.into_iter().flat_map(|task| task.entries) {
@@ -125,20 +125,20 @@ impl AppliedStatus {
                     let during = format!("applying entry {} of placement's log", entry.index);
                     EngineError::Fatal { during, reason: error.to_string() }
                 })?;
-                let (answer, records) = state.apply(command);
+                let (response, records) = state.apply(command);
                 changes.batch.append(records);
                 // An existing member may have changed its address by joining again.
                 if matches!(
-                    answer,
+                    response,
                     CommandOutcome::MembersChanged | CommandOutcome::MemberJoined(_)
                 ) {
                     self.members = state.members().values().cloned().collect();
                 }
-                if answer == CommandOutcome::MembersChanged {
+                if response == CommandOutcome::MembersChanged {
                     let change = Reconfigured { group: GROUP, members: self.raft() };
                     changes.outcome.reconfigured.push(change);
                 }
-                changes.answers.extend(tokens.next().map(|token| (token, answer)));
+                changes.responses.extend(tokens.next().map(|token| (token, response)));
             }
             (self.index, self.term) = (entry.index, entry.term);
         }
@@ -171,7 +171,7 @@ impl AppliedStatus {
     pub fn install(
         &mut self,
         engine: &dyn Engine,
-        install: Install,
+        install: SnapshotInstall,
     ) -> Result<ClusterState, EngineError> {
         let bad = |reason: String| EngineError::Fatal {
             during: "installing a snapshot of placement's state".to_owned(),

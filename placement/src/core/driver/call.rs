@@ -3,7 +3,7 @@
 //! A response requires proof of leadership: a lease that is valid before and after the request is
 //! evaluated, or a ReadIndex. A request may first need a command replicated, or may wait for a
 //! change. [`LeaderCall::step`] returns what is needed next; the caller does that and reports the
-//! result to [`LeaderCall::ended`].
+//! result to [`LeaderCall::raft_result`].
 
 use std::time::Duration;
 
@@ -13,63 +13,63 @@ use quorate_consensus::time::Instant;
 use quorate_consensus::view::Lease;
 
 use super::refusal::{PlacementRefusal, RefusalKind, refused_by};
-use super::{Leading, Moment, PlacementDriver};
+use super::{ClockReading, LeaderContext, PlacementDriver};
 use crate::core::command::{Command, CommandOutcome};
 use crate::core::ids::IdRange;
 use crate::core::state::ClusterState;
 
 /// How long a request waits for a newly elected leader to become ready.
-const TAKE_OVER_PATIENCE: Duration = Duration::from_secs(3);
+const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(3);
 /// The polling interval during that wait.
-const GLANCE: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A request to the placement leader. A new kind of request only needs to implement this trait.
 pub trait LeaderRequest {
     /// The response type.
-    type Answer;
+    type Response;
 
     /// Evaluates the request: returns its response, or what must happen first. It is called again
     /// afterwards, and whenever leadership must be proven again, so it must be idempotent.
     ///
     /// # Errors
     /// If the request is refused.
-    fn answer(
+    fn response(
         &mut self,
-        led: &mut Leading<'_>,
-    ) -> Result<Evaluation<Self::Answer>, PlacementRefusal>;
+        ctx: &mut LeaderContext<'_>,
+    ) -> Result<RequestStep<Self::Response>, PlacementRefusal>;
 
     /// Continues the request after the command that it proposed was applied successfully.
     ///
     /// # Errors
-    /// As [`LeaderRequest::answer`].
+    /// As [`LeaderRequest::response`].
     fn applied(
         &mut self,
         _answer: &CommandOutcome,
-        led: &mut Leading<'_>,
-    ) -> Result<Evaluation<Self::Answer>, PlacementRefusal> {
-        self.answer(led)
+        ctx: &mut LeaderContext<'_>,
+    ) -> Result<RequestStep<Self::Response>, PlacementRefusal> {
+        self.response(ctx)
     }
 
     /// Handles the request on a member that is not, or is no longer, the leader.
     ///
     /// # Errors
     /// By default, the not-leader error.
-    fn not_led(
+    fn on_not_leader(
         &mut self,
-        not_led: NotLed<'_>,
-    ) -> Result<Evaluation<Self::Answer>, PlacementRefusal> {
-        Err(not_led.refusal)
+        on_not_leader: NotLeaderContext<'_>,
+    ) -> Result<RequestStep<Self::Response>, PlacementRefusal> {
+        Err(on_not_leader.refusal)
     }
 
     /// Returns whether the request needs proof of leadership.
-    fn needs_proof(&self) -> bool {
+    fn needs_leader_check(&self) -> bool {
         true
     }
 }
 
 /// The context of a request on a member that is not the leader.
 #[derive(Debug)]
-pub struct NotLed<'a> {
+pub struct NotLeaderContext<'a> {
     /// This member.
     pub member: &'a PlacementDriver,
     /// Its applied state.
@@ -82,25 +82,27 @@ pub struct NotLed<'a> {
 
 /// The result of evaluating a request.
 #[derive(Debug)]
-pub enum Evaluation<A> {
+pub enum RequestStep<A> {
     /// Respond with this value.
-    Answer(A),
+    Response(A),
     /// Replicate this command, then continue the request.
     Propose(Command),
     /// Replicate this command, then respond with this value.
-    Then(Command, A),
+    ProposeThenRespond(Command, A),
     /// Evaluate again after this time, or at the next [`super::DriverEffect::News`].
     Wait(Duration),
 }
 
-impl<A> Evaluation<A> {
+impl<A> RequestStep<A> {
     /// Maps the response.
-    pub fn map<B>(self, into: impl FnOnce(A) -> B) -> Evaluation<B> {
+    pub fn map<B>(self, into: impl FnOnce(A) -> B) -> RequestStep<B> {
         match self {
-            Evaluation::Answer(answer) => Evaluation::Answer(into(answer)),
-            Evaluation::Propose(command) => Evaluation::Propose(command),
-            Evaluation::Then(command, answer) => Evaluation::Then(command, into(answer)),
-            Evaluation::Wait(pause) => Evaluation::Wait(pause),
+            RequestStep::Response(response) => RequestStep::Response(into(response)),
+            RequestStep::Propose(command) => RequestStep::Propose(command),
+            RequestStep::ProposeThenRespond(command, response) => {
+                RequestStep::ProposeThenRespond(command, into(response))
+            }
+            RequestStep::Wait(pause) => RequestStep::Wait(pause),
         }
     }
 }
@@ -130,14 +132,14 @@ impl From<multi_raft::Reply> for RaftOutcome {
 pub enum CallStep<A> {
     /// Read the clock and step again.
     Again,
-    /// Request a ReadIndex and pass the result to [`LeaderCall::ended`].
+    /// Request a ReadIndex and pass the result to [`LeaderCall::raft_result`].
     ReadIndex,
-    /// Propose this command and pass the result to [`LeaderCall::ended`].
+    /// Propose this command and pass the result to [`LeaderCall::raft_result`].
     Propose(Bytes),
     /// Wait for this long or until the next state change, then step again.
     Wait(Duration),
     /// The call has finished with this result.
-    End(Result<A, PlacementRefusal>),
+    Done(Result<A, PlacementRefusal>),
 }
 
 impl<A> CallStep<A> {
@@ -148,7 +150,7 @@ impl<A> CallStep<A> {
             CallStep::ReadIndex => CallStep::ReadIndex,
             CallStep::Propose(command) => CallStep::Propose(command),
             CallStep::Wait(pause) => CallStep::Wait(pause),
-            CallStep::End(result) => CallStep::End(result.map(into)),
+            CallStep::Done(result) => CallStep::Done(result.map(into)),
         }
     }
 }
@@ -157,39 +159,39 @@ impl<A> CallStep<A> {
 #[derive(Debug)]
 pub struct LeaderCall<R: LeaderRequest> {
     request: R,
-    began: Instant,
+    started: Instant,
     /// The id of the operator or event that the request started, so that it is not started twice.
-    begun: Option<u64>,
-    phase: CallPhase<R::Answer>,
+    started_id: Option<u64>,
+    phase: CallPhase<R::Response>,
 }
 
 #[derive(Debug)]
 enum CallPhase<A> {
     /// Leadership must be proven: by the lease if `by_lease` allows, else by a ReadIndex.
-    Unproven { by_lease: bool },
+    Unconfirmed { by_lease: bool },
     /// Leadership is proven; if by a lease, only for as long as that is valid.
-    Proven(Option<Lease>),
+    Confirmed(Option<Lease>),
     /// A Raft request is in flight. Holds the response to return once the command is applied.
-    Asked(Option<A>),
+    AwaitingRaft(Option<A>),
     /// The Raft request has completed.
-    Ended(RaftOutcome, Option<A>),
+    RaftCompleted(RaftOutcome, Option<A>),
     /// The response is ready, and is returned if the lease is still valid.
-    Answered(Result<A, PlacementRefusal>, Lease),
+    ResponseReady(Result<A, PlacementRefusal>, Lease),
 }
 
 impl<R: LeaderRequest> LeaderCall<R> {
     /// Creates the call for a request that arrives at `now`.
     pub fn new(request: R, now: Instant) -> Self {
-        let phase = CallPhase::Unproven { by_lease: true };
-        Self { request, began: now, begun: None, phase }
+        let phase = CallPhase::Unconfirmed { by_lease: true };
+        Self { request, started: now, started_id: None, phase }
     }
 
     /// Delivers the result of the call's proposal or ReadIndex request.
-    pub fn ended(&mut self, ended: RaftOutcome) {
-        let CallPhase::Asked(then) = &mut self.phase else {
+    pub fn raft_result(&mut self, raft_result: RaftOutcome) {
+        let CallPhase::AwaitingRaft(then) = &mut self.phase else {
             panic!("Raft result for a call with no Raft request in flight");
         };
-        self.phase = CallPhase::Ended(ended, then.take());
+        self.phase = CallPhase::RaftCompleted(raft_result, then.take());
     }
 
     /// Advances the call by one step.
@@ -197,69 +199,75 @@ impl<R: LeaderRequest> LeaderCall<R> {
         &mut self,
         driver: &mut PlacementDriver,
         state: &ClusterState,
-        at: Moment,
-    ) -> CallStep<R::Answer> {
-        match std::mem::replace(&mut self.phase, CallPhase::Unproven { by_lease: true }) {
-            CallPhase::Unproven { by_lease } => self.prove(by_lease, driver, state, at),
-            CallPhase::Proven(lease) => {
-                let waited = at.now.since(self.began);
-                match driver.leading(state, at, waited, &mut self.begun) {
-                    Some(mut led) => {
-                        let next = self.request.answer(&mut led);
-                        self.go_on(next, lease)
+        at: ClockReading,
+    ) -> CallStep<R::Response> {
+        match std::mem::replace(&mut self.phase, CallPhase::Unconfirmed { by_lease: true }) {
+            CallPhase::Unconfirmed { by_lease } => {
+                self.confirm_leadership(by_lease, driver, state, at)
+            }
+            CallPhase::Confirmed(lease) => {
+                let waited = at.now.since(self.started);
+                match driver.leader_context(state, at, waited, &mut self.started_id) {
+                    Some(mut ctx) => {
+                        let next = self.request.response(&mut ctx);
+                        self.proceed(next, lease)
                     }
-                    None => self.not_led(driver, state, at.now),
+                    None => self.on_not_leader(driver, state, at.now),
                 }
             }
-            CallPhase::Ended(RaftOutcome::ReadAt, _) => {
-                self.phase = CallPhase::Proven(None);
+            CallPhase::RaftCompleted(RaftOutcome::ReadAt, _) => {
+                self.phase = CallPhase::Confirmed(None);
                 CallStep::Again
             }
-            CallPhase::Ended(RaftOutcome::Refused(refusal), _) => {
-                CallStep::End(Err(driver.refusal(refusal, state)))
+            CallPhase::RaftCompleted(RaftOutcome::Refused(refusal), _) => {
+                CallStep::Done(Err(driver.refusal(refusal, state)))
             }
-            CallPhase::Ended(RaftOutcome::Applied(answer), then) => {
-                self.applied(&answer, then, driver, state, at)
+            CallPhase::RaftCompleted(RaftOutcome::Applied(response), then) => {
+                self.applied(&response, then, driver, state, at)
             }
-            CallPhase::Answered(answer, lease) if driver.view().still_holds(lease, at.now) => {
-                CallStep::End(answer)
+            CallPhase::ResponseReady(response, lease)
+                if driver.view().still_holds(lease, at.now) =>
+            {
+                CallStep::Done(response)
             }
-            CallPhase::Answered(..) => {
-                self.phase = CallPhase::Unproven { by_lease: false };
+            CallPhase::ResponseReady(..) => {
+                self.phase = CallPhase::Unconfirmed { by_lease: false };
                 CallStep::Again
             }
-            CallPhase::Asked(_) => panic!("call stepped while its Raft request is in flight"),
+            CallPhase::AwaitingRaft(_) => {
+                panic!("call stepped while its Raft request is in flight")
+            }
         }
     }
 
-    fn prove(
+    fn confirm_leadership(
         &mut self,
         by_lease: bool,
         driver: &mut PlacementDriver,
         state: &ClusterState,
-        at: Moment,
-    ) -> CallStep<R::Answer> {
-        if !driver.leads() {
-            if !driver.takes_over() {
-                return self.not_led(driver, state, at.now);
+        at: ClockReading,
+    ) -> CallStep<R::Response> {
+        if !driver.is_leader() {
+            if !driver.is_raft_leader() {
+                return self.on_not_leader(driver, state, at.now);
             }
-            if at.now.since(self.began) < TAKE_OVER_PATIENCE {
-                return CallStep::Wait(GLANCE);
+            if at.now.since(self.started) < TAKEOVER_TIMEOUT {
+                return CallStep::Wait(POLL_INTERVAL);
             }
-            let words = "the placement leader is still taking over; try again";
-            return CallStep::End(Err(PlacementRefusal::new(RefusalKind::Unavailable, words)));
+            let message = "the placement leader is still taking over; try again";
+            return CallStep::Done(Err(PlacementRefusal::new(RefusalKind::Unavailable, message)));
         }
-        if !self.request.needs_proof() {
-            self.phase = CallPhase::Proven(None);
+        if !self.request.needs_leader_check() {
+            self.phase = CallPhase::Confirmed(None);
             return CallStep::Again;
         }
         match driver.lease(at.now).filter(|_| by_lease) {
             Some(lease) => {
-                self.phase = CallPhase::Proven(Some(lease));
+                self.phase = CallPhase::Confirmed(Some(lease));
                 CallStep::Again
             }
             None => {
-                self.phase = CallPhase::Asked(None);
+                self.phase = CallPhase::AwaitingRaft(None);
                 CallStep::ReadIndex
             }
         }
@@ -267,69 +275,69 @@ impl<R: LeaderRequest> LeaderCall<R> {
 
     fn applied(
         &mut self,
-        answer: &CommandOutcome,
-        then: Option<R::Answer>,
+        response: &CommandOutcome,
+        then: Option<R::Response>,
         driver: &mut PlacementDriver,
         state: &ClusterState,
-        at: Moment,
-    ) -> CallStep<R::Answer> {
-        if let Some(refusal) = refused_by(answer) {
-            return CallStep::End(Err(refusal));
+        at: ClockReading,
+    ) -> CallStep<R::Response> {
+        if let Some(refusal) = refused_by(response) {
+            return CallStep::Done(Err(refusal));
         }
         if let Some(then) = then {
-            return CallStep::End(Ok(then));
+            return CallStep::Done(Ok(then));
         }
-        let waited = at.now.since(self.began);
-        let Some(mut led) = driver.leading(state, at, waited, &mut self.begun) else {
-            return self.not_led(driver, state, at.now);
+        let waited = at.now.since(self.started);
+        let Some(mut ctx) = driver.leader_context(state, at, waited, &mut self.started_id) else {
+            return self.on_not_leader(driver, state, at.now);
         };
-        if let CommandOutcome::Ids { first, count } = answer {
-            led.ids.refill(IdRange::new(*first, *count));
+        if let CommandOutcome::Ids { first, count } = response {
+            ctx.ids.refill(IdRange::new(*first, *count));
         }
         // Committing its own proposal proves that this member led after the request arrived.
-        let next = self.request.applied(answer, &mut led);
-        self.go_on(next, None)
+        let next = self.request.applied(response, &mut ctx);
+        self.proceed(next, None)
     }
 
-    fn go_on(
+    fn proceed(
         &mut self,
-        next: Result<Evaluation<R::Answer>, PlacementRefusal>,
+        next: Result<RequestStep<R::Response>, PlacementRefusal>,
         lease: Option<Lease>,
-    ) -> CallStep<R::Answer> {
-        let answer = match next {
-            Ok(Evaluation::Propose(command)) => {
-                self.phase = CallPhase::Asked(None);
+    ) -> CallStep<R::Response> {
+        let response = match next {
+            Ok(RequestStep::Propose(command)) => {
+                self.phase = CallPhase::AwaitingRaft(None);
                 return CallStep::Propose(command.encode());
             }
-            Ok(Evaluation::Then(command, answer)) => {
-                self.phase = CallPhase::Asked(Some(answer));
+            Ok(RequestStep::ProposeThenRespond(command, response)) => {
+                self.phase = CallPhase::AwaitingRaft(Some(response));
                 return CallStep::Propose(command.encode());
             }
-            Ok(Evaluation::Wait(pause)) => return CallStep::Wait(pause),
-            Ok(Evaluation::Answer(answer)) => Ok(answer),
+            Ok(RequestStep::Wait(pause)) => return CallStep::Wait(pause),
+            Ok(RequestStep::Response(response)) => Ok(response),
             Err(refusal) => Err(refusal),
         };
         match lease {
             Some(lease) => {
-                self.phase = CallPhase::Answered(answer, lease);
+                self.phase = CallPhase::ResponseReady(response, lease);
                 CallStep::Again
             }
-            None => CallStep::End(answer),
+            None => CallStep::Done(response),
         }
     }
 
-    fn not_led(
+    fn on_not_leader(
         &mut self,
         member: &PlacementDriver,
         state: &ClusterState,
         now: Instant,
-    ) -> CallStep<R::Answer> {
-        let refusal = match self.begun {
+    ) -> CallStep<R::Response> {
+        let refusal = match self.started_id {
             Some(_) => member.refusal(multi_raft::RaftRefusal::Undetermined, state),
             None => member.not_leader(state),
         };
-        let waited = now.since(self.began);
-        let next = self.request.not_led(NotLed { member, state, waited, refusal });
-        self.go_on(next, None)
+        let waited = now.since(self.started);
+        let next = self.request.on_not_leader(NotLeaderContext { member, state, waited, refusal });
+        self.proceed(next, None)
     }
 }

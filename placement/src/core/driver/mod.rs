@@ -2,7 +2,7 @@
 //!
 //! [`PlacementDriver::step`] takes an event and returns effects as data. A request to the leader is
 //! a [`LeaderRequest`], executed by a [`LeaderCall`]; the leader's background tasks are in
-//! `duties`. The replicated [`ClusterState`] is passed in, and [`applied::AppliedStatus`] applies
+//! `tasks`. The replicated [`ClusterState`] is passed in, and [`applied::AppliedStatus`] applies
 //! the log to it. The shell runs all this with real sockets, disks and clocks, and the simulator
 //! runs it in virtual time.
 //!
@@ -12,17 +12,17 @@
 //! hangs, or it has no quorum) behaves like a deposed one: it refuses requests, names no leader and
 //! closes its streams, so that clients and stores look for the leader that the others elect.
 
+mod addresses;
 pub mod applied;
-mod belonging;
 mod call;
-mod collect;
-mod duties;
+mod gc;
+mod membership_check;
 mod refusal;
 pub mod requests;
 mod session;
 mod stalls;
-pub mod starting;
-mod whereabouts;
+pub mod startup;
+mod tasks;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -37,26 +37,26 @@ use quorate_proto::wire::peer::Whereabouts;
 use quorate_proto::wire::placement as wire;
 use quorate_proto::{NodeId, StoreId, Term};
 
-use self::belonging::Belonging;
-pub use self::belonging::{Certainty, Inquiry, KnownGroup, MemberAnswer};
-pub use self::call::{CallStep, Evaluation, LeaderCall, LeaderRequest, RaftOutcome};
-use self::duties::PendingProposal;
+pub use self::call::{CallStep, LeaderCall, LeaderRequest, RaftOutcome, RequestStep};
+use self::membership_check::MembershipCheck;
+pub use self::membership_check::{KnownGroup, LeaderSearch, MemberResponse, MembershipStatus};
 pub use self::refusal::{PlacementRefusal, RefusalKind};
-pub use self::session::Leading;
+pub use self::session::LeaderContext;
 use self::session::{DriverWork, Session, SessionStream};
+use self::tasks::PendingProposal;
 use super::command::PlacementMember;
 use super::leader::Leader;
 use super::state::ClusterState;
 
 /// The interval at which [`DriverEvent::Tick`] should be delivered.
-pub const BEAT: Duration = Duration::from_millis(20);
+pub const TICK_INTERVAL: Duration = Duration::from_millis(20);
 /// The log is stalled if one of the leader's proposals is not applied within this time. By then,
 /// timestamps have reached their ceiling.
-const STANDSTILL: Duration = Duration::from_secs(3);
+const LOG_STALL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A reading of both clocks.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Moment {
+pub struct ClockReading {
     /// The monotonic clock.
     pub now: Instant,
     /// Milliseconds since the Unix epoch by this machine's clock, which may jump.
@@ -71,11 +71,11 @@ pub enum DriverEvent {
     /// The group view shows a change of leader.
     LeaderChanged,
     /// The result of [`DriverEffect::Propose`] or [`DriverEffect::ChangeMembers`].
-    Ended(u64, RaftOutcome),
-    /// The response to [`DriverEffect::Ask`].
-    Told(u64, MemberAnswer),
+    ProposalResult(u64, RaftOutcome),
+    /// The response to [`DriverEffect::CheckMembership`].
+    MemberResponse(u64, MemberResponse),
     /// A member has connected to this one and announced its address.
-    Heard(NodeId, Whereabouts),
+    AddressAnnounced(NodeId, Whereabouts),
     /// The store's stream with this number has ended.
     Disconnected(StoreId, u64),
     /// Raft has removed this member from its group.
@@ -85,9 +85,9 @@ pub enum DriverEvent {
 /// An action that the shell must perform.
 #[derive(Debug)]
 pub enum DriverEffect {
-    /// Propose a command, and deliver [`DriverEvent::Ended`] with this number.
+    /// Propose a command, and deliver [`DriverEvent::ProposalResult`] with this number.
     Propose(u64, Bytes),
-    /// Propose a configuration change with its command, and deliver [`DriverEvent::Ended`].
+    /// Propose a configuration change with its command, and deliver [`DriverEvent::ProposalResult`].
     ChangeMembers(u64, Vec<multi_raft::GroupMember>, Bytes),
     /// Renew the lease, which is in use and about to expire.
     RenewLease,
@@ -97,24 +97,24 @@ pub enum DriverEffect {
     Push(StoreId, wire::StoreOrders),
     /// This member now leads in the given term. With `None` it no longer does, and the stores'
     /// streams must be closed.
-    Leads(Option<Term>),
+    LeadershipChanged(Option<Term>),
     /// State has changed: wake the waiting calls.
-    News,
-    /// Send a membership check to this address, and deliver [`DriverEvent::Told`] with this number.
-    Ask(u64, String, Box<wire::JoinPlacementRequest>),
+    WakeCalls,
+    /// Send a membership check to this address, and deliver [`DriverEvent::MemberResponse`] with this number.
+    CheckMembership(u64, String, Box<wire::JoinPlacementRequest>),
     /// The membership check has passed with this status: the member may take part in Raft.
-    Enter(Certainty),
+    MembershipConfirmed(MembershipStatus),
     /// Exit the process, for the given reason.
-    End(MemberEnding),
+    Exit(ExitReason),
 }
 
 /// The reason why a member must exit, with a user-visible message.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum MemberEnding {
+pub enum ExitReason {
     /// It is no longer a member.
-    Left(String),
+    Removed(String),
     /// It may not run at its current address.
-    Misplaced(String),
+    WrongAddress(String),
 }
 
 /// A member's configuration.
@@ -129,7 +129,7 @@ pub struct DriverOptions {
     /// The cluster version of a new cluster.
     pub version: u32,
     /// Interval at which changed routes are saved.
-    pub save_every: Duration,
+    pub save_interval: Duration,
 }
 
 /// This member's identity, and its knowledge of the group outside the replicated state.
@@ -147,7 +147,7 @@ pub struct LocalMember {
     pub seeds: Vec<String>,
     /// The members to use until the replicated state lists any: the initial members, or those in
     /// its join response.
-    pub first: Vec<PlacementMember>,
+    pub initial_members: Vec<PlacementMember>,
     /// The group's Raft state, as published by the Raft worker.
     pub view: Arc<GroupView>,
     /// Its configuration.
@@ -160,22 +160,22 @@ pub struct PlacementDriver {
     local: Arc<LocalMember>,
     session: Option<Session>,
     work: DriverWork,
-    belonging: Belonging,
+    membership_check: MembershipCheck,
     /// The addresses that other members have announced.
-    heard: BTreeMap<NodeId, Whereabouts>,
+    announced: BTreeMap<NodeId, Whereabouts>,
 }
 
 impl PlacementDriver {
     /// Creates the driver at startup. A member whose membership is unchecked must wait for
-    /// [`DriverEffect::Enter`] before it takes part in Raft.
-    pub fn new(local: Arc<LocalMember>, certainty: Certainty) -> Self {
-        let belonging = Belonging::new(certainty);
+    /// [`DriverEffect::MembershipConfirmed`] before it takes part in Raft.
+    pub fn new(local: Arc<LocalMember>, membership: MembershipStatus) -> Self {
+        let membership_check = MembershipCheck::new(membership);
         Self {
             local,
             session: None,
             work: DriverWork::default(),
-            belonging,
-            heard: BTreeMap::new(),
+            membership_check,
+            announced: BTreeMap::new(),
         }
     }
 
@@ -184,26 +184,29 @@ impl PlacementDriver {
         &mut self,
         event: DriverEvent,
         state: &ClusterState,
-        at: Moment,
+        at: ClockReading,
     ) -> Vec<DriverEffect> {
-        self.follow();
+        self.sync_leadership();
         match event {
             DriverEvent::Tick(sending) => {
                 self.work.sending = sending;
-                self.belong(state, at.now);
-                self.lead(state, at);
+                self.check_membership(state, at.now);
+                self.run_leader_tasks(state, at);
             }
             DriverEvent::LeaderChanged => {
-                self.work.effects.push(DriverEffect::News);
-                self.lead(state, at);
+                self.work.effects.push(DriverEffect::WakeCalls);
+                self.run_leader_tasks(state, at);
             }
-            DriverEvent::Ended(number, ended) => self.ended(number, ended, state, at),
-            DriverEvent::Told(number, told) => self.told(number, told, state, at.now),
-            DriverEvent::Heard(member, whereabouts) => self.heard(member, whereabouts),
+            DriverEvent::ProposalResult(number, ended) => self.ended(number, ended, state, at),
+            DriverEvent::MemberResponse(number, reply) => self.reply(number, reply, state, at.now),
+            DriverEvent::AddressAnnounced(member, whereabouts) => {
+                self.announced(member, whereabouts)
+            }
             DriverEvent::Disconnected(store, number) => self.disconnected(store, number),
             DriverEvent::Removed => {
-                let words = format!("{} was removed from its placement group", self.local.me.name);
-                self.work.effects.push(DriverEffect::End(MemberEnding::Left(words)));
+                let message =
+                    format!("{} was removed from its placement group", self.local.me.name);
+                self.work.effects.push(DriverEffect::Exit(ExitReason::Removed(message)));
             }
         }
         self.effects()
@@ -215,7 +218,7 @@ impl PlacementDriver {
     }
 
     /// Ends the session and drops pending proposals if the group view shows a leadership change.
-    fn follow(&mut self) {
+    fn sync_leadership(&mut self) {
         let view = &self.local.view;
         let term = view.is_leader().then(|| view.term());
         if term == self.work.term {
@@ -223,32 +226,36 @@ impl PlacementDriver {
         }
         self.work.term = term;
         self.work.pending.clear();
-        self.work.stands_still = false;
+        self.work.log_stalled = false;
         if let Some(session) = self.session.take() {
             let (term, leader) = (session.leader.term(), view.leader());
             tracing::info!(%term, ?leader, "no longer placement leader");
-            self.work.effects.extend([DriverEffect::Leads(None), DriverEffect::News]);
+            self.work
+                .effects
+                .extend([DriverEffect::LeadershipChanged(None), DriverEffect::WakeCalls]);
         }
     }
 
     /// Detects whether the log has stalled or recovered.
-    fn look_at_log(&mut self, now: Instant) {
-        let stands = |pending: &PendingProposal| now.since(pending.since) >= STANDSTILL;
-        let stands_still = self.work.pending.values().any(stands);
-        if stands_still == self.work.stands_still {
+    fn detect_log_stall(&mut self, now: Instant) {
+        let is_overdue = |pending: &PendingProposal| now.since(pending.since) >= LOG_STALL_TIMEOUT;
+        let is_stalled = self.work.pending.values().any(is_overdue);
+        if is_stalled == self.work.log_stalled {
             return;
         }
-        self.work.stands_still = stands_still;
+        self.work.log_stalled = is_stalled;
         let Some(session) = &mut self.session else { return };
         let term = session.leader.term();
-        if stands_still {
+        if is_stalled {
             tracing::warn!(%term, "Raft log is stalled: fsync hangs or there is no quorum");
             for store in std::mem::take(&mut session.streams).into_keys() {
                 session.leader.disconnected(store);
             }
         }
-        let leads = (!stands_still).then_some(term);
-        self.work.effects.extend([DriverEffect::Leads(leads), DriverEffect::News]);
+        let is_leader = (!is_stalled).then_some(term);
+        self.work
+            .effects
+            .extend([DriverEffect::LeadershipChanged(is_leader), DriverEffect::WakeCalls]);
     }
 
     fn disconnected(&mut self, store: StoreId, number: u64) {
@@ -261,21 +268,21 @@ impl PlacementDriver {
     }
 
     /// Returns whether this member is the leader and is serving requests.
-    pub fn leads(&self) -> bool {
+    pub fn is_leader(&self) -> bool {
         let term = self.session.as_ref().map(|session| session.leader.term());
         term.is_some()
             && self.local.view.is_leader()
             && term == Some(self.local.view.term())
-            && !self.work.stands_still
+            && !self.work.log_stalled
     }
 
     /// Returns whether this member is the Raft leader and not stalled, even if not yet serving.
-    pub fn takes_over(&self) -> bool {
-        self.local.view.is_leader() && !self.work.stands_still
+    pub fn is_raft_leader(&self) -> bool {
+        self.local.view.is_leader() && !self.work.log_stalled
     }
 
     /// Returns the leader state, if this member has a session.
-    pub fn planner(&self) -> Option<&Leader> {
+    pub fn leader_state(&self) -> Option<&Leader> {
         self.session.as_ref().map(|session| &session.leader)
     }
 
@@ -300,8 +307,8 @@ impl PlacementDriver {
     /// Returns the group's leader, as far as this member knows.
     pub fn leader(&self, state: &ClusterState) -> Option<PlacementMember> {
         let leader = NodeId(self.local.view.leader()?.0);
-        let stands_still = self.work.stands_still && leader == self.local.me.id;
-        self.local.member(leader, state).filter(|_| !stands_still).cloned()
+        let is_stalled = self.work.log_stalled && leader == self.local.me.id;
+        self.local.member(leader, state).filter(|_| !is_stalled).cloned()
     }
 
     /// Returns the not-leader error, with the leader's address if it is known.
@@ -309,21 +316,21 @@ impl PlacementDriver {
     /// The Go client recognizes a leader change by the substring `not leader` or `no leader`.
     pub fn not_leader(&self, state: &ClusterState) -> PlacementRefusal {
         let me = &self.local.me;
-        if self.work.stands_still && self.local.view.is_leader() {
-            let words = format!(
+        if self.work.log_stalled && self.local.view.is_leader() {
+            let message = format!(
                 "not leader: the log of {} is stalled: its disk hangs or a majority of the \
                  members is down; ask another member",
                 me.name
             );
-            return PlacementRefusal::new(RefusalKind::Unavailable, words);
+            return PlacementRefusal::new(RefusalKind::Unavailable, message);
         }
         match self.leader(state).filter(|leader| leader.id != me.id) {
             Some(PlacementMember { address, .. }) => {
-                let words =
+                let message =
                     format!("not leader: {} is not the placement leader, it is {address}", me.name);
                 PlacementRefusal {
                     leader: Some(address),
-                    ..PlacementRefusal::new(RefusalKind::Unavailable, words)
+                    ..PlacementRefusal::new(RefusalKind::Unavailable, message)
                 }
             }
             None => PlacementRefusal::new(
@@ -352,24 +359,25 @@ impl PlacementDriver {
     /// Converts a Raft error to the error for the requester.
     fn refusal(&self, refusal: multi_raft::RaftRefusal, state: &ClusterState) -> PlacementRefusal {
         use multi_raft::RaftRefusal as R;
-        let (kind, words) = match refusal {
+        let (kind, message) = match refusal {
             R::NotLeader { .. } | R::NoGroup | R::NoQuorum(_) => return self.not_leader(state),
             R::Busy { reason } => {
                 (RefusalKind::Unavailable, format!("placement is busy: {reason}; try again"))
             }
             R::ReadTimedOut => {
-                let words = "the placement leader could not confirm that it still leads; try again";
-                (RefusalKind::Unavailable, words.to_owned())
+                let message =
+                    "the placement leader could not confirm that it still leads; try again";
+                (RefusalKind::Unavailable, message.to_owned())
             }
             R::TooLarge { .. } => (RefusalKind::InvalidArgument, refusal.to_string()),
             R::Members(_) => (RefusalKind::FailedPrecondition, refusal.to_string()),
             R::Undetermined => {
-                let words = "outcome unknown: the placement leader changed or was \
+                let message = "outcome unknown: the placement leader changed or was \
                              cut off; check whether the request took effect before retrying";
-                (RefusalKind::Undetermined, words.to_owned())
+                (RefusalKind::Undetermined, message.to_owned())
             }
         };
-        PlacementRefusal::new(kind, words)
+        PlacementRefusal::new(kind, message)
     }
 }
 
@@ -379,8 +387,8 @@ impl LocalMember {
         &'a self,
         state: &'a ClusterState,
     ) -> impl Iterator<Item = &'a PlacementMember> + Clone {
-        let first = self.first.iter().filter(|_| state.members().is_empty());
-        state.members().values().chain(first)
+        let initial_members = self.initial_members.iter().filter(|_| state.members().is_empty());
+        state.members().values().chain(initial_members)
     }
 
     /// Returns a member from the replicated state or from the initial list.
@@ -389,6 +397,9 @@ impl LocalMember {
         id: NodeId,
         state: &'a ClusterState,
     ) -> Option<&'a PlacementMember> {
-        state.members().get(&id).or_else(|| self.first.iter().find(|member| member.id == id))
+        state
+            .members()
+            .get(&id)
+            .or_else(|| self.initial_members.iter().find(|member| member.id == id))
     }
 }

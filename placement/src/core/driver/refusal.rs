@@ -2,11 +2,11 @@
 
 use thiserror::Error;
 
-use super::belonging::KnownGroup;
+use super::membership_check::KnownGroup;
 use crate::core::command::{CommandOutcome, JoinRefusal, MemberRefusal};
 use crate::core::leader::{RemoveRefusal, TransferRefusal};
-use crate::core::lifecycle::{CannotBe, NoProof};
-use crate::core::operators::Refused;
+use crate::core::lifecycle::{MemberChangeError, UnsafeChange};
+use crate::core::operators::OperatorError;
 use crate::core::report::BadReport;
 use crate::core::settings::BadSetting;
 use crate::core::split::SplitRefusal;
@@ -19,7 +19,7 @@ pub enum RefusalKind {
     /// The outcome is unknown. Check the state before retrying.
     Undetermined,
     /// The requester's state was superseded, and it must start over.
-    Overtaken,
+    Superseded,
     /// The request is invalid. Retrying does not help.
     InvalidArgument,
     /// The named object does not exist.
@@ -36,15 +36,15 @@ pub enum RefusalKind {
 
 /// An error from a request to placement.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-#[error("{words}")]
+#[error("{message}")]
 pub struct PlacementRefusal {
     /// The error code.
     pub kind: RefusalKind,
     /// The user-visible message.
-    pub words: String,
+    pub message: String,
     /// The leader's `HOST:PORT`, if the request should be sent there.
     pub leader: Option<String>,
-    /// The address at which a follower knows the requesting member; see [`super::Inquiry`].
+    /// The address at which a follower knows the requesting member; see [`super::LeaderSearch`].
     pub known_at: Option<String>,
     /// That follower's view of the group.
     pub known_group: Option<KnownGroup>,
@@ -52,8 +52,8 @@ pub struct PlacementRefusal {
 
 impl PlacementRefusal {
     /// Creates an error with a code and a message.
-    pub fn new(kind: RefusalKind, words: impl Into<String>) -> Self {
-        Self { kind, words: words.into(), leader: None, known_at: None, known_group: None }
+    pub fn new(kind: RefusalKind, message: impl Into<String>) -> Self {
+        Self { kind, message: message.into(), leader: None, known_at: None, known_group: None }
     }
 
     /// Creates the error for a request that is meant for another cluster. The Go client stops
@@ -71,7 +71,7 @@ impl PlacementRefusal {
             | RefusalKind::FailedPrecondition => true,
             RefusalKind::Unavailable
             | RefusalKind::Undetermined
-            | RefusalKind::Overtaken
+            | RefusalKind::Superseded
             | RefusalKind::ResourceExhausted
             | RefusalKind::DeadlineExceeded => false,
         }
@@ -87,12 +87,12 @@ pub(super) fn wrong_cluster(theirs: u64, ours: u64) -> String {
 }
 
 /// Returns the error if an applied command was refused.
-pub(super) fn refused_by(answer: &CommandOutcome) -> Option<PlacementRefusal> {
-    match answer {
+pub(super) fn refused_by(response: &CommandOutcome) -> Option<PlacementRefusal> {
+    match response {
         CommandOutcome::JoinRefused(refusal) => Some(refusal.clone().into()),
         CommandOutcome::MemberRefused(refusal) => Some(refusal.clone().into()),
-        CommandOutcome::Refused(words) => {
-            Some(PlacementRefusal::new(RefusalKind::FailedPrecondition, words.clone()))
+        CommandOutcome::Refused(message) => {
+            Some(PlacementRefusal::new(RefusalKind::FailedPrecondition, message.clone()))
         }
         CommandOutcome::BadSetting(bad) => Some(bad.clone().into()),
         CommandOutcome::Done
@@ -141,7 +141,7 @@ impl From<MemberRefusal> for PlacementRefusal {
     fn from(refusal: MemberRefusal) -> Self {
         let kind = match refusal {
             // These are retryable.
-            MemberRefusal::NotInitialized | MemberRefusal::StillThere { .. } => {
+            MemberRefusal::NotInitialized | MemberRefusal::StillRunning { .. } => {
                 RefusalKind::Unavailable
             }
             // Try another member: a foreign process may have taken over this member's address.
@@ -172,28 +172,29 @@ impl From<SplitRefusal> for PlacementRefusal {
     }
 }
 
-impl From<Refused> for PlacementRefusal {
-    fn from(refused: Refused) -> Self {
+impl From<OperatorError> for PlacementRefusal {
+    fn from(refused: OperatorError) -> Self {
         let kind = match refused {
-            Refused::Busy { .. } | Refused::Full => RefusalKind::ResourceExhausted,
-            Refused::UnknownRegion(_) | Refused::UnknownOperator(_) | Refused::NoMember(_) => {
-                RefusalKind::NotFound
-            }
-            Refused::NoLeader(_) => RefusalKind::Unavailable,
-            Refused::NoStore(..)
-            | Refused::Idle(_)
-            | Refused::NotAbout { .. }
-            | Refused::Rule(_)
-            | Refused::Merge(_)
-            | Refused::OldMerges
-            | Refused::OldVersion
-            | Refused::OldMembers
-            | Refused::LoneMember
-            | Refused::Forward(..) => RefusalKind::FailedPrecondition,
+            OperatorError::Busy { .. } | OperatorError::Full => RefusalKind::ResourceExhausted,
+            OperatorError::UnknownRegion(_)
+            | OperatorError::UnknownOperator(_)
+            | OperatorError::NoMember(_) => RefusalKind::NotFound,
+            OperatorError::NoLeader(_) => RefusalKind::Unavailable,
+            OperatorError::NoStore(..)
+            | OperatorError::NoOperator(_)
+            | OperatorError::UnrelatedStore { .. }
+            | OperatorError::Rule(_)
+            | OperatorError::Merge(_)
+            | OperatorError::MergesUnsupported
+            | OperatorError::ReplicaChangesUnsupported
+            | OperatorError::MemberChangesUnsupported
+            | OperatorError::LastMember
+            | OperatorError::NotCancellable(..) => RefusalKind::FailedPrecondition,
         };
         let lacks_majority = matches!(
             refused,
-            Refused::NoLeader(_) | Refused::Rule(CannotBe::NoProof(NoProof::OldQuorum { .. }))
+            OperatorError::NoLeader(_)
+                | OperatorError::Rule(MemberChangeError::Unsafe(UnsafeChange::OldQuorum { .. }))
         );
         let advice = match lacks_majority {
             true => "; if most of its voters are permanently lost, see `quorate recover plan`",
@@ -210,12 +211,12 @@ impl From<RemoveRefusal> for PlacementRefusal {
             RemoveRefusal::Operator(refused) => return refused.into(),
             RemoveRefusal::Left(_)
             | RemoveRefusal::NotLeaving(_)
-            | RemoveRefusal::NoRoom { .. }
-            | RemoveRefusal::NoPlace { .. }
-            | RemoveRefusal::Needed { .. }
+            | RemoveRefusal::TooFewStores { .. }
+            | RemoveRefusal::NoEligibleStore { .. }
+            | RemoveRefusal::NeededAsTarget { .. }
             | RemoveRefusal::NoMajority { .. }
             | RemoveRefusal::NotUp(_)
-            | RemoveRefusal::OldReplace
+            | RemoveRefusal::ReplaceUnsupported
             | RemoveRefusal::Alive(_) => RefusalKind::FailedPrecondition,
         };
         Self::new(kind, refusal.to_string())
@@ -227,7 +228,7 @@ impl From<TransferRefusal> for PlacementRefusal {
         let kind = match refusal {
             TransferRefusal::UnknownRegion(_) => RefusalKind::NotFound,
             TransferRefusal::NoLeader(_) => RefusalKind::Unavailable,
-            TransferRefusal::NotAble { .. } => RefusalKind::FailedPrecondition,
+            TransferRefusal::NoEligibleVoter { .. } => RefusalKind::FailedPrecondition,
             TransferRefusal::Operator(refused) => return refused.into(),
         };
         Self::new(kind, refusal.to_string())

@@ -7,27 +7,27 @@ use quorate_consensus::node::SnapshotProgress;
 use quorate_consensus::time::Instant;
 use quorate_proto::{NodeId, StoreId, Term};
 
-use super::duties::{self, LeaderProposal, PendingProposal};
-use super::stalls::Stalls;
-use super::{DriverEffect, LocalMember, Moment, PlacementDriver};
+use super::stalls::StallDetector;
+use super::tasks::{self, LeaderProposal, PendingProposal};
+use super::{ClockReading, DriverEffect, LocalMember, PlacementDriver};
 use crate::core::command::Command;
 use crate::core::ids::IdRange;
-use crate::core::leader::{Leader, PeerStanding};
-use crate::core::oracle::Oracle;
+use crate::core::leader::{Leader, RaftProgress};
+use crate::core::oracle::TimestampOracle;
 use crate::core::state::ClusterState;
 
 /// The state of one term of leadership.
 #[derive(Debug)]
 pub(super) struct Session {
     pub(super) leader: Leader,
-    pub(super) oracle: Oracle,
+    pub(super) oracle: TimestampOracle,
     pub(super) ids: IdRange,
     pub(super) streams: BTreeMap<StoreId, SessionStream>,
-    pub(super) stalls: Stalls,
+    pub(super) stalls: StallDetector,
     /// Members that lag and make no progress.
     pub(super) stalled: BTreeSet<NodeId>,
     /// When each background task runs next.
-    pub(super) due: [Instant; duties::COUNT],
+    pub(super) due: [Instant; tasks::TASK_COUNT],
     /// A description of the leader transfer in progress, if any.
     pub(super) transferring: Option<String>,
 }
@@ -50,20 +50,20 @@ pub(super) struct DriverWork {
     pub(super) pending: BTreeMap<u64, PendingProposal>,
     pub(super) last: u64,
     /// Whether the log is stalled: proposals are no longer being applied.
-    pub(super) stands_still: bool,
+    pub(super) log_stalled: bool,
     /// The end of the backoff after a proposal failed during takeover.
-    pub(super) rests_until: Instant,
+    pub(super) backoff_until: Instant,
     pub(super) sending: Vec<SnapshotProgress>,
     pub(super) effects: Vec<DriverEffect>,
 }
 
 /// The context in which the leader evaluates a request or runs a background task.
 #[derive(Debug)]
-pub struct Leading<'a> {
+pub struct LeaderContext<'a> {
     /// The leader's unreplicated state.
     pub leader: &'a mut Leader,
     /// The timestamp oracle.
-    pub oracle: &'a mut Oracle,
+    pub oracle: &'a mut TimestampOracle,
     /// The ids reserved for this leader.
     pub ids: &'a mut IdRange,
     /// The replicated state.
@@ -71,41 +71,41 @@ pub struct Leading<'a> {
     /// This member's identity and configuration.
     pub local: &'a LocalMember,
     /// The current time.
-    pub at: Moment,
+    pub at: ClockReading,
     /// How long the request has waited.
     pub waited: Duration,
     pub(super) streams: &'a mut BTreeMap<StoreId, SessionStream>,
-    pub(super) stalls: &'a mut Stalls,
+    pub(super) stalls: &'a mut StallDetector,
     pub(super) stalled: &'a mut BTreeSet<NodeId>,
     pub(super) transferring: &'a mut Option<String>,
-    pub(super) begun: &'a mut Option<u64>,
+    pub(super) started_id: &'a mut Option<u64>,
     pub(super) work: &'a mut DriverWork,
     /// The index of the running background task, if any.
-    pub(super) duty: Option<usize>,
+    pub(super) task: Option<usize>,
 }
 
 impl PlacementDriver {
     /// Returns the leader context if this member has a session and its log is not stalled.
-    pub(super) fn leading<'a>(
+    pub(super) fn leader_context<'a>(
         &'a mut self,
         state: &'a ClusterState,
-        at: Moment,
+        at: ClockReading,
         waited: Duration,
-        begun: &'a mut Option<u64>,
-    ) -> Option<Leading<'a>> {
-        self.follow();
-        if self.work.stands_still {
+        started_id: &'a mut Option<u64>,
+    ) -> Option<LeaderContext<'a>> {
+        self.sync_leadership();
+        if self.work.log_stalled {
             return None;
         }
         let Session { leader, oracle, ids, streams, stalls, stalled, transferring, .. } =
             self.session.as_mut()?;
         if leader.tree().is_empty() && !state.saved_regions().is_empty() {
-            leader.adopt(state);
+            leader.load_saved_regions(state);
             tracing::info!(stores = state.stores().len(), "the cluster has its first regions");
-            self.work.effects.push(DriverEffect::News);
+            self.work.effects.push(DriverEffect::WakeCalls);
         }
         let (local, work) = (&self.local, &mut self.work);
-        Some(Leading {
+        Some(LeaderContext {
             leader,
             oracle,
             ids,
@@ -117,26 +117,26 @@ impl PlacementDriver {
             stalls,
             stalled,
             transferring,
-            begun,
+            started_id,
             work,
-            duty: None,
+            task: None,
         })
     }
 }
 
-impl Leading<'_> {
+impl LeaderContext<'_> {
     /// Returns the Raft replication progress of the other members.
-    pub fn standing(&self) -> PeerStanding {
+    pub fn raft_progress(&self) -> RaftProgress {
         let sent = |peer| {
             let sending = self.work.sending.iter();
-            let mut on_their_way = sending.filter(|it| it.sending && it.peer == peer);
-            on_their_way.next().map(|snapshot| (snapshot.bytes, snapshot.total_bytes))
+            let mut in_flight = sending.filter(|it| it.sending && it.peer == peer);
+            in_flight.next().map(|snapshot| (snapshot.bytes, snapshot.total_bytes))
         };
-        PeerStanding::of(self.local.me.id, &self.local.view, sent, self.at.now)
+        RaftProgress::of(self.local.me.id, &self.local.view, sent, self.at.now)
     }
 
     pub(super) fn propose(&mut self, proposal: LeaderProposal, command: &Command) {
-        let pending = PendingProposal { proposal, duty: self.duty, since: self.at.now };
+        let pending = PendingProposal { proposal, task: self.task, since: self.at.now };
         let number = self.work.begin(pending);
         self.work.effects.push(DriverEffect::Propose(number, command.encode()));
     }

@@ -7,60 +7,66 @@ use std::time::Duration;
 use quorate_consensus::time::Instant;
 use quorate_proto::{LogIndex, NodeId};
 
-use crate::core::leader::PeerStanding;
+use crate::core::leader::RaftProgress;
 
 /// A lagging member is stalled after this long without progress.
-const STANDSTILL: Duration = Duration::from_secs(5);
+const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A member's progress: its match index and the snapshot bytes sent to it.
 type SyncProgress = (LogIndex, u64);
 
 /// The last progress of each lagging member, and when it was first seen.
 #[derive(Debug, Default)]
-pub(super) struct Stalls(BTreeMap<NodeId, (SyncProgress, Instant)>);
+pub(super) struct StallDetector(BTreeMap<NodeId, (SyncProgress, Instant)>);
 
-impl Stalls {
+impl StallDetector {
     /// Updates the progress and returns the members that are stalled at `now`.
-    pub(super) fn look(&mut self, standing: &PeerStanding, now: Instant) -> BTreeSet<NodeId> {
-        let lagging = standing.others.iter().filter(|other| other.matched < standing.last);
+    pub(super) fn update(
+        &mut self,
+        raft_progress: &RaftProgress,
+        now: Instant,
+    ) -> BTreeSet<NodeId> {
+        let lagging =
+            raft_progress.others.iter().filter(|other| other.matched < raft_progress.last);
         let seen = lagging.map(|other| {
             let progress = (other.matched, other.snapshot.map_or(0, |(sent, _)| sent));
             let known = self.0.get(&other.member).filter(|(known, _)| *known == progress);
             (other.member, known.copied().unwrap_or((progress, now)))
         });
         self.0 = seen.collect();
-        let stands = self.0.iter().filter(|(_, (_, since))| now.since(*since) >= STANDSTILL);
-        stands.map(|(member, _)| *member).collect()
+        let stalled = self.0.iter().filter(|(_, (_, since))| now.since(*since) >= STALL_TIMEOUT);
+        stalled.map(|(member, _)| *member).collect()
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::leader::Other;
+    use crate::core::leader::MemberProgress;
 
     fn at(seconds: u64) -> Instant {
         Instant::from_millis(1_000 * seconds)
     }
 
-    fn standing(last: u64, matched: u64, snapshot: Option<(u64, u64)>) -> PeerStanding {
+    fn raft_progress(last: u64, matched: u64, snapshot: Option<(u64, u64)>) -> RaftProgress {
         let (member, matched) = (NodeId(2), LogIndex(matched));
-        let others = vec![Other { member, matched, snapshot, applied: None, silent_ms: 0 }];
+        let others =
+            vec![MemberProgress { member, matched, snapshot, applied: None, silent_ms: 0 }];
         let last = LogIndex(last);
-        PeerStanding { me: NodeId(1), last, committed: last, others }
+        RaftProgress { me: NodeId(1), last, committed: last, others }
     }
 
     #[test]
-    fn one_that_lags_and_does_not_move_is_found_and_forgotten_once_it_moves() {
-        let (mut stalls, none) = (Stalls::default(), BTreeSet::new());
-        assert_eq!(stalls.look(&standing(10, 7, None), at(1)), none);
-        assert_eq!(stalls.look(&standing(12, 8, None), at(4)), none, "it made progress");
-        assert_eq!(stalls.look(&standing(14, 8, None), at(8)), none);
-        assert_eq!(stalls.look(&standing(15, 8, None), at(9)), BTreeSet::from([NodeId(2)]));
-        assert_eq!(stalls.look(&standing(15, 15, None), at(10)), none, "it has caught up");
-        assert_eq!(stalls.look(&standing(20, 15, Some((1, 9))), at(11)), none);
+    fn a_lagging_member_is_stalled_until_it_makes_progress() {
+        let (mut stalls, none) = (StallDetector::default(), BTreeSet::new());
+        assert_eq!(stalls.update(&raft_progress(10, 7, None), at(1)), none);
+        assert_eq!(stalls.update(&raft_progress(12, 8, None), at(4)), none, "it made progress");
+        assert_eq!(stalls.update(&raft_progress(14, 8, None), at(8)), none);
+        assert_eq!(stalls.update(&raft_progress(15, 8, None), at(9)), BTreeSet::from([NodeId(2)]));
+        assert_eq!(stalls.update(&raft_progress(15, 15, None), at(10)), none, "it has caught up");
+        assert_eq!(stalls.update(&raft_progress(20, 15, Some((1, 9))), at(11)), none);
         assert_eq!(
-            stalls.look(&standing(20, 15, Some((5, 9))), at(17)),
+            stalls.update(&raft_progress(20, 15, Some((5, 9))), at(17)),
             none,
             "its snapshot advances"
         );

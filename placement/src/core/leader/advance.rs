@@ -10,17 +10,20 @@ use quorate_proto::{KeyRange, NodeId, PeerId, RegionId, Role, StoreId};
 use super::Leader;
 use super::outcome::outcome;
 use crate::core::command::PLANS_SINCE;
-use crate::core::events::{News, Severity};
+use crate::core::events::{PendingEvent, Severity};
 use crate::core::lifecycle::{
-    self, Aim, ConfChange, ConfStep, Group, MemberChange, MemberRecord, MemberState, ReplicaRole,
+    self, ConfChange, ConfStep, Group, MemberChange, MemberIntent, MemberRecord, MemberState,
+    ReplicaRole,
 };
-use crate::core::operators::{Draft, End, Goal, Operator, OperatorStep, Order};
+use crate::core::operators::{
+    Operator, OperatorCandidate, OperatorGoal, OperatorOutcome, OperatorStep, Order,
+};
 use crate::core::state::ClusterState;
 use crate::core::tree::RegionStatus;
 
 impl Leader {
     /// Returns whether the cluster version replicates operators and lifecycles.
-    pub(super) fn may_plan(state: &ClusterState) -> bool {
+    pub(super) fn supports_plans(state: &ClusterState) -> bool {
         state.cluster().is_some_and(|cluster| cluster.version >= PLANS_SINCE)
     }
 
@@ -33,7 +36,10 @@ impl Leader {
         match self.tree.former(region) {
             Some(former) => self.tree.covers(&former.region.range),
             // It may have been split from any region that is known only from saved routes.
-            None => self.tree.iter().all(|info| info.led) && self.tree.covers(&KeyRange::default()),
+            None => {
+                self.tree.iter().all(|info| info.leader_reported)
+                    && self.tree.covers(&KeyRange::default())
+            }
         }
     }
 
@@ -41,7 +47,7 @@ impl Leader {
     pub(super) fn advance(&mut self, state: &ClusterState, region: RegionId, now: Instant) {
         let now_ms = self.time_ms(now);
         // A merge excludes all other changes to the region.
-        let merges = Self::knows_merges(state) && self.advance_merge(state, region, now);
+        let merges = Self::supports_merges(state) && self.advance_merge(state, region, now);
         if merges && self.tree.get(region).is_some() {
             return;
         }
@@ -52,11 +58,11 @@ impl Leader {
             }
             return;
         };
-        if !Self::may_plan(state) {
+        if !Self::supports_plans(state) {
             return;
         }
         let group = self.group(state, &info, now);
-        self.members.learn_ids(region, state);
+        self.members.sync_peer_ids(region, state);
         let mut records = self.members.of(region).to_vec();
         self.adopt_learners(&info, &group, &mut records, now_ms);
         if records.is_empty() && !group.is_joint() && self.operators.of(region).is_none() {
@@ -67,28 +73,28 @@ impl Leader {
             // The report is stale: it shows neither the next step nor the operator's outcome.
             if self.operators.of(region).is_some_and(|operator| operator.goal.changes_members()) {
                 let waits = "the region's newest configuration is not reported yet".to_owned();
-                self.operators.direct(region, None, waits);
+                self.operators.set_step(region, None, waits);
             }
             return;
         }
         let stepped = lifecycle::step(&group, &records, &limits, now_ms);
-        self.tell_lifecycle(stepped.news);
+        self.emit_lifecycle_events(stepped.events);
         self.members.put(region, stepped.records);
         self.destroy_removed(&info, &group);
         match self.operators.of(region).cloned() {
             Some(operator) if operator.goal.changes_members() => {
-                self.pursue(state, &info, &group, &operator, stepped.next, now_ms);
+                self.drive_operator(state, &info, &group, &operator, stepped.next, now_ms);
             }
             // A transfer or a split ends soon.
             Some(_) => {}
-            None => self.initiate(&info, &group, stepped.next, now_ms),
+            None => self.start_lifecycle_operator(&info, &group, stepped.next, now_ms),
         }
     }
 
-    pub(super) fn tell_lifecycle(&mut self, all: Vec<News>) {
-        for news in all {
-            self.history.note(news.region, "lifecycle", news.text.clone(), news.at_ms);
-            self.journal.tell(news);
+    pub(super) fn emit_lifecycle_events(&mut self, all: Vec<PendingEvent>) {
+        for event in all {
+            self.history.record(event.region, "lifecycle", event.text.clone(), event.at_ms);
+            self.batcher.emit(event);
         }
     }
 
@@ -104,12 +110,12 @@ impl Leader {
         if group.is_joint() || group.leader.is_none() {
             return;
         }
-        let strays = group.members.iter().filter(|member| member.role == Role::Learner);
-        let strays: Vec<_> = strays
+        let untracked = group.members.iter().filter(|member| member.role == Role::Learner);
+        let untracked: Vec<_> = untracked
             .filter(|member| records.iter().all(|record| record.node != member.node))
             .cloned()
             .collect();
-        for stray in strays {
+        for learner in untracked {
             let neighbours = [
                 self.tree
                     .find(&info.region.range.end)
@@ -120,16 +126,16 @@ impl Leader {
                 .into_iter()
                 .flatten()
                 .flat_map(|other| self.members.of(other.region.id))
-                .find(|record| record.node == stray.node);
-            let aim = match known.map(|record| record.aim) {
-                Some(Aim::Learn) => Aim::Learn,
-                Some(Aim::Vote { replacing: Some(old) })
+                .find(|record| record.node == learner.node);
+            let intent = match known.map(|record| record.intent) {
+                Some(MemberIntent::Learn) => MemberIntent::Learn,
+                Some(MemberIntent::Vote { replacing: Some(old) })
                     if group.on(old).is_some_and(|member| member.role == Role::Voter) =>
                 {
-                    let leave = Aim::Leave { replaced_by: Some(stray.node) };
+                    let leave = MemberIntent::Leave { replaced_by: Some(learner.node) };
                     records.retain(|record| record.node != old);
                     if let Some(voter) = group.on(old) {
-                        records.push(MemberRecord::found(
+                        records.push(MemberRecord::for_existing(
                             group,
                             voter,
                             leave,
@@ -137,13 +143,19 @@ impl Leader {
                             now_ms,
                         ));
                     }
-                    Aim::Vote { replacing: Some(old) }
+                    MemberIntent::Vote { replacing: Some(old) }
                 }
                 // The original was about to be removed, so remove the copy too.
-                Some(Aim::Leave { .. }) => Aim::Leave { replaced_by: None },
-                Some(Aim::Vote { .. }) | None => Aim::Vote { replacing: None },
+                Some(MemberIntent::Leave { .. }) => MemberIntent::Leave { replaced_by: None },
+                Some(MemberIntent::Vote { .. }) | None => MemberIntent::Vote { replacing: None },
             };
-            records.push(MemberRecord::found(group, &stray, aim, MemberState::Syncing, now_ms));
+            records.push(MemberRecord::for_existing(
+                group,
+                &learner,
+                intent,
+                MemberState::Syncing,
+                now_ms,
+            ));
         }
     }
 
@@ -175,7 +187,7 @@ impl Leader {
     }
 
     /// Drives a membership operator: ends it, or hands its next step to the controller.
-    fn pursue(
+    fn drive_operator(
         &mut self,
         state: &ClusterState,
         info: &RegionStatus,
@@ -188,21 +200,23 @@ impl Leader {
         if group.leader.is_none() {
             // Saved routes cannot show whether the operator has finished.
             let waits = "the region has no reporting leader".to_owned();
-            return self.operators.direct(region, None, waits);
+            return self.operators.set_step(region, None, waits);
         }
         match outcome(&operator.goal, group, self.members.of(region), &next) {
             Some(Ok(())) => return self.finish(operator, now_ms),
-            Some(Err(why)) => return self.give_up(region, End::Failed(why), now_ms),
+            Some(Err(why)) => {
+                return self.abort_operator(region, OperatorOutcome::Failed(why), now_ms);
+            }
             None => {}
         }
-        if self.is_late(group, operator, now_ms) {
-            return self.give_up(region, End::TimedOut, now_ms);
+        if self.has_timed_out(group, operator, now_ms) {
+            return self.abort_operator(region, OperatorOutcome::TimedOut, now_ms);
         }
         let is_durable = self.members.is_durable(region, state)
             && state.operators().get(&operator.id) == self.operators.of(region);
         if !is_durable {
             let waits = "the plan is being replicated".to_owned();
-            return self.operators.direct(region, None, waits);
+            return self.operators.set_step(region, None, waits);
         }
         let epoch = info.region.epoch;
         assert_eq!(
@@ -211,7 +225,7 @@ impl Leader {
         );
         match next {
             ConfStep::Change(change) => {
-                self.operators.direct(
+                self.operators.set_step(
                     region,
                     Some((OperatorStep::Change(change), epoch)),
                     String::new(),
@@ -219,24 +233,24 @@ impl Leader {
             }
             ConfStep::TransferLeader { to, why } => {
                 let step = OperatorStep::TransferLeader { to: StoreId::from(to) };
-                self.operators.direct(region, Some((step, epoch)), why);
+                self.operators.set_step(region, Some((step, epoch)), why);
             }
-            ConfStep::Wait(why) => self.operators.direct(region, None, why),
+            ConfStep::Wait(why) => self.operators.set_step(region, None, why),
             ConfStep::Nothing => {
-                self.operators.direct(region, None, "its effect is not reported yet".to_owned());
+                self.operators.set_step(region, None, "its effect is not reported yet".to_owned());
             }
         }
     }
 
     /// Returns whether the operator has timed out: none of its own learners has made progress for
     /// the whole timeout. An operator never times out in a joint configuration, which must be left.
-    fn is_late(&mut self, group: &Group, operator: &Operator, now_ms: u64) -> bool {
-        let time = operator.goal.time_ms();
+    fn has_timed_out(&mut self, group: &Group, operator: &Operator, now_ms: u64) -> bool {
+        let time = operator.goal.timeout_ms();
         let records = self.members.of(operator.region).iter();
         let of = records.filter(|record| {
             record.operator == operator.id && record.state == MemberState::Syncing
         });
-        let progressed = of.map(|record| record.pace.progressed_ms()).max().unwrap_or(0);
+        let progressed = of.map(|record| record.catch_up.progressed_ms()).max().unwrap_or(0);
         // Extend rarely, since each extension is replicated.
         if progressed + time / 2 > operator.deadline_ms
             && self.operators.extend(operator.region, now_ms)
@@ -255,46 +269,48 @@ impl Leader {
             }
         }
         self.members.put(region, records);
-        self.operators.end(region, End::Done, now_ms);
-        self.history.note(region, &operator.by, format!("{}: done", operator.goal), now_ms);
+        self.operators.end(region, OperatorOutcome::Done, now_ms);
+        self.history.record(region, &operator.by, format!("{}: done", operator.goal), now_ms);
     }
 
     /// Aborts an operator and rolls back the changes that it started.
-    pub(super) fn give_up(&mut self, region: RegionId, end: End, now_ms: u64) {
+    pub(super) fn abort_operator(&mut self, region: RegionId, end: OperatorOutcome, now_ms: u64) {
         let Some(operator) = self.operators.of(region).cloned() else { return };
         let what = format!("{}: {end}", operator.goal);
         if let Some(info) = self.tree.get(region)
             && operator.goal.changes_members()
         {
-            let records = self.records_after(info, &operator, &end, now_ms);
+            let records = self.records_after_abort(info, &operator, &end, now_ms);
             self.members.put(region, records);
         }
-        self.history.note(region, &operator.by, what.clone(), now_ms);
-        if end != End::Cancelled {
+        self.history.record(region, &operator.by, what.clone(), now_ms);
+        if end != OperatorOutcome::Cancelled {
             let text = format!("{region} {what}");
-            self.tell(Severity::Warning, "operator-failed", text, region, now_ms);
+            self.emit(Severity::Warning, "operator-failed", text, region, now_ms);
         }
         self.operators.end(region, end, now_ms);
     }
 
     /// Returns a region's lifecycle records as they would be after aborting its membership change.
-    pub(super) fn records_after(
+    pub(super) fn records_after_abort(
         &self,
         info: &RegionStatus,
         operator: &Operator,
-        end: &End,
+        end: &OperatorOutcome,
         now_ms: u64,
     ) -> Vec<MemberRecord> {
         let is_kept = |record: &MemberRecord| match (&operator.goal, end) {
             // Keep a stale learner as a standby: it may still catch up.
-            (Goal::Members(MemberChange::Add { to, .. }), End::Failed(_)) => record.node == *to,
+            (OperatorGoal::Members(MemberChange::Add { to, .. }), OperatorOutcome::Failed(_)) => {
+                record.node == *to
+            }
             // The change is still wanted, and the lifecycle completes it after the repair.
             (
-                Goal::Members(MemberChange::Add { .. } | MemberChange::Promote { .. }),
-                End::Overtaken,
+                OperatorGoal::Members(MemberChange::Add { .. } | MemberChange::Promote { .. }),
+                OperatorOutcome::Superseded,
             ) => record.operator == operator.id,
             // A copy that has caught up is the fastest replacement for the lost voter.
-            (Goal::Members(MemberChange::Move { to, .. }), End::Overtaken) => {
+            (OperatorGoal::Members(MemberChange::Move { to, .. }), OperatorOutcome::Superseded) => {
                 record.node == *to && record.state.ready_since().is_some()
             }
             (_, _) => false,
@@ -310,28 +326,34 @@ impl Leader {
 
     /// Starts an operator for a step that the lifecycle requires while none is running: leaving a
     /// joint configuration, promoting a pair, removing a zombie, or cleaning up after a rollback.
-    fn initiate(&mut self, info: &RegionStatus, group: &Group, next: ConfStep, now_ms: u64) {
+    fn start_lifecycle_operator(
+        &mut self,
+        info: &RegionStatus,
+        group: &Group,
+        next: ConfStep,
+        now_ms: u64,
+    ) {
         let region = info.region.id;
         let nodes = |peers: &[PeerId]| -> Vec<NodeId> {
             peers.iter().filter_map(|peer| group.peer(*peer)).map(|member| member.node).collect()
         };
         let record = |node: NodeId| self.members.of(region).iter().find(|it| it.node == node);
-        let goes_on = || "continuing the member's lifecycle".to_owned();
+        let default_reason = || "continuing the member's lifecycle".to_owned();
         let (goal, reason) = match next {
             ConfStep::Nothing => return,
             ConfStep::Wait(why) => {
                 if group.is_joint() {
-                    self.history.note(region, "joint-checker", why, now_ms);
+                    self.history.record(region, "joint-checker", why, now_ms);
                 }
                 return;
             }
             ConfStep::TransferLeader { to, .. } => {
-                let Some(leader) = group.led_by() else { return };
+                let Some(leader) = group.leader_member() else { return };
                 let (from, to) = (leader.node.into(), to.into());
-                (Goal::TransferLeader { from, to }, goes_on())
+                (OperatorGoal::TransferLeader { from, to }, default_reason())
             }
             ConfStep::Change(ConfChange::LeaveJoint) => {
-                (Goal::LeaveJoint, "a joint configuration is always completed".to_owned())
+                (OperatorGoal::LeaveJoint, "a joint configuration is always completed".to_owned())
             }
             ConfStep::Change(ConfChange::EnterJoint { promote, demote }) => {
                 let change = match (&nodes(&promote)[..], &nodes(&demote)[..]) {
@@ -339,32 +361,32 @@ impl Leader {
                     ([], demote) => MemberChange::Demote { nodes: demote.to_vec() },
                     (promote, _) => MemberChange::Promote { nodes: promote.to_vec() },
                 };
-                (Goal::Members(change), format!("ready (target {})", group.target))
+                (OperatorGoal::Members(change), format!("ready (target {})", group.target))
             }
             ConfStep::Change(ConfChange::RemoveLearner { peer }) => {
                 let Some(from) = nodes(&[peer]).first().copied() else { return };
                 let why = record(from).map(|record| format!("{}: {}", record.state, record.reason));
-                (Goal::Members(MemberChange::Remove { from }), why.unwrap_or_default())
+                (OperatorGoal::Members(MemberChange::Remove { from }), why.unwrap_or_default())
             }
             ConfStep::Change(ConfChange::AddLearner { node: to, .. }) => {
                 let role = record(to).map_or(ReplicaRole::Standard, MemberRecord::role);
-                (Goal::Members(MemberChange::Add { to, role }), goes_on())
+                (OperatorGoal::Members(MemberChange::Add { to, role }), default_reason())
             }
         };
-        let completes = goal == Goal::LeaveJoint;
-        if !completes && self.operators.rests(region, now_ms) {
+        let completes = goal == OperatorGoal::LeaveJoint;
+        if !completes && self.operators.in_backoff(region, now_ms) {
             return;
         }
         let by = if completes { "joint-checker" } else { "learner-checker" };
-        let draft = Draft { region, epoch: info.region.epoch, goal, by, reason };
-        let what = format!("{}: {}", draft.goal, draft.reason);
-        match self.operators.begin(draft, now_ms) {
+        let candidate = OperatorCandidate { region, epoch: info.region.epoch, goal, by, reason };
+        let what = format!("{}: {}", candidate.goal, candidate.reason);
+        match self.operators.start(candidate, now_ms) {
             Ok(_) => {
-                self.history.note(region, by, what, now_ms);
+                self.history.record(region, by, what, now_ms);
                 self.touched.insert(region);
             }
             Err(refused) => {
-                self.history.note(region, by, format!("{what}; not started: {refused}"), now_ms);
+                self.history.record(region, by, format!("{what}; not started: {refused}"), now_ms);
             }
         }
     }

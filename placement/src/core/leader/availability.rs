@@ -1,6 +1,6 @@
 //! Availability as clients experience it: which voters are live and caught up in each region.
 //!
-//! Everything here is derived from [`Responsiveness`](crate::core::responsiveness::Responsiveness) and
+//! Everything here is derived from [`FailureDetector`](crate::core::responsiveness::FailureDetector) and
 //! the last report of each region. No scheduler or checker reads it.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,7 +13,7 @@ use quorate_proto::{Peer, Role, StoreId};
 use super::Leader;
 use crate::core::responsiveness::is_unreachable;
 use crate::core::rule::unmet::unmet_rules;
-use crate::core::state::{ClusterState, StoreInfo, StoreLife};
+use crate::core::state::{ClusterState, PersistedStoreState, StoreInfo};
 use crate::core::stores::StoreState;
 use crate::core::tree::RegionStatus;
 
@@ -32,7 +32,7 @@ pub const RULE_UNSATISFIABLE: &str = "rule-unsatisfiable";
 
 /// Time after the last report of a leader's store in which the other voters elect a new leader.
 /// Clients retry meanwhile, so the region does not count as leaderless.
-const ELECTION: Duration = Duration::from_secs(3);
+const ELECTION_GRACE: Duration = Duration::from_secs(3);
 
 /// The stores that count as live at one moment.
 #[derive(Debug)]
@@ -48,7 +48,7 @@ pub(super) struct LiveStores {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum ReplicaHealth {
     /// Its store is not live, or its leader cannot reach it.
-    Away,
+    Unreachable,
     /// It has been behind for more than a moment.
     Lagging,
     /// Nothing lasting is wrong, but it is pending, its store is stopping, or a report is missing.
@@ -77,14 +77,14 @@ pub(super) fn has_majority(info: &RegionStatus, counts: impl Fn(&Peer) -> bool) 
 
 impl Leader {
     pub(super) fn live_stores(&self, state: &ClusterState, now: Instant) -> LiveStores {
-        let conditions = self.conditions.holding(now);
+        let conditions = self.conditions.active(now);
         let is_stalled = |store: &StoreId| {
             conditions.iter().any(|it| it.kind == "disk-stalled" && it.process == store.to_string())
         };
         let mut live = self.serving(state, now);
         live.retain(|store| !self.responsiveness.is_silent(*store, now) && !is_stalled(store));
         let is_unreported =
-            |store: &&StoreId| self.stores.last(**store).is_none_or(|heard| !heard.complete);
+            |store: &&StoreId| self.stores.last(**store).is_none_or(|contact| !contact.complete);
         let unreported = live.iter().filter(is_unreported).copied().collect();
         LiveStores { live, unreported, now }
     }
@@ -106,16 +106,19 @@ impl Leader {
         peer: &Peer,
         stores: &LiveStores,
     ) -> ReplicaHealth {
-        let leader = info.leader.filter(|leader| info.led && stores.live.contains(&leader.store));
+        let leader = info
+            .leader
+            .filter(|leader| info.leader_reported && stores.live.contains(&leader.store));
         // A quiescent leader reports nothing about a follower, but its store does.
         let is_cut_off =
             leader.is_some_and(|it| self.responsiveness.is_link_broken(it.store, peer.store));
-        let is_stopping = self.stores.last(peer.store).is_some_and(|heard| heard.stats.stopping);
+        let is_stopping =
+            self.stores.last(peer.store).is_some_and(|contact| contact.stats.stopping);
         if !stores.live.contains(&peer.store) || is_unreachable(info, peer) || is_cut_off {
-            ReplicaHealth::Away
+            ReplicaHealth::Unreachable
         } else if self.responsiveness.is_lagging(info, peer.id, stores.now) {
             ReplicaHealth::Lagging
-        } else if !info.led
+        } else if !info.leader_reported
             || info.pending.contains(&peer.id)
             || stores.unreported.contains(&peer.store)
             || is_stopping
@@ -128,14 +131,16 @@ impl Leader {
 
     /// Returns whether a majority of a region's voters is live.
     pub(super) fn has_quorum(&self, info: &RegionStatus, stores: &LiveStores) -> bool {
-        has_majority(info, |peer| self.replica_health(info, peer, stores) > ReplicaHealth::Away)
+        has_majority(info, |peer| {
+            self.replica_health(info, peer, stores) > ReplicaHealth::Unreachable
+        })
     }
 
     /// Returns whether a live store leads the region, or its voters are electing a successor.
-    pub(super) fn is_led(&self, info: &RegionStatus, stores: &LiveStores) -> bool {
-        let Some(leader) = info.leader.filter(|_| info.led) else { return false };
+    pub(super) fn has_live_leader(&self, info: &RegionStatus, stores: &LiveStores) -> bool {
+        let Some(leader) = info.leader.filter(|_| info.leader_reported) else { return false };
         stores.live.contains(&leader.store)
-            || (self.responsiveness.silence(leader.store, stores.now) < ELECTION
+            || (self.responsiveness.silence(leader.store, stores.now) < ELECTION_GRACE
                 && self.responsiveness.is_silent(leader.store, stores.now)
                 && self.has_quorum(info, stores))
     }
@@ -222,7 +227,7 @@ impl Leader {
             } else if is_silent {
                 add(STORE_SILENT, format!("silent ({} s)", self.stores.silence(id, now).as_secs()));
             }
-            if let Some(count) = voters.get(&(id, ReplicaHealth::Away)) {
+            if let Some(count) = voters.get(&(id, ReplicaHealth::Unreachable)) {
                 add(
                     VOTERS_UNREACHABLE,
                     format!("is cut off from the leader in {}", regions(*count)),
@@ -241,8 +246,10 @@ impl Leader {
             return Vec::new();
         }
         let stay = state.stores().values().filter(|store| {
-            matches!(store.life, StoreLife::Joining | StoreLife::Active)
-                && !self.stores.is_lost(store, now)
+            matches!(
+                store.persisted_state,
+                PersistedStoreState::Joining | PersistedStoreState::Active
+            ) && !self.stores.is_lost(store, now)
         });
         let labels = stay.map(|store| (store.id, store.labels.clone())).collect();
         let unmet = unmet_rules(&self.policy.rules, &labels).into_iter();

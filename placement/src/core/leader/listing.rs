@@ -32,7 +32,7 @@ impl Leader {
         let stores = self.live_stores(state, now);
         let is_unhealthy = |info: &RegionStatus| {
             self.is_under_replicated(info, &stores)
-                || !self.is_led(info, &stores)
+                || !self.has_live_leader(info, &stores)
                 || info.merging.is_some()
         };
         let range = KeyRange::new(request.start_key.clone(), request.end_key.clone());

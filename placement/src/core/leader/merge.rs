@@ -9,9 +9,11 @@ use super::Leader;
 use crate::core::checker::{CheckResult, merge as checker};
 use crate::core::command::MERGES_SINCE;
 use crate::core::events::Severity;
-use crate::core::merge::rules::{self, CannotMerge};
+use crate::core::merge::rules::{self, MergeError};
 use crate::core::merge::{self, MergeStep};
-use crate::core::operators::{Draft, End, Goal, Operator, OperatorStep, Refused};
+use crate::core::operators::{
+    Operator, OperatorCandidate, OperatorError, OperatorGoal, OperatorOutcome, OperatorStep,
+};
 use crate::core::state::ClusterState;
 use crate::core::tree::{RegionStatus, ReportedMerge};
 
@@ -19,7 +21,7 @@ const BY: &str = "merge-checker";
 
 impl Leader {
     /// Returns whether the cluster version includes merges. If so, started merges are driven.
-    pub(super) fn knows_merges(state: &ClusterState) -> bool {
+    pub(super) fn supports_merges(state: &ClusterState) -> bool {
         state.cluster().is_some_and(|cluster| cluster.version >= MERGES_SINCE)
     }
 
@@ -28,9 +30,11 @@ impl Leader {
     /// because it takes part in no merge.
     pub(super) fn may_merge(&self, state: &ClusterState) -> bool {
         let is_older = |store: &StoreId| {
-            self.stores.last(*store).is_some_and(|heard| heard.stats.known_version < MERGES_SINCE)
+            self.stores
+                .last(*store)
+                .is_some_and(|contact| contact.stats.known_version < MERGES_SINCE)
         };
-        Self::knows_merges(state) && !state.stores().keys().any(is_older)
+        Self::supports_merges(state) && !state.stores().keys().any(is_older)
     }
 
     /// Advances a region's merge, or starts its rollback. Returns false if the region is not the
@@ -42,29 +46,29 @@ impl Leader {
         now: Instant,
     ) -> bool {
         let now_ms = self.time_ms(now);
-        let stopped = self.tree.get(region).and_then(|info| info.merging);
+        let frozen_merge = self.tree.get(region).and_then(|info| info.merging);
         let operator = self.operators.of(region).cloned();
-        match (operator, stopped) {
-            (Some(operator), _) if operator.goal.merges_with().is_some() => {
-                self.pursue_merge(state, &operator, now_ms);
+        match (operator, frozen_merge) {
+            (Some(operator), _) if operator.goal.merge_target().is_some() => {
+                self.drive_merge(state, &operator, now_ms);
             }
             (Some(_), Some(merging)) => {
                 let why = format!("{region} is frozen for a merge into {}", merging.target);
-                self.give_up(region, End::Failed(why), now_ms);
+                self.abort_operator(region, OperatorOutcome::Failed(why), now_ms);
                 self.touched.insert(region);
             }
-            (None, Some(merging)) => self.let_go_on(region, &merging, now_ms),
+            (None, Some(merging)) => self.start_rollback(region, &merging, now_ms),
             (Some(_) | None, None) => return false,
         }
         true
     }
 
-    fn pursue_merge(&mut self, state: &ClusterState, operator: &Operator, now_ms: u64) {
+    fn drive_merge(&mut self, state: &ClusterState, operator: &Operator, now_ms: u64) {
         let region = operator.region;
         match merge::next(&self.tree, operator, now_ms) {
-            MergeStep::Over(end) => return self.end_merge(operator, end, now_ms),
-            MergeStep::GiveUp(end) => return self.give_up_merge(region, end, now_ms),
-            MergeStep::Wait(why) => self.operators.direct(region, None, why),
+            MergeStep::Finished(end) => return self.end_merge(operator, end, now_ms),
+            MergeStep::Abort(end) => return self.abort_merge(region, end, now_ms),
+            MergeStep::Wait(why) => self.operators.set_step(region, None, why),
             MergeStep::Order { at, epoch, step } => {
                 self.check_merge_step(operator, at, &step);
                 // The route is proposed before the plan, but that proposal may have been rejected.
@@ -76,7 +80,7 @@ impl Leader {
                     true => (Some((step, epoch)), String::new()),
                     false => (None, "the plan to be replicated".to_owned()),
                 };
-                self.operators.direct_to(region, at, step, waits);
+                self.operators.set_step_at(region, at, step, waits);
             }
         }
         // Only a rollback can still be running at the deadline.
@@ -86,93 +90,95 @@ impl Leader {
                 "{region} is overdue to {}: it resumes once both regions' leaders respond",
                 operator.goal
             );
-            self.tell(Severity::Critical, "merge-stuck", text, region, now_ms);
+            self.emit(Severity::Critical, "merge-stuck", text, region, now_ms);
         }
     }
 
     /// Asserts that regions never overlap: a source is either merged completely or resumes.
     fn check_merge_step(&self, operator: &Operator, at: RegionId, step: &OperatorStep) {
         let region = operator.region;
-        let stopped = self.tree.get(region).and_then(|info| info.merging);
+        let frozen_merge = self.tree.get(region).and_then(|info| info.merging);
         if let OperatorStep::CommitMerge { frozen, .. } = step {
-            let is_wanted = matches!(operator.goal, Goal::MergeInto { target, .. } if target == at);
+            let is_wanted =
+                matches!(operator.goal, OperatorGoal::MergeInto { target, .. } if target == at);
             assert!(is_wanted, "{region} is merged into {at}, which is not its target");
-            let is_whole = stopped.is_some_and(|it| it.on_all && it.frozen == *frozen);
+            let is_whole =
+                frozen_merge.is_some_and(|it| it.replicated_to_all && it.frozen == *frozen);
             assert!(is_whole, "{region} is merged before all of its replicas have its log");
         } else if let OperatorStep::RollbackMerge { target, .. } = step {
             let is_past = |it: ReportedMerge| target.epoch != it.target_epoch;
-            assert!(stopped.is_some_and(is_past), "{region} resumes while it may be merged");
+            assert!(frozen_merge.is_some_and(is_past), "{region} resumes while it may be merged");
         }
     }
 
-    fn let_go_on(&mut self, region: RegionId, merging: &ReportedMerge, now_ms: u64) {
+    fn start_rollback(&mut self, region: RegionId, merging: &ReportedMerge, now_ms: u64) {
         let Some(info) = self.tree.get(region) else { return };
         let target = merging.target;
-        let draft = Draft {
+        let candidate = OperatorCandidate {
             region,
             epoch: info.region.epoch,
-            goal: Goal::RollBackMerge { target, start: info.region.range.start.clone() },
+            goal: OperatorGoal::RollBackMerge { target, start: info.region.range.start.clone() },
             by: BY,
             reason: "the region is frozen but no merge is running".to_owned(),
         };
-        let what = format!("{}: {}", draft.goal, draft.reason);
+        let what = format!("{}: {}", candidate.goal, candidate.reason);
         // Only an existing operator could block this one, and the region has none.
-        if self.operators.begin(draft, now_ms).is_ok() {
-            self.history.note(region, BY, what, now_ms);
+        if self.operators.start(candidate, now_ms).is_ok() {
+            self.history.record(region, BY, what, now_ms);
             self.touched.insert(region);
         }
     }
 
-    fn end_merge(&mut self, operator: &Operator, end: End, now_ms: u64) {
+    fn end_merge(&mut self, operator: &Operator, end: OperatorOutcome, now_ms: u64) {
         let region = operator.region;
         self.touched.insert(region);
-        let Some(target) = operator.goal.merges_with() else { return };
+        let Some(target) = operator.goal.merge_target() else { return };
         // A rollback that came too late also ends as a merge.
         let (at, kind, text) = if merge::is_merged(&self.tree, operator) {
             (target, "merged", format!("{target} absorbed {region}"))
-        } else if end == End::Done {
+        } else if end == OperatorOutcome::Done {
             let text = format!("{region} resumed: {target} did not merge it");
             (region, "merge-rolled-back", text)
         } else {
             (region, "merge-overtaken", format!("{region} {}: {end}", operator.goal))
         };
-        self.history.note(at, &operator.by, text.clone(), now_ms);
-        self.tell(Severity::Info, kind, text, region, now_ms);
+        self.history.record(at, &operator.by, text.clone(), now_ms);
+        self.emit(Severity::Info, kind, text, region, now_ms);
         self.operators.end(region, end, now_ms);
     }
 
     /// Aborts a merge. If one of its orders was already sent, the operator ends only once that
     /// order can no longer take effect.
-    pub(super) fn give_up_merge(&mut self, region: RegionId, why: End, now_ms: u64) {
+    pub(super) fn abort_merge(&mut self, region: RegionId, why: OperatorOutcome, now_ms: u64) {
         self.touched.insert(region);
         let Some(operator) = self.operators.of(region) else { return };
         let (id, by, what) = (operator.id, operator.by.clone(), operator.goal.to_string());
         let target = self.tree.get(region).and_then(|info| info.merging).map(|it| it.target);
-        if !self.operators.turn_back(region, &why, target, now_ms) {
-            return self.give_up(region, why, now_ms);
+        if !self.operators.convert_to_rollback(region, &why, target, now_ms) {
+            return self.abort_operator(region, why, now_ms);
         }
         let text = format!("{what}: {why}; operator {id} rolls it back");
-        self.history.note(region, &by, text.clone(), now_ms);
-        if why != End::Cancelled {
+        self.history.record(region, &by, text.clone(), now_ms);
+        if why != OperatorOutcome::Cancelled {
             let text = format!("{region} {text}");
-            self.tell(Severity::Warning, "operator-failed", text, region, now_ms);
+            self.emit(Severity::Warning, "operator-failed", text, region, now_ms);
         }
     }
 
     /// Starts a merge that has passed its checks.
-    pub(super) fn begin_merge(
+    pub(super) fn start_merge(
         &mut self,
         state: &ClusterState,
-        draft: Draft,
+        candidate: OperatorCandidate,
         now: Instant,
-    ) -> Result<u64, Refused> {
+    ) -> Result<u64, OperatorError> {
         if !self.may_merge(state) {
-            return Err(Refused::OldMerges);
+            return Err(OperatorError::MergesUnsupported);
         }
-        let (region, now_ms) = (draft.region, self.time_ms(now));
-        let text = format!("{region} will {}: {}", draft.goal, draft.reason);
-        let id = self.operators.begin(draft, now_ms)?;
-        self.tell(Severity::Info, "merge-begun", text, region, now_ms);
+        let (region, now_ms) = (candidate.region, self.time_ms(now));
+        let text = format!("{region} will {}: {}", candidate.goal, candidate.reason);
+        let id = self.operators.start(candidate, now_ms)?;
+        self.emit(Severity::Info, "merge-begun", text, region, now_ms);
         self.touched.insert(region);
         Ok(id)
     }
@@ -188,112 +194,114 @@ impl Leader {
         region: RegionId,
         into: Option<RegionId>,
         now: Instant,
-    ) -> Result<(u64, RegionId), Refused> {
+    ) -> Result<(u64, RegionId), OperatorError> {
         let now_ms = self.time_ms(now);
-        self.settle(state);
-        let source = self.tree.get(region).cloned().ok_or(Refused::UnknownRegion(region))?;
-        let checked = self.choose(state, &source, into, now);
+        self.apply_settings(state);
+        let source = self.tree.get(region).cloned().ok_or(OperatorError::UnknownRegion(region))?;
+        let checked = self.choose_merge_target(state, &source, into, now);
         let target = match checked {
             Ok(target) => target,
             Err(why) => {
                 let what = format!("merge: on request; refused: {why}");
-                self.history.note(region, "request", what, now_ms);
+                self.history.record(region, "request", what, now_ms);
                 return Err(why);
             }
         };
-        let draft = Draft {
+        let candidate = OperatorCandidate {
             region,
             epoch: source.region.epoch,
-            goal: Goal::MergeInto { target, start: source.region.range.start.clone() },
+            goal: OperatorGoal::MergeInto { target, start: source.region.range.start.clone() },
             by: "request",
             reason: "on request".to_owned(),
         };
-        let what = format!("{}: {}", draft.goal, draft.reason);
-        let begun = self.begin(state, draft, false, now);
+        let what = format!("{}: {}", candidate.goal, candidate.reason);
+        let begun = self.start_operator(state, candidate, false, now);
         let what = match &begun {
             Ok(_) => what,
             Err(why) => format!("{what}; refused: {why}"),
         };
-        self.history.note(region, "request", what, now_ms);
+        self.history.record(region, "request", what, now_ms);
         Ok((begun?, target))
     }
 
     /// Validates the requested merge target, or chooses the best eligible neighbour.
-    fn choose(
+    fn choose_merge_target(
         &self,
         state: &ClusterState,
         source: &RegionStatus,
         into: Option<RegionId>,
         now: Instant,
-    ) -> Result<RegionId, Refused> {
+    ) -> Result<RegionId, OperatorError> {
         if !self.may_merge(state) {
-            return Err(Refused::OldMerges);
+            return Err(OperatorError::MergesUnsupported);
         }
         let view = self.view(state, now);
         let id = source.region.id;
-        let check = |target: &RegionStatus| -> Result<(), Refused> {
+        let check = |target: &RegionStatus| -> Result<(), OperatorError> {
             rules::check(&view, source, target)?;
             self.operators.may_merge(id, target.region.id)?;
             for region in [id, target.region.id] {
-                if self.is_on_its_way(region) {
-                    return Err(CannotMerge::OnItsWay(region).into());
+                if self.has_pending_change(region) {
+                    return Err(MergeError::PendingChange(region).into());
                 }
             }
             Ok(())
         };
         if let Some(target) = into {
-            let info = self.tree.get(target).ok_or(Refused::UnknownRegion(target))?;
+            let info = self.tree.get(target).ok_or(OperatorError::UnknownRegion(target))?;
             check(info)?;
             return Ok(target);
         }
         let (right, left) = merge::neighbours(&self.tree, source);
         let mut first = None;
-        let mut able: Vec<&RegionStatus> = Vec::new();
+        let mut eligible: Vec<&RegionStatus> = Vec::new();
         for target in [right, left].into_iter().flatten().filter(|info| !info.never_merges()) {
             match check(target) {
-                Ok(()) => able.push(target),
+                Ok(()) => eligible.push(target),
                 Err(why) => first = first.or(Some(why)),
             }
         }
-        let best = able.into_iter().min_by_key(|target| checker::preference(source, target));
+        let best = eligible.into_iter().min_by_key(|target| checker::preference(source, target));
         match (best, first) {
             (Some(best), _) => Ok(best.region.id),
             (None, Some(why)) => Err(why),
-            (None, None) if source.is_sentinel() => Err(CannotMerge::Sentinel(id).into()),
-            (None, None) if source.never_merges() => Err(CannotMerge::Fixed(id).into()),
-            (None, None) => Err(CannotMerge::NoNeighbour(id).into()),
+            (None, None) if source.is_sentinel() => Err(MergeError::Sentinel(id).into()),
+            (None, None) if source.never_merges() => Err(MergeError::FixedBoundary(id).into()),
+            (None, None) => Err(MergeError::NoNeighbour(id).into()),
         }
     }
 
     /// Returns whether one of the region's replicas is joining, leaving or waiting for a partner.
-    pub(super) fn is_on_its_way(&self, region: RegionId) -> bool {
-        self.members.of(region).iter().any(|record| record.is_on_its_way())
+    pub(super) fn has_pending_change(&self, region: RegionId) -> bool {
+        self.members.of(region).iter().any(|record| record.has_pending_change())
     }
 
     /// Describes the merge checker's finding for a region; `None` if it is too large to merge.
-    pub fn merge_advice(
+    pub fn describe_merge_check(
         &self,
         state: &ClusterState,
         region: RegionId,
         now: Instant,
     ) -> Option<String> {
         let info = self.tree.get(region)?;
-        if !self.may_merge(state) || self.operators.may_begin(region).is_err() {
+        if !self.may_merge(state) || self.operators.check_start(region).is_err() {
             return None;
         }
         let view = self.view(state, now);
-        let on_its_way = |region| self.is_on_its_way(region);
-        let around = checker::MergeContext {
+        let has_pending_change = |region| self.has_pending_change(region);
+        let ctx = checker::MergeContext {
             view: &view,
             tree: &self.tree,
             ages: &self.ages,
-            on_its_way: &on_its_way,
+            has_pending_change: &has_pending_change,
             now_ms: self.time_ms(now),
         };
-        match checker::check(around, info) {
-            CheckResult::Fine => None,
-            CheckResult::Stuck(why) => Some(format!("it is small, but {why}")),
-            CheckResult::Repair(draft) => Some(format!("{} is due: {}", draft.goal, draft.reason)),
+        match checker::check(ctx, info) {
+            CheckResult::Healthy => None,
+            CheckResult::Blocked(why) => Some(format!("it is small, but {why}")),
+            CheckResult::Repair(candidate) => {
+                Some(format!("{} is due: {}", candidate.goal, candidate.reason))
+            }
         }
     }
 }

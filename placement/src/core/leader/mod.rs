@@ -13,12 +13,12 @@
 //! lifecycle without operators or orders, because its leader is this process.
 //!
 //! Submodules:
-//! * `reports` and `found` process store reports;
+//! * `reports` and `hosted_replicas` process store reports;
 //! * `patrol` runs the checkers and schedulers, and `requests` handles administrative requests;
 //! * `advance` and `merge` drive membership changes and merges;
 //! * `store` and `leavers` handle stores that join and leave;
-//! * `own` changes the placement group, using the Raft progress in `standing`;
-//! * `look` and `listing` describe the cluster, and `around` generates events.
+//! * `placement_membership` changes the placement group, using the Raft progress in `raft_progress`;
+//! * `summary` and `listing` describe the cluster, and `event_scan` generates events.
 //!
 //! Store liveness and planning intervals use the monotonic clock. Deadlines and lifecycles outlive
 //! a leader, so they use placement time, which each leader starts at a value that no previous
@@ -31,21 +31,21 @@
 //! [`Goal`]: super::operators::Goal
 
 mod advance;
-mod around;
 pub mod availability;
-mod found;
-mod leavers;
+mod event_scan;
+mod hosted_replicas;
 mod listing;
-mod look;
 mod merge;
 mod outcome;
-mod own;
-mod own_group;
 mod patrol;
+mod placement_group;
+mod placement_membership;
+mod raft_progress;
 mod reports;
 mod requests;
-mod standing;
 mod store;
+mod store_removal;
+mod summary;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -55,41 +55,41 @@ use quorate_consensus::time::Instant;
 use quorate_proto::limits::MAX_KEY_BYTES;
 use quorate_proto::{Epoch, PeerId, RegionId, StoreId, Term, Tso};
 
+use super::change_detector::ChangeDetector;
 use super::checker::Checkers;
 use super::command::{Command, Plan, SavedRegion};
 use super::conditions::ClusterConditions;
-use super::deadlocks::Deadlocks;
-use super::events::{News, Severity};
+use super::deadlocks::DeadlockDetector;
+use super::events::{PendingEvent, Severity};
 use super::heat::TrafficWindows;
 use super::history::DecisionHistory;
 use super::holes::Holes;
-use super::journal::Journal;
+use super::journal::PlanBatcher;
+use super::lifecycle_records::Lifecycles;
 use super::limit::{LimitRates, StoreLimits};
 use super::load::Loads;
-use super::members::Lifecycles;
-use super::merge::ages::Ages;
-use super::operators::{Operators, Order};
+use super::merge::ages::RegionAges;
+use super::operators::{OperatorController, Order};
 use super::oracle::CEILING_AHEAD_MS;
 use super::partition::Partitions;
 use super::policy::Policy;
-use super::responsiveness::Responsiveness;
+use super::responsiveness::FailureDetector;
 use super::schedule::Schedulers;
 use super::settings::ClusterSettings;
 use super::state::ClusterState;
 use super::stores::StoreContacts;
 use super::tree::RegionTree;
-use super::watch::Watch;
-pub use look::StatusCounts;
-pub use own::{MAX_VOTERS, OWN, OwnStep};
-pub use reports::Reported;
+pub use placement_membership::{MAX_VOTERS, PLACEMENT_GROUP, PlacementGroupStep};
+pub use raft_progress::{MemberProgress, RaftProgress};
+pub use reports::ReportEffects;
 pub use requests::{MemberAction, TransferRefusal};
-pub use standing::{Other, PeerStanding};
 pub use store::{RemoveRefusal, Replacement};
+pub use summary::StatusCounts;
 
 /// Interval between two scheduling rounds.
-pub const PLAN_EVERY: Duration = Duration::from_millis(250);
+pub const SCHEDULE_INTERVAL: Duration = Duration::from_millis(250);
 /// Interval between two scans for events.
-pub const WATCH_EVERY: Duration = Duration::from_secs(1);
+pub const EVENT_SCAN_INTERVAL: Duration = Duration::from_secs(1);
 /// Key bytes after which no more regions are added to one command, whose size is limited.
 const SAVED_KEY_BYTES: usize = 1 << 20;
 
@@ -98,54 +98,54 @@ const SAVED_KEY_BYTES: usize = 1 << 20;
 pub struct Leader {
     term: Term,
     /// The start of the term, by the monotonic clock and in placement time.
-    began: (Instant, u64),
+    started: (Instant, u64),
     tree: RegionTree,
     stores: StoreContacts,
-    responsiveness: Responsiveness,
-    operators: Operators,
+    responsiveness: FailureDetector,
+    operators: OperatorController,
     members: Lifecycles,
-    journal: Journal,
+    batcher: PlanBatcher,
     history: DecisionHistory,
-    watch: Watch,
+    changes: ChangeDetector,
     holes: Holes,
     partitions: Partitions,
     schedulers: Schedulers,
     checkers: Checkers,
     loads: Loads,
     traffic: TrafficWindows,
-    ages: Ages,
+    ages: RegionAges,
     limits: StoreLimits,
     policy: Arc<Policy>,
     /// The settings and replica count from which `policy` and `limits` were built.
-    settled: Option<(ClusterSettings, u32)>,
+    applied_settings: Option<(ClusterSettings, u32)>,
     unsaved: BTreeSet<RegionId>,
     /// Regions to advance on the next tick.
     touched: BTreeSet<RegionId>,
     /// Replicas whose stores were ordered to destroy them, with the epoch that excludes them.
     destroyed: BTreeMap<(RegionId, PeerId), Epoch>,
     /// Stores whose removal was approved but is not yet applied, with the time of approval.
-    let_go: BTreeMap<StoreId, Instant>,
+    approved_removals: BTreeMap<StoreId, Instant>,
     /// A description of what the placement group's own membership change is waiting for.
-    own_waits: String,
+    placement_wait_reason: String,
     /// The timestamp up to which all regions have resolved their locks, as of the last check.
     pub(super) resolved: Tso,
     /// Whether a client has requested a timestamp from this leader.
-    pub(super) gave_timestamps: bool,
+    pub(super) issued_timestamps: bool,
     /// The wait-for graph of transactions.
-    pub(super) deadlocks: Deadlocks,
+    pub(super) deadlocks: DeadlockDetector,
     /// Host conditions reported by stores and members.
     pub(super) conditions: ClusterConditions,
     /// The checkers' cursor: the last region patrolled.
-    patrolled: RegionId,
+    patrol_cursor: RegionId,
     next_plan: Instant,
-    next_watch: Instant,
+    next_scan: Instant,
 }
 
 impl Leader {
     /// Creates the leader of `term` from the replicated state.
     pub fn new(term: Term, state: &ClusterState, now: Instant) -> Self {
         let mut leader = Self::bare(term, state, now);
-        leader.settle(state);
+        leader.apply_settings(state);
         leader
     }
 
@@ -154,42 +154,42 @@ impl Leader {
         let now_ms = state.counters().time_ceiling_ms.saturating_sub(CEILING_AHEAD_MS);
         Self {
             term,
-            began: (now, now_ms),
+            started: (now, now_ms),
             tree: state.saved_regions().clone(),
             stores: StoreContacts::new(now),
-            responsiveness: Responsiveness::new(now),
-            operators: Operators::new(
+            responsiveness: FailureDetector::new(now),
+            operators: OperatorController::new(
                 term,
                 state.operators().values(),
                 state.ended().iter(),
                 now_ms,
             ),
             members: Lifecycles::new(state, now_ms),
-            journal: Journal::new(term),
-            history: DecisionHistory::of_former(state),
-            watch: Watch::new(state),
+            batcher: PlanBatcher::new(term),
+            history: DecisionHistory::from_state(state),
+            changes: ChangeDetector::new(state),
             holes: Holes::default(),
             partitions: Partitions::default(),
             schedulers: Schedulers::default(),
             checkers: Checkers::default(),
             loads: Loads::default(),
             traffic: TrafficWindows::new(now_ms),
-            ages: Ages::default(),
+            ages: RegionAges::default(),
             limits: StoreLimits::new(LimitRates::default()),
             policy: Arc::new(Policy::of_replicas(3).expect("three is odd")),
-            settled: None,
+            applied_settings: None,
             unsaved: BTreeSet::new(),
             touched: BTreeSet::new(),
             destroyed: BTreeMap::new(),
-            let_go: BTreeMap::new(),
-            own_waits: String::new(),
+            approved_removals: BTreeMap::new(),
+            placement_wait_reason: String::new(),
             resolved: Tso::ZERO,
-            gave_timestamps: false,
-            deadlocks: Deadlocks::default(),
+            issued_timestamps: false,
+            deadlocks: DeadlockDetector::default(),
             conditions: ClusterConditions::default(),
-            patrolled: RegionId(0),
+            patrol_cursor: RegionId(0),
             next_plan: now,
-            next_watch: now,
+            next_scan: now,
         }
     }
 
@@ -206,7 +206,7 @@ impl Leader {
         &self.stores
     }
     /// Returns the operator controller.
-    pub fn operators(&self) -> &Operators {
+    pub fn operators(&self) -> &OperatorController {
         &self.operators
     }
     /// Returns the member lifecycle records.
@@ -232,16 +232,16 @@ impl Leader {
     /// Returns placement time, which deadlines use: milliseconds that never go backwards, even
     /// across leaders.
     pub fn time_ms(&self, now: Instant) -> u64 {
-        let (at, at_ms) = self.began;
+        let (at, at_ms) = self.started;
         at_ms + u64::try_from(now.since(at).as_millis()).unwrap_or(u64::MAX)
     }
 
     /// Adds the regions that were created or saved through the log since this term started, that
     /// is, the bootstrap regions.
-    pub fn adopt(&mut self, state: &ClusterState) {
+    pub fn load_saved_regions(&mut self, state: &ClusterState) {
         for info in state.saved_regions().iter() {
             // An error means that the tree already has a newer version.
-            let _ = self.tree.offer(info.as_ref().clone());
+            let _ = self.tree.insert(info.as_ref().clone());
         }
     }
 
@@ -257,33 +257,33 @@ impl Leader {
         let plans = now >= self.next_plan;
         if plans {
             // Records in a steady state are only revisited with the periodic event scan.
-            let all = now >= self.next_watch;
-            let groups = self.members.groups(|record| all || record.is_on_its_way());
-            due.extend(groups.filter(|group| *group != OWN));
+            let all = now >= self.next_scan;
+            let groups = self.members.groups(|record| all || record.has_pending_change());
+            due.extend(groups.filter(|group| *group != PLACEMENT_GROUP));
             due.extend(self.operators.iter().map(|operator| operator.region));
         }
         for region in due {
             self.advance(state, region, now);
         }
         if plans {
-            self.next_plan = now + PLAN_EVERY;
-            self.settle(state);
+            self.next_plan = now + SCHEDULE_INTERVAL;
+            self.apply_settings(state);
             self.loads.prune(&self.tree);
             self.plan(state, now);
         }
-        if now >= self.next_watch {
-            self.next_watch = now + WATCH_EVERY;
-            self.look_around(state, now);
+        if now >= self.next_scan {
+            self.next_scan = now + EVENT_SCAN_INTERVAL;
+            self.scan_for_events(state, now);
         }
         self.operators.due(&self.tree, now_ms)
     }
 
     /// Applies changed settings.
-    pub(super) fn settle(&mut self, state: &ClusterState) {
+    pub(super) fn apply_settings(&mut self, state: &ClusterState) {
         let replicas = state.cluster().map_or(3, |cluster| cluster.replicas);
         let settings = state.settings();
         let is_known = self
-            .settled
+            .applied_settings
             .as_ref()
             .is_some_and(|(known, number)| known == settings && *number == replicas);
         if is_known {
@@ -307,10 +307,10 @@ impl Leader {
             let _ = self.schedulers.set_paused(name, paused.contains(name));
         }
         self.checkers.set_paused(|name| paused.contains(name));
-        self.settled = Some((settings.clone(), replicas));
+        self.applied_settings = Some((settings.clone(), replicas));
     }
 
-    pub(super) fn tell(
+    pub(super) fn emit(
         &mut self,
         severity: Severity,
         kind: &str,
@@ -318,7 +318,7 @@ impl Leader {
         region: RegionId,
         at_ms: u64,
     ) {
-        self.journal.tell(News::new(severity, kind, text, at_ms).of(region));
+        self.batcher.emit(PendingEvent::new(severity, kind, text, at_ms).of(region));
     }
 
     /// Returns at most `limit` orders for a store and marks them as sent.
@@ -330,17 +330,17 @@ impl Leader {
     /// Returns the commands to propose now: plans and completed store removals. Call it regularly;
     /// a command that was lost is returned again.
     pub fn to_propose(&mut self, state: &ClusterState, now: Instant) -> Vec<Command> {
-        if !Self::may_plan(state) {
+        if !Self::supports_plans(state) {
             return Vec::new();
         }
         let now_ms = self.time_ms(now);
-        let plan = self.journal.to_save(state, &self.operators, &mut self.members, now_ms);
+        let plan = self.batcher.to_save(state, &self.operators, &mut self.members, now_ms);
         let mut commands = Vec::new();
         if let Some(plan) = plan {
             commands = self.routes_of(&plan, state);
             commands.push(Command::SavePlan(plan));
         }
-        commands.extend(self.leavers(state, now));
+        commands.extend(self.complete_store_removals(state, now));
         commands
     }
 
@@ -350,7 +350,7 @@ impl Leader {
     /// only way for an uninitialized replica to learn of its removal.
     fn routes_of(&self, plan: &Plan, state: &ClusterState) -> Vec<Command> {
         let saved = |region| state.saved_regions().get(region).map(|info| info.region.epoch);
-        let merges = plan.operators.iter().filter(|it| it.goal.merges_with().is_some());
+        let merges = plan.operators.iter().filter(|it| it.goal.merge_target().is_some());
         let planned: BTreeSet<RegionId> =
             plan.lifecycles.iter().map(|it| it.0).chain(merges.map(|it| it.region)).collect();
         let routes: Vec<SavedRegion> = planned
@@ -364,12 +364,12 @@ impl Leader {
     }
 
     /// Records that one of the leader's proposals failed, so that it can be retried at once.
-    pub fn not_proposed(&mut self) {
-        self.journal.failed();
+    pub fn on_proposal_failed(&mut self) {
+        self.batcher.failed();
     }
 
     /// Returns at most `limit` regions whose routes changed, and marks them as saved. If saving
-    /// fails, pass them to [`Leader::not_saved`].
+    /// fails, pass them to [`Leader::mark_unsaved`].
     pub fn to_save(&mut self, limit: usize) -> Vec<SavedRegion> {
         let (mut saved, mut key_bytes) = (Vec::new(), 0);
         while saved.len() < limit && key_bytes < SAVED_KEY_BYTES {
@@ -384,7 +384,7 @@ impl Leader {
     }
 
     /// Marks regions as unsaved again after a failed proposal.
-    pub fn not_saved(&mut self, regions: &[SavedRegion]) {
+    pub fn mark_unsaved(&mut self, regions: &[SavedRegion]) {
         self.unsaved.extend(regions.iter().map(|saved| saved.region.id));
     }
 }

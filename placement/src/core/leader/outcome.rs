@@ -5,14 +5,14 @@ use quorate_proto::{NodeId, Role};
 use crate::core::lifecycle::{
     ConfChange, ConfStep, Group, MemberChange, MemberRecord, MemberState,
 };
-use crate::core::operators::Goal;
+use crate::core::operators::OperatorGoal;
 
 /// `None` while the operator is running; otherwise success, or the reason for its failure.
 pub(super) type GoalOutcome = Option<Result<(), String>>;
 
 /// Evaluates an operator against the reported group, its records and their next step.
 pub(super) fn outcome(
-    goal: &Goal,
+    goal: &OperatorGoal,
     group: &Group,
     records: &[MemberRecord],
     next: &ConfStep,
@@ -21,13 +21,13 @@ pub(super) fn outcome(
         return None;
     }
     let change = match goal {
-        Goal::Members(change) => change,
-        Goal::LeaveJoint => return Some(Ok(())),
+        OperatorGoal::Members(change) => change,
+        OperatorGoal::LeaveJoint => return Some(Ok(())),
         // These are not driven by lifecycles.
-        Goal::TransferLeader { .. }
-        | Goal::Split { .. }
-        | Goal::MergeInto { .. }
-        | Goal::RollBackMerge { .. } => return None,
+        OperatorGoal::TransferLeader { .. }
+        | OperatorGoal::Split { .. }
+        | OperatorGoal::MergeInto { .. }
+        | OperatorGoal::RollBackMerge { .. } => return None,
     };
     let role = |node: &NodeId| group.on(*node).map(|member| member.role);
     let record = |node: &NodeId| records.iter().find(|record| record.node == *node);
@@ -35,16 +35,16 @@ pub(super) fn outcome(
         |node: &NodeId| Err(format!("{} no longer has a change in progress", group.name(*node)));
     let done = |is: bool| is.then_some(Ok(()));
     match change {
-        MemberChange::Add { to, .. } => arrived(role(to), record(to), next),
+        MemberChange::Add { to, .. } => addition_outcome(role(to), record(to), next),
         MemberChange::Move { from, to } => match (role(from), role(to)) {
             (None, Some(_)) => Some(Ok(())),
-            (None, None) if record(to).is_none_or(is_over) => {
+            (None, None) if record(to).is_none_or(is_removed) => {
                 let (from, to) = (group.name(*from), group.name(*to));
                 Some(Err(format!("neither {from} nor {to} has a replica any more")))
             }
             // The new replica votes, so the move can only go forward.
             (Some(_), Some(Role::Voter)) => None,
-            (Some(_) | None, _) => record(to).map_or(Some(gone(to)), stuck),
+            (Some(_) | None, _) => record(to).map_or(Some(gone(to)), promotion_failure),
         },
         MemberChange::Remove { from } => {
             let operator = record(from).map_or(0, |record| record.operator);
@@ -59,7 +59,7 @@ pub(super) fn outcome(
             if learners.peek().is_none() {
                 return Some(Ok(()));
             }
-            learners.find_map(|node| record(node).map_or(Some(gone(node)), stuck))
+            learners.find_map(|node| record(node).map_or(Some(gone(node)), promotion_failure))
         }
         MemberChange::Demote { nodes } => {
             done(nodes.iter().all(|node| role(node) != Some(Role::Voter)))
@@ -67,13 +67,17 @@ pub(super) fn outcome(
     }
 }
 
-fn is_over(record: &MemberRecord) -> bool {
+fn is_removed(record: &MemberRecord) -> bool {
     record.state == MemberState::Removed
 }
 
 /// An addition is complete once the new replica is settled: a voter, a permanent learner, or a
 /// learner that waits for a partner or for its promotion delay.
-fn arrived(role: Option<Role>, record: Option<&MemberRecord>, next: &ConfStep) -> GoalOutcome {
+fn addition_outcome(
+    role: Option<Role>,
+    record: Option<&MemberRecord>,
+    next: &ConfStep,
+) -> GoalOutcome {
     let Some(record) = record else {
         return match role {
             Some(_) => Some(Ok(())),
@@ -105,7 +109,7 @@ fn arrived(role: Option<Role>, record: Option<&MemberRecord>, next: &ConfStep) -
 }
 
 /// Returns a failure if the member will no longer be promoted.
-fn stuck(record: &MemberRecord) -> GoalOutcome {
+fn promotion_failure(record: &MemberRecord) -> GoalOutcome {
     match record.state {
         MemberState::StandbyLearner | MemberState::Zombie | MemberState::Removed => {
             Some(Err(record.reason.clone()))

@@ -7,30 +7,30 @@ use quorate_proto::{RegionId, Role, StoreId};
 
 use super::Leader;
 use crate::core::checker::{CheckResult, Checker, merge, replica};
-use crate::core::lifecycle::{Aim, MemberChange};
-use crate::core::operators::{Draft, End, Goal};
+use crate::core::lifecycle::{MemberChange, MemberIntent};
+use crate::core::operators::{OperatorCandidate, OperatorGoal, OperatorOutcome};
 use crate::core::schedule::{SchedulerStatus, evict_leader, scatter};
-use crate::core::state::{ClusterState, StoreInfo, StoreLife};
+use crate::core::state::{ClusterState, PersistedStoreState, StoreInfo};
 use crate::core::tree::RegionStatus;
 use crate::core::view::{ClusterView, Sources};
 
 /// Regions checked per round. This covers ten thousand regions within two seconds.
-const PATROL: usize = 2_000;
+const REGIONS_PER_ROUND: usize = 2_000;
 
 impl Leader {
     pub(super) fn plan(&mut self, state: &ClusterState, now: Instant) {
-        if self.operators.room() == 0 {
+        if self.operators.free_slots() == 0 {
             return;
         }
         let mut view = self.view(state, now);
         self.check_regions(state, &mut view, now);
-        let room = self.operators.room();
-        if room > 0 {
-            for draft in self.schedulers.plan(&view, room, now) {
-                self.take(state, draft, now);
+        let capacity = self.operators.free_slots();
+        if capacity > 0 {
+            for candidate in self.schedulers.plan(&view, capacity, now) {
+                self.start_candidate(state, candidate, now);
             }
-            for (region, note) in self.schedulers.scatter.take_notes() {
-                self.history.note(region, scatter::NAME, note, self.time_ms(now));
+            for (region, note) in self.schedulers.scatter.take_outcomes() {
+                self.history.record(region, scatter::NAME, note, self.time_ms(now));
             }
         }
     }
@@ -45,33 +45,38 @@ impl Leader {
             limits: &self.limits,
             policy: &self.policy,
         };
-        let under_way = self.operators.iter().map(|operator| (operator.region, &operator.goal));
+        let running = self.operators.iter().map(|operator| (operator.region, &operator.goal));
         let now_ms = self.time_ms(now);
-        let view = ClusterView::of(sources, under_way, self.operators.busy(now_ms), now);
+        let view = ClusterView::of(sources, running, self.operators.busy(now_ms), now);
         let failed = self.operators.failed(now_ms);
-        ClusterView { failed, may_move: Self::may_plan(state), ..view }
+        ClusterView { failed, may_move: Self::supports_plans(state), ..view }
     }
 
     /// Starts the operator that a checker or scheduler proposed, and records the decision. Returns
     /// whether it started.
-    fn take(&mut self, state: &ClusterState, draft: Draft, now: Instant) -> bool {
-        let (region, by, goal) = (draft.region, draft.by, draft.goal.clone());
-        let what = format!("{goal}: {}", draft.reason);
+    fn start_candidate(
+        &mut self,
+        state: &ClusterState,
+        candidate: OperatorCandidate,
+        now: Instant,
+    ) -> bool {
+        let (region, by, goal) = (candidate.region, candidate.by, candidate.goal.clone());
+        let what = format!("{goal}: {}", candidate.reason);
         let now_ms = self.time_ms(now);
-        match self.begin(state, draft, false, now) {
+        match self.start_operator(state, candidate, false, now) {
             Ok(_) => {
-                self.history.note(region, by, what, now_ms);
+                self.history.record(region, by, what, now_ms);
                 true
             }
             Err(refused) => {
-                self.history.note(region, by, format!("{what}; not started: {refused}"), now_ms);
+                self.history.record(region, by, format!("{what}; not started: {refused}"), now_ms);
                 false
             }
         }
     }
 
     fn check_regions(&mut self, state: &ClusterState, view: &mut ClusterView, now: Instant) {
-        if !Self::may_plan(state) {
+        if !Self::supports_plans(state) {
             return;
         }
         let now_ms = self.time_ms(now);
@@ -81,70 +86,77 @@ impl Leader {
         };
         let lost = of(&|store| self.stores.is_lost(store, now));
         let leaving = of(&|store| {
-            matches!(store.life, StoreLife::Leaving { .. }) && !lost.contains(&store.id)
+            matches!(store.persisted_state, PersistedStoreState::Leaving { .. })
+                && !lost.contains(&store.id)
         });
-        let leading = self.still_leading(view, &leaving);
-        let regions = self.tree.after(self.patrolled).take(PATROL).cloned().collect::<Vec<_>>();
-        self.patrolled = match regions.len() == PATROL {
+        let evicting = self.stores_being_evicted(view, &leaving);
+        let regions = self
+            .tree
+            .after(self.patrol_cursor)
+            .take(REGIONS_PER_ROUND)
+            .cloned()
+            .collect::<Vec<_>>();
+        self.patrol_cursor = match regions.len() == REGIONS_PER_ROUND {
             true => regions.last().map_or(RegionId(0), |info| info.region.id),
             false => RegionId(0),
         };
         for info in regions {
             let region = info.region.id;
             let busy = view.busy.contains(&region);
-            if busy && !self.may_make_way(&info, &lost) {
+            if busy && !self.may_preempt(&info, &lost) {
                 continue;
             }
             // Plan a preempting repair with the records as they would be after the preemption.
-            let overtaken = self.operators.of(region);
-            let records =
-                overtaken.map(|it| self.records_after(&info, it, &End::Overtaken, now_ms));
-            let around = replica::ReplicaContext {
+            let preempted = self.operators.of(region);
+            let records = preempted.map(|it| {
+                self.records_after_abort(&info, it, &OperatorOutcome::Superseded, now_ms)
+            });
+            let ctx = replica::ReplicaContext {
                 view,
                 lost: &lost,
                 leaving: &leaving,
-                leading: &leading,
+                evicting: &evicting,
                 records: records.as_deref().unwrap_or(self.members.of(region)),
             };
-            let on_its_way = |region| self.is_on_its_way(region);
+            let has_pending_change = |region| self.has_pending_change(region);
             let merging = merge::MergeContext {
                 view,
                 tree: &self.tree,
                 ages: &self.ages,
-                on_its_way: &on_its_way,
+                has_pending_change: &has_pending_change,
                 now_ms,
             };
-            let may_merge = merges && !busy && view.merges < view.policy.merge.at_once;
-            let found = self.checkers.check(around, may_merge.then_some(merging), &info);
-            let Some((checker, verdict)) = found else { continue };
+            let may_merge = merges && !busy && view.merges < view.policy.merge.max_concurrent;
+            let found = self.checkers.check(ctx, may_merge.then_some(merging), &info);
+            let Some((checker, outcome)) = found else { continue };
             if busy && checker != Checker::Replica {
                 continue;
             }
-            match verdict {
-                CheckResult::Fine => {}
+            match outcome {
+                CheckResult::Healthy => {}
                 // No repair is possible, so let the running operator continue.
-                CheckResult::Stuck(_) if busy => {}
-                CheckResult::Stuck(why) => {
-                    self.checkers.did(checker, format!("{region}: {why}"), false);
-                    self.history.note(region, checker.name(), why, now_ms);
+                CheckResult::Blocked(_) if busy => {}
+                CheckResult::Blocked(why) => {
+                    self.checkers.record_action(checker, format!("{region}: {why}"), false);
+                    self.history.record(region, checker.name(), why, now_ms);
                 }
-                CheckResult::Repair(draft) => {
+                CheckResult::Repair(candidate) => {
                     if busy {
                         let why = "replacing a voter on a lost store has priority".to_owned();
-                        self.history.note(region, draft.by, why, now_ms);
-                        self.give_up(region, End::Overtaken, now_ms);
+                        self.history.record(region, candidate.by, why, now_ms);
+                        self.abort_operator(region, OperatorOutcome::Superseded, now_ms);
                     }
-                    if self.operators.room() == 0 {
+                    if self.operators.free_slots() == 0 {
                         return;
                     }
-                    let what = format!("{region} {}: {}", draft.goal, draft.reason);
-                    let begun = self.take(state, draft.clone(), now);
-                    self.checkers.did(checker, what, begun);
+                    let what = format!("{region} {}: {}", candidate.goal, candidate.reason);
+                    let begun = self.start_candidate(state, candidate.clone(), now);
+                    self.checkers.record_action(checker, what, begun);
                     if begun {
-                        if merge::moves_closer(&draft) {
-                            self.ages.moves_closer(&info);
+                        if merge::is_colocating_move(&candidate) {
+                            self.ages.record_move(&info);
                         }
-                        view.begin(&draft);
+                        view.begin(&candidate);
                     }
                 }
             }
@@ -155,31 +167,35 @@ impl Leader {
     /// improves the region is aborted; an addition or a promotion continues after the repair. A
     /// requested move, another repair and a change that has reached its joint step are never
     /// preempted.
-    fn may_make_way(&self, info: &RegionStatus, lost: &BTreeSet<StoreId>) -> bool {
+    fn may_preempt(&self, info: &RegionStatus, lost: &BTreeSet<StoreId>) -> bool {
         let region = info.region.id;
         let Some(operator) = self.operators.of(region) else { return false };
         let is_lost = |store: StoreId| lost.contains(&store);
         // With two lost voters, the second would preempt the first's repair at every patrol.
         let from = operator.goal.moves_replica().0;
-        let makes_better = operator.by != "request" && from.is_some_and(|from| !is_lost(from));
+        let only_improves = operator.by != "request" && from.is_some_and(|from| !is_lost(from));
         let grows = matches!(
             operator.goal,
-            Goal::Members(MemberChange::Add { .. } | MemberChange::Promote { .. })
+            OperatorGoal::Members(MemberChange::Add { .. } | MemberChange::Promote { .. })
         );
         let leaves = |store: StoreId| {
             let records = self.members.of(region).iter();
             let mut of = records.filter(|record| StoreId::from(record.node) == store);
-            of.any(|record| matches!(record.aim, Aim::Leave { .. }))
+            of.any(|record| matches!(record.intent, MemberIntent::Leave { .. }))
         };
         let mut voters = info.region.peers.iter().filter(|peer| peer.role == Role::Voter);
-        (makes_better || grows)
+        (only_improves || grows)
             && !info.is_joint()
-            && !self.operators.may_be_entering(region)
+            && !self.operators.may_enter_joint(region)
             && voters.any(|peer| is_lost(peer.store) && !leaves(peer.store))
     }
 
     /// Returns the leaving stores that lead a region whose leader evict-leader will move.
-    fn still_leading(&self, view: &ClusterView, leaving: &BTreeSet<StoreId>) -> BTreeSet<StoreId> {
+    fn stores_being_evicted(
+        &self,
+        view: &ClusterView,
+        leaving: &BTreeSet<StoreId>,
+    ) -> BTreeSet<StoreId> {
         let evicts = |status: &SchedulerStatus| status.name == evict_leader::NAME && !status.paused;
         if leaving.is_empty() || !self.schedulers.list().iter().any(evicts) {
             return BTreeSet::new();
@@ -193,7 +209,7 @@ impl Leader {
         };
         self.tree
             .iter()
-            .filter(|info| info.led && !info.is_sentinel())
+            .filter(|info| info.leader_reported && !info.is_sentinel())
             .filter_map(|info| {
                 let from = info.leader?.store;
                 (leaving.contains(&from) && able(info, from)).then_some(from)

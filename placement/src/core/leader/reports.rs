@@ -8,13 +8,13 @@ use quorate_proto::wire::placement::ConditionReport;
 use quorate_proto::{RegionId, StoreId};
 
 use super::Leader;
-use crate::core::operators::End;
+use crate::core::operators::OperatorOutcome;
 use crate::core::report::{OrderRefusal, ReceivedReport};
-use crate::core::state::{ClusterState, StoreInfo, StoreLife};
+use crate::core::state::{ClusterState, PersistedStoreState, StoreInfo};
 
 /// The effects of processing a store's report.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Reported {
+pub struct ReportEffects {
     /// Whether any route changed.
     pub routes: bool,
     /// Number of regions that were rejected as stale.
@@ -35,8 +35,8 @@ impl Leader {
         let bars_older = version >= OPERATIONS_SINCE;
         for store in state.stores().values().filter(|store| !self.stores.is_lost(store, now)) {
             match self.stores.last(store.id) {
-                Some(heard) => version = version.min(heard.stats.known_version),
-                None if bars_older || store.life == StoreLife::Joining => {}
+                Some(contact) => version = version.min(contact.stats.known_version),
+                None if bars_older || store.persisted_state == PersistedStoreState::Joining => {}
                 None => return None,
             }
         }
@@ -44,15 +44,23 @@ impl Leader {
     }
 
     /// Processes a store's report.
-    pub fn report(&mut self, store: &StoreInfo, report: ReceivedReport, now: Instant) -> Reported {
+    pub fn report(
+        &mut self,
+        store: &StoreInfo,
+        report: ReceivedReport,
+        now: Instant,
+    ) -> ReportEffects {
         let now_ms = self.time_ms(now);
         self.loads.report(&report, now);
-        self.stores.heard(&report, now);
-        let ReceivedReport { regions, full, refusals, unled, hosted, unheard, .. } = report;
-        self.partitions.reported(store.id, &unheard, now);
-        self.responsiveness.store_reported(store.id, &unheard, now);
-        let mut reported =
-            Reported { activate: store.life == StoreLife::Joining, ..Reported::default() };
+        self.stores.last_seen(&report, now);
+        let ReceivedReport { regions, full, refusals, leaderless, hosted, unreachable, .. } =
+            report;
+        self.partitions.reported(store.id, &unreachable, now);
+        self.responsiveness.store_reported(store.id, &unreachable, now);
+        let mut reported = ReportEffects {
+            activate: store.persisted_state == PersistedStoreState::Joining,
+            ..ReportEffects::default()
+        };
         if full {
             self.operators.resend(store.id);
             let named: BTreeSet<RegionId> = regions.iter().map(|info| info.region.id).collect();
@@ -62,19 +70,21 @@ impl Leader {
             let gone: Vec<RegionId> = self
                 .tree
                 .iter()
-                .filter(|info| info.led && led(info.leader) && !named.contains(&info.region.id))
+                .filter(|info| {
+                    info.leader_reported && led(info.leader) && !named.contains(&info.region.id)
+                })
                 .map(|info| info.region.id)
                 .collect();
             for region in gone {
-                self.tree.not_led_by(region, store.id);
+                self.tree.clear_leader(region, store.id);
             }
         }
         for info in regions {
             let id = info.region.id;
-            match self.tree.offer(info) {
+            match self.tree.insert(info) {
                 Ok(offered) => {
                     for evicted in offered.evicted {
-                        self.watch.forget(evicted);
+                        self.changes.forget(evicted);
                         self.history.forget(evicted);
                         self.ages.forget(evicted);
                         self.responsiveness.forget(evicted);
@@ -85,11 +95,11 @@ impl Leader {
                         self.unsaved.insert(id);
                     }
                     if let Some(info) = self.tree.get(id) {
-                        self.ages.seen(info, now_ms);
+                        self.ages.observe(info, now_ms);
                         self.responsiveness.region_reported(info, full, now);
                         self.operators.observe(info, now_ms);
                         if let Some(leader) = info.leader {
-                            self.watch.leader(id, leader.store, info.term);
+                            self.changes.leader(id, leader.store, info.term);
                         }
                     }
                     self.touched.insert(id);
@@ -100,25 +110,25 @@ impl Leader {
         }
         self.traffic.record(&report.traffic, &self.tree, now_ms);
         while self.tree.forget_surplus().is_some() {}
-        reported.routes |= self.found(store.id, unled, now_ms);
-        self.weed_out(store.id, &hosted);
+        reported.routes |= self.learn_leaderless_regions(store.id, leaderless, now_ms);
+        self.destroy_stale_replicas(store.id, &hosted);
         for refusal in refusals {
-            self.refused(&refusal, store.id, now_ms);
+            self.on_order_refused(&refusal, store.id, now_ms);
         }
         reported
     }
 
-    fn refused(&mut self, refusal: &OrderRefusal, store: StoreId, now_ms: u64) {
+    fn on_order_refused(&mut self, refusal: &OrderRefusal, store: StoreId, now_ms: u64) {
         let OrderRefusal { operator, region, reason } = refusal;
         let what = format!("{store} did not carry out operator {operator}: {reason}");
-        self.history.note(*region, "store", what, now_ms);
+        self.history.record(*region, "store", what, now_ms);
         if let Some(region) = self.operators.refused(*operator, reason, &self.tree, now_ms) {
             let merges =
-                self.operators.of(region).is_some_and(|it| it.goal.merges_with().is_some());
+                self.operators.of(region).is_some_and(|it| it.goal.merge_target().is_some());
             if merges {
-                return self.give_up_merge(region, End::Refused(reason.clone()), now_ms);
+                return self.abort_merge(region, OperatorOutcome::Refused(reason.clone()), now_ms);
             }
-            self.give_up(region, End::Refused(reason.clone()), now_ms);
+            self.abort_operator(region, OperatorOutcome::Refused(reason.clone()), now_ms);
         }
     }
 
@@ -129,14 +139,14 @@ impl Leader {
         report: &ConditionReport,
         now: Instant,
     ) -> u64 {
-        let news = self.conditions.reported(process, report, now, self.time_ms(now));
-        news.into_iter().for_each(|news| self.journal.tell(news));
-        self.journal.last()
+        let events = self.conditions.reported(process, report, now, self.time_ms(now));
+        events.into_iter().for_each(|events| self.batcher.emit(events));
+        self.batcher.last()
     }
 
-    /// Calls [`StoreContacts::listens`](crate::core::stores::StoreContacts::listens).
-    pub fn listens(&mut self, now: Instant) {
-        self.stores.listens(now);
+    /// Calls [`StoreContacts::note_running`](crate::core::stores::StoreContacts::note_running).
+    pub fn note_running(&mut self, now: Instant) {
+        self.stores.note_running(now);
     }
 
     /// Records that a store's report stream has ended.

@@ -6,8 +6,10 @@ use thiserror::Error;
 
 use super::Leader;
 use crate::core::events::Severity;
-use crate::core::lifecycle::{self, CannotBe, MemberChange};
-use crate::core::operators::{Draft, End, Goal, Operator, Refused};
+use crate::core::lifecycle::{self, MemberChange, MemberChangeError};
+use crate::core::operators::{
+    Operator, OperatorCandidate, OperatorError, OperatorGoal, OperatorOutcome,
+};
 use crate::core::schedule::scatter;
 use crate::core::state::ClusterState;
 use crate::core::stores::StoreState;
@@ -21,9 +23,9 @@ pub enum TransferRefusal {
     #[error("{0} has no known leader now; try again in a few seconds")]
     NoLeader(RegionId),
     #[error("{region} has no up-to-date voter on {to}; its voters are on {voters}")]
-    NotAble { region: RegionId, to: StoreId, voters: String },
+    NoEligibleVoter { region: RegionId, to: StoreId, voters: String },
     #[error(transparent)]
-    Operator(#[from] Refused),
+    Operator(#[from] OperatorError),
 }
 
 /// An administrative action on a member.
@@ -42,20 +44,24 @@ pub enum MemberAction {
 impl Leader {
     /// Records an audit event. Returns its number in this term.
     pub fn audit(&mut self, text: String, now: Instant) -> u64 {
-        self.tell(Severity::Info, "audit", text, RegionId(0), self.time_ms(now));
-        self.journal.last()
+        self.emit(Severity::Info, "audit", text, RegionId(0), self.time_ms(now));
+        self.batcher.last()
     }
 
     /// Starts a split on request.
     ///
     /// # Errors
     /// If the region is busy or too many operators are running.
-    pub fn split(&mut self, draft: Draft, now: Instant) -> Result<u64, Refused> {
+    pub fn split(
+        &mut self,
+        candidate: OperatorCandidate,
+        now: Instant,
+    ) -> Result<u64, OperatorError> {
         let now_ms = self.time_ms(now);
-        let (region, goal) = (draft.region, draft.goal.clone());
-        let id = self.operators.begin(draft, now_ms)?;
-        if let (Some(info), Goal::Split { keys }) = (self.tree.get(region), goal) {
-            self.ages.split_on_request(info.region.range.clone(), &keys, now_ms);
+        let (region, goal) = (candidate.region, candidate.goal.clone());
+        let id = self.operators.start(candidate, now_ms)?;
+        if let (Some(info), OperatorGoal::Split { keys }) = (self.tree.get(region), goal) {
+            self.ages.record_manual_split(info.region.range.clone(), &keys, now_ms);
         }
         Ok(id)
     }
@@ -79,27 +85,27 @@ impl Leader {
     ) -> Result<Option<u64>, TransferRefusal> {
         let info = self.tree.get(region).ok_or(TransferRefusal::UnknownRegion(region))?;
         let from = info.leader.ok_or(TransferRefusal::NoLeader(region))?.store;
-        if from == to && info.led {
+        if from == to && info.leader_reported {
             return Ok(None);
         }
         if !info.can_lead_on(to) {
-            let able = info.region.peers.iter().filter(|peer| info.can_lead_on(peer.store));
-            let voters = able.map(|peer| peer.store.to_string()).collect::<Vec<_>>().join(", ");
-            return Err(TransferRefusal::NotAble { region, to, voters });
+            let eligible = info.region.peers.iter().filter(|peer| info.can_lead_on(peer.store));
+            let voters = eligible.map(|peer| peer.store.to_string()).collect::<Vec<_>>().join(", ");
+            return Err(TransferRefusal::NoEligibleVoter { region, to, voters });
         }
-        let draft = Draft {
+        let candidate = OperatorCandidate {
             region,
             epoch: info.region.epoch,
-            goal: Goal::TransferLeader { from, to },
+            goal: OperatorGoal::TransferLeader { from, to },
             by: "request",
             reason: format!("transfer to {to} on request"),
         };
         let now_ms = self.time_ms(now);
         let busy = self.operators.of(region).map(|operator| &operator.goal);
-        if matches!(busy, Some(Goal::TransferLeader { .. })) {
-            self.operators.end(region, End::Overtaken, now_ms);
+        if matches!(busy, Some(OperatorGoal::TransferLeader { .. })) {
+            self.operators.end(region, OperatorOutcome::Superseded, now_ms);
         }
-        Ok(Some(self.operators.begin(draft, now_ms)?))
+        Ok(Some(self.operators.start(candidate, now_ms)?))
     }
 
     /// Starts an operator. A membership change is first validated against the lifecycle rules, and
@@ -107,37 +113,39 @@ impl Leader {
     ///
     /// # Errors
     /// If a rule forbids the operator. Nothing changes in that case.
-    pub fn begin(
+    pub fn start_operator(
         &mut self,
         state: &ClusterState,
-        draft: Draft,
+        candidate: OperatorCandidate,
         force: bool,
         now: Instant,
-    ) -> Result<u64, Refused> {
-        let (region, now_ms) = (draft.region, self.time_ms(now));
-        self.operators.may_begin(region)?;
-        if draft.goal.merges_with().is_some() {
-            return self.begin_merge(state, draft, now);
+    ) -> Result<u64, OperatorError> {
+        let (region, now_ms) = (candidate.region, self.time_ms(now));
+        self.operators.check_start(region)?;
+        if candidate.goal.merge_target().is_some() {
+            return self.start_merge(state, candidate, now);
         }
-        let goal = draft.goal.clone();
-        let Goal::Members(change) = &goal else { return self.operators.begin(draft, now_ms) };
-        if !Self::may_plan(state) {
-            return Err(Refused::OldVersion);
+        let goal = candidate.goal.clone();
+        let OperatorGoal::Members(change) = &goal else {
+            return self.operators.start(candidate, now_ms);
+        };
+        if !Self::supports_plans(state) {
+            return Err(OperatorError::ReplicaChangesUnsupported);
         }
-        self.settle(state);
-        let info = self.tree.get(region).cloned().ok_or(Refused::UnknownRegion(region))?;
+        self.apply_settings(state);
+        let info = self.tree.get(region).cloned().ok_or(OperatorError::UnknownRegion(region))?;
         let group = self.group(state, &info, now);
         if group.leader.is_none() {
-            return Err(Refused::NoLeader(region));
+            return Err(OperatorError::NoLeader(region));
         }
         let (limits, records) = (state.settings().limits(), self.members.of(region));
         let records = |id| lifecycle::begin(&group, records, change, force, id, &limits, now_ms);
         // Validate with a dummy id: the real id exists only once the operator has started.
         records(0)?;
-        let id = self.operators.begin(draft, now_ms)?;
+        let id = self.operators.start(candidate, now_ms)?;
         let records = records(id)?;
         self.members.put(region, records);
-        self.limits.began(&goal, info.stats.bytes, now);
+        self.limits.consume(&goal, info.stats.bytes, now);
         self.touched.insert(region);
         Ok(id)
     }
@@ -153,15 +161,15 @@ impl Leader {
         change: MemberChange,
         force: bool,
         now: Instant,
-    ) -> Result<u64, Refused> {
-        let info = self.tree.get(region).cloned().ok_or(Refused::UnknownRegion(region))?;
+    ) -> Result<u64, OperatorError> {
+        let info = self.tree.get(region).cloned().ok_or(OperatorError::UnknownRegion(region))?;
         let partners = self.partners(state, region, &change, force, now).unwrap_or_default();
-        let goal = Goal::Members(change);
+        let goal = OperatorGoal::Members(change);
         if let (_, Some(to)) = goal.moves_replica() {
             match state.stores().get(&to).map(|store| self.stores.state(store, now)) {
                 Some(StoreState::Up) => {}
-                None => return Err(Refused::NoStore(to, "is not known to this cluster")),
-                Some(_) => return Err(Refused::NoStore(to, "is not up")),
+                None => return Err(OperatorError::NoStore(to, "is not known to this cluster")),
+                Some(_) => return Err(OperatorError::NoStore(to, "is not up")),
             }
         }
         let along: Vec<String> =
@@ -173,14 +181,15 @@ impl Leader {
             }
         };
         let what = format!("{goal}: {reason}");
-        let draft = Draft { region, epoch: info.region.epoch, goal, by: "request", reason };
-        let begun = self.begin(state, draft, force, now);
-        let what = match &begun {
+        let candidate =
+            OperatorCandidate { region, epoch: info.region.epoch, goal, by: "request", reason };
+        let started = self.start_operator(state, candidate, force, now);
+        let what = match &started {
             Ok(_) => what,
             Err(why) => format!("{what}; refused: {why}"),
         };
-        self.history.note(region, "request", what, self.time_ms(now));
-        begun
+        self.history.record(region, "request", what, self.time_ms(now));
+        started
     }
 
     /// Returns the voters that would leave along with those that `change` names, to keep the number
@@ -195,8 +204,8 @@ impl Leader {
         change: &MemberChange,
         force: bool,
         now: Instant,
-    ) -> Result<Vec<NodeId>, Refused> {
-        let info = self.tree.get(region).ok_or(Refused::UnknownRegion(region))?;
+    ) -> Result<Vec<NodeId>, OperatorError> {
+        let info = self.tree.get(region).ok_or(OperatorError::UnknownRegion(region))?;
         let group = self.group(state, info, now);
         let (limits, now_ms) = (state.settings().limits(), self.time_ms(now));
         let records = self.members.of(region);
@@ -215,7 +224,7 @@ impl Leader {
         action: MemberAction,
         force: bool,
         now: Instant,
-    ) -> Result<u64, Refused> {
+    ) -> Result<u64, OperatorError> {
         match action {
             MemberAction::Change(change) => self.change_replica(state, region, change, force, now),
             MemberAction::Hold => self.hold(region, store.into(), true, now).map(|()| 0),
@@ -229,15 +238,15 @@ impl Leader {
         region: RegionId,
         store: StoreId,
         now: Instant,
-    ) -> Result<u64, Refused> {
-        let operator = self.operators.of(region).ok_or(Refused::Idle(region))?;
+    ) -> Result<u64, OperatorError> {
+        let operator = self.operators.of(region).ok_or(OperatorError::NoOperator(region))?;
         let (id, node) = (operator.id, NodeId::from(store));
         // A voter leaves with a partner, which the operator does not name.
         let records = self.members.of(region).iter();
         let mut its = records.filter(|record| record.operator == id);
-        if !operator.goal.concerns(store) && !its.any(|record| record.node == node) {
+        if !operator.goal.involves(store) && !its.any(|record| record.node == node) {
             let what = operator.goal.to_string();
-            return Err(Refused::NotAbout { region, store, operator: id, what });
+            return Err(OperatorError::UnrelatedStore { region, store, operator: id, what });
         }
         self.cancel(id, now)?;
         Ok(id)
@@ -249,13 +258,13 @@ impl Leader {
         node: NodeId,
         held: bool,
         now: Instant,
-    ) -> Result<(), Refused> {
+    ) -> Result<(), OperatorError> {
         let now_ms = self.time_ms(now);
         let mut records = self.members.of(region).to_vec();
         let record = records.iter_mut().find(|record| record.node == node);
         let Some(record) = record else {
             let name = lifecycle::name(region, node);
-            return Err(CannotBe::NotA(
+            return Err(MemberChangeError::WrongRole(
                 name,
                 "member with a pending change",
                 lifecycle::title(region),
@@ -269,7 +278,7 @@ impl Leader {
             lifecycle::name(region, node),
             if held { "held" } else { "released" }
         );
-        self.history.note(region, "request", what, now_ms);
+        self.history.record(region, "request", what, now_ms);
         self.touched.insert(region);
         Ok(())
     }
@@ -278,42 +287,45 @@ impl Leader {
     ///
     /// # Errors
     /// If the operator is not running or can no longer be rolled back.
-    pub fn cancel(&mut self, id: u64, now: Instant) -> Result<(), Refused> {
+    pub fn cancel(&mut self, id: u64, now: Instant) -> Result<(), OperatorError> {
         let now_ms = self.time_ms(now);
         let operator: Operator =
-            self.operator(id).ok_or(Refused::UnknownOperator(id))?.operator.clone();
+            self.operator(id).ok_or(OperatorError::UnknownOperator(id))?.operator.clone();
         let region = operator.region;
         let joint = self.tree.get(region).is_some_and(|info| info.is_joint());
         if joint && operator.goal.changes_members() {
             let why = "a joint configuration is always completed";
-            return Err(Refused::Forward(id, why));
+            return Err(OperatorError::NotCancellable(id, why));
         }
         match &operator.goal {
-            Goal::Members(MemberChange::Remove { from }) => {
+            OperatorGoal::Members(MemberChange::Remove { from }) => {
                 let learns = self.tree.get(region).is_some_and(|info| {
                     let peer = info.region.peer_on((*from).into());
                     peer.is_none_or(|peer| peer.role == Role::Learner)
                 });
                 if learns {
-                    return Err(Refused::Forward(id, "a learner is removed in one step"));
+                    return Err(OperatorError::NotCancellable(
+                        id,
+                        "a learner is removed in one step",
+                    ));
                 }
             }
-            Goal::RollBackMerge { .. } => {
-                return Err(Refused::Forward(id, "a frozen region must be resumed"));
+            OperatorGoal::RollBackMerge { .. } => {
+                return Err(OperatorError::NotCancellable(id, "a frozen region must be resumed"));
             }
-            Goal::MergeInto { .. } => {
-                self.give_up_merge(region, End::Cancelled, now_ms);
+            OperatorGoal::MergeInto { .. } => {
+                self.abort_merge(region, OperatorOutcome::Cancelled, now_ms);
                 return Ok(());
             }
-            Goal::TransferLeader { .. }
-            | Goal::Split { .. }
-            | Goal::Members(_)
-            | Goal::LeaveJoint => {}
+            OperatorGoal::TransferLeader { .. }
+            | OperatorGoal::Split { .. }
+            | OperatorGoal::Members(_)
+            | OperatorGoal::LeaveJoint => {}
         }
         if operator.by == scatter::NAME {
             self.schedulers.scatter.cancel(region, now);
         }
-        self.give_up(region, End::Cancelled, now_ms);
+        self.abort_operator(region, OperatorOutcome::Cancelled, now_ms);
         self.touched.insert(region);
         Ok(())
     }

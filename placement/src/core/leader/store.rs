@@ -9,20 +9,20 @@ use thiserror::Error;
 
 use super::Leader;
 use super::availability::has_majority;
-use crate::core::command::{Command, JoinRefusal, Joining, NOTES_SINCE};
-use crate::core::filter::{Filtered, hindrance, in_words};
-use crate::core::lifecycle::Aim;
-use crate::core::operators::Refused;
+use crate::core::command::{Command, JoinRefusal, OUTCOMES_SINCE, StoreJoinRequest};
+use crate::core::filter::{FilterReason, describe_filtered, filter_store};
+use crate::core::lifecycle::MemberIntent;
+use crate::core::operators::OperatorError;
 use crate::core::replacement;
 use crate::core::rule::RuleRole;
-use crate::core::state::{ClusterState, StoreLife};
+use crate::core::state::{ClusterState, PersistedStoreState};
 use crate::core::stores::StoreState;
 use crate::core::tree::RegionStatus;
 use crate::core::view::ClusterView;
 
 /// A store counts as leaving for this long after its removal is approved, regardless of the
 /// replicated state, because the command may not be applied yet.
-const LET_GO: Duration = Duration::from_secs(10);
+const REMOVAL_APPROVAL_TTL: Duration = Duration::from_secs(10);
 
 /// The reason why removing a store, or cancelling its removal, is refused.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -38,17 +38,17 @@ pub enum RemoveRefusal {
         "{store} cannot leave: {region} has {voters} voters, and no other store is up that could \
          take the one on {store}; add a store first, or lower `replicas`"
     )]
-    NoRoom { store: StoreId, region: RegionId, voters: usize },
+    TooFewStores { store: StoreId, region: RegionId, voters: usize },
     #[error(
         "{store} cannot leave: no other store may take its voter of {region}, where the rules are \
          `{rules}`: {why}; add a store that fits, or change the rules"
     )]
-    NoPlace { store: StoreId, region: RegionId, rules: String, why: String },
+    NoEligibleStore { store: StoreId, region: RegionId, rules: String, why: String },
     #[error(
         "{store} cannot leave: the voter of {region} on {other}, which is leaving or down, would \
          have no other place to go; add a store first"
     )]
-    Needed { store: StoreId, other: StoreId, region: RegionId },
+    NeededAsTarget { store: StoreId, other: StoreId, region: RegionId },
     #[error(
         "{store} cannot leave: {region} has no live majority, so its replicas cannot be changed. Start \
          the stores that are down; if they are permanently lost, see `quorate recover plan`"
@@ -59,14 +59,14 @@ pub enum RemoveRefusal {
     #[error("{0} is not up, or is the store being replaced: name a store that is up")]
     NotUp(StoreId),
     #[error(
-        "choosing a replacement store requires cluster_version {NOTES_SINCE}: upgrade \
+        "choosing a replacement store requires cluster_version {OUTCOMES_SINCE}: upgrade \
          all placement members and all stores, then run `quorate settings set \
-         cluster_version={NOTES_SINCE}`; until then `quorate store remove --dead` leaves the choice \
+         cluster_version={OUTCOMES_SINCE}`; until then `quorate store remove --dead` leaves the choice \
          to placement"
     )]
-    OldReplace,
+    ReplaceUnsupported,
     #[error(transparent)]
-    Operator(#[from] Refused),
+    Operator(#[from] OperatorError),
 }
 
 /// The result of approving a store replacement.
@@ -77,7 +77,7 @@ pub struct Replacement {
     /// Number of replicas that must move.
     pub replicas: u64,
     /// Regions whose voter cannot move to the replacement store, with the reason.
-    pub elsewhere: Vec<(RegionId, Filtered)>,
+    pub elsewhere: Vec<(RegionId, FilterReason)>,
 }
 
 impl Leader {
@@ -89,7 +89,7 @@ impl Leader {
     pub fn may_use_address(
         &self,
         state: &ClusterState,
-        joining: &Joining,
+        joining: &StoreJoinRequest,
         now: Instant,
     ) -> Result<(), JoinRefusal> {
         let own = state.store_of(joining);
@@ -128,68 +128,77 @@ impl Leader {
         dead: bool,
         now: Instant,
     ) -> Result<(Command, u64), RemoveRefusal> {
-        if !Self::may_plan(state) {
-            return Err(Refused::OldVersion.into());
+        if !Self::supports_plans(state) {
+            return Err(OperatorError::ReplicaChangesUnsupported.into());
         }
         let store = state.stores().get(&id).ok_or(RemoveRefusal::Unknown(id))?;
-        let life = |life| Command::ChangeStore { store: id, life };
+        let change_state =
+            |change_state| Command::ChangeStore { store: id, persisted_state: change_state };
         let hosted = self.tree.iter().filter(|info| info.region.peer_on(id).is_some());
         let replicas = hosted.count() as u64;
-        match (store.life, cancel) {
-            (StoreLife::Left, _) => return Err(RemoveRefusal::Left(id)),
-            (StoreLife::Leaving { .. }, true) => {
-                self.let_go.remove(&id);
-                return Ok((life(StoreLife::Active), replicas));
+        match (store.persisted_state, cancel) {
+            (PersistedStoreState::Left, _) => return Err(RemoveRefusal::Left(id)),
+            (PersistedStoreState::Leaving { .. }, true) => {
+                self.approved_removals.remove(&id);
+                return Ok((change_state(PersistedStoreState::Active), replicas));
             }
-            (StoreLife::Joining | StoreLife::Active, true) => {
+            (PersistedStoreState::Joining | PersistedStoreState::Active, true) => {
                 return Err(RemoveRefusal::NotLeaving(id));
             }
-            (StoreLife::Joining | StoreLife::Active | StoreLife::Leaving { .. }, false) => {}
+            (
+                PersistedStoreState::Joining
+                | PersistedStoreState::Active
+                | PersistedStoreState::Leaving { .. },
+                false,
+            ) => {}
         }
         // A repeated removal request keeps the replacement store that was named earlier.
-        let to = match store.life {
-            StoreLife::Leaving { to, .. } => to,
-            StoreLife::Joining | StoreLife::Active | StoreLife::Left => None,
+        let to = match store.persisted_state {
+            PersistedStoreState::Leaving { to, .. } => to,
+            PersistedStoreState::Joining
+            | PersistedStoreState::Active
+            | PersistedStoreState::Left => None,
         };
         if dead && self.stores.is_alive(id, now) {
             return Err(RemoveRefusal::Alive(id));
         }
         self.check_majorities(state, id, dead, now)?;
-        self.let_go.retain(|_, at| now.since(*at) < LET_GO);
-        let (mut others, mut going) = (BTreeSet::new(), BTreeSet::new());
+        self.approved_removals.retain(|_, at| now.since(*at) < REMOVAL_APPROVAL_TTL);
+        let (mut others, mut departing) = (BTreeSet::new(), BTreeSet::new());
         for other in state.stores().values().filter(|other| other.id != id) {
-            let doing = match self.let_go.contains_key(&other.id) {
+            let store_state = match self.approved_removals.contains_key(&other.id) {
                 true => StoreState::Leaving,
                 false => self.stores.state(other, now),
             };
-            match doing {
+            match store_state {
                 StoreState::Up | StoreState::Joining | StoreState::Suspect => {
                     others.insert(other.id)
                 }
-                StoreState::Down | StoreState::Leaving => going.insert(other.id),
+                StoreState::Down | StoreState::Leaving => departing.insert(other.id),
                 StoreState::Left => false,
             };
         }
         let view = self.view(state, now);
-        self.find_places(&view, id, &others)?;
+        self.check_targets(&view, id, &others)?;
         // Replicas on other leaving or down stores need a target too, and this store may be their
         // only one. A dead store is no target, so the check does not apply to it.
         if !dead {
             let with_it: BTreeSet<StoreId> = others.iter().copied().chain([id]).collect();
-            for other in going {
+            for other in departing {
                 let Err(
-                    RemoveRefusal::NoRoom { region, .. } | RemoveRefusal::NoPlace { region, .. },
-                ) = self.find_places(&view, other, &others)
+                    RemoveRefusal::TooFewStores { region, .. }
+                    | RemoveRefusal::NoEligibleStore { region, .. },
+                ) = self.check_targets(&view, other, &others)
                 else {
                     continue;
                 };
-                if self.find_places(&view, other, &with_it).is_ok() {
-                    return Err(RemoveRefusal::Needed { store: id, other, region });
+                if self.check_targets(&view, other, &with_it).is_ok() {
+                    return Err(RemoveRefusal::NeededAsTarget { store: id, other, region });
                 }
             }
         }
-        self.let_go.insert(id, now);
-        Ok((life(StoreLife::Leaving { dead, to }), replicas))
+        self.approved_removals.insert(id, now);
+        Ok((change_state(PersistedStoreState::Leaving { dead, to }), replicas))
     }
 
     /// Refuses a removal that waits for a region without a live majority. A store that is declared
@@ -213,7 +222,7 @@ impl Leader {
     }
 
     /// Checks that all voters on `from` could eventually move to `others`.
-    fn find_places(
+    fn check_targets(
         &self,
         view: &ClusterView,
         from: StoreId,
@@ -231,12 +240,12 @@ impl Leader {
             if !votes_on(from) || !is_needed {
                 continue;
             }
-            let has_room = others.iter().any(|other| !votes_on(*other));
-            if !has_room || others.len() < voters {
+            let has_capacity = others.iter().any(|other| !votes_on(*other));
+            if !has_capacity || others.len() < voters {
                 let region = info.region.id;
-                return Err(RemoveRefusal::NoRoom { store: from, region, voters });
+                return Err(RemoveRefusal::TooFewStores { store: from, region, voters });
             }
-            self.find_place(view, info, from, others)?;
+            self.check_target(view, info, from, others)?;
         }
         Ok(())
     }
@@ -257,12 +266,12 @@ impl Leader {
         if with == id || self.stores.state(other, now) != StoreState::Up {
             return Err(RemoveRefusal::NotUp(with));
         }
-        if !state.takes_notes() {
-            return Err(RemoveRefusal::OldReplace);
+        if !state.supports_outcomes() {
+            return Err(RemoveRefusal::ReplaceUnsupported);
         }
         let (_, replicas) = self.remove_store(state, id, false, true, now)?;
-        let life = StoreLife::Leaving { dead: true, to: Some(with) };
-        let command = Command::ChangeStore { store: id, life };
+        let change_state = PersistedStoreState::Leaving { dead: true, to: Some(with) };
+        let command = Command::ChangeStore { store: id, persisted_state: change_state };
         let mut view = self.view(state, now);
         let mut elsewhere = Vec::new();
         for info in self.tree.iter() {
@@ -270,7 +279,7 @@ impl Leader {
             if !info.region.peers.iter().any(votes) {
                 continue;
             }
-            match replacement::why_not(&view, info, id, with) {
+            match replacement::named_store_obstacle(&view, info, id, with) {
                 Some(why) => elsewhere.push((info.region.id, why)),
                 // This replica reduces the space available for the next one.
                 None => {
@@ -286,7 +295,7 @@ impl Leader {
 
     /// Checks that the voter on `from` could eventually move to one of `others`, after running
     /// changes finish. Transient filters are ignored.
-    fn find_place(
+    fn check_target(
         &self,
         view: &ClusterView,
         info: &RegionStatus,
@@ -296,7 +305,7 @@ impl Leader {
         let records = self.members.of(info.region.id);
         let learns = |peer: &Peer| {
             let node = NodeId::from(peer.store);
-            records.iter().any(|record| record.node == node && record.aim == Aim::Learn)
+            records.iter().any(|record| record.node == node && record.intent == MemberIntent::Learn)
         };
         // A learner that will be promoted or removed does not block a store.
         let mut then = info.clone();
@@ -309,13 +318,15 @@ impl Leader {
         let mut filtered = Vec::new();
         for store in others {
             let Some(there) = view.stores.get(store) else { continue };
-            match hindrance(view, &then, there, role, Some(from)).filter(Filtered::lasts) {
+            match filter_store(view, &then, there, role, Some(from))
+                .filter(FilterReason::is_permanent)
+            {
                 None => return Ok(()),
                 Some(why) => filtered.push((*store, why)),
             }
         }
         let rules = view.rules_of(info).iter().map(ToString::to_string).collect::<Vec<_>>();
-        let (rules, why) = (rules.join("; "), in_words(&filtered));
-        Err(RemoveRefusal::NoPlace { store: from, region: info.region.id, rules, why })
+        let (rules, why) = (rules.join("; "), describe_filtered(&filtered));
+        Err(RemoveRefusal::NoEligibleStore { store: from, region: info.region.id, rules, why })
     }
 }

@@ -10,8 +10,8 @@ use super::group::{Group, MemberStatus};
 ///
 /// This applies to growth only; a swap is always one for one.
 pub fn safe_batch(voters: usize, candidates: usize, target: usize) -> usize {
-    let most = candidates.min(target.saturating_sub(voters));
-    (1..=most).rev().find(|batch| (voters + batch) % 2 == 1).unwrap_or(0)
+    let max = candidates.min(target.saturating_sub(voters));
+    (1..=max).rev().find(|batch| (voters + batch) % 2 == 1).unwrap_or(0)
 }
 
 /// Returns the best `count` candidates. Prefers those that add the most new failure domains, then

@@ -8,31 +8,31 @@ use thiserror::Error;
 use super::batch::safe_batch;
 use super::group::{Group, MemberStatus};
 use super::limits::LifecycleLimits;
-use super::proof::{NoProof, can_commit, proof};
-use super::{Aim, MemberChange, MemberRecord, MemberState, ReplicaRole};
+use super::safety::{UnsafeChange, can_commit, check_joint_change};
+use super::{MemberChange, MemberIntent, MemberRecord, MemberState, ReplicaRole};
 
 /// The reason why a membership change is refused.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[allow(missing_docs, reason = "the error messages document the variants")]
-pub enum CannotBe {
+pub enum MemberChangeError {
     #[error("{0} is in a joint configuration; try again once it has left it")]
     Joint(String),
     #[error("{0} has a replica of {1} already")]
-    There(String, String),
+    AlreadyMember(String, String),
     #[error("{0} has no replica of {1}")]
-    NotThere(String, String),
+    NotMember(String, String),
     #[error("{0} is not a {1} of {2}")]
-    NotA(String, &'static str, String),
+    WrongRole(String, &'static str, String),
     #[error(
         "no voter of {0} would be left: move the last one to another store, or raise `replicas` to 3 \
          first"
     )]
-    NoneLeft(String),
+    NoVoterLeft(String),
     #[error(
         "{title} has {voters} voters and needs {target}: a voter is removed only in exchange for \
          another one, or if the request is forced"
     )]
-    Needed { title: String, voters: usize, target: usize },
+    TooFewVoters { title: String, voters: usize, target: usize },
     #[error(
         "with {voters} voters and a target of {target}, {candidates} learners cannot be promoted: \
          the number of voters must stay odd, so {needs}"
@@ -41,7 +41,7 @@ pub enum CannotBe {
     #[error("no other voter of {0} can be removed with it, and the number of voters must stay odd")]
     NoPartner(String),
     #[error(transparent)]
-    NoProof(#[from] NoProof),
+    Unsafe(#[from] UnsafeChange),
 }
 
 /// Returns the records after `operator` starts `change`. With `force`, the change may leave fewer
@@ -57,20 +57,20 @@ pub fn begin(
     operator: u64,
     limits: &LifecycleLimits,
     now_ms: u64,
-) -> Result<Vec<MemberRecord>, CannotBe> {
+) -> Result<Vec<MemberRecord>, MemberChangeError> {
     if group.is_joint() {
-        return Err(CannotBe::Joint(group.title()));
+        return Err(MemberChangeError::Joint(group.title()));
     }
     can_commit(group)?;
-    let mut work = WishWork { group, records: records.to_vec(), operator, limits, now_ms };
+    let mut builder = ChangeBuilder { group, records: records.to_vec(), operator, limits, now_ms };
     match change {
-        MemberChange::Add { to, role } => work.add(*to, *role)?,
-        MemberChange::Move { from, to } => work.exchange(*from, *to)?,
-        MemberChange::Remove { from } => work.remove(*from, force)?,
-        MemberChange::Promote { nodes } => work.promote(nodes)?,
-        MemberChange::Demote { nodes } => work.demote(nodes, force)?,
+        MemberChange::Add { to, role } => builder.add(*to, *role)?,
+        MemberChange::Move { from, to } => builder.exchange(*from, *to)?,
+        MemberChange::Remove { from } => builder.remove(*from, force)?,
+        MemberChange::Promote { nodes } => builder.promote(nodes)?,
+        MemberChange::Demote { nodes } => builder.demote(nodes, force)?,
     }
-    Ok(work.records)
+    Ok(builder.records)
 }
 
 /// Returns the members that would be removed or demoted along with those that `change` names,
@@ -85,19 +85,19 @@ pub fn partners(
     force: bool,
     limits: &LifecycleLimits,
     now_ms: u64,
-) -> Result<Vec<NodeId>, CannotBe> {
-    if !change.takes_partners() {
+) -> Result<Vec<NodeId>, MemberChangeError> {
+    if !change.needs_partners() {
         return Ok(Vec::new());
     }
     let (named, after) = (change.nodes(), begin(group, records, change, force, 0, limits, now_ms)?);
     let goes = |record: &&MemberRecord| {
         let before = records.iter().find(|before| before.node == record.node);
-        before.map(|before| before.aim) != Some(record.aim) && !named.contains(&record.node)
+        before.map(|before| before.intent) != Some(record.intent) && !named.contains(&record.node)
     };
     Ok(after.iter().filter(goes).map(|record| record.node).collect())
 }
 
-struct WishWork<'a> {
+struct ChangeBuilder<'a> {
     group: &'a Group,
     records: Vec<MemberRecord>,
     operator: u64,
@@ -105,10 +105,10 @@ struct WishWork<'a> {
     now_ms: u64,
 }
 
-impl WishWork<'_> {
-    fn member(&self, node: NodeId) -> Result<&MemberStatus, CannotBe> {
+impl ChangeBuilder<'_> {
+    fn member(&self, node: NodeId) -> Result<&MemberStatus, MemberChangeError> {
         let (name, title) = (self.group.name(node), self.group.title());
-        self.group.on(node).ok_or(CannotBe::NotThere(name, title))
+        self.group.on(node).ok_or(MemberChangeError::NotMember(name, title))
     }
 
     fn record(&mut self, node: NodeId) -> Option<&mut MemberRecord> {
@@ -122,69 +122,78 @@ impl WishWork<'_> {
         self.records.push(record);
     }
 
-    fn add(&mut self, node: NodeId, role: ReplicaRole) -> Result<(), CannotBe> {
+    fn add(&mut self, node: NodeId, role: ReplicaRole) -> Result<(), MemberChangeError> {
         let joins = self.records.iter().any(|record| {
             record.node == node && matches!(record.state, MemberState::Joining { .. })
         });
         if self.group.on(node).is_some() || joins {
-            return Err(CannotBe::There(self.group.name(node), self.group.title()));
+            return Err(MemberChangeError::AlreadyMember(
+                self.group.name(node),
+                self.group.title(),
+            ));
         }
-        let aim = match role {
-            ReplicaRole::Standard => Aim::Vote { replacing: None },
-            ReplicaRole::Analytics => Aim::Learn,
+        let intent = match role {
+            ReplicaRole::Standard => MemberIntent::Vote { replacing: None },
+            ReplicaRole::Analytics => MemberIntent::Learn,
         };
-        self.put(MemberRecord::joining(node, aim, self.limits, self.now_ms));
+        self.put(MemberRecord::joining(node, intent, self.limits, self.now_ms));
         Ok(())
     }
 
-    fn exchange(&mut self, from: NodeId, to: NodeId) -> Result<(), CannotBe> {
+    fn exchange(&mut self, from: NodeId, to: NodeId) -> Result<(), MemberChangeError> {
         let old = self.member(from)?.clone();
         let votes = old.role == Role::Voter;
-        let learns = self.record(from).map(|record| record.aim) == Some(Aim::Learn);
-        let aim = match (votes, learns) {
-            (true, _) => Aim::Vote { replacing: Some(from) },
-            (false, true) => Aim::Learn,
-            (false, false) => Aim::Vote { replacing: None },
+        let learns = self.record(from).map(|record| record.intent) == Some(MemberIntent::Learn);
+        let intent = match (votes, learns) {
+            (true, _) => MemberIntent::Vote { replacing: Some(from) },
+            (false, true) => MemberIntent::Learn,
+            (false, false) => MemberIntent::Vote { replacing: None },
         };
         let now_ms = self.now_ms;
         match self.group.on(to).map(|member| member.role) {
-            None => self.put(MemberRecord::joining(to, aim, self.limits, now_ms)),
+            None => self.put(MemberRecord::joining(to, intent, self.limits, now_ms)),
             // A standby learner is the first choice when a voter must be replaced.
             Some(Role::Learner) if votes => {
-                let stands_by = self
-                    .record(to)
-                    .filter(|record| matches!(record.aim, Aim::Vote { replacing: None }));
-                let Some(record) = stands_by else {
-                    return Err(CannotBe::There(self.group.name(to), self.group.title()));
+                let standby = self.record(to).filter(|record| {
+                    matches!(record.intent, MemberIntent::Vote { replacing: None })
+                });
+                let Some(record) = standby else {
+                    return Err(MemberChangeError::AlreadyMember(
+                        self.group.name(to),
+                        self.group.title(),
+                    ));
                 };
-                record.aim = aim;
+                record.intent = intent;
                 record.held = false;
                 record.enter(MemberState::Syncing, "being rechecked to replace a voter", now_ms);
-                record.pace.restart(now_ms);
+                record.catch_up.restart(now_ms);
             }
             Some(Role::Learner | Role::Voter | Role::IncomingVoter | Role::DemotingVoter) => {
-                return Err(CannotBe::There(self.group.name(to), self.group.title()));
+                return Err(MemberChangeError::AlreadyMember(
+                    self.group.name(to),
+                    self.group.title(),
+                ));
             }
         }
-        let leave = Aim::Leave { replaced_by: Some(to) };
+        let leave = MemberIntent::Leave { replaced_by: Some(to) };
         let state = if votes { MemberState::Active } else { MemberState::StandbyLearner };
         // If the move is aborted, a learner keeps its data and its intent.
-        let former = (!votes).then_some(aim);
+        let former = (!votes).then_some(intent);
         self.put(MemberRecord {
-            former,
-            ..MemberRecord::found(self.group, &old, leave, state, now_ms)
+            former_intent: former,
+            ..MemberRecord::for_existing(self.group, &old, leave, state, now_ms)
         });
         Ok(())
     }
 
-    fn remove(&mut self, node: NodeId, force: bool) -> Result<(), CannotBe> {
+    fn remove(&mut self, node: NodeId, force: bool) -> Result<(), MemberChangeError> {
         let old = self.member(node)?.clone();
-        let leave = Aim::Leave { replaced_by: None };
+        let leave = MemberIntent::Leave { replaced_by: None };
         if old.role != Role::Voter {
             match self.record(node) {
-                Some(record) => record.aim = leave,
+                Some(record) => record.intent = leave,
                 None => {
-                    let found = MemberRecord::found(
+                    let found = MemberRecord::for_existing(
                         self.group,
                         &old,
                         leave,
@@ -198,15 +207,15 @@ impl WishWork<'_> {
         }
         let voters = self.group.voters().count();
         if voters == 1 {
-            return Err(CannotBe::NoneLeft(self.group.title()));
+            return Err(MemberChangeError::NoVoterLeft(self.group.title()));
         }
-        let mut going = vec![old];
+        let mut leaving = vec![old];
         if voters % 2 == 1 {
-            going.push(self.partner(&going[0])?);
+            leaving.push(self.partner(&leaving[0])?);
         }
-        self.check_fewer(&going, force)?;
-        for member in going {
-            self.put(MemberRecord::found(
+        self.check_shrink(&leaving, force)?;
+        for member in leaving {
+            self.put(MemberRecord::for_existing(
                 self.group,
                 &member,
                 leave,
@@ -219,9 +228,9 @@ impl WishWork<'_> {
 
     /// Chooses the voter to remove along with `with`. Prefers a dead one, then one that is already
     /// leaving, then one that shares its failure domain with others. Never chooses the leader.
-    fn partner(&self, with: &MemberStatus) -> Result<MemberStatus, CannotBe> {
+    fn partner(&self, with: &MemberStatus) -> Result<MemberStatus, MemberChangeError> {
         let group = self.group;
-        let twins = |member: &MemberStatus| {
+        let colocated = |member: &MemberStatus| {
             let same = |other: &&MemberStatus| {
                 other.peer != member.peer
                     && other.peer != with.peer
@@ -230,50 +239,54 @@ impl WishWork<'_> {
             group.voters().filter(same).count()
         };
         let leaves = |member: &MemberStatus| {
-            self.records
-                .iter()
-                .any(|record| record.node == member.node && matches!(record.aim, Aim::Leave { .. }))
+            self.records.iter().any(|record| {
+                record.node == member.node && matches!(record.intent, MemberIntent::Leave { .. })
+            })
         };
         let others = group.voters().filter(|member| {
             member.peer != with.peer
                 && Some(member.peer) != group.leader
-                && self.proves(&[with.peer, member.peer])
+                && self.can_demote(&[with.peer, member.peer])
         });
         let best = others.min_by_key(|member| {
-            (member.alive, !leaves(member), usize::MAX - twins(member), member.node)
+            (member.alive, !leaves(member), usize::MAX - colocated(member), member.node)
         });
-        best.cloned().ok_or_else(|| CannotBe::NoPartner(group.title()))
+        best.cloned().ok_or_else(|| MemberChangeError::NoPartner(group.title()))
     }
 
     /// Returns whether these voters can be demoted together, assuming that none is the leader.
-    fn proves(&self, going: &[PeerId]) -> bool {
+    fn can_demote(&self, leaving: &[PeerId]) -> bool {
         let leaderless = Group { leader: None, ..self.group.clone() };
-        proof(&leaderless, &[], going).is_ok()
+        check_joint_change(&leaderless, &[], leaving).is_ok()
     }
 
-    fn check_fewer(&self, going: &[MemberStatus], force: bool) -> Result<(), CannotBe> {
+    fn check_shrink(&self, leaving: &[MemberStatus], force: bool) -> Result<(), MemberChangeError> {
         let (voters, target) = (self.group.voters().count(), self.group.target);
-        let peers: Vec<PeerId> = going.iter().map(|member| member.peer).collect();
+        let peers: Vec<PeerId> = leaving.iter().map(|member| member.peer).collect();
         let leaderless = Group { leader: None, ..self.group.clone() };
-        proof(&leaderless, &[], &peers)?;
-        if voters - going.len() < target && !force {
-            return Err(CannotBe::Needed { title: self.group.title(), voters, target });
+        check_joint_change(&leaderless, &[], &peers)?;
+        if voters - leaving.len() < target && !force {
+            return Err(MemberChangeError::TooFewVoters {
+                title: self.group.title(),
+                voters,
+                target,
+            });
         }
         Ok(())
     }
 
-    fn promote(&mut self, nodes: &[NodeId]) -> Result<(), CannotBe> {
+    fn promote(&mut self, nodes: &[NodeId]) -> Result<(), MemberChangeError> {
         let (voters, target) = (self.group.voters().count(), self.group.target);
         for node in nodes {
             if self.member(*node)?.role != Role::Learner {
                 let (name, title) = (self.group.name(*node), self.group.title());
-                return Err(CannotBe::NotA(name, "learner", title));
+                return Err(MemberChangeError::WrongRole(name, "learner", title));
             }
         }
         let mut candidates: BTreeSet<NodeId> = nodes.iter().copied().collect();
         candidates.extend(self.records.iter().filter(|record| is_waiting(record)).map(|r| r.node));
         if safe_batch(voters, candidates.len(), target) == 0 {
-            return Err(CannotBe::Unpaired {
+            return Err(MemberChangeError::Unpaired {
                 voters,
                 target,
                 candidates: candidates.len(),
@@ -285,57 +298,62 @@ impl WishWork<'_> {
         }
         for node in nodes {
             let member = self.member(*node)?.clone();
-            let (now_ms, aim) = (self.now_ms, Aim::Vote { replacing: None });
+            let (now_ms, intent) = (self.now_ms, MemberIntent::Vote { replacing: None });
             let operator = self.operator;
             match self.record(*node) {
                 Some(record) => {
-                    record.former = Some(record.aim);
+                    record.former_intent = Some(record.intent);
                     record.operator = operator;
-                    record.aim = aim;
+                    record.intent = intent;
                     record.held = false;
                     if record.state == MemberState::KeepAsLearner
                         || record.state == MemberState::StandbyLearner
                     {
                         record.enter(MemberState::Syncing, "being rechecked on request", now_ms);
-                        record.pace.restart(now_ms);
+                        record.catch_up.restart(now_ms);
                     }
                 }
                 None => {
-                    let found =
-                        MemberRecord::found(self.group, &member, aim, MemberState::Syncing, now_ms);
+                    let found = MemberRecord::for_existing(
+                        self.group,
+                        &member,
+                        intent,
+                        MemberState::Syncing,
+                        now_ms,
+                    );
                     // Its purpose is unknown, so keep it as a learner if the promotion is aborted.
-                    self.put(MemberRecord { former: Some(Aim::Learn), ..found });
+                    self.put(MemberRecord { former_intent: Some(MemberIntent::Learn), ..found });
                 }
             }
         }
         Ok(())
     }
 
-    fn demote(&mut self, nodes: &[NodeId], force: bool) -> Result<(), CannotBe> {
-        let mut going = Vec::new();
+    fn demote(&mut self, nodes: &[NodeId], force: bool) -> Result<(), MemberChangeError> {
+        let mut leaving = Vec::new();
         for node in &nodes.iter().copied().collect::<BTreeSet<_>>() {
             let member = self.member(*node)?;
             if member.role != Role::Voter {
                 let (name, title) = (self.group.name(*node), self.group.title());
-                return Err(CannotBe::NotA(name, "voter", title));
+                return Err(MemberChangeError::WrongRole(name, "voter", title));
             }
-            going.push(member.clone());
+            leaving.push(member.clone());
         }
         let voters = self.group.voters().count();
-        if voters <= going.len() {
-            return Err(CannotBe::NoneLeft(self.group.title()));
+        if voters <= leaving.len() {
+            return Err(MemberChangeError::NoVoterLeft(self.group.title()));
         }
-        if (voters - going.len()).is_multiple_of(2)
-            && let Some(first) = going.first().cloned()
+        if (voters - leaving.len()).is_multiple_of(2)
+            && let Some(first) = leaving.first().cloned()
         {
-            going.push(self.partner(&first)?);
+            leaving.push(self.partner(&first)?);
         }
-        self.check_fewer(&going, force)?;
-        for member in going {
-            self.put(MemberRecord::found(
+        self.check_shrink(&leaving, force)?;
+        for member in leaving {
+            self.put(MemberRecord::for_existing(
                 self.group,
                 &member,
-                Aim::Learn,
+                MemberIntent::Learn,
                 MemberState::Active,
                 self.now_ms,
             ));
@@ -346,6 +364,6 @@ impl WishWork<'_> {
 
 /// Returns whether the record is a learner that is waiting for promotion.
 fn is_waiting(record: &MemberRecord) -> bool {
-    matches!(record.aim, Aim::Vote { replacing: None })
+    matches!(record.intent, MemberIntent::Vote { replacing: None })
         && (record.state == MemberState::StandbyLearner || record.state.ready_since().is_some())
 }

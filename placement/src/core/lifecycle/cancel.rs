@@ -2,7 +2,7 @@
 
 use quorate_proto::NodeId;
 
-use super::{Aim, MemberRecord, MemberState};
+use super::{MemberIntent, MemberRecord, MemberState};
 
 /// Returns the records after `operator` is aborted, with `why` as their reason. Before the joint
 /// change, everything is rolled back; after it, the remaining steps are completed. `votes` returns
@@ -17,52 +17,54 @@ pub fn cancel(
     let mut kept = records.to_vec();
     for record in &mut kept {
         // A standby learner that was to replace a voter returns to standby.
-        if let Aim::Vote { replacing: Some(old) } = record.aim
+        if let MemberIntent::Vote { replacing: Some(old) } = record.intent
             && record.operator != operator
             && records.iter().any(|other| other.node == old && other.operator == operator)
             && !votes(record.node)
         {
-            record.aim = Aim::Vote { replacing: None };
+            record.intent = MemberIntent::Vote { replacing: None };
             record.enter(MemberState::StandbyLearner, why, now_ms);
         }
         if record.operator != operator {
             continue;
         }
         record.operator = 0;
-        if let Some(former) = record.former.take()
+        if let Some(former) = record.former_intent.take()
             && !votes(record.node)
         {
-            record.aim = former;
+            record.intent = former;
             let state = match former {
-                Aim::Learn => MemberState::KeepAsLearner,
-                Aim::Vote { .. } | Aim::Leave { .. } => MemberState::StandbyLearner,
+                MemberIntent::Learn => MemberState::KeepAsLearner,
+                MemberIntent::Vote { .. } | MemberIntent::Leave { .. } => {
+                    MemberState::StandbyLearner
+                }
             };
             record.enter(state, why, now_ms);
             continue;
         }
-        match (record.aim, record.state) {
+        match (record.intent, record.state) {
             // Remove a new learner. If it still appears later, its record detects that.
-            (Aim::Vote { .. } | Aim::Learn, MemberState::Joining { .. }) => {
-                record.aim = Aim::Leave { replaced_by: None };
+            (MemberIntent::Vote { .. } | MemberIntent::Learn, MemberState::Joining { .. }) => {
+                record.intent = MemberIntent::Leave { replaced_by: None };
                 record.enter(MemberState::Removed, why, now_ms);
             }
-            (Aim::Vote { .. } | Aim::Learn, _) if !votes(record.node) => {
-                record.aim = Aim::Leave { replaced_by: None };
+            (MemberIntent::Vote { .. } | MemberIntent::Learn, _) if !votes(record.node) => {
+                record.intent = MemberIntent::Leave { replaced_by: None };
                 why.clone_into(&mut record.reason);
             }
             // It was already demoted, so complete its removal.
-            (Aim::Leave { .. }, _) if !votes(record.node) => {
-                record.aim = Aim::Leave { replaced_by: None };
+            (MemberIntent::Leave { .. }, _) if !votes(record.node) => {
+                record.intent = MemberIntent::Leave { replaced_by: None };
             }
             // A voter remains a voter.
-            (Aim::Vote { .. } | Aim::Learn | Aim::Leave { .. }, _) => {
-                record.aim = Aim::Vote { replacing: None };
+            (MemberIntent::Vote { .. } | MemberIntent::Learn | MemberIntent::Leave { .. }, _) => {
+                record.intent = MemberIntent::Vote { replacing: None };
                 record.enter(MemberState::Active, why, now_ms);
             }
         }
     }
     kept.retain(|record| {
-        record.state != MemberState::Active || !matches!(record.aim, Aim::Vote { .. })
+        record.state != MemberState::Active || !matches!(record.intent, MemberIntent::Vote { .. })
     });
     kept
 }

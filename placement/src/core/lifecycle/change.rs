@@ -4,7 +4,7 @@
 use quorate_proto::{NodeId, PeerId};
 
 use super::{MemberRecord, ReplicaRole};
-use crate::core::events::News;
+use crate::core::events::PendingEvent;
 
 /// A requested change of a group's members. It never changes a configuration directly: it creates
 /// records ([`super::begin`]), from which the state machine proceeds.
@@ -37,12 +37,12 @@ impl MemberChange {
     }
 
     /// Returns whether unnamed voters may have to change too, because voters leave in pairs.
-    pub fn takes_partners(&self) -> bool {
+    pub fn needs_partners(&self) -> bool {
         matches!(self, MemberChange::Remove { .. } | MemberChange::Demote { .. })
     }
 
     /// Describes the change, using `name` to display nodes.
-    pub fn in_words(&self, name: impl Fn(NodeId) -> String) -> String {
+    pub fn describe(&self, name: impl Fn(NodeId) -> String) -> String {
         // The same notation as `Group::names`.
         let list =
             |nodes: &[NodeId]| nodes.iter().map(|node| name(*node)).collect::<Vec<_>>().join("+");
@@ -90,11 +90,11 @@ pub enum ConfStep {
 
 /// The result of one lifecycle step.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Stepped {
+pub struct StepResult {
     /// The updated records.
     pub records: Vec<MemberRecord>,
     /// The next action.
     pub next: ConfStep,
     /// The resulting events in order, such as `member-joined`, `member-ready`, `member-promoted`.
-    pub news: Vec<News>,
+    pub events: Vec<PendingEvent>,
 }

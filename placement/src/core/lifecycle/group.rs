@@ -76,15 +76,15 @@ impl Group {
         unapplied(self.committed, member.applied)
     }
 
-    /// Describes the member's apply lag if it exceeds `most` entries.
-    pub fn lags_in_applying(&self, member: &MemberStatus, most: u64) -> Option<String> {
+    /// Describes the member's apply lag if it exceeds `max` entries.
+    pub fn apply_lag(&self, member: &MemberStatus, max: u64) -> Option<String> {
         let unapplied = self.unapplied(member);
-        (unapplied > most)
+        (unapplied > max)
             .then(|| format!("has the log but is {unapplied} entries behind in applying"))
     }
 
     /// Returns the member that is the leader.
-    pub fn led_by(&self) -> Option<&MemberStatus> {
+    pub fn leader_member(&self) -> Option<&MemberStatus> {
         self.leader.and_then(|leader| self.peer(leader))
     }
 

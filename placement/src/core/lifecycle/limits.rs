@@ -50,4 +50,4 @@ pub const MAX_LAG: u64 = quorate_consensus::multi_raft::MAX_BEHIND;
 
 /// How long a removed member's record is kept, so that a late configuration change that adds it
 /// back is detected and undone.
-pub(super) const REMEMBER_REMOVED_MS: u64 = 600_000;
+pub(super) const REMOVED_RETENTION_MS: u64 = 600_000;

@@ -38,13 +38,13 @@
 mod batch;
 mod begin;
 mod cancel;
+mod catch_up;
 mod change;
 mod group;
 mod limits;
 mod next;
 mod observe;
-mod pace;
-mod proof;
+mod safety;
 mod step;
 
 use std::fmt;
@@ -52,13 +52,13 @@ use std::fmt;
 use quorate_proto::{NodeId, PeerId};
 
 pub use batch::{choose, safe_batch};
-pub use begin::{CannotBe, begin, partners};
+pub use begin::{MemberChangeError, begin, partners};
 pub use cancel::cancel;
-pub use change::{ConfChange, ConfStep, MemberChange, Stepped};
+pub use catch_up::CatchUpProgress;
+pub use change::{ConfChange, ConfStep, MemberChange, StepResult};
 pub use group::{Group, MemberStatus, name, title};
 pub use limits::{LifecycleLimits, MAX_LAG};
-pub use pace::CatchUpPace;
-pub use proof::{NoProof, proof};
+pub use safety::{UnsafeChange, check_joint_change};
 pub use step::step;
 
 /// The purpose of a replica.
@@ -82,7 +82,7 @@ impl ReplicaRole {
 
 /// The role that a member is meant to end up in.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Aim {
+pub enum MemberIntent {
     /// It is to become a voter.
     Vote {
         /// The voter that it replaces in one joint change. `None` for growth, which is in pairs.
@@ -200,7 +200,7 @@ impl fmt::Display for MemberState {
     }
 }
 
-/// The lifecycle record of a member in transition. Replicated, except for its [`CatchUpPace`].
+/// The lifecycle record of a member in transition. Replicated, except for its [`CatchUpProgress`].
 #[derive(Clone, Debug, PartialEq)]
 pub struct MemberRecord {
     /// The node that hosts the member.
@@ -208,7 +208,7 @@ pub struct MemberRecord {
     /// Its peer id; 0 until one is allocated.
     pub peer: PeerId,
     /// The role that it is meant to end up in.
-    pub aim: Aim,
+    pub intent: MemberIntent,
     /// Its current state.
     pub state: MemberState,
     /// When it entered this state.
@@ -217,7 +217,7 @@ pub struct MemberRecord {
     pub joined_ms: u64,
     /// A learner's intent before its promotion or move started. It is restored if that operator is
     /// aborted.
-    pub former: Option<Aim>,
+    pub former_intent: Option<MemberIntent>,
     /// Whether it lags and has made no progress for too long. It is ignored until it progresses.
     pub stale: bool,
     /// The start and end of its last ready period, which it may soon resume.
@@ -232,57 +232,62 @@ pub struct MemberRecord {
     /// a later configuration proves its removal; an earlier configuration is merely stale.
     pub seen: u64,
     /// Its catch-up progress, as measured by this placement leader.
-    pub pace: CatchUpPace,
+    pub catch_up: CatchUpProgress,
 }
 
 impl MemberRecord {
     /// Creates the record of a member that starts to join.
-    pub fn joining(node: NodeId, aim: Aim, limits: &LifecycleLimits, now_ms: u64) -> Self {
+    pub fn joining(
+        node: NodeId,
+        intent: MemberIntent,
+        limits: &LifecycleLimits,
+        now_ms: u64,
+    ) -> Self {
         let state = MemberState::Joining { deadline_ms: now_ms + limits.join_ms };
-        Self::new(node, aim, state, now_ms)
+        Self::new(node, intent, state, now_ms)
     }
 
     /// Creates a record for an existing member that has none.
-    pub fn found(
+    pub fn for_existing(
         group: &Group,
         member: &MemberStatus,
-        aim: Aim,
+        intent: MemberIntent,
         state: MemberState,
         now_ms: u64,
     ) -> Self {
         let (peer, seen) = (member.peer, group.conf_ver);
-        Self { peer, seen, ..Self::new(member.node, aim, state, now_ms) }
+        Self { peer, seen, ..Self::new(member.node, intent, state, now_ms) }
     }
 
-    fn new(node: NodeId, aim: Aim, state: MemberState, now_ms: u64) -> Self {
+    fn new(node: NodeId, intent: MemberIntent, state: MemberState, now_ms: u64) -> Self {
         Self {
             node,
             peer: PeerId(0),
-            aim,
+            intent,
             state,
             since_ms: now_ms,
             joined_ms: now_ms,
-            former: None,
+            former_intent: None,
             stale: false,
             was_ready_ms: None,
             held: false,
             reason: String::new(),
             operator: 0,
             seen: 0,
-            pace: CatchUpPace::new(now_ms),
+            catch_up: CatchUpProgress::new(now_ms),
         }
     }
 
     /// Returns the purpose of the replica.
     pub fn role(&self) -> ReplicaRole {
-        match self.aim {
-            Aim::Learn => ReplicaRole::Analytics,
-            Aim::Vote { .. } | Aim::Leave { .. } => ReplicaRole::Standard,
+        match self.intent {
+            MemberIntent::Learn => ReplicaRole::Analytics,
+            MemberIntent::Vote { .. } | MemberIntent::Leave { .. } => ReplicaRole::Standard,
         }
     }
 
     /// Returns whether a change is pending; false for a member in a steady state.
-    pub fn is_on_its_way(&self) -> bool {
+    pub fn has_pending_change(&self) -> bool {
         match self.state {
             MemberState::Joining { .. }
             | MemberState::Syncing
@@ -292,7 +297,10 @@ impl MemberRecord {
             | MemberState::Active
             | MemberState::Zombie => true,
             MemberState::StandbyLearner | MemberState::KeepAsLearner => {
-                matches!(self.aim, Aim::Leave { .. } | Aim::Vote { replacing: Some(_) })
+                matches!(
+                    self.intent,
+                    MemberIntent::Leave { .. } | MemberIntent::Vote { replacing: Some(_) }
+                )
             }
             MemberState::Removed => false,
         }
@@ -306,20 +314,26 @@ impl MemberRecord {
             let MemberRecord {
                 was_ready_ms: _,
                 reason: _,
-                pace: _,
+                catch_up: _,
                 node,
                 peer,
-                aim,
+                intent,
                 state,
                 since_ms,
                 joined_ms,
-                former,
+                former_intent,
                 stale,
                 held,
                 operator,
                 seen,
             } = *record;
-            (node, peer, aim, state, (since_ms, joined_ms, former, stale, held, operator, seen))
+            (
+                node,
+                peer,
+                intent,
+                state,
+                (since_ms, joined_ms, former_intent, stale, held, operator, seen),
+            )
         };
         durable(self) == durable(other)
     }
@@ -334,7 +348,7 @@ impl MemberRecord {
     }
 
     /// Records that the member, ready since `ready_ms`, is no longer ready.
-    fn lapsed(&mut self, ready_ms: u64, now_ms: u64) {
+    fn end_ready_period(&mut self, ready_ms: u64, now_ms: u64) {
         self.was_ready_ms = Some((ready_ms, now_ms));
     }
 

@@ -3,10 +3,10 @@
 use quorate_proto::{NodeId, Role};
 
 use super::group::MemberStatus;
-use super::limits::{LifecycleLimits, REMEMBER_REMOVED_MS};
-use super::proof::can_commit;
+use super::limits::{LifecycleLimits, REMOVED_RETENTION_MS};
+use super::safety::can_commit;
 use super::step::LifecycleStep;
-use super::{Aim, MemberRecord, MemberState};
+use super::{MemberIntent, MemberRecord, MemberState};
 use crate::core::events::Severity;
 
 impl LifecycleStep<'_> {
@@ -26,11 +26,11 @@ impl LifecycleStep<'_> {
                     if record.seen == 0 {
                         record.seen = self.group.conf_ver;
                     }
-                    self.is_there(&mut record, &member);
+                    self.observe_present(&mut record, &member);
                     true
                 }
                 None if record.seen != 0 && record.seen >= self.group.conf_ver => true,
-                None => self.is_not_there(&mut record),
+                None => self.observe_absent(&mut record),
             };
             if keep {
                 self.records.push(record);
@@ -45,14 +45,14 @@ impl LifecycleStep<'_> {
         let replaced: Vec<NodeId> = self
             .records
             .iter()
-            .filter_map(|record| match record.aim {
-                Aim::Vote { replacing } => replacing,
-                Aim::Learn | Aim::Leave { .. } => None,
+            .filter_map(|record| match record.intent {
+                MemberIntent::Vote { replacing } => replacing,
+                MemberIntent::Learn | MemberIntent::Leave { .. } => None,
             })
             .collect();
         let group = self.group;
         self.records.retain(|record| {
-            !matches!(record.aim, Aim::Leave { replaced_by: Some(_) })
+            !matches!(record.intent, MemberIntent::Leave { replaced_by: Some(_) })
                 || replaced.contains(&record.node)
                 || group.on(record.node).is_none_or(|member| member.role != Role::Voter)
         });
@@ -64,16 +64,21 @@ impl LifecycleStep<'_> {
         let group = self.group;
         for member in group.members.iter().filter(|member| member.role == Role::DemotingVoter) {
             if self.records.iter().all(|record| record.node != member.node) {
-                let leave = Aim::Leave { replaced_by: None };
-                let found =
-                    MemberRecord::found(group, member, leave, MemberState::Active, self.now_ms);
+                let leave = MemberIntent::Leave { replaced_by: None };
+                let found = MemberRecord::for_existing(
+                    group,
+                    member,
+                    leave,
+                    MemberState::Active,
+                    self.now_ms,
+                );
                 self.records.push(found);
             }
         }
     }
 
     /// Updates the record of a member that is not in the configuration. Returns whether to keep it.
-    fn is_not_there(&mut self, record: &mut MemberRecord) -> bool {
+    fn observe_absent(&mut self, record: &mut MemberRecord) -> bool {
         match record.state {
             MemberState::Joining { deadline_ms } if self.now_ms >= deadline_ms => {
                 // An appended entry may still be applied. Keep the record, so that the learner is
@@ -82,9 +87,9 @@ impl LifecycleStep<'_> {
                     "not in the applied configuration after {} ms: rolled back",
                     self.limits.join_ms
                 );
-                record.aim = Aim::Leave { replaced_by: None };
+                record.intent = MemberIntent::Leave { replaced_by: None };
                 record.enter(MemberState::Removed, why, self.now_ms);
-                self.tell(
+                self.emit(
                     record.node,
                     "member-join-failed",
                     Severity::Warning,
@@ -95,11 +100,12 @@ impl LifecycleStep<'_> {
             MemberState::Joining { .. } => true,
             MemberState::Removed => {
                 if can_commit(self.group).is_err() {
-                    remember(record, self.limits, self.now_ms);
+                    extend_retention(record, self.limits, self.now_ms);
                 }
-                let lately = self.now_ms.saturating_sub(record.since_ms) < memory_ms(self.limits);
+                let is_recent =
+                    self.now_ms.saturating_sub(record.since_ms) < retention_ms(self.limits);
                 // Keep a join that a user cancelled until a user releases it.
-                record.held || (record.peer.0 != 0 && lately)
+                record.held || (record.peer.0 != 0 && is_recent)
             }
             MemberState::Syncing
             | MemberState::Ready { .. }
@@ -109,75 +115,79 @@ impl LifecycleStep<'_> {
             | MemberState::KeepAsLearner
             | MemberState::Active
             | MemberState::Zombie => {
-                let why = match (record.state, record.aim) {
+                let why = match (record.state, record.intent) {
                     (MemberState::Zombie, _) => "was a zombie",
-                    (_, Aim::Leave { replaced_by: Some(_) }) => "replaced",
-                    (_, Aim::Leave { replaced_by: None }) => "on request",
-                    (_, Aim::Vote { .. } | Aim::Learn) => "by an external change",
+                    (_, MemberIntent::Leave { replaced_by: Some(_) }) => "replaced",
+                    (_, MemberIntent::Leave { replaced_by: None }) => "on request",
+                    (_, MemberIntent::Vote { .. } | MemberIntent::Learn) => "by an external change",
                 };
-                record.aim = Aim::Leave { replaced_by: None };
+                record.intent = MemberIntent::Leave { replaced_by: None };
                 record.enter(MemberState::Removed, why, self.now_ms);
-                self.tell(record.node, "member-removed", Severity::Info, "removed");
+                self.emit(record.node, "member-removed", Severity::Info, "removed");
                 true
             }
         }
     }
 
-    fn is_there(&mut self, record: &mut MemberRecord, member: &MemberStatus) {
-        record.pace.observe(member, self.group, self.limits, self.now_ms);
+    fn observe_present(&mut self, record: &mut MemberRecord, member: &MemberStatus) {
+        record.catch_up.observe(member, self.group, self.limits, self.now_ms);
         match member.role {
             Role::Voter | Role::DemotingVoter => {
                 if record.state != MemberState::Active {
-                    let replaced = match record.aim {
-                        Aim::Vote { replacing } => replacing,
-                        Aim::Learn | Aim::Leave { .. } => None,
+                    let replaced = match record.intent {
+                        MemberIntent::Vote { replacing } => replacing,
+                        MemberIntent::Learn | MemberIntent::Leave { .. } => None,
                     };
                     record.enter(MemberState::Active, String::new(), self.now_ms);
                     record.operator = 0;
-                    record.former = None;
+                    record.former_intent = None;
                     self.promoted.push((record.node, replaced));
-                    if let Aim::Vote { replacing } = &mut record.aim {
+                    if let MemberIntent::Vote { replacing } = &mut record.intent {
                         *replacing = None;
                     }
                 }
             }
             Role::IncomingVoter => {
-                match record.aim {
-                    Aim::Vote { .. } => {}
+                match record.intent {
+                    MemberIntent::Vote { .. } => {}
                     // The operator was aborted while the `EnterJoint` order was in flight. A joint
                     // configuration is never rolled back, so the member becomes a voter anyway.
-                    Aim::Learn | Aim::Leave { .. } => record.aim = Aim::Vote { replacing: None },
+                    MemberIntent::Learn | MemberIntent::Leave { .. } => {
+                        record.intent = MemberIntent::Vote { replacing: None }
+                    }
                 }
                 let ready_ms = record.state.ready_since().unwrap_or(self.now_ms);
                 let state = MemberState::Promoting { ready_ms };
                 record.enter(state, "the joint configuration is in effect", self.now_ms);
             }
-            Role::Learner => self.is_learner(record, member),
+            Role::Learner => self.observe_learner(record, member),
         }
     }
 
-    fn is_learner(&mut self, record: &mut MemberRecord, member: &MemberStatus) {
+    fn observe_learner(&mut self, record: &mut MemberRecord, member: &MemberStatus) {
         match record.state {
             MemberState::Joining { .. } => {
                 record.enter(MemberState::Syncing, String::new(), self.now_ms);
-                self.tell(record.node, "member-joined", Severity::Info, "joined as learner");
+                self.emit(record.node, "member-joined", Severity::Info, "joined as learner");
                 let at = self.progress(record, member);
-                self.tell(record.node, "member-syncing", Severity::Info, &at);
+                self.emit(record.node, "member-syncing", Severity::Info, &at);
             }
             // A compensating change removes it again.
             MemberState::Removed => {}
             MemberState::Active => {
-                let (state, reason) = match record.aim {
-                    Aim::Leave { .. } => (MemberState::StandbyLearner, "demoted, to be removed"),
-                    Aim::Learn => (MemberState::KeepAsLearner, "demoted on request"),
-                    Aim::Vote { .. } => (MemberState::StandbyLearner, "demoted"),
+                let (state, reason) = match record.intent {
+                    MemberIntent::Leave { .. } => {
+                        (MemberState::StandbyLearner, "demoted, to be removed")
+                    }
+                    MemberIntent::Learn => (MemberState::KeepAsLearner, "demoted on request"),
+                    MemberIntent::Vote { .. } => (MemberState::StandbyLearner, "demoted"),
                 };
                 record.enter(state, reason, self.now_ms);
-                self.tell(record.node, "member-demoted", Severity::Info, "demoted to learner");
+                self.emit(record.node, "member-demoted", Severity::Info, "demoted to learner");
             }
             MemberState::Zombie if member.silent_ms < self.limits.zombie_ms => {
                 record.enter(MemberState::Syncing, "responding again", self.now_ms);
-                self.tell(record.node, "member-back", Severity::Info, "is back before removal");
+                self.emit(record.node, "member-back", Severity::Info, "is back before removal");
             }
             MemberState::Zombie => {}
             MemberState::Syncing
@@ -190,26 +200,29 @@ impl LifecycleStep<'_> {
                 if silent_ms >= self.limits.zombie_ms && !record.held {
                     let why = format!("no contact for {} s", silent_ms / 1_000);
                     record.enter(MemberState::Zombie, why, self.now_ms);
-                    self.tell(record.node, "member-zombie", Severity::Warning, "is a zombie");
+                    self.emit(record.node, "member-zombie", Severity::Warning, "is a zombie");
                     return;
                 }
-                self.catches_up(record, member);
+                self.update_readiness(record, member);
             }
         }
     }
 }
 
 /// Returns how long a removed member's record is kept.
-fn memory_ms(limits: &LifecycleLimits) -> u64 {
-    REMEMBER_REMOVED_MS.max(limits.join_ms.saturating_mul(3))
+fn retention_ms(limits: &LifecycleLimits) -> u64 {
+    REMOVED_RETENTION_MS.max(limits.join_ms.saturating_mul(3))
 }
 
 /// Extends the retention of a removed member that was never seen in a configuration. A late order
 /// may still add it, and that entry stays in the log for as long as the group has no leader or no
 /// quorum. The timer restarts only rarely, because each restart is replicated.
-pub(super) fn remember(record: &mut MemberRecord, limits: &LifecycleLimits, now_ms: u64) {
+pub(super) fn extend_retention(record: &mut MemberRecord, limits: &LifecycleLimits, now_ms: u64) {
     let age_ms = now_ms.saturating_sub(record.since_ms);
-    if record.state == MemberState::Removed && record.seen == 0 && age_ms >= memory_ms(limits) / 2 {
+    if record.state == MemberState::Removed
+        && record.seen == 0
+        && age_ms >= retention_ms(limits) / 2
+    {
         record.since_ms = now_ms;
     }
 }

@@ -2,13 +2,13 @@
 
 use quorate_proto::{NodeId, PeerId, RegionId, Role};
 
-use super::change::{ConfChange, ConfStep, Stepped};
+use super::change::{ConfChange, ConfStep, StepResult};
 use super::group::{Group, MemberStatus};
 use super::limits::LifecycleLimits;
-use super::observe::remember;
-use super::proof::proof;
-use super::{Aim, MemberRecord, MemberState, next};
-use crate::core::events::{News, Severity};
+use super::observe::extend_retention;
+use super::safety::check_joint_change;
+use super::{MemberIntent, MemberRecord, MemberState, next};
+use crate::core::events::{PendingEvent, Severity};
 
 /// Updates the records from the reported group and returns the next action and the new events.
 pub fn step(
@@ -16,10 +16,10 @@ pub fn step(
     records: &[MemberRecord],
     limits: &LifecycleLimits,
     now_ms: u64,
-) -> Stepped {
+) -> StepResult {
     if records.iter().any(|record| record.seen > group.conf_ver) {
         let next = ConfStep::Wait("its newest configuration is not reported yet".to_owned());
-        return Stepped { records: records.to_vec(), next, news: Vec::new() };
+        return StepResult { records: records.to_vec(), next, events: Vec::new() };
     }
     if group.leader.is_none() {
         // Without a leader's report the member list may be stale, so it shows neither joins nor
@@ -29,24 +29,24 @@ pub fn step(
             false => ConfStep::Wait("the group has no reporting leader".to_owned()),
         };
         let mut records = records.to_vec();
-        records.iter_mut().for_each(|record| remember(record, limits, now_ms));
-        return Stepped { records, next, news: Vec::new() };
+        records.iter_mut().for_each(|record| extend_retention(record, limits, now_ms));
+        return StepResult { records, next, events: Vec::new() };
     }
-    let mut look = LifecycleStep {
+    let mut ctx = LifecycleStep {
         group,
         limits,
         now_ms,
         records: records.to_vec(),
-        news: Vec::new(),
+        events: Vec::new(),
         promoted: Vec::new(),
         newly_ready: Vec::new(),
     };
-    look.observe();
-    look.tell_promoted();
-    let next = next::next(&mut look);
-    look.settle(&next);
+    ctx.observe();
+    ctx.emit_promoted();
+    let next = next::next(&mut ctx);
+    ctx.settle(&next);
     check(group, &next);
-    Stepped { records: look.records, next, news: look.news }
+    StepResult { records: ctx.records, next, events: ctx.events }
 }
 
 /// Asserts the safety of a step before it is issued, independently of the records: a joint change
@@ -60,7 +60,7 @@ fn check(group: &Group, next: &ConfStep) {
     let ConfStep::Change(change) = next else { return };
     match change {
         ConfChange::EnterJoint { promote, demote } => {
-            let proven = proof(group, promote, demote);
+            let proven = check_joint_change(group, promote, demote);
             assert!(proven.is_ok(), "{}: {promote:?} for {demote:?}: {proven:?}", group.id);
         }
         ConfChange::AddLearner { node, peer } => {
@@ -69,7 +69,7 @@ fn check(group: &Group, next: &ConfStep) {
             assert!(is_new, "{}: {peer} is used again", group.id);
         }
         ConfChange::LeaveJoint => {
-            let is_demoted = group.led_by().is_some_and(|it| it.role == Role::DemotingVoter);
+            let is_demoted = group.leader_member().is_some_and(|it| it.role == Role::DemotingVoter);
             assert!(!is_demoted, "{}: the leader is left without a vote", group.id);
         }
         ConfChange::RemoveLearner { peer } => {
@@ -86,7 +86,7 @@ pub(super) struct LifecycleStep<'a> {
     pub(super) limits: &'a LifecycleLimits,
     pub(super) now_ms: u64,
     pub(super) records: Vec<MemberRecord>,
-    news: Vec<News>,
+    events: Vec<PendingEvent>,
     /// The members that became voters, each with the voter that it replaced.
     pub(super) promoted: Vec<(NodeId, Option<NodeId>)>,
     /// The members that became ready in this step. Their event is recorded once the next action is
@@ -95,13 +95,13 @@ pub(super) struct LifecycleStep<'a> {
 }
 
 impl LifecycleStep<'_> {
-    pub(super) fn tell(&mut self, node: NodeId, kind: &str, severity: Severity, what: &str) {
-        self.say(node, kind, severity, format!("{} {what}", self.group.subject(node)));
+    pub(super) fn emit(&mut self, node: NodeId, kind: &str, severity: Severity, what: &str) {
+        self.push_event(node, kind, severity, format!("{} {what}", self.group.subject(node)));
     }
 
-    fn say(&mut self, node: NodeId, kind: &str, severity: Severity, text: String) {
-        let news = News::new(severity, kind, text, self.now_ms);
-        self.news.push(news.of(self.group.id).about(node));
+    fn push_event(&mut self, node: NodeId, kind: &str, severity: Severity, text: String) {
+        let events = PendingEvent::new(severity, kind, text, self.now_ms);
+        self.events.push(events.of(self.group.id).with_node(node));
     }
 
     /// Returns members that are no longer chosen for promotion to `Ready`, and drops the records of
@@ -130,10 +130,11 @@ impl LifecycleStep<'_> {
                 true => format!("ready, waiting for a partner (voters {voters}, target {target})"),
                 false => format!("ready (voters {voters}, target {target})"),
             };
-            self.tell(node, "member-ready", Severity::Info, &what);
+            self.emit(node, "member-ready", Severity::Info, &what);
         }
         self.records.retain(|record| {
-            record.state != MemberState::Active || !matches!(record.aim, Aim::Vote { .. })
+            record.state != MemberState::Active
+                || !matches!(record.intent, MemberIntent::Vote { .. })
         });
     }
 
@@ -141,29 +142,29 @@ impl LifecycleStep<'_> {
         match member.snapshot {
             Some((sent, total)) => format!("syncing, snapshot {sent} of {total} bytes"),
             None => {
-                let (matched, last) = (record.pace.matched().0, self.group.last_index.0);
+                let (matched, last) = (record.catch_up.matched().0, self.group.last_index.0);
                 format!("syncing, match {matched} of {last}")
             }
         }
     }
 
     /// Moves a learner from syncing to ready, and back if it falls behind.
-    pub(super) fn catches_up(&mut self, record: &mut MemberRecord, member: &MemberStatus) {
-        let ready = record.pace.ready(member, self.group, self.limits, self.now_ms);
-        if record.pace.moves() {
+    pub(super) fn update_readiness(&mut self, record: &mut MemberRecord, member: &MemberStatus) {
+        let ready = record.catch_up.ready(member, self.group, self.limits, self.now_ms);
+        if record.catch_up.is_progressing() {
             record.stale = false;
         }
         match (record.state, ready) {
-            (MemberState::Syncing, Ok(())) => match record.aim {
-                Aim::Learn => self.stays_a_learner(record),
-                Aim::Vote { .. } | Aim::Leave { .. } => {
+            (MemberState::Syncing, Ok(())) => match record.intent {
+                MemberIntent::Learn => self.keep_as_learner(record),
+                MemberIntent::Vote { .. } | MemberIntent::Leave { .. } => {
                     let ready_ms = record.ready_since(self.limits, self.now_ms);
                     record.enter(MemberState::Ready { ready_ms }, String::new(), self.now_ms);
                     self.newly_ready.push(record.node);
                 }
             },
             (MemberState::Syncing, Err(why)) => {
-                if !self.is_stale(record, member, &why) {
+                if !self.mark_if_stale(record, member, &why) {
                     record.reason = why;
                 }
             }
@@ -173,28 +174,28 @@ impl LifecycleStep<'_> {
                 | MemberState::Promoting { ready_ms },
                 Err(why),
             ) => {
-                record.lapsed(ready_ms, self.now_ms);
+                record.end_ready_period(ready_ms, self.now_ms);
                 let what = format!("is no longer ready: {why}");
                 record.enter(MemberState::Syncing, why, self.now_ms);
-                self.tell(record.node, "member-behind", Severity::Info, &what);
+                self.emit(record.node, "member-behind", Severity::Info, &what);
             }
             (MemberState::Ready { ready_ms } | MemberState::Promoting { ready_ms }, Ok(())) => {
                 let over = self.now_ms.saturating_sub(ready_ms) >= self.limits.promotion_ms;
                 if over && !record.held {
-                    self.stands_by(record, "the promotion window is over");
+                    self.move_to_standby(record, "the promotion window is over");
                 }
             }
             (MemberState::Pairing { deadline_ms, .. }, Ok(())) => {
                 if self.now_ms >= deadline_ms && !record.held {
-                    self.stands_by(record, "no partner became ready in time");
+                    self.move_to_standby(record, "no partner became ready in time");
                 }
             }
-            (MemberState::StandbyLearner, Ok(())) if record.aim == Aim::Learn => {
-                self.stays_a_learner(record);
+            (MemberState::StandbyLearner, Ok(())) if record.intent == MemberIntent::Learn => {
+                self.keep_as_learner(record);
             }
             (MemberState::StandbyLearner | MemberState::KeepAsLearner, Ok(())) => {}
             (MemberState::StandbyLearner | MemberState::KeepAsLearner, Err(why)) => {
-                self.is_stale(record, member, &why);
+                self.mark_if_stale(record, member, &why);
             }
             // Handled by the caller.
             (
@@ -207,24 +208,29 @@ impl LifecycleStep<'_> {
         }
     }
 
-    fn stays_a_learner(&mut self, record: &mut MemberRecord) {
+    fn keep_as_learner(&mut self, record: &mut MemberRecord) {
         record.enter(MemberState::KeepAsLearner, "an analytics replica", self.now_ms);
-        self.tell(record.node, "member-ready", Severity::Info, "ready, stays a learner");
+        self.emit(record.node, "member-ready", Severity::Info, "ready, stays a learner");
     }
 
     /// Marks a lagging learner as stale if it has stalled for too long. Returns whether it just
     /// became stale.
-    fn is_stale(&mut self, record: &mut MemberRecord, member: &MemberStatus, why: &str) -> bool {
-        let stalled = record.pace.is_stalled(member, self.group, self.limits, self.now_ms);
+    fn mark_if_stale(
+        &mut self,
+        record: &mut MemberRecord,
+        member: &MemberStatus,
+        why: &str,
+    ) -> bool {
+        let stalled = record.catch_up.is_stalled(member, self.group, self.limits, self.now_ms);
         if !stalled || record.held || record.stale {
             return false;
         }
-        let still = self.now_ms.saturating_sub(record.pace.moved_ms()) / 1_000;
+        let still = self.now_ms.saturating_sub(record.catch_up.active_ms()) / 1_000;
         let reason = format!("no progress for {still} s: {why}");
         let stays = self.enter_standby(record, &reason);
         record.stale = true;
         let what = format!("is stale, {reason}{stays}");
-        self.tell(record.node, "member-stale", Severity::Warning, &what);
+        self.emit(record.node, "member-stale", Severity::Warning, &what);
         true
     }
 
@@ -233,23 +239,25 @@ impl LifecycleStep<'_> {
         record.enter(MemberState::StandbyLearner, why, self.now_ms);
         // No operator drives a learner that was copied by a split or is in the placement group.
         let pursued = record.operator != 0 && self.group.id != RegionId(0);
-        match &mut record.aim {
-            Aim::Vote { replacing } if !pursued => {
+        match &mut record.intent {
+            MemberIntent::Vote { replacing } if !pursued => {
                 let old = replacing.take();
                 old.map(|old| format!(", {} stays", self.group.name(old))).unwrap_or_default()
             }
-            Aim::Vote { .. } | Aim::Learn | Aim::Leave { .. } => String::new(),
+            MemberIntent::Vote { .. } | MemberIntent::Learn | MemberIntent::Leave { .. } => {
+                String::new()
+            }
         }
     }
 
-    fn stands_by(&mut self, record: &mut MemberRecord, why: &str) {
+    fn move_to_standby(&mut self, record: &mut MemberRecord, why: &str) {
         let stays = self.enter_standby(record, why);
         let what = format!("is now a standby learner: {why}{stays}");
-        self.tell(record.node, "member-standby", Severity::Info, &what);
+        self.emit(record.node, "member-standby", Severity::Info, &what);
     }
 
     /// Records one event for all members that were promoted in one joint change.
-    fn tell_promoted(&mut self) {
+    fn emit_promoted(&mut self) {
         let promoted = std::mem::take(&mut self.promoted);
         let Some((first, replaced)) = promoted.first().copied() else { return };
         let names = self.group.subjects(promoted.iter().map(|(node, _)| *node));
@@ -259,6 +267,6 @@ impl LifecycleStep<'_> {
         };
         let voters = self.group.voters().count();
         let text = format!("{names} promoted{place}, voters {voters}");
-        self.say(first, "member-promoted", Severity::Info, text);
+        self.push_event(first, "member-promoted", Severity::Info, text);
     }
 }

@@ -2,32 +2,32 @@
 //!
 //! The step is derived afresh each time from the two reported regions and the operator's goal;
 //! there is no other state (`docs/adr/0040`). There are two goals:
-//! * [`Goal::MergeInto`]: the source freezes ([`OperatorStep::PrepareMerge`]). Once all its
+//! * [`OperatorGoal::MergeInto`]: the source freezes ([`OperatorStep::PrepareMerge`]). Once all its
 //!   replicas have its whole log, it is merged into the target ([`OperatorStep::CommitMerge`]). The
 //!   merge is done when the target owns the source's keys. If it times out or is cancelled, or if
 //!   the target changes for another reason, the same operator continues with the other goal.
-//! * [`Goal::RollBackMerge`]: if the source is frozen, the target bumps its version, so that no
+//! * [`OperatorGoal::RollBackMerge`]: if the source is frozen, the target bumps its version, so that no
 //!   merge planned earlier can commit ([`OperatorStep::RefuseMerge`]), and then the source resumes
 //!   ([`OperatorStep::RollbackMerge`]). A source that is not frozen may still have `PrepareMerge`
 //!   in its log, so it bumps its own version, after which that entry cannot apply.
 //!
 //! An operator therefore ends only when another region with a higher version owns the source's
 //! keys, or when the source is reported to serve at a later epoch than the one it was to freeze at.
-//! Until then, neither region takes part in another merge ([`Operators::begin`]).
+//! Until then, neither region takes part in another merge ([`OperatorController::begin`]).
 //!
 //! A source may safely resume if the target's epoch is newer than the one the merge expected, and
 //! the target's version is still below the source's (which freezing advanced).
 //!
 //! [`rules`] decides which regions may be merged at all, and [`ages`] which are too new to merge.
 //!
-//! [`Operators::begin`]: super::operators::Operators::begin
+//! [`OperatorController::begin`]: super::operators::OperatorController::begin
 
 use quorate_proto::{Epoch, RegionId};
 
 pub mod ages;
 pub mod rules;
 
-use super::operators::{End, Goal, Operator, OperatorStep, OperatorStory};
+use super::operators::{Operator, OperatorGoal, OperatorOutcome, OperatorProgress, OperatorStep};
 use super::tree::{RegionStatus, RegionTree, ReportedMerge};
 
 /// The next action for a merge.
@@ -45,18 +45,21 @@ pub enum MergeStep {
     /// Wait for the described condition.
     Wait(String),
     /// The merge can no longer succeed and must be rolled back, with this outcome.
-    GiveUp(End),
+    Abort(OperatorOutcome),
     /// The operator has ended.
-    Over(End),
+    Finished(OperatorOutcome),
 }
 
 /// Returns the next action for a merge or its rollback. Any other operator ends as overtaken.
 pub fn next(tree: &RegionTree, operator: &Operator, now_ms: u64) -> MergeStep {
     let (is_merge, target, start) = match &operator.goal {
-        Goal::MergeInto { target, start } => (true, *target, start),
-        Goal::RollBackMerge { target, start } => (false, *target, start),
-        Goal::TransferLeader { .. } | Goal::Split { .. } | Goal::Members(_) | Goal::LeaveJoint => {
-            return MergeStep::Over(End::Overtaken);
+        OperatorGoal::MergeInto { target, start } => (true, *target, start),
+        OperatorGoal::RollBackMerge { target, start } => (false, *target, start),
+        OperatorGoal::TransferLeader { .. }
+        | OperatorGoal::Split { .. }
+        | OperatorGoal::Members(_)
+        | OperatorGoal::LeaveJoint => {
+            return MergeStep::Finished(OperatorOutcome::Superseded);
         }
     };
     let id = operator.region;
@@ -66,20 +69,24 @@ pub fn next(tree: &RegionTree, operator: &Operator, now_ms: u64) -> MergeStep {
         let newer =
             tree.find(start).filter(|info| info.region.epoch.version > operator.epoch.version);
         return match newer {
-            Some(info) if info.region.id == target && is_merge => MergeStep::Over(End::Done),
-            Some(_) => MergeStep::Over(End::Overtaken),
+            Some(info) if info.region.id == target && is_merge => {
+                MergeStep::Finished(OperatorOutcome::Done)
+            }
+            Some(_) => MergeStep::Finished(OperatorOutcome::Superseded),
             None => MergeStep::Wait(format!("a report of {id}")),
         };
     };
     let late = is_merge && now_ms >= operator.deadline_ms;
     match &source.merging {
-        _ if late => MergeStep::GiveUp(End::TimedOut),
+        _ if late => MergeStep::Abort(OperatorOutcome::TimedOut),
         // Routes saved by a previous placement leader do not say whether the region is frozen.
-        None if !source.led => MergeStep::Wait(format!("a report from the leader of {id}")),
+        None if !source.leader_reported => {
+            MergeStep::Wait(format!("a report from the leader of {id}"))
+        }
         None if operator.epoch.is_stale_against(source.region.epoch) => {
-            MergeStep::Over(match is_merge {
-                true => End::Overtaken,
-                false => End::Done,
+            MergeStep::Finished(match is_merge {
+                true => OperatorOutcome::Superseded,
+                false => OperatorOutcome::Done,
             })
         }
         // A stale report from a former leader of the region.
@@ -99,7 +106,7 @@ pub fn next(tree: &RegionTree, operator: &Operator, now_ms: u64) -> MergeStep {
 /// rules out a stale target from before the source was split from it.
 pub fn is_merged(tree: &RegionTree, operator: &Operator) -> bool {
     // This also applies to a rollback that came too late.
-    let (Goal::MergeInto { target, start } | Goal::RollBackMerge { target, start }) =
+    let (OperatorGoal::MergeInto { target, start } | OperatorGoal::RollBackMerge { target, start }) =
         &operator.goal
     else {
         return false;
@@ -113,13 +120,13 @@ pub fn is_merged(tree: &RegionTree, operator: &Operator) -> bool {
 /// Returns the next action for a source that is not yet frozen.
 fn prepare(tree: &RegionTree, source: &RegionStatus, target: RegionId) -> MergeStep {
     let Some(neighbour) = tree.get(target) else {
-        return MergeStep::GiveUp(End::Failed(format!("{target} is gone")));
+        return MergeStep::Abort(OperatorOutcome::Failed(format!("{target} is gone")));
     };
-    if !neighbour.led {
+    if !neighbour.leader_reported {
         return MergeStep::Wait(format!("a report from the leader of {target}"));
     }
-    if let Err(why) = rules::pair(source, neighbour) {
-        return MergeStep::GiveUp(End::Failed(why.to_string()));
+    if let Err(why) = rules::check_pair(source, neighbour) {
+        return MergeStep::Abort(OperatorOutcome::Failed(why.to_string()));
     }
     let target_epoch = neighbour.region.epoch;
     let step = OperatorStep::PrepareMerge { target, target_epoch };
@@ -135,18 +142,18 @@ fn commit(
 ) -> MergeStep {
     if merging.target != target {
         let why = format!("it is frozen for a merge into {}, not into {target}", merging.target);
-        return MergeStep::GiveUp(End::Failed(why));
+        return MergeStep::Abort(OperatorOutcome::Failed(why));
     }
-    match standing(tree, merging) {
-        MergeTarget::Beyond(_) => {
-            MergeStep::GiveUp(End::Failed(format!("{target} changed during the merge")))
+    match target_epoch_state(tree, merging) {
+        TargetEpoch::Newer(_) => {
+            MergeStep::Abort(OperatorOutcome::Failed(format!("{target} changed during the merge")))
         }
-        MergeTarget::Unknown => unknown(target),
-        MergeTarget::There if !merging.on_all => MergeStep::Wait(format!(
+        TargetEpoch::Unknown => unknown(target),
+        TargetEpoch::Expected if !merging.replicated_to_all => MergeStep::Wait(format!(
             "every replica of {} to have its log up to entry {}",
             source.region.id, merging.frozen.0
         )),
-        MergeTarget::There => MergeStep::Order {
+        TargetEpoch::Expected => MergeStep::Order {
             at: target,
             epoch: merging.target_epoch,
             step: OperatorStep::CommitMerge {
@@ -160,43 +167,43 @@ fn commit(
 /// Returns the next action for a frozen source that is to resume.
 fn roll_back(tree: &RegionTree, source: &RegionStatus, merging: &ReportedMerge) -> MergeStep {
     let (id, target) = (source.region.id, merging.target);
-    match standing(tree, merging) {
-        MergeTarget::There => {
+    match target_epoch_state(tree, merging) {
+        TargetEpoch::Expected => {
             let (epoch, step) = (merging.target_epoch, OperatorStep::RefuseMerge);
             MergeStep::Order { at: target, epoch, step }
         }
-        MergeTarget::Unknown => unknown(target),
-        MergeTarget::Beyond(info) if info.region.epoch.version < source.region.epoch.version => {
+        TargetEpoch::Unknown => unknown(target),
+        TargetEpoch::Newer(info) if info.region.epoch.version < source.region.epoch.version => {
             let (epoch, target) = (source.region.epoch, info.region.clone());
             let step = OperatorStep::RollbackMerge { frozen: merging.frozen, target };
             MergeStep::Order { at: id, epoch, step }
         }
         // The merge has committed, and another region owns the keys by now.
-        MergeTarget::Beyond(_) => {
+        TargetEpoch::Newer(_) => {
             MergeStep::Wait(format!("a report from the region that now owns the keys of {id}"))
         }
     }
 }
 
 /// How the target's reported epoch compares with the one that the merge expects.
-enum MergeTarget<'a> {
+enum TargetEpoch<'a> {
     /// The target is at exactly that epoch.
-    There,
+    Expected,
     /// The target is at a newer epoch.
-    Beyond(&'a RegionStatus),
+    Newer(&'a RegionStatus),
     /// The target has not been reported at that epoch or later.
     Unknown,
 }
 
-fn standing<'a>(tree: &'a RegionTree, merging: &ReportedMerge) -> MergeTarget<'a> {
-    let Some(target) = tree.get(merging.target) else { return MergeTarget::Unknown };
+fn target_epoch_state<'a>(tree: &'a RegionTree, merging: &ReportedMerge) -> TargetEpoch<'a> {
+    let Some(target) = tree.get(merging.target) else { return TargetEpoch::Unknown };
     let epoch = target.region.epoch;
     if epoch == merging.target_epoch {
-        MergeTarget::There
+        TargetEpoch::Expected
     } else if epoch.is_stale_against(merging.target_epoch) {
-        MergeTarget::Unknown
+        TargetEpoch::Unknown
     } else {
-        MergeTarget::Beyond(target)
+        TargetEpoch::Newer(target)
     }
 }
 
@@ -217,24 +224,24 @@ pub fn neighbours<'a>(
 }
 
 /// Returns the progress of a merge or its rollback as a list of steps; `None` for other goals.
-pub fn story(tree: &RegionTree, operator: &Operator) -> Option<OperatorStory> {
+pub fn progress(tree: &RegionTree, operator: &Operator) -> Option<OperatorProgress> {
     let id = operator.region;
     let source = tree.get(id);
     let merging = source.and_then(|source| source.merging);
     let over = is_merged(tree, operator);
     let steps = match &operator.goal {
-        Goal::MergeInto { target, .. } => vec![
+        OperatorGoal::MergeInto { target, .. } => vec![
             (format!("freeze {id}"), merging.is_some() || over),
             (
                 format!("every replica of {id} has its log"),
-                merging.is_some_and(|merging| merging.on_all) || over,
+                merging.is_some_and(|merging| merging.replicated_to_all) || over,
             ),
             (format!("{target} absorbs {id}"), over),
         ],
-        Goal::RollBackMerge { target, .. } => {
-            let refused = merging.is_none_or(|merging| match standing(tree, &merging) {
-                MergeTarget::There | MergeTarget::Unknown => false,
-                MergeTarget::Beyond(_) => true,
+        OperatorGoal::RollBackMerge { target, .. } => {
+            let refused = merging.is_none_or(|merging| match target_epoch_state(tree, &merging) {
+                TargetEpoch::Expected | TargetEpoch::Unknown => false,
+                TargetEpoch::Newer(_) => true,
             });
             let serves = source.is_some_and(|source| {
                 source.merging.is_none() && source.region.epoch != operator.epoch
@@ -244,10 +251,13 @@ pub fn story(tree: &RegionTree, operator: &Operator) -> Option<OperatorStory> {
                 (format!("{id} resumes"), serves),
             ]
         }
-        Goal::TransferLeader { .. } | Goal::Split { .. } | Goal::Members(_) | Goal::LeaveJoint => {
+        OperatorGoal::TransferLeader { .. }
+        | OperatorGoal::Split { .. }
+        | OperatorGoal::Members(_)
+        | OperatorGoal::LeaveJoint => {
             return None;
         }
     };
     let done = steps.iter().take_while(|(_, done)| *done).count();
-    Some(OperatorStory { steps: steps.into_iter().map(|(step, _)| step).collect(), done })
+    Some(OperatorProgress { steps: steps.into_iter().map(|(step, _)| step).collect(), done })
 }

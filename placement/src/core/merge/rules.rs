@@ -1,6 +1,6 @@
 //! The preconditions of every merge, whether a user or the checker requests it.
 //!
-//! [`pair`] checks the two regions as reported, and runs again before the source is frozen.
+//! [`check_pair`] checks the two regions as reported, and runs again before the source is frozen.
 //! [`check`] adds the placement rules and the state of the stores. Size, age and load are left to
 //! the merge checker: a user may override those, but none of the checks here.
 
@@ -16,7 +16,7 @@ use crate::core::view::ClusterView;
 /// The reason why two regions cannot be merged.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[allow(missing_docs, reason = "the error messages document the variants")]
-pub enum CannotMerge {
+pub enum MergeError {
     #[error("{0} cannot be merged into itself: name one of its neighbours")]
     Itself(RegionId),
     #[error("{0} is the cluster's last region, which is never merged")]
@@ -25,7 +25,7 @@ pub enum CannotMerge {
     #[error(
         "{0} begins where the last region of a new cluster does, and that boundary is permanent"
     )]
-    Fixed(RegionId),
+    FixedBoundary(RegionId),
     #[error("{source_region} and {target} are not neighbours: only adjacent regions can be merged")]
     NotNeighbours { source_region: RegionId, target: RegionId },
     #[error("{0} has no neighbour that it could be merged into")]
@@ -33,11 +33,11 @@ pub enum CannotMerge {
     #[error("{0} is in a joint configuration: try again once it has left it")]
     Joint(RegionId),
     #[error("{region} is frozen for a merge into {target}")]
-    Stopped { region: RegionId, target: RegionId },
+    Frozen { region: RegionId, target: RegionId },
     #[error("{0} has no reporting leader; try again in a few seconds")]
     NoLeader(RegionId),
     #[error("{region} is unhealthy: its replica on {store} {what}; retry once it is healthy")]
-    Unwell { region: RegionId, store: StoreId, what: &'static str },
+    Unhealthy { region: RegionId, store: StoreId, what: &'static str },
     #[error("{region} has {voters} voters, {wanted} required: retry once it has that many")]
     Voters { region: RegionId, voters: usize, wanted: usize },
     #[error(
@@ -47,36 +47,36 @@ pub enum CannotMerge {
     #[error("other placement rules begin at {at}, between {source_region} and {target}")]
     OtherRules { source_region: RegionId, target: RegionId, at: String },
     #[error("a replica of {0} is being changed: see `quorate member list {0}`")]
-    OnItsWay(RegionId),
+    PendingChange(RegionId),
 }
 
 /// Checks two regions as they are reported.
 ///
 /// # Errors
 /// If the regions are not adjacent, not healthy, not on the same stores, or never merge.
-pub fn pair(source: &RegionStatus, target: &RegionStatus) -> Result<(), CannotMerge> {
+pub fn check_pair(source: &RegionStatus, target: &RegionStatus) -> Result<(), MergeError> {
     let (id, into) = (source.region.id, target.region.id);
     if id == into {
-        return Err(CannotMerge::Itself(id));
+        return Err(MergeError::Itself(id));
     }
     for info in [source, target] {
         if info.is_sentinel() {
-            return Err(CannotMerge::Sentinel(info.region.id));
+            return Err(MergeError::Sentinel(info.region.id));
         }
         if info.never_merges() {
-            return Err(CannotMerge::Fixed(info.region.id));
+            return Err(MergeError::FixedBoundary(info.region.id));
         }
     }
     if boundary(source, target).is_none() {
-        return Err(CannotMerge::NotNeighbours { source_region: id, target: into });
+        return Err(MergeError::NotNeighbours { source_region: id, target: into });
     }
     for info in [source, target] {
-        is_well(info)?;
+        check_healthy(info)?;
     }
     let (here, there) = (stores(source), stores(target));
     if here != there {
-        let (here, there) = (in_words(&here), in_words(&there));
-        return Err(CannotMerge::OtherStores { source_region: id, here, target: into, there });
+        let (here, there) = (format_stores(&here), format_stores(&there));
+        return Err(MergeError::OtherStores { source_region: id, here, target: into, there });
     }
     Ok(())
 }
@@ -84,25 +84,25 @@ pub fn pair(source: &RegionStatus, target: &RegionStatus) -> Result<(), CannotMe
 /// Checks two regions, their placement rules and their stores.
 ///
 /// # Errors
-/// If [`pair`] fails, the rules differ or are unmet, or one of their stores is not up.
+/// If [`check_pair`] fails, the rules differ or are unmet, or one of their stores is not up.
 pub fn check(
     view: &ClusterView,
     source: &RegionStatus,
     target: &RegionStatus,
-) -> Result<(), CannotMerge> {
-    pair(source, target)?;
+) -> Result<(), MergeError> {
+    check_pair(source, target)?;
     let both = union(source, target);
     if let Some(at) = view.policy.rules.split_keys(&both).first() {
         let at = key::display(at);
         let (source_region, target) = (source.region.id, target.region.id);
-        return Err(CannotMerge::OtherRules { source_region, target, at });
+        return Err(MergeError::OtherRules { source_region, target, at });
     }
     for info in [source, target] {
         let region = info.region.id;
         let voters = info.region.peers.iter().filter(|peer| peer.role == Role::Voter).count();
         let wanted = view.policy.rules.voters_at(&info.region.range.start) as usize;
         if voters != wanted {
-            return Err(CannotMerge::Voters { region, voters, wanted });
+            return Err(MergeError::Voters { region, voters, wanted });
         }
         let away = info.region.peers.iter().find(|peer| {
             view.stores.get(&peer.store).is_none_or(|store| match store.state {
@@ -116,7 +116,7 @@ pub fn check(
         });
         if let Some(peer) = away {
             let what = "is on a store that is not up, or is stopping or leaving";
-            return Err(CannotMerge::Unwell { region, store: peer.store, what });
+            return Err(MergeError::Unhealthy { region, store: peer.store, what });
         }
     }
     Ok(())
@@ -147,29 +147,29 @@ fn union(one: &RegionStatus, other: &RegionStatus) -> KeyRange {
     }
 }
 
-fn is_well(info: &RegionStatus) -> Result<(), CannotMerge> {
+fn check_healthy(info: &RegionStatus) -> Result<(), MergeError> {
     let region = info.region.id;
     if let Some(merging) = info.merging {
-        return Err(CannotMerge::Stopped { region, target: merging.target });
+        return Err(MergeError::Frozen { region, target: merging.target });
     }
     if info.is_joint() {
-        return Err(CannotMerge::Joint(region));
+        return Err(MergeError::Joint(region));
     }
-    if !info.led || info.leader.is_none() {
-        return Err(CannotMerge::NoLeader(region));
+    if !info.leader_reported || info.leader.is_none() {
+        return Err(MergeError::NoLeader(region));
     }
     for peer in &info.region.peers {
         let store = peer.store;
         if info.down.contains(&peer.id) {
-            return Err(CannotMerge::Unwell { region, store, what: "is silent" });
+            return Err(MergeError::Unhealthy { region, store, what: "is silent" });
         }
         if info.pending.contains(&peer.id) {
-            return Err(CannotMerge::Unwell { region, store, what: "is behind" });
+            return Err(MergeError::Unhealthy { region, store, what: "is behind" });
         }
     }
     Ok(())
 }
 
-fn in_words(stores: &BTreeSet<StoreId>) -> String {
+fn format_stores(stores: &BTreeSet<StoreId>) -> String {
     stores.iter().map(StoreId::to_string).collect::<Vec<_>>().join("+")
 }

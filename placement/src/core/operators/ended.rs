@@ -4,21 +4,21 @@ use std::fmt;
 
 use bytes::Bytes;
 
-use super::{Goal, Operator, REST_AFTER_FAILURE, millis};
+use super::{FAILURE_BACKOFF, Operator, OperatorGoal, millis};
 
 /// Maximum length in bytes of a retained message.
-const MAX_WORDS: usize = 256;
+const MAX_MESSAGE_BYTES: usize = 256;
 /// Maximum length in bytes of a retained key, and maximum number of retained split keys.
 const MAX_KEY: usize = 64;
 const MAX_KEYS: usize = 16;
 
 /// The outcome of an operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum End {
+pub enum OperatorOutcome {
     /// A report showed that it completed.
     Done,
     /// Another change to the region superseded it.
-    Overtaken,
+    Superseded,
     /// It did not complete before its deadline.
     TimedOut,
     /// A user cancelled it.
@@ -29,7 +29,7 @@ pub enum End {
     Failed(String),
 }
 
-impl End {
+impl OperatorOutcome {
     /// The names of all outcomes.
     pub const NAMES: [&'static str; 6] =
         ["done", "overtaken", "timed-out", "cancelled", "refused", "failed"];
@@ -37,12 +37,12 @@ impl End {
     /// Returns the one-word name under which the outcome is counted.
     pub const fn name(&self) -> &'static str {
         match self {
-            End::Done => "done",
-            End::Overtaken => "overtaken",
-            End::TimedOut => "timed-out",
-            End::Cancelled => "cancelled",
-            End::Refused(_) => "refused",
-            End::Failed(_) => "failed",
+            OperatorOutcome::Done => "done",
+            OperatorOutcome::Superseded => "overtaken",
+            OperatorOutcome::TimedOut => "timed-out",
+            OperatorOutcome::Cancelled => "cancelled",
+            OperatorOutcome::Refused(_) => "refused",
+            OperatorOutcome::Failed(_) => "failed",
         }
     }
 
@@ -50,21 +50,25 @@ impl End {
     /// cancelled.
     pub const fn is_failure(&self) -> bool {
         match self {
-            End::Done | End::Overtaken | End::Cancelled => false,
-            End::TimedOut | End::Refused(_) | End::Failed(_) => true,
+            OperatorOutcome::Done | OperatorOutcome::Superseded | OperatorOutcome::Cancelled => {
+                false
+            }
+            OperatorOutcome::TimedOut
+            | OperatorOutcome::Refused(_)
+            | OperatorOutcome::Failed(_) => true,
         }
     }
 }
 
-impl fmt::Display for End {
+impl fmt::Display for OperatorOutcome {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            End::Done => f.write_str("done"),
-            End::Overtaken => f.write_str("overtaken"),
-            End::TimedOut => f.write_str("timed out"),
-            End::Cancelled => f.write_str("cancelled"),
-            End::Refused(why) => write!(f, "refused: {why}"),
-            End::Failed(why) => write!(f, "given up: {why}"),
+            OperatorOutcome::Done => f.write_str("done"),
+            OperatorOutcome::Superseded => f.write_str("overtaken"),
+            OperatorOutcome::TimedOut => f.write_str("timed out"),
+            OperatorOutcome::Cancelled => f.write_str("cancelled"),
+            OperatorOutcome::Refused(why) => write!(f, "refused: {why}"),
+            OperatorOutcome::Failed(why) => write!(f, "given up: {why}"),
         }
     }
 }
@@ -75,48 +79,55 @@ pub struct EndedOperator {
     /// The operator.
     pub operator: Operator,
     /// Its outcome.
-    pub end: End,
+    pub end: OperatorOutcome,
     /// When it ended, in placement time.
     pub at_ms: u64,
 }
 
 impl EndedOperator {
     /// Truncates the record's messages and keys to bound its size.
-    pub(super) fn brief(self) -> Self {
+    pub(super) fn truncated(self) -> Self {
         let Self { mut operator, end, at_ms } = self;
-        operator.reason = cut(operator.reason);
+        operator.reason = truncate_message(operator.reason);
         match &mut operator.goal {
-            Goal::Split { keys } => {
+            OperatorGoal::Split { keys } => {
                 keys.truncate(MAX_KEYS);
-                keys.iter_mut().for_each(cut_key);
+                keys.iter_mut().for_each(truncate_key);
             }
-            Goal::MergeInto { start, .. } | Goal::RollBackMerge { start, .. } => cut_key(start),
-            Goal::TransferLeader { .. } | Goal::Members(_) | Goal::LeaveJoint => {}
+            OperatorGoal::MergeInto { start, .. } | OperatorGoal::RollBackMerge { start, .. } => {
+                truncate_key(start)
+            }
+            OperatorGoal::TransferLeader { .. }
+            | OperatorGoal::Members(_)
+            | OperatorGoal::LeaveJoint => {}
         }
         let end = match end {
-            End::Refused(why) => End::Refused(cut(why)),
-            End::Failed(why) => End::Failed(cut(why)),
-            end @ (End::Done | End::Overtaken | End::TimedOut | End::Cancelled) => end,
+            OperatorOutcome::Refused(why) => OperatorOutcome::Refused(truncate_message(why)),
+            OperatorOutcome::Failed(why) => OperatorOutcome::Failed(truncate_message(why)),
+            end @ (OperatorOutcome::Done
+            | OperatorOutcome::Superseded
+            | OperatorOutcome::TimedOut
+            | OperatorOutcome::Cancelled) => end,
         };
         Self { operator, end, at_ms }
     }
 
     /// Returns the end of its region's backoff, in placement time; `None` if it did not fail.
-    pub(super) fn rests_until_ms(&self) -> Option<u64> {
-        self.end.is_failure().then(|| self.at_ms + millis(REST_AFTER_FAILURE))
+    pub(super) fn backoff_until_ms(&self) -> Option<u64> {
+        self.end.is_failure().then(|| self.at_ms + millis(FAILURE_BACKOFF))
     }
 }
 
-fn cut(mut words: String) -> String {
-    if words.len() > MAX_WORDS {
-        let end = (0..=MAX_WORDS).rev().find(|end| words.is_char_boundary(*end));
-        words.truncate(end.unwrap_or(0));
-        words.push('…');
+fn truncate_message(mut message: String) -> String {
+    if message.len() > MAX_MESSAGE_BYTES {
+        let end = (0..=MAX_MESSAGE_BYTES).rev().find(|end| message.is_char_boundary(*end));
+        message.truncate(end.unwrap_or(0));
+        message.push('…');
     }
-    words
+    message
 }
 
-fn cut_key(key: &mut Bytes) {
+fn truncate_key(key: &mut Bytes) {
     if key.len() > MAX_KEY {
         // Copy, so that the rest of the key is freed.
         *key = Bytes::copy_from_slice(&key[..MAX_KEY]);

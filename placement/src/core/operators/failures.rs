@@ -8,10 +8,10 @@ use std::collections::BTreeMap;
 
 use quorate_proto::{RegionId, StoreId};
 
-use super::{End, EndedOperator, REST_AFTER_FAILURE, millis};
+use super::{EndedOperator, FAILURE_BACKOFF, OperatorOutcome, millis};
 
 /// Maximum backoff, in milliseconds.
-const LONGEST_REST_MS: u64 = 600_000;
+const MAX_BACKOFF_MS: u64 = 600_000;
 /// Maximum number of tracked failures.
 const MAX_FAILURES: usize = 4_096;
 
@@ -28,19 +28,21 @@ pub(super) struct Failures(BTreeMap<(RegionId, StoreId), Failed>);
 
 impl Failures {
     /// Records an operator's outcome. The backoff doubles with each consecutive failure.
-    pub(super) fn ended(&mut self, over: &EndedOperator) {
-        let EndedOperator { operator, end, at_ms: now_ms } = over;
+    pub(super) fn ended(&mut self, entry: &EndedOperator) {
+        let EndedOperator { operator, end, at_ms: now_ms } = entry;
         let (_, Some(to)) = operator.goal.moves_replica() else { return };
         let key = (operator.region, to);
         match end {
-            End::Done => {
+            OperatorOutcome::Done => {
                 self.0.remove(&key);
             }
-            End::Overtaken | End::Cancelled => {}
-            End::TimedOut | End::Refused(_) | End::Failed(_) => {
+            OperatorOutcome::Superseded | OperatorOutcome::Cancelled => {}
+            OperatorOutcome::TimedOut
+            | OperatorOutcome::Refused(_)
+            | OperatorOutcome::Failed(_) => {
                 let before = self.0.get(&key).map_or(0, |failed| failed.times);
-                let rest_ms = millis(REST_AFTER_FAILURE) << before.min(10);
-                let until_ms = *now_ms + rest_ms.min(LONGEST_REST_MS);
+                let backoff_ms = millis(FAILURE_BACKOFF) << before.min(10);
+                let until_ms = *now_ms + backoff_ms.min(MAX_BACKOFF_MS);
                 self.0.insert(key, Failed { times: before.saturating_add(1), until_ms });
                 self.forget(*now_ms);
             }
@@ -49,7 +51,7 @@ impl Failures {
 
     /// Drops entries whose backoff ended at least the maximum backoff ago, resetting their count.
     fn forget(&mut self, now_ms: u64) {
-        self.0.retain(|_, failed| now_ms < failed.until_ms + LONGEST_REST_MS);
+        self.0.retain(|_, failed| now_ms < failed.until_ms + MAX_BACKOFF_MS);
         if self.0.len() > MAX_FAILURES {
             let first = self.0.iter().min_by_key(|(_, failed)| failed.until_ms);
             if let Some(key) = first.map(|(key, _)| *key) {
@@ -59,11 +61,11 @@ impl Failures {
     }
 
     /// Returns the entries in backoff, with their failure count and remaining milliseconds.
-    pub(super) fn resting(&self, now_ms: u64) -> BTreeMap<(RegionId, StoreId), (u32, u64)> {
+    pub(super) fn in_backoff(&self, now_ms: u64) -> BTreeMap<(RegionId, StoreId), (u32, u64)> {
         let rest = |failed: &Failed| failed.until_ms.checked_sub(now_ms).filter(|rest| *rest > 0);
-        let resting = self.0.iter().filter_map(|(key, failed)| {
-            rest(failed).map(|rest_ms| (*key, (failed.times, rest_ms)))
+        let in_backoff = self.0.iter().filter_map(|(key, failed)| {
+            rest(failed).map(|backoff_ms| (*key, (failed.times, backoff_ms)))
         });
-        resting.collect()
+        in_backoff.collect()
     }
 }

@@ -1,6 +1,6 @@
 //! Operator goals, and the candidates from which operators are created.
 //!
-//! A [`Goal`] describes a region's desired end state, not the steps that lead to it. The controller
+//! A [`OperatorGoal`] describes a region's desired end state, not the steps that lead to it. The controller
 //! repeatedly derives the next step from the goal and the reported region, so any placement leader
 //! can resume an operator at any point.
 
@@ -14,7 +14,7 @@ use crate::core::lifecycle::{MemberChange, ReplicaRole};
 /// The desired end state of a region.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(missing_docs, reason = "each variant documents its fields")]
-pub enum Goal {
+pub enum OperatorGoal {
     /// Transfers leadership to the peer on another store.
     TransferLeader { from: StoreId, to: StoreId },
     /// Splits the region at these keys, which ascend and lie strictly inside it. Without keys,
@@ -31,20 +31,20 @@ pub enum Goal {
     RollBackMerge { target: RegionId, start: Bytes },
 }
 
-impl Goal {
+impl OperatorGoal {
     /// Creates the goal of adding a replica.
     pub fn add_replica(to: StoreId, role: ReplicaRole) -> Self {
-        Goal::Members(MemberChange::Add { to: to.into(), role })
+        OperatorGoal::Members(MemberChange::Add { to: to.into(), role })
     }
 
     /// Creates the goal of moving a replica to another store.
     pub fn move_replica(from: StoreId, to: StoreId) -> Self {
-        Goal::Members(MemberChange::Move { from: from.into(), to: to.into() })
+        OperatorGoal::Members(MemberChange::Move { from: from.into(), to: to.into() })
     }
 
     /// Creates the goal of removing a replica.
     pub fn remove_replica(from: StoreId) -> Self {
-        Goal::Members(MemberChange::Remove { from: from.into() })
+        OperatorGoal::Members(MemberChange::Remove { from: from.into() })
     }
 
     /// The names of all kinds of goal.
@@ -64,27 +64,27 @@ impl Goal {
     /// Returns the user-visible name of the kind.
     pub const fn kind(&self) -> &'static str {
         match self {
-            Goal::TransferLeader { .. } => "transfer-leader",
-            Goal::Split { .. } => "split",
-            Goal::Members(MemberChange::Add { .. }) => "add-replica",
-            Goal::Members(MemberChange::Move { .. }) => "move-replica",
-            Goal::Members(MemberChange::Remove { .. }) => "remove-replica",
-            Goal::Members(MemberChange::Promote { .. }) => "promote",
-            Goal::Members(MemberChange::Demote { .. }) => "demote",
-            Goal::LeaveJoint => "leave-joint",
-            Goal::MergeInto { .. } => "merge",
-            Goal::RollBackMerge { .. } => "roll-back-merge",
+            OperatorGoal::TransferLeader { .. } => "transfer-leader",
+            OperatorGoal::Split { .. } => "split",
+            OperatorGoal::Members(MemberChange::Add { .. }) => "add-replica",
+            OperatorGoal::Members(MemberChange::Move { .. }) => "move-replica",
+            OperatorGoal::Members(MemberChange::Remove { .. }) => "remove-replica",
+            OperatorGoal::Members(MemberChange::Promote { .. }) => "promote",
+            OperatorGoal::Members(MemberChange::Demote { .. }) => "demote",
+            OperatorGoal::LeaveJoint => "leave-joint",
+            OperatorGoal::MergeInto { .. } => "merge",
+            OperatorGoal::RollBackMerge { .. } => "roll-back-merge",
         }
     }
 
     /// Returns whether this is a membership change, which the lifecycle drives.
     pub const fn changes_members(&self) -> bool {
-        matches!(self, Goal::Members(_) | Goal::LeaveJoint)
+        matches!(self, OperatorGoal::Members(_) | OperatorGoal::LeaveJoint)
     }
 
     /// Returns the store that loses a replica and the store that gains one.
     pub fn moves_replica(&self) -> (Option<StoreId>, Option<StoreId>) {
-        let Goal::Members(change) = self else { return (None, None) };
+        let OperatorGoal::Members(change) = self else { return (None, None) };
         match change {
             MemberChange::Add { to, .. } => (None, Some((*to).into())),
             MemberChange::Move { from, to } => (Some((*from).into()), Some((*to).into())),
@@ -94,70 +94,76 @@ impl Goal {
     }
 
     /// Returns the target region if this is a merge or a merge rollback.
-    pub const fn merges_with(&self) -> Option<RegionId> {
+    pub const fn merge_target(&self) -> Option<RegionId> {
         match self {
-            Goal::MergeInto { target, .. } | Goal::RollBackMerge { target, .. } => Some(*target),
-            Goal::TransferLeader { .. }
-            | Goal::Split { .. }
-            | Goal::Members(_)
-            | Goal::LeaveJoint => None,
+            OperatorGoal::MergeInto { target, .. } | OperatorGoal::RollBackMerge { target, .. } => {
+                Some(*target)
+            }
+            OperatorGoal::TransferLeader { .. }
+            | OperatorGoal::Split { .. }
+            | OperatorGoal::Members(_)
+            | OperatorGoal::LeaveJoint => None,
         }
     }
 
     /// Returns whether this takes a single order, and ends when that takes effect or is refused.
     pub const fn is_one_step(&self) -> bool {
-        !self.changes_members() && self.merges_with().is_none()
+        !self.changes_members() && self.merge_target().is_none()
     }
 
     /// Returns whether the goal names a replica on `store`.
-    pub fn concerns(&self, store: StoreId) -> bool {
+    pub fn involves(&self, store: StoreId) -> bool {
         match self {
-            Goal::TransferLeader { from, to } => [from, to].contains(&&store),
-            Goal::Members(change) => change.nodes().contains(&store.into()),
-            Goal::Split { .. }
-            | Goal::LeaveJoint
-            | Goal::MergeInto { .. }
-            | Goal::RollBackMerge { .. } => false,
+            OperatorGoal::TransferLeader { from, to } => [from, to].contains(&&store),
+            OperatorGoal::Members(change) => change.nodes().contains(&store.into()),
+            OperatorGoal::Split { .. }
+            | OperatorGoal::LeaveJoint
+            | OperatorGoal::MergeInto { .. }
+            | OperatorGoal::RollBackMerge { .. } => false,
         }
     }
 
     /// Returns how long the operator may run without progress, in milliseconds.
-    pub fn time_ms(&self) -> u64 {
+    pub fn timeout_ms(&self) -> u64 {
         super::millis(match self {
-            Goal::TransferLeader { .. } => super::TRANSFER_DEADLINE,
-            Goal::Split { .. } => super::SPLIT_DEADLINE,
-            Goal::Members(_) | Goal::LeaveJoint => super::CHANGE_DEADLINE,
-            Goal::MergeInto { .. } => super::MERGE_DEADLINE,
-            Goal::RollBackMerge { .. } => super::ROLL_BACK_DEADLINE,
+            OperatorGoal::TransferLeader { .. } => super::TRANSFER_TIMEOUT,
+            OperatorGoal::Split { .. } => super::SPLIT_TIMEOUT,
+            OperatorGoal::Members(_) | OperatorGoal::LeaveJoint => super::CHANGE_TIMEOUT,
+            OperatorGoal::MergeInto { .. } => super::MERGE_TIMEOUT,
+            OperatorGoal::RollBackMerge { .. } => super::ROLLBACK_TIMEOUT,
         })
     }
 }
 
-impl fmt::Display for Goal {
+impl fmt::Display for OperatorGoal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Goal::TransferLeader { from, to } => write!(f, "leadership from {from} to {to}"),
-            Goal::Split { keys } if keys.is_empty() => write!(f, "split in half"),
-            Goal::Split { keys } => write!(f, "split at {} keys", keys.len()),
-            Goal::Members(change) => {
-                f.write_str(&change.in_words(|node| StoreId::from(node).to_string()))
+            OperatorGoal::TransferLeader { from, to } => {
+                write!(f, "leadership from {from} to {to}")
             }
-            Goal::LeaveJoint => write!(f, "leave the joint configuration"),
-            Goal::MergeInto { target, .. } => write!(f, "merge into {target}"),
-            Goal::RollBackMerge { target, .. } => write!(f, "roll back the merge into {target}"),
+            OperatorGoal::Split { keys } if keys.is_empty() => write!(f, "split in half"),
+            OperatorGoal::Split { keys } => write!(f, "split at {} keys", keys.len()),
+            OperatorGoal::Members(change) => {
+                f.write_str(&change.describe(|node| StoreId::from(node).to_string()))
+            }
+            OperatorGoal::LeaveJoint => write!(f, "leave the joint configuration"),
+            OperatorGoal::MergeInto { target, .. } => write!(f, "merge into {target}"),
+            OperatorGoal::RollBackMerge { target, .. } => {
+                write!(f, "roll back the merge into {target}")
+            }
         }
     }
 }
 
 /// A proposed operator that has not started yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Draft {
+pub struct OperatorCandidate {
     /// The region to change.
     pub region: RegionId,
     /// The region's epoch when the operator was planned.
     pub epoch: Epoch,
     /// The desired end state.
-    pub goal: Goal,
+    pub goal: OperatorGoal,
     /// The proposer, such as `replica-checker`, `balance-region` or `request`.
     pub by: &'static str,
     /// A readable reason.

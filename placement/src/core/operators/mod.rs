@@ -1,18 +1,18 @@
 //! The operator controller: tracks each change to a region until a report shows it complete.
 //!
 //! This is the only part of the core that acts on regions. An operator belongs to one region and
-//! has a [`Goal`]. Its next [`OperatorStep`] is derived from the reported region and sent to the
+//! has a [`OperatorGoal`]. Its next [`OperatorStep`] is derived from the reported region and sent to the
 //! store that leads the region. It is resent until its effect is reported, another change
 //! supersedes it, or the deadline passes. A store refuses a step if the epoch has changed, so steps
 //! are idempotent.
 //!
 //! Transfers and splits have one step each and are driven here. The lifecycle supplies the steps of
-//! a membership change ([`Operators::direct`]), and [`merge`](super::merge) those of a merge, some
-//! of which go to the leader of the target region ([`Operators::direct_to`]).
+//! a membership change ([`OperatorController::set_step`]), and [`merge`](super::merge) those of a merge, some
+//! of which go to the leader of the target region ([`OperatorController::set_step_at`]).
 //!
 //! Limits: one operator per region (a merge also occupies its target), and [`MAX_OPERATORS`] in
-//! total. After a failure, the region backs off for [`REST_AFTER_FAILURE`], and a store that failed
-//! to add the replica backs off exponentially. The last [`REMEMBERED`] ended operators are
+//! total. After a failure, the region backs off for [`FAILURE_BACKOFF`], and a store that failed
+//! to add the replica backs off exponentially. The last [`MAX_ENDED`] ended operators are
 //! replicated with their outcomes ([`ended`](super::ended)), so the next placement leader can list
 //! them and keeps their backoffs.
 
@@ -21,50 +21,50 @@ use std::time::Duration;
 
 use quorate_proto::{Epoch, RegionId, StoreId, Term};
 
-mod ask;
 mod ended;
+mod error;
 mod failures;
 mod goal;
+mod merge_index;
 mod order;
-mod pairs;
-mod refused;
+mod progress;
+mod query;
+mod running;
 mod sending;
-mod story;
-mod under_way;
 
 use super::tree::RegionStatus;
-pub use ended::{End, EndedOperator};
+pub use ended::{EndedOperator, OperatorOutcome};
+pub use error::OperatorError;
 use failures::Failures;
-pub use goal::{Draft, Goal};
+pub use goal::{OperatorCandidate, OperatorGoal};
+use merge_index::MergeIndex;
 pub use order::{OperatorStep, Order};
-use pairs::Pairs;
-pub use refused::Refused;
-pub use story::{OperatorStory, story};
-pub use under_way::UnderWay;
+pub use progress::{OperatorProgress, progress};
+pub use running::RunningOperator;
 
 /// Maximum number of running operators.
 pub const MAX_OPERATORS: usize = 256;
 /// Timeout of a leader transfer, which takes an election and a report.
-pub const TRANSFER_DEADLINE: Duration = Duration::from_secs(5);
+pub const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout of a split.
-pub const SPLIT_DEADLINE: Duration = Duration::from_secs(20);
+pub const SPLIT_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a membership change may run without progress.
-pub const CHANGE_DEADLINE: Duration = Duration::from_secs(600);
+pub const CHANGE_TIMEOUT: Duration = Duration::from_secs(600);
 /// Timeout of a whole merge, after which a frozen source resumes. A merge normally takes well under
 /// a second; if a replica has stopped responding, clients should not wait for it.
-pub const MERGE_DEADLINE: Duration = Duration::from_secs(4);
+pub const MERGE_TIMEOUT: Duration = Duration::from_secs(4);
 /// The longest that a merge rollback takes while both regions have healthy leaders. After that it
 /// continues, but raises a critical event.
-pub const ROLL_BACK_DEADLINE: Duration = Duration::from_secs(60);
+pub const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum total duration of a membership change, even with progress. It allows for a large region
 /// behind a long snapshot queue, and stops a learner that is slower than the writes.
-pub const CHANGE_AT_MOST: Duration = Duration::from_secs(2 * 3_600);
+pub const MAX_CHANGE_DURATION: Duration = Duration::from_secs(2 * 3_600);
 /// How long a region is not scheduled after one of its operators failed.
-pub const REST_AFTER_FAILURE: Duration = Duration::from_secs(15);
+pub const FAILURE_BACKOFF: Duration = Duration::from_secs(15);
 /// An order is resent if it has shown no effect after this long.
 pub const RESEND_AFTER: Duration = Duration::from_secs(2);
 /// Number of ended operators that are retained.
-pub const REMEMBERED: usize = 256;
+pub const MAX_ENDED: usize = 256;
 /// An operator is aborted after this many refusals of one step at one epoch.
 pub const MAX_REFUSALS: u32 = 10;
 
@@ -78,7 +78,7 @@ pub struct Operator {
     /// The region's epoch when it started.
     pub epoch: Epoch,
     /// The desired end state.
-    pub goal: Goal,
+    pub goal: OperatorGoal,
     /// The checker, scheduler or request that proposed it.
     pub by: String,
     /// A readable reason.
@@ -91,48 +91,48 @@ pub struct Operator {
 
 /// The operator controller: all running and recently ended operators.
 #[derive(Debug)]
-pub struct Operators {
+pub struct OperatorController {
     next_id: u64,
-    under_way: BTreeMap<RegionId, UnderWay>,
-    pairs: Pairs,
-    resting: BTreeMap<RegionId, u64>,
+    running: BTreeMap<RegionId, RunningOperator>,
+    merge_index: MergeIndex,
+    backoffs: BTreeMap<RegionId, u64>,
     failures: Failures,
     ended: VecDeque<EndedOperator>,
-    ends: BTreeMap<&'static str, u64>,
+    outcome_counts: BTreeMap<&'static str, u64>,
     destroys: Vec<(StoreId, Order)>,
 }
 
-impl Operators {
+impl OperatorController {
     /// Creates the controller for the leader of `term`. The operators that a previous leader had
-    /// `begun` each get a full new timeout. `ended` lists the last ended ones, oldest first.
+    /// `started` each get a full new timeout. `ended` lists the last ended ones, oldest first.
     pub fn new<'a>(
         term: Term,
-        begun: impl IntoIterator<Item = &'a Operator>,
+        started: impl IntoIterator<Item = &'a Operator>,
         ended: impl IntoIterator<Item = &'a EndedOperator>,
         now_ms: u64,
     ) -> Self {
         let ended: VecDeque<EndedOperator> = ended.into_iter().cloned().collect();
         let mut failures = Failures::default();
         ended.iter().for_each(|over| failures.ended(over));
-        let rests = |over: &EndedOperator| {
-            let until_ms = over.rests_until_ms().filter(|until_ms| now_ms < *until_ms)?;
+        let backoff = |over: &EndedOperator| {
+            let until_ms = over.backoff_until_ms().filter(|until_ms| now_ms < *until_ms)?;
             Some((over.operator.region, until_ms))
         };
-        let mut pairs = Pairs::default();
+        let mut merge_index = MergeIndex::default();
         let again = |operator: &Operator| {
-            pairs.add(operator);
+            merge_index.add(operator);
             let mut operator = operator.clone();
-            operator.deadline_ms = operator.deadline_ms.max(now_ms + operator.goal.time_ms());
-            (operator.region, UnderWay { ordered: true, ..UnderWay::new(operator) })
+            operator.deadline_ms = operator.deadline_ms.max(now_ms + operator.goal.timeout_ms());
+            (operator.region, RunningOperator { ordered: true, ..RunningOperator::new(operator) })
         };
         Self {
             next_id: term.0 << 32,
-            under_way: begun.into_iter().map(again).collect(),
-            pairs,
-            resting: ended.iter().filter_map(rests).collect(),
+            running: started.into_iter().map(again).collect(),
+            merge_index,
+            backoffs: ended.iter().filter_map(backoff).collect(),
             failures,
             ended,
-            ends: BTreeMap::new(),
+            outcome_counts: BTreeMap::new(),
             destroys: Vec::new(),
         }
     }
@@ -141,12 +141,12 @@ impl Operators {
     ///
     /// # Errors
     /// If the region has an operator, or too many are running.
-    pub fn may_begin(&self, region: RegionId) -> Result<(), Refused> {
-        if let Some(busy) = self.of(region).or_else(|| self.takes_in(region)) {
-            return Err(Refused::busy(region, busy));
+    pub fn check_start(&self, region: RegionId) -> Result<(), OperatorError> {
+        if let Some(busy) = self.of(region).or_else(|| self.merge_into(region)) {
+            return Err(OperatorError::busy(region, busy));
         }
-        if self.room() == 0 {
-            return Err(Refused::Full);
+        if self.free_slots() == 0 {
+            return Err(OperatorError::Full);
         }
         Ok(())
     }
@@ -156,12 +156,12 @@ impl Operators {
     /// # Errors
     /// If either region has an operator or is part of another merge (even as the target of a
     /// rollback), or too many operators are running.
-    pub fn may_merge(&self, source: RegionId, target: RegionId) -> Result<(), Refused> {
+    pub fn may_merge(&self, source: RegionId, target: RegionId) -> Result<(), OperatorError> {
         for region in [source, target] {
-            self.may_begin(region)?;
-            let other = self.pairs.sources(region).find_map(|other| self.of(other));
+            self.check_start(region)?;
+            let other = self.merge_index.sources(region).find_map(|other| self.of(other));
             if let Some(busy) = other {
-                return Err(Refused::busy(region, busy));
+                return Err(OperatorError::busy(region, busy));
             }
         }
         Ok(())
@@ -171,29 +171,33 @@ impl Operators {
     ///
     /// # Errors
     /// If the region has an operator, or too many are running.
-    pub fn begin(&mut self, draft: Draft, now_ms: u64) -> Result<u64, Refused> {
-        let Draft { region, epoch, goal, by, reason } = draft;
+    pub fn start(
+        &mut self,
+        candidate: OperatorCandidate,
+        now_ms: u64,
+    ) -> Result<u64, OperatorError> {
+        let OperatorCandidate { region, epoch, goal, by, reason } = candidate;
         match &goal {
-            Goal::MergeInto { target, .. } => self.may_merge(region, *target)?,
+            OperatorGoal::MergeInto { target, .. } => self.may_merge(region, *target)?,
             // A frozen region must resume, so neither other merges nor the limit block a rollback.
-            Goal::RollBackMerge { .. } => {
+            OperatorGoal::RollBackMerge { .. } => {
                 if let Some(busy) = self.of(region) {
-                    return Err(Refused::busy(region, busy));
+                    return Err(OperatorError::busy(region, busy));
                 }
             }
-            Goal::TransferLeader { .. }
-            | Goal::Split { .. }
-            | Goal::Members(_)
-            | Goal::LeaveJoint => self.may_begin(region)?,
+            OperatorGoal::TransferLeader { .. }
+            | OperatorGoal::Split { .. }
+            | OperatorGoal::Members(_)
+            | OperatorGoal::LeaveJoint => self.check_start(region)?,
         }
         let id = self.fresh_id();
-        let deadline_ms = now_ms + goal.time_ms();
+        let deadline_ms = now_ms + goal.timeout_ms();
         let by = by.to_owned();
         let operator =
             Operator { id, region, epoch, goal, by, reason, began_ms: now_ms, deadline_ms };
-        self.pairs.add(&operator);
+        self.merge_index.add(&operator);
         // Two operators on one region would invalidate each other's safety checks.
-        let other = self.under_way.insert(region, UnderWay::new(operator));
+        let other = self.running.insert(region, RunningOperator::new(operator));
         assert!(other.is_none(), "{region} has two operators: {id} beside {other:?}");
         Ok(id)
     }
@@ -205,38 +209,42 @@ impl Operators {
     }
 
     /// Returns how many more operators may start.
-    pub fn room(&self) -> usize {
-        MAX_OPERATORS.saturating_sub(self.under_way.len())
+    pub fn free_slots(&self) -> usize {
+        MAX_OPERATORS.saturating_sub(self.running.len())
     }
 
     /// Processes a region's report. Ends its transfer or split if the report shows it done or
     /// superseded, and stops resending a membership step that has taken effect.
     pub fn observe(&mut self, info: &RegionStatus, now_ms: u64) {
-        if let Some(under_way) = self.under_way.get_mut(&info.region.id) {
-            under_way.drop_done(info);
+        if let Some(running) = self.running.get_mut(&info.region.id) {
+            running.drop_done(info);
         }
         let Some(operator) = self.of(info.region.id) else { return };
         let same_version = info.region.epoch.version == operator.epoch.version;
         let leader = info.leader.map(|leader| leader.store);
         let end = match &operator.goal {
-            Goal::TransferLeader { to, .. } if leader == Some(*to) => End::Done,
-            Goal::TransferLeader { from, .. } if leader != Some(*from) => End::Overtaken,
-            Goal::TransferLeader { .. } if info.region.epoch != operator.epoch => End::Overtaken,
-            Goal::TransferLeader { .. } => return,
-            Goal::Split { .. } if same_version => return,
-            Goal::Split { keys } if keys.is_empty() => End::Done,
+            OperatorGoal::TransferLeader { to, .. } if leader == Some(*to) => OperatorOutcome::Done,
+            OperatorGoal::TransferLeader { from, .. } if leader != Some(*from) => {
+                OperatorOutcome::Superseded
+            }
+            OperatorGoal::TransferLeader { .. } if info.region.epoch != operator.epoch => {
+                OperatorOutcome::Superseded
+            }
+            OperatorGoal::TransferLeader { .. } => return,
+            OperatorGoal::Split { .. } if same_version => return,
+            OperatorGoal::Split { keys } if keys.is_empty() => OperatorOutcome::Done,
             // Either half may keep the region's id.
-            Goal::Split { keys }
+            OperatorGoal::Split { keys }
                 if keys.contains(&info.region.range.end)
                     || keys.contains(&info.region.range.start) =>
             {
-                End::Done
+                OperatorOutcome::Done
             }
-            Goal::Split { .. } => End::Overtaken,
-            Goal::Members(_)
-            | Goal::LeaveJoint
-            | Goal::MergeInto { .. }
-            | Goal::RollBackMerge { .. } => return,
+            OperatorGoal::Split { .. } => OperatorOutcome::Superseded,
+            OperatorGoal::Members(_)
+            | OperatorGoal::LeaveJoint
+            | OperatorGoal::MergeInto { .. }
+            | OperatorGoal::RollBackMerge { .. } => return,
         };
         self.end(info.region.id, end, now_ms);
     }
@@ -245,106 +253,106 @@ impl Operators {
     /// Merges are exempt, because removing the region is their purpose.
     pub fn expire(&mut self, gone: impl Fn(RegionId) -> bool, now_ms: u64) {
         let over = |operator: &Operator| {
-            if gone(operator.region) && operator.goal.merges_with().is_none() {
-                return Some(End::Overtaken);
+            if gone(operator.region) && operator.goal.merge_target().is_none() {
+                return Some(OperatorOutcome::Superseded);
             }
             let late = now_ms >= operator.deadline_ms && operator.goal.is_one_step();
-            late.then_some(End::TimedOut)
+            late.then_some(OperatorOutcome::TimedOut)
         };
-        let ends: Vec<(RegionId, End)> = self
+        let outcome_counts: Vec<(RegionId, OperatorOutcome)> = self
             .iter()
             .filter_map(|operator| over(operator).map(|end| (operator.region, end)))
             .collect();
-        for (region, end) in ends {
+        for (region, end) in outcome_counts {
             self.end(region, end, now_ms);
         }
-        self.resting.retain(|_, until_ms| now_ms < *until_ms);
+        self.backoffs.retain(|_, until_ms| now_ms < *until_ms);
     }
 
     /// Ends the region's operator.
-    pub fn end(&mut self, region: RegionId, end: End, now_ms: u64) {
-        let Some(UnderWay { operator, .. }) = self.under_way.remove(&region) else { return };
-        self.pairs.remove(&operator);
-        *self.ends.entry(end.name()).or_default() += 1;
-        let over = EndedOperator { operator, end, at_ms: now_ms }.brief();
-        if let Some(until_ms) = over.rests_until_ms() {
-            self.resting.insert(region, until_ms);
+    pub fn end(&mut self, region: RegionId, end: OperatorOutcome, now_ms: u64) {
+        let Some(RunningOperator { operator, .. }) = self.running.remove(&region) else { return };
+        self.merge_index.remove(&operator);
+        *self.outcome_counts.entry(end.name()).or_default() += 1;
+        let over = EndedOperator { operator, end, at_ms: now_ms }.truncated();
+        if let Some(until_ms) = over.backoff_until_ms() {
+            self.backoffs.insert(region, until_ms);
         }
         self.failures.ended(&over);
-        if self.ended.len() >= REMEMBERED {
+        if self.ended.len() >= MAX_ENDED {
             self.ended.pop_front();
         }
         self.ended.push_back(over);
     }
 
     /// Sets the operator's current step and its epoch, or the reason why it waits.
-    pub fn direct(
+    pub fn set_step(
         &mut self,
         region: RegionId,
         step: Option<(OperatorStep, Epoch)>,
         waits_for: String,
     ) {
-        self.direct_to(region, region, step, waits_for);
+        self.set_step_at(region, region, step, waits_for);
     }
 
-    /// Like [`Self::direct`], but sends the step to the leader of region `at`.
-    pub fn direct_to(
+    /// Like [`Self::set_step`], but sends the step to the leader of region `at`.
+    pub fn set_step_at(
         &mut self,
         region: RegionId,
         at: RegionId,
         step: Option<(OperatorStep, Epoch)>,
         waits_for: String,
     ) {
-        let Some(under_way) = self.under_way.get_mut(&region) else { return };
-        if under_way.step != step || under_way.at != at {
-            under_way.step = step;
-            under_way.at = at;
-            under_way.sent = None;
-            under_way.refusals = 0;
-        } else if under_way.refusals > 0 && under_way.operator.goal.merges_with().is_some() {
+        let Some(running) = self.running.get_mut(&region) else { return };
+        if running.step != step || running.at != at {
+            running.step = step;
+            running.at = at;
+            running.sent = None;
+            running.refusals = 0;
+        } else if running.refusals > 0 && running.operator.goal.merge_target().is_some() {
             // Keep the store's refusal as the reason: it is more informative.
             return;
         }
-        under_way.waits_for = waits_for;
+        running.waits_for = waits_for;
     }
 
-    /// Turns a merge operator into its rollback, against `stopped_for` if the region is frozen for
+    /// Turns a merge operator into its rollback, against `frozen_for` if the region is frozen for
     /// that target. Returns false and changes nothing if no order was sent and it is not frozen.
-    pub fn turn_back(
+    pub fn convert_to_rollback(
         &mut self,
         region: RegionId,
-        why: &End,
-        stopped_for: Option<RegionId>,
+        why: &OperatorOutcome,
+        frozen_for: Option<RegionId>,
         now_ms: u64,
     ) -> bool {
-        let Some(under_way) = self.under_way.get_mut(&region) else { return false };
-        let Goal::MergeInto { target, start } = under_way.operator.goal.clone() else {
+        let Some(running) = self.running.get_mut(&region) else { return false };
+        let OperatorGoal::MergeInto { target, start } = running.operator.goal.clone() else {
             return false;
         };
-        if !under_way.ordered && stopped_for.is_none() {
+        if !running.ordered && frozen_for.is_none() {
             return false;
         }
-        self.pairs.remove(&under_way.operator);
-        let target = stopped_for.unwrap_or(target);
-        let mut operator = under_way.operator.clone();
-        operator.goal = Goal::RollBackMerge { target, start };
+        self.merge_index.remove(&running.operator);
+        let target = frozen_for.unwrap_or(target);
+        let mut operator = running.operator.clone();
+        operator.goal = OperatorGoal::RollBackMerge { target, start };
         operator.reason = format!("{}; {why}", operator.reason);
-        operator.deadline_ms = now_ms + operator.goal.time_ms();
-        self.pairs.add(&operator);
-        *under_way = UnderWay { ordered: true, ..UnderWay::new(operator) };
+        operator.deadline_ms = now_ms + operator.goal.timeout_ms();
+        self.merge_index.add(&operator);
+        *running = RunningOperator { ordered: true, ..RunningOperator::new(operator) };
         true
     }
 
-    /// Restarts the timeout of an operator that made progress, up to [`CHANGE_AT_MOST`] after its
+    /// Restarts the timeout of an operator that made progress, up to [`MAX_CHANGE_DURATION`] after its
     /// start; a merge rollback has no such cap. Returns whether the deadline moved.
     pub fn extend(&mut self, region: RegionId, now_ms: u64) -> bool {
-        let Some(under_way) = self.under_way.get_mut(&region) else { return false };
-        let operator = &mut under_way.operator;
-        let latest_ms = match matches!(operator.goal, Goal::RollBackMerge { .. }) {
+        let Some(running) = self.running.get_mut(&region) else { return false };
+        let operator = &mut running.operator;
+        let latest_ms = match matches!(operator.goal, OperatorGoal::RollBackMerge { .. }) {
             true => u64::MAX,
-            false => operator.began_ms + millis(CHANGE_AT_MOST),
+            false => operator.began_ms + millis(MAX_CHANGE_DURATION),
         };
-        let deadline_ms = (now_ms + operator.goal.time_ms()).min(latest_ms);
+        let deadline_ms = (now_ms + operator.goal.timeout_ms()).min(latest_ms);
         let is_later = deadline_ms > operator.deadline_ms;
         operator.deadline_ms = operator.deadline_ms.max(deadline_ms);
         is_later

@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 
 use quorate_proto::{RegionId, StoreId};
 
-use super::{End, MAX_REFUSALS, OperatorStep, Operators, Order};
+use super::{MAX_REFUSALS, OperatorController, OperatorOutcome, OperatorStep, Order};
 use crate::core::tree::RegionTree;
 
-impl Operators {
+impl OperatorController {
     /// Records that a store refused a step. Returns the region if the caller must abort its
     /// operator as a result.
     pub fn refused(
@@ -17,31 +17,30 @@ impl Operators {
         tree: &RegionTree,
         now_ms: u64,
     ) -> Option<RegionId> {
-        let under_way =
-            self.under_way.values_mut().find(|under_way| under_way.operator.id == id)?;
-        let (region, goal) = (under_way.operator.region, under_way.operator.goal.clone());
+        let running = self.running.values_mut().find(|running| running.operator.id == id)?;
+        let (region, goal) = (running.operator.region, running.operator.goal.clone());
         // Ignore a refusal for an old epoch; this very operator may have changed the region.
-        let current = tree.get(under_way.at).map(|info| info.region.epoch);
-        if under_way.step.as_ref().map(|(_, epoch)| *epoch) != current && !goal.is_one_step() {
+        let current = tree.get(running.at).map(|info| info.region.epoch);
+        if running.step.as_ref().map(|(_, epoch)| *epoch) != current && !goal.is_one_step() {
             return None;
         }
-        under_way.refusals += 1;
-        under_way.is_refused();
-        under_way.waits_for = format!("the store refused: {reason}");
-        if goal.merges_with().is_some() {
+        running.refusals += 1;
+        running.record_refusal();
+        running.waits_for = format!("the store refused: {reason}");
+        if goal.merge_target().is_some() {
             // Once the source is frozen, refused steps are retried.
-            let begins = matches!(under_way.step, Some((OperatorStep::PrepareMerge { .. }, _)));
+            let begins = matches!(running.step, Some((OperatorStep::PrepareMerge { .. }, _)));
             return begins.then_some(region);
         }
         if goal.is_one_step() {
-            self.end(region, End::Refused(reason.to_owned()), now_ms);
+            self.end(region, OperatorOutcome::Refused(reason.to_owned()), now_ms);
             return None;
         }
         // A joint configuration is never rolled back. If the region is in one or may be about to
         // enter one, leave the decision to the deadline.
         let forward = tree.get(region).is_some_and(|info| info.is_joint());
-        let stays = forward || under_way.may_be_entering();
-        (under_way.refusals >= MAX_REFUSALS && !stays).then_some(region)
+        let stays = forward || running.may_enter_joint();
+        (running.refusals >= MAX_REFUSALS && !stays).then_some(region)
     }
 
     /// Queues an order to destroy a removed replica. It is sent once; a store that misses it finds
@@ -57,9 +56,9 @@ impl Operators {
 
     /// Returns the stores that have orders waiting.
     pub fn due(&self, tree: &RegionTree, now_ms: u64) -> BTreeSet<StoreId> {
-        let led = self.under_way.values().filter_map(|under_way| {
-            let leader = tree.get(under_way.at)?.leader?.store;
-            under_way.is_due(leader, now_ms).then_some(leader)
+        let led = self.running.values().filter_map(|running| {
+            let leader = tree.get(running.at)?.leader?.store;
+            running.is_due(leader, now_ms).then_some(leader)
         });
         led.chain(self.destroys.iter().map(|(store, _)| *store)).collect()
     }
@@ -76,13 +75,13 @@ impl Operators {
             tree.get(region).and_then(|info| info.leader).is_some_and(|peer| peer.store == store)
         };
         let mut orders = Vec::new();
-        for under_way in self.under_way.values_mut() {
+        for running in self.running.values_mut() {
             if orders.len() == limit {
                 break;
             }
-            if under_way.is_due(store, now_ms) && leads(under_way.at) {
-                under_way.sends(store, now_ms);
-                orders.extend(under_way.order());
+            if running.is_due(store, now_ms) && leads(running.at) {
+                running.record_sent(store, now_ms);
+                orders.extend(running.order());
             }
         }
         let mut kept = Vec::new();
@@ -99,9 +98,9 @@ impl Operators {
 
     /// Marks a reconnected store's orders for resending: those on the old stream may be lost.
     pub fn resend(&mut self, store: StoreId) {
-        for under_way in self.under_way.values_mut() {
-            if under_way.sent.is_some_and(|(to, _)| to == store) {
-                under_way.sent = None;
+        for running in self.running.values_mut() {
+            if running.sent.is_some_and(|(to, _)| to == store) {
+                running.sent = None;
             }
         }
     }

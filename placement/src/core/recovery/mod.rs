@@ -1,7 +1,7 @@
 //! Unsafe recovery: plans what each surviving store must do after regions have lost their quorum
 //! (`docs/adr/0050`).
 //!
-//! Regions that can elect a leader are left alone (`census`). Every other key goes to a new
+//! Regions that can elect a leader are left alone (`inventory`). Every other key goes to a new
 //! single-voter region on the store with its newest data: among the replicas of the region that
 //! held the key at the highest version, the one with the most recent log. If no replica has the
 //! key, the new region is empty.
@@ -11,7 +11,7 @@
 //!
 //! [`rebuild`] rebuilds placement's own state.
 
-mod census;
+mod inventory;
 pub mod rebuild;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,13 +24,13 @@ use quorate_proto::wire::recovery::{
 use quorate_proto::{Epoch, InvalidRegion, Peer, PeerId, Region, RegionId, Role, StoreId};
 use thiserror::Error;
 
-use self::census::{Census, Survivor};
+use self::inventory::{Inventory, Survivor};
 
 /// Ids used by each recovered range: one for its region and one for its voter.
 pub const IDS_PER_RANGE: u64 = 2;
 /// New regions get a version this far above every known one. Clients may know of splits and merges
 /// that only the lost stores saw, and each merge adds 65,536.
-const VERSION_LEAP: u64 = 1 << 20;
+const VERSION_GAP: u64 = 1 << 20;
 
 /// The reason why a recovery plan cannot be made or executed.
 #[derive(Debug, PartialEq, Eq, Error)]
@@ -62,50 +62,51 @@ pub fn plan(
     known: &PrepareResponse,
     surveys: &[StoreSurvey],
 ) -> Result<RecoveryPlan, RecoveryRefusal> {
-    let census = Census::new(known, surveys)?;
+    let inventory = Inventory::new(known, surveys)?;
     let emptiest = surveys.iter().min_by_key(|survey| (survey.replicas.len(), survey.store_id));
     let emptiest = StoreId(emptiest.ok_or(RecoveryRefusal::NoStore)?.store_id);
-    let epoch = Epoch { conf_ver: 1, version: census.highest_version() + VERSION_LEAP };
+    let epoch = Epoch { conf_ver: 1, version: inventory.highest_version() + VERSION_GAP };
     let mut orders = StoreOrderBook { known, orders: BTreeMap::new() };
     let mut ranges = Vec::new();
     // Replicas that a new region replaces, and replicas that hold any key without a quorum.
     let (mut replaced, mut stranded) = (BTreeSet::new(), BTreeSet::new());
-    for (number, (span, best)) in (0..).zip(lost_spans(&census)?) {
-        let best = best.map(|best| &census.replicas[best]);
+    for (number, (span, best)) in (0..).zip(lost_spans(&inventory)?) {
+        let best = best.map(|best| &inventory.replicas[best]);
         let store = best.map_or(emptiest, |best| best.store);
         let id = known.first_id + number * IDS_PER_RANGE;
         let peers = vec![Peer { id: PeerId(id + 1), store, role: Role::Voter }];
-        let region = Region { id: RegionId(id), range: census.keys(&span), epoch, peers };
-        for holder in census.holders(span.clone()) {
+        let region = Region { id: RegionId(id), range: inventory.keys(&span), epoch, peers };
+        for holder in inventory.holders(span.clone()) {
             stranded.insert(holder);
-            replaced.extend((census.replicas[holder].store == store).then_some(holder));
+            replaced.extend((inventory.replicas[holder].store == store).then_some(holder));
         }
         orders.of(RecoveryRound::Create, store).create.push((&region).into());
         ranges.push(RecoveredRange {
             region: Some((&region).into()),
             survivor: best.map(|best| best.survey.clone()),
-            known: census.route(span.start).cloned(),
-            outdated: best.is_some_and(|best| census.is_outdated(best, span)),
+            known: inventory.route(span.start).cloned(),
+            outdated: best.is_some_and(|best| inventory.is_outdated(best, span)),
         });
     }
 
     let mut ended = BTreeSet::new();
-    for (number, replica) in census.replicas.iter().enumerate() {
-        if census.is_live(replica.region.id) {
+    for (number, replica) in inventory.replicas.iter().enumerate() {
+        if inventory.is_live(replica.region.id) {
             continue;
         }
-        if let Some(target) = census.needed_by(replica) {
+        if let Some(target) = inventory.needed_by(replica) {
             if stranded.contains(&number) {
                 return Err(RecoveryRefusal::Unsettled(target, replica.store));
             }
             continue;
         }
-        let is_replaced = replaced.contains(&number) || feeds(&census, replica, &replaced);
+        let is_replaced =
+            replaced.contains(&number) || is_needed_for_merge(&inventory, replica, &replaced);
         let round = if is_replaced { RecoveryRound::Create } else { RecoveryRound::CleanUp };
         orders.of(round, replica.store).retire.push(replica.survey.clone());
         ended.insert(replica.region.id);
     }
-    for ((store, region), peer) in census.without_data(&ended) {
+    for ((store, region), peer) in inventory.without_data(&ended) {
         let replica = ReplicaId { region_id: region.0, peer_id: peer.0 };
         orders.of(RecoveryRound::Create, store).bar.push(replica);
     }
@@ -126,7 +127,7 @@ pub fn check(
     known: &PrepareResponse,
     surveys: &[StoreSurvey],
 ) -> Result<(), RecoveryRefusal> {
-    let census = Census::new(known, surveys)?;
+    let inventory = Inventory::new(known, surveys)?;
     let mut retired = BTreeSet::new();
     for order in &plan.orders {
         let store = StoreId(order.store_id);
@@ -134,15 +135,15 @@ pub fn check(
             return Err(RecoveryRefusal::Gone(store));
         }
         if let Some(id) =
-            order.bar.iter().map(|it| RegionId(it.region_id)).find(|id| census.is_live(*id))
+            order.bar.iter().map(|it| RegionId(it.region_id)).find(|id| inventory.is_live(*id))
         {
             return Err(RecoveryRefusal::Changed(id, store));
         }
-        let is_due = order.create.iter().any(|new| !census.has_begun(RegionId(new.id), store));
+        let is_due = order.create.iter().any(|new| !inventory.has_or_had(RegionId(new.id), store));
         for planned in &order.retire {
             let id = planned.region_id();
-            let is_same = match census.replica(id, store) {
-                Some(now) => now.survey.is_same(planned) && !census.is_live(id),
+            let is_same = match inventory.replica(id, store) {
+                Some(now) => now.survey.is_same(planned) && !inventory.is_live(id),
                 None => !is_due,
             };
             if !is_same {
@@ -151,9 +152,9 @@ pub fn check(
             retired.insert((id, store));
         }
     }
-    for range in plan.ranges.iter().filter(|it| !census.has_begun(it.region_id(), it.store())) {
-        for holder in census.holders(census.span(&range.keys())) {
-            let Survivor { region, store, .. } = &census.replicas[holder];
+    for range in plan.ranges.iter().filter(|it| !inventory.has_or_had(it.region_id(), it.store())) {
+        for holder in inventory.holders(inventory.span(&range.keys())) {
+            let Survivor { region, store, .. } = &inventory.replicas[holder];
             if !retired.contains(&(region.id, *store)) {
                 return Err(RecoveryRefusal::Changed(region.id, *store));
             }
@@ -165,17 +166,17 @@ pub fn check(
 /// Adjacent segments without a quorum, and the replica with their newest data.
 type LostSpan = (Range<usize>, Option<usize>);
 
-fn lost_spans(census: &Census<'_>) -> Result<Vec<LostSpan>, RecoveryRefusal> {
+fn lost_spans(inventory: &Inventory<'_>) -> Result<Vec<LostSpan>, RecoveryRefusal> {
     let mut spans: Vec<LostSpan> = Vec::new();
-    for at in 0..census.segments() {
-        if census.is_served(at)? {
+    for at in 0..inventory.segments() {
+        if inventory.is_served(at)? {
             continue;
         }
-        let best = census.best(at);
+        let best = inventory.best(at);
         // The sentinel region holds no keys, so an empty region must not span its boundary.
-        let is_border = best.is_none() && census.keys(&(at..at + 1)).start == SENTINEL_START;
+        let is_boundary = best.is_none() && inventory.keys(&(at..at + 1)).start == SENTINEL_START;
         match spans.last_mut() {
-            Some((span, last)) if span.end == at && *last == best && !is_border => span.end += 1,
+            Some((span, last)) if span.end == at && *last == best && !is_boundary => span.end += 1,
             Some(_) | None => spans.push((at..at + 1, best)),
         }
     }
@@ -183,9 +184,13 @@ fn lost_spans(census: &Census<'_>) -> Result<Vec<LostSpan>, RecoveryRefusal> {
 }
 
 /// Returns whether `source` is needed to apply a merge in the log of a replaced replica.
-fn feeds(census: &Census<'_>, source: &Survivor<'_>, replaced: &BTreeSet<usize>) -> bool {
-    let mut holders = census.holders(census.span(&source.region.range));
-    holders.any(|it| census.replicas[it].store == source.store && replaced.contains(&it))
+fn is_needed_for_merge(
+    inventory: &Inventory<'_>,
+    source: &Survivor<'_>,
+    replaced: &BTreeSet<usize>,
+) -> bool {
+    let mut holders = inventory.holders(inventory.span(&source.region.range));
+    holders.any(|it| inventory.replicas[it].store == source.store && replaced.contains(&it))
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -15,10 +15,12 @@ use quorate_proto::{Region, StoreId, Term};
 
 use crate::core::command::{Command, PlacementMember, SavedRegion, labels_from_wire};
 use crate::core::driver::applied::{AppliedStatus, GROUP};
-use crate::core::events::{ClusterEvent, News, Severity};
+use crate::core::events::{ClusterEvent, PendingEvent, Severity};
 use crate::core::lifecycle::MemberState;
 use crate::core::record::{self, StoredRecord};
-use crate::core::state::{ClusterCounters, ClusterInfo, ClusterState, StoreInfo, StoreLife};
+use crate::core::state::{
+    ClusterCounters, ClusterInfo, ClusterState, PersistedStoreState, StoreInfo,
+};
 
 /// Number of ids skipped: as many as ten thousand leaders would reserve.
 pub const ID_MARGIN: u64 = 10_000_000;
@@ -29,7 +31,7 @@ const REPLAY_BYTES: usize = 1 << 20;
 
 /// The surviving part of placement's state; empty by default.
 #[derive(Debug, Default)]
-pub struct PlacementRemains {
+pub struct SurvivingState {
     state: ClusterState,
     records: Vec<StoredRecord>,
 }
@@ -49,7 +51,7 @@ pub struct RebuiltPlacement {
     pub batch: WriteBatch,
 }
 
-impl PlacementRemains {
+impl SurvivingState {
     /// Reads a former member's state and replays its whole log, committed or not. Returns `None` if
     /// it holds no cluster state.
     ///
@@ -66,7 +68,7 @@ impl PlacementRemains {
             let changes = applied.apply(&mut state, vec![ApplyTask { group: GROUP, entries }])?;
             copy.write_synced(changes.batch)?;
         }
-        let records = lasting(&copy)?;
+        let records = valid_records(&copy)?;
         Ok(state.cluster().is_some().then_some(Self { state, records }))
     }
 
@@ -86,15 +88,16 @@ impl PlacementRemains {
             let named: BTreeSet<u64> =
                 peers.map(|it| it.store_id).chain([survey.store_id]).collect();
             let named = named.into_iter().map(|id| metapb::Store { id, ..Default::default() });
-            for told in survey.stores.iter().cloned().chain(named) {
-                let store = stores.entry(StoreId(told.id)).or_insert_with(|| unknown(&told));
-                if told.state() == metapb::StoreState::Tombstone {
-                    store.life = StoreLife::Left;
+            for reported in survey.stores.iter().cloned().chain(named) {
+                let store =
+                    stores.entry(StoreId(reported.id)).or_insert_with(|| unknown(&reported));
+                if reported.state() == metapb::StoreState::Tombstone {
+                    store.persisted_state = PersistedStoreState::Left;
                 }
-                if !told.address.is_empty() {
-                    store.address = told.address;
+                if !reported.address.is_empty() {
+                    store.address = reported.address;
                 }
-                if told.id == survey.store_id {
+                if reported.id == survey.store_id {
                     store.data_id = survey.data_id;
                 }
             }
@@ -135,9 +138,10 @@ impl PlacementRemains {
         let mut batch = WriteBatch::new();
         self.records.iter().for_each(|record| record.put(&mut batch));
         let mut roles = self.state.roles().map(|own| own.as_ref().clone()).unwrap_or_default();
-        let told = surveys.iter().flat_map(|it| &it.roles).max_by_key(|told| told.revision);
-        if let Some(told) = told.filter(|told| told.revision > roles.revision()) {
-            roles = AccessRules::try_from(told.clone())
+        let reported =
+            surveys.iter().flat_map(|it| &it.roles).max_by_key(|reported| reported.revision);
+        if let Some(reported) = reported.filter(|reported| reported.revision > roles.revision()) {
+            roles = AccessRules::try_from(reported.clone())
                 .map_err(|why| format!("the roles of a store cannot be read: {why}"))?;
             StoredRecord::Roles(roles.clone()).put(&mut batch);
         }
@@ -146,10 +150,13 @@ impl PlacementRemains {
         batch.append(self.state.clone().apply(routes).1);
         for mut store in self.stores(surveys).into_values() {
             if surveys.iter().all(|survey| survey.store_id != store.id.0) {
-                store.life = StoreLife::Left;
-            } else if matches!(store.life, StoreLife::Leaving { dead: true, .. }) {
+                store.persisted_state = PersistedStoreState::Left;
+            } else if matches!(
+                store.persisted_state,
+                PersistedStoreState::Leaving { dead: true, .. }
+            ) {
                 // It responded, so the member may have missed the cancellation of its removal.
-                store.life = StoreLife::Active;
+                store.persisted_state = PersistedStoreState::Active;
             }
             StoredRecord::Store(store).put(&mut batch);
         }
@@ -158,23 +165,23 @@ impl PlacementRemains {
             None => "the stores alone: its settings are the defaults, and keyspace names are lost",
         };
         let text = format!("placement was rebuilt from {from}");
-        let news = News::new(Severity::Critical, "placement-recovered", text, time_ms);
+        let content = PendingEvent::new(Severity::Critical, "placement-recovered", text, time_ms);
         let sequence = self.state.events().last() + 1;
-        let anew = [
+        let new_records = [
             StoredRecord::Cluster(cluster),
             StoredRecord::Counters(counters),
             // The cluster is bootstrapped, so no store may create the first regions again.
             StoredRecord::Initial(Vec::new()),
             StoredRecord::Member(member.clone()),
-            StoredRecord::Event(ClusterEvent { sequence, news, term: Term(0), number: 0 }),
+            StoredRecord::Event(ClusterEvent { sequence, content, term: Term(0), number: 0 }),
         ];
-        anew.iter().for_each(|record| record.put(&mut batch));
+        new_records.iter().for_each(|record| record.put(&mut batch));
         Ok(RebuiltPlacement { member, cluster, counters, roles, batch })
     }
 }
 
 /// Returns the records that remain valid: all but the old group's members and running changes.
-fn lasting(reader: &dyn Reader) -> Result<Vec<StoredRecord>, EngineError> {
+fn valid_records(reader: &dyn Reader) -> Result<Vec<StoredRecord>, EngineError> {
     use StoredRecord as R;
     let mut kept = Vec::new();
     record::visit(reader, |mut record| {
@@ -192,15 +199,15 @@ fn lasting(reader: &dyn Reader) -> Result<Vec<StoredRecord>, EngineError> {
 }
 
 /// Builds a store's record from what other stores know. It supplies the rest when it rejoins.
-fn unknown(told: &metapb::Store) -> StoreInfo {
+fn unknown(reported: &metapb::Store) -> StoreInfo {
     StoreInfo {
-        id: StoreId(told.id),
+        id: StoreId(reported.id),
         address: String::new(),
-        status_address: told.status_address.clone(),
-        labels: labels_from_wire(told.labels.clone()),
-        version: told.version.clone(),
+        status_address: reported.status_address.clone(),
+        labels: labels_from_wire(reported.labels.clone()),
+        version: reported.version.clone(),
         incarnation: 0,
         data_id: 0,
-        life: StoreLife::Active,
+        persisted_state: PersistedStoreState::Active,
     }
 }

@@ -56,7 +56,7 @@ impl<'a> Fit<'a> {
     }
 
     /// Returns whether all rules are satisfied, with no surplus or misplaced voters.
-    pub fn is_whole(&self) -> bool {
+    pub fn is_satisfied(&self) -> bool {
         self.lacking().next().is_none() && self.surplus.is_empty() && self.misplaced.is_empty()
     }
 }
@@ -129,7 +129,7 @@ fn place(
 }
 
 /// Returns whether a replica in `role` on `store` would fill a slot that `others` leave open.
-pub fn wants<'a>(
+pub fn fills_slot<'a>(
     rules: &[Rule],
     role: RuleRole,
     others: impl Iterator<Item = &'a Peer>,

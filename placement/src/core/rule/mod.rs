@@ -210,14 +210,14 @@ impl RuleSet {
 
 /// Returns the rules for `role` whose range is the narrowest that contains `key`.
 fn governing(given: &[Rule], role: RuleRole, key: &[u8]) -> Vec<Rule> {
-    let speaks = |rule: &&Rule| rule.role == role && rule.range.contains(key);
+    let applies = |rule: &&Rule| rule.role == role && rule.range.contains(key);
     let narrowest =
-        given.iter().filter(speaks).fold(None, |best: Option<&KeyRange>, rule| match best {
+        given.iter().filter(applies).fold(None, |best: Option<&KeyRange>, rule| match best {
             Some(best) if rule.range.covers(best) => Some(best),
             Some(_) | None => Some(&rule.range),
         });
     let Some(narrowest) = narrowest else { return Vec::new() };
-    given.iter().filter(speaks).filter(|rule| rule.range == *narrowest).cloned().collect()
+    given.iter().filter(applies).filter(|rule| rule.range == *narrowest).cloned().collect()
 }
 
 fn check_counts(start: &[u8], rules: &[Rule]) -> Result<(), BadRules> {

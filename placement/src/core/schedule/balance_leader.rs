@@ -14,49 +14,49 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_proto::StoreId;
 
-use super::sheet::{MAX_TRANSFERS, Sheet, spread};
-use crate::core::operators::Goal;
+use super::round::{MAX_TRANSFERS, RoundState, spread};
+use crate::core::operators::OperatorGoal;
 use crate::core::policy::Tolerances;
 use crate::core::tree::RegionStatus;
 
 /// The scheduler's name.
 pub const NAME: &str = "balance-leader";
 /// Factor by which the tolerance grows while replicas are being moved.
-const WHILE_MOVING: f64 = 2.0;
+const MOVING_TOLERANCE_FACTOR: f64 = 2.0;
 
 /// Proposes leader transfers. Returns a summary of what it did, or why it did nothing.
-pub(super) fn plan(sheet: &mut Sheet<'_>) -> String {
+pub(super) fn plan(round: &mut RoundState<'_>) -> String {
     let mut counts: BTreeMap<StoreId, usize> =
-        sheet.leading_stores().map(|id| (id, sheet.tallies.of(id).leaders)).collect();
+        round.leading_stores().map(|id| (id, round.tallies.of(id).leaders)).collect();
     if counts.len() < 2 {
         return "fewer than two stores are up and have reported the regions they lead".to_owned();
     }
     let mean = counts.values().sum::<usize>() as f64 / counts.len() as f64;
-    let part = sheet.view.policy.balance.leaders;
+    let part = round.view.policy.balance.leaders;
     // Replica moves will also move leaders, so correct only a clear imbalance meanwhile.
-    let part = if sheet.moves_anything() { part * WHILE_MOVING } else { part };
-    let tolerated = Tolerances::counts(part, mean);
+    let part = if round.moves_anything() { part * MOVING_TOLERANCE_FACTOR } else { part };
+    let tolerance = Tolerances::counts(part, mean);
     let mut blocked = BTreeSet::new();
     let mut moved = 0;
-    while sheet.transfers_left(MAX_TRANSFERS) > 0 {
-        let Some((from, to, info)) = best_move(sheet, &counts, tolerated, &mut blocked) else {
+    while round.transfers_left(MAX_TRANSFERS) > 0 {
+        let Some((from, to, info)) = best_move(round, &counts, tolerance, &mut blocked) else {
             break;
         };
         let (has, gets) = (counts[&from], counts[&to]);
         let reason = format!("{from} leads {has} regions, {to} leads {gets}");
-        sheet.draft(NAME, info, Goal::TransferLeader { from, to }, reason);
+        round.propose(NAME, info, OperatorGoal::TransferLeader { from, to }, reason);
         counts.insert(from, has - 1);
         counts.insert(to, gets + 1);
         moved += 1;
     }
-    let least = counts.values().min().copied().unwrap_or_default();
-    let most = counts.values().max().copied().unwrap_or_default();
-    let spread = format!("stores lead {least} to {most} regions, tolerance {tolerated}");
+    let min = counts.values().min().copied().unwrap_or_default();
+    let max = counts.values().max().copied().unwrap_or_default();
+    let spread = format!("stores lead {min} to {max} regions, tolerance {tolerance}");
     if moved > 0 {
         format!("moves {moved} leaders; then {spread}")
-    } else if most - least <= tolerated {
+    } else if max - min <= tolerance {
         spread
-    } else if sheet.transfers_left(MAX_TRANSFERS) == 0 {
+    } else if round.transfers_left(MAX_TRANSFERS) == 0 {
         format!("{spread}; waiting for running transfers")
     } else {
         format!("{spread}; no leader may move: no target store has an up-to-date voter")
@@ -65,32 +65,32 @@ pub(super) fn plan(sheet: &mut Sheet<'_>) -> String {
 
 /// Finds a move between the stores that differ most. Adds pairs without a move to `blocked`.
 fn best_move<'a>(
-    sheet: &Sheet<'a>,
+    round: &RoundState<'a>,
     counts: &BTreeMap<StoreId, usize>,
-    tolerated: usize,
+    tolerance: usize,
     blocked: &mut BTreeSet<(StoreId, StoreId)>,
 ) -> Option<(StoreId, StoreId, &'a RegionStatus)> {
     let mut order: Vec<(usize, StoreId)> = counts.iter().map(|(id, count)| (*count, *id)).collect();
     order.sort_unstable();
     for (has, from) in order.iter().rev() {
         for (gets, to) in &order {
-            if has.saturating_sub(*gets) <= tolerated {
+            if has.saturating_sub(*gets) <= tolerance {
                 break;
             }
             if blocked.contains(&(*from, *to)) {
                 continue;
             }
-            let leads = &sheet.view.stores[from].leads;
+            let leads = &round.view.stores[from].leads;
             let led =
-                spread(leads.len()).map(|at| sheet.view.regions[leads[at] as usize].info.as_ref());
-            let mut movable = led.filter(|info| sheet.is_movable(info) && info.can_lead_on(*to));
+                spread(leads.len()).map(|at| round.view.regions[leads[at] as usize].info.as_ref());
+            let mut movable = led.filter(|info| round.is_movable(info) && info.can_lead_on(*to));
             let mut spared = None;
             let fresh = movable.find(|info| {
-                let lately = sheet.lately.contains_key(&info.region.id);
-                if lately {
+                let is_recent = round.recently_moved.contains_key(&info.region.id);
+                if is_recent {
                     spared.get_or_insert(*info);
                 }
-                !lately
+                !is_recent
             });
             if let Some(info) = fresh.or(spared) {
                 return Some((*from, *to, info));

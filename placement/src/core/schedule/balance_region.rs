@@ -24,9 +24,9 @@
 use quorate_consensus::time::Instant;
 use quorate_proto::StoreId;
 
-use super::candidate::{CandidateSearch, Hindrance};
-use super::sheet::Sheet;
-use crate::core::operators::{Goal, Refused};
+use super::candidate::{CandidateSearch, Obstacle};
+use super::round::RoundState;
+use crate::core::operators::{OperatorError, OperatorGoal};
 use crate::core::policy::Tolerances;
 use crate::core::rule::RuleRole;
 use crate::core::tree::RegionStatus;
@@ -38,26 +38,30 @@ pub const NAME: &str = "balance-region";
 const MOVES_BY_SIZE: usize = 4;
 /// A replica is not worth moving if it is smaller than this, or less than twice the size of the
 /// replica that it would be swapped for.
-const LEAST_BYTES: u64 = 8 * MIB;
+const MIN_MOVE_BYTES: u64 = 8 * MIB;
 const MIB: u64 = 1024 * 1024;
 /// Maximum fraction of the byte difference that one move transfers. A replica as large as the
 /// difference would only reverse the imbalance.
 const PART_OF_DIFFERENCE: f64 = 0.8;
 
 /// The stores between which replicas may move, and the tolerances.
-struct BalanceScale {
+struct BalanceScope {
     stores: Vec<StoreId>,
     /// The tolerated difference in replica count.
-    tolerated: usize,
+    tolerance: usize,
     /// The tolerated difference in bytes.
-    tolerated_bytes: u64,
+    byte_tolerance: u64,
 }
 
 /// Proposes replica moves. Returns a summary of what it did, or why it did nothing.
-pub(super) fn plan(sheet: &mut Sheet<'_>, search: &mut CandidateSearch, now: Instant) -> String {
-    search.forget(now);
-    let rules = &sheet.view.policy.rules;
-    let eligible = sheet.view.stores.iter().filter(|(_, store)| {
+pub(super) fn plan(
+    round: &mut RoundState<'_>,
+    search: &mut CandidateSearch,
+    now: Instant,
+) -> String {
+    search.expire(now);
+    let rules = &round.view.policy.rules;
+    let eligible = round.view.stores.iter().filter(|(_, store)| {
         // A store on which no rule allows voters can never be balanced with the others.
         store.is_eligible() && rules.may_use(RuleRole::Voters, &store.store.labels)
     });
@@ -65,54 +69,59 @@ pub(super) fn plan(sheet: &mut Sheet<'_>, search: &mut CandidateSearch, now: Ins
     if stores.len() < 2 {
         return "fewer than two stores are up and have reported the regions they lead".to_owned();
     }
-    let tallies: Vec<StoreTally> = stores.iter().map(|id| sheet.tallies.of(*id)).collect();
+    let tallies: Vec<StoreTally> = stores.iter().map(|id| round.tallies.of(*id)).collect();
     let mean = |sum: f64| sum / tallies.len() as f64;
     let replicas = mean(tallies.iter().map(|tally| tally.replicas as f64).sum());
     let bytes = mean(tallies.iter().map(|tally| tally.bytes as f64).sum());
-    let balance = sheet.view.policy.balance;
-    let scale = BalanceScale {
+    let balance = round.view.policy.balance;
+    let scope = BalanceScope {
         stores,
-        tolerated: Tolerances::counts(balance.replicas, replicas),
-        tolerated_bytes: ((bytes * balance.bytes) as u64).max(balance.bytes_floor),
+        tolerance: Tolerances::counts(balance.replicas, replicas),
+        byte_tolerance: ((bytes * balance.bytes) as u64).max(balance.bytes_floor),
     };
-    let mut hindrance = None;
-    let by_count = move_by_count(sheet, &scale, search, &mut hindrance);
-    let by_size = if sheet.moves_anything() { 0 } else { move_by_size(sheet, &scale, search) };
-    scale.in_words(sheet, by_count, by_size, hindrance)
+    let mut obstacle = None;
+    let by_count = move_by_count(round, &scope, search, &mut obstacle);
+    let by_size = if round.moves_anything() { 0 } else { move_by_size(round, &scope, search) };
+    scope.describe(round, by_count, by_size, obstacle)
 }
 
-impl BalanceScale {
+impl BalanceScope {
     /// Returns the stores in ascending order of the key that `by` computes.
-    fn order<T: Ord>(&self, sheet: &Sheet<'_>, by: impl Fn(&StoreTally) -> T) -> Vec<(T, StoreId)> {
-        let keyed = self.stores.iter().map(|id| (by(&sheet.tallies.of(*id)), *id));
+    fn order<T: Ord>(
+        &self,
+        round: &RoundState<'_>,
+        by: impl Fn(&StoreTally) -> T,
+    ) -> Vec<(T, StoreId)> {
+        let keyed = self.stores.iter().map(|id| (by(&round.tallies.of(*id)), *id));
         let mut order: Vec<(T, StoreId)> = keyed.collect();
         order.sort_unstable();
         order
     }
 
     /// Returns the minimum and maximum replica count.
-    fn counts(&self, sheet: &Sheet<'_>) -> (usize, usize) {
-        let counts = self.stores.iter().map(|id| sheet.tallies.of(*id).replicas);
+    fn counts(&self, round: &RoundState<'_>) -> (usize, usize) {
+        let counts = self.stores.iter().map(|id| round.tallies.of(*id).replicas);
         (counts.clone().min().unwrap_or_default(), counts.max().unwrap_or_default())
     }
 
-    fn in_words(
+    fn describe(
         &self,
-        sheet: &Sheet<'_>,
+        round: &RoundState<'_>,
         by_count: usize,
         by_size: usize,
-        hindrance: Hindrance,
+        obstacle: Obstacle,
     ) -> String {
-        let (least, most) = self.counts(sheet);
-        let spread =
-            format!("stores have {least} to {most} replicas, tolerance {}", self.tolerated);
-        let even = most - least <= self.tolerated;
-        match hindrance {
+        let (min, max) = self.counts(round);
+        let spread = format!("stores have {min} to {max} replicas, tolerance {}", self.tolerance);
+        let even = max - min <= self.tolerance;
+        match obstacle {
             _ if by_count > 0 => format!("moves {by_count} replicas; then {spread}"),
             _ if by_size > 0 => format!("moves {by_size} replicas by size; {spread}"),
             _ if even => spread,
-            _ if !sheet.view.may_move => format!("{spread}; {}", Refused::OldVersion),
-            _ if sheet.moves_left() == 0 => format!("{spread}; waiting for running moves"),
+            _ if !round.view.may_move => {
+                format!("{spread}; {}", OperatorError::ReplicaChangesUnsupported)
+            }
+            _ if round.moves_left() == 0 => format!("{spread}; waiting for running moves"),
             Some((store, why)) => format!("{spread}; no replica may move: {store} {why}"),
             None => {
                 format!("{spread}; no replica may move: their regions are busy, hot or unhealthy")
@@ -122,19 +131,19 @@ impl BalanceScale {
 }
 
 fn move_by_count(
-    sheet: &mut Sheet<'_>,
-    scale: &BalanceScale,
+    round: &mut RoundState<'_>,
+    scope: &BalanceScope,
     search: &mut CandidateSearch,
-    hindrance: &mut Hindrance,
+    obstacle: &mut Obstacle,
 ) -> usize {
     let mut moved = 0;
-    while sheet.moves_left() > 0 {
-        let Some((from, to, info)) = next_by_count(sheet, scale, search, hindrance) else {
+    while round.moves_left() > 0 {
+        let Some((from, to, info)) = next_by_count(round, scope, search, obstacle) else {
             break;
         };
-        let (has, gets) = (sheet.tallies.of(from).replicas, sheet.tallies.of(to).replicas);
+        let (has, gets) = (round.tallies.of(from).replicas, round.tallies.of(to).replicas);
         let reason = format!("{from} has {has} replicas, {to} has {gets}");
-        sheet.draft(NAME, info, Goal::move_replica(from, to), reason);
+        round.propose(NAME, info, OperatorGoal::move_replica(from, to), reason);
         moved += 1;
     }
     moved
@@ -142,24 +151,24 @@ fn move_by_count(
 
 /// Finds a move between the stores whose counts differ most.
 fn next_by_count<'a>(
-    sheet: &Sheet<'a>,
-    scale: &BalanceScale,
+    round: &RoundState<'a>,
+    scope: &BalanceScope,
     search: &mut CandidateSearch,
-    hindrance: &mut Hindrance,
+    obstacle: &mut Obstacle,
 ) -> Option<(StoreId, StoreId, &'a RegionStatus)> {
-    let order = scale.order(sheet, |tally| tally.replicas);
+    let order = scope.order(round, |tally| tally.replicas);
     for (has, from) in order.iter().rev() {
         for (gets, to) in &order {
             let apart = has.saturating_sub(*gets);
-            if apart <= scale.tolerated {
+            if apart <= scope.tolerance {
                 break;
             }
-            let (a, b) = (sheet.tallies.of(*from), sheet.tallies.of(*to));
+            let (a, b) = (round.tallies.of(*from), round.tallies.of(*to));
             // The size per remaining move that would also balance the bytes.
             let wanted = a.bytes.saturating_sub(b.bytes) / apart as u64;
-            match search.any(sheet, *from, *to, wanted) {
+            match search.any(round, *from, *to, wanted) {
                 Ok(info) => return Some((*from, *to, info)),
-                Err(why) if hindrance.is_none() => *hindrance = why,
+                Err(why) if obstacle.is_none() => *obstacle = why,
                 Err(_) => {}
             }
         }
@@ -176,60 +185,60 @@ struct BalanceStep<'a> {
 }
 
 fn move_by_size(
-    sheet: &mut Sheet<'_>,
-    scale: &BalanceScale,
+    round: &mut RoundState<'_>,
+    scope: &BalanceScope,
     search: &mut CandidateSearch,
 ) -> usize {
     let mut moved = 0;
-    while moved < MOVES_BY_SIZE && sheet.moves_left() > 1 {
-        let Some(BalanceStep { from, to, large, small }) = next_by_size(sheet, scale, search)
+    while moved < MOVES_BY_SIZE && round.moves_left() > 1 {
+        let Some(BalanceStep { from, to, large, small }) = next_by_size(round, scope, search)
         else {
             break;
         };
-        let mib = |store| sheet.tallies.of(store).bytes / MIB;
+        let mib = |store| round.tallies.of(store).bytes / MIB;
         let reason = format!("{from} has {} MiB, {to} has {} MiB", mib(from), mib(to));
         if let Some(small) = small {
             let reason = format!("{reason}; swapped for a replica of {}", large.region.id);
-            sheet.draft(NAME, small, Goal::move_replica(to, from), reason);
+            round.propose(NAME, small, OperatorGoal::move_replica(to, from), reason);
         }
-        sheet.draft(NAME, large, Goal::move_replica(from, to), reason);
+        round.propose(NAME, large, OperatorGoal::move_replica(from, to), reason);
         moved += 1;
     }
     moved
 }
 
 fn next_by_size<'a>(
-    sheet: &Sheet<'a>,
-    scale: &BalanceScale,
+    round: &RoundState<'a>,
+    scope: &BalanceScope,
     search: &mut CandidateSearch,
 ) -> Option<BalanceStep<'a>> {
-    let (least, most) = scale.counts(sheet);
-    let even = most - least <= scale.tolerated;
-    let order = scale.order(sheet, |tally| tally.bytes);
+    let (min, max) = scope.counts(round);
+    let even = max - min <= scope.tolerance;
+    let order = scope.order(round, |tally| tally.bytes);
     for (has, from) in order.iter().rev() {
         for (gets, to) in &order {
             let apart = has.saturating_sub(*gets);
-            if apart <= scale.tolerated_bytes {
+            if apart <= scope.byte_tolerance {
                 break;
             }
-            let (a, b) = (sheet.tallies.of(*from).replicas, sheet.tallies.of(*to).replicas);
+            let (a, b) = (round.tallies.of(*from).replicas, round.tallies.of(*to).replicas);
             let alone = if even {
                 // Check the two resulting counts against all others.
-                let least = least.min(a.saturating_sub(1));
-                let most = most.max(b + 1);
-                most - least <= scale.tolerated
+                let min = min.min(a.saturating_sub(1));
+                let max = max.max(b + 1);
+                max - min <= scope.tolerance
             } else {
                 a > b
             };
-            let small = if alone { None } else { search.any(sheet, *to, *from, 0).ok() };
+            let small = if alone { None } else { search.any(round, *to, *from, 0).ok() };
             if !alone && small.is_none() {
                 continue;
             }
             let back = small.map_or(0, |small| small.stats.bytes);
-            let most_bytes = (apart as f64 * PART_OF_DIFFERENCE) as u64 + back;
-            let least_bytes = LEAST_BYTES.max(2 * back);
-            let sizes = least_bytes..=most_bytes;
-            if let Some(large) = search.sized(sheet, *from, *to, apart / 2 + back, sizes) {
+            let max_bytes = (apart as f64 * PART_OF_DIFFERENCE) as u64 + back;
+            let min_bytes = MIN_MOVE_BYTES.max(2 * back);
+            let sizes = min_bytes..=max_bytes;
+            if let Some(large) = search.sized(round, *from, *to, apart / 2 + back, sizes) {
                 return Some(BalanceStep { from: *from, to: *to, large, small });
             }
         }

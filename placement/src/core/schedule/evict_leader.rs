@@ -7,8 +7,8 @@
 
 use quorate_proto::StoreId;
 
-use super::sheet::{MAX_EVICTIONS, Sheet};
-use crate::core::operators::Goal;
+use super::round::{MAX_EVICTIONS, RoundState};
+use crate::core::operators::OperatorGoal;
 use crate::core::stores::StoreState;
 use crate::core::view::{ClusterView, StoreView};
 
@@ -36,31 +36,31 @@ pub(super) fn leaving(view: &ClusterView) -> impl Iterator<Item = StoreId> + '_ 
 }
 
 /// Proposes leader transfers. Returns a summary of what it did, or why it did nothing.
-pub(super) fn plan(sheet: &mut Sheet<'_>) -> String {
-    if sheet.no_leaders.is_empty() {
+pub(super) fn plan(round: &mut RoundState<'_>) -> String {
+    if round.no_leaders.is_empty() {
         return "every store may lead".to_owned();
     }
-    let view = sheet.view;
+    let view = round.view;
     let (mut moved, mut stuck) = (0, 0);
-    for from in sheet.no_leaders {
+    for from in round.no_leaders {
         let Some(store) = view.stores.get(from) else { continue };
         let why = leaves(store).unwrap_or("must not lead any region");
         for region in view.led_by(*from) {
             let info = &region.info;
-            if !sheet.is_free(info) || sheet.transfers_left(MAX_EVICTIONS) == 0 {
+            if !round.is_free(info) || round.transfers_left(MAX_EVICTIONS) == 0 {
                 continue;
             }
-            let able = sheet.leading_stores().filter(|id| info.can_lead_on(*id));
-            let Some(to) = able.min_by_key(|id| (sheet.tallies.of(*id).leaders, *id)) else {
+            let able = round.leading_stores().filter(|id| info.can_lead_on(*id));
+            let Some(to) = able.min_by_key(|id| (round.tallies.of(*id).leaders, *id)) else {
                 stuck += 1;
                 continue;
             };
-            let goal = Goal::TransferLeader { from: *from, to };
-            sheet.draft(NAME, info, goal, format!("{from} {why}"));
+            let goal = OperatorGoal::TransferLeader { from: *from, to };
+            round.propose(NAME, info, goal, format!("{from} {why}"));
             moved += 1;
         }
     }
-    let marked: Vec<String> = sheet.no_leaders.iter().map(StoreId::to_string).collect();
+    let marked: Vec<String> = round.no_leaders.iter().map(StoreId::to_string).collect();
     let marked = marked.join(", ");
     match (moved, stuck) {
         (0, 0) => format!("{marked} lead nothing that could be moved now"),

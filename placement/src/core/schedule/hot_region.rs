@@ -9,14 +9,14 @@
 //! unchanged; moving a follower changes the second sum likewise and leaves H unchanged. A move is
 //! made only if `(1 − margin)·v·(H(A) − H(B)) ≥ |v|²`, so that Φ falls by more than the measurement
 //! error, and if the two stores differ by `gap` along *v*. Leaders move first, by largest gain;
-//! followers move only if no leader can. A moved region has a cooldown of [`REST`].
+//! followers move only if no leader can. A moved region has a cooldown of [`COOLDOWN`].
 //!
 //! A region is **hot** if it has a tenth of the mean store load in any component. Load that is
 //! spread over many regions is balanced by their counts. The other schedulers skip hot regions, so
 //! they do not undo these moves, and this scheduler skips cold regions, which are in neither sum.
 //!
 //! While a hot region is being changed or is in backoff, the sums misplace its load, so no move is
-//! made. No move is made either until the set of hot regions has been stable for [`SETTLED`].
+//! made. No move is made either until the set of hot regions has been stable for [`STABLE_FOR`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -24,10 +24,10 @@ use std::time::Duration;
 use quorate_consensus::time::Instant;
 use quorate_proto::{RegionId, Role, StoreId};
 
-use super::sheet::{MAX_TRANSFERS, Sheet};
-use crate::core::filter::{cannot_get, cannot_hold, closer};
+use super::round::{MAX_TRANSFERS, RoundState};
+use crate::core::filter::{filter_isolation, filter_placement, filter_target};
 use crate::core::load::RegionLoad;
-use crate::core::operators::Goal;
+use crate::core::operators::OperatorGoal;
 use crate::core::rule::RuleRole;
 use crate::core::tree::RegionStatus;
 use crate::core::view::ClusterView;
@@ -35,18 +35,18 @@ use crate::core::view::ClusterView;
 /// The scheduler's name.
 pub const NAME: &str = "hot-region";
 /// How long a moved region is not moved again: three times the time constant of the rates.
-pub const REST: Duration = Duration::from_secs(180);
+pub const COOLDOWN: Duration = Duration::from_secs(180);
 /// How long the set of hot regions must be stable before a move. A load that rises everywhere does
 /// not cross the threshold everywhere at once.
-pub const SETTLED: Duration = Duration::from_secs(30);
+pub const STABLE_FOR: Duration = Duration::from_secs(30);
 /// Maximum number of moves per round, so that their effect is observed first.
-const MOVES: usize = 4;
+const MAX_MOVES_PER_ROUND: usize = 4;
 /// Number of load dimensions: writes, reads and CPU time.
-const KINDS: usize = 3;
-const WORDS: [&str; KINDS] = ["writes", "reads", "CPU time"];
+const DIMENSIONS: usize = 3;
+const DIMENSION_NAMES: [&str; DIMENSIONS] = ["writes", "reads", "CPU time"];
 
 /// A load, as multiples of the mean load per store.
-type Vector = [f64; KINDS];
+type Vector = [f64; DIMENSIONS];
 
 fn dot(a: &Vector, b: &Vector) -> f64 {
     a.iter().zip(b).map(|(a, b)| a * b).sum()
@@ -72,31 +72,31 @@ pub(super) struct HotRegion {
 impl HotRegion {
     /// Recomputes the set of hot regions. A region that is already hot stays hot down to half the
     /// threshold.
-    pub(super) fn look(&mut self, view: &ClusterView, now: Instant) {
-        self.moved.retain(|_, at| now.since(*at) < REST);
+    pub(super) fn update(&mut self, view: &ClusterView, now: Instant) {
+        self.moved.retain(|_, at| now.since(*at) < COOLDOWN);
         let before = std::mem::take(&mut self.hot);
         let stores = view.stores.values().filter(|store| store.is_eligible()).count();
         if stores == 0 {
             return;
         }
         let settings = view.policy.hot;
-        let least = [settings.min_writes, settings.min_reads, settings.min_cores];
+        let min = [settings.min_writes, settings.min_reads, settings.min_cores];
         let cores = cores_per_work(view);
         let loads = |load: &RegionLoad| [load.writes(), load.read_keys, load.work() * cores];
-        let mut mean = [0.0; KINDS];
+        let mut mean = [0.0; DIMENSIONS];
         for region in &view.regions {
             let load = loads(&region.load);
             mean = std::array::from_fn(|kind| mean[kind] + load[kind] / stores as f64);
         }
-        let bound: Vector =
-            std::array::from_fn(|kind| least[kind].max(mean[kind] * settings.share));
-        let mut active = [false; KINDS];
+        let bound: Vector = std::array::from_fn(|kind| min[kind].max(mean[kind] * settings.share));
+        let mut active = [false; DIMENSIONS];
         let mut found = Vec::new();
         for region in &view.regions {
             let load = loads(&region.load);
             let id = region.info.region.id;
             let factor = if before.contains_key(&id) { 0.5 } else { 1.0 };
-            let by: [bool; KINDS] = std::array::from_fn(|kind| load[kind] >= bound[kind] * factor);
+            let by: [bool; DIMENSIONS] =
+                std::array::from_fn(|kind| load[kind] >= bound[kind] * factor);
             if by.contains(&true) {
                 active = std::array::from_fn(|kind| active[kind] || by[kind]);
                 found.push((id, load));
@@ -118,40 +118,40 @@ impl HotRegion {
     }
 
     /// Proposes moves. Returns a summary of what it did, or why it did nothing.
-    pub(super) fn plan(&mut self, sheet: &mut Sheet<'_>, now: Instant) -> String {
+    pub(super) fn plan(&mut self, round: &mut RoundState<'_>, now: Instant) -> String {
         if self.hot.is_empty() {
             return "no region is hot".to_owned();
         }
         let count = self.hot.len();
-        if let Some(busy) = self.hot.keys().find(|id| sheet.view.busy.contains(id)) {
+        if let Some(busy) = self.hot.keys().find(|id| round.view.busy.contains(id)) {
             return format!("{count} regions are hot; waiting for {busy}, which is being changed");
         }
-        if now.since(self.since) < SETTLED {
+        if now.since(self.since) < STABLE_FOR {
             return format!("{count} regions are hot; waiting for the hot set to stabilize");
         }
-        let mut scale = LoadScale::of(sheet.view, &self.hot);
+        let mut scale = HotLoad::of(round.view, &self.hot);
         let mut moved = 0;
-        while moved < MOVES {
-            let leader = if sheet.transfers_left(MAX_TRANSFERS) > 0 {
-                self.best_transfer(sheet, &scale)
+        while moved < MAX_MOVES_PER_ROUND {
+            let leader = if round.transfers_left(MAX_TRANSFERS) > 0 {
+                self.best_transfer(round, &scale)
             } else {
                 None
             };
             let follower = || {
-                let room = moved == 0 && sheet.moves_left() > 0;
-                if room { self.best_move(sheet, &scale) } else { None }
+                let capacity = moved == 0 && round.moves_left() > 0;
+                if capacity { self.best_move(round, &scale) } else { None }
             };
             let Some(best) = leader.or_else(follower) else { break };
-            let reason = best.in_words();
+            let reason = best.describe();
             let Move { info, from, to, load, lead, .. } = best;
             let goal = if lead {
                 scale.lead.shift(from, to, &load);
-                Goal::TransferLeader { from, to }
+                OperatorGoal::TransferLeader { from, to }
             } else {
                 scale.replica.shift(from, to, &load);
-                Goal::move_replica(from, to)
+                OperatorGoal::move_replica(from, to)
             };
-            sheet.draft(NAME, info, goal, reason);
+            round.propose(NAME, info, goal, reason);
             self.moved.insert(info.region.id, now);
             moved += 1;
         }
@@ -163,21 +163,21 @@ impl HotRegion {
 
     fn candidates<'a>(
         &self,
-        sheet: &Sheet<'a>,
+        round: &RoundState<'a>,
     ) -> impl Iterator<Item = (&'a RegionStatus, Vector)> {
         self.hot.iter().filter_map(|(id, load)| {
-            let info = sheet.view.region(*id)?.info.as_ref();
-            (sheet.is_free(info) && !self.moved.contains_key(id)).then_some((info, *load))
+            let info = round.view.region(*id)?.info.as_ref();
+            (round.is_free(info) && !self.moved.contains_key(id)).then_some((info, *load))
         })
     }
 
     /// Returns the leader transfer that lowers Φ most.
-    fn best_transfer<'a>(&self, sheet: &Sheet<'a>, scale: &LoadScale) -> Option<Move<'a>> {
+    fn best_transfer<'a>(&self, round: &RoundState<'a>, scale: &HotLoad) -> Option<Move<'a>> {
         let mut best = None;
-        for (info, load) in self.candidates(sheet) {
+        for (info, load) in self.candidates(round) {
             let Some(from) = leader_of(info) else { continue };
-            for to in sheet.leading_stores().filter(|to| *to != from && info.can_lead_on(*to)) {
-                let gain = scale.lead.gain(sheet.view, from, to, &load);
+            for to in round.leading_stores().filter(|to| *to != from && info.can_lead_on(*to)) {
+                let gain = scale.lead.gain(round.view, from, to, &load);
                 consider(&mut best, Move { info, from, to, load, gain, lead: true });
             }
         }
@@ -185,22 +185,22 @@ impl HotRegion {
     }
 
     /// Returns the follower move that lowers Φ most.
-    fn best_move<'a>(&self, sheet: &Sheet<'a>, scale: &LoadScale) -> Option<Move<'a>> {
-        let (view, role) = (sheet.view, RuleRole::Voters);
+    fn best_move<'a>(&self, round: &RoundState<'a>, scale: &HotLoad) -> Option<Move<'a>> {
+        let (view, role) = (round.view, RuleRole::Voters);
         let mut best = None;
-        for (info, load) in self.candidates(sheet) {
+        for (info, load) in self.candidates(round) {
             let voters = info.region.peers.iter().filter(|peer| peer.role == Role::Voter);
             let load = scaled(&load, 1.0 / voters.clone().count().max(1) as f64);
             let followers = voters.map(|peer| peer.store).filter(|id| Some(*id) != leader_of(info));
-            for from in followers.filter(|from| sheet.may_leave(info, *from)) {
+            for from in followers.filter(|from| round.may_leave(info, *from)) {
                 for (to, store) in &view.stores {
-                    let tally = sheet.tallies.of(*to);
+                    let tally = round.tallies.of(*to);
                     let gain = scale.replica.gain(view, from, *to, &load);
                     // Do the cheap check first: most moves gain nothing.
                     if gain.is_some()
-                        && cannot_get(view, store, &tally, info.stats.bytes).is_none()
-                        && cannot_hold(view, info, *to, role, Some(from)).is_none()
-                        && closer(view, info, from, *to, role).is_none()
+                        && filter_target(view, store, &tally, info.stats.bytes).is_none()
+                        && filter_placement(view, info, *to, role, Some(from)).is_none()
+                        && filter_isolation(view, info, from, *to, role).is_none()
                     {
                         consider(&mut best, Move { info, from, to: *to, load, gain, lead: false });
                     }
@@ -212,7 +212,7 @@ impl HotRegion {
 }
 
 fn leader_of(info: &RegionStatus) -> Option<StoreId> {
-    info.leader.filter(|_| info.led).map(|leader| leader.store)
+    info.leader.filter(|_| info.leader_reported).map(|leader| leader.store)
 }
 
 /// Returns the cores used per unit of work. It is one cluster-wide figure, because right after a
@@ -235,9 +235,10 @@ struct Move<'a> {
 }
 
 impl Move<'_> {
-    fn in_words(&self) -> String {
-        let kind = (0..KINDS).max_by(|a, b| self.load[*a].total_cmp(&self.load[*b])).unwrap_or(0);
-        let (share, what) = (self.load[kind] * 100.0, WORDS[kind]);
+    fn describe(&self) -> String {
+        let kind =
+            (0..DIMENSIONS).max_by(|a, b| self.load[*a].total_cmp(&self.load[*b])).unwrap_or(0);
+        let (share, what) = (self.load[kind] * 100.0, DIMENSION_NAMES[kind]);
         let (from, to) = (self.from, self.to);
         format!("{share:.0} % of a store's mean {what}; {from} has more hot load than {to}")
     }
@@ -284,12 +285,12 @@ impl LoadSums {
 
 /// The per-store sums *H* and *P* that make up Φ.
 #[derive(Debug, Default)]
-struct LoadScale {
+struct HotLoad {
     lead: LoadSums,
     replica: LoadSums,
 }
 
-impl LoadScale {
+impl HotLoad {
     fn of(view: &ClusterView, hot: &BTreeMap<RegionId, Vector>) -> Self {
         let mut scale = Self::default();
         for (id, load) in hot {

@@ -29,8 +29,8 @@ pub mod balance_region;
 mod candidate;
 pub mod evict_leader;
 pub mod hot_region;
+mod round;
 pub mod scatter;
-mod sheet;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -39,18 +39,18 @@ use quorate_consensus::time::Instant;
 use quorate_proto::{RegionId, StoreId};
 use thiserror::Error;
 
-pub use super::filter::{Filtered, select_target};
-pub use sheet::{MAX_EVICTIONS, MAX_MOVES, MAX_TRANSFERS};
+pub use super::filter::{FilterReason, select_target};
+pub use round::{MAX_EVICTIONS, MAX_MOVES, MAX_TRANSFERS};
 
-use super::operators::Draft;
+use super::operators::OperatorCandidate;
 use super::view::ClusterView;
 use candidate::CandidateSearch;
 use hot_region::HotRegion;
+use round::RoundState;
 use scatter::Scatter;
-use sheet::Sheet;
 
 /// For this long after a move, other regions are preferred to the moved one.
-pub const LATELY: Duration = Duration::from_secs(15 * 60);
+pub const RECENT_MOVE_WINDOW: Duration = Duration::from_secs(15 * 60);
 
 /// The schedulers, in the order in which they run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -95,7 +95,7 @@ pub struct SchedulerStatus {
     /// Whether a user has paused it.
     pub paused: bool,
     /// Number of operators that it has proposed under this placement leader.
-    pub begun: u64,
+    pub started: u64,
     /// What it did in its last round, or why it did nothing.
     pub last: String,
 }
@@ -103,7 +103,7 @@ pub struct SchedulerStatus {
 impl SchedulerStatus {
     /// Creates the status of a scheduler that has not run yet.
     pub fn new(name: &'static str) -> Self {
-        Self { name, paused: false, begun: 0, last: "has not planned yet".to_owned() }
+        Self { name, paused: false, started: 0, last: "has not planned yet".to_owned() }
     }
 }
 
@@ -112,7 +112,7 @@ impl SchedulerStatus {
 pub struct Schedulers {
     status: [SchedulerStatus; 4],
     hot: HotRegion,
-    lately: BTreeMap<RegionId, Instant>,
+    recently_moved: BTreeMap<RegionId, Instant>,
     search: CandidateSearch,
     /// Regions that clients have asked to scatter.
     pub scatter: Scatter,
@@ -123,7 +123,7 @@ impl Default for Schedulers {
         Self {
             status: SchedulerKind::ALL.map(|kind| SchedulerStatus::new(kind.name())),
             hot: HotRegion::default(),
-            lately: BTreeMap::new(),
+            recently_moved: BTreeMap::new(),
             search: CandidateSearch::default(),
             scatter: Scatter::default(),
         }
@@ -131,35 +131,40 @@ impl Default for Schedulers {
 }
 
 impl Schedulers {
-    /// Runs one round and returns at most `room` proposed operators, none for a busy region.
-    pub fn plan(&mut self, view: &ClusterView, room: usize, now: Instant) -> Vec<Draft> {
+    /// Runs one round and returns at most `capacity` proposed operators, none for a busy region.
+    pub fn plan(
+        &mut self,
+        view: &ClusterView,
+        capacity: usize,
+        now: Instant,
+    ) -> Vec<OperatorCandidate> {
         let no_leaders: BTreeSet<StoreId> = evict_leader::leaving(view).collect();
-        self.hot.look(view, now);
+        self.hot.update(view, now);
         // While hot-region is paused, the other schedulers treat hot regions like any other.
-        let resting = self.status[SchedulerKind::HotRegion as usize].paused;
-        let hot = if resting { BTreeSet::new() } else { self.hot.regions() };
-        self.lately.retain(|_, at| now.since(*at) < LATELY);
-        let mut sheet = Sheet::new(view, &no_leaders, &hot, &self.lately, room);
-        self.scatter.plan(&mut sheet, now);
+        let hot_paused = self.status[SchedulerKind::HotRegion as usize].paused;
+        let hot = if hot_paused { BTreeSet::new() } else { self.hot.regions() };
+        self.recently_moved.retain(|_, at| now.since(*at) < RECENT_MOVE_WINDOW);
+        let mut round = RoundState::new(view, &no_leaders, &hot, &self.recently_moved, capacity);
+        self.scatter.plan(&mut round, now);
         for (kind, status) in SchedulerKind::ALL.into_iter().zip(&mut self.status) {
             if status.paused {
                 "is paused".clone_into(&mut status.last);
                 continue;
             }
-            let before = sheet.drafted();
+            let before = round.proposed_count();
             status.last = match kind {
-                SchedulerKind::EvictLeader => evict_leader::plan(&mut sheet),
-                SchedulerKind::HotRegion => self.hot.plan(&mut sheet, now),
+                SchedulerKind::EvictLeader => evict_leader::plan(&mut round),
+                SchedulerKind::HotRegion => self.hot.plan(&mut round, now),
                 SchedulerKind::BalanceRegion => {
-                    balance_region::plan(&mut sheet, &mut self.search, now)
+                    balance_region::plan(&mut round, &mut self.search, now)
                 }
-                SchedulerKind::BalanceLeader => balance_leader::plan(&mut sheet),
+                SchedulerKind::BalanceLeader => balance_leader::plan(&mut round),
             };
-            status.begun += (sheet.drafted() - before) as u64;
+            status.started += (round.proposed_count() - before) as u64;
         }
-        let drafts = sheet.into_drafts();
-        self.lately.extend(drafts.iter().map(|draft| (draft.region, now)));
-        drafts
+        let candidates = round.into_candidates();
+        self.recently_moved.extend(candidates.iter().map(|candidate| (candidate.region, now)));
+        candidates
     }
 
     /// Pauses or resumes a scheduler.

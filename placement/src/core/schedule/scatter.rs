@@ -19,9 +19,9 @@ use std::time::Duration;
 use quorate_consensus::time::Instant;
 use quorate_proto::{RegionId, Role, StoreId};
 
-use super::sheet::{MAX_TRANSFERS, Sheet};
-use crate::core::filter::{cannot_get, cannot_give, cannot_hold, closer};
-use crate::core::operators::{End, Goal};
+use super::round::{MAX_TRANSFERS, RoundState};
+use crate::core::filter::{filter_isolation, filter_placement, filter_source, filter_target};
+use crate::core::operators::{OperatorGoal, OperatorOutcome};
 use crate::core::rule::RuleRole;
 use crate::core::tree::RegionStatus;
 
@@ -37,7 +37,7 @@ pub const DEADLINE: Duration = Duration::from_secs(600);
 pub struct Scatter {
     regions: BTreeMap<RegionId, Requested>,
     /// Outcomes that are not in the decision history yet.
-    notes: Vec<(RegionId, String)>,
+    outcomes: Vec<(RegionId, String)>,
 }
 
 #[derive(Debug)]
@@ -46,8 +46,8 @@ struct Requested {
     /// When the region was requested or, once it has ended, when it ended.
     since: Instant,
     /// The last proposed step.
-    step: Option<Goal>,
-    end: Option<End>,
+    step: Option<OperatorGoal>,
+    end: Option<OperatorOutcome>,
 }
 
 /// The progress of scattering a region.
@@ -56,7 +56,7 @@ pub enum ScatterStatus {
     /// A step is running or waiting to start.
     Running,
     /// No further step will be taken.
-    Ended(End),
+    Ended(OperatorOutcome),
 }
 
 /// Each store's voters and leaders within one group, once the running steps are done.
@@ -71,7 +71,7 @@ struct Counts(BTreeMap<StoreId, usize>);
 
 /// The next action for a region.
 enum Next {
-    Step(Goal, String),
+    Step(OperatorGoal, String),
     Wait,
     Done,
 }
@@ -83,18 +83,18 @@ impl Scatter {
         if self.regions.len() >= MAX_REGIONS {
             self.regions.retain(|_, requested| requested.end.is_none());
         }
-        let has_room = self.regions.len() < MAX_REGIONS;
-        if has_room {
+        let has_capacity = self.regions.len() < MAX_REGIONS;
+        if has_capacity {
             let requested = Requested { group: group.to_owned(), since: now, step, end: None };
             self.regions.insert(region, requested);
         }
-        has_room
+        has_capacity
     }
 
     /// Stops proposing steps for the region.
     pub fn cancel(&mut self, region: RegionId, now: Instant) {
         if let Some(requested) = self.regions.get_mut(&region).filter(|it| it.end.is_none()) {
-            (requested.end, requested.since) = (Some(End::Cancelled), now);
+            (requested.end, requested.since) = (Some(OperatorOutcome::Cancelled), now);
         }
     }
 
@@ -105,17 +105,17 @@ impl Scatter {
     }
 
     /// Returns the outcomes since the last call, for the decision history.
-    pub fn take_notes(&mut self) -> Vec<(RegionId, String)> {
-        std::mem::take(&mut self.notes)
+    pub fn take_outcomes(&mut self) -> Vec<(RegionId, String)> {
+        std::mem::take(&mut self.outcomes)
     }
 
     /// Proposes the next step of every region that can take one.
-    pub(super) fn plan(&mut self, sheet: &mut Sheet<'_>, now: Instant) {
+    pub(super) fn plan(&mut self, round: &mut RoundState<'_>, now: Instant) {
         self.regions.retain(|_, it| it.end.is_none() || now.since(it.since) < DEADLINE);
         if self.regions.values().all(|requested| requested.end.is_some()) {
             return;
         }
-        let view = sheet.view;
+        let view = round.view;
         let mut groups: BTreeMap<String, GroupCounts> = BTreeMap::new();
         for (id, requested) in &mut self.regions {
             let Some(region) = view.region(*id) else { continue };
@@ -127,16 +127,17 @@ impl Scatter {
             let group = &requested.group;
             let (end, note) = match view.region(*id).zip(groups.get_mut(group)) {
                 // The region was merged, or it is the sentinel.
-                None => (End::Overtaken, "there is nothing to scatter".to_owned()),
-                Some(_) if now.since(requested.since) >= DEADLINE => {
-                    (End::TimedOut, format!("not scattered within {} s", DEADLINE.as_secs()))
-                }
-                Some((region, counts)) => match next(sheet, &region.info, counts) {
+                None => (OperatorOutcome::Superseded, "there is nothing to scatter".to_owned()),
+                Some(_) if now.since(requested.since) >= DEADLINE => (
+                    OperatorOutcome::TimedOut,
+                    format!("not scattered within {} s", DEADLINE.as_secs()),
+                ),
+                Some((region, counts)) => match next(round, &region.info, counts) {
                     Next::Step(goal, reason) => {
                         counts.remove(&region.info);
                         counts.add(&region.info, Some(&goal));
                         requested.step = Some(goal.clone());
-                        sheet.draft(
+                        round.propose(
                             NAME,
                             &region.info,
                             goal,
@@ -145,13 +146,14 @@ impl Scatter {
                         continue;
                     }
                     Next::Wait => continue,
-                    Next::Done => {
-                        (End::Done, format!("no allowed move spreads group {group:?} further"))
-                    }
+                    Next::Done => (
+                        OperatorOutcome::Done,
+                        format!("no allowed move spreads group {group:?} further"),
+                    ),
                 },
             };
             (requested.end, requested.since) = (Some(end), now);
-            self.notes.push((*id, note));
+            self.outcomes.push((*id, note));
         }
     }
 }
@@ -177,12 +179,12 @@ impl Counts {
 
 impl GroupCounts {
     /// Counts the region as it will be after `step`.
-    fn add(&mut self, info: &RegionStatus, step: Option<&Goal>) {
-        let (from, to) = step.map_or((None, None), Goal::moves_replica);
+    fn add(&mut self, info: &RegionStatus, step: Option<&OperatorGoal>) {
+        let (from, to) = step.map_or((None, None), OperatorGoal::moves_replica);
         let staying = voters(info).filter(|store| ![from, to].contains(&Some(*store)));
         staying.chain(to).for_each(|store| self.voters.add(store));
         let leader = match step {
-            Some(Goal::TransferLeader { to, .. }) => Some(*to),
+            Some(OperatorGoal::TransferLeader { to, .. }) => Some(*to),
             _ => leader(info).filter(|store| Some(*store) != from),
         };
         leader.into_iter().for_each(|store| self.leaders.add(store));
@@ -200,21 +202,26 @@ fn voters(info: &RegionStatus) -> impl Iterator<Item = StoreId> {
 }
 
 fn leader(info: &RegionStatus) -> Option<StoreId> {
-    info.leader.filter(|_| info.led).map(|leader| leader.store)
+    info.leader.filter(|_| info.leader_reported).map(|leader| leader.store)
 }
 
-fn next(sheet: &Sheet<'_>, info: &RegionStatus, counts: &GroupCounts) -> Next {
+fn next(round: &RoundState<'_>, info: &RegionStatus, counts: &GroupCounts) -> Next {
     let is_catching_up = info.pending.iter().any(|peer| !info.down.contains(peer));
-    let is_ready = sheet.is_free(info) && !info.is_joint() && !is_catching_up;
+    let is_ready = round.is_free(info) && !info.is_joint() && !is_catching_up;
     let Some(leader) = leader(info).filter(|_| is_ready) else { return Next::Wait };
-    match move_replica(sheet, info, leader, &counts.voters) {
-        Next::Done => move_leader(sheet, info, leader, &counts.leaders),
+    match move_replica(round, info, leader, &counts.voters) {
+        Next::Done => move_leader(round, info, leader, &counts.leaders),
         next @ (Next::Step(..) | Next::Wait) => next,
     }
 }
 
-fn move_replica(sheet: &Sheet<'_>, info: &RegionStatus, leader: StoreId, counts: &Counts) -> Next {
-    let (view, role) = (sheet.view, RuleRole::Voters);
+fn move_replica(
+    round: &RoundState<'_>,
+    info: &RegionStatus,
+    leader: StoreId,
+    counts: &Counts,
+) -> Next {
+    let (view, role) = (round.view, RuleRole::Voters);
     // Repair is the checkers' job, and may be half an hour away: the client does not wait for it.
     if !view.may_move || !info.down.is_empty() {
         return Next::Done;
@@ -223,43 +230,48 @@ fn move_replica(sheet: &Sheet<'_>, info: &RegionStatus, leader: StoreId, counts:
     for from in voters(info) {
         let Some(source) = view.stores.get(&from) else { continue };
         for (&to, target) in view.stores.iter().filter(|(to, _)| counts.improves(from, **to)) {
-            let obstacle = cannot_hold(view, info, to, role, Some(from))
-                .or_else(|| closer(view, info, from, to, role))
-                .or_else(|| cannot_get(view, target, &sheet.tallies.of(to), info.stats.bytes))
-                .or_else(|| cannot_give(view, source, &sheet.tallies.of(from)));
+            let obstacle = filter_placement(view, info, to, role, Some(from))
+                .or_else(|| filter_isolation(view, info, from, to, role))
+                .or_else(|| filter_target(view, target, &round.tallies.of(to), info.stats.bytes))
+                .or_else(|| filter_source(view, source, &round.tallies.of(from)));
             match obstacle {
-                None if sheet.moves_left() > 0 && sheet.may_leave(info, from) => {
+                None if round.moves_left() > 0 && round.may_leave(info, from) => {
                     possible.push((from, to));
                 }
                 None => is_limited = true,
-                Some(obstacle) => is_limited |= obstacle.passes(),
+                Some(obstacle) => is_limited |= obstacle.is_transient(),
             }
         }
     }
     let rank = |&(from, to): &(StoreId, StoreId)| {
-        (Reverse(counts.of(from) - counts.of(to)), from == leader, sheet.tallies.of(to).replicas)
+        (Reverse(counts.of(from) - counts.of(to)), from == leader, round.tallies.of(to).replicas)
     };
     match possible.into_iter().min_by_key(rank) {
         Some((from, to)) => {
             let (has, gets) = (counts.of(from), counts.of(to));
             let reason = format!("{from} has {has} replicas, {to} has {gets}");
-            Next::Step(Goal::move_replica(from, to), reason)
+            Next::Step(OperatorGoal::move_replica(from, to), reason)
         }
         None if is_limited => Next::Wait,
         None => Next::Done,
     }
 }
 
-fn move_leader(sheet: &Sheet<'_>, info: &RegionStatus, from: StoreId, counts: &Counts) -> Next {
-    let able = sheet.leading_stores().filter(|to| info.can_lead_on(*to));
+fn move_leader(
+    round: &RoundState<'_>,
+    info: &RegionStatus,
+    from: StoreId,
+    counts: &Counts,
+) -> Next {
+    let able = round.leading_stores().filter(|to| info.can_lead_on(*to));
     let better = able.filter(|to| counts.improves(from, *to));
-    match better.min_by_key(|to| (counts.of(*to), sheet.tallies.of(*to).leaders)) {
+    match better.min_by_key(|to| (counts.of(*to), round.tallies.of(*to).leaders)) {
         None => Next::Done,
-        Some(_) if sheet.transfers_left(MAX_TRANSFERS) == 0 => Next::Wait,
+        Some(_) if round.transfers_left(MAX_TRANSFERS) == 0 => Next::Wait,
         Some(to) => {
             let (has, gets) = (counts.of(from), counts.of(to));
             let reason = format!("{from} leads {has} regions, {to} leads {gets}");
-            Next::Step(Goal::TransferLeader { from, to }, reason)
+            Next::Step(OperatorGoal::TransferLeader { from, to }, reason)
         }
     }
 }

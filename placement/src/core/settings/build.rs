@@ -12,7 +12,7 @@ impl ClusterSettings {
     /// # Errors
     /// If the placement rules or isolation levels are invalid.
     pub fn policy(&self, replicas: u32) -> Result<Policy, BadSetting> {
-        let conflict = |words: String| BadSetting::Conflict(words);
+        let conflict = |message: String| BadSetting::Conflict(message);
         let part = |name| self.number(name) as f64 / 100.0;
         Ok(Policy {
             rules: RuleSet::parse(self.text(RULES), replicas)
@@ -31,7 +31,7 @@ impl ClusterSettings {
                 max_bytes: self.number("merge.max_bytes"),
                 max_keys: self.number("merge.max_keys"),
                 min_age_ms: self.number("merge.min_age_ms"),
-                at_once: usize::try_from(self.number("merge.at_once")).unwrap_or(usize::MAX),
+                max_concurrent: usize::try_from(self.number("merge.at_once")).unwrap_or(usize::MAX),
             },
             min_free: part("store_limit.free_percent"),
         })
@@ -44,7 +44,7 @@ impl ClusterSettings {
             additions: number("store_limit.additions") as f64,
             removals: number("store_limit.removals") as f64,
             snapshots: u32::try_from(number("store_limit.snapshots")).unwrap_or(u32::MAX),
-            arriving: usize::try_from(number("store_limit.arriving")).unwrap_or(usize::MAX),
+            max_incoming: usize::try_from(number("store_limit.arriving")).unwrap_or(usize::MAX),
         }
     }
 }

@@ -15,7 +15,7 @@ mod build;
 mod table;
 mod units;
 
-pub use table::KNOWN;
+pub use table::DEFINITIONS;
 pub use units::SettingUnit;
 
 /// The type and bounds of a setting's value.
@@ -74,7 +74,7 @@ pub enum BadSetting {
     Value { name: String, wanted: String, value: String },
     /// The cluster version can only increase.
     #[error("cluster_version is {now} and cannot be lowered: data may already use that format")]
-    Falls { now: u32 },
+    VersionDowngrade { now: u32 },
     #[error("{0}")]
     Conflict(String),
 }
@@ -84,7 +84,7 @@ pub enum BadSetting {
 /// # Errors
 /// If there is no such setting.
 pub fn find(name: &str) -> Result<&'static SettingDefinition, BadSetting> {
-    KNOWN
+    DEFINITIONS
         .iter()
         .find(|known| known.name == name)
         .ok_or_else(|| BadSetting::Unknown(name.to_owned()))
@@ -96,15 +96,15 @@ impl SettingDefinition {
     /// # Errors
     /// If the value is invalid; the error says what is expected.
     pub fn parse(&self, value: &str) -> Result<String, BadSetting> {
-        let SettingKind::Number(_, most) = self.kind else {
+        let SettingKind::Number(_, max) = self.kind else {
             return self.check(value).map(|()| value.to_owned());
         };
-        let (least, unit) = (self.minimum, SettingUnit::of(self.name));
+        let (min, unit) = (self.minimum, SettingUnit::of(self.name));
         match unit.parse(value) {
-            Some(number) if (least..=most).contains(&number) => Ok(number.to_string()),
+            Some(number) if (min..=max).contains(&number) => Ok(number.to_string()),
             Some(_) | None => Err(BadSetting::Value {
                 name: self.name.to_owned(),
-                wanted: format!("a whole number from {least} to {most}{}", unit.hint()),
+                wanted: format!("a whole number from {min} to {max}{}", unit.hint()),
                 value: value.to_owned(),
             }),
         }
@@ -120,17 +120,17 @@ impl SettingDefinition {
                 "1" | "3" | "5" | "7" => return Ok(()),
                 _ => "1, 3, 5 or 7".to_owned(),
             },
-            SettingKind::Number(least, most) => match value.parse::<u64>() {
-                Ok(number) if (least..=most).contains(&number) => return Ok(()),
-                Ok(_) | Err(_) => format!("a whole number from {least} to {most}"),
+            SettingKind::Number(min, max) => match value.parse::<u64>() {
+                Ok(number) if (min..=max).contains(&number) => return Ok(()),
+                Ok(_) | Err(_) => format!("a whole number from {min} to {max}"),
             },
             SettingKind::Switch => match value {
                 ON | "off" => return Ok(()),
                 _ => "on or off".to_owned(),
             },
-            SettingKind::Text(most) => match value.len() <= most {
+            SettingKind::Text(max) => match value.len() <= max {
                 true => return Ok(()),
-                false => format!("a text of at most {most} bytes"),
+                false => format!("a text of at most {max} bytes"),
             },
         };
         let (name, value) = (self.name.to_owned(), value.to_owned());
@@ -168,8 +168,8 @@ impl ClusterSettings {
             after.0.insert(name.clone(), value.clone());
         }
         if after.number("store.suspect_ms") >= after.number("store.down_ms") {
-            let words = "store.down_ms must exceed store.suspect_ms".to_owned();
-            return Err(BadSetting::Conflict(words));
+            let message = "store.down_ms must exceed store.suspect_ms".to_owned();
+            return Err(BadSetting::Conflict(message));
         }
         after.policy(replicas).map(|_| ())
     }

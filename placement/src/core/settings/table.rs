@@ -9,13 +9,13 @@ use crate::core::command::CLUSTER_VERSION;
 
 const _: () = assert!(CLUSTER_VERSION == 11, "the default below names the newest version");
 
-const fn known(
+const fn setting(
     name: &'static str,
     default: &'static str,
     kind: SettingKind,
     help: &'static str,
 ) -> SettingDefinition {
-    let minimum = if let SettingKind::Number(least, _) = kind { least } else { 0 };
+    let minimum = if let SettingKind::Number(min, _) = kind { min } else { 0 };
     SettingDefinition { name, default, kind, minimum, help }
 }
 
@@ -26,7 +26,7 @@ const fn timeout(
     default: &'static str,
     help: &'static str,
 ) -> SettingDefinition {
-    SettingDefinition { minimum: 1_000, ..known(name, default, MILLIS, help) }
+    SettingDefinition { minimum: 1_000, ..setting(name, default, MILLIS, help) }
 }
 
 /// A day, in milliseconds.
@@ -35,9 +35,9 @@ const PERCENT: SettingKind = SettingKind::Number(0, 100);
 const MILLIS: SettingKind = SettingKind::Number(1, DAY);
 
 /// All settings, in display order.
-pub const KNOWN: &[SettingDefinition] = &[
-    known(REPLICAS, "3", SettingKind::Odd, "number of voters per region: 1, 3, 5 or 7"),
-    known(
+pub const DEFINITIONS: &[SettingDefinition] = &[
+    setting(REPLICAS, "3", SettingKind::Odd, "number of voters per region: 1, 3, 5 or 7"),
+    setting(
         CLUSTER_VERSION_NAME,
         "11",
         SettingKind::Number(1, CLUSTER_VERSION as u64),
@@ -49,7 +49,7 @@ pub const KNOWN: &[SettingDefinition] = &[
         "30000",
         "timeout in milliseconds for a new replica to appear in the applied configuration",
     ),
-    known(
+    setting(
         "lifecycle.pairing_ms",
         "120000",
         MILLIS,
@@ -70,13 +70,13 @@ pub const KNOWN: &[SettingDefinition] = &[
         "600000",
         "milliseconds without contact after which a learner is removed",
     ),
-    known(
+    setting(
         "lifecycle.catch_up_ms",
         "600",
         MILLIS,
         "maximum milliseconds that a ready learner may need to catch up at its measured rate",
     ),
-    known(
+    setting(
         "lifecycle.max_lag",
         "1024",
         SettingKind::Number(0, 10_000_000),
@@ -87,7 +87,7 @@ pub const KNOWN: &[SettingDefinition] = &[
         "5000",
         "maximum milliseconds since the last contact with a ready learner",
     ),
-    known(
+    setting(
         "lifecycle.stable_ms",
         "2000",
         SettingKind::Number(0, DAY),
@@ -103,115 +103,120 @@ pub const KNOWN: &[SettingDefinition] = &[
         "1800000",
         "milliseconds without a heartbeat after which a store is down and its replicas are replaced",
     ),
-    known(
+    setting(
         RULES,
         "",
         SettingKind::Text(16 * 1024),
         "placement rules, such as `1 learner where tier=analytics; 3 voters from \"a\" to \"b\"`",
     ),
-    known(
+    setting(
         LEVELS,
         "zone,rack,host",
         SettingKind::Text(256),
         "store labels that define failure domains, from widest to narrowest",
     ),
-    known(
+    setting(
         "balance.leaders_percent",
         "4",
         PERCENT,
         "tolerated difference in leader count between stores, in percent of the mean",
     ),
-    known(
+    setting(
         "balance.replicas_percent",
         "4",
         PERCENT,
         "tolerated difference in replica count between stores, in percent of the mean",
     ),
-    known(
+    setting(
         "balance.bytes_percent",
         "10",
         PERCENT,
         "tolerated difference in bytes between stores, in percent of the mean",
     ),
-    known(
+    setting(
         "hot.share_percent",
         "10",
         PERCENT,
         "load at which a region counts as hot, in percent of the mean store load",
     ),
-    known(
+    setting(
         "store_limit.additions",
         "15",
         SettingKind::Number(0, 100_000),
         "maximum rate of adding replicas to a store, in full-size regions per minute",
     ),
-    known(
+    setting(
         "store_limit.removals",
         "15",
         SettingKind::Number(0, 100_000),
         "maximum rate of removing replicas from a store, in full-size regions per minute",
     ),
-    known(
+    setting(
         "store_limit.snapshots",
         "8",
         SettingKind::Number(1, 10_000),
         "number of snapshots in flight to a store at which it gets no more replicas",
     ),
-    known(
+    setting(
         "store_limit.arriving",
         "16",
         SettingKind::Number(1, 10_000),
         "maximum number of replicas being added to a store at once",
     ),
-    known(
+    setting(
         "store_limit.free_percent",
         "5",
         PERCENT,
         "minimum free disk space, in percent, for a store to get more replicas",
     ),
-    known(
+    setting(
         "merge.enabled",
         ON,
         SettingKind::Switch,
         "on: small neighbouring regions are merged; off: only on request",
     ),
-    known(
+    setting(
         "merge.max_bytes",
         "20971520",
         SettingKind::Number(0, 1 << 40),
         "maximum bytes in a region that is merged; the result may hold three times as many, \
          which must stay well below the stores' split.region_bytes",
     ),
-    known(
+    setting(
         "merge.max_keys",
         "200000",
         SettingKind::Number(0, 1 << 40),
         "maximum keys in a region that is merged; the result may hold three times as many, \
          which must stay well below the stores' split.region_keys",
     ),
-    known(
+    setting(
         "merge.min_age_ms",
         "3600000",
         SettingKind::Number(0, DAY),
         "milliseconds for which two regions must keep the same range and leader before they \
          are merged",
     ),
-    known("merge.at_once", "8", SettingKind::Number(0, 64), "maximum number of concurrent merges"),
-    known(
+    setting(
+        "merge.at_once",
+        "8",
+        SettingKind::Number(0, 64),
+        "maximum number of concurrent merges",
+    ),
+    setting(
         RETENTION,
         "3600000",
         SettingKind::Number(1_000, 365 * DAY),
         "milliseconds for which old MVCC versions are kept; this limits the age of a \
          transaction or historical read, unless a client advances the safe point earlier",
     ),
-    known(
+    setting(
         super::CHECK_INTERVAL,
         "86400000",
         SettingKind::Number(0, 365 * DAY),
         "milliseconds between two consistency checks of each region and of placement; 0: only on \
          request",
     ),
-    known(
+    setting(
         PAUSED,
         "",
         SettingKind::Text(256),

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use quorate_consensus::engine::WriteBatch;
 use quorate_proto::StoreId;
 
-use super::{ClusterState, StoreInfo, StoreLife};
-use crate::core::command::{JoinRefusal, Joining};
+use super::{ClusterState, PersistedStoreState, StoreInfo};
+use crate::core::command::{JoinRefusal, StoreJoinRequest};
 use crate::core::record::StoredRecord;
 
 impl ClusterState {
@@ -15,7 +15,7 @@ impl ClusterState {
     ///
     /// # Errors
     /// The reason for the refusal, to be returned to the store.
-    pub fn may_join(&self, joining: &Joining) -> Result<(), JoinRefusal> {
+    pub fn may_join(&self, joining: &StoreJoinRequest) -> Result<(), JoinRefusal> {
         let cluster = self.cluster.ok_or(JoinRefusal::NotInitialized)?;
         if joining.cluster_id != 0 && joining.cluster_id != cluster.id {
             return Err(JoinRefusal::WrongCluster { theirs: joining.cluster_id, ours: cluster.id });
@@ -29,13 +29,15 @@ impl ClusterState {
         let Some(id) = joining.store else {
             // It may have missed the response to an earlier join, and been removed since.
             return match self.store_of(joining) {
-                Some(store) if store.life.is_gone() => Err(JoinRefusal::Left { store: store.id }),
+                Some(store) if store.persisted_state.is_gone() => {
+                    Err(JoinRefusal::Left { store: store.id })
+                }
                 Some(_) | None => Ok(()),
             };
         };
         match self.stores.get(&id) {
             None => Err(JoinRefusal::UnknownStore { store: id }),
-            Some(store) if store.life.is_gone() => Err(JoinRefusal::Left { store: id }),
+            Some(store) if store.persisted_state.is_gone() => Err(JoinRefusal::Left { store: id }),
             Some(store) if store.data_id != joining.data_id => {
                 Err(JoinRefusal::IdInUse { store: id, address: store.address.clone() })
             }
@@ -45,17 +47,17 @@ impl ClusterState {
 
     pub(super) fn join(
         &mut self,
-        joining: Joining,
+        joining: StoreJoinRequest,
         batch: &mut WriteBatch,
     ) -> Result<StoreId, JoinRefusal> {
         self.may_join(&joining)?;
-        let known = self.store_of(&joining).map(|store| (store.id, store.life));
-        let (id, life) = match known {
+        let known = self.store_of(&joining).map(|store| (store.id, store.persisted_state));
+        let (id, persisted_state) = match known {
             Some(known) => known,
             None => {
                 let id = StoreId(self.take_ids(1, batch));
                 assert!(!self.stores.contains_key(&id), "store id {id} was allocated twice");
-                (id, StoreLife::Joining)
+                (id, PersistedStoreState::Joining)
             }
         };
         // Clear the address of its previous owners, so that their requests are not routed here.
@@ -68,10 +70,19 @@ impl ClusterState {
         for other in shadowed {
             self.change_store(other, |store| store.address.clear(), batch);
         }
-        let Joining { address, status_address, labels, version, incarnation, data_id, .. } =
-            joining;
-        let store =
-            StoreInfo { id, address, status_address, labels, version, incarnation, data_id, life };
+        let StoreJoinRequest {
+            address, status_address, labels, version, incarnation, data_id, ..
+        } = joining;
+        let store = StoreInfo {
+            id,
+            address,
+            status_address,
+            labels,
+            version,
+            incarnation,
+            data_id,
+            persisted_state,
+        };
         if self.stores.get(&id).is_none_or(|known| **known != store) {
             StoredRecord::Store(store.clone()).put(batch);
             self.stores.insert(id, Arc::new(store));
@@ -82,7 +93,7 @@ impl ClusterState {
 
     /// Returns the known store that sent a join request: by its id, or by its data directory if it
     /// never received the response that assigned the id.
-    pub fn store_of(&self, joining: &Joining) -> Option<&Arc<StoreInfo>> {
+    pub fn store_of(&self, joining: &StoreJoinRequest) -> Option<&Arc<StoreInfo>> {
         match joining.store {
             Some(id) => self.stores.get(&id),
             None => self.stores.values().find(|store| store.data_id == joining.data_id),
@@ -90,7 +101,7 @@ impl ClusterState {
     }
 
     /// Returns the store's id if joining would change nothing, so that a retry needs no log entry.
-    pub fn has_joined(&self, joining: &Joining) -> Option<StoreId> {
+    pub fn has_joined(&self, joining: &StoreJoinRequest) -> Option<StoreId> {
         let store = self.store_of(joining)?;
         let same = self.may_join(joining).is_ok()
             && store.address == joining.address
@@ -102,8 +113,16 @@ impl ClusterState {
     }
 
     pub(super) fn activate(&mut self, id: StoreId, batch: &mut WriteBatch) {
-        if self.stores.get(&id).is_some_and(|store| store.life == StoreLife::Joining) {
-            self.change_store(id, |store| store.life = StoreLife::Active, batch);
+        if self
+            .stores
+            .get(&id)
+            .is_some_and(|store| store.persisted_state == PersistedStoreState::Joining)
+        {
+            self.change_store(
+                id,
+                |store| store.persisted_state = PersistedStoreState::Active,
+                batch,
+            );
         }
     }
 
@@ -122,29 +141,41 @@ impl ClusterState {
     }
 
     /// Starts, cancels or completes the removal of a store.
-    pub(super) fn change_life(
+    pub(super) fn change_store_state(
         &mut self,
         id: StoreId,
-        life: StoreLife,
+        persisted_state: PersistedStoreState,
         batch: &mut WriteBatch,
     ) -> Result<(), String> {
         let Some(store) = self.stores.get(&id) else {
             return Err(format!("{id} is not known to this cluster"));
         };
-        let allowed = match (store.life, life) {
+        let allowed = match (store.persisted_state, persisted_state) {
             (before, after) if before == after => return Ok(()),
-            (StoreLife::Left, _) => return Err(format!("{id} has left and cannot rejoin")),
-            (StoreLife::Joining, StoreLife::Active) => true,
-            (StoreLife::Joining | StoreLife::Active, StoreLife::Leaving { .. }) => true,
-            (StoreLife::Leaving { .. }, StoreLife::Active | StoreLife::Leaving { .. }) => true,
-            (StoreLife::Leaving { .. }, StoreLife::Left) => true,
-            (StoreLife::Joining | StoreLife::Active, StoreLife::Left) => false,
-            (_, StoreLife::Joining) | (StoreLife::Active, StoreLife::Active) => false,
+            (PersistedStoreState::Left, _) => {
+                return Err(format!("{id} has left and cannot rejoin"));
+            }
+            (PersistedStoreState::Joining, PersistedStoreState::Active) => true,
+            (
+                PersistedStoreState::Joining | PersistedStoreState::Active,
+                PersistedStoreState::Leaving { .. },
+            ) => true,
+            (
+                PersistedStoreState::Leaving { .. },
+                PersistedStoreState::Active | PersistedStoreState::Leaving { .. },
+            ) => true,
+            (PersistedStoreState::Leaving { .. }, PersistedStoreState::Left) => true,
+            (
+                PersistedStoreState::Joining | PersistedStoreState::Active,
+                PersistedStoreState::Left,
+            ) => false,
+            (_, PersistedStoreState::Joining)
+            | (PersistedStoreState::Active, PersistedStoreState::Active) => false,
         };
         if !allowed {
             return Err(format!("{id} is not leaving"));
         }
-        self.change_store(id, |store| store.life = life, batch);
+        self.change_store(id, |store| store.persisted_state = persisted_state, batch);
         Ok(())
     }
 }

@@ -13,8 +13,8 @@ use quorate_proto::{NodeId, Role};
 
 use super::ClusterState;
 use crate::core::command::{
-    Candidate, CommandOutcome, JoiningMember, MAX_WAITING, MEMBERS_SINCE, MOVES_SINCE,
-    MemberRefusal, PlacementMember,
+    CommandOutcome, MAX_PENDING_MEMBERS, MEMBERS_SINCE, MOVES_SINCE, MemberCandidate,
+    MemberJoinRequest, MemberRefusal, PlacementMember,
 };
 use crate::core::record::{self, StoredRecord};
 
@@ -24,9 +24,12 @@ impl ClusterState {
     ///
     /// # Errors
     /// The reason for the refusal, to be returned to the process.
-    pub fn may_join_group(&self, joining: &JoiningMember) -> Result<Option<NodeId>, MemberRefusal> {
+    pub fn may_join_group(
+        &self,
+        joining: &MemberJoinRequest,
+    ) -> Result<Option<NodeId>, MemberRefusal> {
         let cluster = self.cluster.ok_or(MemberRefusal::NotInitialized)?;
-        self.is_for_us(joining.cluster_id)?;
+        self.check_cluster_id(joining.cluster_id)?;
         if joining.data_id == 0 && joining.id.is_none() {
             return Err(MemberRefusal::Incomplete("a data id that identifies its data directory"));
         }
@@ -56,7 +59,7 @@ impl ClusterState {
             return Err(MemberRefusal::OldVersion);
         }
         let Some(candidate) = known else {
-            return match self.waiting().count() < MAX_WAITING {
+            return match self.waiting().count() < MAX_PENDING_MEMBERS {
                 true => Ok(None),
                 false => Err(MemberRefusal::TooMany),
             };
@@ -76,7 +79,7 @@ impl ClusterState {
     ///
     /// # Errors
     /// If it belongs to another cluster, so that this cluster's state says nothing about it.
-    pub fn is_for_us(&self, theirs: u64) -> Result<(), MemberRefusal> {
+    pub fn check_cluster_id(&self, theirs: u64) -> Result<(), MemberRefusal> {
         match self.cluster {
             Some(ours) if theirs != 0 && theirs != ours.id => {
                 Err(MemberRefusal::WrongCluster { theirs, ours: ours.id })
@@ -87,14 +90,14 @@ impl ClusterState {
 
     /// Returns the member whose address this request would change: it has the same data id, and is
     /// known at another address.
-    pub fn moves(&self, joining: &JoiningMember) -> Option<&PlacementMember> {
-        let is_it = |known: &&Candidate| known.data_id == joining.data_id && !known.left;
+    pub fn moving_member(&self, joining: &MemberJoinRequest) -> Option<&PlacementMember> {
+        let is_it = |known: &&MemberCandidate| known.data_id == joining.data_id && !known.left;
         let candidate = self.candidates.values().find(is_it)?;
         self.members.get(&candidate.id).filter(|member| member.address != joining.address)
     }
 
     /// Iterates over the processes that requested membership and are not members yet.
-    pub fn waiting(&self) -> impl Iterator<Item = &Candidate> {
+    pub fn waiting(&self) -> impl Iterator<Item = &MemberCandidate> {
         self.candidates
             .values()
             .filter(|candidate| !candidate.left && !self.members.contains_key(&candidate.id))
@@ -102,7 +105,7 @@ impl ClusterState {
 
     pub(super) fn join_group(
         &mut self,
-        joining: JoiningMember,
+        joining: MemberJoinRequest,
         batch: &mut WriteBatch,
     ) -> Result<NodeId, MemberRefusal> {
         if let Some(id) = self.may_join_group(&joining)? {
@@ -117,12 +120,12 @@ impl ClusterState {
             true => format!("placement-{}", id.0),
             false => joining.name,
         };
-        let JoiningMember { address, data_id, .. } = joining;
+        let MemberJoinRequest { address, data_id, .. } = joining;
         if let Some(member) = self.members.get_mut(&id) {
             member.address.clone_from(&address);
             StoredRecord::Member(member.clone()).put(batch);
         }
-        let candidate = Candidate { id, name, address, data_id, left: false };
+        let candidate = MemberCandidate { id, name, address, data_id, left: false };
         StoredRecord::Candidate(candidate.clone()).put(batch);
         self.candidates.insert(id, candidate);
         Ok(id)
@@ -155,8 +158,8 @@ impl ClusterState {
                 (Some(member), _) => PlacementMember { role: *role, ..member.clone() },
                 (None, Some(candidate)) if !candidate.left => candidate.member(*role),
                 (None, Some(_) | None) => {
-                    let words = format!("placement-{} is not known, or was removed", id.0);
-                    return CommandOutcome::Refused(words);
+                    let message = format!("placement-{} is not known, or was removed", id.0);
+                    return CommandOutcome::Refused(message);
                 }
             };
             after.insert(*id, member);
@@ -171,7 +174,7 @@ impl ClusterState {
             record::delete_member(batch, member.id);
             let PlacementMember { id, name, address, .. } = member.clone();
             let data_id = self.candidates.get(&id).map_or(0, |candidate| candidate.data_id);
-            let gone = Candidate { id, name, address, data_id, left: true };
+            let gone = MemberCandidate { id, name, address, data_id, left: true };
             StoredRecord::Candidate(gone.clone()).put(batch);
             self.candidates.insert(id, gone);
         }

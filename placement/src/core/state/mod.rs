@@ -16,24 +16,24 @@ use quorate_consensus::engine::{EngineError, Reader, WriteBatch};
 use quorate_proto::access::AccessRules;
 use quorate_proto::{NodeId, Region, RegionId, StoreId, Tso};
 
-use super::command::{Candidate, Command, CommandOutcome, PlacementMember, SavedRegion};
-use super::ended::EndedOperators;
+use super::command::{Command, CommandOutcome, MemberCandidate, PlacementMember, SavedRegion};
 use super::events::EventLog;
 use super::keyspaces::KeyspaceRegistry;
 use super::lifecycle::MemberRecord;
+use super::operator_history::EndedOperators;
 use super::operators::Operator;
 use super::record::{self, StoredRecord};
 use super::safe_points::ServiceSafePoints;
 use super::settings::ClusterSettings;
 use super::tree::{RegionStatus, RegionTree};
 
-mod founding;
+mod bootstrap;
 mod join;
 mod keyspaces;
 mod members;
 mod plans;
-mod retention;
 mod roles;
+mod safe_points;
 
 /// The cluster's identity and basic configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -63,7 +63,7 @@ pub struct ClusterCounters {
 
 /// The replicated part of a store's state. Liveness is tracked by the leader alone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum StoreLife {
+pub enum PersistedStoreState {
     /// It has an id but has not reported yet.
     Joining,
     /// It has reported at least once.
@@ -79,11 +79,11 @@ pub enum StoreLife {
     Left,
 }
 
-impl StoreLife {
+impl PersistedStoreState {
     /// Returns whether the store is removed or declared dead: it cannot rejoin, and its replicas
     /// are replaced.
     pub fn is_gone(self) -> bool {
-        matches!(self, StoreLife::Left | StoreLife::Leaving { dead: true, .. })
+        matches!(self, PersistedStoreState::Left | PersistedStoreState::Leaving { dead: true, .. })
     }
 }
 
@@ -105,7 +105,7 @@ pub struct StoreInfo {
     /// Random id of its data directory.
     pub data_id: u64,
     /// Its replicated state.
-    pub life: StoreLife,
+    pub persisted_state: PersistedStoreState,
 }
 
 /// Placement's replicated state, which is identical on every member.
@@ -113,7 +113,7 @@ pub struct StoreInfo {
 pub struct ClusterState {
     cluster: Option<ClusterInfo>,
     members: BTreeMap<NodeId, PlacementMember>,
-    candidates: BTreeMap<NodeId, Candidate>,
+    candidates: BTreeMap<NodeId, MemberCandidate>,
     stores: BTreeMap<StoreId, Arc<StoreInfo>>,
     counters: ClusterCounters,
     initial: Option<Vec<Region>>,
@@ -152,7 +152,7 @@ impl ClusterState {
                 state.stores.insert(store.id, Arc::new(store));
             }
             StoredRecord::Region(saved) => {
-                let _ = state.saved.offer(RegionStatus::from_saved(saved));
+                let _ = state.saved.insert(RegionStatus::from_saved(saved));
             }
             StoredRecord::Former(saved) => {
                 state.saved.retire(RegionStatus::from_saved(saved).into());
@@ -185,7 +185,7 @@ impl ClusterState {
     /// Applies a command. Returns the result for its proposer and the records to write.
     pub fn apply(&mut self, command: Command) -> (CommandOutcome, WriteBatch) {
         let mut batch = WriteBatch::new();
-        let answer = match command {
+        let response = match command {
             Command::Initialize { cluster_id, members, initial_stores, replicas, version } => {
                 let cluster = ClusterInfo { id: cluster_id, version, initial_stores, replicas };
                 self.initialize(cluster, members, &mut batch)
@@ -215,10 +215,10 @@ impl ClusterState {
             }
             Command::RaiseSafePoint(to) => self.raise_safe_point(to, &mut batch),
             Command::ChangeSafePoints(change) => self.change_safe_points(change, &mut batch),
-            Command::ChangeStore { store, life } => {
-                match self.change_life(store, life, &mut batch) {
+            Command::ChangeStore { store, persisted_state } => {
+                match self.change_store_state(store, persisted_state, &mut batch) {
                     Ok(()) => CommandOutcome::Done,
-                    Err(words) => CommandOutcome::Refused(words),
+                    Err(message) => CommandOutcome::Refused(message),
                 }
             }
             Command::ChangeRoles(change) => self.change_roles(&change, &mut batch),
@@ -239,14 +239,14 @@ impl ClusterState {
                 self.change_members(version, &members, &mut batch)
             }
         };
-        (answer, batch)
+        (response, batch)
     }
 
     fn save_regions(&mut self, regions: Vec<SavedRegion>, batch: &mut WriteBatch) {
         for saved in regions {
             let id = saved.region.id;
             // A route that is older than the saved one is ignored.
-            let offered = self.saved.offer(RegionStatus::from_saved(saved)).unwrap_or_default();
+            let offered = self.saved.insert(RegionStatus::from_saved(saved)).unwrap_or_default();
             for region in offered.evicted.into_iter().chain([id]) {
                 match (self.saved.get(region), self.saved.former(region)) {
                     (Some(info), _) => StoredRecord::Region(info.to_saved()).put(batch),
@@ -278,7 +278,7 @@ impl ClusterState {
         &self.members
     }
     /// Returns the processes that requested membership, and the former members.
-    pub fn candidates(&self) -> &BTreeMap<NodeId, Candidate> {
+    pub fn candidates(&self) -> &BTreeMap<NodeId, MemberCandidate> {
         &self.candidates
     }
     /// Returns all stores, including removed ones.
@@ -302,7 +302,7 @@ impl ClusterState {
         match (&self.initial, self.cluster) {
             (Some(_), _) => 0,
             (None, Some(cluster)) => {
-                let joined = u32::try_from(self.founders().count()).unwrap_or(u32::MAX);
+                let joined = u32::try_from(self.bootstrap_stores().count()).unwrap_or(u32::MAX);
                 cluster.initial_stores.max(1).saturating_sub(joined)
             }
             (None, None) => 1,
@@ -333,10 +333,10 @@ impl ClusterState {
         self.plans_generation
     }
     /// Iterates over the stores that may host the first regions.
-    fn founders(&self) -> impl Iterator<Item = StoreId> {
-        let stays = |store: &&Arc<StoreInfo>| match store.life {
-            StoreLife::Joining | StoreLife::Active => true,
-            StoreLife::Leaving { .. } | StoreLife::Left => false,
+    fn bootstrap_stores(&self) -> impl Iterator<Item = StoreId> {
+        let stays = |store: &&Arc<StoreInfo>| match store.persisted_state {
+            PersistedStoreState::Joining | PersistedStoreState::Active => true,
+            PersistedStoreState::Leaving { .. } | PersistedStoreState::Left => false,
         };
         self.stores.values().filter(stays).map(|store| store.id)
     }

@@ -4,19 +4,19 @@ use quorate_consensus::engine::WriteBatch;
 use quorate_proto::PeerId;
 
 use super::ClusterState;
-use crate::core::command::{CLUSTER_VERSION, NOTES_SINCE, Plan};
+use crate::core::command::{CLUSTER_VERSION, OUTCOMES_SINCE, Plan};
 use crate::core::record::{self, StoredRecord};
 use crate::core::settings::{BadSetting, CLUSTER_VERSION_NAME, ClusterSettings, REPLICAS};
 
 impl ClusterState {
     /// Returns whether the cluster version replicates operator outcomes and learners' last ready
     /// periods.
-    pub fn takes_notes(&self) -> bool {
-        self.cluster.is_some_and(|cluster| cluster.version >= NOTES_SINCE)
+    pub fn supports_outcomes(&self) -> bool {
+        self.cluster.is_some_and(|cluster| cluster.version >= OUTCOMES_SINCE)
     }
 
     pub(super) fn save_plan(&mut self, plan: Plan, batch: &mut WriteBatch) {
-        let Plan { operators, ended, lifecycles, events, notes } = plan;
+        let Plan { operators, ended, lifecycles, events, outcomes } = plan;
         for operator in operators {
             StoredRecord::Operator(operator.clone()).put(batch);
             self.operators.insert(operator.id, operator);
@@ -49,14 +49,14 @@ impl ClusterState {
                 self.lifecycles.insert(region, records);
             }
         }
-        let (added, dropped) = self.events.take(events);
+        let (added, dropped) = self.events.append(events);
         for event in added {
             StoredRecord::Event(event).put(batch);
         }
         for sequence in dropped {
             record::delete_event(batch, sequence);
         }
-        let (added, dropped) = self.ended.take(notes);
+        let (added, dropped) = self.ended.append(outcomes);
         for (number, ended) in added {
             StoredRecord::Ended(number, ended).put(batch);
         }
@@ -75,9 +75,9 @@ impl ClusterState {
         self.settings.check(changes, replicas)?;
         let now = self.cluster.map_or(CLUSTER_VERSION, |cluster| cluster.version);
         for (name, value) in changes {
-            let falls = value.parse::<u32>().is_ok_and(|value| value < now);
-            if name == CLUSTER_VERSION_NAME && falls {
-                return Err(BadSetting::Falls { now });
+            let is_downgrade = value.parse::<u32>().is_ok_and(|value| value < now);
+            if name == CLUSTER_VERSION_NAME && is_downgrade {
+                return Err(BadSetting::VersionDowngrade { now });
             }
             // An older member would reject the unknown name, and its state would then differ.
             let since = quorate_proto::limits::CONSISTENCY_SINCE;
@@ -125,6 +125,6 @@ impl ClusterState {
             };
             (known, value.unwrap_or_else(|| known.default.to_owned()))
         };
-        crate::core::settings::KNOWN.iter().map(value).collect()
+        crate::core::settings::DEFINITIONS.iter().map(value).collect()
     }
 }

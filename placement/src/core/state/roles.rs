@@ -29,7 +29,7 @@ impl ClusterState {
                 self.roles = Arc::new(rules);
                 CommandOutcome::Done
             }
-            Err(words) => CommandOutcome::Refused(words),
+            Err(message) => CommandOutcome::Refused(message),
         }
     }
 }

@@ -17,7 +17,7 @@ fn group() -> Vec<PlacementMember> {
 }
 
 #[test]
-fn groups_are_told_apart_before_they_have_an_id() {
+fn fingerprint_depends_on_member_addresses() {
     let mut other = group();
     assert_eq!(fingerprint(&group()), fingerprint(&other));
     other[2].address = "127.0.0.1:4".to_owned();
@@ -25,21 +25,21 @@ fn groups_are_told_apart_before_they_have_an_id() {
 }
 
 #[test]
-fn a_folder_that_joins_knows_itself_from_the_first_question_on() {
+fn joining_member_persists_its_identity_before_the_request() {
     let memory = MemoryEngine::new();
-    let (engine, folder): (Arc<dyn Engine>, _) = (Arc::new(memory.clone()), Path::new("folder"));
-    let told = JoinedMember {
+    let (engine, dir): (Arc<dyn Engine>, _) = (Arc::new(memory.clone()), Path::new("folder"));
+    let member = JoinedMember {
         data_id: 8,
         fingerprint: fingerprint(&group()),
         name: String::new(),
         address: "127.0.0.1:44".to_owned(),
     };
-    begin_joining(engine.as_ref(), folder, &told).unwrap();
-    assert_eq!(identity(engine.as_ref(), folder).unwrap().unwrap().member, NodeId(0));
-    joined(engine.as_ref(), NodeId(7), &told, &group()).unwrap();
+    init_joining(engine.as_ref(), dir, &member).unwrap();
+    assert_eq!(identity(engine.as_ref(), dir).unwrap().unwrap().member, NodeId(0));
+    joined(engine.as_ref(), NodeId(7), &member, &group()).unwrap();
     let engine: Arc<dyn Engine> = Arc::new(memory.crash(|_| 0));
-    assert_eq!(load(&engine, folder).unwrap().0, AppliedStatus::nothing());
-    let again = identity(engine.as_ref(), folder).unwrap().unwrap();
+    assert_eq!(load(&engine, dir).unwrap().0, AppliedStatus::empty());
+    let again = identity(engine.as_ref(), dir).unwrap().unwrap();
     assert_eq!((again.member, again.joined.unwrap().data_id), (NodeId(7), 8));
-    assert_eq!(again.first, group());
+    assert_eq!(again.initial_members, group());
 }

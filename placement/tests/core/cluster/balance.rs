@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use proptest::prelude::*;
 use quorate_placement::core::leader::Leader;
-use quorate_placement::core::operators::{Goal, Operator};
-use quorate_placement::core::state::StoreLife;
+use quorate_placement::core::operators::{Operator, OperatorGoal};
+use quorate_placement::core::state::PersistedStoreState;
 use quorate_placement::core::stores::StoreState;
 use quorate_proto::{RegionId, StoreId, Term};
 
@@ -16,7 +16,7 @@ use super::stores::{remove, state};
 /// Returns each store's replica and leader counts, excluding the sentinel region.
 fn counts(cluster: &Cluster) -> BTreeMap<u64, (usize, usize)> {
     let stores = cluster.machine.state.stores().values();
-    let stays = stores.filter(|store| store.life == StoreLife::Active);
+    let stays = stores.filter(|store| store.persisted_state == PersistedStoreState::Active);
     let mut counts: BTreeMap<u64, (usize, usize)> =
         stays.map(|store| (store.id.0, (0, 0))).collect();
     let last = *cluster.regions.last_key_value().unwrap().0;
@@ -40,7 +40,7 @@ fn skews(cluster: &Cluster) -> (f64, f64) {
     (skew(replicas), skew(counts.values().map(|count| count.1).collect()))
 }
 
-fn assert_even_and_at_rest(cluster: &mut Cluster) {
+fn assert_balanced_and_stable(cluster: &mut Cluster) {
     let (replicas, leaders) = skews(cluster);
     assert!(replicas <= 0.10 && leaders <= 0.10, "{:?}", counts(cluster));
     let done = cluster.done.len();
@@ -57,11 +57,11 @@ fn a_fourth_store_gets_its_share_of_two_hundred_regions() {
     assert_eq!(cluster.done.len(), 0);
     let new = cluster.join(4);
     cluster.seconds(240);
-    assert_even_and_at_rest(&mut cluster);
+    assert_balanced_and_stable(&mut cluster);
     let adds = cluster.done.iter().filter(|step| step.contains("add")).count();
     assert!(counts(&cluster)[&new].0 >= 140 && adds <= 150, "{adds} replicas were copied");
     let moves = cluster.leader.schedulers().list().iter().find(|one| one.name == "balance-region");
-    assert_eq!(moves.unwrap().begun, adds as u64);
+    assert_eq!(moves.unwrap().started, adds as u64);
     let transfers = cluster.done.iter().filter(|step| step.contains("leader")).count();
     assert!(transfers <= 120, "{transfers} transfers, where 50 would do at best");
     let (last, _) = cluster.regions.last_key_value().unwrap();
@@ -69,7 +69,7 @@ fn a_fourth_store_gets_its_share_of_two_hundred_regions() {
 }
 
 #[test]
-fn placement_fails_over_in_the_middle_and_the_next_leader_goes_on() {
+fn balancing_continues_across_failovers() {
     let mut cluster = Cluster::new(4, 60);
     cluster.set("schedule.paused", "");
     for _ in 0..6 {
@@ -77,7 +77,7 @@ fn placement_fails_over_in_the_middle_and_the_next_leader_goes_on() {
         cluster.failover();
     }
     cluster.seconds(120);
-    assert_even_and_at_rest(&mut cluster);
+    assert_balanced_and_stable(&mut cluster);
     let adds = cluster.done.iter().filter(|step| step.contains("add")).count();
     assert!(adds <= 47, "{adds} replicas were copied, where 45 would do");
 }
@@ -87,7 +87,7 @@ fn a_store_leaves_and_the_others_share_what_it_had() {
     let mut cluster = Cluster::new(5, 80);
     cluster.set("schedule.paused", "");
     cluster.seconds(150);
-    assert_even_and_at_rest(&mut cluster);
+    assert_balanced_and_stable(&mut cluster);
     let before = cluster.done.len();
     let hosted = counts(&cluster)[&2].0 as u64;
     let last = *cluster.regions.last_key_value().unwrap().0;
@@ -95,14 +95,14 @@ fn a_store_leaves_and_the_others_share_what_it_had() {
     assert_eq!(remove(&mut cluster, 2, false, false), Ok(hosted + sentinel));
     cluster.seconds(150);
     assert_eq!(state(&cluster, 2), StoreState::Left);
-    assert_even_and_at_rest(&mut cluster);
+    assert_balanced_and_stable(&mut cluster);
     assert!(!counts(&cluster).contains_key(&2));
     // No replica moved to the removed store, and few more were copied than it had.
     let adds = cluster.done[before..].iter().filter(|step| step.contains("add"));
     assert!(adds.clone().all(|step| !step.ends_with("add s2")));
     assert!(adds.count() as u64 <= hosted + sentinel + 12);
     let known = &cluster.machine.state.stores()[&StoreId(2)];
-    assert_eq!(known.life, StoreLife::Left);
+    assert_eq!(known.persisted_state, PersistedStoreState::Left);
 }
 
 /// Returns three stores whose regions have the given leaders. Store 1 leads the sentinel.
@@ -137,11 +137,11 @@ fn a_hundred_regions_on_one_store_level_out_in_seconds_and_stay() {
     assert_eq!(cluster.done.len(), 66, "no region moved twice");
     let (_, sentinel) = cluster.regions.last_key_value().unwrap();
     assert_eq!(sentinel.leader, StoreId(1), "the last region is left alone");
-    assert_even_and_at_rest(&mut cluster);
+    assert_balanced_and_stable(&mut cluster);
 }
 
 #[test]
-fn no_leader_moves_before_every_store_has_told_what_it_leads() {
+fn no_leader_moves_to_a_store_that_has_not_reported() {
     let mut cluster = led_by(&[1; 6]);
     // The new placement leader has a report from only one store.
     cluster.leader = Leader::new(Term(2), &cluster.machine.state, cluster.now);
@@ -151,7 +151,7 @@ fn no_leader_moves_before_every_store_has_told_what_it_leads() {
     }
     cluster.report_led(2, true);
     assert_eq!(due(&mut cluster, 500), [StoreId(1)]);
-    let to_second = |operator: &Operator| matches!(operator.goal, Goal::TransferLeader { to, .. } if to == StoreId(2));
+    let to_second = |operator: &Operator| matches!(operator.goal, OperatorGoal::TransferLeader { to, .. } if to == StoreId(2));
     assert!(cluster.leader.operators().iter().all(to_second), "store 3 has not reported");
 }
 
@@ -184,7 +184,7 @@ fn a_peer_that_is_behind_does_not_get_to_lead() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
     #[test]
-    fn any_leaders_level_out_and_then_rest(
+    fn any_leader_distribution_converges(
         led in proptest::collection::vec(1u64..=3, 1..300),
     ) {
         let mut cluster = led_by(&led);

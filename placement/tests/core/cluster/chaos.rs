@@ -6,9 +6,9 @@ use quorate_proto::{RegionId, Role, StoreId};
 use super::Cluster;
 
 /// A linear congruential generator.
-struct Draw(u64);
+struct Rng(u64);
 
-impl Draw {
+impl Rng {
     fn below(&mut self, bound: u64) -> u64 {
         self.0 =
             self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
@@ -26,38 +26,38 @@ impl Draw {
 }
 
 /// Injects random requests and faults.
-fn happen(cluster: &mut Cluster, draw: &mut Draw) {
-    if draw.one_in(12) {
-        let (source, now) = (draw.region(cluster), cluster.now);
-        let into = draw.one_in(2).then(|| draw.region(cluster));
+fn inject(cluster: &mut Cluster, rng: &mut Rng) {
+    if rng.one_in(12) {
+        let (source, now) = (rng.region(cluster), cluster.now);
+        let into = rng.one_in(2).then(|| rng.region(cluster));
         let _ = cluster.leader.merge(&cluster.machine.state, source, into, now);
     }
-    if draw.one_in(40) {
+    if rng.one_in(40) {
         let ids: Vec<u64> = cluster.leader.operators().iter().map(|one| one.id).collect();
         if let Some(id) = ids.first() {
             let _ = cluster.leader.cancel(*id, cluster.now);
         }
     }
-    if draw.one_in(60) {
+    if rng.one_in(60) {
         cluster.failover();
     }
-    if draw.one_in(50) {
+    if rng.one_in(50) {
         let dead = cluster.stores.values().filter(|store| store.dead).count();
-        let store = cluster.stores.get_mut(&(1 + draw.below(3))).unwrap();
+        let store = cluster.stores.get_mut(&(1 + rng.below(3))).unwrap();
         store.dead = !store.dead && dead == 0;
     }
-    if draw.one_in(30) {
+    if rng.one_in(30) {
         // Simulate a split or a membership change; only the epoch matters.
-        let region = draw.region(cluster);
+        let region = rng.region(cluster);
         let hosted = cluster.regions.get_mut(&region).unwrap();
-        match (hosted.merging, draw.one_in(2)) {
+        match (hosted.merging, rng.one_in(2)) {
             (Some(_), _) => {}
-            (None, true) => hosted.region.epoch.version += 1 + draw.below(3),
+            (None, true) => hosted.region.epoch.version += 1 + rng.below(3),
             (None, false) => hosted.region.epoch.conf_ver += 1,
         }
     }
-    if draw.one_in(25) {
-        let (region, to) = (draw.region(cluster), StoreId(1 + draw.below(3)));
+    if rng.one_in(25) {
+        let (region, to) = (rng.region(cluster), StoreId(1 + rng.below(3)));
         let alive = !cluster.stores[&to.0].dead;
         let hosted = cluster.regions.get_mut(&region).unwrap();
         let votes = hosted.region.peer_on(to).is_some_and(|peer| peer.role == Role::Voter);
@@ -66,20 +66,20 @@ fn happen(cluster: &mut Cluster, draw: &mut Draw) {
             hosted.term += 1;
         }
     }
-    if draw.one_in(30) {
+    if rng.one_in(30) {
         // Start delaying a store's orders, or deliver the delayed ones.
-        let id = 1 + draw.below(3);
+        let id = 1 + rng.below(3);
         let store = cluster.stores.get_mut(&id).unwrap();
         store.holds_all = true;
         match (store.held.take(), store.dead) {
             (None, _) => store.held = Some(Vec::new()),
             (Some(_), true) => {}
             (Some(late), false) => {
-                late.into_iter().for_each(|order| cluster.obey(StoreId(id), order))
+                late.into_iter().for_each(|order| cluster.deliver(StoreId(id), order))
             }
         }
     }
-    if draw.one_in(30) {
+    if rng.one_in(30) {
         cluster.replicates = !cluster.replicates;
     }
 }
@@ -90,35 +90,35 @@ fn heal(cluster: &mut Cluster) {
         let store = cluster.stores.get_mut(&id).unwrap();
         store.dead = false;
         for order in store.held.take().into_iter().flatten() {
-            cluster.obey(StoreId(id), order);
+            cluster.deliver(StoreId(id), order);
         }
     }
 }
 
 #[test]
-fn whatever_happens_nothing_stays_stopped_and_no_key_has_two_owners() {
+fn no_region_stays_frozen_and_no_key_has_two_owners() {
     let (mut merges, mut rolled_back) = (0, 0);
     for seed in 0..150 {
         let mut cluster = Cluster::new(3, 8);
-        let mut draw = Draw(seed);
+        let mut rng = Rng(seed);
         for _ in 0..400 {
-            happen(&mut cluster, &mut draw);
+            inject(&mut cluster, &mut rng);
             cluster.tick();
         }
         heal(&mut cluster);
         cluster.seconds(90);
-        let told = format!("seed {seed}: {:?}", cluster.done);
-        let under_way: Vec<_> = cluster.leader.operators().under_way().collect();
-        assert!(under_way.is_empty(), "{told}: {under_way:?}");
+        let context = format!("seed {seed}: {:?}", cluster.done);
+        let running: Vec<_> = cluster.leader.operators().running().collect();
+        assert!(running.is_empty(), "{context}: {running:?}");
         let mut regions: Vec<_> = cluster.regions.values().collect();
         regions.sort_by(|a, b| a.region.range.start.cmp(&b.region.range.start));
-        assert!(regions.iter().all(|one| one.merging.is_none()), "{told}");
+        assert!(regions.iter().all(|one| one.merging.is_none()), "{context}");
         for pair in regions.windows(2) {
-            assert_eq!(pair[0].region.range.end, pair[1].region.range.start, "{told}");
+            assert_eq!(pair[0].region.range.end, pair[1].region.range.start, "{context}");
         }
         for one in regions {
             let known = cluster.leader.tree().get(one.region.id).map(|info| &info.region);
-            assert_eq!(known, Some(&one.region), "{told}");
+            assert_eq!(known, Some(&one.region), "{context}");
         }
         merges += cluster.done.iter().filter(|step| step.contains("absorbs")).count();
         rolled_back += cluster.done.iter().filter(|step| step.contains("resumes")).count();

@@ -1,48 +1,50 @@
 //! Tests of cluster events: each is recorded once, and mass changes are summarized.
 
+use quorate_placement::core::change_detector::ChangeDetector;
 use quorate_placement::core::command::{Command, Plan};
-use quorate_placement::core::events::{EventBatch, KEPT, KEPT_GRAVE, MAX_BATCH, News, Severity};
+use quorate_placement::core::events::{
+    EventBatch, MAX_BATCH, MAX_INFO_EVENTS, MAX_SEVERE_EVENTS, PendingEvent, Severity,
+};
 use quorate_placement::core::report::StoreStats;
-use quorate_placement::core::watch::Watch;
 use quorate_proto::{NodeId, RegionId, StoreId, Term};
 
 use super::Cluster;
 
 /// Returns the texts of the events of one kind.
-fn told(cluster: &Cluster, kind: &str) -> Vec<String> {
+fn recorded(cluster: &Cluster, kind: &str) -> Vec<String> {
     let events = cluster.machine.state.events().after(0, 0).into_iter();
-    events.filter(|event| event.news.kind == kind).map(|event| event.news.text).collect()
+    events.filter(|event| event.content.kind == kind).map(|event| event.content.text).collect()
 }
 
 #[test]
-fn a_partition_between_stores_is_told_once_and_so_is_its_end() {
+fn a_partition_and_its_end_raise_one_event_each() {
     let mut cluster = Cluster::settled(3, 3);
     cluster.stores.get_mut(&1).unwrap().unheard = vec![StoreId(3)];
     cluster.seconds(2);
-    assert_eq!(told(&cluster, "partition-found"), [""; 0], "it may be transient");
+    assert_eq!(recorded(&cluster, "partition-found"), [""; 0], "it may be transient");
     cluster.seconds(20);
     let found = ["s1 cannot reach s3, though placement reaches both"];
-    assert_eq!(told(&cluster, "partition-found"), found);
-    assert_eq!(told(&cluster, "partition-healed"), [""; 0]);
+    assert_eq!(recorded(&cluster, "partition-found"), found);
+    assert_eq!(recorded(&cluster, "partition-healed"), [""; 0]);
     cluster.stores.get_mut(&1).unwrap().unheard.clear();
     cluster.seconds(5);
-    assert_eq!(told(&cluster, "partition-found"), found);
-    assert_eq!(told(&cluster, "partition-healed"), ["s1 can reach s3 again"]);
+    assert_eq!(recorded(&cluster, "partition-found"), found);
+    assert_eq!(recorded(&cluster, "partition-healed"), ["s1 can reach s3 again"]);
 }
 
 #[test]
 fn an_unsatisfiable_rule_raises_one_event_and_so_does_its_end() {
     let mut cluster = Cluster::settled(3, 1);
-    assert_eq!(told(&cluster, "rule-unsatisfiable"), [""; 0]);
+    assert_eq!(recorded(&cluster, "rule-unsatisfiable"), [""; 0]);
     cluster.set("placement.rules", "3 voters where zone=nowhere");
     cluster.seconds(10);
-    let raised = told(&cluster, "rule-unsatisfiable");
+    let raised = recorded(&cluster, "rule-unsatisfiable");
     assert!(matches!(&raised[..], [text] if text.contains("zone=nowhere")), "{raised:?}");
-    assert_eq!(told(&cluster, "rules-satisfiable"), [""; 0]);
+    assert_eq!(recorded(&cluster, "rules-satisfiable"), [""; 0]);
     cluster.set("placement.rules", "3 voters");
     cluster.seconds(10);
-    assert_eq!(told(&cluster, "rule-unsatisfiable"), raised);
-    assert_eq!(told(&cluster, "rules-satisfiable").len(), 1);
+    assert_eq!(recorded(&cluster, "rule-unsatisfiable"), raised);
+    assert_eq!(recorded(&cluster, "rules-satisfiable").len(), 1);
 }
 
 #[test]
@@ -53,79 +55,80 @@ fn a_store_that_dies_is_no_partition() {
         cluster.stores.get_mut(&store).unwrap().unheard = vec![StoreId(3)];
     }
     cluster.seconds(60);
-    assert_eq!(told(&cluster, "partition-found"), [""; 0]);
-    assert_eq!(told(&cluster, "store-suspect").len(), 1);
+    assert_eq!(recorded(&cluster, "partition-found"), [""; 0]);
+    assert_eq!(recorded(&cluster, "store-suspect").len(), 1);
 }
 
 #[test]
-fn a_store_that_joins_is_told_of_and_those_that_were_there_are_not() {
+fn only_new_stores_raise_a_joined_event() {
     let mut cluster = Cluster::new(3, 1);
     cluster.seconds(3);
-    assert_eq!(told(&cluster, "store-joined"), [""; 0]);
+    assert_eq!(recorded(&cluster, "store-joined"), [""; 0]);
     // The store is up before the first event scan sees it.
     let id = cluster.join(9);
     cluster.seconds(3);
     cluster.failover();
     cluster.seconds(3);
-    assert_eq!(told(&cluster, "store-joined"), [format!("s{id} has joined the cluster")]);
-    assert_eq!(told(&cluster, "store-up"), [""; 0]);
+    assert_eq!(recorded(&cluster, "store-joined"), [format!("s{id} has joined the cluster")]);
+    assert_eq!(recorded(&cluster, "store-up"), [""; 0]);
 }
 
 #[test]
-fn the_leaders_of_a_lost_store_are_one_event_for_each_that_takes_over() {
+fn elections_are_summarized_per_store() {
     let mut cluster = Cluster::new(3, 30);
     cluster.seconds(3);
     cluster.stores.get_mut(&1).unwrap().dead = true;
     cluster.seconds(3);
-    let elected = told(&cluster, "leader-elected");
+    let elected = recorded(&cluster, "leader-elected");
     assert!(elected.len() <= 2, "{elected:?}");
     assert!(elected[0].starts_with("11 regions are led by s2: r100, r103"), "{elected:?}");
     assert!(elected[0].ends_with("and 3 more"), "{elected:?}");
 }
 
-fn news(severity: Severity, text: &str) -> News {
+fn event(severity: Severity, text: &str) -> PendingEvent {
     let (kind, text) = ("something".to_owned(), text.to_owned());
-    News { at_ms: 1, severity, kind, text, region: RegionId(0), node: NodeId(0) }
+    PendingEvent { at_ms: 1, severity, kind, text, region: RegionId(0), node: NodeId(0) }
 }
 
-/// Records `count` events, numbered after the first `told`.
-fn tell(cluster: &mut Cluster, severity: Severity, told: u64, count: u64) {
-    let texts = (told..told + count).map(|number| news(severity, &format!("number {number}")));
-    let all: Vec<News> = texts.collect();
+/// Records `count` events, numbered after the first `recorded`.
+fn record(cluster: &mut Cluster, severity: Severity, recorded: u64, count: u64) {
+    let texts =
+        (recorded..recorded + count).map(|number| event(severity, &format!("number {number}")));
+    let all: Vec<PendingEvent> = texts.collect();
     for (at, some) in all.chunks(MAX_BATCH).enumerate() {
-        let first = told + 1 + (at * MAX_BATCH) as u64;
-        let events = EventBatch { term: Term(9), first, news: some.to_vec() };
+        let first = recorded + 1 + (at * MAX_BATCH) as u64;
+        let events = EventBatch { term: Term(9), first, content: some.to_vec() };
         cluster.machine.apply(Command::SavePlan(Plan { events, ..Plan::default() }));
     }
 }
 
 #[test]
-fn what_only_informs_does_not_push_out_a_warning() {
+fn info_events_do_not_evict_warnings() {
     let mut cluster = Cluster::new(3, 1);
-    tell(&mut cluster, Severity::Critical, 0, 1);
-    let many = KEPT as u64 + 500;
-    tell(&mut cluster, Severity::Info, 1, many);
+    record(&mut cluster, Severity::Critical, 0, 1);
+    let many = MAX_INFO_EVENTS as u64 + 500;
+    record(&mut cluster, Severity::Info, 1, many);
     let kept = cluster.events();
-    assert_eq!(kept.len(), KEPT + 1);
+    assert_eq!(kept.len(), MAX_INFO_EVENTS + 1);
     assert_eq!((kept[0].as_str(), kept[1].as_str()), ("number 0", "number 501"));
     assert_eq!(cluster.machine.reloaded().events(), cluster.machine.state.events());
     // Warnings are bounded, too.
-    let more = KEPT_GRAVE as u64 + 5;
-    tell(&mut cluster, Severity::Warning, 1 + many, more);
-    assert_eq!(cluster.events().len(), KEPT + KEPT_GRAVE);
-    assert_eq!(cluster.machine.state.events().told_by(Term(9)), 1 + many + more);
+    let more = MAX_SEVERE_EVENTS as u64 + 5;
+    record(&mut cluster, Severity::Warning, 1 + many, more);
+    assert_eq!(cluster.events().len(), MAX_INFO_EVENTS + MAX_SEVERE_EVENTS);
+    assert_eq!(cluster.machine.state.events().replicated_in(Term(9)), 1 + many + more);
 }
 
 #[test]
-fn truncated_logs_are_told_of_a_store_now_and_then() {
-    let mut watch = Watch::default();
+fn log_compaction_events_are_rate_limited() {
+    let mut watch = ChangeDetector::default();
     let mut at = |incarnation, entries, at_ms| {
         let stats = StoreStats {
             log_truncations: entries / 10,
             log_truncated_entries: entries,
             ..StoreStats::default()
         };
-        watch.compacted(StoreId(2), (incarnation, stats), at_ms).map(|news| news.text)
+        watch.compacted(StoreId(2), (incarnation, stats), at_ms).map(|event| event.text)
     };
     assert_eq!(at(1, 500, 0), None, "the first observation is the baseline");
     assert_eq!(at(1, 900, 30_000), None, "not every second");

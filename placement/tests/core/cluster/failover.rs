@@ -9,8 +9,8 @@ use quorate_proto::{Peer, PeerId, RegionId, Role, StoreId};
 
 use super::moves::{move_replica, request};
 use super::stores::{remove, state};
-use super::{Behaviour, Cluster, FIRST, Hosted};
-use crate::support::{Machine, joining, moves};
+use super::{Cluster, FIRST, ModelRegion, ModelStore};
+use crate::support::{TestState, joining, moves};
 
 #[test]
 fn whenever_placement_fails_over_a_move_is_finished_once() {
@@ -18,18 +18,18 @@ fn whenever_placement_fails_over_a_move_is_finished_once() {
         let mut cluster = Cluster::new(4, 1);
         move_replica(&mut cluster, 1, 4);
         cluster.run_with_failover(250, at);
-        let told = format!("failover at tick {at}: {:?}", cluster.done);
+        let context = format!("failover at tick {at}: {:?}", cluster.done);
         if at == 0 {
             // The operator was not replicated yet, so it is lost.
-            assert_eq!(cluster.voters(FIRST), [1, 2, 3], "{told}");
+            assert_eq!(cluster.voters(FIRST), [1, 2, 3], "{context}");
             continue;
         }
-        assert_eq!(cluster.voters(FIRST), [2, 3, 4], "{told}");
-        assert_eq!(cluster.regions[&FIRST].region.peers.len(), 3, "{told}");
+        assert_eq!(cluster.voters(FIRST), [2, 3, 4], "{context}");
+        assert_eq!(cluster.regions[&FIRST].region.peers.len(), 3, "{context}");
         let adds = cluster.done.iter().filter(|step| step.contains("add")).count();
-        assert_eq!(adds, 1, "{told}");
-        assert!(cluster.stores[&1].destroyed.contains(&PeerId(1_001)), "{told}");
-        assert!(cluster.machine.state.operators().is_empty(), "{told}");
+        assert_eq!(adds, 1, "{context}");
+        assert!(cluster.stores[&1].destroyed.contains(&PeerId(1_001)), "{context}");
+        assert!(cluster.machine.state.operators().is_empty(), "{context}");
     }
 }
 
@@ -44,7 +44,7 @@ fn whenever_placement_fails_over_growth_ends_with_five_voters() {
 }
 
 #[test]
-fn events_are_numbered_on_and_told_once() {
+fn events_are_consecutive_and_recorded_once() {
     let mut cluster = Cluster::new(4, 1);
     move_replica(&mut cluster, 2, 4);
     for _ in 0..10 {
@@ -60,7 +60,7 @@ fn events_are_numbered_on_and_told_once() {
 }
 
 #[test]
-fn the_next_leader_can_tell_what_was_decided() {
+fn decision_history_survives_a_failover() {
     let mut cluster = Cluster::new(4, 1);
     move_replica(&mut cluster, 2, 4);
     cluster.seconds(60);
@@ -76,7 +76,7 @@ fn the_next_leader_can_tell_what_was_decided() {
 }
 
 #[test]
-fn a_region_that_changes_its_leader_at_every_step_gets_there() {
+fn a_move_completes_despite_frequent_leader_changes() {
     let mut cluster = Cluster::new(4, 1);
     move_replica(&mut cluster, 2, 4);
     for tick in 0..600 {
@@ -108,12 +108,12 @@ fn a_joint_configuration_without_an_operator_is_completed() {
     assert_eq!(cluster.done[0], "r100 leave");
     // The demoted voter has no lifecycle record and was replaced, so it is removed.
     assert_eq!(cluster.learners(FIRST), [0; 0]);
-    let told = cluster.decisions(FIRST);
-    assert!(told.iter().any(|why| why.starts_with("joint-checker")), "{told:?}");
+    let context = cluster.decisions(FIRST);
+    assert!(context.iter().any(|why| why.starts_with("joint-checker")), "{context:?}");
 }
 
 #[test]
-fn a_split_in_the_middle_of_a_move_that_stalls_keeps_no_store_in() {
+fn a_split_during_a_stalled_move_does_not_block_store_removal() {
     let mut cluster = Cluster::new(4, 1);
     cluster.stores.get_mut(&4).unwrap().stuck = true;
     remove(&mut cluster, 2, false, false).unwrap();
@@ -137,7 +137,7 @@ fn a_split_in_the_middle_of_a_move_that_stalls_keeps_no_store_in() {
 /// Splits the first region. The new region has a very short log.
 fn split_off(cluster: &mut Cluster) -> RegionId {
     let child = cluster.regions.get_mut(&FIRST).unwrap().split_off("h", 0);
-    let child = Hosted { term: 5, last: 10, ..child };
+    let child = ModelRegion { term: 5, last: 10, ..child };
     let id = child.region.id;
     cluster.regions.insert(id, child);
     cluster.report_all(false);
@@ -159,9 +159,9 @@ fn a_split_in_the_middle_of_a_move_moves_both_halves() {
 }
 
 #[test]
-fn an_older_form_of_the_cluster_refuses_until_it_is_raised() {
+fn moves_are_refused_until_the_cluster_version_is_raised() {
     let mut cluster = Cluster::new(4, 1);
-    cluster.machine = Machine::older(1, 4);
+    cluster.machine = TestState::older(1, 4);
     cluster.failover();
     cluster.seconds(3);
     let refused = request(&mut cluster, moves(2, 4)).unwrap_err();
@@ -177,7 +177,7 @@ fn an_older_form_of_the_cluster_refuses_until_it_is_raised() {
 }
 
 #[test]
-fn routes_of_some_seconds_ago_destroy_nothing() {
+fn stale_saved_routes_destroy_no_replica() {
     let mut cluster = Cluster::new(4, 1);
     cluster.saves_routes = false;
     cluster.seconds(2);
@@ -207,7 +207,7 @@ fn failover_in_silence(cluster: &mut Cluster) {
 }
 
 #[test]
-fn routes_of_before_a_joint_configuration_undo_nothing() {
+fn routes_saved_before_a_joint_change_undo_nothing() {
     for removed in [false, true] {
         let mut cluster = Cluster::new(4, 1);
         cluster.saves_routes = false;
@@ -238,7 +238,7 @@ fn routes_of_before_a_joint_configuration_undo_nothing() {
 }
 
 #[test]
-fn a_join_that_was_rolled_back_is_not_destroyed_where_it_may_yet_appear() {
+fn a_rolled_back_join_is_not_destroyed_while_it_may_still_apply() {
     let mut cluster = Cluster::new(4, 1);
     cluster.stores.get_mut(&1).unwrap().refuses = Some("busy".to_owned());
     move_replica(&mut cluster, 2, 4);
@@ -248,52 +248,52 @@ fn a_join_that_was_rolled_back_is_not_destroyed_where_it_may_yet_appear() {
 }
 
 /// Returns the cluster version that is sent to stores.
-fn form(cluster: &Cluster) -> Option<u32> {
+fn store_version(cluster: &Cluster) -> Option<u32> {
     cluster.leader.common_version(&cluster.machine.state, cluster.now)
 }
 
 #[test]
-fn stores_are_told_the_newest_form_that_all_of_them_know() {
+fn stores_get_the_newest_version_that_all_support() {
     let mut cluster = Cluster::new(4, 2);
     cluster.report_all(true);
-    assert_eq!(form(&cluster), Some(CLUSTER_VERSION));
+    assert_eq!(store_version(&cluster), Some(CLUSTER_VERSION));
     cluster.stores.get_mut(&4).unwrap().old = true;
     cluster.report_all(true);
-    assert_eq!(form(&cluster), Some(0));
+    assert_eq!(store_version(&cluster), Some(0));
     cluster.stores.get_mut(&4).unwrap().old = false;
     cluster.report_all(true);
-    assert_eq!(form(&cluster), Some(CLUSTER_VERSION));
+    assert_eq!(store_version(&cluster), Some(CLUSTER_VERSION));
 }
 
 #[test]
-fn no_form_is_told_while_a_store_has_yet_to_say_which_it_knows() {
+fn no_version_is_sent_until_all_stores_have_reported() {
     let version = OPERATIONS_SINCE - 1;
-    let mut machine = Machine::older(version, 4);
+    let mut machine = TestState::older(version, 4);
     machine.apply(Command::Bootstrap);
     let mut cluster = Cluster::on(machine, 4, 2);
     cluster.set("store.down_ms", "60000");
     *cluster.stores.get_mut(&4).unwrap() =
-        Behaviour { dead: true, old: true, ..Behaviour::default() };
+        ModelStore { dead: true, old: true, ..ModelStore::default() };
     cluster.failover();
-    assert_eq!(form(&cluster), None);
+    assert_eq!(store_version(&cluster), None);
     // A joining store has no replicas, so it does not block the version.
     cluster.machine.apply(Command::JoinStore(joining(5)));
     cluster.stores.get_mut(&4).unwrap().dead = false;
     cluster.report_all(true);
-    assert_eq!(form(&cluster), Some(0));
+    assert_eq!(store_version(&cluster), Some(0));
     // A store that is down no longer blocks the version.
     cluster.stores.get_mut(&4).unwrap().dead = true;
     cluster.failover();
     cluster.seconds(59);
-    assert_eq!(form(&cluster), None);
+    assert_eq!(store_version(&cluster), None);
     cluster.seconds(2);
-    assert_eq!(form(&cluster), Some(version));
+    assert_eq!(store_version(&cluster), Some(version));
 }
 
 #[test]
-fn a_form_that_keeps_older_programs_out_is_told_while_a_store_is_down() {
+fn a_version_that_bars_older_binaries_is_sent_while_a_store_is_down() {
     let mut cluster = Cluster::new(4, 2);
     cluster.stores.get_mut(&4).unwrap().dead = true;
     cluster.failover();
-    assert_eq!(form(&cluster), Some(CLUSTER_VERSION));
+    assert_eq!(store_version(&cluster), Some(CLUSTER_VERSION));
 }

@@ -1,6 +1,6 @@
 //! Tests that health reflects store reports within seconds, long before a store is suspect.
 
-use quorate_placement::core::command::{Command, CommandOutcome, Joining};
+use quorate_placement::core::command::{Command, CommandOutcome, StoreJoinRequest};
 use quorate_placement::core::tree::RegionStatus;
 use quorate_proto::{PeerId, StoreId};
 
@@ -16,7 +16,7 @@ impl Cluster {
         (counts.without_quorum, counts.under_replicated, counts.tolerated_failures)
     }
 
-    fn troubles(&self) -> Vec<String> {
+    fn conditions(&self) -> Vec<String> {
         let mut all = self.leader.store_conditions(&self.machine.state, self.now);
         all.extend(self.leader.rule_conditions(&self.machine.state, self.now));
         all.iter().map(|it| format!("{} {}", it.process, it.kind)).collect()
@@ -56,7 +56,7 @@ fn killed_stores_count_as_soon_as_their_streams_end() {
     assert_eq!(leaderless, 0, "an election is no outage");
     cluster.leader.disconnected(StoreId(2));
     assert_eq!(cluster.measured(), (2, 2, 0));
-    assert_eq!(cluster.troubles(), ["s1 store-silent", "s2 store-silent"]);
+    assert_eq!(cluster.conditions(), ["s1 store-silent", "s2 store-silent"]);
     cluster.idle_second(&[1, 2, 3]);
     assert_eq!(cluster.measured(), (0, 0, 1));
 }
@@ -72,13 +72,13 @@ fn paused_stores_count_within_three_seconds_and_one_late_report_does_not() {
 }
 
 #[test]
-fn a_store_that_its_peers_do_not_hear_either_counts_sooner() {
+fn a_store_that_peers_cannot_reach_is_silent_sooner() {
     let mut cluster = Cluster::settled(3, 1);
     cluster.stores.get_mut(&1).unwrap().unheard = vec![StoreId(3)];
     cluster.idle_second(&[1, 2]);
-    assert_eq!(cluster.troubles(), [""; 0]);
+    assert_eq!(cluster.conditions(), [""; 0]);
     cluster.idle_second(&[1, 2]);
-    assert_eq!(cluster.troubles(), ["s3 store-silent"]);
+    assert_eq!(cluster.conditions(), ["s3 store-silent"]);
 }
 
 #[test]
@@ -96,11 +96,11 @@ fn a_voter_that_is_cut_off_from_its_leader_does_not_count() {
     assert_eq!(cluster.measured(), (0, 0, 1), "a single report is not enough");
     cluster.idle_second(&[1, 2, 3]);
     assert_eq!((cluster.measured(), cluster.needed()), ((0, 1, 0), vec![1, 2]));
-    assert_eq!(cluster.troubles(), ["s3 voters-unreachable"]);
+    assert_eq!(cluster.conditions(), ["s3 voters-unreachable"]);
 }
 
 #[test]
-fn a_pending_voter_costs_the_reserve_at_once_and_degrades_if_that_lasts() {
+fn a_pending_voter_lowers_tolerance_at_once_and_degrades_later() {
     let mut cluster = Cluster::settled(3, 1);
     let peer = cluster.regions[&FIRST].region.peer_on(StoreId(2)).unwrap().id;
     cluster.report_pending(&[peer]);
@@ -109,7 +109,7 @@ fn a_pending_voter_costs_the_reserve_at_once_and_degrades_if_that_lasts() {
     cluster.report_pending(&[peer]);
     cluster.idle_second(&[1, 2, 3]);
     assert_eq!(cluster.measured(), (0, 1, 0));
-    assert_eq!(cluster.troubles(), ["s2 voters-lagging"]);
+    assert_eq!(cluster.conditions(), ["s2 voters-lagging"]);
     cluster.report_pending(&[]);
     assert_eq!(cluster.measured(), (0, 0, 1));
 }
@@ -144,18 +144,18 @@ fn a_store_that_returns_with_an_empty_disk_is_repaired_at_once() {
     let mut cluster = Cluster::settled(3, 1);
     cluster.stores.get_mut(&3).unwrap().dead = true;
     cluster.leader.disconnected(StoreId(3));
-    let wiped = Joining { data_id: 9_999, ..joining(3) };
+    let wiped = StoreJoinRequest { data_id: 9_999, ..joining(3) };
     let CommandOutcome::Joined(id) = cluster.machine.apply(Command::JoinStore(wiped)) else {
         panic!("the store was refused")
     };
     cluster.machine.apply(Command::ActivateStore(id));
     cluster.stores.insert(id.0, Default::default());
     cluster.report_led(id.0, true);
-    assert_eq!(cluster.troubles(), ["s3 store-data-lost"]);
+    assert_eq!(cluster.conditions(), ["s3 store-data-lost"]);
     assert_eq!(cluster.measured(), (0, 2, 0));
     cluster.seconds(15);
     cluster.assert_all_on([1, 2, id.0]);
-    assert_eq!((cluster.measured(), cluster.troubles()), ((0, 0, 1), vec![]));
+    assert_eq!((cluster.measured(), cluster.conditions()), ((0, 0, 1), vec![]));
 }
 
 #[test]
@@ -170,7 +170,7 @@ fn rules_that_lack_stores_are_reported() {
         cluster.set("placement.rules", rules);
         cluster.failover();
         let expected = ["placement rule-unsatisfiable"];
-        assert_eq!(cluster.troubles(), expected[..usize::from(is_unmet)], "{rules}");
+        assert_eq!(cluster.conditions(), expected[..usize::from(is_unmet)], "{rules}");
     }
 }
 

@@ -1,7 +1,7 @@
 //! Tests of merges: their orders, rollbacks, and behaviour across placement failovers.
 
 use quorate_placement::core::command::Command;
-use quorate_placement::core::operators::{End, Goal, Operator};
+use quorate_placement::core::operators::{Operator, OperatorGoal, OperatorOutcome};
 use quorate_proto::RegionId;
 
 use super::{Cluster, FIRST};
@@ -11,20 +11,24 @@ const THIRD: RegionId = RegionId(102);
 
 /// Requests a merge of r101 into r100.
 fn merge(cluster: &mut Cluster) -> u64 {
-    ask(cluster, SECOND, Some(FIRST)).unwrap()
+    request_merge(cluster, SECOND, Some(FIRST)).unwrap()
 }
 
-fn ask(cluster: &mut Cluster, source: RegionId, into: Option<RegionId>) -> Result<u64, String> {
+fn request_merge(
+    cluster: &mut Cluster,
+    source: RegionId,
+    into: Option<RegionId>,
+) -> Result<u64, String> {
     let begun = cluster.leader.merge(&cluster.machine.state, source, into, cluster.now);
     begun.map(|(id, _)| id).map_err(|refused| refused.to_string())
 }
 
-fn ended(cluster: &Cluster, id: u64) -> Option<(Operator, End)> {
+fn ended(cluster: &Cluster, id: u64) -> Option<(Operator, OperatorOutcome)> {
     let ended = cluster.leader.operators().ended().find(|ended| ended.operator.id == id);
     ended.map(|ended| (ended.operator.clone(), ended.end.clone()))
 }
 
-fn rests(cluster: &Cluster) {
+fn assert_idle(cluster: &Cluster) {
     assert_eq!(cluster.leader.operators().iter().count(), 0);
     assert!(cluster.machine.state.operators().is_empty());
     let stopped: Vec<_> = cluster.regions.values().filter(|one| one.merging.is_some()).collect();
@@ -32,26 +36,26 @@ fn rests(cluster: &Cluster) {
 }
 
 #[test]
-fn a_region_stops_and_its_neighbour_takes_it_in() {
+fn a_region_freezes_and_its_neighbour_absorbs_it() {
     for repeats in [false, true] {
         let mut cluster = Cluster::new(3, 3);
         cluster.repeats = repeats;
         let id = merge(&mut cluster);
         cluster.seconds(5);
         assert_eq!(cluster.done, ["r101 freezes for r100", "r100 absorbs r101"]);
-        assert_eq!(ended(&cluster, id).unwrap().1, End::Done);
-        rests(&cluster);
+        assert_eq!(ended(&cluster, id).unwrap().1, OperatorOutcome::Done);
+        assert_idle(&cluster);
         assert!(cluster.leader.tree().get(SECOND).is_none());
         let one = cluster.leader.tree().find(b"k000001").unwrap();
         assert_eq!(one.region.id, FIRST);
         let events = cluster.events();
-        let told = |words: &str| events.iter().any(|event| event == words);
-        assert!(told("r101 will merge into r100: on request"), "{events:?}");
-        assert!(told("r100 absorbed r101"), "{events:?}");
+        let context = |message: &str| events.iter().any(|event| event == message);
+        assert!(context("r101 will merge into r100: on request"), "{events:?}");
+        assert!(context("r100 absorbed r101"), "{events:?}");
         // Merge into the right neighbour, too.
-        let id = ask(&mut cluster, FIRST, None).unwrap();
+        let id = request_merge(&mut cluster, FIRST, None).unwrap();
         cluster.seconds(5);
-        assert_eq!(ended(&cluster, id).unwrap().1, End::Done);
+        assert_eq!(ended(&cluster, id).unwrap().1, OperatorOutcome::Done);
         assert_eq!(cluster.regions.len(), 2);
     }
 }
@@ -67,9 +71,9 @@ fn nothing_is_ordered_before_it_is_replicated() {
     cluster.leader.cancel(id, cluster.now).unwrap();
     cluster.replicates = true;
     cluster.seconds(5);
-    assert_eq!(ended(&cluster, id).unwrap().1, End::Cancelled);
+    assert_eq!(ended(&cluster, id).unwrap().1, OperatorOutcome::Cancelled);
     assert!(cluster.done.is_empty());
-    rests(&cluster);
+    assert_idle(&cluster);
 }
 
 #[test]
@@ -86,7 +90,7 @@ fn the_next_leader_knows_the_last_configuration_of_a_region_that_was_merged() {
 }
 
 #[test]
-fn a_region_does_not_stop_before_its_route_is_replicated() {
+fn a_region_does_not_freeze_before_its_route_is_replicated() {
     let mut cluster = Cluster::new(3, 3);
     cluster.saves_routes = false;
     merge(&mut cluster);
@@ -102,17 +106,17 @@ fn whenever_placement_fails_over_a_merge_is_finished_once() {
         let mut cluster = Cluster::new(3, 3);
         merge(&mut cluster);
         cluster.run_with_failover(200, at);
-        let told = format!("failover at tick {at}: {:?}", cluster.done);
-        assert_eq!(cluster.done, ["r101 freezes for r100", "r100 absorbs r101"], "{told}");
+        let context = format!("failover at tick {at}: {:?}", cluster.done);
+        assert_eq!(cluster.done, ["r101 freezes for r100", "r100 absorbs r101"], "{context}");
         let events = cluster.events();
         let merged = events.iter().filter(|event| *event == "r100 absorbed r101").count();
-        assert_eq!(merged, 1, "{told}: {events:?}");
-        rests(&cluster);
+        assert_eq!(merged, 1, "{context}: {events:?}");
+        assert_idle(&cluster);
     }
 }
 
 #[test]
-fn a_source_with_a_dead_replica_goes_on_again() {
+fn a_source_with_a_dead_replica_resumes() {
     for at in (1..300).step_by(5) {
         let mut cluster = Cluster::new(3, 3);
         // s2 leads the source, and s1 the target.
@@ -128,19 +132,19 @@ fn a_source_with_a_dead_replica_goes_on_again() {
             }
             cluster.tick();
         }
-        let told = format!("failover at tick {at}: {:?}", cluster.done);
+        let context = format!("failover at tick {at}: {:?}", cluster.done);
         let steps = ["r101 freezes for r100", "r100 refuses", "r101 resumes"];
         match cluster.regions.contains_key(&SECOND) {
-            true => assert_eq!(cluster.done[..3], steps, "{told}"),
-            false => assert!(stopped <= 2, "{told}"),
+            true => assert_eq!(cluster.done[..3], steps, "{context}"),
+            false => assert!(stopped <= 2, "{context}"),
         }
-        assert!(stopped < 450, "{told}: stopped for {stopped} ticks");
-        rests(&cluster);
+        assert!(stopped < 450, "{context}: stopped for {stopped} ticks");
+        assert_idle(&cluster);
     }
 }
 
 #[test]
-fn a_target_that_changes_lets_the_source_go() {
+fn the_source_resumes_if_the_target_changes() {
     let mut cluster = Cluster::new(3, 3);
     cluster.stores.get_mut(&3).unwrap().dead = true;
     // The store died unnoticed, so that the merge begins.
@@ -153,14 +157,14 @@ fn a_target_that_changes_lets_the_source_go() {
     cluster.seconds(10);
     assert_eq!(cluster.done, ["r101 freezes for r100", "r101 resumes"]);
     let (operator, end) = ended(&cluster, id).unwrap();
-    assert!(matches!(operator.goal, Goal::RollBackMerge { target: FIRST, .. }));
+    assert!(matches!(operator.goal, OperatorGoal::RollBackMerge { target: FIRST, .. }));
     assert_eq!(operator.reason, "on request; given up: r100 changed during the merge");
-    assert_eq!(end, End::Done);
-    rests(&cluster);
+    assert_eq!(end, OperatorOutcome::Done);
+    assert_idle(&cluster);
 }
 
 #[test]
-fn cancelled_at_any_moment_nothing_stays_stopped() {
+fn no_region_stays_frozen_after_a_cancellation() {
     for at in 0..20 {
         for failover in [false, true] {
             let mut cluster = Cluster::new(3, 3);
@@ -174,51 +178,51 @@ fn cancelled_at_any_moment_nothing_stays_stopped() {
                 cluster.failover();
             }
             cluster.seconds(15);
-            let told = format!("cancelled at tick {at}: {:?}", cluster.done);
+            let context = format!("cancelled at tick {at}: {:?}", cluster.done);
             let taken = !cluster.regions.contains_key(&SECOND);
             // A `CommitMerge` that was already sent may win.
-            assert!(taken || !late, "{told}");
-            rests(&cluster);
+            assert!(taken || !late, "{context}");
+            assert_idle(&cluster);
         }
     }
 }
 
 #[test]
-fn an_order_to_stop_that_arrives_late_stops_nobody() {
+fn a_late_prepare_merge_has_no_effect() {
     let mut cluster = Cluster::new(3, 3);
     cluster.stores.get_mut(&2).unwrap().held = Some(Vec::new());
     let id = merge(&mut cluster);
     cluster.seconds(3);
-    let busy = ask(&mut cluster, FIRST, Some(SECOND)).unwrap_err();
+    let busy = request_merge(&mut cluster, FIRST, Some(SECOND)).unwrap_err();
     assert!(busy.starts_with(&format!("r100 is busy with operator {id}")), "{busy}");
     cluster.leader.cancel(id, cluster.now).unwrap();
     // The target takes part in no other merge until the rollback ends.
-    let busy = ask(&mut cluster, FIRST, Some(SECOND)).unwrap_err();
+    let busy = request_merge(&mut cluster, FIRST, Some(SECOND)).unwrap_err();
     assert!(busy.contains("is busy with operator"), "{busy}");
     cluster.seconds(5);
     assert_eq!(cluster.done, ["r101 refuses"]);
     for order in cluster.stores.get_mut(&2).unwrap().held.take().unwrap() {
-        cluster.obey(quorate_proto::StoreId(2), order);
+        cluster.deliver(quorate_proto::StoreId(2), order);
     }
     cluster.seconds(5);
     assert_eq!(cluster.done, ["r101 refuses"]);
-    rests(&cluster);
+    assert_idle(&cluster);
 }
 
 #[test]
-fn a_stopped_region_that_nobody_knows_of_goes_on() {
+fn a_frozen_region_without_an_operator_resumes() {
     let mut cluster = Cluster::new(3, 3);
     cluster.replicates = false;
     merge(&mut cluster);
     cluster.seconds(1);
     let target_epoch = cluster.regions[&FIRST].region.epoch;
-    cluster.stop(SECOND, FIRST, target_epoch);
+    cluster.freeze(SECOND, FIRST, target_epoch);
     cluster.replicates = true;
     cluster.failover();
     cluster.seconds(10);
     assert_eq!(cluster.done, ["r100 refuses", "r101 resumes"]);
     assert!(cluster.events().contains(&"r101 resumed: r100 did not merge it".to_owned()));
-    rests(&cluster);
+    assert_idle(&cluster);
 }
 
 #[test]
@@ -227,15 +231,15 @@ fn an_older_epoch_of_the_target_proves_nothing() {
     let mut target_epoch = cluster.regions[&FIRST].region.epoch;
     // Placement has a stale report of the target.
     target_epoch.version += 1;
-    cluster.stop(SECOND, FIRST, target_epoch);
+    cluster.freeze(SECOND, FIRST, target_epoch);
     cluster.seconds(30);
     assert!(cluster.done.is_empty());
-    let operator = cluster.leader.operators().under_way().next().unwrap();
+    let operator = cluster.leader.operators().running().next().unwrap();
     assert_eq!(operator.waits_for, "the newest epoch of r100, which is not reported yet");
     cluster.regions.get_mut(&FIRST).unwrap().region.epoch = target_epoch;
     cluster.seconds(5);
     assert_eq!(cluster.done, ["r100 refuses", "r101 resumes"]);
-    rests(&cluster);
+    assert_idle(&cluster);
 }
 
 #[test]
@@ -251,7 +255,7 @@ fn a_refusal_of_the_store_ends_it_and_names_the_rule() {
     assert_eq!(operator.reason, format!("on request; refused: {slow}"));
     let why = cluster.decisions(SECOND);
     assert!(why.iter().any(|why| why.contains(slow)), "{why:?}");
-    rests(&cluster);
+    assert_idle(&cluster);
 }
 
 #[test]
@@ -263,7 +267,7 @@ fn what_cannot_be_merged_is_refused_with_the_rule() {
     elsewhere.leader = quorate_proto::StoreId(2);
     elsewhere.region.epoch.conf_ver += 1;
     cluster.seconds(1);
-    for (source, into, words) in [
+    for (source, into, message) in [
         (RegionId(7), None, "r7 is not known"),
         (FIRST, Some(FIRST), "r100 cannot be merged into itself"),
         (FIRST, Some(THIRD), "r100 and r102 are not neighbours"),
@@ -271,24 +275,24 @@ fn what_cannot_be_merged_is_refused_with_the_rule() {
         (RegionId(103), Some(sentinel), "r104 is the cluster's last region"),
         (THIRD, Some(RegionId(103)), "r102 is on s1+s2+s3, r103 is on s2+s3+s4"),
     ] {
-        let refused = ask(&mut cluster, source, into).unwrap_err();
-        assert!(refused.starts_with(words), "{refused}");
+        let refused = request_merge(&mut cluster, source, into).unwrap_err();
+        assert!(refused.starts_with(message), "{refused}");
     }
     cluster.set("placement.rules", "5 voters from \"k000001\" to \"k000002\"");
-    let refused = ask(&mut cluster, FIRST, Some(SECOND)).unwrap_err();
+    let refused = request_merge(&mut cluster, FIRST, Some(SECOND)).unwrap_err();
     assert!(refused.starts_with("other placement rules begin at k000001"), "{refused}");
     cluster.set("placement.rules", "");
     cluster.stores.get_mut(&4).unwrap().old = true;
     cluster.seconds(2);
-    let refused = ask(&mut cluster, FIRST, Some(SECOND)).unwrap_err();
+    let refused = request_merge(&mut cluster, FIRST, Some(SECOND)).unwrap_err();
     assert!(refused.contains("upgrade all placement members"), "{refused}");
     cluster.stores.get_mut(&4).unwrap().old = false;
     cluster.seconds(2);
     cluster.stores.get_mut(&3).unwrap().dead = true;
     cluster.seconds(2);
-    let refused = ask(&mut cluster, FIRST, Some(SECOND)).unwrap_err();
+    let refused = request_merge(&mut cluster, FIRST, Some(SECOND)).unwrap_err();
     assert!(refused.contains("is unhealthy: its replica on s3 is silent"), "{refused}");
     let why = cluster.decisions(FIRST);
     assert!(why.last().unwrap().starts_with("request: merge: on request; refused:"), "{why:?}");
-    rests(&cluster);
+    assert_idle(&cluster);
 }

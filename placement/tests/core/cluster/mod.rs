@@ -1,22 +1,22 @@
 //! Tests of the placement leader against a small model of stores, with fault injection.
 
-mod alone;
+mod admin;
 mod balance;
 mod chaos;
 mod events;
 mod failover;
 mod health;
-mod lasting;
+mod merge_checker;
 mod merges;
 mod model;
 mod moves;
-mod notes;
-mod overtaking;
-mod people;
+mod outcomes;
+mod preemption;
 mod replace;
 mod scatter;
-mod shrink;
+mod single_voter;
 mod stores;
+mod timeouts;
 mod unreported;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,10 +32,10 @@ use quorate_placement::core::tree::ReportedMerge;
 use quorate_proto::limits::SENTINEL_START;
 use quorate_proto::{Peer, PeerId, Region, RegionId, Role, StoreId, Term};
 
-use crate::support::{Machine, joining, region, report, seconds};
+use crate::support::{TestState, joining, region, report, seconds};
 
 /// The actual state of a region on its stores.
-pub struct Hosted {
+pub struct ModelRegion {
     pub region: Region,
     pub leader: StoreId,
     pub term: u64,
@@ -48,7 +48,7 @@ pub struct Hosted {
     pub written: u64,
 }
 
-impl Hosted {
+impl ModelRegion {
     /// Creates an empty region whose replicas are all caught up.
     pub fn new(region: Region, leader: StoreId) -> Self {
         let matched = region.peers.iter().map(|peer| (peer.id, 1_000)).collect();
@@ -71,12 +71,12 @@ impl Hosted {
 
 /// The state and injected faults of a store.
 #[derive(Default)]
-pub struct Behaviour {
+pub struct ModelStore {
     pub dead: bool,
     /// It refuses all membership changes, with this reason.
     pub refuses: Option<String>,
     /// It drops all orders for membership changes.
-    pub deaf: bool,
+    pub drops_changes: bool,
     /// Its first `EnterJoint` stays uncommitted in the log, and further changes are refused.
     pub holds: bool,
     pub entering: Option<Order>,
@@ -107,12 +107,12 @@ pub struct Behaviour {
 }
 
 pub struct Cluster {
-    pub machine: Machine,
+    pub machine: TestState,
     pub leader: Leader,
     pub now: Instant,
     pub term: u64,
-    pub regions: BTreeMap<RegionId, Hosted>,
-    pub stores: BTreeMap<u64, Behaviour>,
+    pub regions: BTreeMap<RegionId, ModelRegion>,
+    pub stores: BTreeMap<u64, ModelStore>,
     /// Descriptions of the executed orders.
     pub done: Vec<String>,
     /// If false, placement's proposals fail.
@@ -129,11 +129,11 @@ pub const FIRST: RegionId = RegionId(100);
 impl Cluster {
     /// Creates a cluster of `stores` stores. All regions are on stores 1 to 3, led round-robin.
     pub fn new(stores: u64, regions: u64) -> Self {
-        Self::on(Machine::active(stores), stores, regions)
+        Self::on(TestState::active(stores), stores, regions)
     }
 
     /// Like `new`, from an existing replicated state.
-    pub fn on(mut machine: Machine, stores: u64, regions: u64) -> Self {
+    pub fn on(mut machine: TestState, stores: u64, regions: u64) -> Self {
         // Pause balancing, which would interfere with the scenarios.
         let paused = "balance-leader,balance-region,hot-region".to_owned();
         let change = vec![("schedule.paused".to_owned(), paused)];
@@ -150,7 +150,7 @@ impl Cluster {
                 described.range.start = SENTINEL_START.into();
                 described.range.end = Default::default();
             }
-            hosted.insert(described.id, Hosted::new(described, StoreId(1 + number % 3)));
+            hosted.insert(described.id, ModelRegion::new(described, StoreId(1 + number % 3)));
         }
         let leader = Leader::new(Term(1), &machine.state, seconds(0));
         let mut cluster = Self {
@@ -159,7 +159,7 @@ impl Cluster {
             now: seconds(0),
             term: 1,
             regions: hosted,
-            stores: (1..=stores).map(|store| (store, Behaviour::default())).collect(),
+            stores: (1..=stores).map(|store| (store, ModelStore::default())).collect(),
             done: Vec::new(),
             replicates: true,
             saves_routes: true,
@@ -222,9 +222,9 @@ impl Cluster {
             for order in self.leader.orders_for(store, 64, self.now) {
                 if !self.stores[&store.0].dead {
                     if self.repeats {
-                        self.obey(store, order.clone());
+                        self.deliver(store, order.clone());
                     }
-                    self.obey(store, order);
+                    self.deliver(store, order);
                 }
             }
         }
@@ -238,10 +238,10 @@ impl Cluster {
             }
             match self.replicates {
                 true => {
-                    let answer = self.machine.apply(command);
-                    assert_eq!(answer, CommandOutcome::Done);
+                    let response = self.machine.apply(command);
+                    assert_eq!(response, CommandOutcome::Done);
                 }
-                false => self.leader.not_proposed(),
+                false => self.leader.on_proposal_failed(),
             }
         }
     }
@@ -270,8 +270,8 @@ impl Cluster {
             }
             hosted.last += 10;
             for peer in hosted.region.peers.iter().filter(lives) {
-                let (behaviour, known) = (&self.stores[&peer.store.0], hosted.matched[&peer.id]);
-                let matched = match (behaviour.stuck, behaviour.slow) {
+                let (model, known) = (&self.stores[&peer.store.0], hosted.matched[&peer.id]);
+                let matched = match (model.stuck, model.slow) {
                     (true, _) => known,
                     (false, true) => known + 5,
                     (false, false) => hosted.last,
@@ -320,11 +320,11 @@ impl Cluster {
         full: bool,
         refusals: Vec<OrderRefusal>,
     ) -> ReceivedReport {
-        let behaviour = self.stores.get_mut(&store).unwrap();
-        behaviour.reports += 1;
-        let (sequence, leftovers) = (behaviour.reports, behaviour.leftovers);
+        let model = self.stores.get_mut(&store).unwrap();
+        model.reports += 1;
+        let (sequence, leftovers) = (model.reports, model.leftovers);
         let regions = led.iter().map(|id| model::info(&self.regions[id], &self.dead())).collect();
-        let hosted = |one: &&Hosted| one.region.peer_on(StoreId(store)).is_some();
+        let hosted = |one: &&ModelRegion| one.region.peer_on(StoreId(store)).is_some();
         let capacity_bytes = if self.stores[&store].full { 1 << 30 } else { 0 };
         let stats = StoreStats {
             regions: self.regions.values().filter(hosted).count() as u32 + leftovers,
@@ -338,9 +338,9 @@ impl Cluster {
         ReceivedReport {
             stats,
             sequence,
-            answered: if self.stores[&store].old { None } else { Some(sequence - 1) },
+            acked: if self.stores[&store].old { None } else { Some(sequence - 1) },
             refusals,
-            unheard: self.stores[&store].unheard.clone(),
+            unreachable: self.stores[&store].unheard.clone(),
             ..report(store, full, regions)
         }
     }
@@ -369,7 +369,7 @@ impl Cluster {
     /// Returns the texts of all replicated events.
     pub fn events(&self) -> Vec<String> {
         let events = self.machine.state.events().after(0, 0);
-        events.into_iter().map(|event| event.news.text).collect()
+        events.into_iter().map(|event| event.content.text).collect()
     }
 
     pub fn set(&mut self, name: &str, value: &str) {
@@ -379,10 +379,10 @@ impl Cluster {
 
     /// Adds a store and returns its id.
     pub fn join(&mut self, store: u64) -> u64 {
-        let answer = self.machine.apply(Command::JoinStore(joining(store)));
-        let CommandOutcome::Joined(id) = answer else { panic!("{answer:?}") };
+        let response = self.machine.apply(Command::JoinStore(joining(store)));
+        let CommandOutcome::Joined(id) = response else { panic!("{response:?}") };
         self.machine.apply(Command::ActivateStore(id));
-        self.stores.insert(id.0, Behaviour::default());
+        self.stores.insert(id.0, ModelStore::default());
         self.report(id.0, &[], true, Vec::new());
         id.0
     }

@@ -9,13 +9,13 @@ use quorate_placement::core::report::OrderRefusal;
 use quorate_placement::core::tree::{RegionStats, RegionStatus, ReplicaProgress, ReportedMerge};
 use quorate_proto::{Epoch, KeyRange, LogIndex, Peer, RegionId, Role, StoreId};
 
-use super::{Cluster, Hosted};
+use super::{Cluster, ModelRegion};
 use crate::support::led;
 
 /// The amount by which freezing raises a merge source's version.
-const LEAD: u64 = 65_536;
+const FREEZE_VERSION_GAP: u64 = 65_536;
 
-impl Hosted {
+impl ModelRegion {
     fn is_on_all(&self, dead: &BTreeSet<u64>) -> bool {
         self.region.peers.iter().all(|peer| !dead.contains(&peer.store.0))
     }
@@ -23,7 +23,7 @@ impl Hosted {
 
 impl Cluster {
     /// Delivers an order to a store, subject to its injected faults.
-    pub fn obey(&mut self, store: StoreId, order: Order) {
+    pub fn deliver(&mut self, store: StoreId, order: Order) {
         let behaviour = self.stores.get_mut(&store.0).unwrap();
         if let OperatorStep::Destroy { peer } = order.step {
             behaviour.destroyed.insert(peer);
@@ -35,14 +35,14 @@ impl Cluster {
             held.push(order);
             return;
         }
-        if behaviour.swallows(&order) {
+        if behaviour.drops(&order) {
             return;
         }
-        self.carry_out(store, order);
+        self.execute(store, order);
     }
 
     /// Executes an order if its epoch and leader match, or reports a refusal.
-    pub fn carry_out(&mut self, store: StoreId, order: Order) {
+    pub fn execute(&mut self, store: StoreId, order: Order) {
         let behaviour = &self.stores[&store.0];
         // It was merged meanwhile.
         let Some(hosted) = self.regions.get(&order.region) else { return };
@@ -72,7 +72,7 @@ impl Cluster {
     }
 
     /// Freezes the region for a merge that placement has no operator for.
-    pub fn stop(&mut self, source: RegionId, target: RegionId, target_epoch: Epoch) {
+    pub fn freeze(&mut self, source: RegionId, target: RegionId, target_epoch: Epoch) {
         let (operator, reason) = (0, String::new());
         let epoch = self.regions[&source].region.epoch;
         let step = OperatorStep::PrepareMerge { target, target_epoch };
@@ -84,7 +84,7 @@ impl Cluster {
     fn take_effect(&mut self, Order { region, step, .. }: Order) {
         let hosted = self.regions.get_mut(&region).unwrap();
         let epoch = &mut hosted.region.epoch;
-        let said = match step {
+        let text = match step {
             OperatorStep::TransferLeader { to } => {
                 match hosted.region.peer_on(to).unwrap().role {
                     Role::Voter | Role::IncomingVoter => {}
@@ -98,16 +98,16 @@ impl Cluster {
                 panic!("unexpected order")
             }
             OperatorStep::Change(change) => {
-                let said = words(&change);
+                let text = describe(&change);
                 apply(hosted, change);
-                said
+                text
             }
             OperatorStep::PrepareMerge { target, target_epoch } => {
-                epoch.version = epoch.version.max(target_epoch.version) + LEAD;
+                epoch.version = epoch.version.max(target_epoch.version) + FREEZE_VERSION_GAP;
                 epoch.conf_ver += 1;
                 let frozen = LogIndex(hosted.last);
                 hosted.merging =
-                    Some(ReportedMerge { target, target_epoch, frozen, on_all: false });
+                    Some(ReportedMerge { target, target_epoch, frozen, replicated_to_all: false });
                 format!("freezes for {target}")
             }
             OperatorStep::RefuseMerge => {
@@ -142,11 +142,11 @@ impl Cluster {
                 format!("absorbs {}", source.id)
             }
         };
-        self.done.push(format!("{region} {said}"));
+        self.done.push(format!("{region} {text}"));
     }
 }
 
-fn words(change: &ConfChange) -> String {
+fn describe(change: &ConfChange) -> String {
     match change {
         ConfChange::AddLearner { node, .. } => format!("add s{}", node.0),
         ConfChange::EnterJoint { promote, demote } => {
@@ -157,7 +157,7 @@ fn words(change: &ConfChange) -> String {
     }
 }
 
-fn apply(hosted: &mut Hosted, change: ConfChange) {
+fn apply(hosted: &mut ModelRegion, change: ConfChange) {
     let peers = &mut hosted.region.peers;
     let alone = peers.iter().filter(|peer| peer.role == Role::Voter).count() == 1;
     match change {
@@ -202,7 +202,7 @@ fn apply(hosted: &mut Hosted, change: ConfChange) {
     hosted.region.epoch.conf_ver += 1;
 }
 
-pub fn info(hosted: &Hosted, dead: &BTreeSet<u64>) -> RegionStatus {
+pub fn info(hosted: &ModelRegion, dead: &BTreeSet<u64>) -> RegionStatus {
     let progress = hosted.region.peers.iter().filter(|peer| peer.store != hosted.leader);
     let progress = progress.map(|peer| ReplicaProgress {
         peer: peer.id,
@@ -219,7 +219,7 @@ pub fn info(hosted: &Hosted, dead: &BTreeSet<u64>) -> RegionStatus {
         last_index: LogIndex(hosted.last),
         merging: hosted
             .merging
-            .map(|merging| ReportedMerge { on_all: hosted.is_on_all(dead), ..merging }),
+            .map(|merging| ReportedMerge { replicated_to_all: hosted.is_on_all(dead), ..merging }),
         stats: RegionStats {
             bytes: hosted.bytes,
             keys: hosted.bytes / 100,

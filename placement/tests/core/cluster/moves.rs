@@ -1,7 +1,7 @@
 //! Tests of adding, moving and removing replicas, on request and by the checkers.
 
 use quorate_placement::core::lifecycle::{MemberChange, ReplicaRole};
-use quorate_placement::core::operators::End;
+use quorate_placement::core::operators::OperatorOutcome;
 use quorate_proto::NodeId;
 
 use super::{Cluster, FIRST};
@@ -37,17 +37,17 @@ fn a_replica_moves_on_request_step_by_step() {
         ]
     );
     let ended = cluster.leader.operators().ended().last().unwrap();
-    assert_eq!((ended.operator.id, ended.end.clone()), (id, End::Done));
+    assert_eq!((ended.operator.id, ended.end.clone()), (id, OperatorOutcome::Done));
     assert!(cluster.machine.state.operators().is_empty());
     let events = cluster.events();
-    for told in [
+    for text in [
         "r100 s4 joined as learner",
         "r100 s4 ready (voters 3, target 3)",
         "r100 s4 promoted in place of s1, voters 3",
         "r100 s1 demoted to learner",
         "r100 s1 removed",
     ] {
-        assert!(events.iter().any(|event| event == told), "{told} is not among {events:?}");
+        assert!(events.iter().any(|event| event == text), "{text} is not among {events:?}");
     }
     // No further steps follow.
     cluster.seconds(300);
@@ -123,23 +123,23 @@ fn an_analytics_replica_stays_a_learner_and_goes_on_request() {
 }
 
 #[test]
-fn a_store_that_refuses_is_given_up_with_its_reason_and_everything_goes_back() {
+fn a_refused_move_is_rolled_back_with_the_stores_reason() {
     let mut cluster = Cluster::new(4, 1);
     cluster.stores.get_mut(&1).unwrap().refuses = Some("a change is pending".to_owned());
     move_replica(&mut cluster, 2, 4);
     cluster.seconds(60);
     let ended = cluster.leader.operators().ended().last().unwrap();
-    assert_eq!(ended.end, End::Refused("a change is pending".to_owned()));
+    assert_eq!(ended.end, OperatorOutcome::Refused("a change is pending".to_owned()));
     assert_eq!(cluster.voters(FIRST), [1, 2, 3]);
-    let told = cluster.decisions(FIRST);
-    assert!(told.iter().any(|why| why.contains("did not carry out")), "{told:?}");
+    let text = cluster.decisions(FIRST);
+    assert!(text.iter().any(|why| why.contains("did not carry out")), "{text:?}");
     cluster.stores.get_mut(&1).unwrap().refuses = None;
     cluster.seconds(60);
     assert_eq!((cluster.voters(FIRST), cluster.learners(FIRST)), (vec![1, 2, 3], vec![]));
 }
 
 #[test]
-fn a_stuck_learner_ends_its_move_and_is_taken_back() {
+fn a_stuck_learner_fails_its_move_and_is_removed() {
     let mut cluster = Cluster::new(4, 1);
     cluster.stores.get_mut(&4).unwrap().stuck = true;
     move_replica(&mut cluster, 2, 4);
@@ -147,9 +147,14 @@ fn a_stuck_learner_ends_its_move_and_is_taken_back() {
     assert_eq!(cluster.learners(FIRST), [4]);
     cluster.seconds(90);
     assert_eq!((cluster.voters(FIRST), cluster.learners(FIRST)), (vec![1, 2, 3], vec![]));
-    let ended = cluster.leader.operators().ended().find(|ended| ended.end != End::Done).unwrap();
+    let ended = cluster
+        .leader
+        .operators()
+        .ended()
+        .find(|ended| ended.end != OperatorOutcome::Done)
+        .unwrap();
     match &ended.end {
-        End::Failed(why) => assert!(why.starts_with("no progress for"), "{why}"),
+        OperatorOutcome::Failed(why) => assert!(why.starts_with("no progress for"), "{why}"),
         other => panic!("{other:?}"),
     }
     assert!(cluster.events().iter().any(|event| event.contains("s4 is stale, no progress")));
@@ -162,7 +167,7 @@ fn nothing_is_ordered_before_it_is_replicated() {
     move_replica(&mut cluster, 2, 4);
     cluster.seconds(5);
     assert!(cluster.done.is_empty(), "{:?}", cluster.done);
-    let waits = cluster.leader.operators().under_way().next().unwrap().waits_for.clone();
+    let waits = cluster.leader.operators().running().next().unwrap().waits_for.clone();
     assert_eq!(waits, "the plan is being replicated");
     cluster.replicates = true;
     cluster.seconds(20);

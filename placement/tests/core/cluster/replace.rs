@@ -1,6 +1,6 @@
 //! Tests of replacing a dead store with a named one, to which its voters move if possible.
 
-use quorate_placement::core::command::{CommandOutcome, NOTES_SINCE};
+use quorate_placement::core::command::{CommandOutcome, OUTCOMES_SINCE};
 use quorate_placement::core::stores::StoreState;
 use quorate_proto::{RegionId, StoreId};
 
@@ -14,10 +14,11 @@ fn replace(cluster: &mut Cluster, old: u64, new: u64) -> Result<(u64, Vec<String
     let (old, new) = (StoreId(old), StoreId(new));
     let replacement = cluster.leader.replace_store(known, old, new, now);
     let replacement = replacement.map_err(|refused| refused.to_string())?;
-    let told = replacement.elsewhere.iter().map(|(region, why)| format!("{region}: {new} {why}"));
-    let told = told.collect();
+    let reasons =
+        replacement.elsewhere.iter().map(|(region, why)| format!("{region}: {new} {why}"));
+    let reasons = reasons.collect();
     assert_eq!(cluster.machine.apply(replacement.command), CommandOutcome::Done);
-    Ok((replacement.replicas, told))
+    Ok((replacement.replicas, reasons))
 }
 
 fn dies(cluster: &mut Cluster, store: u64) {
@@ -39,13 +40,13 @@ fn all_its_voters_go_to_the_store_that_was_named() {
 }
 
 #[test]
-fn one_that_has_a_replica_already_gets_no_second_one() {
+fn the_replacement_gets_no_second_replica_of_a_region() {
     let mut cluster = Cluster::settled(6, 6);
     move_replica(&mut cluster, 2, 5);
     cluster.seconds(20);
     dies(&mut cluster, 3);
-    let told = vec!["r100: s5 has a replica already".to_owned()];
-    assert_eq!(replace(&mut cluster, 3, 5), Ok((7, told)));
+    let reasons = vec!["r100: s5 has a replica already".to_owned()];
+    assert_eq!(replace(&mut cluster, 3, 5), Ok((7, reasons)));
     cluster.seconds(120);
     let voters = cluster.voters(FIRST);
     assert!(voters == [1, 4, 5] || voters == [1, 5, 6] || voters == [1, 2, 5], "{voters:?}");
@@ -55,27 +56,27 @@ fn one_that_has_a_replica_already_gets_no_second_one() {
 }
 
 #[test]
-fn replicas_do_not_stand_closer_together_for_it() {
+fn a_replacement_does_not_reduce_isolation() {
     let mut cluster = Cluster::settled(5, 6);
     for (store, zone) in [(1, "a"), (2, "b"), (3, "c"), (4, "c"), (5, "a")] {
         label(&mut cluster, store, &[("zone", zone)]);
     }
     dies(&mut cluster, 3);
-    let (replicas, told) = replace(&mut cluster, 3, 5).unwrap();
-    assert_eq!((replicas, told.len()), (7, 7));
-    assert_eq!(told[0], "r100: s5 would reduce replica isolation by zone");
+    let (replicas, reasons) = replace(&mut cluster, 3, 5).unwrap();
+    assert_eq!((replicas, reasons.len()), (7, 7));
+    assert_eq!(reasons[0], "r100: s5 would reduce replica isolation by zone");
     cluster.seconds(120);
     cluster.assert_all_on([1, 2, 4]);
 }
 
 #[test]
-fn what_finds_no_room_goes_elsewhere() {
+fn voters_go_elsewhere_if_the_replacement_is_full() {
     let mut cluster = Cluster::settled(6, 6);
     cluster.stores.get_mut(&5).unwrap().full = true;
     dies(&mut cluster, 3);
-    let (_, told) = replace(&mut cluster, 3, 5).unwrap();
-    assert_eq!(told.len(), 7);
-    assert_eq!(told[0], "r100: s5 has 1 of 1024 MiB free");
+    let (_, reasons) = replace(&mut cluster, 3, 5).unwrap();
+    assert_eq!(reasons.len(), 7);
+    assert_eq!(reasons[0], "r100: s5 has 1 of 1024 MiB free");
     cluster.seconds(120);
     for region in 100..=106 {
         let voters = cluster.voters(RegionId(region));
@@ -99,12 +100,12 @@ fn refusals_say_what_to_do() {
     let alive = replace(&mut cluster, 3, 5).unwrap_err();
     assert!(alive.starts_with("s3 is alive: stop it first"), "{alive}");
     dies(&mut cluster, 3);
-    for (with, words) in [
+    for (with, message) in [
         (9, "s9 is not known to this cluster"),
         (3, "s3 is not up, or is the store being replaced: name a store that is up"),
     ] {
         let refused = replace(&mut cluster, 3, with).unwrap_err();
-        assert!(refused.starts_with(words), "{refused}");
+        assert!(refused.starts_with(message), "{refused}");
     }
     dies(&mut cluster, 5);
     let refused = replace(&mut cluster, 3, 5).unwrap_err();
@@ -113,14 +114,14 @@ fn refusals_say_what_to_do() {
 }
 
 #[test]
-fn an_older_form_of_the_cluster_names_no_store() {
+fn naming_a_replacement_needs_a_newer_cluster_version() {
     let mut cluster = Cluster::settled(6, 6);
-    cluster.machine = crate::support::Machine::older(NOTES_SINCE - 1, 6);
+    cluster.machine = crate::support::TestState::older(OUTCOMES_SINCE - 1, 6);
     cluster.set("schedule.paused", "balance-leader,balance-region,hot-region");
     cluster.failover();
     dies(&mut cluster, 3);
     let refused = replace(&mut cluster, 3, 5).unwrap_err();
     assert!(refused.contains("until then `quorate store remove --dead`"), "{refused}");
-    cluster.set("cluster_version", &NOTES_SINCE.to_string());
+    cluster.set("cluster_version", &OUTCOMES_SINCE.to_string());
     assert_eq!(replace(&mut cluster, 3, 5), Ok((7, Vec::new())));
 }

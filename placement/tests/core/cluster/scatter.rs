@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use quorate_placement::core::operators::End;
+use quorate_placement::core::operators::OperatorOutcome;
 use quorate_placement::core::schedule::scatter::{DEADLINE, ScatterStatus};
 use quorate_proto::{RegionId, StoreId};
 
@@ -30,7 +30,8 @@ fn status(cluster: &Cluster, id: u64) -> ScatterStatus {
 fn scatter(cluster: &mut Cluster, ids: Range<u64>, group: &str) {
     request(cluster, ids.clone(), group);
     for _ in 0..3_000 {
-        if ids.clone().all(|id| status(cluster, id) == ScatterStatus::Ended(End::Done)) {
+        if ids.clone().all(|id| status(cluster, id) == ScatterStatus::Ended(OperatorOutcome::Done))
+        {
             assert_eq!(cluster.leader.operators().iter().count(), 0);
             return;
         }
@@ -107,7 +108,7 @@ fn a_scatter_can_be_cancelled_and_has_a_deadline() {
     let operator = cluster.leader.operators().of(RegionId(100)).unwrap().id;
     cluster.leader.cancel(operator, cluster.now).unwrap();
     cluster.seconds(20);
-    assert_eq!(status(&cluster, 100), ScatterStatus::Ended(End::Cancelled));
+    assert_eq!(status(&cluster, 100), ScatterStatus::Ended(OperatorOutcome::Cancelled));
     assert_eq!(cluster.done.iter().filter(|step| *step == "r100 add s4").count(), 1);
     assert_eq!(status(&cluster, 101), ScatterStatus::Running);
     cluster.seconds(DEADLINE.as_secs());

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use quorate_placement::core::command::{Command, CommandOutcome, JoinRefusal};
-use quorate_placement::core::state::{ClusterState, StoreLife};
+use quorate_placement::core::state::{ClusterState, PersistedStoreState};
 use quorate_placement::core::stores::StoreState;
 use quorate_proto::{RegionId, Role, StoreId};
 
@@ -26,10 +26,10 @@ pub fn state(cluster: &Cluster, store: u64) -> StoreState {
     cluster.leader.stores().state(known, cluster.now)
 }
 
-pub fn not_left_because(cluster: &Cluster, store: u64) -> String {
+pub fn removal_blocker(cluster: &Cluster, store: u64) -> String {
     let state = &cluster.machine.state;
     let store = &state.stores()[&StoreId(store)];
-    cluster.leader.not_left_because(state, store, cluster.now).unwrap_or_default()
+    cluster.leader.removal_blocker(state, store, cluster.now).unwrap_or_default()
 }
 
 #[test]
@@ -44,10 +44,10 @@ fn a_store_that_is_silent_for_long_is_replaced() {
     cluster.seconds(60);
     cluster.assert_all_on([1, 3, 4]);
     let events = cluster.events();
-    for told in
+    for model in
         ["s2 has stopped responding and is suspect", "s2 is down, its replicas are being replaced"]
     {
-        assert!(events.iter().any(|event| event == told), "{told} is not among {events:?}");
+        assert!(events.iter().any(|event| event == model), "{model} is not among {events:?}");
     }
     // After it returns, the store is up again.
     cluster.stores.get_mut(&2).unwrap().dead = false;
@@ -58,11 +58,11 @@ fn a_store_that_is_silent_for_long_is_replaced() {
 #[test]
 fn a_store_leaves_leaders_first_and_its_return_is_refused() {
     let mut cluster = Cluster::settled(4, 6);
-    assert_eq!(not_left_because(&cluster, 1), "");
+    assert_eq!(removal_blocker(&cluster, 1), "");
     assert_eq!(remove(&mut cluster, 1, false, false), Ok(7));
-    assert_eq!(not_left_because(&cluster, 1), "regions have replicas there, such as r100");
+    assert_eq!(removal_blocker(&cluster, 1), "regions have replicas there, such as r100");
     cluster.seconds(60);
-    assert_eq!(not_left_because(&cluster, 1), "");
+    assert_eq!(removal_blocker(&cluster, 1), "");
     cluster.assert_all_on([2, 3, 4]);
     let first_add = cluster.done.iter().position(|step| step.contains("add")).unwrap();
     let leaders = cluster.done.iter().filter(|step| step.contains("leader")).count();
@@ -73,7 +73,8 @@ fn a_store_leaves_leaders_first_and_its_return_is_refused() {
     assert_eq!(cluster.stores[&1].destroyed.len(), 7);
     assert!(cluster.events().iter().any(|event| event == "s1 has left"));
     let back = joining(1);
-    let back = quorate_placement::core::command::Joining { store: Some(StoreId(1)), ..back };
+    let back =
+        quorate_placement::core::command::StoreJoinRequest { store: Some(StoreId(1)), ..back };
     let refused = cluster.machine.state.may_join(&back);
     assert_eq!(refused, Err(JoinRefusal::Left { store: StoreId(1) }));
     assert!(
@@ -83,7 +84,7 @@ fn a_store_leaves_leaders_first_and_its_return_is_refused() {
 }
 
 #[test]
-fn what_could_never_end_is_refused_up_front() {
+fn a_removal_that_cannot_finish_is_refused() {
     let mut cluster = Cluster::settled(3, 1);
     assert_eq!(
         remove(&mut cluster, 2, false, false).unwrap_err(),
@@ -114,7 +115,7 @@ fn what_could_never_end_is_refused_up_front() {
 }
 
 #[test]
-fn a_store_that_was_let_go_counts_as_leaving_at_once() {
+fn a_store_counts_as_leaving_once_its_removal_is_approved() {
     let mut cluster = Cluster::settled(4, 1);
     let (state, now) = (&cluster.machine.state, cluster.now);
     // Concurrent requests; neither command is replicated yet.
@@ -127,7 +128,7 @@ fn a_store_that_was_let_go_counts_as_leaving_at_once() {
 }
 
 #[test]
-fn a_store_has_not_left_while_a_replica_is_on_its_way_to_it() {
+fn removal_waits_for_an_incoming_replica() {
     let mut cluster = Cluster::settled(5, 1);
     move_replica(&mut cluster, 3, 4);
     remove(&mut cluster, 4, false, false).unwrap();
@@ -140,11 +141,11 @@ fn a_store_has_not_left_while_a_replica_is_on_its_way_to_it() {
 }
 
 #[test]
-fn a_store_has_not_left_while_a_join_that_was_rolled_back_may_be_followed() {
+fn removal_waits_while_a_rolled_back_join_may_still_apply() {
     for late in [true, false] {
         let mut cluster = Cluster::settled(4, 1);
-        let told = cluster.stores.get_mut(&1).unwrap();
-        (told.holds_all, told.held) = (true, Some(Vec::new()));
+        let model = cluster.stores.get_mut(&1).unwrap();
+        (model.holds_all, model.held) = (true, Some(Vec::new()));
         move_replica(&mut cluster, 3, 4);
         cluster.stores.get_mut(&4).unwrap().dead = true;
         cluster.leader.disconnected(StoreId(4));
@@ -153,16 +154,16 @@ fn a_store_has_not_left_while_a_join_that_was_rolled_back_may_be_followed() {
         assert!(cluster.events().iter().any(|event| event.contains("rolled back")));
         assert_eq!(state(&cluster, 4), StoreState::Leaving);
         assert_eq!(
-            not_left_because(&cluster, 4),
+            removal_blocker(&cluster, 4),
             "adding a replica of r100 there was rolled back, but its leader may have started the \
              change; this shows within a minute, or once it has a quorum"
         );
-        let told = cluster.stores.get_mut(&1).unwrap();
-        told.holds_all = false;
-        let held = told.held.take().unwrap();
+        let model = cluster.stores.get_mut(&1).unwrap();
+        model.holds_all = false;
+        let held = model.held.take().unwrap();
         assert!(!held.is_empty(), "nothing was ordered");
         if late {
-            held.into_iter().for_each(|order| cluster.obey(StoreId(1), order));
+            held.into_iter().for_each(|order| cluster.deliver(StoreId(1), order));
             assert_eq!(cluster.learners(FIRST), [4]);
             cluster.tick();
             assert_eq!(state(&cluster, 4), StoreState::Leaving);
@@ -176,8 +177,8 @@ fn a_store_has_not_left_while_a_join_that_was_rolled_back_may_be_followed() {
 #[test]
 fn a_store_has_not_left_while_half_of_a_split_is_known() {
     let mut cluster = Cluster::settled(4, 1);
-    let told = cluster.stores.get_mut(&1).unwrap();
-    (told.holds_all, told.held) = (true, Some(Vec::new()));
+    let model = cluster.stores.get_mut(&1).unwrap();
+    (model.holds_all, model.held) = (true, Some(Vec::new()));
     move_replica(&mut cluster, 3, 4);
     remove(&mut cluster, 4, false, false).unwrap();
     // Another store leads the new half. The old half's leader is silent and has added the replica.
@@ -192,11 +193,11 @@ fn a_store_has_not_left_while_half_of_a_split_is_known() {
     cluster.take_report(report);
     cluster.seconds(10);
     assert_eq!(state(&cluster, 4), StoreState::Leaving);
-    assert!(!not_left_because(&cluster, 4).is_empty());
+    assert!(!removal_blocker(&cluster, 4).is_empty());
 }
 
 #[test]
-fn a_move_under_way_does_not_keep_a_store_in() {
+fn a_running_move_does_not_block_removal() {
     let mut cluster = Cluster::settled(4, 1);
     move_replica(&mut cluster, 3, 4);
     let is_joint = |cluster: &Cluster| {
@@ -231,7 +232,7 @@ fn all_stores_are_exchanged_for_others_at_once() {
 }
 
 #[test]
-fn a_leaving_store_is_taken_back_in() {
+fn a_removal_can_be_cancelled() {
     let mut cluster = Cluster::settled(4, 1);
     cluster.stores.get_mut(&4).unwrap().stuck = true;
     remove(&mut cluster, 2, false, false).unwrap();
@@ -255,8 +256,8 @@ fn a_dead_store_is_not_waited_for() {
     cluster.seconds(30);
     assert_eq!(cluster.voters(FIRST), [1, 3, 4]);
     assert_eq!(state(&cluster, 2), StoreState::Left);
-    let life = cluster.machine.state.stores()[&StoreId(2)].life;
-    assert_eq!(life, StoreLife::Left);
+    let persisted_state = cluster.machine.state.stores()[&StoreId(2)].persisted_state;
+    assert_eq!(persisted_state, PersistedStoreState::Left);
     let replaced_by = |loaded: ClusterState| {
         let mut state = cluster.machine.state.clone();
         state.replace(loaded);
@@ -267,7 +268,7 @@ fn a_dead_store_is_not_waited_for() {
 }
 
 #[test]
-fn a_lost_quorum_is_told_and_nothing_is_tried() {
+fn a_lost_quorum_raises_an_event_and_starts_no_operator() {
     let mut cluster = Cluster::settled(5, 1);
     for store in [2, 3] {
         cluster.stores.get_mut(&store).unwrap().dead = true;
@@ -286,31 +287,35 @@ fn a_lost_quorum_is_told_and_nothing_is_tried() {
 }
 
 #[test]
-fn a_state_of_stores_is_applied_by_its_own_rules() {
+fn store_state_transitions_are_validated() {
     let mut cluster = Cluster::new(4, 1);
-    let mut change =
-        |store, life| cluster.machine.apply(Command::ChangeStore { store: StoreId(store), life });
-    let refused = |words: &str| CommandOutcome::Refused(words.to_owned());
-    assert_eq!(change(1, StoreLife::Left), refused("s1 is not leaving"));
-    assert_eq!(change(9, StoreLife::Left), refused("s9 is not known to this cluster"));
-    assert_eq!(change(1, StoreLife::Leaving { dead: false, to: None }), CommandOutcome::Done);
-    assert_eq!(change(1, StoreLife::Left), CommandOutcome::Done);
-    assert_eq!(change(1, StoreLife::Active), refused("s1 has left and cannot rejoin"));
+    let mut change = |store, persisted_state| {
+        cluster.machine.apply(Command::ChangeStore { store: StoreId(store), persisted_state })
+    };
+    let refused = |message: &str| CommandOutcome::Refused(message.to_owned());
+    assert_eq!(change(1, PersistedStoreState::Left), refused("s1 is not leaving"));
+    assert_eq!(change(9, PersistedStoreState::Left), refused("s9 is not known to this cluster"));
+    assert_eq!(
+        change(1, PersistedStoreState::Leaving { dead: false, to: None }),
+        CommandOutcome::Done
+    );
+    assert_eq!(change(1, PersistedStoreState::Left), CommandOutcome::Done);
+    assert_eq!(change(1, PersistedStoreState::Active), refused("s1 has left and cannot rejoin"));
 }
 
 pub fn label(cluster: &mut Cluster, store: u64, labels: &[(&str, &str)]) {
     let labels = labels.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned()));
-    let again = quorate_placement::core::command::Joining {
+    let again = quorate_placement::core::command::StoreJoinRequest {
         store: Some(StoreId(store)),
         labels: labels.collect(),
         ..joining(store)
     };
-    let answer = cluster.machine.apply(Command::JoinStore(again));
-    assert!(matches!(answer, CommandOutcome::Joined(_)), "{answer:?}");
+    let response = cluster.machine.apply(Command::JoinStore(again));
+    assert!(matches!(response, CommandOutcome::Joined(_)), "{response:?}");
 }
 
 #[test]
-fn a_store_whose_voters_the_rules_want_nowhere_else_stays() {
+fn removal_is_refused_if_the_rules_allow_no_other_store() {
     let mut cluster = Cluster::new(4, 1);
     for (store, zone) in [(1, "a"), (2, "b"), (3, "b"), (4, "b")] {
         label(&mut cluster, store, &[("zone", zone)]);
@@ -349,8 +354,8 @@ fn a_leaving_store_gives_up_the_voter_that_is_one_too_many() {
     cluster.seconds(40);
     assert_eq!(cluster.voters(FIRST).len(), 5);
     // No other store can take the voter: all have a replica already.
-    let life = StoreLife::Leaving { dead: false, to: None };
-    cluster.machine.apply(Command::ChangeStore { store: StoreId(5), life });
+    let persisted_state = PersistedStoreState::Leaving { dead: false, to: None };
+    cluster.machine.apply(Command::ChangeStore { store: StoreId(5), persisted_state });
     cluster.seconds(5);
     assert_eq!(cluster.voters(FIRST).len(), 5);
     cluster.set("replicas", "3");
@@ -359,7 +364,7 @@ fn a_leaving_store_gives_up_the_voter_that_is_one_too_many() {
 }
 
 #[test]
-fn what_an_empty_store_said_before_does_not_count_however_late_it_comes() {
+fn a_delayed_empty_report_does_not_complete_a_removal() {
     let mut cluster = Cluster::settled(4, 1);
     // Delay for minutes a report that says the store is empty.
     let late = cluster.make_report(4, &[], false, Vec::new());
@@ -372,7 +377,7 @@ fn what_an_empty_store_said_before_does_not_count_however_late_it_comes() {
     cluster.seconds(60);
     assert_eq!(cluster.voters(FIRST), [1, 2, 3]);
     let has_more = "it still has 1 replicas that were removed or whose regions no longer exist";
-    assert_eq!(not_left_because(&cluster, 4), has_more);
+    assert_eq!(removal_blocker(&cluster, 4), has_more);
     cluster.take_report(late);
     cluster.replicate();
     assert_eq!(state(&cluster, 4), StoreState::Leaving);

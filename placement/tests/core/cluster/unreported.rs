@@ -5,7 +5,7 @@ use quorate_placement::core::stores::StoreState;
 use quorate_proto::{RegionId, StoreId};
 
 use super::moves::move_replica;
-use super::stores::{not_left_because, remove, state};
+use super::stores::{removal_blocker, remove, state};
 use super::{Cluster, FIRST};
 
 /// Fails over while the first region has no leader, and declares s4 dead. Its removal must be
@@ -18,8 +18,8 @@ fn leaves_once_reported(mut cluster: Cluster, reason: &str) {
     remove(&mut cluster, 4, false, true).unwrap();
     cluster.seconds(10);
     assert_eq!(state(&cluster, 4), StoreState::Leaving);
-    let said = not_left_because(&cluster, 4);
-    assert!(said.contains(reason), "{said}");
+    let text = removal_blocker(&cluster, 4);
+    assert!(text.contains(reason), "{text}");
     cluster.regions.insert(FIRST, unled);
     cluster.seconds(180);
     assert_eq!(state(&cluster, 4), StoreState::Left);
@@ -51,6 +51,6 @@ fn a_plan_is_kept_for_a_region_whose_route_was_never_saved() {
 }
 
 #[test]
-fn keys_of_no_known_region_keep_a_store_in() {
+fn a_hole_in_the_region_tree_blocks_removal() {
     leaves_once_reported(Cluster::new(4, 2), "a region has not reported yet");
 }

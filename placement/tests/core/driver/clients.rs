@@ -1,16 +1,16 @@
 //! Calls and error texts that TiKV's current clients depend on.
 
 use quorate_placement::core::command::Command;
-use quorate_placement::core::driver::requests::borders::{FormHints, KeyForm, Lookup};
+use quorate_placement::core::driver::requests::key_lookup::{FormHints, KeyForm, Lookup};
 use quorate_placement::core::driver::requests::routes::Previous;
-use quorate_placement::core::driver::{Certainty, RefusalKind};
-use quorate_placement::core::state::StoreLife;
+use quorate_placement::core::driver::{MembershipStatus, RefusalKind};
+use quorate_placement::core::state::PersistedStoreState;
 use quorate_proto::memcomparable::encode;
 use quorate_proto::{PeerId, StoreId, Term};
 use quorate_wire::pdpb::{self, ErrorType, OperatorStatus};
 
-use super::Bench;
-use super::borders::with_borders;
+use super::TestMember;
+use super::key_lookup::with_boundaries;
 use crate::support::joining;
 
 fn error(header: Option<pdpb::ResponseHeader>) -> pdpb::Error {
@@ -19,7 +19,7 @@ fn error(header: Option<pdpb::ResponseHeader>) -> pdpb::Error {
 
 #[test]
 fn query_region_agrees_with_the_single_lookups() {
-    let mut bench = with_borders(&[b"a".to_vec(), encode(b"b"), b"c".to_vec(), b"c\0".to_vec()]);
+    let mut bench = with_boundaries(&[b"a".to_vec(), encode(b"b"), b"c".to_vec(), b"c\0".to_vec()]);
     let plain = [&b""[..], b"c", b"a", b"zz", b"b", b"c"];
     let hints = FormHints { memcomparable: true, ..FormHints::default() };
     for form in [KeyForm::Plain, KeyForm::Guessed(hints)] {
@@ -27,81 +27,87 @@ fn query_region_agrees_with_the_single_lookups() {
         let keys: Vec<bytes::Bytes> = plain.map(|it| key(it).into()).into();
         let (prev_keys, ids) = (keys.clone(), vec![101, 999]);
         let request = pdpb::QueryRegionRequest { header: None, ids, keys: keys.clone(), prev_keys };
-        let all = pdpb::QueryRegionResponse::from(bench.ask(Lookup { request, form }).unwrap());
+        let all = pdpb::QueryRegionResponse::from(bench.request(Lookup { request, form }).unwrap());
         let listed = |id: u64| all.regions_by_id.get(&id).map(|it| (it.region.clone(), it.leader));
         let single =
             |it: pdpb::GetRegionResponse| it.region.is_some().then_some((it.region, it.leader));
         for (at, region_key) in keys.into_iter().enumerate() {
             let request = pdpb::GetRegionRequest { header: None, region_key };
-            let before = bench.ask(Lookup { request: Previous(request.clone()), form }).unwrap();
+            let before =
+                bench.request(Lookup { request: Previous(request.clone()), form }).unwrap();
             assert_eq!(listed(all.prev_key_id_map[at]), single(before));
-            let found = bench.ask(Lookup { request, form }).unwrap();
+            let found = bench.request(Lookup { request, form }).unwrap();
             assert_eq!(listed(all.key_id_map[at]), Some(single(found).unwrap()));
         }
         assert_eq!((all.prev_key_id_map[0], listed(999)), (0, None));
         assert!(listed(101).is_some());
     }
     let request = pdpb::QueryRegionRequest { ids: vec![100; 16_385], ..Default::default() };
-    let refused = bench.ask(Lookup { request, form: KeyForm::Plain }).unwrap_err();
+    let refused = bench.request(Lookup { request, form: KeyForm::Plain }).unwrap_err();
     assert_eq!(refused.kind, RefusalKind::InvalidArgument);
 }
 
 #[test]
 fn get_operator_reports_a_scatter_from_the_request_on() {
-    let mut bench = with_borders(&[b"a".to_vec(), b"b".to_vec()]);
+    let mut bench = with_boundaries(&[b"a".to_vec(), b"b".to_vec()]);
     let operator = pdpb::GetOperatorRequest { header: None, region_id: 100 };
-    assert_eq!(error(bench.ask(operator).unwrap().header).r#type(), ErrorType::RegionNotFound);
+    assert_eq!(error(bench.request(operator).unwrap().header).r#type(), ErrorType::RegionNotFound);
 
     let request = pdpb::ScatterRegionRequest { regions_id: vec![100, 999], ..Default::default() };
-    let accepted = bench.ask(request).unwrap();
+    let accepted = bench.request(request).unwrap();
     assert_eq!((accepted.finished_percentage, accepted.failed_regions_id), (50, vec![999]));
-    let running = bench.ask(operator).unwrap();
+    let running = bench.request(operator).unwrap();
     assert_eq!(
         (&running.desc[..], running.status()),
         (&b"scatter-region"[..], OperatorStatus::Running)
     );
-    bench.pass(1_000);
-    assert_eq!(bench.ask(operator).unwrap().status(), OperatorStatus::Success);
+    bench.advance(1_000);
+    assert_eq!(bench.request(operator).unwrap().status(), OperatorStatus::Success);
 
     let single = |region_id| pdpb::ScatterRegionRequest { region_id, ..Default::default() };
-    assert_eq!(bench.ask(single(101)).unwrap().finished_percentage, 100);
-    assert_eq!(error(bench.ask(single(999)).unwrap().header).r#type(), ErrorType::RegionNotFound);
-    assert_eq!(bench.ask(single(0)).unwrap_err().kind, RefusalKind::InvalidArgument);
+    assert_eq!(bench.request(single(101)).unwrap().finished_percentage, 100);
+    assert_eq!(
+        error(bench.request(single(999)).unwrap().header).r#type(),
+        ErrorType::RegionNotFound
+    );
+    assert_eq!(bench.request(single(0)).unwrap_err().kind, RefusalKind::InvalidArgument);
 }
 
 #[test]
 fn stores_that_have_left_can_be_excluded() {
-    let mut bench = with_borders(&[]);
-    let store = StoreId(bench.ask(joining(2)).unwrap().store_id);
-    for life in [StoreLife::Leaving { dead: true, to: None }, StoreLife::Left] {
-        bench.state.apply(Command::ChangeStore { store, life });
+    let mut bench = with_boundaries(&[]);
+    let store = StoreId(bench.request(joining(2)).unwrap().store_id);
+    for persisted_state in
+        [PersistedStoreState::Leaving { dead: true, to: None }, PersistedStoreState::Left]
+    {
+        bench.state.apply(Command::ChangeStore { store, persisted_state });
     }
     for (exclude_tombstone_stores, count) in [(false, 2), (true, 1)] {
         let request = pdpb::GetAllStoresRequest { header: None, exclude_tombstone_stores };
-        assert_eq!(bench.ask(request).unwrap().stores.len(), count);
+        assert_eq!(bench.request(request).unwrap().stores.len(), count);
     }
 }
 
 #[test]
 fn errors_contain_what_the_go_client_looks_for() {
-    let mut bench = with_borders(&[]);
+    let mut bench = with_boundaries(&[]);
     let mut message = |cluster_id, store_id| {
         let header = Some(pdpb::RequestHeader { cluster_id });
-        error(bench.ask(pdpb::GetStoreRequest { header, store_id }).unwrap().header).message
+        error(bench.request(pdpb::GetStoreRequest { header, store_id }).unwrap().header).message
     };
     assert!(message(9, 99).contains("invalid store ID 99, not found"));
     assert!(message(8, 1).contains("mismatch cluster id"));
 
-    let mut follower = Bench::new(Certainty::Known, 0);
+    let mut follower = TestMember::new(MembershipStatus::NoCheckNeeded, 0);
     let request = pdpb::GetMinTsRequest::default();
-    assert!(follower.ask(request).unwrap_err().words.contains("no leader"));
+    assert!(follower.request(request).unwrap_err().message.contains("no leader"));
     follower.view.set_leader(Term(3), Some(PeerId(2)));
-    assert!(follower.ask(request).unwrap_err().words.contains("not leader"));
+    assert!(follower.request(request).unwrap_err().message.contains("not leader"));
 }
 
 #[test]
 fn a_follower_forwards_only_to_the_leader_that_it_knows() {
-    let bench = Bench::new(Certainty::Known, 0);
+    let bench = TestMember::new(MembershipStatus::NoCheckNeeded, 0);
     let target = |named| bench.driver.forwarding_target(named, &bench.state);
     assert_eq!(target("http://m2:1"), None, "no leader is known");
     bench.view.set_leader(Term(3), Some(PeerId(2)));

@@ -4,16 +4,16 @@ use proptest::prelude::*;
 use prost::Message;
 use prost::encoding::{WireType, encode_key, encode_varint};
 use quorate_placement::core::command::Command;
-use quorate_placement::core::driver::requests::borders::{KeyForm, Lookup};
+use quorate_placement::core::driver::requests::key_lookup::{KeyForm, Lookup};
 use quorate_placement::core::driver::requests::regions::{SplitRegions, TransferRegionLeader};
-use quorate_placement::core::driver::requests::time::Timestamps;
+use quorate_placement::core::driver::requests::tso::Timestamps;
 use quorate_placement::core::rule::{MAX_LEARNERS, MAX_VOTERS, RuleSet};
-use quorate_placement::core::settings::{KNOWN, SettingKind, SettingUnit};
+use quorate_placement::core::settings::{DEFINITIONS, SettingKind, SettingUnit};
 use quorate_proto::wire::{placement as wire, recovery};
 use quorate_wire::pdpb;
 
-use super::Bench;
-use super::borders::with_borders;
+use super::TestMember;
+use super::key_lookup::with_boundaries;
 
 /// The limits of the integer types, plus the ids of a store and two regions.
 const EXTREMES: [u64; 11] = [
@@ -48,16 +48,16 @@ fn of<M: Message + Default + Clone>(numbers: &[u64]) -> M {
     message
 }
 
-fn set(bench: &mut Bench, name: &str, value: &str) -> Result<(), String> {
+fn set(bench: &mut TestMember, name: &str, value: &str) -> Result<(), String> {
     let setting = wire::Setting { name: name.into(), value: value.into(), ..Default::default() };
     let request = wire::ChangeSettingsRequest { settings: vec![setting] };
-    bench.ask(request).map(drop).map_err(|refusal| format!("{refusal:?}"))
+    bench.request(request).map(drop).map_err(|refusal| format!("{refusal:?}"))
 }
 
 /// Sends every client and admin request that has a numeric field, and ignores the responses.
-fn ask_all(bench: &mut Bench, numbers: &[u64]) {
+fn ask_all(bench: &mut TestMember, numbers: &[u64]) {
     macro_rules! ask {
-        ($($request:expr),* $(,)?) => { $(let _ = bench.ask($request);)* };
+        ($($request:expr),* $(,)?) => { $(let _ = bench.request($request);)* };
     }
     let (service_id, form) = ("service".into(), KeyForm::Plain);
     ask!(
@@ -93,21 +93,21 @@ proptest! {
     #[test]
     fn the_leader_survives_any_number_in_requests_and_settings(
         numbers in prop::collection::vec(extreme(), 8),
-        picks in prop::collection::vec((0..3_usize, extreme()), KNOWN.len()),
+        picks in prop::collection::vec((0..3_usize, extreme()), DEFINITIONS.len()),
     ) {
-        let mut bench = with_borders(&[b"m".to_vec()]);
-        for (known, (pick, number)) in KNOWN.iter().zip(picks) {
+        let mut bench = with_boundaries(&[b"m".to_vec()]);
+        for (known, (pick, number)) in DEFINITIONS.iter().zip(picks) {
             let value = match known.kind {
-                SettingKind::Number(_, most) => [known.minimum, most, number][pick].to_string(),
+                SettingKind::Number(_, max) => [known.minimum, max, number][pick].to_string(),
                 SettingKind::Text(_) => format!("{number} learners; {pick} learners"),
                 SettingKind::Odd | SettingKind::Switch => number.to_string(),
             };
             let _ = set(&mut bench, known.name, &value);
         }
         ask_all(&mut bench, &numbers);
-        bench.pass(2_000);
-        prop_assert!(bench.ask(wire::StatusRequest::default()).is_ok());
-        prop_assert!(bench.ask(Timestamps(vec![1])).is_ok());
+        bench.advance(2_000);
+        prop_assert!(bench.request(wire::StatusRequest::default()).is_ok());
+        prop_assert!(bench.request(Timestamps(vec![1])).is_ok());
     }
 
     #[test]
@@ -166,7 +166,7 @@ fn durations_and_sizes_are_converted_to_the_unit_of_the_setting() {
 
 #[test]
 fn only_plain_numbers_are_replicated_and_stored_ones_stay_valid() {
-    let mut bench = Bench::leader(7);
+    let mut bench = TestMember::leader(7);
     set(&mut bench, "gc.retention_ms", "2h").unwrap();
     assert_eq!(bench.state.settings().text("gc.retention_ms"), "7200000");
     set(&mut bench, "gc.retention_ms", "1h").unwrap();

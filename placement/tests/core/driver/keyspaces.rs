@@ -1,41 +1,42 @@
 //! Tests of the keyspace requests of API V2 clients.
 
-use quorate_placement::core::driver::Certainty;
+use quorate_placement::core::driver::MembershipStatus;
 use quorate_proto::wire::placement::KeyspaceChange;
 use quorate_proto::wire::placement::keyspace_entry::State;
 use quorate_wire::keyspacepb::{GetAllKeyspacesRequest, KeyspaceState, LoadKeyspaceRequest};
 
-use super::{Bench, NOON};
+use super::{START_MS, TestMember};
 
 fn change(name: &str, id: u32, state: State) -> KeyspaceChange {
     KeyspaceChange { id, name: name.to_owned(), state: state.into(), at_ms: 0 }
 }
 
 /// Returns the id, or the error in the header.
-fn load(bench: &mut Bench, name: &str) -> Result<u32, String> {
-    let response = bench.ask(LoadKeyspaceRequest { header: None, name: name.to_owned() }).unwrap();
+fn load(bench: &mut TestMember, name: &str) -> Result<u32, String> {
+    let response =
+        bench.request(LoadKeyspaceRequest { header: None, name: name.to_owned() }).unwrap();
     response.keyspace.map(|it| it.id).ok_or_else(|| response.header.unwrap().error.unwrap().message)
 }
 
 #[test]
 fn keyspaces_wait_for_the_upgrade() {
-    let mut bench = Bench::of_version(10, Certainty::Known, 0);
+    let mut bench = TestMember::of_version(10, MembershipStatus::NoCheckNeeded, 0);
     bench.elect(6);
-    let refusal = bench.ask(change("shop", 1, State::Enabled)).unwrap_err();
-    assert!(refusal.words.contains("cluster_version 11"), "{refusal}");
+    let refusal = bench.request(change("shop", 1, State::Enabled)).unwrap_err();
+    assert!(refusal.message.contains("cluster_version 11"), "{refusal}");
     assert_eq!(load(&mut bench, "DEFAULT"), Ok(0));
 }
 
 #[test]
 fn only_enabled_keyspaces_are_loaded() {
-    let bench = &mut Bench::leader(6);
+    let bench = &mut TestMember::leader(6);
     for (name, id) in [("a", 1), ("b", 2), ("c", 3), ("d", 4)] {
-        bench.ask(change(name, id, State::Enabled)).unwrap();
+        bench.request(change(name, id, State::Enabled)).unwrap();
     }
     for (name, id, state) in
         [("b", 2, State::Removing), ("b", 2, State::Removed), ("c", 3, State::Removing)]
     {
-        bench.ask(change(name, id, state)).unwrap();
+        bench.request(change(name, id, state)).unwrap();
     }
     assert_eq!(load(bench, "a"), Ok(1));
     assert!(load(bench, "b").unwrap_err().contains("does not exist"));
@@ -43,11 +44,11 @@ fn only_enabled_keyspaces_are_loaded() {
     assert!(load(bench, &"n".repeat(1 << 20)).unwrap_err().len() < 200);
 
     let mut page = |start_id, limit| {
-        bench.ask(GetAllKeyspacesRequest { header: None, start_id, limit }).unwrap().keyspaces
+        bench.request(GetAllKeyspacesRequest { header: None, start_id, limit }).unwrap().keyspaces
     };
     assert_eq!(page(0, 0).iter().map(|it| it.id).collect::<Vec<_>>(), [0, 1, 3, 4]);
     assert_eq!(page(u32::MAX, u32::MAX), []);
     let [archived] = &page(2, 1)[..] else { panic!("the limit is 1") };
     assert_eq!((archived.id, archived.state()), (3, KeyspaceState::Archived));
-    assert!((0..60).contains(&(archived.created_at - (NOON / 1_000).cast_signed())));
+    assert!((0..60).contains(&(archived.created_at - (START_MS / 1_000).cast_signed())));
 }

@@ -1,17 +1,17 @@
 //! Tests of a whole placement member: its background tasks and its request handling.
 
-mod belonging;
-mod borders;
+mod addresses;
 mod clients;
-mod collect;
 mod extremes;
+mod gc;
+mod key_lookup;
 mod keyspaces;
-mod leading;
+mod leadership;
+mod membership_check;
 mod safe_points;
 mod splits;
-mod starting;
+mod startup;
 mod upgrade;
-mod whereabouts;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,14 +21,14 @@ use quorate_consensus::view::GroupView;
 use quorate_placement::core::command::{CLUSTER_VERSION, Command, PlacementMember};
 use quorate_placement::core::driver::applied::GROUP;
 use quorate_placement::core::driver::{
-    BEAT, CallStep, Certainty, DriverEffect, DriverEvent, DriverOptions, LeaderCall, LeaderRequest,
-    LocalMember, Moment, PlacementDriver, PlacementRefusal, RaftOutcome,
+    CallStep, ClockReading, DriverEffect, DriverEvent, DriverOptions, LeaderCall, LeaderRequest,
+    LocalMember, MembershipStatus, PlacementDriver, PlacementRefusal, RaftOutcome, TICK_INTERVAL,
 };
 use quorate_placement::core::state::ClusterState;
 use quorate_proto::{NodeId, PeerId, Role, Term};
 
 /// Milliseconds since the Unix epoch when a script begins.
-const NOON: u64 = 1_700_000_000_000;
+const START_MS: u64 = 1_700_000_000_000;
 
 fn member(id: u64) -> PlacementMember {
     let (name, address) = (format!("placement-{id}"), format!("m{id}:1"));
@@ -36,31 +36,31 @@ fn member(id: u64) -> PlacementMember {
 }
 
 /// Member 1 of a group of three. Its proposals are applied at once, unless its log is stalled.
-struct Bench {
+struct TestMember {
     driver: PlacementDriver,
     state: ClusterState,
     view: Arc<GroupView>,
-    at: Moment,
+    at: ClockReading,
     /// The effects that it has emitted, other than proposals.
     effects: Vec<DriverEffect>,
-    stands_still: bool,
+    log_stalled: bool,
     /// Proposals that are not yet applied.
     waiting: Vec<(u64, Command)>,
 }
 
-impl Bench {
-    fn new(certainty: Certainty, data_id: u64) -> Self {
-        Self::of_version(CLUSTER_VERSION, certainty, data_id)
+impl TestMember {
+    fn new(membership: MembershipStatus, data_id: u64) -> Self {
+        Self::of_version(CLUSTER_VERSION, membership, data_id)
     }
 
-    fn of_version(version: u32, certainty: Certainty, data_id: u64) -> Self {
+    fn of_version(version: u32, membership: MembershipStatus, data_id: u64) -> Self {
         let view = GroupView::new(GROUP, PeerId(1));
         let options = DriverOptions {
             cluster_id: 9,
             initial_stores: 1,
             replicas: 3,
             version,
-            save_every: Duration::from_secs(2),
+            save_interval: Duration::from_secs(2),
         };
         let local = LocalMember {
             me: member(1),
@@ -68,42 +68,42 @@ impl Bench {
             data_id,
             known_address: String::new(),
             seeds: Vec::new(),
-            first: (1..=3).map(member).collect(),
+            initial_members: (1..=3).map(member).collect(),
             view: Arc::clone(&view),
             options,
         };
         let now = quorate_consensus::time::Instant::from_millis(1_000);
         Self {
-            driver: PlacementDriver::new(Arc::new(local), certainty),
+            driver: PlacementDriver::new(Arc::new(local), membership),
             state: ClusterState::default(),
             view,
-            at: Moment { now, wall_ms: NOON },
+            at: ClockReading { now, wall_ms: START_MS },
             effects: Vec::new(),
-            stands_still: false,
+            log_stalled: false,
             waiting: Vec::new(),
         }
     }
 
     /// Returns a member that is the serving leader in `term`.
     fn leader(term: u64) -> Self {
-        let mut bench = Self::new(Certainty::Known, 0);
+        let mut bench = Self::new(MembershipStatus::NoCheckNeeded, 0);
         bench.elect(term);
-        assert!(bench.driver.leads());
+        assert!(bench.driver.is_leader());
         bench
     }
 
     fn elect(&mut self, term: u64) {
         self.view.set_leader(Term(term), Some(PeerId(1)));
-        self.happens(DriverEvent::LeaderChanged);
-        self.pass(100);
+        self.deliver(DriverEvent::LeaderChanged);
+        self.advance(100);
     }
 
-    fn happens(&mut self, event: DriverEvent) {
+    fn deliver(&mut self, event: DriverEvent) {
         let effects = self.driver.step(event, &self.state, self.at);
-        self.carry_out(effects);
+        self.execute(effects);
     }
 
-    fn carry_out(&mut self, effects: Vec<DriverEffect>) {
+    fn execute(&mut self, effects: Vec<DriverEffect>) {
         for effect in effects {
             match effect {
                 DriverEffect::Propose(number, mut command) => {
@@ -112,49 +112,49 @@ impl Bench {
                 effect => self.effects.push(effect),
             }
         }
-        if !self.stands_still {
+        if !self.log_stalled {
             for (number, command) in std::mem::take(&mut self.waiting) {
-                let (answer, _) = self.state.apply(command);
-                self.happens(DriverEvent::Ended(number, RaftOutcome::Applied(answer)));
+                let (response, _) = self.state.apply(command);
+                self.deliver(DriverEvent::ProposalResult(number, RaftOutcome::Applied(response)));
             }
         }
     }
 
     /// Advances time by `millis`.
-    fn pass(&mut self, millis: u64) {
+    fn advance(&mut self, millis: u64) {
         let end = self.at.wall_ms + millis;
         while self.at.wall_ms < end {
-            self.at.now = self.at.now + BEAT;
-            self.at.wall_ms += BEAT.as_millis() as u64;
-            self.happens(DriverEvent::Tick(Vec::new()));
+            self.at.now = self.at.now + TICK_INTERVAL;
+            self.at.wall_ms += TICK_INTERVAL.as_millis() as u64;
+            self.deliver(DriverEvent::Tick(Vec::new()));
         }
     }
 
     /// Runs a request to completion, advancing time as needed.
-    fn ask<R: LeaderRequest>(&mut self, request: R) -> Result<R::Answer, PlacementRefusal> {
+    fn request<R: LeaderRequest>(&mut self, request: R) -> Result<R::Response, PlacementRefusal> {
         let mut call = LeaderCall::new(request, self.at.now);
         loop {
             let step = call.step(&mut self.driver, &self.state, self.at);
             let effects = self.driver.effects();
-            self.carry_out(effects);
+            self.execute(effects);
             match step {
                 CallStep::Again => {}
-                CallStep::ReadIndex if self.stands_still => {
-                    call.ended(RaftOutcome::Refused(RaftRefusal::ReadTimedOut));
+                CallStep::ReadIndex if self.log_stalled => {
+                    call.raft_result(RaftOutcome::Refused(RaftRefusal::ReadTimedOut));
                 }
-                CallStep::ReadIndex => call.ended(RaftOutcome::ReadAt),
+                CallStep::ReadIndex => call.raft_result(RaftOutcome::ReadAt),
                 CallStep::Propose(mut command) => {
-                    let (answer, _) = self.state.apply(Command::decode(&mut command).unwrap());
-                    call.ended(RaftOutcome::Applied(answer));
+                    let (response, _) = self.state.apply(Command::decode(&mut command).unwrap());
+                    call.raft_result(RaftOutcome::Applied(response));
                 }
-                CallStep::Wait(pause) => self.pass(pause.as_millis() as u64),
-                CallStep::End(result) => return result,
+                CallStep::Wait(pause) => self.advance(pause.as_millis() as u64),
+                CallStep::Done(result) => return result,
             }
         }
     }
 
     /// Takes the effects emitted since the last call.
-    fn wanted(&mut self) -> Vec<DriverEffect> {
+    fn take_effects(&mut self) -> Vec<DriverEffect> {
         std::mem::take(&mut self.effects)
     }
 }

@@ -1,15 +1,15 @@
 //! Tests of the safe point requests of older and newer clients.
 
-use quorate_placement::core::driver::Certainty;
+use quorate_placement::core::driver::MembershipStatus;
 use quorate_placement::core::safe_points::MAX_SERVICES;
 use quorate_proto::Tso;
 use quorate_wire::pdpb;
 
-use super::{Bench, NOON};
+use super::{START_MS, TestMember};
 
-/// Returns the timestamp `ms` milliseconds after [`NOON`].
+/// Returns the timestamp `ms` milliseconds after [`START_MS`].
 fn at(ms: u64) -> u64 {
-    Tso::of_ms(NOON + ms).0
+    Tso::of_ms(START_MS + ms).0
 }
 
 fn service(name: &str, safe_point: u64, ttl: i64) -> pdpb::UpdateServiceGcSafePointRequest {
@@ -30,97 +30,105 @@ fn refusal(header: Option<pdpb::ResponseHeader>) -> String {
 }
 
 /// Returns a leader that has run for ten seconds, with a retention of one hour.
-fn bench() -> Bench {
-    let mut bench = Bench::leader(7);
-    bench.pass(10_000);
+fn bench() -> TestMember {
+    let mut bench = TestMember::leader(7);
+    bench.advance(10_000);
     bench
 }
 
 #[test]
-fn newer_clients_advance_that_of_transactions_first() {
+fn newer_clients_advance_the_txn_safe_point_first() {
     let mut bench = bench();
     let old = bench.state.safe_points().txn.0;
-    let txn = bench.ask(advance_txn(at(2_000))).unwrap();
+    let txn = bench.request(advance_txn(at(2_000))).unwrap();
     assert_eq!((txn.old_txn_safe_point, txn.new_txn_safe_point), (old, at(2_000)));
-    let state = bench.ask(pdpb::GetGcStateRequest::default()).unwrap().gc_state.unwrap();
+    let state = bench.request(pdpb::GetGcStateRequest::default()).unwrap().gc_state.unwrap();
     assert_eq!((state.txn_safe_point, state.gc_safe_point), (at(2_000), old));
-    assert!(refusal(bench.ask(advance_gc(at(2_001))).unwrap().header).contains("advance that one"));
-    let gc = bench.ask(advance_gc(at(1_000))).unwrap();
+    assert!(
+        refusal(bench.request(advance_gc(at(2_001))).unwrap().header).contains("advance that one")
+    );
+    let gc = bench.request(advance_gc(at(1_000))).unwrap();
     assert_eq!((gc.old_gc_safe_point, gc.new_gc_safe_point), (old, at(1_000)));
     // Placement advances both by itself, so a client's target may be behind: that is no error.
-    let gc = bench.ask(advance_gc(at(999))).unwrap();
+    let gc = bench.request(advance_gc(at(999))).unwrap();
     assert_eq!((gc.header.unwrap().error, gc.new_gc_safe_point), (None, at(1_000)));
-    let txn = bench.ask(advance_txn(at(1_999))).unwrap();
+    let txn = bench.request(advance_txn(at(1_999))).unwrap();
     assert_eq!((txn.header.unwrap().error, txn.new_txn_safe_point), (None, at(2_000)));
-    assert_eq!(bench.ask(pdpb::GetGcSafePointRequest::default()).unwrap().safe_point, at(1_000));
+    assert_eq!(
+        bench.request(pdpb::GetGcSafePointRequest::default()).unwrap().safe_point,
+        at(1_000)
+    );
     // One keyspace must not move the safe points of all.
     let scope = |keyspace_id| Some(pdpb::KeyspaceScope { keyspace_id });
     let mut txn = advance_txn(at(3_000));
     txn.keyspace_scope = scope(0);
-    assert!(refusal(bench.ask(txn).unwrap().header).contains("no safe point of its own"));
+    assert!(refusal(bench.request(txn).unwrap().header).contains("no safe point of its own"));
     let mut gc = advance_gc(at(1_500));
     gc.keyspace_scope = scope(7);
-    assert!(refusal(bench.ask(gc).unwrap().header).contains("no safe point of its own"));
+    assert!(refusal(bench.request(gc).unwrap().header).contains("no safe point of its own"));
     gc.keyspace_scope = scope(u32::MAX);
-    assert_eq!(bench.ask(gc).unwrap().new_gc_safe_point, at(1_500));
+    assert_eq!(bench.request(gc).unwrap().new_gc_safe_point, at(1_500));
     // A safe point in the future would keep every transaction from starting.
-    let ahead = bench.ask(advance_txn(at(60_000))).unwrap();
+    let ahead = bench.request(advance_txn(at(60_000))).unwrap();
     assert!(refusal(ahead.header).contains("ahead of placement's clock"));
     let safe_point = u64::MAX;
     let ahead = pdpb::UpdateGcSafePointRequest { header: None, safe_point };
-    assert!(refusal(bench.ask(ahead).unwrap().header).contains("ahead of placement's clock"));
+    assert!(refusal(bench.request(ahead).unwrap().header).contains("ahead of placement's clock"));
     assert_eq!(bench.state.safe_points().txn.0, at(2_000));
 }
 
 #[test]
-fn services_hold_safe_points_back_until_their_time_is_over() {
+fn services_hold_safe_points_back_until_they_expire() {
     let mut bench = bench();
-    let kept = bench.ask(service("backup", at(1_000), 5)).unwrap();
+    let kept = bench.request(service("backup", at(1_000), 5)).unwrap();
     assert_eq!((kept.header.unwrap().error, &kept.service_id[..]), (None, &b"gc_worker"[..]));
     assert!(kept.min_safe_point <= at(1_000), "what it reads is still there");
-    bench.ask(service("cdc", at(3_000), i64::MAX)).unwrap();
+    bench.request(service("cdc", at(3_000), i64::MAX)).unwrap();
 
     let update = |safe_point| pdpb::UpdateGcSafePointRequest { header: None, safe_point };
-    assert_eq!(bench.ask(update(at(4_000))).unwrap().new_safe_point, at(1_000));
-    assert_eq!(bench.ask(advance_txn(at(4_000))).unwrap().new_txn_safe_point, at(1_000));
-    let collector = bench.ask(service("gc_worker", at(4_000), i64::MAX)).unwrap();
+    assert_eq!(bench.request(update(at(4_000))).unwrap().new_safe_point, at(1_000));
+    assert_eq!(bench.request(advance_txn(at(4_000))).unwrap().new_txn_safe_point, at(1_000));
+    let collector = bench.request(service("gc_worker", at(4_000), i64::MAX)).unwrap();
     assert_eq!((collector.min_safe_point, &collector.service_id[..]), (at(1_000), &b"backup"[..]));
 
-    bench.pass(5_000);
-    let collector = bench.ask(service("gc_worker", at(4_000), i64::MAX)).unwrap();
+    bench.advance(5_000);
+    let collector = bench.request(service("gc_worker", at(4_000), i64::MAX)).unwrap();
     assert_eq!((collector.min_safe_point, &collector.service_id[..]), (at(3_000), &b"cdc"[..]));
     // A service safe point below the transaction safe point is ignored.
-    let late = bench.ask(service("backup", at(1_000), 5)).unwrap();
+    let late = bench.request(service("backup", at(1_000), 5)).unwrap();
     assert_eq!(late.min_safe_point, at(3_000));
     assert_eq!(bench.state.services().0.len(), 1);
-    bench.ask(service("cdc", 0, 0)).unwrap();
-    assert_eq!(bench.ask(update(at(4_000))).unwrap().new_safe_point, at(4_000));
+    bench.request(service("cdc", 0, 0)).unwrap();
+    assert_eq!(bench.request(update(at(4_000))).unwrap().new_safe_point, at(4_000));
     assert!(bench.state.services().0.is_empty());
 
     for name in ["", &"x".repeat(257)] {
-        assert!(refusal(bench.ask(service(name, at(5_000), 5)).unwrap().header).contains("bytes"));
+        assert!(
+            refusal(bench.request(service(name, at(5_000), 5)).unwrap().header).contains("bytes")
+        );
     }
     for number in 0..MAX_SERVICES {
-        bench.ask(service(&format!("s{number}"), at(5_000), 60)).unwrap();
+        bench.request(service(&format!("s{number}"), at(5_000), 60)).unwrap();
     }
-    let refused = bench.ask(service("one more", at(5_000), 60)).unwrap_err();
-    assert!(refused.words.contains("remove one of them first"), "{refused}");
-    bench.ask(service("s7", at(6_000), 60)).unwrap();
+    let refused = bench.request(service("one more", at(5_000), 60)).unwrap_err();
+    assert!(refused.message.contains("remove one of them first"), "{refused}");
+    bench.request(service("s7", at(6_000), 60)).unwrap();
 }
 
 #[test]
-fn a_cluster_of_an_older_form_keeps_its_one_safe_point() {
-    let mut bench = Bench::of_version(5, Certainty::Known, 0);
+fn an_older_cluster_version_keeps_a_single_safe_point() {
+    let mut bench = TestMember::of_version(5, MembershipStatus::NoCheckNeeded, 0);
     bench.elect(6);
-    bench.pass(10_000);
+    bench.advance(10_000);
     assert_eq!(bench.state.safe_points().txn, Tso::ZERO);
     let update = pdpb::UpdateGcSafePointRequest { header: None, safe_point: at(1_000) };
-    assert_eq!(bench.ask(update).unwrap().new_safe_point, at(1_000));
-    let state = bench.ask(pdpb::GetGcStateRequest::default()).unwrap().gc_state.unwrap();
+    assert_eq!(bench.request(update).unwrap().new_safe_point, at(1_000));
+    let state = bench.request(pdpb::GetGcStateRequest::default()).unwrap().gc_state.unwrap();
     assert_eq!((state.txn_safe_point, state.gc_safe_point), (at(1_000), at(1_000)));
-    let refused = bench.ask(service("backup", at(2_000), 5)).unwrap();
+    let refused = bench.request(service("backup", at(2_000), 5)).unwrap();
     assert!(refusal(refused.header).contains("cluster_version=7"));
     assert!(
-        refusal(bench.ask(advance_txn(at(2_000))).unwrap().header).contains("cluster_version=7")
+        refusal(bench.request(advance_txn(at(2_000))).unwrap().header)
+            .contains("cluster_version=7")
     );
 }

@@ -5,28 +5,28 @@ use quorate_placement::core::driver::requests::stores::Heartbeat;
 use quorate_placement::core::driver::{CallStep, LeaderCall, RefusalKind};
 use quorate_proto::wire::placement as wire;
 
-use super::Bench;
-use super::leading::report;
+use super::TestMember;
+use super::leadership::report;
 use crate::support::joining;
 
 #[test]
 fn a_split_in_half_that_the_store_refuses_is_refused_at_once() {
-    let mut bench = Bench::leader(6);
-    let region = bench.ask(joining(1)).unwrap().initial_regions[0].clone();
+    let mut bench = TestMember::leader(6);
+    let region = bench.request(joining(1)).unwrap().initial_regions[0].clone();
     let leader = region.peers.first().copied();
     let led =
         wire::RegionReport { region: Some(region.clone()), leader, term: 6, ..Default::default() };
     let full = wire::StoreReport { regions: vec![led], ..report(true) };
-    bench.ask(Heartbeat::new(full, 4).unwrap()).unwrap();
+    bench.request(Heartbeat::new(full, 4).unwrap()).unwrap();
 
     let halve = wire::SplitRegionRequest { keys: Vec::new(), region_id: region.id };
     let began = bench.at.now;
     let mut call = LeaderCall::new(SplitRegions::from(halve), began);
     let refused = loop {
         match call.step(&mut bench.driver, &bench.state, bench.at) {
-            CallStep::End(result) => break result.unwrap_err(),
+            CallStep::Done(result) => break result.unwrap_err(),
             CallStep::Wait(pause) => {
-                let heard = bench.ask(Heartbeat::new(report(false), 4).unwrap()).unwrap();
+                let heard = bench.request(Heartbeat::new(report(false), 4).unwrap()).unwrap();
                 let refuse = |order: &wire::Order| wire::OrderRefusal {
                     operator_id: order.operator_id,
                     region_id: region.id,
@@ -34,15 +34,17 @@ fn a_split_in_half_that_the_store_refuses_is_refused_at_once() {
                 };
                 let refusals = heard.orders.orders.iter().map(refuse).collect();
                 let told = wire::StoreReport { refusals, ..report(false) };
-                bench.ask(Heartbeat::new(told, 4).unwrap()).unwrap();
-                bench.pass(pause.as_millis() as u64);
+                bench.request(Heartbeat::new(told, 4).unwrap()).unwrap();
+                bench.advance(pause.as_millis() as u64);
             }
-            CallStep::ReadIndex => call.ended(quorate_placement::core::driver::RaftOutcome::ReadAt),
+            CallStep::ReadIndex => {
+                call.raft_result(quorate_placement::core::driver::RaftOutcome::ReadAt)
+            }
             CallStep::Again => {}
             step @ CallStep::Propose(_) => panic!("{step:?}"),
         }
     };
     assert_eq!(refused.kind, RefusalKind::FailedPrecondition);
-    assert!(refused.words.contains("refused: it holds too little"), "{refused}");
+    assert!(refused.message.contains("refused: it holds too little"), "{refused}");
     assert!(bench.at.now.since(began).as_secs() < 2, "before the deadline");
 }

@@ -1,20 +1,20 @@
 //! Tests that older binaries block raising `cluster_version`, and cannot join after it is raised.
 
 use quorate_placement::core::command::{CLUSTER_VERSION, Command};
-use quorate_placement::core::driver::Certainty;
+use quorate_placement::core::driver::MembershipStatus;
 use quorate_placement::core::driver::requests::stores::Heartbeat;
 use quorate_placement::core::driver::requests::upgrade::CheckUpgrade;
 use quorate_proto::NodeId;
 use quorate_proto::wire::placement as wire;
 
-use super::Bench;
-use super::leading::report;
+use super::TestMember;
+use super::leadership::report;
 
 const NEW: u32 = CLUSTER_VERSION;
 
 #[test]
 fn the_version_waits_for_all_programs_and_then_keeps_older_ones_out() {
-    let mut bench = Bench::of_version(8, Certainty::Known, 0);
+    let mut bench = TestMember::of_version(8, MembershipStatus::NoCheckNeeded, 0);
     bench.elect(6);
     let store = |known_version| wire::JoinRequest {
         address: "s1:1".to_owned(),
@@ -29,26 +29,26 @@ fn the_version_waits_for_all_programs_and_then_keeps_older_ones_out() {
         known_version,
         ..Default::default()
     };
-    let beat = |known_version| {
+    let heartbeat = |known_version| {
         Heartbeat::new(wire::StoreReport { known_version, ..report(true) }, 1).unwrap()
     };
     let raise = |known: &[u32]| CheckUpgrade {
         version: NEW,
         members: (2..).map(NodeId).zip(known.iter().copied()).collect(),
     };
-    bench.ask(store(0)).unwrap();
-    bench.ask(beat(8)).unwrap();
-    let words = bench.ask(raise(&[0])).unwrap_err().words;
+    bench.request(store(0)).unwrap();
+    bench.request(heartbeat(8)).unwrap();
+    let message = bench.request(raise(&[0])).unwrap_err().message;
     let who = "placement-2 runs an older program, placement-3 does not respond, s1 runs an older";
-    assert!(words.contains(who), "{words}");
-    bench.ask(raise(&[NEW, NEW])).unwrap_err();
-    bench.ask(beat(NEW)).unwrap();
-    bench.ask(raise(&[NEW, NEW])).unwrap();
+    assert!(message.contains(who), "{message}");
+    bench.request(raise(&[NEW, NEW])).unwrap_err();
+    bench.request(heartbeat(NEW)).unwrap();
+    bench.request(raise(&[NEW, NEW])).unwrap();
 
     bench.state.apply(Command::ChangeSettings(vec![("cluster_version".into(), NEW.to_string())]));
-    for refusal in [bench.ask(store(0)).unwrap_err(), bench.ask(member(0)).unwrap_err()] {
-        assert!(refusal.is_final() && refusal.words.contains("too old"), "{refusal}");
+    for refusal in [bench.request(store(0)).unwrap_err(), bench.request(member(0)).unwrap_err()] {
+        assert!(refusal.is_final() && refusal.message.contains("too old"), "{refusal}");
     }
-    bench.ask(store(NEW)).unwrap();
-    bench.ask(member(NEW)).unwrap();
+    bench.request(store(NEW)).unwrap();
+    bench.request(member(NEW)).unwrap();
 }

@@ -1,18 +1,18 @@
 //! Scenario and property tests of the lifecycle state machine, against a model of a Raft group.
 
-mod given_up;
-mod pace;
+mod aborted;
+mod catch_up;
+mod faults;
 mod rules;
 mod safety;
-mod stories;
-mod trouble;
-mod wishes;
+mod scenarios;
+mod validation;
 
 use std::collections::BTreeMap;
 
 use quorate_placement::core::lifecycle::{
-    Aim, CannotBe, ConfChange, ConfStep, Group, LifecycleLimits, MemberChange, MemberRecord,
-    MemberState, MemberStatus, begin, cancel, step,
+    ConfChange, ConfStep, Group, LifecycleLimits, MemberChange, MemberChangeError, MemberIntent,
+    MemberRecord, MemberState, MemberStatus, begin, cancel, step,
 };
 use quorate_proto::{LogIndex, NodeId, PeerId, RegionId, Role};
 
@@ -31,9 +31,9 @@ pub struct World {
     /// Entries per second that each member applies. A member that is not listed keeps up.
     pub applies: BTreeMap<u64, u64>,
     /// If false, orders are lost.
-    pub obeys: bool,
+    pub executes_orders: bool,
     /// The texts of the events so far.
-    pub told: Vec<String>,
+    pub events: Vec<String>,
     /// The configuration changes executed so far.
     pub changes: Vec<ConfChange>,
     pub next: ConfStep,
@@ -81,8 +81,8 @@ impl World {
             writes: 100,
             rates: BTreeMap::new(),
             applies: BTreeMap::new(),
-            obeys: true,
-            told: Vec::new(),
+            executes_orders: true,
+            events: Vec::new(),
             changes: Vec::new(),
             next: ConfStep::Nothing,
             next_peer: 500,
@@ -98,7 +98,7 @@ impl World {
         change: &MemberChange,
         force: bool,
         operator: u64,
-    ) -> Result<(), CannotBe> {
+    ) -> Result<(), MemberChangeError> {
         let (group, records, limits) = (&self.group, &self.records, &self.limits);
         self.records = begin(group, records, change, force, operator, limits, self.now_ms)?;
         Ok(())
@@ -106,10 +106,10 @@ impl World {
 
     /// Aborts the operator that [`Self::begin`] started.
     pub fn cancel(&mut self) {
-        self.give_up(77);
+        self.abort(77);
     }
 
-    pub fn give_up(&mut self, operator: u64) {
+    pub fn abort(&mut self, operator: u64) {
         let votes = |node| self.group.votes(node);
         self.records = cancel(&self.records, votes, operator, "cancelled", self.now_ms);
     }
@@ -157,9 +157,9 @@ impl World {
             let applied = member.applied.map(|applied| applied.0.saturating_add(rate).min(matched));
             member.applied = applied.map(LogIndex);
         }
-        self.look();
-        if self.obeys {
-            self.obey();
+        self.step_lifecycle();
+        if self.executes_orders {
+            self.execute_order();
         }
     }
 
@@ -170,7 +170,7 @@ impl World {
     }
 
     /// Runs one lifecycle step, and assigns ids to new peers as the replicated state would.
-    pub fn look(&mut self) {
+    pub fn step_lifecycle(&mut self) {
         let stepped = step(&self.group, &self.records, &self.limits, self.now_ms);
         self.records = stepped.records;
         for record in &mut self.records {
@@ -179,12 +179,12 @@ impl World {
                 record.peer = PeerId(self.next_peer);
             }
         }
-        self.told.extend(stepped.news.into_iter().map(|news| news.text));
+        self.events.extend(stepped.events.into_iter().map(|news| news.text));
         self.next = stepped.next;
     }
 
     /// Executes the pending order.
-    pub fn obey(&mut self) {
+    pub fn execute_order(&mut self) {
         match self.next.clone() {
             ConfStep::Nothing | ConfStep::Wait(_) => {}
             ConfStep::TransferLeader { to, .. } => {
@@ -248,13 +248,19 @@ impl World {
     }
 
     /// Adds an existing learner with its record.
-    pub fn with_learner(&mut self, node: u64, aim: Aim, state: MemberState) {
+    pub fn with_learner(&mut self, node: u64, intent: MemberIntent, state: MemberState) {
         let learner = member(node, Role::Learner);
         self.group.members.push(learner.clone());
-        self.records.push(MemberRecord::found(&self.group, &learner, aim, state, self.now_ms));
+        self.records.push(MemberRecord::for_existing(
+            &self.group,
+            &learner,
+            intent,
+            state,
+            self.now_ms,
+        ));
     }
 
-    pub fn has_told(&self, text: &str) -> bool {
-        self.told.iter().any(|told| told == text)
+    pub fn has_event(&self, text: &str) -> bool {
+        self.events.iter().any(|events| events == text)
     }
 }

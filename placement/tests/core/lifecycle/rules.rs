@@ -1,14 +1,14 @@
 //! Table-driven tests of the promotion rules and the safety check.
 
 use quorate_placement::core::lifecycle::{
-    Aim, MemberRecord, MemberState, NoProof, choose, proof, safe_batch,
+    MemberIntent, MemberRecord, MemberState, UnsafeChange, check_joint_change, choose, safe_batch,
 };
 use quorate_proto::{PeerId, Role};
 
 use super::{group, member};
 
 #[test]
-fn the_safe_batch_of_rule_five() {
+fn safe_batch_keeps_the_voter_count_odd() {
     for (voters, candidates, batch) in
         [(2, 2, 1), (1, 1, 0), (1, 2, 2), (3, 1, 0), (3, 2, 2), (2, 1, 1)]
     {
@@ -24,7 +24,7 @@ fn the_safe_batch_of_rule_five() {
 fn three_voters_and_a_hundred_learners_promote_two() {
     let mut world = super::World::new(3, 5);
     for node in 4..104 {
-        world.with_learner(node, Aim::Vote { replacing: None }, MemberState::Syncing);
+        world.with_learner(node, MemberIntent::Vote { replacing: None }, MemberState::Syncing);
     }
     world.seconds(10);
     assert_eq!(world.voters(), [1, 2, 3, 4, 5]);
@@ -37,14 +37,14 @@ fn three_voters_and_a_hundred_learners_promote_two() {
 fn three_voters_and_two_learners_change_once_and_one_learner_waits() {
     let mut world = super::World::new(3, 5);
     for node in 4..6 {
-        world.with_learner(node, Aim::Vote { replacing: None }, MemberState::Syncing);
+        world.with_learner(node, MemberIntent::Vote { replacing: None }, MemberState::Syncing);
     }
     world.seconds(10);
     assert_eq!(world.voters(), [1, 2, 3, 4, 5]);
     assert_eq!(world.changes.len(), 2, "one joint change: entered and left");
 
     let mut world = super::World::new(3, 5);
-    world.with_learner(4, Aim::Vote { replacing: None }, MemberState::Syncing);
+    world.with_learner(4, MemberIntent::Vote { replacing: None }, MemberState::Syncing);
     world.seconds(10_000);
     assert!(world.changes.is_empty(), "(3,1) waits and is not removed");
     assert_eq!(world.role(4), Some(Role::Learner));
@@ -61,9 +61,15 @@ fn pairs_by_failure_domain_then_by_arrival() {
     let learner = |node: u64, joined_ms: u64, name: &str| {
         let mut learner = member(node, Role::Learner);
         learner.domain = zone(name);
-        let aim = Aim::Vote { replacing: None };
+        let intent = MemberIntent::Vote { replacing: None };
         (
-            MemberRecord::found(&world, &learner, aim, MemberState::StandbyLearner, joined_ms),
+            MemberRecord::for_existing(
+                &world,
+                &learner,
+                intent,
+                MemberState::StandbyLearner,
+                joined_ms,
+            ),
             learner,
         )
     };
@@ -79,7 +85,7 @@ fn pairs_by_failure_domain_then_by_arrival() {
 }
 
 #[test]
-fn proof_before_proposal() {
+fn unsafe_joint_changes_are_rejected() {
     let peers = |nodes: &[u64]| -> Vec<PeerId> { nodes.iter().map(|n| PeerId(n * 10)).collect() };
     let prove = |dead: &[u64], promote: &[u64], demote: &[u64]| {
         let mut group = group(3, 5);
@@ -87,24 +93,24 @@ fn proof_before_proposal() {
         for member in &mut group.members {
             member.alive = !dead.contains(&member.node.0);
         }
-        proof(&group, &peers(promote), &peers(demote))
+        check_joint_change(&group, &peers(promote), &peers(demote))
     };
     assert_eq!(prove(&[], &[4, 5], &[]), Ok(()));
     assert_eq!(prove(&[], &[4], &[2]), Ok(()));
     assert_eq!(prove(&[2], &[4], &[2]), Ok(()), "a dead voter is replaced");
-    assert_eq!(prove(&[], &[4], &[]), Err(NoProof::Even(4)));
-    assert_eq!(prove(&[], &[], &[2]), Err(NoProof::Even(2)));
-    assert_eq!(prove(&[], &[4], &[1]), Err(NoProof::Leader));
-    assert_eq!(prove(&[], &[3], &[]), Err(NoProof::NotThat(PeerId(30), "learner")));
-    assert_eq!(prove(&[], &[], &[4]), Err(NoProof::NotThat(PeerId(40), "voter")));
-    let lost = NoProof::OldQuorum { alive: 1, voters: 3 };
+    assert_eq!(prove(&[], &[4], &[]), Err(UnsafeChange::EvenVoters(4)));
+    assert_eq!(prove(&[], &[], &[2]), Err(UnsafeChange::EvenVoters(2)));
+    assert_eq!(prove(&[], &[4], &[1]), Err(UnsafeChange::DemotesLeader));
+    assert_eq!(prove(&[], &[3], &[]), Err(UnsafeChange::WrongRole(PeerId(30), "learner")));
+    assert_eq!(prove(&[], &[], &[4]), Err(UnsafeChange::WrongRole(PeerId(40), "voter")));
+    let lost = UnsafeChange::OldQuorum { alive: 1, voters: 3 };
     assert_eq!(prove(&[2, 3], &[4], &[2]), Err(lost));
-    let lost = NoProof::NewQuorum { alive: 2, voters: 5 };
+    let lost = UnsafeChange::NewQuorum { alive: 2, voters: 5 };
     assert_eq!(prove(&[3, 4, 5], &[4, 5], &[]), Err(lost));
-    let worse = NoProof::Worse { before: 1, after: 0 };
+    let worse = UnsafeChange::LessTolerant { before: 1, after: 0 };
     assert_eq!(prove(&[4], &[4], &[2]), Err(worse.clone()), "no dead learner is promoted");
     assert_eq!(prove(&[4, 5], &[4, 5], &[]), Err(worse));
     let mut joint = group(3, 3);
     joint.members[2].role = Role::DemotingVoter;
-    assert_eq!(proof(&joint, &[], &[]), Err(NoProof::Joint));
+    assert_eq!(check_joint_change(&joint, &[], &[]), Err(UnsafeChange::Joint));
 }

@@ -3,8 +3,8 @@
 
 use proptest::prelude::*;
 use quorate_placement::core::lifecycle::{
-    Aim, CatchUpPace, ConfChange, ConfStep, Group, MemberChange, MemberState, MemberStatus,
-    ReplicaRole,
+    CatchUpProgress, ConfChange, ConfStep, Group, MemberChange, MemberIntent, MemberState,
+    MemberStatus, ReplicaRole,
 };
 use quorate_proto::{LogIndex, NodeId, Role};
 
@@ -89,14 +89,14 @@ fn check(world: &World) {
         }
         ConfChange::LeaveJoint => {
             assert!(before.is_joint());
-            let leads = before.led_by().unwrap();
+            let leads = before.leader_member().unwrap();
             assert_ne!(leads.role, Role::DemotingVoter, "the leader would go");
         }
         ConfChange::RemoveLearner { peer } => {
             let record = world.records.iter().find(|record| record.peer == *peer).unwrap();
             let standby =
                 matches!(record.state, MemberState::StandbyLearner | MemberState::KeepAsLearner);
-            let wanted = matches!(record.aim, Aim::Leave { .. });
+            let wanted = matches!(record.intent, MemberIntent::Leave { .. });
             assert!(wanted || !standby, "a healthy learner is removed: {record:?}");
         }
     }
@@ -108,20 +108,20 @@ fn pass(world: &mut World, seconds: u64) {
             member.silent_ms = if member.alive { 100 } else { member.silent_ms + 1_000 };
             member.can_lead = member.alive && member.role != Role::Learner;
         }
-        let led = world.group.led_by().is_some_and(|leader| leader.alive);
+        let led = world.group.leader_member().is_some_and(|leader| leader.alive);
         let commits = living(world.group.voters()) && living(world.group.outgoing());
         if !led {
             // Elect an eligible voter if there is a quorum.
             let able = world.group.members.iter().find(|m| m.can_lead && commits);
             world.group.leader = able.map(|member| member.peer);
         }
-        let obeys = world.obeys;
-        world.obeys = false;
+        let obeys = world.executes_orders;
+        world.executes_orders = false;
         world.second();
         check(world);
-        world.obeys = obeys;
+        world.executes_orders = obeys;
         if obeys && commits && world.group.leader.is_some() {
-            world.obey();
+            world.execute_order();
         }
     }
 }
@@ -147,7 +147,7 @@ proptest! {
                 }
                 Event::Cancel => {
                     if !world.group.is_joint() {
-                        world.give_up(operator);
+                        world.abort(operator);
                     }
                 }
                 Event::Alive(node, alive) => {
@@ -169,15 +169,15 @@ proptest! {
                     }
                 }
                 Event::Lost(seconds) => {
-                    world.obeys = false;
+                    world.executes_orders = false;
                     pass(&mut world, seconds);
-                    world.obeys = true;
+                    world.executes_orders = true;
                 }
                 // A placement failover: the records survive, but the progress measurements do not.
                 Event::Repeat => {
                     let now_ms = world.now_ms;
                     for record in &mut world.records {
-                        record.pace = CatchUpPace::new(now_ms);
+                        record.catch_up = CatchUpProgress::new(now_ms);
                     }
                 }
                 Event::Snapshot(node) => {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_placement::core::operators::Goal;
+use quorate_placement::core::operators::OperatorGoal;
 use quorate_proto::{Peer, PeerId, RegionId, Role};
 
 use super::model::{MIB, Model};
@@ -33,13 +33,13 @@ impl Model {
     }
 
     /// Executes an operator's next step. Returns false if it was the last.
-    fn take_step(&mut self, id: RegionId, goal: &Goal, done: usize) -> bool {
+    fn take_step(&mut self, id: RegionId, goal: &OperatorGoal, done: usize) -> bool {
         self.next_peer += 1;
         let next_peer = PeerId(self.next_peer);
         let dead = self.dead.clone();
         let truth = self.truth.get_mut(&id).unwrap();
         truth.changed = true;
-        if let Goal::TransferLeader { from, to } = goal {
+        if let OperatorGoal::TransferLeader { from, to } = goal {
             if truth.leader == *from {
                 assert!(truth.region.peer_on(*to).is_some_and(|p| p.role == Role::Voter));
                 truth.leader = *to;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use quorate_proto::{RegionId, StoreId};
 
 use super::model::{MIB, Model};
-use super::{STEP, assert_rests, even};
+use super::{STEP, assert_converged, even};
 
 fn hot(number: u64) -> RegionId {
     RegionId(100 + number)
@@ -33,9 +33,9 @@ fn six_hot_leaders_on_one_store_are_shared_by_three() {
     let (_, leaders, _) = model.skews();
     assert!(leaders <= 0.10, "cold leaders make up for them: {:?}", model.counts());
     model.run(5, STEP);
-    assert_rests(&model);
+    assert_converged(&model);
     model.assert_no_thrash();
-    let moves = model.begun.iter().filter(|begun| begun.draft.by == "hot-region");
+    let moves = model.started.iter().filter(|begun| begun.candidate.by == "hot-region");
     assert_eq!(moves.count(), 4);
 }
 
@@ -45,7 +45,7 @@ fn one_hot_region_stays_where_it_is() {
     model.fill(&even(30, 24 * MIB));
     model.truth.get_mut(&hot(0)).unwrap().reads = 50_000;
     model.run(10, STEP);
-    assert_eq!(model.begun.len(), 0, "moving it would only move the hot spot");
+    assert_eq!(model.started.len(), 0, "moving it would only move the hot spot");
     let status = &model.schedulers.list()[1];
     assert_eq!(status.name, "hot-region");
     assert_eq!(status.last, "1 regions are hot; no move would even them out noticeably");
@@ -59,7 +59,7 @@ fn work_spread_over_many_regions_makes_none_hot() {
         truth.reads = 3_000;
     }
     model.run(8, STEP);
-    assert_eq!(model.begun.len(), 0);
+    assert_eq!(model.started.len(), 0);
     assert_eq!(model.schedulers.list()[1].last, "no region is hot");
 }
 
@@ -75,16 +75,16 @@ fn followers_move_where_no_leader_can() {
     }
     model.run(40, STEP);
     let work = led_work(&model);
-    let most = *work.values().max().unwrap();
-    assert!(most <= 20_000, "each store leads one: {work:?}");
-    let followers = model.begun.iter().filter(|begun| {
-        begun.draft.by == "hot-region" && begun.draft.goal.moves_replica().0.is_some()
+    let max = *work.values().max().unwrap();
+    assert!(max <= 20_000, "each store leads one: {work:?}");
+    let followers = model.started.iter().filter(|begun| {
+        begun.candidate.by == "hot-region" && begun.candidate.goal.moves_replica().0.is_some()
     });
     assert!(followers.count() >= 3);
     let (replicas, leaders, _) = model.skews();
     assert!(replicas <= 0.10 && leaders <= 0.10, "{:?}", model.counts());
     model.run(5, STEP);
-    assert_rests(&model);
+    assert_converged(&model);
     model.assert_no_thrash();
 }
 
@@ -103,7 +103,7 @@ fn load_that_wavers_moves_nothing() {
         }
         model.run(1, STEP);
     }
-    assert_eq!(model.begun.len(), 0, "{:?}", model.begun);
+    assert_eq!(model.started.len(), 0, "{:?}", model.started);
 }
 
 #[test]
@@ -120,7 +120,7 @@ fn while_hot_region_is_paused_its_regions_are_as_any_other() {
     model.schedulers.set_paused("hot-region", true).unwrap();
     model.schedulers.set_paused("balance-leader", true).unwrap();
     model.run(4, STEP);
-    assert_eq!(model.begun.len(), 0);
+    assert_eq!(model.started.len(), 0);
     model.schedulers.set_paused("balance-leader", false).unwrap();
     // Remove the load: the model's potential would count these regions as hot and not decrease.
     for truth in model.truth.values_mut() {
@@ -128,5 +128,5 @@ fn while_hot_region_is_paused_its_regions_are_as_any_other() {
     }
     model.run(1, STEP);
     assert!(model.skews().1 <= 0.01, "{:?}", model.counts());
-    assert!(model.begun.iter().all(|begun| begun.draft.by == "balance-leader"));
+    assert!(model.started.iter().all(|begun| begun.candidate.by == "balance-leader"));
 }

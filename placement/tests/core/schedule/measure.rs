@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use quorate_placement::core::operators::{Draft, Goal};
+use quorate_placement::core::operators::{OperatorCandidate, OperatorGoal};
 use quorate_proto::{RegionId, StoreId};
 
-use super::model::{Begun, Model, SENTINEL};
+use super::model::{Model, SENTINEL, StartedOperator};
 use crate::support::seconds;
 
 impl Model {
@@ -35,9 +35,9 @@ impl Model {
         let counts = self.counts();
         let skew = |values: Vec<f64>| {
             let mean = values.iter().sum::<f64>() / values.len() as f64;
-            let most = values.iter().copied().fold(f64::MIN, f64::max);
-            let least = values.iter().copied().fold(f64::MAX, f64::min);
-            (most - least) / mean.max(1.0)
+            let max = values.iter().copied().fold(f64::MIN, f64::max);
+            let min = values.iter().copied().fold(f64::MAX, f64::min);
+            (max - min) / mean.max(1.0)
         };
         (
             skew(counts.values().map(|count| count.0 as f64).collect()),
@@ -47,33 +47,41 @@ impl Model {
     }
 
     /// Returns the operators started in the last `minutes`.
-    pub fn begun_lately(&self, minutes: u64) -> Vec<&Draft> {
+    pub fn recently_started(&self, minutes: u64) -> Vec<&OperatorCandidate> {
         let since = Duration::from_secs(minutes * 60);
-        let lately = self.begun.iter().filter(|begun| self.now.since(begun.at) < since);
-        lately.map(|begun| &begun.draft).collect()
+        let lately = self.started.iter().filter(|begun| self.now.since(begun.at) < since);
+        lately.map(|begun| &begun.candidate).collect()
     }
 
     /// Asserts that no replica or leader returned to a store that it had left.
     pub fn assert_no_thrash(&self) {
         let mut left: BTreeSet<(RegionId, bool, StoreId)> = BTreeSet::new();
-        for Begun { draft, .. } in &self.begun {
-            let (leads, from, to) = match (&draft.goal, draft.goal.moves_replica()) {
-                (Goal::TransferLeader { from, to }, _) => (true, *from, *to),
+        for StartedOperator { candidate, .. } in &self.started {
+            let (leads, from, to) = match (&candidate.goal, candidate.goal.moves_replica()) {
+                (OperatorGoal::TransferLeader { from, to }, _) => (true, *from, *to),
                 (_, (Some(from), Some(to))) => (false, from, to),
                 (goal, _) => panic!("unexpected operator: {goal}"),
             };
-            left.insert((draft.region, leads, from));
-            let back = left.contains(&(draft.region, leads, to));
-            assert!(!back, "{} moved back and forth: {}", draft.region, self.history(draft.region));
+            left.insert((candidate.region, leads, from));
+            let back = left.contains(&(candidate.region, leads, to));
+            assert!(
+                !back,
+                "{} moved back and forth: {}",
+                candidate.region,
+                self.history(candidate.region)
+            );
         }
     }
 
     pub fn history(&self, region: RegionId) -> String {
-        let mine = self.begun.iter().filter(|begun| begun.draft.region == region);
-        let words = mine.map(|begun| {
+        let mine = self.started.iter().filter(|begun| begun.candidate.region == region);
+        let message = mine.map(|begun| {
             let seconds = begun.at.since(seconds(0)).as_secs();
-            format!("{seconds} s {}: {} ({})", begun.draft.by, begun.draft.goal, begun.draft.reason)
+            format!(
+                "{seconds} s {}: {} ({})",
+                begun.candidate.by, begun.candidate.goal, begun.candidate.reason
+            )
         });
-        words.collect::<Vec<_>>().join("; ")
+        message.collect::<Vec<_>>().join("; ")
     }
 }

@@ -25,8 +25,8 @@ fn even(regions: usize, bytes: u64) -> Vec<(Vec<u64>, u64)> {
 }
 
 /// Asserts that no operator started in the last five minutes.
-fn assert_rests(model: &Model) {
-    let lately = model.begun_lately(5);
+fn assert_converged(model: &Model) {
+    let lately = model.recently_started(5);
     assert!(lately.is_empty(), "still scheduling: {lately:?}");
     assert_eq!(model.view().moves + model.view().transfers, 0);
 }
@@ -36,7 +36,7 @@ fn a_fourth_store_joins_three_with_200_regions() {
     let mut model = Model::plain(3);
     model.fill(&even(200, 24 * MIB));
     model.run(3, STEP);
-    assert_eq!(model.begun.len(), 0, "three even stores are left alone");
+    assert_eq!(model.started.len(), 0, "three even stores are left alone");
     model.add_store(&[]);
     model.run(10, STEP);
     let (replicas, leaders, bytes) = model.skews();
@@ -44,15 +44,15 @@ fn a_fourth_store_joins_three_with_200_regions() {
     assert!(leaders <= 0.10, "leaders: {:?}", model.counts());
     assert!(bytes <= 0.10, "bytes: {:?}", model.counts());
     model.run(5, STEP);
-    assert_rests(&model);
+    assert_converged(&model);
     model.assert_no_thrash();
-    let moves = model.begun.iter().filter(|begun| begun.draft.by == "balance-region").count();
+    let moves = model.started.iter().filter(|begun| begun.candidate.by == "balance-region").count();
     assert!(moves <= 150, "{moves} moves, where 150 make it perfectly even");
     let moved: BTreeSet<RegionId> = model
-        .begun
+        .started
         .iter()
-        .filter(|begun| begun.draft.goal.moves_replica().0.is_some())
-        .map(|begun| begun.draft.region)
+        .filter(|begun| begun.candidate.goal.moves_replica().0.is_some())
+        .map(|begun| begun.candidate.region)
         .collect();
     assert_eq!(moved.len(), moves, "each region at most once");
     assert_eq!(model.truth[&SENTINEL].region.epoch.conf_ver, 1);
@@ -68,16 +68,16 @@ fn the_store_limits_hold_at_any_minute() {
     model.limits = StoreLimits::new(rates);
     model.run(8, STEP);
     let mut minutes: BTreeMap<(u64, StoreId, bool), usize> = BTreeMap::new();
-    for begun in &model.begun {
-        if let (Some(from), Some(to)) = begun.draft.goal.moves_replica() {
+    for begun in &model.started {
+        if let (Some(from), Some(to)) = begun.candidate.goal.moves_replica() {
             let minute = begun.at.0 / 60_000_000_000;
             *minutes.entry((minute, from, false)).or_default() += 1;
             *minutes.entry((minute, to, true)).or_default() += 1;
         }
     }
     // One minute's tokens, a burst of ten seconds, and one token of debt.
-    let most = |adds: &bool| if *adds { 12 + 2 + 1 } else { 6 + 1 + 1 };
-    assert!(minutes.iter().all(|((.., adds), count)| *count <= most(adds)), "{minutes:?}");
+    let max = |adds: &bool| if *adds { 12 + 2 + 1 } else { 6 + 1 + 1 };
+    assert!(minutes.iter().all(|((.., adds), count)| *count <= max(adds)), "{minutes:?}");
     let (replicas, leaders, _) = model.skews();
     assert!(replicas <= 0.10 && leaders <= 0.14, "{:?}", model.counts());
 }
@@ -95,7 +95,7 @@ fn uneven_sizes_come_out_even_in_count_and_nearly_in_bytes() {
     let (replicas, leaders, bytes) = model.skews();
     assert!(replicas <= 0.10 && leaders <= 0.10, "{:?}", model.counts());
     assert!(bytes <= 0.12, "bytes: {:?}", model.counts());
-    assert_rests(&model);
+    assert_converged(&model);
     model.assert_no_thrash();
 }
 
@@ -110,8 +110,8 @@ fn large_regions_on_one_side_are_moved_for_their_size() {
     let (replicas, leaders, bytes) = model.skews();
     assert!(replicas <= 0.10 && leaders <= 0.10, "{:?}", model.counts());
     assert!(bytes <= 0.15, "bytes: {:?}", model.counts());
-    assert!(model.begun.iter().any(|begun| begun.draft.reason.contains("swapped")));
-    assert_rests(&model);
+    assert!(model.started.iter().any(|begun| begun.candidate.reason.contains("swapped")));
+    assert_converged(&model);
     model.assert_no_thrash();
 }
 
@@ -122,14 +122,14 @@ fn ten_thousand_regions_get_a_fourth_store() {
     model.limits = StoreLimits::new(LimitRates {
         additions: 600.0,
         removals: 600.0,
-        arriving: 32,
+        max_incoming: 32,
         ..LimitRates::default()
     });
     model.run(1, STEP);
     model.add_store(&[]);
     let step = Duration::from_millis(1_000);
     let mut minutes = 0;
-    while !model.begun_lately(1).is_empty() || minutes < 2 {
+    while !model.recently_started(1).is_empty() || minutes < 2 {
         minutes += 1;
         assert!(minutes <= 40, "{:?}", model.counts());
         model.run(1, step);
@@ -137,7 +137,7 @@ fn ten_thousand_regions_get_a_fourth_store() {
     model.run(6, step);
     let (replicas, leaders, _) = model.skews();
     assert!(replicas <= 0.10 && leaders <= 0.10, "{:?}", model.counts());
-    assert_rests(&model);
+    assert_converged(&model);
     model.assert_no_thrash();
 }
 
@@ -167,7 +167,7 @@ fn a_zone_that_loses_one_of_its_stores_keeps_its_replicas() {
     let counts = model.counts();
     assert_eq!(counts[&StoreId(2)].0, 120, "zone a has one store left: {counts:?}");
     assert_eq!(apart(&model), [3, 3, 3], "every region is still in three zones");
-    assert_rests(&model);
+    assert_converged(&model);
     // Leaders are spread over the five that are left.
     assert!(model.skews().1 <= 0.10, "{counts:?}");
     let gone = model.truth.values().filter(|truth| truth.region.id != SENTINEL);
@@ -191,7 +191,7 @@ fn a_fourth_zone_takes_replicas_but_no_region_comes_closer_together() {
     assert_eq!(replicas[..2], [90, 90], "zones a and b keep all: {counts:?}");
     assert!(replicas[2].abs_diff(replicas[3]) <= 3, "zone c is shared: {counts:?}");
     model.run(6, STEP);
-    assert_rests(&model);
+    assert_converged(&model);
     model.assert_no_thrash();
 }
 
@@ -222,7 +222,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(40))]
     /// In every round, the model asserts that each operator lowers the potential and keeps isolation.
     #[test]
-    fn any_cluster_comes_to_rest(any in any_cluster()) {
+    fn any_cluster_converges(any in any_cluster()) {
         let names: Vec<String> = any.zones.iter().map(|zone| format!("z{zone}")).collect();
         let labels: Vec<Vec<(&str, &str)>> = any.zones.iter().zip(&names).map(|(zone, name)| {
             if *zone == 0 { Vec::new() } else { vec![("zone", name.as_str())] }
@@ -234,9 +234,9 @@ proptest! {
         });
         model.fill(&any.regions);
         model.run(6, STEP);
-        let begun = model.begun.len();
+        let begun = model.started.len();
         model.run(3, STEP);
-        prop_assert_eq!(model.begun.len(), begun, "scheduling has converged");
+        prop_assert_eq!(model.started.len(), begun, "scheduling has converged");
         if any.zones.iter().all(|zone| *zone == any.zones[0]) {
             let counts = model.counts();
             let replicas: Vec<usize> = counts.values().map(|count| count.0).collect();

@@ -8,10 +8,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_consensus::time::Instant;
-use quorate_placement::core::command::{Command, CommandOutcome, Joining};
+use quorate_placement::core::command::{Command, CommandOutcome, StoreJoinRequest};
 use quorate_placement::core::limit::{LimitRates, StoreLimits};
 use quorate_placement::core::load::Loads;
-use quorate_placement::core::operators::{Draft, Goal};
+use quorate_placement::core::operators::{OperatorCandidate, OperatorGoal};
 use quorate_placement::core::policy::Policy;
 use quorate_placement::core::report::{ReceivedReport, StoreStats};
 use quorate_placement::core::schedule::{Schedulers, select_target};
@@ -23,14 +23,14 @@ use quorate_proto::limits::SENTINEL_START;
 use quorate_proto::{Epoch, KeyRange, Peer, PeerId, Region, RegionId, Role, StoreId};
 
 use super::potential;
-use crate::support::{Machine, joining, led, report, seconds};
+use crate::support::{TestState, joining, led, report, seconds};
 
 pub const MIB: u64 = 1024 * 1024;
 pub const SENTINEL: RegionId = RegionId(1);
 
 /// The actual state of a region.
 #[derive(Clone, Debug)]
-pub struct Truth {
+pub struct ModelRegion {
     pub region: Region,
     pub leader: StoreId,
     pub term: u64,
@@ -47,29 +47,29 @@ pub struct Truth {
 /// The progress of a running operator.
 #[derive(Clone, Debug)]
 pub struct Running {
-    pub goal: Goal,
+    pub goal: OperatorGoal,
     pub done: usize,
     pub next: Instant,
 }
 
 /// An operator that was started.
 #[derive(Clone, Debug)]
-pub struct Begun {
+pub struct StartedOperator {
     pub at: Instant,
-    pub draft: Draft,
+    pub candidate: OperatorCandidate,
 }
 
 pub struct Model {
     pub now: Instant,
-    pub truth: BTreeMap<RegionId, Truth>,
+    pub truth: BTreeMap<RegionId, ModelRegion>,
     pub schedulers: Schedulers,
     pub policy: Arc<Policy>,
     pub limits: StoreLimits,
-    pub begun: Vec<Begun>,
+    pub started: Vec<StartedOperator>,
     /// Stores that do not report any more.
     pub dead: BTreeSet<StoreId>,
     pub stores: BTreeMap<StoreId, Arc<StoreInfo>>,
-    machine: Machine,
+    machine: TestState,
     tree: RegionTree,
     alive: StoreContacts,
     loads: Loads,
@@ -78,7 +78,7 @@ pub struct Model {
     reported: Instant,
     full: BTreeSet<StoreId>,
     pub next_peer: u64,
-    chance: u64,
+    rng_state: u64,
 }
 
 impl Model {
@@ -91,10 +91,10 @@ impl Model {
             schedulers: Schedulers::default(),
             policy: Arc::new(Policy::of_replicas(3).unwrap()),
             limits: StoreLimits::new(LimitRates::default()),
-            begun: Vec::new(),
+            started: Vec::new(),
             dead: BTreeSet::new(),
             stores: BTreeMap::new(),
-            machine: Machine::cluster(labels.len() as u32, 0),
+            machine: TestState::cluster(labels.len() as u32, 0),
             tree: RegionTree::default(),
             alive: StoreContacts::new(start),
             loads: Loads::default(),
@@ -103,7 +103,7 @@ impl Model {
             reported: start,
             full: BTreeSet::new(),
             next_peer: 1_000_000,
-            chance: 0x9e37_79b9_7f4a_7c15,
+            rng_state: 0x9e37_79b9_7f4a_7c15,
         };
         for labels in labels {
             model.add_store(labels);
@@ -121,7 +121,7 @@ impl Model {
     pub fn add_store(&mut self, labels: &[(&str, &str)]) -> StoreId {
         let number = self.stores.len() as u64 + 1;
         let labels = labels.iter().map(|(name, value)| (name.to_string(), value.to_string()));
-        let joining = Joining { labels: labels.collect(), ..joining(number) };
+        let joining = StoreJoinRequest { labels: labels.collect(), ..joining(number) };
         let CommandOutcome::Joined(id) = self.machine.apply(Command::JoinStore(joining)) else {
             panic!()
         };
@@ -139,7 +139,7 @@ impl Model {
         let region =
             Region { id, range, epoch: Epoch { conf_ver: 1, version: 1 }, peers: peers.collect() };
         let leader = region.peers[0].store;
-        let truth = Truth {
+        let truth = ModelRegion {
             region,
             leader,
             term: 6,
@@ -166,10 +166,10 @@ impl Model {
 
     /// Returns a deterministic pseudo-random number below `bound`.
     pub fn draw(&mut self, bound: u64) -> u64 {
-        self.chance ^= self.chance << 13;
-        self.chance ^= self.chance >> 7;
-        self.chance ^= self.chance << 17;
-        self.chance % bound
+        self.rng_state ^= self.rng_state << 13;
+        self.rng_state ^= self.rng_state >> 7;
+        self.rng_state ^= self.rng_state << 17;
+        self.rng_state % bound
     }
 
     pub fn view(&self) -> ClusterView {
@@ -186,17 +186,17 @@ impl Model {
     }
 
     /// Returns each region's stores and leader as they will be once all running operators finish.
-    pub fn promised(&self) -> BTreeMap<RegionId, potential::Promised> {
-        let mut promised: BTreeMap<RegionId, potential::Promised> = BTreeMap::new();
+    pub fn expected(&self) -> BTreeMap<RegionId, potential::ExpectedRegion> {
+        let mut expected: BTreeMap<RegionId, potential::ExpectedRegion> = BTreeMap::new();
         for (id, truth) in self.truth.iter().filter(|(id, _)| **id != SENTINEL) {
             let stores = truth.region.peers.iter().map(|peer| peer.store).collect();
             let leader = Some(truth.leader).filter(|leader| !self.dead.contains(leader));
-            promised.insert(*id, potential::Promised { stores, leader, bytes: truth.bytes });
+            expected.insert(*id, potential::ExpectedRegion { stores, leader, bytes: truth.bytes });
         }
         for (id, running) in &self.running {
-            promised.get_mut(id).unwrap().follow(&running.goal);
+            expected.get_mut(id).unwrap().follow(&running.goal);
         }
-        promised
+        expected
     }
 
     /// Advances time: operators make progress, and stores report once per second.
@@ -210,17 +210,17 @@ impl Model {
     pub fn step(&mut self, time: Duration) {
         self.observe(time);
         let mut view = self.view();
-        for draft in repair(&view) {
-            view.begin(&draft);
-            self.begin(draft);
+        for candidate in repair(&view) {
+            view.begin(&candidate);
+            self.begin(candidate);
         }
         let room = 256 - self.running.len();
-        let drafts = self.schedulers.plan(&view, room, self.now);
-        assert!(drafts.len() <= room);
-        potential::assert_falls(self, &view, &drafts);
-        for draft in drafts {
-            assert!(!view.busy.contains(&draft.region), "{draft:?} is for a busy region");
-            self.begin(draft);
+        let candidates = self.schedulers.plan(&view, room, self.now);
+        assert!(candidates.len() <= room);
+        potential::assert_falls(self, &view, &candidates);
+        for candidate in candidates {
+            assert!(!view.busy.contains(&candidate.region), "{candidate:?} is for a busy region");
+            self.begin(candidate);
         }
     }
 
@@ -231,16 +231,19 @@ impl Model {
         }
     }
 
-    fn begin(&mut self, draft: Draft) {
-        let truth = &self.truth[&draft.region];
-        assert_ne!(draft.region, SENTINEL, "the sentinel is left alone");
-        assert_eq!(draft.epoch, truth.region.epoch);
-        assert!(!draft.reason.is_empty());
-        self.limits.began(&draft.goal, truth.bytes, self.now);
+    fn begin(&mut self, candidate: OperatorCandidate) {
+        let truth = &self.truth[&candidate.region];
+        assert_ne!(candidate.region, SENTINEL, "the sentinel is left alone");
+        assert_eq!(candidate.epoch, truth.region.epoch);
+        assert!(!candidate.reason.is_empty());
+        self.limits.consume(&candidate.goal, truth.bytes, self.now);
         let next = self.now + Duration::from_millis(200 + self.draw(800));
-        let running = Running { goal: draft.goal.clone(), done: 0, next };
-        assert!(self.running.insert(draft.region, running).is_none(), "one operator per region");
-        self.begun.push(Begun { at: self.now, draft });
+        let running = Running { goal: candidate.goal.clone(), done: 0, next };
+        assert!(
+            self.running.insert(candidate.region, running).is_none(),
+            "one operator per region"
+        );
+        self.started.push(StartedOperator { at: self.now, candidate });
     }
 
     /// Kills a store and moves its leaders to other voters.
@@ -306,17 +309,17 @@ impl Model {
             let full = self.full.insert(store.id);
             let report = ReceivedReport { stats, ..report(store.id.0, full, regions) };
             self.loads.report(&report, self.now);
-            self.alive.heard(&report, self.now);
+            self.alive.last_seen(&report, self.now);
             for info in report.regions {
-                self.tree.offer(info).unwrap();
+                self.tree.insert(info).unwrap();
             }
         }
     }
 }
 
 /// A minimal replica checker: replaces the replicas on stores that are down.
-fn repair(view: &ClusterView) -> Vec<Draft> {
-    let mut drafts = Vec::new();
+fn repair(view: &ClusterView) -> Vec<OperatorCandidate> {
+    let mut candidates = Vec::new();
     let mut view = view.clone();
     let lost: Vec<StoreId> = view
         .stores
@@ -327,21 +330,21 @@ fn repair(view: &ClusterView) -> Vec<Draft> {
     for from in lost {
         let infos: Vec<Arc<RegionStatus>> =
             view.on(from).map(|region| Arc::clone(&region.info)).collect();
-        for info in infos.iter().filter(|info| info.led) {
+        for info in infos.iter().filter(|info| info.leader_reported) {
             if view.busy.contains(&info.region.id) || view.busy.len() >= 64 {
                 continue;
             }
             let Ok(to) = select_target(&view, info, Some(from)) else { continue };
-            let draft = Draft {
+            let candidate = OperatorCandidate {
                 region: info.region.id,
                 epoch: info.region.epoch,
-                goal: Goal::move_replica(from, to),
+                goal: OperatorGoal::move_replica(from, to),
                 by: "replica-checker",
                 reason: format!("{from} is down"),
             };
-            view.begin(&draft);
-            drafts.push(draft);
+            view.begin(&candidate);
+            candidates.push(candidate);
         }
     }
-    drafts
+    candidates
 }

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_placement::core::operators::{Draft, Goal};
+use quorate_placement::core::operators::{OperatorCandidate, OperatorGoal};
 use quorate_placement::core::view::ClusterView;
 use quorate_proto::{RegionId, StoreId};
 
@@ -11,16 +11,16 @@ use super::model::Model;
 
 /// A region's expected stores and leader.
 #[derive(Clone, Debug)]
-pub struct Promised {
+pub struct ExpectedRegion {
     pub stores: BTreeSet<StoreId>,
     pub leader: Option<StoreId>,
     pub bytes: u64,
 }
 
-impl Promised {
-    pub fn follow(&mut self, goal: &Goal) {
+impl ExpectedRegion {
+    pub fn follow(&mut self, goal: &OperatorGoal) {
         match (goal, goal.moves_replica()) {
-            (Goal::TransferLeader { from, to }, _) => {
+            (OperatorGoal::TransferLeader { from, to }, _) => {
                 if self.leader == Some(*from) {
                     self.leader = Some(*to);
                 }
@@ -35,7 +35,7 @@ impl Promised {
     }
 }
 
-type Plan = BTreeMap<RegionId, Promised>;
+type Plan = BTreeMap<RegionId, ExpectedRegion>;
 
 /// (Φ, U, B, L) of the schedulers' (E, Φ, U, B, L). E is 0, since the model evicts no store.
 type Potential = (f64, f64, f64, f64);
@@ -70,30 +70,30 @@ fn potential(model: &Model, plan: &Plan, eligible: &BTreeSet<StoreId>) -> Potent
     let counts: Vec<f64> = sums.values().map(|sum| sum[0]).collect();
     let mean = counts.iter().sum::<f64>() / counts.len().max(1) as f64;
     let tolerated = (mean * model.policy.balance.replicas).floor().max(1.0);
-    let most = counts.iter().copied().fold(f64::MIN, f64::max);
-    let least = counts.iter().copied().fold(f64::MAX, f64::min);
-    let uneven = if most - least <= tolerated { 0.0 } else { squares(0) };
+    let max = counts.iter().copied().fold(f64::MIN, f64::max);
+    let min = counts.iter().copied().fold(f64::MAX, f64::min);
+    let uneven = if max - min <= tolerated { 0.0 } else { squares(0) };
     let phi = hot.values().map(|(lead, replica)| lead * lead + replica * replica).sum();
     (phi, uneven, squares(1), squares(2))
 }
 
 /// Asserts that each operator lowers the potential and does not reduce its region's isolation.
-pub fn assert_falls(model: &Model, view: &ClusterView, drafts: &[Draft]) {
-    if drafts.is_empty() {
+pub fn assert_falls(model: &Model, view: &ClusterView, candidates: &[OperatorCandidate]) {
+    if candidates.is_empty() {
         return;
     }
     let stores = view.stores.iter().filter(|(_, store)| store.is_eligible());
     let eligible: BTreeSet<StoreId> = stores.map(|(id, _)| *id).collect();
-    let mut plan = model.promised();
+    let mut plan = model.expected();
     let mut before = potential(model, &plan, &eligible);
     // A swap is one step made of two operators.
-    for step in drafts.chunk_by(|first, _| first.reason.contains("swapped")) {
-        for draft in step {
-            let promised = plan.get_mut(&draft.region).unwrap();
+    for step in candidates.chunk_by(|first, _| first.reason.contains("swapped")) {
+        for candidate in step {
+            let promised = plan.get_mut(&candidate.region).unwrap();
             let apart = pairs_apart(model, &promised.stores);
-            promised.follow(&draft.goal);
+            promised.follow(&candidate.goal);
             let then = pairs_apart(model, &promised.stores);
-            assert!(then >= apart, "{draft:?} brings replicas from {apart:?} to {then:?}");
+            assert!(then >= apart, "{candidate:?} brings replicas from {apart:?} to {then:?}");
         }
         let after = potential(model, &plan, &eligible);
         assert!(falls(before, after), "{step:?} takes the potential from {before:?} to {after:?}");

@@ -2,9 +2,9 @@
 
 use quorate_placement::core::checker::{CheckResult, boundary};
 use quorate_placement::core::filter::{
-    Filtered, better_isolated, in_words, select_surplus, select_target,
+    FilterReason, better_isolated, describe_filtered, select_surplus, select_target,
 };
-use quorate_placement::core::operators::Goal;
+use quorate_placement::core::operators::OperatorGoal;
 use quorate_placement::core::policy::Policy;
 use quorate_placement::core::rule::RuleSet;
 use quorate_placement::core::stores::StoreState;
@@ -14,14 +14,14 @@ use super::model::{MIB, Model};
 use super::{STEP, even};
 
 #[test]
-fn a_paused_scheduler_says_so_and_drafts_nothing() {
+fn a_paused_scheduler_reports_it_and_proposes_nothing() {
     let mut model = Model::plain(4);
     model.fill(&even(40, MIB));
     for name in ["balance-region", "balance-leader"] {
         model.schedulers.set_paused(name, true).unwrap();
     }
     model.run(1, STEP);
-    assert_eq!(model.begun.len(), 0);
+    assert_eq!(model.started.len(), 0);
     let last: Vec<_> = model.schedulers.list().iter().map(|s| (s.name, s.last.as_str())).collect();
     assert_eq!(
         last,
@@ -36,14 +36,14 @@ fn a_paused_scheduler_says_so_and_drafts_nothing() {
     assert!(unknown.to_string().starts_with("there is no scheduler \"balance\"; there are evict-"));
     model.schedulers.set_paused("balance-region", false).unwrap();
     model.run(5, STEP);
-    let begun = model.begun.len();
-    assert_eq!(model.schedulers.list()[2].begun, begun as u64);
-    assert!(begun > 20 && model.begun.iter().all(|b| b.draft.by == "balance-region"));
+    let begun = model.started.len();
+    assert_eq!(model.schedulers.list()[2].started, begun as u64);
+    assert!(begun > 20 && model.started.iter().all(|b| b.candidate.by == "balance-region"));
     assert_eq!(model.schedulers.list()[2].last, "stores have 30 to 30 replicas, tolerance 1");
 }
 
 #[test]
-fn a_plan_keeps_to_its_room_and_counts_with_what_it_drafted() {
+fn a_round_respects_its_operator_limit() {
     let mut model = Model::plain(4);
     model.fill(&even(40, MIB));
     model.observe(STEP);
@@ -66,8 +66,8 @@ fn leaders_do_not_make_room_for_replicas_that_may_not_move() {
     view.may_move = false;
     assert_eq!(model.schedulers.plan(&view, 100, model.now), []);
     let status = model.schedulers.list().iter().find(|status| status.name == "balance-region");
-    let said = &status.unwrap().last;
-    assert!(said.contains("replica changes require cluster_version 2"), "{said}");
+    let text = &status.unwrap().last;
+    assert!(text.contains("replica changes require cluster_version 2"), "{text}");
 }
 
 #[test]
@@ -77,11 +77,11 @@ fn a_store_that_stops_gives_its_leaders_away() {
     model.observe(STEP);
     let mut view = model.view();
     view.stores.get_mut(&StoreId(1)).unwrap().stopping = true;
-    let drafts = model.schedulers.plan(&view, 100, model.now);
-    assert_eq!(drafts.len(), 10, "all at once, since the store is waiting");
-    for draft in &drafts {
-        assert!(matches!(draft.goal, Goal::TransferLeader { from: StoreId(1), .. }));
-        assert_eq!((draft.by, draft.reason.as_str()), ("evict-leader", "s1 is stopping"));
+    let candidates = model.schedulers.plan(&view, 100, model.now);
+    assert_eq!(candidates.len(), 10, "all at once, since the store is waiting");
+    for candidate in &candidates {
+        assert!(matches!(candidate.goal, OperatorGoal::TransferLeader { from: StoreId(1), .. }));
+        assert_eq!((candidate.by, candidate.reason.as_str()), ("evict-leader", "s1 is stopping"));
     }
 }
 
@@ -107,29 +107,29 @@ fn every_store_that_is_not_eligible_says_why() {
     let info = view.region(RegionId(100)).unwrap().info.clone();
     let filtered = select_target(&view, &info, Some(StoreId(1))).unwrap_err();
     assert_eq!(
-        in_words(&filtered),
+        describe_filtered(&filtered),
         "s1 has a replica already, s2 has a replica already, s3 has a replica already, \
          s4 is Suspect, s5 is stopping, s6 has 80 of 1000 MiB free, s7 is busy with 9 snapshots, \
          s8 has not yet reported the regions it leads"
     );
-    assert!(filtered.contains(&(StoreId(4), Filtered::State(StoreState::Suspect))));
+    assert!(filtered.contains(&(StoreId(4), FilterReason::State(StoreState::Suspect))));
     // The rules require only three voters.
     let more = select_target(&view, &info, None).unwrap_err();
-    assert!(more.contains(&(StoreId(8), Filtered::Unwanted)));
+    assert!(more.contains(&(StoreId(8), FilterReason::RuleMismatch)));
     view.stores.get_mut(&StoreId(8)).unwrap().complete = true;
     assert_eq!(select_target(&view, &info, Some(StoreId(1))), Ok(StoreId(8)));
 }
 
 #[test]
-fn what_was_begun_counts_at_once() {
+fn a_started_operator_counts_at_once() {
     let mut model = Model::plain(5);
     model.fill(&even(12, 50 * MIB));
     model.observe(STEP);
     let mut view = model.view();
     let info = view.region(RegionId(100)).unwrap().info.clone();
     let Ok(first) = select_target(&view, &info, Some(StoreId(1))) else { panic!() };
-    let goal = Goal::move_replica(StoreId(1), first);
-    let draft = quorate_placement::core::operators::Draft {
+    let goal = OperatorGoal::move_replica(StoreId(1), first);
+    let candidate = quorate_placement::core::operators::OperatorCandidate {
         region: info.region.id,
         epoch: info.region.epoch,
         goal,
@@ -137,7 +137,7 @@ fn what_was_begun_counts_at_once() {
         reason: "test".to_owned(),
     };
     let before = view.tallies.of(first);
-    view.begin(&draft);
+    view.begin(&candidate);
     let after = view.tallies.of(first);
     assert_eq!((after.replicas, after.incoming), (before.replicas + 1, before.incoming + 1));
     assert!(after.additions < before.additions);
@@ -174,7 +174,7 @@ fn rules_say_where_replicas_go() {
 }
 
 #[test]
-fn a_voter_that_could_stand_farther_off_is_found() {
+fn a_voter_that_could_be_better_isolated_is_found() {
     let zones: [&[(&str, &str)]; 5] =
         [&[("zone", "a")], &[("zone", "a")], &[("zone", "b")], &[("zone", "c")], &[("zone", "c")]];
     let mut model = Model::new(&zones);
@@ -191,7 +191,7 @@ fn a_voter_that_could_stand_farther_off_is_found() {
     }
     assert_eq!(better_isolated(&view, &infos[0]), None);
     let waits = select_target(&view, &infos[1], Some(StoreId(4))).unwrap_err();
-    assert!(waits.contains(&(StoreId(5), Filtered::Snapshots(9))), "{waits:?}");
+    assert!(waits.contains(&(StoreId(5), FilterReason::Snapshots(9))), "{waits:?}");
     view.stores.get_mut(&StoreId(5)).unwrap().state = StoreState::Down;
     assert_eq!(select_target(&view, &infos[1], Some(StoreId(4))), Ok(StoreId(2)));
 }
@@ -211,8 +211,11 @@ fn a_region_is_split_where_other_rules_begin() {
         view.regions.iter().map(|region| boundary::check(&view, &region.info)).collect();
     let CheckResult::Repair(split) = &verdicts[1] else { panic!("{verdicts:?}") };
     let keys = ["k000001a", "k000001b", "k000001c"].map(bytes::Bytes::from);
-    assert_eq!((split.by, &split.goal), ("split-checker", &Goal::Split { keys: keys.to_vec() }));
-    assert_eq!((&verdicts[0], &verdicts[2]), (&CheckResult::Fine, &CheckResult::Fine));
+    assert_eq!(
+        (split.by, &split.goal),
+        ("split-checker", &OperatorGoal::Split { keys: keys.to_vec() })
+    );
+    assert_eq!((&verdicts[0], &verdicts[2]), (&CheckResult::Healthy, &CheckResult::Healthy));
 }
 
 #[test]

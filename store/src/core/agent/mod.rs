@@ -9,14 +9,14 @@
 //! The agent persists nothing. Lost work is rediscovered from the store's state or ordered again by
 //! placement. All queues are bounded; work that does not fit is dropped and rediscovered likewise.
 
-mod collecting;
-mod expiring;
-mod leaving;
+mod drain;
+mod gc;
 mod orders;
 pub mod placement_time;
 mod replicas;
 mod reports;
 mod splits;
+mod ttl;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,30 +24,31 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_consensus::engine::EngineError;
-use quorate_consensus::multi_raft::{GroupMember, NewGroup, Stranger};
+use quorate_consensus::multi_raft::{GroupMember, NewGroup, UnknownPeer};
 use quorate_consensus::time::Instant;
 use quorate_proto::wire::placement::{SplitIds, StoreOrders, StoreReport};
 use quorate_proto::{NodeId, PeerId, Region, RegionId};
 use quorate_wire::kvrpcpb::LockInfo;
 
-use self::collecting::Collecting;
-use self::expiring::Expiring;
-pub use self::expiring::ExpirySweep;
-use self::leaving::LeaderDrain;
+use self::drain::LeaderDrain;
+use self::gc::GcState;
 use self::orders::AgentProposal;
 use self::placement_time::PlacementTime;
 use self::replicas::Replicas;
-pub use self::replicas::{admit_snapshot, answer_merged};
+pub use self::replicas::{admit_snapshot, merged_response};
 use self::reports::Reports;
 use self::splits::Splits;
 pub use self::splits::{Measurement, SplitCounts, SplitKeys};
+pub use self::ttl::ExpirySweep;
+use self::ttl::TtlState;
 use super::directory::RegionDirectory;
-use super::serving::RequestResult;
+use super::request::RequestResult;
 use super::split::SplitOptions;
-use super::transacting::TxnTask;
+use super::txn_scheduler::TxnTask;
 
 /// Error message for a proposal whose outcome is unknown.
-pub const UNKNOWN: &str = "outcome unknown: the proposal may have been applied; check the region";
+pub const OUTCOME_UNKNOWN: &str =
+    "outcome unknown: the proposal may have been applied; check the region";
 
 /// An input to the [`Agent`].
 #[derive(Debug)]
@@ -60,7 +61,7 @@ pub enum AgentEvent {
     Disconnected(String),
     /// Placement responded to a report or pushed orders.
     Orders(StoreOrders),
-    /// The result of [`AgentEffect::AskRegion`]; `None` if placement does not know the region.
+    /// The result of [`AgentEffect::GetRegion`]; `None` if placement does not know the region.
     Region(RegionId, Result<Option<Region>, String>),
     /// The result of [`AgentEffect::AskSplit`].
     SplitIds(RegionId, Result<Vec<SplitIds>, String>),
@@ -71,15 +72,15 @@ pub enum AgentEvent {
     /// A sweep step found these expired keys.
     Swept(Box<ExpirySweep>, Result<Vec<Bytes>, EngineError>),
     /// The proposal with this call id was applied, or failed for the given reason.
-    Ended(u64, Result<(), String>),
-    /// The result of the [`AgentEffect::Chore`] with this call id.
-    Chore(u64, RequestResult),
-    /// An [`AgentEffect::EndTransactions`] of that region has finished, successfully or not.
-    TransactionsEnded(RegionId),
+    ProposalDone(u64, Result<(), String>),
+    /// The result of the [`AgentEffect::Maintenance`] with this call id.
+    Maintenance(u64, RequestResult),
+    /// An [`AgentEffect::ResolveLocks`] of that region has finished, successfully or not.
+    LocksResolved(RegionId),
     /// A region split, changed its membership or elected the local peer as leader.
     Changed(RegionId),
     /// A Raft message arrived for a peer that this store does not host.
-    Stranger(Stranger),
+    UnknownPeer(UnknownPeer),
     /// The store is shutting down and should drain its leaders by this deadline.
     Stop(Instant),
 }
@@ -95,12 +96,12 @@ pub enum AgentEffect {
     /// Send a report on the stream, in order. The caller fills in the process-level fields.
     Report(Box<StoreReport>),
     /// Ask placement for a region.
-    AskRegion(RegionId),
+    GetRegion(RegionId),
     /// Ask placement for the ids of this many new regions to split off the region.
     AskSplit(Arc<Region>, usize),
     /// Scan regions in the background with [`Measurement::run`].
     Measure(Measurement),
-    /// Propose a command. The result arrives as [`AgentEvent::Ended`].
+    /// Propose a command. The result arrives as [`AgentEvent::ProposalDone`].
     Propose {
         /// The call id that identifies the result.
         call: u64,
@@ -111,7 +112,7 @@ pub enum AgentEffect {
         /// Whether to suspend the leader lease until the command is applied.
         suspends_lease: bool,
     },
-    /// Propose a membership change. The result arrives as [`AgentEvent::Ended`].
+    /// Propose a membership change. The result arrives as [`AgentEvent::ProposalDone`].
     ChangeMembers {
         /// The call id that identifies the result.
         call: u64,
@@ -122,11 +123,11 @@ pub enum AgentEffect {
         /// The encoded command.
         command: Bytes,
     },
-    /// Run an internal transactional task. The result arrives as [`AgentEvent::Chore`].
-    Chore(u64, Box<TxnTask>),
+    /// Run an internal transactional task. The result arrives as [`AgentEvent::Maintenance`].
+    Maintenance(u64, Box<TxnTask>),
     /// Check the status of the transactions that hold these expired locks, and resolve the locks.
-    /// [`AgentEvent::TransactionsEnded`] starts the next batch, which finds any leftovers again.
-    EndTransactions(RegionId, Vec<LockInfo>),
+    /// [`AgentEvent::LocksResolved`] starts the next batch, which finds any leftovers again.
+    ResolveLocks(RegionId, Vec<LockInfo>),
     /// Transfer the region's leadership to this node.
     TransferLeader(RegionId, NodeId),
     /// Start hosting a Raft group.
@@ -134,7 +135,7 @@ pub enum AgentEffect {
     /// Permanently remove a local replica.
     Destroy(RegionId, PeerId),
     /// The leader drain has ended, with this many leaders remaining.
-    HandedOver(usize),
+    LeadersDrained(usize),
 }
 
 /// Intervals, timeouts and limits of the [`Agent`].
@@ -189,9 +190,9 @@ pub struct Agent {
     call: u64,
     splits: Splits,
     replicas: Replicas,
-    collecting: Collecting,
-    expiring: Expiring,
-    leaving: Option<LeaderDrain>,
+    gc: GcState,
+    ttl: TtlState,
+    drain: Option<LeaderDrain>,
     effects: Vec<AgentEffect>,
 }
 
@@ -211,9 +212,9 @@ impl Agent {
             call: 0,
             splits: Splits::default(),
             replicas: Replicas::default(),
-            collecting: Collecting::default(),
-            expiring: Expiring::default(),
-            leaving: None,
+            gc: GcState::default(),
+            ttl: TtlState::default(),
+            drain: None,
             effects: Vec::new(),
         }
     }
@@ -224,35 +225,35 @@ impl Agent {
             AgentEvent::Tick => {}
             AgentEvent::Connected => self.connected(now),
             AgentEvent::Disconnected(why) => self.disconnected(&why, now),
-            AgentEvent::Orders(orders) => self.hear(orders, now),
-            AgentEvent::Region(region, answer) => self.found(region, answer),
-            AgentEvent::SplitIds(region, answer) => self.split_with(region, answer, now),
-            AgentEvent::Measured(plans) => self.split_grown(plans, now),
-            AgentEvent::Halved(region, keys) => self.cut(region, keys, now),
-            AgentEvent::Swept(sweep, keys) => self.swept(sweep, keys, now),
-            AgentEvent::Ended(call, result) => self.ended(call, result, now),
-            AgentEvent::Chore(call, answer) => self.collected(call, answer, now),
-            AgentEvent::TransactionsEnded(region) => self.transactions_ended(region),
-            AgentEvent::Changed(region) => self.reports.nudge(region),
-            AgentEvent::Stranger(stranger) => self.meet(&stranger),
+            AgentEvent::Orders(orders) => self.on_orders(orders, now),
+            AgentEvent::Region(region, answer) => self.on_region_lookup(region, answer),
+            AgentEvent::SplitIds(region, answer) => self.on_split_ids(region, answer, now),
+            AgentEvent::Measured(plans) => self.on_size_check(plans, now),
+            AgentEvent::Halved(region, keys) => self.on_split_keys(region, keys, now),
+            AgentEvent::Swept(sweep, keys) => self.on_sweep_step(sweep, keys, now),
+            AgentEvent::ProposalDone(call, result) => self.on_proposal_done(call, result, now),
+            AgentEvent::Maintenance(call, answer) => self.on_gc_task_done(call, answer, now),
+            AgentEvent::LocksResolved(region) => self.on_locks_resolved(region),
+            AgentEvent::Changed(region) => self.reports.report_soon(region),
+            AgentEvent::UnknownPeer(unknown_peer) => self.on_unknown_peer(&unknown_peer),
             AgentEvent::Stop(deadline) => self.stop(deadline, now),
         }
-        self.expire(now);
-        self.hand_over(now);
-        self.split_what_is_due(now);
-        self.ask_about_replicas(now);
-        self.collect(now);
-        self.pass_time(now);
+        self.expire_proposals(now);
+        self.drain_leaders(now);
+        self.schedule_splits(now);
+        self.check_replicas(now);
+        self.schedule_gc(now);
+        self.schedule_upkeep(now);
         // Report last, to include the changes made above.
-        self.tell(now);
+        self.send_reports(now);
         std::mem::take(&mut self.effects)
     }
 
     /// Returns when the next tick is due, which is always after the last step.
     pub fn due(&self) -> Instant {
-        let leaving = self.leaving.as_ref().map(LeaderDrain::due);
-        let looks = [self.splits.due(), self.replicas.due(), self.reports.due(&self.options)];
-        looks.into_iter().chain([self.collecting.due()]).chain(leaving).min().unwrap_or_default()
+        let drain = self.drain.as_ref().map(LeaderDrain::due);
+        let deadlines = [self.splits.due(), self.replicas.due(), self.reports.due(&self.options)];
+        deadlines.into_iter().chain([self.gc.due()]).chain(drain).min().unwrap_or_default()
     }
 
     /// Returns the split counters since process start.

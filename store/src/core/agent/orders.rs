@@ -14,21 +14,21 @@ use quorate_proto::wire::placement::order::Step;
 use quorate_proto::wire::placement::{self as wire, DestroyPeerStep};
 use quorate_proto::{Epoch, PeerId, RegionId, StoreId};
 
-use super::{Agent, AgentEffect, UNKNOWN};
+use super::{Agent, AgentEffect, OUTCOME_UNKNOWN};
 use crate::core::RegionError;
-use crate::core::directory::Admitted;
+use crate::core::directory::AdmittedRegion;
 use crate::core::merge::{self, MergeError};
 use crate::core::peers::{self, PeersPlan};
 
 /// Time after which a proposal's outcome counts as unknown.
-const PATIENCE: Duration = Duration::from_secs(10);
+const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A proposal in flight.
 #[derive(Debug)]
 pub(super) struct AgentProposal {
     region: RegionId,
     purpose: ProposalPurpose,
-    until: Instant,
+    deadline: Instant,
 }
 
 /// The reason for a proposal.
@@ -44,19 +44,19 @@ pub(super) enum ProposalPurpose {
 
 /// The reason why an order is not executed.
 #[derive(Debug)]
-enum Dropped {
+enum OrderError {
     /// The order is stale. Placement learns the current state with the next report at the latest.
-    Overtaken(String),
+    Stale(String),
     /// The order violates a rule.
     Refused(String),
 }
 
-fn refused(why: impl Display) -> Dropped {
-    Dropped::Refused(why.to_string())
+fn refused(why: impl Display) -> OrderError {
+    OrderError::Refused(why.to_string())
 }
 
 /// Returns the region that a step targets and the epoch that it expects.
-fn aim(step: &Step) -> (RegionId, Option<RegionEpoch>) {
+fn step_target(step: &Step) -> (RegionId, Option<RegionEpoch>) {
     let (region, epoch) = match step {
         Step::TransferLeader(step) => (step.region_id, step.epoch),
         Step::Split(step) => (step.region_id, step.epoch),
@@ -74,7 +74,7 @@ impl Agent {
     pub(super) fn order(&mut self, order: wire::Order, now: Instant) {
         let wire::Order { operator_id: operator, reason, step } = order;
         let (region, done) = match step {
-            Some(step) => (aim(&step).0, self.carry_out(operator, step, now)),
+            Some(step) => (step_target(&step).0, self.execute(operator, step, now)),
             None => {
                 let unknown = "order type is not supported by this store's version";
                 (RegionId(0), Err(refused(unknown)))
@@ -82,32 +82,32 @@ impl Agent {
         };
         match done {
             Ok(what) => tracing::info!(operator, %region, reason, "{what}"),
-            Err(Dropped::Overtaken(why)) => tracing::debug!(operator, why, "dropped stale order"),
-            Err(Dropped::Refused(why)) => self.reports.refuse(operator, region, why),
+            Err(OrderError::Stale(why)) => tracing::debug!(operator, why, "dropped stale order"),
+            Err(OrderError::Refused(why)) => self.reports.refuse(operator, region, why),
         }
     }
 
     /// Starts executing a step and returns a description for the log.
-    fn carry_out(
+    fn execute(
         &mut self,
         operator: u64,
         step: Step,
         now: Instant,
-    ) -> Result<&'static str, Dropped> {
-        let (id, epoch) = aim(&step);
+    ) -> Result<&'static str, OrderError> {
+        let (id, epoch) = step_target(&step);
         let epoch = epoch.ok_or_else(|| refused(format!("the order names no epoch of {id}")))?;
         let epoch = Epoch::from(epoch);
         if let Step::DestroyPeer(step) = &step {
             return self.destroy(step, epoch);
         }
-        let overtaken = |why: &str| Dropped::Overtaken(format!("{id} {why}"));
-        let local = self.directory.get(id).ok_or_else(|| overtaken("is not on this store"))?;
-        let region = local.replicated().ok_or_else(|| overtaken("has no data here yet"))?;
+        let stale = |why: &str| OrderError::Stale(format!("{id} {why}"));
+        let local = self.directory.get(id).ok_or_else(|| stale("is not on this store"))?;
+        let region = local.replicated().ok_or_else(|| stale("has no data here yet"))?;
         if epoch != region.epoch {
-            return Err(overtaken("has a different epoch"));
+            return Err(stale("has a different epoch"));
         }
         if !local.view().is_leader() {
-            return Err(overtaken("is led by another store"));
+            return Err(stale("is led by another store"));
         }
         let time_ms = self.time.at(now);
         let (command, suspends_lease) = match step {
@@ -123,14 +123,14 @@ impl Agent {
                 if local.merging().is_some() {
                     return Err(refused(RegionError::Merging(id)));
                 }
-                self.split_on_order(operator, Admitted { local, region }, step.keys)
+                self.split_on_order(operator, AdmittedRegion { local, region }, step.keys)
                     .map_err(refused)?;
                 return Ok("split requested");
             }
             Step::ChangePeers(step) => {
                 let unknown = "membership change type is not supported by this store's version";
                 let change = step.change.ok_or_else(|| refused(unknown))?;
-                let admitted = Admitted { local, region };
+                let admitted = AdmittedRegion { local, region };
                 match peers::plan(&admitted, &change, time_ms).map_err(refused)? {
                     PeersPlan::Change { members, command } => {
                         let call = self.propose(id, ProposalPurpose::Order(operator), now);
@@ -138,7 +138,7 @@ impl Agent {
                             AgentEffect::ChangeMembers { call, region: id, members, command };
                         self.effects.push(change);
                     }
-                    PeersPlan::HandOver(to) => {
+                    PeersPlan::TransferLeader(to) => {
                         self.effects.push(AgentEffect::TransferLeader(id, to.into()));
                     }
                 }
@@ -161,9 +161,13 @@ impl Agent {
     }
 
     /// Destroys a replica that was removed from its region's configuration.
-    fn destroy(&mut self, step: &DestroyPeerStep, epoch: Epoch) -> Result<&'static str, Dropped> {
+    fn destroy(
+        &mut self,
+        step: &DestroyPeerStep,
+        epoch: Epoch,
+    ) -> Result<&'static str, OrderError> {
         let (id, peer) = (RegionId(step.region_id), PeerId(step.peer_id));
-        let gone = || Dropped::Overtaken(format!("{peer} of {id} is not on this store"));
+        let gone = || OrderError::Stale(format!("{peer} of {id} is not on this store"));
         let local = self.directory.get(id).filter(|local| local.peer() == peer).ok_or_else(gone)?;
         if !peers::was_removed(&local, epoch) {
             let newer = "has a configuration at least as new as the order's";
@@ -181,42 +185,45 @@ impl Agent {
         now: Instant,
     ) -> u64 {
         self.call += 1;
-        self.proposals.insert(self.call, AgentProposal { region, purpose, until: now + PATIENCE });
+        self.proposals
+            .insert(self.call, AgentProposal { region, purpose, deadline: now + PROPOSAL_TIMEOUT });
         self.call
     }
 
     /// Handles a proposal's result and queues any report to placement.
-    pub(super) fn ended(&mut self, call: u64, result: Result<(), String>, now: Instant) {
+    pub(super) fn on_proposal_done(&mut self, call: u64, result: Result<(), String>, now: Instant) {
         // The result may arrive after the proposal has timed out.
         let Some(AgentProposal { region, purpose, .. }) = self.proposals.remove(&call) else {
             return;
         };
         if result.is_ok() && !matches!(purpose, ProposalPurpose::Upkeep) {
-            self.reports.nudge(region);
+            self.reports.report_soon(region);
         }
         match (purpose, result) {
-            (ProposalPurpose::Split(parts), result) => self.split_ended(region, parts, result, now),
+            (ProposalPurpose::Split(parts), result) => {
+                self.on_split_done(region, parts, result, now)
+            }
             (ProposalPurpose::Order(operator), Err(why)) => {
                 self.reports.refuse(operator, region, why)
             }
             (ProposalPurpose::Order(_), Ok(())) => {}
-            (ProposalPurpose::Upkeep, result) => self.upkeep_ended(region, result.is_ok(), now),
+            (ProposalPurpose::Upkeep, result) => self.on_upkeep_done(region, result.is_ok(), now),
         }
     }
 
     /// Fails timed-out proposals with an unknown outcome.
-    pub(super) fn expire(&mut self, now: Instant) {
-        while let Some(first) = self.proposals.first_entry().filter(|it| it.get().until <= now) {
+    pub(super) fn expire_proposals(&mut self, now: Instant) {
+        while let Some(first) = self.proposals.first_entry().filter(|it| it.get().deadline <= now) {
             let call = *first.key();
-            self.ended(call, Err(UNKNOWN.to_owned()), now);
+            self.on_proposal_done(call, Err(OUTCOME_UNKNOWN.to_owned()), now);
         }
     }
 }
 
-fn checked(command: Result<Bytes, MergeError>) -> Result<Bytes, Dropped> {
+fn checked(command: Result<Bytes, MergeError>) -> Result<Bytes, OrderError> {
     command.map_err(|error| match error {
         // This store merely lags; placement will repeat the order.
-        MergeError::NotYet { .. } => Dropped::Overtaken(error.to_string()),
+        MergeError::NotYet { .. } => OrderError::Stale(error.to_string()),
         MergeError::Rule { .. } | MergeError::Region(_) | MergeError::Command(_) => refused(error),
     })
 }

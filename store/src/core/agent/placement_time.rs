@@ -10,11 +10,11 @@ use parking_lot::Mutex;
 use quorate_consensus::time::Instant;
 
 /// Maximum number of requests whose send times are remembered.
-const ASKED: usize = 64;
+const MAX_PENDING_REQUESTS: usize = 64;
 /// Number of recent responses; the one with the least delay gives the lower bound. Kept small
 /// because placement slows its clock after running ahead, and all stores must follow it to agree on
 /// the age of each other's closed timestamps.
-const RECENT: usize = 8;
+const RECENT_SAMPLES: usize = 8;
 
 /// Milliseconds since the Unix epoch by placement's clock.
 #[derive(Debug, Default)]
@@ -26,32 +26,32 @@ pub struct PlacementTime {
     /// The lower bound implied by each recent response.
     recent: Mutex<VecDeque<u64>>,
     /// Sequence numbers and send times of requests.
-    asked: Mutex<VecDeque<(u64, Instant)>>,
+    requests: Mutex<VecDeque<(u64, Instant)>>,
 }
 
 impl PlacementTime {
     /// Records the send time of request `number`.
-    pub fn ask(&self, number: u64, now: Instant) {
-        let mut asked = self.asked.lock();
-        if asked.len() == ASKED {
-            asked.pop_front();
+    pub fn on_request_sent(&self, number: u64, now: Instant) {
+        let mut requests = self.requests.lock();
+        if requests.len() == MAX_PENDING_REQUESTS {
+            requests.pop_front();
         }
-        asked.push_back((number, now));
+        requests.push_back((number, now));
     }
 
     /// Records that the response to request `number` arrived at `now` and carried `time_ms`.
-    pub fn learn(&self, number: u64, time_ms: u64, now: Instant) {
+    pub fn on_response(&self, number: u64, time_ms: u64, now: Instant) {
         let earliest = time_ms.saturating_sub(now.0 / 1_000_000);
         let mut recent = self.recent.lock();
-        if recent.len() == RECENT {
+        if recent.len() == RECENT_SAMPLES {
             recent.pop_front();
         }
         recent.push_back(earliest);
         let quickest = recent.iter().copied().max().unwrap_or(earliest);
         self.origin_ms.store(quickest, Ordering::Relaxed);
         // Matching an older request with the same number only loosens the upper bound.
-        let asked = self.asked.lock();
-        let sent = asked.iter().rev().find(|(known, _)| *known == number).map(|(_, sent)| *sent);
+        let requests = self.requests.lock();
+        let sent = requests.iter().rev().find(|(known, _)| *known == number).map(|(_, sent)| *sent);
         if let Some(sent) = sent {
             // Use the newest response: placement's clock may have jumped ahead.
             let latest = (time_ms + 1).saturating_sub(sent.0 / 1_000_000);
@@ -84,29 +84,29 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_time_runs_on_between_answers_and_never_back() {
+    fn time_advances_monotonically_between_responses() {
         let time = PlacementTime::default();
         assert_eq!(time.at(Instant::from_millis(50)), 0, "unknown yet");
-        time.learn(1, 1_000_000, Instant::from_millis(100));
+        time.on_response(1, 1_000_000, Instant::from_millis(100));
         assert_eq!(time.at(Instant::from_millis(350)), 1_000_250);
-        time.learn(2, 1_000_100, Instant::from_millis(400));
+        time.on_response(2, 1_000_100, Instant::from_millis(400));
         assert_eq!(time.at(Instant::from_millis(400)), 1_000_300, "a slow response is ignored");
-        time.learn(3, 2_000_000, Instant::from_millis(500));
+        time.on_response(3, 2_000_000, Instant::from_millis(500));
         assert_eq!(time.at(Instant::from_millis(500)), 2_000_000);
     }
 
     #[test]
-    fn one_that_knows_placement_for_long_agrees_with_one_that_does_not() {
+    fn old_and_new_stores_agree_on_the_time() {
         let (old, new) = (PlacementTime::default(), PlacementTime::default());
         // After a failover, placement's clock is 3 s ahead and runs slow until that is corrected.
         for second in 0..300u64 {
             let now = Instant::from_millis(1_000 * second);
             let clock = 1_000_000 + 1_000 * second + 3_000 - (1_000 * second / 64).min(3_000);
-            old.ask(second, now);
-            old.learn(second, clock, now);
+            old.on_request_sent(second, now);
+            old.on_response(second, clock, now);
             if second >= 290 {
-                new.ask(second, now);
-                new.learn(second, clock, now);
+                new.on_request_sent(second, now);
+                new.on_response(second, clock, now);
             }
         }
         let now = Instant::from_millis(300_000);
@@ -117,18 +117,18 @@ mod tests {
     fn placement_s_clock_lies_between_two_readings() {
         let time = PlacementTime::default();
         assert_eq!(time.latest(Instant::from_millis(50)), 0, "unknown yet");
-        time.ask(1, Instant::from_millis(100));
+        time.on_request_sent(1, Instant::from_millis(100));
         // Placement read its clock between 100 and 180.
-        time.learn(1, 1_000_000, Instant::from_millis(180));
+        time.on_response(1, 1_000_000, Instant::from_millis(180));
         let now = Instant::from_millis(200);
         assert_eq!((time.at(now), time.latest(now)), (1_000_020, 1_000_101));
         // The clock jumped ahead, and both bounds follow.
-        time.ask(2, Instant::from_millis(300));
-        time.learn(2, 5_000_000, Instant::from_millis(310));
+        time.on_request_sent(2, Instant::from_millis(300));
+        time.on_response(2, 5_000_000, Instant::from_millis(310));
         let now = Instant::from_millis(310);
         assert_eq!((time.at(now), time.latest(now)), (5_000_000, 5_000_011));
         // A response that matches no request updates only the lower bound.
-        time.learn(9, 5_000_500, Instant::from_millis(320));
+        time.on_response(9, 5_000_500, Instant::from_millis(320));
         let now = Instant::from_millis(320);
         assert_eq!((time.at(now), time.latest(now)), (5_000_500, 5_000_500));
     }

@@ -16,7 +16,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use quorate_consensus::multi_raft::{OutgoingMessage, Stranger};
+use quorate_consensus::multi_raft::{OutgoingMessage, UnknownPeer};
 use quorate_consensus::time::Instant;
 use quorate_proto::wire::peer::Envelope;
 use quorate_proto::{PeerId, Region, RegionId};
@@ -27,75 +27,80 @@ use crate::core::peers;
 use crate::core::snapshot::parse_state;
 
 /// Number of scans over all replicas per leader-silence timeout.
-const LOOKS: u32 = 5;
+const CHECKS_PER_TIMEOUT: u32 = 5;
 /// Maximum number of queued lookups. Further unknown peers are ignored until their next message.
-const WAITING: usize = 1_024;
+const MAX_QUEUED_LOOKUPS: usize = 1_024;
 /// Maximum number of leaderless replicas queued per scan.
-const LOST: usize = 64;
+const MAX_STALE_PER_CHECK: usize = 64;
 /// Maximum number of lookups in flight.
-const QUESTIONS: usize = 4;
+const MAX_CONCURRENT_LOOKUPS: usize = 4;
 
 /// Region lookups in placement, each with the unknown peer that triggered it, if any.
 #[derive(Debug, Default)]
 pub(super) struct Replicas {
     waiting: BTreeMap<RegionId, Option<PeerId>>,
-    asked: BTreeMap<RegionId, Option<PeerId>>,
+    in_flight: BTreeMap<RegionId, Option<PeerId>>,
     /// Leaderless replicas that were looked up recently.
-    lost: BTreeMap<RegionId, Instant>,
-    look: Instant,
+    recently_checked: BTreeMap<RegionId, Instant>,
+    next_check: Instant,
 }
 
 impl Replicas {
     pub(super) fn due(&self) -> Instant {
-        self.look
+        self.next_check
     }
 }
 
 impl Agent {
     /// Queues a lookup for an unknown peer. Dropping one is safe because the sender retries.
-    pub(super) fn meet(&mut self, stranger: &Stranger) {
-        let (region, peer) = (stranger.group, stranger.peer);
-        let Replicas { waiting, asked, .. } = &mut self.replicas;
-        let fits = waiting.len() < WAITING || waiting.contains_key(&region);
-        if fits && !stranger.asks && !asked.contains_key(&region) {
+    pub(super) fn on_unknown_peer(&mut self, unknown_peer: &UnknownPeer) {
+        let (region, peer) = (unknown_peer.group, unknown_peer.peer);
+        let Replicas { waiting, in_flight, .. } = &mut self.replicas;
+        let fits = waiting.len() < MAX_QUEUED_LOOKUPS || waiting.contains_key(&region);
+        if fits && !unknown_peer.is_probe && !in_flight.contains_key(&region) {
             let known = waiting.entry(region).or_default();
             *known = (*known).max(Some(peer));
         }
     }
 
-    pub(super) fn ask_about_replicas(&mut self, now: Instant) {
-        let Replicas { waiting, asked, lost, look } = &mut self.replicas;
-        if now >= *look {
+    pub(super) fn check_replicas(&mut self, now: Instant) {
+        let Replicas { waiting, in_flight, recently_checked, next_check } = &mut self.replicas;
+        if now >= *next_check {
             let silence = self.options.leader_silence;
-            *look = now + silence / LOOKS;
-            lost.retain(|_, at| now.since(*at) < silence);
+            *next_check = now + silence / CHECKS_PER_TIMEOUT;
+            recently_checked.retain(|_, at| now.since(*at) < silence);
             let silent = |local: &Arc<LocalRegion>| {
-                local.view().silent_since().is_some_and(|since| now.since(since) >= silence)
+                local.view().unresponsive_since().is_some_and(|since| now.since(since) >= silence)
             };
             let all = self.directory.hosted().into_iter().filter(silent).map(|local| local.id());
-            let is_due = |id: &RegionId| !lost.contains_key(id) && !asked.contains_key(id);
-            let due: Vec<RegionId> = all.filter(is_due).take(LOST).collect();
+            let is_due =
+                |id: &RegionId| !recently_checked.contains_key(id) && !in_flight.contains_key(id);
+            let due: Vec<RegionId> = all.filter(is_due).take(MAX_STALE_PER_CHECK).collect();
             for id in due {
-                lost.insert(id, now);
+                recently_checked.insert(id, now);
                 waiting.entry(id).or_default();
             }
         }
-        while asked.len() < QUESTIONS
+        while in_flight.len() < MAX_CONCURRENT_LOOKUPS
             && let Some((id, peer)) = waiting.pop_first()
         {
-            asked.insert(id, peer);
-            self.effects.push(AgentEffect::AskRegion(id));
+            in_flight.insert(id, peer);
+            self.effects.push(AgentEffect::GetRegion(id));
         }
     }
 
     /// Handles the result of a region lookup.
-    pub(super) fn found(&mut self, id: RegionId, answer: Result<Option<Region>, String>) {
-        let stranger = self.replicas.asked.remove(&id).flatten();
-        let region = match answer {
+    pub(super) fn on_region_lookup(
+        &mut self,
+        id: RegionId,
+        result: Result<Option<Region>, String>,
+    ) {
+        let unknown_peer = self.replicas.in_flight.remove(&id).flatten();
+        let region = match result {
             Ok(Some(region)) => region,
             Ok(None) => {
                 tracing::debug!(region = %id, "region not found in placement");
-                return self.reports.nudge(id);
+                return self.reports.report_soon(id);
             }
             Err(why) => {
                 tracing::debug!(region = %id, why, "region lookup failed");
@@ -109,7 +114,7 @@ impl Agent {
             tracing::info!(region = %id, %peer, ?epoch, "destroying removed replica");
             // A replacement peer can be created when the next message for it arrives.
             self.effects.push(AgentEffect::Destroy(id, peer));
-        } else if let Some(peer) = stranger {
+        } else if let Some(peer) = unknown_peer {
             match self.directory.admit_peer(&region, peer) {
                 PeerAdmission::Create(group) => {
                     tracing::info!(region = %id, %peer, "creating missing replica");
@@ -126,10 +131,13 @@ impl Agent {
 
 /// Returns the response to a Raft message for a region that was merged away. Callable from any
 /// thread. If it returns `None`, pass the message to the agent as
-/// [`super::AgentEvent::Stranger`].
-pub fn answer_merged(directory: &RegionDirectory, stranger: &Stranger) -> Option<OutgoingMessage> {
-    let gone = directory.merged_into(stranger.group)?;
-    Some(stranger.answer_merged(gone.into, gone.region.as_ref().into()))
+/// [`super::AgentEvent::UnknownPeer`].
+pub fn merged_response(
+    directory: &RegionDirectory,
+    unknown_peer: &UnknownPeer,
+) -> Option<OutgoingMessage> {
+    let merged = directory.merged_into(unknown_peer.group)?;
+    Some(unknown_peer.merged_response(merged.into, merged.region.as_ref().into()))
 }
 
 /// Checks that an incoming snapshot's region does not conflict with local regions. Callable from

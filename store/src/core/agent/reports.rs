@@ -14,24 +14,24 @@ use quorate_proto::RegionId;
 use quorate_proto::limits::{KNOWN_VERSION, MAX_FRAME_BYTES};
 use quorate_proto::wire::placement::{OrderRefusal, RegionReport, StoreOrders, StoreReport};
 
-use super::super::patience::Patience;
+use super::super::backoff::Backoff;
 use super::{Agent, AgentEffect, AgentOptions};
 use crate::core::directory::LocalRegion;
-use crate::core::hosted::{unheard, unled};
-use crate::core::report::{Regions, Reporter};
+use crate::core::follower_report::{leaderless_region, leaderless_replica};
+use crate::core::report::{RegionReports, Reporter};
 
 /// Maximum regions and bytes per message. Keys can be long and placement rejects messages above
 /// [`MAX_FRAME_BYTES`], half of which is left for the other fields.
-const REGIONS_A_MESSAGE: usize = 4_096;
-const BYTES_A_MESSAGE: usize = MAX_FRAME_BYTES / 2;
+const MAX_REGIONS_PER_MESSAGE: usize = 4_096;
+const MAX_BYTES_PER_MESSAGE: usize = MAX_FRAME_BYTES / 2;
 /// Minimum interval between immediate reports. Many elections can finish at once, and a merge
 /// source is polled until all its replicas have its log.
-const GATHERING: Duration = Duration::from_millis(20);
+const MIN_URGENT_INTERVAL: Duration = Duration::from_millis(20);
 /// Longest time without any report, whatever the report interval: placement detects a paused store
 /// by missing reports.
 const KEEPALIVE: Duration = Duration::from_secs(1);
 /// Maximum refusals kept for the next report. Placement detects the rest by operator timeouts.
-const REFUSALS: usize = 1_024;
+const MAX_REFUSALS: usize = 1_024;
 
 #[derive(Debug, Clone, Copy)]
 enum ReportStream {
@@ -40,7 +40,7 @@ enum ReportStream {
     Opening,
     Open {
         since: Instant,
-        heard: Instant,
+        last_seen: Instant,
         /// When the next regular report is due.
         next: Instant,
         /// The earliest time for the next immediate report.
@@ -59,15 +59,15 @@ impl Default for ReportStream {
 pub(super) struct Reports {
     reporter: Reporter,
     stream: ReportStream,
-    patience: Patience,
+    backoff: Backoff,
     /// Sequence number of the last report. It continues across streams, so that a late response is
     /// never matched to the wrong report.
     sequence: u64,
     /// When the last report was sent.
     sent: Instant,
     /// Sequence number of the last report that placement responded to.
-    answered: u64,
-    nudged: BTreeSet<RegionId>,
+    acknowledged: u64,
+    expedited: BTreeSet<RegionId>,
     refusals: Vec<OrderRefusal>,
     /// The store is shutting down and should receive no leaders.
     stopping: bool,
@@ -77,14 +77,14 @@ pub(super) struct Reports {
 
 impl Reports {
     /// Schedules an immediate report of the region.
-    pub(super) fn nudge(&mut self, region: RegionId) {
-        self.nudged.insert(region);
+    pub(super) fn report_soon(&mut self, region: RegionId) {
+        self.expedited.insert(region);
     }
 
     /// Queues a report that an order was refused or failed.
     pub(super) fn refuse(&mut self, operator_id: u64, region: RegionId, reason: String) {
         tracing::info!(operator = operator_id, %region, reason, "refused an order");
-        if self.refusals.len() < REFUSALS {
+        if self.refusals.len() < MAX_REFUSALS {
             self.refusals.push(OrderRefusal { operator_id, region_id: region.0, reason });
         }
     }
@@ -93,24 +93,24 @@ impl Reports {
         (self.stopping, self.urgent) = (true, true);
     }
 
-    fn has_news(&self) -> bool {
-        !self.nudged.is_empty() || !self.refusals.is_empty() || self.urgent
+    fn has_urgent(&self) -> bool {
+        !self.expedited.is_empty() || !self.refusals.is_empty() || self.urgent
     }
 
     pub(super) fn due(&self, options: &AgentOptions) -> Instant {
         match self.stream {
             ReportStream::Broken(again) => again,
             ReportStream::Opening => Instant(u64::MAX),
-            ReportStream::Open { heard, next, soonest, .. } => {
-                let next = next.min(heard + silence(options)).min(self.sent + KEEPALIVE);
-                if self.has_news() { next.min(soonest) } else { next }
+            ReportStream::Open { last_seen, next, soonest, .. } => {
+                let next = next.min(last_seen + idle_timeout(options)).min(self.sent + KEEPALIVE);
+                if self.has_urgent() { next.min(soonest) } else { next }
             }
         }
     }
 }
 
 /// Returns the idle timeout of the stream.
-fn silence(options: &AgentOptions) -> Duration {
+fn idle_timeout(options: &AgentOptions) -> Duration {
     options.stream_silence.max(options.report_interval * 5)
 }
 
@@ -118,7 +118,7 @@ impl Agent {
     /// Starts a new stream with a full report.
     pub(super) fn connected(&mut self, now: Instant) {
         self.reports.stream =
-            ReportStream::Open { since: now, heard: now, next: now, soonest: now };
+            ReportStream::Open { since: now, last_seen: now, next: now, soonest: now };
         self.reports.reporter.restart();
     }
 
@@ -127,24 +127,24 @@ impl Agent {
         if let ReportStream::Open { since, .. } = reports.stream {
             self.effects.push(AgentEffect::Disconnect);
             if now.since(since) > self.options.stream_silence {
-                reports.patience = Patience::default();
+                reports.backoff = Backoff::default();
             }
         }
-        let pause = reports.patience.after(why, self.options.reconnect_pauses, now);
+        let pause = reports.backoff.next_delay(why, self.options.reconnect_pauses, now);
         reports.stream = ReportStream::Broken(now + pause);
     }
 
     /// Takes the time and safe points from placement's message and executes its orders.
-    pub(super) fn hear(&mut self, orders: StoreOrders, now: Instant) {
-        if let ReportStream::Open { heard, .. } = &mut self.reports.stream {
-            *heard = now;
+    pub(super) fn on_orders(&mut self, orders: StoreOrders, now: Instant) {
+        if let ReportStream::Open { last_seen, .. } = &mut self.reports.stream {
+            *last_seen = now;
         }
-        self.reports.answered = self.reports.answered.max(orders.sequence);
+        self.reports.acknowledged = self.reports.acknowledged.max(orders.sequence);
         if orders.time_ms > 0 {
-            self.time.learn(orders.sequence, orders.time_ms, now);
+            self.time.on_response(orders.sequence, orders.time_ms, now);
         }
         if let Some(points) = orders.safe_points {
-            self.hear_safe_points(points);
+            self.on_safe_points(points);
         }
         for order in orders.orders {
             self.order(order, now);
@@ -152,26 +152,26 @@ impl Agent {
     }
 
     /// Sends the reports that are due, and reconnects or times out the stream if necessary.
-    pub(super) fn tell(&mut self, now: Instant) {
-        let has_news = self.reports.has_news();
-        let (silent, regular, nudged) = match &mut self.reports.stream {
+    pub(super) fn send_reports(&mut self, now: Instant) {
+        let has_urgent = self.reports.has_urgent();
+        let (silent, regular, expedited) = match &mut self.reports.stream {
             ReportStream::Broken(again) if now >= *again => {
                 self.reports.stream = ReportStream::Opening;
                 return self.effects.push(AgentEffect::Connect);
             }
             ReportStream::Broken(_) | ReportStream::Opening => return,
-            ReportStream::Open { heard, next, soonest, .. } => {
-                let (regular, nudged) = (now >= *next, has_news && now >= *soonest);
+            ReportStream::Open { last_seen, next, soonest, .. } => {
+                let (regular, expedited) = (now >= *next, has_urgent && now >= *soonest);
                 if regular {
                     *next = now + self.options.report_interval;
                 }
-                if nudged {
-                    *soonest = now + GATHERING;
+                if expedited {
+                    *soonest = now + MIN_URGENT_INTERVAL;
                 }
-                (now.since(*heard), regular, nudged)
+                (now.since(*last_seen), regular, expedited)
             }
         };
-        if silent >= silence(&self.options) {
+        if silent >= idle_timeout(&self.options) {
             let why = format!("the stream to placement ended: no response for {silent:?}");
             return self.disconnected(&why, now);
         }
@@ -179,48 +179,48 @@ impl Agent {
             let regions = self.reports.reporter.report(&self.directory, now);
             self.send(regions, now);
         }
-        if nudged {
-            self.tell_news(now);
+        if expedited {
+            self.send_urgent_report(now);
         }
         if now >= self.reports.sent + KEEPALIVE {
-            self.send(Regions::default(), now);
+            self.send(RegionReports::default(), now);
         }
     }
 
     /// Sends the immediate report of regions, refusals and shutdown.
-    fn tell_news(&mut self, now: Instant) {
+    fn send_urgent_report(&mut self, now: Instant) {
         let reports = &mut self.reports;
-        let mut regions = Regions::default();
+        let mut regions = RegionReports::default();
         // Never report a split child before its parent, whose old range overlaps it.
-        reports.nudged.extend(self.splits.changed());
-        for id in std::mem::take(&mut reports.nudged) {
+        reports.expedited.extend(self.splits.changed());
+        for id in std::mem::take(&mut reports.expedited) {
             let Some(local) = self.directory.get(id) else { continue };
-            if waits_for_everybody(&local) {
+            if awaits_merge_replication(&local) {
                 // Keep polling, so that placement learns promptly when the last replica catches up.
-                reports.nudged.insert(id);
+                reports.expedited.insert(id);
                 if reports.reporter.has_sent(&local) {
                     continue;
                 }
             }
             regions.reports.extend(reports.reporter.report_one(&local, now));
-            regions.unled.extend(unled(&local));
-            regions.hosted.extend(unheard(&local));
+            regions.leaderless.extend(leaderless_region(&local));
+            regions.hosted.extend(leaderless_replica(&local));
         }
-        if regions != Regions::default() || !reports.refusals.is_empty() || reports.urgent {
+        if regions != RegionReports::default() || !reports.refusals.is_empty() || reports.urgent {
             self.send(regions, now);
         }
     }
 
     /// Sends a report in as many messages as needed, and at least one.
-    fn send(&mut self, mut regions: Regions, now: Instant) {
+    fn send(&mut self, mut regions: RegionReports, now: Instant) {
         loop {
-            let more = cut(&mut regions);
-            let Regions { reports, full, unled, hosted, traffic } = regions;
+            let more = split_overflow(&mut regions);
+            let RegionReports { reports, full, leaderless: unled, hosted, traffic } = regions;
             let all = self.directory.all();
             let leaders = all.iter().filter(|local| local.view().is_leader()).count();
             self.reports.sequence += 1;
             let sequence = self.reports.sequence;
-            self.time.ask(sequence, now);
+            self.time.on_request_sent(sequence, now);
             self.reports.urgent = false;
             self.reports.sent = now;
             self.effects.push(AgentEffect::Report(Box::new(StoreReport {
@@ -229,7 +229,7 @@ impl Agent {
                 regions: reports,
                 full,
                 sequence,
-                answered: self.reports.answered + 1,
+                answered: self.reports.acknowledged + 1,
                 stopping: self.reports.stopping,
                 refusals: std::mem::take(&mut self.reports.refusals),
                 unled,
@@ -240,7 +240,7 @@ impl Agent {
                 known_version: KNOWN_VERSION,
                 ..StoreReport::default()
             })));
-            if more == Regions::default() {
+            if more == RegionReports::default() {
                 return;
             }
             regions = more;
@@ -250,26 +250,30 @@ impl Agent {
 
 /// Returns whether this store leads a merge source whose `PrepareMerge` entry is not yet known to
 /// be on all replicas.
-fn waits_for_everybody(local: &LocalRegion) -> bool {
+fn awaits_merge_replication(local: &LocalRegion) -> bool {
     let view = local.view();
     let waits = |frozen| view.is_leader() && view.lowest_match() < frozen;
     local.merging().is_some_and(|(_, merging)| waits(merging.frozen))
 }
 
 /// Keeps what fits into one message and returns the rest. Leaderless regions go last.
-fn cut(regions: &mut Regions) -> Regions {
-    let reports = regions.reports.split_off(fitting(&regions.reports));
-    let fits = if regions.reports.is_empty() { fitting(&regions.unled) } else { 0 };
-    Regions { reports, unled: regions.unled.split_off(fits), ..Regions::default() }
+fn split_overflow(regions: &mut RegionReports) -> RegionReports {
+    let reports = regions.reports.split_off(count_fitting(&regions.reports));
+    let fits = if regions.reports.is_empty() { count_fitting(&regions.leaderless) } else { 0 };
+    RegionReports {
+        reports,
+        leaderless: regions.leaderless.split_off(fits),
+        ..RegionReports::default()
+    }
 }
 
 /// Returns how many reports fit into one message: at least one, unless `reports` is empty.
-fn fitting(reports: &[RegionReport]) -> usize {
+fn count_fitting(reports: &[RegionReport]) -> usize {
     let mut bytes = 0;
-    let fits = reports.iter().take(REGIONS_A_MESSAGE).take_while(|report| {
+    let fits = reports.iter().take(MAX_REGIONS_PER_MESSAGE).take_while(|report| {
         // Allow for the protobuf tag and length.
         bytes += report.encoded_len() + 8;
-        bytes <= BYTES_A_MESSAGE
+        bytes <= MAX_BYTES_PER_MESSAGE
     });
     fits.count().max(1).min(reports.len())
 }

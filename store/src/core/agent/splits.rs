@@ -16,11 +16,11 @@ use quorate_proto::{Region, RegionId};
 use super::orders::ProposalPurpose;
 use super::{Agent, AgentEffect, AgentEvent, ExpirySweep};
 use crate::core::command;
-use crate::core::directory::{Admitted, LocalRegion};
+use crate::core::directory::{AdmittedRegion, LocalRegion};
 use crate::core::split::{self, SplitOptions};
 
 /// Maximum number of queued split orders.
-const ORDERED: usize = 256;
+const MAX_QUEUED_SPLITS: usize = 256;
 
 /// Split keys in ascending order.
 pub type SplitKeys = Vec<Bytes>;
@@ -44,7 +44,7 @@ pub enum Measurement {
         /// The split thresholds.
         options: SplitOptions,
         /// Stop after finding this many regions to split.
-        most: usize,
+        max_splits: usize,
     },
     /// A search for the key that halves this region by size.
     Half(Arc<Region>),
@@ -56,12 +56,14 @@ impl Measurement {
     /// Runs the scan and returns its result as an event for the agent.
     pub fn run(self, engine: &dyn Engine) -> AgentEvent {
         match self {
-            Measurement::Grown { regions, options, most } => {
+            Measurement::Grown { regions, options, max_splits } => {
                 let plan = |local: Arc<LocalRegion>| {
                     let plan = split::check(engine, &local, &options).transpose()?;
                     Some(plan.map(|plan| (local.id(), plan.split_keys)))
                 };
-                AgentEvent::Measured(regions.into_iter().filter_map(plan).take(most).collect())
+                AgentEvent::Measured(
+                    regions.into_iter().filter_map(plan).take(max_splits).collect(),
+                )
             }
             Measurement::Expired(mut sweep) => {
                 let keys = sweep.step(engine);
@@ -79,7 +81,7 @@ impl Measurement {
 #[derive(Debug)]
 struct PendingSplit {
     /// The region at the epoch for which the split was planned.
-    admitted: Admitted,
+    admitted: AdmittedRegion,
     /// The split keys, once known.
     keys: SplitKeys,
     /// The operator that ordered it.
@@ -90,7 +92,7 @@ struct PendingSplit {
 #[derive(Debug, Default)]
 pub(super) struct Splits {
     pub(super) counts: SplitCounts,
-    look: Instant,
+    next_check: Instant,
     measuring: bool,
     ordered: BTreeMap<RegionId, PendingSplit>,
     busy: BTreeMap<RegionId, PendingSplit>,
@@ -99,7 +101,7 @@ pub(super) struct Splits {
 
 impl Splits {
     pub(super) fn due(&self) -> Instant {
-        self.look
+        self.next_check
     }
 
     /// Returns the regions whose split is still pending although their epoch has already changed.
@@ -111,28 +113,34 @@ impl Splits {
 
 impl Agent {
     /// Changes the split settings, effective from the next step.
-    pub fn set_splitting(&mut self, bounds: SplitOptions, interval: Duration, concurrent: usize) {
+    pub fn set_split_options(
+        &mut self,
+        bounds: SplitOptions,
+        interval: Duration,
+        concurrent: usize,
+    ) {
         let before = std::mem::replace(&mut self.options.split, bounds);
         if bounds.max_bytes < before.max_bytes || bounds.max_keys < before.max_keys {
             // An idle region may exceed the new thresholds.
-            self.directory.all().iter().for_each(|local| local.stats().forget_measurement());
+            self.directory.all().iter().for_each(|local| local.stats().invalidate_measurement());
         }
         (self.options.split_interval, self.options.concurrent_splits) = (interval, concurrent);
-        self.splits.look = Instant::default();
+        self.splits.next_check = Instant::default();
     }
 
     /// Queues a split ordered by placement. Without keys, the region is split in half.
     pub(super) fn split_on_order(
         &mut self,
         operator: u64,
-        admitted: Admitted,
+        admitted: AdmittedRegion,
         keys: SplitKeys,
     ) -> Result<(), String> {
         if !keys.is_empty() {
-            split::requested(&admitted.region, keys.clone()).map_err(|error| error.to_string())?;
+            split::validate_keys(&admitted.region, keys.clone())
+                .map_err(|error| error.to_string())?;
         }
         let (id, ordered) = (admitted.region.id, &mut self.splits.ordered);
-        if ordered.len() >= ORDERED && !ordered.contains_key(&id) {
+        if ordered.len() >= MAX_QUEUED_SPLITS && !ordered.contains_key(&id) {
             return Err("too many splits are queued on this store; retry later".to_owned());
         }
         ordered.insert(id, PendingSplit { admitted, keys, operator: Some(operator) });
@@ -140,7 +148,7 @@ impl Agent {
     }
 
     /// Starts queued splits and size checks, up to the concurrency limit.
-    pub(super) fn split_what_is_due(&mut self, now: Instant) {
+    pub(super) fn schedule_splits(&mut self, now: Instant) {
         while self.splits.busy.len() < self.options.concurrent_splits
             && let Some((id, split)) = self.splits.ordered.pop_first()
         {
@@ -152,31 +160,35 @@ impl Agent {
             self.splits.busy.insert(id, split);
             match keys.is_empty() {
                 true => self.effects.push(AgentEffect::Measure(Measurement::Half(region))),
-                false => self.cut(id, Ok(keys), now),
+                false => self.on_split_keys(id, Ok(keys), now),
             }
         }
-        let Splits { look, measuring, busy, paused, .. } = &mut self.splits;
-        if now < *look {
+        let Splits { next_check, measuring, busy, paused, .. } = &mut self.splits;
+        if now < *next_check {
             return;
         }
-        *look = now + self.options.split_interval;
+        *next_check = now + self.options.split_interval;
         paused.retain(|_, until| *until > now);
         let options = self.options.split;
-        let most = self.options.concurrent_splits.saturating_sub(busy.len());
+        let max_splits = self.options.concurrent_splits.saturating_sub(busy.len());
         let waits = |id| busy.contains_key(&id) || paused.contains_key(&id);
-        if *measuring || most == 0 {
+        if *measuring || max_splits == 0 {
             return;
         }
         let mut regions = self.directory.all();
-        regions.retain(|local| !waits(local.id()) && split::due(local, &options));
+        regions.retain(|local| !waits(local.id()) && split::needs_check(local, &options));
         if !regions.is_empty() {
             *measuring = true;
-            self.effects.push(AgentEffect::Measure(Measurement::Grown { regions, options, most }));
+            self.effects.push(AgentEffect::Measure(Measurement::Grown {
+                regions,
+                options,
+                max_splits,
+            }));
         }
     }
 
     /// Starts the splits that a size check found necessary.
-    pub(super) fn split_grown(
+    pub(super) fn on_size_check(
         &mut self,
         plans: Result<Vec<(RegionId, SplitKeys)>, EngineError>,
         now: Instant,
@@ -188,24 +200,32 @@ impl Agent {
         });
         for (id, keys) in plans {
             let busy = &mut self.splits.busy;
-            let room = busy.len() < self.options.concurrent_splits && !busy.contains_key(&id);
-            let local = self.directory.get(id).filter(|_| room);
+            let has_capacity =
+                busy.len() < self.options.concurrent_splits && !busy.contains_key(&id);
+            let local = self.directory.get(id).filter(|_| has_capacity);
             if let Some(local) = local
                 && let Some(region) = local.region()
             {
-                let admitted = Admitted { local, region };
+                let admitted = AdmittedRegion { local, region };
                 busy.insert(id, PendingSplit { admitted, keys: Vec::new(), operator: None });
-                self.cut(id, Ok(keys), now);
+                self.on_split_keys(id, Ok(keys), now);
             }
         }
     }
 
     /// Validates the split keys and asks placement for the new regions' ids.
-    pub(super) fn cut(&mut self, id: RegionId, keys: Result<SplitKeys, EngineError>, now: Instant) {
+    pub(super) fn on_split_keys(
+        &mut self,
+        id: RegionId,
+        keys: Result<SplitKeys, EngineError>,
+        now: Instant,
+    ) {
         let Some(split) = self.splits.busy.get_mut(&id) else { return };
         let region = &split.admitted.region;
         let keys = keys.map_err(|error| error.to_string());
-        match keys.and_then(|keys| split::requested(region, keys).map_err(|why| why.to_string())) {
+        match keys
+            .and_then(|keys| split::validate_keys(region, keys).map_err(|why| why.to_string()))
+        {
             Ok(keys) => {
                 self.effects.push(AgentEffect::AskSplit(Arc::clone(region), keys.len()));
                 split.keys = keys;
@@ -215,13 +235,13 @@ impl Agent {
                 if let Some(operator) = split.operator {
                     self.reports.refuse(operator, id, why.clone());
                 }
-                self.not_split(id, &why, now);
+                self.on_split_failed(id, &why, now);
             }
         }
     }
 
     /// Proposes the split with the ids from placement, or fails it.
-    pub(super) fn split_with(
+    pub(super) fn on_split_ids(
         &mut self,
         id: RegionId,
         ids: Result<Vec<SplitIds>, String>,
@@ -233,7 +253,7 @@ impl Agent {
         let command = ids.and_then(|ids| {
             let command = split::command(&split.admitted, keys, ids, time_ms)
                 .map_err(|error| error.to_string())?;
-            command::check_bounds(&command, self.directory.bounds())
+            command::check_bounds(&command, self.directory.size_limits())
                 .map_err(|error| error.to_string())?;
             Ok(command)
         });
@@ -249,12 +269,12 @@ impl Agent {
                     suspends_lease,
                 });
             }
-            Err(why) => self.not_split(id, &why, now),
+            Err(why) => self.on_split_failed(id, &why, now),
         }
     }
 
     /// Handles the result of a proposed split.
-    pub(super) fn split_ended(
+    pub(super) fn on_split_done(
         &mut self,
         region: RegionId,
         parts: usize,
@@ -266,13 +286,13 @@ impl Agent {
                 tracing::info!(%region, parts, "split");
                 self.splits.busy.remove(&region);
                 // A very large region may need more splits, so check again soon.
-                self.splits.look = now + self.options.split_interval / 10;
+                self.splits.next_check = now + self.options.split_interval / 10;
             }
-            Err(why) => self.not_split(region, &why, now),
+            Err(why) => self.on_split_failed(region, &why, now),
         }
     }
 
-    fn not_split(&mut self, region: RegionId, reason: &str, now: Instant) {
+    fn on_split_failed(&mut self, region: RegionId, reason: &str, now: Instant) {
         tracing::info!(%region, reason, "split failed");
         self.splits.counts.failed += 1;
         self.splits.busy.remove(&region);

@@ -61,7 +61,7 @@ pub enum CommandError {
         "a {what} of {bytes} bytes is over the limit of {limit} that holds until the whole cluster \
          runs this version: then `quorate settings set cluster_version={LARGE_SINCE}`"
     )]
-    TooEarly {
+    OverClusterLimit {
         /// The item that is too large: "key", "value" or "batch".
         what: &'static str,
         /// Its size in bytes.
@@ -80,13 +80,13 @@ pub enum CommandError {
 /// Checks an encoded command against `bounds`, the limits of the cluster's oldest version.
 ///
 /// # Errors
-/// Returns [`CommandError::TooEarly`] if it exceeds them.
+/// Returns [`CommandError::OverClusterLimit`] if it exceeds them.
 pub fn check_bounds(command: &Bytes, bounds: SizeLimits) -> Result<(), CommandError> {
     if bounds == SizeLimits::PRESENT || command.len() <= bounds.key {
         return Ok(());
     }
     let check = |what, bytes, limit| match bytes > limit {
-        true => Err(CommandError::TooEarly { what, bytes, limit }),
+        true => Err(CommandError::OverClusterLimit { what, bytes, limit }),
         false => Ok(()),
     };
     for command in Commands::new(command.clone()) {
@@ -168,7 +168,7 @@ pub(super) fn raw_range(start: &[u8], end: &[u8]) -> Result<DeleteRange, Command
 ///
 /// # Panics
 /// Panics if `writes` deletes a range or touches a column family other than the MVCC ones.
-pub fn transact(
+pub fn txn_writes(
     stamp: Stamp,
     term: Term,
     writes: &WriteBatch,

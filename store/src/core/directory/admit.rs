@@ -8,8 +8,8 @@ use quorate_consensus::view::GroupView;
 use quorate_proto::{LogIndex, Peer, PeerId, Region, RegionId, StoreId, Term};
 use quorate_wire::kvrpcpb::Context;
 
-use super::merging::named_gone;
-use super::{Conflict, LocalRegion, RegionDirectory, ReplicaState};
+use super::merging::merged_by_snapshot;
+use super::{LocalRegion, RegionConflict, RegionDirectory, ReplicaState};
 use crate::core::command::Stamp;
 use crate::core::error::RegionError;
 
@@ -18,7 +18,7 @@ const MAX_SIBLINGS: u64 = 32;
 
 /// A local replica and the region metadata that a request was validated against.
 #[derive(Debug, Clone)]
-pub struct Admitted {
+pub struct AdmittedRegion {
     /// The local replica.
     pub local: Arc<LocalRegion>,
     /// The region's metadata at the time of admission.
@@ -37,7 +37,7 @@ pub enum PeerAdmission {
     /// drop it; the sender retries.
     Hold,
     /// Drop the message.
-    Refuse(Conflict),
+    Refuse(RegionConflict),
 }
 
 impl RegionDirectory {
@@ -46,20 +46,20 @@ impl RegionDirectory {
     ///
     /// # Errors
     /// Returns a region error that tells the client which routing information to refresh.
-    pub fn admit(&self, context: &Context) -> Result<Admitted, RegionError> {
+    pub fn admit(&self, context: &Context) -> Result<AdmittedRegion, RegionError> {
         let (peer, store) = context.peer.map_or((0, 0), |peer| (peer.id, peer.store_id));
         if StoreId(store) != self.store {
-            let asked = StoreId(store);
-            return Err(RegionError::StoreNotMatch { asked, actual: self.store });
+            let requested = StoreId(store);
+            return Err(RegionError::StoreNotMatch { requested, actual: self.store });
         }
         let id = RegionId(context.region_id);
         let local = self.get(id).ok_or(RegionError::RegionNotFound(id))?;
         if local.peer() != PeerId(peer) {
-            let asked = PeerId(peer);
-            return Err(RegionError::MismatchPeer { asked, actual: local.peer() });
+            let requested = PeerId(peer);
+            return Err(RegionError::MismatchPeer { requested, actual: local.peer() });
         }
         let Some(region) = local.region().filter(|_| !local.view().is_quarantined()) else {
-            return Err(without_data(&local, context.replica_read || context.stale_read));
+            return Err(unavailable_error(&local, context.replica_read || context.stale_read));
         };
         let version = context.region_epoch.map_or(0, |epoch| epoch.version);
         if version != region.epoch.version {
@@ -68,7 +68,7 @@ impl RegionDirectory {
         if context.term != 0 && local.view().term().0 > context.term.saturating_add(1) {
             return Err(RegionError::StaleCommand);
         }
-        Ok(Admitted { local, region })
+        Ok(AdmittedRegion { local, region })
     }
 
     /// Builds `EpochNotMatch` for a request at `version`: the current region, then the local
@@ -77,9 +77,9 @@ impl RegionDirectory {
     pub fn epoch_not_match(&self, region: &Arc<Region>, version: u64) -> RegionError {
         let mut current = vec![Arc::clone(region)];
         let lost = region.epoch.version.saturating_sub(version).min(MAX_SIBLINGS);
-        let order = self.order.read();
+        let index = self.index.read();
         let mut start = region.range.start.clone();
-        for (_, local) in order.ranges.range::<Bytes, _>(..&region.range.start).rev() {
+        for (_, local) in index.ranges.range::<Bytes, _>(..&region.range.start).rev() {
             let state = local.state();
             let Some(sibling) = state.region() else { break };
             if current.len() as u64 > lost || sibling.range.end != start {
@@ -94,29 +94,36 @@ impl RegionDirectory {
     /// Decides how to handle a message for peer `to` of `region`: deliver it, create an
     /// uninitialized replica, buffer it or drop it. Callable from any thread.
     pub fn admit_peer(&self, region: &Region, to: PeerId) -> PeerAdmission {
-        let mut order = self.order.write();
-        if let Some(peer) = order.removed(region.id).filter(|peer| to <= *peer) {
+        let mut index = self.index.write();
+        if let Some(peer) = index.removed_peer(region.id).filter(|peer| to <= *peer) {
             let peer = peer.max(to);
-            return PeerAdmission::Refuse(Conflict::Removed { region: region.id, peer });
+            return PeerAdmission::Refuse(RegionConflict::Removed { region: region.id, peer });
         }
         if let Some(local) = self.get(region.id) {
             if local.peer() == to {
                 return PeerAdmission::Exists;
             }
             let (region, actual) = (region.id, local.peer());
-            return PeerAdmission::Refuse(Conflict::OtherPeer { region, actual, asked: to });
+            return PeerAdmission::Refuse(RegionConflict::OtherPeer {
+                region,
+                actual,
+                requested: to,
+            });
         }
         if region.peer_on(self.store).is_none_or(|peer| peer.id != to) {
-            return PeerAdmission::Refuse(Conflict::NotMember { region: region.id, peer: to });
+            return PeerAdmission::Refuse(RegionConflict::NotMember {
+                region: region.id,
+                peer: to,
+            });
         }
-        if order.check_free(region).is_err() {
+        if index.check_free(region).is_err() {
             return PeerAdmission::Hold;
         }
         let view = GroupView::new(region.id, to);
         let state = ReplicaState::Uninitialized { since: region.epoch, expected: None };
         let local = LocalRegion::new(region.id, to, Arc::clone(&view), state);
-        order.waiting.insert(region.id, Arc::clone(&local));
-        self.map(region.id).write().insert(region.id, local);
+        index.uninitialized.insert(region.id, Arc::clone(&local));
+        self.shard(region.id).write().insert(region.id, local);
         PeerAdmission::Create(Box::new(NewGroup {
             group: region.id,
             peer: to,
@@ -138,22 +145,22 @@ impl RegionDirectory {
         region: Arc<Region>,
         merged_regions: &[RegionId],
         to: PeerId,
-    ) -> Result<(), Conflict> {
-        let order = self.order.write();
+    ) -> Result<(), RegionConflict> {
+        let index = self.index.write();
         let Some(local) = self.get(region.id) else {
-            return Err(match order.tombstones.get(&region.id) {
-                Some(_) => Conflict::Removed { region: region.id, peer: to },
-                None => Conflict::NotMember { region: region.id, peer: to },
+            return Err(match index.tombstones.get(&region.id) {
+                Some(_) => RegionConflict::Removed { region: region.id, peer: to },
+                None => RegionConflict::NotMember { region: region.id, peer: to },
             });
         };
         if local.peer() != to {
             let (region, actual) = (region.id, local.peer());
-            return Err(Conflict::OtherPeer { region, actual, asked: to });
+            return Err(RegionConflict::OtherPeer { region, actual, requested: to });
         }
         // Stop the merged replicas from applying entries, so that their ranges stay fixed.
-        for other in order.check_snapshot(&local, &region, merged_regions)? {
+        for other in index.check_snapshot(&local, &region, merged_regions)? {
             if let Some(old) = other.state().region() {
-                other.know_gone(named_gone(&region, old));
+                other.mark_merged(merged_by_snapshot(&region, old));
             }
         }
         match &*local.state() {
@@ -173,7 +180,7 @@ impl RegionDirectory {
 
 /// Returns the error for a replica that cannot serve: it redirects leader requests to the leader
 /// and replica reads to another replica.
-fn without_data(local: &LocalRegion, any_replica: bool) -> RegionError {
+fn unavailable_error(local: &LocalRegion, any_replica: bool) -> RegionError {
     let region = local.id();
     match &*local.state() {
         ReplicaState::Removing(_) | ReplicaState::Tombstone => {
@@ -193,7 +200,7 @@ fn without_data(local: &LocalRegion, any_replica: bool) -> RegionError {
     }
 }
 
-impl Admitted {
+impl AdmittedRegion {
     /// Checks that the local replica is the leader.
     ///
     /// # Errors
@@ -222,7 +229,7 @@ impl Admitted {
     /// # Errors
     /// [`RegionError::KeyNotInRegion`].
     pub fn check_key(&self, key: &[u8]) -> Result<(), RegionError> {
-        if self.region.range.contains(key) { Ok(()) } else { Err(self.outside(key)) }
+        if self.region.range.contains(key) { Ok(()) } else { Err(self.key_not_in_region(key)) }
     }
     /// Checks that the region contains all of `keys`.
     ///
@@ -247,14 +254,14 @@ impl Admitted {
     }
     /// Returns true if the region has not been split, replaced or removed since admission.
     pub fn unchanged(&self) -> bool {
-        self.local.serves(&self.region)
+        self.local.is_serving(&self.region)
     }
-    pub(in crate::core) fn outside(&self, key: &[u8]) -> RegionError {
-        outside(&self.region, key)
+    pub(in crate::core) fn key_not_in_region(&self, key: &[u8]) -> RegionError {
+        key_not_in_region(&self.region, key)
     }
 }
 
-pub(in crate::core) fn outside(region: &Arc<Region>, key: &[u8]) -> RegionError {
+pub(in crate::core) fn key_not_in_region(region: &Arc<Region>, key: &[u8]) -> RegionError {
     RegionError::KeyNotInRegion { key: Bytes::copy_from_slice(key), region: Arc::clone(region) }
 }
 
@@ -265,8 +272,8 @@ pub(in crate::core) fn check_range(
 ) -> Result<(), RegionError> {
     let range = &region.range;
     if !range.contains(start) {
-        return Err(outside(region, start));
+        return Err(key_not_in_region(region, start));
     }
     let inside = range.end.is_empty() || (!end.is_empty() && end <= range.end.as_ref());
-    if inside { Ok(()) } else { Err(outside(region, end)) }
+    if inside { Ok(()) } else { Err(key_not_in_region(region, end)) }
 }

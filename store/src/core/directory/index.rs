@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use quorate_proto::{KeyRange, Region, RegionId};
 
-use super::{Conflict, LocalRegion, ReplicaState, Tombstone};
+use super::{LocalRegion, RegionConflict, ReplicaState, Tombstone};
 
 /// State that must change atomically. Lock it before any map of [`RegionDirectory::by_id`].
 #[derive(Debug, Default)]
@@ -15,21 +15,21 @@ pub(super) struct RegionIndex {
     /// Regions with data, by start key.
     pub(super) ranges: BTreeMap<Bytes, Arc<LocalRegion>>,
     /// Replicas without data.
-    pub(super) waiting: BTreeMap<RegionId, Arc<LocalRegion>>,
+    pub(super) uninitialized: BTreeMap<RegionId, Arc<LocalRegion>>,
     /// The most recently removed replica of each region.
     pub(super) tombstones: BTreeMap<RegionId, Tombstone>,
 }
 
 impl RegionIndex {
     /// Inserts an initialized region. Panics on an overlap, as two regions would serve one key.
-    pub(super) fn place(&mut self, local: &Arc<LocalRegion>, region: &Region) {
+    pub(super) fn insert(&mut self, local: &Arc<LocalRegion>, region: &Region) {
         let other = self.overlapping(&region.range, region.id);
         assert!(other.is_none(), "{} {} overlaps {other:?}", region.id, region.range);
         self.ranges.insert(region.range.start.clone(), Arc::clone(local));
     }
     /// Returns an initialized region other than `except` that overlaps `range`, if any.
     fn overlapping(&self, range: &KeyRange, except: RegionId) -> Option<RegionId> {
-        let below = self.ranges.range::<[u8], _>(up_to(&range.start)).next_back();
+        let below = self.ranges.range::<[u8], _>(bounds_through(&range.start)).next_back();
         let above = self.ranges.range::<Bytes, _>(&range.start..).map(|(_, local)| local);
         below
             .into_iter()
@@ -41,9 +41,9 @@ impl RegionIndex {
             .map(|local| local.id())
     }
 
-    pub(super) fn check_free(&self, region: &Region) -> Result<(), Conflict> {
+    pub(super) fn check_free(&self, region: &Region) -> Result<(), RegionConflict> {
         match self.overlapping(&region.range, region.id) {
-            Some(other) => Err(Conflict::Overlap { region: region.id, other }),
+            Some(other) => Err(RegionConflict::Overlap { region: region.id, other }),
             None => Ok(()),
         }
     }
@@ -55,27 +55,27 @@ impl RegionIndex {
         local: &LocalRegion,
         region: &Region,
         merged_regions: &[RegionId],
-    ) -> Result<Vec<Arc<LocalRegion>>, Conflict> {
+    ) -> Result<Vec<Arc<LocalRegion>>, RegionConflict> {
         match &*local.state() {
             ReplicaState::Serving(old)
             | ReplicaState::Merging(old, _)
             | ReplicaState::Installing(old) => {
                 if region.epoch.is_stale_against(old.epoch) {
-                    return Err(Conflict::Stale { region: region.id });
+                    return Err(RegionConflict::Stale { region: region.id });
                 }
             }
             ReplicaState::Uninitialized { .. } => {}
             ReplicaState::Removing(_) | ReplicaState::Tombstone => {
-                return Err(Conflict::Removed { region: region.id, peer: local.peer() });
+                return Err(RegionConflict::Removed { region: region.id, peer: local.peer() });
             }
         }
-        let replaced = self.room_for(region, merged_regions)?;
-        for other in self.waiting.values().filter(|other| other.id() != region.id) {
+        let replaced = self.check_range_for_snapshot(region, merged_regions)?;
+        for other in self.uninitialized.values().filter(|other| other.id() != region.id) {
             match &*other.state() {
                 ReplicaState::Uninitialized { expected: Some(expected), .. }
                     if expected.range.overlaps(&region.range) =>
                 {
-                    return Err(Conflict::Overlap { region: region.id, other: other.id() });
+                    return Err(RegionConflict::Overlap { region: region.id, other: other.id() });
                 }
                 ReplicaState::Uninitialized { .. }
                 | ReplicaState::Serving(_)
@@ -90,6 +90,6 @@ impl RegionIndex {
 }
 
 /// Returns the bounds of all keys up to and including `key`.
-pub(super) fn up_to(key: &[u8]) -> (Bound<&[u8]>, Bound<&[u8]>) {
+pub(super) fn bounds_through(key: &[u8]) -> (Bound<&[u8]>, Bound<&[u8]>) {
     (Bound::Unbounded, Bound::Included(key))
 }

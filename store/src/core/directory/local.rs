@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use quorate_consensus::view::GroupView;
 use quorate_proto::{Epoch, Peer, PeerId, Region, RegionId, Tso};
 
-use super::merging::{Gone, PendingMerge};
+use super::merging::{MergedRegion, PendingMerge};
 use crate::core::journal::RawSignals;
 
 /// The lifecycle state of a local replica. Only the applier replaces it, and always as a whole.
@@ -60,7 +60,7 @@ pub struct LocalRegion {
     collected: AtomicU64,
     /// The region version and the timestamp up to which locks were resolved at that version.
     resolved: Mutex<(u64, Tso)>,
-    pub(super) merged_into: OnceLock<Gone>,
+    pub(super) merged_into: OnceLock<MergedRegion>,
 }
 
 impl LocalRegion {
@@ -154,7 +154,7 @@ impl LocalRegion {
         let (known, resolved) = *self.resolved.lock();
         if known == version { resolved } else { Tso::ZERO }
     }
-    pub(in crate::core) fn resolve(&self, version: u64, up_to: Tso) {
+    pub(in crate::core) fn set_resolved(&self, version: u64, up_to: Tso) {
         let mut resolved = self.resolved.lock();
         if *resolved < (version, up_to) {
             *resolved = (version, up_to);
@@ -176,7 +176,7 @@ impl LocalRegion {
         &self.stats
     }
     /// Returns true if the replica still serves this exact `region` (compared by pointer).
-    pub(in crate::core) fn serves(&self, region: &Arc<Region>) -> bool {
+    pub(in crate::core) fn is_serving(&self, region: &Arc<Region>) -> bool {
         match &**self.state.load() {
             ReplicaState::Serving(now) => Arc::ptr_eq(now, region) && !self.view.is_quarantined(),
             ReplicaState::Uninitialized { .. }
@@ -188,7 +188,7 @@ impl LocalRegion {
     }
     /// Replaces the state. The caller must hold the write lock on the directory's index.
     pub(super) fn set(&self, state: ReplicaState) {
-        let goes = match &**self.state.load() {
+        let is_allowed = match &**self.state.load() {
             ReplicaState::Tombstone => matches!(state, ReplicaState::Tombstone),
             ReplicaState::Removing(_) => {
                 matches!(state, ReplicaState::Removing(_) | ReplicaState::Tombstone)
@@ -198,7 +198,7 @@ impl LocalRegion {
             | ReplicaState::Merging(..)
             | ReplicaState::Installing(_) => true,
         };
-        assert!(goes, "{} of {} was removed and cannot become {state:?}", self.peer, self.id);
+        assert!(is_allowed, "{} of {} was removed and cannot become {state:?}", self.peer, self.id);
         self.state.store(Arc::new(state));
     }
 }
@@ -257,7 +257,7 @@ impl LocalRegionStats {
         self.removed.load(Ordering::Relaxed)
     }
     /// Replaces the estimates with a fresh measurement.
-    pub fn measure(&self, bytes: u64, keys: u64) {
+    pub fn set_measured(&self, bytes: u64, keys: u64) {
         self.checked_bytes.store(self.written_bytes(), Ordering::Relaxed);
         self.checked_keys.store(self.written_keys(), Ordering::Relaxed);
         self.bytes.store(bytes, Ordering::Relaxed);
@@ -266,7 +266,7 @@ impl LocalRegionStats {
         self.measured.store(1, Ordering::Relaxed);
     }
     /// Marks the sizes as unmeasured.
-    pub(in crate::core) fn forget_measurement(&self) {
+    pub(in crate::core) fn invalidate_measurement(&self) {
         self.measured.store(0, Ordering::Relaxed);
     }
     /// Counts keys that were read.
@@ -279,7 +279,7 @@ impl LocalRegionStats {
         self.keys.fetch_add(written.puts, Ordering::Relaxed);
         self.written_bytes.fetch_add(written.bytes, Ordering::Relaxed);
         self.written_keys.fetch_add(written.puts + written.deletes, Ordering::Relaxed);
-        if written.swept {
+        if written.range_deleted {
             self.removed.fetch_max(self.keys(), Ordering::Relaxed);
         } else if written.deletes > 0 {
             self.removed.fetch_add(written.deletes, Ordering::Relaxed);
@@ -289,7 +289,7 @@ impl LocalRegionStats {
     pub(super) fn share(&self, parts: u64) -> (u64, u64) {
         (self.bytes() / parts, self.keys() / parts)
     }
-    pub(super) fn estimate(&self, (bytes, keys): (u64, u64)) {
+    pub(super) fn set_estimate(&self, (bytes, keys): (u64, u64)) {
         self.bytes.store(bytes, Ordering::Relaxed);
         self.keys.store(keys, Ordering::Relaxed);
     }
@@ -302,5 +302,5 @@ pub(in crate::core) struct RegionWrites {
     pub(in crate::core) puts: u64,
     pub(in crate::core) deletes: u64,
     /// A range tombstone deleted an unknown number of keys.
-    pub(in crate::core) swept: bool,
+    pub(in crate::core) range_deleted: bool,
 }

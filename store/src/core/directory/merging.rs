@@ -11,7 +11,7 @@ use std::sync::Arc;
 use quorate_proto::{Epoch, LogIndex, PeerId, Region, RegionId};
 use quorate_wire::command as wire;
 
-use super::{Conflict, LocalRegion, RegionDirectory, RegionIndex, ReplicaState, Tombstone};
+use super::{LocalRegion, RegionConflict, RegionDirectory, RegionIndex, ReplicaState, Tombstone};
 
 /// The merge that a frozen source region is waiting for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -50,7 +50,7 @@ impl TryFrom<wire::Merging> for PendingMerge {
 
 /// A region that was merged away, according to its tombstone or to another store.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Gone {
+pub struct MergedRegion {
     /// The region that it was merged into.
     pub into: RegionId,
     /// The region's final metadata.
@@ -59,8 +59,8 @@ pub struct Gone {
 
 impl RegionDirectory {
     /// Returns the merge that absorbed `region`, if this store has a tombstone for it.
-    pub fn merged_into(&self, region: RegionId) -> Option<Gone> {
-        self.order.read().tombstones.get(&region)?.gone.clone()
+    pub fn merged_into(&self, region: RegionId) -> Option<MergedRegion> {
+        self.index.read().tombstones.get(&region)?.merged.clone()
     }
 
     /// Publishes that a region is frozen or has resumed, after that state is written.
@@ -70,7 +70,7 @@ impl RegionDirectory {
         region: Arc<Region>,
         merging: Option<PendingMerge>,
     ) {
-        let _order = self.order.write();
+        let _order = self.index.write();
         local.set(match merging {
             Some(merging) => ReplicaState::Merging(region, merging),
             None => ReplicaState::Serving(region),
@@ -87,20 +87,20 @@ impl RegionDirectory {
         after: Arc<Region>,
         source: &Arc<LocalRegion>,
     ) {
-        let mut order = self.order.write();
+        let mut index = self.index.write();
         for local in [source, target] {
             if let Some(old) = local.state().region() {
-                order.ranges.remove(&old.range.start);
+                index.ranges.remove(&old.range.start);
             }
         }
         // Remove the source first, so that lookups by id never find two overlapping regions.
         let region = source.state().region().cloned();
-        let gone = region.map(|region| Gone { into: after.id, region });
-        self.bury(&mut order, source, gone);
+        let merged = region.map(|region| MergedRegion { into: after.id, region });
+        self.add_tombstone(&mut index, source, merged);
         let (ours, theirs) = (target.stats(), source.stats());
-        ours.estimate((ours.bytes() + theirs.bytes(), ours.keys() + theirs.keys()));
+        ours.set_estimate((ours.bytes() + theirs.bytes(), ours.keys() + theirs.keys()));
         target.set(ReplicaState::Serving(Arc::clone(&after)));
-        order.place(target, &after);
+        index.insert(target, &after);
     }
 
     /// Records that a region was merged into `into`; `region` is its final metadata. Returns the
@@ -111,83 +111,88 @@ impl RegionDirectory {
         region: Arc<Region>,
     ) -> Option<Arc<LocalRegion>> {
         let local = self.get(region.id)?;
-        let _order = self.order.write();
+        let _order = self.index.write();
         match &*local.state() {
             ReplicaState::Serving(_) | ReplicaState::Merging(..) | ReplicaState::Installing(_) => {}
             ReplicaState::Uninitialized { .. } => return Some(Arc::clone(&local)),
             ReplicaState::Removing(_) | ReplicaState::Tombstone => return None,
         }
         let version = region.epoch.version;
-        let _ = local.merged_into.set(Gone { into, region });
+        let _ = local.merged_into.set(MergedRegion { into, region });
         let waits = self.get(into).is_some_and(|target| {
             let state = target.state();
             state.region().is_some_and(|target| target.epoch.version <= version)
         });
         // The target may have committed the merge without this store having applied it yet.
-        let needed = local.merging().is_some_and(|(stopped, merging)| {
+        let needed = local.merging().is_some_and(|(source, merging)| {
             let target = self.get(merging.target);
             target
                 .and_then(|target| target.state().region().cloned())
-                .is_some_and(|target| target.epoch.version <= stopped.epoch.version)
+                .is_some_and(|target| target.epoch.version <= source.epoch.version)
         });
         // Otherwise the target's log or a snapshot of the target will remove the replica.
         (!waits && !needed).then_some(local)
     }
 
     /// Replaces a replica with a tombstone. Its range must already be removed from the index.
-    pub(super) fn bury(&self, order: &mut RegionIndex, local: &LocalRegion, gone: Option<Gone>) {
+    pub(super) fn add_tombstone(
+        &self,
+        index: &mut RegionIndex,
+        local: &LocalRegion,
+        merged: Option<MergedRegion>,
+    ) {
         let (id, peer) = (local.id(), local.peer());
-        order.waiting.remove(&id);
-        let older = order.tombstones.insert(id, Tombstone { peer, gone });
+        index.uninitialized.remove(&id);
+        let older = index.tombstones.insert(id, Tombstone { peer, merged });
         // If the tombstone's peer id decreased, a late message could recreate a removed peer.
         let is_newer = older.as_ref().is_none_or(|older| older.peer <= peer);
         assert!(is_newer, "{id}: {peer} is removed after {older:?}, which is newer");
         local.set(ReplicaState::Tombstone);
-        self.map(local.id()).write().remove(&local.id());
+        self.shard(local.id()).write().remove(&local.id());
     }
 }
 
 impl LocalRegion {
     /// Returns the merge that other stores reported for this region, if any.
-    pub(in crate::core) fn known_gone(&self) -> Option<Gone> {
+    pub(in crate::core) fn known_merged(&self) -> Option<MergedRegion> {
         self.merged_into.get().cloned()
     }
 
-    pub(super) fn know_gone(&self, gone: Gone) {
+    pub(super) fn mark_merged(&self, merged: MergedRegion) {
         // Keep the first report.
-        let _ = self.merged_into.set(gone);
+        let _ = self.merged_into.set(merged);
     }
 }
 
 /// Builds the merge record of a region that a snapshot of `by` lists as merged. `old` is the local
 /// replica's metadata. The region's final version is below that of `by`.
-pub(super) fn named_gone(by: &Region, old: &Region) -> Gone {
+pub(super) fn merged_by_snapshot(by: &Region, old: &Region) -> MergedRegion {
     let version = old.epoch.version.max(by.epoch.version.saturating_sub(1));
     let epoch = Epoch { version, ..old.epoch };
-    Gone { into: by.id, region: Arc::new(Region { epoch, ..old.clone() }) }
+    MergedRegion { into: by.id, region: Arc::new(Region { epoch, ..old.clone() }) }
 }
 
 impl RegionIndex {
     /// Returns the replicas that a snapshot of `region` makes obsolete: those merged into it before
     /// its version, directly or transitively, according to the snapshot (`named`) or other stores.
-    fn needless(&self, region: &Region, named: &[RegionId]) -> Vec<Arc<LocalRegion>> {
-        let mut known: Vec<(&Arc<LocalRegion>, &Gone)> = Vec::new();
+    fn obsolete_replicas(&self, region: &Region, named: &[RegionId]) -> Vec<Arc<LocalRegion>> {
+        let mut known: Vec<(&Arc<LocalRegion>, &MergedRegion)> = Vec::new();
         let mut found = Vec::new();
         for local in self.ranges.values().filter(|local| local.id() != region.id) {
             if named.contains(&local.id()) {
                 found.push(Arc::clone(local));
             } else {
-                known.extend(local.merged_into.get().map(|gone| (local, gone)));
+                known.extend(local.merged_into.get().map(|merged| (local, merged)));
             }
         }
         let mut into: BTreeSet<RegionId> = found.iter().map(|local| local.id()).collect();
         into.insert(region.id);
         loop {
             let before = found.len();
-            known.retain(|(local, gone)| {
-                let version = gone.region.epoch.version;
-                let is_needed = !into.contains(&gone.into)
-                    || (gone.into == region.id && version >= region.epoch.version);
+            known.retain(|(local, merged)| {
+                let version = merged.region.epoch.version;
+                let is_needed = !into.contains(&merged.into)
+                    || (merged.into == region.id && version >= region.epoch.version);
                 if !is_needed {
                     into.insert(local.id());
                     found.push(Arc::clone(local));
@@ -202,30 +207,31 @@ impl RegionIndex {
 
     /// Checks that only obsolete replicas overlap a snapshot of `region`, and returns the replicas
     /// that it replaces.
-    pub(super) fn room_for(
+    pub(super) fn check_range_for_snapshot(
         &self,
         region: &Region,
         named: &[RegionId],
-    ) -> Result<Vec<Arc<LocalRegion>>, Conflict> {
+    ) -> Result<Vec<Arc<LocalRegion>>, RegionConflict> {
         let free = self.check_free(region);
         if free.is_ok() && named.is_empty() {
             return Ok(Vec::new());
         }
-        let needless = self.needless(region, named);
-        let Err(conflict) = free else { return Ok(needless) };
+        let obsolete_replicas = self.obsolete_replicas(region, named);
+        let Err(conflict) = free else { return Ok(obsolete_replicas) };
         let here = |local: &&Arc<LocalRegion>| {
             let overlaps = |other: &Arc<Region>| other.range.overlaps(&region.range);
             local.id() != region.id && local.state().region().is_some_and(overlaps)
         };
-        let goes = |local: &Arc<LocalRegion>| needless.iter().any(|it| it.id() == local.id());
-        match self.ranges.values().filter(here).all(goes) {
-            true => Ok(needless),
+        let is_obsolete =
+            |local: &Arc<LocalRegion>| obsolete_replicas.iter().any(|it| it.id() == local.id());
+        match self.ranges.values().filter(here).all(is_obsolete) {
+            true => Ok(obsolete_replicas),
             false => Err(conflict),
         }
     }
 
     /// Returns the peer id in the region's tombstone, if there is one.
-    pub(super) fn removed(&self, region: RegionId) -> Option<PeerId> {
+    pub(super) fn removed_peer(&self, region: RegionId) -> Option<PeerId> {
         self.tombstones.get(&region).map(|tombstone| tombstone.peer)
     }
 }

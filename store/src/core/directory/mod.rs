@@ -25,23 +25,23 @@ use quorate_proto::limits::SizeLimits;
 use quorate_proto::{LogIndex, PeerId, Region, RegionId, StoreId, Term};
 use thiserror::Error;
 
-pub use self::admit::{Admitted, PeerAdmission};
-pub(super) use self::admit::{check_range, outside};
-use self::index::{RegionIndex, up_to};
+pub use self::admit::{AdmittedRegion, PeerAdmission};
+pub(super) use self::admit::{check_range, key_not_in_region};
+use self::index::{RegionIndex, bounds_through};
 pub(super) use self::local::RegionWrites;
 pub use self::local::{LocalRegion, LocalRegionStats, ReplicaState};
-use self::merging::named_gone;
-pub use self::merging::{Gone, PendingMerge};
+use self::merging::merged_by_snapshot;
+pub use self::merging::{MergedRegion, PendingMerge};
 
 /// Number of shards of the id map, enough to make contention between network threads rare.
-const MAPS: usize = 64;
+const SHARDS: usize = 64;
 
 /// All regions of a store.
 #[derive(Debug)]
 pub struct RegionDirectory {
     store: StoreId,
     by_id: Vec<RwLock<HashMap<RegionId, Arc<LocalRegion>, FixedState>>>,
-    order: RwLock<RegionIndex>,
+    index: RwLock<RegionIndex>,
     version: AtomicU32,
     cluster_id: AtomicU64,
     /// Number of expired keys removed since process start.
@@ -53,15 +53,15 @@ pub struct RegionDirectory {
 pub(super) struct Tombstone {
     pub(super) peer: PeerId,
     /// Set if the region itself was merged away.
-    pub(super) gone: Option<Gone>,
+    pub(super) merged: Option<MergedRegion>,
 }
 
 /// A replica that a snapshot replaces, with its old metadata and its merge record.
-pub(super) type Replaced = (Arc<LocalRegion>, Arc<Region>, Gone);
+pub(super) type Replaced = (Arc<LocalRegion>, Arc<Region>, MergedRegion);
 
 /// The reason why a replica or snapshot cannot be accepted on this store.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-pub enum Conflict {
+pub enum RegionConflict {
     /// Another local region overlaps the range.
     #[error("{region} overlaps {other} on this store: wait until {other} has split")]
     Overlap {
@@ -79,14 +79,14 @@ pub enum Conflict {
         peer: PeerId,
     },
     /// Another replica of the region is here.
-    #[error("{region} is {actual} on this store, not {asked}")]
+    #[error("{region} is {actual} on this store, not {requested}")]
     OtherPeer {
         /// The region.
         region: RegionId,
         /// The local peer.
         actual: PeerId,
         /// The rejected peer.
-        asked: PeerId,
+        requested: PeerId,
     },
     /// The region's metadata has no peer on this store, or a different one.
     #[error("{peer} is not in the peer list of {region} for this store")]
@@ -113,18 +113,18 @@ pub enum Conflict {
 impl RegionDirectory {
     /// Creates an empty directory for `store`.
     pub fn new(store: StoreId) -> Self {
-        let by_id = (0..MAPS).map(|_| RwLock::default()).collect();
+        let by_id = (0..SHARDS).map(|_| RwLock::default()).collect();
         Self {
             store,
             by_id,
-            order: RwLock::default(),
+            index: RwLock::default(),
             version: 0.into(),
             cluster_id: 0.into(),
             expired_keys: 0.into(),
         }
     }
     /// Sets the `cluster_version` received from placement.
-    pub fn learn_version(&self, version: u32) {
+    pub fn set_cluster_version(&self, version: u32) {
         self.version.store(version, Ordering::Relaxed);
     }
     /// Returns the cluster version, or 0 if it has not been received from placement yet.
@@ -132,7 +132,7 @@ impl RegionDirectory {
         self.version.load(Ordering::Relaxed)
     }
     /// Sets the id of the store's cluster.
-    pub fn learn_cluster_id(&self, id: u64) {
+    pub fn set_cluster_id(&self, id: u64) {
         self.cluster_id.store(id, Ordering::Relaxed);
     }
     /// Returns the id of the store's cluster, or 0 if it is not known.
@@ -143,15 +143,15 @@ impl RegionDirectory {
     ///
     /// # Errors
     /// The request is for another cluster.
-    pub fn check_cluster(&self, asked: u64) -> Result<(), String> {
+    pub fn check_cluster(&self, requested: u64) -> Result<(), String> {
         let own = self.cluster_id();
-        if asked == 0 || asked == own {
+        if requested == 0 || requested == own {
             return Ok(());
         }
-        Err(format!("the request is for cluster {asked}, but this store is in cluster {own}"))
+        Err(format!("the request is for cluster {requested}, but this store is in cluster {own}"))
     }
     /// Returns the size limits for writes that every store of this cluster version accepts.
-    pub fn bounds(&self) -> SizeLimits {
+    pub fn size_limits(&self) -> SizeLimits {
         SizeLimits::of(self.version())
     }
     /// Returns the id of this store.
@@ -160,40 +160,40 @@ impl RegionDirectory {
     }
     /// Returns the replica of `region`, initialized or not.
     pub fn get(&self, region: RegionId) -> Option<Arc<LocalRegion>> {
-        self.map(region).read().get(&region).cloned()
+        self.shard(region).read().get(&region).cloned()
     }
     /// Returns the initialized region that contains `key`.
     pub fn find(&self, key: &[u8]) -> Option<Arc<LocalRegion>> {
-        let order = self.order.read();
-        let (_, local) = order.ranges.range::<[u8], _>(up_to(key)).next_back()?;
+        let index = self.index.read();
+        let (_, local) = index.ranges.range::<[u8], _>(bounds_through(key)).next_back()?;
         let inside = local.state().region().is_some_and(|region| region.range.contains(key));
         inside.then(|| Arc::clone(local))
     }
     /// Returns all initialized regions, ordered by start key.
     pub fn all(&self) -> Vec<Arc<LocalRegion>> {
-        self.order.read().ranges.values().cloned().collect()
+        self.index.read().ranges.values().cloned().collect()
     }
     /// Returns all local replicas, initialized or not.
     pub fn hosted(&self) -> Vec<Arc<LocalRegion>> {
-        let order = self.order.read();
-        order.ranges.values().chain(order.waiting.values()).cloned().collect()
+        let index = self.index.read();
+        index.ranges.values().chain(index.uninitialized.values()).cloned().collect()
     }
     /// Returns the number of initialized regions.
     pub fn len(&self) -> usize {
-        self.order.read().ranges.len()
+        self.index.read().ranges.len()
     }
     /// Returns true if there are no initialized regions.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    fn map(&self, region: RegionId) -> &RwLock<HashMap<RegionId, Arc<LocalRegion>, FixedState>> {
-        &self.by_id[region.0 as usize % MAPS]
+    fn shard(&self, region: RegionId) -> &RwLock<HashMap<RegionId, Arc<LocalRegion>, FixedState>> {
+        &self.by_id[region.0 as usize % SHARDS]
     }
 
     /// Checks that no other initialized region overlaps `region`.
-    pub(super) fn check_free(&self, region: &Region) -> Result<(), Conflict> {
-        self.order.read().check_free(region)
+    pub(super) fn check_free(&self, region: &Region) -> Result<(), RegionConflict> {
+        self.index.read().check_free(region)
     }
 
     /// Inserts an initialized region at startup or bootstrap.
@@ -201,27 +201,32 @@ impl RegionDirectory {
         &self,
         peer: PeerId,
         state: ReplicaState,
-    ) -> Result<Arc<LocalRegion>, Conflict> {
+    ) -> Result<Arc<LocalRegion>, RegionConflict> {
         let region = state.region().cloned().expect("only initialized replicas are inserted");
-        let mut order = self.order.write();
-        order.check_free(&region)?;
+        let mut index = self.index.write();
+        index.check_free(&region)?;
         if self.get(region.id).is_some() {
-            return Err(Conflict::Exists { region: region.id });
+            return Err(RegionConflict::Exists { region: region.id });
         }
         let local = LocalRegion::new(region.id, peer, GroupView::new(region.id, peer), state);
-        order.place(&local, &region);
-        self.map(region.id).write().insert(region.id, Arc::clone(&local));
+        index.insert(&local, &region);
+        self.shard(region.id).write().insert(region.id, Arc::clone(&local));
         Ok(local)
     }
 
     /// Inserts a tombstone loaded at startup.
-    pub(super) fn insert_tombstone(&self, region: RegionId, peer: PeerId, gone: Option<Gone>) {
-        self.order.write().tombstones.insert(region, Tombstone { peer, gone });
+    pub(super) fn insert_tombstone(
+        &self,
+        region: RegionId,
+        peer: PeerId,
+        merged: Option<MergedRegion>,
+    ) {
+        self.index.write().tombstones.insert(region, Tombstone { peer, merged });
     }
 
     /// Returns the most recently removed peer of `region`.
     pub(super) fn tombstone(&self, region: RegionId) -> Option<PeerId> {
-        self.order.read().removed(region)
+        self.index.read().removed_peer(region)
     }
 
     /// Publishes a split after it is written, and returns the new replicas. `children` are in key
@@ -229,22 +234,22 @@ impl RegionDirectory {
     pub(super) fn split(
         &self,
         parent: &Arc<LocalRegion>,
-        rest: Arc<Region>,
+        parent_region: Arc<Region>,
         children: Vec<(Arc<Region>, PeerId)>,
     ) -> Vec<Arc<LocalRegion>> {
-        let mut order = self.order.write();
+        let mut index = self.index.write();
         let old = parent.region().expect("a region that splits has data");
         let share = parent.stats().share(children.len() as u64 + 1);
-        order.ranges.remove(&old.range.start);
+        index.ranges.remove(&old.range.start);
         // Shrink the parent first, so that lookups by id never find two overlapping regions.
-        parent.set(ReplicaState::Serving(Arc::clone(&rest)));
-        parent.stats().estimate(share);
-        order.place(parent, &rest);
+        parent.set(ReplicaState::Serving(Arc::clone(&parent_region)));
+        parent.stats().set_estimate(share);
+        index.insert(parent, &parent_region);
         let mut created = Vec::with_capacity(children.len());
         let quarantined = parent.view().is_quarantined();
         for (region, peer) in children {
             let serving = ReplicaState::Serving(Arc::clone(&region));
-            let local = match order.waiting.remove(&region.id) {
+            let local = match index.uninitialized.remove(&region.id) {
                 Some(local) => {
                     local.view().set_quarantined(quarantined);
                     local.set(serving);
@@ -254,12 +259,12 @@ impl RegionDirectory {
                     let view = GroupView::new(region.id, peer);
                     view.set_quarantined(quarantined);
                     let local = LocalRegion::new(region.id, peer, view, serving);
-                    self.map(region.id).write().insert(region.id, Arc::clone(&local));
+                    self.shard(region.id).write().insert(region.id, Arc::clone(&local));
                     local
                 }
             };
-            local.stats().estimate(share);
-            order.place(&local, &region);
+            local.stats().set_estimate(share);
+            index.insert(&local, &region);
             created.push(local);
         }
         created
@@ -272,29 +277,29 @@ impl RegionDirectory {
         local: &Arc<LocalRegion>,
         region: &Arc<Region>,
         merged_regions: &[RegionId],
-    ) -> Result<Vec<Replaced>, Conflict> {
-        let mut order = self.order.write();
-        let needless = order.check_snapshot(local, region, merged_regions)?;
-        let mut replaced = Vec::with_capacity(needless.len());
-        for other in needless {
+    ) -> Result<Vec<Replaced>, RegionConflict> {
+        let mut index = self.index.write();
+        let obsolete = index.check_snapshot(local, region, merged_regions)?;
+        let mut replaced = Vec::with_capacity(obsolete.len());
+        for other in obsolete {
             let Some(old) = other.state().region().cloned() else { continue };
-            order.ranges.remove(&old.range.start);
-            let gone = other.known_gone().unwrap_or_else(|| named_gone(region, &old));
-            self.bury(&mut order, &other, Some(gone.clone()));
-            replaced.push((other, old, gone));
+            index.ranges.remove(&old.range.start);
+            let merged = other.known_merged().unwrap_or_else(|| merged_by_snapshot(region, &old));
+            self.add_tombstone(&mut index, &other, Some(merged.clone()));
+            replaced.push((other, old, merged));
         }
         if let Some(old) = local.state().region() {
-            order.ranges.remove(&old.range.start);
+            index.ranges.remove(&old.range.start);
         }
-        order.waiting.remove(&region.id);
+        index.uninitialized.remove(&region.id);
         local.set(ReplicaState::Installing(Arc::clone(region)));
-        order.place(local, region);
+        index.insert(local, region);
         Ok(replaced)
     }
 
     /// Publishes a membership change after it is written. A removed local replica stops serving.
     pub(super) fn change_peers(&self, local: &LocalRegion, region: Arc<Region>) {
-        let _order = self.order.write();
+        let _order = self.index.write();
         local.set(match region.peer(local.peer()) {
             Some(_) => ReplicaState::Serving(region),
             None => ReplicaState::Removing(region),
@@ -304,7 +309,7 @@ impl RegionDirectory {
     /// Stops serving a region whose data is about to be deleted. Its id and range stay reserved
     /// until [`RegionDirectory::remove`].
     pub(super) fn retire(&self, local: &LocalRegion) {
-        let _order = self.order.write();
+        let _order = self.index.write();
         let state = local.state();
         local.set(match state.region() {
             Some(region) => ReplicaState::Removing(Arc::clone(region)),
@@ -314,11 +319,11 @@ impl RegionDirectory {
 
     /// Removes a region, leaving only its tombstone.
     pub(super) fn remove(&self, local: &Arc<LocalRegion>) {
-        let mut order = self.order.write();
+        let mut index = self.index.write();
         if let Some(old) = local.state().region() {
-            order.ranges.remove(&old.range.start);
+            index.ranges.remove(&old.range.start);
         }
-        self.bury(&mut order, local, local.known_gone());
+        self.add_tombstone(&mut index, local, local.known_merged());
     }
 }
 

@@ -7,7 +7,7 @@
 //! 3. Applying it writes a marker with the applied index. The files are then ingested and the
 //!    marker is deleted. A store that finds the marker at startup resumes the ingestion.
 //!
-//! [`sweep`] removes files that were staged for an earlier epoch.
+//! [`remove_stale_files`] removes files that were staged for an earlier epoch.
 
 mod writer;
 
@@ -25,7 +25,7 @@ use super::command::{self, Stamp};
 use super::keys::{self, corrupt};
 
 /// Key in [`Cf::Meta`] of the marker that lists the files being ingested.
-const MARK: &[u8] = b"files";
+const MARKER_KEY: &[u8] = b"files";
 
 /// Error message for ingestion into a watched region.
 pub(super) const WATCHED: &str = "the region is watched, and watchers would miss ingested files";
@@ -44,14 +44,14 @@ pub(super) fn staged_for(name: &str) -> Option<(RegionId, Epoch)> {
 
 /// Adds the marker. Once the batch is written, call [`complete`] before applying anything else.
 pub(super) fn mark(batch: &mut WriteBatch, files: &IngestFiles) {
-    batch.put(Cf::Meta, MARK, files.encode_to_vec());
+    batch.put(Cf::Meta, MARKER_KEY, files.encode_to_vec());
 }
 
 /// Ingests the marked files, if any. Idempotent. Returns true if they overlapped corrupt data, in
 /// which case their replica is marked as quarantined.
 pub(super) fn complete(engine: &dyn Engine) -> Result<bool, EngineError> {
     let what = "the files of a restore";
-    let Some(mark) = engine.get(Cf::Meta, MARK)? else { return Ok(false) };
+    let Some(mark) = engine.get(Cf::Meta, MARKER_KEY)? else { return Ok(false) };
     let names = IngestFiles::decode(mark).map_err(|error| corrupt(what, &error))?.names;
     let (mut batch, mut met_damage) = (WriteBatch::new(), false);
     for name in &names {
@@ -66,7 +66,7 @@ pub(super) fn complete(engine: &dyn Engine) -> Result<bool, EngineError> {
             (result, _) => result?,
         }
     }
-    batch.delete(Cf::Meta, MARK);
+    batch.delete(Cf::Meta, MARKER_KEY);
     engine.write_synced(batch)?;
     names.iter().try_for_each(|name| engine.discard_staged(name))?;
     Ok(met_damage)
@@ -77,7 +77,7 @@ pub(super) fn complete(engine: &dyn Engine) -> Result<bool, EngineError> {
 ///
 /// # Errors
 /// Returns an engine error.
-pub fn sweep(engine: &dyn Engine) -> Result<BTreeSet<RegionId>, EngineError> {
+pub fn remove_stale_files(engine: &dyn Engine) -> Result<BTreeSet<RegionId>, EngineError> {
     let mut waiting = BTreeSet::new();
     for name in engine.staged()? {
         let Some((region, epoch)) = staged_for(&name) else { continue };
@@ -85,7 +85,7 @@ pub fn sweep(engine: &dyn Engine) -> Result<BTreeSet<RegionId>, EngineError> {
         let state = state.filter(|state| state.state() != PeerState::Tombstone);
         if state.and_then(|state| state.region?.region_epoch) == Some(epoch.into()) {
             waiting.insert(region);
-        } else if engine.get(Cf::Meta, MARK)?.is_none() {
+        } else if engine.get(Cf::Meta, MARKER_KEY)?.is_none() {
             // Sync first, or a crash could bring back the epoch that needs the file.
             engine.sync()?;
             engine.discard_staged(&name)?;

@@ -15,9 +15,9 @@ use quorate_wire::kvrpcpb::Context;
 use thiserror::Error;
 
 use super::{WATCHED, file_name};
-use crate::core::txn::{Key, LockKind, commit_at_once};
+use crate::core::mvcc::{Key, LockKind, commit_one_phase};
 use crate::core::value::{self, NEVER};
-use crate::core::{Admitted, RegionDirectory, RegionError, command};
+use crate::core::{AdmittedRegion, RegionDirectory, RegionError, command};
 
 /// The reason why an ingestion fails. None of its records is applied.
 #[derive(Debug, Error, PartialEq, Eq)]
@@ -38,7 +38,7 @@ pub enum IngestError {
 
 /// The leader's plan: the header for each replica, and the command to propose afterwards.
 pub struct IngestPlan {
-    admitted: Admitted,
+    admitted: AdmittedRegion,
     term: Term,
     header: IngestHeader,
 }
@@ -87,7 +87,7 @@ impl IngestPlan {
 /// Stages one replica's files, one per column family. Dropping it unfinished deletes them.
 pub struct IngestWriter {
     engine: Arc<dyn Engine>,
-    admitted: Admitted,
+    admitted: AdmittedRegion,
     header: IngestHeader,
     stages: BTreeMap<Cf, Box<dyn Stage>>,
     files: IngestFiles,
@@ -131,7 +131,7 @@ impl IngestWriter {
             if self.header.transactional {
                 let (key, mut batch) = (Key::new(&key), WriteBatch::new());
                 self.admitted.check_key(key.encoded())?;
-                commit_at_once(&mut batch, &key, timestamps, LockKind::Put, Some(value));
+                commit_one_phase(&mut batch, &key, timestamps, LockKind::Put, Some(value));
                 for op in batch.ops() {
                     let Op::Put { cf, key, value } = op else { unreachable!("a commit only puts") };
                     self.put(*cf, key, value)?;
@@ -149,9 +149,9 @@ impl IngestWriter {
     fn put(&mut self, cf: Cf, key: &[u8], value: &[u8]) -> Result<(), EngineError> {
         let stage = match self.stages.entry(cf) {
             Entry::Occupied(stage) => stage.into_mut(),
-            Entry::Vacant(place) => {
+            Entry::Vacant(entry) => {
                 let name = file_name(&self.admitted.region, self.header.start_ts, cf);
-                let stage = place.insert(self.engine.stage(&name)?);
+                let stage = entry.insert(self.engine.stage(&name)?);
                 // Ingest values first, so that readers never see a commit record without its value.
                 self.files
                     .names

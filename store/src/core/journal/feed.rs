@@ -19,15 +19,15 @@ use crate::core::keys::corrupt;
 use crate::core::value::NEVER;
 
 /// Retention of changes, and how long recording continues after the last watcher leaves.
-pub const KEPT_MS: u64 = 3_600_000;
+pub const RETENTION_MS: u64 = 3_600_000;
 /// Maximum bytes of changes retained per region.
-pub const KEPT_BYTES: u64 = 64 << 20;
+pub const RETENTION_BYTES: u64 = 64 << 20;
 /// Records are trimmed in segments of one part in this many of the retention time or size.
-const SHARE: u64 = 12;
+const SEGMENT_DIVISOR: u64 = 12;
 /// Lifetime of a subscription or a renewal.
-const WATCHED_MS: u64 = KEPT_MS + KEPT_MS / SHARE;
+const SUBSCRIPTION_MS: u64 = RETENTION_MS + RETENTION_MS / SEGMENT_DIVISOR;
 /// Maximum number of segments, which merges accumulate. The oldest are dropped first.
-const SEGMENTS: usize = 128;
+const MAX_SEGMENTS: usize = 128;
 const RECORD: u8 = b'f';
 
 /// A region's change feed.
@@ -84,7 +84,7 @@ impl Feed {
         time_ms: u64,
         batch: &mut WriteBatch,
     ) -> Vec<Cursor> {
-        self.watch(keys, keeps_holes, time_ms + WATCHED_MS, batch);
+        self.watch(keys, keeps_holes, time_ms + SUBSCRIPTION_MS, batch);
         let here = keys.intersection(&self.region).map(|keys| self.cursor(keys));
         let beyond = (!self.region.covers(keys))
             .then(|| unsubscribed(self.region.end.clone(), keys.end.clone()));
@@ -93,12 +93,12 @@ impl Feed {
 
     pub(in crate::core) fn renew(&mut self, time_ms: u64) {
         if let Some(watched) = &mut self.watched {
-            watched.until_ms = watched.until_ms.max(time_ms + WATCHED_MS);
+            watched.until_ms = watched.until_ms.max(time_ms + SUBSCRIPTION_MS);
         }
     }
 
     pub(super) fn renew_ms(&self) -> u64 {
-        self.watched.as_ref().map_or(NEVER, |watched| watched.until_ms - KEPT_MS)
+        self.watched.as_ref().map_or(NEVER, |watched| watched.until_ms - RETENTION_MS)
     }
 
     fn watch(&mut self, keys: &KeyRange, keeps_holes: bool, until_ms: u64, batch: &mut WriteBatch) {
@@ -126,18 +126,22 @@ impl Feed {
         time_ms: u64,
         batch: &mut WriteBatch,
     ) {
-        let is_told = |it: &&WatchedKeys| kind == Kind::DeleteRange || it.contains(&key);
-        let Some(watched) = self.watched.as_ref().filter(is_told) else { return };
+        let is_relevant = |it: &&WatchedKeys| kind == Kind::DeleteRange || it.contains(&key);
+        let Some(watched) = self.watched.as_ref().filter(is_relevant) else { return };
         let change = Change { kind: kind.into(), key, value, revision: self.revision + 1 };
-        let Some(change) = within(&change, &watched.hull) else { return };
-        if self.goes_on(time_ms, batch) {
+        let Some(change) = clip_change(&change, &watched.hull) else { return };
+        if self.check_subscription(time_ms, batch) {
             self.changes.push(change);
             self.revision += 1;
         }
     }
 
     /// Stops recording if the subscription has expired. Returns true if it is still active.
-    pub(in crate::core) fn goes_on(&mut self, time_ms: u64, batch: &mut WriteBatch) -> bool {
+    pub(in crate::core) fn check_subscription(
+        &mut self,
+        time_ms: u64,
+        batch: &mut WriteBatch,
+    ) -> bool {
         if let Some(ended) = self.watched.take_if(|watched| time_ms > watched.until_ms) {
             ended.erase(batch);
             self.flush(time_ms, batch);
@@ -162,8 +166,9 @@ impl Feed {
             (super::key(&feed_start, RECORD, last_revision), record.encode_to_vec());
         let open = self.segments.pop_if(|last| {
             last.feed_start == feed_start
-                && last.bytes < KEPT_BYTES / SHARE
-                && last.time_ms / (KEPT_MS / SHARE) == time_ms / (KEPT_MS / SHARE)
+                && last.bytes < RETENTION_BYTES / SEGMENT_DIVISOR
+                && last.time_ms / (RETENTION_MS / SEGMENT_DIVISOR)
+                    == time_ms / (RETENTION_MS / SEGMENT_DIVISOR)
         });
         let bytes = open.map_or(0, |open| open.bytes) + (key.len() + record.len()) as u64;
         self.segments.push(Segment { feed_start, last_revision, time_ms, bytes });
@@ -171,18 +176,18 @@ impl Feed {
     }
 
     pub(super) fn trim_ms(&self) -> u64 {
-        self.segments.first().map_or(NEVER, |oldest| oldest.time_ms + KEPT_MS)
+        self.segments.first().map_or(NEVER, |oldest| oldest.time_ms + RETENTION_MS)
     }
 
     pub(super) fn trim(&mut self, time_ms: u64, batch: &mut WriteBatch) {
         // End an expired subscription now, or the next watcher would revive all its ranges. Older
         // versions, which have no range log, end it only at the next write to a watched key.
         if self.watched.as_ref().is_some_and(|watched| watched.logged > 0) {
-            self.goes_on(time_ms, batch);
+            self.check_subscription(time_ms, batch);
         }
         while self.trim_ms() < time_ms
-            || self.segments.len() > SEGMENTS
-            || self.segments.iter().map(|segment| segment.bytes).sum::<u64>() > KEPT_BYTES
+            || self.segments.len() > MAX_SEGMENTS
+            || self.segments.iter().map(|segment| segment.bytes).sum::<u64>() > RETENTION_BYTES
         {
             let oldest = self.segments.remove(0);
             let key = |revision| super::key(&oldest.feed_start, RECORD, revision);
@@ -190,7 +195,7 @@ impl Feed {
         }
     }
 
-    pub(super) fn regroup(
+    pub(super) fn repartition(
         before: &mut [&mut Self],
         after: &[KeyRange],
         time_ms: u64,
@@ -225,8 +230,8 @@ impl Feed {
                 old.write(&FeedRecord { changes: Vec::new(), successors }, time_ms, batch);
             }
             for segment in old.segments.drain(..) {
-                let heir = parts.iter_mut().find(|part| part.region.contains(&segment.feed_start));
-                heir.expect("every key has a region afterwards").segments.push(segment);
+                let owner = parts.iter_mut().find(|part| part.region.contains(&segment.feed_start));
+                owner.expect("every key has a region afterwards").segments.push(segment);
             }
         }
         parts.iter_mut().for_each(|part| part.segments.sort_by_key(|segment| segment.time_ms));
@@ -240,7 +245,7 @@ pub(in crate::core) fn unsubscribed(start: Bytes, end: Bytes) -> Cursor {
 }
 
 /// Returns the part of `change` that affects `keys`, if any.
-pub(in crate::core) fn within(change: &Change, keys: &KeyRange) -> Option<Change> {
+pub(in crate::core) fn clip_change(change: &Change, keys: &KeyRange) -> Option<Change> {
     if change.kind() != Kind::DeleteRange {
         return keys.contains(&change.key).then(|| change.clone());
     }

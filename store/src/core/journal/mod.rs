@@ -101,7 +101,7 @@ impl RegionJournal {
     }
 
     /// Redistributes the journals `before` over the ranges `after`, for a split or a merge.
-    pub(super) fn regroup(
+    pub(super) fn repartition(
         before: &mut [&mut Self],
         after: &[KeyRange],
         time_ms: u64,
@@ -111,8 +111,8 @@ impl RegionJournal {
         let has_ttl = before.iter().any(|journal| journal.has_ttl);
         let (mut operations, mut feeds): (Vec<_>, Vec<_>) =
             before.iter_mut().map(|journal| (&mut journal.operations, &mut journal.feed)).unzip();
-        let operations = Operations::regroup(&mut operations, after, reader, batch)?;
-        let feeds = Feed::regroup(&mut feeds, after, time_ms, reader, batch)?;
+        let operations = Operations::repartition(&mut operations, after, reader, batch)?;
+        let feeds = Feed::repartition(&mut feeds, after, time_ms, reader, batch)?;
         let expires_ms = if has_ttl { 0 } else { NEVER };
         let parts = operations.into_iter().zip(feeds);
         Ok(parts.map(|(operations, feed)| Self { operations, feed, has_ttl, expires_ms }).collect())

@@ -5,7 +5,7 @@
 //! is obsolete. The log's tail is stored with the applied index, so most operations need no extra
 //! write.
 //!
-//! A record is dropped when its client acknowledges the response, or after [`KEPT_MS`]. In both
+//! A record is dropped when its client acknowledges the response, or after [`RETENTION_MS`]. In both
 //! cases later retries of the operation are rejected.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -23,18 +23,20 @@ use crate::core::value::NEVER;
 
 const MINUTE_MS: u64 = 60_000;
 /// Maximum age at which an operation is accepted.
-pub const LATE_MS: u64 = 10 * MINUTE_MS;
+pub const MAX_AGE_MS: u64 = 10 * MINUTE_MS;
 /// How far in the future an operation's issue time may be, to allow for client clock skew.
-pub const EARLY_MS: u64 = 5 * MINUTE_MS;
+pub const MAX_CLOCK_SKEW_MS: u64 = 5 * MINUTE_MS;
 /// Minimum retention of an unacknowledged record.
-pub const KEPT_MS: u64 = 20 * MINUTE_MS;
-const _: () =
-    assert!(EARLY_MS + LATE_MS < KEPT_MS, "a record outlives all retries of its operation");
+pub const RETENTION_MS: u64 = 20 * MINUTE_MS;
+const _: () = assert!(
+    MAX_CLOCK_SKEW_MS + MAX_AGE_MS < RETENTION_MS,
+    "a record outlives all retries of its operation"
+);
 /// Extra retention, so that old records are trimmed in batches.
-const TRIM_EVERY_MS: u64 = 5 * MINUTE_MS;
+const TRIM_INTERVAL_MS: u64 = 5 * MINUTE_MS;
 /// Table size at which user-named operations are rejected. At twice this size, so are session
 /// operations that free no space.
-const TABLE_BYTES: usize = 32 << 20;
+const MAX_TABLE_BYTES: usize = 32 << 20;
 /// Size at which the tail is written out as a chunk.
 const TAIL_BYTES: usize = 768;
 /// Chunk size when the log is rewritten.
@@ -57,25 +59,25 @@ pub(in crate::core) struct Operations {
 struct ClientSession {
     acked_below: u64,
     /// Ordered by sequence. An operation that was applied in parts has several records.
-    records: VecDeque<KeptRecord>,
+    records: VecDeque<StoredRecord>,
 }
 
 /// A record, kept encoded because it is rarely read.
 #[derive(PartialEq, Eq)]
-struct KeptRecord {
+struct StoredRecord {
     sequence: u64,
     time_ms: u64,
     encoded: Box<[u8]>,
 }
 
-impl KeptRecord {
+impl StoredRecord {
     fn decode(&self) -> OperationRecord {
         OperationRecord::decode_length_delimited(&*self.encoded).expect("it was encoded here")
     }
 }
 
 /// Returns the key range that a record covers.
-pub(in crate::core) fn covered(record: &OperationRecord) -> KeyRange {
+pub(in crate::core) fn covered_range(record: &OperationRecord) -> KeyRange {
     match &record.end {
         Some(end) => KeyRange::new(record.key.clone(), end.clone()),
         None => KeyRange::inclusive(record.key.clone(), &record.key),
@@ -139,23 +141,27 @@ impl Operations {
         let Some(ClientSession { records, .. }) = self.sessions.get(&*id.client) else {
             return Ok(Vec::new());
         };
-        let from = records.range(records.partition_point(|kept| kept.sequence < id.sequence)..);
-        Ok(from.take_while(|kept| kept.sequence == id.sequence).map(KeptRecord::decode).collect())
+        let from = records.range(records.partition_point(|stored| stored.sequence < id.sequence)..);
+        Ok(from
+            .take_while(|stored| stored.sequence == id.sequence)
+            .map(StoredRecord::decode)
+            .collect())
     }
 
     /// Checks that an operation not found by [`Self::find`] was never applied and may be now.
     pub(in crate::core) fn admit(&self, id: &OperationId, time_ms: u64) -> Result<(), RegionError> {
         let session = self.sessions.get(&*id.client);
-        let in_time = time_ms.saturating_sub(LATE_MS)..=time_ms.saturating_add(EARLY_MS);
+        let in_time =
+            time_ms.saturating_sub(MAX_AGE_MS)..=time_ms.saturating_add(MAX_CLOCK_SKEW_MS);
         if !in_time.contains(&id.issued_ms)
             || session.is_some_and(|it| id.sequence < it.acked_below)
         {
             return Err(RegionError::OperationOutOfTime { time_ms });
         }
-        let room = if id.sequence == 0 { TABLE_BYTES } else { 2 * TABLE_BYTES };
-        let makes_room = session
+        let capacity = if id.sequence == 0 { MAX_TABLE_BYTES } else { 2 * MAX_TABLE_BYTES };
+        let frees_space = session
             .is_some_and(|it| id.acked_below > it.acked_below || id.sequence == it.acked_below);
-        if !makes_room && self.live_bytes >= room {
+        if !frees_space && self.live_bytes >= capacity {
             return Err(RegionError::Busy(
                 "the region's table of operation ids (last 20 minutes) is full: split the region",
             ));
@@ -169,7 +175,7 @@ impl Operations {
         let encoded = record.encode_length_delimited_to_vec();
         self.tail.extend_from_slice(&encoded);
         self.oldest_ms = self.oldest_ms.min(record.time_ms);
-        self.keep(record, encoded);
+        self.insert_encoded(record, encoded);
         if self.log_bytes > 2 * self.live_bytes + TAIL_BYTES / 4 {
             self.rewrite(batch);
         } else {
@@ -178,10 +184,10 @@ impl Operations {
     }
 
     fn insert(&mut self, record: &OperationRecord) {
-        self.keep(record, record.encode_length_delimited_to_vec());
+        self.insert_encoded(record, record.encode_length_delimited_to_vec());
     }
 
-    fn keep(&mut self, record: &OperationRecord, encoded: Vec<u8>) {
+    fn insert_encoded(&mut self, record: &OperationRecord, encoded: Vec<u8>) {
         self.log_bytes += encoded.len();
         let Some(id) = &record.id else { return };
         let session = match self.sessions.get_mut(&*id.client) {
@@ -193,18 +199,22 @@ impl Operations {
             }),
         };
         session.acked_below = session.acked_below.max(id.acked_below.min(id.sequence));
-        let new =
-            KeptRecord { sequence: id.sequence, time_ms: record.time_ms, encoded: encoded.into() };
+        let new = StoredRecord {
+            sequence: id.sequence,
+            time_ms: record.time_ms,
+            encoded: encoded.into(),
+        };
         let records = &mut session.records;
-        let at = records.partition_point(|kept| kept.sequence <= id.sequence);
-        let mut same = records.range(..at).rev().take_while(|kept| kept.sequence == id.sequence);
+        let at = records.partition_point(|stored| stored.sequence <= id.sequence);
+        let mut same =
+            records.range(..at).rev().take_while(|stored| stored.sequence == id.sequence);
         // If the halves of a split are merged again, both bring the same record.
-        if !same.any(|kept| *kept == new) {
+        if !same.any(|stored| *stored == new) {
             self.live_bytes += new.encoded.len();
             records.insert(at, new);
         }
-        let acked = records.partition_point(|kept| kept.sequence < session.acked_below);
-        self.live_bytes -= records.drain(..acked).map(|kept| kept.encoded.len()).sum::<usize>();
+        let acked = records.partition_point(|stored| stored.sequence < session.acked_below);
+        self.live_bytes -= records.drain(..acked).map(|stored| stored.encoded.len()).sum::<usize>();
     }
 
     fn spill(&mut self, from_bytes: usize, batch: &mut WriteBatch) {
@@ -228,10 +238,10 @@ impl Operations {
     /// Rewrites the log from the table.
     fn rewrite(&mut self, batch: &mut WriteBatch) {
         let sessions = self.clear(batch);
-        for kept in sessions.values().flat_map(|session| &session.records) {
-            self.tail.extend_from_slice(&kept.encoded);
-            self.live_bytes += kept.encoded.len();
-            self.oldest_ms = self.oldest_ms.min(kept.time_ms);
+        for stored in sessions.values().flat_map(|session| &session.records) {
+            self.tail.extend_from_slice(&stored.encoded);
+            self.live_bytes += stored.encoded.len();
+            self.oldest_ms = self.oldest_ms.min(stored.time_ms);
             self.spill(CHUNK_BYTES, batch);
         }
         self.spill(TAIL_BYTES, batch);
@@ -239,7 +249,7 @@ impl Operations {
     }
 
     pub(super) fn trim_ms(&self) -> u64 {
-        self.oldest_ms.saturating_add(KEPT_MS + TRIM_EVERY_MS)
+        self.oldest_ms.saturating_add(RETENTION_MS + TRIM_INTERVAL_MS)
     }
 
     pub(super) fn trim(
@@ -252,15 +262,15 @@ impl Operations {
             self.load(reader)?;
             // Rebuild the table, so that it equals that of a replica that loads the log.
             let all = self.clear(batch).into_values().flat_map(|session| session.records);
-            for kept in all.filter(|kept| time_ms - kept.time_ms < KEPT_MS) {
-                self.insert(&kept.decode());
+            for stored in all.filter(|stored| time_ms - stored.time_ms < RETENTION_MS) {
+                self.insert(&stored.decode());
             }
             self.rewrite(batch);
         }
         Ok(())
     }
 
-    /// Copies the records of `before` for `range`, like [`Self::regroup`] but without clearing
+    /// Copies the records of `before` for `range`, like [`Self::repartition`] but without clearing
     /// them.
     pub(super) fn inherit<'a>(
         &mut self,
@@ -272,7 +282,7 @@ impl Operations {
         for old in before {
             replay(reader, &old.start, &old.state().unwrap_or_default(), |record| {
                 let is_of_session = record.id.as_ref().is_some_and(|id| id.sequence != 0);
-                if is_of_session || range.overlaps(&covered(&record)) {
+                if is_of_session || range.overlaps(&covered_range(&record)) {
                     self.insert(&record);
                 }
             })?;
@@ -283,7 +293,7 @@ impl Operations {
 
     /// Redistributes records for a split or merge. A user-named operation follows its keys. Session
     /// records go to every region, because they also carry the acknowledged sequence.
-    pub(super) fn regroup(
+    pub(super) fn repartition(
         before: &mut [&mut Self],
         after: &[KeyRange],
         reader: &dyn Reader,
@@ -293,11 +303,11 @@ impl Operations {
             after.iter().map(|range| Self::new(range.start.clone(), None)).collect();
         for old in before {
             old.load(reader)?;
-            for kept in old.clear(batch).into_values().flat_map(|session| session.records) {
-                let record = kept.decode();
-                let keys = covered(&record);
+            for stored in old.clear(batch).into_values().flat_map(|session| session.records) {
+                let record = stored.decode();
+                let keys = covered_range(&record);
                 for (part, range) in parts.iter_mut().zip(after) {
-                    if kept.sequence != 0 || range.overlaps(&keys) {
+                    if stored.sequence != 0 || range.overlaps(&keys) {
                         part.insert(&record);
                     }
                 }

@@ -66,7 +66,8 @@ impl RawSignals {
     }
 
     pub(in crate::core) fn is_watched(&self, time_ms: u64) -> bool {
-        (time_ms.saturating_sub(super::feed::KEPT_MS)..NEVER).contains(&self.renew_ms.load(Relaxed))
+        (time_ms.saturating_sub(super::feed::RETENTION_MS)..NEVER)
+            .contains(&self.renew_ms.load(Relaxed))
     }
 
     pub(in crate::core) fn note_poll(&self) {

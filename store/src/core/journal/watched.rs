@@ -16,7 +16,7 @@ use quorate_wire::kvrpcpb;
 use crate::core::keys::corrupt;
 
 /// Maximum ranges and key bytes in the log. Beyond either, the whole hull is watched.
-pub const MOST: (u64, usize) = (4_096, 1 << 20);
+pub const LOG_LIMITS: (u64, usize) = (4_096, 1 << 20);
 const RANGE: u8 = b'w';
 
 /// The watched ranges of a region and their expiry time.
@@ -31,12 +31,12 @@ pub(super) struct WatchedKeys {
     /// Disjoint ranges by start key. Empty until loaded.
     ranges: BTreeMap<Bytes, KeyRange>,
     /// The single-key ranges, hashed because every write checks them and a tree lookup misses the
-    /// CPU cache at each level. Deliberate collisions cost at most a scan of [`MOST`] keys.
+    /// CPU cache at each level. Deliberate collisions cost at most a scan of [`LOG_LIMITS`] keys.
     single: HashSet<Bytes, FixedState>,
 }
 
 /// Returns the smallest range that contains both.
-fn around(one: &KeyRange, other: &KeyRange) -> KeyRange {
+fn hull_of(one: &KeyRange, other: &KeyRange) -> KeyRange {
     let is_open = one.end.is_empty() || other.end.is_empty();
     let end = if is_open { Bytes::new() } else { (&one.end).max(&other.end).clone() };
     KeyRange::new((&one.start).min(&other.start).clone(), end)
@@ -89,19 +89,19 @@ impl WatchedKeys {
     pub(super) fn contains(&self, key: &[u8]) -> bool {
         match self.loaded().len() == self.single.len() {
             true => self.single.contains(key),
-            false => self.last_from(key).is_some_and(|range| range.contains(key)),
+            false => self.floor_range(key).is_some_and(|range| range.contains(key)),
         }
     }
 
     /// Adds `keys`. Unless `keeps_holes` is set, the whole hull is watched, as before version 10.
     pub(super) fn add(&mut self, keys: KeyRange, keeps_holes: bool, batch: &mut WriteBatch) {
-        if self.last_from(&keys.start).is_some_and(|range| range.covers(&keys)) {
+        if self.floor_range(&keys.start).is_some_and(|range| range.covers(&keys)) {
             return;
         }
         let before = std::mem::take(&mut self.hull);
-        self.hull = around(&before, &keys);
+        self.hull = hull_of(&before, &keys);
         self.insert(keys.clone());
-        if keeps_holes && self.logged < MOST.0 && self.logged_bytes < MOST.1 {
+        if keeps_holes && self.logged < LOG_LIMITS.0 && self.logged_bytes < LOG_LIMITS.1 {
             if self.logged == 0 {
                 self.log(before, batch);
             }
@@ -125,7 +125,7 @@ impl WatchedKeys {
     }
 
     /// Returns the last range that starts at or below `key`.
-    fn last_from(&self, key: &[u8]) -> Option<&KeyRange> {
+    fn floor_range(&self, key: &[u8]) -> Option<&KeyRange> {
         let below = (std::ops::Bound::Unbounded, std::ops::Bound::Included(key));
         self.loaded().range::<[u8], _>(below).next_back().map(|(_, range)| range)
     }
@@ -139,7 +139,7 @@ impl WatchedKeys {
             };
             let touching = last.filter(|(_, it)| it.end.is_empty() || it.end >= keys.start);
             let Some((start, other)) = touching else { break };
-            keys = around(&keys, other);
+            keys = hull_of(&keys, other);
             self.single.remove(start);
             self.ranges.remove(&start.clone());
         }

@@ -22,15 +22,15 @@ impl PairSink for Collector {
 }
 
 /// Tracks the size of a response against its limit.
-pub(super) struct AnswerSize {
+pub(super) struct ResponseSize {
     region: RegionId,
     bytes: usize,
     limit: usize,
 }
 
-impl AnswerSize {
-    pub(super) fn new(pass: &AdmittedRead) -> Self {
-        Self { region: pass.region(), bytes: 0, limit: pass.max_bytes }
+impl ResponseSize {
+    pub(super) fn new(permit: &AdmittedRead) -> Self {
+        Self { region: permit.region(), bytes: 0, limit: permit.max_bytes }
     }
     /// Counts a pair.
     pub(super) fn add(&mut self, bytes: usize) -> Result<(), RegionError> {
@@ -38,13 +38,13 @@ impl AnswerSize {
         if self.bytes <= self.limit {
             return Ok(());
         }
-        Err(RegionError::AnswerTooLarge { region: self.region, limit: self.limit })
+        Err(RegionError::ResponseTooLarge { region: self.region, limit: self.limit })
     }
 }
 
 /// Pairs in the order in which they were found.
 pub(super) struct Collector {
-    size: AnswerSize,
+    size: ResponseSize,
     bytes: Vec<u8>,
     /// The end offsets in `bytes` of each key and its value.
     ends: Vec<(usize, usize)>,
@@ -53,9 +53,9 @@ pub(super) struct Collector {
 }
 
 impl Collector {
-    pub(super) fn new(pass: &AdmittedRead) -> Self {
+    pub(super) fn new(permit: &AdmittedRead) -> Self {
         Self {
-            size: AnswerSize::new(pass),
+            size: ResponseSize::new(permit),
             bytes: Vec::new(),
             ends: Vec::new(),
             with_expiry: false,

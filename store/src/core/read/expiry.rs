@@ -10,7 +10,7 @@ use bytes::Bytes;
 use quorate_wire::kvrpcpb::RawGetKeyTtlResponse;
 use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
-use super::{AdmittedRead, Effort, Grant, ReadError, ReadPath, RegionError, stale};
+use super::{AdmittedRead, ReadError, ReadGuarantee, ReadMode, ReadPath, RegionError, stale};
 use crate::core::command;
 use crate::core::value::{self, NEVER};
 
@@ -28,7 +28,7 @@ impl AdmittedRead {
             Err(RegionError::Busy("this store is waiting for placement's time").into())
         } else if expires_ms > self.time_ms {
             Ok(Some((value, expires_ms)))
-        } else if let Grant::Fresh(_) = self.grant {
+        } else if let ReadGuarantee::Fresh(_) = self.grant {
             Ok(None)
         } else {
             Err(ReadError::Expiring)
@@ -39,7 +39,7 @@ impl AdmittedRead {
     pub(in crate::core) fn tick(&self) -> Result<Bytes, RegionError> {
         match self.admitted.local.view().is_leader() {
             true => Ok(command::tick(self.admitted.stamp(self.time_ms))),
-            false => Err(stale::too_old(&self.admitted, self.applied_ms)),
+            false => Err(stale::data_not_ready(&self.admitted, self.applied_ms)),
         }
     }
 }
@@ -48,18 +48,18 @@ impl ReadPath {
     /// Returns the response with a key's remaining TTL, in seconds.
     pub(in crate::core) fn ttl(
         &self,
-        pass: &AdmittedRead,
+        permit: &AdmittedRead,
         key: &[u8],
-        effort: Effort,
+        mode: ReadMode,
     ) -> Result<ResponseCmd, ReadError> {
-        let mut answer = RawGetKeyTtlResponse::default();
-        match self.get_with_expiry(pass, key, effort)? {
-            None => answer.not_found = true,
+        let mut response = RawGetKeyTtlResponse::default();
+        match self.get_with_expiry(permit, key, mode)? {
+            None => response.not_found = true,
             Some((_, NEVER)) => {}
             Some((_, expires_ms)) => {
-                answer.ttl = (expires_ms - pass.time_ms.max(pass.applied_ms)).div_ceil(1_000)
+                response.ttl = (expires_ms - permit.time_ms.max(permit.applied_ms)).div_ceil(1_000)
             }
         }
-        Ok(ResponseCmd::RawGetKeyTtl(answer))
+        Ok(ResponseCmd::RawGetKeyTtl(response))
     }
 }

@@ -20,10 +20,10 @@ use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use super::{ReadError, ReadPath};
 use crate::core::journal::feed;
-use crate::core::serving::RequestResult;
+use crate::core::request::RequestResult;
 
 /// How long a poll waits for changes.
-const HOLD: Duration = Duration::from_secs(1);
+const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(1);
 /// Approximate size of one read from the feed.
 const PAGE_BYTES: usize = 2 << 20;
 /// The pause after a round: a base, plus an amount per waiting poll and per completed poll. These
@@ -73,7 +73,7 @@ impl<T> Default for FeedPolls<T> {
 impl<T> FeedPolls<T> {
     /// Adds a poll.
     pub fn push(&mut self, poll: Box<FeedPoll>, token: T, now: Instant) {
-        self.0.push((poll, token, now + HOLD));
+        self.0.push((poll, token, now + LONG_POLL_TIMEOUT));
     }
 
     /// Responds to the polls that have changes or have timed out. May block on the disk.
@@ -81,25 +81,25 @@ impl<T> FeedPolls<T> {
         &mut self,
         reads: &ReadPath,
         now: Instant,
-        mut answer: impl FnMut(T, RequestResult),
+        mut respond: impl FnMut(T, RequestResult),
     ) -> FeedRound {
         let mut all = std::mem::take(&mut self.0);
         all.sort_by(|(one, ..), (other, ..)| one.position().cmp(&other.position()));
         let (mut page, mut pause_us) = (None, PAUSES_US.0);
-        for (mut poll, token, until) in all {
-            let response = match poll.look(reads, &mut page).transpose() {
-                Some(news) => news,
-                None if now >= until => {
+        for (mut poll, token, deadline) in all {
+            let response = match poll.advance(reads, &mut page).transpose() {
+                Some(update) => update,
+                None if now >= deadline => {
                     Ok(WatchResponse { next: vec![poll.cursor], ..Default::default() })
                 }
                 None => {
                     pause_us += PAUSES_US.1;
-                    self.0.push((poll, token, until));
+                    self.0.push((poll, token, deadline));
                     continue;
                 }
             };
             pause_us += PAUSES_US.2;
-            answer(
+            respond(
                 token,
                 response.map(|it| ResponseCmd::Watch(Box::new(it)).into()).map_err(Into::into),
             );
@@ -109,14 +109,14 @@ impl<T> FeedPolls<T> {
             page.is_some_and(|page| prost::Message::encoded_len(&page.record) >= PAGE_BYTES);
         FeedRound {
             pause: Duration::from_micros(if is_behind { PAUSES_US.0 } else { pause_us })
-                .min(HOLD / 4),
+                .min(LONG_POLL_TIMEOUT / 4),
             revision: self
                 .0
                 .iter()
                 .map(|(poll, ..)| poll.cursor.revision)
                 .min()
                 .unwrap_or(u64::MAX),
-            latest: self.0.iter().map(|(.., until)| *until).min(),
+            latest: self.0.iter().map(|(.., deadline)| *deadline).min(),
         }
     }
 }
@@ -137,7 +137,7 @@ impl FeedPoll {
 
     /// Advances the cursor, reusing the page `last` if possible. Returns a response if one is
     /// ready.
-    fn look(
+    fn advance(
         &mut self,
         reads: &ReadPath,
         last: &mut Option<FeedPage>,
@@ -158,44 +158,44 @@ impl FeedPoll {
         };
         // If the region has changed, missing records may have moved and are not a gap.
         if !admitted.unchanged() {
-            return Err(reads.changed(&admitted).into());
+            return Err(reads.region_changed_error(&admitted).into());
         }
         Ok(self.take(last.insert(page)))
     }
 
     fn take(&mut self, page: &FeedPage) -> Option<WatchResponse> {
         let keys = KeyRange::new(self.cursor.start.clone(), self.cursor.end.clone());
-        let (mut news, mut bytes) = (WatchResponse::default(), 0);
+        let (mut update, mut bytes) = (WatchResponse::default(), 0);
         if !page.has(&self.cursor) {
-            news.next.push(feed::unsubscribed(keys.start, keys.end));
-            return Some(news);
+            update.next.push(feed::unsubscribed(keys.start, keys.end));
+            return Some(update);
         }
         for change in page.changes(&keys, self.cursor.revision) {
             bytes += change.key.len() + change.value.len() + PAIR_OVERHEAD;
             self.cursor.revision = change.revision + 1;
-            news.changes.push(change);
+            update.changes.push(change);
             if bytes >= self.limit_bytes {
-                news.next.push(self.cursor.clone());
-                return Some(news);
+                update.next.push(self.cursor.clone());
+                return Some(update);
             }
         }
         self.cursor.revision = page.end();
         for successor in &page.record.successors {
             let region = KeyRange::new(successor.feed_start.clone(), successor.feed_end.clone());
             let part = keys.intersection(&region);
-            news.next.extend(part.map(|KeyRange { start, end }| Cursor {
+            update.next.extend(part.map(|KeyRange { start, end }| Cursor {
                 start,
                 end,
                 ..successor.clone()
             }));
         }
         if page.record.successors.is_empty() {
-            if news.changes.is_empty() {
+            if update.changes.is_empty() {
                 return None;
             }
-            news.next.push(self.cursor.clone());
+            update.next.push(self.cursor.clone());
         }
-        Some(news)
+        Some(update)
     }
 }
 
@@ -224,9 +224,9 @@ impl FeedPage {
         let changes = &self.record.changes;
         let first = self.by_key.partition_point(|at| changes[*at].key < keys.start);
         let inside = self.by_key[first..].iter().take_while(|at| keys.contains(&changes[**at].key));
-        let mut places: Vec<usize> = inside.chain(&self.ranges).copied().collect();
-        places.retain(|at| changes[*at].revision >= revision);
-        places.sort_unstable();
-        places.into_iter().filter_map(|at| feed::within(&changes[at], keys))
+        let mut positions: Vec<usize> = inside.chain(&self.ranges).copied().collect();
+        positions.retain(|at| changes[*at].revision >= revision);
+        positions.sort_unstable();
+        positions.into_iter().filter_map(|at| feed::clip_change(&changes[at], keys))
     }
 }

@@ -14,7 +14,7 @@ use quorate_wire::raw::{OperationId, OperationResponse, operation_response::Stat
 use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use super::{AdmittedRead, ReadError, ReadPath, RegionError};
-use crate::core::applier::BATCH_BYTES;
+use crate::core::apply::BATCH_BYTES;
 use crate::core::command::Commands;
 use crate::core::journal::operations;
 use crate::core::keys;
@@ -24,19 +24,19 @@ impl ReadPath {
     /// are hashed in the client's form.
     pub(in crate::core) fn checksum(
         &self,
-        pass: &AdmittedRead,
+        permit: &AdmittedRead,
         ranges: &[KeyRange],
         is_v2: bool,
     ) -> Result<ResponseCmd, ReadError> {
         if ranges.len() > MAX_BATCH_ITEMS {
-            let (region, items, limit) = (pass.region(), ranges.len(), MAX_BATCH_ITEMS);
+            let (region, items, limit) = (permit.region(), ranges.len(), MAX_BATCH_ITEMS);
             return Err(RegionError::TooManyItems { region, items, limit }.into());
         }
         let (snapshot, mut sum) = (self.engine.snapshot(), Checksum::default());
-        for range in ranges.iter().filter_map(|range| range.intersection(pass.range())) {
+        for range in ranges.iter().filter_map(|range| range.intersection(permit.range())) {
             let mut result = Ok(());
             snapshot.sweep(Cf::Data, &range.start, &range.end, &mut |key, stored| {
-                result = pass.live(stored).map(|live| {
+                result = permit.live(stored).map(|live| {
                     let Some((value, _)) = live else { return };
                     let plain = if is_v2 { memcomparable::decode(key).ok() } else { None };
                     sum += Checksum::of(plain.as_deref().unwrap_or(key), value);
@@ -45,7 +45,7 @@ impl ReadPath {
             })?;
             result?;
         }
-        pass.admitted.local.stats().record_read(sum.keys);
+        permit.admitted.local.stats().record_read(sum.keys);
         let Checksum { crc64: checksum, keys: total_kvs, bytes: total_bytes } = sum;
         Ok(ResponseCmd::RawChecksum(RawChecksumResponse {
             checksum,
@@ -58,14 +58,14 @@ impl ReadPath {
     /// Returns the status of an operation on this replica.
     pub(in crate::core) fn operation(
         &self,
-        pass: &AdmittedRead,
+        permit: &AdmittedRead,
         id: &OperationId,
     ) -> Result<ResponseCmd, ReadError> {
-        let view = pass.admitted.local.view();
+        let view = permit.admitted.local.view();
         let (committed, term) = (view.committed(), view.term());
         let snapshot = self.engine.snapshot();
         // An entry from an earlier term may be about to be overwritten on this replica.
-        let status = status(snapshot.as_ref(), pass, id, |at| at.0 <= committed && at.1 == term)?;
+        let status = status(snapshot.as_ref(), permit, id, |at| at.0 <= committed && at.1 == term)?;
         Ok(ResponseCmd::Operation(OperationResponse {
             status: status.into(),
             ..Default::default()
@@ -75,30 +75,30 @@ impl ReadPath {
 
 fn status(
     reader: &dyn Reader,
-    pass: &AdmittedRead,
+    permit: &AdmittedRead,
     id: &OperationId,
     is_committed: impl Fn((LogIndex, Term)) -> bool,
 ) -> Result<Status, ReadError> {
-    let is_it = |other: &Option<OperationId>| {
+    let matches_id = |other: &Option<OperationId>| {
         other
             .as_ref()
             .is_some_and(|other| other.client == id.client && other.sequence == id.sequence)
     };
-    let (region, what) = (pass.region(), "a region's applied index");
+    let (region, what) = (permit.region(), "a region's applied index");
     // The engine is ahead of the directory while a split, merge or snapshot is being applied.
     let stored = reader.get(Cf::Meta, &keys::region_state(region))?.unwrap_or_default();
     let stored =
         RegionState::decode(stored).map_err(|error| keys::corrupt("a region's state", &error))?;
     let applied = reader.get(Cf::Meta, &keys::apply_state(region))?;
     let is_same = stored.installing.is_none()
-        && stored.region.is_some_and(|it| it.start_key == pass.range().start);
+        && stored.region.is_some_and(|it| it.start_key == permit.range().start);
     let applied = applied.filter(|_| is_same).ok_or(RegionError::ReadNotReady(region))?;
     let applied = ApplyState::decode(applied).map_err(|error| keys::corrupt(what, &error))?;
 
     let mut outcome = None;
     let log = applied.raw.and_then(|raw| raw.operations).unwrap_or_default();
-    operations::replay(reader, &pass.range().start, &log, |record| {
-        outcome = outcome.or(is_it(&record.id).then(|| record.outcome()));
+    operations::replay(reader, &permit.range().start, &log, |record| {
+        outcome = outcome.or(matches_id(&record.id).then(|| record.outcome()));
     })?;
     if let Some(outcome) = outcome {
         return Ok(if outcome == Outcome::Done { Status::Committed } else { Status::Failed });
@@ -110,7 +110,7 @@ fn status(
         let entries = durable_entries::<()>(reader, region, at, last, BATCH_BYTES);
         for entry in entries.map_err(|_| RegionError::ReadNotReady(region))? {
             at = entry.index;
-            if Commands::new(entry.data).flatten().any(|command| is_it(&command.operation)) {
+            if Commands::new(entry.data).flatten().any(|command| matches_id(&command.operation)) {
                 return Ok(if is_committed((at, entry.term)) {
                     Status::Replicated
                 } else {

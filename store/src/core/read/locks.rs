@@ -5,8 +5,8 @@ use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use super::{AdmittedRead, ReadError, ReadPath};
 use crate::core::error::RegionError;
-use crate::core::txn::wire::{scanned_locks, within};
-use crate::core::txn::{self, View};
+use crate::core::mvcc::wire::{clip_to_region, scan_lock_response};
+use crate::core::mvcc::{self, MvccReader};
 
 /// The parameters of a lock scan.
 #[derive(Debug, Clone)]
@@ -21,8 +21,8 @@ pub struct LockScan {
 
 impl LockScan {
     /// Returns the part of the range that lies in the region.
-    pub(super) fn clipped(&self, pass: &AdmittedRead) -> KeyRange {
-        within(self.range.clone(), pass.range())
+    pub(super) fn clipped(&self, permit: &AdmittedRead) -> KeyRange {
+        clip_to_region(self.range.clone(), permit.range())
     }
 }
 
@@ -30,13 +30,14 @@ impl ReadPath {
     /// Returns the response to a `ScanLock`.
     pub(in crate::core) fn locks(
         &self,
-        pass: &AdmittedRead,
+        permit: &AdmittedRead,
         scan: &LockScan,
     ) -> Result<ResponseCmd, ReadError> {
-        let (region, limit) = (pass.region(), pass.max_bytes);
-        let view = View { reader: &*self.engine.snapshot(), safe_point: Tso::ZERO };
-        let locks = txn::collect_locks(&view, scan.max_ts, &scan.clipped(pass), scan.limit, limit)?;
-        let locks = locks.ok_or(RegionError::AnswerTooLarge { region, limit })?;
-        Ok(ResponseCmd::ScanLock(Box::new(scanned_locks(locks))))
+        let (region, limit) = (permit.region(), permit.max_bytes);
+        let view = MvccReader { reader: &*self.engine.snapshot(), safe_point: Tso::ZERO };
+        let locks =
+            mvcc::collect_locks(&view, scan.max_ts, &scan.clipped(permit), scan.limit, limit)?;
+        let locks = locks.ok_or(RegionError::ResponseTooLarge { region, limit })?;
+        Ok(ResponseCmd::ScanLock(Box::new(scan_lock_response(locks))))
     }
 }

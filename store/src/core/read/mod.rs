@@ -17,7 +17,7 @@
 //!
 //! A scan must start inside the region and stops at its end; the client continues in the next
 //! region. Clients take fewer rows than requested to mean that the region has no more, so an
-//! oversized response is rejected ([`RegionError::AnswerTooLarge`]), never truncated. It can then
+//! oversized response is rejected ([`RegionError::ResponseTooLarge`]), never truncated. It can then
 //! be read page by page from a [`snapshot`].
 
 mod collect;
@@ -48,30 +48,30 @@ pub use self::scan::RawScan;
 pub(super) use self::snapshot::{PageSink, RegionSnapshot};
 pub use self::stale::StaleClock;
 pub use self::transactional::TxnRead;
-use super::directory::{Admitted, RegionDirectory};
+use super::directory::{AdmittedRegion, RegionDirectory};
 use super::error::RegionError;
-use super::transacting::Published;
+use super::txn_scheduler::ConcurrencyManager;
 
 /// Maximum keys per multi-get, so that an oversized response is detected before it uses much
 /// memory.
-const GET_AT_ONCE: usize = 16;
+const MAX_MULTI_GET_KEYS: usize = 16;
 
 /// The store's entry point for reads. Cheap to clone.
 #[derive(Clone)]
 pub struct ReadPath {
     directory: Arc<RegionDirectory>,
     engine: Arc<dyn Engine>,
-    published: Arc<Published>,
+    published: Arc<ConcurrencyManager>,
 }
 
 /// Whether a read may block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Effort {
+pub enum ReadMode {
     /// For network threads. Fails with `EngineError::Incomplete` instead of waiting for the disk or
-    /// skipping many tombstones, and with `EngineError::TooMuch` instead of copying much data.
-    Brief,
+    /// skipping many tombstones, and with `EngineError::TooLarge` instead of copying much data.
+    NonBlocking,
     /// The read may take as long as it needs.
-    Whole,
+    Blocking,
 }
 
 /// The result of admitting a read.
@@ -86,8 +86,8 @@ pub enum ReadAdmission {
 /// A permit to read a region from the engine.
 #[derive(Debug, Clone)]
 pub struct AdmittedRead {
-    admitted: Admitted,
-    grant: Grant,
+    admitted: AdmittedRegion,
+    grant: ReadGuarantee,
     /// The region's log time before the read.
     applied_ms: u64,
     /// Placement's time when the read arrived, or 0 if unknown.
@@ -98,7 +98,7 @@ pub struct AdmittedRead {
 
 /// The reason why the local data is current enough for a read.
 #[derive(Debug, Clone, Copy)]
-enum Grant {
+enum ReadGuarantee {
     /// The leader lease, which must still hold after the read.
     Lease(Lease),
     /// The replica has applied the read index.
@@ -116,7 +116,7 @@ pub enum ReadError {
     /// A commit that the read may need to see is in flight. Wait for the region to change and
     /// retry.
     #[error("a commit is being applied")]
-    Unsettled,
+    CommitPending,
     /// A key has expired by placement's clock, but not yet by the region's log time.
     #[error("a key is expiring")]
     Expiring,
@@ -127,7 +127,7 @@ pub enum ReadError {
 
 /// The reason why a read's result must be discarded.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Unconfirmed {
+pub enum ConfirmError {
     /// The lease has expired: get a ReadIndex, then read again.
     NeedsIndex(RegionId),
     /// The region has changed or become too stale: return this error to the client.
@@ -135,7 +135,7 @@ pub enum Unconfirmed {
 }
 
 impl AdmittedRead {
-    fn new(admitted: Admitted, grant: Grant) -> Self {
+    fn new(admitted: AdmittedRegion, grant: ReadGuarantee) -> Self {
         let applied_ms = admitted.local.raw().time_ms();
         Self { applied_ms, admitted, grant, time_ms: 0, max_bytes: MAX_READ_BYTES }
     }
@@ -157,8 +157,8 @@ impl AdmittedRead {
     /// Returns true, for one reader only, if the lease expires soon: send `Event::RenewLease`.
     pub fn renew(&self) -> bool {
         match self.grant {
-            Grant::Lease(lease) => lease.renew,
-            Grant::Index | Grant::Fresh(_) => false,
+            ReadGuarantee::Lease(lease) => lease.renew,
+            ReadGuarantee::Index | ReadGuarantee::Fresh(_) => false,
         }
     }
 }
@@ -170,7 +170,7 @@ impl ReadPath {
     }
 
     /// Returns the in-flight transactional state that timestamped reads must check.
-    pub fn published(&self) -> &Arc<Published> {
+    pub fn published(&self) -> &Arc<ConcurrencyManager> {
         &self.published
     }
 
@@ -186,7 +186,10 @@ impl ReadPath {
     pub fn admit(&self, context: &Context, now: Instant) -> Result<ReadAdmission, RegionError> {
         let admitted = self.directory.admit(context)?;
         if let Some(lease) = admitted.local.view().lease(now) {
-            return Ok(ReadAdmission::Lease(AdmittedRead::new(admitted, Grant::Lease(lease))));
+            return Ok(ReadAdmission::Lease(AdmittedRead::new(
+                admitted,
+                ReadGuarantee::Lease(lease),
+            )));
         }
         if !(context.replica_read || context.stale_read) {
             admitted.check_leader()?;
@@ -200,29 +203,29 @@ impl ReadPath {
     /// # Errors
     /// Returns a region error if the client's route is stale.
     pub fn admit_at_index(&self, context: &Context) -> Result<AdmittedRead, RegionError> {
-        Ok(AdmittedRead::new(self.directory.admit(context)?, Grant::Index))
+        Ok(AdmittedRead::new(self.directory.admit(context)?, ReadGuarantee::Index))
     }
 
-    /// Checks that a result read under `pass` may be returned. `now` must be taken after the read.
+    /// Checks that a result read under `permit` may be returned. `now` must be taken after the read.
     ///
     /// # Errors
     /// The result must be discarded; the error says what to do instead.
-    pub fn confirm(&self, pass: &AdmittedRead, now: Instant) -> Result<(), Unconfirmed> {
-        let holds = match pass.grant {
-            Grant::Lease(lease) => pass.admitted.local.view().still_holds(lease, now),
-            Grant::Index => true,
-            Grant::Fresh(until) => now <= until,
+    pub fn confirm(&self, permit: &AdmittedRead, now: Instant) -> Result<(), ConfirmError> {
+        let holds = match permit.grant {
+            ReadGuarantee::Lease(lease) => permit.admitted.local.view().still_holds(lease, now),
+            ReadGuarantee::Index => true,
+            ReadGuarantee::Fresh(until) => now <= until,
         };
-        if !pass.admitted.unchanged() {
-            return Err(Unconfirmed::Region(self.changed(&pass.admitted)));
+        if !permit.admitted.unchanged() {
+            return Err(ConfirmError::Region(self.region_changed_error(&permit.admitted)));
         }
-        if let (Grant::Fresh(_), false) = (pass.grant, holds) {
-            return Err(Unconfirmed::Region(stale::too_old(&pass.admitted, 0)));
+        if let (ReadGuarantee::Fresh(_), false) = (permit.grant, holds) {
+            return Err(ConfirmError::Region(stale::data_not_ready(&permit.admitted, 0)));
         }
-        if holds { Ok(()) } else { Err(Unconfirmed::NeedsIndex(pass.region())) }
+        if holds { Ok(()) } else { Err(ConfirmError::NeedsIndex(permit.region())) }
     }
 
-    fn changed(&self, admitted: &Admitted) -> RegionError {
+    fn region_changed_error(&self, admitted: &AdmittedRegion) -> RegionError {
         let id = admitted.region.id;
         let Some(local) = self.directory.get(id) else { return RegionError::RegionNotFound(id) };
         match (local.region().filter(|_| !local.view().is_quarantined()), local.merging()) {
@@ -238,27 +241,29 @@ impl ReadPath {
     /// The key is outside the region, or the engine failed.
     pub fn get(
         &self,
-        pass: &AdmittedRead,
+        permit: &AdmittedRead,
         key: &[u8],
-        effort: Effort,
+        mode: ReadMode,
     ) -> Result<Option<Bytes>, ReadError> {
-        Ok(self.get_with_expiry(pass, key, effort)?.map(|(value, _)| value))
+        Ok(self.get_with_expiry(permit, key, mode)?.map(|(value, _)| value))
     }
 
     fn get_with_expiry(
         &self,
-        pass: &AdmittedRead,
+        permit: &AdmittedRead,
         key: &[u8],
-        effort: Effort,
+        mode: ReadMode,
     ) -> Result<Option<(Bytes, u64)>, ReadError> {
-        pass.admitted.check_key(key)?;
-        let stored = match effort {
-            Effort::Brief => self.engine.get_briefly(Cf::Data, key)?,
-            Effort::Whole => self.engine.get(Cf::Data, key)?,
+        permit.admitted.check_key(key)?;
+        let stored = match mode {
+            ReadMode::NonBlocking => self.engine.get_nonblocking(Cf::Data, key)?,
+            ReadMode::Blocking => self.engine.get(Cf::Data, key)?,
         };
-        pass.admitted.local.stats().record_read(1);
+        permit.admitted.local.stats().record_read(1);
         let Some(stored) = stored else { return Ok(None) };
-        Ok(pass.live(&stored)?.map(|(value, expires_ms)| (stored.slice(..value.len()), expires_ms)))
+        Ok(permit
+            .live(&stored)?
+            .map(|(value, expires_ms)| (stored.slice(..value.len()), expires_ms)))
     }
 
     /// Returns the pairs of the keys that exist, in request order, from one consistent view.
@@ -267,42 +272,45 @@ impl ReadPath {
     /// A key is outside the region, a size limit is exceeded, or the engine failed.
     pub fn batch_get(
         &self,
-        pass: &AdmittedRead,
+        permit: &AdmittedRead,
         keys: &[Bytes],
-        effort: Effort,
+        mode: ReadMode,
     ) -> Result<Vec<KvPair>, ReadError> {
-        let region = pass.region();
+        let region = permit.region();
         if keys.len() > MAX_BATCH_ITEMS {
             let (items, limit) = (keys.len(), MAX_BATCH_ITEMS);
             return Err(RegionError::TooManyItems { region, items, limit }.into());
         }
-        pass.admitted.check_keys(keys.iter().map(Bytes::as_ref))?;
-        let snapshot = (effort == Effort::Whole && keys.len() > 2).then(|| self.engine.snapshot());
-        let mut size = collect::AnswerSize::new(pass);
+        permit.admitted.check_keys(keys.iter().map(Bytes::as_ref))?;
+        let snapshot =
+            (mode == ReadMode::Blocking && keys.len() > 2).then(|| self.engine.snapshot());
+        let mut size = collect::ResponseSize::new(permit);
         let mut pairs = Vec::with_capacity(keys.len());
         // Fetch one key first; value sizes then determine how many to fetch at once.
-        let mut at_once = if snapshot.is_some() { 1 } else { keys.len() };
+        let mut chunk_len = if snapshot.is_some() { 1 } else { keys.len() };
         let (mut rest, mut largest) = (keys, 1);
         while !rest.is_empty() {
             let part;
-            (part, rest) = rest.split_at(at_once.min(rest.len()));
+            (part, rest) = rest.split_at(chunk_len.min(rest.len()));
             let wanted: Vec<&[u8]> = part.iter().map(Bytes::as_ref).collect();
-            let found = match (effort, &snapshot) {
-                (Effort::Brief, _) => self.engine.multi_get_briefly(Cf::Data, &wanted)?,
-                (Effort::Whole, None) => self.engine.multi_get(Cf::Data, &wanted)?,
-                (Effort::Whole, Some(snapshot)) => snapshot.multi_get(Cf::Data, &wanted)?,
+            let found = match (mode, &snapshot) {
+                (ReadMode::NonBlocking, _) => {
+                    self.engine.multi_get_nonblocking(Cf::Data, &wanted)?
+                }
+                (ReadMode::Blocking, None) => self.engine.multi_get(Cf::Data, &wanted)?,
+                (ReadMode::Blocking, Some(snapshot)) => snapshot.multi_get(Cf::Data, &wanted)?,
             };
             for (key, stored) in part.iter().zip(found) {
                 let Some(stored) = stored else { continue };
-                let Some((value, _)) = pass.live(&stored)? else { continue };
+                let Some((value, _)) = permit.live(&stored)? else { continue };
                 let value = stored.slice(..value.len());
                 size.add(key.len() + value.len())?;
                 largest = largest.max(value.len());
                 pairs.push(KvPair { error: None, key: key.clone(), value, commit_ts: 0 });
             }
-            at_once = (MAX_ANSWER_BYTES / largest).clamp(1, GET_AT_ONCE);
+            chunk_len = (MAX_ANSWER_BYTES / largest).clamp(1, MAX_MULTI_GET_KEYS);
         }
-        pass.admitted.local.stats().record_read(keys.len() as u64);
+        permit.admitted.local.stats().record_read(keys.len() as u64);
         Ok(pairs)
     }
 
@@ -312,26 +320,26 @@ impl ReadPath {
     /// The scan starts outside the region, the response is too large, or the engine failed.
     pub fn scan(
         &self,
-        pass: &AdmittedRead,
+        permit: &AdmittedRead,
         scan: &RawScan,
-        effort: Effort,
+        mode: ReadMode,
     ) -> Result<Vec<KvPair>, ReadError> {
-        let mut collector = Collector::new(pass);
-        scan.run(self.engine.as_ref(), pass, &mut collector, effort)?;
-        self.collected(pass, collector)
+        let mut collector = Collector::new(permit);
+        scan.run(self.engine.as_ref(), permit, &mut collector, mode)?;
+        self.finish_scan(permit, collector)
     }
 
     /// Scans like [`ReadPath::scan`], and appends its expiry time to each value.
     pub(in crate::core) fn scan_with_expiry(
         &self,
-        pass: &AdmittedRead,
+        permit: &AdmittedRead,
         scan: &RawScan,
-        effort: Effort,
+        mode: ReadMode,
     ) -> Result<Vec<KvPair>, ReadError> {
-        let mut collector = Collector::new(pass);
+        let mut collector = Collector::new(permit);
         collector.with_expiry = true;
-        scan.run(self.engine.as_ref(), pass, &mut collector, effort)?;
-        self.collected(pass, collector)
+        scan.run(self.engine.as_ref(), permit, &mut collector, mode)?;
+        self.finish_scan(permit, collector)
     }
 
     /// Returns the concatenated results of several scans, from one snapshot.
@@ -340,30 +348,30 @@ impl ReadPath {
     /// As [`ReadPath::scan`], or too many ranges.
     pub fn batch_scan(
         &self,
-        pass: &AdmittedRead,
+        permit: &AdmittedRead,
         scans: &[RawScan],
-        effort: Effort,
+        mode: ReadMode,
     ) -> Result<Vec<KvPair>, ReadError> {
-        let region = pass.region();
+        let region = permit.region();
         if scans.len() > MAX_BATCH_ITEMS {
             let (items, limit) = (scans.len(), MAX_BATCH_ITEMS);
             return Err(RegionError::TooManyItems { region, items, limit }.into());
         }
         let snapshot = self.engine.snapshot();
-        let mut collector = Collector::new(pass);
+        let mut collector = Collector::new(permit);
         for scan in scans {
-            scan.run(snapshot.as_ref(), pass, &mut collector, effort)?;
+            scan.run(snapshot.as_ref(), permit, &mut collector, mode)?;
         }
-        self.collected(pass, collector)
+        self.finish_scan(permit, collector)
     }
 
-    fn collected(
+    fn finish_scan(
         &self,
-        pass: &AdmittedRead,
+        permit: &AdmittedRead,
         collector: Collector,
     ) -> Result<Vec<KvPair>, ReadError> {
         let pairs = collector.finish();
-        pass.admitted.local.stats().record_read(pairs.len() as u64);
+        permit.admitted.local.stats().record_read(pairs.len() as u64);
         Ok(pairs)
     }
 }

@@ -8,7 +8,7 @@ use quorate_proto::region::lower_end;
 use quorate_wire::kvrpcpb::{KeyRange, RawBatchScanRequest, RawScanRequest};
 
 use super::collect::PairSink;
-use super::{Admitted, AdmittedRead, Effort, ReadError};
+use super::{AdmittedRead, AdmittedRegion, ReadError, ReadMode};
 use crate::core::error::RegionError;
 
 /// The parameters of a raw scan, with TiKV's conventions.
@@ -71,18 +71,18 @@ impl RawScan {
     pub(super) fn run(
         &self,
         reader: &dyn Reader,
-        pass: &AdmittedRead,
+        permit: &AdmittedRead,
         collector: &mut impl PairSink,
-        effort: Effort,
+        mode: ReadMode,
     ) -> Result<(), ReadError> {
-        let (low, high, direction) = self.clip(&pass.admitted)?;
+        let (low, high, direction) = self.clip(&permit.admitted)?;
         if self.limit == 0 || (!high.is_empty() && low >= high) {
             return Ok(());
         }
         let mut left = self.limit;
         let mut failed: Option<ReadError> = None;
         let mut visit = |key: &[u8], stored: &[u8]| {
-            match self.row(pass, key, stored, collector) {
+            match self.row(permit, key, stored, collector) {
                 Ok(is_live) => left -= u32::from(is_live),
                 Err(error) => {
                     failed = Some(error);
@@ -91,9 +91,11 @@ impl RawScan {
             }
             if left == 0 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         };
-        match effort {
-            Effort::Brief => reader.scan_briefly(Cf::Data, low, high, direction, &mut visit)?,
-            Effort::Whole => reader.scan(Cf::Data, low, high, direction, &mut visit)?,
+        match mode {
+            ReadMode::NonBlocking => {
+                reader.scan_nonblocking(Cf::Data, low, high, direction, &mut visit)?
+            }
+            ReadMode::Blocking => reader.scan(Cf::Data, low, high, direction, &mut visit)?,
         }
         failed.map_or(Ok(()), Err)
     }
@@ -101,19 +103,19 @@ impl RawScan {
     /// Collects one row. Returns false if it has expired.
     fn row(
         &self,
-        pass: &AdmittedRead,
+        permit: &AdmittedRead,
         key: &[u8],
         stored: &[u8],
         collector: &mut impl PairSink,
     ) -> Result<bool, ReadError> {
-        let Some((value, expires_ms)) = pass.live(stored)? else { return Ok(false) };
+        let Some((value, expires_ms)) = permit.live(stored)? else { return Ok(false) };
         collector.push(key, if self.key_only { &[] } else { value }, expires_ms)?;
         Ok(true)
     }
 
     /// Clips the scan to the region. The scan must start inside the region, or rows would be
     /// skipped silently.
-    fn clip<'a>(&'a self, admitted: &'a Admitted) -> Result<Clipped<'a>, RegionError> {
+    fn clip<'a>(&'a self, admitted: &'a AdmittedRegion) -> Result<Clipped<'a>, RegionError> {
         let range = &admitted.region.range;
         let (start, end): (&[u8], &[u8]) = (&self.start, &self.end);
         if !self.reverse {
@@ -126,7 +128,7 @@ impl RawScan {
             false => start > range.start.as_ref() && lower_end(start, &range.end) == start,
         };
         if !inside {
-            return Err(admitted.outside(start));
+            return Err(admitted.key_not_in_region(start));
         }
         Ok((end.max(&range.start), start, Direction::Reverse))
     }

@@ -10,11 +10,11 @@ use quorate_proto::{RegionId, Tso};
 use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use super::collect::{Collector, PairSink};
-use super::{AdmittedRead, Effort, LockScan, RawScan, ReadError, ReadPath, TxnRead};
+use super::{AdmittedRead, LockScan, RawScan, ReadError, ReadMode, ReadPath, TxnRead};
 use crate::core::error::RegionError;
-use crate::core::serving::RequestOutput;
-use crate::core::txn::wire::{batch_got, scan_of, scanned, scanned_locks};
-use crate::core::txn::{self, Key, MvccError, Row, TxnFailure, View};
+use crate::core::mvcc::wire::{batch_get_response, parse_scan, scan_lock_response, scan_response};
+use crate::core::mvcc::{self, Key, MvccError, MvccReader, Row, TxnFailure};
+use crate::core::request::RequestOutput;
 
 /// A page ends with the row that brings it to this many bytes.
 const PAGE_BYTES: usize = 256 << 10;
@@ -27,41 +27,45 @@ pub(in crate::core) type PageSink<'a> = &'a mut dyn FnMut(RequestOutput) -> Resu
 /// A point-in-time view of a region.
 pub(in crate::core) struct RegionSnapshot {
     reader: Box<dyn Reader + Send>,
-    pass: AdmittedRead,
+    permit: AdmittedRead,
     safe_point: Tso,
 }
 
 impl ReadPath {
-    /// Takes a snapshot. Like any engine read, it is valid only once `pass` is confirmed.
-    pub(in crate::core) fn snapshot(&self, pass: &AdmittedRead) -> RegionSnapshot {
+    /// Takes a snapshot. Like any engine read, it is valid only once `permit` is confirmed.
+    pub(in crate::core) fn snapshot(&self, permit: &AdmittedRead) -> RegionSnapshot {
         let reader = self.engine.snapshot();
         // Load the safe point after the snapshot, so that it covers every version already
         // collected.
-        let safe_point = pass.admitted.local.safe_point();
-        RegionSnapshot { reader, pass: pass.clone().limited_to(usize::MAX), safe_point }
+        let safe_point = permit.admitted.local.safe_point();
+        RegionSnapshot { reader, permit: permit.clone().limited_to(usize::MAX), safe_point }
     }
 
     /// Fails if the replica has changed since the snapshot was taken. The repair of a damaged
     /// replica removes files from under snapshots.
     pub(in crate::core) fn check_snapshot(&self, of: &RegionSnapshot) -> Result<(), RegionError> {
-        if of.pass.admitted.unchanged() { Ok(()) } else { Err(self.changed(&of.pass.admitted)) }
+        if of.permit.admitted.unchanged() {
+            Ok(())
+        } else {
+            Err(self.region_changed_error(&of.permit.admitted))
+        }
     }
 }
 
 impl RegionSnapshot {
     /// Returns the region's id.
     pub(in crate::core) fn region(&self) -> RegionId {
-        self.pass.region()
+        self.permit.region()
     }
 
     /// Returns the command that resolves [`ReadError::Expiring`].
     pub(in crate::core) fn tick(&self) -> Result<Bytes, RegionError> {
-        self.pass.tick()
+        self.permit.tick()
     }
 
     /// Counts a read of `rows` rows in the region's statistics.
     pub(in crate::core) fn record_read(&self, rows: u64) {
-        self.pass.admitted.local.stats().record_read(rows);
+        self.permit.admitted.local.stats().record_read(rows);
     }
 
     /// Reads like [`ReadPath::batch_scan`].
@@ -70,9 +74,10 @@ impl RegionSnapshot {
         scans: &[RawScan],
         sink: PageSink<'_>,
     ) -> Result<(), ReadError> {
-        let mut pages = PairPages { page: Collector::new(&self.pass), pass: &self.pass, sink };
+        let mut pages =
+            PairPages { page: Collector::new(&self.permit), permit: &self.permit, sink };
         for scan in scans {
-            scan.run(self.reader.as_ref(), &self.pass, &mut pages, Effort::Whole)?;
+            scan.run(self.reader.as_ref(), &self.permit, &mut pages, ReadMode::Blocking)?;
         }
         Ok(pages.flush()?)
     }
@@ -83,11 +88,12 @@ impl RegionSnapshot {
         keys: &[Bytes],
         sink: PageSink<'_>,
     ) -> Result<(), ReadError> {
-        self.pass.admitted.check_keys(keys.iter().map(Bytes::as_ref))?;
-        let mut pages = PairPages { page: Collector::new(&self.pass), pass: &self.pass, sink };
+        self.permit.admitted.check_keys(keys.iter().map(Bytes::as_ref))?;
+        let mut pages =
+            PairPages { page: Collector::new(&self.permit), permit: &self.permit, sink };
         for key in keys {
             if let Some(stored) = self.reader.get(Cf::Data, key)?
-                && let Some((value, expires_ms)) = self.pass.live(&stored)?
+                && let Some((value, expires_ms)) = self.permit.live(&stored)?
             {
                 pages.push(key, value, expires_ms)?;
             }
@@ -107,26 +113,30 @@ impl RegionSnapshot {
     ) -> Result<Option<ResponseCmd>, ReadError> {
         let respond = |rows: Result<Vec<Row>, MvccError>| match read {
             TxnRead::Get(at, _) | TxnRead::BatchGet(at, _) => {
-                ResponseCmd::BatchGet(batch_got(rows, at.needs_commit_ts).into())
+                ResponseCmd::BatchGet(batch_get_response(rows, at.needs_commit_ts).into())
             }
-            TxnRead::Scan(..) => ResponseCmd::Scan(scanned(rows).into()),
+            TxnRead::Scan(..) => ResponseCmd::Scan(scan_response(rows).into()),
         };
         let mut pages = RowPages::new(|rows| sink(respond(Ok(rows)).into()));
-        let mut visit = |row: Row| pages.push(txn::row_bytes(&row), row);
+        let mut visit = |row: Row| pages.push(mvcc::row_bytes(&row), row);
         let view = self.view();
         let ended = match read {
             TxnRead::Get(..) => panic!("a single value is not read in pages"),
             TxnRead::BatchGet(at, keys) => {
                 for key in keys {
-                    self.pass.admitted.check_key(Key::new(key).encoded())?;
+                    self.permit.admitted.check_key(Key::new(key).encoded())?;
                 }
-                keys.chunks(1).try_fold(true, |goes_on, key| {
-                    Ok(goes_on && txn::batch_get(&view, at, key)?.into_iter().all(&mut visit))
+                keys.chunks(1).try_fold(true, |should_continue, key| {
+                    Ok(should_continue
+                        && mvcc::batch_get(&view, at, key)?.into_iter().all(&mut visit))
                 })
             }
-            TxnRead::Scan(at, ask) => {
-                txn::visit_rows(&view, at, &scan_of(ask, self.pass.range(), usize::MAX), &mut visit)
-            }
+            TxnRead::Scan(at, req) => mvcc::visit_rows(
+                &view,
+                at,
+                &parse_scan(req, self.permit.range(), usize::MAX),
+                &mut visit,
+            ),
         };
         match ended {
             Ok(_) => Ok(pages.finish().map(|()| None)?),
@@ -141,29 +151,30 @@ impl RegionSnapshot {
         scan: &LockScan,
         sink: PageSink<'_>,
     ) -> Result<(), ReadError> {
-        let mut pages =
-            RowPages::new(|locks| sink(ResponseCmd::ScanLock(scanned_locks(locks).into()).into()));
-        let range = scan.clipped(&self.pass);
-        let visit = &mut |lock: txn::LockInfo| pages.push(lock.wire_bytes(), lock);
-        txn::visit_locks(&self.view(), scan.max_ts, &range, scan.limit, visit)?;
+        let mut pages = RowPages::new(|locks| {
+            sink(ResponseCmd::ScanLock(scan_lock_response(locks).into()).into())
+        });
+        let range = scan.clipped(&self.permit);
+        let visit = &mut |lock: mvcc::LockInfo| pages.push(lock.wire_bytes(), lock);
+        mvcc::visit_locks(&self.view(), scan.max_ts, &range, scan.limit, visit)?;
         Ok(pages.finish()?)
     }
 
-    fn view(&self) -> View<'_> {
-        View { reader: self.reader.as_ref(), safe_point: self.safe_point }
+    fn view(&self) -> MvccReader<'_> {
+        MvccReader { reader: self.reader.as_ref(), safe_point: self.safe_point }
     }
 }
 
 /// Cuts raw pairs into pages.
 struct PairPages<'a, 'b> {
     page: Collector,
-    pass: &'a AdmittedRead,
+    permit: &'a AdmittedRead,
     sink: PageSink<'b>,
 }
 
 impl PairPages<'_, '_> {
     fn flush(&mut self) -> Result<(), RegionError> {
-        let page = std::mem::replace(&mut self.page, Collector::new(self.pass));
+        let page = std::mem::replace(&mut self.page, Collector::new(self.permit));
         (self.sink)(RequestOutput::Pairs(page.finish()))
     }
 }

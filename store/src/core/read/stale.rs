@@ -11,13 +11,13 @@
 
 use std::time::Duration;
 
-use quorate_consensus::liveness::{Vouched, agreed};
+use quorate_consensus::liveness::{QuiescenceProof, quorum_time};
 use quorate_consensus::time::Instant;
-use quorate_consensus::view::{ClosedTimestamp, Quiesced};
+use quorate_consensus::view::{ClosedTimestamp, QuiescentPeriod};
 use quorate_proto::{NodeId, Role};
 use quorate_wire::kvrpcpb::Context;
 
-use super::{Admitted, AdmittedRead, Grant, ReadPath, RegionError};
+use super::{AdmittedRead, AdmittedRegion, ReadGuarantee, ReadPath, RegionError};
 
 /// The inputs for computing a replica's staleness.
 pub struct StaleClock<'a> {
@@ -26,7 +26,7 @@ pub struct StaleClock<'a> {
     /// An upper bound of placement's clock in milliseconds, or 0 if unknown.
     pub latest_ms: u64,
     /// Returns the times that liveness heartbeats have confirmed for a quiescent group.
-    pub vouched: &'a dyn Fn(Quiesced) -> Option<Vouched>,
+    pub vouched: &'a dyn Fn(QuiescentPeriod) -> Option<QuiescenceProof>,
 }
 
 impl ReadPath {
@@ -44,34 +44,34 @@ impl ReadPath {
         let admitted = self.directory.admit(context)?;
         let closed = closed_timestamp(&admitted, clock);
         if closed.time_ms == 0 || clock.latest_ms == 0 {
-            return Err(too_old(&admitted, 0));
+            return Err(data_not_ready(&admitted, 0));
         }
         let by_placement = Duration::from_millis(clock.latest_ms.saturating_sub(closed.time_ms));
-        let age = by_placement.max(clock.now.since(closed.heard));
+        let age = by_placement.max(clock.now.since(closed.received_at));
         match bound.checked_sub(age) {
-            Some(left) => Ok(AdmittedRead::new(admitted, Grant::Fresh(clock.now + left))),
-            None => Err(too_old(&admitted, closed.time_ms)),
+            Some(left) => Ok(AdmittedRead::new(admitted, ReadGuarantee::Fresh(clock.now + left))),
+            None => Err(data_not_ready(&admitted, closed.time_ms)),
         }
     }
 }
 
-fn closed_timestamp(admitted: &Admitted, clock: &StaleClock<'_>) -> ClosedTimestamp {
-    let (closed, quiesced) = admitted.local.view().age();
+fn closed_timestamp(admitted: &AdmittedRegion, clock: &StaleClock<'_>) -> ClosedTimestamp {
+    let (closed, quiesced) = admitted.local.view().staleness();
     if quiesced.until == 0 {
         return closed;
     }
     let Some(vouched) = (clock.vouched)(quiesced) else { return closed };
     let voters = admitted.region.peers.iter().filter(|peer| peer.role == Role::Voter);
     let voters: Vec<NodeId> = voters.map(|peer| peer.store.into()).collect();
-    let time_ms = agreed(&vouched.times, &voters);
+    let time_ms = quorum_time(&vouched.times, &voters);
     if time_ms > closed.time_ms {
-        ClosedTimestamp { time_ms, heard: vouched.heard }
+        ClosedTimestamp { time_ms, received_at: vouched.received }
     } else {
         closed
     }
 }
 
-pub(super) fn too_old(admitted: &Admitted, fresh_ms: u64) -> RegionError {
+pub(super) fn data_not_ready(admitted: &AdmittedRegion, fresh_ms: u64) -> RegionError {
     let (region, peer) = (admitted.region.id, admitted.local.peer());
     RegionError::DataIsNotReady { region, peer, fresh_ms }
 }

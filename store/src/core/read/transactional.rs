@@ -1,19 +1,19 @@
 //! MVCC reads at a timestamp.
 
 use bytes::Bytes;
-use quorate_consensus::engine::{Brief, EngineError, Reader};
+use quorate_consensus::engine::{EngineError, NonBlocking, Reader};
 use quorate_proto::limits::{OutOfBounds, check_bound};
 use quorate_proto::{RegionId, Term, Tso};
 use quorate_wire::kvrpcpb::ScanRequest;
 use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
-use super::{AdmittedRead, Effort, ReadError, ReadPath};
+use super::{AdmittedRead, ReadError, ReadMode, ReadPath};
 
-use crate::core::directory::Admitted;
+use crate::core::directory::AdmittedRegion;
 use crate::core::error::RegionError;
-use crate::core::transacting::Leadership;
-use crate::core::txn::wire::{batch_got, got, scan_of, scanned};
-use crate::core::txn::{self, Key, MvccError, ReadAt, TxnFailure, View};
+use crate::core::mvcc::wire::{batch_get_response, get_response, parse_scan, scan_response};
+use crate::core::mvcc::{self, Key, MvccError, MvccReader, ReadAt, TxnFailure};
+use crate::core::txn_scheduler::Leadership;
 
 /// Maximum encoded size of `KvPair.commit_ts`.
 const COMMIT_TS_BYTES: usize = 11;
@@ -34,9 +34,9 @@ impl TxnRead {
         match self {
             TxnRead::Get(_, key) => check_bound(key),
             TxnRead::BatchGet(_, keys) => keys.iter().try_for_each(|key| check_bound(key)),
-            TxnRead::Scan(_, ask) => {
-                check_bound(&ask.start_key)?;
-                check_bound(&ask.end_key)
+            TxnRead::Scan(_, req) => {
+                check_bound(&req.start_key)?;
+                check_bound(&req.end_key)
             }
         }
     }
@@ -52,11 +52,11 @@ impl TxnRead {
         match self {
             TxnRead::Get(..) => 1,
             TxnRead::BatchGet(_, keys) => keys.len() as u64,
-            TxnRead::Scan(_, ask) => u64::from(ask.limit) * u64::from(ask.sample_step.max(1)),
+            TxnRead::Scan(_, req) => u64::from(req.limit) * u64::from(req.sample_step.max(1)),
         }
     }
 
-    pub(in crate::core) fn scans(&self) -> bool {
+    pub(in crate::core) fn is_scan(&self) -> bool {
         match self {
             TxnRead::Get(..) | TxnRead::BatchGet(..) => false,
             TxnRead::Scan(..) => true,
@@ -69,16 +69,16 @@ impl ReadPath {
     /// client, not waited for.
     ///
     /// # Errors
-    /// [`ReadError::Unsettled`], a key outside the region, an oversized response or an engine
+    /// [`ReadError::CommitPending`], a key outside the region, an oversized response or an engine
     /// error.
     pub fn transactional(
         &self,
-        pass: &AdmittedRead,
+        permit: &AdmittedRead,
         read: &TxnRead,
-        effort: Effort,
+        mode: ReadMode,
     ) -> Result<ResponseCmd, ReadError> {
-        let admitted = &pass.admitted;
-        self.announce(pass, read)?;
+        let admitted = &permit.admitted;
+        self.record_read_ts(permit, read)?;
         let response = match read {
             TxnRead::Get(at, plain) => {
                 let key = Key::new(plain);
@@ -86,50 +86,50 @@ impl ReadPath {
 
                 // No snapshot needed: a commit applied between two engine reads is ordered after
                 // this read.
-                let get = |view: &View<'_>| txn::get(view, at, plain);
-                let found = match self.view(admitted, at, &*self.engine, effort, get) {
+                let get = |view: &MvccReader<'_>| mvcc::get(view, at, plain);
+                let found = match self.view(admitted, at, &*self.engine, mode, get) {
                     // A range deletion may have come between reading the commit record and its
                     // value.
                     Err(ReadError::Engine(EngineError::Corrupt { .. })) => {
-                        self.view(admitted, at, &*self.engine.snapshot(), effort, get)?
+                        self.view(admitted, at, &*self.engine.snapshot(), mode, get)?
                     }
                     found => found?,
                 };
-                ResponseCmd::Get(Box::new(got(found)))
+                ResponseCmd::Get(Box::new(get_response(found)))
             }
             TxnRead::BatchGet(at, plain) => {
                 let keys: Vec<Key> = plain.iter().map(|key| Key::new(key)).collect();
                 admitted.check_keys(keys.iter().map(|key| key.encoded().as_ref()))?;
 
                 let snapshot = self.engine.snapshot();
-                let found = self.view(admitted, at, &*snapshot, effort, |view| {
+                let found = self.view(admitted, at, &*snapshot, mode, |view| {
                     let (mut rows, mut bytes) = (Vec::new(), 0);
                     // Read key by key, to detect an oversized response before all of it is in
                     // memory.
                     for key in plain.chunks(1) {
-                        for row in txn::batch_get(view, at, key)? {
-                            bytes += txn::row_bytes(&row)
+                        for row in mvcc::batch_get(view, at, key)? {
+                            bytes += mvcc::row_bytes(&row)
                                 + usize::from(at.needs_commit_ts) * COMMIT_TS_BYTES;
                             rows.push(row);
                         }
-                        if bytes > pass.max_bytes {
+                        if bytes > permit.max_bytes {
                             return Ok(None);
                         }
                     }
                     Ok(Some(rows))
                 })?;
-                check_size(pass, !matches!(found, Ok(None)))?;
+                check_size(permit, !matches!(found, Ok(None)))?;
                 let rows = found.map(Option::unwrap_or_default);
-                ResponseCmd::BatchGet(Box::new(batch_got(rows, at.needs_commit_ts)))
+                ResponseCmd::BatchGet(Box::new(batch_get_response(rows, at.needs_commit_ts)))
             }
-            TxnRead::Scan(at, ask) => {
-                let scan = scan_of(ask, &admitted.region.range, pass.max_bytes);
+            TxnRead::Scan(at, req) => {
+                let scan = parse_scan(req, &admitted.region.range, permit.max_bytes);
 
                 let snapshot = self.engine.snapshot();
                 let found =
-                    self.view(admitted, at, &*snapshot, effort, |view| txn::scan(view, at, &scan))?;
-                check_size(pass, !matches!(found, Ok(None)))?;
-                ResponseCmd::Scan(Box::new(scanned(found.map(Option::unwrap_or_default))))
+                    self.view(admitted, at, &*snapshot, mode, |view| mvcc::scan(view, at, &scan))?;
+                check_size(permit, !matches!(found, Ok(None)))?;
+                ResponseCmd::Scan(Box::new(scan_response(found.map(Option::unwrap_or_default))))
             }
         };
         admitted.local.stats().record_read(read.items().min(1));
@@ -137,12 +137,12 @@ impl ReadPath {
     }
 
     /// Records the read's timestamp and checks for memory locks. Must precede any engine read.
-    pub(in crate::core) fn announce(
+    pub(in crate::core) fn record_read_ts(
         &self,
-        pass: &AdmittedRead,
+        permit: &AdmittedRead,
         read: &TxnRead,
     ) -> Result<(), ReadError> {
-        let (region, reads) = (pass.region(), &self.published.reads);
+        let (region, reads) = (permit.region(), &self.published.reads);
         match read {
             _ if read.at().is_max() => self.published.note_newest_read(region),
             TxnRead::Get(at, key) => reads.note_key(key, at.ts),
@@ -150,8 +150,8 @@ impl ReadPath {
             TxnRead::Scan(at, _) => reads.note_region(region, at.ts),
         }
         // Check memory locks first: the opposite order would miss a commit applied in between.
-        if self.is_unsettled(pass, read) {
-            return Err(ReadError::Unsettled);
+        if self.is_blocked_by_memory_lock(permit, read) {
+            return Err(ReadError::CommitPending);
         }
         Ok(())
     }
@@ -162,30 +162,38 @@ impl ReadPath {
     }
 
     /// Returns true if a memory lock blocks the read.
-    pub(in crate::core) fn is_unsettled(&self, pass: &AdmittedRead, read: &TxnRead) -> bool {
-        let Admitted { local, region, .. } = &pass.admitted;
+    pub(in crate::core) fn is_blocked_by_memory_lock(
+        &self,
+        permit: &AdmittedRead,
+        read: &TxnRead,
+    ) -> bool {
+        let AdmittedRegion { local, region, .. } = &permit.admitted;
         let leadership = Leadership { term: local.view().term(), version: region.epoch.version };
-        self.published.is_in_the_way(region.id, leadership, |locks| match read {
-            TxnRead::Get(at, key) => locks.meet(at, [&Key::new(key)]),
-            TxnRead::BatchGet(at, keys) => keys.iter().any(|key| locks.meet(at, [&Key::new(key)])),
-            TxnRead::Scan(at, ask) => locks.meet_range(at, &scan_of(ask, &region.range, 0).range),
+        self.published.blocks_read(region.id, leadership, |locks| match read {
+            TxnRead::Get(at, key) => locks.blocks_keys(at, [&Key::new(key)]),
+            TxnRead::BatchGet(at, keys) => {
+                keys.iter().any(|key| locks.blocks_keys(at, [&Key::new(key)]))
+            }
+            TxnRead::Scan(at, req) => {
+                locks.blocks_range(at, &parse_scan(req, &region.range, 0).range)
+            }
         })
     }
 
     fn view<T>(
         &self,
-        admitted: &Admitted,
+        admitted: &AdmittedRegion,
         at: &ReadAt,
         reader: &dyn Reader,
-        effort: Effort,
-        read: impl FnOnce(&View<'_>) -> Result<T, TxnFailure>,
+        mode: ReadMode,
+        read: impl FnOnce(&MvccReader<'_>) -> Result<T, TxnFailure>,
     ) -> Result<Result<T, MvccError>, ReadError> {
-        let brief = Brief(reader);
-        let reader = match effort {
-            Effort::Brief => &brief,
-            Effort::Whole => reader,
+        let brief = NonBlocking(reader);
+        let reader = match mode {
+            ReadMode::NonBlocking => &brief,
+            ReadMode::Blocking => reader,
         };
-        let found = read(&View { reader, safe_point: admitted.local.safe_point() });
+        let found = read(&MvccReader { reader, safe_point: admitted.local.safe_point() });
         // Check again: GC may have removed versions during the read.
         let (ts, safe_point) = (at.ts, admitted.local.safe_point());
         if ts < safe_point {
@@ -199,9 +207,11 @@ impl ReadPath {
     }
 }
 
-fn check_size(pass: &AdmittedRead, fits: bool) -> Result<(), RegionError> {
+fn check_size(permit: &AdmittedRead, fits: bool) -> Result<(), RegionError> {
     match fits {
         true => Ok(()),
-        false => Err(RegionError::AnswerTooLarge { region: pass.region(), limit: pass.max_bytes }),
+        false => {
+            Err(RegionError::ResponseTooLarge { region: permit.region(), limit: permit.max_bytes })
+        }
     }
 }

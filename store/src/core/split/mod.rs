@@ -1,14 +1,14 @@
 //! Decides when and where to split a region, and builds the split command.
 //!
-//! The leader's store checks its regions periodically. [`due`] uses only counters to find regions
+//! The leader's store checks its regions periodically. [`needs_check`] uses only counters to find regions
 //! that may exceed a threshold; [`check`] scans such a region and picks split keys. Placement
-//! allocates the new ids ([`ask`]), and [`command`] builds the proposal. Nothing is cached: a
+//! allocates the new ids ([`ids_request`]), and [`command`] builds the proposal. Nothing is cached: a
 //! failed split is planned again.
 //!
-//! The last region is split as soon as it has any keys: see [`last`].
+//! The last region is split as soon as it has any keys: see [`sentinel`].
 
-mod last;
 mod plan;
+mod sentinel;
 
 use bytes::Bytes;
 use quorate_consensus::engine::{Engine, EngineError};
@@ -19,7 +19,7 @@ use thiserror::Error;
 
 pub use self::plan::{MAX_PARTS, SplitPlan, plan_half, plan_split};
 use super::command::{CommandError, split as split_command};
-use super::directory::{Admitted, LocalRegion};
+use super::directory::{AdmittedRegion, LocalRegion};
 use super::error::RegionError;
 
 /// Split thresholds. The defaults are TiKV's.
@@ -68,7 +68,7 @@ pub enum SplitError {
 }
 
 /// Minimum number of deletes that triggers a new measurement of a small region.
-const REMOVED: u64 = 1_024;
+const MIN_REMOVED_KEYS: u64 = 1_024;
 
 /// Returns true if this store leads the region and [`check`] is worth its cost, because:
 ///
@@ -76,24 +76,24 @@ const REMOVED: u64 = 1_024;
 /// - its estimate exceeds a threshold, and an eighth of one was written since the last check;
 /// - a quarter of its keys may have been deleted, which the estimate does not reflect; or
 /// - it is the sentinel and was written to.
-pub fn due(local: &LocalRegion, options: &SplitOptions) -> bool {
+pub fn needs_check(local: &LocalRegion, options: &SplitOptions) -> bool {
     let stats = local.stats();
     let over = stats.bytes() > options.max_bytes || stats.keys() > options.max_keys;
     let grown = stats.unchecked_bytes() >= options.max_bytes / 8
         || stats.unchecked_keys() >= options.max_keys / 8;
-    let least = if stats.bytes() > options.max_bytes / 8 { 1 } else { REMOVED };
-    let shrunk = stats.removed_keys() >= least.max(stats.keys() / 4);
+    let min_removed = if stats.bytes() > options.max_bytes / 8 { 1 } else { MIN_REMOVED_KEYS };
+    let shrunk = stats.removed_keys() >= min_removed.max(stats.keys() / 4);
     let Some(region) = local.region().filter(|_| local.view().is_leader()) else { return false };
     let used = region.is_sentinel() && stats.unchecked_keys() > 0;
     !stats.is_measured() || (over && grown) || shrunk || used
 }
 
 /// Assumed minimum size of a pair, for estimating a key count from a size.
-const LEAST_PAIR_BYTES: u64 = 16;
+const MIN_PAIR_BYTES: u64 = 16;
 
 /// Measures a region and plans its split. Returns `None` if it is within the thresholds or cannot
 /// be split. An unmeasured region is scanned only if the engine's estimate suggests that it is
-/// large. If a plan is returned, the region stays [`due`] until it has split.
+/// large. If a plan is returned, the region stays [`needs_check`] until it has split.
 ///
 /// # Errors
 /// The engine failed.
@@ -110,18 +110,18 @@ pub fn check(
         let bytes = engine.approximate_region_size(&range.start, &range.end)?;
         // Allow for a compression ratio of up to 4.
         let (bytes, small) = (bytes.max(stats.bytes()), options.max_bytes / 4);
-        if bytes < small && bytes / LEAST_PAIR_BYTES < options.max_keys {
-            stats.measure(bytes, stats.keys());
+        if bytes < small && bytes / MIN_PAIR_BYTES < options.max_keys {
+            stats.set_measured(bytes, stats.keys());
             return Ok(None);
         }
     }
     let snapshot = engine.snapshot();
     let mut plan = plan_split(snapshot.as_ref(), &region, options)?;
     if is_last {
-        plan.split_keys.extend(last::border_behind(snapshot.as_ref(), &region.range)?);
+        plan.split_keys.extend(sentinel::next_sentinel_start(snapshot.as_ref(), &region.range)?);
     }
     if plan.split_keys.is_empty() {
-        stats.measure(plan.bytes, plan.keys);
+        stats.set_measured(plan.bytes, plan.keys);
         return Ok(None);
     }
     Ok(Some(plan))
@@ -131,7 +131,7 @@ pub fn check(
 ///
 /// # Errors
 /// There is no key, or a key is not strictly inside the region.
-pub fn requested(region: &Region, keys: Vec<Bytes>) -> Result<Vec<Bytes>, SplitError> {
+pub fn validate_keys(region: &Region, keys: Vec<Bytes>) -> Result<Vec<Bytes>, SplitError> {
     let mut keys = keys;
     keys.sort();
     keys.dedup();
@@ -143,7 +143,7 @@ pub fn requested(region: &Region, keys: Vec<Bytes>) -> Result<Vec<Bytes>, SplitE
 }
 
 /// Builds the request to placement for the ids of `count` new regions.
-pub fn ask(cluster_id: u64, region: &Region, count: usize) -> AskSplitRequest {
+pub fn ids_request(cluster_id: u64, region: &Region, count: usize) -> AskSplitRequest {
     let count = u32::try_from(count).unwrap_or(u32::MAX);
     AskSplitRequest { cluster_id, region: Some(region.into()), count }
 }
@@ -154,12 +154,12 @@ pub fn ask(cluster_id: u64, region: &Region, count: usize) -> AskSplitRequest {
 /// # Errors
 /// The region has changed, this store is not its leader, or the keys or ids are invalid.
 pub fn command(
-    admitted: &Admitted,
+    admitted: &AdmittedRegion,
     keys: Vec<Bytes>,
     ids: Vec<SplitIds>,
     time_ms: u64,
 ) -> Result<Bytes, SplitError> {
-    let keys = requested(&admitted.region, keys)?;
+    let keys = validate_keys(&admitted.region, keys)?;
     admitted.check_leader()?;
     if !admitted.unchanged() {
         let current = admitted.local.region().unwrap_or_else(|| admitted.region.clone());

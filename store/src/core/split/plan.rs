@@ -10,16 +10,16 @@ use quorate_consensus::engine::{Cf, Direction, EngineError, Reader};
 use quorate_proto::{KeyRange, Region, memcomparable};
 
 use super::SplitOptions;
-use crate::core::txn::key_of;
+use crate::core::mvcc::key_of;
 
 /// Maximum number of parts of one split.
 pub const MAX_PARTS: u64 = 64;
 /// Maximum amount scanned for one plan, as a multiple of the threshold. The remainder stays in the
 /// last part and is split later.
-const READ_BOUND: u64 = 16;
+const MAX_SCAN_FACTOR: u64 = 16;
 /// Maximum number of sampled keys. When it is reached, every second sample is dropped. At least
 /// half remain, so parts are equal to within half a percent.
-const MARKS: usize = 1024;
+const MAX_SAMPLES: usize = 1024;
 
 /// A region's measured size and its split keys.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -36,7 +36,7 @@ pub struct SplitPlan {
 
 /// A sampled key, with the bytes and keys that precede it.
 #[derive(Clone)]
-struct SizeMark {
+struct KeySample {
     key: Bytes,
     bytes: u64,
     keys: u64,
@@ -52,9 +52,9 @@ pub fn plan_split(
     region: &Region,
     options: &SplitOptions,
 ) -> Result<SplitPlan, EngineError> {
-    let bound = |limit: u64| limit.saturating_mul(READ_BOUND);
-    let (mut plan, marks) =
-        read(reader, region, bound(options.max_bytes), bound(options.max_keys))?;
+    let bound = |limit: u64| limit.saturating_mul(MAX_SCAN_FACTOR);
+    let (mut plan, samples) =
+        scan_region(reader, region, bound(options.max_bytes), bound(options.max_keys))?;
     let parts = |size: u64, limit: u64| match size > limit {
         true => size.div_ceil((limit * 2 / 3).max(1)).clamp(2, MAX_PARTS),
         false => 1,
@@ -62,8 +62,8 @@ pub fn plan_split(
     let by_bytes = parts(plan.bytes, options.max_bytes);
     let by_keys = parts(plan.keys, options.max_keys);
     plan.split_keys = match by_bytes >= by_keys {
-        true => cut(region, &marks, by_bytes, plan.bytes, |mark| mark.bytes),
-        false => cut(region, &marks, by_keys, plan.keys, |mark| mark.keys),
+        true => pick_split_keys(region, &samples, by_bytes, plan.bytes, |sample| sample.bytes),
+        false => pick_split_keys(region, &samples, by_keys, plan.keys, |sample| sample.keys),
     };
     Ok(plan)
 }
@@ -73,69 +73,69 @@ pub fn plan_split(
 /// # Errors
 /// The engine failed.
 pub fn plan_half(reader: &dyn Reader, region: &Region) -> Result<SplitPlan, EngineError> {
-    let (mut plan, marks) = read(reader, region, u64::MAX, u64::MAX)?;
-    plan.split_keys = cut(region, &marks, 2, plan.bytes, |mark| mark.bytes);
+    let (mut plan, samples) = scan_region(reader, region, u64::MAX, u64::MAX)?;
+    plan.split_keys = pick_split_keys(region, &samples, 2, plan.bytes, |sample| sample.bytes);
     if plan.split_keys.is_empty() {
         // The last key holds most of the data, so split just before it.
-        let last = marks.into_iter().rev().map(|mark| mark.key);
+        let last = samples.into_iter().rev().map(|sample| sample.key);
         plan.split_keys = last.filter(|key| region.range.can_split_at(key)).take(1).collect();
     }
     Ok(plan)
 }
 
 /// Scans a region up to the limits and returns its size and samples.
-fn read(
+fn scan_region(
     reader: &dyn Reader,
     region: &Region,
     max_bytes: u64,
     max_keys: u64,
-) -> Result<(SplitPlan, Vec<SizeMark>), EngineError> {
+) -> Result<(SplitPlan, Vec<KeySample>), EngineError> {
     let mut plan = SplitPlan { complete: true, ..SplitPlan::default() };
-    let mut all: Vec<(SizeMark, Cf)> = Vec::new();
+    let mut all: Vec<(KeySample, Cf)> = Vec::new();
     for (cf, range) in Cf::contents(&region.range.start, &region.range.end) {
         let left = (max_bytes - plan.bytes.min(max_bytes), max_keys - plan.keys.min(max_keys));
-        let (part, marks) = read_part(reader, cf, &range, left.0, left.1)?;
+        let (part, samples) = scan_family(reader, cf, &range, left.0, left.1)?;
         plan.bytes += part.bytes;
         plan.keys += part.keys;
         plan.complete &= part.complete;
-        all.extend(marks.into_iter().map(|mark| (mark, cf)));
+        all.extend(samples.into_iter().map(|sample| (sample, cf)));
     }
     if all.iter().all(|(_, cf)| *cf == Cf::Data) {
-        return Ok((plan, all.into_iter().map(|(mark, _)| mark).collect()));
+        return Ok((plan, all.into_iter().map(|(sample, _)| sample).collect()));
     }
-    Ok((plan, merge(all)))
+    Ok((plan, merge_samples(all)))
 }
 
 /// Merges the samples of several column families, summing what precedes each key in all of them.
-fn merge(mut all: Vec<(SizeMark, Cf)>) -> Vec<SizeMark> {
-    for (mark, cf) in &mut all {
-        mark.key = match cf {
-            Cf::Data => Bytes::from(memcomparable::up(&mark.key)),
-            cf => mark.key.slice(..key_of(*cf, &mark.key).len()),
+fn merge_samples(mut all: Vec<(KeySample, Cf)>) -> Vec<KeySample> {
+    for (sample, cf) in &mut all {
+        sample.key = match cf {
+            Cf::Data => Bytes::from(memcomparable::up(&sample.key)),
+            cf => sample.key.slice(..key_of(*cf, &sample.key).len()),
         };
         // An encoded key can be too long for a boundary, but any prefix of it is a valid one.
-        mark.key.truncate(quorate_proto::limits::MAX_KEY_BYTES);
+        sample.key.truncate(quorate_proto::limits::MAX_KEY_BYTES);
     }
     all.sort_by(|(left, _), (right, _)| left.key.cmp(&right.key));
     let mut before = [(0, 0); Cf::ALL.len()];
-    let sum = |(mark, cf): (SizeMark, Cf)| {
-        before[cf.index()] = (mark.bytes, mark.keys);
+    let sum = |(sample, cf): (KeySample, Cf)| {
+        before[cf.index()] = (sample.bytes, sample.keys);
         let (bytes, keys) =
             before.iter().fold((0, 0), |sum, part| (sum.0 + part.0, sum.1 + part.1));
-        SizeMark { key: mark.key, bytes, keys }
+        KeySample { key: sample.key, bytes, keys }
     };
     all.into_iter().map(sum).collect()
 }
 
-fn read_part(
+fn scan_family(
     reader: &dyn Reader,
     cf: Cf,
     range: &KeyRange,
     max_bytes: u64,
     max_keys: u64,
-) -> Result<(SplitPlan, Vec<SizeMark>), EngineError> {
+) -> Result<(SplitPlan, Vec<KeySample>), EngineError> {
     let mut plan = SplitPlan { complete: true, ..SplitPlan::default() };
-    let mut marks: Vec<SizeMark> = Vec::with_capacity(MARKS);
+    let mut samples: Vec<KeySample> = Vec::with_capacity(MAX_SAMPLES);
     // Sample a key once this many bytes have been scanned since the last sample.
     let mut step = 0;
     reader.scan(cf, &range.start, &range.end, Direction::Forward, &mut |key, value| {
@@ -143,41 +143,41 @@ fn read_part(
             plan.complete = false;
             return ControlFlow::Break(());
         }
-        if marks.last().is_none_or(|last| plan.bytes - last.bytes >= step) {
-            if marks.len() == MARKS {
+        if samples.last().is_none_or(|last| plan.bytes - last.bytes >= step) {
+            if samples.len() == MAX_SAMPLES {
                 let mut odd = true;
-                marks.retain(|_| {
+                samples.retain(|_| {
                     odd = !odd;
                     !odd
                 });
-                step = (plan.bytes / MARKS as u64 * 2).max(1);
+                step = (plan.bytes / MAX_SAMPLES as u64 * 2).max(1);
             }
             let key = Bytes::copy_from_slice(key);
-            marks.push(SizeMark { key, bytes: plan.bytes, keys: plan.keys });
+            samples.push(KeySample { key, bytes: plan.bytes, keys: plan.keys });
         }
         plan.bytes += (key.len() + value.len()) as u64;
         plan.keys += 1;
         ControlFlow::Continue(())
     })?;
-    Ok((plan, marks))
+    Ok((plan, samples))
 }
 
 /// Returns the keys that divide `total` into `parts` equal parts.
-fn cut(
+fn pick_split_keys(
     region: &Region,
-    marks: &[SizeMark],
+    samples: &[KeySample],
     parts: u64,
     total: u64,
-    before: impl Fn(&SizeMark) -> u64,
+    before: impl Fn(&KeySample) -> u64,
 ) -> Vec<Bytes> {
     let mut keys: Vec<Bytes> = Vec::new();
     for part in 1..parts {
         let target = u128::from(total) * u128::from(part) / u128::from(parts);
-        let at = marks.partition_point(|mark| u128::from(before(mark)) < target);
-        let Some(mark) = marks.get(at) else { break };
-        let above = keys.last().is_none_or(|last| *last < mark.key);
-        if above && region.range.can_split_at(&mark.key) {
-            keys.push(mark.key.clone());
+        let at = samples.partition_point(|sample| u128::from(before(sample)) < target);
+        let Some(sample) = samples.get(at) else { break };
+        let above = keys.last().is_none_or(|last| *last < sample.key);
+        if above && region.range.can_split_at(&sample.key) {
+            keys.push(sample.key.clone());
         }
     }
     keys

@@ -12,11 +12,11 @@ use tonic_prost::ProstCodec;
 
 use super::{
     Context, KvPair, RawDeleteRequest, RawDeleteResponse, RawGetRequest, RawGetResponse,
-    RawPutRequest, RawPutResponse, RawScanRequest, RawScanResponse, RegionError, Wire,
+    RawPutRequest, RawPutResponse, RawScanRequest, RawScanResponse, RegionError, TikvConnection,
 };
 
 /// Maximum number of requests per message in the Go client.
-pub const MOST: usize = 128;
+pub const MAX_BATCH_SIZE: usize = 128;
 
 messages! {
     RawBatchGetRequest {
@@ -122,39 +122,40 @@ pub enum RawResponse {
 }
 
 /// A batched stream to one store.
-pub struct Batches {
+pub struct BatchStream {
     sender: futures::channel::mpsc::UnboundedSender<BatchCommandsRequest>,
-    answers: Streaming<BatchCommandsResponse>,
+    responses: Streaming<BatchCommandsResponse>,
     next: u64,
     sent: BTreeMap<u64, &'static str>,
 }
 
-impl Wire {
+impl TikvConnection {
     /// Opens a batched stream.
     ///
     /// # Errors
     /// The server's status.
-    pub async fn batches(&mut self) -> Result<Batches, Status> {
+    pub async fn batches(&mut self) -> Result<BatchStream, Status> {
         self.ready().await?;
         let path = PathAndQuery::from_static("/tikvpb.Tikv/BatchCommands");
         let codec = ProstCodec::<BatchCommandsRequest, BatchCommandsResponse>::default();
         let (sender, requests) = futures::channel::mpsc::unbounded();
-        let answer = self.grpc.streaming(Request::new(requests), path, codec).await?;
-        Ok(Batches { sender, answers: answer.into_inner(), next: 1, sent: BTreeMap::new() })
+        let response = self.grpc.streaming(Request::new(requests), path, codec).await?;
+        Ok(BatchStream { sender, responses: response.into_inner(), next: 1, sent: BTreeMap::new() })
     }
 }
 
-impl Batches {
+impl BatchStream {
     /// Sends one message and returns its request ids, in order.
     ///
     /// # Panics
-    /// If there are more than [`MOST`] requests or the stream is closed.
-    pub fn send(&mut self, asks: Vec<RawRequest>) -> Vec<u64> {
-        assert!(asks.len() <= MOST, "{} requests in one message", asks.len());
-        let ids: Vec<u64> = (self.next..).take(asks.len()).collect();
-        self.next += asks.len() as u64;
-        self.sent.extend(ids.iter().copied().zip(asks.iter().map(RawRequest::kind)));
-        let requests = asks.into_iter().map(|ask| BatchRequest { cmd: Some(ask) }).collect();
+    /// If there are more than [`MAX_BATCH_SIZE`] requests or the stream is closed.
+    pub fn send(&mut self, commands: Vec<RawRequest>) -> Vec<u64> {
+        assert!(commands.len() <= MAX_BATCH_SIZE, "{} requests in one message", commands.len());
+        let ids: Vec<u64> = (self.next..).take(commands.len()).collect();
+        self.next += commands.len() as u64;
+        self.sent.extend(ids.iter().copied().zip(commands.iter().map(RawRequest::kind)));
+        let requests =
+            commands.into_iter().map(|command| BatchRequest { cmd: Some(command) }).collect();
         let message = BatchCommandsRequest { requests, request_ids: ids.clone() };
         self.sender.unbounded_send(message).unwrap_or_else(|error| panic!("{error}"));
         ids
@@ -167,18 +168,18 @@ impl Batches {
     ///
     /// # Panics
     /// If a response is empty, duplicated, unrequested or of the wrong kind.
-    pub async fn answers(&mut self) -> Result<BTreeMap<u64, RawResponse>, Status> {
+    pub async fn responses(&mut self) -> Result<BTreeMap<u64, RawResponse>, Status> {
         let mut found = BTreeMap::new();
         while !self.sent.is_empty() {
-            let message = self.answers.message().await?;
+            let message = self.responses.message().await?;
             let message = message.ok_or_else(|| Status::cancelled("the stream has ended"))?;
             assert_eq!(message.responses.len(), message.request_ids.len(), "one id per response");
             for (id, response) in message.request_ids.into_iter().zip(message.responses) {
                 let answer = response.cmd.unwrap_or_else(|| panic!("empty response to {id}"));
-                let asked = self.sent.remove(&id);
-                let asked =
-                    asked.unwrap_or_else(|| panic!("duplicate response to {id}: {answer:?}"));
-                assert_eq!(asked, answer.kind(), "the response to {id}");
+                let expected_kind = self.sent.remove(&id);
+                let expected_kind = expected_kind
+                    .unwrap_or_else(|| panic!("duplicate response to {id}: {answer:?}"));
+                assert_eq!(expected_kind, answer.kind(), "the response to {id}");
                 found.insert(id, answer);
             }
         }

@@ -9,11 +9,11 @@ use prost::Message;
 use super::{
     Context, GetMembersRequest, GetMembersResponse, GetRegionRequest, GetRegionResponse,
     GetStoreRequest, GetStoreResponse, Peer, RawGetRequest, RawGetResponse, RawPutRequest,
-    RawPutResponse, Region, RegionError, RequestHeader, Wire,
+    RawPutResponse, Region, RegionError, RequestHeader, TikvConnection,
 };
 
 /// Timeout of one RPC.
-const CALL: Duration = Duration::from_secs(2);
+const RPC_TIMEOUT: Duration = Duration::from_secs(2);
 /// Pause after a call that failed.
 const PAUSE: Duration = Duration::from_millis(20);
 
@@ -22,106 +22,111 @@ pub struct CachingClient {
     /// The last known URLs of the placement members.
     urls: Vec<String>,
     cluster_id: u64,
-    pd: Option<Wire>,
+    pd: Option<TikvConnection>,
     /// Regions by start key, each with its presumed leader.
     regions: BTreeMap<Vec<u8>, (Region, Peer)>,
-    stores: BTreeMap<u64, Wire>,
+    stores: BTreeMap<u64, TikvConnection>,
     /// Why the last attempt failed.
-    last: String,
+    last_error: String,
 }
 
 impl CachingClient {
     /// A client that knows these members of placement, and nothing else.
     pub fn new(urls: Vec<String>) -> CachingClient {
         let (regions, stores) = (BTreeMap::new(), BTreeMap::new());
-        CachingClient { urls, cluster_id: 0, pd: None, regions, stores, last: String::new() }
+        CachingClient { urls, cluster_id: 0, pd: None, regions, stores, last_error: String::new() }
     }
 
     /// Writes a key, retrying until the write is acknowledged.
     ///
     /// # Panics
-    /// If that takes longer than `patience`.
-    pub async fn put(&mut self, key: &[u8], value: &[u8], patience: Duration) {
+    /// If that takes longer than `timeout`.
+    pub async fn put(&mut self, key: &[u8], value: &[u8], timeout: Duration) {
         let make = |context| RawPutRequest {
             context: Some(context),
             key: key.to_vec(),
             value: value.to_vec(),
             cf: String::new(),
         };
-        let refused = |answer: &mut RawPutResponse| answer.region_error.take();
-        let answer = self.ask("RawPut", key, make, refused, patience).await;
-        assert_eq!(answer.error, "", "a put of {key:?}");
+        let take_region_error = |response: &mut RawPutResponse| response.region_error.take();
+        let response = self.call_with_retry("RawPut", key, make, take_region_error, timeout).await;
+        assert_eq!(response.error, "", "a put of {key:?}");
     }
 
     /// Reads a key. Returns `None` if it is absent.
     ///
     /// # Panics
-    /// If no leader responds within `patience`.
-    pub async fn get(&mut self, key: &[u8], patience: Duration) -> Option<Vec<u8>> {
+    /// If no leader responds within `timeout`.
+    pub async fn get(&mut self, key: &[u8], timeout: Duration) -> Option<Vec<u8>> {
         let make = |context| RawGetRequest {
             context: Some(context),
             key: key.to_vec(),
             cf: String::new(),
         };
-        let refused = |answer: &mut RawGetResponse| answer.region_error.take();
-        let answer = self.ask("RawGet", key, make, refused, patience).await;
-        assert_eq!(answer.error, "", "a get of {key:?}");
-        (!answer.not_found).then_some(answer.value)
+        let take_region_error = |response: &mut RawGetResponse| response.region_error.take();
+        let response = self.call_with_retry("RawGet", key, make, take_region_error, timeout).await;
+        assert_eq!(response.error, "", "a get of {key:?}");
+        (!response.not_found).then_some(response.value)
     }
 
     /// Imitates the Go client's periodic refresh: clears the region cache and refetches the
     /// placement members until they include `address`.
     ///
     /// # Panics
-    /// If that takes longer than `patience`.
-    pub async fn refresh(&mut self, address: &str, patience: Duration) {
+    /// If that takes longer than `timeout`.
+    pub async fn refresh(&mut self, address: &str, timeout: Duration) {
         self.regions.clear();
-        let deadline = Instant::now() + patience;
+        let deadline = Instant::now() + timeout;
         while !self.urls.iter().any(|url| url.ends_with(address)) {
             assert!(
                 Instant::now() < deadline,
                 "{address} is not in {:?}: {}",
                 self.urls,
-                self.last
+                self.last_error
             );
             self.find_leader().await;
             tokio::time::sleep(PAUSE).await;
         }
     }
 
-    async fn ask<Q, A>(
+    async fn call_with_retry<Q, A>(
         &mut self,
         name: &str,
         key: &[u8],
         make: impl Fn(Context) -> Q,
-        refused: impl Fn(&mut A) -> Option<RegionError>,
-        patience: Duration,
+        take_region_error: impl Fn(&mut A) -> Option<RegionError>,
+        timeout: Duration,
     ) -> A
     where
         Q: Message + Send + Sync + 'static,
         A: Message + Default + Send + Sync + 'static,
     {
-        let deadline = Instant::now() + patience;
+        let deadline = Instant::now() + timeout;
         while Instant::now() < deadline {
             if let Some((store, context)) = self.route(key).await {
                 let peer = context.peer.clone().expect("a route has a peer");
-                let answer = tokio::time::timeout(CALL, store.kv(name, make(context))).await;
-                match answer {
-                    Ok(Ok(mut answer)) => match refused(&mut answer) {
-                        None => return answer,
-                        Some(error) => self.learn(key, peer, error),
+                let response =
+                    tokio::time::timeout(RPC_TIMEOUT, store.kv(name, make(context))).await;
+                match response {
+                    Ok(Ok(mut response)) => match take_region_error(&mut response) {
+                        None => return response,
+                        Some(error) => self.on_region_error(key, peer, error),
                     },
-                    Ok(Err(status)) => self.lost(key, peer, status.to_string()),
-                    Err(_) => self.lost(key, peer, "timed out".to_owned()),
+                    Ok(Err(status)) => self.on_rpc_failure(key, peer, status.to_string()),
+                    Err(_) => self.on_rpc_failure(key, peer, "timed out".to_owned()),
                 }
             }
             tokio::time::sleep(PAUSE).await;
         }
-        panic!("a {name} of {:?} took more than {patience:?}: {}", key.escape_ascii(), self.last);
+        panic!(
+            "a {name} of {:?} took more than {timeout:?}: {}",
+            key.escape_ascii(),
+            self.last_error
+        );
     }
 
     /// Returns the presumed leader's store for `key`, from the cache or from placement.
-    async fn route(&mut self, key: &[u8]) -> Option<(&mut Wire, Context)> {
+    async fn route(&mut self, key: &[u8]) -> Option<(&mut TikvConnection, Context)> {
         let known = self.regions.range(..=key.to_vec()).next_back();
         let holds = |region: &Region| region.end_key.is_empty() || key < region.end_key.as_slice();
         let (region, leader) = match known.filter(|(_, (region, _))| holds(region)) {
@@ -140,10 +145,10 @@ impl CachingClient {
             let request = GetStoreRequest { header: self.header(), store_id: leader.store_id };
             let found: GetStoreResponse = self.placement("GetStore", request).await?;
             let address = found.store?.address;
-            match tokio::time::timeout(CALL, Wire::connect(&address)).await {
+            match tokio::time::timeout(RPC_TIMEOUT, TikvConnection::connect(&address)).await {
                 Ok(Ok(wire)) => _ = self.stores.insert(leader.store_id, wire),
                 Ok(Err(_)) | Err(_) => {
-                    self.lost(key, leader, format!("cannot connect to {address}"));
+                    self.on_rpc_failure(key, leader, format!("cannot connect to {address}"));
                     return None;
                 }
             }
@@ -162,8 +167,8 @@ impl CachingClient {
     }
 
     /// Updates the cache from a region error. Without a hint, the region is evicted.
-    fn learn(&mut self, key: &[u8], asked: Peer, error: RegionError) {
-        self.last = format!("{error:?}");
+    fn on_region_error(&mut self, key: &[u8], attempted: Peer, error: RegionError) {
+        self.last_error = format!("{error:?}");
         let at = self.regions.range(..=key.to_vec()).next_back().map(|(start, _)| start.clone());
         let Some(at) = at else { return };
         if let Some(leader) = error.not_leader.and_then(|error| error.leader) {
@@ -174,10 +179,11 @@ impl CachingClient {
         }
         self.regions.remove(&at);
         if error.store_not_match.is_some() {
-            self.stores.remove(&asked.store_id);
+            self.stores.remove(&attempted.store_id);
         }
         for region in error.epoch_not_match.into_iter().flat_map(|error| error.current_regions) {
-            let here = region.peers.iter().find(|peer| peer.store_id == asked.store_id).cloned();
+            let here =
+                region.peers.iter().find(|peer| peer.store_id == attempted.store_id).cloned();
             if let Some(peer) = here {
                 self.regions.insert(region.start_key.clone(), (region, peer));
             }
@@ -185,9 +191,9 @@ impl CachingClient {
     }
 
     /// Evicts the store and the region after a failed RPC, since the leader may have moved.
-    fn lost(&mut self, key: &[u8], asked: Peer, why: String) {
-        self.last = why;
-        self.stores.remove(&asked.store_id);
+    fn on_rpc_failure(&mut self, key: &[u8], attempted: Peer, why: String) {
+        self.last_error = why;
+        self.stores.remove(&attempted.store_id);
         let at = self.regions.range(..=key.to_vec()).next_back().map(|(start, _)| start.clone());
         at.and_then(|at| self.regions.remove(&at));
     }
@@ -203,10 +209,10 @@ impl CachingClient {
             // The request's header was built before the cluster id was known.
             return None;
         }
-        match tokio::time::timeout(CALL, self.pd.as_mut()?.pd(name, request)).await {
-            Ok(Ok(answer)) => return Some(answer),
-            Ok(Err(status)) => self.last = format!("placement: {status}"),
-            Err(_) => "placement: timed out".clone_into(&mut self.last),
+        match tokio::time::timeout(RPC_TIMEOUT, self.pd.as_mut()?.pd(name, request)).await {
+            Ok(Ok(response)) => return Some(response),
+            Ok(Err(status)) => self.last_error = format!("placement: {status}"),
+            Err(_) => "placement: timed out".clone_into(&mut self.last_error),
         }
         self.pd = None;
         None
@@ -214,21 +220,25 @@ impl CachingClient {
 
     async fn find_leader(&mut self) {
         for url in self.urls.clone() {
-            let asked = async {
-                let mut wire = Wire::connect(&url).await.ok()?;
+            let attempted = async {
+                let mut wire = TikvConnection::connect(&url).await.ok()?;
                 let request = GetMembersRequest { header: None };
                 wire.pd::<_, GetMembersResponse>("GetMembers", request).await.ok()
             };
-            let Ok(Some(answer)) = tokio::time::timeout(CALL, asked).await else { continue };
+            let Ok(Some(response)) = tokio::time::timeout(RPC_TIMEOUT, attempted).await else {
+                continue;
+            };
             let url = |member: &super::Member| member.client_urls.first().cloned();
-            self.cluster_id = answer.header.map_or(0, |header| header.cluster_id);
-            self.urls = answer.members.iter().filter_map(url).collect();
-            let Some(leader) = answer.leader.as_ref().and_then(url) else { continue };
-            if let Ok(Ok(wire)) = tokio::time::timeout(CALL, Wire::connect(&leader)).await {
+            self.cluster_id = response.header.map_or(0, |header| header.cluster_id);
+            self.urls = response.members.iter().filter_map(url).collect();
+            let Some(leader) = response.leader.as_ref().and_then(url) else { continue };
+            if let Ok(Ok(wire)) =
+                tokio::time::timeout(RPC_TIMEOUT, TikvConnection::connect(&leader)).await
+            {
                 self.pd = Some(wire);
                 return;
             }
         }
-        "no reachable placement leader".clone_into(&mut self.last);
+        "no reachable placement leader".clone_into(&mut self.last_error);
     }
 }

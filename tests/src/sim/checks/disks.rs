@@ -23,7 +23,7 @@ const ENTRY: u8 = 3;
 
 /// The state that must be durable because other processes rely on it.
 #[derive(Debug, Default)]
-pub(super) struct Told {
+pub(super) struct Acknowledged {
     /// The highest term in which each replica responded, and the last index it acknowledged in it.
     logs: BTreeMap<(NodeId, RegionId), (u64, u64)>,
     /// The newest replica of a region that was removed from a store.
@@ -42,8 +42,11 @@ impl Checks {
             return;
         }
         let index = if votes { 0 } else { message.index };
-        let (term, last) =
-            self.told.logs.entry((node, RegionId(message.group))).or_insert((message.term, 0));
+        let (term, last) = self
+            .acknowledged
+            .logs
+            .entry((node, RegionId(message.group)))
+            .or_insert((message.term, 0));
         if message.term > *term {
             (*term, *last) = (message.term, index);
         } else if message.term == *term {
@@ -53,21 +56,21 @@ impl Checks {
 
     /// Forgets the acknowledgements of a destroyed replica.
     pub(crate) fn forget_log(&mut self, node: NodeId, group: RegionId) {
-        self.told.logs.remove(&(node, group));
+        self.acknowledged.logs.remove(&(node, group));
     }
 
     /// Records that the peer's tombstone must be on disk from now on.
-    pub(super) fn buried(&mut self, node: NodeId, group: RegionId, peer: PeerId) {
-        self.told.removed.insert((node, group), peer);
+    pub(super) fn record_tombstone(&mut self, node: NodeId, group: RegionId, peer: PeerId) {
+        self.acknowledged.removed.insert((node, group), peer);
     }
 
-    pub(super) fn stopped(&mut self, region: RegionId, at: LogIndex) {
-        let frozen = self.told.frozen.entry(region).or_insert(at);
+    pub(super) fn record_freeze(&mut self, region: RegionId, at: LogIndex) {
+        let frozen = self.acknowledged.frozen.entry(region).or_insert(at);
         *frozen = at.max(*frozen);
     }
 
     pub(super) fn merged(&mut self, region: &Arc<Region>) {
-        self.told.merged.push(Arc::clone(region));
+        self.acknowledged.merged.push(Arc::clone(region));
     }
 
     /// Checks that every replica of a merged region has the log up to the freeze, since no leader
@@ -76,8 +79,8 @@ impl Checks {
         &mut self,
         disk_of: impl Fn(NodeId) -> Option<&'a MemoryEngine>,
     ) {
-        while let Some(region) = self.told.merged.pop() {
-            let (id, frozen) = (region.id, self.told.frozen[&region.id]);
+        while let Some(region) = self.acknowledged.merged.pop() {
+            let (id, frozen) = (region.id, self.acknowledged.frozen[&region.id]);
             // A replica without Raft state has already applied the merge.
             let lacks = |disk| number(disk, id, HARD_STATE).is_some() && !has(disk, id, frozen.0);
             let mut nodes = region.peers.iter().map(|peer| NodeId::from(peer.store));
@@ -88,9 +91,9 @@ impl Checks {
     }
 
     /// Checks a disk after a power loss against what its process acknowledged.
-    pub(crate) fn survived(&mut self, node: NodeId, disk: &MemoryEngine) {
+    pub(crate) fn check_after_power_loss(&mut self, node: NodeId, disk: &MemoryEngine) {
         let all = (node, RegionId(0))..=(node, RegionId(u64::MAX));
-        let forgotten = self.told.logs.range(all.clone()).find_map(|((_, group), told)| {
+        let forgotten = self.acknowledged.logs.range(all.clone()).find_map(|((_, group), told)| {
             let (term, last) = *told;
             // A replica without Raft state was destroyed, and `forget_log` will follow.
             let now = number(disk, *group, HARD_STATE)?;
@@ -101,12 +104,13 @@ impl Checks {
             })
         });
         let states = keys::region_states(disk).unwrap_or_default();
-        let mut removed = self.told.removed.range(all);
-        let risen = removed.find(|((_, group), _)| states.iter().all(|(id, _)| id != group));
-        let risen = risen
+        let mut removed = self.acknowledged.removed.range(all);
+        let lost_tombstone =
+            removed.find(|((_, group), _)| states.iter().all(|(id, _)| id != group));
+        let lost_tombstone = lost_tombstone
             .map(|((_, group), peer)| format!("{node} forgot that {peer} of {group} was removed"));
-        if let Some(words) = forgotten.or(risen) {
-            self.fail(|| words);
+        if let Some(message) = forgotten.or(lost_tombstone) {
+            self.fail(|| message);
         }
     }
 }

@@ -16,7 +16,7 @@ pub(super) fn members(region: &Region) -> Vec<GroupMember> {
 
 impl Checks {
     /// Checks that a received snapshot's `ConfState` lists the peers of its region descriptor.
-    pub(crate) fn described(&mut self, node: NodeId, message: &Envelope) {
+    pub(crate) fn check_snapshot_conf(&mut self, node: NodeId, message: &Envelope) {
         let Some(SnapshotMeta { conf, state, id, .. }) = &message.snapshot else { return };
         let named = parse_state(state.clone()).map(|state| conf_of(&members(&state.region)));
         if named.as_ref().ok() != conf.as_ref() {

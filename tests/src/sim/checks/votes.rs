@@ -12,16 +12,16 @@ use quorate_proto::wire::peer::Envelope;
 use raft::eraftpb::MessageType;
 
 use super::Checks;
-use crate::sim::agenda::MS;
+use crate::sim::event_queue::MS;
 
 /// The incarnation and local time of the last response to a leader, by process and group.
 #[derive(Debug, Default)]
-pub(super) struct Answers(BTreeMap<(NodeId, u64), (u64, Instant)>);
+pub(super) struct LeaderResponses(BTreeMap<(NodeId, u64), (u64, Instant)>);
 
 impl Checks {
     /// Checks an outgoing message. Only promises from earlier incarnations are checked: within one,
     /// the promise counts from the leader's message, whose arrival time is not known here.
-    pub(crate) fn keeps_promise(
+    pub(crate) fn check_vote_promise(
         &mut self,
         (node, life): (NodeId, u64),
         message: &Envelope,
@@ -30,9 +30,9 @@ impl Checks {
         let is = |kind: MessageType| message.kind == kind as u32 && !message.reject;
         let group = message.group;
         if is(MessageType::MsgHeartbeatResponse) || is(MessageType::MsgAppendResponse) {
-            self.answers.0.insert((node, group), (life, now));
+            self.vote_responses.0.insert((node, group), (life, now));
         } else if is(MessageType::MsgRequestPreVoteResponse)
-            && let Some(&(then, at)) = self.answers.0.get(&(node, group))
+            && let Some(&(then, at)) = self.vote_responses.0.get(&(node, group))
             && then < life
             && now.0 < at.0 + promise_ms * MS
         {

@@ -2,12 +2,12 @@
 
 use bytes::Bytes;
 use quorate_consensus::engine::EngineError;
-use quorate_consensus::multi_raft::{ApplyTask, GroupMember, Install};
-use quorate_consensus::node::{ApplyOutcome, Installed, SnapshotSource};
+use quorate_consensus::multi_raft::{ApplyTask, GroupMember, SnapshotInstall};
+use quorate_consensus::node::{ApplyOutcome, InstallOutcome, SnapshotSource};
 use quorate_placement::core::command::Command;
 use quorate_placement::core::driver::RaftOutcome;
-use quorate_placement::core::driver::applied::{Changes, GROUP};
-use quorate_placement::core::state::StoreLife;
+use quorate_placement::core::driver::applied::{AppliedChanges, GROUP};
+use quorate_placement::core::state::PersistedStoreState;
 use quorate_proto::KeyRange;
 
 use super::MemberRole;
@@ -30,21 +30,23 @@ impl MemberRole {
         }
         let mut applied = self.applied.apply(&mut self.state, tasks)?;
         applied.write(&self.engine)?;
-        let Changes { answers, outcome, .. } = applied;
+        let AppliedChanges { responses: answers, outcome, .. } = applied;
         let mut changes: Vec<&Vec<GroupMember>> =
             outcome.reconfigured.iter().map(|change| &change.members).collect();
         for members in &changes {
-            host.cx.checks.told_members(host.node, members);
+            host.cx.checks.check_placement_voters(host.node, members);
         }
         for command in news {
             match command {
                 Command::SavePlan(plan) => {
-                    for news in &plan.events.news {
+                    for news in &plan.events.content {
                         host.cx.note(format_args!("placement tells: {}", news.text));
                     }
                 }
                 Command::ChangeStore { store, .. } => {
-                    if let Some(life) = self.state.stores().get(&store).map(|store| store.life) {
+                    if let Some(life) =
+                        self.state.stores().get(&store).map(|store| store.persisted_state)
+                    {
                         host.cx.note(format_args!("{store} is {life:?}"));
                         host.cx.checks.life(store, life);
                     }
@@ -87,14 +89,15 @@ impl MemberRole {
     }
 
     /// Records any proposal that completes a store's removal.
-    pub(super) fn look_at_proposal(&self, command: Bytes, host: &mut Host<'_>) {
+    pub(super) fn observe_proposal(&self, command: Bytes, host: &mut Host<'_>) {
         for command in decode(command) {
-            if let Command::ChangeStore { store, life: StoreLife::Left } = command
+            if let Command::ChangeStore { store, persisted_state: PersistedStoreState::Left } =
+                command
                 && let Some(known) = self.state.stores().get(&store)
-                && let Some(planner) = self.driver.planner()
+                && let Some(planner) = self.driver.leader_state()
             {
-                let given_up = planner.stores().is_lost(known, host.now);
-                host.cx.checks.leaves(store, given_up);
+                let declared_dead = planner.stores().is_lost(known, host.now);
+                host.cx.checks.record_removal(store, declared_dead);
             }
         }
     }
@@ -105,15 +108,15 @@ impl MemberRole {
 
     pub(crate) fn install(
         &mut self,
-        install: Install,
+        install: SnapshotInstall,
         host: &mut Host<'_>,
-    ) -> Result<Installed, EngineError> {
+    ) -> Result<InstallOutcome, EngineError> {
         let loaded = self.applied.install(&self.engine, install)?;
         self.state.replace(loaded);
         self.check_state(host)?;
         let members = self.applied.raft();
-        host.cx.checks.told_members(host.node, &members);
-        Ok(Installed { members, merged: Vec::new() })
+        host.cx.checks.check_placement_voters(host.node, &members);
+        Ok(InstallOutcome { members, merged: Vec::new() })
     }
 
     /// Compares this member's state with that of the others at the same applied index.

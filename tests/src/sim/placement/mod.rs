@@ -4,8 +4,8 @@
 //! Placement's [`Mutant`]s are injected here.
 
 mod applied;
-mod asked;
-mod careless;
+mod mutants;
+mod requests;
 mod start;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,26 +18,26 @@ use quorate_placement::core::command::{self, CLUSTER_VERSION, Command, CommandOu
 use quorate_placement::core::driver::applied::AppliedStatus;
 pub(crate) use quorate_placement::core::driver::applied::GROUP;
 use quorate_placement::core::driver::{
-    CallStep, DriverEffect, DriverEvent, MemberAnswer, Moment, PlacementDriver, RaftOutcome,
+    CallStep, ClockReading, DriverEffect, DriverEvent, MemberResponse, PlacementDriver, RaftOutcome,
 };
 use quorate_placement::core::settings::{CLUSTER_VERSION_NAME, RETENTION};
 use quorate_placement::core::state::ClusterState;
 use quorate_proto::wire::placement as wire;
 use quorate_proto::{LogIndex, NodeId, Role, StoreId};
 
-use self::asked::PendingCall;
-pub(crate) use self::asked::joining_member;
-use crate::sim::agenda::MS;
-use crate::sim::chance::{Concern, LinkLane};
+use self::requests::PendingCall;
+pub(crate) use self::requests::joining_member;
 use crate::sim::cx::Cx;
+use crate::sim::event_queue::MS;
 use crate::sim::messages::{Body, PdReply, PdRequest, SimToken};
 use crate::sim::mutant::Mutant;
 use crate::sim::process::role::Host;
+use crate::sim::random::{LinkLane, StreamId};
 
 /// The base of the members' node ids. Store ids, which placement allocates, stay below it.
 pub(crate) const MEMBERS: u64 = 100_000;
 /// The default MVCC retention, longer than any run.
-const KEPT_MS: u64 = 3_600_000;
+const DEFAULT_RETENTION_MS: u64 = 3_600_000;
 
 /// The state machine and services of a placement member.
 pub(crate) struct MemberRole {
@@ -49,12 +49,12 @@ pub(crate) struct MemberRole {
     /// The waiter for each outstanding token.
     waiting: BTreeMap<u64, PlacementWaiter>,
     /// Requests that resume after a delay or on the next state change.
-    asking: BTreeMap<u64, PendingCall>,
+    pending: BTreeMap<u64, PendingCall>,
     next: u64,
     /// The offset of the wall clock from the monotonic clock, in milliseconds.
     wall_offset: u64,
     /// The Raft group, held back until this member's membership is confirmed.
-    outside: Option<Box<NewGroup>>,
+    deferred_group: Option<Box<NewGroup>>,
     /// For a mutant: stores that have ever reported being empty.
     once_empty: BTreeSet<StoreId>,
 }
@@ -66,7 +66,7 @@ enum PlacementWaiter {
 }
 
 /// Returns the initial placement members.
-pub(crate) fn founders(count: u64) -> Vec<GroupMember> {
+pub(crate) fn initial_members(count: u64) -> Vec<GroupMember> {
     (MEMBERS + 1..=MEMBERS + count)
         .map(|id| command::PlacementMember::peer(NodeId(id), Role::Voter))
         .collect()
@@ -87,12 +87,12 @@ fn member_at(address: &str, cx: &Cx) -> Option<NodeId> {
 }
 
 fn data_id(node: NodeId, cx: &Cx) -> u64 {
-    cx.grown.get(&node).copied().unwrap_or_default()
+    cx.joined_members.get(&node).copied().unwrap_or_default()
 }
 
 impl MemberRole {
-    fn at(&self, host: &Host<'_>) -> Moment {
-        Moment { now: host.now, wall_ms: self.wall_offset + host.now.0 / MS }
+    fn at(&self, host: &Host<'_>) -> ClockReading {
+        ClockReading { now: host.now, wall_ms: self.wall_offset + host.now.0 / MS }
     }
 
     fn number(&mut self) -> u64 {
@@ -111,25 +111,25 @@ impl MemberRole {
     }
 
     /// Steps the driver with an event and executes its effects.
-    pub(crate) fn happened(&mut self, event: DriverEvent, host: &mut Host<'_>) {
+    pub(crate) fn step_driver(&mut self, event: DriverEvent, host: &mut Host<'_>) {
         let effects = self.driver.step(event, &self.state, self.at(host));
-        self.carry_out(effects, host);
+        self.execute(effects, host);
     }
 
     /// Runs periodic work, every 50 ms.
-    pub(crate) fn duty(&mut self, host: &mut Host<'_>) {
-        self.happened(DriverEvent::Tick(Vec::new()), host);
-        if !self.driver.leads() {
+    pub(crate) fn tick(&mut self, host: &mut Host<'_>) {
+        self.step_driver(DriverEvent::Tick(Vec::new()), host);
+        if !self.driver.is_leader() {
             return;
         }
         // Propose this run's cluster settings until they are applied.
         let down_ms = host.cx.settings.down_ms;
         if down_ms > 0 && self.state.settings().number("store.down_ms") != down_ms {
-            let settings = Command::ChangeSettings(host.cx.settings.of_cluster());
+            let settings = Command::ChangeSettings(host.cx.settings.cluster_settings());
             self.propose(settings.encode(), PlacementWaiter::Own(0), host);
         }
         let retention_ms = match host.cx.settings.retention_ms {
-            0 => KEPT_MS,
+            0 => DEFAULT_RETENTION_MS,
             retention_ms => retention_ms,
         };
         let version = self.state.cluster().map(|cluster| cluster.version);
@@ -140,7 +140,7 @@ impl MemberRole {
         } else if version.is_some() && (1..=host.cx.now()).contains(&host.cx.settings.raise_at) {
             self.set(CLUSTER_VERSION_NAME, CLUSTER_VERSION.into(), host);
         }
-        self.let_go_carelessly(host);
+        self.remove_stores_early(host);
     }
 
     fn set(&mut self, name: &str, value: u64, host: &mut Host<'_>) {
@@ -148,13 +148,13 @@ impl MemberRole {
         self.propose(Command::ChangeSettings(change).encode(), PlacementWaiter::Own(0), host);
     }
 
-    fn carry_out(&mut self, effects: Vec<DriverEffect>, host: &mut Host<'_>) {
+    fn execute(&mut self, effects: Vec<DriverEffect>, host: &mut Host<'_>) {
         let node = host.node;
         for effect in effects {
             match effect {
                 DriverEffect::Propose(number, command) => {
-                    let command = careless::proposal(command, host.cx);
-                    self.look_at_proposal(command.clone(), host);
+                    let command = mutants::proposal(command, host.cx);
+                    self.observe_proposal(command.clone(), host);
                     self.propose(command, PlacementWaiter::Own(number), host);
                 }
                 DriverEffect::ChangeMembers(number, members, command) => {
@@ -177,31 +177,36 @@ impl MemberRole {
                 DriverEffect::Push(store, orders) => {
                     self.respond(NodeId::from(store), 0, PdReply::Orders(orders), host);
                 }
-                DriverEffect::Leads(term) => {
+                DriverEffect::LeadershipChanged(term) => {
                     host.cx.note(format_args!("{node} leads placement: {term:?}"))
                 }
-                DriverEffect::News => {
-                    let waits = self.asking.iter().filter(|(_, asking)| asking.waits);
+                DriverEffect::WakeCalls => {
+                    let waits = self.pending.iter().filter(|(_, pending)| pending.waits);
                     for number in waits.map(|(number, _)| *number).collect::<Vec<u64>>() {
-                        let asking = self.asking.remove(&number);
-                        asking.into_iter().for_each(|asking| self.go_on(asking, host));
+                        let pending = self.pending.remove(&number);
+                        pending.into_iter().for_each(|pending| self.resume(pending, host));
                     }
                 }
-                DriverEffect::Ask(call, address, request) => {
+                DriverEffect::CheckMembership(call, address, request) => {
                     let Some(to) = member_at(&address, host.cx) else { continue };
                     host.cx.note(format_args!("{node} asks {to} whether it is a member"));
                     let id = Some(NodeId(request.member_id));
                     let joining = joining_member(id, request.cluster_id, request.data_id);
                     let ask = Box::new(PdRequest::JoinMember(joining));
-                    host.cx.send(node, to, LinkLane::Services, Body::Ask { call, ask });
+                    host.cx.send(
+                        node,
+                        to,
+                        LinkLane::Services,
+                        Body::PdRequest { call, request: ask },
+                    );
                 }
-                DriverEffect::Enter(certainty) => {
+                DriverEffect::MembershipConfirmed(certainty) => {
                     host.cx.note(format_args!("{node} takes part: {certainty:?}"));
                     let create = |group| host.mail.push(multi_raft::RaftEvent::Create(group));
-                    self.outside.take().into_iter().for_each(create);
+                    self.deferred_group.take().into_iter().for_each(create);
                 }
-                DriverEffect::End(ending) => {
-                    if !host.cx.checks.lives.is_retired(node) {
+                DriverEffect::Exit(ending) => {
+                    if !host.cx.checks.lifecycle.is_retired(node) {
                         host.cx.checks.fail(|| {
                             format!("{node} is still a member, but was ordered to exit: {ending:?}")
                         });
@@ -213,23 +218,23 @@ impl MemberRole {
     }
 
     /// Schedules the next step of a request after a short random delay.
-    fn go_on(&mut self, asking: PendingCall, host: &mut Host<'_>) {
-        let services = Concern::Services(host.node);
+    fn resume(&mut self, pending: PendingCall, host: &mut Host<'_>) {
+        let services = StreamId::Services(host.node);
         let slow = host.cx.chance(services, 0.05);
         let after = host.cx.within(services, (0, if slow { 20 * MS } else { MS / 20 }));
-        self.go_on_after(after, false, asking, host);
+        self.resume_after(after, false, pending, host);
     }
 
-    fn go_on_after(
+    fn resume_after(
         &mut self,
         after: u64,
         waits: bool,
-        mut asking: PendingCall,
+        mut pending: PendingCall,
         host: &mut Host<'_>,
     ) {
-        asking.waits = waits;
+        pending.waits = waits;
         let number = self.number();
-        self.asking.insert(number, asking);
+        self.pending.insert(number, pending);
         host.job(after, number);
     }
 
@@ -239,54 +244,56 @@ impl MemberRole {
                 host.cx.note(format_args!("placement orders {to}: {step:?}: {reason}"));
             }
         }
-        host.cx.send(host.node, to, LinkLane::Services, Body::Told { call, told });
+        host.cx.send(host.node, to, LinkLane::Services, Body::PdResponse { call, reply: told });
     }
 
     /// Handles an incoming request.
-    pub(crate) fn asked(
+    pub(crate) fn on_request(
         &mut self,
         from: NodeId,
         call: u64,
-        mut ask: PdRequest,
+        mut request: PdRequest,
         host: &mut Host<'_>,
     ) {
-        if let PdRequest::EndOfStream(store, stream) = ask {
-            return self.happened(DriverEvent::Disconnected(store, stream), host);
+        if let PdRequest::EndOfStream(store, stream) = request {
+            return self.step_driver(DriverEvent::Disconnected(store, stream), host);
         }
-        self.mishear(&mut ask, host.cx);
-        match PendingCall::new(from, call, ask, host) {
-            Ok(asking) => self.go_on(asking, host),
+        self.mutate_report(&mut request, host.cx);
+        match PendingCall::new(from, call, request, host) {
+            Ok(pending) => self.resume(pending, host),
             Err(refusal) => self.respond(from, call, PdReply::Refused(refusal), host),
         }
     }
 
     /// Runs the next step of a request.
     pub(crate) fn job(&mut self, job: u64, host: &mut Host<'_>) {
-        let Some(mut asking) = self.asking.remove(&job) else { return };
+        let Some(mut pending) = self.pending.remove(&job) else { return };
         let at = self.at(host);
-        let step = asking.call.step(&mut self.driver, &self.state, at);
+        let step = pending.call.step(&mut self.driver, &self.state, at);
         let effects = self.driver.effects();
         match step {
-            CallStep::Again => self.go_on(asking, host),
+            CallStep::Again => self.resume(pending, host),
             CallStep::ReadIndex if host.cx.is(Mutant::UnprovenPlacement) => {
-                asking.call.ended(RaftOutcome::ReadAt);
-                self.go_on(asking, host);
+                pending.call.ended(RaftOutcome::ReadAt);
+                self.resume(pending, host);
             }
             CallStep::ReadIndex => {
-                let token = self.token(PlacementWaiter::Call(asking));
+                let token = self.token(PlacementWaiter::Call(pending));
                 host.mail.push(multi_raft::RaftEvent::Read { group: GROUP, token });
             }
             CallStep::Propose(command) => {
-                self.propose(command, PlacementWaiter::Call(asking), host)
+                self.propose(command, PlacementWaiter::Call(pending), host)
             }
-            CallStep::Wait(pause) => self.go_on_after(pause.as_nanos() as u64, true, asking, host),
-            CallStep::End(result) => {
-                let told = result.unwrap_or_else(|refusal| asking.refused(refusal, host.cx));
-                self.respond(asking.from, asking.number, told, host);
+            CallStep::Wait(pause) => {
+                self.resume_after(pause.as_nanos() as u64, true, pending, host)
+            }
+            CallStep::Done(result) => {
+                let told = result.unwrap_or_else(|refusal| pending.refused(refusal, host.cx));
+                self.respond(pending.from, pending.number, told, host);
             }
         }
         // Effects run after the request's own step, because they may wake other requests.
-        self.carry_out(effects, host);
+        self.execute(effects, host);
     }
 
     fn ended(&mut self, waiting: PlacementWaiter, ended: RaftOutcome, host: &mut Host<'_>) {
@@ -302,10 +309,12 @@ impl MemberRole {
             ended => ended,
         };
         match waiting {
-            PlacementWaiter::Own(number) => self.happened(DriverEvent::Ended(number, ended), host),
-            PlacementWaiter::Call(mut asking) => {
-                asking.call.ended(ended);
-                self.go_on(asking, host);
+            PlacementWaiter::Own(number) => {
+                self.step_driver(DriverEvent::ProposalResult(number, ended), host)
+            }
+            PlacementWaiter::Call(mut pending) => {
+                pending.call.ended(ended);
+                self.resume(pending, host);
             }
         }
     }
@@ -323,10 +332,12 @@ impl MemberRole {
     /// Handles another member's response to a membership check.
     pub(crate) fn told(&mut self, call: u64, told: PdReply, host: &mut Host<'_>) {
         let told = match told {
-            PdReply::MemberJoined { .. } => MemberAnswer::Yes(LogIndex(0)),
-            PdReply::Refused(refusal) => MemberAnswer::No(self.misread(refusal, host.cx)),
+            PdReply::MemberJoined { .. } => MemberResponse::Accepted(LogIndex(0)),
+            PdReply::Refused(refusal) => {
+                MemberResponse::Refused(self.mutate_membership_error(refusal, host.cx))
+            }
             // The simulator sends this on behalf of a process that is down.
-            PdReply::NotLeader(_) => MemberAnswer::Silence("nobody listens".to_owned()),
+            PdReply::NotLeader(_) => MemberResponse::NoResponse("nobody listens".to_owned()),
             PdReply::Joined { .. }
             | PdReply::Orders(_)
             | PdReply::Ids(_)
@@ -337,6 +348,6 @@ impl MemberRole {
         };
         let node = host.node;
         host.cx.note(format_args!("{node} is told: {told:?}"));
-        self.happened(DriverEvent::Told(call, told), host);
+        self.step_driver(DriverEvent::MemberResponse(call, told), host);
     }
 }

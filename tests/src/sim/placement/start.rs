@@ -9,16 +9,18 @@ use quorate_consensus::multi_raft::NewGroup;
 use quorate_consensus::view::GroupView;
 use quorate_placement::core::command::{self, CLUSTER_VERSION, PLANS_SINCE};
 use quorate_placement::core::driver::applied::{AppliedStatus, GROUP};
-use quorate_placement::core::driver::starting::MemberOrigin;
-use quorate_placement::core::driver::{Certainty, DriverOptions, LocalMember, PlacementDriver};
+use quorate_placement::core::driver::startup::MemberOrigin;
+use quorate_placement::core::driver::{
+    DriverOptions, LocalMember, MembershipStatus, PlacementDriver,
+};
 use quorate_placement::core::state::ClusterState;
 use quorate_proto::{NodeId, PeerId, Role};
 
-use super::{MemberRole, address, data_id, founders};
-use crate::sim::chance::Concern;
+use super::{MemberRole, address, data_id, initial_members};
 use crate::sim::clock::WALL_MS;
 use crate::sim::cx::Cx;
 use crate::sim::mutant::Mutant;
+use crate::sim::random::StreamId;
 
 /// The oldest released `cluster_version`.
 const FIRST_RELEASED: u32 = 5;
@@ -39,17 +41,20 @@ impl MemberRole {
         let (me, data_id) = (known(&id), data_id(id, cx));
         let found = AppliedStatus::load(disk)?;
         let origin = match (data_id, life) {
-            (0, _) => MemberOrigin::Founder,
+            (0, _) => MemberOrigin::Initial,
             (_, 1) => MemberOrigin::JustJoined,
             (_, _) => MemberOrigin::JoinedBefore,
         };
         let first: Vec<command::PlacementMember> = match data_id {
-            0 => founders(cx.settings.members).iter().map(|member| known(&member.node)).collect(),
+            0 => initial_members(cx.settings.members)
+                .iter()
+                .map(|member| known(&member.node))
+                .collect(),
             _ => cx.members.iter().filter(|node| **node != id).map(known).collect(),
         };
         let (applied, state) = found.unwrap_or_else(|| match data_id {
-            0 => (AppliedStatus::founded(first.clone()), ClusterState::default()),
-            _ => (AppliedStatus::nothing(), ClusterState::default()),
+            0 => (AppliedStatus::bootstrapped(first.clone()), ClusterState::default()),
+            _ => (AppliedStatus::empty(), ClusterState::default()),
         });
         let view = GroupView::new(GROUP, PeerId(id.0));
         let options = DriverOptions {
@@ -62,7 +67,7 @@ impl MemberRole {
                 (true, 0) => CLUSTER_VERSION,
                 (true, _) => FIRST_RELEASED,
             },
-            save_every: Duration::from_secs(1),
+            save_interval: Duration::from_secs(1),
         };
         let local = LocalMember {
             known_address: me.address.clone(),
@@ -70,14 +75,14 @@ impl MemberRole {
             fingerprint: 1,
             data_id,
             seeds: Vec::new(),
-            first,
+            initial_members: first,
             view: Arc::clone(&view),
             options,
         };
-        let (mut group, certainty) = (applied.group(&local), applied.certainty(id, origin));
+        let (mut group, certainty) = (applied.group(&local), applied.membership(id, origin));
         let members = &mut group.members;
         if certainty.is_none() {
-            if !cx.checks.lives.is_retired(id) {
+            if !cx.checks.lifecycle.is_retired(id) {
                 cx.checks
                     .fail(|| format!("{id} is missing from its own configuration: {members:?}"));
             }
@@ -88,13 +93,15 @@ impl MemberRole {
                 member.role = Role::Voter;
             }
         }
-        cx.checks.told_members(id, members);
-        let certainty = certainty.unwrap_or(Certainty::Known);
+        cx.checks.check_placement_voters(id, members);
+        let certainty = certainty.unwrap_or(MembershipStatus::NoCheckNeeded);
         let is_out = cx.ended.contains(&id);
         let (outside, groups) = match certainty {
             _ if is_out => (None, Vec::new()),
-            Certainty::Asks => (Some(Box::new(group)), Vec::new()),
-            Certainty::Assumed | Certainty::Known | Certainty::Confirmed(_) => (None, vec![group]),
+            MembershipStatus::Unchecked => (Some(Box::new(group)), Vec::new()),
+            MembershipStatus::ConfirmedByVoters
+            | MembershipStatus::NoCheckNeeded
+            | MembershipStatus::Confirmed(_) => (None, vec![group]),
         };
         let role = Self {
             engine: disk.clone(),
@@ -103,11 +110,11 @@ impl MemberRole {
             view,
             driver: PlacementDriver::new(Arc::new(local), certainty),
             waiting: BTreeMap::new(),
-            asking: BTreeMap::new(),
+            pending: BTreeMap::new(),
             next: 0,
             // Wall clocks differ by seconds between machines, and jump on restart.
-            wall_offset: WALL_MS + cx.within(Concern::Services(id), (0, 10_000)),
-            outside,
+            wall_offset: WALL_MS + cx.within(StreamId::Services(id), (0, 10_000)),
+            deferred_group: outside,
             once_empty: BTreeSet::new(),
         };
         Ok((role, groups))

@@ -3,25 +3,25 @@
 //! The production worker and snapshot code (`consensus/src/{worker,snapshot}`) decides what happens
 //! in which order. This module executes that on a simulated disk and network, in virtual time.
 
-mod calls;
-mod careless;
+mod environment;
 mod monitor;
 mod receiving;
 pub(crate) mod role;
 mod sending;
-mod surroundings;
+mod snapshot_stream;
+mod stage_mutant;
 mod thread;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_consensus::engine::{Engine, EngineError, MemoryEngine};
-use quorate_consensus::liveness::{self, STALL, StoreLiveness};
+use quorate_consensus::liveness::{self, STALL_TIMEOUT, StoreLiveness};
 use quorate_consensus::multi_raft::{self, MultiRaft};
 use quorate_consensus::node::raft_logger;
 use quorate_consensus::quiescence::QuiescentGroups;
 use quorate_consensus::time::Instant;
-use quorate_consensus::worker::{Mail, Worker, spread};
+use quorate_consensus::worker::{Worker, WorkerMsg, worker_index};
 use quorate_proto::wire::peer::{Beat, Envelope};
 use quorate_proto::{NodeId, PeerId, RegionId};
 use quorate_store::core::agent::admit_snapshot;
@@ -32,17 +32,17 @@ use self::receiving::Receiving;
 use self::role::{Host, SimRole};
 use self::sending::Sending;
 use self::thread::Thread;
-use crate::sim::agenda::MS;
-use crate::sim::chance::{Concern, LinkLane};
 use crate::sim::clock::SimClock;
 use crate::sim::cx::Cx;
+use crate::sim::event_queue::MS;
 use crate::sim::messages::{Body, SimEvent, SimToken};
 use crate::sim::mutant::Mutant;
 use crate::sim::placement::MemberRole;
+use crate::sim::random::{LinkLane, StreamId};
 use crate::sim::store::StoreRole;
 
-const BEAT: u64 = liveness::BEAT.as_nanos() as u64;
-const DUTY: u64 = 50 * MS;
+const HEARTBEAT_INTERVAL: u64 = liveness::HEARTBEAT_INTERVAL.as_nanos() as u64;
+const TICK_INTERVAL: u64 = 50 * MS;
 
 /// A process, running or not.
 pub(crate) struct Process {
@@ -57,11 +57,11 @@ pub(crate) struct Process {
     pub(crate) hangs_until: u64,
     /// The disk is full, except for its reserve, until this time.
     pub(crate) full_until: u64,
-    pub(crate) up: Option<Life>,
+    pub(crate) up: Option<RunningProcess>,
 }
 
 /// The volatile state of one incarnation of a process.
-pub(crate) struct Life {
+pub(crate) struct RunningProcess {
     threads: Vec<Thread>,
     pub(crate) role: SimRole,
     pub(crate) sending: Sending,
@@ -110,9 +110,9 @@ impl Process {
             multi_raft.share_quiescent_groups(Arc::clone(&quiescent));
             threads.push(Thread::new(Worker::new(multi_raft, tick, self.local(cx)), cx.now()));
         }
-        let delay = cx.within(Concern::Process(node), (0, BEAT));
+        let delay = cx.within(StreamId::Process(node), (0, HEARTBEAT_INTERVAL));
         cx.after(delay, SimEvent::Beat { node, life });
-        cx.after(delay, SimEvent::Duty { node, life });
+        cx.after(delay, SimEvent::Tick { node, life });
         let mut snapshots = cx.settings.snapshots;
         if role.member().is_some() {
             snapshots.rate *= 100;
@@ -121,8 +121,16 @@ impl Process {
         let receiving = Receiving::new(&snapshots, &self.disk, self.local(cx))?;
         let liveness = StoreLiveness::new(node, incarnation);
         let monitor = SimMonitor::new();
-        self.up = Some(Life { threads, role, sending, receiving, liveness, quiescent, monitor });
-        self.watch_machine(cx);
+        self.up = Some(RunningProcess {
+            threads,
+            role,
+            sending,
+            receiving,
+            liveness,
+            quiescent,
+            monitor,
+        });
+        self.sample_disk(cx);
         for worker in 0..cx.settings.workers {
             self.wake(worker, cx);
         }
@@ -138,14 +146,14 @@ impl Process {
         self.paused_until = 0;
         let mut kept = (0, 0);
         self.disk = self.disk.crash(|unsynced| {
-            let survives = cx.within(Concern::Disk(self.id), (0, unsynced as u64));
+            let survives = cx.within(StreamId::Disk(self.id), (0, unsynced as u64));
             kept = (survives, unsynced as u64);
             survives as usize
         });
         if cx.is(Mutant::AppliedWithoutData) {
             role::lose_data(self.id, &self.disk, cx);
         }
-        cx.checks.survived(self.id, &self.disk);
+        cx.checks.check_after_power_loss(self.id, &self.disk);
         cx.note(format_args!(
             "{} dies; {} of {} unsynced batches survive",
             self.id, kept.0, kept.1
@@ -153,7 +161,7 @@ impl Process {
     }
 
     /// Returns whether incarnation `life` is running.
-    pub(crate) fn lives(&self, life: u64) -> bool {
+    pub(crate) fn is_running_as(&self, life: u64) -> bool {
         self.up.is_some() && self.life == life
     }
 
@@ -177,12 +185,12 @@ impl Process {
         self.store().is_none_or(|store| admit_snapshot(&store.directory, message).is_ok())
     }
 
-    fn life(&mut self) -> &mut Life {
+    fn life(&mut self) -> &mut RunningProcess {
         self.up.as_mut().expect("only a running process is stepped")
     }
 
     fn worker_of(&self, group: RegionId) -> usize {
-        spread(group, self.up.as_ref().map_or(1, |up| up.threads.len()))
+        worker_index(group, self.up.as_ref().map_or(1, |up| up.threads.len()))
     }
 
     /// Posts an event to the worker that owns its group.
@@ -204,32 +212,32 @@ impl Process {
             | E::Installed { group, .. } => *group,
             E::Create(new) => new.group,
             E::Reconfigured(change) => change.group,
-            E::Tick | E::Beat { .. } | E::Unreachable { .. } => {
+            E::Tick | E::LivenessHeartbeat { .. } | E::Unreachable { .. } => {
                 unreachable!("these go to every worker")
             }
         };
-        self.post(self.worker_of(group), Mail::Event(event), cx);
+        self.post(self.worker_of(group), WorkerMsg::Event(event), cx);
     }
 
     /// Posts an event to every worker.
     fn mail_all(&mut self, event: impl Fn() -> multi_raft::RaftEvent<SimToken>, cx: &mut Cx) {
         for worker in 0..self.life().threads.len() {
-            self.post(worker, Mail::Event(event()), cx);
+            self.post(worker, WorkerMsg::Event(event()), cx);
         }
     }
 
-    pub(crate) fn beat_from(&mut self, from: NodeId, beat: &Beat, cx: &mut Cx) {
+    pub(crate) fn on_heartbeat(&mut self, from: NodeId, beat: &Beat, cx: &mut Cx) {
         let incarnation = match cx.is(Mutant::RestartUnnoticed) {
             true => incarnation(from, 1),
             false => beat.incarnation,
         };
         let now = self.local(cx);
         let up = self.life();
-        up.monitor.full.heard(from, beat.disk_full && !cx.is(Mutant::FullDiskUnheard), now);
+        up.monitor.full.update(from, beat.disk_full && !cx.is(Mutant::FullDiskUnheard), now);
         if !cx.is(Mutant::HostedUntold) && incarnation == beat.incarnation {
-            up.liveness.heard(from, beat, now, &up.quiescent);
+            up.liveness.received(from, beat, now, &up.quiescent);
         }
-        self.mail_all(|| multi_raft::RaftEvent::Beat { from, incarnation }, cx);
+        self.mail_all(|| multi_raft::RaftEvent::LivenessHeartbeat { from, incarnation }, cx);
     }
 
     pub(crate) fn unreachable(&mut self, node: NodeId, cx: &mut Cx) {
@@ -237,13 +245,13 @@ impl Process {
     }
 
     /// Runs the services' periodic work.
-    pub(crate) fn duty(&mut self, cx: &mut Cx) {
+    pub(crate) fn tick(&mut self, cx: &mut Cx) {
         let (node, life) = (self.id, self.life);
-        cx.after(self.clock.takes(DUTY), SimEvent::Duty { node, life });
-        self.watch_machine(cx);
+        cx.after(self.clock.to_virtual(TICK_INTERVAL), SimEvent::Tick { node, life });
+        self.sample_disk(cx);
         self.with_role(cx, |role, host| match role {
-            SimRole::Store(store) => store.duty(host),
-            SimRole::Member(member) => member.duty(host),
+            SimRole::Store(store) => store.tick(host),
+            SimRole::Member(member) => member.tick(host),
         });
     }
 
@@ -253,16 +261,16 @@ impl Process {
             if cx.is(Mutant::FreshBeforeApplied) {
                 envelope.fresh_commit = 0;
             }
-            if cx.is(Mutant::RestartUnnoticed) && self.sleeps_under_candidate(&envelope) {
+            if cx.is(Mutant::RestartUnnoticed) && self.is_prevote_from_quiescent_leader(&envelope) {
                 continue;
             }
             let worker = self.worker_of(RegionId(envelope.group));
-            self.post(worker, Mail::Frame(from, vec![envelope]), cx);
+            self.post(worker, WorkerMsg::Frame(from, vec![envelope]), cx);
         }
     }
 
     /// For a mutant: returns whether this is a pre-vote request from a quiescent group's leader.
-    fn sleeps_under_candidate(&mut self, message: &Envelope) -> bool {
+    fn is_prevote_from_quiescent_leader(&mut self, message: &Envelope) -> bool {
         let view = self.life().role.view(RegionId(message.group));
         message.kind == MessageType::MsgRequestPreVote as u32
             && view.is_some_and(|it| {
@@ -272,10 +280,14 @@ impl Process {
 
     pub(crate) fn beat(&mut self, cx: &mut Cx) {
         let (node, life, now, local) = (self.id, self.life, cx.now(), self.local(cx));
-        cx.after(self.clock.takes(BEAT), SimEvent::Beat { node, life });
+        cx.after(self.clock.to_virtual(HEARTBEAT_INTERVAL), SimEvent::Beat { node, life });
         let time_ms = self.placement_ms(local, cx);
         let up = self.life();
-        if up.threads.iter().any(|thread| Instant(now).since(Instant(thread.moved)) >= STALL) {
+        if up
+            .threads
+            .iter()
+            .any(|thread| Instant(now).since(Instant(thread.last_progress)) >= STALL_TIMEOUT)
+        {
             return;
         }
         let to: Vec<NodeId> = up
@@ -284,7 +296,7 @@ impl Process {
             .flat_map(|thread| thread.worker().multi_raft().neighbours())
             .collect();
         let disk_full = up.monitor.is_full();
-        for (to, beat) in up.liveness.beats(&to, time_ms, local, &up.quiescent) {
+        for (to, beat) in up.liveness.heartbeats(&to, time_ms, local, &up.quiescent) {
             if self.reaches(to) {
                 cx.send(
                     node,

@@ -1,7 +1,7 @@
 //! Disk fault detection of a simulated process.
 
 use quorate_consensus::conditions::{
-    ConditionKind, FaultDetector, FullDisks, MachineSample, SAMPLE_EVERY,
+    ConditionKind, FaultDetector, FullDisks, MachineSample, SAMPLE_INTERVAL,
 };
 use quorate_consensus::engine::Space;
 use quorate_consensus::time::Instant;
@@ -37,7 +37,7 @@ impl SimMonitor {
 
 impl Process {
     /// Takes a sample if one is due. A full disk keeps its reserve, so no write fails.
-    pub(super) fn watch_machine(&mut self, cx: &Cx) {
+    pub(super) fn sample_disk(&mut self, cx: &Cx) {
         let (node, now) = (self.id, self.local(cx));
         let available = if cx.now() < self.full_until { RESERVE / 2 } else { CAPACITY / 2 };
         let up = self.life();
@@ -45,10 +45,15 @@ impl Process {
             return;
         }
         let space = Some(Space { capacity: CAPACITY, available });
-        let moved = up.threads.iter().map(|thread| Instant(thread.moved)).min();
+        let moved = up.threads.iter().map(|thread| Instant(thread.last_progress)).min();
         let monitor = &mut up.monitor;
-        monitor.due = now + SAMPLE_EVERY;
-        monitor.detector.observe(MachineSample { now, space, moved, ..MachineSample::default() });
-        monitor.full.heard(node, monitor.is_full(), now);
+        monitor.due = now + SAMPLE_INTERVAL;
+        monitor.detector.observe(MachineSample {
+            now,
+            space,
+            last_progress: moved,
+            ..MachineSample::default()
+        });
+        monitor.full.update(node, monitor.is_full(), now);
     }
 }

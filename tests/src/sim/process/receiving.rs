@@ -1,50 +1,50 @@
-//! Receives snapshots in a simulated process, executing the decisions of `ReceiveDesk`.
+//! Receives snapshots in a simulated process, executing the decisions of `ReceiveRegistry`.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use quorate_consensus::engine::{Engine, EngineError, MemoryEngine};
 use quorate_consensus::snapshot::{
-    Arrival, ArrivalAnswer, ChunkTaken, Position, ReceiveDesk, ReceiveEnd, Staging, TokenBucket,
-    busy, go_on, result,
+    Admission, ChunkTaken, ChunkWriter, ReceiveOutcome, ReceiveRegistry, TokenBucket,
+    TransferPosition, TransferRequest, busy, result, resume_at,
 };
 use quorate_consensus::time::Instant;
 use quorate_proto::NodeId;
 use quorate_proto::wire::peer::{Envelope, SnapshotAnswer, SnapshotChunk, SnapshotHeader};
 
 use super::Process;
-use super::calls::Ear;
-use super::careless::Careless;
-use crate::sim::agenda::MS;
-use crate::sim::chance::Concern;
+use super::snapshot_stream::ReorderBuffer;
+use super::stage_mutant::EarlyCheckpointStage;
 use crate::sim::cx::Cx;
-use crate::sim::messages::{Piece, SimEvent, SnapshotCall, SnapshotMessage, SnapshotStep};
+use crate::sim::event_queue::MS;
+use crate::sim::messages::{SimEvent, SnapshotCall, SnapshotMessage, SnapshotPacket, SnapshotStep};
 use crate::sim::mutant::Mutant;
-use crate::sim::settings::Snapshots;
-use crate::sim::world::Deed;
+use crate::sim::random::StreamId;
+use crate::sim::settings::SnapshotSettings;
+use crate::sim::world::Fault;
 
 /// The delay of writing a chunk, or of cancelling a stream.
-const WRITING: (u64, u64) = (0, 3 * MS);
+const WRITE_DELAY: (u64, u64) = (0, 3 * MS);
 
 /// The downtime of a process that crashes while writing a chunk.
 const DOWN: (u64, u64) = (5 * MS, 800 * MS);
 
 /// The incoming snapshot transfers of a process.
 pub(crate) struct Receiving {
-    desk: ReceiveDesk,
+    desk: ReceiveRegistry,
     bucket: TokenBucket,
     calls: BTreeMap<SnapshotCall, SnapshotReceiving>,
     /// Streams that wait for an earlier stream of the same transfer to close.
-    waiting: Vec<(SnapshotCall, Arrival, Envelope)>,
+    waiting: Vec<(SnapshotCall, TransferRequest, Envelope)>,
     /// Partial transfers from an earlier incarnation that have not been resumed yet.
     found: BTreeSet<String>,
 }
 
 struct SnapshotReceiving {
-    arrival: Arrival,
+    arrival: TransferRequest,
     message: Envelope,
-    staging: Staging,
-    ear: Ear,
+    staging: ChunkWriter,
+    reorder_buffer: ReorderBuffer,
     /// Chunks received but not yet written.
     chunks: VecDeque<SnapshotChunk>,
 }
@@ -52,11 +52,12 @@ struct SnapshotReceiving {
 impl Receiving {
     /// Restores the partial transfers that earlier incarnations left on disk.
     pub(super) fn new(
-        settings: &Snapshots,
+        settings: &SnapshotSettings,
         disk: &MemoryEngine,
         now: Instant,
     ) -> Result<Self, EngineError> {
-        let mut desk = ReceiveDesk::new(settings.receiving, Duration::from_nanos(settings.resume));
+        let mut desk =
+            ReceiveRegistry::new(settings.receiving, Duration::from_nanos(settings.resume));
         let unfinished = disk.unfinished()?;
         let found = unfinished.iter().map(|(id, _)| id.clone()).collect();
         for id in desk.restore_all(unfinished, now) {
@@ -66,8 +67,8 @@ impl Receiving {
         Ok(Self { desk, bucket, calls: BTreeMap::new(), waiting: Vec::new(), found })
     }
 
-    pub(super) fn ear(&mut self, call: SnapshotCall) -> Option<&mut Ear> {
-        self.calls.get_mut(&call).map(|incoming| &mut incoming.ear)
+    pub(super) fn reorder_buffer(&mut self, call: SnapshotCall) -> Option<&mut ReorderBuffer> {
+        self.calls.get_mut(&call).map(|incoming| &mut incoming.reorder_buffer)
     }
 
     /// Returns the open streams from `node`.
@@ -86,7 +87,7 @@ impl Receiving {
 
 impl Process {
     /// Handles the header of a new incoming stream.
-    pub(super) fn arrive(
+    pub(super) fn on_header(
         &mut self,
         from: NodeId,
         call: SnapshotCall,
@@ -94,12 +95,12 @@ impl Process {
         cx: &mut Cx,
     ) -> Result<(), EngineError> {
         let up = self.life();
-        let has_room =
-            up.monitor.detector.has_room_for(up.receiving.desk.room_for(header.total_bytes));
-        let reason = match Arrival::of(from, header) {
-            Ok(_) if !has_room => "there is no room".to_owned(),
+        let has_space =
+            up.monitor.detector.has_space_for(up.receiving.desk.space_needed(header.total_bytes));
+        let reason = match TransferRequest::of(from, header) {
+            Ok(_) if !has_space => "there is no room".to_owned(),
             Ok((arrival, message)) if self.admits(&message) => {
-                return self.let_in(call, arrival, message, cx);
+                return self.admit(call, arrival, message, cx);
             }
             Ok(_) => "it is not wanted".to_owned(),
             Err(reason) => reason,
@@ -108,42 +109,42 @@ impl Process {
         Ok(())
     }
 
-    fn reply(&self, call: SnapshotCall, number: u64, answer: SnapshotAnswer, cx: &mut Cx) {
+    fn reply(&self, call: SnapshotCall, number: u64, response: SnapshotAnswer, cx: &mut Cx) {
         cx.piece(
             self.id,
             call.from,
-            Piece { call, number, words: SnapshotMessage::Answer(answer) },
+            SnapshotPacket { call, number, message: SnapshotMessage::Response(response) },
         );
     }
 
-    fn let_in(
+    fn admit(
         &mut self,
         call: SnapshotCall,
-        arrival: Arrival,
+        arrival: TransferRequest,
         message: Envelope,
         cx: &mut Cx,
     ) -> Result<(), EngineError> {
         let now = self.local(cx);
-        let answer = match self.life().receiving.desk.arrive(arrival.clone(), now) {
-            ArrivalAnswer::GoOn { from, gone } => {
+        let response = match self.life().receiving.desk.admit(arrival.clone(), now) {
+            Admission::Resume { from, superseded: gone } => {
                 for id in gone {
-                    self.give_up(&id, cx);
+                    self.cancel(&id, cx);
                     self.disk.discard_staged(&id)?;
                 }
-                go_on(self.open(call, arrival, from, message, cx)?)
+                resume_at(self.open(call, arrival, from, message, cx)?)
             }
-            ArrivalAnswer::TakeOver => {
-                self.give_up(&arrival.id, cx);
+            Admission::TakeOver => {
+                self.cancel(&arrival.id, cx);
                 self.life().receiving.waiting.push((call, arrival, message));
                 return Ok(());
             }
-            ArrivalAnswer::Busy(wait) => {
+            Admission::Busy(wait) => {
                 cx.checks.transfers.postponed += 1;
                 busy(wait)
             }
-            ArrivalAnswer::Finished => result(Ok(())),
+            Admission::Finished => result(Ok(())),
         };
-        self.reply(call, 0, answer, cx);
+        self.reply(call, 0, response, cx);
         Ok(())
     }
 
@@ -151,49 +152,56 @@ impl Process {
     fn open(
         &mut self,
         call: SnapshotCall,
-        arrival: Arrival,
-        expected: Position,
+        arrival: TransferRequest,
+        expected: TransferPosition,
         message: Envelope,
         cx: &mut Cx,
     ) -> Result<u64, EngineError> {
         let (id, now) = (arrival.id.clone(), self.local(cx));
         let bytes = cx.settings.snapshots.checkpoint_bytes;
-        let mut staging = Staging::open(&self.disk, arrival.clone(), expected, bytes)?;
+        let mut staging = ChunkWriter::open(&self.disk, arrival.clone(), expected, bytes)?;
         let at = staging.position();
         if cx.is(Mutant::NotedBeforeStaged) {
             let stage = match self.disk.resume_stage(&id)? {
                 Some((stage, _)) => stage,
                 None => self.disk.stage(&id)?,
             };
-            staging = Staging::new(arrival.clone(), Box::new(Careless::new(stage)), at, bytes);
+            staging = ChunkWriter::new(
+                arrival.clone(),
+                Box::new(EarlyCheckpointStage::new(stage)),
+                at,
+                bytes,
+            );
         }
         let receiving = &mut self.life().receiving;
         receiving.desk.progressed(&id, at, now);
         if receiving.found.remove(&id) && at.next > 0 {
             cx.checks.transfers.restored += 1;
         }
-        let (ear, chunks) = (Ear::open(), VecDeque::new());
-        receiving.calls.insert(call, SnapshotReceiving { arrival, message, staging, ear, chunks });
+        let (reorder_buffer, chunks) = (ReorderBuffer::open(), VecDeque::new());
+        receiving
+            .calls
+            .insert(call, SnapshotReceiving { arrival, message, staging, reorder_buffer, chunks });
         Ok(at.next)
     }
 
     /// Queues a received chunk, to be written when the rate limit allows.
-    pub(super) fn take_in(&mut self, call: SnapshotCall, chunk: SnapshotChunk, cx: &mut Cx) {
+    pub(super) fn on_chunk(&mut self, call: SnapshotCall, chunk: SnapshotChunk, cx: &mut Cx) {
         let Some(incoming) = self.life().receiving.calls.get_mut(&call) else { return };
         incoming.chunks.push_back(chunk);
         if incoming.chunks.len() == 1 {
-            self.plan_writing(call, cx);
+            self.schedule_write(call, cx);
         }
     }
 
-    fn plan_writing(&mut self, call: SnapshotCall, cx: &mut Cx) {
+    fn schedule_write(&mut self, call: SnapshotCall, cx: &mut Cx) {
         let now = self.local(cx);
         let receiving = &mut self.life().receiving;
         let incoming = receiving.calls.get(&call);
         let Some(chunk) = incoming.and_then(|incoming| incoming.chunks.front()) else { return };
         let wait = receiving.bucket.take(chunk.data.len() as u64, now);
-        let takes = cx.within(Concern::Transfers(self.id), WRITING);
-        self.later(wait, takes, SnapshotStep::Write(call), cx);
+        let takes = cx.within(StreamId::Transfers(self.id), WRITE_DELAY);
+        self.schedule_step(wait, takes, SnapshotStep::Write(call), cx);
     }
 
     /// Writes the next queued chunk.
@@ -208,13 +216,13 @@ impl Process {
         };
         cx.checks.transfers.chunks += 1;
         receiving.desk.progressed(&incoming.arrival.id, incoming.staging.position(), now);
-        if cx.net.bad && cx.chance(Concern::Transfers(node), cx.settings.snapshots.deaths) {
-            let down = cx.within(Concern::Transfers(node), DOWN);
-            cx.after(0, SimEvent::Deed(Deed::Kill { node, down }));
+        if cx.net.faulty && cx.chance(StreamId::Transfers(node), cx.settings.snapshots.deaths) {
+            let down = cx.within(StreamId::Transfers(node), DOWN);
+            cx.after(0, SimEvent::Fault(Fault::Kill { node, down }));
         }
         match taken {
             ChunkTaken::More => {
-                self.plan_writing(call, cx);
+                self.schedule_write(call, cx);
                 Ok(())
             }
             ChunkTaken::Last => self.conclude(call, Ok(()), cx),
@@ -222,38 +230,39 @@ impl Process {
     }
 
     /// Closes an interrupted stream and keeps its partial data.
-    pub(super) fn keep(
+    pub(super) fn interrupt(
         &mut self,
         call: SnapshotCall,
         reason: &str,
         cx: &mut Cx,
     ) -> Result<(), EngineError> {
         self.life().receiving.waiting.retain(|(waiting, ..)| *waiting != call);
-        self.conclude(call, Err(ReceiveEnd::Broken(reason.to_owned())), cx)
+        self.conclude(call, Err(ReceiveOutcome::Interrupted(reason.to_owned())), cx)
     }
 
     /// Cancels the open stream of transfer `id` after a short delay.
-    fn give_up(&mut self, id: &str, cx: &mut Cx) {
+    fn cancel(&mut self, id: &str, cx: &mut Cx) {
         let its = |(call, incoming): (&SnapshotCall, &SnapshotReceiving)| {
             (incoming.arrival.id == id).then_some(*call)
         };
         if let Some(call) = self.life().receiving.calls.iter().find_map(its) {
-            let takes = cx.within(Concern::Transfers(self.id), WRITING);
-            self.later(Duration::ZERO, takes, SnapshotStep::GiveUp(call), cx);
+            let takes = cx.within(StreamId::Transfers(self.id), WRITE_DELAY);
+            self.schedule_step(Duration::ZERO, takes, SnapshotStep::Cancel(call), cx);
         }
     }
 
     fn conclude(
         &mut self,
         call: SnapshotCall,
-        taken: Result<(), ReceiveEnd>,
+        taken: Result<(), ReceiveOutcome>,
         cx: &mut Cx,
     ) -> Result<(), EngineError> {
         let (node, now, disk) = (self.id, self.local(cx), self.disk.clone());
         let receiving = &mut self.life().receiving;
         let Some(incoming) = receiving.calls.remove(&call) else { return Ok(()) };
-        let SnapshotReceiving { arrival: Arrival { id, from, .. }, message, staging, .. } =
-            incoming;
+        let SnapshotReceiving {
+            arrival: TransferRequest { id, from, .. }, message, staging, ..
+        } = incoming;
         let (durable, ended) = staging.end(taken, &disk);
         cx.note(format_args!("{node} has {id} up to {}: {ended:?}", durable.next));
         let mut delivered = false;
@@ -261,29 +270,29 @@ impl Process {
             delivered = true;
             true
         };
-        let verdict = receiving.desk.ended(&id, ended, durable, now, deliver);
+        let outcome = receiving.desk.ended(&id, ended, durable, now, deliver);
         if delivered {
             if self.store().is_some() {
-                cx.checks.described(node, &message);
+                cx.checks.check_snapshot_conf(node, &message);
             }
             self.frame(from, vec![message], cx);
         }
-        if !verdict.keep {
+        if !outcome.keep {
             disk.discard_staged(&id)?;
         }
         // The first response had number 0; this one closes the stream.
-        match verdict.answer {
-            Ok(answer) => self.reply(call, 1, answer, cx),
+        match outcome.response {
+            Ok(response) => self.reply(call, 1, response, cx),
             Err(reason) => cx.piece(
                 node,
                 from,
-                Piece { call, number: 1, words: SnapshotMessage::Ended(reason) },
+                SnapshotPacket { call, number: 1, message: SnapshotMessage::Ended(reason) },
             ),
         }
         let waiting = std::mem::take(&mut self.life().receiving.waiting);
         waiting
             .into_iter()
-            .try_for_each(|(call, arrival, message)| self.let_in(call, arrival, message, cx))
+            .try_for_each(|(call, arrival, message)| self.admit(call, arrival, message, cx))
     }
 
     /// Removes expired partial snapshots.

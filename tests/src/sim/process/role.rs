@@ -12,10 +12,10 @@ use quorate_consensus::view::GroupView;
 use quorate_proto::{NodeId, RegionId};
 
 use super::monitor::SimMonitor;
-use crate::sim::chance::Concern;
 use crate::sim::cx::Cx;
 use crate::sim::messages::{SimEvent, SimToken};
 use crate::sim::placement::{GROUP, MemberRole};
+use crate::sim::random::StreamId;
 use crate::sim::store::StoreRole;
 
 /// The services' interface to their process and to the simulator.
@@ -124,7 +124,7 @@ pub(crate) fn lose_data(node: NodeId, disk: &MemoryEngine, cx: &mut Cx) {
     };
     let scanned = disk.scan(Cf::Data, b"", b"", Direction::Forward, visit);
     if scanned.is_ok() && !keys.is_empty() {
-        let at = cx.one_of(Concern::Disk(node), keys.len());
+        let at = cx.one_of(StreamId::Disk(node), keys.len());
         let mut batch = WriteBatch::new();
         batch.delete(Cf::Data, keys[at].clone());
         let _ = disk.write_synced(batch);

@@ -5,26 +5,26 @@ use std::ops::ControlFlow;
 use std::time::Duration;
 
 use quorate_consensus::engine::{Cf, Direction, EngineError};
-use quorate_consensus::multi_raft::{MakeSnapshot, durable_entries};
+use quorate_consensus::multi_raft::{SnapshotRequest, durable_entries};
 use quorate_consensus::snapshot::{
     DeliveryOutcome, OutgoingSnapshot, SendQueue, SendTask, SendTicket, TokenBucket,
 };
-use quorate_consensus::worker::Mail;
+use quorate_consensus::worker::WorkerMsg;
 use quorate_proto::wire::peer::{SnapshotAnswer, SnapshotChunk};
 use quorate_proto::{KeyRange, LogIndex, NodeId};
 
 use super::Process;
-use super::calls::Ear;
-use crate::sim::agenda::MS;
-use crate::sim::chance::Concern;
+use super::snapshot_stream::ReorderBuffer;
 use crate::sim::checks::{self, data_hash};
 use crate::sim::cx::Cx;
-use crate::sim::messages::{Piece, SimToken, SnapshotCall, SnapshotMessage, SnapshotStep};
+use crate::sim::event_queue::MS;
+use crate::sim::messages::{SimToken, SnapshotCall, SnapshotMessage, SnapshotPacket, SnapshotStep};
 use crate::sim::mutant::Mutant;
-use crate::sim::settings::Snapshots;
+use crate::sim::random::StreamId;
+use crate::sim::settings::SnapshotSettings;
 
 /// The delay of reading a chunk.
-const READING: (u64, u64) = (0, 2 * MS);
+const READ_DELAY: (u64, u64) = (0, 2 * MS);
 /// With a byte limit this large, only the entry limit bounds a Raft log.
 const LONG_LOG: u64 = 1 << 20;
 
@@ -41,17 +41,17 @@ pub(crate) struct Sending {
 
 struct SnapshotSending {
     ticket: SendTicket,
-    make: MakeSnapshot,
+    make: SnapshotRequest,
     snapshot: Box<OutgoingSnapshot>,
-    ear: Ear,
+    reorder_buffer: ReorderBuffer,
     /// Number of messages sent so far.
-    said: u64,
+    sent_messages: u64,
     /// The next chunk to read, or `None` until the receiver reports where to resume.
     next: Option<u64>,
 }
 
 impl Sending {
-    pub(super) fn new(settings: &Snapshots, incarnation: u64) -> Self {
+    pub(super) fn new(settings: &SnapshotSettings, incarnation: u64) -> Self {
         Self {
             queue: SendQueue::new(
                 settings.sending,
@@ -65,8 +65,8 @@ impl Sending {
         }
     }
 
-    pub(super) fn ear(&mut self, call: SnapshotCall) -> Option<&mut Ear> {
-        self.calls.get_mut(&call).map(|outgoing| &mut outgoing.ear)
+    pub(super) fn reorder_buffer(&mut self, call: SnapshotCall) -> Option<&mut ReorderBuffer> {
+        self.calls.get_mut(&call).map(|outgoing| &mut outgoing.reorder_buffer)
     }
 
     /// Returns the open streams to `node`.
@@ -78,12 +78,12 @@ impl Sending {
 
 impl Process {
     /// Schedules a queue poll after `wait`, unless one is due sooner.
-    pub(super) fn look_at_queue(&mut self, wait: u64, cx: &mut Cx) {
+    pub(super) fn schedule_dispatch(&mut self, wait: u64, cx: &mut Cx) {
         let at = cx.now() + wait;
         let due = &mut self.life().sending.due;
         if due.is_none_or(|due| at < due) {
             *due = Some(at);
-            self.later(Duration::ZERO, wait, SnapshotStep::Dispatch, cx);
+            self.schedule_step(Duration::ZERO, wait, SnapshotStep::Dispatch, cx);
         }
     }
 
@@ -94,18 +94,18 @@ impl Process {
         while let Some(task) = self.life().sending.queue.next(now) {
             match task {
                 SendTask::TakeSnapshot(ticket, make) => {
-                    self.post(self.worker_of(make.group), Mail::Snapshot(ticket, make), cx);
+                    self.post(self.worker_of(make.group), WorkerMsg::Snapshot(ticket, make), cx);
                 }
                 SendTask::Call(ticket, make, snapshot) => self.call(ticket, make, snapshot, cx)?,
                 SendTask::Stop(ticket) => self.stop(ticket, cx),
-                SendTask::Tell(make, delivered, wait) => {
-                    self.later(wait, 0, SnapshotStep::Tell(make, delivered), cx);
+                SendTask::Report(make, delivered, wait) => {
+                    self.schedule_step(wait, 0, SnapshotStep::ReportStatus(make, delivered), cx);
                 }
             }
         }
         if let Some(time) = self.life().sending.queue.next_time() {
-            let wait = self.clock.takes(time.since(now).as_nanos() as u64);
-            self.look_at_queue(wait.max(MS), cx);
+            let wait = self.clock.to_virtual(time.since(now).as_nanos() as u64);
+            self.schedule_dispatch(wait.max(MS), cx);
         }
         Ok(())
     }
@@ -113,7 +113,7 @@ impl Process {
     fn call(
         &mut self,
         ticket: SendTicket,
-        make: MakeSnapshot,
+        make: SnapshotRequest,
         mut snapshot: Box<OutgoingSnapshot>,
         cx: &mut Cx,
     ) -> Result<(), EngineError> {
@@ -145,37 +145,43 @@ impl Process {
         let sending = &mut self.life().sending;
         sending.called += 1;
         let call = SnapshotCall { from, life, number: sending.called };
-        let outgoing =
-            SnapshotSending { ticket, make, snapshot, ear: Ear::default(), said: 0, next: None };
+        let outgoing = SnapshotSending {
+            ticket,
+            make,
+            snapshot,
+            reorder_buffer: ReorderBuffer::default(),
+            sent_messages: 0,
+            next: None,
+        };
         sending.calls.insert(call, outgoing);
-        self.say(call, SnapshotMessage::Open(Box::new(header)), cx);
+        self.send_on_stream(call, SnapshotMessage::Open(Box::new(header)), cx);
         Ok(())
     }
 
-    fn say(&mut self, call: SnapshotCall, words: SnapshotMessage, cx: &mut Cx) {
+    fn send_on_stream(&mut self, call: SnapshotCall, message: SnapshotMessage, cx: &mut Cx) {
         let from = self.id;
         let Some(outgoing) = self.life().sending.calls.get_mut(&call) else { return };
-        let number = outgoing.said;
-        outgoing.said += 1;
-        cx.piece(from, outgoing.make.node, Piece { call, number, words });
+        let number = outgoing.sent_messages;
+        outgoing.sent_messages += 1;
+        cx.piece(from, outgoing.make.node, SnapshotPacket { call, number, message });
     }
 
     /// Handles a response from the receiver.
-    pub(super) fn answered(
+    pub(super) fn on_snapshot_response(
         &mut self,
         call: SnapshotCall,
-        answer: SnapshotAnswer,
+        response: SnapshotAnswer,
         cx: &mut Cx,
     ) -> Result<(), EngineError> {
         let (node, now) = (self.id, self.local(cx));
         let sending = &mut self.life().sending;
         let Some(outgoing) = sending.calls.get_mut(&call) else { return Ok(()) };
-        let goes_on = match outgoing.next {
-            None => outgoing.snapshot.goes_on_at(answer),
-            Some(_) => Err(DeliveryOutcome::of(answer)),
+        let resume_point = match outgoing.next {
+            None => outgoing.snapshot.resume_position(response),
+            Some(_) => Err(DeliveryOutcome::of(response)),
         };
-        let (next, sent) = match goes_on {
-            Ok(goes_on) => goes_on,
+        let (next, sent) = match resume_point {
+            Ok(resume_point) => resume_point,
             Err(outcome) => {
                 self.ended(call, outcome, cx);
                 return Ok(());
@@ -204,32 +210,32 @@ impl Process {
             false
         });
         if checks::unless_damaged(result)?.is_none() {
-            cx.hang_up(call, &[outgoing.make.node]);
+            cx.break_stream(call, &[outgoing.make.node]);
             self.ended(call, DeliveryOutcome::Refused("the data is damaged".to_owned()), cx);
             return Ok(());
         }
         let Some(chunk) = read else { return Ok(()) };
         outgoing.next = Some(sequence + 1);
         let wait = sending.bucket.take(chunk.data.len() as u64, now);
-        let takes = cx.within(Concern::Transfers(self.id), READING);
-        self.later(wait, takes, SnapshotStep::Leave(call, Box::new(chunk)), cx);
+        let takes = cx.within(StreamId::Transfers(self.id), READ_DELAY);
+        self.schedule_step(wait, takes, SnapshotStep::SendChunk(call, Box::new(chunk)), cx);
         Ok(())
     }
 
     /// Sends a chunk, possibly corrupting it or breaking the connection.
-    pub(super) fn leave(
+    pub(super) fn send_chunk(
         &mut self,
         call: SnapshotCall,
         mut chunk: SnapshotChunk,
         cx: &mut Cx,
     ) -> Result<(), EngineError> {
-        let (own, now) = (Concern::Transfers(self.id), self.local(cx));
+        let (own, now) = (StreamId::Transfers(self.id), self.local(cx));
         let sending = &mut self.life().sending;
         let Some(outgoing) = sending.calls.get(&call) else { return Ok(()) };
         sending.queue.progressed(outgoing.ticket, (chunk.sequence, 0), now);
         self.check_log(call, cx)?;
         let last = chunk.last;
-        let damage = if cx.net.bad { cx.settings.snapshots.damage } else { 0.0 };
+        let damage = if cx.net.faulty { cx.settings.snapshots.damage } else { 0.0 };
         if !chunk.data.is_empty() && cx.chance(own, damage) {
             cx.checks.transfers.damaged += 1;
             let mut data = chunk.data.to_vec();
@@ -237,11 +243,11 @@ impl Process {
             data[at] ^= 1;
             chunk.data = data.into();
         }
-        let breaks = cx.net.bad && cx.chance(own, cx.settings.snapshots.breaks);
+        let breaks = cx.net.faulty && cx.chance(own, cx.settings.snapshots.breaks);
         if breaks && let Some(outgoing) = self.life().sending.calls.get(&call) {
-            cx.hang_up(call, &[call.from, outgoing.make.node]);
+            cx.break_stream(call, &[call.from, outgoing.make.node]);
         }
-        self.say(call, SnapshotMessage::Chunk(Box::new(chunk)), cx);
+        self.send_on_stream(call, SnapshotMessage::Chunk(Box::new(chunk)), cx);
         if last { Ok(()) } else { self.read_next(call, cx) }
     }
 
@@ -285,7 +291,7 @@ impl Process {
         };
         cx.note(format_args!("{node} sent {}: {outcome:?}", snapshot.name()));
         sending.queue.ended(ticket, &outcome, Some(snapshot), now);
-        self.look_at_queue(0, cx);
+        self.schedule_dispatch(0, cx);
     }
 
     /// Cancels a transfer that is no longer needed.
@@ -294,7 +300,11 @@ impl Process {
         let running = calls.find(|(_, outgoing)| outgoing.ticket == ticket);
         if let Some(call) = running.map(|(call, _)| *call) {
             cx.checks.transfers.stopped += 1;
-            self.say(call, SnapshotMessage::Ended("nobody wants it any more".to_owned()), cx);
+            self.send_on_stream(
+                call,
+                SnapshotMessage::Ended("nobody wants it any more".to_owned()),
+                cx,
+            );
             self.life().sending.calls.remove(&call);
         }
     }

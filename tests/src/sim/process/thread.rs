@@ -4,35 +4,42 @@
 //! process may crash or pause, other workers run, and requests are served.
 
 use quorate_consensus::engine::{Engine, EngineError};
-use quorate_consensus::worker::{Mail, TurnStep, Worker};
+use quorate_consensus::worker::{TurnStep, Worker, WorkerMsg};
 
 use super::Process;
-use super::surroundings::SimEnvironment;
-use crate::sim::agenda::MS;
-use crate::sim::chance::Concern;
+use super::environment::SimEnvironment;
 use crate::sim::cx::Cx;
+use crate::sim::event_queue::MS;
 use crate::sim::messages::{SimEvent, SimToken};
 use crate::sim::mutant::Mutant;
+use crate::sim::random::StreamId;
 
 /// A Raft worker with its mailbox and scheduling state.
 pub(super) struct Thread {
     /// `None` during a step.
     worker: Option<Box<Worker<SimToken>>>,
-    mail: Vec<Mail<SimToken>>,
+    mail: Vec<WorkerMsg<SimToken>>,
     /// Whether it is idle until the next message or tick.
-    sleeps: bool,
+    is_idle: bool,
     /// The number of the event that resumes it. Events with older numbers are ignored.
     event: u64,
     /// When the pending fsync completes.
     pub(super) synced_at: Option<u64>,
     /// When it last began a turn or completed a write.
-    pub(super) moved: u64,
+    pub(super) last_progress: u64,
 }
 
 impl Thread {
     pub(super) fn new(worker: Worker<SimToken>, now: u64) -> Self {
         let worker = Some(Box::new(worker));
-        Self { worker, mail: Vec::new(), sleeps: true, event: 0, synced_at: None, moved: now }
+        Self {
+            worker,
+            mail: Vec::new(),
+            is_idle: true,
+            event: 0,
+            synced_at: None,
+            last_progress: now,
+        }
     }
 
     pub(super) fn worker(&self) -> &Worker<SimToken> {
@@ -42,20 +49,20 @@ impl Thread {
 
 impl Process {
     /// Posts a message to a worker and wakes it.
-    pub(super) fn post(&mut self, worker: usize, mail: Mail<SimToken>, cx: &mut Cx) {
+    pub(super) fn post(&mut self, worker: usize, mail: WorkerMsg<SimToken>, cx: &mut Cx) {
         self.life().threads[worker].mail.push(mail);
         self.wake(worker, cx);
     }
 
     pub(super) fn wake(&mut self, worker: usize, cx: &mut Cx) {
-        if std::mem::take(&mut self.life().threads[worker].sleeps) {
-            let takes = cx.within(Concern::Process(self.id), (0, MS / 10));
-            self.plan(worker, takes, cx);
+        if std::mem::take(&mut self.life().threads[worker].is_idle) {
+            let step_delay = cx.within(StreamId::Process(self.id), (0, MS / 10));
+            self.schedule_turn(worker, step_delay, cx);
         }
     }
 
     /// Schedules the thread to resume after `after` nanoseconds.
-    fn plan(&mut self, worker: usize, after: u64, cx: &mut Cx) {
+    fn schedule_turn(&mut self, worker: usize, after: u64, cx: &mut Cx) {
         let (node, life) = (self.id, self.life);
         let thread = &mut self.life().threads[worker];
         thread.event += 1;
@@ -74,16 +81,16 @@ impl Process {
         if thread.event != number {
             return Ok(());
         }
-        thread.sleeps = false;
+        thread.is_idle = false;
         if thread.synced_at.take_if(|at| *at <= now).is_some() {
-            thread.moved = now;
+            thread.last_progress = now;
             self.sync(index, cx)?;
         }
         let thread = &mut self.life().threads[index];
         let Some(mut worker) = thread.worker.take() else { return Ok(()) };
-        let takes = self.take_steps(&mut worker, index, cx)?;
+        let step_delay = self.take_steps(&mut worker, index, cx)?;
         self.life().threads[index].worker = Some(worker);
-        self.plan(index, takes, cx);
+        self.schedule_turn(index, step_delay, cx);
         Ok(())
     }
 
@@ -99,15 +106,15 @@ impl Process {
                 worker.step(&mut SimEnvironment { process: self, worker: index, cx })?;
             } else {
                 let thread = &mut self.life().threads[index];
-                thread.moved = cx.now();
+                thread.last_progress = cx.now();
                 let mut mail = std::mem::take(&mut thread.mail);
                 worker
                     .begin(&mut mail, &mut SimEnvironment { process: self, worker: index, cx })?;
             }
             let Some(next) = worker.next() else { break };
-            let takes = self.takes(index, next, cx);
-            if takes > 0 {
-                return Ok(takes);
+            let step_delay = self.step_delay(index, next, cx);
+            if step_delay > 0 {
+                return Ok(step_delay);
             }
         }
         let now = self.local(cx);
@@ -115,20 +122,20 @@ impl Process {
         let thread = &mut self.life().threads[index];
         match worker.sleeps_until().filter(|_| thread.mail.is_empty()) {
             Some(until) => {
-                thread.sleeps = true;
+                thread.is_idle = true;
                 // Round up, so that the thread never wakes early.
-                Ok(clock.takes(until.since(now).as_nanos() as u64) + 3)
+                Ok(clock.to_virtual(until.since(now).as_nanos() as u64) + 3)
             }
-            None => Ok(cx.within(Concern::Process(self.id), (0, MS / 10))),
+            None => Ok(cx.within(StreamId::Process(self.id), (0, MS / 10))),
         }
     }
 
     /// Returns the delay before `step`.
-    fn takes(&mut self, worker: usize, step: &TurnStep<SimToken>, cx: &mut Cx) -> u64 {
-        let (disk, own) = (Concern::Disk(self.id), Concern::Process(self.id));
+    fn step_delay(&mut self, worker: usize, step: &TurnStep<SimToken>, cx: &mut Cx) -> u64 {
+        let (disk, own) = (StreamId::Disk(self.id), StreamId::Process(self.id));
         match step {
             TurnStep::Apply(_) => {
-                let stall = cx.net.bad && cx.chance(disk, cx.settings.apply_stall);
+                let stall = cx.net.faulty && cx.chance(disk, cx.settings.apply_stall);
                 let more = if stall { cx.within(disk, (50 * MS, 1_500 * MS)) } else { 0 };
                 cx.within(disk, cx.settings.apply) + more
             }
@@ -141,11 +148,11 @@ impl Process {
             | TurnStep::Send(_)
             | TurnStep::Reply(_)
             | TurnStep::Leaders(_)
-            | TurnStep::Strangers(_)
+            | TurnStep::UnknownPeers(_)
             | TurnStep::Applied(_)
             | TurnStep::Write(..)
             | TurnStep::Written(_)
-            | TurnStep::AskForTurn(_)
+            | TurnStep::EnqueueSnapshot(_)
             | TurnStep::Install(_)
             | TurnStep::Installed(..)
             | TurnStep::Merged(_)
@@ -160,7 +167,7 @@ impl Process {
 
     /// Completes the pending fsync, which may fail.
     fn sync(&mut self, worker: usize, cx: &mut Cx) -> Result<(), EngineError> {
-        if cx.net.bad && cx.chance(Concern::Disk(self.id), cx.settings.sync_failure) {
+        if cx.net.faulty && cx.chance(StreamId::Disk(self.id), cx.settings.sync_failure) {
             cx.note(format_args!("{} cannot sync", self.id));
             self.disk.fail_next_sync();
         }

@@ -1,7 +1,7 @@
 //! The read barriers that followers send to their leaders, over the simulated network.
 
 use quorate_proto::StoreId;
-use quorate_store::core::serving::{RequestFailure, to_wire};
+use quorate_store::core::request::{RequestFailure, to_wire};
 use quorate_wire::kvrpcpb::{ScanRequest, ScanResponse};
 use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
@@ -9,11 +9,11 @@ use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 use super::StoreRole;
 use super::reading::PendingRead;
 use super::serving::{ServingJob, TokenWaiter};
-use crate::sim::agenda::MS;
-use crate::sim::chance::LinkLane;
+use crate::sim::event_queue::MS;
 use crate::sim::messages::Body;
 use crate::sim::mutant::Mutant;
 use crate::sim::process::role::Host;
+use crate::sim::random::LinkLane;
 
 const TIMEOUT: u64 = 2_000 * MS;
 
@@ -29,15 +29,15 @@ impl StoreRole {
         let call = self.token(TokenWaiter::Read(read)).0;
         if host.cx.is(Mutant::FollowerWithoutBarrier) {
             let cleared = ResponseCmd::Scan(Box::<ScanResponse>::default());
-            return self.barrier_answered(call, Some(&cleared), host);
+            return self.on_barrier_response(call, Some(&cleared), host);
         }
-        let body = Body::Asked { call, asked: Box::new(RequestCmd::Scan(barrier)) };
+        let body = Body::KvRequest { call, request: Box::new(RequestCmd::Scan(barrier)) };
         host.cx.send(host.node, leader.into(), LinkLane::Services, body);
-        self.go_on_after(TIMEOUT, ServingJob::BarrierTimeout(call), host);
+        self.schedule_after(TIMEOUT, ServingJob::BarrierTimeout(call), host);
     }
 
     /// Handles a read barrier's response. `None` means that the leader is down or timed out.
-    pub(crate) fn barrier_answered(
+    pub(crate) fn on_barrier_response(
         &mut self,
         call: u64,
         response: Option<&ResponseCmd>,
@@ -48,8 +48,8 @@ impl StoreRole {
             ResponseCmd::Scan(response) => &**response,
             other => panic!("unexpected response to a read barrier: {other:?}"),
         });
-        match read.read.leader_answered(response) {
-            Ok(()) => self.go_on(ServingJob::Next(read), host),
+        match read.read.on_barrier_response(response) {
+            Ok(()) => self.schedule(ServingJob::Next(read), host),
             // `fail` treats any other invalid request as a client bug.
             Err(RequestFailure::Invalid(reason)) if reason.contains("is too old") => {
                 let kind = read.caller.kind.expect("only transactions send barriers");

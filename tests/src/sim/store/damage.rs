@@ -8,9 +8,9 @@ use quorate_store::core::keys;
 use quorate_store::core::quarantine::{Containment, rebuilding};
 
 use super::StoreRole;
-use crate::sim::chance::Concern;
 use crate::sim::mutant::Mutant;
 use crate::sim::process::role::Host;
+use crate::sim::random::StreamId;
 
 impl StoreRole {
     /// Returns true if the store has damage, or replicas that wait for a rebuild.
@@ -32,7 +32,7 @@ impl StoreRole {
         else {
             return Ok(());
         };
-        if !host.cx.chance(Concern::Disk(host.node), 0.3) {
+        if !host.cx.chance(StreamId::Disk(host.node), 0.3) {
             return Ok(());
         }
         if host.cx.is(Mutant::ExcisedWithoutQuarantine) {

@@ -11,10 +11,10 @@ use quorate_wire::ingest::{IngestHeader, IngestRecord, IngestRecords};
 
 use super::StoreRole;
 use super::serving::{ServingJob, SimCaller};
-use crate::sim::agenda::MS;
-use crate::sim::chance::Concern;
+use crate::sim::event_queue::MS;
 use crate::sim::messages::{ClientOp, StoreRequest};
 use crate::sim::process::role::Host;
+use crate::sim::random::StreamId;
 
 /// An ingestion that the leader wants all replicas to stage.
 pub(crate) struct SimIngestion {
@@ -30,16 +30,16 @@ impl StoreRole {
     pub(super) fn begin_ingestion(
         &mut self,
         caller: SimCaller,
-        asked: &StoreRequest,
+        request: &StoreRequest,
         host: &mut Host<'_>,
     ) -> bool {
         let (cx, leader) = (&mut *host.cx, host.node);
-        let ClientOp::Put { key, value } = &asked.operation else { return false };
-        if !(cx.settings.ingestion && cx.net.bad && cx.chance(Concern::Services(leader), 0.1)) {
+        let ClientOp::Put { key, value } = &request.operation else { return false };
+        if !(cx.settings.ingestion && cx.net.faulty && cx.chance(StreamId::Services(leader), 0.1)) {
             return false;
         }
         let header = IngestHeader {
-            context: Some(asked.context),
+            context: Some(request.context),
             // Names the files. Unique among proposed ingestions, like a timestamp from placement.
             start_ts: cx.ingested + 1,
             ..IngestHeader::default()
@@ -48,7 +48,7 @@ impl StoreRole {
         let records =
             vec![IngestRecord { key: key.clone(), value: value.clone(), expires_ms: None }];
         let (records, region) =
-            (IngestRecords { records }.encode_to_vec().into(), RegionId(asked.context.region_id));
+            (IngestRecords { records }.encode_to_vec().into(), RegionId(request.context.region_id));
         cx.ingestion = Some(Box::new(SimIngestion { leader, plan, records, region, caller }));
         true
     }
@@ -66,8 +66,8 @@ impl StoreRole {
         };
         host.cx.ingested += 1;
         let command = ingestion.plan.command(files, self.time_ms(host.now));
-        let after = host.cx.within(Concern::Services(host.node), (0, 50 * MS));
-        self.go_on_after(after, ServingJob::Ingest(caller, region, command), host);
+        let after = host.cx.within(StreamId::Services(host.node), (0, 50 * MS));
+        self.schedule_after(after, ServingJob::Ingest(caller, region, command), host);
     }
 
     /// Sweeps staged files far more often than in production, to check that the sweep never removes
@@ -75,7 +75,7 @@ impl StoreRole {
     pub(super) fn sweep_files(&mut self, host: &mut Host<'_>) {
         if host.cx.settings.ingestion {
             // A disk that has failed stops the process at its next write.
-            let _ = ingest::sweep(host.disk);
+            let _ = ingest::remove_stale_files(host.disk);
         }
     }
 }

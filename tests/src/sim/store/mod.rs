@@ -1,46 +1,46 @@
 //! A simulated store: the production region directory, applier and read path.
 //!
-//! This file holds its state and applies its logs. [`serving`] handles requests, and [`upkeep`]
+//! This file holds its state and applies its logs. [`serving`] handles requests, and [`background`]
 //! runs background work.
 
+mod background;
 mod barriers;
-mod careless;
 mod consistency;
 mod damage;
-mod feeds;
 mod ingesting;
-mod misreading;
+mod mutants;
+mod read_mutants;
 mod reading;
 mod serving;
 mod transactions;
-mod upkeep;
 mod versions;
+mod watch;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::Path;
 use std::sync::Arc;
 
 use quorate_consensus::engine::{Cf, Damage, Engine, EngineError, MemoryEngine, WriteBatch};
-use quorate_consensus::multi_raft::{ApplyTask, Install, LeaderChange, NewGroup};
-use quorate_consensus::node::{ApplyOutcome, Installed};
+use quorate_consensus::multi_raft::{ApplyTask, LeaderChange, NewGroup, SnapshotInstall};
+use quorate_consensus::node::{ApplyOutcome, InstallOutcome};
 use quorate_consensus::time::Instant;
 use quorate_proto::wire::placement::StoreReport;
 use quorate_proto::{Epoch, NodeId, PeerId, RegionId, StoreId, Tso};
 use quorate_store::core::agent::placement_time::PlacementTime;
-use quorate_store::core::agent::{Agent, AgentEvent, UNKNOWN};
-use quorate_store::core::known::KnownCluster;
+use quorate_store::core::agent::{Agent, AgentEvent, OUTCOME_UNKNOWN};
+use quorate_store::core::cluster_cache::ClusterCache;
 use quorate_store::core::read::FeedPolls;
-use quorate_store::core::transacting::Transactions;
+use quorate_store::core::txn_scheduler::TxnRuntime;
 use quorate_store::core::{
-    Applier, ApplyAnswer, ReadPath, RegionDirectory, keys, serving as requests,
+    Applier, ApplyResponse, ReadPath, RegionDirectory, keys, request as requests,
 };
 use quorate_store::identity::StoreIdentity;
 
+use self::background::RequestPurpose;
+pub(crate) use self::background::joining;
 pub(crate) use self::ingesting::SimIngestion;
 use self::serving::{ServingJob, SimCaller, TokenWaiter};
 use self::transactions::Task;
-use self::upkeep::RequestPurpose;
-pub(crate) use self::upkeep::joining;
 use crate::sim::checks::{region_hash, unless_damaged};
 use crate::sim::cx::Cx;
 use crate::sim::messages::{OpOutput, SimToken};
@@ -56,13 +56,13 @@ pub(crate) struct StoreRole {
     reads: ReadPath,
     waiting: BTreeMap<u64, TokenWaiter>,
     jobs: BTreeMap<u64, ServingJob>,
-    transactions: Transactions<u64>,
+    transactions: TxnRuntime<u64>,
     tasks: BTreeMap<u64, Task>,
     polls: BTreeMap<RegionId, FeedPolls<SimCaller>>,
     /// Whether a graceful shutdown is in progress.
     pub(crate) is_stopping: bool,
     /// For a mutant: the previous timestamp fetched for a transaction.
-    stamp_before: Option<Tso>,
+    previous_timestamp: Option<Tso>,
     next: u64,
     /// The last region epochs seen in this incarnation.
     epochs: BTreeMap<RegionId, Epoch>,
@@ -77,7 +77,7 @@ pub(crate) struct StoreRole {
     /// The agent's proposals, by token.
     proposed: BTreeMap<u64, u64>,
     identity: StoreIdentity,
-    pub(crate) known: KnownCluster,
+    pub(crate) known: ClusterCache,
     /// Whether the store has bootstrapped its first regions.
     hosting: bool,
     incarnation: u64,
@@ -88,7 +88,7 @@ pub(crate) struct StoreRole {
     /// The member that its last report went to.
     reports_to: NodeId,
     /// Placement requests in flight, with their send times.
-    asked: BTreeMap<u64, (RequestPurpose, Instant)>,
+    placement_requests: BTreeMap<u64, (RequestPurpose, Instant)>,
     /// Queued reports. Only one is in flight, to preserve the order of a stream.
     reports: VecDeque<StoreReport>,
     /// Damage whose replicas are quarantined and that is excised next.
@@ -113,21 +113,21 @@ impl StoreRole {
         let identity = identity(node, disk, cx);
         let (applier, groups) = Applier::recover(engine.clone(), id)?;
         let directory = Arc::clone(applier.directory());
-        let known = KnownCluster::open(engine.clone())?;
-        directory.learn_version(known.version());
+        let known = ClusterCache::open(engine.clone())?;
+        directory.set_cluster_version(known.version());
         let mut epochs = BTreeMap::new();
         cx.checks.directory(node, &directory, &mut epochs);
         let time = Arc::new(PlacementTime::default());
-        let agent = Agent::new(Arc::clone(&directory), Arc::clone(&time), upkeep::options(cx));
+        let agent = Agent::new(Arc::clone(&directory), Arc::clone(&time), background::options(cx));
         let reads = ReadPath::new(Arc::clone(&directory), engine.clone());
         let published = Arc::clone(reads.published());
         let role = Self {
             id,
             reads,
-            transactions: Transactions::new(Arc::clone(&directory), engine, published),
+            transactions: TxnRuntime::new(Arc::clone(&directory), engine, published),
             tasks: BTreeMap::new(),
             polls: BTreeMap::new(),
-            stamp_before: None,
+            previous_timestamp: None,
             is_stopping: false,
             applier,
             directory,
@@ -148,7 +148,7 @@ impl StoreRole {
             placement: NodeId(MEMBERS + 1),
             stream: 0,
             reports_to: NodeId(MEMBERS + 1),
-            asked: BTreeMap::new(),
+            placement_requests: BTreeMap::new(),
             reports: VecDeque::new(),
             excising: Vec::new(),
         };
@@ -171,37 +171,37 @@ impl StoreRole {
         tasks: Vec<ApplyTask<SimToken>>,
         host: &mut Host<'_>,
     ) -> Result<ApplyOutcome, EngineError> {
-        let mut answers = Vec::new();
+        let mut results = Vec::new();
         let committed = self::versions::committed(&tasks, host);
-        let outcome = self.apply_checked(tasks, &mut answers, host);
+        let outcome = self.apply_checked(tasks, &mut results, host);
         // If this store is damaged, intact replicas record the same versions.
         if !committed.is_empty() && !self.is_damaged(host.disk) {
             self::versions::note(&committed, host)?;
         }
-        for answered in answers {
-            if let Some(call) = self.proposed.remove(&answered.token.0) {
-                let result = match answered.answer {
-                    ApplyAnswer::Done | ApplyAnswer::Output(_) => Ok(()),
-                    ApplyAnswer::Refused(refused) => Err(refused.to_string()),
-                    ApplyAnswer::Undetermined => Err(UNKNOWN.to_owned()),
+        for applied in results {
+            if let Some(call) = self.proposed.remove(&applied.token.0) {
+                let result = match applied.response {
+                    ApplyResponse::Done | ApplyResponse::Output(_) => Ok(()),
+                    ApplyResponse::Refused(refused) => Err(refused.to_string()),
+                    ApplyResponse::Undetermined => Err(OUTCOME_UNKNOWN.to_owned()),
                 };
-                self.feed(AgentEvent::Ended(call, result), host);
+                self.step_agent(AgentEvent::ProposalDone(call, result), host);
                 continue;
             }
-            let Some(waiting) = self.waiting.remove(&answered.token.0) else {
+            let Some(waiting) = self.waiting.remove(&applied.token.0) else {
                 let node = host.node;
-                host.cx.checks.fail(|| format!("{node} replied to {:?} twice", answered.token));
+                host.cx.checks.fail(|| format!("{node} replied to {:?} twice", applied.token));
                 continue;
             };
-            let result = |region| match answered.answer {
-                ApplyAnswer::Done => Ok(requests::RequestOutput::Done),
-                ApplyAnswer::Output(output) => output.result(),
-                ApplyAnswer::Refused(refused) => Err(refused.into()),
-                ApplyAnswer::Undetermined => Err(requests::RequestFailure::Undetermined(region)),
+            let result = |region| match applied.response {
+                ApplyResponse::Done => Ok(requests::RequestOutput::Done),
+                ApplyResponse::Output(output) => output.result(),
+                ApplyResponse::Refused(refused) => Err(refused.into()),
+                ApplyResponse::Undetermined => Err(requests::RequestFailure::Undetermined(region)),
             };
             match waiting {
                 TokenWaiter::Transaction(task, region) => {
-                    self.replicated(task, result(region).map(drop), host)
+                    self.on_proposal_result(task, result(region).map(drop), host)
                 }
                 TokenWaiter::Write { caller, region } => match (caller.kind, result(region)) {
                     (Some(kind), result) => self.answer(caller, kind, result, host),
@@ -210,7 +210,7 @@ impl StoreRole {
                 },
                 TokenWaiter::Read(read) => match result(read.read.region()) {
                     // The tick advanced the region's time, so retry the read.
-                    Ok(_) => self.go_on(ServingJob::Next(read), host),
+                    Ok(_) => self.schedule(ServingJob::Next(read), host),
                     Err(failure) => self.fail(read.caller, failure, host),
                 },
             }
@@ -227,7 +227,7 @@ impl StoreRole {
                 host.cx.checks.gone(&gone.region);
             }
         }
-        self.look_around(host);
+        self.check_directory(host);
         Ok(outcome)
     }
 
@@ -255,13 +255,13 @@ impl StoreRole {
 
     pub(crate) fn install(
         &mut self,
-        install: Install,
+        install: SnapshotInstall,
         host: &mut Host<'_>,
-    ) -> Result<Installed, EngineError> {
+    ) -> Result<InstallOutcome, EngineError> {
         let (group, index) = (install.group, install.index.0);
         let installed = self.applier.install(install)?;
         self.check((group, index, true), host)?;
-        self.look_around(host);
+        self.check_directory(host);
         Ok(installed)
     }
 
@@ -283,7 +283,7 @@ impl StoreRole {
             batch.delete(Cf::Meta, keys::region_state(group));
             host.disk.write_synced(batch)?;
         }
-        self.look_around(host);
+        self.check_directory(host);
         Ok(())
     }
 
@@ -293,7 +293,7 @@ impl StoreRole {
     }
 
     /// Checks the invariants of this store's region directory.
-    pub(crate) fn look_around(&mut self, host: &mut Host<'_>) {
+    pub(crate) fn check_directory(&mut self, host: &mut Host<'_>) {
         host.cx.checks.directory(host.node, &self.directory, &mut self.epochs);
     }
 

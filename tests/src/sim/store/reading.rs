@@ -2,7 +2,7 @@
 
 use quorate_proto::KeyRange;
 use quorate_store::core::StaleClock;
-use quorate_store::core::serving::{self, ReadStep};
+use quorate_store::core::request::{self, ReadStep};
 
 use super::StoreRole;
 use super::serving::SimCaller;
@@ -13,12 +13,12 @@ use crate::sim::transactor::OWNED;
 /// A read in progress.
 pub(crate) struct PendingRead {
     pub(super) caller: SimCaller,
-    pub(super) asked: StoreRequest,
-    pub(super) read: serving::ReadRequest,
+    pub(super) request: StoreRequest,
+    pub(super) read: request::ReadRequest,
     /// The region's range at the time of the engine read, or `None` if it was not hosted then.
-    pub(super) looked_at: Option<KeyRange>,
+    pub(super) range_at_read: Option<KeyRange>,
     /// Whether some store had applied the region's merge before the read arrived.
-    late: bool,
+    arrived_after_merge: bool,
     /// Whether ReadIndex has completed.
     pub(super) indexed: bool,
     pub(super) has_waited: bool,
@@ -33,18 +33,18 @@ impl PendingRead {
     pub(super) fn new(
         caller: SimCaller,
         plain: Option<StoreRequest>,
-        read: serving::ReadRequest,
+        read: request::ReadRequest,
         host: &Host<'_>,
     ) -> Box<Self> {
-        let late = host.cx.checks.is_gone(read.region());
+        let arrived_after_merge = host.cx.checks.is_merged_away(read.region());
         let (context, operation) = (Default::default(), ClientOp::Get { key: Default::default() });
-        let asked = plain.unwrap_or(StoreRequest { call: caller.call, context, operation });
+        let request = plain.unwrap_or(StoreRequest { call: caller.call, context, operation });
         Box::new(Self {
             caller,
-            asked,
+            request,
             read,
-            looked_at: None,
-            late,
+            range_at_read: None,
+            arrived_after_merge,
             indexed: false,
             has_waited: false,
             is_on_follower: false,
@@ -54,38 +54,38 @@ impl PendingRead {
 
     pub(super) fn indexed(&mut self) {
         self.indexed = true;
-        self.read.indexed();
+        self.read.read_index_applied();
     }
 
     /// Checks that the read was served by a region that was not merged away and that held the key.
     /// Otherwise it could miss writes to the key's current region.
-    pub(super) fn may_be_answered(&self, host: &mut Host<'_>) {
-        let (node, region, key) = (host.node, self.read.region(), self.asked.operation.key());
-        if self.late && self.since.is_none() {
+    pub(super) fn check_result(&self, host: &mut Host<'_>) {
+        let (node, region, key) = (host.node, self.read.region(), self.request.operation.key());
+        if self.arrived_after_merge && self.since.is_none() {
             host.cx.checks.fail(|| format!("{node} served a read from {region}, which was merged"));
         }
-        if self.looked_at.as_ref().is_none_or(|range| !range.contains(key)) {
+        if self.range_at_read.as_ref().is_none_or(|range| !range.contains(key)) {
             host.cx.checks.fail(|| format!("{node} read {key:?} outside the range of {region}"));
         }
     }
 
-    pub(super) fn output(self, found: serving::RequestOutput) -> OpOutput {
+    pub(super) fn output(self, found: request::RequestOutput) -> OpOutput {
         match found {
-            serving::RequestOutput::Done => OpOutput::Done,
-            serving::RequestOutput::Value(value) => match self.since {
+            request::RequestOutput::Done => OpOutput::Done,
+            request::RequestOutput::Value(value) => match self.since {
                 Some(since) => OpOutput::Stale(value, since),
                 None => OpOutput::Value(value),
             },
-            serving::RequestOutput::Pairs(mut pairs) => {
+            request::RequestOutput::Pairs(mut pairs) => {
                 pairs.retain(|pair| !pair.key.contains(&OWNED));
-                let end = self.looked_at.map(|range| range.end).unwrap_or_default();
-                let range = KeyRange::new(self.asked.operation.key().clone(), end);
+                let end = self.range_at_read.map(|range| range.end).unwrap_or_default();
+                let range = KeyRange::new(self.request.operation.key().clone(), end);
                 OpOutput::Pairs(
                     range,
                     pairs.into_iter().map(|pair| (pair.key, pair.value)).collect(),
                 )
             }
-            serving::RequestOutput::Wire(answer) => panic!("a raw read returns {answer:?}"),
+            request::RequestOutput::Wire(answer) => panic!("a raw read returns {answer:?}"),
         }
     }
 }
@@ -93,10 +93,10 @@ impl PendingRead {
 impl StoreRole {
     /// Advances a stale read, which is served locally if the replica is fresh enough.
     pub(super) fn stale(&self, pending: &mut PendingRead, host: &Host<'_>) -> ReadStep {
-        let vouched = |quiesced| host.liveness.vouched(quiesced);
+        let vouched = |quiesced| host.liveness.proof(quiesced);
         let latest_ms = self.time.latest(host.now);
         let clock = StaleClock { now: host.now, latest_ms, vouched: &vouched };
-        let bound_ms = pending.asked.context.stale_ms;
+        let bound_ms = pending.request.context.stale_ms;
         let since = host.cx.checks.clock.reached(latest_ms.saturating_sub(bound_ms));
         pending.since = since.into_iter().chain(pending.since).min().or(Some(host.cx.now()));
         pending.read.stale(&self.reads, bound_ms, &clock)

@@ -1,28 +1,28 @@
 //! Request handling in a simulated store.
 //!
-//! `quorate_store::core::serving` decides each step, and this module executes it in virtual time.
+//! `quorate_store::core::request` decides each step, and this module executes it in virtual time.
 //! Each step of a read is a separate event, so that a pause, split, snapshot or leader change can
 //! fall between any two. Mutants alter steps or responses.
 
 use quorate_consensus::engine::EngineError;
 use quorate_consensus::multi_raft::{self, Reply};
 use quorate_proto::{NodeId, RegionId};
-use quorate_store::core::serving::{self, FirstStep, ReadStep, RequestKind};
+use quorate_store::core::request::{self, FirstStep, ReadStep, RequestKind};
 use quorate_store::core::{AdmittedRead, ReadError};
 use quorate_wire::kvrpcpb::{RawDeleteRequest, RawGetRequest, RawPutRequest, RawScanRequest};
 use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 
 use super::StoreRole;
+use super::background::RequestPurpose;
 use super::reading::PendingRead;
 use super::transactions::TaskOrigin;
-use super::upkeep::RequestPurpose;
-use crate::sim::agenda::MS;
-use crate::sim::careless;
-use crate::sim::chance::{Concern, LinkLane, Span};
+use crate::sim::api_mutants;
+use crate::sim::event_queue::MS;
 use crate::sim::messages::{
     Body, ClientOp, OpFailure, OpOutput, PdRequest, SimToken, StoreRequest,
 };
 use crate::sim::process::role::Host;
+use crate::sim::random::{LinkLane, Span, StreamId};
 
 /// The usual maximum delay between two steps of a request.
 const STEP: u64 = MS / 20;
@@ -56,18 +56,18 @@ pub(crate) enum TokenWaiter {
 /// A scheduled step of a request.
 pub(super) enum ServingJob {
     Next(Box<PendingRead>),
-    Look(Box<PendingRead>, AdmittedRead),
-    Looked(Box<PendingRead>, AdmittedRead, Result<serving::RequestOutput, ReadError>),
+    Execute(Box<PendingRead>, AdmittedRead),
+    Validate(Box<PendingRead>, AdmittedRead, Result<request::RequestOutput, ReadError>),
     /// The read is blocked by a commit in flight.
-    Settle(Box<PendingRead>),
+    AwaitCommit(Box<PendingRead>),
     /// The read barrier with this token times out, if it is still pending.
     BarrierTimeout(u64),
     /// The next step of a task.
     Transaction(u64),
     /// Serves one round of a region's watch polls.
-    Feed(RegionId),
+    WatchRound(RegionId),
     /// Wakes a task whose wait has timed out.
-    Call(u64),
+    Wake(u64),
     /// Submits a task's delayed proposal.
     Propose(u64, RegionId, bytes::Bytes),
     /// Submits a delayed ingest command.
@@ -75,19 +75,19 @@ pub(super) enum ServingJob {
 }
 
 impl StoreRole {
-    pub(super) fn go_on(&mut self, job: ServingJob, host: &mut Host<'_>) {
-        let services = Concern::Services(host.node);
-        if host.cx.net.bad && host.cx.chance(services, host.cx.settings.pause_in_read) {
+    pub(super) fn schedule(&mut self, job: ServingJob, host: &mut Host<'_>) {
+        let services = StreamId::Services(host.node);
+        if host.cx.net.faulty && host.cx.chance(services, host.cx.settings.pause_in_read) {
             host.pause = host.cx.within(services, PAUSE);
         }
-        let may_stall = host.cx.net.bad && matches!(job, ServingJob::Look(..));
+        let may_stall = host.cx.net.faulty && matches!(job, ServingJob::Execute(..));
         let stalls = may_stall && host.cx.chance(services, host.cx.settings.stall_in_read);
         let step = if host.cx.chance(services, 0.05) { SLOW_STEP } else { STEP };
         let after = host.cx.within(services, (0, if stalls { STALL } else { step }));
-        self.go_on_after(after, job, host);
+        self.schedule_after(after, job, host);
     }
 
-    pub(super) fn go_on_after(&mut self, after: u64, job: ServingJob, host: &mut Host<'_>) {
+    pub(super) fn schedule_after(&mut self, after: u64, job: ServingJob, host: &mut Host<'_>) {
         let number = self.number();
         self.jobs.insert(number, job);
         host.job(after, number);
@@ -104,10 +104,10 @@ impl StoreRole {
     }
 
     /// Handles a raw client's request.
-    pub(crate) fn request(&mut self, client: NodeId, asked: StoreRequest, host: &mut Host<'_>) {
-        let caller = SimCaller { client, call: asked.call, kind: None };
-        if !self.begin_ingestion(caller, &asked, host) {
-            self.serve(client, asked.call, wire(&asked), Some(asked), host);
+    pub(crate) fn request(&mut self, client: NodeId, incoming: StoreRequest, host: &mut Host<'_>) {
+        let caller = SimCaller { client, call: incoming.call, kind: None };
+        if !self.begin_ingestion(caller, &incoming, host) {
+            self.serve(client, incoming.call, to_wire_request(&incoming), Some(incoming), host);
         }
     }
 
@@ -117,19 +117,19 @@ impl StoreRole {
         &mut self,
         client: NodeId,
         call: u64,
-        asked: RequestCmd,
+        incoming: RequestCmd,
         plain: Option<StoreRequest>,
         host: &mut Host<'_>,
     ) {
-        let expected = host.cx.checks.promises.expect(&asked);
-        let offered = careless::offered(&asked);
-        let Some((kind, request)) = serving::ClientRequest::parse(asked) else { return };
+        let expected = host.cx.checks.promises.expect(&incoming);
+        let offered = api_mutants::offered(&incoming);
+        let Some((kind, request)) = request::ClientRequest::parse(incoming) else { return };
         let caller = SimCaller { client, call, kind: plain.is_none().then_some(kind) };
         let pending = |read, host: &Host<'_>| PendingRead::new(caller, plain.clone(), read, host);
         let full = host.monitor.full.nodes();
         match request.and_then(|it| it.begin(&self.directory, &full, &self.time, host.now)) {
-            Ok(FirstStep::Read(read)) => self.go_on(ServingJob::Next(pending(read, host)), host),
-            Ok(FirstStep::AskTime(read)) => {
+            Ok(FirstStep::Read(read)) => self.schedule(ServingJob::Next(pending(read, host)), host),
+            Ok(FirstStep::FetchTimestamp(read)) => {
                 let mut read = pending(read, host);
                 if self.read_may_wait(&mut read, host) {
                     let token = self.token(TokenWaiter::Read(read));
@@ -140,7 +140,7 @@ impl StoreRole {
                 if self.may_wait(caller, region, host) {
                     let token = self.token(TokenWaiter::Write { caller, region });
                     host.propose(region, command, token, false);
-                    self.answer_early(caller, host);
+                    self.ack_before_apply(caller, host);
                 }
             }
             Ok(FirstStep::Transaction(task)) => {
@@ -161,10 +161,10 @@ impl StoreRole {
 
     /// Admits a request to its first wait. Returns false after rejecting it for a stalled disk.
     fn may_wait(&self, caller: SimCaller, region: RegionId, host: &mut Host<'_>) -> bool {
-        let Err(failure) = serving::may_wait(region, host.monitor.is_stalled()) else {
+        let Err(failure) = request::check_not_stalled(region, host.monitor.is_stalled()) else {
             return true;
         };
-        host.cx.checks.sent_away += 1;
+        host.cx.checks.redirected += 1;
         self.fail(caller, failure, host);
         false
     }
@@ -180,79 +180,83 @@ impl StoreRole {
         let (mut read, next) = match job {
             ServingJob::Next(read) => {
                 let next = self.next(&read.read, host);
-                if !read.indexed && matches!(next, ReadStep::Look(_)) {
+                if !read.indexed && matches!(next, ReadStep::Execute(_)) {
                     host.cx.checks.read_under_lease(host.node, read.read.region());
                 }
                 (read, next)
             }
-            ServingJob::Look(mut read, pass) => {
+            ServingJob::Execute(mut read, pass) => {
                 let region = self.directory.get(pass.region()).and_then(|local| local.region());
-                read.looked_at = region.map(|region| region.range.clone());
-                let found = self.look(&read.read, &pass, host);
-                if !matches!(found, Err(ReadError::Unsettled)) {
-                    self.go_on(ServingJob::Looked(read, pass, found), host);
+                read.range_at_read = region.map(|region| region.range.clone());
+                let found = self.execute_read(&read.read, &pass, host);
+                if !matches!(found, Err(ReadError::CommitPending)) {
+                    self.schedule(ServingJob::Validate(read, pass, found), host);
                 } else if self.read_may_wait(&mut read, host) {
-                    self.go_on(ServingJob::Settle(read), host);
+                    self.schedule(ServingJob::AwaitCommit(read), host);
                 }
                 return;
             }
-            ServingJob::Settle(read) => return self.settle(read, host),
-            ServingJob::BarrierTimeout(token) => return self.barrier_answered(token, None, host),
+            ServingJob::AwaitCommit(read) => return self.await_commit(read, host),
+            ServingJob::BarrierTimeout(token) => {
+                return self.on_barrier_response(token, None, host);
+            }
             ServingJob::Transaction(task) => return self.task(task, host),
-            ServingJob::Feed(region) => return self.serve_feed(region, host),
+            ServingJob::WatchRound(region) => return self.serve_feed(region, host),
             ServingJob::Ingest(caller, region, command) => {
                 let token = self.token(TokenWaiter::Write { caller, region });
                 return host.propose(region, command, token, false);
             }
-            ServingJob::Call(task) => return self.call(task, host),
+            ServingJob::Wake(task) => return self.call(task, host),
             ServingJob::Propose(task, group, command) => {
                 return self.propose_for(task, group, command, host);
             }
-            ServingJob::Looked(read, pass, found) => {
-                let next = self.looked(&read.read, &pass, found, host);
+            ServingJob::Validate(read, pass, found) => {
+                let next = self.validate_read(&read.read, &pass, found, host);
                 (read, next)
             }
         };
         let next = if matches!(next, ReadStep::Stale) { self.stale(&mut read, host) } else { next };
-        let next = self.misstep(&mut read, next, host);
+        let next = self.mutate_read_step(&mut read, next, host);
         let waits =
-            matches!(next, ReadStep::AskIndex(_) | ReadStep::AskLeader(..) | ReadStep::Tick(..));
+            matches!(next, ReadStep::ReadIndex(_) | ReadStep::SendBarrier(..) | ReadStep::Tick(..));
         if waits && !self.read_may_wait(&mut read, host) {
             return;
         }
         match next {
-            ReadStep::Look(pass) => {
+            ReadStep::Execute(pass) => {
                 if pass.renew() {
                     host.mail.push(multi_raft::RaftEvent::RenewLease { group: pass.region() });
                 }
-                self.go_on(ServingJob::Look(read, pass), host);
+                self.schedule(ServingJob::Execute(read, pass), host);
             }
-            ReadStep::AskIndex(group) => {
+            ReadStep::ReadIndex(group) => {
                 let token = self.token(TokenWaiter::Read(read));
                 host.mail.push(multi_raft::RaftEvent::Read { group, token });
             }
-            ReadStep::AskLeader(leader, barrier) => self.send_barrier(leader, barrier, read, host),
+            ReadStep::SendBarrier(leader, barrier) => {
+                self.send_barrier(leader, barrier, read, host)
+            }
             ReadStep::Tick(group, command) => {
                 host.propose(group, command, self.token(TokenWaiter::Read(read)), false)
             }
             ReadStep::Stale => unreachable!("stale reads were resolved above"),
-            ReadStep::Answer(answer) if read.caller.kind.is_some() => {
+            ReadStep::Respond(response) if read.caller.kind.is_some() => {
                 let kind = read.caller.kind.expect("checked by the guard");
-                host.cx.checks.follower_reads += u64::from(read.is_on_follower && answer.is_ok());
-                self.answer(read.caller, kind, answer, host);
+                host.cx.checks.follower_reads += u64::from(read.is_on_follower && response.is_ok());
+                self.answer(read.caller, kind, response, host);
             }
-            ReadStep::Answer(Ok(found)) => {
-                read.may_be_answered(host);
+            ReadStep::Respond(Ok(found)) => {
+                read.check_result(host);
                 self.respond(read.caller, Ok(read.output(found)), host);
             }
-            ReadStep::Answer(Err(failure)) => self.fail(read.caller, failure, host),
+            ReadStep::Respond(Err(failure)) => self.fail(read.caller, failure, host),
         }
     }
 
     pub(super) fn fail(
         &self,
         caller: SimCaller,
-        failure: serving::RequestFailure,
+        failure: request::RequestFailure,
         host: &mut Host<'_>,
     ) {
         if let Some(kind) = caller.kind {
@@ -260,18 +264,18 @@ impl StoreRole {
         }
         let node = host.node;
         let failure = match failure {
-            serving::RequestFailure::Region(refused) => OpFailure::Region(refused),
-            serving::RequestFailure::Undetermined(_) => OpFailure::Undetermined,
-            serving::RequestFailure::Invalid(words) => {
+            request::RequestFailure::Region(refused) => OpFailure::Region(refused),
+            request::RequestFailure::Undetermined(_) => OpFailure::Undetermined,
+            request::RequestFailure::Invalid(message) => {
                 return host
                     .cx
                     .checks
-                    .fail(|| format!("{node} rejected a request as invalid: {words}"));
+                    .fail(|| format!("{node} rejected a request as invalid: {message}"));
             }
-            serving::RequestFailure::Engine(EngineError::Damaged { .. }) => {
+            request::RequestFailure::Engine(EngineError::Damaged { .. }) => {
                 OpFailure::Region(quorate_store::core::RegionError::Busy("the data is damaged"))
             }
-            serving::RequestFailure::Engine(error) => {
+            request::RequestFailure::Engine(error) => {
                 return host.cx.checks.fail(|| format!("{node} cannot read: {error}"));
             }
         };
@@ -280,7 +284,7 @@ impl StoreRole {
 
     /// Handles Raft's reply to a proposal or ReadIndex request.
     pub(crate) fn reply(&mut self, token: SimToken, reply: Reply, host: &mut Host<'_>) {
-        if self.ends(token, &reply, host) {
+        if self.on_agent_proposal_reply(token, &reply, host) {
             return;
         }
         let Some(waiting) = self.waiting.remove(&token.0) else {
@@ -291,21 +295,21 @@ impl StoreRole {
         match (waiting, reply) {
             (TokenWaiter::Read(mut read), Reply::ReadAt(_)) => {
                 read.indexed();
-                self.go_on(ServingJob::Next(read), host);
+                self.schedule(ServingJob::Next(read), host);
             }
             (TokenWaiter::Read(read), Reply::Refused(refusal)) => {
                 let region = read.read.region();
-                let failure = serving::refused(&self.directory, RequestKind::Get, region, refusal);
+                let failure = request::refused(&self.directory, RequestKind::Get, region, refusal);
                 self.fail(read.caller, failure, host);
             }
             (TokenWaiter::Write { caller, region }, Reply::Refused(refusal)) => {
-                let failure = serving::refused(&self.directory, RequestKind::Put, region, refusal);
+                let failure = request::refused(&self.directory, RequestKind::Put, region, refusal);
                 self.fail(caller, failure, host);
             }
             (TokenWaiter::Transaction(task, region), Reply::Refused(refusal)) => {
                 let failure =
-                    serving::refused(&self.directory, RequestKind::Prewrite, region, refusal);
-                self.replicated(task, Err(failure), host);
+                    request::refused(&self.directory, RequestKind::Prewrite, region, refusal);
+                self.on_proposal_result(task, Err(failure), host);
             }
             (TokenWaiter::Write { .. } | TokenWaiter::Transaction(..), Reply::ReadAt(_)) => {
                 let node = host.node;
@@ -316,7 +320,7 @@ impl StoreRole {
 }
 
 /// Converts a raw client's request to its wire form.
-fn wire(request: &StoreRequest) -> RequestCmd {
+fn to_wire_request(request: &StoreRequest) -> RequestCmd {
     let context = Some(request.context);
     match request.operation.clone() {
         ClientOp::Get { key } => {

@@ -7,7 +7,7 @@ use quorate_consensus::engine::{Cf, EngineError};
 use quorate_consensus::multi_raft::ApplyTask;
 use quorate_proto::{Tso, memcomparable};
 use quorate_store::core::command::Commands;
-use quorate_store::core::txn::{View, key_of, versions_of};
+use quorate_store::core::mvcc::{MvccReader, key_of, versions_of};
 
 use crate::sim::process::role::Host;
 use crate::snapshot_isolation::Version;
@@ -17,7 +17,7 @@ pub(super) fn committed<T>(tasks: &[ApplyTask<T>], host: &mut Host<'_>) -> BTree
     let entries = tasks.iter().flat_map(|task| &task.entries);
     let commands = entries.flat_map(|entry| Commands::new(entry.data.clone())).flatten();
     let writes = commands.flat_map(|command| command.writes);
-    let records = writes.filter(|it| Cf::of_number(it.family) == Some(Cf::Write));
+    let records = writes.filter(|it| Cf::from_number(it.family) == Some(Cf::Write));
     let (collected, records): (Vec<_>, Vec<_>) = records.partition(|it| it.delete);
     host.cx.checks.promises.collected += collected.len() as u64;
     let plain = |key: Bytes| memcomparable::decode(key_of(Cf::Write, &key));
@@ -26,7 +26,7 @@ pub(super) fn committed<T>(tasks: &[ApplyTask<T>], host: &mut Host<'_>) -> BTree
 
 /// Records all current versions of these keys.
 pub(super) fn note(keys: &BTreeSet<Vec<u8>>, host: &mut Host<'_>) -> Result<(), EngineError> {
-    let view = View { reader: host.disk, safe_point: Tso::ZERO };
+    let view = MvccReader { reader: host.disk, safe_point: Tso::ZERO };
     for key in keys {
         let found = versions_of(&view, key)?;
         host.cx.checks.versions.extend(found.into_iter().map(|version| Version {

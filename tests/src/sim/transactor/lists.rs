@@ -7,8 +7,8 @@
 use bytes::Bytes;
 use quorate_wire::kvrpcpb::{Mutation, Op};
 
-use super::client::{TransactorClient, Work};
-use super::routes::Open;
+use super::client::{OpenTxn, TxnClient};
+use super::routes::Undetermined;
 use crate::snapshot_isolation::Outcome;
 
 /// The key of a list: next to that of an account, and longer than one memcomparable group.
@@ -16,29 +16,28 @@ pub(super) fn list(number: u64) -> Bytes {
     format!("k{number:03}/list").into()
 }
 
-impl TransactorClient {
+impl TxnClient {
     pub(super) async fn edit_lists(&self, name: String) {
-        let mut work = self.begin(name).await;
-        let outcome = self.edit(&mut work).await.unwrap_or(Outcome::Aborted);
-        self.end(work, outcome);
+        let mut txn = self.begin(name).await;
+        let outcome = self.edit(&mut txn).await.unwrap_or(Outcome::Aborted);
+        self.end(txn, outcome);
     }
 
-    async fn edit(&self, work: &mut Work) -> Result<Outcome, Open> {
+    async fn edit(&self, txn: &mut OpenTxn) -> Result<Outcome, Undetermined> {
         let [key, other] = [(); 2].map(|()| list(self.world.below(self.accounts)));
-        self.get(work, &other).await?;
+        self.get(txn, &other).await?;
 
-        let before = self.get(work, &key).await?;
+        let before = self.get(txn, &key).await?;
         let op = if self.world.once_in(3) { Op::Insert } else { Op::Put };
-        let value =
-            [before.as_deref().unwrap_or_default(), work.name.as_bytes()].join(&b' ').into();
+        let value = [before.as_deref().unwrap_or_default(), txn.name.as_bytes()].join(&b' ').into();
         let mut mutations =
             vec![Mutation { op: op.into(), key: key.clone(), value, ..Mutation::default() }];
         if other != key && self.world.once_in(2) {
             mutations.push(Mutation { op: Op::Del.into(), key: other, ..Mutation::default() });
         }
-        let outcome = self.write(work, &mutations).await;
+        let outcome = self.write(txn, &mutations).await;
         if op == Op::Insert && before.is_some() && matches!(outcome, Outcome::Committed(_)) {
-            self.fail(format!("{} has inserted {key:?}, which already existed", work.name));
+            self.fail(format!("{} has inserted {key:?}, which already existed", txn.name));
         }
         Ok(outcome)
     }

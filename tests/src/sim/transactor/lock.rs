@@ -7,8 +7,8 @@ use quorate_wire::kvrpcpb::{
 use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
-use super::client::{TTL_MS, TransactorClient, Work, balance};
-use super::routes::Open;
+use super::client::{OpenTxn, TTL_MS, TxnClient, balance};
+use super::routes::Undetermined;
 use crate::snapshot_isolation::Step;
 
 /// The suffix of a [`note`] key.
@@ -26,50 +26,52 @@ pub(super) fn changes_primary(start: u64) -> bool {
     (start >> 18).is_multiple_of(3)
 }
 
-impl TransactorClient {
+impl TxnClient {
     /// Locks an account and returns its balance. On `Err` the transaction must abort.
     pub(super) async fn lock(
         &self,
-        work: &mut Work,
+        txn: &mut OpenTxn,
         primary: &Bytes,
         key: &Bytes,
-    ) -> Result<i64, Open> {
-        work.for_update = work.for_update.max(work.start);
+    ) -> Result<i64, Undetermined> {
+        txn.for_update = txn.for_update.max(txn.start);
         loop {
-            let asked = self.routes.call(&self.world, key, |_, context| {
+            let request = self.routes.call(&self.world, key, |_, context| {
                 let op = Op::PessimisticLock.into();
                 RequestCmd::PessimisticLock(Box::new(PessimisticLockRequest {
                     context: Some(context),
                     mutations: vec![Mutation { op, key: key.clone(), ..Mutation::default() }],
                     primary_lock: primary.clone(),
-                    start_version: work.start,
-                    lock_ttl: self.life(work),
-                    for_update_ts: work.for_update,
+                    start_version: txn.start,
+                    lock_ttl: self.lock_ttl(txn),
+                    for_update_ts: txn.for_update,
                     return_values: true,
                     ..PessimisticLockRequest::default()
                 }))
             });
-            let ResponseCmd::PessimisticLock(mut answer) = asked.await? else { return Err(Open) };
-            match answer.errors.pop() {
+            let ResponseCmd::PessimisticLock(mut response) = request.await? else {
+                return Err(Undetermined);
+            };
+            match response.errors.pop() {
                 None => {
-                    let found = answer.not_founds.first() == Some(&false);
-                    let value = answer.values.pop().filter(|_| found).map(|value| value.to_vec());
+                    let found = response.not_founds.first() == Some(&false);
+                    let value = response.values.pop().filter(|_| found).map(|value| value.to_vec());
                     let (balance, key) = (balance(value.as_deref()), key.to_vec());
-                    work.steps.push(Step::Read { key, at: work.for_update, value });
+                    txn.steps.push(Step::Read { key, at: txn.for_update, value });
                     if self.world.once_in(6) {
-                        self.linger(work, primary).await;
+                        self.heartbeat_past_ttl(txn, primary).await;
                     }
                     return Ok(balance);
                 }
                 Some(error) if error.conflict.is_some() => {
-                    work.for_update = self.world.timestamp().await;
+                    txn.for_update = self.world.timestamp().await;
                 }
                 Some(error) => match &error.locked {
                     Some(lock) => self.resolve(lock).await,
                     None => {
                         let mut post = self.world.0.borrow_mut();
                         post.deadlocks += u64::from(error.deadlock.is_some());
-                        return Err(Open);
+                        return Err(Undetermined);
                     }
                 },
             }
@@ -77,38 +79,38 @@ impl TransactorClient {
     }
 
     /// Releases pessimistic locks. Sometimes stops early and leaves them to be resolved.
-    pub(super) async fn unlock(&self, work: &Work, keys: &[Bytes]) {
+    pub(super) async fn unlock(&self, txn: &OpenTxn, keys: &[Bytes]) {
         for key in keys {
             if self.world.once_in(4) {
                 return;
             }
-            self.unlock_key(key, work.start, work.for_update).await;
+            self.unlock_key(key, txn.start, txn.for_update).await;
         }
     }
 
     pub(super) async fn unlock_key(&self, key: &Bytes, start_version: u64, for_update_ts: u64) {
-        let asked = self.routes.call(&self.world, key, |_, context| {
+        let request = self.routes.call(&self.world, key, |_, context| {
             let (context, keys) = (Some(context), vec![key.clone()]);
             let ask = PessimisticRollbackRequest { context, start_version, for_update_ts, keys };
             RequestCmd::PessimisticRollback(Box::new(ask))
         });
-        let _ = asked.await;
+        let _ = request.await;
     }
 
     /// Stays open beyond its TTL while sending heartbeats.
-    pub(super) async fn linger(&self, work: &Work, primary: &Bytes) {
+    pub(super) async fn heartbeat_past_ttl(&self, txn: &OpenTxn, primary: &Bytes) {
         for _ in 0..4 {
             self.world.sleep(TTL_MS / 2).await;
-            let asked = self.routes.call(&self.world, primary, |_, context| {
+            let request = self.routes.call(&self.world, primary, |_, context| {
                 RequestCmd::TxnHeartBeat(Box::new(TxnHeartBeatRequest {
                     context: Some(context),
                     primary_lock: primary.clone(),
-                    start_version: work.start,
-                    advise_lock_ttl: self.life(work),
+                    start_version: txn.start,
+                    advise_lock_ttl: self.lock_ttl(txn),
                 }))
             });
             // If another client has rolled it back, the next step fails.
-            let _ = asked.await;
+            let _ = request.await;
         }
     }
 }

@@ -8,12 +8,12 @@ use quorate_wire::kvrpcpb::{
 use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
-use super::client::TransactorClient;
+use super::client::TxnClient;
 use super::lock::changes_primary;
-use super::routes::Open;
+use super::routes::Undetermined;
 
 /// The status of a lock's transaction.
-enum Fate {
+enum TxnStatus {
     /// Committed at this timestamp, or rolled back (0).
     Ended(u64),
     /// Still running.
@@ -21,18 +21,18 @@ enum Fate {
     /// Still running, with `min_commit_ts` pushed beyond the caller's read timestamp.
     Pushed,
     /// Unknown, but the pessimistic lock is stale and can be released.
-    Leftover,
+    StalePessimisticLock,
 }
 
-impl TransactorClient {
+impl TxnClient {
     /// Resolves a lock or backs off. After a failure, the next client to hit the lock retries.
     pub(super) async fn resolve(&self, lock: &LockInfo) {
-        self.pass(lock, 0).await;
+        self.resolve_for_read(lock, 0).await;
     }
 
     /// Like `resolve`, for a read at `reader`. Returns the transaction's start timestamp if its
     /// locks can be bypassed.
-    pub(super) async fn pass(&self, lock: &LockInfo, reader: u64) -> Option<u64> {
+    pub(super) async fn resolve_for_read(&self, lock: &LockInfo, reader: u64) -> Option<u64> {
         let now = self.world.timestamp().await;
         self.resolve_at(lock, reader, now).await
     }
@@ -45,16 +45,16 @@ impl TransactorClient {
     }
 
     async fn resolve_at(&self, lock: &LockInfo, reader: u64, now: u64) -> Option<u64> {
-        match self.fate(lock, reader, now).await {
-            Ok(Fate::Pushed) => return Some(lock.lock_version),
-            Ok(Fate::Leftover) => {
+        match self.txn_status(lock, reader, now).await {
+            Ok(TxnStatus::Pushed) => return Some(lock.lock_version),
+            Ok(TxnStatus::StalePessimisticLock) => {
                 self.unlock_key(&lock.key, lock.lock_version, lock.lock_for_update_ts).await;
             }
-            Ok(Fate::Ended(commit_version)) => {
+            Ok(TxnStatus::Ended(commit_version)) => {
                 let start_version = lock.lock_version;
                 // Resolve either this key or all of the transaction's locks in the region.
                 let keys = if self.world.once_in(2) { vec![lock.key.clone()] } else { Vec::new() };
-                let asked = self.routes.call(&self.world, &lock.key, |_, context| {
+                let request = self.routes.call(&self.world, &lock.key, |_, context| {
                     RequestCmd::ResolveLock(Box::new(ResolveLockRequest {
                         context: Some(context),
                         start_version,
@@ -63,20 +63,20 @@ impl TransactorClient {
                         ..ResolveLockRequest::default()
                     }))
                 });
-                if let Ok(ResponseCmd::ResolveLock(answer)) = asked.await
-                    && let Some(error) = answer.error
+                if let Ok(ResponseCmd::ResolveLock(response)) = request.await
+                    && let Some(error) = response.error
                 {
                     self.fail(format!("{start_version} is not resolved: {error:?}"));
                 }
             }
-            Ok(Fate::Alive) | Err(Open) => self.world.sleep(20).await,
+            Ok(TxnStatus::Alive) | Err(Undetermined) => self.world.sleep(20).await,
         }
         None
     }
 
     /// Resolves a lock with the `Cleanup` RPC, as SurrealDB's client does.
-    async fn clean_up(&self, lock: &LockInfo) -> Result<Fate, Open> {
-        let asked = self.routes.call(&self.world, &lock.primary_lock, |_, context| {
+    async fn clean_up(&self, lock: &LockInfo) -> Result<TxnStatus, Undetermined> {
+        let request = self.routes.call(&self.world, &lock.primary_lock, |_, context| {
             RequestCmd::Cleanup(Box::new(CleanupRequest {
                 context: Some(context),
                 key: lock.primary_lock.clone(),
@@ -84,23 +84,23 @@ impl TransactorClient {
                 current_ts: 0,
             }))
         });
-        let ResponseCmd::Cleanup(answer) = asked.await? else { return Err(Open) };
-        match answer.error {
-            None => Ok(Fate::Ended(answer.commit_version)),
-            Some(error) if error.locked.is_some() => Ok(Fate::Alive),
+        let ResponseCmd::Cleanup(response) = request.await? else { return Err(Undetermined) };
+        match response.error {
+            None => Ok(TxnStatus::Ended(response.commit_version)),
+            Some(error) if error.locked.is_some() => Ok(TxnStatus::Alive),
             Some(error) => {
                 self.fail(format!("{} is not cleaned up: {error:?}", lock.lock_version));
-                Err(Open)
+                Err(Undetermined)
             }
         }
     }
 
-    async fn fate(
+    async fn txn_status(
         &self,
         lock: &LockInfo,
         caller_start_ts: u64,
         current_ts: u64,
-    ) -> Result<Fate, Open> {
+    ) -> Result<TxnStatus, Undetermined> {
         let mut force_sync_commit = false;
         let is_old = (current_ts >> 18).saturating_sub(lock.lock_version >> 18) > lock.lock_ttl;
         let is_last = current_ts == u64::MAX;
@@ -110,42 +110,44 @@ impl TransactorClient {
             return self.clean_up(lock).await;
         }
         // Some clients skip the further checks and leave them to the stores.
-        let asks_all = is_last || self.world.once_in(2);
+        let is_thorough = is_last || self.world.once_in(2);
         loop {
-            let asked = self.routes.call(&self.world, &lock.primary_lock, |_, context| {
+            let request = self.routes.call(&self.world, &lock.primary_lock, |_, context| {
                 RequestCmd::CheckTxnStatus(Box::new(CheckTxnStatusRequest {
                     context: Some(context),
                     primary_key: lock.primary_lock.clone(),
                     lock_ts: lock.lock_version,
                     caller_start_ts,
                     current_ts,
-                    rollback_if_not_exist: is_old && asks_all,
+                    rollback_if_not_exist: is_old && is_thorough,
                     force_sync_commit,
                     resolving_pessimistic_lock,
                     verify_is_primary,
                 }))
             });
-            let ResponseCmd::CheckTxnStatus(status) = asked.await? else { return Err(Open) };
+            let ResponseCmd::CheckTxnStatus(status) = request.await? else {
+                return Err(Undetermined);
+            };
             if let Some(error) = status.error {
                 if error.primary_mismatch.is_some() && resolving_pessimistic_lock {
-                    return Ok(Fate::Leftover);
+                    return Ok(TxnStatus::StalePessimisticLock);
                 }
                 self.fail(format!("the status of {} is not known: {error:?}", lock.lock_version));
-                return Err(Open);
+                return Err(Undetermined);
             }
             if status.action() == Action::MinCommitTsPushed {
-                return Ok(Fate::Pushed);
+                return Ok(TxnStatus::Pushed);
             }
             let Some(primary) = status.lock_info else {
-                return Ok(Fate::Ended(status.commit_version));
+                return Ok(TxnStatus::Ended(status.commit_version));
             };
             let age_ms = (current_ts >> 18).saturating_sub(lock.lock_version >> 18);
             let is_young = age_ms <= primary.lock_ttl;
-            if !primary.use_async_commit || force_sync_commit || is_young || !asks_all {
-                return Ok(Fate::Alive);
+            if !primary.use_async_commit || force_sync_commit || is_young || !is_thorough {
+                return Ok(TxnStatus::Alive);
             }
             match self.secondaries(&primary).await? {
-                Some(commit_ts) => return Ok(Fate::Ended(commit_ts)),
+                Some(commit_ts) => return Ok(TxnStatus::Ended(commit_ts)),
                 // The transaction fell back to 2PC.
                 None => force_sync_commit = true,
             }
@@ -154,18 +156,20 @@ impl TransactorClient {
 
     /// Checks the secondaries of an async commit. Returns its commit timestamp, 0 if it is rolled
     /// back, or `None` if some lock is not an async commit lock.
-    async fn secondaries(&self, primary: &LockInfo) -> Result<Option<u64>, Open> {
+    async fn secondaries(&self, primary: &LockInfo) -> Result<Option<u64>, Undetermined> {
         let (mut commit_ts, mut all_async) = (primary.min_commit_ts, true);
         for key in &primary.secondaries {
-            let asked = self.routes.call(&self.world, key, |_, context| {
+            let request = self.routes.call(&self.world, key, |_, context| {
                 RequestCmd::CheckSecondaryLocks(Box::new(CheckSecondaryLocksRequest {
                     context: Some(context),
                     keys: vec![Bytes::clone(key)],
                     start_version: primary.lock_version,
                 }))
             });
-            let ResponseCmd::CheckSecondaryLocks(answer) = asked.await? else { return Err(Open) };
-            let Some(lock) = answer.locks.first() else { return Ok(Some(answer.commit_ts)) };
+            let ResponseCmd::CheckSecondaryLocks(response) = request.await? else {
+                return Err(Undetermined);
+            };
+            let Some(lock) = response.locks.first() else { return Ok(Some(response.commit_ts)) };
             all_async &= lock.use_async_commit;
             commit_ts = commit_ts.max(lock.min_commit_ts);
         }

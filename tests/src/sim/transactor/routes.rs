@@ -8,21 +8,21 @@ use quorate_wire::kvrpcpb::TxnContext;
 use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
-use super::{TransactorNews, TransactorPost, Wish};
-use crate::sim::agenda::MS;
+use super::{IoRequest, IoResult, SimHandle};
+use crate::sim::event_queue::MS;
 use crate::sim::messages::{PdReply, PdRequest};
 
 /// How long a request is retried.
-const PATIENCE: u64 = 5_000 * MS;
+const RETRY_TIMEOUT: u64 = 5_000 * MS;
 
 /// A region and its leader, as the client knows them.
 #[derive(Clone)]
-pub(super) struct TransactorRoute {
+pub(super) struct CachedRegion {
     pub(super) region: Region,
     leader: Option<Peer>,
 }
 
-impl TransactorRoute {
+impl CachedRegion {
     pub(super) fn has(&self, plain: &[u8]) -> bool {
         self.region.range.contains(&memcomparable::encode(plain))
     }
@@ -40,21 +40,21 @@ impl TransactorRoute {
 
 /// The request's outcome is unknown.
 #[derive(Debug)]
-pub(super) struct Open;
+pub(super) struct Undetermined;
 
 /// A client's region cache.
 #[derive(Default)]
-pub(super) struct Routes {
-    known: RefCell<Vec<TransactorRoute>>,
+pub(super) struct RegionCache {
+    known: RefCell<Vec<CachedRegion>>,
     is_raw: bool,
 }
 
-impl Routes {
+impl RegionCache {
     pub(super) fn raw() -> Self {
         Self { is_raw: true, ..Self::default() }
     }
 
-    pub(super) async fn find(&self, world: &TransactorPost, plain: &[u8]) -> TransactorRoute {
+    pub(super) async fn find(&self, world: &SimHandle, plain: &[u8]) -> CachedRegion {
         let key = if self.is_raw { plain.to_vec() } else { memcomparable::encode(plain) };
         loop {
             let known =
@@ -63,12 +63,12 @@ impl Routes {
                 return route;
             }
             let ask = PdRequest::Region(key.clone().into());
-            match world.wish(Wish::Placement(ask.into())).await {
-                TransactorNews::Told(PdReply::Region(Some((region, leader)))) => {
+            match world.io(IoRequest::Placement(ask.into())).await {
+                IoResult::PlacementReply(PdReply::Region(Some((region, leader)))) => {
                     self.forget(&region);
-                    self.known.borrow_mut().push(TransactorRoute { region, leader });
+                    self.known.borrow_mut().push(CachedRegion { region, leader });
                 }
-                TransactorNews::Told(_) | TransactorNews::Answer(_) | TransactorNews::Nothing => {
+                IoResult::PlacementReply(_) | IoResult::StoreResponse(_) | IoResult::Elapsed => {
                     world.sleep(20).await
                 }
             }
@@ -83,10 +83,10 @@ impl Routes {
     /// each attempt from the route and the context.
     pub(super) async fn call(
         &self,
-        world: &TransactorPost,
+        world: &SimHandle,
         plain: &[u8],
-        make: impl Fn(&TransactorRoute, TxnContext) -> RequestCmd,
-    ) -> Result<ResponseCmd, Open> {
+        make: impl Fn(&CachedRegion, TxnContext) -> RequestCmd,
+    ) -> Result<ResponseCmd, Undetermined> {
         // Occasionally set `replica_read`, to check that a follower still rejects writes.
         self.send(world, plain, 16, make).await
     }
@@ -94,22 +94,22 @@ impl Routes {
     /// Like [`Self::call`], but often asks a follower first.
     pub(super) async fn read(
         &self,
-        world: &TransactorPost,
+        world: &SimHandle,
         plain: &[u8],
-        make: impl Fn(&TransactorRoute, TxnContext) -> RequestCmd,
-    ) -> Result<ResponseCmd, Open> {
+        make: impl Fn(&CachedRegion, TxnContext) -> RequestCmd,
+    ) -> Result<ResponseCmd, Undetermined> {
         self.send(world, plain, 3, make).await
     }
 
     /// One in `replica_odds` first attempts goes to any replica.
     async fn send(
         &self,
-        world: &TransactorPost,
+        world: &SimHandle,
         plain: &[u8],
         replica_odds: u32,
-        make: impl Fn(&TransactorRoute, TxnContext) -> RequestCmd,
-    ) -> Result<ResponseCmd, Open> {
-        let (until, mut is_retry_request) = (world.now() + PATIENCE, false);
+        make: impl Fn(&CachedRegion, TxnContext) -> RequestCmd,
+    ) -> Result<ResponseCmd, Undetermined> {
+        let (until, mut is_retry_request) = (world.now() + RETRY_TIMEOUT, false);
         while world.now() < until {
             let route = self.find(world, plain).await;
             let peers = &route.region.peers;
@@ -124,56 +124,56 @@ impl Routes {
                 replica_read,
                 ..TxnContext::default()
             };
-            let asked = make(&route, context);
-            let heard = world.wish(Wish::Store(peer.store, Box::new(asked))).await;
+            let request = make(&route, context);
+            let result = world.io(IoRequest::Store(peer.store, Box::new(request))).await;
             is_retry_request = true;
-            let TransactorNews::Answer(mut answer) = heard else {
+            let IoResult::StoreResponse(mut response) = result else {
                 self.forget(&route.region);
                 world.sleep(10).await;
                 continue;
             };
-            match region_error(&mut answer) {
-                None => return Ok(*answer),
+            match region_error(&mut response) {
+                None => return Ok(*response),
                 // A split separated the request's keys. Treat this as a client crash.
-                Some(error) if error.key_not_in_region.is_some() => return Err(Open),
-                Some(error) => self.learn(&route, &error),
+                Some(error) if error.key_not_in_region.is_some() => return Err(Undetermined),
+                Some(error) => self.on_region_error(&route, &error),
             }
             world.sleep(10).await;
         }
-        Err(Open)
+        Err(Undetermined)
     }
 
-    fn learn(&self, route: &TransactorRoute, error: &errorpb::Error) {
+    fn on_region_error(&self, route: &CachedRegion, error: &errorpb::Error) {
         self.forget(&route.region);
         let leader = error.not_leader.as_ref().and_then(|told| told.leader);
         if let Some(leader) = leader.and_then(|leader| Peer::try_from(leader).ok()) {
             let region = route.region.clone();
-            self.known.borrow_mut().push(TransactorRoute { region, leader: Some(leader) });
+            self.known.borrow_mut().push(CachedRegion { region, leader: Some(leader) });
         }
     }
 }
 
-fn region_error(answer: &mut ResponseCmd) -> Option<Box<errorpb::Error>> {
-    match answer {
-        ResponseCmd::Get(answer) => answer.region_error.take(),
-        ResponseCmd::BatchGet(answer) => answer.region_error.take(),
-        ResponseCmd::Scan(answer) => answer.region_error.take(),
-        ResponseCmd::Prewrite(answer) => answer.region_error.take(),
-        ResponseCmd::Commit(answer) => answer.region_error.take(),
-        ResponseCmd::BatchRollback(answer) => answer.region_error.take(),
-        ResponseCmd::CheckTxnStatus(answer) => answer.region_error.take(),
-        ResponseCmd::CheckSecondaryLocks(answer) => answer.region_error.take(),
-        ResponseCmd::ResolveLock(answer) => answer.region_error.take(),
-        ResponseCmd::Cleanup(answer) => answer.region_error.take(),
-        ResponseCmd::PessimisticLock(answer) => answer.region_error.take(),
-        ResponseCmd::PessimisticRollback(answer) => answer.region_error.take(),
-        ResponseCmd::TxnHeartBeat(answer) => answer.region_error.take(),
-        ResponseCmd::RawGet(answer) => answer.region_error.take(),
-        ResponseCmd::RawDelete(answer) => answer.region_error.take(),
-        ResponseCmd::RawBatchPut(answer) => answer.region_error.take(),
-        ResponseCmd::RawCas(answer) => answer.region_error.take(),
-        ResponseCmd::Increment(answer) => answer.region_error.take(),
-        ResponseCmd::Watch(answer) => answer.region_error.take(),
+fn region_error(response: &mut ResponseCmd) -> Option<Box<errorpb::Error>> {
+    match response {
+        ResponseCmd::Get(response) => response.region_error.take(),
+        ResponseCmd::BatchGet(response) => response.region_error.take(),
+        ResponseCmd::Scan(response) => response.region_error.take(),
+        ResponseCmd::Prewrite(response) => response.region_error.take(),
+        ResponseCmd::Commit(response) => response.region_error.take(),
+        ResponseCmd::BatchRollback(response) => response.region_error.take(),
+        ResponseCmd::CheckTxnStatus(response) => response.region_error.take(),
+        ResponseCmd::CheckSecondaryLocks(response) => response.region_error.take(),
+        ResponseCmd::ResolveLock(response) => response.region_error.take(),
+        ResponseCmd::Cleanup(response) => response.region_error.take(),
+        ResponseCmd::PessimisticLock(response) => response.region_error.take(),
+        ResponseCmd::PessimisticRollback(response) => response.region_error.take(),
+        ResponseCmd::TxnHeartBeat(response) => response.region_error.take(),
+        ResponseCmd::RawGet(response) => response.region_error.take(),
+        ResponseCmd::RawDelete(response) => response.region_error.take(),
+        ResponseCmd::RawBatchPut(response) => response.region_error.take(),
+        ResponseCmd::RawCas(response) => response.region_error.take(),
+        ResponseCmd::Increment(response) => response.region_error.take(),
+        ResponseCmd::Watch(response) => response.region_error.take(),
         other => panic!("unexpected response {other:?}"),
     }
 }

@@ -18,7 +18,7 @@ use quorate_store::core::keys::PLAIN;
 use quorate_store::core::quarantine::rebuilding;
 
 use super::World;
-use crate::sim::agenda::MS;
+use crate::sim::event_queue::MS;
 
 /// How long a check waits for checksums.
 const TIMEOUT: u64 = 500 * MS;
@@ -43,7 +43,7 @@ pub(crate) struct SimConsistency {
     peers: Vec<Peer>,
     started: u64,
     count: u64,
-    verdict: Option<ConsistencyVerdict>,
+    outcome: Option<ConsistencyVerdict>,
 }
 
 impl World {
@@ -57,7 +57,7 @@ impl World {
         let has_all = state.peers.iter().all(|it| state.checksums.contains_key(&it.store.into()));
         match state.running {
             Some(check) if has_all || age >= TIMEOUT => self.conclude(check),
-            None if self.cx.net.bad && age >= PAUSE => {
+            None if self.cx.net.faulty && age >= PAUSE => {
                 let led = self.led_regions();
                 if !led.is_empty() {
                     let (node, region) = &led[self.draw((0, led.len() as u64 - 1)) as usize];
@@ -108,9 +108,9 @@ impl World {
             world.stores().all(|store| rebuilding(&store.directory).is_empty())
         });
         self.cx.consistency.injected = None;
-        let verdict = self.check_at_rest(region.id);
-        if verdict != Some(ConsistencyVerdict::Consistent) {
-            self.cx.checks.fail(|| format!("{} is repaired; found {verdict:?}", region.id));
+        let outcome = self.check_at_rest(region.id);
+        if outcome != Some(ConsistencyVerdict::Consistent) {
+            self.cx.checks.fail(|| format!("{} is repaired; found {outcome:?}", region.id));
         }
     }
 
@@ -118,12 +118,12 @@ impl World {
         for _ in 0..ATTEMPTS {
             match self.led_regions().into_iter().find(|(_, region)| region.id == id) {
                 Some((node, region)) => self.begin_check(node, &region),
-                None => self.pass(TIMEOUT),
+                None => self.run_for(TIMEOUT),
             }
             self.wait(2 * TIMEOUT, |world| world.cx.consistency.running.is_none());
-            match self.cx.consistency.verdict.take() {
+            match self.cx.consistency.outcome.take() {
                 Some(ConsistencyVerdict::Incomplete) | None => {}
-                verdict => return verdict,
+                outcome => return outcome,
             }
         }
         None
@@ -143,7 +143,7 @@ impl World {
         let state = &mut self.cx.consistency;
         let id = CheckId(NonZeroU64::MIN.saturating_add(state.count));
         let check = PendingCheck { group: region.id, id };
-        (state.running, state.verdict) = (Some(check), None);
+        (state.running, state.outcome) = (Some(check), None);
         (state.peers, state.started, state.count) = (region.peers.clone(), now, state.count + 1);
         state.checksums.clear();
         let process = self.processes.get_mut(&leader).expect("it leads a region");
@@ -161,13 +161,13 @@ impl World {
         };
         let replicas = state.peers.iter().map(replica).collect();
         let report = CheckReport { region_id: check.group.0, replicas };
-        let verdict = judge(&report);
-        let is_alarm = match verdict {
+        let outcome = judge(&report);
+        let is_alarm = match outcome {
             ConsistencyVerdict::Consistent | ConsistencyVerdict::Incomplete => false,
             ConsistencyVerdict::Divergent { .. } | ConsistencyVerdict::Unresolved => true,
         };
         state.compared += u64::from(state.checksums.len() > 1);
-        (state.running, state.verdict) = (None, Some(verdict));
+        (state.running, state.outcome) = (None, Some(outcome));
         if is_alarm && state.injected.is_none() {
             self.cx.checks.fail(|| format!("a consistency check raised a false alarm: {report:?}"));
         }

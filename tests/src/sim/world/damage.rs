@@ -4,8 +4,8 @@ use quorate_consensus::engine::Cf;
 use quorate_proto::NodeId;
 
 use super::World;
-use crate::sim::agenda::MS;
-use crate::sim::chance::Concern;
+use crate::sim::event_queue::MS;
+use crate::sim::random::StreamId;
 
 /// The store with the bad disk.
 const VICTIM: NodeId = NodeId(1);
@@ -17,20 +17,20 @@ impl World {
         let Some(region) = self.cx.checks.region_of(&key).filter(|it| it.voters().0 >= 3) else {
             return;
         };
-        let from_key = self.cx.chance(Concern::Nemesis, 0.5);
+        let from_key = self.cx.chance(StreamId::Nemesis, 0.5);
         let start = if from_key { &key } else { &region.range.start };
         let parts = Cf::region(start, &region.range.end);
         // Raw data comes first, and every run has it.
-        let any_family = self.cx.chance(Concern::Nemesis, 0.5);
-        let at = if any_family { self.cx.one_of(Concern::Nemesis, parts.len()) } else { 0 };
+        let any_family = self.cx.chance(StreamId::Nemesis, 0.5);
+        let at = if any_family { self.cx.one_of(StreamId::Nemesis, parts.len()) } else { 0 };
         let (cf, range) = &parts[at];
         let Some(process) = self.processes.get(&VICTIM) else { return };
         process.disk.corrupt(*cf, &range.start, &range.end);
         self.cx.note(format_args!("the files of {VICTIM} are damaged in {} {range}", cf.name()));
-        if self.cx.chance(Concern::Nemesis, 0.3) {
+        if self.cx.chance(StreamId::Nemesis, 0.3) {
             // A crash during the repair.
             let (after, down) = (self.draw((0, 800 * MS)), self.draw((5 * MS, 500 * MS)));
-            self.plan(after, super::Deed::Kill { node: VICTIM, down });
+            self.schedule_fault(after, super::Fault::Kill { node: VICTIM, down });
         }
     }
 }

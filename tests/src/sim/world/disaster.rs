@@ -9,17 +9,17 @@ use std::sync::{Arc, OnceLock};
 
 use quorate_consensus::multi_raft::RaftEvent;
 use quorate_placement::core::recovery;
-use quorate_placement::core::state::StoreLife;
+use quorate_placement::core::state::PersistedStoreState;
 use quorate_proto::wire::recovery::{PrepareResponse, RecoveryOrder, RecoveryPlan, StoreSurvey};
 use quorate_proto::{NodeId, Region, StoreId};
-use quorate_store::core::recovery::{RecoveryOrderError, survey};
+use quorate_store::core::unsafe_recovery::{RecoveryOrderError, survey};
 
 use super::World;
-use crate::sim::agenda::MS;
+use crate::sim::event_queue::MS;
 use crate::sim::messages::PdRequest;
 
 /// Maximum number of recovery plans, a second apart, until one is empty.
-const PLANS: usize = 60;
+const MAX_PLANS: usize = 60;
 
 /// Statistics of an unsafe recovery.
 #[derive(Debug, Clone, Copy, Default)]
@@ -40,30 +40,30 @@ impl World {
     /// Runs the scenario, starting at the end of the fault phase.
     pub(super) fn disaster(&mut self) {
         // Strike during a merge, if one starts soon.
-        let stops = self.cx.checks.stops.len();
-        self.wait(3_000 * MS, |it| it.cx.checks.stops.len() > stops);
+        let stops = self.cx.checks.merge_freezes.len();
+        self.wait(3_000 * MS, |it| it.cx.checks.merge_freezes.len() > stops);
         let wait = self.draw((0, 20 * self.cx.settings.delay.1 + 50 * MS));
-        self.pass(wait);
+        self.run_for(wait);
 
-        self.cx.checks.lives.is_disaster = true;
+        self.cx.checks.lifecycle.is_disaster = true;
         let count = self.store_nodes().len() as u64;
         let mut lost = Vec::new();
         for _ in 0..self.draw((count.div_ceil(2), count - 1)) {
             let node = self.one_of(&self.store_nodes());
             self.lose(node);
-            self.hang_up_on(node);
+            self.break_streams_with(node);
             lost.push(node.0);
         }
         self.clients.iter_mut().for_each(|client| client.stopped = true);
         self.heal();
         // Stop advancing the GC safe point, or regions would never become quiescent.
         self.cx.settings.retention_ms = 0;
-        self.pass(self.cx.net.late_until.saturating_sub(self.cx.now()) + 4_000 * MS);
+        self.run_for(self.cx.net.late_until.saturating_sub(self.cx.now()) + 4_000 * MS);
         self.until(10_000 * MS, "the end of all operations", World::is_idle);
 
         let mut left = String::new();
-        for _ in 0..PLANS {
-            self.pass(1_000 * MS);
+        for _ in 0..MAX_PLANS {
+            self.run_for(1_000 * MS);
             left = self.recover(&lost).err().unwrap_or_default();
             if left.is_empty() {
                 break;
@@ -72,7 +72,7 @@ impl World {
         if !left.is_empty() {
             return self.cx.checks.fail(|| format!("the recovery does not end: {left}"));
         }
-        self.settle();
+        self.converge();
         self.read_all_keys();
     }
 
@@ -97,23 +97,26 @@ impl World {
                 });
                 let surveys = self.surveys().ok_or("a store is down")?;
                 recovery::check(&plan, &known, &surveys).map_err(|it| it.to_string())?;
-                self.carry_out(order, may_crash);
+                self.execute_order(order, may_crash);
                 let wait = self.draw((0, 300 * MS));
-                self.pass(wait);
+                self.run_for(wait);
             }
         }
         Err(format!("the plan was not empty: {plan:?}"))
     }
 
     fn fence(&mut self, lost: &[u64]) -> Option<PrepareResponse> {
-        let answer = Arc::new(OnceLock::new());
+        let response = Arc::new(OnceLock::new());
         self.ask_placement(&PdRequest::Fence(lost.to_vec()));
-        self.ask_placement(&PdRequest::PrepareRecovery(Arc::clone(&answer)));
-        self.pass(500 * MS);
+        self.ask_placement(&PdRequest::PrepareRecovery(Arc::clone(&response)));
+        self.run_for(500 * MS);
         let stores = self.placement_state()?.stores();
-        let is_out =
-            |id: &u64| stores.get(&StoreId(*id)).is_some_and(|it| it.life == StoreLife::Left);
-        answer.get().filter(|_| lost.iter().all(is_out)).cloned()
+        let is_out = |id: &u64| {
+            stores
+                .get(&StoreId(*id))
+                .is_some_and(|it| it.persisted_state == PersistedStoreState::Left)
+        };
+        response.get().filter(|_| lost.iter().all(is_out)).cloned()
     }
 
     fn surveys(&self) -> Option<Vec<StoreSurvey>> {
@@ -146,7 +149,7 @@ impl World {
         }
     }
 
-    fn carry_out(&mut self, order: &RecoveryOrder, may_crash: bool) {
+    fn execute_order(&mut self, order: &RecoveryOrder, may_crash: bool) {
         let node = NodeId(order.store_id);
         let fails_after =
             Some(self.draw((0, 11)) as usize).filter(|writes| may_crash && *writes < 6);
@@ -155,20 +158,20 @@ impl World {
         for replica in &order.retire {
             self.cx.checks.retire(replica.region_id());
         }
-        let carried_out = process.with_store(&mut self.cx, |store, host| {
-            match store.applier.carry_out(order.clone()) {
+        let executed = process.with_store(&mut self.cx, |store, host| {
+            match store.applier.execute_recovery(order.clone()) {
                 Ok(groups) => {
                     let destroy = |(group, peer)| RaftEvent::Destroy { group, peer };
                     host.mail.extend(groups.retired.into_iter().map(destroy));
                     host.mail
                         .extend(groups.created.into_iter().map(Box::new).map(RaftEvent::Create));
-                    store.look_around(host);
+                    store.check_directory(host);
                 }
                 Err(RecoveryOrderError::Engine(_)) if fails_after.is_some() => {}
                 Err(error) => host.cx.checks.fail(|| format!("{node} rejected its order: {error}")),
             }
         });
-        carried_out.expect("orders go to stores");
+        executed.expect("orders go to stores");
         if fails_after.is_some() {
             self.recovered.crashes += 1;
             self.kill(node, 10 * MS);

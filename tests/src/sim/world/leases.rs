@@ -8,18 +8,18 @@ use std::collections::BTreeMap;
 use quorate_proto::{NodeId, RegionId, Term};
 
 use super::World;
-use crate::sim::agenda::MS;
+use crate::sim::event_queue::MS;
 use crate::sim::placement::GROUP;
 
 /// The check interval.
-const LOOK: u64 = 2 * MS;
+const CHECK_INTERVAL: u64 = 2 * MS;
 
 impl World {
     pub(super) fn compare_leases(&mut self) {
         if self.cx.now() < self.leases_from {
             return;
         }
-        self.leases_from = self.cx.now() + LOOK;
+        self.leases_from = self.cx.now() + CHECK_INTERVAL;
         let mut held = Vec::new();
         let mut leaders: BTreeMap<RegionId, (Term, NodeId)> = BTreeMap::new();
         for process in self.processes.values() {
@@ -38,8 +38,8 @@ impl World {
         for (group, (term, node)) in held {
             let (newer, leader) = leaders[&group];
             if newer > term {
-                let words = || format!("{node} has a lease on {group}, which {leader} now leads");
-                self.cx.checks.fail(words);
+                let message = || format!("{node} has a lease on {group}, which {leader} now leads");
+                self.cx.checks.fail(message);
             }
         }
     }

@@ -21,20 +21,20 @@ use quorate_store::core::LocalRegion;
 use quorate_store::core::directory::PendingMerge;
 
 use super::World;
-use crate::sim::agenda::MS;
-use crate::sim::chance::{Concern, Span};
+use crate::sim::event_queue::MS;
 use crate::sim::messages::SimEvent;
+use crate::sim::random::{Span, StreamId};
 
 /// The poll interval.
-const LOOK: Span = (20 * MS, 400 * MS);
+const POLL_INTERVAL: Span = (20 * MS, 400 * MS);
 /// A merge whose source is not frozen within this time is refused, which bumps its epoch.
-const PATIENCE: u64 = 2_000 * MS;
+const PREPARE_TIMEOUT: u64 = 2_000 * MS;
 /// Maximum number of concurrent merges.
-const MOST: usize = 2;
+const MAX_MERGES: usize = 2;
 
 /// A merge in progress.
 #[derive(Debug, Clone)]
-pub(crate) struct Plot {
+pub(crate) struct PlannedMerge {
     source: RegionId,
     /// The source's epoch when the merge was planned.
     at: Epoch,
@@ -49,16 +49,16 @@ impl World {
         if self.cx.settings.planned {
             return;
         }
-        let next = self.cx.within(Concern::Merger, LOOK);
+        let next = self.cx.within(StreamId::Merger, POLL_INTERVAL);
         self.cx.after(next, SimEvent::Merge);
-        for plot in std::mem::take(&mut self.plots) {
-            if self.pursue(&plot) {
-                self.plots.push(plot);
+        for plot in std::mem::take(&mut self.planned_merges) {
+            if self.advance_merge(&plot) {
+                self.planned_merges.push(plot);
             }
         }
         let weight = self.cx.settings.deeds.merge as f64;
-        let begins = self.cx.net.bad && self.cx.chance(Concern::Merger, weight * 0.04);
-        if begins && self.plots.len() < MOST {
+        let begins = self.cx.net.faulty && self.cx.chance(StreamId::Merger, weight * 0.04);
+        if begins && self.planned_merges.len() < MAX_MERGES {
             self.begin_merge();
         }
     }
@@ -68,21 +68,22 @@ impl World {
         if all.len() < 2 {
             return;
         }
-        let at = self.cx.one_of(Concern::Merger, all.len() - 1);
+        let at = self.cx.one_of(StreamId::Merger, all.len() - 1);
         let (left, right) = (&all[at], &all[at + 1]);
-        let turned = self.cx.chance(Concern::Merger, 0.5);
+        let turned = self.cx.chance(StreamId::Merger, 0.5);
         let (source, target) = if turned { (right, left) } else { (left, right) };
         self.plot(source, target);
     }
 
     /// Starts a merge, unless either region is already in one.
     pub(super) fn plot(&mut self, source: &Region, target: &Region) {
-        let busy = |id: RegionId| self.plots.iter().any(|it| it.source == id || it.target == id);
+        let busy =
+            |id: RegionId| self.planned_merges.iter().any(|it| it.source == id || it.target == id);
         if busy(source.id) || busy(target.id) {
             return;
         }
         let since = self.cx.now();
-        self.plots.push(Plot {
+        self.planned_merges.push(PlannedMerge {
             source: source.id,
             at: source.epoch,
             target: target.id,
@@ -92,13 +93,13 @@ impl World {
     }
 
     /// Orders the next step of a merge. Returns false if it has ended.
-    fn pursue(&mut self, plot: &Plot) -> bool {
-        if self.cx.checks.is_gone(plot.source) {
+    fn advance_merge(&mut self, plot: &PlannedMerge) -> bool {
+        if self.cx.checks.is_merged_away(plot.source) {
             return false;
         }
         let Some((store, local)) = self.local_at_leader(plot.source) else { return true };
         if let Some((region, merging)) = local.merging() {
-            self.pursue_stopped(store, &local, &region, merging);
+            self.advance_frozen_merge(store, &local, &region, merging);
             return true;
         }
         let Some(region) = local.region() else { return true };
@@ -106,7 +107,7 @@ impl World {
             return false;
         }
         let (region_id, epoch) = (region.id.0, Some(region.epoch.into()));
-        if self.cx.now() >= plot.since + PATIENCE {
+        if self.cx.now() >= plot.since + PREPARE_TIMEOUT {
             self.order(store, Step::RefuseMerge(RefuseMergeStep { region_id, epoch }));
         } else if self.is_saved(&region) {
             let (target_id, target_epoch) = (plot.target.0, Some(plot.target_epoch.into()));
@@ -124,15 +125,15 @@ impl World {
         saved.map(|info| info.region.epoch.conf_ver).max().unwrap_or(1) >= region.epoch.conf_ver
     }
 
-    fn pursue_stopped(
+    fn advance_frozen_merge(
         &mut self,
         store: StoreId,
         source: &LocalRegion,
         region: &Region,
         merging: PendingMerge,
     ) {
-        let wild = self.cx.net.bad;
-        if wild && self.cx.chance(Concern::Merger, 0.1) {
+        let faulty = self.cx.net.faulty;
+        if faulty && self.cx.chance(StreamId::Merger, 0.1) {
             self.offer_any_proof(store, region, merging);
         }
         let Some((at, target)) = self.local_at_leader(merging.target) else { return };
@@ -140,7 +141,7 @@ impl World {
         let (region_id, epoch) = (target.id.0, Some(target.epoch.into()));
         if target.epoch != merging.target_epoch {
             self.roll_back(store, region, merging, &target);
-        } else if wild && self.cx.chance(Concern::Merger, 0.1) {
+        } else if faulty && self.cx.chance(StreamId::Merger, 0.1) {
             self.order(at, Step::RefuseMerge(RefuseMergeStep { region_id, epoch }));
         } else if source.view().lowest_match() >= merging.frozen {
             let (source, frozen_index) = (Some(region.into()), merging.frozen.0);
@@ -154,7 +155,7 @@ impl World {
         let locals = self.stores().filter_map(|other| other.directory.get(merging.target));
         let known: Vec<_> = locals.filter_map(|local| local.replicated()).collect();
         if !known.is_empty() {
-            let target = known[self.cx.one_of(Concern::Merger, known.len())].clone();
+            let target = known[self.cx.one_of(StreamId::Merger, known.len())].clone();
             self.roll_back(store, region, merging, &target);
         }
     }

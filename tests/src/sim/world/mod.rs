@@ -1,23 +1,23 @@
 //! The simulated world of one run: processes, clients, faults and the event loop.
 
 mod consistency;
+mod convergence;
 mod damage;
-mod deeds;
 mod disaster;
 mod disks;
-mod grower;
+mod faults;
 mod ingestion;
-mod last_act;
 mod leases;
-mod leaver;
 mod merger;
 mod mover;
 mod nemesis;
 mod outcome;
 mod packets;
-mod settle;
-mod spoiler;
-mod story;
+mod phases;
+mod placement_membership;
+mod scenarios;
+mod store_removal;
+mod targeted_faults;
 mod transactions;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,26 +26,26 @@ use quorate_consensus::engine::EngineError;
 use quorate_proto::{NodeId, StoreId};
 
 pub(crate) use self::consistency::SimConsistency;
-pub(crate) use self::deeds::Deed;
 pub use self::disaster::DisasterOutcome;
-use self::merger::Plot;
+pub(crate) use self::faults::Fault;
+use self::merger::PlannedMerge;
 pub use self::outcome::SeedOutcome;
-use super::agenda::MS;
 use super::case::Case;
-use super::chance::Concern;
 use super::client::{ClientHistory, SimClient};
 use super::clock::SimClock;
 use super::cx::Cx;
+use super::event_queue::MS;
 use super::messages::SimEvent;
 use super::process::Process;
 use super::process::role::SimRole;
+use super::random::StreamId;
 use super::settings::SimSettings;
-use super::stamper::Stamper;
 use super::store::StoreRole;
-use super::transactor::Transactor;
+use super::timestamp_client::TimestampClient;
+use super::transactor::TxnClientDriver;
 
 /// The number of events after which a run counts as livelocked.
-const MOST_EVENTS: u64 = 20_000_000;
+const MAX_EVENTS: u64 = 20_000_000;
 
 /// All processes and clients of one run.
 pub(crate) struct World {
@@ -53,14 +53,14 @@ pub(crate) struct World {
     pub(crate) processes: BTreeMap<NodeId, Process>,
     pub(crate) clients: Vec<SimClient>,
     pub(crate) history: ClientHistory,
-    pub(crate) stampers: Vec<Stamper>,
-    pub(crate) transactors: Vec<Transactor>,
+    pub(crate) timestamp_clients: Vec<TimestampClient>,
+    pub(crate) txn_clients: Vec<TxnClientDriver>,
     /// Number of requests that the nemesis has sent to placement.
     pub(crate) calls: u64,
     /// The data id of the store that is joining, usually to replace a lost one.
     pub(crate) joining: Option<u64>,
     /// Number of stores and members added during the run, including those still joining.
-    pub(crate) arrivals: u64,
+    pub(crate) added_processes: u64,
     /// Data ids of processes that ask to become members of placement.
     pub(crate) candidates: BTreeSet<u64>,
     /// All processes that have ever existed.
@@ -68,9 +68,9 @@ pub(crate) struct World {
     /// Removed processes that have been restarted once.
     pub(crate) returned: BTreeSet<NodeId>,
     /// Number of replicas that the mover has created.
-    pub(crate) made: u64,
+    pub(crate) created_replicas: u64,
     /// The merges that the simulator is driving.
-    pub(crate) plots: Vec<Plot>,
+    pub(crate) planned_merges: Vec<PlannedMerge>,
     pub(crate) events: u64,
     /// When leases are compared next.
     pub(crate) leases_from: u64,
@@ -88,27 +88,27 @@ impl World {
         let nodes: Vec<NodeId> = stores.chain(cx.members.iter().copied()).collect();
         let clients = clients(&cx.settings);
         let history = ClientHistory::new(|| 0);
-        let stampers = stampers(&cx.settings);
+        let stampers = timestamp_clients(&cx.settings);
         // The last client only resolves locks that the others left.
         let janitor = u64::from(cx.settings.transactors > 0);
-        let transactors = (1..=cx.settings.transactors + janitor + cx.settings.owners)
-            .map(|number| Transactor::new(number, seed, &cx.settings))
+        let txn_clients = (1..=cx.settings.transactors + janitor + cx.settings.owners)
+            .map(|number| TxnClientDriver::new(number, seed, &cx.settings))
             .collect();
         let mut world = Self {
             cx,
             processes: BTreeMap::new(),
             clients,
             history,
-            stampers,
-            transactors,
+            timestamp_clients: stampers,
+            txn_clients,
             calls: 0,
             joining: None,
-            arrivals: 0,
+            added_processes: 0,
             candidates: BTreeSet::new(),
             known: BTreeSet::new(),
             returned: BTreeSet::new(),
-            made: 0,
-            plots: Vec::new(),
+            created_replicas: 0,
+            planned_merges: Vec::new(),
             events: 0,
             leases_from: 0,
             recovered: DisasterOutcome::default(),
@@ -131,7 +131,7 @@ impl World {
 
     /// Adds a process that starts at a random time within `within`.
     fn add(&mut self, node: NodeId, within: u64) {
-        let own = Concern::Process(node);
+        let own = StreamId::Process(node);
         let clock = SimClock {
             rate: self.cx.within(own, self.cx.settings.rates),
             origin: self.cx.within(own, (1_000 * MS, 1_000_000 * MS)),
@@ -143,13 +143,13 @@ impl World {
     }
 
     fn step(&mut self) {
-        let Some(event) = self.cx.agenda.pop() else { return };
+        let Some(event) = self.cx.events.pop() else { return };
         self.events += 1;
-        if self.events > MOST_EVENTS {
+        if self.events > MAX_EVENTS {
             self.cx.checks.fail(|| "livelock: too many events".to_owned());
             return;
         }
-        let happened = self.happen(event);
+        let result = self.dispatch_event(event);
         self.stage_files();
         self.run_consistency_checks();
         self.compare_leases();
@@ -157,14 +157,14 @@ impl World {
         while let Some(node) = self.cx.ended.pop() {
             self.end(node);
         }
-        if !self.cx.leftovers.is_empty() {
+        if !self.cx.stale_locks.is_empty() {
             self.end_old_transactions();
         }
-        if let Err((node, error)) = happened {
+        if let Err((node, error)) = result {
             match error {
                 EngineError::Fatal { .. } | EngineError::Full { .. } => {
                     self.cx.note(format_args!("{node} stops: {error}"));
-                    let down = self.cx.within(Concern::Disk(node), (5 * MS, 1_000 * MS));
+                    let down = self.cx.within(StreamId::Disk(node), (5 * MS, 1_000 * MS));
                     self.kill(node, down);
                 }
                 error => self.cx.checks.fail(|| format!("{node}: {error}")),
@@ -178,7 +178,7 @@ impl World {
         self.cx.note(format_args!("{node} is told to go"));
         if self.returned.insert(node) {
             process.crash(&mut self.cx);
-            let after = self.cx.within(Concern::Process(node), (MS, 1_000 * MS));
+            let after = self.cx.within(StreamId::Process(node), (MS, 1_000 * MS));
             self.cx.after(after, SimEvent::Start(node));
         } else {
             self.remove(node);
@@ -198,16 +198,16 @@ impl World {
         self.cx.checks.lost(node);
     }
 
-    fn happen(&mut self, event: SimEvent) -> Result<(), (NodeId, EngineError)> {
+    fn dispatch_event(&mut self, event: SimEvent) -> Result<(), (NodeId, EngineError)> {
         let (node, life) = match &event {
             SimEvent::Turn { node, life, .. }
             | SimEvent::Beat { node, life }
             | SimEvent::Broken { node, life, .. }
             | SimEvent::Job { node, life, .. }
             | SimEvent::Transfer { node, life, .. }
-            | SimEvent::Duty { node, life } => (*node, *life),
+            | SimEvent::Tick { node, life } => (*node, *life),
             // The stream id identifies the incarnation.
-            SimEvent::HungUp { node, .. } => {
+            SimEvent::StreamBroken { node, .. } => {
                 (*node, self.processes.get(node).map_or(0, |process| process.life))
             }
             SimEvent::Packet(_) => return self.packet(event),
@@ -218,11 +218,11 @@ impl World {
                 return Ok(());
             }
             SimEvent::Stamp { client, call } => {
-                self.stampers[*client as usize - 1].wake(*call, &mut self.cx);
+                self.timestamp_clients[*client as usize - 1].wake(*call, &mut self.cx);
                 return Ok(());
             }
             SimEvent::Transactor { client, call } => {
-                self.transactors[*client as usize - 1].wake(*call, &mut self.cx);
+                self.txn_clients[*client as usize - 1].wake(*call, &mut self.cx);
                 return Ok(());
             }
             SimEvent::Nemesis => {
@@ -237,7 +237,7 @@ impl World {
                 self.merge_regions();
                 return Ok(());
             }
-            SimEvent::Deed(deed) => {
+            SimEvent::Fault(deed) => {
                 let deed = deed.clone();
                 self.perform(deed);
                 return Ok(());
@@ -245,7 +245,7 @@ impl World {
         };
         let Some(process) = self.processes.get_mut(&node) else { return Ok(()) };
         let cx = &mut self.cx;
-        if !process.lives(life) {
+        if !process.is_running_as(life) {
             return Ok(());
         }
         if cx.now() < process.paused_until {
@@ -270,13 +270,13 @@ impl World {
                 });
                 Ok(())
             }
-            SimEvent::Duty { .. } => {
-                process.duty(cx);
+            SimEvent::Tick { .. } => {
+                process.tick(cx);
                 let repaired = process.with_store(cx, StoreRole::repair).unwrap_or(Ok(()));
                 repaired.and_then(|()| process.expire(cx))
             }
             SimEvent::Transfer { step, .. } => process.transfer(step, cx),
-            SimEvent::HungUp { call, .. } => process.hung_up(call, cx),
+            SimEvent::StreamBroken { call, .. } => process.on_stream_broken(call, cx),
             SimEvent::Packet(_)
             | SimEvent::Start(_)
             | SimEvent::Client { .. }
@@ -285,7 +285,7 @@ impl World {
             | SimEvent::Nemesis
             | SimEvent::Move
             | SimEvent::Merge
-            | SimEvent::Deed(_) => Ok(()),
+            | SimEvent::Fault(_) => Ok(()),
         };
         result.map_err(|error| (node, error))
     }
@@ -310,8 +310,11 @@ fn clients(settings: &SimSettings) -> Vec<SimClient> {
         .collect()
 }
 
-fn stampers(settings: &SimSettings) -> Vec<Stamper> {
+fn timestamp_clients(settings: &SimSettings) -> Vec<TimestampClient> {
     let roaming = (0..2).map(|_| None);
     let sticking = (1..=settings.members).filter(|_| settings.sticking).map(Some);
-    (1..).zip(roaming.chain(sticking)).map(|(number, to)| Stamper::new(number, to)).collect()
+    (1..)
+        .zip(roaming.chain(sticking))
+        .map(|(number, to)| TimestampClient::new(number, to))
+        .collect()
 }

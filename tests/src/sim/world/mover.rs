@@ -15,19 +15,19 @@ use quorate_proto::wire::placement::{
 use quorate_proto::{NodeId, Peer, Region, RegionId, Role, StoreId};
 
 use super::World;
-use super::nemesis::NOBODY;
-use crate::sim::agenda::MS;
-use crate::sim::chance::{Concern, LinkLane};
+use super::nemesis::NEMESIS_NODE;
+use crate::sim::event_queue::MS;
 use crate::sim::messages::{Body, PdReply, PdRequest, SimEvent};
+use crate::sim::random::{LinkLane, StreamId};
 
 /// The base of the peer ids that the mover allocates.
 const FIRST_PEER: u64 = 1_000_000;
 /// Maximum number of learners per region.
-const MOST_LEARNERS: usize = 2;
+const MAX_LEARNERS: usize = 2;
 /// Maximum number of voters per region.
-const MOST_VOTERS: usize = 5;
+const MAX_VOTERS: usize = 5;
 /// The poll interval after healing.
-const CALM: u64 = 100 * MS;
+const HEALED_INTERVAL: u64 = 100 * MS;
 
 impl World {
     /// Runs one poll and schedules the next.
@@ -35,27 +35,31 @@ impl World {
         if !self.cx.settings.moving() {
             return;
         }
-        let wild = self.cx.net.bad;
-        let next = if wild { self.cx.within(Concern::Mover, self.cx.settings.moves) } else { CALM };
+        let faulty = self.cx.net.faulty;
+        let next = if faulty {
+            self.cx.within(StreamId::Mover, self.cx.settings.moves)
+        } else {
+            HEALED_INTERVAL
+        };
         self.cx.after(next, SimEvent::Move);
         let regions: Vec<RegionId> = self.cx.checks.regions().map(|region| region.id).collect();
-        let chosen = if wild { vec![self.choose(&regions)] } else { regions };
+        let chosen = if faulty { vec![self.choose(&regions)] } else { regions };
         for id in chosen {
             if self.cx.settings.planned {
-                if wild {
+                if faulty {
                     self.ask_for_move(id);
                 }
                 continue;
             }
-            self.destroy_leftovers(id);
-            self.take_a_step(id, wild, None);
+            self.destroy_stale_replicas(id);
+            self.order_next_change(id, faulty, None);
         }
     }
 
     /// Orders the next membership change of a region. The store `away` is treated as lost.
-    pub(super) fn take_a_step(&mut self, id: RegionId, wild: bool, away: Option<StoreId>) {
+    pub(super) fn order_next_change(&mut self, id: RegionId, faulty: bool, away: Option<StoreId>) {
         let Some((leader, region)) = self.region_at_leader(id) else { return };
-        if let Some(change) = self.next_change(&region, leader, wild, away) {
+        if let Some(change) = self.next_change(&region, leader, faulty, away) {
             self.order_change(id, change);
         }
     }
@@ -67,7 +71,7 @@ impl World {
     }
 
     fn choose<T: Copy>(&mut self, choices: &[T]) -> T {
-        choices[self.cx.one_of(Concern::Mover, choices.len())]
+        choices[self.cx.one_of(StreamId::Mover, choices.len())]
     }
 
     fn region_at_leader(&self, id: RegionId) -> Option<(StoreId, Arc<Region>)> {
@@ -77,9 +81,9 @@ impl World {
 
     pub(super) fn order(&mut self, store: StoreId, step: Step) {
         let order = Order { step: Some(step), ..Order::default() };
-        let told = PdReply::Orders(StoreOrders { orders: vec![order], ..StoreOrders::default() });
-        let body = Body::Told { call: 0, told };
-        self.cx.send(NodeId(NOBODY), store.into(), LinkLane::Services, body);
+        let reply = PdReply::Orders(StoreOrders { orders: vec![order], ..StoreOrders::default() });
+        let body = Body::PdResponse { call: 0, reply };
+        self.cx.send(NodeId(NEMESIS_NODE), store.into(), LinkLane::Services, body);
     }
 
     /// Asks placement to add, remove or move a replica.
@@ -87,7 +91,7 @@ impl World {
         let Some((_, region)) = self.region_at_leader(id) else { return };
         let from = self.choose(&region.peers).store;
         let spare = self.spare(&region);
-        let (add_store_id, remove_store_id) = match self.cx.within(Concern::Mover, (0, 5)) {
+        let (add_store_id, remove_store_id) = match self.cx.within(StreamId::Mover, (0, 5)) {
             0..=2 if !spare.is_empty() => (self.choose(&spare).0, from.0),
             3 | 4 if !spare.is_empty() => (self.choose(&spare).0, 0),
             _ => (0, from.0),
@@ -107,7 +111,7 @@ impl World {
         &mut self,
         region: &Region,
         leader: StoreId,
-        wild: bool,
+        faulty: bool,
         away: Option<StoreId>,
     ) -> Option<Change> {
         let having = |roles: &[Role]| -> Vec<Peer> {
@@ -118,7 +122,7 @@ impl World {
         }
         let (voters, learners) = (having(&[Role::Voter]), having(&[Role::Learner]));
         let is_lost = |peer: &&Peer| {
-            self.cx.checks.lives.is_lost(peer.store.into()) || away == Some(peer.store)
+            self.cx.checks.lifecycle.is_lost(peer.store.into()) || away == Some(peer.store)
         };
         let ready: Vec<Peer> = learners.iter().filter(|peer| !is_lost(peer)).copied().collect();
         if let Some(peer) = learners.iter().find(is_lost) {
@@ -130,16 +134,16 @@ impl World {
                 None => self.add_learner(region),
             };
         }
-        if !wild {
+        if !faulty {
             return None;
         }
-        match self.cx.within(Concern::Mover, (0, 9)) {
-            0..=3 if learners.len() < MOST_LEARNERS => self.add_learner(region),
+        match self.cx.within(StreamId::Mover, (0, 9)) {
+            0..=3 if learners.len() < MAX_LEARNERS => self.add_learner(region),
             0..=5 if !learners.is_empty() => {
                 let (learner, voter) = (self.choose(&learners), self.choose(&voters));
                 Some(joint(&[learner], &[voter]))
             }
-            6 if learners.len() >= 2 && voters.len() + 2 <= MOST_VOTERS => {
+            6 if learners.len() >= 2 && voters.len() + 2 <= MAX_VOTERS => {
                 Some(joint(&learners[..2], &[]))
             }
             7 if voters.len() > 3 => {
@@ -168,17 +172,20 @@ impl World {
     }
 
     pub(super) fn learner_on(&mut self, store: StoreId) -> Change {
-        self.made += 1;
-        Change::AddLearner(AddLearner { store_id: store.0, peer_id: FIRST_PEER + self.made })
+        self.created_replicas += 1;
+        Change::AddLearner(AddLearner {
+            store_id: store.0,
+            peer_id: FIRST_PEER + self.created_replicas,
+        })
     }
 
     /// Sends destroy orders to a random subset of the stores with a removed replica of the region.
-    fn destroy_leftovers(&mut self, id: RegionId) {
+    fn destroy_stale_replicas(&mut self, id: RegionId) {
         let Some(newest) = self.cx.checks.newest(id).cloned() else { return };
         let hosts = self.stores().filter_map(|it| Some((it.id, it.directory.get(id)?.peer())));
         let leftovers: Vec<_> = hosts.filter(|(_, peer)| newest.peer(*peer).is_none()).collect();
         for (store, peer) in leftovers {
-            if self.cx.chance(Concern::Mover, self.cx.settings.destroy_orders) {
+            if self.cx.chance(StreamId::Mover, self.cx.settings.destroy_orders) {
                 let (region_id, peer_id) = (id.0, peer.0);
                 let epoch = Some(newest.epoch.into());
                 let step = DestroyPeerStep { region_id, epoch, peer_id };

@@ -12,43 +12,43 @@ use quorate_proto::wire::placement::TransferLeaderRequest;
 use quorate_proto::{NodeId, Peer, Region, Role};
 
 use super::World;
-use super::deeds::{Deed, Strike};
-use crate::sim::agenda::MS;
-use crate::sim::chance::{Concern, LinkLane, Span};
+use super::faults::{Fault, VotePromiseAttack};
+use crate::sim::event_queue::MS;
 use crate::sim::messages::{Body, PdRequest, SimEvent};
 use crate::sim::placement::GROUP;
-use crate::sim::settings::Deeds;
+use crate::sim::random::{LinkLane, Span, StreamId};
+use crate::sim::settings::FaultWeights;
 
 /// The node id of the nemesis, also used for orders sent in placement's stead.
-pub(super) const NOBODY: u64 = 400_000;
+pub(super) const NEMESIS_NODE: u64 = 400_000;
 /// The region count at which the nemesis stops requesting splits.
-const MOST_REGIONS: usize = 30;
+const MAX_REGIONS: usize = 30;
 
 /// How long a link stays cut, unless all links are healed earlier.
-const BROKEN: Span = (300 * MS, 5_000 * MS);
+const CUT_DURATION: Span = (300 * MS, 5_000 * MS);
 
 /// How long to wait for a snapshot transfer to interrupt.
-const AMBUSH: Span = (500 * MS, 4_000 * MS);
-const AMBUSH_LOOK: u64 = 5 * MS;
+const SNAPSHOT_WAIT: Span = (500 * MS, 4_000 * MS);
+const SNAPSHOT_POLL: u64 = 5 * MS;
 
-pub(super) type Act = fn(&mut World);
+pub(super) type Action = fn(&mut World);
 
 impl World {
     /// Injects one fault and schedules the next.
     pub(super) fn nemesis(&mut self) {
-        if !self.cx.net.bad {
+        if !self.cx.net.faulty {
             return;
         }
         let next = self.draw(self.cx.settings.nemesis);
         self.cx.after(next, SimEvent::Nemesis);
-        self.do_one_of(&acts(&self.cx.settings.deeds));
+        self.do_one_of(&actions(&self.cx.settings.deeds));
     }
 
     /// Runs one action, chosen at random by weight.
-    pub(super) fn do_one_of(&mut self, acts: &[(u64, Act)]) {
-        let all: u64 = acts.iter().map(|(weight, _)| weight).sum();
+    pub(super) fn do_one_of(&mut self, actions: &[(u64, Action)]) {
+        let all: u64 = actions.iter().map(|(weight, _)| weight).sum();
         let mut at = self.draw((0, all.max(1) - 1));
-        for &(weight, act) in acts {
+        for &(weight, act) in actions {
             if at < weight {
                 return act(self);
             }
@@ -57,24 +57,24 @@ impl World {
     }
 
     pub(super) fn draw(&mut self, span: Span) -> u64 {
-        self.cx.within(Concern::Nemesis, span)
+        self.cx.within(StreamId::Nemesis, span)
     }
 
     pub(super) fn one_of<T: Copy>(&mut self, choices: &[T]) -> T {
-        choices[self.cx.one_of(Concern::Nemesis, choices.len())]
+        choices[self.cx.one_of(StreamId::Nemesis, choices.len())]
     }
 
-    fn anybody(&mut self) -> NodeId {
+    fn any_node(&mut self) -> NodeId {
         let nodes = self.nodes();
         self.one_of(&nodes)
     }
 
     /// Picks a process for a fault, often the leader of a region that clients use.
     pub(super) fn victim(&mut self) -> NodeId {
-        let (region, anybody) = (self.some_region(), self.anybody());
-        let aims = self.cx.chance(Concern::Nemesis, 0.5);
+        let (region, any_node) = (self.some_region(), self.any_node());
+        let aims = self.cx.chance(StreamId::Nemesis, 0.5);
         let leader = region.filter(|_| aims).and_then(|region| self.leader_of(region.id));
-        leader.unwrap_or(anybody)
+        leader.unwrap_or(any_node)
     }
 
     pub(super) fn some_key(&mut self) -> Bytes {
@@ -88,44 +88,44 @@ impl World {
         self.cx.checks.region_of(&key)
     }
 
-    fn kill_somebody(&mut self) {
+    fn kill_process(&mut self) {
         let (node, down) = (self.victim(), self.draw((5 * MS, 2_500 * MS)));
-        self.perform(Deed::Kill { node, down });
+        self.perform(Fault::Kill { node, down });
     }
 
     /// Restarts a store gracefully, with a random drain timeout.
-    fn stop_somebody(&mut self) {
-        let (node, patience) = (self.victim(), self.draw((50 * MS, 3_000 * MS)));
+    fn restart_gracefully(&mut self) {
+        let (node, timeout) = (self.victim(), self.draw((50 * MS, 3_000 * MS)));
         let down = self.draw((5 * MS, 800 * MS));
-        self.perform(Deed::Stop { node });
-        self.plan(patience, Deed::End { node, down });
+        self.perform(Fault::Stop { node });
+        self.schedule_fault(timeout, Fault::End { node, down });
     }
 
-    fn pause_somebody(&mut self) {
+    fn pause_process(&mut self) {
         let (node, pause) = (self.victim(), self.draw((50 * MS, 2_000 * MS)));
-        self.perform(Deed::Pause { node, pause });
+        self.perform(Fault::Pause { node, pause });
     }
 
     fn cut_a_link(&mut self) {
-        let (from, to) = (self.victim(), self.anybody());
-        self.perform(Deed::Cut { from, to });
-        let after = self.draw(BROKEN);
-        self.plan(after, Deed::Join { from, to });
+        let (from, to) = (self.victim(), self.any_node());
+        self.perform(Fault::Cut { from, to });
+        let after = self.draw(CUT_DURATION);
+        self.schedule_fault(after, Fault::HealLink { from, to });
     }
 
-    fn cut_somebody_off(&mut self) {
+    fn isolate_process(&mut self) {
         let node = self.victim();
         self.cut_off(node);
     }
 
     pub(super) fn cut_off(&mut self, node: NodeId) {
-        self.cut_off_for(node, BROKEN);
+        self.cut_off_for(node, CUT_DURATION);
     }
 
     pub(super) fn cut_off_for(&mut self, node: NodeId, span: Span) {
-        self.perform(Deed::CutOff { node });
+        self.perform(Fault::CutOff { node });
         let after = self.draw(span);
-        self.plan(after, Deed::Rejoin { node });
+        self.schedule_fault(after, Fault::Reconnect { node });
     }
 
     /// Cuts the power of all stores, all placement members, or both.
@@ -135,13 +135,13 @@ impl World {
             let down = self.draw((5 * MS, 800 * MS));
             let is_member = self.cx.is_member(node);
             if kind == 0 || is_member == (kind == 1) {
-                self.perform(Deed::Kill { node, down });
+                self.perform(Fault::Kill { node, down });
             }
         }
     }
 
-    /// Starts a [`Strike`] on a random region.
-    fn usurp(&mut self) {
+    /// Starts a [`VotePromiseAttack`] on a random region.
+    fn attack_vote_promise(&mut self) {
         let Some(region) = self.some_region() else { return };
         let Some(leader) = self.leader_of(region.id) else { return };
         let mut others: Vec<NodeId> =
@@ -151,23 +151,29 @@ impl World {
         }
         let candidate = self.one_of(&others);
         others.retain(|node| *node != candidate);
-        self.perform(Deed::Cut { from: leader, to: candidate });
-        self.perform(Deed::Cut { from: candidate, to: leader });
+        self.perform(Fault::Cut { from: leader, to: candidate });
+        self.perform(Fault::Cut { from: candidate, to: leader });
         let (group, since) = (region.id, self.cx.now());
-        self.perform(Deed::Strike(Box::new(Strike { group, leader, candidate, others, since })));
+        self.perform(Fault::VotePromiseAttack(Box::new(VotePromiseAttack {
+            group,
+            leader,
+            candidate,
+            others,
+            since,
+        })));
     }
 
     /// Tests that a leader transfer ends the lease: the old leader is cut off from the election
     /// that it triggered.
-    fn orphan(&mut self) {
+    fn isolate_transferring_leader(&mut self) {
         let Some(region) = self.some_region() else { return };
         let Some(leader) = self.leader_of(region.id) else { return };
         let peers: Vec<NodeId> = region.peers.iter().map(|peer| peer.store.into()).collect();
         let to = self.one_of(&peers);
-        self.perform(Deed::HandOver { group: region.id, to });
+        self.perform(Fault::TransferLeader { group: region.id, to });
         let wait = self.draw((0, 2 * self.cx.settings.delay.1 + 5 * MS));
-        self.plan(wait, Deed::Deafen { node: leader });
-        self.plan(wait + 1_000 * MS, Deed::Mend);
+        self.schedule_fault(wait, Fault::CutInbound { node: leader });
+        self.schedule_fault(wait + 1_000 * MS, Fault::HealAll);
     }
 
     /// Requests a leader transfer of a random region.
@@ -180,22 +186,22 @@ impl World {
     /// Requests a split at a random key.
     pub(super) fn split_somewhere(&mut self) {
         let at = self.some_key();
-        if self.cx.checks.regions().count() < MOST_REGIONS {
+        if self.cx.checks.regions().count() < MAX_REGIONS {
             self.ask_placement(&PdRequest::Split(at));
         }
     }
 
     /// Transfers placement's leadership to a random member.
-    fn hand_placement_over(&mut self) {
+    fn transfer_placement_leader(&mut self) {
         let members = self.cx.members.clone();
         let to = self.one_of(&members);
-        self.perform(Deed::HandOver { group: GROUP, to });
+        self.perform(Fault::TransferLeader { group: GROUP, to });
     }
 
     pub(super) fn kill_placement_leader(&mut self) {
         let down = self.draw((50 * MS, 2_000 * MS));
         if let Some(node) = self.leader_of(GROUP) {
-            self.perform(Deed::Kill { node, down });
+            self.perform(Fault::Kill { node, down });
         }
     }
 
@@ -216,8 +222,8 @@ impl World {
         if !self.cx.settings.replaces_stores() {
             return false;
         }
-        let is_lost = |peer: &Peer| self.cx.checks.lives.is_lost(peer.store.into());
-        let is_hurt = |region: &Arc<Region>| {
+        let is_lost = |peer: &Peer| self.cx.checks.lifecycle.is_lost(peer.store.into());
+        let is_degraded = |region: &Arc<Region>| {
             // A joint configuration needs a majority of each of its sides.
             let side = |role| {
                 region.peers.iter().filter(|it| [Role::Voter, role].contains(&it.role)).count()
@@ -228,16 +234,16 @@ impl World {
         // Lose one store at a time, and never a region's quorum. An uninitialized voter counts only
         // with the `hollow` setting: it may have missed the split that created the region, which
         // placement may not know yet.
-        let is_whole = |it: &Arc<Region>| !is_hurt(it) && self.has_all_replicas(it);
-        self.joining.is_none() && self.cx.checks.regions().all(is_whole)
+        let is_healthy = |it: &Arc<Region>| !is_degraded(it) && self.has_all_replicas(it);
+        self.joining.is_none() && self.cx.checks.regions().all(is_healthy)
     }
 
     /// Permanently loses a store and adds another to take over its replicas.
     pub(super) fn replace(&mut self, node: NodeId) {
         self.lose(node);
-        self.hang_up_on(node);
+        self.break_streams_with(node);
         self.join_a_store();
-        self.bury(node.into());
+        self.maybe_declare_dead(node.into());
     }
 
     /// Returns whether all replicas are running and, unless `hollow` is set, initialized.
@@ -260,7 +266,7 @@ impl World {
             && let group = self.one_of(&changing)
             && let Some(node) = self.leader_of(group)
         {
-            self.perform(Deed::Kill { node, down });
+            self.perform(Fault::Kill { node, down });
         }
     }
 
@@ -271,7 +277,7 @@ impl World {
     }
 
     /// Kills or isolates the leader of a merge's frozen source or of its target.
-    fn trouble_a_merge(&mut self) {
+    fn disrupt_merge(&mut self) {
         let locals = self.stores().flat_map(|store| store.directory.all());
         let stopped = locals.filter_map(|local| local.merging());
         let stopped: BTreeSet<_> = stopped.map(|(region, it)| (region.id, it.target)).collect();
@@ -283,20 +289,20 @@ impl World {
         let group = self.one_of(&[source, target]);
         let (kills, down) = (self.draw((0, 2)) > 0, self.draw((5 * MS, 2_500 * MS)));
         match self.leader_of(group) {
-            Some(node) if kills => self.perform(Deed::Kill { node, down }),
+            Some(node) if kills => self.perform(Fault::Kill { node, down }),
             Some(node) => self.cut_off(node),
             None => {}
         }
     }
 
-    /// Starts a [`Deed::Ambush`].
-    fn trouble_a_snapshot(&mut self) {
-        let until = self.cx.now() + self.draw(AMBUSH);
-        self.perform(Deed::Ambush { until });
+    /// Starts a [`Fault::InterruptSnapshot`].
+    fn disrupt_snapshot(&mut self) {
+        let until = self.cx.now() + self.draw(SNAPSHOT_WAIT);
+        self.perform(Fault::InterruptSnapshot { until });
     }
 
     /// Interrupts a partly staged snapshot transfer, waiting for one until `until`.
-    pub(super) fn ambush(&mut self, until: u64) {
+    pub(super) fn interrupt_snapshot(&mut self, until: u64) {
         let mut calls = Vec::new();
         for process in self.processes.values() {
             let Some(up) = &process.up else { continue };
@@ -304,59 +310,59 @@ impl World {
         }
         if calls.is_empty() {
             if self.cx.now() < until {
-                self.plan(AMBUSH_LOOK, Deed::Ambush { until });
+                self.schedule_fault(SNAPSHOT_POLL, Fault::InterruptSnapshot { until });
             }
             return;
         }
         let (call, to) = self.one_of(&calls);
         let (kind, down) = (self.draw((0, 5)), self.draw((5 * MS, 800 * MS)));
         match kind {
-            0..=2 => self.perform(Deed::Kill { node: to, down }),
-            3 => self.perform(Deed::Kill { node: call.from, down }),
+            0..=2 => self.perform(Fault::Kill { node: to, down }),
+            3 => self.perform(Fault::Kill { node: call.from, down }),
             _ => {
                 self.cx.note(format_args!("the connection of {call:?} breaks"));
-                self.cx.hang_up(call, &[call.from, to]);
+                self.cx.break_stream(call, &[call.from, to]);
             }
         }
     }
 
     /// Sends a request to all placement members, so that it reaches the leader.
-    pub(super) fn ask_placement(&mut self, ask: &PdRequest) {
+    pub(super) fn ask_placement(&mut self, request: &PdRequest) {
         for member in self.cx.members.clone() {
             self.calls += 1;
-            let body = Body::Ask { call: self.calls, ask: Box::new(ask.clone()) };
-            self.cx.send(NodeId(NOBODY), member, LinkLane::Services, body);
+            let body = Body::PdRequest { call: self.calls, request: Box::new(request.clone()) };
+            self.cx.send(NodeId(NEMESIS_NODE), member, LinkLane::Services, body);
         }
     }
 }
 
 /// Returns the faults with their weights. Append new ones, so that a zero weight changes no draw.
-fn acts(deeds: &Deeds) -> [(u64, Act); 25] {
+fn actions(weights: &FaultWeights) -> [(u64, Action); 25] {
     [
-        (deeds.kill, World::kill_somebody),
-        (deeds.pause, World::pause_somebody),
-        (deeds.cut, World::cut_a_link),
-        (deeds.cut_off, World::cut_somebody_off),
-        (deeds.heal, |world| world.perform(Deed::Mend)),
-        (deeds.transfer, World::transfer),
-        (deeds.placement_transfer, World::hand_placement_over),
-        (deeds.split, World::split_somewhere),
-        (deeds.blackout, World::blackout),
-        (deeds.usurp, World::usurp),
-        (deeds.orphan, World::orphan),
-        (deeds.placement_kill, World::kill_placement_leader),
-        (deeds.placement_cut, World::cut_placement_leader_off),
-        (deeds.replace, World::replace_store),
-        (deeds.joint_kill, World::kill_in_joint),
-        (deeds.merge, World::merge_somewhere),
-        (deeds.merge_trouble, World::trouble_a_merge),
-        (deeds.snapshot_trouble, World::trouble_a_snapshot),
-        (deeds.leave, World::ask_a_store_to_leave),
-        (deeds.leave_trouble, World::trouble_a_leaver),
-        (deeds.member, World::replace_a_member),
-        (deeds.stop, World::stop_somebody),
-        (deeds.spoil, World::spoil),
-        (deeds.disk, World::trouble_a_disk),
-        (deeds.damage, World::damage_a_replica),
+        (weights.kill, World::kill_process),
+        (weights.pause, World::pause_process),
+        (weights.cut, World::cut_a_link),
+        (weights.cut_off, World::isolate_process),
+        (weights.heal, |world| world.perform(Fault::HealAll)),
+        (weights.transfer, World::transfer),
+        (weights.placement_transfer, World::transfer_placement_leader),
+        (weights.split, World::split_somewhere),
+        (weights.blackout, World::blackout),
+        (weights.usurp, World::attack_vote_promise),
+        (weights.orphan, World::isolate_transferring_leader),
+        (weights.placement_kill, World::kill_placement_leader),
+        (weights.placement_cut, World::cut_placement_leader_off),
+        (weights.replace, World::replace_store),
+        (weights.joint_kill, World::kill_in_joint),
+        (weights.merge, World::merge_somewhere),
+        (weights.merge_trouble, World::disrupt_merge),
+        (weights.snapshot_trouble, World::disrupt_snapshot),
+        (weights.leave, World::ask_a_store_to_leave),
+        (weights.leave_trouble, World::disrupt_store_removal),
+        (weights.member, World::replace_a_member),
+        (weights.stop, World::restart_gracefully),
+        (weights.spoil, World::start_targeted_fault),
+        (weights.disk, World::inject_disk_fault),
+        (weights.damage, World::damage_a_replica),
     ]
 }

@@ -2,7 +2,7 @@
 
 use super::{DisasterOutcome, World};
 use crate::sim::checks::Transfers;
-use crate::sim::transactor::Transactor;
+use crate::sim::transactor::TxnClientDriver;
 
 /// The result of one run. The counters exclude the final scripted scenario.
 #[derive(Debug, Clone)]
@@ -12,13 +12,13 @@ pub struct SeedOutcome {
     /// Lines of the trace.
     pub lines: u64,
     /// The first invariant violation.
-    pub broken: Option<String>,
+    pub violation: Option<String>,
     /// Completed client operations.
     pub completed: u64,
     /// Completed stale reads.
     pub stale: u64,
     /// Requests redirected by a store with a stalled disk.
-    pub sent_away: u64,
+    pub redirected: u64,
     /// Transactional reads that a follower served.
     pub follower_reads: u64,
     /// Transactions that committed.
@@ -50,11 +50,11 @@ pub struct SeedOutcome {
     /// Regions that were merged into a neighbour.
     pub merges: u64,
     /// Regions frozen for a merge.
-    pub stops: u64,
+    pub merge_freezes: u64,
     /// Merges that were rolled back.
     pub rollbacks: u64,
     /// Faults aimed at a critical step of a merge or membership change.
-    pub spoiled: u64,
+    pub targeted_faults: u64,
     /// Distinct region configurations.
     pub configurations: u64,
     /// Stores that were removed.
@@ -62,7 +62,7 @@ pub struct SeedOutcome {
     /// Stores and placement members that were permanently lost and replaced.
     pub lost: u64,
     /// Voters that joined placement after bootstrap.
-    pub grown: u64,
+    pub joined_voters: u64,
     /// Statistics of the unsafe recovery, if any.
     pub recovered: DisasterOutcome,
 }
@@ -70,33 +70,33 @@ pub struct SeedOutcome {
 impl World {
     /// Runs the simulation and all final checks.
     pub(crate) fn run(mut self) -> SeedOutcome {
-        self.story();
+        self.run_phases();
         // Count first, so that the statistics measure the random fault phase only.
-        let counted = self.counted();
+        let statistics = self.statistics();
         let settings = &self.cx.settings;
-        (settings.last_act && !settings.disaster && self.cx.checks.broken.is_none())
-            .then(|| self.last_act());
-        (self.cx.checks.broken.is_none() && !self.recovered.lossy).then(|| self.check_history());
-        self.cx.checks.broken.is_none().then(|| self.check_transactions());
+        (settings.last_act && !settings.disaster && self.cx.checks.violation.is_none())
+            .then(|| self.run_final_scenario());
+        (self.cx.checks.violation.is_none() && !self.recovered.lossy).then(|| self.check_history());
+        self.cx.checks.violation.is_none().then(|| self.check_transactions());
         // Finally crash every process, to check that all acknowledged state is durable.
         self.processes.values_mut().for_each(|process| process.crash(&mut self.cx));
         let (hash, lines) = (self.cx.trace.hash(), self.cx.trace.lines());
-        SeedOutcome { hash, lines, broken: self.cx.checks.broken, ..counted }
+        SeedOutcome { hash, lines, violation: self.cx.checks.violation, ..statistics }
     }
 
-    fn counted(&self) -> SeedOutcome {
+    fn statistics(&self) -> SeedOutcome {
         let checks = &self.cx.checks;
         SeedOutcome {
             hash: 0,
             lines: 0,
-            broken: None,
+            violation: None,
             completed: self.clients.iter().map(|client| client.completed).sum(),
             stale: self.clients.iter().map(|client| client.stale).sum(),
-            transactions: self.transactors.iter().map(Transactor::committed).sum(),
-            offers_taken: self.transactors.iter().map(Transactor::offers_taken).sum(),
-            deadlocks: self.transactors.iter().map(Transactor::deadlocks).sum(),
+            transactions: self.txn_clients.iter().map(TxnClientDriver::committed).sum(),
+            offers_taken: self.txn_clients.iter().map(TxnClientDriver::offers_taken).sum(),
+            deadlocks: self.txn_clients.iter().map(TxnClientDriver::deadlocks).sum(),
             collected: checks.promises.collected,
-            sent_away: checks.sent_away,
+            redirected: checks.redirected,
             follower_reads: checks.follower_reads,
             applied: checks.applied,
             elections: checks.elections,
@@ -108,14 +108,15 @@ impl World {
             installs: checks.installs,
             transfers: checks.transfers,
             merges: checks.merges,
-            stops: checks.stops.len() as u64,
-            rollbacks: checks.stops.values().filter(|went_on| **went_on).count() as u64,
-            spoiled: checks.spoiled,
+            merge_freezes: checks.merge_freezes.len() as u64,
+            rollbacks: checks.merge_freezes.values().filter(|rolled_back| **rolled_back).count()
+                as u64,
+            targeted_faults: checks.targeted_faults,
             configurations: checks.configurations,
-            removals: checks.lives.removals(),
-            lost: checks.lives.losses(),
+            removals: checks.lifecycle.removals(),
+            lost: checks.lifecycle.losses(),
             recovered: self.recovered,
-            grown: self.grown_voters(),
+            joined_voters: self.joined_voters(),
         }
     }
 }

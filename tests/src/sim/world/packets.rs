@@ -4,36 +4,36 @@ use quorate_consensus::engine::EngineError;
 use quorate_proto::{NodeId, StoreId};
 
 use super::World;
-use super::nemesis::NOBODY;
-use crate::sim::agenda::MS;
-use crate::sim::chance::LinkLane;
+use super::nemesis::NEMESIS_NODE;
 use crate::sim::client::CLIENTS;
+use crate::sim::event_queue::MS;
 use crate::sim::messages::{Body, OpFailure, Packet, PdReply, SimEvent};
 use crate::sim::process::role::SimRole;
-use crate::sim::stamper::STAMPERS;
-use crate::sim::transactor::TRANSACTORS;
+use crate::sim::random::LinkLane;
+use crate::sim::timestamp_client::FIRST_TIMESTAMP_CLIENT;
+use crate::sim::transactor::FIRST_TXN_CLIENT;
 
 impl World {
     pub(super) fn packet(&mut self, event: SimEvent) -> Result<(), (NodeId, EngineError)> {
         let SimEvent::Packet(packet) = event else { return Ok(()) };
         let Packet { from, to, .. } = *packet;
-        if to.0 >= NOBODY {
+        if to.0 >= NEMESIS_NODE {
             match packet.body {
-                Body::Told { told: PdReply::Joined(joined), .. } => {
+                Body::PdResponse { reply: PdReply::Joined(joined), .. } => {
                     self.has_joined(StoreId(joined.store_id));
                 }
-                Body::Told { told: PdReply::MemberJoined { member, data_id }, .. } => {
+                Body::PdResponse { reply: PdReply::MemberJoined { member, data_id }, .. } => {
                     self.member_has_joined(member, data_id);
                 }
-                Body::Told { .. }
+                Body::PdResponse { .. }
                 | Body::Frame(_)
                 | Body::Beat(_)
-                | Body::Piece(_)
+                | Body::SnapshotPacket(_)
                 | Body::Request(_)
                 | Body::Response { .. }
-                | Body::Asked { .. }
-                | Body::Answered { .. }
-                | Body::Ask { .. } => {}
+                | Body::KvRequest { .. }
+                | Body::KvResponse { .. }
+                | Body::PdRequest { .. } => {}
             }
             return Ok(());
         }
@@ -43,7 +43,7 @@ impl World {
         }
         let running = self.processes.get_mut(&to).filter(|process| process.up.is_some());
         let Some(process) = running else {
-            self.nobody_there(*packet);
+            self.refuse_connection(*packet);
             return Ok(());
         };
         if self.cx.now() < process.paused_until {
@@ -54,32 +54,33 @@ impl World {
         let cx = &mut self.cx;
         let is_fenced = process.store().is_some_and(|store| store.known.is_fenced(from));
         match packet.body {
-            Body::Frame(_) | Body::Beat(_) | Body::Piece(_) if is_fenced => {
-                self.nobody_there(*packet);
+            Body::Frame(_) | Body::Beat(_) | Body::SnapshotPacket(_) if is_fenced => {
+                self.refuse_connection(*packet);
             }
             Body::Frame(envelopes) => process.frame(from, envelopes, cx),
-            Body::Beat(beat) => process.beat_from(from, &beat, cx),
-            Body::Piece(piece) => {
+            Body::Beat(beat) => process.on_heartbeat(from, &beat, cx),
+            Body::SnapshotPacket(piece) => {
                 process.heard(from, *piece, cx).map_err(|error| (to, error))?;
             }
             Body::Request(request) => {
                 process.with_store(cx, |store, host| store.request(from, *request, host));
             }
-            Body::Ask { call, ask } => process.with_role(cx, |role, host| {
+            Body::PdRequest { call, request: ask } => process.with_role(cx, |role, host| {
                 if let SimRole::Member(member) = role {
-                    member.asked(from, call, *ask, host);
+                    member.on_request(from, call, *ask, host);
                 }
             }),
-            Body::Told { call, told } => process.with_role(cx, |role, host| match role {
-                SimRole::Store(store) => store.told(call, told, host),
-                SimRole::Member(member) => member.told(call, told, host),
+            Body::PdResponse { call, reply } => process.with_role(cx, |role, host| match role {
+                SimRole::Store(store) => store.told(call, reply, host),
+                SimRole::Member(member) => member.told(call, reply, host),
             }),
-            Body::Asked { call, asked } => {
-                process.with_store(cx, |store, host| store.serve(from, call, *asked, None, host));
+            Body::KvRequest { call, request } => {
+                process.with_store(cx, |store, host| store.serve(from, call, *request, None, host));
             }
-            Body::Answered { call, answer } => {
-                let answer = answer.as_deref();
-                process.with_store(cx, |store, host| store.barrier_answered(call, answer, host));
+            Body::KvResponse { call, response } => {
+                let response = response.as_deref();
+                process
+                    .with_store(cx, |store, host| store.on_barrier_response(call, response, host));
             }
             Body::Response { .. } => {}
         }
@@ -100,39 +101,44 @@ impl World {
 
     fn deliver_to_client(&mut self, packet: Packet) {
         let Packet { from, to, body, .. } = packet;
-        if to.0 > TRANSACTORS {
-            let client = &mut self.transactors[(to.0 - TRANSACTORS) as usize - 1];
+        if to.0 > FIRST_TXN_CLIENT {
+            let client = &mut self.txn_clients[(to.0 - FIRST_TXN_CLIENT) as usize - 1];
             match body {
-                Body::Told { call, told } => client.told(call, told, &mut self.cx),
-                Body::Answered { call, answer } => client.answered(call, answer, &mut self.cx),
+                Body::PdResponse { call, reply } => {
+                    client.placement_reply(call, reply, &mut self.cx)
+                }
+                Body::KvResponse { call, response } => {
+                    client.on_response(call, response, &mut self.cx)
+                }
                 other => panic!("a transactional client gets {other:?}"),
             }
             return;
         }
-        if to.0 > STAMPERS {
-            if let Body::Told { call, told } = body
-                && let Some(stamper) = self.stampers.get_mut((to.0 - STAMPERS) as usize - 1)
+        if to.0 > FIRST_TIMESTAMP_CLIENT {
+            if let Body::PdResponse { call, reply } = body
+                && let Some(stamper) =
+                    self.timestamp_clients.get_mut((to.0 - FIRST_TIMESTAMP_CLIENT) as usize - 1)
             {
-                stamper.told(from, call, &told, &mut self.cx);
+                stamper.placement_reply(from, call, &reply, &mut self.cx);
             }
             return;
         }
         let client = &mut self.clients[(to.0 - CLIENTS) as usize - 1];
         match body {
-            Body::Response { call, result } => client.answer(call, result, &mut self.cx),
-            Body::Told { call, told } => client.told(call, told, &mut self.cx),
+            Body::Response { call, result } => client.on_response(call, result, &mut self.cx),
+            Body::PdResponse { call, reply } => client.placement_reply(call, reply, &mut self.cx),
             Body::Frame(_)
             | Body::Beat(_)
-            | Body::Piece(_)
+            | Body::SnapshotPacket(_)
             | Body::Request(_)
-            | Body::Asked { .. }
-            | Body::Answered { .. }
-            | Body::Ask { .. } => {}
+            | Body::KvRequest { .. }
+            | Body::KvResponse { .. }
+            | Body::PdRequest { .. } => {}
         }
     }
 
     /// Simulates a refused connection to a process that is down.
-    fn nobody_there(&mut self, packet: Packet) {
+    fn refuse_connection(&mut self, packet: Packet) {
         let Packet { from, to, body, .. } = packet;
         match body {
             Body::Frame(_) | Body::Beat(_) => {
@@ -142,23 +148,23 @@ impl World {
                     process.unreachable(to, &mut self.cx);
                 }
             }
-            Body::Piece(piece) => {
-                self.cx.after(0, SimEvent::HungUp { node: from, call: piece.call });
+            Body::SnapshotPacket(piece) => {
+                self.cx.after(0, SimEvent::StreamBroken { node: from, call: piece.call });
             }
             Body::Request(request) => {
                 let body =
                     Body::Response { call: request.call, result: Err(OpFailure::Unreachable) };
                 self.cx.send(to, from, LinkLane::Services, body);
             }
-            Body::Ask { call, .. } => {
-                let body = Body::Told { call, told: PdReply::NotLeader(None) };
+            Body::PdRequest { call, .. } => {
+                let body = Body::PdResponse { call, reply: PdReply::NotLeader(None) };
                 self.cx.send(to, from, LinkLane::Services, body);
             }
-            Body::Asked { call, .. } => {
-                let body = Body::Answered { call, answer: None };
+            Body::KvRequest { call, .. } => {
+                let body = Body::KvResponse { call, response: None };
                 self.cx.send(to, from, LinkLane::Services, body);
             }
-            Body::Response { .. } | Body::Answered { .. } | Body::Told { .. } => {}
+            Body::Response { .. } | Body::KvResponse { .. } | Body::PdResponse { .. } => {}
         }
     }
 }

@@ -1,15 +1,15 @@
 //! Finishes all transactions and checks their history for snapshot isolation.
 
 use super::World;
-use crate::sim::agenda::MS;
-use crate::sim::transactor::Transactor;
+use crate::sim::event_queue::MS;
+use crate::sim::transactor::TxnClientDriver;
 use crate::snapshot_isolation::{Transaction, check, settle};
 
 impl World {
     /// Resolves the old locks that stores found during GC.
     pub(super) fn end_old_transactions(&mut self) {
-        let locks = std::mem::take(&mut self.cx.leftovers);
-        if let Some(janitor) = self.transactors.last_mut() {
+        let locks = std::mem::take(&mut self.cx.stale_locks);
+        if let Some(janitor) = self.txn_clients.last_mut() {
             janitor.end_transactions(locks, &mut self.cx);
         }
     }
@@ -22,14 +22,14 @@ impl World {
             let is_collected = |world: &World| world.cx.checks.promises.collected_up_to >= newest;
             self.until(120_000 * MS, "GC of the versions from the fault phase", is_collected);
         }
-        self.transactors.iter().for_each(Transactor::stop);
+        self.txn_clients.iter().for_each(TxnClientDriver::stop);
         // Stop advancing the GC safe point, or regions would never become quiescent.
         self.cx.settings.retention_ms = 0;
-        let is_idle = |world: &World| world.transactors.iter().all(Transactor::is_idle);
+        let is_idle = |world: &World| world.txn_clients.iter().all(TxnClientDriver::is_idle);
         if !self.until(60_000 * MS, "the end of all transactions", is_idle) {
             return;
         }
-        if let Some(first) = self.transactors.first_mut().filter(|_| self.cx.settings.owners == 0) {
+        if let Some(first) = self.txn_clients.first_mut().filter(|_| self.cx.settings.owners == 0) {
             first.sweep(self.cx.settings.accounts, &mut self.cx);
             self.until(60_000 * MS, "the final read of all accounts", is_idle);
         }
@@ -37,15 +37,15 @@ impl World {
 
     pub(super) fn check_transactions(&mut self) {
         let mut history: Vec<Transaction> =
-            self.transactors.iter().flat_map(Transactor::history).collect();
+            self.txn_clients.iter().flat_map(TxnClientDriver::history).collect();
         if history.is_empty() {
             return;
         }
         let versions = &self.cx.checks.versions;
         let checked = settle(&mut history, versions).and_then(|()| check(&history));
         if let Err(violations) = checked {
-            let words: Vec<String> = violations.iter().take(5).map(ToString::to_string).collect();
-            self.cx.checks.fail(|| words.join("; "));
+            let message: Vec<String> = violations.iter().take(5).map(ToString::to_string).collect();
+            self.cx.checks.fail(|| message.join("; "));
         }
     }
 }

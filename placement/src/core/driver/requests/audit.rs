@@ -5,44 +5,46 @@ use quorate_proto::key;
 use quorate_proto::wire::access::{RoleBinding, RoleChange};
 use quorate_proto::wire::placement as wire;
 
-use super::EvaluationResult;
-use crate::core::driver::{LeaderRequest, Leading};
+use super::RequestResult;
+use crate::core::driver::{LeaderContext, LeaderRequest};
 
 /// Maximum length of an audit event, in characters. The process log has the full text.
-const TEXT_CHARS: usize = 1_024;
+const MAX_TEXT_CHARS: usize = 1_024;
 
 /// A request to record an `audit` event. It completes once the event is replicated.
 #[derive(Debug)]
 pub struct AuditEntry(pub String);
 
 impl LeaderRequest for AuditEntry {
-    type Answer = ();
+    type Response = ();
 
-    fn answer(&mut self, led: &mut Leading<'_>) -> EvaluationResult<Self> {
-        let text = self.0.chars().take(TEXT_CHARS).map(|c| if c.is_control() { ' ' } else { c });
-        let number = *led.begun.get_or_insert_with(|| led.leader.audit(text.collect(), led.at.now));
-        Ok(led.once(led.state.events().told_by(led.leader.term()) >= number))
+    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+        let text =
+            self.0.chars().take(MAX_TEXT_CHARS).map(|c| if c.is_control() { ' ' } else { c });
+        let number =
+            *ctx.started_id.get_or_insert_with(|| ctx.leader.audit(text.collect(), ctx.at.now));
+        Ok(ctx.when_durable(ctx.state.events().replicated_in(ctx.leader.term()) >= number))
     }
 }
 
 /// A request that changes the cluster.
-pub trait AdminAct {
+pub trait AdminAction {
     /// Describes the action, as a phrase that follows "asked to".
-    fn words(&self) -> String;
+    fn description(&self) -> String;
 }
 
-macro_rules! acts {
-    ($($request:ty, $ask:ident => $words:expr;)*) => {$(
-        impl AdminAct for $request {
-            fn words(&self) -> String {
-                let $ask = self;
-                $words
+macro_rules! admin_actions {
+    ($($request:ty, $binding:ident => $description:expr;)*) => {$(
+        impl AdminAction for $request {
+            fn description(&self) -> String {
+                let $binding = self;
+                $description
             }
         }
     )*};
 }
 
-acts! {
+admin_actions! {
     wire::CancelOperatorRequest, ask => format!("cancel operator {}", ask.operator_id);
     wire::SetSchedulerRequest, ask => {
         format!("{} the scheduler {:?}", if ask.paused { "pause" } else { "resume" }, ask.name)
@@ -94,9 +96,9 @@ acts! {
     };
 }
 
-/// Returns `words` followed by `id`, or an empty string if `id` is 0.
-fn named(words: &str, id: u64) -> String {
-    if id == 0 { String::new() } else { format!("{words}{id}") }
+/// Returns `description` followed by `id`, or an empty string if `id` is 0.
+fn named(description: &str, id: u64) -> String {
+    if id == 0 { String::new() } else { format!("{description}{id}") }
 }
 
 fn grants(verb: &str, all: &[RoleBinding]) -> impl Iterator<Item = String> {

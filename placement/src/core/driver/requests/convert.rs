@@ -4,15 +4,17 @@ use quorate_proto::wire::metapb;
 use quorate_wire::pdpb;
 
 use crate::core::command::{PlacementMember, labels_to_wire};
-use crate::core::state::{StoreInfo, StoreLife};
+use crate::core::state::{PersistedStoreState, StoreInfo};
 use crate::core::tree::RegionStatus;
 
 /// Converts a store's record to the form that clients and stores see.
 pub(super) fn store(store: &StoreInfo) -> metapb::Store {
     // A store without an address is unreachable; clients skip offline stores.
-    let state = match store.life {
-        StoreLife::Left => metapb::StoreState::Tombstone,
-        StoreLife::Joining | StoreLife::Active | StoreLife::Leaving { .. } => {
+    let state = match store.persisted_state {
+        PersistedStoreState::Left => metapb::StoreState::Tombstone,
+        PersistedStoreState::Joining
+        | PersistedStoreState::Active
+        | PersistedStoreState::Leaving { .. } => {
             if store.address.is_empty() {
                 metapb::StoreState::Offline
             } else {
@@ -20,11 +22,11 @@ pub(super) fn store(store: &StoreInfo) -> metapb::Store {
             }
         }
     };
-    let node_state = match store.life {
-        StoreLife::Joining => metapb::NodeState::Preparing,
-        StoreLife::Active => metapb::NodeState::Serving,
-        StoreLife::Leaving { .. } => metapb::NodeState::Removing,
-        StoreLife::Left => metapb::NodeState::Removed,
+    let node_state = match store.persisted_state {
+        PersistedStoreState::Joining => metapb::NodeState::Preparing,
+        PersistedStoreState::Active => metapb::NodeState::Serving,
+        PersistedStoreState::Leaving { .. } => metapb::NodeState::Removing,
+        PersistedStoreState::Left => metapb::NodeState::Removed,
     };
     metapb::Store {
         id: store.id.0,
@@ -54,7 +56,7 @@ fn down(info: &RegionStatus) -> Vec<pdpb::PeerStats> {
 }
 
 /// Builds the response to a lookup of one region.
-pub(super) fn found(
+pub(super) fn region_response(
     header: Option<pdpb::ResponseHeader>,
     info: Option<&RegionStatus>,
 ) -> pdpb::GetRegionResponse {
@@ -71,7 +73,7 @@ pub(super) fn found(
 }
 
 /// Converts a region for a scan response.
-pub(super) fn listed(info: &RegionStatus) -> pdpb::Region {
+pub(super) fn scanned_region(info: &RegionStatus) -> pdpb::Region {
     pdpb::Region {
         region: Some((&info.region).into()),
         leader: leader(info),

@@ -2,24 +2,24 @@
 
 use quorate_proto::wire::placement as wire;
 
-use super::EvaluationResult;
-use crate::core::driver::{Evaluation, LeaderRequest, Leading};
+use super::RequestResult;
+use crate::core::driver::{LeaderContext, LeaderRequest, RequestStep};
 
 impl LeaderRequest for wire::DetectDeadlockRequest {
-    type Answer = wire::DetectDeadlockResponse;
+    type Response = wire::DetectDeadlockResponse;
 
-    fn answer(&mut self, led: &mut Leading<'_>) -> EvaluationResult<Self> {
-        led.check_cluster(self.cluster_id)?;
-        let (now, all) = (led.at.now, &mut led.leader.deadlocks);
-        let way = match &self.wait {
+    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+        ctx.check_cluster(self.cluster_id)?;
+        let (now, all) = (ctx.at.now, &mut ctx.leader.deadlocks);
+        let chain = match &self.wait {
             Some(wait) => all.wait(wait, now),
-            None => all.known(now),
+            None => all.waits(now),
         };
-        Ok(Evaluation::Answer(Self::Answer { way }))
+        Ok(RequestStep::Response(Self::Response { way: chain }))
     }
 
     /// A deposed leader only knows fewer waits and finds fewer cycles, which is safe.
-    fn needs_proof(&self) -> bool {
+    fn needs_leader_check(&self) -> bool {
         false
     }
 }

@@ -5,10 +5,10 @@ use quorate_proto::wire::placement as wire;
 use quorate_proto::{Peer, RegionId, StoreId};
 
 use crate::core::events::ClusterEvent;
-use crate::core::leader::{Leader, PeerStanding};
+use crate::core::leader::{Leader, RaftProgress};
 use crate::core::lifecycle::{Group, MAX_LAG, MemberRecord, MemberStatus, ReplicaRole};
 use crate::core::merge;
-use crate::core::operators::{End, Operator, Refused, story};
+use crate::core::operators::{Operator, OperatorError, OperatorOutcome, progress};
 use crate::core::schedule::SchedulerStatus;
 use crate::core::state::ClusterState;
 use crate::core::tree::RegionStatus;
@@ -19,8 +19,8 @@ pub(super) fn region(
     state: &ClusterState,
     region: RegionId,
     now: Instant,
-) -> Result<wire::ExplainRegionResponse, Refused> {
-    let info = leader.tree().get(region).ok_or(Refused::UnknownRegion(region))?;
+) -> Result<wire::ExplainRegionResponse, OperatorError> {
+    let info = leader.tree().get(region).ok_or(OperatorError::UnknownRegion(region))?;
     let replicas = info.region.peers.iter().map(|peer| replica(leader, state, info, peer, now));
     let decisions = leader.history().of(region).map(|decision| wire::Decision {
         at_ms: decision.at_ms,
@@ -28,7 +28,7 @@ pub(super) fn region(
         what: decision.what.clone(),
     });
     let mut decisions: Vec<wire::Decision> = decisions.collect();
-    if let Some(what) = leader.merge_advice(state, region, now) {
+    if let Some(what) = leader.describe_merge_check(state, region, now) {
         let (at_ms, by) = (leader.time_ms(now), "merge-checker".to_owned());
         decisions.push(wire::Decision { at_ms, by, what });
     }
@@ -43,7 +43,7 @@ pub(super) fn region(
         last_index,
         target_voters: u32::try_from(leader.target(info)).unwrap_or(u32::MAX),
         state: leader.health(state, info, now),
-        operator: leader.operators().of(region).map(|operator| under_way(leader, operator)),
+        operator: leader.operators().of(region).map(|operator| running_status(leader, operator)),
         lifecycles: records
             .iter()
             .map(|record| lifecycle(state, region, last_index, record))
@@ -58,8 +58,8 @@ pub(super) fn region(
 /// Returns the last index in the leader's log as of its last report, or 0 if unknown. A healthy
 /// region is reported when its state changes, not on every write, so its index would be stale.
 fn last_entry(leader: &Leader, state: &ClusterState, info: &RegionStatus, now: Instant) -> u64 {
-    let is_told = !info.progress.is_empty() && leader.group(state, info, now).leader.is_some();
-    if is_told { info.last_index.0.max(info.stats.commit.0) } else { 0 }
+    let is_reported = !info.progress.is_empty() && leader.group(state, info, now).leader.is_some();
+    if is_reported { info.last_index.0.max(info.stats.commit.0) } else { 0 }
 }
 
 fn replica(
@@ -92,16 +92,16 @@ fn replica(
 fn operator_status(leader: &Leader, operator: &Operator) -> wire::OperatorStatus {
     let info = leader.tree().get(operator.region);
     let records = leader.members().of(operator.region);
-    let story = merge::story(leader.tree(), operator)
-        .or_else(|| info.map(|info| story(&operator.goal, &info.region, records)))
+    let steps_done = merge::progress(leader.tree(), operator)
+        .or_else(|| info.map(|info| progress(&operator.goal, &info.region, records)))
         .unwrap_or_default();
     wire::OperatorStatus {
         id: operator.id,
         region_id: operator.region.0,
         kind: operator.goal.kind().to_owned(),
         reason: format!("{}: {}", operator.by, operator.reason),
-        steps: story.steps,
-        done: u32::try_from(story.done).unwrap_or(u32::MAX),
+        steps: steps_done.steps,
+        done: u32::try_from(steps_done.done).unwrap_or(u32::MAX),
         began_ms: operator.began_ms,
         deadline_ms: operator.deadline_ms,
         ended: String::new(),
@@ -109,7 +109,7 @@ fn operator_status(leader: &Leader, operator: &Operator) -> wire::OperatorStatus
     }
 }
 
-fn under_way(leader: &Leader, operator: &Operator) -> wire::OperatorStatus {
+fn running_status(leader: &Leader, operator: &Operator) -> wire::OperatorStatus {
     let waits = leader.operator(operator.id).map(|under_way| under_way.waits_for.clone());
     wire::OperatorStatus {
         waits_for: waits.unwrap_or_default(),
@@ -121,11 +121,11 @@ fn under_way(leader: &Leader, operator: &Operator) -> wire::OperatorStatus {
 pub(super) fn operators(leader: &Leader, id: u64, ended: bool) -> Vec<wire::OperatorStatus> {
     let mut all = Vec::new();
     if ended || id != 0 {
-        all.extend(leader.operators().ended().map(|over| {
-            let status = operator_status(leader, &over.operator);
+        all.extend(leader.operators().ended().map(|entry| {
+            let status = operator_status(leader, &entry.operator);
             wire::OperatorStatus {
-                ended: over.end.to_string(),
-                done: match over.end == End::Done {
+                ended: entry.end.to_string(),
+                done: match entry.end == OperatorOutcome::Done {
                     true => u32::try_from(status.steps.len()).unwrap_or(u32::MAX),
                     false => status.done,
                 },
@@ -133,7 +133,7 @@ pub(super) fn operators(leader: &Leader, id: u64, ended: bool) -> Vec<wire::Oper
             }
         }));
     }
-    all.extend(leader.operators().iter().map(|operator| under_way(leader, operator)));
+    all.extend(leader.operators().iter().map(|operator| running_status(leader, operator)));
     all.retain(|status| id == 0 || status.id == id);
     all
 }
@@ -153,7 +153,7 @@ fn lifecycle(
         since_ms: record.since_ms,
         deadline_ms: record.state.deadline_ms(&state.settings().limits()),
         reason: record.reason.clone(),
-        match_index: record.pace.matched().0,
+        match_index: record.catch_up.matched().0,
         last_index,
         held: record.held,
     }
@@ -165,7 +165,7 @@ pub(super) fn members(
     state: &ClusterState,
     region: RegionId,
     now: Instant,
-) -> Result<Vec<wire::MemberLifecycle>, Refused> {
+) -> Result<Vec<wire::MemberLifecycle>, OperatorError> {
     if region == RegionId(0) {
         let of = |(region, record): (RegionId, &MemberRecord)| {
             let info = leader.tree().get(region)?;
@@ -173,11 +173,11 @@ pub(super) fn members(
         };
         return Ok(leader.members().iter().filter_map(of).collect());
     }
-    let info = leader.tree().get(region).ok_or(Refused::UnknownRegion(region))?;
+    let info = leader.tree().get(region).ok_or(OperatorError::UnknownRegion(region))?;
     let group = leader.group(state, info, now);
     let last_index = last_entry(leader, state, info, now);
     let known = |member: &MemberStatus| {
-        let reason = group.lags_in_applying(member, MAX_LAG).unwrap_or_default();
+        let reason = group.apply_lag(member, MAX_LAG).unwrap_or_default();
         (member.matched.map_or(0, |index| index.0).min(last_index), reason)
     };
     Ok(lifecycles(leader, state, &group, last_index, known))
@@ -187,13 +187,13 @@ pub(super) fn members(
 pub(super) fn placement_members(
     leader: &Leader,
     state: &ClusterState,
-    standing: &PeerStanding,
+    raft_progress: &RaftProgress,
 ) -> Vec<wire::MemberLifecycle> {
-    let group = leader.own_group(state, standing);
+    let group = leader.placement_group(state, raft_progress);
     let last_index = group.last_index.0;
     let known = |member: &MemberStatus| {
         let reason = match member.alive {
-            true => group.lags_in_applying(member, MAX_LAG).unwrap_or_default(),
+            true => group.apply_lag(member, MAX_LAG).unwrap_or_default(),
             false => format!("no contact for {} s", member.silent_ms / 1_000),
         };
         (member.matched.map_or(last_index, |index| index.0), reason)
@@ -229,8 +229,8 @@ fn lifecycles(
             ..wire::MemberLifecycle::default()
         }
     });
-    let on_their_way = records.iter().map(|record| lifecycle(state, group.id, last_index, record));
-    settled.chain(on_their_way).collect()
+    let in_transition = records.iter().map(|record| lifecycle(state, group.id, last_index, record));
+    settled.chain(in_transition).collect()
 }
 
 /// Lists the checkers and schedulers with their status.
@@ -239,7 +239,7 @@ pub(super) fn schedulers(leader: &Leader, state: &ClusterState) -> Vec<wire::Sch
     let status = |status: &SchedulerStatus| wire::SchedulerStatus {
         name: status.name.to_owned(),
         paused: paused.contains(status.name),
-        operators_begun: status.begun,
+        operators_begun: status.started,
         last: status.last.clone(),
     };
     let checkers = leader.checkers().list().iter();
@@ -262,11 +262,11 @@ pub(super) fn settings(state: &ClusterState) -> Vec<wire::Setting> {
 pub fn event(event: ClusterEvent) -> wire::Event {
     wire::Event {
         sequence: event.sequence,
-        at_ms: event.news.at_ms,
-        severity: event.news.severity.name().to_owned(),
-        kind: event.news.kind,
-        text: event.news.text,
-        region_id: event.news.region.0,
-        node_id: StoreId::from(event.news.node).0,
+        at_ms: event.content.at_ms,
+        severity: event.content.severity.name().to_owned(),
+        kind: event.content.kind,
+        text: event.content.text,
+        region_id: event.content.region.0,
+        node_id: StoreId::from(event.content.node).0,
     }
 }

@@ -5,81 +5,81 @@ use std::time::Duration;
 use quorate_proto::NodeId;
 use quorate_proto::wire::placement as wire;
 
-use super::{EvaluationResult, REPLICATED};
-use crate::core::command::{Command, CommandOutcome, JoiningMember, PlacementMember};
-use crate::core::driver::call::NotLed;
+use super::{REPLICATION_TIMEOUT, RequestResult};
+use crate::core::command::{Command, CommandOutcome, MemberJoinRequest, PlacementMember};
+use crate::core::driver::call::NotLeaderContext;
 use crate::core::driver::{
-    DriverEffect, Evaluation, LeaderRequest, Leading, PlacementRefusal, RefusalKind,
+    DriverEffect, LeaderContext, LeaderRequest, PlacementRefusal, RefusalKind, RequestStep,
 };
-use crate::core::leader::{MemberAction, OWN};
+use crate::core::leader::{MemberAction, PLACEMENT_GROUP};
 use crate::core::lifecycle::MemberChange;
 
 /// Time allowed for a transfer target to take over.
-const OFFER: Duration = Duration::from_secs(2);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 /// The polling interval during a transfer. A leader change also wakes the call.
-const LOOK: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A request to become a member, or to confirm the requester's membership and address.
 impl LeaderRequest for wire::JoinPlacementRequest {
-    type Answer = wire::JoinPlacementResponse;
+    type Response = wire::JoinPlacementResponse;
 
-    fn answer(&mut self, led: &mut Leading<'_>) -> EvaluationResult<Self> {
-        let joining = JoiningMember {
+    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+        let joining = MemberJoinRequest {
             cluster_id: self.cluster_id,
             id: (self.member_id != 0).then_some(NodeId(self.member_id)),
             name: self.name.clone(),
             address: self.address.clone(),
             data_id: self.data_id,
         };
-        let (state, standing) = (led.state, led.standing());
+        let (state, raft_progress) = (ctx.state, ctx.raft_progress());
         let known = state.may_join_group(&joining)?;
-        led.check_program(self.known_version)?;
-        if let Some(PlacementMember { id, address, .. }) = state.moves(&joining)
+        ctx.check_binary_version(self.known_version)?;
+        if let Some(PlacementMember { id, address, .. }) = state.moving_member(&joining)
             && !self.known_address.is_empty()
             && self.known_address != *address
         {
-            let words = format!(
+            let message = format!(
                 "placement-{} has moved to {address}, with its data directory: this directory, from when it \
                  was at {}, is an old copy and must not be used again; move it away",
                 id.0, self.known_address
             );
-            return Err(PlacementRefusal::new(RefusalKind::NotFound, words));
+            return Err(PlacementRefusal::new(RefusalKind::NotFound, message));
         }
-        led.leader.may_use_member_address(state, &standing, &joining, known)?;
-        let Some(id) = known else { return Ok(Evaluation::Propose(Command::JoinMember(joining))) };
-        led.leader.ask_again(state, id, led.at.now);
+        ctx.leader.may_use_member_address(state, &raft_progress, &joining, known)?;
+        let Some(id) = known else { return Ok(RequestStep::Propose(Command::JoinMember(joining))) };
+        ctx.leader.retry_join(state, id, ctx.at.now);
         let member = |member: &PlacementMember| wire::MemberStatus {
             id: member.id.0,
             name: member.name.clone(),
             address: member.address.clone(),
-            leader: member.id == led.local.me.id,
+            leader: member.id == ctx.local.me.id,
             healthy: true,
             learner: !member.votes(),
         };
-        Ok(Evaluation::Answer(wire::JoinPlacementResponse {
-            cluster_id: led.cluster_id(),
+        Ok(RequestStep::Response(wire::JoinPlacementResponse {
+            cluster_id: ctx.cluster_id(),
             member_id: id.0,
-            fingerprint: led.local.fingerprint,
-            members: led.local.members(state).map(member).collect(),
-            as_of: led.local.view.committed().0,
+            fingerprint: ctx.local.fingerprint,
+            members: ctx.local.members(state).map(member).collect(),
+            as_of: ctx.local.view.committed().0,
         }))
     }
 
     fn applied(
         &mut self,
-        answer: &CommandOutcome,
-        led: &mut Leading<'_>,
-    ) -> EvaluationResult<Self> {
-        if let CommandOutcome::MemberJoined(id) = answer {
+        response: &CommandOutcome,
+        ctx: &mut LeaderContext<'_>,
+    ) -> RequestResult<Self> {
+        if let CommandOutcome::MemberJoined(id) = response {
             tracing::info!(member = id.0, "asked to join the placement group");
         }
-        self.answer(led)
+        self.response(ctx)
     }
 
     /// Returns the address at which this follower knows the requester, for use without a leader.
-    fn not_led(&mut self, not_led: NotLed<'_>) -> EvaluationResult<Self> {
-        let NotLed { member, state, refusal, .. } = not_led;
-        state.is_for_us(self.cluster_id)?;
+    fn on_not_leader(&mut self, not_led: NotLeaderContext<'_>) -> RequestResult<Self> {
+        let NotLeaderContext { member, state, refusal, .. } = not_led;
+        state.check_cluster_id(self.cluster_id)?;
         // The address is empty if the member is unknown here or was removed.
         let id = NodeId(self.member_id);
         let is_out = state.candidates().get(&id).is_some_and(|candidate| candidate.left);
@@ -90,20 +90,27 @@ impl LeaderRequest for wire::JoinPlacementRequest {
     }
 }
 
-impl Leading<'_> {
+impl LeaderContext<'_> {
     /// Applies an action to a placement member exactly once, and completes when it is replicated.
-    pub(super) fn change_own(
+    pub(super) fn change_placement_member(
         &mut self,
         node: NodeId,
         action: MemberAction,
         force: bool,
-    ) -> Result<Evaluation<()>, PlacementRefusal> {
-        if self.begun.is_none() {
-            let standing = self.standing();
-            self.leader.change_own(self.state, &standing, node, action, force, self.at.now)?;
-            *self.begun = Some(OWN.0);
+    ) -> Result<RequestStep<()>, PlacementRefusal> {
+        if self.started_id.is_none() {
+            let raft_progress = self.raft_progress();
+            self.leader.change_placement_member(
+                self.state,
+                &raft_progress,
+                node,
+                action,
+                force,
+                self.at.now,
+            )?;
+            *self.started_id = Some(PLACEMENT_GROUP.0);
         }
-        Ok(self.once(self.leader.members().is_durable(OWN, self.state)))
+        Ok(self.when_durable(self.leader.members().is_durable(PLACEMENT_GROUP, self.state)))
     }
 }
 
@@ -113,7 +120,7 @@ impl Leading<'_> {
 pub struct TransferPlacementLeader {
     /// The target; `None` for any voter.
     pub to: Option<NodeId>,
-    offered: Vec<NodeId>,
+    tried: Vec<NodeId>,
     /// The deadline of the last attempt, measured from the request's arrival.
     until: Duration,
 }
@@ -125,14 +132,14 @@ impl TransferPlacementLeader {
     }
 
     /// Returns the transfer targets to try, best first.
-    fn candidates(&self, led: &Leading<'_>) -> Result<Vec<NodeId>, PlacementRefusal> {
-        let refuse = |kind, words: String| Err(PlacementRefusal::new(kind, words));
-        let members = led.local.members(led.state);
+    fn candidates(&self, ctx: &LeaderContext<'_>) -> Result<Vec<NodeId>, PlacementRefusal> {
+        let refuse = |kind, message: String| Err(PlacementRefusal::new(kind, message));
+        let members = ctx.local.members(ctx.state);
         let voters = members.clone().filter(|member| member.votes()).map(|member| member.id);
         let Some(to) = self.to else {
-            let heard = led.standing().others;
+            let heard = ctx.raft_progress().others;
             let is_silent = |id| heard.iter().any(|it| it.member == id && it.silent_ms > 0);
-            let others: Vec<NodeId> = voters.filter(|id| *id != led.local.me.id).collect();
+            let others: Vec<NodeId> = voters.filter(|id| *id != ctx.local.me.id).collect();
             let up: Vec<NodeId> = others.iter().copied().filter(|id| !is_silent(*id)).collect();
             return match (others.is_empty(), up.is_empty()) {
                 (true, _) => refuse(
@@ -150,51 +157,54 @@ impl TransferPlacementLeader {
             return Ok(vec![to]);
         }
         if members.clone().any(|member| member.id == to) {
-            let words = format!("placement-{} is a learner, which cannot lead; name a voter", to.0);
-            return refuse(RefusalKind::FailedPrecondition, words);
+            let message =
+                format!("placement-{} is a learner, which cannot lead; name a voter", to.0);
+            return refuse(RefusalKind::FailedPrecondition, message);
         }
         let list: Vec<String> =
             members.map(|member| format!("{}={}", member.id.0, member.address)).collect();
         let list = list.join(",");
-        let words =
+        let message =
             format!("{} is not a member of the placement group; its members are {list}", to.0);
-        refuse(RefusalKind::NotFound, words)
+        refuse(RefusalKind::NotFound, message)
     }
 }
 
 impl LeaderRequest for TransferPlacementLeader {
-    type Answer = NodeId;
+    type Response = NodeId;
 
-    fn answer(&mut self, led: &mut Leading<'_>) -> EvaluationResult<Self> {
-        if self.to == Some(led.local.me.id) {
-            return Ok(Evaluation::Answer(led.local.me.id));
+    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+        if self.to == Some(ctx.local.me.id) {
+            return Ok(RequestStep::Response(ctx.local.me.id));
         }
-        if led.waited < self.until {
-            return Ok(Evaluation::Wait(LOOK));
+        if ctx.waited < self.until {
+            return Ok(RequestStep::Wait(POLL_INTERVAL));
         }
-        let next = self.candidates(led)?.into_iter().find(|id| !self.offered.contains(id));
+        let next = self.candidates(ctx)?.into_iter().find(|id| !self.tried.contains(id));
         let Some(next) = next else {
-            let words = "no other member took over in time; are they up?";
-            return Err(PlacementRefusal::new(RefusalKind::DeadlineExceeded, words));
+            let message = "no other member took over in time; are they up?";
+            return Err(PlacementRefusal::new(RefusalKind::DeadlineExceeded, message));
         };
-        self.offered.push(next);
-        self.until = led.waited + OFFER;
-        led.work.effects.push(DriverEffect::TransferLeader(next));
-        Ok(Evaluation::Wait(LOOK))
+        self.tried.push(next);
+        self.until = ctx.waited + TRANSFER_TIMEOUT;
+        ctx.work.effects.push(DriverEffect::TransferLeader(next));
+        Ok(RequestStep::Wait(POLL_INTERVAL))
     }
 
     /// Losing leadership after an attempt means that the transfer succeeded.
-    fn not_led(&mut self, not_led: NotLed<'_>) -> EvaluationResult<Self> {
+    fn on_not_leader(&mut self, not_led: NotLeaderContext<'_>) -> RequestResult<Self> {
         match not_led.member.leader(not_led.state) {
-            _ if self.offered.is_empty() => Err(not_led.refusal),
-            Some(leader) => Ok(Evaluation::Answer(leader.id)),
-            None if not_led.waited < self.until + REPLICATED => Ok(Evaluation::Wait(LOOK)),
+            _ if self.tried.is_empty() => Err(not_led.refusal),
+            Some(leader) => Ok(RequestStep::Response(leader.id)),
+            None if not_led.waited < self.until + REPLICATION_TIMEOUT => {
+                Ok(RequestStep::Wait(POLL_INTERVAL))
+            }
             None => Err(not_led.refusal),
         }
     }
 
     /// A transfer attempted by a deposed leader is harmless.
-    fn needs_proof(&self) -> bool {
+    fn needs_leader_check(&self) -> bool {
         false
     }
 }

@@ -10,83 +10,85 @@ use quorate_proto::wire::placement::{
 use quorate_wire::keyspacepb::{self, KeyspaceMeta, KeyspaceState};
 use quorate_wire::pdpb;
 
-use super::EvaluationResult;
-use super::audit::AdminAct;
+use super::RequestResult;
+use super::audit::AdminAction;
 use super::routes::error;
 use crate::core::command::{Command, CommandOutcome};
-use crate::core::driver::{Evaluation, LeaderRequest, Leading, PlacementRefusal, RefusalKind};
+use crate::core::driver::{
+    LeaderContext, LeaderRequest, PlacementRefusal, RefusalKind, RequestStep,
+};
 
 impl LeaderRequest for keyspacepb::LoadKeyspaceRequest {
-    type Answer = keyspacepb::LoadKeyspaceResponse;
+    type Response = keyspacepb::LoadKeyspaceResponse;
 
-    fn answer(&mut self, led: &mut Leading<'_>) -> EvaluationResult<Self> {
+    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         let name = bounded(&self.name);
         // The Go and Rust clients do not check the state, so only an error keeps them out.
-        let found = match led.state.keyspaces().named(&self.name) {
+        let found = match ctx.state.keyspaces().named(&self.name) {
             Some(entry) if entry.state() == State::Enabled => Ok(meta(entry)),
             Some(_) => Err(format!("keyspace {name:?} is being removed")),
             None => Err(format!("keyspace {name:?} does not exist; see `quorate keyspace list`")),
         };
-        let (header, keyspace) = match (led.refuse(self.header.as_ref()), found) {
+        let (header, keyspace) = match (ctx.check_header(self.header.as_ref()), found) {
             (Some(refused), _) => (Some(refused), None),
-            (None, Err(reason)) => (Some(error(led.state, pdpb::ErrorType::Unknown, reason)), None),
-            (None, Ok(keyspace)) => (led.header(), Some(keyspace)),
+            (None, Err(reason)) => (Some(error(ctx.state, pdpb::ErrorType::Unknown, reason)), None),
+            (None, Ok(keyspace)) => (ctx.header(), Some(keyspace)),
         };
-        Ok(Evaluation::Answer(Self::Answer { header, keyspace }))
+        Ok(RequestStep::Response(Self::Response { header, keyspace }))
     }
 }
 
 impl LeaderRequest for keyspacepb::GetAllKeyspacesRequest {
-    type Answer = keyspacepb::GetAllKeyspacesResponse;
+    type Response = keyspacepb::GetAllKeyspacesResponse;
 
-    fn answer(&mut self, led: &mut Leading<'_>) -> EvaluationResult<Self> {
-        if let Some(refused) = led.refuse(self.header.as_ref()) {
-            return Ok(Evaluation::Answer(Self::Answer {
+    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+        if let Some(refused) = ctx.check_header(self.header.as_ref()) {
+            return Ok(RequestStep::Response(Self::Response {
                 header: Some(refused),
                 keyspaces: Vec::new(),
             }));
         }
         let limit = if self.limit == 0 { usize::MAX } else { self.limit as usize };
-        let entries = led.state.keyspaces().starting_at(self.start_id);
+        let entries = ctx.state.keyspaces().starting_at(self.start_id);
         let existing = entries.filter(|entry| entry.state() != State::Removed);
         let keyspaces = existing.take(limit).map(meta).collect();
-        Ok(Evaluation::Answer(Self::Answer { header: led.header(), keyspaces }))
+        Ok(RequestStep::Response(Self::Response { header: ctx.header(), keyspaces }))
     }
 }
 
 impl LeaderRequest for ListKeyspacesRequest {
-    type Answer = ListKeyspacesResponse;
+    type Response = ListKeyspacesResponse;
 
-    fn answer(&mut self, led: &mut Leading<'_>) -> EvaluationResult<Self> {
-        let keyspaces = led.state.keyspaces().starting_at(0).cloned().collect();
-        Ok(Evaluation::Answer(ListKeyspacesResponse { keyspaces }))
+    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+        let keyspaces = ctx.state.keyspaces().starting_at(0).cloned().collect();
+        Ok(RequestStep::Response(ListKeyspacesResponse { keyspaces }))
     }
 }
 
 impl LeaderRequest for KeyspaceChange {
-    type Answer = KeyspaceChangeResponse;
+    type Response = KeyspaceChangeResponse;
 
-    fn answer(&mut self, led: &mut Leading<'_>) -> EvaluationResult<Self> {
+    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         let refusal = |reason| PlacementRefusal::new(RefusalKind::FailedPrecondition, reason);
-        if led.state.cluster().is_none_or(|cluster| cluster.version < KEYSPACES_SINCE) {
+        if ctx.state.cluster().is_none_or(|cluster| cluster.version < KEYSPACES_SINCE) {
             return Err(refusal(format!(
                 "keyspaces need cluster_version {KEYSPACES_SINCE}: finish the upgrade first"
             )));
         }
         // Keeps invalid changes out of the log. Applying the command checks again.
-        led.state.keyspaces().changed(self).map_err(refusal)?;
-        self.at_ms = led.clock_ms();
-        Ok(Evaluation::Propose(Command::ChangeKeyspace(self.clone())))
+        ctx.state.keyspaces().changed(self).map_err(refusal)?;
+        self.at_ms = ctx.clock_ms();
+        Ok(RequestStep::Propose(Command::ChangeKeyspace(self.clone())))
     }
 
-    fn applied(&mut self, _: &CommandOutcome, led: &mut Leading<'_>) -> EvaluationResult<Self> {
-        let keyspace = led.state.keyspaces().get(self.id).cloned();
-        Ok(Evaluation::Answer(KeyspaceChangeResponse { keyspace, behind_store_ids: Vec::new() }))
+    fn applied(&mut self, _: &CommandOutcome, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+        let keyspace = ctx.state.keyspaces().get(self.id).cloned();
+        Ok(RequestStep::Response(KeyspaceChangeResponse { keyspace, behind_store_ids: Vec::new() }))
     }
 }
 
-impl AdminAct for KeyspaceChange {
-    fn words(&self) -> String {
+impl AdminAction for KeyspaceChange {
+    fn description(&self) -> String {
         let verb = match self.state() {
             State::Enabled => "create",
             State::Removing => "remove",

@@ -1,18 +1,18 @@
 //! The leader's request handlers: for clients ([`routes`], [`time`]), stores ([`stores`]), other
-//! placement members ([`group`]) and administrators ([`regions`], `people`).
+//! placement members ([`group`]) and administrators ([`regions`], `admin`).
 //!
 //! Most request types are the protobuf messages themselves. Each implements
 //! [`LeaderRequest`](super::LeaderRequest) with all its logic; the shell's services only forward.
 
+mod admin;
 pub mod audit;
-pub mod borders;
 mod conditions;
 mod convert;
 mod deadlocks;
 mod explain;
 pub mod group;
+pub mod key_lookup;
 mod keyspaces;
-mod people;
 pub mod query;
 mod recovery;
 pub mod regions;
@@ -22,8 +22,8 @@ pub mod routes;
 mod safe_points;
 mod scatter;
 pub mod stores;
-pub mod time;
 mod traffic;
+pub mod tso;
 pub mod upgrade;
 
 use std::time::Duration;
@@ -32,23 +32,23 @@ use quorate_consensus::time::Instant;
 
 pub use self::explain::event;
 use super::refusal::PlacementRefusal;
-use super::{Evaluation, Leading};
+use super::{LeaderContext, RequestStep};
 use crate::core::leader::Leader;
-use crate::core::operators::Refused;
+use crate::core::operators::OperatorError;
 use crate::core::state::ClusterState;
 
 /// The result of evaluating a request.
-type EvaluationResult<R> =
-    Result<Evaluation<<R as super::LeaderRequest>::Answer>, PlacementRefusal>;
+type RequestResult<R> =
+    Result<RequestStep<<R as super::LeaderRequest>::Response>, PlacementRefusal>;
 
 /// The polling interval while waiting for replication.
-const GLANCE: Duration = Duration::from_millis(20);
+const REPLICATION_POLL: Duration = Duration::from_millis(20);
 /// How long a response waits for replication.
-const REPLICATED: Duration = Duration::from_secs(3);
+const REPLICATION_TIMEOUT: Duration = Duration::from_secs(3);
 /// The polling interval while waiting for stores. A report that changes a route also wakes calls.
-const LOOK: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-impl Leading<'_> {
+impl LeaderContext<'_> {
     /// Returns the cluster id.
     fn cluster_id(&self) -> u64 {
         self.state.cluster().map_or(0, |cluster| cluster.id)
@@ -69,25 +69,25 @@ impl Leading<'_> {
     }
 
     /// Starts an operator exactly once, and completes when it is replicated or has ended.
-    fn operator(
+    fn start_operator(
         &mut self,
-        begin: impl FnOnce(&mut Leader, &ClusterState, Instant) -> Result<u64, Refused>,
-    ) -> Result<Evaluation<u64>, PlacementRefusal> {
-        let id = match *self.begun {
+        begin: impl FnOnce(&mut Leader, &ClusterState, Instant) -> Result<u64, OperatorError>,
+    ) -> Result<RequestStep<u64>, PlacementRefusal> {
+        let id = match *self.started_id {
             Some(id) => id,
-            None => *self.begun.insert(begin(self.leader, self.state, self.at.now)?),
+            None => *self.started_id.insert(begin(self.leader, self.state, self.at.now)?),
         };
         let is_durable = id == 0
             || self.state.operators().contains_key(&id)
             || self.leader.operator(id).is_none();
-        Ok(self.once(is_durable).map(|()| id))
+        Ok(self.when_durable(is_durable).map(|()| id))
     }
 
     /// Completes once a change is replicated, or after a timeout; the change continues either way.
-    fn once(&self, is_durable: bool) -> Evaluation<()> {
-        match is_durable || self.waited >= REPLICATED {
-            true => Evaluation::Answer(()),
-            false => Evaluation::Wait(GLANCE),
+    fn when_durable(&self, is_durable: bool) -> RequestStep<()> {
+        match is_durable || self.waited >= REPLICATION_TIMEOUT {
+            true => RequestStep::Response(()),
+            false => RequestStep::Wait(REPLICATION_POLL),
         }
     }
 }

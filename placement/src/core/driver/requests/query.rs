@@ -11,10 +11,10 @@ use prost::Message as _;
 use quorate_proto::limits::MAX_ANSWER_BYTES;
 use quorate_wire::pdpb;
 
-use super::borders::Lookup;
+use super::key_lookup::Lookup;
 use super::routes::Previous;
-use super::{EvaluationResult, convert};
-use crate::core::driver::{Evaluation, LeaderRequest, Leading, PlacementRefusal, RefusalKind};
+use super::{RequestResult, convert};
+use crate::core::driver::{RequestStep, LeaderRequest, LeaderContext, PlacementRefusal, RefusalKind};
 use crate::core::tree::RegionStatus;
 
 /// Maximum number of keys and ids in one request. The Go client sends at most 10,000.
@@ -30,20 +30,20 @@ pub struct QueriedRegions {
 }
 
 impl LeaderRequest for Lookup<pdpb::QueryRegionRequest> {
-    type Answer = QueriedRegions;
+    type Response = QueriedRegions;
 
-    fn answer(&mut self, led: &mut Leading<'_>) -> EvaluationResult<Self> {
+    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         let (query, form) = (&self.request, self.form);
         let count = query.keys.len() + query.prev_keys.len() + query.ids.len();
         if count > MAX_LOOKUPS {
-            let words =
+            let message =
                 format!("a query may contain at most {MAX_LOOKUPS} keys and ids, not {count}");
-            return Err(PlacementRefusal::new(RefusalKind::InvalidArgument, words));
+            return Err(PlacementRefusal::new(RefusalKind::InvalidArgument, message));
         }
-        if let header @ Some(_) = led.refuse_regions(query.header.as_ref()) {
-            return Ok(Evaluation::Answer(QueriedRegions { header, ..Default::default() }));
+        if let header @ Some(_) = ctx.check_region_request(query.header.as_ref()) {
+            return Ok(RequestStep::Response(QueriedRegions { header, ..Default::default() }));
         }
-        let tree = led.leader.tree();
+        let tree = ctx.leader.tree();
         let mut regions = BTreeMap::new();
         let mut list = |found: Option<Arc<RegionStatus>>| {
             let Some(info) = found else { return 0 };
@@ -59,14 +59,14 @@ impl LeaderRequest for Lookup<pdpb::QueryRegionRequest> {
         for id in &query.ids {
             list(self.find_by_id(tree, *id));
         }
-        let header = led.header();
-        Ok(Evaluation::Answer(QueriedRegions { header, key_ids, prev_key_ids, regions }))
+        let header = ctx.header();
+        Ok(RequestStep::Response(QueriedRegions { header, key_ids, prev_key_ids, regions }))
     }
 }
 
 impl From<QueriedRegions> for pdpb::QueryRegionResponse {
     fn from(found: QueriedRegions) -> Self {
-        let regions = found.regions.iter().map(|(id, info)| (*id, convert::listed(info)));
+        let regions = found.regions.iter().map(|(id, info)| (*id, convert::scanned_region(info)));
         let response = Self {
             header: found.header,
             key_id_map: found.key_ids,

@@ -3,31 +3,35 @@
 use quorate_proto::StoreId;
 use quorate_proto::wire::recovery as wire;
 
-use super::{EvaluationResult, convert};
+use super::{RequestResult, convert};
 use crate::core::command::{Command, MAX_IDS, PLANS_SINCE};
-use crate::core::driver::{Evaluation, LeaderRequest, Leading, PlacementRefusal, RefusalKind};
+use crate::core::driver::{
+    LeaderContext, LeaderRequest, PlacementRefusal, RefusalKind, RequestStep,
+};
 use crate::core::events::Severity;
 use crate::core::ids::IDS_PER_ALLOCATION;
-use crate::core::state::StoreLife;
+use crate::core::state::PersistedStoreState;
 
 /// Maximum number of ranges with their own event. More would evict the warnings about the failure.
-const ANNOUNCED: usize = 100;
+const MAX_RANGE_EVENTS: usize = 100;
 const DONE: &str = "recovery-done";
 
-impl Leading<'_> {
+impl LeaderContext<'_> {
     fn check_lost(&self, lost: &[u64]) -> Result<(), PlacementRefusal> {
         if self.state.cluster().is_some_and(|cluster| cluster.version < PLANS_SINCE) {
-            let words = format!("first run `quorate settings set cluster_version={PLANS_SINCE}`");
-            return Err(PlacementRefusal::new(RefusalKind::FailedPrecondition, words));
+            let message = format!("first run `quorate settings set cluster_version={PLANS_SINCE}`");
+            return Err(PlacementRefusal::new(RefusalKind::FailedPrecondition, message));
         }
         for id in lost.iter().copied().map(StoreId) {
             let Some(store) = self.state.stores().get(&id) else {
-                let words = format!("there is no store {id}: see `quorate store list`");
-                return Err(PlacementRefusal::new(RefusalKind::NotFound, words));
+                let message = format!("there is no store {id}: see `quorate store list`");
+                return Err(PlacementRefusal::new(RefusalKind::NotFound, message));
             };
-            if store.life != StoreLife::Left && self.leader.stores().is_alive(id, self.at.now) {
-                let words = format!("{id} is alive: name only stores that are permanently lost");
-                return Err(PlacementRefusal::new(RefusalKind::FailedPrecondition, words));
+            if store.persisted_state != PersistedStoreState::Left
+                && self.leader.stores().is_alive(id, self.at.now)
+            {
+                let message = format!("{id} is alive: name only stores that are permanently lost");
+                return Err(PlacementRefusal::new(RefusalKind::FailedPrecondition, message));
             }
         }
         Ok(())
@@ -35,80 +39,85 @@ impl Leading<'_> {
 }
 
 impl LeaderRequest for wire::PrepareRequest {
-    type Answer = wire::PrepareResponse;
+    type Response = wire::PrepareResponse;
 
-    fn answer(&mut self, led: &mut Leading<'_>) -> EvaluationResult<Self> {
-        led.check_lost(&self.lost)?;
-        if led.state.initial_regions().is_none() {
-            let words = "the cluster has no regions yet: there is nothing to recover";
-            return Err(PlacementRefusal::new(RefusalKind::FailedPrecondition, words));
+    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+        ctx.check_lost(&self.lost)?;
+        if ctx.state.initial_regions().is_none() {
+            let message = "the cluster has no regions yet: there is nothing to recover";
+            return Err(PlacementRefusal::new(RefusalKind::FailedPrecondition, message));
         }
         if self.ids > MAX_IDS {
-            let words = format!("at most {MAX_IDS} ids can be allocated at once");
-            return Err(PlacementRefusal::new(RefusalKind::InvalidArgument, words));
+            let message = format!("at most {MAX_IDS} ids can be allocated at once");
+            return Err(PlacementRefusal::new(RefusalKind::InvalidArgument, message));
         }
-        let Some(first_id) = led.ids.take(self.ids) else {
+        let Some(first_id) = ctx.ids.take(self.ids) else {
             let count = self.ids.max(IDS_PER_ALLOCATION);
-            return Ok(Evaluation::Propose(Command::AllocateIds { count }));
+            return Ok(RequestStep::Propose(Command::AllocateIds { count }));
         };
-        let (cluster_id, time_ms) = (led.cluster_id(), led.clock_ms());
-        let mut answer = Self::Answer { cluster_id, time_ms, first_id, ..Default::default() };
-        answer.routes.extend(led.leader.tree().iter().map(|info| wire::KnownRoute {
+        let (cluster_id, time_ms) = (ctx.cluster_id(), ctx.clock_ms());
+        let mut response = Self::Response { cluster_id, time_ms, first_id, ..Default::default() };
+        response.routes.extend(ctx.leader.tree().iter().map(|info| wire::KnownRoute {
             region: Some((&info.region).into()),
             last_index: info.last_index.max(info.stats.commit).0,
         }));
-        for store in led.state.stores().values() {
-            let is_dead = matches!(store.life, StoreLife::Leaving { dead: true, .. });
+        for store in ctx.state.stores().values() {
+            let is_dead =
+                matches!(store.persisted_state, PersistedStoreState::Leaving { dead: true, .. });
             if is_dead || self.lost.contains(&store.id.0) {
-                answer.lost.push(convert::store(store));
-            } else if store.life != StoreLife::Left {
-                answer.survivors.push(convert::store(store));
+                response.lost.push(convert::store(store));
+            } else if store.persisted_state != PersistedStoreState::Left {
+                response.survivors.push(convert::store(store));
             }
         }
-        Ok(Evaluation::Answer(answer))
+        Ok(RequestStep::Response(response))
     }
 }
 
 /// Marks the lost stores as removed at once, even if regions still list them, because only that
 /// state is irreversible.
 impl LeaderRequest for wire::FenceRequest {
-    type Answer = wire::RecoveryDone;
+    type Response = wire::RecoveryDone;
 
-    fn answer(&mut self, led: &mut Leading<'_>) -> EvaluationResult<Self> {
-        led.check_cluster(self.cluster_id)?;
-        led.check_lost(&self.lost)?;
-        for store in led.state.stores().values().filter(|store| self.lost.contains(&store.id.0)) {
-            let life = match store.life {
-                StoreLife::Joining | StoreLife::Active => {
-                    StoreLife::Leaving { dead: true, to: None }
+    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+        ctx.check_cluster(self.cluster_id)?;
+        ctx.check_lost(&self.lost)?;
+        for store in ctx.state.stores().values().filter(|store| self.lost.contains(&store.id.0)) {
+            let persisted_state = match store.persisted_state {
+                PersistedStoreState::Joining | PersistedStoreState::Active => {
+                    PersistedStoreState::Leaving { dead: true, to: None }
                 }
-                StoreLife::Leaving { .. } => StoreLife::Left,
-                StoreLife::Left => continue,
+                PersistedStoreState::Leaving { .. } => PersistedStoreState::Left,
+                PersistedStoreState::Left => continue,
             };
-            return Ok(Evaluation::Propose(Command::ChangeStore { store: store.id, life }));
+            return Ok(RequestStep::Propose(Command::ChangeStore {
+                store: store.id,
+                persisted_state,
+            }));
         }
-        Ok(Evaluation::Answer(wire::RecoveryDone {}))
+        Ok(RequestStep::Response(wire::RecoveryDone {}))
     }
 }
 
 impl LeaderRequest for wire::AnnounceRequest {
-    type Answer = wire::RecoveryDone;
+    type Response = wire::RecoveryDone;
 
-    fn answer(&mut self, led: &mut Leading<'_>) -> EvaluationResult<Self> {
+    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         let Some(first) = self.ranges.first().map(wire::RecoveredRange::region_id) else {
-            return Ok(Evaluation::Answer(wire::RecoveryDone {}));
+            return Ok(RequestStep::Response(wire::RecoveryDone {}));
         };
-        let events = led.state.events().after(0, 0);
-        let is_told = events.iter().any(|it| it.news.kind == DONE && it.news.region == first);
-        if !is_told && led.begun.replace(0).is_none() {
-            let at_ms = led.leader.time_ms(led.at.now);
-            for range in self.ranges.iter().take(ANNOUNCED) {
+        let events = ctx.state.events().after(0, 0);
+        let is_recorded =
+            events.iter().any(|it| it.content.kind == DONE && it.content.region == first);
+        if !is_recorded && ctx.started_id.replace(0).is_none() {
+            let at_ms = ctx.leader.time_ms(ctx.at.now);
+            for range in self.ranges.iter().take(MAX_RANGE_EVENTS) {
                 let (id, keys, store) = (range.region_id(), range.keys(), range.store());
                 let with = range.survivor.as_ref().map_or("empty".to_owned(), |from| {
                     format!("with the data of {} up to entry {}", from.region_id(), from.last_index)
                 });
                 let text = format!("{id} {keys} begins on {store}, {with}");
-                led.leader.tell(Severity::Warning, "region-recovered", text, id, at_ms);
+                ctx.leader.emit(Severity::Warning, "region-recovered", text, id, at_ms);
             }
             let empty = self.ranges.iter().filter(|range| range.survivor.is_none()).count();
             let text = format!(
@@ -116,8 +125,8 @@ impl LeaderRequest for wire::AnnounceRequest {
                 self.ranges[0].store(),
                 self.ranges.len()
             );
-            led.leader.tell(Severity::Critical, DONE, text, first, at_ms);
+            ctx.leader.emit(Severity::Critical, DONE, text, first, at_ms);
         }
-        Ok(led.once(is_told).map(|()| wire::RecoveryDone {}))
+        Ok(ctx.when_durable(is_recorded).map(|()| wire::RecoveryDone {}))
     }
 }

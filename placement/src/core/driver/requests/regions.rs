@@ -3,13 +3,15 @@
 use quorate_proto::wire::placement as wire;
 use quorate_proto::{NodeId, Region, RegionId, StoreId};
 
-use super::EvaluationResult;
+use super::RequestResult;
 use super::group::action;
-use super::{LOOK, explain};
-use crate::core::driver::{Evaluation, LeaderRequest, Leading, PlacementRefusal, RefusalKind};
-use crate::core::leader::{MemberAction, OWN};
+use super::{POLL_INTERVAL, explain};
+use crate::core::driver::{
+    LeaderContext, LeaderRequest, PlacementRefusal, RefusalKind, RequestStep,
+};
+use crate::core::leader::{MemberAction, PLACEMENT_GROUP};
 use crate::core::lifecycle::{MemberChange, ReplicaRole};
-use crate::core::operators::{SPLIT_DEADLINE, TRANSFER_DEADLINE};
+use crate::core::operators::{SPLIT_TIMEOUT, TRANSFER_TIMEOUT};
 use crate::core::split::{self, SplitRefusal};
 
 pub(super) fn region_of(id: u64) -> Result<RegionId, PlacementRefusal> {
@@ -36,42 +38,48 @@ impl From<wire::SplitRegionRequest> for SplitRegions {
 
 impl SplitRegions {
     /// Starts the missing splits. Returns the regions that start at the keys, once all exist.
-    fn at_keys(&self, led: &mut Leading<'_>) -> Result<Option<Vec<Region>>, PlacementRefusal> {
+    fn at_keys(
+        &self,
+        ctx: &mut LeaderContext<'_>,
+    ) -> Result<Option<Vec<Region>>, PlacementRefusal> {
         let wanted = split::check_keys(&self.request.keys)?;
-        let drafts = split::plan(led.leader.tree(), &wanted)?;
-        if drafts.is_empty() {
-            let regions = wanted.iter().filter_map(|key| led.leader.tree().find(key));
+        let candidates = split::plan(ctx.leader.tree(), &wanted)?;
+        if candidates.is_empty() {
+            let regions = wanted.iter().filter_map(|key| ctx.leader.tree().find(key));
             return Ok(Some(regions.map(|info| info.region.clone()).collect()));
         }
-        for draft in drafts {
+        for candidate in candidates {
             // A busy region is retried at the next evaluation.
-            let _ = led.leader.split(draft, led.at.now);
+            let _ = ctx.leader.split(candidate, ctx.at.now);
         }
         Ok(None)
     }
 
     /// Starts the split in half. Returns the resulting regions once they are reported.
-    fn in_half(&mut self, led: &mut Leading<'_>) -> Result<Option<Vec<Region>>, PlacementRefusal> {
+    fn in_half(
+        &mut self,
+        ctx: &mut LeaderContext<'_>,
+    ) -> Result<Option<Vec<Region>>, PlacementRefusal> {
         let region = RegionId(self.request.region_id);
         let Some((whole, operator)) = &self.whole else {
-            let draft = split::halve(led.leader.tree(), region)?;
-            let known = led.leader.tree().get(region).ok_or(SplitRefusal::UnknownRegion(region))?;
+            let candidate = split::halve(ctx.leader.tree(), region)?;
+            let known = ctx.leader.tree().get(region).ok_or(SplitRefusal::UnknownRegion(region))?;
             let whole = known.region.clone();
-            let begun = led.leader.operators().of(region).filter(|it| it.goal == draft.goal);
+            let begun = ctx.leader.operators().of(region).filter(|it| it.goal == candidate.goal);
             let operator = match begun.map(|operator| operator.id) {
                 Some(operator) => operator,
-                None => led.leader.split(draft, led.at.now)?,
+                None => ctx.leader.split(candidate, ctx.at.now)?,
             };
             self.whole = Some((whole, operator));
             return Ok(None);
         };
         // A store that finds no split key refuses at once, so fail without waiting.
-        let ended = led.leader.operators().ended().rev().find(|it| it.operator.id == *operator);
+        let ended = ctx.leader.operators().ended().rev().find(|it| it.operator.id == *operator);
         if let Some(ended) = ended.filter(|it| it.end.is_failure()) {
-            let words = format!("{region} was not split in half ({})", ended.end);
-            return Err(PlacementRefusal::new(RefusalKind::FailedPrecondition, words));
+            let message = format!("{region} was not split in half ({})", ended.end);
+            return Err(PlacementRefusal::new(RefusalKind::FailedPrecondition, message));
         }
-        let tree = led.leader.tree();
+        let tree = ctx.leader.tree();
         let version = tree.get(region).map(|info| info.region.epoch.version);
         let parts = tree.overlapping(&whole.range).map(|info| info.region.clone());
         let parts: Vec<Region> = parts.collect();
@@ -81,19 +89,19 @@ impl SplitRegions {
 }
 
 impl LeaderRequest for SplitRegions {
-    type Answer = wire::SplitRegionResponse;
+    type Response = wire::SplitRegionResponse;
 
-    fn answer(&mut self, led: &mut Leading<'_>) -> EvaluationResult<Self> {
+    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         let regions = match self.request.keys.is_empty() && self.request.region_id != 0 {
-            true => self.in_half(led)?,
-            false => self.at_keys(led)?,
+            true => self.in_half(ctx)?,
+            false => self.at_keys(ctx)?,
         };
         match regions {
             Some(regions) => {
                 let regions = regions.iter().map(Into::into).collect();
-                Ok(Evaluation::Answer(wire::SplitRegionResponse { regions }))
+                Ok(RequestStep::Response(wire::SplitRegionResponse { regions }))
             }
-            None if led.waited < SPLIT_DEADLINE => Ok(Evaluation::Wait(LOOK)),
+            None if ctx.waited < SPLIT_TIMEOUT => Ok(RequestStep::Wait(POLL_INTERVAL)),
             None => Err(PlacementRefusal::new(
                 RefusalKind::DeadlineExceeded,
                 "not all of the splits were reported in time; those that started may still \
@@ -119,39 +127,38 @@ impl From<wire::TransferLeaderRequest> for TransferRegionLeader {
 }
 
 impl LeaderRequest for TransferRegionLeader {
-    type Answer = wire::TransferLeaderResponse;
+    type Response = wire::TransferLeaderResponse;
 
-    fn answer(&mut self, led: &mut Leading<'_>) -> EvaluationResult<Self> {
+    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         let (region, to) = (self.region, self.to);
-        let leads =
-            led.leader.tree().get(region).is_some_and(|info| {
-                info.leader.is_some_and(|leader| leader.store == to) && info.led
-            });
+        let leads = ctx.leader.tree().get(region).is_some_and(|info| {
+            info.leader.is_some_and(|leader| leader.store == to) && info.leader_reported
+        });
         if leads {
-            return Ok(Evaluation::Answer(wire::TransferLeaderResponse {}));
+            return Ok(RequestStep::Response(wire::TransferLeaderResponse {}));
         }
         if !self.begun {
-            led.leader.transfer(region, to, led.at.now)?;
+            ctx.leader.transfer(region, to, ctx.at.now)?;
             self.begun = true;
         }
-        if led.leader.operators().of(region).is_none() {
-            let words = format!(
+        if ctx.leader.operators().of(region).is_none() {
+            let message = format!(
                 "{region} changed meanwhile, and {to} does not lead it; check it and try again"
             );
-            return Err(PlacementRefusal::new(RefusalKind::Overtaken, words));
+            return Err(PlacementRefusal::new(RefusalKind::Superseded, message));
         }
-        if led.waited >= TRANSFER_DEADLINE + LOOK {
-            let words = format!("{to} was not seen leading {region} in time");
-            return Err(PlacementRefusal::new(RefusalKind::DeadlineExceeded, words));
+        if ctx.waited >= TRANSFER_TIMEOUT + POLL_INTERVAL {
+            let message = format!("{to} was not seen leading {region} in time");
+            return Err(PlacementRefusal::new(RefusalKind::DeadlineExceeded, message));
         }
-        Ok(Evaluation::Wait(LOOK))
+        Ok(RequestStep::Wait(POLL_INTERVAL))
     }
 }
 
 impl LeaderRequest for wire::ChangeReplicaRequest {
-    type Answer = wire::ChangeReplicaResponse;
+    type Response = wire::ChangeReplicaResponse;
 
-    fn answer(&mut self, led: &mut Leading<'_>) -> EvaluationResult<Self> {
+    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         let region = region_of(self.region_id)?;
         let role = match self.analytics {
             true => ReplicaRole::Analytics,
@@ -159,14 +166,14 @@ impl LeaderRequest for wire::ChangeReplicaRequest {
         };
         let change = match (self.add_store_id, self.remove_store_id) {
             (0, 0) => {
-                let words = "name a store to add a replica on, one to remove it from, or both";
-                return Err(PlacementRefusal::new(RefusalKind::InvalidArgument, words));
+                let message = "name a store to add a replica on, one to remove it from, or both";
+                return Err(PlacementRefusal::new(RefusalKind::InvalidArgument, message));
             }
             (to, 0) => MemberChange::Add { to: NodeId(to), role },
             (0, from) => MemberChange::Remove { from: NodeId(from) },
             (to, from) => MemberChange::Move { from: NodeId(from), to: NodeId(to) },
         };
-        let begun = led.operator(|leader, state, now| {
+        let begun = ctx.start_operator(|leader, state, now| {
             leader.change_replica(state, region, change, false, now)
         });
         Ok(begun?.map(|operator_id| wire::ChangeReplicaResponse { operator_id }))
@@ -174,13 +181,13 @@ impl LeaderRequest for wire::ChangeReplicaRequest {
 }
 
 impl LeaderRequest for wire::MergeRegionRequest {
-    type Answer = wire::MergeRegionResponse;
+    type Response = wire::MergeRegionResponse;
 
-    fn answer(&mut self, led: &mut Leading<'_>) -> EvaluationResult<Self> {
+    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         let source = region_of(self.source_id)?;
         let into = (self.target_id != 0).then_some(RegionId(self.target_id));
         let target_id = &mut self.target_id;
-        let begun = led.operator(|leader, state, now| {
+        let begun = ctx.start_operator(|leader, state, now| {
             let (id, chosen) = leader.merge(state, source, into, now)?;
             // Remember the chosen target, so that a re-evaluation returns the same one.
             *target_id = chosen.0;
@@ -192,32 +199,35 @@ impl LeaderRequest for wire::MergeRegionRequest {
 }
 
 impl LeaderRequest for wire::ChangeMemberRequest {
-    type Answer = wire::ChangeMemberResponse;
+    type Response = wire::ChangeMemberResponse;
 
-    fn answer(&mut self, led: &mut Leading<'_>) -> EvaluationResult<Self> {
+    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         let (region, store, force) = (RegionId(self.region_id), StoreId(self.node_id), self.force);
-        let (action, state, now) = (action(self), led.state, led.at.now);
+        let (action, state, now) = (action(self), ctx.state, ctx.at.now);
         if self.preview {
-            let partners = match (action, region) {
-                (MemberAction::Change(change), OWN) => {
-                    led.leader.own_partners(state, &led.standing(), &change, force, now)?
-                }
-                (MemberAction::Change(change), region) => {
-                    led.leader.partners(state, region, &change, force, now)?
-                }
-                (MemberAction::Hold | MemberAction::Release | MemberAction::Cancel, _) => {
-                    Vec::new()
-                }
-            };
+            let partners =
+                match (action, region) {
+                    (MemberAction::Change(change), PLACEMENT_GROUP) => ctx
+                        .leader
+                        .placement_partners(state, &ctx.raft_progress(), &change, force, now)?,
+                    (MemberAction::Change(change), region) => {
+                        ctx.leader.partners(state, region, &change, force, now)?
+                    }
+                    (MemberAction::Hold | MemberAction::Release | MemberAction::Cancel, _) => {
+                        Vec::new()
+                    }
+                };
             let partner_ids = partners.into_iter().map(NodeId::get).collect();
-            return Ok(Evaluation::Answer(wire::ChangeMemberResponse {
+            return Ok(RequestStep::Response(wire::ChangeMemberResponse {
                 operator_id: 0,
                 partner_ids,
             }));
         }
         let begun = match region {
-            OWN => led.change_own(store.into(), action, force)?.map(|()| 0),
-            region => led.operator(|leader, state, now| {
+            PLACEMENT_GROUP => {
+                ctx.change_placement_member(store.into(), action, force)?.map(|()| 0)
+            }
+            region => ctx.start_operator(|leader, state, now| {
                 leader.change_member(state, region, store, action, force, now)
             })?,
         };
@@ -227,36 +237,36 @@ impl LeaderRequest for wire::ChangeMemberRequest {
 }
 
 impl LeaderRequest for wire::CancelOperatorRequest {
-    type Answer = wire::CancelOperatorResponse;
+    type Response = wire::CancelOperatorResponse;
 
-    fn answer(&mut self, led: &mut Leading<'_>) -> EvaluationResult<Self> {
-        if led.begun.is_none() {
-            led.leader.cancel(self.operator_id, led.at.now)?;
-            *led.begun = Some(self.operator_id);
+    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+        if ctx.started_id.is_none() {
+            ctx.leader.cancel(self.operator_id, ctx.at.now)?;
+            *ctx.started_id = Some(self.operator_id);
         }
-        Ok(Evaluation::Answer(wire::CancelOperatorResponse {}))
+        Ok(RequestStep::Response(wire::CancelOperatorResponse {}))
     }
 }
 
 impl LeaderRequest for wire::OperatorsRequest {
-    type Answer = wire::OperatorsResponse;
+    type Response = wire::OperatorsResponse;
 
-    fn answer(&mut self, led: &mut Leading<'_>) -> EvaluationResult<Self> {
-        let operators = explain::operators(led.leader, self.operator_id, self.ended);
+    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+        let operators = explain::operators(ctx.leader, self.operator_id, self.ended);
         if self.operator_id != 0 && operators.is_empty() {
-            let words =
+            let message =
                 format!("operator {} is not running and has not ended recently", self.operator_id);
-            return Err(PlacementRefusal::new(RefusalKind::NotFound, words));
+            return Err(PlacementRefusal::new(RefusalKind::NotFound, message));
         }
-        Ok(Evaluation::Answer(wire::OperatorsResponse { operators }))
+        Ok(RequestStep::Response(wire::OperatorsResponse { operators }))
     }
 }
 
 impl LeaderRequest for wire::ExplainRegionRequest {
-    type Answer = wire::ExplainRegionResponse;
+    type Response = wire::ExplainRegionResponse;
 
-    fn answer(&mut self, led: &mut Leading<'_>) -> EvaluationResult<Self> {
+    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         let region = region_of(self.region_id)?;
-        Ok(Evaluation::Answer(explain::region(led.leader, led.state, region, led.at.now)?))
+        Ok(RequestStep::Response(explain::region(ctx.leader, ctx.state, region, ctx.at.now)?))
     }
 }

@@ -3,32 +3,36 @@
 use quorate_proto::limits::OPERATIONS_SINCE;
 use quorate_proto::wire::access::{RoleBindings, RoleChange, RolesRequest};
 
-use super::EvaluationResult;
+use super::RequestResult;
 use crate::core::command::{Command, CommandOutcome};
-use crate::core::driver::{Evaluation, LeaderRequest, Leading, PlacementRefusal, RefusalKind};
+use crate::core::driver::{
+    LeaderContext, LeaderRequest, PlacementRefusal, RefusalKind, RequestStep,
+};
 
 impl LeaderRequest for RolesRequest {
-    type Answer = RoleBindings;
+    type Response = RoleBindings;
 
-    fn answer(&mut self, led: &mut Leading<'_>) -> EvaluationResult<Self> {
-        Ok(Evaluation::Answer(led.state.roles().map(|it| it.as_ref().into()).unwrap_or_default()))
+    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+        Ok(RequestStep::Response(
+            ctx.state.roles().map(|it| it.as_ref().into()).unwrap_or_default(),
+        ))
     }
 }
 
 impl LeaderRequest for RoleChange {
-    type Answer = RoleBindings;
+    type Response = RoleBindings;
 
-    fn answer(&mut self, led: &mut Leading<'_>) -> EvaluationResult<Self> {
-        if led.state.cluster().is_none_or(|cluster| cluster.version < OPERATIONS_SINCE) {
-            let words =
+    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+        if ctx.state.cluster().is_none_or(|cluster| cluster.version < OPERATIONS_SINCE) {
+            let message =
                 format!("roles need cluster_version {OPERATIONS_SINCE}: finish the upgrade first");
-            return Err(PlacementRefusal::new(RefusalKind::FailedPrecondition, words));
+            return Err(PlacementRefusal::new(RefusalKind::FailedPrecondition, message));
         }
-        self.at_ms = led.clock_ms();
-        Ok(Evaluation::Propose(Command::ChangeRoles(self.clone())))
+        self.at_ms = ctx.clock_ms();
+        Ok(RequestStep::Propose(Command::ChangeRoles(self.clone())))
     }
 
-    fn applied(&mut self, _: &CommandOutcome, led: &mut Leading<'_>) -> EvaluationResult<Self> {
-        RolesRequest {}.answer(led)
+    fn applied(&mut self, _: &CommandOutcome, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+        RolesRequest {}.response(ctx)
     }
 }

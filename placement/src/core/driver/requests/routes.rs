@@ -8,14 +8,14 @@ use quorate_proto::limits::MAX_ANSWER_BYTES;
 use quorate_proto::{KeyRange, StoreId};
 use quorate_wire::pdpb;
 
-use super::EvaluationResult;
-use super::borders::{ByKey, Lookup};
+use super::RequestResult;
 use super::convert;
+use super::key_lookup::{ByKey, Lookup};
 use crate::core::driver::refusal::wrong_cluster;
 use crate::core::driver::{
-    Evaluation, LeaderRequest, Leading, PlacementDriver, PlacementRefusal, RefusalKind,
+    LeaderContext, LeaderRequest, PlacementDriver, PlacementRefusal, RefusalKind, RequestStep,
 };
-use crate::core::state::{ClusterState, StoreInfo, StoreLife};
+use crate::core::state::{ClusterState, PersistedStoreState, StoreInfo};
 use crate::core::tree::{RegionStatus, RegionTree, first_hole};
 
 /// Maximum number of regions that one scan returns.
@@ -38,11 +38,12 @@ fn header(state: &ClusterState) -> pdpb::ResponseHeader {
 }
 
 /// Returns an error header if the request is for another cluster.
-fn refuse(
+fn check_header(
     state: &ClusterState,
-    asked: Option<&pdpb::RequestHeader>,
+    requested: Option<&pdpb::RequestHeader>,
 ) -> Option<pdpb::ResponseHeader> {
-    let (theirs, ours) = (asked.map_or(0, |header| header.cluster_id), header(state).cluster_id);
+    let (theirs, ours) =
+        (requested.map_or(0, |header| header.cluster_id), header(state).cluster_id);
     let is_other = theirs != 0 && theirs != ours;
     is_other.then(|| error(state, pdpb::ErrorType::Unknown, wrong_cluster(theirs, ours)))
 }
@@ -54,11 +55,11 @@ impl PlacementDriver {
         request: &pdpb::GetMembersRequest,
         state: &ClusterState,
     ) -> pdpb::GetMembersResponse {
-        let refused = refuse(state, request.header.as_ref()).or_else(|| {
-            let words = "the placement group has not elected its first leader yet: a majority of its \
+        let refused = check_header(state, request.header.as_ref()).or_else(|| {
+            let message = "the placement group has not elected its first leader yet: a majority of its \
                          members must be up; try again";
             let waits = state.cluster().is_none();
-            waits.then(|| error(state, pdpb::ErrorType::NotBootstrapped, words.to_owned()))
+            waits.then(|| error(state, pdpb::ErrorType::NotBootstrapped, message.to_owned()))
         });
         let leader = self.leader(state).as_ref().map(convert::member);
         pdpb::GetMembersResponse {
@@ -70,49 +71,52 @@ impl PlacementDriver {
     }
 }
 
-impl Leading<'_> {
+impl LeaderContext<'_> {
     pub(super) fn header(&self) -> Option<pdpb::ResponseHeader> {
         Some(header(self.state))
     }
 
-    pub(super) fn refuse(
+    pub(super) fn check_header(
         &self,
-        asked: Option<&pdpb::RequestHeader>,
+        requested: Option<&pdpb::RequestHeader>,
     ) -> Option<pdpb::ResponseHeader> {
-        refuse(self.state, asked)
+        check_header(self.state, requested)
     }
 
     /// Returns an error header if the request is for another cluster or there are no regions yet.
-    pub(super) fn refuse_regions(
+    pub(super) fn check_region_request(
         &self,
-        asked: Option<&pdpb::RequestHeader>,
+        requested: Option<&pdpb::RequestHeader>,
     ) -> Option<pdpb::ResponseHeader> {
-        self.refuse(asked).or_else(|| {
+        self.check_header(requested).or_else(|| {
             let missing = self.state.missing_stores();
-            let words =
+            let message =
                 format!("the cluster has no regions yet: it waits for {missing} more stores");
             let waits = self.state.initial_regions().is_none();
-            waits.then(|| error(self.state, pdpb::ErrorType::NotBootstrapped, words))
+            waits.then(|| error(self.state, pdpb::ErrorType::NotBootstrapped, message))
         })
     }
 
     fn region(
         &self,
-        asked: Option<&pdpb::RequestHeader>,
+        requested: Option<&pdpb::RequestHeader>,
         found: Option<&Arc<RegionStatus>>,
-    ) -> Result<Evaluation<pdpb::GetRegionResponse>, PlacementRefusal> {
-        let refused = self.refuse_regions(asked);
+    ) -> Result<RequestStep<pdpb::GetRegionResponse>, PlacementRefusal> {
+        let refused = self.check_region_request(requested);
         let found = found.filter(|_| refused.is_none()).map(Arc::as_ref);
-        Ok(Evaluation::Answer(convert::found(refused.or_else(|| self.header()), found)))
+        Ok(RequestStep::Response(convert::region_response(
+            refused.or_else(|| self.header()),
+            found,
+        )))
     }
 }
 
 impl LeaderRequest for Lookup<pdpb::GetRegionRequest> {
-    type Answer = pdpb::GetRegionResponse;
+    type Response = pdpb::GetRegionResponse;
 
-    fn answer(&mut self, led: &mut Leading<'_>) -> EvaluationResult<Self> {
-        let found = self.find(led.leader.tree());
-        led.region(self.request.header.as_ref(), found.as_ref())
+    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+        let found = self.find(ctx.leader.tree());
+        ctx.region(self.request.header.as_ref(), found.as_ref())
     }
 }
 
@@ -127,11 +131,11 @@ impl ByKey for Previous {
 }
 
 impl LeaderRequest for Lookup<Previous> {
-    type Answer = pdpb::GetRegionResponse;
+    type Response = pdpb::GetRegionResponse;
 
-    fn answer(&mut self, led: &mut Leading<'_>) -> EvaluationResult<Self> {
-        let found = self.find_previous(led.leader.tree());
-        led.region(self.request.0.header.as_ref(), found.as_ref())
+    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+        let found = self.find_previous(ctx.leader.tree());
+        ctx.region(self.request.0.header.as_ref(), found.as_ref())
     }
 }
 
@@ -141,16 +145,16 @@ impl Lookup<Previous> {
         let before = |info: &&Arc<RegionStatus>| tree.before(&info.region.range.start);
         let nearest = tree.before(&self.request.0.region_key);
         // Skip regions that can hold none of the caller's keys.
-        std::iter::successors(nearest, before).find_map(|info| self.seen(info))
+        std::iter::successors(nearest, before).find_map(|info| self.visible(info))
     }
 }
 
 impl LeaderRequest for Lookup<pdpb::GetRegionByIdRequest> {
-    type Answer = pdpb::GetRegionResponse;
+    type Response = pdpb::GetRegionResponse;
 
-    fn answer(&mut self, led: &mut Leading<'_>) -> EvaluationResult<Self> {
-        let found = self.find_by_id(led.leader.tree(), self.request.region_id);
-        led.region(self.request.header.as_ref(), found.as_ref())
+    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+        let found = self.find_by_id(ctx.leader.tree(), self.request.region_id);
+        ctx.region(self.request.header.as_ref(), found.as_ref())
     }
 }
 
@@ -163,11 +167,11 @@ pub struct FoundRegions {
 
 impl FoundRegions {
     /// Returns the regions that fit into one response if each is encoded `times` times.
-    fn fitting(&self, times: usize) -> Vec<pdpb::Region> {
+    fn within_size_limit(&self, times: usize) -> Vec<pdpb::Region> {
         let mut bytes = 0;
         let mut listed = Vec::with_capacity(self.regions.len());
         for info in &self.regions {
-            let region = convert::listed(info);
+            let region = convert::scanned_region(info);
             bytes += region.encoded_len() * times + 16;
             if bytes > MAX_ANSWER_BYTES && !listed.is_empty() {
                 break;
@@ -181,7 +185,7 @@ impl FoundRegions {
 impl From<FoundRegions> for pdpb::ScanRegionsResponse {
     fn from(found: FoundRegions) -> Self {
         // The response lists every region twice.
-        let regions = found.fitting(2);
+        let regions = found.within_size_limit(2);
         Self {
             header: found.header,
             region_metas: regions.iter().filter_map(|region| region.region.clone()).collect(),
@@ -193,40 +197,45 @@ impl From<FoundRegions> for pdpb::ScanRegionsResponse {
 
 impl From<FoundRegions> for pdpb::BatchScanRegionsResponse {
     fn from(found: FoundRegions) -> Self {
-        Self { regions: found.fitting(1), header: found.header }
+        Self { regions: found.within_size_limit(1), header: found.header }
     }
 }
 
-fn limit(asked: i32) -> usize {
-    usize::try_from(asked).ok().filter(|limit| *limit > 0).unwrap_or(MAX_SCANNED).min(MAX_SCANNED)
+fn limit(requested: i32) -> usize {
+    usize::try_from(requested)
+        .ok()
+        .filter(|limit| *limit > 0)
+        .unwrap_or(MAX_SCANNED)
+        .min(MAX_SCANNED)
 }
 
 impl LeaderRequest for Lookup<pdpb::ScanRegionsRequest> {
-    type Answer = FoundRegions;
+    type Response = FoundRegions;
 
-    fn answer(&mut self, led: &mut Leading<'_>) -> EvaluationResult<Self> {
-        let asked = &self.request;
-        if let Some(header) = led.refuse_regions(asked.header.as_ref()) {
-            return Ok(Evaluation::Answer(FoundRegions {
+    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+        let requested = &self.request;
+        if let Some(header) = ctx.check_region_request(requested.header.as_ref()) {
+            return Ok(RequestStep::Response(FoundRegions {
                 header: Some(header),
                 regions: Vec::new(),
             }));
         }
-        let range = KeyRange::new(asked.start_key.clone(), asked.end_key.clone());
-        let regions = self.scan(led.leader.tree(), &range, limit(asked.limit));
-        Ok(Evaluation::Answer(FoundRegions { header: led.header(), regions }))
+        let range = KeyRange::new(requested.start_key.clone(), requested.end_key.clone());
+        let regions = self.scan(ctx.leader.tree(), &range, limit(requested.limit));
+        Ok(RequestStep::Response(FoundRegions { header: ctx.header(), regions }))
     }
 }
 
 impl LeaderRequest for Lookup<pdpb::BatchScanRegionsRequest> {
-    type Answer = FoundRegions;
+    type Response = FoundRegions;
 
-    fn answer(&mut self, led: &mut Leading<'_>) -> EvaluationResult<Self> {
+    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         let request = &self.request;
-        let asked = request.ranges.len();
-        if asked > MAX_RANGES {
-            let words = format!("a scan may contain at most {MAX_RANGES} ranges, not {asked}");
-            return Err(PlacementRefusal::new(RefusalKind::InvalidArgument, words));
+        let requested = request.ranges.len();
+        if requested > MAX_RANGES {
+            let message =
+                format!("a scan may contain at most {MAX_RANGES} ranges, not {requested}");
+            return Err(PlacementRefusal::new(RefusalKind::InvalidArgument, message));
         }
         let (limit, mut hole) = (limit(request.limit), None);
         let mut regions: Vec<Arc<RegionStatus>> = Vec::new();
@@ -236,7 +245,7 @@ impl LeaderRequest for Lookup<pdpb::BatchScanRegionsRequest> {
                 break;
             }
             let range = KeyRange::new(range.start_key.clone(), range.end_key.clone());
-            let within = self.scan(led.leader.tree(), &range, left);
+            let within = self.scan(ctx.leader.tree(), &range, left);
             if within.len() < left {
                 hole = hole.or_else(|| first_hole(&range, &within));
             }
@@ -247,60 +256,64 @@ impl LeaderRequest for Lookup<pdpb::BatchScanRegionsRequest> {
                 }
             }
         }
-        let mut refused = led.refuse_regions(request.header.as_ref());
+        let mut refused = ctx.check_region_request(request.header.as_ref());
         if let (true, Some(key)) = (request.contain_all_key_range && refused.is_none(), hole) {
             let key = quorate_proto::key::display(&key);
-            let words = format!("no known region holds the key {key}; try again");
-            refused = Some(error(led.state, pdpb::ErrorType::RegionNotFound, words));
+            let message = format!("no known region holds the key {key}; try again");
+            refused = Some(error(ctx.state, pdpb::ErrorType::RegionNotFound, message));
         }
         if refused.is_some() {
             regions.clear();
         }
-        Ok(Evaluation::Answer(FoundRegions { header: refused.or_else(|| led.header()), regions }))
+        Ok(RequestStep::Response(FoundRegions {
+            header: refused.or_else(|| ctx.header()),
+            regions,
+        }))
     }
 }
 
 impl LeaderRequest for pdpb::GetStoreRequest {
-    type Answer = pdpb::GetStoreResponse;
+    type Response = pdpb::GetStoreResponse;
 
-    fn answer(&mut self, led: &mut Leading<'_>) -> EvaluationResult<Self> {
+    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         let id = StoreId(self.store_id);
-        let stats = led.leader.stores().last(id).map(|heard| pdpb::StoreStats {
+        let stats = ctx.leader.stores().last(id).map(|contact| pdpb::StoreStats {
             store_id: id.0,
-            capacity: heard.stats.capacity_bytes,
-            available: heard.stats.available_bytes,
-            region_count: heard.stats.regions,
+            capacity: contact.stats.capacity_bytes,
+            available: contact.stats.available_bytes,
+            region_count: contact.stats.regions,
         });
-        let store = led.state.stores().get(&id).map(|store| convert::store(store));
-        let refused = led.refuse(self.header.as_ref()).or_else(|| {
+        let store = ctx.state.stores().get(&id).map(|store| convert::store(store));
+        let refused = ctx.check_header(self.header.as_ref()).or_else(|| {
             // The Go client retries unless it finds `invalid store ID` and `not found`.
-            let words = format!(
+            let message = format!(
                 "invalid store ID {}, not found: {id} is not known; `quorate store list` shows the \
                  known stores",
                 id.0
             );
-            store.is_none().then(|| error(led.state, pdpb::ErrorType::StoreTombstone, words))
+            store.is_none().then(|| error(ctx.state, pdpb::ErrorType::StoreTombstone, message))
         });
-        let header = refused.or_else(|| led.header());
+        let header = refused.or_else(|| ctx.header());
         let store = Some(store.unwrap_or_default());
-        Ok(Evaluation::Answer(Self::Answer { header, store, stats }))
+        Ok(RequestStep::Response(Self::Response { header, store, stats }))
     }
 }
 
 impl LeaderRequest for pdpb::GetAllStoresRequest {
-    type Answer = pdpb::GetAllStoresResponse;
+    type Response = pdpb::GetAllStoresResponse;
 
-    fn answer(&mut self, led: &mut Leading<'_>) -> EvaluationResult<Self> {
-        if let Some(header) = led.refuse(self.header.as_ref()) {
+    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+        if let Some(header) = ctx.check_header(self.header.as_ref()) {
             let (header, stores) = (Some(header), Vec::new());
-            return Ok(Evaluation::Answer(Self::Answer { header, stores }));
+            return Ok(RequestStep::Response(Self::Response { header, stores }));
         }
         let wanted = |store: &&Arc<StoreInfo>| {
-            !(self.exclude_tombstone_stores && matches!(store.life, StoreLife::Left))
+            !(self.exclude_tombstone_stores
+                && matches!(store.persisted_state, PersistedStoreState::Left))
         };
-        let stores = led.state.stores().values().filter(wanted);
+        let stores = ctx.state.stores().values().filter(wanted);
         let stores = stores.map(|store| convert::store(store)).collect();
-        Ok(Evaluation::Answer(Self::Answer { header: led.header(), stores }))
+        Ok(RequestStep::Response(Self::Response { header: ctx.header(), stores }))
     }
 }
 
@@ -309,9 +322,9 @@ impl LeaderRequest for pdpb::GetAllStoresRequest {
 pub struct CountRegions;
 
 impl LeaderRequest for CountRegions {
-    type Answer = usize;
+    type Response = usize;
 
-    fn answer(&mut self, led: &mut Leading<'_>) -> EvaluationResult<Self> {
-        Ok(Evaluation::Answer(led.leader.tree().len()))
+    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+        Ok(RequestStep::Response(ctx.leader.tree().len()))
     }
 }

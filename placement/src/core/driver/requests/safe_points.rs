@@ -8,31 +8,33 @@
 use quorate_proto::Tso;
 use quorate_wire::pdpb;
 
-use super::EvaluationResult;
+use super::RequestResult;
 use super::routes::error;
 use crate::core::command::{Command, CommandOutcome, SAFE_POINTS_SINCE};
-use crate::core::driver::{Evaluation, LeaderRequest, Leading, PlacementRefusal, RefusalKind};
+use crate::core::driver::{
+    LeaderContext, LeaderRequest, PlacementRefusal, RefusalKind, RequestStep,
+};
 use crate::core::safe_points::{MAX_SERVICE_NAME, SafePointChange, SafePoints, ServiceSafePoint};
 
 /// The service name under which TiDB's GC worker reports its progress.
-const COLLECTOR: &str = "gc_worker";
+const GC_WORKER: &str = "gc_worker";
 /// The largest keyspace id. Clients name the whole cluster with a larger one.
 const MAX_KEYSPACE_ID: u32 = 0xff_ffff;
 
-impl Leading<'_> {
+impl LeaderContext<'_> {
     /// Refuses to advance the safe point of one keyspace, which would affect all the others.
     fn refuse_scope(&self, scope: Option<pdpb::KeyspaceScope>) -> Option<pdpb::ResponseHeader> {
         let id = scope.map(|scope| scope.keyspace_id).filter(|id| *id <= MAX_KEYSPACE_ID)?;
-        let words = format!(
+        let message = format!(
             "keyspace {id} has no safe point of its own; advance the cluster's with the null keyspace"
         );
-        Some(error(self.state, pdpb::ErrorType::Unknown, words))
+        Some(error(self.state, pdpb::ErrorType::Unknown, message))
     }
 
     /// Returns an error header if the safe point may not be set to `to`. Ignores the cluster id.
     fn refuse_change(&mut self, to: u64) -> Option<pdpb::ResponseHeader> {
         let ahead = Tso(to).physical_ms() > self.clock_ms();
-        let words = if ahead {
+        let message = if ahead {
             format!("{to} is ahead of placement's clock: use a timestamp that placement has issued")
         } else if !self.state.has_safe_points() {
             format!(
@@ -42,7 +44,7 @@ impl Leading<'_> {
         } else {
             return None;
         };
-        Some(error(self.state, pdpb::ErrorType::Unknown, words))
+        Some(error(self.state, pdpb::ErrorType::Unknown, message))
     }
 
     fn raise(&mut self, txn: Tso, gc: Tso) -> Command {
@@ -52,8 +54,8 @@ impl Leading<'_> {
 }
 
 /// Returns the safe points before and after an applied change.
-fn changed(answer: &CommandOutcome) -> Result<(SafePoints, SafePoints), PlacementRefusal> {
-    match answer {
+fn changed(response: &CommandOutcome) -> Result<(SafePoints, SafePoints), PlacementRefusal> {
+    match response {
         CommandOutcome::SafePoints { before, now } => Ok((*before, *now)),
         other => Err(PlacementRefusal::new(
             RefusalKind::Undetermined,
@@ -63,175 +65,188 @@ fn changed(answer: &CommandOutcome) -> Result<(SafePoints, SafePoints), Placemen
 }
 
 impl LeaderRequest for pdpb::UpdateGcSafePointRequest {
-    type Answer = pdpb::UpdateGcSafePointResponse;
+    type Response = pdpb::UpdateGcSafePointResponse;
 
-    fn answer(&mut self, led: &mut Leading<'_>) -> EvaluationResult<Self> {
-        let new_safe_point = led.state.safe_points().gc.0;
-        let mut refused = led.refuse(self.header.as_ref());
+    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+        let new_safe_point = ctx.state.safe_points().gc.0;
+        let mut refused = ctx.check_header(self.header.as_ref());
         if refused.is_none() && self.safe_point > new_safe_point {
-            if !led.state.has_safe_points() {
-                return Ok(Evaluation::Propose(Command::RaiseSafePoint(self.safe_point)));
+            if !ctx.state.has_safe_points() {
+                return Ok(RequestStep::Propose(Command::RaiseSafePoint(self.safe_point)));
             }
-            refused = led.refuse_change(self.safe_point);
+            refused = ctx.refuse_change(self.safe_point);
             if refused.is_none() {
                 let to = Tso(self.safe_point);
-                return Ok(Evaluation::Propose(led.raise(to, to)));
+                return Ok(RequestStep::Propose(ctx.raise(to, to)));
             }
         }
         let new_safe_point = if refused.is_some() { 0 } else { new_safe_point };
-        let header = refused.or_else(|| led.header());
-        Ok(Evaluation::Answer(Self::Answer { header, new_safe_point }))
+        let header = refused.or_else(|| ctx.header());
+        Ok(RequestStep::Response(Self::Response { header, new_safe_point }))
     }
 
-    fn applied(&mut self, _: &CommandOutcome, led: &mut Leading<'_>) -> EvaluationResult<Self> {
+    fn applied(&mut self, _: &CommandOutcome, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         // Services may have held it back.
-        let new_safe_point = led.state.safe_points().gc.0;
-        Ok(Evaluation::Answer(Self::Answer { header: led.header(), new_safe_point }))
+        let new_safe_point = ctx.state.safe_points().gc.0;
+        Ok(RequestStep::Response(Self::Response { header: ctx.header(), new_safe_point }))
     }
 }
 
 impl LeaderRequest for pdpb::GetGcSafePointRequest {
-    type Answer = pdpb::GetGcSafePointResponse;
+    type Response = pdpb::GetGcSafePointResponse;
 
-    fn answer(&mut self, led: &mut Leading<'_>) -> EvaluationResult<Self> {
-        Ok(Evaluation::Answer(match led.refuse(self.header.as_ref()) {
-            None => Self::Answer { header: led.header(), safe_point: led.state.safe_points().gc.0 },
-            header => Self::Answer { header, safe_point: 0 },
+    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+        Ok(RequestStep::Response(match ctx.check_header(self.header.as_ref()) {
+            None => {
+                Self::Response { header: ctx.header(), safe_point: ctx.state.safe_points().gc.0 }
+            }
+            header => Self::Response { header, safe_point: 0 },
         }))
     }
 }
 
 impl LeaderRequest for pdpb::GetGcStateRequest {
-    type Answer = pdpb::GetGcStateResponse;
+    type Response = pdpb::GetGcStateResponse;
 
-    fn answer(&mut self, led: &mut Leading<'_>) -> EvaluationResult<Self> {
-        if let Some(header) = led.refuse(self.header.as_ref()) {
+    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+        if let Some(header) = ctx.check_header(self.header.as_ref()) {
             let (header, gc_state) = (Some(header), None);
-            return Ok(Evaluation::Answer(Self::Answer { header, gc_state }));
+            return Ok(RequestStep::Response(Self::Response { header, gc_state }));
         }
-        let SafePoints { txn, gc } = led.state.safe_points();
+        let SafePoints { txn, gc } = ctx.state.safe_points();
         let gc_state = Some(pdpb::GcState {
             keyspace_scope: self.keyspace_scope,
             is_keyspace_level_gc: false,
             txn_safe_point: txn.0,
             gc_safe_point: gc.0,
         });
-        Ok(Evaluation::Answer(Self::Answer { header: led.header(), gc_state }))
+        Ok(RequestStep::Response(Self::Response { header: ctx.header(), gc_state }))
     }
 }
 
 impl LeaderRequest for pdpb::AdvanceTxnSafePointRequest {
-    type Answer = pdpb::AdvanceTxnSafePointResponse;
+    type Response = pdpb::AdvanceTxnSafePointResponse;
 
-    fn answer(&mut self, led: &mut Leading<'_>) -> EvaluationResult<Self> {
-        let txn = led.state.safe_points().txn;
-        let refused = led.refuse(self.header.as_ref()).or_else(|| led.refuse_change(self.target));
-        let refused = refused.or_else(|| led.refuse_scope(self.keyspace_scope));
+    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+        let txn = ctx.state.safe_points().txn;
+        let refused =
+            ctx.check_header(self.header.as_ref()).or_else(|| ctx.refuse_change(self.target));
+        let refused = refused.or_else(|| ctx.refuse_scope(self.keyspace_scope));
         if refused.is_some() {
-            return Ok(Evaluation::Answer(Self::Answer { header: refused, ..Default::default() }));
+            return Ok(RequestStep::Response(Self::Response {
+                header: refused,
+                ..Default::default()
+            }));
         }
         if self.target <= txn.0 {
-            let (header, old_txn_safe_point, new_txn_safe_point) = (led.header(), txn.0, txn.0);
-            let unchanged = Self::Answer { header, old_txn_safe_point, new_txn_safe_point };
-            return Ok(Evaluation::Answer(unchanged));
+            let (header, old_txn_safe_point, new_txn_safe_point) = (ctx.header(), txn.0, txn.0);
+            let unchanged = Self::Response { header, old_txn_safe_point, new_txn_safe_point };
+            return Ok(RequestStep::Response(unchanged));
         }
-        Ok(Evaluation::Propose(led.raise(Tso(self.target), Tso::ZERO)))
+        Ok(RequestStep::Propose(ctx.raise(Tso(self.target), Tso::ZERO)))
     }
 
     fn applied(
         &mut self,
-        answer: &CommandOutcome,
-        led: &mut Leading<'_>,
-    ) -> EvaluationResult<Self> {
-        let (before, now) = changed(answer)?;
+        response: &CommandOutcome,
+        ctx: &mut LeaderContext<'_>,
+    ) -> RequestResult<Self> {
+        let (before, now) = changed(response)?;
         let (old_txn_safe_point, new_txn_safe_point) = (before.txn.0, now.txn.0);
-        let header = led.header();
-        Ok(Evaluation::Answer(Self::Answer { header, old_txn_safe_point, new_txn_safe_point }))
+        let header = ctx.header();
+        Ok(RequestStep::Response(Self::Response { header, old_txn_safe_point, new_txn_safe_point }))
     }
 }
 
 impl LeaderRequest for pdpb::AdvanceGcSafePointRequest {
-    type Answer = pdpb::AdvanceGcSafePointResponse;
+    type Response = pdpb::AdvanceGcSafePointResponse;
 
-    fn answer(&mut self, led: &mut Leading<'_>) -> EvaluationResult<Self> {
-        let SafePoints { txn, gc } = led.state.safe_points();
-        let refused = led.refuse(self.header.as_ref()).or_else(|| led.refuse_change(self.target));
-        let refused = refused.or_else(|| led.refuse_scope(self.keyspace_scope)).or_else(|| {
-            let words = format!(
+    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+        let SafePoints { txn, gc } = ctx.state.safe_points();
+        let refused =
+            ctx.check_header(self.header.as_ref()).or_else(|| ctx.refuse_change(self.target));
+        let refused = refused.or_else(|| ctx.refuse_scope(self.keyspace_scope)).or_else(|| {
+            let message = format!(
                 "{} is beyond the safe point of transactions, {txn}: advance that one first",
                 self.target
             );
             let is_beyond = self.target > txn.0;
-            is_beyond.then(|| error(led.state, pdpb::ErrorType::Unknown, words))
+            is_beyond.then(|| error(ctx.state, pdpb::ErrorType::Unknown, message))
         });
         if refused.is_some() {
-            return Ok(Evaluation::Answer(Self::Answer { header: refused, ..Default::default() }));
+            return Ok(RequestStep::Response(Self::Response {
+                header: refused,
+                ..Default::default()
+            }));
         }
         if self.target <= gc.0 {
-            let (header, old_gc_safe_point, new_gc_safe_point) = (led.header(), gc.0, gc.0);
-            let unchanged = Self::Answer { header, old_gc_safe_point, new_gc_safe_point };
-            return Ok(Evaluation::Answer(unchanged));
+            let (header, old_gc_safe_point, new_gc_safe_point) = (ctx.header(), gc.0, gc.0);
+            let unchanged = Self::Response { header, old_gc_safe_point, new_gc_safe_point };
+            return Ok(RequestStep::Response(unchanged));
         }
-        Ok(Evaluation::Propose(led.raise(Tso::ZERO, Tso(self.target))))
+        Ok(RequestStep::Propose(ctx.raise(Tso::ZERO, Tso(self.target))))
     }
 
     fn applied(
         &mut self,
-        answer: &CommandOutcome,
-        led: &mut Leading<'_>,
-    ) -> EvaluationResult<Self> {
-        let (before, now) = changed(answer)?;
+        response: &CommandOutcome,
+        ctx: &mut LeaderContext<'_>,
+    ) -> RequestResult<Self> {
+        let (before, now) = changed(response)?;
         let (old_gc_safe_point, new_gc_safe_point) = (before.gc.0, now.gc.0);
-        let header = led.header();
-        Ok(Evaluation::Answer(Self::Answer { header, old_gc_safe_point, new_gc_safe_point }))
+        let header = ctx.header();
+        Ok(RequestStep::Response(Self::Response { header, old_gc_safe_point, new_gc_safe_point }))
     }
 }
 
 impl LeaderRequest for pdpb::UpdateServiceGcSafePointRequest {
-    type Answer = pdpb::UpdateServiceGcSafePointResponse;
+    type Response = pdpb::UpdateServiceGcSafePointResponse;
 
-    fn answer(&mut self, led: &mut Leading<'_>) -> EvaluationResult<Self> {
+    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         let is_over = self.ttl <= 0;
         let named = std::str::from_utf8(&self.service_id).ok();
         let named = named.filter(|name| (1..=MAX_SERVICE_NAME).contains(&name.len()));
-        let refused = led
-            .refuse(self.header.as_ref())
-            .or_else(|| led.refuse_change(if is_over { 0 } else { self.safe_point }));
+        let refused = ctx
+            .check_header(self.header.as_ref())
+            .or_else(|| ctx.refuse_change(if is_over { 0 } else { self.safe_point }));
         let refused = refused.or_else(|| {
-            let words = format!("service_id must be a string of 1 to {MAX_SERVICE_NAME} bytes");
-            named.is_none().then(|| error(led.state, pdpb::ErrorType::Unknown, words))
+            let message = format!("service_id must be a string of 1 to {MAX_SERVICE_NAME} bytes");
+            named.is_none().then(|| error(ctx.state, pdpb::ErrorType::Unknown, message))
         });
         let (None, Some(name)) = (&refused, named) else {
-            return Ok(Evaluation::Answer(Self::Answer { header: refused, ..Default::default() }));
+            return Ok(RequestStep::Response(Self::Response {
+                header: refused,
+                ..Default::default()
+            }));
         };
         let safe_point = Tso(self.safe_point);
-        if name == COLLECTOR {
+        if name == GC_WORKER {
             let to = if is_over { Tso::ZERO } else { safe_point };
-            return Ok(Evaluation::Propose(led.raise(to, Tso::ZERO)));
+            return Ok(RequestStep::Propose(ctx.raise(to, Tso::ZERO)));
         }
-        let now_ms = led.clock_ms();
+        let now_ms = ctx.clock_ms();
         let ttl_ms = u64::try_from(self.ttl).unwrap_or(0).saturating_mul(1_000);
         // A TTL that overflows means that the safe point never expires.
         let until_ms = now_ms.saturating_add(ttl_ms);
         let service = Some((name.to_owned(), ServiceSafePoint { safe_point, until_ms }));
         let change = SafePointChange { now_ms, to: SafePoints::default(), service };
-        Ok(Evaluation::Propose(Command::ChangeSafePoints(change)))
+        Ok(RequestStep::Propose(Command::ChangeSafePoints(change)))
     }
 
     /// Returns the transaction safe point as the oldest retained timestamp. If it is above the
     /// requested one, those versions are no longer protected.
     fn applied(
         &mut self,
-        answer: &CommandOutcome,
-        led: &mut Leading<'_>,
-    ) -> EvaluationResult<Self> {
-        let (_, SafePoints { txn, .. }) = changed(answer)?;
-        let now_ms = led.clock_ms();
-        let is_held = self.service_id == COLLECTOR && txn.0 < self.safe_point;
-        let holder = led.state.services().oldest(now_ms).filter(|_| is_held);
-        let service_id = holder.map_or(COLLECTOR, |(name, _)| name).to_owned().into();
-        let header = led.header();
-        Ok(Evaluation::Answer(Self::Answer {
+        response: &CommandOutcome,
+        ctx: &mut LeaderContext<'_>,
+    ) -> RequestResult<Self> {
+        let (_, SafePoints { txn, .. }) = changed(response)?;
+        let now_ms = ctx.clock_ms();
+        let is_held = self.service_id == GC_WORKER && txn.0 < self.safe_point;
+        let holder = ctx.state.services().oldest(now_ms).filter(|_| is_held);
+        let service_id = holder.map_or(GC_WORKER, |(name, _)| name).to_owned().into();
+        let header = ctx.header();
+        Ok(RequestStep::Response(Self::Response {
             header,
             service_id,
             ttl: i64::MAX,

@@ -7,9 +7,11 @@ use quorate_wire::pdpb::{self, OperatorStatus};
 use quorate_wire::route::RouteTag;
 
 use super::routes::error;
-use super::{EvaluationResult, LOOK};
-use crate::core::driver::{Evaluation, LeaderRequest, Leading, PlacementRefusal, RefusalKind};
-use crate::core::operators::{End, Operator};
+use super::{POLL_INTERVAL, RequestResult};
+use crate::core::driver::{
+    LeaderContext, LeaderRequest, PlacementRefusal, RefusalKind, RequestStep,
+};
+use crate::core::operators::{Operator, OperatorOutcome};
 use crate::core::schedule::scatter::{self, MAX_REGIONS, ScatterStatus};
 
 /// Maximum length of a group name, in bytes.
@@ -19,54 +21,54 @@ const MAX_GROUP_BYTES: usize = 256;
 const REPORT_WAIT: Duration = Duration::from_secs(2);
 
 impl LeaderRequest for pdpb::ScatterRegionRequest {
-    type Answer = pdpb::ScatterRegionResponse;
+    type Response = pdpb::ScatterRegionResponse;
 
-    fn answer(&mut self, led: &mut Leading<'_>) -> EvaluationResult<Self> {
-        if let header @ Some(_) = led.refuse_regions(self.header.as_ref()) {
-            return Ok(Evaluation::Answer(Self::Answer { header, ..Default::default() }));
+    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+        if let header @ Some(_) = ctx.check_region_request(self.header.as_ref()) {
+            return Ok(RequestStep::Response(Self::Response { header, ..Default::default() }));
         }
         let is_single = self.regions_id.is_empty();
         let ids = if is_single { std::slice::from_ref(&self.region_id) } else { &self.regions_id };
         if ids.len() > MAX_REGIONS || ids.contains(&0) || self.group.len() > MAX_GROUP_BYTES {
-            let words = format!(
+            let message = format!(
                 "name 1 to {MAX_REGIONS} regions, and a group of at most {MAX_GROUP_BYTES} bytes"
             );
-            return Err(PlacementRefusal::new(RefusalKind::InvalidArgument, words));
+            return Err(PlacementRefusal::new(RefusalKind::InvalidArgument, message));
         }
-        let is_unknown = |id: &u64| led.leader.tree().get(region_of(*id)).is_none();
+        let is_unknown = |id: &u64| ctx.leader.tree().get(region_of(*id)).is_none();
         let unknown = ids.iter().filter(|id| is_unknown(id)).count();
-        if unknown > 0 && led.waited < REPORT_WAIT {
-            return Ok(Evaluation::Wait(LOOK));
+        if unknown > 0 && ctx.waited < REPORT_WAIT {
+            return Ok(RequestStep::Wait(POLL_INTERVAL));
         }
         let mut failed = ids.to_vec();
-        failed.retain(|id| !led.leader.scatter(region_of(*id), &self.group, led.at.now));
+        failed.retain(|id| !ctx.leader.scatter(region_of(*id), &self.group, ctx.at.now));
         if failed.len() > unknown {
             // The Go client ignores `failed_regions_id`, but retries after an error.
-            let words = format!("{MAX_REGIONS} regions are being scattered; retry later");
-            return Err(PlacementRefusal::new(RefusalKind::ResourceExhausted, words));
+            let message = format!("{MAX_REGIONS} regions are being scattered; retry later");
+            return Err(PlacementRefusal::new(RefusalKind::ResourceExhausted, message));
         }
         let header = match is_single && unknown > 0 {
-            true => not_found(led, format!("region {} not found", self.region_id)),
-            false => led.header(),
+            true => not_found(ctx, format!("region {} not found", self.region_id)),
+            false => ctx.header(),
         };
         let finished_percentage = (100 * (ids.len() - failed.len()) / ids.len()) as u64;
-        let answer = Self::Answer { header, finished_percentage, failed_regions_id: failed };
-        Ok(Evaluation::Answer(answer))
+        let response = Self::Response { header, finished_percentage, failed_regions_id: failed };
+        Ok(RequestStep::Response(response))
     }
 }
 
 /// Clients wait while `desc` is `scatter-region` and the status is `RUNNING`. A scatter takes several
 /// operators, so it counts as running between them, too.
 impl LeaderRequest for pdpb::GetOperatorRequest {
-    type Answer = pdpb::GetOperatorResponse;
+    type Response = pdpb::GetOperatorResponse;
 
-    fn answer(&mut self, led: &mut Leading<'_>) -> EvaluationResult<Self> {
+    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         // Return a gRPC status: the Go client treats an error in the header as a finished scatter.
-        led.check_cluster(self.header.map_or(0, |header| header.cluster_id))?;
-        let (region, operators) = (region_of(self.region_id), led.leader.operators());
+        ctx.check_cluster(self.header.map_or(0, |header| header.cluster_id))?;
+        let (region, operators) = (region_of(self.region_id), ctx.leader.operators());
         let describe = |it: &Operator, status| (it.by.clone(), it.goal.kind(), status);
         let scattering = |status| (scatter::NAME.to_owned(), "scatter", status);
-        let found = match (led.leader.schedulers().scatter.status(region), operators.of(region)) {
+        let found = match (ctx.leader.schedulers().scatter.status(region), operators.of(region)) {
             (Some(ScatterStatus::Running), _) => Some(scattering(OperatorStatus::Running)),
             (_, Some(operator)) => Some(describe(operator, OperatorStatus::Running)),
             (Some(ScatterStatus::Ended(end)), None) => Some(scattering(status(&end))),
@@ -75,17 +77,17 @@ impl LeaderRequest for pdpb::GetOperatorRequest {
                 last.map(|ended| describe(&ended.operator, status(&ended.end)))
             }
         };
-        Ok(Evaluation::Answer(match found {
-            Some((desc, kind, status)) => Self::Answer {
-                header: led.header(),
+        Ok(RequestStep::Response(match found {
+            Some((desc, kind, status)) => Self::Response {
+                header: ctx.header(),
                 region_id: self.region_id,
                 desc: desc.into(),
                 status: status.into(),
                 kind: kind.into(),
             },
             None => {
-                let header = not_found(led, format!("{region} has no recent operator"));
-                Self::Answer { header, ..Default::default() }
+                let header = not_found(ctx, format!("{region} has no recent operator"));
+                Self::Response { header, ..Default::default() }
             }
         }))
     }
@@ -96,15 +98,17 @@ fn region_of(id: u64) -> RegionId {
     RouteTag::detach(id).0
 }
 
-fn not_found(led: &Leading<'_>, message: String) -> Option<pdpb::ResponseHeader> {
-    Some(error(led.state, pdpb::ErrorType::RegionNotFound, message))
+fn not_found(ctx: &LeaderContext<'_>, message: String) -> Option<pdpb::ResponseHeader> {
+    Some(error(ctx.state, pdpb::ErrorType::RegionNotFound, message))
 }
 
-fn status(end: &End) -> OperatorStatus {
+fn status(end: &OperatorOutcome) -> OperatorStatus {
     match end {
-        End::Done => OperatorStatus::Success,
-        End::Overtaken => OperatorStatus::Replace,
-        End::TimedOut => OperatorStatus::Timeout,
-        End::Cancelled | End::Refused(_) | End::Failed(_) => OperatorStatus::Cancel,
+        OperatorOutcome::Done => OperatorStatus::Success,
+        OperatorOutcome::Superseded => OperatorStatus::Replace,
+        OperatorOutcome::TimedOut => OperatorStatus::Timeout,
+        OperatorOutcome::Cancelled | OperatorOutcome::Refused(_) | OperatorOutcome::Failed(_) => {
+            OperatorStatus::Cancel
+        }
     }
 }

@@ -3,10 +3,11 @@
 use quorate_proto::wire::placement as wire;
 use quorate_proto::{Region, StoreId, Term};
 
-use super::{EvaluationResult, convert};
-use crate::core::command::{Command, CommandOutcome, Joining, labels_from_wire};
+use super::{RequestResult, convert};
+use crate::core::command::{Command, CommandOutcome, StoreJoinRequest, labels_from_wire};
 use crate::core::driver::{
-    DriverEffect, Evaluation, LeaderRequest, Leading, PlacementRefusal, RefusalKind, SessionStream,
+    DriverEffect, LeaderContext, LeaderRequest, PlacementRefusal, RefusalKind, RequestStep,
+    SessionStream,
 };
 use crate::core::ids::IDS_PER_ALLOCATION;
 use crate::core::report::ReceivedReport;
@@ -16,7 +17,7 @@ const MAX_CHILDREN: u32 = 1_024;
 /// Maximum number of peers per region that ids are allocated for.
 const MAX_PEERS: usize = 16;
 
-impl From<wire::JoinRequest> for Joining {
+impl From<wire::JoinRequest> for StoreJoinRequest {
     fn from(request: wire::JoinRequest) -> Self {
         Self {
             cluster_id: request.cluster_id,
@@ -31,23 +32,23 @@ impl From<wire::JoinRequest> for Joining {
     }
 }
 
-impl LeaderRequest for Joining {
-    type Answer = wire::JoinResponse;
+impl LeaderRequest for StoreJoinRequest {
+    type Response = wire::JoinResponse;
 
-    fn answer(&mut self, led: &mut Leading<'_>) -> EvaluationResult<Self> {
-        let state = led.state;
+    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+        let state = ctx.state;
         state.may_join(self)?;
-        led.leader.may_use_address(state, self, led.at.now)?;
+        ctx.leader.may_use_address(state, self, ctx.at.now)?;
         let Some(store) = state.has_joined(self) else {
-            return Ok(Evaluation::Propose(Command::JoinStore(self.clone())));
+            return Ok(RequestStep::Propose(Command::JoinStore(self.clone())));
         };
-        if led.lacks_regions() {
-            return Ok(Evaluation::Propose(Command::Bootstrap));
+        if ctx.lacks_regions() {
+            return Ok(RequestStep::Propose(Command::Bootstrap));
         }
         let here = |region: &&Region| region.peer_on(store).is_some();
         let initial = state.initial_regions().unwrap_or_default();
-        Ok(Evaluation::Answer(wire::JoinResponse {
-            cluster_id: led.cluster_id(),
+        Ok(RequestStep::Response(wire::JoinResponse {
+            cluster_id: ctx.cluster_id(),
             store_id: store.0,
             bootstrapped: state.initial_regions().is_some(),
             initial_regions: initial.iter().filter(here).map(Into::into).collect(),
@@ -59,13 +60,13 @@ impl LeaderRequest for Joining {
 
     fn applied(
         &mut self,
-        answer: &CommandOutcome,
-        led: &mut Leading<'_>,
-    ) -> EvaluationResult<Self> {
-        if let CommandOutcome::Joined(store) = answer {
+        response: &CommandOutcome,
+        ctx: &mut LeaderContext<'_>,
+    ) -> RequestResult<Self> {
+        if let CommandOutcome::Joined(store) = response {
             tracing::info!(%store, "store joined");
         }
-        self.answer(led)
+        self.response(ctx)
     }
 }
 
@@ -77,7 +78,7 @@ pub struct Heartbeat {
     stream: u64,
     /// `None` once it has been processed.
     report: Option<ReceivedReport>,
-    answer: ReportOutcome,
+    response: ReportOutcome,
 }
 
 /// The response to a heartbeat.
@@ -99,86 +100,90 @@ impl Heartbeat {
     pub fn new(report: wire::StoreReport, stream: u64) -> Result<Self, PlacementRefusal> {
         let cluster_id = report.cluster_id;
         let report = Some(ReceivedReport::try_from(report)?);
-        Ok(Self { cluster_id, stream, report, answer: ReportOutcome::default() })
+        Ok(Self { cluster_id, stream, report, response: ReportOutcome::default() })
     }
 
     fn begin(
         &self,
         report: &ReceivedReport,
-        led: &mut Leading<'_>,
+        ctx: &mut LeaderContext<'_>,
     ) -> Result<(), PlacementRefusal> {
         let store = report.store;
-        match led.streams.get(&store).map(|stream| stream.number) {
+        match ctx.streams.get(&store).map(|stream| stream.number) {
             Some(number) if number == self.stream => return Ok(()),
             Some(number) if number > self.stream => {
-                let words = "the store has opened a newer stream";
-                return Err(PlacementRefusal::new(RefusalKind::Overtaken, words));
+                let message = "the store has opened a newer stream";
+                return Err(PlacementRefusal::new(RefusalKind::Superseded, message));
             }
             Some(_) | None => {}
         }
         if !report.full {
-            let words = format!(
+            let message = format!(
                 "{store} has not reported the regions it leads: a stream starts with all of them"
             );
-            let leader = Some(led.local.me.address.clone());
+            let leader = Some(ctx.local.me.address.clone());
             return Err(PlacementRefusal {
                 leader,
-                ..PlacementRefusal::new(RefusalKind::Unavailable, words)
+                ..PlacementRefusal::new(RefusalKind::Unavailable, message)
             });
         }
-        led.streams.insert(store, SessionStream { number: self.stream, stores: 0 });
+        ctx.streams.insert(store, SessionStream { number: self.stream, stores: 0 });
         Ok(())
     }
 }
 
 impl LeaderRequest for Heartbeat {
-    type Answer = ReportOutcome;
+    type Response = ReportOutcome;
 
-    fn answer(&mut self, led: &mut Leading<'_>) -> EvaluationResult<Self> {
-        let Some(report) = &self.report else { return Ok(Evaluation::Answer(self.answer.clone())) };
-        let (store, ours) = (report.store, led.cluster_id());
+    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+        let Some(report) = &self.report else {
+            return Ok(RequestStep::Response(self.response.clone()));
+        };
+        let (store, ours) = (report.store, ctx.cluster_id());
         if self.cluster_id != ours {
             return Err(PlacementRefusal::wrong_cluster(self.cluster_id, ours));
         }
-        let Some(known) = led.state.stores().get(&store) else {
-            let words = format!("{store} is not known to this cluster; join first");
-            return Err(PlacementRefusal::new(RefusalKind::NotFound, words));
+        let Some(known) = ctx.state.stores().get(&store) else {
+            let message = format!("{store} is not known to this cluster; join first");
+            return Err(PlacementRefusal::new(RefusalKind::NotFound, message));
         };
         if report.incarnation != known.incarnation {
-            let words = format!("{store} has been restarted since this process joined; join again");
-            return Err(PlacementRefusal::new(RefusalKind::Overtaken, words));
+            let message =
+                format!("{store} has been restarted since this process joined; join again");
+            return Err(PlacementRefusal::new(RefusalKind::Superseded, message));
         }
-        self.begin(report, led)?;
+        self.begin(report, ctx)?;
         let Some(report) = self.report.take() else {
-            return Ok(Evaluation::Answer(ReportOutcome::default()));
+            return Ok(RequestStep::Response(ReportOutcome::default()));
         };
         let sequence = report.sequence;
-        let reported = led.leader.report(known, report, led.at.now);
+        let reported = ctx.leader.report(known, report, ctx.at.now);
         if reported.routes {
-            led.work.effects.push(DriverEffect::News);
+            ctx.work.effects.push(DriverEffect::WakeCalls);
         }
         if reported.activate {
-            led.activate(store);
+            ctx.activate(store);
         }
-        let time_ms = led.oracle.clock_ms(led.at);
-        let safe_points = led.told_safe_points();
-        let mut orders = wire::StoreOrders { sequence, time_ms, safe_points, ..led.orders(store) };
-        let generation = led.state.stores_generation() + 1;
-        if let Some(stream) = led.streams.get_mut(&store).filter(|it| it.stores != generation) {
+        let time_ms = ctx.oracle.clock_ms(ctx.at);
+        let safe_points = ctx.safe_points_for_stores();
+        let mut orders = wire::StoreOrders { sequence, time_ms, safe_points, ..ctx.orders(store) };
+        let generation = ctx.state.stores_generation() + 1;
+        if let Some(stream) = ctx.streams.get_mut(&store).filter(|it| it.stores != generation) {
             stream.stores = generation;
-            let stores = led.state.stores().values();
+            let stores = ctx.state.stores().values();
             orders.stores = stores.map(|store| convert::store(store)).collect();
         }
-        self.answer = ReportOutcome { term: led.leader.term(), orders, stale: reported.stale };
-        Ok(Evaluation::Answer(self.answer.clone()))
+        self.response = ReportOutcome { term: ctx.leader.term(), orders, stale: reported.stale };
+        Ok(RequestStep::Response(self.response.clone()))
     }
 }
 
 impl LeaderRequest for wire::AskSplitRequest {
-    type Answer = wire::AskSplitResponse;
+    type Response = wire::AskSplitResponse;
 
-    fn answer(&mut self, led: &mut Leading<'_>) -> EvaluationResult<Self> {
-        let invalid = |words: String| PlacementRefusal::new(RefusalKind::InvalidArgument, words);
+    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+        let invalid =
+            |message: String| PlacementRefusal::new(RefusalKind::InvalidArgument, message);
         let region =
             self.region.clone().ok_or_else(|| invalid("the request has no region".to_owned()))?;
         let region = Region::try_from(region).map_err(|error| invalid(error.to_string()))?;
@@ -187,23 +192,23 @@ impl LeaderRequest for wire::AskSplitRequest {
                 "ids can be allocated for 1 to {MAX_CHILDREN} new regions of at most {MAX_PEERS} peers"
             )));
         }
-        led.check_cluster(self.cluster_id)?;
-        let known = led.leader.tree().get(region.id);
+        ctx.check_cluster(self.cluster_id)?;
+        let known = ctx.leader.tree().get(region.id);
         if known.is_some_and(|known| region.epoch.is_stale_against(known.region.epoch)) {
-            let words =
+            let message =
                 format!("{} is known in a newer epoch: another store leads it by now", region.id);
-            return Err(PlacementRefusal::new(RefusalKind::FailedPrecondition, words));
+            return Err(PlacementRefusal::new(RefusalKind::FailedPrecondition, message));
         }
         let (each, count) = (1 + region.peers.len() as u64, u64::from(self.count));
         // If the request is evaluated again, the ids it took are wasted but never reused.
-        let Some(first) = led.ids.take(each * count) else {
+        let Some(first) = ctx.ids.take(each * count) else {
             let count = (each * count).max(IDS_PER_ALLOCATION);
-            return Ok(Evaluation::Propose(Command::AllocateIds { count }));
+            return Ok(RequestStep::Propose(Command::AllocateIds { count }));
         };
         let ids = (0..count).map(|child| {
             let region_id = first + child * each;
             wire::SplitIds { region_id, peer_ids: (region_id + 1..region_id + each).collect() }
         });
-        Ok(Evaluation::Answer(wire::AskSplitResponse { ids: ids.collect() }))
+        Ok(RequestStep::Response(wire::AskSplitResponse { ids: ids.collect() }))
     }
 }

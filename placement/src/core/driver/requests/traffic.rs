@@ -2,23 +2,23 @@
 
 use quorate_proto::wire::placement as wire;
 
-use super::EvaluationResult;
-use crate::core::driver::{Evaluation, LeaderRequest, Leading};
+use super::RequestResult;
+use crate::core::driver::{LeaderContext, LeaderRequest, RequestStep};
 
 impl LeaderRequest for wire::TrafficRequest {
-    type Answer = wire::TrafficResponse;
+    type Response = wire::TrafficResponse;
 
-    fn answer(&mut self, led: &mut Leading<'_>) -> EvaluationResult<Self> {
-        let sample = led.leader.traffic_sample(led.at.now);
+    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+        let sample = ctx.leader.traffic_sample(ctx.at.now);
         let sample = sample.filter(|sample| sample.start_ms > self.after_ms).cloned();
-        Ok(Evaluation::Answer(wire::TrafficResponse { sample }))
+        Ok(RequestStep::Response(wire::TrafficResponse { sample }))
     }
 }
 
 impl LeaderRequest for wire::ListRegionsRequest {
-    type Answer = wire::ListRegionsResponse;
+    type Response = wire::ListRegionsResponse;
 
-    fn answer(&mut self, led: &mut Leading<'_>) -> EvaluationResult<Self> {
-        Ok(Evaluation::Answer(led.leader.list_regions(led.state, self, led.at.now)))
+    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+        Ok(RequestStep::Response(ctx.leader.list_regions(ctx.state, self, ctx.at.now)))
     }
 }

@@ -7,48 +7,50 @@ use quorate_proto::NodeId;
 use quorate_proto::limits::OPERATIONS_SINCE;
 use quorate_proto::wire::placement as wire;
 
-use super::{EvaluationResult, LOOK, REPLICATED};
-use crate::core::command::{CLUSTER_VERSION, CommandOutcome, Joining};
-use crate::core::driver::{Evaluation, LeaderRequest, Leading, PlacementRefusal, RefusalKind};
+use super::{POLL_INTERVAL, REPLICATION_TIMEOUT, RequestResult};
+use crate::core::command::{CLUSTER_VERSION, CommandOutcome, StoreJoinRequest};
+use crate::core::driver::{
+    LeaderContext, LeaderRequest, PlacementRefusal, RefusalKind, RequestStep,
+};
 
 /// Maximum number of processes that one error lists.
-const NAMED: usize = 8;
+const MAX_LISTED: usize = 8;
 
-impl Leading<'_> {
+impl LeaderContext<'_> {
     fn cluster_version(&self) -> u32 {
         self.state.cluster().map_or(0, |cluster| cluster.version)
     }
 
     /// Refuses a process that supports only versions up to `known`. Binaries report that from
     /// [`OPERATIONS_SINCE`] on.
-    pub(super) fn check_program(&self, known: u32) -> Result<(), PlacementRefusal> {
+    pub(super) fn check_binary_version(&self, known: u32) -> Result<(), PlacementRefusal> {
         let version = self.cluster_version();
         if known >= version || version < OPERATIONS_SINCE {
             return Ok(());
         }
-        let words = format!(
+        let message = format!(
             "this program is too old for a cluster with cluster_version {version}, whose data it \
              would misread; start the newer version of quorate that the others run"
         );
-        Err(PlacementRefusal::new(RefusalKind::FailedPrecondition, words))
+        Err(PlacementRefusal::new(RefusalKind::FailedPrecondition, message))
     }
 }
 
 impl LeaderRequest for wire::JoinRequest {
-    type Answer = wire::JoinResponse;
+    type Response = wire::JoinResponse;
 
-    fn answer(&mut self, led: &mut Leading<'_>) -> EvaluationResult<Self> {
-        led.check_program(self.known_version)?;
-        Joining::from(self.clone()).answer(led)
+    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+        ctx.check_binary_version(self.known_version)?;
+        StoreJoinRequest::from(self.clone()).response(ctx)
     }
 
     fn applied(
         &mut self,
-        answer: &CommandOutcome,
-        led: &mut Leading<'_>,
-    ) -> EvaluationResult<Self> {
-        led.check_program(self.known_version)?;
-        Joining::from(self.clone()).applied(answer, led)
+        response: &CommandOutcome,
+        ctx: &mut LeaderContext<'_>,
+    ) -> RequestResult<Self> {
+        ctx.check_binary_version(self.known_version)?;
+        StoreJoinRequest::from(self.clone()).applied(response, ctx)
     }
 }
 
@@ -62,40 +64,42 @@ pub struct CheckUpgrade {
 }
 
 impl LeaderRequest for CheckUpgrade {
-    type Answer = ();
+    type Response = ();
 
-    fn answer(&mut self, led: &mut Leading<'_>) -> EvaluationResult<Self> {
-        let (state, heard) = (led.state, led.leader.stores());
+    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+        let (state, contacts) = (ctx.state, ctx.leader.stores());
         // Anything other than a valid increase is left to the normal validation of settings.
-        if self.version <= led.cluster_version() || self.version > CLUSTER_VERSION {
-            return Ok(Evaluation::Answer(()));
+        if self.version <= ctx.cluster_version() || self.version > CLUSTER_VERSION {
+            return Ok(RequestStep::Response(()));
         }
-        let others = led.local.members(state).filter(|member| member.id != led.local.me.id);
-        let mut programs: Vec<_> = others
+        let others = ctx.local.members(state).filter(|member| member.id != ctx.local.me.id);
+        let mut binaries: Vec<_> = others
             .map(|member| (member.name.clone(), self.members.get(&member.id).copied()))
             .collect();
-        for store in state.stores().values().filter(|store| !heard.is_lost(store, led.at.now)) {
+        for store in state.stores().values().filter(|store| !contacts.is_lost(store, ctx.at.now)) {
             // A report from the store's previous process may describe another binary.
-            let last = heard.last(store.id).filter(|last| last.incarnation == store.incarnation);
+            let last = contacts.last(store.id).filter(|last| last.incarnation == store.incarnation);
             match last.map(|last| last.stats.known_version) {
-                None if led.waited < REPLICATED => return Ok(Evaluation::Wait(LOOK)),
-                known => programs.push((store.id.to_string(), known)),
+                None if ctx.waited < REPLICATION_TIMEOUT => {
+                    return Ok(RequestStep::Wait(POLL_INTERVAL));
+                }
+                known => binaries.push((store.id.to_string(), known)),
             }
         }
-        let obstacles = programs.into_iter().filter_map(|(name, known)| match known {
+        let obstacles = binaries.into_iter().filter_map(|(name, known)| match known {
             Some(known) if known >= self.version => None,
             Some(_) => Some(format!("{name} runs an older program")),
             None => Some(format!("{name} does not respond")),
         });
-        let obstacles: Vec<String> = obstacles.take(NAMED).collect();
+        let obstacles: Vec<String> = obstacles.take(MAX_LISTED).collect();
         if obstacles.is_empty() {
-            return Ok(Evaluation::Answer(()));
+            return Ok(RequestStep::Response(()));
         }
-        let words = format!(
+        let message = format!(
             "cluster_version stays {}: {}; upgrade those processes, or replace the dead ones",
-            led.cluster_version(),
+            ctx.cluster_version(),
             obstacles.join(", ")
         );
-        Err(PlacementRefusal::new(RefusalKind::FailedPrecondition, words))
+        Err(PlacementRefusal::new(RefusalKind::FailedPrecondition, message))
     }
 }

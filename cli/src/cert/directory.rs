@@ -1,0 +1,192 @@
+//! A directory of certificates and keys.
+//!
+//! Keys are ECDSA P-256, which every TiKV client supports, and are only ever readable by their
+//! owner. Files are replaced atomically, because running nodes reload them.
+
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, Write as _};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use quorate_proto::tls::{CertificateInfo, NODE_NAME, chain_expiry, read_certificates};
+use rcgen::{
+    BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
+    KeyUsagePurpose,
+};
+use rustls::pki_types::CertificateDer;
+
+use super::{RENEW_DAYS, days_left, now_ms};
+use crate::exit::{CliFailure, CliResult};
+
+/// Base name of the certificate authority's files.
+pub(crate) const AUTHORITY: &str = "ca";
+const DAY: Duration = Duration::from_secs(86_400);
+const SECRET: u32 = 0o600;
+const PUBLIC: u32 = 0o644;
+
+/// The kind of holder that a certificate is issued to.
+#[derive(Clone, Copy)]
+pub(crate) enum CertificateHolder<'a> {
+    /// A node, which is both a server at these hosts and a client.
+    Node(&'a [String]),
+    /// A client only.
+    Client,
+}
+
+/// A directory that holds `NAME.crt` and `NAME.key` files.
+#[derive(Clone, Copy)]
+pub(crate) struct CertificateDir<'a>(pub(crate) &'a Path);
+
+impl CertificateDir<'_> {
+    pub(crate) fn cert(self, name: &str) -> PathBuf {
+        self.0.join(format!("{name}.crt"))
+    }
+
+    pub(crate) fn key(self, name: &str) -> PathBuf {
+        self.0.join(format!("{name}.key"))
+    }
+
+    pub(super) fn info(self, name: &str) -> CliResult<CertificateInfo> {
+        Ok(read_certificates(&self.cert(name))?.swap_remove(0).1)
+    }
+
+    /// Returns when the certificate or an authority above it expires, whichever is first.
+    pub(super) fn expiry(self, name: &str) -> CliResult<u64> {
+        let authorities = read_certificates(&self.cert(AUTHORITY))?;
+        Ok(chain_expiry(&read_certificates(&self.cert(name))?, &authorities))
+    }
+
+    /// Returns whether the certificate is missing or due for renewal.
+    pub(crate) fn needs_renewal(self, name: &str) -> CliResult<bool> {
+        Ok(!self.cert(name).exists()
+            || days_left(self.info(name)?.expires_ms, now_ms()) < RENEW_DAYS)
+    }
+
+    /// Creates a new authority and prepends it to any existing ones in `ca.crt`.
+    pub(crate) fn add_authority(self, days: u32) -> CliResult {
+        let path = self.cert(AUTHORITY);
+        let mut params = params(&format!("Quorate CA {:08x}", rand::random::<u32>()), &[], days)?;
+        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+        params.key_usages.extend([KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign]);
+        if !path.exists() {
+            return self.write(&path, &params.self_signed(&self.key_of(AUTHORITY)?)?.pem(), PUBLIC);
+        }
+        let key = KeyPair::generate()?;
+        let mut all = params.self_signed(&key)?.pem();
+        all.extend(read_certificates(&path)?.iter().map(|(der, _)| pem(der)));
+        // Write the certificates first, so that the key on disk always matches one of them.
+        self.write(&path, &all, PUBLIC)?;
+        self.write(&self.key(AUTHORITY), &key.serialize_pem(), SECRET)
+    }
+
+    /// Writes certificates to a file in this directory.
+    pub(super) fn write_certificates<'d>(
+        self,
+        path: &Path,
+        certificates: impl IntoIterator<Item = &'d CertificateDer<'static>>,
+    ) -> CliResult {
+        self.write(path, &certificates.into_iter().map(|der| pem(der)).collect::<String>(), PUBLIC)
+    }
+
+    /// Issues a certificate, reusing the existing key of that name if there is one.
+    pub(crate) fn issue(self, name: &str, holder: CertificateHolder<'_>, days: u32) -> CliResult {
+        let (authority, signing) = self.authority()?;
+        let mut params = match holder {
+            CertificateHolder::Node(hosts) => {
+                let mut params = params(NODE_NAME, hosts, days)?;
+                params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
+                params
+            }
+            CertificateHolder::Client => params(name, &[], days)?,
+        };
+        params.extended_key_usages.push(ExtendedKeyUsagePurpose::ClientAuth);
+        params.is_ca = IsCa::ExplicitNoCa;
+        params.use_authority_key_identifier_extension = true;
+        let issuer = Issuer::from_ca_cert_der(&authority, signing)?;
+        self.write(&self.cert(name), &params.signed_by(&self.key_of(name)?, &issuer)?.pem(), PUBLIC)
+    }
+
+    /// Returns the authority that signs, with its key.
+    pub(super) fn authority(self) -> CliResult<(CertificateDer<'static>, KeyPair)> {
+        let path = self.key(AUTHORITY);
+        let wrong = |message| CliFailure::error(format!("{} {message}", path.display()));
+        if !path.exists() {
+            return Err(wrong(
+                "does not exist; run `quorate cert ca`, or pass its directory with --dir",
+            ));
+        }
+        let key = self.key_of(AUTHORITY)?;
+        let mut all = read_certificates(&self.cert(AUTHORITY))?.into_iter();
+        match all.find(|(_, info)| info.public_key == key.public_key_raw()) {
+            Some((der, info)) if info.expires_ms > now_ms() => Ok((der, key)),
+            Some(_) => {
+                Err(wrong("belongs to an expired authority; run `quorate cert ca --rotate`"))
+            }
+            None => Err(wrong("belongs to no authority in ca.crt; restore the two together")),
+        }
+    }
+
+    /// Loads the key with this name, generating it if it does not exist.
+    fn key_of(self, name: &str) -> CliResult<KeyPair> {
+        let path = self.key(name);
+        match fs::read_to_string(&path) {
+            Ok(text) => KeyPair::from_pem(&text).map_err(|_| {
+                CliFailure::error(format!(
+                    "{} is not an unencrypted PKCS #8 key of a supported type; convert it with `openssl \
+                     pkcs8 -topk8 -nocrypt`, or restore it",
+                    path.display()
+                ))
+            }),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                let key = KeyPair::generate()?;
+                self.write(&path, &key.serialize_pem(), SECRET).map(|()| key)
+            }
+            Err(error) => {
+                Err(CliFailure::error(format!("cannot read {}: {error}", path.display())))
+            }
+        }
+    }
+
+    fn write(self, path: &Path, text: &str, mode: u32) -> CliResult {
+        let fresh = self.0.join(format!(".new-{:016x}", rand::random::<u64>()));
+        let write = || {
+            fs::create_dir_all(self.0)?;
+            let mut file =
+                OpenOptions::new().write(true).create_new(true).mode(mode).open(&fresh)?;
+            file.write_all(text.as_bytes())?;
+            file.sync_all()?;
+            fs::rename(&fresh, path)?;
+            File::open(self.0)?.sync_all()
+        };
+        write().map_err(|error| {
+            // There may be nothing to remove.
+            let _ = fs::remove_file(&fresh);
+            CliFailure::error(format!("cannot write {}: {error}", path.display()))
+        })
+    }
+}
+
+fn params(name: &str, hosts: &[String], days: u32) -> CliResult<CertificateParams> {
+    let mut params = CertificateParams::new(hosts)?;
+    params.distinguished_name.push(DnType::CommonName, name);
+    // The default serial number is derived from the key, so a renewal would reuse it.
+    params.serial_number = Some(rand::random::<[u8; 16]>().to_vec().into());
+    // Backdate to tolerate clock skew.
+    params.not_before = (SystemTime::now() - DAY).into();
+    params.not_after = (SystemTime::now() + DAY * days).into();
+    params.key_usages.push(KeyUsagePurpose::DigitalSignature);
+    Ok(params)
+}
+
+fn pem(der: &[u8]) -> String {
+    let lines: String = der.chunks(48).map(|line| BASE64_STANDARD.encode(line) + "\n").collect();
+    format!("-----BEGIN CERTIFICATE-----\n{lines}-----END CERTIFICATE-----\n")
+}
+
+impl From<rcgen::Error> for CliFailure {
+    fn from(error: rcgen::Error) -> Self {
+        Self::error(format!("cannot create the certificate: {error}"))
+    }
+}

@@ -1,0 +1,130 @@
+//! Parses CSV files. The header determines the columns and the delimiter, so nothing is guessed.
+
+use std::io::{self, BufRead, Read};
+
+use csv::{ByteRecord, ReaderBuilder};
+use quorate_client::KvPair;
+
+use super::formats::TextRecord;
+use super::lines::{BadLine, Line, LineWarning, MAX_LINE_BYTES};
+
+/// The delimiter and column positions of a CSV file.
+#[derive(Clone, Copy)]
+pub(super) struct CsvColumns {
+    delimiter: u8,
+    header: bool,
+    /// Whether the header's names have spaces around them.
+    padded: bool,
+    count: usize,
+    key: usize,
+    value: usize,
+    encoding: Option<usize>,
+}
+
+impl CsvColumns {
+    /// The layout of a file without a header.
+    pub(super) const BARE: Self = Self {
+        delimiter: b',',
+        header: false,
+        padded: false,
+        count: 2,
+        key: 0,
+        value: 1,
+        encoding: None,
+    };
+
+    /// Parses the first line of a file as a header, if it is one.
+    pub(super) fn of(line: &[u8]) -> Option<Self> {
+        b",;\t|".iter().find_map(|&delimiter| {
+            let mut reader = ReaderBuilder::new().delimiter(delimiter).from_reader(line);
+            let names = reader.byte_headers().ok()?;
+            let find = |wanted: &[u8]| {
+                names.iter().position(|name| name.trim_ascii().eq_ignore_ascii_case(wanted))
+            };
+            let (key, value, encoding) = (find(b"key")?, find(b"value")?, find(b"encoding"));
+            let padded = names.iter().any(|name| name != name.trim_ascii());
+            Some(Self { delimiter, header: true, padded, count: names.len(), key, value, encoding })
+        })
+    }
+
+    fn pair(self, row: &ByteRecord) -> Result<KvPair, BadLine> {
+        if row.len() > self.count || row.len() <= self.key.max(self.value) {
+            return Err(BadLine::Fields { found: row.len(), expected: self.count });
+        }
+        let text = |column: Option<usize>| {
+            let field = column.and_then(|column| row.get(column)).unwrap_or_default();
+            str::from_utf8(field).map(Into::into).map_err(|_| BadLine::NotText)
+        };
+        let (key, value) = (text(Some(self.key))?, text(Some(self.value))?);
+        TextRecord { key, value, encoding: text(self.encoding)? }.decode()
+    }
+
+    fn warning(self, row: &ByteRecord) -> Option<LineWarning> {
+        let spaces = self.padded && row.iter().any(|field| field != field.trim_ascii());
+        let known = [Some(self.key), Some(self.value), self.encoding];
+        let other = |(at, field): (usize, &[u8])| !field.is_empty() && !known.contains(&Some(at));
+        row.iter()
+            .enumerate()
+            .any(other)
+            .then_some(LineWarning::Columns)
+            .or(spaces.then_some(LineWarning::Spaces))
+    }
+}
+
+/// Returns a reader of the file's rows, with a bound on the row length.
+pub(super) fn rows(
+    source: impl BufRead,
+    mut columns: CsvColumns,
+) -> impl FnMut() -> io::Result<Option<Line>> {
+    // With a newline appended, only a row with an unclosed quote reaches the end of the file.
+    let source = source.chain(&b"\n"[..]).take(0);
+    let mut reader = ReaderBuilder::new()
+        .delimiter(columns.delimiter)
+        .has_headers(false)
+        .flexible(true)
+        .from_reader(LineByLine { source, number: 0, within: false, ended: false });
+    let mut row = ByteRecord::new();
+    move || loop {
+        reader.get_mut().source.set_limit(MAX_LINE_BYTES as u64);
+        let found = reader.read_byte_record(&mut row)?;
+        let read = reader.get_ref();
+        let breaks = row.as_slice().iter().filter(|byte| **byte == b'\n').count();
+        let number = read.number - breaks as u64;
+        if read.ended && (found || read.source.limit() == 0) {
+            let message = format!("line {number}: a row does not end: close its double quote");
+            return Err(io::Error::new(io::ErrorKind::InvalidData, message));
+        }
+        if !found {
+            return Ok(None);
+        }
+        let blank = row.len() == 1 || columns.header;
+        let text = if blank { row.as_slice().trim_ascii() } else { row.as_slice() };
+        if !text.is_empty() && !std::mem::take(&mut columns.header) {
+            let pair = columns.pair(&row);
+            let warning = columns.warning(&row).filter(|_| pair.is_ok());
+            return Ok(Some(Line { number, position: reader.position().byte(), pair, warning }));
+        }
+    }
+}
+
+/// Feeds the parser at most one line at a time, to track the line number. The parser's own count is
+/// wrong after empty lines and CRLF.
+struct LineByLine<R> {
+    source: R,
+    number: u64,
+    /// Whether line `number` has not been read to its end yet.
+    within: bool,
+    ended: bool,
+}
+
+impl<R: BufRead> Read for LineByLine<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let mut lines = self.source.fill_buf()?.split_inclusive(|byte| *byte == b'\n');
+        let count = lines.next().unwrap_or_default().read(buffer)?;
+        self.source.consume(count);
+        self.number += u64::from(!self.within);
+        self.within = !buffer[..count].ends_with(b"\n");
+        self.ended = count == 0;
+        Ok(count)
+    }
+}

@@ -1,0 +1,56 @@
+//! The `--read` flag, which selects the replica that serves a read.
+
+use std::time::Duration;
+
+use quorate_client::{ReadFrom, ReadOptions};
+
+/// Default staleness bound of a stale read.
+const DEFAULT_STALENESS: Duration = Duration::from_secs(10);
+
+/// The `--read` flag.
+#[derive(Clone, Copy, Debug, clap::Args)]
+pub(crate) struct ReadFromArgs {
+    /// Replica to read from: `leader`, `follower` (any other replica, via ReadIndex), `learner` (a
+    /// learner if there is one, also via ReadIndex), or `stale:MS` (any replica that is at most MS
+    /// milliseconds behind; `stale` alone means 10,000)
+    #[arg(long = "read", value_name = "REPLICA", default_value = "leader", value_parser = parse)]
+    from: ReadFrom,
+}
+
+impl ReadFromArgs {
+    /// Returns the SDK's read options.
+    pub(crate) fn options(self) -> ReadOptions {
+        ReadOptions { from: self.from, deadline: None }
+    }
+}
+
+fn parse(text: &str) -> Result<ReadFrom, String> {
+    match text.split_once(':') {
+        None if text == "leader" => Ok(ReadFrom::Leader),
+        None if text == "follower" => Ok(ReadFrom::Follower),
+        None if text == "learner" => Ok(ReadFrom::Learner),
+        None if text == "stale" => Ok(ReadFrom::Stale(DEFAULT_STALENESS)),
+        Some(("stale", millis)) => match millis.parse::<u64>() {
+            Ok(millis) if millis > 0 => Ok(ReadFrom::Stale(Duration::from_millis(millis))),
+            Ok(_) | Err(_) => Err(format!("`{millis}` is not a positive number of milliseconds")),
+        },
+        None | Some(_) => Err("write leader, follower, learner, stale, or stale:MS".to_owned()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_read_flag_is_parsed() {
+        assert_eq!(parse("leader"), Ok(ReadFrom::Leader));
+        assert_eq!(parse("follower"), Ok(ReadFrom::Follower));
+        assert_eq!(parse("learner"), Ok(ReadFrom::Learner));
+        assert_eq!(parse("stale"), Ok(ReadFrom::Stale(Duration::from_secs(10))));
+        assert_eq!(parse("stale:250"), Ok(ReadFrom::Stale(Duration::from_millis(250))));
+        for wrong in ["", "anybody", "stale:", "stale:0", "stale:-1", "stale:1s", "leader:5"] {
+            assert!(parse(wrong).is_err(), "{wrong}");
+        }
+    }
+}

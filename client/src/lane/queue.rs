@@ -1,0 +1,179 @@
+//! The request queue of one connection: unsent requests and requests in flight.
+//!
+//! The queue does no IO. Time is an argument, and the reply type is generic. For the safety of
+//! write retries, [`LaneQueue::close`] and [`LaneQueue::expire`] report whether each request was
+//! ever handed to the connection ([`SendState`]).
+
+use std::{collections::VecDeque, time::Instant};
+
+use super::table::IdTable;
+
+/// A queued request.
+pub(crate) struct LaneRequest<C, R> {
+    pub(crate) command: C,
+    /// Approximate encoded size.
+    pub(crate) bytes: usize,
+    pub(crate) deadline: AttemptDeadline,
+    /// The destination of the response.
+    pub(crate) reply: R,
+}
+
+/// When a request expires.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct AttemptDeadline {
+    /// The end of this attempt.
+    pub(crate) attempt: Instant,
+    /// The end of the operation, which applies while a large message is in transit on the lane.
+    pub(crate) operation: Instant,
+}
+
+impl AttemptDeadline {
+    fn has_passed(self, now: Instant, is_transferring: bool) -> bool {
+        now >= if is_transferring { self.operation } else { self.attempt }
+    }
+}
+
+/// Whether a request that will get no response was sent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum SendState {
+    /// Never handed to the connection, so certainly not applied.
+    NotSent,
+    /// Handed to the connection, so the outcome is unknown.
+    Sent,
+}
+
+/// The limits of a queue.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct LaneLimits {
+    /// Maximum requests waiting to be sent.
+    pub(crate) queued: usize,
+    /// Maximum requests awaiting a response.
+    pub(crate) in_flight: usize,
+    /// Maximum requests per message.
+    pub(crate) requests: usize,
+    /// Maximum bytes per message. A single request may be larger.
+    pub(crate) bytes: usize,
+}
+
+/// The reason that a request was not queued, with the rejected request.
+pub(crate) enum NotQueued<C, R> {
+    /// The queue is full.
+    Full(LaneRequest<C, R>),
+    /// The connection is closed.
+    Closed(LaneRequest<C, R>),
+}
+
+/// The unsent and in-flight requests of one connection.
+pub(crate) struct LaneQueue<C, R> {
+    bounds: LaneLimits,
+    queue: VecDeque<LaneRequest<C, R>>,
+    sent: IdTable<(AttemptDeadline, R)>,
+    closed: bool,
+}
+
+impl<C, R> LaneQueue<C, R> {
+    pub(crate) fn new(bounds: LaneLimits) -> Self {
+        Self { bounds, queue: VecDeque::new(), sent: IdTable::default(), closed: false }
+    }
+
+    /// Queues a request. Returns true if the queue was empty, in which case the sender must be
+    /// woken.
+    #[allow(clippy::result_large_err)] // The error returns the rejected request.
+    pub(crate) fn push(&mut self, call: LaneRequest<C, R>) -> Result<bool, NotQueued<C, R>> {
+        if self.closed {
+            return Err(NotQueued::Closed(call));
+        }
+        if self.queue.len() >= self.bounds.queued {
+            return Err(NotQueued::Full(call));
+        }
+        let first = self.queue.is_empty();
+        self.queue.push_back(call);
+        Ok(first)
+    }
+
+    /// Takes the requests for one message and marks them as in flight. Requests whose caller has
+    /// cancelled are dropped unsent.
+    pub(crate) fn drain(
+        &mut self,
+        abandoned: impl Fn(&R) -> bool,
+        commands: &mut Vec<C>,
+        ids: &mut Vec<u64>,
+    ) {
+        let mut bytes = 0;
+        while let Some(call) = self.queue.front() {
+            if ids.len() >= self.bounds.requests
+                || self.sent.len() >= self.bounds.in_flight
+                || (!ids.is_empty() && bytes + call.bytes > self.bounds.bytes)
+            {
+                break;
+            }
+            let Some(call) = self.queue.pop_front() else { break };
+            if abandoned(&call.reply) {
+                continue;
+            }
+            bytes += call.bytes;
+            ids.push(self.sent.insert((call.deadline, call.reply)));
+            commands.push(call.command);
+        }
+    }
+
+    /// Removes the in-flight request `id` and returns its reply handle, or `None` if it is unknown
+    /// or has expired.
+    pub(crate) fn complete(&mut self, id: u64) -> Option<R> {
+        self.sent.remove(id).map(|(_, reply)| reply)
+    }
+
+    /// Removes and returns every request whose deadline has passed.
+    pub(crate) fn expire(&mut self, now: Instant, is_transferring: bool) -> Vec<(R, SendState)> {
+        let mut expired = Vec::new();
+        if self.queue.iter().any(|call| call.deadline.has_passed(now, is_transferring)) {
+            let (late, waiting): (VecDeque<_>, VecDeque<_>) = self
+                .queue
+                .drain(..)
+                .partition(|call| call.deadline.has_passed(now, is_transferring));
+            self.queue = waiting;
+            expired.extend(late.into_iter().map(|call| (call.reply, SendState::NotSent)));
+        }
+        expired.extend(
+            self.sent
+                .take_if(|(deadline, _)| deadline.has_passed(now, is_transferring))
+                .into_iter()
+                .map(|(_, reply)| (reply, SendState::Sent)),
+        );
+        expired
+    }
+
+    /// Removes all in-flight requests and returns their reply handles.
+    pub(crate) fn take_in_flight(&mut self) -> Vec<R> {
+        self.sent.take_if(|_| true).into_iter().map(|(_, reply)| reply).collect()
+    }
+
+    /// Stops accepting requests and removes the unsent ones. In-flight requests may still get a
+    /// response.
+    pub(crate) fn retire(&mut self) -> Vec<(R, SendState)> {
+        self.closed = true;
+        self.queue.drain(..).map(|call| (call.reply, SendState::NotSent)).collect()
+    }
+
+    /// Stops accepting requests and removes all of them.
+    pub(crate) fn close(&mut self) -> Vec<(R, SendState)> {
+        let mut all = self.retire();
+        all.extend(self.take_in_flight().into_iter().map(|reply| (reply, SendState::Sent)));
+        all
+    }
+
+    /// Returns an upper bound on the number of requests in the next message.
+    pub(crate) fn next_batch_len(&self) -> usize {
+        self.queue.len().min(self.bounds.requests)
+    }
+
+    /// Returns the number of requests awaiting a response.
+    pub(crate) fn in_flight(&self) -> usize {
+        self.sent.len()
+    }
+
+    /// Returns true if a request is queued and the in-flight limit allows sending it.
+    pub(crate) fn ready(&self) -> bool {
+        !self.queue.is_empty() && self.sent.len() < self.bounds.in_flight
+    }
+}

@@ -1,0 +1,163 @@
+//! Parses region errors (`errorpb::Error`) and classifies them for retrying.
+
+use std::time::Duration;
+
+use quorate_proto::{Peer, Region, StoreId, wire::errorpb};
+
+/// A parsed region error.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum RegionError {
+    /// The peer is not the leader. Holds the leader, if known.
+    NotLeader(Option<Peer>),
+    /// The region was split or merged, or its membership changed. Holds the current regions.
+    EpochNotMatch(Vec<Region>),
+    /// The cached descriptor is wrong and must be fetched from placement again.
+    WrongRegion(&'static str),
+    /// The store's address now belongs to another store.
+    WrongStore,
+    /// The store is overloaded. Holds the requested backoff and the store's message.
+    Busy(Duration, String),
+    /// The region has lost its quorum, and accepts no writes until one of these stores returns.
+    NoQuorum {
+        /// The store's message, which includes the remedy.
+        reason: String,
+        /// The stores that the reporting store cannot reach.
+        unreachable_stores: Vec<StoreId>,
+    },
+    /// The replica is briefly unavailable, for example awaiting a lease, a merge or initialization.
+    NotReady(&'static str),
+    /// The replica is too stale for the read's bound. The leader can serve the read.
+    TooOld,
+    /// The command was dropped after it was proposed, and may have been applied.
+    Stale,
+    /// The request or its response exceeds the size limit.
+    TooLarge(String),
+    /// The operation id's issue time is too far from the region's clock. Holds the region's time in
+    /// milliseconds.
+    OutOfTime(u64),
+    /// The cluster version does not support operation ids.
+    NoOperationIds,
+    /// A permanent error, which a retry cannot fix.
+    Hopeless(String),
+    /// An error that this client does not recognize.
+    Unknown(String),
+}
+
+impl RegionError {
+    /// Returns true if the region certainly did not apply the command and never will.
+    pub(crate) fn is_definite(&self) -> bool {
+        match self {
+            Self::Stale | Self::Unknown(_) => false,
+            Self::NotLeader(_)
+            | Self::EpochNotMatch(_)
+            | Self::WrongRegion(_)
+            | Self::WrongStore
+            | Self::Busy(..)
+            | Self::NoQuorum { .. }
+            | Self::NotReady(_)
+            | Self::TooOld
+            | Self::OutOfTime(_)
+            | Self::NoOperationIds
+            | Self::TooLarge(_)
+            | Self::Hopeless(_) => true,
+        }
+    }
+
+    /// Returns a description for error messages.
+    pub(crate) fn reason(&self) -> String {
+        match self {
+            Self::NotLeader(Some(peer)) => {
+                format!("not the leader; the leader is {} on {}", peer.id, peer.store)
+            }
+            Self::NotLeader(None) => "the region has no leader at the moment".to_owned(),
+            Self::EpochNotMatch(_) => "the region epoch has changed".to_owned(),
+            Self::WrongRegion(why) | Self::NotReady(why) => (*why).to_owned(),
+            Self::TooOld => "the replica is too stale for the read".to_owned(),
+            Self::WrongStore => "the address now belongs to another store".to_owned(),
+            Self::OutOfTime(_) => {
+                "the operation id is too old, or the client's clock is wrong".to_owned()
+            }
+            Self::NoOperationIds => "the cluster does not support operation ids yet".to_owned(),
+            Self::Busy(_, why) => format!("the store is busy: {why}"),
+            Self::Stale => "the command was dropped after it was proposed".to_owned(),
+            Self::NoQuorum { reason: why, .. }
+            | Self::TooLarge(why)
+            | Self::Hopeless(why)
+            | Self::Unknown(why) => why.clone(),
+        }
+    }
+}
+
+impl From<errorpb::Error> for RegionError {
+    fn from(wire: errorpb::Error) -> Self {
+        if let Some(not_leader) = wire.not_leader {
+            // Treat an unparsable peer as a missing hint.
+            return Self::NotLeader(not_leader.leader.and_then(|peer| Peer::try_from(peer).ok()));
+        }
+        if let Some(changed) = wire.epoch_not_match {
+            let regions = changed.current_regions.into_iter();
+            return Self::EpochNotMatch(regions.filter_map(|r| Region::try_from(r).ok()).collect());
+        }
+        if wire.region_not_found.is_some() {
+            return Self::WrongRegion("the store does not have the region");
+        }
+        if wire.key_not_in_region.is_some() {
+            return Self::WrongRegion("the key is not in the region");
+        }
+        if wire.mismatch_peer_id.is_some() {
+            return Self::WrongRegion("the store has another peer of the region");
+        }
+        if wire.store_not_match.is_some() {
+            return Self::WrongStore;
+        }
+        // Check this before `server_is_busy`, which is also set for the benefit of other clients.
+        if let Some(lost) = wire.no_quorum {
+            let unreachable_stores = lost.silent_store_ids.into_iter().map(StoreId).collect();
+            return Self::NoQuorum { reason: wire.message, unreachable_stores };
+        }
+        if let Some(busy) = wire.server_is_busy {
+            return Self::Busy(Duration::from_millis(busy.backoff_ms), busy.reason);
+        }
+        if wire.stale_command.is_some() {
+            return Self::Stale;
+        }
+        if wire.read_index_not_ready.is_some() {
+            return Self::NotReady("the replica cannot serve reads yet");
+        }
+        if wire.proposal_in_merging_mode.is_some() {
+            return Self::NotReady("the region is being merged");
+        }
+        if wire.data_is_not_ready.is_some() {
+            return Self::TooOld;
+        }
+        if wire.region_not_initialized.is_some() {
+            return Self::NotReady("the replica is not initialised yet");
+        }
+        if wire.max_timestamp_not_synced.is_some() {
+            return Self::NotReady("the leader has just changed");
+        }
+        if let Some(large) = wire.raft_entry_too_large {
+            // Prefer the store's own message, which has more detail.
+            return Self::TooLarge(match wire.message.as_str() {
+                "" => format!(
+                    "{} bytes exceed the size limit; use smaller requests",
+                    large.entry_size
+                ),
+                message => message.to_owned(),
+            });
+        }
+        if let Some(full) = wire.disk_full {
+            return Self::Hopeless(format!(
+                "disk full: {}; free space or add a store",
+                full.reason
+            ));
+        }
+        if let Some(refused) = wire.operation_out_of_time {
+            return Self::OutOfTime(refused.time_ms);
+        }
+        if wire.no_operation_ids.is_some() {
+            return Self::NoOperationIds;
+        }
+        Self::Unknown(wire.message)
+    }
+}

@@ -1,0 +1,351 @@
+//! Error handling between attempts: route cache updates, backoff and the decision to retry.
+//!
+//! This is off the hot path. Callers box these futures, so that the future of an operation that
+//! succeeds at once stays small.
+
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use quorate_proto::{Peer, Region, StoreId, key, limits::WHOLE_RAW_SINCE};
+
+use crate::{
+    Error, Result,
+    backoff::BackoffKind,
+    client::Inner,
+    execute::{MAX_HOPS, RegionLookup, RequestMode, RetryState},
+    lane::Outcome,
+    region_error::RegionError,
+    router::{RetryAction, Route},
+    routers::KeyMode,
+};
+
+/// Timeout for asking placement for the leader of a region that has lost its quorum.
+const QUORUM_LOOKUP_TIMEOUT: Duration = Duration::from_millis(500);
+/// Delay before the second and last attempt on such a region.
+const QUORUM_RETRY_DELAY: Duration = Duration::from_millis(300);
+/// Number of regions fetched on a cache miss.
+const PREFETCH: usize = 64;
+
+impl RetryState {
+    /// Drops the operation id before the next attempt. Fails if an attempt with that id may have
+    /// been applied.
+    fn drop_operation_id(&mut self) -> Result<RetryAction> {
+        if self.maybe_applied {
+            return Err(self.undetermined(&self.last_error));
+        }
+        self.operation_id = None;
+        Ok(RetryAction::Now)
+    }
+}
+
+impl Inner {
+    /// Returns the route for `lookup`, from the cache or from placement.
+    pub(crate) async fn route(
+        &self,
+        attempt: &mut RetryState,
+        lookup: &RegionLookup,
+    ) -> Result<Arc<Route>> {
+        match self.cached(attempt.keys(), lookup) {
+            Some(route) => Ok(route),
+            None => self.fetch_route(attempt, lookup).await,
+        }
+    }
+
+    /// Returns the region that contains `key`, and its leader.
+    pub(crate) async fn find_leader(
+        &self,
+        attempt: &mut RetryState,
+        key: Bytes,
+    ) -> Result<(Region, Peer)> {
+        let lookup = RegionLookup::At(key);
+        loop {
+            let route = self.route(attempt, &lookup).await?;
+            if let Some(leader) = route.known_leader() {
+                return Ok((Region::clone(&route.region), leader));
+            }
+            attempt.last_error = format!("{} has no leader at the moment", route.region.id);
+            self.refresh(&route.region, attempt.keys(), attempt.deadline).await;
+            attempt.pause(BackoffKind::Election, Duration::ZERO).await?;
+        }
+    }
+
+    /// Handles a region error: updates the route cache and backs off if necessary.
+    pub(crate) async fn on_region_error(
+        &self,
+        attempt: &mut RetryState,
+        route: &Route,
+        peer: Peer,
+        mode: RequestMode,
+        refusal: RegionError,
+    ) -> Result<()> {
+        attempt.last_error = format!("{} on {}: {}", route.region.id, peer.store, refusal.reason());
+        attempt.maybe_applied |= !refusal.is_definite();
+        if !attempt.may_retry() && !refusal.is_definite() {
+            return Err(attempt.undetermined(&attempt.last_error.clone()));
+        }
+        let id = route.region.id;
+        let action = match refusal {
+            RegionError::NotLeader(hint) if mode != RequestMode::Leader => {
+                // The replica has no leader to send its ReadIndex request to.
+                let _ = hint;
+                attempt.replicas_tried += 1;
+                RetryAction::Pause
+            }
+            RegionError::NotLeader(hint) => {
+                // Without a leader, another replica may still be fresh enough.
+                attempt.replicas_tried += usize::from(hint.is_none());
+                // Reconnect to a store marked as down, so that the hint is trusted once it is back.
+                hint.iter().for_each(|hint| drop(self.stores.lane(hint.store, 0)));
+                self.routers.of(attempt.keys()).write().not_leader(id, peer, hint)
+            }
+            RegionError::TooOld => {
+                attempt.replicas_tried += 1;
+                let tried = attempt.replicas_tried % (route.region.peers.len() + 1);
+                if tried == 0 { RetryAction::Pause } else { RetryAction::Now }
+            }
+            RegionError::EpochNotMatch(current) => {
+                let keys = attempt.keys();
+                let current =
+                    current.into_iter().filter_map(|region| keys.round_region(region)).collect();
+                self.routers.of(keys).write().epoch_not_match(&route.region, peer.store, current)
+            }
+            RegionError::WrongRegion(_) => {
+                self.routers.of(attempt.keys()).write().invalidate(&route.region)
+            }
+            RegionError::WrongStore => {
+                self.stores.drop_lanes(peer.store);
+                self.routers.of(attempt.keys()).write().invalidate(&route.region)
+            }
+            RegionError::OutOfTime(time_ms) => {
+                self.operation_ids.set_time(time_ms);
+                attempt.drop_operation_id()?
+            }
+            RegionError::NoOperationIds if attempt.name.is_some() => {
+                let reason = format!(
+                    "named operations need a newer cluster version; upgrade all servers, then run \
+                     `quorate settings set cluster_version={WHOLE_RAW_SINCE}`"
+                );
+                return Err(Error::Refused { operation: attempt.operation, reason });
+            }
+            RegionError::NoOperationIds => {
+                self.operation_ids.suspend();
+                attempt.drop_operation_id()?
+            }
+            RegionError::Busy(floor, _) => {
+                return attempt.pause(BackoffKind::Ordinary, floor).await;
+            }
+            RegionError::NoQuorum { reason, unreachable_stores: silent } => {
+                return self.without_quorum(attempt, route, (peer, mode), reason, &silent).await;
+            }
+            RegionError::NotReady(_) | RegionError::Stale => {
+                attempt.replicas_tried += usize::from(mode != RequestMode::Leader);
+                RetryAction::Pause
+            }
+            RegionError::Unknown(_) => {
+                attempt.replicas_tried += usize::from(mode != RequestMode::Leader);
+                return attempt.pause(BackoffKind::Ordinary, Duration::ZERO).await;
+            }
+            RegionError::TooLarge(reason) | RegionError::Hopeless(reason) => {
+                return Err(Error::Refused { operation: attempt.operation, reason });
+            }
+        };
+        self.follow(attempt, action, &route.region).await
+    }
+
+    /// Handles a store's report that the region has lost its quorum. That store may itself be
+    /// partitioned, so this asks placement for the leader and retries once. A second report fails
+    /// the operation.
+    async fn without_quorum(
+        &self,
+        attempt: &mut RetryState,
+        route: &Route,
+        (peer, mode): (Peer, RequestMode),
+        reason: String,
+        silent: &[StoreId],
+    ) -> Result<()> {
+        attempt.without_quorum += 1;
+        attempt.replicas_tried +=
+            usize::from(attempt.is_stale_read() || mode != RequestMode::Leader);
+        if attempt.is_stale_read() && attempt.replicas_tried <= route.region.peers.len() + 1 {
+            // Another replica may be fresh enough, so try the remaining ones.
+            return self.follow(attempt, RetryAction::Now, &route.region).await;
+        }
+        if attempt.without_quorum > 1 {
+            return Err(Error::NoQuorum { operation: attempt.operation, reason });
+        }
+        let until = attempt.deadline.min(Instant::now() + QUORUM_LOOKUP_TIMEOUT);
+        self.refresh(&route.region, attempt.keys(), until).await;
+        {
+            let mut router = self.routers.of(attempt.keys()).write();
+            let leader = router.by_id(route.region.id).and_then(|route| route.known_leader());
+            let elsewhere = |leader: &Peer| leader.id != peer.id && !silent.contains(&leader.store);
+            if !leader.is_some_and(|leader| elsewhere(&leader)) {
+                // Avoid stores that are known to be unreachable: a write sent there could end with
+                // an unknown outcome.
+                router.try_first(route.region.id, peer.store);
+            }
+        }
+        attempt.pause(BackoffKind::Ordinary, QUORUM_RETRY_DELAY).await
+    }
+
+    /// Handles a request that got no response.
+    pub(crate) async fn on_no_response(
+        &self,
+        attempt: &mut RetryState,
+        route: &Route,
+        peer: Peer,
+        mode: RequestMode,
+        outcome: Outcome,
+    ) -> Result<()> {
+        let (sent, silent, cause) = match outcome {
+            Outcome::NotSent(reason) => (false, false, reason.to_string()),
+            Outcome::Lost(reason) => (true, false, reason.to_string()),
+            Outcome::Expired { sent } => {
+                (sent, true, format!("no response from {} in time", peer.store))
+            }
+            Outcome::Answer(_) => unreachable!("the caller handles responses"),
+        };
+        attempt.maybe_applied |= sent;
+        if sent && !attempt.may_retry() {
+            // Send the next write to another peer.
+            self.routers.of(attempt.keys()).write().unreachable(route.region.id, peer);
+            return Err(attempt.undetermined(&cause));
+        }
+        attempt.last_error = cause;
+        if silent {
+            attempt.expired += 1;
+            if Instant::now() >= attempt.deadline {
+                return Err(attempt.timeout());
+            }
+            self.fail_over(attempt, route, peer, mode).await?;
+            self.refresh(&route.region, attempt.keys(), attempt.deadline).await;
+            return Ok(());
+        }
+        self.fail_over(attempt, route, peer, mode).await
+    }
+
+    /// Fails over from `peer`, whose store is unreachable or unresponsive.
+    async fn fail_over(
+        &self,
+        attempt: &mut RetryState,
+        route: &Route,
+        peer: Peer,
+        mode: RequestMode,
+    ) -> Result<()> {
+        attempt.replicas_tried += 1;
+        let action = if mode != RequestMode::Leader {
+            match attempt.replicas_tried % route.region.peers.len().max(1) {
+                0 => RetryAction::Pause,
+                _ => RetryAction::Now,
+            }
+        } else {
+            self.routers.of(attempt.keys()).write().unreachable(route.region.id, peer)
+        };
+        self.follow(attempt, action, &route.region).await
+    }
+
+    async fn follow(
+        &self,
+        attempt: &mut RetryState,
+        action: RetryAction,
+        region: &Region,
+    ) -> Result<()> {
+        attempt.hops += 1;
+        match action {
+            RetryAction::Now if attempt.hops < MAX_HOPS => {
+                if Instant::now() >= attempt.deadline {
+                    Err(attempt.timeout())
+                } else {
+                    Ok(())
+                }
+            }
+            RetryAction::Now | RetryAction::Pause => {
+                attempt.pause(BackoffKind::Election, Duration::ZERO).await
+            }
+            RetryAction::Ask => {
+                self.refresh(region, attempt.keys(), attempt.deadline).await;
+                attempt.pause(BackoffKind::Election, Duration::ZERO).await
+            }
+        }
+    }
+
+    /// Looks up the region that now contains the start key of `region`. Does nothing if a lookup is
+    /// in flight or placement is down; the caller then backs off and relies on the stores' hints.
+    async fn refresh(&self, region: &Region, keys: KeyMode, deadline: Instant) {
+        let Some(_asking) = self.refreshing.start(region.id) else { return };
+        let deadline = deadline.min(Instant::now() + self.options.connect_timeout);
+        if let Ok(found) = self.placement.region_until(keys.start(region), deadline).await {
+            let leader = found.leader.map(|peer| peer.id);
+            if let Some(region) = keys.round_region(found.region) {
+                self.routers.of(keys).write().insert(region, leader);
+            }
+        }
+    }
+
+    /// Fetches an uncached region and some of its neighbours from placement.
+    pub(crate) fn fetch_route<'a>(
+        &'a self,
+        attempt: &'a mut RetryState,
+        lookup: &'a RegionLookup,
+    ) -> BoxFuture<'a, Result<Arc<Route>>> {
+        Box::pin(async move {
+            loop {
+                // Limit concurrent lookups. Waiters often find the result in the cache.
+                let _permit =
+                    tokio::time::timeout_at(attempt.deadline.into(), self.lookup_permits.acquire())
+                        .await
+                        .map_err(|_| attempt.timeout())?;
+                if let Some(route) = self.cached(attempt.keys(), lookup) {
+                    return Ok(route);
+                }
+                let found = match lookup {
+                    RegionLookup::At(key) => {
+                        let some = self
+                            .placement
+                            .regions_until(key.clone(), Bytes::new(), PREFETCH, attempt.deadline)
+                            .await?;
+                        if some.iter().any(|info| info.region.range.contains(key)) {
+                            some
+                        } else {
+                            vec![self.placement.region_until(key.clone(), attempt.deadline).await?]
+                        }
+                    }
+                    RegionLookup::Below(end) => {
+                        vec![
+                            self.placement
+                                .region_below_until(end.clone(), attempt.deadline)
+                                .await?,
+                        ]
+                    }
+                };
+                {
+                    let mut router = self.routers.of(attempt.keys()).write();
+                    for info in found {
+                        if let Some(region) = attempt.keys().round_region(info.region) {
+                            router.insert(region, info.leader.map(|peer| peer.id));
+                        }
+                    }
+                }
+                if let Some(route) = self.cached(attempt.keys(), lookup) {
+                    return Ok(route);
+                }
+                // Placement returned a region that lacks the key or is older than the cached one,
+                // because it has not yet learned of a split.
+                attempt.last_error = match lookup {
+                    RegionLookup::At(key) => {
+                        let key = attempt.keys().plain_key(key);
+                        format!("placement knows no region for {}", key::display(&key))
+                    }
+                    RegionLookup::Below(end) => {
+                        format!("placement knows no region below {}", key::display(end))
+                    }
+                };
+                attempt.pause(BackoffKind::Ordinary, Duration::ZERO).await?;
+            }
+        })
+    }
+}

@@ -1,0 +1,253 @@
+//! Executes the steps that [`Committer`] returns. Rare paths are boxed to keep the commit future
+//! small.
+
+use std::{
+    collections::BTreeSet,
+    time::{Duration, Instant},
+};
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use quorate_proto::{
+    Tso,
+    wire::kvrpcpb::{
+        BatchRollbackRequest, CommitRequest, Mutation, PrewriteRequest, TxnHeartBeatRequest,
+    },
+};
+use tracing::debug;
+
+use super::{
+    call::TxnCall,
+    commit::{CommitStep, Committer},
+    error::TxnResult,
+    pessimistic::TxnStart,
+    resolve::LockResolver,
+};
+use crate::{
+    Client,
+    execute::RetryState,
+    parts::{PART_BYTES, PartShape, WRITE_ITEMS},
+};
+
+/// How long locks outlive their client's last heartbeat. TiKV's clients use the same value.
+const LOCK_TTL: Duration = Duration::from_secs(3);
+/// Interval between transaction heartbeats.
+pub(super) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A transaction that is being committed.
+pub(super) struct CommitDriver {
+    pub(super) client: Client,
+    pub(super) txn_start: TxnStart,
+    /// The primary key, which is one of the mutations.
+    pub(super) primary: Bytes,
+    /// Keys that the transaction has locked pessimistically, or has tried to.
+    pub(super) held: BTreeSet<Bytes>,
+    /// Not empty, and sorted by key.
+    pub(super) mutations: Vec<Mutation>,
+    /// A reserved timestamp to propose for 1PC instead of fetching a new one.
+    pub(super) offer: Option<Tso>,
+}
+
+/// The result of a commit, and whether locks remain to be resolved.
+struct CommitResult {
+    result: TxnResult<Tso>,
+    locked: bool,
+}
+
+/// Returns the lock TTL in milliseconds, counted from the start of a transaction that began at
+/// `at`.
+pub(super) fn lock_ttl_ms(at: Instant) -> u64 {
+    (at.elapsed() + LOCK_TTL).as_millis() as u64
+}
+
+/// Extends the TTL of the transaction's primary lock.
+pub(super) async fn heartbeat(client: &Client, start: Tso, at: Instant, primary: &Bytes) {
+    let request = TxnHeartBeatRequest {
+        primary_lock: primary.clone(),
+        start_version: start.0,
+        advise_lock_ttl: lock_ttl_ms(at),
+        context: None,
+    };
+    let mut attempt = client.inner.transactional("heartbeat");
+    // The lock may not exist yet, or any more. The commit detects that.
+    if let Err(error) = client.inner.call_one(&mut attempt, primary, request).await {
+        debug!(%error, "transaction heartbeat failed");
+    }
+}
+
+fn key(mutation: &Mutation) -> &Bytes {
+    &mutation.key
+}
+
+fn bytes(mutation: &Mutation) -> usize {
+    mutation.key.len() + mutation.value.len() + 16
+}
+
+impl CommitDriver {
+    /// Commits the transaction and returns its commit timestamp.
+    pub(super) fn run(self) -> BoxFuture<'static, TxnResult<Tso>> {
+        Box::pin(async move {
+            // Without heartbeats, the locks would expire after a few seconds.
+            let ended = tokio::select! {
+                biased;
+                ended = self.steps() => ended,
+                () = self.keep_alive() => unreachable!("the heartbeat loop never returns"),
+            };
+            if ended.locked {
+                self.release(ended.result.as_ref().ok().copied());
+            }
+            ended.result
+        })
+    }
+
+    fn attempt(&self) -> RetryState {
+        self.client.inner.transactional("commit")
+    }
+
+    async fn steps(&self) -> CommitResult {
+        let mut commit = match self.prewrite().await {
+            Ok(commit) => commit,
+            Err(error) => {
+                return CommitResult { result: Err(error), locked: !self.held.is_empty() };
+            }
+        };
+        let mut step = commit.next();
+        loop {
+            step = match step {
+                CommitStep::CommitPrimary => Box::pin(self.commit_primary(&mut commit)).await,
+                CommitStep::Settle => {
+                    let outcome = Box::pin(
+                        self.client.determine_outcome(self.txn_start.start, &self.primary),
+                    )
+                    .await;
+                    commit.on_outcome(outcome)
+                }
+                CommitStep::Committed { at, locked } => {
+                    return CommitResult { result: Ok(at), locked };
+                }
+                CommitStep::Failed(error) => {
+                    // If the outcome is unknown, the transaction may have committed, so do not roll
+                    // back its locks.
+                    let locked = commit.has_locked() && !error.is_undetermined();
+                    return CommitResult { result: Err(error), locked };
+                }
+            };
+        }
+    }
+
+    async fn commit_primary(&self, commit: &mut Committer) -> CommitStep {
+        let at = match self.client.placement().timestamp().await {
+            Ok(at) => Tso(at.as_u64()),
+            Err(error) => return CommitStep::Failed(error.into()),
+        };
+        let primary = &self.primary;
+        let request = CommitRequest {
+            start_version: self.txn_start.start.0,
+            keys: vec![primary.clone()],
+            commit_version: at.0,
+            context: None,
+        };
+        let mut attempt = self.attempt();
+        let response = self.client.inner.call_one(&mut attempt, primary, request).await;
+        commit.primary(at, attempt.maybe_applied, response)
+    }
+
+    /// Prewrites all keys, resolving conflicting locks, and returns the committer with the results.
+    async fn prewrite(&self) -> TxnResult<Committer> {
+        let inner = &self.client.inner;
+        // Each lock stores a copy of the primary key.
+        let max_items = WRITE_ITEMS.min(PART_BYTES / self.primary.len().max(1));
+        let mut attempt = self.attempt();
+        let shape = PartShape { key, bytes, max_items, make: () };
+        let mut parts = 1;
+        if self.mutations.len() > 1 {
+            let (cut, failed) = inner.partition(&attempt, self.mutations.clone(), &shape).await;
+            failed.map(|part| part.result).transpose()?;
+            parts = cut.len();
+        }
+        let (start, held) = (self.txn_start.start, self.held.clone());
+        let mut commit = Committer::new(start, &self.mutations, parts)
+            .with_pessimistic_locks(self.primary.clone(), held);
+        if commit.wants_offer() {
+            commit.offer(match self.offer {
+                Some(offer) => offer,
+                None => Tso(inner.placement.timestamps(1, inner.options.deadline).await?.as_u64()),
+            });
+        }
+        let mut left = self.mutations.clone();
+        while !left.is_empty() {
+            let parts = {
+                let make = |mutations: &[Mutation], context| {
+                    let lock_ttl = lock_ttl_ms(self.txn_start.at);
+                    let request = commit.prewrite(mutations, &self.mutations);
+                    PrewriteRequest { lock_ttl, ..request }.command(context)
+                };
+                let shape = PartShape { key, bytes, max_items, make };
+                inner.run_parts(&attempt, std::mem::take(&mut left), &shape).await
+            };
+            let mut locks = Vec::new();
+            for part in parts {
+                let response = part.result;
+                let response =
+                    response.and_then(|response| PrewriteRequest::reply(&attempt, response));
+                let conflicts =
+                    commit.on_prewrite_result(part.items.len(), part.maybe_applied, response);
+                if !conflicts.is_empty() {
+                    left.extend(part.items);
+                    locks.extend(conflicts);
+                }
+            }
+            commit.on_conflicting_locks(&locks);
+            if commit.has_failed() {
+                break;
+            }
+            left.sort_unstable_by(|a, b| a.key.cmp(&b.key));
+            if !locks.is_empty()
+                && let Err(error) =
+                    Box::pin(self.client.resolve_locks(&mut attempt, locks, LockResolver::Writer))
+                        .await
+            {
+                commit.fail(error);
+                break;
+            }
+        }
+        Ok(commit)
+    }
+
+    async fn keep_alive(&self) {
+        let TxnStart { start, at, .. } = self.txn_start;
+        loop {
+            tokio::time::sleep(HEARTBEAT_INTERVAL).await;
+            Box::pin(heartbeat(&self.client, start, at, &self.primary)).await;
+        }
+    }
+
+    /// Commits the locks at `at`, or rolls them back, in the background. Any lock that remains is
+    /// resolved by the next client that encounters it.
+    fn release(self, at: Option<Tso>) {
+        let runtime = self.client.inner.stores.directory().runtime().clone();
+        runtime.spawn(async move {
+            let make = |mutations: &[Mutation], context| {
+                let keys = mutations.iter().map(|mutation| mutation.key.clone()).collect();
+                let start_version = self.txn_start.start.0;
+                match at {
+                    Some(at) => {
+                        let commit_version = at.0;
+                        CommitRequest { start_version, keys, commit_version, context: None }
+                            .command(context)
+                    }
+                    None => {
+                        BatchRollbackRequest { start_version, keys, context: None }.command(context)
+                    }
+                }
+            };
+            let shape = PartShape { key, bytes: |one| one.key.len(), max_items: WRITE_ITEMS, make };
+            let attempt = self.attempt();
+            for part in self.client.inner.run_parts(&attempt, self.mutations, &shape).await {
+                if let Err(error) = part.result {
+                    debug!(%error, "failed to release a transaction's locks");
+                }
+            }
+        });
+    }
+}

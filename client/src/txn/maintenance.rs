@@ -1,0 +1,145 @@
+//! Maintenance outside any transaction: resolving abandoned transactions and destroying ranges.
+
+use bytes::Bytes;
+use futures::{StreamExt, future::BoxFuture, stream};
+use quorate_proto::{
+    Tso,
+    wire::kvrpcpb::{DeleteRangeRequest, LockInfo},
+};
+
+use super::{
+    TxnLock, TxnResult, call::RegionResponse, error::blocked, lock::TxnOutcome,
+    resolve::by_transaction,
+};
+use crate::{
+    Client, Error, Timestamp,
+    scan::{after, check_range, lower_end},
+};
+
+/// Number of transactions resolved concurrently, so that their writes share log entries and fsyncs.
+const CONCURRENCY: usize = 128;
+/// Page size when scanning for the locks of one transaction.
+const PAGE: usize = 4_096;
+
+/// The result of [`Client::resolve_transaction`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ResolvedTransaction {
+    /// The commit timestamp; `None` if the lock was rolled back.
+    pub committed: Option<Timestamp>,
+    /// The number of its locks that were found and released.
+    pub locks: usize,
+}
+
+impl Client {
+    /// Removes all versions and locks of the transactional keys in `[start, end)`, region by
+    /// region. An empty `end` is unbounded. This is **not transactional**, so use it only on ranges
+    /// that are no longer in use.
+    ///
+    /// # Errors
+    /// As [`Client::get`]. Part of the range may have been removed. The call can be repeated.
+    pub async fn destroy_txn_range(
+        &self,
+        start: impl Into<Bytes>,
+        end: impl Into<Bytes>,
+    ) -> TxnResult<()> {
+        let (mut cursor, end, operation) = (start.into(), end.into(), "destroy_txn_range");
+        check_range(&cursor, &end)?;
+        loop {
+            let mut attempt = self.inner.transactional(operation);
+            let make = |region_end: &Bytes| DeleteRangeRequest {
+                start_key: cursor.clone(),
+                end_key: lower_end(&end, region_end),
+                ..DeleteRangeRequest::default()
+            };
+            let (reason, region_end) = match self.inner.call(&mut attempt, &cursor, make).await? {
+                RegionResponse::Answered(response, region_end) => (response.error, region_end),
+                RegionResponse::TooLarge(reason) => (reason, Bytes::new()),
+            };
+            if !reason.is_empty() {
+                return Err(Error::Refused { operation, reason }.into());
+            }
+            cursor = lower_end(&end, &region_end);
+            if cursor == end {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Resolves the transactions that hold `locks` and releases those locks, even if their clients
+    /// are still alive. Stores call this for locks older than the GC safe point.
+    ///
+    /// # Errors
+    /// As [`Client::get`]. The call can be repeated for the remaining locks.
+    pub async fn end_transactions(&self, locks: Vec<LockInfo>) -> TxnResult<()> {
+        // At `Tso::MAX`, every lock has expired.
+        let ending: Vec<_> =
+            by_transaction(locks).map(|locks| self.end_transaction(locks, Tso::MAX)).collect();
+        // A failure of one transaction must not hold up the others.
+        let ended: Vec<_> = stream::iter(ending).buffer_unordered(CONCURRENCY).collect().await;
+        ended.into_iter().collect()
+    }
+
+    /// Ends the transaction that holds `lock` and releases all of its locks. Its primary decides: a
+    /// committed transaction is completed, any other is rolled back. With `force`, a transaction
+    /// whose TTL has not expired is ended too, and its client's commit fails.
+    ///
+    /// It scans the locks of all keys.
+    ///
+    /// # Errors
+    /// [`TxnError::Blocked`](super::TxnError::Blocked) if the transaction is alive and `force` is
+    /// not set. Otherwise as [`Client::get`]; the call can be repeated.
+    pub async fn resolve_transaction(
+        &self,
+        lock: &TxnLock,
+        force: bool,
+    ) -> TxnResult<ResolvedTransaction> {
+        let operation = "resolve_transaction";
+        let now = if force { Tso::MAX } else { Tso(self.placement().timestamp().await?.as_u64()) };
+        let locks = self.locks_of(lock.start).await?;
+        let mut resolved = ResolvedTransaction { committed: None, locks: locks.len() };
+        let named = locks.iter().find(|found| found.key == lock.key).ok_or_else(|| {
+            Error::Refused { operation, reason: "the lock was released meanwhile".to_owned() }
+        })?;
+        match self.outcome(&mut self.inner.transactional(operation), named, Tso::ZERO, now).await? {
+            TxnOutcome::Alive { .. } => return Err(blocked(named)),
+            TxnOutcome::Committed(at) => resolved.committed = Some(Timestamp::from_u64(at.0)),
+            TxnOutcome::RolledBack => {}
+        }
+        for locks in by_transaction(locks) {
+            self.end_transaction(locks, now).await?;
+        }
+        match self.locks_of(lock.start).await?.len() {
+            0 => Ok(resolved),
+            left => {
+                let reason = format!("{left} locks of the transaction remain; try again");
+                Err(Error::Refused { operation, reason }.into())
+            }
+        }
+    }
+
+    /// Releases one group of [`by_transaction`], unless its transaction is alive at `now`.
+    fn end_transaction(&self, locks: Vec<LockInfo>, now: Tso) -> BoxFuture<'_, TxnResult<()>> {
+        Box::pin(async move {
+            let mut attempt = self.inner.transactional("end_transactions");
+            match self.outcome(&mut attempt, &locks[0], Tso::ZERO, now).await? {
+                TxnOutcome::Alive { .. } => {}
+                outcome @ (TxnOutcome::Committed(_) | TxnOutcome::RolledBack) => {
+                    self.release(&attempt, locks, outcome).await;
+                }
+            }
+            Ok(())
+        })
+    }
+
+    /// Returns all locks of the transaction that began at `start`.
+    async fn locks_of(&self, start: Timestamp) -> TxnResult<Vec<LockInfo>> {
+        let (mut found, mut cursor) = (Vec::new(), Some(Bytes::new()));
+        while let Some(from) = cursor {
+            let page = self.scan_locks(from, Bytes::new(), PAGE).await?;
+            cursor = page.get(PAGE - 1).map(|last| after(&last.key));
+            found.extend(page.into_iter().filter(|lock| lock.lock_version == start.as_u64()));
+        }
+        Ok(found)
+    }
+}

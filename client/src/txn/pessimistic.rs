@@ -1,0 +1,198 @@
+//! Pessimistic locks, which a transaction takes before its commit
+//! ([`Transaction::get_for_update`]).
+//!
+//! Each lock is taken at the start timestamp, so a key written since then causes a conflict
+//! immediately instead of at commit. However, a transaction that has read nothing yet can move its
+//! start timestamp forward. A transaction that waits for its first lock therefore sees the previous
+//! holder's write instead of failing.
+//!
+//! Heartbeats keep the locks alive. [`TxnShared::keep_alive`] sends them until the commit takes
+//! over.
+
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, Weak},
+    time::Instant,
+};
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use quorate_proto::{
+    Tso,
+    wire::kvrpcpb::{KeyError, LockInfo, Mutation, Op, PessimisticLockRequest},
+};
+
+use super::{
+    TxnError, TxnResult, TxnShared,
+    commit_driver::{HEARTBEAT_INTERVAL, heartbeat, lock_ttl_ms},
+    error::refused,
+    lock::TxnOutcome,
+    resolve::LockResolver,
+};
+use crate::Error;
+
+/// The keys that a transaction has locked or tried to lock.
+#[derive(Clone, Debug, Default)]
+pub(super) struct PessimisticLocks {
+    /// The first locked key, which is the transaction's primary.
+    pub(super) primary: Option<Bytes>,
+    pub(super) keys: BTreeSet<Bytes>,
+    /// True once the heartbeat task is running.
+    is_alive: bool,
+}
+
+/// The start of a transaction.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct TxnStart {
+    pub(super) start: Tso,
+    /// The start by the local clock, or slightly earlier. Lock TTLs are measured from it.
+    pub(super) at: Instant,
+    /// True once the transaction has read something, after which its start cannot move.
+    pub(super) is_fixed: bool,
+}
+
+impl TxnShared {
+    /// Locks a key and returns its committed value.
+    pub(super) fn lock_pessimistic<'a>(
+        self: &'a Arc<Self>,
+        key: &'a Bytes,
+    ) -> BoxFuture<'a, TxnResult<Option<Bytes>>> {
+        Box::pin(async move {
+            // Serialize lock requests, because the first may still move the start timestamp.
+            let _turn = self.lock_requests.lock().await;
+            let client = &self.client;
+            let mut attempt = client.inner.transactional("get_for_update");
+            loop {
+                let TxnStart { start, at, .. } = *self.txn_start.lock();
+                // Record the key before sending the request. Whatever the response, the commit then
+                // fails if the key has changed, and ending the transaction releases the lock.
+                let (primary, is_first) = self.with(|pending| {
+                    pending.writes.lock(key.clone());
+                    pending.held.keys.insert(key.clone());
+                    let primary = pending.held.primary.get_or_insert_with(|| key.clone());
+                    (primary.clone(), pending.held.keys.len() == 1)
+                })?;
+                let request = PessimisticLockRequest {
+                    mutations: vec![Mutation {
+                        op: Op::PessimisticLock.into(),
+                        key: key.clone(),
+                        ..Mutation::default()
+                    }],
+                    primary_lock: primary.clone(),
+                    start_version: start.0,
+                    lock_ttl: lock_ttl_ms(at),
+                    for_update_ts: start.0,
+                    is_first_lock: is_first,
+                    return_values: true,
+                    min_commit_ts: start.next().0,
+                    ..PessimisticLockRequest::default()
+                };
+                let mut response = client.inner.call_one(&mut attempt, key, request).await?;
+                match response.errors.pop() {
+                    None => {
+                        self.txn_start.lock().is_fixed = true;
+                        let was_alive = self
+                            .with(|pending| std::mem::replace(&mut pending.held.is_alive, true));
+                        match was_alive {
+                            Ok(true) => {}
+                            Ok(false) => self.keep_alive(start, at, primary),
+                            // The transaction ended while the request was in flight.
+                            Err(ended) => {
+                                self.release_locks(start, [key.clone()]);
+                                return Err(ended);
+                            }
+                        }
+                        let found = response.not_founds.first().is_some_and(|not_found| !not_found);
+                        return Ok(response.values.into_iter().next().filter(|_| found));
+                    }
+                    Some(KeyError { locked: Some(lock), .. }) => {
+                        client
+                            .resolve_locks(&mut attempt, vec![lock], LockResolver::Writer)
+                            .await?;
+                    }
+                    Some(error) => {
+                        let error = refused("get_for_update", error);
+                        let is_late = matches!(error, TxnError::Conflict { .. });
+                        if !(is_late && is_first && self.advance_start().await?) {
+                            return Err(into_rollback(error));
+                        }
+                        if attempt.maybe_applied {
+                            self.release_locks(start, [key.clone()]);
+                        }
+                    }
+                }
+            }
+        })
+    }
+
+    /// Moves the start to a new timestamp. Returns false if the transaction has already read
+    /// something.
+    async fn advance_start(&self) -> TxnResult<bool> {
+        let at = Instant::now();
+        let start = Tso(self.client.placement().timestamp().await?.as_u64());
+        let mut txn_start = self.txn_start.lock();
+        let moves = !txn_start.is_fixed;
+        if moves {
+            *txn_start = TxnStart { start, at, is_fixed: false };
+        }
+        Ok(moves)
+    }
+
+    /// Spawns a task that sends heartbeats to the primary lock until the transaction ends.
+    fn keep_alive(self: &Arc<Self>, start: Tso, at: Instant, primary: Bytes) {
+        let transaction: Weak<Self> = Arc::downgrade(self);
+        let client = self.client.clone();
+        self.runtime().spawn(async move {
+            loop {
+                tokio::time::sleep(HEARTBEAT_INTERVAL).await;
+                if transaction.upgrade().is_none_or(|shared| shared.open.lock().is_none()) {
+                    return;
+                }
+                heartbeat(&client, start, at, &primary).await;
+            }
+        });
+    }
+
+    /// Releases pessimistic locks in the background. If that fails, another client resolves them
+    /// after their TTL expires.
+    pub(super) fn release_locks(&self, start: Tso, keys: impl IntoIterator<Item = Bytes>) {
+        let lock = |key: Bytes| LockInfo {
+            primary_lock: key.clone(),
+            lock_version: start.0,
+            key,
+            lock_type: Op::PessimisticLock.into(),
+            lock_for_update_ts: start.0,
+            ..LockInfo::default()
+        };
+        let locks: Vec<LockInfo> = keys.into_iter().map(lock).collect();
+        if locks.is_empty() {
+            return;
+        }
+        let client = self.client.clone();
+        self.runtime().spawn(async move {
+            let attempt = client.inner.transactional("rollback");
+            client.release(&attempt, locks, TxnOutcome::RolledBack).await;
+        });
+    }
+
+    fn runtime(&self) -> tokio::runtime::Handle {
+        self.client.inner.stores.directory().runtime().clone()
+    }
+}
+
+/// Converts a store's rejection to `RolledBack`, because it applies to the whole transaction.
+fn into_rollback(error: TxnError) -> TxnError {
+    match error {
+        TxnError::Failed(Error::Refused { reason, .. }) => TxnError::RolledBack { reason },
+        error => error,
+    }
+}
+
+impl Drop for TxnShared {
+    fn drop(&mut self) {
+        if let Some(pending) = self.open.get_mut().take() {
+            let start = self.txn_start.get_mut().start;
+            self.release_locks(start, pending.held.keys);
+        }
+    }
+}

@@ -1,0 +1,252 @@
+//! An in-process mock cluster: the state that the servers of [`crate::store`] and
+//! [`crate::placement`] share, and the methods with which tests change it.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    net::{SocketAddr, TcpListener},
+    sync::{Arc, Mutex, MutexGuard},
+};
+
+use bytes::Bytes;
+use quorate_client::{Client, ClientOptions};
+use quorate_proto::{
+    Epoch, KeyRange, Peer, PeerId, Region, RegionId, Role, StoreId, wire::errorpb,
+};
+use tokio::runtime::{Builder, Runtime};
+
+use crate::{mvcc::Mvcc, placement, store};
+
+/// The default cluster id.
+pub(crate) const CLUSTER: u64 = 77;
+
+/// A fault that a store injects instead of serving its next request.
+pub(crate) enum Fault {
+    /// Return a region error.
+    Refuse(errorpb::Error),
+    /// Never respond.
+    NoResponse,
+    /// Apply the request, then break the stream instead of responding.
+    ApplyAndReset,
+    /// Break the stream without applying the request.
+    Reset,
+    /// Return an error message.
+    Fail(&'static str),
+}
+
+/// A region and its leader.
+pub(crate) struct RegionWithLeader {
+    pub(crate) region: Region,
+    /// `None` while the region has no leader.
+    pub(crate) leader: Option<StoreId>,
+}
+
+/// The state that the servers share.
+#[derive(Default)]
+pub(crate) struct State {
+    pub(crate) cluster_id: u64,
+    pub(crate) regions: Vec<RegionWithLeader>,
+    pub(crate) addresses: BTreeMap<StoreId, String>,
+    pub(crate) data: BTreeMap<Bytes, Bytes>,
+    /// The pending faults of each store, one per request.
+    pub(crate) faults: BTreeMap<StoreId, VecDeque<Fault>>,
+    /// Requests that each store has served as a replica.
+    pub(crate) replica_reads: BTreeMap<StoreId, usize>,
+    /// The staleness of each store's follower replicas in milliseconds. Unlisted stores are up to
+    /// date.
+    pub(crate) staleness_ms: BTreeMap<StoreId, u64>,
+    /// Stale reads that each store has served.
+    pub(crate) stale_reads: BTreeMap<StoreId, usize>,
+    /// Writes applied.
+    pub(crate) applied: usize,
+    /// Requests seen by any store, and the messages they came in.
+    pub(crate) requests: usize,
+    pub(crate) messages: usize,
+    /// Number of region lookups that placement has received.
+    pub(crate) region_lookups: usize,
+    /// If true, stores reject `BatchCommands` with `Unimplemented`.
+    pub(crate) unary_only: bool,
+    /// The addresses of placement's members, and the index of their leader.
+    pub(crate) members: Vec<String>,
+    pub(crate) leader_index: usize,
+    pub(crate) timestamp: u64,
+    /// Milliseconds by which placement's clock has advanced.
+    pub(crate) clock_ms: i64,
+    /// Transactional versions and locks.
+    pub(crate) mvcc: Mvcc,
+    /// If set, the outdated regions that placement returns.
+    pub(crate) placement_is_behind: Option<Vec<(Region, Option<StoreId>)>>,
+}
+
+pub(crate) type Shared = Arc<Mutex<State>>;
+
+/// One server with a runtime of its own, so that killing it breaks its connections at once.
+pub(crate) struct Server {
+    runtime: Option<Runtime>,
+    pub(crate) address: SocketAddr,
+}
+
+impl Server {
+    /// Runs `serve` on a new loopback listener.
+    pub(crate) fn start<F>(serve: impl FnOnce(tokio::net::TcpListener) -> F) -> Self
+    where
+        F: Future<Output = ()> + Send + 'static,
+    {
+        Self::start_on("127.0.0.1:0", serve)
+    }
+
+    pub(crate) fn start_on<F>(
+        address: &str,
+        serve: impl FnOnce(tokio::net::TcpListener) -> F,
+    ) -> Self
+    where
+        F: Future<Output = ()> + Send + 'static,
+    {
+        let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+        let listener = TcpListener::bind(address).unwrap();
+        listener.set_nonblocking(true).unwrap();
+        let address = listener.local_addr().unwrap();
+        let _entered = runtime.enter();
+        let listener = tokio::net::TcpListener::from_std(listener).unwrap();
+        runtime.spawn(serve(listener));
+        Self { runtime: Some(runtime), address }
+    }
+
+    pub(crate) fn kill(&mut self) {
+        if let Some(runtime) = self.runtime.take() {
+            runtime.shutdown_background();
+        }
+    }
+}
+
+impl Drop for Server {
+    fn drop(&mut self) {
+        self.kill();
+    }
+}
+
+/// The servers and their state.
+pub(crate) struct MockCluster {
+    pub(crate) state: Shared,
+    pub(crate) stores: BTreeMap<StoreId, Server>,
+    pub(crate) members: Vec<Server>,
+}
+
+impl MockCluster {
+    /// Starts three stores and one placement member, with regions split at `cuts` and led by s1, s2
+    /// and s3 in turn.
+    pub(crate) fn new(cuts: &[&str]) -> Self {
+        Self::with_members(cuts, 1)
+    }
+
+    pub(crate) fn with_members(cuts: &[&str], members: usize) -> Self {
+        let state = Shared::default();
+        let starts = [""].iter().chain(cuts);
+        let ends = cuts.iter().chain([""].iter());
+        for (at, (start, end)) in starts.zip(ends).enumerate() {
+            let at = at as u64;
+            let leader = Some(StoreId(1 + at % 3));
+            let range = KeyRange::new((*start).to_owned(), (*end).to_owned());
+            state
+                .lock()
+                .unwrap()
+                .regions
+                .push(RegionWithLeader { region: region(at + 1, range, 1), leader });
+        }
+        state.lock().unwrap().cluster_id = CLUSTER;
+        let mut stores = BTreeMap::new();
+        for id in (1..=3).map(StoreId) {
+            let server = Server::start(|listener| store::serve(id, Arc::clone(&state), listener));
+            state.lock().unwrap().addresses.insert(id, server.address.to_string());
+            stores.insert(id, server);
+        }
+        let members: Vec<Server> = (0..members)
+            .map(|at| Server::start(|l| placement::serve(at, Arc::clone(&state), l)))
+            .collect();
+        state.lock().unwrap().members =
+            members.iter().map(|server| server.address.to_string()).collect();
+        Self { state, stores, members }
+    }
+
+    pub(crate) fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap()
+    }
+
+    pub(crate) async fn client(&self) -> Client {
+        self.client_with(ClientOptions::default()).await
+    }
+
+    pub(crate) async fn client_with(&self, options: ClientOptions) -> Client {
+        Client::connect(&self.endpoints(), options).await.unwrap()
+    }
+
+    pub(crate) fn endpoints(&self) -> Vec<String> {
+        self.members.iter().map(|server| server.address.to_string()).collect()
+    }
+
+    /// Queues faults for the next requests to `store`.
+    pub(crate) fn inject(&self, store: u64, faults: impl IntoIterator<Item = Fault>) {
+        self.state().faults.entry(StoreId(store)).or_default().extend(faults);
+    }
+
+    pub(crate) fn set_leader(&self, region: u64, store: Option<u64>) {
+        let mut state = self.state();
+        let led = state.regions.iter_mut().find(|led| led.region.id.0 == region).unwrap();
+        led.leader = store.map(StoreId);
+    }
+
+    pub(crate) fn kill(&mut self, store: u64) {
+        self.stores.get_mut(&StoreId(store)).unwrap().kill();
+    }
+}
+
+impl State {
+    /// Splits the region that contains `key` at that key. The new region takes the upper part.
+    pub(crate) fn split(&mut self, key: &str) {
+        let id = self.regions.iter().map(|led| led.region.id.0).max().unwrap() + 1;
+        let parent = self
+            .regions
+            .iter_mut()
+            .find(|led| led.region.range.can_split_at(key.as_bytes()))
+            .unwrap();
+        let version = parent.region.epoch.version + 1;
+        let upper = KeyRange::new(key.to_owned(), parent.region.range.end.clone());
+        parent.region.range.end = Bytes::from(key.to_owned());
+        parent.region.epoch.version = version;
+        let leader = parent.leader;
+        self.regions.push(RegionWithLeader { region: region(id, upper, version), leader });
+        self.regions.sort_by(|a, b| a.region.range.start.cmp(&b.region.range.start));
+    }
+
+    /// Merges the preceding region into the one that starts at `key`, with a real store's epoch
+    /// rules.
+    pub(crate) fn merge(&mut self, key: &str) {
+        let at = self.regions.iter().position(|led| led.region.range.start == key).unwrap();
+        let source = self.regions.remove(at - 1).region;
+        let target = &mut self.regions[at - 1].region;
+        target.range.start = source.range.start;
+        let version = target.epoch.version.max(source.epoch.version) + 65_536;
+        target.epoch.version = version + 1;
+    }
+
+    /// Returns the last allocated timestamp, as an integer.
+    pub(crate) fn now(&self) -> u64 {
+        (1_000 + self.clock_ms as u64) << 18 | self.timestamp
+    }
+
+    /// Returns the regions as placement would report them.
+    pub(crate) fn known_regions(&self) -> Vec<(Region, Option<StoreId>)> {
+        let now = || self.regions.iter().map(|led| (led.region.clone(), led.leader)).collect();
+        self.placement_is_behind.clone().unwrap_or_else(now)
+    }
+}
+
+fn region(id: u64, range: KeyRange, version: u64) -> Region {
+    let peer =
+        |store| Peer { id: PeerId(id * 10 + store), store: StoreId(store), role: Role::Voter };
+    Region {
+        id: RegionId(id),
+        range,
+        epoch: Epoch { conf_ver: 1, version },
+        peers: vec![peer(1), peer(2), peer(3)],
+    }
+}

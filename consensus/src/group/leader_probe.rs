@@ -1,0 +1,121 @@
+//! Probes by which a learner that has lost contact with its leader finds out why.
+//!
+//! A learner cannot campaign, so no other peer would notice it. Its leader may have become
+//! quiescent without it, or removed it, or the group may have been merged into another. A quiescent
+//! leader that is probed by a member wakes up, and the whole group later becomes quiescent again. A
+//! node whose group was merged reports that (see [`UnknownPeer`](crate::multi_raft::UnknownPeer)). A
+//! group that has removed the learner does not respond; placement then removes the replica.
+//!
+//! A quiescent follower sends no probes, because its leader's liveness heartbeats cover it. If
+//! those disagree with the local set of quiescent groups (see
+//! [`QuiescentGroups`](crate::quiescence::QuiescentGroups)), it repeats its quiescence
+//! acknowledgement. A leader that still counts it as a member does not respond. Any other receiver
+//! responds with a wake-up, after which the follower probes as above.
+
+use std::hash::BuildHasher as _;
+use std::time::Duration;
+
+use quorate_proto::wire::peer::Envelope;
+use quorate_proto::{NodeId, PeerId, RegionId, Role};
+
+use super::message::{HIBERNATE_ACK, WAKE};
+use super::{GroupContext, RaftGroup, message};
+use crate::hash::FixedState;
+use crate::multi_raft::Effects;
+
+/// Time without leader contact before the first probe. Probes repeat each time that this duration
+/// has doubled, and at least once a minute.
+const PROBE_AFTER: Duration = Duration::from_secs(5);
+const MAX_PROBE_INTERVAL: Duration = Duration::from_secs(60);
+/// Maximum extra delay per group, so that groups that lost the same leader do not probe at once.
+const PROBE_JITTER: Duration = Duration::from_secs(5);
+
+impl<T> RaftGroup<T> {
+    /// Probes the other members if this is a learner and a probe is due. Called once per tick.
+    pub(super) fn probe_for_leader(
+        &mut self,
+        context: &GroupContext<'_>,
+        effects: &mut Effects<T>,
+    ) {
+        if self.is_voter() || self.is_leader() {
+            return;
+        }
+        let last_seen = self.leader_contact.unwrap_or(self.opened);
+        let before = self.last_probe.since(last_seen);
+        let part = FixedState.hash_one(self.id) >> 56;
+        let first = PROBE_AFTER + PROBE_JITTER * part as u32 / 256;
+        if context.now.since(last_seen) < (before * 2).min(before + MAX_PROBE_INTERVAL).max(first) {
+            return;
+        }
+        self.last_probe = context.now;
+        // Include nodes that seem down: a node that shares no group with this one sends no
+        // liveness heartbeats.
+        let raft = &self.node.raft;
+        let (term, last) = (raft.term, raft.raft_log.last_index());
+        for to in self.others() {
+            self.send(
+                message::control_message(self.id, WAKE, self.peer, to.peer, term, last),
+                effects,
+            );
+        }
+    }
+
+    /// Returns the leader's node if this peer is a quiescent follower.
+    pub(crate) fn quiescent_leader_node(&self) -> Option<NodeId> {
+        self.leader_node().filter(|_| self.quiescence.is_quiescent() && !self.is_leader())
+    }
+
+    /// Repeats the quiescence acknowledgement if this peer is a quiescent follower.
+    pub(crate) fn announce_quiescence(&self, effects: &mut Effects<T>) {
+        if self.quiescent_leader_node().is_some() {
+            let (term, last) = (self.node.raft.term, self.node.raft.raft_log.last_index());
+            let to = PeerId(self.last_leader);
+            self.send(
+                message::control_message(self.id, HIBERNATE_ACK, self.peer, to, term, last),
+                effects,
+            );
+        }
+    }
+
+    /// Responds to a quiescence acknowledgement with a wake-up, unless this peer leads the sender
+    /// in the sender's term.
+    pub(super) fn reject_unknown_follower(&self, envelope: &Envelope, effects: &mut Effects<T>) {
+        let is_member = self.members.iter().any(|member| member.peer.0 == envelope.from_peer);
+        let leads_it = self.is_leader() && is_member && self.node.raft.term == envelope.term;
+        if !leads_it && let Some(response) = unknown_follower_response(envelope) {
+            self.send(response, effects);
+        }
+    }
+    /// Handles a probe from a member, or a wake-up from a peer that is no longer this one's leader.
+    ///
+    /// Probes from non-members are ignored. So are probes from nodes that are considered down: the
+    /// group wakes when such a node is back. Followers stay quiescent, because without an awake
+    /// leader they would soon start an election.
+    pub(crate) fn on_probe(&mut self, from: PeerId, context: &GroupContext<'_>) {
+        if !self.is_leader() && self.quiescence.is_quiescent() && from.0 == self.last_leader {
+            self.credit_liveness(context);
+            return self.wake();
+        }
+        let sender = self.members.iter().find(|member| member.peer == from);
+        let last_seen = sender.is_some_and(|sender| !context.nodes.is_down(sender.node));
+        if last_seen && self.is_leader() && self.quiescence.is_quiescent() {
+            self.wake();
+            self.node.ping();
+        }
+    }
+
+    /// Returns true if the local peer counts toward a quorum.
+    pub(super) fn is_voter(&self) -> bool {
+        let me = self.members.iter().find(|member| member.peer == self.peer);
+        me.is_some_and(|me| me.role != Role::Learner)
+    }
+}
+
+/// Returns the wake-up for a quiescence acknowledgement whose addressee does not lead the sender.
+pub(crate) fn unknown_follower_response(envelope: &Envelope) -> Option<Envelope> {
+    let (from, to) = (PeerId(envelope.to_peer), PeerId(envelope.from_peer));
+    let group = RegionId(envelope.group);
+    let response =
+        || message::control_message(group, WAKE, from, to, envelope.term, envelope.index);
+    (envelope.kind == HIBERNATE_ACK).then(response)
+}

@@ -1,0 +1,85 @@
+//! Sends and receives liveness heartbeats (see [`crate::liveness`]).
+
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use quorate_proto::NodeId;
+use quorate_proto::wire::peer::Beat;
+use tokio::sync::watch;
+
+use super::links::{Links, NodeIdentity};
+use super::witness::Witness;
+use super::worker::WorkerStatus;
+use super::{Monitor, clock};
+use crate::engine::EngineError;
+use crate::liveness::{HEARTBEAT_INTERVAL, QuiescenceProof, STALL_TIMEOUT, StoreLiveness};
+use crate::quiescence::QuiescentGroups;
+use crate::view::QuiescentPeriod;
+
+/// The liveness state shared by the heartbeat task and the peer service.
+pub(super) struct Heartbeats {
+    liveness: Mutex<StoreLiveness>,
+    quiescent: Arc<QuiescentGroups>,
+    monitor: Arc<Monitor>,
+}
+
+impl Heartbeats {
+    pub(super) fn new(
+        identity: NodeIdentity,
+        quiescent: Arc<QuiescentGroups>,
+        monitor: Arc<Monitor>,
+    ) -> Self {
+        let liveness = Mutex::new(StoreLiveness::new(identity.node, identity.incarnation));
+        Self { liveness, quiescent, monitor }
+    }
+
+    /// Handles a heartbeat from another node.
+    pub(super) fn on_heartbeat(&self, from: NodeId, heartbeat: &Beat) {
+        self.monitor.update_disk_full(from, heartbeat.disk_full, clock::now());
+        self.liveness.lock().received(from, heartbeat, clock::now(), &self.quiescent);
+    }
+
+    /// See [`StoreLiveness::vouched`].
+    pub(super) fn quiescence_proof(&self, quiesced: QuiescentPeriod) -> Option<QuiescenceProof> {
+        self.liveness.lock().proof(quiesced)
+    }
+
+    fn make(&self, to: &[NodeId], time_ms: u64) -> Vec<(NodeId, Beat)> {
+        self.liveness.lock().heartbeats(to, time_ms, clock::now(), &self.quiescent)
+    }
+}
+
+/// Sends heartbeats while all workers make progress. `placement_ms` reads placement's clock.
+pub(super) async fn send_heartbeats(
+    heartbeats: Arc<Heartbeats>,
+    links: Arc<Links>,
+    witness: Arc<Witness>,
+    worker_statuses: Vec<Arc<WorkerStatus>>,
+    placement_ms: impl Fn(crate::time::Instant) -> u64 + Send,
+    failed: watch::Receiver<Option<Arc<EngineError>>>,
+) {
+    let mut interval = tokio::time::interval(HEARTBEAT_INTERVAL);
+    interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    while failed.has_changed().is_ok() {
+        interval.tick().await;
+        let now = clock::now();
+        if !worker_statuses
+            .iter()
+            .all(|worker_status| worker_status.is_making_progress(now, STALL_TIMEOUT))
+        {
+            continue;
+        }
+        let mut to: Vec<NodeId> = Vec::new();
+        for worker_status in &worker_statuses {
+            to.extend(worker_status.neighbours.lock().iter());
+        }
+        // Read the clock before the digests, so that a group counted as quiescent has had no write
+        // since that time.
+        let time_ms = placement_ms(now);
+        let disk_full = heartbeats.monitor.is_full();
+        for (node, mut heartbeat) in heartbeats.make(&to, time_ms) {
+            heartbeat.vouches.push(witness.progress());
+            links.send_heartbeat(node, Beat { disk_full, ..heartbeat });
+        }
+    }
+}

@@ -1,0 +1,67 @@
+//! A watchdog for write stalls that will never end.
+//!
+//! A Raft worker that is blocked in such a write cannot report it, so a separate task polls.
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use tokio::sync::watch;
+
+use crate::engine::{Engine, EngineError};
+
+/// Interval between checks.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Consecutive failed checks before the engine is reported as failed. RocksDB may recover from a
+/// background error, and short write stalls have other causes.
+const MAX_STALLED_CHECKS: u32 = 5;
+
+/// Reports a stuck engine. Runs until the engine or the report channel is dropped.
+pub(super) async fn watch_engine(
+    engine: Weak<dyn Engine>,
+    report: Weak<watch::Sender<Option<Arc<EngineError>>>>,
+) {
+    let mut counter = StallCounter::default();
+    loop {
+        tokio::time::sleep(CHECK_INTERVAL).await;
+        let (Some(engine), Some(report)) = (engine.upgrade(), report.upgrade()) else { return };
+        // The call may block on an engine lock.
+        let seen = tokio::task::spawn_blocking(move || engine.stall_error()).await;
+        if let Some(error) = counter.observe(seen.ok().flatten()) {
+            report.send_replace(Some(Arc::new(error)));
+            return;
+        }
+    }
+}
+
+/// Counts consecutive checks that found the engine stuck.
+#[derive(Default)]
+struct StallCounter {
+    stuck: u32,
+}
+
+impl StallCounter {
+    /// Records the result of one check. Returns the error to report, if any.
+    fn observe(&mut self, stuck: Option<EngineError>) -> Option<EngineError> {
+        self.stuck = if stuck.is_some() { self.stuck + 1 } else { 0 };
+        stuck.filter(|_| self.stuck >= MAX_STALLED_CHECKS)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_lasting_stall_is_reported() {
+        let full = || Some(EngineError::Full { during: "flushing".to_owned() });
+        let mut counter = StallCounter::default();
+        for _ in 1..MAX_STALLED_CHECKS {
+            assert_eq!(counter.observe(full()), None);
+        }
+        assert_eq!(counter.observe(None), None);
+        for _ in 1..MAX_STALLED_CHECKS {
+            assert_eq!(counter.observe(full()), None);
+        }
+        assert_eq!(counter.observe(full()), full());
+    }
+}

@@ -1,0 +1,40 @@
+//! Resolves the current addresses of placement members.
+//!
+//! Addresses are in the log, which members receive from their leader. If the leader dies just after
+//! a member has moved, the others would use the old address and could not elect a leader. A member
+//! whose address the leader has confirmed therefore announces it on every connection, with the log
+//! index as of which it holds. A process on an old copy of the data directory is never confirmed.
+
+use quorate_proto::wire::peer::Whereabouts;
+use quorate_proto::{LogIndex, NodeId};
+
+use super::{MembershipStatus, PlacementDriver};
+use crate::core::state::ClusterState;
+
+impl PlacementDriver {
+    /// Returns the address to announce to other members, once the leader has confirmed it.
+    pub fn announced_address(&self) -> Option<Whereabouts> {
+        let MembershipStatus::Confirmed(LogIndex(as_of)) = self.membership_check.membership else {
+            return None;
+        };
+        Some(Whereabouts { address: self.local.me.address.clone(), as_of })
+    }
+
+    /// Records a member's announced address. If several processes claim to be that member, the most
+    /// recently confirmed one wins.
+    pub(super) fn announced(&mut self, member: NodeId, at: Whereabouts) {
+        let applied = self.view().applied().0;
+        self.announced.retain(|_, known| known.as_of > applied);
+        if self.announced.get(&member).is_none_or(|known| known.as_of <= at.as_of) {
+            self.announced.insert(member, at);
+        }
+    }
+
+    /// Returns a member's `HOST:PORT`. An announced address takes precedence until this member has
+    /// applied the log up to the index at which it was confirmed.
+    pub fn address<'a>(&'a self, member: NodeId, state: &'a ClusterState) -> Option<&'a str> {
+        let announced = self.announced.get(&member).filter(|at| at.as_of > self.view().applied().0);
+        let known = || self.local.member(member, state).map(|member| &member.address);
+        announced.map(|at| &at.address).or_else(known).map(String::as_str)
+    }
+}

@@ -1,0 +1,83 @@
+//! Advances the safe points for MVCC garbage collection.
+//!
+//! The leader raises both safe points to the current time minus the retention, as far as service
+//! safe points allow, and sends them to stores in heartbeat responses. Deletion starts only after
+//! all regions have resolved their locks: a lock may be all that remains of a committed write, and
+//! the record that proves the commit is in another region.
+
+use std::time::Duration;
+
+use quorate_proto::wire::placement as wire;
+use quorate_proto::{KeyRange, Tso};
+
+use super::LeaderContext;
+use super::tasks::LeaderProposal;
+use crate::core::command::Command;
+use crate::core::safe_points::{SafePointChange, SafePoints};
+use crate::core::settings::RETENTION;
+
+/// Interval between two runs of this task.
+const INTERVAL: Duration = Duration::from_secs(1);
+/// The safe points advance in steps of the retention divided by this. Each step costs every region
+/// some work.
+const STEPS_PER_RETENTION: u64 = 10;
+/// Maximum step, in milliseconds.
+const MAX_STEP_MS: u64 = 600_000;
+
+/// The periodic task that advances the safe points. Returns the time until its next run.
+pub(super) fn advance_safe_points(ctx: &mut LeaderContext<'_>) -> Duration {
+    let now = ctx.state.safe_points();
+    // A cluster that has issued no timestamps has no transactions, so leave its regions quiescent.
+    let is_used = ctx.leader.issued_timestamps || !now.txn.is_zero();
+    if !ctx.state.has_safe_points() || !is_used {
+        return INTERVAL;
+    }
+    if ctx.leader.resolved < now.gc
+        && let Some(resolved) = ctx.leader.tree().resolved_beyond(ctx.leader.resolved)
+    {
+        ctx.leader.resolved = resolved;
+    }
+    let (now_ms, retention_ms) = (ctx.clock_ms(), ctx.state.settings().number(RETENTION));
+    let due = Tso::of_ms(now_ms.saturating_sub(retention_ms));
+    let held = ctx.state.services().oldest(now_ms);
+    let to = held.map_or(due, |(_, service)| service.safe_point.min(due));
+    let step_ms = (retention_ms / STEPS_PER_RETENTION).min(MAX_STEP_MS);
+    if to.physical_ms() >= now.gc.physical_ms().saturating_add(step_ms) {
+        let to = SafePoints { txn: to, gc: to };
+        let change = SafePointChange { now_ms, to, service: None };
+        ctx.propose(LeaderProposal::SafePoints, &Command::ChangeSafePoints(change));
+    }
+    INTERVAL
+}
+
+impl LeaderContext<'_> {
+    /// Returns the safe points to send to stores, once the cluster version supports them.
+    pub(super) fn safe_points_for_stores(&mut self) -> Option<wire::SafePoints> {
+        let SafePoints { txn, gc } = self.state.safe_points();
+        // Older versions accepted any safe point, and one in the future would block all reads.
+        let is_known = self.state.has_safe_points() && txn.physical_ms() <= self.clock_ms();
+        is_known.then(|| wire::SafePoints { txn: txn.0, gc: gc.min(self.leader.resolved).0 })
+    }
+
+    /// Returns the user-visible status of garbage collection.
+    pub(super) fn gc_status(&mut self) -> wire::CollectionStatus {
+        let (now_ms, retention_ms) = (self.clock_ms(), self.state.settings().number(RETENTION));
+        let SafePoints { txn, gc } = self.state.safe_points();
+        let due = Tso::of_ms(now_ms.saturating_sub(retention_ms));
+        let oldest = self.state.services().oldest(now_ms);
+        let holds = oldest.filter(|(_, service)| service.safe_point < due);
+        let until_ms = holds.map_or(0, |(_, service)| service.until_ms);
+        let all = KeyRange::default();
+        let collected = self.leader.tree().overlapping(&all).map(|info| info.stats.collected).min();
+        wire::CollectionStatus {
+            now_ms,
+            collected_ms: collected.unwrap_or_default().physical_ms(),
+            retention_ms,
+            txn_safe_point_ms: txn.physical_ms(),
+            gc_safe_point_ms: gc.physical_ms(),
+            resolved_ms: gc.min(self.leader.resolved).physical_ms(),
+            held_by: holds.map(|(name, _)| name.to_owned()).unwrap_or_default(),
+            held_until_ms: if until_ms == u64::MAX { 0 } else { until_ms },
+        }
+    }
+}

@@ -1,0 +1,324 @@
+//! The membership check: asks the other members whether this process is still a member of the
+//! group, and at which address they know it.
+//!
+//! A member that joined runs the check before it takes part in Raft. Its data directory may be an
+//! old copy: the member may since have moved and be voting elsewhere, or have been removed. The
+//! leader's response is final. If there is no leader (all members were stopped, and this one is
+//! needed for an election), enough other voters to form a majority with it must know it at this
+//! address. A move is committed by a majority that excludes this member, so one of those voters
+//! would know of it, unless it has not yet applied the move. The member therefore keeps asking
+//! until there is a leader.
+//!
+//! Later, a member repeats the check whenever it has no leader. That is the only way for it to
+//! learn that it was removed while it was down.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use quorate_consensus::time::Instant;
+use quorate_proto::wire::placement::JoinPlacementRequest;
+use quorate_proto::{LogIndex, NodeId, Role};
+
+use super::refusal::{PlacementRefusal, RefusalKind};
+use super::{DriverEffect, ExitReason, LocalMember, PlacementDriver};
+use crate::core::command::PlacementMember;
+use crate::core::state::ClusterState;
+
+/// Timeout of one request to another member.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+/// The intervals between rounds: before a leader has confirmed this member, and afterwards.
+const UNCONFIRMED_INTERVAL: Duration = Duration::from_millis(200);
+const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// Maximum number of members asked per round, since leader hints may form a cycle.
+const MAX_HOPS: usize = 16;
+
+/// The result of a request to another member. By default, the leader's response is the commit index
+/// as of which it knows the requester at its address.
+#[derive(Debug)]
+pub enum MemberResponse<A = LogIndex> {
+    /// The leader accepted the request.
+    Accepted(A),
+    /// The leader refused the request, or the member is not the leader.
+    Refused(PlacementRefusal),
+    /// There was no response, for this reason.
+    NoResponse(String),
+}
+
+/// A member's view of the group, sent in response to a membership check.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct KnownGroup {
+    /// The number of membership changes so far.
+    pub version: u64,
+    /// Whether the responding member is a voter.
+    pub votes: bool,
+    /// How many voters must confirm the requester's address.
+    pub required_confirmations: usize,
+}
+
+/// The response of a member that is not the leader.
+#[derive(Debug)]
+struct FollowerResponse {
+    address: String,
+    /// The address at which it knows the requester.
+    known_at: String,
+    /// `None` from an older version.
+    group: Option<KnownGroup>,
+}
+
+/// One round of requests to the members of a group, until the leader responds. It can start from
+/// any member's address, because a follower redirects to the leader.
+#[derive(Debug)]
+pub struct LeaderSearch {
+    next: VecDeque<String>,
+    asked: Vec<String>,
+    /// The responses of members that are not the leader.
+    followers: Vec<FollowerResponse>,
+    /// The last error, with the address that it came from.
+    last: String,
+}
+
+impl LeaderSearch {
+    /// Starts a round with these addresses.
+    pub fn new(seeds: impl IntoIterator<Item = String>) -> Self {
+        let last = "no address to ask".to_owned();
+        Self { next: seeds.into_iter().collect(), asked: Vec::new(), followers: Vec::new(), last }
+    }
+
+    /// Returns the next address to ask, or `None` if the round is over.
+    pub fn next_address(&mut self) -> Option<String> {
+        while let Some(address) = self.next.pop_front().filter(|_| self.asked.len() < MAX_HOPS) {
+            if !self.asked.contains(&address) {
+                self.asked.push(address.clone());
+                return Some(address);
+            }
+        }
+        None
+    }
+
+    /// Records the last request's result. Returns the leader's decision, which ends the round.
+    pub fn on_response<A>(
+        &mut self,
+        reply: MemberResponse<A>,
+    ) -> Option<Result<A, PlacementRefusal>> {
+        let address = self.asked.last().cloned().unwrap_or_default();
+        let message = match reply {
+            MemberResponse::Accepted(response) => return Some(Ok(response)),
+            MemberResponse::Refused(refusal) if refusal.is_final() => return Some(Err(refusal)),
+            MemberResponse::Refused(refusal) => {
+                if let Some(leader) = refusal.leader {
+                    self.next.push_front(leader);
+                }
+                let group = refusal.known_group;
+                let follower =
+                    |known_at| FollowerResponse { address: address.clone(), known_at, group };
+                self.followers.extend(refusal.known_at.map(follower));
+                refusal.message
+            }
+            MemberResponse::NoResponse(message) => message,
+        };
+        self.last = format!("{address}: {message}");
+        None
+    }
+
+    /// Returns why the round reached no leader.
+    pub fn last_error(&self) -> &str {
+        &self.last
+    }
+
+    /// Returns whether enough voters know `me` at its address, and none at another. The newest
+    /// known configuration decides: `own` may predate `me`'s promotion and others' removal.
+    fn is_confirmed(
+        &self,
+        me: &PlacementMember,
+        own: KnownGroup,
+        voters: &[&PlacementMember],
+    ) -> bool {
+        let groups = self.followers.iter().filter_map(|follower| follower.group);
+        let newest = groups.chain([own]).max_by_key(|group| group.version).unwrap_or(own);
+        let votes = |follower: &FollowerResponse| match follower.group {
+            Some(group) if group.version >= own.version => group.votes,
+            // A member that has not yet applied its own promotion still votes.
+            Some(_) | None => voters.iter().any(|voter| voter.address == follower.address),
+        };
+        let agree =
+            self.followers.iter().filter(|it| it.known_at == me.address && votes(it)).count();
+        // A member that knows no address has not yet applied the join.
+        let is_elsewhere =
+            |it: &FollowerResponse| !it.known_at.is_empty() && it.known_at != me.address;
+        agree >= newest.required_confirmations && !self.followers.iter().any(is_elsewhere)
+    }
+}
+
+impl LocalMember {
+    /// Returns the voters needed to elect a leader. In a joint configuration that is the incoming
+    /// half: every later commit has a majority of it, while the outgoing voters may be gone.
+    fn voters<'a>(&'a self, state: &'a ClusterState) -> Vec<&'a PlacementMember> {
+        let stays = |member: &&PlacementMember| match member.role {
+            Role::Voter | Role::IncomingVoter => true,
+            Role::DemotingVoter | Role::Learner => false,
+        };
+        self.members(state).filter(stays).collect()
+    }
+
+    /// Returns this member's view of the group for the membership check of `requester`.
+    pub(super) fn known_group(&self, requester: NodeId, state: &ClusterState) -> KnownGroup {
+        let voters = self.voters(state);
+        let is_one = |id| voters.iter().any(|voter| voter.id == id);
+        let required_confirmations = match is_one(requester) {
+            true => voters.len() / 2,
+            // It may have become a needed voter through a change that is not applied here yet.
+            false => voters.len() / 2 + 1,
+        };
+        KnownGroup {
+            version: state.counters().members_version,
+            votes: is_one(self.me.id),
+            required_confirmations,
+        }
+    }
+}
+
+/// How far a member has confirmed its membership and its address.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum MembershipStatus {
+    /// Unchecked. It must not take part in Raft yet.
+    Unchecked,
+    /// Confirmed by enough voters, but not yet by a leader.
+    ConfirmedByVoters,
+    /// No check is needed, because it has never had another address.
+    NoCheckNeeded,
+    /// Confirmed by the leader as of this commit index.
+    Confirmed(LogIndex),
+}
+
+/// The state of the membership check.
+#[derive(Debug)]
+pub(super) struct MembershipCheck {
+    pub(super) membership: MembershipStatus,
+    /// The current round, with the number and start time of its request in flight.
+    search: Option<(LeaderSearch, u64, Instant)>,
+    next: Instant,
+    logged_error: String,
+}
+
+impl MembershipCheck {
+    pub(super) fn new(membership: MembershipStatus) -> Self {
+        Self { membership, search: None, next: Instant::default(), logged_error: String::new() }
+    }
+}
+
+impl PlacementDriver {
+    /// Starts a membership check if one is needed, and times out the request in flight.
+    pub(super) fn check_membership(&mut self, state: &ClusterState, now: Instant) {
+        let view = &self.local.view;
+        let needs_check = match self.membership_check.membership {
+            MembershipStatus::Unchecked => true,
+            // A removed member never learns of a leader through Raft.
+            MembershipStatus::ConfirmedByVoters => !view.is_leader(),
+            MembershipStatus::NoCheckNeeded | MembershipStatus::Confirmed(_) => {
+                view.leader().is_none() || view.unresponsive_since().is_some()
+            }
+        };
+        if let Some((_, number, since)) = self.membership_check.search {
+            if now.since(since) >= REQUEST_TIMEOUT {
+                self.reply(
+                    number,
+                    MemberResponse::NoResponse("request timed out".to_owned()),
+                    state,
+                    now,
+                );
+            }
+        } else if needs_check && now >= self.membership_check.next {
+            let me = self.local.me.id;
+            let others: Vec<&PlacementMember> =
+                self.local.members(state).filter(|member| member.id != me).collect();
+            if !others.iter().any(|member| member.votes()) {
+                // There is no other voter to ask.
+                return self.confirm_membership(MembershipStatus::NoCheckNeeded);
+            }
+            let seeds = others.into_iter().map(|member| member.address.clone());
+            let search = LeaderSearch::new(seeds.chain(self.local.seeds.iter().cloned()));
+            self.send_next_request(search, state, now);
+        }
+    }
+
+    fn send_next_request(&mut self, mut search: LeaderSearch, state: &ClusterState, now: Instant) {
+        if let Some(address) = search.next_address() {
+            let PlacementMember { id, name, address: own, .. } = &self.local.me;
+            let request = JoinPlacementRequest {
+                cluster_id: state.cluster().map_or(0, |cluster| cluster.id),
+                member_id: id.0,
+                name: name.clone(),
+                address: own.clone(),
+                data_id: self.local.data_id,
+                known_address: self.local.known_address.clone(),
+                known_version: quorate_proto::limits::KNOWN_VERSION,
+            };
+            self.work.last += 1;
+            self.work.effects.push(DriverEffect::CheckMembership(
+                self.work.last,
+                address,
+                Box::new(request),
+            ));
+            self.membership_check.search = Some((search, self.work.last, now));
+            return;
+        }
+        let waits = self.membership_check.membership == MembershipStatus::Unchecked;
+        let unconfirmed =
+            waits || self.membership_check.membership == MembershipStatus::ConfirmedByVoters;
+        self.membership_check.next =
+            now + if unconfirmed { UNCONFIRMED_INTERVAL } else { RECHECK_INTERVAL };
+        let (own, voters) =
+            (self.local.known_group(self.local.me.id, state), self.local.voters(state));
+        if waits && search.is_confirmed(&self.local.me, own, &voters) {
+            self.confirm_membership(MembershipStatus::ConfirmedByVoters);
+        } else if waits && self.membership_check.logged_error != search.last_error() {
+            search.last_error().clone_into(&mut self.membership_check.logged_error);
+            tracing::warn!(
+                reason = search.last_error(),
+                "placement group has not confirmed this member yet; retrying"
+            );
+        }
+    }
+
+    /// Handles the response to a membership check request, or its failure.
+    pub(super) fn reply(
+        &mut self,
+        number: u64,
+        reply: MemberResponse,
+        state: &ClusterState,
+        now: Instant,
+    ) {
+        let Some((mut search, asked, since)) = self.membership_check.search.take() else { return };
+        if asked != number {
+            self.membership_check.search = Some((search, asked, since));
+            return;
+        }
+        match search.on_response(reply) {
+            None => return self.send_next_request(search, state, now),
+            Some(Ok(as_of)) => self.confirm_membership(MembershipStatus::Confirmed(as_of)),
+            Some(Err(refusal)) => {
+                // A confirmed member ignores refusals other than its removal.
+                if refusal.kind == RefusalKind::NotFound {
+                    self.work
+                        .effects
+                        .push(DriverEffect::Exit(ExitReason::Removed(refusal.message)));
+                } else if matches!(
+                    self.membership_check.membership,
+                    MembershipStatus::Unchecked | MembershipStatus::ConfirmedByVoters
+                ) {
+                    self.work
+                        .effects
+                        .push(DriverEffect::Exit(ExitReason::WrongAddress(refusal.message)));
+                }
+            }
+        }
+        self.membership_check.next = now + RECHECK_INTERVAL;
+    }
+
+    fn confirm_membership(&mut self, membership: MembershipStatus) {
+        if self.membership_check.membership == MembershipStatus::Unchecked {
+            self.work.effects.push(DriverEffect::MembershipConfirmed(membership));
+        }
+        self.membership_check.membership = membership;
+    }
+}

@@ -1,0 +1,229 @@
+//! Administrative requests that query or change the cluster as a whole.
+
+use std::time::Duration;
+
+use quorate_proto::StoreId;
+use quorate_proto::wire::placement as wire;
+
+use super::RequestResult;
+use super::{convert, explain};
+use crate::core::command::{Command, CommandOutcome, PlacementMember};
+use crate::core::driver::{
+    LeaderContext, LeaderRequest, PlacementRefusal, RefusalKind, RequestStep,
+};
+use crate::core::leader::{Replacement, StatusCounts};
+use crate::core::settings::{self, BadSetting, PAUSED};
+use crate::core::stores::StoreContact;
+use quorate_proto::RegionId;
+
+/// Maximum number of regions for which a response gives a reason.
+const MAX_REASONS: usize = 8;
+
+impl LeaderRequest for wire::StatusRequest {
+    type Response = wire::StatusResponse;
+
+    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+        let counts = ctx.leader.counts(ctx.state, ctx.at.now);
+        Ok(RequestStep::Response(ctx.status(counts)))
+    }
+}
+
+impl LeaderContext<'_> {
+    /// Returns the status. A member is `healthy` if it responds in Raft and is not stalled while it
+    /// lags; the shell also probes its process.
+    pub(super) fn status(&mut self, counts: StatusCounts) -> wire::StatusResponse {
+        let collection = Some(self.gc_status());
+        let (leader, state, now) = (&*self.leader, self.state, self.at.now);
+        let millis = |span: Duration| u64::try_from(span.as_millis()).unwrap_or(u64::MAX);
+        let stores = state.stores().values().map(|store| wire::StoreStatus {
+            store: Some(convert::store(store)),
+            state: leader.stores().state(store, now).name().to_owned(),
+            last: leader.stores().last(store.id).map(|contact| last_report(store.id, contact)),
+            silent_ms: millis(leader.stores().silence(store.id, now)),
+            not_left_because: leader.removal_blocker(state, store, now).unwrap_or_default(),
+        });
+        let (me, raft_progress) = (self.local.me.id, self.raft_progress());
+        let members =
+            self.local.members(state).map(|member: &PlacementMember| wire::MemberStatus {
+                id: member.id.0,
+                name: member.name.clone(),
+                address: member.address.clone(),
+                leader: member.id == me,
+                learner: !member.votes(),
+                healthy: !self.stalled.contains(&member.id)
+                    && raft_progress.silent().all(|id| id != member.id),
+            });
+        let cluster = state.cluster();
+        let mut conditions = leader.conditions(now);
+        conditions.extend(leader.store_conditions(state, now));
+        conditions.extend(leader.rule_conditions(state, now));
+        wire::StatusResponse {
+            cluster_id: self.cluster_id(),
+            bootstrapped: state.initial_regions().is_some(),
+            cluster_version: cluster.map_or(0, |cluster| cluster.version),
+            members: members.collect(),
+            stores: stores.collect(),
+            transports: Vec::new(),
+            regions: counts.regions,
+            under_replicated: counts.under_replicated,
+            leaderless: counts.leaderless,
+            unreported: counts.unreported,
+            reported_stores: counts.reported_stores,
+            reporting_stores: counts.reporting_stores,
+            replicas: cluster.map_or(0, |cluster| cluster.replicas),
+            operators: u32::try_from(leader.operators().iter().count()).unwrap_or(u32::MAX),
+            missing_stores: state.missing_stores(),
+            operations_per_second: counts.operations_per_second,
+            stopped: counts.stopped,
+            without_quorum: counts.without_quorum,
+            collection,
+            conditions,
+        }
+    }
+}
+
+fn last_report(store: StoreId, contact: &StoreContact) -> wire::StoreReport {
+    wire::StoreReport {
+        store_id: store.0,
+        incarnation: contact.incarnation,
+        capacity_bytes: contact.stats.capacity_bytes,
+        available_bytes: contact.stats.available_bytes,
+        used_bytes: contact.stats.used_bytes,
+        region_count: contact.stats.regions,
+        leader_count: contact.stats.leaders,
+        operations: contact.stats.operations,
+        stopping: contact.stats.stopping,
+        ..wire::StoreReport::default()
+    }
+}
+
+impl LeaderRequest for wire::MembersRequest {
+    type Response = wire::MembersResponse;
+
+    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+        let mut members = Vec::new();
+        if self.region_id == 0 {
+            members.extend(explain::placement_members(ctx.leader, ctx.state, &ctx.raft_progress()));
+        }
+        if !self.placement {
+            let region = RegionId(self.region_id);
+            members.extend(explain::members(ctx.leader, ctx.state, region, ctx.at.now)?);
+        }
+        Ok(RequestStep::Response(wire::MembersResponse { members }))
+    }
+}
+
+impl LeaderRequest for wire::SchedulersRequest {
+    type Response = wire::SchedulersResponse;
+
+    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+        let schedulers = explain::schedulers(ctx.leader, ctx.state);
+        Ok(RequestStep::Response(wire::SchedulersResponse { schedulers }))
+    }
+}
+
+/// Refuses a name that is neither a scheduler nor a checker.
+fn check_scheduler(ctx: &LeaderContext<'_>, name: &str) -> Result<(), PlacementRefusal> {
+    let known = explain::schedulers(ctx.leader, ctx.state);
+    if known.iter().any(|scheduler| scheduler.name == name) {
+        return Ok(());
+    }
+    let names: Vec<String> = known.into_iter().map(|scheduler| scheduler.name).collect();
+    let message = format!("there is no scheduler {name}; there are {}", names.join(", "));
+    Err(PlacementRefusal::new(RefusalKind::NotFound, message))
+}
+
+impl LeaderRequest for wire::SetSchedulerRequest {
+    type Response = wire::SetSchedulerResponse;
+
+    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+        check_scheduler(ctx, &self.name)?;
+        let mut paused = ctx.state.settings().paused_schedulers();
+        match self.paused {
+            true => paused.insert(self.name.clone()),
+            false => paused.remove(&self.name),
+        };
+        let value = paused.into_iter().collect::<Vec<_>>().join(",");
+        let command = Command::ChangeSettings(vec![(PAUSED.to_owned(), value)]);
+        Ok(RequestStep::ProposeThenRespond(command, wire::SetSchedulerResponse {}))
+    }
+}
+
+impl LeaderRequest for wire::RemoveStoreRequest {
+    type Response = wire::RemoveStoreResponse;
+
+    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+        let wire::RemoveStoreRequest { store_id, cancel, dead, with_store_id } = *self;
+        let (store, with, now) = (StoreId(store_id), StoreId(with_store_id), ctx.at.now);
+        if with != StoreId(0) && (cancel || !dead) {
+            let message = "with_store_id names the replacement for a dead store: set `dead`, \
+                         and not `cancel`";
+            return Err(PlacementRefusal::new(RefusalKind::InvalidArgument, message));
+        }
+        let Replacement { command, replicas, elsewhere } = match with {
+            StoreId(0) => {
+                let removed = ctx.leader.remove_store(ctx.state, store, cancel, dead, now)?;
+                let (command, replicas) = removed;
+                Replacement { command, replicas, elsewhere: Vec::new() }
+            }
+            with => ctx.leader.replace_store(ctx.state, store, with, now)?,
+        };
+        tracing::info!(%store, cancel, dead, with = with.0, replicas, "store removal or its cancellation requested");
+        let not_to_it = elsewhere.len() as u64;
+        let why = elsewhere.iter().take(MAX_REASONS);
+        let why = why.map(|(region, why)| format!("{region}: {with} {why}")).collect();
+        Ok(RequestStep::ProposeThenRespond(
+            command,
+            wire::RemoveStoreResponse { replicas, not_to_it, why },
+        ))
+    }
+}
+
+impl LeaderRequest for wire::SettingsRequest {
+    type Response = wire::SettingsResponse;
+
+    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+        Ok(RequestStep::Response(wire::SettingsResponse { settings: explain::settings(ctx.state) }))
+    }
+}
+
+impl LeaderRequest for wire::ChangeSettingsRequest {
+    type Response = wire::SettingsResponse;
+
+    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+        let change = |set: &wire::Setting| {
+            Ok((set.name.clone(), settings::find(&set.name)?.parse(&set.value)?))
+        };
+        let changes: Vec<(String, String)> =
+            self.settings.iter().map(change).collect::<Result<_, BadSetting>>()?;
+        for (_, names) in changes.iter().filter(|(name, _)| name == PAUSED) {
+            let mut names = names.split(',').map(str::trim).filter(|name| !name.is_empty());
+            names.try_for_each(|name| check_scheduler(ctx, name))?;
+        }
+        if changes.is_empty() {
+            return Err(PlacementRefusal::new(
+                RefusalKind::InvalidArgument,
+                "name a setting and its value",
+            ));
+        }
+        ctx.state.check_settings(&changes)?;
+        Ok(RequestStep::Propose(Command::ChangeSettings(changes)))
+    }
+
+    fn applied(&mut self, _: &CommandOutcome, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+        tracing::info!(changes = ?self.settings, "settings changed");
+        // Apply them now, so that the next status already reflects new placement rules.
+        ctx.leader.apply_settings(ctx.state);
+        wire::SettingsRequest {}.response(ctx)
+    }
+}
+
+/// Lists the retained events. New ones are read from the state as they are applied.
+impl LeaderRequest for wire::EventsRequest {
+    type Response = Vec<crate::core::events::ClusterEvent>;
+
+    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+        let limit = usize::try_from(self.limit).unwrap_or(usize::MAX);
+        Ok(RequestStep::Response(ctx.state.events().after(self.after, limit)))
+    }
+}

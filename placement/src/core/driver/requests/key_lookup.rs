@@ -1,0 +1,184 @@
+//! Region lookups by key, in the key encoding that the caller uses.
+//!
+//! Transactional and API V2 clients look up the memcomparable form of a key and decode the region
+//! boundaries in the response, so they need rounded boundaries (see [`memcomparable`]). Raw API V1
+//! clients use plain keys and need exact boundaries. A raw key can be a valid memcomparable form, so
+//! a lookup does not always reveal which kind of client made it, and placement has to guess.
+//!
+//! Correctness does not depend on the guess. If a wrong guess could go unnoticed, the region's id
+//! carries a [`RouteTag`], and the store refuses a request of the other kind (ADR 0058).
+
+use std::sync::Arc;
+
+use quorate_proto::{KeyRange, memcomparable};
+use quorate_wire::pdpb;
+use quorate_wire::route::RouteTag;
+
+use crate::core::tree::{RegionStatus, RegionTree};
+
+/// The key encoding of a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum KeyForm {
+    /// The caller certainly needs exact boundaries: it is the SDK, or a key is not memcomparable.
+    Plain,
+    /// The request could come from either kind of client.
+    Guessed(FormHints),
+}
+
+/// What a connection has revealed so far. All flags are false for a connection that clients share.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct FormHints {
+    /// It has sent a plain key, or a store has seen a raw API V1 request on one of its routes.
+    pub raw: bool,
+    /// It has sent a memcomparable key.
+    pub memcomparable: bool,
+    /// It has requested a timestamp or a keyspace, so one of its clients decodes boundaries.
+    pub decodes: bool,
+    /// Its number, by which a store can report it; 0 if it has none.
+    pub connection: u32,
+    /// All stores understand route tags.
+    pub tags: bool,
+}
+
+impl FormHints {
+    /// Returns true if the client is assumed to decode boundaries.
+    ///
+    /// With both kinds on one connection, rounding wins: a raw client recovers from the store's
+    /// error, but a decoding client fails on an exact boundary. Without tags there is no such error.
+    pub fn rounds(self) -> bool {
+        (self.decodes && self.tags) || (self.memcomparable && !self.raw)
+    }
+}
+
+impl KeyForm {
+    /// Returns the form of a request that also contains `key`.
+    #[must_use]
+    pub fn after(self, key: &[u8]) -> Self {
+        match self {
+            Self::Plain => Self::Plain,
+            // Both kinds may name the start of the key space by the empty key. As a first lookup, it
+            // suggests a raw client.
+            Self::Guessed(hints) if key.is_empty() => {
+                Self::Guessed(FormHints { raw: hints.raw || !hints.rounds(), ..hints })
+            }
+            Self::Guessed(hints) if memcomparable::decode(key).is_ok() => {
+                Self::Guessed(FormHints { memcomparable: true, ..hints })
+            }
+            Self::Guessed(_) => Self::Plain,
+        }
+    }
+
+    /// Returns the region as the caller sees it, or `None` if it can hold none of the caller's keys.
+    fn adapt(self, info: &Arc<RegionStatus>) -> Option<Arc<RegionStatus>> {
+        let Self::Guessed(hints) = self else { return Some(Arc::clone(info)) };
+        let exact = &info.region.range;
+        let (range, tag) = if hints.rounds() {
+            let range = memcomparable::round(exact)?;
+            // A region that starts at the lowest form also stands in for those before it.
+            let differs = range != *exact || exact.start == memcomparable::encode(&[]);
+            (range, differs.then_some(RouteTag::Rounded { connection: hints.connection }))
+        } else {
+            let is_misread = decodes_to_other_key(&exact.start) || decodes_to_other_key(&exact.end);
+            (exact.clone(), is_misread.then_some(RouteTag::Exact))
+        };
+        let Some(tag) = tag else { return Some(Arc::clone(info)) };
+        let mut adapted = RegionStatus::clone(info);
+        adapted.region.range = range;
+        if hints.tags {
+            adapted.region.id = tag.attach(info.region.id)?;
+        }
+        Some(adapted.into())
+    }
+}
+
+/// Returns true if `boundary` is a memcomparable form followed by more bytes. Clients ignore those bytes
+/// and get a boundary that is one key too low. Every other malformed boundary fails to decode.
+fn decodes_to_other_key(boundary: &[u8]) -> bool {
+    let group = memcomparable::encoded_len(0);
+    let mut ends = (group..boundary.len()).step_by(group);
+    let end = ends.find(|end| boundary[end - 1] != 0xff);
+    end.is_some_and(|end| memcomparable::decode(&boundary[..end]).is_ok())
+}
+
+/// A request that contains keys.
+pub trait ByKey {
+    /// Returns the first key.
+    fn key(&self) -> &[u8];
+}
+
+/// A request together with its key encoding.
+#[derive(Clone, Debug)]
+pub struct Lookup<R> {
+    /// The request.
+    pub request: R,
+    /// The key encoding.
+    pub form: KeyForm,
+}
+
+impl<R: ByKey> Lookup<R> {
+    /// Creates a lookup. `before` is the form that the caller's earlier requests revealed.
+    pub fn new(request: R, before: KeyForm) -> Self {
+        let form = before.after(request.key());
+        Self { request, form }
+    }
+
+    /// Returns the region that holds the key.
+    pub fn find(&self, tree: &RegionTree) -> Option<Arc<RegionStatus>> {
+        let key = self.request.key();
+        let found = match self.form {
+            KeyForm::Guessed(hints) if key.is_empty() && hints.rounds() => {
+                tree.find(&memcomparable::encode(key))
+            }
+            KeyForm::Guessed(_) | KeyForm::Plain => tree.find(key),
+        };
+        found.and_then(|info| self.visible(info))
+    }
+}
+
+impl<R> Lookup<R> {
+    /// Returns the region as the caller sees it, or `None` if it can hold none of the caller's keys.
+    pub(super) fn visible(&self, info: &Arc<RegionStatus>) -> Option<Arc<RegionStatus>> {
+        self.form.adapt(info)
+    }
+
+    /// Returns the region with an id that may carry a tag. The result may carry another tag.
+    pub fn find_by_id(&self, tree: &RegionTree, id: u64) -> Option<Arc<RegionStatus>> {
+        let (region, tag) = RouteTag::detach(id);
+        let form = match (self.form, tag) {
+            (KeyForm::Guessed(hints), Some(RouteTag::Rounded { .. })) => {
+                KeyForm::Guessed(FormHints { memcomparable: true, ..hints })
+            }
+            (form, Some(RouteTag::Rounded { .. } | RouteTag::Exact) | None) => form,
+        };
+        form.adapt(tree.get(region)?)
+    }
+
+    /// Returns the first `limit` regions that overlap `range`, as the caller sees them.
+    pub(super) fn scan(
+        &self,
+        tree: &RegionTree,
+        range: &KeyRange,
+        limit: usize,
+    ) -> Vec<Arc<RegionStatus>> {
+        let regions = tree.overlapping(range).filter_map(|info| self.visible(info));
+        regions.filter(|info| info.region.range.overlaps(range)).take(limit).collect()
+    }
+}
+
+impl ByKey for pdpb::GetRegionRequest {
+    fn key(&self) -> &[u8] {
+        &self.region_key
+    }
+}
+
+impl ByKey for pdpb::ScanRegionsRequest {
+    fn key(&self) -> &[u8] {
+        &self.start_key
+    }
+}
+
+impl ByKey for pdpb::BatchScanRegionsRequest {
+    fn key(&self) -> &[u8] {
+        self.ranges.first().map_or(&[], |range| &range.start_key)
+    }
+}

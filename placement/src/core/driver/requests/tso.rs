@@ -1,0 +1,68 @@
+//! Timestamp requests (TSO).
+
+use std::time::Duration;
+
+use quorate_wire::pdpb;
+
+use super::RequestResult;
+use crate::core::driver::{
+    LeaderContext, LeaderRequest, PlacementRefusal, RefusalKind, RequestStep,
+};
+use crate::core::oracle::{GrantedTimestamp, TimestampError};
+
+/// How long a request for timestamps waits for the ceiling to be raised.
+const CEILING_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// A batch of timestamp requests, each given as a count. They are served in order.
+#[derive(Clone, Debug)]
+pub struct Timestamps(pub Vec<u64>);
+
+impl LeaderRequest for Timestamps {
+    type Response = Vec<GrantedTimestamp>;
+
+    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+        ctx.leader.issued_timestamps = true;
+        let given = self.0.iter().map(|count| ctx.oracle.allocate(*count, ctx.at));
+        match given.collect::<Result<_, _>>() {
+            Ok(timestamps) => Ok(RequestStep::Response(timestamps)),
+            Err(TimestampError::Ceiling) if ctx.waited < CEILING_TIMEOUT => {
+                Ok(RequestStep::Wait(CEILING_TIMEOUT - ctx.waited))
+            }
+            Err(error @ TimestampError::Ceiling) => {
+                Err(PlacementRefusal::new(RefusalKind::Unavailable, error.to_string()))
+            }
+            Err(error @ TimestampError::Count(_)) => {
+                Err(PlacementRefusal::new(RefusalKind::InvalidArgument, error.to_string()))
+            }
+        }
+    }
+}
+
+impl From<GrantedTimestamp> for pdpb::Timestamp {
+    fn from(timestamp: GrantedTimestamp) -> Self {
+        Self {
+            physical: i64::try_from(timestamp.physical_ms).unwrap_or(i64::MAX),
+            logical: i64::try_from(timestamp.logical).unwrap_or(i64::MAX),
+        }
+    }
+}
+
+/// A single oracle issues all timestamps, so the minimum over all oracles is its next timestamp.
+impl LeaderRequest for pdpb::GetMinTsRequest {
+    type Response = pdpb::GetMinTsResponse;
+
+    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+        if let Some(header) = ctx.check_header(self.header.as_ref()) {
+            return Ok(RequestStep::Response(Self::Response {
+                header: Some(header),
+                timestamp: None,
+            }));
+        }
+        let header = ctx.header();
+        let given = Timestamps(vec![1]).response(ctx)?;
+        Ok(given.map(|given| Self::Response {
+            header,
+            timestamp: given.first().map(|it| (*it).into()),
+        }))
+    }
+}

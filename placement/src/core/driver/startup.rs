@@ -1,0 +1,162 @@
+//! The decisions that a member makes at startup: how to enter the group, and at which address.
+
+use std::sync::Arc;
+
+use quorate_consensus::multi_raft::NewGroup;
+use quorate_proto::{NodeId, PeerId};
+
+use super::applied::{AppliedStatus, GROUP};
+use super::{LocalMember, MembershipStatus};
+
+/// The way in which a process became a member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum MemberOrigin {
+    /// It is in the group's initial member list.
+    Initial,
+    /// It joined during this run of the process.
+    JustJoined,
+    /// Its data directory records that it joined earlier.
+    JoinedBefore,
+}
+
+/// The membership that a data directory records.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DataDirState {
+    /// The directory is empty.
+    Empty,
+    /// It belongs to this initial member.
+    InitialMember(NodeId),
+    /// A join was requested, but no response is recorded.
+    Joining,
+    /// It belongs to a member that joined and was assigned this id.
+    Joined(NodeId),
+}
+
+/// The way in which a process enters the group at startup.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StartPath {
+    /// Bootstrap a new group with the other initial members.
+    Bootstrap,
+    /// Request an id from an existing group. A retry uses the same data id.
+    Join,
+    /// Resume as an initial member.
+    Resume,
+    /// Resume as this member, after the others confirm that it still is one.
+    Rejoin(NodeId),
+}
+
+/// A conflict between the data directory and the configuration.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StartRefusal {
+    /// The process is configured to join, but the directory belongs to this initial member.
+    NotEmpty(NodeId),
+    /// A join was started, but no group to join is configured.
+    JoinIncomplete,
+    /// The configured id differs from this one, which the directory records.
+    OtherMember(NodeId),
+}
+
+impl DataDirState {
+    /// Chooses the start path, given whether the process is configured to join and with which id.
+    ///
+    /// # Errors
+    /// If the data directory contradicts the configuration.
+    pub fn path(self, joins: bool, id: Option<NodeId>) -> Result<StartPath, StartRefusal> {
+        match (self, joins) {
+            (Self::Empty, false) => Ok(StartPath::Bootstrap),
+            (Self::Empty | Self::Joining, true) => Ok(StartPath::Join),
+            (Self::Joining, false) => Err(StartRefusal::JoinIncomplete),
+            (Self::InitialMember(_), false) => Ok(StartPath::Resume),
+            (Self::InitialMember(member), true) => Err(StartRefusal::NotEmpty(member)),
+            (Self::Joined(member), _) if id.is_some_and(|id| id != member) => {
+                Err(StartRefusal::OtherMember(member))
+            }
+            (Self::Joined(member), _) => Ok(StartPath::Rejoin(member)),
+        }
+    }
+}
+
+/// The result of probing the address at which a member is registered.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AddressProbe {
+    /// No process accepts connections there.
+    NoListener,
+    /// The same member is running there, from another copy of its data directory.
+    SameMember,
+    /// Another process is there, such as a proxy that forwards connections to this member.
+    Other,
+}
+
+/// A starting member whose address may differ from its registered one.
+#[derive(Clone, Debug)]
+pub struct AddressCheck {
+    /// The result of probing its registered address.
+    pub probe: AddressProbe,
+    /// Whether it joined its group, so that it can ask the group to update its address.
+    pub has_joined: bool,
+    /// Whether it is the only member of its group.
+    pub is_alone: bool,
+    /// A different address that its configuration advertises.
+    pub advertised: Option<String>,
+    /// Its listen address, unless a member list or a name determines its address.
+    pub listen_address: Option<String>,
+}
+
+/// The decision about such a member's address.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum AddressDecision {
+    /// It keeps its address.
+    Keep,
+    /// It keeps its address, although that is unreachable.
+    Unreachable,
+    /// It records this new address locally, since there is no other member to inform.
+    UpdateLocally(String),
+    /// It must exit, because two processes would vote as one member.
+    DuplicateRunning,
+    /// It must exit, because the other members would not contact it at this address.
+    WrongAddress(String),
+}
+
+impl AddressCheck {
+    /// Decides which address the member uses, or that it must exit.
+    pub fn decide(self) -> AddressDecision {
+        let listen_address = match self.probe {
+            AddressProbe::SameMember => return AddressDecision::DuplicateRunning,
+            AddressProbe::NoListener | AddressProbe::Other if self.has_joined => {
+                return AddressDecision::Keep;
+            }
+            AddressProbe::NoListener => self.listen_address,
+            AddressProbe::Other => None,
+        };
+        match self.advertised.or(listen_address) {
+            Some(address) if self.is_alone => AddressDecision::UpdateLocally(address),
+            Some(address) => AddressDecision::WrongAddress(address),
+            None if self.probe == AddressProbe::NoListener => AddressDecision::Unreachable,
+            None => AddressDecision::Keep,
+        }
+    }
+}
+
+impl AppliedStatus {
+    /// Returns the membership status of a member that starts from this state; `None` if removed.
+    pub fn membership(&self, member: NodeId, origin: MemberOrigin) -> Option<MembershipStatus> {
+        // A joining member has no member list until its first snapshot.
+        let belongs = self.index.0 == 0 || self.members.iter().any(|one| one.id == member);
+        belongs.then_some(match origin {
+            MemberOrigin::Initial | MemberOrigin::JustJoined => MembershipStatus::NoCheckNeeded,
+            MemberOrigin::JoinedBefore => MembershipStatus::Unchecked,
+        })
+    }
+
+    /// Returns the description of the Raft group that this member hosts.
+    pub fn group(&self, local: &LocalMember) -> NewGroup {
+        NewGroup {
+            group: GROUP,
+            peer: PeerId(local.me.id.0),
+            members: self.raft(),
+            applied: (self.index, self.term),
+            view: Arc::clone(&local.view),
+            campaign: false,
+        }
+    }
+}

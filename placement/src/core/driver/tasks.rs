@@ -1,0 +1,361 @@
+//! The leader's background tasks: taking over after an election, raising the timestamp ceiling,
+//! bootstrapping the first regions, scheduling, saving routes, changing the placement group's
+//! members, and advancing the GC safe points.
+//!
+//! To add a task, write a function and list it in [`TASKS`].
+
+use std::time::Duration;
+
+use quorate_consensus::time::Instant;
+use quorate_proto::wire::placement as wire;
+use quorate_proto::{RegionId, StoreId};
+
+use super::gc::advance_safe_points;
+use super::stalls::StallDetector;
+use super::{
+    ClockReading, DriverEffect, ExitReason, LeaderContext, PlacementDriver, RaftOutcome, Session,
+};
+use crate::core::command::{
+    Command, CommandOutcome, MAX_SAVED_REGIONS, MemberJoinRequest, PlacementMember, SavedRegion,
+};
+use crate::core::ids::IdRange;
+use crate::core::leader::{Leader, PlacementGroupStep};
+use crate::core::oracle::TimestampOracle;
+use crate::core::state::ClusterState;
+
+/// A periodic task. It returns the time until its next run, and does not run while one of its
+/// proposals is in flight.
+type Task = fn(&mut LeaderContext<'_>) -> Duration;
+
+/// All tasks, in the order in which they run.
+const TASKS: [Task; TASK_COUNT] = [
+    raise_ceiling,
+    bootstrap_regions,
+    plan,
+    replicate,
+    save_routes,
+    register_own_address,
+    change_group,
+    advance_safe_points,
+];
+pub(super) const TASK_COUNT: usize = 8;
+
+/// Interval of the tasks for operators, the timestamp ceiling and bootstrap.
+const SCHEDULE_INTERVAL: Duration = Duration::from_millis(50);
+/// Interval at which plans and events are proposed.
+const REPLICATE_INTERVAL: Duration = Duration::from_millis(20);
+/// Interval at which the leader checks the placement group.
+const GROUP_CHECK_INTERVAL: Duration = Duration::from_millis(200);
+/// Time allowed for a leader transfer to take effect.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
+/// Backoff after a failed proposal.
+const RETRY_BACKOFF: Duration = Duration::from_millis(100);
+/// Maximum number of orders per message. The rest go in later messages.
+pub(super) const MAX_ORDERS: usize = 64;
+
+/// A background proposal in flight.
+#[derive(Debug)]
+pub(super) struct PendingProposal {
+    pub(super) proposal: LeaderProposal,
+    /// The index of the task that waits for it.
+    pub(super) task: Option<usize>,
+    pub(super) since: Instant,
+}
+
+/// The purpose of a background proposal.
+#[derive(Debug)]
+pub(super) enum LeaderProposal {
+    /// Initializes the cluster.
+    Cluster,
+    /// Sets the first timestamp ceiling of this term.
+    FirstCeiling,
+    /// Raises the timestamp ceiling.
+    Ceiling,
+    FirstRegions,
+    Routes(Vec<SavedRegion>),
+    Plans,
+    Active(StoreId),
+    /// Raises the safe points.
+    SafePoints,
+    /// Records this member's new address.
+    OwnAddress,
+    /// Changes the placement group's members, as described.
+    Members(String),
+}
+
+impl PlacementDriver {
+    /// Runs the tasks that are due, if this member is the leader.
+    pub(super) fn run_leader_tasks(&mut self, state: &ClusterState, at: ClockReading) {
+        if self.work.term.is_none() {
+            return;
+        }
+        self.detect_log_stall(at.now);
+        if self.session.is_none() {
+            return self.take_over(state, at);
+        }
+        for (number, task) in TASKS.iter().enumerate() {
+            let is_due = |session: &Session| at.now >= session.due[number];
+            let waits = self.work.pending.values().any(|pending| pending.task == Some(number));
+            if waits || !self.session.as_ref().is_some_and(is_due) {
+                continue;
+            }
+            let mut started_id = None;
+            let Some(mut ctx) = self.leader_context(state, at, Duration::ZERO, &mut started_id)
+            else {
+                return;
+            };
+            ctx.task = Some(number);
+            let next = at.now + task(&mut ctx);
+            if let Some(session) = &mut self.session {
+                session.due[number] = next;
+            }
+        }
+    }
+
+    /// Proposes the first entries of a term: the cluster's initialization if needed, and then the
+    /// first timestamp ceiling.
+    fn take_over(&mut self, state: &ClusterState, at: ClockReading) {
+        if !self.work.pending.is_empty() || at.now < self.work.backoff_until {
+            return;
+        }
+        let options = &self.local.options;
+        let (proposal, command) = match state.cluster() {
+            None => {
+                let command = Command::Initialize {
+                    cluster_id: options.cluster_id,
+                    members: self.local.members(state).cloned().collect(),
+                    initial_stores: options.initial_stores,
+                    replicas: options.replicas,
+                    version: options.version,
+                };
+                (LeaderProposal::Cluster, command)
+            }
+            Some(_) => {
+                let known = state.counters().time_ceiling_ms;
+                let ceiling_ms = TimestampOracle::first_ceiling(known, at.wall_ms);
+                (LeaderProposal::FirstCeiling, Command::ExtendTime { ceiling_ms })
+            }
+        };
+        let number = self.work.begin(PendingProposal { proposal, task: None, since: at.now });
+        self.work.effects.push(DriverEffect::Propose(number, command.encode()));
+    }
+
+    /// Handles the result of a background proposal.
+    pub(super) fn ended(
+        &mut self,
+        number: u64,
+        ended: RaftOutcome,
+        state: &ClusterState,
+        at: ClockReading,
+    ) {
+        // Ignore proposals from an earlier term.
+        let Some(PendingProposal { proposal, task, .. }) = self.work.pending.remove(&number) else {
+            return;
+        };
+        self.detect_log_stall(at.now);
+        let result = match ended {
+            RaftOutcome::Applied(response) => Ok(response),
+            RaftOutcome::Refused(refusal) => Err(refusal.to_string()),
+            RaftOutcome::ReadAt => Err("the proposal completed as a read".to_owned()),
+        };
+        match (&proposal, &result) {
+            (
+                LeaderProposal::FirstCeiling,
+                Ok(CommandOutcome::Time { previous_ms, ceiling_ms }),
+            ) => {
+                let oracle = TimestampOracle::new(*previous_ms, *ceiling_ms, at);
+                return self.start_session(oracle, state, at.now);
+            }
+            (LeaderProposal::Cluster, Ok(CommandOutcome::Initialized(cluster_id))) => {
+                let initial_stores = self.local.options.initial_stores;
+                tracing::info!(cluster_id, initial_stores, "cluster initialized");
+            }
+            (LeaderProposal::Cluster | LeaderProposal::FirstCeiling, _) => {
+                self.work.backoff_until = at.now + RETRY_BACKOFF;
+            }
+            (_, Ok(_)) => {}
+            (_, Err(reason)) => {
+                tracing::debug!(?proposal, reason, "a proposal of the leader failed");
+                if let (Some(session), Some(task)) = (&mut self.session, task) {
+                    session.due[task] = at.now + RETRY_BACKOFF;
+                }
+            }
+        }
+        let mut started_id = None;
+        if let Some(mut ctx) = self.leader_context(state, at, Duration::ZERO, &mut started_id) {
+            ctx.on_proposal_result(proposal, result);
+        }
+    }
+
+    fn start_session(&mut self, oracle: TimestampOracle, state: &ClusterState, now: Instant) {
+        let Some(term) = self.work.term else { return };
+        tracing::info!(%term, member = %self.local.me.name, "became placement leader");
+        self.session = Some(Session {
+            leader: Leader::new(term, state, now),
+            oracle,
+            ids: IdRange::default(),
+            streams: Default::default(),
+            stalls: StallDetector::default(),
+            stalled: Default::default(),
+            due: [now; TASK_COUNT],
+            transferring: None,
+        });
+        self.work
+            .effects
+            .extend([DriverEffect::LeadershipChanged(Some(term)), DriverEffect::WakeCalls]);
+    }
+}
+
+impl LeaderContext<'_> {
+    fn on_proposal_result(
+        &mut self,
+        proposal: LeaderProposal,
+        result: Result<CommandOutcome, String>,
+    ) {
+        match (proposal, result) {
+            (LeaderProposal::Ceiling, Ok(CommandOutcome::Time { ceiling_ms, .. })) => {
+                self.oracle.set_ceiling(ceiling_ms);
+                self.work.effects.push(DriverEffect::WakeCalls);
+            }
+            (LeaderProposal::Routes(regions), Err(_)) => self.leader.mark_unsaved(&regions),
+            (LeaderProposal::Plans, Err(_)) => self.leader.on_proposal_failed(),
+            (LeaderProposal::Plans, Ok(CommandOutcome::Refused(reason))) => {
+                tracing::warn!(reason, "state machine refused a store state change");
+            }
+            (LeaderProposal::Active(store), Ok(_)) => tracing::info!(%store, "store is up"),
+            (LeaderProposal::OwnAddress, Ok(CommandOutcome::MemberJoined(_))) => {
+                tracing::info!(address = self.local.me.address, "moved to its new address");
+            }
+            (LeaderProposal::OwnAddress, Ok(CommandOutcome::MemberRefused(refusal))) => {
+                let ending = ExitReason::WrongAddress(refusal.to_string());
+                self.work.effects.push(DriverEffect::Exit(ending));
+            }
+            (LeaderProposal::Members(what), Ok(CommandOutcome::Refused(why)) | Err(why)) => {
+                self.leader.on_placement_step_refused(&what, &why, self.at.now);
+            }
+            (LeaderProposal::Members(what), Ok(_)) => tracing::info!(what, "placement's members changed"),
+            (
+                LeaderProposal::Cluster
+                | LeaderProposal::FirstCeiling
+                | LeaderProposal::Ceiling
+                | LeaderProposal::FirstRegions
+                | LeaderProposal::Routes(_)
+                | LeaderProposal::Plans
+                // The store's next report triggers a retry.
+                | LeaderProposal::Active(_)
+                | LeaderProposal::SafePoints
+                | LeaderProposal::OwnAddress,
+                _,
+            ) => {}
+        }
+    }
+
+    /// Returns whether the first regions can be created and do not exist yet.
+    pub(super) fn lacks_regions(&self) -> bool {
+        self.state.initial_regions().is_none() && self.state.missing_stores() == 0
+    }
+
+    /// Proposes to mark a store as active after its first report.
+    pub(super) fn activate(&mut self, store: StoreId) {
+        self.propose(LeaderProposal::Active(store), &Command::ActivateStore(store));
+    }
+
+    /// Returns the orders that are due for a store, and marks them as sent.
+    pub(super) fn orders(&mut self, store: StoreId) -> wire::StoreOrders {
+        let orders = self.leader.orders_for(store, MAX_ORDERS, self.at.now);
+        for order in &orders {
+            let (region, reason): (RegionId, _) = (order.region, &order.reason);
+            tracing::debug!(%store, %region, step = ?order.step, reason, "sending order");
+        }
+        wire::StoreOrders {
+            orders: orders.into_iter().map(Into::into).collect(),
+            cluster_version: self.leader.common_version(self.state, self.at.now),
+            ..wire::StoreOrders::default()
+        }
+    }
+}
+
+fn raise_ceiling(ctx: &mut LeaderContext<'_>) -> Duration {
+    if let Some(ceiling_ms) = ctx.oracle.next_ceiling(ctx.at) {
+        ctx.propose(LeaderProposal::Ceiling, &Command::ExtendTime { ceiling_ms });
+    }
+    SCHEDULE_INTERVAL
+}
+
+/// Creates the first regions once enough stores have joined.
+fn bootstrap_regions(ctx: &mut LeaderContext<'_>) -> Duration {
+    if ctx.lacks_regions() {
+        ctx.propose(LeaderProposal::FirstRegions, &Command::Bootstrap);
+    }
+    SCHEDULE_INTERVAL
+}
+
+fn plan(ctx: &mut LeaderContext<'_>) -> Duration {
+    ctx.leader.note_running(ctx.at.now);
+    for store in ctx.leader.tick(ctx.state, ctx.at.now) {
+        if ctx.streams.contains_key(&store) {
+            let orders = ctx.orders(store);
+            if !orders.orders.is_empty() {
+                ctx.work.effects.push(DriverEffect::Push(store, orders));
+            }
+        }
+    }
+    SCHEDULE_INTERVAL
+}
+
+/// Proposes new plans and events.
+fn replicate(ctx: &mut LeaderContext<'_>) -> Duration {
+    for command in ctx.leader.to_propose(ctx.state, ctx.at.now) {
+        ctx.propose(LeaderProposal::Plans, &command);
+    }
+    REPLICATE_INTERVAL
+}
+
+/// Persists changed routes for the next leader.
+fn save_routes(ctx: &mut LeaderContext<'_>) -> Duration {
+    let regions = ctx.leader.to_save(MAX_SAVED_REGIONS);
+    if !regions.is_empty() {
+        let command = Command::SaveRegions(regions.clone());
+        ctx.propose(LeaderProposal::Routes(regions), &command);
+    }
+    ctx.local.options.save_interval
+}
+
+/// Records this member's new address if it moved while it had no other member to ask.
+fn register_own_address(ctx: &mut LeaderContext<'_>) -> Duration {
+    let (me, data_id) = (&ctx.local.me, ctx.local.data_id);
+    let known = ctx.state.members().get(&me.id);
+    if data_id != 0 && known.is_some_and(|known| known.address != me.address) {
+        let PlacementMember { id, name, address, .. } = me.clone();
+        let cluster_id = ctx.state.cluster().map_or(0, |cluster| cluster.id);
+        let joining = MemberJoinRequest { cluster_id, id: Some(id), name, address, data_id };
+        ctx.propose(LeaderProposal::OwnAddress, &Command::JoinMember(joining));
+    }
+    GROUP_CHECK_INTERVAL
+}
+
+/// Advances the placement group's membership change.
+fn change_group(ctx: &mut LeaderContext<'_>) -> Duration {
+    let (raft_progress, now) = (ctx.raft_progress(), ctx.at.now);
+    *ctx.stalled = ctx.stalls.update(&raft_progress, now);
+    if let Some(what) = ctx.transferring.take() {
+        ctx.leader.on_placement_step_refused(&what, "the target did not take over", now);
+    }
+    match ctx.leader.advance_placement_group(ctx.state, &raft_progress, now) {
+        None => {}
+        Some(PlacementGroupStep::Transfer { to, why }) => {
+            tracing::info!(to = to.0, %why, "transferring placement leadership");
+            ctx.work.effects.push(DriverEffect::TransferLeader(to));
+            *ctx.transferring = Some(format!("transfer leadership to placement-{}", to.0));
+            return TRANSFER_TIMEOUT;
+        }
+        Some(PlacementGroupStep::Change { members, command, what }) => {
+            let members =
+                members.iter().map(|(id, role)| PlacementMember::peer(*id, *role)).collect();
+            let (proposal, task) = (LeaderProposal::Members(what), ctx.task);
+            let number = ctx.work.begin(PendingProposal { proposal, task, since: now });
+            ctx.work.effects.push(DriverEffect::ChangeMembers(number, members, command.encode()));
+        }
+    }
+    GROUP_CHECK_INTERVAL
+}

@@ -1,0 +1,60 @@
+//! The once-per-second scan that generates events: store states, regions without a leader or a
+//! quorum, network partitions between stores, and summaries of changes too frequent to list singly.
+
+use std::collections::BTreeMap;
+
+use quorate_consensus::time::Instant;
+use quorate_proto::StoreId;
+
+use super::Leader;
+use super::summary::live_voters;
+use crate::core::state::ClusterState;
+use crate::core::stores::StoreState;
+
+impl Leader {
+    /// Records events for changes in stores, leaders and quorums.
+    pub(super) fn scan_for_events(&mut self, state: &ClusterState, now: Instant) {
+        let now_ms = self.time_ms(now);
+        let mut events = Vec::new();
+        for store in state.stores().values() {
+            let store_state = self.stores.state(store, now);
+            events.extend(self.changes.store(store.id, store_state, now_ms));
+            if let Some(contact) = self.stores.last(store.id) {
+                let process = (contact.incarnation, contact.stats);
+                events.extend(self.changes.compacted(store.id, process, now_ms));
+            }
+        }
+        events.extend(self.changes.leaders(now_ms));
+        let unmet = self.rule_conditions(state, now).into_iter();
+        let unmet = unmet.map(|rule| format!("{} {}", rule.process, rule.text)).collect();
+        events.extend(self.changes.rules(unmet, now_ms));
+        let mut last_seen = BTreeMap::new();
+        for store in state.stores().values() {
+            let up = match self.stores.state(store, now) {
+                StoreState::Up | StoreState::Leaving => self.stores.is_alive(store.id, now),
+                StoreState::Joining | StoreState::Suspect | StoreState::Down | StoreState::Left => {
+                    false
+                }
+            };
+            if let Some(contact) = self.stores.last(store.id).filter(|_| up) {
+                last_seen.insert(store.id, contact.at);
+            }
+        }
+        let last_seen = |store: StoreId| last_seen.get(&store).copied();
+        events.extend(self.partitions.scan(last_seen, now_ms));
+        let serving = self.serving(state, now);
+        for info in self.tree.iter() {
+            let led = info.leader_reported
+                && info.leader.is_some_and(|leader| serving.contains(&leader.store));
+            let votes = live_voters(info, &serving);
+            events.extend(self.changes.region(info.region.id, led, votes, now_ms));
+            events.extend(self.changes.joint(info.region.id, info.is_joint(), now_ms));
+            self.changes.frozen(info.region.id, info.merging.is_some(), now_ms);
+        }
+        // Before bootstrap there are no regions, so holes are expected.
+        if state.initial_regions().is_some() {
+            self.holes.scan(&self.tree, now);
+        }
+        events.into_iter().for_each(|events| self.batcher.emit(events));
+    }
+}

@@ -1,0 +1,364 @@
+//! Membership changes of the placement group. Its members are added, promoted, replaced and removed
+//! by the same lifecycle as the replicas of a region.
+//!
+//! This process leads the Raft group, so it needs no reports and no operator. A step goes to the
+//! shell as soon as the records that require it are replicated, and is derived again until the
+//! replicated member list reflects it.
+//!
+//! The target number of voters follows from the members that joined: the smallest odd number that
+//! includes all intended voters, at most [`MAX_VOTERS`]. A single new member waits for a partner.
+
+use quorate_consensus::time::Instant;
+use quorate_proto::{NodeId, PeerId, RegionId, Role};
+
+use super::placement_group::{describe_change, group, members_after};
+use super::raft_progress::RaftProgress;
+use super::{Leader, MemberAction};
+use crate::core::command::{
+    Command, MEMBERS_SINCE, MemberCandidate, MemberJoinRequest, MemberRefusal, PlacementMember,
+};
+use crate::core::lifecycle::{
+    self, ConfChange, ConfStep, Group, LifecycleLimits, MemberChange, MemberChangeError,
+    MemberIntent, MemberRecord, MemberState,
+};
+use crate::core::operators::OperatorError;
+use crate::core::state::ClusterState;
+
+/// The id under which the placement group's lifecycle records are stored.
+pub const PLACEMENT_GROUP: RegionId = RegionId(0);
+/// Maximum number of voters in the placement group; more would only slow it down.
+pub const MAX_VOTERS: usize = 5;
+
+/// The next step of the placement group.
+#[derive(Clone, Debug, PartialEq)]
+pub enum PlacementGroupStep {
+    /// Changes the Raft configuration and the replicated member list in one log entry.
+    Change {
+        /// All members after the change.
+        members: Vec<(NodeId, Role)>,
+        /// The command that the entry carries.
+        command: Command,
+        /// A readable description of the change.
+        what: String,
+    },
+    /// Transfers leadership before the change can proceed.
+    Transfer {
+        /// The new leader.
+        to: NodeId,
+        /// The reason for the transfer.
+        why: String,
+    },
+}
+
+impl Leader {
+    /// Builds the lifecycle's view of the placement group.
+    pub fn placement_group(&self, state: &ClusterState, raft_progress: &RaftProgress) -> Group {
+        group(state, raft_progress, self.members.of(PLACEMENT_GROUP), &state.settings().limits())
+    }
+
+    /// Describes what the placement group's membership change is waiting for; empty if nothing.
+    pub fn placement_wait_reason(&self) -> &str {
+        &self.placement_wait_reason
+    }
+
+    /// Advances the placement group. Returns the next step once its records are replicated.
+    pub fn advance_placement_group(
+        &mut self,
+        state: &ClusterState,
+        raft_progress: &RaftProgress,
+        now: Instant,
+    ) -> Option<PlacementGroupStep> {
+        if state.cluster().is_none_or(|cluster| cluster.version < MEMBERS_SINCE) {
+            return None;
+        }
+        let (now_ms, limits) = (self.time_ms(now), state.settings().limits());
+        self.watch_members(state, raft_progress, now_ms);
+        let mut records = self.members.of(PLACEMENT_GROUP).to_vec();
+        for candidate in state.waiting() {
+            if records.iter().all(|record| record.node != candidate.id) {
+                records.push(joining(candidate, &limits, now_ms));
+            }
+        }
+        let seen = group(state, raft_progress, &records, &limits);
+        if let Some(replaced) = self.replace_lost(state, &seen, &records, &limits, now_ms) {
+            records = replaced;
+        }
+        let seen = group(state, raft_progress, &records, &limits);
+        if records.is_empty() && !seen.is_joint() {
+            self.placement_wait_reason.clear();
+            return None;
+        }
+        let stepped = lifecycle::step(&seen, &records, &limits, now_ms);
+        self.emit_lifecycle_events(stepped.events);
+        self.members.put(PLACEMENT_GROUP, stepped.records);
+        if !self.members.is_durable(PLACEMENT_GROUP, state) {
+            "the plan is being replicated".clone_into(&mut self.placement_wait_reason);
+            return None;
+        }
+        self.placement_wait_reason.clear();
+        match stepped.next {
+            ConfStep::Nothing => None,
+            ConfStep::Wait(why) => {
+                self.placement_wait_reason = why;
+                None
+            }
+            ConfStep::TransferLeader { to, why } => Some(PlacementGroupStep::Transfer { to, why }),
+            ConfStep::Change(change) => {
+                let members = members_after(state, &change);
+                check_voters(&seen, &change, &members);
+                let version = state.counters().members_version;
+                let command = Command::ChangeMembers { version, members: members.clone() };
+                Some(PlacementGroupStep::Change {
+                    members,
+                    command,
+                    what: describe_change(&seen, &change),
+                })
+            }
+        }
+    }
+
+    /// Records events for members that stop responding or recover.
+    fn watch_members(&mut self, state: &ClusterState, raft_progress: &RaftProgress, now_ms: u64) {
+        let seen = self.placement_group(state, raft_progress);
+        for member in &seen.members {
+            let name = seen.name(member.node);
+            let event = self.changes.member((member.node, &name), !member.alive, now_ms);
+            event.into_iter().for_each(|event| self.batcher.emit(event));
+        }
+        self.changes.keep_members(|member| seen.on(member).is_some());
+    }
+
+    /// Records that a step was refused.
+    pub fn on_placement_step_refused(&mut self, what: &str, why: &str, now: Instant) {
+        let now_ms = self.time_ms(now);
+        self.history.record(PLACEMENT_GROUP, "members", format!("{what}; refused: {why}"), now_ms);
+        why.clone_into(&mut self.placement_wait_reason);
+    }
+
+    /// Replaces a voter that has been unreachable for `store.down_ms`, if a caught-up learner is
+    /// available.
+    fn replace_lost(
+        &self,
+        state: &ClusterState,
+        group: &Group,
+        records: &[MemberRecord],
+        limits: &LifecycleLimits,
+        now_ms: u64,
+    ) -> Option<Vec<MemberRecord>> {
+        let timeout = state.settings().number("store.down_ms");
+        let busy = |record: &&MemberRecord| {
+            matches!(record.intent, MemberIntent::Leave { .. })
+                && record.state != MemberState::Removed
+        };
+        if group.is_joint() || records.iter().any(|record| busy(&record)) {
+            return None;
+        }
+        let lost = group.voters().find(|member| member.silent_ms >= timeout)?;
+        let is_standby = |record: &&MemberRecord| {
+            record.intent == (MemberIntent::Vote { replacing: None })
+                && !record.held
+                && !record.stale
+                && group.on(record.node).is_some_and(|member| member.alive)
+                && matches!(
+                    record.state,
+                    MemberState::Ready { .. }
+                        | MemberState::Pairing { .. }
+                        | MemberState::StandbyLearner
+                )
+        };
+        let to = records.iter().find(is_standby)?.node;
+        let change = MemberChange::Move { from: lost.node, to };
+        // Ignore a refusal: its cause may be temporary.
+        lifecycle::begin(group, records, &change, false, 0, limits, now_ms).ok()
+    }
+
+    /// Checks that a joining or moving member may use its address. A dead member's address is free.
+    ///
+    /// # Errors
+    /// If a live member has the address, or the moving member is still running at its old one.
+    pub fn may_use_member_address(
+        &self,
+        state: &ClusterState,
+        raft_progress: &RaftProgress,
+        joining: &MemberJoinRequest,
+        known: Option<NodeId>,
+    ) -> Result<(), MemberRefusal> {
+        let group = self.placement_group(state, raft_progress);
+        if let Some(PlacementMember { id, address, .. }) = state.moving_member(joining)
+            && group.on(*id).is_some_and(|member| member.alive)
+        {
+            return Err(MemberRefusal::StillRunning { member: *id, address: address.clone() });
+        }
+        let others = state.members().values().filter(|member| {
+            Some(member.id) != known
+                && Some(member.id) != joining.id
+                && member.address == joining.address
+        });
+        for other in others {
+            if group.on(other.id).is_some_and(|member| member.alive) {
+                let address = other.address.clone();
+                return Err(MemberRefusal::AddressInUse { member: other.id, address });
+            }
+        }
+        Ok(())
+    }
+
+    /// Handles a repeated join request: retries a join that was rolled back.
+    pub fn retry_join(&mut self, state: &ClusterState, id: NodeId, now: Instant) {
+        let Some(candidate) = state.waiting().find(|candidate| candidate.id == id) else { return };
+        let (now_ms, limits) = (self.time_ms(now), state.settings().limits());
+        let mut records = self.members.of(PLACEMENT_GROUP).to_vec();
+        // A join that a user cancelled stays held until a user releases it.
+        let rolled_back = records.iter().any(|record| {
+            record.node == id && record.state == MemberState::Removed && !record.held
+        });
+        if rolled_back {
+            records.retain(|record| record.node != id);
+            records.push(joining(candidate, &limits, now_ms));
+            self.members.put(PLACEMENT_GROUP, records);
+        }
+    }
+
+    /// Applies an administrative action to a member of the placement group.
+    ///
+    /// # Errors
+    /// If a rule forbids the action. Nothing changes in that case.
+    pub fn change_placement_member(
+        &mut self,
+        state: &ClusterState,
+        raft_progress: &RaftProgress,
+        node: NodeId,
+        action: MemberAction,
+        force: bool,
+        now: Instant,
+    ) -> Result<(), OperatorError> {
+        if state.cluster().is_none_or(|cluster| cluster.version < MEMBERS_SINCE) {
+            return Err(OperatorError::MemberChangesUnsupported);
+        }
+        let (now_ms, limits) = (self.time_ms(now), state.settings().limits());
+        let seen = self.placement_group(state, raft_progress);
+        let records = self.members.of(PLACEMENT_GROUP).to_vec();
+        if seen.on(node).is_none() && records.iter().all(|record| record.node != node) {
+            return Err(OperatorError::NoMember(node));
+        }
+        let change = match action {
+            MemberAction::Hold => return self.hold(PLACEMENT_GROUP, node, true, now),
+            MemberAction::Release => return self.hold(PLACEMENT_GROUP, node, false, now),
+            MemberAction::Cancel => {
+                return self.cancel_placement_change(&seen, records, node, now_ms);
+            }
+            MemberAction::Change(change) => change,
+        };
+        let mut others = change.nodes().into_iter().filter(|other| *other != node);
+        if let Some(unknown) = others.find(|other| seen.on(*other).is_none()) {
+            return Err(OperatorError::NoMember(unknown));
+        }
+        let id = self.operators.fresh_id();
+        let mut what = change.describe(|node| seen.name(node));
+        if let Ok(partners) = lifecycle::partners(&seen, &records, &change, force, &limits, now_ms)
+            && !partners.is_empty()
+        {
+            what = format!("{what}, and {} with it: voters change in pairs", seen.names(partners));
+        }
+        match lifecycle::begin(&seen, &records, &change, force, id, &limits, now_ms) {
+            Ok(records) => {
+                self.history.record(PLACEMENT_GROUP, "request", what, now_ms);
+                self.members.put(PLACEMENT_GROUP, records);
+                Ok(())
+            }
+            Err(why) => {
+                self.history.record(
+                    PLACEMENT_GROUP,
+                    "request",
+                    format!("{what}; refused: {why}"),
+                    now_ms,
+                );
+                Err(match why {
+                    MemberChangeError::NoVoterLeft(_) => OperatorError::LastMember,
+                    why => why.into(),
+                })
+            }
+        }
+    }
+
+    /// Returns the members that would be removed or demoted along with those that `change` names.
+    /// Changes nothing.
+    ///
+    /// # Errors
+    /// If a rule forbids the change.
+    pub fn placement_partners(
+        &self,
+        state: &ClusterState,
+        raft_progress: &RaftProgress,
+        change: &MemberChange,
+        force: bool,
+        now: Instant,
+    ) -> Result<Vec<NodeId>, OperatorError> {
+        let (seen, limits) =
+            (self.placement_group(state, raft_progress), state.settings().limits());
+        let (records, now_ms) = (self.members.of(PLACEMENT_GROUP), self.time_ms(now));
+        Ok(lifecycle::partners(&seen, records, change, force, &limits, now_ms)?)
+    }
+
+    /// Cancels a member's pending change, including that of its partners.
+    fn cancel_placement_change(
+        &mut self,
+        group: &Group,
+        mut records: Vec<MemberRecord>,
+        node: NodeId,
+        now_ms: u64,
+    ) -> Result<(), OperatorError> {
+        if group.is_joint() {
+            return Err(MemberChangeError::Joint(group.title()).into());
+        }
+        let fresh = self.operators.fresh_id();
+        let record = records.iter_mut().find(|record| record.node == node);
+        let Some(record) = record.filter(|record| record.state != MemberState::Removed) else {
+            let name = group.name(node);
+            return Err(MemberChangeError::WrongRole(
+                name,
+                "member with a pending change",
+                group.title(),
+            )
+            .into());
+        };
+        if record.operator == 0 {
+            record.operator = fresh;
+        }
+        let operator = record.operator;
+        let why = format!(
+            "cancelled on request; `quorate member release placement/{}` lets it try again",
+            node.0
+        );
+        let mut records =
+            lifecycle::cancel(&records, |node| group.votes(node), operator, &why, now_ms);
+        for record in records.iter_mut().filter(|record| record.node == node) {
+            record.held = record.state == MemberState::Removed;
+        }
+        self.members.put(PLACEMENT_GROUP, records);
+        Ok(())
+    }
+}
+
+/// Asserts that only a joint change alters the number of voters, and that the result is odd.
+fn check_voters(before: &Group, change: &ConfChange, after: &[(NodeId, Role)]) {
+    let voters =
+        after.iter().filter(|(_, role)| matches!(role, Role::Voter | Role::IncomingVoter)).count();
+    match change {
+        ConfChange::EnterJoint { .. } => {
+            assert!(voters % 2 == 1, "placement would have an even voter count: {after:?}");
+        }
+        ConfChange::AddLearner { .. }
+        | ConfChange::LeaveJoint
+        | ConfChange::RemoveLearner { .. } => {
+            assert_eq!(voters, before.voters().count(), "{change:?} alters placement's voters");
+        }
+    }
+}
+
+fn joining(candidate: &MemberCandidate, limits: &LifecycleLimits, now_ms: u64) -> MemberRecord {
+    let intent = MemberIntent::Vote { replacing: None };
+    // A member's peer id equals its node id.
+    let peer = PeerId(candidate.id.0);
+    MemberRecord { peer, ..MemberRecord::joining(candidate.id, intent, limits, now_ms) }
+}

@@ -1,0 +1,246 @@
+//! The leader's summaries of the cluster: region health, status counts, and lifecycle groups.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use quorate_consensus::time::Instant;
+use quorate_proto::wire::placement::Condition;
+use quorate_proto::{LogIndex, Peer, RegionId, Role, StoreId};
+
+use super::Leader;
+use super::availability::ReplicaHealth;
+use crate::core::lifecycle::{Group, MemberStatus};
+use crate::core::operators::RunningOperator;
+use crate::core::state::{ClusterState, StoreInfo};
+use crate::core::stores::StoreState;
+use crate::core::tree::RegionStatus;
+
+/// Counts for the status page. Right after a failover, they separate what is known from what stores
+/// have not yet reported.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct StatusCounts {
+    /// Known regions.
+    pub regions: u64,
+    /// Regions with fewer healthy voters than required.
+    pub under_replicated: u64,
+    /// Regions without a leader that is known to be alive.
+    pub leaderless: u64,
+    /// Regions without a live majority of voters.
+    pub without_quorum: u64,
+    /// Store failures that the weakest region can survive with a quorum of live, caught-up voters.
+    pub tolerated_failures: u32,
+    /// Regions that a merge has frozen for longer than a merge normally takes.
+    pub stopped: u64,
+    /// Pairs of stores that cannot reach each other.
+    pub partitions: u64,
+    /// Regions that may be led by a store that has not yet reported; not counted in `leaderless`.
+    pub unreported: u64,
+    /// Stores that are expected to report.
+    pub reporting_stores: u32,
+    /// Stores that have sent this leader a full report. While some have not, the other counts rely
+    /// partly on saved state.
+    pub reported_stores: u32,
+    /// Operations per second, summed over all stores.
+    pub operations_per_second: u64,
+}
+
+impl Leader {
+    /// Returns the number of voters that the rules require for a region.
+    pub fn target(&self, info: &RegionStatus) -> usize {
+        self.policy.rules.voters_at(&info.region.range.start) as usize
+    }
+
+    /// Builds the lifecycle's view of a region from its last report and the state of its stores.
+    pub fn group(&self, state: &ClusterState, info: &RegionStatus, now: Instant) -> Group {
+        let leader = info.leader.filter(|leader| {
+            let store = state.stores().get(&leader.store);
+            info.leader_reported && store.is_some_and(|store| self.stores.serves(store, now))
+        });
+        let members = info.region.peers.iter().map(|peer| {
+            let store = state.stores().get(&peer.store);
+            let progress = info.progress.iter().find(|progress| progress.peer == peer.id);
+            let leads = leader.is_some_and(|leader| leader.id == peer.id);
+            let alive = store.is_some_and(|store| self.stores.serves(store, now))
+                && !info.down.contains(&peer.id);
+            let millis = |duration: std::time::Duration| {
+                u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+            };
+            let unreported = millis(self.stores.silence(peer.store, now));
+            let silent_ms = progress.map_or(0, |progress| millis(progress.silent)).max(unreported);
+            let state = store.map(|store| self.stores.state(store, now));
+            let leaves = state == Some(StoreState::Leaving);
+            let up = leaves || state == Some(StoreState::Up);
+            let stopping =
+                self.stores.last(peer.store).is_none_or(|contact| contact.stats.stopping);
+            let label = |(key, value): (&String, &String)| format!("{key}={value}");
+            MemberStatus {
+                node: peer.store.into(),
+                peer: peer.id,
+                role: peer.role,
+                matched: match leads {
+                    true => Some(info.last_index),
+                    false => progress.map(|progress| progress.matched),
+                },
+                applied: progress.and_then(|progress| progress.applied),
+                snapshot: progress.and_then(|progress| progress.snapshot),
+                queue: progress.map_or(0, |progress| progress.queue),
+                silent_ms,
+                alive,
+                can_lead: alive && up && !stopping && !info.pending.contains(&peer.id),
+                leaves,
+                leaders: self.leaders_of(info.region.id, peer.store),
+                domain: store.map_or(Vec::new(), |store| store.labels.iter().map(label).collect()),
+            }
+        });
+        Group {
+            id: info.region.id,
+            conf_ver: info.region.epoch.conf_ver,
+            leader: leader.map(|leader| leader.id),
+            last_index: match info.last_index {
+                LogIndex(0) => info.stats.commit,
+                last => last,
+            },
+            committed: info.stats.commit,
+            target: self.target(info),
+            members: members.collect(),
+        }
+    }
+
+    /// Counts the regions that a store leads or is about to lead. Returns 0 for the target of a
+    /// pending transfer of `region`, so that it remains the preferred target.
+    fn leaders_of(&self, region: RegionId, store: StoreId) -> usize {
+        if self.operators.transfers_to(store).any(|other| other == region) {
+            return 0;
+        }
+        let leads = self.stores.last(store).map_or(0, |contact| contact.stats.leaders as usize);
+        leads + self.operators.transfers_to(store).count()
+    }
+
+    /// Describes a region's health.
+    pub fn health(&self, state: &ClusterState, info: &RegionStatus, now: Instant) -> String {
+        let group = self.group(state, info, now);
+        let (voters, target) = (group.voters().count(), group.target);
+        let stores = self.live_stores(state, now);
+        let with_health = |health: ReplicaHealth| {
+            let peers = group.voters().filter_map(|member| info.region.peer(member.peer));
+            peers.filter(|peer| self.replica_health(info, peer, &stores) == health).count()
+        };
+        let alive = voters - with_health(ReplicaHealth::Unreachable);
+        let mut problems = Vec::new();
+        if alive * 2 <= voters {
+            problems.push(format!(
+                "no quorum: {alive} of {voters} voters are alive (start their stores, or see \
+                 `quorate recover plan`)"
+            ));
+        } else if alive < voters {
+            problems.push(format!("{alive} of {voters} voters are alive"));
+        }
+        let lagging = with_health(ReplicaHealth::Lagging);
+        if lagging > 0 {
+            problems.push(format!("{lagging} of {voters} voters are catching up"));
+        }
+        if !self.has_live_leader(info, &stores) {
+            problems.push(match self.may_have_leader(info, &stores.unreported) {
+                true => "its leader has not reported to this placement leader yet".to_owned(),
+                false => "no reporting leader".to_owned(),
+            });
+        }
+        if let Some(merging) = info.merging {
+            problems.push(format!("frozen for a merge into {}", merging.target));
+        }
+        if group.is_joint() {
+            problems.push("in a joint configuration".to_owned());
+        }
+        if voters < target {
+            problems.push(format!("{voters} voters, {target} required"));
+        } else if voters > target {
+            problems.push(format!("{voters} voters, only {target} required"));
+        }
+        match problems.is_empty() {
+            true => "healthy".to_owned(),
+            false => problems.join("; "),
+        }
+    }
+
+    /// Returns the running operator with this id.
+    pub fn operator(&self, id: u64) -> Option<&RunningOperator> {
+        self.operators.running().find(|running| running.operator.id == id)
+    }
+
+    /// Returns the stores that have reported and are not suspect, down or removed.
+    pub(super) fn serving(&self, state: &ClusterState, now: Instant) -> BTreeSet<StoreId> {
+        let serves = |store: &&Arc<StoreInfo>| match self.stores.state(store, now) {
+            StoreState::Up => true,
+            StoreState::Leaving => self.stores.serves(store, now),
+            StoreState::Joining | StoreState::Suspect | StoreState::Down | StoreState::Left => {
+                false
+            }
+        };
+        state.stores().values().filter(serves).map(|store| store.id).collect()
+    }
+
+    /// Returns whether one of the stores that have not yet reported could lead the region.
+    fn may_have_leader(&self, info: &RegionStatus, unreported: &BTreeSet<StoreId>) -> bool {
+        info.region.peers.iter().any(|peer| match peer.role {
+            Role::Voter | Role::IncomingVoter | Role::DemotingVoter => {
+                unreported.contains(&peer.store)
+            }
+            Role::Learner => false,
+        })
+    }
+
+    /// Returns the current conditions: uncovered key ranges first, then those that processes report.
+    pub fn conditions(&self, now: Instant) -> Vec<Condition> {
+        self.holes.condition().into_iter().chain(self.conditions.active(now)).collect()
+    }
+
+    /// Computes the counts for the status page, in time linear in the number of regions.
+    pub fn counts(&self, state: &ClusterState, now: Instant) -> StatusCounts {
+        let stores = self.live_stores(state, now);
+        let (serving, unreported) = (&stores.live, &stores.unreported);
+        let number = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
+        let mut counts = StatusCounts {
+            regions: self.tree.len() as u64,
+            reporting_stores: number(serving.len()),
+            reported_stores: number(serving.len() - unreported.len()),
+            ..StatusCounts::default()
+        };
+        for info in self.tree.iter() {
+            counts.under_replicated += u64::from(self.is_under_replicated(info, &stores));
+            counts.without_quorum += u64::from(!self.has_quorum(info, &stores));
+            match self.has_live_leader(info, &stores) {
+                true => {}
+                false if self.may_have_leader(info, unreported) => counts.unreported += 1,
+                false => counts.leaderless += 1,
+            }
+        }
+        // Nothing is known about the replicas of keys without a region.
+        if self.holes.condition().is_none() {
+            let spare = self.tree.iter().map(|info| self.spare_voters(info, &stores));
+            counts.tolerated_failures = number(spare.min().unwrap_or(0));
+        }
+        counts.partitions = self.partitions.announced() as u64;
+        counts.stopped = self.changes.long_frozen_count(self.time_ms(now)) as u64;
+        counts.operations_per_second = serving
+            .iter()
+            .filter_map(|store| self.stores.last(*store))
+            .map(|contact| contact.operations_per_second)
+            .sum();
+        counts
+    }
+}
+
+/// Returns the number of a region's live voters and of all its voters. A joint configuration needs
+/// a majority of both halves, so the half with the smaller margin is returned.
+pub(super) fn live_voters(info: &RegionStatus, serving: &BTreeSet<StoreId>) -> (usize, usize) {
+    let side = |other: Role| {
+        let votes = |peer: &&Peer| peer.role == Role::Voter || peer.role == other;
+        let voters = info.region.peers.iter().filter(votes);
+        let is_alive =
+            |peer: &&Peer| serving.contains(&peer.store) && !info.down.contains(&peer.id);
+        (voters.clone().filter(is_alive).count(), voters.count())
+    };
+    let (new, old) = (side(Role::IncomingVoter), side(Role::DemotingVoter));
+    let spare = |(alive, voters): (usize, usize)| (2 * alive).checked_sub(voters);
+    if spare(old) < spare(new) { old } else { new }
+}

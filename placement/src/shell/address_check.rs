@@ -1,0 +1,131 @@
+//! Compares a member's address with its registered address before it takes part in Raft.
+//!
+//! A copy of a data directory may be started next to the original or on another machine, and two
+//! processes would then vote as one member. To detect this, the process at the registered address
+//! is asked for its identity.
+//!
+//! An initial member must keep its address, because all members are started with the same list.
+//! The only member of a group may move: it persists its new address. A joined member registers a
+//! new address with its group; see [`super::start`].
+
+use std::net::{SocketAddr, UdpSocket};
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_consensus::engine::{Engine, EngineError, WriteBatch};
+use quorate_consensus::node::listen;
+use quorate_proto::tls::Dialer;
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+
+use super::bootstrap;
+use super::start::StartState;
+use crate::config::PlacementConfig;
+use crate::core::driver::startup::{AddressCheck, AddressDecision, AddressProbe};
+use crate::core::record::StoredRecord;
+use crate::core::state::ClusterState;
+use crate::error::PlacementError;
+
+/// Timeout for connecting to the registered address, and again for the response.
+const RPC_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Checks the address. Updates it if this is the group's only member and it has moved.
+///
+/// # Errors
+/// Fails if the member already runs elsewhere, or its group could not reach it at the new address.
+pub(crate) async fn check_address(
+    config: &PlacementConfig,
+    engine: &Arc<dyn Engine>,
+    bound: SocketAddr,
+    mut start: StartState,
+    dialer: &Dialer,
+) -> Result<StartState, PlacementError> {
+    let known = start.me.address.clone();
+    let advertised = Some(&config.advertise)
+        .filter(|advertised| !advertised.is_empty() && **advertised != known);
+    if advertised.is_none() && is_here(&known, bound) {
+        return Ok(start);
+    }
+    let connected = timeout(RPC_TIMEOUT, TcpStream::connect(&known)).await;
+    let occupant = match connected {
+        Ok(Ok(_)) if !is_here(&known, bound) && is_duplicate_running(&start, dialer).await => {
+            AddressProbe::SameMember
+        }
+        Ok(Ok(_)) => AddressProbe::Other,
+        Ok(Err(_)) | Err(_) => AddressProbe::NoListener,
+    };
+    let is_plain = config.members.is_empty()
+        && config.advertise.is_empty()
+        && known.parse::<SocketAddr>().is_ok();
+    let displaced = AddressCheck {
+        probe: occupant,
+        has_joined: start.data_id != 0,
+        is_alone: start.applied.members.len() <= 1,
+        advertised: advertised.cloned(),
+        listen_address: listen::advertised("", bound).ok().filter(|_| is_plain),
+    };
+    match displaced.decide() {
+        AddressDecision::Keep => {}
+        AddressDecision::Unreachable => {
+            tracing::warn!(address = %known, "this member's registered address is unreachable");
+        }
+        AddressDecision::UpdateLocally(address) => {
+            move_sole_member(engine, &mut start, &address)?;
+            tracing::info!(
+                from = known,
+                to = address,
+                "address changed; update stores and clients"
+            );
+        }
+        AddressDecision::DuplicateRunning => {
+            let (member, dir) = (start.me.id.0, config.data.display().to_string());
+            return Err(PlacementError::RunsElsewhere { member, address: known, folder: dir });
+        }
+        AddressDecision::WrongAddress(now) => {
+            return Err(PlacementError::AddressMoved { joined: known, now });
+        }
+    }
+    Ok(start)
+}
+
+/// Returns true if `address` can only refer to this process, which has bound its port.
+fn is_here(address: &str, bound: SocketAddr) -> bool {
+    let is_ours = |one: &SocketAddr| {
+        one.port() == bound.port()
+            && (one.ip() == bound.ip()
+                || (bound.ip().is_unspecified() && UdpSocket::bind((one.ip(), 0)).is_ok()))
+    };
+    listen::resolved(address).is_ok_and(|all| all.iter().any(is_ours))
+}
+
+/// Returns true if another instance of this member responds at the registered address. If that
+/// address forwards to this process, there is no response, because it is not serving yet.
+async fn is_duplicate_running(start: &StartState, dialer: &Dialer) -> bool {
+    match timeout(RPC_TIMEOUT, bootstrap::call(dialer, &start.me, start.me.id)).await {
+        Ok(Ok(response)) => {
+            response.founded
+                && response.member_id == start.me.id.0
+                && response.fingerprint == start.fingerprint
+        }
+        Ok(Err(_)) | Err(_) => false,
+    }
+}
+
+/// Persists the new address of a group's only member, whose directory is the only copy of the state.
+fn move_sole_member(
+    engine: &Arc<dyn Engine>,
+    start: &mut StartState,
+    address: &str,
+) -> Result<(), EngineError> {
+    address.clone_into(&mut start.me.address);
+    start.applied.members = vec![start.me.clone()];
+    let mut batch = WriteBatch::new();
+    // The state lists no members before the first log entry is applied.
+    if start.state.members().contains_key(&start.me.id) {
+        StoredRecord::Member(start.me.clone()).put(&mut batch);
+    }
+    start.applied.put(&mut batch);
+    engine.write_synced(batch)?;
+    start.state = ClusterState::load(engine.as_ref())?;
+    Ok(())
+}

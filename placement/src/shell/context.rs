@@ -1,0 +1,335 @@
+//! The context that all services of a member share: the driver, the replicated state and the IO
+//! handles. It makes no decisions: it feeds events to the driver and executes the effects.
+
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use parking_lot::{Mutex, RwLock};
+use quorate_consensus::multi_raft::RaftRefusal;
+use quorate_consensus::node::security::Security;
+use quorate_consensus::node::{Monitor, Node, clock};
+use quorate_proto::{LogIndex, Term};
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::time::{MissedTickBehavior, interval, timeout};
+use tonic::{Request, Response, Status};
+
+use super::access::StoreTransports;
+use super::joining;
+use super::key_forms::NumberedConnections;
+use super::metrics::PlacementMetrics;
+use super::state_machine::ProposalToken;
+use super::streams::Streams;
+use crate::config::PlacementConfig;
+use crate::core::driver::applied::GROUP;
+use crate::core::driver::{
+    self, CallStep, ClockReading, DriverEffect, DriverEvent, ExitReason, LeaderCall, LocalMember,
+    MemberResponse, MembershipStatus, PlacementDriver, RaftOutcome, TICK_INTERVAL,
+};
+use crate::core::leader::Leader;
+use crate::core::state::ClusterState;
+
+/// Sends events to the driver. The queue is bounded in practice by the operations that the driver
+/// has started, plus leadership changes.
+pub(crate) type DriverEvents = mpsc::UnboundedSender<DriverEvent>;
+
+/// The state shared by all gRPC services and status pages of a member.
+pub(crate) struct ServiceContext {
+    pub(crate) local: Arc<LocalMember>,
+    pub(crate) state: Arc<RwLock<ClusterState>>,
+    pub(crate) metrics: PlacementMetrics,
+    pub(crate) security: Arc<Security>,
+    pub(crate) transports: watch::Sender<StoreTransports>,
+    /// The heartbeat streams of the stores connected to this member.
+    pub(crate) streams: Streams,
+    /// Client connections that were given rounded region boundaries.
+    pub(crate) connections: NumberedConnections,
+    /// Set when shutdown begins.
+    pub(crate) stopping: watch::Sender<bool>,
+    /// Set to the reason if the member must stop of its own accord.
+    pub(crate) exit_reason: watch::Sender<Option<ExitReason>>,
+    /// Whether this member's membership is confirmed, so that it may take part in Raft.
+    pub(crate) membership: watch::Sender<MembershipStatus>,
+    pub(crate) events: DriverEvents,
+    request_timeout: Duration,
+    raft: OnceLock<Arc<Node<ProposalToken>>>,
+    /// Lock order: before `state`.
+    driver: Mutex<PlacementDriver>,
+    /// The term in which this member is leader, or 0.
+    leader_term: watch::Sender<Term>,
+    /// Signaled whenever a waiting request may be able to make progress.
+    progress: watch::Sender<()>,
+}
+
+impl ServiceContext {
+    /// Creates a context without a Raft node (see [`ServiceContext::attach`]). The returned receiver
+    /// must be passed to [`drive`].
+    pub(crate) fn new(
+        local: LocalMember,
+        membership: MembershipStatus,
+        state: ClusterState,
+        config: &PlacementConfig,
+        security: &Arc<Security>,
+    ) -> (Arc<Self>, mpsc::UnboundedReceiver<DriverEvent>) {
+        let (events, event_rx) = mpsc::unbounded_channel();
+        // Trust empty bindings only after the next applied entry: the first grant may have been missed.
+        if let Some(rules) = state.roles().filter(|rules| !rules.is_empty()) {
+            security.enforce(rules);
+        }
+        let local = Arc::new(local);
+        let cluster = Self {
+            local: Arc::clone(&local),
+            state: Arc::new(RwLock::new(state)),
+            metrics: PlacementMetrics::default(),
+            security: Arc::clone(security),
+            transports: watch::Sender::default(),
+            streams: Streams::default(),
+            connections: NumberedConnections::default(),
+            stopping: watch::Sender::new(false),
+            exit_reason: watch::Sender::new(None),
+            membership: watch::Sender::new(membership),
+            events,
+            request_timeout: Duration::from_millis(config.request_timeout_ms),
+            raft: OnceLock::new(),
+            driver: Mutex::new(PlacementDriver::new(local, membership)),
+            leader_term: watch::Sender::new(Term(0)),
+            progress: watch::Sender::new(()),
+        };
+        (Arc::new(cluster), event_rx)
+    }
+
+    /// Attaches the Raft node. Must be called once, before the driver can emit a Raft effect.
+    pub(crate) fn attach(&self, raft: Arc<Node<ProposalToken>>) {
+        assert!(self.raft.set(raft).is_ok(), "a member has one raft node");
+    }
+
+    /// Returns true once the Raft node is attached.
+    pub(crate) fn is_attached(&self) -> bool {
+        self.raft.get().is_some()
+    }
+
+    /// Returns the host monitor, which exists once the Raft node is attached.
+    pub(crate) fn monitor(&self) -> Option<&Arc<Monitor>> {
+        self.raft.get().map(|raft| raft.monitor())
+    }
+
+    /// Calls `act` on the driver and executes the resulting effects.
+    pub(crate) fn with_driver<R>(
+        &self,
+        act: impl FnOnce(&mut PlacementDriver, &ClusterState, ClockReading) -> R,
+    ) -> R {
+        self.run(|driver, state, at| (act(driver, state, at), driver.effects()))
+    }
+
+    /// Holds the driver lock throughout, so that the driver sees monotonic time and its effects are
+    /// executed in order. No effect blocks.
+    fn run<R>(
+        &self,
+        act: impl FnOnce(&mut PlacementDriver, &ClusterState, ClockReading) -> (R, Vec<DriverEffect>),
+    ) -> R {
+        let mut driver = self.driver.lock();
+        let at = ClockReading { wall_ms: clock::wall_ms(), now: clock::now() };
+        let (result, effects) = act(&mut driver, &self.state.read(), at);
+        effects.into_iter().for_each(|effect| self.execute_effect(effect));
+        result
+    }
+
+    /// Reads the leader's state, if this member is leader. Checks no lease, so it may be stale.
+    pub(crate) fn with_leader<R>(
+        &self,
+        with_leader: impl FnOnce(&Leader, &ClusterState) -> R,
+    ) -> Option<R> {
+        self.with_driver(|driver, state, _| {
+            driver.leader_state().map(|leader| with_leader(leader, state))
+        })
+    }
+
+    /// Executes a request that only the leader can serve.
+    ///
+    /// # Errors
+    /// The request's own error, or `UNAVAILABLE` if this member is not the leader.
+    pub(crate) async fn execute<R>(&self, request: R) -> Result<R::Response, Status>
+    where
+        R: driver::LeaderRequest + Send,
+        R::Response: Send,
+    {
+        let mut call = LeaderCall::new(request, clock::now());
+        let mut progress = self.progress.subscribe();
+        loop {
+            progress.borrow_and_update();
+            match self.with_driver(|driver, state, at| call.step(driver, state, at)) {
+                CallStep::Again => {}
+                CallStep::ReadIndex => {
+                    let ended = self.submit_to_raft(|raft, token| raft.read(GROUP, token)).await;
+                    call.raft_result(
+                        ended.unwrap_or(RaftOutcome::Refused(RaftRefusal::ReadTimedOut)),
+                    );
+                }
+                CallStep::Propose(command) => {
+                    let propose = |raft: &Node<ProposalToken>, token| {
+                        raft.propose(GROUP, command, token, false)
+                    };
+                    let ended = self.submit_to_raft(propose).await;
+                    call.raft_result(
+                        ended.unwrap_or(RaftOutcome::Refused(RaftRefusal::Undetermined)),
+                    );
+                }
+                CallStep::Wait(pause) => _ = timeout(pause, progress.changed()).await,
+                CallStep::Done(result) => return result.map_err(Into::into),
+            }
+        }
+    }
+
+    /// Like [`ServiceContext::execute`], for a gRPC message that is itself the request.
+    ///
+    /// # Errors
+    /// See [`ServiceContext::execute`].
+    pub(crate) async fn handle<R>(
+        &self,
+        request: Request<R>,
+    ) -> Result<Response<R::Response>, Status>
+    where
+        R: driver::LeaderRequest + Send,
+        R::Response: Send,
+    {
+        Ok(Response::new(self.execute(request.into_inner()).await?))
+    }
+
+    /// Submits a request to the Raft node. Returns `None` if its outcome is unknown.
+    pub(super) async fn submit_to_raft(
+        &self,
+        execute: impl FnOnce(&Node<ProposalToken>, ProposalToken),
+    ) -> Option<RaftOutcome> {
+        let (sender, end) = oneshot::channel();
+        execute(self.raft.get()?, ProposalToken::Call(sender));
+        timeout(self.request_timeout, end).await.ok()?.ok()
+    }
+
+    fn execute_effect(&self, effect: DriverEffect) {
+        let own = |number| ProposalToken::Driver(number, self.events.clone());
+        match (effect, self.raft.get()) {
+            (DriverEffect::Propose(number, command), Some(raft)) => {
+                raft.propose(GROUP, command, own(number), false);
+            }
+            (DriverEffect::ChangeMembers(number, members, command), Some(raft)) => {
+                raft.change_members(GROUP, members, command, own(number));
+            }
+            (DriverEffect::RenewLease, Some(raft)) => raft.renew_lease(GROUP),
+            (DriverEffect::TransferLeader(to), Some(raft)) => raft.transfer_leader(GROUP, to),
+            (
+                DriverEffect::Propose(..)
+                | DriverEffect::ChangeMembers(..)
+                | DriverEffect::RenewLease
+                | DriverEffect::TransferLeader(_),
+                None,
+            ) => unreachable!("a member without a raft node never leads"),
+            (DriverEffect::Push(store, orders), _) => {
+                let count = orders.orders.len() as u64;
+                if self.streams.push(store, orders) {
+                    self.metrics.orders.add(count);
+                }
+            }
+            (DriverEffect::LeadershipChanged(term), _) => {
+                self.leader_term.send_replace(term.unwrap_or_default());
+                if term.is_none() {
+                    self.streams.clear();
+                }
+            }
+            (DriverEffect::WakeCalls, _) => self.progress.send_replace(()),
+            (DriverEffect::CheckMembership(number, address, request), _) => {
+                let (events, dialer) = (self.events.clone(), self.security.dialer());
+                tokio::spawn(async move {
+                    let reply = match joining::call(&dialer, &address, &request).await {
+                        MemberResponse::Accepted(handle) => {
+                            MemberResponse::Accepted(LogIndex(handle.as_of))
+                        }
+                        MemberResponse::Refused(refusal) => MemberResponse::Refused(refusal),
+                        MemberResponse::NoResponse(why) => MemberResponse::NoResponse(why),
+                    };
+                    // The receiver is gone during shutdown.
+                    let _ = events.send(DriverEvent::MemberResponse(number, reply));
+                });
+            }
+            (DriverEffect::MembershipConfirmed(membership), _) => {
+                _ = self.membership.send_replace(membership)
+            }
+            (DriverEffect::Exit(exit_reason), _) => {
+                _ = self.exit_reason.send_replace(Some(exit_reason))
+            }
+        }
+    }
+
+    /// Returns the not-leader error, with a hint of the current leader.
+    pub(crate) fn not_leader(&self) -> Status {
+        self.with_driver(|driver, state, _| driver.not_leader(state)).into()
+    }
+
+    /// Fails fast unless this member is the leader or is taking over. Used before opening a stream.
+    ///
+    /// # Errors
+    /// `UNAVAILABLE`, with a leader hint.
+    pub(crate) fn check_leader(&self) -> Result<(), Status> {
+        let refuse = |driver: &mut PlacementDriver, state: &ClusterState, _| {
+            (!driver.is_leader() && !driver.is_raft_leader()).then(|| driver.not_leader(state))
+        };
+        self.with_driver(refuse).map_or(Ok(()), |refusal| Err(refusal.into()))
+    }
+
+    /// Returns true if this member holds a valid leader lease.
+    pub(crate) fn holds_lease(&self) -> bool {
+        self.with_driver(|driver, _, at| driver.lease(at.now).is_some())
+    }
+
+    /// Returns the cluster id, or 0 if none is assigned yet.
+    pub(crate) fn cluster_id(&self) -> u64 {
+        self.state.read().cluster().map_or(0, |cluster| cluster.id)
+    }
+
+    /// Signals shutdown to all services. Drops `healthy`, so that health watch streams end after
+    /// reporting it: the server waits for open streams.
+    pub(crate) fn stop(&self, healthy: watch::Sender<bool>) {
+        healthy.send_replace(false);
+        self.stopping.send_replace(true);
+    }
+
+    /// Returns the term in which this member is leader, or 0.
+    pub(crate) fn leader_term(&self) -> Term {
+        *self.leader_term.borrow()
+    }
+
+    /// Resolves once this member is no longer leader in `term`. The channel is not exposed: it is
+    /// written under the driver lock, so calling the driver while borrowing it would deadlock.
+    pub(crate) async fn leadership_lost(&self, term: Term) {
+        let _ = self.leader_term.subscribe().wait_for(|now| *now != term).await;
+    }
+
+    /// Resolves once the member must stop of its own accord.
+    pub(crate) async fn ended(&self) -> ExitReason {
+        let mut exit_reason = self.exit_reason.subscribe();
+        loop {
+            if let Some(exit_reason) = exit_reason.borrow_and_update().clone() {
+                return exit_reason;
+            }
+            // The sender lives as long as `self`.
+            let _ = exit_reason.changed().await;
+        }
+    }
+}
+
+/// Feeds events and ticks to the driver. Never returns.
+pub(crate) async fn drive(
+    cluster: Arc<ServiceContext>,
+    mut event_rx: mpsc::UnboundedReceiver<DriverEvent>,
+) {
+    let mut ticker = interval(TICK_INTERVAL);
+    ticker.set_missed_tick_behavior(MissedTickBehavior::Skip);
+    loop {
+        let event = tokio::select! {
+            _ = ticker.tick() => {
+                let snapshots = cluster.raft.get().map(|raft| raft.snapshots());
+                DriverEvent::Tick(snapshots.unwrap_or_default())
+            }
+            Some(event) = event_rx.recv() => event,
+        };
+        cluster.run(|driver, state, at| ((), driver.step(event, state, at)));
+    }
+}

@@ -1,0 +1,111 @@
+//! Dispatches requests on the listen port to the gRPC services or to the one HTTP endpoint there.
+//!
+//! The services accept only HTTP/2. Browsers do not send gRPC requests in that form, so a web page
+//! cannot change a cluster on the user's network. TiKV's tools query the region count over plain
+//! HTTP at the same address; no other HTTP path is served.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use futures::future::{BoxFuture, Either, FutureExt as _};
+use quorate_consensus::node::listen::Caller;
+use quorate_consensus::node::security::{Authorized, authorize_page};
+use quorate_proto::access::Principal;
+use serde_json::json;
+use tonic::body::Body;
+use tonic::codegen::Service;
+use tonic::codegen::http::{HeaderValue, Method, Request, Response, StatusCode, Version, header};
+use tonic::service::Routes;
+
+use super::context::ServiceContext;
+use super::forward::Forwarder;
+use crate::core::driver::requests::routes::CountRegions;
+
+/// The path of PD's region list.
+const REGIONS: &str = "/pd/api/v1/regions";
+
+/// The top-level service of the listen port: authorizes and dispatches requests.
+#[derive(Clone)]
+pub(super) struct Dispatcher {
+    routes: Authorized<Forwarder>,
+    cluster: Arc<ServiceContext>,
+}
+
+impl Dispatcher {
+    pub(super) fn new(routes: Routes, cluster: &Arc<ServiceContext>) -> Self {
+        Self {
+            routes: Authorized(Forwarder::new(routes.prepare(), cluster)),
+            cluster: Arc::clone(cluster),
+        }
+    }
+}
+
+impl Service<Request<Body>> for Dispatcher {
+    type Response = Response<Body>;
+    type Error = Infallible;
+    type Future = Either<
+        <Authorized<Forwarder> as Service<Request<Body>>>::Future,
+        BoxFuture<'static, Result<Self::Response, Infallible>>,
+    >;
+
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Service::<Request<Body>>::poll_ready(&mut self.routes, context)
+    }
+
+    fn call(&mut self, request: Request<Body>) -> Self::Future {
+        let asks_for_page = request.method() == Method::GET && request.uri().path() == REGIONS;
+        if asks_for_page && let Ok(caller) = Caller::of(request.extensions()).cloned() {
+            let cluster = Arc::clone(&self.cluster);
+            return Either::Right(async move { Ok(regions(&cluster, &caller).await) }.boxed());
+        }
+        if request.version() == Version::HTTP_2 {
+            return Either::Left(self.routes.call(request));
+        }
+        let message =
+            "this is quorate's placement gRPC port; the HTTP pages are at the status address\n";
+        let refused = text(StatusCode::NOT_FOUND, message.to_owned());
+        Either::Right(std::future::ready(Ok(refused)).boxed())
+    }
+}
+
+/// Returns the region count, or a redirect if another member is the leader.
+async fn regions(cluster: &ServiceContext, caller: &Caller) -> Response<Body> {
+    if let Err((status, message)) = authorize_page(caller, REGIONS) {
+        return text(status, message);
+    }
+    let refused = match cluster.execute(CountRegions).await {
+        Ok(count) => {
+            let mut page = text(StatusCode::OK, format!("{}\n", json!({ "count": count })));
+            let json = HeaderValue::from_static("application/json");
+            page.headers_mut().insert(header::CONTENT_TYPE, json);
+            return page;
+        }
+        Err(refused) => refused,
+    };
+    let leader = cluster.with_driver(|driver, state, _| driver.leader(state));
+    let elsewhere = leader.filter(|leader| leader.id != cluster.local.me.id);
+    let there = elsewhere.and_then(|leader| {
+        HeaderValue::try_from(format!("{}://{}{REGIONS}", scheme(caller), leader.address)).ok()
+    });
+    let message = format!("{}\n", refused.message());
+    match there {
+        Some(there) => {
+            let mut page = text(StatusCode::TEMPORARY_REDIRECT, message);
+            page.headers_mut().insert(header::LOCATION, there);
+            page
+        }
+        None => text(StatusCode::SERVICE_UNAVAILABLE, message),
+    }
+}
+
+/// Returns the URL scheme that the caller used. Both are in use while TLS is being enabled.
+pub(super) fn scheme(caller: &Caller) -> &'static str {
+    if *caller.principal() == Principal::Plain { "http" } else { "https" }
+}
+
+fn text(status: StatusCode, message: String) -> Response<Body> {
+    let mut page = Response::new(Body::new(message));
+    *page.status_mut() = status;
+    page
+}

@@ -1,0 +1,116 @@
+//! Conversions between placement's errors and gRPC statuses.
+
+use tonic::{Code, Status};
+
+use crate::core::driver::{KnownGroup, MemberResponse, PlacementRefusal, RefusalKind};
+
+/// Metadata key for the leader's address in an error.
+const LEADER_HINT: &str = "quorate-leader";
+/// Metadata key for the address that a follower has on record for the requesting member.
+const KNOWN_AT: &str = "quorate-known-at";
+/// Metadata key for the follower's [`KnownGroup`], encoded as three numbers.
+const KNOWN_GROUP: &str = "quorate-known-group";
+
+impl From<PlacementRefusal> for Status {
+    fn from(refusal: PlacementRefusal) -> Self {
+        let code = match refusal.kind {
+            RefusalKind::Unavailable => Code::Unavailable,
+            RefusalKind::Undetermined | RefusalKind::Superseded => Code::Aborted,
+            RefusalKind::InvalidArgument => Code::InvalidArgument,
+            RefusalKind::NotFound => Code::NotFound,
+            RefusalKind::AlreadyExists => Code::AlreadyExists,
+            RefusalKind::FailedPrecondition => Code::FailedPrecondition,
+            RefusalKind::ResourceExhausted => Code::ResourceExhausted,
+            RefusalKind::DeadlineExceeded => Code::DeadlineExceeded,
+        };
+        let mut status = Status::new(code, refusal.message);
+        // Send an empty value if there is no address: a missing key indicates an older version.
+        let known_at = Some(refusal.known_at.unwrap_or_default());
+        let known_group = refusal.known_group.map(encode_group);
+        for (key, value) in
+            [(LEADER_HINT, refusal.leader), (KNOWN_AT, known_at), (KNOWN_GROUP, known_group)]
+        {
+            if let Some(Ok(value)) = value.map(|value| value.parse()) {
+                status.metadata_mut().insert(key, value);
+            }
+        }
+        status
+    }
+}
+
+fn encode_group(
+    KnownGroup { version, votes, required_confirmations: enough }: KnownGroup,
+) -> String {
+    format!("{version} {} {enough}", u8::from(votes))
+}
+
+fn decode_group(text: &str) -> Option<KnownGroup> {
+    let numbers: Vec<u64> = text.split(' ').map(str::parse).collect::<Result<_, _>>().ok()?;
+    let [version, votes, enough] = numbers[..] else { return None };
+    Some(KnownGroup {
+        version,
+        votes: votes == 1,
+        required_confirmations: usize::try_from(enough).ok()?,
+    })
+}
+
+/// Converts a member's error status. An older version omits the requester's registered address,
+/// which is then assumed to be `own`.
+pub(crate) fn from_status<A>(status: &Status, own: &str) -> MemberResponse<A> {
+    let kind = match status.code() {
+        Code::InvalidArgument => RefusalKind::InvalidArgument,
+        Code::NotFound => RefusalKind::NotFound,
+        Code::AlreadyExists => RefusalKind::AlreadyExists,
+        Code::FailedPrecondition => RefusalKind::FailedPrecondition,
+        Code::ResourceExhausted => RefusalKind::ResourceExhausted,
+        Code::DeadlineExceeded => RefusalKind::DeadlineExceeded,
+        Code::Aborted => RefusalKind::Undetermined,
+        // Another kind of server has the address, and knows nothing about this group.
+        Code::Unimplemented => {
+            return MemberResponse::NoResponse(
+                "the server at that address is not a placement member".to_owned(),
+            );
+        }
+        // A retry, later or at another member, may succeed.
+        Code::Unavailable
+        | Code::Ok
+        | Code::Cancelled
+        | Code::Unknown
+        | Code::PermissionDenied
+        | Code::OutOfRange
+        | Code::Internal
+        | Code::DataLoss
+        | Code::Unauthenticated => RefusalKind::Unavailable,
+    };
+    let sent = |key| Some(status.metadata().get(key)?.to_str().ok()?.to_owned());
+    let known_at = Some(sent(KNOWN_AT).unwrap_or_else(|| own.to_owned()));
+    MemberResponse::Refused(PlacementRefusal {
+        leader: sent(LEADER_HINT),
+        known_at,
+        known_group: sent(KNOWN_GROUP).as_deref().and_then(decode_group),
+        ..PlacementRefusal::new(kind, status.message())
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn errors_round_trip_with_the_registered_address() {
+        let reply = |status| from_status::<()>(&status, "m4:1");
+        assert!(matches!(reply(Status::unimplemented("")), MemberResponse::NoResponse(_)));
+        let refusal = |reply| match reply {
+            MemberResponse::Refused(refusal) => refusal,
+            reply => panic!("{reply:?}"),
+        };
+        let known = |reply| refusal(reply).known_at;
+        let sent = PlacementRefusal::new(RefusalKind::Unavailable, "it moves later");
+        assert_eq!(known(reply(sent.clone().into())).as_deref(), Some(""));
+        let known_group = Some(KnownGroup { version: 7, votes: true, required_confirmations: 2 });
+        let sent = PlacementRefusal { known_at: Some("m3:1".to_owned()), known_group, ..sent };
+        assert_eq!(refusal(reply(sent.clone().into())), sent);
+        // A member that runs an older version.
+        assert_eq!(known(reply(Status::unavailable("no leader"))).as_deref(), Some("m4:1"));
+    }
+}

@@ -1,0 +1,206 @@
+//! Tests that the merge checker merges small regions, converges, and explains what it skips.
+
+use quorate_placement::core::operators::{OperatorCandidate, OperatorGoal};
+use quorate_proto::{RegionId, StoreId};
+
+use super::{Cluster, FIRST, ModelRegion};
+
+const MIB: u64 = 1024 * 1024;
+const MINUTE: u64 = 60;
+
+/// Returns a cluster with regions of these sizes, no paused scheduler, and a short merge age.
+fn cluster(stores: u64, sizes: &[u64]) -> Cluster {
+    let mut cluster = Cluster::new(stores, sizes.len() as u64);
+    cluster.set("merge.min_age_ms", "60000");
+    for (number, bytes) in sizes.iter().enumerate() {
+        let hosted = cluster.regions.get_mut(&RegionId(100 + number as u64)).unwrap();
+        hosted.bytes = *bytes;
+        let number = number as u64;
+        for (place, peer) in hosted.region.peers.iter_mut().enumerate() {
+            peer.store = StoreId(1 + (number + place as u64) % stores);
+        }
+        hosted.leader = hosted.region.peers[0].store;
+        // Newer than the first report.
+        hosted.region.epoch.conf_ver += 1;
+        hosted.region.epoch.version += 1;
+    }
+    cluster.report_all(true);
+    cluster.set("schedule.paused", "");
+    cluster
+}
+
+fn advice(cluster: &Cluster, region: RegionId) -> Option<String> {
+    cluster.leader.describe_merge_check(&cluster.machine.state, region, cluster.now)
+}
+
+/// Asserts that no step is executed for `minutes`, and that no operator is running.
+fn assert_stable(cluster: &mut Cluster, minutes: u64) {
+    let before = cluster.done.len();
+    cluster.seconds(minutes * MINUTE);
+    assert_eq!(cluster.done[before..], [] as [String; 0]);
+    assert_eq!(cluster.leader.operators().iter().count(), 0);
+}
+
+#[test]
+fn many_small_regions_become_few_and_then_nothing_moves() {
+    let mut cluster = cluster(3, &[MIB; 40]);
+    cluster.seconds(10 * MINUTE);
+    // Source at most 20 MiB, both at most 60.
+    let regions = cluster.leader.tree().len() - 1;
+    assert!(regions <= 2, "{regions} regions: {:?}", cluster.done);
+    let bytes: u64 = cluster.regions.values().map(|one| one.bytes).sum();
+    assert_eq!(bytes, 40 * MIB);
+    assert_stable(&mut cluster, 20);
+}
+
+#[test]
+fn a_low_split_threshold_limits_merges() {
+    let mut cluster = cluster(3, &[MIB; 40]);
+    cluster.stores.values_mut().for_each(|store| store.splits_at = 8 * MIB);
+    cluster.report_all(true);
+    cluster.seconds(10 * MINUTE);
+    let sizes: Vec<u64> = cluster.regions.values().map(|one| one.bytes / MIB).collect();
+    assert!(sizes.iter().all(|size| *size < 5), "{sizes:?}");
+    assert!(sizes.len() < 30, "{sizes:?}");
+    assert_stable(&mut cluster, 20);
+}
+
+#[test]
+fn generated_clusters_converge_balanced() {
+    for seed in 1..=4_u64 {
+        let mut draw = seed;
+        let sizes: Vec<u64> = (0..48)
+            .map(|_| {
+                draw = draw.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(seed);
+                // Half of them small, some as large as regions get.
+                match (draw >> 33) % 4 {
+                    0 | 1 => (draw >> 40) % (20 * MIB),
+                    2 => (draw >> 40) % (90 * MIB),
+                    _ => 0,
+                }
+            })
+            .collect();
+        let stores = 3 + seed % 3;
+        let mut cluster = cluster(stores, &sizes);
+        cluster.seconds(60 * MINUTE);
+        assert_stable(&mut cluster, 20);
+        let merged = sizes.len() + 1 - cluster.regions.len();
+        assert!(merged >= 10, "seed {seed}: only {merged} merges");
+        for one in cluster.regions.values() {
+            let was = sizes.contains(&one.bytes);
+            assert!(
+                was || one.bytes <= 60 * MIB,
+                "seed {seed}: {} has {}",
+                one.region.id,
+                one.bytes
+            );
+            assert_eq!(one.region.peers.len(), 3);
+            let due = advice(&cluster, one.region.id).unwrap_or_default();
+            assert!(!due.contains("is due"), "seed {seed}: {due}");
+        }
+        let replicas: Vec<usize> = cluster
+            .stores
+            .keys()
+            .map(|store| {
+                let here = |one: &&ModelRegion| one.region.peer_on(StoreId(*store)).is_some();
+                cluster.regions.values().filter(here).count()
+            })
+            .collect();
+        let (min, max) = (replicas.iter().min().unwrap(), replicas.iter().max().unwrap());
+        assert!(max - min <= 2, "seed {seed}: {replicas:?}");
+    }
+}
+
+#[test]
+fn a_source_is_colocated_first_if_that_keeps_balance() {
+    let mut cluster = cluster(4, &[MIB, 2 * MIB]);
+    // r100 on s1+s2+s3, r101 on s2+s3+s4; more replicas on s1 than on s4.
+    for number in 0..2 {
+        let mut one = cluster.regions[&FIRST].region.clone();
+        one.id = RegionId(300 + number);
+        one.range.start = format!("l{number}").into();
+        one.range.end = format!("l{}", number + 1).into();
+        for peer in &mut one.peers {
+            peer.id.0 += 10_000 * (number + 1);
+        }
+        let leader = one.peers[number as usize].store;
+        cluster
+            .regions
+            .insert(one.id, ModelRegion { bytes: 90 * MIB, ..ModelRegion::new(one, leader) });
+    }
+    let last = cluster.regions.get_mut(&RegionId(101)).unwrap();
+    last.region.range.end = "l0".into();
+    cluster.set("schedule.paused", "balance-leader,balance-region,hot-region");
+    cluster.seconds(5 * MINUTE);
+    let text = format!("{:?}", cluster.done);
+    assert!(text.contains("add s4") && text.contains("absorbs r100"), "{text}");
+    cluster.set("schedule.paused", "");
+    cluster.seconds(5 * MINUTE);
+    assert_stable(&mut cluster, 10);
+}
+
+#[test]
+fn skipped_merges_are_explained() {
+    let mut cluster = cluster(3, &[MIB, 2 * MIB, 59 * MIB, 80 * MIB]);
+    cluster.set("schedule.paused", "balance-leader,balance-region,hot-region");
+    cluster.set("merge.at_once", "0");
+    cluster.seconds(MINUTE / 2);
+    let is = |cluster: &Cluster, region: u64, message: &str| {
+        let text = advice(cluster, RegionId(region)).unwrap_or_default();
+        assert!(text.contains(message), "{text}");
+    };
+    is(&cluster, 100, "it is small, but r100 has not yet had the same range and leader for 60 s");
+    is(&cluster, 101, "it is small, but merging with r102 would exceed the size limit");
+    assert_eq!(advice(&cluster, RegionId(102)), None);
+    cluster.seconds(MINUTE);
+    is(&cluster, 100, "0 merges are already running");
+    cluster.set("merge.at_once", "8");
+    cluster.set("merge.enabled", "off");
+    cluster.seconds(MINUTE);
+    assert_eq!(advice(&cluster, FIRST), None);
+    assert!(cluster.done.is_empty());
+    let rules = "3 voters from \"k000001\" to \"k000002\"";
+    cluster.set("placement.rules", rules);
+    cluster.set("merge.enabled", "on");
+    cluster.seconds(MINUTE);
+    is(&cluster, 100, "other placement rules begin at k000001");
+    assert!(cluster.done.is_empty());
+    cluster.set("placement.rules", "");
+    cluster.seconds(MINUTE);
+    assert_eq!(cluster.done[1], "r101 absorbs r100");
+}
+
+#[test]
+fn a_manual_split_is_not_merged_for_an_hour() {
+    let mut cluster = cluster(3, &[3 * MIB]);
+    cluster.set("schedule.paused", "balance-leader,balance-region,hot-region");
+    let info = cluster.leader.tree().get(FIRST).unwrap().clone();
+    let candidate = OperatorCandidate {
+        region: FIRST,
+        epoch: info.region.epoch,
+        goal: OperatorGoal::Split { keys: vec!["f".into()] },
+        by: "request",
+        reason: "on request".to_owned(),
+    };
+    cluster.leader.split(candidate, cluster.now).unwrap();
+    let child = cluster.regions.get_mut(&FIRST).unwrap().split_off("f", 9);
+    cluster.regions.insert(child.region.id, child);
+    cluster.seconds(50 * MINUTE);
+    let text = advice(&cluster, RegionId(500)).unwrap();
+    assert_eq!(text, "it is small, but the region was recently split from r100 on request");
+    assert!(cluster.done.is_empty());
+    cluster.seconds(20 * MINUTE);
+    assert_eq!(cluster.done, ["r500 freezes for r100", "r100 absorbs r500"]);
+}
+
+#[test]
+fn a_region_with_load_is_left_alone() {
+    let mut cluster = cluster(3, &[MIB, 2 * MIB, 90 * MIB]);
+    cluster.regions.get_mut(&FIRST).unwrap().written = 100;
+    cluster.seconds(5 * MINUTE);
+    assert_eq!(advice(&cluster, FIRST).unwrap(), "it is small, but the region has too much load");
+    assert!(cluster.regions.contains_key(&FIRST));
+    cluster.regions.get_mut(&FIRST).unwrap().written = 0;
+    cluster.seconds(5 * MINUTE);
+    assert!(!cluster.regions.contains_key(&FIRST), "{:?}", cluster.done);
+}

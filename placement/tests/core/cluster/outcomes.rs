@@ -1,0 +1,168 @@
+//! Tests that operator outcomes survive a failover: the next placement leader lists them and keeps
+//! their backoffs.
+
+use quorate_placement::core::command::{Command, OUTCOMES_SINCE};
+use quorate_placement::core::operator_history::EndedOperators;
+use quorate_placement::core::operators::{EndedOperator, MAX_ENDED, OperatorOutcome};
+use quorate_proto::StoreId;
+
+use super::moves::move_replica;
+use super::{Cluster, FIRST};
+use crate::support::TestState;
+
+fn ended(cluster: &Cluster) -> Vec<EndedOperator> {
+    cluster.leader.operators().ended().cloned().collect()
+}
+
+fn kept(kept: &EndedOperators) -> Vec<u64> {
+    kept.iter().map(|ended| ended.operator.id).collect()
+}
+
+/// Runs three moves: one completes, one is aborted after its store refuses it, one is cancelled.
+fn with_history() -> (Cluster, [u64; 3]) {
+    let mut cluster = Cluster::settled(4, 1);
+    let done = move_replica(&mut cluster, 2, 4);
+    cluster.seconds(20);
+    let leader = cluster.regions[&FIRST].leader.0;
+    cluster.stores.get_mut(&leader).unwrap().refuses = Some("a change is pending".to_owned());
+    let refused = move_replica(&mut cluster, 3, 2);
+    cluster.seconds(60);
+    cluster.stores.get_mut(&leader).unwrap().refuses = None;
+    cluster.stores.get_mut(&2).unwrap().stuck = true;
+    cluster.seconds(60);
+    let cancelled = move_replica(&mut cluster, 4, 2);
+    cluster.seconds(5);
+    cluster.leader.cancel(cancelled, cluster.now).unwrap();
+    cluster.seconds(20);
+    (cluster, [done, refused, cancelled])
+}
+
+#[test]
+fn operator_outcomes_survive_a_failover() {
+    let (mut cluster, ids) = with_history();
+    let before = ended(&cluster);
+    cluster.failover();
+    assert_eq!(ended(&cluster), before);
+    let ends: Vec<(OperatorOutcome, String, String)> = ids
+        .iter()
+        .map(|id| before.iter().find(|entry| entry.operator.id == *id).unwrap().clone())
+        .map(|entry| (entry.end, entry.operator.by, entry.operator.reason))
+        .collect();
+    let text = |end| (end, "request".to_owned(), "on request".to_owned());
+    let refused = OperatorOutcome::Refused("a change is pending".to_owned());
+    assert_eq!(
+        ends,
+        [text(OperatorOutcome::Done), text(refused), text(OperatorOutcome::Cancelled)]
+    );
+    let decisions = cluster.decisions(FIRST);
+    for what in [
+        "request: move a replica from s2 to s4: done",
+        "request: move a replica from s3 to s2: refused: a change is pending",
+        "request: move a replica from s4 to s2: cancelled",
+    ] {
+        assert!(decisions.iter().any(|text| text == what), "{what} is not in {decisions:#?}");
+    }
+    // They also survive a second failover, although that leader ended no operator itself.
+    cluster.failover();
+    assert_eq!(ended(&cluster), before);
+    assert_eq!(cluster.machine.reloaded().ended(), cluster.machine.state.ended());
+}
+
+#[test]
+fn outcomes_alone_do_not_cause_a_log_entry() {
+    let (cluster, _) = with_history();
+    let all = cluster.machine.state.ended().iter().cloned().collect();
+    let plan = quorate_placement::core::command::Plan { outcomes: all, ..Default::default() };
+    assert!(plan.is_empty());
+}
+
+#[test]
+fn outcomes_are_deduplicated_and_bounded() {
+    let (mut cluster, _) = with_history();
+    let one = ended(&cluster).pop().unwrap();
+    let save = |cluster: &mut Cluster, notes: Vec<EndedOperator>| {
+        let plan = quorate_placement::core::command::Plan { outcomes: notes, ..Default::default() };
+        cluster.machine.apply(Command::SavePlan(plan));
+    };
+    let before = kept(cluster.machine.state.ended());
+    save(&mut cluster, vec![one.clone()]);
+    assert_eq!(kept(cluster.machine.state.ended()), before);
+    for id in 1..=MAX_ENDED as u64 + 10 {
+        let mut another = one.clone();
+        another.operator.id = id;
+        save(&mut cluster, vec![another]);
+    }
+    let last: Vec<u64> = (11..=MAX_ENDED as u64 + 10).collect();
+    assert_eq!(kept(cluster.machine.state.ended()), last);
+    assert_eq!(kept(cluster.machine.reloaded().ended()), last);
+}
+
+#[test]
+fn long_messages_are_truncated_at_a_char_boundary() {
+    let mut cluster = Cluster::settled(4, 1);
+    let message = "ä".repeat(1_000);
+    let leader = cluster.regions[&FIRST].leader.0;
+    cluster.stores.get_mut(&leader).unwrap().refuses = Some(message);
+    move_replica(&mut cluster, 3, 4);
+    cluster.seconds(60);
+    let entry =
+        ended(&cluster).into_iter().find(|entry| entry.end != OperatorOutcome::Done).unwrap();
+    assert_eq!(entry.end, OperatorOutcome::Refused(format!("{}…", "ä".repeat(128))));
+    cluster.failover();
+    assert!(ended(&cluster).contains(&entry));
+}
+
+#[test]
+fn backoff_survives_a_failover() {
+    let mut cluster = Cluster::new(4, 1);
+    cluster.set("store.down_ms", "60000");
+    cluster.seconds(2);
+    cluster.stores.get_mut(&4).unwrap().stuck = true;
+    cluster.stores.get_mut(&3).unwrap().dead = true;
+    let failures = |cluster: &Cluster| {
+        let failed = |entry: &&EndedOperator| {
+            let to = entry.operator.goal.moves_replica().1 == Some(StoreId(4));
+            to && entry.operator.region == FIRST && matches!(entry.end, OperatorOutcome::Failed(_))
+        };
+        cluster.leader.operators().ended().filter(failed).count()
+    };
+    while failures(&cluster) < 4 {
+        cluster.seconds(1);
+    }
+    let backoff = |cluster: &Cluster| {
+        let now_ms = cluster.leader.time_ms(cluster.now);
+        cluster.leader.operators().failed(now_ms).get(&(FIRST, StoreId(4))).copied()
+    };
+    // 15 s, doubled three times.
+    let (times, before_ms) = backoff(&cluster).unwrap();
+    assert_eq!(times, 4);
+    assert!((110_000..=120_000).contains(&before_ms), "{before_ms}");
+    cluster.failover();
+    let (times, after_ms) = backoff(&cluster).unwrap();
+    assert_eq!(times, 4, "the fifth backoff will be longer than the fourth");
+    assert!((before_ms - 5_000..=before_ms).contains(&after_ms), "{before_ms}, then {after_ms}");
+    let tries = cluster.done.len();
+    cluster.seconds(after_ms / 1_000 - 5);
+    assert_eq!(cluster.done[tries..].iter().filter(|step| step.contains("r100 add")).count(), 0);
+    cluster.seconds(120);
+    assert_eq!(backoff(&cluster).map(|(times, _)| times), Some(5));
+}
+
+#[test]
+fn outcomes_are_not_replicated_until_the_cluster_version_is_raised() {
+    let mut cluster = Cluster::new(4, 1);
+    cluster.machine = TestState::older(OUTCOMES_SINCE - 1, 4);
+    cluster.failover();
+    cluster.seconds(2);
+    let first = move_replica(&mut cluster, 2, 4);
+    cluster.seconds(20);
+    assert_eq!(cluster.voters(FIRST), [1, 3, 4]);
+    assert_eq!(kept(cluster.machine.state.ended()), [0; 0]);
+    cluster.set("cluster_version", &OUTCOMES_SINCE.to_string());
+    // The outcomes that this leader has are replicated with the next entry.
+    let second = move_replica(&mut cluster, 4, 2);
+    cluster.seconds(20);
+    let known = kept(cluster.machine.state.ended());
+    assert!(known.contains(&first) && known.contains(&second), "{known:?}");
+    assert_eq!(cluster.machine.reloaded().ended(), cluster.machine.state.ended());
+}

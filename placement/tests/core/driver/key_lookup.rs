@@ -1,0 +1,198 @@
+//! Tests of region lookups by raw and transactional clients in one key space.
+
+use quorate_placement::core::driver::LeaderRequest;
+use quorate_placement::core::driver::requests::key_lookup::{ByKey, FormHints, KeyForm, Lookup};
+use quorate_placement::core::driver::requests::routes::{FoundRegions, Previous};
+use quorate_placement::core::driver::requests::stores::Heartbeat;
+use quorate_proto::memcomparable::{decode, encode};
+use quorate_proto::wire::{metapb, placement as wire};
+use quorate_wire::pdpb;
+use quorate_wire::route::RouteTag;
+
+use super::TestMember;
+use crate::support::joining;
+
+/// Returns the key form of a new connection to a cluster without route tags.
+fn fresh() -> KeyForm {
+    KeyForm::Guessed(FormHints::default())
+}
+
+/// Like `fresh`, after the connection has sent a memcomparable key.
+fn memcomparable() -> KeyForm {
+    fresh().after(&encode(b"k"))
+}
+
+/// Returns a leader whose regions have these boundaries, with ids from 100.
+pub(super) fn with_boundaries(boundaries: &[Vec<u8>]) -> TestMember {
+    let mut bench = TestMember::leader(7);
+    let joined = bench.request(joining(1)).unwrap();
+    let store_id = joined.store_id;
+    let starts = [Vec::new()].into_iter().chain(boundaries.iter().cloned());
+    let ends = boundaries.iter().cloned().chain([Vec::new()]);
+    let regions = (100..).zip(starts.zip(ends)).map(|(id, (start, end))| {
+        let peer = metapb::Peer { id: id + 100, store_id, role: 0 };
+        let region = metapb::Region {
+            id,
+            start_key: start.into(),
+            end_key: end.into(),
+            region_epoch: Some(metapb::RegionEpoch { conf_ver: 1, version: 9 }),
+            peers: vec![peer],
+        };
+        let (region, leader) = (Some(region), Some(peer));
+        wire::RegionReport { region, leader, term: 7, ..Default::default() }
+    });
+    let report = wire::StoreReport {
+        cluster_id: 9,
+        store_id,
+        incarnation: 1,
+        full: true,
+        regions: regions.collect(),
+        ..Default::default()
+    };
+    bench.request(Heartbeat::new(report, 1).unwrap()).unwrap();
+    bench
+}
+
+fn ask<R: ByKey>(
+    bench: &mut TestMember,
+    request: R,
+    form: KeyForm,
+) -> <Lookup<R> as LeaderRequest>::Response
+where
+    Lookup<R>: LeaderRequest,
+{
+    bench.request(Lookup::new(request, form)).unwrap()
+}
+
+fn at(key: &[u8]) -> pdpb::GetRegionRequest {
+    pdpb::GetRegionRequest { header: None, region_key: key.to_vec().into() }
+}
+
+fn scan(start: &[u8], end: &[u8], limit: i32) -> pdpb::ScanRegionsRequest {
+    let (start_key, end_key) = (start.to_vec().into(), end.to_vec().into());
+    pdpb::ScanRegionsRequest { header: None, start_key, end_key, limit }
+}
+
+fn ranges(found: FoundRegions) -> Vec<(u64, Vec<u8>, Vec<u8>)> {
+    let regions = pdpb::ScanRegionsResponse::from(found).region_metas;
+    let range = |it: metapb::Region| (it.id, it.start_key.to_vec(), it.end_key.to_vec());
+    regions.into_iter().map(range).collect()
+}
+
+/// Returns raw and memcomparable boundaries, two of them with no transactional key in between.
+fn mixed() -> Vec<Vec<u8>> {
+    vec![b"\0".to_vec(), b"a".to_vec(), encode(b"b"), b"c".to_vec(), b"c\0".to_vec(), encode(b"d")]
+}
+
+#[test]
+fn transactional_clients_decode_every_boundary_and_miss_no_key() {
+    let mut bench = with_boundaries(&mixed());
+    let txn = fresh();
+    let regions = ranges(ask(&mut bench, scan(&encode(b""), b"", 0), txn));
+    // 100 ends below the first key, 104 holds none.
+    let ids: Vec<u64> = regions.iter().map(|(id, ..)| *id).collect();
+    assert_eq!(ids, [101, 102, 103, 105, 106]);
+    for pair in regions.windows(2) {
+        assert_eq!(pair[0].2, pair[1].1, "no gap between two regions");
+        decode(&pair[0].2).unwrap();
+    }
+    assert_eq!(regions[4].2, b"");
+    for key in [&b""[..], b"a", b"a\xff", b"b", b"bb", b"c", b"c\0", b"cc", b"d", b"zz"] {
+        let key = encode(key);
+        let region = ask(&mut bench, at(&key), txn).region.unwrap();
+        let found = regions.iter().find(|(_, start, end)| {
+            start.as_slice() <= &key[..] && (end.is_empty() || &key[..] < end.as_slice())
+        });
+        let (id, start, end) = found.unwrap();
+        assert_eq!(
+            (region.id, &region.start_key[..], &region.end_key[..]),
+            (*id, &start[..], &end[..])
+        );
+        let exact = mixed().iter().filter(|boundary| **boundary <= key).count() as u64;
+        assert_eq!(region.id, 100 + exact, "raw clients find the same region");
+    }
+    let before = ask(&mut bench, Previous(at(&encode(b"cc"))), txn).region.unwrap();
+    assert_eq!((before.id, decode(&before.end_key).unwrap()), (103, b"c".to_vec()));
+    let none = ask(&mut bench, Previous(at(&encode(b""))), txn);
+    assert_eq!((none.header.unwrap().error, none.region), (None, None));
+    // Newer clients use the empty key for the start of the key space.
+    let first = ask(&mut bench, at(b""), memcomparable()).region.unwrap();
+    assert_eq!(first.id, 101);
+    // The limit counts only visible regions, and the scan stops at the end of the range.
+    let some = ranges(ask(&mut bench, scan(&encode(b"b"), &encode(b"d"), 2), txn));
+    assert_eq!(some.iter().map(|(id, ..)| *id).collect::<Vec<_>>(), [103, 105]);
+    let end = ranges(ask(&mut bench, scan(&encode(b"b"), &encode(b"c"), 0), txn));
+    assert_eq!(end.len(), 1);
+    let range = |start: &[u8], end: &[u8]| pdpb::KeyRange {
+        start_key: start.to_vec().into(),
+        end_key: end.to_vec().into(),
+    };
+    let batch = pdpb::BatchScanRegionsRequest {
+        ranges: vec![range(&encode(b"a"), &encode(b"b")), range(&encode(b"c"), b"")],
+        contain_all_key_range: true,
+        ..Default::default()
+    };
+    let found = pdpb::BatchScanRegionsResponse::from(ask(&mut bench, batch, txn));
+    assert_eq!(found.header.unwrap().error, None);
+    let ids: Vec<u64> = found.regions.into_iter().map(|it| it.region.unwrap().id).collect();
+    assert_eq!(ids, [102, 105, 106]);
+}
+
+#[test]
+fn raw_clients_get_exact_boundaries_even_for_memcomparable_keys() {
+    let mut bench = with_boundaries(&mixed());
+    // Walk from region to region, as a scan does.
+    let (mut key, mut form, mut seen) = (Vec::new(), fresh(), Vec::new());
+    loop {
+        let lookup = Lookup::new(at(&key), form);
+        form = lookup.form;
+        let region = bench.request(lookup).unwrap().region.unwrap();
+        assert_eq!(region.start_key, key);
+        seen.push(region.id);
+        if region.end_key.is_empty() {
+            break;
+        }
+        key = region.end_key.to_vec();
+    }
+    assert_eq!(seen, (100..=106).collect::<Vec<u64>>());
+    assert_eq!(form, KeyForm::Plain);
+    assert_eq!(ranges(ask(&mut bench, scan(b"", b"", 0), fresh())).len(), 7);
+    // One plain key is conclusive, regardless of earlier lookups.
+    assert_eq!(memcomparable().after(b"k"), KeyForm::Plain);
+    let by_id = pdpb::GetRegionByIdRequest { header: None, region_id: 105 };
+    let mut start =
+        |form| bench.request(Lookup { request: by_id, form }).unwrap().region.unwrap().start_key;
+    assert_eq!(start(KeyForm::Plain), &b"c\0"[..]);
+    assert_eq!(start(memcomparable()), encode(b"c"), "which others decode");
+}
+
+#[test]
+fn a_route_is_tagged_if_a_wrong_guess_could_go_unnoticed() {
+    let misread = [encode(b"e"), b"x".to_vec()].concat();
+    let mut bench = with_boundaries(&[b"a".to_vec(), encode(b"b"), encode(b"c"), misread]);
+    let new = FormHints { connection: 5, tags: true, ..FormHints::default() };
+    let (raw, mixed) =
+        (FormHints { raw: true, ..new }, FormHints { raw: true, decodes: true, ..new });
+    let rounded = Some(RouteTag::Rounded { connection: 5 });
+    for (hints, key, region, tag) in [
+        (new, encode(b"a"), 101, rounded),
+        (mixed, encode(b"a"), 101, rounded),
+        (new, encode(b"b"), 102, None),
+        (mixed, b"aa".to_vec(), 101, None),
+        (raw, encode(b"a"), 101, None),
+        (raw, encode(b"c"), 103, Some(RouteTag::Exact)),
+        (raw, b"d".to_vec(), 103, None),
+        (FormHints { tags: false, ..new }, encode(b"a"), 101, None),
+    ] {
+        let found = ask(&mut bench, at(&key), KeyForm::Guessed(hints)).region.unwrap();
+        assert_eq!(RouteTag::detach(found.id), (region.into(), tag), "{hints:?}, {key:?}");
+        if tag.is_some() {
+            let request = pdpb::GetRegionByIdRequest { header: None, region_id: found.id };
+            let again = bench.request(Lookup { request, form: KeyForm::Guessed(hints) }).unwrap();
+            assert_eq!(again.region, Some(found));
+        }
+    }
+    // Without tags no store detects a wrong guess, so a connection with a raw client gets exact keys.
+    let old = KeyForm::Guessed(FormHints { tags: false, ..mixed });
+    assert_eq!(ask(&mut bench, at(&encode(b"a")), old).region.unwrap().start_key, "a");
+}

@@ -1,0 +1,172 @@
+//! Tests of a leadership term: taking over, serving requests, and stepping down.
+
+use quorate_consensus::time::Instant;
+use quorate_placement::core::command::CLUSTER_VERSION;
+use quorate_placement::core::command::StoreJoinRequest;
+use quorate_placement::core::driver::requests::group::TransferPlacementLeader;
+use quorate_placement::core::driver::requests::key_lookup::{self, KeyForm};
+use quorate_placement::core::driver::requests::stores::Heartbeat;
+use quorate_placement::core::driver::requests::tso::Timestamps;
+use quorate_placement::core::driver::{
+    CallStep, DriverEffect, DriverEvent, LeaderCall, RaftOutcome, RefusalKind,
+};
+use quorate_placement::core::oracle::CEILING_AHEAD_MS;
+use quorate_proto::wire::placement as wire;
+use quorate_proto::{NodeId, PeerId, Term};
+use quorate_wire::pdpb;
+
+use super::{START_MS, TestMember};
+use crate::support::joining;
+
+pub(super) fn report(full: bool) -> wire::StoreReport {
+    wire::StoreReport {
+        cluster_id: 9,
+        store_id: 1,
+        incarnation: 1,
+        known_version: CLUSTER_VERSION,
+        full,
+        ..Default::default()
+    }
+}
+
+#[test]
+fn a_leader_sets_the_cluster_up_and_serves_it() {
+    let mut bench = TestMember::leader(6);
+    assert_eq!(bench.state.cluster().unwrap().id, 9);
+    assert!(
+        bench
+            .take_effects()
+            .iter()
+            .any(|effect| matches!(effect, DriverEffect::LeadershipChanged(Some(Term(6)))))
+    );
+    let first = bench.request(Timestamps(vec![1, 5])).unwrap();
+    // The ceiling is kept ahead of the clock, even beyond its initial headroom.
+    bench.advance(4 * CEILING_AHEAD_MS);
+    let later = bench.request(Timestamps(vec![1])).unwrap();
+    assert!(first[0] < first[1] && first[1] < later[0]);
+    assert!(later[0].physical_ms >= START_MS + 4 * CEILING_AHEAD_MS);
+
+    let joined = bench.request(joining(1)).unwrap();
+    assert_eq!((joined.store_id, joined.bootstrapped, joined.initial_regions.len()), (1, true, 2));
+    let again: StoreJoinRequest = joining(1);
+    assert_eq!(bench.request(again).unwrap().store_id, 1);
+    let find = pdpb::GetRegionRequest { header: None, region_key: "k".into() };
+    let found = bench.request(key_lookup::Lookup::new(find, KeyForm::Plain)).unwrap();
+    assert_eq!(found.region.unwrap().id, joined.initial_regions[0].id);
+    let region = joined.initial_regions[0].clone();
+    let ask = wire::AskSplitRequest { cluster_id: 9, region: Some(region), count: 2 };
+    let (one, other) = (bench.request(ask.clone()).unwrap(), bench.request(ask).unwrap());
+    assert!(one.ids[1].peer_ids[0] < other.ids[0].region_id, "no id is given twice");
+}
+
+#[test]
+fn a_stream_starts_with_a_full_report_and_yields_to_a_newer_one() {
+    let mut bench = TestMember::leader(6);
+    bench.request(joining(1)).unwrap();
+    let refused = bench.request(Heartbeat::new(report(false), 4).unwrap()).unwrap_err();
+    assert_eq!((refused.kind, refused.leader.as_deref()), (RefusalKind::Unavailable, Some("m1:1")));
+    let outcome = bench.request(Heartbeat::new(report(true), 4).unwrap()).unwrap();
+    assert_eq!((outcome.orders.stores.len(), outcome.orders.cluster_version.is_some()), (1, true));
+    // The store is now up, and receives the changed store list once.
+    for stores in [1, 0] {
+        let outcome = bench.request(Heartbeat::new(report(false), 4).unwrap()).unwrap();
+        assert_eq!(outcome.orders.stores.len(), stores);
+    }
+    bench.request(Heartbeat::new(report(true), 5).unwrap()).unwrap();
+    let refused = bench.request(Heartbeat::new(report(false), 4).unwrap()).unwrap_err();
+    assert_eq!(refused.kind, RefusalKind::Superseded);
+    // Closing the older stream does not affect the newer one.
+    bench.deliver(DriverEvent::Disconnected(1.into(), 4));
+    bench.request(Heartbeat::new(report(false), 5).unwrap()).unwrap();
+    bench.deliver(DriverEvent::Disconnected(1.into(), 5));
+    assert!(bench.request(Heartbeat::new(report(false), 5).unwrap()).is_err());
+}
+
+#[test]
+fn a_read_under_an_expired_lease_is_repeated() {
+    let mut bench = TestMember::leader(6);
+    let until = Instant::from_millis(60_000);
+    bench.view.grant(until, until);
+    let mut call = LeaderCall::new(Timestamps(vec![1]), bench.at.now);
+    let step = |bench: &mut TestMember, call: &mut LeaderCall<_>| {
+        call.step(&mut bench.driver, &bench.state, bench.at)
+    };
+    assert!(matches!(step(&mut bench, &mut call), CallStep::Again), "the lease is taken");
+    assert!(matches!(step(&mut bench, &mut call), CallStep::Again), "the response is ready");
+    bench.view.revoke();
+    assert!(matches!(step(&mut bench, &mut call), CallStep::Again), "but is not returned");
+    assert!(matches!(step(&mut bench, &mut call), CallStep::ReadIndex));
+    call.raft_result(RaftOutcome::ReadAt);
+    assert!(matches!(step(&mut bench, &mut call), CallStep::Again));
+    assert!(matches!(step(&mut bench, &mut call), CallStep::Done(Ok(_))));
+}
+
+#[test]
+fn a_leader_with_a_stalled_log_stops_serving_until_it_recovers() {
+    let mut bench = TestMember::leader(6);
+    bench.request(joining(1)).unwrap();
+    bench.request(Heartbeat::new(report(true), 4).unwrap()).unwrap();
+    bench.take_effects();
+    let members = |bench: &TestMember| {
+        bench.driver.get_members(&pdpb::GetMembersRequest::default(), &bench.state)
+    };
+    assert_eq!(members(&bench).leader.unwrap().member_id, 1);
+
+    // The fsync hangs. Raft does not report that, because its worker is blocked.
+    bench.log_stalled = true;
+    bench.advance(2 * CEILING_AHEAD_MS);
+    assert!(
+        bench
+            .take_effects()
+            .iter()
+            .any(|effect| matches!(effect, DriverEffect::LeadershipChanged(None)))
+    );
+    assert_eq!(members(&bench).leader, None, "it names no leader");
+    let refused = bench.request(Timestamps(vec![1])).unwrap_err();
+    assert_eq!((refused.kind, refused.leader.as_ref()), (RefusalKind::Unavailable, None));
+    assert!(refused.message.contains("is stalled"), "{refused}");
+
+    bench.log_stalled = false;
+    bench.execute(Vec::new());
+    bench.advance(100);
+    assert!(
+        bench
+            .take_effects()
+            .iter()
+            .any(|effect| matches!(effect, DriverEffect::LeadershipChanged(Some(Term(6)))))
+    );
+    assert_eq!(members(&bench).leader.unwrap().member_id, 1);
+    bench.request(Timestamps(vec![1])).unwrap();
+    assert!(
+        bench.request(Heartbeat::new(report(false), 4).unwrap()).is_err(),
+        "its streams were closed"
+    );
+}
+
+#[test]
+fn leadership_is_offered_to_one_after_another() {
+    let mut bench = TestMember::leader(6);
+    let refused = bench.request(TransferPlacementLeader::default()).unwrap_err();
+    assert_eq!(refused.kind, RefusalKind::DeadlineExceeded);
+    let offered: Vec<NodeId> = bench
+        .take_effects()
+        .iter()
+        .filter_map(|effect| match effect {
+            DriverEffect::TransferLeader(to) => Some(*to),
+            _ => None,
+        })
+        .collect();
+    assert_eq!(offered, [NodeId(2), NodeId(3)]);
+    let unknown = bench.request(TransferPlacementLeader::to(Some(NodeId(7)))).unwrap_err();
+    assert!(unknown.message.contains("its members are 1=m1:1,2=m2:1,3=m3:1"), "{unknown}");
+
+    let mut call = LeaderCall::new(TransferPlacementLeader::to(Some(NodeId(3))), bench.at.now);
+    assert!(matches!(call.step(&mut bench.driver, &bench.state, bench.at), CallStep::Again));
+    assert!(matches!(call.step(&mut bench.driver, &bench.state, bench.at), CallStep::Wait(_)));
+    bench.view.set_leader(Term(7), Some(PeerId(3)));
+    bench.deliver(DriverEvent::LeaderChanged);
+    let step = call.step(&mut bench.driver, &bench.state, bench.at);
+    assert!(matches!(step, CallStep::Done(Ok(NodeId(3)))), "{step:?}");
+    let refused = bench.request(Timestamps(vec![1])).unwrap_err();
+    assert_eq!(refused.leader.as_deref(), Some("m3:1"));
+}

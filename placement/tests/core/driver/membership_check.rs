@@ -1,0 +1,270 @@
+//! Tests of the membership check.
+
+use quorate_consensus::time::Instant;
+use quorate_consensus::view::{PeerProgress, ReplicationStatus};
+use quorate_placement::core::command::{CLUSTER_VERSION, Command, PlacementMember};
+use quorate_placement::core::driver::{
+    DriverEffect, DriverEvent, ExitReason, KnownGroup, MemberResponse, MembershipStatus,
+    PlacementRefusal, RefusalKind,
+};
+use quorate_proto::wire::peer::Whereabouts;
+use quorate_proto::wire::placement::JoinPlacementRequest;
+use quorate_proto::{LogIndex, NodeId, PeerId, Role, Term};
+
+use super::{TestMember, member};
+
+/// Waits for the next membership check request, and returns its number and target address.
+fn next_request(bench: &mut TestMember) -> (u64, String) {
+    loop {
+        let asked = bench.take_effects().into_iter().find_map(|effect| match effect {
+            DriverEffect::CheckMembership(number, address, _) => Some((number, address)),
+            _ => None,
+        });
+        match asked {
+            Some(asked) => return asked,
+            None => bench.advance(20),
+        }
+    }
+}
+
+/// Responds to the next membership check request.
+fn respond(bench: &mut TestMember, reply: MemberResponse) {
+    let (number, _) = next_request(bench);
+    bench.deliver(DriverEvent::MemberResponse(number, reply));
+}
+
+fn silence() -> MemberResponse {
+    MemberResponse::NoResponse("unreachable".to_owned())
+}
+
+/// Returns the response of a follower that knows the requester at `address`.
+fn follower_reply(address: &str, known_group: Option<KnownGroup>) -> MemberResponse {
+    let known_at = Some(address.to_owned());
+    MemberResponse::Refused(PlacementRefusal {
+        known_at,
+        known_group,
+        ..PlacementRefusal::new(RefusalKind::Unavailable, "no leader")
+    })
+}
+
+fn confirmation(bench: &mut TestMember) -> Option<MembershipStatus> {
+    bench.take_effects().into_iter().find_map(|effect| match effect {
+        DriverEffect::MembershipConfirmed(membership) => Some(membership),
+        _ => None,
+    })
+}
+
+/// Sets the member list in the member's own state.
+fn initialize(bench: &mut TestMember, members: Vec<PlacementMember>) {
+    let (cluster_id, initial_stores, replicas, version) = (9, 1, 1, CLUSTER_VERSION);
+    bench.state.apply(Command::Initialize {
+        cluster_id,
+        members,
+        initial_stores,
+        replicas,
+        version,
+    });
+}
+
+#[test]
+fn the_leader_decides_the_membership_check() {
+    let mut bench = TestMember::new(MembershipStatus::Unchecked, 5);
+    let (number, first) = next_request(&mut bench);
+    assert_eq!(first, "m2:1");
+    let leader = Some("m3:1".to_owned());
+    let hint = PlacementRefusal {
+        leader,
+        ..PlacementRefusal::new(RefusalKind::Unavailable, "not the leader")
+    };
+    bench.deliver(DriverEvent::MemberResponse(number, MemberResponse::Refused(hint)));
+    let (number, leader) = next_request(&mut bench);
+    assert_eq!(leader, "m3:1");
+    bench.deliver(DriverEvent::MemberResponse(number, MemberResponse::Accepted(LogIndex(12))));
+    assert_eq!(confirmation(&mut bench), Some(MembershipStatus::Confirmed(LogIndex(12))));
+
+    let mut bench = TestMember::new(MembershipStatus::Unchecked, 5);
+    let message = "placement-1 has moved";
+    respond(
+        &mut bench,
+        MemberResponse::Refused(PlacementRefusal::new(RefusalKind::NotFound, message)),
+    );
+    let wanted = bench.take_effects();
+    let left = ExitReason::Removed(message.to_owned());
+    assert!(matches!(&wanted[..], [DriverEffect::Exit(ending)] if *ending == left), "{wanted:?}");
+}
+
+#[test]
+fn without_a_leader_a_majority_must_confirm_the_address() {
+    let mut bench = TestMember::new(MembershipStatus::Unchecked, 5);
+    // One member is down, and the other has a different address: the requester may have moved.
+    respond(&mut bench, silence());
+    respond(&mut bench, follower_reply("m9:1", None));
+    bench.advance(100);
+    assert_eq!(confirmation(&mut bench), None);
+    // In the next round, the other member has caught up.
+    respond(&mut bench, silence());
+    respond(&mut bench, follower_reply("m1:1", None));
+    assert_eq!(confirmation(&mut bench), Some(MembershipStatus::ConfirmedByVoters));
+
+    // The check continues until a leader confirms it: a removed member would never learn of a
+    // leader through Raft.
+    respond(&mut bench, silence());
+    bench.view.set_leader(Term(7), Some(PeerId(2)));
+    respond(&mut bench, MemberResponse::Accepted(LogIndex(12)));
+    bench.advance(20_000);
+    assert!(
+        bench
+            .take_effects()
+            .iter()
+            .all(|effect| !matches!(effect, DriverEffect::CheckMembership(..)))
+    );
+}
+
+/// A member of another cluster has taken the address of one of the members.
+#[test]
+fn a_member_of_another_cluster_is_ignored() {
+    for leads in [true, false] {
+        let mut foreign = TestMember::leader(6);
+        if !leads {
+            foreign.view.set_leader(Term(7), Some(PeerId(2)));
+        }
+        let mut bench = TestMember::new(MembershipStatus::Unchecked, 5);
+        let mut ask_foreign = |bench: &mut TestMember| {
+            let (number, asked) = next_request(bench);
+            assert_eq!(asked, "m2:1", "the previous response ended the round");
+            let (cluster_id, member_id, address) = (10, 1, "m1:1".to_owned());
+            let ours =
+                JoinPlacementRequest { cluster_id, member_id, address, ..Default::default() };
+            let refusal = foreign.request(ours).unwrap_err();
+            assert!(refusal.message.contains("belongs to cluster 10"), "{refusal}");
+            bench.deliver(DriverEvent::MemberResponse(number, MemberResponse::Refused(refusal)));
+            next_request(bench)
+        };
+        let (number, asked) = ask_foreign(&mut bench);
+        assert_eq!(asked, "m3:1");
+        bench.deliver(DriverEvent::MemberResponse(number, silence()));
+        assert_eq!(confirmation(&mut bench), None);
+        let (number, _) = ask_foreign(&mut bench);
+        bench.deliver(DriverEvent::MemberResponse(number, follower_reply("m1:1", None)));
+        assert_eq!(confirmation(&mut bench), Some(MembershipStatus::ConfirmedByVoters));
+    }
+}
+
+#[test]
+fn a_member_with_an_unapplied_promotion_is_confirmed_by_the_voters() {
+    let mut bench = TestMember::new(MembershipStatus::Unchecked, 5);
+    let members = vec![PlacementMember { role: Role::Learner, ..member(1) }, member(2)];
+    initialize(&mut bench, members);
+    respond(&mut bench, silence());
+    bench.advance(100);
+    assert_eq!(confirmation(&mut bench), None);
+    respond(&mut bench, follower_reply("m1:1", None));
+    assert_eq!(confirmation(&mut bench), Some(MembershipStatus::ConfirmedByVoters));
+}
+
+#[test]
+fn a_member_promoted_while_down_needs_the_current_voters() {
+    let mut bench = TestMember::new(MembershipStatus::Unchecked, 5);
+    let members = vec![PlacementMember { role: Role::Learner, ..member(1) }, member(2), member(3)];
+    initialize(&mut bench, members);
+    // By its own member list, both must confirm it, and one of them is gone.
+    for (group, enters) in [
+        (KnownGroup { version: 0, votes: true, required_confirmations: 1 }, false),
+        (KnownGroup { version: 4, votes: false, required_confirmations: 1 }, false),
+        (KnownGroup { version: 4, votes: true, required_confirmations: 1 }, true),
+    ] {
+        respond(&mut bench, silence());
+        respond(&mut bench, follower_reply("m1:1", Some(group)));
+        assert_eq!(
+            confirmation(&mut bench),
+            enters.then_some(MembershipStatus::ConfirmedByVoters),
+            "{group:?}"
+        );
+        bench.advance(100);
+    }
+}
+
+#[test]
+fn a_voter_counts_that_has_not_applied_its_own_promotion() {
+    let mut bench = TestMember::new(MembershipStatus::Unchecked, 5);
+    let learner = |id| PlacementMember { role: Role::Learner, ..member(id) };
+    initialize(&mut bench, vec![member(1), learner(2), learner(3)]);
+    for (version, role) in [(0, Role::IncomingVoter), (1, Role::Voter)] {
+        let members = vec![(NodeId(1), Role::Voter), (NodeId(2), role), (NodeId(3), role)];
+        bench.state.apply(Command::ChangeMembers { version, members });
+    }
+    // The third member is permanently gone, so the second needs this one for an election.
+    respond(&mut bench, silence());
+    respond(
+        &mut bench,
+        follower_reply(
+            "m1:1",
+            Some(KnownGroup { version: 0, votes: false, required_confirmations: 1 }),
+        ),
+    );
+    assert_eq!(confirmation(&mut bench), Some(MembershipStatus::ConfirmedByVoters));
+}
+
+/// Builds a join request from `address`. `known_address` is the one in its data directory, and
+/// `member_id` is 0 if it has none yet.
+fn join_request(address: &str, known_address: &str, member_id: u64) -> JoinPlacementRequest {
+    JoinPlacementRequest {
+        cluster_id: 9,
+        member_id,
+        name: String::new(),
+        address: address.to_owned(),
+        data_id: 5,
+        known_address: known_address.to_owned(),
+        known_version: quorate_proto::limits::KNOWN_VERSION,
+    }
+}
+
+#[test]
+fn only_the_old_copy_of_a_moved_member_is_refused() {
+    let mut bench = TestMember::leader(6);
+    let id = bench.request(join_request("old:1", "", 0)).unwrap().member_id;
+    let voters = (1..=3).map(|id| (NodeId(id), Role::Voter));
+    let members = voters.chain([(NodeId(id), Role::Learner)]).collect();
+    bench.state.apply(Command::ChangeMembers { version: 0, members });
+
+    // The member still appears to be running at its old address.
+    let refused = bench.request(join_request("new:1", "old:1", id)).unwrap_err();
+    assert_eq!(refused.kind, RefusalKind::Unavailable, "{refused}");
+    let silent = PeerProgress {
+        peer: PeerId(id),
+        matched: LogIndex(1),
+        applied: None,
+        snapshot: false,
+        unresponsive_since: Some(Instant::from_millis(1)),
+    };
+    let (last, committed) = (LogIndex(1), LogIndex(1));
+    bench.view.set_replication(Some(ReplicationStatus { last, committed, peers: vec![silent] }));
+    bench.advance(10_000);
+    assert_eq!(bench.request(join_request("new:1", "old:1", id)).unwrap().member_id, id);
+    assert_eq!(bench.state.members()[&NodeId(id)].address, "new:1");
+
+    let refused = bench.request(join_request("old:1", "old:1", id)).unwrap_err();
+    assert_eq!(refused.kind, RefusalKind::NotFound);
+    assert!(refused.message.contains("has moved to new:1"), "{refused}");
+    // The member may not have persisted its move yet, and may move again later.
+    bench.request(join_request("new:1", "old:1", id)).unwrap();
+    bench.request(join_request("third:1", "new:1", id)).unwrap();
+    assert_eq!(bench.state.members()[&NodeId(id)].address, "third:1");
+}
+
+#[test]
+fn a_removed_member_has_no_registered_address() {
+    let mut bench = TestMember::leader(6);
+    let asks =
+        |bench: &mut TestMember, member_id| bench.request(join_request("m9:1", "", member_id));
+    let id = asks(&mut bench, 0).unwrap().member_id;
+    let voters = (1..=3).map(|id| (NodeId(id), Role::Voter));
+    let members = voters.clone().chain([(NodeId(id), Role::Learner)]).collect();
+    bench.state.apply(Command::ChangeMembers { version: 0, members });
+    bench.view.set_leader(Term(7), Some(PeerId(2)));
+    assert_eq!(asks(&mut bench, id).unwrap_err().known_at.as_deref(), Some("m9:1"));
+    let at = Whereabouts { address: "m9:1".to_owned(), as_of: 12 };
+    bench.deliver(DriverEvent::AddressAnnounced(NodeId(id), at));
+    bench.state.apply(Command::ChangeMembers { version: 1, members: voters.collect() });
+    assert_eq!(asks(&mut bench, id).unwrap_err().known_at.as_deref(), Some(""));
+}

@@ -1,0 +1,64 @@
+//! Tests of the startup decisions based on the data directory, configuration and address probe.
+
+use quorate_placement::core::driver::startup::{
+    AddressCheck, AddressDecision, AddressProbe, DataDirState, StartPath, StartRefusal,
+};
+use quorate_proto::NodeId;
+
+#[test]
+fn only_an_empty_directory_bootstraps_and_no_member_joins_twice() {
+    let (member, other) = (NodeId(1020), Some(NodeId(2)));
+    for (dir, joins, id, path) in [
+        (DataDirState::Empty, false, other, Ok(StartPath::Bootstrap)),
+        (DataDirState::Empty, true, None, Ok(StartPath::Join)),
+        (DataDirState::Joining, true, other, Ok(StartPath::Join)),
+        (DataDirState::Joining, false, None, Err(StartRefusal::JoinIncomplete)),
+        (DataDirState::InitialMember(member), false, None, Ok(StartPath::Resume)),
+        (DataDirState::InitialMember(member), true, None, Err(StartRefusal::NotEmpty(member))),
+        (DataDirState::Joined(member), true, None, Ok(StartPath::Rejoin(member))),
+        (DataDirState::Joined(member), false, Some(member), Ok(StartPath::Rejoin(member))),
+        (DataDirState::Joined(member), true, other, Err(StartRefusal::OtherMember(member))),
+    ] {
+        assert_eq!(dir.path(joins, id), path, "{dir:?}, joins: {joins}, as {id:?}");
+    }
+}
+
+/// Returns the only initial member of a group, restarted with a different listen address.
+fn displaced(occupant: AddressProbe) -> AddressCheck {
+    let listens = Some("new:1".to_owned());
+    AddressCheck {
+        probe: occupant,
+        has_joined: false,
+        is_alone: true,
+        advertised: None,
+        listen_address: listens,
+    }
+}
+
+#[test]
+fn a_copy_never_starts_beside_its_original() {
+    for has_joined in [false, true] {
+        let copy = AddressCheck { has_joined, ..displaced(AddressProbe::SameMember) };
+        assert_eq!(copy.decide(), AddressDecision::DuplicateRunning);
+    }
+}
+
+#[test]
+fn only_a_member_that_is_alone_moves_without_asking() {
+    let alone = displaced(AddressProbe::NoListener);
+    assert_eq!(alone.clone().decide(), AddressDecision::UpdateLocally("new:1".to_owned()));
+    let founder = AddressCheck { is_alone: false, ..alone.clone() };
+    assert_eq!(founder.decide(), AddressDecision::WrongAddress("new:1".to_owned()));
+    let joined = AddressCheck { has_joined: true, is_alone: false, ..alone.clone() };
+    assert_eq!(joined.decide(), AddressDecision::Keep);
+    let listed = AddressCheck { listen_address: None, ..alone };
+    assert_eq!(listed.decide(), AddressDecision::Unreachable);
+}
+
+#[test]
+fn a_member_behind_a_proxy_moves_only_to_an_advertised_address() {
+    let behind = displaced(AddressProbe::Other);
+    assert_eq!(behind.clone().decide(), AddressDecision::Keep);
+    let told = AddressCheck { advertised: Some("told:1".to_owned()), ..behind };
+    assert_eq!(told.decide(), AddressDecision::UpdateLocally("told:1".to_owned()));
+}

@@ -1,0 +1,204 @@
+//! Tests of regions that only a leaderless replica reports, and of replicas that missed their
+//! removal.
+
+use quorate_placement::core::command::Command;
+use quorate_placement::core::leader::Leader;
+use quorate_placement::core::operators::{OperatorStep, Order};
+use quorate_placement::core::report::{BadReport, HostedReplica, ReceivedReport};
+use quorate_placement::core::tree::RegionStatus;
+use quorate_proto::wire::placement as wire;
+use quorate_proto::{Epoch, KeyRange, Peer, PeerId, Region, RegionId, Role, StoreId, Term};
+
+use crate::support::{TestState, led, region, report, seconds};
+
+fn leaderless(region: &Region) -> RegionStatus {
+    RegionStatus { leader: None, leader_reported: false, ..led(region, 2, 0) }
+}
+
+struct Placement {
+    machine: TestState,
+    leader: Leader,
+}
+
+impl Placement {
+    fn new() -> Self {
+        let machine = TestState::active(3);
+        let mut leader = Leader::new(Term(1), &machine.state, seconds(0));
+        for (number, store) in (1..).zip(machine.state.stores().values()) {
+            leader.report(store, report(number, true, Vec::new()), seconds(0));
+        }
+        Self { machine, leader }
+    }
+
+    /// Returns the first region, with the given start key and version.
+    fn first(&self, start: &str, version: u64) -> Region {
+        let mut region = self.machine.state.initial_regions().unwrap()[0].clone();
+        region.range = KeyRange::new(start.as_bytes().to_vec(), region.range.end);
+        region.epoch.version = version;
+        region
+    }
+
+    fn deliver(&mut self, report: ReceivedReport) -> bool {
+        let store = self.machine.state.stores()[&report.store].clone();
+        self.leader.report(&store, report, seconds(1)).routes
+    }
+
+    fn reports_leaderless(&mut self, store: u64, region: &Region) -> bool {
+        self.deliver(ReceivedReport {
+            leaderless: vec![leaderless(region)],
+            ..report(store, false, Vec::new())
+        })
+    }
+
+    fn hosts(&mut self, store: u64, region: RegionId, peer: PeerId, conf_ver: u64) -> Vec<Order> {
+        let hosted = vec![HostedReplica { region, peer, conf_ver }];
+        self.deliver(ReceivedReport { hosted: hosted.clone(), ..report(store, false, Vec::new()) });
+        // A repeated report must not duplicate the order.
+        self.deliver(ReceivedReport { hosted, ..report(store, false, Vec::new()) });
+        self.leader.orders_for(StoreId(store), 10, seconds(1))
+    }
+}
+
+#[test]
+fn a_region_that_lost_its_leader_before_it_was_reported_is_learnt_from_a_replica() {
+    let mut placement = Placement::new();
+    let child = region(40, "", "m", 2);
+    assert!(!placement.reports_leaderless(2, &child), "its parent is still known to have the keys");
+    let parent = placement.first("m", 2);
+    placement.deliver(report(1, false, vec![led(&parent, 1, 6)]));
+    assert!(placement.leader.tree().find(b"a").is_none(), "a hole");
+
+    assert!(placement.reports_leaderless(2, &child), "the route changed");
+    let info = placement.leader.tree().find(b"a").unwrap().clone();
+    assert_eq!(
+        (info.region.clone(), info.leader, info.leader_reported),
+        (child.clone(), None, false)
+    );
+    let counts = placement.leader.counts(&placement.machine.state, seconds(1));
+    assert_eq!((counts.regions, counts.leaderless), (3, 2), "with the sentinel");
+    let message = "r40 was unknown to placement: s2 has a leaderless replica";
+    let decisions: Vec<&str> =
+        placement.leader.history().of(child.id).map(|decision| decision.what.as_str()).collect();
+    assert_eq!(decisions, [message]);
+    let saved = placement.leader.to_save(10);
+    assert!(saved.iter().any(|saved| saved.region == child), "the next leader knows it too");
+
+    // A report from its leader takes precedence.
+    assert!(placement.deliver(report(3, false, vec![led(&child, 3, 7)])));
+    let leader = placement.leader.tree().get(child.id).unwrap().leader.unwrap();
+    assert_eq!(leader.store, StoreId(3));
+}
+
+#[test]
+fn a_leaderless_report_never_replaces_a_known_region() {
+    let mut placement = Placement::new();
+    let parent = placement.first("m", 2);
+    placement.deliver(report(
+        1,
+        false,
+        vec![led(&parent, 1, 6), led(&region(40, "", "m", 2), 1, 6)],
+    ));
+    let before = placement.leader.tree().clone();
+    for claim in [
+        // Newer and narrower: accepted only from a leader.
+        region(40, "", "c", 9),
+        // Another id.
+        region(41, "", "m", 9),
+        region(41, "a", "c", 9),
+        // The region before the split.
+        placement.first("", 1),
+    ] {
+        assert!(!placement.reports_leaderless(2, &claim), "{claim:?}");
+        assert_eq!(*placement.leader.tree(), before, "{claim:?}");
+    }
+}
+
+#[test]
+fn a_replica_that_missed_its_removal_is_destroyed() {
+    let mut placement = Placement::new();
+    let mut region = placement.first("", 1);
+    let old = region.peer_on(StoreId(3)).unwrap().id;
+    region.peers.retain(|peer| peer.store != StoreId(3));
+    region.epoch.conf_ver = 5;
+    placement.deliver(report(1, false, vec![led(&region, 1, 6)]));
+
+    let orders = placement.hosts(3, region.id, old, 4);
+    assert_eq!(orders.len(), 1, "{orders:?}");
+    let Order { region: of, epoch, step, .. } = &orders[0];
+    assert_eq!((*of, epoch.conf_ver, step), (region.id, 5, &OperatorStep::Destroy { peer: old }));
+    assert_eq!(placement.hosts(3, region.id, old, 4).len(), 1, "until it is gone");
+
+    assert_eq!(placement.hosts(3, region.id, old, 5), [], "it knows as new a configuration");
+    assert_eq!(placement.hosts(3, region.id, PeerId(999), 6), [], "it was added since");
+    let member = region.peers[0].id;
+    assert_eq!(placement.hosts(1, region.id, member, 1), [], "it lags, and is a member");
+    assert_eq!(placement.hosts(3, RegionId(77), old, 1), [], "nothing is known of its region");
+}
+
+#[test]
+fn a_replica_that_missed_its_removal_goes_though_its_region_was_merged_since() {
+    let mut placement = Placement::new();
+    let rest = placement.first("m", 2);
+    let mut source = region(40, "", "m", 2);
+    placement.deliver(report(1, false, vec![led(&rest, 1, 6), led(&source, 1, 6)]));
+    let saved = placement.leader.to_save(10);
+    placement.machine.apply(Command::SaveRegions(saved));
+    // The replica on s3 is removed, and the region is merged before its route is saved.
+    let old = source.peer_on(StoreId(3)).unwrap().id;
+    source.peers[2] = Peer { id: PeerId(999), store: StoreId(2), role: Role::Voter };
+    source.peers.remove(1);
+    source.epoch = Epoch { conf_ver: 5, version: 9 };
+    placement.deliver(report(1, false, vec![led(&source, 1, 6)]));
+    placement.deliver(report(1, false, vec![led(&placement.first("", 10), 1, 6)]));
+    assert!(placement.leader.tree().get(source.id).is_none());
+
+    let assert_destroyed = |placement: &mut Placement| {
+        let orders = placement.hosts(3, source.id, old, 1);
+        assert_eq!(orders.len(), 1, "{orders:?}");
+        let Order { region: of, epoch, step, .. } = &orders[0];
+        assert_eq!(
+            (*of, epoch.conf_ver, step),
+            (source.id, 5, &OperatorStep::Destroy { peer: old })
+        );
+        // A replica in the last configuration may still be needed.
+        assert_eq!(placement.hosts(2, source.id, PeerId(999), 1), []);
+    };
+    assert_destroyed(&mut placement);
+    // The last configuration survives a failover and a restart.
+    let saved = placement.leader.to_save(10);
+    assert_eq!(saved.len(), 2);
+    placement.machine.apply(Command::SaveRegions(saved));
+    let reloaded = placement.machine.reloaded();
+    assert_eq!(reloaded.saved_regions(), placement.machine.state.saved_regions());
+    placement.leader = Leader::new(Term(2), &reloaded, seconds(1));
+    assert_destroyed(&mut placement);
+    // The region turns out to still exist.
+    let back = Region { epoch: Epoch { conf_ver: 6, version: 11 }, ..source.clone() };
+    placement.deliver(report(1, false, vec![led(&back, 1, 6)]));
+    assert!(placement.leader.tree().former(source.id).is_none());
+}
+
+#[test]
+fn leaderless_reports_are_validated() {
+    let deliver = |region: Option<wire::RegionReport>| {
+        let report = wire::StoreReport {
+            store_id: 2,
+            unled: region.into_iter().collect(),
+            ..wire::StoreReport::default()
+        };
+        ReceivedReport::try_from(report)
+    };
+    let of = |region: &Region| wire::RegionReport {
+        region: Some(region.into()),
+        leader: region.peer_on(StoreId(1)).map(|peer| (*peer).into()),
+        term: 9,
+        ..wire::RegionReport::default()
+    };
+    let mut known = region(40, "", "m", 2);
+    let parsed = deliver(Some(of(&known))).unwrap().leaderless.remove(0);
+    assert_eq!((parsed.leader, parsed.term, parsed.leader_reported), (None, Term(0), false));
+    known.peers.retain(|peer| peer.store != StoreId(2));
+    assert_eq!(deliver(Some(of(&known))), Err(BadReport::NotHosted(known.id)));
+    assert_eq!(deliver(Some(wire::RegionReport::default())), Err(BadReport::NoRegion));
+    assert!(deliver(None).unwrap().leaderless.is_empty());
+}

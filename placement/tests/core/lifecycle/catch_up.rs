@@ -1,0 +1,177 @@
+//! Tests of catch-up progress measurement and stall detection.
+
+use quorate_placement::core::lifecycle::{CatchUpProgress, MAX_LAG, MemberIntent, MemberState};
+use quorate_proto::LogIndex;
+
+use super::World;
+
+fn stale(world: &World) -> usize {
+    world.events.iter().filter(|text| text.starts_with("r7 s4 is stale, no progress for")).count()
+}
+
+#[test]
+fn a_stalled_standby_is_reported_once() {
+    let mut world = World::new(3, 5);
+    world.with_learner(4, MemberIntent::Vote { replacing: None }, MemberState::StandbyLearner);
+    world.rates.insert(4, 0);
+    let stall = world.limits.stall_ms / 1_000;
+    world.seconds(stall - 2);
+    assert!(!world.record(4).stale);
+    world.seconds(4);
+    assert!(world.record(4).stale);
+    world.seconds(10 * stall);
+    assert_eq!((world.state(4), stale(&world)), (MemberState::StandbyLearner, 1), "recorded once");
+    world.rates.remove(&4);
+    world.seconds(5);
+    assert!(!world.record(4).stale, "it makes progress again");
+    world.rates.insert(4, 0);
+    world.seconds(stall + 2);
+    assert_eq!(stale(&world), 2);
+}
+
+#[test]
+fn a_stalled_permanent_learner_recovers_once_caught_up() {
+    let mut world = World::new(3, 3);
+    world.with_learner(4, MemberIntent::Learn, MemberState::KeepAsLearner);
+    world.rates.insert(4, 0);
+    world.seconds(world.limits.stall_ms / 1_000 + 2);
+    assert_eq!((world.state(4), stale(&world)), (MemberState::StandbyLearner, 1));
+    world.rates.remove(&4);
+    world.seconds(6);
+    assert_eq!((world.state(4), world.record(4).stale), (MemberState::KeepAsLearner, false));
+    assert!(world.has_event("r7 s4 ready, stays a learner"));
+}
+
+#[test]
+fn a_burst_after_a_long_idle_period_is_no_stall() {
+    let mut world = World::new(3, 3);
+    world.with_learner(4, MemberIntent::Vote { replacing: None }, MemberState::Syncing);
+    world.seconds(5);
+    let MemberState::Ready { ready_ms } = world.state(4) else { panic!("{:?}", world.state(4)) };
+    world.writes = 0;
+    world.seconds(2 * world.limits.stall_ms / 1_000);
+    assert_eq!(world.state(4), MemberState::Ready { ready_ms });
+    // It lags for a few seconds. The stall timer starts now, not when the writes stopped.
+    world.writes = 5_000;
+    world.rates.insert(4, 0);
+    world.seconds(3);
+    assert_eq!((world.state(4), stale(&world)), (MemberState::Syncing, 0));
+    world.writes = 100;
+    world.rates.remove(&4);
+    world.seconds(4);
+    assert_eq!(world.state(4), MemberState::Ready { ready_ms }, "the promotion window continues");
+}
+
+#[test]
+fn queue_movement_counts_as_snapshot_progress() {
+    let mut world = World::new(3, 5);
+    world.add(4);
+    world.rates.insert(4, 0);
+    world.seconds(2);
+    world.member(4).snapshot = Some((0, 1_000_000));
+    let stall = world.limits.stall_ms / 1_000;
+    for moved in 1..=10 {
+        world.member(4).queue = moved;
+        world.seconds(stall - 10);
+    }
+    assert_eq!((world.state(4), stale(&world)), (MemberState::Syncing, 0));
+    world.seconds(12);
+    assert_eq!(
+        (world.state(4), stale(&world)),
+        (MemberState::StandbyLearner, 1),
+        "the queue has stopped"
+    );
+}
+
+#[test]
+fn readiness_uses_the_leaders_promotion_limit() {
+    let mut world = World::new(3, 5);
+    for node in [4, 5] {
+        world.with_learner(node, MemberIntent::Vote { replacing: None }, MemberState::Syncing);
+        // Fast enough for its lag, but the lag stays above the store's limit for promotion.
+        world.member(node).matched = Some(LogIndex(1_000));
+        world.rates.insert(node, 10_000);
+    }
+    world.writes = 10_000;
+    world.group.last_index = LogIndex(1_000 + MAX_LAG + 500);
+    world.seconds(20);
+    assert_eq!((world.state(4), world.state(5)), (MemberState::Syncing, MemberState::Syncing));
+    assert_eq!(world.voters(), [1, 2, 3]);
+}
+
+#[test]
+fn a_lapse_across_placements_failover_does_not_begin_the_promotion_window_anew() {
+    let mut world = World::new(3, 3);
+    world.with_learner(4, MemberIntent::Vote { replacing: None }, MemberState::Syncing);
+    world.seconds(5);
+    let MemberState::Ready { ready_ms } = world.state(4) else { panic!("{:?}", world.state(4)) };
+    // It lags for a few seconds, during which a new placement leader takes over its record.
+    world.writes = 5_000;
+    world.rates.insert(4, 0);
+    world.seconds(3);
+    assert_eq!(world.state(4), MemberState::Syncing);
+    let now_ms = world.now_ms;
+    for record in &mut world.records {
+        record.catch_up = CatchUpProgress::new(now_ms);
+    }
+    world.writes = 100;
+    world.rates.remove(&4);
+    world.seconds(6);
+    assert_eq!(world.state(4), MemberState::Ready { ready_ms });
+    // A long lapse does restart the promotion window.
+    world.writes = 5_000;
+    world.rates.insert(4, 4_000);
+    world.seconds(world.limits.stall_ms / 1_000 + 5);
+    world.writes = 100;
+    world.rates.remove(&4);
+    world.seconds(6);
+    assert!(matches!(world.state(4), MemberState::Ready { ready_ms: later } if later > ready_ms));
+}
+
+#[test]
+fn a_learner_that_has_the_log_is_ready_once_it_has_applied_it() {
+    let mut world = World::new(3, 3);
+    world.limits.promotion_ms = u64::MAX / 2;
+    world.with_learner(4, MemberIntent::Vote { replacing: None }, MemberState::Syncing);
+    world.seconds(5);
+    assert!(matches!(world.state(4), MemberState::Ready { .. }), "{:?}", world.state(4));
+    // It keeps replicating but stops applying.
+    world.applies.insert(4, 0);
+    world.seconds(MAX_LAG / world.writes);
+    assert!(matches!(world.state(4), MemberState::Ready { .. }), "not far behind yet");
+    world.seconds(2);
+    assert_eq!(world.state(4), MemberState::Syncing);
+    let why = "has the log but is 1100 entries behind in applying";
+    assert!(world.has_event(&format!("r7 s4 is no longer ready: {why}")), "{:?}", world.events);
+    // Applying slowly is not a stall; not applying at all would be, even if the log grows.
+    world.applies.insert(4, world.writes);
+    world.seconds(2 * world.limits.stall_ms / 1_000);
+    assert_eq!((world.state(4), stale(&world)), (MemberState::Syncing, 0));
+    assert!(world.record(4).reason.ends_with("behind in applying"), "{}", world.record(4).reason);
+    world.applies.remove(&4);
+    world.seconds(5);
+    assert!(matches!(world.state(4), MemberState::Ready { .. }), "{:?}", world.state(4));
+}
+
+#[test]
+fn a_learner_that_stops_applying_is_stale_though_its_log_grows() {
+    let mut world = World::new(3, 5);
+    world.with_learner(4, MemberIntent::Vote { replacing: None }, MemberState::Syncing);
+    world.applies.insert(4, 0);
+    let stall = world.limits.stall_ms / 1_000;
+    world.seconds(MAX_LAG / world.writes + stall - 1);
+    assert_eq!((world.state(4), stale(&world)), (MemberState::Syncing, 0));
+    world.seconds(4);
+    assert_eq!((world.state(4), stale(&world)), (MemberState::StandbyLearner, 1));
+    assert_eq!(world.record(4).catch_up.matched(), world.group.last_index);
+}
+
+#[test]
+fn a_learner_of_an_older_version_is_only_asked_for_its_log() {
+    let mut world = World::new(3, 3);
+    world.with_learner(4, MemberIntent::Vote { replacing: None }, MemberState::Syncing);
+    world.member(4).applied = None;
+    world.seconds(30);
+    assert!(matches!(world.state(4), MemberState::Ready { .. }), "{:?}", world.state(4));
+    assert_eq!(stale(&world), 0);
+}

@@ -1,0 +1,363 @@
+//! Lifecycle scenarios with faults.
+
+use quorate_placement::core::lifecycle::{ConfChange, ConfStep, MemberIntent, MemberState};
+use quorate_proto::{LogIndex, NodeId, PeerId, Role};
+
+use super::{World, member};
+
+#[test]
+fn a_client_supplied_status_is_never_believed() {
+    let mut world = World::new(3, 5);
+    for node in [4, 5] {
+        // The record says ready, but the group leader's measurements do not.
+        let ready = MemberState::Ready { ready_ms: world.now_ms };
+        world.with_learner(node, MemberIntent::Vote { replacing: None }, ready);
+        world.member(node).matched = Some(LogIndex(1));
+        world.rates.insert(node, 1);
+    }
+    world.seconds(30);
+    assert_eq!(world.voters(), [1, 2, 3]);
+    assert_eq!((world.state(4), world.state(5)), (MemberState::Syncing, MemberState::Syncing));
+    assert!(world.changes.is_empty());
+}
+
+#[test]
+fn a_million_entries_behind_is_not_ready_at_ten_million() {
+    let mut world = World::new(3, 5);
+    world.group.last_index = LogIndex(10_000_000);
+    for node in [4, 5] {
+        world.with_learner(node, MemberIntent::Vote { replacing: None }, MemberState::Syncing);
+        world.member(node).matched = Some(LogIndex(9_000_000));
+        world.rates.insert(node, world.writes);
+    }
+    world.seconds(50);
+    assert_eq!((world.state(4), world.state(5)), (MemberState::Syncing, MemberState::Syncing));
+}
+
+#[test]
+fn a_learner_that_makes_no_progress_is_found() {
+    let mut world = World::new(3, 5);
+    world.add(4);
+    world.rates.insert(4, 0);
+    world.seconds(world.limits.stall_ms / 1_000 - 2);
+    assert_eq!(world.state(4), MemberState::Syncing);
+    world.seconds(4);
+    assert_eq!(world.state(4), MemberState::StandbyLearner);
+    let stale = |told: &&String| told.starts_with("r7 s4 is stale, no progress for");
+    assert_eq!(world.events.iter().filter(stale).count(), 1, "recorded once");
+}
+
+#[test]
+fn an_advancing_snapshot_is_progress_however_long_it_takes() {
+    let mut world = World::new(3, 5);
+    world.add(4);
+    world.rates.insert(4, 0);
+    world.seconds(2);
+    for sent in 1..=600 {
+        world.member(4).snapshot = Some((sent * 1_000, 1_000_000));
+        world.second();
+    }
+    assert_eq!(world.state(4), MemberState::Syncing);
+    assert!(world.record(4).reason.starts_with("receiving a snapshot, 600000 of 1000000"));
+}
+
+#[test]
+fn a_learner_falls_behind_and_is_checked_again_before_the_joint_change() {
+    let mut world = World::new(3, 5);
+    world.add(4);
+    world.seconds(8);
+    world.add(5);
+    world.executes_orders = false;
+    world.seconds(1);
+    world.executes_orders = true;
+    world.second();
+    world.executes_orders = false;
+    world.seconds(4);
+    assert!(matches!(world.next, ConfStep::Change(ConfChange::EnterJoint { .. })));
+    assert!(matches!(world.state(4), MemberState::Promoting { .. }));
+    // The order got lost, and meanwhile the learner is cut off.
+    world.rates.insert(4, 0);
+    world.member(4).silent_ms = 9_000;
+    world.executes_orders = true;
+    world.second();
+    assert_eq!(world.state(4), MemberState::Syncing);
+    assert!(matches!(world.state(5), MemberState::Pairing { .. } | MemberState::Ready { .. }));
+    assert_eq!(world.voters(), [1, 2, 3]);
+}
+
+#[test]
+fn a_join_that_is_not_seen_in_time_is_rolled_back_whole() {
+    let mut world = World::new(3, 5);
+    world.add(4);
+    world.executes_orders = false;
+    world.seconds(world.limits.join_ms / 1_000);
+    assert_eq!(world.state(4), MemberState::Removed);
+    assert!(world.has_event("r7 s4 did not join in time, rolled back"));
+    // The entry was in the log all along, and is applied now.
+    let peer = world.record(4).peer;
+    world.apply(ConfChange::AddLearner { node: NodeId(4), peer });
+    world.executes_orders = true;
+    world.seconds(2);
+    assert_eq!(world.role(4), None);
+    assert_eq!(world.changes, [ConfChange::RemoveLearner { peer }]);
+    // The record is eventually dropped.
+    world.seconds(700);
+    assert!(world.records.is_empty());
+}
+
+#[test]
+fn a_join_that_lies_in_a_log_without_a_majority_is_remembered() {
+    for leaderless in [false, true] {
+        let mut world = World::new(3, 5);
+        world.add(4);
+        world.executes_orders = false;
+        world.seconds(world.limits.join_ms / 1_000);
+        assert_eq!(world.state(4), MemberState::Removed);
+        let leader = world.group.leader;
+        for voter in [2, 3] {
+            world.member(voter).alive = leaderless;
+        }
+        world.group.leader = leader.filter(|_| !leaderless);
+        world.seconds(3_000);
+        for voter in [2, 3] {
+            world.member(voter).alive = true;
+        }
+        world.group.leader = leader;
+        world.second();
+        let peer = world.record(4).peer;
+        world.apply(ConfChange::AddLearner { node: NodeId(4), peer });
+        world.executes_orders = true;
+        world.seconds(2);
+        assert_eq!(world.changes, [ConfChange::RemoveLearner { peer }]);
+        world.seconds(700);
+        assert!(world.records.is_empty());
+    }
+}
+
+#[test]
+fn a_join_that_was_applied_just_in_time_is_kept() {
+    let mut world = World::new(3, 5);
+    world.add(4);
+    world.executes_orders = false;
+    world.seconds(world.limits.join_ms / 1_000 - 1);
+    let peer = world.record(4).peer;
+    world.apply(ConfChange::AddLearner { node: NodeId(4), peer });
+    world.seconds(5);
+    assert!(matches!(world.state(4), MemberState::Ready { .. } | MemberState::Pairing { .. }));
+}
+
+#[test]
+fn zombies_are_removed_unless_they_return_in_time() {
+    let mut world = World::new(3, 3);
+    world.with_learner(4, MemberIntent::Learn, MemberState::KeepAsLearner);
+    world.with_learner(5, MemberIntent::Vote { replacing: None }, MemberState::StandbyLearner);
+    for node in [4, 5] {
+        world.member(node).silent_ms = world.limits.zombie_ms;
+        world.member(node).alive = false;
+    }
+    // Without a majority nothing is removed.
+    for node in [2, 3] {
+        world.member(node).alive = false;
+    }
+    world.seconds(3);
+    assert_eq!((world.state(4), world.state(5)), (MemberState::Zombie, MemberState::Zombie));
+    assert!(world.changes.is_empty());
+    world.member(5).silent_ms = 100;
+    world.member(2).alive = true;
+    world.seconds(3);
+    assert_eq!((world.role(4), world.role(5)), (None, Some(Role::Learner)));
+    assert!(world.has_event("r7 s4 is a zombie"));
+    assert!(world.has_event("r7 s5 is back before removal"));
+}
+
+#[test]
+fn silence_before_joining_makes_no_zombie() {
+    let mut world = World::new(3, 5);
+    world.add(4);
+    world.rates.insert(4, 0);
+    world.seconds(2);
+    // Its process shared no group with the leader's for an hour.
+    world.member(4).silent_ms = 3_600_000;
+    world.seconds(3);
+    assert_eq!(world.state(4), MemberState::Syncing);
+    world.seconds(world.limits.stall_ms / 1_000 + 5);
+    assert!(world.has_event("r7 s4 is a zombie"), "now it was silent for too long");
+}
+
+#[test]
+fn a_replacement_for_a_removed_voter_goes_on_standby() {
+    let mut world = World::new(3, 3);
+    // After a split: the voter that it was to replace has been replaced by another.
+    let intent = MemberIntent::Vote { replacing: Some(NodeId(9)) };
+    world.with_learner(4, intent, MemberState::StandbyLearner);
+    world.second();
+    assert_eq!(world.record(4).intent, MemberIntent::Vote { replacing: None });
+    // It is available to replace the next voter.
+    world.exchange(2, 4);
+    world.seconds(30);
+    assert_eq!(world.voters(), [1, 3, 4]);
+}
+
+#[test]
+fn a_held_learner_is_neither_promoted_nor_given_up() {
+    let mut world = World::new(3, 5);
+    world.add(4);
+    world.seconds(8);
+    world.records[0].held = true;
+    world.add(5);
+    world.seconds(1_000);
+    assert!(matches!(world.state(4), MemberState::Pairing { .. }));
+    assert_eq!(world.voters(), [1, 2, 3]);
+    world.member(4).silent_ms = 10_000_000;
+    world.seconds(10);
+    assert_eq!(world.role(4), Some(Role::Learner));
+    world.member(4).silent_ms = 100;
+    let held = world.records.iter_mut().find(|record| record.node == NodeId(4)).unwrap();
+    held.held = false;
+    world.seconds(10);
+    assert_eq!(world.voters(), [1, 2, 3, 4, 5]);
+}
+
+#[test]
+fn a_joint_configuration_without_records_is_completed() {
+    let mut world = World::new(3, 3);
+    world.group.members.push(member(4, Role::IncomingVoter));
+    world.member(3).role = Role::DemotingVoter;
+    // There is no record of this joint change.
+    assert!(world.records.is_empty());
+    // Both majorities are needed: 2 of {1, 2, 3} and 2 of {1, 2, 4}.
+    world.member(2).alive = false;
+    world.member(4).alive = false;
+    world.seconds(100);
+    match &world.next {
+        ConfStep::Wait(why) => {
+            assert!(why.contains("only 1 of the 3 resulting voters"), "{why}")
+        }
+        other => panic!("{other:?}"),
+    }
+    world.member(4).alive = true;
+    world.second();
+    assert_eq!(world.changes, [ConfChange::LeaveJoint]);
+    assert_eq!(world.voters(), [1, 2, 4]);
+}
+
+#[test]
+fn a_leader_that_is_being_demoted_hands_over_before_the_joint_configuration_is_left() {
+    let mut world = World::new(3, 3);
+    world.group.members.push(member(4, Role::IncomingVoter));
+    world.member(1).role = Role::DemotingVoter;
+    world.second();
+    assert_eq!(world.group.leader, Some(PeerId(20)));
+    world.second();
+    assert_eq!(world.voters(), [2, 3, 4]);
+}
+
+#[test]
+fn a_cancelled_move_takes_its_new_learner_back() {
+    let mut world = World::new(3, 3);
+    world.exchange(2, 4);
+    world.rates.insert(4, 1);
+    world.seconds(5);
+    assert_eq!(world.role(4), Some(Role::Learner));
+    world.cancel();
+    world.seconds(3);
+    assert_eq!(world.voters(), [1, 2, 3]);
+    assert_eq!(world.group.members.len(), 3);
+    assert_eq!(world.record(4).state, MemberState::Removed);
+}
+
+#[test]
+fn a_cancelled_move_leaves_a_standby_learner_standing_by() {
+    let mut world = World::new(3, 3);
+    world.with_learner(4, MemberIntent::Vote { replacing: None }, MemberState::StandbyLearner);
+    world.exchange(2, 4);
+    world.cancel();
+    world.seconds(10);
+    assert_eq!(world.state(4), MemberState::StandbyLearner);
+    assert_eq!(world.record(4).intent, MemberIntent::Vote { replacing: None });
+    assert_eq!(world.voters(), [1, 2, 3]);
+}
+
+#[test]
+fn after_the_swap_a_cancelled_move_is_finished() {
+    let mut world = World::new(3, 3);
+    world.exchange(2, 4);
+    while world.role(4) != Some(Role::Voter) {
+        world.second();
+    }
+    assert_eq!(world.role(2), Some(Role::Learner));
+    world.cancel();
+    world.seconds(3);
+    assert_eq!(world.voters(), [1, 3, 4]);
+    assert_eq!(world.role(2), None);
+}
+
+#[test]
+fn without_a_leader_or_a_majority_everything_waits() {
+    let mut world = World::new(3, 3);
+    world.exchange(2, 4);
+    world.group.leader = None;
+    world.seconds(5);
+    assert_eq!(world.next, ConfStep::Wait("the group has no reporting leader".to_owned()));
+    world.group.leader = Some(PeerId(10));
+    world.member(2).alive = false;
+    world.member(3).alive = false;
+    world.second();
+    assert!(matches!(&world.next, ConfStep::Wait(why) if why.contains("only 1 of 3 voters")));
+}
+
+#[test]
+fn a_removed_member_that_others_removed_is_noticed() {
+    let mut world = World::new(3, 5);
+    world.with_learner(4, MemberIntent::Vote { replacing: None }, MemberState::StandbyLearner);
+    world.group.members.pop().unwrap();
+    world.second();
+    assert_eq!(
+        world.state(4),
+        MemberState::StandbyLearner,
+        "the same configuration proves nothing"
+    );
+    world.group.conf_ver += 1;
+    world.second();
+    assert_eq!(world.state(4), MemberState::Removed);
+    assert_eq!(world.record(4).reason, "by an external change");
+}
+
+#[test]
+fn an_old_configuration_decides_nothing() {
+    let mut world = World::new(3, 3);
+    let before = world.group.clone();
+    world.exchange(2, 4);
+    world.rates.insert(4, 1);
+    world.seconds(4);
+    assert_eq!(world.state(4), MemberState::Syncing);
+    // A new placement leader has stale saved routes, or a report from a deposed region leader.
+    let newest = std::mem::replace(&mut world.group, before);
+    let records = world.records.clone();
+    world.step_lifecycle();
+    assert_eq!(world.records, records);
+    assert_eq!(
+        world.next,
+        ConfStep::Wait("its newest configuration is not reported yet".to_owned())
+    );
+    world.group = newest;
+    world.rates.remove(&4);
+    world.seconds(15);
+    assert_eq!(world.voters(), [1, 3, 4]);
+}
+
+#[test]
+fn absence_from_a_saved_route_is_not_a_removal() {
+    let mut world = World::new(3, 5);
+    world.with_learner(4, MemberIntent::Vote { replacing: None }, MemberState::Syncing);
+    let learner = world.group.members.pop().unwrap();
+    // A new placement leader has only the saved route, which predates the learner.
+    world.group.leader = None;
+    world.second();
+    assert_eq!(world.state(4), MemberState::Syncing);
+    world.group.members.push(learner);
+    world.group.leader = Some(PeerId(10));
+    world.second();
+    assert_eq!(world.state(4), MemberState::Syncing);
+    assert!(world.changes.is_empty(), "nothing to compensate for");
+}

@@ -1,0 +1,93 @@
+//! Transfers leadership away before a graceful shutdown, so that clients wait for no election.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use quorate_consensus::time::Instant;
+use quorate_proto::{NodeId, RegionId, StoreId};
+
+use super::{Agent, AgentEffect};
+use crate::core::directory::RegionDirectory;
+use crate::core::peers;
+
+/// Time allowed for a transfer before another peer is tried.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum number of transfer rounds. If all stores stop at once, they would otherwise pass
+/// leadership around until the deadline.
+const MAX_ROUNDS: usize = 3;
+/// Interval between progress checks.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// State of a leader drain.
+#[derive(Debug)]
+pub(super) struct LeaderDrain {
+    deadline: Instant,
+    /// Number of rounds started.
+    round: usize,
+    /// Start time of the next round.
+    next: Instant,
+    next_check: Instant,
+}
+
+impl LeaderDrain {
+    pub(super) fn due(&self) -> Instant {
+        self.next_check
+    }
+}
+
+impl Agent {
+    pub(super) fn stop(&mut self, deadline: Instant, now: Instant) {
+        self.reports.stopping();
+        self.drain = Some(LeaderDrain { deadline, round: 0, next: now, next_check: now });
+    }
+
+    /// Advances the drain. Regions whose only voter is on this store are skipped.
+    pub(super) fn drain_leaders(&mut self, now: Instant) {
+        let Some(drain) = self.drain.as_mut().filter(|drain| now >= drain.next_check) else {
+            return;
+        };
+        let chosen = targets(&self.directory, drain.round);
+        let gives_up = drain.round == MAX_ROUNDS && now >= drain.next;
+        if chosen.is_empty() || gives_up || now >= drain.deadline {
+            self.drain = None;
+            let all = self.directory.all();
+            let left = all.iter().filter(|local| local.view().is_leader()).count();
+            return self.effects.push(AgentEffect::LeadersDrained(left));
+        }
+        drain.next_check = now + POLL_INTERVAL;
+        if now >= drain.next {
+            (drain.round, drain.next) = (drain.round + 1, now + TRANSFER_TIMEOUT);
+            let transfer = |(region, to)| AgentEffect::TransferLeader(region, to);
+            self.effects.extend(chosen.into_iter().map(transfer));
+        }
+    }
+}
+
+/// Picks a new leader for each locally led region: the remote voter with the fewest transfers so
+/// far. Ties rotate with `round`, in case a voter is down.
+fn targets(directory: &RegionDirectory, round: usize) -> Vec<(RegionId, NodeId)> {
+    let here = directory.store();
+    let mut load: BTreeMap<StoreId, usize> = BTreeMap::new();
+    let mut chosen = Vec::new();
+    for local in directory.all().iter().filter(|local| local.view().is_leader()) {
+        let Some(region) = local.replicated() else { continue };
+        let mut others: Vec<StoreId> = region
+            .peers
+            .iter()
+            .filter(|peer| peer.store != here)
+            .filter(|peer| peers::check_successor(&region, local.view(), peer).is_ok())
+            .map(|peer| peer.store)
+            .collect();
+        if others.is_empty() {
+            continue;
+        }
+        others.sort_unstable();
+        let turn = round % others.len();
+        others.rotate_left(turn);
+        others.sort_by_key(|store| load.get(store).copied().unwrap_or(0));
+        let store = others[0];
+        *load.entry(store).or_default() += 1;
+        chosen.push((region.id, store.into()));
+    }
+    chosen
+}

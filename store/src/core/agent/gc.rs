@@ -1,0 +1,171 @@
+//! Schedules MVCC garbage collection according to placement's safe points.
+//!
+//! Each region that this store leads goes through these steps, a few regions at a time:
+//!
+//! 1. The region is *settled* up to the transaction safe point: it rejects older requests under any
+//!    leader, and the locks of older transactions are resolved until none remain. Locks are
+//!    resolved in batches; a full batch is followed immediately by the next.
+//! 2. The next report informs placement, which raises the GC safe point once all regions are
+//!    settled.
+//! 3. The region's old versions are collected up to the GC safe point.
+//!
+//! Failed steps are retried after a delay. Progress is kept only while this store leads: a new
+//! leader repeats all steps and finds little to do.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_consensus::time::Instant;
+use quorate_proto::wire::placement::SafePoints;
+use quorate_proto::{RegionId, Term, Tso};
+
+use super::{Agent, AgentEffect};
+use crate::core::request::RequestResult;
+use crate::core::txn_scheduler::{LOCK_BATCH, MaintenanceTask, TxnTask, found_locks};
+
+/// Maximum number of regions processed concurrently.
+const MAX_CONCURRENT: usize = 4;
+/// Delay before an unfinished region is retried.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+/// Longest wait for a full batch of locks to be resolved before the region is scanned again.
+const BATCH_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Safe points, per-region progress and running tasks.
+#[derive(Debug, Default)]
+pub(super) struct GcState {
+    txn: Tso,
+    gc: Tso,
+    led: BTreeMap<RegionId, RegionGcState>,
+    /// Regions still to be checked in the current round.
+    round: VecDeque<RegionId>,
+    /// Running tasks by call id, each with its region and the region's version.
+    in_flight: BTreeMap<u64, (RegionId, u64, MaintenanceTask)>,
+    paused: BTreeMap<RegionId, Instant>,
+    next_check: Instant,
+}
+
+/// GC progress of a region that this store leads.
+#[derive(Debug, Default)]
+struct RegionGcState {
+    up_to: Tso,
+    /// Last observed version, term and written bytes. `seen_ms` is when they last changed, by
+    /// placement's clock.
+    seen: (u64, Term, u64),
+    seen_ms: u64,
+    /// The last key of the latest batch of locks, if that batch was full.
+    batch_end: Option<Bytes>,
+    /// The batch being resolved is full and differs from the one before: the next follows at once.
+    has_backlog: bool,
+}
+
+impl RegionGcState {
+    /// Returns false once GC has passed the region's last write, so idle data is not rescanned.
+    fn may_have_garbage(&self, gc: Tso) -> bool {
+        self.up_to < gc && self.up_to.physical_ms() <= self.seen_ms
+    }
+}
+
+impl GcState {
+    pub(super) fn due(&self) -> Instant {
+        if self.txn.is_zero() { Instant(u64::MAX) } else { self.next_check }
+    }
+}
+
+impl Agent {
+    /// Records placement's safe points. Ignores decreases, which follow a placement failover.
+    pub(super) fn on_safe_points(&mut self, points: SafePoints) {
+        let state = &mut self.gc;
+        state.txn = state.txn.max(Tso(points.txn));
+        state.gc = state.gc.max(Tso(points.gc).min(state.txn));
+    }
+
+    /// Starts the tasks of the regions that are due.
+    pub(super) fn schedule_gc(&mut self, now: Instant) {
+        let state = &mut self.gc;
+        if now >= state.due() {
+            state.next_check = now + self.options.collect_interval;
+            state.paused.retain(|_, until| *until > now);
+            if state.round.is_empty() {
+                state.round.extend(self.directory.all().iter().map(|local| local.id()));
+                state.led.retain(|id, _| self.directory.get(*id).is_some());
+            }
+        }
+        while state.in_flight.len() < MAX_CONCURRENT
+            && let Some(id) = state.round.pop_front()
+        {
+            let local = self.directory.get(id).filter(|local| local.view().is_leader());
+            let Some((region, local)) = local.and_then(|local| Some((local.region()?, local)))
+            else {
+                state.led.remove(&id);
+                continue;
+            };
+            if state.in_flight.values().any(|(busy, ..)| *busy == id)
+                || state.paused.contains_key(&id)
+            {
+                continue;
+            }
+            let (version, led) = (region.epoch.version, state.led.entry(id).or_default());
+            let seen = (version, local.view().term(), local.stats().written_bytes());
+            if led.seen != seen {
+                (led.seen, led.seen_ms) = (seen, self.time.latest(now));
+            }
+            let task = if local.resolved(version) < state.txn {
+                MaintenanceTask::RaiseSafePoint(state.txn)
+            } else if led.may_have_garbage(state.gc) {
+                assert!(state.gc <= state.txn, "{id}: GC safe point exceeds the txn safe point");
+                local.set_collected(led.up_to);
+                MaintenanceTask::Gc(state.gc)
+            } else {
+                local.set_collected(state.gc);
+                continue;
+            };
+            self.call += 1;
+            state.in_flight.insert(self.call, (id, version, task.clone()));
+            let transaction = TxnTask::maintenance(&region, self.directory.store(), task);
+            self.effects.push(AgentEffect::Maintenance(self.call, Box::new(transaction)));
+        }
+    }
+
+    /// Handles the result of a lock scan or GC task.
+    pub(super) fn on_gc_task_done(&mut self, call: u64, result: RequestResult, now: Instant) {
+        let state = &mut self.gc;
+        let Some((id, version, task)) = state.in_flight.remove(&call) else { return };
+
+        let Some(locks) = found_locks(result) else {
+            state.paused.insert(id, now + RETRY_DELAY);
+            return;
+        };
+        match task {
+            MaintenanceTask::RaiseSafePoint(up_to) if locks.is_empty() => {
+                if let Some(local) = self.directory.get(id) {
+                    local.set_resolved(version, up_to);
+                }
+                // The region may be ready for GC now.
+                state.round.push_back(id);
+            }
+            MaintenanceTask::RaiseSafePoint(_) => {
+                let led = state.led.entry(id).or_default();
+                let batch_end = locks.get(LOCK_BATCH - 1).map(|lock| lock.key.clone());
+                // The same batch again means that none of it could be resolved: do not spin on it.
+                led.has_backlog = batch_end.is_some() && batch_end != led.batch_end;
+                led.batch_end = batch_end;
+                state
+                    .paused
+                    .insert(id, now + if led.has_backlog { BATCH_TIMEOUT } else { RETRY_DELAY });
+                self.effects.push(AgentEffect::ResolveLocks(id, locks));
+            }
+            MaintenanceTask::Gc(up_to) => state.led.entry(id).or_default().up_to = up_to,
+            MaintenanceTask::Barrier => {}
+        }
+    }
+
+    /// Schedules the next scan of a region whose batch of locks has been processed.
+    pub(super) fn on_locks_resolved(&mut self, id: RegionId) {
+        let state = &mut self.gc;
+        state.paused.remove(&id);
+        if state.led.get_mut(&id).is_some_and(|led| std::mem::take(&mut led.has_backlog)) {
+            state.round.push_back(id);
+        }
+    }
+}

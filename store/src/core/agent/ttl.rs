@@ -1,0 +1,181 @@
+//! Periodic upkeep of the regions that this store leads: removes expired keys, trims journals and
+//! renews change feeds that still have watchers.
+//!
+//! All changes go through Raft commands, so that replicas stay identical. Expired keys are found by
+//! a sweep of the region, which starts once its earliest expiry time has passed.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::ControlFlow;
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_consensus::engine::{Cf, EngineError, Reader};
+use quorate_consensus::time::Instant;
+use quorate_proto::RegionId;
+use quorate_wire::command::{Command, Expire, command::Raw};
+
+use super::orders::ProposalPurpose;
+use super::{Agent, AgentEffect, Measurement};
+use crate::core::directory::AdmittedRegion;
+use crate::core::{command, value};
+
+/// Maximum number of regions processed concurrently.
+const MAX_CONCURRENT: usize = 4;
+/// Maximum number of keys per command, because applying it delays other commands.
+const STEP_KEYS: usize = 512;
+/// Delay after a sweep, per live key: about 100 times the cost of scanning the key.
+const REST_PER_LIVE_KEY: Duration = Duration::from_micros(50);
+/// Minimum number of deletions that justifies a compaction.
+const MIN_DELETES_TO_COMPACT: u32 = 4_096;
+
+/// Pending and running upkeep.
+#[derive(Debug, Default)]
+pub(super) struct TtlState {
+    next_check: Instant,
+    /// Regions still to be checked in the current round.
+    round: VecDeque<RegionId>,
+    busy: BTreeSet<RegionId>,
+    /// Sweeps that wait for their command to be applied.
+    sweeps: BTreeMap<RegionId, Box<ExpirySweep>>,
+    resting: BTreeMap<RegionId, Instant>,
+}
+
+/// A scan of a region's raw keys for expired ones.
+#[derive(Debug)]
+pub struct ExpirySweep {
+    admitted: AdmittedRegion,
+    time_ms: u64,
+    /// The key to resume from, or `None` if the sweep is complete.
+    from: Option<Bytes>,
+    live_keys: u32,
+    expired: u32,
+}
+
+impl ExpirySweep {
+    /// Returns the next batch of expired keys.
+    pub(super) fn step(&mut self, reader: &dyn Reader) -> Result<Vec<Bytes>, EngineError> {
+        let (mut keys, mut earliest, mut bad) = (Vec::new(), value::NEVER, None);
+        let Some(from) = self.from.take() else { return Ok(keys) };
+        reader.sweep(Cf::Data, &from, &self.admitted.region.range.end, &mut |key, stored| {
+            match value::parse(stored) {
+                Ok((_, expires_ms)) if expires_ms > self.time_ms => {
+                    earliest = earliest.min(expires_ms);
+                    self.live_keys = self.live_keys.saturating_add(1);
+                }
+                Ok(_) if keys.len() < STEP_KEYS => keys.push(Bytes::copy_from_slice(key)),
+                Ok(_) => self.from = Some(Bytes::copy_from_slice(key)),
+                Err(error) => bad = Some(error),
+            }
+            if self.from.is_some() || bad.is_some() {
+                ControlFlow::Break(())
+            } else {
+                ControlFlow::Continue(())
+            }
+        })?;
+        self.admitted.local.raw().note_expiry(earliest);
+        self.expired = self.expired.saturating_add(keys.len() as u32);
+        bad.map_or(Ok(keys), Err)
+    }
+}
+
+impl Agent {
+    /// Starts upkeep of the regions that are due. It is not urgent and sets no timer of its own.
+    pub(super) fn schedule_upkeep(&mut self, now: Instant) {
+        let (state, time_ms) = (&mut self.ttl, self.time.at(now));
+        if now >= state.next_check && state.round.is_empty() && time_ms != 0 {
+            state.next_check = now + self.options.collect_interval / 2;
+            state.resting.retain(|_, until| *until > now);
+            let locals = self.directory.all();
+            let led = locals.iter().filter(|local| local.view().is_leader());
+            state.round.extend(led.map(|local| local.id()));
+        }
+        while self.ttl.busy.len() < MAX_CONCURRENT
+            && let Some(id) = self.ttl.round.pop_front()
+        {
+            let local = self.directory.get(id).filter(|_| !self.ttl.busy.contains(&id));
+            let Some(admitted) =
+                local.and_then(|local| Some(AdmittedRegion { region: local.region()?, local }))
+            else {
+                continue;
+            };
+            let signals = admitted.local.raw();
+            let renews = signals.take_renewal(time_ms);
+            if renews || signals.can_trim(time_ms) {
+                self.propose_upkeep(
+                    &admitted,
+                    renews.then_some(Raw::RenewFeed(true)),
+                    time_ms,
+                    now,
+                );
+            } else if !self.ttl.resting.contains_key(&id) && signals.take_expiry(time_ms) {
+                let from = Some(admitted.region.range.start.clone());
+                let sweep =
+                    Box::new(ExpirySweep { admitted, time_ms, from, live_keys: 0, expired: 0 });
+                self.ttl.busy.insert(id);
+                self.effects.push(AgentEffect::Measure(Measurement::Expired(sweep)));
+            }
+        }
+    }
+
+    fn propose_upkeep(
+        &mut self,
+        admitted: &AdmittedRegion,
+        raw: Option<Raw>,
+        time_ms: u64,
+        now: Instant,
+    ) {
+        let (region, stamp) = (admitted.region.id, admitted.stamp(time_ms));
+        let command = command::encode(Command { raw, ..command::stamped(stamp) });
+        let command = command.expect("the keys of one step fit into a command");
+        let call = self.propose(region, ProposalPurpose::Upkeep, now);
+        self.ttl.busy.insert(region);
+        self.effects.push(AgentEffect::Propose { call, region, command, suspends_lease: false });
+    }
+
+    /// Proposes the removal of the keys found by a sweep step, or ends the sweep.
+    pub(super) fn on_sweep_step(
+        &mut self,
+        sweep: Box<ExpirySweep>,
+        keys: Result<Vec<Bytes>, EngineError>,
+        now: Instant,
+    ) {
+        let region = sweep.admitted.region.id;
+        match keys {
+            Ok(keys) if keys.is_empty() => self.end_sweep(&sweep, true, now),
+            Ok(keys) => {
+                let range = &sweep.admitted.region.range;
+                let are_own = keys.iter().all(|key| range.contains(key));
+                assert!(are_own, "{region} removes keys of another region");
+                let compact = sweep.from.is_none()
+                    && sweep.expired >= sweep.live_keys.max(MIN_DELETES_TO_COMPACT);
+                let expire = Raw::Expire(Expire { keys, compact });
+                self.propose_upkeep(&sweep.admitted, Some(expire), sweep.time_ms, now);
+                let other = self.ttl.sweeps.insert(region, sweep);
+                assert!(other.is_none(), "{region} is swept twice at once");
+            }
+            Err(error) => {
+                tracing::warn!(%region, %error, "failed to scan for expired keys");
+                self.end_sweep(&sweep, false, now);
+            }
+        }
+    }
+
+    pub(super) fn on_upkeep_done(&mut self, region: RegionId, is_applied: bool, now: Instant) {
+        match self.ttl.sweeps.remove(&region) {
+            Some(sweep) if is_applied && sweep.from.is_some() => {
+                self.effects.push(AgentEffect::Measure(Measurement::Expired(sweep)));
+            }
+            Some(sweep) => self.end_sweep(&sweep, is_applied, now),
+            None => drop(self.ttl.busy.remove(&region)),
+        }
+    }
+
+    fn end_sweep(&mut self, sweep: &ExpirySweep, is_complete: bool, now: Instant) {
+        if !is_complete {
+            sweep.admitted.local.raw().note_expiry(0);
+        }
+        let region = sweep.admitted.region.id;
+        self.ttl.busy.remove(&region);
+        self.ttl.resting.insert(region, now + REST_PER_LIVE_KEY * sweep.live_keys);
+    }
+}

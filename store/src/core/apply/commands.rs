@@ -1,0 +1,170 @@
+//! Applies the commands of one log entry, in order, to the write batch.
+
+use std::sync::Arc;
+
+use quorate_consensus::engine::{Cf, EngineError};
+use quorate_consensus::multi_raft::CommittedEntry;
+use quorate_consensus::node::ApplyOutcome;
+use quorate_proto::{Region, Term};
+use quorate_wire::command::{Command, IngestFiles, Write, command::Raw};
+
+use super::raw::DataWriter;
+use super::{AppliedRegion, AppliedRequest, Applier, ApplyBatch, ApplyResponse, undetermined};
+use crate::core::command::Commands;
+use crate::core::directory::{RegionWrites, check_range, key_not_in_region};
+use crate::core::error::RegionError;
+use crate::core::ingest;
+use crate::core::keys::corrupt;
+use crate::core::mvcc::key_of;
+
+impl<T> ApplyBatch<T> {
+    /// Adds an entry's writes to the batch and queues its responses until the batch is written.
+    pub(super) fn entry(
+        &mut self,
+        slot: &mut AppliedRegion,
+        applier: &mut Applier,
+        entry: CommittedEntry<T>,
+        written: &mut RegionWrites,
+        outcome: &mut ApplyOutcome,
+    ) -> Result<(), EngineError> {
+        let (region, applied) = (slot.region.id, slot.index);
+        // A skipped entry or a decreasing term would make replicas diverge permanently.
+        assert!(entry.index == applied.next(), "{region}: {} comes after {applied}", entry.index);
+        assert!(entry.term >= slot.term, "{region}: {} comes after {}", entry.term, slot.term);
+        slot.index = entry.index;
+        slot.term = entry.term;
+        let mut tokens = entry.tokens.into_iter();
+        for command in Commands::new(entry.data) {
+            let command = command.map_err(|error| {
+                corrupt(&format!("entry {} of {}", entry.index, slot.region.id), &error)
+            })?;
+            if slot.merging.is_none() {
+                // A merge source's clock is frozen: when the merge commits, a store need not have
+                // applied the rejected commands that follow `PrepareMerge`.
+                slot.time_ms = slot.time_ms.max(command.time_ms);
+            }
+            let response = match check_kind(&slot.region, &command, entry.changes_members) {
+                Ok(()) => self.command(slot, applier, command, written, outcome)?,
+                Err(refused) => ApplyResponse::Refused(refused),
+            };
+            if let Some(token) = tokens.next() {
+                self.responses.push(AppliedRequest { token, response });
+            }
+        }
+        slot.journal.feed.flush(slot.time_ms, &mut self.batch);
+        self.responses.extend(tokens.map(undetermined));
+        Ok(())
+    }
+
+    fn command(
+        &mut self,
+        slot: &mut AppliedRegion,
+        applier: &mut Applier,
+        command: Command,
+        written: &mut RegionWrites,
+        outcome: &mut ApplyOutcome,
+    ) -> Result<ApplyResponse, EngineError> {
+        let conf_ver = command.conf_ver;
+        let done = if command.version != slot.region.epoch.version {
+            Err(applier.directory.epoch_not_match(&slot.region, command.version))
+        } else if command.term != 0 && Term(command.term) != slot.term {
+            Err(RegionError::StaleCommand)
+        } else if let Some(rollback) = command.rollback_merge {
+            self.rollback_merge(slot, rollback)
+        } else if slot.merging.is_some() {
+            Err(RegionError::Merging(slot.region.id))
+        } else if let Some(change) = command.change_peers {
+            self.change_peers(slot, conf_ver, change)
+        } else if let Some(prepare) = command.prepare_merge {
+            self.prepare_merge(slot, conf_ver, prepare)
+        } else if let Some(commit) = command.commit_merge {
+            self.commit_merge(slot, applier, conf_ver, commit, outcome)?
+        } else if command.refuse_merge.is_some() {
+            self.raise_version(slot, conf_ver)
+        } else if let Some(files) = command.ingest {
+            // If another region's ingestion failed, its marker must survive until the next start.
+            ingest::complete(applier.engine.as_ref())?;
+            if slot.local.view().is_quarantined() {
+                let raised = self.raise_version(slot, conf_ver);
+                return Ok(
+                    raised.map_or_else(ApplyResponse::Refused, |()| ApplyResponse::Undetermined)
+                );
+            }
+            self.ingest(slot, conf_ver, &files, written)
+        } else if let Some(split) = command.split {
+            self.split(slot, applier, conf_ver, split)?
+        } else if let Err(refused) = check_keys(&slot.region, &command) {
+            Err(refused)
+        } else {
+            slot.raise_safe_point(command.safe_point);
+            let response = applier.if_intact(slot, self, |slot, work| {
+                slot.journal.trim(slot.time_ms, applier.engine.as_ref(), &mut work.batch)?;
+                DataWriter { work, slot, applier, written }.apply(command)
+            })?;
+            return Ok(response.unwrap_or(ApplyResponse::Undetermined));
+        };
+        Ok(done.map_or_else(ApplyResponse::Refused, |()| ApplyResponse::Done))
+    }
+
+    fn ingest(
+        &mut self,
+        slot: &mut AppliedRegion,
+        conf_ver: u64,
+        files: &IngestFiles,
+        written: &mut RegionWrites,
+    ) -> Result<(), RegionError> {
+        // Raise the version even if the files are rejected, so that they are cleaned up.
+        self.raise_version(slot, conf_ver)?;
+        if slot.journal.feed.check_subscription(slot.time_ms, &mut self.batch) {
+            return Err(RegionError::Busy(ingest::WATCHED));
+        }
+        assert!(!self.has_files, "files were staged at an unapplied epoch");
+        self.has_files = true;
+        ingest::mark(&mut self.batch, files);
+        slot.journal.note_expiry(files.expires_ms);
+        written.puts += files.entries;
+        written.bytes += files.bytes;
+        Ok(())
+    }
+}
+
+/// Checks that all of a command's keys are in the region; otherwise none is written. The version
+/// check implies this, but a malformed command must not reach another region's data.
+fn check_keys(region: &Arc<Region>, command: &Command) -> Result<(), RegionError> {
+    if let Some(range) = &command.delete_range {
+        let end = if range.end.is_empty() { &region.range.end } else { &range.end };
+        check_range(region, &range.start, end)?;
+    }
+    let keys = match &command.raw {
+        Some(Raw::Increment(increment)) => std::slice::from_ref(&increment.key),
+        Some(Raw::Subscribe(cursor)) => std::slice::from_ref(&cursor.start),
+        Some(Raw::Expire(expire)) => &expire.keys,
+        Some(Raw::Expected(_) | Raw::RenewFeed(_)) | None => &[],
+    };
+    if let Some(key) = keys.iter().find(|key| !region.range.contains(key)) {
+        return Err(key_not_in_region(region, key));
+    }
+    let key_len = |write: &Write| match Cf::from_number(write.family) {
+        Some(cf) => key_of(cf, &write.key).len(),
+        None => write.key.len(),
+    };
+    match command.writes.iter().find(|write| !region.range.contains(&write.key[..key_len(write)])) {
+        Some(write) => Err(key_not_in_region(region, &write.key)),
+        None => Ok(()),
+    }
+}
+
+/// Checks that membership changes, and only those, arrive in configuration change entries. This
+/// keeps Raft's configuration and the state machine's in step.
+fn check_kind(
+    region: &Region,
+    command: &Command,
+    changes_members: bool,
+) -> Result<(), RegionError> {
+    let reason = match (command.change_peers.is_some(), changes_members) {
+        (true, true) | (false, false) => return Ok(()),
+        (true, false) => "the change arrived in a normal Raft entry",
+        (false, true) => "the Raft configuration entry contains no membership change",
+    };
+    Err(RegionError::BadPeers { region: region.id, reason: reason.to_owned() })
+}

@@ -1,0 +1,90 @@
+//! Applies a range deletion to either raw or transactional data. A few keys are deleted one by one.
+//! Otherwise it writes a range tombstone, which slows later reads of the range.
+//!
+//! The choice depends on the engine's current contents and may differ between replicas. The
+//! remaining data is the same either way.
+
+use std::ops::ControlFlow;
+
+use bytes::Bytes;
+use quorate_consensus::engine::{Cf, Direction, Engine, EngineError, Op};
+use quorate_proto::KeyRange;
+
+use super::ApplyBatch;
+use crate::core::directory::RegionWrites;
+use crate::core::keys;
+
+/// Up to this many keys are deleted one by one.
+const MAX_POINT_DELETES: usize = 1024;
+/// Batch size above which range tombstones are always used, because finding the keys of a range
+/// scans the whole batch.
+const MAX_BATCH_OPS: usize = 16 * MAX_POINT_DELETES;
+
+impl<T> ApplyBatch<T> {
+    pub(super) fn delete_range(
+        &mut self,
+        engine: &dyn Engine,
+        range: &KeyRange,
+        transactional: bool,
+        written: &mut RegionWrites,
+    ) -> Result<(), EngineError> {
+        for (cf, part) in Cf::contents(&range.start, &range.end) {
+            if (cf == Cf::Data) != transactional {
+                self.delete_part(engine, cf, part, written)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn delete_part(
+        &mut self,
+        engine: &dyn Engine,
+        cf: Cf,
+        range: KeyRange,
+        written: &mut RegionWrites,
+    ) -> Result<(), EngineError> {
+        match self.few_keys(engine, cf, &range)? {
+            Some(few) => {
+                written.deletes += few.len() as u64;
+                for key in few {
+                    self.batch.delete(cf, key);
+                }
+            }
+            None => {
+                written.deletes += MAX_POINT_DELETES as u64;
+                written.range_deleted = true;
+                keys::delete_range(&mut self.batch, cf, range);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the range's keys from the engine and the pending batch, or `None` if too many.
+    fn few_keys(
+        &self,
+        engine: &dyn Engine,
+        cf: Cf,
+        range: &KeyRange,
+    ) -> Result<Option<Vec<Bytes>>, EngineError> {
+        if self.batch.ops().len() > MAX_BATCH_OPS {
+            return Ok(None);
+        }
+        let mut found = Vec::new();
+        for op in self.batch.ops() {
+            match op {
+                Op::Put { cf: of, key, .. } if *of == cf && range.contains(key) => {
+                    found.push(key.clone());
+                }
+                Op::Put { .. } | Op::Delete { .. } | Op::DeleteRange { .. } => {}
+            }
+        }
+        engine.scan(cf, &range.start, &range.end, Direction::Forward, &mut |key, _| {
+            found.push(Bytes::copy_from_slice(key));
+            if found.len() > MAX_POINT_DELETES {
+                return ControlFlow::Break(());
+            }
+            ControlFlow::Continue(())
+        })?;
+        Ok((found.len() <= MAX_POINT_DELETES).then_some(found))
+    }
+}

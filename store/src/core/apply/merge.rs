@@ -1,0 +1,237 @@
+//! Applies the four merge commands, of which `CommitMerge` joins the two adjacent regions.
+//!
+//! The target's log decides the outcome: the first command to change its epoch wins. Before
+//! `CommitMerge` is proposed, every source replica has durably stored its log up to `PrepareMerge`.
+//! Each store therefore catches the source up from its local log, regardless of the source's commit
+//! index, and then merges it into the target in one batch. A store that cannot do this has lost
+//! data and must stop.
+//!
+//! `PrepareMerge` freezes the source and raises its version far above the target's. A target that
+//! has absorbed the source stays above that version; one that has not is below it. The target's
+//! version thus proves whether the source may resume or its replica may be removed (see
+//! [`crate::core::merge`] and [`crate::core::directory`]).
+
+use std::sync::Arc;
+
+use quorate_consensus::engine::{EngineError, WriteBatch};
+use quorate_consensus::multi_raft::{durable_entries, is_joint};
+use quorate_consensus::node::ApplyOutcome;
+use quorate_proto::{Epoch, LogIndex, Region, RegionId, StoreId};
+use quorate_wire::command::{CommitMerge, PrepareMerge, RollbackMerge};
+
+use super::damage::empty_journals;
+use super::{AppliedRegion, Applier, ApplyBatch, BATCH_BYTES, RegionChange};
+use crate::core::directory::{LocalRegion, MergedRegion, PendingMerge, RegionDirectory, members};
+use crate::core::error::RegionError;
+use crate::core::journal::RegionJournal;
+use crate::core::keys::{self, corrupt};
+use crate::core::merge::{
+    MERGE_LEAP, check_rollback_proof, merged_region, starts_at_initial_sentinel,
+};
+use crate::core::snapshot::tombstone_state;
+
+/// Maximum number of merged regions that a target remembers, for stores that missed the merges.
+const MAX_MERGED_REGIONS: usize = 32;
+
+/// A merge whose batch is being written.
+pub(super) struct AppliedMerge {
+    after: Arc<Region>,
+    source: Arc<LocalRegion>,
+}
+
+impl AppliedMerge {
+    /// Publishes the merge after its batch is written.
+    pub(super) fn publish(
+        self,
+        slot: &AppliedRegion,
+        directory: &RegionDirectory,
+        outcome: &mut ApplyOutcome,
+    ) {
+        let Self { after, source } = self;
+        outcome.merged.push((source.id(), source.peer()));
+        outcome.changed.push(after.id);
+        directory.merge(&slot.local, after, &source);
+    }
+}
+
+impl<T> ApplyBatch<T> {
+    pub(super) fn prepare_merge(
+        &mut self,
+        slot: &mut AppliedRegion,
+        conf_ver: u64,
+        prepare: PrepareMerge,
+    ) -> Result<(), RegionError> {
+        check_conf(&slot.region, conf_ver)?;
+        let bad = |reason| RegionError::BadMerge { region: slot.region.id, reason };
+        let target = RegionId(prepare.target_id);
+        let target_epoch = match prepare.target_epoch.map(Epoch::from) {
+            Some(epoch) if target.0 != 0 && target != slot.region.id => epoch,
+            Some(_) | None => return Err(bad("the target or its epoch is missing or invalid")),
+        };
+        if starts_at_initial_sentinel(&slot.region) {
+            return Err(bad("it starts at the initial sentinel boundary and is never merged"));
+        }
+        if is_joint(&members(&slot.region)) {
+            return Err(bad("a membership change is in progress"));
+        }
+        let before = slot.region.epoch;
+        let above = before.version.max(target_epoch.version).checked_add(MERGE_LEAP);
+        let version = above.ok_or_else(|| bad("the target's version is too large"))?;
+        let epoch = Epoch { version, conf_ver: before.conf_ver + 1 };
+        let merging = PendingMerge { target, target_epoch, frozen: slot.index };
+        self.set_epoch(slot, epoch, Some(merging));
+        Ok(())
+    }
+
+    pub(super) fn rollback_merge(
+        &mut self,
+        slot: &mut AppliedRegion,
+        rollback: RollbackMerge,
+    ) -> Result<(), RegionError> {
+        let frozen = LogIndex(rollback.frozen_index);
+        let bad = |reason| RegionError::BadMerge { region: slot.region.id, reason };
+        let merging = slot.merging.filter(|merging| merging.frozen == frozen);
+        let merging = merging.ok_or_else(|| bad("it is not frozen at the given log index"))?;
+        let seen = rollback.target_epoch.ok_or_else(|| bad("the target's epoch is missing"))?;
+        check_rollback_proof(&slot.region, &merging, seen.into()).map_err(bad)?;
+        self.set_epoch(slot, next_version(&slot.region), None);
+        Ok(())
+    }
+
+    pub(super) fn raise_version(
+        &mut self,
+        slot: &mut AppliedRegion,
+        conf_ver: u64,
+    ) -> Result<(), RegionError> {
+        check_conf(&slot.region, conf_ver)?;
+        self.set_epoch(slot, next_version(&slot.region), None);
+        Ok(())
+    }
+
+    fn set_epoch(&mut self, slot: &mut AppliedRegion, epoch: Epoch, merging: Option<PendingMerge>) {
+        let region = Arc::new(Region { epoch, ..slot.region.as_ref().clone() });
+        slot.set_region(Arc::clone(&region));
+        slot.merging = merging;
+        keys::put_region_state(&mut self.batch, region.id, &slot.state());
+        self.changes.push(RegionChange::Epoch(region, merging));
+    }
+
+    pub(super) fn commit_merge(
+        &mut self,
+        slot: &mut AppliedRegion,
+        applier: &mut Applier,
+        conf_ver: u64,
+        commit: CommitMerge,
+        outcome: &mut ApplyOutcome,
+    ) -> Result<Result<(), RegionError>, EngineError> {
+        if let Err(refused) = check_conf(&slot.region, conf_ver) {
+            return Ok(Err(refused));
+        }
+        let source = commit.source.unwrap_or_default();
+        let parts = Region::try_from(source)
+            .map_err(|_| "the source region's metadata is invalid")
+            .and_then(|source| Ok((merged_region(&slot.region, &source)?, source)));
+        let (after, source) = match parts {
+            Ok(parts) => parts,
+            Err(reason) => {
+                return Ok(Err(RegionError::BadMerge { region: slot.region.id, reason }));
+            }
+        };
+        let (target, frozen) = (&slot.region, LogIndex(commit.frozen_index));
+        let merging = PendingMerge { target: target.id, target_epoch: target.epoch, frozen };
+        // Earlier writes in the batch may be the source's own, from a previous task of this call,
+        // so they must precede its catch-up writes. The target's writes since its applied index was
+        // saved are held back: written without that index, they would be reapplied after a crash.
+        let saved = self.saved;
+        let (mut ops, mut gathered) = (self.take().into_ops().into_iter(), WriteBatch::new());
+        gathered.extend(ops.by_ref().take(saved));
+        let (mut taken, batch) = applier.catch_up::<T>(&source, merging, gathered, outcome)?;
+        self.batch = batch;
+        self.batch.extend(ops);
+        let peer = taken.local.peer();
+        let region = Arc::clone(&taken.region);
+        let merged = MergedRegion { into: target.id, region };
+        let state = tombstone_state(None, peer, Some(&merged));
+        keys::put_region_state(&mut self.batch, source.id, &state);
+        keys::delete_apply_state(&mut self.batch, source.id);
+        let after = Arc::new(after);
+        // The higher version is the proof that the source was merged.
+        let (above, below) = (after.epoch.version, source.epoch.version);
+        assert!(above > below, "{} absorbs {} without a higher version", after.id, source.id);
+        slot.time_ms = slot.time_ms.max(taken.time_ms);
+        slot.raise_safe_point(taken.safe_point);
+        if taken.local.view().is_quarantined() {
+            applier.mark_quarantined(&slot.local, &mut self.batch)?;
+        }
+        let (range, engine) = (std::slice::from_ref(&after.range), applier.engine.as_ref());
+        let journals = applier.if_intact(slot, self, |slot, work| {
+            let both = &mut [&mut slot.journal, &mut taken.journal];
+            RegionJournal::repartition(both, range, slot.time_ms, engine, &mut work.batch)
+        })?;
+        slot.journal = journals.unwrap_or_else(|| empty_journals(range)).remove(0);
+        slot.set_region(Arc::clone(&after));
+        slot.merged_regions.extend(taken.merged_regions);
+        slot.merged_regions.push(source.id);
+        let surplus = slot.merged_regions.len().saturating_sub(MAX_MERGED_REGIONS);
+        slot.merged_regions.drain(..surplus);
+        keys::put_region_state(&mut self.batch, after.id, &slot.state());
+        self.changes.push(RegionChange::Merge(AppliedMerge { after, source: taken.local }));
+        Ok(Ok(()))
+    }
+}
+
+impl Applier {
+    /// Removes the source replica from its slot and applies its local log up to `PrepareMerge`,
+    /// after the writes in `gathered`. Returns the replica and the batch that is not yet written.
+    fn catch_up<T>(
+        &mut self,
+        source: &Region,
+        merging: PendingMerge,
+        gathered: WriteBatch,
+        outcome: &mut ApplyOutcome,
+    ) -> Result<(AppliedRegion, WriteBatch), EngineError> {
+        let (id, store) = (source.id, self.directory.store());
+        let mut slot = self
+            .slots
+            .remove(&id)
+            .filter(|slot| source.peer_on(store).is_some_and(|peer| peer.id == slot.local.peer()))
+            .ok_or_else(|| {
+                lost_source_error(id, store, "this store has no initialized replica of it")
+            })?;
+        let mut work: ApplyBatch<T> = ApplyBatch::new(0, gathered);
+        let mut responses = Vec::new();
+        while slot.index < merging.frozen {
+            let (engine, from) = (Arc::clone(&self.engine), slot.index);
+            let entries = durable_entries(engine.as_ref(), id, from, merging.frozen, BATCH_BYTES)?;
+            if !self.apply_entries(&mut slot, entries, &mut work, &mut responses, outcome)? {
+                return Err(lost_source_error(id, store, "the local replica was removed from it"));
+            }
+        }
+        if slot.merging != Some(merging) || slot.region.as_ref() != source {
+            let is = format!("it is {:?} at entry {}, {:?}", slot.region, slot.index, slot.merging);
+            return Err(lost_source_error(id, store, &is));
+        }
+        Ok((slot, work.batch))
+    }
+}
+
+/// Returns the fatal error for a merge source that cannot be caught up from local data.
+fn lost_source_error(source: RegionId, store: StoreId, what: &str) -> EngineError {
+    corrupt(
+        &format!("the state of {source}"),
+        &format!(
+            "it is merged into its neighbour, and {what}; {store} has lost data: replace the store"
+        ),
+    )
+}
+
+fn next_version(region: &Region) -> Epoch {
+    Epoch { version: region.epoch.version + 1, ..region.epoch }
+}
+
+fn check_conf(region: &Arc<Region>, conf_ver: u64) -> Result<(), RegionError> {
+    if conf_ver == region.epoch.conf_ver {
+        return Ok(());
+    }
+    Err(RegionError::EpochNotMatch { current: vec![Arc::clone(region)] })
+}

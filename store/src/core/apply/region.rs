@@ -1,0 +1,94 @@
+//! A region's apply state, which is ahead of the directory until its batch is written.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use quorate_consensus::engine::{Cf, WriteBatch};
+use quorate_proto::{LogIndex, Region, RegionId, Term};
+use quorate_wire::command::{ApplyState, RegionState};
+
+use crate::core::directory::{LocalRegion, PendingMerge};
+use crate::core::journal::RegionJournal;
+use crate::core::keys;
+use crate::core::snapshot::replicated_state;
+
+/// The apply state of an initialized region.
+pub(in crate::core) struct AppliedRegion {
+    pub(in crate::core) local: Arc<LocalRegion>,
+    /// The region's metadata. Ahead of the directory's until the batch that changes it is written.
+    pub(in crate::core) region: Arc<Region>,
+    /// The merge that the region is frozen for, if any. Also ahead of the directory.
+    pub(in crate::core) merging: Option<PendingMerge>,
+    /// Regions merged into this one, directly or transitively, oldest first.
+    pub(in crate::core) merged_regions: Vec<RegionId>,
+    pub(in crate::core) index: LogIndex,
+    pub(in crate::core) term: Term,
+    /// The region's clock: the greatest time of any applied command.
+    pub(in crate::core) time_ms: u64,
+    /// The safe point: older MVCC versions may have been collected.
+    pub(in crate::core) safe_point: u64,
+    pub(in crate::core) journal: RegionJournal,
+    /// The engine key of its [`ApplyState`].
+    key: Bytes,
+}
+
+impl AppliedRegion {
+    pub(in crate::core) fn new(
+        local: Arc<LocalRegion>,
+        region: Arc<Region>,
+        (merging, merged_regions): (Option<PendingMerge>, Vec<RegionId>),
+        applied: &ApplyState,
+    ) -> Self {
+        let key = keys::apply_state(region.id);
+        let (index, term) = (LogIndex(applied.index), Term(applied.term));
+        let &ApplyState { time_ms, safe_point, .. } = applied;
+        local.raise_safe_point(safe_point);
+        let mut journal = RegionJournal::new(&region.range, applied.raw.clone());
+        local.raw().publish(time_ms, &mut journal);
+        Self {
+            local,
+            region,
+            merging,
+            merged_regions,
+            index,
+            term,
+            time_ms,
+            safe_point,
+            journal,
+            key,
+        }
+    }
+    pub(in crate::core) fn apply_state(&self) -> ApplyState {
+        let &Self { index, term, time_ms, safe_point, .. } = self;
+        ApplyState { index: index.0, term: term.0, time_ms, safe_point, raw: self.journal.state() }
+    }
+    /// Raises the safe point. Readers see the new value before any version is deleted.
+    pub(in crate::core) fn raise_safe_point(&mut self, to: u64) {
+        if to > self.safe_point {
+            self.safe_point = to;
+            self.local.raise_safe_point(to);
+        }
+    }
+    /// Returns the region's state in its stored form.
+    pub(in crate::core) fn state(&self) -> RegionState {
+        replicated_state(&self.region, self.local.peer(), self.merging, &self.merged_regions)
+    }
+    /// Replaces the region's metadata. The epoch must increase.
+    pub(super) fn set_region(&mut self, after: Arc<Region>) {
+        let (before, peer) = (&self.region, self.local.peer());
+        assert!(before.id == after.id, "{peer} of {} becomes one of {}", before.id, after.id);
+        let is_not_newer =
+            after.epoch.is_stale_against(before.epoch) || after.epoch == before.epoch;
+        assert!(!is_not_newer, "{} goes from {:?} to {:?}", after.id, before.epoch, after.epoch);
+        self.region = after;
+    }
+    /// Publishes the clock and journal once everything applied is in the engine.
+    pub(super) fn on_written(&mut self) {
+        self.local.raw().publish(self.time_ms, &mut self.journal);
+    }
+
+    pub(super) fn save(&self, batch: &mut WriteBatch) {
+        let state = prost::Message::encode_to_vec(&self.apply_state());
+        batch.put(Cf::Meta, self.key.clone(), state);
+    }
+}

@@ -1,0 +1,92 @@
+//! Reports to placement about replicas that this store does not lead.
+//!
+//! A quiescent replica relies on liveness heartbeats from its leader's process. If it misses both
+//! its removal and the order to destroy it, those heartbeats continue as long as the two processes
+//! share any other group, and the replica would never be removed. So the store reports all its
+//! replicas, a few per report, and placement orders the removal of those that a newer configuration
+//! excludes.
+//!
+//! If placement does not know a region, its replicas report what they know. Either the region lost
+//! its leader right after a split, and placement adds it; or the region no longer exists and the
+//! replica missed its removal, which placement sees from the last configuration that it recorded.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_consensus::time::Instant;
+use quorate_proto::wire::placement::{HostedReplica, RegionReport};
+
+use super::directory::LocalRegion;
+use super::peers::known_conf_ver;
+
+/// Time to cycle through all replicas. The first cycle on a new stream runs at full speed.
+const CYCLE_DURATION: Duration = Duration::from_secs(45 * 60);
+/// Maximum number of replicas per report.
+const MAX_PER_REPORT: usize = 256;
+
+/// A cursor that cycles through the replicas in key order.
+#[derive(Debug, Default)]
+pub(super) struct ReplicaCycle {
+    /// Start key of the last reported replica, or `None` at the start of a cycle.
+    after: Option<Bytes>,
+    /// Whether the first cycle is complete.
+    completed_once: bool,
+    last: Option<Instant>,
+}
+
+impl ReplicaCycle {
+    /// Returns the replicas to report next. `all` holds the initialized regions in key order.
+    pub(super) fn next(&mut self, all: &[Arc<LocalRegion>], now: Instant) -> Vec<HostedReplica> {
+        let since = self.last.replace(now).map_or(Duration::ZERO, |last| now.since(last));
+        let share = (all.len() as u128 * since.as_millis()).div_ceil(CYCLE_DURATION.as_millis());
+        let max = if self.completed_once {
+            share.min(MAX_PER_REPORT as u128) as usize
+        } else {
+            MAX_PER_REPORT
+        };
+        let from = match &self.after {
+            Some(after) => all.partition_point(|local| start_key(local) <= *after),
+            None => 0,
+        };
+        let mut replicas = Vec::new();
+        for local in &all[from..] {
+            if replicas.len() >= max {
+                return replicas;
+            }
+            replicas.extend(hosted(local));
+            self.after = Some(start_key(local));
+        }
+        (self.after, self.completed_once) = (None, true);
+        replicas
+    }
+}
+
+fn start_key(local: &LocalRegion) -> Bytes {
+    local.state().region().map(|region| region.range.start.clone()).unwrap_or_default()
+}
+
+fn hosted(local: &LocalRegion) -> Option<HostedReplica> {
+    let conf_ver = known_conf_ver(local).filter(|_| !local.view().is_leader())?;
+    Some(HostedReplica { region_id: local.id().0, peer_id: local.peer().0, conf_ver })
+}
+
+/// Returns the report of a replica that has lost contact with its leader, or `None` otherwise.
+pub fn leaderless_replica(local: &LocalRegion) -> Option<HostedReplica> {
+    local.view().unresponsive_since()?;
+    hosted(local)
+}
+
+/// Returns the report of a region that placement may not know. Returns `None` if the replica
+/// leads, is in contact with its leader, or has no data.
+pub fn leaderless_region(local: &LocalRegion) -> Option<RegionReport> {
+    local.view().unresponsive_since()?;
+    let region = local.region()?;
+    let stats = local.stats();
+    Some(RegionReport {
+        region: Some(region.as_ref().into()),
+        approximate_bytes: stats.bytes(),
+        approximate_keys: stats.keys(),
+        ..RegionReport::default()
+    })
+}

@@ -1,0 +1,132 @@
+//! Latches: short in-memory locks that serialize commands on the same keys.
+//!
+//! A command's writes are applied some time after it has read its keys, and until then no other
+//! command may evaluate those keys. So commands queue in arrival order: each gets its latches once
+//! all earlier commands on any of its keys, or on an overlapping range, are done. Latches are FIFO
+//! and deadlock-free.
+//!
+//! There is one instance per region and term. It is dropped with all its entries if leadership is
+//! lost or the region is split, merged or replaced.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quorate_proto::KeyRange;
+
+use super::key::Key;
+
+/// Identifies a request in the latch queue.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Ticket(u64);
+
+/// The latch queue of a region. It grows with the number of requests, which the owner must bound.
+#[derive(Debug, Default)]
+pub struct Latches {
+    next: u64,
+    requests: BTreeMap<Ticket, LatchRequest>,
+    /// For each key, the last request that queued for it individually.
+    last: BTreeMap<Key, Ticket>,
+    /// The requests that queued for a range. There are few, and each key is checked against all.
+    ranged: BTreeSet<Ticket>,
+}
+
+#[derive(Debug)]
+struct LatchRequest {
+    keys: Vec<Key>,
+    range: Option<KeyRange>,
+    /// The number of earlier requests that it waits for.
+    waits_for: usize,
+    /// The later requests that wait for it.
+    successors: Vec<Ticket>,
+}
+
+impl Latches {
+    /// Queues a request for `keys`. Returns its ticket and whether it holds the latches already.
+    pub fn acquire(&mut self, keys: Vec<Key>) -> (Ticket, bool) {
+        let mut before = BTreeSet::new();
+        for key in &keys {
+            before.extend(self.last.get(key));
+            let around = |range: &KeyRange| range.contains(key.encoded());
+            before.extend(self.ranges().filter(|(_, range)| around(range)).map(|(at, _)| at));
+        }
+        let ticket = self.queue(before, keys, None);
+        let keys = &self.requests[&ticket.0].keys;
+        self.last.extend(keys.iter().map(|key| (key.clone(), ticket.0)));
+        ticket
+    }
+
+    /// Queues a request for a memcomparable range, like [`Self::acquire`].
+    pub fn acquire_range(&mut self, range: KeyRange) -> (Ticket, bool) {
+        let inside = self.last.iter().filter(|(key, _)| range.contains(key.encoded()));
+        let mut before: BTreeSet<Ticket> = inside.map(|(_, ticket)| *ticket).collect();
+        before.extend(self.ranges().filter(|(_, other)| other.overlaps(&range)).map(|(at, _)| at));
+        self.queue(before, Vec::new(), Some(range))
+    }
+
+    /// Releases a request's latches once its writes are applied or never will be. Returns the
+    /// requests that now hold theirs, oldest first.
+    ///
+    /// # Panics
+    /// Panics if the request does not hold its latches. A cancelled one must stay queued until it
+    /// does.
+    pub fn release(&mut self, ticket: Ticket) -> Vec<Ticket> {
+        let request = self.requests.remove(&ticket).expect("a ticket is used once");
+        assert!(request.waits_for == 0, "only a holder may release latches");
+        self.ranged.remove(&ticket);
+        for key in &request.keys {
+            if self.last.get(key) == Some(&ticket) {
+                self.last.remove(key);
+            }
+        }
+        let mut ready = Vec::new();
+        for next in request.successors {
+            let request = self.requests.get_mut(&next).expect("a waiting request stays queued");
+            request.waits_for -= 1;
+            if request.waits_for == 0 {
+                ready.push(next);
+            }
+        }
+        assert!(!self.is_empty() || self.last.is_empty(), "a latch outlives its request");
+        ready
+    }
+
+    /// Returns the keys and the range, if any, that a request has queued for.
+    pub fn scope(&self, ticket: Ticket) -> (&[Key], Option<&KeyRange>) {
+        let request = self.requests.get(&ticket);
+        request.map_or((&[], None), |request| (&request.keys, request.range.as_ref()))
+    }
+
+    /// Returns the number of requests that hold or wait for latches.
+    pub fn len(&self) -> usize {
+        self.requests.len()
+    }
+
+    /// Returns true if no request holds or waits for latches.
+    pub fn is_empty(&self) -> bool {
+        self.requests.is_empty()
+    }
+
+    fn ranges(&self) -> impl Iterator<Item = (Ticket, &KeyRange)> {
+        self.ranged
+            .iter()
+            .filter_map(|ticket| Some((*ticket, self.requests[ticket].range.as_ref()?)))
+    }
+
+    fn queue(
+        &mut self,
+        before: BTreeSet<Ticket>,
+        keys: Vec<Key>,
+        range: Option<KeyRange>,
+    ) -> (Ticket, bool) {
+        let ticket = Ticket(self.next);
+        self.next += 1;
+        for other in &before {
+            let request = self.requests.get_mut(other).expect("a predecessor is still queued");
+            request.successors.push(ticket);
+        }
+        self.ranged.extend(range.is_some().then_some(ticket));
+        let waits_for = before.len();
+        self.requests
+            .insert(ticket, LatchRequest { keys, range, waits_for, successors: Vec::new() });
+        (ticket, waits_for == 0)
+    }
+}

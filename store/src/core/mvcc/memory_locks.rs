@@ -1,0 +1,112 @@
+//! Memory locks: the keys of 1PC and async-commit prewrites that are not applied yet.
+//!
+//! Such a prewrite publishes its keys here before it fetches its timestamp, and a reader checks
+//! here before it reads the engine. So a reader with a later timestamp finds either the memory lock
+//! or the prewrite's result in the engine. If it finds the memory lock, it waits until the write is
+//! applied.
+//!
+//! There is one instance per region and term, shared with readers.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use quorate_proto::{KeyRange, Tso};
+
+use super::key::Key;
+use super::prewrite::PendingPrewrite;
+use super::read::ReadAt;
+
+/// Identifies one prewrite's memory locks. Ids increase in order of publication.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct MemoryLockId(u64);
+
+/// The memory locks of a region.
+#[derive(Debug, Default)]
+pub struct MemoryLocks {
+    next: u64,
+    /// A timestamp fetched after the given publication, and so above all reads under earlier
+    /// leaders.
+    floor: Option<(MemoryLockId, Tso)>,
+    /// The next publication id at the time of the last read at [`Tso::MAX`].
+    newest_read: AtomicU64,
+    keys: BTreeMap<Key, MemoryLockId>,
+    published: BTreeMap<MemoryLockId, PublishedKeys>,
+}
+
+#[derive(Debug)]
+struct PublishedKeys {
+    keys: BTreeSet<Key>,
+    /// A lower bound of the commit timestamp: just after the start until the real one is known.
+    commit_ts: Tso,
+}
+
+impl MemoryLocks {
+    /// Makes a prewrite's keys visible to readers. Fetch its timestamp only afterwards.
+    pub fn publish(&mut self, prewrite: &PendingPrewrite) -> MemoryLockId {
+        let publication = MemoryLockId(self.next);
+        self.next += 1;
+        // A client may name a key twice.
+        let keys: BTreeSet<Key> = prewrite.keys().cloned().collect();
+        for key in &keys {
+            let before = self.keys.insert(key.clone(), publication);
+            assert!(before.is_none(), "a key is published only under its latch");
+        }
+        let commit_ts = prewrite.start_ts().next();
+        self.published.insert(publication, PublishedKeys { keys, commit_ts });
+        publication
+    }
+
+    /// Sets the commit timestamp, so that reads below it no longer wait.
+    pub fn set_commit_ts(&mut self, publication: MemoryLockId, commit_ts: Tso) {
+        if let Some(published) = self.published.get_mut(&publication) {
+            assert!(commit_ts >= published.commit_ts, "commit_ts is below its lower bound");
+            published.commit_ts = commit_ts;
+            // Keep the lower one: a client may have pushed the previous timestamp far ahead.
+            if self.floor().is_none_or(|floor| commit_ts < floor) {
+                self.floor = Some((publication, commit_ts));
+            }
+        }
+    }
+
+    /// Records a read at [`Tso::MAX`], which is equivalent to a read at a fresh timestamp.
+    pub(in crate::core) fn note_newest_read(&self) {
+        self.newest_read.store(self.next, Ordering::Relaxed);
+    }
+
+    /// Returns a timestamp above all reads whose timestamps are not recorded, if one is known:
+    /// reads under earlier leaders and reads at [`Tso::MAX`].
+    pub(in crate::core) fn floor(&self) -> Option<Tso> {
+        let newest_read = MemoryLockId(self.newest_read.load(Ordering::Relaxed));
+        self.floor.filter(|(publication, _)| *publication >= newest_read).map(|(_, at)| at)
+    }
+
+    /// Removes a prewrite's memory locks once it is applied or never will be. Idempotent.
+    pub fn withdraw(&mut self, publication: MemoryLockId) {
+        let published = self.published.remove(&publication);
+        for key in published.iter().flat_map(|published| &published.keys) {
+            let owner = self.keys.remove(key);
+            assert_eq!(owner, Some(publication), "only its publisher may withdraw a key");
+        }
+    }
+
+    /// Returns true if there are no memory locks.
+    pub fn is_empty(&self) -> bool {
+        self.keys.is_empty()
+    }
+
+    /// Returns true if a read of these keys must wait.
+    pub fn blocks_keys<'a>(&self, at: &ReadAt, keys: impl IntoIterator<Item = &'a Key>) -> bool {
+        keys.into_iter().filter_map(|key| self.keys.get(key)).any(|id| self.blocks(at, id))
+    }
+
+    /// Returns true if a read of this memcomparable range must wait.
+    pub fn blocks_range(&self, at: &ReadAt, range: &KeyRange) -> bool {
+        self.keys.iter().any(|(key, id)| range.contains(key.encoded()) && self.blocks(at, id))
+    }
+
+    fn blocks(&self, at: &ReadAt, publication: &MemoryLockId) -> bool {
+        !at.ignores_locks
+            && self.published[publication].commit_ts <= at.ts
+            && publication < at.memory_lock_cutoff.get_or_init(|| MemoryLockId(self.next))
+    }
+}

@@ -1,0 +1,342 @@
+//! Prewrite: the first phase of 2PC, or the whole commit for 1PC and async commit.
+//!
+//! A 2PC prewrite writes its locks immediately. 1PC and async commit (which commits as soon as all
+//! locks exist) need a timestamp above every timestamp at which their keys may have been read. They
+//! fetch a fresh one from placement **after** publishing the keys as [`MemoryLocks`]: a later read
+//! finds those locks, and an earlier one correctly reads the old value. A new leader therefore
+//! needs no read history. A client can save that round trip by offering its own timestamp
+//! ([`PendingPrewrite::offered`]), which is used if it is above all reads of the keys.
+//!
+//! All keys are checked before anything is decided, so that the whole request uses a commit mode
+//! that is possible for each of its keys.
+//!
+//! [`MemoryLocks`]: super::MemoryLocks
+
+use bytes::Bytes;
+use quorate_consensus::engine::WriteBatch;
+use quorate_proto::Tso;
+
+use super::changes::{TxnEffect, commit_one_phase, put_lock, remove_lock};
+use super::error::{Assertion, LockInfo, MvccError, TxnFailure};
+use super::key::Key;
+use super::prewrite_check::{KeyCheckResult, KeyClaim, check};
+use super::record::{Lock, LockKind};
+use super::view::MvccReader;
+
+/// Bytes of conflicting locks after which a prewrite reports no more. The client resolves those and
+/// retries, and then learns of the others.
+const REPORTED_LOCK_BYTES: usize = 1 << 20;
+
+/// The operation of a mutation.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum MutationKind {
+    /// Set its value.
+    Put(Bytes),
+    /// Set its value; the key must not exist.
+    Insert(Bytes),
+    /// Delete it.
+    Delete,
+    /// Lock the key without changing it.
+    Lock,
+    /// Only check that the key does not exist.
+    CheckNotExists,
+}
+
+/// How a pessimistic transaction treated a key before its prewrite.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum PessimisticAction {
+    /// The key was not locked, and is protected by another key's lock.
+    #[default]
+    Skip,
+    /// The key has a pessimistic lock.
+    Locked,
+    /// The key was not locked, so check for conflicts now.
+    CheckConstraints,
+}
+
+/// One key of a prewrite.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Mutation {
+    /// The user key.
+    pub key: Bytes,
+    /// The operation.
+    pub kind: MutationKind,
+    /// The client's assertion about the key.
+    pub assertion: Assertion,
+    /// How a pessimistic transaction treated the key before.
+    pub pessimistic: PessimisticAction,
+    /// The `for_update_ts` that the key's pessimistic lock must have; otherwise it counts as lost.
+    pub expected_for_update_ts: Option<Tso>,
+}
+
+/// How strictly assertions are checked.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum AssertionLevel {
+    /// Never.
+    #[default]
+    Off,
+    /// Only if the key's write records are read anyway.
+    Fast,
+    /// Always.
+    Strict,
+}
+
+/// The commit protocol that a transaction requests.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum CommitMode {
+    /// 2PC: the transaction commits when its primary is committed.
+    TwoPhase,
+    /// Async commit: the transaction commits as soon as all its locks exist.
+    Async {
+        /// The user keys of all secondary locks.
+        secondaries: Vec<Bytes>,
+        /// Fall back to 2PC if the commit timestamp would be higher. Zero means no bound.
+        max_commit_ts: Tso,
+    },
+    /// 1PC: this request has all the transaction's keys and commits them directly.
+    OnePhase {
+        /// Fall back to 2PC if the commit timestamp would be higher. Zero means no bound.
+        max_commit_ts: Tso,
+    },
+}
+
+/// A request to prewrite.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Prewrite {
+    /// The transaction's start timestamp.
+    pub start_ts: Tso,
+    /// The transaction's primary key.
+    pub primary: Bytes,
+    /// See [`Lock::ttl_ms`].
+    pub ttl_ms: u64,
+    /// See [`Lock::txn_size`].
+    pub txn_size: u64,
+    /// See [`Lock::min_commit_ts`].
+    pub min_commit_ts: Tso,
+    /// Set if the transaction is pessimistic.
+    pub for_update_ts: Option<Tso>,
+    /// The mutations.
+    pub mutations: Vec<Mutation>,
+    /// The requested commit protocol.
+    pub mode: CommitMode,
+    /// How strictly assertions are checked.
+    pub assertion_level: AssertionLevel,
+    /// Whether the client has sent this request before.
+    pub is_retry: bool,
+}
+
+/// The outcome of a prewrite.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum PrewriteOutcome {
+    /// Other transactions hold locks on some keys. Nothing was written.
+    Locked(Vec<LockInfo>),
+    /// All keys are locked for 2PC.
+    TwoPhase,
+    /// All keys are locked for async commit, with this `min_commit_ts`.
+    Async(Tso),
+    /// The transaction is committed at this timestamp.
+    Committed(Tso),
+}
+
+/// The next step of an evaluated prewrite.
+#[derive(Clone, Debug)]
+pub enum PrewriteStep {
+    /// Replicate the writes.
+    Ready(TxnEffect<PrewriteOutcome>),
+    /// Publish the keys as memory locks, fetch a fresh timestamp and call [`PendingPrewrite::at`].
+    NeedsTimestamp(PendingPrewrite),
+}
+
+/// A 1PC or async-commit prewrite that has passed its checks and needs a timestamp.
+#[derive(Clone, Debug)]
+pub struct PendingPrewrite {
+    request: Prewrite,
+    claims: Vec<KeyClaim>,
+    /// The highest `min_commit_ts` of the locks from earlier attempts of this request.
+    floor: Tso,
+}
+
+/// Checks all keys of a prewrite and returns its next step. The caller must hold their latches
+/// until the result is applied or abandoned.
+///
+/// # Errors
+/// The first error that fails the transaction permanently. Nothing is written.
+pub fn prewrite(view: &MvccReader<'_>, request: Prewrite) -> Result<PrewriteStep, TxnFailure> {
+    let too_old = view.check_start(request.start_ts);
+    let (mut claims, mut locked, mut assertion) = (Vec::new(), Vec::new(), None);
+    let mut locked_bytes = 0;
+    // Track the locks of earlier attempts: their highest `min_commit_ts`, and whether all are
+    // async.
+    let (mut floor, mut repeated, mut all_async) = (Tso::ZERO, false, true);
+    for mutation in &request.mutations {
+        let checked = check(view, &request, mutation);
+        // A retry gets the original response however old it is, or its client would roll back locks
+        // that others are committing. Any other result may depend on a record that GC removed.
+        if !matches!(
+            checked,
+            Ok(KeyCheckResult::Repeated(_) | KeyCheckResult::Committed(_))
+                | Err(TxnFailure::Engine(_))
+        ) {
+            too_old.clone()?;
+        }
+        match checked? {
+            KeyCheckResult::Free(claim) => claims.push(claim),
+            KeyCheckResult::CheckedOnly => {}
+            KeyCheckResult::Repeated(lock) => {
+                repeated = true;
+                all_async &= lock.async_commit.is_some();
+                floor = floor.max(lock.min_commit_ts);
+            }
+            KeyCheckResult::Locked(lock) if locked_bytes < REPORTED_LOCK_BYTES => {
+                locked_bytes += lock.wire_bytes();
+                locked.push(lock);
+            }
+            KeyCheckResult::Locked(_) => {}
+            KeyCheckResult::AssertionFailed(error) => assertion = assertion.or(Some(error)),
+            KeyCheckResult::Committed(commit_ts) => {
+                return Ok(PrewriteStep::Ready(TxnEffect::none(repeated_outcome(
+                    &request.mode,
+                    commit_ts,
+                ))));
+            }
+        }
+    }
+    if !locked.is_empty() {
+        return Ok(PrewriteStep::Ready(TxnEffect::none(PrewriteOutcome::Locked(locked))));
+    }
+    if let Some(error) = assertion {
+        return Err(error.into());
+    }
+    let two_phases = match request.mode {
+        CommitMode::TwoPhase => true,
+        // An earlier attempt fell back to 2PC, so the primary decides the outcome.
+        CommitMode::Async { .. } => repeated && !all_async,
+        CommitMode::OnePhase { .. } if repeated && all_async => {
+            let reason = "the transaction was prewritten for async commit: it cannot commit \
+                          in one phase any more";
+            return Err(MvccError::Invalid(reason).into());
+        }
+        CommitMode::OnePhase { .. } => repeated,
+    };
+    let pending = PendingPrewrite { request, claims, floor };
+    if two_phases {
+        return Ok(PrewriteStep::Ready(pending.lock(None)));
+    }
+    if !pending.claims.is_empty() {
+        return Ok(PrewriteStep::NeedsTimestamp(pending));
+    }
+    // Nothing is written. The response must match the existing locks exactly, so that a client that
+    // resolves the transaction computes the same commit timestamp.
+    let at = if repeated { floor } else { pending.min_commit_ts() };
+    Ok(PrewriteStep::Ready(TxnEffect::none(repeated_outcome(&pending.request.mode, at))))
+}
+
+/// Returns the outcome of a prewrite that has nothing left to write.
+fn repeated_outcome(mode: &CommitMode, commit_ts: Tso) -> PrewriteOutcome {
+    match mode {
+        CommitMode::TwoPhase => PrewriteOutcome::TwoPhase,
+        CommitMode::Async { .. } => PrewriteOutcome::Async(commit_ts),
+        CommitMode::OnePhase { .. } => PrewriteOutcome::Committed(commit_ts),
+    }
+}
+
+impl PendingPrewrite {
+    /// Returns the transaction's start timestamp.
+    pub fn start_ts(&self) -> Tso {
+        self.request.start_ts
+    }
+
+    /// Returns the keys to publish as memory locks before the timestamp is fetched.
+    pub fn keys(&self) -> impl Iterator<Item = &Key> {
+        self.claims.iter().filter(|claim| claim.kind != LockKind::Lock).map(|claim| &claim.key)
+    }
+
+    /// Returns the user keys of the request.
+    pub(in crate::core) fn user_keys(&self) -> impl Iterator<Item = &[u8]> {
+        self.request.mutations.iter().map(|mutation| &mutation.key[..])
+    }
+
+    /// Returns the commit timestamp that the client offers, as the SDK does. Only an optimistic
+    /// transaction can offer one, because all commits of its keys are then known to be earlier. The
+    /// Go client, recognized by its `max_commit_ts`, sends one that placement may still allocate.
+    pub(in crate::core) fn offered(&self) -> Option<Tso> {
+        let Prewrite { start_ts, min_commit_ts, for_update_ts, mode, .. } = &self.request;
+        let is_plain = *mode == CommitMode::OnePhase { max_commit_ts: Tso::ZERO };
+        (is_plain && for_update_ts.is_none() && *min_commit_ts > start_ts.next())
+            .then_some(*min_commit_ts)
+    }
+
+    /// Returns the lowest commit timestamp that the request and its locks allow.
+    fn min_commit_ts(&self) -> Tso {
+        let request = &self.request;
+        let after = request.start_ts.max(request.for_update_ts.unwrap_or_default()).next();
+        let claimed = self.claims.iter().map(|claim| claim.min_commit_ts).max();
+        after.max(request.min_commit_ts).max(self.floor).max(claimed.unwrap_or_default())
+    }
+
+    /// Completes the prewrite with a timestamp above all reads that missed its memory locks, such
+    /// as one fetched from placement after they were published.
+    pub fn at(self, fresh: Tso) -> TxnEffect<PrewriteOutcome> {
+        let commit_ts = self.min_commit_ts().max(fresh);
+        let in_time = |max: Tso| max.is_zero() || commit_ts <= max;
+        match self.request.mode {
+            CommitMode::Async { max_commit_ts, .. } if in_time(max_commit_ts) => {
+                self.lock(Some(commit_ts))
+            }
+            CommitMode::OnePhase { max_commit_ts } if in_time(max_commit_ts) => {
+                self.commit(commit_ts)
+            }
+            CommitMode::TwoPhase | CommitMode::Async { .. } | CommitMode::OnePhase { .. } => {
+                self.lock(None)
+            }
+        }
+    }
+
+    /// Locks all keys: for async commit if `async_ts` is set, and otherwise for 2PC.
+    fn lock(self, async_ts: Option<Tso>) -> TxnEffect<PrewriteOutcome> {
+        let request = self.request;
+        let mut writes = WriteBatch::with_capacity(self.claims.len());
+        for claim in self.claims {
+            let min_commit_ts_floor = claim.min_commit_ts.max(self.floor);
+            assert!(
+                async_ts.is_none_or(|at| at >= min_commit_ts_floor),
+                "min_commit_ts must not decrease"
+            );
+            let async_commit = async_ts.map(|_| match &request.mode {
+                CommitMode::Async { secondaries, .. } if claim.is_primary => secondaries.clone(),
+                CommitMode::Async { .. } | CommitMode::TwoPhase | CommitMode::OnePhase { .. } => {
+                    Vec::new()
+                }
+            });
+            let lock = Lock {
+                kind: claim.kind,
+                primary: request.primary.clone(),
+                start_ts: request.start_ts,
+                ttl_ms: claim.ttl_ms,
+                for_update_ts: claim.for_update_ts,
+                min_commit_ts: async_ts.unwrap_or(claim.min_commit_ts),
+                txn_size: request.txn_size,
+                value: None,
+                async_commit,
+            };
+            put_lock(&mut writes, &claim.key, lock, claim.value);
+        }
+        let output = async_ts.map_or(PrewriteOutcome::TwoPhase, PrewriteOutcome::Async);
+        TxnEffect { writes, output }
+    }
+
+    fn commit(self, commit_ts: Tso) -> TxnEffect<PrewriteOutcome> {
+        assert!(commit_ts > self.request.start_ts, "commit_ts must be above start_ts");
+        assert!(self.floor.is_zero(), "1PC would leave an earlier attempt's locks behind");
+        let at = (self.request.start_ts, commit_ts);
+        let mut writes = WriteBatch::with_capacity(self.claims.len());
+        for claim in self.claims {
+            assert!(commit_ts >= claim.min_commit_ts, "commit_ts must be at least min_commit_ts");
+            commit_one_phase(&mut writes, &claim.key, at, claim.kind, claim.value);
+            if claim.is_held {
+                remove_lock(&mut writes, &claim.key);
+            }
+        }
+        TxnEffect { writes, output: PrewriteOutcome::Committed(commit_ts) }
+    }
+}

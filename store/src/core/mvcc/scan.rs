@@ -1,0 +1,312 @@
+//! Reads of a range at a timestamp.
+//!
+//! Clients take fewer rows than requested to mean that the region has no more. So a scan continues
+//! until it reaches its limit, a locked key counts as a row, and an oversized result is rejected as
+//! a whole.
+
+use std::collections::BTreeSet;
+use std::ops::ControlFlow;
+
+use bytes::Bytes;
+use quorate_consensus::engine::{Cf, Direction, EngineError};
+use quorate_proto::limits::PAIR_OVERHEAD;
+use quorate_proto::{KeyRange, Tso};
+
+use super::error::{LockInfo, TxnFailure};
+use super::key::{Key, key_of};
+use super::locks::find_locks;
+use super::rc_check_ts;
+use super::read::{FoundValue, LockEffect, ReadAt, Row, read_from_lock};
+use super::record::{Lock, WriteKind, WriteRecord};
+use super::view::{MvccReader, ValueLocation, Version, parse_write};
+
+/// Number of versions of one key after which a scan uses a point lookup and seeks past the key.
+const SEEK_THRESHOLD: usize = 16;
+/// Rows fetched per page. Clients send limits of billions, and a row can take 10 KiB of memory.
+const PAGE_ROWS: usize = 256;
+
+/// The parameters of a transactional scan.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TxnScan {
+    /// The memcomparable range, within the region: see [`encoded_range`].
+    ///
+    /// [`encoded_range`]: super::encoded_range
+    pub range: KeyRange,
+    /// Whether to scan in descending key order.
+    pub reverse: bool,
+    /// Maximum number of rows.
+    pub limit: usize,
+    /// Maximum encoded size of the rows, in bytes.
+    pub max_bytes: usize,
+    /// Whether to omit the values.
+    pub key_only: bool,
+    /// Returns only rows 1, 1 + step, 1 + 2 × step and so on, and all locked keys; 0 is like 1.
+    pub sample_step: usize,
+}
+
+/// Returns the first rows of a range, or `None` if they exceed `max_bytes`.
+///
+/// # Errors
+/// As [`get`], except that locks are returned as rows.
+///
+/// [`get`]: super::get
+pub fn scan(
+    view: &MvccReader<'_>,
+    at: &ReadAt,
+    scan: &TxnScan,
+) -> Result<Option<Vec<Row>>, TxnFailure> {
+    let (mut rows, mut bytes) = (Vec::new(), 0);
+    let is_complete = visit_rows(view, at, scan, &mut |row| {
+        bytes += row_bytes(&row);
+        rows.push(row);
+        bytes <= scan.max_bytes
+    })?;
+    Ok(is_complete.then_some(rows))
+}
+
+/// Returns an upper bound on the encoded size of a row.
+pub fn row_bytes((key, row): &Row) -> usize {
+    let content = row.as_ref().map_or_else(LockInfo::wire_bytes, |found| found.value.len());
+    PAIR_OVERHEAD + key.len() + content
+}
+
+/// Passes the rows of [`scan()`] to `visit`, whatever their total size. Returns false if `visit`
+/// has ended the scan by returning false.
+///
+/// # Errors
+/// As [`scan()`].
+pub fn visit_rows(
+    view: &MvccReader<'_>,
+    at: &ReadAt,
+    scan: &TxnScan,
+    visit: &mut dyn FnMut(Row) -> bool,
+) -> Result<bool, TxnFailure> {
+    at.check(view)?;
+    let mut rest = Some(scan.range.clone());
+    let (step, mut seen) = (scan.sample_step.max(1), 0);
+    let (mut rows, mut final_key) = (0, None);
+    while let Some(range) = rest.take()
+        && rows < scan.limit
+    {
+        let wanted = PAGE_ROWS.min((scan.limit - rows).saturating_mul(step));
+        let (page, last) = page(view, at, scan, &range, wanted)?;
+        for (key, raw) in page {
+            if rows == scan.limit {
+                break;
+            }
+            let is_skipped = seen % step != 0;
+            let Some(row) = read(view, scan.key_only || is_skipped, &key, raw)? else { continue };
+            seen += usize::from(row.is_ok());
+            if is_skipped && row.is_ok() {
+                continue;
+            }
+            rows += 1;
+            if !visit((key.user_key(), row)) {
+                return Ok(false);
+            }
+            final_key = Some(key);
+        }
+        rest = last.map(|last| beyond(&range, &last, scan.reverse));
+    }
+    match final_key {
+        _ if rows < scan.limit => rc_check_ts::check_range(view, at, &scan.range)?,
+        Some(key) => rc_check_ts::check_range(view, at, &up_to(&scan.range, &key, scan.reverse))?,
+        None => {}
+    }
+    Ok(true)
+}
+
+/// A row before its value is read.
+enum UnreadRow {
+    Version(Version),
+    /// A lock whose transaction is known to be committed.
+    CommittedLock(Lock),
+    Blocked(Lock),
+}
+
+/// Rows in scan order, and the last key covered if the page ends before the range does.
+type ScanPage = (Vec<(Key, UnreadRow)>, Option<Key>);
+
+fn page(
+    view: &MvccReader<'_>,
+    at: &ReadAt,
+    scan: &TxnScan,
+    range: &KeyRange,
+    wanted: usize,
+) -> Result<ScanPage, TxnFailure> {
+    let versions = versions(view, at.ts, range, scan.reverse, wanted)?;
+    let last = versions.last().filter(|_| versions.len() >= wanted).map(|(key, _)| key.clone());
+    let mut page: Vec<_> =
+        versions.into_iter().map(|(key, version)| (key, UnreadRow::Version(version))).collect();
+    if at.ignores_locks {
+        return Ok((page, last));
+    }
+    let covered = last.as_ref().map_or(range.clone(), |key| up_to(range, key, scan.reverse));
+    let matters = |key: &Key, lock: &Lock| at.check_lock(&key.user_key(), lock) != LockEffect::None;
+    let found = find_locks(view, &covered, scan.reverse, wanted, &matters)?;
+    if found.locks.is_empty() && found.last.is_none() {
+        return Ok((page, last));
+    }
+    let last = match found.last {
+        // The lock scan ended early, so shrink the page to the part that it covered.
+        Some(key) => {
+            let covered = up_to(range, &key, scan.reverse);
+            page.retain(|(key, _)| covered.contains(key.encoded()));
+            Some(key)
+        }
+        None => last,
+    };
+    let locked: BTreeSet<&Key> = found.locks.iter().map(|(key, _)| key).collect();
+    page.retain(|(key, _)| !locked.contains(key));
+    page.extend(found.locks.into_iter().map(|(key, lock)| {
+        let raw = match at.check_lock(&key.user_key(), &lock) {
+            LockEffect::Committed => UnreadRow::CommittedLock(lock),
+            LockEffect::None | LockEffect::Blocks => UnreadRow::Blocked(lock),
+        };
+        (key, raw)
+    }));
+    page.sort_by(|(left, _), (right, _)| left.cmp(right));
+    if scan.reverse {
+        page.reverse();
+    }
+    Ok((page, last))
+}
+
+/// Returns the part of a range up to and including `key`, in scan order.
+fn up_to(range: &KeyRange, key: &Key, reverse: bool) -> KeyRange {
+    match reverse {
+        false => KeyRange::new(range.start.clone(), key.versions_end()),
+        true => KeyRange::new(key.encoded().clone(), range.end.clone()),
+    }
+}
+
+/// Returns the part of a range after `key`, in scan order.
+fn beyond(range: &KeyRange, key: &Key, reverse: bool) -> KeyRange {
+    match reverse {
+        false => KeyRange::new(key.versions_end(), range.end.clone()),
+        true => KeyRange::new(range.start.clone(), key.encoded().clone()),
+    }
+}
+
+fn read(
+    view: &MvccReader<'_>,
+    key_only: bool,
+    key: &Key,
+    raw: UnreadRow,
+) -> Result<Option<Result<FoundValue, LockInfo>>, TxnFailure> {
+    let found = match raw {
+        UnreadRow::Blocked(lock) => {
+            return Ok(Some(Err(LockInfo { key: key.user_key(), lock: Box::new(lock) })));
+        }
+        UnreadRow::CommittedLock(lock) => read_from_lock(view, key, lock)?,
+        UnreadRow::Version(Version { commit_ts, .. }) if key_only => {
+            Some(FoundValue { value: Bytes::new(), commit_ts })
+        }
+        UnreadRow::Version(version) => {
+            let commit_ts = version.commit_ts;
+            Some(FoundValue { value: view.value(key, version)?, commit_ts })
+        }
+    };
+    Ok(found.map(|found| match key_only {
+        true => Ok(FoundValue { value: Bytes::new(), ..found }),
+        false => Ok(found),
+    }))
+}
+
+/// Returns the first keys of a range that have a value at `at`, with their versions.
+fn versions(
+    view: &MvccReader<'_>,
+    at: Tso,
+    range: &KeyRange,
+    reverse: bool,
+    limit: usize,
+) -> Result<Vec<(Key, Version)>, EngineError> {
+    let direction = if reverse { Direction::Reverse } else { Direction::Forward };
+    let (mut found, mut range) = (Vec::new(), range.clone());
+    loop {
+        let mut run =
+            VersionRun { at, reverse, limit, found: &mut found, key: None, seen: 0, value: None };
+        let (mut failed, mut needs_seek) = (None, false);
+        let visit = &mut |stored: &[u8], value: &[u8]| match run.visit(stored, value) {
+            Ok(ScanNext::More) => ControlFlow::Continue(()),
+            Ok(ScanNext::Enough) => ControlFlow::Break(()),
+            Ok(ScanNext::Seek) => {
+                needs_seek = true;
+                ControlFlow::Break(())
+            }
+            Err(error) => {
+                failed = Some(error);
+                ControlFlow::Break(())
+            }
+        };
+        view.reader.scan(Cf::Write, &range.start, &range.end, direction, visit)?;
+        failed.map_or(Ok(()), Err)?;
+        if !needs_seek {
+            run.end_key();
+            return Ok(found);
+        }
+        let Some(key) = run.key.take() else { return Ok(found) };
+        found.extend(view.version(&key, at)?.map(|version| (key.clone(), version)));
+        if found.len() == limit {
+            return Ok(found);
+        }
+        range = beyond(&range, &key, reverse);
+    }
+}
+
+/// One pass over write records, grouped by key: newest first, or oldest first in reverse.
+struct VersionRun<'a> {
+    at: Tso,
+    reverse: bool,
+    limit: usize,
+    found: &'a mut Vec<(Key, Version)>,
+    /// The current key; `seen` counts its records, and `value` is its visible version so far.
+    key: Option<Key>,
+    seen: usize,
+    value: Option<Option<Version>>,
+}
+
+enum ScanNext {
+    More,
+    Enough,
+    /// The key has too many versions to iterate over.
+    Seek,
+}
+
+impl VersionRun<'_> {
+    fn visit(&mut self, stored: &[u8], value: &[u8]) -> Result<ScanNext, EngineError> {
+        let is_same = self.key.as_ref().is_some_and(|key| key.owns_record(Cf::Write, stored));
+        if !is_same {
+            self.end_key();
+            if self.found.len() == self.limit {
+                return Ok(ScanNext::Enough);
+            }
+            self.key = Some(Key::parse(key_of(Cf::Write, stored))?);
+        }
+        self.seen += 1;
+        if self.seen > SEEK_THRESHOLD {
+            return Ok(ScanNext::Seek);
+        }
+        let (commit_ts, WriteRecord { start_ts, kind }) = parse_write(stored, value)?;
+        if commit_ts > self.at || (self.value.is_some() && !self.reverse) {
+            return Ok(ScanNext::More);
+        }
+        let value = match kind {
+            WriteKind::Lock => return Ok(ScanNext::More),
+            WriteKind::Delete => None,
+            WriteKind::Put(None) => Some(ValueLocation::Separate),
+            WriteKind::Put(Some(value)) => {
+                Some(ValueLocation::Inline(Bytes::copy_from_slice(value)))
+            }
+        };
+        self.value = Some(value.map(|value| Version { commit_ts, start_ts, value }));
+        Ok(ScanNext::More)
+    }
+
+    fn end_key(&mut self) {
+        self.seen = 0;
+        if let (Some(key), Some(Some(version))) = (self.key.take(), self.value.take()) {
+            self.found.push((key, version));
+        }
+    }
+}

@@ -1,0 +1,204 @@
+//! Transaction status checks, which resolve locks, and the heartbeats that keep locks alive.
+
+use bytes::Bytes;
+use quorate_consensus::engine::WriteBatch;
+use quorate_proto::Tso;
+use quorate_proto::limits::MAX_READ_BYTES;
+
+use super::changes::{TxnEffect, remove_lock, replace_lock, roll_back};
+use super::commit::roll_back_key;
+use super::error::{LockInfo, MvccError, TxnFailure};
+use super::key::Key;
+use super::record::Lock;
+use super::view::MvccReader;
+
+/// Extends the TTL of a transaction's primary lock to at least `ttl_ms`, and returns the new TTL.
+///
+/// # Errors
+/// [`MvccError::TxnNotFound`].
+pub fn heart_beat(
+    view: &MvccReader<'_>,
+    start_ts: Tso,
+    primary: &Bytes,
+    ttl_ms: u64,
+) -> Result<TxnEffect<u64>, TxnFailure> {
+    let key = Key::new(primary);
+    let lock = view.lock(&key)?.filter(|lock| lock.start_ts == start_ts);
+    let Some(mut lock) = lock else {
+        return Err(MvccError::TxnNotFound { start_ts, primary: primary.clone() }.into());
+    };
+    if lock.ttl_ms >= ttl_ms {
+        return Ok(TxnEffect::none(lock.ttl_ms));
+    }
+    lock.ttl_ms = ttl_ms;
+    let mut writes = WriteBatch::new();
+    replace_lock(&mut writes, &key, &lock);
+    Ok(TxnEffect { writes, output: ttl_ms })
+}
+
+/// A request for a transaction's status, sent to its primary.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CheckTxnStatus {
+    /// The primary key named by the transaction's lock.
+    pub primary: Bytes,
+    /// The transaction's start timestamp.
+    pub start_ts: Tso,
+    /// The caller's read timestamp: [`Tso::MAX`] for a read of the newest, zero if it is no reader.
+    pub caller_start_ts: Tso,
+    /// The current time by placement's clock.
+    pub current_ts: Tso,
+    /// Whether to write a rollback record if the transaction is not found.
+    pub rollback_if_not_exist: bool,
+    /// The transaction is known to have fallen back to 2PC, even if its primary lock is async.
+    pub force_sync_commit: bool,
+    /// The lock being resolved is pessimistic, so the transaction may still change its primary.
+    pub resolving_pessimistic_lock: bool,
+    /// Whether to verify that the key's lock names that key as the primary.
+    pub verify_is_primary: bool,
+}
+
+/// The status of a transaction.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum TxnStatus {
+    /// The transaction committed at this timestamp.
+    Committed(Tso),
+    /// The transaction was already rolled back.
+    RolledBack,
+    /// The lock had expired, so this check rolled the transaction back.
+    TtlExpired,
+    /// The transaction was not found, so this check rolled it back.
+    LockNotExistRolledBack,
+    /// The transaction is still running.
+    Alive {
+        /// The primary lock.
+        lock: LockInfo,
+        /// The transaction will commit after the caller's read, so the caller may ignore its locks.
+        min_commit_ts_pushed: bool,
+    },
+}
+
+/// Returns a transaction's status, and rolls it back if its lock has expired. An async commit is
+/// left unchanged, because [`check_secondary_locks`] determines its outcome.
+///
+/// The rollback is permanent even if the transaction had only pessimistic locks, which TiKV would
+/// let it acquire again. Some clients then release all its locks in a region, which would break the
+/// atomicity of anything prewritten in the meantime.
+///
+/// # Errors
+/// [`MvccError::TxnNotFound`], [`MvccError::PrimaryMismatch`].
+pub fn check_txn_status(
+    view: &MvccReader<'_>,
+    req: &CheckTxnStatus,
+) -> Result<TxnEffect<TxnStatus>, TxnFailure> {
+    let key = Key::new(&req.primary);
+    let Some(lock) = view.lock(&key)?.filter(|lock| lock.start_ts == req.start_ts) else {
+        return without_lock(view, req, &key, WriteBatch::new());
+    };
+    if req.verify_is_primary && lock.primary != req.primary {
+        if req.resolving_pessimistic_lock || !lock.is_pessimistic() {
+            let info = LockInfo { key: req.primary.clone(), lock: Box::new(lock) };
+            return Err(MvccError::PrimaryMismatch(info).into());
+        }
+        // The caller found a prewritten key, which fixes the primary. So this pessimistic lock is
+        // left over from before the primary was chosen.
+        let mut writes = WriteBatch::new();
+        remove_lock(&mut writes, &key);
+        return without_lock(view, req, &key, writes);
+    }
+    with_lock(req, &key, lock)
+}
+
+fn with_lock(
+    req: &CheckTxnStatus,
+    key: &Key,
+    mut lock: Lock,
+) -> Result<TxnEffect<TxnStatus>, TxnFailure> {
+    let alive = |lock: Lock, min_commit_ts_pushed| {
+        let lock = LockInfo { key: req.primary.clone(), lock: Box::new(lock) };
+        TxnStatus::Alive { lock, min_commit_ts_pushed }
+    };
+    if lock.async_commit.is_some() && !req.force_sync_commit {
+        return Ok(TxnEffect::none(alive(lock, false)));
+    }
+    let mut writes = WriteBatch::new();
+    if lock.is_expired(req.current_ts) {
+        roll_back(&mut writes, key, lock.start_ts, Some(&lock));
+        return Ok(TxnEffect { writes, output: TxnStatus::TtlExpired });
+    }
+    let caller = req.caller_start_ts;
+    // A zero `min_commit_ts` means that the client would not notice a push.
+    if !lock.min_commit_ts.is_zero() && !caller.is_max() && lock.min_commit_ts <= caller {
+        lock.min_commit_ts = caller.next();
+        replace_lock(&mut writes, key, &lock);
+    }
+    let pushed = caller.is_max() || (!caller.is_zero() && lock.min_commit_ts > caller);
+    Ok(TxnEffect { writes, output: alive(lock, pushed) })
+}
+
+/// Returns the status if the primary has no lock. `writes` are to be applied with any result.
+fn without_lock(
+    view: &MvccReader<'_>,
+    req: &CheckTxnStatus,
+    key: &Key,
+    mut writes: WriteBatch,
+) -> Result<TxnEffect<TxnStatus>, TxnFailure> {
+    let output = if let Some(commit_ts) = view.commits_since(key, req.start_ts)?.own {
+        TxnStatus::Committed(commit_ts)
+    } else if view.is_rolled_back(key, req.start_ts)? {
+        TxnStatus::RolledBack
+    } else if !req.rollback_if_not_exist {
+        let (start_ts, primary) = (req.start_ts, req.primary.clone());
+        return Err(MvccError::TxnNotFound { start_ts, primary }.into());
+    } else {
+        roll_back(&mut writes, key, req.start_ts, None);
+        TxnStatus::LockNotExistRolledBack
+    };
+    Ok(TxnEffect { writes, output })
+}
+
+/// The state of an async commit's secondary locks.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum SecondaryLocks {
+    /// All keys are locked.
+    Locked(Vec<LockInfo>),
+    /// The transaction is committed at this timestamp.
+    Committed(Tso),
+    /// A key was not locked and now has a rollback record.
+    RolledBack,
+}
+
+/// Checks whether a transaction has prewritten all these user keys. The first key without its lock
+/// decides: the transaction is rolled back there unless it has committed.
+///
+/// # Errors
+/// The engine failed.
+pub fn check_secondary_locks(
+    view: &MvccReader<'_>,
+    start_ts: Tso,
+    keys: &[Bytes],
+) -> Result<TxnEffect<SecondaryLocks>, TxnFailure> {
+    let (mut locks, mut bytes) = (Vec::new(), 0);
+    for user_key in keys {
+        let key = Key::new(user_key);
+        let lock = view.lock(&key)?.filter(|lock| lock.start_ts == start_ts);
+        match lock {
+            Some(lock) if !lock.is_pessimistic() => {
+                let lock = LockInfo { key: user_key.clone(), lock: Box::new(lock) };
+                bytes += lock.wire_bytes();
+                if bytes > MAX_READ_BYTES {
+                    let reason =
+                        "the locks are too large for one response: check fewer keys at once";
+                    return Err(MvccError::Invalid(reason).into());
+                }
+                locks.push(lock);
+            }
+            lock => {
+                let mut writes = WriteBatch::new();
+                let own = roll_back_key(view, &mut writes, &key, start_ts, lock.as_ref())?;
+                let output = own.map_or(SecondaryLocks::RolledBack, SecondaryLocks::Committed);
+                return Ok(TxnEffect { writes, output });
+            }
+        }
+    }
+    Ok(TxnEffect::none(SecondaryLocks::Locked(locks)))
+}

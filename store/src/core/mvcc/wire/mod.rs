@@ -1,0 +1,18 @@
+//! Converts the messages of TiKV's clients to MVCC requests, and results to their responses.
+//!
+//! This module upholds the conventions that those clients rely on beyond the protobuf schema;
+//! otherwise some crash or see an empty range. Engine errors never get here: they become region
+//! errors earlier.
+
+mod requests;
+mod responses;
+
+pub use self::requests::{
+    check_txn_keys, clip_to_region, parse_check_txn_status, parse_enum, parse_lock_ttl,
+    parse_outcomes, parse_pessimistic_lock, parse_prewrite, parse_scan, read_at, region_context,
+};
+pub use self::responses::{
+    batch_get_response, check_secondary_locks_response, check_txn_status_response,
+    cleanup_response, commit_response, get_response, heart_beat_response, key_error,
+    pessimistic_lock_response, prewrite_response, scan_lock_response, scan_response,
+};

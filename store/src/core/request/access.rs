@@ -1,0 +1,190 @@
+//! Authorization: the role that a request needs on every key it touches, in the client's key form.
+//!
+//! Resolving other transactions' locks is part of reading, and those transactions may extend beyond
+//! the reader's keys. A reader may therefore check the status of any transaction, in ways that keep
+//! it atomic, but can release locks only on keys that it may read.
+
+#[cfg(test)]
+#[path = "access_tests.rs"]
+mod tests;
+
+use bytes::Bytes;
+use quorate_proto::access::AccessRole::{self, Read, Write};
+use quorate_proto::access::{AccessDenial, Permissions, Requirement};
+use quorate_wire::kvrpcpb::{self, Context};
+use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+
+use super::keyspace::API_V2;
+use super::unsupported::unsupported_command;
+use super::{ClientRequest, RequestFailure, RequestKind, RequestResult, open_scans};
+use crate::core::RegionError;
+
+type AccessResult = Result<(), AccessDenial>;
+
+impl ClientRequest {
+    /// Authorizes a request against `permissions` and parses it like [`Self::parse`]. Calls `on_denied` on a
+    /// denial.
+    pub fn parse_for(
+        mut cmd: RequestCmd,
+        permissions: &Permissions,
+        on_denied: impl FnOnce(AccessDenial),
+    ) -> Option<(RequestKind, Result<Self, RequestFailure>)> {
+        if permissions.has(Write) {
+            return Self::parse(cmd);
+        }
+        let readable = open_scans::confine(&mut cmd, permissions);
+        let authorized = authorize(&mut cmd, permissions);
+        let (kind, mut request) = Self::parse(cmd)?;
+        match (authorized, &mut request) {
+            (Ok(()), Ok(Self::Transaction(task))) => task.release_only(permissions.readable()),
+            (Ok(()), Ok(Self::Read(read))) => read.extend_to(readable),
+            (Ok(()), _) => {}
+            (Err(AccessDenial::Pending), _) => {
+                request = Err(RegionError::Busy("waiting for the roles from placement").into());
+            }
+            // Deny in the response: a gRPC status would end the stream, and TiKV's clients retry
+            // it.
+            (Err(denial), _) => {
+                request = match request {
+                    // Region errors are only for callers with some role.
+                    Ok(Self::Read(read))
+                        if kind == RequestKind::Get
+                            && permissions.check(Requirement::Reader).is_ok() =>
+                    {
+                        read.refused_by_leader(denial.to_string())
+                    }
+                    _ => Err(RequestFailure::Invalid(denial.to_string())),
+                };
+                on_denied(denial);
+            }
+        }
+        Some((kind, request))
+    }
+}
+
+/// Returns the response for a request whose caller lost read access to some keys while it was
+/// running.
+///
+/// The result may contain data that was written after the revocation, so it is replaced by an error
+/// that clients retry. The retry is authorized again. A write keeps its result, which tells its
+/// outcome.
+pub(crate) fn after_revocation(kind: RequestKind, result: RequestResult) -> RequestResult {
+    // A pessimistic lock waits for other transactions and returns their values. Repeating it is
+    // safe.
+    match result.is_ok() && (kind.is_read() || kind == RequestKind::PessimisticLock) {
+        true => Err(RegionError::Busy("the caller's roles have changed").into()),
+        false => result,
+    }
+}
+
+/// Checks that a request is allowed. May modify the request to restrict it.
+pub(crate) fn authorize(cmd: &mut RequestCmd, permissions: &Permissions) -> AccessResult {
+    let [read, write] =
+        [Read, Write].map(|role| RoleCheck { permissions, role, is_encoded: false });
+    match cmd {
+        RequestCmd::RawGet(req) => read.raw(req.context).key(&req.key),
+        RequestCmd::RawGetKeyTtl(req) => read.raw(req.context).key(&req.key),
+        RequestCmd::RawBatchGet(req) => read.raw(req.context).keys(&req.keys),
+        RequestCmd::RawScan(req) => {
+            read.raw(req.context).scan(&req.start_key, &req.end_key, req.reverse)
+        }
+        RequestCmd::RawBatchScan(req) => read.raw(req.context).scans(&req.ranges, req.reverse),
+        RequestCmd::RawChecksum(req) => read.raw(req.context).scans(&req.ranges, false),
+        RequestCmd::Watch(req) => {
+            let cursor = req.cursor.get_or_insert_default();
+            read.range(&cursor.start, &cursor.end)
+        }
+        RequestCmd::RawPut(req) => write.raw(req.context).key(&req.key),
+        RequestCmd::RawDelete(req) => write.raw(req.context).key(&req.key),
+        RequestCmd::RawCas(req) => write.raw(req.context).key(&req.key),
+        RequestCmd::Increment(req) => write.raw(req.context).key(&req.key),
+        RequestCmd::RawBatchPut(req) => {
+            write.raw(req.context).keys(req.pairs.iter().map(|it| &it.key))
+        }
+        RequestCmd::RawBatchDelete(req) => write.raw(req.context).keys(&req.keys),
+        RequestCmd::RawDeleteRange(req) => {
+            write.raw(req.context).range(&req.start_key, &req.end_key)
+        }
+        RequestCmd::Once(req) => {
+            let inner = req.write.as_mut().and_then(|write| write.cmd.as_mut());
+            inner.map_or(Ok(()), |inner| authorize(inner, permissions))
+        }
+        RequestCmd::Get(req) => read.key(&req.key),
+        RequestCmd::BatchGet(req) => read.keys(&req.keys),
+        RequestCmd::Scan(req) => read.scan(&req.start_key, &req.end_key, req.reverse),
+        RequestCmd::ScanLock(req) => read.range(&req.start_key, &req.end_key),
+        RequestCmd::Prewrite(req) => {
+            let keys = req.mutations.iter().map(|it| &it.key);
+            write.keys(keys.chain([&req.primary_lock]).chain(&req.secondaries))
+        }
+        RequestCmd::PessimisticLock(req) => {
+            write.keys(req.mutations.iter().map(|it| &it.key).chain([&req.primary_lock]))
+        }
+        RequestCmd::Commit(req) => write.keys(&req.keys),
+        RequestCmd::BatchRollback(req) => write.keys(&req.keys),
+        RequestCmd::TxnHeartBeat(req) => write.key(&req.primary_lock),
+        RequestCmd::DeleteRange(req) => write.range(&req.start_key, &req.end_key),
+        RequestCmd::Cleanup(req) => read.key(&req.key),
+        // A forced synchronous check could roll back a committed async-commit transaction.
+        RequestCmd::CheckTxnStatus(req) if req.force_sync_commit => read.key(&req.primary_key),
+        RequestCmd::CheckTxnStatus(req) => {
+            // A secondary presented as the primary would be rolled back on its own.
+            req.verify_is_primary |= read.key(&req.primary_key).is_err();
+            permissions.check(Requirement::Reader)
+        }
+        RequestCmd::CheckSecondaryLocks(_)
+        | RequestCmd::ResolveLock(_)
+        | RequestCmd::PessimisticRollback(_)
+        | RequestCmd::Operation(_) => permissions.check(Requirement::Reader),
+        RequestCmd::Empty(_) | unsupported_command!() => Ok(()),
+    }
+}
+
+#[derive(Clone, Copy)]
+struct RoleCheck<'a> {
+    permissions: &'a Permissions,
+    role: AccessRole,
+    /// Whether keys are stored in memcomparable form, as in API V2.
+    is_encoded: bool,
+}
+
+impl RoleCheck<'_> {
+    fn raw(self, context: Option<Context>) -> Self {
+        Self { is_encoded: context.is_some_and(|it| it.api_version == API_V2), ..self }
+    }
+
+    fn key(self, key: &[u8]) -> AccessResult {
+        self.permissions.check_key(self.role, key)?;
+        self.in_keyspace(key)
+    }
+
+    fn keys<'k>(self, keys: impl IntoIterator<Item = &'k Bytes>) -> AccessResult {
+        keys.into_iter().try_for_each(|key| self.key(key))?;
+        // Require a role even without keys, because a response can reveal region metadata.
+        self.permissions.check(Requirement::Reader)
+    }
+
+    fn range(self, start: &[u8], end: &[u8]) -> AccessResult {
+        self.permissions.check_range(self.role, start, end)?;
+        self.in_keyspace(start).and(self.in_keyspace(end))
+    }
+
+    /// Checks the range of a scan. A reverse scan starts at its upper bound.
+    fn scan(self, start: &[u8], end: &[u8], reverse: bool) -> AccessResult {
+        if reverse { self.range(end, start) } else { self.range(start, end) }
+    }
+
+    fn scans(self, ranges: &[kvrpcpb::KeyRange], reverse: bool) -> AccessResult {
+        ranges.iter().try_for_each(|range| self.scan(&range.start_key, &range.end_key, reverse))?;
+        self.permissions.check(Requirement::Reader)
+    }
+
+    /// Requires the role on all keys for an API V2 key outside the raw keyspaces, because its
+    /// stored form may equal another user's V1 key.
+    fn in_keyspace(self, key: &[u8]) -> AccessResult {
+        match self.is_encoded && !key.starts_with(b"r\0") {
+            true => self.permissions.check_range(self.role, b"", b""),
+            false => Ok(()),
+        }
+    }
+}

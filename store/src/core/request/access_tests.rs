@@ -1,0 +1,100 @@
+//! Tests that authorization covers every key field of every request.
+
+#![allow(clippy::unwrap_used, clippy::useless_conversion)]
+
+use quorate_proto::access::{AccessRules, Principal, RoleGrant};
+use quorate_proto::wire::access::RoleBindings;
+use quorate_wire::kvrpcpb::*;
+use quorate_wire::raw::{Cursor, IncrementRequest, WatchRequest};
+use quorate_wire::tikvpb::{OnceRequest, batch_commands_request::Request};
+
+use super::*;
+
+macro_rules! ask {
+    ($kind:ident $request:ident $($field:ident: $value:expr),*) => {
+        RequestCmd::$kind($request { $($field: $value.into(),)* ..Default::default() }.into())
+    };
+}
+
+fn app() -> Permissions {
+    let grants = ["app=write:w", "app=read:p", r"app=read:r\x00\x00\x00"];
+    let bindings = grants.map(|text| (&text.parse::<RoleGrant>().unwrap()).into()).to_vec();
+    let rules = AccessRules::try_from(RoleBindings { revision: 1, bindings }).unwrap();
+    Permissions::new(Principal::Client(vec!["app".to_owned()]), Some(&rules))
+}
+
+fn is_allowed(mut asked: RequestCmd) -> bool {
+    authorize(&mut asked, &app()).is_ok()
+}
+
+#[test]
+fn every_key_and_range_is_authorized() {
+    for (key, end, may_read, may_write) in
+        [("w", "x", true, true), ("p", "q", true, false), ("x", "y", false, false)]
+    {
+        let keys = || [Bytes::from("w"), Bytes::from(key)];
+        let range =
+            |(start, end)| KeyRange { start_key: Bytes::from(start), end_key: Bytes::from(end) };
+        let ranges = || [("w", "x"), (key, end)].map(range);
+        let mutations = || keys().map(|key| Mutation { key, ..Default::default() });
+        let cursor = Cursor { start: key.into(), end: end.into(), ..Default::default() };
+        for read in [
+            ask!(RawGet RawGetRequest key: key),
+            ask!(RawGetKeyTtl RawGetKeyTtlRequest key: key),
+            ask!(RawBatchGet RawBatchGetRequest keys: keys()),
+            ask!(RawScan RawScanRequest start_key: key, end_key: end),
+            ask!(RawScan RawScanRequest start_key: end, end_key: key, reverse: true),
+            ask!(RawBatchScan RawBatchScanRequest ranges: ranges()),
+            ask!(RawChecksum RawChecksumRequest ranges: ranges()),
+            ask!(Watch WatchRequest cursor: cursor),
+            ask!(Get GetRequest key: key),
+            ask!(BatchGet BatchGetRequest keys: keys()),
+            ask!(Scan ScanRequest start_key: end, end_key: key, reverse: true),
+            ask!(ScanLock ScanLockRequest start_key: key, end_key: end),
+            ask!(Cleanup CleanupRequest key: key),
+            ask!(CheckTxnStatus CheckTxnStatusRequest primary_key: key, force_sync_commit: true),
+        ] {
+            assert_eq!(is_allowed(read.clone()), may_read, "{read:?}");
+        }
+        let put = Request { cmd: Some(ask!(RawPut RawPutRequest key: key)) };
+        let pairs = keys().map(|key| KvPair { key, ..Default::default() });
+        for write in [
+            ask!(Once OnceRequest write: Box::new(put)),
+            ask!(RawDelete RawDeleteRequest key: key),
+            ask!(RawCas RawCasRequest key: key),
+            ask!(Increment IncrementRequest key: key),
+            ask!(RawBatchPut RawBatchPutRequest pairs: pairs),
+            ask!(RawBatchDelete RawBatchDeleteRequest keys: keys()),
+            ask!(RawDeleteRange RawDeleteRangeRequest start_key: key, end_key: end),
+            ask!(Prewrite PrewriteRequest primary_lock: key),
+            ask!(Prewrite PrewriteRequest primary_lock: "w", mutations: mutations()),
+            ask!(Prewrite PrewriteRequest primary_lock: "w", secondaries: keys()),
+            ask!(PessimisticLock PessimisticLockRequest primary_lock: key),
+            ask!(PessimisticLock PessimisticLockRequest primary_lock: "w", mutations: mutations()),
+            ask!(Commit CommitRequest keys: keys()),
+            ask!(BatchRollback BatchRollbackRequest keys: keys()),
+            ask!(TxnHeartBeat TxnHeartBeatRequest primary_lock: key),
+            ask!(DeleteRange DeleteRangeRequest start_key: key, end_key: end),
+        ] {
+            assert_eq!(is_allowed(write.clone()), may_write, "{write:?}");
+        }
+    }
+}
+
+#[test]
+fn ranges_cannot_cross_a_grant_boundary() {
+    assert!(!is_allowed(ask!(RawScan RawScanRequest start_key: "w")));
+    assert!(!is_allowed(ask!(RawScan RawScanRequest start_key: "w", end_key: "x\0")));
+    assert!(!is_allowed(ask!(RawScan RawScanRequest start_key: "w5", end_key: "a", reverse: true)));
+    let v2 = Context { api_version: API_V2, ..Context::default() };
+    let scan = |start, end| ask!(RawScan RawScanRequest context: v2, start_key: Bytes::from(start), end_key: Bytes::from(end));
+    assert!(is_allowed(scan("r\0\0\0", "r\0\0\x01")));
+    assert!(!is_allowed(scan("w", "x")), "the stored form of its end sorts after the key x");
+}
+
+#[test]
+fn status_check_of_unreadable_key_verifies_primary() {
+    let mut asked = ask!(CheckTxnStatus CheckTxnStatusRequest primary_key: "x");
+    authorize(&mut asked, &app()).unwrap();
+    assert!(matches!(asked, RequestCmd::CheckTxnStatus(ask) if ask.verify_is_primary));
+}

@@ -1,0 +1,108 @@
+//! TiKV's API V2, in which a key begins with its mode (`r` or `x`) and its keyspace.
+//!
+//! A store treats those bytes as part of the key. The only difference from V1 is that clients route
+//! raw keys by their memcomparable form, so raw keys are stored in that form.
+
+use bytes::Bytes;
+use quorate_proto::{KeyRange, memcomparable};
+
+use super::kinds::ReadOp;
+use super::write::{RawPair, RawWrite};
+use super::{RequestFailure, RequestOutput};
+use crate::core::read::{AdmittedRead, ReadMode, RawScan, ReadError, ReadPath};
+
+/// The value of `api_version` for V2 in a request's context.
+pub(super) const API_V2: u32 = 2;
+
+/// Rejects API versions other than V1 and V2.
+pub(super) fn check_version(api_version: u32) -> Result<(), RequestFailure> {
+    match api_version {
+        0 | API_V2 => Ok(()),
+        other => Err(RequestFailure::Invalid(format!(
+            "api_version {other} is not supported: use API V1 (0) or V2 (2)"
+        ))),
+    }
+}
+
+/// Returns the write with its keys in their stored form, for a region with the given range.
+pub(super) fn stored(write: &RawWrite, region: &KeyRange) -> RawWrite {
+    let pair =
+        |pair: &RawPair| RawPair { key: encoded(&pair.key), value: pair.value.clone(), ttl: pair.ttl };
+    match write {
+        RawWrite::Put(one) => RawWrite::Put(pair(one)),
+        RawWrite::BatchPut(pairs) => RawWrite::BatchPut(pairs.iter().map(pair).collect()),
+        RawWrite::CompareAndSwap(one, expected) => {
+            RawWrite::CompareAndSwap(pair(one), expected.clone())
+        }
+        RawWrite::CompareAndDelete(key, expected) => {
+            RawWrite::CompareAndDelete(encoded(key), expected.clone())
+        }
+        RawWrite::Increment(key, by) => RawWrite::Increment(encoded(key), *by),
+        RawWrite::Subscribe(_) => unreachable!("watches are refused in API V2"),
+        RawWrite::Delete(key) => RawWrite::Delete(encoded(key)),
+        RawWrite::BatchDelete(keys) => RawWrite::BatchDelete(keys.iter().map(encoded).collect()),
+        RawWrite::DeleteRange(start, end) => RawWrite::DeleteRange(encoded(start), encode_bound(end, region)),
+    }
+}
+
+/// Runs [`ReadOp::execute`], converting keys between the client's form and the stored form.
+pub(super) fn execute(
+    op: &ReadOp,
+    reads: &ReadPath,
+    permit: &AdmittedRead,
+    mode: ReadMode,
+) -> Result<RequestOutput, ReadError> {
+    let Some(stored) = stored_read(op, permit.range()) else {
+        return op.execute(reads, permit, mode);
+    };
+    let mut found = stored.execute(reads, permit, mode)?;
+    decode_keys(&mut found);
+    Ok(found)
+}
+
+/// Returns a raw read with its keys in their stored form, or `None` for any other read.
+pub(super) fn stored_read(op: &ReadOp, region: &KeyRange) -> Option<ReadOp> {
+    let scan = |scan: &RawScan| RawScan {
+        start: encode_bound(&scan.start, region),
+        end: encode_bound(&scan.end, region),
+        ..*scan
+    };
+    Some(match op {
+        ReadOp::Get(key) => ReadOp::Get(encoded(key)),
+        ReadOp::BatchGet(keys) => ReadOp::BatchGet(keys.iter().map(encoded).collect()),
+        ReadOp::Scan(one) => ReadOp::Scan(scan(one)),
+        ReadOp::ExpiryScan(one) => ReadOp::ExpiryScan(scan(one)),
+        ReadOp::BatchScan(scans) => ReadOp::BatchScan(scans.iter().map(scan).collect()),
+        ReadOp::Ttl(key) => ReadOp::Ttl(encoded(key)),
+        ReadOp::Checksum { ranges, .. } => {
+            let ranges =
+                ranges.iter().map(|range| KeyRange::new(encoded(&range.start), encoded(&range.end)));
+            ReadOp::Checksum { ranges: ranges.collect(), is_v2: true }
+        }
+        ReadOp::Transactional(_) | ReadOp::Operation(_) | ReadOp::Locks(_) => return None,
+    })
+}
+
+/// Converts the keys of raw pairs from their stored form to the client's.
+pub(super) fn decode_keys(found: &mut RequestOutput) {
+    if let RequestOutput::Pairs(pairs) = found {
+        for pair in pairs {
+            // A key that a V1 client wrote into this range is returned unchanged.
+            if let Ok(plain) = memcomparable::decode(&pair.key) {
+                pair.key = plain.into();
+            }
+        }
+    }
+}
+
+/// Encodes a key. The empty key stays empty: it is either rejected or means no bound.
+fn encoded(key: &Bytes) -> Bytes {
+    if key.is_empty() { Bytes::new() } else { memcomparable::encode(key).into() }
+}
+
+/// Encodes a range bound. Clients see the region's end rounded up, outside the region, so that
+/// value is mapped back to the real end.
+fn encode_bound(key: &Bytes, region: &KeyRange) -> Bytes {
+    let form = encoded(key);
+    if form == memcomparable::up(&region.end) { region.end.clone() } else { form }
+}

@@ -1,0 +1,339 @@
+//! The request kinds, and the parsing of wire requests.
+//!
+//! To add a request, add a line to [`RequestKind`] and its gRPC method to
+//! `store/src/serve/service.rs`. Compile errors then point to the remaining places.
+
+use bytes::Bytes;
+use quorate_proto::KeyRange;
+use quorate_proto::limits::{self, MAX_OPERATION_NAME_BYTES, OutOfBounds};
+use quorate_wire::kvrpcpb::{Context, KvPair, RawBatchPutRequest, RawChecksumRequest};
+use quorate_wire::raw::{OperationId, WatchRequest};
+use quorate_wire::tikvpb::OnceRequest;
+use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+
+use super::unsupported::unsupported_command;
+use super::write::{RawPair, RawWrite};
+use super::{
+    ClientRequest, ReadRequest, RequestFailure, RequestOutput, WriteRequest, keyspace, route,
+    txn_parse,
+};
+use crate::core::command::CommandError;
+use crate::core::read::{
+    AdmittedRead, ReadMode, FeedPoll, LockScan, RawScan, ReadError, ReadPath, TxnRead,
+};
+
+macro_rules! kinds {
+    ($($kind:ident $name:literal $is_read:literal,)*) => {
+        /// The type of a request, which selects its metric label and its response type.
+        #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+        pub enum RequestKind {
+            $(#[doc = $name] $kind,)*
+        }
+
+        impl RequestKind {
+            /// All kinds, indexed by discriminant.
+            pub const ALL: [RequestKind; [$($name),*].len()] = [$(RequestKind::$kind),*];
+
+            /// Returns the kind's label in metrics.
+            pub const fn name(self) -> &'static str {
+                match self { $(RequestKind::$kind => $name,)* }
+            }
+
+            /// Returns true if the request is read-only.
+            pub const fn is_read(self) -> bool {
+                match self { $(RequestKind::$kind => $is_read,)* }
+            }
+        }
+    };
+}
+
+kinds! {
+    Get "raw_get" true,
+    BatchGet "raw_batch_get" true,
+    Put "raw_put" false,
+    BatchPut "raw_batch_put" false,
+    Delete "raw_delete" false,
+    BatchDelete "raw_batch_delete" false,
+    DeleteRange "raw_delete_range" false,
+    Scan "raw_scan" true,
+    BatchScan "raw_batch_scan" true,
+    TxnGet "kv_get" true,
+    TxnBatchGet "kv_batch_get" true,
+    TxnScan "kv_scan" true,
+    Prewrite "kv_prewrite" false,
+    Commit "kv_commit" false,
+    BatchRollback "kv_batch_rollback" false,
+    Cleanup "kv_cleanup" false,
+    HeartBeat "kv_txn_heart_beat" false,
+    CheckTxnStatus "kv_check_txn_status" false,
+    CheckSecondaryLocks "kv_check_secondary_locks" false,
+    ScanLock "kv_scan_lock" false,
+    ResolveLock "kv_resolve_lock" false,
+    PessimisticLock "kv_pessimistic_lock" false,
+    PessimisticRollback "kv_pessimistic_rollback" false,
+    KvDeleteRange "kv_delete_range" false,
+    CompareAndSwap "raw_compare_and_swap" false,
+    Ttl "raw_get_key_ttl" true,
+    Checksum "raw_checksum" true,
+    Increment "raw_increment" false,
+    Operation "operation_status" true,
+    Watch "watch" true,
+}
+
+impl ClientRequest {
+    /// Parses a wire request. Returns `None` for a keepalive or an unsupported command.
+    pub fn parse(cmd: RequestCmd) -> Option<(RequestKind, Result<Self, RequestFailure>)> {
+        Some(match cmd {
+            RequestCmd::RawGet(req) if req.key.is_empty() => {
+                (RequestKind::Get, get_of_empty_key(req.context, &req.cf))
+            }
+            RequestCmd::RawGet(req) => {
+                (RequestKind::Get, read(req.context, &req.cf, ReadOp::Get(req.key)))
+            }
+            RequestCmd::RawBatchGet(mut req) => {
+                // TiKV accepts the empty key. Here it never has a value.
+                req.keys.retain(|key| !key.is_empty());
+                (RequestKind::BatchGet, read(req.context, &req.cf, ReadOp::BatchGet(req.keys)))
+            }
+            RequestCmd::RawScan(req) if req.cf == limits::EXPIRY_CF => {
+                (RequestKind::Scan, read(req.context, "", ReadOp::ExpiryScan(RawScan::from(&req))))
+            }
+            RequestCmd::RawScan(req) => {
+                (RequestKind::Scan, read(req.context, &req.cf, ReadOp::Scan(RawScan::from(&req))))
+            }
+            RequestCmd::RawBatchScan(req) => (
+                RequestKind::BatchScan,
+                read(req.context, &req.cf, ReadOp::BatchScan(RawScan::batch(&req))),
+            ),
+            RequestCmd::RawPut(req) => {
+                let put = RawWrite::Put(RawPair { key: req.key, value: req.value, ttl: req.ttl });
+                (RequestKind::Put, write(req.context, &req.cf, put))
+            }
+            RequestCmd::RawBatchPut(req) => (RequestKind::BatchPut, batch_put(req)),
+            RequestCmd::RawDelete(req) => {
+                (RequestKind::Delete, write(req.context, &req.cf, RawWrite::Delete(req.key)))
+            }
+            RequestCmd::RawBatchDelete(req) => (
+                RequestKind::BatchDelete,
+                write(req.context, &req.cf, RawWrite::BatchDelete(req.keys)),
+            ),
+            RequestCmd::RawDeleteRange(req) => {
+                let range = RawWrite::DeleteRange(req.start_key, req.end_key);
+                (RequestKind::DeleteRange, write(req.context, &req.cf, range))
+            }
+            RequestCmd::RawCas(req) if req.delete => {
+                let expected = (!req.previous_not_exist).then_some(req.previous_value);
+                let delete = RawWrite::CompareAndDelete(req.key, expected);
+                (RequestKind::CompareAndSwap, write(req.context, &req.cf, delete))
+            }
+            RequestCmd::RawCas(req) => {
+                let pair = RawPair { key: req.key, value: req.value, ttl: req.ttl };
+                let swap = RawWrite::CompareAndSwap(
+                    pair,
+                    (!req.previous_not_exist).then_some(req.previous_value),
+                );
+                (RequestKind::CompareAndSwap, write(req.context, &req.cf, swap))
+            }
+            RequestCmd::Increment(req) => (
+                RequestKind::Increment,
+                write(req.context, "", RawWrite::Increment(req.key, req.by)),
+            ),
+            RequestCmd::RawGetKeyTtl(req) => {
+                (RequestKind::Ttl, read(req.context, &req.cf, ReadOp::Ttl(req.key)))
+            }
+            RequestCmd::RawChecksum(req) => (RequestKind::Checksum, checksum(req)),
+            RequestCmd::Operation(req) => {
+                let id = OperationId {
+                    client: req.client,
+                    sequence: req.sequence,
+                    ..Default::default()
+                };
+                (RequestKind::Operation, read(req.context, "", ReadOp::Operation(id)))
+            }
+            RequestCmd::Watch(req) => (RequestKind::Watch, watch(*req)),
+            RequestCmd::Once(req) => {
+                let OnceRequest { id, write } = *req;
+                let (kind, write) = Self::parse(write?.cmd?)?;
+                (kind, write.and_then(|write| with_operation_id(id.unwrap_or_default(), write)))
+            }
+            RequestCmd::Empty(_) | unsupported_command!() => return None,
+            cmd => return Some(txn_parse::parse(cmd)),
+        })
+    }
+}
+
+fn read(context: Option<Context>, cf: &str, op: ReadOp) -> Result<ClientRequest, RequestFailure> {
+    let context = validated_context(context, cf)?;
+    op.check().map_err(CommandError::from)?;
+    Ok(ClientRequest::Read(ReadRequest::new(context, op)))
+}
+
+fn get_of_empty_key(context: Option<Context>, cf: &str) -> Result<ClientRequest, RequestFailure> {
+    let read = ReadRequest::new(validated_context(context, cf)?, ReadOp::Get(Bytes::new()));
+    read.refused_by_leader(CommandError::from(OutOfBounds::EmptyKey).to_string())
+}
+
+fn write(
+    context: Option<Context>,
+    cf: &str,
+    change: RawWrite,
+) -> Result<ClientRequest, RequestFailure> {
+    Ok(ClientRequest::Write(WriteRequest {
+        context: validated_context(context, cf)?,
+        change,
+        operation: None,
+    }))
+}
+
+fn invalid(message: &str) -> Result<ClientRequest, RequestFailure> {
+    Err(RequestFailure::Invalid(message.to_owned()))
+}
+
+fn batch_put(req: RawBatchPutRequest) -> Result<ClientRequest, RequestFailure> {
+    if req.ttls.len() > 1 && req.ttls.len() != req.pairs.len() {
+        return invalid("send one time to live for all pairs, or one for each");
+    }
+    // Older clients set only `ttl`.
+    let ttls = req.ttls.iter().copied().cycle().chain(std::iter::repeat(req.ttl));
+    let pairs = req.pairs.into_iter().zip(ttls);
+    let pairs = pairs.map(|(KvPair { key, value, .. }, ttl)| RawPair { key, value, ttl });
+    write(req.context, &req.cf, RawWrite::BatchPut(pairs.collect()))
+}
+
+fn checksum(req: RawChecksumRequest) -> Result<ClientRequest, RequestFailure> {
+    if req.algorithm != 0 {
+        return invalid("the only supported checksum algorithm is Crc64_Xor (0)");
+    }
+    let ranges = req.ranges.into_iter().map(|range| KeyRange::new(range.start_key, range.end_key));
+    let is_v2 = req.context.is_some_and(|context| context.api_version == keyspace::API_V2);
+    read(req.context, "", ReadOp::Checksum { ranges: ranges.collect(), is_v2 })
+}
+
+fn watch(req: WatchRequest) -> Result<ClientRequest, RequestFailure> {
+    let (context, cursor) = (req.context.unwrap_or_default(), req.cursor.unwrap_or_default());
+    for bound in [&cursor.start, &cursor.end, &cursor.feed_start, &cursor.feed_end] {
+        limits::check_bound(bound).map_err(CommandError::from)?;
+    }
+    if context.api_version != 0 {
+        invalid("watches are supported only in API V1")
+    } else if !cursor.end.is_empty() && cursor.start >= cursor.end {
+        invalid("the end of the range is not above its start: nothing to watch")
+    } else if cursor.revision == 0 {
+        write(req.context, "", RawWrite::Subscribe(Box::new(cursor)))
+    } else {
+        Ok(ClientRequest::Watch(Box::new(FeedPoll::new(context, cursor, req.limit_bytes))))
+    }
+}
+
+fn with_operation_id(id: OperationId, mut request: ClientRequest) -> Result<ClientRequest, RequestFailure> {
+    let ClientRequest::Write(write) = &mut request else {
+        return invalid("only raw writes take an operation id");
+    };
+    // One extra byte distinguishes user-chosen names from generated client ids.
+    if !(1..=MAX_OPERATION_NAME_BYTES + 1).contains(&id.client.len()) {
+        return invalid("the client part of an operation id must have 1 to 256 bytes");
+    }
+    write.operation = Some(id);
+    Ok(request)
+}
+
+/// Returns the context if its API version and column family are supported. `for_cas` is ignored,
+/// because the log already orders every write with compare-and-swaps.
+fn validated_context(context: Option<Context>, cf: &str) -> Result<Context, RequestFailure> {
+    let context = context.unwrap_or_default();
+    keyspace::check_version(context.api_version)?;
+    match cf {
+        "" | "default" => Ok(route::resolve(context, context.api_version == keyspace::API_V2)),
+        _ => Err(RequestFailure::Invalid(format!(
+            "column family {cf:?} is not supported: use \"default\", or leave it empty"
+        ))),
+    }
+}
+
+/// A read operation and its arguments.
+#[derive(Debug, Clone)]
+pub(super) enum ReadOp {
+    Get(Bytes),
+    BatchGet(Vec<Bytes>),
+    Scan(RawScan),
+    ExpiryScan(RawScan),
+    BatchScan(Vec<RawScan>),
+    Ttl(Bytes),
+    Checksum { ranges: Vec<KeyRange>, is_v2: bool },
+    Operation(OperationId),
+    Transactional(TxnRead),
+    Locks(LockScan),
+}
+
+impl ReadOp {
+    /// Checks the keys and bounds against the size limits.
+    pub(super) fn check(&self) -> Result<(), OutOfBounds> {
+        let check_scan = |scan: &RawScan| {
+            limits::check_bound(&scan.start)?;
+            limits::check_bound(&scan.end)
+        };
+        match self {
+            ReadOp::Get(key) | ReadOp::Ttl(key) => limits::check_key(key),
+            ReadOp::Checksum { ranges, .. } => ranges.iter().try_for_each(|range| {
+                limits::check_bound(&range.start).and(limits::check_bound(&range.end))
+            }),
+            ReadOp::Operation(_) | ReadOp::Locks(_) => Ok(()),
+            ReadOp::BatchGet(keys) => keys.iter().try_for_each(|key| limits::check_key(key)),
+            ReadOp::Scan(scan) | ReadOp::ExpiryScan(scan) => check_scan(scan),
+            ReadOp::BatchScan(scans) => scans.iter().try_for_each(check_scan),
+            ReadOp::Transactional(read) => read.check(),
+        }
+    }
+
+    pub(super) fn execute(
+        &self,
+        reads: &ReadPath,
+        permit: &AdmittedRead,
+        mode: ReadMode,
+    ) -> Result<RequestOutput, ReadError> {
+        match self {
+            ReadOp::Get(key) => reads.get(permit, key, mode).map(RequestOutput::Value),
+            ReadOp::BatchGet(keys) => reads.batch_get(permit, keys, mode).map(RequestOutput::Pairs),
+            ReadOp::Ttl(key) => reads.ttl(permit, key, mode).map(Into::into),
+            ReadOp::Checksum { ranges, is_v2 } => {
+                reads.checksum(permit, ranges, *is_v2).map(Into::into)
+            }
+            ReadOp::Operation(id) => reads.operation(permit, id).map(Into::into),
+            ReadOp::Locks(scan) => reads.locks(permit, scan).map(Into::into),
+            ReadOp::ExpiryScan(scan) => {
+                reads.scan_with_expiry(permit, scan, mode).map(RequestOutput::Pairs)
+            }
+            ReadOp::Scan(scan) => reads.scan(permit, scan, mode).map(RequestOutput::Pairs),
+            ReadOp::BatchScan(scans) => {
+                reads.batch_scan(permit, scans, mode).map(RequestOutput::Pairs)
+            }
+            ReadOp::Transactional(read) => {
+                reads.transactional(permit, read, mode).map(Box::new).map(RequestOutput::Wire)
+            }
+        }
+    }
+
+    pub(super) fn items(&self) -> u64 {
+        match self {
+            ReadOp::Get(_) | ReadOp::Ttl(_) => 1,
+            ReadOp::Checksum { .. } | ReadOp::Operation(_) | ReadOp::Locks(_) => u64::MAX,
+            ReadOp::BatchGet(keys) => keys.len() as u64,
+            ReadOp::Scan(scan) | ReadOp::ExpiryScan(scan) => u64::from(scan.limit),
+            ReadOp::BatchScan(scans) => scans.iter().map(|scan| u64::from(scan.limit.max(1))).sum(),
+            ReadOp::Transactional(read) => read.items(),
+        }
+    }
+
+    pub(super) fn scans(&self) -> bool {
+        match self {
+            ReadOp::Get(_) | ReadOp::BatchGet(_) | ReadOp::Ttl(_) => false,
+            ReadOp::Scan(_)
+            | ReadOp::ExpiryScan(_)
+            | ReadOp::BatchScan(_)
+            | ReadOp::Checksum { .. }
+            | ReadOp::Locks(_)
+            | ReadOp::Operation(_) => true,
+            ReadOp::Transactional(read) => read.is_scan(),
+        }
+    }
+}

@@ -1,0 +1,108 @@
+//! Checks that a client's route fits its request, and shows region boundaries in the client's form.
+//!
+//! Transactional and API V2 clients decode boundaries and need them rounded. Raw API V1 clients
+//! need them exact. Placement sometimes has to guess which kind it serves, but a store always knows
+//! from the request. A route with the wrong [`RouteTag`] gets `epoch_not_match` with the right
+//! boundaries, before anything is read or written (ADR 0058).
+
+use quorate_proto::wire::metapb;
+use quorate_proto::{KeyRange, memcomparable};
+use quorate_wire::errorpb;
+use quorate_wire::kvrpcpb::Context;
+use quorate_wire::route::RouteTag;
+use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
+
+use super::keyspace::API_V2;
+
+/// Removes the tag from the region id. `decodes` is true if the request's keys are stored in their
+/// memcomparable form.
+///
+/// If the tag does not fit, the epoch is removed too. No region has version 0, so admission then
+/// fails with `epoch_not_match`.
+pub(in crate::core) fn resolve(context: Context, decodes: bool) -> Context {
+    let (region, tag) = RouteTag::detach(context.region_id);
+    let fits = match tag {
+        None => return context,
+        Some(RouteTag::Rounded { .. }) => decodes,
+        Some(RouteTag::Exact) => !decodes,
+    };
+    Context { region_id: region.0, region_epoch: context.region_epoch.filter(|_| fits), ..context }
+}
+
+/// Returns the number of the placement connection that was given rounded boundaries although
+/// `cmd` is a raw API V1 request. Placement must be told, because some clients take routes only
+/// from there.
+pub fn misjudged_connection(cmd: &RequestCmd) -> Option<u32> {
+    let context = raw_context(cmd).filter(|context| context.api_version != API_V2)?;
+    match RouteTag::detach(context.region_id).1? {
+        RouteTag::Rounded { connection } => (connection != 0).then_some(connection),
+        RouteTag::Exact => None,
+    }
+}
+
+/// Returns true for a raw API V2 request. Its response must pass through [`round_raw_error`].
+pub fn is_raw_v2(cmd: &RequestCmd) -> bool {
+    raw_context(cmd).is_some_and(|context| context.api_version == API_V2)
+}
+
+/// Returns the context of a raw request that TiKV's clients send.
+fn raw_context(cmd: &RequestCmd) -> Option<&Context> {
+    match cmd {
+        RequestCmd::RawGet(req) => req.context.as_ref(),
+        RequestCmd::RawBatchGet(req) => req.context.as_ref(),
+        RequestCmd::RawPut(req) => req.context.as_ref(),
+        RequestCmd::RawBatchPut(req) => req.context.as_ref(),
+        RequestCmd::RawDelete(req) => req.context.as_ref(),
+        RequestCmd::RawBatchDelete(req) => req.context.as_ref(),
+        RequestCmd::RawDeleteRange(req) => req.context.as_ref(),
+        RequestCmd::RawScan(req) => req.context.as_ref(),
+        RequestCmd::RawBatchScan(req) => req.context.as_ref(),
+        RequestCmd::RawCas(req) => req.context.as_ref(),
+        RequestCmd::RawGetKeyTtl(req) => req.context.as_ref(),
+        RequestCmd::RawChecksum(req) => req.context.as_ref(),
+        _ => None,
+    }
+}
+
+/// Converts the region error in the response to a raw API V2 request to the client's form.
+pub fn round_raw_error(response: &mut ResponseCmd) {
+    let error = match response {
+        ResponseCmd::RawGet(it) => &mut it.region_error,
+        ResponseCmd::RawBatchGet(it) => &mut it.region_error,
+        ResponseCmd::RawPut(it) => &mut it.region_error,
+        ResponseCmd::RawBatchPut(it) => &mut it.region_error,
+        ResponseCmd::RawDelete(it) => &mut it.region_error,
+        ResponseCmd::RawBatchDelete(it) => &mut it.region_error,
+        ResponseCmd::RawDeleteRange(it) => &mut it.region_error,
+        ResponseCmd::RawScan(it) => &mut it.region_error,
+        ResponseCmd::RawBatchScan(it) => &mut it.region_error,
+        ResponseCmd::RawCas(it) => &mut it.region_error,
+        ResponseCmd::RawGetKeyTtl(it) => &mut it.region_error,
+        ResponseCmd::RawChecksum(it) => &mut it.region_error,
+        _ => return,
+    };
+    *error = error.take().map(rounded);
+}
+
+/// Rounds the boundaries in a region error for a client that decodes them.
+pub(super) fn rounded(mut error: Box<errorpb::Error>) -> Box<errorpb::Error> {
+    if let Some(changed) = &mut error.epoch_not_match {
+        round_regions(&mut changed.current_regions);
+    }
+    if let Some(outside) = &mut error.key_not_in_region {
+        outside.start_key = memcomparable::up(&outside.start_key).into();
+        outside.end_key = memcomparable::up(&outside.end_key).into();
+    }
+    error
+}
+
+/// Rounds the boundaries of regions, and removes regions that can hold no memcomparable key.
+pub(super) fn round_regions(regions: &mut Vec<metapb::Region>) {
+    regions.retain_mut(|region| {
+        let range = KeyRange::new(region.start_key.clone(), region.end_key.clone());
+        let Some(range) = memcomparable::round(&range) else { return false };
+        (region.start_key, region.end_key) = (range.start, range.end);
+        true
+    });
+}

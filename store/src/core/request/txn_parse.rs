@@ -1,0 +1,298 @@
+//! Parses transactional requests and builds their error responses. They are executed in
+//! [`txn_scheduler`](crate::core::txn_scheduler) and [`read`](crate::core::read).
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_proto::limits::{MAX_READ_BYTES, check_bound};
+use quorate_proto::{KeyRange, Tso};
+use quorate_wire::errorpb;
+use quorate_wire::kvrpcpb::{IsolationLevel, KeyError, KvPair, TxnContext};
+use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
+
+use super::follower::FollowerRead;
+use super::kinds::ReadOp;
+use super::unsupported::unsupported_command;
+use super::{ClientRequest, ReadRequest, RequestFailure, RequestKind, keyspace, route};
+use crate::core::command::CommandError;
+use crate::core::mvcc::wire::{
+    check_txn_keys, parse_check_txn_status, parse_enum, parse_lock_ttl, parse_outcomes,
+    parse_pessimistic_lock, parse_prewrite, read_at, region_context,
+};
+use crate::core::mvcc::{Key, MvccError, encoded_range};
+use crate::core::read::TxnRead;
+use crate::core::txn_scheduler::{Locked, TxnCommand, TxnTask};
+
+/// Maximum time to wait for another transaction's lock.
+const MAX_LOCK_WAIT: Duration = Duration::from_secs(1);
+
+/// Parses a transactional wire request.
+///
+/// # Panics
+/// Panics if the request is not transactional.
+pub(super) fn parse(cmd: RequestCmd) -> (RequestKind, Result<ClientRequest, RequestFailure>) {
+    match cmd {
+        RequestCmd::Get(req) => {
+            let context = req.context.unwrap_or_default();
+            let at = read_at(&context, req.version).with_commit_ts(req.need_commit_ts);
+            (RequestKind::TxnGet, read(&context, TxnRead::Get(at, req.key)))
+        }
+        RequestCmd::BatchGet(req) => {
+            let context = req.context.unwrap_or_default();
+            let at = read_at(&context, req.version).with_commit_ts(req.need_commit_ts);
+            (RequestKind::TxnBatchGet, read(&context, TxnRead::BatchGet(at, req.keys)))
+        }
+        RequestCmd::Scan(mut req) => {
+            let context = req.context.take().unwrap_or_default();
+            let at = read_at(&context, req.version);
+            (RequestKind::TxnScan, read(&context, TxnRead::Scan(at, req)))
+        }
+        RequestCmd::Prewrite(req) => {
+            // Clone the context, because `parse_prewrite` reads its retry flag.
+            let context = req.context.clone();
+
+            (RequestKind::Prewrite, write(context, parse_prewrite(*req).map(TxnCommand::Prewrite)))
+        }
+        RequestCmd::Commit(req) => {
+            let req = *req;
+            let commit = check_txn_keys(req.start_version, &req.keys).map(|start_ts| {
+                let commit_ts = Tso(req.commit_version);
+                TxnCommand::Commit { start_ts, keys: req.keys, commit_ts }
+            });
+            (RequestKind::Commit, write(req.context, commit))
+        }
+        RequestCmd::BatchRollback(req) => {
+            let req = *req;
+            let rollback = check_txn_keys(req.start_version, &req.keys)
+                .map(|start_ts| TxnCommand::BatchRollback { start_ts, keys: req.keys });
+            (RequestKind::BatchRollback, write(req.context, rollback))
+        }
+        RequestCmd::Cleanup(req) => {
+            let req = *req;
+            let key = std::slice::from_ref(&req.key);
+            let cleanup = check_txn_keys(req.start_version, key).map(|start_ts| {
+                let current_ts = Tso(req.current_ts);
+                TxnCommand::Cleanup { start_ts, key: req.key, current_ts }
+            });
+            (RequestKind::Cleanup, write(req.context, cleanup))
+        }
+        RequestCmd::TxnHeartBeat(req) => {
+            let req = *req;
+            let key = std::slice::from_ref(&req.primary_lock);
+            let heart_beat = check_txn_keys(req.start_version, key).and_then(|start_ts| {
+                let ttl_ms = parse_lock_ttl(req.advise_lock_ttl)?;
+                Ok(TxnCommand::HeartBeat { start_ts, primary: req.primary_lock, ttl_ms })
+            });
+            (RequestKind::HeartBeat, write(req.context, heart_beat))
+        }
+        RequestCmd::CheckTxnStatus(mut req) => {
+            let context = req.context.take();
+            (
+                RequestKind::CheckTxnStatus,
+                write_with_lock_wait(
+                    context,
+                    parse_check_txn_status(*req).map(TxnCommand::CheckStatus),
+                    MAX_LOCK_WAIT / 2,
+                ),
+            )
+        }
+        RequestCmd::CheckSecondaryLocks(req) => {
+            let req = *req;
+            let check = check_txn_keys(req.start_version, &req.keys)
+                .map(|start_ts| TxnCommand::CheckSecondaries { start_ts, keys: req.keys });
+            (RequestKind::CheckSecondaryLocks, write(req.context, check))
+        }
+        RequestCmd::ScanLock(req) => {
+            let scan = range_of(&req.start_key, &req.end_key).map(|range| TxnCommand::ScanLocks {
+                max_ts: Tso(req.max_version),
+                range,
+                limit: if req.limit == 0 { usize::MAX } else { req.limit as usize },
+                max_bytes: MAX_READ_BYTES,
+            });
+            (RequestKind::ScanLock, write(req.context, scan))
+        }
+        RequestCmd::ResolveLock(mut req) => {
+            let context = req.context.take();
+            let resolve = parse_outcomes(&req)
+                .map(|outcomes| TxnCommand::Resolve(outcomes, locked(&req.keys)));
+            (RequestKind::ResolveLock, write(context, resolve))
+        }
+        RequestCmd::PessimisticLock(mut req) => {
+            let (context, wait_ms) = (req.context.take(), req.wait_timeout);
+            let lock = parse_pessimistic_lock(*req).map(TxnCommand::Lock);
+            let lock_wait = match u64::try_from(wait_ms) {
+                Ok(0) => MAX_LOCK_WAIT,
+                Ok(wait_ms) => MAX_LOCK_WAIT.min(Duration::from_millis(wait_ms)),
+                Err(_) => Duration::ZERO,
+            };
+            (RequestKind::PessimisticLock, write_with_lock_wait(context, lock, lock_wait))
+        }
+        RequestCmd::PessimisticRollback(req) => {
+            let req = *req;
+            let unlock =
+                check_txn_keys(req.start_version, &req.keys).map(|start_ts| TxnCommand::Unlock {
+                    start_ts,
+                    for_update_ts: Tso(req.for_update_ts),
+                    locked: locked(&req.keys),
+                });
+            (RequestKind::PessimisticRollback, write(req.context, unlock))
+        }
+        RequestCmd::DeleteRange(req) => {
+            let range = match req.notify_only {
+                true => Err(MvccError::Invalid("DeleteRange with notify_only is not supported")),
+                false => range_of(&req.start_key, &req.end_key),
+            };
+            (RequestKind::KvDeleteRange, write(req.context, range.map(TxnCommand::DeleteRange)))
+        }
+        RequestCmd::RawGet(_)
+        | RequestCmd::RawCas(_)
+        | RequestCmd::RawGetKeyTtl(_)
+        | RequestCmd::RawChecksum(_)
+        | RequestCmd::Increment(_)
+        | RequestCmd::Operation(_)
+        | RequestCmd::Watch(_)
+        | RequestCmd::Once(_)
+        | RequestCmd::RawBatchGet(_)
+        | RequestCmd::RawPut(_)
+        | RequestCmd::RawBatchPut(_)
+        | RequestCmd::RawDelete(_)
+        | RequestCmd::RawBatchDelete(_)
+        | RequestCmd::RawScan(_)
+        | RequestCmd::RawDeleteRange(_)
+        | RequestCmd::RawBatchScan(_)
+        | unsupported_command!()
+        | RequestCmd::Empty(_) => panic!("{cmd:?} is not transactional"),
+    }
+}
+
+fn range_of(start: &[u8], end: &[u8]) -> Result<KeyRange, MvccError> {
+    check_bound(start)?;
+    check_bound(end)?;
+    Ok(encoded_range(start, end))
+}
+
+fn locked(keys: &[Bytes]) -> Locked {
+    match keys {
+        [] => Locked::all(),
+        keys => Locked::Keys(keys.iter().map(|key| Key::new(key)).collect()),
+    }
+}
+
+fn read(context: &TxnContext, read: TxnRead) -> Result<ClientRequest, RequestFailure> {
+    keyspace::check_version(context.api_version)?;
+    parse_enum::<IsolationLevel>("isolation_level", context.isolation_level)
+        .map_err(|error| RequestFailure::Invalid(error.to_string()))?;
+    let op = ReadOp::Transactional(read);
+    op.check().map_err(CommandError::from)?;
+    let mut context = region_context(context);
+    // The timestamp decides what is read, so a stale read is a replica read. Neither is admitted
+    // like a raw one, because only the leader knows about commits in flight.
+    let follower = match context.replica_read || context.stale_read {
+        true => FollowerRead::Allowed,
+        false => FollowerRead::Forbidden,
+    };
+    (context.replica_read, context.stale_read) = (false, false);
+    Ok(ClientRequest::Read(ReadRequest { follower, ..ReadRequest::new(context, op) }))
+}
+
+fn write(
+    context: Option<TxnContext>,
+    req: Result<TxnCommand, MvccError>,
+) -> Result<ClientRequest, RequestFailure> {
+    write_with_lock_wait(context, req, Duration::ZERO)
+}
+
+fn write_with_lock_wait(
+    context: Option<TxnContext>,
+    req: Result<TxnCommand, MvccError>,
+    lock_wait: Duration,
+) -> Result<ClientRequest, RequestFailure> {
+    let context = context.unwrap_or_default();
+    keyspace::check_version(context.api_version)?;
+    let req = req.map_err(|error| RequestFailure::Invalid(error.to_string()))?;
+    let mut transaction = TxnTask::new(region_context(&context), req, lock_wait);
+    transaction.note_timestamps(&context.committed_locks);
+    Ok(ClientRequest::Transaction(Box::new(transaction)))
+}
+
+/// Returns the response to a failed request, with a region error or a non-retryable message.
+///
+/// # Panics
+/// The request is not transactional.
+pub(super) fn error_response(
+    kind: RequestKind,
+    region_error: Option<Box<errorpb::Error>>,
+    message: String,
+) -> ResponseCmd {
+    let region_error = region_error.map(route::rounded);
+    let abort = || KeyError { abort: message.clone(), ..KeyError::default() };
+    let error = (!message.is_empty()).then(abort);
+    // The Rust client checks only the errors in pairs.
+    let pairs = error.iter().map(|error| {
+        let error = Some(Box::new(error.clone()));
+        KvPair { error, ..KvPair::default() }
+    });
+    macro_rules! answer {
+        ($kind:ident $($field:ident: $value:expr),*) => {{
+            let mut answer = Box::<quorate_wire::kvrpcpb::$kind>::default();
+            answer.region_error = region_error;
+            $(answer.$field = $value;)*
+            answer
+        }};
+    }
+    match kind {
+        RequestKind::TxnGet => ResponseCmd::Get(answer!(GetResponse error: error.map(Box::new))),
+        RequestKind::TxnBatchGet => {
+            ResponseCmd::BatchGet(answer!(BatchGetResponse pairs: pairs.collect(), error: error))
+        }
+        RequestKind::TxnScan => {
+            ResponseCmd::Scan(answer!(ScanResponse pairs: pairs.collect(), error: error))
+        }
+        RequestKind::Prewrite => {
+            ResponseCmd::Prewrite(answer!(PrewriteResponse errors: error.into_iter().collect()))
+        }
+        RequestKind::Commit => ResponseCmd::Commit(answer!(CommitResponse error: error)),
+        RequestKind::BatchRollback => {
+            ResponseCmd::BatchRollback(answer!(BatchRollbackResponse error: error))
+        }
+        RequestKind::Cleanup => ResponseCmd::Cleanup(answer!(CleanupResponse error: error)),
+        RequestKind::HeartBeat => {
+            ResponseCmd::TxnHeartBeat(answer!(TxnHeartBeatResponse error: error))
+        }
+        RequestKind::CheckTxnStatus => {
+            ResponseCmd::CheckTxnStatus(answer!(CheckTxnStatusResponse error: error))
+        }
+        RequestKind::CheckSecondaryLocks => {
+            ResponseCmd::CheckSecondaryLocks(answer!(CheckSecondaryLocksResponse error: error))
+        }
+        RequestKind::ScanLock => ResponseCmd::ScanLock(answer!(ScanLockResponse error: error)),
+        RequestKind::ResolveLock => {
+            ResponseCmd::ResolveLock(answer!(ResolveLockResponse error: error))
+        }
+        RequestKind::PessimisticLock => ResponseCmd::PessimisticLock(
+            answer!(PessimisticLockResponse errors: error.into_iter().collect()),
+        ),
+        RequestKind::PessimisticRollback => ResponseCmd::PessimisticRollback(
+            answer!(PessimisticRollbackResponse errors: error.into_iter().collect()),
+        ),
+        RequestKind::KvDeleteRange => {
+            ResponseCmd::DeleteRange(answer!(DeleteRangeResponse error: message))
+        }
+        RequestKind::Get
+        | RequestKind::CompareAndSwap
+        | RequestKind::Ttl
+        | RequestKind::Checksum
+        | RequestKind::Increment
+        | RequestKind::Operation
+        | RequestKind::Watch
+        | RequestKind::BatchGet
+        | RequestKind::Put
+        | RequestKind::BatchPut
+        | RequestKind::Delete
+        | RequestKind::BatchDelete
+        | RequestKind::DeleteRange
+        | RequestKind::Scan
+        | RequestKind::BatchScan => panic!("{kind:?} is not transactional"),
+    }
+}

@@ -1,0 +1,48 @@
+//! Responses to the unsupported commands of a `BatchCommands` stream.
+//!
+//! The Go client takes an empty response for a broken connection and retries until its deadline. So
+//! each command that it can send on behalf of a caller gets an error in a response of its own kind.
+
+use quorate_wire::kvrpcpb::{UnsupportedCoprocessorResponse, UnsupportedResponse};
+use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
+
+use super::response::final_error;
+
+/// A pattern that matches the unsupported commands.
+macro_rules! unsupported_command {
+    () => {
+        RequestCmd::Gc(_)
+            | RequestCmd::Coprocessor(_)
+            | RequestCmd::RawCoprocessor(_)
+            | RequestCmd::FlashbackToVersion(_)
+            | RequestCmd::PrepareFlashbackToVersion(_)
+            | RequestCmd::Flush(_)
+            | RequestCmd::BufferBatchGet(_)
+    };
+}
+pub(super) use unsupported_command;
+
+/// Returns the error response for an unsupported command, and `None` for any other.
+pub fn refuse_unsupported(cmd: &RequestCmd) -> Option<ResponseCmd> {
+    let error = |what: &str| Some(final_error(format!("Quorate does not support {what}")));
+    let refusal = |what| UnsupportedResponse { region_error: error(what) };
+    Some(match cmd {
+        RequestCmd::Gc(_) => {
+            ResponseCmd::Gc(refusal("KvGC: stores collect old versions by themselves"))
+        }
+        RequestCmd::Coprocessor(_) => ResponseCmd::Coprocessor(UnsupportedCoprocessorResponse {
+            region_error: error("the coprocessor"),
+        }),
+        RequestCmd::RawCoprocessor(_) => ResponseCmd::RawCoprocessor(refusal("the coprocessor")),
+        RequestCmd::FlashbackToVersion(_) => ResponseCmd::FlashbackToVersion(refusal("flashback")),
+        RequestCmd::PrepareFlashbackToVersion(_) => {
+            ResponseCmd::PrepareFlashbackToVersion(refusal("flashback"))
+        }
+        RequestCmd::Flush(_) => ResponseCmd::Flush(refusal("pipelined transactions")),
+        RequestCmd::BufferBatchGet(_) => {
+            ResponseCmd::BufferBatchGet(refusal("pipelined transactions"))
+        }
+        _ => return None,
+    })
+}

@@ -1,0 +1,213 @@
+//! Validates raw writes and encodes them as commands.
+
+use bytes::Bytes;
+use quorate_proto::RegionId;
+use quorate_proto::limits::{
+    self, COMPARE_AND_DELETE_SINCE, MAX_BATCH_ITEMS, SPARSE_FEEDS_SINCE, WHOLE_RAW_SINCE,
+};
+use quorate_wire::command::{Command, Expected, Increment, Write, command::Raw};
+use quorate_wire::kvrpcpb::Context;
+use quorate_wire::raw::{Cursor, OperationId};
+
+use super::{RequestFailure, keyspace};
+use crate::core::command::{self, CommandError, Stamp};
+use crate::core::journal::operations::MAX_CLOCK_SKEW_MS;
+use crate::core::value::{self, NEVER};
+use crate::core::{AdmittedRegion, RegionDirectory, RegionError};
+
+/// A raw write request.
+#[derive(Debug)]
+pub struct WriteRequest {
+    pub(super) context: Context,
+    pub(super) change: RawWrite,
+    pub(super) operation: Option<OperationId>,
+}
+
+/// A raw write operation and its arguments.
+#[derive(Debug)]
+pub(super) enum RawWrite {
+    Put(RawPair),
+    BatchPut(Vec<RawPair>),
+    Delete(Bytes),
+    BatchDelete(Vec<Bytes>),
+    DeleteRange(Bytes, Bytes),
+    /// The new pair and the expected value.
+    CompareAndSwap(RawPair, Option<Bytes>),
+    /// The key and the expected value.
+    CompareAndDelete(Bytes, Option<Bytes>),
+    Increment(Bytes, i64),
+    Subscribe(Box<Cursor>),
+}
+
+#[derive(Debug)]
+pub(super) struct RawPair {
+    pub(super) key: Bytes,
+    pub(super) value: Bytes,
+    /// TTL in seconds, or 0 for none.
+    pub(super) ttl: u64,
+}
+
+impl WriteRequest {
+    /// Validates the write and encodes it as a command, which the caller proposes to the region.
+    ///
+    /// # Errors
+    /// Returns the failure for the client. The write had no effect.
+    pub fn prepare_command(
+        &self,
+        directory: &RegionDirectory,
+        time_ms: u64,
+    ) -> Result<(RegionId, Bytes), RequestFailure> {
+        let region = directory.admit(&self.context)?;
+        region.check_leader()?;
+        self.check_supported(directory.version(), time_ms, region.local.raw().time_ms())?;
+        let is_v2 = self.context.api_version == keyspace::API_V2;
+        let stored = is_v2.then(|| keyspace::stored(&self.change, &region.region.range));
+        let change = stored.as_ref().unwrap_or(&self.change);
+        // A previous leader's clock may have been ahead, which must not shorten a TTL.
+        let stamp = region.stamp(time_ms.max(region.local.raw().time_ms()));
+        let command = change.encode(stamp, self.operation.as_ref(), directory.version())?;
+        change.check_inside(&region)?;
+        let within = command::check_bounds(&command, directory.size_limits());
+        within.map_err(|error| match directory.version() {
+            0 => RegionError::Busy("size limits unknown: waiting for the cluster version").into(),
+            _ => RequestFailure::from(error),
+        })?;
+        Ok((region.region.id, command))
+    }
+
+    /// Checks the cluster version and placement's time, which all but plain writes depend on.
+    fn check_supported(
+        &self,
+        version: u32,
+        time_ms: u64,
+        region_ms: u64,
+    ) -> Result<(), RequestFailure> {
+        let is_named = self.operation.as_ref().is_some_and(|id| id.sequence == 0);
+        let is_version_too_low = version < WHOLE_RAW_SINCE;
+        let since = match self.change {
+            RawWrite::CompareAndDelete(..) => COMPARE_AND_DELETE_SINCE,
+            _ => WHOLE_RAW_SINCE,
+        };
+        // Writes continue without placement, but an idle region's clock cannot validate an id's
+        // age.
+        let cannot_check_age =
+            |id: &OperationId| time_ms == 0 && id.issued_ms > region_ms + MAX_CLOCK_SKEW_MS;
+        let refuses_id =
+            self.operation.as_ref().is_some_and(|id| is_version_too_low || cannot_check_age(id));
+        match self.change.feature().or(is_named.then_some("a named operation")) {
+            Some(_) if time_ms == 0 => {
+                Err(RegionError::Busy("this store is waiting for placement's time").into())
+            }
+            Some(_) if version == 0 => {
+                Err(RegionError::Busy("this store has not received the cluster version yet").into())
+            }
+            // Return a retryable error: another store may have applied an earlier attempt.
+            _ if refuses_id => Err(RegionError::NoOperationIds.into()),
+            Some(feature) if version < since => Err(RequestFailure::Invalid(format!(
+                "{feature} is available once the whole cluster runs this version: then \
+                 `quorate settings set cluster_version={since}`"
+            ))),
+            Some(_) | None => Ok(()),
+        }
+    }
+}
+
+impl RawWrite {
+    /// Returns the feature that this write needs beyond plain puts and deletes, if any.
+    fn feature(&self) -> Option<&'static str> {
+        match self {
+            Self::Put(pair) => (pair.ttl != 0).then_some("a time to live"),
+            Self::BatchPut(pairs) => {
+                pairs.iter().any(|pair| pair.ttl != 0).then_some("a time to live")
+            }
+            Self::Delete(_) | Self::BatchDelete(_) | Self::DeleteRange(..) => None,
+            Self::CompareAndSwap(..) => Some("compare-and-swap"),
+            Self::CompareAndDelete(..) => Some("compare-and-delete"),
+            Self::Increment(..) => Some("an increment"),
+            Self::Subscribe(_) => Some("a watch"),
+        }
+    }
+
+    fn check_inside(&self, region: &AdmittedRegion) -> Result<(), RegionError> {
+        match self {
+            Self::Put(pair) | Self::CompareAndSwap(pair, _) => region.check_key(&pair.key),
+            Self::Delete(key) | Self::CompareAndDelete(key, _) | Self::Increment(key, _) => {
+                region.check_key(key)
+            }
+            Self::BatchPut(pairs) => region.check_keys(pairs.iter().map(|pair| &*pair.key)),
+            Self::BatchDelete(keys) => region.check_keys(keys.iter().map(Bytes::as_ref)),
+            Self::DeleteRange(start, end) => region.check_range(start, end),
+            Self::Subscribe(cursor) => region.check_key(&cursor.start),
+        }
+    }
+
+    fn encode(
+        &self,
+        stamp: Stamp,
+        operation: Option<&OperationId>,
+        version: u32,
+    ) -> Result<Bytes, CommandError> {
+        let empty = || Command { operation: operation.cloned(), ..command::stamped(stamp) };
+        let delete =
+            |keys: &[Bytes]| command::encode_writes(stamp, operation, keys, |key| (key, None));
+        let put = |pairs: &[RawPair], raw: Option<Raw>| {
+            if self.feature().is_none() {
+                return command::encode_writes(stamp, operation, pairs, |it| {
+                    (&it.key, Some(&it.value))
+                });
+            }
+            if pairs.len() > MAX_BATCH_ITEMS {
+                return Err(CommandError::TooManyItems(pairs.len()));
+            }
+            let writes =
+                pairs.iter().map(|pair| pair.write(stamp.time_ms)).collect::<Result<_, _>>()?;
+            command::encode(Command { writes, raw, ..empty() })
+        };
+        match self {
+            Self::Put(pair) => put(std::slice::from_ref(pair), None),
+            Self::BatchPut(pairs) => put(pairs, None),
+            Self::CompareAndSwap(pair, expected) => put(
+                std::slice::from_ref(pair),
+                Some(Raw::Expected(Expected { value: expected.clone() })),
+            ),
+            Self::CompareAndDelete(key, expected) => {
+                limits::check_key(key)?;
+                let writes = vec![Write { key: key.clone(), delete: true, ..Write::default() }];
+                let raw = Some(Raw::Expected(Expected { value: expected.clone() }));
+                command::encode(Command { writes, raw, ..empty() })
+            }
+            Self::Delete(key) => delete(std::slice::from_ref(key)),
+            Self::BatchDelete(keys) => delete(keys),
+            Self::DeleteRange(start, end) => {
+                let delete_range = Some(command::raw_range(start, end)?);
+                command::encode(Command { delete_range, ..empty() })
+            }
+            Self::Increment(key, by) => {
+                limits::check_key(key)?;
+                let raw = Some(Raw::Increment(Increment { key: key.clone(), by: *by }));
+                command::encode(Command { raw, ..empty() })
+            }
+            Self::Subscribe(cursor) => {
+                let raw = Some(Raw::Subscribe(cursor.clone()));
+                command::encode(Command {
+                    raw,
+                    keeps_holes: version >= SPARSE_FEEDS_SINCE,
+                    ..empty()
+                })
+            }
+        }
+    }
+}
+
+impl RawPair {
+    fn write(&self, time_ms: u64) -> Result<Write, CommandError> {
+        limits::check_key(&self.key)?;
+        limits::check_value(&self.value)?;
+        let expires_ms = match self.ttl {
+            0 => NEVER,
+            seconds => seconds.saturating_mul(1_000).saturating_add(time_ms),
+        };
+        let value = value::encode(&self.value, expires_ms);
+        Ok(Write { key: self.key.clone(), value, ..Write::default() })
+    }
+}

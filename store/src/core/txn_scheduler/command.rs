@@ -1,0 +1,410 @@
+//! Transactional commands: each calls its [MVCC](crate::core::mvcc) operation and builds its
+//! response.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use quorate_consensus::engine::{EngineError, Reader, WriteBatch};
+use quorate_proto::{KeyRange, Tso};
+use quorate_wire::kvrpcpb::{
+    BatchRollbackResponse, CleanupResponse, DeleteRangeResponse, PessimisticRollbackResponse,
+    ResolveLockResponse, ScanLockResponse,
+};
+use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
+
+use super::abandoned;
+use super::lock_pages::fill_page;
+use super::maintenance::{self, RunningMaintenance};
+use super::scheduler::LatchScope;
+use crate::core::mvcc::wire::{
+    check_secondary_locks_response, check_txn_status_response, cleanup_response, commit_response,
+    heart_beat_response, key_error, pessimistic_lock_response, prewrite_response,
+    scan_lock_response,
+};
+use crate::core::mvcc::{
+    self, CheckTxnStatus, Key, LockInfo, MutationKind, MvccError, MvccReader, PendingPrewrite,
+    PessimisticLock, Prewrite, PrewriteStep, ReadTimestamps, TxnEffect, TxnFailure, WaitFor,
+};
+
+/// A transactional command and its arguments.
+#[derive(Clone, Debug)]
+pub(in crate::core) enum TxnCommand {
+    Prewrite(Prewrite),
+    Commit {
+        start_ts: Tso,
+        keys: Vec<Bytes>,
+        commit_ts: Tso,
+    },
+    BatchRollback {
+        start_ts: Tso,
+        keys: Vec<Bytes>,
+    },
+    Cleanup {
+        start_ts: Tso,
+        key: Bytes,
+        current_ts: Tso,
+    },
+    HeartBeat {
+        start_ts: Tso,
+        primary: Bytes,
+        ttl_ms: u64,
+    },
+    CheckStatus(CheckTxnStatus),
+    CheckSecondaries {
+        start_ts: Tso,
+        keys: Vec<Bytes>,
+    },
+    ScanLocks {
+        max_ts: Tso,
+        range: KeyRange,
+        limit: usize,
+        /// Maximum response size.
+        max_bytes: usize,
+    },
+    Resolve(BTreeMap<Tso, Option<Tso>>, Locked),
+    Lock(PessimisticLock),
+    Unlock {
+        start_ts: Tso,
+        for_update_ts: Tso,
+        locked: Locked,
+    },
+    DeleteRange(KeyRange),
+    /// An internal task of the store.
+    Maintenance(RunningMaintenance),
+}
+
+/// The locks that a command releases.
+#[derive(Clone, Debug)]
+pub(in crate::core) enum Locked {
+    Keys(Vec<Key>),
+    /// All locks in a range, page by page.
+    Range {
+        rest: Option<KeyRange>,
+        page: Vec<Key>,
+        /// If set, only locks in these ranges of user keys are released.
+        only: Option<Vec<KeyRange>>,
+    },
+}
+
+impl Locked {
+    /// Selects all locks in the region.
+    pub(in crate::core) fn all() -> Self {
+        Locked::Range { rest: Some(KeyRange::default()), page: Vec::new(), only: None }
+    }
+
+    /// Restricts the selection to the ranges of user keys in `to`.
+    pub(super) fn confine(&mut self, to: &[KeyRange]) {
+        match self {
+            Locked::Keys(keys) => keys.retain(|key| is_within(key, to)),
+            Locked::Range { only, .. } => *only = Some(to.to_vec()),
+        }
+    }
+
+    fn released(&self) -> Cow<'_, [Key]> {
+        let Locked::Range { page, only: Some(only), .. } = self else { return self.keys().into() };
+        page.iter().filter(|key| is_within(key, only)).cloned().collect()
+    }
+
+    fn keys(&self) -> &[Key] {
+        match self {
+            Locked::Keys(keys) | Locked::Range { page: keys, .. } => keys,
+        }
+    }
+}
+
+fn is_within(key: &Key, ranges: &[KeyRange]) -> bool {
+    let plain = key.user_key();
+    ranges.iter().any(|range| range.contains(&plain))
+}
+
+/// The result of evaluating a command.
+#[derive(Debug)]
+pub(super) enum Evaluation {
+    /// Replicate the batch, unless it is empty, then respond.
+    Done(WriteBatch, ResponseCmd),
+    /// Delete this range, then respond.
+    Delete(KeyRange, ResponseCmd),
+    /// Raise the region's safe point, then respond.
+    RaiseSafePoint(Tso, ResponseCmd),
+    /// A 1PC or async-commit prewrite needs a timestamp.
+    NeedsTimestamp(PendingPrewrite),
+    /// Another transaction holds a lock that the command needs.
+    Locked(WaitFor),
+    /// Wait for a possible prewrite of this user key.
+    AwaitsPrewrite(Bytes),
+    /// The response would exceed this many bytes.
+    TooLarge(usize),
+}
+
+impl TxnCommand {
+    /// Returns true if the command may scan a whole region, which is too slow for a network thread.
+    pub(super) fn is_long(&self) -> bool {
+        matches!(self, TxnCommand::Maintenance(_) | TxnCommand::ScanLocks { .. })
+    }
+
+    /// Returns the approximate memory use in bytes.
+    pub(super) fn bytes(&self) -> usize {
+        let of_mutation = |one: &mvcc::Mutation| match &one.kind {
+            MutationKind::Put(value) | MutationKind::Insert(value) => one.key.len() + value.len(),
+            MutationKind::Delete | MutationKind::Lock | MutationKind::CheckNotExists => {
+                one.key.len()
+            }
+        };
+        if let TxnCommand::Prewrite(req) = self {
+            return req.mutations.iter().map(of_mutation).sum();
+        }
+        self.keys().iter().map(|key| key.encoded().len()).sum()
+    }
+
+    /// Returns the keys that the command names, which must all be in the region.
+    pub(super) fn keys(&self) -> Vec<Key> {
+        let all = |keys: &[Bytes]| keys.iter().map(|key| Key::new(key)).collect();
+        match self {
+            TxnCommand::Prewrite(req) => req.mutations.iter().map(|it| Key::new(&it.key)).collect(),
+            TxnCommand::Commit { keys, .. }
+            | TxnCommand::BatchRollback { keys, .. }
+            | TxnCommand::CheckSecondaries { keys, .. } => all(keys),
+            TxnCommand::Cleanup { key, .. } | TxnCommand::HeartBeat { primary: key, .. } => {
+                vec![Key::new(key)]
+            }
+            TxnCommand::CheckStatus(req) => vec![Key::new(&req.primary)],
+            TxnCommand::Resolve(_, locked) | TxnCommand::Unlock { locked, .. } => {
+                locked.keys().to_vec()
+            }
+            TxnCommand::Lock(req) => req.keys.iter().map(|(key, _)| Key::new(key)).collect(),
+            TxnCommand::ScanLocks { .. }
+            | TxnCommand::DeleteRange(_)
+            | TxnCommand::Maintenance(_) => Vec::new(),
+        }
+    }
+
+    /// Records read timestamps for commands that reveal a key's value or existence but may leave no
+    /// record on it.
+    pub(super) fn note_reads(&self, reads: &ReadTimestamps) {
+        if let TxnCommand::Prewrite(req) = self {
+            let at = req.for_update_ts.unwrap_or_default().max(req.start_ts);
+            req.mutations.iter().for_each(|mutation| reads.note_key(&mutation.key, at));
+        } else if let TxnCommand::Lock(req) = self {
+            req.keys.iter().for_each(|(key, _)| reads.note_key(key, req.for_update_ts));
+        }
+    }
+
+    /// Returns the keys or range to latch, or `None` if nothing is left to do. `region` is the
+    /// region's memcomparable range.
+    pub(super) fn scope(
+        &mut self,
+        reader: &dyn Reader,
+        region: &KeyRange,
+        named: Vec<Key>,
+    ) -> Result<Option<LatchScope>, EngineError> {
+        let view = MvccReader { reader, safe_point: Tso::ZERO };
+        match self {
+            TxnCommand::ScanLocks { range, .. } | TxnCommand::DeleteRange(range) => {
+                *range = mvcc::wire::clip_to_region(std::mem::take(range), region);
+                let is_empty = !range.end.is_empty() && range.start >= range.end;
+                return Ok((!is_empty).then(|| LatchScope::Range(range.clone())));
+            }
+            TxnCommand::Maintenance(task) => return Ok(Some(task.scope(region))),
+            TxnCommand::Resolve(outcomes, Locked::Range { rest, page, .. }) => {
+                let outcomes = &*outcomes;
+                fill_page(&view, region, rest, page, |by| outcomes.contains_key(&by))?;
+            }
+            TxnCommand::Unlock { start_ts, locked: Locked::Range { rest, page, .. }, .. } => {
+                let start_ts = *start_ts;
+                fill_page(&view, region, rest, page, |by| by == start_ts)?;
+            }
+            TxnCommand::Prewrite(_)
+            | TxnCommand::Commit { .. }
+            | TxnCommand::BatchRollback { .. }
+            | TxnCommand::Cleanup { .. }
+            | TxnCommand::HeartBeat { .. }
+            | TxnCommand::CheckStatus(_)
+            | TxnCommand::CheckSecondaries { .. }
+            | TxnCommand::Resolve(..)
+            | TxnCommand::Lock(_)
+            | TxnCommand::Unlock { .. } => {}
+        }
+        // A paged command has only just found its keys.
+        let keys = if named.is_empty() { self.keys() } else { named };
+        Ok((!keys.is_empty()).then_some(LatchScope::Keys(keys)))
+    }
+
+    /// Takes the response for the current page. Returns true if it succeeded and more pages may
+    /// follow.
+    pub(super) fn next_page(&mut self, response: &ResponseCmd) -> bool {
+        let (locked, is_done) = match (self, response) {
+            (TxnCommand::Maintenance(task), _) => return task.next_page(),
+            (TxnCommand::Resolve(_, locked), ResponseCmd::ResolveLock(response)) => {
+                (locked, response.error.is_none())
+            }
+            (TxnCommand::Unlock { locked, .. }, ResponseCmd::PessimisticRollback(response)) => {
+                (locked, response.errors.is_empty())
+            }
+            _ => return false,
+        };
+        match locked {
+            Locked::Range { rest, page, .. } if is_done => {
+                page.clear();
+                rest.is_some()
+            }
+            Locked::Range { .. } | Locked::Keys(_) => false,
+        }
+    }
+
+    /// Evaluates the command. The caller must hold the latches of all its keys.
+    pub(super) fn evaluate(
+        &mut self,
+        view: &MvccReader<'_>,
+        may_wait: bool,
+    ) -> Result<Evaluation, EngineError> {
+        match self {
+            TxnCommand::Prewrite(req) => match mvcc::prewrite(view, req.clone()) {
+                Ok(PrewriteStep::Ready(effect)) => {
+                    let (writes, response) = prewrite_result(effect);
+                    Ok(Evaluation::Done(writes, response))
+                }
+                Ok(PrewriteStep::NeedsTimestamp(undated)) => {
+                    Ok(Evaluation::NeedsTimestamp(undated))
+                }
+                Err(failure) => {
+                    to_evaluation(Err(failure), prewrite_response, ResponseCmd::Prewrite)
+                }
+            },
+            TxnCommand::Commit { start_ts, keys, commit_ts } => to_evaluation(
+                mvcc::commit(view, *start_ts, keys, *commit_ts),
+                commit_response,
+                ResponseCmd::Commit,
+            ),
+            TxnCommand::BatchRollback { start_ts, keys } => {
+                let answer = |it: Result<(), MvccError>| {
+                    let error = it.err().map(key_error);
+                    BatchRollbackResponse { error, ..Default::default() }
+                };
+                let effect = mvcc::batch_rollback(view, *start_ts, keys);
+                to_evaluation(effect, answer, ResponseCmd::BatchRollback)
+            }
+            TxnCommand::Cleanup { start_ts, key, current_ts } => to_evaluation(
+                mvcc::cleanup(view, *start_ts, key, *current_ts),
+                cleanup_response,
+                ResponseCmd::Cleanup,
+            ),
+            TxnCommand::HeartBeat { start_ts, primary, ttl_ms } => {
+                let effect = mvcc::heart_beat(view, *start_ts, primary, *ttl_ms);
+                to_evaluation(effect, heart_beat_response, ResponseCmd::TxnHeartBeat)
+            }
+            TxnCommand::CheckStatus(req) => {
+                let Some(effect) = abandoned::check_status(view, req, may_wait) else {
+                    return Ok(Evaluation::AwaitsPrewrite(req.primary.clone()));
+                };
+                to_evaluation(effect, check_txn_status_response, ResponseCmd::CheckTxnStatus)
+            }
+            TxnCommand::CheckSecondaries { start_ts, keys } => {
+                let effect = mvcc::check_secondary_locks(view, *start_ts, keys);
+                to_evaluation(
+                    effect,
+                    check_secondary_locks_response,
+                    ResponseCmd::CheckSecondaryLocks,
+                )
+            }
+            TxnCommand::ScanLocks { max_ts, range, limit, max_bytes } => {
+                let Some(locks) = mvcc::collect_locks(view, *max_ts, range, *limit, *max_bytes)?
+                else {
+                    return Ok(Evaluation::TooLarge(*max_bytes));
+                };
+                let response = ResponseCmd::ScanLock(Box::new(scan_lock_response(locks)));
+                Ok(Evaluation::Done(WriteBatch::new(), response))
+            }
+            TxnCommand::Resolve(outcomes, locked) => {
+                let answer = |it: Result<(), MvccError>| {
+                    let error = it.err().map(key_error);
+                    ResolveLockResponse { error, ..Default::default() }
+                };
+                let effect = mvcc::resolve_locks(view, outcomes, &locked.released());
+                to_evaluation(effect, answer, ResponseCmd::ResolveLock)
+            }
+            TxnCommand::Lock(req) => {
+                let effect = mvcc::pessimistic_lock(view, req);
+                if may_wait
+                    && let Err(TxnFailure::Txn(MvccError::Locked(LockInfo { key, lock }))) = &effect
+                {
+                    let (waiter, holder) = (req.start_ts, lock.start_ts);
+                    return Ok(Evaluation::Locked(WaitFor { waiter, holder, key: key.clone() }));
+                }
+                to_evaluation(
+                    effect,
+                    |it| pessimistic_lock_response(req, it),
+                    ResponseCmd::PessimisticLock,
+                )
+            }
+            TxnCommand::Unlock { start_ts, for_update_ts, locked } => {
+                let answer = |it: Result<(), MvccError>| {
+                    let errors = it.err().map(key_error).into_iter().collect();
+                    PessimisticRollbackResponse { errors, ..Default::default() }
+                };
+                let (keys, up_to) = (locked.released(), *for_update_ts);
+                let effect = mvcc::pessimistic_rollback(view, *start_ts, &keys, up_to);
+                to_evaluation(effect, answer, ResponseCmd::PessimisticRollback)
+            }
+            TxnCommand::DeleteRange(range) if mvcc::is_empty(view.reader, range)? => {
+                Ok(Evaluation::Done(WriteBatch::new(), self.empty_response()))
+            }
+            TxnCommand::DeleteRange(range) => {
+                Ok(Evaluation::Delete(range.clone(), self.empty_response()))
+            }
+            TxnCommand::Maintenance(task) => task.evaluate(view),
+        }
+    }
+
+    /// Returns the deadlock response to a pessimistic lock request; `wait_chain` is the rest of the cycle.
+    pub(super) fn deadlock(&self, wait: WaitFor, wait_chain: Vec<WaitFor>) -> ResponseCmd {
+        let TxnCommand::Lock(req) = self else { panic!("{self:?} does not wait for locks") };
+        let WaitFor { waiter, holder, key } = wait;
+        let error = MvccError::Deadlock { start_ts: waiter, lock_ts: holder, key, wait_chain };
+        ResponseCmd::PessimisticLock(Box::new(pessimistic_lock_response(req, Err(error))))
+    }
+
+    /// Returns the success response for a command with nothing left to do.
+    pub(super) fn empty_response(&self) -> ResponseCmd {
+        match self {
+            TxnCommand::Prewrite(_) => ResponseCmd::Prewrite(Box::default()),
+            TxnCommand::Commit { .. } => ResponseCmd::Commit(Box::default()),
+            TxnCommand::BatchRollback { .. } => ResponseCmd::BatchRollback(Box::default()),
+            TxnCommand::Cleanup { .. } => ResponseCmd::Cleanup(Box::<CleanupResponse>::default()),
+            TxnCommand::HeartBeat { .. } => ResponseCmd::TxnHeartBeat(Box::default()),
+            TxnCommand::CheckStatus(_) => ResponseCmd::CheckTxnStatus(Box::default()),
+            TxnCommand::CheckSecondaries { .. } => ResponseCmd::CheckSecondaryLocks(Box::default()),
+            TxnCommand::ScanLocks { .. } => {
+                ResponseCmd::ScanLock(Box::<ScanLockResponse>::default())
+            }
+            TxnCommand::Resolve(..) => ResponseCmd::ResolveLock(Box::default()),
+            TxnCommand::Lock(_) => ResponseCmd::PessimisticLock(Box::default()),
+            TxnCommand::Unlock { .. } => ResponseCmd::PessimisticRollback(Box::default()),
+            TxnCommand::DeleteRange(_) => {
+                ResponseCmd::DeleteRange(Box::<DeleteRangeResponse>::default())
+            }
+            TxnCommand::Maintenance(_) => maintenance::empty_response(),
+        }
+    }
+}
+
+/// Returns the writes and the response of a completed prewrite.
+pub(super) fn prewrite_result(
+    effect: TxnEffect<mvcc::PrewriteOutcome>,
+) -> (WriteBatch, ResponseCmd) {
+    let TxnEffect { writes, output: response } = effect;
+    (writes, ResponseCmd::Prewrite(Box::new(prewrite_response(Ok(response)))))
+}
+
+fn to_evaluation<A, R>(
+    effect: Result<TxnEffect<A>, TxnFailure>,
+    response: impl FnOnce(Result<A, MvccError>) -> R,
+    wrap: impl FnOnce(Box<R>) -> ResponseCmd,
+) -> Result<Evaluation, EngineError> {
+    let (writes, result) = match effect {
+        Ok(TxnEffect { writes, output: response }) => (writes, Ok(response)),
+        Err(TxnFailure::Txn(error)) => (WriteBatch::new(), Err(error)),
+        Err(TxnFailure::Engine(error)) => return Err(error),
+    };
+    Ok(Evaluation::Done(writes, wrap(Box::new(response(result)))))
+}

@@ -1,0 +1,82 @@
+//! The memory locks and read timestamps of all regions, like TiKV's concurrency manager.
+
+use std::collections::BTreeMap;
+
+use parking_lot::RwLock;
+use quorate_proto::{RegionId, Tso};
+
+use super::scheduler::Leadership;
+use crate::core::mvcc::{MemoryLockId, MemoryLocks, PendingPrewrite, ReadTimestamps};
+
+/// The [`MemoryLocks`] of each region. A reader ignores those of another term or version: their
+/// commits were applied before the read was admitted, or never will be.
+#[derive(Debug, Default)]
+pub struct ConcurrencyManager {
+    regions: RwLock<BTreeMap<RegionId, (Leadership, MemoryLocks)>>,
+    /// A read records its timestamp before checking the locks, and a commit checks these timestamps
+    /// after publishing its locks, so at least one of them sees the other.
+    pub(in crate::core) reads: ReadTimestamps,
+}
+
+impl ConcurrencyManager {
+    /// Returns true if a memory lock of this leadership blocks a read, according to `look`.
+    pub(in crate::core) fn blocks_read(
+        &self,
+        region: RegionId,
+        leadership: Leadership,
+        check: impl FnOnce(&MemoryLocks) -> bool,
+    ) -> bool {
+        match self.regions.read().get(&region) {
+            Some((known, locks)) if *known == leadership => !locks.is_empty() && check(locks),
+            Some(_) | None => false,
+        }
+    }
+
+    /// Records a read at the maximum timestamp. Call it before checking the locks.
+    pub(in crate::core) fn note_newest_read(&self, region: RegionId) {
+        if let Some((_, locks)) = self.regions.read().get(&region) {
+            locks.note_newest_read();
+        }
+    }
+
+    pub(super) fn open(&self, region: RegionId, leadership: Leadership) {
+        self.regions.write().insert(region, (leadership, MemoryLocks::default()));
+    }
+
+    pub(super) fn forget(&self, region: RegionId) {
+        self.regions.write().remove(&region);
+    }
+
+    /// Publishes a prewrite's memory locks. Also returns the timestamp that its client offered, if
+    /// that is above every read that may have missed them.
+    pub(super) fn publish(
+        &self,
+        region: RegionId,
+        leadership: Leadership,
+        prewrite: &PendingPrewrite,
+    ) -> Option<(MemoryLockId, Option<Tso>)> {
+        let mut published = None;
+        self.change(region, leadership, |locks| {
+            let publication = locks.publish(prewrite);
+            let accepted = prewrite.offered().filter(|at| {
+                locks.floor().is_some_and(|floor| *at > floor)
+                    && *at > self.reads.latest(region, prewrite.user_keys())
+            });
+            published = Some((publication, accepted));
+        });
+        published
+    }
+
+    pub(super) fn change(
+        &self,
+        region: RegionId,
+        leadership: Leadership,
+        change: impl FnOnce(&mut MemoryLocks),
+    ) {
+        if let Some((known, locks)) = self.regions.write().get_mut(&region)
+            && *known == leadership
+        {
+            change(locks);
+        }
+    }
+}

@@ -1,0 +1,100 @@
+//! The transaction scheduler: runs transactional commands under latches, step by step.
+//!
+//! As in [`request`](super::request), a request is a plain value that takes events and returns its
+//! next step. Arbitrary time may pass, and the region may change, between any two steps.
+//!
+//! ```text
+//! advance ─┬─► wait for latches or a lock ──► advance
+//!          ├─► fetch a timestamp ─┐
+//!          ├─► propose ◄──────────┘ ─┬─► respond
+//!          ├─► confirm the lease ────┴─► advance (next page, or the latch table was reopened)
+//!          └─► resolve an abandoned transaction ──► advance
+//! ```
+//!
+//! A command's writes are valid only in the term and region version in which it held its latches
+//! ([`scheduler`]). So leadership need not be confirmed before proposing: a deposed leader's
+//! proposal is rejected at apply time.
+//!
+//! Requests that wait for a lock are woken in FIFO order when its key changes, and wait at most one
+//! second. If a wait lasts more than a moment, it is reported to placement's leader, which collects
+//! such waits from all stores and detects deadlocks.
+
+mod abandoned;
+mod command;
+mod concurrency;
+mod lock_pages;
+mod maintenance;
+mod scheduler;
+mod task;
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use quorate_consensus::engine::Engine;
+use quorate_consensus::time::Instant;
+use quorate_proto::RegionId;
+use quorate_wire::kvrpcpb::LockInfo;
+
+pub(super) use self::command::{Locked, TxnCommand};
+pub use self::concurrency::ConcurrencyManager;
+pub(super) use self::maintenance::found_locks;
+pub use self::maintenance::{LOCK_BATCH, MaintenanceTask};
+pub use self::scheduler::Leadership;
+use self::scheduler::TxnScheduler;
+pub use self::task::TxnTask;
+use super::directory::RegionDirectory;
+use super::mvcc::WaitFor;
+use super::request::RequestResult;
+
+/// State shared by all transactional requests. `W` wakes a waiting request: see [`TxnStep::Wait`].
+pub struct TxnRuntime<W> {
+    directory: Arc<RegionDirectory>,
+    engine: Arc<dyn Engine>,
+    published: Arc<ConcurrencyManager>,
+    scheduler: Mutex<TxnScheduler<W>>,
+}
+
+/// The next step of a transactional request.
+#[derive(Debug)]
+pub enum TxnStep {
+    /// Call [`TxnTask::advance`] again.
+    Continue,
+    /// Call [`TxnTask::advance`] on a thread that may block on the disk.
+    ContinueBlocking,
+    /// Call [`TxnTask::advance`] once the request is woken. Wake-ups may be spurious.
+    Wait,
+    /// Wait likewise, but at most until this time. If a wait is given, meanwhile ask placement
+    /// whether it is part of a wait-for cycle, and if so call [`TxnTask::deadlocked`].
+    WaitUntil(Instant, Option<WaitFor>),
+    /// Get a timestamp from placement, with a request sent after now, and call [`TxnTask::dated`].
+    FetchTimestamp,
+    /// Renew the lease of the given region, if any, read the clock and call [`TxnTask::confirmed`].
+    ConfirmLease(Option<RegionId>),
+    /// Propose this command to the region, and pass the result to [`TxnTask::ended`].
+    Propose(RegionId, Bytes),
+    /// Determine the outcome of the transaction with this primary lock and resolve all its locks.
+    /// Then call [`TxnTask::advance`], even if that failed.
+    ResolveTxn(Box<LockInfo>),
+    /// Send this result to the client.
+    Respond(RequestResult),
+}
+
+impl<W: Clone> TxnRuntime<W> {
+    /// Creates a store's shared state. `published` is shared with its read path.
+    pub fn new(
+        directory: Arc<RegionDirectory>,
+        engine: Arc<dyn Engine>,
+        published: Arc<ConcurrencyManager>,
+    ) -> Self {
+        let scheduler = Mutex::new(TxnScheduler::new(Arc::clone(&published)));
+        Self { directory, engine, published, scheduler }
+    }
+
+    /// Registers `waker` to be woken by the next change in the region. A read that a memory lock
+    /// blocks calls this and then checks again. Returns false if the region has no latch table: the
+    /// lock is then left from a proposal with an unknown outcome, which [`MaintenanceTask::Open`] resolves.
+    pub fn watch(&self, region: RegionId, waker: W) -> bool {
+        self.scheduler.lock().watch(region, waker)
+    }
+}

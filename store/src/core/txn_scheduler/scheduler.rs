@@ -1,0 +1,339 @@
+//! Per-region latch tables.
+//!
+//! Each locally led region has a table for its current term and version, with the latches of its
+//! keys and their waiters. A table is opened by proposing an empty command as a barrier. Once that
+//! is applied, every earlier proposal has been applied or never will be, because commands are valid
+//! only in the term and version that they carry. If either changes, the table is closed and its
+//! waiters start over.
+//!
+//! After a proposal with an unknown outcome, the table grants no more latches. It is closed once
+//! the last holder releases, and the next table's barrier follows whatever may still be in the log.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use quorate_proto::{KeyRange, RegionId, Term, Tso};
+
+use super::concurrency::ConcurrencyManager;
+use crate::core::mvcc::{Key, Latches, MemoryLockId, PendingPrewrite, Ticket};
+
+/// Number of tables at which idle ones are closed.
+const MAX_TABLES: usize = 1_024;
+
+/// The term and region version under which a command is evaluated.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Leadership {
+    /// The leader's term.
+    pub term: Term,
+    /// Version of the region's epoch.
+    pub version: u64,
+}
+
+/// The keys or range that a request latches.
+#[derive(Clone, Debug)]
+pub(super) enum LatchScope {
+    Keys(Vec<Key>),
+    Range(KeyRange),
+}
+
+/// Identifies a request's entry in a latch table.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct LatchHandle {
+    region: RegionId,
+    table: u64,
+    ticket: Ticket,
+}
+
+/// The result of requesting latches.
+#[derive(Debug)]
+pub(super) enum AcquireResult {
+    /// The request holds its latches.
+    Acquired(LatchHandle),
+    /// The request is queued, and is woken when it holds them.
+    Queued(LatchHandle),
+    /// The request must open the table: propose an empty command, call [`TxnScheduler::on_opened`],
+    /// retry.
+    MustOpen(LatchHandle),
+    /// The table is closing. The request is woken when it may retry.
+    Closed,
+    /// The request's term or region version is stale.
+    Outdated,
+}
+
+/// Whether a queued request holds its latches.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum LatchStatus {
+    Held,
+    Waiting,
+    /// The table is closed or closing, so the request must start over.
+    TableClosed,
+}
+
+/// The latch tables of a store. `W` wakes a waiting request.
+#[derive(Debug)]
+pub(super) struct TxnScheduler<W> {
+    next: u64,
+    tables: BTreeMap<RegionId, LatchTable<W>>,
+    published: Arc<ConcurrencyManager>,
+}
+
+#[derive(Debug)]
+struct LatchTable<W> {
+    number: u64,
+    leadership: Leadership,
+    latches: Latches,
+    waiting: BTreeMap<Ticket, W>,
+    /// The requests that hold their latches.
+    holders: BTreeSet<Ticket>,
+    /// A proposal's outcome is unknown, so no more latches are granted.
+    poisoned: bool,
+    /// Requests that wait for any change in the region.
+    watchers: Vec<W>,
+    /// Requests that wait for a key to change, in FIFO order per key.
+    waiters: BTreeMap<(Key, u64), W>,
+}
+
+/// A request's entry in the wait queue of a locked key.
+#[derive(Clone, Debug)]
+pub(super) struct LockWaiter {
+    handle: LatchHandle,
+    key: Key,
+    number: u64,
+}
+
+impl<W> LatchTable<W> {
+    /// Wakes the lock waiters on the keys that `by` has just changed.
+    fn wake(&mut self, by: Ticket, to_wake: &mut Vec<W>) {
+        if self.waiters.is_empty() {
+            return;
+        }
+        let (keys, range) = self.latches.scope(by);
+        let of = |key: &Key| (key.clone(), 0)..=(key.clone(), u64::MAX);
+        let mut changed: Vec<(Key, u64)> = keys
+            .iter()
+            .flat_map(|key| self.waiters.range(of(key)))
+            .map(|it| it.0.clone())
+            .collect();
+        if let Some(range) = range {
+            let inside = self.waiters.keys().filter(|(key, _)| range.contains(key.encoded()));
+            changed.extend(inside.cloned());
+        }
+        to_wake.extend(changed.iter().filter_map(|waiter| self.waiters.remove(waiter)));
+    }
+}
+
+impl<W: Clone> TxnScheduler<W> {
+    pub(super) fn new(published: Arc<ConcurrencyManager>) -> Self {
+        Self { next: 0, tables: BTreeMap::new(), published }
+    }
+
+    /// Requests the latches of `scope`. Keeps `waker` if the request must wait. The caller must
+    /// wake everything that is appended to `to_wake`.
+    pub(super) fn acquire(
+        &mut self,
+        region: RegionId,
+        leadership: Leadership,
+        scope: LatchScope,
+        waker: &W,
+        to_wake: &mut Vec<W>,
+    ) -> AcquireResult {
+        if let Some(table) = self.tables.get_mut(&region) {
+            let known = table.leadership;
+            if leadership.term < known.term || leadership.version < known.version {
+                return AcquireResult::Outdated;
+            }
+            if leadership != known || (table.poisoned && table.holders.is_empty()) {
+                self.close(region, to_wake);
+            } else if table.poisoned {
+                table.watchers.push(waker.clone());
+                return AcquireResult::Closed;
+            }
+        }
+        let Some(table) = self.tables.get_mut(&region) else {
+            return AcquireResult::MustOpen(self.open(region, leadership, to_wake));
+        };
+        let (ticket, is_acquired) = match scope {
+            LatchScope::Keys(keys) => table.latches.acquire(keys),
+            LatchScope::Range(range) => table.latches.acquire_range(range),
+        };
+        let handle = LatchHandle { region, table: table.number, ticket };
+        if is_acquired {
+            table.holders.insert(ticket);
+            return AcquireResult::Acquired(handle);
+        }
+        table.waiting.insert(ticket, waker.clone());
+        AcquireResult::Queued(handle)
+    }
+
+    fn open(
+        &mut self,
+        region: RegionId,
+        leadership: Leadership,
+        to_wake: &mut Vec<W>,
+    ) -> LatchHandle {
+        if self.tables.len() >= MAX_TABLES {
+            let idle = |table: &LatchTable<W>| table.latches.is_empty() && !table.poisoned;
+            let idle = self.tables.iter().filter(|(_, table)| idle(table)).map(|(id, _)| *id);
+            for region in idle.collect::<Vec<_>>() {
+                self.close(region, to_wake);
+                self.published.forget(region);
+            }
+        }
+        self.next += 1;
+        let number = self.next;
+        let mut latches = Latches::default();
+        // Latch the whole range until the table is open.
+        let (ticket, _) = latches.acquire_range(KeyRange::default());
+        let table = LatchTable {
+            number,
+            leadership,
+            latches,
+            waiting: BTreeMap::new(),
+            holders: BTreeSet::from([ticket]),
+            poisoned: false,
+            watchers: Vec::new(),
+            waiters: BTreeMap::new(),
+        };
+        self.tables.insert(region, table);
+        LatchHandle { region, table: number, ticket }
+    }
+
+    fn close(&mut self, region: RegionId, to_wake: &mut Vec<W>) {
+        if let Some(table) = self.tables.remove(&region) {
+            to_wake.extend(table.waiting.into_values());
+            to_wake.extend(table.watchers);
+            to_wake.extend(table.waiters.into_values());
+        }
+    }
+
+    fn table(&mut self, handle: LatchHandle) -> Option<&mut LatchTable<W>> {
+        self.tables.get_mut(&handle.region).filter(|table| table.number == handle.table)
+    }
+
+    /// Returns the table in which `handle` holds its latches, unless it is closed.
+    fn held(&mut self, handle: LatchHandle) -> Option<&mut LatchTable<W>> {
+        let table = self.table(handle)?;
+        assert!(table.holders.contains(&handle.ticket), "{handle:?} acts without its latches");
+        Some(table)
+    }
+
+    /// Opens the table once its empty command is applied, and clears the earlier memory locks.
+    pub(super) fn on_opened(&mut self, handle: LatchHandle, to_wake: &mut Vec<W>) {
+        if let Some(table) = self.held(handle) {
+            // Internal tasks without latches do not wait for the table to open.
+            let mut others = table.holders.iter().filter(|ticket| **ticket != handle.ticket);
+            let are_keyless = others.all(|it| matches!(table.latches.scope(*it), ([], None)));
+            assert!(are_keyless, "keys are latched before their table is open");
+            let leadership = table.leadership;
+            self.published.open(handle.region, leadership);
+            self.release(handle, true, to_wake);
+        }
+    }
+
+    pub(super) fn status(&mut self, handle: LatchHandle) -> LatchStatus {
+        match self.table(handle) {
+            Some(table) if table.holders.contains(&handle.ticket) => LatchStatus::Held,
+            Some(table) if table.waiting.contains_key(&handle.ticket) => LatchStatus::Waiting,
+            Some(_) | None => LatchStatus::TableClosed,
+        }
+    }
+
+    /// Releases the latches. If `changed` is set, also wakes the requests that wait for a change.
+    pub(super) fn release(&mut self, handle: LatchHandle, changed: bool, to_wake: &mut Vec<W>) {
+        let Some(table) = self.held(handle) else { return };
+        table.holders.remove(&handle.ticket);
+        if table.poisoned {
+            if table.holders.is_empty() {
+                self.close(handle.region, to_wake);
+            }
+            return;
+        }
+        if changed {
+            to_wake.append(&mut table.watchers);
+            table.wake(handle.ticket, to_wake);
+        }
+        for ticket in table.latches.release(handle.ticket) {
+            let waker = table.waiting.remove(&ticket);
+            table.holders.insert(ticket);
+            to_wake.push(waker.expect("a queued request has a waker"));
+        }
+    }
+
+    /// Releases the latches after a proposal whose outcome is unknown, and starts closing the
+    /// table.
+    pub(super) fn release_undetermined(&mut self, handle: LatchHandle, to_wake: &mut Vec<W>) {
+        let Some(table) = self.table(handle) else { return };
+        table.poisoned = true;
+        to_wake.extend(std::mem::take(&mut table.waiting).into_values());
+        self.release(handle, true, to_wake);
+    }
+
+    /// Registers `waker` to be woken by the next change in the region. Returns false if there is
+    /// no table, in which case no change is coming.
+    pub(super) fn watch(&mut self, region: RegionId, waker: W) -> bool {
+        let table = self.tables.get_mut(&region);
+        table.map(|table| table.watchers.push(waker)).is_some()
+    }
+
+    /// Registers `waker` to be woken when `key` changes. The caller holds the key's latch, so no
+    /// change is missed. `before` is its earlier wait, whose queue position it keeps for the same
+    /// key.
+    pub(super) fn wait(
+        &mut self,
+        handle: LatchHandle,
+        key: Key,
+        before: Option<LockWaiter>,
+        waker: W,
+    ) -> Option<LockWaiter> {
+        self.next += 1;
+        let number = before.filter(|it| it.key == key).map_or(self.next, |it| it.number);
+        let table = self.held(handle)?;
+        table.waiters.insert((key.clone(), number), waker);
+        Some(LockWaiter { handle, key, number })
+    }
+
+    /// Removes a request from a key's wait queue.
+    pub(super) fn stop_waiting(&mut self, waiter: &LockWaiter) {
+        if let Some(table) = self.table(waiter.handle) {
+            table.waiters.remove(&(waiter.key.clone(), waiter.number));
+        }
+    }
+
+    /// Publishes memory locks for a prewrite that has no timestamp yet, and returns the client's
+    /// offered timestamp if it is usable. Returns `None` if the table is closed.
+    pub(super) fn publish(
+        &mut self,
+        handle: LatchHandle,
+        prewrite: &PendingPrewrite,
+    ) -> Option<(MemoryLockId, Option<Tso>)> {
+        let leadership = self.held(handle)?.leadership;
+        self.published.publish(handle.region, leadership, prewrite)
+    }
+
+    pub(super) fn set_commit_ts(
+        &mut self,
+        handle: LatchHandle,
+        publication: MemoryLockId,
+        at: Tso,
+    ) {
+        if let Some(leadership) = self.held(handle).map(|table| table.leadership) {
+            self.published
+                .change(handle.region, leadership, |locks| locks.set_commit_ts(publication, at));
+        }
+    }
+
+    /// Removes a prewrite's memory locks and wakes blocked readers, whether or not it wrote
+    /// anything.
+    pub(super) fn withdraw(
+        &mut self,
+        handle: LatchHandle,
+        publication: MemoryLockId,
+        to_wake: &mut Vec<W>,
+    ) {
+        if let Some(table) = self.held(handle) {
+            to_wake.append(&mut table.watchers);
+            let leadership = table.leadership;
+            self.published.change(handle.region, leadership, |locks| locks.withdraw(publication));
+        }
+    }
+}

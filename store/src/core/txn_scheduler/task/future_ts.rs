@@ -1,0 +1,80 @@
+//! Refuses requests that would store a timestamp in the future.
+//!
+//! A version committed in the future is invisible to readers and conflicts with every writer until
+//! then, and garbage collection never reaches a lock that starts there. The store's reading of
+//! placement's clock decides nearly all requests. That clock can jump, so a request is refused only
+//! after a comparison with a fresh timestamp.
+//!
+//! Rollbacks are not checked: they remove such locks, which earlier releases accepted.
+
+use quorate_proto::Tso;
+
+use super::{TxnPhase, TxnTask};
+use crate::core::error::RegionError;
+use crate::core::request::RequestFailure;
+use crate::core::txn_scheduler::{TxnCommand, TxnStep};
+
+/// How far a timestamp may be ahead of placement's clock, in milliseconds. It exceeds the 3 s by
+/// which that clock jumps in a failover, so a failover costs commits no extra round trip.
+const TOLERANCE_MS: u64 = 5_000;
+
+impl TxnTask {
+    /// Records the newest timestamp that the request would store.
+    ///
+    /// `committed` lists transactions whose commit the client has read from their primary. Their
+    /// secondaries must commit too, even if an earlier release accepted a future commit timestamp.
+    pub(in crate::core) fn note_timestamps(&mut self, committed: &[u64]) {
+        self.newest = match &self.cmd {
+            TxnCommand::Prewrite(req) => {
+                req.start_ts.max(req.min_commit_ts).max(req.for_update_ts.unwrap_or_default())
+            }
+            TxnCommand::Lock(req) => req.start_ts.max(req.min_commit_ts).max(req.for_update_ts),
+            TxnCommand::Commit { commit_ts, .. } => *commit_ts,
+            TxnCommand::Resolve(outcomes, _) => {
+                let mut unverified = outcomes.clone();
+                for start in committed {
+                    unverified.remove(&Tso(*start));
+                }
+                unverified.into_values().flatten().max().unwrap_or_default()
+            }
+            // The check raises the lock's `min_commit_ts`.
+            TxnCommand::CheckStatus(req) if !req.caller_start_ts.is_max() => req.caller_start_ts,
+            TxnCommand::CheckStatus(_)
+            | TxnCommand::BatchRollback { .. }
+            | TxnCommand::Cleanup { .. }
+            | TxnCommand::HeartBeat { .. }
+            | TxnCommand::CheckSecondaries { .. }
+            | TxnCommand::ScanLocks { .. }
+            | TxnCommand::Unlock { .. }
+            | TxnCommand::DeleteRange(_)
+            | TxnCommand::Maintenance(_) => Tso::ZERO,
+        };
+    }
+
+    /// Makes the request fetch a timestamp first if it is ahead of `latest_ms`, the store's reading
+    /// of placement's clock.
+    pub(in crate::core) fn compare_with_clock(&mut self, latest_ms: u64) {
+        if self.is_ahead_of(latest_ms) {
+            self.phase = TxnPhase::CheckingTimestamp;
+        }
+    }
+
+    /// Continues or refuses the request, given a `fresh` timestamp from placement.
+    pub(super) fn compare_with_fresh(&mut self, fresh: Option<Tso>) -> TxnStep {
+        let failure = match fresh {
+            None => RegionError::Busy("could not get a timestamp from placement").into(),
+            Some(fresh) if self.is_ahead_of(fresh.physical_ms()) => RequestFailure::Invalid(
+                format!("timestamp {} lies in the future: ask placement for one", self.newest),
+            ),
+            Some(_) => {
+                self.phase = TxnPhase::Start;
+                return TxnStep::Continue;
+            }
+        };
+        TxnStep::Respond(Err(failure))
+    }
+
+    fn is_ahead_of(&self, clock_ms: u64) -> bool {
+        self.newest.physical_ms() > clock_ms.saturating_add(TOLERANCE_MS)
+    }
+}

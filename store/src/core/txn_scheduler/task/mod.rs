@@ -1,0 +1,413 @@
+//! A transactional request from arrival to evaluation. The later steps are in [`finish`].
+
+mod finish;
+mod future_ts;
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_consensus::engine::{EngineError, NonBlocking, Reader, WriteBatch};
+use quorate_consensus::time::Instant;
+use quorate_consensus::view::Lease;
+use quorate_proto::limits::TRANSACTIONS_SINCE;
+use quorate_proto::{KeyRange, Region, RegionId, StoreId, Term, Tso, memcomparable};
+use quorate_wire::kvrpcpb::Context;
+use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
+
+use super::abandoned::abandoned_primary;
+use super::command::{Evaluation, TxnCommand};
+use super::maintenance::RunningMaintenance;
+use super::scheduler::{AcquireResult, LatchHandle, LatchStatus, Leadership, LockWaiter};
+use super::{MaintenanceTask, TxnRuntime, TxnStep};
+use crate::core::command::{self, CommandError};
+use crate::core::directory::AdmittedRegion;
+use crate::core::error::RegionError;
+use crate::core::mvcc::{Key, MemoryLockId, MutationKind, MvccReader, PendingPrewrite, WaitFor};
+use crate::core::read::{LockScan, ReadMode};
+use crate::core::request::{ReadRequest, RequestFailure, RequestOutput};
+
+/// How long a request waits for a lock before the wait is reported for deadlock detection.
+const DEADLOCK_CHECK_DELAY: Duration = Duration::from_millis(50);
+/// Interval between further reports of the same wait.
+const DEADLOCK_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+
+/// A transactional request in progress: see the [scheduler](super) for its steps.
+#[derive(Debug)]
+pub struct TxnTask {
+    pub(in crate::core) context: Context,
+    cmd: TxnCommand,
+    phase: TxnPhase,
+    /// Maximum time to wait for other transactions' locks; `wait_deadline` is the resulting deadline.
+    lock_wait: Duration,
+    wait_deadline: Option<Instant>,
+    /// The lock holder's start timestamp and the start of the wait; `waiter` is the queue entry.
+    blocked: Option<(Tso, Instant)>,
+    waiter: Option<LockWaiter>,
+    /// Whether the request has already tried to resolve an abandoned transaction, which it does
+    /// once.
+    has_resolved_other: bool,
+    /// The newest timestamp that the request would store: see [`future_ts`].
+    newest: Tso,
+}
+
+#[derive(Debug)]
+enum TxnPhase {
+    /// One of its timestamps may be in the future; a fresh one from placement decides.
+    CheckingTimestamp,
+    /// The request holds no latches yet.
+    Start,
+    /// The request waits for its latches or holds them.
+    Latching(TxnAdmission, LatchHandle),
+    /// The request is opening its region's latch table.
+    Opening(LatchHandle),
+    /// The request waits for a timestamp.
+    AwaitingTimestamp(TxnAdmission, LatchHandle, MemoryLockId, PendingPrewrite),
+    /// The response is ready, provided that the lease still holds.
+    Confirming(TxnAdmission, LatchHandle, Lease, ResponseCmd),
+    /// The response is ready, provided that the command is applied.
+    Proposed(LatchHandle, Option<MemoryLockId>, ResponseCmd),
+    /// The request is finished, or between two phases.
+    Finished,
+}
+
+/// The region and term under which a request was admitted.
+#[derive(Debug, Clone)]
+struct TxnAdmission {
+    admitted: AdmittedRegion,
+    term: Term,
+}
+
+impl TxnAdmission {
+    fn holds(&self) -> bool {
+        self.admitted.unchanged() && self.admitted.local.view().term() == self.term
+    }
+
+    /// Encodes a command that is valid only in this term and region version.
+    fn command(&self, time_ms: u64, writes: &WriteBatch) -> Result<Bytes, CommandError> {
+        self.command_with_safe_point(time_ms, writes, Tso::ZERO)
+    }
+
+    /// Encodes such a command that also raises the region's safe point.
+    fn command_with_safe_point(
+        &self,
+        time_ms: u64,
+        writes: &WriteBatch,
+        safe_point: Tso,
+    ) -> Result<Bytes, CommandError> {
+        command::txn_writes(self.admitted.stamp(time_ms), self.term, writes, safe_point)
+    }
+
+    fn empty_command(&self, time_ms: u64) -> Bytes {
+        self.command(time_ms, &WriteBatch::new()).expect("an empty command is small")
+    }
+}
+
+/// The current time by the local clock and by placement's.
+type TxnClock = (Instant, u64);
+
+impl TxnTask {
+    /// Creates a task. `lock_wait` is the maximum time to wait for other transactions' locks.
+    pub(in crate::core) fn new(context: Context, cmd: TxnCommand, lock_wait: Duration) -> Self {
+        Self {
+            context,
+            cmd,
+            phase: TxnPhase::Start,
+            lock_wait,
+            wait_deadline: None,
+            blocked: None,
+            waiter: None,
+            has_resolved_other: false,
+            newest: Tso::ZERO,
+        }
+    }
+
+    /// Restricts any lock release to these ranges of user keys.
+    pub(in crate::core) fn release_only(&mut self, within: &[KeyRange]) {
+        if let TxnCommand::Resolve(_, locked) | TxnCommand::Unlock { locked, .. } = &mut self.cmd {
+            locked.confine(within);
+        }
+    }
+
+    /// If this is a `ScanLock`, lowers the limit on its response to `bytes` and returns a read of
+    /// the same locks. Once the task has failed with [`RegionError::ResponseTooLarge`], it has waited
+    /// for all earlier commands in its range, and that read can take its place without latches.
+    pub(crate) fn limit_lock_scan(&mut self, bytes: usize) -> Option<ReadRequest> {
+        let TxnCommand::ScanLocks { max_ts, range, limit, max_bytes } = &mut self.cmd else {
+            return None;
+        };
+        *max_bytes = bytes;
+        let scan = LockScan { max_ts: *max_ts, range: range.clone(), limit: *limit };
+        Some(ReadRequest::for_lock_scan(self.context, scan))
+    }
+
+    /// Creates an internal task for a region that this store leads.
+    pub fn maintenance(region: &Region, store: StoreId, maintenance: MaintenanceTask) -> Self {
+        let context = Context {
+            region_id: region.id.0,
+            region_epoch: Some(region.epoch.into()),
+            peer: region.peer_on(store).map(|peer| (*peer).into()),
+            ..Context::default()
+        };
+        Self::new(
+            context,
+            TxnCommand::Maintenance(RunningMaintenance::new(maintenance)),
+            Duration::ZERO,
+        )
+    }
+
+    /// Returns the bytes of keys and values that the task holds.
+    pub fn bytes(&self) -> usize {
+        self.cmd.bytes()
+    }
+
+    /// Returns true for a prewrite that stores a value.
+    pub fn stores_values(&self) -> bool {
+        let TxnCommand::Prewrite(prewrite) = &self.cmd else { return false };
+        prewrite.mutations.iter().any(|mutation| match mutation.kind {
+            MutationKind::Put(_) | MutationKind::Insert(_) => true,
+            MutationKind::Delete | MutationKind::Lock | MutationKind::CheckNotExists => false,
+        })
+    }
+
+    /// Returns the requested region.
+    pub fn region(&self) -> RegionId {
+        RegionId(self.context.region_id)
+    }
+
+    /// Advances the task as far as possible, keeping `waker` if it must wait. After this and every
+    /// other step, the caller must wake everything in `to_wake`.
+    ///
+    /// # Panics
+    /// Panics if the task expects a timestamp, a lease check or a proposal's result.
+    pub fn advance<W: Clone>(
+        &mut self,
+        runtime: &TxnRuntime<W>,
+        clock: TxnClock,
+        mode: ReadMode,
+        waker: &W,
+        to_wake: &mut Vec<W>,
+    ) -> TxnStep {
+        if matches!(self.phase, TxnPhase::CheckingTimestamp) {
+            return TxnStep::FetchTimestamp;
+        }
+        if let Some(waiter) = &self.waiter {
+            runtime.scheduler.lock().stop_waiting(waiter);
+        }
+        if mode == ReadMode::NonBlocking && self.cmd.is_long() {
+            return TxnStep::ContinueBlocking;
+        }
+        let brief = NonBlocking(&*runtime.engine);
+        let reader: &dyn Reader = match mode {
+            ReadMode::NonBlocking => &brief,
+            ReadMode::Blocking => &*runtime.engine,
+        };
+        let entered = match std::mem::replace(&mut self.phase, TxnPhase::Start) {
+            TxnPhase::Start => self.acquire_latches(runtime, reader, clock.1, waker, to_wake),
+            TxnPhase::Latching(admission, handle) => {
+                let turn = runtime.scheduler.lock().status(handle);
+                match turn {
+                    LatchStatus::Held => Ok((admission, handle)),
+                    LatchStatus::Waiting => {
+                        self.phase = TxnPhase::Latching(admission, handle);
+                        Err(TxnStep::Wait)
+                    }
+                    LatchStatus::TableClosed => {
+                        self.acquire_latches(runtime, reader, clock.1, waker, to_wake)
+                    }
+                }
+            }
+            phase => panic!("cannot advance a request in phase {phase:?}"),
+        };
+        match entered {
+            Ok((admission, handle)) => {
+                self.evaluate(runtime, reader, clock, (admission, handle), (waker, to_wake))
+            }
+            Err(step) => step,
+        }
+    }
+
+    /// Admits the request and acquires its latches. Returns the next step as `Err` if it holds
+    /// none.
+    fn acquire_latches<W: Clone>(
+        &mut self,
+        runtime: &TxnRuntime<W>,
+        reader: &dyn Reader,
+        time_ms: u64,
+        waker: &W,
+        to_wake: &mut Vec<W>,
+    ) -> Result<(TxnAdmission, LatchHandle), TxnStep> {
+        let refused = |error: RegionError| TxnStep::Respond(Err(error.into()));
+        match runtime.directory.version() {
+            0 => return Err(refused(RegionError::Busy("this store is waiting for placement"))),
+            // Older stores would treat MVCC writes as raw data.
+            version if version < TRANSACTIONS_SINCE => {
+                return Err(TxnStep::Respond(Err(RequestFailure::Invalid(format!(
+                    "transactions are available once the whole cluster runs this version: then \
+                     `quorate settings set cluster_version={TRANSACTIONS_SINCE}`"
+                )))));
+            }
+            _ => {}
+        }
+        let region = self.region();
+        // Read the term first: if it changes afterwards, the command is rejected at apply time.
+        let term =
+            runtime.directory.get(region).map(|local| local.view().term()).unwrap_or_default();
+        let admitted = runtime.directory.admit(&self.context).map_err(refused)?;
+        admitted.check_leader().map_err(refused)?;
+        let keys = self.cmd.keys();
+        admitted.check_keys(keys.iter().map(|key| key.encoded().as_ref())).map_err(refused)?;
+        let scope = match memcomparable::round(&admitted.region.range) {
+            Some(range) => self.cmd.scope(reader, &range, keys),
+            None => Ok(None),
+        };
+        let scope = match scope {
+            Ok(Some(scope)) => scope,
+            Ok(None) => {
+                return Err(TxnStep::Respond(Ok(RequestOutput::Wire(Box::new(
+                    self.cmd.empty_response(),
+                )))));
+            }
+            Err(EngineError::Incomplete | EngineError::TooLarge) => {
+                return Err(TxnStep::ContinueBlocking);
+            }
+            Err(error) => return Err(TxnStep::Respond(Err(RequestFailure::Engine(error)))),
+        };
+        let leadership = Leadership { term, version: admitted.region.epoch.version };
+        let admission = TxnAdmission { admitted, term };
+        let entered = runtime.scheduler.lock().acquire(region, leadership, scope, waker, to_wake);
+        match entered {
+            AcquireResult::Acquired(handle) => Ok((admission, handle)),
+            AcquireResult::Queued(handle) => {
+                self.phase = TxnPhase::Latching(admission, handle);
+                Err(TxnStep::Wait)
+            }
+            AcquireResult::MustOpen(handle) => {
+                self.phase = TxnPhase::Opening(handle);
+                Err(TxnStep::Propose(region, admission.empty_command(time_ms)))
+            }
+            AcquireResult::Closed => Err(TxnStep::Wait),
+            AcquireResult::Outdated => Err(refused(RegionError::StaleCommand)),
+        }
+    }
+
+    fn evaluate<W: Clone>(
+        &mut self,
+        runtime: &TxnRuntime<W>,
+        reader: &dyn Reader,
+        clock: TxnClock,
+        (admission, handle): (TxnAdmission, LatchHandle),
+        (waker, to_wake): (&W, &mut Vec<W>),
+    ) -> TxnStep {
+        let (now, time_ms) = clock;
+        let lease = admission.admitted.local.view().lease(now);
+        let safe_point = admission.admitted.local.safe_point();
+        let wait_deadline = *self.wait_deadline.get_or_insert(now + self.lock_wait);
+        self.cmd.note_reads(&runtime.published.reads);
+        let evaluated = self.cmd.evaluate(&MvccReader { reader, safe_point }, now < wait_deadline);
+        let mut enqueue_waiter = |key: &[u8]| {
+            let mut scheduler = runtime.scheduler.lock();
+            self.waiter = scheduler.wait(handle, Key::new(key), self.waiter.take(), waker.clone());
+            scheduler.release(handle, false, to_wake);
+        };
+        let (command, response) = match evaluated {
+            Err(EngineError::Incomplete | EngineError::TooLarge) => {
+                self.phase = TxnPhase::Latching(admission, handle);
+                return TxnStep::ContinueBlocking;
+            }
+            // Latches do not stop a snapshot or a later leader from changing the data being read.
+            Err(_) if !admission.holds() => {
+                return self.fail(runtime, handle, RegionError::StaleCommand.into(), to_wake);
+            }
+            Err(error) => {
+                return self.fail(runtime, handle, RequestFailure::Engine(error), to_wake);
+            }
+            Ok(Evaluation::NeedsTimestamp(pending_prewrite)) => {
+                let published = runtime.scheduler.lock().publish(handle, &pending_prewrite);
+                // Start over if the latch table has just been closed.
+                let Some((publication, offered)) = published else {
+                    runtime.scheduler.lock().release(handle, false, to_wake);
+                    return TxnStep::Continue;
+                };
+                self.phase =
+                    TxnPhase::AwaitingTimestamp(admission, handle, publication, pending_prewrite);
+                return match offered {
+                    Some(_) => self.on_timestamp(runtime, offered, time_ms, to_wake),
+                    None => TxnStep::FetchTimestamp,
+                };
+            }
+            Ok(Evaluation::TooLarge(limit)) => {
+                let error = RegionError::ResponseTooLarge { region: self.region(), limit };
+                return self.fail(runtime, handle, error.into(), to_wake);
+            }
+            Ok(Evaluation::AwaitsPrewrite(key)) => {
+                enqueue_waiter(&key);
+                return TxnStep::WaitUntil(wait_deadline, None);
+            }
+            Ok(Evaluation::Locked(wait)) => {
+                enqueue_waiter(&wait.key);
+                return self.wait_for(wait, wait_deadline, now);
+            }
+            Ok(Evaluation::RaiseSafePoint(safe_point, response)) => (
+                admission.command_with_safe_point(time_ms, &WriteBatch::new(), safe_point),
+                response,
+            ),
+            Ok(Evaluation::Done(writes, response)) if writes.is_empty() => {
+                if !self.has_resolved_other
+                    && let Some(primary) = abandoned_primary(&self.cmd, &response, time_ms)
+                {
+                    self.has_resolved_other = true;
+                    runtime.scheduler.lock().release(handle, false, to_wake);
+                    return TxnStep::ResolveTxn(Box::new(primary.clone()));
+                }
+                return self.confirm(admission, handle, lease, response, time_ms);
+            }
+            Ok(Evaluation::Done(writes, response)) => {
+                (admission.command(time_ms, &writes), response)
+            }
+            Ok(Evaluation::Delete(mut range, response)) => {
+                // The region's end was rounded up and may lie outside the region.
+                let own = &admission.admitted.region.range;
+                if !own.contains(&range.end) {
+                    range.end = own.end.clone();
+                }
+                assert!(own.covers(&range), "the deleted range extends beyond the region");
+                let stamp = admission.admitted.stamp(time_ms);
+                (command::delete_versions(stamp, admission.term, range), response)
+            }
+        };
+        match command {
+            Ok(command) => {
+                self.phase = TxnPhase::Proposed(handle, None, response);
+                TxnStep::Propose(self.region(), command)
+            }
+            Err(error) => self.fail(runtime, handle, error.into(), to_wake),
+        }
+    }
+
+    /// Waits for a lock. Most are released quickly; longer waits are reported for deadlock
+    /// detection.
+    fn wait_for(&mut self, wait: WaitFor, wait_deadline: Instant, now: Instant) -> TxnStep {
+        let same = self.blocked.filter(|(holder, _)| *holder == wait.holder);
+        let (_, since) = *self.blocked.insert(same.unwrap_or((wait.holder, now)));
+        match now.since(since) >= DEADLOCK_CHECK_DELAY {
+            true => {
+                TxnStep::WaitUntil(wait_deadline.min(now + DEADLOCK_CHECK_INTERVAL), Some(wait))
+            }
+            false => TxnStep::WaitUntil(wait_deadline.min(since + DEADLOCK_CHECK_DELAY), None),
+        }
+    }
+
+    /// Fails the request with a deadlock error. `wait_chain` is the chain of waits that closes the cycle.
+    pub fn deadlocked<W: Clone>(
+        &mut self,
+        runtime: &TxnRuntime<W>,
+        wait: WaitFor,
+        wait_chain: Vec<WaitFor>,
+    ) -> TxnStep {
+        if let Some(waiter) = self.waiter.take() {
+            runtime.scheduler.lock().stop_waiting(&waiter);
+        }
+        self.phase = TxnPhase::Finished;
+        TxnStep::Respond(Ok(RequestOutput::Wire(Box::new(self.cmd.deadlock(wait, wait_chain)))))
+    }
+}

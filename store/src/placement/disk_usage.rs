@@ -1,0 +1,48 @@
+//! Periodically samples disk and engine usage on a blocking thread.
+//!
+//! Both queries access files. Reports are built on the network thread, so they use the latest
+//! sample.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_consensus::engine::{Space, space};
+use tokio::sync::watch;
+
+use super::Joiner;
+
+/// Interval between samples.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Disk usage, in bytes.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct DiskUsage {
+    /// The disk's capacity and free space.
+    pub(super) disk: Space,
+    /// Bytes used by the engine.
+    pub(super) used: u64,
+}
+
+/// Takes a sample and publishes it in `last`.
+pub(super) async fn take(joiner: &Joiner, last: &watch::Sender<DiskUsage>) {
+    let (engine, dir) = (Arc::clone(&joiner.engine), joiner.dir.clone());
+    let taken = tokio::task::spawn_blocking(move || {
+        let stats = engine.stats();
+        let disk = space(&dir).unwrap_or_default();
+        DiskUsage { disk, used: stats.sst_bytes + stats.wal_bytes }
+    });
+    match taken.await {
+        Ok(sample) => drop(last.send_replace(sample)),
+        Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
+        // The process is exiting.
+        Err(_) => {}
+    }
+}
+
+/// Takes samples periodically, forever.
+pub(super) async fn sample_loop(joiner: &Joiner, last: &watch::Sender<DiskUsage>) {
+    loop {
+        tokio::time::sleep(SAMPLE_INTERVAL).await;
+        take(joiner, last).await;
+    }
+}

@@ -1,0 +1,90 @@
+//! Callbacks from the Raft workers: request results, region changes to report, and messages for
+//! unknown peers.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use quorate_consensus::multi_raft::{LeaderChange, OutgoingMessage, Reply, UnknownPeer};
+use quorate_consensus::node::RaftCallbacks;
+use quorate_consensus::time::Instant;
+use quorate_proto::RegionId;
+use quorate_proto::wire::peer::Envelope;
+use tokio::sync::{Notify, mpsc};
+
+use crate::core::RegionDirectory;
+use crate::core::agent::placement_time::PlacementTime;
+use crate::core::agent::{admit_snapshot, merged_response};
+use crate::service::RequestToken;
+
+/// Maximum number of unknown peers queued for a lookup in placement. Further ones are dropped; the
+/// next message to such a peer queues it again.
+pub(crate) const MAX_UNKNOWN_PEERS: usize = 1_024;
+
+/// A deduplicating queue of the regions that have changed.
+#[derive(Debug, Default)]
+pub(crate) struct ChangedRegions {
+    regions: Mutex<BTreeSet<RegionId>>,
+    notify: Notify,
+}
+
+impl ChangedRegions {
+    /// Queues a region. Blocks only for a short critical section.
+    fn add(&self, region: RegionId) {
+        if self.regions.lock().insert(region) {
+            self.notify.notify_one();
+        }
+    }
+
+    /// Waits for the next changed region. Supports only one consumer at a time.
+    pub(crate) async fn next(&self) -> RegionId {
+        loop {
+            let next = self.regions.lock().pop_first();
+            if let Some(region) = next {
+                return region;
+            }
+            self.notify.notified().await;
+        }
+    }
+}
+
+/// Receives the callbacks of the Raft workers.
+pub(crate) struct StoreCallbacks {
+    pub(crate) changed_regions: Arc<ChangedRegions>,
+    pub(crate) unknown_peers: mpsc::Sender<UnknownPeer>,
+    pub(crate) directory: Arc<RegionDirectory>,
+    pub(crate) time: Arc<PlacementTime>,
+}
+
+impl RaftCallbacks<RequestToken> for StoreCallbacks {
+    fn reply(&self, token: RequestToken, reply: Reply) {
+        token.reply(reply);
+    }
+
+    fn leader_changed(&self, change: LeaderChange) {
+        if change.is_local {
+            self.changed_regions.add(change.group);
+        }
+    }
+
+    fn changed(&self, region: RegionId) {
+        self.changed_regions.add(region);
+    }
+
+    fn unknown_peer(&self, stranger: UnknownPeer) -> Option<OutgoingMessage> {
+        let response = merged_response(&self.directory, &stranger);
+        if response.is_none() {
+            // If the queue is full, the next message to this peer triggers the lookup again.
+            let _ = self.unknown_peers.try_send(stranger);
+        }
+        response
+    }
+
+    fn placement_ms(&self, now: Instant) -> u64 {
+        self.time.at(now)
+    }
+
+    fn admit_snapshot(&self, message: &Envelope) -> Result<(), String> {
+        admit_snapshot(&self.directory, message)
+    }
+}

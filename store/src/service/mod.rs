@@ -1,0 +1,295 @@
+//! The gRPC service for clients: takes each request from the wire to its response.
+//!
+//! * [`tikv`]: the gRPC methods.
+//! * [`stream`]: `BatchCommands` streams, the hot path; [`throttle`]: pauses background clients.
+//! * [`steps`]: executes the steps that [`core::request`](crate::core::request) chooses, until a
+//!   request completes or has to wait.
+//! * [`transactions`]: executes the steps of [`core::txn_scheduler`](crate::core::txn_scheduler).
+//! * [`watchers`]: long polls for changes to watched keys.
+//! * [`blocking_read`]: reads on blocking threads; [`disk`]: decides when a cache miss needs one.
+//! * [`streamed`]: responses of any size, read while they are sent; [`delivery`]: the response body
+//!   that sends them.
+//! * [`forward`]: calls that a client addresses to another store.
+//! * [`token`]: returns the result of a pending request to its stream or call; [`slots`]: the
+//!   pending requests of one stream.
+//! * [`placement_calls`]: calls to placement that requests cause.
+//! * [`response_accounting`]: classifies responses for metrics, and accounts for their memory.
+//!
+//! Every request gets a response: from the state machine, from Raft, from its timeout, or, if its
+//! group is destroyed, from dropping its [`RequestToken`]. The response states one of three
+//! outcomes: applied, definitely not applied, or unknown (`stale_command`).
+
+mod blocking_read;
+mod delivery;
+mod disk_latency;
+mod forward;
+mod limits;
+mod placement_calls;
+mod response_accounting;
+mod slots;
+mod steps;
+mod stream;
+mod streamed;
+mod throttle;
+mod tikv;
+mod token;
+mod txn_runner;
+mod watchers;
+
+use std::sync::atomic::{AtomicU8, Ordering};
+use std::sync::{Arc, Weak};
+
+use parking_lot::Mutex;
+use quorate_consensus::engine::Engine;
+use quorate_consensus::node::clock;
+use quorate_consensus::node::listen::LivePermissions;
+use quorate_proto::RegionId;
+use quorate_wire::tikvpb::BatchCommandsEmptyResponse;
+use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
+use tokio::runtime::Handle;
+use tokio::sync::Semaphore;
+
+use crate::budget::{Budget, ResponseQuota};
+use crate::config::StoreLimitsConfig;
+use crate::core::request::{RequestOutput, access::after_revocation, route, to_wire};
+use crate::core::txn_scheduler::TxnRuntime;
+use crate::core::{ReadPath, RegionDirectory, RegionError};
+use crate::fatal::FatalErrors;
+use crate::metrics::StoreMetrics;
+use crate::placement_time::PlacementTime;
+use crate::raft::Raft;
+
+pub(crate) use self::delivery::Delivery;
+pub(crate) use self::forward::Forwarding;
+#[cfg(test)]
+pub(crate) use self::stream::BatchStream;
+pub(crate) use self::tikv::TikvService;
+pub(crate) use self::token::{ApplyNotifier, RequestToken, WaitOutcome};
+pub(crate) use self::txn_runner::ClusterServices;
+
+use self::disk_latency::DiskLatency;
+use self::limits::RequestLimits;
+use self::placement_calls::PlacementCalls;
+use self::steps::RequestProgress;
+use self::token::Inbox;
+use self::txn_runner::TxnWaker;
+use self::watchers::Watchers;
+
+/// Handles client requests. Shared by all connections of a store.
+pub(crate) struct RequestHandler {
+    reads: ReadPath,
+    transactions: TxnRuntime<TxnWaker>,
+    cluster: Arc<dyn ClusterServices>,
+    placement_calls: PlacementCalls,
+    directory: Arc<RegionDirectory>,
+    raft: Arc<dyn Raft>,
+    budget: Arc<Budget>,
+    metrics: Arc<StoreMetrics>,
+    time: Arc<PlacementTime>,
+    fatal: FatalErrors,
+    pub(crate) limits: RequestLimits,
+    blocking: Handle,
+    watchers: Watchers,
+    disk: DiskLatency,
+    /// Permits for scans on blocking threads. Separate, so that scans cannot starve point reads.
+    scans: Arc<Semaphore>,
+    /// Permits to measure a streamed response. That takes long, so other scans do not queue behind
+    /// it.
+    measurements: Arc<Semaphore>,
+    /// Permits for point reads on blocking threads.
+    disk_reads: Arc<Semaphore>,
+    shutdown_mode: AtomicU8,
+    /// The inboxes of open streams, which are woken when the store stops.
+    inboxes: Mutex<Vec<Weak<Inbox>>>,
+}
+
+/// Selects the batched streams that the store closes during shutdown.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum StreamShutdown {
+    /// None: the store is serving.
+    Never = 0,
+    /// Streams that have been idle for a moment. Active clients are redirected to the new leaders.
+    Idle = 1,
+    /// All streams: no further request is read.
+    All = 2,
+}
+
+/// The dependencies of [`RequestHandler`].
+pub(crate) struct HandlerDeps {
+    /// The regions on this store.
+    pub(crate) directory: Arc<RegionDirectory>,
+    /// The engine that serves reads.
+    pub(crate) engine: Arc<dyn Engine>,
+    /// The Raft node that replicates writes.
+    pub(crate) raft: Arc<dyn Raft>,
+    /// The store's metrics.
+    pub(crate) metrics: Arc<StoreMetrics>,
+    /// The estimate of placement's clock, used to timestamp commands.
+    pub(crate) time: Arc<PlacementTime>,
+    /// Receives fatal engine errors.
+    pub(crate) fatal: FatalErrors,
+    /// The request limits.
+    pub(crate) limits: StoreLimitsConfig,
+    /// Calls to placement and to other stores.
+    pub(crate) cluster: Arc<dyn ClusterServices>,
+    /// The runtime for spawned tasks. Scans and disk reads run on its blocking threads.
+    pub(crate) blocking: Handle,
+}
+
+impl RequestHandler {
+    /// Creates the handler from its dependencies.
+    pub(crate) fn new(parts: HandlerDeps) -> Arc<Self> {
+        let HandlerDeps { directory, engine, raft, metrics, time, fatal, limits, blocking, .. } =
+            parts;
+        let reads = ReadPath::new(Arc::clone(&directory), Arc::clone(&engine));
+        let published = Arc::clone(reads.published());
+        Arc::new(Self {
+            reads,
+            transactions: TxnRuntime::new(Arc::clone(&directory), engine, published),
+            cluster: parts.cluster,
+            placement_calls: PlacementCalls::default(),
+            directory,
+            raft,
+            budget: Budget::new(limits.requests, limits.write_bytes, limits.answer_bytes),
+            metrics,
+            time,
+            fatal,
+            watchers: Watchers::new(limits.requests),
+            disk: DiskLatency::default(),
+            scans: Arc::new(Semaphore::new(limits.concurrent_scans)),
+            measurements: Arc::new(Semaphore::new(limits.concurrent_scans)),
+            disk_reads: Arc::new(Semaphore::new(limits.concurrent_disk_reads)),
+            limits: RequestLimits::new(&limits),
+            blocking,
+            shutdown_mode: AtomicU8::new(StreamShutdown::Never as u8),
+            inboxes: Mutex::new(Vec::new()),
+        })
+    }
+
+    /// Returns the regions on this store.
+    pub(crate) fn directory(&self) -> &Arc<RegionDirectory> {
+        &self.directory
+    }
+
+    /// Returns the budget of in-flight requests and response memory.
+    pub(crate) fn budget(&self) -> &Arc<Budget> {
+        &self.budget
+    }
+
+    /// Starts closing the streams that `shutdown_mode` selects. Each first completes its pending requests.
+    pub(crate) fn close_streams(&self, shutdown_mode: StreamShutdown) {
+        self.shutdown_mode.store(shutdown_mode as u8, Ordering::Release);
+        for inbox in self.inboxes.lock().iter().filter_map(Weak::upgrade) {
+            inbox.wake();
+        }
+    }
+
+    fn shutdown_mode(&self) -> StreamShutdown {
+        match self.shutdown_mode.load(Ordering::Acquire) {
+            0 => StreamShutdown::Never,
+            1 => StreamShutdown::Idle,
+            // Only these three are ever stored.
+            _ => StreamShutdown::All,
+        }
+    }
+
+    fn new_inbox(&self) -> Arc<Inbox> {
+        let inbox = Arc::new(Inbox::default());
+        let mut inboxes = self.inboxes.lock();
+        if inboxes.len() == inboxes.capacity() {
+            // Prune closed streams, which keeps the list within twice the number of open ones.
+            inboxes.retain(|inbox| inbox.strong_count() > 0);
+        }
+        inboxes.push(Arc::downgrade(&inbox));
+        inbox
+    }
+
+    /// Calls [`Self::serve_unary`] as if from a new connection.
+    #[cfg(test)]
+    async fn call(self: &Arc<Self>, request: RequestCmd) -> ResponseCmd {
+        self.serve_unary(&self.budget.quota(None), None, request).await
+    }
+
+    /// Serves one unary call until it completes or times out.
+    async fn serve_unary(
+        self: &Arc<Self>,
+        quota: &ResponseQuota,
+        mut permissions: Option<&mut LivePermissions>,
+        request: RequestCmd,
+    ) -> ResponseCmd {
+        let start = clock::now();
+        let revocations = permissions.as_mut().map_or(0, |permissions| permissions.revocations());
+        let is_raw_v2 = route::is_raw_v2(&request);
+        let Some((kind, mut progress)) = self.begin(request, permissions.as_deref_mut(), start)
+        else {
+            // Only batched streams carry empty or unsupported requests.
+            return ResponseCmd::Empty(BatchCommandsEmptyResponse::default());
+        };
+        let (mut deadline, mut has_reservation) = (None, false);
+        let (mut streamed, mut last_region) = (None, RegionId(0));
+        let (mut result, at) = loop {
+            let (region, op) = match progress {
+                RequestProgress::Done(result, at) => break (result, at),
+                RequestProgress::Pending(region, op) => (region, op),
+                RequestProgress::Streamed(response) => {
+                    streamed = Some(response);
+                    break (Ok(RequestOutput::Done), Some(clock::now()));
+                }
+            };
+            last_region = region;
+            if deadline.is_none() && !self.budget.has_capacity(usize::MAX) {
+                let busy =
+                    RegionError::Busy("too many in-flight requests on this store; retry later");
+                break (Err(busy.into()), None);
+            }
+            let until = tokio::time::Instant::now() + self.limits.timeout();
+            let until = *deadline.get_or_insert(until);
+            let (token, outcome) = RequestToken::for_call(self.budget.take(op.bytes()));
+            self.dispatch(region, op, token, Some(quota));
+            let outcome = match tokio::time::timeout_at(until, outcome).await {
+                Ok(Ok(outcome)) => outcome,
+                Ok(Err(_)) | Err(_) => WaitOutcome::Lost,
+            };
+            has_reservation = matches!(outcome, WaitOutcome::Completed(_));
+            progress = self.resume(kind, region, outcome);
+        };
+        if permissions.is_some_and(|permissions| permissions.revocations() != revocations) {
+            result = after_revocation(kind, result);
+        }
+        if !has_reservation {
+            self.budget.charge(&mut result, quota);
+        }
+        self.metrics.record_request(
+            kind,
+            response_accounting::outcome(&result),
+            at.map(|at| at.since(start)),
+        );
+        if let Some(response) = streamed.filter(|_| result.is_ok()) {
+            response.send(None);
+            // The outbox drops this placeholder. It is an error, so it cannot be mistaken for the
+            // result.
+            result = Err(RegionError::Busy("a large response was lost").into());
+        }
+        let mut response = to_wire(kind, result);
+        if is_raw_v2 {
+            route::round_raw_error(&mut response);
+        }
+        response_accounting::within_limit(kind, last_region, response)
+    }
+}
+
+#[cfg(test)]
+mod disk_tests;
+#[cfg(test)]
+mod limits_tests;
+#[cfg(test)]
+mod slow_client_tests;
+#[cfg(test)]
+mod tests;
+#[cfg(test)]
+mod throttle_tests;
+#[cfg(test)]
+mod tombstone_tests;
+#[cfg(test)]
+mod transactions_tests;

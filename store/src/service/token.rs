@@ -1,0 +1,233 @@
+//! Routes the result of a pending request back to its stream or call.
+//!
+//! A [`RequestToken`] travels with a command or read through the Raft worker, which also applies
+//! the command, and is completed exactly once. A token that is dropped first, because its group was
+//! destroyed or the process is stopping, completes itself as lost. Results for a batched stream are
+//! queued in its [`Inbox`]. That queue needs no limit of its own: it has at most one entry per
+//! in-flight request, and those are limited.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::task::Waker;
+
+use futures::task::AtomicWaker;
+use parking_lot::Mutex;
+use tokio::runtime::Handle;
+use tokio::sync::oneshot;
+
+use quorate_consensus::multi_raft::{RaftRefusal, Reply};
+
+use crate::budget::{RequestPermit, ResponseQuota};
+use crate::core::request::{self, ReadRequest};
+use crate::core::{AppliedRequest, ApplyListener, ApplyResponse, RegionError, WriteOutput};
+use crate::outbox::StreamedResponse;
+
+/// The outcome of a request's wait.
+#[derive(Debug)]
+pub(crate) enum WaitOutcome {
+    /// The write is applied.
+    Done,
+    /// The read can proceed: the read index is applied, or whatever else blocked the read is done.
+    ReadReady(Box<ReadRequest>),
+    /// The request's complete result, produced by another thread or task.
+    Completed(Box<request::RequestResult>),
+    /// The response has been measured, and is read again while it is sent.
+    Streamed(Box<StreamedResponse>),
+    /// Raft rejected the request, or does not know its outcome.
+    Refused(RaftRefusal),
+    /// The region had changed when the command was applied; nothing was written.
+    Rejected(Box<RegionError>),
+    /// The outcome is unknown: the write may or may not be applied.
+    Undetermined,
+    /// The request timed out, or its token was dropped.
+    Lost,
+}
+
+/// Identifies a request in its stream's slot table.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct SlotId {
+    /// The slot's index.
+    pub(crate) slot: u32,
+    /// The slot's generation. A result for an earlier generation is discarded.
+    pub(crate) generation: u32,
+}
+
+/// The results that a batched stream has not processed yet.
+#[derive(Debug, Default)]
+pub(crate) struct Inbox {
+    queue: Mutex<VecDeque<(SlotId, WaitOutcome)>>,
+    waker: AtomicWaker,
+}
+
+impl Inbox {
+    /// Queues a result. Returns true if the queue was empty, in which case the stream must be
+    /// woken.
+    fn push(&self, slot: SlotId, answer: WaitOutcome) -> bool {
+        let mut queue = self.queue.lock();
+        queue.push_back((slot, answer));
+        queue.len() == 1
+    }
+
+    /// Wakes the stream.
+    pub(crate) fn wake(&self) {
+        self.waker.wake();
+    }
+
+    /// Swaps the queued results into `empty`, and registers `waker` for the next result.
+    pub(crate) fn take(&self, empty: &mut VecDeque<(SlotId, WaitOutcome)>, waker: &Waker) {
+        self.waker.register(waker);
+        std::mem::swap(&mut *self.queue.lock(), empty);
+    }
+}
+
+#[derive(Debug)]
+enum ReplyTarget {
+    Stream(Arc<Inbox>, SlotId),
+    Call(oneshot::Sender<WaitOutcome>),
+}
+
+/// The completion handle of one request. Completed exactly once.
+#[derive(Debug)]
+pub(crate) struct RequestToken {
+    target: Option<ReplyTarget>,
+    read: Option<Box<ReadRequest>>,
+    quota: Option<ResponseQuota>,
+    permit: RequestPermit,
+}
+
+impl RequestToken {
+    /// Creates a token for a request on a batched stream.
+    pub(crate) fn for_stream(inbox: &Arc<Inbox>, slot: SlotId, permit: RequestPermit) -> Self {
+        let target = Some(ReplyTarget::Stream(Arc::clone(inbox), slot));
+        Self { target, read: None, quota: None, permit }
+    }
+
+    /// Creates a token for a standalone request, and the receiver of its outcome.
+    pub(crate) fn for_call(permit: RequestPermit) -> (Self, oneshot::Receiver<WaitOutcome>) {
+        let (sender, receiver) = oneshot::channel();
+        (
+            Self { target: Some(ReplyTarget::Call(sender)), read: None, quota: None, permit },
+            receiver,
+        )
+    }
+
+    /// Attaches a read, which resumes once its read index or its command is applied.
+    pub(crate) fn with_read(mut self, read: Box<ReadRequest>) -> Self {
+        self.read = Some(read);
+        self
+    }
+
+    /// Attaches the connection's response quota, which the response counts against.
+    pub(crate) fn with_quota(mut self, quota: Option<&ResponseQuota>) -> Self {
+        self.quota = quota.cloned();
+        self
+    }
+
+    /// Converts a write's output to an outcome. A failed compare-and-swap returns a value of any
+    /// size for a small request. It changed nothing, so it can be rejected if response memory is
+    /// short.
+    fn output(&self, output: WriteOutput) -> WaitOutcome {
+        let has_failed = matches!(output, WriteOutput::Compared { swapped: false, .. });
+        let mut answer = output.result();
+        if has_failed && let Some(quota) = &self.quota {
+            self.permit.budget().charge(&mut answer, quota);
+        }
+        WaitOutcome::Completed(Box::new(answer))
+    }
+
+    /// Completes the request and wakes its stream.
+    pub(crate) fn answer(mut self, answer: WaitOutcome) {
+        if let Some(to_wake) = self.deliver(answer) {
+            to_wake.wake();
+        }
+    }
+
+    /// Completes the request. Returns the inbox that the caller must wake, unless it is already
+    /// awake.
+    pub(crate) fn complete_without_wake(mut self, answer: WaitOutcome) -> Option<Arc<Inbox>> {
+        self.deliver(answer)
+    }
+
+    /// Completes the request with a reply from Raft: a read index or a rejection.
+    pub(crate) fn reply(mut self, reply: Reply) {
+        let answer = match reply {
+            Reply::ReadAt(_) => match self.read.take() {
+                Some(mut read) => {
+                    read.read_index_applied();
+                    WaitOutcome::ReadReady(read)
+                }
+                // Only reads get a `ReadAt` reply.
+                None => WaitOutcome::Lost,
+            },
+            Reply::Refused(refusal) => WaitOutcome::Refused(refusal),
+        };
+        self.answer(answer);
+    }
+
+    fn deliver(&mut self, answer: WaitOutcome) -> Option<Arc<Inbox>> {
+        match self.target.take()? {
+            ReplyTarget::Stream(results, slot) => results.push(slot, answer).then_some(results),
+            ReplyTarget::Call(sender) => {
+                // The caller may have disconnected or timed out.
+                let _ = sender.send(answer);
+                None
+            }
+        }
+    }
+}
+
+impl Drop for RequestToken {
+    fn drop(&mut self) {
+        if let Some(to_wake) = self.deliver(WaitOutcome::Lost) {
+            to_wake.wake();
+        }
+    }
+}
+
+/// Completes a batch of applied requests on the Raft worker, then wakes each stream once.
+#[derive(Debug, Default)]
+pub(crate) struct ApplyNotifier {
+    /// Empty between calls.
+    to_wake: Vec<Arc<Inbox>>,
+    /// The runtime in which the tasks of unary calls and transactions wait.
+    network: Option<Handle>,
+}
+
+impl ApplyNotifier {
+    pub(crate) fn new(network: Handle) -> Self {
+        Self { to_wake: Vec::new(), network: Some(network) }
+    }
+}
+
+impl ApplyListener<RequestToken> for ApplyNotifier {
+    fn on_applied(&mut self, results: &mut Vec<AppliedRequest<RequestToken>>) {
+        let mut calls = Vec::new();
+        for AppliedRequest { mut token, response: answer } in results.drain(..) {
+            let outcome = match answer {
+                ApplyResponse::Done => {
+                    token.read.take().map_or(WaitOutcome::Done, WaitOutcome::ReadReady)
+                }
+                ApplyResponse::Output(output) => token.output(*output),
+                ApplyResponse::Refused(error) => WaitOutcome::Rejected(Box::new(error)),
+                ApplyResponse::Undetermined => WaitOutcome::Undetermined,
+            };
+            match token.target {
+                Some(ReplyTarget::Call(_)) => calls.push((token, outcome)),
+                Some(ReplyTarget::Stream(..)) | None => {
+                    self.to_wake.extend(token.complete_without_wake(outcome))
+                }
+            }
+        }
+        // Waking each task from here would cost a system call each, and prevent batching of
+        // responses.
+        let network = self.network.as_ref().filter(|_| calls.len() > 1);
+        let answer = move || calls.into_iter().for_each(|(token, outcome)| token.answer(outcome));
+        match network {
+            Some(network) => drop(network.spawn(async move { answer() })),
+            None => answer(),
+        }
+        for inbox in self.to_wake.drain(..) {
+            inbox.wake();
+        }
+    }
+}

@@ -1,0 +1,120 @@
+//! Serves watch polls. Each watched region has one task, which runs the rounds of its
+//! [`FeedPolls`].
+
+use std::collections::HashMap;
+use std::future::poll_fn;
+use std::sync::Arc;
+use std::task::Poll;
+
+use parking_lot::Mutex;
+use quorate_consensus::multi_raft::RaftRefusal;
+use quorate_consensus::node::clock;
+use quorate_proto::RegionId;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+
+use super::RequestHandler;
+use super::token::{RequestToken, WaitOutcome};
+use crate::budget::ResponseQuota;
+use crate::core::read::{FeedPoll, FeedPolls};
+use crate::core::request::RequestFailure;
+
+/// A pending poll's token, its connection's response quota, and its permit.
+type Poller = (RequestToken, ResponseQuota, OwnedSemaphorePermit);
+type PollArrival = (Box<FeedPoll>, Poller);
+
+/// Maximum number of concurrent rounds.
+const MAX_ROUNDS: usize = 4;
+
+/// The channels to the per-region tasks, and the limits that those tasks share.
+pub(super) struct Watchers {
+    regions: Mutex<HashMap<RegionId, mpsc::UnboundedSender<PollArrival>>>,
+    permits: Arc<Semaphore>,
+    rounds: Semaphore,
+}
+
+impl Watchers {
+    /// Limits pending polls to half of the store's limit of `requests`.
+    pub(super) fn new(requests: usize) -> Self {
+        let permits = Arc::new(Semaphore::new(requests.div_ceil(2).min(Semaphore::MAX_PERMITS)));
+        Self { regions: Mutex::default(), permits, rounds: Semaphore::new(MAX_ROUNDS) }
+    }
+}
+
+impl RequestHandler {
+    pub(super) fn poll_feed(
+        self: &Arc<Self>,
+        poll: Box<FeedPoll>,
+        token: RequestToken,
+        quota: Option<&ResponseQuota>,
+    ) {
+        let Ok(permit) = Arc::clone(&self.watchers.permits).try_acquire_owned() else {
+            let reason = "too many watchers: they may use half of this store's `limits.requests`";
+            return token.answer(WaitOutcome::Refused(RaftRefusal::Busy { reason }));
+        };
+        let quota = quota.cloned().unwrap_or_else(|| self.budget.quota(None));
+        let (region, mut regions) = (poll.region(), self.watchers.regions.lock());
+        let task = regions.entry(region).or_insert_with(|| {
+            let (task, arrivals) = mpsc::unbounded_channel();
+            self.blocking.spawn(Arc::clone(self).serve_feed(region, arrivals));
+            task
+        });
+        // If the process is exiting, dropping the token completes the request.
+        let _ = task.send((poll, (token, quota, permit)));
+    }
+
+    async fn serve_feed(
+        self: Arc<Self>,
+        region: RegionId,
+        mut arrivals: mpsc::UnboundedReceiver<PollArrival>,
+    ) {
+        let mut polls = FeedPolls::<Poller>::default();
+        loop {
+            let round_permit = self.watchers.rounds.acquire().await;
+            let (handler, now) = (Arc::clone(&self), clock::now());
+            while let Ok((poll, poller)) = arrivals.try_recv() {
+                polls.push(poll, poller, now);
+            }
+            let round = self.blocking.spawn_blocking(move || {
+                let mut streams = Vec::new();
+                let next =
+                    polls.round(&handler.reads, now, |(token, quota, _place), mut result| {
+                        if let Err(RequestFailure::Engine(error)) = &result {
+                            handler.fatal.report_engine_error(error);
+                        }
+                        handler.budget.charge(&mut result, &quota);
+                        streams.extend(
+                            token.complete_without_wake(WaitOutcome::Completed(Box::new(result))),
+                        );
+                    });
+                streams.iter().for_each(|stream| stream.wake());
+                (polls, next)
+            });
+            let Ok((waiting, next)) = round.await else { return };
+            polls = waiting;
+            drop(round_permit);
+            tokio::time::sleep(next.pause).await;
+            let Some(latest) = next.latest else {
+                // Polls are sent under this lock.
+                let mut regions = self.watchers.regions.lock();
+                if arrivals.is_empty() {
+                    return drop(regions.remove(&region));
+                }
+                continue;
+            };
+            let Some(local) = self.directory.get(region) else { continue };
+            let changed = poll_fn(|cx| {
+                local.raw().wake_on_change(cx.waker());
+                if local.raw().revision() >= next.revision {
+                    Poll::Ready(())
+                } else {
+                    Poll::Pending
+                }
+            });
+            tokio::select! {
+                () = changed => {}
+                () = tokio::time::sleep(latest.since(clock::now())) => {}
+                Some((poll, poller)) = arrivals.recv() => polls.push(poll, poller, clock::now()),
+            }
+        }
+    }
+}

@@ -1,0 +1,117 @@
+//! Tests of the cluster information that a store persists from placement's responses.
+
+use std::sync::Arc;
+
+use quorate_consensus::engine::MemoryEngine;
+use quorate_proto::wire::metapb;
+use quorate_proto::wire::placement::{JoinResponse, StoreOrders};
+use quorate_proto::wire::recovery::StoreSurvey;
+use quorate_proto::{NodeId, StoreId};
+use quorate_store::core::RegionDirectory;
+use quorate_store::core::cluster_cache::ClusterCache;
+
+const WALL_MS: u64 = 1_000_000;
+
+struct Listener {
+    engine: MemoryEngine,
+    known: ClusterCache,
+    directory: RegionDirectory,
+}
+
+impl Listener {
+    fn on(engine: MemoryEngine) -> Self {
+        let known = ClusterCache::open(Arc::new(engine.clone())).unwrap();
+        Self { engine, known, directory: RegionDirectory::new(StoreId(1)) }
+    }
+
+    fn after_a_loss_of_power(&self) -> Self {
+        Self::on(self.engine.crash(|_| 0))
+    }
+
+    /// Processes a response from placement. Returns true if anything was persisted.
+    fn receive(&self, mut orders: StoreOrders, members: &[&str]) -> bool {
+        let members = members.iter().map(|&member| member.to_owned()).collect();
+        let update = self.known.pending_update(&mut orders, members, WALL_MS);
+        update.map(|update| self.known.persist(update, &self.directory).unwrap()).is_some()
+    }
+
+    fn address(&self, store: u64) -> Option<String> {
+        self.known.address(NodeId(store))
+    }
+}
+
+fn listing(stores: &[(u64, &str, &str)]) -> StoreOrders {
+    let store = |&(id, address, peer_address): &(u64, &str, &str)| metapb::Store {
+        id,
+        address: address.to_owned(),
+        peer_address: peer_address.to_owned(),
+        ..Default::default()
+    };
+    StoreOrders { stores: stores.iter().map(store).collect(), ..StoreOrders::default() }
+}
+
+#[test]
+fn addresses_survive_a_restart_and_an_empty_response() {
+    let store = Listener::on(MemoryEngine::new());
+    assert_eq!(store.address(1), None);
+    store.receive(listing(&[(1, "a:1", ""), (2, "b:1", "b:2")]), &[]);
+    assert!(!store.receive(listing(&[]), &[]));
+
+    let store = store.after_a_loss_of_power();
+    assert_eq!(store.address(1).as_deref(), Some("a:1"));
+    assert_eq!(store.address(2).as_deref(), Some("b:2"), "the peer address takes precedence");
+    store.receive(listing(&[(1, "a:9", "")]), &[]);
+    assert_eq!(store.address(1).as_deref(), Some("a:9"));
+    assert_eq!(store.address(2), None, "it has left");
+}
+
+#[test]
+fn the_members_of_placement_survive_a_restart() {
+    let store = Listener::on(MemoryEngine::new());
+    assert_eq!(store.known.placement(), [""; 0]);
+    store.receive(listing(&[]), &["a:1", "b:1"]);
+    store.receive(listing(&[(1, "c:1", "")]), &[]);
+
+    let store = store.after_a_loss_of_power();
+    assert_eq!(store.known.placement(), ["a:1", "b:1"]);
+    assert_eq!(store.address(1).as_deref(), Some("c:1"));
+    store.receive(listing(&[]), &["b:1"]);
+    assert_eq!(store.after_a_loss_of_power().known.placement(), ["b:1"], "one has left");
+}
+
+#[test]
+fn cluster_version_takes_effect_once_durable_and_is_retained() {
+    let store = Listener::on(MemoryEngine::new());
+    assert_eq!(store.known.version(), 0, "an older program did not keep it");
+    let mut orders = StoreOrders { cluster_version: Some(6), ..StoreOrders::default() };
+    let update = store.known.pending_update(&mut orders, Vec::new(), WALL_MS).unwrap();
+    assert_eq!(store.directory.version(), 0);
+    store.known.persist(update, &store.directory).unwrap();
+    store.receive(listing(&[(1, "a:1", "")]), &[]);
+    assert_eq!((store.directory.version(), store.after_a_loss_of_power().known.version()), (6, 6));
+}
+
+#[test]
+fn placement_time_is_persisted_rarely_and_only_if_far_ahead() {
+    let store = Listener::on(MemoryEngine::new());
+    let at = |ahead_ms| StoreOrders { time_ms: WALL_MS + ahead_ms, ..StoreOrders::default() };
+    let kept = [9_000, 60_000, 69_000, 71_000].map(|ahead_ms| store.receive(at(ahead_ms), &[]));
+    assert_eq!(kept, [false, true, false, true]);
+    let mut survey = StoreSurvey::default();
+    store.after_a_loss_of_power().known.fill_survey(&mut survey);
+    assert_eq!(survey.time_ms, WALL_MS + 81_000);
+}
+
+#[test]
+fn fence_overrides_placement_responses() {
+    let store = Listener::on(MemoryEngine::new());
+    store.known.fence(&[2], 500).unwrap();
+    let store = store.after_a_loss_of_power();
+    let stores = listing(&[(2, "b:1", ""), (3, "c:1", "")]).stores;
+    let result = |last_id| JoinResponse { last_id, stores: stores.clone(), ..Default::default() };
+    assert!(store.known.on_joined(&result(499)).unwrap().unwrap_err().contains("former group"));
+    assert_eq!(store.address(3), None);
+    assert_eq!(store.known.on_joined(&result(500)).unwrap(), Ok(()));
+    assert_eq!((store.address(2), store.address(3).as_deref()), (None, Some("c:1")));
+    assert!(store.known.is_fenced(NodeId(2)));
+}

@@ -1,0 +1,217 @@
+//! Tests of MVCC garbage collection: regions resolve old locks, report that, and remove old
+//! versions.
+
+use std::sync::Arc;
+
+use quorate_consensus::engine::{Cf, WriteBatch};
+use quorate_consensus::time::Instant;
+use quorate_proto::wire::placement::{SafePoints, StoreOrders};
+use quorate_proto::{RegionId, Term, Tso};
+use quorate_store::core::agent::{AgentEffect, AgentEvent};
+use quorate_store::core::command::txn_writes;
+use quorate_store::core::mvcc::{
+    CommitMode, Mutation, MvccReader, Prewrite, PrewriteStep, batch_rollback, commit, prewrite,
+};
+use quorate_store::core::request::RequestResult as Answered;
+use quorate_store::core::txn_scheduler::{
+    ConcurrencyManager, LOCK_BATCH, TxnRuntime, TxnStep, TxnTask,
+};
+use quorate_store::core::{ApplyResponse, ReadMode};
+use quorate_wire::kvrpcpb::LockInfo;
+
+use super::agent::{Script, reports};
+use super::transactions::puts;
+use super::world::{dump, stamp};
+
+/// A store that executes its maintenance tasks immediately.
+struct Store {
+    script: Script,
+    scheduler: TxnRuntime<()>,
+    /// Number of log entries that the tasks have proposed.
+    entries: usize,
+    tasks: usize,
+    /// Old locks whose transactions the agent wants resolved.
+    old_locks: Vec<LockInfo>,
+}
+
+impl Store {
+    fn new() -> Self {
+        let script = Script::connected();
+        script.world.directory().set_cluster_version(quorate_proto::limits::KNOWN_VERSION);
+        for id in [1, 2] {
+            let end = Instant::from_millis(3_600_000);
+            script.world.local(id).view().grant(end, end);
+        }
+        let engine = Arc::new(script.world.engine.clone());
+        let scheduler =
+            TxnRuntime::new(script.world.directory(), engine, Arc::<ConcurrencyManager>::default());
+        Self { script, scheduler, entries: 0, tasks: 0, old_locks: Vec::new() }
+    }
+
+    /// Delivers placement's safe points and executes the resulting tasks.
+    fn deliver_safe_points(&mut self, txn: u64, gc: u64) {
+        let orders = StoreOrders { safe_points: Some(SafePoints { txn, gc }), ..<_>::default() };
+        let mut effects = self.script.step(AgentEvent::Orders(orders));
+        effects.extend(self.script.after(1_000));
+        self.work(effects);
+    }
+
+    fn work(&mut self, mut effects: Vec<AgentEffect>) {
+        while let Some(effect) = effects.pop() {
+            match effect {
+                AgentEffect::Maintenance(call, task) => {
+                    self.tasks += 1;
+                    let result = self.run_task(*task);
+                    effects.extend(self.script.step(AgentEvent::Maintenance(call, result)));
+                }
+                AgentEffect::ResolveLocks(_, locks) => self.old_locks.extend(locks),
+                _ => {}
+            }
+        }
+    }
+
+    fn run_task(&mut self, mut task: TxnTask) -> Answered {
+        let (now, mut to_wake) = (self.script.now, Vec::new());
+        let mut step = TxnStep::Continue;
+        loop {
+            step = match step {
+                TxnStep::Continue => {
+                    task.advance(&self.scheduler, (now, 0), ReadMode::Blocking, &(), &mut to_wake)
+                }
+                TxnStep::ConfirmLease(_) => {
+                    task.on_lease_checked(&self.scheduler, (now, 0), &mut to_wake)
+                }
+                TxnStep::Propose(region, command) => {
+                    self.entries += 1;
+                    assert_eq!(self.script.world.apply(region.0, command).1, ApplyResponse::Done);
+                    task.on_proposal_done(&self.scheduler, Ok(()), &mut to_wake)
+                }
+                TxnStep::Respond(result) => return result,
+                other => panic!("{other:?}"),
+            }
+        }
+    }
+
+    /// Returns the resolved safe point that a region reports.
+    fn reported_safe_point(&mut self, region: u64) -> u64 {
+        let effects = self.script.after(1_000);
+        let scheduler = reports(&effects).into_iter().flat_map(|report| &report.regions);
+        let mut of = scheduler.filter(|it| it.region.as_ref().is_some_and(|it| it.id == region));
+        let reported_safe_point = of.next().map_or(0, |report| report.resolved_safe_point);
+        self.work(effects);
+        reported_safe_point
+    }
+
+    /// Prewrites a key in the first region, and commits it if `commit_ts` is given.
+    fn write(&mut self, key: &'static str, start_ts: u64, commit_ts: Option<u64>) {
+        let request =
+            Prewrite { ttl_ms: 1, mode: CommitMode::TwoPhase, ..puts(start_ts, &[(key, "v")]) };
+        let engine = self.script.world.engine.clone();
+        let view = MvccReader { reader: &engine, safe_point: Tso::ZERO };
+        let PrewriteStep::Ready(locked) = prewrite(&view, request).unwrap() else { panic!() };
+        self.apply(&locked.writes);
+        if let Some(commit_ts) = commit_ts {
+            let keys = [key.into()];
+            let done = commit(&view, Tso(start_ts), &keys, Tso(commit_ts)).unwrap();
+            self.apply(&done.writes);
+        }
+    }
+
+    fn apply(&mut self, writes: &WriteBatch) {
+        let stamp = stamp(&self.script.world.region(1), 0);
+        let command = txn_writes(stamp, Term(0), writes, Tso::ZERO).unwrap();
+        assert_eq!(self.script.world.apply(1, command).1, ApplyResponse::Done);
+    }
+
+    fn versions(&self) -> usize {
+        dump(&self.script.world.engine, Cf::Write).len()
+    }
+}
+
+#[test]
+fn old_versions_are_collected_once_every_region_has_resolved_its_locks() {
+    let mut store = Store::new();
+    for time in [10, 20, 30] {
+        store.write("a", time, Some(time + 5));
+    }
+    store.write("b", 12, None);
+    store.deliver_safe_points(28, 0);
+    assert_eq!(store.old_locks.pop().map(|lock| lock.lock_version), Some(12), "must be resolved");
+    assert_eq!(
+        (store.reported_safe_point(1), store.versions()),
+        (0, 3),
+        "an old lock blocks the report"
+    );
+    assert_eq!(store.script.world.local(1).safe_point(), Tso(28), "rejects old prewrites");
+
+    // Roll the old transaction back.
+    store.old_locks.clear();
+    let engine = store.script.world.engine.clone();
+    let view = MvccReader { reader: &engine, safe_point: Tso::ZERO };
+    let end = batch_rollback(&view, Tso(12), &["b".into()]);
+    store.apply(&end.unwrap().writes);
+    store.deliver_safe_points(28, 0);
+    assert_eq!((store.old_locks.len(), store.reported_safe_point(1), store.versions()), (0, 28, 3));
+    store.deliver_safe_points(28, 28);
+    assert_eq!(store.versions(), 2, "the versions at 25 and 35 are still readable");
+    let rollbacks = dump(&store.script.world.engine, Cf::Rollback).len();
+    assert_eq!(rollbacks, 0);
+}
+
+#[test]
+fn apparently_empty_region_advances_its_safe_point_through_the_log() {
+    // The leader may not have applied everything, or may have been deposed.
+    let mut store = Store::new();
+    store.deliver_safe_points(28, 28);
+    assert_eq!(
+        (store.script.world.local(1).safe_point(), store.reported_safe_point(1)),
+        (Tso(28), 28)
+    );
+    let entries = store.entries;
+    store.deliver_safe_points(28, 28);
+    assert_eq!(store.entries, entries, "once for each safe point");
+}
+
+#[test]
+fn unchanged_data_is_not_scanned_again() {
+    let mut store = Store::new();
+    let at = |seconds: u64| Tso::of_ms(4_000_000_000_000 + 1_000 * seconds).0;
+    store.write("a", 10, Some(15));
+    store.deliver_safe_points(at(1), at(1));
+    assert_eq!(std::mem::take(&mut store.tasks), 4, "two regions resolve locks and collect");
+    store.deliver_safe_points(at(2), at(2));
+    assert_eq!(store.tasks, 2, "they only resolve locks");
+}
+
+#[test]
+fn a_full_batch_of_locks_is_followed_at_once_unless_none_was_resolved() {
+    let mut store = Store::new();
+    let mut request = Prewrite { mode: CommitMode::TwoPhase, ..puts(12, &[("a", "v")]) };
+    let put = request.mutations[0].clone();
+    let numbered = |number| Mutation { key: format!("a{number:05}").into(), ..put.clone() };
+    request.mutations = (0..2 * LOCK_BATCH + 1).map(numbered).collect();
+    let engine = store.script.world.engine.clone();
+    let view = MvccReader { reader: &engine, safe_point: Tso::ZERO };
+    let PrewriteStep::Ready(locked) = prewrite(&view, request).unwrap() else { panic!() };
+    store.apply(&locked.writes);
+    // Reports the end of a batch without letting time pass; returns the size of the next.
+    let finish = |store: &mut Store, succeeds: bool| {
+        let keys: Vec<_> = store.old_locks.drain(..).map(|lock| lock.key).collect();
+        if succeeds {
+            store.apply(&batch_rollback(&view, Tso(12), &keys).unwrap().writes);
+        }
+        let effects = store.script.step(AgentEvent::LocksResolved(RegionId(1)));
+        store.work(effects);
+        store.old_locks.len()
+    };
+
+    store.deliver_safe_points(28, 0);
+    store.deliver_safe_points(28, 0);
+    assert_eq!(store.old_locks.len(), LOCK_BATCH, "a batch in flight is not started twice");
+    assert_eq!(finish(&mut store, false), LOCK_BATCH);
+    assert_eq!(finish(&mut store, false), 0, "without progress, the region waits for its turn");
+    store.deliver_safe_points(28, 0);
+    assert_eq!(finish(&mut store, true), 0);
+    store.deliver_safe_points(28, 0);
+    assert_eq!(finish(&mut store, true), 1);
+}

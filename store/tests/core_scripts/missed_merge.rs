@@ -1,0 +1,202 @@
+//! Tests of stores that missed a merge: the `MergeNotice` notifications that they get, and the snapshots
+//! that replace their stale source replicas.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use quorate_consensus::engine::Cf;
+use quorate_consensus::multi_raft::{MergeNotice, SnapshotInstall};
+use quorate_consensus::node::InstallOutcome;
+use quorate_proto::{PeerId, Region, RegionId};
+use quorate_store::core::directory::RegionConflict;
+use quorate_store::core::snapshot::parse_state;
+use quorate_store::core::{ApplyResponse, ReplicaState, keys};
+
+use super::disk::Disk;
+use super::install::receive;
+use super::merge::{commit_command, prepare};
+use super::world::{World, child, dump, region};
+
+crate::on_both!(
+    snapshot_cannot_overlap_a_replica_not_known_to_be_merged,
+    snapshot_lists_the_regions_merged_into_it,
+    source_data_outside_the_snapshot_is_removed_too,
+    merged_replica_is_destroyed_at_once_if_the_target_does_not_need_it,
+    merged_replica_applies_entries_only_through_its_target,
+    malformed_merge_notification_is_ignored,
+    snapshot_replaces_a_chain_of_merged_regions,
+);
+
+/// Returns a store on which `r1` has been merged into `r2`, and the frozen `r1`.
+fn sender<D: Disk>() -> (World<D>, Region) {
+    let mut world = receiver::<D>();
+    let (stopped, frozen) = prepare(&mut world, 1, 2);
+    let command = commit_command(&world.region(2), &stopped, frozen);
+    assert_eq!(world.apply(2, command).1, ApplyResponse::Done);
+    world.put(2, "b", "new");
+    (world, stopped)
+}
+
+/// Returns a store that has all three regions and has not seen the merge.
+fn receiver<D: Disk>() -> World<D> {
+    let mut world = World::<D>::three();
+    for (id, key) in [(1, "a"), (1, "c"), (2, "n"), (3, "x")] {
+        world.put(id, key, "old");
+    }
+    world.engine.sync().unwrap();
+    world
+}
+
+fn notification(region: &Region, into: u64) -> MergeNotice {
+    MergeNotice { group: region.id, into: RegionId(into), region: region.into() }
+}
+
+/// Checks whether the snapshot is admitted. If `named`, passes its list of merged regions.
+fn admit(
+    world: &World<impl Disk>,
+    install: &SnapshotInstall,
+    named: bool,
+) -> Result<(), RegionConflict> {
+    let described = parse_state(install.state.clone()).unwrap();
+    let merged_regions = if named { described.merged_regions } else { Vec::new() };
+    let peer = world.local(install.group.0).peer();
+    world.directory().admit_snapshot(Arc::new(described.region), &merged_regions, peer)
+}
+
+fn assert_replaced(world: &World<impl Disk>, installed: &InstallOutcome) {
+    assert_eq!(installed.merged, [(RegionId(1), PeerId(11))]);
+    assert_eq!(world.directory().len(), 2);
+    assert!(world.directory().get(RegionId(1)).is_none());
+    assert_eq!(world.directory().merged_into(RegionId(1)).unwrap().into, RegionId(2));
+    assert_eq!(world.get("b").unwrap(), "new");
+    assert_eq!(world.keys(), ["a", "b", "c", "n", "x"]);
+}
+
+fn snapshot_cannot_overlap_a_replica_not_known_to_be_merged<D: Disk>() {
+    let (sender, stopped) = sender::<D>();
+    let mut world = receiver::<D>();
+    let install = receive(&sender, 2, &world.engine);
+    let overlap = RegionConflict::Overlap { region: RegionId(2), other: RegionId(1) };
+    assert_eq!(admit(&world, &install, false), Err(overlap.clone()));
+
+    // After a notification, the source can be removed by the target's log or by this snapshot.
+    assert_eq!(world.applier.on_merge_notification(notification(&stopped, 2)), None);
+    assert_eq!(admit(&world, &install, false), Ok(()));
+    let installed = world.applier.install(install).unwrap();
+    assert_replaced(&world, &installed);
+    let gone = world.directory().merged_into(RegionId(1)).unwrap();
+    assert_eq!(gone.region.as_ref(), &stopped);
+    let world = world.crash(0);
+    assert_replaced(&world, &installed);
+}
+
+fn snapshot_lists_the_regions_merged_into_it<D: Disk>() {
+    let (sender, stopped) = sender::<D>();
+    let mut world = receiver::<D>();
+    let install = receive(&sender, 2, &world.engine);
+    assert_eq!(admit(&world, &install, true), Ok(()));
+    let installed = world.applier.install(install).unwrap();
+    assert_replaced(&world, &installed);
+    let gone = world.directory().merged_into(RegionId(1)).unwrap();
+    assert!(
+        gone.region.epoch.version >= stopped.epoch.version,
+        "never below the source's last version"
+    );
+    world = world.restarted();
+    assert_eq!(world.directory().merged_into(RegionId(1)).unwrap(), gone);
+}
+
+fn source_data_outside_the_snapshot_is_removed_too<D: Disk>() {
+    let (mut sender, _) = sender::<D>();
+    sender.split(2, vec![child(9, "b")]);
+    let mut world = receiver::<D>();
+    let install = receive(&sender, 2, &world.engine);
+    assert_eq!(admit(&world, &install, true), Ok(()));
+    world.applier.install(install).unwrap();
+    assert_eq!(world.keys(), ["b", "c", "n", "x"]);
+    assert_eq!(world.region(2).range, region(2, "b", "t").range);
+}
+
+fn merged_replica_is_destroyed_at_once_if_the_target_does_not_need_it<D: Disk>() {
+    let (mut sender, stopped) = sender::<D>();
+    // The target has no replica on this store.
+    let mut world = receiver::<D>();
+    world.applier.destroy(RegionId(2)).unwrap();
+    let gone = world.applier.on_merge_notification(notification(&stopped, 2));
+    assert_eq!(gone, Some((RegionId(1), PeerId(11))));
+    world.applier.destroy(RegionId(1)).unwrap();
+    assert_eq!(world.keys(), ["x"]);
+    assert_eq!(world.directory().merged_into(RegionId(1)).unwrap().into, RegionId(2));
+    let states = keys::region_states(&world.engine).unwrap();
+    assert_eq!(states[0].1.merged_into, 2);
+
+    // The target is past the merge, through a snapshot that does not overlap the source.
+    sender.split(2, vec![child(9, "m")]);
+    let mut world = receiver::<D>();
+    let install = receive(&sender, 2, &world.engine);
+    assert_eq!(admit(&world, &install, false), Ok(()));
+    let described = parse_state(install.state.clone()).unwrap();
+    assert_eq!(described.merged_regions, [RegionId(1)]);
+    let mut unnamed = quorate_wire::command::SnapshotState {
+        region: Some((&described.region).into()),
+        time_ms: described.time_ms,
+        ..Default::default()
+    };
+    unnamed.taken_in.clear();
+    let state = Bytes::from(prost::Message::encode_to_vec(&unnamed));
+    world.applier.install(SnapshotInstall { state, ..install }).unwrap();
+    assert!(matches!(&*world.local(1).state(), ReplicaState::Serving(_)));
+    assert_eq!(
+        world.applier.on_merge_notification(notification(&stopped, 2)),
+        Some((RegionId(1), PeerId(11)))
+    );
+}
+
+fn merged_replica_applies_entries_only_through_its_target<D: Disk>() {
+    let (_, stopped) = sender::<D>();
+    let mut world = receiver::<D>();
+    assert_eq!(world.applier.on_merge_notification(notification(&stopped, 2)), None);
+    assert_eq!(world.put(1, "late", "1"), ApplyResponse::Undetermined);
+    assert!(world.get("late").is_none());
+}
+
+fn malformed_merge_notification_is_ignored<D: Disk>() {
+    let (_, stopped) = sender::<D>();
+    let mut world = receiver::<D>();
+    world.applier.destroy(RegionId(2)).unwrap();
+    let other = Region { id: RegionId(3), ..stopped.clone() };
+    let nothing = MergeNotice { region: Default::default(), ..notification(&stopped, 2) };
+    for malformed in [
+        notification(&stopped, 0),
+        MergeNotice { group: RegionId(1), ..notification(&other, 2) },
+        nothing,
+    ] {
+        assert_eq!(world.applier.on_merge_notification(malformed), None);
+    }
+    assert_eq!(world.put(1, "b", "1"), ApplyResponse::Done);
+    let unknown = Region { id: RegionId(77), ..stopped };
+    assert_eq!(world.applier.on_merge_notification(notification(&unknown, 2)), None);
+    world.restarted();
+}
+
+fn snapshot_replaces_a_chain_of_merged_regions<D: Disk>() {
+    // r1 was merged into r2, and r2 into r3.
+    let (mut sender, first) = sender::<D>();
+    let (second, frozen) = prepare(&mut sender, 2, 3);
+    let command = commit_command(&sender.region(3), &second, frozen);
+    assert_eq!(sender.apply(3, command).1, ApplyResponse::Done);
+    for notify in [true, false] {
+        let mut world = receiver::<D>();
+        let install = receive(&sender, 3, &world.engine);
+        if notify {
+            assert_eq!(world.applier.on_merge_notification(notification(&first, 2)), None);
+            assert!(admit(&world, &install, false).is_err(), "r2 may still be needed");
+            assert_eq!(world.applier.on_merge_notification(notification(&second, 3)), None);
+        }
+        assert_eq!(admit(&world, &install, !notify), Ok(()));
+        let installed = world.applier.install(install).unwrap();
+        assert_eq!(installed.merged.len(), 2);
+        assert_eq!(world.directory().len(), 1);
+        assert_eq!(dump(&world.engine, Cf::Data), dump(&sender.engine, Cf::Data));
+    }
+}

@@ -1,0 +1,107 @@
+//! Tests of raw requests, step by step, with concurrent events between the steps.
+
+use quorate_consensus::time::Instant;
+use quorate_proto::{PeerId, RegionId, Term};
+use quorate_store::core::request::{
+    ClientRequest, ReadRequest, ReadStep, RequestFailure, RequestOutput,
+};
+use quorate_store::core::{
+    AdmittedRead, ApplyResponse, ReadMode, ReadPath, RegionError, StaleClock,
+};
+use quorate_wire::kvrpcpb::{Context, RawGetRequest, RawPutRequest};
+use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+
+use super::world::{World, child, context, region};
+
+const NOW: Instant = Instant::from_millis(1_000);
+const LATE: Instant = Instant::from_millis(1_500);
+
+/// Returns a store that leads `r1`, which covers all keys, with a lease until 1.4 s.
+fn world() -> (World, ReadPath) {
+    let mut world = World::new(vec![region(1, "", "")]);
+    world.put(1, "a", "old");
+    world.lead(1);
+    world.local(1).view().grant(Instant::from_millis(1_400), Instant::from_millis(1_300));
+    let reads = world.reads();
+    (world, reads)
+}
+
+fn get(context: Context) -> ReadRequest {
+    let request = RawGetRequest { context: Some(context), key: "a".into(), ..Default::default() };
+    match ClientRequest::parse(RequestCmd::RawGet(request)) {
+        Some((_, Ok(ClientRequest::Read(read)))) => read,
+        other => panic!("{other:?}"),
+    }
+}
+
+fn pass(next: ReadStep) -> AdmittedRead {
+    let ReadStep::Execute(pass) = next else { panic!("{next:?}") };
+    pass
+}
+
+#[test]
+fn read_that_loses_its_lease_is_retried_with_read_index() {
+    let (mut world, reads) = world();
+    let mut read = get(context(&world.region(1)));
+    let first = pass(read.next(&reads, NOW));
+    let found = read.execute(&reads, &first, ReadMode::Blocking);
+    world.put(1, "a", "new");
+    let next = read.on_executed(&reads, &first, found, LATE);
+    assert!(matches!(next, ReadStep::ReadIndex(RegionId(1))), "{next:?}");
+
+    // The locally applied state suffices, even if the leader has changed.
+    read.read_index_applied();
+    world.local(1).view().set_leader(Term(7), Some(PeerId(12)));
+    let second = pass(read.next(&reads, LATE));
+    let found = read.execute(&reads, &second, ReadMode::Blocking);
+    let ReadStep::Respond(Ok(result)) = read.on_executed(&reads, &second, found, LATE) else {
+        panic!()
+    };
+    assert_eq!(result, RequestOutput::Value(Some("new".into())));
+
+    // A split invalidates the read, because the key may have moved.
+    let found = read.execute(&reads, &second, ReadMode::Blocking);
+    world.split(1, vec![child(3, "c")]);
+    let next = read.on_executed(&reads, &second, found, LATE);
+    let ReadStep::Respond(Err(RequestFailure::Region(refused))) = next else { panic!("{next:?}") };
+    assert!(matches!(refused, RegionError::EpochNotMatch { .. }));
+}
+
+#[test]
+fn stale_read_that_loses_its_lease_is_served_locally() {
+    let (world, reads) = world();
+    let read = get(Context { stale_read: true, ..context(&world.region(1)) });
+    let first = pass(read.next(&reads, NOW));
+    let found = read.execute(&reads, &first, ReadMode::Blocking);
+    let next = read.on_executed(&reads, &first, found, LATE);
+    assert!(matches!(next, ReadStep::Stale), "{next:?}");
+    let clock = StaleClock { now: LATE, latest_ms: 101_500, vouched: &|_| None };
+    let next = read.stale(&reads, 1_000, &clock);
+    let ReadStep::Respond(Err(RequestFailure::Region(refused))) = next else { panic!("{next:?}") };
+    assert!(matches!(refused, RegionError::DataIsNotReady { .. }), "its age is not known");
+    world.local(1).view().set_closed_timestamp(101_000, NOW);
+    pass(read.stale(&reads, 1_000, &clock));
+}
+
+#[test]
+fn a_write_that_a_split_overtakes_changes_nothing() {
+    let (mut world, _) = world();
+    let (context, key) = (Some(context(&world.region(1))), "a".into());
+    let request = RawPutRequest { context, key, value: "new".into(), ..Default::default() };
+    let Some((_, Ok(ClientRequest::Write(write)))) =
+        ClientRequest::parse(RequestCmd::RawPut(request))
+    else {
+        panic!()
+    };
+    let (group, command) = write.prepare_command(&world.directory(), 5).unwrap();
+    assert_eq!(group, RegionId(1));
+    world.split(1, vec![child(3, "c")]);
+    let (_, result) = world.apply(1, command);
+    assert!(
+        matches!(result, ApplyResponse::Refused(RegionError::EpochNotMatch { .. })),
+        "{result:?}"
+    );
+    assert_eq!(world.get("a").unwrap(), "old");
+    let refused = write.prepare_command(&world.directory(), 5);
+    assert!(matches!(refused, Err(RequestFailure::Region(RegionError::EpochNotMatch { .. }))));
+}

@@ -1,0 +1,415 @@
+//! Tests of the transaction scheduler, step by step, with concurrent events between the steps.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_consensus::time::Instant;
+use quorate_proto::limits::KNOWN_VERSION;
+use quorate_proto::{Term, Tso};
+use quorate_store::core::mvcc::WaitFor;
+use quorate_store::core::request::{
+    ClientRequest, MemoryLockStep, ReadStep, RequestFailure, RequestOutput,
+};
+use quorate_store::core::txn_scheduler::{TxnRuntime, TxnStep, TxnTask};
+use quorate_store::core::{ApplyResponse, ReadError, ReadMode, ReadPath, RegionError};
+use quorate_wire::kvrpcpb::{
+    CheckTxnStatusRequest, GetRequest, Mutation, Op, PessimisticLockRequest,
+    PessimisticLockResponse, PessimisticRollbackRequest, PrewriteRequest, PrewriteResponse,
+    TxnContext,
+};
+use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
+
+use super::world::{World, child, context, region};
+
+pub(super) const NOW: Instant = Instant::from_millis(1_000);
+
+/// A store that leads `r1`, which covers all keys. Records the names of the tasks that were woken.
+pub(super) struct Store {
+    pub(super) world: World,
+    pub(super) reads: ReadPath,
+    pub(super) scheduler: TxnRuntime<&'static str>,
+    pub(super) woken: Vec<&'static str>,
+    now: Instant,
+}
+
+impl Store {
+    pub(super) fn new() -> Self {
+        let world = World::new(vec![region(1, "", "")]);
+        world.directory().set_cluster_version(KNOWN_VERSION);
+        world.lead(1);
+        world.local(1).view().grant(Instant::from_millis(1_400), Instant::from_millis(1_300));
+        let engine = Arc::new(world.engine.clone());
+        let reads = ReadPath::new(world.directory(), engine.clone());
+        let scheduler = TxnRuntime::new(world.directory(), engine, Arc::clone(reads.published()));
+        Self { world, reads, scheduler, woken: Vec::new(), now: NOW }
+    }
+
+    pub(super) fn context(&self) -> TxnContext {
+        let known = context(&self.world.region(1));
+        let (region_id, region_epoch, peer) = (known.region_id, known.region_epoch, known.peer);
+        TxnContext { region_id, region_epoch, peer, ..TxnContext::default() }
+    }
+
+    fn prewrite(&self, start_version: u64, use_async_commit: bool) -> Box<TxnTask> {
+        self.prewrite_key("a", start_version, use_async_commit)
+    }
+
+    fn prewrite_key(
+        &self,
+        key: &'static str,
+        start_version: u64,
+        use_async_commit: bool,
+    ) -> Box<TxnTask> {
+        let mutation = Mutation { key: key.into(), value: "1".into(), ..Mutation::default() };
+        let request = PrewriteRequest {
+            context: Some(self.context()),
+            mutations: vec![mutation],
+            primary_lock: key.into(),
+            start_version,
+            lock_ttl: 3_000,
+            use_async_commit,
+            ..PrewriteRequest::default()
+        };
+        parse(RequestCmd::Prewrite(Box::new(request)))
+    }
+
+    /// Returns a task that acquires a pessimistic lock on `a`.
+    fn lock(&self, start_version: u64) -> Box<TxnTask> {
+        let op = Op::PessimisticLock.into();
+        parse(RequestCmd::PessimisticLock(Box::new(PessimisticLockRequest {
+            context: Some(self.context()),
+            mutations: vec![Mutation { op, key: "a".into(), ..Mutation::default() }],
+            primary_lock: "a".into(),
+            start_version,
+            lock_ttl: 3_000,
+            for_update_ts: start_version,
+            ..PessimisticLockRequest::default()
+        })))
+    }
+
+    pub(super) fn advance(&mut self, transaction: &mut TxnTask, name: &'static str) -> TxnStep {
+        transaction.advance(
+            &self.scheduler,
+            (self.now, 0),
+            ReadMode::Blocking,
+            &name,
+            &mut self.woken,
+        )
+    }
+
+    /// Applies the command that `step` proposes.
+    pub(super) fn replicate(&mut self, transaction: &mut TxnTask, step: TxnStep) -> TxnStep {
+        let TxnStep::Propose(_, command) = step else { panic!("{step:?}") };
+        let result = match self.world.apply(1, command).1 {
+            ApplyResponse::Done | ApplyResponse::Output(_) => Ok(()),
+            ApplyResponse::Refused(error) => Err(error.into()),
+            ApplyResponse::Undetermined => Err(RequestFailure::Undetermined(transaction.region())),
+        };
+        transaction.on_proposal_done(&self.scheduler, result, &mut self.woken)
+    }
+
+    /// Opens the region's latch table, and advances the task.
+    pub(super) fn open(&mut self, transaction: &mut TxnTask, name: &'static str) -> TxnStep {
+        let step = self.advance(transaction, name);
+        let step = self.replicate(transaction, step);
+        assert!(matches!(step, TxnStep::Continue), "{step:?}");
+        self.advance(transaction, name)
+    }
+}
+
+pub(super) fn parse(request: RequestCmd) -> Box<TxnTask> {
+    match ClientRequest::parse(request) {
+        Some((_, Ok(ClientRequest::Transaction(transaction)))) => transaction,
+        other => panic!("{other:?}"),
+    }
+}
+
+fn result(step: TxnStep) -> ResponseCmd {
+    match step {
+        TxnStep::Respond(Ok(RequestOutput::Wire(answer))) => *answer,
+        other => panic!("{other:?}"),
+    }
+}
+
+pub(super) fn prewritten(step: TxnStep) -> PrewriteResponse {
+    match result(step) {
+        ResponseCmd::Prewrite(answer) => *answer,
+        other => panic!("{other:?}"),
+    }
+}
+
+fn locked(step: TxnStep) -> PessimisticLockResponse {
+    match result(step) {
+        ResponseCmd::PessimisticLock(answer) => *answer,
+        other => panic!("{other:?}"),
+    }
+}
+
+#[test]
+fn request_for_a_latched_key_waits_for_the_holder() {
+    let mut store = Store::new();
+    let (mut first, mut second) = (store.prewrite(10, false), store.prewrite(11, false));
+    let step = store.open(&mut first, "first");
+    assert!(matches!(store.advance(&mut second, "second"), TxnStep::Wait));
+    assert!(store.woken.is_empty());
+    assert!(matches!(store.advance(&mut second, "second"), TxnStep::Wait), "spurious wakeup");
+    assert_eq!(prewritten(store.replicate(&mut first, step)), PrewriteResponse::default());
+    assert_eq!(store.woken, ["second"]);
+
+    // The request writes nothing, so the lease suffices for its response.
+    let step = store.advance(&mut second, "second");
+    assert!(matches!(step, TxnStep::ConfirmLease(_)), "{step:?}");
+    let step = second.on_lease_checked(&store.scheduler, (NOW, 0), &mut store.woken);
+    assert_eq!(prewritten(step).errors[0].locked.as_ref().unwrap().lock_version, 10);
+}
+
+#[test]
+fn command_from_an_earlier_term_or_epoch_is_rejected() {
+    let mut store = Store::new();
+    let mut old = store.prewrite(10, false);
+    let view = Arc::clone(store.world.local(1).view());
+    // Log entries have term 6.
+    view.set_leader(Term(5), view.leader());
+    let step = store.advance(&mut old, "old");
+    let step = store.replicate(&mut old, step);
+    let refused =
+        matches!(step, TxnStep::Respond(Err(RequestFailure::Region(RegionError::StaleCommand))));
+    assert!(refused, "{step:?}");
+
+    view.set_leader(Term(6), view.leader());
+    let mut late = store.prewrite(11, false);
+    let step = store.open(&mut late, "late");
+    store.world.split(1, vec![child(2, "A")]);
+    let step = store.replicate(&mut late, step);
+    let moved = |error: &RegionError| matches!(error, RegionError::EpochNotMatch { .. });
+    assert!(
+        matches!(&step, TxnStep::Respond(Err(RequestFailure::Region(error))) if moved(error)),
+        "{step:?}"
+    );
+}
+
+#[test]
+fn waiter_restarts_after_an_unknown_outcome() {
+    let mut store = Store::new();
+    let (mut first, mut second) = (store.prewrite(10, false), store.prewrite(11, false));
+    store.open(&mut first, "first");
+    assert!(matches!(store.advance(&mut second, "second"), TxnStep::Wait));
+    // The outcome of the first request is unknown.
+    let lost = Err(RequestFailure::Undetermined(first.region()));
+    let step = first.on_proposal_done(&store.scheduler, lost, &mut store.woken);
+    assert!(matches!(step, TxnStep::Respond(Err(RequestFailure::Undetermined(_)))), "{step:?}");
+    assert_eq!(store.woken, ["second"]);
+    let step = store.open(&mut second, "second");
+    assert_eq!(prewritten(store.replicate(&mut second, step)), PrewriteResponse::default());
+}
+
+#[test]
+fn a_read_waits_for_a_commit_that_gets_its_timestamp() {
+    let mut store = Store::new();
+    let mut write = store.prewrite(10, true);
+    assert!(matches!(store.open(&mut write, "write"), TxnStep::FetchTimestamp));
+    let look = |store: &Store, version| {
+        let context = Some(store.context());
+        let request = RequestCmd::Get(Box::new(GetRequest {
+            context,
+            key: "a".into(),
+            version,
+            need_commit_ts: false,
+        }));
+        let Some((_, Ok(ClientRequest::Read(read)))) = ClientRequest::parse(request) else {
+            panic!()
+        };
+        let ReadStep::Execute(pass) = read.next(&store.reads, NOW) else {
+            panic!("there is a lease")
+        };
+        read.execute(&store.reads, &pass, ReadMode::Blocking)
+    };
+    assert!(look(&store, 9).is_ok(), "the read precedes the transaction's start");
+    assert!(matches!(look(&store, 15), Err(ReadError::CommitPending)));
+    let step = write.on_timestamp(&store.scheduler, Some(Tso(20)), 0, &mut store.woken);
+    assert!(look(&store, 15).is_ok(), "it commits later");
+    assert!(matches!(look(&store, 25), Err(ReadError::CommitPending)));
+    assert_eq!(prewritten(store.replicate(&mut write, step)).min_commit_ts, 20);
+    let Ok(RequestOutput::Wire(result)) = look(&store, 25) else { panic!() };
+    let ResponseCmd::Get(result) = *result else { panic!() };
+    assert_eq!(result.error.unwrap().locked.unwrap().min_commit_ts, 20);
+}
+
+#[test]
+fn read_waiting_for_a_commit_is_woken_on_every_outcome() {
+    for end in ["applied", "refused", "without a timestamp", "unknown"] {
+        let mut store = Store::new();
+        let mut write = store.prewrite(10, true);
+        assert!(matches!(store.open(&mut write, "write"), TxnStep::FetchTimestamp));
+        let request = GetRequest {
+            context: Some(store.context()),
+            key: "a".into(),
+            version: 25,
+            need_commit_ts: false,
+        };
+        let Some((_, Ok(ClientRequest::Read(read)))) =
+            ClientRequest::parse(RequestCmd::Get(request.into()))
+        else {
+            panic!()
+        };
+        let settle = |it: &Store| {
+            read.wait_for_memory_lock(&it.world.directory(), &it.reads, &it.scheduler, "read")
+        };
+        assert!(matches!(settle(&store), MemoryLockStep::Wait));
+        let timestamp = (end != "without a timestamp").then_some(Tso(20));
+        let step = write.on_timestamp(&store.scheduler, timestamp, 0, &mut store.woken);
+        let failure = match end {
+            "refused" => Some(RegionError::StaleCommand.into()),
+            "unknown" => Some(RequestFailure::Undetermined(write.region())),
+            _ => None,
+        };
+        if let Some(failure) = failure {
+            write.on_proposal_done(&store.scheduler, Err(failure), &mut store.woken);
+        } else if end == "applied" {
+            store.replicate(&mut write, step);
+        }
+        assert_eq!(store.woken, ["read"], "{end}");
+        match settle(&store) {
+            MemoryLockStep::Open(_) => assert_eq!(end, "unknown"),
+            step => {
+                assert!(
+                    matches!(step, MemoryLockStep::Ready) && end != "unknown",
+                    "{end}: {step:?}"
+                )
+            }
+        }
+    }
+}
+
+/// The next leader may commit a transaction that got its timestamp here, after the read's index.
+#[test]
+fn a_read_at_an_index_does_not_outlive_the_memory_locks_of_its_term() {
+    let store = Store::new();
+    let request = GetRequest {
+        context: Some(store.context()),
+        key: "a".into(),
+        version: 25,
+        need_commit_ts: false,
+    };
+    let Some((_, Ok(ClientRequest::Read(mut read)))) =
+        ClientRequest::parse(RequestCmd::Get(request.into()))
+    else {
+        panic!()
+    };
+    let without_lease = NOW + Duration::from_secs(86_400);
+    assert!(matches!(read.next(&store.reads, without_lease), ReadStep::ReadIndex(_)));
+    read.read_index_applied();
+    let result = || {
+        let ReadStep::Execute(pass) = read.next(&store.reads, without_lease) else { panic!() };
+        let found = read.execute(&store.reads, &pass, ReadMode::Blocking);
+        read.on_executed(&store.reads, &pass, found, without_lease)
+    };
+    assert!(matches!(result(), ReadStep::Respond(Ok(_))));
+    store.world.local(1).view().set_leader(Term(99), None);
+    assert!(matches!(
+        result(),
+        ReadStep::Respond(Err(RequestFailure::Region(RegionError::StaleCommand)))
+    ));
+}
+
+#[test]
+fn lock_waiters_are_woken_on_release() {
+    let mut store = Store::new();
+    let (mut first, mut second, mut third) = (store.lock(10), store.lock(12), store.lock(11));
+    let step = store.open(&mut first, "first");
+    assert!(locked(store.replicate(&mut first, step)).errors.is_empty());
+    for (waiting, name) in [(&mut second, "second"), (&mut third, "third")] {
+        let step = store.advance(waiting, name);
+        let TxnStep::WaitUntil(at, None) = step else { panic!("{step:?}") };
+        assert_eq!(at, NOW + Duration::from_millis(50));
+    }
+    let mut other = store.prewrite_key("b", 13, false);
+    let step = store.advance(&mut other, "other");
+    store.replicate(&mut other, step);
+    assert!(store.woken.is_empty(), "a write to another key wakes no waiter");
+
+    let mut release =
+        parse(RequestCmd::PessimisticRollback(Box::new(PessimisticRollbackRequest {
+            context: Some(store.context()),
+            start_version: 10,
+            for_update_ts: 10,
+            keys: vec!["a".into()],
+        })));
+    let step = store.advance(&mut release, "release");
+    store.replicate(&mut release, step);
+    assert_eq!(store.woken, ["second", "third"], "in order of arrival");
+    let step = store.advance(&mut second, "second");
+    assert!(matches!(store.advance(&mut third, "third"), TxnStep::Wait), "the latch is held");
+    assert!(locked(store.replicate(&mut second, step)).errors.is_empty());
+}
+
+#[test]
+fn long_lock_wait_is_reported_and_ends_on_deadlock_or_timeout() {
+    let mut store = Store::new();
+    let (mut first, mut second) = (store.lock(10), store.lock(12));
+    let step = store.open(&mut first, "first");
+    store.replicate(&mut first, step);
+    let mut reported = Vec::new();
+    let mut waits = Vec::new();
+    while store.now < NOW + Duration::from_millis(350) {
+        let step = store.advance(&mut second, "second");
+        let TxnStep::WaitUntil(at, wait) = step else { panic!("{step:?}") };
+        waits.push(at.since(NOW).as_millis());
+        reported.extend(wait);
+        store.now = at;
+    }
+    assert_eq!(waits, [50, 300, 550]);
+    let wait = reported.pop().unwrap();
+    assert_eq!((wait.waiter, wait.holder, reported.len()), (Tso(12), Tso(10), 1));
+    let chain = vec![WaitFor { waiter: Tso(10), holder: Tso(12), key: "b".into() }];
+    let result = locked(second.deadlocked(&store.scheduler, wait, chain));
+    let deadlock = result.errors[0].deadlock.as_ref().unwrap();
+    assert_eq!((deadlock.lock_ts, deadlock.wait_chain.len()), (10, 2), "the whole cycle");
+
+    // Without a deadlock, the wait times out.
+    let mut third = store.lock(13);
+    store.now = NOW;
+    store.advance(&mut third, "third");
+    store.now = NOW + Duration::from_millis(1_000);
+    store.world.local(1).view().grant(Instant::from_millis(9_000), Instant::from_millis(9_000));
+    assert!(matches!(store.advance(&mut third, "third"), TxnStep::ConfirmLease(_)));
+    let step = third.on_lease_checked(&store.scheduler, (store.now, 0), &mut store.woken);
+    assert_eq!(locked(step).errors[0].locked.as_ref().unwrap().lock_version, 10);
+}
+
+/// client-rust #209, #528: these clients would otherwise consider such a transaction alive forever.
+#[test]
+fn status_check_resolves_an_expired_async_commit_transaction() {
+    let mut store = Store::new();
+    let mut write = store.prewrite(10, true);
+    store.open(&mut write, "write");
+    let step = write.on_timestamp(&store.scheduler, Some(Tso(20)), 0, &mut store.woken);
+    store.replicate(&mut write, step);
+    let request = |store: &Store, current_ts| {
+        parse(RequestCmd::CheckTxnStatus(Box::new(CheckTxnStatusRequest {
+            context: Some(store.context()),
+            primary_key: "a".into(),
+            lock_ts: 10,
+            current_ts,
+            ..CheckTxnStatusRequest::default()
+        })))
+    };
+    assert!(matches!(
+        store.advance(&mut request(&store, u64::MAX), "collector"),
+        TxnStep::ResolveTxn(_)
+    ));
+    let mut early = request(&store, 30);
+    assert!(matches!(store.advance(&mut early, "early"), TxnStep::ConfirmLease(_)), "not expired");
+    early.on_lease_checked(&store.scheduler, (NOW, 0), &mut store.woken);
+    let mut late = request(&store, 30);
+    let mut advance = |store: &mut Store| {
+        late.advance(&store.scheduler, (NOW, 3_001), ReadMode::Blocking, &"late", &mut store.woken)
+    };
+    let step = advance(&mut store);
+    assert!(matches!(&step, TxnStep::ResolveTxn(lock) if lock.lock_version == 10), "{step:?}");
+    assert!(
+        matches!(advance(&mut store), TxnStep::ConfirmLease(_)),
+        "resolution is tried only once"
+    );
+}

@@ -1,0 +1,74 @@
+//! Removes the only store of single-replica regions, under a checked workload.
+
+use std::time::Duration;
+
+use quorate_proto::{Role, StoreId};
+use quorate_tests::process::{Cluster, ClusterShape, VoterMonitor, eventually};
+
+use crate::membership::{
+    CHANGE_TIMEOUT, await_removal, pause_balance, region_of, removal, settled,
+};
+use crate::{RECOVERY_TIMEOUT, all_prefixes, retried, running_load};
+
+/// Returns the number of the workload's regions with a replica on `store`.
+async fn left_on(placement: &quorate_client::PlacementClient, store: StoreId) -> usize {
+    let mut left = 0;
+    for letter in all_prefixes() {
+        let region = region_of(placement, letter).await;
+        left += usize::from(region.peer_on(store).is_some());
+    }
+    left
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_only_store_leaves_while_placement_fails_over_and_nothing_is_lost() {
+    let mut cluster = Cluster::start(ClusterShape { stores: 1, ..ClusterShape::default() }).await;
+    cluster.split_and_spread_leaders().await;
+    let placement = cluster.placement().await;
+    pause_balance(&placement).await;
+    let first = cluster.store_ids()[0];
+    let request = removal(first);
+    let refused = placement.remove_store(request).await.unwrap_err().to_string();
+    assert!(refused.contains("add a store first"), "{refused}");
+
+    let witness = VoterMonitor::start(cluster.placement().await);
+    let load = running_load(&cluster).await;
+    let all = all_prefixes();
+    let second = cluster.join_store(&[]);
+    let replicas =
+        retried("the removal begins", RECOVERY_TIMEOUT, || placement.remove_store(request)).await;
+    // Twelve prefixes and the sentinel region.
+    assert_eq!(replicas, 13);
+    eventually("some have moved", CHANGE_TIMEOUT, || async {
+        match left_on(&placement, first).await {
+            left if left < all.len() => Ok(()),
+            left => Err(format!("{left} are left")),
+        }
+    })
+    .await;
+    let leader = cluster.placement_leader().await;
+    cluster.placements[leader].kill();
+    await_removal(&placement, first).await;
+    cluster.placements[leader].start();
+    for letter in all.iter().copied() {
+        let region = settled(&placement, letter, &[second]).await;
+        assert_eq!(region.peers[0].role, Role::Voter);
+    }
+    // The first store is no longer needed.
+    let mut gone = cluster.stores.remove(0);
+    gone.terminate();
+    gone.wait_for_exit(Duration::from_secs(60));
+    load.wait_for_progress(&all, 20, RECOVERY_TIMEOUT).await;
+
+    // Every move's outcome is recorded, including those finished by the former placement leader.
+    let told = placement.operators(0, true).await.unwrap();
+    let moves = told.iter().filter(|one| one.kind == "move-replica" && one.ended == "done");
+    let mut regions: Vec<u64> = moves.map(|one| one.region_id).collect();
+    regions.sort_unstable();
+    regions.dedup();
+    assert_eq!(regions.len(), 13, "{told:#?}");
+
+    let seen = witness.stop().await;
+    assert!(seen.polls > 0 && seen.even.is_empty(), "{seen:?}");
+    load.stop().await.check(300);
+}

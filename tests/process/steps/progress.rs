@@ -1,0 +1,142 @@
+//! The progress of a region's membership change, as `quorate region explain` shows it.
+
+use quorate_client::PlacementClient;
+use quorate_proto::{Region, RegionId, Role, StoreId};
+
+/// The steps of a join, a promotion and a swap, in their order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Step {
+    /// The learner is a member.
+    Added,
+    /// Its snapshot is in flight.
+    Syncing,
+    /// It is ready and waits for a partner.
+    Pairing,
+    /// The joint configuration is in force.
+    Joint,
+    /// The joint configuration has been left. This is the last step of a promotion.
+    Left,
+    /// The demoted peer has been removed. This is the last step of a swap.
+    Removed,
+}
+
+/// The goal of a membership change.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum ChangeGoal {
+    /// Five voters instead of three.
+    Growth,
+    /// A voter on another store.
+    Swap {
+        /// The source store.
+        from: StoreId,
+        /// The destination store.
+        to: StoreId,
+    },
+}
+
+/// A region's state at one moment, according to placement.
+#[derive(Clone, Debug)]
+pub(super) struct ChangeProgress {
+    /// The last reported descriptor.
+    pub(super) region: Region,
+    /// The last known leader's store, which may be dead.
+    pub(super) leader: Option<StoreId>,
+    /// The lifecycle state of each member that has one.
+    pub(super) states: Vec<(StoreId, String)>,
+    /// Whether a snapshot is in flight to one of them.
+    snapshot: bool,
+}
+
+impl ChangeProgress {
+    /// Fetches the state from placement.
+    pub(super) async fn at(
+        placement: &PlacementClient,
+        id: RegionId,
+    ) -> Result<ChangeProgress, String> {
+        let explained = placement.explain_region(id).await.map_err(|error| error.to_string())?;
+        let region = explained.region.ok_or("no region")?;
+        let region = Region::try_from(region).map_err(|error| error.to_string())?;
+        let leads = explained.replicas.iter().find(|replica| replica.leader);
+        let leader = leads.and_then(|replica| replica.peer.as_ref());
+        Ok(ChangeProgress {
+            region,
+            leader: leader.map(|peer| StoreId(peer.store_id)),
+            states: explained
+                .lifecycles
+                .into_iter()
+                .map(|one| (StoreId(one.node_id), one.state))
+                .collect(),
+            snapshot: explained.replicas.iter().any(|replica| replica.snapshot_total_bytes > 0),
+        })
+    }
+
+    /// Returns the lifecycle state of the member on `store`.
+    pub(super) fn state(&self, store: StoreId) -> Option<&str> {
+        self.states.iter().find(|(on, _)| *on == store).map(|(_, state)| state.as_str())
+    }
+
+    /// Stores with a replica in that role.
+    pub(super) fn with(&self, role: Role) -> Vec<StoreId> {
+        let peers = self.region.peers.iter();
+        peers.filter(|peer| peer.role == role).map(|peer| peer.store).collect()
+    }
+
+    fn is_joint(&self) -> bool {
+        !self.with(Role::IncomingVoter).is_empty() || !self.with(Role::DemotingVoter).is_empty()
+    }
+
+    /// Returns whether there are learners and none has caught up.
+    fn is_catching_up(&self) -> bool {
+        let learners = self.with(Role::Learner);
+        let early = |store: &StoreId| matches!(self.state(*store), Some("Joining" | "Syncing"));
+        !self.is_joint() && !learners.is_empty() && learners.iter().all(early)
+    }
+
+    /// Returns whether the region is at `step`.
+    pub(super) fn is_at(&self, step: Step, wanted: ChangeGoal) -> bool {
+        match step {
+            Step::Added => self.is_catching_up(),
+            Step::Syncing => self.is_catching_up() && self.snapshot,
+            Step::Pairing => self.states.iter().any(|(_, state)| state == "Pairing"),
+            Step::Joint => self.is_joint(),
+            Step::Left => self.is_over_joint(wanted) && !self.is_past(step, wanted),
+            Step::Removed => self.is_removed(wanted),
+        }
+    }
+
+    /// Returns whether the region is past `step`.
+    pub(super) fn is_past(&self, step: Step, wanted: ChangeGoal) -> bool {
+        match step {
+            Step::Added | Step::Syncing => {
+                let ready = |(_, state): &(StoreId, String)| {
+                    matches!(state.as_str(), "Ready" | "Pairing" | "Promoting")
+                };
+                self.states.iter().any(ready) || self.is_past(Step::Pairing, wanted)
+            }
+            Step::Pairing => self.is_joint() || self.is_over_joint(wanted),
+            Step::Joint => self.is_over_joint(wanted),
+            Step::Left => match wanted {
+                ChangeGoal::Growth => false,
+                ChangeGoal::Swap { .. } => self.is_removed(wanted),
+            },
+            Step::Removed => false,
+        }
+    }
+
+    fn is_over_joint(&self, wanted: ChangeGoal) -> bool {
+        !self.is_joint()
+            && match wanted {
+                ChangeGoal::Growth => self.region.voters() == (5, 5),
+                ChangeGoal::Swap { to, .. } => self.with(Role::Voter).contains(&to),
+            }
+    }
+
+    fn is_removed(&self, wanted: ChangeGoal) -> bool {
+        match wanted {
+            ChangeGoal::Growth => false,
+            ChangeGoal::Swap { from, .. } => {
+                self.is_over_joint(wanted) && self.region.peer_on(from).is_none()
+            }
+        }
+    }
+}

@@ -1,0 +1,288 @@
+//! A cluster whose leaders are killed at given steps of membership changes.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use quorate_client::{PlacementClient, PlacementOptions};
+use quorate_proto::wire::placement as wire;
+use quorate_proto::{RegionId, StoreId};
+use quorate_tests::process::{
+    Cluster, ClusterShape, LoadOptions, TestLoad, TestProcess, VoterMonitor, eventually,
+};
+
+use super::progress::{ChangeGoal, ChangeProgress, Step};
+use crate::membership::{CHANGE_TIMEOUT, pause_balance};
+use crate::{RECOVERY_TIMEOUT, all_prefixes, clients};
+
+/// Store flags. Snapshots are throttled so that one is observed in flight, and reports are frequent
+/// so that placement soon learns that a learner has caught up.
+const STORE_FLAGS: [&str; 2] = ["--snapshot-send-mib-per-sec=1", "--report-interval-ms=200"];
+/// Cluster settings under which a caught-up learner soon becomes ready.
+const SETTINGS: [(&str, &str); 2] =
+    [("lifecycle.stable_ms", "300"), ("lifecycle.catch_up_ms", "5000")];
+/// Timeout of one request while a configuration change is blocked.
+const QUICK_TIMEOUT: Duration = Duration::from_millis(250);
+/// How long to wait for a blocked configuration. Leaders step down soon after.
+const BRIEF_STEP_TIMEOUT: Duration = Duration::from_secs(2);
+/// The workload's pause between operations. Two of these clusters share a machine.
+const PACE: Duration = Duration::from_millis(12);
+
+/// The leader to kill.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Victim {
+    /// The member that leads placement.
+    Placement,
+    /// The store that leads the region.
+    Region,
+}
+
+/// A process that was killed.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Down {
+    Placement(usize),
+    Store(usize),
+}
+
+/// A region that is being changed.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Change {
+    pub(super) region: RegionId,
+    pub(super) wanted: ChangeGoal,
+}
+
+/// The cluster, its workload, and the outstanding kills.
+pub(super) struct KillScenario {
+    pub(super) cluster: Cluster,
+    pub(super) placement: PlacementClient,
+    pub(super) stores: Vec<StoreId>,
+    load: TestLoad,
+    voter_monitor: VoterMonitor,
+    quick: PlacementClient,
+    outstanding: BTreeSet<(Step, Victim)>,
+}
+
+impl KillScenario {
+    /// Starts three stores with a region per key prefix, `more` empty stores, and a workload. Each
+    /// of `steps` needs one kill of each kind of leader.
+    pub(super) async fn begin(more: usize, steps: &[Step]) -> KillScenario {
+        let shape =
+            STORE_FLAGS.iter().fold(ClusterShape::default(), |shape, flag| shape.store_flag(flag));
+        let mut cluster = Cluster::start(shape).await;
+        cluster.split_and_spread_leaders().await;
+        let placement = cluster.placement().await;
+        pause_balance(&placement).await;
+        for _ in 0..more {
+            cluster.join_store(&STORE_FLAGS);
+        }
+        let options = PlacementOptions { deadline: QUICK_TIMEOUT, ..PlacementOptions::default() };
+        let quick = PlacementClient::connect(&cluster.placement_addresses(), options).await;
+        let load = LoadOptions { contenders: 4, pause: PACE };
+        let load = TestLoad::start(&clients(&cluster).await, load);
+        load.wait_for_progress(&all_prefixes(), 20, RECOVERY_TIMEOUT).await;
+        let both = |step: &Step| [(*step, Victim::Placement), (*step, Victim::Region)];
+        let scenario = KillScenario {
+            stores: cluster.store_ids(),
+            quick: quick.unwrap(),
+            voter_monitor: VoterMonitor::start(cluster.placement().await),
+            outstanding: steps.iter().flat_map(both).collect(),
+            cluster,
+            placement,
+            load,
+        };
+        scenario.set(&SETTINGS).await;
+        scenario
+    }
+
+    /// Changes settings of the cluster.
+    pub(super) async fn set(&self, settings: &[(&str, &str)]) {
+        let owned = settings.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
+        let changes: Vec<(String, String)> = owned.collect();
+        eventually("settings are changed", RECOVERY_TIMEOUT, || async {
+            let changed = self.placement.change_settings(changes.clone()).await;
+            changed.map(|_| ()).map_err(|error| error.to_string())
+        })
+        .await;
+    }
+
+    /// Returns the next outstanding victim for `step`, if any.
+    pub(super) fn outstanding(&self, step: Step) -> Option<Victim> {
+        self.outstanding.iter().find(|(at, _)| *at == step).map(|(_, victim)| *victim)
+    }
+
+    /// Returns whether every step was hit with both victims.
+    pub(super) fn is_done(&self) -> bool {
+        self.outstanding.is_empty()
+    }
+
+    pub(super) fn hit(&mut self, step: Step, victim: Victim) {
+        println!("{:>5.1} s: {victim:?} killed at {step:?}", self.load.elapsed().as_secs_f64());
+        self.outstanding.remove(&(step, victim));
+    }
+
+    /// Returns the region's state, retrying until placement responds.
+    pub(super) async fn look(&self, change: Change) -> ChangeProgress {
+        eventually("a region is explained", RECOVERY_TIMEOUT, || {
+            ChangeProgress::at(&self.placement, change.region)
+        })
+        .await
+    }
+
+    /// Waits for a step. Returns `None` if the region is already past it.
+    pub(super) async fn reach(&self, change: Change, step: Step) -> Option<ChangeProgress> {
+        eventually(&format!("{} comes to {step:?}", change.region), CHANGE_TIMEOUT, || async {
+            let look = ChangeProgress::at(&self.placement, change.region).await?;
+            match (look.is_at(step, change.wanted), look.is_past(step, change.wanted)) {
+                (true, _) => Ok(Some(look)),
+                (false, true) => Ok(None),
+                (false, false) => Err(format!("{look:?}")),
+            }
+        })
+        .await
+    }
+
+    /// Polls for a short-lived step as fast as placement responds.
+    pub(super) async fn await_brief_step(
+        &self,
+        change: Change,
+        step: Step,
+    ) -> Option<ChangeProgress> {
+        let looking = async {
+            loop {
+                if let Ok(look) = ChangeProgress::at(&self.quick, change.region).await
+                    && look.is_at(step, change.wanted)
+                {
+                    return look;
+                }
+                tokio::time::sleep(Duration::from_millis(1)).await;
+            }
+        };
+        tokio::time::timeout(BRIEF_STEP_TIMEOUT, looking).await.ok()
+    }
+
+    /// Kills the victim as soon as a long-lived step is observed. The kill counts as a hit if the
+    /// region is not past the step afterwards.
+    pub(super) async fn kill_at_step(&mut self, change: Change, step: Step) {
+        // Look up the leader first, to minimize the delay between observation and kill.
+        let leader = self.cluster.placement_leader().await;
+        let seen = self.reach(change, step).await;
+        let (Some(victim), Some(seen)) = (self.outstanding(step), seen) else { return };
+        let down = self.kill(victim, leader, &seen);
+        let after = self.look(change).await;
+        if !after.is_past(step, change.wanted) {
+            self.hit(step, victim);
+        }
+        self.restart(down).await;
+    }
+
+    /// Kills placement's leader, or the store that leads the region.
+    pub(super) fn kill(
+        &mut self,
+        victim: Victim,
+        leader: usize,
+        seen: &ChangeProgress,
+    ) -> Option<Down> {
+        let down = match victim {
+            Victim::Placement => Down::Placement(leader),
+            Victim::Region => Down::Store(self.place_of(seen.leader?)),
+        };
+        self.node(down).kill();
+        Some(down)
+    }
+
+    /// Restarts the victim and waits for the workload to progress in all regions.
+    pub(super) async fn restart(&mut self, down: Option<Down>) {
+        if let Some(down) = down {
+            let node = self.node(down);
+            node.start();
+            node.wait_ready(CHANGE_TIMEOUT);
+        }
+        self.load.wait_for_progress(&all_prefixes(), 5, RECOVERY_TIMEOUT).await;
+    }
+
+    fn node(&mut self, down: Down) -> &mut TestProcess {
+        match down {
+            Down::Placement(at) => &mut self.cluster.placements[at],
+            Down::Store(at) => &mut self.cluster.stores[at],
+        }
+    }
+
+    fn place_of(&self, store: StoreId) -> usize {
+        self.stores.iter().position(|one| *one == store).expect("a store of this cluster")
+    }
+
+    /// Sends SIGSTOP to these stores.
+    pub(super) fn pause(&self, stores: &[StoreId]) {
+        stores.iter().for_each(|store| self.cluster.stores[self.place_of(*store)].pause());
+    }
+
+    pub(super) fn resume(&self, stores: &[StoreId]) {
+        stores.iter().for_each(|store| self.cluster.stores[self.place_of(*store)].resume());
+    }
+
+    /// Holds a joining member in its current state, or releases it.
+    pub(super) async fn hold(&self, change: Change, store: StoreId, held: bool) {
+        use wire::change_member_request::Action;
+        let action = if held { Action::Hold } else { Action::Release };
+        let request = wire::ChangeMemberRequest {
+            region_id: change.region.0,
+            node_id: store.0,
+            action: action.into(),
+            with_node_id: 0,
+            force: false,
+            preview: false,
+        };
+        eventually("a member is held or released", RECOVERY_TIMEOUT, || async {
+            self.placement.change_member(request).await.map_err(|error| error.to_string())
+        })
+        .await;
+    }
+
+    /// Waits until these members have caught up. Returns false if they were held too late and are
+    /// already voters.
+    pub(super) async fn ready(&self, change: Change, stores: &[StoreId]) -> bool {
+        eventually("the learners are ready", CHANGE_TIMEOUT, || async {
+            let look = ChangeProgress::at(&self.placement, change.region).await?;
+            let ready = |store: &StoreId| matches!(look.state(*store), Some("Ready" | "Pairing"));
+            match (stores.iter().all(ready), look.is_past(Step::Joint, change.wanted)) {
+                (true, _) => Ok(true),
+                (false, true) => Ok(false),
+                (false, false) => Err(format!("{look:?}")),
+            }
+        })
+        .await
+    }
+
+    /// Waits until no operator is running.
+    pub(super) async fn await_idle(&self) {
+        eventually("no operator is left", CHANGE_TIMEOUT, || async {
+            let left = self.placement.operators(0, false).await;
+            let left = left.map_err(|error| error.to_string())?;
+            if left.is_empty() { Ok(()) } else { Err(format!("{left:?}")) }
+        })
+        .await;
+    }
+
+    /// Runs the final checks. Each `promoted` region must have exactly one promotion event.
+    pub(super) async fn end(mut self, promoted: &[RegionId]) {
+        assert!(self.outstanding.is_empty(), "never hit: {:?}", self.outstanding);
+        self.await_idle().await;
+        self.cluster.wait_healthy().await;
+        self.load.wait_for_progress(&all_prefixes(), 10, RECOVERY_TIMEOUT).await;
+        let events = self.placement.events(wire::EventsRequest::default()).await;
+        let (mut events, mut told) = (events.unwrap(), Vec::new());
+        while let Some(event) = events.message().await.unwrap() {
+            told.push(event);
+        }
+        for region in promoted {
+            let of = |event: &&wire::Event| event.region_id == region.0;
+            let count = |kind: &str| told.iter().filter(of).filter(|one| one.kind == kind).count();
+            assert_eq!(count("member-promoted"), 1, "{region}: {told:#?}");
+        }
+        let seen = self.voter_monitor.stop().await;
+        assert!(seen.even.is_empty(), "even numbers of voters: {:#?}", seen.even);
+        assert!(seen.polls >= 100, "only {} polls of all regions", seen.polls);
+        let accounts = self.load.stop().await;
+        accounts.check(1_000);
+        self.cluster.covering_regions().await;
+    }
+}

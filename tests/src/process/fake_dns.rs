@@ -1,0 +1,59 @@
+//! Fake DNS for selected processes, independent of the host's configuration.
+//!
+//! An `LD_PRELOAD` library overrides `getaddrinfo` so that every name under `quorate.test` resolves
+//! to the loopback address without a DNS query.
+
+use std::io::{self, Error};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use super::{TestProcess, preload, program};
+
+/// Source of the preloaded library.
+const SOURCE: &str = r#"
+#define _GNU_SOURCE
+#include <dlfcn.h>
+#include <netdb.h>
+#include <string.h>
+
+int getaddrinfo(const char *name, const char *port, const struct addrinfo *hints,
+                struct addrinfo **found) {
+    int (*system_lookup)(const char *, const char *, const struct addrinfo *, struct addrinfo **);
+    *(void **)&system_lookup = dlsym(RTLD_NEXT, "getaddrinfo");
+    if (name && strstr(name, ".quorate.test")) name = "127.0.0.1";
+    return system_lookup(name, port, hints, found);
+}
+"#;
+
+/// A preloadable library that resolves `*.quorate.test` to the loopback address.
+pub struct FakeDns {
+    library: PathBuf,
+}
+
+impl FakeDns {
+    /// Builds the library in `home`.
+    ///
+    /// # Errors
+    /// If there is no C compiler or the binary does not load the library.
+    pub fn new(home: &Path) -> io::Result<FakeDns> {
+        let names = FakeDns { library: preload::build(home, "names", SOURCE)? };
+        // A statically linked binary would query the real name servers.
+        let mut command = program::command(home);
+        names.install_in_command(&mut command);
+        let loaded = command.env("LD_TRACE_LOADED_OBJECTS", "1").arg("--version").output()?;
+        if !String::from_utf8_lossy(&loaded.stdout).contains("names.so") {
+            return Err(Error::other("the binary ignores LD_PRELOAD"));
+        }
+        Ok(names)
+    }
+
+    /// Preloads the library into a process from its next start.
+    pub fn install(&self, node: &mut TestProcess) {
+        node.set_variable("LD_PRELOAD", &self.library);
+    }
+
+    /// Preloads the library into a command.
+    pub fn install_in_command(&self, command: &mut Command) {
+        command.env("LD_PRELOAD", &self.library);
+    }
+}

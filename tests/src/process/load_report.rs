@@ -1,0 +1,70 @@
+//! The results of a test workload, and their verification.
+
+use std::time::Duration;
+
+use quorate_cli::load::{LoadTally, WriteTimeline};
+
+use super::key_prefixes;
+use crate::linearize::kv::{KvOperation, KvVerdict, check_kv};
+
+/// Error kinds that are expected while faults are injected.
+const EXPECTED_ERRORS: [&str; 5] =
+    ["timeout", "undetermined", "unavailable", "without quorum", "refused"];
+
+/// Everything that a workload recorded.
+#[derive(Debug)]
+pub struct LoadReport {
+    /// Every operation on the contended keys.
+    pub history: Vec<KvOperation>,
+    /// The writes that were read back.
+    pub tally: LoadTally,
+    /// The acknowledgement times of those writes.
+    pub timeline: WriteTimeline,
+    /// The duration of the workload.
+    pub duration: Duration,
+}
+
+impl LoadReport {
+    /// Asserts that no write was lost or corrupted and that the history is linearizable. To rule
+    /// out a vacuous pass, requires `floor` acknowledged writes and a quarter as many completed
+    /// contended operations.
+    ///
+    /// # Panics
+    /// If any of these checks fails.
+    pub fn check(&self, floor: u64) {
+        let LoadTally {
+            acknowledged,
+            lost,
+            violated,
+            violations: words,
+            undetermined,
+            failures,
+            ..
+        } = &self.tally;
+        let completed = self.history.iter().filter(|op| op.output.is_some()).count() as u64;
+        let (gap, _) = self.timeline.longest_gap_of(|_| true, Duration::ZERO, self.duration);
+        println!(
+            "{acknowledged} acknowledged, {undetermined} undetermined; {completed} of {} contended \
+             operations completed; failures {failures:?}; {:.1} s, longest gap {gap:?}",
+            self.history.len(),
+            self.duration.as_secs_f64()
+        );
+        assert!(*acknowledged >= floor, "only {acknowledged} writes were acknowledged");
+        assert!(completed >= floor / 4, "only {completed} contended operations completed");
+        assert!(
+            (*lost, *violated) == (0, 0),
+            "{lost} writes are lost, {violated} wrong: {words:?}"
+        );
+        let unexpected = failures.keys().find(|kind| !EXPECTED_ERRORS.contains(kind));
+        assert_eq!(unexpected, None, "unexpected error kind in the workload: {failures:?}");
+        let verdict = check_kv(&self.history);
+        assert_eq!(verdict, KvVerdict::Linearizable, "{verdict}");
+    }
+
+    /// Returns the longest gap between acknowledged writes to one of the key prefixes `of`, within
+    /// the interval `from..to` of the workload.
+    pub fn longest_gap(&self, of: &[u8], from: Duration, to: Duration) -> Duration {
+        let all: Vec<u8> = key_prefixes().collect();
+        self.timeline.longest_gap_of(|place| of.contains(&all[place]), from, to).0
+    }
+}

@@ -1,0 +1,61 @@
+//! Makes fsync hang or fail in a process that otherwise keeps running.
+
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use super::{TestProcess, preload};
+
+/// Source of the preloaded library: fsync blocks or fails while the matching marker file exists.
+const SOURCE: &str = r#"
+#include <errno.h>
+#include <stdlib.h>
+#include <sys/syscall.h>
+#include <unistd.h>
+
+static int once_free(long call, int file) {
+    while (access(getenv("DISK_STUCK"), F_OK) == 0) usleep(10000);
+    if (access(getenv("DISK_FAILS"), F_OK) == 0) {
+        errno = EIO;
+        return -1;
+    }
+    return syscall(call, file);
+}
+
+int fsync(int file) { return once_free(SYS_fsync, file); }
+int fdatasync(int file) { return once_free(SYS_fdatasync, file); }
+"#;
+
+/// Controls the fsync faults of one process.
+pub struct StuckDisk(PathBuf);
+
+impl StuckDisk {
+    /// Preloads the library into `node` from its next start, with no fault active.
+    ///
+    /// # Errors
+    /// If there is no C compiler or no `LD_PRELOAD` support.
+    pub fn install(node: &mut TestProcess, home: &Path) -> io::Result<Self> {
+        let name = format!("{}-stuck", node.name);
+        let mark = home.join(&name);
+        node.set_variable("LD_PRELOAD", preload::build(home, &name, SOURCE)?);
+        node.set_variable("DISK_STUCK", &mark);
+        node.set_variable("DISK_FAILS", mark.with_extension("fails"));
+        Ok(Self(mark))
+    }
+
+    /// Sets whether fsync fails with `EIO`.
+    ///
+    /// # Errors
+    /// As [`StuckDisk::set_stuck`].
+    pub fn set_failing(&self, fails: bool) -> io::Result<()> {
+        let mark = self.0.with_extension("fails");
+        if fails { fs::write(mark, "") } else { fs::remove_file(mark) }
+    }
+
+    /// Sets whether fsync blocks.
+    ///
+    /// # Errors
+    /// If the marker file cannot be created or removed.
+    pub fn set_stuck(&self, stuck: bool) -> io::Result<()> {
+        if stuck { fs::write(&self.0, "") } else { fs::remove_file(&self.0) }
+    }
+}

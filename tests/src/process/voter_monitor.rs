@@ -1,0 +1,71 @@
+//! A background task that polls all regions and records even voter counts, which must never occur.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_client::PlacementClient;
+use tokio::task::JoinHandle;
+
+/// Poll interval.
+const PAUSE: Duration = Duration::from_millis(20);
+/// Maximum number of violations recorded.
+const MAX_VIOLATIONS: usize = 10;
+
+/// The observations of a [`VoterMonitor`].
+#[derive(Clone, Debug, Default)]
+pub struct VoterReport {
+    /// Number of successful polls.
+    pub polls: u64,
+    /// Configurations in which one side had an even number of voters, the first few.
+    pub even: Vec<String>,
+}
+
+/// Polls the regions' voter counts until it is stopped or dropped.
+#[derive(Debug)]
+pub struct VoterMonitor {
+    stop: Arc<AtomicBool>,
+    task: JoinHandle<VoterReport>,
+}
+
+impl VoterMonitor {
+    /// Starts polling. Nothing is observed while placement has no leader.
+    pub fn start(placement: PlacementClient) -> VoterMonitor {
+        let stop = Arc::new(AtomicBool::new(false));
+        let task = tokio::spawn(watch(placement, Arc::clone(&stop)));
+        VoterMonitor { stop, task }
+    }
+
+    /// Stops polling and returns the observations.
+    ///
+    /// # Panics
+    /// If the task panicked.
+    pub async fn stop(mut self) -> VoterReport {
+        self.stop.store(true, Ordering::Relaxed);
+        (&mut self.task).await.unwrap_or_else(|error| panic!("the voter monitor: {error}"))
+    }
+}
+
+impl Drop for VoterMonitor {
+    fn drop(&mut self) {
+        self.stop.store(true, Ordering::Relaxed);
+    }
+}
+
+async fn watch(placement: PlacementClient, stop: Arc<AtomicBool>) -> VoterReport {
+    let mut seen = VoterReport::default();
+    while !stop.load(Ordering::Relaxed) {
+        if let Ok(regions) = placement.scan_regions(Bytes::new(), Bytes::new(), 0).await {
+            seen.polls += 1;
+            for info in &regions {
+                let (before, after) = info.region.voters();
+                if (before % 2 == 0 || after % 2 == 0) && seen.even.len() < MAX_VIOLATIONS {
+                    seen.even.push(format!("{before}→{after} voters: {:?}", info.region));
+                }
+            }
+        }
+        tokio::time::sleep(PAUSE).await;
+    }
+    seen
+}

@@ -1,0 +1,196 @@
+//! Mutants of the transactional and raw APIs, injected by altering requests, responses, commands
+//! and placement's orders in transit. Most reproduce bugs that other systems have had.
+
+use bytes::{Bytes, BytesMut};
+use prost::Message;
+use quorate_consensus::engine::Cf;
+use quorate_proto::Tso;
+use quorate_proto::wire::placement::StoreOrders;
+use quorate_store::core::command::Commands;
+use quorate_wire::command::{Command, StoredLock, Write, stored_lock};
+use quorate_wire::kvrpcpb::{Action, IsolationLevel, ResolveLockRequest};
+use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
+
+use super::cx::Cx;
+use super::mutant::Mutant;
+
+/// Mutates a client's request to a store.
+pub(super) fn ask(request: &mut RequestCmd, cx: &Cx) {
+    match request {
+        RequestCmd::Once(ask) => {
+            let Some(RequestCmd::Increment(write)) =
+                ask.write.as_ref().and_then(|it| it.cmd.clone())
+            else {
+                return;
+            };
+            let (context, id) = (write.context.unwrap_or_default(), ask.id.get_or_insert_default());
+            let mut only_within =
+                |scope: u64| id.client = [&id.client, &scope.to_be_bytes()[..]].concat().into();
+            if cx.is(Mutant::OperationsLostInSplit) {
+                only_within(context.region_epoch.unwrap_or_default().version);
+            } else if cx.is(Mutant::OperationsKeptByLeader) {
+                only_within(context.peer.unwrap_or_default().store_id);
+            } else if cx.is(Mutant::OperationIdIgnored) {
+                *request = RequestCmd::Increment(write);
+            }
+        }
+        RequestCmd::CheckTxnStatus(ask) if cx.is(Mutant::AsyncCommitRolledBack) => {
+            ask.force_sync_commit = true;
+        }
+        RequestCmd::Prewrite(ask) if cx.is(Mutant::SecondaryUnlisted) => {
+            ask.secondaries.pop();
+        }
+        RequestCmd::Prewrite(ask) if cx.is(Mutant::PessimisticLockLost) => {
+            ask.pessimistic_actions.clear();
+        }
+        RequestCmd::Prewrite(ask) if cx.is(Mutant::ConflictUnchecked) => {
+            ask.for_update_ts = ask.for_update_ts.max(ask.start_version);
+        }
+        RequestCmd::Get(ask) if cx.is(Mutant::NewestPassesLocks) && ask.version == u64::MAX => {
+            ask.context.get_or_insert_default().set_isolation_level(IsolationLevel::Rc);
+        }
+        RequestCmd::PessimisticLock(ask) if cx.is(Mutant::StaleValueAfterConflict) => {
+            ask.return_values = ask.for_update_ts == ask.start_version;
+        }
+        RequestCmd::CheckTxnStatus(ask) if cx.is(Mutant::WrongPrimaryAsked) => {
+            ask.verify_is_primary = false;
+        }
+        RequestCmd::PessimisticLock(ask) if cx.is(Mutant::LeftLocksStay) => {
+            ask.lock_ttl = u32::MAX.into();
+        }
+        // Only half of the requests, so that transactions still make progress.
+        RequestCmd::CheckTxnStatus(ask)
+            if cx.is(Mutant::RegionRolledBack)
+                && ask.resolving_pessimistic_lock
+                && (ask.current_ts >> 18).is_multiple_of(2) =>
+        {
+            let (context, start_version) = (ask.context.take(), ask.lock_ts);
+            let all = ResolveLockRequest { context, start_version, ..Default::default() };
+            *request = RequestCmd::ResolveLock(Box::new(all));
+        }
+        _ => {}
+    }
+}
+
+/// Returns the commit timestamp that a prewrite offers, if any.
+pub(super) fn offered(request: &RequestCmd) -> Option<Tso> {
+    let RequestCmd::Prewrite(ask) = request else { return None };
+    (ask.max_commit_ts == 0 && ask.min_commit_ts > 0).then_some(Tso(ask.min_commit_ts))
+}
+
+/// Mutates a store's response.
+pub(super) fn answer(mut answer: ResponseCmd, cx: &Cx) -> ResponseCmd {
+    match &mut answer {
+        ResponseCmd::Watch(it)
+            if cx.is(Mutant::FeedSkipsAtSplit) && it.next.len() > 1 && !it.changes.is_empty() =>
+        {
+            it.next.iter_mut().for_each(|cursor| cursor.revision += 1);
+        }
+        ResponseCmd::Watch(it) if cx.is(Mutant::FeedResumesEarly) => {
+            it.changes.iter_mut().for_each(|change| change.revision -= 1);
+        }
+        ResponseCmd::Prewrite(it) if cx.is(Mutant::FallbackAnsweredAsAsync) => {
+            it.min_commit_ts = it.min_commit_ts.max(1);
+        }
+        ResponseCmd::Prewrite(it) if cx.is(Mutant::RollbackTakenForCommit) => {
+            let conflict = it.errors.first().and_then(|error| error.conflict.as_ref());
+            if let Some(own) = conflict.filter(|with| with.conflict_ts == with.start_ts) {
+                it.one_pc_commit_ts = own.start_ts;
+                it.errors.clear();
+            }
+        }
+        ResponseCmd::CheckTxnStatus(it) if cx.is(Mutant::AsyncLocksOrphaned) => {
+            it.lock_info.iter_mut().for_each(|lock| lock.use_async_commit = false);
+        }
+        ResponseCmd::CheckTxnStatus(it)
+            if cx.is(Mutant::UnknownTransactionFails)
+                && it.action() == Action::LockNotExistRollback =>
+        {
+            it.error.get_or_insert_default().txn_not_found = Some(Default::default());
+        }
+        ResponseCmd::Scan(it) if cx.is(Mutant::ScanSkipsLocks) => {
+            it.pairs.retain(|pair| pair.error.is_none())
+        }
+        ResponseCmd::BatchGet(it) if cx.is(Mutant::LockedRowsDropped) => {
+            it.pairs.retain(|pair| pair.error.is_none())
+        }
+        _ => {}
+    }
+    answer
+}
+
+/// Mutates the commands that a transactional request proposes.
+pub(super) fn command(data: Bytes, cx: &Cx) -> Bytes {
+    let changes = [
+        Mutant::RollbackForgotten,
+        Mutant::CommitUnsigned,
+        Mutant::PessimisticLockLost,
+        Mutant::DecidedInAnyTerm,
+        Mutant::SafePointUntold,
+        Mutant::DeletionCollectedFirst,
+    ];
+    if !changes.into_iter().any(|mutant| cx.is(mutant)) {
+        return data;
+    }
+    let mut changed = BytesMut::new();
+    for mut command in Commands::new(data).flatten() {
+        change(&mut command, cx);
+        command.encode_length_delimited(&mut changed).expect("a buffer grows");
+    }
+    changed.freeze()
+}
+
+fn change(command: &mut Command, cx: &Cx) {
+    if cx.is(Mutant::RollbackForgotten) {
+        command.writes.retain(|write| !is_in(write, Cf::Rollback));
+    }
+    if cx.is(Mutant::PessimisticLockLost) {
+        command.writes.retain(|write| !is_pessimistic(write));
+    }
+    if cx.is(Mutant::CommitUnsigned) {
+        // Skip records with a long value, which is looked up by the start timestamp.
+        let signed = |write: &&mut Write| is_in(write, Cf::Write) && !write.value.starts_with(b"V");
+        for write in command.writes.iter_mut().filter(signed) {
+            let mut value = write.value.to_vec();
+            value.iter_mut().skip(1).take(8).for_each(|byte| *byte = 0);
+            write.value = value.into();
+        }
+    }
+    if cx.is(Mutant::DeletionCollectedFirst) {
+        // Among a key's records, only a delete marker is collected after older versions.
+        let all = std::mem::take(&mut command.writes);
+        let is_collected = |write: &Write| is_in(write, Cf::Write) && write.delete;
+        let stays = |at: usize| {
+            is_collected(&all[at])
+                && all.get(at + 1).is_some_and(|next| is_collected(next) && next.key < all[at].key)
+        };
+        command.writes =
+            (0..all.len()).filter(|at| !stays(*at)).map(|at| all[at].clone()).collect();
+    }
+    if cx.is(Mutant::DecidedInAnyTerm) {
+        command.term = 0;
+    }
+    if cx.is(Mutant::SafePointUntold) {
+        command.safe_point = 0;
+    }
+}
+
+fn is_in(write: &Write, cf: Cf) -> bool {
+    Cf::from_number(write.family) == Some(cf)
+}
+
+fn is_pessimistic(write: &Write) -> bool {
+    let lock = StoredLock::decode(write.value.clone());
+    is_in(write, Cf::Lock)
+        && !write.delete
+        && lock.is_ok_and(|lock| lock.kind() == stored_lock::Kind::Pessimistic)
+}
+
+/// Mutates placement's orders to a store.
+pub(super) fn orders(orders: &mut StoreOrders, cx: &Cx) {
+    if let Some(points) = orders.safe_points.as_mut().filter(|_| cx.is(Mutant::CollectedUnsettled))
+    {
+        points.gc = points.txn;
+    }
+}

@@ -1,0 +1,87 @@
+//! Placement mutants, mostly of store removal: altered or premature proposals and reports.
+
+use bytes::Bytes;
+use quorate_placement::core::command::Command;
+use quorate_placement::core::driver::PlacementRefusal;
+use quorate_placement::core::lifecycle::{MemberIntent, MemberState};
+use quorate_placement::core::state::{PersistedStoreState, StoreInfo};
+use quorate_proto::StoreId;
+
+use super::{MemberRole, PlacementWaiter};
+use crate::sim::cx::Cx;
+use crate::sim::messages::PdRequest;
+use crate::sim::mutant::Mutant;
+use crate::sim::process::role::Host;
+
+/// Mutates a proposal of the leader.
+pub(super) fn proposal(command: Bytes, cx: &Cx) -> Bytes {
+    let forgets = cx.is(Mutant::UnknownRegionForgotten) || cx.is(Mutant::RemovalUnawaited);
+    if forgets && let Ok(Command::SaveRegions(_)) = Command::decode(&mut command.clone()) {
+        return Command::SaveRegions(Vec::new()).encode();
+    }
+    command
+}
+
+fn is_leaving(store: &StoreInfo) -> bool {
+    matches!(store.persisted_state, PersistedStoreState::Leaving { .. })
+}
+
+impl MemberRole {
+    /// Mutates an incoming store report.
+    pub(super) fn mutate_report(&mut self, ask: &mut PdRequest, cx: &Cx) {
+        let PdRequest::Report(report, _) = ask else { return };
+        let store = StoreId(report.store_id);
+        if cx.is(Mutant::LeaversNeverLead) {
+            report.stopping |=
+                self.state.stores().get(&store).is_some_and(|store| is_leaving(store));
+        }
+        if cx.is(Mutant::OldEmptinessBelieved) && report.region_count == 0 {
+            self.once_empty.insert(store);
+        }
+    }
+
+    /// Mutates another member's response to a membership check.
+    pub(super) fn mutate_membership_error(
+        &self,
+        mut refusal: PlacementRefusal,
+        cx: &Cx,
+    ) -> PlacementRefusal {
+        if let Some(group) = refusal.known_group.as_mut().filter(|_| cx.is(Mutant::LaggardBelieved))
+        {
+            group.version = group.version.max(self.state.counters().members_version);
+        }
+        refusal
+    }
+
+    /// Completes store removals that the real leader would still defer.
+    pub(super) fn remove_stores_early(&mut self, host: &mut Host<'_>) {
+        let stores = self.state.stores().values();
+        let early = stores.filter(|store| is_leaving(store) && self.seems_drained(store, host));
+        for store in early.map(|store| store.id).collect::<Vec<_>>() {
+            let command =
+                Command::ChangeStore { store, persisted_state: PersistedStoreState::Left }.encode();
+            self.observe_proposal(command.clone(), host);
+            self.propose(command, PlacementWaiter::Own(0), host);
+        }
+    }
+
+    /// Returns whether only the condition that the mutant ignores blocks the store's removal.
+    fn seems_drained(&self, store: &StoreInfo, host: &Host<'_>) -> bool {
+        let Some(leader) = self.driver.leader_state() else { return false };
+        let (cx, tree) = (&host.cx, leader.tree());
+        let records = leader.members().iter().filter(|(_, it)| it.node == store.id.into());
+        let (overlooked, respected): (Vec<_>, Vec<_>) = records
+            .filter(|(_, record)| record.state != MemberState::Removed || record.seen == 0)
+            .partition(|(region, record)| match (record.state, record.intent) {
+                _ if cx.is(Mutant::UnknownRegionForgotten) => tree.get(*region).is_none(),
+                (MemberState::Removed, _) => cx.is(Mutant::RolledBackJoinForgotten),
+                (_, MemberIntent::Leave { .. }) => cx.is(Mutant::RemovalUnawaited),
+                (_, MemberIntent::Vote { .. } | MemberIntent::Learn) => false,
+            });
+        let is_listed = tree.iter().any(|info| info.region.peer_on(store.id).is_some());
+        let is_empty = leader.stores().is_lost(store, host.now)
+            || leader.stores().last(store.id).is_some_and(|heard| heard.stats.regions == 0);
+        let errs = self.once_empty.contains(&store.id) || (is_empty && !overlooked.is_empty());
+        cx.is(Mutant::LeftWhileListed) || (errs && !is_listed && respected.is_empty())
+    }
+}

@@ -1,0 +1,191 @@
+//! Converts simulated placement requests into the production driver's requests.
+
+use quorate_consensus::time::Instant;
+use quorate_placement::core::command::MemberJoinRequest;
+use quorate_placement::core::driver::requests::key_lookup::{KeyForm, Lookup};
+use quorate_placement::core::driver::requests::regions::{SplitRegions, TransferRegionLeader};
+use quorate_placement::core::driver::requests::stores::{Heartbeat, ReportOutcome};
+use quorate_placement::core::driver::requests::tso::Timestamps;
+use quorate_placement::core::driver::{
+    CallStep, ClockReading, LeaderCall, LeaderRequest, PlacementDriver, PlacementRefusal,
+    RaftOutcome, RefusalKind,
+};
+use quorate_placement::core::state::ClusterState;
+use quorate_proto::wire::{placement as wire, recovery};
+use quorate_proto::{NodeId, Peer, Region};
+use quorate_wire::pdpb;
+
+use super::{address, member_at};
+use crate::sim::cx::Cx;
+use crate::sim::messages::{PdReply, PdRequest};
+use crate::sim::process::role::Host;
+
+/// A request in progress.
+pub(super) struct PendingCall {
+    pub(super) from: NodeId,
+    pub(super) number: u64,
+    /// Whether this is a membership check, whose caller interprets errors itself.
+    is_membership_check: bool,
+    pub(super) call: Box<dyn SimCall>,
+    /// Whether the request resumes on the next state change.
+    pub(super) waits: bool,
+}
+
+/// A leader call whose response is converted to a `PdReply`.
+pub(super) trait SimCall {
+    fn step(
+        &mut self,
+        driver: &mut PlacementDriver,
+        state: &ClusterState,
+        at: ClockReading,
+    ) -> CallStep<PdReply>;
+    fn ended(&mut self, ended: RaftOutcome);
+}
+
+struct MappedCall<R: LeaderRequest, F>(LeaderCall<R>, F);
+
+impl<R: LeaderRequest, F: Fn(R::Response) -> PdReply> SimCall for MappedCall<R, F> {
+    fn step(
+        &mut self,
+        driver: &mut PlacementDriver,
+        state: &ClusterState,
+        at: ClockReading,
+    ) -> CallStep<PdReply> {
+        self.0.step(driver, state, at).map(&self.1)
+    }
+
+    fn ended(&mut self, ended: RaftOutcome) {
+        self.0.raft_result(ended);
+    }
+}
+
+fn mapped_call<R: LeaderRequest + 'static>(
+    request: R,
+    now: Instant,
+    to_reply: impl Fn(R::Response) -> PdReply + 'static,
+) -> Box<dyn SimCall> {
+    Box::new(MappedCall(LeaderCall::new(request, now), to_reply))
+}
+
+/// Wraps a request whose response carries no needed data.
+fn done<R: LeaderRequest + 'static>(request: R, now: Instant) -> Box<dyn SimCall> {
+    mapped_call(request, now, |_| PdReply::Done)
+}
+
+impl PendingCall {
+    /// Starts a request. Fails if it is invalid.
+    pub(super) fn new(
+        from: NodeId,
+        number: u64,
+        ask: PdRequest,
+        host: &mut Host<'_>,
+    ) -> Result<Self, PlacementRefusal> {
+        let (is_membership_check, now) = (matches!(ask, PdRequest::JoinMember(_)), host.now);
+        let call = match ask {
+            PdRequest::Join(joining) => {
+                mapped_call(joining, now, |it| PdReply::Joined(Box::new(it)))
+            }
+            PdRequest::EndOfStream(..) => unreachable!("EndOfStream has no response"),
+            PdRequest::Report(report, stream) => {
+                let regions = report.regions.iter().filter_map(|it| it.region.as_ref());
+                let regions: Vec<u64> = regions.map(|region| region.id).collect();
+                let (full, count) = (report.full, report.region_count);
+                host.cx.note(format_args!("{from} reports {regions:?} of {count}, full: {full}"));
+                let heartbeat = Heartbeat::new(report, stream).inspect_err(|refusal| {
+                    host.cx.checks.fail(|| format!("{from} sent a bad report: {refusal}"));
+                })?;
+                mapped_call(heartbeat, now, |ReportOutcome { orders, .. }| PdReply::Orders(orders))
+            }
+            PdRequest::SplitIds(request) => mapped_call(request, now, |it| PdReply::Ids(it.ids)),
+            PdRequest::Fence(lost) => {
+                done(recovery::FenceRequest { lost, ..Default::default() }, now)
+            }
+            PdRequest::PrepareRecovery(response) => mapped_call(
+                recovery::PrepareRequest { lost: Vec::new(), ids: 200 },
+                now,
+                move |known| {
+                    response.get_or_init(|| known);
+                    PdReply::Done
+                },
+            ),
+            PdRequest::Timestamps(count) => {
+                // Placement returns the highest timestamp of the batch.
+                let count = u64::from(count);
+                let lowest = move |highest: u64| PdReply::Timestamp(highest + 1 - count);
+                mapped_call(Timestamps(vec![count]), now, move |given| lowest(given[0].composed()))
+            }
+            PdRequest::Deadlock(wait) => {
+                let request = wire::DetectDeadlockRequest { cluster_id: 0, wait: Some(wait) };
+                mapped_call(request, now, |response| PdReply::Deadlock(response.way))
+            }
+            PdRequest::Region(region_key) => {
+                let request = pdpb::GetRegionRequest { header: None, region_key };
+                mapped_call(Lookup { request, form: KeyForm::Plain }, now, found)
+            }
+            PdRequest::RegionById(id) => {
+                let request = pdpb::GetRegionByIdRequest { header: None, region_id: id.0 };
+                mapped_call(Lookup { request, form: KeyForm::Plain }, now, found)
+            }
+            PdRequest::Split(key) => {
+                let request = wire::SplitRegionRequest { keys: vec![key], region_id: 0 };
+                done(SplitRegions::from(request), now)
+            }
+            PdRequest::Merge(source) => {
+                done(wire::MergeRegionRequest { source_id: source.0, target_id: 0 }, now)
+            }
+            PdRequest::Transfer(request) => done(TransferRegionLeader::from(request), now),
+            PdRequest::Replica(request) => done(request, now),
+            PdRequest::RemoveStore(request) => done(request, now),
+            PdRequest::JoinMember(joining) => {
+                let data_id = joining.data_id;
+                let request = wire::JoinPlacementRequest {
+                    cluster_id: joining.cluster_id,
+                    member_id: joining.id.unwrap_or_default().0,
+                    name: joining.name,
+                    known_address: joining.address.clone(),
+                    known_version: quorate_proto::limits::KNOWN_VERSION,
+                    address: joining.address,
+                    data_id,
+                };
+                mapped_call(request, now, move |joined| PdReply::MemberJoined {
+                    member: NodeId(joined.member_id),
+                    data_id,
+                })
+            }
+            PdRequest::ReplaceMember { member, with } => {
+                let request = wire::ChangeMemberRequest {
+                    node_id: member.0,
+                    action: wire::change_member_request::Action::Replace.into(),
+                    with_node_id: with.0,
+                    ..wire::ChangeMemberRequest::default()
+                };
+                done(request, now)
+            }
+        };
+        Ok(Self { from, number, is_membership_check, call, waits: false })
+    }
+
+    /// Converts an error into a reply.
+    pub(super) fn refused(&self, refusal: PlacementRefusal, cx: &Cx) -> PdReply {
+        if refusal.kind == RefusalKind::Unavailable && !self.is_membership_check {
+            return PdReply::NotLeader(refusal.leader.and_then(|leader| member_at(&leader, cx)));
+        }
+        PdReply::Refused(refusal)
+    }
+}
+
+fn found(response: pdpb::GetRegionResponse) -> PdReply {
+    let region = response.region.and_then(|region| Region::try_from(region).ok());
+    let leader = response.leader.and_then(|leader| Peer::try_from(leader).ok());
+    PdReply::Region(region.map(|region| (region, leader)))
+}
+
+/// Builds the request with which a process joins placement or checks its membership.
+pub(crate) fn joining_member(
+    id: Option<NodeId>,
+    cluster_id: u64,
+    data_id: u64,
+) -> MemberJoinRequest {
+    let address = address(id.unwrap_or_default(), data_id);
+    MemberJoinRequest { cluster_id, id, name: String::new(), address, data_id }
+}

@@ -1,0 +1,375 @@
+//! A store's background work: runs its [`Agent`](quorate_store::core::agent::Agent) in virtual
+//! time.
+//!
+//! An RPC to placement is one message each way and times out after a second. The heartbeat stream
+//! is modelled as one RPC per report, one at a time.
+
+use std::path::Path;
+use std::time::Duration;
+
+use quorate_consensus::multi_raft::{self, OutgoingMessage, Reply, UnknownPeer};
+use quorate_consensus::time::Instant;
+use quorate_placement::core::command::StoreJoinRequest;
+use quorate_placement::core::driver::RefusalKind;
+use quorate_proto::limits::KNOWN_VERSION;
+use quorate_proto::wire::placement::{JoinRequest, JoinResponse, StoreOrders, StoreReport};
+use quorate_proto::{NodeId, RegionId, StoreId};
+use quorate_store::core::agent::{AgentEffect, AgentEvent, AgentOptions, merged_response};
+use quorate_store::core::split;
+use quorate_store::identity::{StoreIdentity, bootstrap_regions};
+
+use super::{StoreRole, mutants};
+use crate::sim::clock::WALL_MS;
+use crate::sim::cx::Cx;
+use crate::sim::event_queue::MS;
+use crate::sim::messages::{Body, PdReply, PdRequest, SimToken};
+use crate::sim::mutant::Mutant;
+use crate::sim::process::role::Host;
+use crate::sim::random::LinkLane;
+
+/// Timeout of a request to placement.
+const PLACEMENT_TIMEOUT: u64 = 1_000 * MS;
+/// How long a stopping store tries to transfer its leaders.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
+/// The cluster id.
+const CLUSTER_ID: u64 = 7;
+
+/// The purpose of a request to placement.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum RequestPurpose {
+    Join,
+    Report,
+    Region(RegionId),
+    SplitIds(RegionId),
+    /// A commit timestamp for this task.
+    Timestamp(u64),
+    /// The current time, for the read with this token.
+    Time(u64),
+    /// Deadlock detection for this task.
+    Deadlock(u64),
+}
+
+/// Returns agent options with shorter intervals than in production.
+pub(super) fn options(cx: &Cx) -> AgentOptions {
+    let ignored = cx.is(Mutant::LostIgnored);
+    AgentOptions {
+        report_interval: Duration::from_millis(200),
+        reconnect_pauses: (Duration::from_millis(50), Duration::from_millis(200)),
+        split: cx.settings.split(),
+        split_interval: Duration::from_millis(150),
+        split_pause: Duration::from_millis(500),
+        collect_interval: Duration::from_millis(200),
+        leader_silence: if ignored { Duration::MAX } else { Duration::from_secs(2) },
+        ..AgentOptions::default()
+    }
+}
+
+impl StoreRole {
+    /// Steps the agent with an event and executes its effects.
+    pub(super) fn step_agent(&mut self, event: AgentEvent, host: &mut Host<'_>) {
+        let mut next = std::collections::VecDeque::from([event]);
+        while let Some(event) = next.pop_front() {
+            for effect in self.agent.step(event, host.now) {
+                next.extend(self.execute(effect, host));
+            }
+        }
+        if self.agent.due() <= host.now {
+            let node = host.node;
+            host.cx.checks.fail(|| format!("the agent of {node} is due again at once"));
+        }
+    }
+
+    fn execute(&mut self, effect: AgentEffect, host: &mut Host<'_>) -> Option<AgentEvent> {
+        let node = host.node;
+        match effect {
+            // Stores join in order, so that each gets the expected id.
+            AgentEffect::Connect
+                if (host.cx.joined + 2..=host.cx.settings.stores).contains(&node.0) =>
+            {
+                return Some(AgentEvent::Disconnected("another store joins first".to_owned()));
+            }
+            AgentEffect::Connect => {
+                self.stream = self.number();
+                let StoreIdentity { store, data_id, .. } = self.identity;
+                let ask = PdRequest::Join(joining(store, data_id, self.incarnation));
+                self.ask(ask, RequestPurpose::Join, host);
+            }
+            AgentEffect::Disconnect => {
+                let (to, body) = self.end_of_stream();
+                host.cx.send(node, to, LinkLane::Services, body);
+                self.reports.clear();
+                self.placement_requests
+                    .retain(|_, (purpose, _)| *purpose != RequestPurpose::Report);
+            }
+            AgentEffect::Report(mut report) => {
+                mutants::report(&mut report, host.cx);
+                for refusal in &report.refusals {
+                    host.cx.note(format_args!("{node} refuses: {}", refusal.reason));
+                }
+                let (cluster_id, store_id) = (CLUSTER_ID, self.id.0);
+                let (incarnation, disk_full) = (self.incarnation, host.monitor.is_full());
+                let report =
+                    StoreReport { cluster_id, store_id, incarnation, disk_full, ..*report };
+                self.reports.push_back(report);
+                self.send_report(host);
+            }
+            AgentEffect::GetRegion(region) => {
+                self.ask(PdRequest::RegionById(region), RequestPurpose::Region(region), host);
+            }
+            AgentEffect::AskSplit(region, count) => {
+                let purpose = RequestPurpose::SplitIds(region.id);
+                self.ask(
+                    PdRequest::SplitIds(split::ids_request(CLUSTER_ID, &region, count)),
+                    purpose,
+                    host,
+                );
+            }
+            AgentEffect::Measure(measurement) => return Some(measurement.run(host.disk)),
+            AgentEffect::Propose { call, region: group, command, suspends_lease } => {
+                host.cx.note(format_args!("{node} proposes a change of {group}"));
+                host.propose(group, command, self.proposal(call), suspends_lease);
+            }
+            AgentEffect::ChangeMembers { call, region: group, members, command } => {
+                if self.may_change(group, &members, host.cx) {
+                    host.cx.note(format_args!("{node} changes {group}: {members:?}"));
+                    let token = self.proposal(call);
+                    host.mail.push(multi_raft::RaftEvent::ChangeMembers {
+                        group,
+                        members,
+                        command,
+                        token,
+                    });
+                }
+            }
+            AgentEffect::Maintenance(call, chore) => self.chore(call, chore, host),
+            AgentEffect::ResolveLocks(_, locks) => host.cx.stale_locks.extend(locks),
+            AgentEffect::TransferLeader(group, to) => {
+                host.mail.push(multi_raft::RaftEvent::TransferLeader { group, to });
+            }
+            AgentEffect::Create(group) => host.mail.push(multi_raft::RaftEvent::Create(group)),
+            AgentEffect::Destroy(group, peer) => {
+                host.mail.push(multi_raft::RaftEvent::Destroy { group, peer });
+            }
+            AgentEffect::LeadersDrained(left) => {
+                host.cx.note(format_args!("{node} has {left} leaders left"));
+            }
+        }
+        None
+    }
+
+    /// Allocates the token for a proposal of the agent.
+    pub(super) fn proposal(&mut self, call: u64) -> SimToken {
+        let number = self.number();
+        self.proposed.insert(number, call);
+        SimToken(number)
+    }
+
+    /// Passes a rejected proposal to the agent. Returns false if `token` is not the agent's.
+    pub(super) fn on_agent_proposal_reply(
+        &mut self,
+        token: SimToken,
+        reply: &Reply,
+        host: &mut Host<'_>,
+    ) -> bool {
+        let Some(call) = self.proposed.remove(&token.0) else { return false };
+        match reply {
+            Reply::Refused(refusal) => {
+                self.step_agent(AgentEvent::ProposalDone(call, Err(refusal.to_string())), host);
+            }
+            Reply::ReadAt(_) => {
+                let node = host.node;
+                host.cx.checks.fail(|| format!("{node} got a read index for a proposal"));
+            }
+        }
+        true
+    }
+
+    pub(super) fn ask(&mut self, ask: PdRequest, purpose: RequestPurpose, host: &mut Host<'_>) {
+        let call = self.number();
+        self.placement_requests.insert(call, (purpose, host.now));
+        let body = Body::PdRequest { call, request: Box::new(ask) };
+        host.cx.send(host.node, self.placement, LinkLane::Services, body);
+    }
+
+    /// Returns the message that closes the heartbeat stream, and its receiver.
+    pub(crate) fn end_of_stream(&self) -> (NodeId, Body) {
+        let ask = Box::new(PdRequest::EndOfStream(self.id, self.stream));
+        (self.reports_to, Body::PdRequest { call: 0, request: ask })
+    }
+
+    fn send_report(&mut self, host: &mut Host<'_>) {
+        let waits =
+            self.placement_requests.values().any(|(purpose, _)| *purpose == RequestPurpose::Report);
+        if !waits && let Some(report) = self.reports.pop_front() {
+            self.reports_to = self.placement;
+            self.ask(PdRequest::Report(report, self.stream), RequestPurpose::Report, host);
+        }
+    }
+
+    /// Runs periodic work, every 50 ms.
+    pub(crate) fn tick(&mut self, host: &mut Host<'_>) {
+        let now = host.now;
+        host.cx.checks.check_removed_store(host.node, &self.directory, now);
+        let is_late = |since: Instant| now.0.saturating_sub(since.0) >= PLACEMENT_TIMEOUT;
+        let late = self.placement_requests.iter().filter(|(_, (_, since))| is_late(*since));
+        for call in late.map(|(call, _)| *call).collect::<Vec<u64>>() {
+            if let Some((purpose, _)) = self.placement_requests.remove(&call) {
+                self.placement = host.cx.next_member(self.placement);
+                self.on_placement_failure(purpose, "no answer", host);
+            }
+        }
+        for region in std::mem::take(&mut self.changed) {
+            self.step_agent(AgentEvent::Changed(region), host);
+        }
+        if self.agent.due() <= now {
+            self.step_agent(AgentEvent::Tick, host);
+        }
+        self.roll_back_merges_early(host);
+        self.sweep_files(host);
+    }
+
+    /// Begins a graceful shutdown.
+    pub(crate) fn stop(&mut self, host: &mut Host<'_>) {
+        self.is_stopping = true;
+        self.step_agent(AgentEvent::Stop(host.now + DRAIN_TIMEOUT), host);
+    }
+
+    /// Handles a response from placement, or pushed orders (call 0).
+    pub(crate) fn told(&mut self, call: u64, told: PdReply, host: &mut Host<'_>) {
+        let purpose = self.placement_requests.remove(&call).map(|(purpose, _)| purpose);
+        let event = match (purpose, told) {
+            (Some(RequestPurpose::Report), PdReply::Orders(orders)) => {
+                self.send_report(host);
+                self.on_orders(orders, host)
+            }
+            (None, PdReply::Orders(orders)) if call == 0 => self.on_orders(orders, host),
+            // The request has already timed out.
+            (None, _) => return,
+            (Some(RequestPurpose::Region(id)), PdReply::Region(found)) => {
+                AgentEvent::Region(id, Ok(found.map(|(region, _)| region)))
+            }
+            (Some(RequestPurpose::SplitIds(id)), PdReply::Ids(ids)) => {
+                AgentEvent::SplitIds(id, Ok(ids))
+            }
+            (Some(RequestPurpose::Join), PdReply::Joined(joined)) => self.join(*joined, host),
+            (Some(RequestPurpose::Join), PdReply::Refused(refusal))
+                if refusal.kind != RefusalKind::Undetermined =>
+            {
+                let node = host.node;
+                match host.cx.checks.lifecycle.is_fenced(self.id) {
+                    true => host.end(),
+                    false => host.cx.checks.fail(|| format!("{node} may not join: {refusal}")),
+                }
+                return;
+            }
+            (Some(RequestPurpose::Timestamp(task)), PdReply::Timestamp(timestamp)) => {
+                return self.on_timestamp(task, Some(timestamp), host);
+            }
+            (Some(RequestPurpose::Time(read)), PdReply::Timestamp(timestamp)) => {
+                return self.on_current_time(read, Some(timestamp), host);
+            }
+            (Some(RequestPurpose::Deadlock(task)), PdReply::Deadlock(way)) => {
+                return self.on_deadlock_result(task, way, host);
+            }
+            (Some(purpose), PdReply::NotLeader(hint)) => {
+                self.placement = hint.unwrap_or_else(|| host.cx.next_member(self.placement));
+                return self.on_placement_failure(purpose, "another member leads", host);
+            }
+            (Some(purpose), told) => {
+                return self.on_placement_failure(purpose, &format!("{told:?}"), host);
+            }
+        };
+        self.step_agent(event, host);
+    }
+
+    /// Handles a failed request to placement.
+    fn on_placement_failure(&mut self, purpose: RequestPurpose, why: &str, host: &mut Host<'_>) {
+        let why = why.to_owned();
+        let event = match purpose {
+            RequestPurpose::Join | RequestPurpose::Report => AgentEvent::Disconnected(why),
+            RequestPurpose::Region(region) => AgentEvent::Region(region, Err(why)),
+            RequestPurpose::SplitIds(region) => AgentEvent::SplitIds(region, Err(why)),
+            RequestPurpose::Timestamp(task) => return self.on_timestamp(task, None, host),
+            RequestPurpose::Time(read) => return self.on_current_time(read, None, host),
+            // The task retries by itself.
+            RequestPurpose::Deadlock(_) => return,
+        };
+        self.step_agent(event, host);
+    }
+
+    fn on_orders(&mut self, mut orders: StoreOrders, host: &mut Host<'_>) -> AgentEvent {
+        crate::sim::api_mutants::orders(&mut orders, host.cx);
+        if !host.cx.settings.planned {
+            // Placement runs an old cluster version only to disable scheduling. Stores use the
+            // newest.
+            orders.cluster_version = Some(KNOWN_VERSION);
+        }
+        let answers_report = orders.sequence > 0;
+        if answers_report && orders.cluster_version.is_none() && host.cx.settings.raise_at == 0 {
+            let node = host.node;
+            host.cx.checks.fail(|| format!("{node} got no cluster version from placement"));
+        }
+        if let Some(news) =
+            self.known.pending_update(&mut orders, Vec::new(), WALL_MS + host.cx.now() / MS)
+        {
+            // A disk that has failed stops the process at its next write.
+            let _ = self.known.persist(news, &self.directory);
+        }
+        let told = &mut host.cx.checks.promises.collected_up_to;
+        *told = orders.safe_points.map_or(0, |points| points.gc).max(*told);
+        let steps = orders.orders.iter().filter_map(|order| order.step.as_ref());
+        steps.for_each(|step| host.cx.ordered(host.node, step));
+        AgentEvent::Orders(self.commit_merges_unchecked(orders, host))
+    }
+
+    /// Handles a successful join, and bootstraps the first regions if there are any.
+    fn join(&mut self, joined: JoinResponse, host: &mut Host<'_>) -> AgentEvent {
+        let id = self.id;
+        let confirmed = self.identity.confirm(&joined, host.disk, Path::new(""));
+        if confirmed.is_err() || self.identity.store != id {
+            host.cx.checks.fail(|| format!("{id} joined as s{}: {confirmed:?}", joined.store_id));
+        }
+        if let Ok(Err(why)) = self.known.on_joined(&joined) {
+            host.cx.checks.fail(|| format!("{id} rejected the join response: {why}"));
+        }
+        host.cx.joined = host.cx.joined.max(id.0);
+        if self.hosting {
+            return AgentEvent::Connected;
+        }
+        let Some(regions) = bootstrap_regions(&joined).expect("placement names real regions")
+        else {
+            return AgentEvent::Disconnected("the cluster waits for more stores".to_owned());
+        };
+        match self.applier.bootstrap(regions) {
+            Ok(groups) => {
+                let create = |group| multi_raft::RaftEvent::Create(Box::new(group));
+                host.mail.extend(groups.into_iter().map(create));
+                self.hosting = true;
+                self.check_directory(host);
+            }
+            Err(error) => host.cx.checks.fail(|| format!("{id} cannot bootstrap: {error}")),
+        }
+        AgentEvent::Connected
+    }
+
+    /// Handles a Raft message for a peer that this store does not host.
+    pub(crate) fn stranger(
+        &mut self,
+        stranger: UnknownPeer,
+        host: &mut Host<'_>,
+    ) -> Option<OutgoingMessage> {
+        let ignored = stranger.is_probe && host.cx.is(Mutant::AskersIgnored);
+        let response = merged_response(&self.directory, &stranger)
+            .filter(|_| !ignored && !host.cx.is(Mutant::MergedUntold));
+        if response.is_none() {
+            self.step_agent(AgentEvent::UnknownPeer(stranger), host);
+        }
+        response
+    }
+}
+
+/// Builds a store's join request.
+pub(crate) fn joining(store: StoreId, data_id: u64, incarnation: u64) -> StoreJoinRequest {
+    let (store_id, address) = (store.0, format!("d{data_id}:1"));
+    JoinRequest { store_id, address, incarnation, data_id, ..JoinRequest::default() }.into()
+}

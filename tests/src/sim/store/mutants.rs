@@ -1,0 +1,113 @@
+//! Mutants of a store's background work: altered reports, orders and proposals.
+
+use quorate_consensus::multi_raft::{GroupMember, is_joint};
+use quorate_proto::wire::placement::order::Step;
+use quorate_proto::wire::placement::{CommitMergeStep, StoreOrders, StoreReport};
+use quorate_proto::{Epoch, LogIndex, Region, RegionId, Role};
+use quorate_store::core::command::{self, Stamp};
+
+use super::StoreRole;
+use crate::sim::cx::Cx;
+use crate::sim::mutant::Mutant;
+use crate::sim::process::role::Host;
+use crate::sim::random::StreamId;
+
+/// Mutates an outgoing report.
+pub(super) fn report(report: &mut StoreReport, cx: &Cx) {
+    if cx.is(Mutant::CommitBeforeReplicated) {
+        let merging = report.regions.iter_mut().filter_map(|report| report.merging.as_mut());
+        merging.for_each(|merging| merging.everywhere = true);
+    }
+    // `hosted` also reveals stale replicas. Clear it, or it would mask these mutants.
+    let closed =
+        [Mutant::HostedUntold, Mutant::AskersIgnored, Mutant::LostIgnored, Mutant::MergedUntold];
+    if closed.into_iter().any(|mutant| cx.is(mutant)) {
+        report.hosted.clear();
+    }
+    if cx.is(Mutant::UnknownUntold) {
+        report.unled.clear();
+    }
+    if cx.is(Mutant::EmptyReported) {
+        report.region_count = 0;
+    }
+}
+
+impl StoreRole {
+    /// For a mutant: rolls back prepared merges at random, without proof that they cannot commit.
+    pub(super) fn roll_back_merges_early(&mut self, host: &mut Host<'_>) {
+        let now_and_then = StreamId::Services(host.node);
+        if !host.cx.is(Mutant::RollbackWithoutProof) || !host.cx.chance(now_and_then, 0.25) {
+            return;
+        }
+        for local in self.directory.all().iter().filter(|local| local.view().is_leader()) {
+            let Some((region, merging)) = local.merging() else { continue };
+            let target = merging.target_epoch;
+            let seen = Epoch { version: target.version + 1, ..target };
+            let stamp = self.stamp(&region, host);
+            let command = command::rollback_merge(stamp, merging.frozen, seen);
+            self.propose(region.id, command, false, host);
+        }
+    }
+
+    /// For a mutant: commits merges as ordered, whichever target epoch they were prepared for.
+    pub(super) fn commit_merges_unchecked(
+        &mut self,
+        mut orders: StoreOrders,
+        host: &mut Host<'_>,
+    ) -> StoreOrders {
+        if host.cx.is(Mutant::CommitAtAnyEpoch) {
+            orders.orders.retain(|order| match &order.step {
+                Some(Step::CommitMerge(step)) => {
+                    self.commit(step, host);
+                    false
+                }
+                Some(_) | None => true,
+            });
+        }
+        orders
+    }
+
+    fn commit(&mut self, step: &CommitMergeStep, host: &mut Host<'_>) {
+        let local = self.directory.get(RegionId(step.region_id));
+        let local = local.filter(|local| local.view().is_leader());
+        let target = local.and_then(|local| local.replicated());
+        let source = Region::try_from(step.source.clone().unwrap_or_default());
+        if let (Some(target), Ok(source)) = (target, source) {
+            let stamp = self.stamp(&target, host);
+            let frozen = LogIndex(step.frozen_index);
+            self.propose(target.id, command::commit_merge(stamp, &source, frozen), true, host);
+        }
+    }
+
+    /// For a mutant: lets only the store that entered a joint configuration leave it.
+    pub(super) fn may_change(&mut self, id: RegionId, members: &[GroupMember], cx: &Cx) -> bool {
+        if !cx.is(Mutant::LeaveByWhoEntered) {
+            return true;
+        }
+        if is_joint(members) {
+            self.entered.insert(id);
+            return true;
+        }
+        let region = self.directory.get(id).and_then(|local| local.region());
+        let passing = |role| matches!(role, Role::IncomingVoter | Role::DemotingVoter);
+        let leaves = region.is_some_and(|it| it.peers.iter().any(|peer| passing(peer.role)));
+        !leaves || self.entered.contains(&id)
+    }
+
+    fn stamp(&self, region: &Region, host: &Host<'_>) -> Stamp {
+        Stamp::of(region, self.time_ms(host.now))
+    }
+
+    fn propose(
+        &mut self,
+        group: RegionId,
+        command: Result<bytes::Bytes, command::CommandError>,
+        suspends_lease: bool,
+        host: &mut Host<'_>,
+    ) {
+        if let Ok(command) = command {
+            // 0 matches none of the agent's calls.
+            host.propose(group, command, self.proposal(0), suspends_lease);
+        }
+    }
+}

@@ -1,0 +1,39 @@
+//! Serves watch long-polls in a simulated store.
+
+use quorate_proto::RegionId;
+use quorate_store::core::read::FeedPoll;
+use quorate_store::core::request::RequestKind;
+
+use super::StoreRole;
+use super::serving::{ServingJob, SimCaller};
+use crate::sim::event_queue::MS;
+use crate::sim::process::role::Host;
+
+/// The interval between rounds, long enough for several polls to share one.
+const ROUND: u64 = 60 * MS;
+
+impl StoreRole {
+    pub(super) fn poll_feed(
+        &mut self,
+        poll: Box<FeedPoll>,
+        caller: SimCaller,
+        host: &mut Host<'_>,
+    ) {
+        let region = poll.region();
+        if !self.polls.contains_key(&region) {
+            self.schedule(ServingJob::WatchRound(region), host);
+        }
+        self.polls.entry(region).or_default().push(poll, caller, host.now);
+    }
+
+    pub(super) fn serve_feed(&mut self, region: RegionId, host: &mut Host<'_>) {
+        let Some(mut polls) = self.polls.remove(&region) else { return };
+        let next = polls.round(&self.reads, host.now, |caller, answer| {
+            self.answer(caller, RequestKind::Watch, answer, host)
+        });
+        if next.latest.is_some() {
+            self.polls.insert(region, polls);
+            self.schedule_after(ROUND, ServingJob::WatchRound(region), host);
+        }
+    }
+}

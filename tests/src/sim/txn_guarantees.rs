@@ -1,0 +1,84 @@
+//! Checks that stores' transactional responses are consistent with their earlier ones. This
+//! detects a violation at once, long before a client would lose data to it.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
+
+/// The guarantees that stores have given so far.
+#[derive(Debug, Default)]
+pub(crate) struct TxnGuarantees {
+    /// Rolled-back (start timestamp, key) pairs, which must never be locked again.
+    rolled_back: BTreeSet<(u64, Bytes)>,
+    /// The highest GC safe point sent to any store. No older transaction may hold a lock.
+    pub(crate) collected_up_to: u64,
+    /// Number of write records removed by GC.
+    pub(crate) collected: u64,
+}
+
+/// The expectation for a response, determined when the request arrives.
+#[derive(Debug)]
+pub(crate) enum Expected {
+    Anything,
+    /// The prewrite of this transaction must fail.
+    Refusal(u64),
+    /// If the response reports success, the transaction is rolled back on these keys.
+    Rollback(u64, Vec<Bytes>),
+    /// All returned locks must be newer than this timestamp.
+    LocksAfter(u64),
+}
+
+impl TxnGuarantees {
+    pub(crate) fn expect(&self, request: &RequestCmd) -> Expected {
+        match request {
+            RequestCmd::Prewrite(req) => {
+                let mut keys = req.mutations.iter().map(|it| (req.start_version, it.key.clone()));
+                match keys.any(|key| self.rolled_back.contains(&key)) {
+                    true => Expected::Refusal(req.start_version),
+                    false => Expected::Anything,
+                }
+            }
+            RequestCmd::BatchRollback(req) => {
+                Expected::Rollback(req.start_version, req.keys.clone())
+            }
+            _ => Expected::Anything,
+        }
+    }
+
+    /// Checks a response against `expected` and records the guarantees that it gives.
+    ///
+    /// # Errors
+    /// If the response contradicts an earlier guarantee.
+    pub(crate) fn check_response(
+        &mut self,
+        expected: Expected,
+        response: &ResponseCmd,
+    ) -> Result<(), String> {
+        match (expected, response) {
+            (Expected::Refusal(start), ResponseCmd::Prewrite(response))
+                if response.errors.is_empty() =>
+            {
+                return Err(format!("{start} is prewritten after its rollback"));
+            }
+            (Expected::Rollback(start, keys), ResponseCmd::BatchRollback(response))
+                if response.error.is_none() =>
+            {
+                self.rolled_back.extend(keys.into_iter().map(|key| (start, key)));
+            }
+            (Expected::LocksAfter(collected), ResponseCmd::ScanLock(response)) => {
+                if let Some(lock) =
+                    response.locks.iter().find(|lock| lock.lock_version <= collected)
+                {
+                    return Err(format!(
+                        "collected up to {collected}, and {} has a lock",
+                        lock.lock_version
+                    ));
+                }
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+}

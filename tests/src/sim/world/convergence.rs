@@ -1,0 +1,229 @@
+//! Final checks: the healed cluster must converge and become quiescent.
+
+use std::cell::Cell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::ControlFlow;
+
+use bytes::Bytes;
+use quorate_consensus::engine::{Cf, Direction, MemoryEngine, Reader};
+use quorate_proto::limits::KNOWN_VERSION;
+use quorate_proto::{KeyRange, NodeId, PeerId, Region, RegionId, Role, StoreId};
+use quorate_wire::command::{PeerState, RegionState};
+
+use quorate_store::core::keys;
+
+use super::World;
+use crate::sim::checks::region_hash;
+use crate::sim::event_queue::MS;
+use crate::sim::messages::ClientOp;
+use crate::sim::process::Process;
+use crate::sim::store::StoreRole;
+use crate::sim::transactor::OWNED;
+
+/// The interval between convergence checks.
+const CHECK_INTERVAL: u64 = 50 * MS;
+
+impl World {
+    /// Waits for the cluster to converge, then checks quiescence and wake-up.
+    pub(crate) fn converge(&mut self) {
+        let timeout = match (self.cx.settings.moving(), self.cx.settings.down_ms > 0) {
+            // A stuck operator times out after ten minutes.
+            (_, true) => 900_000 * MS,
+            (true, false) => 60_000 * MS,
+            (false, false) => 20_000 * MS,
+        };
+        // The check is too expensive to run after every event.
+        let last_check = Cell::new(0);
+        let has_converged = |world: &World| {
+            let due = world.cx.now() >= last_check.get() + CHECK_INTERVAL;
+            if due {
+                last_check.set(world.cx.now());
+            }
+            due && world.differences().is_none()
+        };
+        if !self.until(timeout, "equal replicas of all regions", has_converged) {
+            let differences = self.differences().unwrap_or_default();
+            self.cx.checks.violation =
+                self.cx.checks.violation.take().map(|message| format!("{message}: {differences}"));
+            return;
+        }
+        if self.cx.settings.raft.sleep_after_ticks == 0 {
+            return;
+        }
+        // Late packets, splits and leader transfers may still wake regions, but eventually no
+        // messages may be sent.
+        let mut sent = 0;
+        for _ in 0..6 {
+            if !self.until(20_000 * MS, "all regions to become quiescent", |world| {
+                world.awake().is_empty()
+            }) {
+                let awake = self.awake();
+                let broken = self.cx.checks.violation.take();
+                self.cx.checks.violation = broken.map(|message| format!("{message}: {awake:?}"));
+                return;
+            }
+            let before = self.cx.envelopes;
+            self.run_for(3_000 * MS);
+            sent = self.cx.envelopes - before;
+            if sent == 0 {
+                break;
+            }
+        }
+        if sent > 0 {
+            self.cx
+                .checks
+                .fail(|| format!("{sent} messages were sent while all regions were quiescent"));
+        }
+        // Quiescent regions must wake on demand.
+        let starts: Vec<Bytes> =
+            self.cx.checks.regions().map(|region| region.range.start.clone()).collect();
+        let user =
+            |start: &Bytes| start.is_empty() || (start.contains(&b'k') && !start.contains(&OWNED));
+        // Keys cannot be empty, so use the smallest valid key.
+        let first = |key: Bytes| if key.is_empty() { Bytes::from_static(b"\0") } else { key };
+        let gets = starts.into_iter().filter(user).map(|key| ClientOp::Get { key: first(key) });
+        self.run_scripted_ops(gets);
+    }
+
+    /// Returns the replicas that are not quiescent.
+    fn awake(&self) -> Vec<(NodeId, RegionId)> {
+        let mut awake = Vec::new();
+        for store in self.stores() {
+            let locals = store.directory.all();
+            let not_asleep = locals.iter().filter(|local| !local.view().is_quiescent());
+            awake.extend(not_asleep.map(|local| (NodeId::from(store.id), local.id())));
+        }
+        awake
+    }
+
+    /// Returns why the cluster has not converged, if it has not.
+    fn differences(&self) -> Option<String> {
+        let mut hosts: BTreeMap<RegionId, BTreeMap<StoreId, PeerId>> = BTreeMap::new();
+        for process in self.processes.values() {
+            let Some(up) = &process.up else { return Some(format!("{} is down", process.id)) };
+            let Some(store) = up.role.store() else { continue };
+            for local in store.directory.hosted() {
+                hosts.entry(local.id()).or_default().insert(store.id, local.peer());
+            }
+            if store.directory.version() != KNOWN_VERSION {
+                return Some(format!("{} has version {}", process.id, store.directory.version()));
+            }
+            if store.is_damaged(&process.disk) {
+                return Some(format!("{} has damaged data", process.id));
+            }
+            if store.has_blocked_reads() {
+                return Some(format!("a read on {} waits for a commit", process.id));
+            }
+            if let Some(why) = stray_data(process, store) {
+                return Some(why);
+            }
+        }
+        // A store that was down may have missed a region's merge, and also its own removal from it.
+        if let Some((id, on)) = hosts.iter().find(|(id, _)| self.cx.checks.newest(**id).is_none()) {
+            return Some(format!("{id} no longer exists, but is hosted on {on:?}"));
+        }
+        self.store_lifecycle_problem()
+            .or_else(|| self.membership_problem())
+            .or_else(|| self.uncovered())
+            .or_else(|| {
+                self.cx.checks.regions().find_map(|region| {
+                    let hosts = hosts.get(&region.id).cloned().unwrap_or_default();
+                    self.difference(region, &hosts)
+                })
+            })
+    }
+
+    /// Describes a gap or overlap between regions, if there is one.
+    fn uncovered(&self) -> Option<String> {
+        let mut end = Some(Bytes::new());
+        for region in self.cx.checks.regions_by_key() {
+            if end.as_ref() != Some(&region.range.start) {
+                return Some(format!("{} does not begin where the one before ends", region.id));
+            }
+            end = (!region.range.end.is_empty()).then(|| region.range.end.clone());
+        }
+        end.map(|end| format!("no region covers the keys from {end:?} on"))
+    }
+
+    /// Returns why a region has not converged: its replicas are misplaced or differ.
+    fn difference(&self, region: &Region, hosts: &BTreeMap<StoreId, PeerId>) -> Option<String> {
+        let id = region.id;
+        let wanted: BTreeMap<StoreId, PeerId> =
+            region.peers.iter().map(|peer| (peer.store, peer.id)).collect();
+        if wanted != *hosts {
+            return Some(format!("{id} has {wanted:?}, but is on {hosts:?}"));
+        }
+        if region.peers.iter().any(|peer| !matches!(peer.role, Role::Voter | Role::Learner)) {
+            return Some(format!("{id} is in a joint configuration"));
+        }
+        if let Some(why) = self.lacks_voters(region) {
+            return Some(why);
+        }
+        let mut first = None;
+        for store in wanted.keys() {
+            let process = self.processes.get(&NodeId::from(*store))?;
+            let here = process.store()?.directory.get(id)?;
+            let Some(here) = here.region() else {
+                return Some(format!("{id} is uninitialized on {store}"));
+            };
+            if here.is_sentinel()
+                && count_in(&process.disk, Cf::contents(&here.range.start, b"")) > 0
+            {
+                return Some(format!("{id} is the last region, and has keys on {store}"));
+            }
+            match region_hash(&process.disk, &here) {
+                Ok(hash) if *first.get_or_insert(hash) == hash => {}
+                Ok(_) => return Some(format!("{id} differs on {store}")),
+                Err(error) => return Some(format!("{store}: {error}")),
+            }
+        }
+        None
+    }
+}
+
+/// Describes any data on a store's disk that belongs to none of its regions.
+fn stray_data(process: &Process, store: &StoreRole) -> Option<String> {
+    let node = process.id;
+    let locals = store.directory.all();
+    let inside = locals.iter().filter_map(|local| local.region());
+    let keys: u64 = inside.map(|region| count_keys(&process.disk, &region.range)).sum();
+    let all = count_keys(&process.disk, &KeyRange::default());
+    if keys != all {
+        return Some(format!("{node} has {} keys outside of its regions", all - keys));
+    }
+    let states = match keys::region_states(&process.disk) {
+        Ok(states) => states,
+        Err(error) => return Some(format!("{node}: {error}")),
+    };
+    let gone = |state: &RegionState| state.state() == PeerState::Tombstone;
+    let gone: BTreeSet<u64> =
+        states.iter().filter(|(_, state)| gone(state)).map(|(id, _)| id.0).collect();
+    let hosted: BTreeSet<u64> = store.directory.hosted().iter().map(|local| local.id().0).collect();
+    let mut stray = None;
+    let scanned = process.disk.scan(Cf::Raft, b"", b"", Direction::Forward, &mut |key, _| {
+        // Raft keys start with the group id. Only log entries count: an uninitialized replica's
+        // vote remains if its store was never notified of the removal.
+        let group = key.get(..8).and_then(|group| group.try_into().ok()).map(u64::from_be_bytes);
+        let is_entry = key.len() > 9;
+        stray = group.filter(|it| is_entry && gone.contains(it) && !hosted.contains(it));
+        if stray.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+    });
+    assert!(scanned.is_ok(), "the disk of a running process can be read");
+    stray.map(|group| format!("{node} has raft records of r{group}, which it has removed"))
+}
+
+fn count_keys(disk: &MemoryEngine, range: &KeyRange) -> u64 {
+    count_in(disk, Cf::region(&range.start, &range.end))
+}
+
+fn count_in(disk: &MemoryEngine, parts: Vec<(Cf, KeyRange)>) -> u64 {
+    let mut count = 0;
+    for (cf, range) in parts {
+        let scanned = disk.scan(cf, &range.start, &range.end, Direction::Forward, &mut |_, _| {
+            count += 1;
+            ControlFlow::Continue(())
+        });
+        assert!(scanned.is_ok(), "the disk of a running process can be read");
+    }
+    count
+}

@@ -1,0 +1,237 @@
+//! The primitive faults and administrative actions, and their execution.
+
+use quorate_consensus::multi_raft;
+use quorate_proto::wire::placement::RemoveStoreRequest;
+use quorate_proto::{NodeId, RegionId, StoreId};
+
+use super::World;
+use super::store_removal::removal;
+use super::targeted_faults::TargetedFault;
+use crate::sim::event_queue::MS;
+use crate::sim::messages::{PdRequest, SimEvent};
+use crate::sim::random::LinkLane;
+use crate::sim::store::joining;
+
+/// A fault or an administrative action. Times are in nanoseconds.
+#[derive(Debug, Clone)]
+pub(crate) enum Fault {
+    /// A process loses power and starts again after `down`.
+    Kill { node: NodeId, down: u64 },
+    /// A store begins a graceful shutdown.
+    Stop { node: NodeId },
+    /// A stopping store exits, whether or not it has drained, and restarts after `down`.
+    End { node: NodeId, down: u64 },
+    /// A process is paused.
+    Pause { node: NodeId, pause: u64 },
+    /// A link is cut in one direction.
+    Cut { from: NodeId, to: NodeId },
+    /// All links to and from a process are cut.
+    CutOff { node: NodeId },
+    /// All links to a process are cut.
+    CutInbound { node: NodeId },
+    /// A link is healed in one direction.
+    HealLink { from: NodeId, to: NodeId },
+    /// All links to and from a process are healed.
+    Reconnect { node: NodeId },
+    /// All links are healed.
+    HealAll,
+    /// A timed attack on the vote promise.
+    VotePromiseAttack(Box<VotePromiseAttack>),
+    /// A replacement for a lost store joins.
+    JoinStore,
+    /// Waits until `until` for a partly staged snapshot, then kills its receiver or sender or
+    /// breaks their connection.
+    InterruptSnapshot { until: u64 },
+    /// A process asks to become a member of placement.
+    JoinMember { data_id: u64 },
+    /// An administrator declares a lost store dead.
+    DeclareDead { store: StoreId },
+    /// An administrator's periodic check on stores and placement members.
+    Administer,
+    /// The group's leader is asked to transfer leadership.
+    TransferLeader { group: RegionId, to: NodeId },
+    /// Waits for a critical step and injects a fault during it.
+    Targeted(TargetedFault),
+    /// A delayed, possibly outdated merge order arrives.
+    LateMergeOrder { source: RegionId },
+}
+
+/// A fault sequence that tests the vote promise across a restart.
+///
+/// `candidate` is partitioned from `leader` and campaigns. `others`, whose responses back the
+/// leader's lease, are restarted and cut off from the leader just before the next campaign. If they
+/// vote at once, a new leader is elected while the old lease is valid.
+#[derive(Debug, Clone)]
+pub(crate) struct VotePromiseAttack {
+    pub(crate) group: RegionId,
+    pub(crate) leader: NodeId,
+    pub(crate) candidate: NodeId,
+    pub(crate) others: Vec<NodeId>,
+    pub(crate) since: u64,
+}
+
+/// The retry interval of a join request.
+const JOIN_RETRY: u64 = 300 * MS;
+/// How long to wait for the candidate to campaign.
+const CAMPAIGN_TIMEOUT: u64 = 3_000 * MS;
+/// How long before its next campaign its voters are killed.
+const KILL_LEAD_TIME: u64 = 60 * MS;
+
+impl World {
+    /// Executes a fault now.
+    pub(super) fn perform(&mut self, fault: Fault) {
+        // Joins and shutdowns complete even after the fault phase.
+        let continues = match fault {
+            // Skip a store that was stopped twice and has already restarted.
+            Fault::End { node, .. } => self.store(node).is_none_or(|store| store.is_stopping),
+            _ => matches!(fault, Fault::JoinStore | Fault::JoinMember { .. } | Fault::Administer),
+        };
+        if !self.cx.net.faulty && !continues {
+            return;
+        }
+        match fault {
+            Fault::Kill { node, down } | Fault::End { node, down } => self.kill(node, down),
+            Fault::Stop { node } => {
+                let process = self.processes.get_mut(&node).filter(|process| process.up.is_some());
+                if let Some(process) = process {
+                    self.cx.note(format_args!("{node} is told to stop"));
+                    process.with_store(&mut self.cx, |store, host| store.stop(host));
+                }
+            }
+            Fault::Pause { node, pause } => {
+                self.cx.note(format_args!("{node} is paused for {} ms", pause / MS));
+                let until = self.cx.now() + pause;
+                if let Some(process) = self.processes.get_mut(&node) {
+                    process.paused_until = process.paused_until.max(until);
+                }
+            }
+            Fault::Cut { from, to } => {
+                self.cx.note(format_args!("nothing gets from {from} to {to}"));
+                self.cx.net.cut(from, to);
+            }
+            Fault::CutOff { node } => self.isolate(node),
+            Fault::CutInbound { node } => {
+                self.cx.note(format_args!("nothing gets to {node}"));
+                for other in self.nodes() {
+                    self.cx.net.cut(other, node);
+                }
+            }
+            Fault::HealLink { from, to } => {
+                self.cx.note(format_args!("what {from} sends to {to} gets there again"));
+                self.cx.heal_link(from, to);
+            }
+            Fault::Reconnect { node } => {
+                self.cx.note(format_args!("{node} is reached again"));
+                for other in self.nodes() {
+                    self.cx.heal_link(node, other);
+                    self.cx.heal_link(other, node);
+                }
+            }
+            Fault::VotePromiseAttack(attack) => self.attack(*attack),
+            Fault::InterruptSnapshot { until } => self.interrupt_snapshot(until),
+            Fault::Targeted(spoiler) => self.poll_targeted_fault(spoiler),
+            Fault::LateMergeOrder { source } => self.send_late_merge_order(source),
+            Fault::JoinStore => {
+                if let Some(data_id) = self.joining {
+                    self.ask_placement(&PdRequest::Join(joining(StoreId(0), data_id, 1)));
+                    self.schedule_fault(JOIN_RETRY, Fault::JoinStore);
+                }
+            }
+            Fault::JoinMember { data_id } => self.request_membership(data_id),
+            Fault::Administer => self.administer(),
+            Fault::DeclareDead { store } => {
+                let request = RemoveStoreRequest { dead: true, ..removal(store) };
+                self.ask_placement(&PdRequest::RemoveStore(request));
+            }
+            Fault::HealAll => {
+                self.cx.note(format_args!("all links are up"));
+                self.cx.heal_all();
+            }
+            Fault::TransferLeader { group, to } => {
+                if let Some(leader) = self.leader_of(group)
+                    && let Some(process) = self.processes.get_mut(&leader)
+                {
+                    self.cx.note(format_args!("{leader} is told to hand {group} to {to}"));
+                    process.mail(multi_raft::RaftEvent::TransferLeader { group, to }, &mut self.cx);
+                }
+            }
+        }
+    }
+
+    fn attack(&mut self, attack: VotePromiseAttack) {
+        let now = self.cx.now();
+        let (before, last) = self.cx.campaigns.of(attack.group, attack.candidate);
+        // The gap before the first campaign is not representative, so assume the default.
+        let period = if before >= attack.since { last - before } else { 600 * MS };
+        if last < attack.since || now < last + period.saturating_sub(KILL_LEAD_TIME) {
+            if now < attack.since + CAMPAIGN_TIMEOUT {
+                self.schedule_fault(10 * MS, Fault::VotePromiseAttack(Box::new(attack)));
+            } else {
+                self.perform(Fault::HealAll);
+            }
+            return;
+        }
+        for node in attack.others {
+            let down = self.draw((MS, 20 * MS));
+            self.perform(Fault::Kill { node, down });
+            self.perform(Fault::Cut { from: attack.leader, to: node });
+            self.perform(Fault::Cut { from: node, to: attack.leader });
+        }
+        self.schedule_fault(1_000 * MS, Fault::HealAll);
+    }
+
+    pub(super) fn isolate(&mut self, node: NodeId) {
+        self.cx.note(format_args!("{node} is cut off"));
+        for other in self.nodes() {
+            self.cx.net.cut(node, other);
+            self.cx.net.cut(other, node);
+        }
+    }
+
+    /// Schedules a fault.
+    pub(super) fn schedule_fault(&mut self, after: u64, fault: Fault) {
+        self.cx.after(after, SimEvent::Fault(fault));
+    }
+
+    /// Kills a process; it starts again after `down`.
+    pub(super) fn kill(&mut self, node: NodeId, down: u64) {
+        let Some(process) = self.processes.get_mut(&node) else { return };
+        if process.up.is_some() {
+            // The operating system closes its connections.
+            let stream = process.store().map(|store| store.end_of_stream());
+            process.crash(&mut self.cx);
+            if let Some((to, body)) = stream {
+                self.cx.send(node, to, LinkLane::Services, body);
+            }
+            self.cx.after(down, SimEvent::Start(node));
+            self.break_streams_with(node);
+        }
+    }
+
+    /// Breaks the snapshot streams that other processes have with a dead process.
+    pub(super) fn break_streams_with(&mut self, gone: NodeId) {
+        for process in self.processes.values() {
+            let Some(up) = &process.up else { continue };
+            for call in up.sending.calls_to(gone).chain(up.receiving.calls_from(gone)) {
+                self.cx.break_stream(call, &[process.id]);
+            }
+        }
+    }
+
+    /// All processes.
+    pub(super) fn nodes(&self) -> Vec<NodeId> {
+        self.processes.keys().copied().collect()
+    }
+
+    /// Returns a running process that believes it leads the group.
+    pub(super) fn leader_of(&self, group: RegionId) -> Option<NodeId> {
+        let now = self.cx.now();
+        let leads = |process: &&super::Process| {
+            let Some(up) = process.up.as_ref().filter(|_| process.paused_until <= now) else {
+                return false;
+            };
+            up.role.view(group).is_some_and(|view| view.is_leader())
+        };
+        self.processes.values().find(leads).map(|process| process.id)
+    }
+}

@@ -1,0 +1,184 @@
+//! The phases of a run: startup, load, faults, healing and convergence.
+
+use super::{Fault, World};
+use crate::linearize::DEFAULT_BUDGET;
+use crate::linearize::kv::{KvVerdict, check_kv_within};
+use crate::sim::client::SimClient;
+use crate::sim::event_queue::MS;
+use crate::sim::messages::{ClientOp, ClientWake, SimEvent};
+
+/// Minimum number of completed operations, to rule out a vacuous pass.
+const MIN_OPERATIONS: u64 = 10;
+
+impl World {
+    pub(super) fn run_phases(&mut self) {
+        self.start_clients(1_000 * MS);
+        for stamper in &mut self.timestamp_clients {
+            stamper.send_request(&mut self.cx);
+        }
+        for client in 1..=self.txn_clients.len() as u64 {
+            self.cx.after(1_000 * MS, SimEvent::Transactor { client, call: 0 });
+        }
+        if !self.until(30_000 * MS, "a first write of each client", |world| {
+            let mut roaming = world.clients.iter().filter(|client| client.follows_leader());
+            roaming.all(|client| client.written > 0 || client.completed > 20)
+        }) {
+            return;
+        }
+        self.cx.net.faulty = true;
+        self.cx.after(0, SimEvent::Nemesis);
+        self.cx.after(0, SimEvent::Move);
+        self.cx.after(0, SimEvent::Merge);
+        if self.cx.settings.down_ms > 0 {
+            self.begin_growth();
+            self.perform(Fault::Administer);
+        }
+        self.run_for(self.cx.settings.chaos);
+        if self.cx.settings.disaster {
+            return self.disaster();
+        }
+        self.heal();
+        // Late packets from cut links can delay elections.
+        self.run_for(self.cx.net.late_until.saturating_sub(self.cx.now()));
+        if !self.check_progress() {
+            return;
+        }
+        self.end_transactions();
+        // A store that is still shutting down could fail one of the final reads.
+        self.until(20_000 * MS, "graceful shutdowns to finish", |world| {
+            world.stores().all(|store| !store.is_stopping)
+        });
+        self.read_all_keys();
+        self.converge();
+        if self.cx.settings.consistency && self.cx.checks.violation.is_none() {
+            self.finds_divergence();
+        }
+        if self.cx.settings.deeds.disk > 0 && self.cx.checks.violation.is_none() {
+            self.check_single_disk_fault();
+        }
+    }
+
+    pub(super) fn start_clients(&mut self, after: u64) {
+        for (client, it) in (1..).zip(&mut self.clients) {
+            it.stopped = false;
+            self.cx.after(after, SimEvent::Client { client, wake: ClientWake::Next });
+        }
+    }
+
+    /// Checks that each client makes progress, then stops the raw clients.
+    pub(super) fn check_progress(&mut self) -> bool {
+        let before: Vec<u64> = self.clients.iter().map(|client| client.completed).collect();
+        if !self.until(20_000 * MS, "progress of each client after all is healed", |world| {
+            let mut clients = world.clients.iter().zip(&before);
+            clients
+                .all(|(client, before)| !client.follows_leader() || client.completed > before + 3)
+        }) {
+            return false;
+        }
+        let before: Vec<u64> =
+            self.timestamp_clients.iter().map(|stamper| stamper.stamped).collect();
+        if !self.until(20_000 * MS, "timestamps after all is healed", |world| {
+            let mut stampers = world.timestamp_clients.iter().zip(&before);
+            stampers.all(|(stamper, before)| !stamper.follows_leader() || stamper.stamped > *before)
+        }) {
+            return false;
+        }
+        for client in &mut self.clients {
+            client.stopped = true;
+        }
+        self.until(10_000 * MS, "the end of all operations", World::is_idle)
+    }
+
+    pub(super) fn read_all_keys(&mut self) {
+        let settings = self.cx.settings.clone();
+        let gets = (0..settings.keys).map(|number| ClientOp::Get { key: settings.key(number) });
+        self.run_scripted_ops(gets);
+    }
+
+    /// Runs scripted operations on the first client. All must succeed.
+    pub(crate) fn run_scripted_ops(&mut self, operations: impl Iterator<Item = ClientOp>) {
+        let wanted = self.queue_scripted_ops(operations);
+        self.until(30_000 * MS, "scripted operations to finish", World::is_idle);
+        let failed = wanted - self.clients[0].completed;
+        if failed > 0 {
+            self.cx
+                .checks
+                .fail(|| format!("{failed} scripted operations failed in a healed cluster"));
+        }
+    }
+
+    /// Queues operations on the first client. Returns its completed count once all have succeeded.
+    pub(super) fn queue_scripted_ops(&mut self, operations: impl Iterator<Item = ClientOp>) -> u64 {
+        self.clients[0].scripted_ops = operations.collect();
+        self.cx.after(0, SimEvent::Client { client: 1, wake: ClientWake::Next });
+        self.clients[0].completed + self.clients[0].scripted_ops.len() as u64
+    }
+
+    pub(super) fn is_idle(world: &World) -> bool {
+        world.clients.iter().all(SimClient::is_idle)
+    }
+
+    pub(super) fn heal(&mut self) {
+        self.cx.note(format_args!("all is healed"));
+        self.cx.net.faulty = false;
+        self.cx.heal_all();
+        let now = self.cx.now();
+        for process in self.processes.values_mut() {
+            process.paused_until = process.paused_until.min(now);
+            (process.hangs_until, process.full_until) = (0, 0);
+            if process.up.is_none() {
+                self.cx.after(0, SimEvent::Start(process.id));
+            }
+        }
+    }
+
+    /// Like [`World::wait`], but a timeout is a violation.
+    pub(crate) fn until(
+        &mut self,
+        within: u64,
+        what: &str,
+        holds: impl Fn(&World) -> bool,
+    ) -> bool {
+        let has_come = self.wait(within, holds);
+        if !has_come {
+            self.cx
+                .checks
+                .fail(|| format!("timed out after {} ms waiting for {what}", within / MS));
+        }
+        has_come
+    }
+
+    /// Runs events until `holds` is true. Returns false on a timeout or an invariant violation.
+    pub(super) fn wait(&mut self, within: u64, holds: impl Fn(&World) -> bool) -> bool {
+        let end = self.cx.now() + within;
+        while !holds(self) {
+            if self.cx.checks.violation.is_some() || !self.cx.events.is_due_by(end) {
+                return false;
+            }
+            self.step();
+        }
+        true
+    }
+
+    pub(super) fn run_for(&mut self, time: u64) {
+        self.wait(time, |_| false);
+    }
+
+    pub(super) fn check_history(&mut self) {
+        let mut history = self.history.history();
+        for client in &mut self.clients {
+            history.append(&mut client.reads);
+        }
+        // With a dozen clients on one key, one seed in thousands exceeds the default budget.
+        match check_kv_within(&history, 10 * DEFAULT_BUDGET) {
+            KvVerdict::Linearizable => {}
+            bad @ (KvVerdict::Illegal { .. } | KvVerdict::Unknown { .. }) => {
+                self.cx.checks.fail(|| bad.to_string());
+            }
+        }
+        let completed: u64 = self.clients.iter().map(|client| client.completed).sum();
+        if completed < MIN_OPERATIONS {
+            self.cx.checks.fail(|| format!("only {completed} operations were completed"));
+        }
+    }
+}

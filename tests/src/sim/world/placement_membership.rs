@@ -1,0 +1,158 @@
+//! Placement membership changes: the group grows from one member to three, and members are replaced
+//! on request or after a permanent loss.
+
+use quorate_proto::{NodeId, Role};
+
+use super::World;
+use super::faults::Fault;
+use super::store_removal::{MAX_ADDED_PROCESSES, round_down_to_odd};
+use crate::sim::event_queue::MS;
+use crate::sim::messages::PdRequest;
+use crate::sim::placement::joining_member;
+use crate::sim::random::Span;
+
+/// The target number of placement members.
+const TARGET_MEMBERS: usize = 3;
+/// When the first new members ask to join, relative to the start of the fault phase.
+const FIRST_JOIN_DELAY: Span = (0, 2_000 * MS);
+/// The retry interval of a join request.
+const JOIN_RETRY: u64 = 300 * MS;
+
+impl World {
+    /// Schedules two more members to join, if growth is enabled.
+    pub(super) fn begin_growth(&mut self) {
+        if self.cx.settings.growth {
+            for _ in 1..TARGET_MEMBERS {
+                let after = self.draw(FIRST_JOIN_DELAY);
+                self.add_a_member(after);
+            }
+        }
+    }
+
+    /// Schedules a new process to join placement.
+    pub(super) fn add_a_member(&mut self, after: u64) {
+        let data_id = self.next_data_id();
+        self.candidates.insert(data_id);
+        self.schedule_fault(after, Fault::JoinMember { data_id });
+    }
+
+    /// Sends a join request, retrying until it succeeds.
+    pub(super) fn request_membership(&mut self, data_id: u64) {
+        if self.candidates.contains(&data_id) {
+            self.ask_placement(&PdRequest::JoinMember(joining_member(None, 0, data_id)));
+            self.schedule_fault(JOIN_RETRY, Fault::JoinMember { data_id });
+        }
+    }
+
+    /// Starts a process whose join was accepted. It then waits for a snapshot.
+    pub(super) fn member_has_joined(&mut self, member: NodeId, data_id: u64) {
+        if self.candidates.remove(&data_id) {
+            self.cx.note(format_args!("{member} is going to be a member of placement"));
+            self.cx.joined_members.insert(member, data_id);
+            self.cx.members.push(member);
+            self.add(member, 200 * MS);
+        }
+    }
+
+    /// The members of placement as its leader has them.
+    fn placement_members(&self) -> Vec<(NodeId, Role)> {
+        let members = self.placement_state().into_iter().flat_map(|state| state.members().values());
+        members.map(|member| (member.id, member.role)).collect()
+    }
+
+    pub(super) fn members_as(&self, wanted: Role) -> Vec<NodeId> {
+        let members = self.placement_members().into_iter();
+        members.filter(|(_, role)| *role == wanted).map(|(node, _)| node).collect()
+    }
+
+    /// Advances a member replacement: promotes a waiting learner in place of a voter, or else adds
+    /// a new member, possibly after permanently losing a voter.
+    pub(super) fn replace_a_member(&mut self) {
+        let members = self.placement_members();
+        let (voters, learners) = (self.members_as(Role::Voter), self.members_as(Role::Learner));
+        let is_up = |(node, _): &(NodeId, Role)| {
+            self.processes.get(node).is_some_and(|process| process.up.is_some())
+        };
+        // Keep a quorum, and replace one member at a time.
+        let is_whole = voters.len() == TARGET_MEMBERS && members.iter().all(is_up);
+        if !is_whole || !self.candidates.is_empty() || self.added_processes >= MAX_ADDED_PROCESSES {
+            return;
+        }
+        let node = self.one_of(&voters);
+        match learners.first() {
+            Some(with) => {
+                self.ask_placement(&PdRequest::ReplaceMember { member: node, with: *with });
+            }
+            None => {
+                let is_spare = voters.iter().any(|it| *it != node && self.has_grown(*it));
+                if self.draw((0, 1)) == 0 && is_spare {
+                    self.lose(node);
+                }
+                self.add_a_member(0);
+            }
+        }
+    }
+
+    /// Returns whether `node` has applied a configuration with more than one voter. Until another
+    /// member has, the first member is still the only quorum and must not be lost.
+    fn has_grown(&self, node: NodeId) -> bool {
+        let member = self.processes.get(&node).and_then(|it| it.member());
+        let known = member.into_iter().flat_map(|member| member.state.members().values());
+        known.filter(|it| it.role == Role::Voter).count() > 1
+    }
+
+    /// Adds a member if placement has too few and none is joining.
+    pub(super) fn replenish_members(&mut self) {
+        let members = self.placement_members();
+        let is_lost = |node: &NodeId| self.cx.checks.lifecycle.is_lost(*node);
+        let there = members.iter().filter(|(node, _)| !is_lost(node)).count();
+        let lost = members.len() - there;
+        let stand_by = |(node, role): &&(NodeId, Role)| *role == Role::Learner && !is_lost(node);
+        let stand_by = members.iter().filter(stand_by).count();
+        let is_coming = |node: &&NodeId| {
+            self.processes.contains_key(*node)
+                && !self.cx.checks.lifecycle.is_retired(**node)
+                && members.iter().all(|(member, _)| member != *node)
+        };
+        let comes = self.candidates.len() + self.cx.joined_members.keys().filter(is_coming).count();
+        let knows = self.cx.settings.growth && !members.is_empty();
+        let wanted = there + comes < TARGET_MEMBERS || stand_by + comes < lost;
+        if knows && wanted && self.added_processes < MAX_ADDED_PROCESSES {
+            self.add_a_member(0);
+        }
+    }
+
+    /// Returns why placement's membership has not converged, if it has not.
+    pub(super) fn membership_problem(&self) -> Option<String> {
+        if !self.cx.settings.growth {
+            return None;
+        }
+        if let Some(data_id) = self.candidates.first() {
+            return Some(format!("the process with data id {data_id} has not joined placement"));
+        }
+        let members = self.placement_members();
+        let gone = members.iter().find(|(node, _)| !self.processes.contains_key(node));
+        if let Some((node, role)) = gone {
+            return Some(format!("placement has {node} as {role:?}, which is lost"));
+        }
+        let other = self.processes.keys().find(|node| {
+            self.cx.is_member(**node) && members.iter().all(|(member, _)| member != *node)
+        });
+        if let Some(node) = other {
+            return Some(format!("{node} is still running outside placement's group"));
+        }
+        let voters = members.iter().filter(|(_, role)| *role == Role::Voter).count();
+        let settled = members.iter().all(|(_, role)| matches!(role, Role::Voter | Role::Learner));
+        let as_wanted =
+            settled && voters >= TARGET_MEMBERS && voters == round_down_to_odd(members.len());
+        (!as_wanted).then(|| format!("placement has the members {members:?}"))
+    }
+
+    /// Returns the number of voters that joined placement after bootstrap.
+    pub(super) fn joined_voters(&self) -> u64 {
+        let votes = |(node, role): &&(NodeId, Role)| {
+            self.cx.joined_members.contains_key(node) && *role == Role::Voter
+        };
+        self.placement_members().iter().filter(votes).count() as u64
+    }
+}

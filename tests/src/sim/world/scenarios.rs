@@ -1,0 +1,250 @@
+//! Scripted final scenarios. After the cluster has converged, a process misses an important event,
+//! such as its removal, its promotion or a split. The cluster must then converge again.
+//!
+//! Most scenarios need several consecutive message losses, which random faults rarely produce, and
+//! later faults would usually erase their effects.
+
+use quorate_proto::{NodeId, RegionId, Role, StoreId};
+use quorate_store::core::LocalRegion;
+
+use super::World;
+use super::nemesis::Action;
+use crate::sim::event_queue::MS;
+use crate::sim::messages::{ClientOp, PdRequest};
+
+/// Timeout of one step. The scenario continues without a step that times out.
+const STEP_TIMEOUT: u64 = 5_000 * MS;
+/// The poll interval.
+const POLL_INTERVAL: u64 = 20 * MS;
+/// An absence too short for failure detection.
+const UNDETECTED_ABSENCE: u64 = 400 * MS;
+/// The time for a store to move all its replicas away.
+const DRAIN: u64 = 20_000 * MS;
+/// A downtime long enough for the others to proceed without the process.
+const DOWN: u64 = 4_000 * MS;
+/// The largest log limit that a scenario exceeds with writes.
+const MAX_WRITES: u64 = 60;
+
+/// The kind of replica that misses its removal.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Removed {
+    /// Any existing replica.
+    Any,
+    /// A learner that has no data yet.
+    Empty,
+    Learner,
+    /// A learner that is only briefly isolated. Its store keeps a replica of the other half of the
+    /// split, so liveness heartbeats from the leader's process continue.
+    Quiescent,
+}
+
+impl World {
+    /// Runs a scenario that suits the settings, then repeats the final checks.
+    pub(super) fn run_final_scenario(&mut self) {
+        let settings = &self.cx.settings;
+        let is_short = settings.raft.max_log_entries <= MAX_WRITES;
+        let acts: [(u64, Action); 6] = [
+            (1, World::restart_undetected),
+            (u64::from(settings.replaces_stores() && is_short), World::miss_a_split),
+            (2 * u64::from(settings.growth), World::miss_a_promotion),
+            (4 * u64::from(!settings.planned), World::miss_a_removal),
+            (2 * u64::from(settings.deeds.leave > 0), World::leave_with_a_hung_disk),
+            (2 * u64::from(settings.planned), World::block_a_merge),
+        ];
+        self.cx.note(format_args!("the last act begins"));
+        // Lost messages must not be delivered later.
+        (self.cx.settings.late, self.cx.settings.held, self.cx.settings.destroy_orders) =
+            (0.0, 0.0, 0.0);
+        self.do_one_of(&acts);
+        self.cx.heal_all();
+        self.converge();
+        self.start_clients(0);
+        if self.cx.checks.violation.is_none() && self.check_progress() {
+            self.read_all_keys();
+        }
+    }
+
+    /// Polls `is_done` until it returns true, or returns false after `within`.
+    fn repeat_until(&mut self, within: u64, mut is_done: impl FnMut(&mut World) -> bool) -> bool {
+        let end = self.cx.now() + within;
+        while self.cx.now() < end && self.cx.checks.violation.is_none() {
+            if is_done(self) {
+                return true;
+            }
+            self.run_for(POLL_INTERVAL);
+        }
+        false
+    }
+
+    /// Restarts one or two stores, which lose their leaders, before their absence is detected.
+    fn restart_undetected(&mut self) {
+        for _ in 0..2 {
+            let (node, down) =
+                (self.one_of(&self.store_nodes()), self.draw((MS, UNDETECTED_ABSENCE / 2)));
+            self.kill(node, down);
+        }
+    }
+
+    /// Removes a replica while its store is isolated. The store returns before its absence is
+    /// detected, or after the region has been merged.
+    fn miss_a_removal(&mut self) {
+        let key = self.some_key();
+        let Some(region) = self.cx.checks.region_of(&key) else { return };
+        if self.spare(&region).is_empty() {
+            self.join_a_store();
+            self.wait(STEP_TIMEOUT, |it| it.joining.is_none());
+        }
+        let (Some(mut store), Some(other)) = (self.spare(&region).pop(), self.split_after(&key))
+        else {
+            return;
+        };
+        self.run_for(UNDETECTED_ABSENCE);
+        let removed =
+            self.one_of(&[Removed::Any, Removed::Empty, Removed::Learner, Removed::Quiescent]);
+        match removed {
+            Removed::Any => store = self.one_of(&region.peers).store,
+            Removed::Empty => self.join_as_a_learner(region.id, store, false),
+            Removed::Learner | Removed::Quiescent => {
+                self.join_as_a_learner(other, store, true);
+                self.join_as_a_learner(region.id, store, true);
+            }
+        }
+        self.isolate(store.into());
+        let is_brief = removed == Removed::Quiescent;
+        let halves = if is_brief { &[region.id][..] } else { &[region.id, other] };
+        let is_out =
+            self.repeat_until(if is_brief { UNDETECTED_ABSENCE } else { STEP_TIMEOUT }, |it| {
+                let names = |id: &RegionId| it.cx.checks.newest(*id)?.peer_on(store).map(|_| *id);
+                let held: Vec<RegionId> = halves.iter().filter_map(names).collect();
+                held.iter().for_each(|id| it.order_next_change(*id, false, Some(store)));
+                held.is_empty()
+            });
+        self.run_for(UNDETECTED_ABSENCE / 4);
+        if is_out && !is_brief {
+            self.merge_into(region.id, other);
+            self.kill_placement(POLL_INTERVAL);
+        }
+    }
+
+    /// Adds a learner and waits until it is hosted or, if `with_data`, initialized and quiescent
+    /// (if quiescence is enabled).
+    fn join_as_a_learner(&mut self, id: RegionId, store: StoreId, with_data: bool) {
+        let change = self.learner_on(store);
+        self.order_change(id, change);
+        let sleeps = self.cx.settings.raft.sleep_after_ticks > 0;
+        let is_settled =
+            |it: &LocalRegion| it.region().is_some() && (!sleeps || it.view().is_quiescent());
+        self.wait(STEP_TIMEOUT, |it| {
+            let local = it.store(store.into()).and_then(|store| store.directory.get(id));
+            local.is_some_and(|local| !with_data || is_settled(&local))
+        });
+    }
+
+    /// Splits just after `key`, and returns the new region once any store has it.
+    fn split_after(&mut self, key: &[u8]) -> Option<RegionId> {
+        let before: Vec<RegionId> = self.cx.checks.regions().map(|region| region.id).collect();
+        let splits = self.cx.checks.splits;
+        self.ask_placement(&PdRequest::Split([key, b"+"].concat().into()));
+        self.wait(STEP_TIMEOUT, |it| it.cx.checks.splits > splits);
+        self.cx.checks.regions().map(|region| region.id).find(|id| !before.contains(id))
+    }
+
+    fn kill_placement(&mut self, down: u64) {
+        self.cx.members.clone().into_iter().for_each(|member| self.kill(member, down));
+    }
+
+    fn merge_into(&mut self, source: RegionId, target: RegionId) {
+        self.repeat_until(STEP_TIMEOUT, |it| {
+            let [source, target] = [source, target].map(|id| it.cx.checks.newest(id).cloned());
+            let Some((source, target)) = source.zip(target) else { return true };
+            it.plot(&source, &target);
+            false
+        });
+    }
+
+    /// Requests a merge while one replica is isolated.
+    fn block_a_merge(&mut self) {
+        let key = self.some_key();
+        let Some(id) = self.split_after(&key) else { return };
+        self.run_for(UNDETECTED_ABSENCE);
+        let Some(&node) = self.followers(id).first() else { return };
+        self.ask_placement(&PdRequest::Merge(id));
+        self.isolate(node);
+        self.run_for(DOWN / 2);
+    }
+
+    /// Voters of a region that do not lead it.
+    fn followers(&self, id: RegionId) -> Vec<NodeId> {
+        let peers = self.cx.checks.newest(id).into_iter().flat_map(|region| &region.peers);
+        let voters = peers.filter(|peer| peer.role == Role::Voter).map(|peer| peer.store.into());
+        voters.filter(|node| self.leader_of(id) != Some(*node)).collect()
+    }
+
+    /// Removes a store whose disk hangs: it still sends heartbeats but cannot delete replicas.
+    fn leave_with_a_hung_disk(&mut self) {
+        let node = self.one_of(&self.store_nodes());
+        let until = self.cx.now() + DRAIN;
+        self.hang(node, until);
+        let store = StoreId::from(node);
+        self.repeat_until(DRAIN, |it| {
+            let leaves = it.leaving().contains(&store) || it.cx.checks.lifecycle.is_fenced(store);
+            (!leaves).then(|| it.ask_to_leave(store));
+            leaves
+        });
+        self.run_for(until.saturating_sub(self.cx.now()));
+    }
+
+    /// A follower misses a split and gets a snapshot of only the parent's remaining range. The new
+    /// region then loses another replica before placement learns of it.
+    fn miss_a_split(&mut self) {
+        let key = self.some_key();
+        let Some(region) = self.cx.checks.region_of(&key) else { return };
+        let [follower, lost] = self.followers(region.id)[..] else { return };
+        self.isolate(follower);
+        // Write enough to truncate the log past the follower.
+        let values = 0..self.cx.settings.raft.max_log_entries + 2;
+        let put = |value| ClientOp::Put { key: key.clone(), value: format!("last.{value}").into() };
+        self.queue_scripted_ops(values.map(put));
+        self.wait(DRAIN, World::is_idle);
+        self.clients[0].scripted_ops.clear();
+        self.split_after(&key);
+        self.kill_placement(DOWN);
+        self.cx.heal_all();
+        self.run_for(DOWN / 2);
+        self.cx.settings.hollow = true;
+        if self.may_lose_a_store() {
+            self.replace(lost);
+        }
+    }
+
+    /// A restarted placement member checks its membership, and its quorum depends on a member that
+    /// has not yet learned of its own promotion.
+    fn miss_a_promotion(&mut self) {
+        if self.members_as(Role::Learner).is_empty() {
+            self.add_a_member(0);
+        }
+        self.wait(STEP_TIMEOUT, |it| !it.members_as(Role::Learner).is_empty());
+        let mut voters = self.members_as(Role::Voter);
+        // An initial member does not check its membership, so restart a later one.
+        voters.sort_by_key(|node| self.cx.joined_members.contains_key(node));
+        let (&[member, lost, restarted], &[with]) =
+            (&voters[..], &self.members_as(Role::Learner)[..])
+        else {
+            return;
+        };
+        self.ask_placement(&PdRequest::ReplaceMember { member, with });
+        self.wait(STEP_TIMEOUT, |it| it.members_as(Role::IncomingVoter) == [with]);
+        self.isolate(with);
+        self.kill(with, POLL_INTERVAL);
+        let is_replaced = |it: &World| {
+            let known = it.processes.get(&restarted).and_then(|process| process.member());
+            let role = |node| known?.state.members().get(&node).map(|it| it.role);
+            role(with) == Some(Role::Voter) && role(lost) == Some(Role::Voter)
+        };
+        self.wait(STEP_TIMEOUT / 4, is_replaced);
+        if is_replaced(self) {
+            self.lose(lost);
+            self.kill(restarted, POLL_INTERVAL);
+        }
+    }
+}

@@ -1,0 +1,224 @@
+//! Store removal, loss and addition, and the faults aimed at them.
+//!
+//! Active only if placement schedules and has short timeouts ([`SimSettings::of_cluster`]). After
+//! healing, every removal must complete, and a removed store must be rejected if it restarts.
+//!
+//! [`SimSettings::of_cluster`]: crate::sim::settings::SimSettings::of_cluster
+
+use quorate_placement::core::leader::Leader;
+use quorate_placement::core::state::{ClusterState, PersistedStoreState};
+use quorate_proto::wire::placement::RemoveStoreRequest;
+use quorate_proto::{NodeId, Region, RegionId, Role, StoreId};
+
+use super::World;
+use super::faults::Fault;
+use crate::sim::event_queue::MS;
+use crate::sim::messages::PdRequest;
+use crate::sim::placement::GROUP;
+use crate::sim::random::StreamId;
+
+/// The base of the data ids of stores and members added during the run.
+const FIRST_DATA: u64 = 1_000;
+/// Maximum number of stores and members added during the run.
+pub(super) const MAX_ADDED_PROCESSES: u64 = 16;
+/// The interval of the simulated administrator's checks.
+const ADMIN_INTERVAL: u64 = 1_000 * MS;
+
+impl World {
+    /// Returns all store processes, running or not.
+    pub(super) fn store_nodes(&self) -> Vec<NodeId> {
+        self.processes.keys().filter(|node| !self.cx.is_member(**node)).copied().collect()
+    }
+
+    /// Returns the applied state of placement's leader.
+    pub(super) fn placement_state(&self) -> Option<&ClusterState> {
+        let leader = self.leader_of(GROUP)?;
+        Some(&self.processes.get(&leader)?.member()?.state)
+    }
+
+    /// Returns the live stores that are being removed.
+    pub(super) fn leaving(&self) -> Vec<StoreId> {
+        let stores = self.placement_state().into_iter().flat_map(|state| state.stores().values());
+        let leaves = stores.filter(|store| match store.persisted_state {
+            PersistedStoreState::Leaving { dead, .. } => !dead,
+            PersistedStoreState::Joining
+            | PersistedStoreState::Active
+            | PersistedStoreState::Left => false,
+        });
+        leaves.map(|store| store.id).collect()
+    }
+
+    /// Allocates the data id of a new process.
+    pub(super) fn next_data_id(&mut self) -> u64 {
+        self.added_processes += 1;
+        FIRST_DATA + self.added_processes
+    }
+
+    /// Adds a store, unless one is already joining.
+    pub(super) fn join_a_store(&mut self) {
+        if self.joining.is_none() {
+            self.joining = Some(self.next_data_id());
+            self.perform(Fault::JoinStore);
+        }
+    }
+
+    /// If placement schedules, sometimes declares a lost store dead before placement does.
+    pub(super) fn maybe_declare_dead(&mut self, store: StoreId) {
+        let down = self.cx.settings.down_ms * MS;
+        if self.cx.settings.planned && self.cx.chance(StreamId::Nemesis, 0.5) {
+            // Placement rejects this until it suspects the store itself.
+            self.schedule_fault(down * 3 / 4, Fault::DeclareDead { store });
+            self.schedule_fault(down * 3 / 2, Fault::DeclareDead { store });
+        }
+    }
+
+    pub(super) fn ask_a_store_to_leave(&mut self) {
+        let store = self.one_of(&self.staying());
+        self.ask_to_leave(store);
+    }
+
+    /// Requests a store's removal or, if too few stores would remain, adds a store instead.
+    pub(super) fn ask_to_leave(&mut self, store: StoreId) {
+        match self.usable_stores() <= self.cx.settings.replicas as usize {
+            true => self.add_store_if_allowed(),
+            false => self.ask_placement(&PdRequest::RemoveStore(removal(store))),
+        }
+    }
+
+    /// Returns the number of stores that are neither removed nor being removed.
+    fn usable_stores(&self) -> usize {
+        let leaving = self.leaving();
+        self.staying().iter().filter(|store| !leaving.contains(store)).count()
+    }
+
+    /// Adds a store, unless the fault phase has reached its limit of additions.
+    fn add_store_if_allowed(&mut self) {
+        if self.added_processes < MAX_ADDED_PROCESSES || !self.cx.net.faulty {
+            self.join_a_store();
+        }
+    }
+
+    /// Returns the stores that are not fenced.
+    fn staying(&self) -> Vec<StoreId> {
+        let stores = self.store_nodes().into_iter().map(StoreId::from);
+        stores.filter(|store| !self.cx.checks.lifecycle.is_fenced(*store)).collect()
+    }
+
+    /// Disrupts a store removal: kills or isolates the store, kills placement's leader, cancels the
+    /// removal, or restarts a removed store.
+    pub(super) fn disrupt_store_removal(&mut self) {
+        let out = self.out();
+        if !out.is_empty() && self.draw((0, 1)) == 0 {
+            let (node, down) = (self.one_of(&out), self.draw((5 * MS, 1_000 * MS)));
+            return self.perform(Fault::Kill { node, down });
+        }
+        let leaving = self.leaving();
+        if leaving.is_empty() {
+            return self.ask_a_store_to_leave();
+        }
+        let store = self.one_of(&leaving);
+        let (what, down) = (self.draw((0, 5)), self.draw((5 * MS, 2_500 * MS)));
+        match what {
+            0 => {
+                let request = RemoveStoreRequest { cancel: true, ..removal(store) };
+                self.ask_placement(&PdRequest::RemoveStore(request));
+            }
+            1 => self.cut_off(store.into()),
+            2 | 3 => self.perform(Fault::Kill { node: store.into(), down }),
+            _ => self.kill_placement_leader(),
+        }
+    }
+
+    /// Returns the fenced stores whose processes still exist.
+    fn out(&self) -> Vec<NodeId> {
+        let mut nodes = self.store_nodes();
+        nodes.retain(|node| self.cx.checks.lifecycle.is_fenced(StoreId::from(*node)));
+        nodes
+    }
+
+    /// Acts as the administrator: restarts fenced stores, adds stores if replicas have nowhere to
+    /// go, and adds missing placement members.
+    pub(super) fn administer(&mut self) {
+        self.schedule_fault(ADMIN_INTERVAL, Fault::Administer);
+        if !self.cx.net.faulty {
+            for node in self.out() {
+                self.kill(node, 10 * MS);
+            }
+        }
+        let is_lost = |store: StoreId| self.cx.checks.lifecycle.is_lost(store.into());
+        let named = self.cx.checks.regions().flat_map(|region| &region.peers);
+        let has_lost = named.map(|peer| peer.store).any(is_lost);
+        let needs_capacity = has_lost || !self.leaving().is_empty();
+        if needs_capacity && self.usable_stores() < self.cx.settings.replicas as usize {
+            self.add_store_if_allowed();
+        }
+        self.replenish_members();
+    }
+
+    /// Returns why a store addition or removal is incomplete, if one is.
+    pub(super) fn store_lifecycle_problem(&self) -> Option<String> {
+        if self.cx.settings.down_ms == 0 {
+            return None;
+        }
+        if self.placement_state().is_none() {
+            return Some("placement has no leader".to_owned());
+        }
+        if let Some(data_id) = self.joining {
+            return Some(format!("the store with data id {data_id} has not joined"));
+        }
+        if let Some(store) = self.leaving().first() {
+            return Some(self.removal_blockers(*store));
+        }
+        self.out().first().map(|node| format!("{node} was removed but is still running"))
+    }
+
+    /// Describes the replicas that block a store's removal, as the store and placement see them.
+    fn removal_blockers(&self, store: StoreId) -> String {
+        let hosted = self.store(store.into()).into_iter().flat_map(|role| role.directory.hosted());
+        let hosted: Vec<RegionId> = hosted.map(|local| local.id()).collect();
+        let listed = self.planner().into_iter().flat_map(|planner| planner.tree().iter());
+        let listed = listed.filter(|info| info.region.peer_on(store).is_some());
+        let listed: Vec<RegionId> = listed.map(|info| info.region.id).collect();
+        let decision = listed.first().map(|region| self.last_decision(*region)).unwrap_or_default();
+        format!(
+            "{store} has not left: it has {hosted:?}, placement lists {listed:?} there{decision}"
+        )
+    }
+
+    /// Describes placement's last decision for a region.
+    fn last_decision(&self, region: RegionId) -> String {
+        let last = self.planner().and_then(|planner| planner.history().of(region).last());
+        last.map(|last| format!("; {}: {}", last.by, last.what)).unwrap_or_default()
+    }
+
+    /// Placement's leader.
+    fn planner(&self) -> Option<&Leader> {
+        let process = self.processes.get(&self.leader_of(GROUP)?)?;
+        process.member()?.driver.leader_state()
+    }
+
+    /// Returns a description if a region has the wrong number of voters for the available stores.
+    pub(super) fn lacks_voters(&self, region: &Region) -> Option<String> {
+        if self.cx.settings.down_ms == 0 {
+            return None;
+        }
+        let wanted =
+            round_down_to_odd((self.cx.settings.replicas as usize).min(self.staying().len()));
+        let voters = region.peers.iter().filter(|peer| peer.role == Role::Voter).count();
+        let (id, peers) = (region.id, &region.peers);
+        (voters != wanted).then(|| {
+            let decision = self.last_decision(id);
+            format!("{id} has {peers:?}, with {wanted} voters wanted{decision}")
+        })
+    }
+}
+
+/// Builds a request to remove a store.
+pub(super) fn removal(store: StoreId) -> RemoveStoreRequest {
+    RemoveStoreRequest { store_id: store.0, ..RemoveStoreRequest::default() }
+}
+
+/// The largest odd number up to `max`; at least 1.
+pub(super) fn round_down_to_odd(max: usize) -> usize {
+    if max.is_multiple_of(2) { max.saturating_sub(1).max(1) } else { max }
+}
