@@ -123,6 +123,10 @@ pub enum RegionError {
         /// The limit in bytes.
         limit: usize,
     },
+    /// A compare-and-swap names the empty key. The Java client sends one when it connects, and retries
+    /// any other kind of error until its timeout.
+    #[error("{}", quorate_proto::limits::OutOfBounds::EmptyKey)]
+    EmptyKey,
     /// A scan or batch asks for more items than allowed.
     #[error("{items} items in one request exceed the limit of {limit}: request fewer")]
     TooManyItems {
@@ -266,6 +270,7 @@ impl RegionError {
                     region_id: region.0,
                 });
             }
+            RegionError::EmptyKey => error.raft_entry_too_large = Some(Default::default()),
             RegionError::EntryTooLarge { region, bytes: size }
             | RegionError::ResponseTooLarge { region, limit: size }
             | RegionError::TooManyItems { region, items: size, .. } => {

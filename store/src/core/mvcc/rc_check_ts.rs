@@ -70,7 +70,8 @@ fn check_versions(
             return Ok(());
         }
         let key = Key::parse(key_of(Cf::Write, stored))?;
-        Err(conflict(at, &key, record.start_ts, commit_ts, Bytes::new()))
+        // A write record names no primary, but the Go client in API V2 cannot decode an empty one.
+        Err(conflict(at, &key, record.start_ts, commit_ts, key.user_key()))
     };
     let mut result = Ok(());
     view.reader.scan(Cf::Write, start, end, Direction::Forward, &mut |stored, value| {

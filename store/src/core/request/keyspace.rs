@@ -9,13 +9,13 @@ use quorate_proto::{KeyRange, memcomparable};
 use super::kinds::ReadOp;
 use super::write::{RawPair, RawWrite};
 use super::{RequestFailure, RequestOutput};
-use crate::core::read::{AdmittedRead, ReadMode, RawScan, ReadError, ReadPath};
+use crate::core::read::{AdmittedRead, RawScan, ReadError, ReadMode, ReadPath};
 
 /// The value of `api_version` for V2 in a request's context.
 pub(super) const API_V2: u32 = 2;
 
 /// Rejects API versions other than V1 and V2.
-pub(super) fn check_version(api_version: u32) -> Result<(), RequestFailure> {
+pub(crate) fn check_version(api_version: u32) -> Result<(), RequestFailure> {
     match api_version {
         0 | API_V2 => Ok(()),
         other => Err(RequestFailure::Invalid(format!(
@@ -26,8 +26,11 @@ pub(super) fn check_version(api_version: u32) -> Result<(), RequestFailure> {
 
 /// Returns the write with its keys in their stored form, for a region with the given range.
 pub(super) fn stored(write: &RawWrite, region: &KeyRange) -> RawWrite {
-    let pair =
-        |pair: &RawPair| RawPair { key: encoded(&pair.key), value: pair.value.clone(), ttl: pair.ttl };
+    let pair = |pair: &RawPair| RawPair {
+        key: encoded(&pair.key),
+        value: pair.value.clone(),
+        ttl: pair.ttl,
+    };
     match write {
         RawWrite::Put(one) => RawWrite::Put(pair(one)),
         RawWrite::BatchPut(pairs) => RawWrite::BatchPut(pairs.iter().map(pair).collect()),
@@ -41,7 +44,9 @@ pub(super) fn stored(write: &RawWrite, region: &KeyRange) -> RawWrite {
         RawWrite::Subscribe(_) => unreachable!("watches are refused in API V2"),
         RawWrite::Delete(key) => RawWrite::Delete(encoded(key)),
         RawWrite::BatchDelete(keys) => RawWrite::BatchDelete(keys.iter().map(encoded).collect()),
-        RawWrite::DeleteRange(start, end) => RawWrite::DeleteRange(encoded(start), encode_bound(end, region)),
+        RawWrite::DeleteRange(start, end) => {
+            RawWrite::DeleteRange(encoded(start), encode_bound(end, region))
+        }
     }
 }
 
@@ -75,8 +80,9 @@ pub(super) fn stored_read(op: &ReadOp, region: &KeyRange) -> Option<ReadOp> {
         ReadOp::BatchScan(scans) => ReadOp::BatchScan(scans.iter().map(scan).collect()),
         ReadOp::Ttl(key) => ReadOp::Ttl(encoded(key)),
         ReadOp::Checksum { ranges, .. } => {
-            let ranges =
-                ranges.iter().map(|range| KeyRange::new(encoded(&range.start), encoded(&range.end)));
+            let ranges = ranges
+                .iter()
+                .map(|range| KeyRange::new(encoded(&range.start), encoded(&range.end)));
             ReadOp::Checksum { ranges: ranges.collect(), is_v2: true }
         }
         ReadOp::Transactional(_) | ReadOp::Operation(_) | ReadOp::Locks(_) => return None,

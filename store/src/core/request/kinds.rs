@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 use quorate_proto::KeyRange;
-use quorate_proto::limits::{self, MAX_OPERATION_NAME_BYTES, OutOfBounds};
+use quorate_proto::limits::{self, MAX_OPERATION_NAME_BYTES};
 use quorate_wire::kvrpcpb::{Context, KvPair, RawBatchPutRequest, RawChecksumRequest};
 use quorate_wire::raw::{OperationId, WatchRequest};
 use quorate_wire::tikvpb::OnceRequest;
@@ -17,9 +17,10 @@ use super::{
     ClientRequest, ReadRequest, RequestFailure, RequestOutput, WriteRequest, keyspace, route,
     txn_parse,
 };
+use crate::core::RegionError;
 use crate::core::command::CommandError;
 use crate::core::read::{
-    AdmittedRead, ReadMode, FeedPoll, LockScan, RawScan, ReadError, ReadPath, TxnRead,
+    AdmittedRead, FeedPoll, LockScan, RawScan, ReadError, ReadMode, ReadPath, TxnRead,
 };
 
 macro_rules! kinds {
@@ -121,6 +122,9 @@ impl ClientRequest {
                 let range = RawWrite::DeleteRange(req.start_key, req.end_key);
                 (RequestKind::DeleteRange, write(req.context, &req.cf, range))
             }
+            RequestCmd::RawCas(req) if req.key.is_empty() => {
+                (RequestKind::CompareAndSwap, Err(RegionError::EmptyKey.into()))
+            }
             RequestCmd::RawCas(req) if req.delete => {
                 let expected = (!req.previous_not_exist).then_some(req.previous_value);
                 let delete = RawWrite::CompareAndDelete(req.key, expected);
@@ -168,9 +172,11 @@ fn read(context: Option<Context>, cf: &str, op: ReadOp) -> Result<ClientRequest,
     Ok(ClientRequest::Read(ReadRequest::new(context, op)))
 }
 
+/// Reads the empty key, which never has a value. The Java client does so when it connects, and would
+/// retry an error until its timeout.
 fn get_of_empty_key(context: Option<Context>, cf: &str) -> Result<ClientRequest, RequestFailure> {
-    let read = ReadRequest::new(validated_context(context, cf)?, ReadOp::Get(Bytes::new()));
-    read.refused_by_leader(CommandError::from(OutOfBounds::EmptyKey).to_string())
+    let context = validated_context(context, cf)?;
+    Ok(ClientRequest::Read(ReadRequest::new(context, ReadOp::Get(Bytes::new()))))
 }
 
 fn write(
@@ -225,7 +231,10 @@ fn watch(req: WatchRequest) -> Result<ClientRequest, RequestFailure> {
     }
 }
 
-fn with_operation_id(id: OperationId, mut request: ClientRequest) -> Result<ClientRequest, RequestFailure> {
+fn with_operation_id(
+    id: OperationId,
+    mut request: ClientRequest,
+) -> Result<ClientRequest, RequestFailure> {
     let ClientRequest::Write(write) = &mut request else {
         return invalid("only raw writes take an operation id");
     };
@@ -267,7 +276,7 @@ pub(super) enum ReadOp {
 
 impl ReadOp {
     /// Checks the keys and bounds against the size limits.
-    pub(super) fn check(&self) -> Result<(), OutOfBounds> {
+    pub(super) fn check(&self) -> Result<(), limits::OutOfBounds> {
         let check_scan = |scan: &RawScan| {
             limits::check_bound(&scan.start)?;
             limits::check_bound(&scan.end)

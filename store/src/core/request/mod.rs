@@ -18,18 +18,18 @@
 //! Everything specific to a request kind is in [`kinds`], [`write`](mod@write) and [`response`].
 
 pub(crate) mod access;
-mod response;
+mod disk_full;
+mod dispatch;
 mod follower;
-mod keyspace;
+pub(crate) mod keyspace;
 mod kinds;
 mod open_scans;
 mod paged;
+mod response;
 pub mod route;
-mod disk_full;
 pub mod split_region;
 mod txn_parse;
 mod unsupported;
-mod dispatch;
 mod write;
 
 use std::cell::Cell;
@@ -44,17 +44,17 @@ use quorate_proto::{KeyRange, RegionId, StoreId, Term, Tso};
 use quorate_wire::kvrpcpb::{Context, KvPair, ScanRequest};
 use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
-pub use self::response::to_wire;
-use self::follower::FollowerRead;
-pub use self::kinds::RequestKind;
-use self::kinds::ReadOp;
-pub use self::paged::{MAX_STREAMED_BYTES, Measurement, PagedRead, ResponseSize};
-pub use self::unsupported::refuse_unsupported;
 pub use self::dispatch::{FirstStep, MemoryLockStep, check_not_stalled};
+use self::follower::FollowerRead;
+use self::kinds::ReadOp;
+pub use self::kinds::RequestKind;
+pub use self::paged::{MAX_STREAMED_BYTES, Measurement, PagedRead, ResponseSize};
+pub use self::response::to_wire;
+pub use self::unsupported::refuse_unsupported;
 pub use self::write::WriteRequest;
 use super::command::CommandError;
 use super::read::{
-    AdmittedRead, ReadMode, FeedPoll, ReadAdmission, ReadError, ReadPath, StaleClock, ConfirmError,
+    AdmittedRead, ConfirmError, FeedPoll, ReadAdmission, ReadError, ReadMode, ReadPath, StaleClock,
 };
 use super::txn_scheduler::TxnTask;
 use super::{RegionDirectory, RegionError};
@@ -183,7 +183,9 @@ impl ReadRequest {
     /// Returns true while a memory lock of an in-flight commit blocks the read.
     pub fn is_blocked_by_memory_lock(&self, reads: &ReadPath) -> bool {
         let ReadOp::Transactional(read) = &self.op else { return false };
-        reads.admit_at_index(&self.context).is_ok_and(|permit| reads.is_blocked_by_memory_lock(&permit, read))
+        reads
+            .admit_at_index(&self.context)
+            .is_ok_and(|permit| reads.is_blocked_by_memory_lock(&permit, read))
     }
 
     /// Returns the requested region.
@@ -254,9 +256,18 @@ impl ReadRequest {
     }
 
     /// Admits a stale read. `default_staleness_ms` is the staleness bound if the client gave none.
-    pub fn stale(&self, reads: &ReadPath, default_staleness_ms: u64, clock: &StaleClock<'_>) -> ReadStep {
+    pub fn stale(
+        &self,
+        reads: &ReadPath,
+        default_staleness_ms: u64,
+        clock: &StaleClock<'_>,
+    ) -> ReadStep {
         let requested_ms = self.context.stale_ms;
-        let bound = Duration::from_millis(if requested_ms == 0 { default_staleness_ms } else { requested_ms });
+        let bound = Duration::from_millis(if requested_ms == 0 {
+            default_staleness_ms
+        } else {
+            requested_ms
+        });
         reads
             .admit_stale(&self.context, bound, clock)
             .map_or_else(ReadStep::refuse, |permit| self.execute_step(permit))
@@ -281,7 +292,11 @@ impl ReadRequest {
             keyspace::API_V2 => keyspace::execute(op, reads, permit, mode),
             _ => op.execute(reads, permit, mode),
         };
-        if self.readable.is_empty() { execute(&self.op) } else { self.scan_readable(permit, execute) }
+        if self.readable.is_empty() {
+            execute(&self.op)
+        } else {
+            self.scan_readable(permit, execute)
+        }
     }
 
     /// Confirms the result `found` and returns the next step. `now` must be taken after the read.
@@ -294,7 +309,9 @@ impl ReadRequest {
     ) -> ReadStep {
         // A read index covers acknowledged writes. Commits that have a timestamp but are still in
         // flight are known only to the memory locks of that term.
-        if self.read_index_applied && self.current_term(reads).is_some_and(|term| term != self.term.get()) {
+        if self.read_index_applied
+            && self.current_term(reads).is_some_and(|term| term != self.term.get())
+        {
             return ReadStep::refuse(RegionError::StaleCommand);
         }
         match reads.confirm(permit, now) {

@@ -14,7 +14,9 @@ use quorate_wire::pdpb;
 use super::key_lookup::Lookup;
 use super::routes::Previous;
 use super::{RequestResult, convert};
-use crate::core::driver::{RequestStep, LeaderRequest, LeaderContext, PlacementRefusal, RefusalKind};
+use crate::core::driver::{
+    LeaderContext, LeaderRequest, PlacementRefusal, RefusalKind, RequestStep,
+};
 use crate::core::tree::RegionStatus;
 
 /// Maximum number of keys and ids in one request. The Go client sends at most 10,000.
@@ -57,7 +59,8 @@ impl LeaderRequest for Lookup<pdpb::QueryRegionRequest> {
         let key_ids = query.keys.iter().map(find).map(&mut list).collect();
         let prev_key_ids = query.prev_keys.iter().map(previous).map(&mut list).collect();
         for id in &query.ids {
-            list(self.find_by_id(tree, *id));
+            // Clients look for the id that they sent, whatever tag the region has now.
+            regions.extend(self.find_by_id(tree, *id).map(|info| (*id, info)));
         }
         let header = ctx.header();
         Ok(RequestStep::Response(QueriedRegions { header, key_ids, prev_key_ids, regions }))
