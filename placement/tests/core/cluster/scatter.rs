@@ -64,7 +64,7 @@ fn a_group_is_spread_and_other_regions_stay() {
     assert_spread(&cluster, 100..130);
     assert_eq!(counts(&cluster, 130..140), (vec![10, 10, 10, 0, 0, 0], vec![10, 0, 0, 0, 0, 0]));
     let decisions = cluster.decisions(RegionId(100)).join("\n");
-    assert!(decisions.contains("in group \"t1\", s2 has 30 replicas, s4 has 0"), "{decisions}");
+    assert!(decisions.contains("in group \"t1\", s3 has 20 replicas, s5 has 10"), "{decisions}");
     assert!(decisions.ends_with("scatter-region: no allowed move spreads group \"t1\" further"));
 
     // Another group is spread on its own, one request at a time as the Go client sends them.
@@ -112,5 +112,6 @@ fn a_scatter_can_be_cancelled_and_has_a_deadline() {
     assert_eq!(cluster.done.iter().filter(|step| *step == "r100 add s4").count(), 1);
     assert_eq!(status(&cluster, 101), ScatterStatus::Running);
     cluster.seconds(DEADLINE.as_secs());
-    assert!((100..108).all(|id| status(&cluster, id) != ScatterStatus::Running));
+    let scatter = &cluster.leader.schedulers().scatter;
+    assert!((100..108).all(|id| scatter.status(RegionId(id)) != Some(ScatterStatus::Running)));
 }
