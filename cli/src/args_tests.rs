@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use quorate_placement::core::settings::DEFINITIONS;
+use quorate_placement::core::replicated::settings::DEFINITIONS;
 
 use super::*;
 use crate::tidy::{Workspace, names};

@@ -12,17 +12,16 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant as Clock};
 
 use quorate_consensus::time::Instant;
-use quorate_placement::core::limit::{LimitRates, StoreLimits};
-use quorate_placement::core::load::Loads;
-use quorate_placement::core::operators::{OperatorCandidate, OperatorGoal};
-use quorate_placement::core::policy::Policy;
-use quorate_placement::core::report::{ReceivedReport, StoreStats};
-use quorate_placement::core::rule::RuleSet;
-use quorate_placement::core::schedule::Schedulers;
-use quorate_placement::core::state::{PersistedStoreState, StoreInfo};
-use quorate_placement::core::stores::StoreContacts;
-use quorate_placement::core::tree::{RegionStats, RegionStatus, RegionTree};
-use quorate_placement::core::view::{ClusterView, Sources};
+use quorate_placement::core::changes::limit::{LimitRates, StoreLimits};
+use quorate_placement::core::changes::operators::{OperatorCandidate, OperatorGoal};
+use quorate_placement::core::cluster::load::Loads;
+use quorate_placement::core::cluster::policy::Policy;
+use quorate_placement::core::cluster::report::{ReceivedReport, StoreStats};
+use quorate_placement::core::cluster::rule::RuleSet;
+use quorate_placement::core::cluster::stores::{PersistedStoreState, StoreContacts, StoreInfo};
+use quorate_placement::core::cluster::tree::{RegionStats, RegionStatus, RegionTree};
+use quorate_placement::core::scheduling::schedulers::Schedulers;
+use quorate_placement::core::scheduling::view::{ClusterView, Sources};
 use quorate_proto::{Epoch, KeyRange, Peer, PeerId, Region, RegionId, Role, StoreId, Term};
 
 /// The system allocator, wrapped to count the bytes in use.

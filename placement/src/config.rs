@@ -14,7 +14,7 @@ use quorate_consensus::setting_ranges;
 use quorate_proto::{NodeId, Role};
 use serde::{Deserialize, Serialize};
 
-use crate::core::command::PlacementMember;
+use crate::core::replicated::command::PlacementMember;
 
 /// Configuration of a placement member. Unknown keys are rejected.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -2,8 +2,9 @@
 
 use std::fmt;
 
-use quorate_placement::core::holes::KEYS_WITHOUT_REGION;
-use quorate_placement::core::leader::availability::{RULE_UNSATISFIABLE, SILENT, STORE_SILENT};
+use quorate_placement::core::health::conditions::RULE_UNSATISFIABLE;
+use quorate_placement::core::health::holes::KEYS_WITHOUT_REGION;
+use quorate_placement::core::leader::availability::{SILENT, STORE_SILENT};
 use quorate_proto::StoreId;
 use quorate_proto::wire::metapb;
 use quorate_proto::wire::placement::{MemberStatus, StoreStatus};

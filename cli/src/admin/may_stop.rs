@@ -7,7 +7,7 @@ use std::fmt;
 use std::time::{Duration, Instant};
 
 use quorate_client::{Error, PlacementClient};
-use quorate_placement::core::holes::KEYS_WITHOUT_REGION;
+use quorate_placement::core::health::holes::KEYS_WITHOUT_REGION;
 use quorate_proto::wire::placement::{MemberStatus, NeededStore, StoreStatus};
 use quorate_proto::{RegionId, StoreId};
 use serde_json::json;

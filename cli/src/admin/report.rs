@@ -1,8 +1,9 @@
 //! Fetches placement's health report, from a leader of this release or an older one.
 
 use quorate_client::{Error, PlacementClient};
-use quorate_placement::core::leader::availability::{RULE_UNSATISFIABLE, SILENT, STORE_SILENT};
-use quorate_placement::core::responsiveness::SILENT_AFTER;
+use quorate_placement::core::health::conditions::RULE_UNSATISFIABLE;
+use quorate_placement::core::health::responsiveness::SILENT_AFTER;
+use quorate_placement::core::leader::availability::{SILENT, STORE_SILENT};
 use quorate_proto::wire::placement::{ResilienceResponse, StatusResponse};
 
 use crate::output;

@@ -3,7 +3,7 @@
 //! Per-process settings come from files, environment variables and flags; see
 //! `quorate config show`.
 
-use quorate_placement::core::settings::{BadSetting, CLUSTER_VERSION_NAME};
+use quorate_placement::core::replicated::settings::{BadSetting, CLUSTER_VERSION_NAME};
 use quorate_proto::wire::placement::Setting;
 use serde_json::json;
 

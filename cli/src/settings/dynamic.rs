@@ -9,7 +9,7 @@ use std::path::Path;
 use parking_lot::Mutex;
 use quorate_consensus::engine::{RocksEngine, write_durably};
 use quorate_consensus::node::config::ConfigSource;
-use quorate_placement::core::settings::DEFINITIONS;
+use quorate_placement::core::replicated::settings::DEFINITIONS;
 use quorate_proto::wire::placement::{ChangeConfigRequest, ConfigChange, ConfigEntry};
 use toml::Value;
 

@@ -1,7 +1,7 @@
 //! Checks that the tables in `docs/settings.md` match the settings in the code.
 #![allow(clippy::unwrap_used)]
 
-use quorate_placement::core::settings::{DEFINITIONS, SettingKind};
+use quorate_placement::core::replicated::settings::{DEFINITIONS, SettingKind};
 
 use super::*;
 use crate::output;

@@ -1,6 +1,6 @@
 //! Reads and checks single values, in the same way for every layer.
 
-use quorate_placement::core::settings::SettingUnit;
+use quorate_placement::core::replicated::settings::SettingUnit;
 use toml::{Table, Value};
 
 use super::{Setting, get, set};

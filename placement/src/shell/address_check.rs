@@ -22,8 +22,8 @@ use super::bootstrap;
 use super::start::StartState;
 use crate::config::PlacementConfig;
 use crate::core::driver::startup::{AddressCheck, AddressDecision, AddressProbe};
-use crate::core::record::StoredRecord;
-use crate::core::state::ClusterState;
+use crate::core::replicated::record::StoredRecord;
+use crate::core::replicated::state::ClusterState;
 use crate::error::PlacementError;
 
 /// Timeout for connecting to the registered address, and again for the response.

@@ -1,5 +1,5 @@
 //! The bootstrap handshake at the first start of a group. Polls the other members and responds to
-//! them until [`bootstrap`](crate::core::bootstrap) reaches a decision.
+//! them until [`bootstrap`](crate::core::driver::bootstrap) reaches a decision.
 
 use std::net::TcpListener;
 use std::sync::Arc;
@@ -19,12 +19,12 @@ use tonic::{Code, Request, Response, Status};
 use super::context::ServiceContext;
 use super::{disk, server, start};
 use crate::config::PlacementConfig;
-use crate::core::bootstrap::{
+use crate::core::driver::MembershipStatus;
+use crate::core::driver::bootstrap::{
     BootstrapDecision, BootstrapMember, DataDirIds, PollResult, response,
 };
-use crate::core::command::PlacementMember;
-use crate::core::driver::MembershipStatus;
-use crate::core::state::ClusterState;
+use crate::core::replicated::command::PlacementMember;
+use crate::core::replicated::state::ClusterState;
 use crate::error::PlacementError;
 
 /// Timeout for another member's response.

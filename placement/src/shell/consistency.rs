@@ -19,11 +19,11 @@ use tonic::Status;
 
 use super::context::ServiceContext;
 use super::state_machine::MemberAddresses;
-use crate::core::command::{Command, PlacementMember};
-use crate::core::consistency::{CheckSchedule, state_checksum};
 use crate::core::driver::RaftOutcome;
 use crate::core::driver::applied::GROUP;
-use crate::core::settings::CHECK_INTERVAL;
+use crate::core::driver::consistency::{CheckSchedule, state_checksum};
+use crate::core::replicated::command::{Command, PlacementMember};
+use crate::core::replicated::settings::CHECK_INTERVAL;
 
 /// Maximum number of concurrent scheduled checks in the cluster.
 const CONCURRENT: usize = 2;

@@ -22,11 +22,12 @@ use super::streams::Streams;
 use crate::config::PlacementConfig;
 use crate::core::driver::applied::GROUP;
 use crate::core::driver::{
-    self, CallStep, ClockReading, DriverEffect, DriverEvent, ExitReason, LeaderCall, LocalMember,
-    MemberResponse, MembershipStatus, PlacementDriver, RaftOutcome, TICK_INTERVAL,
+    self, CallStep, DriverEffect, DriverEvent, ExitReason, LeaderCall, LocalMember, MemberResponse,
+    MembershipStatus, PlacementDriver, RaftOutcome, TICK_INTERVAL,
 };
 use crate::core::leader::Leader;
-use crate::core::state::ClusterState;
+use crate::core::leader::oracle::ClockReading;
+use crate::core::replicated::state::ClusterState;
 
 /// Sends events to the driver. The queue is bounded in practice by the operations that the driver
 /// has started, plus leadership changes.

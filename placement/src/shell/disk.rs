@@ -20,10 +20,10 @@ use quorate_proto::NodeId;
 use quorate_proto::limits::{KNOWN_VERSION, OPERATIONS_SINCE};
 use quorate_wire::placement_state as wire;
 
-use crate::core::bootstrap::DataDirIds;
-use crate::core::command::PlacementMember;
 use crate::core::driver::applied::AppliedStatus;
-use crate::core::state::ClusterState;
+use crate::core::driver::bootstrap::DataDirIds;
+use crate::core::replicated::command::PlacementMember;
+use crate::core::replicated::state::ClusterState;
 use crate::error::PlacementError;
 
 /// Newest data directory format that this version can read.

@@ -9,8 +9,8 @@ use tokio::sync::mpsc;
 use tonic::Status;
 
 use super::context::ServiceContext;
+use crate::core::cluster::events::ClusterEvent;
 use crate::core::driver::requests;
-use crate::core::events::ClusterEvent;
 
 /// Interval at which the event log is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

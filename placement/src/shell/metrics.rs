@@ -9,12 +9,12 @@ use quorate_consensus::node::status::Exposition;
 use quorate_proto::Term;
 
 use super::context::ServiceContext;
-use crate::core::events::EventLog;
+use crate::core::changes::lifecycle::MemberState;
+use crate::core::changes::operators::{OperatorGoal, OperatorOutcome};
+use crate::core::cluster::events::EventLog;
+use crate::core::cluster::stores::StoreState;
 use crate::core::leader::RaftProgress;
 use crate::core::leader::availability::SILENT;
-use crate::core::lifecycle::MemberState;
-use crate::core::operators::{OperatorGoal, OperatorOutcome};
-use crate::core::stores::StoreState;
 
 /// Event kinds used by alerts. They are exported at 0, so that the first event shows as an increase.
 const ALERTED: [&str; 6] = [

@@ -56,7 +56,7 @@ use tokio::sync::watch;
 use crate::config::{OPEN_FILES, PlacementConfig};
 use crate::core::driver::PlacementDriver;
 use crate::core::driver::requests::group::TransferPlacementLeader;
-use crate::core::state::ClusterState;
+use crate::core::replicated::state::ClusterState;
 use crate::error::PlacementError;
 use bootstrap::{BootstrapService, Sockets};
 use context::{ServiceContext, drive};

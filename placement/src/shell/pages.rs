@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use super::context::ServiceContext;
 use super::metrics;
-use crate::core::command::PlacementMember;
+use crate::core::replicated::command::PlacementMember;
 
 /// Builds additional pages for a member's status address.
 pub type ExtraPages = fn(&PlacementMember, Dialer) -> Router;

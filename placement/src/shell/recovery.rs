@@ -16,8 +16,8 @@ use tonic::Request;
 use super::context::ServiceContext;
 use super::{GrpcResult, disk};
 use crate::config::PlacementConfig;
-use crate::core::bootstrap::DataDirIds;
-use crate::core::recovery::rebuild::{RebuiltPlacement, SurvivingState};
+use crate::core::driver::bootstrap::DataDirIds;
+use crate::core::driver::recovery::rebuild::{RebuiltPlacement, SurvivingState};
 use crate::error::PlacementError;
 
 /// Key in [`Cf::Meta`] that marks a data directory from which a new group was rebuilt.

@@ -24,12 +24,12 @@ use super::context::{ServiceContext, drive};
 use super::disk::{self, Identity, JoinedMember, OpenedDataDir};
 use super::{joining, server};
 use crate::config::{DEFAULT_INITIAL_STORES, PlacementConfig};
-use crate::core::bootstrap::DataDirIds;
-use crate::core::command::{CLUSTER_VERSION, PlacementMember};
 use crate::core::driver::applied::{AppliedStatus, GROUP};
+use crate::core::driver::bootstrap::DataDirIds;
 use crate::core::driver::startup::{DataDirState, MemberOrigin, StartPath, StartRefusal};
 use crate::core::driver::{DriverOptions, ExitReason, LocalMember, MembershipStatus};
-use crate::core::state::ClusterState;
+use crate::core::replicated::command::{CLUSTER_VERSION, PlacementMember};
+use crate::core::replicated::state::ClusterState;
 use crate::error::PlacementError;
 
 /// Time to wait for the membership check before starting to serve the checks of other members,

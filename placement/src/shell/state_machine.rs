@@ -19,7 +19,7 @@ use tokio::sync::oneshot;
 use super::context::{DriverEvents, ServiceContext};
 use crate::core::driver::applied::{AppliedChanges, AppliedStatus, GROUP};
 use crate::core::driver::{DriverEvent, PlacementDriver, RaftOutcome};
-use crate::core::state::ClusterState;
+use crate::core::replicated::state::ClusterState;
 
 /// Identifies the waiter of a Raft request. Dropping the token means that the outcome is unknown.
 #[derive(Debug)]

@@ -9,7 +9,7 @@ use tonic::Status;
 use super::bootstrap;
 use super::context::ServiceContext;
 use crate::core::driver::requests::upgrade::CheckUpgrade;
-use crate::core::settings::CLUSTER_VERSION_NAME;
+use crate::core::replicated::settings::CLUSTER_VERSION_NAME;
 
 /// Timeout for another member's response.
 const RPC_TIMEOUT: Duration = Duration::from_secs(1);

@@ -7,11 +7,11 @@ use quorate_consensus::engine::{
     Cf, Direction, Engine, EngineError, MemoryEngine, Reader, WriteBatch,
 };
 use quorate_consensus::multi_raft::{ApplyTask, CommittedEntry, SnapshotInstall};
-use quorate_placement::core::command::{
+use quorate_placement::core::driver::applied::{AppliedStatus, GROUP};
+use quorate_placement::core::replicated::command::{
     CLUSTER_VERSION, Command, CommandOutcome, MemberJoinRequest, PlacementMember,
 };
-use quorate_placement::core::driver::applied::{AppliedStatus, GROUP};
-use quorate_placement::core::state::ClusterState;
+use quorate_placement::core::replicated::state::ClusterState;
 use quorate_proto::limits::INITIAL_INDEX;
 use quorate_proto::{LogIndex, NodeId, Role, StoreId, Term};
 use quorate_wire::placement_state as wire;

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use prost::Message;
-use quorate_placement::core::command::{Command, Plan};
+use quorate_placement::core::replicated::command::{Command, Plan};
 use quorate_wire::placement_state::goal::{self, Kind};
 use quorate_wire::placement_state::{
     self as wire, End, LifecycleAim as Aim, LifecycleState as State,

@@ -1,12 +1,12 @@
 //! Tests of the heat map and of the paged region list.
 
-use quorate_placement::core::heat::{
+use quorate_placement::core::cluster::heat::{
     COLUMNS, HOTTEST, HeatHistory, HeatMap, HeatPeriod, KEY_BYTES, KeyTraffic, MAX_ROWS,
     TrafficMetric, TrafficWindows, WINDOW_MS,
 };
+use quorate_placement::core::cluster::report::ReceivedReport;
+use quorate_placement::core::cluster::tree::{RegionStatus, RegionTree};
 use quorate_placement::core::leader::Leader;
-use quorate_placement::core::report::ReceivedReport;
-use quorate_placement::core::tree::{RegionStatus, RegionTree};
 use quorate_proto::wire::placement::{self as wire, list_regions_request::Order};
 use quorate_proto::{RegionId, Term};
 use rand::rngs::SmallRng;

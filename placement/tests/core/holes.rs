@@ -1,6 +1,6 @@
 //! Tests that the status reports a hole in the region tree only if it lasts.
 
-use quorate_placement::core::holes::{KEYS_WITHOUT_REGION, REPORT_HOLE_AFTER};
+use quorate_placement::core::health::holes::{KEYS_WITHOUT_REGION, REPORT_HOLE_AFTER};
 use quorate_placement::core::leader::Leader;
 use quorate_proto::limits::SENTINEL_START;
 use quorate_proto::{KeyRange, Region, StoreId, Term};

@@ -1,11 +1,11 @@
 //! Tests of regions that only a leaderless replica reports, and of replicas that missed their
 //! removal.
 
-use quorate_placement::core::command::Command;
+use quorate_placement::core::changes::operators::{OperatorStep, Order};
+use quorate_placement::core::cluster::report::{BadReport, HostedReplica, ReceivedReport};
+use quorate_placement::core::cluster::tree::RegionStatus;
 use quorate_placement::core::leader::Leader;
-use quorate_placement::core::operators::{OperatorStep, Order};
-use quorate_placement::core::report::{BadReport, HostedReplica, ReceivedReport};
-use quorate_placement::core::tree::RegionStatus;
+use quorate_placement::core::replicated::command::Command;
 use quorate_proto::wire::placement as wire;
 use quorate_proto::{Epoch, KeyRange, Peer, PeerId, Region, RegionId, Role, StoreId, Term};
 

@@ -1,7 +1,7 @@
 //! The replicated registry of keyspaces: names, ids, removal and its grants.
 
-use quorate_placement::core::command::{CLUSTER_VERSION, Command, CommandOutcome};
-use quorate_placement::core::state::ClusterState;
+use quorate_placement::core::replicated::command::{CLUSTER_VERSION, Command, CommandOutcome};
+use quorate_placement::core::replicated::state::ClusterState;
 use quorate_proto::access::RoleGrant;
 use quorate_proto::keyspace::{MAX_ID, MAX_KEYSPACES};
 use quorate_proto::wire::access::{RoleBindings, RoleChange};

@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 
 use proptest::prelude::*;
-use quorate_placement::core::labels::{BadLevels, Isolation, Levels, Location, LocationInterner};
+use quorate_placement::core::cluster::labels::{
+    BadLevels, Isolation, Levels, Location, LocationInterner,
+};
 
 fn labels(labels: &[(&str, &str)]) -> BTreeMap<String, String> {
     labels.iter().map(|(name, value)| (name.to_string(), value.to_string())).collect()

@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use quorate_placement::core::lifecycle::ReplicaRole;
-use quorate_placement::core::limit::{FULL_REGION_BYTES, LimitKind, LimitRates, StoreLimits, cost};
-use quorate_placement::core::operators::OperatorGoal;
+use quorate_placement::core::changes::lifecycle::ReplicaRole;
+use quorate_placement::core::changes::limit::{LimitKind, LimitRates, StoreLimits, cost};
+use quorate_placement::core::changes::operators::OperatorGoal;
+use quorate_placement::core::cluster::policy::FULL_REGION_BYTES;
 use quorate_proto::StoreId;
 
 use crate::support::seconds;

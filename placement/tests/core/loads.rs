@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use quorate_placement::core::load::{Loads, RegionLoad, TIME_CONSTANT};
-use quorate_placement::core::tree::RegionTree;
+use quorate_placement::core::cluster::load::{Loads, RegionLoad, TIME_CONSTANT};
+use quorate_placement::core::cluster::tree::RegionTree;
 use quorate_proto::{RegionId, StoreId};
 
 use crate::support::{led, region, report, seconds};

@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use quorate_placement::core::command::{Command, JoinRefusal, StoreJoinRequest};
-use quorate_placement::core::leader::{Leader, StatusCounts, TransferRefusal};
-use quorate_placement::core::operators::{
+use quorate_placement::core::changes::operators::{
     FAILURE_BACKOFF, MAX_OPERATORS, OperatorCandidate, OperatorController, OperatorError,
     OperatorGoal, OperatorOutcome, RESEND_AFTER,
 };
-use quorate_placement::core::stores::{DOWN_AFTER, SUSPECT_AFTER, StoreState};
-use quorate_placement::core::tree::RegionTree;
+use quorate_placement::core::cluster::stores::{DOWN_AFTER, SUSPECT_AFTER, StoreState};
+use quorate_placement::core::cluster::tree::RegionTree;
+use quorate_placement::core::leader::{Leader, StatusCounts, TransferRefusal};
+use quorate_placement::core::replicated::command::{Command, JoinRefusal, StoreJoinRequest};
 use quorate_proto::{Epoch, RegionId, StoreId, Term};
 
 use crate::support::{TestState, joining, led, region, report, seconds};

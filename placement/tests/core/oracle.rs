@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use proptest::prelude::*;
 use quorate_consensus::time::Instant;
-use quorate_placement::core::command::{Command, CommandOutcome};
-use quorate_placement::core::driver::ClockReading;
-use quorate_placement::core::oracle::{
-    CEILING_AHEAD_MS, GrantedTimestamp, LOGICAL_PER_MS, TimestampError, TimestampOracle,
+use quorate_placement::core::leader::oracle::{
+    CEILING_AHEAD_MS, ClockReading, GrantedTimestamp, LOGICAL_PER_MS, TimestampError,
+    TimestampOracle,
 };
+use quorate_placement::core::replicated::command::{Command, CommandOutcome};
 
 use crate::support::TestState;
 

@@ -15,13 +15,13 @@ use std::time::Duration;
 
 use quorate_consensus::multi_raft::{GroupMember, check_members, replaces_only_voter};
 use quorate_consensus::time::Instant;
-use quorate_placement::core::command::{
-    CLUSTER_VERSION, Command, CommandOutcome, MemberJoinRequest, MemberRefusal, PlacementMember,
-};
+use quorate_placement::core::leader::oracle::CEILING_AHEAD_MS;
 use quorate_placement::core::leader::{
     Leader, MemberAction, MemberProgress, PLACEMENT_GROUP, PlacementGroupStep, RaftProgress,
 };
-use quorate_placement::core::oracle::CEILING_AHEAD_MS;
+use quorate_placement::core::replicated::command::{
+    CLUSTER_VERSION, Command, CommandOutcome, MemberJoinRequest, MemberRefusal, PlacementMember,
+};
 use quorate_proto::{LogIndex, NodeId, Role, Term};
 
 use crate::support::{TestState, moves, removes, seconds};

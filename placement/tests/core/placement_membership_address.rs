@@ -3,10 +3,10 @@
 
 use std::time::Duration;
 
-use quorate_placement::core::command::{
+use quorate_placement::core::leader::PLACEMENT_GROUP;
+use quorate_placement::core::replicated::command::{
     Command, CommandOutcome, MOVES_SINCE, MemberJoinRequest, MemberRefusal,
 };
-use quorate_placement::core::leader::PLACEMENT_GROUP;
 use quorate_proto::{NodeId, Role};
 
 use super::{Group, joining};

@@ -1,7 +1,7 @@
 //! Tests of replacing the only member of a placement group.
 
-use quorate_placement::core::command::MemberRefusal;
 use quorate_placement::core::leader::{MemberAction, PLACEMENT_GROUP};
+use quorate_placement::core::replicated::command::MemberRefusal;
 use quorate_proto::NodeId;
 
 use super::{Group, joining};

@@ -1,6 +1,6 @@
 //! Tests that standby members of placement replace lost voters.
 
-use quorate_placement::core::command::{Command, CommandOutcome};
+use quorate_placement::core::replicated::command::{Command, CommandOutcome};
 use quorate_proto::NodeId;
 
 use super::Group;

@@ -1,6 +1,6 @@
 //! Tests of the unsafe recovery planner: single-region scenarios, and random histories.
 
-use quorate_placement::core::recovery::{RecoveryRefusal, check, plan};
+use quorate_placement::core::driver::recovery::{RecoveryRefusal, check, plan};
 use quorate_proto::wire::recovery::{PrepareResponse, RecoveryPlan, ReplicaSurvey, StoreSurvey};
 use quorate_proto::{Epoch, KeyRange, Peer, PeerId, Region, RegionId, Role, StoreId};
 use rand::rngs::SmallRng;

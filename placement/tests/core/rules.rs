@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use proptest::prelude::*;
-use quorate_placement::core::rule::fit::{fills_slot, fit, role_of};
-use quorate_placement::core::rule::{BadRules, Rule, RuleRole, RuleSet};
+use quorate_placement::core::cluster::rule::fit::{fills_slot, fit, role_of};
+use quorate_placement::core::cluster::rule::{BadRules, Rule, RuleRole, RuleSet};
 use quorate_proto::{KeyRange, Peer, PeerId, Role, StoreId};
 
 type Stores = BTreeMap<StoreId, BTreeMap<String, String>>;

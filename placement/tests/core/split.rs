@@ -1,11 +1,11 @@
 //! Tests of grouping the requested split keys by region.
 
 use bytes::Bytes;
-use quorate_placement::core::operators::OperatorGoal;
-use quorate_placement::core::split::{
+use quorate_placement::core::changes::operators::OperatorGoal;
+use quorate_placement::core::cluster::tree::RegionTree;
+use quorate_placement::core::scheduling::split::{
     MAX_KEYS_PER_SPLIT, MAX_SPLIT_KEYS, SplitRefusal, check_keys, halve, plan,
 };
-use quorate_placement::core::tree::RegionTree;
 use quorate_proto::RegionId;
 use quorate_proto::limits::{OutOfBounds, SENTINEL_START};
 

@@ -1,12 +1,15 @@
 //! The replicated state: bootstrap, joining, ids, saved routes, reload.
 
-use quorate_placement::core::command::{
-    BadCommand, CLUSTER_VERSION, Command, CommandOutcome, JoinRefusal, SavedRegion,
-    StoreJoinRequest,
+use quorate_placement::core::cluster::safe_points::{
+    SafePointChange, SafePoints, ServiceSafePoint,
 };
-use quorate_placement::core::ids::IdRange;
-use quorate_placement::core::safe_points::{SafePointChange, SafePoints, ServiceSafePoint};
-use quorate_placement::core::state::{ClusterState, PersistedStoreState};
+use quorate_placement::core::cluster::stores::PersistedStoreState;
+use quorate_placement::core::cluster::tree::SavedRegion;
+use quorate_placement::core::leader::ids::IdRange;
+use quorate_placement::core::replicated::command::{
+    BadCommand, CLUSTER_VERSION, Command, CommandOutcome, JoinRefusal, StoreJoinRequest,
+};
+use quorate_placement::core::replicated::state::ClusterState;
 use quorate_proto::limits::SENTINEL_START;
 use quorate_proto::{Epoch, RegionId, StoreId, Term, Tso};
 
@@ -188,7 +191,7 @@ fn routes_are_saved_by_the_rules_of_the_tree_and_loaded_as_they_were() {
     left.epoch.version = 2;
     let mut right = region(500, "m", "", 2);
     right.range.end = parent.range.end.clone();
-    let saved = |info: quorate_placement::core::tree::RegionStatus| info.to_saved();
+    let saved = |info: quorate_placement::core::cluster::tree::RegionStatus| info.to_saved();
     let routes = vec![saved(led(&right, 2, 7)), saved(led(&left, 1, 6))];
     machine.apply(Command::SaveRegions(routes));
     assert_eq!(machine.state.saved_regions().len(), 3);

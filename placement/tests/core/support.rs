@@ -2,13 +2,13 @@
 
 use quorate_consensus::engine::{Engine, MemoryEngine};
 use quorate_consensus::time::Instant;
-use quorate_placement::core::command::{
+use quorate_placement::core::changes::lifecycle::{MemberChange, ReplicaRole};
+use quorate_placement::core::cluster::report::{ReceivedReport, StoreStats};
+use quorate_placement::core::cluster::tree::{RegionStats, RegionStatus};
+use quorate_placement::core::replicated::command::{
     CLUSTER_VERSION, Command, CommandOutcome, PlacementMember, StoreJoinRequest,
 };
-use quorate_placement::core::lifecycle::{MemberChange, ReplicaRole};
-use quorate_placement::core::report::{ReceivedReport, StoreStats};
-use quorate_placement::core::state::ClusterState;
-use quorate_placement::core::tree::{RegionStats, RegionStatus};
+use quorate_placement::core::replicated::state::ClusterState;
 use quorate_proto::{Epoch, KeyRange, NodeId, Peer, PeerId, Region, RegionId, Role, StoreId, Term};
 
 /// A state machine with its disk, as a member runs it.

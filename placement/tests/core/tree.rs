@@ -1,7 +1,7 @@
 //! Tests of the region tree: scenarios, and comparison with a naive model.
 
 use proptest::prelude::*;
-use quorate_placement::core::tree::{MAX_FORMER, RegionStatus, RegionTree, Stale};
+use quorate_placement::core::cluster::tree::{MAX_FORMER, RegionStatus, RegionTree, Stale};
 use quorate_proto::{KeyRange, Region, RegionId, StoreId, Term};
 
 use crate::support::{led, region};

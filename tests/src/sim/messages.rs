@@ -4,8 +4,8 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use quorate_consensus::multi_raft::SnapshotRequest;
-use quorate_placement::core::command::{MemberJoinRequest, StoreJoinRequest};
 use quorate_placement::core::driver::PlacementRefusal;
+use quorate_placement::core::replicated::command::{MemberJoinRequest, StoreJoinRequest};
 use quorate_proto::wire::peer::{Beat, Envelope, SnapshotAnswer, SnapshotChunk, SnapshotHeader};
 use quorate_proto::wire::placement::{self as wire, LockWait, SplitIds, StoreOrders, StoreReport};
 use quorate_proto::wire::recovery::PrepareResponse;

@@ -8,8 +8,7 @@ use bytes::Bytes;
 use quorate_consensus::engine::{Cf, Direction, MemoryEngine, Reader as _};
 use quorate_consensus::multi_raft::{ApplyTask, CommittedEntry};
 use quorate_consensus::time::Instant;
-use quorate_placement::core::command::SavedRegion;
-use quorate_placement::core::tree::{RegionStatus, RegionTree};
+use quorate_placement::core::cluster::tree::{RegionStatus, RegionTree, SavedRegion};
 use quorate_proto::{
     Epoch, KeyRange, LogIndex, Peer, PeerId, Region, RegionId, Role, StoreId, Term, Tso,
     memcomparable,

@@ -10,7 +10,7 @@ use axum::routing::get;
 use axum::{Json, Router};
 use bytes::Bytes;
 use quorate_client::{Error, RegionInfo};
-use quorate_placement::core::heat::{COLUMNS, HeatPeriod, TrafficMetric};
+use quorate_placement::core::cluster::heat::{COLUMNS, HeatPeriod, TrafficMetric};
 use quorate_proto::wire::placement::list_regions_request::Order;
 use quorate_proto::wire::placement::{EventsRequest, ListRegionsRequest, ListedRegion};
 use quorate_proto::{KeyRange, Region, RegionId, StoreId, key, limits};

@@ -14,7 +14,7 @@ use axum::middleware::map_response;
 use axum::response::{Redirect, Response};
 use axum::routing::get;
 use quorate_client::Dialer;
-use quorate_placement::core::command::PlacementMember;
+use quorate_placement::core::replicated::command::PlacementMember;
 
 use self::source::ConsoleSource;
 

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use quorate_client::{Dialer, PlacementClient, PlacementOptions};
-use quorate_placement::core::command::PlacementMember;
-use quorate_placement::core::heat::{HeatHistory, WINDOW_MS};
+use quorate_placement::core::cluster::heat::{HeatHistory, WINDOW_MS};
+use quorate_placement::core::replicated::command::PlacementMember;
 use quorate_proto::wire::placement::EventsRequest;
 use serde_json::{Value, json};
 

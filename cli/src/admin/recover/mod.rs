@@ -13,7 +13,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use quorate_client::PlacementClient;
-use quorate_placement::core::recovery::{self, IDS_PER_RANGE, RecoveryRefusal};
+use quorate_placement::core::driver::recovery::{self, IDS_PER_RANGE, RecoveryRefusal};
 use quorate_proto::wire::recovery::{FenceRequest, RecoveryPlan};
 use quorate_proto::{RegionId, StoreId};
 

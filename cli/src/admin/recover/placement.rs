@@ -5,9 +5,9 @@ use std::path::PathBuf;
 
 use futures::future::join_all;
 use quorate_consensus::node::listen;
-use quorate_placement::core::command::PlacementMember;
-use quorate_placement::core::recovery::rebuild::{RebuiltPlacement, SurvivingState};
-use quorate_placement::core::state::PersistedStoreState;
+use quorate_placement::core::cluster::stores::PersistedStoreState;
+use quorate_placement::core::driver::recovery::rebuild::{RebuiltPlacement, SurvivingState};
+use quorate_placement::core::replicated::command::PlacementMember;
 use quorate_placement::{MemberDataDir, PlacementError};
 use quorate_proto::wire::recovery::FenceRequest;
 use quorate_proto::{NodeId, Role, StoreId, Tso};

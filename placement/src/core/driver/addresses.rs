@@ -9,7 +9,7 @@ use quorate_proto::wire::peer::Whereabouts;
 use quorate_proto::{LogIndex, NodeId};
 
 use super::{MembershipStatus, PlacementDriver};
-use crate::core::state::ClusterState;
+use crate::core::replicated::state::ClusterState;
 
 impl PlacementDriver {
     /// Returns the address to announce to other members, once the leader has confirmed it.

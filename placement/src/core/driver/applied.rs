@@ -14,8 +14,10 @@ use quorate_proto::limits::INITIAL_INDEX;
 use quorate_proto::{LogIndex, RegionId, Term};
 use quorate_wire::placement_state as wire;
 
-use crate::core::command::{BadCommand, CLUSTER_VERSION, Command, CommandOutcome, PlacementMember};
-use crate::core::state::ClusterState;
+use crate::core::replicated::command::{
+    BadCommand, CLUSTER_VERSION, Command, CommandOutcome, PlacementMember,
+};
+use crate::core::replicated::state::ClusterState;
 
 /// The id of placement's single Raft group.
 pub const GROUP: RegionId = RegionId(0);

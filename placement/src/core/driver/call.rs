@@ -13,10 +13,11 @@ use quorate_consensus::time::Instant;
 use quorate_consensus::view::Lease;
 
 use super::refusal::{PlacementRefusal, RefusalKind, refused_by};
-use super::{ClockReading, LeaderContext, PlacementDriver};
-use crate::core::command::{Command, CommandOutcome};
-use crate::core::ids::IdRange;
-use crate::core::state::ClusterState;
+use super::{LeaderContext, PlacementDriver};
+use crate::core::leader::ids::IdRange;
+use crate::core::leader::oracle::ClockReading;
+use crate::core::replicated::command::{Command, CommandOutcome};
+use crate::core::replicated::state::ClusterState;
 
 /// How long a request waits for a newly elected leader to become ready.
 const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(3);

@@ -12,9 +12,9 @@ use quorate_proto::{KeyRange, Tso};
 
 use super::LeaderContext;
 use super::tasks::LeaderProposal;
-use crate::core::command::Command;
-use crate::core::safe_points::{SafePointChange, SafePoints};
-use crate::core::settings::RETENTION;
+use crate::core::cluster::safe_points::{SafePointChange, SafePoints};
+use crate::core::replicated::command::Command;
+use crate::core::replicated::settings::RETENTION;
 
 /// Interval between two runs of this task.
 const INTERVAL: Duration = Duration::from_secs(1);

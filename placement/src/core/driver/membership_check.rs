@@ -21,8 +21,8 @@ use quorate_proto::{LogIndex, NodeId, Role};
 
 use super::refusal::{PlacementRefusal, RefusalKind};
 use super::{DriverEffect, ExitReason, LocalMember, PlacementDriver};
-use crate::core::command::PlacementMember;
-use crate::core::state::ClusterState;
+use crate::core::replicated::command::PlacementMember;
+use crate::core::replicated::state::ClusterState;
 
 /// Timeout of one request to another member.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);

@@ -14,9 +14,12 @@
 
 mod addresses;
 pub mod applied;
+pub(crate) mod bootstrap;
 mod call;
+pub mod consistency;
 mod gc;
 mod membership_check;
+pub mod recovery;
 mod refusal;
 pub mod requests;
 mod session;
@@ -44,24 +47,16 @@ pub use self::refusal::{PlacementRefusal, RefusalKind};
 pub use self::session::LeaderContext;
 use self::session::{DriverWork, Session, SessionStream};
 use self::tasks::PendingProposal;
-use super::command::PlacementMember;
 use super::leader::Leader;
-use super::state::ClusterState;
+use super::leader::oracle::ClockReading;
+use crate::core::replicated::command::PlacementMember;
+use crate::core::replicated::state::ClusterState;
 
 /// The interval at which [`DriverEvent::Tick`] should be delivered.
 pub const TICK_INTERVAL: Duration = Duration::from_millis(20);
 /// The log is stalled if one of the leader's proposals is not applied within this time. By then,
 /// timestamps have reached their ceiling.
 const LOG_STALL_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// A reading of both clocks.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct ClockReading {
-    /// The monotonic clock.
-    pub now: Instant,
-    /// Milliseconds since the Unix epoch by this machine's clock, which may jump.
-    pub wall_ms: u64,
-}
 
 /// An input of the driver.
 #[derive(Debug)]

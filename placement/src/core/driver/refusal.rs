@@ -3,13 +3,13 @@
 use thiserror::Error;
 
 use super::membership_check::KnownGroup;
-use crate::core::command::{CommandOutcome, JoinRefusal, MemberRefusal};
+use crate::core::changes::lifecycle::{MemberChangeError, UnsafeChange};
+use crate::core::changes::operators::OperatorError;
+use crate::core::cluster::report::BadReport;
 use crate::core::leader::{RemoveRefusal, TransferRefusal};
-use crate::core::lifecycle::{MemberChangeError, UnsafeChange};
-use crate::core::operators::OperatorError;
-use crate::core::report::BadReport;
-use crate::core::settings::BadSetting;
-use crate::core::split::SplitRefusal;
+use crate::core::replicated::command::{CommandOutcome, JoinRefusal, MemberRefusal};
+use crate::core::replicated::settings::BadSetting;
+use crate::core::scheduling::split::SplitRefusal;
 
 /// An error code that tells the caller how to react. All but the first three follow gRPC's codes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

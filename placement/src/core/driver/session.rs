@@ -9,12 +9,12 @@ use quorate_proto::{NodeId, StoreId, Term};
 
 use super::stalls::StallDetector;
 use super::tasks::{self, LeaderProposal, PendingProposal};
-use super::{ClockReading, DriverEffect, LocalMember, PlacementDriver};
-use crate::core::command::Command;
-use crate::core::ids::IdRange;
+use super::{DriverEffect, LocalMember, PlacementDriver};
+use crate::core::leader::ids::IdRange;
+use crate::core::leader::oracle::{ClockReading, TimestampOracle};
 use crate::core::leader::{Leader, RaftProgress};
-use crate::core::oracle::TimestampOracle;
-use crate::core::state::ClusterState;
+use crate::core::replicated::command::Command;
+use crate::core::replicated::state::ClusterState;
 
 /// The state of one term of leadership.
 #[derive(Debug)]

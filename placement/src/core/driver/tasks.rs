@@ -12,16 +12,15 @@ use quorate_proto::{RegionId, StoreId};
 
 use super::gc::advance_safe_points;
 use super::stalls::StallDetector;
-use super::{
-    ClockReading, DriverEffect, ExitReason, LeaderContext, PlacementDriver, RaftOutcome, Session,
-};
-use crate::core::command::{
-    Command, CommandOutcome, MAX_SAVED_REGIONS, MemberJoinRequest, PlacementMember, SavedRegion,
-};
-use crate::core::ids::IdRange;
+use super::{DriverEffect, ExitReason, LeaderContext, PlacementDriver, RaftOutcome, Session};
+use crate::core::cluster::tree::SavedRegion;
+use crate::core::leader::ids::IdRange;
+use crate::core::leader::oracle::{ClockReading, TimestampOracle};
 use crate::core::leader::{Leader, PlacementGroupStep};
-use crate::core::oracle::TimestampOracle;
-use crate::core::state::ClusterState;
+use crate::core::replicated::command::{
+    Command, CommandOutcome, MAX_SAVED_REGIONS, MemberJoinRequest, PlacementMember,
+};
+use crate::core::replicated::state::ClusterState;
 
 /// A periodic task. It returns the time until its next run, and does not run while one of its
 /// proposals is in flight.

@@ -9,17 +9,17 @@ use quorate_proto::{KeyRange, NodeId, PeerId, RegionId, Role, StoreId};
 
 use super::Leader;
 use super::outcome::outcome;
-use crate::core::command::PLANS_SINCE;
-use crate::core::events::{PendingEvent, Severity};
-use crate::core::lifecycle::{
+use crate::core::changes::lifecycle::{
     self, ConfChange, ConfStep, Group, MemberChange, MemberIntent, MemberRecord, MemberState,
     ReplicaRole,
 };
-use crate::core::operators::{
+use crate::core::changes::operators::{
     Operator, OperatorCandidate, OperatorGoal, OperatorOutcome, OperatorStep, Order,
 };
-use crate::core::state::ClusterState;
-use crate::core::tree::RegionStatus;
+use crate::core::cluster::events::{PendingEvent, Severity};
+use crate::core::cluster::tree::RegionStatus;
+use crate::core::replicated::command::PLANS_SINCE;
+use crate::core::replicated::state::ClusterState;
 
 impl Leader {
     /// Returns whether the cluster version replicates operators and lifecycles.

@@ -1,6 +1,6 @@
 //! Availability as clients experience it: which voters are live and caught up in each region.
 //!
-//! Everything here is derived from [`FailureDetector`](crate::core::responsiveness::FailureDetector) and
+//! Everything here is derived from [`FailureDetector`](crate::core::health::responsiveness::FailureDetector) and
 //! the last report of each region. No scheduler or checker reads it.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,11 +11,12 @@ use quorate_proto::wire::placement::{Condition, NeededStore};
 use quorate_proto::{Peer, Role, StoreId};
 
 use super::Leader;
-use crate::core::responsiveness::is_unreachable;
-use crate::core::rule::unmet::unmet_rules;
-use crate::core::state::{ClusterState, PersistedStoreState, StoreInfo};
-use crate::core::stores::StoreState;
-use crate::core::tree::RegionStatus;
+use crate::core::cluster::rule::unmet::unmet_rules;
+use crate::core::cluster::stores::{PersistedStoreState, StoreInfo, StoreState};
+use crate::core::cluster::tree::RegionStatus;
+use crate::core::health::conditions::RULE_UNSATISFIABLE;
+use crate::core::health::responsiveness::is_unreachable;
+use crate::core::replicated::state::ClusterState;
 
 /// The state that is shown for a store that has stopped responding and is not yet suspect.
 pub const SILENT: &str = "Silent";
@@ -27,8 +28,6 @@ pub const STORE_DATA_LOST: &str = "store-data-lost";
 pub const VOTERS_UNREACHABLE: &str = "voters-unreachable";
 /// The condition of a live store with voters that are catching up.
 pub const VOTERS_LAGGING: &str = "voters-lagging";
-/// The condition of a placement rule that the stores cannot satisfy.
-pub const RULE_UNSATISFIABLE: &str = "rule-unsatisfiable";
 
 /// Time after the last report of a leader's store in which the other voters elect a new leader.
 /// Clients retry meanwhile, so the region does not count as leaderless.

@@ -8,8 +8,8 @@ use quorate_proto::StoreId;
 
 use super::Leader;
 use super::summary::live_voters;
-use crate::core::state::ClusterState;
-use crate::core::stores::StoreState;
+use crate::core::cluster::stores::StoreState;
+use crate::core::replicated::state::ClusterState;
 
 impl Leader {
     /// Records events for changes in stores, leaders and quorums.

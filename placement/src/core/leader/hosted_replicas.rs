@@ -11,10 +11,10 @@
 use quorate_proto::StoreId;
 
 use super::Leader;
-use crate::core::events::Severity;
-use crate::core::operators::{OperatorStep, Order};
-use crate::core::report::HostedReplica;
-use crate::core::tree::RegionStatus;
+use crate::core::changes::operators::{OperatorStep, Order};
+use crate::core::cluster::events::Severity;
+use crate::core::cluster::report::HostedReplica;
+use crate::core::cluster::tree::RegionStatus;
 
 impl Leader {
     /// Adds the leaderless regions that are not yet known. Returns whether any was added.

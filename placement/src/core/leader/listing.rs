@@ -7,9 +7,9 @@ use quorate_proto::wire::placement::{self as wire, list_regions_request::Order};
 use quorate_proto::{KeyRange, StoreId};
 
 use super::Leader;
-use crate::core::heat::{TrafficMetric, WINDOW_MS};
-use crate::core::state::ClusterState;
-use crate::core::tree::RegionStatus;
+use crate::core::cluster::heat::{TrafficMetric, WINDOW_MS};
+use crate::core::cluster::tree::RegionStatus;
+use crate::core::replicated::state::ClusterState;
 
 /// Maximum number of regions per response; 3 MiB with the longest keys.
 const MAX_LISTED: u32 = 200;

@@ -6,16 +6,17 @@ use quorate_consensus::time::Instant;
 use quorate_proto::{RegionId, StoreId};
 
 use super::Leader;
-use crate::core::checker::{CheckResult, merge as checker};
-use crate::core::command::MERGES_SINCE;
-use crate::core::events::Severity;
-use crate::core::merge::rules::{self, MergeError};
-use crate::core::merge::{self, MergeStep};
-use crate::core::operators::{
-    Operator, OperatorCandidate, OperatorError, OperatorGoal, OperatorOutcome, OperatorStep,
+use crate::core::changes::operators::{
+    MergeError, Operator, OperatorCandidate, OperatorError, OperatorGoal, OperatorOutcome,
+    OperatorStep,
 };
-use crate::core::state::ClusterState;
-use crate::core::tree::{RegionStatus, ReportedMerge};
+use crate::core::cluster::events::Severity;
+use crate::core::cluster::tree::{RegionStatus, ReportedMerge};
+use crate::core::replicated::command::MERGES_SINCE;
+use crate::core::replicated::state::ClusterState;
+use crate::core::scheduling::checker::{CheckResult, merge as checker};
+use crate::core::scheduling::merge::rules;
+use crate::core::scheduling::merge::{self, MergeStep};
 
 const BY: &str = "merge-checker";
 

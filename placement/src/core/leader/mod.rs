@@ -24,22 +24,28 @@
 //! a leader, so they use placement time, which each leader starts at a value that no previous
 //! leader has reached ([`Leader::time_ms`]).
 //!
-//! [`MemberChange`]: super::lifecycle::MemberChange
-//! [`MemberRecord`]: super::lifecycle::MemberRecord
-//! [`ConfChange`]: super::lifecycle::ConfChange
-//! [`lifecycle::step`]: super::lifecycle::step
-//! [`Goal`]: super::operators::Goal
+//! [`MemberChange`]: crate::core::changes::lifecycle::MemberChange
+//! [`MemberRecord`]: crate::core::changes::lifecycle::MemberRecord
+//! [`ConfChange`]: crate::core::changes::lifecycle::ConfChange
+//! [`lifecycle::step`]: crate::core::changes::lifecycle::step
+//! [`Goal`]: crate::core::changes::operators::Goal
 
 mod advance;
 pub mod availability;
+pub mod deadlocks;
 mod event_scan;
+pub mod history;
 mod hosted_replicas;
+pub mod ids;
+pub mod lifecycle_records;
 mod listing;
 mod merge;
+pub mod oracle;
 mod outcome;
 mod patrol;
 mod placement_group;
 mod placement_membership;
+pub mod plan_batcher;
 mod raft_progress;
 mod reports;
 mod requests;
@@ -55,30 +61,30 @@ use quorate_consensus::time::Instant;
 use quorate_proto::limits::MAX_KEY_BYTES;
 use quorate_proto::{Epoch, PeerId, RegionId, StoreId, Term, Tso};
 
-use super::change_detector::ChangeDetector;
-use super::checker::Checkers;
-use super::command::{Command, Plan, SavedRegion};
-use super::conditions::ClusterConditions;
-use super::deadlocks::DeadlockDetector;
-use super::events::{PendingEvent, Severity};
-use super::heat::TrafficWindows;
-use super::history::DecisionHistory;
-use super::holes::Holes;
-use super::journal::PlanBatcher;
-use super::lifecycle_records::Lifecycles;
-use super::limit::{LimitRates, StoreLimits};
-use super::load::Loads;
-use super::merge::ages::RegionAges;
-use super::operators::{OperatorController, Order};
-use super::oracle::CEILING_AHEAD_MS;
-use super::partition::Partitions;
-use super::policy::Policy;
-use super::responsiveness::FailureDetector;
-use super::schedule::Schedulers;
-use super::settings::ClusterSettings;
-use super::state::ClusterState;
-use super::stores::StoreContacts;
-use super::tree::RegionTree;
+use self::deadlocks::DeadlockDetector;
+use self::history::DecisionHistory;
+use self::lifecycle_records::Lifecycles;
+use self::oracle::CEILING_AHEAD_MS;
+use self::plan_batcher::PlanBatcher;
+use crate::core::changes::limit::{LimitRates, StoreLimits};
+use crate::core::changes::operators::{OperatorController, Order};
+use crate::core::cluster::events::{PendingEvent, Severity};
+use crate::core::cluster::heat::TrafficWindows;
+use crate::core::cluster::load::Loads;
+use crate::core::cluster::policy::Policy;
+use crate::core::cluster::stores::StoreContacts;
+use crate::core::cluster::tree::{RegionTree, SavedRegion};
+use crate::core::health::change_detector::ChangeDetector;
+use crate::core::health::conditions::ClusterConditions;
+use crate::core::health::holes::Holes;
+use crate::core::health::partition::Partitions;
+use crate::core::health::responsiveness::FailureDetector;
+use crate::core::replicated::command::{Command, Plan};
+use crate::core::replicated::settings::ClusterSettings;
+use crate::core::replicated::state::ClusterState;
+use crate::core::scheduling::checker::Checkers;
+use crate::core::scheduling::merge::ages::RegionAges;
+use crate::core::scheduling::schedulers::Schedulers;
 pub use placement_membership::{MAX_VOTERS, PLACEMENT_GROUP, PlacementGroupStep};
 pub use raft_progress::{MemberProgress, RaftProgress};
 pub use reports::ReportEffects;

@@ -2,10 +2,10 @@
 
 use quorate_proto::{NodeId, Role};
 
-use crate::core::lifecycle::{
+use crate::core::changes::lifecycle::{
     ConfChange, ConfStep, Group, MemberChange, MemberRecord, MemberState,
 };
-use crate::core::operators::OperatorGoal;
+use crate::core::changes::operators::OperatorGoal;
 
 /// `None` while the operator is running; otherwise success, or the reason for its failure.
 pub(super) type GoalOutcome = Option<Result<(), String>>;

@@ -6,13 +6,14 @@ use quorate_consensus::time::Instant;
 use quorate_proto::{RegionId, Role, StoreId};
 
 use super::Leader;
-use crate::core::checker::{CheckResult, Checker, merge, replica};
-use crate::core::lifecycle::{MemberChange, MemberIntent};
-use crate::core::operators::{OperatorCandidate, OperatorGoal, OperatorOutcome};
-use crate::core::schedule::{SchedulerStatus, evict_leader, scatter};
-use crate::core::state::{ClusterState, PersistedStoreState, StoreInfo};
-use crate::core::tree::RegionStatus;
-use crate::core::view::{ClusterView, Sources};
+use crate::core::changes::lifecycle::{MemberChange, MemberIntent};
+use crate::core::changes::operators::{OperatorCandidate, OperatorGoal, OperatorOutcome};
+use crate::core::cluster::stores::{PersistedStoreState, StoreInfo};
+use crate::core::cluster::tree::RegionStatus;
+use crate::core::replicated::state::ClusterState;
+use crate::core::scheduling::checker::{CheckResult, Checker, merge, replica};
+use crate::core::scheduling::schedulers::{SchedulerStatus, evict_leader, scatter};
+use crate::core::scheduling::view::{ClusterView, Sources};
 
 /// Regions checked per round. This covers ten thousand regions within two seconds.
 const REGIONS_PER_ROUND: usize = 2_000;

@@ -6,11 +6,11 @@ use quorate_proto::{NodeId, PeerId, Role};
 
 use super::placement_membership::{MAX_VOTERS, PLACEMENT_GROUP};
 use super::raft_progress::RaftProgress;
-use crate::core::command::PlacementMember;
-use crate::core::lifecycle::{
+use crate::core::changes::lifecycle::{
     self, ConfChange, Group, LifecycleLimits, MemberIntent, MemberRecord, MemberState,
 };
-use crate::core::state::ClusterState;
+use crate::core::replicated::command::PlacementMember;
+use crate::core::replicated::state::ClusterState;
 
 /// Builds the group from the replicated member list and the leader's Raft progress.
 pub(super) fn group(

@@ -14,15 +14,15 @@ use quorate_proto::{NodeId, PeerId, RegionId, Role};
 use super::placement_group::{describe_change, group, members_after};
 use super::raft_progress::RaftProgress;
 use super::{Leader, MemberAction};
-use crate::core::command::{
-    Command, MEMBERS_SINCE, MemberCandidate, MemberJoinRequest, MemberRefusal, PlacementMember,
-};
-use crate::core::lifecycle::{
+use crate::core::changes::lifecycle::{
     self, ConfChange, ConfStep, Group, LifecycleLimits, MemberChange, MemberChangeError,
     MemberIntent, MemberRecord, MemberState,
 };
-use crate::core::operators::OperatorError;
-use crate::core::state::ClusterState;
+use crate::core::changes::operators::OperatorError;
+use crate::core::replicated::command::{
+    Command, MEMBERS_SINCE, MemberCandidate, MemberJoinRequest, MemberRefusal, PlacementMember,
+};
+use crate::core::replicated::state::ClusterState;
 
 /// The id under which the placement group's lifecycle records are stored.
 pub const PLACEMENT_GROUP: RegionId = RegionId(0);

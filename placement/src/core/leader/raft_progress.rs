@@ -4,7 +4,7 @@ use quorate_consensus::time::Instant;
 use quorate_consensus::view::{GroupView, PeerProgress};
 use quorate_proto::{LogIndex, NodeId, PeerId};
 
-use crate::core::responsiveness::UNREACHABLE_AFTER;
+use crate::core::health::responsiveness::UNREACHABLE_AFTER;
 
 /// The leader's log position and the replication progress of the other members.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -8,9 +8,10 @@ use quorate_proto::wire::placement::ConditionReport;
 use quorate_proto::{RegionId, StoreId};
 
 use super::Leader;
-use crate::core::operators::OperatorOutcome;
-use crate::core::report::{OrderRefusal, ReceivedReport};
-use crate::core::state::{ClusterState, PersistedStoreState, StoreInfo};
+use crate::core::changes::operators::OperatorOutcome;
+use crate::core::cluster::report::{OrderRefusal, ReceivedReport};
+use crate::core::cluster::stores::{PersistedStoreState, StoreInfo};
+use crate::core::replicated::state::ClusterState;
 
 /// The effects of processing a store's report.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -144,7 +145,7 @@ impl Leader {
         self.batcher.last()
     }
 
-    /// Calls [`StoreContacts::note_running`](crate::core::stores::StoreContacts::note_running).
+    /// Calls [`StoreContacts::note_running`](crate::core::cluster::stores::StoreContacts::note_running).
     pub fn note_running(&mut self, now: Instant) {
         self.stores.note_running(now);
     }

@@ -5,14 +5,14 @@ use quorate_proto::{NodeId, RegionId, Role, StoreId};
 use thiserror::Error;
 
 use super::Leader;
-use crate::core::events::Severity;
-use crate::core::lifecycle::{self, MemberChange, MemberChangeError};
-use crate::core::operators::{
+use crate::core::changes::lifecycle::{self, MemberChange, MemberChangeError};
+use crate::core::changes::operators::{
     Operator, OperatorCandidate, OperatorError, OperatorGoal, OperatorOutcome,
 };
-use crate::core::schedule::scatter;
-use crate::core::state::ClusterState;
-use crate::core::stores::StoreState;
+use crate::core::cluster::events::Severity;
+use crate::core::cluster::stores::StoreState;
+use crate::core::replicated::state::ClusterState;
+use crate::core::scheduling::schedulers::scatter;
 
 /// The reason why a leader transfer is refused.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]

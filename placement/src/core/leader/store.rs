@@ -9,16 +9,16 @@ use thiserror::Error;
 
 use super::Leader;
 use super::availability::has_majority;
-use crate::core::command::{Command, JoinRefusal, OUTCOMES_SINCE, StoreJoinRequest};
-use crate::core::filter::{FilterReason, describe_filtered, filter_store};
-use crate::core::lifecycle::MemberIntent;
-use crate::core::operators::OperatorError;
-use crate::core::replacement;
-use crate::core::rule::RuleRole;
-use crate::core::state::{ClusterState, PersistedStoreState};
-use crate::core::stores::StoreState;
-use crate::core::tree::RegionStatus;
-use crate::core::view::ClusterView;
+use crate::core::changes::lifecycle::MemberIntent;
+use crate::core::changes::operators::OperatorError;
+use crate::core::cluster::rule::RuleRole;
+use crate::core::cluster::stores::{PersistedStoreState, StoreState};
+use crate::core::cluster::tree::RegionStatus;
+use crate::core::replicated::command::{Command, JoinRefusal, OUTCOMES_SINCE, StoreJoinRequest};
+use crate::core::replicated::state::ClusterState;
+use crate::core::scheduling::filter::{FilterReason, describe_filtered, filter_store};
+use crate::core::scheduling::replacement;
+use crate::core::scheduling::view::ClusterView;
 
 /// A store counts as leaving for this long after its removal is approved, regardless of the
 /// replicated state, because the command may not be applied yet.

@@ -7,9 +7,10 @@ use quorate_consensus::time::Instant;
 use quorate_proto::{KeyRange, RegionId, StoreId};
 
 use super::{Leader, PLACEMENT_GROUP};
-use crate::core::command::Command;
-use crate::core::lifecycle::{MemberIntent, MemberRecord, MemberState};
-use crate::core::state::{ClusterState, PersistedStoreState, StoreInfo};
+use crate::core::changes::lifecycle::{MemberIntent, MemberRecord, MemberState};
+use crate::core::cluster::stores::{PersistedStoreState, StoreInfo};
+use crate::core::replicated::command::Command;
+use crate::core::replicated::state::ClusterState;
 
 impl Leader {
     /// Returns the commands that mark fully drained leaving stores as removed.

@@ -9,11 +9,11 @@ use quorate_proto::{LogIndex, Peer, RegionId, Role, StoreId};
 
 use super::Leader;
 use super::availability::ReplicaHealth;
-use crate::core::lifecycle::{Group, MemberStatus};
-use crate::core::operators::RunningOperator;
-use crate::core::state::{ClusterState, StoreInfo};
-use crate::core::stores::StoreState;
-use crate::core::tree::RegionStatus;
+use crate::core::changes::lifecycle::{Group, MemberStatus};
+use crate::core::changes::operators::RunningOperator;
+use crate::core::cluster::stores::{StoreInfo, StoreState};
+use crate::core::cluster::tree::RegionStatus;
+use crate::core::replicated::state::ClusterState;
 
 /// Counts for the status page. Right after a failover, they separate what is known from what stores
 /// have not yet reported.

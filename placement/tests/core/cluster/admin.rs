@@ -1,7 +1,7 @@
 //! Tests of administrative requests and their responses.
 
+use quorate_placement::core::changes::operators::{OperatorOutcome, progress};
 use quorate_placement::core::leader::{Leader, MemberAction};
-use quorate_placement::core::operators::{OperatorOutcome, progress};
 use quorate_proto::StoreId;
 
 use super::moves::{move_replica, request};

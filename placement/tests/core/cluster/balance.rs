@@ -4,10 +4,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use proptest::prelude::*;
+use quorate_placement::core::changes::operators::{Operator, OperatorGoal};
+use quorate_placement::core::cluster::stores::{PersistedStoreState, StoreState};
 use quorate_placement::core::leader::Leader;
-use quorate_placement::core::operators::{Operator, OperatorGoal};
-use quorate_placement::core::state::PersistedStoreState;
-use quorate_placement::core::stores::StoreState;
 use quorate_proto::{RegionId, StoreId, Term};
 
 use super::Cluster;

@@ -1,11 +1,11 @@
 //! Tests of cluster events: each is recorded once, and mass changes are summarized.
 
-use quorate_placement::core::change_detector::ChangeDetector;
-use quorate_placement::core::command::{Command, Plan};
-use quorate_placement::core::events::{
+use quorate_placement::core::cluster::events::{
     EventBatch, MAX_BATCH, MAX_INFO_EVENTS, MAX_SEVERE_EVENTS, PendingEvent, Severity,
 };
-use quorate_placement::core::report::StoreStats;
+use quorate_placement::core::cluster::report::StoreStats;
+use quorate_placement::core::health::change_detector::ChangeDetector;
+use quorate_placement::core::replicated::command::{Command, Plan};
 use quorate_proto::{NodeId, RegionId, StoreId, Term};
 
 use super::Cluster;

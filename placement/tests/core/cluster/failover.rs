@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use quorate_placement::core::command::{CLUSTER_VERSION, Command};
-use quorate_placement::core::stores::StoreState;
+use quorate_placement::core::cluster::stores::StoreState;
+use quorate_placement::core::replicated::command::{CLUSTER_VERSION, Command};
 use quorate_proto::limits::OPERATIONS_SINCE;
 use quorate_proto::{Peer, PeerId, RegionId, Role, StoreId};
 

@@ -1,7 +1,7 @@
 //! Tests that health reflects store reports within seconds, long before a store is suspect.
 
-use quorate_placement::core::command::{Command, CommandOutcome, StoreJoinRequest};
-use quorate_placement::core::tree::RegionStatus;
+use quorate_placement::core::cluster::tree::RegionStatus;
+use quorate_placement::core::replicated::command::{Command, CommandOutcome, StoreJoinRequest};
 use quorate_proto::{PeerId, StoreId};
 
 use super::moves::move_replica;

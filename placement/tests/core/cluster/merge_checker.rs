@@ -1,6 +1,6 @@
 //! Tests that the merge checker merges small regions, converges, and explains what it skips.
 
-use quorate_placement::core::operators::{OperatorCandidate, OperatorGoal};
+use quorate_placement::core::changes::operators::{OperatorCandidate, OperatorGoal};
 use quorate_proto::{RegionId, StoreId};
 
 use super::{Cluster, FIRST, ModelRegion};

@@ -1,7 +1,7 @@
 //! Tests of merges: their orders, rollbacks, and behaviour across placement failovers.
 
-use quorate_placement::core::command::Command;
-use quorate_placement::core::operators::{Operator, OperatorGoal, OperatorOutcome};
+use quorate_placement::core::changes::operators::{Operator, OperatorGoal, OperatorOutcome};
+use quorate_placement::core::replicated::command::Command;
 use quorate_proto::RegionId;
 
 use super::{Cluster, FIRST};

@@ -23,12 +23,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use quorate_consensus::time::Instant;
-use quorate_placement::core::command::{CLUSTER_VERSION, Command, CommandOutcome};
+use quorate_placement::core::changes::operators::Order;
+use quorate_placement::core::cluster::report::{OrderRefusal, ReceivedReport, StoreStats};
+use quorate_placement::core::cluster::tree::ReportedMerge;
 use quorate_placement::core::leader::Leader;
-use quorate_placement::core::operators::Order;
-use quorate_placement::core::oracle::CEILING_AHEAD_MS;
-use quorate_placement::core::report::{OrderRefusal, ReceivedReport, StoreStats};
-use quorate_placement::core::tree::ReportedMerge;
+use quorate_placement::core::leader::oracle::CEILING_AHEAD_MS;
+use quorate_placement::core::replicated::command::{CLUSTER_VERSION, Command, CommandOutcome};
 use quorate_proto::limits::SENTINEL_START;
 use quorate_proto::{Peer, PeerId, Region, RegionId, Role, StoreId, Term};
 

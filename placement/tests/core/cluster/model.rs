@@ -3,10 +3,12 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use quorate_placement::core::lifecycle::ConfChange;
-use quorate_placement::core::operators::{OperatorStep, Order};
-use quorate_placement::core::report::OrderRefusal;
-use quorate_placement::core::tree::{RegionStats, RegionStatus, ReplicaProgress, ReportedMerge};
+use quorate_placement::core::changes::lifecycle::ConfChange;
+use quorate_placement::core::changes::operators::{OperatorStep, Order};
+use quorate_placement::core::cluster::report::OrderRefusal;
+use quorate_placement::core::cluster::tree::{
+    RegionStats, RegionStatus, ReplicaProgress, ReportedMerge,
+};
 use quorate_proto::{Epoch, KeyRange, LogIndex, Peer, RegionId, Role, StoreId};
 
 use super::{Cluster, ModelRegion};

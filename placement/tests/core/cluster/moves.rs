@@ -1,7 +1,7 @@
 //! Tests of adding, moving and removing replicas, on request and by the checkers.
 
-use quorate_placement::core::lifecycle::{MemberChange, ReplicaRole};
-use quorate_placement::core::operators::OperatorOutcome;
+use quorate_placement::core::changes::lifecycle::{MemberChange, ReplicaRole};
+use quorate_placement::core::changes::operators::OperatorOutcome;
 use quorate_proto::NodeId;
 
 use super::{Cluster, FIRST};

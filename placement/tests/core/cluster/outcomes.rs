@@ -1,9 +1,9 @@
 //! Tests that operator outcomes survive a failover: the next placement leader lists them and keeps
 //! their backoffs.
 
-use quorate_placement::core::command::{Command, OUTCOMES_SINCE};
-use quorate_placement::core::operator_history::EndedOperators;
-use quorate_placement::core::operators::{EndedOperator, MAX_ENDED, OperatorOutcome};
+use quorate_placement::core::changes::operators::{EndedOperator, MAX_ENDED, OperatorOutcome};
+use quorate_placement::core::replicated::command::{Command, OUTCOMES_SINCE};
+use quorate_placement::core::replicated::operator_history::EndedOperators;
 use quorate_proto::StoreId;
 
 use super::moves::move_replica;
@@ -72,7 +72,8 @@ fn operator_outcomes_survive_a_failover() {
 fn outcomes_alone_do_not_cause_a_log_entry() {
     let (cluster, _) = with_history();
     let all = cluster.machine.state.ended().iter().cloned().collect();
-    let plan = quorate_placement::core::command::Plan { outcomes: all, ..Default::default() };
+    let plan =
+        quorate_placement::core::replicated::command::Plan { outcomes: all, ..Default::default() };
     assert!(plan.is_empty());
 }
 
@@ -81,7 +82,10 @@ fn outcomes_are_deduplicated_and_bounded() {
     let (mut cluster, _) = with_history();
     let one = ended(&cluster).pop().unwrap();
     let save = |cluster: &mut Cluster, notes: Vec<EndedOperator>| {
-        let plan = quorate_placement::core::command::Plan { outcomes: notes, ..Default::default() };
+        let plan = quorate_placement::core::replicated::command::Plan {
+            outcomes: notes,
+            ..Default::default()
+        };
         cluster.machine.apply(Command::SavePlan(plan));
     };
     let before = kept(cluster.machine.state.ended());

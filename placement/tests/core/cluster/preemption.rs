@@ -1,7 +1,7 @@
 //! Tests that repairing a lost voter preempts its region's other changes and reuses their copies.
 
-use quorate_placement::core::lifecycle::{MemberChange, ReplicaRole};
-use quorate_placement::core::operators::{OperatorCandidate, OperatorGoal};
+use quorate_placement::core::changes::lifecycle::{MemberChange, ReplicaRole};
+use quorate_placement::core::changes::operators::{OperatorCandidate, OperatorGoal};
 use quorate_proto::NodeId;
 
 use super::moves::request;

@@ -1,7 +1,7 @@
 //! Tests of replacing a dead store with a named one, to which its voters move if possible.
 
-use quorate_placement::core::command::{CommandOutcome, OUTCOMES_SINCE};
-use quorate_placement::core::stores::StoreState;
+use quorate_placement::core::cluster::stores::StoreState;
+use quorate_placement::core::replicated::command::{CommandOutcome, OUTCOMES_SINCE};
 use quorate_proto::{RegionId, StoreId};
 
 use super::moves::move_replica;

@@ -2,8 +2,8 @@
 
 use std::ops::Range;
 
-use quorate_placement::core::operators::OperatorOutcome;
-use quorate_placement::core::schedule::scatter::{DEADLINE, ScatterStatus};
+use quorate_placement::core::changes::operators::OperatorOutcome;
+use quorate_placement::core::scheduling::schedulers::scatter::{DEADLINE, ScatterStatus};
 use quorate_proto::{RegionId, StoreId};
 
 use super::Cluster;

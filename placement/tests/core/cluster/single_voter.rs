@@ -1,6 +1,6 @@
 //! Tests of single-voter regions, whose leadership is transferred in the middle of a move.
 
-use quorate_placement::core::stores::StoreState;
+use quorate_placement::core::cluster::stores::StoreState;
 use quorate_proto::{Peer, RegionId, Role, StoreId};
 
 use super::moves::{move_replica, request};

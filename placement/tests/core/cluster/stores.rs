@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use quorate_placement::core::command::{Command, CommandOutcome, JoinRefusal};
-use quorate_placement::core::state::{ClusterState, PersistedStoreState};
-use quorate_placement::core::stores::StoreState;
+use quorate_placement::core::cluster::stores::{PersistedStoreState, StoreState};
+use quorate_placement::core::replicated::command::{Command, CommandOutcome, JoinRefusal};
+use quorate_placement::core::replicated::state::ClusterState;
 use quorate_proto::{RegionId, Role, StoreId};
 
 use super::moves::move_replica;
@@ -73,8 +73,10 @@ fn a_store_leaves_leaders_first_and_its_return_is_refused() {
     assert_eq!(cluster.stores[&1].destroyed.len(), 7);
     assert!(cluster.events().iter().any(|event| event == "s1 has left"));
     let back = joining(1);
-    let back =
-        quorate_placement::core::command::StoreJoinRequest { store: Some(StoreId(1)), ..back };
+    let back = quorate_placement::core::replicated::command::StoreJoinRequest {
+        store: Some(StoreId(1)),
+        ..back
+    };
     let refused = cluster.machine.state.may_join(&back);
     assert_eq!(refused, Err(JoinRefusal::Left { store: StoreId(1) }));
     assert!(
@@ -305,7 +307,7 @@ fn store_state_transitions_are_validated() {
 
 pub fn label(cluster: &mut Cluster, store: u64, labels: &[(&str, &str)]) {
     let labels = labels.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned()));
-    let again = quorate_placement::core::command::StoreJoinRequest {
+    let again = quorate_placement::core::replicated::command::StoreJoinRequest {
         store: Some(StoreId(store)),
         labels: labels.collect(),
         ..joining(store)

@@ -1,7 +1,7 @@
 //! Tests of slow and stuck operators: timeouts, preemption by repairs, and backoff after failures.
 
-use quorate_placement::core::lifecycle::ConfChange;
-use quorate_placement::core::operators::{
+use quorate_placement::core::changes::lifecycle::ConfChange;
+use quorate_placement::core::changes::operators::{
     MAX_CHANGE_DURATION, OperatorCandidate, OperatorGoal, OperatorOutcome, OperatorStep, Order,
 };
 use quorate_proto::{Peer, PeerId, Role, StoreId};

@@ -1,7 +1,7 @@
 //! Tests that a store's removal waits for unreported regions that may have a replica on it.
 
-use quorate_placement::core::command::Command;
-use quorate_placement::core::stores::StoreState;
+use quorate_placement::core::cluster::stores::StoreState;
+use quorate_placement::core::replicated::command::Command;
 use quorate_proto::{RegionId, StoreId};
 
 use super::moves::move_replica;

@@ -1,10 +1,10 @@
 //! Calls and error texts that TiKV's current clients depend on.
 
-use quorate_placement::core::command::Command;
+use quorate_placement::core::cluster::stores::PersistedStoreState;
 use quorate_placement::core::driver::requests::key_lookup::{FormHints, KeyForm, Lookup};
 use quorate_placement::core::driver::requests::routes::Previous;
 use quorate_placement::core::driver::{MembershipStatus, RefusalKind};
-use quorate_placement::core::state::PersistedStoreState;
+use quorate_placement::core::replicated::command::Command;
 use quorate_proto::memcomparable::encode;
 use quorate_proto::{PeerId, StoreId, Term};
 use quorate_wire::pdpb::{self, ErrorType, OperatorStatus};

@@ -3,12 +3,12 @@
 use proptest::prelude::*;
 use prost::Message;
 use prost::encoding::{WireType, encode_key, encode_varint};
-use quorate_placement::core::command::Command;
+use quorate_placement::core::cluster::rule::{MAX_LEARNERS, MAX_VOTERS, RuleSet};
 use quorate_placement::core::driver::requests::key_lookup::{KeyForm, Lookup};
 use quorate_placement::core::driver::requests::regions::{SplitRegions, TransferRegionLeader};
 use quorate_placement::core::driver::requests::tso::Timestamps;
-use quorate_placement::core::rule::{MAX_LEARNERS, MAX_VOTERS, RuleSet};
-use quorate_placement::core::settings::{DEFINITIONS, SettingKind, SettingUnit};
+use quorate_placement::core::replicated::command::Command;
+use quorate_placement::core::replicated::settings::{DEFINITIONS, SettingKind, SettingUnit};
 use quorate_proto::wire::{placement as wire, recovery};
 use quorate_wire::pdpb;
 

@@ -1,8 +1,6 @@
 //! Tests of a leadership term: taking over, serving requests, and stepping down.
 
 use quorate_consensus::time::Instant;
-use quorate_placement::core::command::CLUSTER_VERSION;
-use quorate_placement::core::command::StoreJoinRequest;
 use quorate_placement::core::driver::requests::group::TransferPlacementLeader;
 use quorate_placement::core::driver::requests::key_lookup::{self, KeyForm};
 use quorate_placement::core::driver::requests::stores::Heartbeat;
@@ -10,7 +8,9 @@ use quorate_placement::core::driver::requests::tso::Timestamps;
 use quorate_placement::core::driver::{
     CallStep, DriverEffect, DriverEvent, LeaderCall, RaftOutcome, RefusalKind,
 };
-use quorate_placement::core::oracle::CEILING_AHEAD_MS;
+use quorate_placement::core::leader::oracle::CEILING_AHEAD_MS;
+use quorate_placement::core::replicated::command::CLUSTER_VERSION;
+use quorate_placement::core::replicated::command::StoreJoinRequest;
 use quorate_proto::wire::placement as wire;
 use quorate_proto::{NodeId, PeerId, Term};
 use quorate_wire::pdpb;

@@ -2,11 +2,11 @@
 
 use quorate_consensus::time::Instant;
 use quorate_consensus::view::{PeerProgress, ReplicationStatus};
-use quorate_placement::core::command::{CLUSTER_VERSION, Command, PlacementMember};
 use quorate_placement::core::driver::{
     DriverEffect, DriverEvent, ExitReason, KnownGroup, MemberResponse, MembershipStatus,
     PlacementRefusal, RefusalKind,
 };
+use quorate_placement::core::replicated::command::{CLUSTER_VERSION, Command, PlacementMember};
 use quorate_proto::wire::peer::Whereabouts;
 use quorate_proto::wire::placement::JoinPlacementRequest;
 use quorate_proto::{LogIndex, NodeId, PeerId, Role, Term};

@@ -18,13 +18,14 @@ use std::time::Duration;
 
 use quorate_consensus::multi_raft::RaftRefusal;
 use quorate_consensus::view::GroupView;
-use quorate_placement::core::command::{CLUSTER_VERSION, Command, PlacementMember};
 use quorate_placement::core::driver::applied::GROUP;
 use quorate_placement::core::driver::{
-    CallStep, ClockReading, DriverEffect, DriverEvent, DriverOptions, LeaderCall, LeaderRequest,
-    LocalMember, MembershipStatus, PlacementDriver, PlacementRefusal, RaftOutcome, TICK_INTERVAL,
+    CallStep, DriverEffect, DriverEvent, DriverOptions, LeaderCall, LeaderRequest, LocalMember,
+    MembershipStatus, PlacementDriver, PlacementRefusal, RaftOutcome, TICK_INTERVAL,
 };
-use quorate_placement::core::state::ClusterState;
+use quorate_placement::core::leader::oracle::ClockReading;
+use quorate_placement::core::replicated::command::{CLUSTER_VERSION, Command, PlacementMember};
+use quorate_placement::core::replicated::state::ClusterState;
 use quorate_proto::{NodeId, PeerId, Role, Term};
 
 /// Milliseconds since the Unix epoch when a script begins.

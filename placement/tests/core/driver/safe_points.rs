@@ -1,7 +1,7 @@
 //! Tests of the safe point requests of older and newer clients.
 
+use quorate_placement::core::cluster::safe_points::MAX_SERVICES;
 use quorate_placement::core::driver::MembershipStatus;
-use quorate_placement::core::safe_points::MAX_SERVICES;
 use quorate_proto::Tso;
 use quorate_wire::pdpb;
 

@@ -1,9 +1,9 @@
 //! Tests that older binaries block raising `cluster_version`, and cannot join after it is raised.
 
-use quorate_placement::core::command::{CLUSTER_VERSION, Command};
 use quorate_placement::core::driver::MembershipStatus;
 use quorate_placement::core::driver::requests::stores::Heartbeat;
 use quorate_placement::core::driver::requests::upgrade::CheckUpgrade;
+use quorate_placement::core::replicated::command::{CLUSTER_VERSION, Command};
 use quorate_proto::NodeId;
 use quorate_proto::wire::placement as wire;
 

@@ -1,6 +1,8 @@
 //! Tests of aborted changes whose order is already in the Raft log and takes effect anyway.
 
-use quorate_placement::core::lifecycle::{ConfChange, ConfStep, MemberIntent, MemberState};
+use quorate_placement::core::changes::lifecycle::{
+    ConfChange, ConfStep, MemberIntent, MemberState,
+};
 use quorate_proto::{NodeId, Role};
 
 use super::{World, member};

@@ -1,6 +1,8 @@
 //! Tests of catch-up progress measurement and stall detection.
 
-use quorate_placement::core::lifecycle::{CatchUpProgress, MAX_LAG, MemberIntent, MemberState};
+use quorate_placement::core::changes::lifecycle::{
+    CatchUpProgress, MAX_LAG, MemberIntent, MemberState,
+};
 use quorate_proto::LogIndex;
 
 use super::World;

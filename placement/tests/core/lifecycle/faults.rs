@@ -1,6 +1,8 @@
 //! Lifecycle scenarios with faults.
 
-use quorate_placement::core::lifecycle::{ConfChange, ConfStep, MemberIntent, MemberState};
+use quorate_placement::core::changes::lifecycle::{
+    ConfChange, ConfStep, MemberIntent, MemberState,
+};
 use quorate_proto::{LogIndex, NodeId, PeerId, Role};
 
 use super::{World, member};

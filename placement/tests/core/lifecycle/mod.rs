@@ -10,7 +10,7 @@ mod validation;
 
 use std::collections::BTreeMap;
 
-use quorate_placement::core::lifecycle::{
+use quorate_placement::core::changes::lifecycle::{
     ConfChange, ConfStep, Group, LifecycleLimits, MemberChange, MemberChangeError, MemberIntent,
     MemberRecord, MemberState, MemberStatus, begin, cancel, step,
 };

@@ -1,6 +1,6 @@
 //! Table-driven tests of the promotion rules and the safety check.
 
-use quorate_placement::core::lifecycle::{
+use quorate_placement::core::changes::lifecycle::{
     MemberIntent, MemberRecord, MemberState, UnsafeChange, check_joint_change, choose, safe_batch,
 };
 use quorate_proto::{PeerId, Role};

@@ -2,7 +2,7 @@
 //! step has a live majority, joint configurations are completed, and healthy learners stay.
 
 use proptest::prelude::*;
-use quorate_placement::core::lifecycle::{
+use quorate_placement::core::changes::lifecycle::{
     CatchUpProgress, ConfChange, ConfStep, Group, MemberChange, MemberIntent, MemberState,
     MemberStatus, ReplicaRole,
 };

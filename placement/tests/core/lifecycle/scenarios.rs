@@ -1,6 +1,6 @@
 //! Scenarios in which members join, wait and leave without faults.
 
-use quorate_placement::core::lifecycle::{
+use quorate_placement::core::changes::lifecycle::{
     ConfChange, ConfStep, MemberChange, MemberIntent, MemberState, ReplicaRole,
 };
 use quorate_proto::{NodeId, PeerId, Role};

@@ -1,6 +1,8 @@
 //! Tests that invalid membership changes are refused with the rule that they violate.
 
-use quorate_placement::core::lifecycle::{MemberChange, MemberIntent, MemberState, ReplicaRole};
+use quorate_placement::core::changes::lifecycle::{
+    MemberChange, MemberIntent, MemberState, ReplicaRole,
+};
 use quorate_proto::{NodeId, Role};
 
 use super::World;

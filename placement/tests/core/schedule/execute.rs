@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_placement::core::operators::OperatorGoal;
+use quorate_placement::core::changes::operators::OperatorGoal;
 use quorate_proto::{Peer, PeerId, RegionId, Role};
 
 use super::model::{MIB, Model};

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use quorate_placement::core::operators::{OperatorCandidate, OperatorGoal};
+use quorate_placement::core::changes::operators::{OperatorCandidate, OperatorGoal};
 use quorate_proto::{RegionId, StoreId};
 
 use super::model::{Model, SENTINEL, StartedOperator};

@@ -12,8 +12,8 @@ use std::time::Duration;
 
 use model::{MIB, Model, SENTINEL};
 use proptest::prelude::*;
-use quorate_placement::core::limit::{LimitRates, StoreLimits};
-use quorate_placement::core::stores::DOWN_AFTER;
+use quorate_placement::core::changes::limit::{LimitRates, StoreLimits};
+use quorate_placement::core::cluster::stores::DOWN_AFTER;
 use quorate_proto::{RegionId, StoreId};
 
 const STEP: Duration = Duration::from_millis(250);

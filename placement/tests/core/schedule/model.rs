@@ -8,17 +8,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_consensus::time::Instant;
-use quorate_placement::core::command::{Command, CommandOutcome, StoreJoinRequest};
-use quorate_placement::core::limit::{LimitRates, StoreLimits};
-use quorate_placement::core::load::Loads;
-use quorate_placement::core::operators::{OperatorCandidate, OperatorGoal};
-use quorate_placement::core::policy::Policy;
-use quorate_placement::core::report::{ReceivedReport, StoreStats};
-use quorate_placement::core::schedule::{Schedulers, select_target};
-use quorate_placement::core::state::StoreInfo;
-use quorate_placement::core::stores::{StoreContacts, StoreState};
-use quorate_placement::core::tree::{RegionStats, RegionStatus, RegionTree};
-use quorate_placement::core::view::{ClusterView, Sources};
+use quorate_placement::core::changes::limit::{LimitRates, StoreLimits};
+use quorate_placement::core::changes::operators::{OperatorCandidate, OperatorGoal};
+use quorate_placement::core::cluster::load::Loads;
+use quorate_placement::core::cluster::policy::Policy;
+use quorate_placement::core::cluster::report::{ReceivedReport, StoreStats};
+use quorate_placement::core::cluster::stores::{StoreContacts, StoreInfo, StoreState};
+use quorate_placement::core::cluster::tree::{RegionStats, RegionStatus, RegionTree};
+use quorate_placement::core::replicated::command::{Command, CommandOutcome, StoreJoinRequest};
+use quorate_placement::core::scheduling::schedulers::{Schedulers, select_target};
+use quorate_placement::core::scheduling::view::{ClusterView, Sources};
 use quorate_proto::limits::SENTINEL_START;
 use quorate_proto::{Epoch, KeyRange, Peer, PeerId, Region, RegionId, Role, StoreId};
 

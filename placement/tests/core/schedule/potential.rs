@@ -1,10 +1,10 @@
 //! The potential that every scheduler operator must lower, computed independently from the model's
-//! state once all running operators finish. See `placement/src/core/schedule/mod.rs`.
+//! state once all running operators finish. See `placement/src/core/scheduling/schedulers/mod.rs`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_placement::core::operators::{OperatorCandidate, OperatorGoal};
-use quorate_placement::core::view::ClusterView;
+use quorate_placement::core::changes::operators::{OperatorCandidate, OperatorGoal};
+use quorate_placement::core::scheduling::view::ClusterView;
 use quorate_proto::{RegionId, StoreId};
 
 use super::model::Model;

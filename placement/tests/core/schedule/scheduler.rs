@@ -1,13 +1,13 @@
 //! Tests of pausing, operator limits, reasons, eviction and filters.
 
-use quorate_placement::core::checker::{CheckResult, boundary};
-use quorate_placement::core::filter::{
+use quorate_placement::core::changes::operators::OperatorGoal;
+use quorate_placement::core::cluster::policy::Policy;
+use quorate_placement::core::cluster::rule::RuleSet;
+use quorate_placement::core::cluster::stores::StoreState;
+use quorate_placement::core::scheduling::checker::{CheckResult, boundary};
+use quorate_placement::core::scheduling::filter::{
     FilterReason, better_isolated, describe_filtered, select_surplus, select_target,
 };
-use quorate_placement::core::operators::OperatorGoal;
-use quorate_placement::core::policy::Policy;
-use quorate_placement::core::rule::RuleSet;
-use quorate_placement::core::stores::StoreState;
 use quorate_proto::{Peer, PeerId, RegionId, Role, StoreId};
 
 use super::model::{MIB, Model};
@@ -129,7 +129,7 @@ fn a_started_operator_counts_at_once() {
     let info = view.region(RegionId(100)).unwrap().info.clone();
     let Ok(first) = select_target(&view, &info, Some(StoreId(1))) else { panic!() };
     let goal = OperatorGoal::move_replica(StoreId(1), first);
-    let candidate = quorate_placement::core::operators::OperatorCandidate {
+    let candidate = quorate_placement::core::changes::operators::OperatorCandidate {
         region: info.region.id,
         epoch: info.region.epoch,
         goal,
@@ -164,10 +164,10 @@ fn rules_say_where_replicas_go() {
     assert_eq!(replicas, [30, 30, 30, 0, 30, 0], "only stores with SSDs");
     let view = model.view();
     let info = view.region(RegionId(100)).unwrap().info.clone();
-    let learner = quorate_placement::core::filter::select_target_for(
+    let learner = quorate_placement::core::scheduling::filter::select_target_for(
         &view,
         &info,
-        quorate_placement::core::rule::RuleRole::Learners,
+        quorate_placement::core::cluster::rule::RuleRole::Learners,
         None,
     );
     assert_eq!(learner, Ok(StoreId(4)));

@@ -4,10 +4,10 @@ use bytes::Bytes;
 use quorate_consensus::engine::EngineError;
 use quorate_consensus::multi_raft::{ApplyTask, GroupMember, SnapshotInstall};
 use quorate_consensus::node::{ApplyOutcome, InstallOutcome, SnapshotSource};
-use quorate_placement::core::command::Command;
+use quorate_placement::core::cluster::stores::PersistedStoreState;
 use quorate_placement::core::driver::RaftOutcome;
 use quorate_placement::core::driver::applied::{AppliedChanges, GROUP};
-use quorate_placement::core::state::PersistedStoreState;
+use quorate_placement::core::replicated::command::Command;
 use quorate_proto::KeyRange;
 
 use super::MemberRole;

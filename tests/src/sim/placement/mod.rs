@@ -14,14 +14,17 @@ use std::sync::Arc;
 use quorate_consensus::engine::MemoryEngine;
 use quorate_consensus::multi_raft::{self, GroupMember, NewGroup, Reply};
 use quorate_consensus::view::GroupView;
-use quorate_placement::core::command::{self, CLUSTER_VERSION, Command, CommandOutcome};
 use quorate_placement::core::driver::applied::AppliedStatus;
 pub(crate) use quorate_placement::core::driver::applied::GROUP;
 use quorate_placement::core::driver::{
-    CallStep, ClockReading, DriverEffect, DriverEvent, MemberResponse, PlacementDriver, RaftOutcome,
+    CallStep, DriverEffect, DriverEvent, MemberResponse, PlacementDriver, RaftOutcome,
 };
-use quorate_placement::core::settings::{CLUSTER_VERSION_NAME, RETENTION};
-use quorate_placement::core::state::ClusterState;
+use quorate_placement::core::leader::oracle::ClockReading;
+use quorate_placement::core::replicated::command::{
+    self, CLUSTER_VERSION, Command, CommandOutcome,
+};
+use quorate_placement::core::replicated::settings::{CLUSTER_VERSION_NAME, RETENTION};
+use quorate_placement::core::replicated::state::ClusterState;
 use quorate_proto::wire::placement as wire;
 use quorate_proto::{LogIndex, NodeId, Role, StoreId};
 

@@ -1,10 +1,10 @@
 //! Placement mutants, mostly of store removal: altered or premature proposals and reports.
 
 use bytes::Bytes;
-use quorate_placement::core::command::Command;
+use quorate_placement::core::changes::lifecycle::{MemberIntent, MemberState};
+use quorate_placement::core::cluster::stores::{PersistedStoreState, StoreInfo};
 use quorate_placement::core::driver::PlacementRefusal;
-use quorate_placement::core::lifecycle::{MemberIntent, MemberState};
-use quorate_placement::core::state::{PersistedStoreState, StoreInfo};
+use quorate_placement::core::replicated::command::Command;
 use quorate_proto::StoreId;
 
 use super::{MemberRole, PlacementWaiter};

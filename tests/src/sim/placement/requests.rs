@@ -1,16 +1,17 @@
 //! Converts simulated placement requests into the production driver's requests.
 
 use quorate_consensus::time::Instant;
-use quorate_placement::core::command::MemberJoinRequest;
 use quorate_placement::core::driver::requests::key_lookup::{KeyForm, Lookup};
 use quorate_placement::core::driver::requests::regions::{SplitRegions, TransferRegionLeader};
 use quorate_placement::core::driver::requests::stores::{Heartbeat, ReportOutcome};
 use quorate_placement::core::driver::requests::tso::Timestamps;
 use quorate_placement::core::driver::{
-    CallStep, ClockReading, LeaderCall, LeaderRequest, PlacementDriver, PlacementRefusal,
-    RaftOutcome, RefusalKind,
+    CallStep, LeaderCall, LeaderRequest, PlacementDriver, PlacementRefusal, RaftOutcome,
+    RefusalKind,
 };
-use quorate_placement::core::state::ClusterState;
+use quorate_placement::core::leader::oracle::ClockReading;
+use quorate_placement::core::replicated::command::MemberJoinRequest;
+use quorate_placement::core::replicated::state::ClusterState;
 use quorate_proto::wire::{placement as wire, recovery};
 use quorate_proto::{NodeId, Peer, Region};
 use quorate_wire::pdpb;

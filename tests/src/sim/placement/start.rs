@@ -7,13 +7,13 @@ use std::time::Duration;
 use quorate_consensus::engine::{EngineError, MemoryEngine};
 use quorate_consensus::multi_raft::NewGroup;
 use quorate_consensus::view::GroupView;
-use quorate_placement::core::command::{self, CLUSTER_VERSION, PLANS_SINCE};
 use quorate_placement::core::driver::applied::{AppliedStatus, GROUP};
 use quorate_placement::core::driver::startup::MemberOrigin;
 use quorate_placement::core::driver::{
     DriverOptions, LocalMember, MembershipStatus, PlacementDriver,
 };
-use quorate_placement::core::state::ClusterState;
+use quorate_placement::core::replicated::command::{self, CLUSTER_VERSION, PLANS_SINCE};
+use quorate_placement::core::replicated::state::ClusterState;
 use quorate_proto::{NodeId, PeerId, Role};
 
 use super::{MemberRole, address, data_id, initial_members};

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use quorate_consensus::multi_raft::{self, OutgoingMessage, Reply, UnknownPeer};
 use quorate_consensus::time::Instant;
-use quorate_placement::core::command::StoreJoinRequest;
 use quorate_placement::core::driver::RefusalKind;
+use quorate_placement::core::replicated::command::StoreJoinRequest;
 use quorate_proto::limits::KNOWN_VERSION;
 use quorate_proto::wire::placement::{JoinRequest, JoinResponse, StoreOrders, StoreReport};
 use quorate_proto::{NodeId, RegionId, StoreId};

@@ -8,8 +8,8 @@
 use std::sync::{Arc, OnceLock};
 
 use quorate_consensus::multi_raft::RaftEvent;
-use quorate_placement::core::recovery;
-use quorate_placement::core::state::PersistedStoreState;
+use quorate_placement::core::cluster::stores::PersistedStoreState;
+use quorate_placement::core::driver::recovery;
 use quorate_proto::wire::recovery::{PrepareResponse, RecoveryOrder, RecoveryPlan, StoreSurvey};
 use quorate_proto::{NodeId, Region, StoreId};
 use quorate_store::core::unsafe_recovery::{RecoveryOrderError, survey};

@@ -5,8 +5,9 @@
 //!
 //! [`SimSettings::of_cluster`]: crate::sim::settings::SimSettings::of_cluster
 
+use quorate_placement::core::cluster::stores::PersistedStoreState;
 use quorate_placement::core::leader::Leader;
-use quorate_placement::core::state::{ClusterState, PersistedStoreState};
+use quorate_placement::core::replicated::state::ClusterState;
 use quorate_proto::wire::placement::RemoveStoreRequest;
 use quorate_proto::{NodeId, Region, RegionId, Role, StoreId};
 

@@ -7,13 +7,13 @@ use quorate_proto::wire::placement as wire;
 
 use super::RequestResult;
 use super::{convert, explain};
-use crate::core::command::{Command, CommandOutcome, PlacementMember};
+use crate::core::cluster::stores::StoreContact;
 use crate::core::driver::{
     LeaderContext, LeaderRequest, PlacementRefusal, RefusalKind, RequestStep,
 };
 use crate::core::leader::{Replacement, StatusCounts};
-use crate::core::settings::{self, BadSetting, PAUSED};
-use crate::core::stores::StoreContact;
+use crate::core::replicated::command::{Command, CommandOutcome, PlacementMember};
+use crate::core::replicated::settings::{self, BadSetting, PAUSED};
 use quorate_proto::RegionId;
 
 /// Maximum number of regions for which a response gives a reason.
@@ -220,7 +220,7 @@ impl LeaderRequest for wire::ChangeSettingsRequest {
 
 /// Lists the retained events. New ones are read from the state as they are applied.
 impl LeaderRequest for wire::EventsRequest {
-    type Response = Vec<crate::core::events::ClusterEvent>;
+    type Response = Vec<crate::core::cluster::events::ClusterEvent>;
 
     fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         let limit = usize::try_from(self.limit).unwrap_or(usize::MAX);

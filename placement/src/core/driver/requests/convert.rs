@@ -3,9 +3,9 @@
 use quorate_proto::wire::metapb;
 use quorate_wire::pdpb;
 
-use crate::core::command::{PlacementMember, labels_to_wire};
-use crate::core::state::{PersistedStoreState, StoreInfo};
-use crate::core::tree::RegionStatus;
+use crate::core::cluster::stores::{PersistedStoreState, StoreInfo};
+use crate::core::cluster::tree::RegionStatus;
+use crate::core::replicated::command::{PlacementMember, labels_to_wire};
 
 /// Converts a store's record to the form that clients and stores see.
 pub(super) fn store(store: &StoreInfo) -> metapb::Store {

@@ -4,14 +4,14 @@ use quorate_consensus::time::Instant;
 use quorate_proto::wire::placement as wire;
 use quorate_proto::{Peer, RegionId, StoreId};
 
-use crate::core::events::ClusterEvent;
+use crate::core::changes::lifecycle::{Group, MAX_LAG, MemberRecord, MemberStatus, ReplicaRole};
+use crate::core::changes::operators::{Operator, OperatorError, OperatorOutcome, progress};
+use crate::core::cluster::events::ClusterEvent;
+use crate::core::cluster::tree::RegionStatus;
 use crate::core::leader::{Leader, RaftProgress};
-use crate::core::lifecycle::{Group, MAX_LAG, MemberRecord, MemberStatus, ReplicaRole};
-use crate::core::merge;
-use crate::core::operators::{Operator, OperatorError, OperatorOutcome, progress};
-use crate::core::schedule::SchedulerStatus;
-use crate::core::state::ClusterState;
-use crate::core::tree::RegionStatus;
+use crate::core::replicated::state::ClusterState;
+use crate::core::scheduling::merge;
+use crate::core::scheduling::schedulers::SchedulerStatus;
 
 /// Explains a region's state: its replicas, operator, lifecycles and recent decisions.
 pub(super) fn region(
@@ -249,11 +249,13 @@ pub(super) fn schedulers(leader: &Leader, state: &ClusterState) -> Vec<wire::Sch
 /// Lists all settings with their values, defaults and descriptions.
 pub(super) fn settings(state: &ClusterState) -> Vec<wire::Setting> {
     let setting =
-        |(known, value): (&crate::core::settings::SettingDefinition, String)| wire::Setting {
-            name: known.name.to_owned(),
-            value,
-            default_value: known.default.to_owned(),
-            help: known.help.to_owned(),
+        |(known, value): (&crate::core::replicated::settings::SettingDefinition, String)| {
+            wire::Setting {
+                name: known.name.to_owned(),
+                value,
+                default_value: known.default.to_owned(),
+                help: known.help.to_owned(),
+            }
         };
     state.all_settings().into_iter().map(setting).collect()
 }

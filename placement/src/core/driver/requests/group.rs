@@ -6,13 +6,15 @@ use quorate_proto::NodeId;
 use quorate_proto::wire::placement as wire;
 
 use super::{REPLICATION_TIMEOUT, RequestResult};
-use crate::core::command::{Command, CommandOutcome, MemberJoinRequest, PlacementMember};
+use crate::core::changes::lifecycle::MemberChange;
 use crate::core::driver::call::NotLeaderContext;
 use crate::core::driver::{
     DriverEffect, LeaderContext, LeaderRequest, PlacementRefusal, RefusalKind, RequestStep,
 };
 use crate::core::leader::{MemberAction, PLACEMENT_GROUP};
-use crate::core::lifecycle::MemberChange;
+use crate::core::replicated::command::{
+    Command, CommandOutcome, MemberJoinRequest, PlacementMember,
+};
 
 /// Time allowed for a transfer target to take over.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);

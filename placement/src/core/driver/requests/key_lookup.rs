@@ -14,7 +14,7 @@ use quorate_proto::{KeyRange, memcomparable};
 use quorate_wire::pdpb;
 use quorate_wire::route::RouteTag;
 
-use crate::core::tree::{RegionStatus, RegionTree};
+use crate::core::cluster::tree::{RegionStatus, RegionTree};
 
 /// The key encoding of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

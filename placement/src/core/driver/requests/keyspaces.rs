@@ -13,10 +13,10 @@ use quorate_wire::pdpb;
 use super::RequestResult;
 use super::audit::AdminAction;
 use super::routes::error;
-use crate::core::command::{Command, CommandOutcome};
 use crate::core::driver::{
     LeaderContext, LeaderRequest, PlacementRefusal, RefusalKind, RequestStep,
 };
+use crate::core::replicated::command::{Command, CommandOutcome};
 
 impl LeaderRequest for keyspacepb::LoadKeyspaceRequest {
     type Response = keyspacepb::LoadKeyspaceResponse;

@@ -33,9 +33,9 @@ use quorate_consensus::time::Instant;
 pub use self::explain::event;
 use super::refusal::PlacementRefusal;
 use super::{LeaderContext, RequestStep};
+use crate::core::changes::operators::OperatorError;
 use crate::core::leader::Leader;
-use crate::core::operators::OperatorError;
-use crate::core::state::ClusterState;
+use crate::core::replicated::state::ClusterState;
 
 /// The result of evaluating a request.
 type RequestResult<R> =

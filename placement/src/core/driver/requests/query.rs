@@ -14,10 +14,10 @@ use quorate_wire::pdpb;
 use super::key_lookup::Lookup;
 use super::routes::Previous;
 use super::{RequestResult, convert};
+use crate::core::cluster::tree::RegionStatus;
 use crate::core::driver::{
     LeaderContext, LeaderRequest, PlacementRefusal, RefusalKind, RequestStep,
 };
-use crate::core::tree::RegionStatus;
 
 /// Maximum number of keys and ids in one request. The Go client sends at most 10,000.
 const MAX_LOOKUPS: usize = 16_384;

@@ -4,13 +4,13 @@ use quorate_proto::StoreId;
 use quorate_proto::wire::recovery as wire;
 
 use super::{RequestResult, convert};
-use crate::core::command::{Command, MAX_IDS, PLANS_SINCE};
+use crate::core::cluster::events::Severity;
+use crate::core::cluster::stores::PersistedStoreState;
 use crate::core::driver::{
     LeaderContext, LeaderRequest, PlacementRefusal, RefusalKind, RequestStep,
 };
-use crate::core::events::Severity;
-use crate::core::ids::IDS_PER_ALLOCATION;
-use crate::core::state::PersistedStoreState;
+use crate::core::leader::ids::IDS_PER_ALLOCATION;
+use crate::core::replicated::command::{Command, MAX_IDS, PLANS_SINCE};
 
 /// Maximum number of ranges with their own event. More would evict the warnings about the failure.
 const MAX_RANGE_EVENTS: usize = 100;

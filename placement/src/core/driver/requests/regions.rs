@@ -6,13 +6,13 @@ use quorate_proto::{NodeId, Region, RegionId, StoreId};
 use super::RequestResult;
 use super::group::action;
 use super::{POLL_INTERVAL, explain};
+use crate::core::changes::lifecycle::{MemberChange, ReplicaRole};
+use crate::core::changes::operators::{SPLIT_TIMEOUT, TRANSFER_TIMEOUT};
 use crate::core::driver::{
     LeaderContext, LeaderRequest, PlacementRefusal, RefusalKind, RequestStep,
 };
 use crate::core::leader::{MemberAction, PLACEMENT_GROUP};
-use crate::core::lifecycle::{MemberChange, ReplicaRole};
-use crate::core::operators::{SPLIT_TIMEOUT, TRANSFER_TIMEOUT};
-use crate::core::split::{self, SplitRefusal};
+use crate::core::scheduling::split::{self, SplitRefusal};
 
 pub(super) fn region_of(id: u64) -> Result<RegionId, PlacementRefusal> {
     match id {

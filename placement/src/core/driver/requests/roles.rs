@@ -4,10 +4,10 @@ use quorate_proto::limits::OPERATIONS_SINCE;
 use quorate_proto::wire::access::{RoleBindings, RoleChange, RolesRequest};
 
 use super::RequestResult;
-use crate::core::command::{Command, CommandOutcome};
 use crate::core::driver::{
     LeaderContext, LeaderRequest, PlacementRefusal, RefusalKind, RequestStep,
 };
+use crate::core::replicated::command::{Command, CommandOutcome};
 
 impl LeaderRequest for RolesRequest {
     type Response = RoleBindings;

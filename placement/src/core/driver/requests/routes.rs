@@ -11,12 +11,13 @@ use quorate_wire::pdpb;
 use super::RequestResult;
 use super::convert;
 use super::key_lookup::{ByKey, Lookup};
+use crate::core::cluster::stores::{PersistedStoreState, StoreInfo};
+use crate::core::cluster::tree::{RegionStatus, RegionTree, first_hole};
 use crate::core::driver::refusal::wrong_cluster;
 use crate::core::driver::{
     LeaderContext, LeaderRequest, PlacementDriver, PlacementRefusal, RefusalKind, RequestStep,
 };
-use crate::core::state::{ClusterState, PersistedStoreState, StoreInfo};
-use crate::core::tree::{RegionStatus, RegionTree, first_hole};
+use crate::core::replicated::state::ClusterState;
 
 /// Maximum number of regions that one scan returns.
 const MAX_SCANNED: usize = 16_384;

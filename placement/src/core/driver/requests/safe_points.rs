@@ -10,11 +10,13 @@ use quorate_wire::pdpb;
 
 use super::RequestResult;
 use super::routes::error;
-use crate::core::command::{Command, CommandOutcome, SAFE_POINTS_SINCE};
+use crate::core::cluster::safe_points::{
+    MAX_SERVICE_NAME, SafePointChange, SafePoints, ServiceSafePoint,
+};
 use crate::core::driver::{
     LeaderContext, LeaderRequest, PlacementRefusal, RefusalKind, RequestStep,
 };
-use crate::core::safe_points::{MAX_SERVICE_NAME, SafePointChange, SafePoints, ServiceSafePoint};
+use crate::core::replicated::command::{Command, CommandOutcome, SAFE_POINTS_SINCE};
 
 /// The service name under which TiDB's GC worker reports its progress.
 const GC_WORKER: &str = "gc_worker";

@@ -8,11 +8,11 @@ use quorate_wire::route::RouteTag;
 
 use super::routes::error;
 use super::{POLL_INTERVAL, RequestResult};
+use crate::core::changes::operators::{Operator, OperatorOutcome};
 use crate::core::driver::{
     LeaderContext, LeaderRequest, PlacementRefusal, RefusalKind, RequestStep,
 };
-use crate::core::operators::{Operator, OperatorOutcome};
-use crate::core::schedule::scatter::{self, MAX_REGIONS, ScatterStatus};
+use crate::core::scheduling::schedulers::scatter::{self, MAX_REGIONS, ScatterStatus};
 
 /// Maximum length of a group name, in bytes.
 const MAX_GROUP_BYTES: usize = 256;

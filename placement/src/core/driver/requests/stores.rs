@@ -4,13 +4,15 @@ use quorate_proto::wire::placement as wire;
 use quorate_proto::{Region, StoreId, Term};
 
 use super::{RequestResult, convert};
-use crate::core::command::{Command, CommandOutcome, StoreJoinRequest, labels_from_wire};
+use crate::core::cluster::report::ReceivedReport;
 use crate::core::driver::{
     DriverEffect, LeaderContext, LeaderRequest, PlacementRefusal, RefusalKind, RequestStep,
     SessionStream,
 };
-use crate::core::ids::IDS_PER_ALLOCATION;
-use crate::core::report::ReceivedReport;
+use crate::core::leader::ids::IDS_PER_ALLOCATION;
+use crate::core::replicated::command::{
+    Command, CommandOutcome, StoreJoinRequest, labels_from_wire,
+};
 
 /// Maximum number of new regions per split that ids are allocated for.
 const MAX_CHILDREN: u32 = 1_024;

@@ -8,7 +8,7 @@ use super::RequestResult;
 use crate::core::driver::{
     LeaderContext, LeaderRequest, PlacementRefusal, RefusalKind, RequestStep,
 };
-use crate::core::oracle::{GrantedTimestamp, TimestampError};
+use crate::core::leader::oracle::{GrantedTimestamp, TimestampError};
 
 /// How long a request for timestamps waits for the ceiling to be raised.
 const CEILING_TIMEOUT: Duration = Duration::from_secs(3);

@@ -8,10 +8,10 @@ use quorate_proto::limits::OPERATIONS_SINCE;
 use quorate_proto::wire::placement as wire;
 
 use super::{POLL_INTERVAL, REPLICATION_TIMEOUT, RequestResult};
-use crate::core::command::{CLUSTER_VERSION, CommandOutcome, StoreJoinRequest};
 use crate::core::driver::{
     LeaderContext, LeaderRequest, PlacementRefusal, RefusalKind, RequestStep,
 };
+use crate::core::replicated::command::{CLUSTER_VERSION, CommandOutcome, StoreJoinRequest};
 
 /// Maximum number of processes that one error lists.
 const MAX_LISTED: usize = 8;

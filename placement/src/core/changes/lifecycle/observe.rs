@@ -1,0 +1,228 @@
+//! Updates the lifecycle records from the group's reported configuration.
+
+use quorate_proto::{NodeId, Role};
+
+use super::group::MemberStatus;
+use super::limits::{LifecycleLimits, REMOVED_RETENTION_MS};
+use super::safety::can_commit;
+use super::step::LifecycleStep;
+use super::{MemberIntent, MemberRecord, MemberState};
+use crate::core::cluster::events::Severity;
+
+impl LifecycleStep<'_> {
+    pub(super) fn observe(&mut self) {
+        let records = std::mem::take(&mut self.records);
+        for mut record in records {
+            let member = self.group.on(record.node).cloned();
+            let keep = match member {
+                // The member was removed or its join was aborted, and a new peer is on its node.
+                Some(member)
+                    if record.peer != member.peer && record.state == MemberState::Removed =>
+                {
+                    false
+                }
+                Some(member) => {
+                    record.peer = member.peer;
+                    if record.seen == 0 {
+                        record.seen = self.group.conf_ver;
+                    }
+                    self.observe_present(&mut record, &member);
+                    true
+                }
+                None if record.seen != 0 && record.seen >= self.group.conf_ver => true,
+                None => self.observe_absent(&mut record),
+            };
+            if keep {
+                self.records.push(record);
+            }
+        }
+        self.adopt_demoted();
+        self.keep_unreplaced();
+    }
+
+    /// Keeps a voter whose replacement has gone on standby or now replaces another voter.
+    fn keep_unreplaced(&mut self) {
+        let replaced: Vec<NodeId> = self
+            .records
+            .iter()
+            .filter_map(|record| match record.intent {
+                MemberIntent::Vote { replacing } => replacing,
+                MemberIntent::Learn | MemberIntent::Leave { .. } => None,
+            })
+            .collect();
+        let group = self.group;
+        self.records.retain(|record| {
+            !matches!(record.intent, MemberIntent::Leave { replaced_by: Some(_) })
+                || replaced.contains(&record.node)
+                || group.on(record.node).is_none_or(|member| member.role != Role::Voter)
+        });
+    }
+
+    /// Creates a record for a demoting voter that has none, because its operator was aborted while
+    /// the `EnterJoint` order was in flight. It is removed, since another voter has replaced it.
+    fn adopt_demoted(&mut self) {
+        let group = self.group;
+        for member in group.members.iter().filter(|member| member.role == Role::DemotingVoter) {
+            if self.records.iter().all(|record| record.node != member.node) {
+                let leave = MemberIntent::Leave { replaced_by: None };
+                let found = MemberRecord::for_existing(
+                    group,
+                    member,
+                    leave,
+                    MemberState::Active,
+                    self.now_ms,
+                );
+                self.records.push(found);
+            }
+        }
+    }
+
+    /// Updates the record of a member that is not in the configuration. Returns whether to keep it.
+    fn observe_absent(&mut self, record: &mut MemberRecord) -> bool {
+        match record.state {
+            MemberState::Joining { deadline_ms } if self.now_ms >= deadline_ms => {
+                // An appended entry may still be applied. Keep the record, so that the learner is
+                // removed again if it appears.
+                let why = format!(
+                    "not in the applied configuration after {} ms: rolled back",
+                    self.limits.join_ms
+                );
+                record.intent = MemberIntent::Leave { replaced_by: None };
+                record.enter(MemberState::Removed, why, self.now_ms);
+                self.emit(
+                    record.node,
+                    "member-join-failed",
+                    Severity::Warning,
+                    "did not join in time, rolled back",
+                );
+                true
+            }
+            MemberState::Joining { .. } => true,
+            MemberState::Removed => {
+                if can_commit(self.group).is_err() {
+                    extend_retention(record, self.limits, self.now_ms);
+                }
+                let is_recent =
+                    self.now_ms.saturating_sub(record.since_ms) < retention_ms(self.limits);
+                // Keep a join that a user cancelled until a user releases it.
+                record.held || (record.peer.0 != 0 && is_recent)
+            }
+            MemberState::Syncing
+            | MemberState::Ready { .. }
+            | MemberState::Pairing { .. }
+            | MemberState::Promoting { .. }
+            | MemberState::StandbyLearner
+            | MemberState::KeepAsLearner
+            | MemberState::Active
+            | MemberState::Zombie => {
+                let why = match (record.state, record.intent) {
+                    (MemberState::Zombie, _) => "was a zombie",
+                    (_, MemberIntent::Leave { replaced_by: Some(_) }) => "replaced",
+                    (_, MemberIntent::Leave { replaced_by: None }) => "on request",
+                    (_, MemberIntent::Vote { .. } | MemberIntent::Learn) => "by an external change",
+                };
+                record.intent = MemberIntent::Leave { replaced_by: None };
+                record.enter(MemberState::Removed, why, self.now_ms);
+                self.emit(record.node, "member-removed", Severity::Info, "removed");
+                true
+            }
+        }
+    }
+
+    fn observe_present(&mut self, record: &mut MemberRecord, member: &MemberStatus) {
+        record.catch_up.observe(member, self.group, self.limits, self.now_ms);
+        match member.role {
+            Role::Voter | Role::DemotingVoter => {
+                if record.state != MemberState::Active {
+                    let replaced = match record.intent {
+                        MemberIntent::Vote { replacing } => replacing,
+                        MemberIntent::Learn | MemberIntent::Leave { .. } => None,
+                    };
+                    record.enter(MemberState::Active, String::new(), self.now_ms);
+                    record.operator = 0;
+                    record.former_intent = None;
+                    self.promoted.push((record.node, replaced));
+                    if let MemberIntent::Vote { replacing } = &mut record.intent {
+                        *replacing = None;
+                    }
+                }
+            }
+            Role::IncomingVoter => {
+                match record.intent {
+                    MemberIntent::Vote { .. } => {}
+                    // The operator was aborted while the `EnterJoint` order was in flight. A joint
+                    // configuration is never rolled back, so the member becomes a voter anyway.
+                    MemberIntent::Learn | MemberIntent::Leave { .. } => {
+                        record.intent = MemberIntent::Vote { replacing: None }
+                    }
+                }
+                let ready_ms = record.state.ready_since().unwrap_or(self.now_ms);
+                let state = MemberState::Promoting { ready_ms };
+                record.enter(state, "the joint configuration is in effect", self.now_ms);
+            }
+            Role::Learner => self.observe_learner(record, member),
+        }
+    }
+
+    fn observe_learner(&mut self, record: &mut MemberRecord, member: &MemberStatus) {
+        match record.state {
+            MemberState::Joining { .. } => {
+                record.enter(MemberState::Syncing, String::new(), self.now_ms);
+                self.emit(record.node, "member-joined", Severity::Info, "joined as learner");
+                let at = self.progress(record, member);
+                self.emit(record.node, "member-syncing", Severity::Info, &at);
+            }
+            // A compensating change removes it again.
+            MemberState::Removed => {}
+            MemberState::Active => {
+                let (state, reason) = match record.intent {
+                    MemberIntent::Leave { .. } => {
+                        (MemberState::StandbyLearner, "demoted, to be removed")
+                    }
+                    MemberIntent::Learn => (MemberState::KeepAsLearner, "demoted on request"),
+                    MemberIntent::Vote { .. } => (MemberState::StandbyLearner, "demoted"),
+                };
+                record.enter(state, reason, self.now_ms);
+                self.emit(record.node, "member-demoted", Severity::Info, "demoted to learner");
+            }
+            MemberState::Zombie if member.silent_ms < self.limits.zombie_ms => {
+                record.enter(MemberState::Syncing, "responding again", self.now_ms);
+                self.emit(record.node, "member-back", Severity::Info, "is back before removal");
+            }
+            MemberState::Zombie => {}
+            MemberState::Syncing
+            | MemberState::Ready { .. }
+            | MemberState::Pairing { .. }
+            | MemberState::Promoting { .. }
+            | MemberState::StandbyLearner
+            | MemberState::KeepAsLearner => {
+                let silent_ms = record.silent_ms(member, self.now_ms);
+                if silent_ms >= self.limits.zombie_ms && !record.held {
+                    let why = format!("no contact for {} s", silent_ms / 1_000);
+                    record.enter(MemberState::Zombie, why, self.now_ms);
+                    self.emit(record.node, "member-zombie", Severity::Warning, "is a zombie");
+                    return;
+                }
+                self.update_readiness(record, member);
+            }
+        }
+    }
+}
+
+/// Returns how long a removed member's record is kept.
+fn retention_ms(limits: &LifecycleLimits) -> u64 {
+    REMOVED_RETENTION_MS.max(limits.join_ms.saturating_mul(3))
+}
+
+/// Extends the retention of a removed member that was never seen in a configuration. A late order
+/// may still add it, and that entry stays in the log for as long as the group has no leader or no
+/// quorum. The timer restarts only rarely, because each restart is replicated.
+pub(super) fn extend_retention(record: &mut MemberRecord, limits: &LifecycleLimits, now_ms: u64) {
+    let age_ms = now_ms.saturating_sub(record.since_ms);
+    if record.state == MemberState::Removed
+        && record.seen == 0
+        && age_ms >= retention_ms(limits) / 2
+    {
+        record.since_ms = now_ms;
+    }
+}

@@ -1,0 +1,364 @@
+//! The operator controller: tracks each change to a region until a report shows it complete.
+//!
+//! This is the only part of the core that acts on regions. An operator belongs to one region and
+//! has a [`OperatorGoal`]. Its next [`OperatorStep`] is derived from the reported region and sent to the
+//! store that leads the region. It is resent until its effect is reported, another change
+//! supersedes it, or the deadline passes. A store refuses a step if the epoch has changed, so steps
+//! are idempotent.
+//!
+//! Transfers and splits have one step each and are driven here. The lifecycle supplies the steps of
+//! a membership change ([`OperatorController::set_step`]), and [`merge`](crate::core::scheduling::merge) those of a merge, some
+//! of which go to the leader of the target region ([`OperatorController::set_step_at`]).
+//!
+//! Limits: one operator per region (a merge also occupies its target), and [`MAX_OPERATORS`] in
+//! total. After a failure, the region backs off for [`FAILURE_BACKOFF`], and a store that failed
+//! to add the replica backs off exponentially. The last [`MAX_ENDED`] ended operators are
+//! replicated with their outcomes ([`ended`](crate::core::ended)), so the next placement leader can list
+//! them and keeps their backoffs.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use quorate_proto::{Epoch, RegionId, StoreId, Term};
+
+mod ended;
+mod error;
+mod failures;
+mod goal;
+mod merge_index;
+mod order;
+mod progress;
+mod query;
+mod running;
+mod sending;
+
+use crate::core::cluster::tree::RegionStatus;
+pub use ended::{EndedOperator, OperatorOutcome};
+pub use error::{MergeError, OperatorError};
+use failures::Failures;
+pub use goal::{OperatorCandidate, OperatorGoal};
+use merge_index::MergeIndex;
+pub use order::{OperatorStep, Order};
+pub use progress::{OperatorProgress, progress};
+pub use running::RunningOperator;
+
+/// Maximum number of running operators.
+pub const MAX_OPERATORS: usize = 256;
+/// Timeout of a leader transfer, which takes an election and a report.
+pub const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout of a split.
+pub const SPLIT_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long a membership change may run without progress.
+pub const CHANGE_TIMEOUT: Duration = Duration::from_secs(600);
+/// Timeout of a whole merge, after which a frozen source resumes. A merge normally takes well under
+/// a second; if a replica has stopped responding, clients should not wait for it.
+pub const MERGE_TIMEOUT: Duration = Duration::from_secs(4);
+/// The longest that a merge rollback takes while both regions have healthy leaders. After that it
+/// continues, but raises a critical event.
+pub const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(60);
+/// Maximum total duration of a membership change, even with progress. It allows for a large region
+/// behind a long snapshot queue, and stops a learner that is slower than the writes.
+pub const MAX_CHANGE_DURATION: Duration = Duration::from_secs(2 * 3_600);
+/// How long a region is not scheduled after one of its operators failed.
+pub const FAILURE_BACKOFF: Duration = Duration::from_secs(15);
+/// An order is resent if it has shown no effect after this long.
+pub const RESEND_AFTER: Duration = Duration::from_secs(2);
+/// Number of ended operators that are retained.
+pub const MAX_ENDED: usize = 256;
+/// An operator is aborted after this many refusals of one step at one epoch.
+pub const MAX_REFUSALS: u32 = 10;
+
+/// The replicated part of an operator.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Operator {
+    /// Its id, unique across all placement leaders.
+    pub id: u64,
+    /// The region that it changes.
+    pub region: RegionId,
+    /// The region's epoch when it started.
+    pub epoch: Epoch,
+    /// The desired end state.
+    pub goal: OperatorGoal,
+    /// The checker, scheduler or request that proposed it.
+    pub by: String,
+    /// A readable reason.
+    pub reason: String,
+    /// When it started, in placement time.
+    pub began_ms: u64,
+    /// When it times out, unless progress extends the deadline.
+    pub deadline_ms: u64,
+}
+
+/// The operator controller: all running and recently ended operators.
+#[derive(Debug)]
+pub struct OperatorController {
+    next_id: u64,
+    running: BTreeMap<RegionId, RunningOperator>,
+    merge_index: MergeIndex,
+    backoffs: BTreeMap<RegionId, u64>,
+    failures: Failures,
+    ended: VecDeque<EndedOperator>,
+    outcome_counts: BTreeMap<&'static str, u64>,
+    destroys: Vec<(StoreId, Order)>,
+}
+
+impl OperatorController {
+    /// Creates the controller for the leader of `term`. The operators that a previous leader had
+    /// `started` each get a full new timeout. `ended` lists the last ended ones, oldest first.
+    pub fn new<'a>(
+        term: Term,
+        started: impl IntoIterator<Item = &'a Operator>,
+        ended: impl IntoIterator<Item = &'a EndedOperator>,
+        now_ms: u64,
+    ) -> Self {
+        let ended: VecDeque<EndedOperator> = ended.into_iter().cloned().collect();
+        let mut failures = Failures::default();
+        ended.iter().for_each(|over| failures.ended(over));
+        let backoff = |over: &EndedOperator| {
+            let until_ms = over.backoff_until_ms().filter(|until_ms| now_ms < *until_ms)?;
+            Some((over.operator.region, until_ms))
+        };
+        let mut merge_index = MergeIndex::default();
+        let again = |operator: &Operator| {
+            merge_index.add(operator);
+            let mut operator = operator.clone();
+            operator.deadline_ms = operator.deadline_ms.max(now_ms + operator.goal.timeout_ms());
+            (operator.region, RunningOperator { ordered: true, ..RunningOperator::new(operator) })
+        };
+        Self {
+            next_id: term.0 << 32,
+            running: started.into_iter().map(again).collect(),
+            merge_index,
+            backoffs: ended.iter().filter_map(backoff).collect(),
+            failures,
+            ended,
+            outcome_counts: BTreeMap::new(),
+            destroys: Vec::new(),
+        }
+    }
+
+    /// Checks that an operator could start on `region`.
+    ///
+    /// # Errors
+    /// If the region has an operator, or too many are running.
+    pub fn check_start(&self, region: RegionId) -> Result<(), OperatorError> {
+        if let Some(busy) = self.of(region).or_else(|| self.merge_into(region)) {
+            return Err(OperatorError::busy(region, busy));
+        }
+        if self.free_slots() == 0 {
+            return Err(OperatorError::Full);
+        }
+        Ok(())
+    }
+
+    /// Checks that a merge of two regions could start.
+    ///
+    /// # Errors
+    /// If either region has an operator or is part of another merge (even as the target of a
+    /// rollback), or too many operators are running.
+    pub fn may_merge(&self, source: RegionId, target: RegionId) -> Result<(), OperatorError> {
+        for region in [source, target] {
+            self.check_start(region)?;
+            let other = self.merge_index.sources(region).find_map(|other| self.of(other));
+            if let Some(busy) = other {
+                return Err(OperatorError::busy(region, busy));
+            }
+        }
+        Ok(())
+    }
+
+    /// Starts an operator and returns its id.
+    ///
+    /// # Errors
+    /// If the region has an operator, or too many are running.
+    pub fn start(
+        &mut self,
+        candidate: OperatorCandidate,
+        now_ms: u64,
+    ) -> Result<u64, OperatorError> {
+        let OperatorCandidate { region, epoch, goal, by, reason } = candidate;
+        match &goal {
+            OperatorGoal::MergeInto { target, .. } => self.may_merge(region, *target)?,
+            // A frozen region must resume, so neither other merges nor the limit block a rollback.
+            OperatorGoal::RollBackMerge { .. } => {
+                if let Some(busy) = self.of(region) {
+                    return Err(OperatorError::busy(region, busy));
+                }
+            }
+            OperatorGoal::TransferLeader { .. }
+            | OperatorGoal::Split { .. }
+            | OperatorGoal::Members(_)
+            | OperatorGoal::LeaveJoint => self.check_start(region)?,
+        }
+        let id = self.fresh_id();
+        let deadline_ms = now_ms + goal.timeout_ms();
+        let by = by.to_owned();
+        let operator =
+            Operator { id, region, epoch, goal, by, reason, began_ms: now_ms, deadline_ms };
+        self.merge_index.add(&operator);
+        // Two operators on one region would invalidate each other's safety checks.
+        let other = self.running.insert(region, RunningOperator::new(operator));
+        assert!(other.is_none(), "{region} has two operators: {id} beside {other:?}");
+        Ok(id)
+    }
+
+    /// Returns an id that is unique across all leaders. Also used for changes without an operator.
+    pub fn fresh_id(&mut self) -> u64 {
+        self.next_id += 1;
+        self.next_id
+    }
+
+    /// Returns how many more operators may start.
+    pub fn free_slots(&self) -> usize {
+        MAX_OPERATORS.saturating_sub(self.running.len())
+    }
+
+    /// Processes a region's report. Ends its transfer or split if the report shows it done or
+    /// superseded, and stops resending a membership step that has taken effect.
+    pub fn observe(&mut self, info: &RegionStatus, now_ms: u64) {
+        if let Some(running) = self.running.get_mut(&info.region.id) {
+            running.drop_done(info);
+        }
+        let Some(operator) = self.of(info.region.id) else { return };
+        let same_version = info.region.epoch.version == operator.epoch.version;
+        let leader = info.leader.map(|leader| leader.store);
+        let end = match &operator.goal {
+            OperatorGoal::TransferLeader { to, .. } if leader == Some(*to) => OperatorOutcome::Done,
+            OperatorGoal::TransferLeader { from, .. } if leader != Some(*from) => {
+                OperatorOutcome::Superseded
+            }
+            OperatorGoal::TransferLeader { .. } if info.region.epoch != operator.epoch => {
+                OperatorOutcome::Superseded
+            }
+            OperatorGoal::TransferLeader { .. } => return,
+            OperatorGoal::Split { .. } if same_version => return,
+            OperatorGoal::Split { keys } if keys.is_empty() => OperatorOutcome::Done,
+            // Either half may keep the region's id.
+            OperatorGoal::Split { keys }
+                if keys.contains(&info.region.range.end)
+                    || keys.contains(&info.region.range.start) =>
+            {
+                OperatorOutcome::Done
+            }
+            OperatorGoal::Split { .. } => OperatorOutcome::Superseded,
+            OperatorGoal::Members(_)
+            | OperatorGoal::LeaveJoint
+            | OperatorGoal::MergeInto { .. }
+            | OperatorGoal::RollBackMerge { .. } => return,
+        };
+        self.end(info.region.id, end, now_ms);
+    }
+
+    /// Ends transfers and splits that are past their deadline, and operators whose region is gone.
+    /// Merges are exempt, because removing the region is their purpose.
+    pub fn expire(&mut self, gone: impl Fn(RegionId) -> bool, now_ms: u64) {
+        let over = |operator: &Operator| {
+            if gone(operator.region) && operator.goal.merge_target().is_none() {
+                return Some(OperatorOutcome::Superseded);
+            }
+            let late = now_ms >= operator.deadline_ms && operator.goal.is_one_step();
+            late.then_some(OperatorOutcome::TimedOut)
+        };
+        let outcome_counts: Vec<(RegionId, OperatorOutcome)> = self
+            .iter()
+            .filter_map(|operator| over(operator).map(|end| (operator.region, end)))
+            .collect();
+        for (region, end) in outcome_counts {
+            self.end(region, end, now_ms);
+        }
+        self.backoffs.retain(|_, until_ms| now_ms < *until_ms);
+    }
+
+    /// Ends the region's operator.
+    pub fn end(&mut self, region: RegionId, end: OperatorOutcome, now_ms: u64) {
+        let Some(RunningOperator { operator, .. }) = self.running.remove(&region) else { return };
+        self.merge_index.remove(&operator);
+        *self.outcome_counts.entry(end.name()).or_default() += 1;
+        let over = EndedOperator { operator, end, at_ms: now_ms }.truncated();
+        if let Some(until_ms) = over.backoff_until_ms() {
+            self.backoffs.insert(region, until_ms);
+        }
+        self.failures.ended(&over);
+        if self.ended.len() >= MAX_ENDED {
+            self.ended.pop_front();
+        }
+        self.ended.push_back(over);
+    }
+
+    /// Sets the operator's current step and its epoch, or the reason why it waits.
+    pub fn set_step(
+        &mut self,
+        region: RegionId,
+        step: Option<(OperatorStep, Epoch)>,
+        waits_for: String,
+    ) {
+        self.set_step_at(region, region, step, waits_for);
+    }
+
+    /// Like [`Self::set_step`], but sends the step to the leader of region `at`.
+    pub fn set_step_at(
+        &mut self,
+        region: RegionId,
+        at: RegionId,
+        step: Option<(OperatorStep, Epoch)>,
+        waits_for: String,
+    ) {
+        let Some(running) = self.running.get_mut(&region) else { return };
+        if running.step != step || running.at != at {
+            running.step = step;
+            running.at = at;
+            running.sent = None;
+            running.refusals = 0;
+        } else if running.refusals > 0 && running.operator.goal.merge_target().is_some() {
+            // Keep the store's refusal as the reason: it is more informative.
+            return;
+        }
+        running.waits_for = waits_for;
+    }
+
+    /// Turns a merge operator into its rollback, against `frozen_for` if the region is frozen for
+    /// that target. Returns false and changes nothing if no order was sent and it is not frozen.
+    pub fn convert_to_rollback(
+        &mut self,
+        region: RegionId,
+        why: &OperatorOutcome,
+        frozen_for: Option<RegionId>,
+        now_ms: u64,
+    ) -> bool {
+        let Some(running) = self.running.get_mut(&region) else { return false };
+        let OperatorGoal::MergeInto { target, start } = running.operator.goal.clone() else {
+            return false;
+        };
+        if !running.ordered && frozen_for.is_none() {
+            return false;
+        }
+        self.merge_index.remove(&running.operator);
+        let target = frozen_for.unwrap_or(target);
+        let mut operator = running.operator.clone();
+        operator.goal = OperatorGoal::RollBackMerge { target, start };
+        operator.reason = format!("{}; {why}", operator.reason);
+        operator.deadline_ms = now_ms + operator.goal.timeout_ms();
+        self.merge_index.add(&operator);
+        *running = RunningOperator { ordered: true, ..RunningOperator::new(operator) };
+        true
+    }
+
+    /// Restarts the timeout of an operator that made progress, up to [`MAX_CHANGE_DURATION`] after its
+    /// start; a merge rollback has no such cap. Returns whether the deadline moved.
+    pub fn extend(&mut self, region: RegionId, now_ms: u64) -> bool {
+        let Some(running) = self.running.get_mut(&region) else { return false };
+        let operator = &mut running.operator;
+        let latest_ms = match matches!(operator.goal, OperatorGoal::RollBackMerge { .. }) {
+            true => u64::MAX,
+            false => operator.began_ms + millis(MAX_CHANGE_DURATION),
+        };
+        let deadline_ms = (now_ms + operator.goal.timeout_ms()).min(latest_ms);
+        let is_later = deadline_ms > operator.deadline_ms;
+        operator.deadline_ms = operator.deadline_ms.max(deadline_ms);
+        is_later
+    }
+}
+
+fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}

@@ -1,0 +1,104 @@
+//! Orders: the individual operator steps that are sent to stores.
+
+use bytes::Bytes;
+use quorate_proto::wire::placement as wire;
+use quorate_proto::wire::placement::change_peers_step::Change;
+use quorate_proto::wire::placement::order::Step;
+use quorate_proto::{Epoch, LogIndex, PeerId, Region, RegionId, StoreId};
+
+use crate::core::changes::lifecycle::ConfChange;
+
+/// One step that a store executes. Each applies at exactly one epoch, so it is idempotent.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[allow(missing_docs, reason = "each variant documents its fields")]
+pub enum OperatorStep {
+    /// Transfers leadership to the voter on this store.
+    TransferLeader { to: StoreId },
+    /// Splits the region at these keys, which ascend and lie strictly inside it. Without keys,
+    /// splits it in half by size.
+    Split { keys: Vec<Bytes> },
+    /// Changes the Raft configuration.
+    Change(ConfChange),
+    /// Destroys the data of a removed replica. Sent to the store that hosted it.
+    Destroy { peer: PeerId },
+    /// Sent to a merge's source: freezes it for a merge into `target` at exactly `target_epoch`.
+    PrepareMerge { target: RegionId, target_epoch: Epoch },
+    /// Sent to a merge's target: absorbs the source as of the log entry that froze it.
+    CommitMerge { source: Region, frozen: LogIndex },
+    /// Sent to a merge's source: undoes the log entry that froze it. `target` is as reported: its
+    /// epoch is newer than the merge expected, and its version is below the source's.
+    RollbackMerge { frozen: LogIndex, target: Region },
+    /// Sent to a merge's target: bumps its version, so that the source can resume.
+    RefuseMerge,
+}
+
+/// An operator step addressed to a store.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Order {
+    /// The id of the operator.
+    pub operator: u64,
+    /// The region that executes the step.
+    pub region: RegionId,
+    /// The epoch at which the step applies; for `Destroy`, an epoch without the replica.
+    pub epoch: Epoch,
+    /// A readable reason.
+    pub reason: String,
+    /// The step.
+    pub step: OperatorStep,
+}
+
+impl From<Order> for wire::Order {
+    fn from(order: Order) -> Self {
+        let (region_id, epoch) = (order.region.0, Some(order.epoch.into()));
+        let step = match order.step {
+            OperatorStep::TransferLeader { to } => {
+                let to_store = to.0;
+                Step::TransferLeader(wire::TransferLeaderStep { region_id, epoch, to_store })
+            }
+            OperatorStep::Split { keys } => Step::Split(wire::SplitStep { region_id, epoch, keys }),
+            OperatorStep::Change(change) => {
+                let change = Some(change_to_wire(change));
+                Step::ChangePeers(wire::ChangePeersStep { region_id, epoch, change })
+            }
+            OperatorStep::PrepareMerge { target, target_epoch } => {
+                let (target_id, target_epoch) = (target.0, Some(target_epoch.into()));
+                let step = wire::PrepareMergeStep { region_id, epoch, target_id, target_epoch };
+                Step::PrepareMerge(step)
+            }
+            OperatorStep::CommitMerge { source, frozen } => {
+                let (source, frozen_index) = (Some((&source).into()), frozen.0);
+                let step = wire::CommitMergeStep { region_id, epoch, source, frozen_index };
+                Step::CommitMerge(step)
+            }
+            OperatorStep::RollbackMerge { frozen, target } => {
+                let (target, frozen_index) = (Some((&target).into()), frozen.0);
+                let step = wire::RollbackMergeStep { region_id, epoch, frozen_index, target };
+                Step::RollbackMerge(step)
+            }
+            OperatorStep::RefuseMerge => {
+                Step::RefuseMerge(wire::RefuseMergeStep { region_id, epoch })
+            }
+            OperatorStep::Destroy { peer } => {
+                Step::DestroyPeer(wire::DestroyPeerStep { region_id, epoch, peer_id: peer.0 })
+            }
+        };
+        wire::Order { operator_id: order.operator, reason: order.reason, step: Some(step) }
+    }
+}
+
+fn change_to_wire(change: ConfChange) -> Change {
+    let numbers = |peers: Vec<PeerId>| peers.into_iter().map(PeerId::get).collect();
+    match change {
+        ConfChange::AddLearner { node, peer } => {
+            Change::AddLearner(wire::AddLearner { store_id: node.0, peer_id: peer.0 })
+        }
+        ConfChange::EnterJoint { promote, demote } => {
+            let (promote, demote) = (numbers(promote), numbers(demote));
+            Change::EnterJoint(wire::EnterJoint { promote, demote })
+        }
+        ConfChange::LeaveJoint => Change::LeaveJoint(wire::LeaveJoint {}),
+        ConfChange::RemoveLearner { peer } => {
+            Change::RemoveLearner(wire::RemoveLearner { peer_id: peer.0 })
+        }
+    }
+}

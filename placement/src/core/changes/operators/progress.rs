@@ -1,0 +1,120 @@
+//! Describes an operator's progress as a list of steps.
+
+use quorate_proto::{NodeId, Region, Role, StoreId};
+
+use super::OperatorGoal;
+use crate::core::changes::lifecycle::{MemberChange, MemberRecord, MemberState, ReplicaRole};
+
+/// An operator's steps in readable form. The first `done` of them are complete.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct OperatorProgress {
+    /// The descriptions of all steps.
+    pub steps: Vec<String>,
+    /// The number of completed steps.
+    pub done: usize,
+}
+
+impl OperatorProgress {
+    fn push(&mut self, step: String, done: bool) {
+        // A step counts as done only if all earlier steps are.
+        if done && self.done == self.steps.len() {
+            self.done += 1;
+        }
+        self.steps.push(step);
+    }
+}
+
+/// Lists a goal's steps and checks them against the reported region and its lifecycle records.
+pub fn progress(
+    goal: &OperatorGoal,
+    region: &Region,
+    records: &[MemberRecord],
+) -> OperatorProgress {
+    let role = |node: NodeId| region.peer_on(node.into()).map(|peer| peer.role);
+    let is_there = |node| role(node).is_some();
+    let votes = |node| role(node) == Some(Role::Voter);
+    let enters = |node| matches!(role(node), Some(Role::IncomingVoter | Role::DemotingVoter));
+    let is_joint = region.peers.iter().any(|peer| enters(peer.store.into()));
+    let record = |node| records.iter().find(|record| record.node == node);
+    let synced = |node| {
+        let by_record = record(node).map(|record| match record.state {
+            MemberState::Joining { .. }
+            | MemberState::Syncing
+            | MemberState::Zombie
+            | MemberState::Removed => false,
+            MemberState::Ready { .. }
+            | MemberState::Pairing { .. }
+            | MemberState::Promoting { .. }
+            | MemberState::StandbyLearner
+            | MemberState::KeepAsLearner
+            | MemberState::Active => true,
+        });
+        is_there(node) && by_record.unwrap_or(true)
+    };
+    let mut story = OperatorProgress::default();
+    let change = match goal {
+        OperatorGoal::TransferLeader { from, to } => {
+            story.push(format!("transfer leadership from {from} to {to}"), false);
+            return story;
+        }
+        OperatorGoal::LeaveJoint => {
+            story.push(goal.to_string(), !is_joint);
+            return story;
+        }
+        // A merge's progress depends on both regions; `core::merge` computes it.
+        OperatorGoal::Split { .. }
+        | OperatorGoal::MergeInto { .. }
+        | OperatorGoal::RollBackMerge { .. } => {
+            story.push(goal.to_string(), false);
+            return story;
+        }
+        OperatorGoal::Members(change) => change,
+    };
+    let name = |node: NodeId| StoreId::from(node);
+    match change.clone() {
+        MemberChange::Add { to: node, role } => {
+            let to = name(node);
+            story.push(format!("add a learner on {to}"), is_there(node));
+            story.push(format!("sync {to}"), synced(node));
+            match role {
+                ReplicaRole::Standard => story.push(
+                    format!("promote {to} with a partner, or keep it on standby"),
+                    votes(node),
+                ),
+                ReplicaRole::Analytics => story.push(format!("{to} stays a learner"), synced(node)),
+            }
+        }
+        MemberChange::Move { from: old, to: new } => {
+            let (from, to) = (name(old), name(new));
+            let was_learner = role(old) == Some(Role::Learner) && !votes(new);
+            story.push(format!("add a learner on {to}"), is_there(new));
+            story.push(format!("sync {to}"), synced(new));
+            if record(new).is_none_or(|record| record.role() != ReplicaRole::Analytics) {
+                let entered = enters(new) || votes(new);
+                story.push(format!("enter a joint configuration: {to} in, {from} out"), entered);
+                story.push("leave the joint configuration".to_owned(), votes(new) && !is_joint);
+            }
+            let removed = !is_there(old) && !was_learner;
+            story.push(format!("remove the learner on {from}"), removed);
+            story.push(format!("destroy the data on {from}"), removed);
+        }
+        MemberChange::Remove { from: node } => {
+            let from = name(node);
+            story.push(format!("demote {from}"), !votes(node));
+            story.push(format!("remove the learner on {from}"), !is_there(node));
+            story.push(format!("destroy the data on {from}"), !is_there(node));
+        }
+        MemberChange::Promote { nodes } => {
+            let entered = nodes.iter().all(|node| enters(*node) || votes(*node));
+            let done = nodes.into_iter().all(votes) && !is_joint;
+            story.push(format!("enter a joint configuration to {goal}"), entered);
+            story.push("leave the joint configuration".to_owned(), done);
+        }
+        MemberChange::Demote { nodes } => {
+            let entered = !nodes.into_iter().any(votes);
+            story.push(format!("enter a joint configuration to {goal}"), entered);
+            story.push("leave the joint configuration".to_owned(), entered && !is_joint);
+        }
+    }
+    story
+}

@@ -1,0 +1,107 @@
+//! The execution state of a running operator.
+
+use quorate_proto::{Epoch, RegionId, StoreId};
+
+use super::{Operator, OperatorGoal, OperatorStep, Order, RESEND_AFTER, millis};
+use crate::core::changes::lifecycle::ConfChange;
+use crate::core::cluster::tree::RegionStatus;
+
+/// A running operator, with its current step and delivery state.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RunningOperator {
+    /// The replicated part.
+    pub operator: Operator,
+    /// A description of what it waits for; empty if it waits for its order to take effect.
+    pub waits_for: String,
+    /// The current step and the epoch at which it applies.
+    pub(super) step: Option<(OperatorStep, Epoch)>,
+    /// The region whose leader receives the step: the operator's own, or its merge target.
+    pub(super) at: RegionId,
+    /// The store to which the step was last sent, and when.
+    pub(super) sent: Option<(StoreId, u64)>,
+    /// Whether this or a previous placement leader may have sent one of its orders.
+    pub(super) ordered: bool,
+    /// Number of times that the step was refused.
+    pub(super) refusals: u32,
+    /// An epoch, and the number of `EnterJoint` orders sent at it that were not refused.
+    pub(super) entering: Option<(Epoch, u32)>,
+}
+
+impl RunningOperator {
+    pub(super) fn new(operator: Operator) -> Self {
+        let step = match &operator.goal {
+            OperatorGoal::TransferLeader { to, .. } => {
+                Some(OperatorStep::TransferLeader { to: *to })
+            }
+            OperatorGoal::Split { keys } => Some(OperatorStep::Split { keys: keys.clone() }),
+            OperatorGoal::Members(_)
+            | OperatorGoal::LeaveJoint
+            | OperatorGoal::MergeInto { .. }
+            | OperatorGoal::RollBackMerge { .. } => None,
+        };
+        let step = step.map(|step| (step, operator.epoch));
+        let (at, waits_for) = (operator.region, String::new());
+        let (sent, ordered, refusals, entering) = (None, false, 0, None);
+        Self { operator, waits_for, step, at, sent, ordered, refusals, entering }
+    }
+
+    /// Returns the step's epoch if the step enters a joint configuration.
+    fn enters_at(&self) -> Option<Epoch> {
+        let (step, epoch) = self.step.as_ref()?;
+        let enters = matches!(step, OperatorStep::Change(ConfChange::EnterJoint { .. }));
+        enters.then_some(*epoch)
+    }
+
+    /// Records that the step was sent to `store`.
+    pub(super) fn record_sent(&mut self, store: StoreId, now_ms: u64) {
+        self.sent = Some((store, now_ms));
+        self.ordered = true;
+        if let Some(epoch) = self.enters_at() {
+            let before = self.entering.filter(|(at, _)| *at == epoch).map_or(0, |(_, sent)| sent);
+            self.entering = Some((epoch, before.saturating_add(1)));
+        }
+    }
+
+    /// Records that a store refused the step.
+    pub(super) fn record_refusal(&mut self) {
+        if let Some((_, sent)) = &mut self.entering {
+            *sent = sent.saturating_sub(1);
+        }
+    }
+
+    /// Returns whether an `EnterJoint` entry may be in a log and still be applied: it was sent at
+    /// the step's epoch and was not refused.
+    pub(super) fn may_enter_joint(&self) -> bool {
+        self.entering.is_some_and(|(at, sent)| sent > 0 && self.enters_at() == Some(at))
+    }
+
+    pub(super) fn is_due(&self, store: StoreId, now_ms: u64) -> bool {
+        self.step.is_some()
+            && match self.sent {
+                Some((to, at_ms)) => {
+                    to != store || now_ms.saturating_sub(at_ms) >= millis(RESEND_AFTER)
+                }
+                None => true,
+            }
+    }
+
+    pub(super) fn drop_done(&mut self, info: &RegionStatus) {
+        let done = match &self.step {
+            Some((OperatorStep::TransferLeader { to }, _)) => {
+                info.leader.is_some_and(|leader| leader.store == *to)
+            }
+            // Only membership steps are dropped here; other operators are driven elsewhere.
+            Some((_, epoch)) => info.region.epoch != *epoch,
+            None => false,
+        };
+        if done && self.operator.goal.changes_members() {
+            self.step = None;
+        }
+    }
+
+    pub(super) fn order(&self) -> Option<Order> {
+        let (step, epoch) = self.step.clone()?;
+        let Operator { id, reason, .. } = &self.operator;
+        Some(Order { operator: *id, region: self.at, epoch, reason: reason.clone(), step })
+    }
+}

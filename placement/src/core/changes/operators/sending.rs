@@ -1,0 +1,107 @@
+//! Sends orders to stores and handles their refusals.
+
+use std::collections::BTreeSet;
+
+use quorate_proto::{RegionId, StoreId};
+
+use super::{MAX_REFUSALS, OperatorController, OperatorOutcome, OperatorStep, Order};
+use crate::core::cluster::tree::RegionTree;
+
+impl OperatorController {
+    /// Records that a store refused a step. Returns the region if the caller must abort its
+    /// operator as a result.
+    pub fn refused(
+        &mut self,
+        id: u64,
+        reason: &str,
+        tree: &RegionTree,
+        now_ms: u64,
+    ) -> Option<RegionId> {
+        let running = self.running.values_mut().find(|running| running.operator.id == id)?;
+        let (region, goal) = (running.operator.region, running.operator.goal.clone());
+        // Ignore a refusal for an old epoch; this very operator may have changed the region.
+        let current = tree.get(running.at).map(|info| info.region.epoch);
+        if running.step.as_ref().map(|(_, epoch)| *epoch) != current && !goal.is_one_step() {
+            return None;
+        }
+        running.refusals += 1;
+        running.record_refusal();
+        running.waits_for = format!("the store refused: {reason}");
+        if goal.merge_target().is_some() {
+            // Once the source is frozen, refused steps are retried.
+            let begins = matches!(running.step, Some((OperatorStep::PrepareMerge { .. }, _)));
+            return begins.then_some(region);
+        }
+        if goal.is_one_step() {
+            self.end(region, OperatorOutcome::Refused(reason.to_owned()), now_ms);
+            return None;
+        }
+        // A joint configuration is never rolled back. If the region is in one or may be about to
+        // enter one, leave the decision to the deadline.
+        let forward = tree.get(region).is_some_and(|info| info.is_joint());
+        let stays = forward || running.may_enter_joint();
+        (running.refusals >= MAX_REFUSALS && !stays).then_some(region)
+    }
+
+    /// Queues an order to destroy a removed replica. It is sent once; a store that misses it finds
+    /// out by querying placement, or when it next lists the replica in a report.
+    pub fn destroy(&mut self, store: StoreId, order: Order) {
+        let same = |(to, waits): &(StoreId, Order)| {
+            *to == store && waits.region == order.region && waits.step == order.step
+        };
+        if !self.destroys.iter().any(same) {
+            self.destroys.push((store, order));
+        }
+    }
+
+    /// Returns the stores that have orders waiting.
+    pub fn due(&self, tree: &RegionTree, now_ms: u64) -> BTreeSet<StoreId> {
+        let led = self.running.values().filter_map(|running| {
+            let leader = tree.get(running.at)?.leader?.store;
+            running.is_due(leader, now_ms).then_some(leader)
+        });
+        led.chain(self.destroys.iter().map(|(store, _)| *store)).collect()
+    }
+
+    /// Returns at most `limit` orders that are due for `store`, and marks them as sent.
+    pub fn send(
+        &mut self,
+        store: StoreId,
+        tree: &RegionTree,
+        limit: usize,
+        now_ms: u64,
+    ) -> Vec<Order> {
+        let leads = |region| {
+            tree.get(region).and_then(|info| info.leader).is_some_and(|peer| peer.store == store)
+        };
+        let mut orders = Vec::new();
+        for running in self.running.values_mut() {
+            if orders.len() == limit {
+                break;
+            }
+            if running.is_due(store, now_ms) && leads(running.at) {
+                running.record_sent(store, now_ms);
+                orders.extend(running.order());
+            }
+        }
+        let mut kept = Vec::new();
+        for (to, order) in self.destroys.drain(..) {
+            if to == store && orders.len() < limit {
+                orders.push(order);
+            } else {
+                kept.push((to, order));
+            }
+        }
+        self.destroys = kept;
+        orders
+    }
+
+    /// Marks a reconnected store's orders for resending: those on the old stream may be lost.
+    pub fn resend(&mut self, store: StoreId) {
+        for running in self.running.values_mut() {
+            if running.sent.is_some_and(|(to, _)| to == store) {
+                running.sent = None;
+            }
+        }
+    }
+}

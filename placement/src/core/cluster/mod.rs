@@ -1,0 +1,18 @@
+//! The data model of the cluster, which all other layers use.
+//!
+//! * Regions: the region [`tree`], each region's [`load`], and the [`heat`] map of keys.
+//! * Stores: their records and liveness ([`stores`]), [`labels`] and heartbeats ([`report`]).
+//! * The scheduling [`policy`] and its placement [`rule`]s.
+//! * [`keyspaces`], GC [`safe_points`] and the log of [`events`].
+
+pub mod events;
+pub mod heat;
+pub mod keyspaces;
+pub mod labels;
+pub mod load;
+pub mod policy;
+pub mod report;
+pub mod rule;
+pub mod safe_points;
+pub mod stores;
+pub mod tree;

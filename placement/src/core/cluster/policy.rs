@@ -1,0 +1,136 @@
+//! The scheduling policy: placement rules, failure domains and thresholds.
+//!
+//! These are plain values with defaults. The leader builds a policy from the cluster settings and
+//! passes it to every [`crate::core::scheduling::view::ClusterView`].
+
+use super::labels::Levels;
+use super::rule::{BadRules, RuleSet};
+
+/// The size at which regions are split by default.
+pub const FULL_REGION_BYTES: u64 = 96 * 1024 * 1024;
+
+/// The configuration that checkers and schedulers follow.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Policy {
+    /// The placement rules for each key range.
+    pub rules: RuleSet,
+    /// Failure domains, widest first.
+    pub levels: Levels,
+    /// Thresholds for balancing leaders, replicas and bytes.
+    pub balance: Tolerances,
+    /// Thresholds for balancing hot regions.
+    pub hot: HotSettings,
+    /// Thresholds for merging regions.
+    pub merge: MergeSettings,
+    /// Fraction of a store's disk that must stay free for it to receive replicas.
+    pub min_free: f64,
+}
+
+impl Policy {
+    /// Returns the default policy with `replicas` voters for every region.
+    ///
+    /// # Errors
+    /// If `replicas` is even, 0 or too large.
+    pub fn of_replicas(replicas: u32) -> Result<Self, BadRules> {
+        Ok(Self {
+            rules: RuleSet::of_replicas(replicas)?,
+            levels: Levels::default(),
+            balance: Tolerances::default(),
+            hot: HotSettings::default(),
+            merge: MergeSettings::default(),
+            // As in CockroachDB, a store that is 95 % full receives no more replicas.
+            min_free: 0.05,
+        })
+    }
+}
+
+/// How much stores may differ before anything is moved. The ratios are fractions of the mean.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct Tolerances {
+    /// Tolerated difference in leader count.
+    pub leaders: f64,
+    /// Tolerated difference in replica count.
+    pub replicas: f64,
+    /// Tolerated difference in bytes.
+    pub bytes: f64,
+    /// Minimum tolerated difference in bytes, regardless of the mean. Less is not worth a snapshot.
+    pub bytes_floor: u64,
+}
+
+impl Default for Tolerances {
+    /// Counts get 4 %, well within the goal of 10 % between stores. Sizes are approximate and
+    /// change constantly, so they get 10 %.
+    fn default() -> Self {
+        Self { leaders: 0.04, replicas: 0.04, bytes: 0.10, bytes_floor: 4 * FULL_REGION_BYTES }
+    }
+}
+
+impl Tolerances {
+    /// Returns the tolerated difference between two stores whose average count is `mean`. It is at
+    /// least one, because no move can remove a difference of one.
+    pub fn counts(part: f64, mean: f64) -> usize {
+        ((mean * part) as usize).max(1)
+    }
+}
+
+/// The conditions for merging regions automatically.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MergeSettings {
+    /// Whether regions are merged automatically.
+    pub enabled: bool,
+    /// Maximum size of a source region, in bytes.
+    pub max_bytes: u64,
+    /// Maximum number of keys in a source region.
+    pub max_keys: u64,
+    /// Milliseconds for which both regions must have had the same range and leader.
+    pub min_age_ms: u64,
+    /// Maximum number of concurrent merges.
+    pub max_concurrent: usize,
+}
+
+impl Default for MergeSettings {
+    /// The sizes, age and limit are TiKV's (`max-merge-region-size`, `max-merge-region-keys`,
+    /// `split-merge-interval`, `merge-schedule-limit`).
+    fn default() -> Self {
+        Self {
+            enabled: true,
+            max_bytes: 20 * 1024 * 1024,
+            max_keys: 200_000,
+            min_age_ms: 3_600_000,
+            max_concurrent: 8,
+        }
+    }
+}
+
+/// The thresholds for classifying regions as hot and for moving them.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct HotSettings {
+    /// Fraction of the mean store load at which a region becomes hot. It stays hot down to half of
+    /// that.
+    pub share: f64,
+    /// Minimum writes per second for a write-hot region (see [`super::load::RegionLoad::writes`]).
+    pub min_writes: f64,
+    /// Minimum keys read per second for a read-hot region.
+    pub min_reads: f64,
+    /// Minimum CPU usage, in cores, for a CPU-hot region.
+    pub min_cores: f64,
+    /// Minimum difference between two stores, as a fraction of the mean store load.
+    pub gap: f64,
+    /// Assumed relative error of the measurements. A move must still be an improvement despite it.
+    pub margin: f64,
+}
+
+impl Default for HotSettings {
+    /// A tenth of a store's load is enough for one move to make a noticeable difference. Rates are
+    /// one-minute averages, which are repeatable to within 20 %.
+    fn default() -> Self {
+        Self {
+            share: 0.10,
+            min_writes: 256.0,
+            min_reads: 2_048.0,
+            min_cores: 0.05,
+            gap: 0.20,
+            margin: 0.20,
+        }
+    }
+}

@@ -1,0 +1,88 @@
+//! Safe points for MVCC garbage collection.
+//!
+//! There are two timestamps, and neither ever decreases. Reads below the **transaction safe point**
+//! are refused, so the locks of older transactions can be resolved. Up to the **GC safe point**,
+//! which never exceeds it, versions that no later read needs may be removed. A service such as a
+//! backup holds both back by registering its oldest read timestamp with an expiry time. Each change
+//! carries the current time, so all members agree on what has expired; expiry is permanent.
+
+use std::collections::BTreeMap;
+
+use quorate_proto::Tso;
+
+/// Maximum number of service safe points.
+pub const MAX_SERVICES: usize = 1_024;
+/// Maximum length of a service name, in bytes.
+pub const MAX_SERVICE_NAME: usize = 256;
+
+/// The transaction safe point and the GC safe point.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct SafePoints {
+    /// Reads below this timestamp are refused.
+    pub txn: Tso,
+    /// Versions that no read at or after this timestamp needs may be removed.
+    pub gc: Tso,
+}
+
+/// A service's hold on the safe points.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ServiceSafePoint {
+    /// The oldest timestamp at which the service reads.
+    pub safe_point: Tso,
+    /// The expiry time, in milliseconds since the Unix epoch; `u64::MAX` for never.
+    pub until_ms: u64,
+}
+
+/// A request to advance the safe points or to update a service safe point.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct SafePointChange {
+    /// The current time by placement's clock, in milliseconds since the Unix epoch.
+    pub now_ms: u64,
+    /// The requested safe points. They advance only as far as service safe points allow.
+    pub to: SafePoints,
+    /// A service safe point to set. One that has already expired removes the service.
+    pub service: Option<(String, ServiceSafePoint)>,
+}
+
+/// The service safe points, by service name.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ServiceSafePoints(pub BTreeMap<String, ServiceSafePoint>);
+
+impl ServiceSafePoints {
+    /// Returns the unexpired service with the oldest safe point.
+    pub fn oldest(&self, now_ms: u64) -> Option<(&str, ServiceSafePoint)> {
+        let lasting = self.0.iter().filter(|(_, service)| service.until_ms > now_ms);
+        let oldest = lasting.min_by_key(|(_, service)| service.safe_point);
+        oldest.map(|(name, service)| (name.as_str(), *service))
+    }
+
+    /// Applies a change. A service safe point below the transaction safe point is ignored.
+    ///
+    /// # Errors
+    /// If there are too many services.
+    pub(crate) fn change(
+        &mut self,
+        now: SafePoints,
+        change: SafePointChange,
+    ) -> Result<SafePoints, String> {
+        let SafePointChange { now_ms, to, service } = change;
+        self.0.retain(|_, service| service.until_ms > now_ms);
+        if let Some((name, service)) = service {
+            if service.until_ms <= now_ms {
+                self.0.remove(&name);
+            } else if service.safe_point >= now.txn {
+                if self.0.len() >= MAX_SERVICES && !self.0.contains_key(&name) {
+                    return Err(format!(
+                        "{MAX_SERVICES} services hold back the safe point already; remove one of them first"
+                    ));
+                }
+                self.0.insert(name, service);
+            }
+        }
+        let bound = self.oldest(now_ms).map_or(Tso::MAX, |(_, service)| service.safe_point);
+        let txn = now.txn.max(to.txn.min(bound));
+        let gc = now.gc.max(to.gc.min(txn));
+        assert!(gc <= txn, "the GC safe point exceeds the transaction safe point");
+        Ok(SafePoints { txn, gc })
+    }
+}

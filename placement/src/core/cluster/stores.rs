@@ -1,0 +1,286 @@
+//! Store liveness, as the placement leader observes it from heartbeats.
+//!
+//! This is soft state: a new leader starts every store's timeout afresh when it is elected. Time
+//! during which the leader itself was paused does not count against any store.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use quorate_consensus::conditions::PAUSE;
+use quorate_consensus::time::Instant;
+use quorate_proto::StoreId;
+
+use super::report::{ReceivedReport, StoreStats};
+
+/// A store is suspect after this long without a report: nothing is moved to it, and its leaders
+/// count as lost.
+pub const SUSPECT_AFTER: Duration = Duration::from_secs(20);
+/// A store is down after this long without a report, and its replicas are replaced.
+pub const DOWN_AFTER: Duration = Duration::from_secs(30 * 60);
+
+/// The replicated part of a store's state. Liveness is tracked by the leader alone.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PersistedStoreState {
+    /// It has an id but has not reported yet.
+    Joining,
+    /// It has reported at least once.
+    Active,
+    /// Its replicas are being moved away. It keeps serving in the meantime.
+    Leaving {
+        /// Whether it was declared permanently dead, so that nothing waits for it.
+        dead: bool,
+        /// The replacement store for its voters, if a user named one.
+        to: Option<StoreId>,
+    },
+    /// It has been removed: it has no replicas and cannot rejoin.
+    Left,
+}
+
+impl PersistedStoreState {
+    /// Returns whether the store is removed or declared dead: it cannot rejoin, and its replicas
+    /// are replaced.
+    pub fn is_gone(self) -> bool {
+        matches!(self, PersistedStoreState::Left | PersistedStoreState::Leaving { dead: true, .. })
+    }
+}
+
+/// The replicated record of a store.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StoreInfo {
+    /// Its id, which is never reused.
+    pub id: StoreId,
+    /// Its `HOST:PORT`; empty if another store has taken that address.
+    pub address: String,
+    /// `HOST:PORT` of its status pages; may be empty.
+    pub status_address: String,
+    /// Its location labels.
+    pub labels: BTreeMap<String, String>,
+    /// The version of its binary.
+    pub version: String,
+    /// Identifies the latest run of its process.
+    pub incarnation: u64,
+    /// Random id of its data directory.
+    pub data_id: u64,
+    /// Its replicated state.
+    pub persisted_state: PersistedStoreState,
+}
+
+/// A store's state, combining its replicated state with its liveness.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum StoreState {
+    /// It has an id but has not reported yet.
+    Joining,
+    /// It is reporting.
+    Up,
+    /// It has not reported for [`SUSPECT_AFTER`].
+    Suspect,
+    /// It has not reported for [`DOWN_AFTER`], or another store has taken its address.
+    Down,
+    /// It is being removed on request.
+    Leaving,
+    /// It has been removed permanently.
+    Left,
+}
+
+impl StoreState {
+    /// Returns the user-visible name.
+    pub const fn name(self) -> &'static str {
+        match self {
+            StoreState::Joining => "Joining",
+            StoreState::Up => "Up",
+            StoreState::Suspect => "Suspect",
+            StoreState::Down => "Down",
+            StoreState::Leaving => "Leaving",
+            StoreState::Left => "Left",
+        }
+    }
+
+    /// All state names, in lifecycle order.
+    pub const NAMES: [&'static str; 6] = ["Joining", "Up", "Suspect", "Down", "Leaving", "Left"];
+}
+
+/// The latest information from a store's report stream in this term.
+#[derive(Clone, Copy, Debug)]
+pub struct StoreContact {
+    /// Identifies the current run of its process.
+    pub incarnation: u64,
+    /// When it last reported.
+    pub at: Instant,
+    /// Its latest statistics.
+    pub stats: StoreStats,
+    /// Whether it has reported all the regions that it leads.
+    pub complete: bool,
+    /// Operations per second between its last two reports.
+    pub operations_per_second: u64,
+    /// False if its stream has ended and no new one has started.
+    pub connected: bool,
+    /// The last report's sequence number and acknowledgement; see [`ReceivedReport`].
+    sequence: u64,
+    acked: Option<u64>,
+    /// Reports up to this sequence number (or this time, for older versions) are out of date.
+    outdated: (u64, Instant),
+    /// How long the leader was paused since `at`.
+    paused: Duration,
+}
+
+impl StoreContact {
+    /// Returns whether the latest statistics are newer than the last [`StoreContacts::outdate`]. A
+    /// report can be delayed arbitrarily, so its arrival time proves nothing: it must acknowledge a
+    /// response that was sent later.
+    pub fn is_current(&self) -> bool {
+        let (sequence, at) = self.outdated;
+        match self.acked {
+            Some(acked) => acked > sequence,
+            // An older version sends no acknowledgement.
+            None => self.at > at,
+        }
+    }
+}
+
+/// The liveness of all stores.
+#[derive(Debug)]
+pub struct StoreContacts {
+    since: Instant,
+    /// When the leader was last known to be running.
+    last_running: Instant,
+    last_seen: BTreeMap<StoreId, StoreContact>,
+    suspect_after: Duration,
+    down_after: Duration,
+}
+
+impl StoreContacts {
+    /// Creates the tracker for a leader that starts at `now`.
+    pub fn new(now: Instant) -> Self {
+        Self {
+            since: now,
+            last_running: now,
+            last_seen: BTreeMap::new(),
+            suspect_after: SUSPECT_AFTER,
+            down_after: DOWN_AFTER,
+        }
+    }
+
+    /// Sets the timeouts after which a store is suspect and down.
+    pub fn set_limits(&mut self, suspect_after: Duration, down_after: Duration) {
+        self.suspect_after = suspect_after;
+        self.down_after = down_after;
+    }
+
+    /// Records that the leader is running; call it many times a second. Without it, a leader that
+    /// resumes from a pause would declare all stores down at once.
+    pub fn note_running(&mut self, now: Instant) {
+        let pause = now.since(std::mem::replace(&mut self.last_running, now));
+        if pause >= PAUSE {
+            self.since = self.since + pause;
+            for last_seen in self.last_seen.values_mut() {
+                last_seen.paused += pause.min(now.since(last_seen.at));
+            }
+        }
+    }
+
+    /// Records a store's report.
+    pub fn last_seen(&mut self, report: &ReceivedReport, now: Instant) {
+        let ReceivedReport { store, incarnation, stats, full, sequence, acked, .. } = *report;
+        let before =
+            self.last_seen.get(&store).filter(|last_seen| last_seen.incarnation == incarnation);
+        let complete = full || before.is_some_and(|last_seen| last_seen.complete);
+        let operations_per_second = before.map_or(0, |last_seen| {
+            let done = stats.operations.saturating_sub(last_seen.stats.operations);
+            match u64::try_from(now.since(last_seen.at).as_millis()).unwrap_or(u64::MAX) {
+                // Pushed reports can arrive in quick succession; a rate needs a minimum interval.
+                0..100 => last_seen.operations_per_second,
+                millis => done.saturating_mul(1_000) / millis,
+            }
+        });
+        // Responses from another placement leader do not count.
+        let first = (sequence.saturating_sub(1), Instant::default());
+        let outdated = before.map_or(first, |last_seen| last_seen.outdated);
+        // A report from an older stream may arrive out of order.
+        let sequence = before.map_or(sequence, |last_seen| last_seen.sequence.max(sequence));
+        let last_seen = StoreContact {
+            incarnation,
+            at: now,
+            stats,
+            complete,
+            operations_per_second,
+            connected: true,
+            sequence,
+            acked,
+            outdated,
+            paused: Duration::ZERO,
+        };
+        self.last_seen.insert(store, last_seen);
+    }
+    /// Marks all of a store's reports so far as out of date, including those in flight.
+    pub fn outdate(&mut self, store: StoreId, now: Instant) {
+        if let Some(last_seen) = self.last_seen.get_mut(&store) {
+            last_seen.outdated = (last_seen.sequence, now);
+        }
+    }
+
+    /// Records that a store's stream ended. It may have stopped, or may be reconnecting.
+    pub fn disconnected(&mut self, store: StoreId) {
+        if let Some(last_seen) = self.last_seen.get_mut(&store) {
+            last_seen.connected = false;
+        }
+    }
+
+    /// Returns the latest information from a store in this term.
+    pub fn last(&self, store: StoreId) -> Option<&StoreContact> {
+        self.last_seen.get(&store)
+    }
+
+    /// Returns the time since a store's last report, or since this leader started if it has none.
+    pub fn silence(&self, store: StoreId, now: Instant) -> Duration {
+        now.since(
+            self.last_seen
+                .get(&store)
+                .map_or(self.since, |last_seen| last_seen.at + last_seen.paused),
+        )
+    }
+
+    /// Returns a store's state.
+    pub fn state(&self, store: &StoreInfo, now: Instant) -> StoreState {
+        match store.persisted_state {
+            PersistedStoreState::Left => return StoreState::Left,
+            PersistedStoreState::Leaving { .. } => return StoreState::Leaving,
+            PersistedStoreState::Joining | PersistedStoreState::Active => {}
+        }
+        let silence = self.silence(store.id, now);
+        if silence >= self.down_after || self.is_displaced(store) {
+            StoreState::Down
+        } else if silence >= self.suspect_after {
+            StoreState::Suspect
+        } else if store.persisted_state == PersistedStoreState::Joining {
+            StoreState::Joining
+        } else {
+            StoreState::Up
+        }
+    }
+
+    /// Returns whether the store is serving: neither suspect nor lost.
+    pub fn serves(&self, store: &StoreInfo, now: Instant) -> bool {
+        !self.is_lost(store, now) && self.silence(store.id, now) < self.suspect_after
+    }
+
+    /// Returns whether the store's replicas must be replaced: it is removed, dead or displaced, or
+    /// has not reported for the down timeout.
+    pub fn is_lost(&self, store: &StoreInfo, now: Instant) -> bool {
+        store.persisted_state.is_gone()
+            || self.is_displaced(store)
+            || self.silence(store.id, now) >= self.down_after
+    }
+
+    /// Returns whether another store has taken this store's address, which happens if its process
+    /// restarts with an empty disk. Its replicas are unreachable, so repair does not wait for them.
+    pub fn is_displaced(&self, store: &StoreInfo) -> bool {
+        store.address.is_empty()
+            && self.last_seen.get(&store.id).is_none_or(|last_seen| !last_seen.connected)
+    }
+
+    /// Returns whether the store is connected and has reported within the suspect timeout.
+    pub fn is_alive(&self, store: StoreId, now: Instant) -> bool {
+        self.last_seen.get(&store).is_some_and(|last_seen| last_seen.connected)
+            && self.silence(store, now) < self.suspect_after
+    }
+}

@@ -1,0 +1,399 @@
+//! The region tree: maps each key to its region and leader, based on store reports.
+//!
+//! Reports come from many stores and may be late, duplicated or reordered. The invariants are:
+//! * Regions are disjoint. The tree may have holes where an entry turned out to be stale.
+//! * A region never goes back to an older epoch, nor, within an epoch, to an older term's leader.
+//! * A region never replaces an overlapping one with the same or a higher version. The version of
+//!   the region that holds a key strictly increases, so the higher version is the newer one.
+//!
+//! All lookups take logarithmic time. Entries are shared, so a view of the tree is cheap.
+//!
+//! The tree keeps the last configuration of regions that others have replaced. A replica that
+//! missed both its own removal and the end of its region belongs to no current region, and only
+//! placement may be left to tell it so (`docs/adr/0041`). A configuration without a replica proves
+//! that replica's removal forever, whatever happens to the region later.
+
+use std::collections::BTreeMap;
+use std::ops::Bound;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_proto::limits::SENTINEL_START;
+use quorate_proto::{
+    Epoch, KeyRange, LogIndex, Peer, PeerId, Region, RegionId, Role, StoreId, Term, Tso,
+};
+use thiserror::Error;
+
+/// Maximum number of former regions whose last configuration is kept. The oldest is evicted.
+pub const MAX_FORMER: usize = 16_384;
+
+/// A region as last seen by the placement leader. It is persisted asynchronously.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SavedRegion {
+    /// Range, epoch, peers.
+    pub region: Region,
+    /// The region's last known leader.
+    pub leader: Option<Peer>,
+    /// That leader's term.
+    pub term: Term,
+    /// Approximate size in bytes.
+    pub bytes: u64,
+    /// Approximate number of keys.
+    pub keys: u64,
+}
+
+/// A region's size and load, as reported by its leader.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct RegionStats {
+    /// Approximate size in bytes.
+    pub bytes: u64,
+    /// Approximate number of keys.
+    pub keys: u64,
+    /// Bytes written since the last report.
+    pub written_bytes: u64,
+    /// Keys written since the last report.
+    pub written_keys: u64,
+    /// Keys read since the last report.
+    pub read_keys: u64,
+    /// Its commit index.
+    pub commit: LogIndex,
+    /// No transaction that started at or before this timestamp has or can acquire a lock here.
+    pub resolved: Tso,
+    /// The timestamp up to which its old versions have been garbage-collected.
+    pub collected: Tso,
+}
+
+/// The replication progress of a follower or learner, as reported by the region's leader.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ReplicaProgress {
+    /// The replica's peer id.
+    pub peer: PeerId,
+    /// The last index known to be durable on the replica.
+    pub matched: LogIndex,
+    /// Its last reported applied index; `None` if it runs a version that reports none.
+    pub applied: Option<LogIndex>,
+    /// The bytes sent and the total bytes of a snapshot in flight to it.
+    pub snapshot: Option<(u64, u64)>,
+    /// A counter that changes whenever the queue in which its snapshot waits advances.
+    pub queue: u64,
+    /// Time since the last contact with it or its process.
+    pub silent: Duration,
+}
+
+/// The merge state of a source region that is frozen.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ReportedMerge {
+    /// The target region.
+    pub target: RegionId,
+    /// The merge commits only at exactly this epoch of the target.
+    pub target_epoch: Epoch,
+    /// The index of the log entry that froze the source.
+    pub frozen: LogIndex,
+    /// Whether every replica, including learners, has durably stored the log up to that entry.
+    pub replicated_to_all: bool,
+}
+
+/// Placement's knowledge of a region.
+#[derive(Clone, Debug, PartialEq)]
+pub struct RegionStatus {
+    /// Range, epoch, peers.
+    pub region: Region,
+    /// The last known leader, one of the peers.
+    pub leader: Option<Peer>,
+    /// That leader's term.
+    pub term: Term,
+    /// Peers that have not responded to the leader for a long time.
+    pub down: Vec<PeerId>,
+    /// Peers that are lagging or still receiving a snapshot.
+    pub pending: Vec<PeerId>,
+    /// The progress of the other replicas. Empty unless the region has a learner, a joint
+    /// configuration or a lagging replica.
+    pub progress: Vec<ReplicaProgress>,
+    /// The last index in the leader's log; 0 if not reported.
+    pub last_index: LogIndex,
+    /// Its merge state, if it is frozen for a merge.
+    pub merging: Option<ReportedMerge>,
+    /// Size and load.
+    pub stats: RegionStats,
+    /// Whether its leader has reported it to this placement leader, and has not since reported
+    /// losing the leadership.
+    pub leader_reported: bool,
+}
+
+impl RegionStatus {
+    /// Creates the status from a route that a previous leader saved.
+    pub fn from_saved(saved: SavedRegion) -> Self {
+        let SavedRegion { region, leader, term, bytes, keys } = saved;
+        let stats = RegionStats { bytes, keys, ..RegionStats::default() };
+        Self {
+            region,
+            leader,
+            term,
+            down: Vec::new(),
+            pending: Vec::new(),
+            progress: Vec::new(),
+            last_index: LogIndex(0),
+            merging: None,
+            stats,
+            leader_reported: false,
+        }
+    }
+
+    /// Returns the part that the next placement leader needs for routing.
+    pub fn to_saved(&self) -> SavedRegion {
+        SavedRegion {
+            region: self.region.clone(),
+            leader: self.leader,
+            term: self.term,
+            bytes: self.stats.bytes,
+            keys: self.stats.keys,
+        }
+    }
+
+    /// Returns whether this is the cluster's last region; see [`Region::is_sentinel`].
+    pub fn is_sentinel(&self) -> bool {
+        self.region.is_sentinel()
+    }
+    /// Returns whether stores refuse to merge this region: it is the sentinel, or starts where the
+    /// initial sentinel did.
+    pub fn never_merges(&self) -> bool {
+        self.is_sentinel() || self.region.range.start == SENTINEL_START
+    }
+
+    /// Returns whether the region is in a joint configuration.
+    pub fn is_joint(&self) -> bool {
+        self.region.peers.iter().any(|peer| match peer.role {
+            Role::IncomingVoter | Role::DemotingVoter => true,
+            Role::Voter | Role::Learner => false,
+        })
+    }
+
+    /// Returns whether `store` has an up-to-date voter, so that it can take over leadership.
+    pub fn can_lead_on(&self, store: StoreId) -> bool {
+        self.region.peer_on(store).is_some_and(|peer| {
+            peer.role == Role::Voter
+                && !self.down.contains(&peer.id)
+                && !self.pending.contains(&peer.id)
+        })
+    }
+}
+
+/// The changes that a report made to the tree.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct InsertResult {
+    /// Whether the route changed: its range, epoch, leader or term.
+    pub routes: bool,
+    /// The regions that it replaced.
+    pub evicted: Vec<RegionId>,
+}
+
+/// The reason why a report was rejected as stale.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+#[allow(missing_docs, reason = "the error messages document the variants")]
+pub enum Stale {
+    #[error("{0} is known in a newer epoch")]
+    Epoch(RegionId),
+    #[error("{0} is known to be led in a newer term")]
+    Term(RegionId),
+    #[error("{region} overlaps {known}, which is at least as new")]
+    Overlap { region: RegionId, known: RegionId },
+}
+
+/// Returns the first key in `range` that no region covers. `regions` must be in key order.
+pub fn first_hole<'a>(
+    range: &KeyRange,
+    regions: impl IntoIterator<Item = &'a Arc<RegionStatus>>,
+) -> Option<Bytes> {
+    range.first_hole(regions.into_iter().map(|info| &info.region.range))
+}
+
+/// The known regions, indexed by start key and by id.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct RegionTree {
+    by_start: BTreeMap<Bytes, RegionId>,
+    by_id: BTreeMap<RegionId, Arc<RegionStatus>>,
+    /// The last known state of regions that no longer exist.
+    former: BTreeMap<RegionId, Arc<RegionStatus>>,
+}
+
+impl RegionTree {
+    /// Inserts a reported region, unless the report is stale.
+    ///
+    /// From a report with a newer epoch but an older term, the range and peers are accepted, but
+    /// the leader is not.
+    ///
+    /// # Errors
+    /// If the report is stale. No route changes in that case.
+    pub fn insert(&mut self, mut info: RegionStatus) -> Result<InsertResult, Stale> {
+        let id = info.region.id;
+        let known = self.by_id.get(&id);
+        let mut routes = true;
+        if let Some(known) = known {
+            if info.region.epoch.is_stale_against(known.region.epoch) {
+                return Err(Stale::Epoch(id));
+            }
+            let same_epoch = info.region.epoch == known.region.epoch;
+            if info.term < known.term {
+                if same_epoch {
+                    return Err(Stale::Term(id));
+                }
+                info.leader = known.leader.and_then(|leader| info.region.peer(leader.id).copied());
+                info.term = known.term;
+                info.leader_reported = known.leader_reported;
+            } else if info.leader.is_none() && info.term == known.term {
+                info.leader = known.leader.and_then(|leader| info.region.peer(leader.id).copied());
+            }
+            routes = !same_epoch || info.leader != known.leader || info.term != known.term;
+            if same_epoch && info.region == known.region {
+                self.by_id.insert(id, Arc::new(info));
+                return Ok(InsertResult { routes, evicted: Vec::new() });
+            }
+        }
+        let others: Vec<&Region> = self
+            .overlapping(&info.region.range)
+            .map(|other| &other.region)
+            .filter(|other| other.id != id)
+            .collect();
+        let newer = others.iter().find(|other| other.epoch.version >= info.region.epoch.version);
+        if let Some(known) = newer.map(|newer| newer.id) {
+            if !self.by_id.contains_key(&id) {
+                self.retire(Arc::new(info));
+            }
+            return Err(Stale::Overlap { region: id, known });
+        }
+        let evicted: Vec<RegionId> = others.into_iter().map(|other| other.id).collect();
+        for old in &evicted {
+            if let Some(old) = self.remove(*old) {
+                self.retire(old);
+            }
+        }
+        self.remove(id);
+        self.former.remove(&id);
+        // If two regions held the same key, clients could write to either.
+        let is_free = self.overlapping(&info.region.range).next().is_none();
+        assert!(is_free, "{id} {} overlaps another region", info.region.range);
+        self.by_start.insert(info.region.range.start.clone(), id);
+        self.by_id.insert(id, Arc::new(info));
+        Ok(InsertResult { routes, evicted })
+    }
+
+    /// Inserts a leaderless region as reported by one of its replicas. Returns false and changes
+    /// nothing if its id or any of its keys is known, since such a replica may be very stale.
+    pub fn learn(&mut self, info: RegionStatus) -> bool {
+        let id = info.region.id;
+        if self.by_id.contains_key(&id) || self.overlapping(&info.region.range).next().is_some() {
+            return false;
+        }
+        self.by_start.insert(info.region.range.start.clone(), id);
+        self.by_id.insert(id, Arc::new(info));
+        true
+    }
+
+    fn remove(&mut self, id: RegionId) -> Option<Arc<RegionStatus>> {
+        let old = self.by_id.remove(&id)?;
+        self.by_start.remove(&old.region.range.start);
+        Some(old)
+    }
+    /// Keeps the last configuration of a region whose keys now belong to other regions.
+    pub(crate) fn retire(&mut self, old: Arc<RegionStatus>) {
+        let conf_ver = old.region.epoch.conf_ver;
+        let known = self.former.get(&old.region.id);
+        if known.is_none_or(|known| known.region.epoch.conf_ver < conf_ver) {
+            self.former.insert(old.region.id, old);
+        }
+    }
+    /// Returns the last known state of a region whose keys now belong to other regions.
+    pub fn former(&self, id: RegionId) -> Option<&Arc<RegionStatus>> {
+        self.former.get(&id)
+    }
+    /// Evicts the oldest former region if there are too many, and returns its id.
+    pub fn forget_surplus(&mut self) -> Option<RegionId> {
+        let surplus = self.former.len() > MAX_FORMER;
+        surplus.then(|| self.former.pop_first()).flatten().map(|(id, _)| id)
+    }
+    /// Returns the region that contains `key`.
+    pub fn find(&self, key: &[u8]) -> Option<&Arc<RegionStatus>> {
+        let (_, id) =
+            self.by_start.range::<[u8], _>((Bound::Unbounded, Bound::Included(key))).next_back()?;
+        self.by_id.get(id).filter(|info| info.region.range.contains(key))
+    }
+
+    /// Returns the left neighbour of the region that contains `key`.
+    pub fn before(&self, key: &[u8]) -> Option<&Arc<RegionStatus>> {
+        let start = &self.find(key)?.region.range.start;
+        let below = (Bound::Unbounded, Bound::Excluded(start.as_ref()));
+        let (_, id) = self.by_start.range::<[u8], _>(below).next_back()?;
+        self.by_id.get(id).filter(|info| info.region.range.end == *start)
+    }
+
+    /// Returns the region with this id.
+    pub fn get(&self, id: RegionId) -> Option<&Arc<RegionStatus>> {
+        self.by_id.get(&id)
+    }
+
+    /// Iterates lazily over the regions that overlap `range`, in key order.
+    pub fn overlapping<'a>(
+        &'a self,
+        range: &'a KeyRange,
+    ) -> impl Iterator<Item = &'a Arc<RegionStatus>> {
+        let first = self.find(&range.start).map_or(&range.start, |info| &info.region.range.start);
+        let from = (Bound::Included(first.as_ref()), Bound::Unbounded);
+        self.by_start
+            .range::<[u8], _>(from)
+            .map_while(|(_, id)| self.by_id.get(id))
+            .take_while(move |info| info.region.range.overlaps(range))
+    }
+
+    /// Returns whether known regions cover every key in `range`.
+    pub fn covers(&self, range: &KeyRange) -> bool {
+        first_hole(range, self.overlapping(range)).is_none()
+    }
+
+    /// Iterates over all regions in id order.
+    pub fn iter(&self) -> impl Iterator<Item = &Arc<RegionStatus>> {
+        self.by_id.values()
+    }
+
+    /// Iterates over the regions with ids greater than `id`, in id order.
+    pub fn after(&self, id: RegionId) -> impl Iterator<Item = &Arc<RegionStatus>> {
+        self.by_id.range((Bound::Excluded(id), Bound::Unbounded)).map(|(_, info)| info)
+    }
+
+    /// Returns the timestamp up to which all regions have resolved their locks, if it exceeds
+    /// `known`. Stops at the first hole, or at the first region that does not exceed `known`.
+    pub fn resolved_beyond(&self, known: Tso) -> Option<Tso> {
+        let (all, mut min) = (KeyRange::default(), Tso::MAX);
+        let mut covered = Some(Bytes::new());
+        for info in self.overlapping(&all) {
+            let KeyRange { start, end } = &info.region.range;
+            min = min.min(info.stats.resolved);
+            if covered.as_ref() != Some(start) || min <= known {
+                return None;
+            }
+            covered = (!end.is_empty()).then(|| end.clone());
+        }
+        covered.is_none().then_some(min)
+    }
+
+    /// Returns the number of regions.
+    pub fn len(&self) -> usize {
+        self.by_id.len()
+    }
+
+    /// Returns whether the tree has no regions.
+    pub fn is_empty(&self) -> bool {
+        self.by_id.is_empty()
+    }
+
+    /// Records that `store` no longer leads the region, until a report says otherwise. It remains
+    /// the last known leader.
+    pub fn clear_leader(&mut self, region: RegionId, store: StoreId) {
+        let led_by_it = |info: &&mut Arc<RegionStatus>| {
+            info.leader_reported && info.leader.is_some_and(|leader| leader.store == store)
+        };
+        if let Some(info) = self.by_id.get_mut(&region).filter(led_by_it) {
+            Arc::make_mut(info).leader_reported = false;
+        }
+    }
+}

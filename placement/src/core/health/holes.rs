@@ -1,0 +1,71 @@
+//! Tracks holes: key ranges that no known region covers.
+//!
+//! A split leaves a hole until the other half reports, and a new leader may find holes in the saved
+//! routes. Only a lasting hole is a problem, because clients cannot route to its keys.
+
+use std::time::Duration;
+
+use quorate_consensus::time::Instant;
+use quorate_proto::KeyRange;
+use quorate_proto::wire::placement::Condition;
+
+use crate::core::cluster::stores::SUSPECT_AFTER;
+use crate::core::cluster::tree::RegionTree;
+
+/// The kind of the condition that names the holes.
+pub const KEYS_WITHOUT_REGION: &str = "keys-without-region";
+/// A hole is reported after this long. By then each store has reported to a new leader or is
+/// suspect, and each replica without a leader has reported its region.
+pub const REPORT_HOLE_AFTER: Duration = SUSPECT_AFTER;
+/// Maximum age that one scan adds to a hole: a leader that was paused received no reports.
+const MAX_AGE_STEP: Duration = Duration::from_secs(2);
+/// Maximum number of holes that the condition lists.
+const MAX_LISTED: usize = 3;
+
+/// The current holes in the region tree.
+#[derive(Debug, Default)]
+pub struct Holes {
+    /// The holes in key order, with their ages.
+    open: Vec<(KeyRange, Duration)>,
+    last_scan: Instant,
+}
+
+impl Holes {
+    /// Scans the tree, in time linear in the number of regions. A hole that grew or shrank keeps
+    /// its age.
+    pub fn scan(&mut self, tree: &RegionTree, now: Instant) {
+        let step = now.since(std::mem::replace(&mut self.last_scan, now)).min(MAX_AGE_STEP);
+        let before = std::mem::take(&mut self.open);
+        let all = KeyRange::default();
+        for hole in all.holes(tree.overlapping(&all).map(|info| &info.region.range)) {
+            let first =
+                before.partition_point(|(old, _)| !old.end.is_empty() && old.end <= hole.start);
+            let same = before[first..].iter().take_while(|(old, _)| old.overlaps(&hole));
+            let age = same.map(|(_, age)| *age + step).max().unwrap_or_default();
+            self.open.push((hole, age));
+        }
+    }
+
+    /// Returns the status condition for the lasting holes, as of the last scan.
+    pub fn condition(&self) -> Option<Condition> {
+        let mut lasting = self.open.iter().filter(|(_, age)| *age >= REPORT_HOLE_AFTER);
+        let named: Vec<String> =
+            lasting.by_ref().take(MAX_LISTED).map(|(keys, _)| keys.to_string()).collect();
+        if named.is_empty() {
+            return None;
+        }
+        let more = match lasting.count() {
+            0 => String::new(),
+            more => format!(" and {more} more"),
+        };
+        Some(Condition {
+            kind: KEYS_WITHOUT_REGION.to_owned(),
+            text: format!(
+                "knows no region for the keys {}{more}: start any stores that are down, or see \
+                 `quorate recover plan`",
+                named.join(", ")
+            ),
+            process: "placement".to_owned(),
+        })
+    }
+}

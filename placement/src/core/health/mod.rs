@@ -1,0 +1,11 @@
+//! Detectors that the leader feeds with store reports. All their state is in memory.
+//!
+//! They find unresponsive stores ([`responsiveness`]), network [`partition`]s and [`holes`] in the
+//! key space. [`conditions`] holds the problems that processes report about themselves, and
+//! [`change_detector`] turns changes in the cluster into events.
+
+pub mod change_detector;
+pub mod conditions;
+pub mod holes;
+pub mod partition;
+pub mod responsiveness;

@@ -1,0 +1,151 @@
+//! Detects stores that have stopped responding, and replicas that keep lagging.
+//!
+//! This is the fast failure detector behind the status, the metrics and `quorate may-stop`: it reacts
+//! within three seconds, as clients do. Scheduling uses the slow one in [`stores`](crate::core::cluster::stores), so
+//! that a restart moves no data.
+//!
+//! Three signals count: the end of a store's report stream (a killed process), missing reports (a
+//! paused process or machine), and the peers that each store cannot reach (a partition, a
+//! hung disk). Time in which the placement leader itself did not run is not counted as silence.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use quorate_consensus::time::Instant;
+use quorate_proto::{Peer, PeerId, RegionId, StoreId};
+
+use crate::core::cluster::tree::RegionStatus;
+
+/// Time without a report after which a store is silent. Stores report at least once a second.
+pub const SILENT_AFTER: Duration = Duration::from_millis(2_500);
+/// The same limit if another store cannot reach it either.
+const CONFIRMED_SILENT_AFTER: Duration = Duration::from_millis(1_500);
+/// Time for which a peer must be unreachable before the link counts as broken: two regular reports.
+const BROKEN_LINK_AFTER: Duration = Duration::from_millis(900);
+/// Time without a Raft response after which a member of a group counts as unreachable.
+pub const UNREACHABLE_AFTER: Duration = Duration::from_secs(2);
+/// Time for which a replica must be pending before it counts as lagging. A burst of writes or a new
+/// leader makes replicas pending for one report.
+const LAGGING_AFTER: Duration = Duration::from_millis(1_500);
+/// Maximum silence that one interval between two ticks of the leader can add.
+const MAX_TICK: Duration = Duration::from_millis(500);
+
+/// The state of the detector. Its size is bounded by that of the reports.
+#[derive(Debug)]
+pub struct FailureDetector {
+    /// The last tick, and for how long the leader had been running then.
+    tick: (Instant, Duration),
+    stores: BTreeMap<StoreId, LastReport>,
+    /// Since when each replica has been pending or unreachable without interruption.
+    behind: BTreeMap<RegionId, BTreeMap<PeerId, Instant>>,
+}
+
+/// A store's last report. Times are measured in the leader's running time, excluding pauses.
+#[derive(Debug)]
+struct LastReport {
+    at: Duration,
+    connected: bool,
+    /// The stores that it cannot reach, and since when.
+    unreachable: BTreeMap<StoreId, Duration>,
+}
+
+impl FailureDetector {
+    /// Creates the detector for a leader that begins at `now`.
+    pub fn new(now: Instant) -> Self {
+        Self { tick: (now, Duration::ZERO), stores: BTreeMap::new(), behind: BTreeMap::new() }
+    }
+
+    /// Records that the leader is running. Call it many times a second.
+    pub fn tick(&mut self, now: Instant) {
+        self.tick = (now, self.running(now));
+    }
+
+    /// Records a store's report, with the peers that it cannot reach.
+    pub fn store_reported(&mut self, store: StoreId, unreachable: &[StoreId], now: Instant) {
+        let at = self.running(now);
+        let before = self.stores.remove(&store).filter(|last| last.connected);
+        let since = |other| before.as_ref().and_then(|last| last.unreachable.get(other)).copied();
+        let unreachable =
+            unreachable.iter().map(|other| (*other, since(other).unwrap_or(at))).collect();
+        self.stores.insert(store, LastReport { at, connected: true, unreachable });
+    }
+
+    /// Records the end of a store's report stream.
+    pub fn disconnected(&mut self, store: StoreId) {
+        if let Some(last) = self.stores.get_mut(&store) {
+            last.connected = false;
+        }
+    }
+
+    /// Records a region's report. In the first report of a stream (`full`) the age of a lag is
+    /// unknown, so it counts at once.
+    pub fn region_reported(&mut self, info: &RegionStatus, full: bool, now: Instant) {
+        let before = self.behind.remove(&info.region.id).unwrap_or_default();
+        let is_behind =
+            |peer: &&Peer| info.pending.contains(&peer.id) || is_unreachable(info, peer);
+        let since = |peer: &Peer| match full {
+            true => Instant::default(),
+            false => before.get(&peer.id).copied().unwrap_or(now),
+        };
+        let behind = info.region.peers.iter().filter(is_behind).map(|peer| (peer.id, since(peer)));
+        let behind: BTreeMap<_, _> = behind.collect();
+        if !behind.is_empty() {
+            self.behind.insert(info.region.id, behind);
+        }
+    }
+
+    /// Forgets a region that no longer exists.
+    pub fn forget(&mut self, region: RegionId) {
+        self.behind.remove(&region);
+    }
+
+    /// Returns the time since a store's last report, or since this leader began.
+    pub fn silence(&self, store: StoreId, now: Instant) -> Duration {
+        let at = self.stores.get(&store).map_or(Duration::ZERO, |last| last.at);
+        self.running(now).saturating_sub(at)
+    }
+
+    /// Returns whether a store has stopped responding. A store that has yet to find a new leader of
+    /// placement is silent only if another store cannot reach it either.
+    pub fn is_silent(&self, store: StoreId, now: Instant) -> bool {
+        let is_confirmed = || {
+            let mut others = self.stores.iter();
+            others.any(|(id, last)| last.unreachable.contains_key(&store) && self.reports(*id, now))
+        };
+        (self.stores.contains_key(&store) && !self.reports(store, now))
+            || (self.silence(store, now) >= CONFIRMED_SILENT_AFTER && is_confirmed())
+    }
+
+    /// Returns whether one of two stores keeps reporting that it cannot reach the other.
+    pub fn is_link_broken(&self, one: StoreId, other: StoreId) -> bool {
+        let misses = |from, to| {
+            self.stores.get(&from).is_some_and(|last: &LastReport| {
+                last.unreachable.get(&to).is_some_and(|since| last.at >= *since + BROKEN_LINK_AFTER)
+            })
+        };
+        misses(one, other) || misses(other, one)
+    }
+
+    /// Returns whether a replica needs a snapshot or has been behind for more than a moment.
+    pub fn is_lagging(&self, info: &RegionStatus, peer: PeerId, now: Instant) -> bool {
+        let since = self.behind.get(&info.region.id).and_then(|peers| peers.get(&peer));
+        since.is_some_and(|since| now.since(*since) >= LAGGING_AFTER)
+            || info.progress.iter().any(|it| it.peer == peer && it.snapshot.is_some())
+    }
+
+    fn reports(&self, store: StoreId, now: Instant) -> bool {
+        self.stores.get(&store).is_some_and(|last| last.connected)
+            && self.silence(store, now) < SILENT_AFTER
+    }
+
+    fn running(&self, now: Instant) -> Duration {
+        let (at, running) = self.tick;
+        running + now.since(at).min(MAX_TICK)
+    }
+}
+
+/// Returns whether the region's leader reported that it cannot reach the replica.
+pub fn is_unreachable(info: &RegionStatus, peer: &Peer) -> bool {
+    info.down.contains(&peer.id)
+        || info.progress.iter().any(|it| it.peer == peer.id && it.silent >= UNREACHABLE_AFTER)
+}

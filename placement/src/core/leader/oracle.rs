@@ -1,0 +1,163 @@
+//! The timestamp oracle (TSO): strictly increasing timestamps, across failovers and clock jumps.
+//!
+//! A timestamp consists of physical milliseconds and an 18-bit logical counter, which TiKV's
+//! clients compose as `physical << 18 | logical`. The replicated state holds a **ceiling**: no
+//! leader has issued a timestamp at or above it. A leader raises the ceiling a few seconds ahead
+//! through the log and issues timestamps below it; the next leader starts at the ceiling. Two
+//! leaders therefore never issue the same timestamp, even if one does not know that it is deposed.
+//! Real-time ordering also needs the leader lease, which the shell checks before and after.
+//!
+//! The wall clock is only a hint. If it is behind (it was stepped back, or the previous leader's
+//! clock ran ahead), the physical part advances by the monotonic clock, slightly slowed, until the
+//! wall clock catches up. It must not stand still, because stores measure the age of their data by
+//! it. If the wall clock passes the ceiling, the physical part waits for the ceiling to be raised.
+//! A clock reading that is older than a previous one has no effect.
+//!
+//! Deliberately absent: blocking. [`TimestampOracle::allocate`] returns a timestamp or an error at once.
+
+use quorate_consensus::time::Instant;
+use thiserror::Error;
+
+/// Number of bits in the logical part.
+pub const LOGICAL_BITS: u32 = 18;
+/// Number of logical values per millisecond. One request may ask for at most one fewer.
+pub const LOGICAL_PER_MS: u64 = 1 << LOGICAL_BITS;
+/// How far ahead of the clock the ceiling is raised, in milliseconds. A failover may skip this much
+/// time. It is also PD's default.
+pub const CEILING_AHEAD_MS: u64 = 3_000;
+
+/// A clock that is ahead runs 1/64 slower, so it loses a failover's three seconds in three minutes.
+const SLOWDOWN_DIVISOR: u32 = 64;
+
+/// A reading of both clocks.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct ClockReading {
+    /// The monotonic clock.
+    pub now: Instant,
+    /// Milliseconds since the Unix epoch by this machine's clock, which may jump.
+    pub wall_ms: u64,
+}
+
+/// The highest timestamp granted to one request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct GrantedTimestamp {
+    /// Approximate milliseconds since the Unix epoch.
+    pub physical_ms: u64,
+    /// The logical counter, below [`LOGICAL_PER_MS`].
+    pub logical: u64,
+}
+
+impl GrantedTimestamp {
+    /// Returns the timestamp as one number, as clients compose it.
+    pub fn composed(self) -> u64 {
+        (self.physical_ms << LOGICAL_BITS) | self.logical
+    }
+}
+
+/// The reason why no timestamp could be allocated.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
+pub enum TimestampError {
+    /// The ceiling has been reached. Raise it (see [`TimestampOracle::next_ceiling`]) and retry.
+    #[error("the timestamp ceiling is being raised; try again")]
+    Ceiling,
+    /// The requested count is out of range.
+    #[error("the timestamp count must be 1 to {max}, not {0}", max = LOGICAL_PER_MS - 1)]
+    Count(u64),
+}
+
+/// Issues timestamps for one term of leadership.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TimestampOracle {
+    /// The current millisecond. No timestamp was issued in a later one.
+    physical_ms: u64,
+    /// The next logical value in that millisecond.
+    logical: u64,
+    /// Exclusive upper bound of the physical part.
+    ceiling_ms: u64,
+    /// The reference point from which the physical part advances while the wall clock is behind.
+    from: (u64, Instant),
+}
+
+impl TimestampOracle {
+    /// Creates the oracle for a leader that has raised the ceiling from `previous_ms` to
+    /// `ceiling_ms` in its own term. Any timestamp below `previous_ms` may have been issued.
+    pub fn new(previous_ms: u64, ceiling_ms: u64, at: ClockReading) -> Self {
+        let from = (previous_ms, at.now);
+        let mut oracle = Self { physical_ms: previous_ms, logical: 0, ceiling_ms, from };
+        oracle.advance(at);
+        oracle
+    }
+
+    /// Returns the ceiling that a leader proposes at `wall_ms` before it has an oracle.
+    pub fn first_ceiling(known_ceiling_ms: u64, wall_ms: u64) -> u64 {
+        known_ceiling_ms.max(wall_ms) + CEILING_AHEAD_MS
+    }
+
+    /// Allocates `count` consecutive timestamps within one millisecond and returns the highest.
+    ///
+    /// # Errors
+    /// [`TimestampError::Ceiling`] until the ceiling is raised, [`TimestampError::Count`] for a count
+    /// that is 0 or does not fit into a millisecond.
+    pub fn allocate(
+        &mut self,
+        count: u64,
+        at: ClockReading,
+    ) -> Result<GrantedTimestamp, TimestampError> {
+        if count == 0 || count >= LOGICAL_PER_MS {
+            return Err(TimestampError::Count(count));
+        }
+        let unused = (self.physical_ms, self.logical);
+        self.advance(at);
+        if self.logical + count > LOGICAL_PER_MS {
+            self.physical_ms += 1;
+            self.logical = 0;
+        }
+        if self.physical_ms >= self.ceiling_ms {
+            return Err(TimestampError::Ceiling);
+        }
+        assert!((self.physical_ms, self.logical) >= unused, "a timestamp would be issued twice");
+        self.logical += count;
+        assert!(self.logical <= LOGICAL_PER_MS, "timestamps run into the next millisecond");
+        Ok(GrantedTimestamp { physical_ms: self.physical_ms, logical: self.logical - 1 })
+    }
+
+    /// Returns the clock that is sent to stores, in milliseconds since the Unix epoch. It never
+    /// goes backwards, even across leaders.
+    pub fn clock_ms(&mut self, at: ClockReading) -> u64 {
+        self.advance(at);
+        self.physical_ms
+    }
+
+    /// Returns a new ceiling to propose, once half of the headroom is used.
+    pub fn next_ceiling(&self, at: ClockReading) -> Option<u64> {
+        let now = self.physical_at(at);
+        (now + CEILING_AHEAD_MS / 2 >= self.ceiling_ms).then_some(now + CEILING_AHEAD_MS)
+    }
+
+    /// Records that the ceiling was raised through the log.
+    pub fn set_ceiling(&mut self, ceiling_ms: u64) {
+        self.ceiling_ms = self.ceiling_ms.max(ceiling_ms);
+    }
+
+    /// Returns the physical part at `at`, ignoring the ceiling.
+    fn physical_at(&self, at: ClockReading) -> u64 {
+        let (from_ms, since) = self.from;
+        let passed = at.now.since(since);
+        let runs_on = from_ms + (passed - passed / SLOWDOWN_DIVISOR).as_millis() as u64;
+        at.wall_ms.max(runs_on).max(self.physical_ms)
+    }
+
+    fn advance(&mut self, at: ClockReading) {
+        let now = self.physical_at(at);
+        let allowed = now.min(self.ceiling_ms.saturating_sub(1));
+        if allowed > self.physical_ms {
+            self.physical_ms = allowed;
+            self.logical = 0;
+        }
+        // The next leader starts at the ceiling.
+        assert!(self.physical_ms <= self.ceiling_ms, "the clock has passed its ceiling");
+        if now == at.wall_ms {
+            self.from = (self.physical_ms, at.now);
+        }
+    }
+}

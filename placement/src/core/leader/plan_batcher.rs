@@ -1,0 +1,115 @@
+//! Batches the leader's scheduling changes and events for proposal to the Raft log.
+//!
+//! One batch is in flight at a time. The journal never waits for a response: it compares the
+//! replicated state with the leader's, so a lost batch is simply rebuilt. Events are numbered, so a
+//! batch that is applied twice records them once.
+
+use std::collections::VecDeque;
+
+use quorate_proto::Term;
+
+use super::lifecycle_records::Lifecycles;
+use crate::core::changes::operators::{EndedOperator, Operator, OperatorController};
+use crate::core::cluster::events::{EventBatch, MAX_BATCH, PendingEvent};
+use crate::core::replicated::command::Plan;
+use crate::core::replicated::operator_history::MAX_OUTCOMES_PER_ENTRY;
+use crate::core::replicated::state::ClusterState;
+
+/// Maximum number of groups whose lifecycles one batch carries.
+const GROUPS_PER_BATCH: usize = 512;
+/// A batch is rebuilt if it has not been applied within this many milliseconds.
+const BATCH_TIMEOUT_MS: u64 = 3_000;
+/// Maximum number of queued events. Beyond it, the oldest are dropped.
+const MAX_QUEUED_EVENTS: usize = 8_192;
+
+/// The leader's queue of unreplicated events, and the batch in flight.
+#[derive(Debug)]
+pub struct PlanBatcher {
+    term: Term,
+    /// The events that are not yet replicated, in order.
+    pending: VecDeque<PendingEvent>,
+    /// The number of the first queued event.
+    first: u64,
+    /// The plan generation and the time at which the batch in flight was built.
+    in_flight: Option<(u64, u64)>,
+}
+
+impl PlanBatcher {
+    /// Creates the journal for the leader of `term`.
+    pub fn new(term: Term) -> Self {
+        Self { term, pending: VecDeque::new(), first: 1, in_flight: None }
+    }
+
+    /// Queues an event for replication.
+    pub fn emit(&mut self, pending: PendingEvent) {
+        if self.pending.len() == MAX_QUEUED_EVENTS {
+            self.pending.pop_front();
+            self.first += 1;
+        }
+        self.pending.push_back(pending);
+    }
+
+    /// Returns the number of the last event in this term.
+    pub fn last(&self) -> u64 {
+        self.first + self.pending.len() as u64 - 1
+    }
+
+    /// Returns the next plan to propose, if anything changed and no batch is in flight.
+    pub fn to_save(
+        &mut self,
+        state: &ClusterState,
+        operators: &OperatorController,
+        members: &mut Lifecycles,
+        now_ms: u64,
+    ) -> Option<Plan> {
+        if let Some((generation, since_ms)) = self.in_flight {
+            let late = now_ms.saturating_sub(since_ms) >= BATCH_TIMEOUT_MS;
+            if generation == state.plans_generation() && !late {
+                return None;
+            }
+            self.in_flight = None;
+        }
+        let replicated = state.events().replicated_in(self.term);
+        while self.first <= replicated && self.pending.pop_front().is_some() {
+            self.first += 1;
+        }
+        let stored = state.operators();
+        let changed = |operator: &&Operator| stored.get(&operator.id) != Some(*operator);
+        let has_ended = |id: &u64| !operators.iter().any(|operator| operator.id == *id);
+        let plan = Plan {
+            operators: operators.iter().filter(changed).cloned().collect(),
+            ended: stored.keys().copied().filter(has_ended).collect(),
+            lifecycles: members.to_save(state, GROUPS_PER_BATCH),
+            events: EventBatch {
+                term: self.term,
+                first: self.first,
+                content: self.pending.iter().take(MAX_BATCH).cloned().collect(),
+            },
+            outcomes: new_outcomes(state, operators),
+        };
+        if plan.is_empty() {
+            return None;
+        }
+        self.in_flight = Some((state.plans_generation(), now_ms));
+        Some(plan)
+    }
+
+    /// Records that the batch in flight was rejected, so that another can be built at once.
+    pub fn failed(&mut self) {
+        self.in_flight = None;
+    }
+}
+
+/// Returns the operator outcomes that are not yet replicated, oldest first. The replicated list has
+/// the same order and capacity as the leader's, so the missing ones are always the last.
+fn new_outcomes(state: &ClusterState, operators: &OperatorController) -> Vec<EndedOperator> {
+    if !state.supports_outcomes() {
+        return Vec::new();
+    }
+    let known = state.ended();
+    let lacking = operators.ended().rev().take_while(|over| !known.has(over.operator.id));
+    let mut notes: Vec<EndedOperator> = lacking.cloned().collect();
+    notes.reverse();
+    notes.truncate(MAX_OUTCOMES_PER_ENTRY);
+    notes
+}

@@ -1,0 +1,256 @@
+//! Protobuf encoding of commands.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use prost::Message;
+use quorate_proto::wire::metapb;
+use quorate_proto::{Region, StoreId, Term};
+use quorate_wire::placement_state::{self as wire, command::Kind};
+
+use super::{
+    BadCommand, CLUSTER_VERSION, Command, MAX_IDS, MAX_SAVED_REGIONS, MEMBERS_SINCE,
+    MemberJoinRequest, PLANS_SINCE, PlacementMember, SAFE_POINTS_SINCE, StoreJoinRequest, member,
+    plan, v5_encoding,
+};
+use crate::core::cluster::report::leader_from_wire;
+use crate::core::cluster::tree::SavedRegion;
+use crate::core::replicated::settings;
+
+impl Command {
+    /// Returns the cluster version that introduced this command's format.
+    fn since(&self) -> u32 {
+        match self {
+            Command::Initialize { .. }
+            | Command::JoinStore(_)
+            | Command::ActivateStore(_)
+            | Command::Bootstrap
+            | Command::AllocateIds { .. }
+            | Command::ExtendTime { .. }
+            | Command::SaveRegions(_)
+            | Command::RaiseSafePoint(_) => 1,
+            Command::SavePlan(plan) => plan.since(),
+            Command::ChangeStore { persisted_state, .. } => {
+                v5_encoding::store_state_since(*persisted_state).max(PLANS_SINCE)
+            }
+            Command::ChangeRoles(_) => quorate_proto::limits::OPERATIONS_SINCE,
+            Command::ChangeKeyspace(_) => quorate_proto::limits::KEYSPACES_SINCE,
+            Command::ChangeSettings(_) => PLANS_SINCE,
+            Command::JoinMember(_) | Command::ChangeMembers { .. } => MEMBERS_SINCE,
+            Command::ChangeSafePoints(_) => SAFE_POINTS_SINCE,
+        }
+    }
+
+    /// Encodes the command as length-delimited protobuf, ready to propose.
+    pub fn encode(&self) -> Bytes {
+        let kind = match self {
+            Command::Initialize { cluster_id, members, initial_stores, replicas, version } => {
+                Kind::Initialize(wire::Initialize {
+                    cluster_id: *cluster_id,
+                    members: members.iter().map(Into::into).collect(),
+                    initial_stores: *initial_stores,
+                    replicas: *replicas,
+                    cluster_version: *version,
+                })
+            }
+            Command::JoinStore(joining) => Kind::JoinStore(joining.into()),
+            Command::ActivateStore(store) => {
+                Kind::ActivateStore(wire::ActivateStore { store_id: store.0 })
+            }
+            Command::ChangeRoles(change) => Kind::ChangeRoles(change.clone()),
+            Command::ChangeKeyspace(change) => Kind::ChangeKeyspace(change.clone()),
+            Command::Bootstrap => Kind::Bootstrap(wire::Bootstrap {}),
+            Command::AllocateIds { count } => {
+                Kind::AllocateIds(wire::AllocateIds { count: *count })
+            }
+            Command::ExtendTime { ceiling_ms } => {
+                Kind::ExtendTime(wire::ExtendTime { ceiling_ms: *ceiling_ms })
+            }
+            Command::SaveRegions(regions) => {
+                let regions = regions.iter().map(Into::into).collect();
+                Kind::SaveRegions(wire::SaveRegions { regions })
+            }
+            Command::RaiseSafePoint(safe_point) => {
+                Kind::RaiseSafePoint(wire::RaiseSafePoint { safe_point: *safe_point })
+            }
+            Command::ChangeSafePoints(change) => {
+                wire::command::Kind::ChangeSafePoints(change.into())
+            }
+            Command::ChangeStore { store, persisted_state } => {
+                let (persisted_state, to_store_id) =
+                    v5_encoding::store_state_to_wire(*persisted_state);
+                let (store_id, persisted_state) = (store.0, persisted_state.into());
+                Kind::ChangeStore(wire::ChangeStore {
+                    store_id,
+                    life: persisted_state,
+                    to_store_id,
+                })
+            }
+            Command::SavePlan(plan) => Kind::SavePlan(plan.into()),
+            Command::ChangeSettings(settings) => {
+                let settings = settings
+                    .iter()
+                    .map(|(name, value)| plan::setting_to_wire((name, value)))
+                    .collect();
+                Kind::ChangeSettings(wire::ChangeSettings { settings })
+            }
+            Command::JoinMember(joining) => Kind::JoinMember(wire::JoinMember {
+                name: joining.name.clone(),
+                address: joining.address.clone(),
+                data_id: joining.data_id,
+            }),
+            Command::ChangeMembers { version, members } => {
+                let (version, members) = (*version, member::roles_to_wire(members));
+                Kind::ChangeMembers(wire::ChangeMembers { version, members })
+            }
+        };
+        let command = wire::Command { version: self.since(), kind: Some(kind) };
+        command.encode_length_delimited_to_vec().into()
+    }
+
+    /// Decodes the next command from the front of a log entry's data.
+    ///
+    /// # Errors
+    /// If the bytes are not a valid command of this or an earlier cluster version.
+    pub fn decode(data: &mut Bytes) -> Result<Self, BadCommand> {
+        let command = wire::Command::decode_length_delimited(data)
+            .map_err(|error| BadCommand::Decode(error.to_string()))?;
+        if command.version > CLUSTER_VERSION {
+            return Err(BadCommand::Newer { found: command.version, known: CLUSTER_VERSION });
+        }
+        Ok(match command.kind.ok_or(BadCommand::Missing("its kind"))? {
+            Kind::Initialize(wire) => {
+                if wire.cluster_id == 0 {
+                    return Err(BadCommand::Missing("a cluster id"));
+                }
+                let members = wire
+                    .members
+                    .into_iter()
+                    .map(PlacementMember::try_from)
+                    .collect::<Result<_, _>>()?;
+                let (initial_stores, replicas) = (wire.initial_stores, wire.replicas);
+                let cluster_id = wire.cluster_id;
+                let version = wire.cluster_version.max(1);
+                if version > CLUSTER_VERSION {
+                    return Err(BadCommand::Newer { found: version, known: CLUSTER_VERSION });
+                }
+                Command::Initialize { cluster_id, members, initial_stores, replicas, version }
+            }
+            Kind::JoinStore(wire) => Command::JoinStore(wire.into()),
+            Kind::ActivateStore(wire) => Command::ActivateStore(StoreId(wire.store_id)),
+            Kind::Bootstrap(wire::Bootstrap {}) => Command::Bootstrap,
+            Kind::AllocateIds(wire::AllocateIds { count }) => {
+                if count == 0 || count > MAX_IDS {
+                    return Err(BadCommand::Bound("ids per allocation"));
+                }
+                Command::AllocateIds { count }
+            }
+            Kind::ExtendTime(wire::ExtendTime { ceiling_ms }) => Command::ExtendTime { ceiling_ms },
+            Kind::SaveRegions(wire) => {
+                if wire.regions.len() > MAX_SAVED_REGIONS {
+                    return Err(BadCommand::Bound("regions per command"));
+                }
+                let regions = wire.regions.into_iter().map(SavedRegion::try_from);
+                Command::SaveRegions(regions.collect::<Result<_, _>>()?)
+            }
+            Kind::RaiseSafePoint(wire) => Command::RaiseSafePoint(wire.safe_point),
+            Kind::ChangeRoles(change) => Command::ChangeRoles(change),
+            Kind::ChangeKeyspace(change) => Command::ChangeKeyspace(change),
+            Kind::ChangeSafePoints(wire) => Command::ChangeSafePoints(wire.into()),
+            wire::command::Kind::ChangeStore(wire) => Command::ChangeStore {
+                store: StoreId(wire.store_id),
+                persisted_state: v5_encoding::store_state_from_wire(wire.life, wire.to_store_id)?,
+            },
+            Kind::SavePlan(wire) => Command::SavePlan(wire.try_into()?),
+            Kind::ChangeSettings(wire) => {
+                if wire.settings.len() > settings::DEFINITIONS.len() {
+                    return Err(BadCommand::Bound("settings per command"));
+                }
+                let settings = wire.settings.into_iter().map(|set| (set.name, set.value));
+                Command::ChangeSettings(settings.collect())
+            }
+            Kind::JoinMember(wire) => Command::JoinMember(MemberJoinRequest {
+                name: wire.name,
+                address: wire.address,
+                data_id: wire.data_id,
+                ..MemberJoinRequest::default()
+            }),
+            Kind::ChangeMembers(wire) => Command::ChangeMembers {
+                version: wire.version,
+                members: member::roles_from_wire(&wire.members)?,
+            },
+        })
+    }
+}
+
+impl From<&StoreJoinRequest> for wire::JoinStore {
+    fn from(joining: &StoreJoinRequest) -> Self {
+        Self {
+            cluster_id: joining.cluster_id,
+            store_id: joining.store.map_or(0, StoreId::get),
+            address: joining.address.clone(),
+            status_address: joining.status_address.clone(),
+            labels: labels_to_wire(&joining.labels),
+            version: joining.version.clone(),
+            incarnation: joining.incarnation,
+            data_id: joining.data_id,
+        }
+    }
+}
+
+impl From<wire::JoinStore> for StoreJoinRequest {
+    fn from(wire: wire::JoinStore) -> Self {
+        Self {
+            cluster_id: wire.cluster_id,
+            store: (wire.store_id != 0).then_some(StoreId(wire.store_id)),
+            address: wire.address,
+            status_address: wire.status_address,
+            labels: labels_from_wire(wire.labels),
+            version: wire.version,
+            incarnation: wire.incarnation,
+            data_id: wire.data_id,
+        }
+    }
+}
+
+impl From<&SavedRegion> for wire::SavedRegion {
+    fn from(saved: &SavedRegion) -> Self {
+        Self {
+            region: Some((&saved.region).into()),
+            leader: saved.leader.map(Into::into),
+            term: saved.term.0,
+            approximate_bytes: saved.bytes,
+            approximate_keys: saved.keys,
+            gone: false,
+        }
+    }
+}
+
+impl TryFrom<wire::SavedRegion> for SavedRegion {
+    type Error = BadCommand;
+
+    fn try_from(wire: wire::SavedRegion) -> Result<Self, BadCommand> {
+        let region = Region::try_from(wire.region.ok_or(BadCommand::Missing("a region"))?)?;
+        Ok(Self {
+            leader: leader_from_wire(&region, wire.leader)?,
+            region,
+            term: Term(wire.term),
+            bytes: wire.approximate_bytes,
+            keys: wire.approximate_keys,
+        })
+    }
+}
+
+/// Encodes store labels.
+pub(crate) fn labels_to_wire(labels: &BTreeMap<String, String>) -> Vec<metapb::StoreLabel> {
+    let label = |(key, value): (&String, &String)| metapb::StoreLabel {
+        key: key.clone(),
+        value: value.clone(),
+    };
+    labels.iter().map(label).collect()
+}
+
+/// Decodes store labels. If a key occurs twice, the last value wins.
+pub(crate) fn labels_from_wire(labels: Vec<metapb::StoreLabel>) -> BTreeMap<String, String> {
+    labels.into_iter().map(|label| (label.key, label.value)).collect()
+}

@@ -1,0 +1,262 @@
+//! The commands in placement's Raft log, their results, and their encoding.
+//!
+//! Each command carries the cluster version that introduced its format. A member can therefore
+//! distinguish a command from a newer version (the member must be upgraded) from corruption.
+
+use std::collections::BTreeMap;
+
+use quorate_proto::wire::access::RoleChange;
+use quorate_proto::wire::placement::KeyspaceChange;
+use quorate_proto::{InvalidRegion, NodeId, RegionId, Role, StoreId};
+use thiserror::Error;
+
+pub(crate) use self::encoding::{labels_from_wire, labels_to_wire};
+pub use self::member::{
+    MAX_PENDING_MEMBERS, MEMBERS_SINCE, MOVES_SINCE, MemberCandidate, MemberJoinRequest,
+    MemberRefusal, PlacementMember,
+};
+use super::settings::BadSetting;
+use crate::core::changes::lifecycle::MemberRecord;
+use crate::core::changes::operators::{EndedOperator, Operator};
+use crate::core::cluster::events::EventBatch;
+use crate::core::cluster::safe_points::{SafePointChange, SafePoints};
+use crate::core::cluster::stores::PersistedStoreState;
+use crate::core::cluster::tree::SavedRegion;
+
+mod encoding;
+mod member;
+pub(crate) mod plan;
+pub(crate) mod safe_points;
+pub(crate) mod v5_encoding;
+
+/// The newest cluster version (the format of commands and records) that this binary supports. A
+/// running cluster keeps its older format until an administrator raises `cluster_version`.
+pub const CLUSTER_VERSION: u32 = quorate_proto::limits::KNOWN_VERSION;
+/// The cluster version from which operators, lifecycles, events, settings and store removal are
+/// replicated.
+pub const PLANS_SINCE: u32 = 2;
+/// The cluster version that introduced region merges. Stores apply no merge command before it.
+pub const MERGES_SINCE: u32 = 4;
+/// The cluster version from which operator outcomes and a learner's last ready period are
+/// replicated.
+pub const OUTCOMES_SINCE: u32 = 5;
+/// The cluster version that introduced the transaction safe point and service safe points.
+pub const SAFE_POINTS_SINCE: u32 = quorate_proto::limits::TRANSACTIONS_SINCE;
+/// Maximum number of ids that one command allocates.
+pub const MAX_IDS: u64 = 1_000_000;
+/// Maximum number of regions that one command saves.
+pub const MAX_SAVED_REGIONS: usize = 2_000;
+
+/// A store's request to join the cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct StoreJoinRequest {
+    /// The id of the cluster that it belongs to or is configured to join; 0 if not yet known.
+    pub cluster_id: u64,
+    /// Its store id; `None` if not yet assigned.
+    pub store: Option<StoreId>,
+    /// `HOST:PORT` for clients and stores.
+    pub address: String,
+    /// `HOST:PORT` of its status pages; may be empty.
+    pub status_address: String,
+    /// Its location labels, such as zone, rack and host.
+    pub labels: BTreeMap<String, String>,
+    /// The version of its binary.
+    pub version: String,
+    /// Random number chosen at each start of the process.
+    pub incarnation: u64,
+    /// Random id of its data directory. Never 0.
+    pub data_id: u64,
+}
+
+/// A change of the replicated state.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Command {
+    /// Initializes the cluster. Only the first such command has an effect.
+    Initialize {
+        /// Random id chosen by the first leader.
+        cluster_id: u64,
+        /// The initial members of the placement group.
+        members: Vec<PlacementMember>,
+        /// Number of stores to wait for before creating the first regions.
+        initial_stores: u32,
+        /// Desired number of voters per region.
+        replicas: u32,
+        /// The initial cluster version.
+        version: u32,
+    },
+    /// Registers a store.
+    JoinStore(StoreJoinRequest),
+    /// Marks a joined store as active after its first heartbeat.
+    ActivateStore(StoreId),
+    /// Creates the first regions if enough stores have joined.
+    Bootstrap,
+    /// Reserves a range of ids.
+    AllocateIds {
+        /// Number of ids, 1 to [`MAX_IDS`].
+        count: u64,
+    },
+    /// Raises the timestamp oracle's upper bound.
+    ExtendTime {
+        /// Milliseconds since the Unix epoch.
+        ceiling_ms: u64,
+    },
+    /// Persists region routes for the next leader.
+    SaveRegions(Vec<SavedRegion>),
+    /// Raises the GC safe point, below which old versions may be collected.
+    RaiseSafePoint(u64),
+    /// Raises the safe points as far as service safe points allow, or changes a service safe point.
+    ChangeSafePoints(SafePointChange),
+    /// Starts, cancels or completes the removal of a store.
+    ChangeStore {
+        /// The store.
+        store: StoreId,
+        /// Its new state.
+        persisted_state: PersistedStoreState,
+    },
+    /// Persists the leader's scheduling changes.
+    SavePlan(Plan),
+    /// Grants and revokes roles.
+    ChangeRoles(RoleChange),
+    /// Create a keyspace, or record a step of its removal.
+    ChangeKeyspace(KeyspaceChange),
+    /// Changes settings, given as name and value.
+    ChangeSettings(Vec<(String, String)>),
+    /// Registers a process that wants to become a member of the placement group.
+    JoinMember(MemberJoinRequest),
+    /// Sets the members of the placement group. Accompanies a Raft configuration change.
+    ChangeMembers {
+        /// The number of membership changes so far.
+        version: u64,
+        /// All members after the change.
+        members: Vec<(NodeId, Role)>,
+    },
+}
+
+/// The leader's scheduling changes since it last proposed a plan.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Plan {
+    /// Operators that started or changed.
+    pub operators: Vec<Operator>,
+    /// Ids of the operators that ended.
+    pub ended: Vec<u64>,
+    /// All lifecycle records of each changed group. A record without a peer id is assigned one.
+    pub lifecycles: Vec<(RegionId, Vec<MemberRecord>)>,
+    /// New events.
+    pub events: EventBatch,
+    /// Outcomes of ended operators, oldest first.
+    pub outcomes: Vec<EndedOperator>,
+}
+
+impl Plan {
+    /// Returns whether there is nothing to propose. Operator outcomes do not count: they wait to
+    /// be piggybacked on another entry.
+    pub fn is_empty(&self) -> bool {
+        self.operators.is_empty()
+            && self.ended.is_empty()
+            && self.lifecycles.is_empty()
+            && self.events.content.is_empty()
+    }
+}
+
+/// The result of applying a command, returned to its proposer.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum CommandOutcome {
+    /// The command has no result.
+    Done,
+    /// The cluster id, whether new or existing.
+    Initialized(u64),
+    /// The store is registered under this id.
+    Joined(StoreId),
+    /// The store may not join.
+    JoinRefused(JoinRefusal),
+    /// Whether the cluster now has its first regions.
+    Bootstrapped(bool),
+    /// The range of ids reserved for the proposer.
+    Ids {
+        /// The first id.
+        first: u64,
+        /// The number of ids.
+        count: u64,
+    },
+    /// The proposer may issue timestamps in `previous_ms..ceiling_ms`.
+    Time {
+        /// The previous upper bound.
+        previous_ms: u64,
+        /// The new upper bound.
+        ceiling_ms: u64,
+    },
+    /// The current GC safe point.
+    SafePoint(u64),
+    /// The safe points before and after the command.
+    SafePoints {
+        /// The previous safe points.
+        before: SafePoints,
+        /// The current safe points.
+        now: SafePoints,
+    },
+    /// The process is a member, or is waiting to become one, under this id.
+    MemberJoined(NodeId),
+    /// The process may not become a member.
+    MemberRefused(MemberRefusal),
+    /// The placement group now has the requested members.
+    MembersChanged,
+    /// The command was refused, for the given reason.
+    Refused(String),
+    /// A setting is invalid.
+    BadSetting(BadSetting),
+}
+
+/// The reason why a store may not join.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+#[allow(missing_docs, reason = "the error messages document the variants")]
+pub enum JoinRefusal {
+    #[error("the placement group is still starting; try again in a second")]
+    NotInitialized,
+    #[error(
+        "the store belongs to cluster {theirs}, this is cluster {ours}: give it the placement \
+         addresses of its own cluster, or start it with an empty data directory"
+    )]
+    WrongCluster { theirs: u64, ours: u64 },
+    /// Two data directories claim the same store id.
+    #[error(
+        "{store} is in use by another data directory (at {address}): do not copy a store's \
+         directory; start this store with an empty one to get a new id"
+    )]
+    IdInUse { store: StoreId, address: String },
+    #[error(
+        "{store} was removed from this cluster and its replicas were replaced, so its data is stale: \
+         start the store with an empty data directory to get a new id"
+    )]
+    Left { store: StoreId },
+    #[error(
+        "{store} is not known to this cluster: its data directory comes from elsewhere; start \
+         the store with an empty data directory"
+    )]
+    UnknownStore { store: StoreId },
+    #[error(
+        "{address} is the address of {store}, which is alive: give this store another \
+         --advertise, or stop {store} first"
+    )]
+    AddressInUse { store: StoreId, address: String },
+    #[error("a store's join request must include {0}")]
+    Incomplete(&'static str),
+}
+
+/// An error in decoding a command or a stored record.
+#[derive(Debug, Error, PartialEq, Eq)]
+#[allow(missing_docs, reason = "the error messages document the variants")]
+pub enum BadCommand {
+    #[error(
+        "it has version {found}, this binary supports up to {known}: start a version of quorate at \
+         least as new as the rest of the placement group"
+    )]
+    Newer { found: u32, known: u32 },
+    #[error("it cannot be decoded: {0}")]
+    Decode(String),
+    #[error("it lacks {0}")]
+    Missing(&'static str),
+    #[error("it has a value out of range: {0}")]
+    Bound(&'static str),
+    #[error(transparent)]
+    Region(#[from] InvalidRegion),
+}

@@ -1,0 +1,101 @@
+//! Encoding of the fields added in cluster version 5 (operator outcomes, and the replacement for a
+//! leaving store), and the minimum cluster version that a plan requires.
+
+use quorate_proto::StoreId;
+use quorate_wire::placement_state as wire;
+
+use super::{BadCommand, OUTCOMES_SINCE, PLANS_SINCE, Plan};
+use crate::core::changes::lifecycle::MemberRecord;
+use crate::core::changes::operators::{EndedOperator, Operator, OperatorOutcome};
+use crate::core::cluster::stores::PersistedStoreState;
+
+impl Plan {
+    /// Returns the minimum cluster version that can represent this plan.
+    pub(super) fn since(&self) -> u32 {
+        let lifecycles = self.lifecycles.iter().map(|(_, records)| lifecycle_since(records));
+        let operators = self.operators.iter().map(Operator::since);
+        let outcomes = self.outcomes.first().map(|_| OUTCOMES_SINCE);
+        operators.chain(lifecycles).chain(outcomes).max().unwrap_or(PLANS_SINCE)
+    }
+}
+
+/// Returns the minimum cluster version that can represent a group's lifecycle records.
+pub(crate) fn lifecycle_since(records: &[MemberRecord]) -> u32 {
+    match records.iter().any(|record| record.was_ready_ms.is_some()) {
+        true => OUTCOMES_SINCE,
+        false => PLANS_SINCE,
+    }
+}
+
+pub(crate) fn ended_to_wire(ended: &EndedOperator, number: u64) -> wire::EndedOperator {
+    let (end, why) = match &ended.end {
+        OperatorOutcome::Done => (wire::End::Done, ""),
+        OperatorOutcome::Superseded => (wire::End::Overtaken, ""),
+        OperatorOutcome::TimedOut => (wire::End::TimedOut, ""),
+        OperatorOutcome::Cancelled => (wire::End::Cancelled, ""),
+        OperatorOutcome::Refused(why) => (wire::End::Refused, why.as_str()),
+        OperatorOutcome::Failed(why) => (wire::End::Failed, why.as_str()),
+    };
+    wire::EndedOperator {
+        operator: Some((&ended.operator).into()),
+        end: end.into(),
+        why: why.to_owned(),
+        at_ms: ended.at_ms,
+        number,
+    }
+}
+
+pub(crate) fn ended_from_wire(
+    wire: wire::EndedOperator,
+) -> Result<(u64, EndedOperator), BadCommand> {
+    let end = wire::End::try_from(wire.end);
+    let end = match end.map_err(|_| BadCommand::Bound("an operator's outcome"))? {
+        wire::End::Done => OperatorOutcome::Done,
+        wire::End::Overtaken => OperatorOutcome::Superseded,
+        wire::End::TimedOut => OperatorOutcome::TimedOut,
+        wire::End::Cancelled => OperatorOutcome::Cancelled,
+        wire::End::Refused => OperatorOutcome::Refused(wire.why),
+        wire::End::Failed => OperatorOutcome::Failed(wire.why),
+    };
+    let operator = wire.operator.ok_or(BadCommand::Missing("the operator that ended"))?;
+    Ok((wire.number, EndedOperator { operator: operator.try_into()?, end, at_ms: wire.at_ms }))
+}
+
+/// Returns the minimum cluster version that can represent a store's state.
+pub(crate) fn store_state_since(persisted_state: PersistedStoreState) -> u32 {
+    match persisted_state {
+        PersistedStoreState::Joining | PersistedStoreState::Active => 1,
+        PersistedStoreState::Leaving { to: None, .. } | PersistedStoreState::Left => PLANS_SINCE,
+        PersistedStoreState::Leaving { to: Some(_), .. } => OUTCOMES_SINCE,
+    }
+}
+
+/// Encodes a store's state and the id of its replacement store (0 for none).
+pub(crate) fn store_state_to_wire(persisted_state: PersistedStoreState) -> (wire::StoreLife, u64) {
+    match persisted_state {
+        PersistedStoreState::Joining => (wire::StoreLife::Joining, 0),
+        PersistedStoreState::Active => (wire::StoreLife::Active, 0),
+        PersistedStoreState::Leaving { dead, to } => {
+            let persisted_state =
+                if dead { wire::StoreLife::Dead } else { wire::StoreLife::Leaving };
+            (persisted_state, to.map_or(0, StoreId::get))
+        }
+        PersistedStoreState::Left => (wire::StoreLife::Left, 0),
+    }
+}
+
+pub(crate) fn store_state_from_wire(
+    persisted_state: i32,
+    to: u64,
+) -> Result<PersistedStoreState, BadCommand> {
+    let persisted_state = wire::StoreLife::try_from(persisted_state)
+        .map_err(|_| BadCommand::Bound("a store's state"))?;
+    let to = (to != 0).then_some(StoreId(to));
+    Ok(match persisted_state {
+        wire::StoreLife::Joining => PersistedStoreState::Joining,
+        wire::StoreLife::Active => PersistedStoreState::Active,
+        wire::StoreLife::Leaving => PersistedStoreState::Leaving { dead: false, to },
+        wire::StoreLife::Dead => PersistedStoreState::Leaving { dead: true, to },
+        wire::StoreLife::Left => PersistedStoreState::Left,
+    })
+}

@@ -1,0 +1,345 @@
+//! The on-disk format of the replicated state, in the engine's data column family.
+//!
+//! Each item that changes independently has its own record, so that a command writes little. The
+//! keys are `cluster`, `counters`, `initial`, `settings`, `roles`, `safe_points`, `member/ID`,
+//! `candidate/ID`, `store/ID`, `region/ID`, `operator/ID`, `ended/NUMBER`, `lifecycle/REGION`,
+//! `keyspace/ID` and `event/NUMBER`, with big-endian ids. A Raft snapshot of the group carries the
+//! whole column family. Like a command, each record carries the cluster version that introduced its
+//! format.
+
+use std::ops::ControlFlow;
+
+use bytes::Bytes;
+use prost::Message;
+use quorate_consensus::engine::{Cf, Direction, EngineError, Reader, WriteBatch};
+use quorate_proto::access::AccessRules;
+use quorate_proto::wire::placement::KeyspaceEntry;
+use quorate_proto::{NodeId, Region, RegionId, Role, StoreId, Tso};
+use quorate_wire::placement_state::{self as wire, record::Kind};
+
+use super::command::{
+    BadCommand, CLUSTER_VERSION, MEMBERS_SINCE, MemberCandidate, OUTCOMES_SINCE, PLANS_SINCE,
+    PlacementMember, SAFE_POINTS_SINCE, labels_from_wire, labels_to_wire, plan, safe_points,
+    v5_encoding,
+};
+use super::settings::ClusterSettings;
+use super::state::{ClusterCounters, ClusterInfo};
+use crate::core::changes::lifecycle::MemberRecord;
+use crate::core::changes::operators::{EndedOperator, Operator};
+use crate::core::cluster::events::ClusterEvent;
+use crate::core::cluster::safe_points::ServiceSafePoints;
+use crate::core::cluster::stores::StoreInfo;
+use crate::core::cluster::tree::SavedRegion;
+
+/// One record of the replicated state.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) enum StoredRecord {
+    Cluster(ClusterInfo),
+    Counters(ClusterCounters),
+    Initial(Vec<Region>),
+    Member(PlacementMember),
+    Candidate(MemberCandidate),
+    Store(StoreInfo),
+    Region(SavedRegion),
+    /// The last known state of a region that no longer exists. An older version reads it as a stale
+    /// route and drops it.
+    Former(SavedRegion),
+    Operator(Operator),
+    Ended(u64, EndedOperator),
+    Lifecycle(RegionId, Vec<MemberRecord>),
+    Event(ClusterEvent),
+    Roles(AccessRules),
+    Keyspace(KeyspaceEntry),
+    Settings(ClusterSettings),
+    /// The transaction safe point and the service safe points.
+    SafePoints(Tso, ServiceSafePoints),
+}
+
+impl StoredRecord {
+    fn key(&self) -> Bytes {
+        match self {
+            StoredRecord::Cluster(_) => Bytes::from_static(b"cluster"),
+            StoredRecord::Counters(_) => Bytes::from_static(b"counters"),
+            StoredRecord::Initial(_) => Bytes::from_static(b"initial"),
+            StoredRecord::Member(member) => member_key(member.id),
+            StoredRecord::Candidate(candidate) => candidate_key(candidate.id),
+            StoredRecord::Store(store) => store_key(store.id),
+            StoredRecord::Region(saved) | StoredRecord::Former(saved) => {
+                region_key(saved.region.id)
+            }
+            StoredRecord::Operator(operator) => operator_key(operator.id),
+            StoredRecord::Ended(number, _) => ended_key(*number),
+            StoredRecord::Lifecycle(region, _) => lifecycle_key(*region),
+            StoredRecord::Event(event) => event_key(event.sequence),
+            StoredRecord::Roles(_) => Bytes::from_static(b"roles"),
+            StoredRecord::Keyspace(entry) => numbered(b"keyspace/", entry.id.into()),
+            StoredRecord::Settings(_) => Bytes::from_static(b"settings"),
+            StoredRecord::SafePoints(..) => Bytes::from_static(b"safe_points"),
+        }
+    }
+
+    /// Returns the cluster version that introduced this record's format.
+    fn since(&self) -> u32 {
+        match self {
+            // This makes a binary that predates the version refuse the whole data directory.
+            StoredRecord::Cluster(cluster)
+                if cluster.version >= quorate_proto::limits::OPERATIONS_SINCE =>
+            {
+                cluster.version
+            }
+            StoredRecord::Cluster(_)
+            | StoredRecord::Initial(_)
+            | StoredRecord::Region(_)
+            | StoredRecord::Former(_) => 1,
+            StoredRecord::Counters(counters) => match counters.members_version {
+                0 => 1,
+                _ => MEMBERS_SINCE,
+            },
+            StoredRecord::Member(member) => match member.role {
+                Role::Voter => 1,
+                Role::Learner | Role::IncomingVoter | Role::DemotingVoter => MEMBERS_SINCE,
+            },
+            StoredRecord::Candidate(_) => MEMBERS_SINCE,
+            StoredRecord::Store(store) => v5_encoding::store_state_since(store.persisted_state),
+            StoredRecord::Operator(operator) => operator.since(),
+            StoredRecord::Roles(_) => quorate_proto::limits::OPERATIONS_SINCE,
+            StoredRecord::Keyspace(_) => quorate_proto::limits::KEYSPACES_SINCE,
+            StoredRecord::Ended(..) => OUTCOMES_SINCE,
+            StoredRecord::Lifecycle(_, records) => v5_encoding::lifecycle_since(records),
+            StoredRecord::Event(_) | StoredRecord::Settings(_) => PLANS_SINCE,
+            StoredRecord::SafePoints(..) => SAFE_POINTS_SINCE,
+        }
+    }
+
+    /// Adds the record to a batch.
+    pub(crate) fn put(&self, batch: &mut WriteBatch) {
+        let kind = match self {
+            StoredRecord::Cluster(cluster) => Kind::Cluster(wire::Cluster {
+                cluster_id: cluster.id,
+                cluster_version: cluster.version,
+                initial_stores: cluster.initial_stores,
+                replicas: cluster.replicas,
+            }),
+            StoredRecord::Counters(counters) => Kind::Counters(wire::Counters {
+                last_id: counters.last_id,
+                time_ceiling_ms: counters.time_ceiling_ms,
+                safe_point: counters.safe_point,
+                members_version: counters.members_version,
+            }),
+            StoredRecord::Initial(regions) => {
+                Kind::Initial(wire::Initial { regions: regions.iter().map(Into::into).collect() })
+            }
+            StoredRecord::Member(member) => Kind::Member(member.into()),
+            StoredRecord::Candidate(candidate) => Kind::Candidate(candidate.into()),
+            StoredRecord::Store(store) => Kind::Store(store_to_wire(store)),
+            StoredRecord::Region(saved) => Kind::Region(saved.into()),
+            StoredRecord::Former(saved) => {
+                Kind::Region(wire::SavedRegion { gone: true, ..saved.into() })
+            }
+            StoredRecord::Operator(operator) => Kind::Operator(operator.into()),
+            StoredRecord::Ended(number, ended) => {
+                Kind::Ended(v5_encoding::ended_to_wire(ended, *number))
+            }
+            StoredRecord::Lifecycle(region, records) => {
+                Kind::Lifecycle(plan::lifecycle_to_wire(*region, records))
+            }
+            StoredRecord::Event(event) => Kind::Event(plan::event_to_wire(event)),
+            StoredRecord::Roles(rules) => Kind::Roles(rules.into()),
+            StoredRecord::Keyspace(entry) => Kind::Keyspace(entry.clone()),
+            StoredRecord::Settings(settings) => {
+                let settings = settings.changed().iter().map(plan::setting_to_wire).collect();
+                Kind::Settings(wire::ChangedSettings { settings })
+            }
+            StoredRecord::SafePoints(txn, services) => {
+                wire::record::Kind::SafePoints(safe_points::record_to_wire(*txn, services))
+            }
+        };
+        let record = wire::Record { version: self.since(), kind: Some(kind) };
+        batch.put(Cf::Data, self.key(), record.encode_to_vec());
+    }
+
+    fn decode(value: &[u8]) -> Result<Self, BadCommand> {
+        let record =
+            wire::Record::decode(value).map_err(|error| BadCommand::Decode(error.to_string()))?;
+        if record.version > CLUSTER_VERSION {
+            return Err(BadCommand::Newer { found: record.version, known: CLUSTER_VERSION });
+        }
+        Ok(match record.kind.ok_or(BadCommand::Missing("its kind"))? {
+            Kind::Cluster(wire) => StoredRecord::Cluster(ClusterInfo {
+                id: wire.cluster_id,
+                version: wire.cluster_version,
+                initial_stores: wire.initial_stores,
+                replicas: wire.replicas,
+            }),
+            Kind::Counters(wire) => StoredRecord::Counters(ClusterCounters {
+                last_id: wire.last_id,
+                time_ceiling_ms: wire.time_ceiling_ms,
+                safe_point: wire.safe_point,
+                members_version: wire.members_version,
+            }),
+            Kind::Initial(wire) => StoredRecord::Initial(
+                wire.regions.into_iter().map(Region::try_from).collect::<Result<_, _>>()?,
+            ),
+            Kind::Member(wire) => StoredRecord::Member(wire.try_into()?),
+            Kind::Candidate(wire) => StoredRecord::Candidate(wire.into()),
+            Kind::Store(wire) => StoredRecord::Store(store_from_wire(wire)?),
+            Kind::Region(wire) => {
+                let is_gone = wire.gone;
+                let saved = wire.try_into()?;
+                if is_gone { StoredRecord::Former(saved) } else { StoredRecord::Region(saved) }
+            }
+            Kind::Operator(wire) => StoredRecord::Operator(wire.try_into()?),
+            Kind::Ended(wire) => {
+                let (number, ended) = v5_encoding::ended_from_wire(wire)?;
+                StoredRecord::Ended(number, ended)
+            }
+            Kind::Lifecycle(wire) => {
+                let (region, records) = plan::lifecycle_from_wire(wire)?;
+                StoredRecord::Lifecycle(region, records)
+            }
+            Kind::Event(wire) => StoredRecord::Event(plan::event_from_wire(wire)?),
+            Kind::Roles(wire) => StoredRecord::Roles(wire.try_into().map_err(BadCommand::Decode)?),
+            Kind::Keyspace(entry) => StoredRecord::Keyspace(entry),
+            Kind::Settings(wire) => {
+                let settings = wire.settings.into_iter().map(|set| (set.name, set.value));
+                StoredRecord::Settings(ClusterSettings::new(settings.collect()))
+            }
+            wire::record::Kind::SafePoints(wire) => {
+                let (txn, services) = safe_points::record_from_wire(wire);
+                StoredRecord::SafePoints(txn, services)
+            }
+        })
+    }
+}
+
+fn store_to_wire(store: &StoreInfo) -> wire::Store {
+    let (persisted_state, to_store_id) = v5_encoding::store_state_to_wire(store.persisted_state);
+    wire::Store {
+        id: store.id.0,
+        address: store.address.clone(),
+        status_address: store.status_address.clone(),
+        labels: labels_to_wire(&store.labels),
+        version: store.version.clone(),
+        incarnation: store.incarnation,
+        data_id: store.data_id,
+        life: persisted_state.into(),
+        to_store_id,
+    }
+}
+
+fn store_from_wire(wire: wire::Store) -> Result<StoreInfo, BadCommand> {
+    let persisted_state = v5_encoding::store_state_from_wire(wire.life, wire.to_store_id)?;
+    Ok(StoreInfo {
+        id: StoreId(wire.id),
+        address: wire.address,
+        status_address: wire.status_address,
+        labels: labels_from_wire(wire.labels),
+        version: wire.version,
+        incarnation: wire.incarnation,
+        data_id: wire.data_id,
+        persisted_state,
+    })
+}
+
+/// Removes a region's record.
+pub(crate) fn delete_region(batch: &mut WriteBatch, region: RegionId) {
+    batch.delete(Cf::Data, region_key(region));
+}
+
+/// Removes a member's record.
+pub(crate) fn delete_member(batch: &mut WriteBatch, id: NodeId) {
+    batch.delete(Cf::Data, member_key(id));
+}
+
+/// Removes an operator's record.
+pub(crate) fn delete_operator(batch: &mut WriteBatch, id: u64) {
+    batch.delete(Cf::Data, operator_key(id));
+}
+
+/// Removes the record of an operator that ended.
+pub(crate) fn delete_ended(batch: &mut WriteBatch, number: u64) {
+    batch.delete(Cf::Data, ended_key(number));
+}
+
+/// Removes the record of a group's lifecycles.
+pub(crate) fn delete_lifecycle(batch: &mut WriteBatch, region: RegionId) {
+    batch.delete(Cf::Data, lifecycle_key(region));
+}
+
+/// Removes an event's record.
+pub(crate) fn delete_event(batch: &mut WriteBatch, sequence: u64) {
+    batch.delete(Cf::Data, event_key(sequence));
+}
+
+/// Visits all records in key order, which sorts each kind by id.
+///
+/// # Errors
+/// If the engine cannot be read, or holds an invalid record or one of a newer version.
+pub(crate) fn visit(
+    reader: &dyn Reader,
+    mut each: impl FnMut(StoredRecord),
+) -> Result<(), EngineError> {
+    let mut bad = None;
+    reader.scan(Cf::Data, b"", b"", Direction::Forward, &mut |key, value| {
+        match StoredRecord::decode(value) {
+            Ok(record) if record.key() == key => {
+                each(record);
+                ControlFlow::Continue(())
+            }
+            Ok(_) => {
+                bad = Some((key.to_vec(), "it is stored under the wrong key".to_owned()));
+                ControlFlow::Break(())
+            }
+            Err(error) => {
+                bad = Some((key.to_vec(), error.to_string()));
+                ControlFlow::Break(())
+            }
+        }
+    })?;
+    match bad {
+        None => Ok(()),
+        Some((key, reason)) => Err(EngineError::Fatal {
+            during: format!("loading placement's record {}", quorate_proto::key::display(&key)),
+            reason,
+        }),
+    }
+}
+
+fn member_key(id: NodeId) -> Bytes {
+    numbered(b"member/", id.0)
+}
+
+fn candidate_key(id: NodeId) -> Bytes {
+    numbered(b"candidate/", id.0)
+}
+
+fn store_key(id: StoreId) -> Bytes {
+    numbered(b"store/", id.0)
+}
+
+fn region_key(id: RegionId) -> Bytes {
+    numbered(b"region/", id.0)
+}
+
+fn operator_key(id: u64) -> Bytes {
+    numbered(b"operator/", id)
+}
+
+fn ended_key(number: u64) -> Bytes {
+    numbered(b"ended/", number)
+}
+
+fn lifecycle_key(region: RegionId) -> Bytes {
+    numbered(b"lifecycle/", region.0)
+}
+
+fn event_key(sequence: u64) -> Bytes {
+    numbered(b"event/", sequence)
+}
+
+fn numbered(prefix: &[u8], number: u64) -> Bytes {
+    let mut key = Vec::with_capacity(prefix.len() + 8);
+    key.extend_from_slice(prefix);
+    key.extend_from_slice(&number.to_be_bytes());
+    key.into()
+}

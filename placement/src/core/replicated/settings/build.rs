@@ -1,0 +1,50 @@
+//! Builds the scheduling policy and store limits from the cluster settings.
+
+use super::{BadSetting, ClusterSettings, LEVELS, ON, RULES};
+use crate::core::changes::limit::LimitRates;
+use crate::core::cluster::labels::Levels;
+use crate::core::cluster::policy::{HotSettings, MergeSettings, Policy, Tolerances};
+use crate::core::cluster::rule::RuleSet;
+
+impl ClusterSettings {
+    /// Builds the scheduling policy. Keys without a voter rule get `replicas` voters.
+    ///
+    /// # Errors
+    /// If the placement rules or isolation levels are invalid.
+    pub fn policy(&self, replicas: u32) -> Result<Policy, BadSetting> {
+        let conflict = |message: String| BadSetting::Conflict(message);
+        let part = |name| self.number(name) as f64 / 100.0;
+        Ok(Policy {
+            rules: RuleSet::parse(self.text(RULES), replicas)
+                .map_err(|error| conflict(format!("{RULES}: {error}")))?,
+            levels: Levels::parse(self.text(LEVELS))
+                .map_err(|error| conflict(format!("{LEVELS}: {error}")))?,
+            balance: Tolerances {
+                leaders: part("balance.leaders_percent"),
+                replicas: part("balance.replicas_percent"),
+                bytes: part("balance.bytes_percent"),
+                ..Tolerances::default()
+            },
+            hot: HotSettings { share: part("hot.share_percent"), ..HotSettings::default() },
+            merge: MergeSettings {
+                enabled: self.text("merge.enabled") == ON,
+                max_bytes: self.number("merge.max_bytes"),
+                max_keys: self.number("merge.max_keys"),
+                min_age_ms: self.number("merge.min_age_ms"),
+                max_concurrent: usize::try_from(self.number("merge.at_once")).unwrap_or(usize::MAX),
+            },
+            min_free: part("store_limit.free_percent"),
+        })
+    }
+
+    /// Builds the store limits.
+    pub fn limit_rates(&self) -> LimitRates {
+        let number = |name| self.number(name);
+        LimitRates {
+            additions: number("store_limit.additions") as f64,
+            removals: number("store_limit.removals") as f64,
+            snapshots: u32::try_from(number("store_limit.snapshots")).unwrap_or(u32::MAX),
+            max_incoming: usize::try_from(number("store_limit.arriving")).unwrap_or(usize::MAX),
+        }
+    }
+}

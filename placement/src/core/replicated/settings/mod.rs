@@ -1,0 +1,231 @@
+//! Cluster settings: their definitions, validation and current values.
+//!
+//! Only changed values are replicated. All others use their default, so that a later version can
+//! choose a better one. A value is validated before it is proposed and again when it is applied.
+//! All releases must apply a change identically, so whatever only newer ones accept (units) or
+//! refuse (a raised minimum) is handled before the proposal, by [`SettingDefinition::parse`].
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use thiserror::Error;
+
+use crate::core::changes::lifecycle::{LifecycleLimits, MAX_LAG};
+
+mod build;
+mod table;
+mod units;
+
+pub use table::DEFINITIONS;
+pub use units::SettingUnit;
+
+/// The type and bounds of a setting's value.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SettingKind {
+    /// 1, 3, 5 or 7.
+    Odd,
+    /// An integer within these inclusive bounds.
+    Number(u64, u64),
+    /// [`ON`] or `off`.
+    Switch,
+    /// A string of at most this many bytes, which its consumer validates further.
+    Text(usize),
+}
+
+/// The definition of a setting.
+#[derive(Clone, Copy, Debug)]
+pub struct SettingDefinition {
+    /// Its name, such as `lifecycle.pairing_ms`.
+    pub name: &'static str,
+    /// Its default value.
+    pub default: &'static str,
+    /// The type and bounds of its value.
+    pub kind: SettingKind,
+    /// The smallest number that can be set now. Stored values may be as small as `kind` allows.
+    pub minimum: u64,
+    /// Its user-visible description.
+    pub help: &'static str,
+}
+
+/// The setting for the number of voters per region.
+pub const REPLICAS: &str = "replicas";
+/// The setting for the format of commands and records in use.
+pub const CLUSTER_VERSION_NAME: &str = "cluster_version";
+
+/// The setting for the placement rules, in their text syntax.
+pub const RULES: &str = "placement.rules";
+/// The setting for the failure domain levels.
+pub const LEVELS: &str = "placement.levels";
+/// The value of an enabled switch.
+pub const ON: &str = "on";
+/// The setting for how long old MVCC versions are kept.
+pub const RETENTION: &str = "gc.retention_ms";
+/// The setting for how often each region gets a consistency check.
+pub const CHECK_INTERVAL: &str = "consistency.interval_ms";
+/// The setting for the names of paused schedulers and checkers.
+pub const PAUSED: &str = "schedule.paused";
+
+/// The reason why a change of settings is refused.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+#[allow(missing_docs, reason = "the error messages document the variants")]
+pub enum BadSetting {
+    #[error("there is no setting {0}; `quorate settings list` shows all settings")]
+    Unknown(String),
+    #[error("{name} must be {wanted}, not {value:?}")]
+    Value { name: String, wanted: String, value: String },
+    /// The cluster version can only increase.
+    #[error("cluster_version is {now} and cannot be lowered: data may already use that format")]
+    VersionDowngrade { now: u32 },
+    #[error("{0}")]
+    Conflict(String),
+}
+
+/// Returns the definition of the setting `name`.
+///
+/// # Errors
+/// If there is no such setting.
+pub fn find(name: &str) -> Result<&'static SettingDefinition, BadSetting> {
+    DEFINITIONS
+        .iter()
+        .find(|known| known.name == name)
+        .ok_or_else(|| BadSetting::Unknown(name.to_owned()))
+}
+
+impl SettingDefinition {
+    /// Converts a value as a user writes it, such as `2h`, to the form that is replicated.
+    ///
+    /// # Errors
+    /// If the value is invalid; the error says what is expected.
+    pub fn parse(&self, value: &str) -> Result<String, BadSetting> {
+        let SettingKind::Number(_, max) = self.kind else {
+            return self.check(value).map(|()| value.to_owned());
+        };
+        let (min, unit) = (self.minimum, SettingUnit::of(self.name));
+        match unit.parse(value) {
+            Some(number) if (min..=max).contains(&number) => Ok(number.to_string()),
+            Some(_) | None => Err(BadSetting::Value {
+                name: self.name.to_owned(),
+                wanted: format!("a whole number from {min} to {max}{}", unit.hint()),
+                value: value.to_owned(),
+            }),
+        }
+    }
+
+    /// Validates a value in its replicated form.
+    ///
+    /// # Errors
+    /// If the value is invalid; the error says what is expected.
+    pub fn check(&self, value: &str) -> Result<(), BadSetting> {
+        let wanted = match self.kind {
+            SettingKind::Odd => match value {
+                "1" | "3" | "5" | "7" => return Ok(()),
+                _ => "1, 3, 5 or 7".to_owned(),
+            },
+            SettingKind::Number(min, max) => match value.parse::<u64>() {
+                Ok(number) if (min..=max).contains(&number) => return Ok(()),
+                Ok(_) | Err(_) => format!("a whole number from {min} to {max}"),
+            },
+            SettingKind::Switch => match value {
+                ON | "off" => return Ok(()),
+                _ => "on or off".to_owned(),
+            },
+            SettingKind::Text(max) => match value.len() <= max {
+                true => return Ok(()),
+                false => format!("a text of at most {max} bytes"),
+            },
+        };
+        let (name, value) = (self.name.to_owned(), value.to_owned());
+        Err(BadSetting::Value { name, wanted, value })
+    }
+}
+
+/// The cluster's settings. Only values that differ from the defaults are stored.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ClusterSettings(BTreeMap<String, String>);
+
+impl ClusterSettings {
+    /// Creates the settings from stored values. Names that this version does not know are kept.
+    pub fn new(changed: BTreeMap<String, String>) -> Self {
+        Self(changed)
+    }
+
+    /// Returns the values that differ from the defaults.
+    pub fn changed(&self) -> &BTreeMap<String, String> {
+        &self.0
+    }
+
+    /// Validates a set of changes as a whole, without applying any.
+    ///
+    /// # Errors
+    /// The first invalid change or conflict.
+    pub fn check(&self, changes: &[(String, String)], replicas: u32) -> Result<(), BadSetting> {
+        let mut after = self.clone();
+        let mut replicas = replicas;
+        for (name, value) in changes {
+            find(name)?.check(value)?;
+            if name == REPLICAS {
+                replicas = value.parse().unwrap_or(replicas);
+            }
+            after.0.insert(name.clone(), value.clone());
+        }
+        if after.number("store.suspect_ms") >= after.number("store.down_ms") {
+            let message = "store.down_ms must exceed store.suspect_ms".to_owned();
+            return Err(BadSetting::Conflict(message));
+        }
+        after.policy(replicas).map(|_| ())
+    }
+
+    /// Applies validated changes. A value equal to its default is removed from the stored set.
+    pub fn change(&mut self, changes: &[(String, String)]) {
+        for (name, value) in changes {
+            if find(name).is_ok_and(|known| known.default == value) {
+                self.0.remove(name);
+            } else {
+                self.0.insert(name.clone(), value.clone());
+            }
+        }
+    }
+
+    /// Returns the value of a setting.
+    ///
+    /// # Panics
+    /// If there is no such setting; callers pass only constant names.
+    pub fn text(&self, name: &str) -> &str {
+        match (self.0.get(name), find(name)) {
+            (Some(value), _) => value,
+            (None, Ok(known)) => known.default,
+            (None, Err(error)) => panic!("{error}"),
+        }
+    }
+
+    /// Returns the value of a numeric setting.
+    ///
+    /// # Panics
+    /// If there is no such setting or it is not numeric; callers pass only constant names.
+    pub fn number(&self, name: &str) -> u64 {
+        match self.text(name).parse() {
+            Ok(number) => number,
+            Err(_) => panic!("the setting {name} is not a number"),
+        }
+    }
+
+    /// Returns the names of the paused schedulers and checkers.
+    pub fn paused_schedulers(&self) -> BTreeSet<String> {
+        let names = self.text(PAUSED).split(',').map(str::trim).filter(|name| !name.is_empty());
+        names.map(str::to_owned).collect()
+    }
+
+    /// Returns the lifecycle's timeouts and thresholds.
+    pub fn limits(&self) -> LifecycleLimits {
+        LifecycleLimits {
+            join_ms: self.number("lifecycle.join_ms"),
+            pairing_ms: self.number("lifecycle.pairing_ms"),
+            promotion_ms: self.number("lifecycle.promotion_ms"),
+            stall_ms: self.number("lifecycle.stall_ms"),
+            zombie_ms: self.number("lifecycle.zombie_ms"),
+            catch_up_ms: self.number("lifecycle.catch_up_ms"),
+            max_lag: self.number("lifecycle.max_lag").min(MAX_LAG),
+            contact_ms: self.number("lifecycle.contact_ms"),
+            stable_ms: self.number("lifecycle.stable_ms"),
+        }
+    }
+}

@@ -1,0 +1,225 @@
+//! The table of all cluster settings, with their defaults, bounds and descriptions.
+
+use super::{
+    CLUSTER_VERSION_NAME, LEVELS, ON, PAUSED, REPLICAS, RETENTION, RULES, SettingDefinition,
+    SettingKind,
+};
+
+use crate::core::replicated::command::CLUSTER_VERSION;
+
+const _: () = assert!(CLUSTER_VERSION == 11, "the default below names the newest version");
+
+const fn setting(
+    name: &'static str,
+    default: &'static str,
+    kind: SettingKind,
+    help: &'static str,
+) -> SettingDefinition {
+    let minimum = if let SettingKind::Number(min, _) = kind { min } else { 0 };
+    SettingDefinition { name, default, kind, minimum, help }
+}
+
+/// A limit in milliseconds on something that placement learns from reports. Stores report once a
+/// second, so a shorter limit would expire on healthy stores and replicas.
+const fn timeout(
+    name: &'static str,
+    default: &'static str,
+    help: &'static str,
+) -> SettingDefinition {
+    SettingDefinition { minimum: 1_000, ..setting(name, default, MILLIS, help) }
+}
+
+/// A day, in milliseconds.
+const DAY: u64 = 86_400_000;
+const PERCENT: SettingKind = SettingKind::Number(0, 100);
+const MILLIS: SettingKind = SettingKind::Number(1, DAY);
+
+/// All settings, in display order.
+pub const DEFINITIONS: &[SettingDefinition] = &[
+    setting(REPLICAS, "3", SettingKind::Odd, "number of voters per region: 1, 3, 5 or 7"),
+    setting(
+        CLUSTER_VERSION_NAME,
+        "11",
+        SettingKind::Number(1, CLUSTER_VERSION as u64),
+        "format version of replicated data; raise it once every placement member and every \
+         store runs the newer binary",
+    ),
+    timeout(
+        "lifecycle.join_ms",
+        "30000",
+        "timeout in milliseconds for a new replica to appear in the applied configuration",
+    ),
+    setting(
+        "lifecycle.pairing_ms",
+        "120000",
+        MILLIS,
+        "milliseconds that a ready learner waits for a partner before it becomes a standby",
+    ),
+    timeout(
+        "lifecycle.promotion_ms",
+        "300000",
+        "milliseconds that a learner may be ready without promotion before it becomes a standby",
+    ),
+    timeout(
+        "lifecycle.stall_ms",
+        "60000",
+        "milliseconds without progress after which a lagging learner is marked stale",
+    ),
+    timeout(
+        "lifecycle.zombie_ms",
+        "600000",
+        "milliseconds without contact after which a learner is removed",
+    ),
+    setting(
+        "lifecycle.catch_up_ms",
+        "600",
+        MILLIS,
+        "maximum milliseconds that a ready learner may need to catch up at its measured rate",
+    ),
+    setting(
+        "lifecycle.max_lag",
+        "1024",
+        SettingKind::Number(0, 10_000_000),
+        "maximum entries by which a ready learner may lag in its log or in applying; capped at 1024, the stores' own limit for promotion",
+    ),
+    timeout(
+        "lifecycle.contact_ms",
+        "5000",
+        "maximum milliseconds since the last contact with a ready learner",
+    ),
+    setting(
+        "lifecycle.stable_ms",
+        "2000",
+        SettingKind::Number(0, DAY),
+        "milliseconds for which a learner must meet all conditions before it counts as ready",
+    ),
+    timeout(
+        "store.suspect_ms",
+        "20000",
+        "milliseconds without a heartbeat after which a store is suspect",
+    ),
+    timeout(
+        "store.down_ms",
+        "1800000",
+        "milliseconds without a heartbeat after which a store is down and its replicas are replaced",
+    ),
+    setting(
+        RULES,
+        "",
+        SettingKind::Text(16 * 1024),
+        "placement rules, such as `1 learner where tier=analytics; 3 voters from \"a\" to \"b\"`",
+    ),
+    setting(
+        LEVELS,
+        "zone,rack,host",
+        SettingKind::Text(256),
+        "store labels that define failure domains, from widest to narrowest",
+    ),
+    setting(
+        "balance.leaders_percent",
+        "4",
+        PERCENT,
+        "tolerated difference in leader count between stores, in percent of the mean",
+    ),
+    setting(
+        "balance.replicas_percent",
+        "4",
+        PERCENT,
+        "tolerated difference in replica count between stores, in percent of the mean",
+    ),
+    setting(
+        "balance.bytes_percent",
+        "10",
+        PERCENT,
+        "tolerated difference in bytes between stores, in percent of the mean",
+    ),
+    setting(
+        "hot.share_percent",
+        "10",
+        PERCENT,
+        "load at which a region counts as hot, in percent of the mean store load",
+    ),
+    setting(
+        "store_limit.additions",
+        "15",
+        SettingKind::Number(0, 100_000),
+        "maximum rate of adding replicas to a store, in full-size regions per minute",
+    ),
+    setting(
+        "store_limit.removals",
+        "15",
+        SettingKind::Number(0, 100_000),
+        "maximum rate of removing replicas from a store, in full-size regions per minute",
+    ),
+    setting(
+        "store_limit.snapshots",
+        "8",
+        SettingKind::Number(1, 10_000),
+        "number of snapshots in flight to a store at which it gets no more replicas",
+    ),
+    setting(
+        "store_limit.arriving",
+        "16",
+        SettingKind::Number(1, 10_000),
+        "maximum number of replicas being added to a store at once",
+    ),
+    setting(
+        "store_limit.free_percent",
+        "5",
+        PERCENT,
+        "minimum free disk space, in percent, for a store to get more replicas",
+    ),
+    setting(
+        "merge.enabled",
+        ON,
+        SettingKind::Switch,
+        "on: small neighbouring regions are merged; off: only on request",
+    ),
+    setting(
+        "merge.max_bytes",
+        "20971520",
+        SettingKind::Number(0, 1 << 40),
+        "maximum bytes in a region that is merged; the result may hold three times as many, \
+         which must stay well below the stores' split.region_bytes",
+    ),
+    setting(
+        "merge.max_keys",
+        "200000",
+        SettingKind::Number(0, 1 << 40),
+        "maximum keys in a region that is merged; the result may hold three times as many, \
+         which must stay well below the stores' split.region_keys",
+    ),
+    setting(
+        "merge.min_age_ms",
+        "3600000",
+        SettingKind::Number(0, DAY),
+        "milliseconds for which two regions must keep the same range and leader before they \
+         are merged",
+    ),
+    setting(
+        "merge.at_once",
+        "8",
+        SettingKind::Number(0, 64),
+        "maximum number of concurrent merges",
+    ),
+    setting(
+        RETENTION,
+        "3600000",
+        SettingKind::Number(1_000, 365 * DAY),
+        "milliseconds for which old MVCC versions are kept; this limits the age of a \
+         transaction or historical read, unless a client advances the safe point earlier",
+    ),
+    setting(
+        super::CHECK_INTERVAL,
+        "86400000",
+        SettingKind::Number(0, 365 * DAY),
+        "milliseconds between two consistency checks of each region and of placement; 0: only on \
+         request",
+    ),
+    setting(
+        PAUSED,
+        "",
+        SettingKind::Text(256),
+        "comma-separated names of paused schedulers and checkers",
+    ),
+];

@@ -1,0 +1,40 @@
+//! Keyspaces in the replicated state.
+
+use quorate_consensus::engine::WriteBatch;
+use quorate_proto::keyspace;
+use quorate_proto::wire::access::{RoleBindings, RoleChange};
+use quorate_proto::wire::placement::KeyspaceChange;
+use quorate_proto::wire::placement::keyspace_entry::State;
+
+use super::ClusterState;
+use crate::core::cluster::keyspaces::KeyspaceRegistry;
+use crate::core::replicated::command::CommandOutcome;
+use crate::core::replicated::record::StoredRecord;
+
+impl ClusterState {
+    /// Returns the keyspaces.
+    pub fn keyspaces(&self) -> &KeyspaceRegistry {
+        &self.keyspaces
+    }
+
+    /// Applies a change. Both steps of a removal revoke the keyspace's grants in the same batch.
+    pub(super) fn change_keyspace(
+        &mut self,
+        change: &KeyspaceChange,
+        batch: &mut WriteBatch,
+    ) -> CommandOutcome {
+        let entry = match self.keyspaces.changed(change) {
+            Ok(entry) => entry,
+            Err(reason) => return CommandOutcome::Refused(reason),
+        };
+        StoredRecord::Keyspace(entry.clone()).put(batch);
+        self.keyspaces.insert(entry);
+        let mut revoke = RoleBindings::from(self.roles.as_ref()).bindings;
+        revoke.retain(|grant| keyspace::id_of(&grant.prefix) == Some(change.id));
+        if change.state() == State::Enabled || revoke.is_empty() {
+            return CommandOutcome::Done;
+        }
+        // This cannot be refused: an administrator's grant has no prefix.
+        self.change_roles(&RoleChange { revoke, at_ms: change.at_ms, ..Default::default() }, batch)
+    }
+}

@@ -1,0 +1,134 @@
+//! Applies the leader's plans and changes of settings.
+
+use quorate_consensus::engine::WriteBatch;
+use quorate_proto::PeerId;
+
+use super::ClusterState;
+use crate::core::replicated::command::{CLUSTER_VERSION, OUTCOMES_SINCE, Plan};
+use crate::core::replicated::record::{self, StoredRecord};
+use crate::core::replicated::settings::{
+    BadSetting, CLUSTER_VERSION_NAME, ClusterSettings, REPLICAS,
+};
+
+impl ClusterState {
+    /// Returns whether the cluster version replicates operator outcomes and learners' last ready
+    /// periods.
+    pub fn supports_outcomes(&self) -> bool {
+        self.cluster.is_some_and(|cluster| cluster.version >= OUTCOMES_SINCE)
+    }
+
+    pub(super) fn save_plan(&mut self, plan: Plan, batch: &mut WriteBatch) {
+        let Plan { operators, ended, lifecycles, events, outcomes } = plan;
+        for operator in operators {
+            StoredRecord::Operator(operator.clone()).put(batch);
+            self.operators.insert(operator.id, operator);
+        }
+        for id in ended {
+            if self.operators.remove(&id).is_some() {
+                record::delete_operator(batch, id);
+            }
+        }
+        for (region, mut records) in lifecycles {
+            for record in &mut records {
+                if record.peer == PeerId(0) {
+                    // Reuse the id from an earlier proposal of this record, or allocate one.
+                    let known = self.lifecycles.get(&region).and_then(|known| {
+                        known.iter().find(|known| {
+                            known.node == record.node && known.joined_ms == record.joined_ms
+                        })
+                    });
+                    record.peer = match known {
+                        Some(known) => known.peer,
+                        None => PeerId(self.take_ids(1, batch)),
+                    };
+                }
+            }
+            if records.is_empty() {
+                self.lifecycles.remove(&region);
+                record::delete_lifecycle(batch, region);
+            } else {
+                StoredRecord::Lifecycle(region, records.clone()).put(batch);
+                self.lifecycles.insert(region, records);
+            }
+        }
+        let (added, dropped) = self.events.append(events);
+        for event in added {
+            StoredRecord::Event(event).put(batch);
+        }
+        for sequence in dropped {
+            record::delete_event(batch, sequence);
+        }
+        let (added, dropped) = self.ended.append(outcomes);
+        for (number, ended) in added {
+            StoredRecord::Ended(number, ended).put(batch);
+        }
+        for number in dropped {
+            record::delete_ended(batch, number);
+        }
+        self.plans_generation += 1;
+    }
+
+    /// Validates a change of settings against the current state.
+    ///
+    /// # Errors
+    /// The first invalid change.
+    pub fn check_settings(&self, changes: &[(String, String)]) -> Result<(), BadSetting> {
+        let replicas = self.cluster.map_or(3, |cluster| cluster.replicas);
+        self.settings.check(changes, replicas)?;
+        let now = self.cluster.map_or(CLUSTER_VERSION, |cluster| cluster.version);
+        for (name, value) in changes {
+            let is_downgrade = value.parse::<u32>().is_ok_and(|value| value < now);
+            if name == CLUSTER_VERSION_NAME && is_downgrade {
+                return Err(BadSetting::VersionDowngrade { now });
+            }
+            // An older member would reject the unknown name, and its state would then differ.
+            let since = quorate_proto::limits::CONSISTENCY_SINCE;
+            if name == crate::core::replicated::settings::CHECK_INTERVAL && now < since {
+                return Err(BadSetting::Conflict(format!("{name} needs cluster_version {since}")));
+            }
+        }
+        Ok(())
+    }
+
+    /// Applies a change of settings. `replicas` and `cluster_version` are stored in the cluster
+    /// record, and all others in the settings record.
+    pub(super) fn change_settings(
+        &mut self,
+        changes: &[(String, String)],
+        batch: &mut WriteBatch,
+    ) -> Result<(), BadSetting> {
+        self.check_settings(changes)?;
+        let mut others = Vec::new();
+        for (name, value) in changes {
+            match (name.as_str(), value.parse::<u32>(), &mut self.cluster) {
+                (REPLICAS, Ok(value), Some(cluster)) => cluster.replicas = value,
+                (CLUSTER_VERSION_NAME, Ok(value), Some(cluster)) => cluster.version = value,
+                _ => others.push((name.clone(), value.clone())),
+            }
+        }
+        if let Some(cluster) = self.cluster {
+            StoredRecord::Cluster(cluster).put(batch);
+        }
+        if !others.is_empty() {
+            self.settings.change(&others);
+            StoredRecord::Settings(self.settings.clone()).put(batch);
+        }
+        Ok(())
+    }
+
+    /// Returns all settings with their current values.
+    pub fn all_settings(
+        &self,
+    ) -> Vec<(&'static crate::core::replicated::settings::SettingDefinition, String)> {
+        let value = |known: &'static crate::core::replicated::settings::SettingDefinition| {
+            let cluster = self.cluster.as_ref();
+            let value = match known.name {
+                REPLICAS => cluster.map(|cluster| cluster.replicas.to_string()),
+                CLUSTER_VERSION_NAME => cluster.map(|cluster| cluster.version.to_string()),
+                name => Some(ClusterSettings::text(&self.settings, name).to_owned()),
+            };
+            (known, value.unwrap_or_else(|| known.default.to_owned()))
+        };
+        crate::core::replicated::settings::DEFINITIONS.iter().map(value).collect()
+    }
+}

@@ -1,0 +1,52 @@
+//! Safe points in the replicated state.
+
+use quorate_consensus::engine::WriteBatch;
+use quorate_proto::Tso;
+
+use super::ClusterState;
+use crate::core::cluster::safe_points::{SafePointChange, SafePoints, ServiceSafePoints};
+use crate::core::replicated::command::{CommandOutcome, SAFE_POINTS_SINCE};
+use crate::core::replicated::record::StoredRecord;
+
+impl ClusterState {
+    /// Returns the transaction and GC safe points.
+    pub fn safe_points(&self) -> SafePoints {
+        let gc = Tso(self.counters.safe_point);
+        SafePoints { txn: self.txn_safe_point.max(gc), gc }
+    }
+    /// Returns the service safe points.
+    pub fn services(&self) -> &ServiceSafePoints {
+        &self.services
+    }
+    /// Returns whether the cluster version has transaction and service safe points.
+    pub fn has_safe_points(&self) -> bool {
+        self.cluster.is_some_and(|cluster| cluster.version >= SAFE_POINTS_SINCE)
+    }
+
+    /// Raises the GC safe point as older cluster versions do, ignoring service safe points.
+    pub(super) fn raise_safe_point(&mut self, to: u64, batch: &mut WriteBatch) -> CommandOutcome {
+        self.counters.safe_point = self.counters.safe_point.max(to);
+        StoredRecord::Counters(self.counters).put(batch);
+        CommandOutcome::SafePoint(self.counters.safe_point)
+    }
+
+    pub(super) fn change_safe_points(
+        &mut self,
+        change: SafePointChange,
+        batch: &mut WriteBatch,
+    ) -> CommandOutcome {
+        let before = self.safe_points();
+        let now = match self.services.change(before, change) {
+            Ok(now) => now,
+            Err(message) => return CommandOutcome::Refused(message),
+        };
+        assert!(now.txn >= before.txn && now.gc >= before.gc, "a safe point decreased");
+        if now.gc > before.gc {
+            self.counters.safe_point = now.gc.0;
+            StoredRecord::Counters(self.counters).put(batch);
+        }
+        self.txn_safe_point = now.txn;
+        StoredRecord::SafePoints(now.txn, self.services.clone()).put(batch);
+        CommandOutcome::SafePoints { before, now }
+    }
+}

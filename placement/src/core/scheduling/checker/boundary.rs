@@ -1,0 +1,34 @@
+//! The split checker: ensures that the same placement rules cover all keys of a region.
+//!
+//! A region that spans a rule boundary follows the rules at its start key. This checker splits it
+//! at the boundary, so that each part follows its own rules. Splits by size and load are decided by
+//! the stores, which know the sizes.
+
+use super::CheckResult;
+use crate::core::changes::operators::{OperatorCandidate, OperatorGoal};
+use crate::core::cluster::tree::RegionStatus;
+use crate::core::scheduling::split::MAX_KEYS_PER_SPLIT;
+use crate::core::scheduling::view::ClusterView;
+
+/// The checker's user-visible name.
+pub const NAME: &str = "split-checker";
+
+/// Proposes a split if the region spans a placement rule boundary.
+pub fn check(view: &ClusterView, info: &RegionStatus) -> CheckResult {
+    if info.is_sentinel() || !info.leader_reported {
+        return CheckResult::Healthy;
+    }
+    let mut keys = view.policy.rules.split_keys(&info.region.range);
+    // Any remaining boundaries are handled after this split.
+    keys.truncate(MAX_KEYS_PER_SPLIT);
+    if keys.is_empty() {
+        return CheckResult::Healthy;
+    }
+    CheckResult::Repair(OperatorCandidate {
+        region: info.region.id,
+        epoch: info.region.epoch,
+        goal: OperatorGoal::Split { keys },
+        by: NAME,
+        reason: "the region spans a placement rule boundary".to_owned(),
+    })
+}

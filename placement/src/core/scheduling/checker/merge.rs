@@ -1,0 +1,234 @@
+//! The merge checker: merges small adjacent regions.
+//!
+//! The smaller region (the source) is merged into the larger one (the target) if it is small in
+//! both bytes and keys, and the result stays well below the split size: at most [`MERGED_SIZE_FACTOR`] times
+//! the maximum source size, or less if stores report a lower split threshold. A merged region is
+//! therefore not split again by size, and the halves of a split are too large to merge. In
+//! addition, both ranges must have been stable for a while, their boundary must not come from a
+//! recent manual split, the source must have almost no load, and the target must not be hot.
+//!
+//! Of two neighbours, the one whose leader is on the same store is preferred, then the smaller one.
+//!
+//! **Co-locating replicas.** If the two regions are on different stores, the source moves first,
+//! one replica at a time, subject to the same filters as any move, and never from a store with
+//! fewer replicas to one with more. The merge then removes one replica from each store of the
+//! target. [balance-region](crate::core::scheduling::schedulers::balance_region) may move a replica back in the
+//! meantime, but this cannot loop: while a region keeps its range, it makes at most as many such
+//! moves as it has replicas. If no suitable move exists, the checker reports that and does nothing.
+
+use quorate_proto::{RegionId, Role, StoreId};
+
+use super::CheckResult;
+use crate::core::changes::operators::{MergeError, OperatorCandidate, OperatorGoal};
+use crate::core::cluster::load::RegionLoad;
+use crate::core::cluster::policy::{HotSettings, MergeSettings};
+use crate::core::cluster::rule::RuleRole;
+use crate::core::cluster::tree::{RegionStatus, RegionTree};
+use crate::core::scheduling::filter::{
+    filter_isolation, filter_placement, filter_source, filter_target,
+};
+use crate::core::scheduling::merge::ages::RegionAges;
+use crate::core::scheduling::merge::neighbours;
+use crate::core::scheduling::merge::rules;
+use crate::core::scheduling::view::{ClusterView, StoreView};
+
+/// The checker's user-visible name.
+pub const NAME: &str = "merge-checker";
+/// Maximum size of a merged region, as a multiple of the maximum source size. With the defaults
+/// this is 60 MiB and 600,000 keys; regions split at 96 MiB and 960,000 keys.
+pub const MERGED_SIZE_FACTOR: u64 = 3;
+/// A merged region must also stay below 5/8 of the split threshold that its stores report.
+const SPLIT_MARGIN: (u64, u64) = (8, 5);
+/// Maximum load of a source, as a fraction of the hot-region threshold.
+const MAX_SOURCE_LOAD: f64 = 0.125;
+
+/// The checker's inputs other than the region.
+#[derive(Clone, Copy)]
+pub struct MergeContext<'a> {
+    /// The cluster view.
+    pub view: &'a ClusterView,
+    /// All regions, used to find neighbours.
+    pub tree: &'a RegionTree,
+    /// Tracks how long each region has been unchanged.
+    pub ages: &'a RegionAges,
+    /// Returns whether a region has a replica change in progress.
+    pub has_pending_change: &'a dyn Fn(RegionId) -> bool,
+    /// Placement time.
+    pub now_ms: u64,
+}
+
+/// Checks a region as the source of a merge.
+pub fn check(ctx: MergeContext<'_>, source: &RegionStatus) -> CheckResult {
+    let settings = &ctx.view.policy.merge;
+    if !settings.enabled
+        || source.never_merges()
+        || source.merging.is_some()
+        || !source.leader_reported
+        || !is_small(settings, source)
+    {
+        return CheckResult::Healthy;
+    }
+    let (right, left) = neighbours(ctx.tree, source);
+    let others = [right, left].into_iter().flatten().filter(|info| !info.never_merges());
+    // The smaller one of two is merged into the larger.
+    let mut others: Vec<&RegionStatus> =
+        others.filter(|target| rank(source) < rank(target)).collect();
+    others.sort_by_key(|target| preference(source, target));
+    let mut why = None;
+    for target in others {
+        match check_pair(ctx, settings, source, target) {
+            Ok(candidate) => return CheckResult::Repair(candidate),
+            Err(message) => why = why.or(Some(message)),
+        }
+    }
+    why.map_or(CheckResult::Healthy, CheckResult::Blocked)
+}
+
+/// Returns whether `candidate` is this checker's move of a source replica to a store of the target.
+pub fn is_colocating_move(candidate: &OperatorCandidate) -> bool {
+    candidate.by == NAME && candidate.goal.changes_members()
+}
+
+/// Returns the sort key of a merge target; lower is better.
+pub fn preference(source: &RegionStatus, target: &RegionStatus) -> (bool, u64, RegionId) {
+    let leads = |info: &RegionStatus| info.leader.map(|leader| leader.store);
+    (leads(source) != leads(target), target.stats.bytes, target.region.id)
+}
+
+fn rank(info: &RegionStatus) -> (u64, u64, RegionId) {
+    (info.stats.bytes, info.stats.keys, info.region.id)
+}
+
+fn is_small(settings: &MergeSettings, info: &RegionStatus) -> bool {
+    info.stats.bytes <= settings.max_bytes && info.stats.keys <= settings.max_keys
+}
+
+fn check_pair(
+    ctx: MergeContext<'_>,
+    settings: &MergeSettings,
+    source: &RegionStatus,
+    target: &RegionStatus,
+) -> Result<OperatorCandidate, String> {
+    let MergeContext { view, ages, has_pending_change, now_ms, .. } = ctx;
+    let (id, into) = (source.region.id, target.region.id);
+    let bytes = source.stats.bytes.saturating_add(target.stats.bytes);
+    let keys = source.stats.keys.saturating_add(target.stats.keys);
+    if bytes > settings.max_bytes.saturating_mul(MERGED_SIZE_FACTOR)
+        || keys > settings.max_keys.saturating_mul(MERGED_SIZE_FACTOR)
+    {
+        return Err(format!("merging with {into} would exceed the size limit"));
+    }
+    let mut stores = target.region.peers.iter().filter_map(|peer| view.stores.get(&peer.store));
+    let is_near =
+        |size: u64, split: u64| split > 0 && size / SPLIT_MARGIN.1 >= split / SPLIT_MARGIN.0;
+    let splits = |store: &StoreView| {
+        is_near(bytes, store.stats.split_bytes) || is_near(keys, store.stats.split_keys)
+    };
+    if stores.any(splits) {
+        return Err(format!("merging with {into} would come too close to the split size"));
+    }
+    let checked = rules::check(view, source, target);
+    let needs_move = match checked {
+        Ok(()) => false,
+        Err(MergeError::OtherStores { .. }) => true,
+        Err(why) => return Err(why.to_string()),
+    };
+    if let Some(region) = [id, into].into_iter().find(|region| view.busy.contains(region)) {
+        return Err(format!("{region} is busy or is backing off after a failure"));
+    }
+    if let Some(region) = [id, into].into_iter().find(|region| has_pending_change(*region)) {
+        return Err(MergeError::PendingChange(region).to_string());
+    }
+    let load = |region| view.region(region).map(|region| region.load).unwrap_or_default();
+    if is_above(load(id), &view.policy.hot, MAX_SOURCE_LOAD) {
+        return Err("the region has too much load".to_owned());
+    }
+    if is_above(load(into), &view.policy.hot, 1.0) {
+        return Err(format!("{into} is hot"));
+    }
+    let boundary = rules::boundary(source, target);
+    if boundary.is_some_and(|key| ages.is_manual_boundary(key, now_ms)) {
+        return Err(format!("the region was recently split from {into} on request"));
+    }
+    if let Some(region) =
+        [id, into].into_iter().find(|region| ages.of(*region, now_ms) < settings.min_age_ms)
+    {
+        return Err(format!(
+            "{region} has not yet had the same range and leader for {} s",
+            settings.min_age_ms / 1_000
+        ));
+    }
+    if view.merges >= settings.max_concurrent {
+        return Err(format!("{} merges are already running", view.merges));
+    }
+    let (region, epoch) = (id, source.region.epoch);
+    if needs_move {
+        let (from, to) = find_colocating_move(ctx, source, target)?;
+        let reason = format!("merge target {into} has a replica on {to} but not on {from}");
+        return Ok(OperatorCandidate {
+            region,
+            epoch,
+            goal: OperatorGoal::move_replica(from, to),
+            by: NAME,
+            reason,
+        });
+    }
+    let reason = format!(
+        "the region has {} KiB and {} keys, {into} has {} KiB",
+        source.stats.bytes / 1024,
+        source.stats.keys,
+        target.stats.bytes / 1024
+    );
+    let goal = OperatorGoal::MergeInto { target: into, start: source.region.range.start.clone() };
+    Ok(OperatorCandidate { region, epoch, goal, by: NAME, reason })
+}
+
+fn is_above(load: RegionLoad, hot: &HotSettings, part: f64) -> bool {
+    load.writes() >= hot.min_writes * part || load.read_keys >= hot.min_reads * part
+}
+
+/// Finds a move of one source replica to a store of the target that keeps the stores balanced.
+fn find_colocating_move(
+    MergeContext { view, ages, .. }: MergeContext<'_>,
+    source: &RegionStatus,
+    target: &RegionStatus,
+) -> Result<(StoreId, StoreId), String> {
+    let into = target.region.id;
+    let (here, there) = (rules::stores(source), rules::stores(target));
+    if ages.moves(source) >= here.len() {
+        return Err(format!("{into} is on other stores, and moving replicas there did not help"));
+    }
+    let votes = |info: &RegionStatus, store: &StoreId| {
+        info.region.peer_on(*store).is_some_and(|peer| peer.role == Role::Voter)
+    };
+    let replicas = |store: &StoreId| view.tallies.of(*store).replicas;
+    let mut from: Vec<StoreId> =
+        here.difference(&there).copied().filter(|store| votes(source, store)).collect();
+    from.sort_by_key(|store| (std::cmp::Reverse(replicas(store)), *store));
+    let mut to: Vec<StoreId> =
+        there.difference(&here).copied().filter(|store| votes(target, store)).collect();
+    to.sort_by_key(|store| (replicas(store), *store));
+    for from in &from {
+        for to in &to {
+            let (gives, gets) = (view.tallies.of(*from), view.tallies.of(*to));
+            // Stay well within balance-region's byte tolerance.
+            let slack = view.policy.balance.bytes_floor / 2;
+            let evens = gets.replicas <= gives.replicas && gets.bytes <= gives.bytes + slack;
+            let (Some(giver), Some(taker)) = (view.stores.get(from), view.stores.get(to)) else {
+                continue;
+            };
+            let role = RuleRole::Voters;
+            let obstacle = filter_placement(view, source, *to, role, Some(*from))
+                .or_else(|| filter_isolation(view, source, *from, *to, role))
+                .or_else(|| filter_target(view, taker, &gets, source.stats.bytes))
+                .or_else(|| filter_source(view, giver, &gives));
+            if evens && obstacle.is_none() {
+                return Ok((*from, *to));
+            }
+        }
+    }
+    Err(format!(
+        "{into} is on other stores, and every move there would unbalance the stores or reduce \
+         replica isolation"
+    ))
+}

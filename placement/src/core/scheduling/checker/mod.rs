@@ -1,0 +1,133 @@
+//! Checkers: each inspects one region and proposes a repair, with a reason.
+//!
+//! * [`replica`]: replicas that are missing, surplus, misplaced, or on lost or leaving stores.
+//! * [`boundary`]: regions that span a placement rule boundary.
+//! * [`merge`]: small adjacent regions.
+//!
+//! Learners (stale, zombie, unpaired or left over) and joint configurations are handled by the
+//! lifecycle state machine. If it needs a change that has no operator, the leader creates one.
+//!
+//! Checkers only read; they never start an operator themselves.
+
+pub mod boundary;
+pub mod merge;
+pub mod replica;
+
+use super::schedulers::SchedulerStatus;
+use crate::core::changes::operators::OperatorCandidate;
+use crate::core::cluster::tree::RegionStatus;
+
+/// The checkers, in the order in which they run; the first to find a problem wins. To add one, add
+/// a variant here and an arm in `Checker::check`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Checker {
+    /// The [`replica`] checker.
+    Replica,
+    /// The [`boundary`] checker.
+    Boundary,
+    /// The [`merge`] checker.
+    Merge,
+}
+
+impl Checker {
+    /// All checkers, in the order in which they run.
+    pub const ALL: [Checker; 3] = [Checker::Replica, Checker::Boundary, Checker::Merge];
+
+    /// Returns the user-visible name.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Checker::Replica => replica::NAME,
+            Checker::Boundary => boundary::NAME,
+            Checker::Merge => merge::NAME,
+        }
+    }
+
+    /// Checks a region. The merge check is skipped if `merging` is `None`.
+    fn check(
+        self,
+        ctx: replica::ReplicaContext<'_>,
+        merging: Option<merge::MergeContext<'_>>,
+        info: &RegionStatus,
+    ) -> CheckResult {
+        match self {
+            Checker::Replica => replica::check(ctx, info),
+            Checker::Boundary => boundary::check(ctx.view, info),
+            Checker::Merge => match merging.map(|ctx| merge::check(ctx, info)) {
+                Some(CheckResult::Repair(candidate)) => CheckResult::Repair(candidate),
+                // Report why a region cannot merge only on request: there may be thousands.
+                Some(CheckResult::Healthy | CheckResult::Blocked(_)) | None => CheckResult::Healthy,
+            },
+        }
+    }
+}
+
+/// The status of all checkers.
+#[derive(Debug)]
+pub struct Checkers {
+    status: [SchedulerStatus; Checker::ALL.len()],
+}
+
+impl Default for Checkers {
+    fn default() -> Self {
+        Self {
+            status: Checker::ALL.map(|checker| SchedulerStatus {
+                last: "has found nothing to do yet".to_owned(),
+                ..SchedulerStatus::new(checker.name())
+            }),
+        }
+    }
+}
+
+impl Checkers {
+    /// Returns the status of each checker, in the order in which they run.
+    pub fn list(&self) -> &[SchedulerStatus] {
+        &self.status
+    }
+
+    /// Updates which checkers are paused. A paused checker is skipped.
+    pub fn set_paused(&mut self, is_paused: impl Fn(&str) -> bool) {
+        for status in &mut self.status {
+            status.paused = is_paused(status.name);
+            if status.paused {
+                "is paused".clone_into(&mut status.last);
+            }
+        }
+    }
+
+    /// Runs the unpaused checkers on a region. Returns the first finding and its checker.
+    pub fn check(
+        &self,
+        ctx: replica::ReplicaContext<'_>,
+        merging: Option<merge::MergeContext<'_>>,
+        info: &RegionStatus,
+    ) -> Option<(Checker, CheckResult)> {
+        for (checker, status) in Checker::ALL.into_iter().zip(&self.status) {
+            if status.paused {
+                continue;
+            }
+            match checker.check(ctx, merging, info) {
+                CheckResult::Healthy => {}
+                outcome => return Some((checker, outcome)),
+            }
+        }
+        None
+    }
+
+    /// Records a checker's latest action and whether it started an operator.
+    pub fn record_action(&mut self, checker: Checker, what: String, started: bool) {
+        let status = &mut self.status[checker as usize];
+        status.last = what;
+        status.started += u64::from(started);
+    }
+}
+
+/// The result of checking one region.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum CheckResult {
+    /// Nothing is wrong.
+    Healthy,
+    /// A problem exists but cannot be repaired now, for the given reason.
+    Blocked(String),
+    /// The proposed repair.
+    Repair(OperatorCandidate),
+}

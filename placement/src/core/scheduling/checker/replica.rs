@@ -1,0 +1,242 @@
+//! The replica checker: keeps the replicas that the rules require on stores that are in service.
+//!
+//! In order of priority, it:
+//! 1. replaces a voter on a lost store, with a standby learner if there is one;
+//! 2. removes a learner on a lost store;
+//! 3. moves replicas off a leaving store, after its leaders have moved;
+//! 4. adds missing replicas, and removes surplus voters in pairs;
+//! 5. moves replicas that violate the rules or are poorly isolated.
+
+use std::collections::BTreeSet;
+
+use quorate_proto::{Peer, Role, StoreId};
+
+use super::CheckResult;
+use crate::core::changes::lifecycle::{MemberIntent, MemberRecord, MemberState, ReplicaRole};
+use crate::core::changes::operators::{OperatorCandidate, OperatorGoal};
+use crate::core::cluster::rule::RuleRole;
+use crate::core::cluster::rule::fit::fit;
+use crate::core::cluster::tree::RegionStatus;
+use crate::core::scheduling::filter::{
+    better_isolated, describe_filtered, select_surplus, select_target_for,
+};
+use crate::core::scheduling::replacement;
+use crate::core::scheduling::view::ClusterView;
+
+/// The checker's user-visible name.
+pub const NAME: &str = "replica-checker";
+
+/// The checker's inputs other than the region.
+#[derive(Clone, Copy, Debug)]
+pub struct ReplicaContext<'a> {
+    /// The cluster view.
+    pub view: &'a ClusterView,
+    /// Stores that are declared dead or have sent no heartbeat for too long.
+    pub lost: &'a BTreeSet<StoreId>,
+    /// Stores that are being removed on request and are not lost.
+    pub leaving: &'a BTreeSet<StoreId>,
+    /// The leaving stores from which evict-leader is still moving leaders.
+    pub evicting: &'a BTreeSet<StoreId>,
+    /// The lifecycle records of the region's members.
+    pub records: &'a [MemberRecord],
+}
+
+/// Checks a region's replicas and proposes the most urgent repair.
+pub fn check(ctx: ReplicaContext<'_>, info: &RegionStatus) -> CheckResult {
+    let region = &info.region;
+    if info.is_joint() || !info.leader_reported {
+        return CheckResult::Healthy;
+    }
+    let voters: Vec<&Peer> = region.peers.iter().filter(|peer| peer.role == Role::Voter).collect();
+    let is_lost = |peer: &&&Peer| ctx.lost.contains(&peer.store);
+    let count = voters.iter().filter(is_lost).count();
+    if count * 2 >= voters.len().max(1) {
+        return CheckResult::Blocked(format!(
+            "{count} of {} voters are on lost stores: the region cannot change without a quorum; \
+             see `quorate recover plan`",
+            voters.len()
+        ));
+    }
+    let lost: Vec<StoreId> = voters.iter().filter(is_lost).map(|peer| peer.store).collect();
+    if let Some(outcome) = replace_lost(ctx, info, &lost, voters.len()) {
+        return outcome;
+    }
+    let learners = || region.peers.iter().filter(|peer| peer.role == Role::Learner);
+    if let Some(gone) = learners().find(|peer| ctx.lost.contains(&peer.store)) {
+        let from = gone.store;
+        let reason = format!("the learner on {from} is on a lost store");
+        return repair(info, OperatorGoal::remove_replica(from), reason);
+    }
+    let mut all = voters.iter().copied().chain(learners());
+    if let Some(leaving) = all.find(|peer| ctx.leaving.contains(&peer.store)) {
+        return move_off_leaving_store(ctx, info, leaving, voters.len());
+    }
+    let rules = ctx.view.rules_of(info);
+    let fit = fit(rules, &region.peers, ctx.view);
+    let future_voters = ctx.records.iter().filter(|record| is_future_voter(record)).count();
+    let wanted = region.range.start.as_ref();
+    let wanted = ctx.view.policy.rules.voters_at(wanted) as usize;
+    if voters.len() + future_voters < wanted {
+        let reason = format!("{} of {wanted} voters", voters.len() + future_voters);
+        return add(ctx, info, ReplicaRole::Standard, reason);
+    }
+    if let Some(from) = select_surplus(ctx.view, info).filter(|_| voters.len() > wanted) {
+        let reason = format!("{} voters, {wanted} required", voters.len());
+        return repair(info, OperatorGoal::remove_replica(from), reason);
+    }
+    if let Some(misplaced) = fit.misplaced.first() {
+        return replace(ctx, info, misplaced.store, "which the placement rules do not allow");
+    }
+    let lacks_learners = fit
+        .lacking()
+        .filter(|(rule, _)| rule.role == RuleRole::Learners)
+        .map(|(_, n)| n)
+        .sum::<u32>();
+    let syncing = ctx.records.iter().filter(|record| record.intent == MemberIntent::Learn).count();
+    let analytics = learners().count();
+    if lacks_learners > 0 && syncing <= analytics {
+        let reason = format!("the placement rules require {lacks_learners} more learners");
+        return add(ctx, info, ReplicaRole::Analytics, reason);
+    }
+    // Improving isolation can wait until no other replica is being added.
+    if future_voters == 0
+        && let Some((from, to)) = better_isolated(ctx.view, info)
+    {
+        let reason = format!("the replica is better isolated on {to} than on {from}");
+        return repair(info, OperatorGoal::move_replica(from, to), reason);
+    }
+    CheckResult::Healthy
+}
+
+fn repair(info: &RegionStatus, goal: OperatorGoal, reason: String) -> CheckResult {
+    let (region, epoch) = (info.region.id, info.region.epoch);
+    CheckResult::Repair(OperatorCandidate { region, epoch, goal, by: NAME, reason })
+}
+
+fn add(
+    ctx: ReplicaContext<'_>,
+    info: &RegionStatus,
+    role: ReplicaRole,
+    reason: String,
+) -> CheckResult {
+    let rule = match role {
+        ReplicaRole::Standard => RuleRole::Voters,
+        ReplicaRole::Analytics => RuleRole::Learners,
+    };
+    match select_target_for(ctx.view, info, rule, None) {
+        Ok(to) => repair(info, OperatorGoal::add_replica(to, role), reason),
+        Err(why) => CheckResult::Blocked(format!(
+            "{reason}; no eligible store: {}",
+            describe_filtered(&why)
+        )),
+    }
+}
+
+/// Returns whether the record is a learner that will become an additional voter and is not stale.
+fn is_future_voter(record: &MemberRecord) -> bool {
+    let shall_vote = matches!(record.intent, MemberIntent::Vote { replacing: None });
+    shall_vote
+        && !record.stale
+        && !matches!(
+            record.state,
+            MemberState::KeepAsLearner
+                | MemberState::Active
+                | MemberState::Zombie
+                | MemberState::Removed
+        )
+}
+
+/// Replaces the first `lost` voter for which a target store exists. If there is no target, removes
+/// a lost voter, provided that the region has more voters than required.
+fn replace_lost(
+    ctx: ReplicaContext<'_>,
+    info: &RegionStatus,
+    lost: &[StoreId],
+    voters: usize,
+) -> Option<CheckResult> {
+    let (&first, mut stuck) = (lost.first()?, None);
+    for &from in lost {
+        match replace(ctx, info, from, "which is lost") {
+            repair @ CheckResult::Repair(_) => return Some(repair),
+            other @ (CheckResult::Healthy | CheckResult::Blocked(_)) => {
+                stuck = stuck.or(Some(other))
+            }
+        }
+    }
+    let wanted = ctx.view.policy.rules.voters_at(&info.region.range.start) as usize;
+    if voters <= wanted {
+        return stuck;
+    }
+    let reason = format!("{voters} voters, {wanted} required, and {first} is lost");
+    Some(repair(info, OperatorGoal::remove_replica(first), reason))
+}
+
+/// Chooses a voter's replacement: a caught-up learner, else any eligible store, else a learner that
+/// is still catching up (which may be slow).
+fn replace(ctx: ReplicaContext<'_>, info: &RegionStatus, from: StoreId, why: &str) -> CheckResult {
+    let learners = ctx.records.iter().filter(|record| {
+        let store = StoreId::from(record.node);
+        let there = info.region.peer_on(store).is_some_and(|peer| peer.role == Role::Learner);
+        there
+            && !record.held
+            && is_future_voter(record)
+            && !ctx.lost.contains(&store)
+            && !ctx.leaving.contains(&store)
+    });
+    let is_behind = |record: &MemberRecord| {
+        matches!(record.state, MemberState::Joining { .. } | MemberState::Syncing)
+            || info.pending.contains(&record.peer)
+    };
+    let reason = format!("a voter is on {from}, {why}");
+    let standby = learners.min_by_key(|record| is_behind(record));
+    let fresh = replacement::select(ctx.view, info, from);
+    match (standby.filter(|record| !is_behind(record) || fresh.is_err()), fresh) {
+        (Some(record), _) => {
+            let to = StoreId::from(record.node);
+            repair(
+                info,
+                OperatorGoal::move_replica(from, to),
+                format!("{reason}; {to} has a standby learner"),
+            )
+        }
+        (None, Ok(to)) => repair(info, OperatorGoal::move_replica(from, to), reason),
+        (None, Err(why)) => CheckResult::Blocked(format!(
+            "{reason}; no eligible store: {}",
+            describe_filtered(&why)
+        )),
+    }
+}
+
+/// Moves a replica off a leaving store, once evict-leader has moved the store's leaders. A surplus
+/// voter is removed without a replacement.
+fn move_off_leaving_store(
+    ctx: ReplicaContext<'_>,
+    info: &RegionStatus,
+    peer: &Peer,
+    voters: usize,
+) -> CheckResult {
+    let from = peer.store;
+    if ctx.evicting.contains(&from) {
+        return CheckResult::Blocked(format!("{from} is leaving: its leaders must move first"));
+    }
+    let wanted = ctx.view.policy.rules.voters_at(&info.region.range.start) as usize;
+    if peer.role == Role::Voter && voters > wanted {
+        let reason = format!("{voters} voters, {wanted} required, and {from} is leaving");
+        return repair(info, OperatorGoal::remove_replica(from), reason);
+    }
+    if peer.role == Role::Voter {
+        return replace(ctx, info, from, "which is leaving");
+    }
+    match select_target_for(ctx.view, info, RuleRole::Learners, Some(from)) {
+        Ok(to) => repair(
+            info,
+            OperatorGoal::move_replica(from, to),
+            format!("a learner is on {from}, which is leaving"),
+        ),
+        Err(_) => repair(
+            info,
+            OperatorGoal::remove_replica(from),
+            format!("the learner on {from}, which is leaving, has no eligible target store"),
+        ),
+    }
+}

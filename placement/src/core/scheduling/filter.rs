@@ -1,0 +1,373 @@
+//! Store filters, and the selection of the best store for a replica.
+//!
+//! There are two kinds of filter. **Store** filters check a store's state, disk and limits.
+//! **Region** filters check the store against one region: it already has a replica, the placement
+//! rules allow none there, or the replicas would be less isolated. Each filter gives a readable
+//! reason, so that a checker that finds no store can report what to change.
+//!
+//! For a repair, isolation only ranks the eligible stores: three replicas in two zones are better
+//! than two. A move for balance must never reduce isolation.
+
+use std::cmp::Reverse;
+use std::fmt;
+
+use quorate_proto::{Peer, StoreId};
+
+use super::view::{ClusterView, StoreTally, StoreView};
+use crate::core::cluster::labels::Isolation;
+use crate::core::cluster::rule::RuleRole;
+use crate::core::cluster::rule::fit::{fills_slot, fit, role_of};
+use crate::core::cluster::stores::StoreState;
+use crate::core::cluster::tree::RegionStatus;
+
+/// The reason why a store cannot receive or give up a replica.
+#[derive(Clone, Debug, PartialEq)]
+pub enum FilterReason {
+    /// The store is not up.
+    State(StoreState),
+    /// The store has not yet reported which regions it leads.
+    Unreported,
+    /// The store is shutting down.
+    Stopping,
+    /// The store is low on disk space.
+    NearlyFull {
+        /// Free bytes.
+        available: u64,
+        /// Total bytes.
+        capacity: u64,
+    },
+    /// The store has reached its rate limit for adding replicas.
+    AddLimit {
+        /// The limit, in full-size regions per minute.
+        per_minute: f64,
+    },
+    /// The store has reached its rate limit for removing replicas.
+    RemoveLimit {
+        /// The limit, in full-size regions per minute.
+        per_minute: f64,
+    },
+    /// The store has too many snapshot transfers in flight.
+    Snapshots(u32),
+    /// Too many replicas are being added to the store.
+    TooManyIncoming(usize),
+    /// A replica of the region recently failed to join on the store.
+    Failed {
+        /// Number of consecutive failures.
+        times: u32,
+        /// Remaining backoff, in milliseconds.
+        backoff_ms: u64,
+    },
+    /// The store already has a replica of the region.
+    HasReplica,
+    /// The placement rules allow no such replica on the store.
+    RuleMismatch,
+    /// The replicas would be less isolated.
+    Isolation {
+        /// The isolation level that would get worse.
+        level: String,
+    },
+}
+
+impl FilterReason {
+    /// Returns whether the reason persists until an administrator changes something.
+    pub(crate) fn is_permanent(&self) -> bool {
+        match self {
+            FilterReason::NearlyFull { .. }
+            | FilterReason::HasReplica
+            | FilterReason::RuleMismatch
+            | FilterReason::Isolation { .. } => true,
+            FilterReason::State(_)
+            | FilterReason::Unreported
+            | FilterReason::Stopping
+            | FilterReason::Failed { .. }
+            | FilterReason::AddLimit { .. }
+            | FilterReason::RemoveLimit { .. }
+            | FilterReason::Snapshots(_)
+            | FilterReason::TooManyIncoming(_) => false,
+        }
+    }
+
+    /// Returns whether the reason clears by itself within minutes, so that waiting is better than
+    /// choosing a worse store.
+    pub(crate) fn is_transient(&self) -> bool {
+        match self {
+            FilterReason::AddLimit { .. }
+            | FilterReason::RemoveLimit { .. }
+            | FilterReason::Snapshots(_)
+            | FilterReason::TooManyIncoming(_) => true,
+            FilterReason::State(_)
+            | FilterReason::Unreported
+            | FilterReason::Stopping
+            | FilterReason::NearlyFull { .. }
+            | FilterReason::Failed { .. }
+            | FilterReason::HasReplica
+            | FilterReason::RuleMismatch
+            | FilterReason::Isolation { .. } => false,
+        }
+    }
+}
+
+impl fmt::Display for FilterReason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            FilterReason::State(state) => write!(f, "is {}", state.name()),
+            FilterReason::Unreported => f.write_str("has not yet reported the regions it leads"),
+            FilterReason::Stopping => f.write_str("is stopping"),
+            FilterReason::NearlyFull { available, capacity } => {
+                let mib = |bytes: &u64| bytes / (1024 * 1024);
+                write!(f, "has {} of {} MiB free", mib(available), mib(capacity))
+            }
+            FilterReason::AddLimit { per_minute } => {
+                write!(f, "has reached its add limit of {per_minute} full regions a minute")
+            }
+            FilterReason::RemoveLimit { per_minute } => {
+                write!(f, "has reached its remove limit of {per_minute} full regions a minute")
+            }
+            FilterReason::Snapshots(count) => write!(f, "is busy with {count} snapshots"),
+            FilterReason::TooManyIncoming(count) => write!(f, "has {count} incoming replicas"),
+            FilterReason::Failed { times, backoff_ms } => {
+                let seconds = backoff_ms.div_ceil(1_000);
+                write!(f, "failed to add this replica {times} times, next retry in {seconds} s")
+            }
+            FilterReason::HasReplica => f.write_str("has a replica already"),
+            FilterReason::RuleMismatch => f.write_str("does not match the placement rules"),
+            FilterReason::Isolation { level } => {
+                write!(f, "would reduce replica isolation by {level}")
+            }
+        }
+    }
+}
+
+/// Formats the filtered stores and their reasons as one readable sentence.
+pub fn describe_filtered(filtered: &[(StoreId, FilterReason)]) -> String {
+    if filtered.is_empty() {
+        return "there is no other store".to_owned();
+    }
+    filtered.iter().map(|(store, why)| format!("{store} {why}")).collect::<Vec<_>>().join(", ")
+}
+
+/// Returns why a store cannot receive a replica of `bytes` bytes, if it cannot.
+pub fn filter_target(
+    view: &ClusterView,
+    store: &StoreView,
+    tally: &StoreTally,
+    bytes: u64,
+) -> Option<FilterReason> {
+    if store.state != StoreState::Up {
+        return Some(FilterReason::State(store.state));
+    }
+    if !store.complete {
+        return Some(FilterReason::Unreported);
+    }
+    if store.stopping {
+        return Some(FilterReason::Stopping);
+    }
+    let (capacity, available) = (store.stats.capacity_bytes, store.stats.available_bytes);
+    let reserve = (capacity as f64 * view.policy.min_free) as u64;
+    // A store that reports no capacity is not considered full.
+    if store.stats.disk_full || (capacity > 0 && available < reserve.saturating_add(bytes)) {
+        return Some(FilterReason::NearlyFull { available, capacity });
+    }
+    if store.stats.snapshots_receiving >= view.rates.snapshots {
+        return Some(FilterReason::Snapshots(store.stats.snapshots_receiving));
+    }
+    if tally.incoming >= view.rates.max_incoming {
+        return Some(FilterReason::TooManyIncoming(tally.incoming));
+    }
+    if tally.additions <= 0.0 {
+        return Some(FilterReason::AddLimit { per_minute: view.rates.additions });
+    }
+    None
+}
+
+/// Returns why no replica may be moved off a store for balance, if none may.
+pub fn filter_source(
+    view: &ClusterView,
+    store: &StoreView,
+    tally: &StoreTally,
+) -> Option<FilterReason> {
+    if store.state != StoreState::Up {
+        Some(FilterReason::State(store.state))
+    } else if !store.complete {
+        Some(FilterReason::Unreported)
+    } else if store.stopping {
+        Some(FilterReason::Stopping)
+    } else if tally.removals <= 0.0 {
+        Some(FilterReason::RemoveLimit { per_minute: view.rates.removals })
+    } else {
+        None
+    }
+}
+
+/// Returns why a store cannot hold a replica of the region in `role`, regardless of the store's
+/// state. A recent failure to join counts. The replica on `replacing` is treated as removed.
+pub fn filter_placement(
+    view: &ClusterView,
+    info: &RegionStatus,
+    store: StoreId,
+    role: RuleRole,
+    replacing: Option<StoreId>,
+) -> Option<FilterReason> {
+    if info.region.peer_on(store).is_some() {
+        return Some(FilterReason::HasReplica);
+    }
+    if let Some((times, backoff_ms)) = view.failed.get(&(info.region.id, store)).copied() {
+        return Some(FilterReason::Failed { times, backoff_ms });
+    }
+    let others = info.region.peers.iter().filter(|peer| Some(peer.store) != replacing);
+    (!fills_slot(view.rules_of(info), role, others, store, view))
+        .then_some(FilterReason::RuleMismatch)
+}
+
+/// Returns how isolated a replica on `store` is from the other replicas in `role`, ignoring the one
+/// on `replacing`.
+pub fn isolation_on(
+    view: &ClusterView,
+    info: &RegionStatus,
+    store: StoreId,
+    role: RuleRole,
+    replacing: Option<StoreId>,
+) -> Isolation {
+    let others = info.region.peers.iter().filter(|peer| {
+        role_of(peer) == role && peer.store != store && Some(peer.store) != replacing
+    });
+    let places = others.map(|peer| view.location(peer.store));
+    Isolation::of(&view.location(store), places)
+}
+
+/// Returns a reason if moving the replica from `from` to `to` would reduce the region's isolation.
+pub fn filter_isolation(
+    view: &ClusterView,
+    info: &RegionStatus,
+    from: StoreId,
+    to: StoreId,
+    role: RuleRole,
+) -> Option<FilterReason> {
+    let now = isolation_on(view, info, from, role, None);
+    let then = isolation_on(view, info, to, role, Some(from));
+    isolation_loss(view, &then, &now)
+}
+
+/// Returns a reason if the isolation `then` is worse than `now`.
+pub(crate) fn isolation_loss(
+    view: &ClusterView,
+    then: &Isolation,
+    now: &Isolation,
+) -> Option<FilterReason> {
+    let level = then.worse_at(now)?;
+    let level = view.policy.levels.names().get(level).cloned().unwrap_or_default();
+    Some(FilterReason::Isolation { level })
+}
+
+/// Returns why a store cannot take a replica in `role` now. Region filters are checked first, so
+/// that users see permanent reasons before transient ones.
+pub(crate) fn filter_store(
+    view: &ClusterView,
+    info: &RegionStatus,
+    there: &StoreView,
+    role: RuleRole,
+    replacing: Option<StoreId>,
+) -> Option<FilterReason> {
+    let id = there.store.id;
+    filter_placement(view, info, id, role, replacing)
+        .or_else(|| filter_target(view, there, &view.tallies.of(id), info.stats.bytes))
+}
+
+/// Selects the best store for an additional voter, or for one that replaces the voter on
+/// `replacing`. Prefers the best isolation, then the fewest replicas, then the fewest bytes. If a
+/// store with better isolation is only temporarily busy, selects none, so that the replica waits.
+///
+/// # Errors
+/// If no store is eligible, returns the reason for each filtered store.
+pub fn select_target(
+    view: &ClusterView,
+    info: &RegionStatus,
+    replacing: Option<StoreId>,
+) -> Result<StoreId, Vec<(StoreId, FilterReason)>> {
+    select_target_for(view, info, RuleRole::Voters, replacing)
+}
+
+/// Like [`select_target`], for a voter or a learner.
+///
+/// # Errors
+/// If no store is eligible, returns the reason for each filtered store.
+pub fn select_target_for(
+    view: &ClusterView,
+    info: &RegionStatus,
+    role: RuleRole,
+    replacing: Option<StoreId>,
+) -> Result<StoreId, Vec<(StoreId, FilterReason)>> {
+    let mut filtered = Vec::new();
+    let mut best = None;
+    let mut awaited = Isolation::default();
+    for (id, store) in &view.stores {
+        let tally = view.tallies.of(*id);
+        let isolation = isolation_on(view, info, *id, role, replacing);
+        match filter_store(view, info, store, role, replacing) {
+            None => {
+                let rank = (Reverse(isolation), tally.replicas, tally.bytes, *id);
+                if best.is_none_or(|best| rank < best) {
+                    best = Some(rank);
+                }
+            }
+            Some(why) => {
+                if why.is_transient() {
+                    awaited = awaited.max(isolation);
+                }
+                filtered.push((*id, why));
+            }
+        }
+    }
+    let best = best.filter(|(Reverse(isolation), ..)| *isolation >= awaited);
+    best.map(|(.., store)| store).ok_or(filtered)
+}
+
+/// Returns the source and target store of a voter move that improves isolation. Each such move
+/// increases the region's total isolation, so the moves terminate. Returns `None` if no store is
+/// better, or if the better store is temporarily busy.
+///
+/// This is cheap for a region whose isolation is already optimal: checkers call it for all regions.
+pub fn better_isolated(view: &ClusterView, info: &RegionStatus) -> Option<(StoreId, StoreId)> {
+    let role = RuleRole::Voters;
+    let mut best: Option<(Isolation, StoreId, StoreId)> = None;
+    for peer in info.region.peers.iter().filter(|peer| role_of(peer) == role) {
+        let from = peer.store;
+        let now = isolation_on(view, info, from, role, None);
+        let on = |to: StoreId| isolation_on(view, info, to, role, Some(from));
+        let could = |to: &StoreId| info.region.peer_on(*to).is_none() && on(*to) > now;
+        if !view.stores.keys().any(could) {
+            continue;
+        }
+        let Ok(to) = select_target(view, info, Some(from)) else { continue };
+        let then = on(to);
+        if then > now && best.is_none_or(|(max, ..)| then > max) {
+            best = Some((then, from, to));
+        }
+    }
+    best.map(|(_, from, to)| (from, to))
+}
+
+/// Selects the voter to remove if there are more than the rules require. Among the voters that no
+/// rule needs, prefers one on a store that is not up, then the least isolated, then a follower,
+/// then the one on the store with the most replicas. Returns `None` if there is no surplus.
+pub fn select_surplus(view: &ClusterView, info: &RegionStatus) -> Option<StoreId> {
+    let rules = view.rules_of(info);
+    if fit(rules, &info.region.peers, view).surplus.is_empty() {
+        return None;
+    }
+    let voters = info.region.peers.iter().filter(|peer| role_of(peer) == RuleRole::Voters);
+    let spare = voters.filter(|peer| {
+        let without: Vec<Peer> =
+            info.region.peers.iter().filter(|other| other.id != peer.id).copied().collect();
+        fit(rules, &without, view).lacking_voters() == 0
+    });
+    let worth = |peer: &&Peer| {
+        let up = view.stores.get(&peer.store).is_some_and(StoreView::is_eligible);
+        let down = info.down.contains(&peer.id);
+        let isolation = isolation_on(view, info, peer.store, RuleRole::Voters, None);
+        let leads = info.leader.is_some_and(|leader| leader.id == peer.id);
+        let replicas = view.tallies.of(peer.store).replicas;
+        (up && !down, isolation, leads, Reverse(replicas), peer.store)
+    };
+    spare.min_by_key(worth).map(|peer| peer.store)
+}

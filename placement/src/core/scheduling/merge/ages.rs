@@ -1,0 +1,95 @@
+//! Tracks how long regions have been unchanged, and which boundaries users requested.
+//!
+//! This state is local to the leader. A new leader counts from a region's first report, so it
+//! merges nothing until it has observed the region for the minimum age. Memory is bounded by the
+//! number of regions and by [`MAX_MANUAL_SPLITS`].
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_proto::{KeyRange, RegionId, Term};
+
+use crate::core::cluster::tree::RegionStatus;
+
+/// How long a boundary from a manual split is protected from merging.
+pub const MANUAL_SPLIT_PROTECTION: Duration = Duration::from_secs(3_600);
+/// Maximum number of remembered manual splits. The oldest is evicted.
+pub const MAX_MANUAL_SPLITS: usize = 4_096;
+
+/// The ages of regions, and the recent manual splits.
+#[derive(Debug, Default)]
+pub struct RegionAges {
+    /// Each region's last seen version and term, and when they were first seen.
+    since: BTreeMap<RegionId, (u64, Term, u64)>,
+    /// Each region's version, and its number of co-locating moves in that version.
+    moved: BTreeMap<RegionId, (u64, usize)>,
+    manual_splits: VecDeque<(ManualSplit, u64)>,
+}
+
+/// The boundary that a manual split created.
+#[derive(Debug)]
+enum ManualSplit {
+    /// A boundary at this key.
+    At(Bytes),
+    /// A boundary somewhere within this range.
+    Within(KeyRange),
+}
+
+impl RegionAges {
+    /// Records a region's report. Its age restarts if its range changed, or if it has a new leader,
+    /// which may not know the region's size yet.
+    pub fn observe(&mut self, info: &RegionStatus, now_ms: u64) {
+        let (version, term) = (info.region.epoch.version, info.term);
+        let known = self.since.entry(info.region.id).or_insert((version, term, now_ms));
+        if (known.0, known.1) != (version, term) {
+            *known = (version, term, now_ms);
+        }
+    }
+
+    /// Drops a region that no longer exists.
+    pub fn forget(&mut self, region: RegionId) {
+        self.since.remove(&region);
+        self.moved.remove(&region);
+    }
+
+    /// Counts a move of one of the region's replicas to a store of its merge target.
+    pub fn record_move(&mut self, info: &RegionStatus) {
+        let moved = self.moves(info) + 1;
+        self.moved.insert(info.region.id, (info.region.epoch.version, moved));
+    }
+
+    /// Returns the number of co-locating moves since the region's range last changed.
+    pub fn moves(&self, info: &RegionStatus) -> usize {
+        let known = self.moved.get(&info.region.id);
+        known.filter(|known| known.0 == info.region.epoch.version).map_or(0, |known| known.1)
+    }
+
+    /// Returns the milliseconds since the region last changed; 0 if it has not been reported.
+    pub fn of(&self, region: RegionId, now_ms: u64) -> u64 {
+        self.since.get(&region).map_or(0, |(.., since_ms)| now_ms.saturating_sub(*since_ms))
+    }
+
+    /// Records a manual split of `range` at `keys`, or in half if there are none.
+    pub fn record_manual_split(&mut self, range: KeyRange, keys: &[Bytes], now_ms: u64) {
+        let made = match keys.is_empty() {
+            true => vec![ManualSplit::Within(range)],
+            false => keys.iter().cloned().map(ManualSplit::At).collect(),
+        };
+        self.manual_splits.extend(made.into_iter().map(|one| (one, now_ms)));
+        let surplus = self.manual_splits.len().saturating_sub(MAX_MANUAL_SPLITS);
+        self.manual_splits.drain(..surplus);
+    }
+
+    /// Returns whether `boundary` is, or may be, the result of a recent manual split.
+    pub fn is_manual_boundary(&self, boundary: &[u8], now_ms: u64) -> bool {
+        let protected_ms = u64::try_from(MANUAL_SPLIT_PROTECTION.as_millis()).unwrap_or(u64::MAX);
+        self.manual_splits.iter().any(|(made, at_ms)| {
+            now_ms.saturating_sub(*at_ms) < protected_ms
+                && match made {
+                    ManualSplit::At(key) => key == boundary,
+                    ManualSplit::Within(range) => range.can_split_at(boundary),
+                }
+        })
+    }
+}

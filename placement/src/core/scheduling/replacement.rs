@@ -1,0 +1,79 @@
+//! Chooses targets for the voters of a store for which a user has named a replacement store.
+//!
+//! The voters go to the named store, and wait if it is only busy. They fall back to the otherwise
+//! best store if the named one cannot take them: it already has a replica, the rules exclude it,
+//! its disk is full, it is not up, or the replicas would be less isolated than they could be.
+
+use quorate_proto::StoreId;
+
+use super::filter::{FilterReason, filter_store, isolation_loss, isolation_on, select_target};
+use super::view::ClusterView;
+use crate::core::cluster::rule::RuleRole;
+use crate::core::cluster::stores::PersistedStoreState;
+use crate::core::cluster::tree::RegionStatus;
+
+const ROLE: RuleRole = RuleRole::Voters;
+
+/// Selects the target for the voter on `from`. Uses [`select_target`] if no store was named.
+///
+/// # Errors
+/// The reason why each store is ineligible, or why the named store is busy.
+pub fn select(
+    view: &ClusterView,
+    info: &RegionStatus,
+    from: StoreId,
+) -> Result<StoreId, Vec<(StoreId, FilterReason)>> {
+    let best = select_target(view, info, Some(from));
+    let Some(named) = named(view, from) else { return best };
+    match check_named(view, info, from, named, best.as_ref().ok()) {
+        Err(_) => best,
+        Ok(Some(why)) => Err(vec![(named, why)]),
+        // If a store with better isolation is busy, wait for it, as any other move does.
+        Ok(None) => best.map(|_| named),
+    }
+}
+
+/// Returns why the voter on `from` currently cannot go to `named`; `None` if it can, possibly after
+/// a wait.
+pub fn named_store_obstacle(
+    view: &ClusterView,
+    info: &RegionStatus,
+    from: StoreId,
+    named: StoreId,
+) -> Option<FilterReason> {
+    let best = select_target(view, info, Some(from)).ok();
+    check_named(view, info, from, named, best.as_ref()).err()
+}
+
+/// Returns what delays the voter's move to `named`, if anything, or as an error why it must go
+/// elsewhere.
+fn check_named(
+    view: &ClusterView,
+    info: &RegionStatus,
+    from: StoreId,
+    named: StoreId,
+    best: Option<&StoreId>,
+) -> Result<Option<FilterReason>, FilterReason> {
+    let there = view.stores.get(&named).ok_or(FilterReason::RuleMismatch)?;
+    let why = filter_store(view, info, there, ROLE, Some(from));
+    if let Some(lasts) =
+        why.clone().filter(|why| !why.is_transient() && *why != FilterReason::Unreported)
+    {
+        return Err(lasts);
+    }
+    let on = |store| isolation_on(view, info, store, ROLE, Some(from));
+    match best.and_then(|best| isolation_loss(view, &on(named), &on(*best))) {
+        Some(worse) => Err(worse),
+        None => Ok(why),
+    }
+}
+
+/// Returns the replacement that a user named for `store`.
+fn named(view: &ClusterView, store: StoreId) -> Option<StoreId> {
+    match view.stores.get(&store)?.store.persisted_state {
+        PersistedStoreState::Leaving { to, .. } => to,
+        PersistedStoreState::Joining | PersistedStoreState::Active | PersistedStoreState::Left => {
+            None
+        }
+    }
+}

@@ -1,0 +1,102 @@
+//! The *balance-leader* scheduler: balances the number of region leaders across stores.
+//!
+//! A leader may move to any store that has an up-to-date voter of its region. The goal is to bring
+//! the leader counts within a tolerance of each other, in few moves.
+//!
+//! Each move goes from a store with a higher expected count to one with a lower one, and only if
+//! they differ by more than the tolerance (at least one). Every move therefore lowers the sum of
+//! the squared counts, so the next round cannot undo it and scheduling converges. Expected counts
+//! include running transfers, so a repeated round does not repeat a move.
+//!
+//! Hot regions are counted, but only hot-region moves them; colder regions compensate for them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quorate_proto::StoreId;
+
+use super::round::{MAX_TRANSFERS, RoundState, spread};
+use crate::core::changes::operators::OperatorGoal;
+use crate::core::cluster::policy::Tolerances;
+use crate::core::cluster::tree::RegionStatus;
+
+/// The scheduler's name.
+pub const NAME: &str = "balance-leader";
+/// Factor by which the tolerance grows while replicas are being moved.
+const MOVING_TOLERANCE_FACTOR: f64 = 2.0;
+
+/// Proposes leader transfers. Returns a summary of what it did, or why it did nothing.
+pub(super) fn plan(round: &mut RoundState<'_>) -> String {
+    let mut counts: BTreeMap<StoreId, usize> =
+        round.leading_stores().map(|id| (id, round.tallies.of(id).leaders)).collect();
+    if counts.len() < 2 {
+        return "fewer than two stores are up and have reported the regions they lead".to_owned();
+    }
+    let mean = counts.values().sum::<usize>() as f64 / counts.len() as f64;
+    let part = round.view.policy.balance.leaders;
+    // Replica moves will also move leaders, so correct only a clear imbalance meanwhile.
+    let part = if round.moves_anything() { part * MOVING_TOLERANCE_FACTOR } else { part };
+    let tolerance = Tolerances::counts(part, mean);
+    let mut blocked = BTreeSet::new();
+    let mut moved = 0;
+    while round.transfers_left(MAX_TRANSFERS) > 0 {
+        let Some((from, to, info)) = best_move(round, &counts, tolerance, &mut blocked) else {
+            break;
+        };
+        let (has, gets) = (counts[&from], counts[&to]);
+        let reason = format!("{from} leads {has} regions, {to} leads {gets}");
+        round.propose(NAME, info, OperatorGoal::TransferLeader { from, to }, reason);
+        counts.insert(from, has - 1);
+        counts.insert(to, gets + 1);
+        moved += 1;
+    }
+    let min = counts.values().min().copied().unwrap_or_default();
+    let max = counts.values().max().copied().unwrap_or_default();
+    let spread = format!("stores lead {min} to {max} regions, tolerance {tolerance}");
+    if moved > 0 {
+        format!("moves {moved} leaders; then {spread}")
+    } else if max - min <= tolerance {
+        spread
+    } else if round.transfers_left(MAX_TRANSFERS) == 0 {
+        format!("{spread}; waiting for running transfers")
+    } else {
+        format!("{spread}; no leader may move: no target store has an up-to-date voter")
+    }
+}
+
+/// Finds a move between the stores that differ most. Adds pairs without a move to `blocked`.
+fn best_move<'a>(
+    round: &RoundState<'a>,
+    counts: &BTreeMap<StoreId, usize>,
+    tolerance: usize,
+    blocked: &mut BTreeSet<(StoreId, StoreId)>,
+) -> Option<(StoreId, StoreId, &'a RegionStatus)> {
+    let mut order: Vec<(usize, StoreId)> = counts.iter().map(|(id, count)| (*count, *id)).collect();
+    order.sort_unstable();
+    for (has, from) in order.iter().rev() {
+        for (gets, to) in &order {
+            if has.saturating_sub(*gets) <= tolerance {
+                break;
+            }
+            if blocked.contains(&(*from, *to)) {
+                continue;
+            }
+            let leads = &round.view.stores[from].leads;
+            let led =
+                spread(leads.len()).map(|at| round.view.regions[leads[at] as usize].info.as_ref());
+            let mut movable = led.filter(|info| round.is_movable(info) && info.can_lead_on(*to));
+            let mut spared = None;
+            let fresh = movable.find(|info| {
+                let is_recent = round.recently_moved.contains_key(&info.region.id);
+                if is_recent {
+                    spared.get_or_insert(*info);
+                }
+                !is_recent
+            });
+            if let Some(info) = fresh.or(spared) {
+                return Some((*from, *to, info));
+            }
+            blocked.insert((*from, *to));
+        }
+    }
+    None
+}

@@ -1,0 +1,247 @@
+//! The *balance-region* scheduler: balances replicas across stores, by count and then by size.
+//!
+//! A replica may move to a store that has no replica of its region, that the rules and store limits
+//! allow, and that does not reduce the region's isolation. The goal is to bring first the counts
+//! and then the bytes within a tolerance, in few moves, since each move copies a region.
+//!
+//! **By count**: a replica moves from a store with a higher expected count to one with a lower one,
+//! if they differ by more than the tolerance (at least one). Followers are preferred to leaders,
+//! and then the replica whose size best evens out the stores' bytes.
+//!
+//! **By size**, once no move by count is possible or running: a replica moves from a store with
+//! more bytes to one with fewer, if they differ by more than both the tolerance and a floor. The
+//! replica is at most four fifths of the difference. The counts must stay within their tolerance,
+//! or, if they cannot be brought within it, must not diverge further.
+//!
+//! Let *U* be 0 if all counts are within the tolerance, else the sum of their squares, and let *B*
+//! be the sum of the squared bytes. A move by count lowers *U*; a move by size lowers *B* and does
+//! not raise *U*. So (*U*, *B*) decreases with every move, the next round cannot undo a move, and
+//! scheduling converges. If the counts allow no move by size, a large replica is **swapped** for a
+//! small one: two operators that count as one step, since both start together.
+//!
+//! Hot regions are counted, but only hot-region moves them; colder regions compensate for them.
+
+use quorate_consensus::time::Instant;
+use quorate_proto::StoreId;
+
+use super::candidate::{CandidateSearch, Obstacle};
+use super::round::RoundState;
+use crate::core::changes::operators::{OperatorError, OperatorGoal};
+use crate::core::cluster::policy::Tolerances;
+use crate::core::cluster::rule::RuleRole;
+use crate::core::cluster::tree::RegionStatus;
+use crate::core::scheduling::view::StoreTally;
+
+/// The scheduler's name.
+pub const NAME: &str = "balance-region";
+/// Maximum moves by size per round. Sizes are approximate, so the effect is observed first.
+const MOVES_BY_SIZE: usize = 4;
+/// A replica is not worth moving if it is smaller than this, or less than twice the size of the
+/// replica that it would be swapped for.
+const MIN_MOVE_BYTES: u64 = 8 * MIB;
+const MIB: u64 = 1024 * 1024;
+/// Maximum fraction of the byte difference that one move transfers. A replica as large as the
+/// difference would only reverse the imbalance.
+const PART_OF_DIFFERENCE: f64 = 0.8;
+
+/// The stores between which replicas may move, and the tolerances.
+struct BalanceScope {
+    stores: Vec<StoreId>,
+    /// The tolerated difference in replica count.
+    tolerance: usize,
+    /// The tolerated difference in bytes.
+    byte_tolerance: u64,
+}
+
+/// Proposes replica moves. Returns a summary of what it did, or why it did nothing.
+pub(super) fn plan(
+    round: &mut RoundState<'_>,
+    search: &mut CandidateSearch,
+    now: Instant,
+) -> String {
+    search.expire(now);
+    let rules = &round.view.policy.rules;
+    let eligible = round.view.stores.iter().filter(|(_, store)| {
+        // A store on which no rule allows voters can never be balanced with the others.
+        store.is_eligible() && rules.may_use(RuleRole::Voters, &store.store.labels)
+    });
+    let stores: Vec<StoreId> = eligible.map(|(id, _)| *id).collect();
+    if stores.len() < 2 {
+        return "fewer than two stores are up and have reported the regions they lead".to_owned();
+    }
+    let tallies: Vec<StoreTally> = stores.iter().map(|id| round.tallies.of(*id)).collect();
+    let mean = |sum: f64| sum / tallies.len() as f64;
+    let replicas = mean(tallies.iter().map(|tally| tally.replicas as f64).sum());
+    let bytes = mean(tallies.iter().map(|tally| tally.bytes as f64).sum());
+    let balance = round.view.policy.balance;
+    let scope = BalanceScope {
+        stores,
+        tolerance: Tolerances::counts(balance.replicas, replicas),
+        byte_tolerance: ((bytes * balance.bytes) as u64).max(balance.bytes_floor),
+    };
+    let mut obstacle = None;
+    let by_count = move_by_count(round, &scope, search, &mut obstacle);
+    let by_size = if round.moves_anything() { 0 } else { move_by_size(round, &scope, search) };
+    scope.describe(round, by_count, by_size, obstacle)
+}
+
+impl BalanceScope {
+    /// Returns the stores in ascending order of the key that `by` computes.
+    fn order<T: Ord>(
+        &self,
+        round: &RoundState<'_>,
+        by: impl Fn(&StoreTally) -> T,
+    ) -> Vec<(T, StoreId)> {
+        let keyed = self.stores.iter().map(|id| (by(&round.tallies.of(*id)), *id));
+        let mut order: Vec<(T, StoreId)> = keyed.collect();
+        order.sort_unstable();
+        order
+    }
+
+    /// Returns the minimum and maximum replica count.
+    fn counts(&self, round: &RoundState<'_>) -> (usize, usize) {
+        let counts = self.stores.iter().map(|id| round.tallies.of(*id).replicas);
+        (counts.clone().min().unwrap_or_default(), counts.max().unwrap_or_default())
+    }
+
+    fn describe(
+        &self,
+        round: &RoundState<'_>,
+        by_count: usize,
+        by_size: usize,
+        obstacle: Obstacle,
+    ) -> String {
+        let (min, max) = self.counts(round);
+        let spread = format!("stores have {min} to {max} replicas, tolerance {}", self.tolerance);
+        let even = max - min <= self.tolerance;
+        match obstacle {
+            _ if by_count > 0 => format!("moves {by_count} replicas; then {spread}"),
+            _ if by_size > 0 => format!("moves {by_size} replicas by size; {spread}"),
+            _ if even => spread,
+            _ if !round.view.may_move => {
+                format!("{spread}; {}", OperatorError::ReplicaChangesUnsupported)
+            }
+            _ if round.moves_left() == 0 => format!("{spread}; waiting for running moves"),
+            Some((store, why)) => format!("{spread}; no replica may move: {store} {why}"),
+            None => {
+                format!("{spread}; no replica may move: their regions are busy, hot or unhealthy")
+            }
+        }
+    }
+}
+
+fn move_by_count(
+    round: &mut RoundState<'_>,
+    scope: &BalanceScope,
+    search: &mut CandidateSearch,
+    obstacle: &mut Obstacle,
+) -> usize {
+    let mut moved = 0;
+    while round.moves_left() > 0 {
+        let Some((from, to, info)) = next_by_count(round, scope, search, obstacle) else {
+            break;
+        };
+        let (has, gets) = (round.tallies.of(from).replicas, round.tallies.of(to).replicas);
+        let reason = format!("{from} has {has} replicas, {to} has {gets}");
+        round.propose(NAME, info, OperatorGoal::move_replica(from, to), reason);
+        moved += 1;
+    }
+    moved
+}
+
+/// Finds a move between the stores whose counts differ most.
+fn next_by_count<'a>(
+    round: &RoundState<'a>,
+    scope: &BalanceScope,
+    search: &mut CandidateSearch,
+    obstacle: &mut Obstacle,
+) -> Option<(StoreId, StoreId, &'a RegionStatus)> {
+    let order = scope.order(round, |tally| tally.replicas);
+    for (has, from) in order.iter().rev() {
+        for (gets, to) in &order {
+            let apart = has.saturating_sub(*gets);
+            if apart <= scope.tolerance {
+                break;
+            }
+            let (a, b) = (round.tallies.of(*from), round.tallies.of(*to));
+            // The size per remaining move that would also balance the bytes.
+            let wanted = a.bytes.saturating_sub(b.bytes) / apart as u64;
+            match search.any(round, *from, *to, wanted) {
+                Ok(info) => return Some((*from, *to, info)),
+                Err(why) if obstacle.is_none() => *obstacle = why,
+                Err(_) => {}
+            }
+        }
+    }
+    None
+}
+
+/// A move by size: a large replica, optionally swapped for a small one.
+struct BalanceStep<'a> {
+    from: StoreId,
+    to: StoreId,
+    large: &'a RegionStatus,
+    small: Option<&'a RegionStatus>,
+}
+
+fn move_by_size(
+    round: &mut RoundState<'_>,
+    scope: &BalanceScope,
+    search: &mut CandidateSearch,
+) -> usize {
+    let mut moved = 0;
+    while moved < MOVES_BY_SIZE && round.moves_left() > 1 {
+        let Some(BalanceStep { from, to, large, small }) = next_by_size(round, scope, search)
+        else {
+            break;
+        };
+        let mib = |store| round.tallies.of(store).bytes / MIB;
+        let reason = format!("{from} has {} MiB, {to} has {} MiB", mib(from), mib(to));
+        if let Some(small) = small {
+            let reason = format!("{reason}; swapped for a replica of {}", large.region.id);
+            round.propose(NAME, small, OperatorGoal::move_replica(to, from), reason);
+        }
+        round.propose(NAME, large, OperatorGoal::move_replica(from, to), reason);
+        moved += 1;
+    }
+    moved
+}
+
+fn next_by_size<'a>(
+    round: &RoundState<'a>,
+    scope: &BalanceScope,
+    search: &mut CandidateSearch,
+) -> Option<BalanceStep<'a>> {
+    let (min, max) = scope.counts(round);
+    let even = max - min <= scope.tolerance;
+    let order = scope.order(round, |tally| tally.bytes);
+    for (has, from) in order.iter().rev() {
+        for (gets, to) in &order {
+            let apart = has.saturating_sub(*gets);
+            if apart <= scope.byte_tolerance {
+                break;
+            }
+            let (a, b) = (round.tallies.of(*from).replicas, round.tallies.of(*to).replicas);
+            let alone = if even {
+                // Check the two resulting counts against all others.
+                let min = min.min(a.saturating_sub(1));
+                let max = max.max(b + 1);
+                max - min <= scope.tolerance
+            } else {
+                a > b
+            };
+            let small = if alone { None } else { search.any(round, *to, *from, 0).ok() };
+            if !alone && small.is_none() {
+                continue;
+            }
+            let back = small.map_or(0, |small| small.stats.bytes);
+            let max_bytes = (apart as f64 * PART_OF_DIFFERENCE) as u64 + back;
+            let min_bytes = MIN_MOVE_BYTES.max(2 * back);
+            let sizes = min_bytes..=max_bytes;
+            if let Some(large) = search.sized(round, *from, *to, apart / 2 + back, sizes) {
+                return Some(BalanceStep { from: *from, to: *to, large, small });
+            }
+        }
+    }
+    None
+}

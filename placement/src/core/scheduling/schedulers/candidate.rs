@@ -1,0 +1,150 @@
+//! Searches for a replica that may move from one store to another.
+//!
+//! A search scans every replica of a store, so failures are cached for [`CACHE_TTL`]. Otherwise, if
+//! the rules or failure domains allow no move between two unbalanced stores, every round would
+//! repeat the scan. Store states and limits change quickly, so failures from those are not cached.
+
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+use quorate_consensus::time::Instant;
+use quorate_proto::{Role, StoreId};
+
+use super::round::{RoundState, spread};
+use crate::core::cluster::rule::RuleRole;
+use crate::core::cluster::tree::RegionStatus;
+use crate::core::scheduling::filter::{
+    FilterReason, filter_isolation, filter_placement, filter_source, filter_target,
+};
+
+/// Maximum number of eligible replicas that are compared to find the best fit.
+const MAX_COMPARED: usize = 64;
+/// How long a failed search is cached.
+pub(super) const CACHE_TTL: Duration = Duration::from_secs(3);
+
+/// The store and filter that blocked a move, if any did.
+pub(super) type Obstacle = Option<(StoreId, FilterReason)>;
+
+/// The kind of search: for any replica, or for one within a size range.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum SearchKind {
+    Any,
+    Size,
+}
+
+/// Finds movable replicas, and caches failed searches.
+#[derive(Debug, Default)]
+pub(super) struct CandidateSearch {
+    now: Instant,
+    failed: BTreeMap<(StoreId, StoreId, SearchKind), (Instant, Obstacle)>,
+}
+
+impl CandidateSearch {
+    /// Advances the time and drops expired cache entries.
+    pub(super) fn expire(&mut self, now: Instant) {
+        self.now = now;
+        self.failed.retain(|_, (at, _)| now.since(*at) < CACHE_TTL);
+    }
+
+    /// Finds a replica that may move from `from` to `to`. Prefers a follower to a leader, then the
+    /// size nearest to `wanted`.
+    ///
+    /// # Errors
+    /// If there is none; the error holds the filter that blocked the move, if any.
+    pub(super) fn any<'a>(
+        &mut self,
+        round: &RoundState<'a>,
+        from: StoreId,
+        to: StoreId,
+        wanted: u64,
+    ) -> Result<&'a RegionStatus, Obstacle> {
+        self.search(round, (from, to, SearchKind::Any), wanted, 0..=u64::MAX)
+    }
+
+    /// Like [`CandidateSearch::any`], but only among replicas whose size is in `sizes`.
+    pub(super) fn sized<'a>(
+        &mut self,
+        round: &RoundState<'a>,
+        from: StoreId,
+        to: StoreId,
+        wanted: u64,
+        sizes: RangeInclusive<u64>,
+    ) -> Option<&'a RegionStatus> {
+        // If no replica may move at all, none of this size may either.
+        if self.failed.contains_key(&(from, to, SearchKind::Any)) {
+            return None;
+        }
+        self.search(round, (from, to, SearchKind::Size), wanted, sizes).ok()
+    }
+
+    fn search<'a>(
+        &mut self,
+        round: &RoundState<'a>,
+        what: (StoreId, StoreId, SearchKind),
+        wanted: u64,
+        sizes: RangeInclusive<u64>,
+    ) -> Result<&'a RegionStatus, Obstacle> {
+        if let Some((_, obstacle)) = self.failed.get(&what) {
+            return Err(obstacle.clone());
+        }
+        let (from, to, _) = what;
+        let view = round.view;
+        if let Some(why) = filter_source(view, &view.stores[&from], &round.tallies.of(from)) {
+            return Err(Some((from, why)));
+        }
+        if let Some(why) = filter_target(view, &view.stores[&to], &round.tallies.of(to), 0) {
+            return Err(Some((to, why)));
+        }
+        let found = scan(round, from, to, wanted, &sizes);
+        if let Err(obstacle) = &found {
+            self.failed.insert(what, (self.now, obstacle.clone()));
+        }
+        found
+    }
+}
+
+fn scan<'a>(
+    round: &RoundState<'a>,
+    from: StoreId,
+    to: StoreId,
+    wanted: u64,
+    sizes: &RangeInclusive<u64>,
+) -> Result<&'a RegionStatus, Obstacle> {
+    let view = round.view;
+    let (source, target, gets) = (&view.stores[&from], &view.stores[&to], round.tallies.of(to));
+    let mut obstacle = None;
+    let mut found = Vec::new();
+    for at in spread(source.replicas.len()) {
+        let info = view.regions[source.replicas[at] as usize].info.as_ref();
+        let votes = info.region.peer_on(from).is_some_and(|peer| peer.role == Role::Voter);
+        if !votes
+            || !sizes.contains(&info.stats.bytes)
+            || !round.is_movable(info)
+            || !round.may_leave(info, from)
+        {
+            continue;
+        }
+        let role = RuleRole::Voters;
+        let why = filter_placement(view, info, to, role, Some(from))
+            .or_else(|| filter_isolation(view, info, from, to, role))
+            .or_else(|| filter_target(view, target, &gets, info.stats.bytes));
+        match why {
+            None => found.push(info),
+            // Not worth reporting: a user cannot change it.
+            Some(FilterReason::HasReplica) => {}
+            Some(why) => obstacle = Some((to, why)),
+        }
+        if found.len() == MAX_COMPARED {
+            break;
+        }
+    }
+    let leads = |info: &RegionStatus| info.leader.is_some_and(|leader| leader.store == from);
+    found
+        .into_iter()
+        .min_by_key(|info| {
+            let recently_moved = round.recently_moved.contains_key(&info.region.id);
+            (recently_moved, leads(info), info.stats.bytes.abs_diff(wanted), info.region.id)
+        })
+        .ok_or(obstacle)
+}

@@ -1,0 +1,185 @@
+//! Schedulers: they balance load between healthy stores. Repairs are left to the checkers.
+//!
+//! A scheduler reads a [`ClusterView`] and proposes operators, each with a reason; only the
+//! operator controller acts. The schedulers run in this order, and each sees the proposals of the
+//! earlier ones: [`evict_leader`], [`hot_region`], [`balance_region`], [`balance_leader`].
+//! Before them, [`scatter`] proposes what clients have requested, in finitely many steps.
+//!
+//! # Why scheduling converges
+//! Under constant load, every proposal lowers one **potential**, compared lexicographically:
+//!
+//! (*E*, Φ, *U*, *B*, *L*)
+//!
+//! * *E*: the number of leaders on leaving or stopping stores. evict-leader lowers it, and no
+//!   scheduler moves a leader there.
+//! * Φ: the imbalance of hot load (see [`hot_region`]). hot-region lowers it. The others skip hot
+//!   regions, except that evict-leader moves any leader.
+//! * *U*: 0 if all replica counts are within the tolerance, else the sum of their squares. *B*: the
+//!   sum of the squared bytes (see [`balance_region`]). balance-region lowers them; leader
+//!   transfers do not affect them.
+//! * *L*: the sum of the squared leader counts. balance-leader lowers it.
+//!
+//! In addition, the isolation of a region's voters never decreases. The schedulers therefore cannot
+//! undo each other's moves, and a cluster with constant load reaches a fixed point. Small changes
+//! in load are absorbed by the tolerances (counts and bytes), by the gap and the margin (hot load),
+//! and by the cooldown of hot regions.
+
+pub mod balance_leader;
+pub mod balance_region;
+mod candidate;
+pub mod evict_leader;
+pub mod hot_region;
+mod round;
+pub mod scatter;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use quorate_consensus::time::Instant;
+use quorate_proto::{RegionId, StoreId};
+use thiserror::Error;
+
+pub use super::filter::{FilterReason, select_target};
+pub use round::{MAX_EVICTIONS, MAX_MOVES, MAX_TRANSFERS};
+
+use super::view::ClusterView;
+use crate::core::changes::operators::OperatorCandidate;
+use candidate::CandidateSearch;
+use hot_region::HotRegion;
+use round::RoundState;
+use scatter::Scatter;
+
+/// For this long after a move, other regions are preferred to the moved one.
+pub const RECENT_MOVE_WINDOW: Duration = Duration::from_secs(15 * 60);
+
+/// The schedulers, in the order in which they run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum SchedulerKind {
+    EvictLeader,
+    HotRegion,
+    BalanceRegion,
+    BalanceLeader,
+}
+
+impl SchedulerKind {
+    const ALL: [SchedulerKind; 4] = [
+        SchedulerKind::EvictLeader,
+        SchedulerKind::HotRegion,
+        SchedulerKind::BalanceRegion,
+        SchedulerKind::BalanceLeader,
+    ];
+
+    const fn name(self) -> &'static str {
+        match self {
+            SchedulerKind::EvictLeader => evict_leader::NAME,
+            SchedulerKind::HotRegion => hot_region::NAME,
+            SchedulerKind::BalanceRegion => balance_region::NAME,
+            SchedulerKind::BalanceLeader => balance_leader::NAME,
+        }
+    }
+}
+
+/// The error for an unknown scheduler name.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+#[error(
+    "there is no scheduler {0:?}; there are evict-leader, hot-region, balance-region and \
+     balance-leader"
+)]
+pub struct UnknownScheduler(pub String);
+
+/// The status of a scheduler or checker.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SchedulerStatus {
+    /// Its name.
+    pub name: &'static str,
+    /// Whether a user has paused it.
+    pub paused: bool,
+    /// Number of operators that it has proposed under this placement leader.
+    pub started: u64,
+    /// What it did in its last round, or why it did nothing.
+    pub last: String,
+}
+
+impl SchedulerStatus {
+    /// Creates the status of a scheduler that has not run yet.
+    pub fn new(name: &'static str) -> Self {
+        Self { name, paused: false, started: 0, last: "has not planned yet".to_owned() }
+    }
+}
+
+/// The schedulers and their state between rounds.
+#[derive(Debug)]
+pub struct Schedulers {
+    status: [SchedulerStatus; 4],
+    hot: HotRegion,
+    recently_moved: BTreeMap<RegionId, Instant>,
+    search: CandidateSearch,
+    /// Regions that clients have asked to scatter.
+    pub scatter: Scatter,
+}
+
+impl Default for Schedulers {
+    fn default() -> Self {
+        Self {
+            status: SchedulerKind::ALL.map(|kind| SchedulerStatus::new(kind.name())),
+            hot: HotRegion::default(),
+            recently_moved: BTreeMap::new(),
+            search: CandidateSearch::default(),
+            scatter: Scatter::default(),
+        }
+    }
+}
+
+impl Schedulers {
+    /// Runs one round and returns at most `capacity` proposed operators, none for a busy region.
+    pub fn plan(
+        &mut self,
+        view: &ClusterView,
+        capacity: usize,
+        now: Instant,
+    ) -> Vec<OperatorCandidate> {
+        let no_leaders: BTreeSet<StoreId> = evict_leader::leaving(view).collect();
+        self.hot.update(view, now);
+        // While hot-region is paused, the other schedulers treat hot regions like any other.
+        let hot_paused = self.status[SchedulerKind::HotRegion as usize].paused;
+        let hot = if hot_paused { BTreeSet::new() } else { self.hot.regions() };
+        self.recently_moved.retain(|_, at| now.since(*at) < RECENT_MOVE_WINDOW);
+        let mut round = RoundState::new(view, &no_leaders, &hot, &self.recently_moved, capacity);
+        self.scatter.plan(&mut round, now);
+        for (kind, status) in SchedulerKind::ALL.into_iter().zip(&mut self.status) {
+            if status.paused {
+                "is paused".clone_into(&mut status.last);
+                continue;
+            }
+            let before = round.proposed_count();
+            status.last = match kind {
+                SchedulerKind::EvictLeader => evict_leader::plan(&mut round),
+                SchedulerKind::HotRegion => self.hot.plan(&mut round, now),
+                SchedulerKind::BalanceRegion => {
+                    balance_region::plan(&mut round, &mut self.search, now)
+                }
+                SchedulerKind::BalanceLeader => balance_leader::plan(&mut round),
+            };
+            status.started += (round.proposed_count() - before) as u64;
+        }
+        let candidates = round.into_candidates();
+        self.recently_moved.extend(candidates.iter().map(|candidate| (candidate.region, now)));
+        candidates
+    }
+
+    /// Pauses or resumes a scheduler.
+    ///
+    /// # Errors
+    /// If no scheduler has that name.
+    pub fn set_paused(&mut self, name: &str, paused: bool) -> Result<(), UnknownScheduler> {
+        let status = self.status.iter_mut().find(|status| status.name == name);
+        let status = status.ok_or_else(|| UnknownScheduler(name.to_owned()))?;
+        status.paused = paused;
+        Ok(())
+    }
+
+    /// Returns the status of each scheduler, in the order in which they run.
+    pub fn list(&self) -> &[SchedulerStatus] {
+        &self.status
+    }
+}

@@ -1,0 +1,161 @@
+//! The working state that the schedulers share during one round.
+//!
+//! A round starts from the view and applies each proposal to this state at once, so that all later
+//! proposals account for it: the store tallies change, the region is taken, and a slot is used.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quorate_consensus::time::Instant;
+use quorate_proto::{RegionId, StoreId};
+
+use crate::core::changes::operators::{OperatorCandidate, OperatorGoal};
+use crate::core::cluster::tree::RegionStatus;
+use crate::core::scheduling::filter::filter_source;
+use crate::core::scheduling::view::{ClusterView, Tallies};
+
+/// Maximum concurrent leader transfers for balance. Each stalls its region for some milliseconds.
+pub const MAX_TRANSFERS: usize = 16;
+/// Maximum concurrent leader transfers during an eviction. It is higher because the store is
+/// waiting for them.
+pub const MAX_EVICTIONS: usize = 64;
+/// Maximum concurrent replica moves for balance.
+pub const MAX_MOVES: usize = 32;
+
+/// The cluster view plus the operators proposed so far in this round.
+#[derive(Debug)]
+pub(super) struct RoundState<'a> {
+    pub(super) view: &'a ClusterView,
+    pub(super) tallies: Tallies,
+    /// Stores that must not lead any region.
+    pub(super) no_leaders: &'a BTreeSet<StoreId>,
+    /// Regions that only hot-region moves.
+    pub(super) hot: &'a BTreeSet<RegionId>,
+    /// Recently moved regions. They move again only if no other region can.
+    pub(super) recently_moved: &'a BTreeMap<RegionId, Instant>,
+    taken: BTreeSet<RegionId>,
+    candidates: Vec<OperatorCandidate>,
+    capacity: usize,
+    transfers: usize,
+    moves: usize,
+}
+
+impl<'a> RoundState<'a> {
+    /// Starts a round that may propose up to `capacity` operators.
+    pub(super) fn new(
+        view: &'a ClusterView,
+        no_leaders: &'a BTreeSet<StoreId>,
+        hot: &'a BTreeSet<RegionId>,
+        recently_moved: &'a BTreeMap<RegionId, Instant>,
+        capacity: usize,
+    ) -> Self {
+        Self {
+            view,
+            tallies: view.tallies.clone(),
+            no_leaders,
+            hot,
+            recently_moved,
+            taken: BTreeSet::new(),
+            candidates: Vec::new(),
+            capacity,
+            transfers: view.transfers,
+            moves: view.moves,
+        }
+    }
+
+    /// Returns how many more transfers may be proposed if at most `max` may run at once.
+    pub(super) fn transfers_left(&self, max: usize) -> usize {
+        max.saturating_sub(self.transfers).min(self.capacity)
+    }
+
+    /// Returns how many more replica moves may be proposed.
+    pub(super) fn moves_left(&self) -> usize {
+        match self.view.may_move {
+            true => MAX_MOVES.saturating_sub(self.moves).min(self.capacity),
+            false => 0,
+        }
+    }
+
+    /// Returns whether any replica move is running or was proposed in this round.
+    pub(super) fn moves_anything(&self) -> bool {
+        self.moves > 0
+    }
+
+    /// Returns whether a region is neither busy nor taken in this round.
+    pub(super) fn is_free(&self, info: &RegionStatus) -> bool {
+        !self.view.busy.contains(&info.region.id) && !self.taken.contains(&info.region.id)
+    }
+
+    /// Returns whether the balance schedulers may move a region: it is free and not hot.
+    pub(super) fn is_movable(&self, info: &RegionStatus) -> bool {
+        self.is_free(info) && !self.hot.contains(&info.region.id)
+    }
+
+    /// Iterates over the stores that leaders may be moved to and from.
+    pub(super) fn leading_stores(&self) -> impl Iterator<Item = StoreId> + '_ {
+        let stores = self.view.stores.iter();
+        stores
+            .filter(|(id, store)| store.is_eligible() && !self.no_leaders.contains(id))
+            .map(|(id, _)| *id)
+    }
+
+    /// Returns whether a replica may leave `from`, and its leader can send another snapshot.
+    pub(super) fn may_leave(&self, info: &RegionStatus, from: StoreId) -> bool {
+        let view = self.view;
+        let gives = view
+            .stores
+            .get(&from)
+            .is_some_and(|store| filter_source(view, store, &self.tallies.of(from)).is_none());
+        gives && is_settled(info) && {
+            let sender = info.leader.and_then(|leader| view.stores.get(&leader.store));
+            sender.is_some_and(|store| store.stats.snapshots_sending < view.rates.snapshots)
+        }
+    }
+
+    /// Adds a proposed operator.
+    pub(super) fn propose(
+        &mut self,
+        by: &'static str,
+        info: &RegionStatus,
+        goal: OperatorGoal,
+        reason: String,
+    ) {
+        self.transfers += usize::from(matches!(goal, OperatorGoal::TransferLeader { .. }));
+        self.moves += usize::from(goal.moves_replica() != (None, None));
+        self.capacity = self.capacity.saturating_sub(1);
+        self.tallies.begin(info, &goal);
+        self.taken.insert(info.region.id);
+        let (region, epoch) = (info.region.id, info.region.epoch);
+        self.candidates.push(OperatorCandidate { region, epoch, goal, by, reason });
+    }
+
+    /// Returns the number of operators proposed so far.
+    pub(super) fn proposed_count(&self) -> usize {
+        self.candidates.len()
+    }
+
+    /// Returns the proposed operators.
+    pub(super) fn into_candidates(self) -> Vec<OperatorCandidate> {
+        self.candidates
+    }
+}
+
+/// Returns whether a region's replicas may be moved for balance: it has a leader, all replicas are
+/// healthy, and it is not in a joint configuration.
+pub(super) fn is_settled(info: &RegionStatus) -> bool {
+    info.leader_reported && info.down.is_empty() && info.pending.is_empty() && !info.is_joint()
+}
+
+/// Returns a permutation of `0..len` with consecutive items far apart. Neighbours in a list of
+/// regions are often adjacent in the key space, and their load should not move to the same store.
+pub(super) fn spread(len: usize) -> impl Iterator<Item = usize> {
+    // The golden ratio gives the largest gaps; a step coprime to `len` visits every index.
+    let mut step = (len as f64 * 0.618_034) as usize | 1;
+    while gcd(step, len) > 1 {
+        step += 1;
+    }
+    (0..len).map(move |index| index * step % len)
+}
+
+fn gcd(a: usize, b: usize) -> usize {
+    if b == 0 { a } else { gcd(b, a % b) }
+}

@@ -1,0 +1,279 @@
+//! Scatter: spreads a group of regions over the stores because a client asked for it.
+//!
+//! A client that pre-splits a range gets regions on the same stores with the same leader. The balance
+//! schedulers count all regions, so they may leave those together. Scatter counts only the regions
+//! that were requested under one group name.
+//!
+//! A requested region moves one replica at a time, and then its leader, from a store that has at
+//! least two more of the group than the target. Each step lowers the group's sum of squared counts,
+//! so scattering ends, and scattering an even group moves nothing. Placement rules, isolation and
+//! store limits apply as they do for balance.
+//!
+//! Requests are not replicated. After a placement failover the running operators complete, and
+//! regions that were still waiting stay where they are.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use quorate_consensus::time::Instant;
+use quorate_proto::{RegionId, Role, StoreId};
+
+use super::round::{MAX_TRANSFERS, RoundState};
+use crate::core::changes::operators::{OperatorGoal, OperatorOutcome};
+use crate::core::cluster::rule::RuleRole;
+use crate::core::cluster::tree::RegionStatus;
+use crate::core::scheduling::filter::{
+    filter_isolation, filter_placement, filter_source, filter_target,
+};
+
+/// The name of scatter's operators. TiKV's clients compare it.
+pub const NAME: &str = "scatter-region";
+/// Maximum number of remembered regions, in all groups together.
+pub const MAX_REGIONS: usize = 16_384;
+/// How long a region may take to scatter, and how long it then counts towards its group.
+pub const DEADLINE: Duration = Duration::from_secs(600);
+
+/// The regions that clients have asked to scatter.
+#[derive(Debug, Default)]
+pub struct Scatter {
+    regions: BTreeMap<RegionId, Requested>,
+    /// Outcomes that are not in the decision history yet.
+    outcomes: Vec<(RegionId, String)>,
+}
+
+#[derive(Debug)]
+struct Requested {
+    group: String,
+    /// When the region was requested or, once it has ended, when it ended.
+    since: Instant,
+    /// The last proposed step.
+    step: Option<OperatorGoal>,
+    end: Option<OperatorOutcome>,
+}
+
+/// The progress of scattering a region.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ScatterStatus {
+    /// A step is running or waiting to start.
+    Running,
+    /// No further step will be taken.
+    Ended(OperatorOutcome),
+}
+
+/// Each store's voters and leaders within one group, once the running steps are done.
+#[derive(Debug, Default)]
+struct GroupCounts {
+    voters: Counts,
+    leaders: Counts,
+}
+
+#[derive(Debug, Default)]
+struct Counts(BTreeMap<StoreId, usize>);
+
+/// The next action for a region.
+enum Next {
+    Step(OperatorGoal, String),
+    Wait,
+    Done,
+}
+
+impl Scatter {
+    /// Adds a region to a group. Returns false if [`MAX_REGIONS`] regions are still being scattered.
+    pub fn request(&mut self, region: RegionId, group: &str, now: Instant) -> bool {
+        let step = self.regions.remove(&region).and_then(|before| before.step);
+        if self.regions.len() >= MAX_REGIONS {
+            self.regions.retain(|_, requested| requested.end.is_none());
+        }
+        let has_capacity = self.regions.len() < MAX_REGIONS;
+        if has_capacity {
+            let requested = Requested { group: group.to_owned(), since: now, step, end: None };
+            self.regions.insert(region, requested);
+        }
+        has_capacity
+    }
+
+    /// Stops proposing steps for the region.
+    pub fn cancel(&mut self, region: RegionId, now: Instant) {
+        if let Some(requested) = self.regions.get_mut(&region).filter(|it| it.end.is_none()) {
+            (requested.end, requested.since) = (Some(OperatorOutcome::Cancelled), now);
+        }
+    }
+
+    /// Returns the region's status, if it was requested recently.
+    pub fn status(&self, region: RegionId) -> Option<ScatterStatus> {
+        let requested = self.regions.get(&region)?;
+        Some(requested.end.clone().map_or(ScatterStatus::Running, ScatterStatus::Ended))
+    }
+
+    /// Returns the outcomes since the last call, for the decision history.
+    pub fn take_outcomes(&mut self) -> Vec<(RegionId, String)> {
+        std::mem::take(&mut self.outcomes)
+    }
+
+    /// Proposes the next step of every region that can take one.
+    pub(super) fn plan(&mut self, round: &mut RoundState<'_>, now: Instant) {
+        self.regions.retain(|_, it| it.end.is_none() || now.since(it.since) < DEADLINE);
+        if self.regions.values().all(|requested| requested.end.is_some()) {
+            return;
+        }
+        let view = round.view;
+        let mut groups: BTreeMap<String, GroupCounts> = BTreeMap::new();
+        for (id, requested) in &mut self.regions {
+            let Some(region) = view.region(*id) else { continue };
+            requested.step.take_if(|_| !view.busy.contains(id));
+            let counts = groups.entry(requested.group.clone()).or_default();
+            counts.add(&region.info, requested.step.as_ref());
+        }
+        for (id, requested) in self.regions.iter_mut().filter(|(_, it)| it.end.is_none()) {
+            let group = &requested.group;
+            let (end, note) = match view.region(*id).zip(groups.get_mut(group)) {
+                // The region was merged, or it is the sentinel.
+                None => (OperatorOutcome::Superseded, "there is nothing to scatter".to_owned()),
+                Some(_) if now.since(requested.since) >= DEADLINE => (
+                    OperatorOutcome::TimedOut,
+                    format!("not scattered within {} s", DEADLINE.as_secs()),
+                ),
+                Some((region, counts)) => match next(round, &region.info, counts) {
+                    Next::Step(goal, reason) => {
+                        counts.remove(&region.info);
+                        counts.add(&region.info, Some(&goal));
+                        requested.step = Some(goal.clone());
+                        round.propose(
+                            NAME,
+                            &region.info,
+                            goal,
+                            format!("in group {group:?}, {reason}"),
+                        );
+                        continue;
+                    }
+                    Next::Wait => continue,
+                    Next::Done => (
+                        OperatorOutcome::Done,
+                        format!("no allowed move spreads group {group:?} further"),
+                    ),
+                },
+            };
+            (requested.end, requested.since) = (Some(end), now);
+            self.outcomes.push((*id, note));
+        }
+    }
+}
+
+impl Counts {
+    fn of(&self, store: StoreId) -> usize {
+        self.0.get(&store).copied().unwrap_or_default()
+    }
+
+    fn add(&mut self, store: StoreId) {
+        *self.0.entry(store).or_default() += 1;
+    }
+
+    fn remove(&mut self, store: StoreId) {
+        self.0.entry(store).and_modify(|count| *count -= 1);
+    }
+
+    /// Returns true if moving one from `from` to `to` makes the counts more even.
+    fn improves(&self, from: StoreId, to: StoreId) -> bool {
+        self.of(from) >= self.of(to) + 2
+    }
+}
+
+impl GroupCounts {
+    /// Counts the region as it will be after `step`.
+    fn add(&mut self, info: &RegionStatus, step: Option<&OperatorGoal>) {
+        let (from, to) = step.map_or((None, None), OperatorGoal::moves_replica);
+        let staying = voters(info).filter(|store| ![from, to].contains(&Some(*store)));
+        staying.chain(to).for_each(|store| self.voters.add(store));
+        let leader = match step {
+            Some(OperatorGoal::TransferLeader { to, .. }) => Some(*to),
+            _ => leader(info).filter(|store| Some(*store) != from),
+        };
+        leader.into_iter().for_each(|store| self.leaders.add(store));
+    }
+
+    /// Undoes [`Self::add`] for a region without a step.
+    fn remove(&mut self, info: &RegionStatus) {
+        voters(info).for_each(|store| self.voters.remove(store));
+        leader(info).into_iter().for_each(|store| self.leaders.remove(store));
+    }
+}
+
+fn voters(info: &RegionStatus) -> impl Iterator<Item = StoreId> {
+    info.region.peers.iter().filter(|peer| peer.role == Role::Voter).map(|peer| peer.store)
+}
+
+fn leader(info: &RegionStatus) -> Option<StoreId> {
+    info.leader.filter(|_| info.leader_reported).map(|leader| leader.store)
+}
+
+fn next(round: &RoundState<'_>, info: &RegionStatus, counts: &GroupCounts) -> Next {
+    let is_catching_up = info.pending.iter().any(|peer| !info.down.contains(peer));
+    let is_ready = round.is_free(info) && !info.is_joint() && !is_catching_up;
+    let Some(leader) = leader(info).filter(|_| is_ready) else { return Next::Wait };
+    match move_replica(round, info, leader, &counts.voters) {
+        Next::Done => move_leader(round, info, leader, &counts.leaders),
+        next @ (Next::Step(..) | Next::Wait) => next,
+    }
+}
+
+fn move_replica(
+    round: &RoundState<'_>,
+    info: &RegionStatus,
+    leader: StoreId,
+    counts: &Counts,
+) -> Next {
+    let (view, role) = (round.view, RuleRole::Voters);
+    // Repair is the checkers' job, and may be half an hour away: the client does not wait for it.
+    if !view.may_move || !info.down.is_empty() {
+        return Next::Done;
+    }
+    let (mut possible, mut is_limited) = (Vec::new(), false);
+    for from in voters(info) {
+        let Some(source) = view.stores.get(&from) else { continue };
+        for (&to, target) in view.stores.iter().filter(|(to, _)| counts.improves(from, **to)) {
+            let obstacle = filter_placement(view, info, to, role, Some(from))
+                .or_else(|| filter_isolation(view, info, from, to, role))
+                .or_else(|| filter_target(view, target, &round.tallies.of(to), info.stats.bytes))
+                .or_else(|| filter_source(view, source, &round.tallies.of(from)));
+            match obstacle {
+                None if round.moves_left() > 0 && round.may_leave(info, from) => {
+                    possible.push((from, to));
+                }
+                None => is_limited = true,
+                Some(obstacle) => is_limited |= obstacle.is_transient(),
+            }
+        }
+    }
+    let rank = |&(from, to): &(StoreId, StoreId)| {
+        (Reverse(counts.of(from) - counts.of(to)), from == leader, round.tallies.of(to).replicas)
+    };
+    match possible.into_iter().min_by_key(rank) {
+        Some((from, to)) => {
+            let (has, gets) = (counts.of(from), counts.of(to));
+            let reason = format!("{from} has {has} replicas, {to} has {gets}");
+            Next::Step(OperatorGoal::move_replica(from, to), reason)
+        }
+        None if is_limited => Next::Wait,
+        None => Next::Done,
+    }
+}
+
+fn move_leader(
+    round: &RoundState<'_>,
+    info: &RegionStatus,
+    from: StoreId,
+    counts: &Counts,
+) -> Next {
+    let able = round.leading_stores().filter(|to| info.can_lead_on(*to));
+    let better = able.filter(|to| counts.improves(from, *to));
+    match better.min_by_key(|to| (counts.of(*to), round.tallies.of(*to).leaders)) {
+        None => Next::Done,
+        Some(_) if round.transfers_left(MAX_TRANSFERS) == 0 => Next::Wait,
+        Some(to) => {
+            let (has, gets) = (counts.of(from), counts.of(to));
+            let reason = format!("{from} leads {has} regions, {to} leads {gets}");
+            Next::Step(OperatorGoal::TransferLeader { from, to }, reason)
+        }
+    }
+}

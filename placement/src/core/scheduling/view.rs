@@ -1,0 +1,378 @@
+//! A snapshot of the cluster for scheduling.
+//!
+//! This is the input of checkers and schedulers. Building it takes linear time and copies no
+//! region: regions are shared with the tree, and stores refer to them by index.
+//!
+//! [`StoreTally`] counts a store's leaders, replicas and bytes **as they will be once all running
+//! operators finish**, so that a repeated round does not repeat a move. After starting an operator,
+//! add it to the view with [`ClusterView::begin`] before scheduling continues.
+//!
+//! The sentinel region is excluded from all lists and counts.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use quorate_consensus::time::Instant;
+use quorate_proto::{RegionId, StoreId};
+
+use crate::core::changes::limit::{LimitKind, LimitRates, StoreLimits, cost};
+use crate::core::changes::operators::{OperatorCandidate, OperatorGoal};
+use crate::core::cluster::labels::{Location, LocationInterner};
+use crate::core::cluster::load::{Loads, RegionLoad};
+use crate::core::cluster::policy::Policy;
+use crate::core::cluster::report::StoreStats;
+use crate::core::cluster::rule::Rule;
+use crate::core::cluster::rule::fit::Labels;
+use crate::core::cluster::stores::{StoreContacts, StoreInfo, StoreState};
+use crate::core::cluster::tree::{RegionStatus, RegionTree};
+
+/// A region, as a scheduler sees it.
+#[derive(Clone, Debug)]
+pub struct RegionView {
+    /// Its last reported status.
+    pub info: Arc<RegionStatus>,
+    /// Its read and write rates.
+    pub load: RegionLoad,
+}
+
+/// A store, as a scheduler sees it.
+#[derive(Clone, Debug)]
+pub struct StoreView {
+    /// Its replicated record, with its address and labels.
+    pub store: Arc<StoreInfo>,
+    /// Its current state.
+    pub state: StoreState,
+    /// Whether it has reported all regions that it leads. Until then its leader count is unknown.
+    pub complete: bool,
+    /// Whether it is shutting down and transferring its leaders away by itself.
+    pub stopping: bool,
+    /// Its latest statistics; zeros if it has sent none.
+    pub stats: StoreStats,
+    /// The CPU usage of its process, in cores.
+    pub cores: f64,
+    /// Its location among the failure domains.
+    pub location: Location,
+    /// Indexes into [`ClusterView::regions`] of the regions that it leads.
+    pub leads: Vec<u32>,
+    /// Indexes into [`ClusterView::regions`] of the regions that it has a replica of.
+    pub replicas: Vec<u32>,
+}
+
+impl StoreView {
+    /// Returns whether leaders and replicas may be moved to and from this store.
+    pub fn is_eligible(&self) -> bool {
+        self.state == StoreState::Up && self.complete && !self.stopping
+    }
+}
+
+/// A store's expected counts once all running operators finish.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub struct StoreTally {
+    /// Number of regions that it leads.
+    pub leaders: usize,
+    /// Number of replicas.
+    pub replicas: usize,
+    /// Total size of those replicas.
+    pub bytes: u64,
+    /// Number of running operators that add a replica to it.
+    pub incoming: usize,
+    /// Tokens left for adding replicas.
+    pub additions: f64,
+    /// Tokens left for removing replicas.
+    pub removals: f64,
+}
+
+/// All stores' tallies.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Tallies(BTreeMap<StoreId, StoreTally>);
+
+impl Tallies {
+    /// Returns a store's tally; zeros for an unknown store.
+    pub fn of(&self, store: StoreId) -> StoreTally {
+        self.0.get(&store).copied().unwrap_or_default()
+    }
+
+    fn change(&mut self, store: StoreId, change: impl FnOnce(&mut StoreTally)) {
+        if let Some(tally) = self.0.get_mut(&store) {
+            change(tally);
+        }
+    }
+
+    /// Adds the effects of an operator that have not been reported yet.
+    fn add_expected(&mut self, info: &RegionStatus, goal: &OperatorGoal) {
+        let leads =
+            |store| info.leader_reported && info.leader.is_some_and(|leader| leader.store == store);
+        match goal {
+            OperatorGoal::TransferLeader { from, to } => {
+                if leads(*from) {
+                    self.change(*from, |tally| tally.leaders = tally.leaders.saturating_sub(1));
+                    self.change(*to, |tally| tally.leaders += 1);
+                }
+            }
+            OperatorGoal::Members(_) => {
+                let (from, to) = goal.moves_replica();
+                if let Some(from) = from {
+                    self.departs(info, from);
+                    if leads(from) && to.is_some() {
+                        // The new leader is not known yet.
+                        self.change(from, |tally| tally.leaders = tally.leaders.saturating_sub(1));
+                    }
+                }
+                if let Some(to) = to {
+                    self.arrives(info, to);
+                }
+            }
+            // The source's replicas disappear, but their bytes stay on the same stores.
+            OperatorGoal::MergeInto { .. } => {
+                for peer in &info.region.peers {
+                    self.change(peer.store, |tally| {
+                        tally.replicas = tally.replicas.saturating_sub(1);
+                    });
+                    if leads(peer.store) {
+                        self.change(peer.store, |tally| {
+                            tally.leaders = tally.leaders.saturating_sub(1);
+                        });
+                    }
+                }
+            }
+            OperatorGoal::Split { .. }
+            | OperatorGoal::LeaveJoint
+            | OperatorGoal::RollBackMerge { .. } => {}
+        }
+    }
+
+    fn arrives(&mut self, info: &RegionStatus, to: StoreId) {
+        let is_new = info.region.peer_on(to).is_none();
+        self.change(to, |tally| {
+            tally.incoming += 1;
+            if is_new {
+                tally.replicas += 1;
+                tally.bytes += info.stats.bytes;
+            }
+        });
+    }
+
+    fn departs(&mut self, info: &RegionStatus, from: StoreId) {
+        if info.region.peer_on(from).is_some() {
+            self.change(from, |tally| {
+                tally.replicas = tally.replicas.saturating_sub(1);
+                tally.bytes = tally.bytes.saturating_sub(info.stats.bytes);
+            });
+        }
+    }
+
+    /// Deducts the tokens that a new operator costs.
+    fn spend(&mut self, info: &RegionStatus, goal: &OperatorGoal) {
+        let cost = cost(info.stats.bytes);
+        let (from, to) = goal.moves_replica();
+        if let Some(from) = from {
+            self.change(from, |tally| tally.removals -= cost);
+        }
+        if let Some(to) = to {
+            self.change(to, |tally| tally.additions -= cost);
+        }
+    }
+
+    /// Accounts for an operator that is about to start.
+    pub fn begin(&mut self, info: &RegionStatus, goal: &OperatorGoal) {
+        self.add_expected(info, goal);
+        self.spend(info, goal);
+    }
+}
+
+/// A snapshot of the stores, regions and running operators.
+#[derive(Clone, Debug)]
+pub struct ClusterView {
+    /// All stores.
+    pub stores: BTreeMap<StoreId, StoreView>,
+    /// Each store's expected counts.
+    pub tallies: Tallies,
+    /// All regions but the sentinel, in order of their ids.
+    pub regions: Vec<RegionView>,
+    /// Regions that must be skipped because an operator is running or has just failed.
+    pub busy: BTreeSet<RegionId>,
+    /// The (region, store) pairs that are in backoff after a failure to add a replica, with the
+    /// number of consecutive failures and the remaining milliseconds.
+    pub failed: BTreeMap<(RegionId, StoreId), (u32, u64)>,
+    /// Number of running leader transfers.
+    pub transfers: usize,
+    /// Number of running replica moves.
+    pub moves: usize,
+    /// Number of running merges.
+    pub merges: usize,
+    /// Whether the cluster version supports moving replicas.
+    pub may_move: bool,
+    /// The scheduling policy.
+    pub policy: Arc<Policy>,
+    /// The store limits.
+    pub rates: LimitRates,
+}
+
+/// A store's current leaders, replicas and bytes.
+#[derive(Clone, Debug, Default)]
+struct StoreContents {
+    leads: Vec<u32>,
+    replicas: Vec<u32>,
+    bytes: u64,
+}
+
+/// The inputs from which a view is built.
+#[derive(Clone, Copy, Debug)]
+pub struct Sources<'a> {
+    /// The regions.
+    pub tree: &'a RegionTree,
+    /// The stores.
+    pub known: &'a BTreeMap<StoreId, Arc<StoreInfo>>,
+    /// The liveness of the stores.
+    pub alive: &'a StoreContacts,
+    /// The load of the regions.
+    pub loads: &'a Loads,
+    /// The stores' token buckets for adding and removing replicas.
+    pub limits: &'a StoreLimits,
+    /// The scheduling policy.
+    pub policy: &'a Arc<Policy>,
+}
+
+impl ClusterView {
+    /// Builds the view. `running` lists the running operators, and `busy` the regions that must
+    /// be skipped.
+    pub fn of<'a>(
+        sources: Sources<'_>,
+        running: impl Iterator<Item = (RegionId, &'a OperatorGoal)>,
+        busy: BTreeSet<RegionId>,
+        now: Instant,
+    ) -> Self {
+        let mut view = ClusterView {
+            stores: BTreeMap::new(),
+            tallies: Tallies::default(),
+            regions: Vec::with_capacity(sources.tree.len()),
+            busy,
+            failed: BTreeMap::new(),
+            transfers: 0,
+            moves: 0,
+            merges: 0,
+            may_move: true,
+            policy: Arc::clone(sources.policy),
+            rates: sources.limits.rates(),
+        };
+        view.add_stores(&sources, now);
+        view.add_regions(&sources, now);
+        for (region, goal) in running {
+            view.transfers += usize::from(matches!(goal, OperatorGoal::TransferLeader { .. }));
+            view.moves += usize::from(goal.moves_replica() != (None, None));
+            view.merges += usize::from(matches!(goal, OperatorGoal::MergeInto { .. }));
+            if let Some(region) = view.region(region) {
+                let info = Arc::clone(&region.info);
+                view.tallies.add_expected(&info, goal);
+            }
+        }
+        view
+    }
+
+    fn add_stores(&mut self, sources: &Sources<'_>, now: Instant) {
+        let mut map = LocationInterner::new(&sources.policy.levels);
+        for store in sources.known.values() {
+            let contact = sources.alive.last(store.id);
+            let stats = contact.map(|contact| contact.stats).unwrap_or_default();
+            let tally = StoreTally {
+                additions: sources.limits.tokens(store.id, LimitKind::Addition, now),
+                removals: sources.limits.tokens(store.id, LimitKind::Removal, now),
+                ..StoreTally::default()
+            };
+            self.tallies.0.insert(store.id, tally);
+            self.stores.insert(
+                store.id,
+                StoreView {
+                    store: Arc::clone(store),
+                    state: sources.alive.state(store, now),
+                    complete: contact.is_some_and(|contact| contact.complete),
+                    stopping: stats.stopping,
+                    stats,
+                    cores: sources.loads.cores(store.id),
+                    location: map.locate(&store.labels),
+                    leads: Vec::new(),
+                    replicas: Vec::new(),
+                },
+            );
+        }
+    }
+
+    fn add_regions(&mut self, sources: &Sources<'_>, now: Instant) {
+        let ids: Vec<StoreId> = self.stores.keys().copied().collect();
+        let place = |store: StoreId| ids.binary_search(&store).ok();
+        let mut has: Vec<StoreContents> = vec![StoreContents::default(); ids.len()];
+        let mut loads = sources.loads.iter(now).peekable();
+        for info in sources.tree.iter().filter(|info| !info.is_sentinel()) {
+            let id = info.region.id;
+            while loads.next_if(|(region, _)| *region < id).is_some() {}
+            let load = loads.next_if(|(region, _)| *region == id).map(|(_, load)| load);
+            let at = u32::try_from(self.regions.len()).expect("the region count fits in a u32");
+            for store in info.region.peers.iter().filter_map(|peer| place(peer.store)) {
+                has[store].replicas.push(at);
+                has[store].bytes += info.stats.bytes;
+            }
+            let leader = info.leader.filter(|_| info.leader_reported);
+            if let Some(store) = leader.and_then(|leader| place(leader.store)) {
+                has[store].leads.push(at);
+            }
+            let load = load.unwrap_or_default();
+            self.regions.push(RegionView { info: Arc::clone(info), load });
+        }
+        for ((id, store), has) in self.stores.iter_mut().zip(has) {
+            self.tallies.change(*id, |tally| {
+                tally.leaders = has.leads.len();
+                tally.replicas = has.replicas.len();
+                tally.bytes = has.bytes;
+            });
+            store.leads = has.leads;
+            store.replicas = has.replicas;
+        }
+    }
+
+    /// Returns the region with this id.
+    pub fn region(&self, id: RegionId) -> Option<&RegionView> {
+        let at = self.regions.binary_search_by_key(&id, |region| region.info.region.id);
+        at.ok().map(|at| &self.regions[at])
+    }
+
+    /// Iterates over the regions that a store leads.
+    pub fn led_by(&self, store: StoreId) -> impl Iterator<Item = &RegionView> {
+        let leads = self.stores.get(&store).map_or(&[][..], |store| &store.leads);
+        leads.iter().map(|at| &self.regions[*at as usize])
+    }
+
+    /// Iterates over the regions that a store has a replica of.
+    pub fn on(&self, store: StoreId) -> impl Iterator<Item = &RegionView> {
+        let replicas = self.stores.get(&store).map_or(&[][..], |store| &store.replicas);
+        replicas.iter().map(|at| &self.regions[*at as usize])
+    }
+
+    /// Returns the rules that govern a region.
+    pub fn rules_of(&self, info: &RegionStatus) -> &[Rule] {
+        self.policy.rules.at(&info.region.range.start)
+    }
+
+    /// Returns a store's location; an unknown store has no labels.
+    pub fn location(&self, store: StoreId) -> Location {
+        self.stores.get(&store).map(|store| store.location).unwrap_or_default()
+    }
+
+    /// Accounts for an operator that has just started, so that later decisions see it.
+    pub fn begin(&mut self, candidate: &OperatorCandidate) {
+        if let Some(region) = self.region(candidate.region) {
+            let info = Arc::clone(&region.info);
+            self.tallies.begin(&info, &candidate.goal);
+        }
+        if let OperatorGoal::MergeInto { target, .. } = &candidate.goal {
+            self.busy.insert(*target);
+            self.merges += 1;
+        }
+        self.busy.insert(candidate.region);
+    }
+}
+
+impl Labels for ClusterView {
+    fn labels_of(&self, store: StoreId) -> Option<&BTreeMap<String, String>> {
+        self.stores.get(&store).map(|view| &view.store.labels)
+    }
+}
