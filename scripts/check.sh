@@ -3,7 +3,8 @@
 #
 #   scripts/check.sh                     all of these
 #   scripts/check.sh CRATE [FILTER...]   only the unit and core tests of one crate:
-#                                        proto, wire, consensus, placement, store, client or cli
+#                                        proto, wire, engine, server, consensus, placement, store,
+#                                        client or cli
 #
 # scripts/test.sh adds the seed sweeps and the tests on real processes.
 set -euo pipefail
@@ -12,8 +13,9 @@ set -euo pipefail
 
 # Test targets that need no other process and no network.
 declare -A core_tests=(
-    [proto]="" [wire]="" [client]="" [cli]=""
-    [consensus]="--test raft --test engine"
+    [proto]="" [wire]="" [server]="" [client]="" [cli]=""
+    [engine]="--test engine"
+    [consensus]="--test raft"
     [placement]="--test core"
     [store]="--test core_scripts --test txn"
 )
@@ -22,7 +24,7 @@ declare -A core_tests=(
 skip=(--skip ten_thousand_regions_get_a_fourth_store)
 
 if [ $# -gt 0 ]; then
-    case "$1" in -h | --help) sed -n '2,8s/^# \{0,1\}//p' "$0" && exit ;; esac
+    case "$1" in -h | --help) sed -n '2,9s/^# \{0,1\}//p' "$0" && exit ;; esac
     [[ -n "$1" && -n "${core_tests[$1]+known}" ]] || fail "unknown crate '$1': see --help"
     crate="$1"
     shift

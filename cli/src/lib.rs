@@ -33,7 +33,7 @@ use std::process::ExitCode;
 
 /// Runs this process's command line and returns its exit code.
 pub fn run() -> ExitCode {
-    quorate_consensus::build_info::set_commit(env!("QUORATE_BUILD_COMMIT"));
+    quorate_server::build_info::set_commit(env!("QUORATE_BUILD_COMMIT"));
     process::panics::install();
     match args::parse().and_then(|matches| args::run(&matches)) {
         Ok(()) => ExitCode::SUCCESS,

@@ -11,12 +11,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_consensus::engine::{Engine, EngineError, MemoryEngine, RocksEngine, RocksOptions};
 use quorate_consensus::multi_raft::{
     Effects, GroupMember, MultiRaft, NewGroup, OutgoingMessage, RaftEvent, RaftOptions,
 };
 use quorate_consensus::time::Instant;
 use quorate_consensus::view::GroupView;
+use quorate_engine::{Engine, EngineError, MemoryEngine, RocksEngine, RocksOptions};
 use quorate_proto::wire::peer::Envelope;
 use quorate_proto::{LogIndex, NodeId, PeerId, RegionId, Role, Term};
 

@@ -11,11 +11,11 @@ mod tests;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
+use quorate_engine::Space;
 use quorate_proto::NodeId;
 use quorate_proto::wire::placement::incident::Level;
 use quorate_proto::wire::placement::{Condition, Incident};
 
-use crate::engine::Space;
 use crate::time::Instant;
 
 /// Interval between samples.

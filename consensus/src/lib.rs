@@ -4,11 +4,11 @@
 //! ([`multi_raft`]). A *node* is a process that hosts peers of groups. All decision logic is
 //! deterministic and free of IO (see `docs/ARCHITECTURE.md`). Only [`node`], the production shell,
 //! uses threads, sockets and clocks.
+//!
+//! Storage is in [`quorate_engine`]. Listeners, TLS and status pages are in [`quorate_server`].
 
-pub mod build_info;
 pub mod conditions;
 pub mod consistency;
-pub mod engine;
 mod group;
 pub mod hash;
 pub mod liveness;
@@ -20,3 +20,7 @@ pub mod snapshot;
 pub mod time;
 pub mod view;
 pub mod worker;
+
+// The released path of types in the servers' configurations and errors.
+#[doc(hidden)]
+pub use quorate_engine as engine;

@@ -6,12 +6,12 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
-use quorate_consensus::engine::RocksOptions;
-use quorate_consensus::node::listen;
-use quorate_consensus::node::ranges::{DAY_MS, SettingRange, TEBIBYTE_MIB, UNLIMITED};
-use quorate_consensus::node::security::{TLS_HELP, TlsConfig};
-use quorate_consensus::setting_ranges;
+use quorate_engine::RocksOptions;
 use quorate_proto::{NodeId, Role};
+use quorate_server::listen;
+use quorate_server::ranges::{DAY_MS, SettingRange, TEBIBYTE_MIB, UNLIMITED};
+use quorate_server::security::{TLS_HELP, TlsConfig};
+use quorate_server::setting_ranges;
 use serde::{Deserialize, Serialize};
 
 use crate::core::replicated::command::PlacementMember;

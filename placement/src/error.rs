@@ -1,7 +1,7 @@
 //! Errors that keep a placement member from starting or force it to stop.
 
-use quorate_consensus::engine::EngineError;
-use quorate_consensus::node::listen::ListenError;
+use quorate_engine::EngineError;
+use quorate_server::listen::ListenError;
 use thiserror::Error;
 
 /// An error that keeps a placement member from starting or forces it to stop. None of them loses

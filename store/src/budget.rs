@@ -13,8 +13,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use quorate_consensus::node::listen::Caller;
 use quorate_proto::limits::{MAX_FRAME_BYTES, MAX_READ_BYTES};
+use quorate_server::listen::Caller;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::outbox::{MemoryHolder, MemoryHolders, Outbox};

@@ -10,11 +10,11 @@ mod ranges;
 use std::path::PathBuf;
 use std::sync::LazyLock;
 
-use quorate_consensus::engine::RocksOptions;
 use quorate_consensus::multi_raft::RaftOptions;
-use quorate_consensus::node::listen;
-use quorate_consensus::node::security::TlsConfig;
 use quorate_consensus::node::{MAILBOX_BYTES, SnapshotOptions};
+use quorate_engine::RocksOptions;
+use quorate_server::listen;
+use quorate_server::security::TlsConfig;
 use serde::{Deserialize, Serialize};
 
 use crate::core::SplitOptions;

@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use quorate_consensus::consistency::{CheckId, Pace, checksum, mark};
-use quorate_consensus::engine::EngineError;
 use quorate_consensus::multi_raft::GroupMember;
 use quorate_consensus::node::consistency::{CheckHost, ConsistencyService, LocalChecks};
 use quorate_consensus::node::{SnapshotSource, clock};
+use quorate_engine::EngineError;
 use quorate_proto::wire::consistency::StateChecksum;
 use quorate_proto::{NodeId, PeerId, RegionId};
 

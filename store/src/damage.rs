@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use quorate_consensus::engine::EngineError;
 use quorate_consensus::node::Node;
+use quorate_engine::EngineError;
 use quorate_proto::wire::placement::incident::Level;
 use quorate_proto::{PeerId, RegionId};
 

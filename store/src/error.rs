@@ -1,8 +1,8 @@
 //! Errors that prevent a store from starting or force it to stop. Each message says what to do.
 
-use quorate_consensus::engine::EngineError;
-use quorate_consensus::node::listen::ListenError;
+use quorate_engine::EngineError;
 use quorate_proto::StoreId;
+use quorate_server::listen::ListenError;
 use thiserror::Error;
 
 use crate::core::startup::BootstrapError;

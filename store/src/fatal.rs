@@ -4,7 +4,7 @@ use std::future::Future;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use quorate_consensus::engine::EngineError;
+use quorate_engine::EngineError;
 use tokio::sync::Notify;
 use tokio::task::JoinError;
 

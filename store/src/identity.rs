@@ -4,7 +4,7 @@
 use std::hash::{BuildHasher, Hasher, RandomState};
 use std::path::Path;
 
-use quorate_consensus::engine::{Engine, EngineError, WriteBatch};
+use quorate_engine::{Engine, EngineError, WriteBatch};
 use quorate_proto::wire::placement::JoinResponse;
 use quorate_proto::{Region, StoreId};
 use quorate_wire::command::StoreIdent;

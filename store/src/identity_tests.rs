@@ -5,7 +5,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use quorate_consensus::engine::{Engine, MemoryEngine, WriteBatch};
+use quorate_engine::{Engine, MemoryEngine, WriteBatch};
 use quorate_proto::StoreId;
 use quorate_proto::limits::KNOWN_VERSION;
 use quorate_proto::wire::placement::JoinResponse;

@@ -8,12 +8,13 @@ use std::time::Duration;
 
 use futures::future::try_join_all;
 use parking_lot::Mutex;
-use quorate_consensus::engine::Engine;
-use quorate_consensus::node::listen::Caller;
-use quorate_consensus::node::{AddressResolver as _, Monitor, background, clock};
+use quorate_consensus::node::{AddressResolver as _, Monitor, clock};
+use quorate_engine::Engine;
 use quorate_proto::access::Requirement;
 use quorate_proto::limits::MAX_FRAME_BYTES;
 use quorate_proto::{RegionId, StoreId};
+use quorate_server::background;
+use quorate_server::listen::Caller;
 use quorate_wire::command::IngestFiles;
 use quorate_wire::ingest::ingest_chunk::Part;
 use quorate_wire::ingest::ingest_client::IngestClient;

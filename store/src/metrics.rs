@@ -6,7 +6,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use quorate_consensus::node::status::Exposition;
+use quorate_server::status::Exposition;
 
 use crate::core::request::RequestKind;
 

@@ -16,9 +16,9 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use quorate_consensus::node::clock;
-use quorate_consensus::node::listen::Caller;
 use quorate_consensus::time::Instant;
 use quorate_proto::limits::SLOWEST_LINK_BYTES_PER_SEC;
+use quorate_server::listen::Caller;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use crate::budget::MemoryPermit;

@@ -2,10 +2,10 @@
 
 use bytes::Bytes;
 use quorate_consensus::liveness::QuiescenceProof;
-use quorate_consensus::node::status::Exposition;
 use quorate_consensus::node::{Node, SnapshotProgress};
 use quorate_consensus::view::QuiescentPeriod;
 use quorate_proto::{NodeId, RegionId};
+use quorate_server::status::Exposition;
 
 use crate::service::RequestToken;
 

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use parking_lot::Mutex;
-use quorate_consensus::engine::{Engine, EngineError};
 use quorate_consensus::node::{Node, clock};
+use quorate_engine::{Engine, EngineError};
 use quorate_proto::limits::MAX_RECOVERY_BYTES;
 use quorate_proto::wire::recovery::store_recovery_server::{StoreRecovery, StoreRecoveryServer};
 use quorate_proto::wire::recovery::{

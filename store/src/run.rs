@@ -13,18 +13,18 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
-use quorate_consensus::engine::{Engine, RocksEngine};
 use quorate_consensus::multi_raft::NewGroup;
-use quorate_consensus::node::config::{ConfigService, ConfigSource};
 use quorate_consensus::node::consistency::{CheckedMachine, ConsistencyService};
-use quorate_consensus::node::listen::{self, Incoming, ListenerLimits};
-use quorate_consensus::node::security::{Authorized, Security};
-use quorate_consensus::node::status::{
-    Exposition, HealthService, StatusPages as _, serve_pages, supervisor,
-};
 use quorate_consensus::node::{AddressResolver, Node, NodeOptions, refuse_stale};
+use quorate_engine::{Engine, RocksEngine};
 use quorate_proto::limits::{MAX_FRAME_BYTES, MAX_REQUEST_BYTES};
 use quorate_proto::wire::health::health_server::HealthServer;
+use quorate_server::config::{ConfigService, ConfigSource};
+use quorate_server::listen::{self, Incoming, ListenerLimits};
+use quorate_server::security::{Authorized, Security};
+use quorate_server::status::{
+    Exposition, HealthService, StatusPages as _, serve_pages, supervisor,
+};
 use quorate_wire::ingest::ingest_server::IngestServer;
 use quorate_wire::tikvpb::tikv_server::TikvServer;
 use tokio::runtime::Handle;

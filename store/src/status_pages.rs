@@ -5,10 +5,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
 
 use parking_lot::RwLock;
-use quorate_consensus::build_info;
-use quorate_consensus::engine::Engine;
-use quorate_consensus::node::status::{Exposition, StatusPages};
+use quorate_engine::Engine;
 use quorate_proto::key;
+use quorate_server::build_info;
+use quorate_server::status::{Exposition, StatusPages};
 use serde_json::{Value, json};
 
 use crate::core::{LocalRegion, RegionDirectory};

@@ -12,11 +12,11 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::{StreamExt, stream};
 use parking_lot::Mutex;
-use quorate_consensus::engine::{Engine, MemoryEngine};
 use quorate_consensus::liveness::QuiescenceProof;
 use quorate_consensus::multi_raft::{ApplyTask, CommittedEntry, RaftRefusal, Reply};
 use quorate_consensus::node::{StateMachine, clock};
 use quorate_consensus::view::QuiescentPeriod;
+use quorate_engine::{Engine, MemoryEngine};
 use quorate_proto::limits::{INITIAL_INDEX, KNOWN_VERSION};
 use quorate_proto::wire::metapb;
 use quorate_proto::{

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_consensus::engine::{Cf, Engine, Reader, RocksEngine, RocksOptions, WriteBatch};
+use quorate_engine::{Cf, Engine, Reader, RocksEngine, RocksOptions, WriteBatch};
 use quorate_proto::limits::KNOWN_VERSION;
 use quorate_proto::wire::command::StoreIdent;
 use quorate_proto::wire::placement_state;

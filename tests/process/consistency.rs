@@ -2,7 +2,7 @@
 //! process's engine.
 
 use prost::Message as _;
-use quorate_consensus::engine::{Cf, Engine as _, RocksEngine, RocksOptions, WriteBatch};
+use quorate_engine::{Cf, Engine as _, RocksEngine, RocksOptions, WriteBatch};
 use quorate_proto::memcomparable;
 use quorate_proto::wire::placement_state::{ChangedSettings, Record, Setting, record::Kind};
 use quorate_tests::process::{Cluster, ClusterShape, TestProcess, eventually, until};

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_client::{Client, Error};
-use quorate_consensus::engine::space;
+use quorate_engine::space;
 use quorate_proto::StoreId;
 use quorate_tests::process::{Cluster, ClusterShape, copy_dir, eventually, until};
 use rand::rngs::SmallRng;

@@ -1,7 +1,7 @@
 //! `quorate status`: a health summary, followed by the placement members and stores.
 
-use quorate_consensus::build_info;
 use quorate_proto::wire::placement::{CollectionStatus, MemberStatus, ProcessBuild};
+use quorate_server::build_info;
 use serde_json::{Value, json};
 
 use super::health::{self, Health, Level};

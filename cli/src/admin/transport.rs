@@ -67,7 +67,7 @@ pub(super) fn document(all: &[TransportStatus]) -> Value {
 
 #[cfg(test)]
 mod tests {
-    use quorate_consensus::node::security::{Security, TlsConfig};
+    use quorate_server::security::{Security, TlsConfig};
 
     use super::*;
 

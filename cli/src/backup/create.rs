@@ -4,9 +4,9 @@ use std::time::{Duration, Instant};
 
 use quorate_client::Client;
 use quorate_client::bulk::{BulkRecord, BulkScan};
-use quorate_consensus::node::background;
 use quorate_proto::access::{BACKUP_HOLD, BACKUP_SERVICE};
 use quorate_proto::limits::{EXPIRY_CF, TRANSACTIONS_SINCE};
+use quorate_server::background;
 use serde_json::json;
 use tokio::{sync::mpsc, task::JoinHandle};
 

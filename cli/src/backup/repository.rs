@@ -18,7 +18,7 @@ use object_store::{
     local::LocalFileSystem,
 };
 use quorate_client::bulk::BulkRecord;
-use quorate_consensus::engine::writeback;
+use quorate_engine::writeback;
 
 use super::bucket::BucketArgs;
 use super::manifest::{BackupFormat, BackupManifest, ChunkEntry};

@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Once;
 
 use quorate_client::{CertificateError, Dialer, TlsFiles};
-use quorate_consensus::node::security::TlsMode;
 use quorate_placement::PlacementConfig;
+use quorate_server::security::TlsMode;
 use quorate_store::StoreConfig;
 
 use super::config::RoleSettings;

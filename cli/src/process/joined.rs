@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use quorate_client::{Dialer, PlacementClient, PlacementOptions};
-use quorate_consensus::node::listen;
-use quorate_consensus::node::security::Security;
 use quorate_proto::wire::placement::{StatusResponse, StoreStatus};
+use quorate_server::listen;
+use quorate_server::security::Security;
 use quorate_store::StoreConfig;
 
 use crate::{cluster, output};

@@ -14,8 +14,8 @@ use std::io;
 use std::sync::Arc;
 
 use clap::ArgMatches;
-use quorate_consensus::node::status::supervisor;
 use quorate_placement::PlacementConfig;
+use quorate_server::status::supervisor;
 use quorate_store::StoreConfig;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tracing::{error, info, warn};

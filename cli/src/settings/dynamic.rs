@@ -7,10 +7,10 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use parking_lot::Mutex;
-use quorate_consensus::engine::{RocksEngine, write_durably};
-use quorate_consensus::node::config::ConfigSource;
+use quorate_engine::{RocksEngine, write_durably};
 use quorate_placement::core::replicated::settings::DEFINITIONS;
 use quorate_proto::wire::placement::{ChangeConfigRequest, ConfigChange, ConfigEntry};
+use quorate_server::config::ConfigSource;
 use toml::Value;
 
 use super::{Layered, Layers, Setting, Settings};

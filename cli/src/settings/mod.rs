@@ -21,8 +21,8 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 
 use clap::{Arg, ArgMatches};
-use quorate_consensus::node::ranges::SettingRange;
 use quorate_placement::PlacementConfig;
+use quorate_server::ranges::SettingRange;
 use quorate_store::StoreConfig;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};

@@ -2,10 +2,10 @@
 
 use std::ops::ControlFlow;
 
+use quorate_engine::{Cf, EngineError};
 use quorate_proto::checksum::crc64;
 use quorate_proto::wire::consistency::StateChecksum;
 
-use crate::engine::{Cf, EngineError};
 use crate::snapshot::SnapshotSource;
 
 /// Bytes that are read between two calls of [`Pace`].

@@ -2,10 +2,10 @@
 
 use bytes::Bytes;
 use prost::Message as _;
+use quorate_engine::EngineError;
 use quorate_proto::wire::consistency::CheckMarker;
 use quorate_proto::{LogIndex, RegionId};
 
-use crate::engine::EngineError;
 use crate::multi_raft::ApplyTask;
 use crate::worker::ApplyOutcome;
 

@@ -6,12 +6,12 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use prost::Message as _;
+use quorate_engine::{Cf, Engine, MemoryEngine, WriteBatch};
 use quorate_proto::wire::command::Command;
 use quorate_proto::wire::consistency::{CheckReport, StateChecksum};
 use quorate_proto::{LogIndex, NodeId, PeerId, RegionId, Role, Term, memcomparable};
 
 use super::*;
-use crate::engine::{Cf, Engine, MemoryEngine, WriteBatch};
 use crate::multi_raft::{ApplyTask, CommittedEntry, GroupMember};
 use crate::snapshot::SnapshotSource;
 use crate::worker::{ApplyOutcome, ApplyProgress};

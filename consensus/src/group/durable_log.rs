@@ -8,11 +8,11 @@
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
+use quorate_engine::{Cf, Direction, EngineError, Reader};
 use quorate_proto::{LogIndex, RegionId, Term};
 use raft::eraftpb::EntryType;
 
 use super::records::{self, BadRecord};
-use crate::engine::{Cf, Direction, EngineError, Reader};
 use crate::multi_raft::CommittedEntry;
 
 /// Returns a group's entries in `(after, to]`, without tokens: as many as fit into `bytes`, but at

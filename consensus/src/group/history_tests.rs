@@ -1,10 +1,10 @@
 //! Tests reading a group's persisted log directly from the engine.
 
+use quorate_engine::{Engine, MemoryEngine, WriteBatch};
 use quorate_proto::LogIndex;
 use raft::eraftpb::{Entry, EntryType};
 
 use super::*;
-use crate::engine::{Engine, MemoryEngine, WriteBatch};
 use crate::group::forget_group;
 
 const GROUP: RegionId = RegionId(7);

@@ -6,6 +6,7 @@
 //! The leader resends what was dropped.
 
 use bytes::Bytes;
+use quorate_engine::WriteBatch;
 use quorate_proto::wire::peer::Envelope;
 use quorate_proto::{LogIndex, PeerId, Term};
 use raft::eraftpb::Message;
@@ -13,7 +14,6 @@ use raft::prelude::Ready;
 use raft::{ProgressState, Storage};
 
 use super::{RaftGroup, message};
-use crate::engine::WriteBatch;
 use crate::multi_raft::{
     Effects, GroupMember, RaftRefusal, Reply, SnapshotInstall, SnapshotRequest,
 };

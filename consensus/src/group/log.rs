@@ -10,13 +10,13 @@ use std::collections::VecDeque;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
+use quorate_engine::{Cf, Direction, Engine, EngineError, WriteBatch};
 use quorate_proto::RegionId;
 use quorate_proto::limits::INITIAL_INDEX;
 use raft::eraftpb::{ConfState, Entry, HardState, Snapshot};
 use raft::{GetEntriesContext, RaftState, Storage, StorageError};
 
 use super::records;
-use crate::engine::{Cf, Direction, Engine, EngineError, WriteBatch};
 
 pub(crate) struct GroupLog {
     engine: Arc<dyn Engine>,

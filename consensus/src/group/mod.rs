@@ -32,11 +32,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use quorate_engine::{Engine, EngineError};
 use quorate_proto::wire::peer::Envelope;
 use quorate_proto::{LogIndex, NodeId, PeerId, RegionId, Term};
 use raft::{RawNode, StateRole};
 
-use crate::engine::{Engine, EngineError};
 use crate::multi_raft::{
     Effects, GroupMember, MergeNotice, NewGroup, NodeTracker, RaftOptions, RaftRefusal, Reply,
     conf_of,

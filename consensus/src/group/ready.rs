@@ -1,5 +1,6 @@
 //! Steps queued proposals and reads into raft-rs, and turns its `Ready` into effects.
 
+use quorate_engine::WriteBatch;
 use quorate_proto::wire::peer::Envelope;
 use quorate_proto::{LogIndex, Term};
 use raft::Error;
@@ -7,7 +8,6 @@ use raft::eraftpb::{Entry, EntryType, HardState, Message, MessageType};
 use raft::prelude::Ready;
 
 use super::{GroupContext, GroupLog, RaftGroup, UNCOMMITTED, message};
-use crate::engine::WriteBatch;
 use crate::multi_raft::{
     ApplyTask, CommittedEntry, Effects, OutgoingMessage, Plane, RaftRefusal, Reply,
 };

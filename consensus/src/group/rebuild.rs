@@ -19,6 +19,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use quorate_engine::{Cf, Engine, EngineError, WriteBatch};
 use quorate_proto::wire::peer::Envelope;
 use quorate_proto::{PeerId, RegionId};
 use raft::eraftpb::{Message, MessageType};
@@ -26,7 +27,6 @@ use raft::{INVALID_INDEX, ProgressState};
 
 use super::message::{self, REBUILD};
 use super::{GroupContext, RaftGroup, records};
-use crate::engine::{Cf, Engine, EngineError, WriteBatch};
 use crate::multi_raft::Effects;
 use crate::time::Instant;
 

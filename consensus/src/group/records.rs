@@ -4,10 +4,9 @@
 //! entries are sorted by index. Every record starts with a version byte.
 
 use bytes::{BufMut, Bytes, BytesMut};
+use quorate_engine::{Cf, WriteBatch};
 use quorate_proto::RegionId;
 use raft::eraftpb::{Entry, EntryType, HardState};
-
-use crate::engine::{Cf, WriteBatch};
 
 const HARD_STATE: u8 = 1;
 const TRUNCATED: u8 = 2;

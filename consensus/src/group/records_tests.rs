@@ -3,10 +3,10 @@
 use bytes::Bytes;
 use proptest::collection::vec;
 use proptest::prelude::*;
+use quorate_engine::Op;
 use raft::eraftpb::{Entry, HardState};
 
 use super::*;
-use crate::engine::Op;
 
 const GROUP: RegionId = RegionId(7);
 

@@ -10,10 +10,10 @@
 //! retained, and the limit counts from the snapshot's index. Otherwise the receiver could need
 //! another snapshot after every installation.
 
+use quorate_engine::WriteBatch;
 use raft::{Progress, ProgressState};
 
 use super::{GroupContext, RaftGroup};
-use crate::engine::WriteBatch;
 use crate::multi_raft::Effects;
 
 /// Maximum bytes of log that a quiescent group keeps, if all members have that log.

@@ -3,13 +3,13 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use quorate_engine::WriteBatch;
 use quorate_proto::wire::peer::Envelope;
 use quorate_proto::{LogIndex, NodeId, PeerId, RegionId, Term};
 use thiserror::Error;
 
 use super::members::{GroupMember, MembersRefusal, Reconfigured};
 use super::unknown_peer::{MergeNotice, UnknownPeer};
-use crate::engine::WriteBatch;
 use crate::view::{GroupView, LostQuorum};
 
 /// A group to host: loaded at startup, bootstrapped, or created by a split.

@@ -30,12 +30,12 @@ pub use members::{
     conf_of, is_joint, replaces_only_voter,
 };
 pub use options::{LeaseTiming, RaftOptions};
+use quorate_engine::{Engine, EngineError, WriteBatch};
 use quorate_proto::wire::peer::Envelope;
 use quorate_proto::{NodeId, PeerId, RegionId};
 use raft::eraftpb::MessageType;
 pub use unknown_peer::{MergeNotice, UnknownPeer};
 
-use crate::engine::{Engine, EngineError, WriteBatch};
 use crate::group::{GroupContext, RaftGroup};
 pub use crate::group::{durable_entries, forget_group, has_records, last_entry};
 use crate::hash::FixedState;

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use quorate_engine::EngineError;
 use quorate_proto::NodeId;
 use quorate_proto::wire::peer::Beat;
 use tokio::sync::watch;
@@ -11,7 +12,6 @@ use super::links::{Links, NodeIdentity};
 use super::witness::Witness;
 use super::worker::WorkerStatus;
 use super::{Monitor, clock};
-use crate::engine::EngineError;
 use crate::liveness::{HEARTBEAT_INTERVAL, QuiescenceProof, STALL_TIMEOUT, StoreLiveness};
 use crate::quiescence::QuiescentGroups;
 use crate::view::QuiescentPeriod;

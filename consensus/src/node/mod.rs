@@ -4,26 +4,19 @@
 //! and clock. It contains no protocol logic.
 
 mod api;
-pub mod background;
 pub mod clock;
-pub mod config;
 pub mod consistency;
 mod counters;
 mod heartbeats;
 mod links;
-pub mod listen;
 mod logger;
 mod mailbox;
 mod monitor;
 mod outbox;
-pub mod ranges;
-pub mod security;
 mod service;
 mod snapshot_attempt;
 mod snapshot_receiver;
 mod snapshot_sender;
-pub mod status;
-mod usage;
 mod watchdog;
 mod witness;
 mod worker;
@@ -36,6 +29,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use quorate_engine::{Engine, EngineError};
 use quorate_proto::wire::peer::peer_server::PeerServer;
 use quorate_proto::{NodeId, PeerId, RegionId};
 use tokio::runtime::Handle;
@@ -46,13 +40,15 @@ pub use counters::{Counter, NodeCounters};
 pub use logger::raft_logger;
 pub use monitor::Monitor;
 pub use service::PeerService;
-pub use usage::processor_time;
 pub use witness::refuse_stale;
+
+// Released paths of types in the servers' configurations and entry points.
+#[doc(hidden)]
+pub use quorate_server::{config, listen, ranges, security};
 
 pub use crate::snapshot::{SnapshotOptions, SnapshotProgress, SnapshotSource};
 pub use crate::worker::{ApplyOutcome, ApplyProgress, InstallOutcome, StateMachine};
 
-use crate::engine::{Engine, EngineError};
 use crate::group::records;
 use crate::liveness::QuiescenceProof;
 use crate::multi_raft::{GroupMember, MultiRaft, NewGroup, RaftEvent, RaftOptions};
@@ -321,6 +317,12 @@ impl<T: Send + 'static> Node<T> {
             witness: self.witness.clone(),
         };
         PeerServer::new(service).max_decoding_message_size(outbox::MAX_ACCEPTED_FRAME_BYTES)
+    }
+
+    /// Updates the concurrency and rate limits of snapshot transfers, including running ones.
+    pub fn limit_snapshots(&self, options: &SnapshotOptions) {
+        self.transmitter.set_limits(options);
+        self.receiver.set_limits(options);
     }
 
     /// Returns the node's counters.

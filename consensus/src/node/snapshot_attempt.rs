@@ -5,13 +5,14 @@ use std::time::Duration;
 
 use quorate_proto::wire::peer::peer_client::PeerClient;
 use quorate_proto::wire::peer::{SnapshotAnswer, SnapshotChunk, SnapshotHeader};
+use quorate_server::background;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status, Streaming};
 
+use super::clock;
 use super::links::connect;
 use super::snapshot_sender::SnapshotSender;
-use super::{background, clock};
 use crate::multi_raft::{Plane, SnapshotRequest};
 use crate::snapshot::{DeliveryOutcome, OutgoingSnapshot, SendTicket};
 

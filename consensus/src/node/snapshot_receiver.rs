@@ -8,13 +8,14 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
+use quorate_engine::Engine;
 use quorate_proto::NodeId;
 use quorate_proto::wire::peer::{Envelope, SnapshotAnswer, SnapshotChunk, SnapshotHeader};
+use quorate_server::background;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tonic::{Status, Streaming};
 
-use super::{Monitor, NodeCounters, SnapshotProgress, background, clock};
-use crate::engine::Engine;
+use super::{Monitor, NodeCounters, SnapshotProgress, clock};
 use crate::snapshot::{
     Admission, ChunkTaken, ChunkWriter, ReceiveOutcome, ReceiveRegistry, SnapshotOptions,
     TokenBucket, TransferPosition, TransferRequest, busy, result, resume_at,

@@ -7,6 +7,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use quorate_engine::Engine;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot};
 
@@ -14,7 +15,6 @@ use super::links::NodeIdentity;
 use super::{
     AddressResolver, NodeCounters, SnapshotProgress, SnapshotSource, clock, snapshot_attempt,
 };
-use crate::engine::Engine;
 use crate::multi_raft::{LeaderChange, SnapshotRequest};
 use crate::snapshot::{
     DeliveryOutcome, OutgoingSnapshot, SendQueue, SendTask, SendTicket, SnapshotOptions,

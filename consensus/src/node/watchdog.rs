@@ -5,9 +5,8 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use quorate_engine::{Engine, EngineError};
 use tokio::sync::watch;
-
-use crate::engine::{Engine, EngineError};
 
 /// Interval between checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);

@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use quorate_engine::{Cf, Direction, Engine, EngineError, WriteBatch};
 use quorate_proto::wire::peer::{Beat, Vouch};
 use quorate_proto::{KeyRange, NodeId};
 use tokio::sync::watch;
@@ -23,7 +24,6 @@ use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Code, Request, Status};
 
 use super::clock;
-use crate::engine::{Cf, Direction, Engine, EngineError, WriteBatch};
 use crate::run_history::{RunHistory, RunPoint};
 use crate::time::Instant;
 

@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use quorate_engine::{Engine, EngineError, WriteBatch};
 use quorate_proto::wire::peer::Envelope;
 use quorate_proto::{NodeId, RegionId};
 
@@ -18,7 +19,6 @@ use super::links::Links;
 use super::mailbox::{Mailbox, Mailboxes};
 use super::snapshot_sender::SnapshotSender;
 use super::{NodeCounters, RaftCallbacks, StateMachine, clock};
-use crate::engine::{Engine, EngineError, WriteBatch};
 use crate::multi_raft::{
     LeaderChange, OutgoingMessage, RaftEvent, Reply, SnapshotRequest, UnknownPeer,
 };

@@ -1,11 +1,11 @@
 //! Splits a snapshot's records into chunks, at the same boundaries in every attempt.
 
 use bytes::{BufMut, Bytes, BytesMut};
+use quorate_engine::Cf;
 use quorate_proto::KeyRange;
 use quorate_proto::wire::peer::SnapshotChunk;
 
 use super::fold_digest;
-use crate::engine::Cf;
 
 /// Extra buffer capacity for the last record, which takes a chunk beyond its target size.
 const SPARE_BYTES: usize = 4_096;

@@ -2,10 +2,10 @@
 #![allow(clippy::unwrap_used)]
 
 use bytes::Bytes;
+use quorate_engine::Cf;
 use quorate_proto::wire::peer::SnapshotChunk;
 
 use super::{ChunkIndex, ChunkMark, Chunker};
-use crate::engine::Cf;
 
 /// Encoded size of one test record.
 const RECORD: u64 = 8 + 2 + 5;

@@ -6,6 +6,7 @@
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
+use quorate_engine::{EngineError, Reader};
 use quorate_proto::wire::peer::snapshot_answer::Answer;
 use quorate_proto::wire::peer::{
     Envelope, Hello, SnapshotAnswer, SnapshotChunk, SnapshotHeader, SnapshotMeta,
@@ -15,7 +16,6 @@ use raft::eraftpb::MessageType;
 
 use super::DeliveryOutcome;
 use super::chunking::{ChunkIndex, Chunker};
-use crate::engine::{EngineError, Reader};
 use crate::multi_raft::{GroupMember, SnapshotRequest, conf_of};
 
 /// A consistent snapshot of a group's state machine, ready to be sent.

@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate_engine::{Engine, MemoryEngine};
 use quorate_proto::{LogIndex, NodeId, PeerId, RegionId, Term};
 
 use super::{DeliveryOutcome, OutgoingSnapshot, SendQueue, SendTask, SendTicket, SnapshotSource};
-use crate::engine::{Engine, MemoryEngine};
 use crate::multi_raft::{LeaderChange, SnapshotRequest};
 use crate::time::Instant;
 

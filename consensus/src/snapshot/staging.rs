@@ -5,11 +5,11 @@
 
 use bytes::{Buf, Bytes};
 use prost::Message;
+use quorate_engine::{Cf, Engine, EngineError, Stage};
 use quorate_proto::wire::peer::{SnapshotChunk, StagedTransfer};
 
 use super::chunking::FAMILY_SHIFT;
 use super::{ReceiveOutcome, TransferPosition, TransferRequest, fold_digest};
-use crate::engine::{Cf, Engine, EngineError, Stage};
 
 /// Writes the chunks of one transfer to its staged file and tracks the position.
 pub struct ChunkWriter {

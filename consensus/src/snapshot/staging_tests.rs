@@ -2,11 +2,11 @@
 #![allow(clippy::unwrap_used)]
 
 use bytes::Bytes;
+use quorate_engine::{Cf, Direction, Engine, MemoryEngine, Reader, WriteBatch};
 use quorate_proto::wire::peer::SnapshotChunk;
 use quorate_proto::{NodeId, PeerId, RegionId};
 
 use super::{ChunkTaken, ChunkWriter};
-use crate::engine::{Cf, Direction, Engine, MemoryEngine, Reader, WriteBatch};
 use crate::snapshot::chunking::{ChunkIndex, Chunker};
 use crate::snapshot::{ReceiveOutcome, TransferPosition, TransferRequest};
 

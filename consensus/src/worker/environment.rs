@@ -2,10 +2,10 @@
 
 use std::ops::DerefMut;
 
+use quorate_engine::{EngineError, WriteBatch};
 use quorate_proto::wire::peer::Envelope;
 use quorate_proto::{LogIndex, PeerId, RegionId, Term};
 
-use crate::engine::{EngineError, WriteBatch};
 use crate::multi_raft::{
     ApplyTask, GroupMember, LeaderChange, MergeNotice, NewGroup, OutgoingMessage, RaftEvent,
     Reconfigured, Reply, SnapshotInstall, SnapshotRequest, UnknownPeer,

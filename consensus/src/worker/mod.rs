@@ -16,13 +16,13 @@ use std::collections::VecDeque;
 use std::hash::BuildHasher as _;
 use std::time::Duration;
 
+use quorate_engine::EngineError;
 use quorate_proto::wire::peer::Envelope;
 use quorate_proto::{NodeId, PeerId, RegionId};
 
 pub use environment::{ApplyOutcome, ApplyProgress, Environment, InstallOutcome, StateMachine};
 pub use order::TurnStep;
 
-use crate::engine::EngineError;
 use crate::group::staged_file;
 use crate::hash::FixedState;
 use crate::multi_raft::{MultiRaft, RaftEvent, SnapshotRequest};

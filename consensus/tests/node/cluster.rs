@@ -7,13 +7,13 @@ use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use quorate_consensus::engine::{Engine, MemoryEngine, RocksEngine, RocksOptions};
 use quorate_consensus::multi_raft::{GroupMember, NewGroup, RaftOptions, UnknownPeer};
-use quorate_consensus::node::listen::grpc_server;
 use quorate_consensus::node::{AddressResolver, MAILBOX_BYTES, Node, NodeOptions, SnapshotOptions};
 use quorate_consensus::view::GroupView;
+use quorate_engine::{Engine, MemoryEngine, RocksEngine, RocksOptions};
 use quorate_proto::wire::peer::Whereabouts;
 use quorate_proto::{LogIndex, NodeId, PeerId, RegionId, Role, Term};
+use quorate_server::listen::grpc_server;
 use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tokio::runtime::Runtime;

@@ -6,7 +6,6 @@ use std::ops::ControlFlow;
 use std::sync::{Arc, mpsc};
 
 use bytes::Bytes;
-use quorate_consensus::engine::{Cf, Direction, Engine, EngineError, Reader, WriteBatch};
 use quorate_consensus::multi_raft::{
     ApplyTask, GroupMember, LeaderChange, OutgoingMessage, Reconfigured, Reply, SnapshotInstall,
     UnknownPeer, forget_group,
@@ -14,6 +13,7 @@ use quorate_consensus::multi_raft::{
 use quorate_consensus::node::{
     ApplyOutcome, ApplyProgress, InstallOutcome, RaftCallbacks, SnapshotSource, StateMachine,
 };
+use quorate_engine::{Cf, Direction, Engine, EngineError, Reader, WriteBatch};
 use quorate_proto::{LogIndex, NodeId, PeerId, RegionId, Role, Term};
 use tokio::sync::oneshot;
 

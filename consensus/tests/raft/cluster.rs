@@ -3,13 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use quorate_consensus::engine::MemoryEngine;
 use quorate_consensus::multi_raft::{
     OutgoingMessage, Plane, RaftEvent, RaftOptions, SnapshotRequest, conf_of,
 };
 use quorate_consensus::snapshot::{SendTicket, SnapshotSource};
 use quorate_consensus::time::Instant;
 use quorate_consensus::worker::{Worker, WorkerMsg};
+use quorate_engine::MemoryEngine;
 use quorate_proto::wire::peer::{Beat, Envelope, SnapshotMeta};
 use quorate_proto::{NodeId, RegionId};
 

@@ -3,7 +3,6 @@
 use std::ops::DerefMut;
 
 use bytes::Bytes;
-use quorate_consensus::engine::{Cf, Engine, EngineError, WriteBatch};
 use quorate_consensus::multi_raft::{
     ApplyTask, LeaderChange, OutgoingMessage, RaftEvent, RaftRefusal, Reply, SnapshotInstall,
     SnapshotRequest, UnknownPeer,
@@ -11,6 +10,7 @@ use quorate_consensus::multi_raft::{
 use quorate_consensus::snapshot::{SendTicket, SnapshotSource};
 use quorate_consensus::time::Instant;
 use quorate_consensus::worker::{ApplyOutcome, Environment, InstallOutcome, StateMachine};
+use quorate_engine::{Cf, Engine, EngineError, WriteBatch};
 use quorate_proto::wire::peer::Envelope;
 use quorate_proto::{LogIndex, PeerId, RegionId, Term};
 

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_consensus::engine::{Cf, Direction, Engine, MemoryEngine, Reader, WriteBatch};
 use quorate_consensus::liveness::StoreLiveness;
 use quorate_consensus::multi_raft::{
     ApplyTask, GroupMember, MultiRaft, NewGroup, OutgoingMessage, RaftEvent, RaftOptions,
@@ -16,6 +15,7 @@ use quorate_consensus::snapshot::{SendTicket, SnapshotSource};
 use quorate_consensus::time::Instant;
 use quorate_consensus::view::{GroupView, Lease};
 use quorate_consensus::worker::{ApplyOutcome, ApplyProgress, TurnStep, Worker, WorkerMsg};
+use quorate_engine::{Cf, Direction, Engine, MemoryEngine, Reader, WriteBatch};
 use quorate_proto::wire::peer::Beat;
 use quorate_proto::{LogIndex, NodeId, PeerId, RegionId, Role, Term};
 

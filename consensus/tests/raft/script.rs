@@ -41,8 +41,8 @@ use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::ops::ControlFlow;
 
-use quorate_consensus::engine::{Cf, Engine, MemoryEngine, Reader, WriteBatch};
 use quorate_consensus::multi_raft::{RaftEvent, RaftOptions};
+use quorate_engine::{Cf, Engine, MemoryEngine, Reader, WriteBatch};
 use quorate_proto::{NodeId, PeerId, RegionId};
 
 use crate::cluster::Cluster;

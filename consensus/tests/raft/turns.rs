@@ -1,9 +1,9 @@
 //! Tests the order of a worker's steps, and what is durable after each.
 
-use quorate_consensus::engine::MemoryEngine;
 use quorate_consensus::multi_raft::{RaftEvent, RaftOptions, durable_entries};
 use quorate_consensus::time::Instant;
 use quorate_consensus::worker::{TurnStep, Worker, WorkerMsg};
+use quorate_engine::MemoryEngine;
 use quorate_proto::wire::peer::{Entry, Envelope};
 use quorate_proto::{LogIndex, NodeId, RegionId};
 

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use quorate_consensus::node::listen::Caller;
 use quorate_proto::StoreId;
 use quorate_proto::access::{AccessRole, Permissions, Principal};
 use quorate_proto::wire::access::access_client::AccessClient;
@@ -14,6 +13,7 @@ use quorate_proto::wire::access::{
     RoleBindings, RoleChange, RolesRequest, RolesResponse, TransportRequest, TransportStatus,
 };
 use quorate_proto::wire::placement::StoreOrders;
+use quorate_server::listen::Caller;
 use tonic::{Request, Response, Status};
 
 use super::GrpcResult;

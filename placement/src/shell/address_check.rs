@@ -12,9 +12,9 @@ use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_consensus::engine::{Engine, EngineError, WriteBatch};
-use quorate_consensus::node::listen;
+use quorate_engine::{Engine, EngineError, WriteBatch};
 use quorate_proto::tls::Dialer;
+use quorate_server::listen;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 

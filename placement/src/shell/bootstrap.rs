@@ -6,14 +6,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use quorate_consensus::engine::Engine;
 use quorate_consensus::node::clock;
-use quorate_consensus::node::security::Security;
+use quorate_engine::Engine;
 use quorate_proto::NodeId;
 use quorate_proto::tls::Dialer;
 use quorate_proto::wire::placement::founding_client::FoundingClient;
 use quorate_proto::wire::placement::founding_server::Founding;
 use quorate_proto::wire::placement::{FoundingRequest, FoundingResponse};
+use quorate_server::security::Security;
 use tonic::{Code, Request, Response, Status};
 
 use super::context::ServiceContext;

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use quorate_consensus::node::listen::Caller;
 use quorate_proto::wire::meta_storagepb::{self, meta_storage_server::MetaStorage};
+use quorate_server::listen::Caller;
 use quorate_wire::etcdserverpb::{self, cluster_server::Cluster, kv_server::Kv};
 use tonic::{Request, Response, Status};
 

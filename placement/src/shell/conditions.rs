@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
-use quorate_consensus::engine::EngineError;
 use quorate_consensus::node::Monitor;
+use quorate_engine::EngineError;
 use quorate_proto::wire::placement::conditions_client::ConditionsClient;
 use quorate_proto::wire::placement::conditions_server::Conditions;
 use quorate_proto::wire::placement::{ConditionReport, ConditionReportResponse};

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use quorate_consensus::consistency::{CheckId, Pace, mark};
-use quorate_consensus::engine::{Cf, Engine, EngineError, WriteBatch};
 use quorate_consensus::multi_raft::GroupMember;
 use quorate_consensus::node::consistency::{CheckHost, ConsistencyService, LocalChecks, connect};
 use quorate_consensus::node::{Monitor, SnapshotSource, clock};
+use quorate_engine::{Cf, Engine, EngineError, WriteBatch};
 use quorate_proto::limits::CONSISTENCY_SINCE;
 use quorate_proto::wire::consistency::{CheckRequest, StateChecksum};
 use quorate_proto::{NodeId, PeerId, RegionId};

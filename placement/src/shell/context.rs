@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
 use quorate_consensus::multi_raft::RaftRefusal;
-use quorate_consensus::node::security::Security;
 use quorate_consensus::node::{Monitor, Node, clock};
 use quorate_proto::{LogIndex, Term};
+use quorate_server::security::Security;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{MissedTickBehavior, interval, timeout};
 use tonic::{Request, Response, Status};

@@ -7,8 +7,8 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use quorate_consensus::engine::Engine;
 use quorate_consensus::node::Node;
+use quorate_engine::Engine;
 use quorate_proto::{NodeId, Role};
 
 use super::context::ServiceContext;

@@ -15,7 +15,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use prost::Message;
-use quorate_consensus::engine::{Cf, Direction, Engine, EngineError, WriteBatch};
+use quorate_engine::{Cf, Direction, Engine, EngineError, WriteBatch};
 use quorate_proto::NodeId;
 use quorate_proto::limits::{KNOWN_VERSION, OPERATIONS_SINCE};
 use quorate_wire::placement_state as wire;

@@ -9,9 +9,9 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use futures::future::{BoxFuture, Either, FutureExt as _};
-use quorate_consensus::node::listen::Caller;
-use quorate_consensus::node::security::{Authorized, authorize_page};
 use quorate_proto::access::Principal;
+use quorate_server::listen::Caller;
+use quorate_server::security::{Authorized, authorize_page};
 use serde_json::json;
 use tonic::body::Body;
 use tonic::codegen::Service;

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use quorate_consensus::node::listen::Caller;
 use quorate_proto::access::Requirement;
 use quorate_proto::wire::placement as wire;
+use quorate_server::listen::Caller;
 use tokio::sync::mpsc;
 use tonic::Status;
 

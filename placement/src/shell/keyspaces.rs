@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
-use quorate_consensus::node::listen::Caller;
 use quorate_proto::wire::access::RolesRequest;
 use quorate_proto::wire::placement::keyspace_entry::State;
 use quorate_proto::wire::placement::keyspaces_server::Keyspaces;
 use quorate_proto::wire::placement::{
     KeyspaceChange, KeyspaceChangeResponse, ListKeyspacesRequest, ListKeyspacesResponse,
 };
+use quorate_server::listen::Caller;
 use quorate_wire::keyspacepb::{self, keyspace_server::Keyspace};
 use tonic::Request;
 

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
-use quorate_consensus::engine::Engine;
 use quorate_consensus::node::Counter;
-use quorate_consensus::node::status::Exposition;
+use quorate_engine::Engine;
 use quorate_proto::Term;
+use quorate_server::status::Exposition;
 
 use super::context::ServiceContext;
 use crate::core::changes::lifecycle::MemberState;

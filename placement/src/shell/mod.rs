@@ -43,14 +43,14 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_consensus::engine::{Engine, RocksEngine};
 use quorate_consensus::multi_raft::RaftOptions;
-use quorate_consensus::node::config::{ConfigService, ConfigSource};
 use quorate_consensus::node::consistency::CheckedMachine;
-use quorate_consensus::node::listen::{self, Incoming, ListenerLimits};
-use quorate_consensus::node::security::Security;
-use quorate_consensus::node::status::{StatusPages as _, serve_pages, supervisor};
 use quorate_consensus::node::{MAILBOX_BYTES, Node, NodeOptions, SnapshotOptions};
+use quorate_engine::{Engine, RocksEngine};
+use quorate_server::config::{ConfigService, ConfigSource};
+use quorate_server::listen::{self, Incoming, ListenerLimits};
+use quorate_server::security::Security;
+use quorate_server::status::{StatusPages as _, serve_pages, supervisor};
 use tokio::sync::watch;
 
 use crate::config::{OPEN_FILES, PlacementConfig};

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use axum::Router;
-use quorate_consensus::engine::Engine;
 use quorate_consensus::node::clock;
-use quorate_consensus::node::status::{Exposition, StatusPages};
+use quorate_engine::Engine;
 use quorate_proto::tls::Dialer;
+use quorate_server::status::{Exposition, StatusPages};
 use serde_json::{Value, json};
 
 use super::context::ServiceContext;

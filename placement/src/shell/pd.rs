@@ -7,9 +7,9 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use futures::Stream;
-use quorate_consensus::node::listen::Caller;
 use quorate_proto::access::{Requirement, authorize_hold};
 use quorate_proto::wire::metapb;
+use quorate_server::listen::Caller;
 use quorate_wire::pdpb::{self, pd_client::PdClient, pd_server::Pd};
 use tokio::sync::mpsc;
 use tokio_stream::StreamExt as _;

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use quorate_consensus::engine::{Cf, Engine, RocksEngine, WriteBatch};
+use quorate_engine::{Cf, Engine, RocksEngine, WriteBatch};
 use quorate_proto::limits::MAX_RECOVERY_BYTES;
 use quorate_proto::wire::recovery::placement_recovery_server::{
     PlacementRecovery, PlacementRecoveryServer,

@@ -3,9 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_consensus::engine::Engine;
-use quorate_consensus::node::listen::{Incoming, ListenerLimits, grpc_server};
-use quorate_consensus::node::status::{HealthService, serve_pages};
+use quorate_engine::Engine;
 use quorate_proto::limits::MAX_FRAME_BYTES;
 use quorate_proto::wire::access::access_server::AccessServer;
 use quorate_proto::wire::health::health_server::HealthServer;
@@ -17,6 +15,8 @@ use quorate_proto::wire::placement::keyspaces_server::KeyspacesServer;
 use quorate_proto::wire::placement::placement_server::PlacementServer;
 use quorate_proto::wire::placement::resilience_server::ResilienceServer;
 use quorate_proto::wire::placement::routes_server::RoutesServer;
+use quorate_server::listen::{Incoming, ListenerLimits, grpc_server};
+use quorate_server::status::{HealthService, serve_pages};
 use quorate_wire::etcdserverpb::cluster_server::ClusterServer;
 use quorate_wire::etcdserverpb::kv_server::KvServer;
 use quorate_wire::keyspacepb::keyspace_server::KeyspaceServer;

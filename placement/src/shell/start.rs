@@ -12,11 +12,11 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_consensus::engine::Engine;
-use quorate_consensus::node::listen;
 use quorate_consensus::view::GroupView;
+use quorate_engine::Engine;
 use quorate_proto::wire::placement::JoinPlacementRequest;
 use quorate_proto::{NodeId, PeerId, Role};
+use quorate_server::listen;
 use tokio::task::JoinSet;
 
 use super::bootstrap::{self, BootstrapService, Sockets};

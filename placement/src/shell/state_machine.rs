@@ -4,16 +4,16 @@
 use std::sync::{Arc, Weak};
 
 use parking_lot::RwLock;
-use quorate_consensus::engine::{Engine, EngineError};
 use quorate_consensus::multi_raft::{ApplyTask, LeaderChange, Reply, SnapshotInstall};
-use quorate_consensus::node::security::Security;
 use quorate_consensus::node::{
     AddressResolver, ApplyOutcome, InstallOutcome, RaftCallbacks, SnapshotSource, StateMachine,
 };
 use quorate_consensus::view::GroupView;
+use quorate_engine::{Engine, EngineError};
 use quorate_proto::tls::Dialer;
 use quorate_proto::wire::peer::Whereabouts;
 use quorate_proto::{NodeId, PeerId, RegionId};
+use quorate_server::security::Security;
 use tokio::sync::oneshot;
 
 use super::context::{DriverEvents, ServiceContext};

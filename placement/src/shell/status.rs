@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use quorate_consensus::build_info;
 use quorate_proto::StoreId;
 use quorate_proto::wire::access::{TransportRequest, TransportStatus, access_client::AccessClient};
 use quorate_proto::wire::health::health_client::HealthClient;
@@ -12,6 +11,7 @@ use quorate_proto::wire::health::{HealthCheckRequest, health_check_response::Ser
 use quorate_proto::wire::placement as wire;
 use quorate_proto::wire::placement::resilience_client::ResilienceClient;
 use quorate_proto::wire::placement::resilience_server::Resilience;
+use quorate_server::build_info;
 use tonic::{Request, Response, Status};
 
 use super::GrpcResult;

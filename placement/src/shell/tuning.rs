@@ -2,10 +2,11 @@
 
 use std::sync::Arc;
 
-use quorate_consensus::engine::RocksEngine;
 use quorate_consensus::node::Monitor;
-use quorate_consensus::node::config::ConfigTarget;
+use quorate_engine::RocksEngine;
 use quorate_proto::wire::placement::ProcessId;
+use quorate_server::EventSink;
+use quorate_server::config::ConfigTarget;
 
 use super::context::ServiceContext;
 use crate::config::PlacementConfig;
@@ -27,7 +28,7 @@ impl ConfigTarget<PlacementConfig> for MemberTuning {
         self.engine.resize_cache(config.engine.options().block_cache_bytes);
     }
 
-    fn monitor(&self) -> &Monitor {
-        &self.monitor
+    fn events(&self) -> &dyn EventSink {
+        self.monitor.as_ref()
     }
 }

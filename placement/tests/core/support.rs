@@ -1,7 +1,7 @@
 //! Shared test fixtures: the only place that calls the core's constructors.
 
-use quorate_consensus::engine::{Engine, MemoryEngine};
 use quorate_consensus::time::Instant;
+use quorate_engine::{Engine, MemoryEngine};
 use quorate_placement::core::changes::lifecycle::{MemberChange, ReplicaRole};
 use quorate_placement::core::cluster::report::{ReceivedReport, StoreStats};
 use quorate_placement::core::cluster::tree::{RegionStats, RegionStatus};

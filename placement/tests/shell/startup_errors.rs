@@ -2,7 +2,7 @@
 
 use std::future::{pending, ready};
 
-use quorate_consensus::engine::{Cf, Engine, RocksEngine, RocksOptions, WriteBatch};
+use quorate_engine::{Cf, Engine, RocksEngine, RocksOptions, WriteBatch};
 use quorate_placement::{PlacementConfig, run};
 
 use crate::support::{Member, alone, free_address, group};

@@ -2,10 +2,11 @@
 
 use std::sync::Arc;
 
-use quorate_consensus::engine::RocksEngine;
-use quorate_consensus::node::config::ConfigTarget;
-use quorate_consensus::node::{Monitor, Node};
+use quorate_consensus::node::Node;
+use quorate_engine::RocksEngine;
 use quorate_proto::wire::placement::ProcessId;
+use quorate_server::EventSink;
+use quorate_server::config::ConfigTarget;
 use tokio::sync::watch;
 
 use super::{SplitConfig, StoreConfig};
@@ -65,7 +66,7 @@ impl ConfigTarget<StoreConfig> for DynamicSettings {
         self.split.send_replace(config.split.clone());
     }
 
-    fn monitor(&self) -> &Monitor {
-        self.node.monitor()
+    fn events(&self) -> &dyn EventSink {
+        self.node.monitor().as_ref()
     }
 }

@@ -1,6 +1,6 @@
 //! Descriptions of the store's settings, for `quorate store --help` and `config show`.
 
-use quorate_consensus::node::security::TLS_HELP;
+use quorate_server::security::TLS_HELP;
 
 /// The description of each setting, with its unit.
 pub const HELP: &[(&str, &str)] = &[

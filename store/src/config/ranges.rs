@@ -1,9 +1,7 @@
 //! The range of every numeric setting of a store.
 
-use quorate_consensus::node::ranges::{
-    DAY_MS, HOUR_MS, MAX_THREADS, SettingRange, TEBIBYTE_MIB, UNLIMITED,
-};
-use quorate_consensus::setting_ranges;
+use quorate_server::ranges::{DAY_MS, HOUR_MS, MAX_THREADS, SettingRange, TEBIBYTE_MIB, UNLIMITED};
+use quorate_server::setting_ranges;
 
 use super::StoreConfig;
 use crate::budget::MIN_RESPONSE_BYTES;

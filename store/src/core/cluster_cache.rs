@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
 use parking_lot::{Mutex, RwLock};
 use prost::Message;
-use quorate_consensus::engine::{Cf, Engine, EngineError, WriteBatch};
+use quorate_engine::{Cf, Engine, EngineError, WriteBatch};
 use quorate_proto::NodeId;
 use quorate_proto::wire::metapb;
 use quorate_proto::wire::placement::{JoinResponse, StoreOrders};

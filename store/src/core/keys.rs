@@ -11,7 +11,7 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use prost::Message;
-use quorate_consensus::engine::{Cf, Direction, EngineError, Reader, WriteBatch};
+use quorate_engine::{Cf, Direction, EngineError, Reader, WriteBatch};
 use quorate_proto::limits::{KNOWN_VERSION, MAX_KEY_BYTES, OPERATIONS_SINCE};
 use quorate_proto::memcomparable::encoded_len;
 use quorate_proto::{KeyRange, RegionId};

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use quorate_consensus::engine::EngineError;
 use quorate_consensus::multi_raft::{ApplyTask, MergeNotice, SnapshotInstall};
 use quorate_consensus::node::{ApplyOutcome, InstallOutcome, SnapshotSource, StateMachine};
+use quorate_engine::EngineError;
 use quorate_proto::{PeerId, RegionId};
 
 use super::apply::{AppliedRequest, Applier};

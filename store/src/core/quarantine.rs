@@ -12,7 +12,7 @@ use std::borrow::BorrowMut;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use quorate_consensus::engine::{Cf, Damage, EngineError, Reader, WriteBatch};
+use quorate_engine::{Cf, Damage, EngineError, Reader, WriteBatch};
 use quorate_proto::{KeyRange, Region, RegionId, Role};
 
 use super::apply::{AppliedRegion, Applier};

@@ -23,9 +23,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message;
-use quorate_consensus::engine::{Cf, EngineError, WriteBatch};
 use quorate_consensus::multi_raft::SnapshotInstall;
 use quorate_consensus::node::{InstallOutcome, SnapshotSource};
+use quorate_engine::{Cf, EngineError, WriteBatch};
 use quorate_proto::{KeyRange, PeerId, Region, RegionId};
 use quorate_wire::command::{ApplyState, PeerState, RegionState, SnapshotRef, SnapshotState};
 

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use quorate_consensus::engine::{Engine, EngineError, WriteBatch};
 use quorate_consensus::multi_raft::{NewGroup, has_records};
+use quorate_engine::{Engine, EngineError, WriteBatch};
 use quorate_proto::limits::INITIAL_INDEX;
 use quorate_proto::{PeerId, Region, RegionId, StoreId};
 use quorate_wire::command::{ApplyState, PeerState, RegionState};

@@ -6,7 +6,7 @@
 //! ignored.
 
 use bytes::Bytes;
-use quorate_consensus::engine::EngineError;
+use quorate_engine::EngineError;
 
 use super::keys::{PLAIN, corrupt};
 

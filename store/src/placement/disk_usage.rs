@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_consensus::engine::{Space, space};
+use quorate_engine::{Space, space};
 use tokio::sync::watch;
 
 use super::Joiner;

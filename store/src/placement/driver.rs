@@ -10,11 +10,12 @@ use std::time::Duration;
 
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt};
-use quorate_consensus::engine::EngineError;
 use quorate_consensus::multi_raft::UnknownPeer;
-use quorate_consensus::node::{Node, clock, processor_time};
+use quorate_consensus::node::{Node, clock};
 use quorate_consensus::time::Instant;
+use quorate_engine::EngineError;
 use quorate_proto::wire::placement::{StoreOrders, StoreReport};
+use quorate_server::processor_time;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio_stream::wrappers::ReceiverStream;

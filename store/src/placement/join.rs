@@ -6,12 +6,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_client::PlacementClient;
-use quorate_consensus::engine::Engine;
-use quorate_consensus::node::security::Security;
+use quorate_engine::Engine;
 use quorate_proto::Region;
 use quorate_proto::limits::KNOWN_VERSION;
 use quorate_proto::wire::metapb::StoreLabel;
 use quorate_proto::wire::placement::{JoinRequest, JoinResponse};
+use quorate_server::security::Security;
 
 use super::{is_permanent, wait};
 use crate::addresses::AddressBook;
@@ -53,7 +53,7 @@ impl Joiner {
             address: self.address.clone(),
             status_address: self.status_address.clone(),
             labels: self.labels.iter().map(label).collect(),
-            version: quorate_consensus::build_info::version_with_commit(),
+            version: quorate_server::build_info::version_with_commit(),
             incarnation: self.incarnation,
             data_id: identity.data_id,
             known_version: KNOWN_VERSION,

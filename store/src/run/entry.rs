@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use quorate_consensus::node::config::ConfigSource;
+use quorate_server::config::ConfigSource;
 use tokio::runtime::{Builder, Runtime};
 
 use super::start;

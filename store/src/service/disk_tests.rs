@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::{FutureExt, StreamExt};
-use quorate_consensus::engine::{RocksEngine, RocksOptions};
+use quorate_engine::{RocksEngine, RocksOptions};
 use quorate_wire::kvrpcpb::RawBatchGetRequest;
 use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;

@@ -19,10 +19,10 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use quorate_consensus::node::AddressResolver;
-use quorate_consensus::node::listen::Caller;
 use quorate_proto::NodeId;
 use quorate_proto::access::{Principal, Requirement};
 use quorate_proto::tls::{endpoint, with_causes};
+use quorate_server::listen::Caller;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::Status;

@@ -40,10 +40,10 @@ use std::sync::atomic::{AtomicU8, Ordering};
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
-use quorate_consensus::engine::Engine;
 use quorate_consensus::node::clock;
-use quorate_consensus::node::listen::LivePermissions;
+use quorate_engine::Engine;
 use quorate_proto::RegionId;
+use quorate_server::listen::LivePermissions;
 use quorate_wire::tikvpb::BatchCommandsEmptyResponse;
 use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use quorate_consensus::node::listen::Caller;
+use quorate_server::listen::Caller;
 use quorate_wire::kvrpcpb::{SplitRegionRequest, SplitRegionResponse};
 use tokio::sync::Semaphore;
 

@@ -9,11 +9,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use quorate_consensus::engine::{EngineError, MAX_NONBLOCKING_BYTES};
 use quorate_consensus::node::clock;
-use quorate_consensus::node::listen::LivePermissions;
 use quorate_consensus::time::Instant;
+use quorate_engine::{EngineError, MAX_NONBLOCKING_BYTES};
 use quorate_proto::{RegionId, StoreId};
+use quorate_server::listen::LivePermissions;
 use quorate_wire::kvrpcpb::ScanRequest;
 use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 

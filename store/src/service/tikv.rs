@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use quorate_consensus::node::listen::{Caller, LivePermissions};
 use quorate_proto::access::AccessRole;
 use quorate_proto::limits::BACKGROUND_PERCENT;
+use quorate_server::listen::{Caller, LivePermissions};
 use quorate_wire::kvrpcpb::*;
 use quorate_wire::tikvpb::BatchCommandsRequest;
 use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;

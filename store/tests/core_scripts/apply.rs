@@ -2,7 +2,7 @@
 //! token.
 
 use bytes::Bytes;
-use quorate_consensus::engine::{Engine, EngineError, MemoryEngine};
+use quorate_engine::{Engine, EngineError, MemoryEngine};
 use quorate_proto::RegionId;
 use quorate_store::core::apply::BATCH_BYTES;
 use quorate_store::core::command::{self, delete, delete_range, put, put_all};

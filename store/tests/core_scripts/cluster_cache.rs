@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use quorate_consensus::engine::MemoryEngine;
+use quorate_engine::MemoryEngine;
 use quorate_proto::wire::metapb;
 use quorate_proto::wire::placement::{JoinResponse, StoreOrders};
 use quorate_proto::wire::recovery::StoreSurvey;

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use proptest::collection::vec;
 use proptest::prelude::*;
 use prost::Message;
-use quorate_consensus::engine::{Engine, EngineError, MemoryEngine, WriteBatch};
+use quorate_engine::{Engine, EngineError, MemoryEngine, WriteBatch};
 use quorate_proto::limits::{
     KNOWN_VERSION, MAX_BATCH_ITEMS, MAX_ENTRY_BYTES, MAX_KEY_BYTES, MAX_VALUE_BYTES, OutOfBounds,
     SizeLimits,

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use quorate_consensus::engine::Cf;
+use quorate_engine::Cf;
 use quorate_store::core::command::{self, delete, delete_range, put};
 use quorate_store::core::keys;
 use rand::rngs::SmallRng;

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use quorate_consensus::engine::{Engine, MemoryEngine, RocksEngine, RocksOptions};
+use quorate_engine::{Engine, MemoryEngine, RocksEngine, RocksOptions};
 use tempfile::TempDir;
 
 /// An engine that can be restarted and crashed.
@@ -96,13 +96,13 @@ macro_rules! on_both {
         mod memory {
             $(#[test]
             fn $script() {
-                super::$script::<quorate_consensus::engine::MemoryEngine>();
+                super::$script::<quorate_engine::MemoryEngine>();
             })+
         }
         mod rocks {
             $(#[test]
             fn $script() {
-                super::$script::<quorate_consensus::engine::RocksEngine>();
+                super::$script::<quorate_engine::RocksEngine>();
             })+
         }
     };

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use proptest::prelude::*;
 use prost::Message;
 use prost::encoding::{WireType, encode_key, encode_varint};
-use quorate_consensus::engine::Engine;
+use quorate_engine::Engine;
 use quorate_proto::{KeyRange, Tso};
 use quorate_store::core::ReadMode;
 use quorate_store::core::agent::placement_time::PlacementTime;

@@ -3,8 +3,8 @@
 
 use std::sync::Arc;
 
-use quorate_consensus::engine::{Cf, WriteBatch};
 use quorate_consensus::time::Instant;
+use quorate_engine::{Cf, WriteBatch};
 use quorate_proto::wire::placement::{SafePoints, StoreOrders};
 use quorate_proto::{RegionId, Term, Tso};
 use quorate_store::core::agent::{AgentEffect, AgentEvent};

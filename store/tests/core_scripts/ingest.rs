@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message as _;
-use quorate_consensus::engine::{Cf, Engine, EngineError, MemoryEngine};
+use quorate_engine::{Cf, Engine, EngineError, MemoryEngine};
 use quorate_proto::RegionId;
 use quorate_proto::limits::{KNOWN_VERSION, MAX_KEY_BYTES};
 use quorate_store::core::ingest::{self, IngestError, IngestPlan, IngestWriter};

@@ -1,8 +1,8 @@
 //! Tests of applying merges: the source is frozen, then merged into its neighbour or rolled back.
 
 use bytes::Bytes;
-use quorate_consensus::engine::{Cf, EngineError};
 use quorate_consensus::node::ApplyOutcome;
+use quorate_engine::{Cf, EngineError};
 use quorate_proto::{Epoch, LogIndex, PeerId, Region, RegionId, Role};
 use quorate_store::core::command::{self, Stamp, put};
 use quorate_store::core::directory::PendingMerge;

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use quorate_consensus::engine::{Cf, WriteBatch};
 use quorate_consensus::multi_raft::{forget_group, has_records};
 use quorate_consensus::node::ApplyOutcome;
+use quorate_engine::{Cf, WriteBatch};
 use quorate_proto::{PeerId, RegionId};
 use quorate_store::core::ApplyResponse;
 use quorate_store::core::command::{self, put};

@@ -4,9 +4,9 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_consensus::engine::Cf;
 use quorate_consensus::multi_raft::{MergeNotice, SnapshotInstall};
 use quorate_consensus::node::InstallOutcome;
+use quorate_engine::Cf;
 use quorate_proto::{PeerId, Region, RegionId};
 use quorate_store::core::directory::RegionConflict;
 use quorate_store::core::snapshot::parse_state;

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_consensus::engine::{Cf, Engine, MemoryEngine, Reader, WriteBatch};
 use quorate_consensus::multi_raft::{GroupMember, Reconfigured};
+use quorate_engine::{Cf, Engine, MemoryEngine, Reader, WriteBatch};
 use quorate_proto::wire::placement::change_peers_step::Change as Step;
 use quorate_proto::wire::placement::{EnterJoint, LeaveJoint};
 use quorate_proto::{Epoch, NodeId, Peer, PeerId, Region, RegionId, Role, StoreId};

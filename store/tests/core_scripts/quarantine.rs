@@ -1,6 +1,6 @@
 //! Replicas with damaged data: they stop serving, stay quarantined, and are rebuilt by a snapshot.
 
-use quorate_consensus::engine::{Cf, Damage, Engine, EngineError, Reader};
+use quorate_engine::{Cf, Damage, Engine, EngineError, Reader};
 use quorate_proto::RegionId;
 use quorate_store::core::ApplyResponse;
 use quorate_store::core::command::delete_range;

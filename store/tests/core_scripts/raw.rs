@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use quorate_client::idempotency::{self, WriteSession, named};
-use quorate_consensus::engine::Cf;
 use quorate_consensus::time::Instant;
+use quorate_engine::Cf;
 use quorate_proto::limits::KNOWN_VERSION;
 use quorate_store::core::journal::{feed, operations};
 use quorate_store::core::read::FeedPolls;

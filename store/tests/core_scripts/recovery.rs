@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_consensus::engine::Cf;
+use quorate_engine::Cf;
 use quorate_proto::wire::recovery::RecoveryOrder;
 use quorate_proto::{Epoch, LogIndex, Region};
 use quorate_store::core::merge::MERGE_LEAP;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_consensus::engine::Cf;
+use quorate_engine::Cf;
 use quorate_proto::{Epoch, LogIndex, PeerId, RegionId, Term};
 use quorate_store::core::command::{self, Stamp, put};
 use quorate_store::core::{ApplyResponse, PeerAdmission, RegionError, ReplicaState, keys};
@@ -154,9 +154,9 @@ fn a_child_that_was_removed_here_is_not_created_again() {
     later.applier.destroy(RegionId(2)).unwrap();
     let tombstone = dump(&later.engine, Cf::Meta);
     let key = keys::region_state(RegionId(2));
-    let mut batch = quorate_consensus::engine::WriteBatch::new();
+    let mut batch = quorate_engine::WriteBatch::new();
     batch.put(Cf::Meta, key.clone(), tombstone[&key.to_vec()].clone());
-    quorate_consensus::engine::Engine::write_synced(&world.engine, batch).unwrap();
+    quorate_engine::Engine::write_synced(&world.engine, batch).unwrap();
     world.restart();
 
     let (outcome, result) = world.split(1, vec![child(2, "g"), child(3, "h")]);

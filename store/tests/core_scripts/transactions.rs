@@ -1,8 +1,8 @@
 //! Tests of transactional data in regions that are split, merged, copied and removed.
 
 use bytes::Bytes;
-use quorate_consensus::engine::{Cf, Engine, WriteBatch};
 use quorate_consensus::multi_raft::SnapshotInstall;
+use quorate_engine::{Cf, Engine, WriteBatch};
 use quorate_proto::{KeyRange, Region, RegionId, Term, Tso, memcomparable};
 use quorate_store::core::command::{CommandError, delete_range, delete_versions, txn_writes};
 use quorate_store::core::mvcc::{

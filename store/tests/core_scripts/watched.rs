@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use proptest::prelude::*;
 use quorate_client::only;
-use quorate_consensus::engine::Cf;
+use quorate_engine::Cf;
 use quorate_proto::KeyRange;
 use quorate_proto::limits::{KNOWN_VERSION, SPARSE_FEEDS_SINCE};
 use quorate_store::core::ApplyResponse;

@@ -5,10 +5,10 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_consensus::engine::{Cf, Direction, Engine, EngineError, MemoryEngine, Reader};
 use quorate_consensus::multi_raft::{ApplyTask, CommittedEntry};
 use quorate_consensus::node::ApplyOutcome;
 use quorate_consensus::view::{PeerProgress, ReplicationStatus};
+use quorate_engine::{Cf, Direction, Engine, EngineError, MemoryEngine, Reader};
 use quorate_proto::{
     Epoch, KeyRange, LogIndex, Peer, PeerId, Region, RegionId, Role, StoreId, Term,
 };

@@ -1,7 +1,7 @@
 //! Tests that MVCC garbage collection removes old versions and nothing else.
 
 use proptest::prelude::*;
-use quorate_consensus::engine::Engine;
+use quorate_engine::Engine;
 use quorate_proto::{KeyRange, Tso};
 use quorate_store::core::mvcc::*;
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use quorate_consensus::engine::{Cf, Direction, Engine, MemoryEngine, Reader};
+use quorate_engine::{Cf, Direction, Engine, MemoryEngine, Reader};
 use quorate_proto::{KeyRange, Tso};
 use quorate_store::core::mvcc::*;
 

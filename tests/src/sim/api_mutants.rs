@@ -3,7 +3,7 @@
 
 use bytes::{Bytes, BytesMut};
 use prost::Message;
-use quorate_consensus::engine::Cf;
+use quorate_engine::Cf;
 use quorate_proto::Tso;
 use quorate_proto::wire::placement::StoreOrders;
 use quorate_store::core::command::Commands;

@@ -12,7 +12,7 @@
 //! linearizable. Some runs end with a scripted scenario and repeat these checks. Safety invariants
 //! (`checks`) are checked throughout.
 //!
-//! [`MemoryEngine`]: quorate_consensus::engine::MemoryEngine
+//! [`MemoryEngine`]: quorate_engine::MemoryEngine
 
 mod api_mutants;
 mod case;

@@ -1,16 +1,18 @@
 //! Checks the direction of dependencies between workspace crates.
 
 /// Each crate, with the workspace crates that it may depend on.
-const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 9] = [
+const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 11] = [
     ("proto", &[]),
     ("wire", &["proto"]),
-    ("consensus", &["proto"]),
+    ("engine", &["proto"]),
+    ("server", &["proto"]),
+    ("consensus", &["engine", "proto", "server"]),
     ("client", &["proto"]),
-    ("placement", &["consensus", "proto", "wire"]),
-    ("store", &["client", "consensus", "proto", "wire"]),
-    ("cli", &["client", "consensus", "placement", "proto", "store"]),
-    ("tests", &["cli", "client", "consensus", "placement", "proto", "store", "wire"]),
-    ("tests/process", &["client", "consensus", "proto", "tests", "wire"]),
+    ("placement", &["consensus", "engine", "proto", "server", "wire"]),
+    ("store", &["client", "consensus", "engine", "proto", "server", "wire"]),
+    ("cli", &["client", "consensus", "engine", "placement", "proto", "server", "store"]),
+    ("tests", &["cli", "client", "consensus", "engine", "placement", "proto", "store", "wire"]),
+    ("tests/process", &["client", "engine", "proto", "tests", "wire"]),
 ];
 
 /// Checks that the manifest of the crate in `folder` has only allowed dependencies.

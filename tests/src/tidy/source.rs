@@ -1,9 +1,10 @@
 //! Rules about one source file.
 
 /// Names banned in cores, each with the reason.
-const BANNED_IN_CORES: [(&str, &str); 10] = [
+const BANNED_IN_CORES: [(&str, &str); 11] = [
     ("tokio", "a core never waits"),
     ("tonic", "a core never sends"),
+    ("quorate_server", "a core has no threads or sockets"),
     ("std::thread", "a core has no threads"),
     ("std::fs", "a core has no files"),
     ("std::net", "a core has no sockets"),
@@ -14,21 +15,14 @@ const BANNED_IN_CORES: [(&str, &str); 10] = [
     ("from_os_rng", "randomness is an argument"),
 ];
 
-/// Parts of `consensus` that are shells: threads, sockets, disks.
-const SHELLS_OF_CONSENSUS: [&str; 6] = [
-    "consensus/src/node",
-    "consensus/src/engine/directory_lock",
-    "consensus/src/engine/rocks",
-    "consensus/src/engine/sst.rs",
-    "consensus/src/engine/synced",
-    "consensus/src/engine/writeback",
-];
+/// Parts of `consensus` and `engine` that are shells: threads, sockets, disks.
+const SHELLS: [&str; 3] = ["consensus/src/node/", "engine/src/rocks/", "engine/src/writeback.rs"];
 
 /// Returns whether a file belongs to a core: deterministic logic without IO.
 pub fn is_core(path: &str) -> bool {
     path.contains("/src/core/")
-        || (path.starts_with("consensus/src/")
-            && !SHELLS_OF_CONSENSUS.iter().any(|shell| path.starts_with(shell)))
+        || ((path.starts_with("consensus/src/") || path.starts_with("engine/src/"))
+            && !SHELLS.iter().any(|shell| path.starts_with(shell)))
 }
 
 /// Checks that a file starts with a `//!` module doc.
@@ -76,7 +70,8 @@ mod tests {
         assert!(is_core("store/src/core/applier/mod.rs"));
         assert!(is_core("consensus/src/multi_raft/mod.rs"));
         assert!(!is_core("consensus/src/node/mod.rs"));
-        assert!(!is_core("consensus/src/engine/rocks.rs"));
+        assert!(is_core("engine/src/memory/mod.rs"));
+        assert!(!is_core("engine/src/rocks/mod.rs"));
         assert!(!is_core("store/src/run.rs"));
     }
 

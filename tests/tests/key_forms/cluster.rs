@@ -5,9 +5,9 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_consensus::engine::{Cf, Direction, MemoryEngine, Reader as _};
 use quorate_consensus::multi_raft::{ApplyTask, CommittedEntry};
 use quorate_consensus::time::Instant;
+use quorate_engine::{Cf, Direction, MemoryEngine, Reader as _};
 use quorate_placement::core::cluster::tree::{RegionStatus, RegionTree, SavedRegion};
 use quorate_proto::{
     Epoch, KeyRange, LogIndex, Peer, PeerId, Region, RegionId, Role, StoreId, Term, Tso,

@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use futures::future::join_all;
-use quorate_consensus::node::listen;
 use quorate_placement::core::cluster::stores::PersistedStoreState;
 use quorate_placement::core::driver::recovery::rebuild::{RebuiltPlacement, SurvivingState};
 use quorate_placement::core::replicated::command::PlacementMember;
 use quorate_placement::{MemberDataDir, PlacementError};
 use quorate_proto::wire::recovery::FenceRequest;
 use quorate_proto::{NodeId, Role, StoreId, Tso};
+use quorate_server::listen;
 use serde_json::json;
 
 use super::stores::SurveyedStores;

@@ -5,16 +5,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use quorate_engine::EngineError;
 use quorate_proto::{LogIndex, PeerId, RegionId};
+use quorate_server::status::Exposition;
 use tokio::sync::oneshot;
 use tonic::Status;
 
 use crate::consistency::{
     CheckHistory, CheckId, ConsistencyVerdict, PendingCheck, apply_with_markers,
 };
-use crate::engine::EngineError;
 use crate::multi_raft::{ApplyTask, MergeNotice, SnapshotInstall};
-use crate::node::status::Exposition;
 use crate::node::{ApplyOutcome, InstallOutcome, SnapshotSource, StateMachine, clock};
 use crate::snapshot::TokenBucket;
 

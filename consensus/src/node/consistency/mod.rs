@@ -14,6 +14,7 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
+use quorate_engine::EngineError;
 use quorate_proto::tls::Dialer;
 use quorate_proto::wire::consistency::consistency_client::ConsistencyClient;
 use quorate_proto::wire::consistency::consistency_server::{Consistency, ConsistencyServer};
@@ -25,7 +26,6 @@ use tonic::{Request, Response, Status, Streaming};
 pub use self::machine::{CheckedMachine, LocalChecks};
 use super::{AddressResolver, Monitor, SnapshotSource};
 use crate::consistency::{CheckId, Pace};
-use crate::engine::EngineError;
 use crate::multi_raft::GroupMember;
 
 /// Time limit for connecting, and for each exchange that does no work.

@@ -10,6 +10,7 @@ use quorate_proto::wire::consistency::check_step::Step;
 use quorate_proto::wire::consistency::{CheckReport, CheckStep, StateChecksum};
 use quorate_proto::wire::placement::incident::Level;
 use quorate_proto::{PeerId, RegionId};
+use quorate_server::background;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
@@ -19,7 +20,7 @@ use super::{CALL_TIMEOUT, CHECK_TIMEOUT, ChecksumStream, ConsistencyService, MAR
 use crate::consistency::{
     CheckHistory, CheckId, ConsistencyVerdict, PendingCheck, UNRESOLVED, differing_parts, judge,
 };
-use crate::node::{SnapshotSource, background};
+use crate::node::SnapshotSource;
 
 type StepStream = BoxStream<'static, Result<CheckStep, Status>>;
 

@@ -2,11 +2,12 @@
 
 use std::sync::atomic::Ordering;
 
+use quorate_server::build_info;
+use quorate_server::status::Exposition;
+
 use super::Monitor;
-use crate::build_info;
 use crate::conditions::ConditionKind;
 use crate::node::clock;
-use crate::node::status::Exposition;
 
 impl Monitor {
     /// Writes the host metrics to `page`.

@@ -15,6 +15,7 @@ use std::sync::{Arc, OnceLock};
 use parking_lot::Mutex;
 use quorate_proto::NodeId;
 use quorate_proto::wire::placement::incident::Level;
+use quorate_server::EventSink;
 
 use super::consistency::LocalChecks;
 use super::links::NodeIdentity;
@@ -112,5 +113,11 @@ impl Monitor {
             detector.holds(ConditionKind::DiskFull),
             sample.now,
         );
+    }
+}
+
+impl EventSink for Monitor {
+    fn record_event(&self, level: Level, kind: &str, text: String) {
+        Monitor::record_event(self, level, kind, text);
     }
 }

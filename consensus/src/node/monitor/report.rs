@@ -5,12 +5,12 @@ use std::fs;
 use std::io::Read as _;
 use std::time::Duration;
 
+use quorate_engine::EngineError;
 use quorate_proto::wire::placement::ConditionReport;
+use quorate_server::background;
 use tokio::time::{sleep, timeout};
 
 use super::Monitor;
-use crate::engine::EngineError;
-use crate::node::background;
 
 /// Interval between reports.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);

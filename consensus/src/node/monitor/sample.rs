@@ -6,12 +6,13 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use quorate_engine::{Engine, space};
+use quorate_server::{background, listen};
 use tokio::sync::watch;
 
 use super::Monitor;
-use crate::conditions::{FaultDetector, MachineSample, SAMPLE_INTERVAL};
-use crate::engine::{Engine, space};
-use crate::node::{Node, background, clock, listen};
+use crate::conditions::{Descriptors, FaultDetector, MachineSample, SAMPLE_INTERVAL};
+use crate::node::{Node, clock};
 use crate::time::Instant;
 
 /// The two clocks are compared only if both were read within this time.
@@ -73,6 +74,7 @@ impl<T> Node<T> {
 fn probe(dir: &Path, round: u64) -> MachineSample {
     let descriptors =
         round.is_multiple_of(DESCRIPTOR_SAMPLE_RATIO).then(listen::count_descriptors).flatten();
+    let descriptors = descriptors.map(|(open, limit)| Descriptors { open, limit });
     MachineSample { space: space(dir), descriptors, ..MachineSample::default() }
 }
 

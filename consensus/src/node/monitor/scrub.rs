@@ -9,8 +9,9 @@ use std::sync::{Arc, Weak};
 use std::thread::sleep;
 use std::time::Duration;
 
+use quorate_engine::{Engine, EngineError, ScrubStep};
+
 use super::Monitor;
-use crate::engine::{Engine, EngineError, ScrubStep};
 
 /// Delay of the first pass, which leaves the disk to log replay after a start.
 const FIRST_PASS: Duration = Duration::from_secs(10);

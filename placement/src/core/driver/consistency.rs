@@ -8,8 +8,8 @@ use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use quorate_consensus::consistency::{Pace, checksum};
-use quorate_consensus::engine::EngineError;
 use quorate_consensus::node::SnapshotSource;
+use quorate_engine::EngineError;
 use quorate_proto::RegionId;
 use quorate_proto::wire::consistency::StateChecksum;
 

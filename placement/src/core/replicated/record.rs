@@ -11,7 +11,7 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use prost::Message;
-use quorate_consensus::engine::{Cf, Direction, EngineError, Reader, WriteBatch};
+use quorate_engine::{Cf, Direction, EngineError, Reader, WriteBatch};
 use quorate_proto::access::AccessRules;
 use quorate_proto::wire::placement::KeyspaceEntry;
 use quorate_proto::{NodeId, Region, RegionId, Role, StoreId, Tso};

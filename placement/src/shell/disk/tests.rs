@@ -1,7 +1,7 @@
 //! Tests of the identity stored in a data directory.
 #![allow(clippy::unwrap_used)]
 
-use quorate_consensus::engine::MemoryEngine;
+use quorate_engine::MemoryEngine;
 use quorate_proto::Role;
 
 use super::*;

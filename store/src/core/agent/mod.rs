@@ -23,9 +23,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_consensus::engine::EngineError;
 use quorate_consensus::multi_raft::{GroupMember, NewGroup, UnknownPeer};
 use quorate_consensus::time::Instant;
+use quorate_engine::EngineError;
 use quorate_proto::wire::placement::{SplitIds, StoreOrders, StoreReport};
 use quorate_proto::{NodeId, PeerId, Region, RegionId};
 use quorate_wire::kvrpcpb::LockInfo;

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_consensus::engine::{Engine, EngineError};
 use quorate_consensus::time::Instant;
+use quorate_engine::{Engine, EngineError};
 use quorate_proto::wire::placement::SplitIds;
 use quorate_proto::{Region, RegionId};
 

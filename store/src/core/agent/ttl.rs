@@ -9,8 +9,8 @@ use std::ops::ControlFlow;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_consensus::engine::{Cf, EngineError, Reader};
 use quorate_consensus::time::Instant;
+use quorate_engine::{Cf, EngineError, Reader};
 use quorate_proto::RegionId;
 use quorate_wire::command::{Command, Expire, command::Raw};
 

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use quorate_consensus::engine::{Cf, EngineError};
 use quorate_consensus::multi_raft::CommittedEntry;
 use quorate_consensus::node::ApplyOutcome;
+use quorate_engine::{Cf, EngineError};
 use quorate_proto::{Region, Term};
 use quorate_wire::command::{Command, IngestFiles, Write, command::Raw};
 

@@ -1,6 +1,6 @@
 //! Applying entries to a replica whose data cannot be read (see [`crate::core::quarantine`]).
 
-use quorate_consensus::engine::EngineError;
+use quorate_engine::EngineError;
 use quorate_proto::KeyRange;
 
 use super::{AppliedRegion, Applier, ApplyBatch};

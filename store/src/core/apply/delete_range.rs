@@ -7,7 +7,7 @@
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
-use quorate_consensus::engine::{Cf, Direction, Engine, EngineError, Op};
+use quorate_engine::{Cf, Direction, Engine, EngineError, Op};
 use quorate_proto::KeyRange;
 
 use super::ApplyBatch;

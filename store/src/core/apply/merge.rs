@@ -13,9 +13,9 @@
 
 use std::sync::Arc;
 
-use quorate_consensus::engine::{EngineError, WriteBatch};
 use quorate_consensus::multi_raft::{durable_entries, is_joint};
 use quorate_consensus::node::ApplyOutcome;
+use quorate_engine::{EngineError, WriteBatch};
 use quorate_proto::{Epoch, LogIndex, Region, RegionId, StoreId};
 use quorate_wire::command::{CommitMerge, PrepareMerge, RollbackMerge};
 

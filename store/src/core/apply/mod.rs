@@ -34,12 +34,12 @@ mod split;
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use quorate_consensus::engine::{Cf, Damage, Engine, EngineError, WriteBatch};
 use quorate_consensus::hash::FixedState;
 use quorate_consensus::multi_raft::{
     ApplyTask, CommittedEntry, MergeNotice, NewGroup, forget_group,
 };
 use quorate_consensus::node::{ApplyOutcome, ApplyProgress};
+use quorate_engine::{Cf, Damage, Engine, EngineError, WriteBatch};
 use quorate_proto::{LogIndex, PeerId, Region, RegionId, StoreId, Term};
 use quorate_wire::command::ApplyState;
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use quorate_consensus::engine::{Cf, EngineError, Op, Reader, WriteBatch};
+use quorate_engine::{Cf, EngineError, Op, Reader, WriteBatch};
 
 /// An index over an append-only batch. Reads update it lazily, so plain writes pay nothing.
 #[derive(Default)]

@@ -4,7 +4,7 @@
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use quorate_consensus::engine::{Cf, EngineError};
+use quorate_engine::{Cf, EngineError};
 use quorate_proto::KeyRange;
 use quorate_wire::command::{
     Command, Expire, Increment, OperationRecord, Write, command::Raw, operation_record::Outcome,

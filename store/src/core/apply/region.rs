@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_consensus::engine::{Cf, WriteBatch};
+use quorate_engine::{Cf, WriteBatch};
 use quorate_proto::{LogIndex, Region, RegionId, Term};
 use quorate_wire::command::{ApplyState, RegionState};
 

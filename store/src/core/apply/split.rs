@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use quorate_consensus::engine::EngineError;
 use quorate_consensus::multi_raft::NewGroup;
+use quorate_engine::EngineError;
 use quorate_proto::limits::INITIAL_INDEX;
 use quorate_proto::{Epoch, KeyRange, LogIndex, Peer, PeerId, Region, RegionId, Term};
 use quorate_wire::command::{ApplyState, Split};

@@ -12,7 +12,7 @@ mod writes;
 
 use bytes::Bytes;
 use prost::Message;
-use quorate_consensus::engine::{Cf, Op, WriteBatch};
+use quorate_engine::{Cf, Op, WriteBatch};
 use quorate_proto::limits::{
     LARGE_SINCE, MAX_BATCH_ITEMS, MAX_ENTRY_BYTES, OutOfBounds, SizeLimits, check_bound, check_key,
 };

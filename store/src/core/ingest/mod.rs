@@ -15,7 +15,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use prost::Message;
-use quorate_consensus::engine::{Cf, Engine, EngineError, WriteBatch};
+use quorate_engine::{Cf, Engine, EngineError, WriteBatch};
 use quorate_proto::{Epoch, Region, RegionId};
 use quorate_wire::command::{IngestFiles, PeerState};
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message;
-use quorate_consensus::engine::{Cf, Engine, EngineError, Op, Stage, WriteBatch};
+use quorate_engine::{Cf, Engine, EngineError, Op, Stage, WriteBatch};
 use quorate_proto::limits::{self, OPERATIONS_SINCE, OutOfBounds};
 use quorate_proto::{Peer, StoreId, Term, Tso};
 use quorate_wire::command::{Command, IngestFiles};

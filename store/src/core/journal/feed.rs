@@ -9,7 +9,7 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use prost::Message;
-use quorate_consensus::engine::{Cf, Direction, EngineError, Reader, WriteBatch};
+use quorate_engine::{Cf, Direction, EngineError, Reader, WriteBatch};
 use quorate_proto::KeyRange;
 use quorate_wire::command::{FeedRecord, FeedState, feed_state::Segment};
 use quorate_wire::raw::{Change, Cursor, change::Kind};

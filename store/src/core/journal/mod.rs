@@ -5,14 +5,14 @@
 //! the applied index. The rest is stored in [`Cf::Journal`] under the region's start key, so that
 //! it follows that key through snapshots, splits and merges.
 //!
-//! [`Cf::Journal`]: quorate_consensus::engine::Cf::Journal
+//! [`Cf::Journal`]: quorate_engine::Cf::Journal
 
 pub mod feed;
 pub mod operations;
 mod signals;
 pub mod watched;
 
-use quorate_consensus::engine::{EngineError, Reader, WriteBatch};
+use quorate_engine::{EngineError, Reader, WriteBatch};
 use quorate_proto::{KeyRange, memcomparable};
 use quorate_wire::command::{FeedState, RawState};
 

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use prost::Message;
-use quorate_consensus::engine::{Cf, EngineError, Reader, WriteBatch};
+use quorate_engine::{Cf, EngineError, Reader, WriteBatch};
 use quorate_proto::KeyRange;
 use quorate_wire::command::{OperationLog, OperationRecord};
 use quorate_wire::raw::OperationId;

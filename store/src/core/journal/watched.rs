@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, HashSet};
 
 use bytes::Bytes;
 use prost::Message;
-use quorate_consensus::engine::{Cf, EngineError, Reader, WriteBatch};
 use quorate_consensus::hash::FixedState;
+use quorate_engine::{Cf, EngineError, Reader, WriteBatch};
 use quorate_proto::KeyRange;
 use quorate_wire::kvrpcpb;
 

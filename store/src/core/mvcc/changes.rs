@@ -1,7 +1,7 @@
 //! The writes to locks and commit records that all transactional operations are built from.
 
 use bytes::Bytes;
-use quorate_consensus::engine::{Cf, WriteBatch};
+use quorate_engine::{Cf, WriteBatch};
 use quorate_proto::Tso;
 
 use super::key::Key;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use quorate_consensus::engine::{EngineError, WriteBatch};
+use quorate_engine::{EngineError, WriteBatch};
 use quorate_proto::Tso;
 
 use super::changes::{TxnEffect, commit_lock, remove_lock, roll_back};

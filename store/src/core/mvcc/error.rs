@@ -1,7 +1,7 @@
 //! Errors of MVCC operations.
 
 use bytes::Bytes;
-use quorate_consensus::engine::EngineError;
+use quorate_engine::EngineError;
 use quorate_proto::limits::OutOfBounds;
 use quorate_proto::wire::placement::LockWait;
 use quorate_proto::{Tso, key};

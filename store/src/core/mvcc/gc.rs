@@ -14,7 +14,7 @@
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
-use quorate_consensus::engine::{Cf, EngineError, WriteBatch};
+use quorate_engine::{Cf, EngineError, WriteBatch};
 use quorate_proto::{KeyRange, Tso};
 
 use super::key::{Key, key_of, start_ts_of};

@@ -3,7 +3,7 @@
 use std::fmt;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use quorate_consensus::engine::{Cf, EngineError};
+use quorate_engine::{Cf, EngineError};
 use quorate_proto::{KeyRange, Tso, key, memcomparable};
 
 use crate::core::keys::corrupt;

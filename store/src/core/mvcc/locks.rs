@@ -2,7 +2,7 @@
 
 use std::ops::ControlFlow;
 
-use quorate_consensus::engine::{Cf, Direction, EngineError};
+use quorate_engine::{Cf, Direction, EngineError};
 use quorate_proto::{KeyRange, Tso};
 
 use super::error::LockInfo;

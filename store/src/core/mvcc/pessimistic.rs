@@ -1,7 +1,7 @@
 //! Pessimistic locks, which a transaction acquires before its prewrite.
 
 use bytes::Bytes;
-use quorate_consensus::engine::WriteBatch;
+use quorate_engine::WriteBatch;
 use quorate_proto::Tso;
 use quorate_proto::limits::{MAX_READ_BYTES, PAIR_OVERHEAD};
 

@@ -13,7 +13,7 @@
 //! [`MemoryLocks`]: super::MemoryLocks
 
 use bytes::Bytes;
-use quorate_consensus::engine::WriteBatch;
+use quorate_engine::WriteBatch;
 use quorate_proto::Tso;
 
 use super::changes::{TxnEffect, commit_one_phase, put_lock, remove_lock};

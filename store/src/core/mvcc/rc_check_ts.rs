@@ -7,7 +7,7 @@
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
-use quorate_consensus::engine::{Cf, Direction};
+use quorate_engine::{Cf, Direction};
 use quorate_proto::{KeyRange, Tso};
 
 use super::error::{ConflictReason, MvccError, TxnFailure};

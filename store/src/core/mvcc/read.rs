@@ -3,7 +3,7 @@
 use std::cell::OnceCell;
 
 use bytes::Bytes;
-use quorate_consensus::engine::EngineError;
+use quorate_engine::EngineError;
 use quorate_proto::Tso;
 
 use super::error::{LockInfo, MvccError, TxnFailure};

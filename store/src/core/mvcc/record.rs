@@ -11,7 +11,7 @@
 
 use bytes::{BufMut, Bytes};
 use prost::Message;
-use quorate_consensus::engine::EngineError;
+use quorate_engine::EngineError;
 use quorate_proto::Tso;
 use quorate_wire::command::{StoredLock, stored_lock};
 

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
-use quorate_consensus::engine::{Cf, Direction, EngineError};
+use quorate_engine::{Cf, Direction, EngineError};
 use quorate_proto::limits::PAIR_OVERHEAD;
 use quorate_proto::{KeyRange, Tso};
 

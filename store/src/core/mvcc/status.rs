@@ -1,7 +1,7 @@
 //! Transaction status checks, which resolve locks, and the heartbeats that keep locks alive.
 
 use bytes::Bytes;
-use quorate_consensus::engine::WriteBatch;
+use quorate_engine::WriteBatch;
 use quorate_proto::Tso;
 use quorate_proto::limits::MAX_READ_BYTES;
 

@@ -3,7 +3,7 @@
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
-use quorate_consensus::engine::{Cf, Direction, EngineError, Reader};
+use quorate_engine::{Cf, Direction, EngineError, Reader};
 use quorate_proto::{KeyRange, Tso, key};
 
 use super::error::{MvccError, TxnFailure};

@@ -3,8 +3,8 @@
 use std::ops::ControlFlow;
 
 use prost::Message;
-use quorate_consensus::engine::{Cf, Reader};
 use quorate_consensus::multi_raft::{durable_entries, last_entry};
+use quorate_engine::{Cf, Reader};
 use quorate_proto::checksum::Checksum;
 use quorate_proto::limits::MAX_BATCH_ITEMS;
 use quorate_proto::{KeyRange, LogIndex, Term, memcomparable};

@@ -33,9 +33,9 @@ mod transactional;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_consensus::engine::{Cf, Engine, EngineError};
 use quorate_consensus::time::Instant;
 use quorate_consensus::view::Lease;
+use quorate_engine::{Cf, Engine, EngineError};
 use quorate_proto::RegionId;
 use quorate_proto::limits::{MAX_ANSWER_BYTES, MAX_BATCH_ITEMS, MAX_READ_BYTES};
 use quorate_wire::kvrpcpb::{Context, KvPair};

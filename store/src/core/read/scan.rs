@@ -3,7 +3,7 @@
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
-use quorate_consensus::engine::{Cf, Direction, Reader};
+use quorate_engine::{Cf, Direction, Reader};
 use quorate_proto::region::lower_end;
 use quorate_wire::kvrpcpb::{KeyRange, RawBatchScanRequest, RawScanRequest};
 

@@ -5,7 +5,7 @@
 //! its safe point. So repeating a read yields the same pages.
 
 use bytes::Bytes;
-use quorate_consensus::engine::{Cf, Reader};
+use quorate_engine::{Cf, Reader};
 use quorate_proto::{RegionId, Tso};
 use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 

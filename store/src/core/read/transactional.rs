@@ -1,7 +1,7 @@
 //! MVCC reads at a timestamp.
 
 use bytes::Bytes;
-use quorate_consensus::engine::{EngineError, NonBlocking, Reader};
+use quorate_engine::{EngineError, NonBlocking, Reader};
 use quorate_proto::limits::{OutOfBounds, check_bound};
 use quorate_proto::{RegionId, Term, Tso};
 use quorate_wire::kvrpcpb::ScanRequest;

@@ -36,9 +36,9 @@ use std::cell::Cell;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_consensus::engine::EngineError;
 use quorate_consensus::multi_raft::RaftRefusal;
 use quorate_consensus::time::Instant;
+use quorate_engine::EngineError;
 use quorate_proto::limits::MAX_READ_BYTES;
 use quorate_proto::{KeyRange, RegionId, StoreId, Term, Tso};
 use quorate_wire::kvrpcpb::{Context, KvPair, ScanRequest};

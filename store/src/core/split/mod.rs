@@ -11,7 +11,7 @@ mod plan;
 mod sentinel;
 
 use bytes::Bytes;
-use quorate_consensus::engine::{Engine, EngineError};
+use quorate_engine::{Engine, EngineError};
 use quorate_proto::wire::placement::{AskSplitRequest, SplitIds};
 use quorate_proto::{Region, RegionId, key};
 use quorate_wire::command::SplitTo;

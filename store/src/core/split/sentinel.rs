@@ -11,7 +11,7 @@
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
-use quorate_consensus::engine::{Cf, Direction, EngineError, Reader};
+use quorate_engine::{Cf, Direction, EngineError, Reader};
 use quorate_proto::KeyRange;
 use quorate_proto::limits::MAX_KEY_BYTES;
 

@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use quorate_consensus::engine::{EngineError, Reader, WriteBatch};
+use quorate_engine::{EngineError, Reader, WriteBatch};
 use quorate_proto::{KeyRange, Tso};
 use quorate_wire::kvrpcpb::{
     BatchRollbackResponse, CleanupResponse, DeleteRangeResponse, PessimisticRollbackResponse,

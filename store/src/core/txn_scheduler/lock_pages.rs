@@ -1,6 +1,6 @@
 //! Scans the locks of a region page by page.
 
-use quorate_consensus::engine::EngineError;
+use quorate_engine::EngineError;
 use quorate_proto::{KeyRange, Tso};
 
 use crate::core::mvcc::{self, Key, LockInfo, MvccReader};

@@ -7,7 +7,7 @@
 //! leaders. Then versions that no read can need are deleted ([`MaintenanceTask::Gc`]). The leader plans
 //! these deletions as commands, so that replicas stay identical.
 
-use quorate_consensus::engine::{EngineError, WriteBatch};
+use quorate_engine::{EngineError, WriteBatch};
 use quorate_proto::{KeyRange, Tso};
 use quorate_wire::kvrpcpb::LockInfo;
 use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;

@@ -31,8 +31,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use quorate_consensus::engine::Engine;
 use quorate_consensus::time::Instant;
+use quorate_engine::Engine;
 use quorate_proto::RegionId;
 use quorate_wire::kvrpcpb::LockInfo;
 

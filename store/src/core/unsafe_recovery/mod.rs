@@ -18,8 +18,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use prost::Message;
-use quorate_consensus::engine::{Cf, Engine, EngineError, WriteBatch};
 use quorate_consensus::multi_raft::NewGroup;
+use quorate_engine::{Cf, Engine, EngineError, WriteBatch};
 use quorate_proto::wire::recovery::RecoveryOrder;
 use quorate_proto::{PeerId, Region, RegionId, StoreId};
 use thiserror::Error;

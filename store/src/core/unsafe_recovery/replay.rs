@@ -9,8 +9,8 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
 
-use quorate_consensus::engine::{Cf, Engine, EngineError, WriteBatch};
 use quorate_consensus::multi_raft::{ApplyTask, CommittedEntry, durable_entries, last_entry};
+use quorate_engine::{Cf, Engine, EngineError, WriteBatch};
 use quorate_proto::limits::INITIAL_INDEX;
 use quorate_proto::{KeyRange, LogIndex, Region, RegionId, StoreId};
 use quorate_wire::command::{ApplyState, PeerState, RegionState};

@@ -1,7 +1,7 @@
 //! Describes a store's replicas for the planner of an unsafe recovery.
 
-use quorate_consensus::engine::{EngineError, Reader};
 use quorate_consensus::multi_raft::{durable_entries, last_entry};
+use quorate_engine::{EngineError, Reader};
 use quorate_proto::wire::recovery::{ReplicaId, ReplicaSurvey, StoreSurvey};
 use quorate_proto::{LogIndex, RegionId};
 use quorate_wire::command::{Command, PeerState};

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_consensus::engine::{Cf, MemoryEngine, Reader};
+use quorate_engine::{Cf, MemoryEngine, Reader};
 use quorate_proto::wire::peer::Envelope;
 use quorate_proto::{LogIndex, NodeId, PeerId, Region, RegionId};
 use quorate_store::core::keys;

@@ -1,9 +1,9 @@
 //! Applies a placement member's log, and feeds its commands and proposals to the invariant checks.
 
 use bytes::Bytes;
-use quorate_consensus::engine::EngineError;
 use quorate_consensus::multi_raft::{ApplyTask, GroupMember, SnapshotInstall};
 use quorate_consensus::node::{ApplyOutcome, InstallOutcome, SnapshotSource};
+use quorate_engine::EngineError;
 use quorate_placement::core::cluster::stores::PersistedStoreState;
 use quorate_placement::core::driver::RaftOutcome;
 use quorate_placement::core::driver::applied::{AppliedChanges, GROUP};

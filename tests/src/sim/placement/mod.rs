@@ -11,9 +11,9 @@ mod start;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use quorate_consensus::engine::MemoryEngine;
 use quorate_consensus::multi_raft::{self, GroupMember, NewGroup, Reply};
 use quorate_consensus::view::GroupView;
+use quorate_engine::MemoryEngine;
 use quorate_placement::core::driver::applied::AppliedStatus;
 pub(crate) use quorate_placement::core::driver::applied::GROUP;
 use quorate_placement::core::driver::{

@@ -4,7 +4,6 @@
 
 use std::ops::DerefMut;
 
-use quorate_consensus::engine::{Engine, EngineError, WriteBatch};
 use quorate_consensus::multi_raft::{
     self, ApplyTask, LeaderChange, MergeNotice, OutgoingMessage, Plane, Reply, SnapshotInstall,
     SnapshotRequest, UnknownPeer,
@@ -13,6 +12,7 @@ use quorate_consensus::node::SnapshotSource;
 use quorate_consensus::snapshot::SendTicket;
 use quorate_consensus::time::Instant;
 use quorate_consensus::worker::{ApplyOutcome, Environment, InstallOutcome, StateMachine};
+use quorate_engine::{Engine, EngineError, WriteBatch};
 use quorate_placement::core::driver::DriverEvent;
 use quorate_proto::wire::peer::Envelope;
 use quorate_proto::{NodeId, PeerId, RegionId, Role};

@@ -15,13 +15,13 @@ mod thread;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_consensus::engine::{Engine, EngineError, MemoryEngine};
 use quorate_consensus::liveness::{self, STALL_TIMEOUT, StoreLiveness};
 use quorate_consensus::multi_raft::{self, MultiRaft};
 use quorate_consensus::node::raft_logger;
 use quorate_consensus::quiescence::QuiescentGroups;
 use quorate_consensus::time::Instant;
 use quorate_consensus::worker::{Worker, WorkerMsg, worker_index};
+use quorate_engine::{Engine, EngineError, MemoryEngine};
 use quorate_proto::wire::peer::{Beat, Envelope};
 use quorate_proto::{NodeId, PeerId, RegionId};
 use quorate_store::core::agent::admit_snapshot;

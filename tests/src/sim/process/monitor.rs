@@ -3,8 +3,8 @@
 use quorate_consensus::conditions::{
     ConditionKind, FaultDetector, FullDisks, MachineSample, SAMPLE_INTERVAL,
 };
-use quorate_consensus::engine::Space;
 use quorate_consensus::time::Instant;
+use quorate_engine::Space;
 
 use super::Process;
 use crate::sim::cx::Cx;

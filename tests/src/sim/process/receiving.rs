@@ -3,12 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use quorate_consensus::engine::{Engine, EngineError, MemoryEngine};
 use quorate_consensus::snapshot::{
     Admission, ChunkTaken, ChunkWriter, ReceiveOutcome, ReceiveRegistry, TokenBucket,
     TransferPosition, TransferRequest, busy, result, resume_at,
 };
 use quorate_consensus::time::Instant;
+use quorate_engine::{Engine, EngineError, MemoryEngine};
 use quorate_proto::NodeId;
 use quorate_proto::wire::peer::{Envelope, SnapshotAnswer, SnapshotChunk, SnapshotHeader};
 

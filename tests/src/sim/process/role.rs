@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_consensus::engine::{EngineError, MemoryEngine};
 use quorate_consensus::liveness::StoreLiveness;
 use quorate_consensus::multi_raft::{self, NewGroup};
 use quorate_consensus::node::SnapshotSource;
 use quorate_consensus::time::Instant;
 use quorate_consensus::view::GroupView;
+use quorate_engine::{EngineError, MemoryEngine};
 use quorate_proto::{NodeId, RegionId};
 
 use super::monitor::SimMonitor;
@@ -116,7 +116,7 @@ impl SimRole {
 
 /// For a mutant: silently deletes a random raw key.
 pub(crate) fn lose_data(node: NodeId, disk: &MemoryEngine, cx: &mut Cx) {
-    use quorate_consensus::engine::{Cf, Direction, Engine, Reader, WriteBatch};
+    use quorate_engine::{Cf, Direction, Engine, Reader, WriteBatch};
     let mut keys = Vec::new();
     let visit = &mut |key: &[u8], _: &[u8]| {
         keys.push(Bytes::copy_from_slice(key));

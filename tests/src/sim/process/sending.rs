@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::time::Duration;
 
-use quorate_consensus::engine::{Cf, Direction, EngineError};
 use quorate_consensus::multi_raft::{SnapshotRequest, durable_entries};
 use quorate_consensus::snapshot::{
     DeliveryOutcome, OutgoingSnapshot, SendQueue, SendTask, SendTicket, TokenBucket,
 };
 use quorate_consensus::worker::WorkerMsg;
+use quorate_engine::{Cf, Direction, EngineError};
 use quorate_proto::wire::peer::{SnapshotAnswer, SnapshotChunk};
 use quorate_proto::{KeyRange, LogIndex, NodeId};
 

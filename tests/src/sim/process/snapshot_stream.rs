@@ -7,9 +7,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quorate_consensus::engine::EngineError;
 use quorate_consensus::multi_raft::{RaftEvent, SnapshotRequest};
 use quorate_consensus::snapshot::DeliveryOutcome;
+use quorate_engine::EngineError;
 use quorate_proto::NodeId;
 
 use super::Process;

@@ -1,7 +1,7 @@
 //! The staged snapshot file of the `NotedBeforeStaged` mutant.
 
 use bytes::Bytes;
-use quorate_consensus::engine::{Cf, EngineError, Stage, StagedFile};
+use quorate_engine::{Cf, EngineError, Stage, StagedFile};
 
 /// A stage that writes its checkpoint before the chunks that it covers.
 pub(super) struct EarlyCheckpointStage {

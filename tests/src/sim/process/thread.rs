@@ -3,8 +3,8 @@
 //! Each step is atomic. Between steps the thread waits for the disk or a CPU, and meanwhile the
 //! process may crash or pause, other workers run, and requests are served.
 
-use quorate_consensus::engine::{Engine, EngineError};
 use quorate_consensus::worker::{TurnStep, Worker, WorkerMsg};
+use quorate_engine::{Engine, EngineError};
 
 use super::Process;
 use super::environment::SimEnvironment;

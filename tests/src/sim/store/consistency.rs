@@ -3,9 +3,9 @@
 use std::ops::ControlFlow;
 
 use quorate_consensus::consistency::{PendingCheck, apply_with_markers, checksum, mark};
-use quorate_consensus::engine::EngineError;
 use quorate_consensus::multi_raft::ApplyTask;
 use quorate_consensus::node::ApplyOutcome;
+use quorate_engine::EngineError;
 use quorate_proto::wire::consistency::StateChecksum;
 use quorate_proto::{LogIndex, Region};
 use quorate_store::core::command::{self, Stamp};

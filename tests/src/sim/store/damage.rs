@@ -1,8 +1,8 @@
 //! Quarantines replicas with damaged data and excises the damage. Runs one step per call, so that
 //! faults can occur between steps.
 
-use quorate_consensus::engine::{Cf, Engine, EngineError, WriteBatch};
 use quorate_consensus::multi_raft::RaftEvent;
+use quorate_engine::{Cf, Engine, EngineError, WriteBatch};
 use quorate_proto::RegionId;
 use quorate_store::core::keys;
 use quorate_store::core::quarantine::{Containment, rebuilding};

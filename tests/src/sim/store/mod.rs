@@ -20,10 +20,10 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::Path;
 use std::sync::Arc;
 
-use quorate_consensus::engine::{Cf, Damage, Engine, EngineError, MemoryEngine, WriteBatch};
 use quorate_consensus::multi_raft::{ApplyTask, LeaderChange, NewGroup, SnapshotInstall};
 use quorate_consensus::node::{ApplyOutcome, InstallOutcome};
 use quorate_consensus::time::Instant;
+use quorate_engine::{Cf, Damage, Engine, EngineError, MemoryEngine, WriteBatch};
 use quorate_proto::wire::placement::StoreReport;
 use quorate_proto::{Epoch, NodeId, PeerId, RegionId, StoreId, Tso};
 use quorate_store::core::agent::placement_time::PlacementTime;

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use quorate_consensus::engine::{Cf, Reader};
+use quorate_engine::{Cf, Reader};
 use quorate_store::core::request::{ReadRequest, ReadStep, RequestFailure, RequestOutput};
 use quorate_store::core::{AdmittedRead, ReadError, ReadMode, ReadPath, RegionError, keys};
 

@@ -4,8 +4,8 @@
 //! Each step of a read is a separate event, so that a pause, split, snapshot or leader change can
 //! fall between any two. Mutants alter steps or responses.
 
-use quorate_consensus::engine::EngineError;
 use quorate_consensus::multi_raft::{self, Reply};
+use quorate_engine::EngineError;
 use quorate_proto::{NodeId, RegionId};
 use quorate_store::core::request::{self, FirstStep, ReadStep, RequestKind};
 use quorate_store::core::{AdmittedRead, ReadError};

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_consensus::engine::EngineError;
 use quorate_consensus::multi_raft;
+use quorate_engine::EngineError;
 use quorate_proto::wire::placement::LockWait;
 use quorate_proto::{RegionId, Term, Tso};
 use quorate_store::core::ReadMode;

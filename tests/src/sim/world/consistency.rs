@@ -10,8 +10,8 @@ use std::sync::Arc;
 use quorate_consensus::consistency::{
     CheckId, ConsistencyVerdict, PendingCheck, checked_replica, judge,
 };
-use quorate_consensus::engine::{Cf, Engine as _, WriteBatch};
 use quorate_consensus::multi_raft::GroupMember;
+use quorate_engine::{Cf, Engine as _, WriteBatch};
 use quorate_proto::wire::consistency::{CheckReport, StateChecksum};
 use quorate_proto::{NodeId, Peer, Region, RegionId, Role};
 use quorate_store::core::keys::PLAIN;

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
-use quorate_consensus::engine::{Cf, Direction, MemoryEngine, Reader};
+use quorate_engine::{Cf, Direction, MemoryEngine, Reader};
 use quorate_proto::limits::KNOWN_VERSION;
 use quorate_proto::{KeyRange, NodeId, PeerId, Region, RegionId, Role, StoreId};
 use quorate_wire::command::{PeerState, RegionState};

@@ -1,6 +1,6 @@
 //! Damages the files of a store. Only one store per run is affected, so that intact copies remain.
 
-use quorate_consensus::engine::Cf;
+use quorate_engine::Cf;
 use quorate_proto::NodeId;
 
 use super::World;

@@ -22,7 +22,7 @@ mod transactions;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_consensus::engine::EngineError;
+use quorate_engine::EngineError;
 use quorate_proto::{NodeId, StoreId};
 
 pub(crate) use self::consistency::SimConsistency;

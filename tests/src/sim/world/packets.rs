@@ -1,6 +1,6 @@
 //! Delivers packets to processes and clients.
 
-use quorate_consensus::engine::EngineError;
+use quorate_engine::EngineError;
 use quorate_proto::{NodeId, StoreId};
 
 use super::World;

@@ -6,8 +6,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_consensus::engine::{Engine, EngineError, MemoryEngine, Reader, WriteBatch};
 use quorate_consensus::multi_raft::{ApplyTask, durable_entries, last_entry};
+use quorate_engine::{Engine, EngineError, MemoryEngine, Reader, WriteBatch};
 use quorate_proto::access::AccessRules;
 use quorate_proto::wire::metapb;
 use quorate_proto::wire::recovery::StoreSurvey;

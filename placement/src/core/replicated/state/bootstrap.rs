@@ -1,6 +1,6 @@
 //! Cluster bootstrap: first its id and members, then its regions once enough stores have joined.
 
-use quorate_consensus::engine::WriteBatch;
+use quorate_engine::WriteBatch;
 use quorate_proto::limits::SENTINEL_START;
 use quorate_proto::{Epoch, KeyRange, Peer, PeerId, Region, RegionId, Role, StoreId};
 

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use quorate_consensus::engine::WriteBatch;
+use quorate_engine::WriteBatch;
 use quorate_proto::StoreId;
 
 use super::ClusterState;

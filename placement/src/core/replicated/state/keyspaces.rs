@@ -1,6 +1,6 @@
 //! Keyspaces in the replicated state.
 
-use quorate_consensus::engine::WriteBatch;
+use quorate_engine::WriteBatch;
 use quorate_proto::keyspace;
 use quorate_proto::wire::access::{RoleBindings, RoleChange};
 use quorate_proto::wire::placement::KeyspaceChange;

@@ -7,8 +7,8 @@
 
 use std::collections::BTreeMap;
 
-use quorate_consensus::engine::WriteBatch;
 use quorate_consensus::multi_raft::{self, check_members};
+use quorate_engine::WriteBatch;
 use quorate_proto::{NodeId, Role};
 
 use super::ClusterState;

@@ -12,7 +12,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use quorate_consensus::engine::{EngineError, Reader, WriteBatch};
+use quorate_engine::{EngineError, Reader, WriteBatch};
 use quorate_proto::access::AccessRules;
 use quorate_proto::{NodeId, Region, RegionId, StoreId, Tso};
 

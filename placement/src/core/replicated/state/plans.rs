@@ -1,6 +1,6 @@
 //! Applies the leader's plans and changes of settings.
 
-use quorate_consensus::engine::WriteBatch;
+use quorate_engine::WriteBatch;
 use quorate_proto::PeerId;
 
 use super::ClusterState;

@@ -1,6 +1,6 @@
 //! Safe points in the replicated state.
 
-use quorate_consensus::engine::WriteBatch;
+use quorate_engine::WriteBatch;
 use quorate_proto::Tso;
 
 use super::ClusterState;

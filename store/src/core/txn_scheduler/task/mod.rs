@@ -6,9 +6,9 @@ mod future_ts;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_consensus::engine::{EngineError, NonBlocking, Reader, WriteBatch};
 use quorate_consensus::time::Instant;
 use quorate_consensus::view::Lease;
+use quorate_engine::{EngineError, NonBlocking, Reader, WriteBatch};
 use quorate_proto::limits::TRANSACTIONS_SINCE;
 use quorate_proto::{KeyRange, Region, RegionId, StoreId, Term, Tso, memcomparable};
 use quorate_wire::kvrpcpb::Context;

@@ -1,0 +1,215 @@
+//! Removes damage from SST files while the database stays open. See `docs/adr/0054`.
+//!
+//! A range is always deleted, or recorded as lost, durably before its blocks are blanked. Otherwise
+//! the older versions that they shadowed would reappear, and at an unpredictable time if a block is
+//! still cached.
+
+use std::ops::ControlFlow;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+
+use super::RocksShared;
+use super::damage::{self, DamagedFile, DamagedPart, LiveSst, live_files};
+use super::sst::{self, DataBlock, SstFile};
+use super::{ffi, lost, sst_empty};
+use crate::{Cf, Damage, Direction, Engine, EngineError, Reader, RocksEngine, WriteBatch};
+
+const DURING: &str = "excising a damaged SST file";
+/// Attempts, and the delay between them, to rewrite a file that another compaction holds.
+const REWRITE_ATTEMPTS: u32 = 100;
+const REWRITE_PAUSE: Duration = Duration::from_millis(50);
+
+/// The ranges that this process has excised, in order. Excising changes files under running reads
+/// and older snapshots, which must fail instead of missing keys.
+#[derive(Default)]
+pub(super) struct ExcisedRanges {
+    count: AtomicUsize,
+    ranges: Mutex<Vec<Damage>>,
+}
+
+impl ExcisedRanges {
+    /// Returns the value that a read or a snapshot records before it begins.
+    pub(super) fn count(&self) -> usize {
+        self.count.load(Ordering::SeqCst)
+    }
+
+    /// Fails if a range that `overlaps` what was read has been excised since [`Self::count`]
+    /// returned `since`.
+    pub(super) fn check(
+        &self,
+        since: usize,
+        cf: Cf,
+        overlaps: impl Fn(&Damage) -> bool,
+    ) -> Result<(), EngineError> {
+        if self.count() == since {
+            return Ok(());
+        }
+        let ranges = self.ranges.lock();
+        let met = ranges[since..].iter().find(|range| range.cf == cf && overlaps(range));
+        met.map_or(Ok(()), |range| Err(EngineError::unreadable(cf, range.reason.clone())))
+    }
+
+    pub(super) fn add(&self, added: Vec<Damage>) {
+        let mut ranges = self.ranges.lock();
+        ranges.extend(added);
+        self.count.store(ranges.len(), Ordering::SeqCst);
+    }
+}
+
+/// See [`Engine::excise`]. Changes only what is currently known to be damaged and lies in the
+/// range.
+pub(super) fn excise(engine: &RocksEngine, damage: &Damage) -> Result<(), EngineError> {
+    let shared = &*engine.shared;
+    shared.writable()?;
+    let mut findings = shared.damage.findings.lock();
+    damage::examine(engine, &mut findings)?;
+    let is_cut = |file: &DamagedFile| file.ranges().iter().any(|range| damage.is_part_of(range));
+    if let Some(number) = findings.files.values().find(|it| is_cut(it)).map(|it| it.file.number) {
+        lost::add(engine, findings.files[&number].ranges())?;
+        findings.unexplained.remove(&Some(number));
+        if let Some(damaged) = findings.files.remove(&number) {
+            patch(shared, &damaged)
+                .inspect_err(|_| shared.damage.suspects.add(Some(number), &damage.reason))?;
+        }
+        rewrite(shared, number)?;
+    }
+    let covers = |start: &[u8], end: &[u8]| {
+        *damage.start <= *start && (damage.end.is_empty() || *end <= *damage.end)
+    };
+    let mut covered = Vec::new();
+    for DamagedFile { file, part } in findings.files.values() {
+        let (part, is_all) = match part {
+            _ if file.cf != Some(damage.cf) => continue,
+            DamagedPart::Whole(_) if !covers(&file.smallest, &file.end()) => continue,
+            DamagedPart::Whole(reason) => (DamagedPart::Whole(reason.clone()), true),
+            DamagedPart::Blocks(blocks) => {
+                let inside = blocks.iter().filter(|block| covers(&block.start, &block.end));
+                let inside: Vec<_> = inside.cloned().collect();
+                if inside.is_empty() {
+                    continue;
+                }
+                let is_all = inside.len() == blocks.len();
+                (DamagedPart::Blocks(inside), is_all)
+            }
+        };
+        covered.push((DamagedFile { file: file.clone(), part }, is_all));
+    }
+    for (damaged, is_all) in covered {
+        let number = damaged.file.number;
+        // The next examination finds whatever damage remains in the file.
+        findings.files.remove(&number);
+        findings.unexplained.remove(&Some(number));
+        let result = remove(engine, &damaged, is_all);
+        if !is_all || result.is_err() {
+            shared.damage.suspects.add(Some(number), &damage.reason);
+        }
+        result?;
+    }
+    lost::delete(engine, damage)
+}
+
+/// Removes a damaged part; `is_all` if the file has no other damage.
+fn remove(engine: &RocksEngine, damaged: &DamagedFile, is_all: bool) -> Result<(), EngineError> {
+    let (shared, file) = (&*engine.shared, &damaged.file);
+    let ranges = damaged.ranges();
+    let mut batch = WriteBatch::new();
+    for range in &ranges {
+        batch.delete_range(range.cf, range.start.clone(), range.end.clone());
+    }
+    shared.damage.excised.add(ranges);
+    engine.write_synced(batch)?;
+    patch(shared, damaged)?;
+    // The file is valid now. If this rewrite fails, an ordinary compaction replaces it later.
+    if is_all && !rewrite(shared, file.number)? && matches!(damaged.part, DamagedPart::Whole(_)) {
+        // RocksDB may still have the old file open. All keys of the range are deleted, so the files
+        // inside it can be dropped; RocksDB does that below level 0 only.
+        let (database, family) = (shared.database(), file.family(shared));
+        let dropped = || database.delete_file_in_range_cf(family, &file.smallest, &file.largest);
+        let dropped = shared.rows.clear(dropped);
+        dropped.map_err(|error| shared.poison(EngineError::from_rocks(DURING, &error)))?;
+    }
+    Ok(())
+}
+
+/// Makes a file valid by dropping its damaged part.
+fn patch(
+    shared: &RocksShared,
+    DamagedFile { file, part }: &DamagedFile,
+) -> Result<(), EngineError> {
+    match part {
+        DamagedPart::Blocks(blocks) => blank(shared, file, blocks),
+        DamagedPart::Whole(_) => match sst_empty::replace(&file.path, file.number, file.size) {
+            Err(error) if live_files(shared)?.contains_key(&file.number) => {
+                Err(shared.poison(EngineError::from_io(DURING, &error)))
+            }
+            Ok(_) | Err(_) => Ok(()),
+        },
+    }
+}
+
+fn blank(shared: &RocksShared, file: &LiveSst, blocks: &[DataBlock]) -> Result<(), EngineError> {
+    let blanked =
+        SstFile::open(&file.path, file.size).and_then(|sst| sst.blank(&file.path, blocks));
+    // A staged file can be a hard link to this one, so its checksum must be verified again.
+    shared.verified().lock().clear();
+    match blanked {
+        Ok(()) => Ok(()),
+        Err(_) if !live_files(shared)?.contains_key(&file.number) => Ok(()),
+        // The metadata was damaged since the examination.
+        Err(error) if sst::is_damage(&error) => {
+            let reason = format!("{}: {error}", file.path.display());
+            Err(EngineError::unreadable(file.cf.unwrap_or(Cf::Meta), reason))
+        }
+        Err(error) => Err(shared.poison(EngineError::from_io(DURING, &error))),
+    }
+}
+
+/// Compacts a file into a new one. Returns whether the old file is gone.
+pub(super) fn rewrite(shared: &RocksShared, number: u64) -> Result<bool, EngineError> {
+    for _ in 0..REWRITE_ATTEMPTS {
+        let Some(file) = live_files(shared)?.remove(&number) else { return Ok(true) };
+        let (name, family) = (format!("{number:06}.sst"), file.family(shared));
+        match ffi::compact_file(shared.database(), family, &name, file.level) {
+            Err(error) if error.starts_with("Operation aborted") => {
+                std::thread::sleep(REWRITE_PAUSE)
+            }
+            Ok(()) | Err(_) => break,
+        }
+    }
+    Ok(!live_files(shared)?.contains_key(&number))
+}
+
+/// Blanks damaged blocks without loss, if their ranges can still be read: because a newer range
+/// deletion covers them, as with a truncated log, or because they are cached. Returns whether it
+/// did. Writers wait while the ranges are read and written back.
+pub(super) fn copy_forward(
+    engine: &RocksEngine,
+    cf: Cf,
+    file: &LiveSst,
+    blocks: &[DataBlock],
+) -> Result<bool, EngineError> {
+    let shared = &*engine.shared;
+    {
+        let _exclusive = shared.damage.write_gate.write();
+        let mut batch = WriteBatch::new();
+        for DataBlock { start, end, .. } in blocks {
+            batch.delete_range(cf, start.clone(), end.clone());
+            let read = engine.scan(cf, start, end, Direction::Forward, &mut |key, value| {
+                batch.put(cf, key.to_vec(), value.to_vec());
+                ControlFlow::Continue(())
+            });
+            if read.is_err() {
+                return Ok(false);
+            }
+        }
+        shared.write_ungated(&batch, None)?;
+    }
+    engine.sync()?;
+    let damaged = DamagedFile { file: file.clone(), part: DamagedPart::Blocks(blocks.to_vec()) };
+    shared.damage.excised.add(damaged.ranges());
+    blank(shared, file, blocks)?;
+    rewrite(shared, file.number)?;
+    Ok(true)
+}

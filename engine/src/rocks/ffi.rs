@@ -1,0 +1,134 @@
+//! The parts of RocksDB's C API that handling damaged files needs and the `rocksdb` crate lacks.
+
+use std::ffi::{CStr, CString, c_char, c_void};
+use std::path::Path;
+use std::ptr::{null, null_mut};
+use std::sync::Arc;
+
+use librocksdb_sys as ffi;
+use rocksdb::{AsColumnFamilyRef, AsRawPtr, ColumnFamily, ColumnFamilyDescriptor, DB, Options};
+
+use super::suspects::{SuspectQueue, is_file_damage};
+
+/// Values of RocksDB's `BackgroundErrorReason`.
+const COMPACTION: u32 = 1;
+const ASYNC_FILE_OPEN: u32 = 7;
+
+/// Makes a compaction that meets a damaged file report it to `suspects` and retry later, instead of
+/// stopping all writes. Every other background error keeps its effect.
+pub(super) fn tolerate_damage(options: &mut Options, suspects: &Arc<SuspectQueue>) {
+    unsafe extern "C" fn ignore<T>(_: *mut c_void, _: *const T) {}
+    unsafe extern "C" fn ignore_job<T>(_: *mut c_void, _: *mut ffi::rocksdb_t, _: *const T) {}
+    unsafe extern "C" fn release(state: *mut c_void) {
+        // SAFETY: `state` comes from `Arc::into_raw` below, and the listener is destroyed once.
+        drop(unsafe { Arc::from_raw(state.cast::<SuspectQueue>()) });
+    }
+    // SAFETY: `options` is borrowed exclusively and takes ownership of the listener, which owns
+    // `state`. RocksDB calls every callback unconditionally, so none is null.
+    unsafe {
+        let listener = ffi::rocksdb_eventlistener_create(
+            Arc::into_raw(Arc::clone(suspects)).cast_mut().cast(),
+            Some(release),
+            Some(ignore_job),
+            Some(ignore_job),
+            Some(ignore_job),
+            Some(ignore_job),
+            Some(ignore),
+            Some(ignore),
+            Some(ignore_job),
+            Some(on_background_error),
+            Some(ignore),
+            Some(ignore),
+        );
+        ffi::rocksdb_options_add_eventlistener(options.as_raw_ptr(), listener);
+        // An excised file has fewer entries than its properties say.
+        ffi::rocksdb_options_set_compaction_verify_record_count(options.as_raw_ptr(), 0);
+    }
+}
+
+unsafe extern "C" fn on_background_error(
+    state: *mut c_void,
+    reason: u32,
+    status: *mut ffi::rocksdb_status_ptr_t,
+) {
+    // SAFETY: `state` is the listener's `SuspectQueue`, and `status` is valid during this call.
+    unsafe {
+        let mut error = null_mut();
+        ffi::rocksdb_status_ptr_get_error(status, &raw mut error);
+        if let Some(message) = take_error(error)
+            && matches!(reason, COMPACTION | ASYNC_FILE_OPEN)
+            && is_file_damage(&message)
+        {
+            (*state.cast::<SuspectQueue>()).report(&message);
+            ffi::rocksdb_reset_status(status);
+        }
+    }
+}
+
+/// Retries an open that failed with `error` on an SST file, this time without opening SST files
+/// first, so that damaged metadata fails only the reads that need it.
+pub(super) fn open_despite(
+    error: rocksdb::Error,
+    options: &Options,
+    dir: &Path,
+    families: Vec<ColumnFamilyDescriptor>,
+    suspects: &SuspectQueue,
+) -> Result<DB, rocksdb::Error> {
+    if !is_file_damage(error.as_ref()) {
+        return Err(error);
+    }
+    suspects.report(error.as_ref());
+    // The error names only the first damaged file.
+    suspects.add(None, error.as_ref());
+    DB::open_cf_descriptors(&without_opening_files(options), dir, families)
+}
+
+/// Returns options with which the database opens without opening its SST files first.
+pub(super) fn without_opening_files(options: &Options) -> Options {
+    let mut options = options.clone();
+    // SAFETY: `options` is owned here.
+    unsafe { ffi::rocksdb_options_set_open_files_async(options.as_raw_ptr(), 1) };
+    options.set_skip_stats_update_on_db_open(true);
+    options
+}
+
+/// Rewrites one live file within its level, on the calling thread. Returns RocksDB's error message.
+pub(super) fn compact_file(
+    database: &DB,
+    family: &ColumnFamily,
+    name: &str,
+    level: i32,
+) -> Result<(), String> {
+    let name = CString::new(name).map_err(|error| error.to_string())?;
+    let (names, mut error) = ([name.as_ptr()], null_mut());
+    // SAFETY: all pointers outlive the call; the options and the outputs are optional.
+    unsafe {
+        ffi::rocksdb_compact_files_cf(
+            database.as_raw_ptr(),
+            family.inner(),
+            null(),
+            names.as_ptr(),
+            names.len(),
+            level,
+            0,
+            null_mut(),
+            null_mut(),
+            null_mut(),
+            &raw mut error,
+        );
+        take_error(error).map_or(Ok(()), Err)
+    }
+}
+
+/// Copies and frees an error message.
+///
+/// # Safety
+/// `error` is null or a string that RocksDB allocated for the caller.
+unsafe fn take_error(error: *mut c_char) -> Option<String> {
+    // SAFETY: guaranteed by the caller.
+    (!error.is_null()).then(|| unsafe {
+        let message = CStr::from_ptr(error).to_string_lossy().into_owned();
+        ffi::rocksdb_free(error.cast());
+        message
+    })
+}

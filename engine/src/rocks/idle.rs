@@ -1,0 +1,213 @@
+//! Returns the space of deleted data on an engine that has few writes or none.
+//!
+//! RocksDB compacts only as writes fill its memtables and levels. Once writes have nearly stopped,
+//! this module estimates the bytes that recent deletions hide, and compacts each key range in which
+//! they are a fair share of the files to be rewritten. Without new deletions it reads and writes
+//! nothing.
+
+use std::mem;
+use std::ops::ControlFlow;
+use std::sync::atomic::Ordering;
+
+use parking_lot::Mutex;
+use rocksdb::LiveFile;
+
+use super::deletions::{Deletions, FamilyDeletions, SampledKey};
+use super::manifest;
+use super::reclaim::STEP_BYTES;
+use crate::{Cf, EngineError, Op, Reader, RocksEngine};
+
+/// A call is quiet if fewer bytes than this were written since the call before.
+const QUIET_BYTES: u64 = 256 << 10;
+/// Quiet calls in a row before each estimate.
+const QUIET_CALLS: u32 = 4;
+/// Smallest gain that is worth a compaction.
+const MIN_GAIN_BYTES: u64 = 256 << 10;
+/// Maximum number of bytes rewritten for each byte gained.
+const MAX_COST_RATIO: u64 = 8;
+/// After this many further bytes of writes, RocksDB has probably compacted a deleted key by itself.
+const STALE_BYTES: u64 = 1 << 30;
+
+/// State kept between calls of [`maintain`].
+#[derive(Debug, Default)]
+pub(super) struct IdleReclaimer {
+    deletions: Mutex<Deletions>,
+    activity: Mutex<WriteActivity>,
+}
+
+#[derive(Debug, Default)]
+struct WriteActivity {
+    /// Bytes written as of the last call.
+    written: u64,
+    quiet_calls: u32,
+    /// Whether the deletions of earlier processes have been searched for.
+    has_probed: bool,
+}
+
+/// A key range that holds only deleted data.
+struct DeletedSpan {
+    start: Vec<u8>,
+    end: Vec<u8>,
+    /// Estimated bytes that a compaction frees.
+    gain: u64,
+    /// The sample at `start`, unless this is a range deletion.
+    key: Option<SampledKey>,
+}
+
+impl IdleReclaimer {
+    /// Records the deletions of a batch that has been written.
+    pub(super) fn note(&self, ops: &[Op], written: u64) {
+        if ops.iter().any(|op| !matches!(op, Op::Put { .. })) {
+            self.deletions.lock().add(ops, written);
+        }
+    }
+}
+
+/// See [`Engine::maintain`](crate::Engine::maintain).
+pub(super) fn maintain(
+    engine: &RocksEngine,
+    free_bytes: &dyn Fn() -> u64,
+) -> Result<(), EngineError> {
+    let shared = &*engine.shared;
+    manifest::record(shared)?;
+    let written = shared.written_bytes.load(Ordering::Relaxed);
+    let mut activity = shared.idle.activity.lock();
+    let is_quiet =
+        written.saturating_sub(mem::replace(&mut activity.written, written)) < QUIET_BYTES;
+    activity.quiet_calls = if is_quiet { activity.quiet_calls.saturating_add(1) } else { 0 };
+    let has_work = !activity.has_probed || shared.idle.deletions.lock().changed;
+    if activity.quiet_calls < QUIET_CALLS || !has_work || has_old_snapshot(engine) {
+        return Ok(());
+    }
+    activity.quiet_calls = 0;
+    let probe = !mem::replace(&mut activity.has_probed, true);
+    let Deletions { families, .. } = mem::take(&mut *shared.idle.deletions.lock());
+    let mut result = Ok(());
+    for (cf, deletions) in Cf::ALL.into_iter().zip(families) {
+        // A failure in one family does not hold up the others.
+        result = result.and(reclaim_family(engine, cf, deletions, probe, free_bytes));
+    }
+    result.and(manifest::record(shared))
+}
+
+/// Returns true if a snapshot may still see deleted data, which a compaction would have to keep.
+fn has_old_snapshot(engine: &RocksEngine) -> bool {
+    let database = engine.shared.database();
+    let oldest = database.property_int_value("rocksdb.oldest-snapshot-sequence").ok().flatten();
+    oldest.is_some_and(|oldest| oldest != 0 && oldest < database.latest_sequence_number())
+}
+
+fn reclaim_family(
+    engine: &RocksEngine,
+    cf: Cf,
+    mut deletions: FamilyDeletions,
+    probe: bool,
+    free_bytes: &dyn Fn() -> u64,
+) -> Result<(), EngineError> {
+    let shared = &*engine.shared;
+    let files = shared.database().live_files();
+    let mut files = files.map_err(|error| EngineError::from_rocks("listing SST files", &error))?;
+    files.retain(|file| file.column_family_name == cf.name());
+    if probe {
+        // The record does not survive a restart. A file's first key that is gone marks a deleted
+        // span.
+        for key in files.iter().filter_map(|file| file.start_key.as_ref()) {
+            deletions.add_key(key, SampledKey { level: 0, written: 0 });
+        }
+    }
+    let spans = estimate(engine, cf, deletions, &files)?;
+    let mut pending = vec![spans.as_slice()];
+    while let Some(spans) = pending.pop() {
+        let (Some(first), Some(end)) = (spans.first(), spans.iter().map(|it| &it.end).max()) else {
+            continue;
+        };
+        let gain: u64 = spans.iter().map(|span| span.gain).sum();
+        let cost: u64 = overlapping(&files, &first.start, end).map(|file| file.size as u64).sum();
+        let is_worthwhile = gain >= MIN_GAIN_BYTES && cost / MAX_COST_RATIO <= gain;
+        // A quarter of the free space is left for the WAL.
+        if is_worthwhile && cost.min(STEP_BYTES) <= free_bytes() / 4 * 3 {
+            tracing::debug!(family = cf.name(), gain, cost, "compacting deleted data");
+            shared.database().compact_range_cf(shared.family(cf), Some(&first.start), Some(end));
+        } else if gain >= MIN_GAIN_BYTES && spans.len() > 1 {
+            let (left, right) = spans.split_at(spans.len() / 2);
+            pending.extend([right, left]);
+        } else {
+            // Later deletions may make these worth a compaction.
+            let family = &mut shared.idle.deletions.lock().families[cf.index()];
+            for span in spans {
+                match span.key {
+                    Some(key) => family.add_key(&span.start, key),
+                    None => family.add_range(&span.start, &span.end),
+                }
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Returns the spans that take space in SST files, sorted by their start.
+fn estimate(
+    engine: &RocksEngine,
+    cf: Cf,
+    deletions: FamilyDeletions,
+    files: &[LiveFile],
+) -> Result<Vec<DeletedSpan>, EngineError> {
+    let shared = &*engine.shared;
+    let Some(last) = files.iter().filter_map(|file| file.end_key.as_ref()).max() else {
+        return Ok(Vec::new());
+    };
+    let past_last = [last.as_slice(), &[0]].concat();
+    let size = |start: &[u8], end: &[u8]| -> u64 {
+        let range = [rocksdb::Range::new(start, end)];
+        shared.database().get_approximate_sizes_cf(shared.family(cf), &range).into_iter().sum()
+    };
+    let mut spans = Vec::new();
+    for (start, end) in deletions.ranges {
+        spans.push(DeletedSpan { gain: size(&start, &end), start, end, key: None });
+    }
+    let written = shared.written_bytes.load(Ordering::Relaxed);
+    let mut keys = deletions.keys.into_iter().filter(|(key, _)| *key < past_last).peekable();
+    while let Some((start, key)) = keys.next() {
+        // The span ends at the next live key or the next sample, whichever comes first.
+        let limit = keys.peek().map_or(&past_last, |(next, _)| next);
+        let mut live = None;
+        engine.sweep(cf, &start, limit, &mut |key, _| {
+            live = Some(key.to_vec());
+            ControlFlow::Break(())
+        })?;
+        let end = live.unwrap_or_else(|| limit.clone());
+        if end == start {
+            continue;
+        }
+        // The span measures a run of deleted keys. Scattered ones are extrapolated from the sample.
+        let is_recent = written.saturating_sub(key.written) < STALE_BYTES;
+        let scattered = if is_recent { entry_bytes(files, &start) << key.level } else { 0 };
+        spans.push(DeletedSpan {
+            gain: size(&start, &end).max(scattered),
+            start,
+            end,
+            key: Some(key),
+        });
+    }
+    spans.retain(|span| span.gain > 0);
+    spans.sort_by(|left, right| left.start.cmp(&right.start));
+    Ok(spans)
+}
+
+/// Returns the greatest average size of an entry among the files that may hold `key`.
+fn entry_bytes(files: &[LiveFile], key: &[u8]) -> u64 {
+    let average = |file: &LiveFile| (file.size as u64).checked_div(file.num_entries);
+    overlapping(files, key, key).filter_map(average).max().unwrap_or(0)
+}
+
+/// Returns the files that overlap the inclusive range from `start` to `end`.
+fn overlapping<'a>(
+    files: &'a [LiveFile],
+    start: &'a [u8],
+    end: &'a [u8],
+) -> impl Iterator<Item = &'a LiveFile> {
+    files.iter().filter(move |file| {
+        file.start_key.as_deref().unwrap_or_default() <= end
+            && start <= file.end_key.as_deref().unwrap_or_default()
+    })
+}

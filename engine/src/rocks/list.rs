@@ -1,0 +1,319 @@
+//! The segment list of a staged file.
+//!
+//! A list has its own checksum and one for each segment, so that a restarted process can verify a
+//! staged file before resuming it.
+
+use std::fs::{self, File};
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+
+use bytes::{Buf, BufMut, Bytes};
+
+use super::open::write_durably;
+use crate::Cf;
+
+/// Identifies a segment list and its format version.
+const MAGIC: &[u8] = b"quorate staged 2\n";
+/// Magic of format 1, which has no families: all data belongs to [`Cf::Data`].
+const MAGIC_V1: &[u8] = b"quorate staged 1\n";
+const READ_BYTES: usize = 1 << 20;
+
+/// The contents of a segment list.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct SegmentList {
+    /// Entries of all segments.
+    pub(super) entries: u64,
+    /// Bytes of their keys and values.
+    pub(super) bytes: u64,
+    /// The caller's note from the last checkpoint.
+    pub(super) note: Bytes,
+    /// In the order of [`Cf::REGIONAL`]; none is empty.
+    pub(super) parts: Vec<StagedFamily>,
+}
+
+/// The segments of one column family.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct StagedFamily {
+    pub(super) cf: Cf,
+    /// Smallest and greatest key.
+    pub(super) first: Vec<u8>,
+    pub(super) last: Vec<u8>,
+    pub(super) segments: Vec<StagedSegment>,
+}
+
+/// One SST file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct StagedSegment {
+    /// Unique in the directory.
+    pub(super) number: u64,
+    /// Its length in bytes.
+    pub(super) length: u64,
+    /// CRC-32 (IEEE) of the whole file.
+    pub(super) crc: u32,
+}
+
+impl SegmentList {
+    /// Returns all segments in order.
+    pub(super) fn segments(&self) -> impl Iterator<Item = &StagedSegment> {
+        self.parts.iter().flat_map(|part| &part.segments)
+    }
+
+    fn encode(&self) -> Vec<u8> {
+        let mut out = MAGIC.to_vec();
+        out.put_u64_le(self.entries);
+        out.put_u64_le(self.bytes);
+        put_prefixed(&mut out, &self.note);
+        out.put_u8(self.parts.len() as u8);
+        for part in &self.parts {
+            out.put_u8(part.cf.number().unwrap_or_default());
+            put_prefixed(&mut out, &part.first);
+            put_prefixed(&mut out, &part.last);
+            out.put_u32_le(part.segments.len() as u32);
+            for segment in &part.segments {
+                out.put_u64_le(segment.number);
+                out.put_u64_le(segment.length);
+                out.put_u32_le(segment.crc);
+            }
+        }
+        let crc = crc32fast::hash(&out);
+        out.put_u32_le(crc);
+        out
+    }
+
+    fn decode(text: &[u8]) -> Option<Self> {
+        let (body, mut crc) = text.split_at_checked(text.len().checked_sub(4)?)?;
+        if crc32fast::hash(body) != crc.get_u32_le() {
+            return None;
+        }
+        if let Some(body) = body.strip_prefix(MAGIC_V1) {
+            return Self::decode_v1(Bytes::copy_from_slice(body));
+        }
+        let mut body = Bytes::copy_from_slice(body.strip_prefix(MAGIC)?);
+        let entries = body.try_get_u64_le().ok()?;
+        let bytes = body.try_get_u64_le().ok()?;
+        let note = take_prefixed(&mut body)?;
+        let mut parts = Vec::new();
+        for _ in 0..body.try_get_u8().ok()? {
+            let cf = Cf::from_number(body.try_get_u8().ok()?.into())?;
+            let (first, last) =
+                (take_prefixed(&mut body)?.to_vec(), take_prefixed(&mut body)?.to_vec());
+            parts.push(StagedFamily { cf, first, last, segments: take_segments(&mut body)? });
+        }
+        Some(Self { entries, bytes, note, parts })
+    }
+
+    /// Decodes format 1, which has no families.
+    fn decode_v1(mut body: Bytes) -> Option<Self> {
+        let entries = body.try_get_u64_le().ok()?;
+        let bytes = body.try_get_u64_le().ok()?;
+        let (first, last) =
+            (take_prefixed(&mut body)?.to_vec(), take_prefixed(&mut body)?.to_vec());
+        let note = take_prefixed(&mut body)?;
+        let segments = take_segments(&mut body)?;
+        let part = StagedFamily { cf: Cf::Data, first, last, segments };
+        let parts = if entries == 0 { Vec::new() } else { vec![part] };
+        Some(Self { entries, bytes, note, parts })
+    }
+
+    /// Reads a list. Returns `None` if it is missing, and `InvalidData` if it is damaged.
+    pub(super) fn read(path: &Path) -> io::Result<Option<Self>> {
+        match fs::read(path) {
+            Ok(text) => match Self::decode(&text) {
+                Some(list) => Ok(Some(list)),
+                None => Err(io::Error::new(io::ErrorKind::InvalidData, "segment list is damaged")),
+            },
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Writes a list durably and atomically.
+    pub(super) fn write(&self, path: &Path) -> io::Result<()> {
+        write_durably(path, &self.encode())
+    }
+
+    /// Returns true if all segments exist and match their checksums.
+    pub(super) fn is_intact(&self, dir: &Path, name: &str) -> io::Result<bool> {
+        for segment in self.segments() {
+            match StagedSegment::of(&segment_path(dir, name, segment.number), segment.number) {
+                Ok(found) if found == *segment => {}
+                Ok(_) => return Ok(false),
+                Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(true)
+    }
+}
+
+impl StagedSegment {
+    /// Reads the file to compute its length and checksum.
+    pub(super) fn of(path: &Path, number: u64) -> io::Result<Self> {
+        let mut file = File::open(path)?;
+        let mut hasher = crc32fast::Hasher::new();
+        let mut buffer = vec![0; READ_BYTES];
+        let mut length = 0;
+        loop {
+            let read = file.read(&mut buffer)?;
+            if read == 0 {
+                return Ok(Self { number, length, crc: hasher.finalize() });
+            }
+            hasher.update(&buffer[..read]);
+            length += read as u64;
+        }
+    }
+}
+
+fn put_prefixed(out: &mut Vec<u8>, text: &[u8]) {
+    out.put_u32_le(text.len() as u32);
+    out.put_slice(text);
+}
+
+fn take_prefixed(body: &mut Bytes) -> Option<Bytes> {
+    let length = body.try_get_u32_le().ok()? as usize;
+    (length <= body.len()).then(|| body.split_to(length))
+}
+
+fn take_segments(body: &mut Bytes) -> Option<Vec<StagedSegment>> {
+    let mut segments = Vec::new();
+    for _ in 0..body.try_get_u32_le().ok()? {
+        segments.push(StagedSegment {
+            number: body.try_get_u64_le().ok()?,
+            length: body.try_get_u64_le().ok()?,
+            crc: body.try_get_u32_le().ok()?,
+        });
+    }
+    Some(segments)
+}
+
+/// Returns the path of an unfinished staged file's list.
+pub(super) fn open_path(dir: &Path, name: &str) -> PathBuf {
+    dir.join(format!("{name}.open"))
+}
+
+/// Returns the path of a finished staged file's list.
+pub(super) fn done_path(dir: &Path, name: &str) -> PathBuf {
+    dir.join(format!("{name}.done"))
+}
+
+pub(super) fn segment_path(dir: &Path, name: &str, number: u64) -> PathBuf {
+    dir.join(format!("{name}.{number}.seg"))
+}
+
+/// Parses a segment's file name into the staged file's name and the segment number.
+fn parse_segment(file: &str) -> Option<(&str, u64)> {
+    let (name, number) = file.strip_suffix(".seg")?.split_once('.')?;
+    Some((name, number.parse().ok()?))
+}
+
+/// Returns the sorted names that have a list with this extension (`open` or `done`).
+pub(super) fn names(dir: &Path, ending: &str) -> io::Result<Vec<String>> {
+    let mut names = Vec::new();
+    for entry in fs::read_dir(dir)? {
+        let file = entry?.file_name();
+        let name = file.to_str().and_then(|file| file.strip_suffix(ending)?.strip_suffix('.'));
+        names.extend(name.map(str::to_owned));
+    }
+    names.sort();
+    Ok(names)
+}
+
+/// Removes the segments of `name` that are in neither of its lists.
+pub(super) fn remove_unlisted(dir: &Path, name: &str) -> io::Result<()> {
+    let mut listed = Vec::new();
+    for path in [open_path(dir, name), done_path(dir, name)] {
+        // The segments of a damaged list are unusable, so they are removed.
+        if let Ok(Some(list)) = SegmentList::read(&path) {
+            listed.extend(list.segments().map(|segment| segment.number));
+        }
+    }
+    for entry in fs::read_dir(dir)? {
+        let entry = entry?;
+        let file = entry.file_name();
+        if let Some((owner, number)) = file.to_str().and_then(parse_segment)
+            && owner == name
+            && !listed.contains(&number)
+        {
+            // Another thread may be discarding the same file.
+            super::stage::remove(&entry.path())?;
+        }
+    }
+    Ok(())
+}
+
+/// Removes all unlisted files at startup. Returns the next unused segment number.
+pub(super) fn remove_orphans(dir: &Path) -> io::Result<u64> {
+    let mut next = 0;
+    let mut owners = Vec::new();
+    for entry in fs::read_dir(dir)? {
+        let path = entry?.path();
+        let file = path.file_name().and_then(|file| file.to_str()).unwrap_or_default();
+        if let Some((owner, number)) = parse_segment(file) {
+            next = next.max(number + 1);
+            owners.push(owner.to_owned());
+        } else if !file.ends_with(".open") && !file.ends_with(".done") {
+            fs::remove_file(&path)?;
+        }
+    }
+    owners.sort();
+    owners.dedup();
+    owners.iter().try_for_each(|owner| remove_unlisted(dir, owner))?;
+    Ok(next)
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use super::*;
+
+    #[test]
+    fn a_list_survives_and_a_damaged_one_is_noticed() {
+        let segments = vec![StagedSegment { number: 7, length: 100, crc: 5 }];
+        let part =
+            |cf, segments| StagedFamily { cf, first: b"a".to_vec(), last: b"c".to_vec(), segments };
+        let list = SegmentList {
+            entries: 3,
+            bytes: 12,
+            note: Bytes::from_static(b"note"),
+            parts: vec![part(Cf::Data, segments), part(Cf::Write, Vec::new())],
+        };
+        let encoded = list.encode();
+        assert_eq!(SegmentList::decode(&encoded), Some(list));
+        for at in 0..encoded.len() {
+            let mut damaged = encoded.clone();
+            damaged[at] ^= 1;
+            assert_eq!(SegmentList::decode(&damaged), None);
+            assert_eq!(SegmentList::decode(&encoded[..at]), None);
+        }
+    }
+
+    #[test]
+    fn a_list_without_families_is_one_of_data() {
+        let mut text = MAGIC_V1.to_vec();
+        text.put_u64_le(3);
+        text.put_u64_le(12);
+        for part in [b"a", b"c", b"n"] {
+            put_prefixed(&mut text, part);
+        }
+        text.put_u32_le(1);
+        text.put_u64_le(7);
+        text.put_u64_le(100);
+        text.put_u32_le(5);
+        let crc = crc32fast::hash(&text);
+        text.put_u32_le(crc);
+        let list = SegmentList::decode(&text).unwrap();
+        assert_eq!((list.entries, list.bytes, &list.note[..]), (3, 12, &b"n"[..]));
+        let segments = vec![StagedSegment { number: 7, length: 100, crc: 5 }];
+        let part =
+            StagedFamily { cf: Cf::Data, first: b"a".to_vec(), last: b"c".to_vec(), segments };
+        assert_eq!(list.parts, [part]);
+    }
+
+    #[test]
+    fn names_of_segments_are_taken_apart() {
+        assert_eq!(parse_segment("r1-p2.17.seg"), Some(("r1-p2", 17)));
+        assert_eq!(parse_segment("r1-p2.x.seg"), None);
+        assert_eq!(parse_segment("r1-p2.17.link"), None);
+    }
+}

@@ -1,0 +1,437 @@
+//! The production engine, on RocksDB.
+//!
+//! Writers do not wait for an fsync in flight. Concurrent callers of [`Engine::sync`] share one
+//! fsync if possible (group commit). [`RocksOptions`] explains the options, and the module
+//! `open` the directory layout.
+
+mod chain;
+mod damage;
+mod deletions;
+mod directory_lock;
+mod excise;
+mod ffi;
+mod idle;
+mod ingest;
+mod list;
+mod lost;
+mod manifest;
+mod open;
+mod options;
+mod read;
+mod readahead;
+mod reclaim;
+mod row_cache;
+mod scrub;
+mod size;
+mod sst;
+mod sst_empty;
+mod stage;
+mod suspects;
+mod synced;
+mod verify;
+mod view;
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use rocksdb::{Cache, ColumnFamily, DB, ReadOptions, ReadTier, WriteOptions, properties};
+
+pub use self::open::write_durably;
+pub use self::options::RocksOptions;
+
+use self::chain::SyncChain;
+use self::damage::DamageTracker;
+use self::directory_lock::DirectoryLock;
+use self::idle::IdleReclaimer;
+use self::manifest::ManifestPrefix;
+use self::options::{DEFAULT_FAMILY, StagedOptions};
+use self::read::RocksSnapshot;
+use self::readahead::{LogReadahead, RECORD_HEADER};
+use self::row_cache::RowCache;
+use self::stage::RocksStage;
+use self::synced::SyncedFile;
+use crate::{
+    Cf, Damage, Engine, EngineError, EngineStats, LogDamageHandler, Op, Reader, ResumedStage,
+    ScrubStep, Stage, SyncNumbers, WriteBatch, check_staged_name,
+};
+
+/// Maximum bytes that RocksDB adds to an operation in a batch: tag, family and two lengths.
+const OP_OVERHEAD: usize = 12;
+
+/// The RocksDB engine. Clones are handles of the same engine. The directory is unlocked when the
+/// last handle and the last snapshot are dropped.
+#[derive(Clone)]
+pub struct RocksEngine {
+    shared: Arc<RocksShared>,
+}
+
+/// State shared by handles, snapshots and stages.
+struct RocksShared {
+    /// Handles that point into `database`, indexed by [`Cf::index`].
+    families: [&'static ColumnFamily; Cf::ALL.len()],
+    default: &'static ColumnFamily,
+    database: Box<DB>,
+    /// Released after `database` is closed: fields drop in this order.
+    _lock: DirectoryLock,
+    manifest: Mutex<ManifestPrefix>,
+    idle: IdleReclaimer,
+    reads: ReadOptions,
+    /// Options for point reads that must not do disk IO.
+    nonblocking_reads: ReadOptions,
+    writes: WriteOptions,
+    cache: Cache,
+    rows: RowCache,
+    damage: DamageTracker,
+    /// Options for staged files, for each family of [`Cf::REGIONAL`].
+    staged_options: Vec<StagedOptions>,
+    staged_dir: PathBuf,
+    can_link: bool,
+    /// Number of the next segment of a staged file.
+    segments: AtomicU64,
+    /// Finished staged files whose segments this process wrote or has checked.
+    verified: Mutex<BTreeSet<String>>,
+    /// Count of background errors when no flush or compaction was last pending.
+    recovered_errors: AtomicU64,
+    /// The first failure, which every later write returns.
+    poison: OnceLock<EngineError>,
+    /// Calls of `sync` so far.
+    sync_calls: AtomicU64,
+    syncing: Mutex<SyncState>,
+    /// See [`SyncNumbers`].
+    recovered_sync: u64,
+    durable_sync: AtomicU64,
+    batches: AtomicU64,
+    written_bytes: AtomicU64,
+    /// Bytes appended to the WAL since the engine was opened.
+    logged_bytes: AtomicU64,
+    syncs: AtomicU64,
+}
+
+/// Held during a sync.
+struct SyncState {
+    file: SyncedFile,
+    chain: SyncChain,
+    /// Number of calls of `sync` covered by the last fsync.
+    served: u64,
+    readahead: LogReadahead,
+}
+
+impl RocksEngine {
+    /// Opens the engine in a directory, creating it if necessary, and runs crash recovery.
+    ///
+    /// # Errors
+    /// [`EngineError::Locked`], [`EngineError::Newer`], [`EngineError::LostWrites`],
+    /// [`EngineError::Corrupt`]; otherwise the directory cannot be used.
+    pub fn open(path: impl AsRef<Path>, options: &RocksOptions) -> Result<Self, EngineError> {
+        let opened = open::open(path.as_ref(), options)?;
+        let database = Box::new(opened.database);
+        let family = |name: &str| -> Result<&'static ColumnFamily, EngineError> {
+            let found = database.cf_handle(name).ok_or_else(|| EngineError::Corrupt {
+                what: path.as_ref().display().to_string(),
+                reason: format!("no column family {name}"),
+            })?;
+            // SAFETY: handles live in a map on the heap that the boxed database owns. It is never
+            // borrowed mutably, so they stay where they are until `RocksShared` drops it, and they
+            // do not leave `RocksShared` for longer than a borrow of it.
+            Ok(unsafe { &*std::ptr::from_ref(found) })
+        };
+        let default = family(DEFAULT_FAMILY)?;
+        let mut families = [default; Cf::ALL.len()];
+        for cf in Cf::ALL {
+            families[cf.index()] = family(cf.name())?;
+        }
+        let (file, readahead) = (opened.synced, LogReadahead::default());
+        let shared = RocksShared {
+            families,
+            default,
+            database,
+            _lock: opened.lock,
+            manifest: Mutex::default(),
+            idle: IdleReclaimer::default(),
+            reads: ReadOptions::default(),
+            nonblocking_reads: read::cache_only_options(),
+            writes: WriteOptions::default(),
+            cache: opened.cache,
+            rows: RowCache::new(options.block_cache_bytes / 2),
+            damage: DamageTracker { suspects: opened.suspects, ..DamageTracker::default() },
+            staged_options: opened.staged_options,
+            staged_dir: opened.staged_dir,
+            can_link: options.env.is_none(),
+            segments: AtomicU64::new(opened.next_segment),
+            verified: Mutex::default(),
+            recovered_errors: AtomicU64::new(0),
+            poison: OnceLock::new(),
+            sync_calls: AtomicU64::new(0),
+            syncing: Mutex::new(SyncState { file, chain: opened.chain, served: 0, readahead }),
+            recovered_sync: opened.chain.number,
+            durable_sync: AtomicU64::new(opened.chain.number),
+            batches: AtomicU64::new(0),
+            written_bytes: AtomicU64::new(0),
+            logged_bytes: AtomicU64::new(0),
+            syncs: AtomicU64::new(0),
+        };
+        manifest::record(&shared)?;
+        shared.write_synced(&WriteBatch::new(), &mut shared.syncing.lock())?;
+        let engine = Self { shared: Arc::new(shared) };
+        damage::check_at_start(&engine).map(|()| engine)
+    }
+}
+
+impl RocksShared {
+    fn database(&self) -> &DB {
+        &self.database
+    }
+
+    fn family(&self, cf: Cf) -> &ColumnFamily {
+        self.families[cf.index()]
+    }
+
+    fn staged_options(&self, cf: Cf) -> &StagedOptions {
+        let found = self.staged_options.iter().find(|options| options.cf == cf);
+        found.expect("only region column families can be staged")
+    }
+
+    fn staged_dir(&self) -> &Path {
+        &self.staged_dir
+    }
+
+    fn can_link(&self) -> bool {
+        self.can_link
+    }
+
+    fn segments(&self) -> &AtomicU64 {
+        &self.segments
+    }
+
+    fn verified(&self) -> &Mutex<BTreeSet<String>> {
+        &self.verified
+    }
+
+    /// Fails all further writes. Returns the first failure, which may be an earlier one.
+    fn poison(&self, error: EngineError) -> EngineError {
+        self.poison.get_or_init(|| error).clone()
+    }
+
+    fn writable(&self) -> Result<(), EngineError> {
+        self.poison.get().cloned().map_or(Ok(()), Err)
+    }
+
+    /// Writes the batch and, before a sync, the number of that sync.
+    fn write(&self, batch: &WriteBatch, sync: Option<&SyncChain>) -> Result<(), EngineError> {
+        let _shared = self.damage.write_gate.read();
+        self.write_ungated(batch, sync)
+    }
+
+    fn write_ungated(
+        &self,
+        batch: &WriteBatch,
+        sync: Option<&SyncChain>,
+    ) -> Result<(), EngineError> {
+        self.writable()?;
+        let capacity = batch.bytes() + OP_OVERHEAD * (batch.len() + 8);
+        let mut converted = rocksdb::WriteBatch::with_capacity_bytes(capacity);
+        for op in batch.ops() {
+            match op {
+                Op::Put { cf, key, value } => converted.put_cf(&self.family(*cf), key, value),
+                Op::Delete { cf, key } => converted.delete_cf(&self.family(*cf), key),
+                Op::DeleteRange { cf, start, end } => {
+                    converted.delete_range_cf(&self.family(*cf), start, end);
+                }
+            }
+        }
+        if let Some(chain) = sync {
+            chain.append_to(&mut converted);
+        }
+        self.logged_bytes
+            .fetch_add(converted.size_in_bytes() as u64 + RECORD_HEADER, Ordering::Relaxed);
+        self.rows
+            .write(batch.ops(), || self.database.write_opt(converted, &self.writes))
+            .map_err(|error| self.poison(EngineError::from_rocks("writing a batch", &error)))?;
+        self.batches.fetch_add(1, Ordering::Relaxed);
+        let written = self.written_bytes.fetch_add(batch.bytes() as u64, Ordering::Relaxed);
+        self.idle.note(batch.ops(), written);
+        Ok(())
+    }
+
+    /// Writes the batch, then makes it and everything before it durable.
+    fn write_synced(&self, batch: &WriteBatch, syncing: &mut SyncState) -> Result<(), EngineError> {
+        // All callers of `sync` so far have completed their writes, so this fsync covers them.
+        let served = self.sync_calls.load(Ordering::Acquire);
+        self.write(batch, Some(&syncing.chain))?;
+        self.database
+            .flush_wal(true)
+            .map_err(|error| self.poison(EngineError::from_rocks("syncing the log", &error)))?;
+        syncing.file.set(syncing.chain.advance());
+        self.durable_sync.store(syncing.chain.number, Ordering::Release);
+        syncing.served = served;
+        self.syncs.fetch_add(1, Ordering::Relaxed);
+        syncing.readahead.synced(self.database.path(), self.logged_bytes.load(Ordering::Relaxed));
+        Ok(())
+    }
+
+    fn gauge(&self, name: &properties::PropName) -> u64 {
+        let of = |family: &&ColumnFamily| self.database.property_int_value_cf(family, name);
+        self.families.iter().chain([&self.default]).filter_map(|family| of(family).ok()?).sum()
+    }
+}
+
+impl Engine for RocksEngine {
+    fn snapshot(&self) -> Box<dyn Reader + Send> {
+        Box::new(RocksSnapshot::new(Arc::clone(&self.shared)))
+    }
+
+    fn write(&self, batch: WriteBatch) -> Result<(), EngineError> {
+        if batch.is_empty() {
+            return self.shared.writable();
+        }
+        self.shared.write(&batch, None)
+    }
+
+    fn sync(&self) -> Result<(), EngineError> {
+        let call = self.shared.sync_calls.fetch_add(1, Ordering::AcqRel) + 1;
+        let mut syncing = self.shared.syncing.lock();
+        if syncing.served >= call {
+            return Ok(());
+        }
+        self.shared.write_synced(&WriteBatch::new(), &mut syncing)
+    }
+
+    fn write_synced(&self, batch: WriteBatch) -> Result<(), EngineError> {
+        if let Some(mut syncing) = self.shared.syncing.try_lock() {
+            return self.shared.write_synced(&batch, &mut syncing);
+        }
+        // Another fsync is in flight. Write now, and share the next fsync with other waiters.
+        self.write(batch)?;
+        self.sync()
+    }
+
+    fn stage(&self, name: &str) -> Result<Box<dyn Stage>, EngineError> {
+        check_staged_name(name);
+        self.shared.writable()?;
+        Ok(Box::new(RocksStage::new(Arc::clone(&self.shared), name)?))
+    }
+
+    fn resume_stage(&self, name: &str) -> Result<Option<ResumedStage>, EngineError> {
+        check_staged_name(name);
+        self.shared.writable()?;
+        let stage = RocksStage::resume(Arc::clone(&self.shared), name)?;
+        Ok(stage.map(|stage| {
+            let note = stage.note();
+            (Box::new(stage) as Box<dyn Stage>, note)
+        }))
+    }
+
+    fn unfinished(&self) -> Result<Vec<(String, Bytes)>, EngineError> {
+        stage::unfinished(&self.shared.staged_dir)
+            .map_err(|error| EngineError::from_io("listing staged files", &error))
+    }
+
+    fn staged(&self) -> Result<Vec<String>, EngineError> {
+        list::names(&self.shared.staged_dir, "done")
+            .map_err(|error| EngineError::from_io("listing staged files", &error))
+    }
+
+    fn discard_staged(&self, name: &str) -> Result<(), EngineError> {
+        check_staged_name(name);
+        stage::discard(&self.shared, name)
+            .map_err(|error| EngineError::from_io("removing a staged file", &error))
+    }
+
+    fn ingest(&self, name: &str, start: &[u8], end: &[u8]) -> Result<(), EngineError> {
+        ingest::ingest(self, name, &Cf::region(start, end))
+    }
+
+    fn ingest_over(&self, name: &str) -> Result<(), EngineError> {
+        ingest::ingest(self, name, &[])
+    }
+
+    fn prepare_ingest(&self, name: &str) -> Result<(), EngineError> {
+        check_staged_name(name);
+        self.shared.writable()?;
+        let (shared, tier) = (&self.shared, ReadTier::Memtable);
+        for part in stage::finished(&self.shared, name)?.parts {
+            let mut end = part.last;
+            end.push(0);
+            if read::last_key(shared, part.cf, &part.first, &end, tier)?.is_some() {
+                let during = "flushing memtables before an ingest";
+                let flushed = shared.database.flush_cf(shared.family(part.cf));
+                flushed.map_err(|error| shared.poison(EngineError::from_rocks(during, &error)))?;
+            }
+        }
+        Ok(())
+    }
+
+    fn purge_deletions(&self, cf: Cf) {
+        reclaim::purge_deletions(&self.shared, cf);
+    }
+
+    fn reclaim_space(&self, capacity: &dyn Fn() -> u64) {
+        reclaim::reclaim_space(&self.shared, capacity);
+    }
+
+    fn maintain(&self, capacity: &dyn Fn() -> u64) -> Result<(), EngineError> {
+        idle::maintain(self, capacity)
+    }
+
+    fn approximate_size(&self, cf: Cf, start: &[u8], end: &[u8]) -> Result<u64, EngineError> {
+        size::approximate_size(self, cf, start, end)
+    }
+
+    fn sync_numbers(&self) -> SyncNumbers {
+        let durable = self.shared.durable_sync.load(Ordering::Acquire);
+        SyncNumbers { recovered: self.shared.recovered_sync, durable }
+    }
+
+    fn damage(&self) -> Vec<Damage> {
+        damage::list(self)
+    }
+
+    fn excise(&self, damage: &Damage) -> Result<(), EngineError> {
+        excise::excise(self, damage)
+    }
+
+    fn on_log_damage(&self, handler: LogDamageHandler) {
+        let _ = self.shared.damage.log_handler.set(handler);
+    }
+
+    fn scrub(&self, budget_bytes: u64) -> Result<ScrubStep, EngineError> {
+        scrub::scrub(self, budget_bytes)
+    }
+
+    fn stall_error(&self) -> Option<EngineError> {
+        let shared = &self.shared;
+        let failures = shared.gauge(properties::BACKGROUND_ERRORS);
+        if shared.gauge(properties::IS_WRITE_STOPPED) == 0 {
+            let pending = shared.gauge(properties::MEM_TABLE_FLUSH_PENDING)
+                + shared.gauge(properties::COMPACTION_PENDING);
+            if pending == 0 {
+                // No work is pending, so RocksDB has recovered from all earlier errors.
+                shared.recovered_errors.store(failures, Ordering::Relaxed);
+            }
+            return None;
+        }
+        let stall_error = failures > shared.recovered_errors.load(Ordering::Relaxed);
+        stall_error.then(|| open::background_failure(shared.database.path()))
+    }
+
+    fn stats(&self) -> EngineStats {
+        let shared = &self.shared;
+        let snapshots = shared.database.property_int_value(properties::NUM_SNAPSHOTS);
+        EngineStats {
+            syncs: shared.syncs.load(Ordering::Relaxed),
+            batches: shared.batches.load(Ordering::Relaxed),
+            written_bytes: shared.written_bytes.load(Ordering::Relaxed),
+            memtable_bytes: shared.gauge(properties::CUR_SIZE_ALL_MEM_TABLES),
+            block_cache_bytes: shared.cache.get_usage() as u64,
+            table_reader_bytes: shared.gauge(properties::ESTIMATE_TABLE_READERS_MEM),
+            sst_bytes: shared.gauge(properties::LIVE_SST_FILES_SIZE),
+            wal_bytes: open::wal_bytes(shared.database.path()),
+            pending_compaction_bytes: shared.gauge(properties::ESTIMATE_PENDING_COMPACTION_BYTES),
+            snapshots: snapshots.ok().flatten().unwrap_or(0),
+        }
+    }
+}

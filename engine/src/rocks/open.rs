@@ -1,0 +1,213 @@
+//! The layout of the data directory, and how it is opened.
+//!
+//! ```text
+//! FORMAT    version of this layout, written before anything else
+//! SYNCED    number of the last sync (see the module `synced`)
+//! FAILURE   why the previous process stopped; kept until the next one has read it
+//! db/       RocksDB, with its lock file
+//! staged/   files to be ingested (see the module `stage`)
+//! ```
+//!
+//! The module `verify` rejects a directory that has lost durable writes.
+
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+
+use rocksdb::{Cache, DB, ErrorKind};
+
+use super::chain::SyncChain;
+use super::directory_lock::DirectoryLock;
+use super::ffi::open_despite;
+use super::options::StagedOptions;
+use super::synced::SyncedFile;
+use super::{list, verify};
+use crate::space::space;
+use crate::{EngineError, RocksOptions};
+
+/// Version of the directory layout and data format. 2 added the MVCC families, 3 the journal.
+/// Opening an older directory upgrades it, after which older programs cannot open it.
+pub(super) const FORMAT: u32 = 3;
+
+/// A failed flush or compaction is attributed to a full disk below this much free space, which
+/// exceeds the size of any output file.
+const LOW_SPACE_BYTES: u64 = 64 << 20;
+
+/// An opened data directory.
+pub(super) struct OpenedDatabase {
+    pub(super) database: DB,
+    pub(super) cache: Cache,
+    pub(super) suspects: std::sync::Arc<super::suspects::SuspectQueue>,
+    pub(super) staged_options: Vec<StagedOptions>,
+    pub(super) staged_dir: PathBuf,
+    /// The next unused segment number for staged files.
+    pub(super) next_segment: u64,
+    pub(super) synced: SyncedFile,
+    pub(super) chain: SyncChain,
+    pub(super) lock: DirectoryLock,
+}
+
+pub(super) fn open(path: &Path, options: &RocksOptions) -> Result<OpenedDatabase, EngineError> {
+    let io = |error: io::Error| directory_error(path, "opening the data directory", &error);
+    create_dir(path).map_err(io)?;
+    let lock = DirectoryLock::acquire(path).map_err(io)?;
+    let lock = lock.ok_or_else(|| EngineError::Locked { path: path.display().to_string() })?;
+    let database_dir = path.join("db");
+    let found = check_format(path, &database_dir)?;
+    let (synced, acknowledged) = SyncedFile::open(&path.join("SYNCED")).map_err(io)?;
+    verify::verify(path, options, found, acknowledged)?;
+    let staged_dir = path.join("staged");
+    create_dir(&staged_dir).map_err(io)?;
+
+    let prepared = options.prepare();
+    let database = DB::open_cf_descriptors(&prepared.database, &database_dir, prepared.families)
+        .or_else(|error| {
+            let families = options.families(&prepared.cache);
+            open_despite(error, &prepared.database, &database_dir, families, &prepared.suspects)
+        })
+        .map_err(|error| open_failed(path, &error))?;
+    let chain = verify::recover_chain(path, &database, acknowledged)?;
+    sync_dir(path).map_err(io)?;
+    if found < FORMAT {
+        write_format(path)?;
+    }
+    let next_segment = list::remove_orphans(&staged_dir).map_err(io)?;
+    let (cache, staged_options) = (prepared.cache, prepared.staged);
+    Ok(OpenedDatabase {
+        database,
+        cache,
+        suspects: prepared.suspects,
+        staged_options,
+        staged_dir,
+        next_segment,
+        synced,
+        chain,
+        lock,
+    })
+}
+
+/// Fsyncs a directory, which makes its entries durable.
+pub(super) fn sync_dir(path: &Path) -> io::Result<()> {
+    File::open(path)?.sync_all()
+}
+
+/// Durably creates a directory and any missing parents.
+fn create_dir(path: &Path) -> io::Result<()> {
+    if path.is_dir() {
+        return Ok(());
+    }
+    let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
+    if let Some(parent) = parent {
+        create_dir(parent)?;
+    }
+    match fs::create_dir(path) {
+        // Another process was faster, or a file has that name.
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists && path.is_dir() => {}
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
+            return Err(io::Error::new(io::ErrorKind::NotADirectory, "it is a file"));
+        }
+        result => result?,
+    }
+    sync_dir(parent.unwrap_or(Path::new(".")))
+}
+
+/// Returns the directory's format version. A new directory gets the latest one.
+fn check_format(path: &Path, database_dir: &Path) -> Result<u32, EngineError> {
+    let file = path.join("FORMAT");
+    let corrupt = |reason: &str| EngineError::Corrupt {
+        what: file.display().to_string(),
+        reason: format!("{reason} (to repair it, copy this file from a node of the same release)"),
+    };
+    match fs::read_to_string(&file) {
+        Ok(text) => {
+            let found = text.trim().parse::<u32>().map_err(|_| corrupt("not a number"))?;
+            if found > FORMAT {
+                let path = path.display().to_string();
+                return Err(EngineError::NewerFormat { path, found, supported: FORMAT });
+            }
+            Ok(found)
+        }
+        Err(error) if error.kind() == io::ErrorKind::InvalidData => Err(corrupt("not a number")),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            if database_dir.join("CURRENT").exists() {
+                return Err(corrupt("missing although a database exists"));
+            }
+            write_format(path).map(|()| FORMAT)
+        }
+        Err(error) => Err(directory_error(path, "reading the file FORMAT", &error)),
+    }
+}
+
+fn write_format(path: &Path) -> Result<(), EngineError> {
+    write_durably(&path.join("FORMAT"), format!("{FORMAT}\n").as_bytes())
+        .map_err(|error| directory_error(path, "writing the file FORMAT", &error))
+}
+
+/// Writes a file durably and atomically: a crash never leaves a partial file under its name.
+///
+/// # Errors
+/// Any IO error.
+pub fn write_durably(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    let unfinished = path.with_extension("part");
+    let mut file = File::create(&unfinished)?;
+    file.write_all(bytes)?;
+    file.sync_all()?;
+    fs::rename(&unfinished, path)?;
+    sync_dir(path.parent().unwrap_or(Path::new(".")))
+}
+
+/// Converts an OS error on the directory `path`. `during` names the operation.
+pub(super) fn directory_error(path: &Path, during: &str, error: &io::Error) -> EngineError {
+    match error.kind() {
+        io::ErrorKind::PermissionDenied
+        | io::ErrorKind::ReadOnlyFilesystem
+        | io::ErrorKind::NotADirectory => unusable(path, &error.to_string()),
+        _ => EngineError::from_io(during, error),
+    }
+}
+
+fn unusable(path: &Path, reason: &str) -> EngineError {
+    EngineError::Unusable { path: path.display().to_string(), reason: reason.to_owned() }
+}
+
+pub(super) fn open_failed(path: &Path, error: &rocksdb::Error) -> EngineError {
+    let text = error.to_string();
+    // RocksDB has no error code for these.
+    if text.contains("While lock file") || text.contains("lock hold by current process") {
+        return EngineError::Locked { path: path.display().to_string() };
+    }
+    if text.contains("Permission denied") || text.contains("Read-only file system") {
+        return unusable(path, &text);
+    }
+    // RocksDB reports a damaged MANIFEST or SST footer under any of these.
+    let is_damage = matches!(
+        error.kind(),
+        ErrorKind::Corruption | ErrorKind::NotFound | ErrorKind::NotSupported
+    );
+    if is_damage || text.contains("No such file") {
+        return EngineError::Corrupt { what: path.display().to_string(), reason: text };
+    }
+    EngineError::from_rocks("opening the database", error)
+}
+
+/// Returns the WAL files, or none if the directory cannot be read.
+pub(super) fn log_files(database_dir: &Path) -> impl Iterator<Item = fs::DirEntry> {
+    let entries = fs::read_dir(database_dir).into_iter().flatten().flatten();
+    entries.filter(|entry| entry.file_name().as_encoded_bytes().ends_with(b".log"))
+}
+
+/// Returns the total size of the WAL files in bytes.
+pub(super) fn wal_bytes(database_dir: &Path) -> u64 {
+    log_files(database_dir).filter_map(|entry| entry.metadata().ok()).map(|it| it.len()).sum()
+}
+
+/// Infers why flushes and compactions fail. RocksDB reports the cause only in its own log. On a
+/// full disk it keeps retrying while writes are stalled.
+pub(super) fn background_failure(path: &Path) -> EngineError {
+    let during = "flushing or compacting".to_owned();
+    if space(path).is_some_and(|space| space.available < LOW_SPACE_BYTES) {
+        return EngineError::Full { during };
+    }
+    let reason = format!("see {} for the reason", path.join("LOG").display());
+    EngineError::Fatal { during, reason }
+}

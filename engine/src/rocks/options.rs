@@ -1,0 +1,331 @@
+//! RocksDB options, and the measurements behind them.
+//!
+//! Measured with `examples/engine_bench.rs` on two cores, as ratios of medians between alternating
+//! runs (time on an idle machine, CPU also on a busy one):
+//! * WAL recycling: 0.75 of the time and 0.72 of the CPU for a synced batch of 1, and 0.68 of the
+//!   time for a batch of 16.
+//! * Memtable insert hints for the Raft log, with 100 regions: 0.83 of the time for a synced batch
+//!   of 16, 0.74 for a batch of 128, and 0.8 of the CPU.
+//! * Atomic flush: 0.2 inode writes per fsync instead of 0.7 (one client) and 0.34 (64 clients),
+//!   counted in the block layer; see `docs/adr/0031`.
+//! * Pipelined writes: no difference with one writer. With a concurrent applying thread, 0.9 of the
+//!   time on an idle machine and 1.3 on a busy one. Inconclusive, so disabled.
+//! * Memtables of 64 MiB instead of 32: 0.8 of the CPU for synced batches of 128, on the busy
+//!   machine only; no difference otherwise.
+//! * The hyper clock cache instead of LRU: 0.9 of the CPU for a read from SST files (busy).
+//! * SST files of 8 MiB instead of 32: deleting a file delays WAL fsyncs, by 8 ms for 32 MiB and
+//!   2 ms for 8 MiB (`scripts/snapshot-impact.sh`, and counted with strace).
+//! * RocksDB's auto-tuned rate limiter: flushes fell behind and writes stalled for seconds. Not
+//!   used.
+//! * Hash indexes in data blocks: no difference beyond noise. Not used.
+//!
+//! A writing thread spends a third of its CPU in the skip list, a fifth on checksums (if RocksDB is
+//! compiled without SSE 4.2), and less than 4% converting our batch to RocksDB's.
+
+use std::sync::Arc;
+
+use rocksdb::{
+    BlockBasedOptions, BlockBasedTablePinningTier, Cache, ColumnFamilyDescriptor,
+    DBCompressionType, DBRecoveryMode, Env, LogLevel, Options, SliceTransform,
+};
+
+use super::ffi;
+use super::suspects::SuspectQueue;
+use crate::{Cf, RocksEngine};
+
+/// Target size of an SST file, before compression.
+const FILE_BYTES: u64 = 8 << 20;
+/// Window size and number of tombstones in it that mark an SST file for compaction. MVCC garbage
+/// collection and expiry delete keys in such runs, and every scan would have to skip them.
+const DELETION_TRIGGER: (usize, usize) = (4_096, 2_048);
+/// Number of level-0 files that triggers compaction of an append-mostly family. Twice RocksDB's
+/// default, because each such compaction rewrites the whole next level.
+const APPEND_MOSTLY_L0_TRIGGER: i32 = 8;
+/// RocksDB's mandatory column family. It holds the sync chain and the MANIFEST's checksum.
+pub(super) const DEFAULT_FAMILY: &str = "default";
+
+/// Tunable RocksDB options. The defaults suit a small, shared machine.
+#[derive(Clone)]
+pub struct RocksOptions {
+    /// Block cache size in bytes, for uncompressed blocks, indexes and filters. Default 64 MiB. The
+    /// row cache for the latest MVCC versions uses up to half as much in addition.
+    pub block_cache_bytes: usize,
+    /// Total memtable size in bytes. One column family may use half of it. Default 48 MiB.
+    pub memtable_bytes: usize,
+    /// WAL size in bytes at which the column families that pin the oldest WAL file are flushed.
+    /// Bounds recovery time. Default 64 MiB.
+    pub wal_bytes: u64,
+    /// Threads that flush and compact. Default 2.
+    pub background_jobs: i32,
+    /// Maximum number of open SST files. Default 2,048, about 16 GiB of data.
+    pub open_files: i32,
+    /// Bytes written by a flush or compaction after which writeback is started, so that a WAL fsync
+    /// never waits for a large backlog of dirty pages. Default 1 MiB.
+    pub bytes_per_sync: u64,
+    /// Number of WAL files kept for recycling; 0 disables it. An fsync of a file that does not grow
+    /// needs no file system journal commit. Default 4.
+    pub recycled_logs: usize,
+    /// Length in bytes of the key prefix shared by one region's Raft log, used for memtable insert
+    /// hints: the region's next entry or applied index is inserted without a search. Correct for
+    /// any keys, and fast if they ascend within a prefix. 0 disables it. Default 9: a tag byte and
+    /// the region id.
+    pub log_prefix_bytes: usize,
+    /// Lets a group of writers fill memtables while the next group writes the log. Default false.
+    pub pipelined_write: bool,
+    /// A replacement file system, for tests that inject faults. It covers the database and staged
+    /// files, but no other files in the data directory.
+    pub env: Option<Env>,
+}
+
+impl Default for RocksOptions {
+    fn default() -> Self {
+        Self {
+            block_cache_bytes: 64 << 20,
+            memtable_bytes: 48 << 20,
+            wal_bytes: 64 << 20,
+            background_jobs: 2,
+            open_files: 2048,
+            bytes_per_sync: 1 << 20,
+            recycled_logs: 4,
+            log_prefix_bytes: 9,
+            pipelined_write: false,
+            env: None,
+        }
+    }
+}
+
+impl RocksEngine {
+    /// Maximum factor by which the block cache can grow after opening. RocksDB sizes its hash table
+    /// at that time for 450-byte entries, and our blocks have 4 KiB.
+    pub const CACHE_GROWTH: u64 = 6;
+
+    /// Changes [`RocksOptions::block_cache_bytes`]. Excess blocks are evicted as new ones arrive.
+    pub fn resize_cache(&self, bytes: usize) {
+        self.shared.cache.clone().set_capacity(bytes);
+        self.shared.rows.resize(bytes / 2);
+    }
+}
+
+/// The RocksDB options and shared objects needed to open a database.
+pub(super) struct PreparedOptions {
+    pub(super) database: Options,
+    pub(super) families: Vec<ColumnFamilyDescriptor>,
+    pub(super) cache: Cache,
+    /// For each family of [`Cf::REGIONAL`].
+    pub(super) staged: Vec<StagedOptions>,
+    pub(super) suspects: Arc<SuspectQueue>,
+}
+
+/// Options of files that are to be ingested into a family.
+pub(super) struct StagedOptions {
+    pub(super) cf: Cf,
+    pub(super) compressed: Options,
+    /// For incompressible data.
+    pub(super) uncompressed: Options,
+}
+
+impl RocksOptions {
+    pub(super) fn prepare(&self) -> PreparedOptions {
+        let cache = Cache::new_hyper_clock_cache(self.block_cache_bytes, 0);
+        let families = self.families(&cache);
+        let staged = |cf| {
+            let mut options = self.family(cf, &cache);
+            if let Some(env) = &self.env {
+                options.set_env(env);
+            }
+            let mut uncompressed = options.clone();
+            never_compress(&mut uncompressed);
+            StagedOptions { cf, compressed: options, uncompressed }
+        };
+        let staged = Cf::REGIONAL.into_iter().map(staged).collect();
+        let (mut database, suspects) = (self.database(), Arc::default());
+        ffi::tolerate_damage(&mut database, &suspects);
+        PreparedOptions { database, families, cache, staged, suspects }
+    }
+
+    pub(super) fn families(&self, cache: &Cache) -> Vec<ColumnFamilyDescriptor> {
+        let mut families = vec![ColumnFamilyDescriptor::new(DEFAULT_FAMILY, self.small(cache))];
+        for cf in Cf::ALL {
+            families.push(ColumnFamilyDescriptor::new(cf.name(), self.family(cf, cache)));
+        }
+        families
+    }
+
+    fn family(&self, cf: Cf, cache: &Cache) -> Options {
+        let mut options = match cf {
+            Cf::Raft => self.raft(cache),
+            Cf::Meta => self.with_insert_hints(self.small(cache)),
+            // Lookups in these families usually hit.
+            Cf::Data | Cf::Value | Cf::Journal => self.data(cache),
+            Cf::Lock | Cf::Rollback => self.mostly_missing(cache),
+            Cf::Write => self.versions(cache),
+        };
+        if matches!(cf, Cf::Raft | Cf::Journal | Cf::Write) {
+            options.set_level_zero_file_num_compaction_trigger(APPEND_MOSTLY_L0_TRIGGER);
+        }
+        // Both are bounded for each region, and soon deleted.
+        if matches!(cf, Cf::Raft | Cf::Journal) {
+            never_compress(&mut options);
+        }
+        // Most reads miss the memtable, and each skip list step is a CPU cache miss.
+        if cf == Cf::Data {
+            options.set_memtable_prefix_bloom_ratio(0.01);
+            options.set_memtable_whole_key_filtering(true);
+        }
+        if matches!(cf, Cf::Data | Cf::Write | Cf::Value | Cf::Rollback) {
+            let (of, deletions) = DELETION_TRIGGER;
+            options.add_compact_on_deletion_collector_factory(of, deletions, 0.5);
+        }
+        options
+    }
+
+    fn database(&self) -> Options {
+        let mut options = Options::default();
+        options.create_if_missing(true);
+        options.create_missing_column_families(true);
+        if let Some(env) = &self.env {
+            options.set_env(env);
+        }
+        // Recycling needs point-in-time recovery: a recycled file ends in old records, which look
+        // like a torn tail. The file `SYNCED` separates that from synced entries that vanished.
+        options.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
+        options.set_recycle_log_file_num(self.recycled_logs);
+        // Otherwise recovery skips a closed WAL file that is missing or ends early.
+        options.set_track_and_verify_wals_in_manifest(true);
+        // WAL records are buffered until the next sync writes them with one system call. That is
+        // enough for applied data, which can be replayed from the synced Raft log.
+        options.set_manual_wal_flush(true);
+        options.set_max_total_wal_size(self.wal_bytes);
+        // Flushing all memtables together keeps WAL files the same size, so a recycled file rarely
+        // grows. An fsync that extends a file must also write its inode.
+        options.set_atomic_flush(true);
+        options.set_db_write_buffer_size(self.memtable_bytes);
+        options.set_bytes_per_sync(self.bytes_per_sync);
+        options.set_wal_bytes_per_sync(self.bytes_per_sync);
+        options.set_enable_pipelined_write(self.pipelined_write);
+        options.set_max_background_jobs(self.background_jobs);
+        options.set_max_open_files(self.open_files);
+        options.set_max_file_opening_threads(self.background_jobs);
+        // An idle engine does nothing: no periodic statistics.
+        options.set_stats_dump_period_sec(0);
+        options.set_stats_persist_period_sec(0);
+        options.set_log_level(LogLevel::Info);
+        options.set_max_log_file_size(4 << 20);
+        options.set_keep_log_file_num(2);
+        options.set_max_manifest_file_size(16 << 20);
+        options
+    }
+
+    /// Options for the Raft log, which is written once, soon deleted by range, and read only for a
+    /// lagging follower. Large memtables keep much of it out of SST files. No Bloom filters.
+    fn raft(&self, cache: &Cache) -> Options {
+        let mut options = self.with_insert_hints(family());
+        options.set_write_buffer_size(self.memtable_bytes / 2);
+        options.set_max_write_buffer_number(4);
+        options.set_block_based_table_factory(&table(cache, 16 << 10));
+        options
+    }
+
+    /// Adds memtable insert hints, which RocksDB exposes only through option strings.
+    fn with_insert_hints(&self, mut options: Options) -> Options {
+        if self.log_prefix_bytes == 0 {
+            return options;
+        }
+        let hint = format!(
+            "memtable_insert_with_hint_prefix_extractor=rocksdb.FixedPrefix.{}",
+            self.log_prefix_bytes
+        );
+        // The hint is only an optimization.
+        options.get_options_from_string(hint).unwrap_or(options)
+    }
+
+    /// Options for metadata: a few hundred bytes per region, constantly overwritten. The memtable
+    /// is as large as any, because each write adds an applied index and a full one flushes all.
+    fn small(&self, cache: &Cache) -> Options {
+        let mut options = family();
+        options.set_write_buffer_size((self.memtable_bytes / 2).max(1 << 20));
+        options.set_max_write_buffer_number(3);
+        options.set_block_based_table_factory(&table(cache, 4 << 10));
+        options
+    }
+
+    /// Options for user data: whole-key Bloom filters, except in the last level, where most reads
+    /// hit and filters would take the most memory.
+    fn data(&self, cache: &Cache) -> Options {
+        let mut options = family();
+        options.set_write_buffer_size(self.memtable_bytes / 2);
+        options.set_max_write_buffer_number(4);
+        options.set_optimize_filters_for_hits(true);
+        options.set_block_based_table_factory(&table_with_filter(cache));
+        options
+    }
+
+    /// Options for families whose lookups mostly miss: Bloom filters in every level.
+    fn mostly_missing(&self, cache: &Cache) -> Options {
+        let mut options = family();
+        options.set_write_buffer_size((self.memtable_bytes / 4).max(1 << 20));
+        options.set_max_write_buffer_number(4);
+        options.set_block_based_table_factory(&table_with_filter(cache));
+        options
+    }
+
+    /// Options for MVCC commit records: prefix Bloom filters over the key without its version.
+    fn versions(&self, cache: &Cache) -> Options {
+        let mut options = family();
+        options.set_write_buffer_size(self.memtable_bytes / 2);
+        options.set_max_write_buffer_number(4);
+        options.set_prefix_extractor(SliceTransform::create(
+            "quorate.WithoutVersion",
+            |key| without_version(key).unwrap_or(key),
+            Some(|key| without_version(key).is_some()),
+        ));
+        let mut table = table_with_filter(cache);
+        table.set_whole_key_filtering(false);
+        options.set_block_based_table_factory(&table);
+        options
+    }
+}
+
+/// Strips the 8-byte version from a key of [`Cf::Write`].
+pub(super) fn without_version(key: &[u8]) -> Option<&[u8]> {
+    key.split_last_chunk::<8>().map(|(key, _)| key)
+}
+
+fn family() -> Options {
+    let mut options = Options::default();
+    options.set_level_compaction_dynamic_level_bytes(true);
+    options.set_target_file_size_base(FILE_BYTES);
+    // Level-0 files live for minutes and are not worth compressing. All other levels are
+    // compressed, or a compaction's output could be many times larger than its input.
+    let (none, lz4) = (DBCompressionType::None, DBCompressionType::Lz4);
+    options.set_compression_per_level(&[none, lz4, lz4, lz4, lz4, lz4, lz4]);
+    options.set_compression_type(lz4);
+    options
+}
+
+fn never_compress(options: &mut Options) {
+    options.set_compression_per_level(&[]);
+    options.set_compression_type(DBCompressionType::None);
+}
+
+fn table(cache: &Cache, block_bytes: usize) -> BlockBasedOptions {
+    let mut table = BlockBasedOptions::default();
+    table.set_block_cache(cache);
+    table.set_block_size(block_bytes);
+    // The module `sst` reads this version, with the default checksum and index type.
+    table.set_format_version(6);
+    // Indexes and filters count against the cache, and are pinned, so that a read does not have
+    // to look them up.
+    table.set_cache_index_and_filter_blocks(true);
+    table.set_unpartitioned_pinning_tier(BlockBasedTablePinningTier::All);
+    table
+}
+
+/// Returns table options with a whole-key Bloom filter.
+fn table_with_filter(cache: &Cache) -> BlockBasedOptions {
+    let mut table = table(cache, 4 << 10);
+    table.set_bloom_filter(10.0, false);
+    table.set_whole_key_filtering(true);
+    table.set_optimize_filters_for_memory(true);
+    table
+}

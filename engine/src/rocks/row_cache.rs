@@ -1,0 +1,249 @@
+//! A write-through cache of the first record of a transactional key: its lock, and its newest
+//! commit.
+//!
+//! Nearly every transactional request reads just these two. For the commit record RocksDB needs an
+//! iterator over all levels, which costs as much as the rest of the read, and its own row cache
+//! serves neither iterators nor absent keys. A general-purpose cache does not fit either, because
+//! cache fills must be ordered with writes.
+//!
+//! A shard therefore serves no hits while a write to it is in flight, and rejects values that were
+//! read before its last write finished. Snapshots bypass the cache.
+
+use std::collections::HashMap;
+use std::hash::{BuildHasher, RandomState};
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+
+use super::options::without_version;
+use crate::{Cf, EngineError, Op};
+
+const SHARDS: usize = 256;
+/// Memory overhead of a row in bytes, in addition to its key and value.
+const ROW_OVERHEAD: usize = 128;
+
+/// The first record of a key in [`Cf::Write`]: the eight bytes of its version, then its value.
+pub(super) type NewestRecord = Option<Bytes>;
+
+/// The cached state of one key.
+#[derive(Default)]
+struct CachedRow {
+    is_unlocked: bool,
+    newest: Option<NewestRecord>,
+}
+
+#[derive(Default)]
+struct CacheShard {
+    /// Numbers of writes in flight and of finished writes.
+    writing: usize,
+    written: u64,
+    /// Two generations. The young one replaces the old one when it reaches half of the shard's
+    /// capacity. Accessing an old row moves it to the young generation.
+    young: HashMap<Box<[u8]>, CachedRow>,
+    old: HashMap<Box<[u8]>, CachedRow>,
+    young_bytes: usize,
+}
+
+/// A sharded cache of each key's lock state and newest commit record.
+pub(super) struct RowCache {
+    shards: Vec<Mutex<CacheShard>>,
+    hasher: RandomState,
+    bytes: AtomicUsize,
+}
+
+/// Builds a [`NewestRecord`] from a stored key and its value.
+pub(super) fn record(stored: &[u8], value: &[u8]) -> Bytes {
+    [version(stored), value].concat().into()
+}
+
+/// Returns the last eight bytes of a stored key. Newer versions sort lower.
+fn version(stored: &[u8]) -> &[u8] {
+    &stored[stored.len().saturating_sub(8)..]
+}
+
+impl RowCache {
+    pub(super) fn new(bytes: usize) -> Self {
+        let shards = (0..SHARDS).map(|_| Mutex::default()).collect();
+        Self { shards, hasher: RandomState::new(), bytes: bytes.into() }
+    }
+
+    /// Sets the capacity in bytes. Shrinking clears the cache.
+    pub(super) fn resize(&self, bytes: usize) {
+        if self.bytes.swap(bytes, Ordering::Relaxed) > bytes {
+            self.clear(|| ());
+        }
+    }
+
+    /// Returns the capacity in bytes of one shard's young generation.
+    fn young_capacity(&self) -> usize {
+        self.bytes.load(Ordering::Relaxed) / SHARDS / 2
+    }
+
+    /// Returns the lock of a key. Calls `read` unless the key is cached as unlocked.
+    pub(super) fn lock(
+        &self,
+        key: &[u8],
+        read: impl FnOnce() -> Result<Option<Bytes>, EngineError>,
+    ) -> Result<Option<Bytes>, EngineError> {
+        self.read_through(
+            key,
+            |row| row.is_unlocked.then_some(None),
+            read,
+            |row, lock| row.is_unlocked = lock.is_none(),
+        )
+    }
+
+    /// Returns the newest commit record of a key. Calls `read` on a cache miss.
+    pub(super) fn newest(
+        &self,
+        key: &[u8],
+        read: impl FnOnce() -> Result<NewestRecord, EngineError>,
+    ) -> Result<NewestRecord, EngineError> {
+        self.read_through(
+            key,
+            |row| row.newest.clone(),
+            read,
+            |row, found| row.newest = Some(found.clone()),
+        )
+    }
+
+    fn read_through<T>(
+        &self,
+        key: &[u8],
+        known: impl FnOnce(&CachedRow) -> Option<T>,
+        read: impl FnOnce() -> Result<T, EngineError>,
+        keep: impl FnOnce(&mut CachedRow, &T),
+    ) -> Result<T, EngineError> {
+        let shard = &self.shards[self.shard_of(key)];
+        let written = {
+            let mut shard = shard.lock();
+            if shard.writing == 0
+                && let Some(Some(known)) = shard.with(key, self.young_capacity(), |row| known(row))
+            {
+                return Ok(known);
+            }
+            shard.written
+        };
+        let found = read()?;
+        let mut shard = shard.lock();
+        if shard.writing == 0 && shard.written == written {
+            if !shard.young.contains_key(key) {
+                shard.old.entry(key.into()).or_default();
+            }
+            shard.with(key, self.young_capacity(), |row| keep(row, &found));
+        }
+        Ok(found)
+    }
+
+    /// Runs `write`, which must apply `ops`, and updates or invalidates the affected rows.
+    pub(super) fn write<E>(
+        &self,
+        ops: &[Op],
+        write: impl FnOnce() -> Result<(), E>,
+    ) -> Result<(), E> {
+        let mut changes = Vec::new();
+        for op in ops {
+            let (row, record) = match op {
+                Op::DeleteRange { cf: Cf::Lock | Cf::Write, .. } => return self.clear(write),
+                Op::Put { cf: Cf::Write, key, value } => (without_version(key), Some((key, value))),
+                Op::Delete { cf: Cf::Write, key } => (without_version(key), None),
+                Op::Put { cf: Cf::Lock, key, .. } | Op::Delete { cf: Cf::Lock, key } => {
+                    (Some(&key[..]), None)
+                }
+                Op::Put { .. } | Op::Delete { .. } | Op::DeleteRange { .. } => continue,
+            };
+            changes.extend(row.map(|key| (self.shard_of(key), key, record)));
+        }
+        // The changes to one shard count as one write and keep their order.
+        changes.sort_by_key(|(shard, ..)| *shard);
+        let by_shard = changes.chunk_by(|one, next| one.0 == next.0);
+        let by_shard = by_shard.map(|changes| (&self.shards[changes[0].0], changes));
+        let begin = |(shard, _): (&Mutex<CacheShard>, _)| {
+            let mut shard = shard.lock();
+            shard.writing += 1;
+            shard.written
+        };
+        let before: Vec<u64> = by_shard.clone().map(begin).collect();
+        let result = write();
+        for ((shard, changes), written) in by_shard.zip(before) {
+            let mut shard = shard.lock();
+            // The order of concurrent writes is unknown, so they invalidate the row.
+            let is_alone = result.is_ok() && shard.writing == 1 && shard.written == written;
+            for &(_, key, put) in changes {
+                shard.with(key, self.young_capacity(), |row| match (put, &mut row.newest) {
+                    (Some((stored, value)), Some(newest)) if is_alone => {
+                        if newest.as_ref().is_none_or(|newest| version(stored) <= &newest[..8]) {
+                            *newest = Some(record(stored, value));
+                        }
+                    }
+                    _ => *row = CachedRow::default(),
+                });
+            }
+            shard.end_write();
+        }
+        result
+    }
+
+    /// Clears the cache and runs `write`, which may change any key.
+    pub(super) fn clear<T>(&self, write: impl FnOnce() -> T) -> T {
+        for shard in &self.shards {
+            let mut shard = shard.lock();
+            *shard = CacheShard {
+                writing: shard.writing + 1,
+                written: shard.written,
+                ..CacheShard::default()
+            };
+        }
+        let result = write();
+        self.shards.iter().for_each(|shard| shard.lock().end_write());
+        result
+    }
+
+    fn shard_of(&self, key: &[u8]) -> usize {
+        self.hasher.hash_one(key) as usize % SHARDS
+    }
+}
+
+impl CachedRow {
+    fn bytes(&self) -> usize {
+        self.newest.iter().flatten().map(Bytes::len).sum()
+    }
+}
+
+impl CacheShard {
+    /// Calls `act` on the row of a key, if cached. `young_capacity` is the young generation's capacity.
+    fn with<T>(
+        &mut self,
+        key: &[u8],
+        young_capacity: usize,
+        act: impl FnOnce(&mut CachedRow) -> T,
+    ) -> Option<T> {
+        let row = match self.young.get_mut(key) {
+            Some(row) => {
+                self.young_bytes -= row.bytes();
+                row
+            }
+            None => {
+                let (key, row) = self.old.remove_entry(key)?;
+                self.young_bytes += ROW_OVERHEAD + key.len();
+                self.young.entry(key).or_insert(row)
+            }
+        };
+        let result = act(row);
+        self.young_bytes += row.bytes();
+        if self.young_bytes > young_capacity {
+            (self.old, self.young_bytes) = (std::mem::take(&mut self.young), 0);
+        }
+        Some(result)
+    }
+
+    fn end_write(&mut self) {
+        self.writing -= 1;
+        self.written += 1;
+    }
+}
+
+#[cfg(test)]
+#[path = "row_cache_tests.rs"]
+mod tests;

@@ -1,0 +1,93 @@
+//! Tests that the cache always agrees with the engine.
+#![allow(clippy::unwrap_used)]
+
+use std::ops::ControlFlow;
+
+use twox_hash::XxHash3_64;
+
+use super::*;
+use crate::{Direction, Engine, Reader, RocksEngine, RocksOptions, WriteBatch};
+
+fn stored(key: &[u8], version: u64) -> Vec<u8> {
+    [key, &version.to_be_bytes()].concat()
+}
+
+#[test]
+fn a_read_concurrent_with_a_write_is_not_cached() {
+    let cache = RowCache::new(1 << 20);
+    let (old, new) =
+        (Some(record(&stored(b"k", 9), b"old")), Some(record(&stored(b"k", 8), b"new")));
+    let put = [Op::Put { cf: Cf::Write, key: stored(b"k", 8).into(), value: "new".into() }];
+    cache.newest(b"k", || cache.write(&put, || Ok(())).map(|()| old.clone())).unwrap();
+    assert_eq!(cache.newest(b"k", || Ok(None)).unwrap(), None, "expected a cache miss");
+    cache
+        .write(&put, || cache.newest(b"k", || Ok(old.clone())).map(|found| assert_eq!(found, old)))
+        .unwrap();
+    assert_eq!(cache.newest(b"k", || panic!("it was written through")).unwrap(), new);
+}
+
+#[test]
+fn a_batch_of_more_keys_than_shards_is_written_through() {
+    let cache = RowCache::new(4 << 20);
+    let keys = || (0..2 * SHARDS).map(usize::to_be_bytes);
+    keys().for_each(|key| assert_eq!(cache.newest(&key, || Ok(None)).unwrap(), None));
+    let put = |key: &[u8]| Op::Put { cf: Cf::Write, key: stored(key, 8).into(), value: "v".into() };
+    cache.write(&Vec::from_iter(keys().map(|key| put(&key))), || Ok::<_, ()>(())).unwrap();
+    for key in keys() {
+        let found = cache.newest(&key, || panic!("it was dropped")).unwrap();
+        assert_eq!(found, Some(record(&stored(&key, 8), b"v")));
+    }
+}
+
+#[test]
+fn it_stays_within_its_capacity() {
+    let cache = RowCache::new(4 << 20);
+    for key in 0..50_000u64 {
+        cache.newest(&key.to_be_bytes(), || Ok(Some(vec![0; 1_000].into()))).unwrap();
+    }
+    let rows =
+        cache.shards.iter().map(Mutex::lock).map(|shard| shard.young.len() + shard.old.len());
+    assert!((2_000..4_200).contains(&rows.sum::<usize>()));
+}
+
+#[test]
+fn reads_equal_those_of_a_snapshot_after_any_changes() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = RocksEngine::open(dir.path(), &RocksOptions::default()).unwrap();
+    let mut draws = (0u64..).map(|number| XxHash3_64::oneshot(&number.to_le_bytes()) >> 24);
+    let mut below = |end: u64| draws.next().unwrap() % end;
+    let key = |number: u64| quorate_proto::memcomparable::encode(&[number as u8]);
+    for step in 0..4_000 {
+        let mut batch = WriteBatch::new();
+        for _ in 0..=below(2) {
+            let (key, version) = (key(below(3)), below(6));
+            match below(21) {
+                0..8 => batch.put(Cf::Write, stored(&key, version), step.to_string()),
+                8..14 => batch.delete(Cf::Write, stored(&key, version)),
+                14..17 => batch.put(Cf::Lock, key, step.to_string()),
+                17..20 => batch.delete(Cf::Lock, key),
+                _ => batch.delete_range(Cf::Write, key, vec![2]),
+            };
+        }
+        engine.write(batch).unwrap();
+        if step % 1_000 == 999 {
+            let mut stage = engine.stage("s").unwrap();
+            stage.add(Cf::Lock, &key(1), b"ingested").unwrap();
+            stage.finish().unwrap();
+            engine.ingest("s", b"", b"").unwrap();
+        }
+        for key in (0..3).map(key) {
+            let (start, end) = (stored(&key, below(6)), stored(&key, u64::MAX));
+            let read = |reader: &dyn Reader| {
+                let mut records = Vec::new();
+                let visit = &mut |key: &[u8], value: &[u8]| {
+                    records.push([key, value].concat());
+                    ControlFlow::Continue(())
+                };
+                reader.scan(Cf::Write, &start, &end, Direction::Forward, visit).unwrap();
+                (reader.get(Cf::Lock, &key).unwrap(), records)
+            };
+            assert_eq!(read(&engine), read(&*engine.snapshot()), "step {step}");
+        }
+    }
+}

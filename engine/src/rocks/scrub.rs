@@ -1,0 +1,86 @@
+//! The scrub: verifies every block of every live SST file, a few at a time.
+//!
+//! It reads the files itself, so it covers shadowed data and bypasses the block cache. A pass
+//! covers the files that were live when it began.
+
+use std::io;
+
+use tracing::warn;
+
+use super::damage::{self, LiveSst};
+use super::sst::{self, SstFile, TRAILER_BYTES};
+use crate::{EngineError, RocksEngine, ScrubStep};
+
+/// The position of the scrub within a pass.
+#[derive(Default)]
+pub(super) struct ScrubCursor {
+    /// The files left in this pass; the last one is being verified.
+    files: Vec<LiveSst>,
+    /// That file, once its metadata is verified, and the index of its next data block.
+    open: Option<(SstFile, usize)>,
+}
+
+/// See [`Engine::scrub`](crate::Engine::scrub).
+pub(super) fn scrub(engine: &RocksEngine, budget_bytes: u64) -> Result<ScrubStep, EngineError> {
+    let shared = &*engine.shared;
+    shared.writable()?;
+    let ScrubCursor { files, open } = &mut *shared.damage.scrub.lock();
+    // With an injected file system, the files cannot be read directly.
+    if files.is_empty() && shared.can_link() {
+        files.extend(damage::live_files(shared)?.into_values().rev());
+    }
+    let (mut bytes, mut has_found) = (0, false);
+    while bytes < budget_bytes
+        && let Some(file) = files.last()
+    {
+        match advance(file, open, budget_bytes, &mut bytes) {
+            Ok(false) => continue,
+            Ok(true) => {}
+            // This includes a file that a compaction has removed; the examination ignores those.
+            Err(error) if sst::is_damage(&error) => {
+                shared.damage.suspects.add(Some(file.number), &error.to_string());
+                has_found = true;
+            }
+            Err(error) => warn!(path = %file.path.display(), %error, "cannot scrub an SST file"),
+        }
+        *open = None;
+        files.pop();
+    }
+    if has_found {
+        damage::examine(engine, &mut shared.damage.findings.lock())?;
+        // Another thread may have examined the file first.
+        shared.writable()?;
+    }
+    Ok(ScrubStep { bytes, pass_complete: files.is_empty() })
+}
+
+/// Verifies the file's metadata, or data blocks until `bytes` reaches `budget`. Returns whether the
+/// file is finished.
+fn advance(
+    file: &LiveSst,
+    open: &mut Option<(SstFile, usize)>,
+    budget: u64,
+    bytes: &mut u64,
+) -> io::Result<bool> {
+    let stored = |block: &sst::DataBlock| block.handle.size + TRAILER_BYTES as u64;
+    let Some((sst, next)) = open else {
+        let sst = SstFile::open(&file.path, file.size)?;
+        // The rest of the file is metadata, or the padding of an excised file, which is not read.
+        *bytes += file.size.saturating_sub(sst.blocks.iter().map(stored).sum()).min(budget);
+        *open = Some((sst, 0));
+        return Ok(false);
+    };
+    if let Some(block) = sst.blocks.get(*next) {
+        sst.evict(block.handle.offset, (budget - *bytes).min(file.size));
+    }
+    while *bytes < budget
+        && let Some(block) = sst.blocks.get(*next)
+    {
+        *bytes += stored(block);
+        *next += 1;
+        if !sst.is_intact(block.handle)? {
+            return Err(io::Error::new(io::ErrorKind::InvalidData, "block checksum mismatch"));
+        }
+    }
+    Ok(*next == sst.blocks.len())
+}

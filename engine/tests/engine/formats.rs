@@ -1,0 +1,50 @@
+//! Tests opening data directories of other format versions.
+
+use std::fs;
+
+use quorate_engine::{Cf, Engine, EngineError, Reader, WriteBatch};
+
+use crate::disk::open;
+
+#[test]
+fn other_formats_are_refused() {
+    let dir = tempfile::tempdir().unwrap();
+    drop(open(dir.path()).unwrap());
+    let format = dir.path().join("FORMAT");
+    assert_eq!(fs::read_to_string(&format).unwrap(), "3\n");
+    fs::write(&format, "4\n").unwrap();
+    let error = open(dir.path()).err().expect("a newer format");
+    assert!(matches!(error, EngineError::NewerFormat { found: 4, supported: 3, .. }), "{error}");
+    fs::write(&format, "?").unwrap();
+    assert!(matches!(open(dir.path()).err(), Some(EngineError::Corrupt { .. })));
+    fs::remove_file(&format).unwrap();
+    assert!(matches!(open(dir.path()).err(), Some(EngineError::Corrupt { .. })));
+    fs::write(&format, "1\n").unwrap();
+    open(dir.path()).unwrap();
+}
+
+/// Format 1 had three families. Upgrading it keeps all data.
+#[test]
+fn a_format_1_directory_gains_the_new_families() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut options = rocksdb::Options::default();
+    options.create_if_missing(true);
+    options.create_missing_column_families(true);
+    let families = ["default", "raft", "meta", "data"];
+    let old = rocksdb::DB::open_cf(&options, dir.path().join("db"), families).unwrap();
+    old.put_cf(&old.cf_handle("data").unwrap(), b"k", b"old").unwrap();
+    drop(old);
+    let format = dir.path().join("FORMAT");
+    fs::write(&format, "1\n").unwrap();
+
+    let engine = open(dir.path()).unwrap();
+    assert_eq!(engine.get(Cf::Data, b"k").unwrap().unwrap(), "old");
+    let mut batch = WriteBatch::new();
+    Cf::ALL.into_iter().for_each(|cf| batch.put(cf, "new", "1"));
+    engine.write_synced(batch).unwrap();
+    assert_eq!(fs::read_to_string(&format).unwrap(), "3\n");
+    drop(engine);
+    let engine = open(dir.path()).unwrap();
+    assert!(Cf::ALL.iter().all(|cf| engine.get(*cf, b"new").unwrap().is_some()));
+    assert_eq!(engine.get(Cf::Data, b"k").unwrap().unwrap(), "old");
+}

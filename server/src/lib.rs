@@ -1,0 +1,20 @@
+//! The parts of a server process that do not depend on Raft or on storage, shared by stores and
+//! placement members.
+//!
+//! A connection is accepted in [`listen`], authenticated and authorized in [`security`], and then
+//! reaches the process's own gRPC services, the [`config`] service or the [`status`] pages. The
+//! process supplies its contents through traits: [`status::StatusPages`], [`config::ConfigTarget`]
+//! and [`EventSink`].
+
+pub mod background;
+pub mod build_info;
+pub mod config;
+mod events;
+pub mod listen;
+pub mod ranges;
+pub mod security;
+pub mod status;
+mod usage;
+
+pub use events::EventSink;
+pub use usage::processor_time;

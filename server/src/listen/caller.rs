@@ -1,0 +1,225 @@
+//! The identity and per-connection state of an RPC's caller.
+
+use std::fmt;
+use std::net::IpAddr;
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::task::Waker;
+
+use futures::task::AtomicWaker;
+use parking_lot::Mutex;
+use quorate_proto::access::{Permissions, Principal};
+use tokio::sync::Semaphore;
+use tonic::{Extensions, Status};
+
+use crate::security::Security;
+
+/// Counts of open connections.
+#[derive(Debug, Default)]
+pub(super) struct ConnectionCounts {
+    pub(super) open: Arc<AtomicUsize>,
+    /// How many of the open connections are known to come from other nodes of the cluster.
+    pub(super) peers: AtomicUsize,
+}
+
+/// The limit that a connection counts against.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum ConnectionClass {
+    Client,
+    Peer,
+    Closed,
+}
+
+/// The remote end of a connection. Attached to each of its requests.
+#[derive(Debug, Clone)]
+pub struct Caller {
+    shared: Arc<CallerState>,
+    /// Per-connection state for use by the services. Initially 0.
+    pub note: Arc<AtomicU32>,
+    /// The client on whose behalf another node has forwarded the request.
+    origin: Option<Arc<Principal>>,
+}
+
+#[derive(Debug)]
+struct CallerState {
+    address: IpAddr,
+    principal: OnceLock<Principal>,
+    security: Arc<Security>,
+    class: Mutex<ConnectionClass>,
+    counts: Arc<ConnectionCounts>,
+    response_quota: OnceLock<Arc<Semaphore>>,
+    attachments: Mutex<Extensions>,
+    is_disconnected: AtomicBool,
+    /// Wakes the task that serves the connection.
+    task: AtomicWaker,
+}
+
+impl Caller {
+    pub(super) fn new(
+        address: IpAddr,
+        counts: Arc<ConnectionCounts>,
+        security: Arc<Security>,
+    ) -> Self {
+        let (principal, response_quota, attachments, is_disconnected, task) = Default::default();
+        let class = Mutex::new(ConnectionClass::Client);
+        let shared = Arc::new(CallerState {
+            address,
+            principal,
+            security,
+            class,
+            counts,
+            response_quota,
+            attachments,
+            is_disconnected,
+            task,
+        });
+        Self { shared, note: Arc::default(), origin: None }
+    }
+
+    /// Returns the caller of a request.
+    ///
+    /// # Errors
+    /// The request did not arrive through an [`Incoming`](super::Incoming) and must not be served.
+    pub fn of(extensions: &Extensions) -> Result<&Self, Status> {
+        extensions.get().ok_or_else(|| Status::internal("a request has no caller; report this"))
+    }
+
+    /// Returns the authenticated identity.
+    pub fn principal(&self) -> &Principal {
+        self.origin.as_deref().or(self.shared.principal.get()).unwrap_or(&Principal::LacksTls)
+    }
+
+    /// Returns the caller of a request that this one forwards for `origin`, or `None` if it may not
+    /// forward. Only a node certificate grants that. A plaintext connection keeps its own identity,
+    /// so that it loses access once the cluster has roles.
+    pub fn on_behalf_of(&self, origin: Principal) -> Option<Self> {
+        match self.principal() {
+            Principal::Node => {
+                let origin = Some(Arc::new(self.security().as_if_direct(origin)));
+                Some(Self { origin, ..self.clone() })
+            }
+            Principal::Plain => Some(self.clone()),
+            Principal::LacksTls | Principal::LacksCertificate | Principal::Client(_) => None,
+        }
+    }
+
+    /// Returns the connection's value of type `T`, which is created on first use and dropped after
+    /// the connection and its last request.
+    pub fn attachment<T: Default + Send + Sync + 'static>(&self) -> Arc<T> {
+        Arc::clone(self.shared.attachments.lock().get_or_insert_default::<Arc<T>>())
+    }
+
+    /// Closes the connection, which frees everything that is buffered for it. Returns false if this
+    /// was requested before.
+    pub fn disconnect(&self) -> bool {
+        let is_first = !self.shared.is_disconnected.swap(true, Ordering::AcqRel);
+        self.shared.task.wake();
+        is_first
+    }
+
+    /// Returns true after [`Self::disconnect`], which wakes `waker`.
+    pub(super) fn is_disconnected(&self, waker: &Waker) -> bool {
+        self.shared.task.register(waker);
+        self.shared.is_disconnected.load(Ordering::Acquire)
+    }
+
+    /// Returns the caller's current permissions.
+    pub fn permissions(&self) -> Permissions {
+        self.security().permissions(self.principal().clone())
+    }
+
+    /// Returns the security state of the local process.
+    pub fn security(&self) -> &Security {
+        &self.shared.security
+    }
+
+    /// Returns the quota for unread responses, shared by all requests of the connection. The first
+    /// call sets its size to `units`.
+    pub fn response_quota(&self, units: usize) -> Arc<Semaphore> {
+        Arc::clone(self.shared.response_quota.get_or_init(|| Arc::new(Semaphore::new(units))))
+    }
+
+    pub(crate) fn address(&self) -> IpAddr {
+        self.shared.address
+    }
+
+    /// Marks the connection as another node's, so that it no longer counts as a client.
+    pub fn mark_as_peer(&self) {
+        let mut class = self.shared.class.lock();
+        if *class == ConnectionClass::Client {
+            *class = ConnectionClass::Peer;
+            self.shared.counts.peers.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    pub(super) fn identify(&self, principal: Principal) {
+        if *self.shared.principal.get_or_init(|| principal) == Principal::Plain {
+            self.security().plain_connections.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    pub(super) fn is_unauthenticated(&self) -> bool {
+        matches!(self.principal(), Principal::LacksTls | Principal::LacksCertificate)
+    }
+
+    pub(super) fn is_peer_confirmed(&self) -> bool {
+        *self.shared.class.lock() == ConnectionClass::Peer
+    }
+
+    pub(super) fn closed(&self) {
+        let before = std::mem::replace(&mut *self.shared.class.lock(), ConnectionClass::Closed);
+        if before == ConnectionClass::Peer {
+            self.shared.counts.peers.fetch_sub(1, Ordering::Relaxed);
+        }
+        if *self.principal() == Principal::Plain {
+            self.security().plain_connections.fetch_sub(1, Ordering::Relaxed);
+        }
+        self.shared.counts.open.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+impl fmt::Display for Caller {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} at {}", self.principal(), self.address())
+    }
+}
+
+/// A caller's permissions for a long-lived stream, refreshed when the access rules change. While
+/// they are unchanged, a check costs one atomic load.
+#[derive(Debug)]
+pub struct LivePermissions {
+    /// The caller.
+    pub caller: Caller,
+    generation: u64,
+    permissions: Permissions,
+    revocations: u64,
+}
+
+impl LivePermissions {
+    /// Starts tracking a caller's permissions.
+    pub fn new(caller: Caller) -> Self {
+        Self {
+            generation: caller.security().generation(),
+            permissions: caller.permissions(),
+            revocations: 0,
+            caller,
+        }
+    }
+
+    /// Returns the current permissions.
+    pub fn current(&mut self) -> &Permissions {
+        if self.generation != self.caller.security().generation() {
+            let current = Self::new(self.caller.clone());
+            let is_revoked = !current.permissions.reads_all_of(&self.permissions);
+            *self = Self { revocations: self.revocations + u64::from(is_revoked), ..current };
+        }
+        &self.permissions
+    }
+
+    /// Returns how often the caller has lost read access to some keys, up to now. A request that
+    /// was authorized at a lower count may no longer be allowed.
+    pub fn revocations(&mut self) -> u64 {
+        self.current();
+        self.revocations
+    }
+}

@@ -1,0 +1,91 @@
+//! Checks at startup that the file descriptor limit covers all configured connections and files.
+//!
+//! Running out while serving would fail the storage engine. Many systems default to a soft limit of
+//! 1,024, so the process raises it to the hard limit.
+
+#[cfg(test)]
+#[path = "descriptors_tests.rs"]
+mod tests;
+
+use std::os::fd::AsRawFd;
+use std::{fs, io};
+
+use super::incoming::RESERVED_FOR_PEERS;
+
+/// Descriptors needed besides incoming connections and SST files: logs, staged snapshots, status
+/// pages, outgoing connections and the runtime.
+const INTERNAL_DESCRIPTORS: u64 = 512;
+/// Number of descriptors just below the limit that are never given to clients.
+const RESERVED_FOR_FILES: u64 = 96;
+
+/// Raises the descriptor limit as far as allowed, and checks that it covers `connections` and the
+/// engine's `files`.
+///
+/// # Errors
+/// The limit is too low. The message says what to change.
+pub fn reserve_descriptors(connections: usize, files: u32) -> Result<(), String> {
+    let limit = raise().map_err(|error| format!("cannot read the limit on open files: {error}"))?;
+    check_limit(limit, connections as u64, u64::from(files))
+}
+
+fn check_limit(limit: u64, connections: u64, files: u64) -> Result<(), String> {
+    let needed = connections
+        .saturating_add(RESERVED_FOR_PEERS as u64)
+        .saturating_add(files)
+        .saturating_add(INTERNAL_DESCRIPTORS);
+    if needed <= limit {
+        return Ok(());
+    }
+    let or_less = match connections.saturating_sub(needed - limit) {
+        0 => String::new(),
+        fits => format!(", or set limits.connections to at most {fits}"),
+    };
+    Err(format!(
+        "limits.connections {connections} with {files} files of the engine needs {needed} open \
+         files, the system allows this process {limit}; raise its hard limit (ulimit -Hn, \
+         LimitNOFILE of systemd){or_less}"
+    ))
+}
+
+/// Returns the number of open descriptors and their limit, if the OS reports them (Linux).
+pub fn count_descriptors() -> Option<(u64, u64)> {
+    const FD_DIR: &str = "/proc/self/fd";
+    let limit = limits().ok()?.rlim_cur;
+    // Since Linux 6.2, the directory's size is the number of descriptors.
+    let open = match fs::metadata(FD_DIR).ok()?.len() {
+        0 => match fs::read_dir(FD_DIR) {
+            Ok(all) => all.count() as u64,
+            Err(error) if error.raw_os_error() == Some(libc::EMFILE) => limit,
+            Err(_) => return None,
+        },
+        open => open,
+    };
+    Some((open, limit))
+}
+
+/// Returns true if a new connection took a descriptor that the engine may need, because of a
+/// lowered limit or a leak. The OS allocates the lowest free number, so all lower ones are in use.
+pub(super) fn is_in_reserved_range(connection: &impl AsRawFd) -> bool {
+    let number = u64::from(connection.as_raw_fd().unsigned_abs());
+    limits().is_ok_and(|limit| number + RESERVED_FOR_FILES >= limit.rlim_cur)
+}
+
+fn limits() -> io::Result<libc::rlimit> {
+    let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
+    // SAFETY: the call only writes the structure that it is given.
+    let read = unsafe { libc::getrlimit(libc::RLIMIT_NOFILE, &mut limit) };
+    if read != 0 {
+        return Err(io::Error::last_os_error());
+    }
+    Ok(limit)
+}
+
+/// Raises the soft limit to the hard limit, and returns the resulting limit.
+fn raise() -> io::Result<u64> {
+    let limit = limits()?;
+    let raised = libc::rlimit { rlim_cur: limit.rlim_max, ..limit };
+    // SAFETY: the call only reads the structure that it is given.
+    let set = unsafe { libc::setrlimit(libc::RLIMIT_NOFILE, &raised) };
+    // If the OS rejects its own hard limit, the previous soft limit remains.
+    Ok(if set == 0 { raised.rlim_cur } else { limit.rlim_cur })
+}

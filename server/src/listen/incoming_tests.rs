@@ -1,0 +1,93 @@
+//! Tests connection limits, timeouts, and the reserve for peers.
+
+#![allow(clippy::unwrap_used)]
+
+use std::task::Poll;
+
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+
+use super::*;
+use crate::listen::bind;
+
+/// A timeout that no passing test reaches.
+const TEST_TIMEOUT: Duration = Duration::from_secs(30);
+
+fn listen(connections: usize, reserved: usize) -> (Incoming, SocketAddr) {
+    let (listener, address) = bind("listen", "127.0.0.1:0").unwrap();
+    let limits = ListenerLimits { connections, reserved, ..ListenerLimits::serving(0) };
+    (Incoming::new(listener, limits, &Arc::default()).unwrap(), address)
+}
+
+/// Returns both ends of a new connection.
+async fn pair(incoming: &mut Incoming, address: SocketAddr) -> (TcpStream, Connection) {
+    let (client, (server, _)) = tokio::join!(TcpStream::connect(address), incoming.next());
+    (client.unwrap(), server)
+}
+
+#[tokio::test(start_paused = true)]
+async fn accepting_pauses_when_the_system_has_no_descriptors_left() {
+    let (mut accepting, mut tried) = (Acceptor::default(), 0);
+    let endless = std::future::poll_fn(|cx| {
+        accepting.poll(cx, |_| {
+            tried += 1;
+            Poll::Ready(Err::<(), _>(io::Error::from_raw_os_error(libc::EMFILE)))
+        })
+    });
+    assert!(timeout(Duration::from_secs(1), endless).await.is_err());
+    assert!((5..=11).contains(&tried), "tried {tried} times in a second");
+}
+
+#[tokio::test]
+async fn only_a_connection_without_a_preface_is_closed() {
+    let (mut incoming, address) = listen(4, 0);
+    let (_silent_client, mut silent) = pair(&mut incoming, address).await;
+    let (mut speaking_client, mut speaking) = pair(&mut incoming, address).await;
+    speaking_client.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await.unwrap();
+    let mut preface = [0; PREFACE_BYTES];
+    speaking.read_exact(&mut preface).await.unwrap();
+
+    tokio::time::pause();
+    let mut byte = [0; 1];
+    let late = timeout(PREFACE_TIMEOUT + PEER_HANDSHAKE_TIMEOUT, silent.read_exact(&mut byte))
+        .await
+        .unwrap();
+    assert_eq!(late.unwrap_err().kind(), io::ErrorKind::TimedOut);
+    assert!(
+        timeout(PREFACE_TIMEOUT * 10, speaking.read_exact(&mut byte)).await.is_err(),
+        "it waits"
+    );
+}
+
+#[tokio::test]
+async fn clients_cannot_lock_peers_out() {
+    let (mut incoming, address) = listen(1, 1);
+    let open = incoming.open();
+    let (_client, _first) = pair(&mut incoming, address).await;
+
+    // One more may prove that it is a peer, and then does not count as a client.
+    let (_peer, mut peer) = pair(&mut incoming, address).await;
+    let mut third = TcpStream::connect(address).await.unwrap();
+    let closed = async {
+        tokio::select! {
+            _ = incoming.next() => panic!("accepted a connection beyond the limit"),
+            read = third.read_u8() => read,
+        }
+    };
+    assert!(timeout(TEST_TIMEOUT, closed).await.unwrap().is_err());
+    peer.connect_info().mark_as_peer();
+    tokio::time::pause();
+    assert!(timeout(PEER_HANDSHAKE_TIMEOUT * 10, peer.read_u8()).await.is_err(), "a peer waits");
+    drop(peer);
+    tokio::time::resume();
+
+    // A connection that does not identify itself as a peer is closed.
+    let (_other, mut other) = pair(&mut incoming, address).await;
+    assert_eq!(open.load(Ordering::Relaxed), 2);
+    tokio::time::pause();
+    let late = timeout(PEER_HANDSHAKE_TIMEOUT * 2, other.read_u8()).await.unwrap();
+    assert_eq!(late.unwrap_err().kind(), io::ErrorKind::TimedOut);
+    drop(other);
+    assert_eq!(open.load(Ordering::Relaxed), 1);
+}

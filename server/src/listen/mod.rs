@@ -1,0 +1,17 @@
+//! Listening sockets: address validation, the file descriptor limit, and connection limits.
+//!
+//! Stores and placement members both listen on two sockets: one for gRPC from clients and other
+//! nodes, and one for the status pages.
+
+mod address;
+mod caller;
+mod descriptors;
+mod grpc;
+mod incoming;
+mod transport;
+
+pub use address::{ListenError, advertised, bind, dialable, host_and_port, resolved};
+pub use caller::{Caller, LivePermissions};
+pub use descriptors::{count_descriptors, reserve_descriptors};
+pub use grpc::grpc_server;
+pub use incoming::{Connection, Incoming, ListenerLimits};

@@ -1,0 +1,176 @@
+//! TLS and role-based access control in a server process: its certificates, its copy of the access
+//! rules, and the authorization layer. The policy itself is in [`quorate_proto::access`].
+
+mod audit;
+mod config;
+mod layer;
+mod reload;
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use parking_lot::{Mutex, RwLock};
+use quorate_proto::access::{ANONYMOUS, AccessRules, Permissions, Principal};
+use quorate_proto::tls::{CertificateInfo, Certificates, Dialer};
+use quorate_proto::wire::access::TransportStatus;
+
+pub use config::{ClientAuth, TLS_HELP, TlsConfig, TlsMode};
+pub use layer::{Authorized, authorize_page};
+
+use crate::status::Exposition;
+use audit::AuditLog;
+
+/// The TLS and authorization state of a process. The default has no TLS.
+#[derive(Debug, Default)]
+pub struct Security {
+    config: TlsConfig,
+    certificates: Option<Arc<Certificates>>,
+    exposed: Vec<String>,
+    rules: RwLock<Option<Arc<AccessRules>>>,
+    generation: AtomicU64,
+    reload_error: Mutex<String>,
+    audit: AuditLog,
+    pub(super) failed_handshakes: AtomicU64,
+    pub(super) plain_connections: AtomicU64,
+}
+
+impl Security {
+    /// Loads the certificates for a process that listens on these addresses.
+    ///
+    /// # Errors
+    /// A setting or a certificate file is invalid.
+    pub fn open(
+        config: &TlsConfig,
+        listening: impl IntoIterator<Item = SocketAddr>,
+    ) -> Result<Arc<Self>, String> {
+        let open = |files| Certificates::open(files, config.node_names.clone());
+        let certificates =
+            config.files()?.map(open).transpose().map_err(|error| error.to_string())?;
+        let mut security = Self { config: config.clone(), certificates, ..Self::default() };
+        for address in listening {
+            if !security.requires_tls() && !address.ip().to_canonical().is_loopback() {
+                tracing::warn!(%address, "listens beyond loopback without requiring TLS: any host that can connect has access; \
+                     see `quorate cert --help`");
+                security.exposed.push(address.to_string());
+            }
+        }
+        Ok(Arc::new(security))
+    }
+
+    /// Registers the `HOST:PORT` at which others connect to this process.
+    ///
+    /// # Errors
+    /// The certificate does not cover the host.
+    pub fn advertise(&self, address: &str) -> Result<(), String> {
+        let checked = self.certificates().map_or(Ok(()), |own| own.advertise(address));
+        checked.map_err(|error| error.to_string())
+    }
+
+    /// Returns the dialer for connections to other nodes.
+    pub fn dialer(&self) -> Dialer {
+        let own = self.certificates.clone().filter(|_| self.config.mode != TlsMode::Allow);
+        own.map(Dialer::from).unwrap_or_default()
+    }
+
+    /// Returns true if plaintext connections are rejected.
+    pub fn requires_tls(&self) -> bool {
+        self.certificates.is_some() && self.config.mode == TlsMode::Require
+    }
+
+    /// Returns the revision of the enforced rules, or `None` if the rules are not loaded yet.
+    pub fn rules_revision(&self) -> Option<u64> {
+        self.rules.read().as_ref().map(|rules| rules.revision())
+    }
+
+    /// Starts enforcing `rules`, unless a newer revision is already known.
+    pub fn enforce(&self, rules: &Arc<AccessRules>) {
+        let mut known = self.rules.write();
+        if known.as_ref().is_none_or(|known| known.revision() < rules.revision()) {
+            *known = Some(Arc::clone(rules));
+            self.generation.fetch_add(1, Ordering::Release);
+        }
+    }
+
+    /// Returns the state that `quorate status` shows.
+    pub fn status(&self) -> TransportStatus {
+        TransportStatus {
+            process: String::new(),
+            tls_mode: self.certificates().map_or("off", |_| self.config.mode.name()).to_owned(),
+            exposed: self.exposed.clone(),
+            expires_ms: self.certificates().map_or(0, |own| own.current().expires_ms),
+            reload_error: self.reload_error.lock().clone(),
+            rules_revision: self.rules_revision(),
+        }
+    }
+
+    pub(super) fn certificates(&self) -> Option<&Certificates> {
+        self.certificates.as_deref()
+    }
+
+    /// Returns a counter that changes whenever the rules do.
+    pub(super) fn generation(&self) -> u64 {
+        self.generation.load(Ordering::Acquire)
+    }
+
+    pub(super) fn permissions(&self, principal: Principal) -> Permissions {
+        Permissions::new(principal, self.rules.read().as_deref())
+    }
+
+    /// Derives the principal from the certificate that a TLS handshake has verified, if any.
+    pub(super) fn identify(&self, certificate: Option<&[u8]>) -> Principal {
+        match (certificate.and_then(CertificateInfo::parse), self.config.client_auth) {
+            (Some(info), _) if info.is_named(&self.config.node_names) => Principal::Node,
+            (Some(info), _) => Principal::Client(info.names),
+            (None, ClientAuth::Optional) => Principal::Client(vec![ANONYMOUS.to_owned()]),
+            (None, ClientAuth::Require) => Principal::LacksCertificate,
+        }
+    }
+
+    /// Applies this process's TLS settings to a client that another node has accepted under its
+    /// own.
+    pub(super) fn as_if_direct(&self, client: Principal) -> Principal {
+        let requires_certificate = self.config.client_auth == ClientAuth::Require;
+        match client {
+            Principal::Plain if self.requires_tls() => Principal::LacksTls,
+            Principal::Client(names) if requires_certificate && names == [ANONYMOUS] => {
+                Principal::LacksCertificate
+            }
+            client => client,
+        }
+    }
+
+    pub(super) fn metrics(&self, page: &mut Exposition) {
+        let status = self.status();
+        page.single(
+            "quorate_tls_certificate_expiry_timestamp_seconds",
+            "gauge",
+            "Expiry time of the certificate in use or of its CA; 0 without TLS.",
+            status.expires_ms / 1_000,
+        );
+        page.single(
+            "quorate_tls_reload_failing",
+            "gauge",
+            "1 while the certificate files fail to load and the old certificates stay in use.",
+            u8::from(!status.reload_error.is_empty()),
+        );
+        page.single(
+            "quorate_tls_handshake_failures_total",
+            "counter",
+            "Failed TLS handshakes of incoming connections.",
+            self.failed_handshakes.load(Ordering::Relaxed),
+        );
+        page.single(
+            "quorate_tls_plain_connections",
+            "gauge",
+            "Open connections that are served without TLS.",
+            self.plain_connections.load(Ordering::Relaxed),
+        );
+        page.single(
+            "quorate_access_denied_total",
+            "counter",
+            "Requests denied for lack of TLS, a certificate or a role.",
+            self.audit.denied.load(Ordering::Relaxed),
+        );
+    }
+}

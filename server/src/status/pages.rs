@@ -1,0 +1,115 @@
+//! The HTTP side of a process: `/health`, `/ready` and `/metrics`.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use axum::extract::connect_info::Connected;
+use axum::extract::{ConnectInfo, Query, Request, State};
+use axum::http::StatusCode;
+use axum::middleware::{self, Next};
+use axum::response::{IntoResponse, Response};
+use axum::routing::get;
+use axum::serve::IncomingStream;
+use axum::{Json, Router};
+use serde::Deserialize;
+
+use super::Exposition;
+use crate::listen::{Caller, Connection, Incoming, ListenerLimits};
+use crate::security::{Security, authorize_page};
+
+/// The contents of the status pages. Called on a network thread, so methods must be fast.
+pub trait StatusPages: Send + Sync + 'static {
+    /// Returns the `/health` report. If `regions`, it includes each hosted region.
+    fn health(&self, regions: bool) -> serde_json::Value;
+    /// Checks whether the process is ready to serve requests.
+    ///
+    /// # Errors
+    /// A human-readable reason why it is not.
+    fn ready(&self) -> Result<(), String>;
+    /// Writes all metrics except the generic process and TLS ones.
+    fn metrics(&self, page: &mut Exposition);
+    /// Returns additional routes. Called once, on the runtime that serves them.
+    fn routes(&self) -> Router {
+        Router::new()
+    }
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct MetricsQuery {
+    regions: u8,
+}
+
+type SharedPages = Arc<dyn StatusPages>;
+
+/// Serves the pages until `stop` resolves, or the future is dropped.
+///
+/// # Errors
+/// The socket cannot be registered with the runtime.
+pub async fn serve_pages(
+    listener: std::net::TcpListener,
+    pages: Arc<dyn StatusPages>,
+    security: &Arc<Security>,
+    stop: impl Future<Output = ()> + Send + 'static,
+) -> io::Result<()> {
+    let listener = StatusListener(Incoming::new(listener, ListenerLimits::pages(), security)?);
+    let router = Router::new()
+        .route("/health", get(health))
+        .route("/ready", get(ready))
+        .route("/metrics", get(metrics))
+        .with_state(Arc::clone(&pages))
+        .merge(pages.routes())
+        .layer(middleware::from_fn(authorize));
+    axum::serve(listener, router.into_make_service_with_connect_info::<Caller>())
+        .with_graceful_shutdown(stop)
+        .await
+}
+
+async fn authorize(caller: ConnectInfo<Caller>, request: Request, next: Next) -> Response {
+    match authorize_page(&caller, request.uri().path()) {
+        Ok(()) => next.run(request).await,
+        Err(refusal) => refusal.into_response(),
+    }
+}
+
+impl Connected<IncomingStream<'_, StatusListener>> for Caller {
+    fn connect_info(stream: IncomingStream<'_, StatusListener>) -> Self {
+        tonic::transport::server::Connected::connect_info(stream.io())
+    }
+}
+
+/// Adapts [`Incoming`], with its connection limit and idle timeout, to axum.
+struct StatusListener(Incoming);
+
+impl axum::serve::Listener for StatusListener {
+    type Io = Connection;
+    type Addr = SocketAddr;
+
+    async fn accept(&mut self) -> (Connection, SocketAddr) {
+        self.0.next().await
+    }
+
+    fn local_addr(&self) -> io::Result<SocketAddr> {
+        self.0.local_addr()
+    }
+}
+
+async fn health(State(pages): State<SharedPages>, Query(options): Query<MetricsQuery>) -> Response {
+    Json(pages.health(options.regions != 0)).into_response()
+}
+
+async fn ready(State(pages): State<SharedPages>) -> Response {
+    match pages.ready() {
+        Ok(()) => (StatusCode::OK, "ready\n").into_response(),
+        Err(reason) => (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")).into_response(),
+    }
+}
+
+async fn metrics(caller: ConnectInfo<Caller>, State(pages): State<SharedPages>) -> Response {
+    let mut page = Exposition::default();
+    pages.metrics(&mut page);
+    caller.security().metrics(&mut page);
+    page.process();
+    ([("content-type", "text/plain; version=0.0.4")], page.finish()).into_response()
+}
