@@ -73,9 +73,18 @@ type watchedStream struct {
 
 func (s *watchedStream) SendMsg(message any) error {
 	if batch, ok := message.(*tikvpb.BatchCommandsRequest); ok {
-		for i, request := range batch.Requests {
+		// The client has already encoded each command, so the getters would find none.
+		encoded, err := batch.Marshal()
+		if err != nil {
+			return err
+		}
+		var decoded tikvpb.BatchCommandsRequest
+		if err := decoded.Unmarshal(encoded); err != nil {
+			return err
+		}
+		for i, request := range decoded.Requests {
 			if put := request.GetRawPut(); put != nil {
-				s.puts.Store(batch.RequestIds[i], string(put.Value))
+				s.puts.Store(decoded.RequestIds[i], string(put.Value))
 				s.attempts.sent(string(put.Value))
 			}
 		}

@@ -13,6 +13,7 @@ import (
 
 	"github.com/pingcap/kvproto/pkg/kvrpcpb"
 	"github.com/tikv/client-go/v2/config"
+	"github.com/tikv/client-go/v2/tikv"
 	"github.com/tikv/client-go/v2/tikvrpc"
 	pd "github.com/tikv/pd/client"
 	"github.com/tikv/pd/client/opt"
@@ -40,7 +41,9 @@ func testGzip(t *testing.T) {
 // cannot reach the leader. The client's health check has a dialer that a test cannot replace, so
 // this picks the follower itself.
 func testStoreForwarding(t *testing.T) {
-	client, key := newTxn(t, v1), []byte("forward/key")
+	client, key := newRaw(t, v1), []byte("forward/key")
+	stores := tikv.NewRPCClient(tikv.WithSecurity(security("admin")))
+	defer stores.Close()
 	forward := func(request *tikvrpc.Request) (response *tikvrpc.Response) {
 		eventually(t, func() error {
 			region, err := client.GetPDClient().GetRegion(ctx, key)
@@ -58,7 +61,7 @@ func testStoreForwarding(t *testing.T) {
 				}
 			}
 			check(t, tikvrpc.SetContext(request, region.Meta, region.Leader))
-			response, err = client.GetTiKVClient().SendRequest(ctx, follower, request, timeout)
+			response, err = stores.SendRequest(ctx, follower, request, timeout)
 			check(t, err)
 			regionError, err := response.GetRegionError()
 			check(t, err)
