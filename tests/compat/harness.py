@@ -92,7 +92,9 @@ def kill_leader(*keys):
 def refuse_recurring_warnings(log):
     """Fails if two warnings or errors in the log of a client differ only in numbers."""
     level = re.compile(r'[\[<](WARN|WARNING|ERROR)[\]>]|"level":"(warn|error)"')
-    warnings = collections.Counter(re.sub(r"\d+", "0", line) for line in log.splitlines() if level.search(line))
+    # The Go client logs this whenever a timestamp takes 30 ms, as it does on a loaded machine.
+    lines = (line for line in log.splitlines() if level.search(line) and "get timestamp too slow" not in line)
+    warnings = collections.Counter(re.sub(r"\d+", "0", line) for line in lines)
     for line, count in warnings.most_common(1):
         if count > 1:
             fail(f"a healthy cluster caused this warning {count} times: {line}")

@@ -66,8 +66,11 @@ func TestHealthyCluster(t *testing.T) {
 		}
 		// The etcd client logs JSON.
 		warning := regexp.MustCompile(`.*(\[WARN\]|\[ERROR\]|"level":"(warn|error)").*`)
-		for _, line := range warning.FindAll(output.Bytes(), 10) {
-			t.Errorf("%s", line)
+		for _, line := range warning.FindAll(output.Bytes(), -1) {
+			// The client logs this whenever a timestamp takes 30 ms, as it does on a loaded machine.
+			if !bytes.Contains(line, []byte("get timestamp too slow")) {
+				t.Errorf("%s", line)
+			}
 		}
 	})
 	// This comes last because it invalidates the snapshots of all running transactions.
