@@ -42,6 +42,7 @@ func TestHealthyCluster(t *testing.T) {
 			t.Run("Refusals", func(t *testing.T) { testRefusals(t, api) })
 			t.Run("CommitTS", func(t *testing.T) { testCommitTS(t, api) })
 			t.Run("RCCheckTS", func(t *testing.T) { testRCCheckTS(t, api) })
+			t.Run("PessimisticLocks", func(t *testing.T) { testPessimisticLocks(t, api) })
 			t.Run("SampleStep", func(t *testing.T) { testSampleStep(t, api) })
 			t.Run("FollowerReads", func(t *testing.T) { testFollowerReads(t, api) })
 			t.Run("SplitAndScatter", func(t *testing.T) { testSplitAndScatter(t, api) })
@@ -54,6 +55,7 @@ func TestHealthyCluster(t *testing.T) {
 	t.Run("Keyspaces", testKeyspaces)
 	if certs != "" {
 		t.Run("Roles", testRoles)
+		t.Run("KeyspaceRoles", testKeyspaceRoles)
 	}
 
 	t.Run("NoWarnings", func(t *testing.T) {

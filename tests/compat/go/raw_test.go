@@ -8,6 +8,7 @@ import (
 	"testing"
 
 	"github.com/pingcap/kvproto/pkg/kvrpcpb"
+	"github.com/tikv/client-go/v2/config"
 	"github.com/tikv/client-go/v2/oracle"
 	"github.com/tikv/client-go/v2/rawkv"
 	"github.com/tikv/client-go/v2/txnkv"
@@ -127,6 +128,34 @@ func testRoles(t *testing.T) {
 	refused(t, "put", shop.Put(ctx, secret, own), "shop")
 	_, err = shop.Checksum(ctx, secret, []byte("secret0"))
 	refused(t, "checksum", err, "shop")
+}
+
+// testKeyspaceRoles uses the keyspaces of testKeyspaces with a role for one of them.
+func testKeyspaceRoles(t *testing.T) {
+	key := []byte("keyspace/key")
+	quorate(t, "cert", "client", "painter", "--dir", certs)
+	quorate(t, "role", "grant", "painter=write", "--keyspace", "red")
+	defer config.UpdateGlobal(func(c *config.Config) { c.Security = security("painter") })()
+	raw := func(name string) *rawkv.Client {
+		return newRaw(t, v2, rawkv.WithKeyspace(name), rawkv.WithSecurity(security("painter")))
+	}
+
+	own := raw("red")
+	eventually(t, func() error { return own.Put(ctx, key, []byte("raw")) })
+	_, values, err := own.Scan(ctx, nil, nil, 10)
+	check(t, err)
+	same(t, "raw keys", values, list("raw"))
+	client := newTxn(t, v2, txnkv.WithKeyspace("red"))
+	write(t, client, [][]byte{key}, list("txn"))
+	for _, reverse := range []bool{false, true} {
+		_, values, err = scan(client.GetSnapshot(now(t, client)), nil, []byte("z"), reverse)
+		check(t, err)
+		same(t, "transactional keys", values, list("txn"))
+	}
+
+	refusedReads(t, raw("blue"), key, "painter")
+	other := newTxn(t, v2, txnkv.WithKeyspace("blue"))
+	refusedSnapshot(t, other.GetSnapshot(now(t, other)), key, "painter")
 }
 
 func testKeyspaces(t *testing.T) {

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"sync/atomic"
 	"testing"
+	"time"
 
 	"github.com/pingcap/kvproto/pkg/kvrpcpb"
 	tikverr "github.com/tikv/client-go/v2/error"
@@ -78,6 +79,41 @@ func testRCCheckTS(t *testing.T, api kvrpcpb.APIVersion) {
 	entry, err := at(now(t, client)).Get(ctx, keys[0])
 	check(t, err)
 	same(t, "without a newer commit", [][]byte{entry.Value}, list("new"))
+}
+
+// testPessimisticLocks checks that the client understands each way in which a lock request fails.
+func testPessimisticLocks(t *testing.T, api kvrpcpb.APIVersion) {
+	client, keys := newTxn(t, api), list("locks/a", "locks/b", "locks/c")
+	request := func(wait int64) *kv.LockCtx { return kv.NewLockCtx(now(t, client), wait, time.Now()) }
+	var txns [2]*txnkv.KVTxn
+	for i := range txns {
+		txn, err := client.Begin()
+		check(t, err)
+		defer txn.Rollback()
+		txn.SetPessimistic(true)
+		check(t, txn.LockKeys(ctx, request(kv.LockNoWait), keys[i]))
+		txns[i] = txn
+	}
+	if err := txns[0].LockKeys(ctx, request(kv.LockNoWait), keys[1]); !errors.Is(err, tikverr.ErrLockAcquireFailAndNoWaitSet) {
+		t.Errorf("a locked key: got error %v", err)
+	}
+	shared := request(kv.LockNoWait)
+	shared.InShareMode = true
+	refused(t, "a shared lock", txns[0].LockKeys(ctx, shared, keys[2]), "shared")
+
+	results := make(chan error, len(txns))
+	for i, txn := range txns {
+		waiting := request(timeout.Milliseconds())
+		go func() {
+			err := txn.LockKeys(ctx, waiting, keys[1-i])
+			txn.Rollback()
+			results <- err
+		}()
+	}
+	var deadlock *tikverr.ErrDeadlock
+	if err := errors.Join(<-results, <-results); !errors.As(err, &deadlock) {
+		t.Errorf("two transactions that wait for each other: got error %v", err)
+	}
 }
 
 func testSampleStep(t *testing.T, api kvrpcpb.APIVersion) {
