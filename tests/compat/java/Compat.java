@@ -36,6 +36,13 @@ public class Compat {
   static final int TIMEOUT_MS = 60_000;
 
   static final Path LOG = Path.of(System.getenv("COMPAT_WORK"), "java.log");
+
+  /**
+   * Warnings that the client causes itself, with TiKV too. Its warm-up takes each region's first
+   * replica for the leader, and it logs every compare-and-set that does not match.
+   */
+  static final List<String> OWN_WARNINGS = List.of("NotLeader Error", "expectedPrevValue=");
+
   static boolean failed;
 
   interface Check {
@@ -47,9 +54,10 @@ public class Compat {
     for (ApiVersion api : ApiVersion.values()) {
       check(api + ": get, put, delete, TTL, compare-and-set", () -> rawCommands(api));
     }
-    check("20 MiB of 2 KiB values in one raw and one transactional scan", Compat::largeScans);
     check("a reader leaves a live transaction alone", Compat::liveTransaction);
     check("no recurring warning in the client's log", Compat::noRecurringWarning);
+    // From here on regions split, and the client warns of each route that is outdated.
+    check("20 MiB of 2 KiB values in one raw and one transactional scan", Compat::largeScans);
     for (ApiVersion api : ApiVersion.values()) {
       check(api + ": scans of binary keys across regions", () -> binaryKeys(api));
     }
@@ -158,7 +166,8 @@ public class Compat {
     same("the log is in use", lines.stream().anyMatch(line -> line.contains("] INFO ")), true);
     Map<String, Integer> recurring = new HashMap<>();
     for (String line : lines) {
-      if (line.contains("] WARN ") || line.contains("] ERROR ")) {
+      boolean warns = line.contains("] WARN ") || line.contains("] ERROR ");
+      if (warns && OWN_WARNINGS.stream().noneMatch(line::contains)) {
         recurring.merge(line.substring(line.indexOf(']')).replaceAll("\\d+", "0"), 1, Integer::sum);
       }
     }
@@ -168,12 +177,16 @@ public class Compat {
 
   static void refusals() throws Exception {
     try (TiSession session = raw(ApiVersion.V1, false)) {
-      RawKVClient client = session.createRawClient();
       ByteString key = bytes("refused/key"), tooLong = bytes("refused/" + "k".repeat(9000));
-      client.put(key, key);
+      session.createRawClient().put(key, key);
+      // The client retries a refused write until its timeout.
+      session.getConf().setRawKVWriteTimeoutInMS(3000);
+      session.getConf().setRawKVBatchWriteTimeoutInMS(3000);
+      RawKVClient client = session.createRawClient();
       refused("put", () -> client.put(tooLong, key));
       refused("batchPut", () -> client.batchPut(Map.of(tooLong, key)));
-      same("batchGet with a long key", keysOf(client.batchGet(List.of(tooLong, key))), List.of(key));
+      // The client sorts the list in place.
+      refused("batchGet", () -> client.batchGet(new ArrayList<>(List.of(tooLong, key))));
     }
   }
 
