@@ -65,7 +65,7 @@ build_ycsb() {
     local module=github.com/pingcap/go-ycsb@v1.0.3
     say "building $module"
     (cd "$work" && go mod download "$module")
-    rm -rf "$ycsb"
+    rm -rf "$ycsb" && mkdir -p "$QUORATE_CACHE"
     cp -R "$(go env GOMODCACHE)/$module" "$ycsb"
     chmod -R u+w "$ycsb"
     sed '\#go-ycsb/db/#{/tikv/!d;}' "$(go env GOMODCACHE)/$module/cmd/go-ycsb/main.go" >"$ycsb/cmd/go-ycsb/main.go"

@@ -30,7 +30,8 @@ EXPECTED = {
 def command_line(command, mode, **properties):
     """Each mode, `raw` or `txn`, uses the table of that name."""
     properties |= {
-        "tikv.pd": os.environ["COMPAT_ENDPOINTS"],
+        # One address, because the command `shell` splits properties at commas.
+        "tikv.pd": os.environ["COMPAT_ENDPOINTS"].split(",")[0],
         "tikv.type": mode,
         "tikv.conncount": 4,
         "table": mode,
