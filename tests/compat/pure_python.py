@@ -7,6 +7,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import tikv
+
 from harness import TIMEOUT, fail, kill_leader, same, split, step, wait_for
 
 ENDPOINTS = os.environ["COMPAT_ENDPOINTS"].split(",")
