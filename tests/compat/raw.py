@@ -108,8 +108,8 @@ left = {key: value for key, value in records.items() if key >= b"compat/many/015
 same("what a range delete over two regions left", read(list(records)), left)
 step("delete, batch_delete, delete_range")
 
-refused("limit", lambda: client.put(b"compat/large", b"v" * (8 * 1024 * 1024 + 1)))
-refused("empty key", lambda: client.put(b"", b"v"))
+refused("8388608", lambda: client.put(b"compat/large", b"v" * (8 * 1024 * 1024 + 1)))
+refused("empty", lambda: client.put(b"", b"v"))
 step("what is over a limit is refused in words")
 
 kill_leader(b"compat/after/", b"compat/many/02000")

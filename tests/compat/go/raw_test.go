@@ -51,7 +51,8 @@ func testRawCommands(t *testing.T, api kvrpcpb.APIVersion) {
 }
 
 // refused fails unless err has the server's reason. The client reports a refusal that it does not
-// understand as an absent key, as data, or as a timeout after its retries.
+// understand as an absent key, as data, or as a timeout after its retries. A reason is recognized
+// by a name or a limit in it, so that its wording can change.
 func refused(t *testing.T, what string, err error, reason string) {
 	t.Helper()
 	if err == nil || !strings.Contains(err.Error(), reason) {
@@ -77,10 +78,10 @@ func testRefusals(t *testing.T, api kvrpcpb.APIVersion) {
 	raw, key := newRaw(t, api), []byte("refused/key")
 	long := append(bytes.Clone(key), make([]byte, 9000)...)
 	check(t, raw.Put(ctx, key, key))
-	refusedReads(t, raw, key, "column family", rawkv.SetColumnFamily("other"))
-	refused(t, "put of a long key", raw.Put(ctx, long, key), "limit")
-	refused(t, "batch put of a long key", raw.BatchPut(ctx, [][]byte{long}, [][]byte{key}), "limit")
-	refused(t, "put of a large value", raw.Put(ctx, key, make([]byte, 8<<20+1)), "limit")
+	refusedReads(t, raw, key, "no-such-cf", rawkv.SetColumnFamily("no-such-cf"))
+	refused(t, "put of a long key", raw.Put(ctx, long, key), "8192")
+	refused(t, "batch put of a long key", raw.BatchPut(ctx, [][]byte{long}, [][]byte{key}), "8192")
+	refused(t, "put of a large value", raw.Put(ctx, key, make([]byte, 8<<20+1)), "8388608")
 	// A key that cannot exist must not hide the others.
 	if values, err := raw.BatchGet(ctx, [][]byte{long, key}); err == nil {
 		same(t, "batch get with a long key", values, [][]byte{nil, key})
@@ -91,7 +92,7 @@ func testRefusals(t *testing.T, api kvrpcpb.APIVersion) {
 	txn, err := client.Begin()
 	check(t, err)
 	check(t, txn.Set(long, key))
-	refused(t, "commit of a long key", txn.Commit(ctx), "limit")
+	refused(t, "commit of a long key", txn.Commit(ctx), "8192")
 
 	tomorrow := now(t, client) + oracle.ComposeTS(24*3600*1000, 0)
 	refusedSnapshot(t, client.GetSnapshot(tomorrow), key, "")

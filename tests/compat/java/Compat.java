@@ -35,6 +35,9 @@ public class Compat {
   /** Bounds each operation and each wait. The client's defaults, from 200 ms, suit idle machines. */
   static final int TIMEOUT_MS = 60_000;
 
+  /** Identifies the server's reason for refusing a long key, whatever its wording. */
+  static final String KEY_LIMIT = "8192";
+
   static final Path LOG = Path.of(System.getenv("COMPAT_WORK"), "java.log");
 
   /**
@@ -356,7 +359,7 @@ public class Compat {
       action.run();
     } catch (Exception error) {
       for (Throwable cause = error; cause != null; cause = cause.getCause()) {
-        if (String.valueOf(cause.getMessage()).contains("limit")) {
+        if (String.valueOf(cause.getMessage()).contains(KEY_LIMIT)) {
           return;
         }
       }
