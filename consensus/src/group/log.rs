@@ -297,8 +297,14 @@ impl GroupLog {
                 }
             },
         );
-        if let Err(error) = scanned {
-            return self.fail(error);
+        match scanned {
+            Ok(()) => {}
+            // Applied entries are read only for a lagging member, which can take a snapshot instead.
+            // The engine has recorded the damage and will have the log truncated.
+            Err(EngineError::Corrupt { .. }) if low <= self.applied.0 => {
+                return Err(raft::Error::Store(StorageError::Compacted));
+            }
+            Err(error) => return self.fail(error),
         }
         if let Some(error) = bad {
             return self.fail(corrupt(self.group, error));
