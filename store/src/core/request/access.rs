@@ -14,7 +14,7 @@ use quorate_proto::access::{AccessDenial, Permissions, Requirement};
 use quorate_wire::kvrpcpb::{self, Context};
 use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 
-use super::keyspace::API_V2;
+use super::keyspace::{self, API_V2};
 use super::unsupported::unsupported_command;
 use super::{ClientRequest, RequestFailure, RequestKind, RequestResult, open_scans};
 use crate::core::RegionError;
@@ -32,6 +32,7 @@ impl ClientRequest {
         if permissions.has(Write) {
             return Self::parse(cmd);
         }
+        keyspace::clamp_ranges(&mut cmd);
         let readable = open_scans::confine(&mut cmd, permissions);
         let authorized = authorize(&mut cmd, permissions);
         let (kind, mut request) = Self::parse(cmd)?;

@@ -5,6 +5,8 @@
 
 use bytes::Bytes;
 use quorate_proto::{KeyRange, memcomparable};
+use quorate_wire::kvrpcpb::{Context, TxnContext};
+use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 
 use super::kinds::ReadOp;
 use super::write::{RawPair, RawWrite};
@@ -13,6 +15,8 @@ use crate::core::read::{AdmittedRead, RawScan, ReadError, ReadMode, ReadPath};
 
 /// The value of `api_version` for V2 in a request's context.
 pub(super) const API_V2: u32 = 2;
+/// Bytes of mode and keyspace id at the start of a key.
+pub(super) const KEYSPACE_BYTES: usize = 4;
 
 /// Rejects API versions other than V1 and V2.
 pub(crate) fn check_version(api_version: u32) -> Result<(), RequestFailure> {
@@ -21,6 +25,47 @@ pub(crate) fn check_version(api_version: u32) -> Result<(), RequestFailure> {
         other => Err(RequestFailure::Invalid(format!(
             "api_version {other} is not supported: use API V1 (0) or V2 (2)"
         ))),
+    }
+}
+
+/// Ends each range of an API V2 request that reaches the next keyspace at the end of its own.
+///
+/// The two differ if the id ends in `ff`: clients end `r 00 00 ff` at `r 00 01 00`, but that prefix
+/// ends at `r 00 01`. No keyspace has a key in between, yet a role for the prefix does not cover it.
+pub(super) fn clamp_ranges(cmd: &mut RequestCmd) {
+    let is_v2 = |api_version: Option<u32>| api_version == Some(API_V2);
+    let raw = |context: Option<Context>| is_v2(context.map(|it| it.api_version));
+    let txn = |context: &Option<TxnContext>| is_v2(context.as_ref().map(|it| it.api_version));
+    match cmd {
+        RequestCmd::RawScan(req) if raw(req.context) => clamp(&mut req.start_key, &mut req.end_key),
+        RequestCmd::RawDeleteRange(req) if raw(req.context) => {
+            clamp(&mut req.start_key, &mut req.end_key);
+        }
+        RequestCmd::RawBatchScan(req) if raw(req.context) => {
+            req.ranges.iter_mut().for_each(|it| clamp(&mut it.start_key, &mut it.end_key));
+        }
+        RequestCmd::RawChecksum(req) if raw(req.context) => {
+            req.ranges.iter_mut().for_each(|it| clamp(&mut it.start_key, &mut it.end_key));
+        }
+        RequestCmd::Scan(req) if txn(&req.context) => clamp(&mut req.start_key, &mut req.end_key),
+        RequestCmd::ScanLock(req) if txn(&req.context) => {
+            clamp(&mut req.start_key, &mut req.end_key)
+        }
+        RequestCmd::DeleteRange(req) if txn(&req.context) => {
+            clamp(&mut req.start_key, &mut req.end_key);
+        }
+        _ => {}
+    }
+}
+
+/// Clamps the upper bound, which is the first one in a reverse scan.
+fn clamp(first: &mut Bytes, second: &mut Bytes) {
+    let (lower, upper) = if first <= second { (first, second) } else { (second, first) };
+    let Some(prefix) = lower.get(..KEYSPACE_BYTES) else { return };
+    let end = KeyRange::with_prefix(prefix).end;
+    let padding = upper.strip_prefix(&end[..]).filter(|_| upper.len() == KEYSPACE_BYTES);
+    if !end.is_empty() && padding.is_some_and(|bytes| bytes.iter().all(|byte| *byte == 0)) {
+        *upper = end;
     }
 }
 

@@ -14,14 +14,11 @@ use quorate_wire::kvrpcpb::KvPair;
 use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
-use super::keyspace::API_V2;
+use super::keyspace::{API_V2, KEYSPACE_BYTES};
 use super::kinds::ReadOp;
 use super::{ReadRequest, RequestOutput};
 use crate::core::RegionError;
 use crate::core::read::{AdmittedRead, ReadError, TxnRead};
-
-/// Bytes of mode and keyspace id at the start of a key of API V2.
-const KEYSPACE_BYTES: usize = 4;
 
 /// Limits an open scan to the readable range that it starts in. Returns all readable ranges of the
 /// original scan, for [`ReadRequest::extend_to`], or an empty vector for any other request.
