@@ -21,4 +21,6 @@ mod shell;
 pub use config::PlacementConfig;
 pub use error::PlacementError;
 pub use shell::recovery::MemberDataDir;
+#[doc(hidden)]
+pub use shell::recovery::MemberDataDir as MemberFolder;
 pub use shell::{ExtraPages, run, run_with};
