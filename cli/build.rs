@@ -1,24 +1,14 @@
-//! Compiles `proto/*.proto` with protox, so that no protoc is needed, and finds the git commit.
+//! Finds the git commit that `quorate --version` prints.
 
-use std::error::Error;
 use std::path::Path;
 use std::process::Command;
 
-fn main() -> Result<(), Box<dyn Error>> {
-    println!("cargo:rerun-if-changed=proto");
-    let descriptors = protox::compile(["proto/etcd.proto"], ["proto"])?;
-    tonic_prost_build::configure()
-        .bytes(".")
-        .build_server(false)
-        .emit_rerun_if_changed(false)
-        .compile_fds(descriptors)?;
-
+fn main() {
     // The variable serves builds without a repository, such as that of the container image.
     println!("cargo:rerun-if-env-changed=QUORATE_COMMIT");
     let given = std::env::var("QUORATE_COMMIT").ok().filter(|commit| !commit.is_empty());
     let commit = given.or_else(checked_out_commit).unwrap_or_else(|| "unknown".to_owned());
     println!("cargo:rustc-env=QUORATE_BUILD_COMMIT={commit}");
-    Ok(())
 }
 
 /// Returns the commit of this checkout, and has cargo run this script again when it changes.

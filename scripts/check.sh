@@ -3,8 +3,7 @@
 #
 #   scripts/check.sh                     all of these
 #   scripts/check.sh CRATE [FILTER...]   only the unit and core tests of one crate:
-#                                        proto, wire, engine, server, consensus, placement, store,
-#                                        client or cli
+#                                        its directory, such as store, client or commands
 #
 # scripts/test.sh adds the seed sweeps and the tests on real processes.
 set -euo pipefail
@@ -13,7 +12,7 @@ set -euo pipefail
 
 # Test targets that need no other process and no network.
 declare -A core_tests=(
-    [proto]="" [wire]="" [server]="" [client]="" [cli]=""
+    [proto]="" [wire]="" [server]="" [client]="" [commands]="" [workloads]="" [cli]=""
     [engine]="--test engine"
     [consensus]="--test raft"
     [placement]="--test core"
@@ -24,7 +23,7 @@ declare -A core_tests=(
 skip=(--skip ten_thousand_regions_get_a_fourth_store)
 
 if [ $# -gt 0 ]; then
-    case "$1" in -h | --help) sed -n '2,9s/^# \{0,1\}//p' "$0" && exit ;; esac
+    case "$1" in -h | --help) sed -n '2,8s/^# \{0,1\}//p' "$0" && exit ;; esac
     [[ -n "$1" && -n "${core_tests[$1]+known}" ]] || fail "unknown crate '$1': see --help"
     crate="$1"
     shift

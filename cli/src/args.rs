@@ -2,12 +2,14 @@
 
 use clap::{Arg, ArgMatches, Command, FromArgMatches as _, Subcommand as _};
 use futures::future::LocalBoxFuture;
+use quorate_commands::exit::{CliFailure, CliResult, Code};
+use quorate_commands::settings::{self, Settings};
+use quorate_commands::{admin, backup, cert, cluster, kv, output, txn};
 use quorate_placement::PlacementConfig;
 use quorate_store::StoreConfig;
+use quorate_workloads::{bench, demo};
 
-use crate::exit::{CliFailure, CliResult};
-use crate::settings::{self, Settings};
-use crate::{admin, backup, bench, cert, cluster, demo, kv, manual, output, process, txn};
+use crate::{manual, process};
 
 // Commands on a cluster; `placement`, `store` and `config` have flags made from the settings and
 // are added in `command`. (A doc comment would become the program's help.)
@@ -235,10 +237,10 @@ pub(crate) fn parse() -> CliResult<ArgMatches> {
     command().try_get_matches().map_err(|error| {
         if error.use_stderr() {
             output::note(error.to_string().trim_end());
-            CliFailure::quiet(crate::exit::Code::Error)
+            CliFailure::quiet(Code::Error)
         } else {
             match output::emit(&error.to_string()) {
-                Ok(()) => CliFailure::quiet(crate::exit::Code::Done),
+                Ok(()) => CliFailure::quiet(Code::Done),
                 Err(failure) => failure,
             }
         }

@@ -6,9 +6,9 @@
 use std::collections::BTreeSet;
 
 use quorate_placement::core::replicated::settings::DEFINITIONS;
+use quorate_tidy::{Workspace, names};
 
 use super::*;
-use crate::tidy::{Workspace, names};
 
 /// clap validates a command only with debug assertions, which `Cargo.toml` enables for it.
 #[test]
@@ -58,7 +58,7 @@ fn docs_name_only_existing_commands_flags_and_settings() {
                 || path.starts_with("tests/process/")
                 || path.contains("/examples/"));
             // These files contain deliberately invalid examples.
-            if path == "tests/src/tidy/names.rs" || path == "cli/src/args_tests.rs" {
+            if path == "tests/tidy/src/names.rs" || path == "cli/src/args_tests.rs" {
                 continue;
             }
             let mut found = names::commands(&path, &text, &program);

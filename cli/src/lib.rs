@@ -1,35 +1,16 @@
-//! The `quorate` binary.
+//! The `quorate` binary: its command line and its server processes.
 //!
-//! It runs servers (`placement`, `store`), manages local clusters (`up`, `down`,
-//! `rolling-restart`), acts as a client (`kv`, `status`, `top`, `region`, `store list`, `operator`,
-//! `member`, `events`, `bench`), and runs demos on temporary clusters (`demo`). It has no cluster
-//! logic of its own. [`args`] parses the command line, each command has its own module, [`exit`]
-//! defines the exit codes, and [`output`] formats the data on stdout.
+//! `args` defines the command line and dispatches it, and `process` runs a placement member or a
+//! store. The client and operator commands are in [`quorate_commands`]; the demos and the benchmark
+//! are in [`quorate_workloads`].
 
-mod admin;
 mod args;
-mod backup;
-mod bench;
-mod cert;
-mod cluster;
-mod demo;
-mod exit;
-mod kv;
-pub mod load;
 mod manual;
-mod output;
 mod process;
-mod screen;
-mod settings;
-mod terminal;
-// The tidy checks, for tests that compare the docs with the command line and settings.
-#[cfg(test)]
-#[path = "../../tests/src/tidy/mod.rs"]
-#[allow(dead_code, unreachable_pub)]
-mod tidy;
-mod txn;
 
 use std::process::ExitCode;
+
+pub use quorate_workloads::load;
 
 /// Runs this process's command line and returns its exit code.
 pub fn run() -> ExitCode {

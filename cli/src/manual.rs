@@ -4,9 +4,10 @@ use std::fs;
 use std::path::Path;
 
 use clap_complete::Shell;
+use quorate_commands::exit::{CliFailure, CliResult};
+use quorate_commands::output;
 
-use crate::exit::{CliFailure, CliResult};
-use crate::{args, output};
+use crate::args;
 
 /// Prints the completion script for a shell.
 pub(crate) fn completions(shell: Shell) -> CliResult {

@@ -4,4 +4,5 @@ pub mod linearize;
 pub mod process;
 pub mod sim;
 pub mod snapshot_isolation;
-pub mod tidy;
+
+pub use quorate_tidy as tidy;

@@ -35,7 +35,7 @@ fn dependencies_point_down() {
             wrong.push(format!("{folder} {why}"));
         }
     }
-    assert_eq!(checked, 9, "every crate has a manifest");
+    assert_eq!(checked, crates::ALLOWED_DEPENDENCIES.len(), "every crate has a manifest");
     assert_none(&wrong);
 }
 
@@ -53,7 +53,7 @@ fn links_and_mentions_lead_somewhere() {
     for (path, text) in workspace.texts("rs").unwrap() {
         for target in docs::mentions(&text).iter().filter(|target| !workspace.has(target)) {
             // The rules' own examples.
-            if path != "tests/src/tidy/docs.rs" {
+            if path != "tests/tidy/src/docs.rs" {
                 wrong.push(format!("{path} mentions {}, which does not exist", target.display()));
             }
         }

@@ -1,6 +1,6 @@
 //! Checks for the CPU features that the storage engine requires (see `.cargo/config.toml`).
 
-use crate::exit::CliResult;
+use quorate_commands::exit::CliResult;
 
 /// Checks that the CPU has the features that the engine was compiled for.
 ///
@@ -10,7 +10,7 @@ use crate::exit::CliResult;
 pub(super) fn check() -> CliResult {
     use std::arch::is_x86_feature_detected;
 
-    use crate::exit::CliFailure;
+    use quorate_commands::exit::CliFailure;
 
     // The C++ flags that cargo set for this target.
     let flags = [

@@ -3,12 +3,11 @@
 use std::time::Duration;
 
 use quorate_client::{Dialer, PlacementClient, PlacementOptions};
+use quorate_commands::{cluster, output};
 use quorate_proto::wire::placement::{StatusResponse, StoreStatus};
 use quorate_server::listen;
 use quorate_server::security::Security;
 use quorate_store::StoreConfig;
-
-use crate::{cluster, output};
 
 /// Interval for polling whether the store has joined.
 const POLL: Duration = Duration::from_millis(200);

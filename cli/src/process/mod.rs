@@ -6,23 +6,21 @@
 
 mod cpu_features;
 mod joined;
-mod log_file;
 pub(crate) mod panics;
-pub(crate) mod telemetry;
 
 use std::io;
 use std::sync::Arc;
 
 use clap::ArgMatches;
+use quorate_commands::exit::{CliFailure, CliResult};
+use quorate_commands::settings::dynamic::RunningSettings;
+use quorate_commands::settings::{Layered, Layers, Settings};
+use quorate_commands::{admin, logging};
 use quorate_placement::PlacementConfig;
 use quorate_server::status::supervisor;
 use quorate_store::StoreConfig;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tracing::{error, info, warn};
-
-use crate::exit::{CliFailure, CliResult};
-use crate::settings::dynamic::RunningSettings;
-use crate::settings::{Layered, Layers, Settings};
 
 /// The exit code after a second shutdown signal: 128 + SIGINT.
 const FORCED_EXIT_CODE: i32 = 130;
@@ -34,7 +32,7 @@ const FORCED_EXIT_CODE: i32 = 130;
 pub(crate) async fn placement(matches: &ArgMatches) -> CliResult {
     cpu_features::check()?;
     let (node, source) = settings::<PlacementConfig>(matches)?;
-    let ended = quorate_placement::run_with(node, crate::admin::console, source, shutdown()).await;
+    let ended = quorate_placement::run_with(node, admin::console, source, shutdown()).await;
     conclude(ended.map_err(|error| error.to_string()))
 }
 
@@ -58,7 +56,7 @@ fn settings<S: Settings>(matches: &ArgMatches) -> CliResult<(S, Arc<RunningSetti
     let layers = Layers::of_process::<S>(matches)?;
     let misspelt = layers.misspelt();
     let Layered { node, log, settings } = layers.clone().apply::<S>()?;
-    let filter = telemetry::start(&log)?;
+    let filter = logging::start(&log)?;
     for (variable, meant) in misspelt {
         warn!(%variable, %meant, "ignoring unknown environment variable");
     }

@@ -8,7 +8,7 @@ use std::io::Write as _;
 /// Replaces the default hook, which would print a stack trace.
 pub(crate) fn install() {
     std::panic::set_hook(Box::new(|info| {
-        crate::terminal::restore();
+        quorate_commands::terminal::restore();
         let payload = info.payload();
         let what = payload
             .downcast_ref::<&str>()

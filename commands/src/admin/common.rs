@@ -1,0 +1,13 @@
+//! Arguments shared by most admin commands.
+
+use crate::cluster::find::ConnectArgs;
+use crate::output;
+
+/// Output format and cluster connection.
+#[derive(Clone, Debug, clap::Args)]
+pub struct AdminArgs {
+    #[command(flatten)]
+    pub(super) shape: output::OutputArgs,
+    #[command(flatten)]
+    pub(super) connection: ConnectArgs,
+}

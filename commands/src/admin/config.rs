@@ -1,0 +1,213 @@
+//! `quorate config get|set|reset`: reads and changes settings by contacting each running process.
+
+use futures::{StreamExt as _, stream};
+use quorate_client::{Error, PlacementClient};
+use quorate_proto::wire::placement::{
+    ChangeConfigRequest, ConfigChange, ConfigEntry, GetConfigRequest, ProcessId,
+};
+use serde_json::json;
+
+use super::common::AdminArgs;
+use super::id::{self, MemberId};
+use crate::exit::{CliFailure, CliResult, Code};
+use crate::output::{self, Table};
+
+/// Maximum number of processes contacted concurrently.
+const MAX_CONCURRENT_REQUESTS: usize = 32;
+
+// Flattened next to `config show`. (A doc comment would become the help text of `config`.)
+#[derive(Debug, clap::Subcommand)]
+pub enum ConfigCommand {
+    /// Show settings of running processes, and where each value comes from
+    Get {
+        #[command(flatten)]
+        of: ConfigArgs,
+        /// Setting keys, such as log.level [default: all]
+        #[arg(value_name = "KEY")]
+        keys: Vec<String>,
+    },
+    /// Change settings of running processes; takes effect immediately and survives restarts
+    Set {
+        #[command(flatten)]
+        of: ConfigArgs,
+        /// Assignments, such as log.level=debug
+        #[arg(required = true, value_name = "KEY=VALUE", value_parser = assignment)]
+        changes: Vec<ConfigChange>,
+    },
+    /// Restore the values that flags, environment and config file gave at startup
+    Reset {
+        #[command(flatten)]
+        of: ConfigArgs,
+        /// Setting keys, such as log.level
+        #[arg(required = true, value_name = "KEY")]
+        keys: Vec<String>,
+    },
+}
+
+/// Selects the processes whose settings are read or changed.
+#[derive(Debug, clap::Args)]
+pub struct ConfigArgs {
+    /// A store (s2), a member (placement/1), or all of a kind: stores, placement
+    #[arg(value_name = "PROCESS", value_parser = selector)]
+    processes: ProcessSelector,
+    #[command(flatten)]
+    common: AdminArgs,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct ProcessSelector {
+    placement: bool,
+    /// `None` selects all processes of the kind.
+    node: Option<u64>,
+}
+
+struct SelectedProcess {
+    name: String,
+    address: String,
+    id: ProcessId,
+}
+
+type ConfigResponse = (SelectedProcess, Result<Vec<ConfigEntry>, Error>);
+
+fn selector(text: &str) -> Result<ProcessSelector, String> {
+    let member = id::target(&text.replacen("placement-", "placement/", 1));
+    let (placement, node) = match (text, id::store_id(text), member) {
+        ("stores" | "store", ..) => (false, None),
+        ("placement", ..) => (true, None),
+        (_, Ok(store), _) => (false, Some(store.0)),
+        (_, _, Ok(MemberId::Placement(member))) => (true, Some(member)),
+        _ => {
+            return Err("name a process first: s2, placement/1, stores or placement".to_owned());
+        }
+    };
+    Ok(ProcessSelector { placement, node })
+}
+
+fn assignment(text: &str) -> Result<ConfigChange, &'static str> {
+    let (key, value) = text.split_once('=').ok_or("write KEY=VALUE, such as log.level=debug")?;
+    Ok(ConfigChange { key: key.trim().to_owned(), value: Some(value.trim().to_owned()) })
+}
+
+/// Runs the command.
+///
+/// # Errors
+/// A process rejects the request or does not respond.
+pub async fn config(command: ConfigCommand) -> CliResult {
+    match command {
+        ConfigCommand::Get { of, keys } => {
+            let (client, processes) = of.select().await?;
+            let get = async |process: &SelectedProcess| {
+                let request = GetConfigRequest { process: Some(process.id), keys: keys.clone() };
+                client.config(&process.address, request).await
+            };
+            let responses = call_each(processes, get).await;
+            // During an upgrade some processes reject the request; still show the other responses.
+            if responses.iter().all(|(_, response)| response.is_err()) {
+                check(&responses)?;
+            }
+            of.show(responses)
+        }
+        ConfigCommand::Set { of, changes } => change(&of, changes).await,
+        ConfigCommand::Reset { of, keys } => {
+            let changes = keys.into_iter().map(|key| ConfigChange { key, value: None });
+            change(&of, changes.collect()).await
+        }
+    }
+}
+
+/// Applies the changes unless any process rejects them in a dry run. An unreachable process does
+/// not block the others.
+async fn change(of: &ConfigArgs, changes: Vec<ConfigChange>) -> CliResult {
+    let (client, processes) = of.select().await?;
+    let send = async |to: &SelectedProcess, dry_run| {
+        let request =
+            ChangeConfigRequest { process: Some(to.id), changes: changes.clone(), dry_run };
+        client.change_config(&to.address, request).await
+    };
+    let dry_runs = call_each(processes, async |to| send(to, true).await).await;
+    check(&dry_runs)?;
+    let (accepted, unreachable): (Vec<_>, Vec<_>) =
+        dry_runs.into_iter().partition(|(_, response)| response.is_ok());
+    let accepted = accepted.into_iter().map(|(process, _)| process).collect();
+    let mut responses = call_each(accepted, async |to| send(to, false).await).await;
+    responses.extend(unreachable);
+    of.show(responses)
+}
+
+async fn call_each(
+    processes: Vec<SelectedProcess>,
+    call: impl AsyncFn(&SelectedProcess) -> Result<Vec<ConfigEntry>, Error>,
+) -> Vec<ConfigResponse> {
+    let call = &call;
+    let calls = stream::iter(processes).map(|process| async move {
+        let response = call(&process).await;
+        (process, response)
+    });
+    calls.buffered(MAX_CONCURRENT_REQUESTS).collect().await
+}
+
+/// Returns the first rejection as an error. Ignores unreachable processes.
+fn check(responses: &[ConfigResponse]) -> CliResult {
+    responses.iter().try_for_each(|(process, response)| match response {
+        Ok(_) | Err(Error::Unavailable { .. }) => Ok(()),
+        Err(error) => Err(process.failure(error)),
+    })
+}
+
+impl SelectedProcess {
+    fn failure(&self, error: &Error) -> CliFailure {
+        let Self { name, address, .. } = self;
+        match error {
+            Error::Unavailable { last, .. } => CliFailure::unavailable(format!(
+                "{name} at {address} does not respond ({last}); repeat the command once it is back"
+            )),
+            Error::InvalidArgument(reason) | Error::Refused { reason, .. } => {
+                CliFailure::error(format!("{name}: {reason}"))
+            }
+            error => CliFailure::error(format!("{name}: {error}")),
+        }
+    }
+}
+
+impl ConfigArgs {
+    async fn select(&self) -> CliResult<(PlacementClient, Vec<SelectedProcess>)> {
+        let client = self.common.connection.placement_client().await?;
+        let status = client.status().await?;
+        let (ProcessSelector { placement, node }, cluster_id) = (self.processes, status.cluster_id);
+        let process = |node_id, address| SelectedProcess {
+            name: format!("{}{node_id}", if placement { "placement/" } else { "s" }),
+            address,
+            id: ProcessId { cluster_id, node_id, placement },
+        };
+        let mut found: Vec<SelectedProcess> = if placement {
+            status.members.into_iter().map(|member| process(member.id, member.address)).collect()
+        } else {
+            let stores = status.stores.into_iter().filter(|entry| entry.state != "Left");
+            stores.filter_map(|entry| entry.store).map(|it| process(it.id, it.address)).collect()
+        };
+        found.retain(|process| node.is_none_or(|node| node == process.id.node_id));
+        if found.is_empty() {
+            return Err(CliFailure::error("the cluster has no such process; see `quorate status`"));
+        }
+        Ok((client, found))
+    }
+
+    fn show(&self, responses: Vec<ConfigResponse>) -> CliResult {
+        let mut table = Table::new(&["process", "key", "value", "origin", "dynamic"]);
+        let mut failures = Vec::new();
+        for (process, response) in responses {
+            failures.extend(response.as_ref().err().map(|error| process.failure(error)));
+            for ConfigEntry { key, value, origin, dynamic } in response.unwrap_or_default() {
+                let texts = [&process.name, &key, &value, &origin].map(|text| json!(text));
+                table.push(texts.into_iter().chain([json!(dynamic)]).collect());
+            }
+        }
+        if !table.is_empty() {
+            output::emit(&table.render(self.common.shape.format()))?;
+        }
+        let Some(first) = failures.first() else { return Ok(()) };
+        let code = if table.is_empty() { first.code } else { Code::Degraded };
+        let message: Vec<String> = failures.into_iter().map(|failure| failure.message).collect();
+        Err(CliFailure { code, message: message.join("\n") })
+    }
+}

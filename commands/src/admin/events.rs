@@ -1,0 +1,180 @@
+//! `quorate events`: lists or follows cluster events.
+//!
+//! Placement retains the most recent events. If the stream breaks, `--follow` resumes at the next
+//! leader after the last sequence number received, so no event is lost or duplicated.
+
+use std::time::Duration;
+
+use quorate_client::PlacementClient;
+use quorate_proto::wire::placement::{Event, EventsRequest};
+use serde_json::{Value, json};
+
+use crate::cluster::find::ConnectArgs;
+use crate::exit::{CliFailure, CliResult};
+use crate::output::{self, Format, Table};
+
+/// Delay before reconnecting.
+const RECONNECT_DELAY: Duration = Duration::from_millis(500);
+/// Maximum number of consecutive reconnects without an event.
+const MAX_RECONNECTS: u32 = 20;
+
+/// Lists events.
+#[derive(Clone, Debug, clap::Args)]
+pub struct EventsArgs {
+    /// Keep printing new events as they occur
+    #[arg(short, long)]
+    follow: bool,
+    /// Maximum number of past events to show (the most recent ones)
+    #[arg(long, value_name = "COUNT", default_value_t = 100)]
+    limit: u32,
+    #[command(flatten)]
+    shape: output::OutputArgs,
+    #[command(flatten)]
+    connection: ConnectArgs,
+}
+
+/// Runs the command.
+///
+/// # Errors
+/// Placement does not respond.
+pub async fn events(args: &EventsArgs) -> CliResult {
+    let placement = args.connection.placement_client().await?;
+    let format = args.shape.format();
+    let request = EventsRequest { follow: args.follow, after: 0, limit: args.limit.max(1) };
+    if args.follow {
+        // Print one line per event in every output format.
+        let show = |event: &Event| output::emit(&line(event, format)).map(|()| true);
+        return follow(&placement, request, show).await;
+    }
+    let kept = retained(&placement, request).await?;
+    let mut table = Table::new(&["at", "severity", "event", "what"]).with_sentences(&["what"]);
+    kept.iter().for_each(|event| table.push(row(event)));
+    output::emit(&match format {
+        Format::Json => format!("{}\n", Value::Array(kept.iter().map(to_json).collect())),
+        Format::Table | Format::Plain => table.render(format),
+    })
+}
+
+/// Returns the events that placement has retained, oldest first.
+pub(super) async fn retained(
+    placement: &PlacementClient,
+    request: EventsRequest,
+) -> CliResult<Vec<Event>> {
+    let mut kept = Vec::new();
+    let mut stream = placement.events(request).await?;
+    while let Some(event) = stream.message().await.map_err(stream_error)? {
+        kept.push(event);
+    }
+    Ok(kept)
+}
+
+fn stream_error(status: impl std::fmt::Display) -> CliFailure {
+    CliFailure::unavailable(format!("placement's event stream failed: {status}; try again"))
+}
+
+/// Passes each event to `on_event` until it returns false.
+///
+/// # Errors
+/// Placement stops responding, or `on_event` fails.
+pub async fn follow(
+    placement: &PlacementClient,
+    mut request: EventsRequest,
+    mut on_event: impl FnMut(&Event) -> CliResult<bool>,
+) -> CliResult {
+    let mut attempts = 0;
+    loop {
+        let mut stream = placement.events(request).await?;
+        let ended = loop {
+            match stream.message().await {
+                Ok(Some(event)) => {
+                    // Sequence 0 is a keepalive.
+                    if event.sequence <= request.after {
+                        continue;
+                    }
+                    attempts = 0;
+                    request.after = event.sequence;
+                    if !on_event(&event)? {
+                        return Ok(());
+                    }
+                }
+                Ok(None) => break "the serving member closed the stream".to_owned(),
+                Err(status) => break status.message().to_owned(),
+            }
+        };
+        // After a reconnect, fetch all missed events, without a limit.
+        request.limit = 0;
+        attempts += 1;
+        if attempts >= MAX_RECONNECTS {
+            return Err(stream_error(ended));
+        }
+        tokio::time::sleep(RECONNECT_DELAY).await;
+    }
+}
+
+/// Formats an event as one line.
+pub(super) fn line(event: &Event, format: Format) -> String {
+    match format {
+        Format::Json => format!("{}\n", to_json(event)),
+        Format::Plain => {
+            let mut table = Table::new(&["at", "severity", "event", "what"]);
+            table.push(row(event));
+            table.render(Format::Plain)
+        }
+        Format::Table => {
+            let Event { at_ms, severity, kind, text, .. } = event;
+            let label = format!("{}  {severity:<8}  {kind:<18}  ", output::utc_time(*at_ms));
+            output::folded_beside(&label, text) + "\n"
+        }
+    }
+}
+
+fn row(event: &Event) -> Vec<Value> {
+    vec![
+        json!(output::utc_time(event.at_ms)),
+        json!(event.severity),
+        json!(event.kind),
+        json!(event.text),
+    ]
+}
+
+/// Converts an event to JSON.
+pub(super) fn to_json(event: &Event) -> Value {
+    json!({
+        "sequence": event.sequence,
+        "at": output::utc_time(event.at_ms),
+        "severity": event.severity,
+        "event": event.kind,
+        "what": event.text,
+        "region": if event.region_id == 0 { Value::Null } else { json!(format!("r{}", event.region_id)) },
+        "node": if event.node_id == 0 { Value::Null } else { json!(event.node_id) },
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_event_is_one_line_in_every_format() {
+        let event = Event {
+            sequence: 7,
+            at_ms: 1_000,
+            severity: "info".to_owned(),
+            kind: "member-ready".to_owned(),
+            text: "r7 s4 ready, waiting for a partner".to_owned(),
+            region_id: 7,
+            node_id: 4,
+        };
+        assert_eq!(
+            line(&event, Format::Plain),
+            "1970-01-01T00:00:01Z\tinfo\tmember-ready\tr7 s4 ready, waiting for a partner\n"
+        );
+        assert_eq!(
+            line(&event, Format::Table),
+            "1970-01-01T00:00:01Z  info      member-ready        r7 s4 ready, waiting for a partner\n"
+        );
+        let parsed: Option<Value> = serde_json::from_str(&line(&event, Format::Json)).ok();
+        let field = |name: &str| parsed.as_ref().map(|parsed| parsed[name].clone());
+        assert_eq!((field("region"), field("sequence")), (Some(json!("r7")), Some(json!(7))));
+    }
+}

@@ -1,0 +1,276 @@
+//! `quorate may-stop`: whether a store or a placement member can be stopped without an outage.
+//!
+//! A process may stop if every Raft group in which it votes keeps a majority of live, caught-up
+//! voters without it. The check reserves nothing, so it holds for one process at a time.
+
+use std::fmt;
+use std::time::{Duration, Instant};
+
+use quorate_client::{Error, PlacementClient};
+use quorate_placement::core::health::holes::KEYS_WITHOUT_REGION;
+use quorate_proto::wire::placement::{MemberStatus, NeededStore, StoreStatus};
+use quorate_proto::{RegionId, StoreId};
+use serde_json::json;
+
+use super::common::AdminArgs;
+use super::health;
+use super::id::{self, MemberId};
+use super::recover::with_recovery_hint;
+use super::report::ClusterReport;
+use crate::exit::{CliFailure, CliResult, Code};
+use crate::output::{self, Format};
+
+/// Interval for polling placement.
+const POLL: Duration = Duration::from_millis(200);
+/// A store that has not reported for this long is already known to be silent and is not awaited.
+const LONGEST_WAIT_MS: u64 = 5_000;
+
+/// Checks whether one process may be stopped now.
+#[derive(Clone, Debug, clap::Args)]
+pub struct MayStopArgs {
+    /// A store (s2), a placement member (placement/2 or its name), or the HOST:PORT of either
+    process: String,
+    /// Seconds to wait for stopping to become safe
+    #[arg(long, value_name = "SECONDS", default_value_t = 0,
+          value_parser = clap::value_parser!(u64).range(0..=86_400))]
+    wait: u64,
+    #[command(flatten)]
+    common: AdminArgs,
+}
+
+/// Whether a process is safe to stop, with the reason.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum StopSafety {
+    /// Every group keeps its majority.
+    Safe(String),
+    /// The process is the only voter of a group, so waiting does not help. All other groups keep
+    /// their majority.
+    OnlyVoter(String),
+    /// A group would lose its majority, or that cannot be ruled out.
+    Unsafe(String),
+}
+
+impl fmt::Display for StopSafety {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (Self::Safe(reason) | Self::OnlyVoter(reason) | Self::Unsafe(reason)) = self;
+        f.write_str(reason)
+    }
+}
+
+/// Runs the command.
+///
+/// # Errors
+/// The process must not be stopped (exit code 2), is unknown (1), or placement does not respond
+/// (3).
+pub async fn may_stop(args: &MayStopArgs) -> CliResult {
+    let deadline = Instant::now() + Duration::from_secs(args.wait);
+    let safety = loop {
+        let safety = match args.common.connection.placement_client().await {
+            Ok(placement) => check_stop(&placement, &args.process).await,
+            Err(failure) => Err(failure),
+        };
+        let may_improve = match &safety {
+            Ok(safety) => matches!(safety, StopSafety::Unsafe(_)),
+            Err(failure) => failure.code == Code::Unavailable,
+        };
+        if !may_improve || Instant::now() >= deadline {
+            break safety.map_err(with_recovery_hint)?;
+        }
+        tokio::time::sleep(POLL).await;
+    };
+    let is_safe = matches!(safety, StopSafety::Safe(_));
+    let line = match args.common.shape.format() {
+        Format::Json => {
+            json!({ "process": args.process, "may_stop": is_safe, "reason": safety.to_string() })
+                .to_string()
+        }
+        Format::Table | Format::Plain => {
+            format!("{}: {safety}", if is_safe { "yes" } else { "no" })
+        }
+    };
+    output::emit(&format!("{line}\n"))?;
+    if is_safe { Ok(()) } else { Err(CliFailure::quiet(Code::Degraded)) }
+}
+
+/// Decides whether the named process may stop. A store is cleared only after every other live store
+/// has reported once more, so that one which hung a moment ago is not counted.
+///
+/// # Errors
+/// No process has that name, or placement does not respond.
+pub(crate) async fn check_stop(placement: &PlacementClient, name: &str) -> CliResult<StopSafety> {
+    let begun = Instant::now();
+    loop {
+        let waited_ms = begun.elapsed().as_millis() as u64;
+        let report = ClusterReport::fetch(placement).await?;
+        if let Some(member) = report.status.members.iter().find(|it| names_member(name, it)) {
+            return Ok(member_safety(&report, member));
+        }
+        let store = find_store(&report, name)?;
+        let is_awaited = |entry: &StoreStatus| {
+            health::is_serving(entry)
+                && health::store_id(entry) != store
+                && (waited_ms..LONGEST_WAIT_MS).contains(&entry.silent_ms)
+        };
+        let safety = store_safety(&report, store);
+        if matches!(safety, StopSafety::Unsafe(_)) {
+            return Ok(safety);
+        }
+        if !report.status.stores.iter().any(is_awaited) {
+            return match report.resilience {
+                Some(_) => Ok(safety),
+                None => check_with_older_leader(placement, store).await,
+            };
+        }
+        tokio::time::sleep(POLL).await;
+    }
+}
+
+fn names_member(name: &str, member: &MemberStatus) -> bool {
+    [&member.name, &member.address].iter().any(|known| *known == name)
+        || id::target(name) == Ok(MemberId::Placement(member.id))
+}
+
+fn find_store(report: &ClusterReport, name: &str) -> CliResult<StoreId> {
+    let mut stores = report.status.stores.iter().filter_map(|entry| entry.store.as_ref());
+    let found = stores.find(|store| {
+        id::store_id(name) == Ok(StoreId(store.id)) || (store.address == name && !name.is_empty())
+    });
+    found.map(|store| StoreId(store.id)).ok_or_else(|| {
+        CliFailure::error(format!(
+            "there is no store or placement member {name:?}: write s2, placement/2 or HOST:PORT, as \
+             `quorate status` shows them"
+        ))
+    })
+}
+
+fn member_safety(report: &ClusterReport, member: &MemberStatus) -> StopSafety {
+    let name = &member.name;
+    if member.learner {
+        return StopSafety::Safe(format!("{name} does not vote"));
+    }
+    let voters = report.status.members.iter().filter(|it| !it.learner);
+    let count = voters.clone().count();
+    if count == 1 {
+        return StopSafety::OnlyVoter(format!("{name} is the only voter of placement"));
+    }
+    let mut remaining = 0;
+    let mut causes = String::new();
+    for other in voters.filter(|other| other.id != member.id) {
+        if !other.healthy {
+            causes += &format!("; {} is unreachable", other.name);
+        } else if health::is_lagging(report, other) {
+            causes += &format!("; {} is catching up", other.name);
+        } else {
+            remaining += 1;
+        }
+    }
+    let reason =
+        format!("without {name}, placement has {remaining} of {count} voters live and caught up");
+    match remaining > count / 2 {
+        true => StopSafety::Safe(reason),
+        false => StopSafety::Unsafe(format!("{reason}, which is no majority{causes}")),
+    }
+}
+
+fn store_safety(report: &ClusterReport, store: StoreId) -> StopSafety {
+    let health = health::evaluate(report);
+    let causes: String = health.problems.iter().map(|trouble| format!("; {trouble}")).collect();
+    let is_known = match report.resilience {
+        Some(_) => {
+            report.status.bootstrapped
+                && report.status.conditions.iter().all(|it| it.kind != KEYS_WITHOUT_REGION)
+        }
+        None => health.is_healthy(),
+    };
+    if !is_known {
+        return StopSafety::Unsafe(format!("some regions may need {store}{causes}"));
+    }
+    let mut needed = report.resilience.iter().flat_map(|it| &it.needed_stores);
+    region_safety(store, needed.find(|it| it.store_id == store.0), &causes)
+}
+
+fn region_safety(store: StoreId, needed: Option<&NeededStore>, causes: &str) -> StopSafety {
+    match needed {
+        None => StopSafety::Safe(format!(
+            "without {store}, each of its regions keeps a majority of live, caught-up voters"
+        )),
+        Some(NeededStore { region_id, voters: 1, .. }) => {
+            StopSafety::OnlyVoter(format!("{store} has the only voter of {}", RegionId(*region_id)))
+        }
+        Some(NeededStore { region_id, voters, remaining_voters, .. }) => {
+            StopSafety::Unsafe(format!(
+                "without {store}, {} has {remaining_voters} of {voters} voters live and caught up, \
+                 which is no majority{causes}",
+                RegionId(*region_id)
+            ))
+        }
+    }
+}
+
+/// Checks a healthy cluster region by region: during an upgrade the leader may not measure
+/// resilience.
+async fn check_with_older_leader(
+    placement: &PlacementClient,
+    store: StoreId,
+) -> CliResult<StopSafety> {
+    let mut only_voter = None;
+    for info in placement.scan_regions("", "", 0).await? {
+        let id = info.region.id;
+        if info.region.peer_on(store).is_none() {
+            continue;
+        }
+        let explained = match placement.explain_region(id).await {
+            Ok(explained) => explained,
+            // It was merged since the scan.
+            Err(Error::Refused { .. }) => continue,
+            Err(error) => return Err(error.into()),
+        };
+        let mut behind = explained.replicas.iter().filter(|replica| {
+            replica.pending || replica.silent_ms >= LONGEST_WAIT_MS || replica.store_state == "Down"
+        });
+        if let Some(peer) = behind.find_map(|it| it.peer.filter(|peer| peer.store_id != store.0)) {
+            return Ok(StopSafety::Unsafe(format!("{id} has not caught up on s{}", peer.store_id)));
+        }
+        if explained.target_voters == 1 {
+            only_voter = Some(NeededStore { region_id: id.0, voters: 1, ..NeededStore::default() });
+        }
+    }
+    Ok(region_safety(store, only_voter.as_ref(), ""))
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_proto::wire::placement::{ResilienceResponse, StatusResponse};
+
+    use super::*;
+
+    fn safety(members: &[(bool, bool)], lagging: &[u64]) -> StopSafety {
+        let member = |(id, &(healthy, learner)): (u64, &(bool, bool))| MemberStatus {
+            id,
+            name: format!("p{id}"),
+            healthy,
+            learner,
+            ..MemberStatus::default()
+        };
+        let members = (1..).zip(members).map(member).collect();
+        let resilience =
+            ResilienceResponse { lagging_member_ids: lagging.to_vec(), ..Default::default() };
+        let report =
+            ClusterReport::new(StatusResponse { members, ..Default::default() }, Some(resilience));
+        member_safety(&report, &report.status.members[0])
+    }
+
+    #[test]
+    fn a_member_may_stop_if_a_majority_of_caught_up_voters_remains() {
+        let (up, away, learner) = ((true, false), (false, false), (true, true));
+        assert!(matches!(safety(&[up, up, up], &[]), StopSafety::Safe(_)));
+        assert!(matches!(safety(&[away, up, up], &[]), StopSafety::Safe(_)));
+        assert!(matches!(safety(&[up, up, up, up, away], &[]), StopSafety::Safe(_)));
+        assert!(matches!(safety(&[learner, up], &[]), StopSafety::Safe(_)));
+        assert!(matches!(safety(&[up, learner], &[]), StopSafety::OnlyVoter(_)));
+        assert!(matches!(safety(&[up, up, away, learner], &[]), StopSafety::Unsafe(_)));
+        let reason = "without p1, placement has 1 of 3 voters live and caught up, which is no \
+                      majority; p3 is catching up";
+        assert_eq!(safety(&[up, up, up], &[3]), StopSafety::Unsafe(reason.to_owned()));
+    }
+}

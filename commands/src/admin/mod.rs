@@ -1,0 +1,41 @@
+//! Admin commands, which inspect and change a running cluster.
+
+mod common;
+mod config;
+mod console;
+pub mod events;
+pub(crate) mod health;
+mod id;
+mod keyspace;
+mod may_stop;
+mod member;
+mod operator;
+mod placement;
+mod recover;
+mod region;
+pub(crate) mod report;
+mod role;
+mod scheduler;
+mod settings;
+mod status;
+mod store;
+mod top;
+mod transport;
+
+pub use config::{ConfigCommand, config};
+pub use console::console;
+pub use events::{EventsArgs, events};
+pub use keyspace::{KeyspaceCommand, keyspace};
+pub use may_stop::{MayStopArgs, may_stop};
+pub(crate) use may_stop::{StopSafety, check_stop};
+pub use member::{MemberCommand, member};
+pub use operator::{OperatorCommand, operator};
+pub use placement::{TransferArgs, transfer_leader};
+pub use recover::{RecoverCommand, recover};
+pub use region::{RegionCommand, region};
+pub use role::{ROLE_HELP, RoleCommand, role};
+pub use scheduler::{SchedulerCommand, scheduler};
+pub use settings::{SettingsCommand, settings};
+pub use status::{StatusArgs, status};
+pub use store::{ListArgs, RemovalWatcher, RemoveArgs, ReplaceArgs, list, remove, replace};
+pub use top::{TopArgs, top};

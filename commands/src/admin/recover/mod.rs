@@ -1,0 +1,188 @@
+//! `quorate recover`: unsafe recovery after the loss of a quorum.
+//!
+//! Placement's core computes the plan. This module surveys the stores, prints the plan and sends
+//! its orders to the stores.
+
+mod file;
+mod placement;
+mod show;
+mod stores;
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use quorate_client::PlacementClient;
+use quorate_placement::core::driver::recovery::{self, IDS_PER_RANGE, RecoveryRefusal};
+use quorate_proto::wire::recovery::{FenceRequest, RecoveryPlan};
+use quorate_proto::{RegionId, StoreId};
+
+use self::stores::SurveyedStores;
+use super::common::AdminArgs;
+use super::id::{region_id, store_id};
+use crate::exit::{CliFailure, CliResult};
+use crate::output::{self, plural};
+
+/// Interval for polling a cluster that is still changing.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+#[derive(Clone, Debug, clap::Subcommand)]
+pub enum RecoverCommand {
+    /// Report regions without a majority and the data at risk, and write a plan; changes nothing
+    Plan {
+        /// File to write the plan to
+        #[arg(default_value = "recovery.plan", value_hint = clap::ValueHint::FilePath)]
+        file: PathBuf,
+        /// All permanently lost stores
+        #[arg(long, value_name = "STORE,…", value_delimiter = ',', value_parser = store_id)]
+        lost: Vec<StoreId>,
+        #[command(flatten)]
+        admin: AdminArgs,
+    },
+    /// Apply a recovery plan; cannot be undone, but is safe to repeat
+    Apply {
+        /// The plan file
+        #[arg(value_hint = clap::ValueHint::FilePath)]
+        file: PathBuf,
+        /// The plan's regions that are recreated empty; their keys are lost
+        #[arg(long, value_name = "REGION,…", value_delimiter = ',', value_parser = region_id)]
+        accept_empty: Vec<RegionId>,
+        #[command(flatten)]
+        admin: AdminArgs,
+    },
+    /// Rebuild placement from a former member's data directory or from the stores alone
+    Placement(placement::RebuildArgs),
+}
+
+/// Runs the command.
+///
+/// # Errors
+/// A process does not respond, or the cluster's state contradicts the arguments or the plan.
+pub async fn recover(command: RecoverCommand) -> CliResult {
+    match command {
+        RecoverCommand::Plan { file, lost, admin } => {
+            let lost: Vec<u64> = lost.iter().map(|store| store.0).collect();
+            let plan = plan(&lost, &admin).await?;
+            if !plan.orders.is_empty() {
+                file::write(&file, &plan)?;
+            }
+            show::ranges(&plan, admin.shape.format())?;
+            output::note(&show::advice(&plan, &file));
+            Ok(())
+        }
+        RecoverCommand::Apply { file, accept_empty, admin } => {
+            let plan = file::read(&file)?;
+            check_accepted(&plan, &accept_empty)?;
+            apply(&plan, &admin).await?;
+            show::ranges(&plan, admin.shape.format())?;
+            output::note(&format!(
+                "{} recovered, with one voter each; placement adds replicas if there are enough \
+                 stores: see `quorate status`",
+                plural(plan.ranges.len() as u64, "range")
+            ));
+            Ok(())
+        }
+        RecoverCommand::Placement(args) => placement::rebuild(&args).await,
+    }
+}
+
+/// Appends a recovery hint to an error caused by placement having no leader.
+pub(super) fn with_recovery_hint(mut failure: CliFailure) -> CliFailure {
+    if failure.message.contains("knows no leader") {
+        failure.message +=
+            "; if a majority of members is permanently lost, see `quorate recover placement`";
+    }
+    failure
+}
+
+impl From<RecoveryRefusal> for CliFailure {
+    fn from(refusal: RecoveryRefusal) -> Self {
+        Self::error(refusal.to_string())
+    }
+}
+
+async fn plan(lost: &[u64], admin: &AdminArgs) -> CliResult<RecoveryPlan> {
+    let placement = admin.connection.placement_client().await.map_err(with_recovery_hint)?;
+    let deadline = Instant::now() + Duration::from_secs(admin.connection.timeout);
+    loop {
+        let mut known = placement.prepare_recovery(lost, 0).await?;
+        let stores = SurveyedStores::survey_all(&known, &admin.connection).await?;
+        match recovery::plan(&known, &stores.surveys) {
+            Err(RecoveryRefusal::Unsettled(..)) if Instant::now() < deadline => {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+            draft => {
+                let ids = draft?.ranges.len() as u64 * IDS_PER_RANGE;
+                known.first_id = placement.prepare_recovery(lost, ids).await?.first_id;
+                return Ok(recovery::plan(&known, &stores.surveys)?);
+            }
+        }
+    }
+}
+
+/// Checks that `accepted` names exactly the plan's empty regions. Their ids are unique to this
+/// plan, so a confirmation for another plan does not match.
+fn check_accepted(plan: &RecoveryPlan, accepted: &[RegionId]) -> CliResult {
+    let empty: BTreeSet<RegionId> = show::lost_ranges(plan).map(|hole| hole.region_id()).collect();
+    if empty == accepted.iter().copied().collect() {
+        return Ok(());
+    }
+    if empty.is_empty() {
+        return Err(CliFailure::error("no region of this plan is empty: omit --accept-empty"));
+    }
+    let keys: Vec<String> = show::lost_ranges(plan).map(|hole| hole.keys().to_string()).collect();
+    Err(CliFailure::error(format!(
+        "no store has any data of {}: to accept the loss of these keys, pass --accept-empty {}",
+        keys.join(", "),
+        show::list(empty)
+    )))
+}
+
+async fn apply(plan: &RecoveryPlan, admin: &AdminArgs) -> CliResult {
+    let placement = admin.connection.placement_client().await.map_err(with_recovery_hint)?;
+    let (cluster_id, found) = (plan.cluster_id, placement.cluster_id());
+    if cluster_id != found {
+        let message = format!("the plan is for cluster {cluster_id}, and this is cluster {found}");
+        return Err(CliFailure::error(message));
+    }
+    let stores = survey_and_check(plan, &placement, admin).await?;
+    let fence = FenceRequest { cluster_id, lost: plan.lost.clone(), id_floor: 0 };
+    placement.fence(&fence).await?;
+    stores.fence(&fence).await?;
+    // Check again: until it was fenced, a lost store could still reach the others.
+    let stores = survey_and_check(plan, &placement, admin).await?;
+    for order in &plan.orders {
+        stores.recover(order).await?;
+        // Announce after each store: if this run is interrupted, the next plan omits these ranges.
+        let is_here = |store: StoreId| store.0 == order.store_id && !order.create.is_empty();
+        let begun: Vec<_> = plan.ranges.iter().filter(|it| is_here(it.store())).cloned().collect();
+        placement.announce_recovery(&begun).await?;
+    }
+
+    let deadline = Instant::now() + Duration::from_secs(admin.connection.timeout);
+    for region in plan.ranges.iter().flat_map(|range| &range.region) {
+        let version = region.region_epoch.unwrap_or_default().version;
+        while placement.get_region(region.start_key.clone()).await?.region.epoch.version < version {
+            if Instant::now() >= deadline {
+                return Err(CliFailure::unavailable(format!(
+                    "the plan was applied, but r{} has not reported yet: see `quorate status`",
+                    region.id
+                )));
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+    Ok(())
+}
+
+/// Surveys the surviving stores and checks that their state still matches the plan.
+async fn survey_and_check(
+    plan: &RecoveryPlan,
+    placement: &PlacementClient,
+    admin: &AdminArgs,
+) -> CliResult<SurveyedStores> {
+    let known = placement.prepare_recovery(&plan.lost, 0).await?;
+    let stores = SurveyedStores::survey_all(&known, &admin.connection).await?;
+    recovery::check(plan, &known, &stores.surveys)?;
+    Ok(stores)
+}

@@ -1,0 +1,192 @@
+//! `quorate recover placement`: creates the data directory of a new single-member placement group.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+
+use futures::future::join_all;
+use quorate_placement::core::cluster::stores::PersistedStoreState;
+use quorate_placement::core::driver::recovery::rebuild::{RebuiltPlacement, SurvivingState};
+use quorate_placement::core::replicated::command::PlacementMember;
+use quorate_placement::{MemberDataDir, PlacementError};
+use quorate_proto::wire::recovery::FenceRequest;
+use quorate_proto::{NodeId, Role, StoreId, Tso};
+use quorate_server::listen;
+use serde_json::json;
+
+use super::stores::SurveyedStores;
+use crate::admin::common::AdminArgs;
+use crate::admin::id::store_id;
+use crate::exit::{CliFailure, CliResult};
+use crate::output::{self, Table};
+
+#[derive(Clone, Debug, clap::Args)]
+pub struct RebuildArgs {
+    /// Empty data directory for the new member
+    #[arg(long, value_name = "DIR", value_hint = clap::ValueHint::DirPath)]
+    data: PathBuf,
+    /// Address of the new member; stores and clients find it automatically at a former member's
+    /// address
+    #[arg(long, value_name = "HOST:PORT", value_parser = address)]
+    advertise: String,
+    /// Data directory of a stopped former member
+    #[arg(long, value_name = "DIR", value_hint = clap::ValueHint::DirPath)]
+    from: Option<PathBuf>,
+    /// Addresses of running stores; one is enough to discover the others
+    #[arg(long, value_name = "HOST:PORT,…", value_delimiter = ',', value_parser = address,
+        required_unless_present = "from")]
+    stores: Vec<String>,
+    /// All permanently lost stores
+    #[arg(long, value_name = "STORE,…", value_delimiter = ',', value_parser = store_id)]
+    lost: Vec<StoreId>,
+    /// Perform the rebuild; without this flag, only report what would be kept and lost
+    #[arg(long)]
+    apply: bool,
+    #[command(flatten)]
+    admin: AdminArgs,
+}
+
+fn address(text: &str) -> Result<String, &'static str> {
+    listen::dialable(text).map(|()| text.to_owned())
+}
+
+fn failed(error: PlacementError) -> CliFailure {
+    CliFailure::error(error.to_string())
+}
+
+pub(super) async fn rebuild(args: &RebuildArgs) -> CliResult {
+    let former = args.from.as_ref().map(|path| {
+        MemberDataDir::open_former(path).map_err(failed)?.ok_or_else(|| {
+            let message = "holds no placement member's state: fix --from, or use only --stores";
+            CliFailure::error(format!("{} {message}", path.display()))
+        })
+    });
+    let (former, remains) = former.transpose()?.unzip();
+    let remains = remains.unwrap_or_default();
+    let stores = find_stores(args, &remains).await?;
+    check_stopped(args, &remains, &stores).await?;
+
+    let (name, address) = ("placement-1".to_owned(), args.advertise.clone());
+    let member = PlacementMember { id: NodeId(1), name, address, role: Role::Voter };
+    let rebuilt = remains.rebuild(&stores.surveys, member).map_err(CliFailure::error)?;
+    output::emit(&summary(args, &rebuilt, &stores).render(args.admin.shape.format()))?;
+    output::note(match former {
+        Some(_) => "Lost: running operators, and changes that this member had not received.",
+        None => {
+            "Lost: settings, placement rules, events, running operators, and the GC safe points of \
+             services."
+        }
+    });
+    if !args.apply {
+        output::note("Nothing has changed yet. To rebuild, add --apply.");
+        return Ok(());
+    }
+
+    let data = args.data.to_string_lossy();
+    let taken =
+        || CliFailure::error(format!("{data} is not empty: pass a new directory with --data"));
+    if args.from.as_ref() == Some(&args.data) {
+        return Err(taken());
+    }
+    let dir = MemberDataDir::open_empty(&args.data).map_err(failed)?.ok_or_else(taken)?;
+    let lost = args.lost.iter().map(|store| store.0).collect();
+    let id_floor = rebuilt.counters.last_id;
+    stores.fence(&FenceRequest { cluster_id: stores.cluster_id, lost, id_floor }).await?;
+    former.iter().try_for_each(MemberDataDir::supersede).map_err(failed)?;
+    dir.bootstrap(rebuilt).map_err(failed)?;
+    let quoted = |text| shlex::try_quote(text).unwrap_or_default();
+    output::note(&format!(
+        "Rebuilt. Never start a former member again. Start the new one, then let others join:\n  \
+         quorate placement --data {} --listen {}",
+        quoted(&data),
+        quoted(&args.advertise)
+    ));
+    Ok(())
+}
+
+/// Surveys the stores given on the command line and, transitively, all stores that they know.
+async fn find_stores(args: &RebuildArgs, remains: &SurvivingState) -> CliResult<SurveyedStores> {
+    let mut stores = SurveyedStores::default();
+    stores.cluster_id = remains.state().cluster().map_or(0, |cluster| cluster.id);
+    stores.survey_addresses(args.stores.clone(), &args.admin.connection).await;
+    if let Some((address, Some(why))) = stores.contacted.iter().find(|(_, why)| why.is_some()) {
+        let message =
+            format!("{address}: {why}; --stores must list running stores of this cluster");
+        return Err(CliFailure::unavailable(message));
+    }
+    let known = loop {
+        let known = remains.stores(&stores.surveys);
+        // Try every address from every source, because some may be out of date.
+        let reported =
+            stores.surveys.iter().flat_map(|it| &it.stores).map(|it| (StoreId(it.id), &it.address));
+        let all = reported.chain(remains.state().stores().values().map(|it| (it.id, &it.address)));
+        let staying = all.filter(|(id, _)| known[id].persisted_state != PersistedStoreState::Left);
+        let mut new: BTreeSet<String> = staying.map(|(_, address)| address.clone()).collect();
+        new.retain(|address| !stores.contacted.contains_key(address));
+        if new.is_empty() {
+            break known;
+        }
+        stores.survey_addresses(new.into_iter().collect(), &args.admin.connection).await;
+    };
+    if let Some(store) = args.lost.iter().find(|store| !known.contains_key(store)) {
+        return Err(CliFailure::error(format!("unknown store {store}: check --lost")));
+    }
+    let expected = known.values().filter(|it| {
+        it.persisted_state != PersistedStoreState::Left && !args.lost.contains(&it.id)
+    });
+    stores.check(expected.map(|store| (store.id, store.address.as_str())), &args.lost)?;
+    Ok(stores)
+}
+
+/// Checks that the old placement group is stopped. Otherwise both would allocate timestamps.
+async fn check_stopped(
+    args: &RebuildArgs,
+    remains: &SurvivingState,
+    stores: &SurveyedStores,
+) -> CliResult {
+    let connection = &args.admin.connection;
+    let mut members: BTreeSet<_> = stores.surveys.iter().flat_map(|it| &it.placement).collect();
+    members.extend(remains.state().members().values().map(|member| &member.address));
+    members.extend(&connection.placement);
+    members.insert(&args.advertise);
+    let probes = members.into_iter().map(|address| async move {
+        (connection.link(address).ok()?.placement_cluster_id().await? == stores.cluster_id)
+            .then_some(address)
+    });
+    match join_all(probes).await.into_iter().flatten().next() {
+        // The stores may reach a group that this command cannot.
+        None => match stores.surveys.iter().find(|survey| survey.hears_placement) {
+            None => Ok(()),
+            Some(survey) => Err(CliFailure::error(format!(
+                "placement is alive, since s{} is in contact with its leader: there is nothing to rebuild",
+                survey.store_id
+            ))),
+        },
+        Some(address) => Err(CliFailure::error(format!(
+            "a placement member is alive at {address}: if its group has permanently lost its majority, \
+             stop it, and pass its data directory with --from"
+        ))),
+    }
+}
+
+fn summary(args: &RebuildArgs, rebuilt: &RebuiltPlacement, stores: &SurveyedStores) -> Table {
+    let RebuiltPlacement { cluster, counters, roles, .. } = rebuilt;
+    let surveyed = stores.surveys.iter().map(|survey| StoreId(survey.store_id).to_string());
+    let mut table = Table::new(&["name", "value"]);
+    for (name, value) in [
+        ("cluster", json!(cluster.id.to_string())),
+        ("cluster version", json!(cluster.version)),
+        ("replicas", json!(cluster.replicas)),
+        (
+            "roles",
+            json!(if roles.is_empty() { "none: every client may do everything" } else { "kept" }),
+        ),
+        ("stores", surveyed.collect()),
+        ("fenced for good", args.lost.iter().map(ToString::to_string).collect()),
+        ("ids above", json!(counters.last_id)),
+        ("timestamps from", json!(output::utc_time(counters.time_ceiling_ms))),
+        ("safe point", json!(output::utc_time(Tso(counters.safe_point).physical_ms()))),
+    ] {
+        table.push(vec![json!(name), value]);
+    }
+    table
+}

@@ -1,0 +1,222 @@
+//! `quorate region check`: compares the checksums of replicas at one log index.
+
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use futures::{StreamExt as _, TryStreamExt as _};
+use quorate_client::PlacementClient;
+use quorate_consensus::consistency::{CheckHistory, ConsistencyVerdict, differing_parts, judge};
+use quorate_consensus::node::consistency::connect;
+use quorate_placement::core::driver::applied::GROUP;
+use quorate_proto::tls::Dialer;
+use quorate_proto::wire::consistency::{CheckReport, CheckRequest, CheckedReplica};
+use quorate_proto::{RegionId, StoreId};
+use serde_json::{Value, json};
+
+use super::AdminArgs;
+use crate::exit::{CliFailure, CliResult, Code};
+use crate::output::{self, Table};
+
+/// Maximum number of concurrent checks. A store accepts up to eight.
+const MAX_CONCURRENT_CHECKS: usize = 4;
+/// Pause before a check that could not start is retried.
+const RETRY_DELAY: Duration = Duration::from_millis(200);
+
+/// Arguments of `quorate region check`.
+#[derive(Clone, Debug, clap::Args)]
+pub struct RegionCheckArgs {
+    /// A region (17 or r17), `placement` for placement's own state, or `all` for everything
+    #[arg(value_name = "REGION", required_unless_present = "key", value_parser = scope)]
+    scope: Option<CheckScope>,
+    /// Check the region that holds this key
+    #[arg(long, conflicts_with = "scope")]
+    key: Option<String>,
+    #[command(flatten)]
+    common: AdminArgs,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum CheckScope {
+    Region(RegionId),
+    Placement,
+    All,
+}
+
+fn scope(text: &str) -> Result<CheckScope, String> {
+    match text {
+        "all" => Ok(CheckScope::All),
+        "placement" => Ok(CheckScope::Placement),
+        id => super::region_id(id)
+            .map(CheckScope::Region)
+            .map_err(|error| format!("{error}; or write `all` or `placement`")),
+    }
+}
+
+/// The outcome of checking one Raft group.
+enum CheckOutcome {
+    Report(CheckReport),
+    /// No leader could run the check, for this reason.
+    Unavailable(String),
+    /// The region no longer exists.
+    Merged,
+}
+
+/// Runs the command.
+///
+/// # Errors
+/// Exit code 2 if replicas differ or some have no checksum, 3 if a group could not be checked at
+/// all.
+pub(super) async fn check(RegionCheckArgs { scope, key, common }: RegionCheckArgs) -> CliResult {
+    let placement = common.connection.placement_client().await?;
+    let groups = match scope {
+        Some(CheckScope::All) => {
+            let regions = placement.scan_regions(Bytes::new(), Bytes::new(), usize::MAX).await?;
+            regions.iter().map(|info| info.region.id).chain([GROUP]).collect()
+        }
+        Some(CheckScope::Placement) => vec![GROUP],
+        Some(CheckScope::Region(id)) => {
+            vec![super::find(&placement, Some(id), None).await?.region.id]
+        }
+        None => vec![super::find(&placement, None, key.as_deref()).await?.region.id],
+    };
+    let (dialer, timeout) =
+        (common.connection.dialer()?, Duration::from_secs(common.connection.timeout));
+    let checks = groups.iter().map(|group| check_group(&placement, &dialer, *group, timeout));
+    let ends: Vec<CheckOutcome> =
+        futures::stream::iter(checks).buffered(MAX_CONCURRENT_CHECKS).try_collect().await?;
+
+    let columns =
+        ["region", "verdict", "index", "entries", "bytes", "checked", "divergent", "note"];
+    let mut table = Table::new(&columns).with_sentences(&["note"]);
+    let (mut degraded, mut unavailable) = (0, 0);
+    for (group, end) in groups.iter().zip(&ends) {
+        let name = json!(CheckHistory::group_name(*group));
+        let unchecked = |verdict: &str, note: &str| {
+            let (none, empty) = (|| Value::Null, || json!([]));
+            vec![
+                name.clone(),
+                json!(verdict),
+                none(),
+                none(),
+                none(),
+                empty(),
+                empty(),
+                json!(note),
+            ]
+        };
+        table.push(match end {
+            CheckOutcome::Report(report) => {
+                degraded += usize::from(judge(report) != ConsistencyVerdict::Consistent);
+                row(report)
+            }
+            CheckOutcome::Unavailable(reason) => {
+                unavailable += 1;
+                unchecked("unavailable", reason)
+            }
+            CheckOutcome::Merged => {
+                unchecked("merged", "it was merged into a neighbour during the check")
+            }
+        });
+    }
+    output::emit(&table.render(common.shape.format()))?;
+    let total = groups.len();
+    match (unavailable, degraded) {
+        (0, 0) => Ok(()),
+        (0, _) => {
+            let message = format!("{degraded} of {total} checks did not find all replicas equal");
+            Err(CliFailure { code: Code::Degraded, message })
+        }
+        _ => Err(CliFailure::unavailable(format!(
+            "{unavailable} of {total} checks could not run; see `quorate status`"
+        ))),
+    }
+}
+
+/// Requests a check from the group's leader. Retries for up to `timeout` if it cannot start.
+async fn check_group(
+    placement: &PlacementClient,
+    dialer: &Dialer,
+    group: RegionId,
+    timeout: Duration,
+) -> CliResult<CheckOutcome> {
+    let started = Instant::now();
+    loop {
+        let address = if group == GROUP {
+            let members = placement.status().await?.members;
+            members.into_iter().find(|member| member.leader).map(|member| member.address)
+        } else {
+            let Some(info) = placement.get_region_by_id(group).await? else {
+                return Ok(CheckOutcome::Merged);
+            };
+            match info.leader {
+                Some(leader) => Some(placement.get_store(leader.store).await?.address),
+                None => None,
+            }
+        };
+        let call = async {
+            let address = address.ok_or_else(|| tonic::Status::unavailable("it has no leader"))?;
+            connect(dialer, &address).await?.check(CheckRequest { region_id: group.0 }).await
+        };
+        let status = match call.await {
+            Ok(report) => return Ok(CheckOutcome::Report(report.into_inner())),
+            Err(status) => status,
+        };
+        match status.code() {
+            tonic::Code::Unimplemented => {
+                return Err(CliFailure::error(
+                    "the cluster runs a version without consistency checks; upgrade it first",
+                ));
+            }
+            tonic::Code::FailedPrecondition
+            | tonic::Code::PermissionDenied
+            | tonic::Code::Unauthenticated => return Err(CliFailure::error(status.message())),
+            _ if started.elapsed() >= timeout => {
+                return Ok(CheckOutcome::Unavailable(status.message().to_owned()));
+            }
+            _ => tokio::time::sleep(RETRY_DELAY).await,
+        }
+    }
+}
+
+fn row(report: &CheckReport) -> Vec<Value> {
+    let (group, verdict) = (RegionId(report.region_id), judge(report));
+    let name = |replica: &CheckedReplica| match group {
+        GROUP => format!("placement/{}", replica.node_id),
+        _ => StoreId(replica.node_id).to_string(),
+    };
+    let known = || report.replicas.iter().filter_map(|it| Some((name(it), it.checksum?)));
+    let (mut shown, mut divergent, mut notes) = (known().next().map(|it| it.1), vec![], vec![]);
+    match &verdict {
+        ConsistencyVerdict::Consistent | ConsistencyVerdict::Incomplete => {}
+        ConsistencyVerdict::Divergent { majority, .. } => {
+            shown = Some(*majority);
+            let fate = if group == GROUP { "stops" } else { "is rebuilt" };
+            for (name, sum) in known().filter(|(_, sum)| sum != majority) {
+                notes.push(format!(
+                    "{name} differs ({}) and {fate}",
+                    differing_parts(&sum, majority)
+                ));
+                divergent.push(name);
+            }
+        }
+        ConsistencyVerdict::Unresolved => {
+            notes.push("no majority, nothing is rebuilt".to_owned());
+            notes.extend(known().map(|(name, sum)| {
+                let all = sum.raw ^ sum.transactional ^ sum.journal ^ sum.metadata;
+                format!("{name} has checksum {all:016x} over {} entries", sum.entries)
+            }));
+        }
+    }
+    let missing = report.replicas.iter().filter(|it| it.checksum.is_none());
+    notes.extend(missing.map(|it| format!("{} has no checksum: {}", name(it), it.error)));
+    vec![
+        json!(CheckHistory::group_name(group)),
+        json!(verdict.name()),
+        json!(shown.map(|sum| sum.index)),
+        json!(shown.map(|sum| sum.entries)),
+        json!(shown.map(|sum| sum.bytes)),
+        json!(known().map(|(name, _)| name).collect::<Vec<_>>()),
+        json!(divergent),
+        json!(notes.join("; ")),
+    ]
+}

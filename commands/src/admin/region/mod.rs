@@ -1,0 +1,327 @@
+//! `quorate region …`: lists, inspects and changes regions.
+
+mod check;
+pub(super) mod explain;
+mod merge;
+mod replicas;
+
+use std::collections::BTreeMap;
+use std::time::SystemTime;
+
+use bytes::Bytes;
+use quorate_client::PlacementClient;
+use quorate_client::placement::RegionInfo;
+use quorate_proto::wire::placement::{ChangeReplicaRequest, SplitRegionRequest};
+use quorate_proto::{RegionId, Role, StoreId};
+use serde_json::{Value, json};
+
+use super::common::AdminArgs;
+use super::id::{region_id, store_id};
+use crate::exit::{CliFailure, CliResult};
+use crate::kv::parse_bytes;
+use crate::output::{self, Format, Table};
+
+/// Inspects and changes regions.
+#[derive(Clone, Debug, clap::Subcommand)]
+pub enum RegionCommand {
+    /// List regions in key order
+    List {
+        /// Maximum number of regions
+        #[arg(long, value_name = "COUNT", default_value_t = 100_000)]
+        limit: usize,
+        #[command(flatten)]
+        common: AdminArgs,
+    },
+    /// Show one region and its replicas
+    Show {
+        /// Region id: 17 or r17
+        #[arg(required_unless_present = "key", value_parser = region_id)]
+        region: Option<RegionId>,
+        /// Select the region that contains this key
+        #[arg(long, conflicts_with = "region")]
+        key: Option<String>,
+        #[command(flatten)]
+        common: AdminArgs,
+    },
+    /// Split regions at the given keys, or split one region in half
+    Split {
+        /// Start keys of the new regions
+        #[arg(required_unless_present = "region")]
+        keys: Vec<String>,
+        /// Split this region in half by size, instead of at given keys
+        #[arg(long, value_parser = region_id, conflicts_with = "keys")]
+        region: Option<RegionId>,
+        #[command(flatten)]
+        common: AdminArgs,
+    },
+    /// Merge a region into its neighbour and wait for the result
+    Merge(merge::MergeArgs),
+    /// Compare the checksums of replicas; a divergent minority is rebuilt
+    Check(check::RegionCheckArgs),
+    /// Transfer a region's leadership to another store
+    TransferLeader {
+        /// Region id: 17 or r17
+        #[arg(value_parser = region_id)]
+        region: RegionId,
+        /// Store of the new leader: 2 or s2
+        #[arg(value_parser = store_id)]
+        store: StoreId,
+        #[command(flatten)]
+        common: AdminArgs,
+    },
+    /// Explain a region's state: replicas, running operator and recent scheduling decisions
+    Explain {
+        /// Region id: 17 or r17
+        #[arg(value_parser = region_id)]
+        region: RegionId,
+        #[command(flatten)]
+        common: AdminArgs,
+    },
+    /// List a region's replicas with role, replication progress and time since the last heartbeat
+    Peers {
+        /// Region id: 17 or r17
+        #[arg(value_parser = region_id)]
+        region: RegionId,
+        #[command(flatten)]
+        common: AdminArgs,
+    },
+    /// List the snapshots being sent to a region's replicas
+    SnapshotInfo {
+        /// Region id: 17 or r17
+        #[arg(value_parser = region_id)]
+        region: RegionId,
+        #[command(flatten)]
+        common: AdminArgs,
+    },
+    /// Add a replica on a store: it joins as a learner, and is promoted once it is ready
+    AddReplica {
+        /// The region: 17 or r17
+        #[arg(value_parser = region_id)]
+        region: RegionId,
+        /// The store: 4 or s4
+        #[arg(value_parser = store_id)]
+        store: StoreId,
+        /// Keep the replica a learner, to serve reads without loading the voters
+        #[arg(long)]
+        learner: bool,
+        #[command(flatten)]
+        common: AdminArgs,
+    },
+    /// Remove a region's replica from a store
+    RemoveReplica {
+        /// The region: 17 or r17
+        #[arg(value_parser = region_id)]
+        region: RegionId,
+        /// The store: 1 or s1
+        #[arg(value_parser = store_id)]
+        store: StoreId,
+        #[command(flatten)]
+        common: AdminArgs,
+    },
+    /// Move a replica from one store to another
+    MoveReplica {
+        /// The region: 17 or r17
+        #[arg(value_parser = region_id)]
+        region: RegionId,
+        /// The source store: 1 or s1
+        #[arg(value_parser = store_id)]
+        from: StoreId,
+        /// The target store: 4 or s4
+        #[arg(value_parser = store_id)]
+        to: StoreId,
+        #[command(flatten)]
+        common: AdminArgs,
+    },
+}
+
+/// Runs the command.
+///
+/// # Errors
+/// Placement does not respond or rejects the request, or the region does not exist.
+pub async fn region(command: RegionCommand) -> CliResult {
+    match command {
+        RegionCommand::List { limit, common } => {
+            let placement = common.connection.placement_client().await?;
+            let regions = placement.scan_regions(Bytes::new(), Bytes::new(), limit.max(1)).await?;
+            output::emit(&table(&regions).render(common.shape.format()))
+        }
+        RegionCommand::Show { region, key, common } => {
+            let placement = common.connection.placement_client().await?;
+            let info = find(&placement, region, key.as_deref()).await?;
+            show(&placement, &info, common.shape.format()).await
+        }
+        RegionCommand::Split { keys, region, common } => {
+            let keys: Vec<Bytes> =
+                keys.iter().map(|key| parse_bytes(key, "key")).collect::<CliResult<_>>()?;
+            let request = SplitRegionRequest { keys, region_id: region.map_or(0, RegionId::get) };
+            let placement = common.connection.placement_client().await?;
+            let regions = placement.split_region(request).await?;
+            let regions: Vec<RegionInfo> =
+                regions.into_iter().map(|region| RegionInfo { region, leader: None }).collect();
+            output::emit(&table(&regions).render(common.shape.format()))
+        }
+        RegionCommand::Merge(args) => merge::merge(args).await,
+        RegionCommand::Check(args) => check::check(args).await,
+        RegionCommand::TransferLeader { region, store, common } => {
+            let placement = common.connection.placement_client().await?;
+            placement.transfer_leader(region, store).await?;
+            output::note(&format!("requested a leader transfer of {region} to {store}"));
+            Ok(())
+        }
+        RegionCommand::Explain { region, common } => {
+            let placement = common.connection.placement_client().await?;
+            let response = placement.explain_region(region).await?;
+            output::emit(&explain::render(&response, common.shape.format(), SystemTime::now()))
+        }
+        RegionCommand::Peers { region, common } => {
+            let placement = common.connection.placement_client().await?;
+            let response = placement.explain_region(region).await?;
+            output::emit(&replicas::peers(&response).render(common.shape.format()))
+        }
+        RegionCommand::SnapshotInfo { region, common } => {
+            let placement = common.connection.placement_client().await?;
+            let response = placement.explain_region(region).await?;
+            let snapshots = replicas::snapshots(&response);
+            if snapshots.is_empty() {
+                output::note(&format!("no snapshot is being sent to a replica of {region}"));
+            }
+            output::emit(&snapshots.render(common.shape.format()))
+        }
+        RegionCommand::AddReplica { region, store, learner, common } => {
+            let message = format!("adding a replica of {region} on {store}");
+            change(region, None, Some(store), learner, &common, message).await
+        }
+        RegionCommand::RemoveReplica { region, store, common } => {
+            let message = format!("removing the replica of {region} on {store}");
+            change(region, Some(store), None, false, &common, message).await
+        }
+        RegionCommand::MoveReplica { region, from, to, common } => {
+            let message = format!("moving the replica of {region} from {from} to {to}");
+            change(region, Some(from), Some(to), false, &common, message).await
+        }
+    }
+}
+
+/// Requests that a replica be added, removed or moved.
+async fn change(
+    region: RegionId,
+    remove: Option<StoreId>,
+    add: Option<StoreId>,
+    analytics: bool,
+    common: &AdminArgs,
+    message: String,
+) -> CliResult {
+    let request = ChangeReplicaRequest {
+        region_id: region.get(),
+        add_store_id: add.map_or(0, StoreId::get),
+        remove_store_id: remove.map_or(0, StoreId::get),
+        analytics,
+    };
+    let placement = common.connection.placement_client().await?;
+    let operator = placement.change_replica(request).await?;
+    super::operator::accepted(operator, &message, common.shape.format())
+}
+
+async fn find(
+    placement: &PlacementClient,
+    id: Option<RegionId>,
+    key: Option<&str>,
+) -> CliResult<RegionInfo> {
+    match id {
+        Some(id) => placement.get_region_by_id(id).await?.ok_or_else(|| {
+            CliFailure::error(format!("there is no region {id}: see `quorate region list`"))
+        }),
+        None => Ok(placement.get_region(parse_bytes(key.unwrap_or(""), "key")?).await?),
+    }
+}
+
+pub(super) fn table(regions: &[RegionInfo]) -> Table {
+    let mut table = Table::new(&["region", "start", "end", "epoch", "leader", "replicas", "note"]);
+    for info in regions {
+        table.push(row(info));
+    }
+    table
+}
+
+fn row(RegionInfo { region, leader }: &RegionInfo) -> Vec<Value> {
+    let stores: Vec<String> = region
+        .peers
+        .iter()
+        .map(|peer| match peer.role {
+            Role::Voter => peer.store.to_string(),
+            role @ (Role::Learner | Role::IncomingVoter | Role::DemotingVoter) => {
+                format!("{} ({})", peer.store, role_name(role))
+            }
+        })
+        .collect();
+    vec![
+        json!(region.id.to_string()),
+        output::escaped(&region.range.start),
+        output::escaped(&region.range.end),
+        json!(format!("{}.{}", region.epoch.conf_ver, region.epoch.version)),
+        leader.map_or(Value::Null, |leader| json!(leader.store.to_string())),
+        json!(stores),
+        if region.is_sentinel() { json!("sentinel") } else { Value::Null },
+    ]
+}
+
+fn role_name(role: Role) -> &'static str {
+    match role {
+        Role::Voter => "voter",
+        Role::Learner => "learner",
+        Role::IncomingVoter => "incoming voter",
+        Role::DemotingVoter => "demoting voter",
+    }
+}
+
+async fn show(placement: &PlacementClient, info: &RegionInfo, format: Format) -> CliResult {
+    let stores = placement.get_all_stores().await?;
+    let addresses: BTreeMap<u64, String> =
+        stores.into_iter().map(|store| (store.id, store.address)).collect();
+    let mut replicas = Table::new(&["replica", "store", "address", "role", "leads"]);
+    for peer in &info.region.peers {
+        let leads = info.leader.is_some_and(|leader| leader.id == peer.id);
+        replicas.push(vec![
+            json!(peer.id.to_string()),
+            json!(peer.store.to_string()),
+            addresses.get(&peer.store.get()).map_or(Value::Null, |address| json!(address)),
+            json!(role_name(peer.role)),
+            json!(if leads { "leader" } else { "" }),
+        ]);
+    }
+    let region = table(std::slice::from_ref(info));
+    output::emit(&match format {
+        Format::Table => format!("{}\n{}", region.render(format), replicas.render(format)),
+        Format::Plain => format!("{}{}", region.render(format), replicas.render(format)),
+        Format::Json => {
+            let mut document = region.to_json()[0].clone();
+            document["replicas"] = replicas.to_json();
+            format!("{document}\n")
+        }
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use quorate_proto::limits::SENTINEL_START;
+    use quorate_proto::{Epoch, KeyRange, Peer, PeerId, Region};
+
+    use super::*;
+
+    #[test]
+    fn a_region_is_one_row_and_the_sentinel_is_marked() {
+        let peer = |id, store, role| Peer { id: PeerId(id), store: StoreId(store), role };
+        let region = Region {
+            id: RegionId(2),
+            range: KeyRange::new(SENTINEL_START, Bytes::new()),
+            epoch: Epoch { conf_ver: 1, version: 3 },
+            peers: vec![peer(7, 1, Role::Voter), peer(8, 2, Role::Learner)],
+        };
+        let info = RegionInfo { leader: Some(region.peers[0]), region };
+        assert_eq!(
+            table(&[info]).render(Format::Plain),
+            "r2\t\\xff\\x00\\x00\\x00\\x00\\x00\\x00\\x00\\xf8\t-\t1.3\ts1\ts1,s2 (learner)\tsentinel\n"
+        );
+    }
+}

@@ -1,0 +1,69 @@
+//! `quorate scheduler list|pause|resume`: the schedulers and checkers that balance and repair
+//! regions.
+
+use quorate_proto::wire::placement::SchedulerStatus;
+use serde_json::json;
+
+use crate::cluster::find::ConnectArgs;
+use crate::exit::CliResult;
+use crate::output::{self, Table};
+
+/// Manages placement's schedulers and checkers.
+#[derive(Clone, Debug, clap::Subcommand)]
+pub enum SchedulerCommand {
+    /// List schedulers and checkers with their last action, or the reason why they are idle
+    List {
+        #[command(flatten)]
+        shape: output::OutputArgs,
+        #[command(flatten)]
+        connection: ConnectArgs,
+    },
+    /// Stop a scheduler from creating operators; running operators continue
+    Pause {
+        /// Scheduler name, such as balance-region
+        name: String,
+        #[command(flatten)]
+        connection: ConnectArgs,
+    },
+    /// Resume a paused scheduler
+    Resume {
+        /// Scheduler name
+        name: String,
+        #[command(flatten)]
+        connection: ConnectArgs,
+    },
+}
+
+/// Runs the command.
+///
+/// # Errors
+/// Placement does not respond, or no scheduler has that name.
+pub async fn scheduler(command: SchedulerCommand) -> CliResult {
+    let (name, connection, paused) = match command {
+        SchedulerCommand::List { shape, connection } => {
+            let schedulers = connection.placement_client().await?.schedulers().await?;
+            return output::emit(&table(&schedulers).render(shape.format()));
+        }
+        SchedulerCommand::Pause { name, connection } => (name, connection, true),
+        SchedulerCommand::Resume { name, connection } => (name, connection, false),
+    };
+    connection.placement_client().await?.set_scheduler(&name, paused).await?;
+    output::note(&format!("{name} {}", if paused { "is paused" } else { "is resumed" }));
+    Ok(())
+}
+
+/// Formats schedulers as a table.
+pub(super) fn table(schedulers: &[SchedulerStatus]) -> Table {
+    let mut table =
+        Table::new(&["scheduler", "state", "operators", "last"]).with_sentences(&["last"]);
+    for one in schedulers {
+        let state = if one.paused { "paused" } else { "running" };
+        table.push(vec![
+            json!(one.name),
+            json!(state),
+            json!(one.operators_begun),
+            json!(one.last),
+        ]);
+    }
+    table
+}

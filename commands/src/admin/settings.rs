@@ -1,0 +1,111 @@
+//! `quorate settings list|set|reset`: cluster-wide settings, which can be changed at runtime.
+//!
+//! Per-process settings come from files, environment variables and flags; see
+//! `quorate config show`.
+
+use quorate_placement::core::replicated::settings::{BadSetting, CLUSTER_VERSION_NAME};
+use quorate_proto::wire::placement::Setting;
+use serde_json::json;
+
+use super::common::AdminArgs;
+use crate::exit::{CliFailure, CliResult};
+use crate::output::{self, Table};
+
+/// Manages cluster-wide settings.
+#[derive(Clone, Debug, clap::Subcommand)]
+pub enum SettingsCommand {
+    /// List the settings with their values, defaults and descriptions
+    List {
+        #[command(flatten)]
+        common: AdminArgs,
+    },
+    /// Change settings atomically; takes effect immediately and is persistent
+    Set {
+        /// Assignments, such as replicas=5, gc.retention_ms=2h or merge.max_bytes=10MiB
+        #[arg(required = true, value_name = "NAME=VALUE", value_parser = assignment)]
+        settings: Vec<(String, String)>,
+        #[command(flatten)]
+        common: AdminArgs,
+    },
+    /// Reset settings to their defaults
+    Reset {
+        /// Setting names, such as gc.retention_ms
+        #[arg(required = true, value_name = "NAME")]
+        names: Vec<String>,
+        #[command(flatten)]
+        common: AdminArgs,
+    },
+}
+
+/// Pairs each name with its default in `known`, the list reported by the running cluster.
+fn defaults(names: Vec<String>, known: &[Setting]) -> CliResult<Vec<(String, String)>> {
+    let default = |name: String| match known.iter().find(|setting| setting.name == name) {
+        // Its default is the newest version, and raising it cannot be undone.
+        Some(_) if name == CLUSTER_VERSION_NAME => Err(CliFailure::error(
+            "cluster_version cannot be reset; raise it with `quorate settings set`",
+        )),
+        Some(setting) => Ok((name, setting.default_value.clone())),
+        None => Err(CliFailure::error(BadSetting::Unknown(name).to_string())),
+    };
+    names.into_iter().map(default).collect()
+}
+
+fn assignment(text: &str) -> Result<(String, String), String> {
+    match text.split_once('=') {
+        Some((name, value)) if !name.trim().is_empty() => {
+            Ok((name.trim().to_owned(), value.trim().to_owned()))
+        }
+        Some(_) | None => Err("a setting is written as NAME=VALUE, such as replicas=5".to_owned()),
+    }
+}
+
+/// Runs the command.
+///
+/// # Errors
+/// Placement does not respond, or rejects a name or value.
+pub async fn settings(command: SettingsCommand) -> CliResult {
+    let (settings, changed, common) = match command {
+        SettingsCommand::List { common } => {
+            (common.connection.placement_client().await?.settings().await?, None, common)
+        }
+        SettingsCommand::Set { settings, common } => {
+            let placement = common.connection.placement_client().await?;
+            let all = placement.change_settings(settings.clone()).await?;
+            super::report::warn_of_unsatisfiable_rules(&placement).await;
+            (all, Some(settings), common)
+        }
+        SettingsCommand::Reset { names, common } => {
+            let placement = common.connection.placement_client().await?;
+            let settings = defaults(names, &placement.settings().await?)?;
+            (placement.change_settings(settings.clone()).await?, Some(settings), common)
+        }
+    };
+    let is_selected = |setting: &&Setting| {
+        changed.as_ref().is_none_or(|changed| changed.iter().any(|(name, _)| *name == setting.name))
+    };
+    output::emit(&table(settings.iter().filter(is_selected)).render(common.shape.format()))
+}
+
+fn table<'a>(settings: impl Iterator<Item = &'a Setting>) -> Table {
+    let mut table =
+        Table::new(&["setting", "value", "default", "meaning"]).with_sentences(&["meaning"]);
+    for setting in settings {
+        let Setting { name, value, default_value, help } = setting;
+        table.push([name, value, default_value, help].map(|text| json!(text)).to_vec());
+    }
+    table
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_setting_is_a_name_and_a_value() {
+        let pair = |name: &str, value: &str| Ok((name.to_owned(), value.to_owned()));
+        assert_eq!(assignment("replicas=5"), pair("replicas", "5"));
+        assert_eq!(assignment("a.b = x=y"), pair("a.b", "x=y"));
+        assert!(assignment("replicas").is_err());
+        assert!(assignment("=5").is_err());
+    }
+}

@@ -1,0 +1,272 @@
+//! `quorate status`: a health summary, followed by the placement members and stores.
+
+use quorate_proto::wire::placement::{CollectionStatus, MemberStatus, ProcessBuild};
+use quorate_server::build_info;
+use serde_json::{Value, json};
+
+use super::health::{self, Health, Level};
+use super::recover::with_recovery_hint;
+use super::report::ClusterReport;
+use super::store::stores;
+use super::transport;
+use crate::cluster::find::ConnectArgs;
+use crate::exit::{CliFailure, CliResult};
+use crate::output::{self, Format, Table};
+
+/// Shows the cluster's health. Exit code: 0 healthy, 2 degraded or unknown, 3 unavailable.
+#[derive(Clone, Debug, clap::Args)]
+pub struct StatusArgs {
+    #[command(flatten)]
+    shape: output::OutputArgs,
+    #[command(flatten)]
+    connection: ConnectArgs,
+}
+
+/// Runs the command.
+///
+/// # Errors
+/// Placement does not respond, or the cluster is not healthy.
+pub async fn status(args: &StatusArgs) -> CliResult {
+    let placement = args.connection.placement_client().await.map_err(with_recovery_hint)?;
+    let report = ClusterReport::fetch(&placement).await;
+    let report = report.map_err(|error| with_recovery_hint(error.into()))?;
+    let health = health::evaluate(&report);
+    output::emit(&render(&report, &health, args.shape.format()))?;
+    match health.level {
+        Level::Healthy => Ok(()),
+        Level::Degraded | Level::Unknown | Level::Unavailable => {
+            Err(CliFailure::quiet(health.level.code()))
+        }
+    }
+}
+
+fn render(report: &ClusterReport, health: &Health, format: Format) -> String {
+    let (status, builds) = (&report.status, builds(report));
+    let (members, stores) = (members(&status.members), stores(&status.stores));
+    let kept = status.collection.as_ref().and_then(safe_point_line);
+    let tls = transport::lines(&status.transports, crate::cert::now_ms());
+    let program = format!("quorate {} ({})", build_info::VERSION, build_info::commit());
+    match format {
+        Format::Table => {
+            let health = output::folded(&health.to_string());
+            let kept = kept.map(|message| output::folded(&message) + "\n").unwrap_or_default();
+            let tls: String = tls.iter().map(|line| output::folded(line) + "\n").collect();
+            let [members, stores] =
+                [members, stores].map(|it| with_builds(it, builds).render(format));
+            format!("{health}\n{tls}{kept}\n{members}\n{stores}\n{program}\n")
+        }
+        Format::Plain => {
+            let kept = kept.map(|message| format!("collection\t{message}\n")).unwrap_or_default();
+            let (members, stores) = (members.labelled("placement"), stores.labelled("store"));
+            let tls: String = tls.iter().map(|line| format!("tls\t{line}\n")).collect();
+            // Builds get separate lines, so that the fields of the other lines stay stable.
+            let line = |it: &ProcessBuild| {
+                format!("build\t{}\t{}\t{}\n", it.process, it.version, it.commit)
+            };
+            let builds: String = builds.iter().map(line).collect();
+            format!("health\t{health}\n{tls}{kept}program\t{program}\n{members}{stores}{builds}")
+        }
+        Format::Json => format!("{}\n", document(report, health)),
+    }
+}
+
+/// Returns the status as JSON, for `-o json` and the console.
+pub(super) fn document(report: &ClusterReport, health: &Health) -> Value {
+    let (status, builds) = (&report.status, builds(report));
+    json!({
+        "cluster_id": status.cluster_id.to_string(),
+        "cluster_version": status.cluster_version,
+        "version": build_info::VERSION,
+        "commit": build_info::commit(),
+        "health": health.level.to_string(),
+        "troubles": health.problems,
+        "survives_store_failures": health.survives,
+        "survives_placement_failures": health.placement_survives,
+        "regions": status.regions,
+        "tls": transport::document(&status.transports),
+        "replicas": status.replicas,
+        "under_replicated": status.under_replicated,
+        "leaderless": status.leaderless,
+        "without_quorum": status.without_quorum,
+        "stopped": status.stopped,
+        "unreported": status.unreported,
+        "reported_stores": status.reported_stores,
+        "reporting_stores": status.reporting_stores,
+        "moving": status.operators,
+        "fullest_store_percent": health.fullest_percent,
+        "operations_per_second": status.operations_per_second,
+        "collection": status.collection.as_ref().map(collection),
+        "placement": with_builds(members(&status.members), builds).to_json(),
+        "stores": with_builds(stores(&status.stores), builds).to_json(),
+    })
+}
+
+fn builds(report: &ClusterReport) -> &[ProcessBuild] {
+    report.resilience.as_ref().map_or(&[], |measured| &measured.builds)
+}
+
+/// Adds version and commit to a table whose first column names processes. They are null if unknown.
+fn with_builds(table: Table, builds: &[ProcessBuild]) -> Table {
+    let cell = |process: &Value, field: fn(&ProcessBuild) -> &String| {
+        let build = builds.iter().find(|build| *process == build.process);
+        json!(build.map(field).filter(|text| !text.is_empty()))
+    };
+    table
+        .with_column("version", |process| cell(process, |build| &build.version))
+        .with_column("commit", |process| cell(process, |build| &build.commit))
+}
+
+/// Describes the GC safe point and anything that holds it back.
+fn safe_point_line(collection: &CollectionStatus) -> Option<String> {
+    let CollectionStatus { now_ms, gc_safe_point_ms, held_by, held_until_ms, .. } = collection;
+    let minutes = |later: &u64, earlier: &u64| later.saturating_sub(*earlier).div_ceil(60_000);
+    let until = match held_until_ms {
+        0 => "until released".to_owned(),
+        end => format!("for {} more min at most", minutes(end, now_ms)),
+    };
+    let why = if !held_by.is_empty() {
+        // The service chooses its own name, so escape it.
+        format!(", held back by {held_by:?} {until}")
+    } else if collection.resolved_ms < *gc_safe_point_ms {
+        ", once every region has resolved older locks".to_owned()
+    } else {
+        String::new()
+    };
+    let (point, age) = (output::utc_time(*gc_safe_point_ms), minutes(now_ms, gc_safe_point_ms));
+    let message = format!("safe point {point}: versions older than {age} min are removed{why}");
+    (*gc_safe_point_ms != 0).then_some(message)
+}
+
+fn collection(collection: &CollectionStatus) -> Value {
+    let text = Some(collection.held_by.as_str()).filter(|name| !name.is_empty());
+    let until_ms = Some(collection.held_until_ms).filter(|end| *end != 0);
+    json!({
+        "now_ms": collection.now_ms,
+        "retention_ms": collection.retention_ms,
+        "txn_safe_point_ms": collection.txn_safe_point_ms,
+        "gc_safe_point_ms": collection.gc_safe_point_ms,
+        "resolved_ms": collection.resolved_ms,
+        "collected_ms": collection.collected_ms,
+        "held_by": text,
+        "held_until_ms": until_ms,
+    })
+}
+
+fn members(members: &[MemberStatus]) -> Table {
+    let mut table = Table::new(&["placement", "address", "role", "state"]);
+    for member in members {
+        let role = match (member.leader, member.learner) {
+            (true, _) => "leader",
+            (false, false) => "follower",
+            (false, true) => "learner",
+        };
+        let state = if member.healthy { "up" } else { "away" };
+        table.push([&member.name, &member.address, role, state].map(Value::from).to_vec());
+    }
+    table
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use quorate_proto::wire::placement::{ResilienceResponse, StatusResponse};
+
+    use super::*;
+
+    fn render(status: &StatusResponse, health: &Health, format: Format) -> String {
+        super::render(&ClusterReport::new(status.clone(), None), health, format)
+    }
+
+    fn judge(status: &StatusResponse) -> Health {
+        health::evaluate(&ClusterReport::new(status.clone(), None))
+    }
+
+    fn example() -> StatusResponse {
+        StatusResponse {
+            cluster_id: u64::MAX,
+            bootstrapped: true,
+            members: vec![MemberStatus {
+                id: 1,
+                name: "placement-1".to_owned(),
+                address: "127.0.0.1:2379".to_owned(),
+                leader: true,
+                healthy: true,
+                learner: false,
+            }],
+            regions: 2,
+            replicas: 3,
+            ..StatusResponse::default()
+        }
+    }
+
+    #[test]
+    fn plain_lines_say_what_they_are_about() {
+        let status = example();
+        let text = render(&status, &judge(&status), Format::Plain);
+        let kinds: Vec<&str> = text.lines().filter_map(|line| line.split('\t').next()).collect();
+        assert_eq!(kinds, ["health", "program", "placement"]);
+        assert!(text.contains("placement-1\t127.0.0.1:2379\tleader\tup"));
+    }
+
+    #[test]
+    fn the_safe_point_is_on_a_line_of_its_own_with_what_holds_it_back() {
+        let collection = |held_by: &str, held_until_ms, resolved_ms| CollectionStatus {
+            now_ms: 10_000_000,
+            gc_safe_point_ms: 2_800_000,
+            resolved_ms,
+            held_by: held_by.to_owned(),
+            held_until_ms,
+            ..CollectionStatus::default()
+        };
+        let shown = |collection, format| {
+            let status = StatusResponse { collection: Some(collection), ..example() };
+            render(&status, &judge(&status), format)
+        };
+        let line = |collection| shown(collection, Format::Plain).lines().nth(1).unwrap().to_owned();
+        let point =
+            "collection\tsafe point 1970-01-01T00:46:40Z: versions older than 120 min are removed";
+        assert_eq!(line(collection("", 0, 2_800_000)), point);
+        assert_eq!(
+            line(collection("back\nup", 10_060_001, 0)),
+            format!("{point}, held back by \"back\\nup\" for 2 more min at most")
+        );
+        assert_eq!(
+            line(collection("", 0, 0)),
+            format!("{point}, once every region has resolved older locks")
+        );
+        let text = shown(collection("cdc", 0, 0), Format::Table);
+        assert!(text.contains("by \"cdc\" until released\n"), "{text}");
+        let never = shown(CollectionStatus::default(), Format::Table);
+        assert!(!never.contains("safe point"), "{never}");
+        let text = shown(collection("cdc", 0, 0), Format::Json);
+        let document: Value = serde_json::from_str(&text).unwrap();
+        assert_eq!(document["collection"]["held_by"], "cdc");
+        assert_eq!(document["collection"]["held_until_ms"], Value::Null);
+    }
+
+    #[test]
+    fn each_process_is_shown_with_its_own_version() {
+        let mut status = example();
+        status.members.push(MemberStatus { name: "placement-2".into(), ..Default::default() });
+        let (version, commit) = ("9.8.7".to_owned(), "abc1234".to_owned());
+        let builds = vec![ProcessBuild { process: "placement-2".into(), version, commit }];
+        let report =
+            ClusterReport::new(status, Some(ResilienceResponse { builds, ..Default::default() }));
+        let shown = |format| super::render(&report, &health::evaluate(&report), format);
+        assert!(shown(Format::Table).contains("9.8.7    abc1234\n"));
+        assert!(shown(Format::Plain).ends_with("\taway\nbuild\tplacement-2\t9.8.7\tabc1234\n"));
+        let document: Value = serde_json::from_str(&shown(Format::Json)).unwrap();
+        assert_eq!(document["placement"][0]["version"], Value::Null);
+        assert_eq!(document["placement"][1]["commit"], "abc1234");
+    }
+
+    #[test]
+    fn json_keeps_large_ids_whole() {
+        let status = example();
+        let text = render(&status, &judge(&status), Format::Json);
+        let document: Value = serde_json::from_str(&text).unwrap();
+        assert_eq!(document["cluster_id"], u64::MAX.to_string());
+        assert_eq!(document["placement"][0]["role"], "leader");
+        assert_eq!(document["health"], "HEALTHY");
+    }
+}

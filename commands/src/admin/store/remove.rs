@@ -1,0 +1,186 @@
+//! `quorate store remove` and `quorate store replace`.
+
+use quorate_proto::StoreId;
+use quorate_proto::wire::placement::{
+    RemoveStoreRequest, RemoveStoreResponse, StatusResponse, StoreStatus,
+};
+use serde_json::json;
+
+use super::super::id::store_id;
+use super::super::report::ClusterReport;
+use super::watch::watch;
+use crate::cluster::find::ConnectArgs;
+use crate::exit::{CliFailure, CliResult};
+use crate::output::{self, Format};
+
+/// Decommissions a store.
+#[derive(Clone, Debug, clap::Args)]
+pub struct RemoveArgs {
+    /// The store: 2 or s2
+    #[arg(value_parser = store_id)]
+    store: StoreId,
+    /// Show progress, including stalled regions and their reasons, until the store is removed
+    #[arg(long, conflicts_with = "cancel")]
+    watch: bool,
+    /// Cancel a removal that has not finished yet
+    #[arg(long)]
+    cancel: bool,
+    /// The store is permanently lost: do not wait for it
+    #[arg(long, conflicts_with = "cancel")]
+    dead: bool,
+    #[command(flatten)]
+    shape: output::OutputArgs,
+    #[command(flatten)]
+    connection: ConnectArgs,
+}
+
+/// Replaces a permanently lost store.
+#[derive(Clone, Debug, clap::Args)]
+pub struct ReplaceArgs {
+    /// The lost store: 3 or s3
+    #[arg(value_parser = store_id)]
+    store: StoreId,
+    /// The replacement, a store that is up and has space for the replicas: 5 or s5
+    #[arg(long, value_name = "STORE", value_parser = store_id)]
+    with: StoreId,
+    /// Show progress until the old store is removed
+    #[arg(long)]
+    watch: bool,
+    #[command(flatten)]
+    shape: output::OutputArgs,
+    #[command(flatten)]
+    connection: ConnectArgs,
+}
+
+/// Runs `store remove`.
+///
+/// # Errors
+/// Placement does not respond, or rejects a removal that could never finish.
+pub async fn remove(args: &RemoveArgs) -> CliResult {
+    let RemoveArgs { store, cancel, dead, .. } = args;
+    let placement = args.connection.placement_client().await?;
+    let (store_id, cancel, dead) = (store.get(), *cancel, *dead);
+    let request = RemoveStoreRequest { store_id, cancel, dead, with_store_id: 0 };
+    let replicas = placement.remove_store(request).await?;
+    let summary = if cancel {
+        format!("removal cancelled: {store} stays and keeps the replicas that have not moved yet")
+    } else {
+        format!("{store} is leaving: {} to move", output::plural(replicas, "replica"))
+    };
+    output::note(&summary);
+    if args.shape.format() == Format::Json {
+        output::emit(&format!("{}\n", json!({ "replicas": replicas })))?;
+    }
+    if args.watch { watch(&placement, *store, replicas).await } else { Ok(()) }
+}
+
+/// Runs `store replace`.
+///
+/// # Errors
+/// The old store is alive, the new one is not up, or placement refuses.
+pub async fn replace(args: &ReplaceArgs) -> CliResult {
+    let placement = args.connection.placement_client().await?;
+    let silent = check(&ClusterReport::fetch(&placement).await?.status, args.store, args.with)?;
+    let request = RemoveStoreRequest {
+        store_id: args.store.get(),
+        cancel: false,
+        dead: true,
+        with_store_id: args.with.get(),
+    };
+    let response = placement.replace_store(request).await?;
+    output::note(&summary(args.store, &silent, args.with, &response));
+    let RemoveStoreResponse { replicas, not_to_it, why } = response;
+    if args.shape.format() == Format::Json {
+        let report = json!({ "replicas": replicas, "not_to_it": not_to_it, "why": why });
+        output::emit(&format!("{report}\n"))?;
+    }
+    if args.watch { watch(&placement, args.store, replicas).await } else { Ok(()) }
+}
+
+/// Describes where the old store's replicas will be rebuilt.
+fn summary(old: StoreId, silent: &str, new: StoreId, response: &RemoveStoreResponse) -> String {
+    let RemoveStoreResponse { replicas, not_to_it, why } = response;
+    let replicas = output::plural(*replicas, "replica");
+    let mut words = format!("{old} silent {silent}; {replicas} to rebuild on {new}");
+    if *not_to_it > 0 {
+        words += &format!(", except {not_to_it} placed on other stores: {}", why.join("; "));
+        if *not_to_it > why.len() as u64 {
+            words += "; …";
+        }
+    }
+    words
+}
+
+/// Checks that the old store is not up and the new one is. Returns the old store's downtime.
+fn check(status: &StatusResponse, old: StoreId, new: StoreId) -> CliResult<String> {
+    let find = |id: StoreId| {
+        let is_it = |entry: &&StoreStatus| entry.store.as_ref().is_some_and(|s| s.id == id.get());
+        status.stores.iter().find(is_it).ok_or_else(|| {
+            CliFailure::error(format!("there is no store {id}: see `quorate store list`"))
+        })
+    };
+    if old == new {
+        return Err(CliFailure::error(format!(
+            "{old} cannot replace itself: name another store with --with"
+        )));
+    }
+    let (gone, fresh) = (find(old)?, find(new)?);
+    if fresh.state != "Up" {
+        return Err(CliFailure::error(format!(
+            "{new} is {}: start it first, or name a store that is up",
+            fresh.state.to_lowercase()
+        )));
+    }
+    if gone.state == "Up" {
+        return Err(CliFailure::error(format!(
+            "{old} is up: remove it with `quorate store remove {old}`, which moves its replicas \
+             while it still serves"
+        )));
+    }
+    Ok(output::time(std::time::Duration::from_millis(gone.silent_ms)))
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_proto::wire::metapb::Store;
+
+    use super::*;
+
+    #[test]
+    fn only_a_silent_store_is_replaced_and_only_by_one_that_is_up() {
+        let store = |id, state: &str| StoreStatus {
+            store: Some(Store { id, ..Store::default() }),
+            state: state.to_owned(),
+            silent_ms: 720_000,
+            ..StoreStatus::default()
+        };
+        let stores = vec![store(1, "Up"), store(3, "Down"), store(5, "Up"), store(6, "Suspect")];
+        let status = StatusResponse { stores, ..StatusResponse::default() };
+        let try_replace = |old, new| check(&status, StoreId(old), StoreId(new));
+        assert_eq!(try_replace(3, 5).as_deref(), Ok("12 min 0 s"));
+        let refused =
+            |old, new| try_replace(old, new).err().map_or(String::new(), |error| error.message);
+        assert!(refused(1, 5).contains("store remove s1"), "{}", refused(1, 5));
+        assert!(refused(3, 6).contains("s6 is suspect"), "{}", refused(3, 6));
+        assert!(refused(3, 9).contains("no store s9"), "{}", refused(3, 9));
+        assert!(refused(3, 3).contains("itself"), "{}", refused(3, 3));
+    }
+
+    #[test]
+    fn replicas_placed_elsewhere_are_listed_with_reasons() {
+        let response = |not_to_it, why: &[&str]| RemoveStoreResponse {
+            replicas: 13,
+            not_to_it,
+            why: why.iter().map(ToString::to_string).collect(),
+        };
+        let report =
+            |response: &RemoveStoreResponse| summary(StoreId(3), "12 min", StoreId(5), response);
+        assert_eq!(report(&response(0, &[])), "s3 silent 12 min; 13 replicas to rebuild on s5");
+        assert_eq!(
+            report(&response(1, &["r7: s5 has a replica already"])),
+            "s3 silent 12 min; 13 replicas to rebuild on s5, except 1 placed on other stores: \
+             r7: s5 has a replica already"
+        );
+        assert!(report(&response(9, &["r7: s5 has a replica already"])).ends_with("already; …"));
+    }
+}

@@ -1,0 +1,142 @@
+//! Shows the progress of a store's removal until it completes.
+
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use quorate_client::PlacementClient;
+use quorate_client::placement::RegionInfo;
+use quorate_proto::StoreId;
+use quorate_proto::wire::placement::OperatorStatus;
+
+use super::progress::{RemovalProgress, RemovalSample, longest_wait};
+use crate::exit::{CliFailure, CliResult};
+use crate::screen::Screen;
+
+/// Interval for polling placement.
+const POLL: Duration = Duration::from_secs(1);
+/// Consecutive failed polls that are tolerated, for example during a placement election.
+const MAX_FAILED_POLLS: u32 = 5;
+/// Maximum number of regions scanned.
+const MAX_REGIONS: usize = 1_000_000;
+/// If no replica moves for this long, the reason is fetched from placement.
+const STALL_THRESHOLD: Duration = Duration::from_secs(5);
+
+/// Watches until the store has left.
+///
+/// # Errors
+/// Placement stops responding, or the removal is cancelled.
+pub(super) async fn watch(placement: &PlacementClient, store: StoreId, total: u64) -> CliResult {
+    let mut screen = Screen::new();
+    let mut watcher = RemovalWatcher::new(store, total);
+    let mut failures = 0;
+    loop {
+        match watcher.poll(placement).await {
+            Ok(None) => {
+                screen.clear();
+                screen
+                    .println(&format!("{store} has left: its process can be stopped permanently"));
+                return Ok(());
+            }
+            Ok(Some(rows)) => {
+                failures = 0;
+                screen.rows(rows);
+            }
+            Err(failure) if failures >= MAX_FAILED_POLLS => return Err(failure),
+            Err(_) => failures += 1,
+        }
+        tokio::time::sleep(POLL).await;
+    }
+}
+
+/// Polls the progress of one store's removal.
+pub struct RemovalWatcher {
+    store: StoreId,
+    begun: Instant,
+    progress: RemovalProgress,
+}
+
+impl RemovalWatcher {
+    /// Creates a watcher for a store with `total` replicas.
+    pub fn new(store: StoreId, total: u64) -> Self {
+        Self { store, begun: Instant::now(), progress: RemovalProgress::new(total) }
+    }
+
+    /// Returns the current progress as display rows, or `None` if the store has left.
+    ///
+    /// # Errors
+    /// Placement does not respond, or the removal was cancelled.
+    pub async fn poll(&mut self, placement: &PlacementClient) -> CliResult<Option<Vec<String>>> {
+        let store = self.store;
+        let status = placement.status().await?;
+        let mut entries = status.stores.iter();
+        let entry =
+            entries.find(|entry| entry.store.as_ref().is_some_and(|known| known.id == store.get()));
+        match entry.map_or("Left", |entry| entry.state.as_str()) {
+            "Left" => return Ok(None),
+            state @ ("Up" | "Joining") => {
+                return Err(CliFailure::error(format!(
+                    "{store} is {} again: its removal was cancelled",
+                    state.to_lowercase()
+                )));
+            }
+            _ => {}
+        }
+        let regions = placement.scan_regions(Bytes::new(), Bytes::new(), MAX_REGIONS).await?;
+        let hosted: Vec<&RegionInfo> = regions.iter().filter(|info| hosts(info, store)).collect();
+        let leads =
+            hosted.iter().filter(|info| info.leader.is_some_and(|peer| peer.store == store));
+        self.progress.sample(RemovalSample {
+            at: self.begun.elapsed(),
+            left: hosted.len() as u64,
+            leaders: leads.count() as u64,
+        });
+        let mut rows = vec![self.progress.line()];
+        match entry.filter(|_| hosted.is_empty()) {
+            Some(entry) if entry.not_left_because.is_empty() => {}
+            Some(entry) => {
+                rows.push(format!("{store} has not left yet: {}", entry.not_left_because));
+            }
+            None => rows.extend(self.describe_wait(placement, &hosted).await?),
+        }
+        Ok(Some(rows))
+    }
+
+    /// Describes the longest-waiting operator. If none waits and the removal has stalled, describes
+    /// the last decision about a region that has no operator.
+    async fn describe_wait(
+        &self,
+        placement: &PlacementClient,
+        hosted: &[&RegionInfo],
+    ) -> CliResult<Option<String>> {
+        let operators = placement.operators(0, false).await?;
+        let is_of = |operator: &&OperatorStatus, info: &RegionInfo| {
+            operator.region_id == info.region.id.get()
+        };
+        let concerned: Vec<&OperatorStatus> = operators
+            .iter()
+            .filter(|operator| hosted.iter().any(|info| is_of(operator, info)))
+            .collect();
+        if let Some(message) = longest_wait(&concerned) {
+            return Ok(Some(message));
+        }
+        let mut idle = hosted.iter().filter(|info| !concerned.iter().any(|one| is_of(one, info)));
+        match idle.next().filter(|_| self.progress.stalled_for() >= STALL_THRESHOLD) {
+            Some(info) => reason(placement, info).await.map(Some),
+            None => Ok(None),
+        }
+    }
+}
+
+fn hosts(info: &RegionInfo, store: StoreId) -> bool {
+    info.region.peers.iter().any(|peer| peer.store == store)
+}
+
+/// Explains why a region is not moving, using the last scheduling decision about it.
+async fn reason(placement: &PlacementClient, info: &RegionInfo) -> CliResult<String> {
+    let id = info.region.id;
+    let response = placement.explain_region(id).await?;
+    Ok(match response.decisions.last() {
+        Some(decision) => format!("{id} waits: {} ({})", decision.what, decision.by),
+        None => format!("{id} waits to be scheduled"),
+    })
+}

@@ -1,0 +1,306 @@
+//! `backup create`: scans all keys once and uploads the chunks during the scan.
+
+use std::time::{Duration, Instant};
+
+use quorate_client::Client;
+use quorate_client::bulk::{BulkRecord, BulkScan};
+use quorate_proto::access::{BACKUP_HOLD, BACKUP_SERVICE};
+use quorate_proto::limits::{EXPIRY_CF, TRANSACTIONS_SINCE};
+use quorate_server::background;
+use serde_json::json;
+use tokio::{sync::mpsc, task::JoinHandle};
+
+use super::chunk::{self, Chunker};
+use super::manifest::{BackupFormat, BackupManifest, ChunkEntry, DataKind};
+use super::repository::{Repository, RepositoryArgs};
+use super::restore::CHECKPOINT_KEY;
+use super::{
+    ByteThrottle, CHECKPOINT_EVERY, MAX_TRANSFERS, TIMEOUT_FACTOR, joined, report, require_version,
+    with_resume_hint,
+};
+use crate::cluster::find::ConnectArgs;
+use crate::exit::{CliFailure, CliResult};
+use crate::kv::progress::FileProgress;
+use crate::output::{self, OutputArgs};
+
+/// How long an interrupted backup holds back the GC safe point and can be resumed.
+const HOLD_TTL: Duration = BACKUP_HOLD;
+const RENEW_EVERY: Duration = Duration::from_secs(30);
+/// Pages per second and minimum page size in bytes for a rate-limited scan. Pages are kept small
+/// because each one delays writers.
+const PAGES: (usize, usize) = (256, 64 << 10);
+/// Default CPU share. It barely affects writers on a two-core machine (`docs/benchmarks.md`).
+const CPU_PERCENT: u8 = 3;
+
+/// Arguments of `backup create`.
+#[derive(Debug, clap::Args)]
+pub struct BackupCreateArgs {
+    #[command(flatten)]
+    to: RepositoryArgs,
+    /// Maximum read rate in MiB of keys and values per second; 0 for no limit
+    #[arg(long, value_name = "MIB", default_value_t = 32)]
+    mib_per_sec: u32,
+    /// Maximum share of a store's CPU while it serves other requests [default: 3, or 100 with
+    /// --mib-per-sec 0]
+    #[arg(long, value_name = "PERCENT", value_parser = clap::value_parser!(u8).range(1..=100))]
+    cpu_percent: Option<u8>,
+    /// Average chunk size; only backups with the same value share chunks
+    #[arg(long, value_name = "KIB", default_value_t = 4096, value_parser = clap::value_parser!(u64).range(16..=16_384))]
+    chunk_kib: u64,
+    /// Start over, verify the existing chunks, and rewrite damaged ones
+    #[arg(long)]
+    repair: bool,
+    #[command(flatten)]
+    shape: OutputArgs,
+    #[command(flatten)]
+    connection: ConnectArgs,
+}
+
+/// A chunk upload in flight. Yields the manifest entry and the number of bytes written.
+type ChunkUpload = JoinHandle<CliResult<(ChunkEntry, u64)>>;
+
+struct BackupJob<'a> {
+    args: &'a BackupCreateArgs,
+    client: Client,
+    repository: Repository,
+}
+
+pub(super) async fn create(args: &BackupCreateArgs) -> CliResult {
+    // This process may share its CPUs with a store.
+    background::lower_priority();
+    let deadline = Duration::from_secs(args.connection.timeout * TIMEOUT_FACTOR);
+    let percent = args.cpu_percent.unwrap_or(if args.mib_per_sec == 0 { 100 } else { CPU_PERCENT });
+    let job = BackupJob {
+        args,
+        repository: args.to.create()?,
+        client: args.connection.client().await?.with_deadline(deadline).in_background(percent),
+    };
+    require_version(&job.client, TRANSACTIONS_SINCE).await?;
+    if job.client.get(CHECKPOINT_KEY).await?.is_some() {
+        return Err(CliFailure::error(format!(
+            "a restore into this cluster is unfinished: resume it, or delete the key `{}`",
+            quorate_proto::key::display(CHECKPOINT_KEY)
+        )));
+    }
+    let (started, begun) = (Instant::now(), job.begin().await?);
+    let (uploads, uploading) = mpsc::channel(MAX_TRANSFERS);
+    let work =
+        futures::future::try_join(job.read(&begun, uploads), job.record(begun.clone(), uploading));
+    let ((), (manifest, written)) = tokio::select! {
+        done = work => done.map_err(with_hint)?,
+        failure = job.keep_holding(&begun) => return Err(failure),
+    };
+    let name = manifest.name();
+    let path = format!("backups/{name}");
+    // Another run may have resumed this backup and finished first. Keep its manifest, because a
+    // restore may depend on it.
+    let manifest = match job
+        .repository
+        .put_new(&path, manifest.encode())
+        .await
+        .map_err(with_resume_hint)?
+    {
+        true => manifest,
+        false => Some(job.repository.manifest(&path).await?)
+            .filter(|other| (other.cluster_id, other.at()) == (manifest.cluster_id, manifest.at()))
+            .ok_or_else(|| {
+                CliFailure::error(format!("another backup is called {name}: run the command again"))
+            })?,
+    };
+    let released = job.hold(&manifest, Duration::ZERO).await;
+    let cleaned_up =
+        job.repository.delete(&job.pending()).await.and(job.repository.sweep(HOLD_TTL).await);
+    if let Err(failure) = released.and(cleaned_up) {
+        output::note(&format!(
+            "the backup is complete, but its cleanup failed: {}",
+            failure.message
+        ));
+    }
+    let (keys, bytes) = (manifest.sum(|chunk| chunk.keys), manifest.sum(|chunk| chunk.bytes));
+    let sentence = format!(
+        "backup {name}: {}, {}; {} written in {}",
+        output::plural(keys, "key"),
+        output::bytes(bytes),
+        output::bytes(written),
+        output::time(started.elapsed())
+    );
+    let fields = vec![
+        ("name", json!(name)),
+        ("keys", json!(keys)),
+        ("bytes", json!(bytes)),
+        ("written_bytes", json!(written)),
+        ("resumed_keys", json!(begun.sum(|chunk| chunk.keys))),
+        ("seconds", json!(started.elapsed().as_secs_f64())),
+    ];
+    report(args.shape, &sentence, fields)
+}
+
+impl BackupJob<'_> {
+    /// Resumes the unfinished backup if possible, or starts a new one. Holds its GC safe point.
+    async fn begin(&self) -> CliResult<BackupManifest> {
+        let file = self.repository.get(&self.pending()).await?;
+        match file.map(|file| BackupManifest::decode(&file)) {
+            None => {}
+            Some(Err(why)) => output::note(&format!("starting over: {} {why}", self.pending())),
+            Some(Ok(earlier)) => {
+                let name = earlier.name();
+                let is_complete = self.repository.size(&format!("backups/{name}")).await?.is_some();
+                let now = self.client.placement().timestamp().await?;
+                if is_complete || self.args.repair {
+                    self.hold(&earlier, Duration::ZERO).await?;
+                } else if earlier.idle_for(now) > HOLD_TTL {
+                    // A scheduled run must not present an earlier run's data as current.
+                    output::note(&format!(
+                        "starting over: backup {name} was abandoned too long ago"
+                    ));
+                } else if self.hold(&earlier, HOLD_TTL).await? {
+                    output::note(&format!("resuming backup {name}"));
+                    return Ok(earlier.resumed(now));
+                } else {
+                    output::note(&format!(
+                        "starting over: the safe point has passed backup {name}"
+                    ));
+                }
+            }
+        }
+        let format = self.repository.format().await?;
+        loop {
+            let at = self.client.placement().timestamp().await?;
+            let mut manifest = BackupManifest::new(format, self.client.cluster_id(), at);
+            manifest.keyspaces = super::keyspaces::read(&self.client).await?;
+            if !self.hold(&manifest, HOLD_TTL).await? {
+                continue;
+            }
+            if let Err(failure) = self.repository.put(&self.pending(), manifest.encode()).await {
+                // There is nothing to resume. If the release fails too, the hold expires.
+                let _ = self.hold(&manifest, Duration::ZERO).await;
+                return Err(failure);
+            }
+            return Ok(manifest);
+        }
+    }
+
+    /// Reads the ranges that `begun` lacks. Applies backpressure if the uploads fall behind.
+    async fn read(&self, begun: &BackupManifest, uploads: mpsc::Sender<ChunkUpload>) -> CliResult {
+        let mut throttle = ByteThrottle::new(self.args.mib_per_sec);
+        let page_bytes = match self.args.mib_per_sec as usize {
+            0 => usize::MAX,
+            rate => (rate.saturating_mul(1 << 20) / PAGES.0).max(PAGES.1),
+        };
+        for (kind, range) in begun.remaining() {
+            let scan = match kind {
+                DataKind::Transactional => {
+                    BulkScan::transactional(&self.client, range, begun.at())?
+                }
+                DataKind::Raw => BulkScan::raw(&self.client, range)?,
+            };
+            let mut scan = scan.with_page_bytes(page_bytes);
+            let send = async |chunk: Option<Vec<BulkRecord>>| {
+                // A closed channel means that the receiver has already failed the backup.
+                if let Some(records) = chunk
+                    && let Ok(permit) = uploads.reserve().await
+                {
+                    let repository = self.repository.clone();
+                    let upload = upload(repository, begun.format, kind, records, self.args.repair);
+                    permit.send(tokio::spawn(upload));
+                }
+            };
+            let mut chunker = Chunker::new(self.args.chunk_kib << 10);
+            while let Some(page) = scan.next_page().await? {
+                throttle.admit(page.iter().map(|record| record.size() as u64).sum()).await;
+                for record in page {
+                    if kind == DataKind::Raw && record.key.ends_with(CHECKPOINT_KEY) {
+                        output::note(
+                            "a restore into this cluster is unfinished: this backup will contain partial data",
+                        );
+                    } else {
+                        send(chunker.push(record)).await;
+                    }
+                }
+            }
+            send(chunker.flush()).await;
+        }
+        Ok(())
+    }
+
+    /// Adds chunks to the manifest in order as they become durable. Also returns the bytes written.
+    async fn record(
+        &self,
+        mut manifest: BackupManifest,
+        mut uploads: mpsc::Receiver<ChunkUpload>,
+    ) -> CliResult<(BackupManifest, u64)> {
+        let mut progress = FileProgress::new("backup", None);
+        // Use the local clock rather than the TSO, so that a backup survives placement elections.
+        let (begun_ms, begun) = (manifest.checkpoint_ms, Instant::now());
+        let (mut read, mut written, mut due) = (0, 0, begun);
+        while let Some(upload) = uploads.recv().await {
+            let (entry, bytes) = joined(upload).await??;
+            read += entry.bytes;
+            written += bytes;
+            progress.advance(entry.keys, read);
+            manifest.chunks.push(entry);
+            let now = Instant::now();
+            if now >= due {
+                manifest.checkpoint_ms = begun_ms + now.duration_since(begun).as_millis() as u64;
+                self.repository.put(&self.pending(), manifest.encode()).await?;
+                // Spend at most 5 % of the time on checkpoints, however large the manifest grows.
+                due = now + CHECKPOINT_EVERY.max(now.elapsed() * 20);
+            }
+        }
+        Ok((manifest, written))
+    }
+
+    /// Renews the safe point hold. Returns only if GC has passed the backup's timestamp. A failed
+    /// renewal is harmless, because many more follow before the hold expires.
+    async fn keep_holding(&self, manifest: &BackupManifest) -> CliFailure {
+        loop {
+            tokio::time::sleep(RENEW_EVERY).await;
+            if self.hold(manifest, HOLD_TTL).await == Ok(false) {
+                return CliFailure::error(
+                    "the safe point has passed this backup: run the command again",
+                );
+            }
+        }
+    }
+
+    /// Holds the GC safe point at the backup's timestamp. Returns false if it has already passed.
+    async fn hold(&self, manifest: &BackupManifest, ttl: Duration) -> CliResult<bool> {
+        let (service, at) = (format!("{BACKUP_SERVICE}{}", manifest.name()), manifest.at());
+        Ok(self.client.placement().hold_safe_point(&service, at, ttl).await? <= at)
+    }
+
+    fn pending(&self) -> String {
+        format!("pending/{}", self.client.cluster_id())
+    }
+}
+
+async fn upload(
+    to: Repository,
+    format: BackupFormat,
+    kind: DataKind,
+    records: Vec<BulkRecord>,
+    repair: bool,
+) -> CliResult<(ChunkEntry, u64)> {
+    let (entry, file) =
+        joined(tokio::task::spawn_blocking(move || chunk::encode(format, kind, records))).await?;
+    let (path, size) = (entry.path(), entry.stored_bytes);
+    let exists = match repair {
+        // An unreadable chunk is rewritten too.
+        true => to.get(&path).await.is_ok_and(|there| there.as_ref() == Some(&file)),
+        false => to.size(&path).await? == Some(size),
+    };
+    if exists {
+        return Ok((entry, 0));
+    }
+    to.put_chunk(&path, file).await?;
+    Ok((entry, size))
+}
+
+fn with_hint(failure: CliFailure) -> CliFailure {
+    with_resume_hint(match failure.message.contains(EXPIRY_CF) {
+        true => {
+            CliFailure::error("a store runs a version without backup support and must be upgraded")
+        }
+        false => failure,
+    })
+}

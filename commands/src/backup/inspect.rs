@@ -1,0 +1,124 @@
+//! `backup list` and `backup verify`, which need no cluster. Both continue past a damaged file.
+
+use std::collections::BTreeMap;
+
+use futures::{StreamExt as _, stream};
+use serde_json::{Value, json};
+
+use super::MAX_TRANSFERS;
+use super::manifest::BackupManifest;
+use super::repository::{Repository, RepositoryArgs};
+use crate::exit::{CliFailure, CliResult, Code};
+use crate::kv::progress::FileProgress;
+use crate::output::{self, Format, OutputArgs, Table};
+
+/// Arguments of `backup list`.
+#[derive(Debug, clap::Args)]
+pub struct BackupListArgs {
+    #[command(flatten)]
+    from: RepositoryArgs,
+    #[command(flatten)]
+    shape: OutputArgs,
+}
+
+/// Arguments of `backup verify`.
+#[derive(Debug, clap::Args)]
+pub struct BackupVerifyArgs {
+    #[command(flatten)]
+    from: RepositoryArgs,
+    /// Backup name from `backup list`, or `latest` [default: all]
+    name: Option<String>,
+    #[command(flatten)]
+    shape: OutputArgs,
+}
+
+pub(super) async fn list(args: &BackupListArgs) -> CliResult {
+    let (repository, format) = (args.from.open()?, args.shape.format());
+    let size =
+        |bytes| if format == Format::Table { json!(output::bytes(bytes)) } else { json!(bytes) };
+    let mut table =
+        Table::new(&["name", "state", "cluster", "timestamp", "keys", "bytes", "stored_bytes"]);
+    let mut outcome = Ok(());
+    for (dir, state) in [("backups", "complete"), ("pending", "unfinished")] {
+        let (files, strays) = repository.listing(dir).await?;
+        for stray in strays {
+            let stray = quorate_proto::key::display(stray.as_bytes());
+            output::note(&format!("ignoring {dir}/{stray}: not the name of a backup"));
+        }
+        for file in files {
+            let name = output::escaped(file.as_bytes());
+            table.push(match repository.manifest(&format!("{dir}/{file}")).await {
+                // 64-bit numbers are strings, because JSON parsers would round them.
+                Ok(manifest) => vec![
+                    if dir == "backups" { name } else { json!(manifest.name()) },
+                    json!(state),
+                    json!(manifest.cluster_id.to_string()),
+                    json!(manifest.at().as_u64().to_string()),
+                    json!(manifest.sum(|chunk| chunk.keys)),
+                    size(manifest.sum(|chunk| chunk.bytes)),
+                    size(manifest.sum(|chunk| chunk.stored_bytes)),
+                ],
+                Err(failure) => {
+                    output::note(&failure.message);
+                    outcome = Err(CliFailure::quiet(Code::Degraded));
+                    [vec![name, json!("unreadable")], vec![Value::Null; 5]].concat()
+                }
+            });
+        }
+    }
+    outcome.and(output::emit(&table.render(format)))
+}
+
+pub(super) async fn verify(args: &BackupVerifyArgs) -> CliResult {
+    let repository = args.from.open()?;
+    let names = match &args.name {
+        Some(name) => vec![name.clone()],
+        None => repository.backups().await?,
+    };
+    let mut table = Table::new(&["name", "state", "problem"]).with_sentences(&["problem"]);
+    let (mut checked, mut failed) = (BTreeMap::new(), 0);
+    for name in names {
+        let (name, problems) = match repository.backup(&name).await {
+            Ok(manifest) => {
+                (manifest.name(), problems(&repository, &manifest, &mut checked).await?)
+            }
+            Err(failure) => (name, vec![failure.message]),
+        };
+        let name = output::escaped(name.as_bytes());
+        match problems.is_empty() {
+            true => table.push(vec![name.clone(), json!("intact"), Value::Null]),
+            false => failed += 1,
+        }
+        for problem in problems {
+            table.push(vec![name.clone(), json!("failed"), json!(problem)]);
+        }
+    }
+    let shown = output::emit(&table.render(args.shape.format()));
+    if failed == 0 {
+        return shown;
+    }
+    Err(CliFailure::error(format!(
+        "{} cannot be restored: replace the damaged files from a copy, or run `quorate backup create --repair`",
+        output::plural(failed, "backup")
+    )))
+}
+
+/// Returns the problems of a backup's chunks. Shared chunks already in `checked` are not reread.
+async fn problems(
+    repository: &Repository,
+    manifest: &BackupManifest,
+    checked: &mut BTreeMap<String, Option<String>>,
+) -> CliResult<Vec<String>> {
+    let new: Vec<_> =
+        manifest.chunks.iter().filter(|chunk| !checked.contains_key(&chunk.path())).collect();
+    let mut progress = FileProgress::new("verify", Some(new.iter().map(|chunk| chunk.bytes).sum()));
+    let reads =
+        stream::iter(new).map(|entry| async move { (entry, repository.check(entry).await) });
+    let (mut reads, mut position) = (reads.buffer_unordered(MAX_TRANSFERS), 0);
+    while let Some((entry, read)) = reads.next().await {
+        checked.insert(entry.path(), read?.err().map(|failure| failure.message));
+        position += entry.bytes;
+        progress.advance(entry.keys, position);
+    }
+    Ok(manifest.chunks.iter().filter_map(|chunk| checked[&chunk.path()].clone()).collect())
+}

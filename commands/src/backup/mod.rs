@@ -1,0 +1,130 @@
+//! `quorate backup`: backs up a cluster's data to a directory or an S3 bucket, and restores it.
+//!
+//! The command is an ordinary client, and only it accesses the `repository`. A backup is a
+//! `manifest` that lists `chunk`s. Those two modules and the restore `plan` do no IO.
+//!
+//! Invariants: a manifest lists only durable chunks. A chunk is verified in full before any of its
+//! records is used. Progress is recorded after the work, and all work is idempotent.
+
+mod bucket;
+mod chunk;
+mod create;
+mod http;
+mod inspect;
+mod keyspaces;
+mod manifest;
+mod plan;
+mod repository;
+mod restore;
+#[cfg(test)]
+mod tests;
+
+use std::time::Duration;
+
+use quorate_client::Client;
+use quorate_proto::limits::{KNOWN_VERSION, OPERATIONS_SINCE};
+use serde_json::Value;
+use tokio::{task::JoinHandle, time::Instant};
+
+use crate::exit::{CliFailure, CliResult};
+use crate::output::{self, Format, OutputArgs, Table};
+
+/// Minimum interval between checkpoints.
+const CHECKPOINT_EVERY: Duration = Duration::from_secs(1);
+/// Deadline for a page or chunk as a multiple of `--timeout`, to outlast locks and elections.
+const TIMEOUT_FACTOR: u64 = 6;
+/// Maximum number of concurrent chunk transfers.
+const MAX_TRANSFERS: usize = 4;
+
+/// Subcommands of `quorate backup`.
+#[derive(Debug, clap::Subcommand)]
+pub enum BackupCommand {
+    /// Back up a running cluster; stores only new chunks, and resumes after an interruption
+    Create(create::BackupCreateArgs),
+    /// List the backups, oldest first
+    List(inspect::BackupListArgs),
+    /// Read backups in full and report every damaged or missing file
+    Verify(inspect::BackupVerifyArgs),
+    /// Restore a backup into an empty cluster of any size; resumes after an interruption
+    Restore(restore::BackupRestoreArgs),
+}
+
+/// Runs the command.
+///
+/// # Errors
+/// The input is invalid, the backup is damaged, or the cluster or repository does not respond.
+pub async fn run(command: BackupCommand) -> CliResult {
+    match command {
+        BackupCommand::Create(args) => create::create(&args).await,
+        BackupCommand::List(args) => inspect::list(&args).await,
+        BackupCommand::Verify(args) => inspect::verify(&args).await,
+        BackupCommand::Restore(args) => restore::restore(&args).await,
+    }
+}
+
+/// Limits a byte rate. Unused time does not accumulate into a burst.
+struct ByteThrottle {
+    /// 0 for no limit.
+    mib_per_sec: u32,
+    due: Instant,
+}
+
+impl ByteThrottle {
+    fn new(mib_per_sec: u32) -> Self {
+        Self { mib_per_sec, due: Instant::now() }
+    }
+
+    /// Returns a future that completes once `bytes` more bytes fit within the rate.
+    fn admit(&mut self, bytes: u64) -> impl Future<Output = ()> + use<> {
+        let micros = bytes.saturating_mul(1_000_000).checked_div(u64::from(self.mib_per_sec) << 20);
+        self.due = Instant::now().max(self.due + Duration::from_micros(micros.unwrap_or(0)));
+        let due = self.due;
+        async move {
+            if due > Instant::now() {
+                tokio::time::sleep_until(due).await;
+            }
+        }
+    }
+}
+
+async fn require_version(client: &Client, needed: u32) -> CliResult {
+    let version = match client.placement().status().await {
+        Ok(status) => status.cluster_version,
+        // The status needs the role `monitor`. A cluster that enforces roles has at least this
+        // version.
+        Err(error)
+            if error.to_string().contains("lacks the role") && needed <= OPERATIONS_SINCE =>
+        {
+            OPERATIONS_SINCE
+        }
+        Err(error) => return Err(error.into()),
+    };
+    match version {
+        version if version >= needed => Ok(()),
+        version => Err(CliFailure::error(format!(
+            "this needs cluster version {needed}, not {version}: upgrade every process, then \
+             `quorate settings set cluster_version={KNOWN_VERSION}`"
+        ))),
+    }
+}
+
+async fn joined<T>(task: JoinHandle<T>) -> CliResult<T> {
+    task.await.map_err(|error| CliFailure::error(error.to_string()))
+}
+
+fn with_resume_hint(failure: CliFailure) -> CliFailure {
+    let message = format!("{}; after fixing that, the same command resumes", failure.message);
+    CliFailure { message, ..failure }
+}
+
+/// Prints the result: a sentence in table format, otherwise one row or JSON object.
+fn report(shape: OutputArgs, sentence: &str, fields: Vec<(&'static str, Value)>) -> CliResult {
+    let (columns, row): (Vec<_>, Vec<_>) = fields.into_iter().unzip();
+    let mut table = Table::new(&columns);
+    table.push(row);
+    output::emit(&match shape.format() {
+        Format::Table => output::folded(sentence) + "\n",
+        Format::Json => format!("{}\n", table.to_json()[0]),
+        Format::Plain => table.render(Format::Plain),
+    })
+}

@@ -1,0 +1,365 @@
+//! `backup restore`: checks the target, pre-splits it, then fills each region by ingesting SST
+//! files if possible, or else by ordinary writes.
+//!
+//! Progress is stored in the target cluster, under a raw key that is deleted at the end. So the
+//! repository is only read, any machine can resume, and the checkpoint cannot outlive its cluster.
+
+use std::cell::{Cell, RefCell};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
+use quorate_client::bulk::{BulkRecord, Ingestion};
+use quorate_client::{Client, ClientOptions, KeyRange, Swap};
+use quorate_proto::limits::{MAX_KEY_BYTES, OPERATIONS_SINCE};
+use quorate_proto::{key, wire::placement::SplitRegionRequest};
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use super::manifest::{BackupManifest, ChunkEntry, DataKind, sha256};
+use super::repository::{Repository, RepositoryArgs};
+use super::{
+    ByteThrottle, CHECKPOINT_EVERY, TIMEOUT_FACTOR, plan, report, require_version, with_resume_hint,
+};
+use crate::cluster::find::ConnectArgs;
+use crate::exit::{CliFailure, CliResult};
+use crate::kv::{self, progress::FileProgress};
+use crate::output::{self, OutputArgs};
+
+/// The key of the restore checkpoint, appended to the restore's prefix.
+pub(super) const CHECKPOINT_KEY: &[u8] = b"\0quorate/unfinished-restore";
+/// Split keys per request: the most that a region accepts in one split.
+const SPLIT_KEYS: usize = 64;
+/// Minimum span size for SST ingestion. Smaller spans use ordinary writes.
+const MIN_INGEST_BYTES: u64 = 1 << 20;
+/// Backoff between ingestion attempts, to wait out a new region's election or a leader transfer.
+const INGEST_BACKOFF_MS: [u64; 5] = [20, 100, 400, 1_000, 3_000];
+
+/// Arguments of `backup restore`.
+#[derive(Debug, clap::Args)]
+pub struct BackupRestoreArgs {
+    #[command(flatten)]
+    from: RepositoryArgs,
+    /// Backup name from `backup list`, or `latest`
+    name: String,
+    /// Prepend this prefix to every key; only the range under the prefix must be empty
+    #[arg(long, value_name = "PREFIX")]
+    into_prefix: Option<String>,
+    /// Restore over existing data: keys in the backup are replaced, all others are kept
+    #[arg(long)]
+    overwrite: bool,
+    /// Maximum write rate in MiB of keys and values per second; 0 for no limit
+    #[arg(long, value_name = "MIB", default_value_t = 0)]
+    mib_per_sec: u32,
+    /// Number of regions restored concurrently
+    #[arg(long, value_name = "COUNT", default_value_t = 8, value_parser = clap::value_parser!(u8).range(1..=64))]
+    concurrency: u8,
+    /// Size of the regions created by pre-splitting
+    #[arg(long, value_name = "MIB", default_value_t = 48, value_parser = clap::value_parser!(u32).range(1..))]
+    region_mib: u32,
+    #[command(flatten)]
+    shape: OutputArgs,
+    #[command(flatten)]
+    connection: ConnectArgs,
+}
+
+/// The value under [`CHECKPOINT_KEY`].
+#[derive(Serialize, Deserialize)]
+struct RestoreCheckpoint {
+    backup: String,
+    manifest_sha256: String,
+    /// Random id of this run. A later run takes over, and the earlier one stops.
+    run: u32,
+    /// Number of manifest chunks restored so far.
+    chunks: usize,
+    /// Number of expired keys skipped in those chunks.
+    expired: usize,
+    /// Whether the restore overwrites data. Stays set even if a resuming run omits `--overwrite`.
+    overwrites: bool,
+}
+
+impl RestoreCheckpoint {
+    fn encode(&self) -> Bytes {
+        json!(self).to_string().into()
+    }
+}
+
+struct RestoreJob<'a> {
+    args: &'a BackupRestoreArgs,
+    client: Client,
+    repository: Repository,
+    prefix: Bytes,
+    throttle: RefCell<ByteThrottle>,
+    /// Bytes of keys and values ingested as SST files.
+    ingested_bytes: Cell<u64>,
+    /// Ingestion failed for the previous span, so the next span tries it only once.
+    is_falling_back: Cell<bool>,
+    /// See [`RestoreCheckpoint::overwrites`].
+    overwrites: Cell<bool>,
+}
+
+pub(super) async fn restore(args: &BackupRestoreArgs) -> CliResult {
+    let prefix = kv::parse_bytes(args.into_prefix.as_deref().unwrap_or_default(), "prefix")?;
+    let repository = args.from.open()?;
+    let options = ClientOptions { batch_concurrency: 4, ..ClientOptions::default() };
+    let client = args.connection.client_with(options).await?;
+    require_version(&client, OPERATIONS_SINCE).await?;
+    let client =
+        client.with_deadline(Duration::from_secs(args.connection.timeout * TIMEOUT_FACTOR));
+    // Repeating the command resumes the same backup, even if `latest` has changed since.
+    let marker =
+        client.get([&prefix[..], CHECKPOINT_KEY].concat()).await?.filter(|_| args.name == "latest");
+    let unfinished =
+        marker.and_then(|value| serde_json::from_slice::<RestoreCheckpoint>(&value).ok());
+    let name = unfinished.map_or_else(|| args.name.clone(), |earlier| earlier.backup);
+    let manifest = repository.backup(&name).await?;
+    let longest = manifest
+        .chunks
+        .iter()
+        .map(|chunk| chunk.longest_key)
+        .fold(CHECKPOINT_KEY.len(), usize::max);
+    let max_prefix = MAX_KEY_BYTES.saturating_sub(longest);
+    if prefix.len() > max_prefix {
+        return Err(CliFailure::error(format!(
+            "the backup's longest key leaves {max_prefix} bytes for a prefix: shorten it"
+        )));
+    }
+    // Prefixed keys no longer belong to a keyspace.
+    let saved_keyspaces = if prefix.is_empty() { &manifest.keyspaces[..] } else { &[] };
+    super::keyspaces::check(&client, saved_keyspaces).await?;
+    let job = RestoreJob {
+        args,
+        client,
+        repository,
+        prefix,
+        throttle: RefCell::new(ByteThrottle::new(args.mib_per_sec)),
+        ingested_bytes: Cell::new(0),
+        is_falling_back: Cell::new(false),
+        overwrites: Cell::new(args.overwrite),
+    };
+
+    let started = std::time::Instant::now();
+    let checkpoint = job.begin(&manifest).await?;
+    super::keyspaces::create(&job.client, saved_keyspaces).await.map_err(with_resume_hint)?;
+    let (resumed, done) = (checkpoint.chunks, Cell::new((checkpoint.chunks, checkpoint.expired)));
+    let expired = tokio::select! {
+        written = job.write_all(&manifest, &done) => written.map_err(with_resume_hint)?,
+        failure = job.checkpoint_loop(checkpoint, &done) => return Err(failure),
+    };
+    job.client
+        .delete(job.prefixed(CHECKPOINT_KEY))
+        .await
+        .map_err(|error| with_resume_hint(error.into()))?;
+
+    let (keys, bytes) = (manifest.sum(|chunk| chunk.keys), manifest.sum(|chunk| chunk.bytes));
+    let sentence = format!(
+        "restored {}: {} ({expired} expired since), {} in {}",
+        manifest.name(),
+        output::plural(keys, "key"),
+        output::bytes(bytes),
+        output::time(started.elapsed())
+    );
+    let fields = vec![
+        ("name", json!(manifest.name())),
+        ("keys", json!(keys)),
+        ("bytes", json!(bytes)),
+        ("expired_keys", json!(expired)),
+        ("ingested_bytes", json!(job.ingested_bytes.get())),
+        ("resumed_chunks", json!(resumed)),
+        ("seconds", json!(started.elapsed().as_secs_f64())),
+    ];
+    report(args.shape, &sentence, fields)
+}
+
+impl RestoreJob<'_> {
+    /// Claims the cluster by writing the checkpoint, resuming an unfinished restore if it matches.
+    async fn begin(&self, manifest: &BackupManifest) -> CliResult<RestoreCheckpoint> {
+        let (backup, manifest_sha256) = (manifest.name(), sha256(&manifest.encode()));
+        let found = self.client.get(self.prefixed(CHECKPOINT_KEY)).await?;
+        let earlier = found
+            .as_ref()
+            .and_then(|value| serde_json::from_slice::<RestoreCheckpoint>(value).ok());
+        let (chunks, expired) = match earlier {
+            Some(earlier) if earlier.manifest_sha256 == manifest_sha256 => {
+                output::note(&format!("resuming the restore of {backup}"));
+                self.overwrites.set(self.args.overwrite || earlier.overwrites);
+                (earlier.chunks.min(manifest.chunks.len()), earlier.expired)
+            }
+            Some(_) | None if self.args.overwrite => (0, 0),
+            Some(other) => {
+                return Err(CliFailure::error(format!(
+                    "the restore of {} into this cluster is unfinished: resume that, or pass --overwrite",
+                    key::display(other.backup.as_bytes())
+                )));
+            }
+            None => self.check_empty().await.map(|()| (0, 0))?,
+        };
+        let (run, overwrites) = (rand::random(), self.overwrites.get());
+        let checkpoint =
+            RestoreCheckpoint { backup, manifest_sha256, run, chunks, expired, overwrites };
+        self.record(found, &checkpoint).await?;
+        Ok(checkpoint)
+    }
+
+    async fn check_empty(&self) -> CliResult {
+        let KeyRange { start, end } = quorate_client::prefix(&self.prefix);
+        let raw = self.client.scan(start.clone(), end.clone(), 1).await?;
+        let transactional = self.client.begin().await?.scan(start, end, 1).await?;
+        let Some((key, _)) = raw.first().or(transactional.first()) else { return Ok(()) };
+        Err(CliFailure::error(format!(
+            "the target is not empty (it has the key `{}`): restore into a new cluster, \
+             pass an unused --into-prefix, or --overwrite",
+            key::display(&key[..key.len().min(64)])
+        )))
+    }
+
+    /// Restores the remaining chunks, counting chunks and expired keys in `done`. Returns the
+    /// latter.
+    async fn write_all(
+        &self,
+        manifest: &BackupManifest,
+        done: &Cell<(usize, usize)>,
+    ) -> CliResult<usize> {
+        let (first, mut expired) = done.get();
+        let (before, rest) = manifest.chunks.split_at(first);
+        let spans = plan::spans(rest, u64::from(self.args.region_mib) << 20);
+        if first == 0 {
+            self.split(&spans).await;
+        }
+        let mut position: u64 = before.iter().map(|chunk| chunk.bytes).sum();
+        let mut progress = FileProgress::new("restore", Some(manifest.sum(|chunk| chunk.bytes)));
+        progress.skip(position);
+        let fills =
+            spans.iter().map(async |span| self.fill(span).await.map(|expired| (*span, expired)));
+        // Limit concurrency at low rates: stores abort a stream that is throttled for too long.
+        let max_streams = match self.args.mib_per_sec {
+            0 => usize::MAX,
+            rate => rate.div_ceil(2) as usize,
+        };
+        let mut fills = stream::iter(fills).buffered(max_streams.min(self.args.concurrency.into()));
+        while let Some((span, left_out)) = fills.try_next().await? {
+            expired += left_out;
+            done.set((done.get().0 + span.len(), expired));
+            for entry in span {
+                position += entry.bytes;
+                progress.advance(entry.keys, position);
+            }
+        }
+        Ok(expired)
+    }
+
+    /// Pre-splits the regions. This is only an optimization, since regions also split
+    /// automatically.
+    async fn split(&self, spans: &[&[ChunkEntry]]) {
+        for keys in plan::split_keys(spans, &self.prefix).chunks(SPLIT_KEYS) {
+            let request = SplitRegionRequest { keys: keys.to_vec(), region_id: 0 };
+            if let Err(error) = self.client.placement().split_region(request).await {
+                return output::note(&format!("continuing without pre-splitting: {error}"));
+            }
+        }
+    }
+
+    /// Restores a span; returns how many of its keys have expired.
+    async fn fill(&self, span: &[ChunkEntry]) -> CliResult<usize> {
+        let bytes: u64 = span.iter().map(|chunk| chunk.bytes).sum();
+        // Only ordinary writes respect the locks and snapshots of clients that use existing keys.
+        if self.overwrites.get() || bytes < MIN_INGEST_BYTES {
+            return self.write(span).await;
+        }
+        let mut pauses = INGEST_BACKOFF_MS.into_iter().filter(|_| !self.is_falling_back.get());
+        let error = loop {
+            match (self.ingest(span).await?, pauses.next()) {
+                (Ok(expired), _) => {
+                    self.ingested_bytes.update(|before| before + bytes);
+                    self.is_falling_back.set(false);
+                    return Ok(expired);
+                }
+                (Err(_), Some(ms)) => tokio::time::sleep(Duration::from_millis(ms)).await,
+                (Err(error), None) => break error,
+            }
+        };
+        if !self.is_falling_back.replace(true) {
+            output::note(&format!("falling back to ordinary writes, which are slower: {error}"));
+        }
+        self.write(span).await
+    }
+
+    /// Ingests a span as SST files. An outer error ends the restore, an inner one only this
+    /// attempt.
+    async fn ingest(&self, span: &[ChunkEntry]) -> CliResult<quorate_client::Result<usize>> {
+        let mut ingestion = match span[0].kind {
+            DataKind::Raw => Ingestion::raw(&self.client),
+            DataKind::Transactional => Ingestion::transactional(&self.client),
+        };
+        let now_ms = self.client.placement().timestamp().await?.physical_ms;
+        let (mut chunks, mut expired) = (std::pin::pin!(self.read(span)), 0);
+        while let Some(mut records) = chunks.try_next().await? {
+            expired +=
+                records.extract_if(.., |it| it.expires_ms.is_some_and(|ms| ms <= now_ms)).count();
+            if let Err(error) = ingestion.add(records).await {
+                return Ok(Err(error));
+            }
+        }
+        Ok(ingestion.finish().await.map(|()| expired))
+    }
+
+    async fn write(&self, span: &[ChunkEntry]) -> CliResult<usize> {
+        let (mut chunks, mut expired) = (std::pin::pin!(self.read(span)), 0);
+        while let Some(records) = chunks.try_next().await? {
+            match span[0].kind {
+                DataKind::Raw => expired += self.client.load_raw(records).await?,
+                DataKind::Transactional => self.client.load_transactional(&records).await?,
+            }
+        }
+        Ok(expired)
+    }
+
+    /// Streams the span's chunks, verified and rate-limited.
+    fn read(&self, span: &[ChunkEntry]) -> impl Stream<Item = CliResult<Vec<BulkRecord>>> {
+        stream::iter(span).then(move |entry| async move {
+            let turn = self.throttle.borrow_mut().admit(entry.bytes);
+            turn.await;
+            let mut records = self.repository.chunk(entry).await?;
+            if !self.prefix.is_empty() {
+                for record in &mut records {
+                    record.key = self.prefixed(&record.key);
+                }
+            }
+            Ok(records)
+        })
+    }
+
+    async fn checkpoint_loop(
+        &self,
+        mut checkpoint: RestoreCheckpoint,
+        done: &Cell<(usize, usize)>,
+    ) -> CliFailure {
+        loop {
+            tokio::time::sleep(CHECKPOINT_EVERY).await;
+            let before = checkpoint.encode();
+            (checkpoint.chunks, checkpoint.expired) = done.get();
+            if let Err(failure) = self.record(Some(before), &checkpoint).await {
+                return failure;
+            }
+        }
+    }
+
+    /// Writes the checkpoint by compare-and-swap, so that a delayed write cannot recreate the key.
+    async fn record(&self, before: Option<Bytes>, checkpoint: &RestoreCheckpoint) -> CliResult {
+        match self
+            .client
+            .compare_and_swap(self.prefixed(CHECKPOINT_KEY), before, checkpoint.encode())
+            .await
+        {
+            Ok(Swap::Swapped) => Ok(()),
+            Ok(Swap::Found(_)) => {
+                Err(CliFailure::error("another restore into this cluster has taken over"))
+            }
+            Err(error) => Err(with_resume_hint(error.into())),
+        }
+    }
+
+    fn prefixed(&self, key: &[u8]) -> Bytes {
+        [&self.prefix, key].concat().into()
+    }
+}

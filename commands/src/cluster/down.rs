@@ -1,0 +1,139 @@
+//! `quorate down`: stops exactly the processes that `quorate up` started.
+
+use std::path::{Path, PathBuf};
+use std::time::Instant;
+use std::{fs, io};
+
+use super::description::{ClusterDescription, FILE, ProcessDescription, ProcessRole};
+use super::find;
+use super::lock::DirLock;
+use super::members;
+use super::shutdown::{STOP_TIMEOUT, stop};
+use crate::exit::{CliFailure, CliResult};
+use crate::output;
+
+/// Stops the cluster that `quorate up` started; its data stays.
+#[derive(Clone, Debug, clap::Args)]
+pub struct DownArgs {
+    /// The data directory given to `quorate up` [default: the nearest data/dev, or the last one]
+    #[arg(long, value_name = "DIR")]
+    data: Option<PathBuf>,
+    /// Kill processes that do not exit in time
+    #[arg(long)]
+    force: bool,
+}
+
+/// Runs the command.
+///
+/// # Errors
+/// No cluster is found, or a process does not exit.
+pub fn down(args: &DownArgs) -> CliResult {
+    let (dir, cluster) = match &args.data {
+        Some(dir) => match ClusterDescription::load(dir)? {
+            Some(cluster) => (dir.canonicalize().unwrap_or_else(|_| dir.clone()), cluster),
+            None => {
+                return Err(CliFailure::error(format!(
+                    "{} holds no cluster: pass the directory that `quorate up` was given",
+                    dir.display()
+                )));
+            }
+        },
+        None => find::local()?,
+    };
+    let _lock = DirLock::take(&dir)?;
+    let begun = Instant::now();
+    // Stop stores first, because they need placement to transfer their leaders. Stop them one at a
+    // time, so that each has another store to transfer them to.
+    let stores = running(&cluster, ProcessRole::Store);
+    let mut left = Vec::new();
+    for store in &stores {
+        left.extend(stop(&[store], args.force)?);
+    }
+    let members = running(&cluster, ProcessRole::Placement);
+    left.extend(stop(&members, args.force)?);
+    if !left.is_empty() {
+        return Err(CliFailure::error(format!(
+            "still running after {} s: {}; wait and run `quorate down` again, or kill them with \
+             --force",
+            STOP_TIMEOUT.as_secs(),
+            left.join(", ")
+        )));
+    }
+    let stopped = stores.len() + members.len();
+    if cluster.ephemeral {
+        discard(&dir, &cluster)?;
+    }
+    let kept = if cluster.ephemeral { "data discarded" } else { "data kept" };
+    let message = if stopped == 0 {
+        format!("not running; {kept} ({})\n", dir.display())
+    } else {
+        let took = begun.elapsed().as_secs_f64();
+        format!("stopped {stopped} processes in {took:.1} s; {kept} ({})\n", dir.display())
+    };
+    output::emit(&message)
+}
+
+fn running(cluster: &ClusterDescription, role: ProcessRole) -> Vec<&ProcessDescription> {
+    cluster.of(role).filter(|member| member.running().is_some()).collect()
+}
+
+/// Removes the files that `up` created for an ephemeral cluster, and the directory itself only if
+/// it is then empty.
+fn discard(dir: &Path, cluster: &ClusterDescription) -> CliResult {
+    find::forget(dir);
+    let dirs = cluster.members.iter().map(|member| ClusterDescription::data_dir_of(dir, member));
+    let files = [FILE, members::FILE, "placement.toml", "store.toml", "lock"];
+    let remove = || {
+        for made in dirs.chain([dir.join("logs")]) {
+            absent_is_fine(fs::remove_dir_all(made))?;
+        }
+        for made in files {
+            absent_is_fine(fs::remove_file(dir.join(made)))?;
+        }
+        match fs::remove_dir(dir) {
+            Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty => Ok(()),
+            other => other,
+        }
+    };
+    remove().map_err(|error| {
+        CliFailure::error(format!(
+            "{} cannot be removed: {error}; remove it by hand",
+            dir.display()
+        ))
+    })
+}
+
+fn absent_is_fine(result: io::Result<()>) -> io::Result<()> {
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        other => other,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn only_what_up_made_is_discarded() {
+        let dir = tempfile::tempdir().unwrap();
+        let member = ProcessDescription {
+            role: ProcessRole::Store,
+            number: 1,
+            address: String::new(),
+            status_address: String::new(),
+            process: None,
+        };
+        let cluster = ClusterDescription::new(true, vec![member]);
+        cluster.save(dir.path()).unwrap();
+        fs::create_dir_all(dir.path().join("store-1")).unwrap();
+        fs::write(dir.path().join("letter.txt"), "mine").unwrap();
+        discard(dir.path(), &cluster).unwrap();
+        let left: Vec<_> = fs::read_dir(dir.path()).unwrap().collect();
+        assert_eq!(left.len(), 1, "the unrelated file stays: {left:?}");
+        fs::remove_file(dir.path().join("letter.txt")).unwrap();
+        discard(dir.path(), &cluster).unwrap();
+        assert!(!dir.path().exists());
+    }
+}

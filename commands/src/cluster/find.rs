@@ -1,0 +1,253 @@
+//! Finds the cluster that a command connects to.
+//!
+//! In order of precedence: `--placement`, `QUORATE_PLACEMENT`, the data directory in
+//! `QUORATE_CLUSTER`, the nearest `data/dev/cluster.toml` in or above the current directory, and
+//! the cluster that `quorate up` started last.
+
+use std::env;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use quorate_client::{Client, ClientOptions, Dialer, PlacementClient, PlacementOptions};
+
+use super::description::{ClusterDescription, FILE};
+use super::members;
+use super::tls::TlsArgs;
+use crate::exit::{CliFailure, CliResult};
+
+/// The default data directory of `quorate up`.
+pub(crate) const DEFAULT_DATA: &str = "data/dev";
+
+/// The environment variable that selects a data directory for all commands.
+pub(super) const DATA_VARIABLE: &str = "QUORATE_CLUSTER";
+
+/// Flags for connecting to a cluster.
+#[derive(Clone, Debug, clap::Args)]
+pub struct ConnectArgs {
+    /// Placement addresses; one reachable member is enough. Default: the cluster `quorate up`
+    /// started.
+    #[arg(long, env = "QUORATE_PLACEMENT", value_name = "HOST:PORT,…", value_delimiter = ',')]
+    pub placement: Vec<String>,
+    /// Timeout for one operation including its retries, in seconds.
+    #[arg(long, value_name = "SECONDS", default_value_t = 10,
+          value_parser = clap::value_parser!(u64).range(1..=3600))]
+    pub timeout: u64,
+    #[command(flatten)]
+    tls: TlsArgs,
+}
+
+/// The cluster that a command connects to.
+enum TargetCluster {
+    /// A cluster given by the addresses of its placement members.
+    Named(Vec<String>),
+    /// The local cluster, with its data directory.
+    Local(PathBuf, ClusterDescription),
+}
+
+impl TargetCluster {
+    async fn connect(
+        &self,
+        dialer: Dialer,
+        options: PlacementOptions,
+    ) -> CliResult<PlacementClient> {
+        match self {
+            Self::Named(addresses) => {
+                Ok(PlacementClient::connect_with(dialer, 0, addresses, options).await?)
+            }
+            Self::Local(dir, cluster) => {
+                let placement = cluster.connect_with(dialer, options).await?;
+                // Record the current placement members for later commands.
+                members::save(dir, cluster, &placement);
+                Ok(placement)
+            }
+        }
+    }
+}
+
+impl ConnectArgs {
+    fn target(&self) -> CliResult<TargetCluster> {
+        if !self.placement.is_empty() {
+            return Ok(TargetCluster::Named(self.placement.clone()));
+        }
+        local().map(|(dir, cluster)| TargetCluster::Local(dir, cluster))
+    }
+
+    /// Returns the dialer for the cluster's processes.
+    ///
+    /// # Errors
+    /// A certificate cannot be used.
+    pub fn dialer(&self) -> CliResult<Dialer> {
+        match self.target() {
+            Ok(TargetCluster::Local(_, cluster)) => self.tls.dialer(cluster.certificates()),
+            Ok(TargetCluster::Named(_)) | Err(_) => self.tls.dialer(None),
+        }
+    }
+
+    /// Connects a key-value client to the cluster.
+    ///
+    /// # Errors
+    /// No cluster is found, or it does not respond.
+    pub async fn client(&self) -> CliResult<Client> {
+        self.client_with(ClientOptions::default()).await
+    }
+
+    /// Connects a key-value client with `options`, except that `--timeout` sets the deadline.
+    ///
+    /// # Errors
+    /// No cluster is found, or it does not respond.
+    pub(crate) async fn client_with(&self, options: ClientOptions) -> CliResult<Client> {
+        let options = ClientOptions { deadline: Duration::from_secs(self.timeout), ..options };
+        let ClientOptions { deadline, connect_timeout, keepalive, .. } = options;
+        let placement = PlacementOptions { deadline, connect_timeout, keepalive };
+        Ok(Client::with_placement(
+            self.target()?.connect(self.dialer()?, placement).await?,
+            options,
+        )
+        .await?)
+    }
+
+    /// Connects a client to placement only.
+    ///
+    /// # Errors
+    /// No cluster is found, or it does not respond.
+    pub async fn placement_client(&self) -> CliResult<PlacementClient> {
+        let deadline = Duration::from_secs(self.timeout);
+        let options = PlacementOptions { deadline, ..PlacementOptions::default() };
+        self.target()?.connect(self.dialer()?, options).await
+    }
+}
+
+impl From<quorate_client::Error> for CliFailure {
+    fn from(error: quorate_client::Error) -> Self {
+        use quorate_client::Error;
+        match &error {
+            Error::Unavailable { .. } | Error::Timeout { .. } | Error::NoQuorum { .. } => {
+                Self::unavailable(error.to_string())
+            }
+            Error::Undetermined { .. }
+            | Error::InvalidArgument(_)
+            | Error::WrongCluster { .. }
+            | Error::Refused { .. }
+            | Error::Partial { .. } => Self::error(error.to_string()),
+        }
+    }
+}
+
+/// Returns the default local cluster and its data directory.
+///
+/// # Errors
+/// No local cluster is found.
+pub fn local() -> CliResult<(PathBuf, ClusterDescription)> {
+    let here = env::current_dir().map_err(|error| {
+        CliFailure::error(format!("the current directory cannot be read: {error}"))
+    })?;
+    let named = env::var_os(DATA_VARIABLE).filter(|name| !name.is_empty()).map(PathBuf::from);
+    let dir = named.or_else(|| nearest(&here)).or_else(remembered).ok_or_else(|| {
+        CliFailure::unavailable(
+            "no cluster is known: start one with `quorate up`, or name one with \
+             --placement HOST:PORT",
+        )
+    })?;
+    match ClusterDescription::load(&dir)? {
+        Some(cluster) => Ok((dir, cluster)),
+        None => Err(CliFailure::unavailable(format!(
+            "{} has no {FILE}: start a cluster with `quorate up`",
+            dir.display()
+        ))),
+    }
+}
+
+/// Returns the given data directory, or else that of [`local`].
+///
+/// # Errors
+/// No directory is given and no local cluster is found.
+pub(super) fn dir(named: Option<&Path>) -> CliResult<PathBuf> {
+    match named {
+        Some(folder) => Ok(folder.canonicalize().unwrap_or_else(|_| folder.to_owned())),
+        None => Ok(local()?.0),
+    }
+}
+
+/// Returns the data directory of the nearest development cluster in or above `here`.
+fn nearest(here: &Path) -> Option<PathBuf> {
+    here.ancestors().map(|up| up.join(DEFAULT_DATA)).find(|dir| dir.join(FILE).is_file())
+}
+
+/// Records a data directory as the last one used. A failure is only a warning, because only
+/// commands run from unrelated directories need the record.
+pub(super) fn remember(dir: &Path) {
+    let Some(pointer) = pointer() else { return };
+    let written = pointer
+        .parent()
+        .map(fs::create_dir_all)
+        .transpose()
+        .and_then(|_| fs::write(&pointer, format!("{}\n", dir.display())));
+    if let Err(error) = written {
+        crate::output::note(&format!(
+            "{} cannot be written ({error}); from other directories, name the cluster with \
+             --placement",
+            pointer.display()
+        ));
+    }
+}
+
+/// Removes the record of a deleted data directory.
+pub(super) fn forget(dir: &Path) {
+    if remembered_in(pointer().as_deref()).is_some_and(|remembered| remembered == dir) {
+        // If this fails, the stale record points to a directory without a cluster and is ignored.
+        let _ = pointer().map(fs::remove_file);
+    }
+}
+
+fn remembered() -> Option<PathBuf> {
+    remembered_in(pointer().as_deref()).filter(|dir| dir.join(FILE).is_file())
+}
+
+fn remembered_in(pointer: Option<&Path>) -> Option<PathBuf> {
+    let text = fs::read_to_string(pointer?).ok()?;
+    Some(PathBuf::from(text.trim_end_matches('\n')))
+}
+
+/// Returns the path of the file that records the last data directory.
+fn pointer() -> Option<PathBuf> {
+    Some(state_dir()?.join("cluster"))
+}
+
+/// Returns Quorate's per-user state directory.
+pub(crate) fn state_dir() -> Option<PathBuf> {
+    let set = |name| env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
+    let state = set("XDG_STATE_HOME").or_else(|| Some(set("HOME")?.join(".local/state")))?;
+    Some(state.join("quorate"))
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn the_nearest_cluster_in_a_parent_directory_is_found() {
+        let root = tempfile::tempdir().unwrap();
+        let deep = root.path().join("a/b");
+        fs::create_dir_all(&deep).unwrap();
+        assert_eq!(nearest(&deep), None);
+        let far = root.path().join(DEFAULT_DATA);
+        fs::create_dir_all(&far).unwrap();
+        ClusterDescription::new(false, Vec::new()).save(&far).unwrap();
+        assert_eq!(nearest(&deep), Some(far));
+        let near = root.path().join("a").join(DEFAULT_DATA);
+        fs::create_dir_all(&near).unwrap();
+        ClusterDescription::new(false, Vec::new()).save(&near).unwrap();
+        assert_eq!(nearest(&deep), Some(near));
+    }
+
+    #[test]
+    fn the_recorded_path_may_contain_spaces() {
+        let root = tempfile::tempdir().unwrap();
+        let pointer = root.path().join("cluster");
+        assert_eq!(remembered_in(Some(&pointer)), None);
+        fs::write(&pointer, "/a b/c\n").unwrap();
+        assert_eq!(remembered_in(Some(&pointer)), Some(PathBuf::from("/a b/c")));
+    }
+}

@@ -1,0 +1,102 @@
+//! File locks that serialize the management of a data directory, and the choice of ports.
+
+use std::fs::File;
+use std::io;
+use std::os::fd::AsRawFd as _;
+use std::path::Path;
+use std::time::Duration;
+
+use super::find;
+use crate::exit::{CliFailure, CliResult};
+use crate::output;
+
+/// Interval between attempts to take a contended lock.
+const POLL: Duration = Duration::from_millis(50);
+/// Attempts before a note about the wait is printed.
+const QUIET_ATTEMPTS: u32 = 20;
+
+/// A file lock, held until dropped. The OS releases it however the process exits.
+#[derive(Debug)]
+pub struct DirLock {
+    _file: File,
+}
+
+impl DirLock {
+    /// Waits for the lock on port selection, to be held until the new cluster's processes listen.
+    /// Returns `None` if locking is impossible; concurrent commands may then choose the same ports.
+    pub(super) async fn ports() -> Option<Self> {
+        Self::ports_of(&find::state_dir()?).await
+    }
+
+    async fn ports_of(dir: &Path) -> Option<Self> {
+        std::fs::create_dir_all(dir).ok()?;
+        let file = File::create(dir.join("ports.lock")).ok()?;
+        for tries in 1.. {
+            match lock(&file) {
+                Ok(()) => break,
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+                Err(_) => return None,
+            }
+            if tries == QUIET_ATTEMPTS {
+                output::note("waiting for another starting cluster to bind its ports");
+            }
+            tokio::time::sleep(POLL).await;
+        }
+        Some(Self { _file: file })
+    }
+
+    /// Takes the lock of a data directory.
+    ///
+    /// # Errors
+    /// Another command holds it, or the directory cannot be written.
+    pub(super) fn take(dir: &Path) -> CliResult<Self> {
+        let path = dir.join("lock");
+        let file = File::create(&path).map_err(|error| {
+            CliFailure::error(format!(
+                "cannot write {}: {error}; choose another directory with --data",
+                path.display()
+            ))
+        })?;
+        let Err(error) = lock(&file) else { return Ok(Self { _file: file }) };
+        Err(CliFailure::error(if error.kind() == io::ErrorKind::WouldBlock {
+            format!("another `quorate` command is using {}; wait for it to finish", dir.display())
+        } else {
+            format!("cannot lock {}: {error}", path.display())
+        }))
+    }
+}
+
+/// Takes an exclusive lock on a file without blocking.
+pub(crate) fn lock(file: &File) -> io::Result<()> {
+    // SAFETY: the descriptor is open for the whole call.
+    match unsafe { libc::flock(file.as_raw_fd(), libc::LOCK_EX | libc::LOCK_NB) } {
+        0 => Ok(()),
+        _ => Err(io::Error::last_os_error()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[tokio::test]
+    async fn ports_are_chosen_by_one_after_the_other() {
+        let dir = tempfile::tempdir().unwrap();
+        let first = DirLock::ports_of(dir.path()).await.unwrap();
+        let second = DirLock::ports_of(dir.path());
+        tokio::pin!(second);
+        assert!(futures::poll!(&mut second).is_pending());
+        drop(first);
+        assert!(second.await.is_some());
+    }
+
+    #[test]
+    fn the_lock_is_exclusive_and_released_on_drop() {
+        let dir = tempfile::tempdir().unwrap();
+        let first = DirLock::take(dir.path()).unwrap();
+        assert!(DirLock::take(dir.path()).unwrap_err().message.contains("wait for it to finish"));
+        drop(first);
+        DirLock::take(dir.path()).unwrap();
+    }
+}

@@ -1,0 +1,177 @@
+//! `quorate rolling-restart`: restarts the processes of the local cluster one at a time.
+//!
+//! Each process gets SIGTERM, transfers its leaders away, and is started again. The next one is
+//! stopped only when the cluster is fully healthy: every process is ready, every region has all its
+//! replicas and a leader, and `quorate may-stop` agrees. Otherwise stopping another process could
+//! cost a quorum, so the command aborts and reports why. Placement members come last, because
+//! stores need placement to shut down gracefully.
+
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use quorate_client::{PlacementClient, PlacementOptions};
+
+use super::description::ProcessRole;
+use super::find;
+use super::local::LocalCluster;
+use super::probe;
+use super::shutdown;
+use super::spawn::Attachment;
+use crate::admin::{StopSafety, check_stop, health};
+use crate::exit::{CliFailure, CliResult, Code};
+use crate::output;
+
+/// Interval for polling whether a process has caught up.
+const POLL: Duration = Duration::from_millis(200);
+
+/// Restarts every process, one at a time.
+#[derive(Clone, Debug, clap::Args)]
+pub struct RestartArgs {
+    /// The data directory given to `quorate up` [default: the nearest data/dev, or the last one]
+    #[arg(long, value_name = "DIR")]
+    data: Option<PathBuf>,
+    /// Restart only the stores, or only the placement members
+    #[arg(long, value_name = "ROLE")]
+    only: Option<Only>,
+    /// Seconds to wait, per process, for the cluster to become healthy again
+    #[arg(long, value_name = "SECONDS", default_value_t = 120,
+          value_parser = clap::value_parser!(u64).range(1..=86_400))]
+    wait: u64,
+}
+
+/// The process role to restart.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub(crate) enum Only {
+    /// The stores.
+    Stores,
+    /// The placement members.
+    Placement,
+}
+
+/// Runs the command.
+///
+/// # Errors
+/// The cluster is not healthy, or a process does not exit or come back in time.
+pub async fn restart(args: &RestartArgs) -> CliResult {
+    let dir = find::dir(args.data.as_deref())?;
+    let mut local = LocalCluster::open(&dir, Attachment::None)?;
+    let begun = Instant::now();
+    if !local.cluster().may_be_reachable() {
+        return Err(CliFailure::unavailable(
+            "the cluster is not running: start it with `quorate up`",
+        ));
+    }
+    local.forget_removed(begun + Duration::from_secs(args.wait)).await?;
+    let names: Vec<String> = [ProcessRole::Store, ProcessRole::Placement]
+        .into_iter()
+        .filter(|role| match args.only {
+            Some(Only::Stores) => *role == ProcessRole::Store,
+            Some(Only::Placement) => *role == ProcessRole::Placement,
+            None => true,
+        })
+        .flat_map(|role| local.cluster().of(role).map(|member| member.name()).collect::<Vec<_>>())
+        .collect();
+    for (number, name) in (1..).zip(&names) {
+        let deadline = Instant::now() + Duration::from_secs(args.wait);
+        wait_until_safe(&local, name, deadline).await?;
+        let took = restart_one(&mut local, name, deadline).await?;
+        output::note(&format!("{number} of {}: {name}, {took}", names.len()));
+    }
+    let deadline = Instant::now() + Duration::from_secs(args.wait);
+    local.wait_healthy(deadline).await?;
+    output::emit(&format!(
+        "restarted {} in {}\n",
+        output::plural(names.len() as u64, "process").replace("processs", "processes"),
+        output::time(begun.elapsed())
+    ))
+}
+
+/// Stops one process and starts it again. Returns a description of how long each step took.
+async fn restart_one(local: &mut LocalCluster, name: &str, deadline: Instant) -> CliResult<String> {
+    let begun = Instant::now();
+    let member = local.member(name)?.clone();
+    if member.role == ProcessRole::Placement {
+        step_down(local, &member.address, deadline).await?;
+    }
+    let left = shutdown::stop(&[&member], false)?;
+    if !left.is_empty() {
+        return Err(CliFailure::error(format!(
+            "{name} does not exit; see its log, then run `quorate down --force` and `quorate \
+             up`"
+        )));
+    }
+    let ended = begun.elapsed();
+    local.start(name)?;
+    local.wait_ready(|other| other.name() == name, deadline).await?;
+    Ok(format!(
+        "stopped gracefully in {}, ready again after {}",
+        output::time(ended),
+        output::time(begun.elapsed())
+    ))
+}
+
+/// Transfers placement's leadership away if this member is the leader.
+async fn step_down(local: &LocalCluster, address: &str, deadline: Instant) -> CliResult {
+    let status = local.status(deadline).await?;
+    let others = status.members.len() > 1;
+    let leads = status.members.iter().any(|member| member.leader && member.address == address);
+    if leads && others {
+        client(local, deadline).await?.transfer_placement_leader(0).await?;
+    }
+    Ok(())
+}
+
+async fn client(local: &LocalCluster, deadline: Instant) -> CliResult<PlacementClient> {
+    let deadline = deadline.saturating_duration_since(Instant::now()).max(POLL);
+    let options = PlacementOptions { deadline, ..PlacementOptions::default() };
+    local.cluster().connect(options).await
+}
+
+/// Waits until the process `next` can be stopped safely.
+async fn wait_until_safe(local: &LocalCluster, next: &str, deadline: Instant) -> CliResult {
+    loop {
+        let Some(why) = stop_blocker(local, next, deadline).await? else { return Ok(()) };
+        if Instant::now() >= deadline {
+            return Err(CliFailure {
+                code: Code::Degraded,
+                message: format!(
+                    "stopped before {next}: {why}; stopping one more process could cost a quorum. \
+                     Fix that (see `quorate status`), then run this again"
+                ),
+            });
+        }
+        tokio::time::sleep(POLL).await;
+    }
+}
+
+/// Returns why the process `next` must not be stopped now, if there is a reason.
+async fn stop_blocker(
+    local: &LocalCluster,
+    next: &str,
+    deadline: Instant,
+) -> CliResult<Option<String>> {
+    let members = &local.cluster().members;
+    if let Some(away) = members.iter().find(|member| member.running().is_none()) {
+        return Ok(Some(format!("{} is not running", away.name())));
+    }
+    let dialer = local.cluster().dialer()?;
+    let is_ready =
+        |address: &str| probe::page(&dialer, address, "/ready").is_ok_and(|p| p.status == 200);
+    if let Some(busy) = members.iter().find(|member| !is_ready(&member.status_address)) {
+        return Ok(Some(format!("{} is not ready", busy.name())));
+    }
+    let health = health::evaluate(&local.report(deadline).await?);
+    if !health.is_settled() {
+        return Ok(health.problems.first().cloned());
+    }
+    let placement = client(local, deadline).await?;
+    match check_stop(&placement, &local.member(next)?.address).await? {
+        StopSafety::Safe(_) => Ok(None),
+        // Waiting cannot help, so proceed.
+        StopSafety::OnlyVoter(reason) => {
+            output::note(&format!("{reason}: requests to it wait until {next} is back"));
+            Ok(None)
+        }
+        StopSafety::Unsafe(reason) => Ok(Some(reason)),
+    }
+}

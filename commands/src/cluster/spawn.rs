@@ -1,0 +1,165 @@
+//! Starts one process of a local cluster, detached from the calling command.
+
+use std::fs::{self, OpenOptions};
+use std::io::{self, Read as _, Seek as _, SeekFrom};
+use std::os::unix::process::CommandExt as _;
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use super::description::{ClusterDescription, ProcessDescription, ProcessRole};
+use super::pid::ProcessIdentity;
+use crate::exit::{CliFailure, CliResult};
+
+/// Environment variables that would give all processes the same address, directory or file.
+const NOT_INHERITED: [&str; 10] = [
+    "QUORATE_CONFIG",
+    "QUORATE_ADVERTISE",
+    "QUORATE_JOIN",
+    "QUORATE_LABELS",
+    "QUORATE_LOG_FILE",
+    "QUORATE_MEMBERS",
+    "QUORATE_NAME",
+    "QUORATE_TLS_CA",
+    "QUORATE_TLS_CERT",
+    "QUORATE_TLS_KEY",
+];
+/// Bytes read from the end of a log to explain why a process exited.
+const TAIL_BYTES: u64 = 4096;
+
+/// The context for starting a cluster's processes.
+pub(super) struct Launch<'a> {
+    /// The cluster's data directory.
+    pub(super) dir: &'a Path,
+    /// The cluster's description.
+    pub(super) cluster: &'a ClusterDescription,
+    /// How the processes are tied to this command.
+    pub(super) attachment: Attachment,
+}
+
+/// How a process is tied to the command that starts it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Attachment {
+    /// Fully detached: the process has its own session.
+    None,
+    /// The process stays in this login session.
+    ThisSession,
+    /// The process stays in this login session and dies with the command. On Linux this holds
+    /// however the command exits; elsewhere only if the command can still kill it.
+    ThisProcess,
+}
+
+impl Launch<'_> {
+    /// Starts a member.
+    ///
+    /// # Errors
+    /// The process cannot be started, or exits immediately.
+    pub(super) fn start(&self, member: &ProcessDescription) -> CliResult<ProcessIdentity> {
+        let name = member.name();
+        let failed = |what: &str, error: &io::Error| {
+            CliFailure::error(format!("{name} cannot be started: {what}: {error}"))
+        };
+        let program = std::env::current_exe()
+            .map_err(|error| failed("this program's own path is unknown", &error))?;
+        let log_path = ClusterDescription::log_of(self.dir, member);
+        let open = || {
+            if let Some(parent) = log_path.parent() {
+                fs::create_dir_all(parent)?;
+            }
+            let log = OpenOptions::new().create(true).append(true).open(&log_path)?;
+            Ok((log.try_clone()?, log))
+        };
+        let (log, errors) =
+            open().map_err(|error| failed(&log_path.display().to_string(), &error))?;
+        let mut command = Command::new(program);
+        command.args(self.arguments(member));
+        for variable in NOT_INHERITED {
+            command.env_remove(variable);
+        }
+        command.stdin(Stdio::null()).stdout(log).stderr(errors);
+        let attachment = self.attachment;
+        // SAFETY: only calls that are allowed between fork and exec; nothing is allocated.
+        unsafe {
+            command.pre_exec(move || {
+                // The terminal's hangup and Ctrl-C must not reach it.
+                if attachment == Attachment::None {
+                    return checked(libc::setsid());
+                }
+                libc::signal(libc::SIGHUP, libc::SIG_IGN);
+                checked(libc::setpgid(0, 0))?;
+                #[cfg(target_os = "linux")]
+                if attachment == Attachment::ThisProcess {
+                    checked(libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL))?;
+                }
+                Ok(())
+            });
+        }
+        let child = command.spawn().map_err(|error| failed("spawn", &error))?;
+        ProcessIdentity::of(child.id()).ok_or_else(|| self.exit_error(member))
+    }
+
+    /// Builds the error for a process that has exited, from its final error or the end of its log.
+    pub(super) fn exit_error(&self, member: &ProcessDescription) -> CliFailure {
+        let path = ClusterDescription::log_of(self.dir, member);
+        let last = tail(&path).unwrap_or_default();
+        // Every failing command ends its output with such a line.
+        if let Some(message) = last.lines().last().and_then(|line| line.strip_prefix("quorate: ")) {
+            return CliFailure::error(format!("{} exited: {message}", member.name()));
+        }
+        let last: Vec<&str> = last.lines().rev().take(3).collect();
+        let mut message =
+            format!("{} exited; its log ({}) ends with:", member.name(), path.display());
+        for line in last.iter().rev() {
+            message.push_str("\n  ");
+            message.push_str(line);
+        }
+        CliFailure::error(message)
+    }
+
+    fn arguments(&self, member: &ProcessDescription) -> Vec<String> {
+        let data = ClusterDescription::data_dir_of(self.dir, member);
+        let mut arguments = vec![
+            member.role.to_string(),
+            format!("--listen={}", member.address),
+            format!("--status-address={}", member.status_address),
+            format!("--data={}", data.display()),
+        ];
+        match member.role {
+            ProcessRole::Placement => {
+                let replicas = self.cluster.replicas();
+                arguments.push(format!("--id={}", member.number));
+                // Pass the initial members, so that a member that lost its data contacts the others
+                // and detects the loss. If they are unknown, the member reads them from its data
+                // directory.
+                let founders = self.cluster.founders();
+                if !founders.is_empty() {
+                    arguments.push(format!("--members={}", founders.join(",")));
+                }
+                arguments.push(format!("--initial-stores={replicas}"));
+                arguments.push(format!("--replicas={replicas}"));
+            }
+            ProcessRole::Store => {
+                arguments.push(format!("--placement={}", self.cluster.placement().join(",")));
+            }
+        }
+        arguments.extend(self.cluster.certificates().into_iter().flat_map(super::tls::node_flags));
+        let config = self.dir.join(format!("{}.toml", member.role));
+        if config.is_file() {
+            arguments.push(format!("--config={}", config.display()));
+        }
+        arguments
+    }
+}
+
+/// Converts a system call's return value to a result.
+fn checked(returned: libc::c_int) -> io::Result<()> {
+    if returned < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
+}
+
+fn tail(path: &Path) -> io::Result<String> {
+    let mut file = fs::File::open(path)?;
+    let length = file.metadata()?.len();
+    file.seek(SeekFrom::Start(length.saturating_sub(TAIL_BYTES)))?;
+    let mut bytes = Vec::new();
+    file.read_to_end(&mut bytes)?;
+    Ok(String::from_utf8_lossy(&bytes).into_owned())
+}

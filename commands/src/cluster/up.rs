@@ -1,0 +1,324 @@
+//! `quorate up`: creates a local cluster, or restarts an existing one.
+
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use quorate_placement::PlacementConfig;
+use quorate_proto::wire::placement::StatusResponse;
+use quorate_store::StoreConfig;
+
+use super::config;
+use super::description::{ClusterDescription, ProcessDescription, ProcessRole};
+use super::find::{self, DATA_VARIABLE, DEFAULT_DATA};
+use super::local::LocalCluster;
+use super::location::ProcessLocation;
+use super::lock::DirLock;
+use super::ports;
+use super::spawn::Attachment;
+use crate::exit::{CliFailure, CliResult};
+use crate::output;
+
+/// Starts a new or existing local cluster of placement members and stores.
+#[derive(Clone, Debug, clap::Args)]
+pub struct UpArgs {
+    /// Directory for the cluster's data, logs and description.
+    #[arg(long, value_name = "DIR", default_value = DEFAULT_DATA, env = DATA_VARIABLE)]
+    data: PathBuf,
+    /// Placement members of a new cluster: 1, 3 or 5 [default: 3]
+    #[arg(long, value_name = "COUNT", value_parser = odd)]
+    placements: Option<u16>,
+    /// Stores of a new cluster, 1 to 64 [default: 3]
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=64))]
+    stores: Option<u16>,
+    /// Discard the data at `quorate down`
+    #[arg(long)]
+    ephemeral: bool,
+    /// Require TLS from now on, with certificates created in DIR/certs; later commands use them
+    #[arg(long)]
+    tls: bool,
+    /// First port of the placement members; every tenth is used [default: 2379, or free ones]
+    #[arg(long, value_name = "PORT")]
+    placement_port: Option<u16>,
+    /// First port of the stores; every tenth is used [default: 20160, or free ones]
+    #[arg(long, value_name = "PORT")]
+    store_port: Option<u16>,
+    /// Config file for all placement members; a copy is kept with the data
+    #[arg(long, value_name = "FILE")]
+    placement_config: Option<PathBuf>,
+    /// Config file for all stores; a copy is kept with the data [default: 4 MiB regions, to make
+    /// splits visible]
+    #[arg(long, value_name = "FILE")]
+    store_config: Option<PathBuf>,
+    /// Seconds to wait for the cluster to become healthy
+    #[arg(long, value_name = "SECONDS", default_value_t = 60,
+          value_parser = clap::value_parser!(u64).range(1..=86_400))]
+    wait: u64,
+    /// Keep the processes in this login session (the OS shares CPU time by session, so systems that
+    /// are benchmarked against each other must run in the same one)
+    #[arg(long)]
+    same_session: bool,
+}
+
+fn odd(text: &str) -> Result<u16, String> {
+    match text.parse() {
+        Ok(count @ (1 | 3 | 5)) => Ok(count),
+        Ok(_) | Err(_) => Err("a placement group has 1, 3 or 5 members".to_owned()),
+    }
+}
+
+/// Runs the command.
+///
+/// # Errors
+/// A port or directory is in use, a process exits, or the cluster is not healthy in time.
+pub async fn up(args: UpArgs) -> CliResult {
+    let shown = args.data.display().to_string();
+    let dir = absolute(&args.data)?;
+    let lock = DirLock::take(&dir)?;
+    let mut ports_lock = None;
+    let mut cluster = match ClusterDescription::load(&dir)? {
+        Some(cluster) => check_existing(cluster, &args, &dir, &shown)?,
+        None => {
+            ports_lock = DirLock::ports().await;
+            write_default_store_config(&dir)?;
+            plan(&args)?
+        }
+    };
+    super::tls::prepare(&mut cluster, &dir, args.tls)?;
+    let placement = config::save_copy::<PlacementConfig>(&dir, args.placement_config.as_deref())?;
+    let stores = config::save_copy::<StoreConfig>(&dir, args.store_config.as_deref())?;
+    find::remember(&dir);
+
+    let already = cluster.members.iter().filter(|member| member.running().is_some()).count();
+    if already == cluster.members.len() {
+        output::note(&format!("already running: {already} processes ({shown})"));
+    }
+    if already > 0 && (placement || stores) {
+        output::note(
+            "the new settings take effect at each process's next start: `quorate rolling-restart`",
+        );
+    }
+    let deadline = Instant::now() + Duration::from_secs(args.wait);
+    let attachment = if args.same_session { Attachment::ThisSession } else { Attachment::None };
+    let mut local = LocalCluster::new(dir, cluster, attachment, lock);
+    let started = async {
+        local.start_missing(deadline).await?;
+        local.wait_ready(|_| true, deadline).await?;
+        drop(ports_lock);
+        local.wait_healthy(deadline).await
+    }
+    .await;
+    let status = match started {
+        Ok(status) => status,
+        Err(mut failure) => {
+            let runs = local.cluster().members.iter().filter(|one| one.running().is_some()).count();
+            if runs > 0 {
+                let runs = output::plural(runs as u64, "process").replace("processs", "processes");
+                failure.message.push_str(&format!(
+                    "; {runs} of this cluster left running: try again, or stop them with `quorate \
+                     down`"
+                ));
+            }
+            return Err(failure);
+        }
+    };
+    output::emit(&summary(local.cluster(), &status, &shown))
+}
+
+/// Creates the directory if needed and returns its absolute path.
+fn absolute(data: &Path) -> CliResult<PathBuf> {
+    let created = std::fs::create_dir_all(data).and_then(|()| data.canonicalize());
+    let dir = created.map_err(|error| {
+        CliFailure::error(format!(
+            "cannot create the data directory {}: {error}; choose another with --data",
+            data.display()
+        ))
+    })?;
+    // Settings are strings, so paths in them must be UTF-8.
+    match dir.to_str() {
+        Some(_) => Ok(dir),
+        None => Err(CliFailure::error(format!(
+            "the path of the data directory {} is not UTF-8; choose another with --data",
+            dir.display()
+        ))),
+    }
+}
+
+/// Checks that the flags match an existing cluster, whose size and addresses cannot change here.
+fn check_existing(
+    cluster: ClusterDescription,
+    args: &UpArgs,
+    dir: &Path,
+    shown: &str,
+) -> CliResult<ClusterDescription> {
+    for member in &cluster.members {
+        if let Some(ProcessLocation::Moved(from)) =
+            ClusterDescription::process_location(dir, member)
+        {
+            return Err(CliFailure::error(format!(
+                "{} still runs from {}, this directory's old location: stop it with `quorate down --data \
+                 {shown}`, then start it again",
+                member.name(),
+                from.display()
+            )));
+        }
+    }
+    let differs = |role: ProcessRole, requested: Option<u16>| {
+        let count = cluster.of(role).count();
+        requested
+            .filter(|requested| usize::from(*requested) != count)
+            .map(|requested| (role, count, requested))
+    };
+    let difference = differs(ProcessRole::Placement, args.placements)
+        .or_else(|| differs(ProcessRole::Store, args.stores));
+    if let Some((role, count, requested)) = difference {
+        return Err(CliFailure::error(format!(
+            "the cluster in {shown} has {count} {role} processes, not {requested}: omit the count, \
+             or choose another directory with --data"
+        )));
+    }
+    if args.ephemeral && !cluster.ephemeral {
+        return Err(CliFailure::error(format!(
+            "the cluster in {shown} keeps its data: omit --ephemeral, or choose another \
+             directory with --data"
+        )));
+    }
+    if args.placement_port.is_some() || args.store_port.is_some() {
+        return Err(CliFailure::error(format!(
+            "the cluster in {shown} has fixed addresses: omit the ports, or choose \
+             another directory with --data"
+        )));
+    }
+    Ok(cluster)
+}
+
+/// Chooses the process counts and ports of a new cluster.
+fn plan(args: &UpArgs) -> CliResult<ClusterDescription> {
+    let mut members = Vec::new();
+    let roles = [
+        (
+            ProcessRole::Placement,
+            args.placements.unwrap_or(3),
+            args.placement_port,
+            ports::PLACEMENT_PORT,
+        ),
+        (ProcessRole::Store, args.stores.unwrap_or(3), args.store_port, ports::STORE_PORT),
+    ];
+    for (role, count, requested, base) in roles {
+        let chosen = match requested {
+            Some(port) => ports::fixed(port, count).map_err(|holder| {
+                let why = holder.map_or_else(
+                    || format!("{count} processes do not fit above port {port}"),
+                    |holder| holder.to_string(),
+                );
+                CliFailure::error(format!(
+                    "{why}: stop it, or omit --{role}-port to use free ports"
+                ))
+            })?,
+            None => ports::choose(base, count).ok_or_else(|| {
+                CliFailure::error(format!(
+                    "no free ports found from {base} up: choose some with --{role}-port"
+                ))
+            })?,
+        };
+        members.extend(
+            (1..).zip(chosen).map(|(number, port)| ProcessDescription::at(role, number, port)),
+        );
+    }
+    Ok(ClusterDescription::new(args.ephemeral, members))
+}
+
+/// Describes an ephemeral cluster on free ports away from those of [`up`]. The search starts at a
+/// port derived from the pid, so that concurrent callers rarely collide. Hold the returned lock
+/// until the cluster's processes listen.
+///
+/// # Errors
+/// No ports are free.
+pub async fn temporary(
+    placements: u16,
+    stores: u16,
+) -> CliResult<(ClusterDescription, Option<DirLock>)> {
+    let none = || CliFailure::error("no free ports found: stop what uses them");
+    let ports_lock = DirLock::ports().await;
+    let own = u16::try_from(std::process::id() % 40).unwrap_or(0);
+    let mut base = 12_000 + 200 * own;
+    let mut members = Vec::new();
+    for (role, count) in [(ProcessRole::Placement, placements), (ProcessRole::Store, stores)] {
+        let chosen = ports::choose(base, count).ok_or_else(none)?;
+        base = chosen.last().map_or(base, |last| last + 20);
+        members.extend(
+            (1..).zip(chosen).map(|(number, port)| ProcessDescription::at(role, number, port)),
+        );
+    }
+    Ok((ClusterDescription::new(true, members), ports_lock))
+}
+
+/// Default store settings of a new cluster: small regions, so that users can watch them split.
+const SMALL_REGIONS: &str = "\
+# Settings of this cluster's stores, written by `quorate up`; change them and start it again.
+# Small regions, so that splits are easy to observe. The default is 96 MiB.
+[split]
+region_bytes = 4194304
+check_interval_ms = 500
+";
+
+/// Writes the default store settings, unless a config file exists.
+fn write_default_store_config(dir: &Path) -> CliResult {
+    let path = dir.join("store.toml");
+    if path.exists() {
+        return Ok(());
+    }
+    std::fs::write(&path, SMALL_REGIONS).map_err(|error| {
+        CliFailure::error(format!("cannot write {}: {error}; check the disk", path.display()))
+    })
+}
+
+/// Returns the program name as it was invoked, so that suggested commands can be copied.
+fn program() -> String {
+    std::env::args().next().unwrap_or_else(|| "quorate".to_owned())
+}
+
+/// Formats the summary that `up` prints at the end.
+fn summary(cluster: &ClusterDescription, status: &StatusResponse, data: &str) -> String {
+    let leader = status.members.iter().find(|member| member.leader);
+    let leader = leader.map_or_else(
+        || "no leader".to_owned(),
+        |leader| match cluster.of(ProcessRole::Placement).find(|one| one.address == leader.address)
+        {
+            Some(member) => format!("leader {}", member.name()),
+            None => format!("leader {}", leader.name),
+        },
+    );
+    let up = status.stores.iter().filter(|store| store.state == "Up").count();
+    let replicas = usize::try_from(status.replicas).unwrap_or(usize::MAX);
+    let regions = format!("{} regions, {}/{replicas} replicas", status.regions, up.min(replicas));
+    let line = |role: ProcessRole, what: &str| {
+        let members: Vec<&ProcessDescription> = cluster.of(role).collect();
+        let name = match members.as_slice() {
+            // All members are external.
+            [] => role.to_string(),
+            [only] => only.name(),
+            [first, .., last] => format!("{}..{}", first.name(), last.number),
+        };
+        let addresses = match role {
+            ProcessRole::Placement => cluster.placement(),
+            ProcessRole::Store => members.iter().map(|member| member.address.clone()).collect(),
+        };
+        format!("✔ {name:<16} {what:<25} {}\n", addresses.join(" "))
+    };
+    let kept = if cluster.ephemeral {
+        "discarded by `quorate down`"
+    } else {
+        "kept; --ephemeral discards"
+    };
+    let program = program();
+    let scheme = cluster.certificates().map_or("http", |_| "https");
+    let console = cluster.of(ProcessRole::Placement).next();
+    let console =
+        console.map(|member| format!("Console {scheme}://{}/console/\n", member.status_address));
+    format!(
+        "{}{}{}Data    {data} ({kept})\nTry     {program} kv put hello world      Stop  {program} down\n",
+        line(ProcessRole::Placement, &leader),
+        line(ProcessRole::Store, &regions),
+        console.unwrap_or_default() + &super::tls::summary(cluster, data),
+    )
+}

@@ -1,0 +1,78 @@
+//! Exit codes, and the error message that a failed command prints on stderr.
+//!
+//! - 0: healthy, or done.
+//! - 1: error, including usage errors.
+//! - 2: degraded, or health unknown because placement has a new leader.
+//! - 3: unavailable; the cluster does not respond.
+//! - 4: mismatch in `kv cas`.
+
+use std::io::Write as _;
+use std::process::ExitCode;
+
+/// The exit code of a command that ends early or fails.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Code {
+    /// Success, for an early exit that needs no message, such as after a closed pipe.
+    Done,
+    /// Invalid input, a problem with the environment, or a rejected request.
+    Error,
+    /// The cluster works with reduced redundancy, or its health is not known yet.
+    Degraded,
+    /// The cluster does not respond.
+    Unavailable,
+    /// A compare-and-swap found an unexpected value and wrote nothing.
+    Mismatch,
+}
+
+impl Code {
+    fn number(self) -> u8 {
+        match self {
+            Self::Done => 0,
+            Self::Error => 1,
+            Self::Degraded => 2,
+            Self::Unavailable => 3,
+            Self::Mismatch => 4,
+        }
+    }
+}
+
+impl From<Code> for ExitCode {
+    fn from(code: Code) -> Self {
+        Self::from(code.number())
+    }
+}
+
+/// A command's failure: an exit code and a message that says what to do.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CliFailure {
+    /// The process's exit code.
+    pub code: Code,
+    /// The message for stderr; empty if the command has already printed everything.
+    pub message: String,
+}
+
+impl CliFailure {
+    /// Creates a failure with exit code 1.
+    pub fn error(message: impl Into<String>) -> Self {
+        Self { code: Code::Error, message: message.into() }
+    }
+    /// Creates a failure with exit code 3.
+    pub fn unavailable(message: impl Into<String>) -> Self {
+        Self { code: Code::Unavailable, message: message.into() }
+    }
+    /// Creates a failure that only sets the exit code.
+    pub fn quiet(code: Code) -> Self {
+        Self { code, message: String::new() }
+    }
+    /// Writes the message to stderr and returns the exit code.
+    pub fn finish(self) -> ExitCode {
+        if !self.message.is_empty() {
+            // If stderr is closed, there is nowhere to report that.
+            let _ = writeln!(std::io::stderr(), "quorate: {}", self.message);
+        }
+        self.code.into()
+    }
+}
+
+/// The result type of every command.
+pub type CliResult<T = ()> = Result<T, CliFailure>;

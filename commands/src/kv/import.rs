@@ -1,0 +1,368 @@
+//! `quorate kv import`: loads a file of records as fast as the cluster accepts them.
+//!
+//! A thread reads and parses the file, and batches are written with bounded concurrency. The last
+//! line with a given key wins: no two batches in flight share a key, and no batch has a key twice.
+//! So a batch whose outcome is unknown can simply be retried, because this import has not written
+//! its keys in between.
+//!
+//! The checkpoint is the file offset of the oldest batch in flight. A resumed import parses the
+//! file from the start, to get the header and line numbers, and writes only the records after that
+//! offset.
+
+use std::collections::{BTreeMap, HashSet};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use futures::stream::{FuturesUnordered, StreamExt as _};
+use quorate_client::{Client, Error, KvPair};
+use serde_json::json;
+use tokio::sync::mpsc;
+
+use super::batches::{Dialect, ImportEvent, open, read_batches};
+use super::checkpoint::FileCheckpoint;
+use super::progress::FileProgress;
+use super::{LazyClient, verify};
+use crate::exit::{CliFailure, CliResult, Code};
+use crate::output::{self, Format};
+
+/// Delay before a batch is retried.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// Loads records.
+#[derive(Clone, Debug, clap::Args)]
+#[command(after_help = "\
+If a key occurs more than once, the last line wins; empty lines are skipped. Files are UTF-8, or \
+UTF-16 with a byte order mark. `kv export` writes all three formats, and `kv scan -o plain` writes TSV.")]
+pub(crate) struct ImportArgs {
+    /// The file, or - for stdin
+    pub(super) file: PathBuf,
+    /// Stop at the first bad line instead of skipping it
+    #[arg(long)]
+    strict: bool,
+    #[command(flatten)]
+    dialect: Dialect,
+    /// Resume an interrupted import of the same file
+    #[arg(long)]
+    resume: bool,
+    /// Read every record back and compare
+    #[arg(long)]
+    verify: bool,
+    /// Number of batches written concurrently
+    #[arg(long, value_name = "COUNT", default_value_t = 16,
+          value_parser = clap::value_parser!(u16).range(1..=256))]
+    concurrency: u16,
+    /// Seconds to keep retrying a batch that the cluster does not accept
+    #[arg(long, value_name = "SECONDS", default_value_t = 60,
+          value_parser = clap::value_parser!(u64).range(0..=86_400))]
+    retry: u64,
+    #[command(flatten)]
+    shape: output::OutputArgs,
+}
+
+/// The options of an import.
+#[derive(Clone, Debug)]
+pub struct ImportOptions {
+    /// The file, or `-` for stdin.
+    pub file: PathBuf,
+    /// Stop at the first bad line instead of skipping it.
+    pub strict: bool,
+    /// Number of batches written concurrently.
+    pub concurrency: u16,
+    /// How long to keep retrying a batch that the cluster does not accept.
+    pub retry: Duration,
+}
+
+/// Runs the command. The exit code is 2 if lines were skipped.
+///
+/// # Errors
+/// The file cannot be read, a batch is not accepted in time, or verification finds a difference.
+pub(super) async fn import(args: ImportArgs, cluster: &LazyClient) -> CliResult {
+    let options = ImportOptions {
+        file: args.file.clone(),
+        strict: args.strict,
+        concurrency: args.concurrency,
+        retry: Duration::from_secs(args.retry),
+    };
+    let (source, size) = open(&args.file)?;
+    if size.is_none() && (args.verify || args.resume) {
+        return Err(CliFailure::error(format!(
+            "{} cannot be read twice: give a file to use --verify or --resume",
+            display_name(&args.file)
+        )));
+    }
+    let client = cluster.client().await?;
+    let checkpoint = match args.file.metadata().ok().zip(size) {
+        Some((metadata, size)) => {
+            let job = format!(
+                "a file of {size} bytes changed at {}.{:09}, {}, for cluster {}",
+                metadata.mtime(),
+                metadata.mtime_nsec(),
+                args.dialect,
+                client.cluster_id()
+            );
+            FileCheckpoint::new("import", &metadata, job)
+        }
+        None => FileCheckpoint::default(),
+    };
+    let position = checkpoint.begin(args.resume)?.unwrap_or(0);
+    let mut progress = FileProgress::new("import", size);
+    if position > 0 {
+        output::note(&format!("resuming after {}", output::bytes(position)));
+        progress.skip(position);
+    }
+    let in_flight = InFlight { position, checkpoint, ..InFlight::default() };
+    let events = read_batches(source, &args.file, args.dialect);
+    let bad = load(client, events, &options, in_flight, &mut progress).await?;
+    let (records, seconds, rate) = (progress.records(), progress.seconds(), progress.rate());
+    drop(progress);
+
+    let verified = if args.verify {
+        let (source, size) = open(&args.file)?;
+        let progress = FileProgress::new("verify", size);
+        Some(
+            verify::verify(client, read_batches(source, &args.file, args.dialect), progress)
+                .await?,
+        )
+    } else {
+        None
+    };
+    let text = match args.shape.format() {
+        Format::Json => json!({
+            "records": records, "bad_lines": bad, "seconds": seconds,
+            "records_per_second": rate, "verified": verified,
+        })
+        .to_string(),
+        Format::Table | Format::Plain => {
+            let skipped =
+                if bad == 0 { String::new() } else { format!(", {bad} bad lines skipped") };
+            let read_back =
+                verified.map_or_else(String::new, |count| format!(", {count} read back and equal"));
+            format!(
+                "imported {records} records in {seconds:.1} s ({}/s){skipped}{read_back}",
+                output::count(rate)
+            )
+        }
+    };
+    output::emit(&format!("{text}\n"))?;
+    if bad > 0 { Err(CliFailure::quiet(Code::Degraded)) } else { Ok(()) }
+}
+
+/// Imports a file and counts the written records in `counted`. Bad lines are not imported.
+///
+/// # Errors
+/// The same as for the command.
+pub async fn load_counted(
+    client: &Client,
+    options: &ImportOptions,
+    counted: Arc<AtomicU64>,
+) -> CliResult {
+    let (source, _) = open(&options.file)?;
+    let events = read_batches(source, &options.file, Dialect::default());
+    load(client, events, options, InFlight::default(), &mut FileProgress::counted(counted))
+        .await
+        .map(|_| ())
+}
+
+/// Reads back and compares every record of a file. Returns their number.
+///
+/// # Errors
+/// Records are missing or differ, or cannot be read.
+pub async fn verify_counted(
+    client: &Client,
+    file: &Path,
+    counted: Arc<AtomicU64>,
+) -> CliResult<u64> {
+    let (source, _) = open(file)?;
+    let events = read_batches(source, file, Dialect::default());
+    verify::verify(client, events, FileProgress::counted(counted)).await
+}
+
+/// Returns the file's name for messages.
+fn display_name(path: &Path) -> std::borrow::Cow<'_, str> {
+    if path.as_os_str() == "-" { "stdin".into() } else { path.to_string_lossy() }
+}
+
+/// Writes all batches and returns the number of bad lines.
+async fn load(
+    client: &Client,
+    mut events: mpsc::Receiver<ImportEvent>,
+    options: &ImportOptions,
+    mut in_flight: InFlight,
+    progress: &mut FileProgress,
+) -> CliResult<u64> {
+    let retry_timeout = options.retry;
+    let mut writing = FuturesUnordered::new();
+    let mut bad = 0;
+    while let Some(event) = events.recv().await {
+        match event {
+            // Already written by an earlier run.
+            ImportEvent::Batch(_, position) if position <= in_flight.position => {}
+            ImportEvent::Batch(pairs, position) => {
+                while writing.len() >= usize::from(options.concurrency) || in_flight.holds(&pairs) {
+                    let Some(done) = writing.next().await else { break };
+                    finished(done, &mut in_flight, progress)?;
+                }
+                let id = in_flight.add(&pairs, position);
+                writing.push(write(client.clone(), pairs, position, id, retry_timeout));
+            }
+            ImportEvent::Bad(number, why) => {
+                bad += 1;
+                let line = format!("{} line {number}: {why}", display_name(&options.file));
+                if options.strict {
+                    while let Some(done) = writing.next().await {
+                        finished(done, &mut in_flight, progress)?;
+                    }
+                    return Err(CliFailure::error(format!(
+                        "{line}; stopped, with {} records written (omit --strict to skip bad \
+                         lines)",
+                        progress.records()
+                    )));
+                }
+                progress.warn(&line);
+            }
+            ImportEvent::Warning(number, what) => {
+                progress.warn(&format!("{} line {number}: {what}", display_name(&options.file)));
+            }
+            ImportEvent::ReadError(error) if error.kind() == std::io::ErrorKind::InvalidData => {
+                while let Some(done) = writing.next().await {
+                    finished(done, &mut in_flight, progress)?;
+                }
+                let (file, records) = (display_name(&options.file), progress.records());
+                return Err(CliFailure::error(format!(
+                    "{file} {error}; stopped, with {records} records written"
+                )));
+            }
+            ImportEvent::ReadError(error) => {
+                return Err(CliFailure::error(format!(
+                    "{} cannot be read to its end: {error}; run the import again: writing a record twice \
+                     is harmless",
+                    display_name(&options.file)
+                )));
+            }
+        }
+    }
+    while let Some(done) = writing.next().await {
+        finished(done, &mut in_flight, progress)?;
+    }
+    in_flight.checkpoint.remove();
+    Ok(bad)
+}
+
+/// A batch that was written.
+struct WrittenBatch {
+    id: u64,
+    records: u64,
+    position: u64,
+}
+
+fn finished(
+    done: CliResult<WrittenBatch>,
+    in_flight: &mut InFlight,
+    progress: &mut FileProgress,
+) -> CliResult {
+    let done = done.map_err(|failure| CliFailure {
+        message: format!(
+            "{}; {} records are written: run the import again, writing a record twice is harmless \
+             (--resume skips the part of a file that is already imported)",
+            failure.message,
+            progress.records()
+        ),
+        ..failure
+    })?;
+    in_flight.remove(done.id);
+    progress.advance(done.records, done.position);
+    Ok(())
+}
+
+/// Writes one batch, retrying until it succeeds or the timeout passes.
+async fn write(
+    client: Client,
+    pairs: Vec<KvPair>,
+    position: u64,
+    id: u64,
+    retry_timeout: Duration,
+) -> CliResult<WrittenBatch> {
+    let records = pairs.len() as u64;
+    let deadline = Instant::now() + retry_timeout;
+    loop {
+        match client.batch_put(pairs.clone()).await {
+            Ok(()) => return Ok(WrittenBatch { id, records, position }),
+            Err(error) if should_retry(&error) && Instant::now() < deadline => {
+                tokio::time::sleep(RETRY_DELAY).await;
+            }
+            Err(error) => return Err(error.into()),
+        }
+    }
+}
+
+/// Returns whether a batch should be retried. Rewriting records that were applied is harmless.
+fn should_retry(error: &Error) -> bool {
+    error.is_undetermined() || error.is_retryable()
+}
+
+/// The keys of all batches that are being written.
+#[derive(Default)]
+struct InFlight {
+    /// The file offset after the newest batch.
+    position: u64,
+    keys: HashSet<Bytes>,
+    /// The keys of each batch, by its starting offset, which serves as its id.
+    batches: BTreeMap<u64, Vec<Bytes>>,
+    checkpoint: FileCheckpoint,
+}
+
+impl InFlight {
+    fn holds(&self, pairs: &[KvPair]) -> bool {
+        pairs.iter().any(|(key, _)| self.keys.contains(key))
+    }
+    fn add(&mut self, pairs: &[KvPair], position: u64) -> u64 {
+        let id = std::mem::replace(&mut self.position, position);
+        let keys: Vec<Bytes> = pairs.iter().map(|(key, _)| key.clone()).collect();
+        self.keys.extend(keys.iter().cloned());
+        self.batches.insert(id, keys);
+        id
+    }
+    fn remove(&mut self, id: u64) {
+        for key in self.batches.remove(&id).unwrap_or_default() {
+            self.keys.remove(&key);
+        }
+        if self.written() > id && self.checkpoint.is_due() {
+            self.checkpoint.save(&self.written());
+        }
+    }
+    /// Returns the file offset up to which all records are written.
+    fn written(&self) -> u64 {
+        self.batches.keys().next().copied().unwrap_or(self.position)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn a_checkpoint_does_not_pass_a_batch_in_flight() {
+        let mut in_flight = InFlight::default();
+        let [first, second, third] = [10, 20, 30].map(|position| in_flight.add(&[], position));
+        for (done, written) in [(second, 0), (first, 20), (third, 30)] {
+            in_flight.remove(done);
+            assert_eq!(in_flight.written(), written);
+        }
+    }
+
+    #[test]
+    fn a_key_in_flight_holds_back_the_next_batch_with_it() {
+        let pair = |key: &'static str| (Bytes::from(key), Bytes::new());
+        let mut in_flight = InFlight::default();
+        let id = in_flight.add(&[pair("a"), pair("b")], 8);
+        assert!(in_flight.holds(&[pair("c"), pair("b")]));
+        assert!(!in_flight.holds(&[pair("c")]));
+        in_flight.remove(id);
+        assert!(!in_flight.holds(&[pair("a")]));
+    }
+}

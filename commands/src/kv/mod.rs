@@ -1,0 +1,375 @@
+//! `quorate kv`: reads and writes keys and ranges, and imports and exports files.
+//!
+//! Keys and values use one syntax everywhere: UTF-8, with `\xNN` for every unprintable byte.
+
+mod batches;
+mod checkpoint;
+mod csv_rows;
+mod export;
+mod formats;
+pub mod import;
+pub mod lines;
+pub(crate) mod progress;
+mod range;
+mod read_from;
+mod scan;
+mod shell;
+mod tsv_header;
+mod verify;
+mod watch;
+mod write;
+
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use quorate_client::{Client, Ttl};
+use quorate_proto::key;
+use quorate_proto::limits::MAX_VALUE_BYTES;
+use serde_json::{Value, json};
+use tokio::sync::OnceCell;
+
+use self::write::WriteArgs;
+use crate::cluster::find::ConnectArgs;
+use crate::exit::{CliFailure, CliResult, Code};
+use crate::output::{self, Format, Table};
+
+/// Reads and writes keys.
+#[derive(Clone, Debug, clap::Args)]
+#[command(mut_args(|arg| arg.global(true).display_order(100)))]
+pub struct KvCommand {
+    #[command(subcommand)]
+    mode: KvMode,
+    #[command(flatten)]
+    connection: ConnectArgs,
+}
+
+// A single command, or the shell.
+#[derive(Clone, Debug, clap::Subcommand)]
+enum KvMode {
+    #[command(flatten)]
+    One(Box<Kv>),
+    /// Run these commands interactively with history and completion, or from a pipe, one per line
+    Shell {
+        /// When reading from a pipe, continue after a failed command and exit with the first
+        /// failure's code
+        #[arg(long)]
+        keep_going: bool,
+    },
+}
+
+// The commands shared by the command line and the shell.
+#[derive(Clone, Debug, clap::Subcommand)]
+enum Kv {
+    /// Write a value
+    #[command(
+        after_help = "Put -- before arguments that begin with a dash: quorate kv put -- -key -value"
+    )]
+    Put {
+        /// UTF-8, with \xNN for other bytes
+        #[arg(allow_negative_numbers = true)]
+        key: String,
+        #[command(flatten)]
+        value: ValueArgs,
+        #[command(flatten)]
+        options: WriteArgs,
+    },
+    /// Read a value; exit code 1 if the key does not exist
+    Get {
+        /// UTF-8, with \xNN for other bytes
+        #[arg(allow_negative_numbers = true)]
+        key: String,
+        /// Print the value's raw bytes, without escapes or a trailing newline
+        #[arg(long)]
+        raw: bool,
+        #[command(flatten)]
+        from: read_from::ReadFromArgs,
+        #[command(flatten)]
+        options: KvArgs,
+    },
+    /// Delete a key; deleting a missing key is not an error
+    Delete {
+        /// UTF-8, with \xNN for other bytes
+        #[arg(allow_negative_numbers = true)]
+        key: String,
+        #[command(flatten)]
+        options: WriteArgs,
+    },
+    /// Compare and swap: write only over an expected value; exit code 4 on a mismatch
+    #[command(
+        group = clap::ArgGroup::new("condition").required(true),
+        after_help = "On a mismatch nothing is written, and stdout has the value that was found."
+    )]
+    Cas {
+        /// UTF-8, with \xNN for other bytes
+        #[arg(allow_negative_numbers = true)]
+        key: String,
+        /// Write only if the key currently has this value
+        #[arg(long, value_name = "OLD", allow_negative_numbers = true, group = "condition")]
+        expect: Option<String>,
+        /// Write only if the key does not exist
+        #[arg(long, group = "condition")]
+        absent: bool,
+        #[command(flatten)]
+        value: ValueArgs,
+        #[command(flatten)]
+        options: WriteArgs,
+    },
+    /// Add to a decimal number and print the sum; a key without a value counts as 0
+    Incr {
+        /// UTF-8, with \xNN for other bytes
+        #[arg(allow_negative_numbers = true)]
+        key: String,
+        /// Amount to add; may be negative
+        #[arg(allow_negative_numbers = true, default_value_t = 1)]
+        by: i64,
+        #[command(flatten)]
+        options: WriteArgs,
+    },
+    /// Show a key's remaining time to live; exit code 1 if the key does not exist
+    Ttl {
+        /// UTF-8, with \xNN for other bytes
+        #[arg(allow_negative_numbers = true)]
+        key: String,
+        #[command(flatten)]
+        options: KvArgs,
+    },
+    /// Show the outcome of a write that was made with --operation
+    #[command(after_help = "Exit code 0 committed, 1 failed, 2 pending, replicated or unknown.")]
+    Operation {
+        /// The operation id given to the write
+        #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
+        id: String,
+        /// The key that was written; limits the lookup to its region instead of all regions
+        #[arg(long, allow_negative_numbers = true)]
+        key: Option<String>,
+        #[command(flatten)]
+        shape: output::OutputArgs,
+    },
+    /// List key-value pairs in key order
+    Scan(scan::ScanArgs),
+    /// Count the keys and bytes of a range, with a CRC-64 over its pairs
+    Checksum {
+        #[command(flatten)]
+        range: range::RangeArgs,
+        #[command(flatten)]
+        shape: output::OutputArgs,
+    },
+    /// Print changes to a key, a prefix or a range as they happen
+    Watch(watch::WatchArgs),
+    /// Load TSV, CSV or JSON lines from a file, or from stdin with -
+    Import(import::ImportArgs),
+    /// Write pairs as TSV, CSV or JSON lines to a file, or to stdout
+    Export(export::ExportArgs),
+}
+
+impl Kv {
+    fn reads_stdin(&self) -> bool {
+        let stdin = Path::new("-");
+        matches!(self, Self::Import(args) if args.file == stdin)
+            || matches!(self, Self::Put { value, .. } | Self::Cas { value, .. }
+                if value.file.as_deref() == Some(stdin))
+    }
+}
+
+/// The value to write and its TTL.
+#[derive(Clone, Debug, clap::Args)]
+struct ValueArgs {
+    /// UTF-8, with \xNN for other bytes
+    #[arg(allow_negative_numbers = true, required_unless_present = "file")]
+    value: Option<String>,
+    /// Instead of VALUE: the raw bytes of this file, or of stdin with -
+    #[arg(long, conflicts_with = "value")]
+    file: Option<PathBuf>,
+    /// Expire the key after this time: seconds, or 15m, 1h30m, 7d [default: never]
+    #[arg(long, value_name = "TIME", allow_negative_numbers = true, value_parser = write::parse_ttl)]
+    ttl: Option<Duration>,
+}
+
+impl ValueArgs {
+    fn bytes(&self) -> CliResult<Bytes> {
+        match &self.file {
+            Some(file) => read(file),
+            None => parse_bytes(self.value.as_deref().unwrap_or_default(), "value"),
+        }
+    }
+}
+
+/// Flags shared by all single-key `kv` commands.
+#[derive(Clone, Debug, clap::Args)]
+pub(crate) struct KvArgs {
+    /// Print the serving region and leader, and the latency, on stderr
+    #[arg(short, long)]
+    verbose: bool,
+    #[command(flatten)]
+    shape: output::OutputArgs,
+}
+
+impl KvArgs {
+    /// Parses the key, connects, and starts timing the operation.
+    async fn begin<'a>(
+        &self,
+        cluster: &'a LazyClient,
+        key: &str,
+    ) -> CliResult<(&'a Client, Bytes, TimedOperation)> {
+        let key = parse_bytes(key, "key")?;
+        let client = cluster.client().await?;
+        let timed = TimedOperation::begin(client, &key, self.verbose).await?;
+        Ok((client, key, timed))
+    }
+}
+
+/// Connects on first use, so that bad input is rejected without a cluster and a shell connects
+/// once.
+struct LazyClient {
+    connection: ConnectArgs,
+    client: OnceCell<Client>,
+}
+
+impl LazyClient {
+    async fn client(&self) -> CliResult<&Client> {
+        self.client.get_or_try_init(|| self.connection.client()).await
+    }
+}
+
+/// Runs the command.
+///
+/// # Errors
+/// The input is invalid, the operation fails, or the key does not exist.
+pub async fn run(KvCommand { mode, connection }: KvCommand) -> CliResult {
+    let cluster = LazyClient { connection, client: OnceCell::new() };
+    match mode {
+        KvMode::One(command) => execute(*command, &cluster).await,
+        KvMode::Shell { keep_going } => shell::shell(&cluster, keep_going).await,
+    }
+}
+
+async fn execute(command: Kv, cluster: &LazyClient) -> CliResult {
+    match command {
+        Kv::Put { key, value, options } => {
+            write::put(cluster, &key, value.bytes()?, value.ttl, &options).await
+        }
+        Kv::Get { key, raw, from, options } => get(cluster, &key, raw, from, &options).await,
+        Kv::Delete { key, options } => write::delete(cluster, &key, &options).await,
+        Kv::Cas { key, expect, absent: _, value, options } => {
+            let expected = expect.map(|text| parse_bytes(&text, "expected value")).transpose()?;
+            write::cas(cluster, &key, expected, value.bytes()?, value.ttl, &options).await
+        }
+        Kv::Incr { key, by, options } => write::incr(cluster, &key, by, &options).await,
+        Kv::Ttl { key, options } => ttl(cluster, &key, &options).await,
+        Kv::Operation { id, key, shape } => {
+            let key = key.map(|text| parse_bytes(&text, "key")).transpose()?;
+            write::status(cluster, &id, key, shape.format()).await
+        }
+        Kv::Scan(args) => scan::scan(args, cluster).await,
+        Kv::Checksum { range, shape } => checksum(cluster, &range, shape.format()).await,
+        Kv::Watch(args) => watch::watch(args, cluster).await,
+        Kv::Import(args) => import::import(args, cluster).await,
+        Kv::Export(args) => export::export(args, cluster).await,
+    }
+}
+
+/// Parses a key or value from the command line. `what` names it in the error.
+pub(crate) fn parse_bytes(text: &str, what: &str) -> CliResult<Bytes> {
+    key::parse(text)
+        .map(Bytes::from)
+        .map_err(|error| CliFailure::error(format!("the {what} `{text}` cannot be read: {error}")))
+}
+
+/// Reads a file as a value, stopping just past the maximum value size.
+fn read(file: &Path) -> CliResult<Bytes> {
+    use std::io::Read as _;
+    let (source, _) = batches::open(file)?;
+    let mut value = Vec::new();
+    let read = source.take(MAX_VALUE_BYTES as u64 + 1).read_to_end(&mut value);
+    read.map_err(|error| CliFailure::error(format!("cannot read {}: {error}", file.display())))?;
+    if value.len() > MAX_VALUE_BYTES {
+        return Err(CliFailure::error(format!(
+            "{} exceeds the maximum value size, {MAX_VALUE_BYTES} bytes: store it in parts",
+            file.display()
+        )));
+    }
+    Ok(value.into())
+}
+
+async fn get(
+    cluster: &LazyClient,
+    text: &str,
+    raw: bool,
+    from: read_from::ReadFromArgs,
+    options: &KvArgs,
+) -> CliResult {
+    use std::io::Write as _;
+    let (client, key, timed) = options.begin(cluster, text).await?;
+    let value = client.get_with(key.clone(), from.options()).await?;
+    timed.report();
+    let Some(value) = value else {
+        return Err(CliFailure { code: Code::Error, message: format!("no value under {text}") });
+    };
+    if raw {
+        let mut stdout = std::io::stdout().lock();
+        let parse_bytes = stdout.write_all(&value).and_then(|()| stdout.flush());
+        return parse_bytes.map_err(output::write_failure);
+    }
+    let value = key::display(&value);
+    emit_result(options.shape.format(), &value, &json!({"key": key::display(&key), "value": value}))
+}
+
+async fn ttl(cluster: &LazyClient, text: &str, options: &KvArgs) -> CliResult {
+    let (client, key, timed) = options.begin(cluster, text).await?;
+    let ttl = client.ttl(key.clone()).await?;
+    timed.report();
+    let seconds = match ttl.ok_or_else(|| CliFailure::error(format!("no value under {text}")))? {
+        Ttl::Forever => None,
+        Ttl::Left(left) => Some(left.as_secs().max(1)),
+    };
+    let format = options.shape.format();
+    let shown = match seconds {
+        Some(seconds) if format == Format::Table => {
+            humantime::format_duration(Duration::from_secs(seconds)).to_string()
+        }
+        Some(seconds) => seconds.to_string(),
+        None => "forever".to_owned(),
+    };
+    emit_result(format, shown, &json!({"key": key::display(&key), "ttl_seconds": seconds}))
+}
+
+async fn checksum(cluster: &LazyClient, range: &range::RangeArgs, format: Format) -> CliResult {
+    let range = range.ordered()?;
+    let sum = cluster.client().await?.checksum(range).await?;
+    let mut table = Table::new(&["crc64", "keys", "bytes"]);
+    table.push(vec![json!(format!("{:016x}", sum.crc64)), json!(sum.keys), json!(sum.bytes)]);
+    emit_result(format, table.render(format).trim_end(), &table.to_json()[0])
+}
+
+/// Prints `text`, or `document` for JSON output.
+fn emit_result(format: Format, text: impl std::fmt::Display, document: &Value) -> CliResult {
+    output::emit(&match format {
+        Format::Table | Format::Plain => format!("{text}\n"),
+        Format::Json => format!("{document}\n"),
+    })
+}
+
+/// The route and start time of an operation, for `--verbose`.
+struct TimedOperation {
+    begun: Instant,
+    route: Option<String>,
+}
+
+impl TimedOperation {
+    async fn begin(client: &Client, key: &Bytes, verbose: bool) -> CliResult<Self> {
+        let route = if verbose {
+            let route = client.locate(key.clone()).await?;
+            let (region, leader) = (route.region.id, route.leader.store);
+            Some(format!("region {region}, leader {leader} at {}", route.address))
+        } else {
+            None
+        };
+        Ok(Self { begun: Instant::now(), route })
+    }
+    fn report(&self) {
+        if let Some(route) = &self.route {
+            output::note(&format!("{route}, {} µs", self.begun.elapsed().as_micros()));
+        }
+    }
+}

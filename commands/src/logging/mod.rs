@@ -1,0 +1,116 @@
+//! Structured logs: to a file or to stderr, as text or as JSON lines.
+
+mod log_file;
+
+use std::io;
+use std::sync::Arc;
+
+use tracing_subscriber::filter::LevelFilter;
+use tracing_subscriber::fmt::writer::BoxMakeWriter;
+use tracing_subscriber::prelude::*;
+use tracing_subscriber::{EnvFilter, Registry, reload};
+
+use self::log_file::{LogFile, reopen_on_hangup};
+use crate::exit::{CliFailure, CliResult};
+use crate::settings::LogSettings;
+
+/// A handle for changing this process's log filter at runtime.
+pub struct LogFilter(reload::Handle<EnvFilter, Registry>);
+
+impl LogFilter {
+    /// Replaces the filter.
+    pub(crate) fn set(&self, filter: EnvFilter) {
+        // Fails only once the subscriber is gone, which lives as long as the process.
+        let _ = self.0.reload(filter);
+    }
+}
+
+/// Builds the filter for `log.level`. The audit log stays enabled unless the filter names it, so
+/// that lowering verbosity does not stop auditing.
+///
+/// # Errors
+/// The text is not a valid filter.
+pub(crate) fn filter(level: &str) -> CliResult<EnvFilter> {
+    let names_audit = level.split(',').any(|part| part.trim_start().starts_with("audit="));
+    let directives = if names_audit { level.to_owned() } else { format!("{level},audit=info") };
+    EnvFilter::try_new(directives).map_err(|error| no_level(level, &error.to_string()))
+}
+
+/// Checks that every directive of a filter ends in a level. A misspelt level would be taken as a
+/// module name and silence all other modules.
+///
+/// # Errors
+/// A directive does not end in a level.
+pub(crate) fn check_levels(filter: &str) -> CliResult {
+    let is_level = |word: &str| !word.is_empty() && word.parse::<LevelFilter>().is_ok();
+    let is_good = |part: &str| {
+        !part.contains(char::is_control) && part.rsplit('=').next().is_some_and(is_level)
+    };
+    match filter.split(',').find(|part| !is_good(part)) {
+        Some(part) => Err(no_level(filter, &format!("{part:?} is unknown"))),
+        None => Ok(()),
+    }
+}
+
+fn no_level(level: &str, why: &str) -> CliFailure {
+    CliFailure::error(format!(
+        "log.level = {level:?} is invalid: {why}; write error, warn, info, debug, trace, or a \
+         filter such as info,quorate_store=debug"
+    ))
+}
+
+/// Starts logging for the rest of the process's life.
+///
+/// # Errors
+/// An unknown level or format, or a log file that cannot be opened.
+pub fn start(settings: &LogSettings) -> CliResult<LogFilter> {
+    let (filter, handle) = reload::Layer::new(filter(&settings.level)?);
+    let filtered = tracing_subscriber::registry().with(filter);
+    let to_terminal = settings.file.is_empty();
+    let file = (!to_terminal).then(|| LogFile::open(settings.file.as_ref()).map(Arc::new));
+    let file = file.transpose().map_err(|error| {
+        CliFailure::error(format!(
+            "cannot open the log file {}: {error}; set log.file to a path that can be \
+             written, or leave it empty for stderr",
+            settings.file
+        ))
+    })?;
+    let writer = file.clone().map_or_else(|| BoxMakeWriter::new(io::stderr), BoxMakeWriter::new);
+    reopen_on_hangup(file)
+        .map_err(|error| CliFailure::error(format!("cannot handle SIGHUP: {error}")))?;
+    // Drop lines that cannot be written (full disk, closed stderr). Reporting that on stderr could
+    // abort the process, because `eprintln!` panics on failure.
+    let logs = tracing_subscriber::fmt::layer().with_writer(writer).log_internal_errors(false);
+    let plain = std::env::var_os("NO_COLOR").is_some_and(|set| !set.is_empty());
+    let colours = to_terminal && !plain && io::IsTerminal::is_terminal(&io::stderr());
+    let logs = logs.with_ansi(colours);
+    let started = match settings.format.as_str() {
+        "text" => filtered.with(logs).try_init(),
+        "json" => filtered.with(logs.json()).try_init(),
+        other => {
+            return Err(CliFailure::error(format!(
+                "log.format = {other:?} is unknown: write text or json"
+            )));
+        }
+    };
+    started.map_err(|error| CliFailure::error(format!("logging cannot start: {error}")))?;
+    Ok(LogFilter(handle))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_audit_log_ends_only_where_it_is_named() {
+        let audits = |level: &str| {
+            let subscriber = tracing_subscriber::registry().with(filter(level).expect("a filter"));
+            tracing::subscriber::with_default(
+                subscriber,
+                || tracing::enabled!(target: "audit", tracing::Level::INFO),
+            )
+        };
+        assert!(audits("info") && audits("error") && audits("warn,quorate_store=debug"));
+        assert!(!audits("info,audit=off"));
+    }
+}

@@ -1,0 +1,200 @@
+//! The topmost settings layer: overrides that `quorate config set` makes in a running process.
+//!
+//! They are stored durably in the data directory before they take effect, so they survive a restart
+//! (`docs/adr/0051-dynamic-settings.md`).
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use parking_lot::Mutex;
+use quorate_engine::{RocksEngine, write_durably};
+use quorate_placement::core::replicated::settings::DEFINITIONS;
+use quorate_proto::wire::placement::{ChangeConfigRequest, ConfigChange, ConfigEntry};
+use quorate_server::config::ConfigSource;
+use toml::Value;
+
+use super::{Layered, Layers, Setting, Settings};
+use super::{assign, defaults, file, flag, get, help, variable, written};
+use crate::exit::{CliFailure, CliResult};
+use crate::logging::{self, LogFilter};
+use crate::output;
+
+/// Name of the overrides file in the data directory.
+const FILE: &str = "overrides.toml";
+const HEADER: &str = "# Written by `quorate config set`. Wins over flags, environment and file.\n";
+const LEVEL: &str = "log.level";
+const CACHE: &str = "engine.block_cache_mib";
+
+/// Returns the keys that can be changed at runtime for this kind of process.
+pub(super) fn keys<S: Settings>() -> impl Iterator<Item = &'static str> {
+    [LEVEL].into_iter().chain(S::DYNAMIC.iter().copied())
+}
+
+fn is_dynamic<S: Settings>(key: &str) -> bool {
+    keys::<S>().any(|dynamic| dynamic == key)
+}
+
+/// Loads the overrides stored in a data directory.
+///
+/// # Errors
+/// The file is damaged.
+pub(super) fn load<S: Settings>(dir: &Path) -> CliResult<BTreeMap<String, Value>> {
+    let path = dir.join(FILE);
+    if !path.exists() {
+        return Ok(BTreeMap::new());
+    }
+    let damaged = |what: &str| {
+        CliFailure::error(format!("{what}; correct or remove that file of `quorate config set`"))
+    };
+    let found = file::parse(&path, &file::read(&path)?, &defaults::<S>()?)
+        .map_err(|failure| damaged(failure.message.trim_end_matches(file::ADVICE)))?;
+    match found.iter().find(|(key, _)| !is_dynamic::<S>(key)) {
+        Some((key, _)) => Err(damaged(&format!("{} cannot set {key}", path.display()))),
+        None => Ok(found.into_iter().map(|setting| clamp::<S>(&path, setting)).collect()),
+    }
+}
+
+/// Clamps a stored number to its range. An earlier release accepted it, so the process must start.
+fn clamp<S: Settings>(path: &Path, (key, value): (String, Value)) -> (String, Value) {
+    let range = S::RANGES.iter().find(|range| range.key == key);
+    let stored = value.as_integer().and_then(|number| u64::try_from(number).ok());
+    let (Some(range), Some(stored)) = (range, stored) else { return (key, value) };
+    let used = stored.clamp(range.min, range.max);
+    if used != stored {
+        output::note(&format!(
+            "{}: {key} = {stored} is out of range; using {used}",
+            path.display()
+        ));
+    }
+    (key, i64::try_from(used).map_or(value, Value::Integer))
+}
+
+fn save(dir: &Path, overrides: &BTreeMap<String, Value>) -> CliResult {
+    let path = dir.join(FILE);
+    let lines = overrides.iter().map(|(key, value)| format!("{key} = {value}\n"));
+    let text: String = [HEADER.to_owned()].into_iter().chain(lines).collect();
+    write_durably(&path, text.as_bytes()).map_err(|error| {
+        CliFailure::error(format!("cannot write {}: {error}; check the disk", path.display()))
+    })
+}
+
+/// The current settings of this process.
+pub struct RunningSettings {
+    layers: Mutex<Layers>,
+    /// The size to which this process's block cache can grow.
+    max_cache_mib: i64,
+    log: LogFilter,
+}
+
+impl RunningSettings {
+    /// Creates the runtime settings from the startup layers and the settings that they produced.
+    pub fn new(layers: Layers, settings: &[Setting], log: LogFilter) -> Self {
+        let max_cache_mib = cache_mib(settings).saturating_mul(RocksEngine::CACHE_GROWTH as i64);
+        Self { layers: Mutex::new(layers), max_cache_mib, log }
+    }
+
+    fn try_change<S: Settings>(
+        &self,
+        request: &ChangeConfigRequest,
+        apply: &dyn Fn(&S, &str),
+    ) -> CliResult<Vec<ConfigEntry>> {
+        let mut layers = self.layers.lock();
+        let before = layers.clone().apply::<S>()?.settings;
+        let next = changed::<S>(layers.clone(), &request.changes)?;
+        let Layered { node, log, settings } = next.clone().apply::<S>()?;
+        node.validate().map_err(CliFailure::error)?;
+        let filter = logging::filter(&log.level)?;
+        let (cache, max) = (cache_mib(&settings), self.max_cache_mib);
+        if cache != cache_mib(&before) && !(1..=max).contains(&cache) {
+            return Err(CliFailure::error(format!(
+                "{CACHE} would be {cache}; the running process accepts 1 to {max}, {} times what it \
+                 started with. For more, restart it with --{} and without that key in {}",
+                RocksEngine::CACHE_GROWTH,
+                flag(CACHE),
+                node.dir().join(FILE).display()
+            )));
+        }
+        if !request.dry_run && settings != before {
+            save(node.dir(), &next.overrides)?;
+            *layers = next;
+            self.log.set(filter);
+            apply(&node, &difference(&before, &settings));
+        }
+        let named: Vec<String> = request.changes.iter().map(|change| change.key.clone()).collect();
+        entries::<S>(settings, &named)
+    }
+}
+
+impl<S: Settings> ConfigSource<S> for RunningSettings {
+    fn get(&self, keys: &[String]) -> Result<Vec<ConfigEntry>, String> {
+        let layered = self.layers.lock().clone().apply::<S>();
+        let found = layered.and_then(|layered| entries::<S>(layered.settings, keys));
+        found.map_err(|failure| failure.message)
+    }
+
+    fn change(
+        &self,
+        request: &ChangeConfigRequest,
+        apply: &dyn Fn(&S, &str),
+    ) -> Result<Vec<ConfigEntry>, String> {
+        self.try_change(request, apply).map_err(|failure| failure.message)
+    }
+}
+
+fn changed<S: Settings>(mut layers: Layers, changes: &[ConfigChange]) -> CliResult<Layers> {
+    let mut table = defaults::<S>()?;
+    for ConfigChange { key, value } in changes {
+        check_known::<S>(key)?;
+        if !is_dynamic::<S>(key) {
+            return Err(CliFailure::error(format!(
+                "{key} cannot be changed at runtime: set it in the configuration file, in {} or with \
+                 --{}, and restart the process",
+                variable(key),
+                flag(key)
+            )));
+        }
+        layers.overrides.remove(key);
+        let Some(text) = value else { continue };
+        assign(&mut table, key, text, key)?;
+        layers.overrides.extend(get(&table, key).map(|value| (key.clone(), value.clone())));
+    }
+    Ok(layers)
+}
+
+fn check_known<S: Settings>(key: &str) -> CliResult {
+    let known: Vec<String> = help::<S>().map(|(key, _)| (*key).to_owned()).collect();
+    if known.iter().any(|known| known == key) {
+        return Ok(());
+    }
+    let advice = if DEFINITIONS.iter().any(|known| known.name == key) {
+        "it is a cluster-wide setting, see `quorate settings list`".to_owned()
+    } else if let Some(near) = file::nearest(key, &known) {
+        format!("did you mean {near}?")
+    } else {
+        "`quorate config get` lists all".to_owned()
+    };
+    Err(CliFailure::error(format!("the process has no setting {key:?}; {advice}")))
+}
+
+/// Returns the settings named in `keys`, or all if it is empty.
+fn entries<S: Settings>(settings: Vec<Setting>, keys: &[String]) -> CliResult<Vec<ConfigEntry>> {
+    keys.iter().try_for_each(|key| check_known::<S>(key))?;
+    let named = settings.into_iter().filter(|one| keys.is_empty() || keys.contains(&one.key));
+    let entry = |Setting { key, value, origin }| {
+        let dynamic = is_dynamic::<S>(&key);
+        ConfigEntry { key, value: written(&value), origin: origin.to_string(), dynamic }
+    };
+    Ok(named.map(entry).collect())
+}
+
+fn difference(before: &[Setting], after: &[Setting]) -> String {
+    let changed = before.iter().zip(after).filter(|(old, new)| old != new).map(|(old, new)| {
+        format!("{} from {} to {} ({})", new.key, old.value, new.value, new.origin)
+    });
+    changed.collect::<Vec<_>>().join(", ")
+}
+
+fn cache_mib(settings: &[Setting]) -> i64 {
+    let cache = settings.iter().find(|setting| setting.key == CACHE);
+    cache.and_then(|cache| cache.value.as_integer()).unwrap_or_default()
+}

@@ -1,0 +1,352 @@
+//! The layered settings of a process: defaults, then a TOML file, the environment (`QUORATE_…`),
+//! flags, and `quorate config set`. Later layers override earlier ones, and every value records its
+//! origin.
+//!
+//! The list of settings is the `Default` of a node's configuration, plus the `log` section that
+//! every process has. A key path (`raft.tick_ms`) determines the flag (`--raft-tick-ms`) and the
+//! variable (`QUORATE_RAFT_TICK_MS`). An unknown key in the file is rejected with its line and the
+//! nearest existing key.
+
+pub mod dynamic;
+mod file;
+#[cfg(test)]
+mod page_tests;
+pub mod show;
+#[cfg(test)]
+mod tests;
+mod value;
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::path::{Path, PathBuf};
+
+use clap::{Arg, ArgMatches};
+use quorate_placement::PlacementConfig;
+use quorate_server::ranges::SettingRange;
+use quorate_store::StoreConfig;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use toml::{Table, Value};
+
+use self::value::assign;
+use crate::exit::{CliFailure, CliResult};
+
+/// Other variables that the program, its build or its scripts read.
+const OTHER_VARIABLES: [&str; 5] =
+    ["QUORATE_CONFIG", "QUORATE_CLUSTER", "QUORATE_RECORDS", "QUORATE_COMMIT", "QUORATE_ROCKSDB"];
+
+/// A set of settings with defaults.
+pub trait Settings: Default + Serialize + DeserializeOwned + 'static {
+    /// The description of each key, with units and bounds. A test checks that it covers every key.
+    const HELP: &'static [(&'static str, &'static str)];
+    /// The keys that can be changed while the process runs.
+    const DYNAMIC: &'static [&'static str];
+    /// The ranges of the numeric settings.
+    const RANGES: &'static [SettingRange<Self>];
+    /// Returns the data directory.
+    fn dir(&self) -> &Path;
+    /// Checks the bounds, and describes the first value that violates them.
+    fn validate(&self) -> Result<(), String>;
+}
+
+impl Settings for StoreConfig {
+    const HELP: &'static [(&'static str, &'static str)] = quorate_store::config::HELP;
+    const DYNAMIC: &'static [&'static str] = quorate_store::config::DYNAMIC;
+    const RANGES: &'static [SettingRange<Self>] = quorate_store::config::RANGES;
+    fn dir(&self) -> &Path {
+        &self.data
+    }
+    fn validate(&self) -> Result<(), String> {
+        self.check()
+    }
+}
+
+impl Settings for PlacementConfig {
+    const HELP: &'static [(&'static str, &'static str)] = quorate_placement::config::HELP;
+    const DYNAMIC: &'static [&'static str] = quorate_placement::config::DYNAMIC;
+    const RANGES: &'static [SettingRange<Self>] = quorate_placement::config::RANGES;
+    fn dir(&self) -> &Path {
+        &self.data
+    }
+    fn validate(&self) -> Result<(), String> {
+        self.check()
+    }
+}
+
+/// The logging settings of a process.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct LogSettings {
+    /// A level, or a filter such as `info,quorate_store=debug`.
+    pub(crate) level: String,
+    /// The file to append to, or empty for stderr.
+    pub(crate) file: String,
+    /// `text` or `json`.
+    pub(crate) format: String,
+}
+
+impl Default for LogSettings {
+    fn default() -> Self {
+        Self { level: "info".to_owned(), file: String::new(), format: "text".to_owned() }
+    }
+}
+
+/// The description of each key of the `log` section.
+pub const LOG_HELP: &[(&str, &str)] = &[
+    ("log.level", "error, warn, info, debug, trace, or a filter such as info,quorate_store=debug"),
+    ("log.file", "file that logs are appended to (empty: stderr)"),
+    ("log.format", "text or json"),
+];
+
+/// Returns every setting of this kind of process with its description.
+fn help<S: Settings>() -> impl Iterator<Item = &'static (&'static str, &'static str)> {
+    S::HELP.iter().chain(LOG_HELP)
+}
+
+/// The layer that a value came from.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Origin {
+    /// The built-in default.
+    Default,
+    /// The configuration file.
+    File(PathBuf),
+    /// The named environment variable.
+    Environment(String),
+    /// The named flag.
+    Flag(String),
+    /// `quorate config set`.
+    Override,
+}
+
+impl fmt::Display for Origin {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Default => f.write_str("default"),
+            Self::File(path) => write!(f, "file {}", path.display()),
+            Self::Environment(name) => write!(f, "environment {name}"),
+            Self::Flag(name) => write!(f, "flag {name}"),
+            Self::Override => f.write_str("config set"),
+        }
+    }
+}
+
+/// One setting with its effective value.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Setting {
+    /// The key path: `raft.tick_ms`.
+    pub(crate) key: String,
+    /// The effective value.
+    pub(crate) value: Value,
+    /// The layer that set the value.
+    pub(crate) origin: Origin,
+}
+
+/// The result of applying all layers, with each value's origin.
+#[derive(Debug)]
+pub struct Layered<S> {
+    /// The node's own configuration.
+    pub node: S,
+    /// The logging settings.
+    pub log: LogSettings,
+    /// Every setting, by key.
+    pub settings: Vec<Setting>,
+}
+
+/// The layers above the defaults.
+#[derive(Clone, Default)]
+pub struct Layers {
+    /// Path and text of the configuration file, if there is one.
+    pub(crate) file: Option<(PathBuf, String)>,
+    /// The environment.
+    pub(crate) environment: BTreeMap<String, String>,
+    /// Flags that were given: key path and text.
+    pub(crate) flags: BTreeMap<String, String>,
+    /// The overrides from `quorate config set`, by key path.
+    pub overrides: BTreeMap<String, Value>,
+}
+
+impl Layers {
+    /// Collects this process's layers: `--config`, the environment, flags and stored overrides.
+    ///
+    /// # Errors
+    /// The configuration file cannot be read.
+    pub fn of_process<S: Settings>(matches: &ArgMatches) -> CliResult<Self> {
+        let file = match matches.get_one::<PathBuf>("config") {
+            Some(path) => Some((path.clone(), file::read(path)?)),
+            None => None,
+        };
+        let environment = std::env::vars_os().filter_map(|(name, value)| {
+            Some((name.into_string().ok()?, value.into_string().ok()?))
+        });
+        let flags = help::<S>().filter_map(|(key, _)| {
+            matches.get_one::<String>(key).map(|text| ((*key).to_owned(), text.clone()))
+        });
+        let (environment, flags) = (environment.collect(), flags.collect());
+        let given = Self { file, environment, flags, overrides: BTreeMap::new() };
+        let overrides = dynamic::load::<S>(given.clone().apply::<S>()?.node.dir())?;
+        Ok(Self { overrides, ..given })
+    }
+
+    /// Returns layers that consist only of a configuration file.
+    ///
+    /// # Errors
+    /// The file cannot be read.
+    pub(crate) fn of_file(path: &Path) -> CliResult<Self> {
+        let file = Some((path.to_owned(), file::read(path)?));
+        Ok(Self { file, ..Self::default() })
+    }
+
+    /// Returns the unknown `QUORATE_` variables that resemble a known one, each with that one.
+    pub fn misspelt(&self) -> Vec<(String, String)> {
+        let keys = help::<StoreConfig>().chain(help::<PlacementConfig>());
+        let mut known: Vec<String> = keys.map(|(key, _)| variable(key)).collect();
+        known.extend(OTHER_VARIABLES.map(str::to_owned));
+        let unknown = self.environment.keys().filter(|name| name.starts_with("QUORATE_"));
+        let unknown = unknown.filter(|name| !known.contains(name));
+        let meant = |name: &String| Some((name.clone(), file::nearest(name, &known)?.to_owned()));
+        unknown.filter_map(meant).collect()
+    }
+
+    /// Returns the text of the configuration file.
+    pub(crate) fn text(&self) -> &str {
+        self.file.as_ref().map_or("", |(_, text)| text)
+    }
+
+    /// Applies the layers to the defaults.
+    ///
+    /// # Errors
+    /// The file has an unknown key, or a value is malformed. The error names its origin.
+    pub fn apply<S: Settings>(self) -> CliResult<Layered<S>> {
+        let mut table = defaults::<S>()?;
+        let mut origins = BTreeMap::new();
+        if let Some((path, text)) = self.file {
+            for (key, value) in file::parse(&path, &text, &table)? {
+                set(&mut table, &key, value);
+                origins.insert(key, Origin::File(path.clone()));
+            }
+        }
+        let keys: Vec<String> = flatten(&table).into_iter().map(|(key, _)| key).collect();
+        for key in &keys {
+            let name = variable(key);
+            if let Some(text) = self.environment.get(&name) {
+                assign(&mut table, key, text, &name)?;
+                origins.insert(key.clone(), Origin::Environment(name));
+            }
+        }
+        for (key, text) in &self.flags {
+            let name = format!("--{}", flag(key));
+            assign(&mut table, key, text, &name)?;
+            origins.insert(key.clone(), Origin::Flag(name));
+        }
+        for (key, value) in self.overrides {
+            set(&mut table, &key, value);
+            origins.insert(key, Origin::Override);
+        }
+        let settings: Vec<Setting> = flatten(&table)
+            .into_iter()
+            .map(|(key, value)| {
+                let origin = origins.remove(&key).unwrap_or(Origin::Default);
+                Setting { key, value, origin }
+            })
+            .collect();
+        settings.iter().try_for_each(value::check)?;
+        let invalid = |error: toml::de::Error| {
+            let message = error.to_string().trim().replace('\n', " ");
+            CliFailure::error(format!(
+                "the settings are not valid: {message}; see --help for bounds"
+            ))
+        };
+        let log = table.remove("log").unwrap_or_else(|| Value::Table(Table::new()));
+        let log = LogSettings::deserialize(log).map_err(invalid)?;
+        let node = S::deserialize(table).map_err(invalid)?;
+        Ok(Layered { node, log, settings })
+    }
+}
+
+/// Returns the `clap` flags for a set of settings.
+pub fn flags<S: Settings>() -> Vec<Arg> {
+    let config = Arg::new("config")
+        .long("config")
+        .short('c')
+        .value_name("FILE")
+        .env("QUORATE_CONFIG")
+        .value_parser(clap::value_parser!(PathBuf))
+        .help("TOML file with any of the settings below (raft.tick_ms = --raft-tick-ms)");
+    let settings = help::<S>().map(|(key, help)| {
+        // Lives as long as the process: a few dozen short strings, made once.
+        let long: &'static str = Box::leak(flag(key).into_boxed_str());
+        let help = format!("{help} [{}]", variable(key));
+        let arg = Arg::new(*key).long(long).value_name("VALUE").help(help);
+        // `--join` reads better when a store joins a running cluster.
+        if *key == "placement" { arg.visible_alias("join") } else { arg }
+    });
+    std::iter::once(config).chain(settings).collect()
+}
+
+/// `raft.tick_ms` → `raft-tick-ms`.
+fn flag(key: &str) -> String {
+    key.replace(['.', '_'], "-")
+}
+
+/// `raft.tick_ms` → `QUORATE_RAFT_TICK_MS`.
+fn variable(key: &str) -> String {
+    format!("QUORATE_{}", key.replace('.', "_").to_uppercase())
+}
+
+/// Returns the defaults as a table, which also defines the keys that exist.
+pub(crate) fn defaults<S: Settings>() -> CliResult<Table> {
+    let broken =
+        |error| CliFailure::error(format!("the default settings are not a TOML table: {error}"));
+    let mut table = Table::try_from(S::default()).map_err(broken)?;
+    let log = Table::try_from(LogSettings::default()).map_err(broken)?;
+    table.insert("log".to_owned(), Value::Table(log));
+    Ok(table)
+}
+
+/// Returns every leaf of a table with its path, sorted with plain keys before sections.
+fn flatten(table: &Table) -> Vec<(String, Value)> {
+    let mut leaves = Vec::new();
+    let mut sections = Vec::new();
+    for (key, value) in table {
+        match value {
+            Value::Table(section) => {
+                let inner = flatten(section).into_iter();
+                sections.extend(inner.map(|(path, value)| (format!("{key}.{path}"), value)));
+            }
+            leaf => leaves.push((key.clone(), leaf.clone())),
+        }
+    }
+    leaves.extend(sections);
+    leaves
+}
+
+/// Returns the value at a key path.
+fn get<'a>(table: &'a Table, key: &str) -> Option<&'a Value> {
+    match key.split_once('.') {
+        Some((section, rest)) => get(table.get(section)?.as_table()?, rest),
+        None => table.get(key),
+    }
+}
+
+/// Formats a value as it would be written in a flag.
+fn written(value: &Value) -> String {
+    match value {
+        Value::String(text) => text.clone(),
+        Value::Array(items) => items.iter().map(written).collect::<Vec<_>>().join(","),
+        number => number.to_string(),
+    }
+}
+
+/// Replaces the value at a path that exists.
+fn set(table: &mut Table, key: &str, value: Value) {
+    match key.split_once('.') {
+        Some((section, rest)) => {
+            if let Some(Value::Table(inner)) = table.get_mut(section) {
+                set(inner, rest, value);
+            }
+        }
+        None => {
+            table.insert(key.to_owned(), value);
+        }
+    }
+}

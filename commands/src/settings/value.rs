@@ -1,0 +1,58 @@
+//! Reads and checks single values, in the same way for every layer.
+
+use quorate_placement::core::replicated::settings::SettingUnit;
+use toml::{Table, Value};
+
+use super::{Setting, get, set};
+use crate::exit::{CliFailure, CliResult};
+use crate::logging;
+
+/// Reads the number of the setting `key`: plain, or a duration or size if the setting has a unit.
+pub(super) fn integer(key: &str, text: &str) -> Option<i64> {
+    // A negative number passes, so that `check` can name its origin.
+    text.parse().ok().or_else(|| i64::try_from(SettingUnit::of(key).parse(text)?).ok())
+}
+
+/// Describes what [`integer`] accepts.
+pub(super) fn integer_form(key: &str) -> String {
+    format!("a whole number{}", SettingUnit::of(key).hint())
+}
+
+/// Sets a value from text, read as the type that the default has.
+pub(super) fn assign(table: &mut Table, key: &str, text: &str, source: &str) -> CliResult {
+    let Some(default) = get(table, key) else { return Ok(()) };
+    let wanted = |what: &str| CliFailure::error(format!("{source}={text:?} is not {what}"));
+    let value = match default {
+        Value::String(_) => Value::String(text.to_owned()),
+        Value::Integer(_) => {
+            Value::Integer(integer(key, text).ok_or_else(|| wanted(&integer_form(key)))?)
+        }
+        Value::Float(_) => Value::Float(text.parse().map_err(|_| wanted("a number"))?),
+        Value::Boolean(_) => Value::Boolean(text.parse().map_err(|_| wanted("true or false"))?),
+        Value::Array(_) => {
+            let parts = text.split(',').map(str::trim).filter(|part| !part.is_empty());
+            Value::Array(parts.map(|part| Value::String(part.to_owned())).collect())
+        }
+        Value::Datetime(_) | Value::Table(_) => return Err(wanted("settable from text")),
+    };
+    set(table, key, value);
+    Ok(())
+}
+
+/// Refuses a malformed value that has the right type, and names its origin.
+pub(super) fn check(Setting { key, value, origin }: &Setting) -> CliResult {
+    let advice = match (key.as_str(), value) {
+        // Every number is a size, a count or a time.
+        (_, Value::Integer(..0)) => "write 0 or more",
+        ("log.format", Value::String(format)) if format != "text" && format != "json" => {
+            "write text or json"
+        }
+        ("log.level", Value::String(level)) => {
+            let checked = logging::check_levels(level).and_then(|()| logging::filter(level));
+            let named = |failure: CliFailure| format!("{origin}: {}", failure.message);
+            return checked.map(drop).map_err(|failure| CliFailure::error(named(failure)));
+        }
+        _ => return Ok(()),
+    };
+    Err(CliFailure::error(format!("{key} is {value} ({origin}); {advice}")))
+}

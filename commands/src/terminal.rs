@@ -1,0 +1,95 @@
+//! Signal handling and terminal restoration for commands that run until they are interrupted.
+
+use std::env;
+use std::io::{self, IsTerminal as _};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::Poll;
+
+use crossterm::{cursor, event, execute, style, terminal};
+use tokio::signal::unix::{SignalKind, signal};
+
+use crate::exit::{CliFailure, CliResult};
+
+/// Ctrl-C.
+pub(crate) const INTERRUPT: &[SignalKind] = &[SignalKind::interrupt()];
+/// The signals sent by a service manager or a closing terminal.
+pub(crate) const TERMINATE: &[SignalKind] =
+    &[SignalKind::terminate(), SignalKind::hangup(), SignalKind::quit()];
+
+/// Whether the alternate screen is shown. Static, because a panic aborts and drops nothing.
+static ALTERNATE: AtomicBool = AtomicBool::new(false);
+
+/// Returns a future that resolves at one of these signals. The handlers are installed immediately,
+/// so that a signal that arrives before the first poll still leads to cleanup.
+pub(crate) fn signalled(kinds: &[SignalKind]) -> CliResult<impl Future<Output = ()> + use<>> {
+    let signals: io::Result<Vec<_>> = kinds.iter().copied().map(signal).collect();
+    let mut signals = signals
+        .map_err(|error| CliFailure::error(format!("cannot install signal handlers: {error}")))?;
+    Ok(std::future::poll_fn(move |context| {
+        let received = signals.iter_mut().any(|signal| signal.poll_recv(context).is_ready());
+        if received { Poll::Ready(()) } else { Poll::Pending }
+    }))
+}
+
+/// Returns a future that completes at the first signal that asks a command to exit.
+pub fn exit_signal() -> CliResult<impl Future<Output = ()>> {
+    signalled(&[INTERRUPT, TERMINATE].concat())
+}
+
+/// Runs blocking terminal or pipe IO on another thread, so that signals and RPCs are still handled.
+pub(crate) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> CliResult<T> {
+    tokio::task::spawn_blocking(work).await.map_err(|error| CliFailure::error(error.to_string()))
+}
+
+/// Returns whether stdin and stdout are a terminal that supports cursor movement.
+pub(crate) fn is_interactive() -> bool {
+    let dumb = env::var_os("TERM").is_some_and(|name| name == "dumb");
+    io::stdin().is_terminal() && io::stdout().is_terminal() && !dumb
+}
+
+/// Returns false if `NO_COLOR` is set.
+pub(crate) fn has_colours() -> bool {
+    env::var_os("NO_COLOR").is_none_or(|value| value.is_empty())
+}
+
+/// Converts a terminal error into the command's failure.
+pub(crate) fn failure(error: io::Error) -> CliFailure {
+    CliFailure::error(format!(
+        "the terminal cannot be used: {error}; set TERM=dumb for plain output"
+    ))
+}
+
+/// Restores the terminal when dropped.
+pub(crate) struct TerminalGuard;
+
+impl TerminalGuard {
+    /// Switches to the alternate screen and raw mode.
+    pub(crate) fn full_screen() -> io::Result<Self> {
+        terminal::enable_raw_mode()?;
+        let guard = Self;
+        ALTERNATE.store(true, Ordering::Relaxed);
+        execute!(io::stdout(), terminal::EnterAlternateScreen, cursor::Hide)?;
+        Ok(guard)
+    }
+}
+
+impl Drop for TerminalGuard {
+    fn drop(&mut self) {
+        restore();
+    }
+}
+
+/// Undoes this process's changes to the terminal, if any. Ignores errors, because a closed terminal
+/// needs no restoring.
+pub fn restore() {
+    if ALTERNATE.swap(false, Ordering::Relaxed) {
+        let _ = execute!(io::stdout(), terminal::LeaveAlternateScreen);
+    }
+    if terminal::is_raw_mode_enabled().unwrap_or(false) {
+        let _ =
+            execute!(io::stdout(), event::DisableBracketedPaste, style::ResetColor, cursor::Show);
+        let _ = terminal::disable_raw_mode();
+    }
+}

@@ -1,0 +1,56 @@
+//! Checks the direction of dependencies between workspace crates.
+
+/// Each crate, with the workspace crates that it may depend on.
+pub const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
+    ("proto", &[]),
+    ("wire", &["proto"]),
+    ("engine", &["proto"]),
+    ("server", &["proto"]),
+    ("consensus", &["engine", "proto", "server"]),
+    ("client", &["proto"]),
+    ("placement", &["consensus", "engine", "proto", "server", "wire"]),
+    ("store", &["client", "consensus", "engine", "proto", "server", "wire"]),
+    (
+        "commands",
+        &["client", "consensus", "engine", "placement", "proto", "server", "store", "tidy"],
+    ),
+    ("workloads", &["client", "commands", "placement", "proto"]),
+    ("cli", &["client", "commands", "placement", "proto", "server", "store", "tidy", "workloads"]),
+    (
+        "tests",
+        &["cli", "client", "consensus", "engine", "placement", "proto", "store", "tidy", "wire"],
+    ),
+    ("tests/process", &["client", "engine", "proto", "tests", "wire"]),
+    ("tests/tidy", &[]),
+];
+
+/// Checks that the manifest of the crate in `folder` has only allowed dependencies.
+pub fn point_down(folder: &str, manifest: &str) -> Result<(), String> {
+    let Some((_, allowed)) = ALLOWED_DEPENDENCIES.iter().find(|(name, _)| *name == folder) else {
+        return Err("has no allowed dependencies listed in tests/tidy/src/crates.rs".to_owned());
+    };
+    for line in manifest.lines() {
+        let Some(name) = line.trim().strip_prefix("quorate-") else { continue };
+        let name: String = name.chars().take_while(char::is_ascii_alphanumeric).collect();
+        if !allowed.contains(&name.as_str()) {
+            return Err(format!("uses {name}, but may use only {allowed:?}"));
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn upward_and_sideways_dependencies_are_rejected() {
+        let uses = |name: &str| format!("[dependencies]\nquorate-{name}.workspace = true\n");
+        assert!(point_down("store", &uses("consensus")).is_ok());
+        assert!(point_down("store", &uses("placement")).is_err());
+        assert!(point_down("placement", &uses("store")).is_err());
+        assert!(point_down("placement", &uses("client")).is_err());
+        assert!(point_down("client", &uses("consensus")).is_err());
+        assert!(point_down("elsewhere", "").is_err());
+    }
+}

@@ -1,0 +1,136 @@
+//! Executes one benchmark run, from idle until every operation sent has completed.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use hdrhistogram::Histogram;
+use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
+use parking_lot::Mutex;
+use quorate_commands::exit::{CliFailure, CliResult};
+use tokio::task::JoinSet;
+
+use super::pace::{Schedule, Until};
+use super::usage::{MonitoredProcesses, Usage};
+use super::workload::BenchClient;
+
+/// Maximum recorded latency in microseconds: a day, because an open loop can fall far behind.
+const MAX_MICROS: u64 = 86_400_000_000;
+/// Client backoff after an error, so that a dead system is not hammered.
+const ERROR_BACKOFF: Duration = Duration::from_millis(20);
+
+/// The measurements of a run. Histograms are in microseconds.
+#[derive(Clone)]
+pub(super) struct BenchResult {
+    /// Duration of the run.
+    pub(super) elapsed: Duration,
+    /// Read latencies, measured from when each operation was due.
+    pub(super) reads: Histogram<u64>,
+    /// Write latencies, measured in the same way.
+    pub(super) writes: Histogram<u64>,
+    /// Open loop only: service times of reads and writes, measured from when each was sent.
+    pub(super) service: Histogram<u64>,
+    /// Open loop only: operations that were due but never sent.
+    pub(super) unsent: u64,
+    /// Reads that found nothing.
+    pub(super) misses: u64,
+    /// Operations that failed.
+    pub(super) errors: u64,
+    /// The message of the first error.
+    pub(super) first_error: Option<String>,
+    /// Resource usage of the processes.
+    pub(super) usage: Usage,
+    /// Changes delivered to watchers, if there are any watchers.
+    pub(super) deliveries: Option<u64>,
+}
+
+impl BenchResult {
+    pub(super) fn empty() -> CliResult<Self> {
+        let histogram = Histogram::new_with_bounds(1, MAX_MICROS, 3)
+            .map_err(|error| CliFailure::error(format!("cannot create a histogram: {error}")))?;
+        Ok(Self {
+            elapsed: Duration::ZERO,
+            reads: histogram.clone(),
+            writes: histogram.clone(),
+            service: histogram,
+            unsent: 0,
+            misses: 0,
+            errors: 0,
+            first_error: None,
+            usage: Usage::default(),
+            deliveries: None,
+        })
+    }
+}
+
+/// Runs all clients and measures; `rate` and `grace` as in [`Schedule::start`].
+///
+/// # Errors
+/// The histograms cannot be created.
+pub(super) async fn run(
+    clients: &mut Vec<BenchClient>,
+    until: Until,
+    rate: Option<u32>,
+    grace: Duration,
+    monitored: &MonitoredProcesses,
+) -> CliResult<BenchResult> {
+    let tally = Arc::new(Mutex::new(BenchResult::empty()?));
+    let before = monitored.read();
+    let table = Schedule::start(until, rate, grace);
+    let work = |client| work(client, table.clone(), tally.clone(), rate.is_some());
+    let running: JoinSet<_> = clients.drain(..).map(work).collect();
+    tokio::select! {
+        ended = running.join_all() => *clients = ended,
+        () = show(&table, until) => {}
+    }
+    let (elapsed, usage) = (table.begun.elapsed(), monitored.read().since(&before));
+    Ok(BenchResult { elapsed, usage, unsent: table.unsent(), ..tally.lock().clone() })
+}
+
+/// Shows the progress until it is dropped.
+async fn show(table: &Schedule, until: Until) {
+    let bar = ProgressBar::new(100).with_finish(ProgressFinish::AndClear);
+    if let Ok(style) = ProgressStyle::with_template("[{bar:30}] {msg}") {
+        bar.set_style(style.progress_chars("=> "));
+    }
+    loop {
+        tokio::time::sleep(Duration::from_millis(500)).await;
+        let (sent, seconds) = (table.sent() as f64, table.begun.elapsed().as_secs_f64());
+        let done = match until {
+            Until::Elapsed(time) => seconds / time.as_secs_f64(),
+            Until::Operations(count) => sent / count as f64,
+        };
+        bar.set_position((done * 100.0) as u64);
+        bar.set_message(format!("{} op/s", quorate_commands::output::count(sent / seconds)));
+    }
+}
+
+async fn work(
+    mut client: BenchClient,
+    table: Arc<Schedule>,
+    tally: Arc<Mutex<BenchResult>>,
+    open: bool,
+) -> BenchClient {
+    let micros = |since: Instant| (since.elapsed().as_micros() as u64).max(1);
+    while let Some(due) = table.next().await {
+        let reads = client.generator.below(100) < usize::from(client.reads_percent);
+        let sent = open.then(Instant::now);
+        let result = if reads { client.read().await } else { client.write().await };
+        match result {
+            Ok(found) => {
+                let mut tally = tally.lock();
+                if let Some(sent) = sent {
+                    tally.service.saturating_record(micros(sent));
+                }
+                let side = if reads { &mut tally.reads } else { &mut tally.writes };
+                side.saturating_record(micros(due));
+                tally.misses += u64::from(!found);
+            }
+            Err(message) => {
+                tally.lock().errors += 1;
+                tally.lock().first_error.get_or_insert(message);
+                tokio::time::sleep(ERROR_BACKOFF).await;
+            }
+        }
+    }
+    client
+}

@@ -1,0 +1,355 @@
+//! `quorate bench`: one load generator for this cluster and for etcd.
+//!
+//! Both systems get the same keys, values, client loop and number of connections. The generator
+//! runs on one thread, which is cheapest for many requests in flight on few connections. Its own
+//! CPU time is reported with the results.
+
+mod compare;
+mod keys;
+mod load;
+mod pace;
+mod prepare;
+mod report;
+mod target;
+mod usage;
+mod watchers;
+mod workload;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::try_join_all;
+use quorate_commands::cluster::find::{self, ConnectArgs};
+use quorate_commands::exit::{CliFailure, CliResult};
+use quorate_commands::output;
+use quorate_proto::limits::MAX_VALUE_BYTES;
+use serde_json::json;
+
+use self::keys::{BenchKeys, Distribution, KeyGenerator};
+use self::load::BenchResult;
+use self::pace::Until;
+use self::report::BenchReport;
+use self::target::{BenchTarget, System};
+use self::usage::MonitoredProcesses;
+use self::watchers::{WatchShape, WatcherSet};
+use self::workload::{BenchClient, Workload};
+
+/// The fsync counter in Quorate's metrics.
+const OWN_SYNCS: &str = "quorate_engine_syncs_total";
+/// The fsync counter in etcd's metrics.
+const ETCD_SYNCS: &str = "etcd_disk_wal_fsync_duration_seconds_count";
+/// Longest phase of a run: its end must be a time that the clock can represent.
+const MAX_SECONDS: f64 = 31_536_000.0;
+/// Pause between loading and measuring, to let background work finish.
+const SETTLE: Duration = Duration::from_secs(1);
+/// Memory limit for the key-value pairs that clients cache for compare-and-swap.
+const MAX_REMEMBERED_BYTES: u64 = 1 << 30;
+
+#[derive(Clone, Debug, clap::Subcommand)]
+enum BenchCommand {
+    /// Show two results side by side, with the ratio of each figure (after / before)
+    Compare(compare::CompareArgs),
+}
+
+/// Measures throughput and latency.
+#[derive(Clone, Debug, clap::Args)]
+#[command(args_conflicts_with_subcommands = true)]
+pub struct BenchArgs {
+    #[command(subcommand)]
+    command: Option<BenchCommand>,
+    /// The workload to run
+    #[arg(long, value_enum, default_value_t = Workload::Mixed)]
+    workload: Workload,
+    /// Share of reads of the mixed workload, in percent
+    #[arg(long, value_name = "PERCENT", default_value_t = 50,
+          value_parser = clap::value_parser!(u8).range(0..=100))]
+    reads: u8,
+    /// Key distribution [default: uniform; for workloads a to f, as in YCSB]
+    #[arg(long, value_enum)]
+    distribution: Option<Distribution>,
+    /// Number of keys
+    #[arg(long, value_name = "COUNT", default_value_t = 100_000,
+          value_parser = clap::value_parser!(u64).range(1..=1_000_000_000))]
+    keys: u64,
+    /// Key prefix; 13 digits follow it
+    #[arg(long, value_name = "TEXT", default_value = "key")]
+    prefix: String,
+    /// Value size in bytes
+    #[arg(long, value_name = "BYTES", default_value_t = 256)]
+    value_size: usize,
+    /// Number of clients, each with one operation in flight
+    #[arg(long, value_name = "COUNT", default_value_t = 64,
+          value_parser = clap::value_parser!(u16).range(1..=10_000))]
+    clients: u16,
+    /// Run an open loop at this total rate per second; latency is measured from when each operation
+    /// was due
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=100_000_000))]
+    rate: Option<u32>,
+    /// Write without operation ids, as TiKV's clients do
+    #[arg(long)]
+    no_operation_ids: bool,
+    /// Number of watchers, which use a separate set of connections
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..=10_000))]
+    watchers: Option<u64>,
+    /// The keys that each watcher watches
+    #[arg(long, value_enum, default_value_t = WatchShape::Share, requires = "watchers")]
+    watch: WatchShape,
+    /// Number of connection sets, assigned to clients round-robin
+    #[arg(long, value_name = "COUNT", default_value_t = 1,
+          value_parser = clap::value_parser!(u16).range(1..=10_000))]
+    connections: u16,
+    /// Split the keys into this many regions first
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..=100_000))]
+    regions: Option<u64>,
+    /// Write every key once before the run
+    #[arg(long)]
+    load: bool,
+    /// With --load, write every key this many times; transactions retain the old MVCC versions
+    /// until GC
+    #[arg(long, value_name = "COUNT", default_value_t = 1, requires = "load",
+          value_parser = clap::value_parser!(u32).range(1..=10_000))]
+    versions: u32,
+    /// With --load, write this many extra keys after each key, with a TTL of five seconds
+    #[arg(long, value_name = "COUNT", default_value_t = 0, requires = "load")]
+    expiring: u16,
+    /// Wait until the stores' leader counts are within 10 % of each other
+    #[arg(long)]
+    balanced: bool,
+    /// Only prepare (--regions, --load, --balanced), without measuring
+    #[arg(long)]
+    prepare: bool,
+    /// Duration of the measured run
+    #[arg(long, value_name = "SECONDS", default_value_t = 10.0)]
+    seconds: f64,
+    /// Measure this many operations instead of a fixed duration
+    #[arg(long, value_name = "COUNT", conflicts_with = "seconds",
+          value_parser = clap::value_parser!(u64).range(1..))]
+    ops: Option<u64>,
+    /// Duration of the warm-up, which is not measured
+    #[arg(long, value_name = "SECONDS", default_value_t = 1.0)]
+    warm_up: f64,
+    /// Random seed for keys and values
+    #[arg(long, default_value_t = 1)]
+    seed: u64,
+    /// The system to benchmark
+    #[arg(long, value_enum, default_value_t = System::Quorate)]
+    target: System,
+    /// Client addresses of etcd
+    #[arg(
+        long,
+        value_name = "HOST:PORT,…",
+        value_delimiter = ',',
+        required_if_eq_any([("target", "etcd"), ("target", "etcd-transactions")])
+    )]
+    endpoints: Vec<String>,
+    /// Processes whose CPU time is measured [default: those started by `quorate up`]
+    #[arg(long, value_name = "PID,…", value_delimiter = ',')]
+    pids: Vec<u32>,
+    #[command(flatten)]
+    shape: output::OutputArgs,
+    #[command(flatten)]
+    connection: ConnectArgs,
+}
+
+/// Runs the command.
+///
+/// # Errors
+/// The target does not respond, preparation fails, or operations fail.
+pub async fn bench(args: BenchArgs) -> CliResult {
+    if let Some(BenchCommand::Compare(files)) = &args.command {
+        return compare::compare(files);
+    }
+    check(&args).map_err(CliFailure::error)?;
+    let (workload, reads, usual) = args.workload.shape(args.reads);
+    let distribution = args.distribution.unwrap_or(usual);
+    let length = |seconds: f64, flag: &str| {
+        if seconds > MAX_SECONDS {
+            return Err(CliFailure::error(format!("--{flag} is at most {MAX_SECONDS}, a year")));
+        }
+        Duration::try_from_secs_f64(seconds)
+            .map_err(|error| CliFailure::error(format!("--{flag} {seconds}: {error}")))
+    };
+    let (warm_up, time) = (length(args.warm_up, "warm-up")?, length(args.seconds, "seconds")?);
+    let watched = monitored(&args)?;
+    let targets = BenchTarget::connect(
+        args.target,
+        &args.connection,
+        &args.endpoints,
+        usize::from(args.clients),
+        usize::from(args.connections),
+        !args.no_operation_ids,
+    )
+    .await?;
+    let keys = BenchKeys::new(&args.prefix, args.keys, rand::random());
+    let generator = KeyGenerator::new(args.seed, keys, distribution, args.value_size);
+    prepare(&args, &targets, &generator).await?;
+    if args.prepare {
+        return Ok(());
+    }
+    let until = args.ops.map_or(Until::Elapsed(time), Until::Operations);
+    let measured = measure(&args, targets, &generator, warm_up, until, &watched).await?;
+    let mut requested = vec![
+        ("system", json!(args.target.name())),
+        ("workload", json!(workload)),
+        ("reads_percent", json!(reads)),
+        ("distribution", json!(distribution.name())),
+        ("clients", json!(args.clients)),
+        ("connections", json!(args.connections)),
+        ("keys", json!(args.keys)),
+        ("value_bytes", json!(args.value_size)),
+    ];
+    requested.extend(args.rate.map(|rate| ("rate", json!(rate))));
+    requested.extend(args.no_operation_ids.then_some(("operation_ids", json!(false))));
+    if let Some(watchers) = args.watchers {
+        requested.extend([("watchers", json!(watchers)), ("watch", json!(args.watch.name()))]);
+    }
+    let report = BenchReport { parameters: requested, measured };
+    output::emit(&report.render(args.shape.format()))?;
+    output::note(&report.line());
+    check_result(&report)
+}
+
+/// Validates the arguments before connecting.
+fn check(args: &BenchArgs) -> Result<(), String> {
+    let BenchArgs { keys, clients, value_size, .. } = *args;
+    if value_size > MAX_VALUE_BYTES {
+        return Err(format!(
+            "--value-size {value_size} is over the limit of {MAX_VALUE_BYTES} bytes"
+        ));
+    }
+    let swaps = args.workload == Workload::Cas;
+    for (requested, flag) in [
+        (swaps, "--workload cas"),
+        (args.no_operation_ids, "--no-operation-ids"),
+        (args.watchers.is_some(), "--watchers"),
+        (args.expiring > 0, "--expiring"),
+    ] {
+        if requested && args.target != System::Quorate {
+            return Err(format!("{flag} needs --target quorate"));
+        }
+    }
+    if args.watchers > Some(keys) {
+        return Err(format!("each watcher needs a key of its own: raise --keys {keys}"));
+    }
+    // A cached pair has about 100 bytes of overhead.
+    let max_keys = MAX_REMEMBERED_BYTES / (args.prefix.len() + value_size + 100) as u64;
+    if swaps && !(u64::from(clients)..=max_keys).contains(&keys) {
+        return Err(format!(
+            "with --workload cas each client caches its own keys: --keys must be at least --clients \
+             ({clients}), and with this --value-size at most {max_keys}"
+        ));
+    }
+    if swaps && args.distribution.is_some_and(|requested| requested != Distribution::Uniform) {
+        return Err("--workload cas picks keys uniformly: omit --distribution".to_owned());
+    }
+    Ok(())
+}
+
+/// Sets up clients and watchers, warms up, and runs.
+async fn measure(
+    args: &BenchArgs,
+    targets: Vec<BenchTarget>,
+    generator: &KeyGenerator,
+    warm_up: Duration,
+    until: Until,
+    monitored: &MonitoredProcesses,
+) -> CliResult<BenchResult> {
+    let watcher_set =
+        Arc::new(WatcherSet::new(generator.space(), args.watchers.unwrap_or(0), args.watch));
+    let _readers = match args.watchers {
+        Some(_) => Some(watcher_set.listen(&args.connection.client().await?).await?),
+        None => None,
+    };
+    let client = |(number, target)| BenchClient {
+        target,
+        generator: generator.fork(number),
+        workload: args.workload,
+        reads_percent: args.workload.shape(args.reads).1,
+        watcher_set: Arc::clone(&watcher_set),
+        own: Vec::new(),
+    };
+    let mut clients: Vec<_> = (1..).zip(targets).map(client).collect();
+    if args.workload == Workload::Cas {
+        let own = |first| (first..args.keys).step_by(usize::from(args.clients));
+        let reads = (0..).zip(&mut clients).map(|(first, client)| client.load_own_keys(own(first)));
+        try_join_all(reads).await.map_err(CliFailure::error)?;
+    }
+    let timeout = Duration::from_secs(args.connection.timeout);
+    let (warm_up, unmonitored) = (Until::Elapsed(warm_up), MonitoredProcesses::default());
+    load::run(&mut clients, warm_up, args.rate, Duration::ZERO, &unmonitored).await?;
+    watcher_set.deliveries(timeout).await?;
+    let mut measured = load::run(&mut clients, until, args.rate, timeout, monitored).await?;
+    if args.watchers.is_some() && measured.errors == 0 {
+        measured.deliveries = Some(watcher_set.deliveries(timeout).await?);
+    }
+    Ok(measured)
+}
+
+/// Fails if any operation failed or was never sent, because the measurement is then invalid.
+fn check_result(report: &BenchReport) -> CliResult {
+    let measured = &report.measured;
+    if measured.misses > 0 {
+        output::note(&format!(
+            "{} reads found nothing: write all keys first with --load",
+            measured.misses
+        ));
+    }
+    match &measured.first_error {
+        None if measured.unsent > 0 => Err(CliFailure::error(format!(
+            "{} operations were due and never sent, so the latencies are too low: \
+             lower --rate, or raise --clients",
+            measured.unsent
+        ))),
+        None => Ok(()),
+        Some(message) => Err(CliFailure::error(format!(
+            "{} operations failed, the first one with: {message}",
+            measured.errors
+        ))),
+    }
+}
+
+async fn prepare(args: &BenchArgs, targets: &[BenchTarget], generator: &KeyGenerator) -> CliResult {
+    match args.target {
+        System::Etcd | System::EtcdTransactions => {}
+        System::Quorate | System::Transactions | System::Snapshots => {
+            let placement = args.connection.placement_client().await?;
+            if let Some(regions) = args.regions {
+                prepare::split(&placement, args.target, generator.space(), regions).await?;
+            }
+            if args.balanced {
+                prepare::balance(&placement).await?;
+            }
+        }
+    }
+    if args.load {
+        prepare::load(targets, generator, args.versions, args.expiring).await?;
+        tokio::time::sleep(SETTLE).await;
+    }
+    Ok(())
+}
+
+/// Returns the processes whose CPU time and fsyncs are measured.
+fn monitored(args: &BenchArgs) -> CliResult<MonitoredProcesses> {
+    let mut watched =
+        MonitoredProcesses { pids: args.pids.clone(), ..MonitoredProcesses::default() };
+    match args.target {
+        System::Etcd | System::EtcdTransactions => {
+            watched.status = args.endpoints.clone();
+            watched.sync_metric = ETCD_SYNCS.to_owned();
+        }
+        System::Quorate | System::Transactions | System::Snapshots => {
+            watched.sync_metric = OWN_SYNCS.to_owned();
+            watched.dialer = args.connection.dialer()?;
+            if args.connection.placement.is_empty() {
+                let (_, cluster) = find::local()?;
+                for member in &cluster.members {
+                    watched.status.push(member.status_address.clone());
+                    if args.pids.is_empty() {
+                        watched.pids.extend(member.running().map(|process| process.pid));
+                    }
+                }
+            }
+        }
+    }
+    Ok(watched)
+}

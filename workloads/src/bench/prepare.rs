@@ -1,0 +1,155 @@
+//! Prepares a run: splits regions, loads the keys, and waits for leaders to balance.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use futures::stream::{FuturesUnordered, StreamExt as _};
+use quorate_client::PlacementClient;
+use quorate_commands::exit::{CliFailure, CliResult};
+use quorate_commands::output;
+use quorate_proto::memcomparable;
+use quorate_proto::wire::placement::{SplitRegionRequest, StatusResponse};
+
+use super::keys::{BenchKeys, KeyGenerator};
+use super::target::{BenchTarget, System};
+
+/// Split keys per request.
+const SPLIT_KEYS: usize = 16;
+/// Concurrent writes while loading.
+const LOAD_CONCURRENCY: usize = 256;
+/// Timeout for leaders to become balanced.
+const BALANCE_TIMEOUT: Duration = Duration::from_secs(120);
+/// TTL of the keys written for `--expiring`.
+const TTL: Duration = Duration::from_secs(5);
+const POLL: Duration = Duration::from_millis(200);
+
+/// Splits the key space of the benchmark evenly into that many regions.
+///
+/// # Errors
+/// Placement rejects the request or does not respond.
+pub(super) async fn split(
+    placement: &PlacementClient,
+    system: System,
+    keys: &BenchKeys,
+    regions: u64,
+) -> CliResult {
+    let existing = placement.scan_regions(Bytes::new(), Bytes::new(), 0).await?;
+    let starts: BTreeSet<Bytes> =
+        existing.into_iter().map(|info| info.region.range.start).collect();
+    let wanted: Vec<Bytes> = (1..regions)
+        .map(|number| {
+            let key = keys.boundary(number, regions);
+            match system {
+                // Transactional keys are stored in memcomparable encoding.
+                System::Transactions | System::Snapshots => memcomparable::encode(&key).into(),
+                System::Quorate | System::Etcd | System::EtcdTransactions => key,
+            }
+        })
+        .filter(|key| !starts.contains(key))
+        .collect();
+    for keys in wanted.chunks(SPLIT_KEYS) {
+        let request = SplitRegionRequest { keys: keys.to_vec(), region_id: 0 };
+        placement.split_region(request).await?;
+    }
+    output::note(&format!("{} regions split off", wanted.len()));
+    Ok(())
+}
+
+/// Writes every key `versions` times, each followed by `expiring` extra keys with a TTL.
+///
+/// # Errors
+/// A write failed.
+pub(super) async fn load(
+    targets: &[BenchTarget],
+    generator: &KeyGenerator,
+    versions: u32,
+    expiring: u16,
+) -> CliResult {
+    let begun = Instant::now();
+    let mut generator = generator.fork(0);
+    let mut writing = FuturesUnordered::new();
+    let group = 1 + u64::from(expiring);
+    let keys = generator.space().loaded * group;
+    let writes = keys * u64::from(versions);
+    for number in 0..writes {
+        if writing.len() >= LOAD_CONCURRENCY {
+            written(writing.next().await)?;
+        }
+        let at = usize::try_from(number).unwrap_or(0) % targets.len();
+        let (mut target, value) = (targets[at].clone(), generator.value());
+        let (number, which) = (number % keys / group, number % group);
+        let key = if which == 0 {
+            generator.space().key(number)
+        } else {
+            generator.space().extra_key(number, which)
+        };
+        writing.push(async move {
+            match which {
+                0 => target.put(key, value).await,
+                _ => target.raw()?.put_with_ttl(key, value, TTL).await.map_err(|e| e.to_string()),
+            }
+        });
+    }
+    while let Some(done) = writing.next().await {
+        written(Some(done))?;
+    }
+    let rate = writes as f64 / begun.elapsed().as_secs_f64();
+    let times = if versions == 1 { String::new() } else { format!(" {versions} times") };
+    output::note(&format!("{keys} keys written{times}, {}/s", output::count(rate)));
+    Ok(())
+}
+
+fn written(done: Option<Result<(), String>>) -> CliResult {
+    done.transpose()
+        .map(|_| ())
+        .map_err(|message| CliFailure::error(format!("loading stopped: {message}")))
+}
+
+/// Waits until the stores' leader counts differ by at most a tenth of their mean.
+///
+/// # Errors
+/// The leaders are not balanced within the timeout.
+pub(super) async fn balance(placement: &PlacementClient) -> CliResult {
+    let deadline = Instant::now() + BALANCE_TIMEOUT;
+    loop {
+        let leaders = leaders(&placement.status().await?);
+        if is_balanced(&leaders) {
+            output::note(&format!("leaders per store: {leaders:?}"));
+            return Ok(());
+        }
+        if Instant::now() >= deadline {
+            return Err(CliFailure::error(format!(
+                "leaders are not balanced within {} s: {leaders:?} per store; see `quorate store list`",
+                BALANCE_TIMEOUT.as_secs()
+            )));
+        }
+        tokio::time::sleep(POLL).await;
+    }
+}
+
+fn leaders(status: &StatusResponse) -> Vec<u32> {
+    let reports = status.stores.iter().filter_map(|store| store.last.as_ref());
+    reports.map(|report| report.leader_count).collect()
+}
+
+fn is_balanced(leaders: &[u32]) -> bool {
+    let (Some(min), Some(max)) = (leaders.iter().min(), leaders.iter().max()) else {
+        return false;
+    };
+    let mean = leaders.iter().sum::<u32>() as f64 / leaders.len() as f64;
+    f64::from(max - min) <= (mean / 10.0).max(1.0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_tenth_apart_is_balanced() {
+        assert!(is_balanced(&[33, 34, 35]));
+        assert!(is_balanced(&[1, 1, 0]));
+        assert!(!is_balanced(&[30, 34, 36]));
+        assert!(!is_balanced(&[]));
+    }
+}

@@ -1,0 +1,237 @@
+//! The benchmark's targets: Quorate through the SDK, or etcd through its own protocol.
+//!
+//! Both use `connections` sets of connections, assigned to the clients round-robin. A set has one
+//! HTTP/2 connection to each process and multiplexes any number of requests. etcd's clients are
+//! spread over the endpoints.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_client::{Client, Transaction, TxnResult};
+use quorate_commands::cluster::find::ConnectArgs;
+use quorate_commands::exit::{CliFailure, CliResult};
+use tonic::transport::{Channel, Endpoint};
+
+use self::wire::kv_client::KvClient;
+use self::wire::request_op::Request as Asked;
+use self::wire::response_op::Response as Given;
+
+/// Generated types for the subset of etcd's protocol in `etcd.proto`.
+#[allow(missing_docs, unreachable_pub, clippy::all)]
+mod wire {
+    tonic::include_proto!("etcdserverpb");
+}
+
+/// The system to benchmark.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub(crate) enum System {
+    /// Quorate, with the raw API.
+    Quorate,
+    /// Quorate, with one transaction per operation.
+    Transactions,
+    /// Like transactions, but 100 reads share one transaction and its timestamp.
+    Snapshots,
+    /// etcd, version 3, at `--endpoints`.
+    Etcd,
+    /// etcd, with one etcd transaction per operation.
+    EtcdTransactions,
+}
+
+impl System {
+    /// Returns the name used in reports.
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Self::Quorate => "quorate",
+            Self::Transactions => "transactions",
+            Self::Snapshots => "snapshots",
+            Self::Etcd => "etcd",
+            Self::EtcdTransactions => "etcd-transactions",
+        }
+    }
+}
+
+/// One benchmark client's connection to the system.
+#[derive(Clone)]
+pub(super) enum BenchTarget {
+    /// The SDK's raw API.
+    Quorate(Client),
+    /// The SDK's transactional API.
+    Transactions(TxnTarget),
+    /// Any endpoint; etcd forwards to its leader.
+    Etcd(KvClient<Channel>),
+    /// Like `Etcd`, with each operation wrapped in a transaction.
+    EtcdTransactions(KvClient<Channel>),
+}
+
+/// A client whose reads share a transaction.
+#[derive(Clone)]
+pub(super) struct TxnTarget {
+    client: Client,
+    reads_per_txn: u32,
+    /// The open transaction and the number of reads that it has served.
+    open: Option<(Transaction, u32)>,
+}
+
+impl TxnTarget {
+    fn new(client: Client, reads_per_txn: u32) -> Self {
+        Self { client, reads_per_txn, open: None }
+    }
+
+    async fn snapshot(&mut self) -> TxnResult<&Transaction> {
+        let next = match self.open.take() {
+            Some((open, reads)) if reads < self.reads_per_txn => (open, reads + 1),
+            Some(_) | None => (self.client.begin().await?, 1),
+        };
+        Ok(&self.open.insert(next).0)
+    }
+}
+
+impl BenchTarget {
+    /// Returns one target per client, sharing `connections` sets of connections.
+    ///
+    /// # Errors
+    /// The system does not respond.
+    pub(super) async fn connect(
+        system: System,
+        connection: &ConnectArgs,
+        endpoints: &[String],
+        clients: usize,
+        connections: usize,
+        operation_ids: bool,
+    ) -> CliResult<Vec<Self>> {
+        let connections = connections.clamp(1, clients.max(1));
+        let mut sets = Vec::new();
+        match system {
+            System::Quorate | System::Transactions | System::Snapshots => {
+                for _ in 0..connections {
+                    let client = connection.client().await?;
+                    sets.push(match system {
+                        System::Transactions => Self::Transactions(TxnTarget::new(client, 1)),
+                        System::Snapshots => Self::Transactions(TxnTarget::new(client, 100)),
+                        _ if operation_ids => Self::Quorate(client),
+                        _ => Self::Quorate(client.without_operation_ids()),
+                    });
+                }
+            }
+            System::Etcd | System::EtcdTransactions => {
+                for _ in 0..connections {
+                    for endpoint in endpoints {
+                        let client = etcd(endpoint, connection.timeout).await?;
+                        sets.push(match system {
+                            System::EtcdTransactions => Self::EtcdTransactions(client),
+                            _ => Self::Etcd(client),
+                        });
+                    }
+                }
+            }
+        }
+        Ok((0..clients).map(|number| sets[number % sets.len()].clone()).collect())
+    }
+
+    /// Returns the SDK client, for operations that only the raw API has.
+    pub(super) fn raw(&self) -> Result<&Client, String> {
+        match self {
+            Self::Quorate(client) => Ok(client),
+            Self::Transactions(_) | Self::Etcd(_) | Self::EtcdTransactions(_) => {
+                Err("this operation needs --target quorate".to_owned())
+            }
+        }
+    }
+
+    /// Writes a value, durably on a majority.
+    pub(super) async fn put(&mut self, key: Bytes, value: Bytes) -> Result<(), String> {
+        match self {
+            Self::Quorate(client) => {
+                client.put(key, value).await.map_err(|error| error.to_string())
+            }
+            Self::Transactions(TxnTarget { client, .. }) => {
+                let (key, value) = (&key, &value);
+                let put = |txn: Transaction| async move { txn.put(key.clone(), value.clone()) };
+                client.transaction(put).await.map_err(|error| error.to_string())
+            }
+            Self::Etcd(client) => {
+                let request = wire::PutRequest { key, value };
+                client.put(request).await.map(|_| ()).map_err(|status| status.to_string())
+            }
+            Self::EtcdTransactions(client) => {
+                transact(client, Asked::Put(wire::PutRequest { key, value })).await.map(drop)
+            }
+        }
+    }
+
+    /// Reads a value, linearizably or at the transaction's snapshot. Returns whether it exists.
+    pub(super) async fn get(&mut self, key: Bytes) -> Result<bool, String> {
+        match self {
+            Self::Quorate(client) => match client.get(key).await {
+                Ok(value) => Ok(value.is_some()),
+                Err(error) => Err(error.to_string()),
+            },
+            Self::Transactions(target) => {
+                let read = async { target.snapshot().await?.get(key).await };
+                let read: TxnResult<_> = read.await;
+                read.map(|value| value.is_some()).map_err(|error| error.to_string())
+            }
+            Self::Etcd(client) => {
+                let request = wire::RangeRequest { key, ..wire::RangeRequest::default() };
+                range(client, request).await
+            }
+            Self::EtcdTransactions(client) => {
+                let request = wire::RangeRequest { key, ..wire::RangeRequest::default() };
+                let found = transact(client, Asked::Range(request)).await?;
+                Ok(matches!(found, Some(Given::Range(found)) if !found.kvs.is_empty()))
+            }
+        }
+    }
+
+    /// Reads up to `limit` pairs starting at `key`. Returns whether there were any.
+    pub(super) async fn scan(&mut self, key: Bytes, limit: usize) -> Result<bool, String> {
+        match self {
+            Self::Quorate(client) => {
+                let pairs = client.scan(key, Bytes::new(), limit).await;
+                pairs.map(|pairs| !pairs.is_empty()).map_err(|error| error.to_string())
+            }
+            Self::Transactions(target) => {
+                let read = async { target.snapshot().await?.scan(key, Bytes::new(), limit).await };
+                let read: TxnResult<_> = read.await;
+                read.map(|pairs| !pairs.is_empty()).map_err(|error| error.to_string())
+            }
+            Self::Etcd(client) | Self::EtcdTransactions(client) => {
+                // In etcd, a range end of one zero byte means unbounded.
+                let (range_end, limit) = (Bytes::from_static(&[0]), limit as i64);
+                range(client, wire::RangeRequest { key, range_end, limit, serializable: false })
+                    .await
+            }
+        }
+    }
+}
+
+async fn range(
+    client: &mut KvClient<Channel>,
+    request: wire::RangeRequest,
+) -> Result<bool, String> {
+    let response = client.range(request).await.map_err(|status| status.to_string())?;
+    Ok(!response.into_inner().kvs.is_empty())
+}
+
+/// Runs one operation as an unconditional etcd transaction.
+async fn transact(client: &mut KvClient<Channel>, op: Asked) -> Result<Option<Given>, String> {
+    let request = wire::TxnRequest { success: vec![wire::RequestOp { request: Some(op) }] };
+    let response = client.txn(request).await.map_err(|status| status.to_string())?;
+    Ok(response.into_inner().responses.pop().and_then(|one| one.response))
+}
+
+async fn etcd(endpoint: &str, timeout: u64) -> CliResult<KvClient<Channel>> {
+    let wrong = |error: &dyn std::fmt::Display| {
+        CliFailure::unavailable(format!(
+            "etcd at {endpoint}: {error}; check --endpoints HOST:PORT,…"
+        ))
+    };
+    let channel = Endpoint::from_shared(format!("http://{endpoint}"))
+        .map_err(|error| wrong(&error))?
+        .tcp_nodelay(true)
+        .timeout(Duration::from_secs(timeout))
+        .connect()
+        .await
+        .map_err(|error| wrong(&error))?;
+    Ok(KvClient::new(channel))
+}

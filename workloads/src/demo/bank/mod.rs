@@ -1,0 +1,159 @@
+//! Bank demo: transactions move money between accounts in many regions, while stores are killed and
+//! regions split. Every snapshot of all accounts must have the same total.
+
+mod workload;
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_commands::cluster::shutdown;
+use quorate_commands::exit::CliResult;
+use quorate_commands::output;
+use quorate_proto::memcomparable;
+use quorate_proto::wire::placement::SplitRegionRequest;
+
+use self::workload::{BankWorkload, Report};
+use super::demo_cluster::{ClusterShape, DemoCluster};
+use super::spread::data_regions;
+use super::{DemoArgs, DemoOutcome};
+
+/// Default settings, so that failover takes as long as in production.
+const SETTINGS: &str = "";
+/// Number of accounts. They are named after records, so that they span the key space.
+const ACCOUNTS: usize = 240;
+/// Initial number of regions. As many are added after each killed store.
+const REGIONS: usize = 12;
+/// Undisturbed time before the first kill.
+const WARM_UP: Duration = Duration::from_secs(5);
+/// Transfers that every teller must complete to show that the bank has recovered.
+const MIN_TRANSFERS: u64 = 5;
+
+/// Runs the demo.
+///
+/// # Errors
+/// The demo cannot run to completion.
+pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoOutcome> {
+    let shape = ClusterShape { placements: 3, stores: 3, store_settings: SETTINGS };
+    let mut cluster = DemoCluster::start("bank", common, &shape).await?;
+    let names = cluster.records.spread(ACCOUNTS);
+    let bank = BankWorkload::open(cluster.local.cluster().placement(), &names)?;
+    let accounts = bank.accounts().to_vec();
+    wait_for_transfers(&mut cluster, &bank, "the accounts are opened").await?;
+    cluster.screen.println(&format!(
+        "{ACCOUNTS} accounts with {} each; {} tellers transfer, {} auditors add up",
+        workload::DEPOSIT,
+        workload::TELLERS,
+        workload::AUDITORS
+    ));
+
+    let stores = cluster.stores();
+    let rounds = stores.len() + 1;
+    split(&cluster, &accounts, 0, rounds).await?;
+    cluster.balanced().await?;
+    let calm = cluster.screen.elapsed() + WARM_UP;
+    while cluster.screen.elapsed() < calm {
+        cluster.screen.rows(vec![bank.line()]);
+        cluster.pause().await;
+    }
+    for (round, name) in (1..).zip(&stores) {
+        let process = cluster.local.process(name)?.pid;
+        shutdown::kill(&[cluster.local.member(name)?])?;
+        cluster.screen.println(&format!("kill -9 {process}: {name}"));
+        wait_for_transfers(&mut cluster, &bank, "all tellers transfer again").await?;
+        split(&cluster, &accounts, round, rounds).await?;
+        wait_for_transfers(&mut cluster, &bank, "all tellers transfer after splits").await?;
+        cluster.local.start(name)?;
+        cluster.local.wait_ready(|member| member.name() == *name, cluster.deadline).await?;
+        cluster.local.wait_healthy(cluster.deadline).await?;
+        cluster.screen.println(&format!("{name} is back"));
+    }
+    wait_for_transfers(&mut cluster, &bank, "all tellers transfer in the end").await?;
+    cluster.screen.clear();
+    let report = bank.close(cluster.deadline).await?;
+    let regions = data_regions(&cluster.regions().await?).count();
+    let mut outcome = DemoOutcome::default();
+    outcome.figure(format!("{} stores killed, {regions} regions", stores.len()));
+    outcome.check(regions >= rounds * REGIONS, format!("only {regions} regions"));
+    check_report(&mut outcome, &report);
+    Ok(outcome)
+}
+
+/// Splits regions between accounts, at different ones in each round. In transactional data, a
+/// split key must be in memcomparable encoding.
+async fn split(
+    cluster: &DemoCluster,
+    accounts: &[Bytes],
+    round: usize,
+    rounds: usize,
+) -> CliResult {
+    let step = accounts.len() / (REGIONS * rounds);
+    let at = |number: usize| &accounts[(number * rounds + round) * step];
+    // Splitting at the very first account would create an empty region.
+    let numbers = usize::from(round == 0)..REGIONS;
+    let keys: Vec<Bytes> = numbers.map(|number| memcomparable::encode(at(number)).into()).collect();
+    let count = keys.len();
+    cluster.placement.split_region(SplitRegionRequest { keys, region_id: 0 }).await?;
+    cluster.screen.println(&format!("{count} regions split, between accounts"));
+    Ok(())
+}
+
+/// Waits until every teller has made some transfers.
+async fn wait_for_transfers(
+    cluster: &mut DemoCluster,
+    bank: &BankWorkload,
+    what: &str,
+) -> CliResult {
+    let before = bank.transfers();
+    while !bank.transfers().iter().zip(&before).all(|(now, before)| *now >= before + MIN_TRANSFERS)
+    {
+        cluster.screen.rows(vec![bank.line()]);
+        bank.check_running()?;
+        cluster.check_deadline(what)?;
+        cluster.pause().await;
+    }
+    Ok(())
+}
+
+fn check_report(outcome: &mut DemoOutcome, report: &Report) {
+    let Report { transfers, lost, audits, wrong, undetermined, failures, p50, p99 } = report;
+    outcome.figure(format!("{lost} of {transfers} transfers lost"));
+    outcome.figure(format!("{} of {audits} sums wrong", wrong.len()));
+    outcome.figure(format!("transfers p50 {} p99 {}", output::time(*p50), output::time(*p99)));
+    if *undetermined > 0 {
+        outcome.figure(format!("{undetermined} transfers undetermined"));
+    }
+    for (message, count) in failures {
+        outcome.figure(format!("{count} times: {message}"));
+    }
+    outcome.check(*lost == 0, format!("{lost} acknowledged transfers are gone"));
+    outcome.check(wrong.is_empty(), wrong.iter().take(3).cloned().collect::<Vec<_>>().join("; "));
+    outcome.check(*transfers >= 500, format!("only {transfers} transfers committed"));
+    outcome.check(*audits >= 50, format!("only {audits} sums were taken"));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn report() -> Report {
+        Report { transfers: 1_000, audits: 100, ..Report::default() }
+    }
+
+    fn failed(report: &Report) -> Vec<String> {
+        let mut outcome = DemoOutcome::default();
+        check_report(&mut outcome, report);
+        outcome.failed
+    }
+
+    #[test]
+    fn the_demo_passes_with_no_losses_and_enough_audits() {
+        assert!(failed(&report()).is_empty());
+        let undetermined = Report { undetermined: 2, ..report() };
+        assert!(failed(&undetermined).is_empty());
+        let wrong = vec!["the sum was 1".to_owned()];
+        assert_eq!(failed(&Report { wrong, ..report() }), ["the sum was 1"]);
+        assert_eq!(failed(&Report { lost: 1, ..report() }).len(), 1);
+        assert_eq!(failed(&Report { transfers: 10, ..report() }).len(), 1);
+        assert_eq!(failed(&Report { audits: 10, ..report() }).len(), 1);
+    }
+}

@@ -1,0 +1,99 @@
+//! Decommission demo: a store is removed under load. Removing a second one is refused, because its
+//! replicas would have nowhere to go.
+
+use quorate_client::Error;
+use quorate_commands::admin::RemovalWatcher;
+use quorate_commands::cluster::shutdown;
+use quorate_commands::exit::{CliFailure, CliResult};
+use quorate_commands::output;
+use quorate_proto::StoreId;
+use quorate_proto::wire::placement::RemoveStoreRequest;
+
+use super::demo_cluster::{ClusterShape, DemoCluster};
+use super::spread::Spread;
+use super::{DemoArgs, DemoOutcome, Faults};
+
+/// Regions of the cluster.
+const REGIONS: usize = 30;
+/// Number of key ranges that the load writes to.
+const KEY_RANGES: usize = 24;
+/// The store to remove: one of the first three, so that it has many replicas.
+const LEAVING: &str = "store-1";
+
+/// Runs the demo.
+///
+/// # Errors
+/// The demo cannot run to completion.
+pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoOutcome> {
+    let shape = ClusterShape { placements: 3, stores: 4, store_settings: "" };
+    let mut cluster = DemoCluster::start("decommission", common, &shape).await?;
+    cluster.move_fast().await?;
+    let load = cluster.prepare(REGIONS, KEY_RANGES).await?;
+
+    let ids = cluster.local.store_ids(cluster.deadline).await?;
+    let id = |name: &str| ids.get(name).copied().map(StoreId);
+    let leaving = id(LEAVING).ok_or_else(|| CliFailure::error(format!("{LEAVING} has no id")))?;
+    let began = cluster.screen.elapsed();
+    let replicas = cluster.placement.remove_store(remove(leaving)).await?;
+    cluster.screen.println(&format!(
+        "{leaving} ({LEAVING}) is leaving: {} to move",
+        output::plural(replicas, "replica")
+    ));
+    let mut watcher = RemovalWatcher::new(leaving, replicas);
+    while let Some(mut rows) = watcher.poll(&cluster.placement).await? {
+        rows.push(load.line());
+        cluster.screen.rows(rows);
+        cluster.check_deadline(&format!("{leaving} has left"))?;
+        cluster.pause().await;
+    }
+    let took = cluster.screen.elapsed() - began;
+    cluster.screen.clear();
+    cluster.screen.println(&format!("{leaving} has left after {}", output::time(took)));
+    let stores: Vec<StoreId> = ids.values().copied().map(StoreId).collect();
+    let spread = Spread::of(&cluster.regions().await?, &stores);
+    let left = spread.on(leaving);
+
+    let refused = match id("store-2") {
+        Some(next) => cluster.placement.remove_store(remove(next)).await,
+        None => Ok(0),
+    };
+    shutdown::stop(&[cluster.local.member(LEAVING)?], false)?;
+    cluster.screen.println(&format!("{LEAVING} is stopped permanently"));
+    let silent = load.elapsed();
+    while !load.silent(silent, 5).is_empty() {
+        cluster.screen.rows(vec![load.line()]);
+        cluster.check_deadline("all key ranges are written without it")?;
+        cluster.pause().await;
+    }
+    cluster.screen.clear();
+    let end = load.elapsed();
+    let gap = load.with_timeline(|timeline| timeline.longest_gap(std::time::Duration::ZERO, end)).0;
+    let tally = load.stop(cluster.deadline).await?;
+
+    let mut outcome = DemoOutcome::default();
+    outcome.figure(format!(
+        "{leaving} moved {} and left in {}, longest gap of any region {}",
+        output::plural(replicas, "replica"),
+        output::time(took),
+        output::time(gap)
+    ));
+    outcome.check(
+        left.voters + left.learners == 0,
+        format!("{leaving} still has replicas: {}", spread.summary()),
+    );
+    match refused {
+        Err(Error::Refused { reason, .. }) => {
+            cluster.screen.println(&format!("removing another store is refused: {reason}"));
+            outcome.figure("a removal that could not finish was refused");
+        }
+        Err(other) => outcome.check(false, other.to_string()),
+        Ok(_) => outcome.check(false, "a removal that can never finish was accepted"),
+    }
+    outcome.load(&tally, Faults::None);
+    outcome.records(cluster.verify().await);
+    Ok(outcome)
+}
+
+fn remove(store: StoreId) -> RemoveStoreRequest {
+    RemoveStoreRequest { store_id: store.get(), cancel: false, dead: false, with_store_id: 0 }
+}

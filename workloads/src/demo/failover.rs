@@ -1,0 +1,171 @@
+//! Failover demo: kills each store in turn with SIGKILL while clients write and read.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use quorate_commands::cluster::shutdown;
+use quorate_commands::exit::{CliFailure, CliResult};
+use quorate_commands::output;
+use quorate_proto::StoreId;
+
+use super::demo_cluster::{ClusterShape, DemoCluster};
+use super::spread::led_by;
+use super::{DemoArgs, DemoOutcome, Faults};
+use crate::load::{CheckedLoad, WritePace};
+
+/// Default settings, so that failover takes as long as in production.
+const SETTINGS: &str = "";
+/// Acknowledged writes per key range that show that it is served again.
+const MIN_WRITES: usize = 10;
+/// How long the load runs undisturbed before the first kill.
+const WARM_UP: Duration = Duration::from_secs(5);
+/// Target for the longest write gap, with default settings on a machine that is not overloaded.
+const TARGET_GAP: Duration = Duration::from_millis(1_500);
+/// Gaps are measured from this long before a kill, so that the last write before it counts.
+const LOOK_BACK: Duration = Duration::from_millis(300);
+
+/// Arguments of the failover demo.
+#[derive(Clone, Debug, clap::Args)]
+pub struct FailoverArgs {
+    #[command(flatten)]
+    pub(super) common: DemoArgs,
+    /// Number of regions, each with one writer
+    #[arg(long, value_name = "COUNT", default_value_t = 24,
+          value_parser = clap::value_parser!(u16).range(3..=1_000))]
+    regions: u16,
+    /// Number of kills; the stores are killed in turn
+    #[arg(long, value_name = "COUNT", default_value_t = 3,
+          value_parser = clap::value_parser!(u16).range(1..=1_000))]
+    kills: u16,
+    /// Write only to the regions that the next victim leads, to keep the load low with many regions
+    #[arg(long)]
+    led_only: bool,
+    /// Milliseconds between a response and the same writer's next write
+    #[arg(long, value_name = "MS", default_value_t = 20,
+          value_parser = clap::value_parser!(u16).range(1..=1_000))]
+    pause: u16,
+    /// Fail if any region accepts no write for this many milliseconds
+    #[arg(long, value_name = "MS", default_value_t = 1_500)]
+    within: u64,
+}
+
+/// Runs the demo.
+///
+/// # Errors
+/// The demo cannot run to completion.
+pub(super) async fn run(args: &FailoverArgs) -> CliResult<DemoOutcome> {
+    let shape = ClusterShape { placements: 3, stores: 3, store_settings: SETTINGS };
+    let mut cluster = DemoCluster::start("failover", &args.common, &shape).await?;
+    cluster.screen.println("demo settings: none, all defaults");
+    cluster.import_all().await?;
+    let regions = usize::from(args.regions);
+    cluster.split_into(regions).await?;
+    let pace = WritePace::After(Duration::from_millis(args.pause.into()));
+    let load = cluster.paced_load(regions, pace)?;
+    if args.led_only {
+        focus(&cluster, &load, &cluster.stores()[0]).await?;
+    }
+    wait_until_served(&mut cluster, &load, "the load begins").await?;
+    while load.elapsed() < WARM_UP {
+        cluster.screen.rows(vec![load.line()]);
+        cluster.pause().await;
+    }
+    let calm = load.with_timeline(|timeline| timeline.stats(WARM_UP / 2, load.elapsed()));
+    cluster.screen.println(&format!(
+        "undisturbed: {} writes/s, p50 {}, p99 {}",
+        output::count(calm.rate),
+        output::time(calm.p50),
+        output::time(calm.p99)
+    ));
+
+    let mut gaps = Vec::new();
+    let victims = cluster.stores().into_iter().cycle().take(args.kills.into());
+    for (number, name) in victims.enumerate() {
+        if args.led_only {
+            focus(&cluster, &load, &name).await?;
+            wait_until_served(&mut cluster, &load, "its regions are written").await?;
+        }
+        let gap = kill(&mut cluster, &load, &name).await?;
+        gaps.push(gap);
+        cluster.screen.println(&format!(
+            "kill {} of {}: every region is written again; the longest gap was {}",
+            number + 1,
+            args.kills,
+            output::time(gap)
+        ));
+        cluster.local.start(&name)?;
+        cluster.local.wait_ready(|member| member.name() == name, cluster.deadline).await?;
+        cluster.local.wait_healthy(cluster.deadline).await?;
+        cluster.balanced().await?;
+        cluster.screen.println(&format!("{name} is back, has caught up, and leads its share"));
+    }
+    cluster.screen.clear();
+    let tally = load.stop(cluster.deadline).await?;
+
+    gaps.sort_unstable();
+    let (longest, median) = (gaps[gaps.len() - 1], gaps[gaps.len() / 2]);
+    let mut outcome = DemoOutcome::default();
+    outcome.figure(format!(
+        "{} stores killed, longest gap of any region {}, median of the kills {} (wanted: under {})",
+        args.kills,
+        output::time(longest),
+        output::time(median),
+        output::time(TARGET_GAP)
+    ));
+    let limit = Duration::from_millis(args.within);
+    outcome
+        .check(longest < limit, format!("a region was not written for {}", output::time(longest)));
+    outcome.load(&tally, Faults::Killed);
+    outcome.records(cluster.verify().await);
+    Ok(outcome)
+}
+
+/// Kills a store and waits until every key range is written again. Returns the longest write gap.
+async fn kill(cluster: &mut DemoCluster, load: &CheckedLoad, name: &str) -> CliResult<Duration> {
+    let led = led_ranges(cluster, load, name).await?;
+    let process = cluster.local.process(name)?.pid;
+    let from = load.elapsed().saturating_sub(LOOK_BACK);
+    shutdown::kill(&[cluster.local.member(name)?])?;
+    let count = led.len();
+    cluster.screen.println(&format!("kill -9 {process}: {name}, which led {count} of the regions"));
+    wait_until_served(cluster, load, "all key ranges are written again").await?;
+    let (busy, to) = (load.busy(), load.elapsed());
+    let counts = |range| busy.contains(&range);
+    Ok(load.with_timeline(|timeline| timeline.longest_gap_of(counts, from, to)).0)
+}
+
+/// Restricts the load to the regions that a store leads.
+async fn focus(cluster: &DemoCluster, load: &CheckedLoad, name: &str) -> CliResult {
+    let led = led_ranges(cluster, load, name).await?;
+    if led.is_empty() {
+        return Err(CliFailure::error(format!("{name} leads no region: nothing can be measured")));
+    }
+    load.focus(&led);
+    Ok(())
+}
+
+/// Returns the key ranges whose regions a store leads.
+async fn led_ranges(
+    cluster: &DemoCluster,
+    load: &CheckedLoad,
+    name: &str,
+) -> CliResult<BTreeSet<usize>> {
+    let ids = cluster.local.store_ids(cluster.deadline).await?;
+    let store = ids.get(name).copied().map(StoreId);
+    let store = store.ok_or_else(|| CliFailure::error(format!("{name} has no id")))?;
+    Ok(led_by(store, &cluster.regions().await?, load.ranges()))
+}
+
+/// Waits until every key range has had enough acknowledged writes.
+async fn wait_until_served(cluster: &mut DemoCluster, load: &CheckedLoad, what: &str) -> CliResult {
+    let since = load.elapsed();
+    loop {
+        let silent = load.silent(since, MIN_WRITES);
+        if silent.is_empty() {
+            return Ok(());
+        }
+        cluster.screen.rows(vec![load.line(), format!("{} key ranges are waiting", silent.len())]);
+        cluster.check_deadline(what)?;
+        cluster.pause().await;
+    }
+}

@@ -1,0 +1,284 @@
+//! Impact demo: measures how membership changes affect writers. Compares the write p99 while voters
+//! are added, removed or moved, or a store joins, with the p99 just before, under the same load.
+
+use std::time::Duration;
+
+use quorate_client::placement::RegionInfo;
+use quorate_commands::exit::CliResult;
+use quorate_commands::output;
+use quorate_proto::wire::placement::{ChangeReplicaRequest, RemoveStoreRequest};
+use quorate_proto::{Role, StoreId};
+
+use super::demo_cluster::{ClusterShape, DemoCluster};
+use super::spread::{Spread, data_regions};
+use super::{DemoArgs, DemoOutcome, Faults};
+use crate::load::{CheckedLoad, WritePace};
+
+/// Number of key ranges written. At [`PACE`], they add up to about 500 writes per second.
+const KEY_RANGES: usize = 24;
+const PACE: Duration = Duration::from_millis(50);
+/// Number of replicas moved at once.
+const SWAPS: usize = 8;
+/// The cluster counts as idle after this long without an operator.
+const IDLE_TIME: Duration = Duration::from_secs(3);
+/// Maximum allowed ratio of the p99 during a change to the p99 before it.
+const MAX_P99_RATIO: f64 = 3.0;
+/// The scheduler that is paused to keep replicas in place, except while a store joins.
+const BALANCE: &str = "balance-region";
+
+/// Arguments of the impact demo.
+#[derive(Clone, Debug, clap::Args)]
+pub struct ImpactArgs {
+    #[command(flatten)]
+    pub(super) common: DemoArgs,
+    /// Number of rounds of all changes
+    #[arg(long, value_name = "COUNT", default_value_t = 1,
+          value_parser = clap::value_parser!(u16).range(1..=100))]
+    rounds: u16,
+    /// Seconds of baseline measurement before each change
+    #[arg(long, value_name = "SECONDS", default_value_t = 10,
+          value_parser = clap::value_parser!(u16).range(1..=3_600))]
+    seconds: u16,
+    /// Number of regions
+    #[arg(long, value_name = "COUNT", default_value_t = 24,
+          value_parser = clap::value_parser!(u16).range(3..=1_000))]
+    regions: u16,
+}
+
+/// The kind of change that is measured.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum ImpactKind {
+    Growth,
+    Removal,
+    Swap,
+    Arrival,
+}
+
+impl ImpactKind {
+    const ALL: [Self; 4] = [Self::Growth, Self::Removal, Self::Swap, Self::Arrival];
+
+    const fn name(self) -> &'static str {
+        match self {
+            Self::Growth => "3→5 voters",
+            Self::Removal => "5→3 voters",
+            Self::Swap => "replicas that move",
+            Self::Arrival => "a store that arrives",
+        }
+    }
+}
+
+/// Runs the demo.
+///
+/// # Errors
+/// The demo cannot run to completion.
+pub(super) async fn run(args: &ImpactArgs) -> CliResult<DemoOutcome> {
+    let shape = ClusterShape { placements: 3, stores: 5, store_settings: "" };
+    let mut cluster = DemoCluster::start("impact", &args.common, &shape).await?;
+    cluster.import_all().await?;
+    cluster.split_into(args.regions.into()).await?;
+    cluster.screen.println(&format!(
+        "demo settings: all defaults; {BALANCE} is paused except while a store joins"
+    ));
+    let load = cluster.paced_load(KEY_RANGES, WritePace::Every(PACE))?;
+    let window = Duration::from_secs(args.seconds.into());
+    let mut rounds = Rounds { cluster, load, window, ratios: Vec::new() };
+    for round in 1..=args.rounds {
+        for kind in ImpactKind::ALL {
+            rounds.measure(round, kind).await?;
+        }
+    }
+    let Rounds { mut cluster, load, ratios, .. } = rounds;
+    cluster.screen.clear();
+    let tally = load.stop(cluster.deadline).await?;
+
+    let mut outcome = DemoOutcome::default();
+    outcome.figure(format!(
+        "p99 of writes during each change relative to before, median of {} (wanted: at most {MAX_P99_RATIO})",
+        output::plural(args.rounds.into(), "round")
+    ));
+    for kind in ImpactKind::ALL {
+        let of = ratios.iter().filter(|(of, _)| *of == kind).map(|(_, ratio)| *ratio);
+        let median = median(of.collect());
+        outcome.figure(format!("{} × {median:.2}", kind.name()));
+        let message = format!("{}: p99 × {median:.2}", kind.name());
+        outcome.check(median <= MAX_P99_RATIO, message);
+    }
+    outcome.load(&tally, Faults::None);
+    outcome.records(cluster.verify().await);
+    Ok(outcome)
+}
+
+fn median(mut ratios: Vec<f64>) -> f64 {
+    ratios.sort_by(f64::total_cmp);
+    ratios.get(ratios.len() / 2).copied().unwrap_or(0.0)
+}
+
+struct Rounds {
+    cluster: DemoCluster,
+    load: CheckedLoad,
+    window: Duration,
+    ratios: Vec<(ImpactKind, f64)>,
+}
+
+impl Rounds {
+    /// Measures a baseline window, performs one change, and records the ratio of their p99.
+    async fn measure(&mut self, round: u16, kind: ImpactKind) -> CliResult {
+        self.cluster.placement.set_scheduler(BALANCE, kind != ImpactKind::Arrival).await?;
+        self.cluster.wait_until_idle(&self.load, IDLE_TIME).await?;
+        let from = self.load.elapsed();
+        while self.load.elapsed() < from + self.window {
+            self.cluster.screen.rows(vec![self.load.line()]);
+            self.cluster.check_deadline("the window before a change")?;
+            self.cluster.pause().await;
+        }
+        let begun = self.load.elapsed();
+        let arrived = match kind {
+            ImpactKind::Growth => self.replicas(5).await?,
+            ImpactKind::Removal => self.replicas(3).await?,
+            ImpactKind::Swap => self.swap().await?,
+            ImpactKind::Arrival => Some(self.arrive().await?),
+        };
+        let ended = self.load.elapsed();
+        let (before, during) = self
+            .load
+            .with_timeline(|timeline| (timeline.stats(from, begun), timeline.stats(begun, ended)));
+        let ratio = during.p99.as_secs_f64() / before.p99.as_secs_f64().max(1e-6);
+        self.ratios.push((kind, ratio));
+        self.cluster.screen.println(&format!(
+            "round {round}, {}: p99 {} before, {} during {} of it: × {ratio:.2}",
+            kind.name(),
+            output::time(before.p99),
+            output::time(during.p99),
+            output::time(ended - begun),
+        ));
+        match arrived {
+            Some((name, id)) => self.remove_store(&name, id).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Waits until `done` holds for the regions and no operator is running.
+    async fn until(&mut self, what: &str, done: impl Fn(&[RegionInfo]) -> bool) -> CliResult {
+        loop {
+            let busy = self.cluster.placement.operators(0, false).await?;
+            if busy.is_empty() && done(&self.cluster.regions().await?) {
+                return Ok(());
+            }
+            let row = format!("{what}: {} running", output::plural(busy.len() as u64, "operator"));
+            self.cluster.screen.rows(vec![row, self.load.line()]);
+            self.cluster.check_deadline(what)?;
+            self.cluster.pause().await;
+        }
+    }
+
+    async fn replicas(&mut self, count: usize) -> CliResult<Option<(String, StoreId)>> {
+        self.cluster.change_settings(&[("replicas", &count.to_string())]).await?;
+        let what = format!("every region has {count} voters");
+        let all = |regions: &[RegionInfo]| {
+            data_regions(regions).all(|r| r.region.voters() == (count, count))
+        };
+        self.until(&what, all).await?;
+        Ok(None)
+    }
+
+    /// Moves one follower of several evenly spaced regions to a store without a replica of theirs.
+    async fn swap(&mut self) -> CliResult<Option<(String, StoreId)>> {
+        let stores = self.cluster.ids().await?;
+        let regions = self.cluster.regions().await?;
+        let all: Vec<&RegionInfo> = data_regions(&regions).collect();
+        let step = (all.len() / SWAPS).max(1);
+        let mut moves = Vec::new();
+        for (number, info) in all.iter().step_by(step).take(SWAPS).enumerate() {
+            let Some((from, to)) = pick_move(info, &stores, number) else { continue };
+            let request = ChangeReplicaRequest {
+                region_id: info.region.id.get(),
+                add_store_id: to.get(),
+                remove_store_id: from.get(),
+                analytics: false,
+            };
+            self.cluster.placement.change_replica(request).await?;
+            moves.push((info.region.id, from, to));
+        }
+        let what = format!("{} have moved", output::plural(moves.len() as u64, "replica"));
+        let moved = |regions: &[RegionInfo]| {
+            moves.iter().all(|(id, from, to)| {
+                regions.iter().find(|info| info.region.id == *id).is_some_and(|info| {
+                    info.region.peer_on(*from).is_none() && info.region.peer_on(*to).is_some()
+                })
+            })
+        };
+        self.until(&what, moved).await?;
+        Ok(None)
+    }
+
+    /// Adds a store and waits until it has its share of replicas and leaders.
+    async fn arrive(&mut self) -> CliResult<(String, StoreId)> {
+        let (name, id) = self.cluster.add_store().await?;
+        let stores = self.cluster.ids().await?;
+        let even = |regions: &[RegionInfo]| Spread::of(regions, &stores).is_even();
+        self.until(&format!("{name} has its share"), even).await?;
+        Ok((name, id))
+    }
+
+    /// Removes the added store, so that every round starts from the same state.
+    async fn remove_store(&mut self, name: &str, id: StoreId) -> CliResult {
+        let request =
+            RemoveStoreRequest { store_id: id.get(), cancel: false, dead: false, with_store_id: 0 };
+        self.cluster.placement.remove_store(request).await?;
+        loop {
+            let status = self.cluster.status().await?;
+            let left = status.stores.iter().any(|entry| {
+                entry.state == "Left" && entry.store.as_ref().is_some_and(|s| s.id == id.get())
+            });
+            if left {
+                return self.cluster.local.forget_removed(self.cluster.deadline).await;
+            }
+            self.cluster.screen.rows(vec![format!("{name} leaves again"), self.load.line()]);
+            self.cluster.check_deadline(&format!("{name} has left"))?;
+            self.cluster.pause().await;
+        }
+    }
+}
+
+/// Picks a follower's store and a store without a replica of the region. `number` varies the
+/// choice.
+fn pick_move(info: &RegionInfo, stores: &[StoreId], number: usize) -> Option<(StoreId, StoreId)> {
+    let leader = info.leader.map(|leader| leader.store);
+    let peers = info.region.peers.iter();
+    let followers = peers.filter(|peer| peer.role == Role::Voter && Some(peer.store) != leader);
+    let from: Vec<StoreId> = followers.map(|peer| peer.store).collect();
+    let free = stores.iter().copied().filter(|store| info.region.peer_on(*store).is_none());
+    let to: Vec<StoreId> = free.collect();
+    let pick = |of: &[StoreId]| of.get(number % of.len().max(1)).copied();
+    Some((pick(&from)?, pick(&to)?))
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use quorate_proto::{Epoch, KeyRange, Peer, PeerId, Region, RegionId};
+
+    use super::*;
+
+    #[test]
+    fn the_median_is_in_the_middle() {
+        assert_eq!(median(vec![3.0, 1.0, 2.0]), 2.0);
+        assert_eq!(median(Vec::new()), 0.0);
+    }
+
+    #[test]
+    fn a_follower_goes_where_no_replica_is() {
+        let peer = |store| Peer { id: PeerId(store), store: StoreId(store), role: Role::Voter };
+        let region = Region {
+            id: RegionId(7),
+            range: KeyRange::new(Bytes::new(), Bytes::new()),
+            epoch: Epoch { conf_ver: 1, version: 1 },
+            peers: vec![peer(1), peer(2), peer(3)],
+        };
+        let info = RegionInfo { region, leader: Some(peer(1)) };
+        let stores: Vec<StoreId> = (1..=5).map(StoreId).collect();
+        assert_eq!(pick_move(&info, &stores, 0), Some((StoreId(2), StoreId(4))));
+        assert_eq!(pick_move(&info, &stores, 1), Some((StoreId(3), StoreId(5))));
+        assert_eq!(pick_move(&info, &stores[..3], 0), None);
+    }
+}

@@ -1,0 +1,277 @@
+//! `quorate demo NAME`: runs a scenario on a temporary cluster and reports PASS or FAIL.
+//!
+//! Each demo starts real processes in a temporary directory, loads real records, disturbs the
+//! cluster while clients write and read, and checks every response. Progress goes to stderr; the
+//! result is the only line on stdout. Exit code 0 is PASS, 1 is FAIL.
+//!
+//! Demos use smaller regions and shorter delays than the defaults, so that they finish quickly.
+//! Each prints the settings that it changes.
+
+mod analytics;
+mod bank;
+mod decommission;
+mod demo_cluster;
+mod event_follower;
+mod failover;
+mod impact;
+mod join;
+mod lineage;
+mod rebalance;
+mod records;
+mod split;
+mod spread;
+
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use quorate_commands::exit::{CliFailure, CliResult, Code};
+use quorate_commands::output;
+
+use crate::load::{LoadError, LoadTally};
+
+/// The demo scenarios.
+#[derive(Clone, Debug, clap::Subcommand)]
+pub enum Demo {
+    /// Load real data and watch regions split
+    Split(DemoArgs),
+    /// Kill every store in turn; measure the write gap and check that no write is lost
+    Failover(failover::FailoverArgs),
+    /// Add a fourth store; check that replicas and leaders rebalance and then stay put
+    Rebalance(rebalance::RebalanceArgs),
+    /// Promote learners in pairs from 3 to 5 voters; a learner without a partner becomes a standby
+    Join(DemoArgs),
+    /// Remove a store under load; check that an impossible removal is refused
+    Decommission(DemoArgs),
+    /// Serve scans from permanent learners
+    Analytics(DemoArgs),
+    /// Transfer money between accounts in many regions while stores are killed; check the total
+    Bank(DemoArgs),
+    /// Compare write p99 before and during replica additions, removals, moves and a store join
+    Impact(impact::ImpactArgs),
+}
+
+/// Arguments shared by all demos.
+#[derive(Clone, Debug, clap::Args)]
+pub struct DemoArgs {
+    /// KEY TAB VALUE lines to load [default: Debian's package index, by scripts/dataset.sh]
+    #[arg(long, value_name = "FILE", env = "QUORATE_RECORDS")]
+    records: Option<PathBuf>,
+    /// Maximum number of records to load
+    #[arg(long, value_name = "COUNT", default_value_t = 100_000)]
+    count: usize,
+    /// Time limit in seconds; the demo fails if it takes longer
+    #[arg(long, value_name = "SECONDS", default_value_t = 180,
+          value_parser = clap::value_parser!(u64).range(..=31_536_000))]
+    limit: u64,
+    /// Keep the directory with data and logs
+    #[arg(long)]
+    keep: bool,
+}
+
+/// The result of a demo.
+#[derive(Debug, Default)]
+struct DemoOutcome {
+    /// Measurements, printed in order whether the demo passes or fails.
+    figures: Vec<String>,
+    /// Descriptions of the failed checks.
+    failed: Vec<String>,
+}
+
+impl DemoOutcome {
+    /// Adds a measurement to the final line.
+    fn figure(&mut self, text: impl Into<String>) {
+        self.figures.push(text.into());
+    }
+    /// Records the failure `otherwise` unless the condition holds.
+    fn check(&mut self, holds: bool, otherwise: impl Into<String>) {
+        if !holds {
+            self.failed.push(otherwise.into());
+        }
+    }
+    /// Checks the load's results: no write is lost, no read is wrong, and enough operations ran for
+    /// that to be meaningful. Unless stores were killed, no operation may have failed either.
+    fn load(&mut self, tally: &LoadTally, faults: Faults) {
+        let LoadTally {
+            acknowledged,
+            lost,
+            reads,
+            violated,
+            violations: message,
+            undetermined,
+            failures,
+        } = tally;
+        self.figure(format!("{lost} of {acknowledged} acknowledged writes lost"));
+        self.figure(format!("{violated} of {reads} reads wrong"));
+        if *undetermined > 0 {
+            self.figure(format!("{undetermined} writes undetermined"));
+        }
+        self.check(*lost == 0, format!("{lost} acknowledged writes are gone"));
+        self.check(*violated == 0, message.join("; "));
+        self.check(*acknowledged >= 500, format!("only {acknowledged} writes were acknowledged"));
+        self.check(*reads >= 100, format!("only {reads} reads succeeded"));
+        // Undetermined writes are reported above and allowed: a leader transfer may cause one.
+        let failed = failures.iter().filter(|(kind, _)| **kind != UNDETERMINED);
+        let message: Vec<String> = failed.map(|(kind, count)| format!("{count} {kind}")).collect();
+        if !message.is_empty() {
+            self.figure(format!("operations that failed: {}", message.join(", ")));
+        }
+        let allowed: &[&str] = match faults {
+            Faults::None => &[],
+            Faults::Killed => &EXPECTED,
+        };
+        for (kind, count) in failures.iter().filter(|(kind, _)| **kind != UNDETERMINED) {
+            let holds = allowed.contains(kind);
+            self.check(holds, format!("{count} operations failed with `{kind}`"));
+        }
+    }
+    /// Checks that the demo finished within its time limit.
+    fn within(&mut self, took: Duration, limit: Duration) {
+        let message = format!("{} of {} allowed", output::time(took), output::time(limit));
+        self.check(took <= limit, format!("it took {message}"));
+        self.figure(message);
+    }
+    /// Records the result of reading back and comparing all records.
+    fn records(&mut self, compared: CliResult<u64>) {
+        match compared {
+            Ok(count) => self.figure(format!("{count} records equal")),
+            Err(failure) => self.check(false, failure.message),
+        }
+    }
+}
+
+impl From<LoadError> for CliFailure {
+    fn from(error: LoadError) -> Self {
+        match error {
+            LoadError::Client(error) => error.into(),
+            LoadError::TimedOut => {
+                Self::error(format!("{error} (allow more with --limit SECONDS)"))
+            }
+            LoadError::Start(_) | LoadError::Panicked => Self::error(error.to_string()),
+        }
+    }
+}
+
+/// The faults injected while the load ran.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Faults {
+    /// None that a client may notice, other than as a pause.
+    None,
+    /// Stores were killed.
+    Killed,
+}
+
+/// The failure kind of a write whose outcome is unknown.
+const UNDETERMINED: &str = "undetermined";
+/// Failure kinds that are acceptable while processes are killed.
+const EXPECTED: [&str; 3] = ["timeout", "unavailable", "without quorum"];
+
+/// Runs a demo and prints its result.
+///
+/// # Errors
+/// The demo failed; the reason is already printed.
+pub async fn demo(demo: Demo) -> CliResult {
+    let begun = Instant::now();
+    let (name, common) = match &demo {
+        Demo::Split(common) => ("split", common),
+        Demo::Failover(args) => ("failover", &args.common),
+        Demo::Rebalance(args) => ("rebalance", &args.common),
+        Demo::Join(common) => ("join", common),
+        Demo::Decommission(common) => ("decommission", common),
+        Demo::Analytics(common) => ("analytics", common),
+        Demo::Bank(common) => ("bank", common),
+        Demo::Impact(args) => ("impact", &args.common),
+    };
+    let limit = Duration::from_secs(common.limit);
+    let interrupted = quorate_commands::terminal::exit_signal()?;
+    let scenario = async {
+        match demo {
+            Demo::Split(common) => split::run(&common).await,
+            Demo::Failover(args) => failover::run(&args).await,
+            Demo::Rebalance(args) => rebalance::run(&args).await,
+            Demo::Join(common) => join::run(&common).await,
+            Demo::Decommission(common) => decommission::run(&common).await,
+            Demo::Analytics(common) => analytics::run(&common).await,
+            Demo::Bank(common) => bank::run(&common).await,
+            Demo::Impact(args) => impact::run(&args).await,
+        }
+    };
+    let result = tokio::select! {
+        result = scenario => result,
+        () = interrupted => Err(CliFailure::error("interrupted")),
+    };
+    let took = begun.elapsed();
+    let result = result.map(|mut outcome| {
+        outcome.within(took, limit);
+        outcome
+    });
+    let took = output::time(took);
+    let (passed, message) = match result {
+        Ok(outcome) if outcome.failed.is_empty() => (true, outcome.figures.join(", ")),
+        Ok(outcome) => {
+            let figures = outcome.figures.join(", ");
+            (false, format!("{} ({figures})", outcome.failed.join("; ")))
+        }
+        Err(failure) => (false, failure.message),
+    };
+    let word = if passed { "PASS" } else { "FAIL" };
+    output::emit(&format!("{word}: {name}: {} ({took})\n", message.replace('\n', " ")))?;
+    if passed { Ok(()) } else { Err(CliFailure::quiet(Code::Error)) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn tally() -> LoadTally {
+        LoadTally { acknowledged: 1_000, reads: 1_000, ..LoadTally::default() }
+    }
+
+    #[test]
+    fn a_load_that_lost_nothing_passes() {
+        let mut outcome = DemoOutcome::default();
+        outcome.load(&tally(), Faults::None);
+        assert!(outcome.failed.is_empty(), "{:?}", outcome.failed);
+        assert_eq!(outcome.figures[0], "0 of 1000 acknowledged writes lost");
+    }
+
+    #[test]
+    fn a_lost_write_a_wrong_read_and_an_idle_load_fail() {
+        let bad = [
+            LoadTally { lost: 1, ..tally() },
+            LoadTally { violated: 1, violations: vec!["went back".to_owned()], ..tally() },
+            LoadTally { acknowledged: 10, ..tally() },
+            LoadTally { failures: [("wrong cluster", 1)].into(), ..tally() },
+        ];
+        for tally in bad {
+            let mut outcome = DemoOutcome::default();
+            outcome.load(&tally, Faults::Killed);
+            assert_eq!(outcome.failed.len(), 1, "{tally:?}: {:?}", outcome.failed);
+        }
+    }
+
+    #[test]
+    fn failures_are_always_reported_and_allowed_only_after_kills() {
+        let failures = [("timeout", 2), ("unavailable", 1), ("undetermined", 3)];
+        let tally = LoadTally { failures: failures.into(), undetermined: 3, ..tally() };
+        let mut killed = DemoOutcome::default();
+        killed.load(&tally, Faults::Killed);
+        assert!(killed.failed.is_empty(), "{:?}", killed.failed);
+        let mut calm = DemoOutcome::default();
+        calm.load(&tally, Faults::None);
+        assert_eq!(calm.failed.len(), 2, "{:?}", calm.failed);
+        for outcome in [killed, calm] {
+            let figures = outcome.figures.join(", ");
+            assert!(figures.contains("failed: 2 timeout, 1 unavailable"), "{figures}");
+        }
+    }
+
+    #[test]
+    fn a_demo_that_took_too_long_fails() {
+        let (second, limit) = (Duration::from_secs(1), Duration::from_secs(180));
+        let mut outcome = DemoOutcome::default();
+        outcome.within(limit - second, limit);
+        assert!(outcome.failed.is_empty() && outcome.figures[0].contains("allowed"));
+        outcome.within(limit + second, limit);
+        assert_eq!(outcome.failed.len(), 1);
+    }
+}

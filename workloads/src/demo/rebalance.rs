@@ -1,0 +1,152 @@
+//! Rebalance demo: a fourth store joins, replicas and leaders rebalance, and then nothing moves.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use quorate_commands::exit::CliResult;
+use quorate_commands::output;
+
+use super::demo_cluster::{ClusterShape, DemoCluster};
+use super::spread::Spread;
+use super::{DemoArgs, DemoOutcome, Faults};
+use crate::load::CheckedLoad;
+
+/// Number of key ranges that the load writes to.
+const KEY_RANGES: usize = 24;
+/// Maximum allowed skew, in percent of the mean.
+const MAX_SKEW: f64 = 10.0;
+/// Rebalancing counts as finished after this long without an operator.
+const IDLE_TIME: Duration = Duration::from_secs(15);
+/// Maximum number of unexpected operators that are reported.
+const SHOWN: usize = 5;
+/// How long the load runs undisturbed before the store joins.
+const WARM_UP: Duration = Duration::from_secs(5);
+
+/// Arguments of the rebalance demo.
+#[derive(Clone, Debug, clap::Args)]
+pub struct RebalanceArgs {
+    #[command(flatten)]
+    pub(super) common: DemoArgs,
+    /// Number of regions before the store joins
+    #[arg(long, value_name = "COUNT", default_value_t = 60,
+          value_parser = clap::value_parser!(u16).range(3..=1_000))]
+    regions: u16,
+    /// Seconds after rebalancing and the load have ended during which no operator may start
+    #[arg(long, value_name = "SECONDS", default_value_t = 0,
+          value_parser = clap::value_parser!(u64).range(..=31_536_000))]
+    still: u64,
+    /// Keep all settings at their defaults
+    #[arg(long)]
+    defaults: bool,
+}
+
+/// Runs the demo.
+///
+/// # Errors
+/// The demo cannot run to completion.
+pub(super) async fn run(args: &RebalanceArgs) -> CliResult<DemoOutcome> {
+    let shape = ClusterShape { placements: 3, stores: 3, store_settings: "" };
+    let mut cluster = DemoCluster::start("rebalance", &args.common, &shape).await?;
+    if args.defaults {
+        cluster.screen.println("demo settings: none, all defaults");
+    } else {
+        cluster.move_fast().await?;
+    }
+    cluster.import_all().await?;
+    cluster.split_into(args.regions.into()).await?;
+    let load = cluster.load(KEY_RANGES)?;
+    while load.elapsed() < WARM_UP {
+        cluster.screen.rows(vec![load.line()]);
+        cluster.pause().await;
+    }
+    let calm = load.with_timeline(|timeline| timeline.stats(WARM_UP / 2, WARM_UP));
+
+    let (name, _) = cluster.add_store().await?;
+    let (from, began) = (load.elapsed(), cluster.screen.elapsed());
+    let mut outcome = DemoOutcome::default();
+    let spread = wait_until_balanced(&mut cluster, &load).await?;
+    let (to, took) = (load.elapsed(), cluster.screen.elapsed() - began);
+    cluster.screen.println(&format!("balanced after {}: {}", output::time(took), spread.summary()));
+    let moving = load.with_timeline(|timeline| timeline.stats(from, to));
+    cluster.wait_until_idle(&load, IDLE_TIME).await?;
+    let rested = cluster.screen.elapsed() - began - IDLE_TIME;
+    cluster
+        .screen
+        .println(&format!("the last operator ended {} after the arrival", output::time(rested)));
+    let tally = load.stop(cluster.deadline).await?;
+    let still = Duration::from_secs(args.still);
+    let begun = operators_started_within(&mut cluster, still).await?;
+    cluster.screen.clear();
+    let spread = Spread::of(&cluster.regions().await?, &cluster.ids().await?);
+
+    outcome.figure(format!(
+        "{name} has its share after {}, skew of replicas {:.1} %, of leaders {:.1} % (wanted: at \
+         most {MAX_SKEW} %)",
+        output::time(took),
+        spread.replica_skew(),
+        spread.leader_skew()
+    ));
+    if begun.is_empty() {
+        outcome.figure(format!("then nothing moved for {}", output::time(IDLE_TIME + still)));
+    }
+    outcome.check(begun.is_empty(), format!("unexpected operators: {}", begun.join("; ")));
+    outcome.check(is_balanced(&spread), format!("uneven: {}", spread.summary()));
+    outcome.load(&tally, Faults::None);
+    outcome.records(cluster.verify().await);
+    outcome.figure(format!(
+        "p99 of writes {} before, {} while moving",
+        output::time(calm.p99),
+        output::time(moving.p99)
+    ));
+    Ok(outcome)
+}
+
+/// Returns whether the skew is within the limit, or the counts are as even as they can be.
+fn is_balanced(spread: &Spread) -> bool {
+    spread.is_even() || (spread.replica_skew() <= MAX_SKEW && spread.leader_skew() <= MAX_SKEW)
+}
+
+/// Waits until the skew is within the limit.
+async fn wait_until_balanced(cluster: &mut DemoCluster, load: &CheckedLoad) -> CliResult<Spread> {
+    let stores = cluster.ids().await?;
+    loop {
+        let spread = Spread::of(&cluster.regions().await?, &stores);
+        if is_balanced(&spread) {
+            return Ok(spread);
+        }
+        show(cluster, load, &spread);
+        cluster
+            .check_deadline(&format!("replicas and leaders are balanced ({})", spread.summary()))?;
+        cluster.pause().await;
+    }
+}
+
+/// Returns the operators that start within `still`, including those that have already ended.
+async fn operators_started_within(
+    cluster: &mut DemoCluster,
+    still: Duration,
+) -> CliResult<Vec<String>> {
+    let known: BTreeSet<u64> =
+        cluster.placement.operators(0, true).await?.iter().map(|one| one.id).collect();
+    let since = cluster.screen.elapsed();
+    let mut begun = BTreeMap::new();
+    while cluster.screen.elapsed() - since < still && begun.len() < SHOWN {
+        for one in cluster.placement.operators(0, true).await? {
+            if !known.contains(&one.id) {
+                begun
+                    .insert(one.id, format!("{} of r{} ({})", one.kind, one.region_id, one.reason));
+            }
+        }
+        let left = still.saturating_sub(cluster.screen.elapsed() - since);
+        cluster.screen.rows(vec![format!("no operator may start for {} more", output::time(left))]);
+        cluster.check_deadline("no operator has started for long enough")?;
+        cluster.pause().await;
+    }
+    Ok(begun.into_values().collect())
+}
+
+fn show(cluster: &mut DemoCluster, load: &CheckedLoad, spread: &Spread) {
+    let mut rows = spread.rows();
+    rows.push(load.line());
+    cluster.screen.rows_or(rows, || format!("{} · {}", spread.summary(), load.line()));
+}

@@ -1,0 +1,120 @@
+//! Split demo: real data is loaded, and regions split while clients write and read.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use quorate_client::placement::RegionInfo;
+use quorate_commands::exit::{CliFailure, CliResult};
+use quorate_commands::output;
+use quorate_proto::key;
+
+use super::demo_cluster::{ClusterShape, DemoCluster};
+use super::lineage::Lineage;
+use super::spread::data_regions;
+use super::{DemoArgs, DemoOutcome, Faults};
+
+/// Small regions, so that the records make about two dozen of them.
+const SETTINGS: &str =
+    "[split]\nregion_bytes = 1048576\nregion_keys = 5000\ncheck_interval_ms = 200\n";
+/// Number of key ranges that the load writes to.
+const KEY_RANGES: usize = 24;
+/// Lines of the tree that are shown.
+const TREE: usize = 40;
+/// Splitting counts as finished after the import if no split occurs for this long.
+const QUIET_TIME: Duration = Duration::from_secs(3);
+
+/// Runs the demo.
+///
+/// # Errors
+/// The demo cannot run to completion.
+pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoOutcome> {
+    let shape = ClusterShape { placements: 3, stores: 3, store_settings: SETTINGS };
+    let mut cluster = DemoCluster::start("split", common, &shape).await?;
+    cluster.screen.println(
+        "demo settings: a region splits at 1 MiB or 5,000 keys (default: 96 MiB, 960,000)",
+    );
+    let mut lineage = Lineage::default();
+    poll_splits(&mut lineage, &cluster).await?;
+    let before = data_regions(&cluster.regions().await?).count();
+    let load = cluster.load(KEY_RANGES)?;
+    let (counted, import) = cluster.import();
+    let mut last_split = cluster.screen.elapsed();
+    loop {
+        let splits = poll_splits(&mut lineage, &cluster).await?;
+        for split in &splits {
+            last_split = cluster.screen.elapsed();
+            cluster.screen.println(&format!(
+                "{} split: keys below {} moved to {}",
+                split.parent,
+                key::display(&split.at),
+                split.child
+            ));
+        }
+        let regions = data_regions(&cluster.regions().await?).count();
+        let rows = vec![
+            cluster.import_row(&counted),
+            output::plural(regions as u64, "region"),
+            load.line(),
+        ];
+        cluster.screen.rows(rows);
+        let still = cluster.screen.elapsed().saturating_sub(last_split) > QUIET_TIME;
+        if import.is_finished() && still {
+            break;
+        }
+        cluster.check_deadline("the records are loaded and regions stop splitting")?;
+        cluster.pause().await;
+    }
+    import
+        .await
+        .map_err(|error| CliFailure::error(format!("the import task failed: {error}")))??;
+    cluster.screen.clear();
+    cluster.screen.println(&format!("{} records loaded", counted.load(Ordering::Relaxed)));
+    for line in lineage.tree(TREE) {
+        cluster.screen.println(&line);
+    }
+    let end = load.elapsed();
+    let (figures, gap) = load.with_timeline(|timeline| {
+        (timeline.stats(Duration::ZERO, end), timeline.longest_gap(Duration::ZERO, end).0)
+    });
+    let tally = load.stop(cluster.deadline).await?;
+
+    let regions = cluster.regions().await?;
+    let after = data_regions(&regions).count();
+    let mut outcome = DemoOutcome::default();
+    outcome.figure(format!("{before}→{after} regions"));
+    outcome.check(after >= before + 3, format!("only {after} regions: hardly anything split"));
+    outcome.check(covers(&regions), "the regions do not cover the key space".to_owned());
+    outcome.load(&tally, Faults::None);
+    outcome.records(cluster.verify().await);
+    outcome.figure(format!(
+        "writes while splitting p50 {} p99 {}, longest gap {}",
+        output::time(figures.p50),
+        output::time(figures.p99),
+        output::time(gap)
+    ));
+    Ok(outcome)
+}
+
+async fn poll_splits(
+    lineage: &mut Lineage,
+    cluster: &DemoCluster,
+) -> CliResult<Vec<super::lineage::SeenSplit>> {
+    let regions = cluster.regions().await?;
+    let seen: Vec<_> = data_regions(&regions)
+        .map(|info| (info.region.id, info.region.range.start.clone()))
+        .collect();
+    Ok(lineage.observe(&seen))
+}
+
+/// Returns whether the regions cover the whole key space without gaps or overlaps.
+fn covers(regions: &[RegionInfo]) -> bool {
+    let mut end = bytes::Bytes::new();
+    for (number, info) in regions.iter().enumerate() {
+        let range = &info.region.range;
+        if range.start != end || (number > 0 && end.is_empty()) {
+            return false;
+        }
+        end = range.end.clone();
+    }
+    !regions.is_empty() && end.is_empty()
+}
