@@ -156,27 +156,11 @@ pub(super) fn nearest<'a>(name: &str, names: &'a [String]) -> Option<&'a str> {
     let distance_to = |candidate: &str| {
         let tail = candidate.rsplit('.').next().unwrap_or(candidate);
         // A correct name in the wrong section counts as one edit.
-        distance(name, candidate).min(distance(last, tail) + 1)
+        strsim::levenshtein(name, candidate).min(strsim::levenshtein(last, tail) + 1)
     };
     let (steps, best) = names
         .iter()
         .map(|candidate| (distance_to(candidate), candidate))
         .min_by_key(|(d, _)| *d)?;
     (steps <= 1 + last.chars().count() / 3).then_some(best.as_str())
-}
-
-/// Levenshtein distance, in characters.
-fn distance(left: &str, right: &str) -> usize {
-    let right: Vec<char> = right.chars().collect();
-    let mut row: Vec<usize> = (0..=right.len()).collect();
-    for (i, a) in left.chars().enumerate() {
-        let mut diagonal = row[0];
-        row[0] = i + 1;
-        for (j, b) in right.iter().enumerate() {
-            let replaced = diagonal + usize::from(a != *b);
-            diagonal = row[j + 1];
-            row[j + 1] = replaced.min(row[j] + 1).min(diagonal + 1);
-        }
-    }
-    row[right.len()]
 }
