@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use quorate_proto::access::AccessDenial;
 use thiserror::Error as ThisError;
 
 /// The error of an operation. It is cheap to clone. Use [`Error::is_undetermined`] and
@@ -109,6 +110,14 @@ impl Error {
     /// also true for a batch of which some parts were definitely applied.
     pub fn may_have_written(&self) -> bool {
         self.is_undetermined() || matches!(self, Self::Partial { done: 1.., .. })
+    }
+
+    /// Returns true if the cluster rejected the request because the caller lacks a permission.
+    pub fn is_permission_denied(&self) -> bool {
+        if let Self::Partial { first, .. } = self {
+            return first.is_permission_denied();
+        }
+        matches!(self, Self::Refused { reason, .. } if AccessDenial::is_told_by(reason))
     }
 
     /// Returns a short label for the kind of error, for statistics.

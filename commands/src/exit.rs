@@ -49,20 +49,26 @@ pub struct CliFailure {
     pub code: Code,
     /// The message for stderr; empty if the command has already printed everything.
     pub message: String,
+    /// The SDK error that caused the failure, for callers that add advice to the message.
+    pub(crate) cause: Option<Box<quorate_client::Error>>,
 }
 
 impl CliFailure {
+    /// Creates a failure with the given exit code.
+    pub(crate) fn new(code: Code, message: impl Into<String>) -> Self {
+        Self { code, message: message.into(), cause: None }
+    }
     /// Creates a failure with exit code 1.
     pub fn error(message: impl Into<String>) -> Self {
-        Self { code: Code::Error, message: message.into() }
+        Self::new(Code::Error, message)
     }
     /// Creates a failure with exit code 3.
     pub fn unavailable(message: impl Into<String>) -> Self {
-        Self { code: Code::Unavailable, message: message.into() }
+        Self::new(Code::Unavailable, message)
     }
     /// Creates a failure that only sets the exit code.
     pub fn quiet(code: Code) -> Self {
-        Self { code, message: String::new() }
+        Self::new(code, "")
     }
     /// Writes the message to stderr and returns the exit code.
     pub fn finish(self) -> ExitCode {

@@ -92,7 +92,7 @@ pub async fn run(command: Txn) -> CliResult {
                     "no transaction has left a value under {text}; `quorate kv get` reads values \
                      written without one"
                 );
-                return Err(CliFailure { code: Code::Error, message });
+                return Err(CliFailure::new(Code::Error, message));
             }
             output::emit(&history(&locks, &waits, &versions).render(options.shape.format()))
         }

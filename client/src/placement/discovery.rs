@@ -29,6 +29,20 @@ fn address_of(member: &pdpb::Member) -> Option<String> {
     member.client_urls.first().map(|url| strip_scheme(url).to_owned())
 }
 
+/// Follows the address of a member that responded without naming a leader.
+const NO_LEADER: &str = "knows no leader";
+
+impl Error {
+    /// Returns true if the call failed while a reachable placement member had no leader. This
+    /// happens during an election, and lasts if placement has lost its quorum.
+    pub fn is_placement_leaderless(&self) -> bool {
+        matches!(
+            self,
+            Self::Unavailable { last, .. } | Self::Timeout { last, .. } if last.contains(NO_LEADER)
+        )
+    }
+}
+
 impl LeaderClient {
     /// Runs the initial discovery: waits for a leader, and checks that all members report the same
     /// cluster id.
@@ -113,7 +127,7 @@ impl LeaderClient {
                     }
                 }
                 Some(leader) => same_leader = Some(leader),
-                None => failures.push(format!("{address} knows no leader")),
+                None => failures.push(format!("{address} {NO_LEADER}")),
             }
         }
         // Fail only if all members reject us: one may have a bad certificate while the others are

@@ -208,6 +208,6 @@ impl ConfigArgs {
         let Some(first) = failures.first() else { return Ok(()) };
         let code = if table.is_empty() { first.code } else { Code::Degraded };
         let message: Vec<String> = failures.into_iter().map(|failure| failure.message).collect();
-        Err(CliFailure { code, message: message.join("\n") })
+        Err(CliFailure::new(code, message.join("\n")))
     }
 }

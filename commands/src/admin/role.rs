@@ -133,5 +133,5 @@ pub async fn role(command: RoleCommand) -> CliResult {
         "changed, but not confirmed by {}: a store enforces the old roles until it reaches placement",
         behind.join(", ")
     );
-    Err(CliFailure { code: Code::Degraded, message })
+    Err(CliFailure::new(Code::Degraded, message))
 }

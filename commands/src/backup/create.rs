@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use quorate_client::Client;
 use quorate_client::bulk::{BulkRecord, BulkScan};
 use quorate_proto::access::{BACKUP_HOLD, BACKUP_SERVICE};
-use quorate_proto::limits::{EXPIRY_CF, TRANSACTIONS_SINCE};
+use quorate_proto::limits::TRANSACTIONS_SINCE;
 use quorate_server::background;
 use serde_json::json;
 use tokio::{sync::mpsc, task::JoinHandle};
@@ -297,7 +297,8 @@ async fn upload(
 }
 
 fn with_hint(failure: CliFailure) -> CliFailure {
-    with_resume_hint(match failure.message.contains(EXPIRY_CF) {
+    let is_unsupported = failure.cause.as_deref().is_some_and(BulkScan::is_unsupported);
+    with_resume_hint(match is_unsupported {
         true => {
             CliFailure::error("a store runs a version without backup support and must be upgraded")
         }

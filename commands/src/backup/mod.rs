@@ -92,9 +92,7 @@ async fn require_version(client: &Client, needed: u32) -> CliResult {
         Ok(status) => status.cluster_version,
         // The status needs the role `monitor`. A cluster that enforces roles has at least this
         // version.
-        Err(error)
-            if error.to_string().contains("lacks the role") && needed <= OPERATIONS_SINCE =>
-        {
+        Err(error) if error.is_permission_denied() && needed <= OPERATIONS_SINCE => {
             OPERATIONS_SINCE
         }
         Err(error) => return Err(error.into()),

@@ -121,7 +121,7 @@ impl ConnectArgs {
 impl From<quorate_client::Error> for CliFailure {
     fn from(error: quorate_client::Error) -> Self {
         use quorate_client::Error;
-        match &error {
+        let failure = match &error {
             Error::Unavailable { .. } | Error::Timeout { .. } | Error::NoQuorum { .. } => {
                 Self::unavailable(error.to_string())
             }
@@ -130,7 +130,8 @@ impl From<quorate_client::Error> for CliFailure {
             | Error::WrongCluster { .. }
             | Error::Refused { .. }
             | Error::Partial { .. } => Self::error(error.to_string()),
-        }
+        };
+        Self { cause: Some(Box::new(error)), ..failure }
     }
 }
 

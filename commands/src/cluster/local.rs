@@ -349,7 +349,7 @@ impl LocalCluster {
                     true => "a region has not reported in time; see `quorate region list`".into(),
                     false => format!("not healthy in time: {health}; see `quorate status`"),
                 };
-                return Err(CliFailure { code: Code::Degraded, message });
+                return Err(CliFailure::new(Code::Degraded, message));
             }
             tokio::time::sleep(POLL).await;
         }

@@ -132,13 +132,13 @@ async fn wait_until_safe(local: &LocalCluster, next: &str, deadline: Instant) ->
     loop {
         let Some(why) = stop_blocker(local, next, deadline).await? else { return Ok(()) };
         if Instant::now() >= deadline {
-            return Err(CliFailure {
-                code: Code::Degraded,
-                message: format!(
+            return Err(CliFailure::new(
+                Code::Degraded,
+                format!(
                     "stopped before {next}: {why}; stopping one more process could cost a quorum. \
                      Fix that (see `quorate status`), then run this again"
                 ),
-            });
+            ));
         }
         tokio::time::sleep(POLL).await;
     }

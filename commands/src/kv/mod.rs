@@ -304,7 +304,7 @@ async fn get(
     let value = client.get_with(key.clone(), from.options()).await?;
     timed.report();
     let Some(value) = value else {
-        return Err(CliFailure { code: Code::Error, message: format!("no value under {text}") });
+        return Err(CliFailure::new(Code::Error, format!("no value under {text}")));
     };
     if raw {
         let mut stdout = std::io::stdout().lock();

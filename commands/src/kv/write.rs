@@ -95,7 +95,7 @@ pub(super) async fn cas(
         let _ = emit_result(format, found.as_deref().unwrap_or_default(), &document);
     }
     let why = if found.is_some() { other } else { "has no value" };
-    Err(CliFailure { code: Code::Mismatch, message: format!("not written: {key} {why}") })
+    Err(CliFailure::new(Code::Mismatch, format!("not written: {key} {why}")))
 }
 
 pub(super) async fn status(

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use quorate_client::PlacementClient;
 use quorate_commands::admin::events;
+use quorate_placement::core::changes::lifecycle::Promotion;
 use quorate_proto::RegionId;
 use quorate_proto::wire::placement::{Event, EventsRequest};
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
@@ -17,28 +18,7 @@ pub(super) struct EventFollower {
     task: JoinHandle<()>,
     printed_kinds: BTreeSet<String>,
     /// The promotions in all regions, in event order.
-    promoted: Vec<Promoted>,
-}
-
-/// A promotion of learners to voters, as reported once the configuration is applied.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Promoted {
-    /// The region.
-    pub(super) region: RegionId,
-    /// Number of learners promoted together.
-    pub(super) together: usize,
-    /// Number of voters afterwards.
-    pub(super) voters: usize,
-}
-
-impl Promoted {
-    /// Parses an event text such as `r7 s4+s5 promoted, voters 5`.
-    fn read(event: &Event) -> Option<Self> {
-        let (who, rest) = event.text.split_once(" promoted")?;
-        let together = who.rsplit(' ').next()?.split('+').count();
-        let voters = rest.rsplit_once("voters ")?.1.parse().ok()?;
-        Some(Self { region: RegionId(event.region_id), together, voters })
-    }
+    promoted: Vec<Promotion>,
 }
 
 impl EventFollower {
@@ -59,9 +39,7 @@ impl EventFollower {
     /// Prints the member events of `region` since the last call, and records all promotions.
     pub(super) fn print_events(&mut self, cluster: &DemoCluster, region: RegionId) {
         while let Ok(event) = self.events.try_recv() {
-            if event.kind == "member-promoted" {
-                self.promoted.extend(Promoted::read(&event));
-            }
+            self.promoted.extend(Promotion::from_event(&event));
             if event.region_id == region.get() && event.kind.starts_with("member-") {
                 cluster.screen.println(&event.text);
                 self.printed_kinds.insert(event.kind);
@@ -70,7 +48,7 @@ impl EventFollower {
     }
 
     /// Returns all promotions so far.
-    pub(super) fn promoted(&self) -> &[Promoted] {
+    pub(super) fn promoted(&self) -> &[Promotion] {
         &self.promoted
     }
 
@@ -83,21 +61,5 @@ impl EventFollower {
 impl Drop for EventFollower {
     fn drop(&mut self) {
         self.task.abort();
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn promotions_are_read_from_their_events() {
-        let read = |text: &str| {
-            let event = Event { text: text.to_owned(), region_id: 7, ..Event::default() };
-            Promoted::read(&event).map(|promoted| (promoted.together, promoted.voters))
-        };
-        assert_eq!(read("r7 s4+s5 promoted, voters 5"), Some((2, 5)));
-        assert_eq!(read("r7 s4 promoted in place of s2, voters 3"), Some((1, 3)));
-        assert_eq!(read("r7 s4 ready, waiting for a partner (voters 3, target 5)"), None);
     }
 }

@@ -88,7 +88,7 @@ pub async fn recover(command: RecoverCommand) -> CliResult {
 
 /// Appends a recovery hint to an error caused by placement having no leader.
 pub(super) fn with_recovery_hint(mut failure: CliFailure) -> CliFailure {
-    if failure.message.contains("knows no leader") {
+    if failure.cause.as_ref().is_some_and(|error| error.is_placement_leaderless()) {
         failure.message +=
             "; if a majority of members is permanently lost, see `quorate recover placement`";
     }

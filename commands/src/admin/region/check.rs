@@ -124,7 +124,7 @@ pub(super) async fn check(RegionCheckArgs { scope, key, common }: RegionCheckArg
         (0, 0) => Ok(()),
         (0, _) => {
             let message = format!("{degraded} of {total} checks did not find all replicas equal");
-            Err(CliFailure { code: Code::Degraded, message })
+            Err(CliFailure::new(Code::Degraded, message))
         }
         _ => Err(CliFailure::unavailable(format!(
             "{unavailable} of {total} checks could not run; see `quorate status`"

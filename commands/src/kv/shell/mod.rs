@@ -104,7 +104,7 @@ impl KvShell<'_> {
                     return Err(CliFailure::quiet(Code::Error));
                 }
                 Ok(ControlFlow::Break(())) => break,
-                Err(CliFailure { code, message: words }) => {
+                Err(CliFailure { code, message: words, .. }) => {
                     let words = if words.is_empty() { "did not succeed" } else { &words };
                     output::note(&format!("quorate: line {number}: {words}"));
                     outcome = outcome.and(Err(CliFailure::quiet(code)));

@@ -44,6 +44,7 @@ mod group;
 mod limits;
 mod next;
 mod observe;
+mod promotion;
 mod safety;
 mod step;
 
@@ -58,6 +59,7 @@ pub use catch_up::CatchUpProgress;
 pub use change::{ConfChange, ConfStep, MemberChange, StepResult};
 pub use group::{Group, MemberStatus, name, title};
 pub use limits::{LifecycleLimits, MAX_LAG};
+pub use promotion::Promotion;
 pub use safety::{UnsafeChange, check_joint_change};
 pub use step::step;
 

@@ -6,6 +6,7 @@ use super::change::{ConfChange, ConfStep, StepResult};
 use super::group::{Group, MemberStatus};
 use super::limits::LifecycleLimits;
 use super::observe::extend_retention;
+use super::promotion::Promotion;
 use super::safety::check_joint_change;
 use super::{MemberIntent, MemberRecord, MemberState, next};
 use crate::core::cluster::events::{PendingEvent, Severity};
@@ -261,12 +262,8 @@ impl LifecycleStep<'_> {
         let promoted = std::mem::take(&mut self.promoted);
         let Some((first, replaced)) = promoted.first().copied() else { return };
         let names = self.group.subjects(promoted.iter().map(|(node, _)| *node));
-        let place = match replaced {
-            Some(old) => format!(" in place of {}", self.group.name(old)),
-            None => String::new(),
-        };
-        let voters = self.group.voters().count();
-        let text = format!("{names} promoted{place}, voters {voters}");
-        self.push_event(first, "member-promoted", Severity::Info, text);
+        let replaced = replaced.map(|old| self.group.name(old));
+        let text = Promotion::text(&names, replaced.as_deref(), self.group.voters().count());
+        self.push_event(first, Promotion::KIND, Severity::Info, text);
     }
 }
