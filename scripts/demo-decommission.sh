@@ -7,5 +7,6 @@ set -euo pipefail
 
 set_up
 build
+use_sample_records "$@"
 cd "$QUORATE_ROOT"
 exec ./quorate demo decommission "$@"

@@ -25,6 +25,7 @@ done
 
 set_up
 build
+use_sample_records "${records[@]}"
 cd "$QUORATE_ROOT"
 # Gaps are accurate to 50 ms: a region's next write is sent 40 ms after the last response.
 exec ./quorate demo failover --regions "$regions" --kills "$kills" --led-only --pause 40 \

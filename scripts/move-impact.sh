@@ -27,6 +27,7 @@ done
 
 set_up
 build
+use_sample_records "${records[@]}"
 cd "$QUORATE_ROOT"
 exec ./quorate demo impact --rounds "$rounds" --seconds "$seconds" --regions "$regions" \
     --limit "$((300 + rounds * (4 * seconds + 600)))" "${records[@]}"

@@ -24,6 +24,7 @@ done
 
 set_up
 build
+use_sample_records "${records[@]}"
 cd "$QUORATE_ROOT"
 exec ./quorate demo rebalance --regions "$regions" --still "$((60 * minutes))" --defaults \
     --limit "$((1800 + 60 * minutes))" "${records[@]}"

@@ -1,6 +1,7 @@
 //! Each demo runs from scratch to PASS and leaves nothing behind.
 
 use std::fmt::Write as _;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
@@ -18,16 +19,21 @@ fn demo(name: &str, records: usize) -> CommandOutput {
 }
 
 fn demo_with(name: &str, records: usize, more: &[&str]) -> CommandOutput {
-    let _permit = ClusterPermit::take();
     let home = tempfile::Builder::new().prefix("quorate-demo-test-").tempdir().unwrap();
     let file = home.path().join("records.tsv");
     std::fs::write(&file, lines(records)).unwrap();
+    demo_in(home.path(), name, &[&["--records", file.to_str().unwrap()][..], more].concat())
+}
+
+/// Runs a demo with `home` as its working directory, and checks that it leaves no files behind.
+fn demo_in(home: &Path, name: &str, more: &[&str]) -> CommandOutput {
+    let _permit = ClusterPermit::take();
     let limit = LIMIT.as_secs().to_string();
-    let mut arguments = vec!["demo", name, "--records", file.to_str().unwrap(), "--limit", &limit];
+    let mut arguments = vec!["demo", name, "--limit", &limit];
     arguments.extend(more);
-    let temporary = home.path().join("temporary");
+    let temporary = home.join("temporary");
     std::fs::create_dir(&temporary).unwrap();
-    let mut command = isolated(Command::new(program()), home.path());
+    let mut command = isolated(Command::new(program()), home);
     command.args(&arguments).env("TMPDIR", &temporary);
     let ran = finish_within(&mut command, &arguments, LIMIT + Duration::from_secs(60));
     println!("{}{}", ran.stderr, ran.stdout);
@@ -63,8 +69,18 @@ fn passed(ran: CommandOutput, name: &str, words: &[&str]) {
 }
 
 #[test]
-fn split() {
-    passed(demo("split", 40_000), "split", &["→", "regions"]);
+fn split_generates_its_records_and_runs_no_script_from_a_parent_directory() {
+    let parent = tempfile::Builder::new().prefix("quorate-demo-test-").tempdir().unwrap();
+    let (home, scripts) = (parent.path().join("home"), parent.path().join("scripts"));
+    std::fs::create_dir(&home).unwrap();
+    std::fs::create_dir(&scripts).unwrap();
+    let script = scripts.join("dataset.sh");
+    std::fs::write(&script, "#!/bin/sh\ntouch \"$0.ran\"\n").unwrap();
+    std::fs::set_permissions(&script, std::fs::Permissions::from_mode(0o755)).unwrap();
+
+    let ran = demo_in(&home, "split", &["--count", "40000"]);
+    assert!(!scripts.join("dataset.sh.ran").exists(), "the demo ran {}", script.display());
+    passed(ran, "split", &["→", "regions", "40000 records equal"]);
 }
 
 #[test]

@@ -121,7 +121,7 @@ impl DemoCluster {
     /// Prepares the records, starts the cluster, and waits until it is healthy.
     ///
     /// # Errors
-    /// There are no records, or the cluster does not start.
+    /// There are too few records, or the cluster does not start.
     pub(super) async fn start(
         name: &str,
         common: &DemoArgs,
@@ -132,7 +132,7 @@ impl DemoCluster {
         let dir = DemoDir::new(name, common.keep)?;
         let records = Records::take(common.records.as_deref(), &dir.path, common.count)?;
         screen.println(&format!(
-            "{} real records; starting {} and {} in {}",
+            "{} records; starting {} and {} in {}",
             records.keys.len(),
             output::plural(u64::from(shape.placements), "placement member"),
             output::plural(u64::from(shape.stores), "store"),

@@ -1,6 +1,6 @@
 //! `quorate demo NAME`: runs a scenario on a temporary cluster and reports PASS or FAIL.
 //!
-//! Each demo starts real processes in a temporary directory, loads real records, disturbs the
+//! Each demo starts real processes in a temporary directory, loads records, disturbs the
 //! cluster while clients write and read, and checks every response. Progress goes to stderr; the
 //! result is the only line on stdout. Exit code 0 is PASS, 1 is FAIL.
 //!
@@ -32,7 +32,7 @@ use crate::load::{LoadError, LoadTally};
 /// The demo scenarios.
 #[derive(Clone, Debug, clap::Subcommand)]
 pub enum Demo {
-    /// Load real data and watch regions split
+    /// Load records and watch regions split
     Split(DemoArgs),
     /// Kill every store in turn; measure the write gap and check that no write is lost
     Failover(failover::FailoverArgs),
@@ -53,7 +53,7 @@ pub enum Demo {
 /// Arguments shared by all demos.
 #[derive(Clone, Debug, clap::Args)]
 pub struct DemoArgs {
-    /// KEY TAB VALUE lines to load [default: Debian's package index, by scripts/dataset.sh]
+    /// KEY TAB VALUE lines to load [default: generated records, at most 1000000]
     #[arg(long, value_name = "FILE", env = "QUORATE_RECORDS")]
     records: Option<PathBuf>,
     /// Maximum number of records to load

@@ -1,17 +1,12 @@
-//! The records that a demo loads: a given file, or Debian's package index as written by
-//! `scripts/dataset.sh`.
+//! The records that a demo loads: a given file, or generated ones.
 
 use std::fs::File;
-use std::io::{BufRead as _, BufReader, BufWriter, Write as _};
+use std::io::{self, BufRead as _, BufReader, BufWriter, Write as _};
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
 
 use bytes::Bytes;
 use quorate_commands::exit::{CliFailure, CliResult};
 use quorate_commands::kv::lines;
-
-/// The script that generates the data set, relative to the root of a checkout.
-const SCRIPT: &str = "scripts/dataset.sh";
 
 /// The demo's own copy of the records, and their keys.
 #[derive(Debug)]
@@ -23,25 +18,34 @@ pub(super) struct Records {
 }
 
 impl Records {
-    /// Copies the first `limit` valid lines of `given`, or else of the data set, into `dir`.
+    /// Writes the first `limit` valid lines of `given`, or else generated lines, into `dir`.
     ///
     /// # Errors
-    /// There is no file and no data set, or it cannot be read, or has too few records.
+    /// The file cannot be read or copied, or there are too few records.
     pub(super) fn take(given: Option<&Path>, dir: &Path, limit: usize) -> CliResult<Self> {
-        let whole = match given {
-            Some(path) => path.to_owned(),
-            None => make(dir)?,
+        let Some(path) = given else {
+            return Self::copy(generated().map(Ok), "the generated sample", dir, limit);
         };
-        let file = dir.join("records.tsv");
-        let failed = |error: std::io::Error| {
-            CliFailure::error(format!("cannot copy records from {}: {error}", whole.display()))
-        };
-        let source = File::open(&whole).map_err(|error| {
-            CliFailure::error(format!("cannot read {}: {error}; check the path", whole.display()))
+        let name = path.display().to_string();
+        let source = File::open(path).map_err(|error| {
+            CliFailure::error(format!("cannot read {name}: {error}; check the path"))
         })?;
+        Self::copy(BufReader::new(source).split(b'\n'), &name, dir, limit)
+    }
+
+    fn copy(
+        source: impl Iterator<Item = io::Result<Vec<u8>>>,
+        name: &str,
+        dir: &Path,
+        limit: usize,
+    ) -> CliResult<Self> {
+        let file = dir.join("records.tsv");
+        let failed = |error: io::Error| {
+            CliFailure::error(format!("cannot copy records from {name}: {error}"))
+        };
         let mut to = BufWriter::new(File::create(&file).map_err(failed)?);
         let mut keys = Vec::new();
-        for line in BufReader::new(source).split(b'\n') {
+        for line in source {
             let line = line.map_err(failed)?;
             let Ok((key, _)) = lines::parse(&line) else { continue };
             keys.push(key);
@@ -54,10 +58,12 @@ impl Records {
         keys.sort_unstable();
         keys.dedup();
         if keys.len() < MIN_RECORDS {
+            let advice = match limit < MIN_RECORDS {
+                true => "raise --count",
+                false => "give a larger file of KEY TAB VALUE lines",
+            };
             return Err(CliFailure::error(format!(
-                "{} has {} records, a demo needs {MIN_RECORDS}: give a larger file of KEY TAB \
-                 VALUE lines",
-                whole.display(),
+                "{name} has {} records, a demo needs {MIN_RECORDS}: {advice}",
                 keys.len()
             )));
         }
@@ -74,36 +80,17 @@ impl Records {
 /// Minimum number of records for a meaningful demo.
 const MIN_RECORDS: usize = 1_000;
 
-/// Runs the data set script of the checkout that contains the current directory.
-fn make(dir: &Path) -> CliResult<PathBuf> {
-    let missing = || {
-        CliFailure::error(format!(
-            "no records: give a file of KEY TAB VALUE lines with --records FILE, or run this in a \
-             checkout, whose {SCRIPT} makes some from Debian's package index"
-        ))
-    };
-    let here = std::env::current_dir().map_err(|_| missing())?;
-    let script = here
-        .ancestors()
-        .map(|up| up.join(SCRIPT))
-        .find(|path| path.is_file())
-        .ok_or_else(missing)?;
-    let path = dir.join("dataset.tsv");
-    let to = File::create(&path)
-        .map_err(|error| CliFailure::error(format!("cannot write {}: {error}", path.display())))?;
-    let made = Command::new(&script)
-        .stdin(Stdio::null())
-        .stdout(to)
-        .stderr(Stdio::null())
-        .status()
-        .map_err(|error| CliFailure::error(format!("cannot run {}: {error}", script.display())))?;
-    if made.success() {
-        return Ok(path);
-    }
-    Err(CliFailure::error(format!(
-        "{} made no records ({made}): give a file of KEY TAB VALUE lines with --records FILE",
-        script.display()
-    )))
+/// Maximum number of generated records, about 130 MB.
+const MAX_GENERATED: usize = 1_000_000;
+
+/// Generates lines that resemble a package index: long shared prefixes and varied value lengths.
+fn generated() -> impl Iterator<Item = Vec<u8>> {
+    const FIELDS: [&str; 4] = ["Depends", "Description", "Section", "Version"];
+    (0..MAX_GENERATED).map(|number| {
+        let (package, field) = (number / FIELDS.len(), FIELDS[number % FIELDS.len()]);
+        let length = 10 + number * 79 % 190;
+        format!("sample/package-{package:06}/{field}\t{number:v<length$}").into_bytes()
+    })
 }
 
 #[cfg(test)]
@@ -125,6 +112,16 @@ mod tests {
         let spread = records.spread(4);
         assert_eq!(spread.len(), 4);
         assert!(spread.is_sorted() && spread[0] > records.keys[0]);
+    }
+
+    #[test]
+    fn records_are_generated_if_no_file_is_given() {
+        let dir = tempfile::tempdir().unwrap();
+        let records = Records::take(None, dir.path(), 2_000).unwrap();
+        assert_eq!(records.keys.len(), 2_000);
+        assert_eq!(std::fs::read_to_string(&records.file).unwrap().lines().count(), 2_000);
+        let message = Records::take(None, dir.path(), 10).unwrap_err().message;
+        assert!(message.ends_with("raise --count"), "{message}");
     }
 
     #[test]
