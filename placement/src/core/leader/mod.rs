@@ -6,19 +6,29 @@
 //! shell polls [`Leader::to_save`] and [`Leader::to_propose`].
 //!
 //! A membership change starts as a [`MemberChange`] from a user, a checker or a scheduler.
-//! [`Leader::begin`] validates it and creates an operator with that [`Goal`], and a
+//! [`Leader::start_operator`] validates it and creates an operator with that [`OperatorGoal`], and a
 //! [`MemberRecord`] for each affected member. Once both are replicated, [`lifecycle::step`] derives
 //! the next [`ConfChange`] from the group as last reported, and an [`Order`] carries it to the
 //! store that leads the region, which proposes it. The placement group itself follows the same
 //! lifecycle without operators or orders, because its leader is this process.
 //!
-//! Submodules:
-//! * `reports` and `hosted_replicas` process store reports;
-//! * `patrol` runs the checkers and schedulers, and `requests` handles administrative requests;
-//! * `advance` and `merge` drive membership changes and merges;
-//! * `store` and `leavers` handle stores that join and leave;
-//! * `placement_membership` changes the placement group, using the Raft progress in `raft_progress`;
-//! * `summary` and `listing` describe the cluster, and `event_scan` generates events.
+//! The methods of [`Leader`] are grouped by subject:
+//!
+//! | Subject | File |
+//! |---|---|
+//! | Ticks, settings, and what to propose | `mod.rs` |
+//! | Store reports | `reports.rs` |
+//! | Running the checkers and schedulers | `patrol.rs` |
+//! | Administrative requests for regions and replicas | `requests.rs` |
+//! | Membership changes of a region | `advance.rs` |
+//! | Membership changes of the placement group | `placement_membership.rs` |
+//! | Region merges | `merge.rs` |
+//! | Adding, removing and replacing stores | `store.rs` |
+//! | Live voters, quorums and tolerated failures | `availability.rs` |
+//! | Region health, status counts and listings | `summary.rs` |
+//! | Generating events | `event_scan.rs` |
+//!
+//! The other submodules each define one type of leader state, such as the timestamp [`oracle`].
 //!
 //! Store liveness and planning intervals use the monotonic clock. Deadlines and lifecycles outlive
 //! a leader, so they use placement time, which each leader starts at a value that no previous
@@ -28,29 +38,24 @@
 //! [`MemberRecord`]: crate::core::changes::lifecycle::MemberRecord
 //! [`ConfChange`]: crate::core::changes::lifecycle::ConfChange
 //! [`lifecycle::step`]: crate::core::changes::lifecycle::step
-//! [`Goal`]: crate::core::changes::operators::Goal
+//! [`OperatorGoal`]: crate::core::changes::operators::OperatorGoal
 
 mod advance;
 pub mod availability;
 pub mod deadlocks;
 mod event_scan;
 pub mod history;
-mod hosted_replicas;
 pub mod ids;
 pub mod lifecycle_records;
-mod listing;
 mod merge;
 pub mod oracle;
-mod outcome;
 mod patrol;
-mod placement_group;
 mod placement_membership;
 pub mod plan_batcher;
 mod raft_progress;
 mod reports;
 mod requests;
 mod store;
-mod store_removal;
 mod summary;
 
 use std::collections::{BTreeMap, BTreeSet};

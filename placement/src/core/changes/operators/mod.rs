@@ -13,7 +13,7 @@
 //! Limits: one operator per region (a merge also occupies its target), and [`MAX_OPERATORS`] in
 //! total. After a failure, the region backs off for [`FAILURE_BACKOFF`], and a store that failed
 //! to add the replica backs off exponentially. The last [`MAX_ENDED`] ended operators are
-//! replicated with their outcomes ([`ended`](crate::core::ended)), so the next placement leader can list
+//! replicated with their outcomes, so the next placement leader can list
 //! them and keeps their backoffs.
 
 use std::collections::{BTreeMap, VecDeque};
