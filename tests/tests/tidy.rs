@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use quorate_tests::tidy::{Workspace, crates, docs, source};
+use quorate_tests::tidy::{Workspace, crates, docs, layers, source};
 
 /// Fails with all problems, not only the first.
 fn assert_none(wrong: &[String]) {
@@ -37,6 +37,16 @@ fn dependencies_point_down() {
     }
     assert_eq!(checked, crates::ALLOWED_DEPENDENCIES.len(), "every crate has a manifest");
     assert_none(&wrong);
+}
+
+#[test]
+fn placement_layers_import_downwards() {
+    let files = Workspace::open().unwrap().texts("rs").unwrap();
+    assert!(files.iter().any(|(path, _)| path.starts_with(layers::PLACEMENT_CORE)));
+    let wrong = files.iter().filter_map(|(path, text)| {
+        layers::imports_point_down(path, text).err().map(|why| format!("{path} {why}"))
+    });
+    assert_none(&wrong.collect::<Vec<_>>());
 }
 
 #[test]

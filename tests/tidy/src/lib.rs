@@ -6,6 +6,7 @@
 
 pub mod crates;
 pub mod docs;
+pub mod layers;
 pub mod names;
 pub mod source;
 pub mod tables;
