@@ -16,6 +16,7 @@ use tonic::{Request, Response, Status};
 
 use super::GrpcResult;
 use super::context::ServiceContext;
+use crate::core::cluster::stores::StoreState;
 
 /// Timeout for probing another member.
 const RPC_TIMEOUT: Duration = Duration::from_secs(1);
@@ -94,7 +95,8 @@ async fn probe_members(
     let (transports, builds): (Vec<_>, Vec<_>) = join_all(members).await.into_iter().unzip();
     status.transports = transports.into_iter().flatten().collect();
     let reported = cluster.transports.borrow();
-    let reporting = status.stores.iter().filter(|it| it.last.is_some() && it.state != "Left");
+    let left = StoreState::Left.name();
+    let reporting = status.stores.iter().filter(|it| it.last.is_some() && it.state != left);
     status.transports.extend(reporting.filter_map(|entry| {
         let store = StoreId(entry.store.as_ref()?.id);
         Some(TransportStatus { process: store.to_string(), ..reported.get(&store)?.clone() })

@@ -109,7 +109,9 @@ fn missing_and_surplus_replicas_are_found() {
     let set = RuleSet::of_replicas(3).unwrap();
     let rules = set.at(b"");
     let whole = peers(&[1, 2, 3], &[]);
-    assert!(fit(rules, &whole, &stores).is_satisfied());
+    let exact = fit(rules, &whole, &stores);
+    assert_eq!(exact.lacking().count(), 0);
+    assert!(exact.surplus.is_empty() && exact.misplaced.is_empty());
     assert_eq!(fit(rules, &peers(&[1, 2], &[]), &stores).lacking_voters(), 1);
     let more = peers(&[1, 2, 3, 4], &[5]);
     let more = fit(rules, &more, &stores);

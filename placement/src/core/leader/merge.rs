@@ -7,8 +7,8 @@ use quorate_proto::{RegionId, StoreId};
 
 use super::Leader;
 use crate::core::changes::operators::{
-    MergeError, Operator, OperatorCandidate, OperatorError, OperatorGoal, OperatorOutcome,
-    OperatorStep,
+    BY_REQUEST, MergeError, Operator, OperatorCandidate, OperatorError, OperatorGoal,
+    OperatorOutcome, OperatorStep,
 };
 use crate::core::cluster::events::Severity;
 use crate::core::cluster::tree::{RegionStatus, ReportedMerge};
@@ -204,7 +204,7 @@ impl Leader {
             Ok(target) => target,
             Err(why) => {
                 let what = format!("merge: on request; refused: {why}");
-                self.history.record(region, "request", what, now_ms);
+                self.history.record(region, BY_REQUEST, what, now_ms);
                 return Err(why);
             }
         };
@@ -212,7 +212,7 @@ impl Leader {
             region,
             epoch: source.region.epoch,
             goal: OperatorGoal::MergeInto { target, start: source.region.range.start.clone() },
-            by: "request",
+            by: BY_REQUEST,
             reason: "on request".to_owned(),
         };
         let what = format!("{}: {}", candidate.goal, candidate.reason);
@@ -221,7 +221,7 @@ impl Leader {
             Ok(_) => what,
             Err(why) => format!("{what}; refused: {why}"),
         };
-        self.history.record(region, "request", what, now_ms);
+        self.history.record(region, BY_REQUEST, what, now_ms);
         Ok((begun?, target))
     }
 

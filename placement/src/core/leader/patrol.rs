@@ -174,7 +174,7 @@ impl Leader {
         let is_lost = |store: StoreId| lost.contains(&store);
         // With two lost voters, the second would preempt the first's repair at every patrol.
         let from = operator.goal.moves_replica().0;
-        let only_improves = operator.by != "request" && from.is_some_and(|from| !is_lost(from));
+        let only_improves = !operator.is_requested() && from.is_some_and(|from| !is_lost(from));
         let grows = matches!(
             operator.goal,
             OperatorGoal::Members(MemberChange::Add { .. } | MemberChange::Promote { .. })

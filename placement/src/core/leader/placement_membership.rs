@@ -19,7 +19,7 @@ use crate::core::changes::lifecycle::{
     self, ConfChange, ConfStep, Group, LifecycleLimits, MemberChange, MemberChangeError,
     MemberIntent, MemberRecord, MemberState,
 };
-use crate::core::changes::operators::OperatorError;
+use crate::core::changes::operators::{BY_REQUEST, OperatorError};
 use crate::core::replicated::command::{
     Command, MEMBERS_SINCE, MemberCandidate, MemberJoinRequest, MemberRefusal, PlacementMember,
 };
@@ -263,14 +263,14 @@ impl Leader {
         }
         match lifecycle::begin(&seen, &records, &change, force, id, &limits, now_ms) {
             Ok(records) => {
-                self.history.record(PLACEMENT_GROUP, "request", what, now_ms);
+                self.history.record(PLACEMENT_GROUP, BY_REQUEST, what, now_ms);
                 self.members.put(PLACEMENT_GROUP, records);
                 Ok(())
             }
             Err(why) => {
                 self.history.record(
                     PLACEMENT_GROUP,
-                    "request",
+                    BY_REQUEST,
                     format!("{what}; refused: {why}"),
                     now_ms,
                 );

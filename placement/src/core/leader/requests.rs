@@ -7,7 +7,7 @@ use thiserror::Error;
 use super::Leader;
 use crate::core::changes::lifecycle::{self, MemberChange, MemberChangeError};
 use crate::core::changes::operators::{
-    Operator, OperatorCandidate, OperatorError, OperatorGoal, OperatorOutcome,
+    BY_REQUEST, Operator, OperatorCandidate, OperatorError, OperatorGoal, OperatorOutcome,
 };
 use crate::core::cluster::events::Severity;
 use crate::core::cluster::stores::StoreState;
@@ -97,7 +97,7 @@ impl Leader {
             region,
             epoch: info.region.epoch,
             goal: OperatorGoal::TransferLeader { from, to },
-            by: "request",
+            by: BY_REQUEST,
             reason: format!("transfer to {to} on request"),
         };
         let now_ms = self.time_ms(now);
@@ -182,13 +182,13 @@ impl Leader {
         };
         let what = format!("{goal}: {reason}");
         let candidate =
-            OperatorCandidate { region, epoch: info.region.epoch, goal, by: "request", reason };
+            OperatorCandidate { region, epoch: info.region.epoch, goal, by: BY_REQUEST, reason };
         let started = self.start_operator(state, candidate, force, now);
         let what = match &started {
             Ok(_) => what,
             Err(why) => format!("{what}; refused: {why}"),
         };
-        self.history.record(region, "request", what, self.time_ms(now));
+        self.history.record(region, BY_REQUEST, what, self.time_ms(now));
         started
     }
 
@@ -278,7 +278,7 @@ impl Leader {
             lifecycle::name(region, node),
             if held { "held" } else { "released" }
         );
-        self.history.record(region, "request", what, now_ms);
+        self.history.record(region, BY_REQUEST, what, now_ms);
         self.touched.insert(region);
         Ok(())
     }

@@ -7,7 +7,7 @@ use quorate_proto::limits::{OutOfBounds, check_key};
 use quorate_proto::{RegionId, key};
 use thiserror::Error;
 
-use crate::core::changes::operators::{OperatorCandidate, OperatorGoal};
+use crate::core::changes::operators::{BY_REQUEST, OperatorCandidate, OperatorGoal};
 use crate::core::cluster::tree::{RegionStatus, RegionTree};
 
 /// Maximum number of keys per request.
@@ -79,7 +79,7 @@ pub fn plan(
         epoch: info.region.epoch,
         reason: format!("split at {} keys on request", keys.len()),
         goal: OperatorGoal::Split { keys },
-        by: "request",
+        by: BY_REQUEST,
     };
     Ok(cuts.into_values().map(candidate).collect())
 }
@@ -94,7 +94,7 @@ pub fn halve(tree: &RegionTree, region: RegionId) -> Result<OperatorCandidate, S
         region,
         epoch: info.region.epoch,
         goal: OperatorGoal::Split { keys: Vec::new() },
-        by: "request",
+        by: BY_REQUEST,
         reason: "split in half on request".to_owned(),
     })
 }

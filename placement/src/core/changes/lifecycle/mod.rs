@@ -22,7 +22,7 @@
 //!
 //! Invariants:
 //! * A step is issued only if both halves of every resulting configuration have an odd number of
-//!   voters and a live majority ([`proof`]).
+//!   voters and a live majority (`safety`).
 //! * A joint configuration is completed, never rolled back, before anything else happens.
 //! * No decision is based on a configuration older than the records. Such a configuration can come
 //!   from saved routes after a placement failover, or from a deposed region leader.

@@ -68,6 +68,10 @@ pub const MAX_ENDED: usize = 256;
 /// An operator is aborted after this many refusals of one step at one epoch.
 pub const MAX_REFUSALS: u32 = 10;
 
+/// The proposer of the operators that a user requested. It is stored in [`Operator::by`], so it
+/// must not change.
+pub const BY_REQUEST: &str = "request";
+
 /// The replicated part of an operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Operator {
@@ -87,6 +91,13 @@ pub struct Operator {
     pub began_ms: u64,
     /// When it times out, unless progress extends the deadline.
     pub deadline_ms: u64,
+}
+
+impl Operator {
+    /// Returns whether a user requested this operator, rather than a checker or a scheduler.
+    pub fn is_requested(&self) -> bool {
+        self.by == BY_REQUEST
+    }
 }
 
 /// The operator controller: all running and recently ended operators.

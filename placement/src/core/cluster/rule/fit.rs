@@ -54,11 +54,6 @@ impl<'a> Fit<'a> {
         let voters = self.lacking().filter(|(rule, _)| rule.role == RuleRole::Voters);
         voters.map(|(_, missing)| missing).sum()
     }
-
-    /// Returns whether all rules are satisfied, with no surplus or misplaced voters.
-    pub fn is_satisfied(&self) -> bool {
-        self.lacking().next().is_none() && self.surplus.is_empty() && self.misplaced.is_empty()
-    }
 }
 
 /// Returns the role that a replica has after any joint configuration is left.
