@@ -26,13 +26,16 @@ impl LogFilter {
 }
 
 /// Builds the filter for `log.level`. The audit log stays enabled unless the filter names it, so
-/// that lowering verbosity does not stop auditing.
+/// that lowering verbosity does not stop auditing. Modules that the filter does not name log at
+/// `info` unless it has a bare level, so that a misspelt module does not silence errors.
 ///
 /// # Errors
 /// The text is not a valid filter.
 pub(crate) fn filter(level: &str) -> CliResult<EnvFilter> {
     let names_audit = level.split(',').any(|part| part.trim_start().starts_with("audit="));
     let directives = if names_audit { level.to_owned() } else { format!("{level},audit=info") };
+    let has_default = level.split(',').any(|part| is_level(part.trim()));
+    let directives = if has_default { directives } else { format!("info,{directives}") };
     EnvFilter::try_new(directives).map_err(|error| no_level(level, &error.to_string()))
 }
 
@@ -42,7 +45,6 @@ pub(crate) fn filter(level: &str) -> CliResult<EnvFilter> {
 /// # Errors
 /// A directive does not end in a level.
 pub(crate) fn check_levels(filter: &str) -> CliResult {
-    let is_level = |word: &str| !word.is_empty() && word.parse::<LevelFilter>().is_ok();
     let is_good = |part: &str| {
         !part.contains(char::is_control) && part.rsplit('=').next().is_some_and(is_level)
     };
@@ -50,6 +52,10 @@ pub(crate) fn check_levels(filter: &str) -> CliResult {
         Some(part) => Err(no_level(filter, &format!("{part:?} is unknown"))),
         None => Ok(()),
     }
+}
+
+fn is_level(word: &str) -> bool {
+    !word.is_empty() && word.parse::<LevelFilter>().is_ok()
 }
 
 fn no_level(level: &str, why: &str) -> CliFailure {
@@ -100,6 +106,19 @@ pub fn start(settings: &LogSettings) -> CliResult<LogFilter> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn modules_that_a_filter_does_not_name_log_at_info() {
+        let logs = |level: &str| {
+            let subscriber = tracing_subscriber::registry().with(filter(level).expect("a filter"));
+            tracing::subscriber::with_default(
+                subscriber,
+                || tracing::enabled!(target: "quorate_placement", tracing::Level::INFO),
+            )
+        };
+        assert!(logs("quorate_stor=debug") && logs("audit=off"));
+        assert!(!logs("warn") && !logs("quorate_store=debug,error"));
+    }
 
     #[test]
     fn the_audit_log_ends_only_where_it_is_named() {
