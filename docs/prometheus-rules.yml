@@ -139,7 +139,7 @@ groups:
           summary: "A process has exited because its storage failed"
 
       - alert: QuorateDamageFound
-        expr: max(delta(quorate_placement_events_total{kind="data-damaged"}[15m])) > 0
+        expr: max(delta(quorate_placement_events_total{kind=~"damage-found|data-damaged"}[15m])) > 0
         labels: { severity: warning }
         annotations:
           summary: "A process has found damaged data"

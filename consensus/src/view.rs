@@ -29,6 +29,7 @@ pub struct GroupView {
     kept_awake: AtomicBool,
     quarantined: AtomicBool,
     lost_entries: AtomicBool,
+    diverged: AtomicBool,
     /// Locked when the closed timestamp advances (about ten times a second) and for stale reads.
     staleness: Mutex<(ClosedTimestamp, QuiescentPeriod)>,
     /// Since when the leader has been unresponsive; 0 if it is responsive.
@@ -62,6 +63,8 @@ pub struct PeerProgress {
     pub applied: Option<LogIndex>,
     /// True while the member is being sent a snapshot, or needs a rebuild.
     pub snapshot: bool,
+    /// True if its node is alive, but it lacks entries and has accepted none for three seconds.
+    pub stalled: bool,
     /// Since when the member or its node has been unresponsive, to within about a second.
     pub unresponsive_since: Option<Instant>,
 }
@@ -144,6 +147,7 @@ impl GroupView {
             kept_awake: AtomicBool::new(false),
             quarantined: AtomicBool::new(false),
             lost_entries: AtomicBool::new(false),
+            diverged: AtomicBool::new(false),
             staleness: Mutex::default(),
             unresponsive_since: AtomicU64::new(0),
             lost_quorum: Mutex::new(None),
@@ -212,6 +216,15 @@ impl GroupView {
     /// Owner only: sets whether the log has lost acknowledged entries.
     pub fn set_lost_entries(&self, lost: bool) {
         self.lost_entries.store(lost, Ordering::Relaxed);
+    }
+    /// Returns true if the replica has applied entries that contradict its leader's log. The state
+    /// machine must then quarantine it, so that it is rebuilt.
+    pub fn is_diverged(&self) -> bool {
+        self.diverged.load(Ordering::Acquire)
+    }
+    /// Owner only: sets whether the applied log contradicts the leader's.
+    pub fn set_diverged(&self, diverged: bool) {
+        self.diverged.store(diverged, Ordering::Release);
     }
     /// Prevents or allows quiescence. The state machine prevents it while it needs to exchange
     /// messages with the other replicas. Does not wake a group that is already quiescent.

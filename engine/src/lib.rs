@@ -285,6 +285,12 @@ pub trait Engine: Reader + Send + Sync + 'static {
     /// are none; otherwise it may block while it examines files. Poll it from a background thread.
     fn damage(&self) -> Vec<Damage>;
 
+    /// Returns the names of the damaged files that the engine has replaced without loss since the
+    /// last call. [`Engine::damage`] never lists those.
+    fn take_repaired(&self) -> Vec<String> {
+        Vec::new()
+    }
+
     /// Makes a range listed by [`Engine::damage`] readable again, by deleting its keys, and leaves
     /// all other keys unchanged. First record durably that the range must not be served. May block.
     ///

@@ -70,7 +70,10 @@ impl DamageHandler {
             self.report_findings();
             self.report_rebuilds();
         };
+        self.quarantine_diverged()?;
         let unrepairable = repair(&self.applier, None, report)?.unrepairable;
+        let repaired = self.applier.lock().take_repaired();
+        self.node.monitor().report_repairs(repaired);
         let text = |(region, reason)| {
             format!(
                 "has damaged data in {region}, which has no other voter ({reason}); restore a backup"
@@ -78,6 +81,23 @@ impl DamageHandler {
         };
         self.node.monitor().set_damage("only-replica", unrepairable.map(text));
         report();
+        Ok(())
+    }
+
+    fn quarantine_diverged(&self) -> Result<(), EngineError> {
+        // Do not hold up applying for a visit of every replica.
+        if !self.directory.all().iter().any(|local| local.view().is_diverged()) {
+            return Ok(());
+        }
+        let regions = self.applier.lock().quarantine_diverged()?;
+        if !regions.is_empty() {
+            let text = format!(
+                "has applied entries that contradict the leader's log in {}; it rebuilds these \
+                 replicas, and acknowledged writes may be lost",
+                list(&regions)
+            );
+            self.node.monitor().record_event(Level::Critical, "log-diverged", text);
+        }
         Ok(())
     }
 

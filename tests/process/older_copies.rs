@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use quorate_tests::process::{Cluster, ClusterShape, TestProcess, copy_dir, until};
 
-use crate::conditions::TIMEOUT;
+use crate::conditions::{TIMEOUT, event};
 use crate::{retried, run_cli};
 
 const REFUSAL: [&str; 2] = ["older copy", "replace"];
@@ -69,4 +69,39 @@ async fn a_store_and_a_member_on_older_copies_stop_and_stay_stopped() {
     }
     cluster.wait_healthy().await;
     assert!(!cluster.stores[0].data.join("ACCEPT_STALE").exists());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_replica_whose_writes_an_older_copy_has_undone_is_reported_and_rebuilt() {
+    let shape = ClusterShape { placements: 1, stores: 3, ..ClusterShape::default() };
+    let mut cluster = Cluster::start(shape).await;
+    cluster.quorate(&["scheduler", "pause", "balance-leader"]).with_code(0);
+    let client = cluster.client().await;
+    cluster.stores[2].kill();
+    let copy = copy(&mut cluster.stores[1]);
+    for _ in 0..12 {
+        retried("a put", TIMEOUT, || client.put("undone", "value")).await;
+    }
+    cluster.stores[0].kill();
+    cluster.stores[1].kill();
+
+    // The other two write a longer history. Only a difference in terms is detected, so three
+    // elections take it past the terms of the first history early on.
+    fs::remove_dir_all(&cluster.stores[1].data).unwrap();
+    copy_dir(&copy, &cluster.stores[1].data);
+    for puts in [1, 1, 30] {
+        fs::write(cluster.stores[1].data.join("ACCEPT_STALE"), "").unwrap();
+        cluster.stores[1..].iter_mut().for_each(TestProcess::start);
+        for _ in 0..puts {
+            retried("a put", TIMEOUT, || client.put("key", "old")).await;
+        }
+        cluster.stores[1..].iter_mut().for_each(TestProcess::kill);
+    }
+
+    // Nothing commits until the first store accepts entries again.
+    cluster.stores[0].start();
+    cluster.stores[2].start();
+    event(&cluster, "log-diverged", &["acknowledged writes may be lost"]).await;
+    retried("a put", TIMEOUT, || client.put("key", "new")).await;
+    assert_eq!(retried("a read", TIMEOUT, || client.get("undone")).await, None);
 }

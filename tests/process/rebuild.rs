@@ -179,10 +179,8 @@ async fn a_damaged_placement_leader_is_rebuilt_and_a_damaged_applied_log_costs_n
     event(&cluster, "data-damaged", &["placement-1 ", "waits for a snapshot"]).await;
     event(&cluster, "data-damaged-ended", &["placement-1 "]).await;
     assert_ne!(cluster.placement_leader().await, 0);
-    until("the store has dropped the block", TIMEOUT, || {
-        let log = cluster.stores[0].log_text();
-        log.contains("replaced a damaged SST file without loss").then_some(()).ok_or(log)
-    });
+    let dir = cluster.stores[0].data.file_name().unwrap().to_str().unwrap();
+    event(&cluster, "damage-found", &[dir, ".sst", "replaced it without loss"]).await;
     for process in [&mut cluster.placements[0], &mut cluster.stores[0]] {
         stop(process);
         process.start();

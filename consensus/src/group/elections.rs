@@ -181,6 +181,7 @@ impl<T> RaftGroup<T> {
             self.clear_unresponsive();
             self.safe_truncate = 0;
             self.peer_applied.clear();
+            self.unchanged_matches.clear();
             let (log, leader) = (&self.node.raft.raft_log, self.leader());
             let is_logged = |index, term| log.match_term(index, term);
             self.proposals.keep_logged(is_logged, |token| {

@@ -91,7 +91,7 @@ impl<T> RaftGroup<T> {
         if let Some(applied) = applied.filter(|_| message.term == self.node.raft.term) {
             self.note_applied(message.from, applied);
         }
-        if self.is_installing() {
+        if self.is_installing() || self.check_for_divergence(&message) {
             return;
         }
         // With a single voter raft-rs confirms a read at once, even if the leader is not that

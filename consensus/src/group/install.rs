@@ -63,6 +63,7 @@ impl<T> RaftGroup<T> {
         effects: &mut Effects<T>,
     ) {
         assert!(self.installing.is_none(), "{} installs two snapshots at once", self.id);
+        self.clear_divergence();
         let meta = ready.snapshot().get_metadata();
         let (index, term, conf) = (meta.index, meta.term, meta.get_conf_state().clone());
         let hard = ready.hs().cloned().unwrap_or_else(|| {

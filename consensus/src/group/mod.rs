@@ -8,6 +8,7 @@
 //! any clock (see `docs/ARCHITECTURE.md`).
 
 mod closed_timestamp;
+mod divergence;
 mod durable_log;
 mod elections;
 mod guard;
@@ -117,6 +118,8 @@ pub(crate) struct RaftGroup<T> {
     installing: Option<Box<PendingInstall>>,
     incoming: Option<StagedSnapshot>,
     rebuilds: Rebuilds,
+    /// The term of a leader whose log contradicts the applied one.
+    diverged_in: Option<u64>,
     /// The index of each snapshot in flight, by receiver.
     transfers: BTreeMap<u64, u64>,
     /// Messages held until the write in flight is durable, and the number of its `Ready`.
@@ -133,6 +136,9 @@ pub(crate) struct RaftGroup<T> {
     /// Leader only: the applied index that each member last reported. A member is absent if it has
     /// not reported since the group woke up, or runs an older version.
     peer_applied: BTreeMap<u64, u64>,
+    /// Leader only: the match index of each member that lacks entries, and for how many ticks it
+    /// has not changed.
+    unchanged_matches: BTreeMap<u64, (u64, u64)>,
     /// When the group was opened, and whether the leader is published as unresponsive.
     opened: Instant,
     is_unresponsive: bool,
@@ -210,6 +216,7 @@ impl<T> RaftGroup<T> {
             installing: None,
             incoming: None,
             rebuilds,
+            diverged_in: None,
             transfers: BTreeMap::new(),
             held: Vec::new(),
             writing: None,
@@ -218,6 +225,7 @@ impl<T> RaftGroup<T> {
             is_log_damaged: false,
             inactive_since: BTreeMap::new(),
             peer_applied: BTreeMap::new(),
+            unchanged_matches: BTreeMap::new(),
             opened: context.now,
             last_probe: context.now,
             is_unresponsive: false,

@@ -20,15 +20,27 @@ pub(super) const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
 /// A member on a live node counts as unresponsive after this long. raft-rs updates its activity
 /// flag only once per election timeout.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(1);
+/// A member on a live node is stalled if it lacks entries and has accepted none for this long.
+/// Measured in ticks, so that a pause of the leader does not count.
+const STALL_TIMEOUT_MS: u64 = 3_000;
 
 impl<T> RaftGroup<T> {
     /// Updates the published state. Called once per tick and after a membership change.
     pub(crate) fn publish_progress(&mut self, context: &GroupContext<'_>) {
         if self.is_leader() {
-            if self.node.raft.apply_to_current_term() {
+            self.note_matches(context);
+            let is_established = self.node.raft.apply_to_current_term();
+            // A new leader knows nothing of its members yet. But stalled ones may keep it from
+            // ever committing an entry.
+            if is_established
+                || self.is_published
+                || self.others().any(|member| self.is_stalled(member.peer, context))
+            {
                 self.note_activity(context.now);
                 let replication = self.replication(context);
                 self.set_replication(replication);
+            }
+            if is_established {
                 self.view.set_lowest_match(LogIndex(self.matched_by_all()));
             }
             self.publish_quorum(context);
@@ -36,6 +48,7 @@ impl<T> RaftGroup<T> {
         }
         self.inactive_since.clear();
         self.peer_applied.clear();
+        self.unchanged_matches.clear();
         self.view.set_lowest_match(LogIndex(0));
         self.set_replication(None);
         let since = self.leader_contact.unwrap_or(self.opened);
@@ -71,6 +84,25 @@ impl<T> RaftGroup<T> {
         }
     }
 
+    /// Counts a tick for each member on a live node that lacks entries and has not advanced.
+    fn note_matches(&mut self, context: &GroupContext<'_>) {
+        let raft = &self.node.raft;
+        let last = raft.raft_log.last_index();
+        let live = self.others().filter(|member| !context.nodes.is_down(member.node));
+        let behind = live.filter_map(|member| {
+            let peer = member.peer.0;
+            let matched = raft.prs().get(peer).map(|it| it.matched).filter(|it| *it < last)?;
+            let before = self.unchanged_matches.get(&peer).filter(|(index, _)| *index == matched);
+            Some((peer, (matched, before.map_or(0, |(_, ticks)| ticks + 1))))
+        });
+        self.unchanged_matches = behind.collect();
+    }
+
+    fn is_stalled(&self, peer: PeerId, context: &GroupContext<'_>) -> bool {
+        let unchanged = self.unchanged_matches.get(&peer.0);
+        unchanged.is_some_and(|(_, ticks)| ticks * context.options.tick_ms >= STALL_TIMEOUT_MS)
+    }
+
     /// Returns the minimum match index of all members; 0 if one has not responded in this term.
     fn matched_by_all(&self) -> u64 {
         let progress = self.node.raft.prs();
@@ -82,6 +114,7 @@ impl<T> RaftGroup<T> {
         let last = self.node.raft.raft_log.last_index();
         let lags = |member: &GroupMember, progress: &Progress| {
             self.needs_snapshot(member.peer, progress)
+                || self.is_stalled(member.peer, context)
                 || progress.matched + MAX_BEHIND < last
                 || self.unapplied(member.peer) > MAX_BEHIND
         };
@@ -100,6 +133,7 @@ impl<T> RaftGroup<T> {
             matched: LogIndex(progress.matched),
             applied: self.peer_applied.get(&member.peer.0).copied().map(LogIndex),
             snapshot: self.needs_snapshot(member.peer, progress),
+            stalled: self.is_stalled(member.peer, context),
             unresponsive_since: self.silent_since(member, context),
         };
         let committed = LogIndex(self.node.raft.raft_log.committed);

@@ -2,7 +2,8 @@
 //!
 //! A replica needs a rebuild in two cases:
 //!
-//! * The state machine has quarantined it because its data is damaged. Its log, term and vote are
+//! * The state machine has quarantined it because its data is damaged, or has
+//!   [diverged](super::divergence). Its term and vote, and in the first case its log, are
 //!   intact, so it still votes and acknowledges entries. It may win an election, because it may have
 //!   the longest log, but it takes no proposals and transfers leadership to an intact voter.
 //! * A heartbeat proves that its log has lost entries that it had acknowledged, for example because its
@@ -103,14 +104,13 @@ impl<T> RaftGroup<T> {
         self.rebuilds.requested = Some(now);
         let (term, last) = (self.node.raft.term, self.node.raft.raft_log.last_index());
         for to in self.others() {
-            self.send(
-                message::control_message(self.id, REBUILD, self.peer, to.peer, term, last),
-                effects,
-            );
+            let request =
+                message::control_message(self.id, REBUILD, self.peer, to.peer, term, last);
+            self.send(Envelope { reject: self.view.is_diverged(), ..request }, effects);
         }
     }
 
-    /// Handles another member's request for a rebuild.
+    /// Handles another member's request for a rebuild. `reject` is set if its log has diverged.
     pub(super) fn rebuild_requested(&mut self, request: &Envelope, context: &GroupContext<'_>) {
         let from = PeerId(request.from_peer);
         if self.others().all(|member| member.peer != from) {
@@ -121,6 +121,9 @@ impl<T> RaftGroup<T> {
             return;
         }
         self.wake();
+        if request.reject && !self.view.is_quarantined() {
+            return self.rebuild_diverged(from.0, request.index);
+        }
         let (applied, last) =
             (self.node.store().applied_index(), self.node.raft.raft_log.last_index());
         let Some(progress) = self.node.raft.mut_prs().get_mut(from.0) else { return };
@@ -157,9 +160,11 @@ impl<T> RaftGroup<T> {
     }
 
     /// Hands a message to raft-rs, which ignores a snapshot whose last entry is in the log unless
-    /// it has asked for one. A quarantined replica accepts any snapshot that covers its whole log.
+    /// it has asked for one. A quarantined or diverged replica accepts any snapshot that covers its
+    /// whole log.
     pub(super) fn step_raft(&mut self, message: Message) -> raft::Result<()> {
-        if message.msg_type != MessageType::MsgSnapshot || !self.view.is_quarantined() {
+        let is_unusable = self.view.is_quarantined() || self.view.is_diverged();
+        if message.msg_type != MessageType::MsgSnapshot || !is_unusable {
             return self.node.step(message);
         }
         let index = message.get_snapshot().get_metadata().index;

@@ -11,6 +11,7 @@ mod garbage;
 mod host;
 mod script;
 mod show;
+mod stuck_replicas;
 mod turns;
 
 macro_rules! scripts {

@@ -51,8 +51,7 @@ pub(crate) fn run(name: &str) {
     let path = format!("{}/tests/raft/{name}.txt", env!("CARGO_MANIFEST_DIR"));
     let script = std::fs::read_to_string(&path).unwrap();
     let mut written = String::new();
-    let mut runner =
-        Runner { cluster: Cluster::new(RaftOptions::default()), manual: false, copy: None };
+    let mut runner = Runner::new();
     for line in script.lines() {
         if line.starts_with('=') {
             continue;
@@ -81,8 +80,8 @@ pub(crate) fn run(name: &str) {
     assert_eq!(written.lines().count(), script.lines().count(), "{name}.txt ends differently");
 }
 
-struct Runner {
-    cluster: Cluster,
+pub(crate) struct Runner {
+    pub(crate) cluster: Cluster,
     manual: bool,
     copy: Option<MemoryEngine>,
 }
@@ -127,6 +126,18 @@ fn links(words: &[&str]) -> BTreeSet<(u64, u64)> {
 }
 
 impl Runner {
+    pub(crate) fn new() -> Self {
+        Self { cluster: Cluster::new(RaftOptions::default()), manual: false, copy: None }
+    }
+
+    /// Runs commands that are separated by semicolons, for tests that assert on the state.
+    pub(crate) fn play(&mut self, commands: &str) {
+        for command in commands.split(';') {
+            self.execute(&command.split_whitespace().collect::<Vec<_>>());
+            self.cluster.settle();
+        }
+    }
+
     fn execute(&mut self, words: &[&str]) {
         let cluster = &mut self.cluster;
         match words {

@@ -39,6 +39,9 @@ const L0_SLOWDOWN_FILES: u64 = 20;
 const LOG_ATTEMPTS: u32 = 50;
 const LOG_PAUSE: Duration = Duration::from_millis(100);
 
+/// Maximum number of repaired files queued for reporting. Further ones are only logged.
+const MAX_REPAIRED: usize = 16;
+
 /// The engine's damage tracking state. Lock order: `scrub`, `findings`, `write_gate`.
 #[derive(Default)]
 pub(super) struct DamageTracker {
@@ -48,6 +51,8 @@ pub(super) struct DamageTracker {
     pub(super) findings: Mutex<DamageFindings>,
     pub(super) excised: ExcisedRanges,
     pub(super) lost: LostRanges,
+    /// The files that were replaced without loss and are not reported yet.
+    pub(super) repaired: Mutex<Vec<String>>,
     pub(super) log_handler: OnceLock<LogDamageHandler>,
     /// Shared by writers; exclusive while a range is copied forward.
     pub(super) write_gate: RwLock<()>,
@@ -296,6 +301,10 @@ fn record(
     };
     if is_repaired || !live_files(shared)?.contains_key(&file.number) {
         warn!(path = %file.path.display(), "replaced a damaged SST file without loss");
+        let mut repaired = shared.damage.repaired.lock();
+        if repaired.len() < MAX_REPAIRED {
+            repaired.push(file.path.display().to_string());
+        }
     } else if is_regional {
         findings.files.insert(file.number, damaged);
     } else {

@@ -390,6 +390,10 @@ impl Engine for RocksEngine {
         damage::list(self)
     }
 
+    fn take_repaired(&self) -> Vec<String> {
+        std::mem::take(&mut self.shared.damage.repaired.lock())
+    }
+
     fn excise(&self, damage: &Damage) -> Result<(), EngineError> {
         excise::excise(self, damage)
     }

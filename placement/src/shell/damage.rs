@@ -1,4 +1,4 @@
-//! Repairs a member whose files are damaged (`docs/adr/0055`).
+//! Repairs a member whose files are damaged, or whose log has diverged (`docs/adr/0055`).
 //!
 //! A running member serves from its in-memory state, which is intact. It transfers leadership and
 //! then requests a snapshot, whose installation removes the damaged data. Nothing changes on disk
@@ -8,6 +8,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use quorate_consensus::node::Node;
+use quorate_consensus::view::PeerProgress;
 use quorate_engine::Engine;
 use quorate_proto::{NodeId, Role};
 
@@ -18,6 +19,9 @@ use crate::core::driver::applied::GROUP;
 /// Interval at which the engine is polled for detected damage.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
+const DIVERGED: &str =
+    "has applied entries that contradict the leader's log (acknowledged changes may be lost)";
+
 /// Watches the engine until the member stops.
 pub(super) async fn watch(
     engine: Weak<dyn Engine>,
@@ -26,8 +30,10 @@ pub(super) async fn watch(
 ) {
     for round in 0..usize::MAX {
         let Some(engine) = engine.upgrade() else { return };
-        let Ok(found) = tokio::task::spawn_blocking(move || engine.damage()).await else { return };
+        let poll = move || (engine.damage(), engine.take_repaired());
+        let Ok((found, repaired)) = tokio::task::spawn_blocking(poll).await else { return };
         let Some((cluster, node)) = cluster.upgrade().zip(node.upgrade()) else { return };
+        node.monitor().report_repairs(repaired);
         act(cluster, node, found.first().map(|damage| damage.reason.as_str()), round);
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -44,7 +50,12 @@ fn act(
         local.members(&state).filter(|it| it.id != local.me.id && it.role != Role::Learner);
     let voters: Vec<NodeId> = others.map(|member| member.id).collect();
     drop(state);
-    let can_rebuild = damage.is_some() && !voters.is_empty();
+    let problem = match damage {
+        Some(reason) => Some(format!("has a damaged file ({reason})")),
+        None if local.view.is_diverged() => Some(DIVERGED.to_owned()),
+        None => None,
+    };
+    let can_rebuild = problem.is_some() && !voters.is_empty();
     // A quarantined leader accepts no proposals, so keep serving if no voter can take over.
     let leads = local.view.is_leader();
     local.view.set_quarantined(can_rebuild && !leads);
@@ -53,10 +64,48 @@ fn act(
     } else if can_rebuild {
         node.wake(GROUP);
     }
-    let remedy = match can_rebuild {
-        true => "waits for a snapshot from an intact member",
-        false => "no other voter; see `quorate recover placement --help`",
-    };
-    let text = damage.map(|reason| format!("has a damaged file ({reason}) and {remedy}"));
+    let progress = local.view.replication().map_or(Vec::new(), |status| status.peers);
+    let text = problem.map(|problem| format!("{problem} and {}", remedy(&voters, &progress)));
     node.monitor().set_damage("files", text);
+}
+
+/// Describes how a damaged member is repaired, given the other voters. Only the leader has their
+/// `progress`, so only it can tell that none of them is intact.
+fn remedy(voters: &[NodeId], progress: &[PeerProgress]) -> &'static str {
+    let needs_snapshot =
+        |voter: &NodeId| progress.iter().any(|it| it.peer.0 == voter.0 && it.snapshot);
+    if voters.is_empty() {
+        "no other voter; see `quorate recover placement --help`"
+    } else if voters.iter().all(needs_snapshot) {
+        "no other voter is intact; do not restart any member, and see `quorate recover placement \
+         --help`"
+    } else {
+        "waits for a snapshot from an intact member"
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_proto::{LogIndex, PeerId};
+
+    use super::*;
+
+    #[test]
+    fn recovery_is_advised_only_if_no_other_voter_is_intact() {
+        let advice = |snapshots: [bool; 2]| {
+            let progress = [2, 3].map(|peer| PeerProgress {
+                peer: PeerId(peer),
+                matched: LogIndex(9),
+                applied: None,
+                snapshot: snapshots[peer as usize - 2],
+                stalled: false,
+                unresponsive_since: None,
+            });
+            remedy(&[NodeId(2), NodeId(3)], &progress)
+        };
+        assert!(advice([true, true]).contains("do not restart"));
+        assert!(advice([true, false]).starts_with("waits"));
+        assert!(remedy(&[NodeId(2)], &[]).starts_with("waits"));
+        assert!(remedy(&[], &[]).contains("recover placement"));
+    }
 }

@@ -17,7 +17,8 @@ use crate::core::leader::RaftProgress;
 use crate::core::leader::availability::SILENT;
 
 /// Event kinds used by alerts. They are exported at 0, so that the first event shows as an increase.
-const ALERTED: [&str; 6] = [
+const ALERTED: [&str; 7] = [
+    "damage-found",
     "data-damaged",
     "disk-failed",
     "partition-found",

@@ -96,6 +96,7 @@ impl Group {
         let others = self.machine.state.members().values().filter(|member| member.id != self.me);
         let reached = |member| LogIndex(self.stuck.get(&member).copied().unwrap_or(self.last));
         let other = |member: &PlacementMember| MemberProgress {
+            stalled: false,
             member: member.id,
             matched: reached(member.id),
             applied: Some(reached(member.id)),

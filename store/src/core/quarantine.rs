@@ -104,6 +104,25 @@ impl Applier {
         Ok(true)
     }
 
+    /// Durably quarantines the replicas whose applied log contradicts their leader's. Returns those
+    /// that were not quarantined before.
+    ///
+    /// # Errors
+    /// An engine error: stop the process.
+    pub fn quarantine_diverged(&mut self) -> Result<Vec<RegionId>, EngineError> {
+        let views = self.slots.values().map(|slot| slot.local.view());
+        let diverged = views.filter(|view| view.is_diverged() && !view.is_quarantined());
+        let mut regions: Vec<_> = diverged.map(|view| view.group()).collect();
+        regions.sort_unstable();
+        let mut quarantined = Vec::new();
+        for region in regions {
+            if self.quarantine(region)? {
+                quarantined.push(region);
+            }
+        }
+        Ok(quarantined)
+    }
+
     /// Durably quarantines every replica that has keys in a damaged range and can be rebuilt.
     /// `installing` is a region whose data is being replaced, so that its part of the range can be
     /// excised too.
@@ -151,6 +170,11 @@ impl Applier {
     /// Returns the damage that was contained since the last call.
     pub fn take_findings(&mut self) -> Vec<DamageFinding> {
         std::mem::take(&mut self.findings)
+    }
+
+    /// Returns the damaged files that the engine has replaced without loss since the last call.
+    pub fn take_repaired(&self) -> Vec<String> {
+        self.engine.take_repaired()
     }
 
     /// Records that the engine has finished excising a range, so that snapshots can repair it.

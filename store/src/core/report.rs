@@ -40,7 +40,7 @@ const WRITTEN_KEYS: u64 = 4096;
 /// Keys read that trigger a report.
 const READ_KEYS: u64 = 65_536;
 /// A replica that lags by more entries than this, in its log or in applying, is reported as
-/// pending.
+/// pending. So is a stalled one.
 const PENDING_LAG: u64 = MAX_BEHIND;
 /// A replica that is unreachable for this long is reported as down. A restart takes less.
 const DOWN_AFTER: Duration = Duration::from_secs(10);
@@ -246,6 +246,7 @@ fn add_replication(report: &mut RegionReport, replication: &ReplicationStatus, n
     report.commit_index = replication.committed.0;
     for peer in &replication.peers {
         if peer.snapshot
+            || peer.stalled
             || peer.matched.0 + PENDING_LAG < last
             || replication.unapplied(peer) > PENDING_LAG
         {

@@ -125,6 +125,16 @@ fn load_is_reported_once_there_is_enough_of_it() {
 }
 
 #[test]
+fn a_stalled_replica_is_pending_however_little_it_lacks() {
+    let world = World::new(vec![region(1, "", "")]);
+    world.lead(1);
+    let peers = vec![matched(12, 9), PeerProgress { stalled: true, ..matched(13, 9) }];
+    world.set_progress(1, (10, 9), peers);
+    let report = Reporter::new().report(&world.directory(), NOW).reports.remove(0);
+    assert_eq!(report.pending_peers, [13]);
+}
+
+#[test]
 fn lagging_replicas_are_reported_until_they_catch_up() {
     let world = World::new(vec![region(1, "", "")]);
     let directory = world.directory();

@@ -61,7 +61,14 @@ pub(crate) fn stamp(region: &Region, time_ms: u64) -> Stamp {
 /// Returns the progress of a responsive follower that does not report its applied index.
 pub(crate) fn matched(peer: u64, matched: u64) -> PeerProgress {
     let (peer, matched) = (PeerId(peer), LogIndex(matched));
-    PeerProgress { peer, matched, applied: None, snapshot: false, unresponsive_since: None }
+    PeerProgress {
+        peer,
+        matched,
+        applied: None,
+        snapshot: false,
+        stalled: false,
+        unresponsive_since: None,
+    }
 }
 
 /// Returns an apply task for `log[from..]`. Each entry's token is its index.

@@ -87,6 +87,14 @@ impl Monitor {
         self.detector.lock().record_incident(level, kind, text);
     }
 
+    /// Records an event for each damaged file that the engine has repaired by itself.
+    pub fn report_repairs(&self, files: Vec<String>) {
+        for file in files {
+            let text = format!("found a damaged file ({file}) and replaced it without loss");
+            self.record_event(Level::Warning, "damage-found", text);
+        }
+    }
+
     /// See [`FaultDetector::set_damage`].
     pub fn set_damage(&self, source: &'static str, text: Option<String>) {
         self.detector.lock().set_damage(source, text);

@@ -50,8 +50,14 @@ mod tests {
 
     fn raft_progress(last: u64, matched: u64, snapshot: Option<(u64, u64)>) -> RaftProgress {
         let (member, matched) = (NodeId(2), LogIndex(matched));
-        let others =
-            vec![MemberProgress { member, matched, snapshot, applied: None, silent_ms: 0 }];
+        let others = vec![MemberProgress {
+            member,
+            matched,
+            snapshot,
+            applied: None,
+            stalled: false,
+            silent_ms: 0,
+        }];
         let last = LogIndex(last);
         RaftProgress { me: NodeId(1), last, committed: last, others }
     }

@@ -1,4 +1,5 @@
-//! Detects stores that have stopped responding, and replicas that keep lagging.
+//! Detects stores that have stopped responding, replicas that keep lagging, and regions that do
+//! not commit.
 //!
 //! This is the fast failure detector behind the status, the metrics and `quorate may-stop`: it reacts
 //! within three seconds, as clients do. Scheduling uses the slow one in [`stores`](crate::core::cluster::stores), so
@@ -12,7 +13,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_consensus::time::Instant;
-use quorate_proto::{Peer, PeerId, RegionId, StoreId};
+use quorate_proto::{LogIndex, Peer, PeerId, RegionId, StoreId};
 
 use crate::core::cluster::tree::RegionStatus;
 
@@ -27,6 +28,8 @@ pub const UNREACHABLE_AFTER: Duration = Duration::from_secs(2);
 /// Time for which a replica must be pending before it counts as lagging. A burst of writes or a new
 /// leader makes replicas pending for one report.
 const LAGGING_AFTER: Duration = Duration::from_millis(1_500);
+/// Time for which a region with uncommitted entries must keep its commit index before it is stuck.
+const STUCK_AFTER: Duration = Duration::from_secs(3);
 /// Maximum silence that one interval between two ticks of the leader can add.
 const MAX_TICK: Duration = Duration::from_millis(500);
 
@@ -38,6 +41,8 @@ pub struct FailureDetector {
     stores: BTreeMap<StoreId, LastReport>,
     /// Since when each replica has been pending or unreachable without interruption.
     behind: BTreeMap<RegionId, BTreeMap<PeerId, Instant>>,
+    /// The commit index of each region with uncommitted entries, and since when (in running time).
+    uncommitted: BTreeMap<RegionId, (LogIndex, Duration)>,
 }
 
 /// A store's last report. Times are measured in the leader's running time, excluding pauses.
@@ -52,7 +57,12 @@ struct LastReport {
 impl FailureDetector {
     /// Creates the detector for a leader that begins at `now`.
     pub fn new(now: Instant) -> Self {
-        Self { tick: (now, Duration::ZERO), stores: BTreeMap::new(), behind: BTreeMap::new() }
+        Self {
+            tick: (now, Duration::ZERO),
+            stores: BTreeMap::new(),
+            behind: BTreeMap::new(),
+            uncommitted: BTreeMap::new(),
+        }
     }
 
     /// Records that the leader is running. Call it many times a second.
@@ -92,11 +102,18 @@ impl FailureDetector {
         if !behind.is_empty() {
             self.behind.insert(info.region.id, behind);
         }
+        let commit = info.stats.commit;
+        let unchanged = self.uncommitted.remove(&info.region.id).filter(|it| it.0 == commit);
+        if commit < info.last_index {
+            let since = unchanged.map_or(self.running(now), |(_, since)| since);
+            self.uncommitted.insert(info.region.id, (commit, since));
+        }
     }
 
     /// Forgets a region that no longer exists.
     pub fn forget(&mut self, region: RegionId) {
         self.behind.remove(&region);
+        self.uncommitted.remove(&region);
     }
 
     /// Returns the time since a store's last report, or since this leader began.
@@ -131,6 +148,13 @@ impl FailureDetector {
         let since = self.behind.get(&info.region.id).and_then(|peers| peers.get(&peer));
         since.is_some_and(|since| now.since(*since) >= LAGGING_AFTER)
             || info.progress.iter().any(|it| it.peer == peer && it.snapshot.is_some())
+    }
+
+    /// Returns whether a region has uncommitted entries and has not committed any for a while. A
+    /// leader with such entries reports whenever its commit index changes.
+    pub fn is_commit_stuck(&self, region: RegionId, now: Instant) -> bool {
+        let uncommitted = self.uncommitted.get(&region);
+        uncommitted.is_some_and(|(_, since)| self.running(now) >= *since + STUCK_AFTER)
     }
 
     fn reports(&self, store: StoreId, now: Instant) -> bool {

@@ -128,11 +128,21 @@ impl Leader {
         }
     }
 
-    /// Returns whether a majority of a region's voters is live.
+    /// Returns whether a majority of a region's voters is live and lets its leader commit.
     pub(super) fn has_quorum(&self, info: &RegionStatus, stores: &LiveStores) -> bool {
         has_majority(info, |peer| {
             self.replica_health(info, peer, stores) > ReplicaHealth::Unreachable
-        })
+        }) && !self.cannot_commit(info, stores)
+    }
+
+    /// Returns whether a region's writes are stuck because too many voters lag or are unreachable.
+    /// Neither sign suffices alone: under a bulk load all followers may lag while the region commits.
+    pub(super) fn cannot_commit(&self, info: &RegionStatus, stores: &LiveStores) -> bool {
+        info.leader_reported
+            && self.responsiveness.is_commit_stuck(info.region.id, stores.now)
+            && !has_majority(info, |peer| {
+                self.replica_health(info, peer, stores) > ReplicaHealth::Lagging
+            })
     }
 
     /// Returns whether a live store leads the region, or its voters are electing a successor.

@@ -30,6 +30,8 @@ pub struct MemberProgress {
     pub applied: Option<LogIndex>,
     /// The bytes sent and the total bytes of a snapshot in flight to the member.
     pub snapshot: Option<(u64, u64)>,
+    /// Whether it lacks entries and has stopped accepting them.
+    pub stalled: bool,
     /// Time since the member last responded.
     pub silent_ms: u64,
 }
@@ -55,6 +57,7 @@ impl RaftProgress {
                 matched: peer.matched,
                 applied: peer.applied,
                 snapshot: peer.snapshot.then(|| sent(peer.peer).unwrap_or_default()),
+                stalled: peer.stalled,
                 silent_ms: peer.unresponsive_since.map_or(0, silence),
             }
         };

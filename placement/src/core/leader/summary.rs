@@ -29,7 +29,7 @@ pub struct StatusCounts {
     pub under_replicated: u64,
     /// Regions without a leader that is known to be alive.
     pub leaderless: u64,
-    /// Regions without a live majority of voters.
+    /// Regions without a majority of voters that are live and accept entries.
     pub without_quorum: u64,
     /// Store failures that the weakest region can survive with a quorum of live, caught-up voters.
     pub tolerated_failures: u32,
@@ -145,6 +145,9 @@ impl Leader {
         let lagging = with_health(ReplicaHealth::Lagging);
         if lagging > 0 {
             problems.push(format!("{lagging} of {voters} voters are catching up"));
+        }
+        if alive * 2 > voters && self.cannot_commit(info, &stores) {
+            problems.push("its leader cannot commit: too few voters accept entries".to_owned());
         }
         if !self.has_live_leader(info, &stores) {
             problems.push(match self.may_have_leader(info, &stores.unreported) {

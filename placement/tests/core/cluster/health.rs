@@ -2,7 +2,7 @@
 
 use quorate_placement::core::cluster::tree::RegionStatus;
 use quorate_placement::core::replicated::command::{Command, CommandOutcome, StoreJoinRequest};
-use quorate_proto::{PeerId, StoreId};
+use quorate_proto::{LogIndex, PeerId, StoreId};
 
 use super::moves::move_replica;
 use super::stores::remove;
@@ -112,6 +112,29 @@ fn a_pending_voter_lowers_tolerance_at_once_and_degrades_later() {
     assert_eq!(cluster.conditions(), ["s2 voters-lagging"]);
     cluster.report_pending(&[]);
     assert_eq!(cluster.measured(), (0, 0, 1));
+}
+
+#[test]
+fn a_region_is_unavailable_if_its_followers_lag_and_it_commits_nothing() {
+    let mut cluster = Cluster::settled(3, 1);
+    let region = cluster.regions[&FIRST].region.clone();
+    let followers = [2, 3].map(|store| region.peer_on(StoreId(store)).unwrap().id);
+    // Reports these commit indexes a second apart. Returns the regions without a quorum.
+    let mut run = |pending: &[PeerId], commits: &[u64]| {
+        for commit in commits {
+            let mut info = led(&region, 1, 6);
+            info.pending = pending.to_vec();
+            (info.stats.commit, info.last_index) = (LogIndex(*commit), LogIndex(100));
+            cluster.take_report(report(1, false, vec![info]));
+            cluster.idle_second(&[1, 2, 3]);
+        }
+        cluster.measured().0
+    };
+    assert_eq!(run(&followers, &[10, 11, 12, 13, 14]), 0, "a bulk load");
+    assert_eq!(run(&followers, &[14]), 0, "a slow fsync");
+    assert_eq!(run(&followers, &[14, 14]), 1);
+    assert_eq!(run(&followers[..1], &[14]), 0, "a majority is not behind");
+    assert_eq!(run(&followers, &[100; 5]), 0, "nothing waits for a commit");
 }
 
 #[test]

@@ -235,6 +235,7 @@ fn only_the_old_copy_of_a_moved_member_is_refused() {
         matched: LogIndex(1),
         applied: None,
         snapshot: false,
+        stalled: false,
         unresponsive_since: Some(Instant::from_millis(1)),
     };
     let (last, committed) = (LogIndex(1), LogIndex(1));

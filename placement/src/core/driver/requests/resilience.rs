@@ -13,7 +13,9 @@ impl LeaderRequest for wire::ResilienceRequest {
         let counts = ctx.leader.counts(ctx.state, ctx.at.now);
         let raft_progress = ctx.raft_progress();
         let lagging = raft_progress.others.iter().filter(|other| {
-            other.snapshot.is_some() || other.matched.0 + MAX_BEHIND < raft_progress.last.0
+            other.snapshot.is_some()
+                || other.stalled
+                || other.matched.0 + MAX_BEHIND < raft_progress.last.0
         });
         let builds = ctx.state.stores().values().map(|store| {
             let (version, commit) = store.version.split_once('+').unwrap_or((&store.version, ""));
