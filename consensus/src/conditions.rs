@@ -22,6 +22,8 @@ use crate::time::Instant;
 pub const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum number of incidents queued for placement. Older ones remain only in the log.
 pub const MAX_INCIDENTS: usize = 64;
+/// The kind of incident with which a process reports that its data directory is an older copy.
+pub const DATA_LOST: &str = "data-lost";
 /// Consecutive samples without progress of some Raft worker that count as a stall (5 s or more).
 const STALLED_SAMPLES: u32 = 20;
 /// Samples with progress of all workers that end a stall.
@@ -156,6 +158,19 @@ impl FaultDetector {
     /// Records a storage failure that stops the process.
     pub fn failed(&mut self, reason: &str) {
         self.record_incident(Level::Critical, "disk-failed", format!("stopped: {reason}"));
+    }
+
+    /// Records that a witness has refused the data directory as an older copy. `has_run` is true if
+    /// this run took part in Raft before that.
+    pub fn refused_as_older_copy(&mut self, has_run: bool) {
+        let text = match has_run {
+            true => {
+                "ran on an older copy of its data directory before it was refused; if it voted, \
+                 acknowledged writes may be lost: run `quorate region check all`"
+            }
+            false => "was started on an older copy of its data directory and was refused",
+        };
+        self.record_incident(Level::Critical, DATA_LOST, text.to_owned());
     }
 
     /// Records a storage failure that stopped the previous run before it could be reported.

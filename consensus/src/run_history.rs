@@ -2,17 +2,26 @@
 //!
 //! Such a directory is consistent in itself, so only other processes can tell. A *run* lasts from
 //! the start of a process to its end. Each directory lists its latest runs and the last sync of
-//! each. A peer remembers how far it has seen the directory get, and the list of an older copy does
-//! not include that point.
+//! each. A witness remembers how far it has seen the directory get, and the list of an older copy
+//! does not include that point.
 //!
 //! Invariant: a process announces a run, or a sync number, only after it is durable. A crash
 //! therefore never makes a directory look stale.
 
+use std::collections::BTreeMap;
+use std::time::Duration;
+
 use bytes::{BufMut, Bytes};
+use quorate_proto::NodeId;
+
+use crate::time::Instant;
 
 /// Runs that a directory remembers.
 const MAX_RUNS: usize = 64;
 const POINT_BYTES: usize = 24;
+/// A run that reported this recently may still be alive. A second process with its id is rejected,
+/// but not as stale: if a copy is started by mistake, the original must not be stopped.
+pub const ALIVE_WINDOW: Duration = Duration::from_secs(2);
 
 /// A point in the life of a data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -92,6 +101,65 @@ impl RunHistory {
     }
 }
 
+/// A witness's verdict on a run history.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Verdict {
+    /// The history includes everything that the witness has seen.
+    Accepted,
+    /// The history lacks a point of a run that may still be alive.
+    InUse,
+    /// The history lacks this point.
+    OlderCopy(RunPoint),
+}
+
+/// The latest point that a witness has seen of each process that has ever reported to it.
+#[derive(Debug, Default)]
+pub(crate) struct Observations(BTreeMap<NodeId, Observation>);
+
+#[derive(Debug)]
+struct Observation {
+    seen: RunPoint,
+    saved: Option<RunPoint>,
+    at: Option<Instant>,
+}
+
+impl Observations {
+    /// Adds a point that was saved in an earlier run of the witness.
+    pub(crate) fn restore(&mut self, node: NodeId, seen: RunPoint) {
+        self.0.insert(node, Observation { seen, saved: Some(seen), at: None });
+    }
+
+    /// Checks a history against the point seen of `node`. Records nothing.
+    pub(crate) fn check(&self, node: NodeId, history: &RunHistory, now: Instant) -> Verdict {
+        match self.0.get(&node).filter(|known| history.lacks(&known.seen)) {
+            None => Verdict::Accepted,
+            Some(Observation { at: Some(at), .. }) if now.since(*at) < ALIVE_WINDOW => {
+                Verdict::InUse
+            }
+            Some(known) => Verdict::OlderCopy(known.seen),
+        }
+    }
+
+    /// Records a point of a run that was accepted.
+    pub(crate) fn observe(&mut self, node: NodeId, seen: RunPoint, now: Instant) {
+        let saved = self.0.get(&node).and_then(|known| known.saved);
+        self.0.insert(node, Observation { seen, saved, at: Some(now) });
+    }
+
+    /// Returns the points that have changed since the last call, and whether any is of a new run.
+    pub(crate) fn take_unsaved(&mut self) -> (Vec<(NodeId, RunPoint)>, bool) {
+        let (mut points, mut has_new_run) = (Vec::new(), false);
+        for (node, known) in &mut self.0 {
+            let saved = known.saved.replace(known.seen);
+            if saved != Some(known.seen) {
+                has_new_run |= saved.is_none_or(|saved| !saved.is_same_run(&known.seen));
+                points.push((*node, known.seen));
+            }
+        }
+        (points, has_new_run)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
@@ -138,6 +206,42 @@ mod tests {
         let accepted = restarted(&copy, 30, 5_000);
         assert!(!accepted.lacks(&at(&third, 0)));
         assert!(restarted(&accepted, 31, 5_001).lacks(&at(&accepted, 5_002)));
+    }
+
+    #[test]
+    fn a_witness_refuses_a_copy_once_the_original_is_silent_and_accepts_the_original() {
+        let (node, now) = (NodeId(2), Instant::from_millis(1));
+        let first = restarted(&RunHistory::default(), 7, 0);
+        let (copy, original) = (restarted(&first, 20, 40), restarted(&first, 8, 50));
+        let mut witness = Observations::default();
+        witness.observe(node, at(&first, 50), now);
+        let later = now + ALIVE_WINDOW;
+        assert_eq!(witness.check(node, &copy, now), Verdict::InUse);
+        assert_eq!(witness.check(node, &copy, later), Verdict::OlderCopy(at(&first, 50)));
+        assert_eq!(witness.check(NodeId(3), &copy, later), Verdict::Accepted);
+        for time in [now, later] {
+            assert_eq!(witness.check(node, &original, time), Verdict::Accepted);
+        }
+    }
+
+    #[test]
+    fn a_witness_saves_changes_once_and_refuses_a_copy_after_its_own_restart() {
+        let (node, now) = (NodeId(2), Instant::from_millis(1));
+        let first = restarted(&RunHistory::default(), 7, 0);
+        let second = restarted(&first, 8, 50);
+        let mut witness = Observations::default();
+        for (point, is_new_run) in
+            [(at(&first, 40), true), (at(&first, 50), false), (at(&second, 51), true)]
+        {
+            witness.observe(node, point, now);
+            assert_eq!(witness.take_unsaved(), (vec![(node, point)], is_new_run));
+            witness.observe(node, point, now);
+            assert_eq!(witness.take_unsaved(), (vec![], false));
+        }
+        let mut witness = Observations::default();
+        witness.restore(node, at(&second, 51));
+        let copy = restarted(&first, 20, 50);
+        assert_eq!(witness.check(node, &copy, now), Verdict::OlderCopy(at(&second, 51)));
     }
 
     #[test]

@@ -102,6 +102,17 @@ pub enum EngineError {
         /// Number of the last sync found after recovery.
         recovered: u64,
     },
+    /// The data directory was restored from a copy that lacks writes which another process has seen.
+    #[error(
+        "the data directory is stale: {reason}; start from the original directory if it exists, or \
+         replace the node (`quorate store replace`, or for a placement member `quorate member \
+         replace`); keep this copy until the cluster is healthy, since it may be the best one left \
+         (see docs/damage.md)"
+    )]
+    OlderCopy {
+        /// What the directory lacks, and which process has seen it.
+        reason: String,
+    },
     /// The engine was shut down, or crashed in a simulation.
     #[error("the engine is closed; open it again")]
     Closed,
@@ -148,6 +159,7 @@ impl EngineError {
             | EngineError::Unusable { .. }
             | EngineError::NewerFormat { .. }
             | EngineError::LostWrites { .. }
+            | EngineError::OlderCopy { .. }
             | EngineError::Closed => true,
             EngineError::Damaged { .. }
             | EngineError::Incomplete

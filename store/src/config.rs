@@ -223,9 +223,7 @@ impl StoreConfig {
             return Err("placement is empty; write HOST:PORT of at least one member".to_owned());
         }
         for address in &self.placement {
-            // Accept the same forms as clients do, including a scheme.
-            let bare = address.trim().trim_start_matches("http://").trim_end_matches('/');
-            listen::host_and_port(bare)
+            listen::host_and_port(bare_address(address))
                 .map_err(|reason| format!("placement: {address:?} cannot be used: {reason}"))?;
         }
         if let Some(label) = self.labels.iter().find(|label| split_label(label).is_none()) {
@@ -276,6 +274,11 @@ pub(crate) static CORES: LazyLock<usize> =
 
 fn threads_or_default(setting: usize) -> usize {
     if setting > 0 { setting } else { (*CORES / 4).max(1) }
+}
+
+/// Returns the `HOST:PORT` of a placement address in any form that clients accept, such as a URL.
+pub(crate) fn bare_address(address: &str) -> &str {
+    address.trim().trim_start_matches("http://").trim_end_matches('/')
 }
 
 #[cfg(test)]

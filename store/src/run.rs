@@ -2,8 +2,9 @@
 //!
 //! The order matters. The store binds its addresses and opens its data directory before it contacts
 //! placement, so that a wrong setting ends the process with one error and leaves no trace in the
-//! cluster. It then gets its identity, recovers or bootstraps its regions, and only then starts to
-//! serve. A store that already has regions can start without placement.
+//! cluster. It then gets its identity, recovers or bootstraps its regions, has placement check
+//! that its directory is not an older copy, and only then starts to serve. A store that already has
+//! regions can start without placement.
 
 mod entry;
 
@@ -47,7 +48,7 @@ use crate::identity::{self, StoreIdentity};
 use crate::ingest::IngestService;
 use crate::metrics::StoreMetrics;
 use crate::placement::{
-    AgentDriver, ConditionReporter, DrainRequest, Inputs, Joiner, PlacementHandle,
+    AgentDriver, ConditionReporter, DrainRequest, Inputs, Joiner, PlacementHandle, witness,
 };
 use crate::raft::Raft;
 use crate::raft_callbacks::{self, ChangedRegions, StoreCallbacks};
@@ -174,8 +175,13 @@ impl Store {
         let (configured_members, fatal) = (self.config.placement.clone(), self.fatal.clone());
         let placement =
             PlacementHandle::new(configured_members, &self.joiner, &self.identity, fatal.clone());
+        let prepare = async {
+            let prepared = self.prepare(&placement).await?;
+            witness::check_directory(&placement, &self.joiner, &self.identity).await?;
+            Ok::<_, StoreError>(prepared)
+        };
         let (applier, groups) = tokio::select! {
-            prepared = self.prepare(&placement) => prepared?,
+            prepared = prepare => prepared?,
             error = fatal.wait() => return Err(error),
             () = &mut shutdown => {
                 tracing::info!("stopped during startup");
@@ -326,6 +332,11 @@ impl Store {
             fatal: self.fatal.clone(),
         };
         let conditions = ConditionReporter::start(&driver, &self.config)?;
+        self.fatal.spawn(witness::keep_reporting(
+            Arc::clone(node.witness()),
+            Arc::clone(&self.joiner.addresses),
+            self.identity.clone(),
+        ));
         let damage = DamageHandler::start(&driver, Arc::clone(&applier));
         let recovery = StoreRecoveryService::new(&driver, applier, &time);
         let ingest = IngestService::start(&driver, &time);

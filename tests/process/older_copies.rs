@@ -3,9 +3,10 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use quorate_tests::process::{Cluster, ClusterShape, TestProcess, copy_dir, until};
+use quorate_tests::process::{Cluster, ClusterShape, TestProcess, copy_dir, eventually, until};
 
 use crate::conditions::{TIMEOUT, event};
+use crate::membership::{pause_balance, region_of};
 use crate::{retried, run_cli};
 
 const REFUSAL: [&str; 2] = ["older copy", "replace"];
@@ -104,4 +105,51 @@ async fn a_replica_whose_writes_an_older_copy_has_undone_is_reported_and_rebuilt
     event(&cluster, "log-diverged", &["acknowledged writes may be lost"]).await;
     retried("a put", TIMEOUT, || client.put("key", "new")).await;
     assert_eq!(retried("a read", TIMEOUT, || client.get("undone")).await, None);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn placement_refuses_an_older_copy_before_it_votes_and_replaces_its_replicas() {
+    let mut cluster =
+        Cluster::start(ClusterShape { placements: 1, ..ClusterShape::default() }).await;
+    let placement = cluster.placement().await;
+    pause_balance(&placement).await;
+    // The spare store shares no region with the others, so it is no witness.
+    let spare = cluster.join_store(&[]);
+    let stale = cluster.store_ids()[1];
+    let client = cluster.client().await;
+    retried("a put", TIMEOUT, || client.put("key", "old")).await;
+
+    // Only the first two stores acknowledge the new value, and only the first sees the second do so.
+    cluster.stores[2].kill();
+    cluster.stores[1].kill();
+    let copy = cluster.stores[1].data.with_extension("copy");
+    copy_dir(&cluster.stores[1].data, &copy);
+    let logged = cluster.stores[1].log_text().len();
+    cluster.stores[1].start();
+    retried("a put", TIMEOUT, || client.put("key", "new")).await;
+    until("placement witnesses the new run", TIMEOUT, || {
+        let log = cluster.stores[1].log_text().split_off(logged);
+        if log.contains("placement has witnessed this run") { Ok(()) } else { Err(log) }
+    });
+    cluster.stores[0].kill();
+    cluster.stores[1].kill();
+
+    // The copy and the third store would form a majority that lacks the new value.
+    cluster.stores[2].start();
+    let logged = cluster.stores[1].log_text().len();
+    restore(&mut cluster.stores[1], &copy);
+    cluster.stores[1].assert_exits_with_error(TIMEOUT, &["older copy", "the placement member at"]);
+    event(&cluster, "data-lost", &[&format!("{stale} was started on an older copy")]).await;
+    let log = cluster.stores[1].log_text().split_off(logged);
+    assert!(!log.contains("serving"), "{log}");
+
+    cluster.stores[0].start();
+    let found = retried("a read", TIMEOUT, || client.get("key")).await;
+    assert_eq!(found.as_deref(), Some(&b"new"[..]));
+    eventually("the spare store replaces the refused one", TIMEOUT, || async {
+        let region = region_of(&placement, b'k').await;
+        let is_replaced = region.peer_on(stale).is_none() && region.peer_on(spare).is_some();
+        if is_replaced { Ok(()) } else { Err(format!("{region:?}")) }
+    })
+    .await;
 }

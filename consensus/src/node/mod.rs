@@ -40,12 +40,13 @@ pub use counters::{Counter, NodeCounters};
 pub use logger::raft_logger;
 pub use monitor::Monitor;
 pub use service::PeerService;
-pub use witness::refuse_stale;
+pub use witness::{Witness, mark_stale, next_history, refuse_stale};
 
 // Released paths of types in the servers' configurations and entry points.
 #[doc(hidden)]
 pub use quorate_server::{config, listen, ranges, security};
 
+pub use crate::run_history::ALIVE_WINDOW;
 pub use crate::snapshot::{SnapshotOptions, SnapshotProgress, SnapshotSource};
 pub use crate::worker::{ApplyOutcome, ApplyProgress, InstallOutcome, StateMachine};
 
@@ -60,7 +61,6 @@ use links::{Links, NodeIdentity};
 use mailbox::{Mailbox, Mailboxes};
 use snapshot_receiver::SnapshotReceiver;
 use snapshot_sender::SnapshotSender;
-use witness::Witness;
 use worker::{WorkerContext, WorkerStatus};
 
 /// The options of a [`Node`].
@@ -323,6 +323,11 @@ impl<T: Send + 'static> Node<T> {
     pub fn limit_snapshots(&self, options: &SnapshotOptions) {
         self.transmitter.set_limits(options);
         self.receiver.set_limits(options);
+    }
+
+    /// Returns this process's run history and what it has seen of others.
+    pub fn witness(&self) -> &Arc<Witness> {
+        &self.witness
     }
 
     /// Returns the node's counters.

@@ -1,14 +1,15 @@
-//! Processes witness each other's progress, and refuse a peer whose data directory is an older
-//! copy. The comparison is in [`crate::run_history`].
+//! Processes witness each other's progress, and refuse one whose data directory is an older copy.
+//! The comparison is in [`crate::run_history`].
 //!
-//! A process sends its run history when it opens a stream, and its sync number with each heartbeat.
-//! A witness accepts no messages from a stale peer. That peer durably marks its directory, stops,
-//! and refuses to start again.
+//! A process sends its run history when it opens a stream to a peer, and its sync number with each
+//! heartbeat. A witness accepts no messages from a stale peer. That peer durably marks its directory,
+//! stops, and refuses to start again. Stores send the same to every placement member, in an
+//! [`ObserveRequest`].
 //!
 //! The released peer messages cannot gain fields (`docs/adr/0057`). So the history is sent as
 //! request metadata, and the sync number as a `Vouch` for node 0, which older releases ignore.
 
-use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::{Arc, Weak};
@@ -18,29 +19,28 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use quorate_engine::{Cf, Direction, Engine, EngineError, WriteBatch};
 use quorate_proto::wire::peer::{Beat, Vouch};
+use quorate_proto::wire::placement::ObserveRequest;
 use quorate_proto::{KeyRange, NodeId};
+use quorate_server::listen::Caller;
 use tokio::sync::watch;
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Code, Request, Status};
 
 use super::clock;
-use crate::run_history::{RunHistory, RunPoint};
-use crate::time::Instant;
+use crate::run_history::{Observations, RunHistory, RunPoint, Verdict};
 
 /// Keys in [`Cf::Meta`]: this directory's history, why it is stale, and the point seen of each
-/// peer.
+/// peer and, on a placement member, of each store.
 const HISTORY: &[u8] = b"history";
 const STALE: &[u8] = b"stale";
-const SEEN_PREFIX: &[u8] = b"witness/";
+const PEER_PREFIX: &[u8] = b"witness/";
+const STORE_PREFIX: &[u8] = b"witness-store/";
 /// An operator creates this file in a data directory to use it although it is stale.
 const ACCEPT_FILE: &str = "ACCEPT_STALE";
 const METADATA: &str = "quorate-runs-bin";
 /// No process has this id.
 const SYNC_NUMBER: u64 = 0;
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
-/// A run that sent a heartbeat this recently may still be alive. A second process with its id is
-/// rejected, but not as stale: if a copy is started by mistake, the original must not be stopped.
-const ALIVE_WINDOW: Duration = Duration::from_secs(2);
 
 /// Refuses a data directory that a peer has found to be stale, unless the operator has accepted it.
 ///
@@ -62,25 +62,47 @@ pub fn refuse_stale(engine: &dyn Engine, directory: &Path) -> Result<(), EngineE
         })?;
     }
     let reason = engine.get(Cf::Meta, STALE)?;
-    reason.map_or(Ok(()), |reason| Err(corrupt(&String::from_utf8_lossy(&reason))))
+    let reason = reason.map(|reason| String::from_utf8_lossy(&reason).into_owned());
+    reason.map_or(Ok(()), |reason| Err(EngineError::OlderCopy { reason }))
+}
+
+/// Returns the history that a node started with this `incarnation` will have, so that witnesses can
+/// check it beforehand. Writes nothing.
+///
+/// # Errors
+/// The engine failed.
+pub fn next_history(engine: &dyn Engine, incarnation: u64) -> Result<Bytes, EngineError> {
+    Ok(with_new_run(engine, incarnation)?.encode())
+}
+
+/// Durably marks the directory as stale after the `refusal` of a witness, and returns the error with
+/// which the process must stop.
+pub async fn mark_stale(
+    engine: Arc<dyn Engine>,
+    by: impl Display,
+    refusal: &Status,
+) -> EngineError {
+    let reason =
+        format!("it is an older copy that lacks {}, which {by} has seen", refusal.message());
+    let mut batch = WriteBatch::new();
+    batch.put(Cf::Meta, STALE, reason.clone());
+    if let Ok(Err(error)) = tokio::task::spawn_blocking(move || engine.write_synced(batch)).await {
+        tracing::error!(%error, "cannot record that the data directory is stale");
+    }
+    EngineError::OlderCopy { reason }
 }
 
 /// Stops the process with an error.
 type FailureSender = watch::Sender<Option<Arc<EngineError>>>;
 
-/// This process's history, and what it has seen of its peers.
-pub(super) struct Witness {
+/// This process's history, and what it has seen of other processes.
+pub struct Witness {
     engine: Weak<dyn Engine>,
     failure: Weak<FailureSender>,
-    history: Bytes,
-    /// One entry for each process that has ever connected.
-    peers: Mutex<BTreeMap<NodeId, WitnessedPeer>>,
-}
-
-struct WitnessedPeer {
-    seen: RunPoint,
-    saved: Option<RunPoint>,
-    last_heartbeat: Option<Instant>,
+    history: RunHistory,
+    peers: Mutex<Observations>,
+    /// Empty on a store. Separate, because members and stores are numbered independently.
+    stores: Mutex<Observations>,
 }
 
 impl Witness {
@@ -90,34 +112,61 @@ impl Witness {
         incarnation: u64,
         failure: Weak<FailureSender>,
     ) -> Result<Self, EngineError> {
-        let (mut history, mut batch) = (load_history(engine.as_ref())?, WriteBatch::new());
-        history.begin(incarnation, engine.sync_numbers().recovered);
-        let history = history.encode();
-        batch.put(Cf::Meta, HISTORY, history.clone());
+        let (history, mut batch) = (with_new_run(engine.as_ref(), incarnation)?, WriteBatch::new());
+        batch.put(Cf::Meta, HISTORY, history.encode());
         engine.write_synced(batch)?;
-        let mut peers = BTreeMap::new();
-        let KeyRange { start, end } = KeyRange::with_prefix(SEEN_PREFIX);
-        engine.scan(Cf::Meta, &start, &end, Direction::Forward, &mut |key, value| {
-            if let (Some(node), Some(seen)) = (key.last_chunk(), RunPoint::decode(value)) {
-                let peer = WitnessedPeer { seen, saved: Some(seen), last_heartbeat: None };
-                peers.insert(NodeId(u64::from_be_bytes(*node)), peer);
-            }
-            ControlFlow::Continue(())
-        })?;
-        Ok(Self { engine: Arc::downgrade(engine), failure, history, peers: Mutex::new(peers) })
+        let peers = Mutex::new(load_observations(engine.as_ref(), PEER_PREFIX)?);
+        let stores = Mutex::new(load_observations(engine.as_ref(), STORE_PREFIX)?);
+        Ok(Self { engine: Arc::downgrade(engine), failure, history, peers, stores })
+    }
+
+    /// Returns this process's history, for [`ObserveRequest::history`].
+    pub fn history(&self) -> Bytes {
+        self.history.encode()
+    }
+
+    /// Returns this run's latest durable point, for [`ObserveRequest::point`].
+    pub fn point(&self) -> Bytes {
+        let point = self.history.current().map(|run| RunPoint { synced: self.synced(), ..run });
+        point.as_ref().map(RunPoint::encode).unwrap_or_default()
+    }
+
+    /// Checks a store's history and records its point, whichever of them the request has.
+    ///
+    /// # Errors
+    /// `DATA_LOSS` for an older copy, or `FAILED_PRECONDITION` while the original may be running.
+    pub fn observe_store(&self, request: &Request<ObserveRequest>) -> Result<(), Status> {
+        let ObserveRequest { store_id, history, point, .. } = request.get_ref();
+        let (store, mut stores) = (NodeId(*store_id), self.stores.lock());
+        if !history.is_empty() {
+            check(&stores, store, history)?;
+        }
+        if !point.is_empty() {
+            let point = RunPoint::decode(point);
+            let point = point.ok_or_else(|| Status::invalid_argument("invalid run point"))?;
+            stores.observe(store, point, clock::now());
+        }
+        // The connection of a store must not count against the client limit.
+        if let Some(caller) = request.extensions().get::<Caller>() {
+            caller.mark_as_peer();
+        }
+        Ok(())
     }
 
     /// Returns a request that carries this process's history.
     pub(super) fn with_history<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
-        request.metadata_mut().insert_bin(METADATA, MetadataValue::from_bytes(&self.history));
+        request.metadata_mut().insert_bin(METADATA, MetadataValue::from_bytes(&self.history()));
         request
     }
 
     /// Returns the entry that carries the sync number in a heartbeat.
     pub(super) fn progress(&self) -> Vouch {
-        let synced = self.engine.upgrade().map_or(0, |engine| engine.sync_numbers().durable);
-        Vouch { node: SYNC_NUMBER, time_ms: synced }
+        Vouch { node: SYNC_NUMBER, time_ms: self.synced() }
+    }
+
+    fn synced(&self) -> u64 {
+        self.engine.upgrade().map_or(0, |engine| engine.sync_numbers().durable)
     }
 
     /// Checks a peer's history and returns its current run. Older releases send none.
@@ -127,18 +176,8 @@ impl Witness {
         metadata: &MetadataMap,
     ) -> Result<Option<RunPoint>, Status> {
         let Some(history) = metadata.get_bin(METADATA) else { return Ok(None) };
-        let history = history.to_bytes().ok().and_then(|bytes| RunHistory::decode(&bytes));
-        let history = history.ok_or_else(|| Status::invalid_argument("invalid run history"))?;
-        let peers = self.peers.lock();
-        let Some(peer) = peers.get(&from).filter(|peer| history.lacks(&peer.seen)) else {
-            return Ok(history.current());
-        };
-        if peer.last_heartbeat.is_some_and(|at| clock::now().since(at) < ALIVE_WINDOW) {
-            let message = format!("another process with the id {from} was running a moment ago");
-            return Err(Status::failed_precondition(message));
-        }
-        let RunPoint { generation, synced, .. } = peer.seen;
-        Err(Status::data_loss(format!("sync {synced} of run {generation}")))
+        let history = history.to_bytes().map_err(|_| invalid_history())?;
+        Ok(check(&self.peers.lock(), from, &history)?.current())
     }
 
     /// Removes the sync number from a heartbeat of an admitted `run`, and records it.
@@ -146,31 +185,18 @@ impl Witness {
         let Some(vouch) = heartbeat.vouches.pop_if(|vouch| vouch.node == SYNC_NUMBER) else {
             return;
         };
-        let seen = RunPoint { synced: vouch.time_ms, ..run };
-        let mut peers = self.peers.lock();
-        let saved = peers.get(&from).and_then(|peer| peer.saved);
-        peers.insert(from, WitnessedPeer { seen, saved, last_heartbeat: Some(clock::now()) });
+        self.peers.lock().observe(from, RunPoint { synced: vouch.time_ms, ..run }, clock::now());
     }
 
     /// Marks the directory and stops the process if `status` is a witness's verdict that it is
     /// stale.
-    pub(super) async fn refused(&self, by: NodeId, status: &Status) {
-        let Some(engine) = self.engine.upgrade().filter(|_| status.code() == Code::DataLoss) else {
-            return;
-        };
-        let reason =
-            format!("it is an older copy that lacks {}, which {by} has seen", status.message());
-        let mut batch = WriteBatch::new();
-        batch.put(Cf::Meta, STALE, reason.clone());
-        if let Ok(Err(error)) =
-            tokio::task::spawn_blocking(move || engine.write_synced(batch)).await
-        {
-            tracing::error!(%error, "cannot record that the data directory is stale");
+    pub async fn refused(&self, by: impl Display, status: &Status) {
+        if let Some(engine) = self.engine.upgrade().filter(|_| status.code() == Code::DataLoss) {
+            self.fail(mark_stale(engine, by, status).await);
         }
-        self.fail(corrupt(&reason));
     }
 
-    /// Periodically saves the peers' observed points, until the engine is closed.
+    /// Periodically saves the observed points, until the engine is closed.
     pub(super) async fn keep_saving(self: Arc<Self>) {
         while self.engine.strong_count() > 0 {
             tokio::time::sleep(SAVE_INTERVAL).await;
@@ -183,12 +209,11 @@ impl Witness {
     /// peers save in turn, so an idle cluster would never stop syncing.
     pub(super) fn save(&self) {
         let (mut batch, mut has_new_run) = (WriteBatch::new(), false);
-        for (node, peer) in self.peers.lock().iter_mut() {
-            let saved = peer.saved.replace(peer.seen);
-            if saved != Some(peer.seen) {
-                has_new_run |= saved.is_none_or(|saved| !saved.is_same_run(&peer.seen));
-                let key = [SEEN_PREFIX, &node.0.to_be_bytes()].concat();
-                batch.put(Cf::Meta, key, peer.seen.encode());
+        for (prefix, observations) in [(PEER_PREFIX, &self.peers), (STORE_PREFIX, &self.stores)] {
+            let (points, is_new_run) = observations.lock().take_unsaved();
+            has_new_run |= is_new_run;
+            for (node, point) in points {
+                batch.put(Cf::Meta, [prefix, &node.0.to_be_bytes()].concat(), point.encode());
             }
         }
         let Some(engine) = self.engine.upgrade().filter(|_| !batch.is_empty()) else { return };
@@ -206,11 +231,49 @@ impl Witness {
     }
 }
 
-fn load_history(engine: &dyn Engine) -> Result<RunHistory, EngineError> {
-    let stored = engine.get(Cf::Meta, HISTORY)?.unwrap_or_default();
-    RunHistory::decode(&stored).ok_or_else(|| corrupt("its list of runs is invalid"))
+/// Decodes a history and checks it. Returns it if it is accepted.
+fn check(seen: &Observations, node: NodeId, history: &[u8]) -> Result<RunHistory, Status> {
+    let history = RunHistory::decode(history).ok_or_else(invalid_history)?;
+    match seen.check(node, &history, clock::now()) {
+        Verdict::Accepted => Ok(history),
+        Verdict::InUse => Err(Status::failed_precondition(format!(
+            "another process with the id {node} was running a moment ago"
+        ))),
+        Verdict::OlderCopy(RunPoint { generation, synced, .. }) => {
+            Err(Status::data_loss(format!("sync {synced} of run {generation}")))
+        }
+    }
 }
 
-fn corrupt(reason: &str) -> EngineError {
-    EngineError::Corrupt { what: "data directory".to_owned(), reason: reason.to_owned() }
+fn invalid_history() -> Status {
+    Status::invalid_argument("invalid run history")
+}
+
+fn load_observations(
+    engine: &dyn Engine,
+    prefix: &'static [u8],
+) -> Result<Observations, EngineError> {
+    let mut observations = Observations::default();
+    let KeyRange { start, end } = KeyRange::with_prefix(prefix);
+    engine.scan(Cf::Meta, &start, &end, Direction::Forward, &mut |key, value| {
+        if let (Some(node), Some(seen)) = (key.last_chunk(), RunPoint::decode(value)) {
+            observations.restore(NodeId(u64::from_be_bytes(*node)), seen);
+        }
+        ControlFlow::Continue(())
+    })?;
+    Ok(observations)
+}
+
+fn with_new_run(engine: &dyn Engine, incarnation: u64) -> Result<RunHistory, EngineError> {
+    let mut history = load_history(engine)?;
+    history.begin(incarnation, engine.sync_numbers().recovered);
+    Ok(history)
+}
+
+fn load_history(engine: &dyn Engine) -> Result<RunHistory, EngineError> {
+    let stored = engine.get(Cf::Meta, HISTORY)?.unwrap_or_default();
+    RunHistory::decode(&stored).ok_or_else(|| EngineError::Corrupt {
+        what: "data directory".to_owned(),
+        reason: "its list of runs is invalid".to_owned(),
+    })
 }

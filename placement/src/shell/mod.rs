@@ -36,6 +36,7 @@ mod status;
 mod streams;
 mod tuning;
 mod upgrade;
+mod witness;
 
 use std::future::Future;
 use std::net::TcpListener;
@@ -217,6 +218,7 @@ async fn member(
     let routes = server::routes(&cluster, bootstrap_service, health)
         .add_service(ConfigService::server(source, Arc::new(tuning)))
         .add_service(checks.service.server())
+        .add_service(witness::server(&cluster, node.witness()))
         .add_service(node.peer_service());
     let server = server::serve(&config, &cluster, routes, incoming);
     let ended = tokio::select! {

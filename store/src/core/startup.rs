@@ -165,6 +165,7 @@ impl Applier {
                     | EngineError::Unusable { .. }
                     | EngineError::NewerFormat { .. }
                     | EngineError::LostWrites { .. }
+                    | EngineError::OlderCopy { .. }
                     | EngineError::Closed
                     | EngineError::Incomplete
                     | EngineError::TooLarge

@@ -6,6 +6,7 @@ mod conditions;
 mod disk_usage;
 mod driver;
 mod join;
+pub(crate) mod witness;
 
 pub(crate) use self::conditions::ConditionReporter;
 pub(crate) use self::driver::{AgentDriver, DrainRequest, Inputs};

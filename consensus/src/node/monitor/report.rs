@@ -44,6 +44,9 @@ impl Monitor {
     ) {
         let reason = error.to_string();
         self.detector.lock().failed(&reason);
+        if matches!(error, EngineError::OlderCopy { .. }) {
+            self.detector.lock().refused_as_older_copy(true);
+        }
         let reporting = async {
             while !self.report(&send).await {
                 sleep(RETRY_DELAY).await;

@@ -74,7 +74,7 @@ pub enum StoreState {
     Up,
     /// It has not reported for [`SUSPECT_AFTER`].
     Suspect,
-    /// It has not reported for [`DOWN_AFTER`], or another store has taken its address.
+    /// It has not reported for [`DOWN_AFTER`], or it has lost its data.
     Down,
     /// It is being removed on request.
     Leaving,
@@ -97,6 +97,25 @@ impl StoreState {
 
     /// All state names, in lifecycle order.
     pub const NAMES: [&'static str; 6] = ["Joining", "Up", "Suspect", "Down", "Leaving", "Left"];
+}
+
+/// How a store is known to have lost its replicas.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DataLoss {
+    /// Another store has taken its address, which happens if its process restarts with an empty disk.
+    Displaced,
+    /// Its data directory was refused as an older copy.
+    OlderCopy,
+}
+
+impl DataLoss {
+    /// Returns the user-visible reason.
+    pub const fn reason(self) -> &'static str {
+        match self {
+            DataLoss::Displaced => "another store has its address",
+            DataLoss::OlderCopy => "its data directory is an older copy",
+        }
+    }
 }
 
 /// The latest information from a store's report stream in this term.
@@ -144,6 +163,8 @@ pub struct StoreContacts {
     /// When the leader was last known to be running.
     last_running: Instant,
     last_seen: BTreeMap<StoreId, StoreContact>,
+    /// The stores that were refused as older copies, with the incarnation that was refused.
+    older_copies: BTreeMap<StoreId, u64>,
     suspect_after: Duration,
     down_after: Duration,
 }
@@ -155,6 +176,7 @@ impl StoreContacts {
             since: now,
             last_running: now,
             last_seen: BTreeMap::new(),
+            older_copies: BTreeMap::new(),
             suspect_after: SUSPECT_AFTER,
             down_after: DOWN_AFTER,
         }
@@ -181,6 +203,10 @@ impl StoreContacts {
     /// Records a store's report.
     pub fn last_seen(&mut self, report: &ReceivedReport, now: Instant) {
         let ReceivedReport { store, incarnation, stats, full, sequence, acked, .. } = *report;
+        // A refused run may report until it exits. Any other run has usable data.
+        if self.older_copies.get(&store).is_some_and(|refused| *refused != incarnation) {
+            self.older_copies.remove(&store);
+        }
         let before =
             self.last_seen.get(&store).filter(|last_seen| last_seen.incarnation == incarnation);
         let complete = full || before.is_some_and(|last_seen| last_seen.complete);
@@ -225,6 +251,11 @@ impl StoreContacts {
         }
     }
 
+    /// Records that a run of a store was refused because its data directory is an older copy.
+    pub fn refused_as_older_copy(&mut self, store: StoreId, incarnation: u64) {
+        self.older_copies.insert(store, incarnation);
+    }
+
     /// Returns the latest information from a store in this term.
     pub fn last(&self, store: StoreId) -> Option<&StoreContact> {
         self.last_seen.get(&store)
@@ -247,7 +278,7 @@ impl StoreContacts {
             PersistedStoreState::Joining | PersistedStoreState::Active => {}
         }
         let silence = self.silence(store.id, now);
-        if silence >= self.down_after || self.is_displaced(store) {
+        if silence >= self.down_after || self.data_loss(store).is_some() {
             StoreState::Down
         } else if silence >= self.suspect_after {
             StoreState::Suspect
@@ -263,19 +294,25 @@ impl StoreContacts {
         !self.is_lost(store, now) && self.silence(store.id, now) < self.suspect_after
     }
 
-    /// Returns whether the store's replicas must be replaced: it is removed, dead or displaced, or
-    /// has not reported for the down timeout.
+    /// Returns whether the store's replicas must be replaced: it is removed or dead, has lost its
+    /// data, or has not reported for the down timeout.
     pub fn is_lost(&self, store: &StoreInfo, now: Instant) -> bool {
         store.persisted_state.is_gone()
-            || self.is_displaced(store)
+            || self.data_loss(store).is_some()
             || self.silence(store.id, now) >= self.down_after
     }
 
-    /// Returns whether another store has taken this store's address, which happens if its process
-    /// restarts with an empty disk. Its replicas are unreachable, so repair does not wait for them.
-    pub fn is_displaced(&self, store: &StoreInfo) -> bool {
-        store.address.is_empty()
-            && self.last_seen.get(&store.id).is_none_or(|last_seen| !last_seen.connected)
+    /// Returns why the store's replicas are known to be gone, if they are. Repair does not wait for
+    /// such a store.
+    pub fn data_loss(&self, store: &StoreInfo) -> Option<DataLoss> {
+        let loss = if store.address.is_empty() {
+            DataLoss::Displaced
+        } else if self.older_copies.contains_key(&store.id) {
+            DataLoss::OlderCopy
+        } else {
+            return None;
+        };
+        self.last_seen.get(&store.id).is_none_or(|last_seen| !last_seen.connected).then_some(loss)
     }
 
     /// Returns whether the store is connected and has reported within the suspect timeout.

@@ -22,7 +22,7 @@ use crate::core::replicated::state::ClusterState;
 pub const SILENT: &str = "Silent";
 /// The condition of a store that has stopped responding and is not yet suspect.
 pub const STORE_SILENT: &str = "store-silent";
-/// The condition of a store with replicas whose address another store has taken.
+/// The condition of a store whose replicas are known to be gone.
 pub const STORE_DATA_LOST: &str = "store-data-lost";
 /// The condition of a live store with voters that their leaders cannot reach.
 pub const VOTERS_UNREACHABLE: &str = "voters-unreachable";
@@ -231,8 +231,8 @@ impl Leader {
                     false
                 }
             };
-            if self.stores.is_displaced(store) && hosting.contains(&id) {
-                add(STORE_DATA_LOST, "has lost its data: another store has its address".to_owned());
+            if let Some(loss) = self.stores.data_loss(store).filter(|_| hosting.contains(&id)) {
+                add(STORE_DATA_LOST, format!("has lost its data: {}", loss.reason()));
             } else if is_silent {
                 add(STORE_SILENT, format!("silent ({} s)", self.stores.silence(id, now).as_secs()));
             }

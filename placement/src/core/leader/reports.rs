@@ -10,6 +10,7 @@
 
 use std::collections::BTreeSet;
 
+use quorate_consensus::conditions::DATA_LOST;
 use quorate_consensus::time::Instant;
 use quorate_proto::limits::OPERATIONS_SINCE;
 use quorate_proto::wire::placement::ConditionReport;
@@ -150,6 +151,9 @@ impl Leader {
         report: &ConditionReport,
         now: Instant,
     ) -> u64 {
+        if !report.placement && report.incidents.iter().any(|it| it.kind == DATA_LOST) {
+            self.stores.refused_as_older_copy(StoreId(report.node_id), report.incarnation);
+        }
         let events = self.conditions.reported(process, report, now, self.time_ms(now));
         events.into_iter().for_each(|events| self.batcher.emit(events));
         self.batcher.last()

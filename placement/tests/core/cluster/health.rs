@@ -1,11 +1,14 @@
 //! Tests that health reflects store reports within seconds, long before a store is suspect.
 
+use quorate_consensus::conditions::FaultDetector;
+use quorate_placement::core::cluster::stores::StoreState;
 use quorate_placement::core::cluster::tree::RegionStatus;
 use quorate_placement::core::replicated::command::{Command, CommandOutcome, StoreJoinRequest};
+use quorate_proto::wire::placement::ConditionReport;
 use quorate_proto::{LogIndex, PeerId, StoreId};
 
 use super::moves::move_replica;
-use super::stores::remove;
+use super::stores::{remove, state};
 use super::{Cluster, FIRST};
 use crate::support::{joining, led, report};
 
@@ -179,6 +182,45 @@ fn a_store_that_returns_with_an_empty_disk_is_repaired_at_once() {
     cluster.seconds(15);
     cluster.assert_all_on([1, 2, id.0]);
     assert_eq!((cluster.measured(), cluster.conditions()), ((0, 0, 1), vec![]));
+}
+
+/// Reports that a process with this id was refused as an older copy.
+fn report_older_copy(cluster: &mut Cluster, placement: bool, node_id: u64, incarnation: u64) {
+    let mut detector = FaultDetector::default();
+    detector.refused_as_older_copy(false);
+    let incidents = detector.incidents();
+    let report =
+        ConditionReport { placement, node_id, incarnation, incidents, ..Default::default() };
+    cluster.leader.report_conditions("a process", &report, cluster.now);
+}
+
+#[test]
+fn a_store_that_is_refused_as_an_older_copy_is_repaired_at_once() {
+    let mut cluster = Cluster::settled(4, 1);
+    let incarnation = cluster.leader.stores().last(StoreId(3)).unwrap().incarnation;
+    report_older_copy(&mut cluster, false, 3, incarnation);
+    // The refused run reports once more before it exits.
+    cluster.report_led(3, true);
+    cluster.stores.get_mut(&3).unwrap().dead = true;
+    cluster.leader.disconnected(StoreId(3));
+    assert_eq!(cluster.conditions(), ["s3 store-data-lost"]);
+    cluster.seconds(15);
+    assert_eq!(cluster.voters(FIRST), [1, 2, 4]);
+}
+
+#[test]
+fn a_refused_copy_does_not_count_against_its_original() {
+    let mut cluster = Cluster::settled(4, 1);
+    let copy = cluster.leader.stores().last(StoreId(3)).unwrap().incarnation + 1;
+    report_older_copy(&mut cluster, false, 3, copy);
+    assert_eq!(state(&cluster, 3), StoreState::Up, "the original is connected");
+    cluster.leader.disconnected(StoreId(3));
+    assert_eq!(state(&cluster, 3), StoreState::Down);
+    cluster.report_led(3, true);
+    cluster.leader.disconnected(StoreId(3));
+    assert_eq!(state(&cluster, 3), StoreState::Up, "the original has reported since");
+    report_older_copy(&mut cluster, true, 3, copy);
+    assert_eq!(state(&cluster, 3), StoreState::Up, "member 3 is not store 3");
 }
 
 #[test]

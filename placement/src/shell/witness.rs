@@ -1,0 +1,43 @@
+//! The `Witness` gRPC service: every member records the progress of the stores and refuses an older
+//! copy of a store's data directory. The records are local, so it needs no leader.
+
+use std::sync::Arc;
+
+use quorate_consensus::node::Witness;
+use quorate_proto::StoreId;
+use quorate_proto::wire::placement::witness_server::{self, WitnessServer};
+use quorate_proto::wire::placement::{ObserveRequest, ObserveResponse};
+use tonic::{Request, Response, Status};
+
+use super::GrpcResult;
+use super::context::ServiceContext;
+
+/// Implements the `Witness` gRPC service.
+pub(super) struct WitnessService {
+    cluster: Arc<ServiceContext>,
+    witness: Arc<Witness>,
+}
+
+pub(super) fn server(
+    cluster: &Arc<ServiceContext>,
+    witness: &Arc<Witness>,
+) -> WitnessServer<WitnessService> {
+    let (cluster, witness) = (Arc::clone(cluster), Arc::clone(witness));
+    WitnessServer::new(WitnessService { cluster, witness })
+}
+
+#[tonic::async_trait]
+impl witness_server::Witness for WitnessService {
+    async fn observe(&self, request: Request<ObserveRequest>) -> GrpcResult<ObserveResponse> {
+        let (cluster_id, store) =
+            (request.get_ref().cluster_id, StoreId(request.get_ref().store_id));
+        let is_known = cluster_id == self.cluster.cluster_id()
+            && self.cluster.state.read().stores().contains_key(&store);
+        if !is_known {
+            let message = format!("{store} of cluster {cluster_id} is not known to this member");
+            return Err(Status::not_found(message));
+        }
+        self.witness.observe_store(&request)?;
+        Ok(Response::new(ObserveResponse {}))
+    }
+}

@@ -1,0 +1,203 @@
+//! Has the placement members witness this store's progress, so that they can refuse an older copy
+//! of its data directory even if no other store that saw the lost writes is running.
+//!
+//! Every member is called directly and keeps its own records. A member that is down, or runs a
+//! release without this service, gives no verdict, and the store proceeds without one.
+
+use std::collections::BTreeSet;
+use std::future::pending;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use futures::future::join_all;
+use quorate_consensus::conditions::FaultDetector;
+use quorate_consensus::node::{
+    ALIVE_WINDOW, AddressResolver as _, Witness, mark_stale, next_history,
+};
+use quorate_engine::EngineError;
+use quorate_proto::wire::placement::witness_client::WitnessClient;
+use quorate_proto::wire::placement::{ConditionReport, ObserveRequest};
+use tokio::time::{Instant, sleep, timeout};
+use tonic::transport::Channel;
+use tonic::{Code, Status};
+
+use super::{Joiner, PlacementHandle};
+use crate::addresses::AddressBook;
+use crate::config::bare_address;
+use crate::error::StoreError;
+use crate::identity::StoreIdentity;
+
+/// Interval between calls to a member. Well below [`ALIVE_WINDOW`].
+const INTERVAL: Duration = Duration::from_millis(500);
+/// Timeout of one call, and so the longest that an unresponsive member delays a start.
+const CALL_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a refused store tries to report that to placement's leader.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Has all reachable members check the data directory. Call it before the Raft groups start.
+///
+/// # Errors
+/// Fails if the directory is an older copy, or if the engine fails.
+pub(crate) async fn check_directory(
+    placement: &PlacementHandle,
+    joiner: &Joiner,
+    identity: &StoreIdentity,
+) -> Result<(), StoreError> {
+    let history = next_history(joiner.engine.as_ref(), joiner.incarnation)?;
+    let request = ObserveRequest { history, ..empty_request(identity) };
+    let mut addresses = BTreeSet::from_iter(joiner.addresses.cluster.placement());
+    addresses.extend(placement.configured_members.iter().map(|it| bare_address(it).to_owned()));
+    let mut members: Vec<_> = addresses.into_iter().map(Member::new).collect();
+    // If the original has stopped, no member considers it alive after this.
+    let deadline = Instant::now() + ALIVE_WINDOW + INTERVAL;
+    loop {
+        let is_last_attempt = Instant::now() >= deadline;
+        let calls = members.iter_mut().map(|it| it.observe(&joiner.addresses, request.clone()));
+        let results = join_all(calls).await;
+        let refusal = |code: Code| {
+            members.iter().zip(&results).find_map(|(member, result)| {
+                Some((member, result.as_ref().err().filter(|status| status.code() == code)?))
+            })
+        };
+        if refusal(Code::FailedPrecondition).is_none() {
+            let Some((member, status)) = refusal(Code::DataLoss) else { return Ok(()) };
+            let error = mark_stale(Arc::clone(&joiner.engine), member.name(), status).await;
+            report_refusal(placement, joiner, identity, &error).await;
+            return Err(error.into());
+        }
+        if is_last_attempt {
+            return Err(StoreError::Refused(format!(
+                "{} is in use by another data directory: do not copy a store's directory; start \
+                 this store with an empty one to get a new id",
+                identity.store
+            )));
+        }
+        sleep(INTERVAL).await;
+    }
+}
+
+/// Reports this run's progress to all current members. Never returns.
+pub(crate) async fn keep_reporting(
+    witness: Arc<Witness>,
+    addresses: Arc<AddressBook>,
+    identity: StoreIdentity,
+) {
+    loop {
+        let members = addresses.cluster.placement();
+        let reports = async {
+            let mut reports = Vec::new();
+            for address in members.clone() {
+                reports.push(report_to(address, &witness, &addresses, &identity));
+            }
+            join_all(reports).await;
+            pending::<()>().await;
+        };
+        let members_changed = async {
+            while addresses.cluster.placement() == members {
+                sleep(INTERVAL).await;
+            }
+        };
+        tokio::select! {
+            () = reports => {}
+            () = members_changed => {}
+        }
+    }
+}
+
+/// Reports to one member until it refuses the directory, which stops the store.
+async fn report_to(
+    address: String,
+    witness: &Witness,
+    addresses: &AddressBook,
+    identity: &StoreIdentity,
+) {
+    let mut member = Member::new(address);
+    let mut request = ObserveRequest { history: witness.history(), ..empty_request(identity) };
+    let (mut has_joined, mut is_recorded) = (false, false);
+    loop {
+        // A run that placement rejects, such as a copy beside its original, must not be recorded:
+        // the original would then look stale.
+        has_joined |= addresses.placement_connected.load(Ordering::Relaxed);
+        if has_joined {
+            request.point = witness.point();
+        }
+        match member.observe(addresses, request.clone()).await {
+            Ok(()) => {
+                request.history.clear();
+                if has_joined && !is_recorded {
+                    tracing::info!(member = member.address, "placement has witnessed this run");
+                    is_recorded = true;
+                }
+            }
+            Err(status) if status.code() == Code::DataLoss => {
+                return witness.refused(member.name(), &status).await;
+            }
+            Err(status) => tracing::debug!(member = member.address, %status, "not witnessed"),
+        }
+        sleep(INTERVAL).await;
+    }
+}
+
+/// Tells placement's leader that this store's replicas are gone, so that repair starts at once.
+async fn report_refusal(
+    placement: &PlacementHandle,
+    joiner: &Joiner,
+    identity: &StoreIdentity,
+    error: &EngineError,
+) {
+    let mut detector = FaultDetector::default();
+    detector.failed(&error.to_string());
+    detector.refused_as_older_copy(false);
+    let report = ConditionReport {
+        cluster_id: identity.cluster_id,
+        node_id: identity.store.0,
+        incarnation: joiner.incarnation,
+        incidents: detector.incidents(),
+        ..ConditionReport::default()
+    };
+    let reporting = async {
+        while placement.client().await.report_conditions(report.clone()).await.is_err() {
+            sleep(INTERVAL).await;
+        }
+    };
+    if timeout(REPORT_TIMEOUT, reporting).await.is_err() {
+        tracing::warn!("cannot report the refusal to placement; repair waits for store.down_ms");
+    }
+}
+
+fn empty_request(identity: &StoreIdentity) -> ObserveRequest {
+    let (cluster_id, store_id) = (identity.cluster_id, identity.store.0);
+    ObserveRequest { cluster_id, store_id, ..ObserveRequest::default() }
+}
+
+/// A placement member, with the connection of the last call that it responded to.
+struct Member {
+    address: String,
+    channel: Option<Channel>,
+}
+
+impl Member {
+    fn new(address: String) -> Self {
+        Self { address, channel: None }
+    }
+
+    fn name(&self) -> String {
+        format!("the placement member at {}", self.address)
+    }
+
+    async fn observe(&mut self, book: &AddressBook, request: ObserveRequest) -> Result<(), Status> {
+        let call = async {
+            let channel = match self.channel.take() {
+                Some(channel) => channel,
+                None => book.dialer().dial(&self.address).await.map_err(Status::unavailable)?,
+            };
+            let result = WitnessClient::new(channel.clone()).observe(request).await;
+            // A channel reconnects by itself after an error, but not after a timeout.
+            self.channel = Some(channel);
+            result.map(drop)
+        };
+        let result = timeout(CALL_TIMEOUT, call).await;
+        result.unwrap_or_else(|_| Err(Status::deadline_exceeded("no response")))
+    }
+}
