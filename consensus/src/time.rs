@@ -20,6 +20,13 @@ impl Instant {
     }
 }
 
+/// Converts to the time since the origin.
+impl From<Instant> for Duration {
+    fn from(instant: Instant) -> Duration {
+        Duration::from_nanos(instant.0)
+    }
+}
+
 impl Add<Duration> for Instant {
     type Output = Instant;
     fn add(self, duration: Duration) -> Instant {

@@ -9,6 +9,8 @@
 //! other code need not handle missing fields.
 
 pub mod access;
+#[doc(hidden)]
+pub mod backoff;
 pub mod checksum;
 pub mod codec;
 pub mod ids;
@@ -16,6 +18,8 @@ pub mod key;
 pub mod keyspace;
 pub mod limits;
 pub mod memcomparable;
+#[doc(hidden)]
+pub mod rate_limit;
 mod recovery;
 pub mod region;
 pub mod timestamp;

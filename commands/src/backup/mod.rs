@@ -23,6 +23,7 @@ use std::time::Duration;
 
 use quorate_client::Client;
 use quorate_proto::limits::{KNOWN_VERSION, OPERATIONS_SINCE};
+use quorate_proto::rate_limit::ByteLimiter;
 use serde_json::Value;
 use tokio::{task::JoinHandle, time::Instant};
 
@@ -62,23 +63,22 @@ pub async fn run(command: BackupCommand) -> CliResult {
     }
 }
 
-/// Limits a byte rate. Unused time does not accumulate into a burst.
+/// Drives a [`ByteLimiter`] with the real clock.
 struct ByteThrottle {
-    /// 0 for no limit.
-    mib_per_sec: u32,
-    due: Instant,
+    limiter: ByteLimiter,
+    started: Instant,
 }
 
 impl ByteThrottle {
+    /// A rate of 0 means no limit.
     fn new(mib_per_sec: u32) -> Self {
-        Self { mib_per_sec, due: Instant::now() }
+        Self { limiter: ByteLimiter::empty(u64::from(mib_per_sec) << 20), started: Instant::now() }
     }
 
     /// Returns a future that completes once `bytes` more bytes fit within the rate.
     fn admit(&mut self, bytes: u64) -> impl Future<Output = ()> + use<> {
-        let micros = bytes.saturating_mul(1_000_000).checked_div(u64::from(self.mib_per_sec) << 20);
-        self.due = Instant::now().max(self.due + Duration::from_micros(micros.unwrap_or(0)));
-        let due = self.due;
+        let now = Instant::now();
+        let due = now + self.limiter.pace(bytes, now - self.started);
         async move {
             if due > Instant::now() {
                 tokio::time::sleep_until(due).await;

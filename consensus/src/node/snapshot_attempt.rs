@@ -129,7 +129,7 @@ fn send(
     chunks: &mpsc::Sender<SnapshotChunk>,
 ) -> bool {
     let length = chunk.data.len() as u64;
-    let wait = transmitter.bucket.lock().take(length, clock::now());
+    let wait = transmitter.limiter.lock().take(length, clock::now());
     if !wait.is_zero() {
         std::thread::sleep(wait);
     }

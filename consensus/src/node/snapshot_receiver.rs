@@ -10,6 +10,7 @@ use std::time::Duration;
 use parking_lot::{Condvar, Mutex};
 use quorate_engine::Engine;
 use quorate_proto::NodeId;
+use quorate_proto::rate_limit::ByteLimiter;
 use quorate_proto::wire::peer::{Envelope, SnapshotAnswer, SnapshotChunk, SnapshotHeader};
 use quorate_server::background;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
@@ -18,7 +19,7 @@ use tonic::{Status, Streaming};
 use super::{Monitor, NodeCounters, SnapshotProgress, clock};
 use crate::snapshot::{
     Admission, ChunkTaken, ChunkWriter, ReceiveOutcome, ReceiveRegistry, SnapshotOptions,
-    TokenBucket, TransferPosition, TransferRequest, busy, result, resume_at,
+    TransferPosition, TransferRequest, busy, result, resume_at,
 };
 
 /// Time limit for one chunk, which may contain a value of the maximum size.
@@ -47,7 +48,7 @@ pub(super) struct SnapshotReceiver {
     admit: Admit,
     deliver: Deliver,
     monitor: Arc<Monitor>,
-    bucket: Mutex<TokenBucket>,
+    limiter: Mutex<ByteLimiter>,
     state: Mutex<ReceiverState>,
     /// Notified when an RPC ends.
     ended: Notify,
@@ -88,7 +89,7 @@ impl SnapshotReceiver {
             admit,
             deliver,
             monitor,
-            bucket: Mutex::new(TokenBucket::new(options.receive_mib_per_sec << 20)),
+            limiter: Mutex::new(ByteLimiter::new(options.receive_mib_per_sec << 20)),
             state: Mutex::new(ReceiverState { registry, stops: HashMap::new(), closed: false }),
             ended: Notify::new(),
             closed: Condvar::new(),
@@ -96,7 +97,7 @@ impl SnapshotReceiver {
     }
 
     pub(super) fn set_limits(&self, options: &SnapshotOptions) {
-        *self.bucket.lock() = TokenBucket::new(options.receive_mib_per_sec << 20);
+        *self.limiter.lock() = ByteLimiter::new(options.receive_mib_per_sec << 20);
         self.state.lock().registry.set_slots(options.receiving);
     }
 
@@ -238,7 +239,7 @@ impl SnapshotReceiver {
     async fn next(&self, chunks: &mut Streaming<SnapshotChunk>) -> Result<SnapshotChunk, String> {
         match tokio::time::timeout(CHUNK_TIMEOUT, chunks.message()).await {
             Ok(Ok(Some(chunk))) => {
-                let wait = self.bucket.lock().take(chunk.data.len() as u64, clock::now());
+                let wait = self.limiter.lock().take(chunk.data.len() as u64, clock::now());
                 if !wait.is_zero() {
                     tokio::time::sleep(wait).await;
                 }

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use quorate_engine::Engine;
+use quorate_proto::rate_limit::ByteLimiter;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot};
 
@@ -18,7 +19,6 @@ use super::{
 use crate::multi_raft::{LeaderChange, SnapshotRequest};
 use crate::snapshot::{
     DeliveryOutcome, OutgoingSnapshot, SendQueue, SendTask, SendTicket, SnapshotOptions,
-    TokenBucket,
 };
 
 /// The callbacks through which the sender reaches the Raft workers.
@@ -35,7 +35,7 @@ pub(super) struct SnapshotSender {
     pub(super) addresses: Arc<dyn AddressResolver>,
     pub(super) counters: Arc<NodeCounters>,
     pub(super) engine: Arc<dyn Engine>,
-    pub(super) bucket: Mutex<TokenBucket>,
+    pub(super) limiter: Mutex<ByteLimiter>,
     runtime: Handle,
     host: Arc<dyn SenderHost>,
     state: Mutex<SenderState>,
@@ -66,7 +66,7 @@ impl SnapshotSender {
             addresses,
             counters,
             engine,
-            bucket: Mutex::new(TokenBucket::new(options.send_mib_per_sec << 20)),
+            limiter: Mutex::new(ByteLimiter::new(options.send_mib_per_sec << 20)),
             runtime: runtime.clone(),
             host,
             state: Mutex::new(SenderState { queue, calls: HashMap::new(), closed: false }),
@@ -77,7 +77,7 @@ impl SnapshotSender {
     }
 
     pub(super) fn set_limits(&self, options: &SnapshotOptions) {
-        *self.bucket.lock() = TokenBucket::new(options.send_mib_per_sec << 20);
+        *self.limiter.lock() = ByteLimiter::new(options.send_mib_per_sec << 20);
         self.state.lock().queue.set_slots(options.sending);
         self.changed.notify_one();
     }

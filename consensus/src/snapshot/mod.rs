@@ -1,11 +1,11 @@
-//! The IO-free logic of snapshot transfers: admission, rate limits, chunking and resuming.
+//! The IO-free logic of snapshot transfers: admission, chunking and resuming.
 //!
 //! The sender's [`SendQueue`] has one job for each snapshot that Raft requests, in request order. A
 //! job whose receiver is busy, or whose connection broke, waits without losing its position. It
 //! reads chunks from an [`OutgoingSnapshot`]. The receiver's [`ReceiveRegistry`] tracks which transfers
 //! are running, which have staged chunks, and which were rejected first. A [`ChunkWriter`] verifies the
 //! chunks of one transfer and writes them to its staged file. Both sides limit their rate with a
-//! [`TokenBucket`].
+//! `ByteLimiter`.
 //!
 //! Each transfer has a globally unique id. All its attempts send the same chunks, read from the
 //! same engine snapshot. A restarted sender or a new leader starts a new transfer.
@@ -13,7 +13,6 @@
 //! Deliberately absent: priorities (placement limits the moves that it schedules), and transfers
 //! with several senders.
 
-mod bucket;
 mod chunking;
 mod incoming;
 mod options;
@@ -25,7 +24,6 @@ mod staging;
 
 use quorate_proto::{NodeId, PeerId, RegionId};
 
-pub use bucket::TokenBucket;
 pub use options::SnapshotOptions;
 pub use outgoing::{OutgoingSnapshot, SnapshotSource};
 pub use receiving::{

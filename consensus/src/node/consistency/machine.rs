@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use quorate_engine::EngineError;
+use quorate_proto::rate_limit::ByteLimiter;
 use quorate_proto::{LogIndex, PeerId, RegionId};
 use quorate_server::status::Exposition;
 use tokio::sync::oneshot;
@@ -16,7 +17,6 @@ use crate::consistency::{
 };
 use crate::multi_raft::{ApplyTask, MergeNotice, SnapshotInstall};
 use crate::node::{ApplyOutcome, InstallOutcome, SnapshotSource, StateMachine, clock};
-use crate::snapshot::TokenBucket;
 
 /// Maximum number of concurrent checks in a process. Each holds one engine snapshot and one thread;
 /// a further one gets no checksum from this process.
@@ -27,7 +27,7 @@ const READ_RATE: u64 = 32 << 20;
 /// The state that all checks of a process share.
 pub struct LocalChecks {
     open: Mutex<BTreeMap<CheckId, OpenCheck>>,
-    bucket: Mutex<TokenBucket>,
+    limiter: Mutex<ByteLimiter>,
     pub(in crate::node) history: Mutex<CheckHistory>,
 }
 
@@ -48,8 +48,8 @@ impl Drop for CheckGuard {
 
 impl Default for LocalChecks {
     fn default() -> Self {
-        let bucket = Mutex::new(TokenBucket::new(READ_RATE));
-        Self { open: Mutex::default(), bucket, history: Mutex::default() }
+        let limiter = Mutex::new(ByteLimiter::new(READ_RATE));
+        Self { open: Mutex::default(), limiter, history: Mutex::default() }
     }
 }
 
@@ -76,7 +76,7 @@ impl LocalChecks {
 
     /// Returns how long to pause after reading so many bytes.
     pub(super) fn pause_for(&self, bytes: u64) -> Duration {
-        self.bucket.lock().take(bytes, clock::now())
+        self.limiter.lock().take(bytes, clock::now())
     }
 
     pub(in crate::node) fn write_metrics(&self, page: &mut Exposition) {

@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use quorate_consensus::time::Instant;
 use quorate_proto::StoreId;
+use quorate_proto::rate_limit::{Rate, TokenBucket};
 
 use super::operators::OperatorGoal;
 use crate::core::cluster::policy::FULL_REGION_BYTES;
@@ -53,17 +54,11 @@ pub enum LimitKind {
     Removal,
 }
 
-#[derive(Clone, Copy, Debug)]
-struct Bucket {
-    tokens: f64,
-    at: Instant,
-}
-
 /// The token buckets of all stores.
 #[derive(Debug, Default)]
 pub struct StoreLimits {
     rates: LimitRates,
-    buckets: BTreeMap<(StoreId, LimitKind), Bucket>,
+    buckets: BTreeMap<(StoreId, LimitKind), TokenBucket>,
 }
 
 /// Returns the cost in tokens of a replica of `bytes` bytes.
@@ -87,30 +82,23 @@ impl StoreLimits {
         self.rates = rates;
     }
 
-    fn per_second(&self, kind: LimitKind) -> f64 {
+    fn rate(&self, kind: LimitKind) -> Rate {
         let per_minute = match kind {
             LimitKind::Addition => self.rates.additions,
             LimitKind::Removal => self.rates.removals,
         };
-        per_minute.max(0.0) / 60.0
+        let per_second = per_minute.max(0.0) / 60.0;
+        Rate { per_second, burst: (per_second * BURST.as_secs_f64()).max(1.0) }
     }
 
     /// Returns the tokens in a store's bucket. It may be drawn from while the result is positive.
     pub fn tokens(&self, store: StoreId, kind: LimitKind, now: Instant) -> f64 {
-        let gain = self.per_second(kind);
-        if gain == 0.0 {
-            return 0.0;
-        }
-        let max = (gain * BURST.as_secs_f64()).max(1.0);
-        match self.buckets.get(&(store, kind)) {
-            Some(bucket) => (bucket.tokens + gain * now.since(bucket.at).as_secs_f64()).min(max),
-            None => max,
-        }
+        self.buckets.get(&(store, kind)).unwrap_or(&TokenBucket::FULL).tokens(self.rate(kind), now)
     }
 
     fn take(&mut self, store: StoreId, kind: LimitKind, bytes: u64, now: Instant) {
-        let tokens = self.tokens(store, kind, now) - cost(bytes);
-        self.buckets.insert((store, kind), Bucket { tokens, at: now });
+        let rate = self.rate(kind);
+        self.buckets.entry((store, kind)).or_insert(TokenBucket::FULL).take(rate, cost(bytes), now);
     }
 
     /// Takes the tokens for an operator that starts on a region of `bytes` bytes.

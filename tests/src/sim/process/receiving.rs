@@ -4,12 +4,13 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use quorate_consensus::snapshot::{
-    Admission, ChunkTaken, ChunkWriter, ReceiveOutcome, ReceiveRegistry, TokenBucket,
-    TransferPosition, TransferRequest, busy, result, resume_at,
+    Admission, ChunkTaken, ChunkWriter, ReceiveOutcome, ReceiveRegistry, TransferPosition,
+    TransferRequest, busy, result, resume_at,
 };
 use quorate_consensus::time::Instant;
 use quorate_engine::{Engine, EngineError, MemoryEngine};
 use quorate_proto::NodeId;
+use quorate_proto::rate_limit::ByteLimiter;
 use quorate_proto::wire::peer::{Envelope, SnapshotAnswer, SnapshotChunk, SnapshotHeader};
 
 use super::Process;
@@ -32,7 +33,7 @@ const DOWN: (u64, u64) = (5 * MS, 800 * MS);
 /// The incoming snapshot transfers of a process.
 pub(crate) struct Receiving {
     desk: ReceiveRegistry,
-    bucket: TokenBucket,
+    limiter: ByteLimiter,
     calls: BTreeMap<SnapshotCall, SnapshotReceiving>,
     /// Streams that wait for an earlier stream of the same transfer to close.
     waiting: Vec<(SnapshotCall, TransferRequest, Envelope)>,
@@ -63,8 +64,8 @@ impl Receiving {
         for id in desk.restore_all(unfinished, now) {
             disk.discard_staged(&id)?;
         }
-        let bucket = TokenBucket::new(settings.rate);
-        Ok(Self { desk, bucket, calls: BTreeMap::new(), waiting: Vec::new(), found })
+        let limiter = ByteLimiter::new(settings.rate);
+        Ok(Self { desk, limiter, calls: BTreeMap::new(), waiting: Vec::new(), found })
     }
 
     pub(super) fn reorder_buffer(&mut self, call: SnapshotCall) -> Option<&mut ReorderBuffer> {
@@ -199,7 +200,7 @@ impl Process {
         let receiving = &mut self.life().receiving;
         let incoming = receiving.calls.get(&call);
         let Some(chunk) = incoming.and_then(|incoming| incoming.chunks.front()) else { return };
-        let wait = receiving.bucket.take(chunk.data.len() as u64, now);
+        let wait = receiving.limiter.take(chunk.data.len() as u64, now);
         let takes = cx.within(StreamId::Transfers(self.id), WRITE_DELAY);
         self.schedule_step(wait, takes, SnapshotStep::Write(call), cx);
     }

@@ -6,10 +6,11 @@ use std::time::Duration;
 
 use quorate_consensus::multi_raft::{SnapshotRequest, durable_entries};
 use quorate_consensus::snapshot::{
-    DeliveryOutcome, OutgoingSnapshot, SendQueue, SendTask, SendTicket, TokenBucket,
+    DeliveryOutcome, OutgoingSnapshot, SendQueue, SendTask, SendTicket,
 };
 use quorate_consensus::worker::WorkerMsg;
 use quorate_engine::{Cf, Direction, EngineError};
+use quorate_proto::rate_limit::ByteLimiter;
 use quorate_proto::wire::peer::{SnapshotAnswer, SnapshotChunk};
 use quorate_proto::{KeyRange, LogIndex, NodeId};
 
@@ -31,7 +32,7 @@ const LONG_LOG: u64 = 1 << 20;
 /// The outgoing snapshot transfers of a process.
 pub(crate) struct Sending {
     pub(super) queue: SendQueue,
-    bucket: TokenBucket,
+    limiter: ByteLimiter,
     calls: BTreeMap<SnapshotCall, SnapshotSending>,
     /// Number of streams opened so far.
     called: u64,
@@ -58,7 +59,7 @@ impl Sending {
                 Duration::from_nanos(settings.resume),
                 incarnation,
             ),
-            bucket: TokenBucket::new(settings.rate),
+            limiter: ByteLimiter::new(settings.rate),
             calls: BTreeMap::new(),
             called: 0,
             due: None,
@@ -216,7 +217,7 @@ impl Process {
         }
         let Some(chunk) = read else { return Ok(()) };
         outgoing.next = Some(sequence + 1);
-        let wait = sending.bucket.take(chunk.data.len() as u64, now);
+        let wait = sending.limiter.take(chunk.data.len() as u64, now);
         let takes = cx.within(StreamId::Transfers(self.id), READ_DELAY);
         self.schedule_step(wait, takes, SnapshotStep::SendChunk(call, Box::new(chunk)), cx);
         Ok(())
