@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use quorate_proto::backoff::Backoff;
 use rand::{Rng, SeedableRng, rngs::SmallRng};
 
 /// The reason for a retry, which sets the maximum delay.
@@ -14,20 +15,19 @@ pub(crate) enum BackoffKind {
     Ordinary,
 }
 
-/// Exponential backoff with jitter. Each delay is drawn from the upper half of its step, so that
-/// operations that failed together do not retry together.
+/// The jittered delays between the attempts of one operation.
 #[derive(Debug)]
-pub(crate) struct Backoff {
-    step: u32,
+pub(crate) struct RetryDelays {
+    retries: u32,
     random: SmallRng,
 }
 
-const FIRST_MS: u64 = 2;
+const FIRST_DELAY: Duration = Duration::from_millis(2);
 
-impl Backoff {
-    /// Creates a backoff whose jitter is seeded with `seed`.
+impl RetryDelays {
+    /// Creates delays whose jitter is seeded with `seed`.
     pub(crate) fn new(seed: u64) -> Self {
-        Self { step: 0, random: SmallRng::seed_from_u64(seed) }
+        Self { retries: 0, random: SmallRng::seed_from_u64(seed) }
     }
 
     /// Returns the next delay, which is at least `floor` (the backoff that a store requested).
@@ -36,9 +36,10 @@ impl Backoff {
             BackoffKind::Election => 20,
             BackoffKind::Ordinary => 200,
         };
-        let full = (FIRST_MS << self.step.min(10)).min(max_ms) * 1_000;
-        self.step += 1;
-        Duration::from_micros(self.random.random_range(full / 2..=full)).max(floor)
+        let backoff = Backoff::new(FIRST_DELAY, Duration::from_millis(max_ms));
+        let delay = backoff.jittered_delay(self.retries, self.random.random());
+        self.retries += 1;
+        delay.max(floor)
     }
 }
 
@@ -49,12 +50,12 @@ mod tests {
     #[test]
     fn waits_grow_to_their_bound_and_spread() {
         for (kind, max) in [(BackoffKind::Election, 20), (BackoffKind::Ordinary, 200)] {
-            let mut backoff = Backoff::new(7);
+            let mut backoff = RetryDelays::new(7);
             let waits: Vec<_> = (0..12).map(|_| backoff.next(kind, Duration::ZERO)).collect();
             assert!(waits[0] >= Duration::from_millis(1) && waits[0] <= Duration::from_millis(2));
             assert!(waits[11] >= Duration::from_millis(max / 2));
             assert!(waits.iter().all(|wait| *wait <= Duration::from_millis(max)));
-            let mut other = Backoff::new(8);
+            let mut other = RetryDelays::new(8);
             let others: Vec<_> = (0..12).map(|_| other.next(kind, Duration::ZERO)).collect();
             assert_ne!(waits, others);
         }
@@ -62,7 +63,7 @@ mod tests {
 
     #[test]
     fn store_requested_backoff_is_a_lower_bound() {
-        let wait = Backoff::new(1).next(BackoffKind::Ordinary, Duration::from_millis(500));
+        let wait = RetryDelays::new(1).next(BackoffKind::Ordinary, Duration::from_millis(500));
         assert_eq!(wait, Duration::from_millis(500));
     }
 }

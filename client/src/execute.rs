@@ -21,7 +21,7 @@ use quorate_proto::{
 
 use crate::{
     Error, ReadFrom, Result,
-    backoff::{Backoff, BackoffKind},
+    backoff::{BackoffKind, RetryDelays},
     client::Inner,
     command::{self, StoreResponse},
     idempotency::{self, OperationIdGuard},
@@ -73,7 +73,7 @@ pub(crate) struct RetryState {
     pub(crate) deadline: Instant,
     allowed: Duration,
     /// Created on the first retry.
-    backoff: Option<Box<Backoff>>,
+    backoff: Option<Box<RetryDelays>>,
     /// Number of replicas that could not serve this read.
     pub(crate) replicas_tried: usize,
     /// Redirects since the last backoff.
@@ -174,7 +174,8 @@ impl RetryState {
         floor: Duration,
     ) -> Result<()> {
         self.hops = 0;
-        let backoff = self.backoff.get_or_insert_with(|| Box::new(Backoff::new(rand::random())));
+        let backoff =
+            self.backoff.get_or_insert_with(|| Box::new(RetryDelays::new(rand::random())));
         let wait = backoff.next(pace, floor);
         if Instant::now() + wait >= end {
             return Err(self.timeout());

@@ -19,6 +19,7 @@ use moka::sync::Cache;
 use parking_lot::Mutex;
 use quorate_proto::{
     StoreId,
+    backoff::Backoff,
     limits::STREAM_WINDOW_BYTES,
     tls::{self, LinkActivity},
     wire::metapb,
@@ -29,9 +30,9 @@ use tracing::debug;
 
 use crate::{ClientOptions, PlacementClient, health_check::probe, lane::Lane, routers::Routers};
 
-/// The initial and the maximum reconnect backoff.
-const MIN_RECONNECT_BACKOFF: Duration = Duration::from_millis(20);
-const MAX_RECONNECT_BACKOFF: Duration = Duration::from_millis(500);
+/// The delay before reconnecting to a store.
+const RECONNECT_BACKOFF: Backoff =
+    Backoff::new(Duration::from_millis(20), Duration::from_millis(500));
 /// Requests of at least this many bytes use a separate lane, so that they do not block small ones.
 const LARGE_REQUEST_BYTES: usize = 1024 * 1024;
 /// Maximum large requests in flight per lane. Others wait in the client, where they cost the store
@@ -161,9 +162,7 @@ impl StoreDirectory {
             let mut backoffs = self.backoffs.lock();
             let fresh = ReconnectBackoff { failures: 0, until: now, why: Arc::clone(&why) };
             let backoff = backoffs.entry(store).or_insert(fresh);
-            backoff.until = now
-                + (MIN_RECONNECT_BACKOFF * (1 << backoff.failures.min(5)))
-                    .min(MAX_RECONNECT_BACKOFF);
+            backoff.until = now + RECONNECT_BACKOFF.delay(backoff.failures);
             backoff.failures += 1;
             backoff.why = why;
             backoff.failures == 1

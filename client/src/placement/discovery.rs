@@ -14,7 +14,7 @@ use tracing::info;
 use super::leader::LeaderClient;
 use crate::{
     Error, Result,
-    backoff::{Backoff, BackoffKind},
+    backoff::{BackoffKind, RetryDelays},
     lane::status_message,
     stores::strip_scheme,
 };
@@ -48,7 +48,7 @@ impl LeaderClient {
     /// cluster id.
     pub(super) fn discover_initially(&self, deadline: Instant) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
-            let mut backoff = Backoff::new(rand::random());
+            let mut backoff = RetryDelays::new(rand::random());
             loop {
                 let last = match self.query_members(deadline, CONFIRMATION_WAIT).await {
                     Ok(()) => return Ok(()),

@@ -21,7 +21,7 @@ use super::classify::{PlacementFailure, classify};
 use super::discovery::{GET_MEMBERS_TIMEOUT, get_members};
 use crate::{
     Dialer, Error, Result,
-    backoff::{Backoff, BackoffKind},
+    backoff::{BackoffKind, RetryDelays},
     stores::{endpoint, strip_scheme},
 };
 
@@ -134,7 +134,7 @@ impl LeaderClient {
         F: Fn(Channel) -> Answer,
         Answer: Future<Output = Result<Response<T>, Status>>,
     {
-        let mut backoff = Backoff::new(rand::random());
+        let mut backoff = RetryDelays::new(rand::random());
         let mut hops = 0;
         loop {
             let attempt = (Instant::now() + timeout).min(deadline);

@@ -15,7 +15,7 @@ use tracing::debug;
 use super::{Timestamp, leader::LeaderClient};
 use crate::{
     Error, Result,
-    backoff::{Backoff, BackoffKind},
+    backoff::{BackoffKind, RetryDelays},
 };
 
 /// Capacity of the request queue. Further callers wait for space.
@@ -71,7 +71,7 @@ impl TimestampQueue {
 async fn serve(core: Weak<LeaderClient>, mut callers: mpsc::Receiver<TimestampCaller>) {
     let mut waiting: Vec<TimestampCaller> = Vec::new();
     let mut stream = None;
-    let mut backoff = Backoff::new(rand::random());
+    let mut backoff = RetryDelays::new(rand::random());
     while callers.recv_many(&mut waiting, MAX_BATCH).await > 0 {
         loop {
             waiting.retain(|(_, caller)| !caller.is_closed());
@@ -87,7 +87,7 @@ async fn serve(core: Weak<LeaderClient>, mut callers: mpsc::Receiver<TimestampCa
                         let _ = caller.send(next);
                         next.logical += u64::from(count);
                     }
-                    backoff = Backoff::new(rand::random());
+                    backoff = RetryDelays::new(rand::random());
                     break;
                 }
                 Err(reason) => {

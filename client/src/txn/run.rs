@@ -11,7 +11,7 @@ use quorate_proto::Tso;
 use super::{DEADLINE_MULTIPLIER, RESERVED_TIMESTAMPS, Transaction, TxnError, TxnResult};
 use crate::{
     Client,
-    backoff::{Backoff, BackoffKind},
+    backoff::{BackoffKind, RetryDelays},
 };
 
 impl Client {
@@ -48,7 +48,7 @@ impl Client {
     {
         let begun = Instant::now();
         let allowed = self.inner.options.deadline.saturating_mul(DEADLINE_MULTIPLIER);
-        let mut backoff = Backoff::new(rand::random());
+        let mut backoff = RetryDelays::new(rand::random());
         loop {
             let error = match self.run_once(&body).await {
                 Ok(value) => return Ok(value),

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use parking_lot::RwLock;
 use quorate_proto::NodeId;
+use quorate_proto::backoff::Backoff;
 use quorate_proto::tls::{Dialer, endpoint};
 use quorate_proto::wire::peer::peer_client::PeerClient;
 use quorate_proto::wire::peer::{self, Beat, Frame, Hello};
@@ -21,8 +22,8 @@ use crate::multi_raft::{LeaseTiming, OutgoingMessage, Plane};
 /// Version of the protocol between processes.
 pub(super) const PROTOCOL: u32 = 1;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-const FIRST_RETRY: Duration = Duration::from_millis(20);
-const MAX_RETRY: Duration = Duration::from_millis(500);
+const RECONNECT_BACKOFF: Backoff =
+    Backoff::new(Duration::from_millis(20), Duration::from_millis(500));
 /// A link that lasted this long was accepted. Its failure is logged again and resets the backoff.
 const STABLE_AFTER: Duration = Duration::from_secs(1);
 /// Maximum number of messages preallocated for each node and plane.
@@ -160,7 +161,7 @@ async fn keep_link(
     witness: Arc<Witness>,
     unreachable: Arc<dyn Fn(NodeId) + Send + Sync>,
 ) {
-    let mut wait = FIRST_RETRY;
+    let mut retries = 0_u32;
     let mut last_error = String::new();
     loop {
         let error = match addresses.address(to) {
@@ -184,7 +185,7 @@ async fn keep_link(
                         .max_encoding_message_size(MAX_ACCEPTED_FRAME_BYTES);
                     let ended = client.stream(witness.with_history(frames)).await;
                     if since.elapsed() >= STABLE_AFTER {
-                        wait = FIRST_RETRY;
+                        retries = 0;
                         last_error.clear();
                     }
                     match ended {
@@ -210,7 +211,7 @@ async fn keep_link(
             tracing::warn!(node = %to, ?plane, %error, "link is down");
             last_error = error;
         }
-        tokio::time::sleep(wait).await;
-        wait = (wait * 2).min(MAX_RETRY);
+        tokio::time::sleep(RECONNECT_BACKOFF.delay(retries)).await;
+        retries = retries.saturating_add(1);
     }
 }

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use quorate_proto::NodeId;
+use quorate_proto::backoff::Backoff;
 
 use super::{DeliveryOutcome, OutgoingSnapshot, SnapshotProgress, SnapshotSource};
 use crate::multi_raft::{LeaderChange, SnapshotRequest};
@@ -12,8 +13,8 @@ use crate::time::Instant;
 /// Maximum number of jobs, far more than placement schedules. Further requests fail immediately,
 /// and Raft repeats them.
 const CAPACITY: usize = 4_096;
-/// Initial and maximum backoff between the attempts of an interrupted transfer.
-const BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
+/// Backoff between the attempts of an interrupted transfer.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
 /// Delay before a failure is reported to Raft, which would otherwise retry in a tight loop.
 const FAILURE_REPORT_DELAY: Duration = Duration::from_millis(500);
 
@@ -175,11 +176,10 @@ impl SendQueue {
                 Some(*wait).filter(|_| is_resumable != Some(false))
             }
             DeliveryOutcome::Interrupted(_) => {
-                let wait = BACKOFF.0 * 2_u32.saturating_pow(job.attempts.min(16));
+                let wait = BACKOFF.delay(job.attempts);
                 job.attempts += 1;
                 // If the transfer never started or cannot be resumed, Raft must request it again.
-                Some(wait.min(BACKOFF.1))
-                    .filter(|_| is_resumable == Some(true) && snapshot.is_some())
+                Some(wait).filter(|_| is_resumable == Some(true) && snapshot.is_some())
             }
             DeliveryOutcome::Delivered | DeliveryOutcome::Refused(_) => None,
         };

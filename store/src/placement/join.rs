@@ -15,7 +15,7 @@ use quorate_server::security::Security;
 
 use super::{is_permanent, wait};
 use crate::addresses::AddressBook;
-use crate::core::backoff::Backoff;
+use crate::core::backoff::RetryState;
 use crate::error::StoreError;
 use crate::identity::{StoreIdentity, bootstrap_regions};
 
@@ -91,7 +91,7 @@ impl Joiner {
         identity: &mut StoreIdentity,
         waiting: impl Fn(u32),
     ) -> Result<Vec<Region>, StoreError> {
-        let mut backoff = Backoff::default();
+        let mut backoff = RetryState::default();
         let mut last_logged = None;
         loop {
             let response = match self.try_join(client, identity).await? {
@@ -101,7 +101,7 @@ impl Joiner {
                     continue;
                 }
             };
-            backoff = Backoff::default();
+            backoff = RetryState::default();
             if let Some(regions) = bootstrap_regions(&response)? {
                 return Ok(regions);
             }

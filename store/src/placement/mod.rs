@@ -20,6 +20,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use quorate_client::{Client, ClientOptions, Error, PlacementClient, PlacementOptions};
 use quorate_consensus::node::{AddressResolver as _, clock};
+use quorate_proto::backoff::Backoff;
 use quorate_proto::wire::placement::{RawClientReport, SplitRegionRequest};
 use quorate_proto::{Region, StoreId, Tso};
 use quorate_wire::kvrpcpb::{LockInfo, ScanRequest, ScanResponse};
@@ -27,15 +28,15 @@ use tokio::sync::OnceCell;
 
 use self::barriers::BarrierSender;
 use crate::addresses::AddressBook;
-use crate::core::backoff::Backoff;
+use crate::core::backoff::RetryState;
 use crate::core::mvcc::WaitFor;
 use crate::error::StoreError;
 use crate::fatal::FatalErrors;
 use crate::identity::StoreIdentity;
 use crate::service::ClusterServices;
 
-/// Minimum and maximum backoff between attempts to reach placement.
-const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
+/// Backoff between attempts to reach placement.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
 /// Timeout of the first connection to the configured members, which verifies their cluster id.
 const FIRST_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Keys in one split request to placement, which takes at most 1,024. A group of this size
@@ -43,8 +44,8 @@ const FIRST_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const SPLIT_KEYS_PER_CALL: usize = 256;
 
 /// Waits before the next attempt.
-pub(crate) async fn wait(backoff: &mut Backoff, reason: &str) {
-    tokio::time::sleep(backoff.next_delay(reason, BACKOFF_RANGE, clock::now())).await;
+pub(crate) async fn wait(backoff: &mut RetryState, reason: &str) {
+    tokio::time::sleep(backoff.next_delay(reason, BACKOFF, clock::now())).await;
 }
 
 /// Returns true if retrying cannot succeed without an operator's intervention.
@@ -130,7 +131,7 @@ impl PlacementHandle {
         }
         let mut all = self.configured_members.clone();
         all.extend(self.addresses.cluster.placement());
-        let mut backoff = Backoff::default();
+        let mut backoff = RetryState::default();
         loop {
             match to(&all).await {
                 Ok(client) => return client,

@@ -26,6 +26,7 @@ use bytes::Bytes;
 use quorate_consensus::multi_raft::{GroupMember, NewGroup, UnknownPeer};
 use quorate_consensus::time::Instant;
 use quorate_engine::EngineError;
+use quorate_proto::backoff::Backoff;
 use quorate_proto::wire::placement::{SplitIds, StoreOrders, StoreReport};
 use quorate_proto::{NodeId, PeerId, Region, RegionId};
 use quorate_wire::kvrpcpb::LockInfo;
@@ -146,7 +147,7 @@ pub struct AgentOptions {
     /// Idle timeout of the stream from placement. At least five report intervals are allowed.
     pub stream_silence: Duration,
     /// Minimum and maximum backoff between attempts to connect to placement.
-    pub reconnect_pauses: (Duration, Duration),
+    pub reconnect_backoff: Backoff,
     /// Split thresholds.
     pub split: SplitOptions,
     /// Interval between region size checks.
@@ -167,7 +168,7 @@ impl Default for AgentOptions {
         Self {
             report_interval: Duration::from_secs(1),
             stream_silence: Duration::from_secs(5),
-            reconnect_pauses: (Duration::from_millis(100), Duration::from_secs(2)),
+            reconnect_backoff: Backoff::new(Duration::from_millis(100), Duration::from_secs(2)),
             split: SplitOptions::default(),
             split_interval: Duration::from_secs(2),
             concurrent_splits: 4,

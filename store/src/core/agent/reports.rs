@@ -14,7 +14,7 @@ use quorate_proto::RegionId;
 use quorate_proto::limits::{KNOWN_VERSION, MAX_FRAME_BYTES};
 use quorate_proto::wire::placement::{OrderRefusal, RegionReport, StoreOrders, StoreReport};
 
-use super::super::backoff::Backoff;
+use super::super::backoff::RetryState;
 use super::{Agent, AgentEffect, AgentOptions};
 use crate::core::directory::LocalRegion;
 use crate::core::follower_report::{leaderless_region, leaderless_replica};
@@ -59,7 +59,7 @@ impl Default for ReportStream {
 pub(super) struct Reports {
     reporter: Reporter,
     stream: ReportStream,
-    backoff: Backoff,
+    backoff: RetryState,
     /// Sequence number of the last report. It continues across streams, so that a late response is
     /// never matched to the wrong report.
     sequence: u64,
@@ -127,10 +127,10 @@ impl Agent {
         if let ReportStream::Open { since, .. } = reports.stream {
             self.effects.push(AgentEffect::Disconnect);
             if now.since(since) > self.options.stream_silence {
-                reports.backoff = Backoff::default();
+                reports.backoff = RetryState::default();
             }
         }
-        let pause = reports.backoff.next_delay(why, self.options.reconnect_pauses, now);
+        let pause = reports.backoff.next_delay(why, self.options.reconnect_backoff, now);
         reports.stream = ReportStream::Broken(now + pause);
     }
 

@@ -11,6 +11,7 @@ use quorate_consensus::multi_raft::{self, OutgoingMessage, Reply, UnknownPeer};
 use quorate_consensus::time::Instant;
 use quorate_placement::core::driver::RefusalKind;
 use quorate_placement::core::replicated::command::StoreJoinRequest;
+use quorate_proto::backoff::Backoff;
 use quorate_proto::limits::KNOWN_VERSION;
 use quorate_proto::wire::placement::{JoinRequest, JoinResponse, StoreOrders, StoreReport};
 use quorate_proto::{NodeId, RegionId, StoreId};
@@ -54,7 +55,7 @@ pub(super) fn options(cx: &Cx) -> AgentOptions {
     let ignored = cx.is(Mutant::LostIgnored);
     AgentOptions {
         report_interval: Duration::from_millis(200),
-        reconnect_pauses: (Duration::from_millis(50), Duration::from_millis(200)),
+        reconnect_backoff: Backoff::new(Duration::from_millis(50), Duration::from_millis(200)),
         split: cx.settings.split(),
         split_interval: Duration::from_millis(150),
         split_pause: Duration::from_millis(500),

@@ -5,13 +5,17 @@
 //! one whose backoff ends first is evicted.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
+use quorate_proto::backoff::Backoff;
 use quorate_proto::{RegionId, StoreId};
 
 use super::{EndedOperator, FAILURE_BACKOFF, OperatorOutcome, millis};
 
 /// Maximum backoff, in milliseconds.
 const MAX_BACKOFF_MS: u64 = 600_000;
+/// The backoff of a region on a store.
+const BACKOFF: Backoff = Backoff::new(FAILURE_BACKOFF, Duration::from_millis(MAX_BACKOFF_MS));
 /// Maximum number of tracked failures.
 const MAX_FAILURES: usize = 4_096;
 
@@ -41,8 +45,7 @@ impl Failures {
             | OperatorOutcome::Refused(_)
             | OperatorOutcome::Failed(_) => {
                 let before = self.0.get(&key).map_or(0, |failed| failed.times);
-                let backoff_ms = millis(FAILURE_BACKOFF) << before.min(10);
-                let until_ms = *now_ms + backoff_ms.min(MAX_BACKOFF_MS);
+                let until_ms = *now_ms + millis(BACKOFF.delay(before));
                 self.0.insert(key, Failed { times: before.saturating_add(1), until_ms });
                 self.forget(*now_ms);
             }
