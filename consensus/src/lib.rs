@@ -10,7 +10,6 @@
 pub mod conditions;
 pub mod consistency;
 mod group;
-pub mod hash;
 pub mod liveness;
 pub mod multi_raft;
 pub mod node;

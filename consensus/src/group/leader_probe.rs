@@ -12,7 +12,6 @@
 //! acknowledgement. A leader that still counts it as a member does not respond. Any other receiver
 //! responds with a wake-up, after which the follower probes as above.
 
-use std::hash::BuildHasher as _;
 use std::time::Duration;
 
 use quorate_proto::wire::peer::Envelope;
@@ -20,7 +19,6 @@ use quorate_proto::{NodeId, PeerId, RegionId, Role};
 
 use super::message::{HIBERNATE_ACK, WAKE};
 use super::{GroupContext, RaftGroup, message};
-use crate::hash::FixedState;
 use crate::multi_raft::Effects;
 
 /// Time without leader contact before the first probe. Probes repeat each time that this duration
@@ -42,8 +40,8 @@ impl<T> RaftGroup<T> {
         }
         let last_seen = self.leader_contact.unwrap_or(self.opened);
         let before = self.last_probe.since(last_seen);
-        let part = FixedState.hash_one(self.id) >> 56;
-        let first = PROBE_AFTER + PROBE_JITTER * part as u32 / 256;
+        let part = super::spread(self.id) >> 24;
+        let first = PROBE_AFTER + PROBE_JITTER * part / 256;
         if context.now.since(last_seen) < (before * 2).min(before + MAX_PROBE_INTERVAL).max(first) {
             return;
         }

@@ -388,3 +388,8 @@ impl<T> RaftGroup<T> {
         self.node.store().take_failure()
     }
 }
+
+/// Maps ids with regular gaps evenly onto the range of `u32` (Fibonacci hashing).
+pub(crate) fn spread(group: RegionId) -> u32 {
+    (group.0.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32) as u32
+}

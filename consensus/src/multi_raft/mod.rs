@@ -34,11 +34,11 @@ use quorate_engine::{Engine, EngineError, WriteBatch};
 use quorate_proto::wire::peer::Envelope;
 use quorate_proto::{NodeId, PeerId, RegionId};
 use raft::eraftpb::MessageType;
+use rustc_hash::FxBuildHasher;
 pub use unknown_peer::{MergeNotice, UnknownPeer};
 
 use crate::group::{GroupContext, RaftGroup};
 pub use crate::group::{durable_entries, forget_group, has_records, last_entry};
-use crate::hash::FixedState;
 use crate::quiescence::QuiescentGroups;
 use crate::time::Instant;
 pub(crate) use nodes::NodeTracker;
@@ -55,7 +55,7 @@ pub struct MultiRaft<T> {
     incarnation: u64,
     logger: slog::Logger,
     shared: SharedContext,
-    groups: HashMap<RegionId, RaftGroup<T>, FixedState>,
+    groups: HashMap<RegionId, RaftGroup<T>, FxBuildHasher>,
     awake: BTreeSet<RegionId>,
     touched: Vec<RegionId>,
     nodes: NodeTracker,

@@ -10,13 +10,13 @@ use quorate_proto::backoff::Backoff;
 use quorate_proto::tls::{Dialer, endpoint};
 use quorate_proto::wire::peer::peer_client::PeerClient;
 use quorate_proto::wire::peer::{self, Beat, Frame, Hello};
+use rustc_hash::FxBuildHasher;
 use tokio::runtime::Handle;
 use tonic::transport::Channel;
 
 use super::outbox::{Frames, MAX_ACCEPTED_FRAME_BYTES, Outbox};
 use super::witness::Witness;
 use super::{AddressResolver, NodeCounters};
-use crate::hash::FixedState;
 use crate::multi_raft::{LeaseTiming, OutgoingMessage, Plane};
 
 /// Version of the protocol between processes.
@@ -67,7 +67,7 @@ pub(super) struct Links {
     addresses: Arc<dyn AddressResolver>,
     counters: Arc<NodeCounters>,
     witness: Arc<Witness>,
-    outboxes: RwLock<HashMap<(NodeId, Plane), Arc<Outbox>, FixedState>>,
+    outboxes: RwLock<HashMap<(NodeId, Plane), Arc<Outbox>, FxBuildHasher>>,
     unreachable: Arc<dyn Fn(NodeId) + Send + Sync>,
 }
 

@@ -13,7 +13,6 @@ mod environment;
 mod order;
 
 use std::collections::VecDeque;
-use std::hash::BuildHasher as _;
 use std::time::Duration;
 
 use quorate_engine::EngineError;
@@ -24,7 +23,6 @@ pub use environment::{ApplyOutcome, ApplyProgress, Environment, InstallOutcome, 
 pub use order::TurnStep;
 
 use crate::group::staged_file;
-use crate::hash::FixedState;
 use crate::multi_raft::{MultiRaft, RaftEvent, SnapshotRequest};
 use crate::snapshot::SendTicket;
 use crate::time::Instant;
@@ -45,7 +43,7 @@ pub enum WorkerMsg<T> {
 /// Returns the index of the worker that hosts a group. Region ids have regular gaps, because peer
 /// ids come from the same sequence, so a plain modulo could leave workers without groups.
 pub fn worker_index(group: RegionId, workers: usize) -> usize {
-    (((FixedState.hash_one(group) >> 32) * workers as u64) >> 32) as usize
+    ((u64::from(crate::group::spread(group)) * workers as u64) >> 32) as usize
 }
 
 /// Drives a [`MultiRaft`] through turns of input, log write and apply.

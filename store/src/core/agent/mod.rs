@@ -146,7 +146,7 @@ pub struct AgentOptions {
     pub report_interval: Duration,
     /// Idle timeout of the stream from placement. At least five report intervals are allowed.
     pub stream_silence: Duration,
-    /// Minimum and maximum backoff between attempts to connect to placement.
+    /// Backoff between attempts to connect to placement.
     pub reconnect_backoff: Backoff,
     /// Split thresholds.
     pub split: SplitOptions,

@@ -34,7 +34,6 @@ mod split;
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use quorate_consensus::hash::FixedState;
 use quorate_consensus::multi_raft::{
     ApplyTask, CommittedEntry, MergeNotice, NewGroup, forget_group,
 };
@@ -42,6 +41,7 @@ use quorate_consensus::node::{ApplyOutcome, ApplyProgress};
 use quorate_engine::{Cf, Damage, Engine, EngineError, WriteBatch};
 use quorate_proto::{LogIndex, PeerId, Region, RegionId, StoreId, Term};
 use quorate_wire::command::ApplyState;
+use rustc_hash::FxBuildHasher;
 
 use self::merge::AppliedMerge;
 use self::overlay::Overlay;
@@ -85,7 +85,7 @@ pub struct AppliedRequest<T> {
 pub struct Applier {
     pub(super) engine: Arc<dyn Engine>,
     pub(super) directory: Arc<RegionDirectory>,
-    pub(super) slots: HashMap<RegionId, AppliedRegion, FixedState>,
+    pub(super) slots: HashMap<RegionId, AppliedRegion, FxBuildHasher>,
     /// Damaged ranges that the engine is excising now.
     pub(super) excising: Vec<Damage>,
     /// Contained damage that is not reported yet.

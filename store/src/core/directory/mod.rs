@@ -18,11 +18,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
 use parking_lot::RwLock;
-use quorate_consensus::hash::FixedState;
 use quorate_consensus::multi_raft::{GroupMember, NewGroup};
 use quorate_consensus::view::GroupView;
 use quorate_proto::limits::SizeLimits;
 use quorate_proto::{LogIndex, PeerId, Region, RegionId, StoreId, Term};
+use rustc_hash::FxBuildHasher;
 use thiserror::Error;
 
 pub use self::admit::{AdmittedRegion, PeerAdmission};
@@ -40,7 +40,7 @@ const SHARDS: usize = 64;
 #[derive(Debug)]
 pub struct RegionDirectory {
     store: StoreId,
-    by_id: Vec<RwLock<HashMap<RegionId, Arc<LocalRegion>, FixedState>>>,
+    by_id: Vec<RwLock<HashMap<RegionId, Arc<LocalRegion>, FxBuildHasher>>>,
     index: RwLock<RegionIndex>,
     version: AtomicU32,
     cluster_id: AtomicU64,
@@ -187,7 +187,10 @@ impl RegionDirectory {
         self.len() == 0
     }
 
-    fn shard(&self, region: RegionId) -> &RwLock<HashMap<RegionId, Arc<LocalRegion>, FixedState>> {
+    fn shard(
+        &self,
+        region: RegionId,
+    ) -> &RwLock<HashMap<RegionId, Arc<LocalRegion>, FxBuildHasher>> {
         &self.by_id[region.0 as usize % SHARDS]
     }
 

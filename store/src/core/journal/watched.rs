@@ -8,10 +8,10 @@ use std::collections::{BTreeMap, HashSet};
 
 use bytes::Bytes;
 use prost::Message;
-use quorate_consensus::hash::FixedState;
 use quorate_engine::{Cf, EngineError, Reader, WriteBatch};
 use quorate_proto::KeyRange;
 use quorate_wire::kvrpcpb;
+use rustc_hash::FxBuildHasher;
 
 use crate::core::keys::corrupt;
 
@@ -32,7 +32,7 @@ pub(super) struct WatchedKeys {
     ranges: BTreeMap<Bytes, KeyRange>,
     /// The single-key ranges, hashed because every write checks them and a tree lookup misses the
     /// CPU cache at each level. Deliberate collisions cost at most a scan of [`LOG_LIMITS`] keys.
-    single: HashSet<Bytes, FixedState>,
+    single: HashSet<Bytes, FxBuildHasher>,
 }
 
 /// Returns the smallest range that contains both.

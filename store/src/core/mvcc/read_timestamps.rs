@@ -7,8 +7,8 @@
 use std::hash::{BuildHasher, Hash};
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use quorate_consensus::hash::FixedState;
 use quorate_proto::{RegionId, Tso};
+use rustc_hash::FxBuildHasher;
 
 /// Number of slots, far more than the reads that arrive while one commit is in transit.
 const SLOTS: usize = 4_096;
@@ -52,6 +52,6 @@ impl ReadTimestamps {
     }
 
     fn slot(&self, what: impl Hash) -> &AtomicU64 {
-        &self.slots[(FixedState.hash_one(what) >> 32) as usize % SLOTS]
+        &self.slots[FxBuildHasher.hash_one(what) as usize % SLOTS]
     }
 }
