@@ -5,7 +5,7 @@ use quorate_consensus::liveness::QuiescenceProof;
 use quorate_consensus::node::{Node, SnapshotProgress};
 use quorate_consensus::view::QuiescentPeriod;
 use quorate_proto::{NodeId, RegionId};
-use quorate_server::status::Exposition;
+use quorate_server::metrics::Exposition;
 
 use crate::service::RequestToken;
 
@@ -59,14 +59,12 @@ impl Raft for Node<RequestToken> {
 
 /// Writes the counters of the node.
 pub(crate) fn write(node: &Node<RequestToken>, page: &mut Exposition) {
-    for (name, help, count) in node.counters().all() {
-        page.single(&format!("quorate_raft_{name}_total"), "counter", help, count);
-    }
+    node.counters().write(page);
     let (groups, awake) = node.group_counts();
-    page.single("quorate_raft_groups", "gauge", "Raft groups on this store.", groups);
-    page.single("quorate_raft_groups_awake", "gauge", "Raft groups that are not quiescent.", awake);
+    page.gauge("quorate_raft_groups", "Raft groups on this store.", groups);
+    page.gauge("quorate_raft_groups_awake", "Raft groups that are not quiescent.", awake);
     let help = "Bytes of commands and messages queued for the Raft workers.";
-    page.single("quorate_raft_mailbox_bytes", "gauge", help, node.mailbox_bytes());
+    page.gauge("quorate_raft_mailbox_bytes", help, node.mailbox_bytes());
     node.monitor().write(page);
     write_snapshots(&node.snapshots(), page);
 }
@@ -78,12 +76,12 @@ type SnapshotMetric = fn(&SnapshotProgress) -> u64;
 fn write_snapshots(all: &[SnapshotProgress], page: &mut Exposition) {
     let directions = [(true, "sending"), (false, "receiving")];
     let name = "quorate_raft_snapshots";
-    page.family(name, "gauge", "Snapshot transfers, running and queued.");
+    let mut family = page.labeled_gauge(name, "Snapshot transfers, running and queued.");
     for (sending, direction) in directions {
         for (running, state) in [(true, "running"), (false, "waiting")] {
             let here = |s: &&SnapshotProgress| s.sending == sending && s.running == running;
             let count = all.iter().filter(here).count();
-            page.sample(name, &[("direction", direction), ("state", state)], count);
+            family.sample(&[("direction", direction), ("state", state)], count);
         }
     }
     let bytes: [(&str, &str, SnapshotMetric); 2] = [
@@ -93,12 +91,12 @@ fn write_snapshots(all: &[SnapshotProgress], page: &mut Exposition) {
         ("quorate_raft_snapshot_total_bytes", "Estimated size of a snapshot.", |s| s.total_bytes),
     ];
     for (name, help, value) in bytes {
-        page.family(name, "gauge", help);
+        let mut family = page.labeled_gauge(name, help);
         for snapshot in all.iter().filter(|snapshot| snapshot.running) {
             let direction = if snapshot.sending { "sending" } else { "receiving" };
             let (region, peer) = (snapshot.group.0.to_string(), snapshot.peer.0.to_string());
             let labels = [("direction", direction), ("region", &region), ("peer", &peer)];
-            page.sample(name, &labels, value(snapshot));
+            family.sample(&labels, value(snapshot));
         }
     }
 }

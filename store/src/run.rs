@@ -22,10 +22,9 @@ use quorate_proto::limits::{MAX_FRAME_BYTES, MAX_REQUEST_BYTES};
 use quorate_proto::wire::health::health_server::HealthServer;
 use quorate_server::config::{ConfigService, ConfigSource};
 use quorate_server::listen::{self, Incoming, ListenerLimits};
+use quorate_server::metrics::Exposition;
 use quorate_server::security::{Authorized, Security};
-use quorate_server::status::{
-    Exposition, HealthService, StatusPages as _, serve_pages, supervisor,
-};
+use quorate_server::status::{HealthService, StatusPages as _, serve_pages, supervisor};
 use quorate_wire::ingest::ingest_server::IngestServer;
 use quorate_wire::tikvpb::tikv_server::TikvServer;
 use tokio::runtime::Handle;

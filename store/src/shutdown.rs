@@ -1,7 +1,6 @@
 //! Graceful shutdown: transfers leadership away, then completes the in-flight requests. Every step
 //! has a deadline, so a hung component cannot block the shutdown.
 
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use quorate_consensus::node::clock;
@@ -72,7 +71,7 @@ async fn wait_until_drained(
     deadline: Instant,
 ) -> bool {
     loop {
-        let streams = metrics.streams.load(Ordering::Relaxed);
+        let streams = metrics.streams.get();
         if streams == 0 && handler.budget().requests() == 0 {
             return true;
         }

@@ -8,7 +8,8 @@ use parking_lot::RwLock;
 use quorate_engine::Engine;
 use quorate_proto::key;
 use quorate_server::build_info;
-use quorate_server::status::{Exposition, StatusPages};
+use quorate_server::metrics::Exposition;
+use quorate_server::status::StatusPages;
 use serde_json::{Value, json};
 
 use crate::core::{LocalRegion, RegionDirectory};
@@ -153,7 +154,7 @@ impl StatusPages for StorePages {
         write_engine(page, self.engine.as_ref());
         let (help, uptime) =
             ("Seconds since the process started.", self.started.elapsed().as_secs());
-        page.single("process_uptime_seconds", "gauge", help, uptime);
+        page.gauge("process_uptime_seconds", help, uptime);
     }
 }
 
@@ -192,7 +193,7 @@ fn write_running(page: &mut Exposition, running: &RunningComponents) {
     let expired =
         running.handler.directory().expired_keys.load(std::sync::atomic::Ordering::Relaxed);
     let help = "Keys removed from local replicas because their TTL expired.";
-    page.single("quorate_store_expired_keys_total", "counter", help, expired);
+    page.counter("quorate_store_expired_keys_total", help, expired);
     let (regions, leaders, quiescent) = count(running.handler.directory());
     let budget = running.handler.budget();
     let connections = running.connections.load(Ordering::Relaxed);
@@ -213,7 +214,7 @@ fn write_running(page: &mut Exposition, running: &RunningComponents) {
         ),
     ];
     for (name, help, value) in gauges {
-        page.single(name, "gauge", help, value);
+        page.gauge(name, help, value);
     }
 }
 
@@ -228,44 +229,30 @@ pub(crate) fn count(directory: &RegionDirectory) -> (u64, u64, u64) {
 
 fn write_engine(page: &mut Exposition, engine: &dyn Engine) {
     let stats = engine.stats();
-    let values: [(&str, &str, &str, u64); 10] = [
-        ("quorate_engine_syncs_total", "counter", "Fsyncs of the write-ahead log.", stats.syncs),
-        ("quorate_engine_batches_total", "counter", "Write batches written.", stats.batches),
-        (
-            "quorate_engine_written_bytes_total",
-            "counter",
-            "Bytes of keys and values written.",
-            stats.written_bytes,
-        ),
-        (
-            "quorate_engine_memtable_bytes",
-            "gauge",
-            "Memory used by memtables.",
-            stats.memtable_bytes,
-        ),
-        (
-            "quorate_engine_block_cache_bytes",
-            "gauge",
-            "Memory used by the block cache.",
-            stats.block_cache_bytes,
-        ),
-        (
-            "quorate_engine_table_reader_bytes",
-            "gauge",
-            "Memory used by indexes and filters outside the block cache.",
-            stats.table_reader_bytes,
-        ),
-        ("quorate_engine_sst_bytes", "gauge", "Size of live SST files.", stats.sst_bytes),
-        ("quorate_engine_wal_bytes", "gauge", "Size of write-ahead log files.", stats.wal_bytes),
-        (
-            "quorate_engine_pending_compaction_bytes",
-            "gauge",
-            "Bytes that compaction still has to rewrite.",
-            stats.pending_compaction_bytes,
-        ),
-        ("quorate_engine_snapshots", "gauge", "Open engine snapshots.", stats.snapshots),
-    ];
-    for (name, kind, help, value) in values {
-        page.single(name, kind, help, value);
-    }
+    page.counter("quorate_engine_syncs_total", "Fsyncs of the write-ahead log.", stats.syncs);
+    page.counter("quorate_engine_batches_total", "Write batches written.", stats.batches);
+    page.counter(
+        "quorate_engine_written_bytes_total",
+        "Bytes of keys and values written.",
+        stats.written_bytes,
+    );
+    page.gauge("quorate_engine_memtable_bytes", "Memory used by memtables.", stats.memtable_bytes);
+    page.gauge(
+        "quorate_engine_block_cache_bytes",
+        "Memory used by the block cache.",
+        stats.block_cache_bytes,
+    );
+    page.gauge(
+        "quorate_engine_table_reader_bytes",
+        "Memory used by indexes and filters outside the block cache.",
+        stats.table_reader_bytes,
+    );
+    page.gauge("quorate_engine_sst_bytes", "Size of live SST files.", stats.sst_bytes);
+    page.gauge("quorate_engine_wal_bytes", "Size of write-ahead log files.", stats.wal_bytes);
+    page.gauge(
+        "quorate_engine_pending_compaction_bytes",
+        "Bytes that compaction still has to rewrite.",
+        stats.pending_compaction_bytes,
+    );
+    page.gauge("quorate_engine_snapshots", "Open engine snapshots.", stats.snapshots);
 }

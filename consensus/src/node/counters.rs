@@ -1,66 +1,63 @@
 //! A node's monotonic counters, exported as metrics.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use quorate_server::metrics::Counter;
 
-/// A counter that many threads add to.
-#[derive(Debug, Default)]
-pub struct Counter(AtomicU64);
-
-impl Counter {
-    /// Adds `amount` to the counter.
-    pub fn add(&self, amount: u64) {
-        self.0.fetch_add(amount, Ordering::Relaxed);
+quorate_server::metrics! {
+    /// A node's counters since its start.
+    pub struct NodeCounters {
+        proposals: Counter = "quorate_raft_proposals_total",
+            "Commands proposed to Raft.";
+        read_indexes: Counter = "quorate_raft_read_indexes_total",
+            "ReadIndex requests.";
+        log_writes: Counter = "quorate_raft_log_writes_total",
+            "Raft log write batches.";
+        log_syncs: Counter = "quorate_raft_log_syncs_total",
+            "Raft log write batches that were fsynced.";
+        log_nanoseconds: Counter = "quorate_raft_log_nanoseconds_total",
+            "Nanoseconds spent writing the Raft log.";
+        applied_entries: Counter = "quorate_raft_applied_entries_total",
+            "Entries applied.";
+        messages_sent: Counter = "quorate_raft_messages_sent_total",
+            "Raft messages sent to other processes.";
+        frames_sent: Counter = "quorate_raft_frames_sent_total",
+            "Frames (batches of Raft messages) sent.";
+        messages_received: Counter = "quorate_raft_messages_received_total",
+            "Raft messages received.";
+        messages_dropped: Counter = "quorate_raft_messages_dropped_total",
+            "Outgoing Raft messages dropped because a link was full or down.";
+        mailbox_dropped: Counter = "quorate_raft_mailbox_dropped_total",
+            "Incoming Raft messages dropped because a worker queue was full.";
+        mailbox_refused: Counter = "quorate_raft_mailbox_refused_total",
+            "Requests rejected because a Raft worker queue was full.";
+        snapshots_sent: Counter = "quorate_raft_snapshots_sent_total",
+            "Snapshots delivered.";
+        snapshots_postponed: Counter = "quorate_raft_snapshots_postponed_total",
+            "Snapshot transfers postponed because the receiver was busy.";
+        snapshots_broken: Counter = "quorate_raft_snapshots_broken_total",
+            "Snapshot transfers interrupted and retried.";
+        snapshots_resumed: Counter = "quorate_raft_snapshots_resumed_total",
+            "Snapshot transfers resumed from partially received data.";
+        snapshots_failed: Counter = "quorate_raft_snapshots_failed_total",
+            "Snapshots that were not delivered.";
+        snapshot_chunks_sent: Counter = "quorate_raft_snapshot_chunks_sent_total",
+            "Chunks of snapshots sent.";
+        snapshot_bytes_sent: Counter = "quorate_raft_snapshot_bytes_sent_total",
+            "Bytes of snapshots sent.";
+        snapshots_abandoned: Counter = "quorate_raft_snapshots_abandoned_total",
+            "Partially received snapshots removed because they were not resumed.";
+        snapshot_chunks_received: Counter = "quorate_raft_snapshot_chunks_received_total",
+            "Chunks of snapshots received.";
+        snapshot_bytes_received: Counter = "quorate_raft_snapshot_bytes_received_total",
+            "Bytes of snapshots received.";
+        snapshots_received: Counter = "quorate_raft_snapshots_received_total",
+            "Snapshots received completely.";
+        snapshots_installed: Counter = "quorate_raft_snapshots_installed_total",
+            "Snapshots installed.";
+        log_truncations: Counter = "quorate_raft_log_truncations_total",
+            "Raft log truncations.";
+        log_truncated_entries: Counter = "quorate_raft_log_truncated_entries_total",
+            "Raft log entries removed by truncation.";
+        leader_changes: Counter = "quorate_raft_leader_changes_total",
+            "Leader changes observed.";
     }
-    /// Returns the current value.
-    pub fn get(&self) -> u64 {
-        self.0.load(Ordering::Relaxed)
-    }
-}
-
-/// Declares each counter with its name and help text.
-macro_rules! counters {
-    ($($name:ident: $help:literal,)+) => {
-        /// A node's counters since its start.
-        #[derive(Debug, Default)]
-        pub struct NodeCounters {
-            $(#[doc = $help] pub $name: Counter,)+
-        }
-
-        impl NodeCounters {
-            /// Returns the name, help text and value of every counter.
-            pub fn all(&self) -> impl Iterator<Item = (&'static str, &'static str, u64)> {
-                [$((stringify!($name), $help, self.$name.get())),+].into_iter()
-            }
-        }
-    };
-}
-
-counters! {
-    proposals: "Commands proposed to Raft.",
-    read_indexes: "ReadIndex requests.",
-    log_writes: "Raft log write batches.",
-    log_syncs: "Raft log write batches that were fsynced.",
-    log_nanoseconds: "Nanoseconds spent writing the Raft log.",
-    applied_entries: "Entries applied.",
-    messages_sent: "Raft messages sent to other processes.",
-    frames_sent: "Frames (batches of Raft messages) sent.",
-    messages_received: "Raft messages received.",
-    messages_dropped: "Outgoing Raft messages dropped because a link was full or down.",
-    mailbox_dropped: "Incoming Raft messages dropped because a worker queue was full.",
-    mailbox_refused: "Requests rejected because a Raft worker queue was full.",
-    snapshots_sent: "Snapshots delivered.",
-    snapshots_postponed: "Snapshot transfers postponed because the receiver was busy.",
-    snapshots_broken: "Snapshot transfers interrupted and retried.",
-    snapshots_resumed: "Snapshot transfers resumed from partially received data.",
-    snapshots_failed: "Snapshots that were not delivered.",
-    snapshot_chunks_sent: "Chunks of snapshots sent.",
-    snapshot_bytes_sent: "Bytes of snapshots sent.",
-    snapshots_abandoned: "Partially received snapshots removed because they were not resumed.",
-    snapshot_chunks_received: "Chunks of snapshots received.",
-    snapshot_bytes_received: "Bytes of snapshots received.",
-    snapshots_received: "Snapshots received completely.",
-    snapshots_installed: "Snapshots installed.",
-    log_truncations: "Raft log truncations.",
-    log_truncated_entries: "Raft log entries removed by truncation.",
-    leader_changes: "Leader changes observed.",
 }

@@ -36,7 +36,7 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 
 pub use api::{AddressResolver, RaftCallbacks};
-pub use counters::{Counter, NodeCounters};
+pub use counters::NodeCounters;
 pub use logger::raft_logger;
 pub use monitor::Monitor;
 pub use service::PeerService;

@@ -3,10 +3,9 @@
 use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
-use quorate_consensus::node::Counter;
 use quorate_engine::Engine;
 use quorate_proto::Term;
-use quorate_server::status::Exposition;
+use quorate_server::metrics::{Counter, Exposition, Metric};
 
 use super::context::ServiceContext;
 use crate::core::changes::lifecycle::MemberState;
@@ -27,19 +26,43 @@ const ALERTED: [&str; 7] = [
     "store-suspect",
 ];
 
-/// The counters of a member.
-#[derive(Default)]
-pub(crate) struct PlacementMetrics {
-    pub(crate) timestamps: Counter,
-    pub(crate) lookups: Counter,
-    pub(crate) reports: Counter,
-    pub(crate) stale_regions: Counter,
-    pub(crate) orders: Counter,
-    events: Mutex<EventCounts>,
+quorate_server::metrics! {
+    /// The counters of a member.
+    pub(crate) struct PlacementMetrics {
+        timestamps: Counter = "quorate_placement_timestamps_total",
+            "timestamps allocated";
+        lookups: Counter = "quorate_placement_lookups_total",
+            "region lookups";
+        reports: Counter = "quorate_placement_reports_total",
+            "store heartbeats received";
+        stale_regions: Counter = "quorate_placement_stale_regions_total",
+            "region reports ignored as stale";
+        orders: Counter = "quorate_placement_orders_total",
+            "operator steps sent to stores";
+        events: EventCounter = "quorate_placement_events_total",
+            "events by kind, including those retained from before this member started";
+    }
+}
+
+/// Exports the event counts, labeled by kind.
+#[derive(Debug, Default)]
+pub(crate) struct EventCounter(Mutex<EventCounts>);
+
+impl Metric for EventCounter {
+    fn write(&self, page: &mut Exposition, name: &str, help: &str) {
+        let mut kinds = self.0.lock().kinds.clone();
+        for kind in ALERTED {
+            kinds.entry(kind.to_owned()).or_default();
+        }
+        let mut family = page.labeled_counter(name, help);
+        for (kind, count) in kinds {
+            family.sample(&[("kind", &kind)], count);
+        }
+    }
 }
 
 /// Event counts by kind.
-#[derive(Default)]
+#[derive(Debug, Default)]
 struct EventCounts {
     /// Sequence number of the last counted event.
     last: u64,
@@ -131,7 +154,7 @@ pub(super) fn write(cluster: &ServiceContext, engine: &dyn Engine, page: &mut Ex
                 state.safe_points().gc.physical_ms(),
             ),
         ] {
-            page.single(&format!("quorate_placement_{name}"), "gauge", help, value);
+            page.gauge(&format!("quorate_placement_{name}"), help, value);
         }
 
         let states = leader.into_iter().flat_map(|leader| {
@@ -151,28 +174,9 @@ pub(super) fn write(cluster: &ServiceContext, engine: &dyn Engine, page: &mut Ex
         let ends = ends.map(|(end, count)| (*end, *count));
         let help = "operators finished since this member became leader, by outcome";
         write_labeled_gauge(page, "operators_ended", help, "end", &OperatorOutcome::NAMES, ends);
-        metrics.events.lock().count(state.events());
+        metrics.events.0.lock().count(state.events());
     });
-    let name = "quorate_placement_events_total";
-    let help = "events by kind, including those retained from before this member started";
-    page.family(name, "counter", help);
-    let mut kinds = metrics.events.lock().kinds.clone();
-    for kind in ALERTED {
-        kinds.entry(kind.to_owned()).or_default();
-    }
-    for (kind, count) in kinds {
-        page.sample(name, &[("kind", &kind)], count);
-    }
-    let help = "region reports ignored as stale";
-    for (name, help, counter) in [
-        ("timestamps", "timestamps allocated", &metrics.timestamps),
-        ("lookups", "region lookups", &metrics.lookups),
-        ("reports", "store heartbeats received", &metrics.reports),
-        ("stale_regions", help, &metrics.stale_regions),
-        ("orders", "operator steps sent to stores", &metrics.orders),
-    ] {
-        page.single(&format!("quorate_placement_{name}_total"), "counter", help, counter.get());
-    }
+    metrics.write(page);
 }
 
 /// Writes one sample per label value, with the sum of its counts. Values in `always` are written
@@ -186,10 +190,10 @@ fn write_labeled_gauge(
     values: impl Iterator<Item = (&'static str, u64)>,
 ) {
     let name = format!("quorate_placement_{name}");
-    page.family(&name, "gauge", help);
+    let mut family = page.labeled_gauge(&name, help);
     let mut counts: BTreeMap<&str, u64> = always.iter().map(|value| (*value, 0)).collect();
     values.for_each(|(value, count)| *counts.entry(value).or_default() += count);
     for (value, count) in counts {
-        page.sample(&name, &[(label, value)], count);
+        family.sample(&[(label, value)], count);
     }
 }

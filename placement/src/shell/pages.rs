@@ -6,7 +6,8 @@ use axum::Router;
 use quorate_consensus::node::clock;
 use quorate_engine::Engine;
 use quorate_proto::tls::Dialer;
-use quorate_server::status::{Exposition, StatusPages};
+use quorate_server::metrics::Exposition;
+use quorate_server::status::StatusPages;
 use serde_json::{Value, json};
 
 use super::context::ServiceContext;

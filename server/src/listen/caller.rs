@@ -154,7 +154,7 @@ impl Caller {
 
     pub(super) fn identify(&self, principal: Principal) {
         if *self.shared.principal.get_or_init(|| principal) == Principal::Plain {
-            self.security().plain_connections.fetch_add(1, Ordering::Relaxed);
+            self.security().counters.plain_connections.increment();
         }
     }
 
@@ -172,7 +172,7 @@ impl Caller {
             self.shared.counts.peers.fetch_sub(1, Ordering::Relaxed);
         }
         if *self.principal() == Principal::Plain {
-            self.security().plain_connections.fetch_sub(1, Ordering::Relaxed);
+            self.security().counters.plain_connections.decrement();
         }
         self.shared.counts.open.fetch_sub(1, Ordering::Relaxed);
     }

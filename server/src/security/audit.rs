@@ -2,7 +2,6 @@
 //! and a denied caller must not be able to fill the disk.
 
 use std::collections::BTreeSet;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{OnceLock, Weak};
 use std::time::{Duration, Instant};
 
@@ -20,7 +19,6 @@ const MAX_REFUSED: usize = 100;
 
 #[derive(Debug, Default)]
 pub(super) struct AuditLog {
-    pub(super) denied: AtomicU64,
     pub(super) events: OnceLock<Weak<dyn EventSink>>,
     calls: Mutex<RecentlyLogged>,
     refusals: Mutex<RecentlyLogged>,
@@ -48,14 +46,14 @@ impl Security {
         if *denial == AccessDenial::Pending {
             return;
         }
-        self.audit.denied.fetch_add(1, Ordering::Relaxed);
+        self.counters.denied.add(1);
         if self.audit.refusals.lock().is_new(caller.to_string(), MAX_REFUSED) {
             tracing::warn!(target: "audit", %caller, %denial, "refused");
         }
     }
 
     pub(crate) fn handshake_failed(&self, caller: &Caller, error: &std::io::Error) {
-        self.failed_handshakes.fetch_add(1, Ordering::Relaxed);
+        self.counters.failed_handshakes.add(1);
         let from = caller.address();
         if self.audit.refusals.lock().is_new(format!("{from} {error}"), MAX_REFUSED) {
             tracing::warn!(target: "audit", %from, %error, "a TLS handshake failed");

@@ -18,7 +18,7 @@ use quorate_proto::wire::access::TransportStatus;
 pub use config::{ClientAuth, TLS_HELP, TlsConfig, TlsMode};
 pub use layer::{Authorized, authorize_page};
 
-use crate::status::Exposition;
+use crate::metrics::{Counter, Exposition, Gauge};
 use audit::AuditLog;
 
 /// The TLS and authorization state of a process. The default has no TLS.
@@ -31,8 +31,19 @@ pub struct Security {
     generation: AtomicU64,
     reload_error: Mutex<String>,
     audit: AuditLog,
-    pub(super) failed_handshakes: AtomicU64,
-    pub(super) plain_connections: AtomicU64,
+    pub(super) counters: SecurityCounters,
+}
+
+crate::metrics! {
+    /// Counts of handshakes, connections and denials.
+    pub(super) struct SecurityCounters {
+        failed_handshakes: Counter = "quorate_tls_handshake_failures_total",
+            "Failed TLS handshakes of incoming connections.";
+        plain_connections: Gauge = "quorate_tls_plain_connections",
+            "Open connections that are served without TLS.";
+        denied: Counter = "quorate_access_denied_total",
+            "Requests denied for lack of TLS, a certificate or a role.";
+    }
 }
 
 impl Security {
@@ -142,35 +153,16 @@ impl Security {
 
     pub(super) fn metrics(&self, page: &mut Exposition) {
         let status = self.status();
-        page.single(
+        page.gauge(
             "quorate_tls_certificate_expiry_timestamp_seconds",
-            "gauge",
             "Expiry time of the certificate in use or of its CA; 0 without TLS.",
             status.expires_ms / 1_000,
         );
-        page.single(
+        page.gauge(
             "quorate_tls_reload_failing",
-            "gauge",
             "1 while the certificate files fail to load and the old certificates stay in use.",
             u8::from(!status.reload_error.is_empty()),
         );
-        page.single(
-            "quorate_tls_handshake_failures_total",
-            "counter",
-            "Failed TLS handshakes of incoming connections.",
-            self.failed_handshakes.load(Ordering::Relaxed),
-        );
-        page.single(
-            "quorate_tls_plain_connections",
-            "gauge",
-            "Open connections that are served without TLS.",
-            self.plain_connections.load(Ordering::Relaxed),
-        );
-        page.single(
-            "quorate_access_denied_total",
-            "counter",
-            "Requests denied for lack of TLS, a certificate or a role.",
-            self.audit.denied.load(Ordering::Relaxed),
-        );
+        self.counters.write(page);
     }
 }

@@ -14,8 +14,8 @@ use axum::serve::IncomingStream;
 use axum::{Json, Router};
 use serde::Deserialize;
 
-use super::Exposition;
 use crate::listen::{Caller, Connection, Incoming, ListenerLimits};
+use crate::metrics::Exposition;
 use crate::security::{Security, authorize_page};
 
 /// The contents of the status pages. Called on a network thread, so methods must be fast.
@@ -111,5 +111,5 @@ async fn metrics(caller: ConnectInfo<Caller>, State(pages): State<SharedPages>) 
     pages.metrics(&mut page);
     caller.security().metrics(&mut page);
     page.process();
-    ([("content-type", "text/plain; version=0.0.4")], page.finish()).into_response()
+    ([("content-type", prometheus::TEXT_FORMAT)], page.finish()).into_response()
 }

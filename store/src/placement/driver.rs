@@ -120,8 +120,8 @@ impl AgentDriver {
                 }
             }
             let counts = agent.split_counts();
-            self.metrics.splits_proposed.store(counts.proposed, Ordering::Relaxed);
-            self.metrics.splits_failed.store(counts.failed, Ordering::Relaxed);
+            self.metrics.splits_proposed.set_total(counts.proposed);
+            self.metrics.splits_failed.set_total(counts.failed);
         }
     }
 
@@ -202,13 +202,13 @@ impl AgentDriver {
             }
             AgentEffect::Disconnect => {
                 self.joiner.addresses.placement_connected.store(false, Ordering::Relaxed);
-                self.metrics.report_streams_lost.fetch_add(1, Ordering::Relaxed);
+                self.metrics.report_streams_lost.add(1);
                 (work.reports, work.orders) = (None, futures::stream::pending().boxed());
             }
             AgentEffect::Report(mut report) => {
                 self.fill_report(&mut report, *work.sample.borrow());
                 report.transport = Some(Box::new(self.joiner.security.status()));
-                self.metrics.reports.fetch_add(1, Ordering::Relaxed);
+                self.metrics.reports.add(1);
                 if work.reports.as_ref().is_some_and(|reports| reports.try_send(*report).is_err()) {
                     let reason =
                         "the stream to placement ended: the report queue is full or closed";

@@ -1,7 +1,6 @@
 //! Runs reads on blocking threads, once response memory and a reader permit are available.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use futures::FutureExt;
 use quorate_consensus::multi_raft::RaftRefusal;
@@ -30,7 +29,7 @@ impl RequestHandler {
         quota: Option<&ResponseQuota>,
     ) {
         if !self.is_large(&read) {
-            self.metrics.disk_reads.fetch_add(1, Ordering::Relaxed);
+            self.metrics.disk_reads.add(1);
         }
         let is_single_key = !read.is_scan() && read.items() <= 1;
         let bytes = if is_single_key { VALUE_BYTES } else { MAX_ANSWER_BYTES };

@@ -3,7 +3,6 @@
 #![allow(clippy::unwrap_used)]
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::{FutureExt, StreamExt};
@@ -53,7 +52,7 @@ async fn disk_read_does_not_block_other_reads() {
     // The first poll returns the value that is in memory; the others may take longer.
     let mut message = responses.next().now_or_never().unwrap().unwrap().unwrap();
     assert!(message.request_ids.contains(&3), "{:?}", message.request_ids);
-    assert_eq!(store.metrics.disk_reads.load(Ordering::Relaxed), 3);
+    assert_eq!(store.metrics.disk_reads.get(), 3);
     let mut completed = Vec::new();
     loop {
         for (id, response) in message.request_ids.into_iter().zip(message.responses) {
@@ -80,7 +79,7 @@ async fn disk_read_does_not_block_other_reads() {
     let requests = vec![get(0), RequestCmd::RawBatchGet(batch), get(3)];
     let all = store.stream(requests).next().now_or_never().unwrap().unwrap().unwrap();
     assert_eq!(all.request_ids, [1, 2, 3]);
-    assert_eq!(store.metrics.disk_reads.load(Ordering::Relaxed), 3);
+    assert_eq!(store.metrics.disk_reads.get(), 3);
 }
 
 #[tokio::test]
@@ -91,7 +90,7 @@ async fn cache_miss_is_read_inline_if_the_disk_is_fast() {
     }
     let all = store.stream(vec![get(0)]).next().now_or_never().unwrap().unwrap().unwrap();
     assert_eq!(all.request_ids, [1]);
-    assert_eq!(store.metrics.disk_reads.load(Ordering::Relaxed), 0);
+    assert_eq!(store.metrics.disk_reads.get(), 0);
 }
 
 #[tokio::test]
@@ -121,7 +120,7 @@ async fn unary_call_reads_from_disk_with_and_without_a_lease() {
     store.revoke(LEFT);
     let found = ask!(store, RawGet = get(1));
     assert_eq!((found.region_error, found.value.len()), (None, 5_000));
-    assert_eq!(store.metrics.disk_reads.load(Ordering::Relaxed), 2);
+    assert_eq!(store.metrics.disk_reads.get(), 2);
 }
 
 #[tokio::test]

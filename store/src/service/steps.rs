@@ -6,7 +6,6 @@
 //! thread.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use quorate_consensus::node::clock;
@@ -148,7 +147,7 @@ impl RequestHandler {
             }
             PendingOp::Watch(poll) => self.poll_feed(poll, token, quota),
             PendingOp::ReadIndex(read) => {
-                self.metrics.read_index.fetch_add(1, Ordering::Relaxed);
+                self.metrics.read_index.add(1);
                 self.raft.read(region, token.with_read(read));
             }
             PendingOp::ReadBarrier(store, barrier, read) => {
@@ -272,7 +271,7 @@ impl RequestHandler {
                 return next;
             }
         };
-        counter.fetch_add(1, Ordering::Relaxed);
+        counter.add(1);
         next
     }
 

@@ -20,7 +20,6 @@
 use std::collections::VecDeque;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -96,7 +95,7 @@ impl BatchStream {
         handler: Arc<RequestHandler>,
         inbound: impl Stream<Item = Result<BatchCommandsRequest, Status>> + Send + 'static,
     ) -> Self {
-        handler.metrics.streams.fetch_add(1, Ordering::Relaxed);
+        handler.metrics.streams.increment();
         let (inbox, quota) = (handler.new_inbox(), handler.budget.quota(None));
         Self {
             handler,
@@ -305,7 +304,7 @@ impl BatchStream {
             }
             Poll::Ready(Some(Ok(message))) => {
                 self.linger = None;
-                self.handler.metrics.batches_in.fetch_add(1, Ordering::Relaxed);
+                self.handler.metrics.batches_in.add(1);
                 if message.requests.len() != message.request_ids.len() {
                     self.inbound = None;
                     return Err(Status::invalid_argument(format!(
@@ -383,7 +382,7 @@ impl Stream for BatchStream {
         // Arm the timer for the requests that have just started.
         this.expire(cx, &mut out);
         if !out.is_empty() {
-            this.handler.metrics.batches_out.fetch_add(1, Ordering::Relaxed);
+            this.handler.metrics.batches_out.add(1);
             if let Some(throttle) = &mut this.throttle {
                 let more = this.slots.len() > 0 || this.requests.len() > 0;
                 throttle.on_responses(&this.handler, out.message.request_ids.len(), more);
@@ -403,7 +402,7 @@ impl Stream for BatchStream {
 
 impl Drop for BatchStream {
     fn drop(&mut self) {
-        self.handler.metrics.streams.fetch_sub(1, Ordering::Relaxed);
+        self.handler.metrics.streams.decrement();
     }
 }
 

@@ -1,7 +1,6 @@
 //! Pauses the stream of a background client according to its [`BackgroundQuota`].
 
 use std::pin::Pin;
-use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 
 use quorate_consensus::node::clock;
@@ -45,7 +44,7 @@ impl StreamThrottle {
         self.quota.on_response(now, store_load(handler).saturating_sub(self.own_responses), more);
         let pause = self.quota.pause(now);
         self.pause = (!pause.is_zero()).then(|| Box::pin(tokio::time::sleep(pause)));
-        handler.metrics.background_pauses.fetch_add(self.pause.is_some().into(), Ordering::Relaxed);
+        handler.metrics.background_pauses.add(self.pause.is_some().into());
     }
 }
 

@@ -23,7 +23,7 @@ async fn background_stream_pauses_under_foreground_load_and_resumes() {
     other.next().await;
     background.send(vec![(4, get("a"))]).await;
     assert_eq!(background.next().await.request_ids, [4]);
-    assert_eq!(store.metrics.background_pauses.load(Ordering::Relaxed), 1);
+    assert_eq!(store.metrics.background_pauses.get(), 1);
 
     background.send(vec![(5, get("a"))]).await;
     assert!(background.poll().is_none());

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use quorate_engine::EngineError;
 use quorate_proto::rate_limit::ByteLimiter;
 use quorate_proto::{LogIndex, PeerId, RegionId};
-use quorate_server::status::Exposition;
+use quorate_server::metrics::Exposition;
 use tokio::sync::oneshot;
 use tonic::Status;
 
@@ -82,12 +82,13 @@ impl LocalChecks {
     pub(in crate::node) fn write_metrics(&self, page: &mut Exposition) {
         let history = self.history.lock();
         let name = "quorate_consistency_checks_total";
-        page.family(name, "counter", "Consistency checks that this process led, by verdict.");
+        let mut family =
+            page.labeled_counter(name, "Consistency checks that this process led, by verdict.");
         for verdict in ConsistencyVerdict::NAMES {
-            page.sample(name, &[("verdict", verdict)], history.counted(verdict));
+            family.sample(&[("verdict", verdict)], history.counted(verdict));
         }
         let help = "Local replicas of groups whose replicas differ without a majority.";
-        page.single("quorate_consistency_unresolved", "gauge", help, history.unresolved());
+        page.gauge("quorate_consistency_unresolved", help, history.unresolved());
     }
 
     fn pending(&self) -> Vec<PendingCheck> {

@@ -1,32 +1,38 @@
 //! Host metrics, common to stores and placement members.
 
-use std::sync::atomic::Ordering;
-
 use quorate_server::build_info;
-use quorate_server::status::Exposition;
+use quorate_server::metrics::{Counter, Exposition};
 
 use super::Monitor;
 use crate::conditions::ConditionKind;
 use crate::node::clock;
 
+quorate_server::metrics! {
+    /// The progress of the background scrub.
+    pub(super) struct ScrubMetrics {
+        bytes: Counter = "quorate_scrub_bytes_total",
+            "Bytes of SST files verified.";
+        passes: Counter = "quorate_scrub_passes_total",
+            "Complete scrubs of all SST files.";
+    }
+}
+
 impl Monitor {
     /// Writes the host metrics to `page`.
     pub fn write(&self, page: &mut Exposition) {
         let name = "quorate_build_info";
-        page.family(name, "gauge", "Always 1; the labels identify the program.");
-        page.sample(name, &[("version", build_info::VERSION), ("commit", build_info::commit())], 1);
+        let mut family = page.labeled_gauge(name, "Always 1; the labels identify the program.");
+        family.sample(&[("version", build_info::VERSION), ("commit", build_info::commit())], 1_u8);
         if let Some(checks) = self.checks.get() {
             checks.write_metrics(page);
         }
         let detector = self.detector.lock();
         let name = "quorate_condition";
-        page.family(
-            name,
-            "gauge",
+        let mut family = page.labeled_gauge(name,
             "1 while the condition is active: disk-full, disk-stalled, descriptors-low, data-damaged.",
         );
         for kind in ConditionKind::ALL {
-            page.sample(name, &[("kind", kind.name())], u8::from(detector.holds(kind)));
+            family.sample(&[("kind", kind.name())], u8::from(detector.holds(kind)));
         }
         let space = detector.last().space.unwrap_or_default();
         let descriptors = detector.last().descriptors.unwrap_or_default();
@@ -41,19 +47,14 @@ impl Monitor {
             ("process_open_fds", "File descriptors in use.", descriptors.open),
             ("process_max_fds", "Limit on open file descriptors.", descriptors.limit),
         ] {
-            page.single(name, "gauge", help, value);
+            page.gauge(name, help, value);
         }
         let help = "Wall clock time in seconds since the Unix epoch.";
-        page.single("quorate_clock_seconds", "gauge", help, clock::wall_clock().as_secs_f64());
+        page.gauge("quorate_clock_seconds", help, clock::wall_clock().as_secs_f64());
         let help = "Wall clock jumps of half a second or more.";
-        page.single("quorate_clock_jumps_total", "counter", help, detector.clock_jumps);
+        page.counter("quorate_clock_jumps_total", help, detector.clock_jumps);
         let help = "Process pauses of ten seconds or more.";
-        page.single("quorate_pauses_total", "counter", help, detector.pauses);
-        for (name, help, count) in [
-            ("quorate_scrub_bytes_total", "Bytes of SST files verified.", &self.scrubbed_bytes),
-            ("quorate_scrub_passes_total", "Complete scrubs of all SST files.", &self.scrub_passes),
-        ] {
-            page.single(name, "counter", help, count.load(Ordering::Relaxed));
-        }
+        page.counter("quorate_pauses_total", help, detector.pauses);
+        self.scrub.write(page);
     }
 }

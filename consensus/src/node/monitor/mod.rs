@@ -9,7 +9,7 @@ mod sample;
 mod scrub;
 
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
@@ -33,8 +33,7 @@ pub struct Monitor {
     /// Cached flags, so that the request path takes no lock on a healthy node.
     any_full: AtomicBool,
     stalled: AtomicBool,
-    scrubbed_bytes: AtomicU64,
-    scrub_passes: AtomicU64,
+    scrub: metrics::ScrubMetrics,
 }
 
 impl Monitor {
@@ -47,8 +46,7 @@ impl Monitor {
             full: Mutex::default(),
             any_full: AtomicBool::new(false),
             stalled: AtomicBool::new(false),
-            scrubbed_bytes: AtomicU64::new(0),
-            scrub_passes: AtomicU64::new(0),
+            scrub: metrics::ScrubMetrics::default(),
         }
     }
 

@@ -4,7 +4,6 @@
 //! to the Raft log or to metadata cannot be repaired in place and becomes a condition of the
 //! process.
 
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::thread::sleep;
 use std::time::Duration;
@@ -30,8 +29,8 @@ pub(super) fn run(monitor: &Arc<Monitor>, engine: &Weak<dyn Engine>) {
     while let Some(result) = engine.upgrade().map(|engine| engine.scrub(STEP_BYTES)) {
         match result {
             Ok(step) => {
-                monitor.scrubbed_bytes.fetch_add(step.bytes, Ordering::Relaxed);
-                monitor.scrub_passes.fetch_add(step.pass_complete.into(), Ordering::Relaxed);
+                monitor.scrub.bytes.add(step.bytes);
+                monitor.scrub.passes.add(step.pass_complete.into());
                 sleep(pace.pause_after(&step));
             }
             Err(EngineError::Closed) => return,

@@ -1,0 +1,127 @@
+//! Prometheus metrics.
+//!
+//! A metric that is updated as events happen is a field of a struct declared with
+//! [`metrics!`](crate::metrics!). A value that other state already holds is read at each scrape and
+//! added to the [`Exposition`], which the `prometheus` crate encodes.
+//!
+//! There is no global registry, because tests run several servers in one process. Values are plain
+//! relaxed atomics: the crate's own histogram takes four atomic operations per observation, one of
+//! them a compare-and-swap loop.
+
+mod exposition;
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+pub use exposition::{Exposition, Family, SampleValue};
+
+/// Declares a struct of metrics, and a method `write` that adds them all to an [`Exposition`]. Each
+/// field has a type that implements [`Metric`], a metric name and a help text.
+#[macro_export]
+macro_rules! metrics {
+    (
+        $(#[$attribute:meta])*
+        $vis:vis struct $group:ident {
+            $($field:ident: $type:ty = $name:literal, $help:literal;)+
+        }
+    ) => {
+        $(#[$attribute])*
+        #[derive(Debug, Default)]
+        $vis struct $group {
+            $(#[doc = $help] $vis $field: $type,)+
+        }
+
+        impl $group {
+            /// Adds all metrics to `page`.
+            $vis fn write(&self, page: &mut $crate::metrics::Exposition) {
+                $($crate::metrics::Metric::write(&self.$field, page, $name, $help);)+
+            }
+        }
+    };
+}
+
+/// The storage of one metric family.
+pub trait Metric {
+    /// Adds the family and its current samples to `page`.
+    fn write(&self, page: &mut Exposition, name: &str, help: &str);
+}
+
+/// A value that only grows.
+#[derive(Debug, Default)]
+pub struct Counter(AtomicU64);
+
+impl Counter {
+    /// Adds `amount` to the counter.
+    #[inline]
+    pub fn add(&self, amount: u64) {
+        self.0.fetch_add(amount, Ordering::Relaxed);
+    }
+
+    /// Copies a total that is counted elsewhere.
+    pub fn set_total(&self, total: u64) {
+        self.0.store(total, Ordering::Relaxed);
+    }
+
+    /// Returns the current value.
+    #[inline]
+    pub fn get(&self) -> u64 {
+        self.0.load(Ordering::Relaxed)
+    }
+}
+
+impl Metric for Counter {
+    fn write(&self, page: &mut Exposition, name: &str, help: &str) {
+        page.counter(name, help, self.get());
+    }
+}
+
+/// A count that goes up and down.
+#[derive(Debug, Default)]
+pub struct Gauge(AtomicU64);
+
+impl Gauge {
+    /// Adds one.
+    pub fn increment(&self) {
+        self.0.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Subtracts one.
+    pub fn decrement(&self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
+
+    /// Returns the current value.
+    pub fn get(&self) -> u64 {
+        self.0.load(Ordering::Relaxed)
+    }
+}
+
+impl Metric for Gauge {
+    fn write(&self, page: &mut Exposition, name: &str, help: &str) {
+        page.gauge(name, help, self.get());
+    }
+}
+
+/// Upper bounds of the latency buckets, in microseconds.
+const BOUNDS_US: [u64; 16] = [
+    10, 25, 50, 100, 250, 500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 500_000,
+    1_000_000, 5_000_000,
+];
+
+/// Counts durations in fixed buckets, from 10 µs to 5 s.
+#[derive(Debug, Default)]
+pub struct LatencyHistogram {
+    buckets: [Counter; BOUNDS_US.len() + 1],
+    sum_ns: Counter,
+}
+
+impl LatencyHistogram {
+    /// Records one duration.
+    #[inline]
+    pub fn record(&self, duration: Duration) {
+        let nanos = u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
+        let micros = nanos / 1_000;
+        self.buckets[BOUNDS_US.partition_point(|bound| *bound < micros)].add(1);
+        self.sum_ns.add(nanos);
+    }
+}
