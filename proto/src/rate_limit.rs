@@ -144,9 +144,9 @@ mod tests {
     #[test]
     fn pacing_waits_for_the_callers_own_bytes_and_allows_no_burst() {
         let mut limiter = ByteLimiter::empty(MIB);
-        let mut wait = |at| limiter.pace(MIB / 2, Duration::from_millis(at)).as_millis();
+        let wait = |at| limiter.pace(MIB / 2, Duration::from_millis(at)).as_millis();
         // The time since the previous turn counts toward this one, but never toward the next.
-        assert_eq!([0, 0, 1_250, 60_000, 60_000].map(&mut wait), [500, 1_000, 250, 0, 500]);
+        assert_eq!([0, 0, 1_250, 60_000, 60_000].map(wait), [500, 1_000, 250, 0, 500]);
     }
 
     #[test]

@@ -19,12 +19,11 @@ use quorate_consensus::node::consistency::{CheckedMachine, ConsistencyService};
 use quorate_consensus::node::{AddressResolver, Node, NodeOptions, refuse_stale};
 use quorate_engine::{Engine, RocksEngine};
 use quorate_proto::limits::{MAX_FRAME_BYTES, MAX_REQUEST_BYTES};
-use quorate_proto::wire::health::health_server::HealthServer;
 use quorate_server::config::{ConfigService, ConfigSource};
 use quorate_server::listen::{self, Incoming, ListenerLimits};
 use quorate_server::metrics::Exposition;
 use quorate_server::security::{Authorized, Security};
-use quorate_server::status::{HealthService, StatusPages as _, serve_pages, supervisor};
+use quorate_server::status::{ProcessHealth, StatusPages as _, serve_pages, supervisor};
 use quorate_wire::ingest::ingest_server::IngestServer;
 use quorate_wire::tikvpb::tikv_server::TikvServer;
 use tokio::runtime::Handle;
@@ -189,13 +188,13 @@ impl Store {
         };
         let service = self.start(applier, groups, placement)?;
         self.watch(&service);
-        let (healthy, health) = watch::channel(true);
+        let health = ProcessHealth::serving(&SERVICES).await;
         let limits = ListenerLimits::serving(self.config.limits.connections);
         let incoming = Incoming::new(listener, limits, &self.joiner.security).map_err(|error| {
             StoreError::System { what: "accept connections on the listen address", error }
         })?;
         let connections = incoming.open();
-        let (stop_accepting, server) = self.serve(&service, incoming, health);
+        let (stop_accepting, server) = self.serve(&service, incoming, &health);
         self.publish_status(&service, connections);
         tracing::info!(
             store = %self.identity.store,
@@ -213,7 +212,7 @@ impl Store {
                 Ok(Ok(())) | Err(_) => "it exited unexpectedly".to_owned(),
             })),
         };
-        healthy.send_replace(false);
+        health.set_not_serving().await;
         self.pages.set_phase(StorePhase::Stopping);
         // After a failure, skip the graceful shutdown: acknowledged writes are already durable.
         service.conditions.report_exit(result).await?;
@@ -241,6 +240,7 @@ impl Store {
             // Acknowledged writes are durable, so the process can exit while the workers run.
             Err(_) => tracing::warn!("the Raft workers did not stop within shutdown_secs"),
         }
+        health.close().await;
         tracing::info!("stopped");
         Ok(())
     }
@@ -372,7 +372,7 @@ impl Store {
         &self,
         service: &RunningStore,
         incoming: Incoming,
-        health: watch::Receiver<bool>,
+        health: &ProcessHealth,
     ) -> (watch::Sender<bool>, tokio::task::JoinHandle<Result<(), tonic::transport::Error>>) {
         let (stop_accepting, mut stopping) = watch::channel(false);
         let tikv = TikvServer::new(TikvService::new(Arc::clone(&service.handler)))
@@ -394,7 +394,7 @@ impl Store {
                 self.source.clone(),
                 service.dynamic_settings.clone(),
             ))
-            .add_service(HealthServer::new(HealthService::new(&SERVICES, health)))
+            .add_service(health.server())
             .add_service(service.recovery.server())
             .add_service(service.ingest.clone())
             .add_service(service.consistency.server())

@@ -9,6 +9,7 @@ use quorate_consensus::multi_raft::RaftRefusal;
 use quorate_consensus::node::{Monitor, Node, clock};
 use quorate_proto::{LogIndex, Term};
 use quorate_server::security::Security;
+use quorate_server::status::ProcessHealth;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{MissedTickBehavior, interval, timeout};
 use tonic::{Request, Response, Status};
@@ -285,10 +286,10 @@ impl ServiceContext {
         self.state.read().cluster().map_or(0, |cluster| cluster.id)
     }
 
-    /// Signals shutdown to all services. Drops `healthy`, so that health watch streams end after
-    /// reporting it: the server waits for open streams.
-    pub(crate) fn stop(&self, healthy: watch::Sender<bool>) {
-        healthy.send_replace(false);
+    /// Signals shutdown to all services. Health watch streams end after reporting it, because the
+    /// server waits for open streams.
+    pub(crate) async fn stop(&self, health: ProcessHealth) {
+        health.close().await;
         self.stopping.send_replace(true);
     }
 

@@ -51,8 +51,7 @@ use quorate_engine::{Engine, RocksEngine};
 use quorate_server::config::{ConfigService, ConfigSource};
 use quorate_server::listen::{self, Incoming, ListenerLimits};
 use quorate_server::security::Security;
-use quorate_server::status::{StatusPages as _, serve_pages, supervisor};
-use tokio::sync::watch;
+use quorate_server::status::{ProcessHealth, StatusPages as _, serve_pages, supervisor};
 
 use crate::config::{OPEN_FILES, PlacementConfig};
 use crate::core::driver::PlacementDriver;
@@ -214,15 +213,15 @@ async fn member(
         engine: rocks,
         monitor: Arc::clone(node.monitor()),
     };
-    let (healthy, health) = watch::channel(true);
-    let routes = server::routes(&cluster, bootstrap_service, health)
+    let health = ProcessHealth::serving(&server::SERVICES).await;
+    let routes = server::routes(&cluster, bootstrap_service, &health)
         .add_service(ConfigService::server(source, Arc::new(tuning)))
         .add_service(checks.service.server())
         .add_service(witness::server(&cluster, node.witness()))
         .add_service(node.peer_service());
     let server = server::serve(&config, &cluster, routes, incoming);
     let ended = tokio::select! {
-        ended = serve(&config, &cluster, &node, server, healthy, shutdown) => ended,
+        ended = serve(&config, &cluster, &node, server, health, shutdown) => ended,
         error = checks.run() => Err(error.into()),
         never = supervisor::report(move || state.ready()) => match never {},
     };
@@ -258,7 +257,7 @@ async fn serve(
     cluster: &Arc<ServiceContext>,
     node: &Arc<Node<ProposalToken>>,
     server: impl Future<Output = Result<(), tonic::transport::Error>>,
-    healthy: watch::Sender<bool>,
+    health: ProcessHealth,
     shutdown: impl Future<Output = ()> + Send + 'static,
 ) -> Result<(), PlacementError> {
     let mut server = std::pin::pin!(server);
@@ -297,7 +296,7 @@ async fn serve(
             return ended.map_err(|error| PlacementError::Server(error.to_string()));
         }
     }
-    cluster.stop(healthy);
+    cluster.stop(health).await;
     // Peers never close their streams, so wait only long enough for in-flight calls to finish.
     let grace = limit.min(Duration::from_millis(500));
     match tokio::time::timeout(grace, server).await {

@@ -6,7 +6,6 @@ use std::time::Duration;
 use quorate_engine::Engine;
 use quorate_proto::limits::MAX_FRAME_BYTES;
 use quorate_proto::wire::access::access_server::AccessServer;
-use quorate_proto::wire::health::health_server::HealthServer;
 use quorate_proto::wire::meta_storagepb::meta_storage_server::MetaStorageServer;
 use quorate_proto::wire::placement::admin_server::AdminServer;
 use quorate_proto::wire::placement::conditions_server::ConditionsServer;
@@ -16,12 +15,11 @@ use quorate_proto::wire::placement::placement_server::PlacementServer;
 use quorate_proto::wire::placement::resilience_server::ResilienceServer;
 use quorate_proto::wire::placement::routes_server::RoutesServer;
 use quorate_server::listen::{Incoming, ListenerLimits, grpc_server};
-use quorate_server::status::{HealthService, serve_pages};
+use quorate_server::status::{ProcessHealth, serve_pages};
 use quorate_wire::etcdserverpb::cluster_server::ClusterServer;
 use quorate_wire::etcdserverpb::kv_server::KvServer;
 use quorate_wire::keyspacepb::keyspace_server::KeyspaceServer;
 use quorate_wire::pdpb::pd_server::PdServer;
-use tokio::sync::watch;
 use tonic::codec::CompressionEncoding::Gzip;
 use tonic::service::Routes;
 
@@ -38,7 +36,7 @@ use crate::config::PlacementConfig;
 use crate::error::PlacementError;
 
 /// The service names that the health service accepts.
-const SERVICES: [&str; 2] = ["pdpb.PD", "quorate.placement.Placement"];
+pub(super) const SERVICES: [&str; 2] = ["pdpb.PD", "quorate.placement.Placement"];
 /// Time allowed for calls to drain before the Raft node starts.
 const GRACE: Duration = Duration::from_millis(300);
 
@@ -46,7 +44,7 @@ const GRACE: Duration = Duration::from_millis(300);
 pub(crate) fn routes(
     cluster: &Arc<ServiceContext>,
     founding: BootstrapService,
-    health: watch::Receiver<bool>,
+    health: &ProcessHealth,
 ) -> Routes {
     // TiKV's clients may compress requests. Responses are never compressed.
     let etcd = || compat_services::EtcdService(Arc::clone(cluster));
@@ -73,9 +71,7 @@ pub(crate) fn routes(
         .add_service(ResilienceServer::new(ResilienceService(Arc::clone(cluster))))
         .add_service(super::recovery::server(cluster))
         .add_service(FoundingServer::new(founding))
-        .add_service(
-            HealthServer::new(HealthService::new(&SERVICES, health)).accept_compressed(Gzip),
-        )
+        .add_service(health.server().accept_compressed(Gzip))
 }
 
 /// Serves until shutdown is signaled and all connections have closed.
@@ -125,8 +121,8 @@ pub(crate) async fn serve_until<T>(
             )
         })
         .map_err(|error| PlacementError::System { what: "watch the listen address", error })?;
-    let (healthy, health) = watch::channel(true);
-    let server = serve(config, cluster, routes(cluster, bootstrap_service, health), incoming);
+    let health = ProcessHealth::serving(&SERVICES).await;
+    let server = serve(config, cluster, routes(cluster, bootstrap_service, &health), incoming);
     let about = MemberPages {
         cluster: Arc::clone(cluster),
         engine: Arc::clone(engine),
@@ -150,7 +146,7 @@ pub(crate) async fn serve_until<T>(
             return Err(PlacementError::Server(message));
         }
     };
-    cluster.stop(healthy);
+    cluster.stop(health).await;
     // Clients will rediscover the leader. Connections that stay open are closed later.
     let _ = tokio::time::timeout(GRACE, served).await;
     Ok(awaited)

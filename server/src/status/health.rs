@@ -1,70 +1,115 @@
-//! The standard gRPC health service. It reports `SERVING` until shutdown begins.
+//! The standard gRPC health service, from `tonic-health`. It reports `SERVING` until shutdown
+//! begins.
 
-use std::pin::Pin;
-
-use futures::Stream;
-use quorate_proto::wire::health::health_check_response::ServingStatus;
-use quorate_proto::wire::health::health_server::Health;
-use quorate_proto::wire::health::{HealthCheckRequest, HealthCheckResponse};
-use tokio::sync::watch;
+use futures::stream::{BoxStream, StreamExt as _};
 use tonic::{Request, Response, Status};
+use tonic_health::ServingStatus;
+use tonic_health::pb::health_server::{Health, HealthServer};
+use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse, health_check_response};
+use tonic_health::server::{HealthReporter, HealthService};
 
-/// Reports whether this process is serving.
-#[derive(Clone, Debug)]
-pub struct HealthService {
+/// The serving status of this process.
+#[derive(Debug)]
+pub struct ProcessHealth {
     services: &'static [&'static str],
-    serving: watch::Receiver<bool>,
+    reporter: HealthReporter,
 }
 
-impl HealthService {
-    /// Creates a service that reports the value of `serving`. Watch streams end when its sender is
-    /// dropped. Clients may query `services`, or the empty name for the whole process.
-    pub fn new(services: &'static [&'static str], serving: watch::Receiver<bool>) -> Self {
-        Self { services, serving }
+impl ProcessHealth {
+    /// Reports `SERVING` for `services`, and for the empty name, which means the whole process.
+    pub async fn serving(services: &'static [&'static str]) -> Self {
+        let health = Self { services, reporter: HealthReporter::new() };
+        health.set(ServingStatus::Serving).await;
+        health
     }
 
-    fn knows(&self, service: &str) -> bool {
-        service.is_empty() || self.services.contains(&service)
+    /// Returns the gRPC service that reports this status.
+    pub fn server(&self) -> HealthServer<impl Health + use<>> {
+        HealthServer::new(WatchAnyName(HealthService::from_health_reporter(self.reporter.clone())))
+    }
+
+    /// Reports `NOT_SERVING` from now on.
+    pub async fn set_not_serving(&self) {
+        self.set(ServingStatus::NotServing).await;
+    }
+
+    /// Reports `NOT_SERVING`, and then ends the open watch streams, which would delay a graceful
+    /// shutdown of the server.
+    pub async fn close(mut self) {
+        self.set_not_serving().await;
+        for name in self.names() {
+            // Removing a name ends its streams. Add it again for later checks.
+            self.reporter.clear_service_status(name).await;
+            self.reporter.set_service_status(name, ServingStatus::NotServing).await;
+        }
+    }
+
+    async fn set(&self, status: ServingStatus) {
+        for name in self.names() {
+            self.reporter.set_service_status(name, status).await;
+        }
+    }
+
+    fn names(&self) -> Vec<&'static str> {
+        [&[""], self.services].concat()
     }
 }
 
-fn response(serving: bool) -> HealthCheckResponse {
-    let status = if serving { ServingStatus::Serving } else { ServingStatus::NotServing };
-    HealthCheckResponse { status: status.into() }
-}
+/// Responds to `Watch` of an unknown name with `SERVICE_UNKNOWN` and keeps the stream open, as the
+/// protocol requires. `tonic-health` fails such a call with `NOT_FOUND`.
+struct WatchAnyName(HealthService);
 
 #[tonic::async_trait]
-impl Health for HealthService {
+impl Health for WatchAnyName {
+    type WatchStream = BoxStream<'static, Result<HealthCheckResponse, Status>>;
+
     async fn check(
         &self,
         request: Request<HealthCheckRequest>,
     ) -> Result<Response<HealthCheckResponse>, Status> {
-        let service = request.into_inner().service;
-        if !self.knows(&service) {
-            return Err(Status::not_found(format!("no service {service:?} here; ask for \"\"")));
-        }
-        Ok(Response::new(response(*self.serving.borrow())))
+        self.0.check(request).await
     }
-
-    type WatchStream = Pin<Box<dyn Stream<Item = Result<HealthCheckResponse, Status>> + Send>>;
 
     async fn watch(
         &self,
         request: Request<HealthCheckRequest>,
     ) -> Result<Response<Self::WatchStream>, Status> {
-        let known = self.knows(&request.into_inner().service);
-        let mut serving = self.serving.clone();
-        serving.mark_changed();
-        let stream = futures::stream::unfold(serving, move |mut serving| async move {
-            // End the stream once the sender is dropped.
-            serving.changed().await.ok()?;
-            let status = if known {
-                response(*serving.borrow_and_update())
-            } else {
-                HealthCheckResponse { status: ServingStatus::ServiceUnknown.into() }
-            };
-            Some((Ok(status), serving))
-        });
-        Ok(Response::new(Box::pin(stream)))
+        if let Ok(known) = self.0.watch(request).await {
+            return Ok(Response::new(known.into_inner().boxed()));
+        }
+        // Follow the status of the process, so that this stream ends with the others.
+        let process = self.0.watch(Request::new(HealthCheckRequest::default())).await?;
+        let status = health_check_response::ServingStatus::ServiceUnknown.into();
+        let unknown = process.into_inner().map(move |_| HealthCheckResponse { status }).map(Ok);
+        Ok(Response::new(unknown.boxed()))
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use health_check_response::ServingStatus::{NotServing, ServiceUnknown, Serving};
+
+    use super::*;
+
+    fn request(service: &str) -> Request<HealthCheckRequest> {
+        Request::new(HealthCheckRequest { service: service.to_owned() })
+    }
+
+    #[tokio::test]
+    async fn closing_ends_all_watches_and_checks_report_not_serving() {
+        let health = ProcessHealth::serving(&["a"]).await;
+        let service = WatchAnyName(HealthService::from_health_reporter(health.reporter.clone()));
+        let mut known = service.watch(request("a")).await.unwrap().into_inner();
+        let mut unknown = service.watch(request("b")).await.unwrap().into_inner();
+        assert_eq!(known.next().await.unwrap().unwrap().status(), Serving);
+        assert_eq!(unknown.next().await.unwrap().unwrap().status(), ServiceUnknown);
+
+        health.close().await;
+        for (watch, last) in [(known, NotServing), (unknown, ServiceUnknown)] {
+            let rest: Vec<_> = watch.map(|response| response.unwrap().status()).collect().await;
+            assert_eq!(rest, [last]);
+        }
+        assert_eq!(service.check(request("")).await.unwrap().get_ref().status(), NotServing);
     }
 }

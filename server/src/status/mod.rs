@@ -5,5 +5,5 @@ mod health;
 mod pages;
 pub mod supervisor;
 
-pub use health::HealthService;
+pub use health::ProcessHealth;
 pub use pages::{StatusPages, serve_pages};
