@@ -103,6 +103,6 @@ pub fn has_records(reader: &dyn Reader, group: RegionId) -> Result<bool, EngineE
 }
 
 #[cfg(test)]
-#[path = "history_tests.rs"]
+#[path = "durable_log_tests.rs"]
 #[allow(clippy::unwrap_used)]
 mod tests;

@@ -1,13 +1,18 @@
 //! Validates incoming messages and steps them into raft-rs.
+//!
+//! raft-rs trusts its peers, and some messages would make it panic or misbehave. A message that
+//! contradicts this peer's state comes from a peer whose disk lost entries, or from a bug. It is
+//! logged and dropped, and the process continues.
 
 use quorate_proto::PeerId;
 use quorate_proto::wire::peer::Envelope;
-use raft::eraftpb::MessageType;
+use raft::Raft;
+use raft::eraftpb::{Message, MessageType};
 
 use super::closed_timestamp::ClosedTimestampClaim;
 use super::leader_probe::unknown_follower_response;
 use super::message::{EnvelopeError, HIBERNATE, HIBERNATE_ACK, REBUILD};
-use super::{GroupContext, RaftGroup, guard, message};
+use super::{GroupContext, GroupLog, RaftGroup, message};
 use crate::multi_raft::Effects;
 
 impl<T> RaftGroup<T> {
@@ -64,7 +69,7 @@ impl<T> RaftGroup<T> {
         let claim =
             ClosedTimestampClaim { time_ms: envelope.fresh_ms, commit: envelope.fresh_commit };
         let checked = message::unpack(envelope)
-            .and_then(|message| guard::check(&message, &self.node.raft).map(|()| message));
+            .and_then(|message| check_against_state(&message, &self.node.raft).map(|()| message));
         let mut message = match checked {
             Ok(message) => message,
             // Late vote responses are common after a restart with many groups.
@@ -78,7 +83,7 @@ impl<T> RaftGroup<T> {
             }
         };
         let (kind, current) = (message.msg_type, message.term >= self.node.raft.term);
-        if guard::is_from_leader(kind) && current {
+        if is_from_leader(kind) && current {
             self.leader_contact = Some(context.now);
             self.clear_unresponsive();
             self.safe_truncate = self.safe_truncate.max(safe_truncate);
@@ -118,4 +123,36 @@ impl<T> RaftGroup<T> {
         }
         self.stagger();
     }
+}
+
+/// Rejects a message that contradicts this peer's current state. Messages that are invalid in any
+/// state are rejected by [`message::unpack`].
+fn check_against_state(message: &Message, raft: &Raft<GroupLog>) -> Result<(), EnvelopeError> {
+    let log = &raft.raft_log;
+    let last = log.last_index();
+    let (leader, term) = (raft.leader_id, raft.term);
+    if is_from_leader(message.msg_type)
+        && message.term == term
+        && leader != 0
+        && leader != message.from
+    {
+        return Err(EnvelopeError::SecondLeader { term, leader, claims: message.from });
+    }
+    match message.msg_type {
+        MessageType::MsgAppendResponse if message.index > last && message.term >= raft.term => {
+            Err(EnvelopeError::BeyondOurLog { last, claimed: message.index })
+        }
+        // A vote request is sent only after the log is persisted, so this response is unsolicited.
+        MessageType::MsgRequestVoteResponse | MessageType::MsgRequestPreVoteResponse
+            if log.persisted != last =>
+        {
+            Err(EnvelopeError::UnsolicitedVote)
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Returns true for message types that only a leader sends.
+fn is_from_leader(kind: MessageType) -> bool {
+    matches!(kind, MessageType::MsgAppend | MessageType::MsgHeartbeat | MessageType::MsgSnapshot)
 }

@@ -15,7 +15,7 @@
 use std::time::Duration;
 
 use quorate_proto::wire::peer::Envelope;
-use quorate_proto::{NodeId, PeerId, RegionId, Role};
+use quorate_proto::{NodeId, PeerId, RegionId};
 
 use super::message::{HIBERNATE_ACK, WAKE};
 use super::{GroupContext, RaftGroup, message};
@@ -100,12 +100,6 @@ impl<T> RaftGroup<T> {
             self.wake();
             self.node.ping();
         }
-    }
-
-    /// Returns true if the local peer counts toward a quorum.
-    pub(super) fn is_voter(&self) -> bool {
-        let me = self.members.iter().find(|member| member.peer == self.peer);
-        me.is_some_and(|me| me.role != Role::Learner)
     }
 }
 

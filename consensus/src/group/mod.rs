@@ -4,6 +4,27 @@
 //! vote promise and log truncation. It never sends, writes or applies: [`RaftGroup::collect`]
 //! returns these as effects. At most one write is in flight between two calls of it.
 //!
+//! This file has the group's state and the entry points for requests. The rest is divided by
+//! subject:
+//!
+//! | Subject | File |
+//! |---|---|
+//! | Incoming messages: validation, and stepping raft-rs | `inbox.rs` |
+//! | Effects: proposing, starting reads, publishing the lease, raft-rs's `Ready` | `ready.rs` |
+//! | Ticks, elections, the vote promise, leadership transfer | `elections.rs` |
+//! | Membership changes | `members.rs` |
+//! | Quiescence of an idle group | `quiescence.rs` |
+//! | Probes for a lost leader | `leader_probe.rs` |
+//! | Closed timestamps for stale reads | `closed_timestamp.rs` |
+//! | Published health: lagging members, an unresponsive leader, quorum loss | `progress.rs` |
+//! | Requesting and installing snapshots | `install.rs` |
+//! | Rebuilding a damaged replica | `rebuild.rs` |
+//! | Log truncation | `truncate.rs` |
+//!
+//! The other files do not depend on [`RaftGroup`]: its components (`proposals.rs`, `reads.rs`,
+//! `lease.rs`, `log.rs`), the wire and disk formats (`message.rs`, `records.rs`), and direct reads
+//! of a persisted log (`durable_log.rs`).
+//!
 //! Deliberately absent: automatic leaving of joint configurations, raft-rs's own lease reads, and
 //! any clock (see `docs/ARCHITECTURE.md`).
 
@@ -11,7 +32,6 @@ mod closed_timestamp;
 mod divergence;
 mod durable_log;
 mod elections;
-mod guard;
 mod inbox;
 mod install;
 mod leader_probe;
@@ -22,7 +42,6 @@ mod message;
 mod progress;
 mod proposals;
 mod quiescence;
-mod quorum;
 mod reads;
 mod ready;
 mod rebuild;
@@ -35,7 +54,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use quorate_engine::{Engine, EngineError};
 use quorate_proto::wire::peer::Envelope;
-use quorate_proto::{LogIndex, NodeId, PeerId, RegionId, Term};
+use quorate_proto::{LogIndex, NodeId, PeerId, RegionId, Role, Term};
 use raft::{RawNode, StateRole};
 
 use crate::multi_raft::{
@@ -254,6 +273,12 @@ impl<T> RaftGroup<T> {
 
     pub(crate) fn is_leader(&self) -> bool {
         self.node.raft.state == StateRole::Leader
+    }
+
+    /// Returns true if the local peer counts toward a quorum.
+    fn is_voter(&self) -> bool {
+        let me = self.members.iter().find(|member| member.peer == self.peer);
+        me.is_some_and(|me| me.role != Role::Learner)
     }
 
     pub(crate) fn is_quiescent(&self) -> bool {

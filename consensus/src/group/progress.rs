@@ -3,20 +3,30 @@
 //!
 //! The state is updated once per tick. Quiescent groups do not tick, but their last published state
 //! stays valid. Nothing is published if no member lags.
+//!
+//! Both also publish the loss of the quorum. Raft cannot distinguish it from an ordinary election,
+//! because neither has a leader. So this module also checks the liveness heartbeats of the voters'
+//! nodes, and counts only outages that outlast any election. Requests then fail immediately with an
+//! explanation instead of timing out. Safety does not depend on this result. It can be wrong
+//! briefly, if this process was paused and has not yet read the heartbeats that arrived meanwhile.
+//! The client then retries.
 
 use std::time::Duration;
 
-use quorate_proto::{LogIndex, PeerId, Role};
+use quorate_proto::{LogIndex, NodeId, PeerId, Role};
 use raft::{Progress, ProgressState};
 
 use super::members::MAX_BEHIND;
 use super::{GroupContext, RaftGroup};
 use crate::multi_raft::GroupMember;
 use crate::time::Instant;
-use crate::view::{PeerProgress, ReplicationStatus};
+use crate::view::{LostQuorum, PeerProgress, ReplicationStatus};
 
+/// Consecutive ticks before a quorum loss is published. By then a paused process has drained its
+/// mailbox.
+const CONFIRM_TICKS: u32 = 3;
 /// A leader counts as unresponsive after this long, which is longer than any election.
-pub(super) const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
+const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
 /// A member on a live node counts as unresponsive after this long. raft-rs updates its activity
 /// flag only once per election timeout.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -185,5 +195,55 @@ impl<T> RaftGroup<T> {
             && progress.matched > 0
             && progress.matched >= self.node.store().truncated_index();
         follows.then(|| raft.raft_log.last_index().saturating_sub(progress.matched))
+    }
+
+    /// Publishes whether the quorum is lost. Called once per tick.
+    fn publish_quorum(&mut self, context: &GroupContext<'_>) {
+        let lost = self.without_quorum(context);
+        if lost.is_none() {
+            if std::mem::take(&mut self.lost_ticks) >= CONFIRM_TICKS {
+                self.view.set_lost_quorum(None);
+            }
+            return;
+        }
+        self.lost_ticks = self.lost_ticks.saturating_add(1);
+        if self.lost_ticks >= CONFIRM_TICKS {
+            self.view.set_lost_quorum(lost);
+        }
+    }
+
+    /// Returns the details if the quorum is lost: there was no contact with a leader or with a
+    /// majority for longer than any election takes.
+    pub(super) fn without_quorum(&self, context: &GroupContext<'_>) -> Option<LostQuorum> {
+        if context.nodes.are_all_alive() {
+            return None;
+        }
+        let since = self.leader_contact.unwrap_or(self.opened);
+        if !self.is_leader() && context.now.since(since) < LEADER_TIMEOUT {
+            return None;
+        }
+        self.lacks_majority(GroupMember::is_incoming, context)
+            .or_else(|| self.lacks_majority(GroupMember::is_outgoing, context))
+    }
+
+    fn lacks_majority(
+        &self,
+        votes: fn(&GroupMember) -> bool,
+        context: &GroupContext<'_>,
+    ) -> Option<LostQuorum> {
+        let is_unresponsive = |node: NodeId| {
+            context.nodes.is_down(node)
+                && context
+                    .nodes
+                    .last_heartbeat(node)
+                    .is_none_or(|last| context.now.since(last) >= LEADER_TIMEOUT)
+        };
+        let voters = self.members.iter().filter(|member| votes(member));
+        let others = voters.clone().filter(|member| member.peer != self.peer);
+        let silent: Vec<NodeId> =
+            others.map(|member| member.node).filter(|node| is_unresponsive(*node)).collect();
+        let voters = voters.count();
+        (voters > 0 && silent.len() * 2 >= voters)
+            .then_some(LostQuorum { voters, unreachable: silent })
     }
 }
