@@ -19,6 +19,7 @@
 //! | Published health: lagging members, an unresponsive leader, quorum loss | `progress.rs` |
 //! | Requesting and installing snapshots | `install.rs` |
 //! | Rebuilding a damaged replica | `rebuild.rs` |
+//! | Detecting a log that has diverged from the leader's | `divergence.rs` |
 //! | Log truncation | `truncate.rs` |
 //!
 //! The other files do not depend on [`RaftGroup`]: its components (`proposals.rs`, `reads.rs`,
