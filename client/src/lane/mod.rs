@@ -44,7 +44,6 @@ use crate::{ClientOptions, command::StoreResponse, health_check::monitor, stores
 
 mod outbound;
 mod queue;
-mod table;
 #[cfg(test)]
 mod tests;
 mod transfer;

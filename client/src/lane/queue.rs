@@ -6,7 +6,7 @@
 
 use std::{collections::VecDeque, time::Instant};
 
-use super::table::IdTable;
+use slotmap::{DefaultKey, Key as _, KeyData, SlotMap};
 
 /// A queued request.
 pub(crate) struct LaneRequest<C, R> {
@@ -67,13 +67,15 @@ pub(crate) enum NotQueued<C, R> {
 pub(crate) struct LaneQueue<C, R> {
     bounds: LaneLimits,
     queue: VecDeque<LaneRequest<C, R>>,
-    sent: IdTable<(AttemptDeadline, R)>,
+    /// The requests in flight. A key is the request's id on the wire. It includes the slot's
+    /// generation, so a late or duplicate response cannot match a newer request.
+    sent: SlotMap<DefaultKey, (AttemptDeadline, R)>,
     closed: bool,
 }
 
 impl<C, R> LaneQueue<C, R> {
     pub(crate) fn new(bounds: LaneLimits) -> Self {
-        Self { bounds, queue: VecDeque::new(), sent: IdTable::default(), closed: false }
+        Self { bounds, queue: VecDeque::new(), sent: SlotMap::new(), closed: false }
     }
 
     /// Queues a request. Returns true if the queue was empty, in which case the sender must be
@@ -112,7 +114,7 @@ impl<C, R> LaneQueue<C, R> {
                 continue;
             }
             bytes += call.bytes;
-            ids.push(self.sent.insert((call.deadline, call.reply)));
+            ids.push(self.sent.insert((call.deadline, call.reply)).data().as_ffi());
             commands.push(call.command);
         }
     }
@@ -120,7 +122,12 @@ impl<C, R> LaneQueue<C, R> {
     /// Removes the in-flight request `id` and returns its reply handle, or `None` if it is unknown
     /// or has expired.
     pub(crate) fn complete(&mut self, id: u64) -> Option<R> {
-        self.sent.remove(id).map(|(_, reply)| reply)
+        let key = KeyData::from_ffi(id);
+        // `from_ffi` rounds an invalid generation to a valid one, which may be in use.
+        if key.as_ffi() != id {
+            return None;
+        }
+        self.sent.remove(key.into()).map(|(_, reply)| reply)
     }
 
     /// Removes and returns every request whose deadline has passed.
@@ -134,18 +141,20 @@ impl<C, R> LaneQueue<C, R> {
             self.queue = waiting;
             expired.extend(late.into_iter().map(|call| (call.reply, SendState::NotSent)));
         }
-        expired.extend(
-            self.sent
-                .take_if(|(deadline, _)| deadline.has_passed(now, is_transferring))
-                .into_iter()
-                .map(|(_, reply)| (reply, SendState::Sent)),
-        );
+        let late: Vec<DefaultKey> = self
+            .sent
+            .iter()
+            .filter(|(_, (deadline, _))| deadline.has_passed(now, is_transferring))
+            .map(|(key, _)| key)
+            .collect();
+        let late = late.into_iter().filter_map(|key| self.sent.remove(key));
+        expired.extend(late.map(|(_, reply)| (reply, SendState::Sent)));
         expired
     }
 
     /// Removes all in-flight requests and returns their reply handles.
     pub(crate) fn take_in_flight(&mut self) -> Vec<R> {
-        self.sent.take_if(|_| true).into_iter().map(|(_, reply)| reply).collect()
+        self.sent.drain().map(|(_, (_, reply))| reply).collect()
     }
 
     /// Stops accepting requests and removes the unsent ones. In-flight requests may still get a

@@ -1,14 +1,9 @@
 #![allow(clippy::unwrap_used)]
-//! Tests of the request queue and the id table.
+//! Tests of the request queue.
 
 use std::time::{Duration, Instant};
 
-use proptest::prelude::*;
-
-use super::{
-    queue::{AttemptDeadline, LaneLimits, LaneQueue, LaneRequest, NotQueued, SendState},
-    table::IdTable,
-};
+use super::queue::{AttemptDeadline, LaneLimits, LaneQueue, LaneRequest, NotQueued, SendState};
 
 const BOUNDS: LaneLimits = LaneLimits { queued: 4, in_flight: 3, requests: 2, bytes: 100 };
 
@@ -130,28 +125,19 @@ fn a_queue_that_retires_gives_back_what_was_not_sent_and_waits_for_the_rest() {
     assert_eq!(script.lane.complete(ids[0]), Some("sent"));
 }
 
-proptest! {
-    /// Compares the table with a map: each id finds its own entry exactly once.
-    #[test]
-    fn the_table_is_a_map_with_fresh_ids(steps in prop::collection::vec((any::<bool>(), 0usize..20), 1..200)) {
-        let mut table = IdTable::default();
-        let mut model: Vec<(u64, usize)> = Vec::new();
-        let mut ever = std::collections::BTreeSet::new();
-        for (at, (insert, which)) in steps.into_iter().enumerate() {
-            if insert || model.is_empty() {
-                let id = table.insert(at);
-                prop_assert!(id != 0 && ever.insert(id), "an id was used twice");
-                model.push((id, at));
-            } else {
-                let (id, value) = model.remove(which % model.len());
-                prop_assert_eq!(table.remove(id), Some(value));
-                prop_assert_eq!(table.remove(id), None);
-            }
-            prop_assert_eq!(table.len(), model.len());
-        }
-        let odd: Vec<usize> = model.iter().map(|(_, v)| *v).filter(|v| v % 2 == 1).collect();
-        let mut taken = table.take_if(|value| value % 2 == 1);
-        taken.sort_unstable();
-        prop_assert_eq!(taken, odd);
+#[test]
+fn responses_with_old_or_unknown_ids_are_ignored() {
+    let mut script = Script::new();
+    script.push("first", 1, 9).unwrap();
+    let old = script.drain().1[0];
+    assert_eq!(script.lane.complete(old), Some("first"));
+    script.push("second", 1, 9).unwrap();
+    let id = script.drain().1[0];
+    assert!(old != 0 && id != 0);
+
+    let flipped_bits = (0..64).map(|bit| id ^ (1 << bit));
+    for unknown in flipped_bits.chain([old, 0, 1 << 32, u64::MAX]) {
+        assert_eq!(script.lane.complete(unknown), None, "{unknown:#x}");
     }
+    assert_eq!(script.lane.complete(id), Some("second"));
 }

@@ -10,8 +10,7 @@
 //! * [`streamed`]: responses of any size, read while they are sent; [`delivery`]: the response body
 //!   that sends them.
 //! * [`forward`]: calls that a client addresses to another store.
-//! * [`token`]: returns the result of a pending request to its stream or call; [`slots`]: the
-//!   pending requests of one stream.
+//! * [`token`]: returns the result of a pending request to its stream or call.
 //! * [`placement_calls`]: calls to placement that requests cause.
 //! * [`response_accounting`]: classifies responses for metrics, and accounts for their memory.
 //!
@@ -26,7 +25,6 @@ mod forward;
 mod limits;
 mod placement_calls;
 mod response_accounting;
-mod slots;
 mod steps;
 mod stream;
 mod streamed;

@@ -3,7 +3,7 @@
 //! One value handles both directions: when it is polled for the next outgoing message, it also
 //! reads the incoming ones. There is no task or channel in between. A request is decoded and
 //! started on the network thread, and lease reads complete in the same poll. All other requests
-//! wait in [`Slots`] until their result arrives in the stream's [`Inbox`].
+//! wait in a slot table until their result arrives in the stream's [`Inbox`].
 //!
 //! An outgoing message carries all responses that are ready at the time of the poll, and never
 //! waits for more.
@@ -38,16 +38,16 @@ use quorate_wire::tikvpb::{
     BatchCommandsEmptyRequest, BatchCommandsEmptyResponse, BatchCommandsRequest,
     BatchCommandsResponse,
 };
+use slotmap::SlotMap;
 use tonic::Status;
 
-use super::slots::{Slots, WaitingRequest};
 use super::steps::RequestProgress;
 use super::throttle::StreamThrottle;
 use super::token::{Inbox, RequestToken, SlotId, WaitOutcome};
 use super::{RequestHandler, StreamShutdown, response_accounting};
 use crate::budget::{RequestPermit, ResponseQuota};
 use crate::core::request::{
-    RequestOutput, access::after_revocation, refuse_unsupported, route, to_wire,
+    RequestKind, RequestOutput, access::after_revocation, refuse_unsupported, route, to_wire,
 };
 
 /// An outgoing message is sent as soon as it has this many bytes.
@@ -64,6 +64,23 @@ const LINGER: Duration = Duration::from_millis(100);
 /// The incoming messages.
 type Inbound = Pin<Box<dyn Stream<Item = Result<BatchCommandsRequest, Status>> + Send>>;
 
+/// A request that waits for its result.
+#[derive(Debug, Clone, Copy)]
+struct WaitingRequest {
+    /// The id that the client assigned.
+    request_id: u64,
+    /// The kind of request.
+    kind: RequestKind,
+    /// The request's region.
+    region: RegionId,
+    /// The time of arrival.
+    since: Instant,
+    /// The caller's revocation count from before the request was authorized.
+    revocations: u64,
+    /// True if the region boundaries in a region error must be rounded, for a raw API V2 client.
+    is_raw_v2: bool,
+}
+
 /// Both directions of one `BatchCommands` stream.
 pub(crate) struct BatchStream {
     handler: Arc<RequestHandler>,
@@ -74,7 +91,9 @@ pub(crate) struct BatchStream {
     request_ids: std::vec::IntoIter<u64>,
     /// Counts `requests` against the budget.
     decoded: Option<RequestPermit>,
-    slots: Slots,
+    /// The pending requests. A result that arrives after its request has timed out finds no entry,
+    /// even if the slot has been reused.
+    slots: SlotMap<SlotId, WaitingRequest>,
     inbox: Arc<Inbox>,
     outcomes: VecDeque<(SlotId, WaitOutcome)>,
     /// The connection's response memory quota.
@@ -103,7 +122,7 @@ impl BatchStream {
             requests: Vec::new().into_iter(),
             request_ids: Vec::new().into_iter(),
             decoded: None,
-            slots: Slots::default(),
+            slots: SlotMap::with_key(),
             inbox,
             outcomes: VecDeque::new(),
             quota,
@@ -338,7 +357,7 @@ impl BatchStream {
         let timeout = self.handler.limits.timeout();
         // The stream is not polled while a large response is sent. Results that have arrived
         // meanwhile must not be reported as lost.
-        while self.slots.len() > 0 && self.outcomes.is_empty() {
+        while !self.slots.is_empty() && self.outcomes.is_empty() {
             if !self.armed {
                 let next = tokio::time::Instant::now() + timeout / 8;
                 self.deadline.as_mut().reset(next);
@@ -348,7 +367,13 @@ impl BatchStream {
                 return;
             }
             self.armed = false;
-            for waiting in self.slots.expire(clock::now(), timeout) {
+            let (now, mut expired) = (clock::now(), Vec::new());
+            self.slots.retain(|_, waiting| {
+                let is_expired = now.since(waiting.since) >= timeout;
+                expired.extend(is_expired.then_some(*waiting));
+                !is_expired
+            });
+            for waiting in expired {
                 let lost = self.handler.resume(waiting.kind, waiting.region, WaitOutcome::Lost);
                 self.handle_progress(waiting, lost, out);
             }
@@ -384,12 +409,12 @@ impl Stream for BatchStream {
         if !out.is_empty() {
             this.handler.metrics.batches_out.add(1);
             if let Some(throttle) = &mut this.throttle {
-                let more = this.slots.len() > 0 || this.requests.len() > 0;
+                let more = !this.slots.is_empty() || this.requests.len() > 0;
                 throttle.on_responses(&this.handler, out.message.request_ids.len(), more);
             }
             return Poll::Ready(Some(Ok(out.message)));
         }
-        if this.slots.len() > 0 || this.requests.len() > 0 {
+        if !this.slots.is_empty() || this.requests.len() > 0 {
             return Poll::Pending;
         }
         if this.inbound.is_none() || this.is_idle_during_shutdown(cx) {

@@ -43,13 +43,9 @@ pub(crate) enum WaitOutcome {
     Lost,
 }
 
-/// Identifies a request in its stream's slot table.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct SlotId {
-    /// The slot's index.
-    pub(crate) slot: u32,
-    /// The slot's generation. A result for an earlier generation is discarded.
-    pub(crate) generation: u32,
+slotmap::new_key_type! {
+    /// Identifies a request in its stream's slot table.
+    pub(crate) struct SlotId;
 }
 
 /// The results that a batched stream has not processed yet.
