@@ -70,7 +70,6 @@ mod routers;
 mod scan;
 mod single;
 mod stores;
-mod stream;
 mod txn;
 pub mod watch;
 
@@ -84,8 +83,8 @@ pub use quorate_proto::tls::{CertificateError, Dialer, TlsFiles};
 pub use quorate_proto::{KeyRange, checksum::Checksum};
 pub use range::{IntoKeyRange, only, prefix};
 pub use raw_kv::{RawKv, WatchStream};
+pub use scan::Scan;
 pub use single::{Swap, Ttl};
-pub use stream::Scan;
 pub use txn::{KeyVersion, ResolvedTransaction, Transaction, TxnError, TxnLock, TxnResult};
 pub use watch::{Revision, WatchEvent, Watcher};
 
