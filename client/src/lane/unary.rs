@@ -9,6 +9,7 @@ use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as Respo
 use tonic::{Code, Request, Status, transport::Channel};
 
 use super::{Outcome, RequestCmd, StoreResponse, TikvClient, status_message};
+use crate::region_error::RegionError;
 
 /// Sends one command as a unary call.
 pub(super) async fn call(
@@ -25,13 +26,15 @@ pub(super) async fn call(
     match response {
         Ok(Ok(response)) => Outcome::Answer(response),
         Ok(Err(status)) => {
-            let reason = Arc::from(status_message(&status));
+            let reason: Arc<str> = Arc::from(status_message(&status));
             match status.code() {
-                // The server rejected the call without executing it.
-                Code::Unimplemented
-                | Code::InvalidArgument
-                | Code::PermissionDenied
-                | Code::Unauthenticated => Outcome::NotSent(reason),
+                // The server rejected the call without executing it, and would do so again.
+                Code::InvalidArgument | Code::PermissionDenied | Code::Unauthenticated => {
+                    let error = RegionError::Hopeless(reason.to_string());
+                    Outcome::Answer(StoreResponse::Refused(Box::new(error)))
+                }
+                // The address may now belong to a server that is not a store, so try another peer.
+                Code::Unimplemented => Outcome::NotSent(reason),
                 Code::DeadlineExceeded => Outcome::Expired { sent: true },
                 Code::Ok
                 | Code::Cancelled

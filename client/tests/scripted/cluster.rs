@@ -31,6 +31,8 @@ pub(crate) enum Fault {
     Reset,
     /// Return an error message.
     Fail(&'static str),
+    /// Fail the unary call or the stream with this gRPC code, without applying the request.
+    Status(tonic::Code),
 }
 
 /// A region and its leader.

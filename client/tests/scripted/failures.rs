@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use quorate_client::{ClientOptions, Error, KvPair, ReadOptions};
 use quorate_proto::{StoreId, wire::errorpb};
+use tonic::Code;
 
 use crate::{
     cluster::{Fault, MockCluster},
@@ -369,4 +370,21 @@ async fn placement_that_is_behind_is_waited_for() {
     let client = cluster.client().await;
     client.put("z", "1").await.unwrap();
     assert_eq!(client.get("z").await.unwrap(), Some(Bytes::from("1")));
+}
+
+#[tokio::test]
+async fn a_rejected_unary_call_is_not_retried() {
+    let cluster = MockCluster::new(&[]);
+    cluster.state().unary_only = true;
+    let client = cluster.client().await;
+    client.put("k", "1").await.unwrap();
+    let leader = client.locate("k").await.unwrap().leader.store;
+    for code in [Code::InvalidArgument, Code::PermissionDenied, Code::Unauthenticated] {
+        // The fault applies once, so a retry would succeed.
+        cluster.state().faults.entry(leader).or_default().push_back(Fault::Status(code));
+        let error = client.put("k", "2").await.unwrap_err();
+        assert!(matches!(error, Error::Refused { .. }), "{code:?}: {error}");
+        assert!(error.to_string().contains("rejected by the script"), "{error}");
+    }
+    assert_eq!(client.get("k").await.unwrap(), Some(Bytes::from("1")));
 }

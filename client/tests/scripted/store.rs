@@ -35,7 +35,7 @@ struct Store {
 enum Done {
     Answer(ResponseCmd),
     Nothing,
-    Reset,
+    Failed(Status),
 }
 
 pub(crate) async fn serve(id: StoreId, state: Shared, listener: TcpListener) {
@@ -56,10 +56,11 @@ impl Store {
         match next {
             None => Done::Answer(self.serve(&mut state, command)),
             Some(Fault::NoResponse) => Done::Nothing,
-            Some(Fault::Reset) => Done::Reset,
+            Some(Fault::Reset) => Done::Failed(Status::unavailable("reset by the script")),
+            Some(Fault::Status(code)) => Done::Failed(Status::new(code, "rejected by the script")),
             Some(Fault::ApplyAndReset) => {
                 self.serve(&mut state, command);
-                Done::Reset
+                Done::Failed(Status::unavailable("reset by the script"))
             }
             Some(Fault::Refuse(error)) => Done::Answer(refuse(&command, error)),
             Some(Fault::Fail(message)) => {
@@ -129,7 +130,7 @@ impl Store {
         match self.handle(command) {
             Done::Answer(response) => Ok(response),
             Done::Nothing => Err(Status::deadline_exceeded("swallowed")),
-            Done::Reset => Err(Status::unavailable("reset")),
+            Done::Failed(status) => Err(status),
         }
     }
 }
@@ -365,8 +366,8 @@ async fn pump(
                     response.request_ids.push(id);
                 }
                 Done::Nothing => {}
-                Done::Reset => {
-                    let _ = responses.send(Err(Status::unavailable("reset by the script"))).await;
+                Done::Failed(status) => {
+                    let _ = responses.send(Err(status)).await;
                     return;
                 }
             }
