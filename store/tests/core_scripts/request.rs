@@ -3,13 +3,14 @@
 use quorate_consensus::time::Instant;
 use quorate_proto::{PeerId, RegionId, Term};
 use quorate_store::core::request::{
-    ClientRequest, ReadRequest, ReadStep, RequestFailure, RequestOutput,
+    ClientRequest, ReadRequest, ReadStep, RequestFailure, RequestOutput, to_wire,
 };
 use quorate_store::core::{
     AdmittedRead, ApplyResponse, ReadMode, ReadPath, RegionError, StaleClock,
 };
-use quorate_wire::kvrpcpb::{Context, RawGetRequest, RawPutRequest};
+use quorate_wire::kvrpcpb::{Context, RawCasRequest, RawGetRequest, RawPutRequest};
 use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use super::world::{World, child, context, region};
 
@@ -104,4 +105,34 @@ fn a_write_that_a_split_overtakes_changes_nothing() {
     assert_eq!(world.get("a").unwrap(), "old");
     let refused = write.prepare_command(&world.directory(), 5);
     assert!(matches!(refused, Err(RequestFailure::Region(RegionError::EpochNotMatch { .. }))));
+}
+
+#[test]
+fn get_of_the_empty_key_is_not_found() {
+    let (world, reads) = world();
+    let request = RawGetRequest { context: Some(context(&world.region(1))), ..Default::default() };
+    let parsed = ClientRequest::parse(RequestCmd::RawGet(request));
+    let Some((kind, Ok(ClientRequest::Read(read)))) = parsed else { panic!("{parsed:?}") };
+    let admitted = pass(read.next(&reads, NOW));
+    let found = read.execute(&reads, &admitted, ReadMode::Blocking);
+    let next = read.on_executed(&reads, &admitted, found, NOW);
+    let ReadStep::Respond(result) = next else { panic!("{next:?}") };
+    let ResponseCmd::RawGet(response) = to_wire(kind, result) else { panic!() };
+    assert!(response.not_found, "{response:?}");
+    assert!(response.region_error.is_none() && response.error.is_empty(), "{response:?}");
+}
+
+/// The Java client retries any other error until its timeout.
+#[test]
+fn compare_and_swap_of_the_empty_key_gets_raft_entry_too_large() {
+    for delete in [false, true] {
+        let context = Some(context(&region(1, "", "")));
+        let request = RawCasRequest { context, delete, ..Default::default() };
+        let parsed = ClientRequest::parse(RequestCmd::RawCas(request.into()));
+        let Some((kind, Err(failure))) = parsed else { panic!("{parsed:?}") };
+        let ResponseCmd::RawCas(response) = to_wire(kind, Err(failure)) else { panic!() };
+        let error = response.region_error.unwrap();
+        assert!(error.raft_entry_too_large.is_some(), "{error:?}");
+        assert!(error.message.contains("empty key"), "{error:?}");
+    }
 }

@@ -215,8 +215,8 @@ fn rc_check_ts_fails_on_any_newer_change_among_the_keys_read() {
 
         let at = ReadAt { rejects_newer: true, ..ReadAt::new(ts(50)) };
         let is_conflict = |error: TxnFailure| {
-            matches!(error, TxnFailure::Txn(MvccError::WriteConflict { key, reason, .. })
-                if key == changed && reason == ConflictReason::RcCheckTs)
+            matches!(error, TxnFailure::Txn(MvccError::WriteConflict { key, primary, reason, .. })
+                if key == changed && primary == changed && reason == ConflictReason::RcCheckTs)
         };
         let reverse = |limit| TxnScan { reverse: true, ..request("", "", limit) };
         assert!(is_conflict(get(&world.view(), &at, &key(changed)).unwrap_err()));
