@@ -1,5 +1,19 @@
 //! The store node: many regions on one engine.
 //!
+//! A client request passes through these layers, from the top down:
+//!
+//! | Layer | Module | Job |
+//! |---|---|---|
+//! | Service | `service` | gRPC, batched streams, backpressure, threads and timeouts |
+//! | Request | [`core::request`] | parses and authorizes a request, and chooses its steps |
+//! | Transaction scheduler | [`core::txn_scheduler`] | runs transactional commands under latches |
+//! | MVCC | [`core::mvcc`] | evaluates Percolator commands to plain writes |
+//! | Raft | [`quorate_consensus`] | replicates a [`core::command`] |
+//! | Apply | [`core::apply`] | writes committed commands to the engine |
+//!
+//! A raw write skips the scheduler and MVCC. A read goes from the request layer to [`core::read`],
+//! and normally bypasses the Raft log.
+//!
 //! [`core`] holds the deterministic logic, without IO. The rest of this crate is the shell that
 //! runs it:
 //!

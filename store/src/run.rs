@@ -6,8 +6,6 @@
 //! that its directory is not an older copy, and only then starts to serve. A store that already has
 //! regions can start without placement.
 
-mod entry;
-
 use std::future::{Future, pending};
 use std::pin::Pin;
 use std::sync::Arc;
@@ -26,12 +24,10 @@ use quorate_server::security::{Authorized, Security};
 use quorate_server::status::{ProcessHealth, StatusPages as _, serve_pages, supervisor};
 use quorate_wire::ingest::ingest_server::IngestServer;
 use quorate_wire::tikvpb::tikv_server::TikvServer;
-use tokio::runtime::Handle;
+use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
-use self::entry::runtime;
-pub use self::entry::{run, run_with};
 use crate::addresses::AddressBook;
 use crate::config::StoreConfig;
 use crate::config::dynamic::DynamicSettings;
@@ -67,6 +63,55 @@ const MAX_HEADER_BYTES: u32 = 16 << 10;
 
 /// The shutdown signal. Boxed, so that this module is not monomorphized for each caller.
 type Shutdown = Pin<Box<dyn Future<Output = ()> + Send>>;
+
+/// Runs a store until `shutdown` is ready, then stops it gracefully.
+///
+/// Blocks, and creates its own runtime. `shutdown` is polled in that runtime, starting once the
+/// store has bound its addresses and locked its data directory.
+///
+/// # Errors
+/// Returns the reason why the store could not start or had to stop; the message says what to do.
+/// The process should exit with status 1.
+pub fn run(
+    config: StoreConfig,
+    shutdown: impl Future<Output = ()> + Send + 'static,
+) -> Result<(), StoreError> {
+    start(config, None, Box::pin(shutdown))
+}
+
+/// Works like [`run()`], with a `source` of settings that can be changed at runtime.
+///
+/// # Errors
+/// The same as for [`run()`].
+pub fn run_with(
+    config: StoreConfig,
+    source: Arc<dyn ConfigSource<StoreConfig>>,
+    shutdown: impl Future<Output = ()> + Send + 'static,
+) -> Result<(), StoreError> {
+    start(config, Some(source), Box::pin(shutdown))
+}
+
+/// Builds the network runtime.
+fn runtime(config: &StoreConfig) -> Result<Runtime, StoreError> {
+    let mut builder = match config.effective_network_threads() {
+        1 => Builder::new_current_thread(),
+        threads => {
+            let mut builder = Builder::new_multi_thread();
+            builder.worker_threads(threads);
+            builder
+        }
+    };
+    builder
+        .thread_name("network")
+        .enable_all()
+        // Threads for scans, sizing of large responses and disk reads, plus two for split checks
+        // and the shell's small writes.
+        .max_blocking_threads(
+            2 * config.limits.concurrent_scans + config.limits.concurrent_disk_reads + 2,
+        )
+        .build()
+        .map_err(|error| StoreError::System { what: "start the network threads", error })
+}
 
 fn start(
     config: StoreConfig,
@@ -319,7 +364,7 @@ impl Store {
             time: Arc::clone(&time),
             fatal: self.fatal.clone(),
             limits: self.config.limits.clone(),
-            blocking: Handle::current(),
+            runtime: Handle::current(),
         });
         let driver = AgentDriver {
             placement,

@@ -222,7 +222,7 @@ impl TestStore {
             time: Arc::new(PlacementTime::default()),
             fatal: FatalErrors::default(),
             limits,
-            blocking: tokio::runtime::Handle::current(),
+            runtime: tokio::runtime::Handle::current(),
             cluster: Arc::new(FakeCluster::default()),
         });
         let store = Self { directory, raft, metrics, handler };

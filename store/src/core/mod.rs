@@ -2,35 +2,49 @@
 //!
 //! The production shell and the simulator run the same code.
 //!
-//! * [`keys`] and [`value`]: the key layout in the engine and the encoding of raw values.
-//! * [`command`]: the commands in a region's Raft log. Requests are encoded and checked against
-//!   size limits here; the applier decodes them without copying.
+//! # The layers of a request
+//!
+//! ```text
+//!             ┌─ read ─────────► read ───────────► mvcc (if transactional)
+//! request ────┼─ transaction ──► txn_scheduler ──► mvcc ──┐
+//!             └─ raw write ───────────────────────────────┴─► command ──► Raft ──► apply
+//! ```
+//!
+//! * [`request`]: parses, authorizes and validates a client request, chooses its steps and builds
+//!   its response.
+//! * [`read`]: lease, ReadIndex and stale reads: [`ReadPath::admit`], then [`ReadPath::get`] or a
+//!   scan, then [`ReadPath::confirm`].
+//! * [`txn_scheduler`]: orders transactional commands with latches, and queues lock waiters.
+//! * [`mvcc`]: the Percolator operations, as pure functions from a view of the engine to writes.
+//! * [`command`]: encodes and decodes the commands in a region's Raft log.
+//! * [`apply`]: the replicated state machine of all regions. It checks each command against the
+//!   region's epoch again. [`machine`] adapts it to the Raft workers.
+//!
+//! # State that the layers share
+//!
 //! * [`directory`]: the regions on this store. Network threads validate requests against it; only
 //!   the applier changes initialized regions.
-//! * [`apply`]: the state machine of all regions. [`machine`] adapts it to the Raft workers.
+//! * [`keys`] and [`value`]: the key layout in the engine and the encoding of raw values.
 //! * [`journal`]: the deduplication table and the change feed of raw writes.
-//! * [`snapshot`]: creating Raft snapshots and installing them crash-safely.
-//! * [`quarantine`]: replicas with damaged data, until a snapshot rebuilds them.
+//! * [`error`]: the region errors that make a client retry.
+//!
+//! # The life of a replica
+//!
+//! * [`startup`]: loads regions at startup, and bootstraps the first ones.
+//! * [`snapshot`]: creates Raft snapshots and installs them crash-safely.
 //! * [`ingest`]: bulk loading of SST files, bypassing the log.
-//! * [`startup`]: loading regions at startup, and bootstrapping the first ones.
-//! * [`unsafe_recovery`]: unsafe recovery of regions that have lost their quorum.
-//! * [`read`]: lease, ReadIndex and stale reads.
-//! * [`request`]: the state machine of a client request.
-//! * [`mvcc`]: MVCC and the Percolator operations. [`txn_scheduler`]: the scheduler that runs
-//!   transactional requests under latches.
-//! * [`peers`]: turns placement's membership steps into Raft configuration changes.
-//! * [`merge`]: turns placement's merge steps into commands.
+//! * [`quarantine`]: replicas with damaged data, until a snapshot rebuilds them.
+//! * [`unsafe_recovery`]: recovers regions that have lost their quorum.
+//!
+//! # Background work
+//!
+//! * [`agent`]: schedules reports, placement's orders, splits, GC, the creation and removal of
+//!   replicas, and the leader drain at shutdown.
 //! * [`split`]: decides when and where to split a region, and builds the command.
-//! * [`report`]: reports to placement about changed regions. [`follower_report`]: rotating reports about
-//!   replicas that this store does not lead.
-//! * [`cluster_cache`]: the persistent cache of store addresses, the cluster version and placement's time.
-//! * [`agent`]: background work: reports, orders, splits, GC, missing and stale replicas, and the
-//!   leader drain at shutdown.
-//!
-//! A write: [`request::WriteRequest::propose`] validates and encodes it → Raft replicates it →
-//! [`Applier::apply`] checks the epoch again, writes and responds.
-//!
-//! A read: [`ReadPath::admit`] → [`ReadPath::get`] → [`ReadPath::confirm`], driven by [`request`].
+//! * [`peers`], [`merge`]: turn placement's membership and merge steps into proposals.
+//! * [`report`], [`follower_report`]: reports to placement about the regions that this store leads,
+//!   and about its other replicas.
+//! * [`cluster_cache`]: persists store addresses, the cluster version and placement's time.
 
 pub mod agent;
 pub mod apply;

@@ -275,8 +275,7 @@ impl AgentDriver {
                 Ok(WaitOutcome::Refused(refusal)) => Err(refusal.to_string()),
                 Ok(WaitOutcome::Rejected(error)) => Err(error.to_string()),
                 Ok(
-                    WaitOutcome::Undetermined
-                    | WaitOutcome::Lost
+                    WaitOutcome::Lost
                     | WaitOutcome::ReadReady(_)
                     | WaitOutcome::Completed(_)
                     | WaitOutcome::Streamed(_),

@@ -8,7 +8,7 @@ use quorate_consensus::node::clock;
 use quorate_proto::limits::MAX_ANSWER_BYTES;
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::steps::RequestProgress;
+use super::dispatch::RequestProgress;
 use super::token::{RequestToken, WaitOutcome};
 use super::{RequestHandler, response_accounting};
 use crate::budget::{MemoryPermit, ResponseQuota, VALUE_BYTES};
@@ -52,7 +52,7 @@ impl RequestHandler {
             return self.spawn_read(reservation, reader, quota, read, token);
         }
         let handler = Arc::clone(self);
-        self.blocking.spawn(async move {
+        self.runtime.spawn(async move {
             let reservation = handler.budget.reserve(bytes, &quota, &readers);
             // Wait for half of the request timeout: a busy error is more informative than a
             // timeout.
@@ -61,7 +61,7 @@ impl RequestHandler {
                     handler.spawn_read(reservation, reader, quota, read, token)
                 }
                 Ok(None) | Err(_) => {
-                    token.answer(WaitOutcome::Refused(RaftRefusal::Busy {
+                    token.complete(WaitOutcome::Refused(RaftRefusal::Busy {
                         reason: READ_BUSY_REASON,
                     }));
                 }
@@ -78,7 +78,7 @@ impl RequestHandler {
         token: RequestToken,
     ) {
         let handler = Arc::clone(self);
-        self.blocking.spawn_blocking(move || {
+        self.runtime.spawn_blocking(move || {
             let may_stream =
                 quota.outbox().is_some_and(|it| it.may_stream()) && read.allow_paging();
             match handler.read(ReadRequest::clone(&read), clock::now(), ReadMode::Blocking) {
@@ -94,12 +94,12 @@ impl RequestHandler {
                         return handler.reserve_and_read(bytes, quota, read, token);
                     }
                     response_accounting::attach_reservation(&mut result, reservation);
-                    token.answer(WaitOutcome::Completed(Box::new(result)));
+                    token.complete(WaitOutcome::Completed(Box::new(result)));
                 }
                 // Response memory is reserved again when the read resumes.
                 RequestProgress::Pending(region, op) => handler.dispatch(region, op, token, None),
                 RequestProgress::Streamed(response) => {
-                    token.answer(WaitOutcome::Streamed(response))
+                    token.complete(WaitOutcome::Streamed(response))
                 }
             }
             drop(reader);

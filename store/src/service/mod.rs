@@ -2,16 +2,18 @@
 //!
 //! * [`tikv`]: the gRPC methods.
 //! * [`stream`]: `BatchCommands` streams, the hot path; [`throttle`]: pauses background clients.
-//! * [`steps`]: executes the steps that [`core::request`](crate::core::request) chooses, until a
-//!   request completes or has to wait.
-//! * [`transactions`]: executes the steps of [`core::txn_scheduler`](crate::core::txn_scheduler).
+//! * [`dispatch`]: starts a request, hands it to whatever it waits for, and resumes it.
+//! * [`read`]: executes the steps of reads that [`core::request`](crate::core::request) chooses.
+//! * [`txn_runner`]: executes the steps of [`core::txn_scheduler`](crate::core::txn_scheduler).
 //! * [`watchers`]: long polls for changes to watched keys.
-//! * [`blocking_read`]: reads on blocking threads; [`disk`]: decides when a cache miss needs one.
+//! * [`blocking_read`]: reads on blocking threads; [`disk_latency`]: decides when a cache miss
+//!   needs one.
 //! * [`streamed`]: responses of any size, read while they are sent; [`delivery`]: the response body
 //!   that sends them.
 //! * [`forward`]: calls that a client addresses to another store.
 //! * [`token`]: returns the result of a pending request to its stream or call.
-//! * [`placement_calls`]: calls to placement that requests cause.
+//! * [`cluster`]: the interface to placement and other stores; [`placement_calls`]: splits and
+//!   reports that requests cause.
 //! * [`response_accounting`]: classifies responses for metrics, and accounts for their memory.
 //!
 //! Every request gets a response: from the state machine, from Raft, from its timeout, or, if its
@@ -19,13 +21,15 @@
 //! outcomes: applied, definitely not applied, or unknown (`stale_command`).
 
 mod blocking_read;
+mod cluster;
 mod delivery;
 mod disk_latency;
+mod dispatch;
 mod forward;
 mod limits;
 mod placement_calls;
+mod read;
 mod response_accounting;
-mod steps;
 mod stream;
 mod streamed;
 mod throttle;
@@ -58,18 +62,18 @@ use crate::metrics::StoreMetrics;
 use crate::placement_time::PlacementTime;
 use crate::raft::Raft;
 
+pub(crate) use self::cluster::ClusterServices;
 pub(crate) use self::delivery::Delivery;
 pub(crate) use self::forward::Forwarding;
 #[cfg(test)]
 pub(crate) use self::stream::BatchStream;
 pub(crate) use self::tikv::TikvService;
 pub(crate) use self::token::{ApplyNotifier, RequestToken, WaitOutcome};
-pub(crate) use self::txn_runner::ClusterServices;
 
 use self::disk_latency::DiskLatency;
+use self::dispatch::RequestProgress;
 use self::limits::RequestLimits;
 use self::placement_calls::PlacementCalls;
-use self::steps::RequestProgress;
 use self::token::Inbox;
 use self::txn_runner::TxnWaker;
 use self::watchers::Watchers;
@@ -87,7 +91,7 @@ pub(crate) struct RequestHandler {
     time: Arc<PlacementTime>,
     fatal: FatalErrors,
     pub(crate) limits: RequestLimits,
-    blocking: Handle,
+    runtime: Handle,
     watchers: Watchers,
     disk: DiskLatency,
     /// Permits for scans on blocking threads. Separate, so that scans cannot starve point reads.
@@ -131,20 +135,20 @@ pub(crate) struct HandlerDeps {
     pub(crate) limits: StoreLimitsConfig,
     /// Calls to placement and to other stores.
     pub(crate) cluster: Arc<dyn ClusterServices>,
-    /// The runtime for spawned tasks. Scans and disk reads run on its blocking threads.
-    pub(crate) blocking: Handle,
+    /// The network runtime, for spawned tasks. Scans and disk reads use its blocking threads.
+    pub(crate) runtime: Handle,
 }
 
 impl RequestHandler {
     /// Creates the handler from its dependencies.
     pub(crate) fn new(parts: HandlerDeps) -> Arc<Self> {
-        let HandlerDeps { directory, engine, raft, metrics, time, fatal, limits, blocking, .. } =
+        let HandlerDeps { directory, engine, raft, metrics, time, fatal, limits, runtime, .. } =
             parts;
         let reads = ReadPath::new(Arc::clone(&directory), Arc::clone(&engine));
-        let published = Arc::clone(reads.published());
+        let concurrency = Arc::clone(reads.concurrency());
         Arc::new(Self {
             reads,
-            transactions: TxnRuntime::new(Arc::clone(&directory), engine, published),
+            transactions: TxnRuntime::new(Arc::clone(&directory), engine, concurrency),
             cluster: parts.cluster,
             placement_calls: PlacementCalls::default(),
             directory,
@@ -159,7 +163,7 @@ impl RequestHandler {
             measurements: Arc::new(Semaphore::new(limits.concurrent_scans)),
             disk_reads: Arc::new(Semaphore::new(limits.concurrent_disk_reads)),
             limits: RequestLimits::new(&limits),
-            blocking,
+            runtime,
             shutdown_mode: AtomicU8::new(StreamShutdown::Never as u8),
             inboxes: Mutex::new(Vec::new()),
         })

@@ -34,7 +34,7 @@ impl RequestHandler {
         let reports = Arc::clone(&self.placement_calls.reports);
         let Ok(permit) = reports.try_acquire_owned() else { return };
         let cluster = Arc::clone(&self.cluster);
-        self.blocking.spawn(async move {
+        self.runtime.spawn(async move {
             cluster.report_raw_client(connection).await;
             drop(permit);
         });
@@ -62,7 +62,7 @@ impl RequestHandler {
         let (region, keys) = (split.region.id, split.boundaries.len());
         tracing::info!(%caller, %region, keys, "client requested a split");
         let cluster = Arc::clone(&self.cluster);
-        let task = self.blocking.spawn(async move {
+        let task = self.runtime.spawn(async move {
             let start = split.region.range.start.clone();
             let result = cluster.split(start, split.boundaries.clone()).await;
             drop(permit);

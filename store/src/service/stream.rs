@@ -41,7 +41,7 @@ use quorate_wire::tikvpb::{
 use slotmap::SlotMap;
 use tonic::Status;
 
-use super::steps::RequestProgress;
+use super::dispatch::RequestProgress;
 use super::throttle::StreamThrottle;
 use super::token::{Inbox, RequestToken, SlotId, WaitOutcome};
 use super::{RequestHandler, StreamShutdown, response_accounting};
@@ -280,15 +280,12 @@ impl BatchStream {
             Some(RequestCmd::Empty(BatchCommandsEmptyRequest { test_id, .. })) => {
                 Some(ResponseCmd::Empty(BatchCommandsEmptyResponse { test_id: *test_id }))
             }
-            Some(asked) => refuse_unsupported(asked),
+            Some(cmd) => refuse_unsupported(cmd),
             None => None,
         };
         let revocations = self.permissions.as_mut().map_or(0, LivePermissions::revocations);
         let is_raw_v2 = request.cmd.as_ref().is_some_and(route::is_raw_v2);
-        match request
-            .cmd
-            .and_then(|asked| self.handler.begin(asked, self.permissions.as_mut(), now))
-        {
+        match request.cmd.and_then(|cmd| self.handler.begin(cmd, self.permissions.as_mut(), now)) {
             Some((kind, progress)) => {
                 let region = RegionId(0);
                 let waiting =

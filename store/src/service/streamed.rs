@@ -18,12 +18,12 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use super::RequestHandler;
 use super::blocking_read::READ_BUSY_REASON;
-use super::steps::{PendingOp, RequestProgress};
+use super::dispatch::RequestProgress;
 use super::token::{RequestToken, WaitOutcome};
 use crate::budget::ResponseQuota;
 use crate::core::request::{
-    MAX_STREAMED_BYTES, Measurement, PagedRead, ReadRequest, RequestFailure, RequestOutput,
-    ResponseSize,
+    MAX_STREAMED_BYTES, Measurement, PagedRead, PendingOp, ReadRequest, RequestFailure,
+    RequestOutput, ResponseSize,
 };
 use crate::core::{ReadError, ReadMode};
 use crate::outbox::{CHUNK_BYTES, StreamReservation, StreamedResponse};
@@ -59,19 +59,19 @@ impl RequestHandler {
         quota: ResponseQuota,
     ) {
         let handler = Arc::clone(self);
-        self.blocking.spawn(async move {
+        self.runtime.spawn(async move {
             let (done, mut ended) = oneshot::channel();
             match handler.prepare(read, &quota, done).await {
                 None => token
-                    .answer(WaitOutcome::Refused(RaftRefusal::Busy { reason: READ_BUSY_REASON })),
+                    .complete(WaitOutcome::Refused(RaftRefusal::Busy { reason: READ_BUSY_REASON })),
                 Some(RequestProgress::Done(result, _)) => {
-                    token.answer(WaitOutcome::Completed(Box::new(result)));
+                    token.complete(WaitOutcome::Completed(Box::new(result)));
                 }
                 Some(RequestProgress::Pending(region, op)) => {
                     handler.dispatch(region, op, token, None);
                 }
                 Some(RequestProgress::Streamed(response)) => {
-                    token.answer(WaitOutcome::Streamed(response));
+                    token.complete(WaitOutcome::Streamed(response));
                 }
             }
             // The snapshot pins files and memtables, so a stalled client is dropped even without
@@ -99,7 +99,7 @@ impl RequestHandler {
         };
         let (slots, (mut reservation, permit)) = timeout_at(deadline, reserve).await.ok()??;
         let handler = Arc::clone(self);
-        let measured = self.blocking.spawn_blocking(move || handler.measure(*read)).await.ok()?;
+        let measured = self.runtime.spawn_blocking(move || handler.measure(*read)).await.ok()?;
         drop(permit);
         let (read, size) = match measured {
             Ok(measured) => measured,

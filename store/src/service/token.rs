@@ -37,9 +37,8 @@ pub(crate) enum WaitOutcome {
     Refused(RaftRefusal),
     /// The region had changed when the command was applied; nothing was written.
     Rejected(Box<RegionError>),
-    /// The outcome is unknown: the write may or may not be applied.
-    Undetermined,
-    /// The request timed out, or its token was dropped.
+    /// No result will arrive, so a write may or may not be applied: the request timed out, its
+    /// token was dropped, or the applier could not determine its outcome.
     Lost,
 }
 
@@ -58,9 +57,9 @@ pub(crate) struct Inbox {
 impl Inbox {
     /// Queues a result. Returns true if the queue was empty, in which case the stream must be
     /// woken.
-    fn push(&self, slot: SlotId, answer: WaitOutcome) -> bool {
+    fn push(&self, slot: SlotId, outcome: WaitOutcome) -> bool {
         let mut queue = self.queue.lock();
-        queue.push_back((slot, answer));
+        queue.push_back((slot, outcome));
         queue.len() == 1
     }
 
@@ -124,29 +123,29 @@ impl RequestToken {
     /// short.
     fn output(&self, output: WriteOutput) -> WaitOutcome {
         let has_failed = matches!(output, WriteOutput::Compared { swapped: false, .. });
-        let mut answer = output.result();
+        let mut result = output.result();
         if has_failed && let Some(quota) = &self.quota {
-            self.permit.budget().charge(&mut answer, quota);
+            self.permit.budget().charge(&mut result, quota);
         }
-        WaitOutcome::Completed(Box::new(answer))
+        WaitOutcome::Completed(Box::new(result))
     }
 
     /// Completes the request and wakes its stream.
-    pub(crate) fn answer(mut self, answer: WaitOutcome) {
-        if let Some(to_wake) = self.deliver(answer) {
+    pub(crate) fn complete(mut self, outcome: WaitOutcome) {
+        if let Some(to_wake) = self.deliver(outcome) {
             to_wake.wake();
         }
     }
 
     /// Completes the request. Returns the inbox that the caller must wake, unless it is already
     /// awake.
-    pub(crate) fn complete_without_wake(mut self, answer: WaitOutcome) -> Option<Arc<Inbox>> {
-        self.deliver(answer)
+    pub(crate) fn complete_without_wake(mut self, outcome: WaitOutcome) -> Option<Arc<Inbox>> {
+        self.deliver(outcome)
     }
 
     /// Completes the request with a reply from Raft: a read index or a rejection.
     pub(crate) fn reply(mut self, reply: Reply) {
-        let answer = match reply {
+        let outcome = match reply {
             Reply::ReadAt(_) => match self.read.take() {
                 Some(mut read) => {
                     read.read_index_applied();
@@ -157,15 +156,15 @@ impl RequestToken {
             },
             Reply::Refused(refusal) => WaitOutcome::Refused(refusal),
         };
-        self.answer(answer);
+        self.complete(outcome);
     }
 
-    fn deliver(&mut self, answer: WaitOutcome) -> Option<Arc<Inbox>> {
+    fn deliver(&mut self, outcome: WaitOutcome) -> Option<Arc<Inbox>> {
         match self.target.take()? {
-            ReplyTarget::Stream(results, slot) => results.push(slot, answer).then_some(results),
+            ReplyTarget::Stream(results, slot) => results.push(slot, outcome).then_some(results),
             ReplyTarget::Call(sender) => {
                 // The caller may have disconnected or timed out.
-                let _ = sender.send(answer);
+                let _ = sender.send(outcome);
                 None
             }
         }
@@ -198,14 +197,14 @@ impl ApplyNotifier {
 impl ApplyListener<RequestToken> for ApplyNotifier {
     fn on_applied(&mut self, results: &mut Vec<AppliedRequest<RequestToken>>) {
         let mut calls = Vec::new();
-        for AppliedRequest { mut token, response: answer } in results.drain(..) {
-            let outcome = match answer {
+        for AppliedRequest { mut token, response } in results.drain(..) {
+            let outcome = match response {
                 ApplyResponse::Done => {
                     token.read.take().map_or(WaitOutcome::Done, WaitOutcome::ReadReady)
                 }
                 ApplyResponse::Output(output) => token.output(*output),
                 ApplyResponse::Refused(error) => WaitOutcome::Rejected(Box::new(error)),
-                ApplyResponse::Undetermined => WaitOutcome::Undetermined,
+                ApplyResponse::Undetermined => WaitOutcome::Lost,
             };
             match token.target {
                 Some(ReplyTarget::Call(_)) => calls.push((token, outcome)),
@@ -217,10 +216,11 @@ impl ApplyListener<RequestToken> for ApplyNotifier {
         // Waking each task from here would cost a system call each, and prevent batching of
         // responses.
         let network = self.network.as_ref().filter(|_| calls.len() > 1);
-        let answer = move || calls.into_iter().for_each(|(token, outcome)| token.answer(outcome));
+        let complete =
+            move || calls.into_iter().for_each(|(token, outcome)| token.complete(outcome));
         match network {
-            Some(network) => drop(network.spawn(async move { answer() })),
-            None => answer(),
+            Some(network) => drop(network.spawn(async move { complete() })),
+            None => complete(),
         }
         for inbox in self.to_wake.drain(..) {
             inbox.wake();

@@ -49,13 +49,13 @@ impl RequestHandler {
     ) {
         let Ok(permit) = Arc::clone(&self.watchers.permits).try_acquire_owned() else {
             let reason = "too many watchers: they may use half of this store's `limits.requests`";
-            return token.answer(WaitOutcome::Refused(RaftRefusal::Busy { reason }));
+            return token.complete(WaitOutcome::Refused(RaftRefusal::Busy { reason }));
         };
         let quota = quota.cloned().unwrap_or_else(|| self.budget.quota(None));
         let (region, mut regions) = (poll.region(), self.watchers.regions.lock());
         let task = regions.entry(region).or_insert_with(|| {
             let (task, arrivals) = mpsc::unbounded_channel();
-            self.blocking.spawn(Arc::clone(self).serve_feed(region, arrivals));
+            self.runtime.spawn(Arc::clone(self).serve_feed(region, arrivals));
             task
         });
         // If the process is exiting, dropping the token completes the request.
@@ -74,7 +74,7 @@ impl RequestHandler {
             while let Ok((poll, poller)) = arrivals.try_recv() {
                 polls.push(poll, poller, now);
             }
-            let round = self.blocking.spawn_blocking(move || {
+            let round = self.runtime.spawn_blocking(move || {
                 let mut streams = Vec::new();
                 let next =
                     polls.round(&handler.reads, now, |(token, quota, _place), mut result| {

@@ -14,7 +14,7 @@ use quorate_store::core::mvcc::{
     scan_locks,
 };
 use quorate_store::core::request::{
-    ClientRequest, FirstStep, ReadStep, RequestFailure, RequestOutput,
+    ClientRequest, FirstStep, PendingOp, ReadStep, RequestFailure, RequestOutput,
 };
 use quorate_store::core::txn_scheduler::{TxnStep, TxnTask};
 use quorate_wire::kvrpcpb::*;
@@ -123,23 +123,24 @@ impl Store {
         time.on_response(1, PRESENT_MS, NOW);
         let (_, request) = ClientRequest::parse(asked).unwrap();
         let read = match request?.begin(&self.world.directory(), &[], &time, NOW)? {
-            FirstStep::Transaction(task) => {
+            FirstStep::Wait(_, PendingOp::Transaction(task)) => {
                 return self.finish(*task, Some(Tso(PRESENT))).map(drop);
             }
-            FirstStep::Propose(region, command) => {
+            FirstStep::Wait(region, PendingOp::Propose(command)) => {
                 self.world.apply(region.0, command);
                 return Ok(());
             }
-            FirstStep::Watch(poll) => {
+            FirstStep::Wait(_, PendingOp::Watch(poll)) => {
                 let mut polls = quorate_store::core::read::FeedPolls::default();
                 polls.push(poll, (), NOW);
                 polls.round(&self.reads, NOW, |(), _| {});
                 return Ok(());
             }
-            FirstStep::FetchTimestamp(read) => {
-                read.check_time(Some(Tso(PRESENT))).map(|()| read)?
+            FirstStep::Wait(_, PendingOp::TimestampCheck(read)) => {
+                read.check_time(Some(Tso(PRESENT))).map(|()| *read)?
             }
             FirstStep::Read(read) => read,
+            FirstStep::Wait(_, op) => panic!("not a first step: {op:?}"),
         };
         if let ReadStep::Execute(pass) = read.next(&self.reads, NOW) {
             read.execute(&self.reads, &pass, ReadMode::Blocking)?;
@@ -251,7 +252,7 @@ fn a_commit_after_a_jump_of_the_clock_is_accepted() {
         let (_, request) = ClientRequest::parse(store.request(4, &[(4, TOMORROW)])).unwrap();
         let time = PlacementTime::default();
         match request.unwrap().begin(&store.world.directory(), &[], &time, NOW) {
-            Ok(FirstStep::Transaction(task)) => *task,
+            Ok(FirstStep::Wait(_, PendingOp::Transaction(task))) => *task,
             other => panic!("{other:?}"),
         }
     };

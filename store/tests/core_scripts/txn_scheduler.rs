@@ -41,7 +41,7 @@ impl Store {
         world.local(1).view().grant(Instant::from_millis(1_400), Instant::from_millis(1_300));
         let engine = Arc::new(world.engine.clone());
         let reads = ReadPath::new(world.directory(), engine.clone());
-        let scheduler = TxnRuntime::new(world.directory(), engine, Arc::clone(reads.published()));
+        let scheduler = TxnRuntime::new(world.directory(), engine, Arc::clone(reads.concurrency()));
         Self { world, reads, scheduler, woken: Vec::new(), now: NOW }
     }
 
@@ -271,7 +271,7 @@ fn read_waiting_for_a_commit_is_woken_on_every_outcome() {
         }
         assert_eq!(store.woken, ["read"], "{end}");
         match settle(&store) {
-            MemoryLockStep::Open(_) => assert_eq!(end, "unknown"),
+            MemoryLockStep::RunBarrier(_) => assert_eq!(end, "unknown"),
             step => {
                 assert!(
                     matches!(step, MemoryLockStep::Ready) && end != "unknown",

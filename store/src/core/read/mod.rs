@@ -61,7 +61,7 @@ const MAX_MULTI_GET_KEYS: usize = 16;
 pub struct ReadPath {
     directory: Arc<RegionDirectory>,
     engine: Arc<dyn Engine>,
-    published: Arc<ConcurrencyManager>,
+    concurrency: Arc<ConcurrencyManager>,
 }
 
 /// Whether a read may block.
@@ -166,12 +166,12 @@ impl AdmittedRead {
 impl ReadPath {
     /// Creates the read path of a store.
     pub fn new(directory: Arc<RegionDirectory>, engine: Arc<dyn Engine>) -> Self {
-        Self { directory, engine, published: Arc::default() }
+        Self { directory, engine, concurrency: Arc::default() }
     }
 
     /// Returns the in-flight transactional state that timestamped reads must check.
-    pub fn published(&self) -> &Arc<ConcurrencyManager> {
-        &self.published
+    pub fn concurrency(&self) -> &Arc<ConcurrencyManager> {
+        &self.concurrency
     }
 
     pub(super) fn cluster_id(&self) -> u64 {

@@ -142,9 +142,9 @@ impl ReadPath {
         permit: &AdmittedRead,
         read: &TxnRead,
     ) -> Result<(), ReadError> {
-        let (region, reads) = (permit.region(), &self.published.reads);
+        let (region, reads) = (permit.region(), &self.concurrency.reads);
         match read {
-            _ if read.at().is_max() => self.published.note_newest_read(region),
+            _ if read.at().is_max() => self.concurrency.note_newest_read(region),
             TxnRead::Get(at, key) => reads.note_key(key, at.ts),
             TxnRead::BatchGet(at, keys) => keys.iter().for_each(|key| reads.note_key(key, at.ts)),
             TxnRead::Scan(at, _) => reads.note_region(region, at.ts),
@@ -169,7 +169,7 @@ impl ReadPath {
     ) -> bool {
         let AdmittedRegion { local, region, .. } = &permit.admitted;
         let leadership = Leadership { term: local.view().term(), version: region.epoch.version };
-        self.published.blocks_read(region.id, leadership, |locks| match read {
+        self.concurrency.blocks_read(region.id, leadership, |locks| match read {
             TxnRead::Get(at, key) => locks.blocks_keys(at, [&Key::new(key)]),
             TxnRead::BatchGet(at, keys) => {
                 keys.iter().any(|key| locks.blocks_keys(at, [&Key::new(key)]))

@@ -1,29 +1,64 @@
-//! Dispatches a parsed request to its first step, and handles reads that wait for memory locks.
+//! Chooses the first step of a parsed request, and defines the operations that it can wait for.
 
 use bytes::Bytes;
 use quorate_consensus::time::Instant;
-use quorate_proto::{NodeId, RegionId};
-use quorate_wire::kvrpcpb::Context;
+use quorate_proto::{NodeId, RegionId, StoreId};
+use quorate_wire::kvrpcpb::{Context, ScanRequest};
 
 use super::{ClientRequest, ReadRequest, RequestFailure};
 use crate::core::agent::placement_time::PlacementTime;
-use crate::core::read::{FeedPoll, ReadPath};
-use crate::core::txn_scheduler::{MaintenanceTask, TxnRuntime, TxnTask};
+use crate::core::read::FeedPoll;
+use crate::core::txn_scheduler::TxnTask;
 use crate::core::{RegionDirectory, RegionError};
 
 /// The first step of a request.
 #[derive(Debug)]
+#[allow(clippy::large_enum_variant)] // A box would cost every lease read an allocation.
 pub enum FirstStep {
     /// Call [`ReadRequest::next`].
     Read(ReadRequest),
-    /// Ask placement for a timestamp: [`ReadRequest::check_time`], then [`ReadRequest::next`].
-    FetchTimestamp(ReadRequest),
-    /// Propose this command to the region.
-    Propose(RegionId, Bytes),
-    /// Run this task in the transaction scheduler.
-    Transaction(Box<TxnTask>),
-    /// Wait for changes in the region's feed.
+    /// Start this operation on the region, and wait for its outcome.
+    Wait(RegionId, PendingOp),
+}
+
+/// The operation that a request waits for.
+#[derive(Debug)]
+pub enum PendingOp {
+    /// Replication of this command.
+    Propose(Bytes),
+    /// Replication of this command, which advances the region's time before the read.
+    Tick(Bytes, Box<ReadRequest>),
+    /// Changes to watched keys.
     Watch(Box<FeedPoll>),
+    /// A ReadIndex round.
+    ReadIndex(Box<ReadRequest>),
+    /// The response of the leader's store to this read barrier.
+    ReadBarrier(StoreId, Box<ScanRequest>, Box<ReadRequest>),
+    /// A read on a blocking thread.
+    BlockingRead(Box<ReadRequest>),
+    /// An in-flight commit that the read may have to see.
+    InFlightCommit(Box<ReadRequest>),
+    /// A fresh timestamp from placement, to verify that the read's timestamp is not in the future:
+    /// [`ReadRequest::check_time`], then [`ReadRequest::next`].
+    TimestampCheck(Box<ReadRequest>),
+    /// The execution of a transactional command.
+    Transaction(Box<TxnTask>),
+}
+
+impl PendingOp {
+    /// Returns the bytes that count against `limits.write_bytes` while the request waits.
+    pub fn bytes(&self) -> usize {
+        match self {
+            PendingOp::Propose(command) | PendingOp::Tick(command, _) => command.len(),
+            PendingOp::ReadIndex(_)
+            | PendingOp::ReadBarrier(..)
+            | PendingOp::BlockingRead(_)
+            | PendingOp::InFlightCommit(_)
+            | PendingOp::TimestampCheck(_)
+            | PendingOp::Watch(_) => 0,
+            PendingOp::Transaction(transaction) => transaction.bytes(),
+        }
+    }
 }
 
 /// Checks that a new request may wait for its region. If the local disk is stalled, it would wait
@@ -53,18 +88,18 @@ impl ClientRequest {
         self.check_space(directory, full)?;
         Ok(match self {
             Self::Read(read) if read.is_in_future(|| time.latest(now)) => {
-                FirstStep::FetchTimestamp(read)
+                FirstStep::Wait(read.region(), PendingOp::TimestampCheck(Box::new(read)))
             }
             Self::Read(read) => FirstStep::Read(read.at(time.at(now))),
             Self::Write(write) => {
                 let (region, command) = write.prepare_command(directory, time.at(now))?;
-                FirstStep::Propose(region, command)
+                FirstStep::Wait(region, PendingOp::Propose(command))
             }
             Self::Transaction(mut task) => {
                 task.compare_with_clock(time.latest(now));
-                FirstStep::Transaction(task)
+                FirstStep::Wait(task.region(), PendingOp::Transaction(task))
             }
-            Self::Watch(poll) => FirstStep::Watch(poll),
+            Self::Watch(poll) => FirstStep::Wait(poll.region(), PendingOp::Watch(poll)),
         })
     }
 
@@ -74,47 +109,6 @@ impl ClientRequest {
             Self::Write(write) => &write.context,
             Self::Transaction(task) => &task.context,
             Self::Watch(poll) => &poll.context,
-        }
-    }
-}
-
-/// The next step of a read that a memory lock has blocked.
-#[derive(Debug)]
-pub enum MemoryLockStep {
-    /// The lock is gone: call [`ReadRequest::next`].
-    Ready,
-    /// Wait to be woken, then call [`ReadRequest::wait_for_memory_lock`].
-    Wait,
-    /// The commit's outcome is unknown. Run this task to determine it, then call
-    /// [`ReadRequest::wait_for_memory_lock`].
-    Open(Box<TxnTask>),
-}
-
-impl ReadRequest {
-    /// Returns the next step after [`ReadError::Unsettled`](crate::core::ReadError::Unsettled) or a
-    /// wake-up. Registers `waker` to be woken by the next change in the region.
-    pub fn wait_for_memory_lock<W: Clone>(
-        &self,
-        directory: &RegionDirectory,
-        reads: &ReadPath,
-        transactions: &TxnRuntime<W>,
-        waker: W,
-    ) -> MemoryLockStep {
-        if !self.is_blocked_by_memory_lock(reads) {
-            return MemoryLockStep::Ready;
-        }
-        let is_busy = transactions.watch(self.region(), waker);
-        // Check again: the lock may have been released before the waker was registered.
-        if !self.is_blocked_by_memory_lock(reads) {
-            return MemoryLockStep::Ready;
-        }
-        match directory.get(self.region()).and_then(|local| local.region()) {
-            Some(region) if !is_busy => MemoryLockStep::Open(Box::new(TxnTask::maintenance(
-                &region,
-                directory.store(),
-                MaintenanceTask::Barrier,
-            ))),
-            Some(_) | None => MemoryLockStep::Wait,
         }
     }
 }

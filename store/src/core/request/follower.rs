@@ -19,7 +19,7 @@ use quorate_proto::Peer;
 use quorate_proto::limits::MAX_KEY_BYTES;
 use quorate_wire::kvrpcpb::{ScanRequest, ScanResponse, TxnContext};
 
-use super::kinds::ReadOp;
+use super::read::ReadOp;
 use super::{ReadRequest, ReadStep, RequestFailure};
 use crate::core::RegionError;
 use crate::core::read::{ReadPath, TxnRead};

@@ -8,7 +8,7 @@ use quorate_proto::{KeyRange, memcomparable};
 use quorate_wire::kvrpcpb::{Context, TxnContext};
 use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 
-use super::kinds::ReadOp;
+use super::read::ReadOp;
 use super::write::{RawPair, RawWrite};
 use super::{RequestFailure, RequestOutput};
 use crate::core::read::{AdmittedRead, RawScan, ReadError, ReadMode, ReadPath};

@@ -1,7 +1,7 @@
 //! The request kinds, and the parsing of wire requests.
 //!
 //! To add a request, add a line to [`RequestKind`] and its gRPC method to
-//! `store/src/serve/service.rs`. Compile errors then point to the remaining places.
+//! `store/src/service/tikv.rs`. Compile errors then point to the remaining places.
 
 use bytes::Bytes;
 use quorate_proto::KeyRange;
@@ -11,17 +11,13 @@ use quorate_wire::raw::{OperationId, WatchRequest};
 use quorate_wire::tikvpb::OnceRequest;
 use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 
+use super::read::ReadOp;
 use super::unsupported::unsupported_command;
 use super::write::{RawPair, RawWrite};
-use super::{
-    ClientRequest, ReadRequest, RequestFailure, RequestOutput, WriteRequest, keyspace, route,
-    txn_parse,
-};
+use super::{ClientRequest, ReadRequest, RequestFailure, WriteRequest, keyspace, route, txn_parse};
 use crate::core::RegionError;
 use crate::core::command::CommandError;
-use crate::core::read::{
-    AdmittedRead, FeedPoll, LockScan, RawScan, ReadError, ReadMode, ReadPath, TxnRead,
-};
+use crate::core::read::{FeedPoll, RawScan};
 
 macro_rules! kinds {
     ($($kind:ident $name:literal $is_read:literal,)*) => {
@@ -256,93 +252,5 @@ fn validated_context(context: Option<Context>, cf: &str) -> Result<Context, Requ
         _ => Err(RequestFailure::Invalid(format!(
             "column family {cf:?} is not supported: use \"default\", or leave it empty"
         ))),
-    }
-}
-
-/// A read operation and its arguments.
-#[derive(Debug, Clone)]
-pub(super) enum ReadOp {
-    Get(Bytes),
-    BatchGet(Vec<Bytes>),
-    Scan(RawScan),
-    ExpiryScan(RawScan),
-    BatchScan(Vec<RawScan>),
-    Ttl(Bytes),
-    Checksum { ranges: Vec<KeyRange>, is_v2: bool },
-    Operation(OperationId),
-    Transactional(TxnRead),
-    Locks(LockScan),
-}
-
-impl ReadOp {
-    /// Checks the keys and bounds against the size limits.
-    pub(super) fn check(&self) -> Result<(), limits::OutOfBounds> {
-        let check_scan = |scan: &RawScan| {
-            limits::check_bound(&scan.start)?;
-            limits::check_bound(&scan.end)
-        };
-        match self {
-            ReadOp::Get(key) | ReadOp::Ttl(key) => limits::check_key(key),
-            ReadOp::Checksum { ranges, .. } => ranges.iter().try_for_each(|range| {
-                limits::check_bound(&range.start).and(limits::check_bound(&range.end))
-            }),
-            ReadOp::Operation(_) | ReadOp::Locks(_) => Ok(()),
-            ReadOp::BatchGet(keys) => keys.iter().try_for_each(|key| limits::check_key(key)),
-            ReadOp::Scan(scan) | ReadOp::ExpiryScan(scan) => check_scan(scan),
-            ReadOp::BatchScan(scans) => scans.iter().try_for_each(check_scan),
-            ReadOp::Transactional(read) => read.check(),
-        }
-    }
-
-    pub(super) fn execute(
-        &self,
-        reads: &ReadPath,
-        permit: &AdmittedRead,
-        mode: ReadMode,
-    ) -> Result<RequestOutput, ReadError> {
-        match self {
-            ReadOp::Get(key) => reads.get(permit, key, mode).map(RequestOutput::Value),
-            ReadOp::BatchGet(keys) => reads.batch_get(permit, keys, mode).map(RequestOutput::Pairs),
-            ReadOp::Ttl(key) => reads.ttl(permit, key, mode).map(Into::into),
-            ReadOp::Checksum { ranges, is_v2 } => {
-                reads.checksum(permit, ranges, *is_v2).map(Into::into)
-            }
-            ReadOp::Operation(id) => reads.operation(permit, id).map(Into::into),
-            ReadOp::Locks(scan) => reads.locks(permit, scan).map(Into::into),
-            ReadOp::ExpiryScan(scan) => {
-                reads.scan_with_expiry(permit, scan, mode).map(RequestOutput::Pairs)
-            }
-            ReadOp::Scan(scan) => reads.scan(permit, scan, mode).map(RequestOutput::Pairs),
-            ReadOp::BatchScan(scans) => {
-                reads.batch_scan(permit, scans, mode).map(RequestOutput::Pairs)
-            }
-            ReadOp::Transactional(read) => {
-                reads.transactional(permit, read, mode).map(Box::new).map(RequestOutput::Wire)
-            }
-        }
-    }
-
-    pub(super) fn items(&self) -> u64 {
-        match self {
-            ReadOp::Get(_) | ReadOp::Ttl(_) => 1,
-            ReadOp::Checksum { .. } | ReadOp::Operation(_) | ReadOp::Locks(_) => u64::MAX,
-            ReadOp::BatchGet(keys) => keys.len() as u64,
-            ReadOp::Scan(scan) | ReadOp::ExpiryScan(scan) => u64::from(scan.limit),
-            ReadOp::BatchScan(scans) => scans.iter().map(|scan| u64::from(scan.limit.max(1))).sum(),
-            ReadOp::Transactional(read) => read.items(),
-        }
-    }
-
-    pub(super) fn scans(&self) -> bool {
-        match self {
-            ReadOp::Get(_) | ReadOp::BatchGet(_) | ReadOp::Ttl(_) => false,
-            ReadOp::Scan(_)
-            | ReadOp::ExpiryScan(_)
-            | ReadOp::BatchScan(_)
-            | ReadOp::Checksum { .. }
-            | ReadOp::Locks(_)
-            | ReadOp::Operation(_) => true,
-            ReadOp::Transactional(read) => read.is_scan(),
-        }
     }
 }

@@ -15,7 +15,7 @@ use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use super::keyspace::{API_V2, KEYSPACE_BYTES};
-use super::kinds::ReadOp;
+use super::read::ReadOp;
 use super::{ReadRequest, RequestOutput};
 use crate::core::RegionError;
 use crate::core::read::{AdmittedRead, ReadError, TxnRead};

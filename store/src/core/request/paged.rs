@@ -13,7 +13,7 @@ use quorate_proto::limits::{MAX_ANSWER_BYTES, MAX_BATCH_ITEMS};
 use quorate_wire::kvrpcpb::Context;
 use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
-use super::kinds::ReadOp;
+use super::read::ReadOp;
 use super::{ReadRequest, RequestKind, RequestOutput, RequestResult, keyspace, to_wire};
 use crate::core::RegionError;
 use crate::core::read::{

@@ -12,7 +12,7 @@ use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use super::follower::FollowerRead;
-use super::kinds::ReadOp;
+use super::read::ReadOp;
 use super::unsupported::unsupported_command;
 use super::{ClientRequest, ReadRequest, RequestFailure, RequestKind, keyspace, route};
 use crate::core::command::CommandError;

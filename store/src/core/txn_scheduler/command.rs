@@ -14,7 +14,6 @@ use quorate_wire::kvrpcpb::{
 use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use super::abandoned;
-use super::lock_pages::fill_page;
 use super::maintenance::{self, RunningMaintenance};
 use super::scheduler::LatchScope;
 use crate::core::mvcc::wire::{
@@ -26,6 +25,9 @@ use crate::core::mvcc::{
     self, CheckTxnStatus, Key, LockInfo, MutationKind, MvccError, MvccReader, PendingPrewrite,
     PessimisticLock, Prewrite, PrewriteStep, ReadTimestamps, TxnEffect, TxnFailure, WaitFor,
 };
+
+/// Maximum number of locks released by one command.
+const LOCK_PAGE_SIZE: usize = 256;
 
 /// A transactional command and its arguments.
 #[derive(Clone, Debug)]
@@ -407,4 +409,23 @@ fn to_evaluation<A, R>(
         Err(TxnFailure::Engine(error)) => return Err(error),
     };
     Ok(Evaluation::Done(writes, wrap(Box::new(response(result)))))
+}
+
+/// Fills an empty `page` with the next locked keys whose start timestamp is `wanted`.
+fn fill_page(
+    view: &MvccReader<'_>,
+    region: &KeyRange,
+    rest: &mut Option<KeyRange>,
+    page: &mut Vec<Key>,
+    wanted: impl Fn(Tso) -> bool,
+) -> Result<(), EngineError> {
+    while page.is_empty()
+        && let Some(range) = rest.clone()
+    {
+        let range = mvcc::wire::clip_to_region(range, region);
+        let found = mvcc::scan_locks(view, &range, LOCK_PAGE_SIZE, &wanted)?;
+        page.extend(found.locks.into_iter().map(|(key, _)| key));
+        *rest = found.rest;
+    }
+    Ok(())
 }

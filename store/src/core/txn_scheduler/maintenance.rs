@@ -13,7 +13,6 @@ use quorate_wire::kvrpcpb::LockInfo;
 use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use super::command::Evaluation;
-use super::lock_pages::scan_locks;
 use super::scheduler::LatchScope;
 use crate::core::mvcc::wire::scan_lock_response;
 use crate::core::mvcc::{self, GcCursor, GcLimits, MvccReader};
@@ -68,7 +67,8 @@ impl RunningMaintenance {
         match self.task {
             MaintenanceTask::Barrier => Ok(Evaluation::Done(WriteBatch::new(), empty_response())),
             MaintenanceTask::RaiseSafePoint(up_to) => {
-                let locks = scan_locks(view, up_to, &self.range, LOCK_BATCH)?;
+                let locks = mvcc::collect_locks(view, up_to, &self.range, LOCK_BATCH, usize::MAX)?
+                    .unwrap_or_default();
                 let response = ResponseCmd::ScanLock(Box::new(scan_lock_response(locks)));
                 Ok(match view.safe_point < up_to {
                     true => Evaluation::RaiseSafePoint(up_to, response),

@@ -22,7 +22,6 @@
 mod abandoned;
 mod command;
 mod concurrency;
-mod lock_pages;
 mod maintenance;
 mod scheduler;
 mod task;
@@ -51,7 +50,7 @@ use super::request::RequestResult;
 pub struct TxnRuntime<W> {
     directory: Arc<RegionDirectory>,
     engine: Arc<dyn Engine>,
-    published: Arc<ConcurrencyManager>,
+    concurrency: Arc<ConcurrencyManager>,
     scheduler: Mutex<TxnScheduler<W>>,
 }
 
@@ -67,11 +66,13 @@ pub enum TxnStep {
     /// Wait likewise, but at most until this time. If a wait is given, meanwhile ask placement
     /// whether it is part of a wait-for cycle, and if so call [`TxnTask::deadlocked`].
     WaitUntil(Instant, Option<WaitFor>),
-    /// Get a timestamp from placement, with a request sent after now, and call [`TxnTask::dated`].
+    /// Get a timestamp from placement, with a request sent after now, and call
+    /// [`TxnTask::on_timestamp`].
     FetchTimestamp,
-    /// Renew the lease of the given region, if any, read the clock and call [`TxnTask::confirmed`].
+    /// Renew the lease of the given region, if any, read the clock and call
+    /// [`TxnTask::on_lease_checked`].
     ConfirmLease(Option<RegionId>),
-    /// Propose this command to the region, and pass the result to [`TxnTask::ended`].
+    /// Propose this command to the region, and pass the result to [`TxnTask::on_proposal_done`].
     Propose(RegionId, Bytes),
     /// Determine the outcome of the transaction with this primary lock and resolve all its locks.
     /// Then call [`TxnTask::advance`], even if that failed.
@@ -81,19 +82,20 @@ pub enum TxnStep {
 }
 
 impl<W: Clone> TxnRuntime<W> {
-    /// Creates a store's shared state. `published` is shared with its read path.
+    /// Creates a store's shared state. `concurrency` is shared with its read path.
     pub fn new(
         directory: Arc<RegionDirectory>,
         engine: Arc<dyn Engine>,
-        published: Arc<ConcurrencyManager>,
+        concurrency: Arc<ConcurrencyManager>,
     ) -> Self {
-        let scheduler = Mutex::new(TxnScheduler::new(Arc::clone(&published)));
-        Self { directory, engine, published, scheduler }
+        let scheduler = Mutex::new(TxnScheduler::new(Arc::clone(&concurrency)));
+        Self { directory, engine, concurrency, scheduler }
     }
 
     /// Registers `waker` to be woken by the next change in the region. A read that a memory lock
     /// blocks calls this and then checks again. Returns false if the region has no latch table: the
-    /// lock is then left from a proposal with an unknown outcome, which [`MaintenanceTask::Open`] resolves.
+    /// lock is then left from a proposal with an unknown outcome, which
+    /// [`MaintenanceTask::Barrier`] resolves.
     pub fn watch(&self, region: RegionId, waker: W) -> bool {
         self.scheduler.lock().watch(region, waker)
     }

@@ -74,7 +74,7 @@ pub(super) enum LatchStatus {
 pub(super) struct TxnScheduler<W> {
     next: u64,
     tables: BTreeMap<RegionId, LatchTable<W>>,
-    published: Arc<ConcurrencyManager>,
+    concurrency: Arc<ConcurrencyManager>,
 }
 
 #[derive(Debug)]
@@ -123,8 +123,8 @@ impl<W> LatchTable<W> {
 }
 
 impl<W: Clone> TxnScheduler<W> {
-    pub(super) fn new(published: Arc<ConcurrencyManager>) -> Self {
-        Self { next: 0, tables: BTreeMap::new(), published }
+    pub(super) fn new(concurrency: Arc<ConcurrencyManager>) -> Self {
+        Self { next: 0, tables: BTreeMap::new(), concurrency }
     }
 
     /// Requests the latches of `scope`. Keeps `waker` if the request must wait. The caller must
@@ -176,7 +176,7 @@ impl<W: Clone> TxnScheduler<W> {
             let idle = self.tables.iter().filter(|(_, table)| idle(table)).map(|(id, _)| *id);
             for region in idle.collect::<Vec<_>>() {
                 self.close(region, to_wake);
-                self.published.forget(region);
+                self.concurrency.forget(region);
             }
         }
         self.next += 1;
@@ -225,7 +225,7 @@ impl<W: Clone> TxnScheduler<W> {
             let are_keyless = others.all(|it| matches!(table.latches.scope(*it), ([], None)));
             assert!(are_keyless, "keys are latched before their table is open");
             let leadership = table.leadership;
-            self.published.open(handle.region, leadership);
+            self.concurrency.open(handle.region, leadership);
             self.release(handle, true, to_wake);
         }
     }
@@ -307,7 +307,7 @@ impl<W: Clone> TxnScheduler<W> {
         prewrite: &PendingPrewrite,
     ) -> Option<(MemoryLockId, Option<Tso>)> {
         let leadership = self.held(handle)?.leadership;
-        self.published.publish(handle.region, leadership, prewrite)
+        self.concurrency.publish(handle.region, leadership, prewrite)
     }
 
     pub(super) fn set_commit_ts(
@@ -317,7 +317,7 @@ impl<W: Clone> TxnScheduler<W> {
         at: Tso,
     ) {
         if let Some(leadership) = self.held(handle).map(|table| table.leadership) {
-            self.published
+            self.concurrency
                 .change(handle.region, leadership, |locks| locks.set_commit_ts(publication, at));
         }
     }
@@ -333,7 +333,7 @@ impl<W: Clone> TxnScheduler<W> {
         if let Some(table) = self.held(handle) {
             to_wake.append(&mut table.watchers);
             let leadership = table.leadership;
-            self.published.change(handle.region, leadership, |locks| locks.withdraw(publication));
+            self.concurrency.change(handle.region, leadership, |locks| locks.withdraw(publication));
         }
     }
 }

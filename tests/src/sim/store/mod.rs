@@ -120,7 +120,7 @@ impl StoreRole {
         let time = Arc::new(PlacementTime::default());
         let agent = Agent::new(Arc::clone(&directory), Arc::clone(&time), background::options(cx));
         let reads = ReadPath::new(Arc::clone(&directory), engine.clone());
-        let published = Arc::clone(reads.published());
+        let published = Arc::clone(reads.concurrency());
         let role = Self {
             id,
             reads,

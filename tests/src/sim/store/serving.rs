@@ -7,7 +7,7 @@
 use quorate_consensus::multi_raft::{self, Reply};
 use quorate_engine::EngineError;
 use quorate_proto::{NodeId, RegionId};
-use quorate_store::core::request::{self, FirstStep, ReadStep, RequestKind};
+use quorate_store::core::request::{self, FirstStep, PendingOp, ReadStep, RequestKind};
 use quorate_store::core::{AdmittedRead, ReadError};
 use quorate_wire::kvrpcpb::{RawDeleteRequest, RawGetRequest, RawPutRequest, RawScanRequest};
 use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
@@ -129,32 +129,40 @@ impl StoreRole {
         let full = host.monitor.full.nodes();
         match request.and_then(|it| it.begin(&self.directory, &full, &self.time, host.now)) {
             Ok(FirstStep::Read(read)) => self.schedule(ServingJob::Next(pending(read, host)), host),
-            Ok(FirstStep::FetchTimestamp(read)) => {
-                let mut read = pending(read, host);
+            Ok(FirstStep::Wait(_, PendingOp::TimestampCheck(read))) => {
+                let mut read = pending(*read, host);
                 if self.read_may_wait(&mut read, host) {
                     let token = self.token(TokenWaiter::Read(read));
                     self.ask(PdRequest::Timestamps(1), RequestPurpose::Time(token.0), host);
                 }
             }
-            Ok(FirstStep::Propose(region, command)) => {
+            Ok(FirstStep::Wait(region, PendingOp::Propose(command))) => {
                 if self.may_wait(caller, region, host) {
                     let token = self.token(TokenWaiter::Write { caller, region });
                     host.propose(region, command, token, false);
                     self.ack_before_apply(caller, host);
                 }
             }
-            Ok(FirstStep::Transaction(task)) => {
+            Ok(FirstStep::Wait(_, PendingOp::Transaction(task))) => {
                 if self.may_wait(caller, task.region(), host) {
                     let task =
                         self.begin_task(TaskOrigin::Client(caller, kind), expected, task, host);
                     self.tasks.entry(task).and_modify(|task| task.offered = offered);
                 }
             }
-            Ok(FirstStep::Watch(poll)) => {
+            Ok(FirstStep::Wait(_, PendingOp::Watch(poll))) => {
                 if self.may_wait(caller, poll.region(), host) {
                     self.poll_feed(poll, caller, host);
                 }
             }
+            Ok(FirstStep::Wait(
+                _,
+                op @ (PendingOp::Tick(..)
+                | PendingOp::ReadIndex(_)
+                | PendingOp::ReadBarrier(..)
+                | PendingOp::BlockingRead(_)
+                | PendingOp::InFlightCommit(_)),
+            )) => unreachable!("only a read in progress waits for {op:?}"),
             Err(failure) => self.fail(caller, failure, host),
         }
     }
@@ -303,12 +311,11 @@ impl StoreRole {
                 self.fail(read.caller, failure, host);
             }
             (TokenWaiter::Write { caller, region }, Reply::Refused(refusal)) => {
-                let failure = request::refused(&self.directory, RequestKind::Put, region, refusal);
+                let failure = request::proposal_refused(&self.directory, region, refusal);
                 self.fail(caller, failure, host);
             }
             (TokenWaiter::Transaction(task, region), Reply::Refused(refusal)) => {
-                let failure =
-                    request::refused(&self.directory, RequestKind::Prewrite, region, refusal);
+                let failure = request::proposal_refused(&self.directory, region, refusal);
                 self.on_proposal_result(task, Err(failure), host);
             }
             (TokenWaiter::Write { .. } | TokenWaiter::Transaction(..), Reply::ReadAt(_)) => {

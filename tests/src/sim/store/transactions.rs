@@ -320,7 +320,7 @@ impl StoreRole {
         ) {
             MemoryLockStep::Ready => return self.schedule(ServingJob::Next(read), host),
             MemoryLockStep::Wait => {}
-            MemoryLockStep::Open(chore) => {
+            MemoryLockStep::RunBarrier(chore) => {
                 self.begin_task(TaskOrigin::Read(number), Expected::Anything, chore, host);
             }
         }

@@ -1,0 +1,127 @@
+//! Starts a request, dispatches the operation that it waits for, and resumes it with the outcome.
+//!
+//! [`core::request`](crate::core::request) chooses each step. Batched streams and unary calls both
+//! run this cycle until the request is done.
+
+use std::sync::Arc;
+
+use quorate_consensus::node::clock;
+use quorate_consensus::time::Instant;
+use quorate_proto::RegionId;
+use quorate_server::listen::LivePermissions;
+use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+
+use super::RequestHandler;
+use super::token::{RequestToken, WaitOutcome};
+use crate::budget::ResponseQuota;
+use crate::core::ReadMode;
+use crate::core::request::{
+    self, ClientRequest, FirstStep, PendingOp, RequestFailure, RequestKind, RequestOutput,
+    RequestResult,
+};
+use crate::outbox::StreamedResponse;
+
+/// The state of a request after it has advanced as far as it can.
+pub(super) enum RequestProgress {
+    /// The request has completed. Holds its result, and the time of completion if the clock was
+    /// read.
+    Done(RequestResult, Option<Instant>),
+    /// The request must wait for an operation on this region. A token delivers the outcome.
+    Pending(RegionId, PendingOp),
+    /// The request has succeeded with a response that must go through the call's outbox.
+    Streamed(Box<StreamedResponse>),
+}
+
+impl RequestHandler {
+    /// Starts a request that arrived at `now`. Returns `None` if it is empty or unsupported.
+    pub(super) fn begin(
+        &self,
+        cmd: RequestCmd,
+        permissions: Option<&mut LivePermissions>,
+        now: Instant,
+    ) -> Option<(RequestKind, RequestProgress)> {
+        let misjudged = request::route::misjudged_connection(&cmd);
+        let (kind, request) = match permissions {
+            Some(permissions) => {
+                let mut denied = None;
+                let parsed =
+                    ClientRequest::parse_for(cmd, permissions.current(), |why| denied = Some(why));
+                if let Some(denial) = denied {
+                    permissions.caller.security().denied(&permissions.caller, &denial);
+                }
+                parsed?
+            }
+            // There is no connection whose permissions could be checked.
+            None => ClientRequest::parse(cmd)?,
+        };
+        if let (Some(connection), Ok(_)) = (misjudged, &request) {
+            self.report_raw_client(connection);
+        }
+        let full = self.raft.full_nodes();
+        let progress =
+            match request.and_then(|it| it.begin(&self.directory, &full, &self.time, now)) {
+                Ok(FirstStep::Read(read)) => self.read(read, now, ReadMode::NonBlocking),
+                Ok(FirstStep::Wait(region, op)) => RequestProgress::Pending(region, op),
+                Err(failure) => RequestProgress::Done(Err(failure), None),
+            };
+        if let RequestProgress::Pending(region, _) = progress
+            && let Err(failure) = request::check_not_stalled(region, self.raft.is_stalled())
+        {
+            return Some((kind, RequestProgress::Done(Err(failure), None)));
+        }
+        Some((kind, progress))
+    }
+
+    /// Starts the operation that a request waits for. `quota` is its connection's response quota.
+    pub(super) fn dispatch(
+        self: &Arc<Self>,
+        region: RegionId,
+        op: PendingOp,
+        token: RequestToken,
+        quota: Option<&ResponseQuota>,
+    ) {
+        match op {
+            PendingOp::Propose(command) => {
+                self.raft.propose(region, command, token.with_quota(quota), false)
+            }
+            PendingOp::Tick(command, read) => {
+                self.raft.propose(region, command, token.with_read(read), false)
+            }
+            PendingOp::Watch(poll) => self.poll_feed(poll, token, quota),
+            PendingOp::ReadIndex(read) => {
+                self.metrics.read_index.add(1);
+                self.raft.read(region, token.with_read(read));
+            }
+            PendingOp::ReadBarrier(store, barrier, read) => {
+                self.read_after_barrier(store, barrier, read, token)
+            }
+            PendingOp::BlockingRead(read) => self.read_blocking(read, token, quota),
+            PendingOp::TimestampCheck(read) => self.read_after_timestamp_check(read, token),
+            PendingOp::InFlightCommit(read) => self.read_after_commits(read, token),
+            PendingOp::Transaction(transaction) => self.spawn_txn_task(transaction, token),
+        }
+    }
+
+    /// Resumes a request on the network thread after its wait.
+    pub(super) fn resume(
+        &self,
+        kind: RequestKind,
+        region: RegionId,
+        outcome: WaitOutcome,
+    ) -> RequestProgress {
+        let result = match outcome {
+            WaitOutcome::ReadReady(read) => {
+                return self.read(*read, clock::now(), ReadMode::NonBlocking);
+            }
+            WaitOutcome::Completed(result) => *result,
+            WaitOutcome::Streamed(response) => return RequestProgress::Streamed(response),
+            WaitOutcome::Done => Ok(RequestOutput::Done),
+            WaitOutcome::Refused(refusal) => {
+                Err(request::refused(&self.directory, kind, region, refusal))
+            }
+            WaitOutcome::Rejected(error) => Err(RequestFailure::Region(*error)),
+            WaitOutcome::Lost => Err(request::no_response_failure(kind, region)),
+        };
+        RequestProgress::Done(result, Some(clock::now()))
+    }
+}
