@@ -258,13 +258,13 @@ impl Inner {
                 Some(route) => route,
                 None => self.fetch_route(attempt, lookup).await?,
             };
-            let Some((peer, ask)) = self.choose(attempt, &route) else {
+            let Some((peer, req)) = self.choose(attempt, &route) else {
                 attempt.last_error = format!("{} has no peers", route.region.id);
                 self.routers.of(attempt.keys()).write().invalidate(&route.region);
                 Box::pin(attempt.pause(BackoffKind::Ordinary, Duration::ZERO)).await?;
                 continue;
             };
-            let context = command::context(&route, peer, ask);
+            let context = command::context(&route, peer, req);
             let Some(request) = make(&route.region, context) else { return Ok(Exchange::Moved) };
             if attempt.kind == OperationKind::Write
                 && attempt.operation_id.is_none()
@@ -277,7 +277,7 @@ impl Inner {
                 None => request,
             };
             let timed =
-                (ask != RequestMode::Leader).then(|| self.replica_selector.begin(peer.store));
+                (req != RequestMode::Leader).then(|| self.replica_selector.begin(peer.store));
             let bytes = command::size(&request);
             let outcome = match self.stores.lane(peer.store, bytes) {
                 Ok(lane) => {
@@ -302,7 +302,7 @@ impl Inner {
                     {
                         return Ok(Exchange::TooLarge(message.clone()));
                     }
-                    Box::pin(self.on_region_error(attempt, &route, peer, ask, *refusal)).await?;
+                    Box::pin(self.on_region_error(attempt, &route, peer, req, *refusal)).await?;
                 }
                 Outcome::Answer(StoreResponse::Nothing) => {
                     let refusal = match (&attempt.operation_id, &attempt.name) {
@@ -312,10 +312,10 @@ impl Inner {
                             peer.store
                         )),
                     };
-                    Box::pin(self.on_region_error(attempt, &route, peer, ask, refusal)).await?;
+                    Box::pin(self.on_region_error(attempt, &route, peer, req, refusal)).await?;
                 }
                 Outcome::Answer(response) => {
-                    if ask == RequestMode::Leader && route.known_leader() != Some(peer) {
+                    if req == RequestMode::Leader && route.known_leader() != Some(peer) {
                         self.routers
                             .of(attempt.keys())
                             .write()
@@ -324,7 +324,7 @@ impl Inner {
                     return Ok(Exchange::Answered(response, route));
                 }
                 Outcome::NotSent(_) | Outcome::Lost(_) | Outcome::Expired { .. } => {
-                    Box::pin(self.on_no_response(attempt, &route, peer, ask, outcome)).await?;
+                    Box::pin(self.on_no_response(attempt, &route, peer, req, outcome)).await?;
                 }
             }
         }

@@ -73,10 +73,10 @@ fn sentences_are_folded_between_their_words() {
 
 #[test]
 fn only_prose_columns_are_wrapped() {
-    let words = "one two three four five";
+    let message = "one two three four five";
     let mut table = Table::new(&["key", "why"]).with_sentences(&["why"]);
-    table.push(vec![escaped(words.as_bytes()), json!(words)]);
-    let narrow = format!("KEY  {words}\nWHY  one two three\n     four five\n");
+    table.push(vec![escaped(message.as_bytes()), json!(message)]);
+    let narrow = format!("KEY  {message}\nWHY  one two three\n     four five\n");
     assert_eq!(table.fitting(Some(20)), narrow);
     assert_eq!(table.fitting(None), table.aligned());
 }

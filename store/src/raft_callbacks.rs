@@ -71,11 +71,11 @@ impl RaftCallbacks<RequestToken> for StoreCallbacks {
         self.changed_regions.add(region);
     }
 
-    fn unknown_peer(&self, stranger: UnknownPeer) -> Option<OutgoingMessage> {
-        let response = merged_response(&self.directory, &stranger);
+    fn unknown_peer(&self, unknown: UnknownPeer) -> Option<OutgoingMessage> {
+        let response = merged_response(&self.directory, &unknown);
         if response.is_none() {
             // If the queue is full, the next message to this peer triggers the lookup again.
-            let _ = self.unknown_peers.try_send(stranger);
+            let _ = self.unknown_peers.try_send(unknown);
         }
         response
     }

@@ -43,11 +43,11 @@ pub(crate) async fn drain_store(
 /// or `None` if the driver has not responded shortly after that time.
 async fn drain_leaders(driver: &mpsc::Sender<DrainRequest>, time: Duration) -> Option<usize> {
     let (done, left) = oneshot::channel();
-    let asked = async {
+    let request = async {
         driver.send((clock::now() + time, done)).await.ok()?;
         left.await.ok()
     };
-    tokio::time::timeout(time + time / 4, asked).await.ok().flatten()
+    tokio::time::timeout(time + time / 4, request).await.ok().flatten()
 }
 
 /// Ends the batched streams, idle ones first, and waits until no request is in flight. Returns
@@ -88,7 +88,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn hung_driver_does_not_block_shutdown() {
-        let (driver, mut asked) = mpsc::channel(1);
+        let (driver, mut request) = mpsc::channel(1);
         let time = Duration::from_secs(10);
         assert_eq!(
             drain_leaders(&driver, time).await,
@@ -96,8 +96,8 @@ mod tests {
             "the request is queued but gets no response"
         );
         assert_eq!(drain_leaders(&driver, time).await, None, "the driver's queue is full");
-        drop(asked.recv().await);
-        let responder = async { asked.recv().await.map(|(_, done)| done.send(2)) };
+        drop(request.recv().await);
+        let responder = async { request.recv().await.map(|(_, done)| done.send(2)) };
         assert_eq!(tokio::join!(drain_leaders(&driver, time), responder).0, Some(2));
     }
 }

@@ -255,9 +255,9 @@ impl TestStore {
 
 impl TestStore {
     /// Returns a stream that receives all these requests in one message, with ids starting at 1.
-    pub(crate) fn stream(&self, asked: Vec<RequestCmd>) -> BatchStream {
-        let request_ids = (1..=asked.len() as u64).collect();
-        let requests = asked.into_iter().map(|asked| Request { cmd: Some(asked) }).collect();
+    pub(crate) fn stream(&self, request: Vec<RequestCmd>) -> BatchStream {
+        let request_ids = (1..=request.len() as u64).collect();
+        let requests = request.into_iter().map(|request| Request { cmd: Some(request) }).collect();
         let inbound = stream::iter([Ok(BatchCommandsRequest { requests, request_ids })]);
         let inbound = inbound.chain(stream::pending::<Result<_, Status>>());
         BatchStream::new(Arc::clone(&self.handler), inbound)

@@ -42,9 +42,9 @@ struct Arguments {
 fn arguments() -> Arguments {
     let (rounds, seconds, mib, rate) = (5, 60, 256, 500);
     let mut found = Arguments { rounds, seconds, mib, rate, store_flags: Vec::new() };
-    let mut words = std::env::args().skip(1);
-    while let Some(word) = words.next() {
-        let value = words.next().unwrap_or_else(|| panic!("{word} needs a value"));
+    let mut message = std::env::args().skip(1);
+    while let Some(word) = message.next() {
+        let value = message.next().unwrap_or_else(|| panic!("{word} needs a value"));
         let number = || value.parse::<u64>().unwrap_or_else(|_| panic!("{word} {value}"));
         match word.as_str() {
             "--rounds" => found.rounds = number() as usize,

@@ -113,12 +113,12 @@ fn invalid_addresses_are_rejected_with_a_hint() {
                     }
                 }
                 let ran = run(home.path(), &arguments).with_code(1);
-                let said = ran.stderr.lines().last().unwrap_or_default();
-                assert!(said.contains(bad), "{role} {flag} {bad}: {}", ran.stderr);
+                let output = ran.stderr.lines().last().unwrap_or_default();
+                assert!(output.contains(bad), "{role} {flag} {bad}: {}", ran.stderr);
                 let helps = ["write", "scheme or a path", "needs brackets"];
                 assert!(
-                    helps.iter().any(|help| said.contains(help)),
-                    "{role} {flag} {bad}: {said}"
+                    helps.iter().any(|help| output.contains(help)),
+                    "{role} {flag} {bad}: {output}"
                 );
             }
         }

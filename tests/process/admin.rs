@@ -88,9 +88,10 @@ async fn replicas(cluster: &Cluster) {
         let (old, new) = (format!("\t{follower}\t"), format!("\t{fourth}\tvoter"));
         if peers.contains(&new) && !peers.contains(&old) { Ok(()) } else { Err(peers) }
     });
-    let told = cluster.quorate(&["region", "explain", &region, "-o", "table"]).with_code(0).stdout;
-    for words in ["voters     3 of 3", "STORE STATE", "DECISION"] {
-        assert!(told.contains(words), "{words:?} is not in\n{told}");
+    let reported =
+        cluster.quorate(&["region", "explain", &region, "-o", "table"]).with_code(0).stdout;
+    for message in ["voters     3 of 3", "STORE STATE", "DECISION"] {
+        assert!(reported.contains(message), "{message:?} is not in\n{reported}");
     }
     let ended = json(cluster, &["operator", "list", "--ended"]);
     let moved = ended
@@ -189,12 +190,12 @@ fn a_store_joins(cluster: &Cluster) {
     let mut node = TestProcess::new(cluster.home(), "store", 5, vec![join]);
     node.start();
     node.wait_ready(RECOVERY_TIMEOUT);
-    let said = until("the store says who it is", RECOVERY_TIMEOUT, || {
+    let output = until("the store says who it is", RECOVERY_TIMEOUT, || {
         let log = node.log_text();
         let line = log.lines().find(|line| line.starts_with("joined as s")).map(str::to_owned);
         line.ok_or(log)
     });
-    assert!(said.contains("; "), "{said}");
+    assert!(output.contains("; "), "{output}");
     let stores = cluster.quorate(&["store", "list"]).with_code(0).stdout;
     assert!(stores.lines().any(|line| line.contains(&node.address)), "{stores}");
 }

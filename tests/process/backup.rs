@@ -271,9 +271,9 @@ async fn a_flipped_byte_is_named_never_restored_and_repaired() {
     let restore = format!("restore repo {name} --into-prefix old/");
     for file in [&only(only(repository.path().join("chunks"))), &manifest] {
         flip(file);
-        let words = format!("{} is damaged", file.file_name().unwrap().display());
-        assert!(backup(&cluster, "verify repo").with_code(1).stdout.contains(&words));
-        backup(&cluster, &restore).assert_fails(1, &[&words]);
+        let message = format!("{} is damaged", file.file_name().unwrap().display());
+        assert!(backup(&cluster, "verify repo").with_code(1).stdout.contains(&message));
+        backup(&cluster, &restore).assert_fails(1, &[&message]);
         assert_eq!(client.scan("old/k", "", 1).await.unwrap(), []);
     }
     backup(&cluster, "list repo").assert_fails(2, &[&name, "is damaged"]);

@@ -226,18 +226,18 @@ async fn input_beyond_a_limit_is_refused_by_the_command_and_by_the_store() {
     let route = client.locate("large").await.unwrap();
     let context = crate::handover::context_of(&route.region, route.leader);
     let mut store = TikvConnection::connect(&cluster.stores[0].address).await.unwrap();
-    for (key, value, words) in [
+    for (key, value, message) in [
         (b"large".to_vec(), vec![0; 8 * 1024 * 1024 + 1], "limit"),
         (vec![b'k'; 8 * 1024 + 1], b"v".to_vec(), "limit"),
         (Vec::new(), b"v".to_vec(), "empty key"),
     ] {
         let request =
             RawPutRequest { context: Some(context.clone()), key, value, cf: String::new() };
-        let said = match store.kv::<_, RawPutResponse>("RawPut", request).await {
+        let output = match store.kv::<_, RawPutResponse>("RawPut", request).await {
             Ok(response) => response.error,
             Err(status) => status.message().to_owned(),
         };
-        assert!(said.contains(words), "{words:?} is not in {said:?}");
+        assert!(output.contains(message), "{message:?} is not in {output:?}");
     }
     let request =
         RawGetRequest { context: Some(context), key: b"large".to_vec(), cf: String::new() };

@@ -135,9 +135,9 @@ impl Browser {
         let request = self.http.post(format!("{}{path}", self.session)).json(&body);
         let response = request.send().await.expect("a response from chromedriver");
         let status = response.status();
-        let mut answer: Value = response.json().await.expect("JSON from chromedriver");
-        assert!(status.is_success(), "{path} {body}: {}", answer["value"]["message"]);
-        answer["value"].take()
+        let mut reply: Value = response.json().await.expect("JSON from chromedriver");
+        assert!(status.is_success(), "{path} {body}: {}", reply["value"]["message"]);
+        reply["value"].take()
     }
 }
 

@@ -45,9 +45,9 @@ fn check(cluster: &Cluster, target: &str, replicas: usize) -> (i32, Vec<Value>) 
 
 /// Returns the first row of a check, after comparing its exit code and verdict.
 #[track_caller]
-fn expect(cluster: &Cluster, target: &str, code: i32, verdict: &str) -> Value {
+fn expect(cluster: &Cluster, target: &str, code: i32, outcome: &str) -> Value {
     let (found, rows) = check(cluster, target, 3);
-    assert!(found == code && rows.iter().all(|row| row["verdict"] == verdict), "{found}: {rows:?}");
+    assert!(found == code && rows.iter().all(|row| row["verdict"] == outcome), "{found}: {rows:?}");
     rows[0].clone()
 }
 

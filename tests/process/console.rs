@@ -89,8 +89,8 @@ async fn only_reads_and_refuses_nonsense(browser: &Browser) {
         ("'api/regions?key=' + 'k'.repeat(9000)", "400 a key of 9000 bytes"),
         ("'api/regions/s1'", "400 a region is written as"),
     ] {
-        let ask = format!("fetch({request}).then(async (it) => it.status + ' ' + await it.text())");
-        let response = browser.evaluate(&ask).await;
+        let req = format!("fetch({request}).then(async (it) => it.status + ' ' + await it.text())");
+        let response = browser.evaluate(&req).await;
         assert!(response.as_str().unwrap().contains(expected), "{request}: {response}");
     }
     assert_eq!(browser.errors().await, Vec::<Value>::new());

@@ -172,11 +172,12 @@ fn too_few_open_files_are_refused_with_what_to_do() {
         let mut command = Command::new("sh");
         command.args(["-c", "ulimit -n 700 && exec \"$0\" \"$@\""]).arg(program());
         let ran = command.args([role, &data, "--listen=127.0.0.1:0"]).output().unwrap();
-        let said = String::from_utf8_lossy(&ran.stderr);
-        assert_eq!(ran.status.code(), Some(1), "{said}");
-        let last = said.lines().last().unwrap_or_default();
-        for words in ["open files", "the system allows this process 700", "raise its hard limit"] {
-            assert!(last.contains(words), "{words:?} is not in {last}");
+        let output = String::from_utf8_lossy(&ran.stderr);
+        assert_eq!(ran.status.code(), Some(1), "{output}");
+        let last = output.lines().last().unwrap_or_default();
+        for message in ["open files", "the system allows this process 700", "raise its hard limit"]
+        {
+            assert!(last.contains(message), "{message:?} is not in {last}");
         }
     }
 }

@@ -97,27 +97,27 @@ fn rebalance() {
 
 #[test]
 fn join() {
-    let words = ["3→5 voters in 6 regions", "6 lone learners", "0 even voter sets seen"];
-    passed(demo("join", 10_000), "join", &words);
+    let message = ["3→5 voters in 6 regions", "6 lone learners", "0 even voter sets seen"];
+    passed(demo("join", 10_000), "join", &message);
 }
 
 #[test]
 fn decommission() {
-    let words = ["left in", "a removal that could not finish was refused"];
-    passed(demo("decommission", 10_000), "decommission", &words);
+    let message = ["left in", "a removal that could not finish was refused"];
+    passed(demo("decommission", 10_000), "decommission", &message);
 }
 
 #[test]
 fn analytics() {
-    let words = ["12 learners stayed learners", "with scans from learners"];
-    passed(demo("analytics", 10_000), "analytics", &words);
+    let message = ["12 learners stayed learners", "with scans from learners"];
+    passed(demo("analytics", 10_000), "analytics", &message);
 }
 
 #[test]
 fn bank() {
     let ran = demo("bank", 4_000).with_code(0);
     let last = ran.stdout.lines().last().unwrap_or_default();
-    let words = [
+    let message = [
         "PASS: bank: ",
         "3 stores killed",
         "0 of",
@@ -125,7 +125,7 @@ fn bank() {
         "sums wrong",
         "transfers p50",
     ];
-    for word in words {
+    for word in message {
         assert!(last.contains(word), "{word:?} is not in {last}");
     }
 }

@@ -116,7 +116,7 @@ async fn put(client: &Client, key: impl Into<Bytes>, value: impl Into<Bytes>) {
 /// work.
 async fn only_values_are_refused(cluster: &Cluster, leader: StoreId, full: StoreId) {
     let (client, placement) = (cluster.client().await, cluster.placement().await);
-    let words = format!("disk full: no room on {full}");
+    let message = format!("disk full: no room on {full}");
     eventually("values are refused, and nothing else", TIMEOUT, || async {
         let attempt = async {
             let info = placement.get_region(key(0)).await?;
@@ -137,7 +137,7 @@ async fn only_values_are_refused(cluster: &Cluster, leader: StoreId, full: Store
         };
         match attempt.await {
             Ok((Err(Error::Refused { reason, .. }), Err(error)))
-                if reason.contains(&words) && error.to_string().contains(&words) =>
+                if reason.contains(&message) && error.to_string().contains(&message) =>
             {
                 Ok(())
             }
@@ -212,19 +212,19 @@ async fn a_full_disk_loses_nothing_that_was_acknowledged() {
     store.replace_flag("--engine-reserve-mib=0");
     store.start();
     cluster.wait_healthy().await;
-    let words = ["no space left", "free some space", "no acknowledged write is lost"];
+    let message = ["no space left", "free some space", "no acknowledged write is lost"];
     eventually("the disk runs out", TIMEOUT, || async {
         disk.set_free_mib(0);
         // The other replicas may commit this, or it may fail with its leader.
         let _ = client.put("more", value(0)).await;
-        cluster.stores[0].log_text().contains(words[0]).then_some(()).ok_or("not yet".to_owned())
+        cluster.stores[0].log_text().contains(message[0]).then_some(()).ok_or("not yet".to_owned())
     })
     .await;
     let store = &mut cluster.stores[0];
-    store.assert_exits_with_error(TIMEOUT, &words);
+    store.assert_exits_with_error(TIMEOUT, &message);
     disk.set_free_mib(0);
     store.start();
-    store.assert_exits_with_error(TIMEOUT, &words);
+    store.assert_exits_with_error(TIMEOUT, &message);
     disk.free();
     store.start();
     event(&cluster, "disk-failed", &[&format!("{} ", ids[0])]).await;

@@ -10,10 +10,10 @@ use crate::run_cli;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[track_caller]
-fn shows(cluster: &Cluster, line: &str, words: &str) {
-    until(&format!("{line} shows {words}"), TIMEOUT, || {
+fn shows(cluster: &Cluster, line: &str, message: &str) {
+    until(&format!("{line} shows {message}"), TIMEOUT, || {
         let ran = run_cli(cluster, line);
-        if ran.stdout.contains(words) { Ok(()) } else { Err(ran.stdout + &ran.stderr) }
+        if ran.stdout.contains(message) { Ok(()) } else { Err(ran.stdout + &ran.stderr) }
     });
 }
 

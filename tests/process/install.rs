@@ -20,8 +20,8 @@ fn script(name: &str) -> PathBuf {
 
 #[track_caller]
 fn succeeds(command: &mut Command) -> CommandOutput {
-    let asked = format!("{command:?}");
-    finish(command, &[&asked]).with_code(0)
+    let request = format!("{command:?}");
+    finish(command, &[&request]).with_code(0)
 }
 
 /// Runs dpkg on a root that has only this package.
@@ -102,7 +102,7 @@ impl Unit {
             let size = self.socket.recv(&mut message);
             let size = size.unwrap_or_else(|_| panic!("no {line}: {}", self.process.log_text()));
             let message = String::from_utf8_lossy(&message[..size]);
-            if message.lines().any(|said| said == line) {
+            if message.lines().any(|output| output == line) {
                 return message.into_owned();
             }
         }

@@ -108,7 +108,7 @@ fn writes_report_their_results(cluster: &Cluster) {
         let seconds: u64 = kv(cluster, "ttl c", 0).trim().parse().unwrap();
         assert_eq!((seconds + 1_800) / 3_600, hours);
     }
-    for (line, words) in [
+    for (line, message) in [
         ("cas c 1", "--absent"),
         ("cas c 1 --absent --expect 2", "cannot be used with"),
         ("put c 1 --ttl 0", "above 0"),
@@ -116,7 +116,7 @@ fn writes_report_their_results(cluster: &Cluster) {
         ("checksum b a", "smaller key first"),
         ("watch --revision nonsense", "invalid value"),
     ] {
-        sh(cluster, &format!("$Q kv {line}")).assert_fails(1, &[words]);
+        sh(cluster, &format!("$Q kv {line}")).assert_fails(1, &[message]);
     }
 }
 

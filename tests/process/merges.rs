@@ -125,9 +125,9 @@ async fn regions_that_were_emptied_are_merged_by_themselves() {
 #[track_caller]
 fn merge(cluster: &Cluster, source: RegionId, into: RegionId, more: &[&str]) -> CommandOutput {
     let (source, into) = (source.to_string(), into.to_string());
-    let asked = [&["region", "merge", &source, "--into", &into], more].concat();
+    let request = [&["region", "merge", &source, "--into", &into], more].concat();
     until("the merge is taken on", RECOVERY_TIMEOUT, || {
-        let ran = cluster.quorate(&asked);
+        let ran = cluster.quorate(&request);
         let is_refused = ran.code == 1 && ran.stderr.contains("merge_region refused");
         let waits = is_refused && ran.stderr.contains("retry once it is healthy");
         if waits { Err(ran.stderr) } else { Ok(ran.with_code(0)) }

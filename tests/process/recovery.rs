@@ -16,12 +16,12 @@ use crate::{retried, run_cli};
 
 const TIMEOUT: Duration = Duration::from_secs(90);
 
-/// Repeats a command until it exits with `code` and prints `words`.
+/// Repeats a command until it exits with `code` and prints `message`.
 #[track_caller]
-fn await_output(cluster: &Cluster, line: &str, code: i32, words: &str) -> CommandOutput {
+fn await_output(cluster: &Cluster, line: &str, code: i32, message: &str) -> CommandOutput {
     until(line, TIMEOUT, || {
         let ran = run_cli(cluster, line);
-        let is_said = ran.stdout.contains(words) || ran.stderr.contains(words);
+        let is_said = ran.stdout.contains(message) || ran.stderr.contains(message);
         if ran.code == code && is_said { Ok(ran) } else { Err(format!("{ran:?}")) }
     })
 }

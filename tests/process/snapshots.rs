@@ -46,15 +46,16 @@ async fn a_snapshot_that_takes_longer_than_the_stall_limit_is_seen_and_waited_fo
     };
     let id = change(&placement, request).await;
 
-    let incoming_replica = |told: &wire::ExplainRegionResponse| {
+    let incoming_replica = |reported: &wire::ExplainRegionResponse| {
         let is_there = |replica: &&wire::ReplicaStatus| {
             replica.peer.as_ref().is_some_and(|peer| StoreId(peer.store_id) == fourth)
         };
-        told.replicas.iter().find(is_there).cloned()
+        reported.replicas.iter().find(is_there).cloned()
     };
     let seen = eventually("some of the snapshot is there", TRANSFER_TIMEOUT, || async {
-        let told = placement.explain_region(region.id).await.map_err(|error| error.to_string())?;
-        let replica = incoming_replica(&told).ok_or("no replica yet")?;
+        let reported =
+            placement.explain_region(region.id).await.map_err(|error| error.to_string())?;
+        let replica = incoming_replica(&reported).ok_or("no replica yet")?;
         let (sent, all) = (replica.snapshot_sent_bytes, replica.snapshot_total_bytes);
         let seen = sent > 0 && sent < all && replica.pending;
         if seen { Ok(replica) } else { Err(format!("{replica:?}")) }
@@ -65,8 +66,8 @@ async fn a_snapshot_that_takes_longer_than_the_stall_limit_is_seen_and_waited_fo
     assert!(listed.with_code(0).stdout.contains(&fourth.to_string()), "it is listed");
 
     let ended = eventually("the move has ended", TRANSFER_TIMEOUT, || async {
-        let told = placement.operators(id, true).await.map_err(|error| error.to_string())?;
-        let one = told.first().cloned().ok_or("unknown")?;
+        let reported = placement.operators(id, true).await.map_err(|error| error.to_string())?;
+        let one = reported.first().cloned().ok_or("unknown")?;
         if one.ended.is_empty() { Err(format!("{one:?}")) } else { Ok(one) }
     })
     .await;
@@ -75,18 +76,19 @@ async fn a_snapshot_that_takes_longer_than_the_stall_limit_is_seen_and_waited_fo
     assert!(moved.peer_on(fourth).is_some_and(|peer| peer.role == Role::Voter), "{moved:?}");
 
     let mut events = placement.events(wire::EventsRequest::default()).await.unwrap();
-    let mut told = Vec::new();
+    let mut reported = Vec::new();
     while let Some(event) = events.message().await.unwrap() {
-        told.push((event.kind, event.text, event.at_ms));
+        reported.push((event.kind, event.text, event.at_ms));
     }
     let member = format!("{} {fourth} ", region.id);
     let at = |kind: &str| {
-        let mut of = told.iter().filter(|(is, text, _)| is == kind && text.starts_with(&member));
+        let mut of =
+            reported.iter().filter(|(is, text, _)| is == kind && text.starts_with(&member));
         of.next().map(|(.., at_ms)| *at_ms)
     };
-    assert_eq!(at("member-stale"), None, "{told:#?}");
+    assert_eq!(at("member-stale"), None, "{reported:#?}");
     let (joined, ready) = (at("member-joined").unwrap(), at("member-ready").unwrap());
-    assert!(ready - joined > STALL_MS, "it was no long snapshot: {told:#?}");
+    assert!(ready - joined > STALL_MS, "it was no long snapshot: {reported:#?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

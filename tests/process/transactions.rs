@@ -28,8 +28,8 @@ fn boundary(key: &[u8]) -> Bytes {
 /// Starts a cluster with accounts in three regions, and connects TiKV's client.
 async fn start() -> (Cluster, TransactionClient) {
     let cluster = Cluster::start(ClusterShape::default()).await;
-    let borders = [4, 8].map(|number| boundary(&account(number)));
-    cluster.split(&cluster.placement().await, borders.to_vec()).await;
+    let boundaries = [4, 8].map(|number| boundary(&account(number)));
+    cluster.split(&cluster.placement().await, boundaries.to_vec()).await;
     let client = TransactionClient::new(cluster.placement_addresses()).await.unwrap();
     (cluster, client)
 }

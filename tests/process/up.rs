@@ -40,10 +40,10 @@ fn one_sentence(ran: &CommandOutput) {
 #[test]
 fn folders_are_moved_and_copied_and_processes_die() {
     let mut up = UpCluster::new();
-    let said = up.first(1, 1).with_code(0).stdout;
+    let output = up.first(1, 1).with_code(0).stdout;
     let console =
         format!("\nConsole http://{}/console/\n", up.manifest_values("status_address")[0]);
-    assert!(said.contains(&console), "{said}");
+    assert!(output.contains(&console), "{output}");
     up.run(&["kv", "put", "hello", "world"]).with_code(0);
     let pids = up.pids();
     assert_eq!(pids.len(), 2);

@@ -97,7 +97,7 @@ fn run_seed(seed: u64, kind: ClientKind, connection: Connection, tags: bool, tal
         let is_inside = |key: &Key| *key >= start && (end.is_empty() || *key < end);
         let inside: Vec<Key> = keys.iter().filter(|key| is_inside(key)).cloned().collect();
         let is_raw = kind != ClientKind::Transactional;
-        let (name, verdict) = match operation {
+        let (name, outcome) = match operation {
             _ if is_reverse => {
                 let found = client.reverse_scan(&mut cluster, &start, &end);
                 ("reverse scan", found.map(|found| found.iter().eq(inside.iter().rev())))
@@ -124,7 +124,7 @@ fn run_seed(seed: u64, kind: ClientKind, connection: Connection, tags: bool, tal
             _ => ("scan", client.scan(&mut cluster, &start, &end).map(|found| found == inside)),
         };
         let case = || format!("seed {seed}, step {step}: {language:?} {name} {start:x?}..{end:x?}");
-        match verdict {
+        match outcome {
             Ok(true) => tally.right += 1,
             Ok(false) => tally.wrong.push(case()),
             Err(error) => tally.failed.push(format!("{}: {error}", case())),

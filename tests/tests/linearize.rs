@@ -49,9 +49,9 @@ fn agrees_with_brute_force_when_one_answer_is_changed() {
 
 fn assert_agreement(seed: u64, history: &[KeyOperation]) -> bool {
     let expected = brute_force(history);
-    let verdict = check(&KvModel::default(), history);
-    assert_eq!(verdict.is_linearizable(), expected, "seed {seed}: {verdict:?} for {history:#?}");
-    assert_ne!(verdict.is_illegal(), expected, "seed {seed}: {verdict:?} for {history:#?}");
+    let outcome = check(&KvModel::default(), history);
+    assert_eq!(outcome.is_linearizable(), expected, "seed {seed}: {outcome:?} for {history:#?}");
+    assert_ne!(outcome.is_illegal(), expected, "seed {seed}: {outcome:?} for {history:#?}");
     let keyed: Vec<_> = history.iter().cloned().map(|op| keyed("key", op)).collect();
     match check_kv(&keyed) {
         KvVerdict::Linearizable => assert!(expected, "seed {seed}: {history:#?}"),
@@ -65,8 +65,8 @@ fn assert_agreement(seed: u64, history: &[KeyOperation]) -> bool {
 fn accepts_an_atomic_key() {
     for seed in 0..500 {
         let history = BUSY.run(&mut SmallRng::seed_from_u64(seed));
-        let verdict = check(&KvModel::default(), &history);
-        assert!(verdict.is_linearizable(), "seed {seed}: {verdict:?}");
+        let outcome = check(&KvModel::default(), &history);
+        assert!(outcome.is_linearizable(), "seed {seed}: {outcome:?}");
     }
 }
 
@@ -76,8 +76,8 @@ fn accepts_an_atomic_key_with_unknown_outcomes() {
     for seed in 0..500 {
         let history = lossy.run(&mut SmallRng::seed_from_u64(seed));
         assert!(history.iter().any(|op| op.output.is_none()), "seed {seed} loses nothing");
-        let verdict = check(&KvModel::default(), &history);
-        assert!(verdict.is_linearizable(), "seed {seed}: {verdict:?}");
+        let outcome = check(&KvModel::default(), &history);
+        assert!(outcome.is_linearizable(), "seed {seed}: {outcome:?}");
     }
 }
 
@@ -93,8 +93,8 @@ fn refuses_every_mutation() {
                 continue;
             }
             applied += 1;
-            let verdict = check(&KvModel::default(), &history);
-            assert!(verdict.is_illegal(), "seed {seed}, {}: {verdict:?}", mutation.name);
+            let outcome = check(&KvModel::default(), &history);
+            assert!(outcome.is_illegal(), "seed {seed}, {}: {outcome:?}", mutation.name);
         }
         assert!(applied > 50, "{} applied to {applied} histories only", mutation.name);
     }
@@ -138,8 +138,8 @@ fn a_big_history_takes_few_steps() {
     for unknown in [0, 2] {
         let history = many_keys(unknown);
         assert_eq!(history.len(), 10_000);
-        let verdict = check_kv_within(&history, 200_000);
-        assert_eq!(verdict, KvVerdict::Linearizable, "{unknown} % unknown: {verdict}");
+        let outcome = check_kv_within(&history, 200_000);
+        assert_eq!(outcome, KvVerdict::Linearizable, "{unknown} % unknown: {outcome}");
     }
 }
 
@@ -178,9 +178,9 @@ fn thousands_of_lost_writes_do_not_hide_a_violation() {
     history.push(keyed("key", read("lost8", 50_010)));
     assert_eq!(check_kv_within(&history, 100_000), KvVerdict::Linearizable);
     history.push(keyed("key", read("lost7", 50_020)));
-    let verdict = check_kv_within(&history, 100_000);
-    let KvVerdict::Illegal { why, .. } = &verdict else { panic!("{verdict}") };
-    assert_eq!(why.stuck, history.len() - 1, "{verdict}");
+    let outcome = check_kv_within(&history, 100_000);
+    let KvVerdict::Illegal { why, .. } = &outcome else { panic!("{outcome}") };
+    assert_eq!(why.stuck, history.len() - 1, "{outcome}");
 }
 
 #[test]
@@ -194,11 +194,11 @@ fn names_the_first_key_at_fault() {
             .expect("every key is read");
         read.output = Some(mutate::never_written());
     }
-    let verdict = check_kv(&history);
-    let KvVerdict::Illegal { key, why } = &verdict else { panic!("{verdict}") };
+    let outcome = check_kv(&history);
+    let KvVerdict::Illegal { key, why } = &outcome else { panic!("{outcome}") };
     assert_eq!(key, b"key07");
     let named: BTreeSet<&[u8]> =
         why.prefix.iter().chain([&why.stuck]).map(|&i| history[i].input.key.as_slice()).collect();
     assert_eq!(named, BTreeSet::from([b"key07".as_slice()]), "indices are of the whole history");
-    assert!(verdict.to_string().contains("key \"key07\" is not linearizable"), "{verdict}");
+    assert!(outcome.to_string().contains("key \"key07\" is not linearizable"), "{outcome}");
 }

@@ -29,10 +29,10 @@ fn dependencies_point_down() {
     let mut checked = 0;
     let mut wrong = Vec::new();
     for (path, text) in &manifests {
-        let Some(folder) = path.strip_suffix("/Cargo.toml") else { continue };
+        let Some(dir) = path.strip_suffix("/Cargo.toml") else { continue };
         checked += 1;
-        if let Err(why) = crates::point_down(folder, text) {
-            wrong.push(format!("{folder} {why}"));
+        if let Err(why) = crates::point_down(dir, text) {
+            wrong.push(format!("{dir} {why}"));
         }
     }
     assert_eq!(checked, crates::ALLOWED_DEPENDENCIES.len(), "every crate has a manifest");

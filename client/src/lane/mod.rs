@@ -278,8 +278,8 @@ impl Lane {
             }
             queue.ready()
         };
-        for (reply, answer) in ready {
-            let _ = reply.send(Outcome::Answer(answer));
+        for (reply, result) in ready {
+            let _ = reply.send(Outcome::Answer(result));
         }
         if blocked {
             self.sender.wake();
@@ -388,9 +388,9 @@ async fn open(
 
 /// Formats a gRPC status and its causes as one line.
 pub(crate) fn status_message(status: &Status) -> String {
-    let words = match status.message() {
+    let text = match status.message() {
         "" => status.code().to_string(),
         message => message.to_owned(),
     };
-    with_causes(words, status)
+    with_causes(text, status)
 }

@@ -368,8 +368,8 @@ macro_rules! kinds {
         pub(crate) fn refuse(command: &RequestCmd, error: Option<Box<errorpb::Error>>) -> ResponseCmd {
             match command {
                 $(RequestCmd::$kind(_) => {
-                    let answer = kv::$response { region_error: error, ..Default::default() };
-                    ResponseCmd::$kind(answer.into())
+                    let reply = kv::$response { region_error: error, ..Default::default() };
+                    ResponseCmd::$kind(reply.into())
                 })*
                 other => panic!("the client does not send {other:?}"),
             }

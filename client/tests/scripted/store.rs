@@ -315,7 +315,7 @@ macro_rules! unary {
             $(async fn $call(&self, request: Request<$request>) -> Result<Response<$response>, Status> {
                 match self.unary(RequestCmd::$kind(request.into_inner().into()))? {
                     // Some are boxed.
-                    ResponseCmd::$kind(answer) => Ok(Response::new(*Box::<$response>::from(answer))),
+                    ResponseCmd::$kind(reply) => Ok(Response::new(*Box::<$response>::from(reply))),
                     other => panic!("unexpected response {other:?}"),
                 }
             })*
@@ -337,8 +337,8 @@ macro_rules! unary {
                 if self.state.lock().unwrap().unary_only {
                     return Err(Status::unimplemented("no streams here"));
                 }
-                let (answers, outgoing) = mpsc::channel(64);
-                tokio::spawn(pump(self.clone(), request.into_inner(), answers));
+                let (responses, outgoing) = mpsc::channel(64);
+                tokio::spawn(pump(self.clone(), request.into_inner(), responses));
                 Ok(Response::new(Box::pin(ReceiverStream::new(outgoing))))
             }
         }

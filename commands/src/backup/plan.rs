@@ -25,7 +25,7 @@ pub(super) fn spans(chunks: &[ChunkEntry], region_bytes: u64) -> Vec<&[ChunkEntr
 /// Returns the split keys between spans of the same kind. Each is a real key in storage encoding,
 /// so that clients can decode it. The stores split off the sentinel themselves.
 pub(super) fn split_keys(spans: &[&[ChunkEntry]], prefix: &[u8]) -> Vec<Bytes> {
-    let mut borders = Vec::new();
+    let mut boundaries = Vec::new();
     for pair in spans.windows(2).filter(|pair| pair[0][0].kind == pair[1][0].kind) {
         let chunk = &pair[1][0];
         let key = [prefix, &chunk.first_key].concat();
@@ -34,10 +34,10 @@ pub(super) fn split_keys(spans: &[&[ChunkEntry]], prefix: &[u8]) -> Vec<Bytes> {
             DataKind::Raw => key,
         };
         if (1..=MAX_KEY_BYTES).contains(&split_key.len()) && split_key.as_slice() < SENTINEL_START {
-            borders.push(Bytes::from(split_key));
+            boundaries.push(Bytes::from(split_key));
         }
     }
-    borders.sort();
-    borders.dedup();
-    borders
+    boundaries.sort();
+    boundaries.dedup();
+    boundaries
 }

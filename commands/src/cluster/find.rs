@@ -165,7 +165,7 @@ pub fn local() -> CliResult<(PathBuf, ClusterDescription)> {
 /// No directory is given and no local cluster is found.
 pub(super) fn dir(named: Option<&Path>) -> CliResult<PathBuf> {
     match named {
-        Some(folder) => Ok(folder.canonicalize().unwrap_or_else(|_| folder.to_owned())),
+        Some(directory) => Ok(directory.canonicalize().unwrap_or_else(|_| directory.to_owned())),
         None => Ok(local()?.0),
     }
 }

@@ -108,8 +108,8 @@ impl<M: StateMachine> Environment<M::Token> for WorkerContext<M> {
         self.replies.changed(group);
     }
 
-    fn unknown_peer(&mut self, stranger: UnknownPeer) -> Option<OutgoingMessage> {
-        self.replies.unknown_peer(stranger)
+    fn unknown_peer(&mut self, unknown: UnknownPeer) -> Option<OutgoingMessage> {
+        self.replies.unknown_peer(unknown)
     }
 
     fn admits_snapshot(&mut self, message: &Envelope) -> bool {

@@ -200,9 +200,9 @@ impl Chaos {
             if applied.members.is_empty() {
                 continue;
             }
-            let words = format!("{applied:?}");
-            let known = self.applied.entry(applied.index).or_insert_with(|| words.clone());
-            assert_eq!(*known, words, "n{} differs", host.node);
+            let message = format!("{applied:?}");
+            let known = self.applied.entry(applied.index).or_insert_with(|| message.clone());
+            assert_eq!(*known, message, "n{} differs", host.node);
             for votes in [GroupMember::is_incoming, GroupMember::is_outgoing] {
                 let voters = applied.members.iter().filter(|member| votes(member)).count();
                 assert_eq!(voters % 2, 1, "{}", list(&applied.members));

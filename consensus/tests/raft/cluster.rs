@@ -61,8 +61,8 @@ impl Cluster {
         Self { options, now: Instant::from_millis(10_000), ..Self::default() }
     }
 
-    pub(crate) fn emit(&mut self, words: String) {
-        self.output.push(words);
+    pub(crate) fn emit(&mut self, message: String) {
+        self.output.push(message);
     }
 
     pub(crate) fn host(&mut self, node: u64) -> &mut Host {

@@ -169,8 +169,8 @@ impl Host {
         (host, Worker::new(multi_raft, Duration::MAX, now))
     }
 
-    pub(crate) fn emit(&mut self, words: String) {
-        self.done.output.push(format!("n{} {words}", self.node));
+    pub(crate) fn emit(&mut self, message: String) {
+        self.done.output.push(format!("n{} {message}", self.node));
     }
 
     /// Returns true if the step must wait for a script command.

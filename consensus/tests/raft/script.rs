@@ -275,13 +275,13 @@ impl Runner {
             self.cluster.propose(node, group, &number.to_string(), false);
             self.cluster.settle();
         }
-        self.cluster.output.retain(|words| !words.contains(" applied "));
+        self.cluster.output.retain(|message| !message.contains(" applied "));
     }
 
     fn lease(&mut self, command: &str, node: u64, id: u64) {
         let now = self.cluster.now;
         let hosted = self.cluster.host(node).groups.get_mut(&id).unwrap();
-        let words = match command {
+        let message = match command {
             "holds" => {
                 let held = hosted.lease.is_some_and(|lease| hosted.view.still_holds(lease, now));
                 if held { "still holds" } else { "does not hold any more" }
@@ -298,7 +298,7 @@ impl Runner {
                 }
             }
         };
-        self.cluster.emit(words.to_owned());
+        self.cluster.emit(message.to_owned());
     }
 
     fn execute_manual(&mut self, words: &[&str]) {

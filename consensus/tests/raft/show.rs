@@ -150,18 +150,18 @@ pub(crate) fn describe(envelope: &Envelope) -> String {
         (102, "wake"),
     ];
     let kind = kinds.iter().find(|(number, _)| *number == envelope.kind).unwrap().1;
-    let mut words = format!("r{} {kind} t{}", envelope.group, envelope.term);
+    let mut message = format!("r{} {kind} t{}", envelope.group, envelope.term);
     if envelope.reject {
-        words += " rejected";
+        message += " rejected";
     }
     if matches!(envelope.kind, 3 | 4) {
-        words += &format!(" after {}/{}", envelope.index, envelope.log_term);
+        message += &format!(" after {}/{}", envelope.index, envelope.log_term);
         if !envelope.entries.is_empty() {
-            words += &format!(" +{}", envelope.entries.len());
+            message += &format!(" +{}", envelope.entries.len());
         }
     }
     if !envelope.context.is_empty() {
-        words += " with context";
+        message += " with context";
     }
-    words
+    message
 }

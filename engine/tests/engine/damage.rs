@@ -138,7 +138,7 @@ fn check_reads_and_excise(engine: &dyn Engine) {
 
 #[test]
 fn a_damaged_block_costs_only_its_keys() {
-    let (_folder, engine, file) = one_file(Cf::Data);
+    let (_dir, engine, file) = one_file(Cf::Data);
     flip(&file, |size| size / 2);
     check_reads_and_excise(&engine);
     wait_until(|| !file.exists());
@@ -157,7 +157,7 @@ fn simulated_damage_behaves_alike_and_survives_a_crash() {
 
 #[test]
 fn reads_that_began_before_an_excision_fail_instead_of_missing_keys() {
-    let (_folder, engine, file) = one_file(Cf::Data);
+    let (_dir, engine, file) = one_file(Cf::Data);
     flip(&file, |size| size / 2);
     scrub(&engine).unwrap();
     let (damage, snapshot) = (engine.damage().remove(0), engine.snapshot());
@@ -191,7 +191,7 @@ fn failing_compactions_report_the_damage_and_do_not_stall_writers() {
 
 #[test]
 fn an_ingestion_fails_on_damage_and_succeeds_after_the_excision() {
-    let (_folder, engine, file) = one_file(Cf::Data);
+    let (_dir, engine, file) = one_file(Cf::Data);
     flip(&file, |size| size / 2);
     scrub(&engine).unwrap();
     let damage = engine.damage().remove(0);
@@ -216,7 +216,7 @@ fn a_database_opens_without_a_files_metadata() {
         truncate,
         |file| fs::remove_file(file).unwrap(),
         |file| {
-            let (_folder, _engine, other) = one_file(Cf::Data);
+            let (_dir, _engine, other) = one_file(Cf::Data);
             fs::copy(other, file).unwrap();
         },
     ];
@@ -297,7 +297,7 @@ fn the_rest_of_a_partly_excised_range_stays_unreadable() {
 #[test]
 fn damaged_metadata_of_an_open_file_is_repaired_from_memory() {
     for cf in [Cf::Data, Cf::Meta] {
-        let (_folder, engine, file) = one_file(cf);
+        let (_dir, engine, file) = one_file(cf);
         flip(&file, |size| size - 1);
         scrub(&engine).unwrap();
         assert_eq!(engine.damage(), []);
@@ -355,7 +355,7 @@ fn damage_in_a_truncated_part_of_the_log_is_harmless() {
 
 #[test]
 fn a_damaged_block_of_the_log_is_dropped_once_its_owner_has_truncated_it() {
-    let (_folder, engine, file) = one_file(Cf::Raft);
+    let (_dir, engine, file) = one_file(Cf::Raft);
     let (sender, damaged) = std::sync::mpsc::channel();
     engine.on_log_damage(Box::new(move |key| _ = sender.send(key.to_vec())));
     flip(&file, |size| size / 2);
@@ -373,7 +373,7 @@ fn a_damaged_block_of_the_log_is_dropped_once_its_owner_has_truncated_it() {
 
 #[test]
 fn a_pass_of_the_scrub_covers_all_files_and_bypasses_the_cache() {
-    let (_folder, engine, _) = one_file(Cf::Data);
+    let (_dir, engine, _) = one_file(Cf::Data);
     Cf::ALL[..2].iter().chain(&Cf::ALL[3..]).for_each(|cf| put(&engine, *cf, 0..KEYS));
     engine.flush().unwrap();
     let before = engine.stats();

@@ -188,10 +188,10 @@ fn ten_thousand_regions_are_filtered_sorted_and_paged() {
         let page = leader.list_regions(state, &request, seconds(WINDOW_MS / 1_000));
         (page.total, page.regions.into_iter().map(|one| one.region.unwrap().id).collect::<Vec<_>>())
     };
-    assert_eq!(list(|ask| ask.offset = 9_998), (10_000, vec![10_098, 10_099]));
-    assert_eq!(list(|ask| ask.set_order(Order::WrittenKeys)).1, [5_000, 900, 100]);
-    assert_eq!(list(|ask| ask.unhealthy = true), (1, vec![101]));
-    assert_eq!(list(|ask| ask.store_id = 3), (9_999, vec![100, 102, 103]));
-    assert_eq!(list(|ask| ask.end_key = "00002".into()), (2, vec![100, 101]));
-    assert_eq!(list(|ask| ask.limit = u32::MAX).1.len(), 200);
+    assert_eq!(list(|req| req.offset = 9_998), (10_000, vec![10_098, 10_099]));
+    assert_eq!(list(|req| req.set_order(Order::WrittenKeys)).1, [5_000, 900, 100]);
+    assert_eq!(list(|req| req.unhealthy = true), (1, vec![101]));
+    assert_eq!(list(|req| req.store_id = 3), (9_999, vec![100, 102, 103]));
+    assert_eq!(list(|req| req.end_key = "00002".into()), (2, vec![100, 101]));
+    assert_eq!(list(|req| req.limit = u32::MAX).1.len(), 200);
 }

@@ -73,10 +73,10 @@ fn an_operator_times_out_and_the_region_backs_off() {
 
 #[test]
 fn another_change_supersedes_the_operator() {
-    for news in [led(&region(1, "", "", 1), 3, 7), led(&region(1, "", "m", 2), 1, 6)] {
+    for event in [led(&region(1, "", "", 1), 3, 7), led(&region(1, "", "m", 2), 1, 6)] {
         let (mut operators, _) = one_region();
         operators.start(transfer(1, 1, 2), ms(0)).unwrap();
-        operators.observe(&news, ms(1));
+        operators.observe(&event, ms(1));
         assert_eq!(operators.ended().last().unwrap().end, OperatorOutcome::Superseded);
     }
     let (mut operators, _) = one_region();

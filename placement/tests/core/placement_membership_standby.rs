@@ -37,7 +37,9 @@ fn a_stale_standby_is_not_chosen_again() {
     group.stuck.insert(stuck, group.last);
     group.last += 100_000;
     group.dead.insert(NodeId(3), group.now);
-    group.until("it is stale", |group| group.events().iter().any(|told| told.contains("is stale")));
+    group.until("it is stale", |group| {
+        group.events().iter().any(|reported| reported.contains("is stale"))
+    });
     let healthy = group.request_join(5);
     group.until("the other one votes", |group| group.voters().contains(&healthy));
     assert_eq!(group.voters(), [NodeId(1), NodeId(2), healthy].into());

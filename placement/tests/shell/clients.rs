@@ -17,7 +17,7 @@ use crate::support::{
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_client_starts_finds_its_regions_and_gets_timestamps() {
-    let (_folder, member) = Member::lone().await;
+    let (_dir, member) = Member::lone().await;
     let mut pd = member.pd();
 
     let members = member.members().await.unwrap();
@@ -74,8 +74,8 @@ async fn a_client_starts_finds_its_regions_and_gets_timestamps() {
     assert_eq!(pd.get_all_stores(all).await.unwrap().into_inner().stores.len(), 1);
 
     let raise = |safe_point| pdpb::UpdateGcSafePointRequest { header: header(id), safe_point };
-    for (asked, now) in [(100, 100), (50, 100), (200, 200)] {
-        let response = pd.update_gc_safe_point(raise(asked)).await.unwrap().into_inner();
+    for (requested, now) in [(100, 100), (50, 100), (200, 200)] {
+        let response = pd.update_gc_safe_point(raise(requested)).await.unwrap().into_inner();
         assert_eq!(response.new_safe_point, now);
     }
     let state = pdpb::GetGcStateRequest { header: header(id), keyspace_scope: None };
@@ -93,7 +93,7 @@ async fn a_client_starts_finds_its_regions_and_gets_timestamps() {
 /// Covers the requests that a transactional client makes in addition to region lookups.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_transactional_client_finds_what_it_looks_for() {
-    let (_folder, member) = Member::lone().await;
+    let (_dir, member) = Member::lone().await;
     let _store = FakeStore::start(member.placement(), join_request(1), true).await;
     let mut pd = member.pd();
     let id = cluster_id(&mut pd).await;
@@ -138,7 +138,7 @@ async fn a_transactional_client_finds_what_it_looks_for() {
 /// A transactional client and a raw client that scans all regions look up the same key.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_connection_with_plain_keys_gets_exact_boundaries() {
-    let (_folder, member) = Member::lone().await;
+    let (_dir, member) = Member::lone().await;
     let mut store = FakeStore::start(member.placement(), join_request(1), true).await;
     store.split_at("m").await;
     let (mut transactional, mut raw) = (member.pd(), member.pd());
@@ -161,8 +161,8 @@ async fn a_connection_with_plain_keys_gets_exact_boundaries() {
     routes.report_raw_client(RawClientReport { connection }).await.unwrap();
     let corrected = transactional.get_region(at(&shared)).await.unwrap().into_inner().region;
     assert_eq!(corrected, Some(exact));
-    let asked = tokio_stream::iter([pdpb::TsoRequest { header: header(id), count: 1 }]);
-    transactional.tso(asked).await.unwrap().into_inner().message().await.unwrap();
+    let request = tokio_stream::iter([pdpb::TsoRequest { header: header(id), count: 1 }]);
+    transactional.tso(request).await.unwrap().into_inner().message().await.unwrap();
     let mixed = transactional.get_region(at(&shared)).await.unwrap().into_inner().region;
     assert_eq!(mixed, Some(seen));
     member.stop().await;
@@ -170,7 +170,7 @@ async fn a_connection_with_plain_keys_gets_exact_boundaries() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn timestamps_come_in_order_with_their_counts() {
-    let (_folder, member) = Member::lone().await;
+    let (_dir, member) = Member::lone().await;
     let mut pd = member.pd();
     let id = cluster_id(&mut pd).await;
     let counts = [1u32, 10, 3, 200_000, 200_000, 1, 262_143];
@@ -190,20 +190,20 @@ async fn timestamps_come_in_order_with_their_counts() {
         last = highest;
     }
     for count in [0, 1 << 18] {
-        let asked = tokio_stream::iter([pdpb::TsoRequest { header: header(id), count }]);
-        let mut responses = pd.tso(asked).await.unwrap().into_inner();
+        let request = tokio_stream::iter([pdpb::TsoRequest { header: header(id), count }]);
+        let mut responses = pd.tso(request).await.unwrap().into_inner();
         let refused = responses.message().await.unwrap_err();
         assert_eq!(refused.code(), tonic::Code::InvalidArgument);
     }
-    let asked = tokio_stream::iter([pdpb::TsoRequest { header: header(id + 1), count: 1 }]);
-    let refused = pd.tso(asked).await.unwrap().into_inner().message().await.unwrap_err();
+    let request = tokio_stream::iter([pdpb::TsoRequest { header: header(id + 1), count: 1 }]);
+    let refused = pd.tso(request).await.unwrap().into_inner().message().await.unwrap_err();
     assert_eq!(refused.code(), tonic::Code::FailedPrecondition);
     member.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn health_and_pages_report_the_status() {
-    let (_folder, member) = Member::lone().await;
+    let (_dir, member) = Member::lone().await;
     let mut health = HealthClient::new(channel(&member.address));
     let ask = |service: &str| HealthCheckRequest { service: service.to_owned() };
     let response = health.check(ask("")).await.unwrap().into_inner();
@@ -229,7 +229,8 @@ async fn health_and_pages_report_the_status() {
         assert!(text.contains(line), "{line} is not in {text}");
     }
     member.stop().await;
-    let news = watch.message().await;
-    let ended = news.map(|news| news.is_none_or(|news| news.status() == ServingStatus::NotServing));
+    let event = watch.message().await;
+    let ended =
+        event.map(|event| event.is_none_or(|event| event.status() == ServingStatus::NotServing));
     assert!(ended.unwrap_or(true), "it does not claim to serve");
 }

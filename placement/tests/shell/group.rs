@@ -12,8 +12,8 @@ use crate::support::{
 };
 
 pub async fn timestamp(pd: &mut PdClient<Channel>) -> Option<i64> {
-    let asked = tokio_stream::iter([pdpb::TsoRequest { header: None, count: 1 }]);
-    let response = pd.tso(asked).await.ok()?.into_inner().message().await.ok()??;
+    let request = tokio_stream::iter([pdpb::TsoRequest { header: None, count: 1 }]);
+    let response = pd.tso(request).await.ok()?.into_inner().message().await.ok()??;
     let timestamp = response.timestamp.unwrap();
     Some((timestamp.physical << 18) | timestamp.logical)
 }
@@ -55,8 +55,8 @@ async fn a_restart_remembers_everything_and_routes_at_once() {
     let joined = client.join(again).await.unwrap().into_inner();
     assert_eq!((joined.store_id, joined.bootstrapped), (1, true));
     let region = store.regions.values().next().unwrap().0.clone();
-    let ask = wire::AskSplitRequest { cluster_id: id, region: Some(region), count: 5 };
-    for ids in client.ask_split(ask).await.unwrap().into_inner().ids {
+    let request = wire::AskSplitRequest { cluster_id: id, region: Some(region), count: 5 };
+    for ids in client.ask_split(request).await.unwrap().into_inner().ids {
         assert!(!given.contains(&ids.region_id), "{} was given before", ids.region_id);
     }
     member.stop().await;

@@ -34,8 +34,8 @@ async fn a_merge_on_request_is_followed_until_it_is_done() {
 
     let begun = admin.merge_region(request(right, 0)).await.unwrap().into_inner();
     assert_eq!(begun.target_id, left);
-    let ask = wire::OperatorsRequest { operator_id: begun.operator_id, ended: true };
-    let operators = admin.operators(ask).await.unwrap().into_inner().operators;
+    let req = wire::OperatorsRequest { operator_id: begun.operator_id, ended: true };
+    let operators = admin.operators(req).await.unwrap().into_inner().operators;
     let steps = [
         format!("freeze r{right}"),
         format!("every replica of r{right} has its log"),
@@ -53,7 +53,7 @@ async fn a_merge_on_request_is_followed_until_it_is_done() {
     .await;
     assert!(matches!(store.execute_order().await, wire::order::Step::CommitMerge(_)));
     eventually("the operator has ended", async || {
-        let operators = admin.operators(ask).await.unwrap().into_inner().operators;
+        let operators = admin.operators(req).await.unwrap().into_inner().operators;
         operators[0].ended == "done" && operators[0].done == 3
     })
     .await;

@@ -49,7 +49,7 @@ async fn stores_join_once_and_the_cluster_starts_when_enough_have() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_address_of_a_living_store_is_refused_until_it_is_gone() {
-    let (_folder, member) = Member::lone().await;
+    let (_dir, member) = Member::lone().await;
     let store = FakeStore::start(member.placement(), join_request(1), true).await;
     let mut client = member.placement();
     let same = wire::JoinRequest { data_id: 99, ..join_request(1) };
@@ -63,7 +63,7 @@ async fn an_address_of_a_living_store_is_refused_until_it_is_gone() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn splits_on_request_go_to_the_leader_and_show_at_once() {
-    let (_folder, member) = Member::lone().await;
+    let (_dir, member) = Member::lone().await;
     let mut store = FakeStore::start(member.placement(), join_request(1), true).await;
     let cluster = store.joined.cluster_id;
     let obeying = tokio::spawn(async move {
@@ -107,8 +107,8 @@ async fn splits_on_request_go_to_the_leader_and_show_at_once() {
         assert_eq!(refused.code(), Code::InvalidArgument);
     }
     let stale = store.joined.initial_regions[0].clone();
-    let ask = wire::AskSplitRequest { cluster_id: cluster, region: Some(stale), count: 1 };
-    assert_eq!(client.ask_split(ask).await.unwrap_err().code(), Code::FailedPrecondition);
+    let req = wire::AskSplitRequest { cluster_id: cluster, region: Some(stale), count: 1 };
+    assert_eq!(client.ask_split(req).await.unwrap_err().code(), Code::FailedPrecondition);
     member.stop().await;
 }
 
@@ -163,7 +163,7 @@ async fn leaders_move_on_request_and_the_status_tells() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn invalid_reports_are_refused() {
-    let (_folder, member) = Member::lone().await;
+    let (_dir, member) = Member::lone().await;
     let mut client = member.placement();
     let id = cluster_id(&mut member.pd()).await;
     let report = wire::StoreReport { cluster_id: id, store_id: 1, ..Default::default() };

@@ -296,12 +296,12 @@ impl FakeStore {
     async fn split(&mut self, step: &wire::SplitStep) {
         let (parent, term) = self.regions[&step.region_id].clone();
         assert_eq!(step.epoch, parent.region_epoch);
-        let ask = wire::AskSplitRequest {
+        let request = wire::AskSplitRequest {
             cluster_id: self.joined.cluster_id,
             region: Some(parent.clone()),
             count: u32::try_from(step.keys.len().max(1)).unwrap(),
         };
-        let ids = self.client.ask_split(ask).await.unwrap().into_inner().ids;
+        let ids = self.client.ask_split(request).await.unwrap().into_inner().ids;
         let keys = if step.keys.is_empty() { vec!["half".into()] } else { step.keys.clone() };
         assert_eq!(ids.len(), keys.len());
         let mut epoch = parent.region_epoch.unwrap();

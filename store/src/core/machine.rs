@@ -14,7 +14,7 @@ use super::apply::{AppliedRequest, Applier};
 pub trait ApplyListener<T>: Send + 'static {
     /// Drains the responses from the vector, keeping its capacity. Runs on a Raft worker thread
     /// after each [`StateMachine::apply`] that produces responses, so it must not block.
-    fn on_applied(&mut self, answers: &mut Vec<AppliedRequest<T>>);
+    fn on_applied(&mut self, responses: &mut Vec<AppliedRequest<T>>);
 }
 
 /// An [`Applier`] and the listener for its responses.

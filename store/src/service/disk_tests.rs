@@ -43,7 +43,7 @@ async fn store(values: usize, bytes: usize) -> (TestStore, RocksEngine, tempfile
 #[tokio::test]
 async fn disk_read_does_not_block_other_reads() {
     // Each value has its own block, so that reading one does not cache another.
-    let (store, _engine, _folder) = store(4, 5_000).await;
+    let (store, _engine, _dir) = store(4, 5_000).await;
     let keys = vec![key(1).into(), key(2).into()];
     let batch = RawBatchGetRequest { context: context(LEFT), keys, ..Default::default() };
     store.handler.call(put("b", "fresh")).await;
@@ -84,7 +84,7 @@ async fn disk_read_does_not_block_other_reads() {
 
 #[tokio::test]
 async fn cache_miss_is_read_inline_if_the_disk_is_fast() {
-    let (store, _engine, _folder) = store(2, 5_000).await;
+    let (store, _engine, _dir) = store(2, 5_000).await;
     for _ in 0..3_000 {
         store.handler.disk.took(Duration::from_micros(5), 1);
     }
@@ -96,7 +96,7 @@ async fn cache_miss_is_read_inline_if_the_disk_is_fast() {
 #[tokio::test]
 async fn large_value_is_read_on_a_blocking_thread_and_does_not_count_as_disk_latency() {
     const VALUE: usize = 4 << 20;
-    let (store, _engine, _folder) = store(0, 0).await;
+    let (store, _engine, _dir) = store(0, 0).await;
     while !store.handler.disk.is_fast() {
         store.handler.disk.took(Duration::from_micros(5), 1);
     }
@@ -114,7 +114,7 @@ async fn large_value_is_read_on_a_blocking_thread_and_does_not_count_as_disk_lat
 
 #[tokio::test]
 async fn unary_call_reads_from_disk_with_and_without_a_lease() {
-    let (store, _engine, _folder) = store(2, 5_000).await;
+    let (store, _engine, _dir) = store(2, 5_000).await;
     let found = ask!(store, RawGet = get(0));
     assert_eq!((found.region_error, found.value.len()), (None, 5_000));
     store.revoke(LEFT);
@@ -128,7 +128,7 @@ async fn large_values_beyond_the_quota_are_read_in_turn() {
     const VALUE: usize = 6 << 20;
     const REQUESTS: usize = 12;
     // The values exceed the connection's quota in total, and each exceeds its initial reservation.
-    let (store, _engine, _folder) = store(REQUESTS, VALUE).await;
+    let (store, _engine, _dir) = store(REQUESTS, VALUE).await;
     let mut responses = store.stream((0..REQUESTS).map(get).collect());
     let mut completed = 0;
     while completed < REQUESTS {

@@ -74,8 +74,8 @@ impl Budget {
 
 /// Ties `reservation` to the response's bytes, so that it is released when the response has been sent or
 /// dropped. A response without keys or values needs no reservation.
-pub(super) fn attach_reservation(answer: &mut RequestResult, reservation: MemoryPermit) {
-    let first = match answer {
+pub(super) fn attach_reservation(reply: &mut RequestResult, reservation: MemoryPermit) {
+    let first = match reply {
         Ok(RequestOutput::Value(value)) => value.as_mut(),
         Ok(RequestOutput::Pairs(pairs)) => pairs.first_mut().map(|pair| &mut pair.key),
         Ok(RequestOutput::Wire(response)) => first_bytes(response),
@@ -90,14 +90,14 @@ pub(super) fn attach_reservation(answer: &mut RequestResult, reservation: Memory
 /// Returns a field of a read's response that stays alive until the response is encoded.
 fn first_bytes(response: &mut ResponseCmd) -> Option<&mut Bytes> {
     let pairs = match response {
-        ResponseCmd::Get(answer) => return Some(&mut answer.value),
-        ResponseCmd::RawCas(answer) => return Some(&mut answer.previous_value),
-        ResponseCmd::Watch(answer) => {
-            return answer.changes.first_mut().map(|change| &mut change.key);
+        ResponseCmd::Get(reply) => return Some(&mut reply.value),
+        ResponseCmd::RawCas(reply) => return Some(&mut reply.previous_value),
+        ResponseCmd::Watch(reply) => {
+            return reply.changes.first_mut().map(|change| &mut change.key);
         }
-        ResponseCmd::ScanLock(answer) => return answer.locks.first_mut().map(|lock| &mut lock.key),
-        ResponseCmd::BatchGet(answer) => &mut answer.pairs,
-        ResponseCmd::Scan(answer) => &mut answer.pairs,
+        ResponseCmd::ScanLock(reply) => return reply.locks.first_mut().map(|lock| &mut lock.key),
+        ResponseCmd::BatchGet(reply) => &mut reply.pairs,
+        ResponseCmd::Scan(reply) => &mut reply.pairs,
         _ => return None,
     };
     pairs.first_mut().map(|pair| &mut pair.key)
@@ -133,9 +133,9 @@ fn row_overhead(output: &RequestOutput) -> usize {
     let pairs = match output {
         RequestOutput::Pairs(pairs) => pairs,
         RequestOutput::Wire(response) => match &**response {
-            ResponseCmd::BatchGet(answer) => &answer.pairs,
-            ResponseCmd::Scan(answer) => &answer.pairs,
-            ResponseCmd::ScanLock(answer) => return answer.locks.len() * size_of::<LockInfo>(),
+            ResponseCmd::BatchGet(reply) => &reply.pairs,
+            ResponseCmd::Scan(reply) => &reply.pairs,
+            ResponseCmd::ScanLock(reply) => return reply.locks.len() * size_of::<LockInfo>(),
             _ => return 0,
         },
         RequestOutput::Value(_) | RequestOutput::Done => return 0,

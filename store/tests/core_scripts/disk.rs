@@ -25,10 +25,10 @@ impl Disk for MemoryEngine {
     fn fresh() -> (Self, ()) {
         (MemoryEngine::new(), ())
     }
-    fn reopened(self, _folder: ()) -> (Self, ()) {
+    fn reopened(self, _dir: ()) -> (Self, ()) {
         (self, ())
     }
-    fn crashed(self, _folder: &(), keep: usize) -> (Self, ()) {
+    fn crashed(self, _dir: &(), keep: usize) -> (Self, ()) {
         (self.crash(|_| keep), ())
     }
     fn losable(&self) -> usize {

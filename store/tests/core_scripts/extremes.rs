@@ -117,11 +117,11 @@ impl Store {
     }
 
     /// Serves a request as the shell does, with placement's clock at `PRESENT_MS`.
-    fn serve(&mut self, asked: RequestCmd) -> Result<(), RequestFailure> {
+    fn serve(&mut self, requested: RequestCmd) -> Result<(), RequestFailure> {
         let time = PlacementTime::default();
         time.on_request_sent(1, NOW);
         time.on_response(1, PRESENT_MS, NOW);
-        let (_, request) = ClientRequest::parse(asked).unwrap();
+        let (_, request) = ClientRequest::parse(requested).unwrap();
         let read = match request?.begin(&self.world.directory(), &[], &time, NOW)? {
             FirstStep::Wait(_, PendingOp::Transaction(task)) => {
                 return self.finish(*task, Some(Tso(PRESENT))).map(drop);
@@ -279,10 +279,10 @@ fn locks_that_earlier_releases_accepted_can_be_ended() {
     // A secondary follows a primary that was committed in the future.
     let mut store = Store::new();
     store.finish(*parse(store.request(0, &[])), None).unwrap();
-    let RequestCmd::ResolveLock(mut ask) = store.request(5, &[(3, TOMORROW)]) else {
+    let RequestCmd::ResolveLock(mut req) = store.request(5, &[(3, TOMORROW)]) else {
         unreachable!()
     };
-    ask.context.as_mut().unwrap().committed_locks.push(START);
-    store.serve(RequestCmd::ResolveLock(ask)).unwrap();
+    req.context.as_mut().unwrap().committed_locks.push(START);
+    store.serve(RequestCmd::ResolveLock(req)).unwrap();
     assert_eq!(store.newest_commit(), Tso(TOMORROW));
 }

@@ -127,21 +127,21 @@ pub(super) fn parse(request: RequestCmd) -> Box<TxnTask> {
 
 fn result(step: TxnStep) -> ResponseCmd {
     match step {
-        TxnStep::Respond(Ok(RequestOutput::Wire(answer))) => *answer,
+        TxnStep::Respond(Ok(RequestOutput::Wire(response))) => *response,
         other => panic!("{other:?}"),
     }
 }
 
 pub(super) fn prewritten(step: TxnStep) -> PrewriteResponse {
     match result(step) {
-        ResponseCmd::Prewrite(answer) => *answer,
+        ResponseCmd::Prewrite(response) => *response,
         other => panic!("{other:?}"),
     }
 }
 
 fn locked(step: TxnStep) -> PessimisticLockResponse {
     match result(step) {
-        ResponseCmd::PessimisticLock(answer) => *answer,
+        ResponseCmd::PessimisticLock(response) => *response,
         other => panic!("{other:?}"),
     }
 }

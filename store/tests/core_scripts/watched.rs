@@ -65,13 +65,13 @@ proptest! {
     #[test]
     fn exactly_the_watched_keys_are_recorded_through_restarts_a_split_and_a_merge(
         wishes in prop::collection::vec((0..KEYS.len(), 0..4_usize, any::<bool>()), 1..7),
-        border in 1..KEYS.len(),
+        boundary in 1..KEYS.len(),
     ) {
         let (mut script, mut ranges) = (Script::new(KNOWN_VERSION), Vec::new());
         let check = |script: &mut Script, ranges: &[KeyRange], left: u64| {
             for (at, key) in KEYS.into_iter().enumerate() {
                 let is_watched = ranges.iter().any(|range| range.contains(key.as_bytes()));
-                let id = if at < border { left } else { 1 };
+                let id = if at < boundary { left } else { 1 };
                 assert_eq!(script.records(id, key), is_watched, "{key} of {ranges:?}");
             }
         };
@@ -86,7 +86,7 @@ proptest! {
             check(&mut script, &ranges, 1);
         }
         script.world.restart();
-        script.world.split(1, vec![child(7, KEYS[border])]);
+        script.world.split(1, vec![child(7, KEYS[boundary])]);
         check(&mut script, &ranges, 7);
         script.world.restart();
         let (stopped, frozen) = prepare(&mut script.world, 7, 1);

@@ -56,8 +56,8 @@ fn commit_ts_respects_every_lower_bound() {
     let world = World::default();
     let at = |txn: Txn, fresh| world.prewrite_at(&txn.one_phase(), fresh).unwrap();
     assert_eq!(at(Txn::put(30, "a", "v"), 0), PrewriteOutcome::Committed(ts(30).next()));
-    let asked = Txn::put(30, "b", "v").with(|request| request.min_commit_ts = ts(50));
-    assert_eq!(at(asked, 40), PrewriteOutcome::Committed(ts(50)));
+    let requested = Txn::put(30, "b", "v").with(|request| request.min_commit_ts = ts(50));
+    assert_eq!(at(requested, 40), PrewriteOutcome::Committed(ts(50)));
     let unlocked = Txn::put(30, "c", "v").with(|request| request.for_update_ts = Some(ts(60)));
     assert_eq!(at(unlocked, 40), PrewriteOutcome::Committed(ts(60).next()));
     let promised = PessimisticLock { min_commit_ts: ts(70), ..request(30, "d", 30) };
@@ -191,9 +191,9 @@ fn a_transaction_that_fell_back_in_part_is_decided_by_its_primary() {
     world.prewrite_at(&Txn::put(30, "p", "1").and_put("k", "2").async_commit(), 40).unwrap();
     world.prewrite(&Txn::put(30, "l", "3").with(|request| request.primary = key("p"))).unwrap();
     assert_eq!(async_lock_info(&world, "k l"), [(true, ts(40)), (false, Tso::ZERO)]);
-    let ask =
+    let req =
         CheckTxnStatus { force_sync_commit: true, ..crate::status::status_request(30, "p", 999) };
-    assert_eq!(world.apply(check_txn_status(&world.view(), &ask)), Ok(TxnStatus::TtlExpired));
+    assert_eq!(world.apply(check_txn_status(&world.view(), &req)), Ok(TxnStatus::TtlExpired));
 }
 
 /// The Rust client lists a key among the secondaries that it has inserted and deleted again.

@@ -116,9 +116,9 @@ impl World {
         effect: Result<TxnEffect<A>, TxnFailure>,
     ) -> Result<A, MvccError> {
         match effect {
-            Ok(TxnEffect { writes, output: answer }) => {
+            Ok(TxnEffect { writes, output: response }) => {
                 self.engine.write(writes).unwrap();
-                Ok(answer)
+                Ok(response)
             }
             Err(TxnFailure::Txn(error)) => Err(error),
             Err(TxnFailure::Engine(error)) => panic!("{error}"),

@@ -269,14 +269,15 @@ impl KillScenario {
         self.cluster.wait_healthy().await;
         self.load.wait_for_progress(&all_prefixes(), 10, RECOVERY_TIMEOUT).await;
         let events = self.placement.events(wire::EventsRequest::default()).await;
-        let (mut events, mut told) = (events.unwrap(), Vec::new());
+        let (mut events, mut reported) = (events.unwrap(), Vec::new());
         while let Some(event) = events.message().await.unwrap() {
-            told.push(event);
+            reported.push(event);
         }
         for region in promoted {
             let of = |event: &&wire::Event| event.region_id == region.0;
-            let count = |kind: &str| told.iter().filter(of).filter(|one| one.kind == kind).count();
-            assert_eq!(count("member-promoted"), 1, "{region}: {told:#?}");
+            let count =
+                |kind: &str| reported.iter().filter(of).filter(|one| one.kind == kind).count();
+            assert_eq!(count("member-promoted"), 1, "{region}: {reported:#?}");
         }
         let seen = self.voter_monitor.stop().await;
         assert!(seen.even.is_empty(), "even numbers of voters: {:#?}", seen.even);

@@ -60,8 +60,8 @@ struct BankStats {
 
 impl BankStats {
     fn failed(&self, who: &str, error: &Error) {
-        let words: String = format!("{who}: {error:?}").chars().take(160).collect();
-        *self.errors.lock().entry(words).or_default() += 1;
+        let message: String = format!("{who}: {error:?}").chars().take(160).collect();
+        *self.errors.lock().entry(message).or_default() += 1;
     }
 
     /// Returns the completed operations of each teller and of the auditor.
@@ -186,8 +186,8 @@ async fn money_moves_and_the_sum_stays_while_stores_are_killed_and_regions_split
     for round in 0..2 {
         cluster.stores[round as usize].kill();
         stats.await_progress("it works without a store").await;
-        let borders = [2, 6, 10].map(|number| boundary(&account(number + round)));
-        cluster.split(&placement, borders.to_vec()).await;
+        let boundaries = [2, 6, 10].map(|number| boundary(&account(number + round)));
+        cluster.split(&placement, boundaries.to_vec()).await;
         stats.await_progress("it works after splits").await;
         cluster.stores[round as usize].start();
         cluster.wait_healthy().await;

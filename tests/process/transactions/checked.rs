@@ -124,9 +124,9 @@ async fn histories_are_those_of_snapshot_isolation() {
     load.await_progress("after a split").await;
     let source = cluster.client().await.locate(border).await.unwrap().region.id;
     eventually("a merge", RECOVERY_TIMEOUT, || async {
-        let asked = cluster.quorate(&["region", "merge", &source.to_string()]);
+        let request = cluster.quorate(&["region", "merge", &source.to_string()]);
         let is_there = cluster.covering_regions().await.iter().any(|info| info.region.id == source);
-        if is_there { Err(asked.stderr) } else { Ok(()) }
+        if is_there { Err(request.stderr) } else { Ok(()) }
     })
     .await;
     load.await_progress("after a merge").await;

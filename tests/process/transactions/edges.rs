@@ -48,8 +48,8 @@ async fn the_largest_pair_and_many_keys_are_committed_and_destroyed() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn both_apis_raw_and_transactional_share_regions_with_any_borders() {
     let (cluster, v1) = start().await;
-    let borders = ["c", "r\0\0\0c", "x\0\0\0c"].map(Bytes::from);
-    cluster.split(&cluster.placement().await, borders.to_vec()).await;
+    let boundaries = ["c", "r\0\0\0c", "x\0\0\0c"].map(Bytes::from);
+    cluster.split(&cluster.placement().await, boundaries.to_vec()).await;
     let (addresses, config) =
         (cluster.placement_addresses(), Config::default().with_default_keyspace());
     let v2 = TransactionClient::new_with_config(addresses.clone(), config.clone()).await.unwrap();

@@ -61,7 +61,7 @@ pub fn parse(file: &str, text: &str) -> Result<Vec<RegisterOperation>, ParseErro
 /// # Errors
 /// If a line has another form.
 pub fn parse_verdicts(file: &str, text: &str) -> Result<Vec<(String, bool)>, ParseError> {
-    let verdict = |(number, line): (usize, &str)| match line.split_once('\t') {
+    let outcome = |(number, line): (usize, &str)| match line.split_once('\t') {
         Some((name, "true")) => Ok((name.to_owned(), true)),
         Some((name, "false")) => Ok((name.to_owned(), false)),
         Some((_, other)) => {
@@ -69,7 +69,7 @@ pub fn parse_verdicts(file: &str, text: &str) -> Result<Vec<(String, bool)>, Par
         }
         None => Err(at(file, number, "expected a file name, a tab and a verdict".to_owned())),
     };
-    numbered(text).map(verdict).collect()
+    numbered(text).map(outcome).collect()
 }
 
 /// The history parsed so far.

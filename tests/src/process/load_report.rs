@@ -36,7 +36,7 @@ impl LoadReport {
             acknowledged,
             lost,
             violated,
-            violations: words,
+            violations: message,
             undetermined,
             failures,
             ..
@@ -53,12 +53,12 @@ impl LoadReport {
         assert!(completed >= floor / 4, "only {completed} contended operations completed");
         assert!(
             (*lost, *violated) == (0, 0),
-            "{lost} writes are lost, {violated} wrong: {words:?}"
+            "{lost} writes are lost, {violated} wrong: {message:?}"
         );
         let unexpected = failures.keys().find(|kind| !EXPECTED_ERRORS.contains(kind));
         assert_eq!(unexpected, None, "unexpected error kind in the workload: {failures:?}");
-        let verdict = check_kv(&self.history);
-        assert_eq!(verdict, KvVerdict::Linearizable, "{verdict}");
+        let outcome = check_kv(&self.history);
+        assert_eq!(outcome, KvVerdict::Linearizable, "{outcome}");
     }
 
     /// Returns the longest gap between acknowledged writes to one of the key prefixes `of`, within

@@ -18,13 +18,13 @@ use super::mutant::Mutant;
 /// Mutates a client's request to a store.
 pub(super) fn ask(request: &mut RequestCmd, cx: &Cx) {
     match request {
-        RequestCmd::Once(ask) => {
+        RequestCmd::Once(req) => {
             let Some(RequestCmd::Increment(write)) =
-                ask.write.as_ref().and_then(|it| it.cmd.clone())
+                req.write.as_ref().and_then(|it| it.cmd.clone())
             else {
                 return;
             };
-            let (context, id) = (write.context.unwrap_or_default(), ask.id.get_or_insert_default());
+            let (context, id) = (write.context.unwrap_or_default(), req.id.get_or_insert_default());
             let mut only_within =
                 |scope: u64| id.client = [&id.client, &scope.to_be_bytes()[..]].concat().into();
             if cx.is(Mutant::OperationsLostInSplit) {
@@ -35,37 +35,37 @@ pub(super) fn ask(request: &mut RequestCmd, cx: &Cx) {
                 *request = RequestCmd::Increment(write);
             }
         }
-        RequestCmd::CheckTxnStatus(ask) if cx.is(Mutant::AsyncCommitRolledBack) => {
-            ask.force_sync_commit = true;
+        RequestCmd::CheckTxnStatus(req) if cx.is(Mutant::AsyncCommitRolledBack) => {
+            req.force_sync_commit = true;
         }
-        RequestCmd::Prewrite(ask) if cx.is(Mutant::SecondaryUnlisted) => {
-            ask.secondaries.pop();
+        RequestCmd::Prewrite(req) if cx.is(Mutant::SecondaryUnlisted) => {
+            req.secondaries.pop();
         }
-        RequestCmd::Prewrite(ask) if cx.is(Mutant::PessimisticLockLost) => {
-            ask.pessimistic_actions.clear();
+        RequestCmd::Prewrite(req) if cx.is(Mutant::PessimisticLockLost) => {
+            req.pessimistic_actions.clear();
         }
-        RequestCmd::Prewrite(ask) if cx.is(Mutant::ConflictUnchecked) => {
-            ask.for_update_ts = ask.for_update_ts.max(ask.start_version);
+        RequestCmd::Prewrite(req) if cx.is(Mutant::ConflictUnchecked) => {
+            req.for_update_ts = req.for_update_ts.max(req.start_version);
         }
-        RequestCmd::Get(ask) if cx.is(Mutant::NewestPassesLocks) && ask.version == u64::MAX => {
-            ask.context.get_or_insert_default().set_isolation_level(IsolationLevel::Rc);
+        RequestCmd::Get(req) if cx.is(Mutant::NewestPassesLocks) && req.version == u64::MAX => {
+            req.context.get_or_insert_default().set_isolation_level(IsolationLevel::Rc);
         }
-        RequestCmd::PessimisticLock(ask) if cx.is(Mutant::StaleValueAfterConflict) => {
-            ask.return_values = ask.for_update_ts == ask.start_version;
+        RequestCmd::PessimisticLock(req) if cx.is(Mutant::StaleValueAfterConflict) => {
+            req.return_values = req.for_update_ts == req.start_version;
         }
-        RequestCmd::CheckTxnStatus(ask) if cx.is(Mutant::WrongPrimaryAsked) => {
-            ask.verify_is_primary = false;
+        RequestCmd::CheckTxnStatus(req) if cx.is(Mutant::WrongPrimaryAsked) => {
+            req.verify_is_primary = false;
         }
-        RequestCmd::PessimisticLock(ask) if cx.is(Mutant::LeftLocksStay) => {
-            ask.lock_ttl = u32::MAX.into();
+        RequestCmd::PessimisticLock(req) if cx.is(Mutant::LeftLocksStay) => {
+            req.lock_ttl = u32::MAX.into();
         }
         // Only half of the requests, so that transactions still make progress.
-        RequestCmd::CheckTxnStatus(ask)
+        RequestCmd::CheckTxnStatus(req)
             if cx.is(Mutant::RegionRolledBack)
-                && ask.resolving_pessimistic_lock
-                && (ask.current_ts >> 18).is_multiple_of(2) =>
+                && req.resolving_pessimistic_lock
+                && (req.current_ts >> 18).is_multiple_of(2) =>
         {
-            let (context, start_version) = (ask.context.take(), ask.lock_ts);
+            let (context, start_version) = (req.context.take(), req.lock_ts);
             let all = ResolveLockRequest { context, start_version, ..Default::default() };
             *request = RequestCmd::ResolveLock(Box::new(all));
         }
@@ -75,13 +75,13 @@ pub(super) fn ask(request: &mut RequestCmd, cx: &Cx) {
 
 /// Returns the commit timestamp that a prewrite offers, if any.
 pub(super) fn offered(request: &RequestCmd) -> Option<Tso> {
-    let RequestCmd::Prewrite(ask) = request else { return None };
-    (ask.max_commit_ts == 0 && ask.min_commit_ts > 0).then_some(Tso(ask.min_commit_ts))
+    let RequestCmd::Prewrite(req) = request else { return None };
+    (req.max_commit_ts == 0 && req.min_commit_ts > 0).then_some(Tso(req.min_commit_ts))
 }
 
 /// Mutates a store's response.
-pub(super) fn answer(mut answer: ResponseCmd, cx: &Cx) -> ResponseCmd {
-    match &mut answer {
+pub(super) fn answer(mut response: ResponseCmd, cx: &Cx) -> ResponseCmd {
+    match &mut response {
         ResponseCmd::Watch(it)
             if cx.is(Mutant::FeedSkipsAtSplit) && it.next.len() > 1 && !it.changes.is_empty() =>
         {
@@ -117,7 +117,7 @@ pub(super) fn answer(mut answer: ResponseCmd, cx: &Cx) -> ResponseCmd {
         }
         _ => {}
     }
-    answer
+    response
 }
 
 /// Mutates the commands that a transactional request proposes.

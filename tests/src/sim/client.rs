@@ -205,9 +205,9 @@ impl SimClient {
         let key = current.operation.key();
         let route = self.routes.values().find(|route| route.region.range.contains(key));
         let Some(route) = route else {
-            let ask = Box::new(PdRequest::Region(key.clone()));
+            let req = Box::new(PdRequest::Region(key.clone()));
             self.calls += 1;
-            let body = Body::PdRequest { call: self.calls, request: ask };
+            let body = Body::PdRequest { call: self.calls, request: req };
             cx.send(self.node(), self.placement, LinkLane::Services, body);
             // Retry if placement does not respond.
             self.retry_after(200 * MS, cx);

@@ -184,12 +184,12 @@ impl ModelCluster {
         let (index, tokens) = (LogIndex(*index), vec![()]);
         let entries =
             vec![CommittedEntry { index, term: TERM, data, changes_members: false, tokens }];
-        let mut answers = Vec::new();
-        self.applier.apply(vec![ApplyTask { group, entries }], &mut answers).unwrap();
+        let mut responses = Vec::new();
+        self.applier.apply(vec![ApplyTask { group, entries }], &mut responses).unwrap();
         assert!(
-            !matches!(answers[0].response, ApplyResponse::Refused(_)),
+            !matches!(responses[0].response, ApplyResponse::Refused(_)),
             "{:?}",
-            answers[0].response
+            responses[0].response
         );
     }
 

@@ -23,9 +23,9 @@ fn read(name: &str) -> String {
 /// Name, history and verdict of every log.
 fn logs() -> Vec<(String, Vec<RegisterOperation>, bool)> {
     let verdicts = parse_verdicts("verdicts.tsv", &read("verdicts.tsv"));
-    let load = |(name, verdict): (String, bool)| {
+    let load = |(name, outcome): (String, bool)| {
         let history = parse(&name, &read(&name)).unwrap_or_else(|e| panic!("{e}"));
-        (name, history, verdict)
+        (name, history, outcome)
     };
     verdicts.unwrap_or_else(|e| panic!("{e}")).into_iter().map(load).collect()
 }
@@ -47,9 +47,9 @@ fn every_log_has_a_verdict() {
 #[test]
 fn gives_the_published_verdicts() {
     for (name, history, expected) in logs() {
-        let verdict = check_within(&Register, &history, BUDGET);
-        assert_eq!(verdict.is_linearizable(), expected, "{name}: {verdict:?}");
-        assert_eq!(verdict.is_illegal(), !expected, "{name}: {verdict:?}");
+        let outcome = check_within(&Register, &history, BUDGET);
+        assert_eq!(outcome.is_linearizable(), expected, "{name}: {outcome:?}");
+        assert_eq!(outcome.is_illegal(), !expected, "{name}: {outcome:?}");
     }
 }
 
@@ -59,8 +59,8 @@ fn gives_the_published_verdicts() {
 fn accepts_no_less_without_refused_swaps() {
     for (name, mut history, expected) in logs() {
         history.retain(|op| op.output != Some(RegisterOutput::Swapped(false)));
-        let verdict = check_within(&Register, &history, BUDGET);
-        assert!(verdict.is_linearizable() || !expected, "{name}: {verdict:?}");
+        let outcome = check_within(&Register, &history, BUDGET);
+        assert!(outcome.is_linearizable() || !expected, "{name}: {outcome:?}");
     }
 }
 

@@ -24,9 +24,9 @@ pub const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("tests/tidy", &[]),
 ];
 
-/// Checks that the manifest of the crate in `folder` has only allowed dependencies.
-pub fn point_down(folder: &str, manifest: &str) -> Result<(), String> {
-    let Some((_, allowed)) = ALLOWED_DEPENDENCIES.iter().find(|(name, _)| *name == folder) else {
+/// Checks that the manifest of the crate in `dir` has only allowed dependencies.
+pub fn point_down(dir: &str, manifest: &str) -> Result<(), String> {
+    let Some((_, allowed)) = ALLOWED_DEPENDENCIES.iter().find(|(name, _)| *name == dir) else {
         return Err("has no allowed dependencies listed in tests/tidy/src/crates.rs".to_owned());
     };
     for line in manifest.lines() {

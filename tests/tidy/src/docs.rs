@@ -4,7 +4,7 @@ use std::path::{Component, Path, PathBuf};
 
 /// Returns the local link targets of a page, relative to the workspace root.
 pub fn links(page: &str, text: &str) -> Vec<PathBuf> {
-    let folder = Path::new(page).parent().unwrap_or(Path::new(""));
+    let dir = Path::new(page).parent().unwrap_or(Path::new(""));
     let mut targets = Vec::new();
     let mut rest = text;
     while let Some((_, after)) = rest.split_once("](") {
@@ -13,7 +13,7 @@ pub fn links(page: &str, text: &str) -> Vec<PathBuf> {
         let path = target.split(['#', ' ']).next().unwrap_or("");
         let elsewhere = path.is_empty() || path.contains("://") || path.starts_with("mailto:");
         if !elsewhere {
-            targets.push(normal(&folder.join(path)));
+            targets.push(normal(&dir.join(path)));
         }
     }
     targets

@@ -54,8 +54,8 @@ impl Workspace {
     }
 
     /// Returns the root-relative and the absolute path of each file under a directory.
-    pub fn below(&self, folder: &str) -> Vec<(String, PathBuf)> {
-        let inside = self.files.iter().filter(|path| path.starts_with(folder));
+    pub fn below(&self, dir: &str) -> Vec<(String, PathBuf)> {
+        let inside = self.files.iter().filter(|path| path.starts_with(dir));
         inside.map(|path| (path.to_string_lossy().into_owned(), self.root.join(path))).collect()
     }
 
@@ -65,8 +65,8 @@ impl Workspace {
     }
 }
 
-fn collect(folder: &Path, files: &mut Vec<PathBuf>) -> io::Result<()> {
-    for entry in fs::read_dir(folder)? {
+fn collect(dir: &Path, files: &mut Vec<PathBuf>) -> io::Result<()> {
+    for entry in fs::read_dir(dir)? {
         let entry = entry?;
         let name = entry.file_name();
         let kind = entry.file_type()?;

@@ -157,8 +157,8 @@ mod tests {
         let mut slot = written(3);
         let floor = slot.floor();
         assert_eq!(slot.check_read(floor, Some(&value(3))), Ok(()));
-        let words = slot.check_read(floor, Some(&value(2))).unwrap_err().to_string();
-        assert_eq!(words, "k held 2 after 3 was acknowledged");
+        let message = slot.check_read(floor, Some(&value(2))).unwrap_err().to_string();
+        assert_eq!(message, "k held 2 after 3 was acknowledged");
         assert!(slot.check_read(floor, None).is_err());
         // A write in flight may or may not be visible, but once seen it must stay.
         let (_, fourth) = slot.begin_write();

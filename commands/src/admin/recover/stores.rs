@@ -45,12 +45,12 @@ impl SurveyedStores {
         addresses: Vec<String>,
         connection: &ConnectArgs,
     ) {
-        let answers = addresses.iter().map(|address| async move {
+        let responses = addresses.iter().map(|address| async move {
             let link = connection.link(address).map_err(|failure| failure.message)?;
             link.survey().await.map(|survey| (link, survey))
         });
-        for (answer, address) in join_all(answers).await.into_iter().zip(addresses) {
-            let taken = answer.and_then(|(link, survey)| self.record(link, survey));
+        for (response, address) in join_all(responses).await.into_iter().zip(addresses) {
+            let taken = response.and_then(|(link, survey)| self.record(link, survey));
             self.contacted.insert(address, taken.err());
         }
     }

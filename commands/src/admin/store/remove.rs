@@ -101,14 +101,14 @@ pub async fn replace(args: &ReplaceArgs) -> CliResult {
 fn summary(old: StoreId, silent: &str, new: StoreId, response: &RemoveStoreResponse) -> String {
     let RemoveStoreResponse { replicas, not_to_it, why } = response;
     let replicas = output::plural(*replicas, "replica");
-    let mut words = format!("{old} silent {silent}; {replicas} to rebuild on {new}");
+    let mut message = format!("{old} silent {silent}; {replicas} to rebuild on {new}");
     if *not_to_it > 0 {
-        words += &format!(", except {not_to_it} placed on other stores: {}", why.join("; "));
+        message += &format!(", except {not_to_it} placed on other stores: {}", why.join("; "));
         if *not_to_it > why.len() as u64 {
-            words += "; …";
+            message += "; …";
         }
     }
-    words
+    message
 }
 
 /// Checks that the old store is not up and the new one is. Returns the old store's downtime.

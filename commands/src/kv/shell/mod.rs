@@ -104,9 +104,9 @@ impl KvShell<'_> {
                     return Err(CliFailure::quiet(Code::Error));
                 }
                 Ok(ControlFlow::Break(())) => break,
-                Err(CliFailure { code, message: words, .. }) => {
-                    let words = if words.is_empty() { "did not succeed" } else { &words };
-                    output::note(&format!("quorate: line {number}: {words}"));
+                Err(CliFailure { code, message: text, .. }) => {
+                    let text = if text.is_empty() { "did not succeed" } else { &text };
+                    output::note(&format!("quorate: line {number}: {text}"));
                     outcome = outcome.and(Err(CliFailure::quiet(code)));
                     if !(keep_going || typed) {
                         break;
@@ -118,15 +118,15 @@ impl KvShell<'_> {
     }
 
     async fn execute(&mut self, line: &str) -> CliResult<ControlFlow<()>> {
-        let words = syntax::words(line).ok_or_else(|| {
+        let message = syntax::words(line).ok_or_else(|| {
             CliFailure::error(
                 "a quote is not closed: close it, or write \" as \\x22 and ' as \\x27",
             )
         })?;
-        if words.is_empty() {
+        if message.is_empty() {
             return Ok(ControlFlow::Continue(()));
         }
-        let matches = self.grammar.try_get_matches_from_mut(words);
+        let matches = self.grammar.try_get_matches_from_mut(message);
         match matches.and_then(|matches| ShellCommand::from_arg_matches(&matches)) {
             Ok(ShellCommand::Exit) => return Ok(ControlFlow::Break(())),
             Ok(ShellCommand::Kv(command)) if command.reads_stdin() => {

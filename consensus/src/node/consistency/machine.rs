@@ -84,8 +84,8 @@ impl LocalChecks {
         let name = "quorate_consistency_checks_total";
         let mut family =
             page.labeled_counter(name, "Consistency checks that this process led, by verdict.");
-        for verdict in ConsistencyVerdict::NAMES {
-            family.sample(&[("verdict", verdict)], history.counted(verdict));
+        for outcome in ConsistencyVerdict::NAMES {
+            family.sample(&[("verdict", outcome)], history.counted(outcome));
         }
         let help = "Local replicas of groups whose replicas differ without a majority.";
         page.gauge("quorate_consistency_unresolved", help, history.unresolved());

@@ -98,9 +98,9 @@ impl ConsistencyService {
         if !is_listed || !self.checks.is_open(id) || self.host.peer(group) != Some(peer) {
             return;
         }
-        let (verdict, name, index) = (judge(report), CheckHistory::group_name(group), own.index);
-        let has_changed = self.checks.history.lock().record(group, &verdict);
-        if has_changed && verdict == ConsistencyVerdict::Unresolved {
+        let (outcome, name, index) = (judge(report), CheckHistory::group_name(group), own.index);
+        let has_changed = self.checks.history.lock().record(group, &outcome);
+        if has_changed && outcome == ConsistencyVerdict::Unresolved {
             let text = format!(
                 "found that the replicas of {name} differ at index {index} without a majority; \
                  nothing is rebuilt: see `quorate region check {name}`"
@@ -110,7 +110,7 @@ impl ConsistencyService {
             let text = format!("found that a majority of the replicas of {name} agrees again");
             self.monitor.record_event(Level::Info, &format!("{UNRESOLVED}-ended"), text);
         }
-        if let ConsistencyVerdict::Divergent { majority, minority } = verdict
+        if let ConsistencyVerdict::Divergent { majority, minority } = outcome
             && minority.contains(&peer)
         {
             let parts = differing_parts(own, &majority);

@@ -288,9 +288,11 @@ impl PlacementDriver {
         state: &ClusterState,
         now: Instant,
     ) {
-        let Some((mut search, asked, since)) = self.membership_check.search.take() else { return };
-        if asked != number {
-            self.membership_check.search = Some((search, asked, since));
+        let Some((mut search, request, since)) = self.membership_check.search.take() else {
+            return;
+        };
+        if request != number {
+            self.membership_check.search = Some((search, request, since));
             return;
         }
         match search.on_response(reply) {

@@ -37,7 +37,8 @@ impl DecisionHistory {
     /// Rebuilds the history from what previous leaders replicated.
     pub fn from_state(state: &ClusterState) -> Self {
         let events = state.events().after(0, 0).into_iter().map(|event| event.content);
-        let from_events = events.map(|news| (news.at_ms, news.region, news.kind, news.text));
+        let from_events =
+            events.map(|notice| (notice.at_ms, notice.region, notice.kind, notice.text));
         let begun = |operator: &Operator| {
             let what = format!("{}: {}", operator.goal, operator.reason);
             (operator.began_ms, operator.region, operator.by.clone(), what)

@@ -56,11 +56,11 @@ fn set(bench: &mut TestMember, name: &str, value: &str) -> Result<(), String> {
 
 /// Sends every client and admin request that has a numeric field, and ignores the responses.
 fn ask_all(bench: &mut TestMember, numbers: &[u64]) {
-    macro_rules! ask {
+    macro_rules! send {
         ($($request:expr),* $(,)?) => { $(let _ = bench.request($request);)* };
     }
     let (service_id, form) = ("service".into(), KeyForm::Plain);
-    ask!(
+    send!(
         Timestamps(numbers.to_vec()),
         of::<pdpb::GetStoreRequest>(numbers),
         Lookup { request: of::<pdpb::GetRegionByIdRequest>(numbers), form },

@@ -54,8 +54,8 @@ fn a_leader_sets_the_cluster_up_and_serves_it() {
     let found = bench.request(key_lookup::Lookup::new(find, KeyForm::Plain)).unwrap();
     assert_eq!(found.region.unwrap().id, joined.initial_regions[0].id);
     let region = joined.initial_regions[0].clone();
-    let ask = wire::AskSplitRequest { cluster_id: 9, region: Some(region), count: 2 };
-    let (one, other) = (bench.request(ask.clone()).unwrap(), bench.request(ask).unwrap());
+    let request = wire::AskSplitRequest { cluster_id: 9, region: Some(region), count: 2 };
+    let (one, other) = (bench.request(request.clone()).unwrap(), bench.request(request).unwrap());
     assert!(one.ids[1].peer_ids[0] < other.ids[0].region_id, "no id is given twice");
 }
 

@@ -16,12 +16,12 @@ use super::{TestMember, member};
 /// Waits for the next membership check request, and returns its number and target address.
 fn next_request(bench: &mut TestMember) -> (u64, String) {
     loop {
-        let asked = bench.take_effects().into_iter().find_map(|effect| match effect {
+        let request = bench.take_effects().into_iter().find_map(|effect| match effect {
             DriverEffect::CheckMembership(number, address, _) => Some((number, address)),
             _ => None,
         });
-        match asked {
-            Some(asked) => return asked,
+        match request {
+            Some(request) => return request,
             None => bench.advance(20),
         }
     }
@@ -130,8 +130,8 @@ fn a_member_of_another_cluster_is_ignored() {
         }
         let mut bench = TestMember::new(MembershipStatus::Unchecked, 5);
         let mut ask_foreign = |bench: &mut TestMember| {
-            let (number, asked) = next_request(bench);
-            assert_eq!(asked, "m2:1", "the previous response ended the round");
+            let (number, request) = next_request(bench);
+            assert_eq!(request, "m2:1", "the previous response ended the round");
             let (cluster_id, member_id, address) = (10, 1, "m1:1".to_owned());
             let ours =
                 JoinPlacementRequest { cluster_id, member_id, address, ..Default::default() };
@@ -140,8 +140,8 @@ fn a_member_of_another_cluster_is_ignored() {
             bench.deliver(DriverEvent::MemberResponse(number, MemberResponse::Refused(refusal)));
             next_request(bench)
         };
-        let (number, asked) = ask_foreign(&mut bench);
-        assert_eq!(asked, "m3:1");
+        let (number, request) = ask_foreign(&mut bench);
+        assert_eq!(request, "m3:1");
         bench.deliver(DriverEvent::MemberResponse(number, silence()));
         assert_eq!(confirmation(&mut bench), None);
         let (number, _) = ask_foreign(&mut bench);

@@ -59,6 +59,6 @@ fn only_a_member_that_is_alone_moves_without_asking() {
 fn a_member_behind_a_proxy_moves_only_to_an_advertised_address() {
     let behind = displaced(AddressProbe::Other);
     assert_eq!(behind.clone().decide(), AddressDecision::Keep);
-    let told = AddressCheck { advertised: Some("told:1".to_owned()), ..behind };
-    assert_eq!(told.decide(), AddressDecision::UpdateLocally("told:1".to_owned()));
+    let reported = AddressCheck { advertised: Some("told:1".to_owned()), ..behind };
+    assert_eq!(reported.decide(), AddressDecision::UpdateLocally("told:1".to_owned()));
 }

@@ -45,7 +45,7 @@ fn a_learner_that_makes_no_progress_is_found() {
     assert_eq!(world.state(4), MemberState::Syncing);
     world.seconds(4);
     assert_eq!(world.state(4), MemberState::StandbyLearner);
-    let stale = |told: &&String| told.starts_with("r7 s4 is stale, no progress for");
+    let stale = |reported: &&String| reported.starts_with("r7 s4 is stale, no progress for");
     assert_eq!(world.events.iter().filter(stale).count(), 1, "recorded once");
 }
 

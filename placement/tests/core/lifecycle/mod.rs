@@ -179,7 +179,7 @@ impl World {
                 record.peer = PeerId(self.next_peer);
             }
         }
-        self.events.extend(stepped.events.into_iter().map(|news| news.text));
+        self.events.extend(stepped.events.into_iter().map(|event| event.text));
         self.next = stepped.next;
     }
 

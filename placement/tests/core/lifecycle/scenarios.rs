@@ -190,17 +190,17 @@ fn two_legacy_voters_become_three() {
 fn the_only_voter_hands_over_in_the_joint_configuration() {
     let mut world = World::new(1, 1);
     world.exchange(1, 4);
-    let mut told = Vec::new();
+    let mut reported = Vec::new();
     for _ in 0..20 {
         world.second();
         if let ConfStep::TransferLeader { to, why } = &world.next {
             assert_eq!((to.0, why.as_str()), (4, "the joint configuration demotes the leader"));
             assert_eq!(world.role(1), Some(Role::DemotingVoter), "it has its vote still");
-            told.push(world.changes.len());
+            reported.push(world.changes.len());
         }
     }
     let peer = world.group.on(NodeId(4)).unwrap().peer;
-    assert_eq!(told, [2], "leadership is transferred once, after the second change");
+    assert_eq!(reported, [2], "leadership is transferred once, after the second change");
     assert_eq!(
         world.changes,
         [

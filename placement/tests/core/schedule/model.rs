@@ -293,8 +293,8 @@ impl Model {
         let stores: Vec<Arc<StoreInfo>> = self.stores.values().cloned().collect();
         for store in stores {
             let regions = reports.remove(&store.id).unwrap_or_default();
-            let news = !regions.is_empty() || periodic || !self.full.contains(&store.id);
-            if self.dead.contains(&store.id) || !news {
+            let event = !regions.is_empty() || periodic || !self.full.contains(&store.id);
+            if self.dead.contains(&store.id) || !event {
                 continue;
             }
             let cpu = self.cpu_us.entry(store.id).or_default();

@@ -23,8 +23,8 @@ fn app() -> Permissions {
     Permissions::new(Principal::Client(vec!["app".to_owned()]), Some(&rules))
 }
 
-fn is_allowed(mut asked: RequestCmd) -> bool {
-    authorize(&mut asked, &app()).is_ok()
+fn is_allowed(mut request: RequestCmd) -> bool {
+    authorize(&mut request, &app()).is_ok()
 }
 
 #[test]
@@ -94,7 +94,7 @@ fn ranges_cannot_cross_a_grant_boundary() {
 
 #[test]
 fn status_check_of_unreadable_key_verifies_primary() {
-    let mut asked = ask!(CheckTxnStatus CheckTxnStatusRequest primary_key: "x");
-    authorize(&mut asked, &app()).unwrap();
-    assert!(matches!(asked, RequestCmd::CheckTxnStatus(ask) if ask.verify_is_primary));
+    let mut requested = ask!(CheckTxnStatus CheckTxnStatusRequest primary_key: "x");
+    authorize(&mut requested, &app()).unwrap();
+    assert!(matches!(requested, RequestCmd::CheckTxnStatus(request) if request.verify_is_primary));
 }

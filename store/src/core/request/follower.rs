@@ -82,7 +82,9 @@ impl ReadRequest {
         let ((start_key, end_key), reverse) = match read {
             TxnRead::Get(_, key) => (key_span(std::slice::from_ref(key)), false),
             TxnRead::BatchGet(_, keys) => (key_span(keys), false),
-            TxnRead::Scan(_, ask) => ((ask.start_key.clone(), ask.end_key.clone()), ask.reverse),
+            TxnRead::Scan(_, request) => {
+                ((request.start_key.clone(), request.end_key.clone()), request.reverse)
+            }
         };
         let context = TxnContext {
             region_id: self.context.region_id,

@@ -233,51 +233,51 @@ pub(super) fn error_response(
         let error = Some(Box::new(error.clone()));
         KvPair { error, ..KvPair::default() }
     });
-    macro_rules! answer {
+    macro_rules! response {
         ($kind:ident $($field:ident: $value:expr),*) => {{
-            let mut answer = Box::<quorate_wire::kvrpcpb::$kind>::default();
-            answer.region_error = region_error;
-            $(answer.$field = $value;)*
-            answer
+            let mut response = Box::<quorate_wire::kvrpcpb::$kind>::default();
+            response.region_error = region_error;
+            $(response.$field = $value;)*
+            response
         }};
     }
     match kind {
-        RequestKind::TxnGet => ResponseCmd::Get(answer!(GetResponse error: error.map(Box::new))),
+        RequestKind::TxnGet => ResponseCmd::Get(response!(GetResponse error: error.map(Box::new))),
         RequestKind::TxnBatchGet => {
-            ResponseCmd::BatchGet(answer!(BatchGetResponse pairs: pairs.collect(), error: error))
+            ResponseCmd::BatchGet(response!(BatchGetResponse pairs: pairs.collect(), error: error))
         }
         RequestKind::TxnScan => {
-            ResponseCmd::Scan(answer!(ScanResponse pairs: pairs.collect(), error: error))
+            ResponseCmd::Scan(response!(ScanResponse pairs: pairs.collect(), error: error))
         }
         RequestKind::Prewrite => {
-            ResponseCmd::Prewrite(answer!(PrewriteResponse errors: error.into_iter().collect()))
+            ResponseCmd::Prewrite(response!(PrewriteResponse errors: error.into_iter().collect()))
         }
-        RequestKind::Commit => ResponseCmd::Commit(answer!(CommitResponse error: error)),
+        RequestKind::Commit => ResponseCmd::Commit(response!(CommitResponse error: error)),
         RequestKind::BatchRollback => {
-            ResponseCmd::BatchRollback(answer!(BatchRollbackResponse error: error))
+            ResponseCmd::BatchRollback(response!(BatchRollbackResponse error: error))
         }
-        RequestKind::Cleanup => ResponseCmd::Cleanup(answer!(CleanupResponse error: error)),
+        RequestKind::Cleanup => ResponseCmd::Cleanup(response!(CleanupResponse error: error)),
         RequestKind::HeartBeat => {
-            ResponseCmd::TxnHeartBeat(answer!(TxnHeartBeatResponse error: error))
+            ResponseCmd::TxnHeartBeat(response!(TxnHeartBeatResponse error: error))
         }
         RequestKind::CheckTxnStatus => {
-            ResponseCmd::CheckTxnStatus(answer!(CheckTxnStatusResponse error: error))
+            ResponseCmd::CheckTxnStatus(response!(CheckTxnStatusResponse error: error))
         }
         RequestKind::CheckSecondaryLocks => {
-            ResponseCmd::CheckSecondaryLocks(answer!(CheckSecondaryLocksResponse error: error))
+            ResponseCmd::CheckSecondaryLocks(response!(CheckSecondaryLocksResponse error: error))
         }
-        RequestKind::ScanLock => ResponseCmd::ScanLock(answer!(ScanLockResponse error: error)),
+        RequestKind::ScanLock => ResponseCmd::ScanLock(response!(ScanLockResponse error: error)),
         RequestKind::ResolveLock => {
-            ResponseCmd::ResolveLock(answer!(ResolveLockResponse error: error))
+            ResponseCmd::ResolveLock(response!(ResolveLockResponse error: error))
         }
         RequestKind::PessimisticLock => ResponseCmd::PessimisticLock(
-            answer!(PessimisticLockResponse errors: error.into_iter().collect()),
+            response!(PessimisticLockResponse errors: error.into_iter().collect()),
         ),
         RequestKind::PessimisticRollback => ResponseCmd::PessimisticRollback(
-            answer!(PessimisticRollbackResponse errors: error.into_iter().collect()),
+            response!(PessimisticRollbackResponse errors: error.into_iter().collect()),
         ),
         RequestKind::KvDeleteRange => {
-            ResponseCmd::DeleteRange(answer!(DeleteRangeResponse error: message))
+            ResponseCmd::DeleteRange(response!(DeleteRangeResponse error: message))
         }
         RequestKind::Get
         | RequestKind::CompareAndSwap

@@ -279,12 +279,12 @@ impl TxnCommand {
                 ResponseCmd::Commit,
             ),
             TxnCommand::BatchRollback { start_ts, keys } => {
-                let answer = |it: Result<(), MvccError>| {
+                let reply = |it: Result<(), MvccError>| {
                     let error = it.err().map(key_error);
                     BatchRollbackResponse { error, ..Default::default() }
                 };
                 let effect = mvcc::batch_rollback(view, *start_ts, keys);
-                to_evaluation(effect, answer, ResponseCmd::BatchRollback)
+                to_evaluation(effect, reply, ResponseCmd::BatchRollback)
             }
             TxnCommand::Cleanup { start_ts, key, current_ts } => to_evaluation(
                 mvcc::cleanup(view, *start_ts, key, *current_ts),
@@ -318,12 +318,12 @@ impl TxnCommand {
                 Ok(Evaluation::Done(WriteBatch::new(), response))
             }
             TxnCommand::Resolve(outcomes, locked) => {
-                let answer = |it: Result<(), MvccError>| {
+                let reply = |it: Result<(), MvccError>| {
                     let error = it.err().map(key_error);
                     ResolveLockResponse { error, ..Default::default() }
                 };
                 let effect = mvcc::resolve_locks(view, outcomes, &locked.released());
-                to_evaluation(effect, answer, ResponseCmd::ResolveLock)
+                to_evaluation(effect, reply, ResponseCmd::ResolveLock)
             }
             TxnCommand::Lock(req) => {
                 let effect = mvcc::pessimistic_lock(view, req);
@@ -340,13 +340,13 @@ impl TxnCommand {
                 )
             }
             TxnCommand::Unlock { start_ts, for_update_ts, locked } => {
-                let answer = |it: Result<(), MvccError>| {
+                let reply = |it: Result<(), MvccError>| {
                     let errors = it.err().map(key_error).into_iter().collect();
                     PessimisticRollbackResponse { errors, ..Default::default() }
                 };
                 let (keys, up_to) = (locked.released(), *for_update_ts);
                 let effect = mvcc::pessimistic_rollback(view, *start_ts, &keys, up_to);
-                to_evaluation(effect, answer, ResponseCmd::PessimisticRollback)
+                to_evaluation(effect, reply, ResponseCmd::PessimisticRollback)
             }
             TxnCommand::DeleteRange(range) if mvcc::is_empty(view.reader, range)? => {
                 Ok(Evaluation::Done(WriteBatch::new(), self.empty_response()))

@@ -175,12 +175,12 @@ impl BatchStream {
             let message = message.ok_or_else(|| Status::cancelled("the stream has ended"))?;
             assert_eq!(message.responses.len(), message.request_ids.len(), "one id per response");
             for (id, response) in message.request_ids.into_iter().zip(message.responses) {
-                let answer = response.cmd.unwrap_or_else(|| panic!("empty response to {id}"));
+                let reply = response.cmd.unwrap_or_else(|| panic!("empty response to {id}"));
                 let expected_kind = self.sent.remove(&id);
                 let expected_kind = expected_kind
-                    .unwrap_or_else(|| panic!("duplicate response to {id}: {answer:?}"));
-                assert_eq!(expected_kind, answer.kind(), "the response to {id}");
-                found.insert(id, answer);
+                    .unwrap_or_else(|| panic!("duplicate response to {id}: {reply:?}"));
+                assert_eq!(expected_kind, reply.kind(), "the response to {id}");
+                found.insert(id, reply);
             }
         }
         Ok(found)

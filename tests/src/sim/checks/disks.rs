@@ -93,16 +93,17 @@ impl Checks {
     /// Checks a disk after a power loss against what its process acknowledged.
     pub(crate) fn check_after_power_loss(&mut self, node: NodeId, disk: &MemoryEngine) {
         let all = (node, RegionId(0))..=(node, RegionId(u64::MAX));
-        let forgotten = self.acknowledged.logs.range(all.clone()).find_map(|((_, group), told)| {
-            let (term, last) = *told;
-            // A replica without Raft state was destroyed, and `forget_log` will follow.
-            let now = number(disk, *group, HARD_STATE)?;
-            // In a newer term, another leader may have replaced it.
-            let keeps = now > term || (now == term && (last == 0 || has(disk, *group, last)));
-            (!keeps).then(|| {
-                format!("{node} lost acknowledged state of {group}: {last} in term {term}")
-            })
-        });
+        let forgotten =
+            self.acknowledged.logs.range(all.clone()).find_map(|((_, group), reported)| {
+                let (term, last) = *reported;
+                // A replica without Raft state was destroyed, and `forget_log` will follow.
+                let now = number(disk, *group, HARD_STATE)?;
+                // In a newer term, another leader may have replaced it.
+                let keeps = now > term || (now == term && (last == 0 || has(disk, *group, last)));
+                (!keeps).then(|| {
+                    format!("{node} lost acknowledged state of {group}: {last} in term {term}")
+                })
+            });
         let states = keys::region_states(disk).unwrap_or_default();
         let mut removed = self.acknowledged.removed.range(all);
         let lost_tombstone =

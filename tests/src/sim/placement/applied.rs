@@ -22,25 +22,25 @@ impl MemberRole {
         host: &mut Host<'_>,
     ) -> Result<ApplyOutcome, EngineError> {
         // Commands that no member has applied before.
-        let mut news = Vec::new();
+        let mut event = Vec::new();
         for entry in tasks.iter().flat_map(|task| &task.entries) {
             if host.cx.checks.is_new_to_placement(entry.index.0) {
-                news.extend(decode(entry.data.clone()));
+                event.extend(decode(entry.data.clone()));
             }
         }
         let mut applied = self.applied.apply(&mut self.state, tasks)?;
         applied.write(&self.engine)?;
-        let AppliedChanges { responses: answers, outcome, .. } = applied;
+        let AppliedChanges { responses: replies, outcome, .. } = applied;
         let mut changes: Vec<&Vec<GroupMember>> =
             outcome.reconfigured.iter().map(|change| &change.members).collect();
         for members in &changes {
             host.cx.checks.check_placement_voters(host.node, members);
         }
-        for command in news {
+        for command in event {
             match command {
                 Command::SavePlan(plan) => {
-                    for news in &plan.events.content {
-                        host.cx.note(format_args!("placement tells: {}", news.text));
+                    for event in &plan.events.content {
+                        host.cx.note(format_args!("placement tells: {}", event.text));
                     }
                 }
                 Command::ChangeStore { store, .. } => {
@@ -80,9 +80,9 @@ impl MemberRole {
             }
         }
         self.check_state(host)?;
-        for (token, answer) in answers {
+        for (token, response) in replies {
             if let Some(waiting) = self.waiting.remove(&token.0) {
-                self.ended(waiting, RaftOutcome::Applied(answer), host);
+                self.ended(waiting, RaftOutcome::Applied(response), host);
             }
         }
         Ok(outcome)

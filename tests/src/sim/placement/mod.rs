@@ -195,12 +195,12 @@ impl MemberRole {
                     host.cx.note(format_args!("{node} asks {to} whether it is a member"));
                     let id = Some(NodeId(request.member_id));
                     let joining = joining_member(id, request.cluster_id, request.data_id);
-                    let ask = Box::new(PdRequest::JoinMember(joining));
+                    let req = Box::new(PdRequest::JoinMember(joining));
                     host.cx.send(
                         node,
                         to,
                         LinkLane::Services,
-                        Body::PdRequest { call, request: ask },
+                        Body::PdRequest { call, request: req },
                     );
                 }
                 DriverEffect::MembershipConfirmed(certainty) => {
@@ -241,13 +241,13 @@ impl MemberRole {
         host.job(after, number);
     }
 
-    fn respond(&self, to: NodeId, call: u64, told: PdReply, host: &mut Host<'_>) {
-        if let PdReply::Orders(wire::StoreOrders { orders, .. }) = &told {
+    fn respond(&self, to: NodeId, call: u64, reported: PdReply, host: &mut Host<'_>) {
+        if let PdReply::Orders(wire::StoreOrders { orders, .. }) = &reported {
             for wire::Order { reason, step, .. } in orders {
                 host.cx.note(format_args!("placement orders {to}: {step:?}: {reason}"));
             }
         }
-        host.cx.send(host.node, to, LinkLane::Services, Body::PdResponse { call, reply: told });
+        host.cx.send(host.node, to, LinkLane::Services, Body::PdResponse { call, reply: reported });
     }
 
     /// Handles an incoming request.
@@ -291,8 +291,8 @@ impl MemberRole {
                 self.resume_after(pause.as_nanos() as u64, true, pending, host)
             }
             CallStep::Done(result) => {
-                let told = result.unwrap_or_else(|refusal| pending.refused(refusal, host.cx));
-                self.respond(pending.from, pending.number, told, host);
+                let reported = result.unwrap_or_else(|refusal| pending.refused(refusal, host.cx));
+                self.respond(pending.from, pending.number, reported, host);
             }
         }
         // Effects run after the request's own step, because they may wake other requests.
@@ -333,8 +333,8 @@ impl MemberRole {
     }
 
     /// Handles another member's response to a membership check.
-    pub(crate) fn told(&mut self, call: u64, told: PdReply, host: &mut Host<'_>) {
-        let told = match told {
+    pub(crate) fn told(&mut self, call: u64, reported: PdReply, host: &mut Host<'_>) {
+        let reported = match reported {
             PdReply::MemberJoined { .. } => MemberResponse::Accepted(LogIndex(0)),
             PdReply::Refused(refusal) => {
                 MemberResponse::Refused(self.mutate_membership_error(refusal, host.cx))
@@ -350,7 +350,7 @@ impl MemberRole {
             | PdReply::Done => return,
         };
         let node = host.node;
-        host.cx.note(format_args!("{node} is told: {told:?}"));
-        self.step_driver(DriverEvent::MemberResponse(call, told), host);
+        host.cx.note(format_args!("{node} is told: {reported:?}"));
+        self.step_driver(DriverEvent::MemberResponse(call, reported), host);
     }
 }

@@ -28,8 +28,8 @@ fn is_leaving(store: &StoreInfo) -> bool {
 
 impl MemberRole {
     /// Mutates an incoming store report.
-    pub(super) fn mutate_report(&mut self, ask: &mut PdRequest, cx: &Cx) {
-        let PdRequest::Report(report, _) = ask else { return };
+    pub(super) fn mutate_report(&mut self, request: &mut PdRequest, cx: &Cx) {
+        let PdRequest::Report(report, _) = request else { return };
         let store = StoreId(report.store_id);
         if cx.is(Mutant::LeaversNeverLead) {
             report.stopping |=

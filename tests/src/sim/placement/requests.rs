@@ -78,11 +78,11 @@ impl PendingCall {
     pub(super) fn new(
         from: NodeId,
         number: u64,
-        ask: PdRequest,
+        req: PdRequest,
         host: &mut Host<'_>,
     ) -> Result<Self, PlacementRefusal> {
-        let (is_membership_check, now) = (matches!(ask, PdRequest::JoinMember(_)), host.now);
-        let call = match ask {
+        let (is_membership_check, now) = (matches!(req, PdRequest::JoinMember(_)), host.now);
+        let call = match req {
             PdRequest::Join(joining) => {
                 mapped_call(joining, now, |it| PdReply::Joined(Box::new(it)))
             }

@@ -84,11 +84,11 @@ impl Environment<SimToken> for SimEnvironment<'_> {
         self.process.with_store(self.cx, |store, _| store.changed.insert(group));
     }
 
-    fn unknown_peer(&mut self, stranger: UnknownPeer) -> Option<OutgoingMessage> {
+    fn unknown_peer(&mut self, unknown: UnknownPeer) -> Option<OutgoingMessage> {
         if self.cx.is(Mutant::StrangersIgnored) {
             return None;
         }
-        self.process.with_store(self.cx, |store, host| store.stranger(stranger, host))?
+        self.process.with_store(self.cx, |store, host| store.stranger(unknown, host))?
     }
 
     fn admits_snapshot(&mut self, message: &Envelope) -> bool {

@@ -92,8 +92,8 @@ impl StoreRole {
             AgentEffect::Connect => {
                 self.stream = self.number();
                 let StoreIdentity { store, data_id, .. } = self.identity;
-                let ask = PdRequest::Join(joining(store, data_id, self.incarnation));
-                self.ask(ask, RequestPurpose::Join, host);
+                let request = PdRequest::Join(joining(store, data_id, self.incarnation));
+                self.ask(request, RequestPurpose::Join, host);
             }
             AgentEffect::Disconnect => {
                 let (to, body) = self.end_of_stream();
@@ -142,7 +142,7 @@ impl StoreRole {
                     });
                 }
             }
-            AgentEffect::Maintenance(call, chore) => self.chore(call, chore, host),
+            AgentEffect::Maintenance(call, task) => self.chore(call, task, host),
             AgentEffect::ResolveLocks(_, locks) => host.cx.stale_locks.extend(locks),
             AgentEffect::TransferLeader(group, to) => {
                 host.mail.push(multi_raft::RaftEvent::TransferLeader { group, to });
@@ -185,17 +185,17 @@ impl StoreRole {
         true
     }
 
-    pub(super) fn ask(&mut self, ask: PdRequest, purpose: RequestPurpose, host: &mut Host<'_>) {
+    pub(super) fn ask(&mut self, req: PdRequest, purpose: RequestPurpose, host: &mut Host<'_>) {
         let call = self.number();
         self.placement_requests.insert(call, (purpose, host.now));
-        let body = Body::PdRequest { call, request: Box::new(ask) };
+        let body = Body::PdRequest { call, request: Box::new(req) };
         host.cx.send(host.node, self.placement, LinkLane::Services, body);
     }
 
     /// Returns the message that closes the heartbeat stream, and its receiver.
     pub(crate) fn end_of_stream(&self) -> (NodeId, Body) {
-        let ask = Box::new(PdRequest::EndOfStream(self.id, self.stream));
-        (self.reports_to, Body::PdRequest { call: 0, request: ask })
+        let req = Box::new(PdRequest::EndOfStream(self.id, self.stream));
+        (self.reports_to, Body::PdRequest { call: 0, request: req })
     }
 
     fn send_report(&mut self, host: &mut Host<'_>) {
@@ -236,9 +236,9 @@ impl StoreRole {
     }
 
     /// Handles a response from placement, or pushed orders (call 0).
-    pub(crate) fn told(&mut self, call: u64, told: PdReply, host: &mut Host<'_>) {
+    pub(crate) fn told(&mut self, call: u64, reported: PdReply, host: &mut Host<'_>) {
         let purpose = self.placement_requests.remove(&call).map(|(purpose, _)| purpose);
-        let event = match (purpose, told) {
+        let event = match (purpose, reported) {
             (Some(RequestPurpose::Report), PdReply::Orders(orders)) => {
                 self.send_report(host);
                 self.on_orders(orders, host)
@@ -276,8 +276,8 @@ impl StoreRole {
                 self.placement = hint.unwrap_or_else(|| host.cx.next_member(self.placement));
                 return self.on_placement_failure(purpose, "another member leads", host);
             }
-            (Some(purpose), told) => {
-                return self.on_placement_failure(purpose, &format!("{told:?}"), host);
+            (Some(purpose), reported) => {
+                return self.on_placement_failure(purpose, &format!("{reported:?}"), host);
             }
         };
         self.step_agent(event, host);
@@ -310,14 +310,14 @@ impl StoreRole {
             let node = host.node;
             host.cx.checks.fail(|| format!("{node} got no cluster version from placement"));
         }
-        if let Some(news) =
+        if let Some(event) =
             self.known.pending_update(&mut orders, Vec::new(), WALL_MS + host.cx.now() / MS)
         {
             // A disk that has failed stops the process at its next write.
-            let _ = self.known.persist(news, &self.directory);
+            let _ = self.known.persist(event, &self.directory);
         }
-        let told = &mut host.cx.checks.promises.collected_up_to;
-        *told = orders.safe_points.map_or(0, |points| points.gc).max(*told);
+        let reported = &mut host.cx.checks.promises.collected_up_to;
+        *reported = orders.safe_points.map_or(0, |points| points.gc).max(*reported);
         let steps = orders.orders.iter().filter_map(|order| order.step.as_ref());
         steps.for_each(|step| host.cx.ordered(host.node, step));
         AgentEvent::Orders(self.commit_merges_unchecked(orders, host))
@@ -356,14 +356,14 @@ impl StoreRole {
     /// Handles a Raft message for a peer that this store does not host.
     pub(crate) fn stranger(
         &mut self,
-        stranger: UnknownPeer,
+        unknown: UnknownPeer,
         host: &mut Host<'_>,
     ) -> Option<OutgoingMessage> {
-        let ignored = stranger.is_probe && host.cx.is(Mutant::AskersIgnored);
-        let response = merged_response(&self.directory, &stranger)
+        let ignored = unknown.is_probe && host.cx.is(Mutant::AskersIgnored);
+        let response = merged_response(&self.directory, &unknown)
             .filter(|_| !ignored && !host.cx.is(Mutant::MergedUntold));
         if response.is_none() {
-            self.step_agent(AgentEvent::UnknownPeer(stranger), host);
+            self.step_agent(AgentEvent::UnknownPeer(unknown), host);
         }
         response
     }

@@ -32,7 +32,7 @@ impl StoreRole {
     pub(super) fn apply_checked(
         &mut self,
         tasks: Vec<ApplyTask<SimToken>>,
-        answers: &mut Vec<AppliedRequest<SimToken>>,
+        responses: &mut Vec<AppliedRequest<SimToken>>,
         host: &mut Host<'_>,
     ) -> Result<ApplyOutcome, EngineError> {
         let pending = host.cx.consistency.running;
@@ -41,7 +41,7 @@ impl StoreRole {
             &mut self.applier,
             pending.as_slice(),
             tasks,
-            |applier, tasks| applier.apply(tasks, answers),
+            |applier, tasks| applier.apply(tasks, responses),
             |applier, check, index| found = sum(applier, check, Some(index)),
         )?;
         if let (Some(check), Some(mut found)) = (pending, found) {

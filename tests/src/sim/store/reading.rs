@@ -85,7 +85,7 @@ impl PendingRead {
                     pairs.into_iter().map(|pair| (pair.key, pair.value)).collect(),
                 )
             }
-            request::RequestOutput::Wire(answer) => panic!("a raw read returns {answer:?}"),
+            request::RequestOutput::Wire(response) => panic!("a raw read returns {response:?}"),
         }
     }
 }

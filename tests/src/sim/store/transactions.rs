@@ -92,25 +92,25 @@ impl StoreRole {
     }
 
     /// Starts a maintenance task, such as GC, for the agent.
-    pub(super) fn chore(&mut self, call: u64, chore: Box<TxnTask>, host: &mut Host<'_>) {
+    pub(super) fn chore(&mut self, call: u64, task: Box<TxnTask>, host: &mut Host<'_>) {
         let expected = Expected::LocksAfter(host.cx.checks.promises.collected_up_to);
-        self.begin_task(TaskOrigin::Agent(call), expected, chore, host);
+        self.begin_task(TaskOrigin::Agent(call), expected, task, host);
     }
 
     pub(super) fn answer(
         &self,
         caller: SimCaller,
         kind: RequestKind,
-        answer: request::RequestResult,
+        reply: request::RequestResult,
         host: &mut Host<'_>,
     ) {
-        if let Err(failure @ (RequestFailure::Invalid(_) | RequestFailure::Engine(_))) = &answer
+        if let Err(failure @ (RequestFailure::Invalid(_) | RequestFailure::Engine(_))) = &reply
             && !matches!(failure, RequestFailure::Engine(EngineError::Damaged { .. }))
         {
             host.cx.checks.fail(|| format!("{kind:?} fails: {failure:?}"));
         }
-        let answer = Some(Box::new(api_mutants::answer(to_wire(kind, answer), host.cx)));
-        let body = Body::KvResponse { call: caller.call, response: answer };
+        let reply = Some(Box::new(api_mutants::answer(to_wire(kind, reply), host.cx)));
+        let body = Body::KvResponse { call: caller.call, response: reply };
         host.cx.send(host.node, caller.client, LinkLane::Services, body);
     }
 
@@ -242,8 +242,8 @@ impl StoreRole {
             TxnStep::Wait => TaskWait::Wakeup,
             TxnStep::WaitUntil(at, wait) => {
                 if let Some(wait) = &wait {
-                    let ask = PdRequest::Deadlock(wait.clone().into());
-                    self.ask(ask, RequestPurpose::Deadlock(number), host);
+                    let req = PdRequest::Deadlock(wait.clone().into());
+                    self.ask(req, RequestPurpose::Deadlock(number), host);
                 }
                 (until, task.wait) = (Some(at), wait);
                 TaskWait::Wakeup
@@ -272,19 +272,19 @@ impl StoreRole {
             TxnStep::ContinueBlocking => {
                 return host.cx.checks.fail(|| "a blocking read was deferred".to_owned());
             }
-            TxnStep::Respond(answer) => {
-                if let Ok(request::RequestOutput::Wire(answer)) = &answer
+            TxnStep::Respond(response) => {
+                if let Ok(request::RequestOutput::Wire(response)) = &response
                     && let Err(message) =
-                        host.cx.checks.promises.check_response(task.expected, answer)
+                        host.cx.checks.promises.check_response(task.expected, response)
                 {
                     host.cx.checks.fail(|| message);
                 }
                 match task.origin {
-                    TaskOrigin::Client(caller, kind) => self.answer(caller, kind, answer, host),
+                    TaskOrigin::Client(caller, kind) => self.answer(caller, kind, response, host),
                     TaskOrigin::Agent(call) => {
-                        self.step_agent(AgentEvent::Maintenance(call, answer), host)
+                        self.step_agent(AgentEvent::Maintenance(call, response), host)
                     }
-                    TaskOrigin::Read(read) => self.on_maintenance_done(read, answer, host),
+                    TaskOrigin::Read(read) => self.on_maintenance_done(read, response, host),
                 }
                 return woken.into_iter().for_each(|number| self.call(number, host));
             }
@@ -320,8 +320,8 @@ impl StoreRole {
         ) {
             MemoryLockStep::Ready => return self.schedule(ServingJob::Next(read), host),
             MemoryLockStep::Wait => {}
-            MemoryLockStep::RunBarrier(chore) => {
-                self.begin_task(TaskOrigin::Read(number), Expected::Anything, chore, host);
+            MemoryLockStep::RunBarrier(task) => {
+                self.begin_task(TaskOrigin::Read(number), Expected::Anything, task, host);
             }
         }
         self.jobs.insert(number, ServingJob::AwaitCommit(read));
@@ -337,11 +337,11 @@ impl StoreRole {
     fn on_maintenance_done(
         &mut self,
         read: u64,
-        answer: request::RequestResult,
+        response: request::RequestResult,
         host: &mut Host<'_>,
     ) {
         let Some(ServingJob::AwaitCommit(read)) = self.jobs.remove(&read) else { return };
-        match answer {
+        match response {
             Ok(_) => self.schedule(ServingJob::AwaitCommit(read), host),
             Err(failure) => self.fail(read.caller, failure, host),
         }

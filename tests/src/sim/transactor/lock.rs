@@ -91,8 +91,8 @@ impl TxnClient {
     pub(super) async fn unlock_key(&self, key: &Bytes, start_version: u64, for_update_ts: u64) {
         let request = self.routes.call(&self.world, key, |_, context| {
             let (context, keys) = (Some(context), vec![key.clone()]);
-            let ask = PessimisticRollbackRequest { context, start_version, for_update_ts, keys };
-            RequestCmd::PessimisticRollback(Box::new(ask))
+            let req = PessimisticRollbackRequest { context, start_version, for_update_ts, keys };
+            RequestCmd::PessimisticRollback(Box::new(req))
         });
         let _ = request.await;
     }

@@ -237,9 +237,9 @@ impl TxnClientDriver {
         let io_requests = std::mem::take(&mut self.shared.borrow_mut().io_requests);
         for (call, io) in io_requests {
             let (to, body, timeout) = match io {
-                IoRequest::Placement(ask) => {
+                IoRequest::Placement(req) => {
                     self.last_placement_call = call;
-                    (self.placement, Body::PdRequest { call, request: ask }, REQUEST_TIMEOUT)
+                    (self.placement, Body::PdRequest { call, request: req }, REQUEST_TIMEOUT)
                 }
                 IoRequest::Store(store, mut request) => {
                     api_mutants::ask(&mut request, cx);
@@ -270,7 +270,7 @@ impl TxnClientDriver {
         &mut self,
         store: StoreId,
         call: u64,
-        asked: &RequestCmd,
+        requested: &RequestCmd,
         cx: &mut Cx,
     ) -> bool {
         let world = SimHandle(Rc::clone(&self.shared));
@@ -281,13 +281,13 @@ impl TxnClientDriver {
         let copy = u64::MAX - call;
         self.late.insert(
             copy,
-            (store.into(), Body::KvRequest { call, request: Box::new(asked.clone()) }),
+            (store.into(), Body::KvRequest { call, request: Box::new(requested.clone()) }),
         );
         cx.after(
             world.below(latest_ms) * MS,
             SimEvent::Transactor { client: self.number, call: copy },
         );
-        matches!(asked, RequestCmd::Prewrite(_) | RequestCmd::Commit(_) | RequestCmd::Once(_))
+        matches!(requested, RequestCmd::Prewrite(_) | RequestCmd::Commit(_) | RequestCmd::Once(_))
             && world.once_in(3)
     }
 

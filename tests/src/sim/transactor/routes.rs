@@ -62,8 +62,8 @@ impl RegionCache {
             if let Some(route) = known {
                 return route;
             }
-            let ask = PdRequest::Region(key.clone().into());
-            match world.io(IoRequest::Placement(ask.into())).await {
+            let request = PdRequest::Region(key.clone().into());
+            match world.io(IoRequest::Placement(request.into())).await {
                 IoResult::PlacementReply(PdReply::Region(Some((region, leader)))) => {
                     self.forget(&region);
                     self.known.borrow_mut().push(CachedRegion { region, leader });
@@ -145,7 +145,7 @@ impl RegionCache {
 
     fn on_region_error(&self, route: &CachedRegion, error: &errorpb::Error) {
         self.forget(&route.region);
-        let leader = error.not_leader.as_ref().and_then(|told| told.leader);
+        let leader = error.not_leader.as_ref().and_then(|reported| reported.leader);
         if let Some(leader) = leader.and_then(|leader| Peer::try_from(leader).ok()) {
             let region = route.region.clone();
             self.known.borrow_mut().push(CachedRegion { region, leader: Some(leader) });

@@ -65,9 +65,9 @@ impl World {
             Body::Request(request) => {
                 process.with_store(cx, |store, host| store.request(from, *request, host));
             }
-            Body::PdRequest { call, request: ask } => process.with_role(cx, |role, host| {
+            Body::PdRequest { call, request: req } => process.with_role(cx, |role, host| {
                 if let SimRole::Member(member) = role {
-                    member.on_request(from, call, *ask, host);
+                    member.on_request(from, call, *req, host);
                 }
             }),
             Body::PdResponse { call, reply } => process.with_role(cx, |role, host| match role {
