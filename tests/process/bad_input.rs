@@ -57,7 +57,7 @@ async fn processes_that_cannot_start_say_why() {
     for (text, words) in [
         (
             "raft = { tick_ms = 100 }\nlisten = 7\n",
-            vec!["bad.toml line 2", "`listen` must be a text"],
+            vec!["bad.toml line 2", "`listen` must be a string"],
         ),
         (
             "[split]\nregion_byte = 7\n",

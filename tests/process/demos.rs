@@ -131,10 +131,12 @@ fn bank() {
 }
 
 #[test]
-fn without_records_a_demo_says_what_to_give() {
+fn with_too_few_records_a_demo_says_what_to_change() {
     let home = tempfile::tempdir().unwrap();
-    let ran = run(home.path(), &["demo", "split"]).with_code(1);
-    assert!(ran.stdout.starts_with("FAIL: split: no records: give a file"), "{}", ran.stdout);
+    let ran = run(home.path(), &["demo", "split", "--count", "10"]).with_code(1);
+    let verdict =
+        "FAIL: split: the generated sample has 10 records, a demo needs 1000: raise --count";
+    assert!(ran.stdout.starts_with(verdict), "{}", ran.stdout);
 }
 
 /// Returns the command lines of store processes that mention `dir`.

@@ -116,7 +116,7 @@ async fn put(client: &Client, key: impl Into<Bytes>, value: impl Into<Bytes>) {
 /// work.
 async fn only_values_are_refused(cluster: &Cluster, leader: StoreId, full: StoreId) {
     let (client, placement) = (cluster.client().await, cluster.placement().await);
-    let message = format!("disk full: no room on {full}");
+    let message = format!("disk full on {full}");
     eventually("values are refused, and nothing else", TIMEOUT, || async {
         let attempt = async {
             let info = placement.get_region(key(0)).await?;

@@ -131,7 +131,7 @@ fn watch_resumes_from_its_revision(cluster: &Cluster) {
         kv(cluster, line, 0);
     }
     assert_eq!(prefix.expect("put\tw/a\t\\x1b\n"), "put\tw/ab\t1\n");
-    assert_eq!((key.expect("to go on"), key.code()), ("put\tw/a\t\\x1b\n".to_owned(), Some(0)));
+    assert_eq!((key.expect("to resume"), key.code()), ("put\tw/a\t\\x1b\n".to_owned(), Some(0)));
     let event: Value = serde_json::from_str(&range.expect("\n")).unwrap();
     assert_eq!((&event["event"], &event["key"]), (&json!("put"), &json!("w/a")));
     range.signal(libc::SIGKILL);

@@ -44,7 +44,7 @@ fn the_shell_completes_hints_and_remembers(cluster: &Cluster) {
     shell.send("nonsense\r").expect("unrecognized");
     shell.expect(EDITING);
     shell.send("watch\r").expect("watching from");
-    shell.send("\x03").expect("to go on");
+    shell.send("\x03").expect("to resume");
     shell.expect(EDITING);
     // Enter must work after a Tab with no completions, and after typing past an open menu.
     for keys in ["get none\t\r", "get \tnone\r"] {
