@@ -8,8 +8,8 @@
 //!
 //! [`core`] is deterministic: it has no IO, clock, randomness or threads. [`run`] is the shell
 //! around it: gRPC, HTTP, the Raft node and the disk. Start reading at [`core::driver`] (a whole
-//! member), [`core::state::ClusterState`] (the replicated state) and [`core::leader::Leader`] (the
-//! leader's soft state).
+//! member), [`core::replicated::state::ClusterState`] (the replicated state) and
+//! [`core::leader::Leader`] (the leader's soft state).
 //!
 //! This crate does not contain the store's side of the protocol, and never touches user data.
 

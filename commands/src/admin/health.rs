@@ -62,7 +62,7 @@ pub(crate) struct Health {
     pub(crate) placement_survives: u64,
     /// Number of `problems` that are placement rules which the stores cannot satisfy.
     unsatisfiable_rules: usize,
-    /// Number of regions, including the sentinel.
+    /// Number of regions, including the sentinel region (the empty last region).
     pub(crate) regions: u64,
     /// Regions with fewer live replicas than their target.
     pub(crate) under_replicated: u64,

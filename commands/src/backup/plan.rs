@@ -23,7 +23,8 @@ pub(super) fn spans(chunks: &[ChunkEntry], region_bytes: u64) -> Vec<&[ChunkEntr
 }
 
 /// Returns the split keys between spans of the same kind. Each is a real key in storage encoding,
-/// so that clients can decode it. The stores split off the sentinel themselves.
+/// so that clients can decode it. The stores themselves split off the sentinel region (the empty
+/// last region).
 pub(super) fn split_keys(spans: &[&[ChunkEntry]], prefix: &[u8]) -> Vec<Bytes> {
     let mut boundaries = Vec::new();
     for pair in spans.windows(2).filter(|pair| pair[0][0].kind == pair[1][0].kind) {

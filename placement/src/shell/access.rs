@@ -76,8 +76,9 @@ impl AccessService {
 }
 
 impl ServiceContext {
-    /// Like [`ServiceContext::answer`], for a request that changes the cluster. The audit entry is
-    /// written first, because afterwards the caller may have disconnected or leadership may be lost.
+    /// Like [`ServiceContext::handle`], for a request that changes the cluster. The audit entry is
+    /// written first, because afterwards the caller may have disconnected or leadership may be
+    /// lost.
     ///
     /// # Errors
     /// See [`ServiceContext::execute`].

@@ -111,7 +111,8 @@ async fn is_duplicate_running(start: &StartState, dialer: &Dialer) -> bool {
     }
 }
 
-/// Persists the new address of a group's only member, whose directory is the only copy of the state.
+/// Persists the new address of a group's only member, whose directory is the only copy of the
+/// state.
 fn move_sole_member(
     engine: &Arc<dyn Engine>,
     start: &mut StartState,

@@ -1,4 +1,5 @@
-//! Reports of host problems, such as a full disk: receives those of others and sends this member's.
+//! Receives other processes' reports of host problems, such as a full disk, and sends this member's
+//! own reports.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +17,8 @@ use tonic::Request;
 use super::GrpcResult;
 use super::context::ServiceContext;
 
-/// Free space below which the disk is reported as full. A member writes little and rejects nothing.
+/// Free space below which the disk is reported as full. Unlike a store, a member keeps accepting
+/// writes below it, because it writes little.
 pub(super) const RESERVE_BYTES: u64 = 64 << 20;
 /// Timeout for sending a report.
 const RPC_TIMEOUT: Duration = Duration::from_secs(4);

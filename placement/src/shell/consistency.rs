@@ -1,4 +1,5 @@
-//! Runs the schedule of consistency checks while this member leads, and checks placement's own state.
+//! Runs the schedule of consistency checks while this member leads, and checks placement's own
+//! state.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,7 +30,8 @@ use crate::core::replicated::settings::CHECK_INTERVAL;
 const CONCURRENT: usize = 2;
 /// How often the schedule advances.
 const TICK: Duration = Duration::from_secs(1);
-/// Attempts to start a check, a tick apart. A region that stays leaderless waits for the next round.
+/// Attempts to start a check, a tick apart. A region that stays leaderless waits for the next
+/// round.
 const ATTEMPTS: usize = 3;
 /// Meta key that holds the reason why this member diverged. It keeps a restart from serving.
 const DIVERGED: &[u8] = b"diverged";
@@ -56,7 +58,8 @@ impl MemberChecks {
         Self { service, cluster: Arc::clone(cluster), engine: Arc::clone(engine), divergence }
     }
 
-    /// Runs the schedule until this member is found to have diverged. Returns the error to stop with.
+    /// Runs the schedule until this member is found to have diverged. Returns the error to stop
+    /// with.
     pub(super) async fn run(mut self) -> EngineError {
         let (mut schedule, mut running) = (CheckSchedule::default(), JoinSet::new());
         let reason = loop {

@@ -63,8 +63,8 @@ pub(crate) struct ServiceContext {
 }
 
 impl ServiceContext {
-    /// Creates a context without a Raft node (see [`ServiceContext::attach`]). The returned receiver
-    /// must be passed to [`drive`].
+    /// Creates a context without a Raft node (see [`ServiceContext::attach`]). The returned
+    /// receiver must be passed to [`drive`].
     pub(crate) fn new(
         local: LocalMember,
         membership: MembershipStatus,
@@ -73,7 +73,8 @@ impl ServiceContext {
         security: &Arc<Security>,
     ) -> (Arc<Self>, mpsc::UnboundedReceiver<DriverEvent>) {
         let (events, event_rx) = mpsc::unbounded_channel();
-        // Trust empty bindings only after the next applied entry: the first grant may have been missed.
+        // Trust empty bindings only after the next applied entry: the first grant may have been
+        // missed.
         if let Some(rules) = state.roles().filter(|rules| !rules.is_empty()) {
             security.enforce(rules);
         }

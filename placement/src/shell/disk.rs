@@ -88,7 +88,8 @@ pub(crate) fn open(
         Some(known) => known.initial_members,
         None => {
             must_be_empty(engine.as_ref(), dir)?;
-            // The directory id also distinguishes a new one-member group from one that lost its disk.
+            // The directory id also distinguishes a new one-member group from one that lost its
+            // disk.
             let dir_ids = match group.len() {
                 1 => DataDirIds::from([(id, pending_dir_id(engine.as_ref(), dir)?)]),
                 _ => DataDirIds::new(),
@@ -245,7 +246,8 @@ pub(super) fn is_empty(engine: &dyn Engine) -> Result<bool, EngineError> {
     Ok(empty)
 }
 
-/// Returns the id of a directory that awaits the bootstrap. The first call generates and persists it.
+/// Returns the id of a directory that awaits the bootstrap. The first call generates and persists
+/// it.
 ///
 /// # Errors
 /// Fails if the directory is not empty or is damaged.

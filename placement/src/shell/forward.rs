@@ -1,12 +1,13 @@
 //! Forwarding of clients' calls from a follower to the leader.
 //!
 //! TiKV's clients ask for it with metadata if they cannot reach the leader, or to spread their
-//! connections. The follower authorizes the caller and then relays the HTTP/2 stream without decoding
-//! it. The target is the leader as the follower knows it; a forwarded call is never forwarded again.
+//! connections. The follower authorizes the caller and then relays the HTTP/2 stream without
+//! decoding it. The target is the leader as the follower knows it; a forwarded call is never
+//! forwarded again.
 //!
-//! Each client connection gets a connection of its own to the leader, so state that the leader keeps
-//! per connection is never shared between clients. At most [`MAX_UPSTREAMS`] exist at a time; further
-//! clients are refused with `UNAVAILABLE`.
+//! Each client connection gets a connection of its own to the leader, so state that the leader
+//! keeps per connection is never shared between clients. At most [`MAX_UPSTREAMS`] exist at a time;
+//! further clients are refused with `UNAVAILABLE`.
 
 use std::convert::Infallible;
 use std::future::{poll_fn, ready};
@@ -71,8 +72,8 @@ enum Mode {
     ByService,
 }
 
-/// Returns how a call is forwarded, or `None` if it never is. The leader trusts the follower, so a call
-/// whose service checks the caller must not be relayed.
+/// Returns how a call is forwarded, or `None` if it never is. The leader trusts the follower, so a
+/// call whose service checks the caller must not be relayed.
 fn mode(path: &str) -> Option<Mode> {
     match path.strip_prefix("/pdpb.PD/")? {
         "Tso"

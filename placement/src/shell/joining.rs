@@ -1,4 +1,5 @@
-//! The client side of `JoinPlacement`: joins a group, or checks that this process is still a member.
+//! The client side of `JoinPlacement`: joins a group, or checks that this process is still a
+//! member.
 
 use std::error::Error as _;
 use std::time::Duration;

@@ -1,8 +1,9 @@
 //! Tracks the key encoding that each connection uses, and serves the stores' corrections of it.
 //!
-//! The state of a connection is one word in its [`Caller`]: three flags, and above them its number. A
-//! connection gets a number with its first rounded route. None of this is replicated, and losing it
-//! costs a client one retry. [`key_lookup`](crate::core::driver::requests::key_lookup) makes the decisions.
+//! The state of a connection is one integer in its [`Caller`]: three flag bits, with the connection
+//! number in the higher bits. A connection gets a number when it first receives a route with
+//! boundaries rounded to the memcomparable form. None of this is replicated, and losing it costs a
+//! client one retry. [`key_lookup`](crate::core::driver::requests::key_lookup) makes the decisions.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
@@ -65,7 +66,8 @@ pub(super) fn key_form<'k, R>(
     form
 }
 
-/// Records that the connection has requested a timestamp or a keyspace. Raw API V1 clients do neither.
+/// Records that the connection has requested a timestamp or a keyspace. Raw API V1 clients do
+/// neither.
 pub(super) fn note_decoder(caller: &Caller) {
     caller.note.fetch_or(DECODES, Relaxed);
 }

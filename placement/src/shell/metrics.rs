@@ -15,7 +15,8 @@ use crate::core::cluster::stores::StoreState;
 use crate::core::leader::RaftProgress;
 use crate::core::leader::availability::SILENT;
 
-/// Event kinds used by alerts. They are exported at 0, so that the first event shows as an increase.
+/// Event kinds used by alerts. They are exported at 0, so that the first event shows as an
+/// increase.
 const ALERTED: [&str; 7] = [
     "damage-found",
     "data-damaged",

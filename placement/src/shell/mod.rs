@@ -66,7 +66,8 @@ use state_machine::{DriverReplies, MemberAddresses, PlacementStateMachine, Propo
 /// The result of a gRPC handler.
 type GrpcResult<T> = Result<tonic::Response<T>, tonic::Status>;
 
-/// Runs a placement member until `shutdown` resolves, then transfers leadership, drains and returns.
+/// Runs a placement member until `shutdown` resolves, then transfers leadership, drains and
+/// returns.
 ///
 /// Needs a tokio runtime with timers and IO enabled. The Raft group runs on dedicated threads.
 ///
@@ -229,13 +230,13 @@ async fn member(
         [driver_task, pages, reports].iter().for_each(tokio::task::JoinHandle::abort);
         cluster.stopping.send_replace(true);
         conditions::report_failure(&cluster, node.monitor(), error).await;
-        // Exit without waiting: acknowledged writes are durable, and the Raft worker may be stuck in
-        // a write that never returns.
+        // Exit without waiting: acknowledged writes are durable, and the Raft worker may be stuck
+        // in a write that never returns.
         return ended;
     }
     for task in [driver_task, pages, reports] {
         task.abort();
-        // Returns a cancellation error.
+        // An aborted task returns a cancellation error, which is expected.
         let _ = task.await;
     }
     let stopped = tokio::task::spawn_blocking(move || node.shutdown());

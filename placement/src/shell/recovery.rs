@@ -1,4 +1,5 @@
-//! Unsafe recovery: the leader's service, and offline access to data directories to rebuild a group.
+//! Unsafe recovery: the leader's service, and offline access to data directories to rebuild a
+//! group.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -60,7 +61,8 @@ impl MemberDataDir {
         Ok(Self { engine, path: path.to_owned() })
     }
 
-    /// Opens a former member's directory and reads its state. Returns `None` if it has no cluster state.
+    /// Opens a former member's directory and reads its state. Returns `None` if it has no cluster
+    /// state.
     ///
     /// # Errors
     /// Fails if the member is running or the directory cannot be read.

@@ -56,7 +56,8 @@ pub(crate) struct PlacementStateMachine {
 }
 
 impl PlacementStateMachine {
-    /// Creates the state machine from the loaded data directory. `state` is shared with its readers.
+    /// Creates the state machine from the loaded data directory. `state` is shared with its
+    /// readers.
     pub(crate) fn new(
         engine: Arc<dyn Engine>,
         state: Arc<RwLock<ClusterState>>,

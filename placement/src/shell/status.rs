@@ -68,7 +68,8 @@ struct MemberProbe {
     build: Option<wire::ProcessBuild>,
 }
 
-/// Adds the health of the other members' processes, and the state of TLS. Returns the members' versions.
+/// Adds the health of the other members' processes, and the state of TLS. Returns the members'
+/// versions.
 async fn probe_members(
     cluster: &ServiceContext,
     status: &mut wire::StatusResponse,

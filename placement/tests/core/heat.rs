@@ -115,7 +115,7 @@ fn one_hot_region_of_ten_thousand_keeps_its_row_and_its_name() {
     let mut traffic: Vec<_> = (100..10_100).map(|region| writes(region, 1)).collect();
     traffic.push(writes(7_100, 5_000));
     heat.window(&traffic);
-    // Every row moves.
+    // Adding regions shifts the row boundaries.
     heat.cut(&numbered(10_500));
     heat.window(&traffic);
     assert!(heat.history.spans() <= 4 * (MAX_ROWS + 3 * HOTTEST));

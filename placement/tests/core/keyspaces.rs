@@ -63,7 +63,8 @@ fn an_id_never_goes_to_another_name() {
     assert_eq!(machine.state.keyspaces().named("shop"), None);
     refused(machine, "bank", 2, Enabled, "ids are not reused");
 
-    // Late copies of the first removal, and its tombstone, leave a successor with that name alone.
+    // Neither delayed duplicates of the first removal nor its tombstone affect a new keyspace with
+    // the same name.
     change(machine, "shop", 1, Enabled);
     change(machine, "shop", 2, Removing);
     change(machine, "shop", 2, Removed);

@@ -74,7 +74,7 @@ impl<I, O> PendingOp<I, O> {
     /// Records that the operation took effect and returned `output`.
     ///
     /// # Panics
-    /// When the clock ran backwards since the invocation.
+    /// If the clock ran backwards since the invocation.
     pub fn ok(self, output: O) {
         let now = (self.shared.clock)();
         self.ok_at(output, now);
@@ -83,7 +83,7 @@ impl<I, O> PendingOp<I, O> {
     /// [`PendingOp::ok`] at the time `now`.
     ///
     /// # Panics
-    /// When `now` is before the invocation.
+    /// If `now` is before the invocation.
     pub fn ok_at(self, output: O, now: u64) {
         if let Some(operation) = &mut self.shared.slots()[self.slot] {
             let invoke = operation.invoke;

@@ -151,7 +151,7 @@ pub struct Illegal {
 /// Spends at most [`DEFAULT_BUDGET`] model steps.
 ///
 /// # Panics
-/// When an operation with a known outcome returns before it was invoked: such a
+/// If an operation with a known outcome returns before it was invoked: such a
 /// history was recorded wrongly, and cannot be checked.
 pub fn check<M: Model>(model: &M, ops: &[OperationOf<M>]) -> Verdict {
     check_within(model, ops, DEFAULT_BUDGET)

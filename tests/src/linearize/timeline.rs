@@ -38,7 +38,7 @@ pub(super) struct Timeline {
 
 impl Timeline {
     /// # Panics
-    /// When an operation returns before its call.
+    /// If an operation returns before its call.
     pub(super) fn new<I, O>(ops: &[Operation<I, O>]) -> Timeline {
         let mut index: Vec<usize> = (0..ops.len()).collect();
         index.sort_by_key(|&i| (ops[i].output.is_none(), ops[i].invoke));

@@ -11,7 +11,7 @@ impl BackgroundCommand {
     /// Starts the command.
     ///
     /// # Panics
-    /// When it cannot be started.
+    /// If it cannot be started.
     pub fn start(command: Command) -> Self {
         let program = command.get_program().to_owned();
         Self(spawner::spawn(command).unwrap_or_else(|error| panic!("{program:?}: {error}")))

@@ -111,7 +111,7 @@ impl Cluster {
     /// Starts another store and appends it to [`Cluster::stores`].
     ///
     /// # Panics
-    /// When it is not ready within a minute.
+    /// If it is not ready within a minute.
     pub fn join_store(&mut self, flags: &[&str]) -> StoreId {
         let mut all = vec![format!("--placement={}", self.placement_addresses().join(","))];
         all.extend(flags.iter().map(|flag| (*flag).to_owned()));
@@ -135,7 +135,7 @@ impl Cluster {
     /// A new client, with an empty cache.
     ///
     /// # Panics
-    /// When it cannot connect.
+    /// If it cannot connect.
     pub async fn client(&self) -> Client {
         let options = ClientOptions { deadline: DEADLINE, ..ClientOptions::default() };
         let client = Client::connect(&self.placement_addresses(), options).await;
@@ -145,7 +145,7 @@ impl Cluster {
     /// A new client of placement.
     ///
     /// # Panics
-    /// When it cannot connect.
+    /// If it cannot connect.
     pub async fn placement(&self) -> PlacementClient {
         let options = PlacementOptions { deadline: DEADLINE, ..PlacementOptions::default() };
         let client = PlacementClient::connect(&self.placement_addresses(), options).await;
@@ -164,7 +164,7 @@ impl Cluster {
     /// and a leader.
     ///
     /// # Panics
-    /// When that takes longer than a minute.
+    /// If that takes longer than a minute.
     pub async fn wait_healthy(&mut self) -> StatusResponse {
         for node in self.placements.iter_mut().chain(&mut self.stores) {
             node.wait_ready(HEALTH_TIMEOUT);
@@ -216,15 +216,15 @@ impl Cluster {
     /// Splits at the keys, and returns once that is done.
     ///
     /// # Panics
-    /// When placement refuses, or it takes longer than the client's deadline allows.
+    /// If placement refuses, or it takes longer than the client's deadline allows.
     pub async fn split(&self, placement: &PlacementClient, keys: Vec<Bytes>) {
         let count = keys.len();
         let response = placement.split_region(SplitRegionRequest { keys, region_id: 0 }).await;
         response.unwrap_or_else(|error| panic!("the split at {count} keys: {error}"));
     }
 
-    /// Creates one region per prefix in [`key_prefixes`] and spreads the leaders round-robin over the
-    /// stores. Returns the leader's store for each prefix.
+    /// Creates one region per prefix in [`key_prefixes`] and spreads the leaders round-robin over
+    /// the stores. Returns the leader's store for each prefix.
     ///
     /// # Panics
     /// If that takes longer than a minute.
@@ -281,7 +281,7 @@ impl Cluster {
     /// Waits until the region of each key prefix has a leader, and returns their stores.
     ///
     /// # Panics
-    /// When that takes longer than a minute.
+    /// If that takes longer than a minute.
     pub async fn leaders(&self) -> BTreeMap<u8, StoreId> {
         let placement = self.placement().await;
         eventually("every region has a leader", HEALTH_TIMEOUT, || leaders(&placement)).await
@@ -290,7 +290,7 @@ impl Cluster {
     /// Checks that the regions cover the key space without a gap or an overlap, and returns them.
     ///
     /// # Panics
-    /// When they do not.
+    /// If they do not.
     pub async fn covering_regions(&self) -> Vec<RegionInfo> {
         let placement = self.placement().await;
         let regions = placement.scan_regions(Bytes::new(), Bytes::new(), 100_000).await;

@@ -1,10 +1,11 @@
 //! A workload that reads and writes while a test injects faults.
 //!
-//! Keys start with one of twelve one-letter prefixes ([`key_prefixes`]), each in its own region after
-//! [`Cluster::spread`](super::Cluster::spread). For each prefix, the demos' load generator writes
-//! new keys sequentially, so gaps between acknowledgements measure the region's unavailability.
-//! Other tasks contend on two keys per prefix with puts of unique values, deletes, and leader and
-//! follower reads. Their operations form the history for the linearizability check.
+//! Keys start with one of twelve one-letter prefixes ([`key_prefixes`]), each in its own region
+//! after [`Cluster::split_and_spread_leaders`](super::Cluster::split_and_spread_leaders). For each
+//! prefix, the demos' load generator writes new keys sequentially, so gaps between acknowledgements
+//! measure the region's unavailability. Other tasks contend on two keys per prefix with puts of
+//! unique values, deletes, and leader and follower reads. Their operations form the history for the
+//! linearizability check.
 //!
 //! Every task pauses briefly after each operation, which bounds the rate and the history's size.
 
@@ -113,7 +114,7 @@ impl TestLoad {
     /// Waits until each prefix in `of` has had `more` further writes acknowledged.
     ///
     /// # Panics
-    /// When that takes longer than `timeout`.
+    /// If that takes longer than `timeout`.
     pub async fn wait_for_progress(&self, of: &[u8], more: usize, timeout: Duration) {
         let since = self.elapsed();
         let all: Vec<u8> = key_prefixes().collect();
@@ -133,7 +134,7 @@ impl TestLoad {
     /// Stops the workload and returns its results.
     ///
     /// # Panics
-    /// When a task of it panicked, or what was written cannot be read back.
+    /// If a task of it panicked, or what was written cannot be read back.
     pub async fn stop(mut self) -> LoadReport {
         self.shared.stop.store(true, Ordering::Relaxed);
         while let Some(ended) = self.tasks.join_next().await {

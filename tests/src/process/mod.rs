@@ -5,7 +5,8 @@
 //! store is a `quorate` child process that the test can kill, pause, terminate and restart.
 //! [`TestLoad`] reads and writes through the SDK. It records the history of a few contended keys
 //! for the linearizability checker, and all acknowledged writes, which it reads back at the end.
-//! A [`VoterMonitor`] polls all regions and records any configuration with an even number of voters.
+//! A [`VoterMonitor`] polls all regions and records any configuration with an even number of
+//! voters.
 //!
 //! Invariants:
 //! - Child processes never outlive a test. `Drop` kills them; if the test binary is killed, Linux

@@ -205,7 +205,7 @@ impl TestProcess {
     /// Waits for the process to exit and returns its status.
     ///
     /// # Panics
-    /// When it does not end within `timeout`, or was not started.
+    /// If it does not end within `timeout`, or was not started.
     #[track_caller]
     pub fn wait_for_exit(&mut self, timeout: Duration) -> ExitStatus {
         let child = self.child.as_mut().unwrap_or_else(|| panic!("{} is not running", self.name));
@@ -218,7 +218,8 @@ impl TestProcess {
         status
     }
 
-    /// Waits for the process to exit with code 1 and a last log line that contains all of `fragments`.
+    /// Waits for the process to exit with code 1 and a last log line that contains all of
+    /// `fragments`.
     ///
     /// # Panics
     /// If it exits in another way, or not within `timeout`.
@@ -271,7 +272,7 @@ impl TestProcess {
     /// Waits until `/ready` returns 200.
     ///
     /// # Panics
-    /// When it does not within `timeout`, or the process ended.
+    /// If it does not within `timeout`, or the process ended.
     #[track_caller]
     pub fn wait_ready(&mut self, timeout: Duration) {
         let name = self.name.clone();

@@ -17,7 +17,7 @@ static NEXT: AtomicU32 = AtomicU32::new(0);
 /// Returns a free loopback port.
 ///
 /// # Panics
-/// When there is none.
+/// If there is none.
 pub fn free_port() -> u16 {
     reserve(1)
 }
@@ -25,7 +25,7 @@ pub fn free_port() -> u16 {
 /// Returns two loopback addresses with free ports.
 ///
 /// # Panics
-/// When there are none.
+/// If there are none.
 pub fn free_pair() -> (String, String) {
     (format!("127.0.0.1:{}", free_port()), format!("127.0.0.1:{}", free_port()))
 }
@@ -34,7 +34,7 @@ pub fn free_pair() -> (String, String) {
 /// stores added later. Returns the first port.
 ///
 /// # Panics
-/// When there are none.
+/// If there are none.
 pub fn free_ports(processes: u16) -> u16 {
     reserve(10 * (processes + ADDED))
 }

@@ -15,7 +15,7 @@ const POLL: Duration = Duration::from_millis(5);
 /// directory.
 ///
 /// # Panics
-/// When it was not built.
+/// If it was not built.
 pub fn program() -> PathBuf {
     if let Some(named) = std::env::var_os("QUORATE_PROGRAM").filter(|name| !name.is_empty()) {
         let path = PathBuf::from(named);
@@ -78,8 +78,8 @@ impl CommandOutput {
         self
     }
 
-    /// Asserts that the command failed with `code`, printed all of `fragments` on stderr and did not
-    /// panic.
+    /// Asserts that the command failed with `code`, printed all of `fragments` on stderr and did
+    /// not panic.
     ///
     /// # Panics
     /// If any of these checks fails.
@@ -108,7 +108,7 @@ impl CommandOutput {
 /// Runs `quorate` in `home` and waits for it to exit.
 ///
 /// # Panics
-/// When it does not end within 90 s.
+/// If it does not end within 90 s.
 #[track_caller]
 pub fn run(home: &Path, arguments: &[&str]) -> CommandOutput {
     finish(command(home).args(arguments), arguments)
@@ -123,7 +123,7 @@ pub fn finish(command: &mut Command, arguments: &[&str]) -> CommandOutput {
 /// Like [`finish`], with a custom timeout.
 ///
 /// # Panics
-/// When it does not end in time.
+/// If it does not end in time.
 #[track_caller]
 pub fn finish_within(
     command: &mut Command,

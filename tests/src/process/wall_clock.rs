@@ -2,7 +2,8 @@
 //!
 //! An `LD_PRELOAD` library overrides `clock_gettime` and adds an offset from a memory-mapped file
 //! to
-//! `CLOCK_REALTIME`. A simulated suspend also advances `CLOCK_BOOTTIME`. Other clocks are unchanged.
+//! `CLOCK_REALTIME`. A simulated suspend also advances `CLOCK_BOOTTIME`. Other clocks are
+//! unchanged.
 
 use std::fs;
 use std::io::{self, Error};

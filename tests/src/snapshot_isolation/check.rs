@@ -23,7 +23,7 @@ type Commits<'a> = BTreeMap<&'a Key, BTreeMap<u64, Commit<'a>>>;
 /// # Panics
 /// If a transaction's outcome is unknown. Call [`settle`] first.
 ///
-/// [`settle`]: super::settle
+/// [`settle`]: super::settle()
 pub fn check(transactions: &[Transaction]) -> Result<(), Vec<Violation>> {
     let mut violations = Vec::new();
     let commits = sort(transactions, &mut violations);

@@ -1,7 +1,7 @@
 //! Snapshot isolation checker.
 //!
 //! The general problem is hard, but here every transaction has known timestamps: it sees commits up
-//! to its start and is visible from its commit. [`check`] therefore sorts each key's commits and
+//! to its start and is visible from its commit. [`check()`] therefore sorts each key's commits and
 //! verifies, in O(n log n) of the reads and writes, that:
 //!
 //! - a read returns the newest commit up to its timestamp, or the transaction's own earlier write;
@@ -10,7 +10,7 @@
 //!
 //! Write skew passes: snapshot isolation allows it.
 //!
-//! If a client never learned its transaction's outcome, [`settle`] infers it by searching all
+//! If a client never learned its transaction's outcome, [`settle()`] infers it by searching all
 //! committed [`Version`]s for its values. Values must therefore be unique, and such a transaction
 //! must put at least one.
 
@@ -75,7 +75,7 @@ pub enum Outcome {
     Committed(u64),
     /// Not committed, and never will be.
     Aborted,
-    /// Undetermined; see [`settle`].
+    /// Undetermined; see [`settle()`].
     Unknown,
 }
 

@@ -87,7 +87,8 @@ impl BenchKeys {
         }
     }
 
-    /// Allocates a record. Neither it nor a later one is drawn before [`Self::end_insert`].
+    /// Allocates a record. Key generators return neither it nor any later record until
+    /// [`Self::end_insert`].
     pub(super) fn begin_insert(&self) -> u64 {
         let (next, pending) = &mut *self.inserts.lock();
         pending.insert(*next);
@@ -224,7 +225,7 @@ mod tests {
 
     #[test]
     fn the_hottest_key_is_as_hot_as_in_ycsb() {
-        // The sum that YCSB publishes for its ranks; the first has 1 / 26.47 of all draws.
+        // YCSB's published zeta constant. The hottest rank gets 1 / 26.47 of all draws.
         assert!((Zipfian::new(RANKS).zeta - 26.469_028_2).abs() < 1e-6);
         let counts = counts(&mut KeyGenerator::new(1, keys(100_000), Distribution::Zipfian, 1));
         assert!(matches!(counts.values().max(), Some(680..830)));

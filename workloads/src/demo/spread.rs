@@ -7,7 +7,7 @@ use quorate_client::placement::RegionInfo;
 use quorate_commands::screen;
 use quorate_proto::{Role, StoreId};
 
-/// Replicas and leaders of each store, without the sentinel region.
+/// Replicas and leaders of each store, without the sentinel region (the empty last region).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Spread {
     stores: BTreeMap<StoreId, StoreCounts>,

@@ -1,8 +1,8 @@
 //! The cluster event log.
 //!
-//! The placement leader records events and replicates them in batches with its plans, so they
-//! survive a failover. An event gets its sequence number when it is applied; numbers are
-//! consecutive and never reused. A batch that is proposed twice is deduplicated.
+//! The placement leader records events and replicates them in batches, together with operator
+//! changes, so they survive a failover. An event gets its sequence number when it is applied;
+//! numbers are consecutive and never reused. A batch that is proposed twice is deduplicated.
 //!
 //! Warnings and critical events have their own retention limit, so that a thousand leader transfers
 //! do not evict the one event about a lost store.
@@ -43,7 +43,7 @@ impl Severity {
 /// An event that has no sequence number yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PendingEvent {
-    /// Placement time.
+    /// When the event occurred, in placement time (the leader's failover-safe clock).
     pub at_ms: u64,
     /// The event's severity.
     pub severity: Severity,

@@ -102,7 +102,8 @@ impl StoreState {
 /// How a store is known to have lost its replicas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DataLoss {
-    /// Another store has taken its address, which happens if its process restarts with an empty disk.
+    /// Another store has taken its address, which happens if its process restarts with an empty
+    /// disk.
     Displaced,
     /// Its data directory was refused as an older copy.
     OlderCopy,

@@ -3,7 +3,8 @@
 //! Addresses are in the log, which members receive from their leader. If the leader dies just after
 //! a member has moved, the others would use the old address and could not elect a leader. A member
 //! whose address the leader has confirmed therefore announces it on every connection, with the log
-//! index as of which it holds. A process on an old copy of the data directory is never confirmed.
+//! index at which it was confirmed. A process on an old copy of the data directory is never
+//! confirmed.
 
 use quorate_proto::wire::peer::Whereabouts;
 use quorate_proto::{LogIndex, NodeId};

@@ -89,7 +89,8 @@ impl AppliedStatus {
         let Some(bytes) = engine.get(Cf::Meta, APPLIED)? else { return Ok(None) };
         let applied = Self::from_wire(decode("the applied state", bytes)?)?;
         match ClusterState::load(engine) {
-            // Without its state a member cannot apply entries, so it cannot wait for a snapshot either.
+            // Without its state a member cannot apply entries, so it cannot wait for a snapshot
+            // either.
             Err(EngineError::Damaged { reason, .. }) => Err(corrupt("placement's state", reason)),
             state => Ok(Some((applied, state?))),
         }

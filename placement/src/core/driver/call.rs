@@ -90,7 +90,7 @@ pub enum RequestStep<A> {
     Propose(Command),
     /// Replicate this command, then respond with this value.
     ProposeThenRespond(Command, A),
-    /// Evaluate again after this time, or at the next [`super::DriverEffect::News`].
+    /// Evaluate again after this time, or at the next [`super::DriverEffect::WakeCalls`].
     Wait(Duration),
 }
 

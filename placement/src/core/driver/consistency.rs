@@ -1,8 +1,10 @@
-//! Placement's part in consistency checks: when each region is due, and what its own checksum covers.
+//! Placement's part in consistency checks: when each region is due, and what its own checksum
+//! covers.
 //!
-//! Every region has a fixed phase within the interval, derived from its id, and is due whenever the wall
-//! clock passes that phase. Checks are thus spread evenly, and a new leader continues the schedule without
-//! any stored state. A region whose phase passes while placement has no leader waits for the next interval.
+//! Every region has a fixed phase within the interval, derived from its id, and is due whenever the
+//! wall clock passes that phase. Checks are thus spread evenly, and a new leader continues the
+//! schedule without any stored state. A region whose phase passes while placement has no leader
+//! waits for the next interval.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -61,8 +63,9 @@ impl CheckSchedule {
 
 /// Computes the checksum of a member's replicated records.
 ///
-/// Two things are left out, because healthy members may disagree on them. Saved routes are a cache that
-/// programs of different versions prune differently. The snapshot's member list only repeats the records.
+/// Two things are left out, because healthy members may disagree on them. Saved routes are a cache
+/// that programs of different versions prune differently. The snapshot's member list only repeats
+/// the records.
 ///
 /// # Errors
 /// If the engine cannot be read.

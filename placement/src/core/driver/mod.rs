@@ -82,7 +82,8 @@ pub enum DriverEvent {
 pub enum DriverEffect {
     /// Propose a command, and deliver [`DriverEvent::ProposalResult`] with this number.
     Propose(u64, Bytes),
-    /// Propose a configuration change with its command, and deliver [`DriverEvent::ProposalResult`].
+    /// Propose a configuration change with its command, and deliver
+    /// [`DriverEvent::ProposalResult`].
     ChangeMembers(u64, Vec<multi_raft::GroupMember>, Bytes),
     /// Renew the lease, which is in use and about to expire.
     RenewLease,
@@ -95,7 +96,8 @@ pub enum DriverEffect {
     LeadershipChanged(Option<Term>),
     /// State has changed: wake the waiting calls.
     WakeCalls,
-    /// Send a membership check to this address, and deliver [`DriverEvent::MemberResponse`] with this number.
+    /// Send a membership check to this address, and deliver [`DriverEvent::MemberResponse`] with
+    /// this number.
     CheckMembership(u64, String, Box<wire::JoinPlacementRequest>),
     /// The membership check has passed with this status: the member may take part in Raft.
     MembershipConfirmed(MembershipStatus),

@@ -44,9 +44,10 @@ pub struct PlacementRefusal {
     pub message: String,
     /// The leader's `HOST:PORT`, if the request should be sent there.
     pub leader: Option<String>,
-    /// The address at which a follower knows the requesting member; see [`super::LeaderSearch`].
+    /// The requesting member's address as recorded by the follower that responds; see
+    /// [`super::LeaderSearch`].
     pub known_at: Option<String>,
-    /// That follower's view of the group.
+    /// The responding follower's view of the placement group.
     pub known_group: Option<KnownGroup>,
 }
 

@@ -2,7 +2,8 @@
 //!
 //! Each store reports the peers that it cannot reach. Such a peer may have just died without
 //! placement knowing yet, so a pair counts only once **both** stores have reported well after the
-//! first complaint. Each placement leader records one event for a partition, and one when it heals.
+//! link was first reported as broken. Each placement leader records one event for a partition, and
+//! one when it heals.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -12,8 +13,8 @@ use quorate_proto::StoreId;
 
 use crate::core::cluster::events::{PendingEvent, Severity};
 
-/// Both stores must report at least this long after the first complaint. That is longer than a
-/// restart takes, or than a dead store's reports take to stop.
+/// Both stores must report at least this long after the link was first reported as broken. That is
+/// longer than a restart takes, or than a dead store's reports take to stop.
 const CONFIRM_AFTER: Duration = Duration::from_secs(3);
 /// If more stores than this are affected, a single event covers all of them.
 const MAX_EVENTS: usize = 8;

@@ -1,9 +1,9 @@
 //! Detects stores that have stopped responding, replicas that keep lagging, and regions that do
 //! not commit.
 //!
-//! This is the fast failure detector behind the status, the metrics and `quorate may-stop`: it reacts
-//! within three seconds, as clients do. Scheduling uses the slow one in [`stores`](crate::core::cluster::stores), so
-//! that a restart moves no data.
+//! This is the fast failure detector behind the status, the metrics and `quorate may-stop`: it
+//! reacts within three seconds, as clients do. Scheduling uses the slow one in
+//! [`stores`](crate::core::cluster::stores), so that a restart moves no data.
 //!
 //! Three signals count: the end of a store's report stream (a killed process), missing reports (a
 //! paused process or machine), and the peers that each store cannot reach (a partition, a

@@ -1,7 +1,8 @@
 //! Availability as clients experience it: which voters are live and caught up in each region.
 //!
-//! Everything here is derived from [`FailureDetector`](crate::core::health::responsiveness::FailureDetector) and
-//! the last report of each region. No scheduler or checker reads it.
+//! Everything here is derived from
+//! [`FailureDetector`](crate::core::health::responsiveness::FailureDetector) and the last report of
+//! each region. No scheduler or checker reads it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -56,8 +57,8 @@ pub(super) enum ReplicaHealth {
     CaughtUp,
 }
 
-/// Returns the voters of the new configuration and those of the old one. They differ only in a joint
-/// configuration, which needs a majority of both.
+/// Returns the voters of the new configuration and those of the old one. They differ only in a
+/// joint configuration, which needs a majority of both.
 fn halves(info: &RegionStatus) -> [impl Iterator<Item = &Peer> + Clone; 2] {
     [Role::IncomingVoter, Role::DemotingVoter].map(|role| {
         info.region.peers.iter().filter(move |peer| peer.role == Role::Voter || peer.role == role)
@@ -136,7 +137,8 @@ impl Leader {
     }
 
     /// Returns whether a region's writes are stuck because too many voters lag or are unreachable.
-    /// Neither sign suffices alone: under a bulk load all followers may lag while the region commits.
+    /// Neither sign suffices alone: under a bulk load all followers may lag while the region
+    /// commits.
     pub(super) fn cannot_commit(&self, info: &RegionStatus, stores: &LiveStores) -> bool {
         info.leader_reported
             && self.responsiveness.is_commit_stuck(info.region.id, stores.now)
@@ -154,8 +156,8 @@ impl Leader {
                 && self.has_quorum(info, stores))
     }
 
-    /// Returns whether a region has fewer healthy voters than the rules want, in either half of a joint
-    /// configuration.
+    /// Returns whether a region has fewer healthy voters than the rules want, in either half of a
+    /// joint configuration.
     pub(super) fn is_under_replicated(&self, info: &RegionStatus, stores: &LiveStores) -> bool {
         let is_healthy =
             |peer: &&Peer| self.replica_health(info, peer, stores) > ReplicaHealth::Lagging;
@@ -200,7 +202,8 @@ impl Leader {
         needed.into_values().collect()
     }
 
-    /// Describes the stores that are silent or have lost their data, and those with unhealthy voters.
+    /// Describes the stores that are silent or have lost their data, and those with unhealthy
+    /// voters.
     pub fn store_conditions(&self, state: &ClusterState, now: Instant) -> Vec<Condition> {
         let stores = self.live_stores(state, now);
         let mut hosting = BTreeSet::new();

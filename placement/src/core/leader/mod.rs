@@ -6,10 +6,10 @@
 //! shell polls [`Leader::to_save`] and [`Leader::to_propose`].
 //!
 //! A membership change starts as a [`MemberChange`] from a user, a checker or a scheduler.
-//! [`Leader::start_operator`] validates it and creates an operator with that [`OperatorGoal`], and a
-//! [`MemberRecord`] for each affected member. Once both are replicated, [`lifecycle::step`] derives
-//! the next [`ConfChange`] from the group as last reported, and an [`Order`] carries it to the
-//! store that leads the region, which proposes it. The placement group itself follows the same
+//! [`Leader::start_operator`] validates it and creates an operator with that [`OperatorGoal`], and
+//! a [`MemberRecord`] for each affected member. Once both are replicated, [`lifecycle::step`]
+//! derives the next [`ConfChange`] from the group as last reported, and an [`Order`] carries it to
+//! the store that leads the region, which proposes it. The placement group itself follows the same
 //! lifecycle without operators or orders, because its leader is this process.
 //!
 //! The methods of [`Leader`] are grouped by subject:
@@ -37,7 +37,7 @@
 //! [`MemberChange`]: crate::core::changes::lifecycle::MemberChange
 //! [`MemberRecord`]: crate::core::changes::lifecycle::MemberRecord
 //! [`ConfChange`]: crate::core::changes::lifecycle::ConfChange
-//! [`lifecycle::step`]: crate::core::changes::lifecycle::step
+//! [`lifecycle::step`]: crate::core::changes::lifecycle::step()
 //! [`OperatorGoal`]: crate::core::changes::operators::OperatorGoal
 
 mod advance;

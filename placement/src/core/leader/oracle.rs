@@ -13,7 +13,8 @@
 //! it. If the wall clock passes the ceiling, the physical part waits for the ceiling to be raised.
 //! A clock reading that is older than a previous one has no effect.
 //!
-//! Deliberately absent: blocking. [`TimestampOracle::allocate`] returns a timestamp or an error at once.
+//! Deliberately absent: blocking. [`TimestampOracle::allocate`] returns a timestamp or an error at
+//! once.
 
 use quorate_consensus::time::Instant;
 use thiserror::Error;
@@ -96,8 +97,8 @@ impl TimestampOracle {
     /// Allocates `count` consecutive timestamps within one millisecond and returns the highest.
     ///
     /// # Errors
-    /// [`TimestampError::Ceiling`] until the ceiling is raised, [`TimestampError::Count`] for a count
-    /// that is 0 or does not fit into a millisecond.
+    /// [`TimestampError::Ceiling`] until the ceiling is raised, [`TimestampError::Count`] for a
+    /// count that is 0 or does not fit into a millisecond.
     pub fn allocate(
         &mut self,
         count: u64,

@@ -159,7 +159,8 @@ impl Leader {
         self.batcher.last()
     }
 
-    /// Calls [`StoreContacts::note_running`](crate::core::cluster::stores::StoreContacts::note_running).
+    /// Calls
+    /// [`StoreContacts::note_running`](crate::core::cluster::stores::StoreContacts::note_running).
     pub fn note_running(&mut self, now: Instant) {
         self.stores.note_running(now);
     }

@@ -66,8 +66,8 @@ impl Leader {
         Ok(id)
     }
 
-    /// Queues a region to be scattered with its group. Returns false if the region is unknown or too
-    /// many are queued.
+    /// Queues a region to be scattered with its group. Returns false if the region is unknown or
+    /// too many are queued.
     pub fn scatter(&mut self, region: RegionId, group: &str, now: Instant) -> bool {
         self.tree.get(region).is_some() && self.schedulers.scatter.request(region, group, now)
     }

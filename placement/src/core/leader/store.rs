@@ -203,8 +203,9 @@ impl Leader {
         Ok((change_state(PersistedStoreState::Leaving { dead, to }), replicas))
     }
 
-    /// Refuses a removal that waits for a region without a live majority. A store that is declared
-    /// dead can never return, so that case does not wait until the others are suspect.
+    /// Refuses the removal if one of the store's regions has no live majority. Declaring a store
+    /// dead is irreversible, so with `dead`, unresponsive stores count as unavailable even before
+    /// they are marked suspect.
     fn check_majorities(
         &self,
         state: &ClusterState,

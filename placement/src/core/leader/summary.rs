@@ -199,7 +199,8 @@ impl Leader {
         })
     }
 
-    /// Returns the current conditions: uncovered key ranges first, then those that processes report.
+    /// Returns the current conditions: uncovered key ranges first, then those that processes
+    /// report.
     pub fn conditions(&self, now: Instant) -> Vec<Condition> {
         self.holes.condition().into_iter().chain(self.conditions.active(now)).collect()
     }

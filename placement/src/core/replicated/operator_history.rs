@@ -1,7 +1,8 @@
 //! The replicated history of ended operators. Outcomes are replicated with the log entries that end
 //! the operators.
 //!
-//! The leader keeps the same list ([`OperatorController::ended`](crate::core::changes::operators::OperatorController::ended)) and
+//! The leader keeps the same list
+//! ([`OperatorController::ended`](crate::core::changes::operators::OperatorController::ended)) and
 //! initializes it from this one. `quorate operator list --ended` therefore survives a failover, and
 //! an operator that has just failed is not retried immediately. The history is bounded: it keeps
 //! the last [`MAX_ENDED`] entries, each truncated (`EndedOperator::brief`).

@@ -1,7 +1,7 @@
 //! Decides which operators to propose. Only the leader starts them.
 //!
-//! [`checker`]s repair one region at a time, and [`schedulers`] balance the whole cluster. Both plan
-//! from a [`view::ClusterView`] and choose stores with [`filter`]. [`split`], [`merge`] and
+//! [`checker`]s repair one region at a time, and [`schedulers`] balance the whole cluster. Both
+//! plan from a [`view::ClusterView`] and choose stores with [`filter`]. [`split`], [`merge`] and
 //! [`replacement`] plan splits, the steps of a merge, and the replacement of a store.
 
 pub mod checker;

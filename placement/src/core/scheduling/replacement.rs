@@ -1,8 +1,8 @@
 //! Chooses targets for the voters of a store for which a user has named a replacement store.
 //!
-//! The voters go to the named store, and wait if it is only busy. They fall back to the otherwise
-//! best store if the named one cannot take them: it already has a replica, the rules exclude it,
-//! its disk is full, it is not up, or the replicas would be less isolated than they could be.
+//! The voters go to the named store, and wait if it is only busy. They fall back to the best other
+//! store if the named one cannot take them: it already has a replica, the rules exclude it, its
+//! disk is full, it is not up, or the replicas would be less isolated than they could be.
 
 use quorate_proto::StoreId;
 
@@ -45,8 +45,8 @@ pub fn named_store_obstacle(
     check_named(view, info, from, named, best.as_ref()).err()
 }
 
-/// Returns what delays the voter's move to `named`, if anything, or as an error why it must go
-/// elsewhere.
+/// Checks whether the voter can move to `named`. Returns `Ok(Some(reason))` if it must wait, and an
+/// error if it must go to another store.
 fn check_named(
     view: &ClusterView,
     info: &RegionStatus,

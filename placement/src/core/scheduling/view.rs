@@ -7,7 +7,7 @@
 //! operators finish**, so that a repeated round does not repeat a move. After starting an operator,
 //! add it to the view with [`ClusterView::begin`] before scheduling continues.
 //!
-//! The sentinel region is excluded from all lists and counts.
+//! The sentinel region (the empty last region) is excluded from all lists and counts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -104,7 +104,7 @@ fn a_store_leaves_and_the_others_share_what_it_had() {
     assert_eq!(known.persisted_state, PersistedStoreState::Left);
 }
 
-/// Returns three stores whose regions have the given leaders. Store 1 leads the sentinel.
+/// Returns three stores whose regions have the given leaders. Store 1 leads the sentinel region.
 fn led_by(leaders: &[u64]) -> Cluster {
     let mut cluster = Cluster::new(3, leaders.len() as u64);
     for (hosted, leader) in cluster.regions.values_mut().zip(leaders.iter().chain([&1])) {

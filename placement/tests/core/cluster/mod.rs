@@ -353,7 +353,7 @@ impl Cluster {
         stores
     }
 
-    /// Asserts that every region, including the sentinel, has its voters on these stores.
+    /// Asserts that every region, including the sentinel region, has its voters on these stores.
     #[track_caller]
     pub fn assert_all_on<const N: usize>(&self, stores: [u64; N]) {
         for region in self.regions.keys() {

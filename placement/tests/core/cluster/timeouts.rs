@@ -11,7 +11,8 @@ use super::{Cluster, FIRST, ModelStore};
 use crate::support::{moves, removes};
 
 impl ModelStore {
-    /// Returns true if the order has no effect for now: it is lost, or stays uncommitted in the log.
+    /// Returns true if the order has no effect for now: it is lost, or stays uncommitted in the
+    /// log.
     pub fn drops(&mut self, order: &Order) -> bool {
         let OperatorStep::Change(change) = &order.step else { return false };
         let held = self.holds

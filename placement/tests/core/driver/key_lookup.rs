@@ -192,7 +192,8 @@ fn a_route_is_tagged_if_a_wrong_guess_could_go_unnoticed() {
             assert_eq!(again.region, Some(found));
         }
     }
-    // Without tags no store detects a wrong guess, so a connection with a raw client gets exact keys.
+    // Without tags no store detects a wrong guess, so a connection with a raw client gets exact
+    // keys.
     let old = KeyForm::Guessed(FormHints { tags: false, ..mixed });
     assert_eq!(ask(&mut bench, at(&encode(b"a")), old).region.unwrap().start_key, "a");
 }

@@ -220,7 +220,8 @@ fn any_cluster() -> impl Strategy<Value = Any> {
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(40))]
-    /// In every round, the model asserts that each operator lowers the potential and keeps isolation.
+    /// In every round, the model asserts that each operator lowers the potential and keeps
+    /// isolation.
     #[test]
     fn any_cluster_converges(any in any_cluster()) {
         let names: Vec<String> = any.zones.iter().map(|zone| format!("z{zone}")).collect();

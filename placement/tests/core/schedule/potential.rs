@@ -37,7 +37,8 @@ impl ExpectedRegion {
 
 type Plan = BTreeMap<RegionId, ExpectedRegion>;
 
-/// (Φ, U, B, L) of the schedulers' (E, Φ, U, B, L). E is 0, since the model evicts no store.
+/// The potential: hot load imbalance (Φ), and the imbalance of replica counts (U), bytes (B) and
+/// leader counts (L). The leaders to evict (E) are omitted, since the model evicts no store.
 type Potential = (f64, f64, f64, f64);
 
 fn potential(model: &Model, plan: &Plan, eligible: &BTreeSet<StoreId>) -> Potential {

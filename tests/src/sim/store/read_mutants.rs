@@ -29,7 +29,7 @@ impl StoreRole {
         next
     }
 
-    /// Calls [`ReadRequest::look`]. A mutant hides commits in flight.
+    /// Calls [`ReadRequest::execute`]. A mutant hides commits in flight.
     pub(super) fn execute_read(
         &self,
         read: &ReadRequest,
@@ -41,7 +41,7 @@ impl StoreRole {
         read.execute(unaware.as_ref().unwrap_or(&self.reads), pass, ReadMode::Blocking)
     }
 
-    /// Calls [`ReadRequest::looked`]. A mutant returns the result without revalidating it.
+    /// Calls [`ReadRequest::on_executed`]. A mutant returns the result without revalidating it.
     pub(super) fn validate_read(
         &self,
         read: &ReadRequest,

@@ -126,7 +126,8 @@ impl TxnClient {
         part: &[Mutation],
         protocol: CommitProtocol,
     ) -> Result<PrewriteOutcome, Undetermined> {
-        // Like the Go client: readers may push the commit, and a late one falls back to 2PC.
+        // Like the Go client: readers may push `min_commit_ts`, and a commit beyond `max_commit_ts`
+        // falls back to 2PC.
         let (min_commit_ts, max_commit_ts) = match txn.sets_bounds {
             true => (txn.start + 1, txn.start + (BOUND_MS << 18)),
             // Like the SDK: offer a commit timestamp, possibly with a delay before sending.

@@ -50,7 +50,7 @@ enum IoRequest {
     Sleep(u64),
 }
 
-/// The completion of a [`IoRequest`].
+/// The completion of an [`IoRequest`].
 enum IoResult {
     PlacementReply(PdReply),
     StoreResponse(Box<ResponseCmd>),

@@ -35,7 +35,7 @@ pub(crate) enum Fault {
     Reconnect { node: NodeId },
     /// All links are healed.
     HealAll,
-    /// A timed attack on the vote promise.
+    /// Runs a [`VotePromiseAttack`], which tries to elect a leader during the old leader's lease.
     VotePromiseAttack(Box<VotePromiseAttack>),
     /// A replacement for a lost store joins.
     JoinStore,
@@ -56,7 +56,8 @@ pub(crate) enum Fault {
     LateMergeOrder { source: RegionId },
 }
 
-/// A fault sequence that tests the vote promise across a restart.
+/// A fault sequence that tests the vote promise (a peer grants no vote shortly after contact with
+/// its leader) across a restart.
 ///
 /// `candidate` is partitioned from `leader` and campaigns. `others`, whose responses back the
 /// leader's lease, are restarted and cut off from the leader just before the next campaign. If they
@@ -74,7 +75,7 @@ pub(crate) struct VotePromiseAttack {
 const JOIN_RETRY: u64 = 300 * MS;
 /// How long to wait for the candidate to campaign.
 const CAMPAIGN_TIMEOUT: u64 = 3_000 * MS;
-/// How long before its next campaign its voters are killed.
+/// How long before the candidate's next campaign the other voters are killed.
 const KILL_LEAD_TIME: u64 = 60 * MS;
 
 impl World {

@@ -19,7 +19,8 @@ use crate::sim::placement::GROUP;
 use crate::sim::random::{LinkLane, Span, StreamId};
 use crate::sim::settings::FaultWeights;
 
-/// The node id of the nemesis, also used for orders sent in placement's stead.
+/// The node id of the nemesis, also used for orders that it sends to stores as if it were
+/// placement.
 pub(super) const NEMESIS_NODE: u64 = 400_000;
 /// The region count at which the nemesis stops requesting splits.
 const MAX_REGIONS: usize = 30;

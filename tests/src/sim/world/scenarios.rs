@@ -16,13 +16,13 @@ use crate::sim::messages::{ClientOp, PdRequest};
 const STEP_TIMEOUT: u64 = 5_000 * MS;
 /// The poll interval.
 const POLL_INTERVAL: u64 = 20 * MS;
-/// An absence too short for failure detection.
+/// A downtime too short for failure detection to notice.
 const UNDETECTED_ABSENCE: u64 = 400 * MS;
 /// The time for a store to move all its replicas away.
 const DRAIN: u64 = 20_000 * MS;
 /// A downtime long enough for the others to proceed without the process.
 const DOWN: u64 = 4_000 * MS;
-/// The largest log limit that a scenario exceeds with writes.
+/// Scenarios that force log truncation by writing run only if `max_log_entries` is at most this.
 const MAX_WRITES: u64 = 60;
 
 /// The kind of replica that misses its removal.

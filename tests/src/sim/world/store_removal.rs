@@ -1,9 +1,9 @@
 //! Store removal, loss and addition, and the faults aimed at them.
 //!
-//! Active only if placement schedules and has short timeouts ([`SimSettings::of_cluster`]). After
-//! healing, every removal must complete, and a removed store must be rejected if it restarts.
+//! Active only if placement schedules and has short timeouts ([`SimSettings::cluster_settings`]).
+//! After healing, every removal must complete, and a removed store must be rejected if it restarts.
 //!
-//! [`SimSettings::of_cluster`]: crate::sim::settings::SimSettings::of_cluster
+//! [`SimSettings::cluster_settings`]: crate::sim::settings::SimSettings::cluster_settings
 
 use quorate_placement::core::cluster::stores::PersistedStoreState;
 use quorate_placement::core::leader::Leader;

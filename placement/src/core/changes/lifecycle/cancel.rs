@@ -43,7 +43,7 @@ pub fn cancel(
             continue;
         }
         match (record.intent, record.state) {
-            // Remove a new learner. If it still appears later, its record detects that.
+            // Remove a new learner. Keep its record, in case a delayed `AddLearner` still applies.
             (MemberIntent::Vote { .. } | MemberIntent::Learn, MemberState::Joining { .. }) => {
                 record.intent = MemberIntent::Leave { replaced_by: None };
                 record.enter(MemberState::Removed, why, now_ms);

@@ -7,17 +7,18 @@ use super::{MemberRecord, ReplicaRole};
 use crate::core::cluster::events::PendingEvent;
 
 /// A requested change of a group's members. It never changes a configuration directly: it creates
-/// records ([`super::begin`]), from which the state machine proceeds.
+/// records ([`super::begin()`]), from which the state machine proceeds.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(missing_docs, reason = "each variant documents its fields")]
 pub enum MemberChange {
     /// Adds a member. A standard member waits as a learner until it can be promoted together with a
-    /// partner, so that the number of voters stays odd.
+    /// second learner (its partner), so that the number of voters stays odd.
     Add { to: NodeId, role: ReplicaRole },
     /// Replaces a member with a new one, or with an existing learner, in the same role: add, catch
     /// up, swap in one joint change, remove.
     Move { from: NodeId, to: NodeId },
-    /// Removes a member: a learner alone, or a voter together with a partner.
+    /// Removes a member: a learner alone, or a voter together with a second voter, so that the
+    /// number of voters stays odd.
     Remove { from: NodeId },
     /// Promotes ready learners to voters in one joint change.
     Promote { nodes: Vec<NodeId> },
@@ -36,7 +37,8 @@ impl MemberChange {
         }
     }
 
-    /// Returns whether unnamed voters may have to change too, because voters leave in pairs.
+    /// Returns whether voters other than the named ones may have to change too, because voters
+    /// leave in pairs.
     pub fn needs_partners(&self) -> bool {
         matches!(self, MemberChange::Remove { .. } | MemberChange::Demote { .. })
     }

@@ -10,11 +10,11 @@
 //!                            ├─ needs a partner → Pairing ─┬─ partner ready → Promoting → Active
 //!                            │                             └─ timeout → StandbyLearner
 //!                            └─ promotion window over → StandbyLearner
-//! StandbyLearner → Promoting   when a partner is ready, a voter is lost, or an operator asks
+//! StandbyLearner → Promoting   when a partner is ready, a voter is lost, or an administrator asks
 //! before Active, without contact → Zombie → Removed
 //! ```
 //!
-//! [`step`] takes the group **as reported** (an applied configuration, never a proposed one), the
+//! [`step()`] takes the group **as reported** (an applied configuration, never a proposed one), the
 //! [`MemberRecord`]s of the members in transition, and the time. It returns the updated records,
 //! the next configuration change or the reason for waiting, and events. It is called repeatedly,
 //! and derives the same step again until the step's effect is reported. A step can therefore be

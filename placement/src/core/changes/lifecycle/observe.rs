@@ -40,7 +40,7 @@ impl LifecycleStep<'_> {
         self.keep_unreplaced();
     }
 
-    /// Keeps a voter whose replacement has gone on standby or now replaces another voter.
+    /// Keeps a voter whose replacement has become a standby learner or now replaces another voter.
     fn keep_unreplaced(&mut self) {
         let replaced: Vec<NodeId> = self
             .records
@@ -104,7 +104,8 @@ impl LifecycleStep<'_> {
                 }
                 let is_recent =
                     self.now_ms.saturating_sub(record.since_ms) < retention_ms(self.limits);
-                // Keep a join that a user cancelled until a user releases it.
+                // Keep the record of a cancelled join while an administrator has paused it
+                // (`held`).
                 record.held || (record.peer.0 != 0 && is_recent)
             }
             MemberState::Syncing

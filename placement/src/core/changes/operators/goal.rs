@@ -1,8 +1,8 @@
 //! Operator goals, and the candidates from which operators are created.
 //!
-//! A [`OperatorGoal`] describes a region's desired end state, not the steps that lead to it. The controller
-//! repeatedly derives the next step from the goal and the reported region, so any placement leader
-//! can resume an operator at any point.
+//! An [`OperatorGoal`] describes a region's desired end state, not the steps that lead to it. The
+//! controller repeatedly derives the next step from the goal and the reported region, so any
+//! placement leader can resume an operator at any point.
 
 use std::fmt;
 
@@ -25,7 +25,8 @@ pub enum OperatorGoal {
     /// Leaves a joint configuration that no other operator is driving.
     LeaveJoint,
     /// Merges the region into its neighbour: it freezes, and the neighbour takes over its keys.
-    /// Afterwards, the region that contains its first key, `start`, contains all of them.
+    /// `start` is the source's first key: after the merge, the region that contains `start`
+    /// contains the source's whole range.
     MergeInto { target: RegionId, start: Bytes },
     /// Rolls back a merge, so that the frozen region resumes serving.
     RollBackMerge { target: RegionId, start: Bytes },
@@ -106,7 +107,8 @@ impl OperatorGoal {
         }
     }
 
-    /// Returns whether this takes a single order, and ends when that takes effect or is refused.
+    /// Returns whether the goal has a single step, so that its operator ends when a store executes
+    /// or refuses that step.
     pub const fn is_one_step(&self) -> bool {
         !self.changes_members() && self.merge_target().is_none()
     }

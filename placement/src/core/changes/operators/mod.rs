@@ -1,14 +1,15 @@
 //! The operator controller: tracks each change to a region until a report shows it complete.
 //!
 //! This is the only part of the core that acts on regions. An operator belongs to one region and
-//! has a [`OperatorGoal`]. Its next [`OperatorStep`] is derived from the reported region and sent to the
-//! store that leads the region. It is resent until its effect is reported, another change
+//! has an [`OperatorGoal`]. Its next [`OperatorStep`] is derived from the reported region and sent
+//! to the store that leads the region. It is resent until its effect is reported, another change
 //! supersedes it, or the deadline passes. A store refuses a step if the epoch has changed, so steps
 //! are idempotent.
 //!
 //! Transfers and splits have one step each and are driven here. The lifecycle supplies the steps of
-//! a membership change ([`OperatorController::set_step`]), and [`merge`](crate::core::scheduling::merge) those of a merge, some
-//! of which go to the leader of the target region ([`OperatorController::set_step_at`]).
+//! a membership change ([`OperatorController::set_step`]), and
+//! [`merge`](crate::core::scheduling::merge) those of a merge, some of which go to the leader of
+//! the target region ([`OperatorController::set_step_at`]).
 //!
 //! Limits: one operator per region (a merge also occupies its target), and [`MAX_OPERATORS`] in
 //! total. After a failure, the region backs off for [`FAILURE_BACKOFF`], and a store that failed
@@ -354,8 +355,8 @@ impl OperatorController {
         true
     }
 
-    /// Restarts the timeout of an operator that made progress, up to [`MAX_CHANGE_DURATION`] after its
-    /// start; a merge rollback has no such cap. Returns whether the deadline moved.
+    /// Restarts the timeout of an operator that made progress, up to [`MAX_CHANGE_DURATION`] after
+    /// its start; a merge rollback has no such cap. Returns whether the deadline moved.
     pub fn extend(&mut self, region: RegionId, now_ms: u64) -> bool {
         let Some(running) = self.running.get_mut(&region) else { return false };
         let operator = &mut running.operator;

@@ -11,7 +11,8 @@ use crate::core::cluster::tree::RegionStatus;
 pub struct RunningOperator {
     /// The replicated part.
     pub operator: Operator,
-    /// A description of what it waits for; empty if it waits for its order to take effect.
+    /// A description of what the operator waits for; empty if it waits for a store to execute its
+    /// current step.
     pub waits_for: String,
     /// The current step and the epoch at which it applies.
     pub(super) step: Option<(OperatorStep, Epoch)>,

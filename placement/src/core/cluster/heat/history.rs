@@ -13,7 +13,7 @@ use super::{COLUMNS, KEY_BYTES, MAX_ROWS, WINDOW_MS};
 /// The time span that a heat map covers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 pub enum HeatPeriod {
-    /// One column per window.
+    /// One column per sampling window.
     #[default]
     #[serde(rename = "10m")]
     TenMinutes,

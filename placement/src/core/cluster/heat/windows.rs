@@ -79,7 +79,8 @@ impl TrafficWindows {
     }
 }
 
-/// Returns the start keys of rows with equal numbers of regions. The empty sentinel gets no row.
+/// Returns the start keys of rows with equal numbers of regions. The empty sentinel region gets no
+/// row.
 fn rows(tree: &RegionTree) -> Vec<Bytes> {
     let all = KeyRange::default();
     let regions = tree.overlapping(&all).filter(|info| !info.is_sentinel());

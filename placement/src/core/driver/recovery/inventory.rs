@@ -29,7 +29,8 @@ struct SegmentClaim {
     replica: usize,
     /// The region version of the claim. Only applied versions count: a log entry may never commit.
     version: u64,
-    /// Whether the claim depends on applying a merge in the log; `version` is the frozen source's.
+    /// Whether the claim depends on a merge that is in the log but not yet applied. If so,
+    /// `version` is that of the frozen source region.
     by_merge: bool,
 }
 

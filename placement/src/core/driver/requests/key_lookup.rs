@@ -2,8 +2,8 @@
 //!
 //! Transactional and API V2 clients look up the memcomparable form of a key and decode the region
 //! boundaries in the response, so they need rounded boundaries (see [`memcomparable`]). Raw API V1
-//! clients use plain keys and need exact boundaries. A raw key can be a valid memcomparable form, so
-//! a lookup does not always reveal which kind of client made it, and placement has to guess.
+//! clients use plain keys and need exact boundaries. A raw key can be a valid memcomparable form,
+//! so a lookup does not always reveal which kind of client made it, and placement has to guess.
 //!
 //! Correctness does not depend on the guess. If a wrong guess could go unnoticed, the region's id
 //! carries a [`RouteTag`], and the store refuses a request of the other kind (ADR 0058).
@@ -25,7 +25,8 @@ pub enum KeyForm {
     Guessed(FormHints),
 }
 
-/// What a connection has revealed so far. All flags are false for a connection that clients share.
+/// Evidence about a connection's key encoding, from its requests so far. All flags are false for a
+/// connection that clients share.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct FormHints {
     /// It has sent a plain key, or a store has seen a raw API V1 request on one of its routes.
@@ -44,7 +45,8 @@ impl FormHints {
     /// Returns true if the client is assumed to decode boundaries.
     ///
     /// With both kinds on one connection, rounding wins: a raw client recovers from the store's
-    /// error, but a decoding client fails on an exact boundary. Without tags there is no such error.
+    /// error, but a decoding client fails on an exact boundary. Without tags there is no such
+    /// error.
     pub fn rounds(self) -> bool {
         (self.decodes && self.tags) || (self.memcomparable && !self.raw)
     }
@@ -56,8 +58,8 @@ impl KeyForm {
     pub fn after(self, key: &[u8]) -> Self {
         match self {
             Self::Plain => Self::Plain,
-            // Both kinds may name the start of the key space by the empty key. As a first lookup, it
-            // suggests a raw client.
+            // Both kinds may name the start of the key space by the empty key. As a first lookup,
+            // it suggests a raw client.
             Self::Guessed(hints) if key.is_empty() => {
                 Self::Guessed(FormHints { raw: hints.raw || !hints.rounds(), ..hints })
             }
@@ -68,7 +70,8 @@ impl KeyForm {
         }
     }
 
-    /// Returns the region as the caller sees it, or `None` if it can hold none of the caller's keys.
+    /// Returns the region as the caller sees it, or `None` if it can hold none of the caller's
+    /// keys.
     fn adapt(self, info: &Arc<RegionStatus>) -> Option<Arc<RegionStatus>> {
         let Self::Guessed(hints) = self else { return Some(Arc::clone(info)) };
         let exact = &info.region.range;
@@ -91,8 +94,9 @@ impl KeyForm {
     }
 }
 
-/// Returns true if `boundary` is a memcomparable form followed by more bytes. Clients ignore those bytes
-/// and get a boundary that is one key too low. Every other malformed boundary fails to decode.
+/// Returns true if `boundary` is a memcomparable form followed by more bytes. Clients ignore those
+/// bytes and get a boundary that is one key too low. Every other malformed boundary fails to
+/// decode.
 fn decodes_to_other_key(boundary: &[u8]) -> bool {
     let group = memcomparable::encoded_len(0);
     let mut ends = (group..boundary.len()).step_by(group);
@@ -136,7 +140,8 @@ impl<R: ByKey> Lookup<R> {
 }
 
 impl<R> Lookup<R> {
-    /// Returns the region as the caller sees it, or `None` if it can hold none of the caller's keys.
+    /// Returns the region as the caller sees it, or `None` if it can hold none of the caller's
+    /// keys.
     pub(super) fn visible(&self, info: &Arc<RegionStatus>) -> Option<Arc<RegionStatus>> {
         self.form.adapt(info)
     }

@@ -1,4 +1,4 @@
-//! The leader's request handlers: for clients ([`routes`], [`time`]), stores ([`stores`]), other
+//! The leader's request handlers: for clients ([`routes`], [`tso`]), stores ([`stores`]), other
 //! placement members ([`group`]) and administrators ([`regions`], `admin`).
 //!
 //! Most request types are the protobuf messages themselves. Each implements

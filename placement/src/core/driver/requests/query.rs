@@ -1,7 +1,7 @@
 //! `QueryRegion`: many region lookups in one request.
 //!
-//! Each lookup gives what `GetRegion`, `GetPrevRegion` or `GetRegionByID` would. All of them read the
-//! same state of the region tree, because the response lists each region only once.
+//! Each lookup gives what `GetRegion`, `GetPrevRegion` or `GetRegionByID` would. All of them read
+//! the same state of the region tree, because the response lists each region only once.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

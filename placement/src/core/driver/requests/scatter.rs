@@ -57,8 +57,8 @@ impl LeaderRequest for pdpb::ScatterRegionRequest {
     }
 }
 
-/// Clients wait while `desc` is `scatter-region` and the status is `RUNNING`. A scatter takes several
-/// operators, so it counts as running between them, too.
+/// Clients wait while `desc` is `scatter-region` and the status is `RUNNING`. A scatter takes
+/// several operators, so it counts as running between them, too.
 impl LeaderRequest for pdpb::GetOperatorRequest {
     type Response = pdpb::GetOperatorResponse;
 

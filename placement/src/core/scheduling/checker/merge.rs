@@ -1,20 +1,22 @@
 //! The merge checker: merges small adjacent regions.
 //!
 //! The smaller region (the source) is merged into the larger one (the target) if it is small in
-//! both bytes and keys, and the result stays well below the split size: at most [`MERGED_SIZE_FACTOR`] times
-//! the maximum source size, or less if stores report a lower split threshold. A merged region is
-//! therefore not split again by size, and the halves of a split are too large to merge. In
-//! addition, both ranges must have been stable for a while, their boundary must not come from a
-//! recent manual split, the source must have almost no load, and the target must not be hot.
+//! both bytes and keys, and the result stays well below the split size: at most
+//! [`MERGED_SIZE_FACTOR`] times the maximum source size, or less if stores report a lower split
+//! threshold. A merged region is therefore not split again by size, and the halves of a split are
+//! too large to merge. In addition, both ranges must have been stable for a while, their boundary
+//! must not come from a recent manual split, the source must have almost no load, and the target
+//! must not be hot.
 //!
 //! Of two neighbours, the one whose leader is on the same store is preferred, then the smaller one.
 //!
 //! **Co-locating replicas.** If the two regions are on different stores, the source moves first,
 //! one replica at a time, subject to the same filters as any move, and never from a store with
 //! fewer replicas to one with more. The merge then removes one replica from each store of the
-//! target. [balance-region](crate::core::scheduling::schedulers::balance_region) may move a replica back in the
-//! meantime, but this cannot loop: while a region keeps its range, it makes at most as many such
-//! moves as it has replicas. If no suitable move exists, the checker reports that and does nothing.
+//! target. [balance-region](crate::core::scheduling::schedulers::balance_region) may move a replica
+//! back in the meantime, but this cannot loop: while a region keeps its range, it makes at most as
+//! many such moves as it has replicas. If no suitable move exists, the checker reports that and
+//! does nothing.
 
 use quorate_proto::{RegionId, Role, StoreId};
 
@@ -53,7 +55,7 @@ pub struct MergeContext<'a> {
     pub ages: &'a RegionAges,
     /// Returns whether a region has a replica change in progress.
     pub has_pending_change: &'a dyn Fn(RegionId) -> bool,
-    /// Placement time.
+    /// The current placement time (the leader's failover-safe clock).
     pub now_ms: u64,
 }
 

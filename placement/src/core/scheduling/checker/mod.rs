@@ -4,8 +4,9 @@
 //! * [`boundary`]: regions that span a placement rule boundary.
 //! * [`merge`]: small adjacent regions.
 //!
-//! Learners (stale, zombie, unpaired or left over) and joint configurations are handled by the
-//! lifecycle state machine. If it needs a change that has no operator, the leader creates one.
+//! Learners (stale, unresponsive, waiting for a second learner to be promoted with, or left over)
+//! and joint configurations are handled by the lifecycle state machine. If it needs a change that
+//! has no operator, the leader creates one.
 //!
 //! Checkers only read; they never start an operator themselves.
 

@@ -13,14 +13,14 @@
 //!
 //! An operator therefore ends only when another region with a higher version owns the source's
 //! keys, or when the source is reported to serve at a later epoch than the one it was to freeze at.
-//! Until then, neither region takes part in another merge ([`OperatorController::begin`]).
+//! Until then, neither region takes part in another merge ([`OperatorController::may_merge`]).
 //!
 //! A source may safely resume if the target's epoch is newer than the one the merge expected, and
 //! the target's version is still below the source's (which freezing advanced).
 //!
 //! [`rules`] decides which regions may be merged at all, and [`ages`] which are too new to merge.
 //!
-//! [`OperatorController::begin`]: crate::core::changes::operators::OperatorController::begin
+//! [`OperatorController::may_merge`]: crate::core::changes::operators::OperatorController::may_merge
 
 use quorate_proto::{Epoch, RegionId};
 

@@ -19,7 +19,8 @@
 //! scheduling converges. If the counts allow no move by size, a large replica is **swapped** for a
 //! small one: two operators that count as one step, since both start together.
 //!
-//! Hot regions are counted, but only hot-region moves them; colder regions compensate for them.
+//! Hot regions are counted, but only the hot-region scheduler moves them. This scheduler restores
+//! the balance by moving other regions.
 
 use quorate_consensus::time::Instant;
 use quorate_proto::StoreId;

@@ -1,8 +1,8 @@
 //! Scatter: spreads a group of regions over the stores because a client asked for it.
 //!
-//! A client that pre-splits a range gets regions on the same stores with the same leader. The balance
-//! schedulers count all regions, so they may leave those together. Scatter counts only the regions
-//! that were requested under one group name.
+//! A client that pre-splits a range gets regions on the same stores with the same leader. The
+//! balance schedulers count all regions, so they may leave those together. Scatter counts only the
+//! regions that were requested under one group name.
 //!
 //! A requested region moves one replica at a time, and then its leader, from a store that has at
 //! least two more of the group than the target. Each step lowers the group's sum of squared counts,
@@ -79,7 +79,8 @@ enum Next {
 }
 
 impl Scatter {
-    /// Adds a region to a group. Returns false if [`MAX_REGIONS`] regions are still being scattered.
+    /// Adds a region to a group. Returns false if [`MAX_REGIONS`] regions are still being
+    /// scattered.
     pub fn request(&mut self, region: RegionId, group: &str, now: Instant) -> bool {
         let step = self.regions.remove(&region).and_then(|before| before.step);
         if self.regions.len() >= MAX_REGIONS {
@@ -128,7 +129,7 @@ impl Scatter {
         for (id, requested) in self.regions.iter_mut().filter(|(_, it)| it.end.is_none()) {
             let group = &requested.group;
             let (end, note) = match view.region(*id).zip(groups.get_mut(group)) {
-                // The region was merged, or it is the sentinel.
+                // The region was merged, or it is the sentinel region.
                 None => (OperatorOutcome::Superseded, "there is nothing to scatter".to_owned()),
                 Some(_) if now.since(requested.since) >= DEADLINE => (
                     OperatorOutcome::TimedOut,
