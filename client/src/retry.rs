@@ -25,7 +25,7 @@ use crate::{
 
 /// Timeout for asking placement for the leader of a region that has lost its quorum.
 const QUORUM_LOOKUP_TIMEOUT: Duration = Duration::from_millis(500);
-/// Delay before the second and last attempt on such a region.
+/// Delay before the second and last attempt on a region that has lost its quorum.
 const QUORUM_RETRY_DELAY: Duration = Duration::from_millis(300);
 /// Number of regions fetched on a cache miss.
 const PREFETCH: usize = 64;

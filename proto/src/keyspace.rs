@@ -29,7 +29,7 @@ pub fn id_of(prefix: &[u8]) -> Option<u32> {
 /// Checks the name of a new keyspace.
 ///
 /// # Errors
-/// The rule that the name breaks.
+/// Fails if the name is invalid. The message states the rule that it breaks.
 pub fn check_name(name: &str) -> Result<(), String> {
     let is_valid = name.len() <= MAX_NAME_BYTES
         && name.starts_with(|first: char| first.is_ascii_alphanumeric())

@@ -23,14 +23,14 @@ pub trait ConfigSource<C>: Send + Sync {
     /// Returns the current values of `keys`, or of all settings if `keys` is empty.
     ///
     /// # Errors
-    /// A message that names an unknown key.
+    /// Fails if a key is unknown. The message names it.
     fn get(&self, keys: &[String]) -> Result<Vec<ConfigEntry>, String>;
 
     /// Validates and persists the changes, then calls `apply` with the new configuration and a
     /// description of the differences. Changes are serialized.
     ///
     /// # Errors
-    /// The reason for the rejection. Nothing was changed.
+    /// Returns the reason if the changes are rejected. Nothing is changed in that case.
     fn change(
         &self,
         request: &ChangeConfigRequest,

@@ -1,5 +1,5 @@
 //! Pessimistic locks, which a transaction takes before its commit
-//! ([`Transaction::get_for_update`]).
+//! ([`Transaction::get_for_update`](super::Transaction::get_for_update)).
 //!
 //! Each lock is taken at the start timestamp, so a key written since then causes a conflict
 //! immediately instead of at commit. However, a transaction that has read nothing yet can move its

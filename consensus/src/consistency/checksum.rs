@@ -40,7 +40,8 @@ pub fn checksum(
         source.reader.sweep(cf, &range.start, &range.end, &mut |key, value| {
             let size = (key.len() + value.len()) as u64;
             if includes(key) {
-                // The lengths keep bytes that move between key and value from going unnoticed.
+                // Hash the lengths too, so that moving bytes between key and value changes the
+                // checksum.
                 let header = [*crc, key.len() as u64, value.len() as u64].map(u64::to_le_bytes);
                 *crc = crc64(&[header.as_flattened(), cf.name().as_bytes(), key, value]);
                 sum.entries += 1;

@@ -56,9 +56,9 @@ pub fn checked_replica(
 /// Derives the verdict from a report.
 ///
 /// A checksum has the majority if a Raft quorum of all voters has it (of both configurations, if
-/// the group is in a joint one), and if more replicas have it than any other checksum put together.
-/// The second condition keeps a single voter from overruling its learners. A missing checksum
-/// supports nothing.
+/// the group is in a joint one), and if more replicas have it than have all other checksums
+/// together. The second condition keeps a single voter from overruling its learners. A replica
+/// without a checksum agrees with no other.
 pub fn judge(report: &CheckReport) -> ConsistencyVerdict {
     let replicas = &report.replicas;
     let known = || replicas.iter().filter_map(|it| Some((PeerId(it.peer_id), it.checksum?)));

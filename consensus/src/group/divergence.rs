@@ -60,9 +60,9 @@ impl<T> RaftGroup<T> {
         self.view.set_diverged(false);
     }
 
-    /// Leader only: works towards a snapshot for a diverged member whose log ends at `end`. Commit
-    /// and applied indexes never decrease, so the snapshot must reach that far. If the leader's log
-    /// is shorter, it is padded with empty entries.
+    /// Leader only: prepares to send a snapshot to a diverged member whose log ends at `end`.
+    /// Commit and applied indexes never decrease, so the snapshot must reach that far. If the
+    /// leader's log is shorter, it is padded with empty entries.
     pub(super) fn rebuild_diverged(&mut self, peer: u64, end: u64) {
         let missing = end.saturating_sub(self.node.raft.raft_log.last_index());
         for _ in 0..missing.min(MAX_PADDING) {

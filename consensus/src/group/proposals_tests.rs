@@ -1,4 +1,4 @@
-//! Tokens follow their commands through queue, entries and outcome.
+//! Tests that each proposal's token is tracked from the queue through its log entry to its result.
 
 use super::*;
 

@@ -34,7 +34,8 @@ pub struct NewGroup {
 /// once, with a [`Reply`] or with the committed entry.
 #[derive(Debug)]
 pub enum RaftEvent<T> {
-    /// One tick of the clock has passed (100 ms by default). Missed ticks are never made up for.
+    /// One tick of the clock has passed (100 ms by default). Missed ticks are skipped, not
+    /// replayed.
     Tick,
     /// A message from a peer.
     Message {
@@ -146,7 +147,7 @@ pub enum RaftEvent<T> {
         /// False if the transfer failed and should be retried later.
         delivered: bool,
     },
-    /// An [`SnapshotInstall`] is done: data and applied state are durable.
+    /// A [`SnapshotInstall`] is done: data and applied state are durable.
     Installed {
         /// The group.
         group: RegionId,

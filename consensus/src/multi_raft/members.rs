@@ -99,7 +99,7 @@ impl std::fmt::Display for Side {
 /// Why a membership change was rejected. Nothing was changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum MembersRefusal {
-    /// Not a primitive step.
+    /// The change is not one of the four single steps.
     #[error(
         "the change must be a single step: add a learner, enter a joint configuration, leave it, or \
          remove a learner"

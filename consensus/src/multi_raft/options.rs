@@ -100,7 +100,7 @@ impl LeaseTiming {
     /// come from older versions and are taken to mean the defaults.
     ///
     /// # Errors
-    /// A message that says which settings to change.
+    /// Fails if either lease is unsafe. The message names the settings to change.
     pub fn check_compatible(self, theirs: LeaseTiming) -> Result<(), String> {
         let default = RaftOptions::default().lease_timing();
         let or = |reported: u64, default: u64| if reported == 0 { default } else { reported };
@@ -151,7 +151,7 @@ impl RaftOptions {
     /// Checks the settings and the constraints between them.
     ///
     /// # Errors
-    /// One sentence that says which setting to change.
+    /// Fails if a setting is invalid. The message names the setting to change.
     pub fn validate(&self) -> Result<(), String> {
         let longest = [
             ("tick_ms", self.tick_ms),

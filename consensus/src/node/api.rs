@@ -29,7 +29,7 @@ pub trait RaftCallbacks<T>: Send + Sync + 'static {
     /// Decides whether to accept a snapshot. Called on a network thread before the first chunk.
     ///
     /// # Errors
-    /// The reason for the rejection, which the sender logs.
+    /// Returns the reason for a rejection, which the sender logs.
     fn admit_snapshot(&self, _message: &Envelope) -> Result<(), String> {
         Ok(())
     }

@@ -39,7 +39,7 @@ impl Heartbeats {
         self.liveness.lock().received(from, heartbeat, clock::now(), &self.quiescent);
     }
 
-    /// See [`StoreLiveness::vouched`].
+    /// See [`StoreLiveness::proof`].
     pub(super) fn quiescence_proof(&self, quiesced: QuiescentPeriod) -> Option<QuiescenceProof> {
         self.liveness.lock().proof(quiesced)
     }

@@ -15,7 +15,6 @@
 //! * The few events that must not be lost are always accepted.
 //!
 //! Senders never block. An item larger than its whole budget is accepted if that budget is unused.
-//! Nobody is made to wait, and whatever is larger than all room is taken where nothing else waits.
 
 use std::sync::Arc;
 use std::time::Duration;

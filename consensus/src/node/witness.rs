@@ -1,5 +1,6 @@
-//! Processes witness each other's progress, and refuse one whose data directory is an older copy.
-//! The comparison is in [`crate::run_history`].
+//! Detects a process that runs on an older (*stale*) copy of its data directory. Each process acts
+//! as a *witness*: it records how far the others have progressed, and rejects one that has gone
+//! backwards. The comparison is in [`crate::run_history`].
 //!
 //! A process sends its run history when it opens a stream to a peer, and its sync number with each
 //! heartbeat. A witness accepts no messages from a stale peer. That peer durably marks its directory,
@@ -29,8 +30,8 @@ use tonic::{Code, Request, Status};
 use super::clock;
 use crate::run_history::{Observations, RunHistory, RunPoint, Verdict};
 
-/// Keys in [`Cf::Meta`]: this directory's history, why it is stale, and the point seen of each
-/// peer and, on a placement member, of each store.
+/// Keys in [`Cf::Meta`]: this directory's history, the reason why it is stale, and the last
+/// [`RunPoint`] observed for each peer and (on a placement member) each store.
 const HISTORY: &[u8] = b"history";
 const STALE: &[u8] = b"stale";
 const PEER_PREFIX: &[u8] = b"witness/";
@@ -38,7 +39,7 @@ const STORE_PREFIX: &[u8] = b"witness-store/";
 /// An operator creates this file in a data directory to use it although it is stale.
 const ACCEPT_FILE: &str = "ACCEPT_STALE";
 const METADATA: &str = "quorate-runs-bin";
-/// No process has this id.
+/// The node id of the `Vouch` that carries the sync number. No process has this id.
 const SYNC_NUMBER: u64 = 0;
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -101,7 +102,8 @@ pub struct Witness {
     failure: Weak<FailureSender>,
     history: RunHistory,
     peers: Mutex<Observations>,
-    /// Empty on a store. Separate, because members and stores are numbered independently.
+    /// The points observed for stores; empty on a store. Separate from `peers`, because members and
+    /// stores are numbered independently.
     stores: Mutex<Observations>,
 }
 
@@ -205,8 +207,9 @@ impl Witness {
         }
     }
 
-    /// Writes the points that have changed. Only a new run is synced: each sync is progress that
-    /// peers save in turn, so an idle cluster would never stop syncing.
+    /// Writes the points that have changed. The write is fsynced only if it records a new run.
+    /// Every fsync advances the sync number, which peers then save too, so always fsyncing would
+    /// keep an idle cluster writing forever.
     pub(super) fn save(&self) {
         let (mut batch, mut has_new_run) = (WriteBatch::new(), false);
         for (prefix, observations) in [(PEER_PREFIX, &self.peers), (STORE_PREFIX, &self.stores)] {

@@ -50,7 +50,7 @@ impl SnapshotOptions {
     /// Checks the settings.
     ///
     /// # Errors
-    /// A message that names a setting that must not be zero.
+    /// Fails if a setting that must be positive is zero. The message names it.
     pub fn validate(&self) -> Result<(), String> {
         let positive = [
             ("sending", self.sending as u64),

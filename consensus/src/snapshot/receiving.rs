@@ -113,7 +113,7 @@ impl TransferRequest {
     /// Parses an RPC's header into the request and the Raft message for the group.
     ///
     /// # Errors
-    /// The reason, for the sender, why the header is invalid.
+    /// Fails if the header is invalid. The message is returned to the sender.
     pub fn of(from: NodeId, header: SnapshotHeader) -> Result<(Self, Envelope), String> {
         let message = header.message.ok_or("a snapshot without its message")?;
         let request = Self {

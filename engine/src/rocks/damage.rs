@@ -317,8 +317,8 @@ fn record(
     Ok(())
 }
 
-/// Has the owner of the Raft log replace the keys of damaged blocks, then drops those. Returns
-/// whether it did.
+/// Asks the owner of the Raft log to replace the keys in damaged blocks, then drops the blocks.
+/// Returns true if they were dropped.
 fn drop_log_blocks(
     engine: &RocksEngine,
     file: &LiveSst,

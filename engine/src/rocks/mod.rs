@@ -124,7 +124,7 @@ impl RocksEngine {
     /// Opens the engine in a directory, creating it if necessary, and runs crash recovery.
     ///
     /// # Errors
-    /// [`EngineError::Locked`], [`EngineError::Newer`], [`EngineError::LostWrites`],
+    /// [`EngineError::Locked`], [`EngineError::NewerFormat`], [`EngineError::LostWrites`],
     /// [`EngineError::Corrupt`]; otherwise the directory cannot be used.
     pub fn open(path: impl AsRef<Path>, options: &RocksOptions) -> Result<Self, EngineError> {
         let opened = open::open(path.as_ref(), options)?;

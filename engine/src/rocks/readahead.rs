@@ -23,7 +23,8 @@ const STEP: u64 = 128 << 10;
 /// Readahead distance. With small batches the estimated position lags by at most one step, and the
 /// next check is one step later.
 const AHEAD: u64 = 4 * STEP;
-/// With fewer fsyncs per step, most pages are overwritten completely and need not be read.
+/// Minimum fsyncs per [`STEP`] for readahead to be used. With fewer, most pages are overwritten
+/// completely and need not be read.
 const MIN_SYNCS_PER_STEP: u64 = 16;
 /// Bytes written between directory listings. Modification times are coarse, so a file that is being
 /// written may appear unchanged.

@@ -18,7 +18,8 @@ use crate::limits::{SLOWEST_LINK_BYTES_PER_SEC, STREAM_WINDOW_BYTES};
 
 /// Maximum time between two checks of a connection.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// A smaller backlog delays a ping by less than a quarter of a second.
+/// The smallest backlog that counts as data in transit. A smaller one delays a ping by less than a
+/// quarter of a second.
 const MIN_BACKLOG_BYTES: u64 = SLOWEST_LINK_BYTES_PER_SEC / 4;
 /// The HTTP/2 client preface and an empty SETTINGS frame. A server responds with its own SETTINGS.
 const PROBE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";

@@ -114,7 +114,7 @@ pub fn advertised(advertise: &str, bound: SocketAddr) -> Result<String, ListenEr
 /// Checks that `address` is a `HOST:PORT` that others can connect to.
 ///
 /// # Errors
-/// The problem and its remedy.
+/// Fails if the address is malformed, is a wildcard or has port 0. The message includes the remedy.
 pub fn dialable(address: &str) -> Result<(), &'static str> {
     let (host, port) = host_and_port(address)?;
     if port == 0 {
@@ -129,7 +129,7 @@ pub fn dialable(address: &str) -> Result<(), &'static str> {
 /// Splits `HOST:PORT`, and strips the brackets of an IPv6 host.
 ///
 /// # Errors
-/// The problem and its remedy.
+/// Fails if the address is malformed. The message includes the remedy.
 pub fn host_and_port(address: &str) -> Result<(&str, u16), &'static str> {
     if address.contains('/') {
         return Err("there is a scheme or a path in it; write HOST:PORT");

@@ -5,7 +5,7 @@
 //! bytes, big-endian, so a scan returns them in order.
 //!
 //! [`Cf::Data`] holds raw user keys unchanged. See [`super::value`] for its values, and
-//! [`super::txn`] and [`super::journal`] for the other column families.
+//! [`super::mvcc`] and [`super::journal`] for the other column families.
 
 use std::ops::ControlFlow;
 

@@ -83,7 +83,7 @@ pub struct RegionReports {
     pub reports: Vec<RegionReport>,
     /// True if `reports` covers all regions that this store leads.
     pub full: bool,
-    /// Regions that placement does not know: see [`leaderless`](super::leaderless).
+    /// Regions that placement does not know: see [`follower_report`](super::follower_report).
     pub leaderless: Vec<RegionReport>,
     /// The next replicas in the rotation of those that this store does not lead.
     pub hosted: Vec<HostedReplica>,

@@ -1,5 +1,5 @@
-//! Has the placement members witness this store's progress, so that they can refuse an older copy
-//! of its data directory even if no other store that saw the lost writes is running.
+//! Reports this store's progress to the placement members, so that they can refuse an older copy of
+//! its data directory even if no other store that saw the lost writes is running.
 //!
 //! Every member is called directly and keeps its own records. A member that is down, or runs a
 //! release without this service, gives no verdict, and the store proceeds without one.
@@ -35,7 +35,8 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a refused store tries to report that to placement's leader.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Has all reachable members check the data directory. Call it before the Raft groups start.
+/// Asks all reachable placement members to check the data directory. Call it before the Raft groups
+/// start.
 ///
 /// # Errors
 /// Fails if the directory is an older copy, or if the engine fails.
@@ -49,7 +50,7 @@ pub(crate) async fn check_directory(
     let mut addresses = BTreeSet::from_iter(joiner.addresses.cluster.placement());
     addresses.extend(placement.configured_members.iter().map(|it| bare_address(it).to_owned()));
     let mut members: Vec<_> = addresses.into_iter().map(Member::new).collect();
-    // If the original has stopped, no member considers it alive after this.
+    // A previous process with this store id that has stopped is considered dead by this deadline.
     let deadline = Instant::now() + ALIVE_WINDOW + INTERVAL;
     loop {
         let is_last_attempt = Instant::now() >= deadline;

@@ -26,8 +26,8 @@ pub(crate) trait ClusterServices: Send + Sync + 'static {
 
     /// Tells placement that its connection with this number belongs to a raw API V1 client.
     fn report_raw_client(&self, connection: u32) -> BoxFuture<'_, ()>;
-    /// Has placement split at the ascending `split_keys`. Returns the region at `start`, then the
-    /// region at each border. After an error, some of the borders may exist.
+    /// Asks placement to split at the ascending `split_keys`. Returns the region at `start`, then
+    /// the region at each split key. After an error, some of the splits may have happened.
     fn split(
         &self,
         start: Bytes,

@@ -96,8 +96,8 @@ pub(crate) struct RequestHandler {
     disk: DiskLatency,
     /// Permits for scans on blocking threads. Separate, so that scans cannot starve point reads.
     scans: Arc<Semaphore>,
-    /// Permits to measure a streamed response. That takes long, so other scans do not queue behind
-    /// it.
+    /// Permits to measure a streamed response. Separate, so that other scans do not queue behind a
+    /// slow measurement.
     measurements: Arc<Semaphore>,
     /// Permits for point reads on blocking threads.
     disk_reads: Arc<Semaphore>,

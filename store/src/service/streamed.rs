@@ -74,8 +74,8 @@ impl RequestHandler {
                     token.complete(WaitOutcome::Streamed(response));
                 }
             }
-            // The snapshot pins files and memtables, so a stalled client is dropped even without
-            // pressure.
+            // The snapshot pins files and memtables, so a stalled client is dropped even if memory
+            // is not short.
             while timeout(WATCHDOG_INTERVAL, &mut ended).await.is_err() {
                 quota.outbox().iter().for_each(|it| it.disconnect_if_stalled(SLOWEST_TRANSFER));
             }
@@ -124,8 +124,8 @@ impl RequestHandler {
         })))
     }
 
-    /// Takes a confirmed snapshot and makes the first pass. The error says how the read continues
-    /// instead.
+    /// Takes a snapshot, confirms that it may be served, and measures the response. If the read
+    /// cannot be streamed now, returns its next step as `Err`.
     fn measure(&self, read: ReadRequest) -> Result<(PagedRead, ResponseSize), RequestProgress> {
         let mut paged = None;
         let progress =
@@ -151,7 +151,8 @@ impl RequestHandler {
     }
 }
 
-/// Starts the second pass and returns its chunks. It ends when the receiver is dropped.
+/// Starts encoding a measured response and returns its chunks. Encoding stops when the receiver is
+/// dropped.
 ///
 /// # Errors
 /// The thread cannot be started.

@@ -109,7 +109,7 @@ fn offered_timestamp_is_used_unless_the_key_was_read_at_or_above_it() {
             let request = ScanRequest { context, version, limit: 9, ..ScanRequest::default() };
             store.read(RequestCmd::Scan(request.into())).unwrap();
         },
-        // These two read that the key does not exist, and write nothing to it.
+        // These two only check that the key does not exist, and write nothing to it.
         |store, start_version| {
             let mut request = store.offer("b", 0);
             let op = Op::CheckNotExists.into();
@@ -163,8 +163,8 @@ fn an_offer_must_be_above_a_timestamp_that_was_fetched_under_this_leadership() {
     assert_eq!(store.commit(store.offer("e", FRESH + 1)), FRESH + 1);
 }
 
-/// Otherwise a commit could be ordered before a commit that was acknowledged before the read that
-/// missed it.
+/// Suppose commit A is acknowledged, and then a read at the maximum timestamp misses commit B. B
+/// must be ordered after A, which an offered timestamp does not guarantee.
 #[test]
 fn max_ts_read_invalidates_offers_until_a_new_timestamp_is_fetched() {
     let mut store = Store::with_timestamp();

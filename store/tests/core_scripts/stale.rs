@@ -119,7 +119,7 @@ fn liveness_heartbeats_bound_the_staleness_of_a_quiescent_group() {
     let alone =
         |_| Some(QuiescenceProof { times: vec![(NodeId(2), 160_800)], received: at(60_850) });
     assert_eq!(vouched(&world, 61_000, 300, &alone).unwrap_err(), too_old(100_900));
-    // If the group woke after that confirmation, the confirmation counts; if before, it does not.
+    // A confirmation counts only if the group was still quiescent when it was made.
     view.set_quiesced(QuiescentPeriod { until: 51, ..quiesced });
     assert!(!view.is_quiescent());
     assert!(vouched(&world, 61_000, 300, &heartbeats).is_ok());

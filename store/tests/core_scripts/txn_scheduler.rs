@@ -378,7 +378,8 @@ fn long_lock_wait_is_reported_and_ends_on_deadlock_or_timeout() {
     assert_eq!(locked(step).errors[0].locked.as_ref().unwrap().lock_version, 10);
 }
 
-/// client-rust #209, #528: these clients would otherwise consider such a transaction alive forever.
+/// client-rust #209, #528: unless the store resolves an expired async commit transaction, these
+/// clients consider it alive forever.
 #[test]
 fn status_check_resolves_an_expired_async_commit_transaction() {
     let mut store = Store::new();

@@ -184,7 +184,7 @@ fn committed_secondary_decides_the_transaction() {
     assert_eq!(check_secondaries(&world, "m"), SecondaryLocks::Committed(ts(41)));
 }
 
-/// tidb #24384: such a transaction could not be resolved.
+/// tidb #24384: a transaction with both async commit locks and 2PC locks could not be resolved.
 #[test]
 fn a_transaction_that_fell_back_in_part_is_decided_by_its_primary() {
     let world = World::default();
@@ -196,7 +196,7 @@ fn a_transaction_that_fell_back_in_part_is_decided_by_its_primary() {
     assert_eq!(world.apply(check_txn_status(&world.view(), &req)), Ok(TxnStatus::TtlExpired));
 }
 
-/// The Rust client lists a key among the secondaries that it has inserted and deleted again.
+/// If the Rust client inserts and then deletes a key, it still lists the key as a secondary.
 #[test]
 fn a_secondary_that_is_only_checked_does_not_undo_the_commit() {
     let world = World::default();

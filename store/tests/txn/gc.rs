@@ -62,7 +62,8 @@ fn key_with_more_versions_than_one_page_is_collected() {
     assert_eq!(world.records(), [("write", 6)].into());
 }
 
-/// Otherwise a delayed retry could revive a transaction that was rolled back.
+/// If it were accepted below the safe point, a delayed retry could revive a transaction that was
+/// rolled back.
 #[test]
 fn requests_below_the_safe_point_are_refused() {
     let mut world = World::default();

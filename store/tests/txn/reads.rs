@@ -104,7 +104,8 @@ fn max_ts_read_skips_a_primary_lock() {
     assert!(matches!(world.get_at(&newest, "l"), Err(MvccError::Locked(_))), "it may be committed");
 }
 
-/// tikv #8589, #18117: such a transaction may have been reported as committed.
+/// tikv #8589, #18117: an async commit transaction that still holds locks may have been reported as
+/// committed.
 #[test]
 fn max_ts_read_does_not_skip_an_async_commit_lock() {
     let world = World::default();

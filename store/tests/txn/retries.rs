@@ -170,8 +170,8 @@ fn a_repeated_commit_succeeds_and_a_late_rollback_does_not() {
     assert_eq!(world.rollback(10, "k"), refused);
 }
 
-/// Otherwise the client could roll back a transaction that others are committing, or report a
-/// committed one as failed.
+/// Given a different result, the client could roll back a transaction that others are committing,
+/// or report a committed one as failed.
 #[test]
 fn retry_below_the_safe_point_gets_its_original_result_or_an_error() {
     let mut world = World::default();

@@ -16,7 +16,8 @@ fn lock_info(start: u64) -> LockInfo {
     LockInfo { key: key("k"), lock: Box::new(world.lock("k").unwrap()) }
 }
 
-/// The Rust client checks only the pairs, and would otherwise see an empty range.
+/// The Rust client checks only the pairs for errors, and would read a failed scan as an empty
+/// range.
 #[test]
 fn an_error_of_a_whole_scan_is_in_its_first_pair_too() {
     let too_old = MvccError::TooOld { ts: ts(1), safe_point: ts(2) };
@@ -37,7 +38,8 @@ fn a_locked_key_is_a_pair_with_its_lock() {
     assert_eq!(response.error, None);
 }
 
-/// Otherwise the Go client exits its process, and the Rust client panics.
+/// On an unrequested `one_pc_commit_ts`, the Go client exits its process and the Rust client
+/// panics.
 #[test]
 fn one_pc_commit_ts_is_set_only_if_requested() {
     let world = World::default();
@@ -57,7 +59,7 @@ fn one_pc_commit_ts_is_set_only_if_requested() {
     );
 }
 
-/// The Rust client panics otherwise.
+/// The Rust client panics if a status has a TTL without a lock, or a lock without a TTL.
 #[test]
 fn the_status_has_a_lock_exactly_where_it_has_a_ttl() {
     let mut lock = lock_info(10);

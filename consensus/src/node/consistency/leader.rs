@@ -51,7 +51,7 @@ impl ConsistencyService {
             }
             _ => {}
         }
-        // Random, so that the marker of an earlier check or process is never taken for this one.
+        // Random, so that the marker of an earlier check or process is never mistaken for this one.
         let id = CheckId(NonZeroU64::MIN | RandomState::new().hash_one(group));
         let invite = |member| within(CALL_TIMEOUT, self.invite(group, member, id));
         let mut sessions = join_all(members.iter().map(invite)).await;
@@ -108,8 +108,8 @@ async fn receive(session: &mut Result<CheckSession, String>) -> Result<StateChec
     within(CHECK_TIMEOUT, async { checksums.next().await.unwrap_or_else(ended) }).await
 }
 
-/// Sends the report and waits until the replica has handled it. If it is lost, the next check finds
-/// the same.
+/// Sends the report and waits until the replica has handled it. If the report is lost, the next
+/// check detects the same divergence.
 async fn deliver(mut session: CheckSession, report: &CheckReport) {
     let step = CheckStep { step: Some(Step::Report(report.clone())) };
     if session.steps.try_send(step).is_ok() {

@@ -1,8 +1,9 @@
 //! Runs [consistency checks](crate::consistency) for stores and placement members alike.
 //!
-//! [`CheckedMachine`] wraps the state machine and hands out snapshots at markers. [`ConsistencyService`]
-//! leads checks (`leader`) and takes part in them (`replica`). A replica's part lasts as long as
-//! one gRPC stream, so a leader that fails leaves no snapshot and no thread behind.
+//! [`CheckedMachine`] wraps the state machine and takes a snapshot when it applies a check's marker
+//! entry. [`ConsistencyService`] leads checks (`leader`) and takes part in them (`replica`). A
+//! replica's part lasts as long as one gRPC stream, so a leader that fails leaves no snapshot and
+//! no thread behind.
 
 mod leader;
 mod machine;

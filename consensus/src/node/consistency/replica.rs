@@ -84,7 +84,7 @@ impl ConsistencyService {
         }
     }
 
-    /// Acts on a report, unless it is about another replica or another state than the local one.
+    /// Acts on a report, unless it is about a different replica or state.
     fn conclude(
         &self,
         check: PendingCheck,

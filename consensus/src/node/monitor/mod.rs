@@ -71,7 +71,7 @@ impl Monitor {
     /// Checks that the disk has space to receive a file of `bytes`.
     ///
     /// # Errors
-    /// The reason, for the sender.
+    /// Fails if there is not enough space. The message is returned to the sender.
     pub fn admit(&self, bytes: u64) -> Result<(), String> {
         if self.detector.lock().has_space_for(bytes) {
             return Ok(());

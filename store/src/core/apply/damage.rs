@@ -9,8 +9,8 @@ use crate::core::journal::RegionJournal;
 impl Applier {
     /// Runs a step that reads the region's data. Returns `None` if the replica is quarantined, or
     /// if the step finds corruption, which quarantines it in the same batch as whatever the step
-    /// has written. That includes a sole replica: stopping instead would fail again on the same
-    /// entry at every start.
+    /// has written. Even the only replica of a region is quarantined, because a store that stopped
+    /// instead would fail again on the same entry at every start.
     pub(super) fn if_intact<T, R>(
         &self,
         slot: &mut AppliedRegion,

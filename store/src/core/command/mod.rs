@@ -269,8 +269,8 @@ pub fn rollback_merge(
     encode(Command { rollback_merge: Some(rollback), ..stamped(stamp) })
 }
 
-/// Encodes `RefuseMerge`, which raises the region's version so that no source that is currently
-/// frozen for it can be merged.
+/// Encodes `RefuseMerge`, which raises the region's version so that no pending merge into it can
+/// commit.
 ///
 /// # Errors
 /// Never fails in practice, because the command is small.

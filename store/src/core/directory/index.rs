@@ -9,7 +9,8 @@ use quorate_proto::{KeyRange, Region, RegionId};
 
 use super::{LocalRegion, RegionConflict, ReplicaState, Tombstone};
 
-/// State that must change atomically. Lock it before any map of [`RegionDirectory::by_id`].
+/// State that must change atomically. Lock it before any map of
+/// [`RegionDirectory::by_id`](super::RegionDirectory::by_id).
 #[derive(Debug, Default)]
 pub(super) struct RegionIndex {
     /// Regions with data, by start key.

@@ -1,9 +1,9 @@
 //! Transactional reads on followers and learners.
 //!
 //! A read index is not enough for them. A one-phase or async commit may have a timestamp below the
-//! read's and not be in the log yet, and a later one may choose such a timestamp unless it knows of
-//! the read. Only the leader knows the former and can prevent the latter. So the replica takes
-//! three steps:
+//! read's and not be in the log yet. A later commit may also choose a lower timestamp, unless the
+//! read's timestamp has been recorded. Only the leader knows the commits in flight and records read
+//! timestamps. So the replica takes three steps:
 //!
 //! 1. It sends the leader a *read barrier*: a scan of the same keys at the same timestamp, for no
 //!    rows. Like any read, that records the timestamp and waits for memory locks. Once it returns,

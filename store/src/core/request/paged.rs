@@ -64,7 +64,7 @@ impl ReadRequest {
     }
 
     /// Prepares the read for a client that accepts responses of any size. If this returns true,
-    /// [`Self::look`] gives up early with [`RegionError::ResponseTooLarge`], and [`Self::paged`]
+    /// [`Self::execute`] fails early with [`RegionError::ResponseTooLarge`], and [`Self::paged`]
     /// takes over.
     pub fn allow_paging(&mut self) -> bool {
         // A scan over several readable ranges is assembled in memory.
@@ -90,13 +90,13 @@ impl ReadRequest {
         true
     }
 
-    /// Replaces [`Self::look`] and only takes a snapshot. So [`Self::looked`] follows at once,
-    /// and the lease need not last for the whole read.
+    /// Takes a snapshot in place of [`Self::execute`]. [`Self::on_executed`] can follow at once, so
+    /// the lease need not last for the whole read.
     ///
     /// # Errors
-    /// [`ReadError::Unsettled`].
+    /// [`ReadError::CommitPending`].
     pub fn paged(&self, reads: &ReadPath, permit: &AdmittedRead) -> Result<PagedRead, ReadError> {
-        // No `..`: a new field that changes what `look` returns must take effect here too.
+        // No `..`: a new field that changes what `execute` returns must take effect here too.
         let Self {
             context,
             op,

@@ -186,8 +186,9 @@ fn read(context: &TxnContext, read: TxnRead) -> Result<ClientRequest, RequestFai
     let op = ReadOp::Transactional(read);
     op.check().map_err(CommandError::from)?;
     let mut context = region_context(context);
-    // The timestamp decides what is read, so a stale read is a replica read. Neither is admitted
-    // like a raw one, because only the leader knows about commits in flight.
+    // The timestamp determines the result, so a stale read is treated as a replica read. Unlike a
+    // raw read, it needs a read barrier on the leader, because only the leader knows about commits
+    // in flight.
     let follower = match context.replica_read || context.stale_read {
         true => FollowerRead::Allowed,
         false => FollowerRead::Forbidden,

@@ -19,7 +19,7 @@ pub struct ConcurrencyManager {
 }
 
 impl ConcurrencyManager {
-    /// Returns true if a memory lock of this leadership blocks a read, according to `look`.
+    /// Returns true if a memory lock of this leadership blocks a read, according to `check`.
     pub(in crate::core) fn blocks_read(
         &self,
         region: RegionId,

@@ -54,7 +54,8 @@ pub struct TxnTask {
 
 #[derive(Debug)]
 enum TxnPhase {
-    /// One of its timestamps may be in the future; a fresh one from placement decides.
+    /// A timestamp of the request may be in the future, and is checked against a fresh one from
+    /// placement.
     CheckingTimestamp,
     /// The request holds no latches yet.
     Start,
@@ -89,7 +90,7 @@ impl TxnAdmission {
         self.command_with_safe_point(time_ms, writes, Tso::ZERO)
     }
 
-    /// Encodes such a command that also raises the region's safe point.
+    /// Encodes a command like [`Self::command`] that also raises the region's safe point.
     fn command_with_safe_point(
         &self,
         time_ms: u64,
@@ -426,8 +427,8 @@ impl TxnTask {
         TxnStep::Respond(Err(failure))
     }
 
-    /// Finishes a request without writes. Its response is valid if this store was the leader
-    /// throughout, which the lease confirms, or else an empty command.
+    /// Finishes a request without writes. Its response is valid only if this store was the leader
+    /// throughout. The lease confirms that; without a lease, an empty command is replicated.
     fn confirm(
         &mut self,
         admission: TxnAdmission,
