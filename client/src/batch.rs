@@ -212,7 +212,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn of_equal_keys_the_last_counts() {
+    fn last_value_of_a_duplicate_key_wins() {
         let pair = |key: &'static str, value: &'static str| (Bytes::from(key), Bytes::from(value));
         let pairs =
             vec![pair("b", "1"), pair("a", "1"), pair("b", "2"), pair("a", "2"), pair("b", "3")];

@@ -21,7 +21,7 @@ use crate::{
 /// A key with its value and expiry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BulkRecord {
-    /// The key.
+    /// The key in its stored form, including any API V2 prefix.
     pub key: Bytes,
     /// The value.
     pub value: Bytes,
@@ -112,8 +112,10 @@ impl BulkScan {
                 expires_ms: Some(expires_ms).filter(|ms| *ms < u64::MAX),
             })
         });
-        let broken =
-            || Error::Refused { operation: "scan", reason: "a store sent no expiry".to_owned() };
+        let broken = || Error::Refused {
+            operation: "scan",
+            reason: "the store's response has no expiry time".to_owned(),
+        };
         Ok(Some(records.collect::<Option<_>>().ok_or_else(broken)?))
     }
 }

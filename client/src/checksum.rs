@@ -49,8 +49,8 @@ impl Client {
 }
 
 impl Inner {
-    /// Sends one request to each region of `keys`. `make_request` builds it for the remaining range; `read`
-    /// consumes the response, and returns `None` if it is of the wrong kind.
+    /// Sends one request to each region of `keys`. `make_request` builds it for the remaining
+    /// range; `read` consumes the response, and returns `None` if it is of the wrong kind.
     pub(crate) async fn read_regions(
         &self,
         operation: &'static str,
@@ -65,7 +65,7 @@ impl Inner {
                 (self.read(operation, options), RegionLookup::At(remaining.start.clone()));
             let make = |_: &Region, context| Some(make_request(remaining.clone(), context));
             let (response, route) = match self.exchange(&mut attempt, &lookup, &make).await? {
-                Exchange::Answered(response, route) => (response, route),
+                Exchange::Response(response, route) => (response, route),
                 Exchange::TooLarge(reason) => return Err(Error::Refused { operation, reason }),
                 Exchange::Moved => continue,
             };

@@ -38,7 +38,8 @@ const MAX_POLLS: usize = 2_048;
 
 /// A key-value client of one cluster. Cheap to clone; all clones share connections and caches.
 ///
-/// It runs its connections on the tokio runtime it was connected on and must not outlive that.
+/// Its connections run on the tokio runtime on which it was created, so it must not outlive that
+/// runtime.
 ///
 /// # Retries
 /// Calls are retried until their deadline. Each write carries an operation id, so it is applied
@@ -103,7 +104,7 @@ impl Drop for LookupGuard<'_> {
 }
 
 impl Inner {
-    /// Spreads follower reads over the replicas.
+    /// Returns the next round-robin counter value, which spreads reads over the replicas.
     pub(crate) fn replica_turn(&self) -> usize {
         self.turn.fetch_add(1, Ordering::Relaxed)
     }
@@ -126,7 +127,7 @@ impl Inner {
     ) -> Result<StoreResponse> {
         let lookup = RegionLookup::At(key);
         match self.exchange(attempt, &lookup, &|_, context| Some(make(context))).await? {
-            Exchange::Answered(response, _) => Ok(response),
+            Exchange::Response(response, _) => Ok(response),
             Exchange::TooLarge(reason) => {
                 Err(Error::Refused { operation: attempt.operation, reason })
             }
@@ -228,7 +229,8 @@ impl Client {
     /// own connections and route cache, so create it once.
     #[must_use]
     pub fn in_background(&self, percent: u8) -> Client {
-        // A route cache marks stores as down, and only its own connections clear that mark.
+        // A route cache marks stores as down, and only its own connections clear that mark, so the
+        // new connections need their own cache.
         let routers = Arc::<Routers>::default();
         let directory = self.inner.stores.directory();
         let directory = directory.in_background(percent.clamp(1, 100), Arc::clone(&routers));

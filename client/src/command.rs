@@ -37,7 +37,7 @@ pub(crate) fn context(route: &Route, peer: Peer, mode: RequestMode) -> kvrpcpb::
 
 /// Estimates the encoded size of a request in bytes.
 pub(crate) fn size(command: &RequestCmd) -> usize {
-    /// Context, ids and tags.
+    /// Bytes for the request context, the ids and the protobuf tags.
     const OVERHEAD: usize = 64;
     OVERHEAD
         + match command {
@@ -106,7 +106,7 @@ impl StoreResponse {
         if let Self::Other(wire) = self { Some(wire) } else { None }
     }
 
-    /// Returns the name of the request kind that this responds to.
+    /// Returns the name of the response's kind, for error messages.
     pub(crate) fn kind(&self) -> &'static str {
         match self {
             Self::Value(_) => "get",
@@ -137,14 +137,15 @@ impl From<ResponseCmd> for StoreResponse {
             response: impl FnOnce() -> StoreResponse,
         ) -> StoreResponse {
             match region_error {
-                // A region error that accompanies a message only repeats it for TiKV's clients (ADR
-                // 0060).
+                // If both are set, the region error only repeats the message for TiKV's clients
+                // (ADR 0060).
                 _ if !message.is_empty() => StoreResponse::Failed(message.into()),
                 Some(error) => StoreResponse::Refused(Box::new((*error).into())),
                 None => response(),
             }
         }
-        /// `region_error` has already been taken out of `wire`.
+        /// Wraps a transactional response, or its `region_error`, which the caller has already
+        /// taken out of `wire`.
         fn transactional(
             region_error: Option<Box<errorpb::Error>>,
             wire: ResponseCmd,

@@ -106,8 +106,8 @@ impl Error {
         }
     }
 
-    /// Returns false if nothing was or will be applied. Unlike [`Self::is_undetermined`], this is
-    /// also true for a batch of which some parts were definitely applied.
+    /// Returns true if some data was or may have been written. Unlike [`Self::is_undetermined`],
+    /// this is also true for a batch of which some parts were definitely applied.
     pub fn may_have_written(&self) -> bool {
         self.is_undetermined() || matches!(self, Self::Partial { done: 1.., .. })
     }

@@ -35,11 +35,11 @@ use crate::{
 /// The kind of an operation, which decides whether a lost request may be retried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum OperationKind {
-    /// Changes nothing.
+    /// A raw read, which is always safe to retry.
     Read(ReadFrom),
-    /// Must not be applied twice.
+    /// A raw write, which must not be applied twice.
     Write,
-    /// Is idempotent, and is retried until there is a response.
+    /// A transactional request, which is idempotent and is retried until there is a response.
     Transactional,
 }
 
@@ -59,11 +59,11 @@ pub(crate) enum RequestMode {
 pub(crate) enum RegionLookup {
     /// The region that holds this key.
     At(Bytes),
-    /// The region that holds the keys just below this one; empty: the last region.
+    /// The region that holds the keys just below this one, or the last region if it is empty.
     Below(Bytes),
 }
 
-/// Time reserved for the last check of a lock: three round trips.
+/// Time reserved before the deadline for a final check of a blocking lock (three round trips).
 const LAST_LOCK_CHECK: Duration = Duration::from_millis(200);
 
 /// The deadline of an operation and its state across attempts.
@@ -145,8 +145,9 @@ impl RetryState {
         }
     }
 
-    /// Converts a store's error message. Every attempt of a write gets the same error, except for a
-    /// missing permission: an earlier attempt may still have had it.
+    /// Converts a store's error message to an [`Error`]. Most errors are definite, because every
+    /// attempt of a write gets the same one. A permission error is not: an earlier attempt whose
+    /// response was lost may have been applied before the permission was revoked.
     fn failed(&mut self, reason: String) -> Error {
         if !AccessDenial::is_told_by(&reason) {
             return Error::Refused { operation: self.operation, reason };
@@ -161,7 +162,7 @@ impl RetryState {
     }
 
     /// Waits for another transaction's lock. Gives up if the next check might not finish in time,
-    /// because that timeout would not name the lock.
+    /// so that the caller can report the blocking lock instead of a generic timeout.
     pub(crate) async fn pause_for_lock(&mut self) -> Result<()> {
         let look = (self.allowed / 2).min(LAST_LOCK_CHECK);
         self.pause_before(self.deadline - look, BackoffKind::Ordinary, Duration::ZERO).await
@@ -215,8 +216,8 @@ type RequestMaker<'a> = dyn Fn(&Region, kvrpcpb::Context) -> Option<RequestCmd> 
 
 /// The result of a request to one region.
 pub(crate) enum Exchange {
-    /// The response, and the route that it came by.
-    Answered(StoreResponse, Arc<Route>),
+    /// The response, and the route that the request used.
+    Response(StoreResponse, Arc<Route>),
     /// The request no longer fits the region and must be partitioned again.
     Moved,
     /// The response would be too large, so the read must be smaller. Holds the store's message.
@@ -236,8 +237,8 @@ impl Inner {
         make: &'a RequestMaker<'a>,
     ) -> BoxFuture<'a, Result<Exchange>> {
         Box::pin(async move {
-            let error = match self.ask(attempt, lookup, make).await {
-                Ok(Exchange::Answered(StoreResponse::Failed(message), _)) => {
+            let error = match self.send_with_retries(attempt, lookup, make).await {
+                Ok(Exchange::Response(StoreResponse::Failed(message), _)) => {
                     return Err(attempt.failed(message.into()));
                 }
                 Ok(exchange) => return Ok(exchange),
@@ -247,7 +248,7 @@ impl Inner {
         })
     }
 
-    async fn ask(
+    async fn send_with_retries(
         &self,
         attempt: &mut RetryState,
         lookup: &RegionLookup,
@@ -293,10 +294,10 @@ impl Inner {
                 Err(why) => Outcome::NotSent(why),
             };
             if let Some(timed) = timed {
-                timed.end(matches!(outcome, Outcome::Answer(_)));
+                timed.end(matches!(outcome, Outcome::Response(_)));
             }
             match outcome {
-                Outcome::Answer(StoreResponse::Refused(refusal)) => {
+                Outcome::Response(StoreResponse::Refused(refusal)) => {
                     if let (true, RegionError::TooLarge(message)) =
                         (attempt.kind != OperationKind::Write, &*refusal)
                     {
@@ -304,24 +305,24 @@ impl Inner {
                     }
                     Box::pin(self.on_region_error(attempt, &route, peer, req, *refusal)).await?;
                 }
-                Outcome::Answer(StoreResponse::Nothing) => {
+                Outcome::Response(StoreResponse::Nothing) => {
                     let refusal = match (&attempt.operation_id, &attempt.name) {
                         (Some(_), None) => RegionError::NoOperationIds,
-                        _ => RegionError::Hopeless(format!(
+                        _ => RegionError::Permanent(format!(
                             "{} does not support this request: upgrade the cluster",
                             peer.store
                         )),
                     };
                     Box::pin(self.on_region_error(attempt, &route, peer, req, refusal)).await?;
                 }
-                Outcome::Answer(response) => {
+                Outcome::Response(response) => {
                     if req == RequestMode::Leader && route.known_leader() != Some(peer) {
                         self.routers
                             .of(attempt.keys())
                             .write()
                             .confirm_leader(route.region.id, peer);
                     }
-                    return Ok(Exchange::Answered(response, route));
+                    return Ok(Exchange::Response(response, route));
                 }
                 Outcome::NotSent(_) | Outcome::Lost(_) | Outcome::Expired { .. } => {
                     Box::pin(self.on_no_response(attempt, &route, peer, req, outcome)).await?;
@@ -375,8 +376,8 @@ impl Inner {
         }
     }
 
-    /// Selects among the replicas that `counts` accepts, fastest first. After all have failed it
-    /// selects the leader and starts over. Without such replicas it selects the leader.
+    /// Selects among the non-leader replicas that `counts` accepts, fastest first. After all have
+    /// failed it selects the leader and starts over. If none is accepted, it selects the leader.
     fn replica(
         &self,
         attempt: &RetryState,

@@ -25,7 +25,7 @@ use tracing::info;
 
 use crate::{lane::Lane, stores::StoreDirectory};
 
-/// Interval between checks for progress on a lane.
+/// Interval between checks for progress on a lane (a connection to a store).
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Timeout and number of attempts of a health check. The second attempt covers the case that the
 /// client itself was paused.
@@ -38,7 +38,7 @@ pub(crate) async fn probe(channel: &Channel, within: Duration) -> bool {
     tokio::time::timeout(within, health.check(HealthCheckRequest::default())).await.is_ok()
 }
 
-/// Monitors one lane until it is closed, and retires it if the store hangs.
+/// Monitors one lane until it is closed, and stops new requests on it if the store hangs.
 pub(crate) async fn monitor(
     lane: Weak<Lane>,
     channel: Channel,

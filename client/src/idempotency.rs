@@ -23,8 +23,8 @@ use quorate_proto::wire::{
     },
 };
 
-/// A stuck write forces regions to keep the ids of all later writes. After this many later writes,
-/// it is treated as acknowledged.
+/// Number of later writes after which an unfinished write is treated as acknowledged. Without this
+/// limit, a stuck write would force regions to keep the ids of all later writes.
 const WINDOW: u64 = 500_000;
 /// How long writes omit ids after a store has reported that it does not support them.
 const SUSPEND_DURATION: Duration = Duration::from_secs(1);

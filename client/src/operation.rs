@@ -187,7 +187,7 @@ impl Operation {
                     let deadline = AttemptDeadline { attempt: end, operation: end };
                     let sent =
                         inner.stores.lane(peer.store, bytes).ok()?.send(request, bytes, deadline);
-                    let Outcome::Answer(response) = sent.ok()?.await.ok()? else { return None };
+                    let Outcome::Response(response) = sent.ok()?.await.ok()? else { return None };
                     parse(&response)
                 }
             });

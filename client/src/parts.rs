@@ -120,7 +120,7 @@ impl Inner {
                 })
                 .await;
             let moved = match exchanged {
-                Ok(Exchange::Answered(response, _)) => {
+                Ok(Exchange::Response(response, _)) => {
                     done.push(BatchPart {
                         items,
                         result: Ok(response),

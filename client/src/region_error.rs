@@ -27,18 +27,18 @@ pub(crate) enum RegionError {
     /// The replica is briefly unavailable, for example awaiting a lease, a merge or initialization.
     NotReady(&'static str),
     /// The replica is too stale for the read's bound. The leader can serve the read.
-    TooOld,
+    DataIsNotReady,
     /// The command was dropped after it was proposed, and may have been applied.
-    Stale,
+    StaleCommand,
     /// The request or its response exceeds the size limit.
     TooLarge(String),
     /// The operation id's issue time is too far from the region's clock. Holds the region's time in
     /// milliseconds.
-    OutOfTime(u64),
+    OperationIdOutOfWindow(u64),
     /// The cluster version does not support operation ids.
     NoOperationIds,
     /// A permanent error, which a retry cannot fix.
-    Hopeless(String),
+    Permanent(String),
     /// An error that this client does not recognize.
     Unknown(String),
 }
@@ -47,7 +47,7 @@ impl RegionError {
     /// Returns true if the region certainly did not apply the command and never will.
     pub(crate) fn is_definite(&self) -> bool {
         match self {
-            Self::Stale | Self::Unknown(_) => false,
+            Self::StaleCommand | Self::Unknown(_) => false,
             Self::NotLeader(_)
             | Self::EpochNotMatch(_)
             | Self::WrongRegion(_)
@@ -55,11 +55,11 @@ impl RegionError {
             | Self::Busy(..)
             | Self::NoQuorum { .. }
             | Self::NotReady(_)
-            | Self::TooOld
-            | Self::OutOfTime(_)
+            | Self::DataIsNotReady
+            | Self::OperationIdOutOfWindow(_)
             | Self::NoOperationIds
             | Self::TooLarge(_)
-            | Self::Hopeless(_) => true,
+            | Self::Permanent(_) => true,
         }
     }
 
@@ -72,17 +72,17 @@ impl RegionError {
             Self::NotLeader(None) => "the region has no leader at the moment".to_owned(),
             Self::EpochNotMatch(_) => "the region epoch has changed".to_owned(),
             Self::WrongRegion(why) | Self::NotReady(why) => (*why).to_owned(),
-            Self::TooOld => "the replica is too stale for the read".to_owned(),
+            Self::DataIsNotReady => "the replica is too stale for the read".to_owned(),
             Self::WrongStore => "the address now belongs to another store".to_owned(),
-            Self::OutOfTime(_) => {
+            Self::OperationIdOutOfWindow(_) => {
                 "the operation id is too old, or the client's clock is wrong".to_owned()
             }
             Self::NoOperationIds => "the cluster does not support operation ids yet".to_owned(),
             Self::Busy(_, why) => format!("the store is busy: {why}"),
-            Self::Stale => "the command was dropped after it was proposed".to_owned(),
+            Self::StaleCommand => "the command was dropped after it was proposed".to_owned(),
             Self::NoQuorum { reason: why, .. }
             | Self::TooLarge(why)
-            | Self::Hopeless(why)
+            | Self::Permanent(why)
             | Self::Unknown(why) => why.clone(),
         }
     }
@@ -105,7 +105,7 @@ impl From<errorpb::Error> for RegionError {
             return Self::WrongRegion("the key is not in the region");
         }
         if wire.mismatch_peer_id.is_some() {
-            return Self::WrongRegion("the store has another peer of the region");
+            return Self::WrongRegion("the store's replica of the region has a different peer id");
         }
         if wire.store_not_match.is_some() {
             return Self::WrongStore;
@@ -119,7 +119,7 @@ impl From<errorpb::Error> for RegionError {
             return Self::Busy(Duration::from_millis(busy.backoff_ms), busy.reason);
         }
         if wire.stale_command.is_some() {
-            return Self::Stale;
+            return Self::StaleCommand;
         }
         if wire.read_index_not_ready.is_some() {
             return Self::NotReady("the replica cannot serve reads yet");
@@ -128,7 +128,7 @@ impl From<errorpb::Error> for RegionError {
             return Self::NotReady("the region is being merged");
         }
         if wire.data_is_not_ready.is_some() {
-            return Self::TooOld;
+            return Self::DataIsNotReady;
         }
         if wire.region_not_initialized.is_some() {
             return Self::NotReady("the replica is not initialised yet");
@@ -147,13 +147,12 @@ impl From<errorpb::Error> for RegionError {
             });
         }
         if let Some(full) = wire.disk_full {
-            return Self::Hopeless(format!(
-                "disk full: {}; free space or add a store",
-                full.reason
-            ));
+            // Quorate's stores already start their reason with these words; other servers may not.
+            let prefix = if full.reason.starts_with("disk full") { "" } else { "disk full: " };
+            return Self::Permanent(format!("{prefix}{}; free space or add a store", full.reason));
         }
         if let Some(refused) = wire.operation_out_of_time {
-            return Self::OutOfTime(refused.time_ms);
+            return Self::OperationIdOutOfWindow(refused.time_ms);
         }
         if wire.no_operation_ids.is_some() {
             return Self::NoOperationIds;

@@ -87,7 +87,8 @@ impl Drop for TimedRead {
     }
 }
 
-/// Sorts peers by cost and breaks ties by round robin. Every `ROUND_ROBIN_INTERVAL`th read ignores cost.
+/// Sorts peers by cost and breaks ties by round robin. One read in `ROUND_ROBIN_INTERVAL` ignores
+/// the cost.
 fn rank(mut costs: Vec<(Peer, u64)>, turn: usize) -> Vec<Peer> {
     if !costs.is_empty() {
         let first = turn % costs.len();

@@ -102,7 +102,7 @@ impl Inner {
                 hint.iter().for_each(|hint| drop(self.stores.lane(hint.store, 0)));
                 self.routers.of(attempt.keys()).write().not_leader(id, peer, hint)
             }
-            RegionError::TooOld => {
+            RegionError::DataIsNotReady => {
                 attempt.replicas_tried += 1;
                 let tried = attempt.replicas_tried % (route.region.peers.len() + 1);
                 if tried == 0 { RetryAction::Pause } else { RetryAction::Now }
@@ -120,7 +120,7 @@ impl Inner {
                 self.stores.drop_lanes(peer.store);
                 self.routers.of(attempt.keys()).write().invalidate(&route.region)
             }
-            RegionError::OutOfTime(time_ms) => {
+            RegionError::OperationIdOutOfWindow(time_ms) => {
                 self.operation_ids.set_time(time_ms);
                 attempt.drop_operation_id()?
             }
@@ -141,7 +141,7 @@ impl Inner {
             RegionError::NoQuorum { reason, unreachable_stores: silent } => {
                 return self.without_quorum(attempt, route, (peer, mode), reason, &silent).await;
             }
-            RegionError::NotReady(_) | RegionError::Stale => {
+            RegionError::NotReady(_) | RegionError::StaleCommand => {
                 attempt.replicas_tried += usize::from(mode != RequestMode::Leader);
                 RetryAction::Pause
             }
@@ -149,7 +149,7 @@ impl Inner {
                 attempt.replicas_tried += usize::from(mode != RequestMode::Leader);
                 return attempt.pause(BackoffKind::Ordinary, Duration::ZERO).await;
             }
-            RegionError::TooLarge(reason) | RegionError::Hopeless(reason) => {
+            RegionError::TooLarge(reason) | RegionError::Permanent(reason) => {
                 return Err(Error::Refused { operation: attempt.operation, reason });
             }
         };
@@ -207,7 +207,7 @@ impl Inner {
             Outcome::Expired { sent } => {
                 (sent, true, format!("no response from {} in time", peer.store))
             }
-            Outcome::Answer(_) => unreachable!("the caller handles responses"),
+            Outcome::Response(_) => unreachable!("the caller handles responses"),
         };
         attempt.maybe_applied |= sent;
         if sent && !attempt.may_retry() {

@@ -46,7 +46,7 @@ pub(crate) struct ScanRequest {
 
 /// The state of a scan in progress.
 pub(crate) struct Paging {
-    /// Its `limit` is the number of pairs still wanted.
+    /// The scan's parameters. Their `limit` is the number of pairs still wanted.
     scan: ScanRequest,
     /// The first key of the next page, or its exclusive upper bound in a reverse scan. `None` at
     /// the end.
@@ -215,13 +215,13 @@ impl Client {
             };
             let lookup = RegionLookup::At(cursor.clone());
             match self.inner.exchange(&mut attempt, &lookup, &make).await {
-                Ok(Exchange::Answered(StoreResponse::Done, route)) => {
+                Ok(Exchange::Response(StoreResponse::Done, route)) => {
                     if route.region.range.end.is_empty() {
                         break;
                     }
                     cursor = route.region.range.end.clone();
                 }
-                Ok(Exchange::Answered(other, _)) => return Err(unexpected(&attempt, &other)),
+                Ok(Exchange::Response(other, _)) => return Err(unexpected(&attempt, &other)),
                 Ok(Exchange::Moved) => {}
                 Ok(Exchange::TooLarge(_)) => unreachable!("only reads have oversized responses"),
                 Err(error) if cursor == start => return Err(error),
@@ -282,8 +282,8 @@ impl Inner {
         self.options.scan_page.clamp(1, limits::MAX_SCAN_LIMIT)
     }
 
-    /// Reads one page of at most `page_limit` pairs. Returns the next cursor, or `None` at the end of the
-    /// key space.
+    /// Reads one page of at most `page_limit` pairs. Returns the next cursor, or `None` at the end
+    /// of the key space.
     async fn page(
         &self,
         attempt: &mut RetryState,
@@ -310,7 +310,7 @@ impl Inner {
             true => RegionLookup::Below(cursor.clone()),
         };
         let (response, route) = match self.exchange(attempt, &lookup, &make).await? {
-            Exchange::Answered(response, route) => (response, route),
+            Exchange::Response(response, route) => (response, route),
             Exchange::Moved => return Ok(Some(cursor.clone())),
             Exchange::TooLarge(_) if limit > 1 => {
                 *page_limit = (limit / PAGE_LIMIT_FACTOR).max(1);
@@ -431,8 +431,7 @@ impl Scan {
         Self { request, open: Box::new(open), pairs: None, last: None }
     }
 
-    /// Reverses the direction. A limit counts from the new starting end, even if it was set
-    /// earlier.
+    /// Reverses the direction. A limit applies in the new direction, even if it was set earlier.
     pub fn rev(mut self) -> Self {
         self.rest().reverse ^= true;
         self

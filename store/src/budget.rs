@@ -22,7 +22,7 @@ use crate::outbox::{MemoryHolder, MemoryHolders, Outbox};
 /// Number of in-flight requests that each stream is allowed, regardless of the store-wide limits.
 pub(crate) const ALWAYS_ADMITTED: usize = 4;
 
-/// Response memory is counted in units of this many bytes.
+/// Response memory is counted in units of this many bytes, one semaphore permit each.
 const UNIT: usize = 1_024;
 /// Bytes reserved for a value of unknown size.
 pub(crate) const VALUE_BYTES: usize = 1 << 20;
@@ -32,8 +32,9 @@ const MAX_RESPONSE_UNITS: usize = units(MAX_READ_BYTES);
 pub(crate) const MIN_RESPONSE_BYTES: u64 = MAX_FRAME_BYTES as u64;
 /// A connection's quota is the response memory divided by this, but at least the largest response.
 const QUOTA_DIVISOR: usize = 8;
-/// One streamed response may be in progress per this many units. Streamed responses use less than
-/// half of the memory unless their rows are very large, so other reads do not wait for them.
+/// The store may stream one response at a time for each this many units of response memory.
+/// Streamed responses then use less than half of the memory unless their rows are very large, so
+/// other reads do not wait for them.
 const UNITS_PER_STREAMED: usize = (8 << 20) / UNIT;
 /// Interval at which a read that waits for memory checks for stalled connections.
 const EVICTION_INTERVAL: Duration = Duration::from_millis(250);
@@ -160,7 +161,7 @@ impl Budget {
         self.acquire(&self.streamed, 1).await
     }
 
-    /// Waits for permits that all connections share, and meanwhile evicts the stalled ones.
+    /// Waits for permits that all connections share, and meanwhile closes stalled connections.
     async fn acquire(&self, shared: &Arc<Semaphore>, permits: u32) -> Option<OwnedSemaphorePermit> {
         let evict = async {
             loop {

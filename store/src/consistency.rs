@@ -19,7 +19,7 @@ use crate::placement::AgentDriver;
 use crate::placement_time::PlacementTime;
 use crate::service::RequestHandler;
 
-/// Creates the store's service. `checks` are those of its state machine.
+/// Creates the store's consistency check service. `checks` is shared with its state machine.
 pub(crate) fn service(
     store: &AgentDriver,
     time: &Arc<PlacementTime>,

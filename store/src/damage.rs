@@ -1,5 +1,5 @@
-//! Acts on damaged storage: quarantines the affected replicas, has the engine excise the damage,
-//! and reports both. The decisions are in [`crate::core::quarantine`].
+//! Handles damaged storage: quarantines the affected replicas, has the engine remove the damaged
+//! data, and reports both. The decisions are in [`crate::core::quarantine`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -85,7 +85,8 @@ impl DamageHandler {
     }
 
     fn quarantine_diverged(&self) -> Result<(), EngineError> {
-        // Do not hold up applying for a visit of every replica.
+        // Check without the applier's lock first, so that scanning all replicas does not block
+        // applies.
         if !self.directory.all().iter().any(|local| local.view().is_diverged()) {
             return Ok(());
         }
@@ -101,8 +102,8 @@ impl DamageHandler {
         Ok(())
     }
 
-    /// Records an event for each damaged range that was contained, here or while installing a
-    /// snapshot.
+    /// Records an event for each damaged key range that was handled, whether it was found by
+    /// polling or while installing a snapshot.
     fn report_findings(&self) {
         let findings = self.applier.lock().take_findings();
         for DamageFinding { reason, regions } in findings {
@@ -115,7 +116,8 @@ impl DamageHandler {
         }
     }
 
-    /// Updates the damage condition, and wakes the groups so that they request snapshots.
+    /// Updates the health condition that lists the damaged replicas, and wakes their Raft groups so
+    /// that they request snapshots.
     fn report_rebuilds(&self) {
         let regions = rebuilding(&self.directory);
         regions.iter().for_each(|region| self.node.wake(*region));

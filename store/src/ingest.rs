@@ -36,7 +36,7 @@ use crate::service::{ClusterServices, RequestHandler};
 
 /// Maximum time that a stream may make no progress.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
-/// Timeout and poll interval of a follower's wait to apply a split that its leader has applied.
+/// Timeout and poll interval while a follower waits to apply a split that its leader has applied.
 const SPLIT_WAIT: (Duration, Duration) = (Duration::from_secs(1), Duration::from_millis(10));
 /// Interval between sweeps for leftover staged files.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(20);

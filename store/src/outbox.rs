@@ -1,4 +1,4 @@
-//! The link between a call and its HTTP response body, past tonic's encoder.
+//! A side channel from a call to its HTTP response body, which bypasses tonic's encoder.
 //!
 //! tonic builds each message in one buffer and does not signal when the client has received it. The
 //! [`Outbox`] of a call carries what tonic cannot: responses that are sent while they are read, the
@@ -27,7 +27,8 @@ use crate::fatal::FatalErrors;
 
 /// Maximum number of bytes that are passed to the transport at once.
 pub(crate) const CHUNK_BYTES: usize = 256 << 10;
-/// The time that a chunk takes on the slowest supported link.
+/// How long a client may stall while response memory is exhausted: the time that one chunk takes on
+/// the slowest supported link.
 const STALL_UNDER_PRESSURE: Duration =
     Duration::from_secs(CHUNK_BYTES as u64 / SLOWEST_LINK_BYTES_PER_SEC);
 /// Minimum time between two searches for stalled connections.
@@ -38,7 +39,8 @@ const SEARCH_INTERVAL: Duration = Duration::from_millis(100);
 pub(crate) struct Outbox {
     caller: Caller,
     may_stream: bool,
-    /// When the transport took its last frame, in nanoseconds; 0 while it waits for the next one.
+    /// When the transport took its last frame, in nanoseconds; 0 while the transport is waiting for
+    /// the next frame.
     blocked_since: AtomicU64,
     queue: Mutex<OutboxQueue>,
 }
@@ -46,12 +48,13 @@ pub(crate) struct Outbox {
 #[derive(Debug, Default)]
 struct OutboxQueue {
     reservations: Vec<MemoryPermit>,
-    /// With their request ids, on a batched stream. Each holds one of the connection's slots.
+    /// The queued streamed responses, with their request ids if the call is a batched stream. Each
+    /// holds one of the connection's streaming slots.
     responses: VecDeque<(Option<u64>, Box<StreamedResponse>)>,
     is_closed: bool,
 }
 
-/// A measured response that is ready to be sent.
+/// A large response whose size is known, and which is read from a snapshot while it is sent.
 pub(crate) struct StreamedResponse {
     pub(crate) read: PagedRead,
     pub(crate) size: ResponseSize,
@@ -135,8 +138,8 @@ impl Outbox {
         let _queued = std::mem::replace(&mut *self.queue.lock(), closed);
     }
 
-    /// Records whether the body waits for the transport, which has just taken a frame, or the
-    /// reverse.
+    /// Records whether the body is waiting for the transport to ask for another frame. If not, the
+    /// transport is waiting for the body.
     pub(crate) fn set_blocked(&self, is_blocked: bool) {
         self.blocked_since.store(if is_blocked { clock::now().0 } else { 0 }, Ordering::Relaxed);
     }

@@ -17,8 +17,9 @@ pub(crate) trait Raft: Send + Sync + 'static {
     fn read(&self, region: RegionId, token: RequestToken);
     /// Renews a lease that is in use and about to expire.
     fn renew_lease(&self, region: RegionId);
-    /// Returns what liveness heartbeats confirm about a quiescent group (see [`Node::vouched`]).
-    fn vouched(&self, quiesced: QuiescentPeriod) -> Option<QuiescenceProof>;
+    /// Returns what liveness heartbeats confirm about a quiescent group (see
+    /// [`Node::quiescence_proof`]).
+    fn quiescence_proof(&self, quiesced: QuiescentPeriod) -> Option<QuiescenceProof>;
     /// Returns the stores with a full disk, among those that share a region with this one.
     fn full_nodes(&self) -> Vec<NodeId> {
         Vec::new()
@@ -43,7 +44,7 @@ impl Raft for Node<RequestToken> {
     fn renew_lease(&self, region: RegionId) {
         Node::renew_lease(self, region);
     }
-    fn vouched(&self, quiesced: QuiescentPeriod) -> Option<QuiescenceProof> {
+    fn quiescence_proof(&self, quiesced: QuiescentPeriod) -> Option<QuiescenceProof> {
         Node::quiescence_proof(self, quiesced)
     }
     fn full_nodes(&self) -> Vec<NodeId> {
@@ -57,7 +58,7 @@ impl Raft for Node<RequestToken> {
     }
 }
 
-/// Writes the counters of the node.
+/// Writes the Raft node's metrics to `page`.
 pub(crate) fn write(node: &Node<RequestToken>, page: &mut Exposition) {
     node.counters().write(page);
     let (groups, awake) = node.group_counts();

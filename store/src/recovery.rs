@@ -111,7 +111,7 @@ impl StoreRecovery for StoreRecoveryService {
         }
         self.blocking(move |this| {
             this.addresses.cluster.fence(&lost, id_floor).map_err(|error| this.stop(error))?;
-            tracing::warn!(?lost, id_floor, "fenced for a recovery");
+            tracing::warn!(?lost, id_floor, "fenced the lost stores for an unsafe recovery");
             Ok(RecoveryDone {})
         })
         .await

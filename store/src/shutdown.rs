@@ -30,7 +30,9 @@ pub(crate) async fn drain_store(
         Some(left) => {
             tracing::warn!(leaders = left, "leaders remain on this store: no other voter took over")
         }
-        None => tracing::warn!("leader drain gave no result; leaders may remain on this store"),
+        None => tracing::warn!(
+            "leadership transfer did not finish in time; leaders may remain on this store"
+        ),
     }
     stop_accepting.send_replace(true);
     if !drain_requests(handler, metrics, deadline).await {

@@ -137,7 +137,7 @@ impl Raft for FakeRaft {
     fn renew_lease(&self, _region: RegionId) {
         self.renewals.fetch_add(1, Ordering::Relaxed);
     }
-    fn vouched(&self, _slept: QuiescentPeriod) -> Option<QuiescenceProof> {
+    fn quiescence_proof(&self, _quiesced: QuiescentPeriod) -> Option<QuiescenceProof> {
         None
     }
     fn applied_entries(&self) -> u64 {

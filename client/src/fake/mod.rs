@@ -1,5 +1,5 @@
-//! An in-memory fake of a cluster, for application tests. Arguments pass the real client's
-//! validation, and [`state`] models the stores.
+//! An in-memory fake of a cluster, for application tests. It validates arguments like the real
+//! client, and [`state`] models the stores.
 
 mod calls;
 mod state;
@@ -129,7 +129,7 @@ impl Fake {
 pub struct FakeWatch {
     fake: Fake,
     range: KeyRange,
-    /// Number of changes, of any key, that the watch has passed.
+    /// Number of changes, of any key, that the watch has already yielded or skipped.
     seen: u64,
     waker: Arc<AtomicWaker>,
 }

@@ -36,7 +36,7 @@ impl FakeState {
         self.pairs.get(key).map(|(_, end)| end.map(left).map_or(Ttl::Forever, Ttl::Left))
     }
 
-    /// The range must not end before it starts.
+    /// Returns the pairs in `range`, which must not end before it starts.
     pub(super) fn range(&self, range: &KeyRange) -> impl DoubleEndedIterator<Item = KvPair> {
         let end = if range.end.is_empty() { Bound::Unbounded } else { Bound::Excluded(&range.end) };
         let pairs = self.pairs.range::<Bytes, _>((Bound::Included(&range.start), end));

@@ -4,7 +4,8 @@
 //! The connection's own task polls the outgoing half ([`outbound`]), which batches all queued
 //! requests into one message. It never delays a message to fill it, except that it yields once to
 //! other runnable tasks if there are several callers. One task ([`drive`]) handles responses and
-//! deadlines. Requests have no timers of their own: expired ones are removed every [`SWEEP_INTERVAL`].
+//! deadlines. Requests have no timers of their own: expired ones are removed every
+//! [`SWEEP_INTERVAL`].
 //!
 //! A lane lives as long as its connection. When the connection breaks, each request fails with an
 //! [`Outcome`] that states whether it was sent, and the next request to that store opens a new
@@ -64,7 +65,7 @@ const DECODE_BYTES: usize = 128 * 1024 * 1024;
 #[derive(Debug)]
 pub(crate) enum Outcome {
     /// The store responded.
-    Answer(StoreResponse),
+    Response(StoreResponse),
     /// The request was certainly never sent.
     NotSent(Arc<str>),
     /// The request was sent, and the connection broke before the response arrived.
@@ -279,7 +280,7 @@ impl Lane {
             queue.ready()
         };
         for (reply, result) in ready {
-            let _ = reply.send(Outcome::Answer(result));
+            let _ = reply.send(Outcome::Response(result));
         }
         if blocked {
             self.sender.wake();

@@ -1,4 +1,5 @@
-//! The outgoing half of a lane, which batches queued requests into messages.
+//! The outgoing half of a lane (a connection to a store), which batches queued requests into
+//! messages.
 
 use std::{
     pin::Pin,

@@ -23,7 +23,8 @@ pub(crate) struct LaneRequest<C, R> {
 pub(crate) struct AttemptDeadline {
     /// The end of this attempt.
     pub(crate) attempt: Instant,
-    /// The end of the operation, which applies while a large message is in transit on the lane.
+    /// The end of the operation. It replaces `attempt` while a large message is in transit on the
+    /// connection.
     pub(crate) operation: Instant,
 }
 

@@ -115,7 +115,7 @@ fn close_fails_all_requests_and_rejects_new_ones() {
 }
 
 #[test]
-fn a_queue_that_retires_gives_back_what_was_not_sent_and_waits_for_the_rest() {
+fn retire_fails_unsent_requests_and_keeps_those_in_flight() {
     let mut script = Script::new();
     script.push("sent", 1, 9).unwrap();
     let (_, ids) = script.drain();

@@ -1,14 +1,16 @@
-//! Detects large messages in transit on a lane, so that their requests are not sent again.
+//! Detects large messages in transit on a lane (a connection to a store), so that their requests
+//! are not sent again.
 //!
 //! On a slow link a large request or response takes longer than one attempt. A retry would only
 //! queue another copy behind the first. While a transfer is in progress, the requests of the lane
-//! therefore wait until the deadline of their operation. Time is an argument.
+//! therefore wait until the deadline of their operation. The caller passes in the time.
 
 use std::time::{Duration, Instant};
 
 /// How long a transfer counts as in progress after the last sign of it.
 const GRACE: Duration = Duration::from_secs(2);
-/// Received bytes that indicate a partial response. Pings and health checks are smaller.
+/// Minimum growth in received bytes that indicates a partial response. Pings and health checks are
+/// smaller.
 const PARTIAL_BYTES: u64 = 1_024;
 
 /// Detects whether a large message is in transit on a lane.

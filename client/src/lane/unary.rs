@@ -24,14 +24,14 @@ pub(super) async fn call(
     // The gRPC deadline is slightly later, so that this timeout fires first.
     let response = tokio::time::timeout(left, dispatch(&mut client, command, left)).await;
     match response {
-        Ok(Ok(response)) => Outcome::Answer(response),
+        Ok(Ok(response)) => Outcome::Response(response),
         Ok(Err(status)) => {
             let reason: Arc<str> = Arc::from(status_message(&status));
             match status.code() {
                 // The server rejected the call without executing it, and would do so again.
                 Code::InvalidArgument | Code::PermissionDenied | Code::Unauthenticated => {
-                    let error = RegionError::Hopeless(reason.to_string());
-                    Outcome::Answer(StoreResponse::Refused(Box::new(error)))
+                    let error = RegionError::Permanent(reason.to_string());
+                    Outcome::Response(StoreResponse::Refused(Box::new(error)))
                 }
                 // The address may now belong to a server that is not a store, so try another peer.
                 Code::Unimplemented => Outcome::NotSent(reason),

@@ -92,7 +92,8 @@ impl PlacementClient {
         self.core.call("set_scheduler", self.deadline(), call).await.map(|_| ())
     }
 
-    /// Returns the membership lifecycles of region replicas and of placement members.
+    /// Returns the lifecycle state of the replicas in a membership change, and of all placement
+    /// members.
     ///
     /// # Errors
     /// As [`Self::join`].

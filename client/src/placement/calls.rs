@@ -1,4 +1,5 @@
-//! Calls that stores and operators make to placement. They are idempotent, so they can be retried.
+//! Calls that stores and administrators make to placement. They are idempotent, so they can be
+//! retried.
 
 use futures::Stream;
 use quorate_proto::{
@@ -54,8 +55,8 @@ impl PlacementClient {
         self.core.call_once("report_conditions", call).await.map(drop)
     }
 
-    /// Reports, for a store, that a connection to placement belongs to a raw API V1 client. Not
-    /// retried.
+    /// Reports that a client's connection to placement belongs to a raw API V1 client, which needs
+    /// exact region boundaries instead of memcomparable ones. Called by stores, and not retried.
     ///
     /// # Errors
     /// As [`Self::join`].

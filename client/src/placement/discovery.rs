@@ -29,7 +29,7 @@ fn address_of(member: &pdpb::Member) -> Option<String> {
     member.client_urls.first().map(|url| strip_scheme(url).to_owned())
 }
 
-/// Follows the address of a member that responded without naming a leader.
+/// The error text, after the address, for a member that responded without naming a leader.
 const NO_LEADER: &str = "knows no leader";
 
 impl Error {
@@ -72,8 +72,9 @@ impl LeaderClient {
     }
 
     /// Queries all members and adopts the first reported leader that differs from the cached one.
-    /// Keeps the cached one only if no member names another. Waits `confirmation_wait` for late responses.
-    /// That is zero after the initial discovery, and members of other clusters are then ignored.
+    /// Keeps the cached one only if no member names another. Waits `confirmation_wait` for late
+    /// responses. After the initial discovery, that wait is zero and members of other clusters are
+    /// ignored.
     async fn query_members(&self, deadline: Instant, confirmation_wait: Duration) -> Result<()> {
         let before = self.leader();
         let is_known = self.cluster_id() != 0;

@@ -14,7 +14,8 @@ use super::PlacementClient;
 use super::calls::DECODE_BYTES;
 use crate::Result;
 
-/// Timeout of one attempt at a change, during which placement waits for the stores to drop grants.
+/// Timeout of one attempt at a keyspace change, during which placement waits for the stores to
+/// revoke the keyspace's role grants.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(8);
 
 impl PlacementClient {

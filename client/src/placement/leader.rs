@@ -109,21 +109,21 @@ impl LeaderClient {
     }
 
     /// Retries `call` at the leader until it succeeds, fails permanently, or `deadline` passes.
-    pub(super) async fn call<T, F, Answer>(
+    pub(super) async fn call<T, F, Fut>(
         &self,
         operation: &'static str,
         deadline: Instant,
         call: F,
     ) -> Result<T>
     where
-        F: Fn(Channel) -> Answer,
-        Answer: Future<Output = Result<Response<T>, Status>>,
+        F: Fn(Channel) -> Fut,
+        Fut: Future<Output = Result<Response<T>, Status>>,
     {
         self.call_with_timeout(operation, ATTEMPT_TIMEOUT, deadline, call).await
     }
 
     /// Like [`Self::call`], with a custom timeout per attempt, for calls that block on the server.
-    pub(super) async fn call_with_timeout<T, F, Answer>(
+    pub(super) async fn call_with_timeout<T, F, Fut>(
         &self,
         operation: &'static str,
         timeout: Duration,
@@ -131,8 +131,8 @@ impl LeaderClient {
         call: F,
     ) -> Result<T>
     where
-        F: Fn(Channel) -> Answer,
-        Answer: Future<Output = Result<Response<T>, Status>>,
+        F: Fn(Channel) -> Fut,
+        Fut: Future<Output = Result<Response<T>, Status>>,
     {
         let mut backoff = RetryDelays::new(rand::random());
         let mut hops = 0;
@@ -169,14 +169,10 @@ impl LeaderClient {
 
     /// Makes one attempt at the leader. After a failure, updates the cached leader for the next
     /// call.
-    pub(super) async fn call_once<T, F, Answer>(
-        &self,
-        operation: &'static str,
-        call: F,
-    ) -> Result<T>
+    pub(super) async fn call_once<T, F, Fut>(&self, operation: &'static str, call: F) -> Result<T>
     where
-        F: FnOnce(Channel) -> Answer,
-        Answer: Future<Output = Result<Response<T>, Status>>,
+        F: FnOnce(Channel) -> Fut,
+        Fut: Future<Output = Result<Response<T>, Status>>,
     {
         let deadline = Instant::now() + ATTEMPT_TIMEOUT;
         if self.leader().is_none() {
@@ -203,15 +199,15 @@ impl LeaderClient {
 
     /// Makes one call to the cached leader. Another cluster may have taken over its address, so an
     /// error from a member of another cluster counts as a lost leader instead of a rejection.
-    async fn attempt<T, F, Answer>(
+    async fn attempt<T, F, Fut>(
         &self,
         operation: &'static str,
         until: Instant,
         call: F,
     ) -> Result<T, PlacementFailure>
     where
-        F: FnOnce(Channel) -> Answer,
-        Answer: Future<Output = Result<Response<T>, Status>>,
+        F: FnOnce(Channel) -> Fut,
+        Fut: Future<Output = Result<Response<T>, Status>>,
     {
         let lost = |why: &str| Err(PlacementFailure::Lost(why.to_owned()));
         let Some(leader) = self.leader() else {

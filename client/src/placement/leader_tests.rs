@@ -7,7 +7,7 @@ use super::{LeaderClient, MAX_ENDPOINTS};
 use crate::PlacementOptions;
 
 #[tokio::test]
-async fn members_that_moved_away_make_room_for_those_that_are_there() {
+async fn former_member_addresses_are_evicted() {
     let core = LeaderClient::new(
         &["given:1".to_owned()],
         PlacementOptions::default(),

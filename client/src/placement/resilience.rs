@@ -8,8 +8,8 @@ use super::calls::DECODE_BYTES;
 use crate::Result;
 
 impl PlacementClient {
-    /// Returns the status, the number of store failures that the worst region tolerates, and the
-    /// stores that regions need for their majority.
+    /// Returns the cluster status, the number of store failures that the least resilient region
+    /// tolerates, and the stores without which some region would lose its quorum.
     ///
     /// # Errors
     /// As [`Self::join`]. [`Error::Refused`](crate::Error::Refused) if the placement leader runs a

@@ -1,12 +1,13 @@
 //! A cache-friendly sorted map from start keys to routes, with floor lookup.
 //!
 //! A tree search follows a pointer, and misses the CPU cache, for nearly every key comparison. This
-//! map compares abbreviated keys instead. A key's **head** is the 16 bytes after a prefix that most
-//! start keys share, read as an integer. Heads are stored in one contiguous array, and full keys
-//! are compared only if their heads are equal.
+//! map compares **abbreviated keys** instead: the 16 bytes after a prefix that most start keys
+//! share, read as an integer. They are stored in one contiguous array, and full keys are compared
+//! only if their abbreviations are equal.
 //!
-//! Heads are *monotone*: `a <= b` implies `head(a) <= head(b)` for any prefix. The prefix therefore
-//! affects only speed. It is recomputed each time the number of regions doubles.
+//! Abbreviation is *monotone*: `a <= b` implies `abbreviate(a) <= abbreviate(b)` for any prefix.
+//! The prefix therefore affects only speed. It is recomputed each time the number of regions
+//! doubles.
 
 use std::sync::Arc;
 
@@ -15,16 +16,16 @@ use quorate_proto::KeyRange;
 
 use super::Route;
 
-/// Number of key bytes in a head.
-const HEAD: usize = size_of::<u128>();
+/// Number of key bytes in an abbreviated key.
+const ABBREVIATED_BYTES: usize = size_of::<u128>();
 
 /// Routes sorted by start key. No two regions have the same start key.
 #[derive(Default)]
 pub(super) struct FloorMap {
     prefix: Bytes,
-    /// Heads of start keys, ascending.
+    /// Abbreviated start keys, ascending.
     starts: Vec<u128>,
-    /// Heads of end keys, with `u128::MAX` for an unbounded region.
+    /// Abbreviated end keys, with `u128::MAX` for an unbounded region.
     ends: Vec<u128>,
     routes: Vec<Arc<Route>>,
     /// The number of regions at which the prefix is next recomputed.
@@ -34,10 +35,10 @@ pub(super) struct FloorMap {
 impl FloorMap {
     /// Returns the region that contains `key`.
     pub(super) fn containing(&self, key: &[u8]) -> Option<&Arc<Route>> {
-        let head = head(&self.prefix, key);
-        let at = self.up_to(key, head).checked_sub(1)?;
+        let abbreviated = abbreviate(&self.prefix, key);
+        let at = self.up_to(key, abbreviated).checked_sub(1)?;
         let route = &self.routes[at];
-        (head < self.ends[at] || is_below(key, &route.region.range.end)).then_some(route)
+        (abbreviated < self.ends[at] || is_below(key, &route.region.range.end)).then_some(route)
     }
 
     /// Returns the region with the greatest start key below `end`. An empty `end` is unbounded.
@@ -64,8 +65,8 @@ impl FloorMap {
     /// Adds a region, or replaces the one with the same start.
     pub(super) fn insert(&mut self, route: Arc<Route>) {
         let range = &route.region.range;
-        let start = head(&self.prefix, &range.start);
-        let end = end_head(&self.prefix, &range.end);
+        let start = abbreviate(&self.prefix, &range.start);
+        let end = abbreviate_end(&self.prefix, &range.end);
         match self.position(&range.start) {
             Some(at) => (self.ends[at], self.routes[at]) = (end, route),
             None => {
@@ -95,14 +96,14 @@ impl FloorMap {
     }
 
     fn position(&self, start: &[u8]) -> Option<usize> {
-        let at = self.up_to(start, head(&self.prefix, start)).checked_sub(1)?;
+        let at = self.up_to(start, abbreviate(&self.prefix, start)).checked_sub(1)?;
         (self.routes[at].region.range.start == start).then_some(at)
     }
 
     /// Returns the number of regions that start at or below `key`.
-    fn up_to(&self, key: &[u8], head: u128) -> usize {
-        let low = self.starts.partition_point(|start| *start < head);
-        let equal = self.starts[low..].partition_point(|start| *start == head);
+    fn up_to(&self, key: &[u8], abbreviated: u128) -> usize {
+        let low = self.starts.partition_point(|start| *start < abbreviated);
+        let equal = self.starts[low..].partition_point(|start| *start == abbreviated);
         let tied = &self.routes[low..low + equal];
         low + tied.partition_point(|route| route.region.range.start.as_ref() <= key)
     }
@@ -112,7 +113,7 @@ impl FloorMap {
         if end.is_empty() {
             return self.routes.len();
         }
-        let up_to = self.up_to(end, head(&self.prefix, end));
+        let up_to = self.up_to(end, abbreviate(&self.prefix, end));
         up_to
             - usize::from(self.routes[..up_to].last().is_some_and(|r| r.region.range.start == end))
     }
@@ -128,8 +129,8 @@ impl FloorMap {
         self.prefix = low.slice(..shared);
         let prefix = &self.prefix;
         let ranges = || self.routes.iter().map(|route| &route.region.range);
-        self.starts = ranges().map(|range| head(prefix, &range.start)).collect();
-        self.ends = ranges().map(|range| end_head(prefix, &range.end)).collect();
+        self.starts = ranges().map(|range| abbreviate(prefix, &range.start)).collect();
+        self.ends = ranges().map(|range| abbreviate_end(prefix, &range.end)).collect();
     }
 }
 
@@ -138,18 +139,18 @@ fn is_below(key: &[u8], end: &[u8]) -> bool {
 }
 
 /// Returns the order-preserving abbreviation of `key`: its 16 bytes after `prefix`, as an integer.
-fn head(prefix: &[u8], key: &[u8]) -> u128 {
+fn abbreviate(prefix: &[u8], key: &[u8]) -> u128 {
     let Some(rest) = key.strip_prefix(prefix) else {
         return if key < prefix { 0 } else { u128::MAX };
     };
-    if let Some(first) = rest.first_chunk::<HEAD>() {
+    if let Some(first) = rest.first_chunk::<ABBREVIATED_BYTES>() {
         return u128::from_be_bytes(*first);
     }
-    let mut bytes = [0; HEAD];
+    let mut bytes = [0; ABBREVIATED_BYTES];
     bytes[..rest.len()].copy_from_slice(rest);
     u128::from_be_bytes(bytes)
 }
 
-fn end_head(prefix: &[u8], end: &[u8]) -> u128 {
-    if end.is_empty() { u128::MAX } else { head(prefix, end) }
+fn abbreviate_end(prefix: &[u8], end: &[u8]) -> u128 {
+    if end.is_empty() { u128::MAX } else { abbreviate(prefix, end) }
 }

@@ -17,7 +17,7 @@ const OVERHEAD: usize = 32;
 /// The state of a paged snapshot scan.
 pub(crate) struct SnapshotPaging {
     at: Tso,
-    /// `None` at the end of the scan.
+    /// The first key of the next page, or `None` at the end of the scan.
     cursor: Option<Bytes>,
     end: Bytes,
     /// Maximum pairs in the next page.

@@ -84,7 +84,7 @@ calls! {
 /// The result of a transactional request to one region.
 pub(super) enum RegionResponse<R> {
     /// The response, and the region's end as a plain key (empty for the last region).
-    Answered(R, Bytes),
+    Response(R, Bytes),
     /// The response would be too large. Holds the store's message.
     TooLarge(String),
 }
@@ -115,8 +115,8 @@ impl Inner {
             })
             .await?;
         match exchanged {
-            Exchange::Answered(reply, route) => {
-                Ok(RegionResponse::Answered(C::reply(attempt, reply)?, end(&route.region)))
+            Exchange::Response(reply, route) => {
+                Ok(RegionResponse::Response(C::reply(attempt, reply)?, end(&route.region)))
             }
             Exchange::TooLarge(reason) => Ok(RegionResponse::TooLarge(reason)),
             Exchange::Moved => unreachable!("the request is made to fit every region"),
@@ -131,7 +131,7 @@ impl Inner {
         request: C,
     ) -> Result<C::Response> {
         match self.call(attempt, key, |_| request.clone()).await? {
-            RegionResponse::Answered(response, _) => Ok(response),
+            RegionResponse::Response(response, _) => Ok(response),
             RegionResponse::TooLarge(reason) => {
                 Err(Error::Refused { operation: attempt.operation, reason })
             }

@@ -10,7 +10,7 @@
 //! With 1PC and async commit, any prewrite whose response is lost may have committed the
 //! transaction. With 2PC, only the commit of the primary may have. In those cases the client checks
 //! the primary's status, which rolls the transaction back unless it has committed
-//! ([`CommitStep::Settle`]). A reported failure is therefore final.
+//! ([`CommitStep::DetermineOutcome`]). A reported failure is therefore final.
 
 use std::collections::BTreeSet;
 
@@ -47,7 +47,7 @@ pub(super) enum CommitStep {
     /// Get a commit timestamp, commit the primary, and pass the result to [`Committer::primary`].
     CommitPrimary,
     /// Determine the transaction's outcome, and pass it to [`Committer::on_outcome`].
-    Settle,
+    DetermineOutcome,
     /// The transaction is committed.
     Committed {
         at: Tso,
@@ -69,7 +69,7 @@ pub(super) struct Committer {
     protocol: CommitProtocol,
     /// The earliest commit timestamp that its locks allow.
     min_commit_ts: Tso,
-    /// See [`Committer::offer`].
+    /// The commit timestamp that the client proposes for 1PC (see [`Committer::offer`]).
     offered: Option<Tso>,
     committed: Option<Tso>,
     /// True if a request that may have committed the transaction got no response.
@@ -116,9 +116,9 @@ impl Committer {
         self.protocol == CommitProtocol::OnePhase && self.held.is_empty()
     }
 
-    /// Proposes a commit timestamp for 1PC. The store fetches another only if the keys were read at
-    /// a later one. The client batches its TSO requests, whereas the store would need an extra
-    /// round trip.
+    /// Proposes a commit timestamp for 1PC. The store fetches its own only if the keys were read at
+    /// a later timestamp. This saves the store a round trip to the TSO; the client's own TSO
+    /// requests are batched.
     pub(super) fn offer(&mut self, at: Tso) {
         self.offered = Some(at);
     }
@@ -207,9 +207,10 @@ impl Committer {
         Vec::new()
     }
 
-    /// Handles the conflicting locks of a round of prewrites. The deadlock detector does not see
-    /// these waits, so a transaction that holds locks keeps waiting only for older committing
-    /// transactions. For any other it waits once, which rolls that one back if its client has died.
+    /// Handles the conflicting locks of a round of prewrites, and fails the commit if waiting could
+    /// deadlock. The deadlock detector does not see these waits, so a transaction that holds locks
+    /// keeps waiting only for older transactions that are committing. It tries to resolve any other
+    /// transaction's lock once, which rolls that transaction back if its client has died.
     pub(super) fn on_conflicting_locks(&mut self, locks: &[LockInfo]) {
         let may_wait_for_us = |lock: &&LockInfo| {
             self.locked
@@ -246,7 +247,7 @@ impl Committer {
             (Some(reason), _) if !self.maybe_applied => CommitStep::Failed(reason),
             (Some(reason), _) => {
                 self.failure = Some(reason);
-                CommitStep::Settle
+                CommitStep::DetermineOutcome
             }
             (None, CommitProtocol::Async) => {
                 CommitStep::Committed { at: self.min_commit_ts, locked: true }
@@ -283,14 +284,14 @@ impl Committer {
                 if maybe_applied && !error.abort.is_empty() =>
             {
                 self.fail(refused("commit", error));
-                CommitStep::Settle
+                CommitStep::DetermineOutcome
             }
             Ok(CommitResponse { error: Some(error), .. }) => {
                 CommitStep::Failed(refused("commit", error))
             }
             Err(error) if self.maybe_applied => {
                 self.fail(error.into());
-                CommitStep::Settle
+                CommitStep::DetermineOutcome
             }
             Err(error) => CommitStep::Failed(error.into()),
         }

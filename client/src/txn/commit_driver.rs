@@ -42,7 +42,7 @@ pub(super) struct CommitDriver {
     pub(super) primary: Bytes,
     /// Keys that the transaction has locked pessimistically, or has tried to.
     pub(super) held: BTreeSet<Bytes>,
-    /// Not empty, and sorted by key.
+    /// The transaction's writes, sorted by key. Never empty.
     pub(super) mutations: Vec<Mutation>,
     /// A reserved timestamp to propose for 1PC instead of fetching a new one.
     pub(super) offer: Option<Tso>,
@@ -115,7 +115,7 @@ impl CommitDriver {
         loop {
             step = match step {
                 CommitStep::CommitPrimary => Box::pin(self.commit_primary(&mut commit)).await,
-                CommitStep::Settle => {
+                CommitStep::DetermineOutcome => {
                     let outcome = Box::pin(
                         self.client.determine_outcome(self.txn_start.start, &self.primary),
                     )

@@ -40,7 +40,7 @@ fn timeout() -> Error {
 fn committed(step: &CommitStep) -> Option<(u64, bool)> {
     match step {
         CommitStep::Committed { at, locked } => Some((at.0, *locked)),
-        CommitStep::CommitPrimary | CommitStep::Settle | CommitStep::Failed(_) => None,
+        CommitStep::CommitPrimary | CommitStep::DetermineOutcome | CommitStep::Failed(_) => None,
     }
 }
 
@@ -98,7 +98,7 @@ fn few_keys_in_several_regions_use_async_commit() {
 }
 
 #[test]
-fn one_part_that_falls_back_takes_all_others_with_it() {
+fn fallback_of_one_part_switches_all_to_2pc() {
     let (all, mut commit) = (puts(3), begun(3, 3));
     commit.on_prewrite_result(1, false, prewrite_ok(140, 0));
     commit.on_prewrite_result(1, false, prewrite_ok(0, 0));
@@ -140,14 +140,14 @@ fn a_conflict_fails_at_once_unless_a_lost_request_may_have_committed() {
         assert!(matches!(failure(commit.next()), TxnError::Conflict { .. }));
         let mut commit = begun(2, parts);
         commit.on_prewrite_result(2, true, refusal(conflict()));
-        assert!(matches!(commit.next(), CommitStep::Settle));
+        assert!(matches!(commit.next(), CommitStep::DetermineOutcome));
         let settled = commit.on_outcome(Ok(TxnOutcome::RolledBack));
         assert!(matches!(failure(settled), TxnError::Conflict { .. }));
     }
 }
 
 #[test]
-fn what_was_locked_before_or_after_a_failure_is_known() {
+fn locks_are_tracked_before_and_after_a_failure() {
     for order in [[true, false], [false, true]] {
         let mut commit = begun(2, 2);
         for locks in order {
@@ -177,7 +177,10 @@ fn primary_status_decides_after_a_lost_commit() {
         let mut commit = begun(ASYNC_KEYS + 1, 2);
         commit.on_prewrite_result(ASYNC_KEYS + 1, false, prewrite_ok(0, 0));
         assert!(matches!(commit.next(), CommitStep::CommitPrimary));
-        assert!(matches!(commit.primary(Tso(130), true, Err(timeout())), CommitStep::Settle));
+        assert!(matches!(
+            commit.primary(Tso(130), true, Err(timeout())),
+            CommitStep::DetermineOutcome
+        ));
         commit
     };
     let at = Tso(130);
@@ -201,7 +204,7 @@ fn unsent_commit_or_missing_lock_is_a_definite_failure() {
 }
 
 #[test]
-fn of_two_commits_that_hold_keys_of_each_other_the_older_gives_up() {
+fn older_of_two_deadlocked_commits_aborts() {
     let keys = ["x", "y"].map(|key| Mutation { key: key.into(), ..Mutation::default() });
     for (start, other, gives_up) in [(10, 20, true), (20, 10, false)] {
         let mut commit = Committer::new(Tso(start), &keys, 2);

@@ -16,7 +16,7 @@ pub enum TxnError {
     /// A write conflict: another transaction committed a write to the key after this one began.
     #[error("{} was changed since the transaction began; run it again", display(key))]
     Conflict {
-        /// The key.
+        /// The key that the other transaction wrote.
         key: Bytes,
     },
     /// Another running transaction holds a lock on the key.
@@ -26,7 +26,7 @@ pub enum TxnError {
         display(key), by.as_u64()
     )]
     Blocked {
-        /// The key.
+        /// The locked key.
         key: Bytes,
         /// The start timestamp of the transaction that holds the lock.
         by: Timestamp,
@@ -37,13 +37,13 @@ pub enum TxnError {
         display(key)
     )]
     Deadlock {
-        /// The key.
+        /// The key whose lock this transaction was waiting for.
         key: Bytes,
     },
     /// [`Transaction::insert`](crate::Transaction::insert) was called for a key that exists.
     #[error("{} has a value already", display(key))]
     AlreadyExists {
-        /// The key.
+        /// The key that already exists.
         key: Bytes,
     },
     /// Another client rolled the transaction back, because it appeared to be abandoned.

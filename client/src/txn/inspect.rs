@@ -33,7 +33,7 @@ pub struct KeyVersion {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct TxnLock {
-    /// The key.
+    /// The locked key.
     pub key: Bytes,
     /// The lock type: `put`, `delete`, `lock`, or `update` for a pessimistic lock.
     pub kind: &'static str,
@@ -139,7 +139,7 @@ impl Client {
             };
             let called = self.inner.call(&mut attempt, &cursor, make).await?;
             let (response, region_end) = match called {
-                RegionResponse::Answered(response, region_end) => (response, region_end),
+                RegionResponse::Response(response, region_end) => (response, region_end),
                 RegionResponse::TooLarge(_) if page > 1 => {
                     longest = page / 2;
                     continue;

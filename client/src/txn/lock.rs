@@ -29,10 +29,10 @@ pub(super) enum TxnOutcome {
 pub(super) enum StatusDecision {
     Known(TxnOutcome),
     /// The async-commit lock has expired, and the secondaries determine whether it committed.
-    AskSecondaries(LockInfo),
+    CheckSecondaries(LockInfo),
     /// The primary has no record and the lock has expired. Write a rollback to block a late
     /// prewrite.
-    Forbid,
+    WriteRollback,
 }
 
 /// Returns true if the lock's TTL has expired at `now`. At [`Tso::MAX`], every lock has expired.
@@ -57,7 +57,7 @@ pub(super) fn interpret_status(
         if error.txn_not_found.is_some() {
             // The request that locks the primary may still be in flight.
             let alive = StatusDecision::Known(TxnOutcome::Alive { pushed: false });
-            return Ok(if gone { StatusDecision::Forbid } else { alive });
+            return Ok(if gone { StatusDecision::WriteRollback } else { alive });
         }
         if error.primary_mismatch.is_some() && is_pessimistic(encountered) {
             // The transaction has since chosen another primary, so this lock is stale.
@@ -70,7 +70,7 @@ pub(super) fn interpret_status(
     let pushed = response.action() == Action::MinCommitTsPushed;
     let outcome = match (response.lock_info, response.commit_version) {
         (Some(lock), _) if lock.use_async_commit && is_expired(&lock, now) => {
-            return Ok(StatusDecision::AskSecondaries(lock));
+            return Ok(StatusDecision::CheckSecondaries(lock));
         }
         (Some(_), _) => TxnOutcome::Alive { pushed },
         (None, 0) => TxnOutcome::RolledBack,

@@ -42,8 +42,8 @@ fn secondaries_are_checked_only_after_expiry() {
         interpret_status(&lock(0, true), now, alive(lock(9, true), Action::NoAction)).unwrap()
     };
     assert_eq!(judged(SOON), StatusDecision::Known(TxnOutcome::Alive { pushed: false }));
-    assert_eq!(judged(LATE), StatusDecision::AskSecondaries(lock(9, true)));
-    assert_eq!(judged(Tso::MAX), StatusDecision::AskSecondaries(lock(9, true)));
+    assert_eq!(judged(LATE), StatusDecision::CheckSecondaries(lock(9, true)));
+    assert_eq!(judged(Tso::MAX), StatusDecision::CheckSecondaries(lock(9, true)));
 }
 
 #[test]
@@ -52,7 +52,7 @@ fn unknown_transaction_is_rolled_back_only_after_expiry() {
         || KeyError { txn_not_found: Some(TxnNotFound::default()), ..KeyError::default() };
     let judged = |now| interpret_status(&lock(0, false), now, failed(unknown())).unwrap();
     assert_eq!(judged(SOON), StatusDecision::Known(TxnOutcome::Alive { pushed: false }));
-    assert_eq!(judged(LATE), StatusDecision::Forbid);
+    assert_eq!(judged(LATE), StatusDecision::WriteRollback);
 }
 
 #[test]
@@ -70,7 +70,7 @@ fn only_a_pessimistic_lock_may_have_a_mismatched_primary() {
 }
 
 #[test]
-fn a_transaction_with_all_its_locks_is_committed_at_the_latest_of_them() {
+fn async_commit_uses_the_largest_min_commit_ts() {
     let part = |keys: usize, locks: &[u64], commit_ts| {
         let locks = locks.iter().map(|min| lock(*min, *min > 0)).collect();
         (keys, CheckSecondaryLocksResponse { locks, commit_ts, ..Default::default() })

@@ -53,7 +53,7 @@ impl Client {
                 ..DeleteRangeRequest::default()
             };
             let (reason, region_end) = match self.inner.call(&mut attempt, &cursor, make).await? {
-                RegionResponse::Answered(response, region_end) => (response.error, region_end),
+                RegionResponse::Response(response, region_end) => (response.error, region_end),
                 RegionResponse::TooLarge(reason) => (reason, Bytes::new()),
             };
             if !reason.is_empty() {
@@ -80,9 +80,9 @@ impl Client {
         ended.into_iter().collect()
     }
 
-    /// Ends the transaction that holds `lock` and releases all of its locks. Its primary decides: a
-    /// committed transaction is completed, any other is rolled back. With `force`, a transaction
-    /// whose TTL has not expired is ended too, and its client's commit fails.
+    /// Ends the transaction that holds `lock` and releases all of its locks. The transaction is
+    /// completed if its primary key is committed, and rolled back otherwise. With `force`, a
+    /// transaction whose TTL has not expired is ended too, and its client's commit fails.
     ///
     /// It scans the locks of all keys.
     ///
@@ -118,7 +118,8 @@ impl Client {
         }
     }
 
-    /// Releases one group of [`by_transaction`], unless its transaction is alive at `now`.
+    /// Releases the locks of one transaction, as grouped by [`by_transaction`], unless it is alive
+    /// at `now`.
     fn end_transaction(&self, locks: Vec<LockInfo>, now: Tso) -> BoxFuture<'_, TxnResult<()>> {
         Box::pin(async move {
             let mut attempt = self.inner.transactional("end_transactions");

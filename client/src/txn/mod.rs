@@ -2,8 +2,8 @@
 //!
 //! A [`Transaction`] reads at its start timestamp and buffers its writes ([`writes`]). Its commit
 //! locks all written keys and then makes the writes visible atomically ([`commit`] is the state
-//! machine, [`commit_driver`] does the IO). A client that encounters another transaction's lock checks
-//! that transaction's status, and resolves it if it is abandoned ([`lock`] has the rules,
+//! machine, [`commit_driver`] does the IO). A client that encounters another transaction's lock
+//! checks that transaction's status, and resolves it if it is abandoned ([`lock`] has the rules,
 //! [`resolve`] does the IO). Progress therefore does not depend on any client staying alive.
 //! Contended keys can be locked pessimistically ([`pessimistic`]).
 //!
@@ -60,7 +60,8 @@ use crate::{
 /// whose response was lost, and for retrying a failed transaction.
 const DEADLINE_MULTIPLIER: u32 = 3;
 /// Number of extra timestamps reserved after the start timestamp. The last can be proposed as the
-/// commit timestamp. `start + 1` cannot, because other clients send that value without owning it.
+/// commit timestamp. `start + 1` cannot be used for that, because other clients send it as
+/// `min_commit_ts` without having reserved it.
 const RESERVED_TIMESTAMPS: u8 = 2;
 /// Maximum bytes of keys and values that one transaction may write.
 const MAX_BYTES: usize = 64 * 1024 * 1024;
@@ -86,7 +87,7 @@ struct TxnShared {
     resolved_locks: ResolvedLocks,
     /// Serializes pessimistic lock requests.
     lock_requests: tokio::sync::Mutex<()>,
-    /// `None` after the transaction has ended.
+    /// The buffered writes and pessimistic locks, or `None` after the transaction has ended.
     open: Mutex<Option<PendingTxn>>,
 }
 

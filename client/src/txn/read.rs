@@ -64,7 +64,7 @@ impl TxnSnapshot<'_> {
                 };
                 let (response, region_end) =
                     match self.client.inner.call(&mut attempt, start, make).await? {
-                        RegionResponse::Answered(response, region_end) => (response, region_end),
+                        RegionResponse::Response(response, region_end) => (response, region_end),
                         RegionResponse::TooLarge(_) if limit > 1 => {
                             limit = (limit / 8).max(1);
                             continue;

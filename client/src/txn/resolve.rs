@@ -166,8 +166,8 @@ impl Client {
             }
             match interpret_status(lock, now, response)? {
                 StatusDecision::Known(outcome) => return Ok(outcome),
-                StatusDecision::Forbid => rollback_if_not_exist = true,
-                StatusDecision::AskSecondaries(primary) => {
+                StatusDecision::WriteRollback => rollback_if_not_exist = true,
+                StatusDecision::CheckSecondaries(primary) => {
                     match self.resolve_async_commit(attempt, &primary).await? {
                         Some(outcome) => return Ok(outcome),
                         None => force_sync_commit = true,

@@ -17,7 +17,7 @@ enum BufferedWrite {
     /// Inserted and then deleted. The key must still not exist.
     Absent,
     /// Locked without a write.
-    Hold,
+    Lock,
 }
 
 impl BufferedWrite {
@@ -26,7 +26,7 @@ impl BufferedWrite {
         match self {
             Self::Put(value) | Self::Insert(value) => Some(Some(value)),
             Self::Delete | Self::Absent => Some(None),
-            Self::Hold => None,
+            Self::Lock => None,
         }
     }
 }
@@ -41,7 +41,7 @@ impl WriteBuffer {
     pub(super) fn put(&mut self, key: Bytes, value: Bytes) {
         let write = match self.keys.get(&key) {
             Some(BufferedWrite::Insert(_) | BufferedWrite::Absent) => BufferedWrite::Insert(value),
-            Some(BufferedWrite::Put(_) | BufferedWrite::Delete | BufferedWrite::Hold) | None => {
+            Some(BufferedWrite::Put(_) | BufferedWrite::Delete | BufferedWrite::Lock) | None => {
                 BufferedWrite::Put(value)
             }
         };
@@ -54,7 +54,7 @@ impl WriteBuffer {
             Some(BufferedWrite::Put(_) | BufferedWrite::Insert(_)) => return false,
             // The transaction has deleted any previous value, so no existence check is needed.
             Some(BufferedWrite::Delete) => BufferedWrite::Put(value),
-            Some(BufferedWrite::Absent | BufferedWrite::Hold) | None => {
+            Some(BufferedWrite::Absent | BufferedWrite::Lock) | None => {
                 BufferedWrite::Insert(value)
             }
         };
@@ -65,7 +65,7 @@ impl WriteBuffer {
     pub(super) fn delete(&mut self, key: Bytes) {
         let write = match self.keys.get(&key) {
             Some(BufferedWrite::Insert(_) | BufferedWrite::Absent) => BufferedWrite::Absent,
-            Some(BufferedWrite::Put(_) | BufferedWrite::Delete | BufferedWrite::Hold) | None => {
+            Some(BufferedWrite::Put(_) | BufferedWrite::Delete | BufferedWrite::Lock) | None => {
                 BufferedWrite::Delete
             }
         };
@@ -73,7 +73,7 @@ impl WriteBuffer {
     }
 
     pub(super) fn lock(&mut self, key: Bytes) {
-        self.keys.entry(key).or_insert(BufferedWrite::Hold);
+        self.keys.entry(key).or_insert(BufferedWrite::Lock);
     }
 
     /// Returns the transaction's own write to `key`, or `None` if it has not written the key.
@@ -116,7 +116,7 @@ impl WriteBuffer {
                 BufferedWrite::Insert(value) => (Op::Insert, value, Assertion::None),
                 BufferedWrite::Delete => (Op::Del, Bytes::new(), Assertion::None),
                 BufferedWrite::Absent => (Op::Lock, Bytes::new(), Assertion::NotExist),
-                BufferedWrite::Hold => (Op::Lock, Bytes::new(), Assertion::None),
+                BufferedWrite::Lock => (Op::Lock, Bytes::new(), Assertion::None),
             };
             Mutation { op: op.into(), key, value, assertion: assertion.into() }
         };
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_write_of_a_key_counts_and_what_an_insert_asked_for_stays() {
+    fn last_write_wins_and_keeps_the_insert_constraint() {
         assert_eq!(committed("+b=1 +a=1 +b=2 -a"), "Del a=, Put b=2");
         assert_eq!(committed("!a=1 +a=2"), "Insert a=2");
         assert_eq!(committed("!a=1 -a"), "Lock a= absent");

@@ -57,7 +57,8 @@ impl Cursors {
     pub fn handle_response(&mut self, polled: &Cursor, mut response: WatchResponse) {
         assert!(self.reading.is_none(), "the previous response still has events");
         if self.all.get(&polled.start) == Some(polled) {
-            // Stop at a neighbour that waits in the same feed, or the two might never merge.
+            // Do not advance past an adjacent cursor that waits further ahead in the same region's
+            // change feed, or the two cursors might never merge.
             let is_further = |it: &Cursor| {
                 (&it.feed_start, &it.feed_end) == (&polled.feed_start, &polled.feed_end)
                     && it.revision > polled.revision
@@ -124,8 +125,8 @@ impl Cursors {
         self.all.insert(cursor.start.clone(), cursor);
     }
 
-    /// Returns true if `cursor` must wait for the rest of its region after a merge, so that the
-    /// region's changes are delivered in log order.
+    /// Returns true if `cursor` must wait, after a region merge, for an adjacent cursor in the same
+    /// region to catch up, so that the region's changes are delivered in log order.
     fn is_ahead(&self, cursor: &Cursor) -> bool {
         let region = KeyRange::new(cursor.feed_start.clone(), cursor.feed_end.clone());
         self.neighbours(cursor).any(|other| {

@@ -47,20 +47,20 @@ const LONG_POLL_MARGIN: Duration = Duration::from_millis(1_500);
 pub enum WatchEvent {
     /// A key was set by a put, a compare-and-swap or an increment.
     Put {
-        /// The key.
+        /// The key that was set.
         key: Bytes,
         /// Its new value.
         value: Bytes,
     },
     /// A key was deleted. It may not have had a value.
     Delete {
-        /// The key.
+        /// The deleted key.
         key: Bytes,
     },
     /// An expired key was garbage-collected. Reads stopped returning it earlier, when its TTL
     /// ended.
     Expire {
-        /// The key.
+        /// The expired key.
         key: Bytes,
     },
     /// All keys of a range were deleted.

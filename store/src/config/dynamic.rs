@@ -40,7 +40,8 @@ pub(crate) struct DynamicSettings {
 }
 
 impl DynamicSettings {
-    /// Also returns the channel on which the agent receives changes of the split settings.
+    /// Creates the target of setting changes, and the channel on which the agent receives changes
+    /// of the split settings.
     pub(crate) fn new(
         driver: &AgentDriver,
         engine: &RocksEngine,

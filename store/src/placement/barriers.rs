@@ -1,6 +1,7 @@
-//! Sends the read barriers of followers to the stores of their leaders.
+//! Sends read barriers. Before a follower serves a transactional read, it sends the leader a scan
+//! of the same keys as a barrier, because only the leader knows about commits in flight.
 //!
-//! A barrier names one replica and is never retried here, so it does not go through the SDK.
+//! A barrier is addressed to one replica and is never retried here, so it does not use the SDK.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -79,7 +79,8 @@ pub(crate) struct PlacementHandle {
 }
 
 impl PlacementHandle {
-    /// Creates a handle that connects lazily, to the `configured_members` members or those in the address book.
+    /// Creates a handle that connects lazily, to `configured_members` or to the members in the
+    /// address book.
     pub(crate) fn new(
         configured_members: Vec<String>,
         joiner: &Joiner,

@@ -2,7 +2,7 @@
 //! its data directory even if no other store that saw the lost writes is running.
 //!
 //! Every member is called directly and keeps its own records. A member that is down, or runs a
-//! release without this service, gives no verdict, and the store proceeds without one.
+//! release without this service, cannot check the directory, and the store proceeds without it.
 
 use std::collections::BTreeSet;
 use std::future::pending;
@@ -32,7 +32,7 @@ use crate::identity::StoreIdentity;
 const INTERVAL: Duration = Duration::from_millis(500);
 /// Timeout of one call, and so the longest that an unresponsive member delays a start.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a refused store tries to report that to placement's leader.
+/// How long a store whose directory was rejected tries to report that to placement's leader.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Asks all reachable placement members to check the data directory. Call it before the Raft groups
@@ -117,8 +117,8 @@ async fn report_to(
     let mut request = ObserveRequest { history: witness.history(), ..empty_request(identity) };
     let (mut has_joined, mut is_recorded) = (false, false);
     loop {
-        // A run that placement rejects, such as a copy beside its original, must not be recorded:
-        // the original would then look stale.
+        // Report no progress until placement has accepted this process. If it runs on a copy of a
+        // live store's directory, recording its progress would make the original look stale.
         has_joined |= addresses.placement_connected.load(Ordering::Relaxed);
         if has_joined {
             request.point = witness.point();
@@ -134,13 +134,16 @@ async fn report_to(
             Err(status) if status.code() == Code::DataLoss => {
                 return witness.refused(member.name(), &status).await;
             }
-            Err(status) => tracing::debug!(member = member.address, %status, "not witnessed"),
+            Err(status) => {
+                tracing::debug!(member = member.address, %status, "failed to report progress to a placement member")
+            }
         }
         sleep(INTERVAL).await;
     }
 }
 
-/// Tells placement's leader that this store's replicas are gone, so that repair starts at once.
+/// Reports to placement's leader that this store's replicas are lost, so that repair starts at
+/// once.
 async fn report_refusal(
     placement: &PlacementHandle,
     joiner: &Joiner,

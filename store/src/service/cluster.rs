@@ -24,7 +24,8 @@ pub(crate) trait ClusterServices: Send + Sync + 'static {
     /// known.
     fn detect_deadlock(&self, wait: WaitFor) -> BoxFuture<'_, Vec<WaitFor>>;
 
-    /// Tells placement that its connection with this number belongs to a raw API V1 client.
+    /// Reports to placement that its client connection with this number belongs to a raw API V1
+    /// client, which needs exact region boundaries instead of memcomparable ones.
     fn report_raw_client(&self, connection: u32) -> BoxFuture<'_, ()>;
     /// Asks placement to split at the ascending `split_keys`. Returns the region at `start`, then
     /// the region at each split key. After an error, some of the splits may have happened.
@@ -33,7 +34,8 @@ pub(crate) trait ClusterServices: Send + Sync + 'static {
         start: Bytes,
         split_keys: Vec<Bytes>,
     ) -> BoxFuture<'_, Result<Vec<Region>, String>>;
-    /// Sends a follower's read barrier to the leader's store. `None`: no response came in time.
+    /// Sends a follower's read barrier to the leader's store. Returns `None` if no response arrives
+    /// in time.
     fn read_barrier(
         &self,
         to: StoreId,

@@ -5,8 +5,8 @@
 //! sent.
 //!
 //! gRPC cannot interleave the messages of one stream. Small responses therefore wait for the
-//! streamed response that is being transferred, but not for one that is being measured or is next
-//! in line.
+//! streamed response that is being transferred, but not for one that is still queued or whose size
+//! is being computed.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -57,8 +57,8 @@ where
         let Some(caller) = request.extensions().get::<Caller>().cloned() else {
             return Box::pin(self.0.call(request));
         };
-        // Every release of our SDK has a receive limit, and halves its pages if a response is
-        // refused.
+        // Do not stream large responses to our own SDK: every release has a receive limit, and
+        // retries with smaller pages if a response is rejected as too large.
         let agent = request.headers().get(header::USER_AGENT);
         let is_sdk = agent.is_some_and(|it| it.as_bytes().starts_with(USER_AGENT.as_bytes()));
         let outbox = Outbox::new(caller, !is_sdk);
@@ -77,7 +77,7 @@ where
 type BodyFrame = Result<Frame<Bytes>, Status>;
 
 struct DeliveryBody {
-    /// `None` once it has ended. Each of its data frames holds whole messages.
+    /// tonic's body, or `None` once it has ended. Each of its data frames holds whole messages.
     inner: Option<Body>,
     /// The last frame of `inner`, which follows all streamed responses.
     trailers: Option<BodyFrame>,
@@ -175,7 +175,7 @@ impl DeliveryBody {
                 self.pending = self.holding(chunk, reservation);
             }
             None if transfer.missing_bytes == 0 => self.transfer = None,
-            // The length of the message has been sent, so only a reset can tell the client.
+            // The message's length is already sent, so only a stream reset can signal failure.
             Some(_) | None => {
                 let reason = "the storage failed while a large response was being sent";
                 return Poll::Ready(Err(Status::unavailable(reason)));

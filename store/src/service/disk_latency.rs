@@ -15,7 +15,7 @@ use std::time::Duration;
 
 /// Approximate cost of handing a read to another thread and getting its result back.
 const HANDOFF_COST: Duration = Duration::from_micros(50);
-/// Each read has a weight of `1 / SHARE` in the moving average.
+/// Each read has a weight of `1 / AVERAGE_WINDOW` in the moving average.
 const AVERAGE_WINDOW: u64 = 256;
 /// Cap on a recorded latency, so that a stall is forgotten after about a thousand reads.
 const MAX_LATENCY: Duration = Duration::from_secs(1);
@@ -23,7 +23,7 @@ const MAX_LATENCY: Duration = Duration::from_secs(1);
 /// The moving average latency of point reads that missed the cache.
 #[derive(Debug, Default)]
 pub(super) struct DiskLatency {
-    /// In nanoseconds. Concurrent updates may be lost, which is acceptable for an average.
+    /// The average in nanoseconds. Concurrent updates may be lost, which is acceptable here.
     mean: AtomicU64,
 }
 

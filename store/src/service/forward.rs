@@ -34,14 +34,14 @@ use tonic::transport::Channel;
 
 use crate::addresses::AddressBook;
 
-/// Names the target, by the address that placement gives to clients.
+/// The metadata key that names the target store, by the address that placement gives to clients.
 const FORWARDED_HOST: &str = "tikv-forwarded-host";
-/// Names the client of a relayed call: an [`OriginalCaller`] in JSON.
+/// The metadata key that names the client of a relayed call, as an [`OriginalCaller`] in JSON.
 const FORWARDED_FOR: &str = "quorate-forwarded-for";
-/// The first cluster version in which all stores read [`FORWARDED_FOR`]. An older one would serve
-/// the call with the rights of a node.
+/// The first cluster version in which all stores read [`FORWARDED_FOR`]. An older store would serve
+/// the call with the relaying store's permissions instead of the client's.
 const FORWARDING_SINCE: u32 = 11;
-/// The store opens at most one relay connection per this many of `limits.connections`.
+/// The store opens at most `limits.connections` divided by this many relay connections.
 const CONNECTIONS_PER_RELAY: usize = 4;
 /// Bytes of responses that a relay buffers for one call and for one connection.
 const CALL_WINDOW_BYTES: u32 = 1 << 20;
@@ -63,7 +63,7 @@ struct CallRelay {
     connections: Arc<Semaphore>,
 }
 
-/// The connections that are open for one client connection. They close with it.
+/// The relay connections that are open for one client connection. They close with it.
 #[derive(Default)]
 struct RelayConnections(Mutex<BTreeMap<NodeId, RelayConnection>>);
 
@@ -160,7 +160,7 @@ impl CallRelay {
         let known = &self.addresses.cluster;
         if known.version() < FORWARDING_SINCE {
             return Err(Status::failed_precondition(format!(
-                "calls are forwarded once the whole cluster runs this version: then \
+                "forwarding needs the whole cluster to run this version; upgrade all servers, then run \
                  `quorate settings set cluster_version={FORWARDING_SINCE}`"
             )));
         }
@@ -178,7 +178,7 @@ impl CallRelay {
         open.remove(&node);
         let permit = Arc::clone(&self.connections).try_acquire_owned().map_err(|_| {
             Status::resource_exhausted(
-                "forwarded connections take a quarter of this store's `limits.connections`",
+                "too many forwarded connections: the limit is a quarter of this store's `limits.connections`",
             )
         })?;
         let endpoint = endpoint(&address)

@@ -96,8 +96,8 @@ pub(crate) struct RequestHandler {
     disk: DiskLatency,
     /// Permits for scans on blocking threads. Separate, so that scans cannot starve point reads.
     scans: Arc<Semaphore>,
-    /// Permits to measure a streamed response. Separate, so that other scans do not queue behind a
-    /// slow measurement.
+    /// Permits to compute the size of a streamed response. Separate, so that other scans do not
+    /// queue behind that slow pass over the data.
     measurements: Arc<Semaphore>,
     /// Permits for point reads on blocking threads.
     disk_reads: Arc<Semaphore>,
@@ -179,7 +179,8 @@ impl RequestHandler {
         &self.budget
     }
 
-    /// Starts closing the streams that `shutdown_mode` selects. Each first completes its pending requests.
+    /// Starts closing the streams that `shutdown_mode` selects. Each first completes its pending
+    /// requests.
     pub(crate) fn close_streams(&self, shutdown_mode: StreamShutdown) {
         self.shutdown_mode.store(shutdown_mode as u8, Ordering::Release);
         for inbox in self.inboxes.lock().iter().filter_map(Weak::upgrade) {
@@ -191,7 +192,7 @@ impl RequestHandler {
         match self.shutdown_mode.load(Ordering::Acquire) {
             0 => StreamShutdown::Never,
             1 => StreamShutdown::Idle,
-            // Only these three are ever stored.
+            // Only 0, 1 and 2 are ever stored.
             _ => StreamShutdown::All,
         }
     }

@@ -1,5 +1,6 @@
-//! Work that a client's request causes on placement: correcting a wrong guess of the client's key form,
-//! and `SplitRegion`. Both are bounded, and neither runs on a network thread.
+//! Calls to placement that a client's request causes: `SplitRegion`, and reporting a raw client
+//! that placement mistook for a transactional one. Both are bounded, and neither runs on a network
+//! thread.
 
 use std::sync::Arc;
 
@@ -29,7 +30,8 @@ impl Default for PlacementCalls {
 }
 
 impl RequestHandler {
-    /// Tells placement, in the background, that one of its connections belongs to a raw API V1 client.
+    /// Reports to placement, in the background, that one of its connections belongs to a raw API V1
+    /// client.
     pub(super) fn report_raw_client(&self, connection: u32) {
         let reports = Arc::clone(&self.placement_calls.reports);
         let Ok(permit) = reports.try_acquire_owned() else { return };

@@ -92,7 +92,7 @@ impl RequestHandler {
     }
 
     fn stale(&self, read: &ReadRequest, now: Instant) -> ReadStep {
-        let vouched = |quiesced| self.raft.vouched(quiesced);
+        let vouched = |quiesced| self.raft.quiescence_proof(quiesced);
         let clock = StaleClock { now, latest_ms: self.time.latest(now), vouched: &vouched };
         let next = read.stale(&self.reads, self.limits.stale_read_ms(), &clock);
         let counter = match &next {
@@ -193,8 +193,8 @@ impl RequestHandler {
     }
 
     /// Resumes a read whose timestamp is ahead of the local estimate of placement's clock, if a
-    /// fresh timestamp shows that placement has reached it. That clock jumps when placement's
-    /// leader changes.
+    /// fresh timestamp shows that placement has reached it. The estimate can lag, because
+    /// placement's clock jumps when its leader changes.
     pub(super) fn read_after_timestamp_check(
         self: &Arc<Self>,
         read: Box<ReadRequest>,

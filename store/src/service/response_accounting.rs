@@ -14,7 +14,7 @@ use crate::metrics::RequestOutcome;
 /// Minimum size of a response that counts against the response memory, in bytes.
 pub(super) const MIN_CHARGED_BYTES: usize = 16 << 10;
 
-/// Upper bound on the bytes around a response in a message of its own.
+/// Upper bound on the framing bytes of a message that holds a single response.
 const ENVELOPE_BYTES: usize = 64;
 
 /// Classifies a result for the request metrics.
@@ -72,8 +72,8 @@ impl Budget {
     }
 }
 
-/// Ties `reservation` to the response's bytes, so that it is released when the response has been sent or
-/// dropped. A response without keys or values needs no reservation.
+/// Ties `reservation` to the response's bytes, so that it is released when the response has been
+/// sent or dropped. A response without keys or values needs no reservation.
 pub(super) fn attach_reservation(reply: &mut RequestResult, reservation: MemoryPermit) {
     let first = match reply {
         Ok(RequestOutput::Value(value)) => value.as_mut(),

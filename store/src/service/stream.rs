@@ -69,15 +69,16 @@ type Inbound = Pin<Box<dyn Stream<Item = Result<BatchCommandsRequest, Status>> +
 struct WaitingRequest {
     /// The id that the client assigned.
     request_id: u64,
-    /// The kind of request.
+    /// The request's kind, which selects its response type and metric labels.
     kind: RequestKind,
     /// The request's region.
     region: RegionId,
     /// The time of arrival.
     since: Instant,
-    /// The caller's revocation count from before the request was authorized.
+    /// The number of permission revocations before the request was authorized. If it has changed on
+    /// completion, the caller may have lost its permission meanwhile.
     revocations: u64,
-    /// True if the region boundaries in a region error must be rounded, for a raw API V2 client.
+    /// True for a raw API V2 client, whose region errors need memcomparable region boundaries.
     is_raw_v2: bool,
 }
 
@@ -274,8 +275,8 @@ impl BatchStream {
         now: Instant,
         out: &mut OutgoingBatch,
     ) {
-        // Keepalives and unsupported commands get a response of their kind, unknown ones an empty
-        // one.
+        // A keepalive or an unsupported command gets a response of the same kind. An unknown
+        // command gets an empty response.
         let echo = match &request.cmd {
             Some(RequestCmd::Empty(BatchCommandsEmptyRequest { test_id, .. })) => {
                 Some(ResponseCmd::Empty(BatchCommandsEmptyResponse { test_id: *test_id }))

@@ -1,5 +1,5 @@
-//! Runs a [`PagedRead`]: measures the response on a blocking thread, and later encodes it on a
-//! thread of its own, a chunk ahead of the transport.
+//! Runs a [`PagedRead`]: measures the response's size on a blocking thread, and later encodes it on
+//! a thread of its own, one chunk ahead of the transport.
 //!
 //! A response acquires a slot of its connection, a slot of the store, and memory for a few chunks,
 //! in that order. It never waits while it holds memory, and once it is measured it depends only on
@@ -36,7 +36,7 @@ const BUFFER_BYTES: usize = 8 * CHUNK_BYTES;
 /// Interval at which the watchdog of a response checks for a stalled client.
 const WATCHDOG_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The slots of one connection.
+/// Limits the streamed responses of one connection to [`PER_CONNECTION`].
 struct ConnectionSlots(Arc<Semaphore>);
 
 impl Default for ConnectionSlots {
@@ -129,8 +129,8 @@ impl RequestHandler {
     fn measure(&self, read: ReadRequest) -> Result<(PagedRead, ResponseSize), RequestProgress> {
         let mut paged = None;
         let progress =
-            self.read_by(read.clone(), clock::now(), ReadMode::Blocking, |read, pass| {
-                paged = Some(read.paged(&self.reads, pass)?);
+            self.read_by(read.clone(), clock::now(), ReadMode::Blocking, |read, admitted| {
+                paged = Some(read.paged(&self.reads, admitted)?);
                 Ok(RequestOutput::Done)
             });
         let (RequestProgress::Done(Ok(_), _), Some(paged)) = (&progress, paged) else {
@@ -155,7 +155,7 @@ impl RequestHandler {
 /// dropped.
 ///
 /// # Errors
-/// The thread cannot be started.
+/// Fails if the encoder thread cannot be started.
 pub(super) fn start_encoding(response: StreamedResponse) -> std::io::Result<mpsc::Receiver<Bytes>> {
     let (chunks, receiver) = mpsc::channel(1);
     std::thread::Builder::new().name("large-response".to_owned()).spawn(move || {

@@ -31,7 +31,7 @@ pub(crate) enum WaitOutcome {
     ReadReady(Box<ReadRequest>),
     /// The request's complete result, produced by another thread or task.
     Completed(Box<request::RequestResult>),
-    /// The response has been measured, and is read again while it is sent.
+    /// The response is large. Its size is known, and its data is read again while it is sent.
     Streamed(Box<StreamedResponse>),
     /// Raft rejected the request, or does not know its outcome.
     Refused(RaftRefusal),
@@ -182,7 +182,7 @@ impl Drop for RequestToken {
 /// Completes a batch of applied requests on the Raft worker, then wakes each stream once.
 #[derive(Debug, Default)]
 pub(crate) struct ApplyNotifier {
-    /// Empty between calls.
+    /// A reused buffer of the streams to wake. Empty between calls.
     to_wake: Vec<Arc<Inbox>>,
     /// The runtime in which the tasks of unary calls and transactions wait.
     network: Option<Handle>,

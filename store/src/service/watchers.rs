@@ -1,5 +1,5 @@
-//! Serves watch polls. Each watched region has one task, which runs the rounds of its
-//! [`FeedPolls`].
+//! Serves the long polls of watches. Each watched region has one task, which works in rounds: a
+//! round responds to those pending polls ([`FeedPolls`]) that have changes or have timed out.
 
 use std::collections::HashMap;
 use std::future::poll_fn;
@@ -22,7 +22,7 @@ use crate::core::request::RequestFailure;
 type Poller = (RequestToken, ResponseQuota, OwnedSemaphorePermit);
 type PollArrival = (Box<FeedPoll>, Poller);
 
-/// Maximum number of concurrent rounds.
+/// Maximum number of regions whose polls are processed concurrently.
 const MAX_ROUNDS: usize = 4;
 
 /// The channels to the per-region tasks, and the limits that those tasks share.
@@ -94,7 +94,7 @@ impl RequestHandler {
             drop(round_permit);
             tokio::time::sleep(next.pause).await;
             let Some(latest) = next.latest else {
-                // Polls are sent under this lock.
+                // New polls are sent under this lock, so none can arrive while the task is removed.
                 let mut regions = self.watchers.regions.lock();
                 if arrivals.is_empty() {
                     return drop(regions.remove(&region));
