@@ -1,4 +1,4 @@
-//! Simulator, checkers, process tests.
+//! Test infrastructure: the deterministic simulator, history checkers and the end-to-end harness.
 
 pub mod linearize;
 pub mod process;

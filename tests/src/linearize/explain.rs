@@ -11,7 +11,7 @@ use super::{Model, OperationOf};
 /// Maximum number of operations shown per list.
 const SHOWN: usize = 8;
 
-/// Explains that `stuck` cannot follow `prefix`; both index `ops`.
+/// Explains why operation `stuck` cannot follow the order `prefix`. Both are indices into `ops`.
 pub(super) fn explain<M: Model>(
     model: &M,
     ops: &[OperationOf<M>],

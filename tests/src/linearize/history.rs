@@ -30,7 +30,7 @@ pub struct PendingOp<I, O> {
 
 struct HistoryShared<I, O> {
     clock: Box<dyn Fn() -> u64 + Send + Sync>,
-    /// `None` for operations that did not happen, so that slots stay put.
+    /// `None` for operations that did not happen, so that the other indices stay valid.
     slots: Mutex<Vec<Option<Operation<I, O>>>>,
 }
 

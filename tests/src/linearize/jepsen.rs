@@ -6,11 +6,10 @@
 //! - `:ok` ends it with a result.
 //! - `:fail` ends it without effect. A failed compare-and-set is also a result: the register held
 //!   another value. A read that timed out carries no information and is dropped.
-//! - `:info` ends the process, not the operation, which may take effect at any
-//!   later time.
+//! - `:info` means that the outcome is unknown. The process stops, but its operation may take
+//!   effect at any later time.
 //!
-//! The logs carry no clock. Lines are in order, so the number of the line is
-//! the time.
+//! The logs have no timestamps. Lines are in order, so the line number serves as the time.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -28,7 +27,7 @@ pub struct ParseError {
     pub file: String,
     /// The number of the line, from 1.
     pub line: usize,
-    /// The reason.
+    /// A description of the parse error.
     pub problem: String,
 }
 
@@ -77,7 +76,7 @@ pub fn parse_verdicts(file: &str, text: &str) -> Result<Vec<(String, bool)>, Par
 struct Log {
     /// `None` for operations that did not happen.
     slots: Vec<Option<RegisterOperation>>,
-    /// By process: the slot of its open operation.
+    /// For each process, the index in `slots` of its open operation.
     open: BTreeMap<u64, usize>,
 }
 

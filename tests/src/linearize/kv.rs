@@ -47,7 +47,7 @@ pub enum KvVerdict {
     },
     /// The budget ran out on some keys, and all others are linearizable.
     Unknown {
-        /// The keys, in order.
+        /// The undecided keys, sorted.
         keys: Vec<Vec<u8>>,
     },
 }
@@ -72,7 +72,7 @@ impl fmt::Display for KvVerdict {
 /// Spends at most [`DEFAULT_BUDGET`] model steps per key.
 ///
 /// # Panics
-/// As [`check`](super::check).
+/// In the same cases as [`check`](super::check).
 pub fn check_kv(history: &[KvOperation]) -> KvVerdict {
     check_kv_within(history, DEFAULT_BUDGET)
 }
@@ -80,7 +80,7 @@ pub fn check_kv(history: &[KvOperation]) -> KvVerdict {
 /// Like [`check_kv`], with a custom budget of model steps per key.
 ///
 /// # Panics
-/// As [`check`](super::check).
+/// In the same cases as [`check`](super::check).
 pub fn check_kv_within(history: &[KvOperation], budget: u64) -> KvVerdict {
     let mut by_key: BTreeMap<&[u8], Vec<usize>> = BTreeMap::new();
     for (i, op) in history.iter().enumerate() {

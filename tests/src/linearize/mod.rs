@@ -7,8 +7,8 @@
 //! clients saw. [`check`] decides that for any [`Model`].
 //!
 //! The algorithm is Wing and Gong's with Lowe's two refinements, as in Porcupine. Calls and returns
-//! form a doubly linked list from which linearized ("placed") operations are lifted, and a cache
-//! of (placed operations, state) prunes branches that already failed.
+//! form a doubly linked list. The search removes an operation from it when it *places* it, that is,
+//! appends it to the candidate order. A cache of (placed operations, state) prunes failed branches.
 //!
 //! Invariants:
 //! - An operation whose outcome is unknown (`output: None`) may take effect at
@@ -35,7 +35,7 @@ mod timeline;
 use std::fmt::Debug;
 use std::hash::Hash;
 
-/// The model steps that [`check`] spends before it gives up.
+/// Maximum number of model steps that [`check`] takes before it gives up.
 ///
 /// A step may leave one entry in the cache, so this bounds memory as well: for
 /// a register, to about one gigabyte at the very worst.
@@ -142,7 +142,7 @@ pub struct Illegal {
     pub prefix: Vec<usize>,
     /// The operation that must come next and cannot, as an index.
     pub stuck: usize,
-    /// A multi-line description of both.
+    /// A multi-line description of `prefix` and `stuck`.
     pub explanation: String,
 }
 
@@ -160,7 +160,7 @@ pub fn check<M: Model>(model: &M, ops: &[OperationOf<M>]) -> Verdict {
 /// Like [`check`], with a custom budget of model steps.
 ///
 /// # Panics
-/// As [`check`].
+/// In the same cases as [`check`].
 pub fn check_within<M: Model>(model: &M, ops: &[OperationOf<M>], budget: u64) -> Verdict {
     match search::search(model, ops, budget) {
         search::SearchOutcome::Ordered => Verdict::Linearizable,

@@ -1,12 +1,11 @@
 //! The two sequential objects that histories are compared with.
 //!
-//! [`Register`] is the one of the Jepsen histories: a number, or nothing yet.
-//! [`KvModel`] is one key of the raw API. Neither knows about other keys; see
-//! [`super::kv`] for histories over many.
+//! [`Register`] models the Jepsen histories: an integer that is initially unset. [`KvModel`] models
+//! one key of the raw API. See [`super::kv`] for histories over many keys.
 
 use super::Model;
 
-/// A register of a number with read, write and compare-and-set; empty at first.
+/// An integer register with read, write and compare-and-set. It is initially unset.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Register;
 
@@ -17,9 +16,9 @@ pub enum RegisterInput {
     Read,
     /// Writes the value unconditionally.
     Write(i64),
-    /// Put `to` if the present value is `from`.
+    /// Writes `to` if the current value is `from`.
     Cas {
-        /// The value that must be there.
+        /// The expected value.
         from: i64,
         /// The value to put.
         to: i64,
@@ -29,11 +28,11 @@ pub enum RegisterInput {
 /// A response from a [`Register`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RegisterOutput {
-    /// To a read: the value, `None` if never written.
+    /// The result of a read: the value, or `None` if it was never written.
     Value(Option<i64>),
-    /// To a write.
+    /// The result of a write.
     Written,
-    /// To a compare-and-set: whether it succeeded.
+    /// The result of a compare-and-set: whether it succeeded.
     Swapped(bool),
 }
 
@@ -82,11 +81,11 @@ pub struct KvModel {
 pub enum KvInput {
     /// Reads the current value.
     Get,
-    /// Put this value.
+    /// Writes this value.
     Put(Vec<u8>),
-    /// Remove the key; no error if it is absent.
+    /// Removes the key. Succeeds even if it is absent.
     Delete,
-    /// Put `to` if the key holds `expected`; `None` expects it to be absent.
+    /// Writes `to` if the key holds `expected`. `None` expects the key to be absent.
     Cas {
         /// The expected value.
         expected: Option<Vec<u8>>,
@@ -98,11 +97,11 @@ pub enum KvInput {
 /// The response to a [`KvInput`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum KvOutput {
-    /// To a get: the value, `None` if absent.
+    /// The result of a get: the value, or `None` if the key is absent.
     Value(Option<Vec<u8>>),
-    /// To a put or a delete.
+    /// The result of a put or a delete.
     Done,
-    /// To a compare-and-set.
+    /// The result of a compare-and-set.
     Cas {
         /// Whether it succeeded.
         swapped: bool,
@@ -112,7 +111,7 @@ pub enum KvOutput {
 }
 
 impl KvModel {
-    /// A key that holds `value` before the history begins.
+    /// Creates the model of a key that holds `value` before the history begins.
     pub fn holding(value: Option<Vec<u8>>) -> KvModel {
         KvModel { initial: value }
     }
@@ -189,7 +188,7 @@ impl Model for KvModel {
     }
 }
 
-/// Bytes as quoted text with escapes, for explanations.
+/// Formats bytes as quoted, escaped text.
 pub(super) fn show(bytes: &[u8]) -> String {
     format!("\"{}\"", bytes.escape_ascii())
 }

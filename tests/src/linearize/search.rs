@@ -1,27 +1,26 @@
 //! Backtracking search for a linearization.
 //!
-//! At every node of the search some operations are *minimal*: their call stands
-//! before the first return in the [`Timeline`], so nothing forces another
-//! operation ahead of them. Each is a candidate for the next place. A candidate
-//! that the model accepts is lifted out of the list. If a node has no candidates
-//! left, the search backtracks and restores the last placed operation.
+//! To *place* an operation is to append it to the order being built. At each node of the search,
+//! the candidates are the *minimal* operations: those whose call precedes the first return in the
+//! [`Timeline`], so that no other operation has to come first. A candidate that the model accepts
+//! is placed and removed from the timeline. If a node has no candidates left, the search backtracks
+//! and restores the last placed operation.
 //!
-//! Operations of unknown outcome are what makes a search long: each may be
-//! placed anywhere or nowhere. So they come last among the candidates, and most
-//! pruning rules concern them. Each rule preserves the result:
+//! An operation is *known* if its outcome was recorded, and *unknown* otherwise. Unknown operations
+//! make the search expensive, because each may be placed anywhere or not at all. They are therefore
+//! tried last, and most pruning rules concern them. Each rule preserves the result:
 //! - A node is pruned if an earlier node had the same state, the same known operations and a subset
 //!   of its unknown ones, because any completion of this node also completes that one. (Proof: the
 //!   search tries all candidates of each visited node. If an order exists, some visited node is
 //!   closest to its end. The next node on that path is either visited or pruned in favour of an
 //!   equally close visited node. Both are closer, a contradiction.)
-//! - Of the unknown operations with equal input only the one called first is a
-//!   candidate. All are minimal if a later one is, and so they can be exchanged.
-//! - An unknown operation that changes nothing is not placed, nor is any write
-//!   that hides an unknown one just placed. An order that contains the unknown
-//!   one there stays an order without it.
-//! - An observer that is minimal and accepted is placed with no alternative
-//!   tried. In any order that exists it can move to the front: nothing has to
-//!   precede it, and no state changes by its moving.
+//! - Among unknown operations with equal input, only the earliest is a candidate. If a later one is
+//!   minimal, so is the earliest, and the two are interchangeable.
+//! - An unknown operation is not placed if it leaves the state unchanged, and is not followed by a
+//!   write that overwrites its effect. In both cases the order is equally valid without it.
+//! - A minimal, accepted observer (a read-only operation) is placed without trying alternatives.
+//!   In any valid order it can move to the front: nothing has to precede it, and moving it changes
+//!   no state.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
@@ -36,9 +35,8 @@ pub(super) enum SearchOutcome {
     Ordered,
     /// No valid order exists. The fields are indices into the history.
     NoOrder {
-        /// The order that gets furthest in time before it is blocked, and of
-        /// several such the one with the most operations of known outcome and
-        /// the fewest of unknown.
+        /// The order that gets furthest in time before it is blocked. Ties go to the order with the
+        /// most known operations, then the fewest unknown ones.
         prefix: Vec<usize>,
         /// The operation whose return blocks it.
         stuck: usize,
@@ -101,7 +99,7 @@ struct OrderSearch<'a, M: Model> {
     timeline: Timeline,
     /// For each operation, the pass in which it is a candidate.
     passes: Vec<CandidatePass>,
-    /// By operation: the one before it with unknown outcome and equal input.
+    /// For each unknown operation, the previous unknown operation with equal input.
     twins: Vec<Option<OpId>>,
     placed: Placed,
     seen: SeenNodes<M::State>,
@@ -180,7 +178,7 @@ impl<'a, M: Model> OrderSearch<'a, M> {
         SearchProgress::Continue
     }
 
-    /// Places `id`, called at `node`, if that leads somewhere new.
+    /// Places operation `id`, whose call is at `node`, unless it is rejected or pruned.
     fn try_place(&mut self, node: TimelineNode, id: OpId) -> SearchProgress {
         self.steps += 1;
         let op = &self.ops[self.timeline.index(id)];
@@ -219,8 +217,8 @@ impl<'a, M: Model> OrderSearch<'a, M> {
         self.rewind(CandidatePass::Observers)
     }
 
-    /// Whether the latest placement has an unknown outcome and `id`, which leads
-    /// to `after`, would lead there without it too.
+    /// Returns whether `id` overwrites the effect of the last placed operation, if that one is
+    /// unknown: `id` would produce the state `after` without it too.
     fn hides_unknown(&mut self, id: OpId, after: &M::State) -> bool {
         let Some(frame) = self.stack.last().filter(|frame| frame.pass == CandidatePass::Unknown)
         else {

@@ -5,12 +5,11 @@ use std::hash::Hash;
 
 use super::timeline::OpId;
 
-/// The set of placed operations, a bit each.
+/// A bitset of the operations that the search has placed in its order.
 ///
-/// Known and unknown outcomes have separate words. The known ones are placed
-/// roughly in the order of their calls, so all but a short window of their
-/// words is full or empty, and [`Placed::window`] is that window: its size
-/// follows from the concurrency of a history, not from its length.
+/// Operations with known and with unknown outcomes use separate 64-bit words. Known ones are placed
+/// roughly in call order, so outside a short window their words are all ones or all zeros. The size
+/// of that window ([`Placed::window`]) depends on the history's concurrency, not on its length.
 pub(super) struct Placed {
     words: Vec<u64>,
     completed: usize,
@@ -18,7 +17,7 @@ pub(super) struct Placed {
 }
 
 impl Placed {
-    /// The empty set for `total` operations, `completed` of known outcome.
+    /// Creates an empty set for `total` operations, of which `completed` have a known outcome.
     pub(super) fn new(completed: usize, total: usize) -> Placed {
         let completed_words = completed.div_ceil(64);
         let unknown_words = (total - completed).div_ceil(64);
@@ -40,8 +39,8 @@ impl Placed {
         self.words[word] & bit != 0
     }
 
-    /// The known part; equal for equal sets only. The number of full words at
-    /// the front, then the words up to the last that is not empty.
+    /// Returns a compact, unique encoding of the bits of known operations: the number of leading
+    /// all-ones words, followed by the remaining words up to the last nonzero one.
     fn window(&self) -> PlacedBits {
         let known = &self.words[..self.completed_words];
         let full = known.iter().take_while(|&&word| word == u64::MAX).count();
@@ -53,7 +52,7 @@ impl Placed {
         key.into_boxed_slice()
     }
 
-    /// The unknown part.
+    /// Returns the bits of the operations with an unknown outcome.
     fn unknown(&self) -> &[u64] {
         &self.words[self.completed_words..]
     }

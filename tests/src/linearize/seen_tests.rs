@@ -6,7 +6,7 @@ use super::timeline::OpId;
 const COMPLETED: usize = 130;
 const TOTAL: usize = 300;
 
-/// The set of `ids`, of [`COMPLETED`] operations and [`TOTAL`].
+/// Returns a set with capacity [`TOTAL`] that contains `ids`.
 fn set(ids: impl IntoIterator<Item = usize>) -> Placed {
     let mut placed = Placed::new(COMPLETED, TOTAL);
     ids.into_iter().for_each(|id| placed.insert(OpId(id)));

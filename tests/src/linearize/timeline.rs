@@ -6,8 +6,7 @@
 
 use super::Operation;
 
-/// A dense number for an operation: those with a known outcome first, in the
-/// order of their calls, then those without.
+/// A dense operation id. Operations with a known outcome are numbered first, in call order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct OpId(pub(super) usize);
 
@@ -24,14 +23,14 @@ pub(super) enum TimelineEvent {
     Return(OpId),
 }
 
-/// The list; circular, with a sentinel that carries no event.
+/// A circular doubly linked list of events, with a sentinel node that carries no event.
 pub(super) struct Timeline {
     events: Vec<TimelineEvent>,
     next: Vec<usize>,
     prev: Vec<usize>,
-    /// By operation; `None` for an unknown outcome.
+    /// For each operation, the node of its return, or `None` if its outcome is unknown.
     returns: Vec<Option<usize>>,
-    /// By operation: its index in the history.
+    /// For each operation, its index in the history.
     index: Vec<usize>,
     completed: usize,
 }
@@ -96,12 +95,10 @@ impl Timeline {
         &self.index
     }
 
-    /// The first node of the list.
     pub(super) fn first(&self) -> TimelineNode {
         TimelineNode(self.next[self.sentinel()])
     }
 
-    /// The node after `node`.
     pub(super) fn after(&self, node: TimelineNode) -> TimelineNode {
         TimelineNode(self.next[node.0])
     }
@@ -111,8 +108,7 @@ impl Timeline {
         self.events.get(node.0).copied()
     }
 
-    /// Takes the call at `node`, of operation `id`, out of the list, and its
-    /// return with it.
+    /// Unlinks the call (at `node`) and the return of operation `id`.
     pub(super) fn lift(&mut self, node: TimelineNode, id: OpId) {
         self.unlink(node.0);
         if let Some(ret) = self.returns[id.0] {

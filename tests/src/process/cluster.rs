@@ -25,9 +25,9 @@ const SHOWN_LINES: usize = 25;
 /// The size and flags of a test cluster.
 #[derive(Clone, Debug)]
 pub struct ClusterShape {
-    /// Placement members: 1, 3 or 5.
+    /// Number of placement members: 1, 3 or 5.
     pub placements: usize,
-    /// Stores; with fewer than three a region has one replica.
+    /// Number of stores. With fewer than three, each region has one replica.
     pub stores: usize,
     /// Extra flags for every placement member.
     pub placement_flags: Vec<String>,
@@ -58,7 +58,7 @@ impl ClusterShape {
 
 /// A cluster of processes. Its directory is removed on drop unless `QUORATE_KEEP=1`.
 pub struct Cluster {
-    /// The placement members; their ids are 1 and up in this order.
+    /// The placement members, in order of their ids, which start at 1.
     pub placements: Vec<TestProcess>,
     /// The stores; their ids are in [`Cluster::store_ids`].
     pub stores: Vec<TestProcess>,
@@ -132,7 +132,7 @@ impl Cluster {
         self.placements.iter().map(|node| node.address.clone()).collect()
     }
 
-    /// A new client, with an empty cache.
+    /// Connects a new client, with an empty region cache.
     ///
     /// # Panics
     /// If it cannot connect.
@@ -142,7 +142,7 @@ impl Cluster {
         client.unwrap_or_else(|error| panic!("no client: {error}"))
     }
 
-    /// A new client of placement.
+    /// Connects a new placement client.
     ///
     /// # Panics
     /// If it cannot connect.
@@ -185,7 +185,7 @@ impl Cluster {
         .await
     }
 
-    /// The id of each store, in the order of [`Cluster::stores`].
+    /// Returns the id of each store, in the order of [`Cluster::stores`].
     ///
     /// # Panics
     /// If a store does not respond.
@@ -213,7 +213,7 @@ impl Cluster {
         .await
     }
 
-    /// Splits at the keys, and returns once that is done.
+    /// Splits regions at `keys` and waits for the splits to finish.
     ///
     /// # Panics
     /// If placement refuses, or it takes longer than the client's deadline allows.

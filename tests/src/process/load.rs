@@ -33,7 +33,7 @@ const HANG_TIMEOUT: Duration = Duration::from_secs(20);
 /// Timeout for reading back all writes.
 const READ_BACK_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// First bytes of the keys that a load uses.
+/// Returns the one-byte key prefixes of the workload.
 pub fn key_prefixes() -> impl Iterator<Item = u8> + Clone {
     b'a'..=b'l'
 }
@@ -134,7 +134,7 @@ impl TestLoad {
     /// Stops the workload and returns its results.
     ///
     /// # Panics
-    /// If a task of it panicked, or what was written cannot be read back.
+    /// If a workload task panicked, or the written keys cannot be read back.
     pub async fn stop(mut self) -> LoadReport {
         self.shared.stop.store(true, Ordering::Relaxed);
         while let Some(ended) = self.tasks.join_next().await {

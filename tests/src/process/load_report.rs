@@ -16,7 +16,7 @@ const EXPECTED_ERRORS: [&str; 5] =
 pub struct LoadReport {
     /// Every operation on the contended keys.
     pub history: Vec<KvOperation>,
-    /// The writes that were read back.
+    /// The counts of acknowledged, lost and failed writes, from reading them back.
     pub tally: LoadTally,
     /// The acknowledgement times of those writes.
     pub timeline: WriteTimeline,

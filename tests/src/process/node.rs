@@ -58,7 +58,7 @@ impl TestProcess {
         TestProcess::at(home, role, &format!("{role}-{number}"), (address, status_address), more)
     }
 
-    /// [`TestProcess::new`] with a name and addresses of the caller's choice.
+    /// Like [`TestProcess::new`], with an explicit name and addresses.
     pub fn at(
         home: &Path,
         role: &str,
@@ -260,10 +260,10 @@ impl TestProcess {
         Ok(HttpPage { status: status.ok_or_else(broken)?, body: body.to_owned() })
     }
 
-    /// `/health`, parsed.
+    /// Fetches and parses `/health`.
     ///
     /// # Errors
-    /// As [`TestProcess::page`], or if the body is not JSON.
+    /// If [`TestProcess::page`] fails or the body is not JSON.
     pub fn health(&self) -> io::Result<Value> {
         let page = self.page("/health")?;
         serde_json::from_str(&page.body).map_err(io::Error::other)

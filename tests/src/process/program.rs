@@ -11,8 +11,8 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(90);
 /// Interval at which a command is polled for its exit.
 const POLL: Duration = Duration::from_millis(5);
 
-/// Returns the program that `QUORATE_PROGRAM` names, else the release build in this target
-/// directory.
+/// Returns the path of the binary under test: `QUORATE_PROGRAM` if it is set, and otherwise the
+/// release build in this target directory.
 ///
 /// # Panics
 /// If it was not built.

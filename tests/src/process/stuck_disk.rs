@@ -45,7 +45,7 @@ impl StuckDisk {
     /// Sets whether fsync fails with `EIO`.
     ///
     /// # Errors
-    /// As [`StuckDisk::set_stuck`].
+    /// If the marker file cannot be created or removed.
     pub fn set_failing(&self, fails: bool) -> io::Result<()> {
         let mark = self.0.with_extension("fails");
         if fails { fs::write(mark, "") } else { fs::remove_file(mark) }

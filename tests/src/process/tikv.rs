@@ -1,7 +1,7 @@
 //! A minimal TiKV client. Its protobuf messages are declared independently of Quorate's, from
 //! TiKV's names and field numbers, so that tests verify wire compatibility.
 //!
-//! Field numbers stand beside their fields; docs on them would only repeat the names.
+//! The protobuf fields are undocumented, because their names and numbers are TiKV's.
 
 #![allow(missing_docs)]
 
@@ -167,7 +167,7 @@ messages! {
     }
 }
 
-/// A connection to one server, as a TiKV client holds it.
+/// A gRPC connection to one store or placement member.
 #[derive(Clone)]
 pub struct TikvConnection {
     grpc: Grpc<Channel>,
@@ -187,10 +187,10 @@ impl TikvConnection {
         Ok(TikvConnection { grpc })
     }
 
-    /// A unary call of `/pdpb.PD/…`.
+    /// Calls the unary RPC `name` of the `pdpb.PD` service.
     ///
     /// # Errors
-    /// The server's status.
+    /// Returns the gRPC status if the RPC fails.
     pub async fn pd<Q, A>(&mut self, name: &str, request: Q) -> Result<A, Status>
     where
         Q: Message + Send + Sync + 'static,
@@ -199,10 +199,10 @@ impl TikvConnection {
         self.unary(&format!("/pdpb.PD/{name}"), request).await
     }
 
-    /// A unary call of `/tikvpb.Tikv/…`.
+    /// Calls the unary RPC `name` of the `tikvpb.Tikv` service.
     ///
     /// # Errors
-    /// The server's status.
+    /// Returns the gRPC status if the RPC fails.
     pub async fn kv<Q, A>(&mut self, name: &str, request: Q) -> Result<A, Status>
     where
         Q: Message + Send + Sync + 'static,
@@ -214,7 +214,7 @@ impl TikvConnection {
     /// Opens the TSO stream and sends `requests`.
     ///
     /// # Errors
-    /// The server's status.
+    /// Returns the gRPC status if the RPC fails.
     pub async fn tso(
         &mut self,
         requests: Vec<TsoRequest>,

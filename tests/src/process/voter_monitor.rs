@@ -18,7 +18,7 @@ const MAX_VIOLATIONS: usize = 10;
 pub struct VoterReport {
     /// Number of successful polls.
     pub polls: u64,
-    /// Configurations in which one side had an even number of voters, the first few.
+    /// The first few configurations with an even number of incoming or outgoing voters.
     pub even: Vec<String>,
 }
 

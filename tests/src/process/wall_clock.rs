@@ -1,8 +1,7 @@
 //! A fake wall clock for selected processes, adjustable while they run.
 //!
 //! An `LD_PRELOAD` library overrides `clock_gettime` and adds an offset from a memory-mapped file
-//! to
-//! `CLOCK_REALTIME`. A simulated suspend also advances `CLOCK_BOOTTIME`. Other clocks are
+//! to `CLOCK_REALTIME`. A simulated suspend also advances `CLOCK_BOOTTIME`. Other clocks are
 //! unchanged.
 
 use std::fs;
@@ -62,7 +61,7 @@ impl WallClock {
     /// Sets the clock ahead of the system clock by `by`, in whole seconds.
     ///
     /// # Errors
-    /// The file cannot be written.
+    /// If the offset file cannot be written.
     pub fn set_ahead(&self, by: Duration) -> io::Result<()> {
         self.set(0, by)
     }
@@ -70,7 +69,7 @@ impl WallClock {
     /// Makes paused processes observe a system suspend of duration `time`.
     ///
     /// # Errors
-    /// The file cannot be written.
+    /// If the offset file cannot be written.
     pub fn set_suspended(&self, time: Duration) -> io::Result<()> {
         self.set(8, time)
     }

@@ -81,7 +81,7 @@ impl Case {
         self
     }
 
-    /// Reads what [`Case::to_text`] wrote.
+    /// Parses the output of [`Case::to_text`].
     ///
     /// # Errors
     /// If the text is not a valid case.
@@ -89,7 +89,7 @@ impl Case {
         serde_json::from_str(text).map_err(|error| error.to_string())
     }
 
-    /// Serializes the case for pinning.
+    /// Serializes the case as JSON, to be saved as a regression case.
     pub fn to_text(&self) -> String {
         serde_json::to_string_pretty(self).expect("settings are plain numbers") + "\n"
     }

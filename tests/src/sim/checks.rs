@@ -40,9 +40,9 @@ pub(crate) struct Checks {
     removed: BTreeMap<(RegionId, PeerId), u64>,
     /// Replicas that were destroyed.
     destroyed: BTreeSet<(RegionId, PeerId)>,
-    /// Regions that were merged, and the version at which they ended.
+    /// Regions that were merged away, each with its final epoch version.
     gone: BTreeMap<RegionId, u64>,
-    /// Newest description of each region that any replica has applied.
+    /// The newest descriptor of each region that any replica has applied.
     newest: BTreeMap<RegionId, Arc<Region>>,
     /// The contents of snapshots, by snapshot id.
     snapshots: BTreeMap<String, SnapshotContent>,
@@ -50,9 +50,9 @@ pub(crate) struct Checks {
     highest_returned: u64,
     /// Entries applied over all replicas.
     pub(crate) applied: u64,
-    /// Regions split off.
+    /// Number of regions created by splits.
     pub(crate) splits: u64,
-    /// Regions merged.
+    /// Number of completed merges.
     pub(crate) merges: u64,
     /// Whether each prepared merge was rolled back, by source region and its version.
     pub(crate) merge_freezes: BTreeMap<(RegionId, u64), bool>,
@@ -68,7 +68,7 @@ pub(crate) struct Checks {
     pub(crate) transfers: Transfers,
     /// Changes of leadership.
     pub(crate) elections: u64,
-    /// Configurations of regions.
+    /// Number of distinct region configurations.
     pub(crate) configurations: u64,
     pub(crate) lifecycle: Lifecycle,
     /// All committed MVCC versions, including those removed by GC.
@@ -330,7 +330,7 @@ impl Checks {
         }
     }
 
-    /// The newest region known to hold a key.
+    /// Returns the newest descriptor of the region that contains `key`.
     pub(crate) fn region_of(&self, key: &[u8]) -> Option<Arc<Region>> {
         let holding = self.newest.values().filter(|region| region.range.contains(key));
         holding.max_by_key(|region| (region.epoch.version, region.epoch.conf_ver)).cloned()
@@ -348,7 +348,7 @@ impl Checks {
         regions
     }
 
-    /// The newest description of a region.
+    /// Returns the newest descriptor of a region.
     pub(crate) fn newest(&self, id: RegionId) -> Option<&Arc<Region>> {
         self.newest.get(&id)
     }
@@ -372,7 +372,7 @@ impl Checks {
     }
 }
 
-/// Returns `None` for a read that met injected damage.
+/// Converts an error caused by injected data corruption into `Ok(None)`.
 pub(crate) fn unless_damaged<T>(read: Result<T, EngineError>) -> Result<Option<T>, EngineError> {
     match read {
         Err(EngineError::Damaged { .. }) => Ok(None),
@@ -380,7 +380,7 @@ pub(crate) fn unless_damaged<T>(read: Result<T, EngineError>) -> Result<Option<T
     }
 }
 
-/// A hash of all data in a range.
+/// Hashes all data in a range.
 pub(crate) fn data_hash(reader: &dyn Reader, range: &KeyRange) -> Result<u64, EngineError> {
     add_data(0, reader, range)
 }

@@ -1,4 +1,5 @@
-//! Simulated clients: a few keys, unique values, and a cache of regions that may be stale.
+//! Simulated raw KV clients. They write unique values to a few keys, and route requests through a
+//! region cache that may be stale.
 //!
 //! An operation is retried only after an error that guarantees it was not applied. A write with an
 //! undetermined outcome is recorded as unknown.

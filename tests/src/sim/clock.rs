@@ -8,7 +8,7 @@ const REAL: u128 = 1_000_000;
 
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct SimClock {
-    /// The rate in millionths of virtual time.
+    /// The clock's speed relative to virtual time, in millionths: 1,000,000 means no drift.
     pub(crate) rate: u64,
     /// The reading at the start of the run, in nanoseconds; above zero.
     pub(crate) origin: u64,

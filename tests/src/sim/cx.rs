@@ -88,7 +88,7 @@ pub(crate) struct Cx {
     pub(crate) trace: Trace,
     pub(crate) settings: SimSettings,
     pub(crate) mutant: Option<Mutant>,
-    /// Raft messages of stores handed to the network so far.
+    /// Number of Raft messages that stores have sent.
     pub(crate) envelopes: u64,
     pub(crate) campaigns: Campaigns,
     /// The most recently ordered critical step of each kind.
@@ -97,15 +97,15 @@ pub(crate) struct Cx {
     pub(crate) joined: u64,
     /// The placement members known to all clients and stores.
     pub(crate) members: Vec<NodeId>,
-    /// The data ids of placement members that joined after bootstrap.
+    /// The data directory ids of placement members that joined after bootstrap.
     pub(crate) joined_members: BTreeMap<NodeId, u64>,
-    /// The data ids of stores.
+    /// The data directory ids of stores.
     pub(crate) data_ids: BTreeMap<NodeId, u64>,
     /// Processes that were removed from the cluster and that the simulator has yet to stop.
     pub(crate) ended: Vec<NodeId>,
     /// Old locks that stores found during GC, queued for a client to resolve.
     pub(crate) stale_locks: Vec<LockInfo>,
-    /// A put that the replicas of its region are to stage.
+    /// A pending SST ingestion, whose files the region's replicas have yet to stage.
     pub(crate) ingestion: Option<Box<super::store::SimIngestion>>,
     /// Number of ingestions staged on all replicas.
     pub(crate) ingested: u64,

@@ -6,7 +6,7 @@
 use std::cmp::{Ordering, Reverse};
 use std::collections::BinaryHeap;
 
-/// A millisecond of virtual time, which counts in nanoseconds.
+/// One millisecond in nanoseconds, the unit of virtual time.
 pub(crate) const MS: u64 = 1_000_000;
 
 struct ScheduledEvent<E> {
@@ -50,7 +50,7 @@ impl<E> EventQueue<E> {
         Self { now: 0, number: 0, heap: BinaryHeap::new() }
     }
 
-    /// The time of the last event taken out, or of the end of a wait.
+    /// Returns the current virtual time.
     pub(crate) fn now(&self) -> u64 {
         self.now
     }

@@ -101,9 +101,9 @@ pub(crate) enum SnapshotStep {
 /// The reason for a client's wake-up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ClientWake {
-    /// To begin another operation.
+    /// The next operation is due.
     Next,
-    /// To retry the operation with this number.
+    /// A retry of the operation with this number is due.
     Retry(u64),
     /// The operation with this number has timed out.
     Deadline(u64),
@@ -209,7 +209,7 @@ pub(crate) enum PdReply {
     Timestamp(u64),
     Deadlock(Vec<LockWait>),
     Region(Option<(Region, Option<Peer>)>),
-    /// The process with that data id is a member of placement, or waits to become one.
+    /// The process with this data directory id was accepted as a current or pending member.
     MemberJoined {
         member: NodeId,
         data_id: u64,

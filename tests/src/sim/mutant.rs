@@ -41,7 +41,7 @@ mutants! {
     UnconfirmedRead,
     /// A follower serves reads without ReadIndex.
     FollowerWithoutIndex,
-    /// A restarted process votes at once, ignoring its vote promise.
+    /// A restarted process votes at once, although its previous leader's lease may still be valid.
     ForgottenPromise,
     /// A crash loses applied data but keeps the applied index.
     AppliedWithoutData,
@@ -51,7 +51,7 @@ mutants! {
     UnprovenPlacement,
     /// A leader serves lease reads while its applied index is behind its commit index.
     LeaseBeforeApplied,
-    /// The leader lease is longer than the vote promise.
+    /// The leader lease is longer than the time for which followers withhold their votes.
     LeaseOutlivesPromise,
     /// A leader serves lease reads after starting a leader transfer.
     LeaseThroughTransfer,
@@ -59,7 +59,7 @@ mutants! {
     StrangersIgnored,
     /// A snapshot omits its last key.
     SnapshotWithoutAll,
-    /// A snapshot made in a joint configuration names the incoming one only.
+    /// A snapshot taken in a joint configuration lists only the incoming voters.
     SnapshotWithoutJoint,
     /// Applied configuration changes are not passed to Raft.
     ConfigurationUntold,
@@ -102,7 +102,7 @@ mutants! {
     EmptyReported,
     /// Routes are not persisted, and a store's removal ignores its replicas in unknown regions.
     UnknownRegionForgotten,
-    /// Routes are not persisted, and a store's removal completes before its replicas' is reported.
+    /// Routes are not persisted, and a store is removed before its replicas are reported removed.
     RemovalUnawaited,
     /// A store's removal completes although a rolled-back `AddLearner` may still be in a Raft log.
     RolledBackJoinForgotten,
@@ -143,8 +143,8 @@ mutants! {
     RollbackTakenForCommit,
     /// A read at the maximum timestamp ignores async commit locks (tikv #8589, #14715).
     NewestPassesLocks,
-    /// Keys that were never locked are not checked for conflicts (tikv #11187, #11264): as if
-    /// writes were repeated blindly at a later timestamp (Jepsen on TiDB 2.1.7).
+    /// Keys that were never locked are not checked for conflicts (tikv #11187, #11264). The effect
+    /// is that of blindly retrying writes at a later timestamp (Jepsen on TiDB 2.1.7).
     ConflictUnchecked,
     /// A batch get omits locked keys (tikv #9069).
     LockedRowsDropped,
@@ -183,7 +183,7 @@ mutants! {
     OfferAlwaysTaken,
     /// A scan leaves out the keys that are locked.
     ScanSkipsLocks,
-    /// A placement member that has not applied a promotion is trusted when it reports no vote.
+    /// A membership check trusts a lagging placement member that has not applied a promotion yet.
     LaggardBelieved,
     /// Quiescent groups treat a restarted process as their leader, regardless of its liveness
     /// heartbeats and pre-vote requests.

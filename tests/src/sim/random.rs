@@ -1,8 +1,8 @@
 //! Independent random number streams, one per component.
 //!
 //! Each stream derives from the seed and its own name. An extra message on one link, a new setting
-//! or a new fault therefore does not shift what other components draw, which keeps pinned cases
-//! valid for longer.
+//! or a new fault therefore does not shift what other components draw, which keeps saved regression
+//! cases valid for longer.
 
 use std::collections::BTreeMap;
 

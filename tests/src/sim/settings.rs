@@ -1,8 +1,8 @@
-//! The settings that a seed draws: cluster size, latencies and fault rates.
+//! The randomized settings of a run, derived from its seed: cluster size, latencies and fault rates.
 //!
 //! Each setting is drawn from its own named stream, so adding one does not change the others. Each
-//! default reproduces the behaviour from before the setting existed, which keeps older pinned cases
-//! unchanged. The field names are the format of those cases.
+//! default reproduces the behaviour from before the setting existed, so that saved regression cases
+//! (`tests/pinned/`) still replay. Those files store the field names, so do not rename fields.
 
 use bytes::Bytes;
 use quorate_consensus::multi_raft::RaftOptions;
@@ -97,7 +97,7 @@ pub(crate) struct SimSettings {
     pub(crate) last_act: bool,
     /// Whether some puts use SST ingestion during the fault phase.
     pub(crate) ingestion: bool,
-    /// Consistency checks run, and a replica diverges at the end.
+    /// Whether consistency checks run, and one replica is made to diverge at the end.
     pub(crate) consistency: bool,
     /// When the cluster version is raised from an old one. If zero, it starts at the newest.
     pub(crate) raise_at: u64,
@@ -107,16 +107,16 @@ pub(crate) struct SimSettings {
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct SnapshotSettings {
-    /// A chunk ends with the record that brings it to this size.
+    /// The target chunk size. A chunk ends with the first record that reaches it.
     pub(crate) chunk_bytes: usize,
     /// The receiver checkpoints after this many bytes.
     pub(crate) checkpoint_bytes: u64,
     /// Bytes per second in each direction of a store, or zero for no limit. Placement members,
     /// whose state covers the whole cluster, get a hundred times as much.
     pub(crate) rate: u64,
-    /// Snapshots that a process sends at once.
+    /// Maximum number of snapshots that a process sends concurrently.
     pub(crate) sending: usize,
-    /// Snapshots that a process receives at once.
+    /// Maximum number of snapshots that a process receives concurrently.
     pub(crate) receiving: usize,
     /// How long an interrupted transfer can be resumed.
     pub(crate) resume: u64,

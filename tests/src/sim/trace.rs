@@ -48,7 +48,7 @@ impl fmt::Write for Trace {
     }
 }
 
-/// FNV-1a of some bytes, each part with its length.
+/// Returns the FNV-1a hash of `parts`, each prefixed with its length.
 pub(crate) fn fnv(parts: &[&[u8]]) -> u64 {
     let mut trace = Trace::new(false);
     for part in parts {

@@ -7,12 +7,12 @@ use super::{Key, Outcome, Step, Transaction, Value, Violation, ViolationKind, sh
 /// One committed write to a key.
 struct Commit<'a> {
     by: usize,
-    /// See [`Step::Write`].
+    /// The start of the conflict window; see [`Step::Write`].
     since: u64,
     value: &'a Value,
 }
 
-/// Per key, by commit timestamp.
+/// The committed writes of each key, ordered by commit timestamp.
 type Commits<'a> = BTreeMap<&'a Key, BTreeMap<u64, Commit<'a>>>;
 
 /// Checks that a history satisfies snapshot isolation.

@@ -63,7 +63,7 @@ pub enum Step {
         /// The start of the conflict window, which lasts until the commit: the start timestamp, or
         /// `for_update_ts` for a pessimistic lock.
         since: u64,
-        /// The new value.
+        /// The new value, or `None` for a delete.
         value: Value,
     },
 }
@@ -84,9 +84,9 @@ pub enum Outcome {
 pub struct Version {
     /// The key.
     pub key: Key,
-    /// The timestamp.
+    /// The commit timestamp.
     pub commit_ts: u64,
-    /// The value.
+    /// The committed value, or `None` for a delete.
     pub value: Value,
 }
 

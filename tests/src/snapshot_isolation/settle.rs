@@ -35,7 +35,7 @@ fn settle_one(
 ) -> Result<(), Violation> {
     let name = &transaction.name;
     let wrong = |kind, explanation| Err(Violation { kind, explanation });
-    // The last value of a key counts.
+    // Only the transaction's last write to each key is committed.
     let mut puts = BTreeMap::new();
     for step in &transaction.steps {
         if let Step::Write { key, value, .. } = step {

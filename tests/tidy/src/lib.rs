@@ -1,5 +1,5 @@
-//! Repository lints: no IO in cores, dependency direction, module docs, and valid links and names
-//! in the documentation.
+//! Repository lints: no IO in cores (the deterministic state machines), dependency direction,
+//! module docs, and valid links and names in the documentation.
 //!
 //! Each rule is a pure function from text to problems, so it can be unit tested. [`Workspace`] only
 //! reads files.
@@ -42,7 +42,7 @@ impl Workspace {
     /// Returns the root-relative path and the text of each file with this extension.
     ///
     /// # Errors
-    /// A file cannot be read.
+    /// If a file cannot be read.
     pub fn texts(&self, ending: &str) -> io::Result<Vec<(String, String)>> {
         let chosen = self.files.iter().filter(|path| path.extension().is_some_and(|e| e == ending));
         chosen

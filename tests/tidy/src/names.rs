@@ -19,7 +19,7 @@ pub struct CliCommand {
     pub runs: bool,
 }
 
-/// Flags of `cargo test`, git and systemctl that our texts name.
+/// Flags of `cargo test`, git and systemctl that the docs and scripts mention.
 const FOREIGN_FLAGS: [&str; 11] = [
     "--release",
     "--workspace",
@@ -104,7 +104,7 @@ pub fn flags(path: &str, text: &str, root: &CliCommand) -> Vec<String> {
     let part_of_flag = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
     let mut wrong = Vec::new();
     for part in prose(path, text) {
-        // These lines have cargo's flags.
+        // Skip cargo's flags.
         let ours = part.lines().filter(|line| !line.starts_with("cargo install "));
         for word in ours.flat_map(|line| line.split(|c: char| !part_of_flag(c))) {
             let is_flag = word.len() > 3 && word.starts_with("--") && !word.starts_with("---");
@@ -136,7 +136,7 @@ pub fn settings(path: &str, text: &str, known: &BTreeSet<&str>) -> Vec<String> {
     wrong
 }
 
-/// The metrics that a text names.
+/// Returns the metric names that a text mentions.
 pub fn metrics(text: &str) -> BTreeSet<&str> {
     const PROCESSES: [&str; 4] =
         ["quorate_store_", "quorate_placement_", "quorate_raft_", "quorate_engine_"];
@@ -179,7 +179,7 @@ fn words_of(text: &str) -> Vec<String> {
     text.split_whitespace().take_while(ends).map(bare).filter(|word| !word.is_empty()).collect()
 }
 
-/// The parts of a text between backticks.
+/// Returns the parts of a text between backticks.
 fn spans(text: &str) -> impl Iterator<Item = &str> {
     text.split('`').skip(1).step_by(2).filter(|span| !span.contains('\n'))
 }

@@ -1,4 +1,4 @@
-//! Rules about one source file.
+//! Lints on a single source file: it has a module doc and, if it is part of a core, does no IO.
 
 /// Names banned in cores, each with the reason.
 const BANNED_IN_CORES: [(&str, &str); 11] = [
@@ -15,7 +15,7 @@ const BANNED_IN_CORES: [(&str, &str); 11] = [
     ("from_os_rng", "randomness is an argument"),
 ];
 
-/// Parts of `consensus` and `engine` that are shells: threads, sockets, disks.
+/// The parts of `consensus` and `engine` that may do IO (threads, sockets and disks).
 const SHELLS: [&str; 3] = ["consensus/src/node/", "engine/src/rocks/", "engine/src/writeback.rs"];
 
 /// Returns whether a file belongs to a core: deterministic logic without IO.

@@ -71,7 +71,7 @@ messages! {
     }
 }
 
-/// One request of a message.
+/// One request in a `BatchCommands` message.
 #[derive(Clone, PartialEq, Oneof)]
 pub enum RawRequest {
     #[prost(message, tag = "13")]
@@ -133,7 +133,7 @@ impl TikvConnection {
     /// Opens a batched stream.
     ///
     /// # Errors
-    /// The server's status.
+    /// Returns the gRPC status if the RPC fails.
     pub async fn batches(&mut self) -> Result<BatchStream, Status> {
         self.ready().await?;
         let path = PathAndQuery::from_static("/tikvpb.Tikv/BatchCommands");
@@ -164,7 +164,7 @@ impl BatchStream {
     /// Waits for all outstanding responses and returns them by request id.
     ///
     /// # Errors
-    /// The stream's status.
+    /// Returns the gRPC status if the stream fails or ends.
     ///
     /// # Panics
     /// If a response is empty, duplicated, unrequested or of the wrong kind.

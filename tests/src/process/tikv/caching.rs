@@ -31,7 +31,7 @@ pub struct CachingClient {
 }
 
 impl CachingClient {
-    /// A client that knows these members of placement, and nothing else.
+    /// Creates a client with empty caches, given the URLs of placement members.
     pub fn new(urls: Vec<String>) -> CachingClient {
         let (regions, stores) = (BTreeMap::new(), BTreeMap::new());
         CachingClient { urls, cluster_id: 0, pd: None, regions, stores, last_error: String::new() }

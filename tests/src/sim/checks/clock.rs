@@ -15,7 +15,8 @@ impl ClockReadings {
         }
     }
 
-    /// Returns when a store first read at least `time_ms`. No closed timestamp reached it earlier.
+    /// Returns the virtual time at which any store's estimate first reached `time_ms`. No closed
+    /// timestamp can have reached `time_ms` before then.
     pub(crate) fn reached(&self, time_ms: u64) -> Option<u64> {
         let readings = self.0.borrow();
         readings.get(readings.partition_point(|(read, _)| *read < time_ms)).map(|(_, at)| *at)

@@ -98,7 +98,7 @@ impl Checks {
                 let (term, last) = *reported;
                 // A replica without Raft state was destroyed, and `forget_log` will follow.
                 let now = number(disk, *group, HARD_STATE)?;
-                // In a newer term, another leader may have replaced it.
+                // In a newer term, another leader may have overwritten the acknowledged entries.
                 let keeps = now > term || (now == term && (last == 0 || has(disk, *group, last)));
                 (!keeps).then(|| {
                     format!("{node} lost acknowledged state of {group}: {last} in term {term}")

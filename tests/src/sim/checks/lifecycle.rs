@@ -33,7 +33,7 @@ pub(crate) struct Lifecycle {
     empty: BTreeSet<StoreId>,
     /// Removed placement members.
     retired: BTreeSet<NodeId>,
-    /// Members of placement, as applied last.
+    /// The placement members in the most recently applied configuration.
     members: BTreeSet<NodeId>,
 }
 

@@ -7,7 +7,7 @@ use quorate_store::core::snapshot::parse_state;
 
 use super::Checks;
 
-/// The members of a region's group.
+/// Returns the members of a region's Raft group.
 pub(super) fn members(region: &Region) -> Vec<GroupMember> {
     let member =
         |peer: &Peer| GroupMember { peer: peer.id, node: peer.store.into(), role: peer.role };

@@ -1,5 +1,5 @@
-//! Checks that a restarted peer grants no pre-vote within the vote promise of its last response to
-//! a leader. The leader lease depends on this.
+//! Checks the *vote promise* across restarts: after responding to a leader, a peer must grant no
+//! pre-vote for `vote_promise_ms`. The leader lease depends on this.
 //!
 //! The check is direct because a violation rarely shows as two leaders: that needs an election to
 //! finish while the lease is in use.

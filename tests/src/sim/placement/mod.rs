@@ -83,7 +83,7 @@ fn address(member: NodeId, data_id: u64) -> String {
     }
 }
 
-/// The member of placement at that address.
+/// Returns the placement member with this address.
 fn member_at(address: &str, cx: &Cx) -> Option<NodeId> {
     let of = |node: &&NodeId| self::address(**node, data_id(**node, cx)) == address;
     cx.members.iter().find(of).copied()

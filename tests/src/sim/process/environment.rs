@@ -251,7 +251,7 @@ impl SimEnvironment<'_> {
             && sender.is_some_and(|peer| peer.role == Role::Learner)
     }
 
-    /// For a mutant: a leader that transfers leadership keeps half a lease.
+    /// For a mutant: lets a leader keep its lease for half the lease duration after a transfer.
     fn keep_leases(&mut self, messages: &[OutgoingMessage]) {
         let half = self.cx.settings.raft.lease_ms / 2 * MS;
         let until = Instant(self.now().0 + half);

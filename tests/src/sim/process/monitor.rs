@@ -36,7 +36,8 @@ impl SimMonitor {
 }
 
 impl Process {
-    /// Takes a sample if one is due. A full disk keeps its reserve, so no write fails.
+    /// Samples the disk state if a sample is due. A full disk still has reserved space, so writes
+    /// do not fail.
     pub(super) fn sample_disk(&mut self, cx: &Cx) {
         let (node, now) = (self.id, self.local(cx));
         let available = if cx.now() < self.full_until { RESERVE / 2 } else { CAPACITY / 2 };

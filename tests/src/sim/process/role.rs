@@ -22,7 +22,7 @@ use crate::sim::store::StoreRole;
 pub(crate) struct Host<'a> {
     pub(crate) node: NodeId,
     pub(crate) life: u64,
-    /// The clock of the process.
+    /// The current time on the process's own clock.
     pub(crate) now: Instant,
     pub(crate) cx: &'a mut Cx,
     pub(crate) disk: &'a MemoryEngine,

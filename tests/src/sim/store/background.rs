@@ -32,7 +32,6 @@ use crate::sim::random::LinkLane;
 const PLACEMENT_TIMEOUT: u64 = 1_000 * MS;
 /// How long a stopping store tries to transfer its leaders.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
-/// The cluster id.
 const CLUSTER_ID: u64 = 7;
 
 /// The purpose of a request to placement.

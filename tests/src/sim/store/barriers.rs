@@ -1,4 +1,5 @@
-//! The read barriers that followers send to their leaders, over the simulated network.
+//! Read barriers over the simulated network. Before a follower serves a transactional read, it
+//! sends a barrier to its leader, so that the read cannot miss a commit in flight.
 
 use quorate_proto::StoreId;
 use quorate_store::core::request::{RequestFailure, to_wire};

@@ -1,4 +1,5 @@
-//! A store's part in a consistency check: the marker, and the checksum that is computed there.
+//! A store's part in a consistency check: proposes a marker entry, and checksums the region when
+//! the marker is applied.
 
 use std::ops::ControlFlow;
 
@@ -24,7 +25,7 @@ impl StoreRole {
         host: &mut Host<'_>,
     ) {
         let tick = command::tick(Stamp::of(region, self.time_ms(host.now)));
-        // 0 is none of the agent's calls.
+        // The agent never uses call number 0, so it ignores the result.
         host.propose(region.id, mark(tick, check.id), self.proposal(0), false);
     }
 

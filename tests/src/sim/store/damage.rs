@@ -1,5 +1,5 @@
-//! Quarantines replicas with damaged data and excises the damage. Runs one step per call, so that
-//! faults can occur between steps.
+//! Quarantines replicas with corrupt data and excises (drops) the corrupt range. Runs one step per
+//! call, so that faults can occur between steps.
 
 use quorate_consensus::multi_raft::RaftEvent;
 use quorate_engine::{Cf, Engine, EngineError, WriteBatch};

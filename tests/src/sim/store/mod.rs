@@ -85,13 +85,13 @@ pub(crate) struct StoreRole {
     placement: NodeId,
     /// The id of the current heartbeat stream. Ids increase.
     stream: u64,
-    /// The member that its last report went to.
+    /// The placement member that the last store heartbeat was sent to.
     reports_to: NodeId,
     /// Placement requests in flight, with their send times.
     placement_requests: BTreeMap<u64, (RequestPurpose, Instant)>,
     /// Queued reports. Only one is in flight, to preserve the order of a stream.
     reports: VecDeque<StoreReport>,
-    /// Damage whose replicas are quarantined and that is excised next.
+    /// Corrupt ranges to excise next. Their replicas are already quarantined.
     excising: Vec<Damage>,
 }
 
@@ -297,7 +297,7 @@ impl StoreRole {
         host.cx.checks.directory(host.node, &self.directory, &mut self.epochs);
     }
 
-    /// Placement time, in milliseconds.
+    /// Returns the store's estimate of placement's clock, in milliseconds.
     pub(crate) fn time_ms(&self, now: Instant) -> u64 {
         self.time.at(now)
     }

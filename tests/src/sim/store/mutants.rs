@@ -106,7 +106,7 @@ impl StoreRole {
         host: &mut Host<'_>,
     ) {
         if let Ok(command) = command {
-            // 0 matches none of the agent's calls.
+            // The agent never uses call number 0, so it ignores the result.
             host.propose(group, command, self.proposal(0), suspends_lease);
         }
     }

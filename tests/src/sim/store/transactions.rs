@@ -33,7 +33,7 @@ pub(super) struct Task {
     expected: Expected,
     /// The term in which it was last evaluated.
     term: Term,
-    /// Whether it was proposed in a later term than that.
+    /// Whether it was proposed in a later term than the one in which it was evaluated.
     is_outdated: bool,
     /// The lock wait that was sent to the deadlock detector.
     wait: Option<WaitFor>,
@@ -57,7 +57,7 @@ pub(super) enum TaskOrigin {
 /// The event that a task waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum TaskWait {
-    /// A wake-up.
+    /// A wake-up from another task or a timer.
     Wakeup,
     Advance,
     Confirm,

@@ -30,7 +30,7 @@ pub(super) struct TxnClient {
     pub(super) routes: RegionCache,
 }
 
-/// One transaction.
+/// The client-side state of a running transaction.
 pub(super) struct OpenTxn {
     pub(super) name: String,
     pub(super) began: u64,
@@ -128,7 +128,7 @@ impl TxnClient {
 
     /// Checks that the total balance in a snapshot is unchanged. Returns false if the read failed.
     async fn sum(&self, mut txn: OpenTxn) -> bool {
-        // The final read must also hit the locks on note keys.
+        // The final read must also resolve the locks on the index-like `note` keys.
         let is_last = self.world.0.borrow().stopped;
         let read = match self.world.below(3) {
             0 if !is_last => self.read_all(&mut txn).await,

@@ -1,4 +1,4 @@
-//! A list workload next to the accounts: append, insert and delete.
+//! A list workload (append, insert and delete) that runs alongside the bank workload.
 //!
 //! Every read is checked against all commits, so these few operations detect the classic anomalies:
 //! lost appends, decreasing counters, long forks, vanishing elements and duplicate inserts. A
@@ -11,7 +11,8 @@ use super::client::{OpenTxn, TxnClient};
 use super::routes::Undetermined;
 use crate::snapshot_isolation::Outcome;
 
-/// The key of a list: next to that of an account, and longer than one memcomparable group.
+/// Returns the key of a list. It sorts next to an account's key and spans more than one 8-byte
+/// memcomparable group.
 pub(super) fn list(number: u64) -> Bytes {
     format!("k{number:03}/list").into()
 }

@@ -109,7 +109,7 @@ impl TxnClient {
         if is_old && !is_last && !verify_is_primary && self.world.once_in(4) {
             return self.clean_up(lock).await;
         }
-        // Some clients skip the further checks and leave them to the stores.
+        // Some clients neither roll back missing primaries nor check secondaries.
         let is_thorough = is_last || self.world.once_in(2);
         loop {
             let request = self.routes.call(&self.world, &lock.primary_lock, |_, context| {

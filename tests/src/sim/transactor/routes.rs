@@ -101,7 +101,8 @@ impl RegionCache {
         self.send(world, plain, 3, make).await
     }
 
-    /// One in `replica_odds` first attempts goes to any replica.
+    /// Sends a request with retries. The first attempt goes to a random replica with probability
+    /// 1 / `replica_odds`.
     async fn send(
         &self,
         world: &SimHandle,

@@ -31,9 +31,9 @@ pub(super) struct SingleWriter {
     /// For each key, the written values that the watch has yet to deliver.
     undelivered: RefCell<BTreeMap<Bytes, VecDeque<Option<Bytes>>>>,
     is_done: Cell<bool>,
-    /// The last known placement time. It jumps by up to 17 minutes here, enough for operation ids
-    /// to be rejected but not for their records to expire. This client can therefore refresh an
-    /// id's timestamp, where the SDK would have to give up.
+    /// The last known placement time. In the simulator it can jump by up to 17 minutes. That is
+    /// enough for stores to reject an operation id as too old, but not for them to forget it, so
+    /// this client can safely retry with a newer timestamp. The SDK would have to give up.
     time_ms: Cell<u64>,
 }
 

@@ -68,7 +68,7 @@ impl World {
         }
     }
 
-    /// Adds a stray entry to one replica, expects a check to name it, and has it rebuilt.
+    /// Writes a stray key to one replica, expects a check to identify that replica, and rebuilds it.
     pub(super) fn finds_divergence(&mut self) {
         let mut led = self.led_regions();
         led.retain(|(_, region)| {

@@ -11,7 +11,7 @@ use crate::sim::random::StreamId;
 const VICTIM: NodeId = NodeId(1);
 
 impl World {
-    /// Damages one column family of a region, from the region's start or from one key on.
+    /// Corrupts one column family of a region, from its start or a random key to its end.
     pub(super) fn damage_a_replica(&mut self) {
         let key = self.some_key();
         let Some(region) = self.cx.checks.region_of(&key).filter(|it| it.voters().0 >= 3) else {
@@ -20,7 +20,7 @@ impl World {
         let from_key = self.cx.chance(StreamId::Nemesis, 0.5);
         let start = if from_key { &key } else { &region.range.start };
         let parts = Cf::region(start, &region.range.end);
-        // Raw data comes first, and every run has it.
+        // Index 0 is the raw data column family, which every run writes to.
         let any_family = self.cx.chance(StreamId::Nemesis, 0.5);
         let at = if any_family { self.cx.one_of(StreamId::Nemesis, parts.len()) } else { 0 };
         let (cf, range) = &parts[at];

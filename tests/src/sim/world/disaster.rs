@@ -18,7 +18,7 @@ use super::World;
 use crate::sim::event_queue::MS;
 use crate::sim::messages::PdRequest;
 
-/// Maximum number of recovery plans, a second apart, until one is empty.
+/// Maximum number of recovery rounds, one per second. Recovery ends when a round's plan is empty.
 const MAX_PLANS: usize = 60;
 
 /// Statistics of an unsafe recovery.
@@ -90,7 +90,7 @@ impl World {
         self.cx.note(format_args!("recovers by {plan:?}"));
         self.count(&plan, &surveys);
         for order in &plan.orders {
-            // Twice, like an operator who repeats the command.
+            // Execute each order twice, like an administrator who repeats the command.
             for may_crash in [true, false] {
                 self.until(5_000 * MS, "all stores", |it| {
                     it.processes.values().all(|it| it.up.is_some())

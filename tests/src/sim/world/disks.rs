@@ -36,7 +36,7 @@ impl World {
         self.do_one_of(&[(2, World::check_full_disk), (1, World::check_disk_stall)]);
     }
 
-    /// The disk of a leader hangs for long enough to count as stalled, while clients work.
+    /// Hangs a leader's disk under load until it counts as stalled, then checks for progress.
     fn check_disk_stall(&mut self) {
         let key = self.some_key();
         let region = self.cx.checks.region_of(&key);

@@ -219,7 +219,7 @@ impl World {
         }
     }
 
-    /// All processes.
+    /// Returns the ids of all processes.
     pub(super) fn nodes(&self) -> Vec<NodeId> {
         self.processes.keys().copied().collect()
     }

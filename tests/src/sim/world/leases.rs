@@ -11,7 +11,6 @@ use super::World;
 use crate::sim::event_queue::MS;
 use crate::sim::placement::GROUP;
 
-/// The check interval.
 const CHECK_INTERVAL: u64 = 2 * MS;
 
 impl World {

@@ -1,5 +1,5 @@
-//! Drives merges in placement's stead if its schedulers are off. Each poll inspects both regions on
-//! their leaders and orders one step.
+//! Drives merges if placement's schedulers are off. Each poll inspects both regions on their
+//! leaders and orders one step.
 //!
 //! It keeps placement's guarantees to the stores:
 //! - A source is frozen only after its last configuration is in placement's log.
@@ -7,8 +7,8 @@
 //! - Neither region takes part in another merge meanwhile.
 //! - A merge ends only when the source is gone or serves at a newer epoch.
 //!
-//! Otherwise it is adversarial: it cancels merges at random, and offers any store's copy of the
-//! target as the proof for a rollback.
+//! Otherwise it is adversarial: it cancels merges at random, and requests rollbacks with an
+//! arbitrary store's descriptor of the target, which may not prove that the merge cannot commit.
 
 use std::sync::Arc;
 
@@ -25,9 +25,8 @@ use crate::sim::event_queue::MS;
 use crate::sim::messages::SimEvent;
 use crate::sim::random::{Span, StreamId};
 
-/// The poll interval.
 const POLL_INTERVAL: Span = (20 * MS, 400 * MS);
-/// A merge whose source is not frozen within this time is refused, which bumps its epoch.
+/// A merge is cancelled if its source is not frozen within this time. That bumps the source's epoch.
 const PREPARE_TIMEOUT: u64 = 2_000 * MS;
 /// Maximum number of concurrent merges.
 const MAX_MERGES: usize = 2;
@@ -150,7 +149,7 @@ impl World {
         }
     }
 
-    /// Orders a rollback with a random store's copy of the target, which may be an invalid proof.
+    /// Orders a rollback with a random store's descriptor of the target, which may be outdated.
     fn offer_any_proof(&mut self, store: StoreId, region: &Region, merging: PendingMerge) {
         let locals = self.stores().filter_map(|other| other.directory.get(merging.target));
         let known: Vec<_> = locals.filter_map(|local| local.replicated()).collect();

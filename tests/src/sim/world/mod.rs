@@ -57,11 +57,11 @@ pub(crate) struct World {
     pub(crate) txn_clients: Vec<TxnClientDriver>,
     /// Number of requests that the nemesis has sent to placement.
     pub(crate) calls: u64,
-    /// The data id of the store that is joining, usually to replace a lost one.
+    /// The data directory id of the store that is joining, usually to replace a lost one.
     pub(crate) joining: Option<u64>,
     /// Number of stores and members added during the run, including those still joining.
     pub(crate) added_processes: u64,
-    /// Data ids of processes that ask to become members of placement.
+    /// The data directory ids of processes that are asking to join placement.
     pub(crate) candidates: BTreeSet<u64>,
     /// All processes that have ever existed.
     pub(crate) known: BTreeSet<NodeId>,
@@ -191,7 +191,7 @@ impl World {
         self.cx.members.retain(|member| *member != node);
     }
 
-    /// Permanently loses a process.
+    /// Simulates the permanent loss of a process and its disk.
     fn lose(&mut self, node: NodeId) {
         self.cx.note(format_args!("{node} is lost for good"));
         self.remove(node);

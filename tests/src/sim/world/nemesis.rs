@@ -232,9 +232,9 @@ impl World {
             side(Role::IncomingVoter).min(side(Role::DemotingVoter)) < 3
                 || region.peers.iter().any(is_lost)
         };
-        // Lose one store at a time, and never a region's quorum. An uninitialized voter counts only
-        // with the `hollow` setting: it may have missed the split that created the region, which
-        // placement may not know yet.
+        // Lose one store at a time, and never a region's quorum. An uninitialized voter counts as
+        // healthy only with the `hollow` setting. Such a voter may have missed the split that
+        // created the region, and placement may not know of that split yet.
         let is_healthy = |it: &Arc<Region>| !is_degraded(it) && self.has_all_replicas(it);
         self.joining.is_none() && self.cx.checks.regions().all(is_healthy)
     }

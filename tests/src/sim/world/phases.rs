@@ -107,7 +107,8 @@ impl World {
         }
     }
 
-    /// Queues operations on the first client. Returns its completed count once all have succeeded.
+    /// Queues operations on the first client. Returns the value that its `completed` counter will
+    /// have once all of them have succeeded.
     pub(super) fn queue_scripted_ops(&mut self, operations: impl Iterator<Item = ClientOp>) -> u64 {
         self.clients[0].scripted_ops = operations.collect();
         self.cx.after(0, SimEvent::Client { client: 1, wake: ClientWake::Next });

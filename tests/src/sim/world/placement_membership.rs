@@ -54,7 +54,7 @@ impl World {
         }
     }
 
-    /// The members of placement as its leader has them.
+    /// Returns the placement members according to placement's leader.
     fn placement_members(&self) -> Vec<(NodeId, Role)> {
         let members = self.placement_state().into_iter().flat_map(|state| state.members().values());
         members.map(|member| (member.id, member.role)).collect()

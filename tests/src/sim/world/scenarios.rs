@@ -14,7 +14,6 @@ use crate::sim::messages::{ClientOp, PdRequest};
 
 /// Timeout of one step. The scenario continues without a step that times out.
 const STEP_TIMEOUT: u64 = 5_000 * MS;
-/// The poll interval.
 const POLL_INTERVAL: u64 = 20 * MS;
 /// A downtime too short for failure detection to notice.
 const UNDETECTED_ABSENCE: u64 = 400 * MS;
@@ -76,7 +75,7 @@ impl World {
         false
     }
 
-    /// Restarts one or two stores, which lose their leaders, before their absence is detected.
+    /// Restarts one or two stores too quickly for failure detection. They lose all leaderships.
     fn restart_undetected(&mut self) {
         for _ in 0..2 {
             let (node, down) =
@@ -173,7 +172,7 @@ impl World {
         self.run_for(DOWN / 2);
     }
 
-    /// Voters of a region that do not lead it.
+    /// Returns the region's voters other than its leader.
     fn followers(&self, id: RegionId) -> Vec<NodeId> {
         let peers = self.cx.checks.newest(id).into_iter().flat_map(|region| &region.peers);
         let voters = peers.filter(|peer| peer.role == Role::Voter).map(|peer| peer.store.into());

@@ -18,7 +18,7 @@ use crate::sim::messages::PdRequest;
 use crate::sim::placement::GROUP;
 use crate::sim::random::StreamId;
 
-/// The base of the data ids of stores and members added during the run.
+/// The base of the data directory ids of stores and members added during the run.
 const FIRST_DATA: u64 = 1_000;
 /// Maximum number of stores and members added during the run.
 pub(super) const MAX_ADDED_PROCESSES: u64 = 16;
@@ -49,7 +49,7 @@ impl World {
         leaves.map(|store| store.id).collect()
     }
 
-    /// Allocates the data id of a new process.
+    /// Allocates the data directory id of a new process.
     pub(super) fn next_data_id(&mut self) -> u64 {
         self.added_processes += 1;
         FIRST_DATA + self.added_processes
@@ -192,7 +192,7 @@ impl World {
         last.map(|last| format!("; {}: {}", last.by, last.what)).unwrap_or_default()
     }
 
-    /// Placement's leader.
+    /// Returns the in-memory state of placement's leader.
     fn planner(&self) -> Option<&Leader> {
         let process = self.processes.get(&self.leader_of(GROUP)?)?;
         process.member()?.driver.leader_state()
@@ -219,7 +219,7 @@ pub(super) fn removal(store: StoreId) -> RemoveStoreRequest {
     RemoveStoreRequest { store_id: store.0, ..RemoveStoreRequest::default() }
 }
 
-/// The largest odd number up to `max`; at least 1.
+/// Returns the largest odd number up to `max`, and at least 1.
 pub(super) fn round_down_to_odd(max: usize) -> usize {
     if max.is_multiple_of(2) { max.saturating_sub(1).max(1) } else { max }
 }

@@ -86,7 +86,7 @@ impl World {
     fn inject_at_step(&mut self, OrderedStep { node, group, target, step, .. }: OrderedStep) {
         self.cx.checks.targeted_faults += 1;
         let settings = &self.cx.settings;
-        // While the command is replicated, persisted or applied.
+        // Time the fault to hit while the command is replicated, persisted or applied.
         let soon = (0, 2 * settings.delay.1 + settings.sync.1 + settings.apply.1);
         let soon = self.draw(soon);
         let (kind, down) = (self.draw((0, 5)), self.draw((5 * MS, 2_500 * MS)));

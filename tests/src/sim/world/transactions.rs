@@ -18,7 +18,8 @@ impl World {
     pub(super) fn end_transactions(&mut self) {
         let newest = self.cx.checks.versions.iter().map(|version| version.commit_ts).max();
         if let Some(newest) = newest.filter(|_| self.cx.settings.retention_ms > 0) {
-            // Placement's clock may have to catch up with an earlier leader's that was ahead.
+            // The timeout is long because an earlier placement leader's clock may have been ahead,
+            // and the safe point advances only once the current leader's clock has caught up.
             let is_collected = |world: &World| world.cx.checks.promises.collected_up_to >= newest;
             self.until(120_000 * MS, "GC of the versions from the fault phase", is_collected);
         }
