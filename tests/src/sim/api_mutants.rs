@@ -16,7 +16,7 @@ use super::cx::Cx;
 use super::mutant::Mutant;
 
 /// Mutates a client's request to a store.
-pub(super) fn ask(request: &mut RequestCmd, cx: &Cx) {
+pub(super) fn mutate_request(request: &mut RequestCmd, cx: &Cx) {
     match request {
         RequestCmd::Once(req) => {
             let Some(RequestCmd::Increment(write)) =
@@ -80,7 +80,7 @@ pub(super) fn offered(request: &RequestCmd) -> Option<Tso> {
 }
 
 /// Mutates a store's response.
-pub(super) fn answer(mut response: ResponseCmd, cx: &Cx) -> ResponseCmd {
+pub(super) fn mutate_response(mut response: ResponseCmd, cx: &Cx) -> ResponseCmd {
     match &mut response {
         ResponseCmd::Watch(it)
             if cx.is(Mutant::FeedSkipsAtSplit) && it.next.len() > 1 && !it.changes.is_empty() =>

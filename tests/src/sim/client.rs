@@ -110,7 +110,7 @@ impl SimClient {
         self.pinned_to.is_none()
     }
 
-    fn concern(&self) -> StreamId {
+    fn stream_id(&self) -> StreamId {
         StreamId::Client(self.number)
     }
 
@@ -144,7 +144,7 @@ impl SimClient {
         }
         let begun = cx.now();
         self.operations += 1;
-        let me = self.concern();
+        let me = self.stream_id();
         let follower = scripted_op.is_none() && cx.chance(me, cx.settings.followers);
         let ignores_leader = scripted_op.is_none() && cx.chance(me, cx.settings.wander);
         // Packets held on cut links can delay an election for seconds after healing.
@@ -180,7 +180,7 @@ impl SimClient {
     }
 
     fn draw(&mut self, cx: &mut Cx) -> ClientOp {
-        let me = self.concern();
+        let me = self.stream_id();
         let hot = cx.chance(me, cx.settings.hot);
         let last = if hot { 0 } else { cx.settings.keys - 1 };
         let number = cx.within(me, (0, last));
@@ -307,7 +307,7 @@ impl SimClient {
             let operation = &current.operation;
             cx.note(format_args!("client {} ended {operation:?}", self.number));
         }
-        let think = cx.within(self.concern(), cx.settings.think);
+        let think = cx.within(self.stream_id(), cx.settings.think);
         cx.after(think, SimEvent::Client { client: self.number, wake: ClientWake::Next });
     }
 }

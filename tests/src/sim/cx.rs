@@ -198,17 +198,17 @@ impl Cx {
         self.trace.note(self.events.now(), message);
     }
 
-    pub(crate) fn chance(&mut self, concern: StreamId, share: f64) -> bool {
-        happens(self.chance.of(concern), share)
+    pub(crate) fn chance(&mut self, stream_id: StreamId, share: f64) -> bool {
+        happens(self.chance.of(stream_id), share)
     }
 
-    pub(crate) fn within(&mut self, concern: StreamId, span: Span) -> u64 {
-        within(self.chance.of(concern), span)
+    pub(crate) fn within(&mut self, stream_id: StreamId, span: Span) -> u64 {
+        within(self.chance.of(stream_id), span)
     }
 
     /// Returns a random index below `count`.
-    pub(crate) fn one_of(&mut self, concern: StreamId, count: usize) -> usize {
-        within(self.chance.of(concern), (0, count as u64 - 1)) as usize
+    pub(crate) fn one_of(&mut self, stream_id: StreamId, count: usize) -> usize {
+        within(self.chance.of(stream_id), (0, count as u64 - 1)) as usize
     }
 
     /// Schedules an event `after` nanoseconds from now.
@@ -217,7 +217,7 @@ impl Cx {
     }
 
     fn at(&mut self, at: u64, event: SimEvent) {
-        let tie = self.chance.of(event.concern()).random();
+        let tie = self.chance.of(event.stream_id()).random();
         self.events.at(at, tie, event);
     }
 
@@ -246,9 +246,14 @@ impl Cx {
     }
 
     /// Sends a message of a snapshot stream. Losing it breaks the connection.
-    pub(crate) fn piece(&mut self, from: NodeId, to: NodeId, piece: SnapshotPacket) {
-        let (call, lane) = (piece.call, LinkLane::Raft(Plane::Bulk));
-        let body = Body::SnapshotPacket(Box::new(piece));
+    pub(crate) fn send_snapshot_packet(
+        &mut self,
+        from: NodeId,
+        to: NodeId,
+        snapshot_packet: SnapshotPacket,
+    ) {
+        let (call, lane) = (snapshot_packet.call, LinkLane::Raft(Plane::Bulk));
+        let body = Body::SnapshotPacket(Box::new(snapshot_packet));
         let sent = self.transmit(Packet { from, to, lane, body }, false);
         if sent.lost || sent.broken {
             self.break_stream(call, &[from, to]);
@@ -267,7 +272,7 @@ impl Cx {
 
     fn transmit(&mut self, packet: Packet, may_repeat: bool) -> SendResult {
         let now = self.now();
-        let rng = self.chance.of(packet.concern());
+        let rng = self.chance.of(packet.stream_id());
         let fate = self.net.send(packet.link(), now, &self.settings, rng);
         let broken = fate.broken;
         if fate.held {
@@ -297,7 +302,7 @@ impl Cx {
 
     fn release(&mut self, held: Vec<Packet>) {
         for packet in held {
-            let (now, rng) = (self.now(), self.chance.of(packet.concern()));
+            let (now, rng) = (self.now(), self.chance.of(packet.stream_id()));
             let at = self.net.in_order(packet.link(), now, &self.settings, rng);
             self.at(at, SimEvent::Packet(Box::new(packet)));
         }

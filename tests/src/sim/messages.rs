@@ -62,14 +62,14 @@ pub(crate) enum SimEvent {
 
 impl SimEvent {
     /// Returns the random stream that orders this event among simultaneous ones.
-    pub(crate) fn concern(&self) -> StreamId {
+    pub(crate) fn stream_id(&self) -> StreamId {
         match self {
             SimEvent::Turn { node, .. }
             | SimEvent::Beat { node, .. }
             | SimEvent::Broken { node, .. }
             | SimEvent::Start(node) => StreamId::Process(*node),
             SimEvent::Job { node, .. } | SimEvent::Tick { node, .. } => StreamId::Services(*node),
-            SimEvent::Packet(packet) => packet.concern(),
+            SimEvent::Packet(packet) => packet.stream_id(),
             SimEvent::Client { client, .. } => StreamId::Client(*client),
             SimEvent::Stamp { client, .. } => StreamId::Stamper(*client),
             SimEvent::Transactor { client, .. } => StreamId::Transactor(*client),
@@ -123,7 +123,7 @@ impl Packet {
         (self.from, self.to, self.lane)
     }
 
-    pub(crate) fn concern(&self) -> StreamId {
+    pub(crate) fn stream_id(&self) -> StreamId {
         StreamId::Link(self.from, self.to, self.lane)
     }
 }

@@ -1,4 +1,4 @@
-//! The randomized settings of a run, derived from its seed: cluster size, latencies and fault rates.
+//! The settings of a run, randomized from its seed: cluster size, latencies and fault rates.
 //!
 //! Each setting is drawn from its own named stream, so adding one does not change the others. Each
 //! default reproduces the behaviour from before the setting existed, so that saved regression cases

@@ -23,14 +23,14 @@ pub(crate) struct TimestampClient {
     placement: NodeId,
     /// Whether the client is pinned to one member.
     is_pinned: bool,
-    pub(crate) stamped: u64,
+    pub(crate) received: u64,
 }
 
 impl TimestampClient {
     pub(crate) fn new(number: u64, pinned_to: Option<u64>) -> Self {
         let (placement, is_pinned) =
             (NodeId(MEMBERS + pinned_to.unwrap_or(1)), pinned_to.is_some());
-        Self { number, call: 0, floor: 0, in_flight: false, placement, is_pinned, stamped: 0 }
+        Self { number, call: 0, floor: 0, in_flight: false, placement, is_pinned, received: 0 }
     }
 
     /// Returns false if the client is pinned to one member and so may never make progress.
@@ -83,7 +83,7 @@ impl TimestampClient {
         match placement_reply {
             PdReply::Timestamp(timestamp) => {
                 cx.checks.timestamp(from, self.floor, *timestamp);
-                self.stamped += 1;
+                self.received += 1;
             }
             PdReply::NotLeader(hint) => self.switch_member(*hint, cx),
             PdReply::Refused(_) => self.switch_member(None, cx),

@@ -36,7 +36,7 @@ pub(super) struct Acknowledged {
 
 impl Checks {
     /// Records the vote or append acknowledgement in an outgoing message.
-    pub(crate) fn told(&mut self, node: NodeId, message: &Envelope) {
+    pub(crate) fn record_acknowledgement(&mut self, node: NodeId, message: &Envelope) {
         let votes = message.kind == MessageType::MsgRequestVoteResponse as u32;
         if message.reject || !(votes || message.kind == MessageType::MsgAppendResponse as u32) {
             return;

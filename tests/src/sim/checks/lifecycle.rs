@@ -99,7 +99,7 @@ impl Checks {
     }
 
     /// Records a store's lifecycle change when it is first applied.
-    pub(crate) fn life(&mut self, store: StoreId, life: PersistedStoreState) {
+    pub(crate) fn record_store_state(&mut self, store: StoreId, life: PersistedStoreState) {
         match life {
             PersistedStoreState::Joining
             | PersistedStoreState::Active

@@ -48,7 +48,7 @@ impl MemberRole {
                         self.state.stores().get(&store).map(|store| store.persisted_state)
                     {
                         host.cx.note(format_args!("{store} is {life:?}"));
-                        host.cx.checks.life(store, life);
+                        host.cx.checks.record_store_state(store, life);
                     }
                 }
                 Command::ChangeMembers { members, .. } => {

@@ -333,7 +333,7 @@ impl MemberRole {
     }
 
     /// Handles another member's response to a membership check.
-    pub(crate) fn told(&mut self, call: u64, reported: PdReply, host: &mut Host<'_>) {
+    pub(crate) fn on_placement_reply(&mut self, call: u64, reported: PdReply, host: &mut Host<'_>) {
         let reported = match reported {
             PdReply::MemberJoined { .. } => MemberResponse::Accepted(LogIndex(0)),
             PdReply::Refused(refusal) => {

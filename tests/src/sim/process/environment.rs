@@ -72,7 +72,7 @@ impl Environment<SimToken> for SimEnvironment<'_> {
             let (node, group, term) = (self.process.id, change.group, change.term);
             self.cx.note(format_args!("{node} leads {group} in {term}"));
         }
-        self.process.life().sending.queue.leader_changed(&change);
+        self.process.running().sending.queue.leader_changed(&change);
         self.process.schedule_dispatch(0, self.cx);
         self.process.with_role(self.cx, |role, host| match role {
             SimRole::Store(store) => store.leader_changed(change),
@@ -88,7 +88,7 @@ impl Environment<SimToken> for SimEnvironment<'_> {
         if self.cx.is(Mutant::StrangersIgnored) {
             return None;
         }
-        self.process.with_store(self.cx, |store, host| store.stranger(unknown, host))?
+        self.process.with_store(self.cx, |store, host| store.on_unknown_peer(unknown, host))?
     }
 
     fn admits_snapshot(&mut self, message: &Envelope) -> bool {
@@ -107,8 +107,8 @@ impl Environment<SimToken> for SimEnvironment<'_> {
         None
     }
 
-    fn enqueue_snapshot(&mut self, make: SnapshotRequest) {
-        self.process.life().sending.queue.enqueue(make);
+    fn enqueue_snapshot(&mut self, request: SnapshotRequest) {
+        self.process.running().sending.queue.enqueue(request);
         self.process.schedule_dispatch(0, self.cx);
     }
 
@@ -116,7 +116,7 @@ impl Environment<SimToken> for SimEnvironment<'_> {
         if let Some(source) = source.as_mut().filter(|_| self.cx.is(Mutant::SnapshotUntold)) {
             source.index.0 -= INDEX_SKEW;
         }
-        self.process.life().sending.queue.snapshot_taken(ticket, source);
+        self.process.running().sending.queue.snapshot_taken(ticket, source);
         self.process.schedule_dispatch(0, self.cx);
     }
 
@@ -130,7 +130,7 @@ impl Environment<SimToken> for SimEnvironment<'_> {
                 takes += self.cx.within(disk, (100 * MS, 2_000 * MS));
             }
             let at = self.cx.now().max(self.process.hangs_until) + takes;
-            self.process.life().threads[self.worker].synced_at.get_or_insert(at);
+            self.process.running().threads[self.worker].synced_at.get_or_insert(at);
         }
         Ok(())
     }
@@ -214,9 +214,10 @@ impl StateMachine for SimEnvironment<'_> {
         Ok(installed)
     }
 
-    fn merged(&mut self, told: MergeNotice) -> Result<Vec<(RegionId, PeerId)>, EngineError> {
-        let gone =
-            self.process.with_store(self.cx, |store, _| store.applier.on_merge_notification(told));
+    fn merged(&mut self, notice: MergeNotice) -> Result<Vec<(RegionId, PeerId)>, EngineError> {
+        let gone = self
+            .process
+            .with_store(self.cx, |store, _| store.applier.on_merge_notification(notice));
         Ok(self.gone(gone.flatten().into_iter().collect()))
     }
 
@@ -258,7 +259,7 @@ impl SimEnvironment<'_> {
         let offers =
             |message: &&OutgoingMessage| message.envelope.kind == MessageType::MsgTimeoutNow as u32;
         for message in messages.iter().filter(offers) {
-            let view = self.process.life().role.view(RegionId(message.envelope.group));
+            let view = self.process.running().role.view(RegionId(message.envelope.group));
             if let Some(view) = view {
                 view.grant(until, until);
             }
@@ -271,7 +272,7 @@ impl Process {
         let mut frames: Vec<((NodeId, Plane), Vec<Envelope>)> = Vec::new();
         for message in messages {
             let e = &message.envelope;
-            cx.checks.told(self.id, e);
+            cx.checks.record_acknowledgement(self.id, e);
             let promise = (self.local(cx), cx.settings.raft.vote_promise_ms);
             cx.checks.check_vote_promise((self.id, self.life), e, promise);
             cx.note(format_args!(

@@ -185,7 +185,7 @@ impl Process {
         self.store().is_none_or(|store| admit_snapshot(&store.directory, message).is_ok())
     }
 
-    fn life(&mut self) -> &mut RunningProcess {
+    fn running(&mut self) -> &mut RunningProcess {
         self.up.as_mut().expect("only a running process is stepped")
     }
 
@@ -221,7 +221,7 @@ impl Process {
 
     /// Posts an event to every worker.
     fn mail_all(&mut self, event: impl Fn() -> multi_raft::RaftEvent<SimToken>, cx: &mut Cx) {
-        for worker in 0..self.life().threads.len() {
+        for worker in 0..self.running().threads.len() {
             self.post(worker, WorkerMsg::Event(event()), cx);
         }
     }
@@ -232,7 +232,7 @@ impl Process {
             false => beat.incarnation,
         };
         let now = self.local(cx);
-        let up = self.life();
+        let up = self.running();
         up.monitor.full.update(from, beat.disk_full && !cx.is(Mutant::FullDiskUnheard), now);
         if !cx.is(Mutant::HostedUntold) && incarnation == beat.incarnation {
             up.liveness.received(from, beat, now, &up.quiescent);
@@ -271,7 +271,7 @@ impl Process {
 
     /// For a mutant: returns whether this is a pre-vote request from a quiescent group's leader.
     fn is_prevote_from_quiescent_leader(&mut self, message: &Envelope) -> bool {
-        let view = self.life().role.view(RegionId(message.group));
+        let view = self.running().role.view(RegionId(message.group));
         message.kind == MessageType::MsgRequestPreVote as u32
             && view.is_some_and(|it| {
                 it.is_quiescent() && it.leader() == Some(PeerId(message.from_peer))
@@ -282,7 +282,7 @@ impl Process {
         let (node, life, now, local) = (self.id, self.life, cx.now(), self.local(cx));
         cx.after(self.clock.to_virtual(HEARTBEAT_INTERVAL), SimEvent::Beat { node, life });
         let time_ms = self.placement_ms(local, cx);
-        let up = self.life();
+        let up = self.running();
         if up
             .threads
             .iter()

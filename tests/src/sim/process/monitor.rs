@@ -41,7 +41,7 @@ impl Process {
     pub(super) fn sample_disk(&mut self, cx: &Cx) {
         let (node, now) = (self.id, self.local(cx));
         let available = if cx.now() < self.full_until { RESERVE / 2 } else { CAPACITY / 2 };
-        let up = self.life();
+        let up = self.running();
         if now < up.monitor.due {
             return;
         }

@@ -32,7 +32,7 @@ const DOWN: (u64, u64) = (5 * MS, 800 * MS);
 
 /// The incoming snapshot transfers of a process.
 pub(crate) struct Receiving {
-    desk: ReceiveRegistry,
+    registry: ReceiveRegistry,
     limiter: ByteLimiter,
     calls: BTreeMap<SnapshotCall, SnapshotReceiving>,
     /// Streams that wait for an earlier stream of the same transfer to close.
@@ -57,15 +57,15 @@ impl Receiving {
         disk: &MemoryEngine,
         now: Instant,
     ) -> Result<Self, EngineError> {
-        let mut desk =
+        let mut registry =
             ReceiveRegistry::new(settings.receiving, Duration::from_nanos(settings.resume));
         let unfinished = disk.unfinished()?;
         let found = unfinished.iter().map(|(id, _)| id.clone()).collect();
-        for id in desk.restore_all(unfinished, now) {
+        for id in registry.restore_all(unfinished, now) {
             disk.discard_staged(&id)?;
         }
         let limiter = ByteLimiter::new(settings.rate);
-        Ok(Self { desk, limiter, calls: BTreeMap::new(), waiting: Vec::new(), found })
+        Ok(Self { registry, limiter, calls: BTreeMap::new(), waiting: Vec::new(), found })
     }
 
     pub(super) fn reorder_buffer(&mut self, call: SnapshotCall) -> Option<&mut ReorderBuffer> {
@@ -95,9 +95,11 @@ impl Process {
         header: SnapshotHeader,
         cx: &mut Cx,
     ) -> Result<(), EngineError> {
-        let up = self.life();
-        let has_space =
-            up.monitor.detector.has_space_for(up.receiving.desk.space_needed(header.total_bytes));
+        let up = self.running();
+        let has_space = up
+            .monitor
+            .detector
+            .has_space_for(up.receiving.registry.space_needed(header.total_bytes));
         let reason = match TransferRequest::of(from, header) {
             Ok(_) if !has_space => "there is no room".to_owned(),
             Ok((arrival, message)) if self.admits(&message) => {
@@ -111,7 +113,7 @@ impl Process {
     }
 
     fn reply(&self, call: SnapshotCall, number: u64, response: SnapshotAnswer, cx: &mut Cx) {
-        cx.piece(
+        cx.send_snapshot_packet(
             self.id,
             call.from,
             SnapshotPacket { call, number, message: SnapshotMessage::Response(response) },
@@ -126,7 +128,7 @@ impl Process {
         cx: &mut Cx,
     ) -> Result<(), EngineError> {
         let now = self.local(cx);
-        let response = match self.life().receiving.desk.admit(arrival.clone(), now) {
+        let response = match self.running().receiving.registry.admit(arrival.clone(), now) {
             Admission::Resume { from, superseded: gone } => {
                 for id in gone {
                     self.cancel(&id, cx);
@@ -136,7 +138,7 @@ impl Process {
             }
             Admission::TakeOver => {
                 self.cancel(&arrival.id, cx);
-                self.life().receiving.waiting.push((call, arrival, message));
+                self.running().receiving.waiting.push((call, arrival, message));
                 return Ok(());
             }
             Admission::Busy(wait) => {
@@ -174,8 +176,8 @@ impl Process {
                 bytes,
             );
         }
-        let receiving = &mut self.life().receiving;
-        receiving.desk.progressed(&id, at, now);
+        let receiving = &mut self.running().receiving;
+        receiving.registry.progressed(&id, at, now);
         if receiving.found.remove(&id) && at.next > 0 {
             cx.checks.transfers.restored += 1;
         }
@@ -188,7 +190,7 @@ impl Process {
 
     /// Queues a received chunk, to be written when the rate limit allows.
     pub(super) fn on_chunk(&mut self, call: SnapshotCall, chunk: SnapshotChunk, cx: &mut Cx) {
-        let Some(incoming) = self.life().receiving.calls.get_mut(&call) else { return };
+        let Some(incoming) = self.running().receiving.calls.get_mut(&call) else { return };
         incoming.chunks.push_back(chunk);
         if incoming.chunks.len() == 1 {
             self.schedule_write(call, cx);
@@ -197,7 +199,7 @@ impl Process {
 
     fn schedule_write(&mut self, call: SnapshotCall, cx: &mut Cx) {
         let now = self.local(cx);
-        let receiving = &mut self.life().receiving;
+        let receiving = &mut self.running().receiving;
         let incoming = receiving.calls.get(&call);
         let Some(chunk) = incoming.and_then(|incoming| incoming.chunks.front()) else { return };
         let wait = receiving.limiter.take(chunk.data.len() as u64, now);
@@ -208,7 +210,7 @@ impl Process {
     /// Writes the next queued chunk.
     pub(super) fn write(&mut self, call: SnapshotCall, cx: &mut Cx) -> Result<(), EngineError> {
         let (node, now) = (self.id, self.local(cx));
-        let receiving = &mut self.life().receiving;
+        let receiving = &mut self.running().receiving;
         let Some(incoming) = receiving.calls.get_mut(&call) else { return Ok(()) };
         let Some(chunk) = incoming.chunks.pop_front() else { return Ok(()) };
         let taken = match incoming.staging.take(chunk) {
@@ -216,7 +218,7 @@ impl Process {
             Err(ended) => return self.conclude(call, Err(ended), cx),
         };
         cx.checks.transfers.chunks += 1;
-        receiving.desk.progressed(&incoming.arrival.id, incoming.staging.position(), now);
+        receiving.registry.progressed(&incoming.arrival.id, incoming.staging.position(), now);
         if cx.net.faulty && cx.chance(StreamId::Transfers(node), cx.settings.snapshots.deaths) {
             let down = cx.within(StreamId::Transfers(node), DOWN);
             cx.after(0, SimEvent::Fault(Fault::Kill { node, down }));
@@ -237,7 +239,7 @@ impl Process {
         reason: &str,
         cx: &mut Cx,
     ) -> Result<(), EngineError> {
-        self.life().receiving.waiting.retain(|(waiting, ..)| *waiting != call);
+        self.running().receiving.waiting.retain(|(waiting, ..)| *waiting != call);
         self.conclude(call, Err(ReceiveOutcome::Interrupted(reason.to_owned())), cx)
     }
 
@@ -246,7 +248,7 @@ impl Process {
         let its = |(call, incoming): (&SnapshotCall, &SnapshotReceiving)| {
             (incoming.arrival.id == id).then_some(*call)
         };
-        if let Some(call) = self.life().receiving.calls.iter().find_map(its) {
+        if let Some(call) = self.running().receiving.calls.iter().find_map(its) {
             let takes = cx.within(StreamId::Transfers(self.id), WRITE_DELAY);
             self.schedule_step(Duration::ZERO, takes, SnapshotStep::Cancel(call), cx);
         }
@@ -259,7 +261,7 @@ impl Process {
         cx: &mut Cx,
     ) -> Result<(), EngineError> {
         let (node, now, disk) = (self.id, self.local(cx), self.disk.clone());
-        let receiving = &mut self.life().receiving;
+        let receiving = &mut self.running().receiving;
         let Some(incoming) = receiving.calls.remove(&call) else { return Ok(()) };
         let SnapshotReceiving {
             arrival: TransferRequest { id, from, .. }, message, staging, ..
@@ -271,7 +273,7 @@ impl Process {
             delivered = true;
             true
         };
-        let outcome = receiving.desk.ended(&id, ended, durable, now, deliver);
+        let outcome = receiving.registry.ended(&id, ended, durable, now, deliver);
         if delivered {
             if self.store().is_some() {
                 cx.checks.check_snapshot_conf(node, &message);
@@ -284,13 +286,13 @@ impl Process {
         // The first response had number 0; this one closes the stream.
         match outcome.response {
             Ok(response) => self.reply(call, 1, response, cx),
-            Err(reason) => cx.piece(
+            Err(reason) => cx.send_snapshot_packet(
                 node,
                 from,
                 SnapshotPacket { call, number: 1, message: SnapshotMessage::Ended(reason) },
             ),
         }
-        let waiting = std::mem::take(&mut self.life().receiving.waiting);
+        let waiting = std::mem::take(&mut self.running().receiving.waiting);
         waiting
             .into_iter()
             .try_for_each(|(call, arrival, message)| self.admit(call, arrival, message, cx))
@@ -299,7 +301,7 @@ impl Process {
     /// Removes expired partial snapshots.
     pub(crate) fn expire(&mut self, cx: &mut Cx) -> Result<(), EngineError> {
         let now = self.local(cx);
-        for id in self.life().receiving.desk.expire(now) {
+        for id in self.running().receiving.registry.expire(now) {
             cx.checks.transfers.abandoned += 1;
             cx.note(format_args!("{} removes {id}: nobody goes on with it", self.id));
             self.disk.discard_staged(&id)?;

@@ -42,7 +42,7 @@ pub(crate) struct Sending {
 
 struct SnapshotSending {
     ticket: SendTicket,
-    make: SnapshotRequest,
+    request: SnapshotRequest,
     snapshot: Box<OutgoingSnapshot>,
     reorder_buffer: ReorderBuffer,
     /// Number of messages sent so far.
@@ -72,7 +72,7 @@ impl Sending {
 
     /// Returns the open streams to `node`.
     pub(crate) fn calls_to(&self, node: NodeId) -> impl Iterator<Item = SnapshotCall> {
-        let its = self.calls.iter().filter(move |(_, outgoing)| outgoing.make.node == node);
+        let its = self.calls.iter().filter(move |(_, outgoing)| outgoing.request.node == node);
         its.map(|(call, _)| *call)
     }
 }
@@ -81,7 +81,7 @@ impl Process {
     /// Schedules a queue poll after `wait`, unless one is due sooner.
     pub(super) fn schedule_dispatch(&mut self, wait: u64, cx: &mut Cx) {
         let at = cx.now() + wait;
-        let due = &mut self.life().sending.due;
+        let due = &mut self.running().sending.due;
         if due.is_none_or(|due| at < due) {
             *due = Some(at);
             self.schedule_step(Duration::ZERO, wait, SnapshotStep::Dispatch, cx);
@@ -91,20 +91,26 @@ impl Process {
     /// Executes all due tasks of the queue.
     pub(super) fn dispatch(&mut self, cx: &mut Cx) -> Result<(), EngineError> {
         let now = self.local(cx);
-        self.life().sending.due = None;
-        while let Some(task) = self.life().sending.queue.next(now) {
+        self.running().sending.due = None;
+        while let Some(task) = self.running().sending.queue.next(now) {
             match task {
-                SendTask::TakeSnapshot(ticket, make) => {
-                    self.post(self.worker_of(make.group), WorkerMsg::Snapshot(ticket, make), cx);
+                SendTask::TakeSnapshot(ticket, request) => {
+                    self.post(
+                        self.worker_of(request.group),
+                        WorkerMsg::Snapshot(ticket, request),
+                        cx,
+                    );
                 }
-                SendTask::Call(ticket, make, snapshot) => self.call(ticket, make, snapshot, cx)?,
+                SendTask::Call(ticket, request, snapshot) => {
+                    self.call(ticket, request, snapshot, cx)?
+                }
                 SendTask::Stop(ticket) => self.stop(ticket, cx),
-                SendTask::Report(make, delivered, wait) => {
-                    self.schedule_step(wait, 0, SnapshotStep::ReportStatus(make, delivered), cx);
+                SendTask::Report(request, delivered, wait) => {
+                    self.schedule_step(wait, 0, SnapshotStep::ReportStatus(request, delivered), cx);
                 }
             }
         }
-        if let Some(time) = self.life().sending.queue.next_time() {
+        if let Some(time) = self.running().sending.queue.next_time() {
             let wait = self.clock.to_virtual(time.since(now).as_nanos() as u64);
             self.schedule_dispatch(wait.max(MS), cx);
         }
@@ -114,16 +120,16 @@ impl Process {
     fn call(
         &mut self,
         ticket: SendTicket,
-        make: SnapshotRequest,
+        request: SnapshotRequest,
         mut snapshot: Box<OutgoingSnapshot>,
         cx: &mut Cx,
     ) -> Result<(), EngineError> {
         let id = snapshot.name();
-        let (from, life, to) = (self.id, self.life, make.node);
+        let (from, life, to) = (self.id, self.life, request.node);
         cx.note(format_args!("{from}→{to} snapshot {id}"));
         if cx.checks.snapshot(&id).is_none() {
             let source = &mut snapshot.source;
-            let (group, index) = (make.group, source.index.0);
+            let (group, index) = (request.group, source.index.0);
             let range = KeyRange { start: source.start.clone(), end: source.end.clone() };
             if let Some(hash) = checks::unless_damaged(data_hash(&*source.reader, &range))? {
                 cx.checks
@@ -138,17 +144,17 @@ impl Process {
                 source.reader.scan(Cf::Data, &start, &end, Direction::Reverse, visit)?;
             }
         } else if cx.is(Mutant::SnapshotTakenAnew)
-            && let Some(newer) = self.with_role(cx, |role, _| role.snapshot(make.group))?
+            && let Some(newer) = self.with_role(cx, |role, _| role.snapshot(request.group))?
         {
             snapshot.source.reader = newer.reader;
         }
         let header = snapshot.header(None);
-        let sending = &mut self.life().sending;
+        let sending = &mut self.running().sending;
         sending.called += 1;
         let call = SnapshotCall { from, life, number: sending.called };
         let outgoing = SnapshotSending {
             ticket,
-            make,
+            request,
             snapshot,
             reorder_buffer: ReorderBuffer::default(),
             sent_messages: 0,
@@ -161,10 +167,14 @@ impl Process {
 
     fn send_on_stream(&mut self, call: SnapshotCall, message: SnapshotMessage, cx: &mut Cx) {
         let from = self.id;
-        let Some(outgoing) = self.life().sending.calls.get_mut(&call) else { return };
+        let Some(outgoing) = self.running().sending.calls.get_mut(&call) else { return };
         let number = outgoing.sent_messages;
         outgoing.sent_messages += 1;
-        cx.piece(from, outgoing.make.node, SnapshotPacket { call, number, message });
+        cx.send_snapshot_packet(
+            from,
+            outgoing.request.node,
+            SnapshotPacket { call, number, message },
+        );
     }
 
     /// Handles a response from the receiver.
@@ -175,7 +185,7 @@ impl Process {
         cx: &mut Cx,
     ) -> Result<(), EngineError> {
         let (node, now) = (self.id, self.local(cx));
-        let sending = &mut self.life().sending;
+        let sending = &mut self.running().sending;
         let Some(outgoing) = sending.calls.get_mut(&call) else { return Ok(()) };
         let resume_point = match outgoing.next {
             None => outgoing.snapshot.resume_position(response),
@@ -201,7 +211,7 @@ impl Process {
     /// Reads the next chunk and schedules it for when the rate limit allows.
     fn read_next(&mut self, call: SnapshotCall, cx: &mut Cx) -> Result<(), EngineError> {
         let now = self.local(cx);
-        let sending = &mut self.life().sending;
+        let sending = &mut self.running().sending;
         let Some(outgoing) = sending.calls.get_mut(&call) else { return Ok(()) };
         let Some(sequence) = outgoing.next else { return Ok(()) };
         let mut read = None;
@@ -211,7 +221,7 @@ impl Process {
             false
         });
         if checks::unless_damaged(result)?.is_none() {
-            cx.break_stream(call, &[outgoing.make.node]);
+            cx.break_stream(call, &[outgoing.request.node]);
             self.ended(call, DeliveryOutcome::Refused("the data is damaged".to_owned()), cx);
             return Ok(());
         }
@@ -231,7 +241,7 @@ impl Process {
         cx: &mut Cx,
     ) -> Result<(), EngineError> {
         let (own, now) = (StreamId::Transfers(self.id), self.local(cx));
-        let sending = &mut self.life().sending;
+        let sending = &mut self.running().sending;
         let Some(outgoing) = sending.calls.get(&call) else { return Ok(()) };
         sending.queue.progressed(outgoing.ticket, (chunk.sequence, 0), now);
         self.check_log(call, cx)?;
@@ -245,8 +255,8 @@ impl Process {
             chunk.data = data.into();
         }
         let breaks = cx.net.faulty && cx.chance(own, cx.settings.snapshots.breaks);
-        if breaks && let Some(outgoing) = self.life().sending.calls.get(&call) {
-            cx.break_stream(call, &[call.from, outgoing.make.node]);
+        if breaks && let Some(outgoing) = self.running().sending.calls.get(&call) {
+            cx.break_stream(call, &[call.from, outgoing.request.node]);
         }
         self.send_on_stream(call, SnapshotMessage::Chunk(Box::new(chunk)), cx);
         if last { Ok(()) } else { self.read_next(call, cx) }
@@ -256,11 +266,11 @@ impl Process {
     /// alone exceeds the log limit.
     fn check_log(&mut self, call: SnapshotCall, cx: &mut Cx) -> Result<(), EngineError> {
         let options = &cx.settings.raft;
-        let Some(outgoing) = self.life().sending.calls.get(&call) else { return Ok(()) };
-        let (make, index) = (outgoing.make.clone(), outgoing.snapshot.source.index);
-        let worker = self.worker_of(make.group);
-        let wanted = self.life().threads[worker].worker().multi_raft().wants_snapshot(&make);
-        let view = self.life().role.view(make.group).filter(|_| wanted);
+        let Some(outgoing) = self.running().sending.calls.get(&call) else { return Ok(()) };
+        let (request, index) = (outgoing.request.clone(), outgoing.snapshot.source.index);
+        let worker = self.worker_of(request.group);
+        let wanted = self.running().threads[worker].worker().multi_raft().wants_snapshot(&request);
+        let view = self.running().role.view(request.group).filter(|_| wanted);
         let applied = view.map_or(index, |view| view.applied());
         let behind = applied.0.saturating_sub(index.0);
         let bounded = behind > options.max_log_entries || options.max_log_bytes < LONG_LOG;
@@ -268,10 +278,10 @@ impl Process {
             return Ok(());
         }
         let next = LogIndex(index.0 + 1);
-        match durable_entries::<SimToken>(&self.disk, make.group, index, next, 1) {
+        match durable_entries::<SimToken>(&self.disk, request.group, index, next, 1) {
             Ok(_) => Ok(()),
             Err(EngineError::Corrupt { .. }) => {
-                let (node, group, to) = (self.id, make.group, make.to);
+                let (node, group, to) = (self.id, request.group, request.to);
                 cx.checks.fail(|| {
                     format!(
                         "{node} has truncated {group} past {index}, whose snapshot is in flight to {to}"
@@ -286,7 +296,7 @@ impl Process {
     /// Handles the end of a stream.
     pub(super) fn ended(&mut self, call: SnapshotCall, outcome: DeliveryOutcome, cx: &mut Cx) {
         let (node, now) = (self.id, self.local(cx));
-        let sending = &mut self.life().sending;
+        let sending = &mut self.running().sending;
         let Some(SnapshotSending { ticket, snapshot, .. }) = sending.calls.remove(&call) else {
             return;
         };
@@ -297,7 +307,7 @@ impl Process {
 
     /// Cancels a transfer that is no longer needed.
     fn stop(&mut self, ticket: SendTicket, cx: &mut Cx) {
-        let mut calls = self.life().sending.calls.iter();
+        let mut calls = self.running().sending.calls.iter();
         let running = calls.find(|(_, outgoing)| outgoing.ticket == ticket);
         if let Some(call) = running.map(|(call, _)| *call) {
             cx.checks.transfers.stopped += 1;
@@ -306,7 +316,7 @@ impl Process {
                 SnapshotMessage::Ended("nobody wants it any more".to_owned()),
                 cx,
             );
-            self.life().sending.calls.remove(&call);
+            self.running().sending.calls.remove(&call);
         }
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! A transfer is a bidirectional stream. The network drops, delays and reorders packets, but a
 //! stream delivers them in order and without gaps. A dropped packet therefore breaks the
-//! connection (`Cx::piece`), which each end detects independently.
+//! connection (`Cx::send_snapshot_packet`), which each end detects independently.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -32,29 +32,29 @@ impl ReorderBuffer {
     /// Adds a message and returns those that are now deliverable, in order.
     pub(super) fn push(&mut self, number: u64, message: SnapshotMessage) -> Vec<SnapshotMessage> {
         self.early.insert(number, message);
-        let mut heard = Vec::new();
+        let mut deliverable = Vec::new();
         while let Some(message) = self.early.remove(&self.next) {
             self.next += 1;
-            heard.push(message);
+            deliverable.push(message);
         }
-        heard
+        deliverable
     }
 }
 
 impl Process {
     /// Handles a message of a snapshot stream.
-    pub(crate) fn heard(
+    pub(crate) fn on_snapshot_packet(
         &mut self,
         from: NodeId,
-        piece: SnapshotPacket,
+        snapshot_packet: SnapshotPacket,
         cx: &mut Cx,
     ) -> Result<(), EngineError> {
-        let SnapshotPacket { call, number, message } = piece;
+        let SnapshotPacket { call, number, message } = snapshot_packet;
         if matches!(message, SnapshotMessage::Unknown) {
             return self.on_stream_broken(call, cx);
         }
         let is_ours = call.from == self.id;
-        let up = self.life();
+        let up = self.running();
         let reorder_buffer = if is_ours {
             up.sending.reorder_buffer(call)
         } else {
@@ -64,7 +64,7 @@ impl Process {
             if let (SnapshotMessage::Open(header), 0, false) = (&message, number, is_ours) {
                 return self.on_header(from, call, (**header).clone(), cx);
             }
-            cx.piece(
+            cx.send_snapshot_packet(
                 self.id,
                 from,
                 SnapshotPacket { call, number: 0, message: SnapshotMessage::Unknown },

@@ -50,12 +50,12 @@ impl Thread {
 impl Process {
     /// Posts a message to a worker and wakes it.
     pub(super) fn post(&mut self, worker: usize, mail: WorkerMsg<SimToken>, cx: &mut Cx) {
-        self.life().threads[worker].mail.push(mail);
+        self.running().threads[worker].mail.push(mail);
         self.wake(worker, cx);
     }
 
     pub(super) fn wake(&mut self, worker: usize, cx: &mut Cx) {
-        if std::mem::take(&mut self.life().threads[worker].is_idle) {
+        if std::mem::take(&mut self.running().threads[worker].is_idle) {
             let step_delay = cx.within(StreamId::Process(self.id), (0, MS / 10));
             self.schedule_turn(worker, step_delay, cx);
         }
@@ -64,7 +64,7 @@ impl Process {
     /// Schedules the thread to resume after `after` nanoseconds.
     fn schedule_turn(&mut self, worker: usize, after: u64, cx: &mut Cx) {
         let (node, life) = (self.id, self.life);
-        let thread = &mut self.life().threads[worker];
+        let thread = &mut self.running().threads[worker];
         thread.event += 1;
         cx.after(after, SimEvent::Turn { node, life, worker, number: thread.event });
     }
@@ -77,7 +77,7 @@ impl Process {
         cx: &mut Cx,
     ) -> Result<(), EngineError> {
         let now = cx.now();
-        let thread = &mut self.life().threads[index];
+        let thread = &mut self.running().threads[index];
         if thread.event != number {
             return Ok(());
         }
@@ -86,10 +86,10 @@ impl Process {
             thread.last_progress = now;
             self.sync(index, cx)?;
         }
-        let thread = &mut self.life().threads[index];
+        let thread = &mut self.running().threads[index];
         let Some(mut worker) = thread.worker.take() else { return Ok(()) };
         let step_delay = self.take_steps(&mut worker, index, cx)?;
-        self.life().threads[index].worker = Some(worker);
+        self.running().threads[index].worker = Some(worker);
         self.schedule_turn(index, step_delay, cx);
         Ok(())
     }
@@ -105,7 +105,7 @@ impl Process {
             if worker.next().is_some() {
                 worker.step(&mut SimEnvironment { process: self, worker: index, cx })?;
             } else {
-                let thread = &mut self.life().threads[index];
+                let thread = &mut self.running().threads[index];
                 thread.last_progress = cx.now();
                 let mut mail = std::mem::take(&mut thread.mail);
                 worker
@@ -119,7 +119,7 @@ impl Process {
         }
         let now = self.local(cx);
         let clock = self.clock;
-        let thread = &mut self.life().threads[index];
+        let thread = &mut self.running().threads[index];
         match worker.sleeps_until().filter(|_| thread.mail.is_empty()) {
             Some(until) => {
                 thread.is_idle = true;
@@ -140,7 +140,7 @@ impl Process {
                 cx.within(disk, cx.settings.apply) + more
             }
             TurnStep::Written(_) if !cx.is(Mutant::PersistedBeforeSync) => {
-                let synced_at = self.life().threads[worker].synced_at;
+                let synced_at = self.running().threads[worker].synced_at;
                 synced_at.map_or(0, |at| at.saturating_sub(cx.now()))
             }
             // Usually no delay, but sometimes the thread waits for a CPU.
@@ -171,7 +171,7 @@ impl Process {
             cx.note(format_args!("{} cannot sync", self.id));
             self.disk.fail_next_sync();
         }
-        let number = self.life().threads[worker].event;
+        let number = self.running().threads[worker].event;
         if cx.is(Mutant::SkippedSync) && number.is_multiple_of(5) {
             return Ok(());
         }

@@ -92,7 +92,7 @@ impl StoreRole {
                 self.stream = self.number();
                 let StoreIdentity { store, data_id, .. } = self.identity;
                 let request = PdRequest::Join(joining(store, data_id, self.incarnation));
-                self.ask(request, RequestPurpose::Join, host);
+                self.ask_placement(request, RequestPurpose::Join, host);
             }
             AgentEffect::Disconnect => {
                 let (to, body) = self.end_of_stream();
@@ -114,11 +114,15 @@ impl StoreRole {
                 self.send_report(host);
             }
             AgentEffect::GetRegion(region) => {
-                self.ask(PdRequest::RegionById(region), RequestPurpose::Region(region), host);
+                self.ask_placement(
+                    PdRequest::RegionById(region),
+                    RequestPurpose::Region(region),
+                    host,
+                );
             }
             AgentEffect::AskSplit(region, count) => {
                 let purpose = RequestPurpose::SplitIds(region.id);
-                self.ask(
+                self.ask_placement(
                     PdRequest::SplitIds(split::ids_request(CLUSTER_ID, &region, count)),
                     purpose,
                     host,
@@ -141,7 +145,7 @@ impl StoreRole {
                     });
                 }
             }
-            AgentEffect::Maintenance(call, task) => self.chore(call, task, host),
+            AgentEffect::Maintenance(call, task) => self.begin_maintenance(call, task, host),
             AgentEffect::ResolveLocks(_, locks) => host.cx.stale_locks.extend(locks),
             AgentEffect::TransferLeader(group, to) => {
                 host.mail.push(multi_raft::RaftEvent::TransferLeader { group, to });
@@ -184,7 +188,12 @@ impl StoreRole {
         true
     }
 
-    pub(super) fn ask(&mut self, req: PdRequest, purpose: RequestPurpose, host: &mut Host<'_>) {
+    pub(super) fn ask_placement(
+        &mut self,
+        req: PdRequest,
+        purpose: RequestPurpose,
+        host: &mut Host<'_>,
+    ) {
         let call = self.number();
         self.placement_requests.insert(call, (purpose, host.now));
         let body = Body::PdRequest { call, request: Box::new(req) };
@@ -202,7 +211,11 @@ impl StoreRole {
             self.placement_requests.values().any(|(purpose, _)| *purpose == RequestPurpose::Report);
         if !waits && let Some(report) = self.reports.pop_front() {
             self.reports_to = self.placement;
-            self.ask(PdRequest::Report(report, self.stream), RequestPurpose::Report, host);
+            self.ask_placement(
+                PdRequest::Report(report, self.stream),
+                RequestPurpose::Report,
+                host,
+            );
         }
     }
 
@@ -235,7 +248,7 @@ impl StoreRole {
     }
 
     /// Handles a response from placement, or pushed orders (call 0).
-    pub(crate) fn told(&mut self, call: u64, reported: PdReply, host: &mut Host<'_>) {
+    pub(crate) fn on_placement_reply(&mut self, call: u64, reported: PdReply, host: &mut Host<'_>) {
         let purpose = self.placement_requests.remove(&call).map(|(purpose, _)| purpose);
         let event = match (purpose, reported) {
             (Some(RequestPurpose::Report), PdReply::Orders(orders)) => {
@@ -353,7 +366,7 @@ impl StoreRole {
     }
 
     /// Handles a Raft message for a peer that this store does not host.
-    pub(crate) fn stranger(
+    pub(crate) fn on_unknown_peer(
         &mut self,
         unknown: UnknownPeer,
         host: &mut Host<'_>,

@@ -55,7 +55,7 @@ impl StoreRole {
             Err(RequestFailure::Invalid(reason)) if reason.contains("is too old") => {
                 let kind = read.caller.kind.expect("only transactions send barriers");
                 let refusal = to_wire(kind, Err(RequestFailure::Invalid(reason)));
-                self.answer(read.caller, kind, Ok(refusal.into()), host);
+                self.respond_wire(read.caller, kind, Ok(refusal.into()), host);
             }
             Err(failure) => self.fail(read.caller, failure, host),
         }

@@ -204,7 +204,7 @@ impl StoreRole {
                     self.on_proposal_result(task, result(region).map(drop), host)
                 }
                 TokenWaiter::Write { caller, region } => match (caller.kind, result(region)) {
-                    (Some(kind), result) => self.answer(caller, kind, result, host),
+                    (Some(kind), result) => self.respond_wire(caller, kind, result, host),
                     (None, Ok(_)) => self.respond(caller, Ok(OpOutput::Done), host),
                     (None, Err(failure)) => self.fail(caller, failure, host),
                 },

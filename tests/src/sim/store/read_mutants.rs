@@ -33,25 +33,25 @@ impl StoreRole {
     pub(super) fn execute_read(
         &self,
         read: &ReadRequest,
-        pass: &AdmittedRead,
+        admitted: &AdmittedRead,
         host: &Host<'_>,
     ) -> Found {
         let unaware = || ReadPath::new(Arc::clone(&self.directory), Arc::new(host.disk.clone()));
         let unaware = host.cx.is(Mutant::ReadUnsettled).then(unaware);
-        read.execute(unaware.as_ref().unwrap_or(&self.reads), pass, ReadMode::Blocking)
+        read.execute(unaware.as_ref().unwrap_or(&self.reads), admitted, ReadMode::Blocking)
     }
 
     /// Calls [`ReadRequest::on_executed`]. A mutant returns the result without revalidating it.
     pub(super) fn validate_read(
         &self,
         read: &ReadRequest,
-        pass: &AdmittedRead,
+        admitted: &AdmittedRead,
         found: Found,
         host: &Host<'_>,
     ) -> ReadStep {
         match host.cx.is(Mutant::UnconfirmedRead) {
             true => ReadStep::Respond(found.map_err(RequestFailure::from)),
-            false => read.on_executed(&self.reads, pass, found, host.now),
+            false => read.on_executed(&self.reads, admitted, found, host.now),
         }
     }
 

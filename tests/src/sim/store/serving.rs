@@ -133,7 +133,11 @@ impl StoreRole {
                 let mut read = pending(*read, host);
                 if self.read_may_wait(&mut read, host) {
                     let token = self.token(TokenWaiter::Read(read));
-                    self.ask(PdRequest::Timestamps(1), RequestPurpose::Time(token.0), host);
+                    self.ask_placement(
+                        PdRequest::Timestamps(1),
+                        RequestPurpose::Time(token.0),
+                        host,
+                    );
                 }
             }
             Ok(FirstStep::Wait(region, PendingOp::Propose(command))) => {
@@ -193,12 +197,12 @@ impl StoreRole {
                 }
                 (read, next)
             }
-            ServingJob::Execute(mut read, pass) => {
-                let region = self.directory.get(pass.region()).and_then(|local| local.region());
+            ServingJob::Execute(mut read, admitted) => {
+                let region = self.directory.get(admitted.region()).and_then(|local| local.region());
                 read.range_at_read = region.map(|region| region.range.clone());
-                let found = self.execute_read(&read.read, &pass, host);
+                let found = self.execute_read(&read.read, &admitted, host);
                 if !matches!(found, Err(ReadError::CommitPending)) {
-                    self.schedule(ServingJob::Validate(read, pass, found), host);
+                    self.schedule(ServingJob::Validate(read, admitted, found), host);
                 } else if self.read_may_wait(&mut read, host) {
                     self.schedule(ServingJob::AwaitCommit(read), host);
                 }
@@ -218,8 +222,8 @@ impl StoreRole {
             ServingJob::Propose(task, group, command) => {
                 return self.propose_for(task, group, command, host);
             }
-            ServingJob::Validate(read, pass, found) => {
-                let next = self.validate_read(&read.read, &pass, found, host);
+            ServingJob::Validate(read, admitted, found) => {
+                let next = self.validate_read(&read.read, &admitted, found, host);
                 (read, next)
             }
         };
@@ -231,11 +235,11 @@ impl StoreRole {
             return;
         }
         match next {
-            ReadStep::Execute(pass) => {
-                if pass.renew() {
-                    host.mail.push(multi_raft::RaftEvent::RenewLease { group: pass.region() });
+            ReadStep::Execute(admitted) => {
+                if admitted.renew() {
+                    host.mail.push(multi_raft::RaftEvent::RenewLease { group: admitted.region() });
                 }
-                self.schedule(ServingJob::Execute(read, pass), host);
+                self.schedule(ServingJob::Execute(read, admitted), host);
             }
             ReadStep::ReadIndex(group) => {
                 let token = self.token(TokenWaiter::Read(read));
@@ -251,7 +255,7 @@ impl StoreRole {
             ReadStep::Respond(response) if read.caller.kind.is_some() => {
                 let kind = read.caller.kind.expect("checked by the guard");
                 host.cx.checks.follower_reads += u64::from(read.is_on_follower && response.is_ok());
-                self.answer(read.caller, kind, response, host);
+                self.respond_wire(read.caller, kind, response, host);
             }
             ReadStep::Respond(Ok(found)) => {
                 read.check_result(host);
@@ -268,7 +272,7 @@ impl StoreRole {
         host: &mut Host<'_>,
     ) {
         if let Some(kind) = caller.kind {
-            return self.answer(caller, kind, Err(failure), host);
+            return self.respond_wire(caller, kind, Err(failure), host);
         }
         let node = host.node;
         let failure = match failure {

@@ -92,12 +92,12 @@ impl StoreRole {
     }
 
     /// Starts a maintenance task, such as GC, for the agent.
-    pub(super) fn chore(&mut self, call: u64, task: Box<TxnTask>, host: &mut Host<'_>) {
+    pub(super) fn begin_maintenance(&mut self, call: u64, task: Box<TxnTask>, host: &mut Host<'_>) {
         let expected = Expected::LocksAfter(host.cx.checks.promises.collected_up_to);
         self.begin_task(TaskOrigin::Agent(call), expected, task, host);
     }
 
-    pub(super) fn answer(
+    pub(super) fn respond_wire(
         &self,
         caller: SimCaller,
         kind: RequestKind,
@@ -109,7 +109,7 @@ impl StoreRole {
         {
             host.cx.checks.fail(|| format!("{kind:?} fails: {failure:?}"));
         }
-        let reply = Some(Box::new(api_mutants::answer(to_wire(kind, reply), host.cx)));
+        let reply = Some(Box::new(api_mutants::mutate_response(to_wire(kind, reply), host.cx)));
         let body = Body::KvResponse { call: caller.call, response: reply };
         host.cx.send(host.node, caller.client, LinkLane::Services, body);
     }
@@ -243,7 +243,7 @@ impl StoreRole {
             TxnStep::WaitUntil(at, wait) => {
                 if let Some(wait) = &wait {
                     let req = PdRequest::Deadlock(wait.clone().into());
-                    self.ask(req, RequestPurpose::Deadlock(number), host);
+                    self.ask_placement(req, RequestPurpose::Deadlock(number), host);
                 }
                 (until, task.wait) = (Some(at), wait);
                 TaskWait::Wakeup
@@ -254,7 +254,11 @@ impl StoreRole {
                 TaskWait::Wakeup
             }
             TxnStep::FetchTimestamp => {
-                self.ask(PdRequest::Timestamps(1), RequestPurpose::Timestamp(number), host);
+                self.ask_placement(
+                    PdRequest::Timestamps(1),
+                    RequestPurpose::Timestamp(number),
+                    host,
+                );
                 TaskWait::Completion
             }
             TxnStep::Propose(group, command) => {
@@ -280,7 +284,9 @@ impl StoreRole {
                     host.cx.checks.fail(|| message);
                 }
                 match task.origin {
-                    TaskOrigin::Client(caller, kind) => self.answer(caller, kind, response, host),
+                    TaskOrigin::Client(caller, kind) => {
+                        self.respond_wire(caller, kind, response, host)
+                    }
                     TaskOrigin::Agent(call) => {
                         self.step_agent(AgentEvent::Maintenance(call, response), host)
                     }

@@ -29,7 +29,7 @@ impl StoreRole {
     pub(super) fn serve_feed(&mut self, region: RegionId, host: &mut Host<'_>) {
         let Some(mut polls) = self.polls.remove(&region) else { return };
         let next = polls.round(&self.reads, host.now, |caller, response| {
-            self.answer(caller, RequestKind::Watch, response, host)
+            self.respond_wire(caller, RequestKind::Watch, response, host)
         });
         if next.latest.is_some() {
             self.polls.insert(region, polls);

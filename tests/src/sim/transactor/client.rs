@@ -108,9 +108,9 @@ impl TxnClient {
             Outcome::Unknown => None,
         };
         let OpenTxn { name, began, start: start_ts, steps, .. } = txn;
-        let mut post = self.world.0.borrow_mut();
-        post.committed += u64::from(matches!(outcome, Outcome::Committed(_)));
-        post.history.push(Transaction { name, began, ended, start_ts, steps, outcome });
+        let mut shared = self.world.0.borrow_mut();
+        shared.committed += u64::from(matches!(outcome, Outcome::Committed(_)));
+        shared.history.push(Transaction { name, began, ended, start_ts, steps, outcome });
     }
 
     /// Reads one account at the maximum timestamp.

@@ -69,8 +69,8 @@ impl TxnClient {
                 Some(error) => match &error.locked {
                     Some(lock) => self.resolve(lock).await,
                     None => {
-                        let mut post = self.world.0.borrow_mut();
-                        post.deadlocks += u64::from(error.deadlock.is_some());
+                        let mut shared = self.world.0.borrow_mut();
+                        shared.deadlocks += u64::from(error.deadlock.is_some());
                         return Err(Undetermined);
                     }
                 },

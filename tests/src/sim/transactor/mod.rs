@@ -242,7 +242,7 @@ impl TxnClientDriver {
                     (self.placement, Body::PdRequest { call, request: req }, REQUEST_TIMEOUT)
                 }
                 IoRequest::Store(store, mut request) => {
-                    api_mutants::ask(&mut request, cx);
+                    api_mutants::mutate_request(&mut request, cx);
                     if self.duplicate_later(store, call, &request, cx) {
                         cx.after(
                             REQUEST_TIMEOUT,

@@ -68,8 +68,8 @@ impl World {
         }
     }
 
-    /// Writes a stray key to one replica, expects a check to identify that replica, and rebuilds it.
-    pub(super) fn finds_divergence(&mut self) {
+    /// Writes a stray key to one replica, expects a check to find that replica, and rebuilds it.
+    pub(super) fn check_divergence_is_repaired(&mut self) {
         let mut led = self.led_regions();
         led.retain(|(_, region)| {
             let voters = region.peers.iter().filter(|peer| peer.role == Role::Voter);

@@ -130,7 +130,7 @@ impl World {
             }
             Fault::VotePromiseAttack(attack) => self.attack(*attack),
             Fault::InterruptSnapshot { until } => self.interrupt_snapshot(until),
-            Fault::Targeted(spoiler) => self.poll_targeted_fault(spoiler),
+            Fault::Targeted(targeted) => self.poll_targeted_fault(targeted),
             Fault::LateMergeOrder { source } => self.send_late_merge_order(source),
             Fault::JoinStore => {
                 if let Some(data_id) = self.joining {

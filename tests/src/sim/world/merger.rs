@@ -26,7 +26,7 @@ use crate::sim::messages::SimEvent;
 use crate::sim::random::{Span, StreamId};
 
 const POLL_INTERVAL: Span = (20 * MS, 400 * MS);
-/// A merge is cancelled if its source is not frozen within this time. That bumps the source's epoch.
+/// A merge is cancelled, by bumping the source's epoch, if the source is not frozen in this time.
 const PREPARE_TIMEOUT: u64 = 2_000 * MS;
 /// Maximum number of concurrent merges.
 const MAX_MERGES: usize = 2;
@@ -50,9 +50,9 @@ impl World {
         }
         let next = self.cx.within(StreamId::Merger, POLL_INTERVAL);
         self.cx.after(next, SimEvent::Merge);
-        for plot in std::mem::take(&mut self.planned_merges) {
-            if self.advance_merge(&plot) {
-                self.planned_merges.push(plot);
+        for merge in std::mem::take(&mut self.planned_merges) {
+            if self.advance_merge(&merge) {
+                self.planned_merges.push(merge);
             }
         }
         let weight = self.cx.settings.deeds.merge as f64;
@@ -71,11 +71,11 @@ impl World {
         let (left, right) = (&all[at], &all[at + 1]);
         let turned = self.cx.chance(StreamId::Merger, 0.5);
         let (source, target) = if turned { (right, left) } else { (left, right) };
-        self.plot(source, target);
+        self.plan_merge(source, target);
     }
 
     /// Starts a merge, unless either region is already in one.
-    pub(super) fn plot(&mut self, source: &Region, target: &Region) {
+    pub(super) fn plan_merge(&mut self, source: &Region, target: &Region) {
         let busy =
             |id: RegionId| self.planned_merges.iter().any(|it| it.source == id || it.target == id);
         if busy(source.id) || busy(target.id) {
@@ -92,24 +92,24 @@ impl World {
     }
 
     /// Orders the next step of a merge. Returns false if it has ended.
-    fn advance_merge(&mut self, plot: &PlannedMerge) -> bool {
-        if self.cx.checks.is_merged_away(plot.source) {
+    fn advance_merge(&mut self, merge: &PlannedMerge) -> bool {
+        if self.cx.checks.is_merged_away(merge.source) {
             return false;
         }
-        let Some((store, local)) = self.local_at_leader(plot.source) else { return true };
+        let Some((store, local)) = self.local_at_leader(merge.source) else { return true };
         if let Some((region, merging)) = local.merging() {
             self.advance_frozen_merge(store, &local, &region, merging);
             return true;
         }
         let Some(region) = local.region() else { return true };
-        if plot.at.is_stale_against(region.epoch) {
+        if merge.at.is_stale_against(region.epoch) {
             return false;
         }
         let (region_id, epoch) = (region.id.0, Some(region.epoch.into()));
-        if self.cx.now() >= plot.since + PREPARE_TIMEOUT {
+        if self.cx.now() >= merge.since + PREPARE_TIMEOUT {
             self.order(store, Step::RefuseMerge(RefuseMergeStep { region_id, epoch }));
         } else if self.is_saved(&region) {
-            let (target_id, target_epoch) = (plot.target.0, Some(plot.target_epoch.into()));
+            let (target_id, target_epoch) = (merge.target.0, Some(merge.target_epoch.into()));
             let step = PrepareMergeStep { region_id, epoch, target_id, target_epoch };
             self.order(store, Step::PrepareMerge(step));
         }

@@ -88,10 +88,10 @@ impl World {
         let nodes: Vec<NodeId> = stores.chain(cx.members.iter().copied()).collect();
         let clients = clients(&cx.settings);
         let history = ClientHistory::new(|| 0);
-        let stampers = timestamp_clients(&cx.settings);
+        let ts_clients = timestamp_clients(&cx.settings);
         // The last client only resolves locks that the others left.
-        let janitor = u64::from(cx.settings.transactors > 0);
-        let txn_clients = (1..=cx.settings.transactors + janitor + cx.settings.owners)
+        let lock_resolver = u64::from(cx.settings.transactors > 0);
+        let txn_clients = (1..=cx.settings.transactors + lock_resolver + cx.settings.owners)
             .map(|number| TxnClientDriver::new(number, seed, &cx.settings))
             .collect();
         let mut world = Self {
@@ -99,7 +99,7 @@ impl World {
             processes: BTreeMap::new(),
             clients,
             history,
-            timestamp_clients: stampers,
+            timestamp_clients: ts_clients,
             txn_clients,
             calls: 0,
             joining: None,
@@ -237,9 +237,9 @@ impl World {
                 self.merge_regions();
                 return Ok(());
             }
-            SimEvent::Fault(deed) => {
-                let deed = deed.clone();
-                self.perform(deed);
+            SimEvent::Fault(fault) => {
+                let fault = fault.clone();
+                self.perform(fault);
                 return Ok(());
             }
         };

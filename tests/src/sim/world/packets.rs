@@ -59,8 +59,10 @@ impl World {
             }
             Body::Frame(envelopes) => process.frame(from, envelopes, cx),
             Body::Beat(beat) => process.on_heartbeat(from, &beat, cx),
-            Body::SnapshotPacket(piece) => {
-                process.heard(from, *piece, cx).map_err(|error| (to, error))?;
+            Body::SnapshotPacket(snapshot_packet) => {
+                process
+                    .on_snapshot_packet(from, *snapshot_packet, cx)
+                    .map_err(|error| (to, error))?;
             }
             Body::Request(request) => {
                 process.with_store(cx, |store, host| store.request(from, *request, host));
@@ -71,8 +73,8 @@ impl World {
                 }
             }),
             Body::PdResponse { call, reply } => process.with_role(cx, |role, host| match role {
-                SimRole::Store(store) => store.told(call, reply, host),
-                SimRole::Member(member) => member.told(call, reply, host),
+                SimRole::Store(store) => store.on_placement_reply(call, reply, host),
+                SimRole::Member(member) => member.on_placement_reply(call, reply, host),
             }),
             Body::KvRequest { call, request } => {
                 process.with_store(cx, |store, host| store.serve(from, call, *request, None, host));
@@ -116,10 +118,10 @@ impl World {
         }
         if to.0 > FIRST_TIMESTAMP_CLIENT {
             if let Body::PdResponse { call, reply } = body
-                && let Some(stamper) =
+                && let Some(ts_client) =
                     self.timestamp_clients.get_mut((to.0 - FIRST_TIMESTAMP_CLIENT) as usize - 1)
             {
-                stamper.placement_reply(from, call, &reply, &mut self.cx);
+                ts_client.placement_reply(from, call, &reply, &mut self.cx);
             }
             return;
         }
@@ -148,8 +150,8 @@ impl World {
                     process.unreachable(to, &mut self.cx);
                 }
             }
-            Body::SnapshotPacket(piece) => {
-                self.cx.after(0, SimEvent::StreamBroken { node: from, call: piece.call });
+            Body::SnapshotPacket(snapshot_packet) => {
+                self.cx.after(0, SimEvent::StreamBroken { node: from, call: snapshot_packet.call });
             }
             Body::Request(request) => {
                 let body =

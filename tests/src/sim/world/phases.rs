@@ -13,8 +13,8 @@ const MIN_OPERATIONS: u64 = 10;
 impl World {
     pub(super) fn run_phases(&mut self) {
         self.start_clients(1_000 * MS);
-        for stamper in &mut self.timestamp_clients {
-            stamper.send_request(&mut self.cx);
+        for ts_client in &mut self.timestamp_clients {
+            ts_client.send_request(&mut self.cx);
         }
         for client in 1..=self.txn_clients.len() as u64 {
             self.cx.after(1_000 * MS, SimEvent::Transactor { client, call: 0 });
@@ -51,7 +51,7 @@ impl World {
         self.read_all_keys();
         self.converge();
         if self.cx.settings.consistency && self.cx.checks.violation.is_none() {
-            self.finds_divergence();
+            self.check_divergence_is_repaired();
         }
         if self.cx.settings.deeds.disk > 0 && self.cx.checks.violation.is_none() {
             self.check_single_disk_fault();
@@ -76,10 +76,12 @@ impl World {
             return false;
         }
         let before: Vec<u64> =
-            self.timestamp_clients.iter().map(|stamper| stamper.stamped).collect();
+            self.timestamp_clients.iter().map(|ts_client| ts_client.received).collect();
         if !self.until(20_000 * MS, "timestamps after all is healed", |world| {
-            let mut stampers = world.timestamp_clients.iter().zip(&before);
-            stampers.all(|(stamper, before)| !stamper.follows_leader() || stamper.stamped > *before)
+            let mut ts_clients = world.timestamp_clients.iter().zip(&before);
+            ts_clients.all(|(ts_client, before)| {
+                !ts_client.follows_leader() || ts_client.received > *before
+            })
         }) {
             return false;
         }

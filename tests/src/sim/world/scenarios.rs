@@ -156,7 +156,7 @@ impl World {
         self.repeat_until(STEP_TIMEOUT, |it| {
             let [source, target] = [source, target].map(|id| it.cx.checks.newest(id).cloned());
             let Some((source, target)) = source.zip(target) else { return true };
-            it.plot(&source, &target);
+            it.plan_merge(&source, &target);
             false
         });
     }

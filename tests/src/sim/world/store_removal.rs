@@ -108,9 +108,9 @@ impl World {
     /// Disrupts a store removal: kills or isolates the store, kills placement's leader, cancels the
     /// removal, or restarts a removed store.
     pub(super) fn disrupt_store_removal(&mut self) {
-        let out = self.out();
-        if !out.is_empty() && self.draw((0, 1)) == 0 {
-            let (node, down) = (self.one_of(&out), self.draw((5 * MS, 1_000 * MS)));
+        let fenced = self.fenced_nodes();
+        if !fenced.is_empty() && self.draw((0, 1)) == 0 {
+            let (node, down) = (self.one_of(&fenced), self.draw((5 * MS, 1_000 * MS)));
             return self.perform(Fault::Kill { node, down });
         }
         let leaving = self.leaving();
@@ -131,7 +131,7 @@ impl World {
     }
 
     /// Returns the fenced stores whose processes still exist.
-    fn out(&self) -> Vec<NodeId> {
+    fn fenced_nodes(&self) -> Vec<NodeId> {
         let mut nodes = self.store_nodes();
         nodes.retain(|node| self.cx.checks.lifecycle.is_fenced(StoreId::from(*node)));
         nodes
@@ -142,7 +142,7 @@ impl World {
     pub(super) fn administer(&mut self) {
         self.schedule_fault(ADMIN_INTERVAL, Fault::Administer);
         if !self.cx.net.faulty {
-            for node in self.out() {
+            for node in self.fenced_nodes() {
                 self.kill(node, 10 * MS);
             }
         }
@@ -170,7 +170,7 @@ impl World {
         if let Some(store) = self.leaving().first() {
             return Some(self.removal_blockers(*store));
         }
-        self.out().first().map(|node| format!("{node} was removed but is still running"))
+        self.fenced_nodes().first().map(|node| format!("{node} was removed but is still running"))
     }
 
     /// Describes the replicas that block a store's removal, as the store and placement see them.

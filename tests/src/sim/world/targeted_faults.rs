@@ -65,7 +65,7 @@ impl World {
         if self.cx.settings.planned {
             self.ask_placement(&PdRequest::Merge(pair[source].id));
         } else {
-            self.plot(&pair[source], &pair[1 - source]);
+            self.plan_merge(&pair[source], &pair[1 - source]);
         }
     }
 

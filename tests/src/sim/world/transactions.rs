@@ -9,8 +9,8 @@ impl World {
     /// Resolves the old locks that stores found during GC.
     pub(super) fn end_old_transactions(&mut self) {
         let locks = std::mem::take(&mut self.cx.stale_locks);
-        if let Some(janitor) = self.txn_clients.last_mut() {
-            janitor.end_transactions(locks, &mut self.cx);
+        if let Some(lock_resolver) = self.txn_clients.last_mut() {
+            lock_resolver.end_transactions(locks, &mut self.cx);
         }
     }
 
