@@ -169,8 +169,8 @@ pub const HELP: &[(&str, &str)] = &[
 /// The settings that can be changed while a member runs.
 pub const DYNAMIC: &[&str] = &["engine.block_cache_mib"];
 
-/// The range of every numeric setting but `initial_stores` and `replicas`, which
-/// [`PlacementConfig::check`] explains separately.
+/// The valid range of every numeric setting except `initial_stores` and `replicas`, which
+/// [`PlacementConfig::check`] validates separately.
 pub const RANGES: &[SettingRange<PlacementConfig>] = setting_ranges! {
     id: 1, UNLIMITED;
     shutdown_secs: 1, 3_600;
@@ -181,7 +181,8 @@ pub const RANGES: &[SettingRange<PlacementConfig>] = setting_ranges! {
     engine.block_cache_mib: 1, TEBIBYTE_MIB;
     engine.memtable_mib: 1, TEBIBYTE_MIB;
     engine.wal_mib: 0, TEBIBYTE_MIB;
-    // An election takes six ticks, which must cover the vote promise of 600 ms.
+    // The election timeout is six ticks. It must cover the vote promise: the 600 ms after a
+    // leader's message during which a peer grants no vote.
     raft.tick_ms: 100, 10_000;
 };
 
@@ -198,7 +199,7 @@ impl PlacementConfig {
     /// Validates the configuration.
     ///
     /// # Errors
-    /// Describes the first invalid setting and how to correct it.
+    /// Fails if a setting is invalid. The message names the first one and how to correct it.
     pub fn check(&self) -> Result<(), String> {
         RANGES.iter().try_for_each(|range| range.check(self))?;
         if !matches!(self.replicas, 1 | 3 | 5) {
@@ -243,7 +244,7 @@ impl PlacementConfig {
         if self.name.is_empty() { default_name(NodeId(self.id)) } else { self.name.clone() }
     }
 
-    /// Parses `members` and returns the group sorted by id. The result is empty if `members` is.
+    /// Parses `members` and returns the group sorted by id, or an empty list if `members` is empty.
     ///
     /// # Errors
     /// Fails if an entry is not `ID=HOST:PORT`, the number of members is not 1, 3 or 5, an id or

@@ -52,9 +52,9 @@ pub enum PlacementError {
     #[error("this member cannot move to another address: {0}")]
     MoveRefused(String),
     #[error(
-        "placement-{member}, whose data is in {folder} or was copied there, runs at {address} already, and \
-         two processes must not vote as one member: stop that one first, or start this one with \
-         --join and an empty data directory"
+        "placement-{member} already runs at {address}, and {folder} is its data directory or a \
+         copy of it; two processes must not vote as one member: stop that one first, or start this \
+         one with --join and an empty data directory"
     )]
     RunsElsewhere { member: u64, address: String, folder: String },
     #[error(

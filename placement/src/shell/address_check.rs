@@ -47,7 +47,7 @@ pub(crate) async fn check_address(
         return Ok(start);
     }
     let connected = timeout(RPC_TIMEOUT, TcpStream::connect(&known)).await;
-    let occupant = match connected {
+    let probe = match connected {
         Ok(Ok(_)) if !is_here(&known, bound) && is_duplicate_running(&start, dialer).await => {
             AddressProbe::SameMember
         }
@@ -57,14 +57,14 @@ pub(crate) async fn check_address(
     let is_plain = config.members.is_empty()
         && config.advertise.is_empty()
         && known.parse::<SocketAddr>().is_ok();
-    let displaced = AddressCheck {
-        probe: occupant,
+    let check = AddressCheck {
+        probe,
         has_joined: start.data_id != 0,
         is_alone: start.applied.members.len() <= 1,
         advertised: advertised.cloned(),
         listen_address: listen::advertised("", bound).ok().filter(|_| is_plain),
     };
-    match displaced.decide() {
+    match check.decide() {
         AddressDecision::Keep => {}
         AddressDecision::Unreachable => {
             tracing::warn!(address = %known, "this member's registered address is unreachable");

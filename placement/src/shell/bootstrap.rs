@@ -131,7 +131,7 @@ impl BootstrapMember {
                 {
                     tracing::warn!(
                         %missing,
-                        "the first start of a placement group needs all of its members once; waiting"
+                        "waiting for all initial members to bootstrap the placement group"
                     );
                     last_logged = clock::now();
                 }

@@ -24,7 +24,7 @@ impl Kv for EtcdService {
     }
 }
 
-/// The Go client replaces its etcd endpoints with the result, at start and every 30 seconds.
+/// The Go client takes its etcd endpoints from `MemberList`, at start and every 30 seconds.
 #[tonic::async_trait]
 impl Cluster for EtcdService {
     async fn member_list(

@@ -30,10 +30,11 @@ use crate::core::replicated::settings::CHECK_INTERVAL;
 const CONCURRENT: usize = 2;
 /// How often the schedule advances.
 const TICK: Duration = Duration::from_secs(1);
-/// Attempts to start a check, a tick apart. A region that stays leaderless waits for the next
-/// round.
+/// Number of attempts to start a check, one tick apart. After that, the region is skipped until the
+/// next check interval.
 const ATTEMPTS: usize = 3;
-/// Meta key that holds the reason why this member diverged. It keeps a restart from serving.
+/// Meta key that holds the reason why this member diverged. While it is set, the member refuses to
+/// start.
 const DIVERGED: &[u8] = b"diverged";
 
 /// The consistency checks of one member.
@@ -158,7 +159,7 @@ impl CheckHost for MemberCheckHost {
     }
 
     fn propose_marker(&self, group: RegionId, id: CheckId) -> BoxFuture<'_, Result<(), String>> {
-        // Saving no routes changes no record.
+        // The marker is attached to a no-op command: an empty `SaveRegions`.
         let command = mark(Command::SaveRegions(Vec::new()).encode(), id);
         Box::pin(async move {
             let ended = self

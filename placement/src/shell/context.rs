@@ -47,14 +47,14 @@ pub(crate) struct ServiceContext {
     pub(crate) connections: NumberedConnections,
     /// Set when shutdown begins.
     pub(crate) stopping: watch::Sender<bool>,
-    /// Set to the reason if the member must stop of its own accord.
+    /// Set to the reason if the driver decides that the member must exit.
     pub(crate) exit_reason: watch::Sender<Option<ExitReason>>,
     /// Whether this member's membership is confirmed, so that it may take part in Raft.
     pub(crate) membership: watch::Sender<MembershipStatus>,
     pub(crate) events: DriverEvents,
     request_timeout: Duration,
     raft: OnceLock<Arc<Node<ProposalToken>>>,
-    /// Lock order: before `state`.
+    /// Must be locked before `state`.
     driver: Mutex<PlacementDriver>,
     /// The term in which this member is leader, or 0.
     leader_term: watch::Sender<Term>,
@@ -73,8 +73,8 @@ impl ServiceContext {
         security: &Arc<Security>,
     ) -> (Arc<Self>, mpsc::UnboundedReceiver<DriverEvent>) {
         let (events, event_rx) = mpsc::unbounded_channel();
-        // Trust empty bindings only after the next applied entry: the first grant may have been
-        // missed.
+        // Empty role bindings allow all access, and this member may have missed the first grant.
+        // So empty bindings are enforced only after the next entry is applied.
         if let Some(rules) = state.roles().filter(|rules| !rules.is_empty()) {
             security.enforce(rules);
         }
@@ -123,8 +123,8 @@ impl ServiceContext {
         self.run(|driver, state, at| (act(driver, state, at), driver.effects()))
     }
 
-    /// Holds the driver lock throughout, so that the driver sees monotonic time and its effects are
-    /// executed in order. No effect blocks.
+    /// Calls `act` and executes its effects while holding the driver lock, so that the driver sees
+    /// monotonic time and its effects run in order. No effect blocks.
     fn run<R>(
         &self,
         act: impl FnOnce(&mut PlacementDriver, &ClusterState, ClockReading) -> (R, Vec<DriverEffect>),
@@ -287,8 +287,8 @@ impl ServiceContext {
         self.state.read().cluster().map_or(0, |cluster| cluster.id)
     }
 
-    /// Signals shutdown to all services. Health watch streams end after reporting it, because the
-    /// server waits for open streams.
+    /// Signals shutdown to all services. Health watch streams report the shutdown and then end,
+    /// because the server waits for open streams.
     pub(crate) async fn stop(&self, health: ProcessHealth) {
         health.close().await;
         self.stopping.send_replace(true);
@@ -305,8 +305,8 @@ impl ServiceContext {
         let _ = self.leader_term.subscribe().wait_for(|now| *now != term).await;
     }
 
-    /// Resolves once the member must stop of its own accord.
-    pub(crate) async fn ended(&self) -> ExitReason {
+    /// Resolves once the driver decides that the member must exit.
+    pub(crate) async fn exit_requested(&self) -> ExitReason {
         let mut exit_reason = self.exit_reason.subscribe();
         loop {
             if let Some(exit_reason) = exit_reason.borrow_and_update().clone() {

@@ -1,8 +1,8 @@
 //! Repairs a member whose files are damaged, or whose log has diverged (`docs/adr/0055`).
 //!
 //! A running member serves from its in-memory state, which is intact. It transfers leadership and
-//! then requests a snapshot, whose installation removes the damaged data. Nothing changes on disk
-//! until then, so the quarantine needs no durable marker: a restart detects the damage again.
+//! then *quarantines* itself: it requests a snapshot, whose installation removes the damaged data.
+//! The quarantine needs no durable marker, because a restart detects the damage again.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;

@@ -30,7 +30,8 @@ use crate::error::PlacementError;
 const FORMAT: u32 = KNOWN_VERSION;
 /// Format of an initial member's data directory.
 const INITIAL_MEMBER_FORMAT: u32 = 1;
-/// Format of a joined member's directory. An older version would mistake it for another group's.
+/// Format of a joined member's directory. It is higher so that older versions reject the directory
+/// instead of mistaking it for another group's.
 const JOINED_MEMBER_FORMAT: u32 = 2;
 
 const IDENTITY: &[u8] = b"identity";
@@ -65,7 +66,7 @@ pub(crate) struct JoinedMember {
     pub(crate) fingerprint: u64,
     /// The member's name. If none is configured, empty until the id is assigned.
     pub(crate) name: String,
-    /// The address at which the other members reach it.
+    /// The address at which the other members reach this member.
     pub(crate) address: String,
 }
 
@@ -88,8 +89,8 @@ pub(crate) fn open(
         Some(known) => known.initial_members,
         None => {
             must_be_empty(engine.as_ref(), dir)?;
-            // The directory id also distinguishes a new one-member group from one that lost its
-            // disk.
+            // A single-member group also gets a directory id, so that a restart with an empty disk
+            // is recognized as a different group.
             let dir_ids = match group.len() {
                 1 => DataDirIds::from([(id, pending_dir_id(engine.as_ref(), dir)?)]),
                 _ => DataDirIds::new(),
@@ -237,7 +238,7 @@ pub(super) fn is_empty(engine: &dyn Engine) -> Result<bool, EngineError> {
     let mut empty = true;
     for cf in Cf::ALL {
         engine.scan(cf, b"", b"", Direction::Forward, &mut |key, _| {
-            // A directory that only waited for the bootstrap counts as empty.
+            // A directory that holds only its pending bootstrap id counts as empty.
             let waited = cf == Cf::Meta && key == DATA_DIR_IDS;
             empty &= waited;
             if waited { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }

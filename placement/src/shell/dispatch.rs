@@ -1,8 +1,8 @@
 //! Dispatches requests on the listen port to the gRPC services or to the one HTTP endpoint there.
 //!
-//! The services accept only HTTP/2. Browsers do not send gRPC requests in that form, so a web page
-//! cannot change a cluster on the user's network. TiKV's tools query the region count over plain
-//! HTTP at the same address; no other HTTP path is served.
+//! The services accept only HTTP/2, which browsers do not use without TLS. That keeps a web page
+//! from changing a plaintext cluster on the user's network. TiKV's tools query the region count
+//! over plain HTTP at the same address; no other HTTP path is served.
 
 use std::convert::Infallible;
 use std::sync::Arc;

@@ -49,7 +49,7 @@ pub(super) async fn send_events(
                 events = state.events().after(after, 0);
             }
         }
-        // Checked after the read, so that no event from after a revocation is sent.
+        // Check permissions after reading, so that no event newer than a revocation is sent.
         let allowed = caller.permissions().check(Requirement::Monitor);
         allowed.map_err(|denial| Status::permission_denied(denial.to_string()))?;
     }

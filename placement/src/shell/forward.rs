@@ -1,7 +1,7 @@
 //! Forwarding of clients' calls from a follower to the leader.
 //!
-//! TiKV's clients ask for it with metadata if they cannot reach the leader, or to spread their
-//! connections. The follower authorizes the caller and then relays the HTTP/2 stream without
+//! TiKV's clients request forwarding in gRPC metadata if they cannot reach the leader, or to spread
+//! their connections. The follower authorizes the caller and then relays the HTTP/2 stream without
 //! decoding it. The target is the leader as the follower knows it; a forwarded call is never
 //! forwarded again.
 //!
@@ -152,7 +152,8 @@ impl Forwarder {
         head.extensions.clear();
         head.headers.remove(FORWARDED_HOST);
         head.headers.insert(FORWARDED, HeaderValue::from_static("1"));
-        // A stream ends when this member stops, or at its next data after the role is revoked.
+        // End the stream when this member stops, or at the next frame after the caller's role is
+        // revoked.
         let data = axum::body::Body::new(body)
             .into_data_stream()
             .take_while(move |_| ready(caller.permissions().check(requirement).is_ok()))

@@ -25,11 +25,13 @@ impl From<PlacementRefusal> for Status {
         };
         let mut status = Status::new(code, refusal.message);
         // Send an empty value if there is no address: a missing key indicates an older version.
-        let known_at = Some(refusal.known_at.unwrap_or_default());
+        let recorded_address = Some(refusal.recorded_address.unwrap_or_default());
         let known_group = refusal.known_group.map(encode_group);
-        for (key, value) in
-            [(LEADER_HINT, refusal.leader), (KNOWN_AT, known_at), (KNOWN_GROUP, known_group)]
-        {
+        for (key, value) in [
+            (LEADER_HINT, refusal.leader),
+            (KNOWN_AT, recorded_address),
+            (KNOWN_GROUP, known_group),
+        ] {
             if let Some(Ok(value)) = value.map(|value| value.parse()) {
                 status.metadata_mut().insert(key, value);
             }
@@ -83,10 +85,10 @@ pub(crate) fn from_status<A>(status: &Status, own: &str) -> MemberResponse<A> {
         | Code::Unauthenticated => RefusalKind::Unavailable,
     };
     let sent = |key| Some(status.metadata().get(key)?.to_str().ok()?.to_owned());
-    let known_at = Some(sent(KNOWN_AT).unwrap_or_else(|| own.to_owned()));
+    let recorded_address = Some(sent(KNOWN_AT).unwrap_or_else(|| own.to_owned()));
     MemberResponse::Refused(PlacementRefusal {
         leader: sent(LEADER_HINT),
-        known_at,
+        recorded_address,
         known_group: sent(KNOWN_GROUP).as_deref().and_then(decode_group),
         ..PlacementRefusal::new(kind, status.message())
     })
@@ -104,11 +106,12 @@ mod tests {
             MemberResponse::Refused(refusal) => refusal,
             reply => panic!("{reply:?}"),
         };
-        let known = |reply| refusal(reply).known_at;
+        let known = |reply| refusal(reply).recorded_address;
         let sent = PlacementRefusal::new(RefusalKind::Unavailable, "it moves later");
         assert_eq!(known(reply(sent.clone().into())).as_deref(), Some(""));
         let known_group = Some(KnownGroup { version: 7, votes: true, required_confirmations: 2 });
-        let sent = PlacementRefusal { known_at: Some("m3:1".to_owned()), known_group, ..sent };
+        let sent =
+            PlacementRefusal { recorded_address: Some("m3:1".to_owned()), known_group, ..sent };
         assert_eq!(refusal(reply(sent.clone().into())), sent);
         // A member that runs an older version.
         assert_eq!(known(reply(Status::unavailable("no leader"))).as_deref(), Some("m4:1"));

@@ -28,14 +28,14 @@ pub(crate) async fn join(
 ) -> Result<JoinPlacementResponse, String> {
     let mut logged_reason = String::new();
     loop {
-        let mut inquiry = LeaderSearch::new(seeds.iter().cloned());
-        while let Some(address) = inquiry.next_address() {
-            if let Some(response) = inquiry.on_response(call(dialer, &address, request).await) {
+        let mut search = LeaderSearch::new(seeds.iter().cloned());
+        while let Some(address) = search.next_address() {
+            if let Some(response) = search.on_response(call(dialer, &address, request).await) {
                 return response.map_err(|refusal| refusal.message);
             }
         }
-        if logged_reason != inquiry.last_error() {
-            inquiry.last_error().clone_into(&mut logged_reason);
+        if logged_reason != search.last_error() {
+            search.last_error().clone_into(&mut logged_reason);
             tracing::warn!(reason = logged_reason, "cannot join the placement group yet; retrying");
         }
         tokio::time::sleep(RETRY_INTERVAL).await;

@@ -1,4 +1,5 @@
-//! Tracks the key encoding that each connection uses, and serves the stores' corrections of it.
+//! Tracks the key encoding that each connection uses, and corrects it when a store reports that a
+//! connection belongs to a raw client.
 //!
 //! The state of a connection is one integer in its [`Caller`]: three flag bits, with the connection
 //! number in the higher bits. A connection gets a number when it first receives a route with
@@ -82,7 +83,8 @@ struct ConnectionTable {
 
 impl Default for NumberedConnections {
     fn default() -> Self {
-        // A random start keeps routes from a former leader from naming connections of this one.
+        // Start at a random number, so that route tags from a former leader are unlikely to match
+        // this leader's connections.
         let last = rand::random_range(0..MAX_CONNECTION);
         Self(Mutex::new(ConnectionTable { last, notes: HashMap::new() }))
     }

@@ -243,7 +243,7 @@ async fn member(
     match tokio::time::timeout(Duration::from_secs(config.shutdown_secs) / 2, stopped).await {
         Ok(stopped) => {
             stopped.map_err(|error| PlacementError::Node(error.to_string()))?;
-            // Acknowledged writes are already synced. This saves the next start a log replay.
+            // Acknowledged writes are already synced. This only avoids a log replay at restart.
             engine.sync()?;
         }
         // Acknowledged writes are durable, so the process can exit with the worker still running.
@@ -268,7 +268,7 @@ async fn serve(
             return Err(PlacementError::Server(message));
         }
         error = node.failed() => return Err(PlacementError::Engine((*error).clone())),
-        ending = cluster.ended() => return Err(ending.into()),
+        ending = cluster.exit_requested() => return Err(ending.into()),
         () = shutdown => {}
     }
     // The other half of the timeout is reserved for the Raft worker.

@@ -200,7 +200,7 @@ impl Pd for PdService {
             caller.security().denied(&caller, &denial);
             Status::permission_denied(denial.to_string())
         })?;
-        // Forwarded only now: the leader sees this member's role, not the caller's.
+        // Forward only after authorizing: the leader sees this member's role, not the caller's.
         if let Some(upstream) = request.extensions().get::<Arc<Upstream>>() {
             let mut leader = PdClient::new(upstream.channel.clone());
             return leader.update_service_gc_safe_point(request.into_inner()).await;
@@ -290,7 +290,7 @@ async fn serve_tso(
         };
         let Some(batch) = batch else { return Ok(()) };
         let batch = batch.into_iter().collect::<Result<Vec<_>, _>>()?;
-        // Raw clients open this stream too, but send nothing on it.
+        // Note this per batch, not at open: raw clients open the stream too, but send nothing.
         note_decoder(caller);
         let counts: Vec<u64> = batch.iter().map(|request| u64::from(request.count)).collect();
         let given = counts.iter().sum();

@@ -67,7 +67,7 @@ impl MemberDataDir {
     /// # Errors
     /// Fails if the member is running or the directory cannot be read.
     pub fn open_former(path: &Path) -> Result<Option<(Self, SurvivingState)>, PlacementError> {
-        // Opening would create it.
+        // Check first, because opening would create the database.
         if !path.join("db").is_dir() {
             return Ok(None);
         }
@@ -97,7 +97,8 @@ impl MemberDataDir {
         Ok(self.engine.write_synced(batch)?)
     }
 
-    /// Bootstraps the new group atomically. The new directory id makes former members reject it.
+    /// Bootstraps the new group atomically. Its new directory id makes former members reject the
+    /// group.
     ///
     /// # Errors
     /// Fails if the write fails.

@@ -32,8 +32,8 @@ use crate::core::replicated::command::{CLUSTER_VERSION, PlacementMember};
 use crate::core::replicated::state::ClusterState;
 use crate::error::PlacementError;
 
-/// Time to wait for the membership check before starting to serve the checks of other members,
-/// which may be waiting too.
+/// Time to wait for the membership check before starting a temporary server. Other members may be
+/// waiting for this one to respond to their own checks.
 const QUICK_CHECK_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The identity and state that a member starts with.
@@ -247,7 +247,7 @@ async fn confirm_membership(
     let mut entered = std::pin::pin!(async {
         tokio::select! {
             Ok(membership) = membership.wait_for(|now| *now != MembershipStatus::Unchecked) => Ok(*membership),
-            ending = cluster.ended() => Err(PlacementError::from(ending)),
+            ending = cluster.exit_requested() => Err(PlacementError::from(ending)),
         }
     });
     let entered = match tokio::time::timeout(QUICK_CHECK_TIMEOUT, &mut entered).await {
@@ -303,8 +303,8 @@ fn initial_member(
     let (me, membership) = me.zip(membership).ok_or_else(|| removed_error(config, id))?;
     let dir_ids = disk::dir_ids(engine.as_ref(), &config.data)?;
     let mut fingerprint = disk::fingerprint(&first);
-    // Members that join a single-member group get the fingerprint from it, so it can include the
-    // directory id. If the first member restarts with an empty directory, the group rejects it.
+    // Mix the directory id into a single-member group's fingerprint; joining members receive it in
+    // the join response. They then reject the first member if it restarts with an empty directory.
     if let ([_], Some(number)) = (first.as_slice(), dir_ids.get(&id)) {
         fingerprint = (fingerprint ^ number).max(1);
     }

@@ -128,7 +128,8 @@ impl RaftCallbacks<ProposalToken> for DriverReplies {
     }
 }
 
-/// Resolves member addresses through the driver. Weak, because the context owns the Raft node.
+/// Resolves member addresses through the driver. The reference is weak to avoid a cycle: the
+/// context owns the Raft node.
 pub(crate) struct MemberAddresses(pub(crate) Weak<ServiceContext>);
 
 impl AddressResolver for MemberAddresses {

@@ -17,7 +17,7 @@ const RPC_TIMEOUT: Duration = Duration::from_secs(1);
 /// Checks that the running binaries support the `cluster_version` that the request sets, if any.
 ///
 /// # Errors
-/// Names the processes that block the upgrade. Also fails if this member is not the leader.
+/// Fails if a process blocks the upgrade (the message names it), or this member is not the leader.
 pub(super) async fn check(
     cluster: &ServiceContext,
     request: &ChangeSettingsRequest,

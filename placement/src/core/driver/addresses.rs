@@ -1,10 +1,10 @@
 //! Resolves the current addresses of placement members.
 //!
-//! Addresses are in the log, which members receive from their leader. If the leader dies just after
-//! a member has moved, the others would use the old address and could not elect a leader. A member
-//! whose address the leader has confirmed therefore announces it on every connection, with the log
-//! index at which it was confirmed. A process on an old copy of the data directory is never
-//! confirmed.
+//! Addresses are replicated through the Raft log. If the leader dies just after a member has
+//! changed its address, the others may still use the old one and be unable to elect a leader. So
+//! once the leader has confirmed a member's address, the member announces it on every connection,
+//! with the log index of the confirmation. The leader never confirms a process that runs on an old
+//! copy of the data directory.
 
 use quorate_proto::wire::peer::Whereabouts;
 use quorate_proto::{LogIndex, NodeId};

@@ -30,9 +30,10 @@ const INSTALLING: &[u8] = b"installing";
 pub struct AppliedStatus {
     /// Last applied entry.
     pub index: LogIndex,
-    /// Its term.
+    /// The term of the last applied entry.
     pub term: Term,
-    /// The members as of that entry. Empty for a joining member until its first snapshot.
+    /// The members as of the last applied entry. Empty for a joining member until its first
+    /// snapshot.
     pub members: Vec<PlacementMember>,
 }
 
@@ -48,8 +49,9 @@ pub struct AppliedChanges<T> {
 }
 
 impl<T> AppliedChanges<T> {
-    /// Writes the batch. The log can replay it, so only a membership change is fsynced: a member
-    /// that forgot leaving a joint configuration would wait for outgoing voters that may be gone.
+    /// Writes the batch. It is fsynced only if it changes the membership, because the log can
+    /// replay it. Otherwise, a crash could put the member back in a joint configuration, where it
+    /// would wait for outgoing voters that may be gone.
     ///
     /// # Errors
     /// If the engine cannot be written. The process must then stop.
@@ -89,8 +91,8 @@ impl AppliedStatus {
         let Some(bytes) = engine.get(Cf::Meta, APPLIED)? else { return Ok(None) };
         let applied = Self::from_wire(decode("the applied state", bytes)?)?;
         match ClusterState::load(engine) {
-            // Without its state a member cannot apply entries, so it cannot wait for a snapshot
-            // either.
+            // Report damage as fatal corruption: a member that cannot load its state cannot run
+            // until a snapshot repairs it.
             Err(EngineError::Damaged { reason, .. }) => Err(corrupt("placement's state", reason)),
             state => Ok(Some((applied, state?))),
         }
@@ -201,7 +203,8 @@ impl AppliedStatus {
 
     fn finish_install(&self, engine: &dyn Engine, file: &str) -> Result<(), EngineError> {
         replace_state(engine, file).map_err(|error| {
-            // The log was replaced with the mark, so the snapshot cannot simply be discarded.
+            // The Raft log was discarded in the batch that wrote the `installing` marker, so the
+            // member cannot recover without this snapshot.
             let is_lost =
                 matches!(error, EngineError::NotStaged { .. } | EngineError::BadStaged { .. });
             let reason = "it was being installed and is gone or damaged";
@@ -229,7 +232,7 @@ impl AppliedStatus {
     }
 }
 
-/// Ingests a snapshot's file. It replaces all keys, so damaged ones can be excised.
+/// Ingests a snapshot's file. The snapshot replaces all keys, so damaged files are excised first.
 fn replace_state(engine: &dyn Engine, file: &str) -> Result<(), EngineError> {
     let mut damaged = engine.damage();
     // Each attempt reveals only the first damaged file.

@@ -3,13 +3,13 @@
 //!
 //! A member with an empty data directory must not vote until it knows that it has never voted. It
 //! therefore picks a random id for its directory, persists it, and exchanges ids with the other
-//! members. It starts only if
+//! members. It starts only if either:
 //!
-//! * all other members are waiting too: then none has started, and it records all their ids; or
-//! * a member that has started recorded this same directory id.
+//! * all other members are waiting too, so none has started (it then records all their ids); or
+//! * a member that has already started has this directory id on record.
 //!
-//! If a member has started without this id, an earlier directory of this member may have voted, and
-//! the start is refused. The member waits for unreachable members and reports them.
+//! If a member has started without this id on record, this member may have voted from an earlier
+//! data directory, so it refuses to start. Unreachable members are logged and waited for.
 
 use std::collections::BTreeMap;
 

@@ -21,7 +21,7 @@ use crate::core::replicated::state::ClusterState;
 
 /// How long a request waits for a newly elected leader to become ready.
 const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(3);
-/// The polling interval during that wait.
+/// The polling interval while a request waits for a new leader to become ready.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A request to the placement leader. A new kind of request only needs to implement this trait.
@@ -73,7 +73,7 @@ pub trait LeaderRequest {
 pub struct NotLeaderContext<'a> {
     /// This member.
     pub member: &'a PlacementDriver,
-    /// Its applied state.
+    /// This member's applied state.
     pub state: &'a ClusterState,
     /// How long the request has waited.
     pub waited: Duration,
@@ -168,9 +168,9 @@ pub struct LeaderCall<R: LeaderRequest> {
 
 #[derive(Debug)]
 enum CallPhase<A> {
-    /// Leadership must be proven: by the lease if `by_lease` allows, else by a ReadIndex.
+    /// Leadership must be proven: by a valid lease if `by_lease` is set, otherwise by a ReadIndex.
     Unconfirmed { by_lease: bool },
-    /// Leadership is proven; if by a lease, only for as long as that is valid.
+    /// Leadership is proven. If a lease is the proof, it must still be valid when responding.
     Confirmed(Option<Lease>),
     /// A Raft request is in flight. Holds the response to return once the command is applied.
     AwaitingRaft(Option<A>),
@@ -295,7 +295,7 @@ impl<R: LeaderRequest> LeaderCall<R> {
         if let CommandOutcome::Ids { first, count } = response {
             ctx.ids.refill(IdRange::new(*first, *count));
         }
-        // Committing its own proposal proves that this member led after the request arrived.
+        // The commit of the proposal proves that this member was leader after the request arrived.
         let next = self.request.applied(response, &mut ctx);
         self.proceed(next, None)
     }

@@ -15,9 +15,10 @@ use quorate_engine::EngineError;
 use quorate_proto::RegionId;
 use quorate_proto::wire::consistency::StateChecksum;
 
-/// How often the list of regions is scanned in one interval, at most.
+/// Maximum number of scans of the region list per interval.
 const SCANS: u64 = 1_000;
-/// A scan that is later than this skips the excess, so a clock jump does not make every region due.
+/// Maximum delay that a late scan catches up on, so that a clock jump does not make every region
+/// due at once.
 const MAX_DELAY_MS: u64 = 60_000;
 /// 2^64 divided by the golden ratio: multiples of it are spread evenly (Fibonacci hashing).
 const SPREAD: u64 = 0x9e37_79b9_7f4a_7c15;
@@ -63,9 +64,8 @@ impl CheckSchedule {
 
 /// Computes the checksum of a member's replicated records.
 ///
-/// Two things are left out, because healthy members may disagree on them. Saved routes are a cache
-/// that programs of different versions prune differently. The snapshot's member list only repeats
-/// the records.
+/// Two things are excluded. Saved routes are a cache that different versions prune differently, so
+/// healthy members may disagree on them. The snapshot's member list only duplicates the records.
 ///
 /// # Errors
 /// If the engine cannot be read.
@@ -85,7 +85,7 @@ mod tests {
     const START: u64 = 1_700_000_000_000;
 
     fn due(schedule: &mut CheckSchedule, now_ms: u64, interval_ms: u64) -> Vec<RegionId> {
-        // Peers take the ids between those of regions.
+        // Region ids are four apart, because each region's three peers use the ids in between.
         schedule.advance(now_ms, interval_ms, (0..1_000).map(|number| RegionId(4 * number)));
         std::iter::from_fn(|| schedule.pop()).collect()
     }

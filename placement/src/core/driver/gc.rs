@@ -2,8 +2,8 @@
 //!
 //! The leader raises both safe points to the current time minus the retention, as far as service
 //! safe points allow, and sends them to stores in heartbeat responses. Deletion starts only after
-//! all regions have resolved their locks: a lock may be all that remains of a committed write, and
-//! the record that proves the commit is in another region.
+//! all regions have resolved their locks: a leftover lock may belong to a committed transaction,
+//! and GC could otherwise delete that transaction's commit record in another region.
 
 use std::time::Duration;
 
@@ -18,10 +18,10 @@ use crate::core::replicated::settings::RETENTION;
 
 /// Interval between two runs of this task.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// The safe points advance in steps of the retention divided by this. Each step costs every region
-/// some work.
+/// The safe points advance at most this many times per retention period (but see
+/// [`MAX_STEP_MS`]), because every advance causes work in every region.
 const STEPS_PER_RETENTION: u64 = 10;
-/// Maximum step, in milliseconds.
+/// Upper bound on the size of one safe point step, in milliseconds.
 const MAX_STEP_MS: u64 = 600_000;
 
 /// The periodic task that advances the safe points. Returns the time until its next run.

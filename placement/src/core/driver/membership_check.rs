@@ -1,13 +1,15 @@
 //! The membership check: asks the other members whether this process is still a member of the
-//! group, and at which address they know it.
+//! group, and which address they have on record for it.
 //!
-//! A member that joined runs the check before it takes part in Raft. Its data directory may be an
-//! old copy: the member may since have moved and be voting elsewhere, or have been removed. The
-//! leader's response is final. If there is no leader (all members were stopped, and this one is
-//! needed for an election), enough other voters to form a majority with it must know it at this
-//! address. A move is committed by a majority that excludes this member, so one of those voters
-//! would know of it, unless it has not yet applied the move. The member therefore keeps asking
-//! until there is a leader.
+//! A member that joined an existing group runs the check before it takes part in Raft. Its data
+//! directory may be an old copy: the member may since have been removed, or have moved to another
+//! address and be voting there. The leader's response is final.
+//!
+//! There may be no leader, because all members were stopped and this one is needed for an election.
+//! The member may then start if enough voters to form a majority with it confirm its address. An
+//! address change is committed by a majority that excludes this member, so one of those voters has
+//! it in its log. That voter may not have applied it yet, so the member keeps checking until there
+//! is a leader.
 //!
 //! Later, a member repeats the check whenever it has no leader. That is the only way for it to
 //! learn that it was removed while it was down.
@@ -26,14 +28,15 @@ use crate::core::replicated::state::ClusterState;
 
 /// Timeout of one request to another member.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
-/// The intervals between rounds: before a leader has confirmed this member, and afterwards.
+/// The interval between rounds until a leader has confirmed this member. [`RECHECK_INTERVAL`]
+/// applies afterwards.
 const UNCONFIRMED_INTERVAL: Duration = Duration::from_millis(200);
 const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum number of members asked per round, since leader hints may form a cycle.
 const MAX_HOPS: usize = 16;
 
-/// The result of a request to another member. By default, the leader's response is the commit index
-/// as of which it knows the requester at its address.
+/// The result of a request to another member. The default payload is the commit index at which the
+/// leader confirmed the requester's address.
 #[derive(Debug)]
 pub enum MemberResponse<A = LogIndex> {
     /// The leader accepted the request.
@@ -59,9 +62,9 @@ pub struct KnownGroup {
 #[derive(Debug)]
 struct FollowerResponse {
     address: String,
-    /// The address at which it knows the requester.
-    known_at: String,
-    /// `None` from an older version.
+    /// The requester's address as recorded by this follower.
+    recorded_address: String,
+    /// The follower's view of the group; `None` if it runs an older version.
     group: Option<KnownGroup>,
 }
 
@@ -109,9 +112,12 @@ impl LeaderSearch {
                     self.next.push_front(leader);
                 }
                 let group = refusal.known_group;
-                let follower =
-                    |known_at| FollowerResponse { address: address.clone(), known_at, group };
-                self.followers.extend(refusal.known_at.map(follower));
+                let follower = |recorded_address| FollowerResponse {
+                    address: address.clone(),
+                    recorded_address,
+                    group,
+                };
+                self.followers.extend(refusal.recorded_address.map(follower));
                 refusal.message
             }
             MemberResponse::NoResponse(message) => message,
@@ -125,8 +131,9 @@ impl LeaderSearch {
         &self.last
     }
 
-    /// Returns whether enough voters know `me` at its address, and none at another. The newest
-    /// known configuration decides: `own` may predate `me`'s promotion and others' removal.
+    /// Returns whether enough voters confirm `me`'s address and no member reports a different one.
+    /// The newest known configuration sets the required count, because `own` may predate `me`'s
+    /// promotion or the removal of other members.
     fn is_confirmed(
         &self,
         me: &PlacementMember,
@@ -140,18 +147,22 @@ impl LeaderSearch {
             // A member that has not yet applied its own promotion still votes.
             Some(_) | None => voters.iter().any(|voter| voter.address == follower.address),
         };
-        let agree =
-            self.followers.iter().filter(|it| it.known_at == me.address && votes(it)).count();
-        // A member that knows no address has not yet applied the join.
-        let is_elsewhere =
-            |it: &FollowerResponse| !it.known_at.is_empty() && it.known_at != me.address;
+        let agree = self
+            .followers
+            .iter()
+            .filter(|it| it.recorded_address == me.address && votes(it))
+            .count();
+        // An empty address is no conflict: that member has not yet applied this member's join.
+        let is_elsewhere = |it: &FollowerResponse| {
+            !it.recorded_address.is_empty() && it.recorded_address != me.address
+        };
         agree >= newest.required_confirmations && !self.followers.iter().any(is_elsewhere)
     }
 }
 
 impl LocalMember {
-    /// Returns the voters needed to elect a leader. In a joint configuration that is the incoming
-    /// half: every later commit has a majority of it, while the outgoing voters may be gone.
+    /// Returns the voters needed to elect a leader. In a joint configuration these are the incoming
+    /// voters: every later commit needs a majority of them, while the outgoing voters may be gone.
     fn voters<'a>(&'a self, state: &'a ClusterState) -> Vec<&'a PlacementMember> {
         let stays = |member: &&PlacementMember| match member.role {
             Role::Voter | Role::IncomingVoter => true,
@@ -166,7 +177,8 @@ impl LocalMember {
         let is_one = |id| voters.iter().any(|voter| voter.id == id);
         let required_confirmations = match is_one(requester) {
             true => voters.len() / 2,
-            // It may have become a needed voter through a change that is not applied here yet.
+            // Require a full majority: the requester may have been promoted by a change that this
+            // member has not applied yet.
             false => voters.len() / 2 + 1,
         };
         KnownGroup {
@@ -180,11 +192,11 @@ impl LocalMember {
 /// How far a member has confirmed its membership and its address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MembershipStatus {
-    /// Unchecked. It must not take part in Raft yet.
+    /// Not checked yet. The member must not take part in Raft.
     Unchecked,
     /// Confirmed by enough voters, but not yet by a leader.
     ConfirmedByVoters,
-    /// No check is needed, because it has never had another address.
+    /// No check is needed, because the member has never had another address.
     NoCheckNeeded,
     /// Confirmed by the leader as of this commit index.
     Confirmed(LogIndex),
@@ -220,7 +232,7 @@ impl PlacementDriver {
         };
         if let Some((_, number, since)) = self.membership_check.search {
             if now.since(since) >= REQUEST_TIMEOUT {
-                self.reply(
+                self.handle_member_response(
                     number,
                     MemberResponse::NoResponse("request timed out".to_owned()),
                     state,
@@ -281,7 +293,7 @@ impl PlacementDriver {
     }
 
     /// Handles the response to a membership check request, or its failure.
-    pub(super) fn reply(
+    pub(super) fn handle_member_response(
         &mut self,
         number: u64,
         reply: MemberResponse,

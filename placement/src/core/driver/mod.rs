@@ -55,7 +55,7 @@ use crate::core::replicated::state::ClusterState;
 /// The interval at which [`DriverEvent::Tick`] should be delivered.
 pub const TICK_INTERVAL: Duration = Duration::from_millis(20);
 /// The log is stalled if one of the leader's proposals is not applied within this time. By then,
-/// timestamps have reached their ceiling.
+/// the timestamp oracle has reached its ceiling and can issue no more timestamps.
 const LOG_STALL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// An input of the driver.
@@ -108,9 +108,9 @@ pub enum DriverEffect {
 /// The reason why a member must exit, with a user-visible message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ExitReason {
-    /// It is no longer a member.
+    /// This process is no longer a member of the group.
     Removed(String),
-    /// It may not run at its current address.
+    /// This member may not run at its current address.
     WrongAddress(String),
 }
 
@@ -136,9 +136,9 @@ pub struct LocalMember {
     pub me: PlacementMember,
     /// A hash of the initial member list, by which members recognize their group.
     pub fingerprint: u64,
-    /// Random id of its data directory; 0 for an initial member.
+    /// The random id of this member's data directory; 0 for an initial member.
     pub data_id: u64,
-    /// The address last recorded in its data directory; empty if none is recorded.
+    /// The address last recorded in this member's data directory; empty if none is recorded.
     pub known_address: String,
     /// Additional addresses to contact, in case those of the members are stale.
     pub seeds: Vec<String>,
@@ -147,7 +147,7 @@ pub struct LocalMember {
     pub initial_members: Vec<PlacementMember>,
     /// The group's Raft state, as published by the Raft worker.
     pub view: Arc<GroupView>,
-    /// Its configuration.
+    /// This member's configuration.
     pub options: DriverOptions,
 }
 
@@ -194,8 +194,12 @@ impl PlacementDriver {
                 self.work.effects.push(DriverEffect::WakeCalls);
                 self.run_leader_tasks(state, at);
             }
-            DriverEvent::ProposalResult(number, ended) => self.ended(number, ended, state, at),
-            DriverEvent::MemberResponse(number, reply) => self.reply(number, reply, state, at.now),
+            DriverEvent::ProposalResult(number, outcome) => {
+                self.handle_proposal_result(number, outcome, state, at)
+            }
+            DriverEvent::MemberResponse(number, reply) => {
+                self.handle_member_response(number, reply, state, at.now)
+            }
             DriverEvent::AddressAnnounced(member, whereabouts) => {
                 self.announced(member, whereabouts)
             }
@@ -209,7 +213,7 @@ impl PlacementDriver {
         self.effects()
     }
 
-    /// Takes the effects that calls have produced in addition to their own steps.
+    /// Takes the pending effects. Call it after [`LeaderCall::step`], which may queue effects.
     pub fn effects(&mut self) -> Vec<DriverEffect> {
         std::mem::take(&mut self.work.effects)
     }
@@ -345,7 +349,8 @@ impl PlacementDriver {
     /// the call itself. `believed_leader` is the URL that the client named.
     ///
     /// The target is always the leader as this member knows it, never an address from the client.
-    /// A client that takes this member for the leader is refused, so that it learns of the change.
+    /// If the client believes that this member is the leader, the call is not forwarded, so that
+    /// the not-leader error informs the client of the change.
     pub fn forwarding_target(&self, believed_leader: &str, state: &ClusterState) -> Option<String> {
         let me = &self.local.me;
         let named = believed_leader.split_once("://").map_or(believed_leader, |(_, host)| host);

@@ -46,7 +46,7 @@ pub struct PlacementRefusal {
     pub leader: Option<String>,
     /// The requesting member's address as recorded by the follower that responds; see
     /// [`super::LeaderSearch`].
-    pub known_at: Option<String>,
+    pub recorded_address: Option<String>,
     /// The responding follower's view of the placement group.
     pub known_group: Option<KnownGroup>,
 }
@@ -54,11 +54,17 @@ pub struct PlacementRefusal {
 impl PlacementRefusal {
     /// Creates an error with a code and a message.
     pub fn new(kind: RefusalKind, message: impl Into<String>) -> Self {
-        Self { kind, message: message.into(), leader: None, known_at: None, known_group: None }
+        Self {
+            kind,
+            message: message.into(),
+            leader: None,
+            recorded_address: None,
+            known_group: None,
+        }
     }
 
     /// Creates the error for a request that is meant for another cluster. The Go client stops
-    /// retrying at `mismatch cluster id`.
+    /// retrying if the message contains `mismatch cluster id`.
     pub fn wrong_cluster(theirs: u64, ours: u64) -> Self {
         Self::new(RefusalKind::FailedPrecondition, wrong_cluster(theirs, ours))
     }

@@ -37,7 +37,7 @@ pub(super) struct Session {
 pub(super) struct SessionStream {
     /// The stream's number; a newer stream has a higher one.
     pub(super) number: u64,
-    /// The generation of the store list last sent on it.
+    /// The generation of the store list last sent on this stream.
     pub(super) stores: u64,
 }
 
@@ -101,7 +101,7 @@ impl PlacementDriver {
             self.session.as_mut()?;
         if leader.tree().is_empty() && !state.saved_regions().is_empty() {
             leader.load_saved_regions(state);
-            tracing::info!(stores = state.stores().len(), "the cluster has its first regions");
+            tracing::info!(stores = state.stores().len(), "cluster bootstrapped");
             self.work.effects.push(DriverEffect::WakeCalls);
         }
         let (local, work) = (&self.local, &mut self.work);

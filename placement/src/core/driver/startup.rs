@@ -11,11 +11,11 @@ use super::{LocalMember, MembershipStatus};
 /// The way in which a process became a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MemberOrigin {
-    /// It is in the group's initial member list.
+    /// The process is in the group's initial member list.
     Initial,
-    /// It joined during this run of the process.
+    /// The process joined during its current run.
     JustJoined,
-    /// Its data directory records that it joined earlier.
+    /// The data directory records that the member joined in an earlier run.
     JoinedBefore,
 }
 
@@ -24,11 +24,11 @@ pub enum MemberOrigin {
 pub enum DataDirState {
     /// The directory is empty.
     Empty,
-    /// It belongs to this initial member.
+    /// The directory belongs to this initial member.
     InitialMember(NodeId),
     /// A join was requested, but no response is recorded.
     Joining,
-    /// It belongs to a member that joined and was assigned this id.
+    /// The directory belongs to a member that joined and was assigned this id.
     Joined(NodeId),
 }
 
@@ -41,7 +41,7 @@ pub enum StartPath {
     Join,
     /// Resume as an initial member.
     Resume,
-    /// Resume as this member, after the others confirm that it still is one.
+    /// Resume as this member, after the other members have confirmed its membership.
     Rejoin(NodeId),
 }
 
@@ -90,30 +90,30 @@ pub enum AddressProbe {
 /// A starting member whose address may differ from its registered one.
 #[derive(Clone, Debug)]
 pub struct AddressCheck {
-    /// The result of probing its registered address.
+    /// The result of probing the member's registered address.
     pub probe: AddressProbe,
-    /// Whether it joined its group, so that it can ask the group to update its address.
+    /// Whether the member joined an existing group, so that it can ask to update its address.
     pub has_joined: bool,
-    /// Whether it is the only member of its group.
+    /// Whether the member is the only one in its group.
     pub is_alone: bool,
-    /// A different address that its configuration advertises.
+    /// The configured `advertise` address, if it differs from the registered one.
     pub advertised: Option<String>,
-    /// Its listen address, unless a member list or a name determines its address.
+    /// The listen address, unless a member list or a host name determines the member's address.
     pub listen_address: Option<String>,
 }
 
-/// The decision about such a member's address.
+/// The decision about a starting member's address.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AddressDecision {
-    /// It keeps its address.
+    /// Keep the registered address.
     Keep,
-    /// It keeps its address, although that is unreachable.
+    /// Keep the registered address, although it is unreachable.
     Unreachable,
-    /// It records this new address locally, since there is no other member to inform.
+    /// Record this new address locally, since there is no other member to inform.
     UpdateLocally(String),
-    /// It must exit, because two processes would vote as one member.
+    /// Exit, because two processes would vote as one member.
     DuplicateRunning,
-    /// It must exit, because the other members would not contact it at this address.
+    /// Exit, because the other members would not contact the member at this address.
     WrongAddress(String),
 }
 

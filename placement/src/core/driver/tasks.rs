@@ -41,7 +41,7 @@ pub(super) const TASK_COUNT: usize = 8;
 
 /// Interval of the tasks for operators, the timestamp ceiling and bootstrap.
 const SCHEDULE_INTERVAL: Duration = Duration::from_millis(50);
-/// Interval at which plans and events are proposed.
+/// Interval at which plans (operators and lifecycle records) and events are proposed.
 const REPLICATE_INTERVAL: Duration = Duration::from_millis(20);
 /// Interval at which the leader checks the placement group.
 const GROUP_CHECK_INTERVAL: Duration = Duration::from_millis(200);
@@ -56,7 +56,7 @@ pub(super) const MAX_ORDERS: usize = 64;
 #[derive(Debug)]
 pub(super) struct PendingProposal {
     pub(super) proposal: LeaderProposal,
-    /// The index of the task that waits for it.
+    /// The index in [`TASKS`] of the task that waits for this proposal.
     pub(super) task: Option<usize>,
     pub(super) since: Instant,
 }
@@ -78,7 +78,7 @@ pub(super) enum LeaderProposal {
     SafePoints,
     /// Records this member's new address.
     OwnAddress,
-    /// Changes the placement group's members, as described.
+    /// Changes the placement group's members. The string describes the change.
     Members(String),
 }
 
@@ -140,10 +140,10 @@ impl PlacementDriver {
     }
 
     /// Handles the result of a background proposal.
-    pub(super) fn ended(
+    pub(super) fn handle_proposal_result(
         &mut self,
         number: u64,
-        ended: RaftOutcome,
+        outcome: RaftOutcome,
         state: &ClusterState,
         at: ClockReading,
     ) {
@@ -152,7 +152,7 @@ impl PlacementDriver {
             return;
         };
         self.detect_log_stall(at.now);
-        let result = match ended {
+        let result = match outcome {
             RaftOutcome::Applied(response) => Ok(response),
             RaftOutcome::Refused(refusal) => Err(refusal.to_string()),
             RaftOutcome::ReadAt => Err("the proposal completed as a read".to_owned()),
@@ -302,7 +302,7 @@ fn plan(ctx: &mut LeaderContext<'_>) -> Duration {
     SCHEDULE_INTERVAL
 }
 
-/// Proposes new plans and events.
+/// Proposes new operators, lifecycle records and events.
 fn replicate(ctx: &mut LeaderContext<'_>) -> Duration {
     for command in ctx.leader.to_propose(ctx.state, ctx.at.now) {
         ctx.propose(LeaderProposal::Plans, &command);
@@ -320,7 +320,7 @@ fn save_routes(ctx: &mut LeaderContext<'_>) -> Duration {
     ctx.local.options.save_interval
 }
 
-/// Records this member's new address if it moved while it had no other member to ask.
+/// Records this member's new address if it changed while there was no other member to confirm it.
 fn register_own_address(ctx: &mut LeaderContext<'_>) -> Duration {
     let (me, data_id) = (&ctx.local.me, ctx.local.data_id);
     let known = ctx.state.members().get(&me.id);

@@ -1,8 +1,8 @@
 //! Generates events from changes in the cluster: stores that join or stop responding, regions that
 //! lose their leader or quorum, and placement members that stop responding.
 //!
-//! It compares the current state with the last one seen. A new placement leader takes the state it
-//! finds as the baseline and records no events for it. Changes that affect many regions at once
+//! The detector compares each state with the previous one. A new placement leader takes the state
+//! it finds as the baseline and records no events for it. Changes that affect many regions at once
 //! (leader elections and log truncations) are summarized per store.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,7 +32,8 @@ struct Compacted {
 /// The last seen state of stores, members and regions, used to detect changes.
 #[derive(Debug, Default)]
 pub struct ChangeDetector {
-    /// `None` if the store existed when this leader started and has not been observed yet.
+    /// Each store's last observed state; `None` if the store existed when this leader started and
+    /// has not been observed yet.
     stores: BTreeMap<StoreId, Option<StoreState>>,
     compacted: BTreeMap<StoreId, Compacted>,
     /// Whether each placement member is unresponsive.
@@ -43,7 +44,7 @@ pub struct ChangeDetector {
     leaderless: BTreeSet<RegionId>,
     no_quorum: BTreeSet<RegionId>,
     /// When each region was last seen without a leader or without a live majority.
-    unsteady: BTreeMap<RegionId, u64>,
+    last_unavailable: BTreeMap<RegionId, u64>,
     /// Regions that are frozen for a merge, and since when.
     frozen: BTreeMap<RegionId, u64>,
     /// Regions in a joint configuration: since when, and whether an event was recorded.
@@ -56,8 +57,8 @@ pub struct ChangeDetector {
 /// milliseconds. Leaving one normally takes well under a second.
 const JOINT_TOO_LONG_MS: u64 = 30_000;
 
-/// A region that a merge has frozen for longer than this counts as unavailable. A merge takes well
-/// under a second if all replicas respond, and clients retry in the meantime.
+/// A region that stays frozen for a merge (rejecting writes) for longer than this counts as
+/// unavailable. A merge takes well under a second if all replicas respond; clients retry meanwhile.
 pub const FROZEN_TOO_LONG: Duration = Duration::from_secs(10);
 
 impl ChangeDetector {
@@ -212,7 +213,7 @@ impl ChangeDetector {
             events.push(PendingEvent::new(severity, kind, text, at_ms).of(region));
         };
         if !led || alive * 2 <= voters {
-            self.unsteady.insert(region, at_ms);
+            self.last_unavailable.insert(region, at_ms);
         }
         // A leader can be lost only if this placement leader has seen one.
         if !led && self.led.contains_key(&region) && self.leaderless.insert(region) {
@@ -266,7 +267,7 @@ impl ChangeDetector {
         }
         self.leaderless.remove(&region);
         self.no_quorum.remove(&region);
-        self.unsteady.remove(&region);
+        self.last_unavailable.remove(&region);
         self.joint.remove(&region);
         self.frozen.remove(&region);
     }
@@ -290,7 +291,7 @@ impl ChangeDetector {
     }
 
     /// Returns when a region was last seen without a leader or a live majority, in placement time.
-    pub fn unsteady_ms(&self, region: RegionId) -> Option<u64> {
-        self.unsteady.get(&region).copied()
+    pub fn last_unavailable_ms(&self, region: RegionId) -> Option<u64> {
+        self.last_unavailable.get(&region).copied()
     }
 }

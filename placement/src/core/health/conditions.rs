@@ -1,4 +1,5 @@
-//! Host conditions and incidents that stores and placement members report to the leader.
+//! Host problems that stores and placement members report to the leader: *conditions*, which last
+//! (such as a full disk), and *incidents*, which happen once.
 //!
 //! This is soft state: a process repeats its conditions for as long as they hold. An incident
 //! becomes an event once per term; if the response is lost in a failover, it may be recorded twice.
@@ -21,7 +22,7 @@ pub const RULE_UNSATISFIABLE: &str = "rule-unsatisfiable";
 const EXPIRY: Duration = Duration::from_secs(10);
 /// Maximum conditions per process. A newer binary may report kinds that this one does not know.
 const MAX_CONDITIONS: usize = 16;
-/// Maximum length of a kind, in characters.
+/// Maximum length of a condition's or incident's `kind`, in characters.
 const MAX_KIND_CHARS: usize = 64;
 /// Maximum length of a message, in characters.
 const MAX_TEXT_CHARS: usize = 1_024;

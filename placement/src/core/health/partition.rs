@@ -1,9 +1,9 @@
 //! Detects network partitions: stores that cannot reach each other although placement reaches both.
 //!
-//! Each store reports the peers that it cannot reach. Such a peer may have just died without
-//! placement knowing yet, so a pair counts only once **both** stores have reported well after the
-//! link was first reported as broken. Each placement leader records one event for a partition, and
-//! one when it heals.
+//! Each store reports the peers that it cannot reach. An unreachable peer may simply have died, so
+//! a partition is confirmed only if **both** stores are still reporting to placement some time
+//! after the link was first reported as broken. Each placement leader records one event for a
+//! partition, and one when it heals.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,8 +13,8 @@ use quorate_proto::StoreId;
 
 use crate::core::cluster::events::{PendingEvent, Severity};
 
-/// Both stores must report at least this long after the link was first reported as broken. That is
-/// longer than a restart takes, or than a dead store's reports take to stop.
+/// A partition is confirmed if both stores still report this long after the link was first reported
+/// as broken. That is longer than a restart takes, or than a dead store's reports take to stop.
 const CONFIRM_AFTER: Duration = Duration::from_secs(3);
 /// If more stores than this are affected, a single event covers all of them.
 const MAX_EVENTS: usize = 8;
@@ -31,8 +31,8 @@ struct BrokenLink {
 pub struct Partitions {
     /// Keyed by the reporting store and the store that it cannot reach.
     links: BTreeMap<(StoreId, StoreId), BrokenLink>,
-    /// Announced links that have healed since the last scan.
-    over: BTreeSet<(StoreId, StoreId)>,
+    /// Links that were reported as broken in an event and have healed since the last scan.
+    healed: BTreeSet<(StoreId, StoreId)>,
 }
 
 impl Partitions {
@@ -43,16 +43,16 @@ impl Partitions {
 
     /// Records the peers that a store reports as unreachable.
     pub fn reported(&mut self, store: StoreId, unreachable: &[StoreId], now: Instant) {
-        let over = &mut self.over;
+        let healed = &mut self.healed;
         self.links.retain(|pair, link| {
-            let is_over = pair.0 == store && !unreachable.contains(&pair.1);
-            if is_over && link.announced {
-                over.insert(*pair);
+            let is_healed = pair.0 == store && !unreachable.contains(&pair.1);
+            if is_healed && link.announced {
+                healed.insert(*pair);
             }
-            !is_over
+            !is_healed
         });
         for other in unreachable.iter().filter(|other| **other != store) {
-            let announced = self.over.remove(&(store, *other));
+            let announced = self.healed.remove(&(store, *other));
             self.links.entry((store, *other)).or_insert(BrokenLink { since: now, announced });
         }
     }
@@ -78,7 +78,7 @@ impl Partitions {
             true
         });
         let mut healed: BTreeMap<StoreId, Vec<StoreId>> = BTreeMap::new();
-        for (store, other) in std::mem::take(&mut self.over) {
+        for (store, other) in std::mem::take(&mut self.healed) {
             healed.entry(store).or_default().push(other);
         }
         let mut events =

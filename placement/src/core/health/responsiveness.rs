@@ -5,9 +5,9 @@
 //! reacts within three seconds, as clients do. Scheduling uses the slow one in
 //! [`stores`](crate::core::cluster::stores), so that a restart moves no data.
 //!
-//! Three signals count: the end of a store's report stream (a killed process), missing reports (a
-//! paused process or machine), and the peers that each store cannot reach (a partition, a
-//! hung disk). Time in which the placement leader itself did not run is not counted as silence.
+//! It uses three signals: the end of a store's report stream (a killed process), missing reports (a
+//! paused process or machine), and the peers that each store cannot reach (a partition or a hung
+//! disk). Times are measured in *running time*, which excludes pauses of the placement leader.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -19,7 +19,7 @@ use crate::core::cluster::tree::RegionStatus;
 
 /// Time without a report after which a store is silent. Stores report at least once a second.
 pub const SILENT_AFTER: Duration = Duration::from_millis(2_500);
-/// The same limit if another store cannot reach it either.
+/// The shorter limit that replaces [`SILENT_AFTER`] if another store cannot reach the store either.
 const CONFIRMED_SILENT_AFTER: Duration = Duration::from_millis(1_500);
 /// Time for which a peer must be unreachable before the link counts as broken: two regular reports.
 const BROKEN_LINK_AFTER: Duration = Duration::from_millis(900);
@@ -28,15 +28,15 @@ pub const UNREACHABLE_AFTER: Duration = Duration::from_secs(2);
 /// Time for which a replica must be pending before it counts as lagging. A burst of writes or a new
 /// leader makes replicas pending for one report.
 const LAGGING_AFTER: Duration = Duration::from_millis(1_500);
-/// Time for which a region with uncommitted entries must keep its commit index before it is stuck.
+/// A region with uncommitted entries is stuck if its commit index does not advance for this long.
 const STUCK_AFTER: Duration = Duration::from_secs(3);
-/// Maximum silence that one interval between two ticks of the leader can add.
+/// Maximum running time that one tick adds. A longer gap means that the leader was paused.
 const MAX_TICK: Duration = Duration::from_millis(500);
 
 /// The state of the detector. Its size is bounded by that of the reports.
 #[derive(Debug)]
 pub struct FailureDetector {
-    /// The last tick, and for how long the leader had been running then.
+    /// The time of the last tick, and the leader's running time at that tick.
     tick: (Instant, Duration),
     stores: BTreeMap<StoreId, LastReport>,
     /// Since when each replica has been pending or unreachable without interruption.
@@ -50,7 +50,7 @@ pub struct FailureDetector {
 struct LastReport {
     at: Duration,
     connected: bool,
-    /// The stores that it cannot reach, and since when.
+    /// The stores that the reporting store cannot reach, and since when.
     unreachable: BTreeMap<StoreId, Duration>,
 }
 
@@ -87,8 +87,8 @@ impl FailureDetector {
         }
     }
 
-    /// Records a region's report. In the first report of a stream (`full`) the age of a lag is
-    /// unknown, so it counts at once.
+    /// Records a region's report. In the first report of a stream (`full`), it is unknown how long
+    /// a replica has been behind, so it counts as lagging at once.
     pub fn region_reported(&mut self, info: &RegionStatus, full: bool, now: Instant) {
         let before = self.behind.remove(&info.region.id).unwrap_or_default();
         let is_behind =
@@ -122,8 +122,8 @@ impl FailureDetector {
         self.running(now).saturating_sub(at)
     }
 
-    /// Returns whether a store has stopped responding. A store that has yet to find a new leader of
-    /// placement is silent only if another store cannot reach it either.
+    /// Returns whether a store has stopped responding. A store that has not yet reported to this
+    /// placement leader is silent only if another store cannot reach it either.
     pub fn is_silent(&self, store: StoreId, now: Instant) -> bool {
         let is_confirmed = || {
             let mut others = self.stores.iter();
@@ -143,7 +143,7 @@ impl FailureDetector {
         misses(one, other) || misses(other, one)
     }
 
-    /// Returns whether a replica needs a snapshot or has been behind for more than a moment.
+    /// Returns whether a replica needs a snapshot or has been behind for `LAGGING_AFTER`.
     pub fn is_lagging(&self, info: &RegionStatus, peer: PeerId, now: Instant) -> bool {
         let since = self.behind.get(&info.region.id).and_then(|peers| peers.get(&peer));
         since.is_some_and(|since| now.since(*since) >= LAGGING_AFTER)

@@ -1,8 +1,8 @@
 //! Advances one region's membership change by one step, and decides when its operator has
 //! succeeded or failed.
 //!
-//! Each step is derived afresh from the reported region and its lifecycle records; the only memory
-//! is the replicated state. A step goes to the operator controller only after the records and the
+//! Each step is recomputed from the reported region and its lifecycle records, so it depends on no
+//! unreplicated state. A step goes to the operator controller only after the records and the
 //! operator that require it are replicated.
 
 use quorate_consensus::time::Instant;
@@ -22,7 +22,7 @@ use crate::core::replicated::command::PLANS_SINCE;
 use crate::core::replicated::state::ClusterState;
 
 impl Leader {
-    /// Returns whether the cluster version replicates operators and lifecycles.
+    /// Returns whether the cluster version supports plans: replicated operators and lifecycles.
     pub(super) fn supports_plans(state: &ClusterState) -> bool {
         state.cluster().is_some_and(|cluster| cluster.version >= PLANS_SINCE)
     }
@@ -35,7 +35,8 @@ impl Leader {
         }
         match self.tree.former(region) {
             Some(former) => self.tree.covers(&former.region.range),
-            // It may have been split from any region that is known only from saved routes.
+            // The region may exist but be unreported, if it was split from a region that is known
+            // only from saved routes.
             None => {
                 self.tree.iter().all(|info| info.leader_reported)
                     && self.tree.covers(&KeyRange::default())
@@ -53,7 +54,8 @@ impl Leader {
         }
         let Some(info) = self.tree.get(region).cloned() else {
             if self.is_gone(region) {
-                // Merged, or split away under another id; `expire` ends its operator.
+                // The region was merged or split into regions with other ids. `expire` ends its
+                // operator.
                 self.members.put(region, Vec::new());
             }
             return;
@@ -85,7 +87,7 @@ impl Leader {
             Some(operator) if operator.goal.changes_members() => {
                 self.drive_operator(state, &info, &group, &operator, stepped.next, now_ms);
             }
-            // A transfer or a split ends soon.
+            // Wait for the running leader transfer or split, which ends soon.
             Some(_) => {}
             None => self.start_lifecycle_operator(&info, &group, stepped.next, now_ms),
         }
@@ -98,8 +100,8 @@ impl Leader {
         }
     }
 
-    /// Creates records for learners that have none, which a split copied from the parent region.
-    /// Each inherits the intent of the neighbouring region's learner on the same store.
+    /// Creates lifecycle records for learners that have none because a split copied them from the
+    /// parent region. Each inherits the intent of the neighbouring region's learner on its store.
     fn adopt_learners(
         &self,
         info: &RegionStatus,
@@ -145,7 +147,7 @@ impl Leader {
                     }
                     MemberIntent::Vote { replacing: Some(old) }
                 }
-                // The original was about to be removed, so remove the copy too.
+                // The parent's learner was about to be removed, so remove this one too.
                 Some(MemberIntent::Leave { .. }) => MemberIntent::Leave { replaced_by: None },
                 Some(MemberIntent::Vote { .. }) | None => MemberIntent::Vote { replacing: None },
             };
@@ -243,7 +245,7 @@ impl Leader {
     }
 
     /// Returns whether the operator has timed out: none of its own learners has made progress for
-    /// the whole timeout. An operator never times out in a joint configuration, which must be left.
+    /// the whole timeout. There is no timeout in a joint configuration, which must be completed.
     fn has_timed_out(&mut self, group: &Group, operator: &Operator, now_ms: u64) -> bool {
         let time = operator.goal.timeout_ms();
         let records = self.members.of(operator.region).iter();
@@ -300,16 +302,17 @@ impl Leader {
         now_ms: u64,
     ) -> Vec<MemberRecord> {
         let is_kept = |record: &MemberRecord| match (&operator.goal, end) {
-            // Keep a stale learner as a standby: it may still catch up.
+            // Keep a learner that failed to catch up as a standby: it may still catch up later.
             (OperatorGoal::Members(MemberChange::Add { to, .. }), OperatorOutcome::Failed(_)) => {
                 record.node == *to
             }
-            // The change is still wanted, and the lifecycle completes it after the repair.
+            // Preempted by a repair: keep the change, which the lifecycle completes afterwards.
             (
                 OperatorGoal::Members(MemberChange::Add { .. } | MemberChange::Promote { .. }),
                 OperatorOutcome::Superseded,
             ) => record.operator == operator.id,
-            // A copy that has caught up is the fastest replacement for the lost voter.
+            // Preempted by a repair: a caught-up learner is the fastest replacement for the lost
+            // voter.
             (OperatorGoal::Members(MemberChange::Move { to, .. }), OperatorOutcome::Superseded) => {
                 record.node == *to && record.state.ready_since().is_some()
             }
@@ -325,7 +328,8 @@ impl Leader {
     }
 
     /// Starts an operator for a step that the lifecycle requires while none is running: leaving a
-    /// joint configuration, promoting a pair, removing a zombie, or cleaning up after a rollback.
+    /// joint configuration, promoting a pair of learners, removing a `Zombie` learner, or cleaning
+    /// up after a rollback.
     fn start_lifecycle_operator(
         &mut self,
         info: &RegionStatus,
@@ -427,7 +431,7 @@ fn outcome(
                 let (from, to) = (group.name(*from), group.name(*to));
                 Some(Err(format!("neither {from} nor {to} has a replica any more")))
             }
-            // The new replica votes, so the move can only go forward.
+            // The new replica is already a voter, so the move can no longer fail.
             (Some(_), Some(Role::Voter)) => None,
             (Some(_) | None, _) => record(to).map_or(Some(gone(to)), promotion_failure),
         },
@@ -456,8 +460,8 @@ fn is_removed(record: &MemberRecord) -> bool {
     record.state == MemberState::Removed
 }
 
-/// An addition is complete once the new replica is settled: a voter, a permanent learner, or a
-/// learner that waits for a partner or for its promotion delay.
+/// Returns the outcome of adding a replica. The addition is complete once the replica is a voter, a
+/// permanent learner, or a learner that waits for a second learner or for its promotion delay.
 fn addition_outcome(
     role: Option<Role>,
     record: Option<&MemberRecord>,
@@ -471,7 +475,7 @@ fn addition_outcome(
     };
     match record.state {
         MemberState::Joining { .. } | MemberState::Syncing | MemberState::Promoting { .. } => None,
-        // About to be promoted together with others.
+        // Keep the operator running if the learner is about to be promoted.
         MemberState::Ready { .. } => match next {
             ConfStep::Change(ConfChange::EnterJoint { .. }) | ConfStep::TransferLeader { .. } => {
                 None

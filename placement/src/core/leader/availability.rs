@@ -30,8 +30,8 @@ pub const VOTERS_UNREACHABLE: &str = "voters-unreachable";
 /// The condition of a live store with voters that are catching up.
 pub const VOTERS_LAGGING: &str = "voters-lagging";
 
-/// Time after the last report of a leader's store in which the other voters elect a new leader.
-/// Clients retry meanwhile, so the region does not count as leaderless.
+/// Time allowed for an election after the last report of the leader's store. Clients retry
+/// meanwhile, so the region does not count as leaderless.
 const ELECTION_GRACE: Duration = Duration::from_secs(3);
 
 /// The stores that count as live at one moment.
@@ -47,19 +47,19 @@ pub(super) struct LiveStores {
 /// How much a replica can be relied on, from worst to best.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum ReplicaHealth {
-    /// Its store is not live, or its leader cannot reach it.
+    /// The replica's store is not live, or its leader cannot reach it.
     Unreachable,
-    /// It has been behind for more than a moment.
+    /// The replica needs a snapshot or has been behind for a sustained period.
     Lagging,
-    /// Nothing lasting is wrong, but it is pending, its store is stopping, or a report is missing.
+    /// The replica has only just fallen behind, its store is stopping, or a report is missing.
     Unconfirmed,
-    /// It is live and has the log.
+    /// The replica is live and its log is up to date.
     CaughtUp,
 }
 
 /// Returns the voters of the new configuration and those of the old one. They differ only in a
 /// joint configuration, which needs a majority of both.
-fn halves(info: &RegionStatus) -> [impl Iterator<Item = &Peer> + Clone; 2] {
+fn voter_sets(info: &RegionStatus) -> [impl Iterator<Item = &Peer> + Clone; 2] {
     [Role::IncomingVoter, Role::DemotingVoter].map(|role| {
         info.region.peers.iter().filter(move |peer| peer.role == Role::Voter || peer.role == role)
     })
@@ -69,10 +69,12 @@ fn majority(voters: usize) -> usize {
     voters / 2 + 1
 }
 
-/// Returns whether a majority of the voters satisfies `counts`, in both halves if joint.
+/// Returns whether a majority of the voters satisfies `counts`. A joint configuration needs a
+/// majority of both the old and the new voters.
 pub(super) fn has_majority(info: &RegionStatus, counts: impl Fn(&Peer) -> bool) -> bool {
-    let mut halves = halves(info).into_iter();
-    halves.all(|half| half.clone().filter(|peer| counts(peer)).count() >= majority(half.count()))
+    let mut voter_sets = voter_sets(info).into_iter();
+    voter_sets
+        .all(|half| half.clone().filter(|peer| counts(peer)).count() >= majority(half.count()))
 }
 
 impl Leader {
@@ -89,7 +91,7 @@ impl Leader {
         LiveStores { live, unreported, now }
     }
 
-    /// Returns whether a store has stopped responding, long before it is suspected.
+    /// Returns whether a store has stopped responding. This is detected long before it is suspect.
     pub(super) fn is_silent(&self, store: StoreId, now: Instant) -> bool {
         self.responsiveness.is_silent(store, now)
     }
@@ -109,7 +111,7 @@ impl Leader {
         let leader = info
             .leader
             .filter(|leader| info.leader_reported && stores.live.contains(&leader.store));
-        // A quiescent leader reports nothing about a follower, but its store does.
+        // A quiescent leader reports nothing about its followers, so use the store-level link.
         let is_cut_off =
             leader.is_some_and(|it| self.responsiveness.is_link_broken(it.store, peer.store));
         let is_stopping =
@@ -129,16 +131,16 @@ impl Leader {
         }
     }
 
-    /// Returns whether a majority of a region's voters is live and lets its leader commit.
+    /// Returns whether a majority of a region's voters is reachable and its leader can commit.
     pub(super) fn has_quorum(&self, info: &RegionStatus, stores: &LiveStores) -> bool {
         has_majority(info, |peer| {
             self.replica_health(info, peer, stores) > ReplicaHealth::Unreachable
         }) && !self.cannot_commit(info, stores)
     }
 
-    /// Returns whether a region's writes are stuck because too many voters lag or are unreachable.
-    /// Neither sign suffices alone: under a bulk load all followers may lag while the region
-    /// commits.
+    /// Returns whether a region's commit index is stuck and a majority of its voters is not
+    /// healthy. Lag alone is not enough: under a bulk load, all followers may lag while the region
+    /// still commits.
     pub(super) fn cannot_commit(&self, info: &RegionStatus, stores: &LiveStores) -> bool {
         info.leader_reported
             && self.responsiveness.is_commit_stuck(info.region.id, stores.now)
@@ -161,12 +163,12 @@ impl Leader {
     pub(super) fn is_under_replicated(&self, info: &RegionStatus, stores: &LiveStores) -> bool {
         let is_healthy =
             |peer: &&Peer| self.replica_health(info, peer, stores) > ReplicaHealth::Lagging;
-        halves(info).into_iter().any(|half| half.filter(is_healthy).count() < self.target(info))
+        voter_sets(info).into_iter().any(|half| half.filter(is_healthy).count() < self.target(info))
     }
 
     /// Returns how many caught-up voters a region has beyond a majority.
     pub(super) fn spare_voters(&self, info: &RegionStatus, stores: &LiveStores) -> usize {
-        let spare = halves(info).map(|half| {
+        let spare = voter_sets(info).map(|half| {
             let is_caught_up =
                 |peer: &&Peer| self.replica_health(info, peer, stores) == ReplicaHealth::CaughtUp;
             half.clone().filter(is_caught_up).count().saturating_sub(majority(half.count()))
@@ -181,7 +183,7 @@ impl Leader {
         for info in self.tree.iter() {
             let is_caught_up =
                 |peer: &Peer| self.replica_health(info, peer, &stores) == ReplicaHealth::CaughtUp;
-            for half in halves(info) {
+            for half in voter_sets(info) {
                 let voters = half.clone().count();
                 let caught_up = half.clone().filter(|peer| is_caught_up(peer)).count();
                 for peer in half {

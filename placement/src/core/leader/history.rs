@@ -2,7 +2,7 @@
 //!
 //! The history is local to the leader. A new leader rebuilds it from replicated state: each
 //! region's events, the running operators with their reasons, and the outcomes of recently ended
-//! ones. Entries about what blocks a repair are soon recomputed.
+//! ones. Entries that explain a blocked repair are not replicated; the next patrol recreates them.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -19,7 +19,7 @@ pub const MAX_REGIONS: usize = 4_096;
 /// A scheduling decision about one region.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Decision {
-    /// When it was last made, in placement time.
+    /// When the decision was last made, in placement time.
     pub at_ms: u64,
     /// The checker, scheduler or user that made it.
     pub by: String,

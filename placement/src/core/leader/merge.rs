@@ -1,6 +1,7 @@
 //! Drives region merges on the leader: issues orders, ends operators and records events.
 //!
-//! A frozen region without a merge operator gets a rollback operator, whatever froze it.
+//! A merge first *freezes* its source region (`PrepareMerge`). A frozen region that has no merge
+//! operator gets a rollback operator, regardless of how it was frozen.
 
 use quorate_consensus::time::Instant;
 use quorate_proto::{RegionId, StoreId};
@@ -21,7 +22,8 @@ use crate::core::scheduling::merge::{self, MergeStep};
 const BY: &str = "merge-checker";
 
 impl Leader {
-    /// Returns whether the cluster version includes merges. If so, started merges are driven.
+    /// Returns whether the cluster version supports merges. This suffices to continue a merge;
+    /// starting one also needs [`Self::may_merge`].
     pub(super) fn supports_merges(state: &ClusterState) -> bool {
         state.cluster().is_some_and(|cluster| cluster.version >= MERGES_SINCE)
     }
@@ -72,7 +74,8 @@ impl Leader {
             MergeStep::Wait(why) => self.operators.set_step(region, None, why),
             MergeStep::Order { at, epoch, step } => {
                 self.check_merge_step(operator, at, &step);
-                // The route is proposed before the plan, but that proposal may have been rejected.
+                // Check the saved route too: it is proposed before the operator, but its proposal
+                // may have been rejected.
                 let saved = state.saved_regions().get(region).map(|info| info.region.epoch);
                 let stops = matches!(step, OperatorStep::PrepareMerge { .. });
                 let is_durable = state.operators().get(&operator.id) == self.operators.of(region)
@@ -88,7 +91,7 @@ impl Leader {
         if now_ms >= operator.deadline_ms {
             self.operators.extend(region, now_ms);
             let text = format!(
-                "{region} is overdue to {}: it resumes once both regions' leaders respond",
+                "{region} missed the deadline to {}: it resumes once both regions' leaders respond",
                 operator.goal
             );
             self.emit(Severity::Critical, "merge-stuck", text, region, now_ms);
@@ -134,7 +137,7 @@ impl Leader {
         let region = operator.region;
         self.touched.insert(region);
         let Some(target) = operator.goal.merge_target() else { return };
-        // A rollback that came too late also ends as a merge.
+        // A rollback operator also ends here if the merge committed before it could roll back.
         let (at, kind, text) = if merge::is_merged(&self.tree, operator) {
             (target, "merged", format!("{target} absorbed {region}"))
         } else if end == OperatorOutcome::Done {

@@ -101,7 +101,7 @@ pub use summary::StatusCounts;
 pub const SCHEDULE_INTERVAL: Duration = Duration::from_millis(250);
 /// Interval between two scans for events.
 pub const EVENT_SCAN_INTERVAL: Duration = Duration::from_secs(1);
-/// Key bytes after which no more regions are added to one command, whose size is limited.
+/// Limit on the total key bytes of the regions in one `SaveRegions` command.
 const SAVED_KEY_BYTES: usize = 1 << 20;
 
 /// The placement leader's unreplicated state for one term.
@@ -161,7 +161,7 @@ impl Leader {
     }
 
     fn bare(term: Term, state: &ClusterState, now: Instant) -> Self {
-        // No previous leader's time has reached the ceiling that this leader found.
+        // Start placement time at a value that no previous leader has reached.
         let now_ms = state.counters().time_ceiling_ms.saturating_sub(CEILING_AHEAD_MS);
         Self {
             term,
@@ -355,10 +355,12 @@ impl Leader {
         commands
     }
 
-    /// Returns the routes that must precede a plan in the log. A replica's record is dropped once
-    /// its region lists it, so a new leader with the plan but an older route would not know the
-    /// replica at all. Also, a merged region stops reporting, and its last configuration is the
-    /// only way for an uninitialized replica to learn of its removal.
+    /// Returns the `SaveRegions` commands that must precede a plan in the log, for two reasons.
+    ///
+    /// A replica's lifecycle record is dropped once its region lists the replica, so a new leader
+    /// with the plan but an older route would not know of the replica at all. And a merged region
+    /// stops reporting, so only its saved configuration can show that an uninitialized replica was
+    /// removed.
     fn routes_of(&self, plan: &Plan, state: &ClusterState) -> Vec<Command> {
         let saved = |region| state.saved_regions().get(region).map(|info| info.region.epoch);
         let merges = plan.operators.iter().filter(|it| it.goal.merge_target().is_some());

@@ -5,7 +5,7 @@
 //! leader has issued a timestamp at or above it. A leader raises the ceiling a few seconds ahead
 //! through the log and issues timestamps below it; the next leader starts at the ceiling. Two
 //! leaders therefore never issue the same timestamp, even if one does not know that it is deposed.
-//! Real-time ordering also needs the leader lease, which the shell checks before and after.
+//! Real-time ordering also needs the leader lease, which is checked before and after allocation.
 //!
 //! The wall clock is only a hint. If it is behind (it was stepped back, or the previous leader's
 //! clock ran ahead), the physical part advances by the monotonic clock, slightly slowed, until the
@@ -13,8 +13,7 @@
 //! it. If the wall clock passes the ceiling, the physical part waits for the ceiling to be raised.
 //! A clock reading that is older than a previous one has no effect.
 //!
-//! Deliberately absent: blocking. [`TimestampOracle::allocate`] returns a timestamp or an error at
-//! once.
+//! [`TimestampOracle::allocate`] never blocks: it returns a timestamp or an error at once.
 
 use quorate_consensus::time::Instant;
 use thiserror::Error;
@@ -27,7 +26,8 @@ pub const LOGICAL_PER_MS: u64 = 1 << LOGICAL_BITS;
 /// time. It is also PD's default.
 pub const CEILING_AHEAD_MS: u64 = 3_000;
 
-/// A clock that is ahead runs 1/64 slower, so it loses a failover's three seconds in three minutes.
+/// While the oracle is ahead of the wall clock, it runs 1/64 slower. The three seconds that a
+/// failover can add are thus absorbed in about three minutes.
 const SLOWDOWN_DIVISOR: u32 = 64;
 
 /// A reading of both clocks.
@@ -144,8 +144,8 @@ impl TimestampOracle {
     fn physical_at(&self, at: ClockReading) -> u64 {
         let (from_ms, since) = self.from;
         let passed = at.now.since(since);
-        let runs_on = from_ms + (passed - passed / SLOWDOWN_DIVISOR).as_millis() as u64;
-        at.wall_ms.max(runs_on).max(self.physical_ms)
+        let monotonic_ms = from_ms + (passed - passed / SLOWDOWN_DIVISOR).as_millis() as u64;
+        at.wall_ms.max(monotonic_ms).max(self.physical_ms)
     }
 
     fn advance(&mut self, at: ClockReading) {
@@ -155,7 +155,7 @@ impl TimestampOracle {
             self.physical_ms = allowed;
             self.logical = 0;
         }
-        // The next leader starts at the ceiling.
+        // The next leader starts at the ceiling, so this one must not pass it.
         assert!(self.physical_ms <= self.ceiling_ms, "the clock has passed its ceiling");
         if now == at.wall_ms {
             self.from = (self.physical_ms, at.now);

@@ -191,7 +191,7 @@ impl Leader {
             && voters.any(|peer| is_lost(peer.store) && !leaves(peer.store))
     }
 
-    /// Returns the leaving stores that lead a region whose leader evict-leader will move.
+    /// Returns the leaving stores that still have a leader for the evict-leader scheduler to move.
     fn stores_being_evicted(
         &self,
         view: &ClusterView,

@@ -6,7 +6,8 @@
 //! replicated member list reflects it.
 //!
 //! The target number of voters follows from the members that joined: the smallest odd number that
-//! includes all intended voters, at most [`MAX_VOTERS`]. A single new member waits for a partner.
+//! includes all intended voters, at most [`MAX_VOTERS`]. A single new member stays a learner until
+//! a second one joins, so that the number of voters stays odd.
 
 use quorate_consensus::multi_raft::MAX_BEHIND;
 use quorate_consensus::time::Instant;
@@ -392,7 +393,7 @@ fn group(
             },
             applied: other.and_then(|other| other.applied),
             snapshot: other.and_then(|other| other.snapshot),
-            // A snapshot queues only behind others of the same group, so the wait is short.
+            // Placement has only one group, so a snapshot never queues for long.
             queue: 0,
             silent_ms,
             alive,
@@ -405,7 +406,7 @@ fn group(
     let members: Vec<lifecycle::MemberStatus> = members.collect();
     Group {
         id: PLACEMENT_GROUP,
-        // Starts at 1, because 0 means never seen.
+        // Starts at 1, because lifecycle records use 0 for "not seen in any configuration".
         conf_ver: state.counters().members_version + 1,
         leader: Some(PeerId(raft_progress.me.0)),
         last_index: raft_progress.last,

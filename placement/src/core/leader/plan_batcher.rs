@@ -1,8 +1,8 @@
 //! Batches the leader's scheduling changes and events for proposal to the Raft log.
 //!
-//! One batch is in flight at a time. The journal never waits for a response: it compares the
-//! replicated state with the leader's, so a lost batch is simply rebuilt. Events are numbered, so a
-//! batch that is applied twice records them once.
+//! One batch (a [`Plan`]) is in flight at a time. The batcher never waits for a response: it
+//! compares the replicated state with the leader's, so a lost batch is simply rebuilt. Events are
+//! numbered, so a batch that is applied twice records them once.
 
 use std::collections::VecDeque;
 
@@ -35,7 +35,7 @@ pub struct PlanBatcher {
 }
 
 impl PlanBatcher {
-    /// Creates the journal for the leader of `term`.
+    /// Creates the batcher for the leader of `term`.
     pub fn new(term: Term) -> Self {
         Self { term, pending: VecDeque::new(), first: 1, in_flight: None }
     }

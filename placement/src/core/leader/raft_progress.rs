@@ -22,7 +22,7 @@ pub struct RaftProgress {
 /// The replication progress of one member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MemberProgress {
-    /// The member.
+    /// The member's id.
     pub member: NodeId,
     /// The last index known to be durable on the member.
     pub matched: LogIndex,
@@ -30,7 +30,7 @@ pub struct MemberProgress {
     pub applied: Option<LogIndex>,
     /// The bytes sent and the total bytes of a snapshot in flight to the member.
     pub snapshot: Option<(u64, u64)>,
-    /// Whether it lacks entries and has stopped accepting them.
+    /// Whether the member lacks entries and has stopped accepting them.
     pub stalled: bool,
     /// Time since the member last responded.
     pub silent_ms: u64,

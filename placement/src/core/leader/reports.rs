@@ -2,8 +2,9 @@
 //! The latter reveal regions unknown to placement, and stale replicas that missed their removal.
 //!
 //! If a region loses its leader right after a split, only its replicas know that it exists. A
-//! leaderless replica queries placement, learns that the region is unknown, and reports it. Such a
-//! report only fills a hole and never replaces a known region, as the replica may be very stale.
+//! leaderless replica queries placement, learns that the region is unknown, and reports it. That
+//! report can only fill a gap in the region tree and never replaces a known region, because the
+//! replica may be very stale.
 //!
 //! A quiescent replica sends no queries. Every store therefore lists all replicas that it does not
 //! lead, a few per report. Leaderless replicas of regions unknown to placement are sent at once.
@@ -42,13 +43,13 @@ impl Leader {
     /// stores then keep the version that they last received.
     pub fn common_version(&self, state: &ClusterState, now: Instant) -> Option<u32> {
         let mut version = state.cluster().map_or(0, |cluster| cluster.version);
-        // From this version on, an older binary is refused when it joins. So do not wait for a
-        // store that is down: a new store would have no version in the meantime.
-        let bars_older = version >= OPERATIONS_SINCE;
+        // From `OPERATIONS_SINCE` on, older binaries cannot join, so there is no need to wait for
+        // an unreported store. Waiting would leave a new store without a version.
+        let rejects_older = version >= OPERATIONS_SINCE;
         for store in state.stores().values().filter(|store| !self.stores.is_lost(store, now)) {
             match self.stores.last(store.id) {
                 Some(contact) => version = version.min(contact.stats.known_version),
-                None if bars_older || store.persisted_state == PersistedStoreState::Joining => {}
+                None if rejects_older || store.persisted_state == PersistedStoreState::Joining => {}
                 None => return None,
             }
         }
@@ -159,8 +160,7 @@ impl Leader {
         self.batcher.last()
     }
 
-    /// Calls
-    /// [`StoreContacts::note_running`](crate::core::cluster::stores::StoreContacts::note_running).
+    /// Records that the leader is running, so that its own pauses do not count as store silence.
     pub fn note_running(&mut self, now: Instant) {
         self.stores.note_running(now);
     }

@@ -241,7 +241,7 @@ impl Leader {
     ) -> Result<u64, OperatorError> {
         let operator = self.operators.of(region).ok_or(OperatorError::NoOperator(region))?;
         let (id, node) = (operator.id, NodeId::from(store));
-        // A voter leaves with a partner, which the operator does not name.
+        // Check the records too: voters are removed in pairs, and the goal names only one of them.
         let records = self.members.of(region).iter();
         let mut its = records.filter(|record| record.operator == id);
         if !operator.goal.involves(store) && !its.any(|record| record.node == node) {

@@ -48,7 +48,7 @@ pub enum RemoveRefusal {
     NoEligibleStore { store: StoreId, region: RegionId, rules: String, why: String },
     #[error(
         "{store} cannot leave: the voter of {region} on {other}, which is leaving or down, would \
-         have no other place to go; add a store first"
+         have no other store to move to; add a store first"
     )]
     NeededAsTarget { store: StoreId, other: StoreId, region: RegionId },
     #[error(
@@ -56,7 +56,9 @@ pub enum RemoveRefusal {
          the stores that are down; if they are permanently lost, see `quorate recover plan`"
     )]
     NoMajority { store: StoreId, region: RegionId },
-    #[error("{0} is alive: stop it first, or remove it without `dead` so it serves while draining")]
+    #[error(
+        "{0} is alive: stop it first, or remove it without `--dead` so it serves while draining"
+    )]
     Alive(StoreId),
     #[error("{0} is not up, or is the store being replaced: name a store that is up")]
     NotUp(StoreId),
@@ -183,7 +185,7 @@ impl Leader {
         let view = self.view(state, now);
         self.check_targets(&view, id, &others)?;
         // Replicas on other leaving or down stores need a target too, and this store may be their
-        // only one. A dead store is no target, so the check does not apply to it.
+        // only one. A dead store cannot be a target, so the check does not apply to it.
         if !dead {
             let with_it: BTreeSet<StoreId> = others.iter().copied().chain([id]).collect();
             for other in departing {
@@ -345,7 +347,7 @@ impl Leader {
         let mut left = Vec::new();
         for store in state.stores().values().filter(leaves) {
             if self.remaining_replica(state, store.id, now).is_some() {
-                // Its earlier reports predate the removal of its last replica.
+                // Require a fresh report: earlier ones predate the removal of the last replica.
                 self.stores.outdate(store.id, now);
             } else if self.unconfirmed_empty(store, now).is_none() {
                 left.push(Command::ChangeStore {
@@ -383,7 +385,7 @@ impl Leader {
         now: Instant,
     ) -> Option<String> {
         if let Some(info) = self.tree.iter().find(|it| it.region.peer_on(store).is_some()) {
-            return Some(format!("regions have replicas there, such as {}", info.region.id));
+            return Some(format!("it still has replicas of regions such as {}", info.region.id));
         }
         if let Some(operator) = self.operators.iter().find(|it| it.goal.involves(store)) {
             return Some(format!("operator {} of {} is running", operator.id, operator.region));
@@ -392,7 +394,7 @@ impl Leader {
         if !self.tree.covers(&KeyRange::default()) {
             return Some("a region has not reported yet, and may have a replica there".to_owned());
         }
-        // A leader was ordered to add a replica there, which no reported configuration shows yet.
+        // A region leader may have been ordered to add a replica that no report shows yet.
         let mut records = self.members.iter();
         records.find_map(|(region, record)| {
             if region == PLACEMENT_GROUP || StoreId::from(record.node) != store {
@@ -402,8 +404,8 @@ impl Leader {
                 (MemberState::Removed, _) => self.may_yet_appear(state, region, record, now).then(|| {
                     format!(
                         "adding a replica of {region} there was rolled back, but its leader may \
-                         have started the change; this shows within a minute, or once it has a \
-                         quorum"
+                         have started the change; this is known within a minute, or once the \
+                         region has a quorum"
                     )
                 }),
                 (_, MemberIntent::Vote { .. } | MemberIntent::Learn) => {
@@ -435,11 +437,13 @@ impl Leader {
         }
     }
 
-    /// Returns whether a rolled-back join may still take effect, because its order was already
-    /// sent. That is possible until the region has had a leader and a quorum for another join
-    /// timeout, and its leader has reported since. Without a quorum, the change can stay in the
-    /// region's log indefinitely. A new placement leader counts only its own term, because
-    /// placement time jumps forward at a failover.
+    /// Returns whether a rolled-back replica addition may still take effect, because its order was
+    /// already sent.
+    ///
+    /// That is ruled out once the region has had a leader and a quorum for a whole join timeout,
+    /// and its leader has reported since. Without a quorum, the change can stay in the region's log
+    /// indefinitely. A new placement leader counts only time in its own term, because placement
+    /// time jumps forward at a failover.
     fn may_yet_appear(
         &self,
         state: &ClusterState,
@@ -455,8 +459,8 @@ impl Leader {
         let Some(contact) = leader.and_then(|leader| self.stores.last(leader.store)) else {
             return true;
         };
-        let unsteady_ms = self.changes.unsteady_ms(region).unwrap_or_default();
-        let from_ms = record.since_ms.max(self.started.1).max(unsteady_ms);
+        let last_unavailable_ms = self.changes.last_unavailable_ms(region).unwrap_or_default();
+        let from_ms = record.since_ms.max(self.started.1).max(last_unavailable_ms);
         let steady = Duration::from_millis(self.time_ms(now).saturating_sub(from_ms));
         let join = Duration::from_millis(state.settings().limits().join_ms);
         steady.saturating_sub(join) <= now.since(contact.at)

@@ -225,7 +225,7 @@ impl Leader {
                 false => counts.leaderless += 1,
             }
         }
-        // Nothing is known about the replicas of keys without a region.
+        // If some keys have no known region, their replicas are unknown: report no tolerance.
         if self.holes.condition().is_none() {
             let spare = self.tree.iter().map(|info| self.spare_voters(info, &stores));
             counts.tolerated_failures = number(spare.min().unwrap_or(0));
@@ -290,8 +290,8 @@ impl Leader {
     }
 }
 
-/// Returns the number of a region's live voters and of all its voters. A joint configuration needs
-/// a majority of both halves, so the half with the smaller margin is returned.
+/// Returns the number of a region's live voters and of all its voters. In a joint configuration,
+/// returns the counts of the old or the new voters, whichever are closer to losing their majority.
 pub(super) fn live_voters(info: &RegionStatus, serving: &BTreeSet<StoreId>) -> (usize, usize) {
     let side = |other: Role| {
         let votes = |peer: &&Peer| peer.role == Role::Voter || peer.role == other;

@@ -60,7 +60,7 @@ fn a_store_leaves_leaders_first_and_its_return_is_refused() {
     let mut cluster = Cluster::settled(4, 6);
     assert_eq!(removal_blocker(&cluster, 1), "");
     assert_eq!(remove(&mut cluster, 1, false, false), Ok(7));
-    assert_eq!(removal_blocker(&cluster, 1), "regions have replicas there, such as r100");
+    assert_eq!(removal_blocker(&cluster, 1), "it still has replicas of regions such as r100");
     cluster.seconds(60);
     assert_eq!(removal_blocker(&cluster, 1), "");
     cluster.assert_all_on([2, 3, 4]);
@@ -109,7 +109,7 @@ fn a_removal_that_cannot_finish_is_refused() {
         needed,
         format!(
             "s{fourth} cannot leave: the voter of r100 on s2, which is leaving or down, would have no other \
-         place to go; add a store first"
+         store to move to; add a store first"
         )
     );
     cluster.join(5);
@@ -158,7 +158,7 @@ fn removal_waits_while_a_rolled_back_join_may_still_apply() {
         assert_eq!(
             removal_blocker(&cluster, 4),
             "adding a replica of r100 there was rolled back, but its leader may have started the \
-             change; this shows within a minute, or once it has a quorum"
+             change; this is known within a minute, or once the region has a quorum"
         );
         let model = cluster.stores.get_mut(&1).unwrap();
         model.holds_all = false;
@@ -250,7 +250,7 @@ fn a_dead_store_is_not_waited_for() {
     let mut cluster = Cluster::settled(4, 2);
     assert_eq!(
         remove(&mut cluster, 2, false, true).unwrap_err(),
-        "s2 is alive: stop it first, or remove it without `dead` so it serves while draining"
+        "s2 is alive: stop it first, or remove it without `--dead` so it serves while draining"
     );
     cluster.stores.get_mut(&2).unwrap().dead = true;
     cluster.leader.disconnected(StoreId(2));

@@ -39,9 +39,9 @@ fn silence() -> MemberResponse {
 
 /// Returns the response of a follower that knows the requester at `address`.
 fn follower_reply(address: &str, known_group: Option<KnownGroup>) -> MemberResponse {
-    let known_at = Some(address.to_owned());
+    let recorded_address = Some(address.to_owned());
     MemberResponse::Refused(PlacementRefusal {
-        known_at,
+        recorded_address,
         known_group,
         ..PlacementRefusal::new(RefusalKind::Unavailable, "no leader")
     })
@@ -263,9 +263,9 @@ fn a_removed_member_has_no_registered_address() {
     let members = voters.clone().chain([(NodeId(id), Role::Learner)]).collect();
     bench.state.apply(Command::ChangeMembers { version: 0, members });
     bench.view.set_leader(Term(7), Some(PeerId(2)));
-    assert_eq!(asks(&mut bench, id).unwrap_err().known_at.as_deref(), Some("m9:1"));
+    assert_eq!(asks(&mut bench, id).unwrap_err().recorded_address.as_deref(), Some("m9:1"));
     let at = Whereabouts { address: "m9:1".to_owned(), as_of: 12 };
     bench.deliver(DriverEvent::AddressAnnounced(NodeId(id), at));
     bench.state.apply(Command::ChangeMembers { version: 1, members: voters.collect() });
-    assert_eq!(asks(&mut bench, id).unwrap_err().known_at.as_deref(), Some(""));
+    assert_eq!(asks(&mut bench, id).unwrap_err().recorded_address.as_deref(), Some(""));
 }

@@ -1,4 +1,5 @@
-//! An inventory of the surviving replicas by region and key, and of the regions that have a quorum.
+//! An inventory of the surviving replicas by region and key, and of the *live* regions: those that
+//! still have a quorum.
 //!
 //! The replicas reflect different points in time, so their ranges may overlap arbitrarily. The key
 //! space is cut at every known boundary into *segments*, within which all keys share one history.
@@ -30,7 +31,7 @@ struct SegmentClaim {
     /// The region version of the claim. Only applied versions count: a log entry may never commit.
     version: u64,
     /// Whether the claim depends on a merge that is in the log but not yet applied. If so,
-    /// `version` is that of the frozen source region.
+    /// `version` is that of the merge's source region.
     by_merge: bool,
 }
 
@@ -113,7 +114,8 @@ impl<'a> Inventory<'a> {
     fn find_live(&mut self) {
         let able = self.replicas.iter().filter(|replica| self.can_lead(replica));
         self.live = able.map(|replica| replica.region.id).collect();
-        // A frozen source can resume only with its target's cooperation.
+        // The source of a pending merge stays frozen until its target commits or refuses the merge,
+        // so it is live only if the target is.
         loop {
             let is_stuck = |id: &RegionId| {
                 let target = self.newest(*id).survey.merge_target;
@@ -133,7 +135,8 @@ impl<'a> Inventory<'a> {
         }
     }
 
-    /// Returns whether a replica leads a majority or could win one (in both halves, if joint).
+    /// Returns whether a replica is a leader with a quorum or could win an election. A joint
+    /// configuration needs a majority of both the incoming and the outgoing voters.
     fn can_lead(&self, candidate: &Survivor<'_>) -> bool {
         let Survivor { region, survey, .. } = candidate;
         let follows = |peer: &&Peer| match self.replica(region.id, peer.store) {
@@ -200,7 +203,8 @@ impl<'a> Inventory<'a> {
         })
     }
 
-    /// Returns whether some of these keys are known to have moved to a region without survivors.
+    /// Returns whether some keys in `span` are known to have moved from `best`'s region to a region
+    /// with no surviving replica.
     pub(super) fn is_outdated(&self, best: &Survivor<'_>, span: Range<usize>) -> bool {
         let newest = &self.newest(best.region.id).region;
         span.into_iter().any(|at| {
@@ -213,7 +217,7 @@ impl<'a> Inventory<'a> {
         })
     }
 
-    /// Returns a live region whose replica on the same store has yet to absorb `source`.
+    /// Returns a live region whose replica on the same store still needs `source` to apply a merge.
     pub(super) fn needed_by(&self, source: &Survivor<'_>) -> Option<RegionId> {
         let id = source.region.id;
         self.targets.get(&id)?.iter().copied().find(|target| {
@@ -263,7 +267,7 @@ impl<'a> Inventory<'a> {
     fn newest(&self, region: RegionId) -> &Survivor<'a> {
         let newest =
             self.of(region).max_by_key(|it| (it.region.epoch.version, it.survey.merge_target));
-        newest.expect("a region is known by a replica")
+        newest.expect("every inventoried region has a replica")
     }
 
     pub(super) fn route(&self, at: usize) -> Option<&KnownRoute> {

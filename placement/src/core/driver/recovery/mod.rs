@@ -28,8 +28,8 @@ use self::inventory::{Inventory, Survivor};
 
 /// Ids used by each recovered range: one for its region and one for its voter.
 pub const IDS_PER_RANGE: u64 = 2;
-/// New regions get a version this far above every known one. Clients may know of splits and merges
-/// that only the lost stores saw, and each merge adds 65,536.
+/// New regions get an epoch version this far above every known one. Clients may have seen splits
+/// and merges that only the lost stores knew of, and each merge adds 65,536 to the version.
 const VERSION_GAP: u64 = 1 << 20;
 
 /// The reason why a recovery plan cannot be made or executed.
@@ -68,7 +68,8 @@ pub fn plan(
     let epoch = Epoch { conf_ver: 1, version: inventory.highest_version() + VERSION_GAP };
     let mut orders = StoreOrderBook { known, orders: BTreeMap::new() };
     let mut ranges = Vec::new();
-    // Replicas that a new region replaces, and replicas that hold any key without a quorum.
+    // `replaced`: replicas that a new region replaces on the same store. `stranded`: replicas that
+    // hold any key that has lost its quorum.
     let (mut replaced, mut stranded) = (BTreeSet::new(), BTreeSet::new());
     for (number, (span, best)) in (0..).zip(lost_spans(&inventory)?) {
         let best = best.map(|best| &inventory.replicas[best]);
@@ -121,7 +122,7 @@ pub fn plan(
 /// Checks that the remaining steps of a plan are still valid.
 ///
 /// # Errors
-/// The first difference from the state that the plan was made for.
+/// Fails if a store or replica has changed since the plan was made.
 pub fn check(
     plan: &RecoveryPlan,
     known: &PrepareResponse,

@@ -24,7 +24,8 @@ use crate::core::replicated::state::{ClusterCounters, ClusterInfo, ClusterState}
 
 /// Number of ids skipped: as many as ten thousand leaders would reserve.
 pub const ID_MARGIN: u64 = 10_000_000;
-/// Time skipped: ten times the most that a leader can be ahead of the clock it sent to the stores.
+/// Milliseconds skipped: ten times the maximum by which issued timestamps can exceed the last
+/// clock reading that the leader sent to the stores.
 pub const TIME_MARGIN_MS: u64 = 30_000;
 /// Bytes of a former member's log that are replayed per batch.
 const REPLAY_BYTES: usize = 1 << 20;
@@ -39,7 +40,7 @@ pub struct SurvivingState {
 /// The initial state of the rebuilt placement group.
 #[derive(Debug)]
 pub struct RebuiltPlacement {
-    /// Its only member.
+    /// The new group's only member.
     pub member: PlacementMember,
     /// The cluster's id, version and replica count.
     pub cluster: ClusterInfo,
@@ -47,7 +48,7 @@ pub struct RebuiltPlacement {
     pub counters: ClusterCounters,
     /// The newest access rules found on the former member or any store.
     pub roles: AccessRules,
-    /// All of its records.
+    /// The writes for all records of the new state.
     pub batch: WriteBatch,
 }
 
@@ -78,7 +79,7 @@ impl SurvivingState {
     }
 
     /// Returns every store known to the member or a surveyed store. A store counts as removed if
-    /// any of them says so.
+    /// any source reports it as removed.
     pub fn stores(&self, surveys: &[StoreSurvey]) -> BTreeMap<StoreId, StoreInfo> {
         let known = self.state.stores().iter();
         let mut stores: BTreeMap<_, _> = known.map(|(id, it)| (*id, it.as_ref().clone())).collect();
@@ -155,7 +156,8 @@ impl SurvivingState {
                 store.persisted_state,
                 PersistedStoreState::Leaving { dead: true, .. }
             ) {
-                // It responded, so the member may have missed the cancellation of its removal.
+                // The store responded to the survey, so its removal may have been cancelled without
+                // the former member learning of it.
                 store.persisted_state = PersistedStoreState::Active;
             }
             StoredRecord::Store(store).put(&mut batch);
@@ -198,7 +200,7 @@ fn valid_records(reader: &dyn Reader) -> Result<Vec<StoredRecord>, EngineError> 
     Ok(kept)
 }
 
-/// Builds a store's record from what other stores know. It supplies the rest when it rejoins.
+/// Builds a store's record from other stores' reports. The store fills in the rest when it rejoins.
 fn unknown(reported: &metapb::Store) -> StoreInfo {
     StoreInfo {
         id: StoreId(reported.id),

@@ -29,8 +29,8 @@ impl LeaderRequest for wire::StatusRequest {
 }
 
 impl LeaderContext<'_> {
-    /// Returns the status. A member is `healthy` if it responds in Raft and is not stalled while it
-    /// lags; the shell also probes its process.
+    /// Returns the cluster status. A member is `healthy` if it responds to Raft messages and, if it
+    /// lags, is making progress. The shell additionally probes each member's process.
     pub(super) fn status(&mut self, counts: StatusCounts) -> wire::StatusResponse {
         let collection = Some(self.gc_status());
         let (leader, state, now) = (&*self.leader, self.state, self.at.now);
@@ -212,13 +212,13 @@ impl LeaderRequest for wire::ChangeSettingsRequest {
 
     fn applied(&mut self, _: &CommandOutcome, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         tracing::info!(changes = ?self.settings, "settings changed");
-        // Apply them now, so that the next status already reflects new placement rules.
+        // Apply the settings now, so that the next status already reflects new placement rules.
         ctx.leader.apply_settings(ctx.state);
         wire::SettingsRequest {}.response(ctx)
     }
 }
 
-/// Lists the retained events. New ones are read from the state as they are applied.
+/// Lists the retained events. The shell streams later events as they are applied.
 impl LeaderRequest for wire::EventsRequest {
     type Response = Vec<crate::core::cluster::events::ClusterEvent>;
 

@@ -18,7 +18,7 @@ impl LeaderRequest for wire::DetectDeadlockRequest {
         Ok(RequestStep::Response(Self::Response { way: chain }))
     }
 
-    /// A deposed leader only knows fewer waits and finds fewer cycles, which is safe.
+    /// A deposed leader may miss some waits and thus some cycles, which is safe.
     fn needs_leader_check(&self) -> bool {
         false
     }

@@ -55,8 +55,8 @@ pub(super) fn region(
     })
 }
 
-/// Returns the last index in the leader's log as of its last report, or 0 if unknown. A healthy
-/// region is reported when its state changes, not on every write, so its index would be stale.
+/// Returns the last index in the region leader's log as of its last report, or 0 if unknown. It is
+/// unknown for a healthy region, which is reported on state changes and not on every write.
 fn last_entry(leader: &Leader, state: &ClusterState, info: &RegionStatus, now: Instant) -> u64 {
     let is_reported = !info.progress.is_empty() && leader.group(state, info, now).leader.is_some();
     if is_reported { info.last_index.0.max(info.stats.commit.0) } else { 0 }
@@ -110,14 +110,15 @@ fn operator_status(leader: &Leader, operator: &Operator) -> wire::OperatorStatus
 }
 
 fn running_status(leader: &Leader, operator: &Operator) -> wire::OperatorStatus {
-    let waits = leader.operator(operator.id).map(|under_way| under_way.waits_for.clone());
+    let waits = leader.operator(operator.id).map(|running| running.waits_for.clone());
     wire::OperatorStatus {
         waits_for: waits.unwrap_or_default(),
         ..operator_status(leader, operator)
     }
 }
 
-/// Lists the running operators, plus recently ended ones if `ended`; only `id` unless that is 0.
+/// Lists the running operators, plus recently ended ones if `ended` is set. A nonzero `id` selects
+/// only that operator.
 pub(super) fn operators(leader: &Leader, id: u64, ended: bool) -> Vec<wire::OperatorStatus> {
     let mut all = Vec::new();
     if ended || id != 0 {
@@ -159,7 +160,8 @@ fn lifecycle(
     }
 }
 
-/// Lists all members of one region, or the members in transition of all regions if it is 0.
+/// Lists all members of `region`. If `region` is 0, lists the members of all regions that have a
+/// lifecycle record (for example, because they are joining or leaving).
 pub(super) fn members(
     leader: &Leader,
     state: &ClusterState,
@@ -203,8 +205,8 @@ pub(super) fn placement_members(
     members
 }
 
-/// Lists a group's settled members, then those in transition. `known` returns a settled member's
-/// match index and a description of any problem.
+/// Lists a group's active members, then those with a lifecycle record. `known` returns an active
+/// member's match index and a description of any problem.
 fn lifecycles(
     leader: &Leader,
     state: &ClusterState,

@@ -78,17 +78,18 @@ impl LeaderRequest for wire::JoinPlacementRequest {
         self.response(ctx)
     }
 
-    /// Returns the address at which this follower knows the requester, for use without a leader.
-    fn on_not_leader(&mut self, not_led: NotLeaderContext<'_>) -> RequestResult<Self> {
-        let NotLeaderContext { member, state, refusal, .. } = not_led;
+    /// Adds the requester's recorded address to the error, so that its membership check can pass
+    /// without a leader.
+    fn on_not_leader(&mut self, context: NotLeaderContext<'_>) -> RequestResult<Self> {
+        let NotLeaderContext { member, state, refusal, .. } = context;
         state.check_cluster_id(self.cluster_id)?;
         // The address is empty if the member is unknown here or was removed.
         let id = NodeId(self.member_id);
         let is_out = state.candidates().get(&id).is_some_and(|candidate| candidate.left);
         let known = member.address(id, state).filter(|_| !is_out);
-        let known_at = Some(known.unwrap_or_default().to_owned());
+        let recorded_address = Some(known.unwrap_or_default().to_owned());
         let known_group = Some(member.local().known_group(id, state));
-        Err(PlacementRefusal { known_at, known_group, ..refusal })
+        Err(PlacementRefusal { recorded_address, known_group, ..refusal })
     }
 }
 
@@ -139,8 +140,8 @@ impl TransferPlacementLeader {
         let members = ctx.local.members(ctx.state);
         let voters = members.clone().filter(|member| member.votes()).map(|member| member.id);
         let Some(to) = self.to else {
-            let heard = ctx.raft_progress().others;
-            let is_silent = |id| heard.iter().any(|it| it.member == id && it.silent_ms > 0);
+            let progress = ctx.raft_progress().others;
+            let is_silent = |id| progress.iter().any(|it| it.member == id && it.silent_ms > 0);
             let others: Vec<NodeId> = voters.filter(|id| *id != ctx.local.me.id).collect();
             let up: Vec<NodeId> = others.iter().copied().filter(|id| !is_silent(*id)).collect();
             return match (others.is_empty(), up.is_empty()) {
@@ -194,14 +195,14 @@ impl LeaderRequest for TransferPlacementLeader {
     }
 
     /// Losing leadership after an attempt means that the transfer succeeded.
-    fn on_not_leader(&mut self, not_led: NotLeaderContext<'_>) -> RequestResult<Self> {
-        match not_led.member.leader(not_led.state) {
-            _ if self.tried.is_empty() => Err(not_led.refusal),
+    fn on_not_leader(&mut self, context: NotLeaderContext<'_>) -> RequestResult<Self> {
+        match context.member.leader(context.state) {
+            _ if self.tried.is_empty() => Err(context.refusal),
             Some(leader) => Ok(RequestStep::Response(leader.id)),
-            None if not_led.waited < self.until + REPLICATION_TIMEOUT => {
+            None if context.waited < self.until + REPLICATION_TIMEOUT => {
                 Ok(RequestStep::Wait(POLL_INTERVAL))
             }
-            None => Err(not_led.refusal),
+            None => Err(context.refusal),
         }
     }
 

@@ -26,40 +26,42 @@ pub enum KeyForm {
 }
 
 /// Evidence about a connection's key encoding, from its requests so far. All flags are false for a
-/// connection that clients share.
+/// connection that several clients share.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct FormHints {
-    /// It has sent a plain key, or a store has seen a raw API V1 request on one of its routes.
+    /// The connection has sent a plain key, or a store has seen a raw API V1 request that used a
+    /// route returned on this connection.
     pub raw: bool,
-    /// It has sent a memcomparable key.
+    /// The connection has sent a memcomparable key.
     pub memcomparable: bool,
-    /// It has requested a timestamp or a keyspace, so one of its clients decodes boundaries.
+    /// The connection has requested a timestamp or a keyspace, so one of its clients decodes
+    /// boundaries.
     pub decodes: bool,
-    /// Its number, by which a store can report it; 0 if it has none.
+    /// The number by which stores refer to the connection; 0 if it has none.
     pub connection: u32,
     /// All stores understand route tags.
     pub tags: bool,
 }
 
 impl FormHints {
-    /// Returns true if the client is assumed to decode boundaries.
+    /// Returns true if the client is assumed to decode boundaries, so that they must be rounded.
     ///
-    /// With both kinds on one connection, rounding wins: a raw client recovers from the store's
-    /// error, but a decoding client fails on an exact boundary. Without tags there is no such
-    /// error.
+    /// If both kinds of client share a connection, rounding is preferred: a raw client recovers
+    /// when the store rejects the route's tag, but a decoding client fails on an exact boundary.
+    /// Without tag support the store cannot reject the route, so exact boundaries are used.
     pub fn rounds(self) -> bool {
         (self.decodes && self.tags) || (self.memcomparable && !self.raw)
     }
 }
 
 impl KeyForm {
-    /// Returns the form of a request that also contains `key`.
+    /// Returns the form updated with the evidence from `key`.
     #[must_use]
     pub fn after(self, key: &[u8]) -> Self {
         match self {
             Self::Plain => Self::Plain,
-            // Both kinds may name the start of the key space by the empty key. As a first lookup,
-            // it suggests a raw client.
+            // Both kinds of client may use the empty key for the start of the key space. If it is
+            // the first lookup, it suggests a raw client.
             Self::Guessed(hints) if key.is_empty() => {
                 Self::Guessed(FormHints { raw: hints.raw || !hints.rounds(), ..hints })
             }
@@ -77,7 +79,8 @@ impl KeyForm {
         let exact = &info.region.range;
         let (range, tag) = if hints.rounds() {
             let range = memcomparable::round(exact)?;
-            // A region that starts at the lowest form also stands in for those before it.
+            // The region that starts at the encoded empty key is also returned for the regions
+            // before it, so it needs a tag too.
             let differs = range != *exact || exact.start == memcomparable::encode(&[]);
             (range, differs.then_some(RouteTag::Rounded { connection: hints.connection }))
         } else {
@@ -146,7 +149,7 @@ impl<R> Lookup<R> {
         self.form.adapt(info)
     }
 
-    /// Returns the region with an id that may carry a tag. The result may carry another tag.
+    /// Finds a region by an id that may carry a route tag. The result may carry a different tag.
     pub fn find_by_id(&self, tree: &RegionTree, id: u64) -> Option<Arc<RegionStatus>> {
         let (region, tag) = RouteTag::detach(id);
         let form = match (self.form, tag) {

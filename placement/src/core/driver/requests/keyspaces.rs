@@ -23,7 +23,7 @@ impl LeaderRequest for keyspacepb::LoadKeyspaceRequest {
 
     fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         let name = bounded(&self.name);
-        // The Go and Rust clients do not check the state, so only an error keeps them out.
+        // The Go and Rust clients ignore a keyspace's state, so return an error if it is disabled.
         let found = match ctx.state.keyspaces().named(&self.name) {
             Some(entry) if entry.state() == State::Enabled => Ok(meta(entry)),
             Some(_) => Err(format!("keyspace {name:?} is being removed")),

@@ -12,7 +12,8 @@ use crate::core::driver::{
 use crate::core::leader::ids::IDS_PER_ALLOCATION;
 use crate::core::replicated::command::{Command, MAX_IDS, PLANS_SINCE};
 
-/// Maximum number of ranges with their own event. More would evict the warnings about the failure.
+/// Maximum number of recovered ranges that get their own event. More would evict the earlier
+/// warnings about the failure from the event log.
 const MAX_RANGE_EVENTS: usize = 100;
 const DONE: &str = "recovery-done";
 
@@ -74,8 +75,8 @@ impl LeaderRequest for wire::PrepareRequest {
     }
 }
 
-/// Marks the lost stores as removed at once, even if regions still list them, because only that
-/// state is irreversible.
+/// Fences the lost stores by marking them as removed, even if regions still list them. Removal is
+/// the only store state that cannot be undone.
 impl LeaderRequest for wire::FenceRequest {
     type Response = wire::RecoveryDone;
 
@@ -116,7 +117,7 @@ impl LeaderRequest for wire::AnnounceRequest {
                 let with = range.survivor.as_ref().map_or("empty".to_owned(), |from| {
                     format!("with the data of {} up to entry {}", from.region_id(), from.last_index)
                 });
-                let text = format!("{id} {keys} begins on {store}, {with}");
+                let text = format!("{id} {keys} was created on {store}, {with}");
                 ctx.leader.emit(Severity::Warning, "region-recovered", text, id, at_ms);
             }
             let empty = self.ranges.iter().filter(|range| range.survivor.is_none()).count();

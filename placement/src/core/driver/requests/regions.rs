@@ -148,7 +148,7 @@ impl LeaderRequest for TransferRegionLeader {
             return Err(PlacementRefusal::new(RefusalKind::Superseded, message));
         }
         if ctx.waited >= TRANSFER_TIMEOUT + POLL_INTERVAL {
-            let message = format!("{to} was not seen leading {region} in time");
+            let message = format!("{to} was not reported as the leader of {region} in time");
             return Err(PlacementRefusal::new(RefusalKind::DeadlineExceeded, message));
         }
         Ok(RequestStep::Wait(POLL_INTERVAL))

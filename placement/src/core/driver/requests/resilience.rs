@@ -1,4 +1,4 @@
-//! The request behind "survives N failures" and `quorate may-stop`.
+//! Reports how many failures the cluster can tolerate, for the status and `quorate may-stop`.
 
 use quorate_consensus::multi_raft::MAX_BEHIND;
 use quorate_proto::wire::placement as wire;

@@ -40,8 +40,8 @@ impl LeaderContext<'_> {
             format!("{to} is ahead of placement's clock: use a timestamp that placement has issued")
         } else if !self.state.has_safe_points() {
             format!(
-                "the cluster keeps one safe point only; once every process runs this version: quorate \
-             settings set cluster_version={SAFE_POINTS_SINCE}"
+                "this cluster version supports only the GC safe point; upgrade all processes, then \
+                 run `quorate settings set cluster_version={SAFE_POINTS_SINCE}`"
             )
         } else {
             return None;
@@ -88,7 +88,7 @@ impl LeaderRequest for pdpb::UpdateGcSafePointRequest {
     }
 
     fn applied(&mut self, _: &CommandOutcome, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
-        // Services may have held it back.
+        // Service safe points may have kept the GC safe point below the requested value.
         let new_safe_point = ctx.state.safe_points().gc.0;
         Ok(RequestStep::Response(Self::Response { header: ctx.header(), new_safe_point }))
     }
@@ -169,7 +169,7 @@ impl LeaderRequest for pdpb::AdvanceGcSafePointRequest {
             ctx.check_header(self.header.as_ref()).or_else(|| ctx.refuse_change(self.target));
         let refused = refused.or_else(|| ctx.refuse_scope(self.keyspace_scope)).or_else(|| {
             let message = format!(
-                "{} is beyond the safe point of transactions, {txn}: advance that one first",
+                "{} is beyond the transaction safe point {txn}: advance that one first",
                 self.target
             );
             let is_beyond = self.target > txn.0;
@@ -236,7 +236,7 @@ impl LeaderRequest for pdpb::UpdateServiceGcSafePointRequest {
     }
 
     /// Returns the transaction safe point as the oldest retained timestamp. If it is above the
-    /// requested one, those versions are no longer protected.
+    /// requested safe point, the versions in between are no longer protected from GC.
     fn applied(
         &mut self,
         response: &CommandOutcome,

@@ -78,7 +78,7 @@ impl LeaderRequest for StoreJoinRequest {
 pub struct Heartbeat {
     cluster_id: u64,
     stream: u64,
-    /// `None` once it has been processed.
+    /// The report; `None` once it has been processed.
     report: Option<ReceivedReport>,
     response: ReportOutcome,
 }
@@ -86,7 +86,7 @@ pub struct Heartbeat {
 /// The response to a heartbeat.
 #[derive(Clone, Debug, Default)]
 pub struct ReportOutcome {
-    /// The term of the leader that processed it. The stream ends with that term.
+    /// The term of the leader that processed the heartbeat. The stream ends with that term.
     pub term: Term,
     /// The orders for the store.
     pub orders: wire::StoreOrders,
@@ -198,7 +198,7 @@ impl LeaderRequest for wire::AskSplitRequest {
         let known = ctx.leader.tree().get(region.id);
         if known.is_some_and(|known| region.epoch.is_stale_against(known.region.epoch)) {
             let message =
-                format!("{} is known in a newer epoch: another store leads it by now", region.id);
+                format!("{} has a newer epoch: another store is now its leader", region.id);
             return Err(PlacementRefusal::new(RefusalKind::FailedPrecondition, message));
         }
         let (each, count) = (1 + region.peers.len() as u64, u64::from(self.count));

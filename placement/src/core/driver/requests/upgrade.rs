@@ -21,8 +21,8 @@ impl LeaderContext<'_> {
         self.state.cluster().map_or(0, |cluster| cluster.version)
     }
 
-    /// Refuses a process that supports only versions up to `known`. Binaries report that from
-    /// [`OPERATIONS_SINCE`] on.
+    /// Refuses a process if `known`, the newest version that it supports, is below the cluster
+    /// version. Not checked below [`OPERATIONS_SINCE`], because older binaries do not report it.
     pub(super) fn check_binary_version(&self, known: u32) -> Result<(), PlacementRefusal> {
         let version = self.cluster_version();
         if known >= version || version < OPERATIONS_SINCE {
