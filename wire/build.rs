@@ -22,7 +22,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     let mut generator = codegen::generator("quorate_proto::codec::Messages");
     for (file, public_file) in full.file.iter_mut().zip(&public.file) {
         let package = file.package().to_owned();
-        // The generator writes no file for a package without differences.
+        // Create an empty file first: the generator writes none for a package without differences.
         fs::write(out.join(format!("{package}.rs")), "")?;
         let module = package.replace("grpc.health.v1", "health").replace('.', "::");
         let messages = file.message_type.iter().map(|it| it.name());
@@ -39,7 +39,7 @@ fn main() -> Result<(), Box<dyn Error>> {
                 service.method.iter().flat_map(|it| [it.input_type(), it.output_type()]);
             !public_file.service.contains(service) || types.any(|it| within(&extended, it))
         });
-        // Comments are attached by position, which `retain` has changed.
+        // Drop the comments: they are attached by position, and `retain` has changed positions.
         file.source_code_info = None;
     }
     generator.compile_fds(full)?;

@@ -3,10 +3,10 @@
 //! ```text
 //! cargo run --release -p quorate-engine --example engine_bench [name=value ...]
 //! ```
-//! Names: `seconds` per line, `pipelined` (0, 1), `log_prefix` (bytes), `recycled` (WAL files),
-//! `memtable` (MiB), `sync_bytes` (KiB), `dir` (data directory), `reads` (0: only writes). CPU time
-//! includes RocksDB's own threads.
-//! Compare only lines of one run, or of runs that alternate.
+//! Names: `seconds` (per benchmark), `pipelined` (0, 1), `log_prefix` (bytes), `recycled` (WAL
+//! files), `memtable` (MiB), `sync_bytes` (KiB), `dir` (data directory), `reads` (0: only writes).
+//! CPU time includes RocksDB's own threads. Compare results only within one run, or between
+//! alternating runs.
 
 use std::collections::BTreeMap;
 use std::fs;

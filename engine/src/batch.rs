@@ -1,4 +1,4 @@
-//! A write batch as plain data, returned by cores and written by engines.
+//! A write batch as plain data, which IO-free code can build and an engine then writes.
 //!
 //! Keys and values are [`Bytes`], so building a batch does not copy shared buffers.
 
@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::Cf;
 
-/// One change of a batch.
+/// One operation of a write batch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Op {
     /// Sets a key.

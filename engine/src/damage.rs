@@ -1,11 +1,11 @@
-//! Damaged key ranges, and the progress of the scrub that looks for them.
+//! Damaged key ranges, and the progress of the scrub (the background checksum verification).
 
 use bytes::Bytes;
 use quorate_proto::KeyRange;
 
 use super::Cf;
 
-/// A key range of one column family of [`Cf::REGIONAL`] that a damaged file covers.
+/// A key range that a damaged SST file makes unreadable, in one family of [`Cf::REGIONAL`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Damage {
     /// The column family.
@@ -14,7 +14,7 @@ pub struct Damage {
     pub start: Bytes,
     /// Exclusive end; empty if unbounded.
     pub end: Bytes,
-    /// What is wrong, with the name of the file.
+    /// A description of the damage, including the file name.
     pub reason: String,
 }
 
@@ -29,13 +29,13 @@ impl Damage {
         self.range().intersection(range).filter(|_| cf == self.cf).map(|part| self.part(part))
     }
 
-    /// Returns what remains of this damage without the keys of `other`.
+    /// Returns the parts of this damaged range that lie outside `other`.
     pub(super) fn without(&self, other: &Self) -> Vec<Self> {
         let (range, removed) = (self.range(), (other.cf == self.cf).then(|| other.range()));
         range.holes(&removed).map(|part| self.part(part)).collect()
     }
 
-    /// Returns true if this was cut out of `whole`, and is smaller.
+    /// Returns true if this is a strict subrange of `whole`, with the same family and reason.
     pub(super) fn is_part_of(&self, whole: &Self) -> bool {
         self != whole && whole.inside(self.cf, &self.range()).as_ref() == Some(self)
     }

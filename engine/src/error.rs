@@ -28,10 +28,10 @@ pub enum EngineError {
     Corrupt {
         /// The affected file or component.
         what: String,
-        /// The failed check.
+        /// The check that failed.
         reason: String,
     },
-    /// A read met a damaged SST block of a column family of [`Cf::REGIONAL`]. The engine stays
+    /// A read hit a damaged SST block in a column family of [`Cf::REGIONAL`]. The engine stays
     /// usable; [`Engine::damage`](super::Engine::damage) lists the affected range.
     #[error(
         "an SST file of column family {} is damaged: {reason}; the affected replicas must be \
@@ -41,7 +41,7 @@ pub enum EngineError {
     Damaged {
         /// The column family.
         cf: Cf,
-        /// What the check reported.
+        /// The underlying error.
         reason: String,
     },
     /// The disk, or a quota on it, is full.
@@ -81,9 +81,9 @@ pub enum EngineError {
     NewerFormat {
         /// The data directory.
         path: String,
-        /// Its format.
+        /// The directory's format version.
         found: u32,
-        /// The latest format this program knows.
+        /// The newest format version that this program supports.
         supported: u32,
     },
     /// Recovery ended before a point that had been synced: the disk lost or damaged a part of
@@ -102,7 +102,7 @@ pub enum EngineError {
         /// Number of the last sync found after recovery.
         recovered: u64,
     },
-    /// The data directory was restored from a copy that lacks writes which another process has seen.
+    /// The data directory is an older copy: it lacks writes that another process has observed.
     #[error(
         "the data directory is stale: {reason}; start from the original directory if it exists, or \
          replace the node (`quorate store replace`, or for a placement member `quorate member \
@@ -110,13 +110,13 @@ pub enum EngineError {
          (see docs/damage.md)"
     )]
     OlderCopy {
-        /// What the directory lacks, and which process has seen it.
+        /// A description of the missing writes and of the process that observed them.
         reason: String,
     },
     /// The engine was shut down, or crashed in a simulation.
     #[error("the engine is closed; open it again")]
     Closed,
-    /// A non-blocking read needed disk IO or met too many tombstones.
+    /// A non-blocking read needed disk IO or would have skipped too many tombstones.
     #[error(
         "non-blocking read needs disk IO or would skip too many tombstones; retry as a blocking \
          read"
@@ -134,7 +134,7 @@ pub enum EngineError {
     /// A staged file cannot be ingested.
     #[error("staged file {name} is damaged ({reason}); discard it and receive the snapshot again")]
     BadStaged {
-        /// The file.
+        /// The name of the staged file.
         name: String,
         /// The underlying error.
         reason: String,
@@ -142,7 +142,7 @@ pub enum EngineError {
     /// The entries of a staged file are not in ascending order, or are outside the range.
     #[error("the entries of staged file {name} are out of order; discard it and receive it again")]
     Unordered {
-        /// The file.
+        /// The name of the staged file.
         name: String,
     },
 }
@@ -170,7 +170,7 @@ impl EngineError {
         }
     }
 
-    /// Returns the error for a read that met damage in a column family.
+    /// Returns the error for a read that hit damage. It is fatal outside [`Cf::REGIONAL`].
     pub(super) fn unreadable(cf: Cf, reason: String) -> Self {
         match cf.number() {
             Some(_) => EngineError::Damaged { cf, reason },

@@ -5,7 +5,7 @@ use quorate_proto::{KeyRange, memcomparable};
 /// A column family: a separate key space that shares the write-ahead log.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Cf {
-    /// Log entries and hard states: written once, read rarely, soon deleted by range.
+    /// Raft log entries and hard states: written once, read rarely, soon deleted by range.
     Raft,
     /// Region states, applied indexes, the identity of the store. Small.
     Meta,
@@ -21,8 +21,8 @@ pub enum Cf {
     Value,
     /// Rollback records, keyed like values. Lookups almost always miss.
     Rollback,
-    /// A region's short-lived record of raw writes, under the memcomparable form of a raw key plus
-    /// a suffix. Does not count toward the region's size.
+    /// A region's short-lived record of operation ids and of changes to watched keys, under a
+    /// memcomparable raw key plus a suffix. Does not count toward the region's size.
     Journal,
 }
 

@@ -79,7 +79,7 @@ pub trait Reader {
     /// Returns the values of several keys from one consistent view, in the order of `keys`.
     ///
     /// # Errors
-    /// As [`Reader::get`]; one bad key fails the call.
+    /// As [`Reader::get`]; the call fails if any key cannot be read.
     fn multi_get(&self, cf: Cf, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>, EngineError>;
 
     /// The non-blocking form of [`Reader::multi_get`].
@@ -98,7 +98,7 @@ pub trait Reader {
     /// until `visit` returns `Break`. `visit` may use the engine, even write to it.
     ///
     /// # Errors
-    /// As [`Reader::get`]; entries before the bad one have been visited.
+    /// As [`Reader::get`]. The entries before the unreadable one have already been visited.
     fn scan(
         &self,
         cf: Cf,
@@ -133,7 +133,7 @@ pub trait Reader {
     }
 }
 
-/// A resumed staged file, and the note of its last checkpoint.
+/// A resumed staged file, and the caller-defined note saved with its last checkpoint.
 pub type ResumedStage = (Box<dyn Stage>, Bytes);
 
 /// An ordered key-value store. Shared as `Arc<dyn Engine>`.
@@ -156,7 +156,8 @@ pub trait Engine: Reader + Send + Sync + 'static {
     /// As [`Engine::write`]. Never retry: a later success does not restore the lost writes.
     fn sync(&self) -> Result<(), EngineError>;
 
-    /// Combines [`Engine::write`] and [`Engine::sync`] more cheaply. Used for the Raft log.
+    /// Equivalent to [`Engine::write`] followed by [`Engine::sync`], but cheaper. Used for the Raft
+    /// log.
     ///
     /// # Errors
     /// As [`Engine::write`].
@@ -166,8 +167,8 @@ pub trait Engine: Reader + Send + Sync + 'static {
     }
 
     /// Creates a staged file: sorted entries of [`Cf::REGIONAL`], kept outside the database until
-    /// they are ingested. A finished file of the same name stays until this one is finished; an
-    /// unfinished one is removed. Only one [`Stage`] per name may exist at a time.
+    /// they are ingested. An unfinished file of the same name is removed; a finished one is kept
+    /// until the new file replaces it. Only one [`Stage`] per name may exist at a time.
     ///
     /// # Errors
     /// The file cannot be created.
@@ -216,7 +217,7 @@ pub trait Engine: Reader + Send + Sync + 'static {
     /// [`Engine::write`].
     fn ingest(&self, name: &str, start: &[u8], end: &[u8]) -> Result<(), EngineError>;
 
-    /// As [`Engine::ingest`], but only the file's own keys are replaced.
+    /// Like [`Engine::ingest`], but overwrites only the keys in the file and clears no range.
     ///
     /// # Errors
     /// As [`Engine::ingest`].
@@ -225,8 +226,8 @@ pub trait Engine: Reader + Send + Sync + 'static {
         Err(EngineError::BadStaged { name: name.to_owned(), reason })
     }
 
-    /// Does in advance the work for which [`Engine::ingest`] of this file would stall writers.
-    /// Optional; call it from a background thread shortly before the ingest.
+    /// Flushes the memtables that overlap a staged file, so that its [`Engine::ingest`] does not
+    /// stall writers. Optional; call it from a background thread shortly before the ingest.
     ///
     /// # Errors
     /// As [`Engine::ingest`].
@@ -253,18 +254,18 @@ pub trait Engine: Reader + Send + Sync + 'static {
     /// the tombstones, which slow down scans. Optional; returns immediately.
     fn purge_deletions(&self, _cf: Cf) {}
 
-    /// Compacts deleted data away one range at a time, as far as `room` (free bytes; 0 to stop)
-    /// allows. Blocks until the compactions finish.
-    fn reclaim_space(&self, _room: &dyn Fn() -> u64) {}
+    /// Compacts ranges with deleted data, one at a time, and blocks until done. `free_bytes`
+    /// returns the disk space that compactions may use; returning 0 stops them.
+    fn reclaim_space(&self, _free_bytes: &dyn Fn() -> u64) {}
 
-    /// Does the periodic work. Call it every few seconds from a background thread. Once writes have
-    /// nearly stopped for four calls, it compacts deleted data as far as `room` (free bytes)
-    /// allows, and blocks meanwhile.
+    /// Runs periodic maintenance. Call it every few seconds from a background thread. After four
+    /// consecutive calls with almost no writes in between, it compacts deleted data and blocks
+    /// until done. `free_bytes` returns the disk space that compactions may use.
     ///
     /// # Errors
     /// A file cannot be read or written. A failure that poisons the engine also fails the next
     /// write.
-    fn maintain(&self, _room: &dyn Fn() -> u64) -> Result<(), EngineError> {
+    fn maintain(&self, _free_bytes: &dyn Fn() -> u64) -> Result<(), EngineError> {
         Ok(())
     }
 
@@ -275,8 +276,8 @@ pub trait Engine: Reader + Send + Sync + 'static {
         None
     }
 
-    /// Returns the sync sequence numbers of the data directory, without blocking. All zero for an
-    /// engine that cannot be copied.
+    /// Returns the sync sequence numbers of the data directory, without blocking. They are zero for
+    /// an engine without a data directory.
     fn sync_numbers(&self) -> SyncNumbers {
         SyncNumbers::default()
     }
@@ -291,11 +292,12 @@ pub trait Engine: Reader + Send + Sync + 'static {
         Vec::new()
     }
 
-    /// Makes a range listed by [`Engine::damage`] readable again, by deleting its keys, and leaves
-    /// all other keys unchanged. First record durably that the range must not be served. May block.
+    /// Makes a range listed by [`Engine::damage`] readable again by deleting its keys. All other
+    /// keys are unchanged. The caller must first record durably that the range must not be served.
+    /// May block.
     ///
-    /// Given a part of a listed range ([`Damage::inside`]), it deletes only that part. The rest
-    /// stays listed, and from then on every read of it fails.
+    /// If `damage` is only a part of a listed range ([`Damage::inside`]), only that part is
+    /// deleted. The rest stays listed, and from then on every read of it fails.
     ///
     /// # Errors
     /// [`EngineError::Damaged`]: retry with the current list. Otherwise as [`Engine::write`].
@@ -333,8 +335,9 @@ pub trait Stage: Send {
         self.add(Cf::Data, key, value)
     }
 
-    /// Makes all entries so far durable, with a note for [`Engine::resume_stage`]. Each checkpoint
-    /// closes a file on disk, so take one every few MiB, not for every entry.
+    /// Makes all entries so far durable, together with an opaque `note` that
+    /// [`Engine::resume_stage`] returns. Each checkpoint closes a file on disk, so take one every
+    /// few MiB, not for every entry.
     ///
     /// # Errors
     /// The file cannot be written.
@@ -358,7 +361,7 @@ pub struct StagedFile {
     pub bytes: u64,
 }
 
-/// Panics unless `name` can be a file name on every system. Names come from our own code.
+/// Panics unless `name` is a portable file name. Names never come from user input.
 fn check_staged_name(name: &str) {
     let plain = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
     assert!(

@@ -28,8 +28,8 @@ pub struct EngineStats {
 /// Sequence numbers of a data directory's syncs. They never decrease, even across a crash.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SyncNumbers {
-    /// The last sync before the engine was opened.
+    /// The number of the last sync before the engine was opened.
     pub recovered: u64,
-    /// The last completed sync.
+    /// The number of the last completed sync.
     pub durable: u64,
 }

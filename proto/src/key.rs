@@ -12,7 +12,7 @@ pub struct InvalidKey {
     pub at: usize,
 }
 
-/// Formats a key so that [`parse`] returns it unchanged.
+/// Formats a key as text that [`parse`] converts back to the same bytes.
 pub fn display(key: &[u8]) -> String {
     let mut shown = String::with_capacity(key.len());
     for chunk in key.utf8_chunks() {

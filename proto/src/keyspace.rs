@@ -4,8 +4,9 @@ use bytes::Bytes;
 
 /// The keyspace that always exists. Its id is 0.
 pub const DEFAULT_NAME: &str = "DEFAULT";
-/// The largest id. Up to it, a keyspace and its exclusive end begin with `r\x00` or `x\x00`, which
-/// textual keys of API V1 do not. The stores' role check relies on that.
+/// The largest keyspace id. With ids up to this one, a keyspace's prefix and its exclusive end
+/// begin with `r\x00` or `x\x00`, which textual API V1 keys never do. The stores' role check relies
+/// on that.
 pub const MAX_ID: u32 = 0xfffe;
 /// Maximum number of keyspaces, so that a list of them fits in any client's response.
 pub const MAX_KEYSPACES: usize = 10_000;

@@ -11,7 +11,7 @@ use thiserror::Error;
 /// Placement enables a version only after every member and store supports it.
 pub const KNOWN_VERSION: u32 = 11;
 /// The first cluster version in which a region records changes only for watched keys. Older stores
-/// would also record the keys between watched ranges, and so assign different revisions.
+/// would also record the keys between watched ranges, so replicas would assign different revisions.
 pub const SPARSE_FEEDS_SINCE: u32 = 10;
 /// The first cluster version with consistency checks: older processes compute no checksums.
 pub const CONSISTENCY_SINCE: u32 = 11;
@@ -26,13 +26,13 @@ pub const OPERATIONS_SINCE: u32 = 9;
 /// The first cluster version with compare-and-swap, TTLs, operation ids and watches. Older stores
 /// would apply such commands as plain writes.
 pub const WHOLE_RAW_SINCE: u32 = 8;
-/// Maximum length of an operation's name, in bytes.
+/// Maximum length of the name in an operation id, in bytes.
 pub const MAX_OPERATION_NAME_BYTES: usize = 255;
 /// The first cluster version with transactions and GC safe points. Older stores would mistake
 /// transactional records for raw data.
 pub const TRANSACTIONS_SINCE: u32 = 7;
 /// The first cluster version with the sizes of [`SizeLimits::PRESENT`]. Older stores reject reads
-/// of such keys, and cannot scan over such values.
+/// of the longer keys, and cannot scan over the larger values.
 pub const LARGE_SINCE: u32 = 6;
 /// Maximum key size in bytes, the same as in `TiKV`.
 pub const MAX_KEY_BYTES: usize = 8 * 1024;
@@ -54,8 +54,8 @@ pub const BACKGROUND_PERCENT: &str = "quorate-background-percent";
 /// Maximum bytes of keys and values that one read returns. `TiKV` has no such limit, and its
 /// clients have a configurable maximum response size.
 pub const MAX_READ_BYTES: usize = MAX_FRAME_BYTES - 64 * 1024;
-/// Maximum size of a response message whose size the server can choose. It stays below 4 MiB, which
-/// all `TiKV` clients accept by default.
+/// Maximum size of a response whose size the server can choose, such as a page of results. It stays
+/// below 4 MiB, which all `TiKV` clients accept by default.
 pub const MAX_ANSWER_BYTES: usize = 4 * 1024 * 1024 - 64 * 1024;
 /// Maximum size in bytes of a message that a server sends to another server or to a client.
 pub const MAX_FRAME_BYTES: usize = 16 * 1024 * 1024;
@@ -70,12 +70,12 @@ pub const PAIR_OVERHEAD: usize = 15;
 pub const MAX_REQUEST_BYTES: usize = 128 * 1024 * 1024;
 /// HTTP/2 receive window of one stream. A link carries at most this many bytes per round trip.
 pub const STREAM_WINDOW_BYTES: u32 = 8 * 1024 * 1024;
-/// The slowest link (1 Mbit/s) on which timeouts allow for the largest messages.
+/// The slowest supported link (1 Mbit/s). Timeouts are long enough for the largest messages on it.
 pub const SLOWEST_LINK_BYTES_PER_SEC: u64 = 128 * 1024;
-/// The time that a full window or the largest value takes on the slowest link, plus a margin.
+/// The time to send a full stream window or the largest value on the slowest link, plus a margin.
 pub const SLOWEST_TRANSFER: std::time::Duration =
     std::time::Duration::from_secs(STREAM_WINDOW_BYTES as u64 / SLOWEST_LINK_BYTES_PER_SEC + 6);
-/// The start key of a new cluster's sentinel, the last region, which is kept empty
+/// The start key of a new cluster's *sentinel*: the last region, which is kept empty
 /// ([`Region::is_sentinel`](crate::Region::is_sentinel)). It is the memcomparable encoding of `ff`
 /// (one group with seven padding bytes), so that transactional clients can decode it. If greater
 /// keys are written, a new sentinel starts after them and this boundary remains.

@@ -93,8 +93,8 @@ pub fn up(boundary: &[u8]) -> Vec<u8> {
     let data = rest.len().min(GROUP);
     group[..data].copy_from_slice(&rest[..data]);
     out.extend_from_slice(&group);
-    // The smallest marker that is not below the boundary: its own marker, plus one if bytes follow
-    // it.
+    // The marker must not sort below the boundary. So it is at least the boundary's own marker
+    // byte, plus one if more bytes follow that.
     let min_marker = match rest.get(GROUP) {
         Some(marker) => marker + u8::from(rest.len() > ENCODED),
         None => 0,
@@ -113,7 +113,7 @@ pub fn up(boundary: &[u8]) -> Vec<u8> {
 /// Returns `None` if the region can contain no transactional key.
 pub fn round(range: &KeyRange) -> Option<KeyRange> {
     let (start, end) = (up(&range.start), up(&range.end));
-    // M("") is the smallest encoding.
+    // An unbounded range starts at the smallest encoding, which is that of the empty key.
     let first = if start.is_empty() { encode(&[]) } else { start.clone() };
     (end.is_empty() || first < end).then(|| KeyRange::new(start, end))
 }

@@ -5,7 +5,7 @@ use proptest::prelude::*;
 
 use super::*;
 
-/// Bytes that matter to padding and markers, and a few others.
+/// Generates bytes, mostly those that can be mistaken for padding or markers.
 fn byte() -> impl Strategy<Value = u8> {
     prop_oneof![6 => Just(0), 2 => Just(1), 2 => Just(b'a'), 3 => Just(0xff), 3 => 0xf6_u8..=0xfe]
 }
@@ -17,17 +17,17 @@ fn key() -> impl Strategy<Value = Vec<u8>> {
 /// Generates region boundaries: raw keys, encodings, and truncated, extended or altered encodings.
 fn boundary() -> impl Strategy<Value = Vec<u8>> {
     let mangled =
-        (key(), any::<prop::sample::Index>(), byte(), key()).prop_map(|(key, at, byte, behind)| {
-            let mut border = encode(&key);
-            let at = at.index(border.len());
-            border[at] = byte;
-            border.extend(behind);
-            border
+        (key(), any::<prop::sample::Index>(), byte(), key()).prop_map(|(key, at, byte, suffix)| {
+            let mut bound = encode(&key);
+            let at = at.index(bound.len());
+            bound[at] = byte;
+            bound.extend(suffix);
+            bound
         });
     let cut = (key(), any::<prop::sample::Index>()).prop_map(|(key, at)| {
-        let mut border = encode(&key);
-        border.truncate(at.index(border.len() + 1));
-        border
+        let mut bound = encode(&key);
+        bound.truncate(at.index(bound.len() + 1));
+        bound
     });
     prop_oneof![key(), key().prop_map(|key| encode(&key)), mangled, cut]
 }
@@ -116,14 +116,14 @@ proptest! {
     }
 
     #[test]
-    fn up_is_the_smallest_encoding_at_or_above(border in boundary(), any in prop::collection::vec(key(), 8)) {
-        let rounded = up(&border);
-        prop_assert!(rounded >= border);
-        prop_assert!(border.is_empty() == rounded.is_empty());
-        prop_assert!(border.is_empty() || decode(&rounded).is_ok(), "{rounded:?} is not a valid encoding");
-        for key in near(&border).iter().chain(&any) {
+    fn up_is_the_smallest_encoding_at_or_above(bound in boundary(), any in prop::collection::vec(key(), 8)) {
+        let rounded = up(&bound);
+        prop_assert!(rounded >= bound);
+        prop_assert!(bound.is_empty() == rounded.is_empty());
+        prop_assert!(bound.is_empty() || decode(&rounded).is_ok(), "{rounded:?} is not a valid encoding");
+        for key in near(&bound).iter().chain(&any) {
             let encoded = encode(key);
-            prop_assert_eq!(encoded >= border, encoded >= rounded, "{:?} lies in between", key);
+            prop_assert_eq!(encoded >= bound, encoded >= rounded, "{:?} lies in between", key);
             // The same holds for all versions of the key.
             let version = [&encoded[..], &[0xff; 8]].concat();
             prop_assert_eq!(encoded >= rounded, version >= rounded);

@@ -28,7 +28,7 @@ pub struct TokenBucket {
 impl TokenBucket {
     /// A bucket that is full at any rate.
     pub const FULL: Self = Self { tokens: f64::INFINITY, updated: Duration::ZERO };
-    /// A bucket that is empty at the origin of time.
+    /// A bucket that is empty when `now` is zero.
     const EMPTY: Self = Self { tokens: 0.0, updated: Duration::ZERO };
 
     /// Returns the available tokens, which are negative while the bucket is in debt.
@@ -70,13 +70,13 @@ impl ByteLimiter {
         Self { bytes_per_second: bytes_per_second as f64, bucket: TokenBucket::FULL }
     }
 
-    /// Creates a limiter that has no budget at the origin of time. A rate of 0 means no limit.
+    /// Creates a limiter that has no budget when `now` is zero. A rate of 0 means no limit.
     pub fn empty(bytes_per_second: u64) -> Self {
         Self { bucket: TokenBucket::EMPTY, ..Self::new(bytes_per_second) }
     }
 
-    /// Reserves `bytes` and returns the time until the rate covers all *earlier* reservations.
-    /// Unused budget allows a burst of 100 ms.
+    /// Reserves `bytes` and returns how long to wait until all *earlier* reservations are within
+    /// the rate. Unused budget allows a burst of 100 ms.
     pub fn take(&mut self, bytes: u64, now: impl Into<Duration>) -> Duration {
         let (per_second, now) = (self.bytes_per_second, now.into());
         let rate = Rate { per_second, burst: per_second * BYTE_BURST.as_secs_f64() };
@@ -85,8 +85,8 @@ impl ByteLimiter {
         wait
     }
 
-    /// Reserves `bytes` and returns the time until the rate covers *this* reservation too. Unused
-    /// budget counts only toward this reservation, so there is no burst.
+    /// Reserves `bytes` and returns how long to wait until *this* reservation is also within the
+    /// rate. Unused budget counts only toward this reservation, so there is no burst.
     pub fn pace(&mut self, bytes: u64, now: Duration) -> Duration {
         let rate = Rate { per_second: self.bytes_per_second, burst: bytes as f64 };
         self.bucket.take(rate, bytes as f64, now);
@@ -129,7 +129,7 @@ mod tests {
     fn unused_budget_allows_only_a_small_burst() {
         let mut limiter = ByteLimiter::new(MIB);
         run(&mut limiter, 10_000, 10, MIB);
-        // An hour later no more than a tenth of a second is saved.
+        // After an idle hour, only a tenth of a second of budget has accumulated.
         let later = Duration::from_millis(3_600_000);
         assert_eq!(limiter.take(MIB, later), Duration::ZERO);
         assert_eq!(limiter.take(MIB, later).as_millis(), 900);
@@ -145,7 +145,7 @@ mod tests {
     fn pacing_waits_for_the_callers_own_bytes_and_allows_no_burst() {
         let mut limiter = ByteLimiter::empty(MIB);
         let wait = |at| limiter.pace(MIB / 2, Duration::from_millis(at)).as_millis();
-        // The time since the previous turn counts toward this one, but never toward the next.
+        // Idle time shortens the current wait, but is never carried over to the next call.
         assert_eq!([0, 0, 1_250, 60_000, 60_000].map(wait), [500, 1_000, 250, 0, 500]);
     }
 

@@ -172,8 +172,8 @@ impl Region {
     /// Returns the numbers of voters in the old and the new configuration. They are equal outside
     /// joint consensus.
     pub fn voters(&self) -> (usize, usize) {
-        let count = |passing| {
-            let votes = |peer: &&Peer| peer.role == Role::Voter || peer.role == passing;
+        let count = |joint_role| {
+            let votes = |peer: &&Peer| peer.role == Role::Voter || peer.role == joint_role;
             self.peers.iter().filter(votes).count()
         };
         (count(Role::DemotingVoter), count(Role::IncomingVoter))
@@ -279,7 +279,7 @@ mod tests {
     use super::KeyRange;
 
     #[test]
-    fn keys_without_a_range_are_noticed_wherever_they_lie() {
+    fn first_hole_finds_a_gap_at_any_position() {
         let ranges = [("", "g"), ("g", "p"), ("p", "")].map(|(from, to)| KeyRange::new(from, to));
         assert_eq!(KeyRange::default().first_hole(&ranges), None);
         for lacking in &ranges {
@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn holes_lie_within_the_range_whatever_the_others_overlap() {
+    fn holes_are_clipped_to_the_range_and_allow_overlaps() {
         let ranges = |ends: &[(&'static str, &'static str)]| -> Vec<KeyRange> {
             ends.iter().map(|(from, to)| KeyRange::new(*from, *to)).collect()
         };

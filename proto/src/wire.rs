@@ -37,8 +37,8 @@ pub mod etcdserverpb {
 pub mod meta_storagepb {
     tonic::include_proto!("meta_storagepb");
 }
-/// Our own packages, nested as protobuf nests them, so that the generated `super::super`
-/// finds [`metapb`]; use the names exported below.
+/// Quorate's own packages, nested as in protobuf so that the generated `super::super` paths resolve
+/// to [`metapb`]. Use the re-exports below instead.
 pub mod quorate {
     /// Roles, and the state of TLS.
     pub mod access {

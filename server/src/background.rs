@@ -8,8 +8,8 @@ use tokio::sync::oneshot;
 /// The `nice` value of a background thread: about a tenth of a normal thread's CPU share.
 #[cfg(target_os = "linux")]
 const NICENESS: libc::c_int = 10;
-/// Time slice of a background thread. A waking thread preempts a running one, however nice, only if
-/// its own slice is shorter, so this one is long. Kernels before 6.12 ignore it.
+/// Time slice of a background thread. A waking thread preempts a running one only if its own slice
+/// is shorter, regardless of `nice` values, so this slice is long. Kernels before 6.12 ignore it.
 #[cfg(target_os = "linux")]
 const SLICE_NS: u64 = 10_000_000;
 

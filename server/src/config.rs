@@ -38,7 +38,7 @@ pub trait ConfigSource<C>: Send + Sync {
     ) -> Result<Vec<ConfigEntry>, String>;
 }
 
-/// The running parts of a process.
+/// A running process to which changed settings are applied.
 pub trait ConfigTarget<C>: Send + Sync {
     /// Returns the id of the process.
     fn id(&self) -> ProcessId;
@@ -71,10 +71,15 @@ impl<C: 'static> ConfigService<C> {
         + 'static,
     ) -> Result<Response<ConfigResponse>, Status> {
         if target_id != Some(self.target.id()) {
-            return Err(Status::unavailable("another process is listening at its address"));
+            return Err(Status::unavailable(
+                "a different process is listening at the target's address",
+            ));
         }
-        let fixed =
-            || Status::failed_precondition("its settings are fixed by the embedding program");
+        let fixed = || {
+            Status::failed_precondition(
+                "this process does not support changing settings at runtime",
+            )
+        };
         let source = self.source.clone().ok_or_else(fixed)?;
         match tokio::task::spawn_blocking(move || operation(source.as_ref())).await {
             Ok(Ok(entries)) => Ok(Response::new(ConfigResponse { entries })),

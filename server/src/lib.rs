@@ -2,9 +2,9 @@
 //! placement members.
 //!
 //! A connection is accepted in [`listen`], authenticated and authorized in [`security`], and then
-//! reaches the process's own gRPC services, the [`config`] service or the [`status`] pages. The
-//! process supplies its contents through traits: [`status::StatusPages`], [`config::ConfigTarget`]
-//! and [`EventSink`].
+//! reaches the process's own gRPC services, the [`config`] service or the [`status`] pages. Stores
+//! and placement members plug in through the traits [`status::StatusPages`],
+//! [`config::ConfigTarget`] and [`EventSink`].
 
 pub mod background;
 pub mod build_info;

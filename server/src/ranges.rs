@@ -3,7 +3,7 @@
 //! A minimum excludes values at which the process makes no progress, such as a size or a time
 //! written in the wrong unit. A maximum keeps arithmetic and allocations from overflowing.
 
-/// The maximum of a setting that is only ever compared.
+/// The maximum for a setting that needs no upper bound, because it is used only in comparisons.
 pub const UNLIMITED: u64 = u64::MAX;
 /// Maximum number of threads of one kind.
 pub const MAX_THREADS: u64 = 1_024;
@@ -31,7 +31,7 @@ impl<C> SettingRange<C> {
     /// Checks this setting of `config`.
     ///
     /// # Errors
-    /// The key, its value, and the bound that it violates.
+    /// Fails if the value is out of range. The message names the key, the value and the bound.
     pub fn check(&self, config: &C) -> Result<(), String> {
         let Self { key, min, max, get } = self;
         match get(config) {

@@ -2,8 +2,8 @@
 //!
 //! The structs and enums of [`quorate_proto::wire`] are public and exhaustive, so they cannot gain
 //! fields. A line that is added to a released definition in `proto/proto` is marked `// [server]`
-//! and exists only here. A type without such a line, directly or in a member, is the same type in
-//! both crates. ADR 0057 has the reasons.
+//! and exists only here. A type that has no such line, and contains no type that has one, is the
+//! same type in both crates. See ADR 0057 for the reasons.
 
 pub mod route;
 
@@ -49,7 +49,8 @@ pub fn transcode<To: Message + Default>(from: &impl Message) -> Result<To, prost
     To::decode(from.encode_to_vec().as_slice())
 }
 
-/// Passes a command through SDK code, which works on the public type. For tests and the simulator.
+/// Applies `map`, which works on the SDK's public type, to a server-side command. For tests and the
+/// simulator.
 ///
 /// # Panics
 /// Panics if the command is server-only.

@@ -1,9 +1,10 @@
-//! Route tags, which let a store check whether placement gave a client exact or rounded boundaries.
+//! Route tags, which let a store check that a client received the right form of region boundaries.
 //!
-//! A lookup does not always reveal whether the client decodes region boundaries, so placement
-//! guesses. If a wrong guess could go unnoticed, placement records it in the high bits of the
-//! region id. Clients treat the id as opaque and send it with every request, and the store checks
-//! it (ADR 0058).
+//! Raw clients need the exact boundaries. Transactional clients decode them, so they need them
+//! rounded to valid memcomparable keys. A lookup does not always reveal the kind of client, so
+//! placement guesses. If a wrong guess could go unnoticed, placement records the guess in the high
+//! bits of the region id. Clients treat the id as opaque and send it with every request, and the
+//! store checks it (ADR 0058).
 //!
 //! | Bits | Content |
 //! |---|---|
@@ -26,16 +27,17 @@ const KIND_SHIFT: u32 = 61;
 const EXACT: u64 = 0b01;
 const ROUNDED: u64 = 0b10;
 
-/// The guess that a route depends on.
+/// The form of region boundaries that placement chose for a lookup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RouteTag {
     /// The boundaries are rounded. The route is valid only for a client that decodes them.
     Rounded {
-        /// The connection that made the lookup, up to [`MAX_CONNECTION`]; 0 if clients share it.
+        /// The number of the connection that made the lookup, up to [`MAX_CONNECTION`]; 0 if
+        /// several clients share that connection.
         connection: u32,
     },
-    /// The boundaries are exact, but would decode to other keys. The route is valid only for a
-    /// client that does not decode them.
+    /// The boundaries are exact, and decoding them would yield different keys. The route is valid
+    /// only for a client that does not decode them.
     Exact,
 }
 

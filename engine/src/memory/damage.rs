@@ -28,15 +28,15 @@ impl MemoryState {
         self.damage.iter().find(covers).map_or(Ok(()), |damage| Err(read_error(damage)))
     }
 
-    /// Fails if damage covers the end of a range, where an ingestion into RocksDB looks for the
-    /// last key.
+    /// Fails if the end of the range is damaged. This imitates RocksDB, where an ingest first reads
+    /// the range's last key.
     pub(super) fn check_end(&self, cf: Cf, range: &KeyRange) -> Result<(), EngineError> {
         let mut inside = self.damage.iter().filter_map(|it| it.inside(cf, range));
         inside.find(|it| it.end == range.end).map_or(Ok(()), |damage| Err(read_error(&damage)))
     }
 
-    /// If a scan of the range meets damage, returns the near edge of that damage and the error.
-    pub(super) fn intact_part(
+    /// Returns the boundary at which a scan of the range first hits damage, and the read error.
+    pub(super) fn first_damage(
         &self,
         cf: Cf,
         start: &[u8],
@@ -72,7 +72,7 @@ impl MemoryState {
         Ok(())
     }
 
-    /// Simulated damage is known from the start, so every call is a whole pass.
+    /// Completes a whole scrub pass in each call, because simulated damage needs no search.
     pub(super) fn scrub(&self, budget_bytes: u64) -> Result<ScrubStep, EngineError> {
         self.readable()?;
         match self.damage.iter().find(|it| it.cf.number().is_none()) {

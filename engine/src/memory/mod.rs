@@ -30,7 +30,7 @@ use crate::{
     Stage, WriteBatch, check_staged_name,
 };
 
-/// A sorted store in memory with a simulated disk. Clones are handles of the same engine.
+/// An in-memory sorted store with a simulated disk. Clones share the same engine.
 #[derive(Clone, Debug, Default)]
 pub struct MemoryEngine {
     state: Arc<Mutex<MemoryState>>,
@@ -51,10 +51,10 @@ struct MemoryState {
     /// Ranges that cannot be read; see [`MemoryEngine::corrupt`].
     damage: Vec<Damage>,
     /// The error that every write returns after a crash or a failure.
-    dead: Option<EngineError>,
+    poison: Option<EngineError>,
     /// Set by a crash: reads fail as well.
     crashed: bool,
-    /// Number of changes left before an injected failure, if one is armed.
+    /// Number of disk operations left before an injected failure, if one is set.
     changes_left: Option<usize>,
     sync_fault: bool,
     stats: EngineStats,
@@ -73,9 +73,9 @@ impl MemoryEngine {
     pub fn crash(&self, keep: impl FnOnce(usize) -> usize) -> MemoryEngine {
         let mut state = std::mem::take(&mut *self.state.lock());
         {
-            let mut dead = self.state.lock();
-            dead.dead = Some(EngineError::Closed);
-            dead.crashed = true;
+            let mut old_state = self.state.lock();
+            old_state.poison = Some(EngineError::Closed);
+            old_state.crashed = true;
         }
         state.snapshots.clear();
         state.families.iter_mut().for_each(Versions::forget_stale);
@@ -109,8 +109,8 @@ impl MemoryEngine {
         self.state.lock().sync_fault = true;
     }
 
-    /// Allows `changes` more changes (writes, syncs, ingested and discarded files). The next one
-    /// fails without effect and poisons the engine.
+    /// Lets `changes` more disk operations succeed (writes, syncs, ingests and discards). The next
+    /// one fails without effect and poisons the engine.
     pub fn fail_after(&self, changes: usize) {
         self.state.lock().changes_left = Some(changes);
     }
@@ -118,7 +118,7 @@ impl MemoryEngine {
 
 impl MemoryState {
     fn writable(&self) -> Result<(), EngineError> {
-        self.dead.clone().map_or(Ok(()), Err)
+        self.poison.clone().map_or(Ok(()), Err)
     }
 
     fn readable(&self) -> Result<(), EngineError> {
@@ -126,11 +126,11 @@ impl MemoryState {
     }
 
     fn poison(&mut self, error: EngineError) -> EngineError {
-        self.dead = Some(error.clone());
+        self.poison = Some(error.clone());
         error
     }
 
-    /// Counts one change to the disk, and fails if an injected fault is due.
+    /// Counts one disk operation, and fails if an injected fault is due.
     fn change(&mut self) -> Result<(), EngineError> {
         self.writable()?;
         match &mut self.changes_left {
@@ -261,7 +261,7 @@ impl Engine for MemoryEngine {
     fn approximate_size(&self, cf: Cf, start: &[u8], end: &[u8]) -> Result<u64, EngineError> {
         let state = self.state.lock();
         state.readable()?;
-        if let Some((_, error)) = state.intact_part(cf, start, end, Direction::Forward) {
+        if let Some((_, error)) = state.first_damage(cf, start, end, Direction::Forward) {
             return Err(error);
         }
         let (start, end) = bounds(start, end);

@@ -12,7 +12,7 @@ use crate::{Cf, Direction, EngineError, MemoryEngine, Reader, Visit};
 
 /// Initial and maximum number of entries that a scan copies under the lock before it calls the
 /// visitor. The first page is small because most visitors stop early.
-const PAGES: (usize, usize) = (16, 1024);
+const PAGE_SIZES: (usize, usize) = (16, 1024);
 
 impl MemoryEngine {
     pub(super) fn view(&self) -> MemoryView {
@@ -59,7 +59,7 @@ pub(super) struct MemoryView {
 impl Drop for MemoryView {
     fn drop(&mut self) {
         let mut state = self.state.lock();
-        // A crash discards the counts.
+        // The entry is missing if a simulated crash has cleared the snapshot counts.
         let Some(count) = state.snapshots.get_mut(&self.number) else { return };
         *count -= 1;
         if *count == 0 {
@@ -91,7 +91,7 @@ impl Reader for MemoryView {
         visit: Visit<'_>,
     ) -> Result<(), EngineError> {
         let mut last: Option<Bytes> = None;
-        let mut limit = PAGES.0;
+        let mut limit = PAGE_SIZES.0;
         loop {
             let (mut low, mut high) = bounds(start, end);
             match (&last, direction) {
@@ -101,7 +101,7 @@ impl Reader for MemoryView {
             }
             let state = self.state.lock();
             state.readable()?;
-            let damaged = state.intact_part(cf, start, end, direction);
+            let damaged = state.first_damage(cf, start, end, direction);
             let page = match (&damaged, direction) {
                 (Some((edge, _)), Direction::Reverse) if edge.is_empty() => Vec::new(),
                 (damaged, _) => {
@@ -123,7 +123,7 @@ impl Reader for MemoryView {
                 return damaged.map_or(Ok(()), |(_, error)| Err(error));
             }
             last = page.into_iter().next_back().map(|(key, _)| key);
-            limit = (limit * 4).min(PAGES.1);
+            limit = (limit * 4).min(PAGE_SIZES.1);
         }
     }
 }

@@ -61,7 +61,7 @@ impl Stage for MemoryStage {
 }
 
 impl MemoryState {
-    /// Empties the `parts` of a region, if any, and adds the file.
+    /// Clears the key ranges in `parts`, then inserts the entries of the staged file.
     pub(super) fn ingest(
         &mut self,
         name: &str,

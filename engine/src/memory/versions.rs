@@ -1,8 +1,9 @@
 //! A multi-version sorted map: one column family of a [`MemoryEngine`].
 //!
 //! A write adds a version under the number of its batch; a reader at number `n` sees the last
-//! version at or below `n`. Without open snapshots a key has one version and a removed key none,
-//! so reads and writes cost what a plain map costs, and opening a snapshot costs nothing.
+//! version at or below `n`. Without open snapshots, a live key has one version and a deleted key
+//! has none, so reads and writes cost the same as in a plain map. Opening a snapshot copies
+//! nothing.
 //!
 //! [`MemoryEngine`]: crate::MemoryEngine
 
@@ -114,7 +115,7 @@ impl Versions {
 }
 
 fn visible(versions: &[ValueVersion], number: u64) -> Option<&Bytes> {
-    // Nearly always the last one.
+    // Search from the end, because the newest version is nearly always the visible one.
     versions.iter().rev().find(|version| version.0 <= number)?.1.as_ref()
 }
 

@@ -1,10 +1,10 @@
-//! The sync chain, which reveals a gap in the middle of the recovered history.
+//! The sync chain: marker keys that detect synced writes missing from the middle of the history.
 //!
-//! RocksDB replays whichever WAL files it finds on top of whichever flushes its MANIFEST lists. If
-//! a flush or a WAL file is lost and later writes survive, the last sync number is still correct.
-//! So each sync also puts a link key and deletes the link of the sync before it. A complete history
+//! RocksDB replays the WAL files that it finds on top of the flushes that its MANIFEST lists. If a
+//! flush or a WAL file is lost and later writes survive, the last sync number is still correct. So
+//! each sync also writes a *link* key and deletes the previous sync's link. A complete history
 //! leaves exactly one link. A gap leaves two, because the deletion of the link before the gap is
-//! lost with it. A gap at the very beginning loses the origin key, which is written with the first
+//! lost too. A gap at the very beginning loses the *origin* key, which is written with the first
 //! link.
 //!
 //! All keys are in the default column family. Earlier releases advance the sync number and leave
@@ -14,13 +14,13 @@ use rocksdb::{DB, WriteBatch};
 
 use crate::EngineError;
 
-/// Holds the number of the last sync, little endian.
+/// The key that stores the number of the last sync, little endian.
 const SYNC_KEY: &[u8] = b"sync";
 const ORIGIN_KEY: &[u8] = b"chain";
-/// Followed by a sync number, big endian.
+/// A link key is this prefix followed by a sync number, big endian.
 const LINK_PREFIX: &[u8; 5] = b"link/";
 
-/// The end of the chain.
+/// The latest state of the sync chain.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct SyncChain {
     /// Number of the last sync.
@@ -78,7 +78,7 @@ impl SyncChain {
         batch.put(SYNC_KEY, number.to_le_bytes());
     }
 
-    /// Moves past the sync that [`SyncChain::append_to`] wrote, and returns its number.
+    /// Records that the batch from [`SyncChain::append_to`] is durable. Returns its sync number.
     pub(super) fn advance(&mut self) -> u64 {
         self.number += 1;
         self.link = Some(self.number);

@@ -1,7 +1,7 @@
-//! Turns suspect SST files into damaged key ranges.
+//! Verifies SST files on which an error was reported (*suspects*), and finds their damaged ranges.
 //!
-//! Findings are kept in memory only: the damage stays on disk until it is excised, so after a
-//! restart reads still fail on it and report it again. See `docs/adr/0054`.
+//! The results are kept in memory only. The damage stays on disk until `excise` removes it, so
+//! after a restart reads still fail on it and report it again. See `docs/adr/0054`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -22,10 +22,10 @@ use super::sst::{self, DataBlock, SstFile};
 use super::suspects::{self, SuspectQueue, named_file};
 use crate::{Cf, Damage, EngineError, LogDamageHandler, RocksEngine};
 
-/// Examinations that may find nothing in a file on which RocksDB keeps failing, before the engine
-/// gives up. Only a restart makes RocksDB open a file anew.
+/// Number of times that RocksDB may fail on a file that passes verification before the engine is
+/// poisoned. The process must then restart, because only that makes RocksDB reopen the file.
 const MAX_UNEXPLAINED: u32 = 5;
-/// RocksDB's write stall limits: name, default, lifted value.
+/// RocksDB's write stall limits: the option name, its default, and a value that disables it.
 const STALL_LIMITS: [(&str, &str, &str); 4] = [
     ("level0_slowdown_writes_trigger", "20", "1000000"),
     ("level0_stop_writes_trigger", "36", "1000000"),
@@ -35,7 +35,7 @@ const STALL_LIMITS: [(&str, &str, &str); 4] = [
 /// Below this many files in level 0, the default limits do not slow writers down.
 const L0_SLOWDOWN_FILES: u64 = 20;
 
-/// Attempts, and the delay between them, to have the Raft log's owner replace a damaged block.
+/// Maximum attempts to get the keys of a damaged Raft log block replaced; [`LOG_PAUSE`] apart.
 const LOG_ATTEMPTS: u32 = 50;
 const LOG_PAUSE: Duration = Duration::from_millis(100);
 
@@ -54,17 +54,18 @@ pub(super) struct DamageTracker {
     /// The files that were replaced without loss and are not reported yet.
     pub(super) repaired: Mutex<Vec<String>>,
     pub(super) log_handler: OnceLock<LogDamageHandler>,
-    /// Shared by writers; exclusive while a range is copied forward.
+    /// Writers hold this lock shared. [`excise::copy_forward`] holds it exclusively.
     pub(super) write_gate: RwLock<()>,
 }
 
 #[derive(Default)]
 pub(super) struct DamageFindings {
-    /// By file number; only of [`Cf::REGIONAL`].
+    /// The damaged files of [`Cf::REGIONAL`], by file number.
     pub(super) files: BTreeMap<u64, DamagedFile>,
-    /// Examinations without a finding, keyed like the suspects.
+    /// Consecutive verifications that found no damage, by file number (`None` if the error named
+    /// no file).
     pub(super) unexplained: BTreeMap<Option<u64>, u32>,
-    /// Families whose [`STALL_LIMITS`] are lifted.
+    /// Families whose [`STALL_LIMITS`] are currently disabled.
     lifted: BTreeSet<Cf>,
 }
 
@@ -180,8 +181,8 @@ pub(super) fn read_failed(shared: &RocksShared, cf: Cf, error: &rocksdb::Error) 
     EngineError::unreadable(cf, error.to_string())
 }
 
-/// Returns whether an ingestion failed on a live file rather than on the file being ingested.
-pub(super) fn names_live_file(shared: &RocksShared, error: &rocksdb::Error) -> bool {
+/// Returns true if an ingest failed on a live SST file rather than on the file being ingested.
+pub(super) fn failed_on_live_file(shared: &RocksShared, error: &rocksdb::Error) -> bool {
     let file = named_file(error.as_ref()).filter(|_| suspects::is_file_damage(error.as_ref()));
     file.is_some_and(|file| live_files(shared).is_ok_and(|live| live.contains_key(&file)))
 }
@@ -201,7 +202,7 @@ pub(super) fn check_at_start(engine: &RocksEngine) -> Result<(), EngineError> {
 /// See [`Engine::damage`](crate::Engine::damage).
 pub(super) fn list(engine: &RocksEngine) -> Vec<Damage> {
     let mut findings = engine.shared.damage.findings.lock();
-    // An error has poisoned the engine, so the next write returns it.
+    // Ignoring the error is safe: it has poisoned the engine, so the next write returns it.
     let _ = examine(engine, &mut findings);
     findings
         .files
@@ -211,7 +212,7 @@ pub(super) fn list(engine: &RocksEngine) -> Vec<Damage> {
         .collect()
 }
 
-/// Brings the findings up to date. An error poisons the engine.
+/// Verifies the queued suspect files and updates `findings`. An error poisons the engine.
 pub(super) fn examine(
     engine: &RocksEngine,
     findings: &mut DamageFindings,
@@ -226,7 +227,8 @@ pub(super) fn examine(
         for (suspect, message) in &suspects {
             examine_suspect(engine, findings, &live, *suspect, message)?;
         }
-        // Compactions move files, and can rewrite one from blocks in the cache.
+        // A compaction may have moved a damaged file to another level, or replaced it using cached
+        // blocks.
         let mut live = live_files(shared)?;
         findings.unexplained.retain(|file, _| file.is_none_or(|file| live.contains_key(&file)));
         let mut refresh =
@@ -244,7 +246,7 @@ fn examine_suspect(
     suspect: Option<u64>,
     message: &str,
 ) -> Result<(), EngineError> {
-    // A message without a file name is about metadata, which is then verified in all files.
+    // An error that names no file concerns metadata, so verify the metadata of all files.
     let candidates = live.values().filter(|file| suspect.is_none_or(|it| it == file.number));
     let mut is_explained = false;
     for file in candidates {
@@ -275,8 +277,8 @@ fn examine_suspect(
     Ok(())
 }
 
-/// Repairs the file if that loses nothing; otherwise keeps the finding, or fails outside
-/// [`Cf::REGIONAL`].
+/// Repairs a damaged file if that loses no data. Otherwise adds it to `findings`, or returns a
+/// fatal error if it is outside [`Cf::REGIONAL`].
 fn record(
     engine: &RocksEngine,
     findings: &mut DamageFindings,
@@ -291,7 +293,7 @@ fn record(
     }
     let is_regional = file.cf.is_some_and(|cf| cf.number().is_some());
     let is_repaired = match (&damaged.part, file.cf) {
-        // If RocksDB has the file open, it has the metadata in memory.
+        // If RocksDB has the file open, a compaction can rewrite it from the metadata in memory.
         (DamagedPart::Whole(_), _) => excise::rewrite(shared, file.number)?,
         (DamagedPart::Blocks(blocks), Some(cf)) if !is_regional => {
             excise::copy_forward(engine, cf, file, blocks)?
@@ -335,7 +337,7 @@ fn drop_log_blocks(
     Ok(false)
 }
 
-/// Restores the limits of the families that have no damage and whose compactions have caught up.
+/// Re-enables the stall limits of families that have no damage and no compaction backlog.
 fn restore_stall_limits(
     shared: &RocksShared,
     findings: &mut DamageFindings,
@@ -348,7 +350,7 @@ fn restore_stall_limits(
         {
             set_stall_limits(shared, cf, STALL_LIMITS.map(|(name, usual, _)| (name, usual)))?;
             findings.lifted.remove(&cf);
-            // The compactions that failed on the damage must not count as a stuck engine.
+            // Keep `stall_error` from reporting the compactions that failed on the damage.
             shared
                 .recovered_errors
                 .store(shared.gauge(properties::BACKGROUND_ERRORS), Ordering::Relaxed);

@@ -1,9 +1,9 @@
-//! A bounded record of recent deletions, from which `idle` estimates the space that they
-//! hold.
+//! A bounded record of recent deletions, from which the `idle` module estimates the reclaimable
+//! disk space.
 //!
-//! RocksDB's own statistics count tombstones, which says nothing about the bytes that a range
-//! deletion or the deletion of a large value hides. Ranges are recorded exactly. Keys are sampled
-//! by their hash, at a rate that halves whenever the sample is full.
+//! RocksDB's own statistics count tombstones, not the bytes that a range deletion or the deletion
+//! of a large value makes obsolete. Ranges are recorded exactly. Keys are sampled by their hash, at
+//! a rate that halves whenever the sample is full.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -19,7 +19,7 @@ const MAX_RANGES: usize = 32_768;
 /// A deleted key in the sample.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct SampledKey {
-    /// The key stands for `2^level` deleted keys.
+    /// The sampling level: this key represents `2^level` deleted keys.
     pub(super) level: u32,
     /// Bytes that the engine had written when the key was deleted.
     pub(super) written: u64,
@@ -51,7 +51,7 @@ impl FamilyDeletions {
         }
     }
 
-    /// Adds a range, and merges it with those that it touches.
+    /// Adds a range, and merges it with overlapping and adjacent ones.
     pub(super) fn add_range(&mut self, start: &[u8], end: &[u8]) {
         if start >= end {
             return;
@@ -98,7 +98,7 @@ impl Deletions {
     }
 }
 
-/// Returns `n` or more for one key in `2^n`.
+/// Returns a key's sampling rank, a hash that is at least `n` for one key in `2^n`.
 fn rank(key: &[u8]) -> u32 {
     crc32fast::hash(key).wrapping_mul(0x9e37_79b9).leading_zeros()
 }
@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn the_sample_is_bounded_and_stands_for_all_keys() {
+    fn the_sample_is_bounded_and_estimates_the_key_count() {
         let mut family = FamilyDeletions::default();
         for number in 0..100_000 {
             family.add_key(format!("key{number}").as_bytes(), SampledKey { level: 0, written: 0 });

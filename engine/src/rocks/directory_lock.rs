@@ -8,7 +8,7 @@ use std::io;
 use std::os::fd::AsRawFd;
 use std::path::Path;
 
-/// An exclusive `flock` on the directory itself, so no deleted file can defeat it.
+/// An exclusive `flock` on the directory itself. Unlike a lock file, it cannot be deleted.
 pub(super) struct DirectoryLock(File);
 
 impl DirectoryLock {
@@ -17,7 +17,8 @@ impl DirectoryLock {
         let file = File::open(directory)?;
         // SAFETY: the descriptor is open, and the call accesses no memory.
         let failed = unsafe { libc::flock(file.as_raw_fd(), libc::LOCK_EX | libc::LOCK_NB) } != 0;
-        // Other errors mean that the file system cannot lock directories. RocksDB's lock remains.
+        // Other errors mean that the file system cannot lock directories. RocksDB's own lock still
+        // applies.
         if failed && io::Error::last_os_error().kind() == io::ErrorKind::WouldBlock {
             return Ok(None);
         }
@@ -34,7 +35,7 @@ impl Drop for DirectoryLock {
     }
 }
 
-/// Returns true if another process holds RocksDB's lock. Earlier releases take only that one.
+/// Returns true if another process holds RocksDB's lock, the only one that earlier releases take.
 fn is_locked(path: &Path) -> bool {
     let Ok(file) = File::open(path) else { return false };
     // SAFETY: flock is a plain structure of integers, valid when zeroed.

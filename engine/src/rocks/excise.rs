@@ -1,8 +1,9 @@
 //! Removes damage from SST files while the database stays open. See `docs/adr/0054`.
 //!
-//! A range is always deleted, or recorded as lost, durably before its blocks are blanked. Otherwise
-//! the older versions that they shadowed would reappear, and at an unpredictable time if a block is
-//! still cached.
+//! To *excise* a damaged range is to delete its keys and overwrite its blocks with empty ones
+//! (*blank* them). The range is always durably deleted, or recorded as lost, before its blocks are
+//! blanked. Otherwise the older versions that they shadowed would reappear, and at an unpredictable
+//! time if a block is still cached.
 
 use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -17,12 +18,12 @@ use super::{ffi, lost, sst_empty};
 use crate::{Cf, Damage, Direction, Engine, EngineError, Reader, RocksEngine, WriteBatch};
 
 const DURING: &str = "excising a damaged SST file";
-/// Attempts, and the delay between them, to rewrite a file that another compaction holds.
+/// Maximum attempts to rewrite a file that another compaction is using; [`REWRITE_PAUSE`] apart.
 const REWRITE_ATTEMPTS: u32 = 100;
 const REWRITE_PAUSE: Duration = Duration::from_millis(50);
 
-/// The ranges that this process has excised, in order. Excising changes files under running reads
-/// and older snapshots, which must fail instead of missing keys.
+/// The ranges that this process has excised, in order. Excising changes files that running reads
+/// and older snapshots still use. Those reads must fail instead of silently missing keys.
 #[derive(Default)]
 pub(super) struct ExcisedRanges {
     count: AtomicUsize,
@@ -30,12 +31,12 @@ pub(super) struct ExcisedRanges {
 }
 
 impl ExcisedRanges {
-    /// Returns the value that a read or a snapshot records before it begins.
+    /// Returns the number of excised ranges. A read or snapshot records it before it begins.
     pub(super) fn count(&self) -> usize {
         self.count.load(Ordering::SeqCst)
     }
 
-    /// Fails if a range that `overlaps` what was read has been excised since [`Self::count`]
+    /// Fails if a range for which `overlaps` is true has been excised since [`Self::count`]
     /// returned `since`.
     pub(super) fn check(
         &self,
@@ -58,8 +59,8 @@ impl ExcisedRanges {
     }
 }
 
-/// See [`Engine::excise`]. Changes only what is currently known to be damaged and lies in the
-/// range.
+/// Implements [`Engine::excise`]. Deletes only keys that lie in `damage` and are currently known to
+/// be damaged.
 pub(super) fn excise(engine: &RocksEngine, damage: &Damage) -> Result<(), EngineError> {
     let shared = &*engine.shared;
     shared.writable()?;
@@ -98,7 +99,7 @@ pub(super) fn excise(engine: &RocksEngine, damage: &Damage) -> Result<(), Engine
     }
     for (damaged, is_all) in covered {
         let number = damaged.file.number;
-        // The next examination finds whatever damage remains in the file.
+        // If damage remains, the file is queued for verification again below.
         findings.files.remove(&number);
         findings.unexplained.remove(&Some(number));
         let result = remove(engine, &damaged, is_all);
@@ -110,7 +111,8 @@ pub(super) fn excise(engine: &RocksEngine, damage: &Damage) -> Result<(), Engine
     lost::delete(engine, damage)
 }
 
-/// Removes a damaged part; `is_all` if the file has no other damage.
+/// Deletes the keys of a damaged part and patches the file. `is_all` means that the file has no
+/// other damage.
 fn remove(engine: &RocksEngine, damaged: &DamagedFile, is_all: bool) -> Result<(), EngineError> {
     let (shared, file) = (&*engine.shared, &damaged.file);
     let ranges = damaged.ranges();
@@ -157,7 +159,7 @@ fn blank(shared: &RocksShared, file: &LiveSst, blocks: &[DataBlock]) -> Result<(
     match blanked {
         Ok(()) => Ok(()),
         Err(_) if !live_files(shared)?.contains_key(&file.number) => Ok(()),
-        // The metadata was damaged since the examination.
+        // The file's metadata was damaged after it was last verified.
         Err(error) if sst::is_damage(&error) => {
             let reason = format!("{}: {error}", file.path.display());
             Err(EngineError::unreadable(file.cf.unwrap_or(Cf::Meta), reason))
@@ -181,9 +183,10 @@ pub(super) fn rewrite(shared: &RocksShared, number: u64) -> Result<bool, EngineE
     Ok(!live_files(shared)?.contains_key(&number))
 }
 
-/// Blanks damaged blocks without loss, if their ranges can still be read: because a newer range
-/// deletion covers them, as with a truncated log, or because they are cached. Returns whether it
-/// did. Writers wait while the ranges are read and written back.
+/// Repairs damaged blocks without loss, by writing their key ranges again and then blanking them.
+/// This works only if the ranges are still readable, because the blocks are cached or a newer range
+/// deletion covers them (as in a truncated log). Returns true on success. Writers are blocked while
+/// the ranges are read and written back.
 pub(super) fn copy_forward(
     engine: &RocksEngine,
     cf: Cf,

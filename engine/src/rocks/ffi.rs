@@ -1,4 +1,4 @@
-//! The parts of RocksDB's C API that handling damaged files needs and the `rocksdb` crate lacks.
+//! RocksDB C API calls that are needed to handle damaged files and that the `rocksdb` crate lacks.
 
 use std::ffi::{CStr, CString, c_char, c_void};
 use std::path::Path;
@@ -14,8 +14,8 @@ use super::suspects::{SuspectQueue, is_file_damage};
 const COMPACTION: u32 = 1;
 const ASYNC_FILE_OPEN: u32 = 7;
 
-/// Makes a compaction that meets a damaged file report it to `suspects` and retry later, instead of
-/// stopping all writes. Every other background error keeps its effect.
+/// Makes a compaction that hits a damaged file report it to `suspects` and retry later, instead of
+/// stopping all writes. Other background errors are handled as usual.
 pub(super) fn tolerate_damage(options: &mut Options, suspects: &Arc<SuspectQueue>) {
     unsafe extern "C" fn ignore<T>(_: *mut c_void, _: *const T) {}
     unsafe extern "C" fn ignore_job<T>(_: *mut c_void, _: *mut ffi::rocksdb_t, _: *const T) {}
@@ -41,7 +41,7 @@ pub(super) fn tolerate_damage(options: &mut Options, suspects: &Arc<SuspectQueue
             Some(ignore),
         );
         ffi::rocksdb_options_add_eventlistener(options.as_raw_ptr(), listener);
-        // An excised file has fewer entries than its properties say.
+        // An excised file has fewer entries than its table properties record.
         ffi::rocksdb_options_set_compaction_verify_record_count(options.as_raw_ptr(), 0);
     }
 }
@@ -67,7 +67,7 @@ unsafe extern "C" fn on_background_error(
 
 /// Retries an open that failed with `error` on an SST file, this time without opening SST files
 /// first, so that damaged metadata fails only the reads that need it.
-pub(super) fn open_despite(
+pub(super) fn reopen_ignoring_damaged_ssts(
     error: rocksdb::Error,
     options: &Options,
     dir: &Path,
@@ -92,7 +92,7 @@ pub(super) fn without_opening_files(options: &Options) -> Options {
     options
 }
 
-/// Rewrites one live file within its level, on the calling thread. Returns RocksDB's error message.
+/// Rewrites one live file within its level, on the calling thread. The error is RocksDB's message.
 pub(super) fn compact_file(
     database: &DB,
     family: &ColumnFamily,

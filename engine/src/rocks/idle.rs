@@ -1,9 +1,9 @@
-//! Returns the space of deleted data on an engine that has few writes or none.
+//! Reclaims the disk space of deleted data while the engine is nearly idle.
 //!
 //! RocksDB compacts only as writes fill its memtables and levels. Once writes have nearly stopped,
-//! this module estimates the bytes that recent deletions hide, and compacts each key range in which
-//! they are a fair share of the files to be rewritten. Without new deletions it reads and writes
-//! nothing.
+//! this module estimates the bytes that recent deletions made obsolete, and compacts each key range
+//! in which they are a large enough fraction of the files to be rewritten. Without new deletions it
+//! does no IO.
 
 use std::mem;
 use std::ops::ControlFlow;
@@ -17,13 +17,13 @@ use super::manifest;
 use super::reclaim::STEP_BYTES;
 use crate::{Cf, EngineError, Op, Reader, RocksEngine};
 
-/// A call is quiet if fewer bytes than this were written since the call before.
+/// A call of [`maintain`] is *quiet* if fewer bytes than this were written since the previous one.
 const QUIET_BYTES: u64 = 256 << 10;
-/// Quiet calls in a row before each estimate.
+/// Number of consecutive quiet calls after which reclaimable space is estimated.
 const QUIET_CALLS: u32 = 4;
-/// Smallest gain that is worth a compaction.
+/// Minimum bytes that a compaction must be expected to free.
 const MIN_GAIN_BYTES: u64 = 256 << 10;
-/// Maximum number of bytes rewritten for each byte gained.
+/// Maximum number of bytes rewritten for each byte freed.
 const MAX_COST_RATIO: u64 = 8;
 /// After this many further bytes of writes, RocksDB has probably compacted a deleted key by itself.
 const STALE_BYTES: u64 = 1 << 30;
@@ -40,7 +40,7 @@ struct WriteActivity {
     /// Bytes written as of the last call.
     written: u64,
     quiet_calls: u32,
-    /// Whether the deletions of earlier processes have been searched for.
+    /// True once the SST files have been searched for data deleted before the last restart.
     has_probed: bool,
 }
 
@@ -50,7 +50,7 @@ struct DeletedSpan {
     end: Vec<u8>,
     /// Estimated bytes that a compaction frees.
     gain: u64,
-    /// The sample at `start`, unless this is a range deletion.
+    /// The sampled deleted key at `start`, or `None` for a range deletion.
     key: Option<SampledKey>,
 }
 
@@ -84,7 +84,7 @@ pub(super) fn maintain(
     let Deletions { families, .. } = mem::take(&mut *shared.idle.deletions.lock());
     let mut result = Ok(());
     for (cf, deletions) in Cf::ALL.into_iter().zip(families) {
-        // A failure in one family does not hold up the others.
+        // A failure in one family must not skip the others.
         result = result.and(reclaim_family(engine, cf, deletions, probe, free_bytes));
     }
     result.and(manifest::record(shared))
@@ -109,8 +109,8 @@ fn reclaim_family(
     let mut files = files.map_err(|error| EngineError::from_rocks("listing SST files", &error))?;
     files.retain(|file| file.column_family_name == cf.name());
     if probe {
-        // The record does not survive a restart. A file's first key that is gone marks a deleted
-        // span.
+        // Deletions from before the restart are not recorded. Treat each file's first key as
+        // possibly deleted; `estimate` drops the keys that still exist.
         for key in files.iter().filter_map(|file| file.start_key.as_ref()) {
             deletions.add_key(key, SampledKey { level: 0, written: 0 });
         }
@@ -132,7 +132,7 @@ fn reclaim_family(
             let (left, right) = spans.split_at(spans.len() / 2);
             pending.extend([right, left]);
         } else {
-            // Later deletions may make these worth a compaction.
+            // Keep these spans: later deletions may make them worth a compaction.
             let family = &mut shared.idle.deletions.lock().families[cf.index()];
             for span in spans {
                 match span.key {
@@ -145,7 +145,7 @@ fn reclaim_family(
     Ok(())
 }
 
-/// Returns the spans that take space in SST files, sorted by their start.
+/// Returns the deleted spans that still take space in SST files, sorted by start key.
 fn estimate(
     engine: &RocksEngine,
     cf: Cf,
@@ -179,7 +179,8 @@ fn estimate(
         if end == start {
             continue;
         }
-        // The span measures a run of deleted keys. Scattered ones are extrapolated from the sample.
+        // The span's size covers only consecutive deleted keys. For scattered deletions,
+        // extrapolate from the sample.
         let is_recent = written.saturating_sub(key.written) < STALE_BYTES;
         let scattered = if is_recent { entry_bytes(files, &start) << key.level } else { 0 };
         spans.push(DeletedSpan {

@@ -8,13 +8,13 @@ use quorate_proto::KeyRange;
 use rocksdb::{IngestExternalFileOptions, ReadTier, SstFileWriter};
 
 use super::RocksShared;
-use super::damage::{names_live_file, read_failed};
+use super::damage::{failed_on_live_file, read_failed};
 use super::list::{StagedFamily, StagedSegment, segment_path};
 use super::stage::{WRITING, failed, finished, open, remove};
 use super::{manifest, read};
 use crate::{Cf, Engine, EngineError, RocksEngine, check_staged_name};
 
-/// Empties the `replaced` ranges, and adds the file.
+/// Clears the `replaced` ranges, then ingests the staged file.
 pub(super) fn ingest(
     engine: &RocksEngine,
     name: &str,
@@ -37,8 +37,8 @@ pub(super) fn ingest(
         }
         list.parts.iter().try_for_each(|part| add_part(shared, name, part))
     })?;
-    // Only the MANIFEST records an ingest. Without its checksum, losing that record would go
-    // unnoticed.
+    // An ingest is recorded only in the MANIFEST. Save the MANIFEST's checksum, so that losing that
+    // record is detected.
     manifest::record(shared)?;
     engine.sync()
 }
@@ -74,7 +74,7 @@ fn add_part(shared: &RocksShared, name: &str, part: &StagedFamily) -> Result<(),
     let paths: Vec<_> = part.segments.iter().map(segment).collect();
     let links: Vec<_> = paths.iter().map(|path| path.with_extension("link")).collect();
     // Give RocksDB hard links instead of copies if the file system supports them.
-    let linked = || paths.iter().zip(&links).all(|(path, link)| link_anew(path, link).is_ok());
+    let linked = || paths.iter().zip(&links).all(|(path, link)| replace_link(path, link).is_ok());
     if shared.can_link() && linked() {
         add(shared, name, part.cf, &links, true)
     } else {
@@ -101,7 +101,7 @@ fn add(
         result = try_add(shared, cf, paths, moved, true);
     }
     result.map_err(|error| match error.kind() {
-        _ if names_live_file(shared, &error) => read_failed(shared, cf, &error),
+        _ if failed_on_live_file(shared, &error) => read_failed(shared, cf, &error),
         rocksdb::ErrorKind::Corruption | rocksdb::ErrorKind::InvalidArgument => {
             EngineError::BadStaged { name: name.to_owned(), reason: error.to_string() }
         }
@@ -123,7 +123,7 @@ fn try_add(
     shared.database().ingest_external_file_cf_opts(&family, &options, paths.to_vec())
 }
 
-fn link_anew(kept: &Path, link: &Path) -> io::Result<()> {
+fn replace_link(kept: &Path, link: &Path) -> io::Result<()> {
     remove(link)?;
     fs::hard_link(kept, link)
 }

@@ -1,4 +1,4 @@
-//! The segment list of a staged file.
+//! The list of the segments (SST files) that make up a staged file.
 //!
 //! A list has its own checksum and one for each segment, so that a restarted process can verify a
 //! staged file before resuming it.
@@ -21,13 +21,13 @@ const READ_BYTES: usize = 1 << 20;
 /// The contents of a segment list.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct SegmentList {
-    /// Entries of all segments.
+    /// Total number of entries in all segments.
     pub(super) entries: u64,
-    /// Bytes of their keys and values.
+    /// Total bytes of keys and values in all segments.
     pub(super) bytes: u64,
     /// The caller's note from the last checkpoint.
     pub(super) note: Bytes,
-    /// In the order of [`Cf::REGIONAL`]; none is empty.
+    /// The non-empty column families, in the order of [`Cf::REGIONAL`].
     pub(super) parts: Vec<StagedFamily>,
 }
 
@@ -41,10 +41,10 @@ pub(super) struct StagedFamily {
     pub(super) segments: Vec<StagedSegment>,
 }
 
-/// One SST file.
+/// One SST file of a staged file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct StagedSegment {
-    /// Unique in the directory.
+    /// The segment number, which is unique in the directory.
     pub(super) number: u64,
     /// Its length in bytes.
     pub(super) length: u64,
@@ -268,7 +268,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_list_survives_and_a_damaged_one_is_noticed() {
+    fn a_list_round_trips_and_damage_is_detected() {
         let segments = vec![StagedSegment { number: 7, length: 100, crc: 5 }];
         let part =
             |cf, segments| StagedFamily { cf, first: b"a".to_vec(), last: b"c".to_vec(), segments };
@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_without_families_is_one_of_data() {
+    fn a_format_1_list_decodes_as_the_data_family() {
         let mut text = MAGIC_V1.to_vec();
         text.put_u64_le(3);
         text.put_u64_le(12);
@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn names_of_segments_are_taken_apart() {
+    fn segment_file_names_are_parsed() {
         assert_eq!(parse_segment("r1-p2.17.seg"), Some(("r1-p2", 17)));
         assert_eq!(parse_segment("r1-p2.x.seg"), None);
         assert_eq!(parse_segment("r1-p2.17.link"), None);

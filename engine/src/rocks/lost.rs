@@ -1,4 +1,5 @@
-//! Key ranges whose damaged blocks were blanked without deleting the keys. See `docs/adr/0054`.
+//! *Lost* key ranges: their damaged blocks were overwritten with empty ones (*blanked*), but their
+//! keys are not deleted yet. See `docs/adr/0054`.
 //!
 //! A block can hold keys of several regions, of which only some can be rebuilt. Blanking it
 //! uncovers the older versions that it shadowed, so its range is first recorded here, durably, and
@@ -12,14 +13,14 @@ use parking_lot::RwLock;
 use super::RocksShared;
 use crate::{Cf, Damage, Engine, EngineError, RocksEngine, WriteBatch};
 
-/// In the default column family. For each range: the family's number, then start, end and reason,
-/// each after its length.
+/// The key of the list in the default column family. The value holds, for each range, the family's
+/// number and then the length-prefixed start, end and reason.
 const KEY: &[u8] = b"lost";
 
-/// Changed only while the damage findings are locked.
+/// The lost ranges. They change only while the lock on the damage findings is held.
 #[derive(Default)]
 pub(super) struct LostRanges {
-    /// Keeps reads from taking the lock while there is no range.
+    /// True if `ranges` is not empty. Lets reads skip the lock in the common case.
     any: AtomicBool,
     ranges: RwLock<Vec<Damage>>,
 }
@@ -29,7 +30,7 @@ impl LostRanges {
         self.ranges.read().clone()
     }
 
-    /// Fails if a lost range `overlaps` what was read.
+    /// Fails if `overlaps` is true for a lost range of this family.
     pub(super) fn check(
         &self,
         cf: Cf,

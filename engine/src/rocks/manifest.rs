@@ -5,8 +5,8 @@
 //! files bypass the WAL, so nothing else would reveal their loss.
 //!
 //! The checksum is recorded at every start, after every ingest, and within seconds of any other
-//! change. It covers only bytes that were fsynced first, so a tail that a crash tore is never part
-//! of it. The sync chain (`chain`) covers flushes that are newer than the checksum.
+//! change. It covers only bytes that are already fsynced, so it never includes a tail torn by a
+//! crash. The sync chain (module `chain`) covers flushes that are newer than the checksum.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Seek, SeekFrom};
@@ -19,10 +19,10 @@ use super::RocksShared;
 use super::open::{open_failed, sync_dir};
 use crate::EngineError;
 
-/// In the default column family.
+/// The key of the checksum in the default column family.
 const KEY: &[u8] = b"manifest";
 
-/// A prefix of a MANIFEST file.
+/// The length and checksum of a prefix of a MANIFEST file.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct ManifestPrefix {
     /// The number in the file's name. Later files have greater numbers.
@@ -56,10 +56,10 @@ impl ManifestPrefix {
         Ok(Self { length: self.length + bytes.len() as u64, crc: hasher.finalize(), ..self })
     }
 
-    /// Returns all of the current MANIFEST as a prefix, after making it durable.
+    /// Returns a prefix that covers the whole current MANIFEST, after fsyncing that file.
     fn refresh(self, dir: &Path) -> io::Result<Self> {
         let (number, file) = match open_current(dir) {
-            // RocksDB switched to a new file between the two steps.
+            // RocksDB switched to a new MANIFEST after `CURRENT` was read.
             Err(error) if error.kind() == io::ErrorKind::NotFound => open_current(dir)?,
             opened => opened?,
         };
@@ -94,7 +94,7 @@ pub(super) fn record(shared: &RocksShared) -> Result<(), EngineError> {
 pub(super) fn verify(database: &DB) -> Result<(), EngineError> {
     let (dir, during) = (database.path(), "verifying the MANIFEST");
     let stored = database.get(KEY).map_err(|error| open_failed(database.path(), &error))?;
-    // An earlier release wrote the directory.
+    // Directories written by earlier releases have no checksum.
     let Some(stored) = stored else { return Ok(()) };
     let io = |error| EngineError::from_io(during, &error);
     let (number, file) = open_current(dir).map_err(io)?;

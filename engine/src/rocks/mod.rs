@@ -1,8 +1,8 @@
 //! The production engine, on RocksDB.
 //!
 //! Writers do not wait for an fsync in flight. Concurrent callers of [`Engine::sync`] share one
-//! fsync if possible (group commit). [`RocksOptions`] explains the options, and the module
-//! `open` the directory layout.
+//! fsync if possible (group commit). See [`RocksOptions`] for the options, and the module `open`
+//! for the directory layout.
 
 mod chain;
 mod damage;
@@ -94,11 +94,11 @@ struct RocksShared {
     segments: AtomicU64,
     /// Finished staged files whose segments this process wrote or has checked.
     verified: Mutex<BTreeSet<String>>,
-    /// Count of background errors when no flush or compaction was last pending.
+    /// RocksDB's background error count at the last time that no flush or compaction was pending.
     recovered_errors: AtomicU64,
     /// The first failure, which every later write returns.
     poison: OnceLock<EngineError>,
-    /// Calls of `sync` so far.
+    /// Number of calls of `sync` so far.
     sync_calls: AtomicU64,
     syncing: Mutex<SyncState>,
     /// See [`SyncNumbers`].
@@ -111,7 +111,7 @@ struct RocksShared {
     syncs: AtomicU64,
 }
 
-/// Held during a sync.
+/// The state that is locked for the duration of a sync.
 struct SyncState {
     file: SyncedFile,
     chain: SyncChain,
@@ -220,7 +220,7 @@ impl RocksShared {
         self.poison.get().cloned().map_or(Ok(()), Err)
     }
 
-    /// Writes the batch and, before a sync, the number of that sync.
+    /// Writes the batch. If `sync` is given, the batch also carries the next sync's chain keys.
     fn write(&self, batch: &WriteBatch, sync: Option<&SyncChain>) -> Result<(), EngineError> {
         let _shared = self.damage.write_gate.read();
         self.write_ungated(batch, sync)
@@ -369,12 +369,12 @@ impl Engine for RocksEngine {
         reclaim::purge_deletions(&self.shared, cf);
     }
 
-    fn reclaim_space(&self, capacity: &dyn Fn() -> u64) {
-        reclaim::reclaim_space(&self.shared, capacity);
+    fn reclaim_space(&self, free_bytes: &dyn Fn() -> u64) {
+        reclaim::reclaim_space(&self.shared, free_bytes);
     }
 
-    fn maintain(&self, capacity: &dyn Fn() -> u64) -> Result<(), EngineError> {
-        idle::maintain(self, capacity)
+    fn maintain(&self, free_bytes: &dyn Fn() -> u64) -> Result<(), EngineError> {
+        idle::maintain(self, free_bytes)
     }
 
     fn approximate_size(&self, cf: Cf, start: &[u8], end: &[u8]) -> Result<u64, EngineError> {

@@ -18,7 +18,7 @@ use rocksdb::{Cache, DB, ErrorKind};
 
 use super::chain::SyncChain;
 use super::directory_lock::DirectoryLock;
-use super::ffi::open_despite;
+use super::ffi::reopen_ignoring_damaged_ssts;
 use super::options::StagedOptions;
 use super::synced::SyncedFile;
 use super::{list, verify};
@@ -29,7 +29,7 @@ use crate::{EngineError, RocksOptions};
 /// Opening an older directory upgrades it, after which older programs cannot open it.
 pub(super) const FORMAT: u32 = 3;
 
-/// A failed flush or compaction is attributed to a full disk below this much free space, which
+/// If less space than this is free, a failed flush or compaction is attributed to a full disk. It
 /// exceeds the size of any output file.
 const LOW_SPACE_BYTES: u64 = 64 << 20;
 
@@ -63,7 +63,13 @@ pub(super) fn open(path: &Path, options: &RocksOptions) -> Result<OpenedDatabase
     let database = DB::open_cf_descriptors(&prepared.database, &database_dir, prepared.families)
         .or_else(|error| {
             let families = options.families(&prepared.cache);
-            open_despite(error, &prepared.database, &database_dir, families, &prepared.suspects)
+            reopen_ignoring_damaged_ssts(
+                error,
+                &prepared.database,
+                &database_dir,
+                families,
+                &prepared.suspects,
+            )
         })
         .map_err(|error| open_failed(path, &error))?;
     let chain = verify::recover_chain(path, &database, acknowledged)?;
@@ -101,7 +107,7 @@ fn create_dir(path: &Path) -> io::Result<()> {
         create_dir(parent)?;
     }
     match fs::create_dir(path) {
-        // Another process was faster, or a file has that name.
+        // Another process created the directory first, or a file has that name.
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists && path.is_dir() => {}
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
             return Err(io::Error::new(io::ErrorKind::NotADirectory, "it is a file"));

@@ -1,7 +1,8 @@
 //! RocksDB options, and the measurements behind them.
 //!
-//! Measured with `examples/engine_bench.rs` on two cores, as ratios of medians between alternating
-//! runs (time on an idle machine, CPU also on a busy one):
+//! Measured with `examples/engine_bench.rs` on two cores. Each figure is the median cost with the
+//! option divided by the median without it, from alternating runs. Wall time was measured on an
+//! idle machine, and CPU time also on a busy one.
 //! * WAL recycling: 0.75 of the time and 0.72 of the CPU for a synced batch of 1, and 0.68 of the
 //!   time for a batch of 16.
 //! * Memtable insert hints for the Raft log, with 100 regions: 0.83 of the time for a synced batch
@@ -163,11 +164,13 @@ impl RocksOptions {
         if matches!(cf, Cf::Raft | Cf::Journal | Cf::Write) {
             options.set_level_zero_file_num_compaction_trigger(APPEND_MOSTLY_L0_TRIGGER);
         }
-        // Both are bounded for each region, and soon deleted.
+        // Raft logs and journals are bounded per region and soon deleted, so compression gains
+        // little.
         if matches!(cf, Cf::Raft | Cf::Journal) {
             never_compress(&mut options);
         }
-        // Most reads miss the memtable, and each skip list step is a CPU cache miss.
+        // Use a memtable Bloom filter: most reads miss the memtable, and each skip list step is a
+        // CPU cache miss.
         if cf == Cf::Data {
             options.set_memtable_prefix_bloom_ratio(0.01);
             options.set_memtable_whole_key_filtering(true);
@@ -187,7 +190,7 @@ impl RocksOptions {
             options.set_env(env);
         }
         // Recycling needs point-in-time recovery: a recycled file ends in old records, which look
-        // like a torn tail. The file `SYNCED` separates that from synced entries that vanished.
+        // like a torn tail. The file `SYNCED` distinguishes that from a loss of synced entries.
         options.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
         options.set_recycle_log_file_num(self.recycled_logs);
         // Otherwise recovery skips a closed WAL file that is missing or ends early.
@@ -206,7 +209,7 @@ impl RocksOptions {
         options.set_max_background_jobs(self.background_jobs);
         options.set_max_open_files(self.open_files);
         options.set_max_file_opening_threads(self.background_jobs);
-        // An idle engine does nothing: no periodic statistics.
+        // Disable periodic statistics, so that an idle engine does no work.
         options.set_stats_dump_period_sec(0);
         options.set_stats_persist_period_sec(0);
         options.set_log_level(LogLevel::Info);
@@ -235,12 +238,13 @@ impl RocksOptions {
             "memtable_insert_with_hint_prefix_extractor=rocksdb.FixedPrefix.{}",
             self.log_prefix_bytes
         );
-        // The hint is only an optimization.
+        // The hint is only an optimization, so ignore a failure to set it.
         options.get_options_from_string(hint).unwrap_or(options)
     }
 
     /// Options for metadata: a few hundred bytes per region, constantly overwritten. The memtable
-    /// is as large as any, because each write adds an applied index and a full one flushes all.
+    /// is still full-sized, because every write adds an applied index, and one full memtable
+    /// flushes all column families.
     fn small(&self, cache: &Cache) -> Options {
         let mut options = family();
         options.set_write_buffer_size((self.memtable_bytes / 2).max(1 << 20));
@@ -312,7 +316,7 @@ fn table(cache: &Cache, block_bytes: usize) -> BlockBasedOptions {
     let mut table = BlockBasedOptions::default();
     table.set_block_cache(cache);
     table.set_block_size(block_bytes);
-    // The module `sst` reads this version, with the default checksum and index type.
+    // The module `sst` can parse only this version, with the default checksum and index type.
     table.set_format_version(6);
     // Indexes and filters count against the cache, and are pinned, so that a read does not have
     // to look them up.

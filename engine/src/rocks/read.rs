@@ -24,7 +24,7 @@ pub(super) struct RocksSnapshot {
     options: ReadOptions,
     snapshot: SnapshotWithThreadMode<'static, DB>,
     shared: Arc<RocksShared>,
-    /// See [`ReadView`].
+    /// The number of excised ranges when the snapshot was taken; see [`ReadView`].
     excised: usize,
 }
 
@@ -318,7 +318,7 @@ fn scan(
             Direction::Forward => *it.start <= *key,
             Direction::Reverse => *key < *it.end,
         };
-        view.check_passed(cf, |it| is_inside(it) && is_reached(it))?;
+        view.check_lost(cf, |it| is_inside(it) && is_reached(it))?;
         view.check_range(cf, start, end)?;
         if let ControlFlow::Break(()) = visit(key, value) {
             return Ok(());
@@ -330,13 +330,13 @@ fn scan(
     }
     // The cursor also stops on a read error.
     cursor.status().map_err(|error| view.failed(cf, &error))?;
-    view.check_passed(cf, is_inside)?;
+    view.check_lost(cf, is_inside)?;
     view.check_range(cf, start, end)
 }
 
-/// Returns true if the range covers the versions of one key up to the last possible version, so
-/// that prefix Bloom filters may skip files. Two different keys can also share all but their last
-/// eight bytes, but no key ends in the bytes of the last version.
+/// Returns true if the range covers the versions of a single key, so that prefix Bloom filters may
+/// skip files. Equal prefixes alone do not prove that, because two different keys can share all but
+/// their last eight bytes. So `end` must also end in eight `ff` bytes, which no encoded key does.
 fn is_one_key(start: &[u8], end: &[u8]) -> bool {
     end.ends_with(&[0xff; 8]) && without_version(start) == without_version(end)
 }

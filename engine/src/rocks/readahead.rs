@@ -5,9 +5,9 @@
 //! client, readahead reduces such delays from one fsync in five to one in fifty (counted in the
 //! block layer, with the files dropped from the page cache).
 //!
-//! RocksDB exposes neither the current WAL file nor the write position. This module takes the file
-//! with the highest number, and the bytes logged since the previous file stopped changing. It only
-//! issues hints, so a wrong guess costs only time.
+//! RocksDB exposes neither the current WAL file nor the write position. This module assumes that
+//! the file with the highest number is current, and estimates the position as the bytes logged
+//! since the previous file stopped changing. It only issues hints, so a wrong guess is harmless.
 
 use std::fs::File;
 use std::ops::Range;
@@ -119,7 +119,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_part_of_the_newest_file_is_asked_for_once_while_syncs_are_small() {
+    fn the_newest_wal_is_prefetched_once_while_syncs_are_small() {
         let dir = tempfile::tempdir().unwrap();
         let (mut ahead, mut logged) = (LogReadahead::default(), 0);
         // Writes one step to a file with `syncs` fsyncs. Returns the prefetched steps.

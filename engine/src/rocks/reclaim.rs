@@ -23,7 +23,8 @@ impl RocksEngine {
     }
 }
 
-/// Includes the default family, so that the sync chain is lost if this flush is.
+/// Flushes all families. This includes the default one, so that losing the flush leaves a
+/// detectable gap in the sync chain.
 fn flush_all(shared: &RocksShared) -> Result<(), rocksdb::Error> {
     let mut families = Cf::ALL.map(|cf| shared.family(cf)).to_vec();
     families.push(shared.default);
@@ -32,7 +33,8 @@ fn flush_all(shared: &RocksShared) -> Result<(), rocksdb::Error> {
 
 /// See [`Engine::purge_deletions`](crate::Engine::purge_deletions).
 pub(super) fn purge_deletions(shared: &RocksShared, cf: Cf) {
-    // A file of mostly tombstones is compacted automatically. A failure surfaces on the next write.
+    // Flushing is enough: RocksDB compacts a file of mostly tombstones automatically. A failure
+    // surfaces on the next write.
     let mut options = FlushOptions::default();
     options.set_wait(false);
     let _ = shared.database().flush_cf_opt(shared.family(cf), &options);
@@ -49,7 +51,7 @@ pub(super) fn reclaim_space(shared: &RocksShared, free_bytes: &dyn Fn() -> u64) 
         let files = database.live_files().unwrap_or_default();
         files.into_iter().filter(|file| file.num_deletions > 0)
     };
-    // A compaction consumes other files and creates new ones, which are left for the next call.
+    // Consider only the files that exist now. Those that compactions create wait for the next call.
     let mut due: BTreeSet<String> = with_deletions().map(|file| file.name).collect();
     while free_bytes() > 0
         && let Some(file) = with_deletions().find(|file| due.remove(&file.name))

@@ -1,9 +1,8 @@
-//! A write-through cache of the first record of a transactional key: its lock, and its newest
-//! commit.
+//! A write-through cache of the lock state and the newest commit record of transactional keys.
 //!
 //! Nearly every transactional request reads just these two. For the commit record RocksDB needs an
 //! iterator over all levels, which costs as much as the rest of the read, and its own row cache
-//! serves neither iterators nor absent keys. A general-purpose cache does not fit either, because
+//! serves neither iterators nor absent keys. A general-purpose cache is unsuitable too, because
 //! cache fills must be ordered with writes.
 //!
 //! A shard therefore serves no hits while a write to it is in flight, and rejects values that were
@@ -23,7 +22,7 @@ const SHARDS: usize = 256;
 /// Memory overhead of a row in bytes, in addition to its key and value.
 const ROW_OVERHEAD: usize = 128;
 
-/// The first record of a key in [`Cf::Write`]: the eight bytes of its version, then its value.
+/// A key's newest record in [`Cf::Write`], if any: the 8-byte version followed by the value.
 pub(super) type NewestRecord = Option<Bytes>;
 
 /// The cached state of one key.
@@ -212,7 +211,8 @@ impl CachedRow {
 }
 
 impl CacheShard {
-    /// Calls `act` on the row of a key, if cached. `young_capacity` is the young generation's capacity.
+    /// Calls `act` on the row of a key, if cached. Rotates the generations if the young one then
+    /// exceeds `young_capacity` bytes.
     fn with<T>(
         &mut self,
         key: &[u8],

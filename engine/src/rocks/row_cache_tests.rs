@@ -23,7 +23,7 @@ fn a_read_concurrent_with_a_write_is_not_cached() {
     cache
         .write(&put, || cache.newest(b"k", || Ok(old.clone())).map(|found| assert_eq!(found, old)))
         .unwrap();
-    assert_eq!(cache.newest(b"k", || panic!("it was written through")).unwrap(), new);
+    assert_eq!(cache.newest(b"k", || panic!("expected a cache hit")).unwrap(), new);
 }
 
 #[test]
@@ -34,7 +34,7 @@ fn a_batch_of_more_keys_than_shards_is_written_through() {
     let put = |key: &[u8]| Op::Put { cf: Cf::Write, key: stored(key, 8).into(), value: "v".into() };
     cache.write(&Vec::from_iter(keys().map(|key| put(&key))), || Ok::<_, ()>(())).unwrap();
     for key in keys() {
-        let found = cache.newest(&key, || panic!("it was dropped")).unwrap();
+        let found = cache.newest(&key, || panic!("expected a cache hit")).unwrap();
         assert_eq!(found, Some(record(&stored(&key, 8), b"v")));
     }
 }

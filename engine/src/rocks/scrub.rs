@@ -1,7 +1,7 @@
 //! The scrub: verifies every block of every live SST file, a few at a time.
 //!
-//! It reads the files itself, so it covers shadowed data and bypasses the block cache. A pass
-//! covers the files that were live when it began.
+//! It reads the files directly, so it also covers overwritten data and bypasses the block cache. A
+//! pass covers the files that were live when it began.
 
 use std::io;
 
@@ -16,7 +16,7 @@ use crate::{EngineError, RocksEngine, ScrubStep};
 pub(super) struct ScrubCursor {
     /// The files left in this pass; the last one is being verified.
     files: Vec<LiveSst>,
-    /// That file, once its metadata is verified, and the index of its next data block.
+    /// The file being verified (once its metadata has passed), and the index of its next block.
     open: Option<(SstFile, usize)>,
 }
 
@@ -36,7 +36,7 @@ pub(super) fn scrub(engine: &RocksEngine, budget_bytes: u64) -> Result<ScrubStep
         match advance(file, open, budget_bytes, &mut bytes) {
             Ok(false) => continue,
             Ok(true) => {}
-            // This includes a file that a compaction has removed; the examination ignores those.
+            // A file that a compaction has removed also ends up here; `examine` ignores it.
             Err(error) if sst::is_damage(&error) => {
                 shared.damage.suspects.add(Some(file.number), &error.to_string());
                 has_found = true;
@@ -48,7 +48,7 @@ pub(super) fn scrub(engine: &RocksEngine, budget_bytes: u64) -> Result<ScrubStep
     }
     if has_found {
         damage::examine(engine, &mut shared.damage.findings.lock())?;
-        // Another thread may have examined the file first.
+        // Another thread may have examined the file first and poisoned the engine.
         shared.writable()?;
     }
     Ok(ScrubStep { bytes, pass_complete: files.is_empty() })

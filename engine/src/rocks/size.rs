@@ -7,7 +7,7 @@ use rocksdb::ReadTier;
 use super::read;
 use crate::{Cf, Direction, EngineError, Reader, RocksEngine};
 
-/// Entries that are counted one by one before RocksDB is asked for an estimate.
+/// Ranges with fewer entries are measured exactly by a scan. Larger ones use RocksDB's estimate.
 const COUNTED_ENTRIES: usize = 256;
 
 /// See [`Engine::approximate_size`](crate::Engine::approximate_size).

@@ -1,4 +1,4 @@
-//! Verifies and patches RocksDB's SST files, which its C API cannot do file by file.
+//! Verifies and patches individual SST files, which RocksDB's C API cannot do.
 //!
 //! This is the block-based table format as the module `options` configures it: version 6, XXH3
 //! checksums, one binary search index with a restart point at every entry, LZ4 or no compression.
@@ -25,15 +25,15 @@ pub(super) const INDEX_NAME: &[u8] = b"rocksdb.index";
 pub(super) const PROPERTIES_NAME: &[u8] = b"rocksdb.properties";
 const UNCOMPRESSED: u8 = 0;
 const LZ4: u8 = 4;
-/// The other bits of a block's last word are flags.
+/// Selects the number of restart points in a block's last 32-bit word. The other bits are flags.
 const RESTARTS_MASK: u32 = (1 << 28) - 1;
 
 /// An SST file whose metadata is intact.
 pub(super) struct SstFile {
     file: File,
-    /// The per-file input of all checksums.
+    /// A per-file value that is mixed into every checksum.
     salt: u32,
-    /// In key order.
+    /// The data blocks, in key order.
     pub(super) blocks: Vec<DataBlock>,
 }
 
@@ -58,7 +58,7 @@ impl SstFile {
     /// Opens a file that should have `size` bytes, and verifies its metadata.
     ///
     /// # Errors
-    /// See [`is_damage`].
+    /// An IO error; [`is_damage`] returns true for it if the file is damaged.
     pub(super) fn open(path: &Path, size: u64) -> io::Result<Self> {
         let file = File::open(path)?;
         let found = file.metadata()?.len();
@@ -147,8 +147,8 @@ impl SstFile {
     }
 }
 
-/// Distinguishes lost bytes from errors that say nothing about the file, such as a lack of
-/// descriptors.
+/// Returns true if the error means that the file is damaged or missing, rather than an unrelated
+/// failure such as a lack of descriptors.
 pub(super) fn is_damage(error: &io::Error) -> bool {
     use io::ErrorKind::{InvalidData, NotFound, UnexpectedEof};
     matches!(error.kind(), InvalidData | NotFound | UnexpectedEof)
@@ -159,7 +159,7 @@ fn damaged(reason: String) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, reason)
 }
 
-/// The error for bytes that match their checksum but cannot be parsed.
+/// Returns the error for bytes that match their checksum but cannot be parsed.
 fn unsupported() -> io::Error {
     io::Error::new(io::ErrorKind::Unsupported, "unsupported SST layout")
 }

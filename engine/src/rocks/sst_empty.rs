@@ -15,8 +15,8 @@ use super::sst::{
 };
 
 const SALT: u32 = 1;
-/// Upper bound on everything but the padding. The properties of a real file are longer, so the new
-/// blocks never have the offset, and thus the cache key, of a cached block of the old file.
+/// Maximum size of the new file without its padding. A real file's properties block alone is
+/// longer, so no new block shares an offset (and thus a cache key) with a cached old block.
 const TAIL_BYTES: u64 = 384;
 /// The upper half of the XXH3-128 hash of an empty database ID with seed 0.
 const EMPTY_ID_HASH: u64 = 0x99aa_06d3_0147_98d8;
@@ -102,14 +102,15 @@ fn payload(manifest: &[u8]) -> Vec<u8> {
     out
 }
 
-/// Finds the edit that added the file. It searches for the edit's first fields, to avoid decoding
-/// every other kind of edit; RocksDB would refuse a file with a wrong ID.
+/// Returns the unique ID from the MANIFEST edit that added the file. It searches for the edit's
+/// first fields instead of decoding every edit. A false match is safe, because RocksDB rejects a
+/// file with a wrong ID.
 fn unique_id(edits: &[u8], number: u64, size: u64) -> Option<(u64, u64)> {
     let fields = [varint(number), varint(size)].concat();
     (0..edits.len()).rev().filter(|at| edits[*at] == NEW_FILE).find_map(|at| {
-        // After the tag and the level.
+        // Skip the tag and the level.
         let mut rest = edits.get(at + 2..)?.strip_prefix(&fields[..])?;
-        // The smallest and largest key, then the smallest and largest sequence number.
+        // Skip the smallest and largest key, then the smallest and largest sequence number.
         take_prefixed(&mut rest)?;
         take_prefixed(&mut rest)?;
         take_varint(&mut rest)?;

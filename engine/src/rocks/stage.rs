@@ -2,8 +2,8 @@
 //!
 //! ```text
 //! NAME.7.seg   a segment; its number is unique in the directory
-//! NAME.open    the list of an unfinished staged file as of its last checkpoint
-//! NAME.done    the list of a finished one
+//! NAME.open    the segment list of an unfinished staged file, as of its last checkpoint
+//! NAME.done    the segment list of a finished staged file
 //! ```
 //!
 //! RocksDB cannot append to an SST file that another process started. So a staged file is a
@@ -36,7 +36,7 @@ pub(super) struct RocksStage {
     sample: SegmentSample,
     shared: Arc<RocksShared>,
     name: String,
-    /// Everything written so far; its segments are those that are complete.
+    /// The totals of everything written so far, and the segments that are complete.
     list: SegmentList,
 }
 
@@ -61,7 +61,7 @@ struct SegmentSample {
 
 impl SegmentSample {
     /// Returns true if compression saves at least an eighth, RocksDB's threshold for a block.
-    fn shrinks(&self) -> bool {
+    fn is_compressible(&self) -> bool {
         let first = &self.bytes[..self.bytes.len().min(SAMPLE_BYTES)];
         lz4_flex::compress(first).len() <= first.len() / 8 * 7
     }
@@ -71,7 +71,7 @@ impl OpenSegment {
     fn put(&mut self, key: &[u8], value: &[u8]) -> Result<(), EngineError> {
         self.writer.put(key, value).map_err(failed)?;
         self.unwritten += (key.len() + value.len()) as u64;
-        if self.unwritten >= WRITE_BEHIND {
+        if self.unwritten >= WRITEBACK_BYTES {
             self.unwritten = 0;
             writeback::begin(&self.file);
         }
@@ -104,7 +104,7 @@ impl RocksStage {
             }
             Err(error) => return Err(reading(error)),
         };
-        // Data written after the checkpoint is received again.
+        // Drop the segments written after the checkpoint; the sender will send that data again.
         list::remove_unlisted(dir, name).map_err(reading)?;
         Ok(Some(Self::with(shared, name, list)))
     }
@@ -145,7 +145,7 @@ impl RocksStage {
         let cf = self.list.parts.last().expect("a sample has entries").cf;
         let options = self.shared.staged_options(cf);
         let options =
-            if self.sample.shrinks() { &options.compressed } else { &options.uncompressed };
+            if self.sample.is_compressible() { &options.compressed } else { &options.uncompressed };
         // SAFETY: the options live in the heap allocation of `shared`, which this struct holds
         // for longer than the writer; the extended lifetime never leaves the struct.
         let options: &'static Options = unsafe { &*std::ptr::from_ref(options) };
@@ -167,7 +167,8 @@ impl RocksStage {
     }
 }
 
-/// `SstFileWriter::open` ties the borrow to the writer's lifetime; here it is a short one.
+/// Opens a writer. `SstFileWriter::open` borrows the writer for its whole lifetime parameter, so
+/// this wrapper shortens that lifetime.
 pub(super) fn open<'a>(writer: &'a SstFileWriter<'a>, path: &Path) -> Result<(), EngineError> {
     writer.open(path).map_err(failed)
 }
@@ -236,7 +237,7 @@ impl Drop for RocksStage {
     fn drop(&mut self) {
         if let Some(current) = &self.current {
             let path = segment_path(self.shared.staged_dir(), &self.name, current.number);
-            // Otherwise the next start removes it.
+            // If this fails, the next startup removes the file.
             let _ = fs::remove_file(path);
         }
     }
@@ -246,8 +247,8 @@ impl Drop for RocksStage {
 const SAMPLE_BYTES: usize = 64 << 10;
 /// Bytes after which writeback is started. RocksDB does this for its own files, but exposes it for
 /// external SST files only in C++.
-const WRITE_BEHIND: u64 = 1 << 20;
-/// Bytes after which a segment ends without a checkpoint: compactions rewrite whole files.
+const WRITEBACK_BYTES: u64 = 1 << 20;
+/// Size at which a segment ends even without a checkpoint, because compactions rewrite whole files.
 const SEGMENT_BYTES: u64 = 32 << 20;
 pub(super) const WRITING: &str = "writing a staged file";
 

@@ -1,4 +1,4 @@
-//! SST files that a read, a compaction or the scrub failed on and that are not examined yet.
+//! A queue of SST files to verify because a read, a compaction or the scrub failed on them.
 //!
 //! RocksDB reports errors as text only, so the file is taken from the message.
 
@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 /// The first error message per file number; `None` for messages that name no file.
 pub(super) type SuspectFiles = BTreeMap<Option<u64>, String>;
 
-/// The SST files that wait for an examination. Reporting never blocks for long.
+/// The SST files that are waiting to be verified. Reporting never blocks for long.
 #[derive(Default)]
 pub(super) struct SuspectQueue(Mutex<SuspectFiles>);
 
@@ -36,7 +36,8 @@ pub(super) fn is_file_damage(message: &str) -> bool {
         || ((is_missing || is_unreadable) && named_file(message).is_some())
 }
 
-/// Returns whether the message says that an intact SST file is not the one that belongs there.
+/// Returns true if the message reports a valid SST file whose unique ID differs from the
+/// MANIFEST's.
 pub(super) fn is_foreign_file(message: &str) -> bool {
     message.contains(FOREIGN)
 }

@@ -1,9 +1,9 @@
 //! The number of the last sync, kept beside the database in the file `SYNCED`.
 //!
 //! RocksDB treats a damaged record in the live WAL as the torn tail of a crash, and silently
-//! recovers only what precedes it. To distinguish the two, each sync has a number, which is written
-//! to the WAL before the fsync and to this file after it. A recovery that ends below the number in
-//! the file has lost acknowledged writes.
+//! recovers only what precedes it. To distinguish damage from a torn tail, each sync has a number,
+//! which is written to the WAL before the fsync and to this file after it. A recovery that ends
+//! below the number in the file has lost acknowledged writes.
 //!
 //! RocksDB's own sequence numbers cannot be used: flushes and ingests also record them, so a
 //! recovery that lost the end of the WAL may still report them.
@@ -21,7 +21,7 @@ use std::path::Path;
 use memmap2::MmapMut;
 use tracing::warn;
 
-/// Magic bytes, number (little endian), CRC-32 of both.
+/// The file's size: magic bytes, the sync number (little endian), and a CRC-32 of both.
 const BYTES: usize = 16;
 const MAGIC: &[u8; 4] = b"QSYN";
 
@@ -33,7 +33,7 @@ pub(super) struct SyncedFile {
 
 impl SyncedFile {
     /// Opens or creates the file and returns the number in it. Returns 0 if the file is new or
-    /// damaged: it holds no data, and losing the check is better than losing the replica.
+    /// damaged: it holds no user data, so skipping the check is better than refusing to start.
     ///
     /// # Errors
     /// The file cannot be opened or allocated.
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn a_number_is_found_again_and_a_damaged_file_counts_for_nothing() {
+    fn the_number_persists_and_a_damaged_file_reads_as_zero() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("SYNCED");
         SyncedFile::open(&path).unwrap().0.set(77);

@@ -1,8 +1,8 @@
-//! Verifies, before anything is written, that a database has all that it had made durable.
+//! Verifies, before anything is written, that a database has lost no durable writes.
 //!
 //! Opening RocksDB for writing makes a loss permanent: it writes a new MANIFEST and deletes the
-//! files that the recovered state does not use. So recovery first runs read-only. A refused
-//! directory keeps its contents, and every later start refuses it for the same reason.
+//! files that the recovered state does not use. So recovery first runs read-only. A rejected
+//! directory is left unchanged, and every later start rejects it for the same reason.
 //!
 //! | Loss | Detected by |
 //! |---|---|
@@ -59,7 +59,7 @@ pub(super) fn verify(
 
     manifest::verify(&database)?;
     recover_chain(path, &database, synced)?;
-    // Older formats have fewer families, and so may a database that was never synced.
+    // Missing families are expected in an older format, or if the database was never synced.
     if let Some(family) = missing.first().filter(|_| format == FORMAT && synced > 0) {
         return Err(corrupt(&dir, &format!("column family {} is missing", family.name())));
     }
@@ -80,8 +80,8 @@ pub(super) fn recover_chain(
     Ok(chain)
 }
 
-/// Checks the files of the Raft log and of metadata. A lost file of region data costs only the
-/// replicas in its range (`damage`).
+/// Checks the sizes of the SST files of the Raft log and of metadata. A lost file of region data is
+/// not fatal: it affects only the replicas in its key range (see the module `damage`).
 fn verify_sst_sizes(path: &Path, database: &DB) -> Result<(), EngineError> {
     for live in database.live_files().map_err(|error| open_failed(path, &error))? {
         if Cf::REGIONAL.iter().any(|cf| cf.name() == live.column_family_name) {
@@ -101,7 +101,7 @@ fn verify_sst_sizes(path: &Path, database: &DB) -> Result<(), EngineError> {
     Ok(())
 }
 
-/// RocksDB creates WAL and SST files only after `CURRENT`.
+/// Returns true if there are WAL or SST files, which RocksDB creates only after `CURRENT`.
 fn has_data_files(dir: &Path) -> bool {
     let mut entries = fs::read_dir(dir).into_iter().flatten().flatten();
     entries.any(|entry| entry.path().extension().is_some_and(|it| it == "log" || it == "sst"))

@@ -1,5 +1,6 @@
-//! Damage checks for every RocksDB read. A read reports the files that it fails on. It also fails
-//! if its keys are lost, or were excised after the read or its snapshot began.
+//! Damage checks for every RocksDB read. A read that hits a damaged file queues it for
+//! verification. A read also fails if its keys are in a lost range (module `lost`), or were deleted
+//! by `excise` after the read or its snapshot began.
 
 use rocksdb::{DBPinnableSlice, ReadOptions};
 
@@ -31,7 +32,7 @@ impl<'a> ReadView<'a> {
         found.map_err(|error| self.failed(cf, &error))
     }
 
-    /// Call after reading the keys.
+    /// Fails if a key is lost or was excised since this view was created. Call it after the read.
     pub(super) fn check_keys(self, cf: Cf, keys: &[&[u8]]) -> Result<(), EngineError> {
         let overlaps =
             |it: &Damage| keys.iter().any(|key| (&it.start[..]..&it.end[..]).contains(key));
@@ -39,9 +40,9 @@ impl<'a> ReadView<'a> {
         self.shared.damage.excised.check(self.excised, cf, overlaps)
     }
 
-    /// Call after each step of a scan, before [`Self::check_range`], with a test for the ranges
-    /// that it has reached. A scan that ends before a lost range succeeds.
-    pub(super) fn check_passed(
+    /// Fails if a scan has reached a lost range, as decided by `passed`. Call it after each step,
+    /// before [`Self::check_range`]. A scan that ends before a lost range succeeds.
+    pub(super) fn check_lost(
         self,
         cf: Cf,
         passed: impl Fn(&Damage) -> bool,
@@ -49,7 +50,8 @@ impl<'a> ReadView<'a> {
         self.shared.damage.lost.check(cf, passed)
     }
 
-    /// Call after each step of a scan. Each excised range is compared only once.
+    /// Fails if part of `[start, end)` was excised since the previous call. Call it after each step
+    /// of a scan.
     pub(super) fn check_range(
         &mut self,
         cf: Cf,

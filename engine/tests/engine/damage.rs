@@ -61,7 +61,7 @@ pub(crate) fn covers(damage: &Damage, key: &[u8]) -> bool {
     *damage.start <= *key && (damage.end.is_empty() || *key < *damage.end)
 }
 
-/// Runs a whole pass in small steps; returns the bytes verified.
+/// Runs a whole scrub pass in small steps. Returns the number of bytes verified.
 pub(crate) fn scrub(engine: &dyn Engine) -> Result<u64, EngineError> {
     let mut bytes = 0;
     loop {
@@ -106,7 +106,7 @@ fn wait_until(mut condition: impl FnMut() -> bool) {
     }
 }
 
-/// Checks an engine that holds `KEYS` keys with one narrow damaged range, and excises that.
+/// Checks reads on an engine with `KEYS` keys and one narrow damaged range, then excises the range.
 fn check_reads_and_excise(engine: &dyn Engine) {
     assert_damaged(count(engine, Cf::Data, Direction::Forward));
     assert_damaged(count(engine, Cf::Data, Direction::Reverse));
@@ -128,7 +128,7 @@ fn check_reads_and_excise(engine: &dyn Engine) {
     check_kept(engine);
     check_kept(&*snapshot);
     assert_eq!(count(engine, Cf::Data, Direction::Reverse), Ok(kept.len() as u32));
-    // A repeated call must not delete what has replaced the range.
+    // Excising again must not delete the keys that were written to the range since.
     put(engine, Cf::Data, lost.into_iter());
     engine.excise(damage).unwrap();
     assert_eq!(count(engine, Cf::Data, Direction::Forward), Ok(KEYS));
@@ -137,7 +137,7 @@ fn check_reads_and_excise(engine: &dyn Engine) {
 }
 
 #[test]
-fn a_damaged_block_costs_only_its_keys() {
+fn a_damaged_block_loses_only_its_own_keys() {
     let (_dir, engine, file) = one_file(Cf::Data);
     flip(&file, |size| size / 2);
     check_reads_and_excise(&engine);
@@ -242,7 +242,7 @@ fn a_database_opens_without_a_files_metadata() {
 #[test]
 fn the_rest_of_a_partly_excised_range_stays_unreadable() {
     for is_whole_file in [false, true] {
-        // An older version of every key lies below the damaged file.
+        // An older SST file holds an earlier version of every key in the damaged file.
         let (dir, engine, _) = one_file(Cf::Data);
         put(&engine, Cf::Data, 0..KEYS);
         engine.flush().unwrap();

@@ -85,7 +85,7 @@ fn check(engine: &RocksEngine, cf: Cf, model: &Model, rng: &mut Rng) -> usize {
     failed.len()
 }
 
-/// Returns how many ranges were excised.
+/// Damages and repairs a database as `seed` determines. Returns the number of excised ranges.
 fn run(seed: u64) -> usize {
     let (mut rng, mut model) = (Rng(seed), Model::new());
     let cf = Cf::REGIONAL[seed as usize % Cf::REGIONAL.len()];

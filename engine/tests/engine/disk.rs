@@ -137,7 +137,8 @@ fn synced_entries_that_vanish_are_noticed() {
     }
 }
 
-/// RocksDB's sequence numbers would miss this loss: the flush and the ingest record later ones.
+/// RocksDB's sequence numbers would not reveal this loss, because the flush and the ingest record
+/// higher ones.
 #[test]
 fn a_flush_and_an_ingest_do_not_hide_the_loss() {
     let dir = tempfile::tempdir().unwrap();
@@ -196,7 +197,7 @@ fn recycled_logs_recover_to_their_end() {
 }
 
 #[test]
-fn a_damaged_or_missing_sync_number_is_no_alarm() {
+fn a_damaged_or_missing_sync_number_is_tolerated() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(dir.path()).unwrap();
     engine.write_synced(entry(1)).unwrap();
@@ -233,7 +234,7 @@ fn damage_in_an_sst_file_is_reported() {
 }
 
 #[test]
-fn a_damaged_staged_file_fails_alone() {
+fn a_damaged_staged_file_is_not_fatal() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(dir.path()).unwrap();
     let mut stage = engine.stage("file").unwrap();
@@ -326,7 +327,7 @@ fn a_damaged_staged_file_is_not_resumed() {
         assert!(engine.unfinished().unwrap().is_empty());
         assert!(files(damaged.path(), "seg").is_empty(), "segments remain");
     }
-    // Finished by one process and damaged before another ingests it.
+    // A file that is damaged after it was finished must be rejected by the next process's ingest.
     let engine = open(dir.path()).unwrap();
     let (stage, note) = engine.resume_stage("one").unwrap().unwrap();
     assert_eq!(&note[..], b"second");

@@ -1,4 +1,4 @@
-//! An idle engine returns the space of deleted data, and otherwise leaves its files alone.
+//! An idle engine reclaims the space of deleted data, and otherwise does not rewrite its files.
 
 use quorate_engine::{Cf, Engine, WriteBatch};
 

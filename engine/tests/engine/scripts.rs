@@ -9,7 +9,7 @@
 //! scan CF START END [reverse] [LIMIT]
 //! snapshot NAME · release NAME · @NAME get … · @NAME multi-get … · @NAME scan …
 //! stage NAME [CF:]KEY=VALUE… · abandon NAME KEY=VALUE… · staged · discard NAME · ingest NAME START END
-//! begin NAME NOTE KEY=VALUE… · go-on NAME NOTE KEY=VALUE…       start or resume, then checkpoint
+//! begin NAME NOTE KEY=VALUE… · resume NAME NOTE KEY=VALUE…      start or resume, then checkpoint
 //! complete NAME KEY=VALUE… · unfinished · prepare NAME
 //! ```
 
@@ -34,11 +34,11 @@ scripts!(
     reads_and_writes,
     scans_in_both_directions,
     a_batch_is_applied_in_order_and_whole,
-    snapshots_do_not_move,
+    snapshots_ignore_later_writes,
     staged_files_are_ingested,
-    staged_files_are_gone_on_with,
+    staged_files_are_resumed,
     a_restart_keeps_everything,
-    a_region_is_more_than_its_data,
+    a_region_includes_its_mvcc_keys,
 );
 
 fn run(name: &str, script: &str, subject: Subject) {
@@ -100,9 +100,9 @@ impl Runner {
                 put(stage.as_mut(), entries)?;
                 stage.checkpoint(note.as_bytes())?;
             }
-            ["go-on", name, note, entries @ ..] => {
+            ["resume", name, note, entries @ ..] => {
                 let Some((mut stage, before)) = engine.resume_stage(name)? else {
-                    return Ok(vec!["nothing to go on with".to_owned()]);
+                    return Ok(vec!["nothing to resume".to_owned()]);
                 };
                 put(stage.as_mut(), entries)?;
                 stage.checkpoint(note.as_bytes())?;

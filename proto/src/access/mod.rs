@@ -16,7 +16,7 @@ pub use rules::{AccessRole, AccessRules, MAX_GRANTS, RoleGrant};
 pub use safe_point::{BACKUP_HOLD, BACKUP_SERVICE, authorize_hold};
 pub use table::{Requirement, audited_as, page_requirement, rpc_requirement};
 
-/// The name of a client that presents no certificate.
+/// The principal name given to a client that presents no certificate.
 pub const ANONYMOUS: &str = "anonymous";
 
 /// The identity of a connection's peer.

@@ -12,7 +12,7 @@ pub enum AccessDenial {
     /// The caller is not authenticated.
     #[error("{0}")]
     Unauthenticated(&'static str),
-    /// The caller lacks a permission. The message names both.
+    /// The caller lacks a permission. The message names the caller and the permission.
     #[error("{FORBIDDEN}{0}")]
     Forbidden(String),
     /// The server has not received the access rules yet. The request can be retried.
@@ -43,7 +43,7 @@ enum PermissionScope {
     Everything,
     /// Every permission that a client can have.
     Admin,
-    /// The ranges are sorted, and neither overlap nor touch.
+    /// The permissions of specific grants. The ranges are sorted, disjoint and not adjacent.
     Granted {
         read: Vec<KeyRange>,
         write: Vec<KeyRange>,
@@ -53,8 +53,8 @@ enum PermissionScope {
 }
 
 impl Permissions {
-    /// Computes the permissions of `principal`. `rules` is `None` if the server has not received them
-    /// yet.
+    /// Computes the permissions of `principal`. `rules` is `None` if the server has not received
+    /// them yet.
     pub fn new(principal: Principal, rules: Option<&AccessRules>) -> Self {
         let unknown = |message| PermissionScope::Nothing(AccessDenial::Unauthenticated(message));
         let scope = match (&principal, rules) {

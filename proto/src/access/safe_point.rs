@@ -1,4 +1,4 @@
-//! Authorization of service safe points (holds), which delay MVCC garbage collection.
+//! Authorization of service safe points (*holds*), which delay MVCC garbage collection.
 //!
 //! The `write` role on all keys allows any hold. The `read` role on all keys allows only what a
 //! backup needs: a hold that expires unless renewed, with the caller's name in its service name. A
@@ -16,8 +16,8 @@ pub const BACKUP_HOLD: Duration = Duration::from_secs(20 * 60);
 /// Maximum characters of the caller's name in a service name, which placement limits to 256 bytes.
 const NAME_CHARS: usize = 48;
 
-/// Checks a request for a hold, and appends the caller's name to the service name if it is a
-/// reader.
+/// Authorizes a request to set a service safe point. If the caller has only the `read` role, its
+/// name is appended to the service name.
 ///
 /// # Errors
 /// The caller lacks the role for this hold.

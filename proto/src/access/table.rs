@@ -6,7 +6,7 @@
 pub enum Requirement {
     /// Only TLS, if the server requires it. Used for health probes.
     Connected,
-    /// Also a client certificate, if the server requires one.
+    /// TLS and a client certificate, if the server requires them.
     Authenticated,
     /// Any role.
     AnyRole,
@@ -59,10 +59,11 @@ pub fn rpc_requirement(path: &str) -> Option<Requirement> {
             | "UnsafeDestroyRange"
             | "BatchCommands",
         ) => Authenticated,
-        // The store requires `admin` and refuses in the response, because clients retry a status.
+        // The store itself requires `admin` and reports a denial in the response body, because
+        // clients retry after a gRPC error status.
         ("tikvpb.Tikv", "SplitRegion") => Authenticated,
         ("grpc.health.v1.Health", "Check" | "Watch") => Connected,
-        // Clients keep retrying these after any error, and they reveal nothing about keys.
+        // These need no role: clients retry them after any error, and they reveal no keys.
         (
             "pdpb.PD",
             "GetMembers" | "Tso" | "GetMinTS" | "GetStore" | "GetAllStores" | "GetGCState",
@@ -75,9 +76,9 @@ pub fn rpc_requirement(path: &str) -> Option<Requirement> {
         ("etcdserverpb.Cluster", "MemberList") | ("pdpb.PD", "GetGCSafePoint") => Authenticated,
         ("meta_storagepb.MetaStorage", "Get") => Authenticated,
         ("pdpb.PD", "QueryRegion" | "GetOperator") => AnyRole,
-        // It moves regions regardless of who may access their keys.
+        // Scattering moves regions regardless of the caller's key ranges.
         ("pdpb.PD", "ScatterRegion") => WriteAll,
-        // These determine which versions all clients can read.
+        // Safe points determine which MVCC versions all clients can still read.
         ("pdpb.PD", "UpdateGCSafePoint" | "AdvanceTxnSafePoint" | "AdvanceGCSafePoint") => WriteAll,
         // Placement also checks the request with `authorize_hold`.
         ("pdpb.PD", "UpdateServiceGCSafePoint") => Reader,

@@ -133,7 +133,7 @@ fn only_a_smaller_readable_range_is_a_loss_of_read_access() {
 }
 
 #[test]
-fn grants_are_read_as_they_are_written() {
+fn grants_round_trip_through_text() {
     for text in ["a=read", r"spiffe://a/b=write:k=:\x00"] {
         assert_eq!(text.parse::<RoleGrant>().unwrap().to_string(), text);
     }
@@ -148,7 +148,7 @@ fn short_key() -> impl Strategy<Value = Vec<u8>> {
 
 proptest! {
     #[test]
-    fn a_range_is_allowed_where_each_of_its_keys_is(
+    fn a_range_is_allowed_iff_all_its_keys_are(
         prefixes in vec(short_key(), 0..5), start in short_key(), end in short_key(),
     ) {
         let mut grant = bindings("a=admin");

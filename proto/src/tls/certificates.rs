@@ -40,8 +40,8 @@ pub enum ReloadOutcome {
 }
 
 impl Certificates {
-    /// Loads a node's certificates, which must contain one of `node_names`, or a client's if that
-    /// list is empty.
+    /// Loads the certificates. For a node, the certificate must contain one of `node_names`. For a
+    /// client, pass an empty list.
     ///
     /// # Errors
     /// Fails if a file is unreadable or invalid.

@@ -1,7 +1,7 @@
 //! Signature checks between certificates, and the expiry of a certificate chain.
 //!
-//! rustls alone decides whether a chain is trusted. It ignores the dates of the authorities in the
-//! CA file, but OpenSSL and Go check them, so they count here.
+//! rustls alone decides whether a chain is trusted. It ignores the expiry of the authorities in the
+//! CA file, but OpenSSL and Go check it, so the expiry computed here includes them.
 
 use rustls::pki_types::CertificateDer;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
@@ -14,8 +14,8 @@ pub(super) type ParsedCertificate = (CertificateDer<'static>, CertificateInfo);
 /// Maximum number of signatures checked for one chain; the limit of rustls.
 const MAX_SIGNATURES: usize = 100;
 
-/// Returns whether `issuer`'s name and key signed `certificate` with a supported algorithm. Both
-/// are DER.
+/// Returns true if `issuer` issued `certificate`: the names match, and the signature verifies with
+/// a supported algorithm. Both are DER.
 pub fn is_signed_by(certificate: &[u8], issuer: &[u8]) -> bool {
     let (Ok((_, certificate)), Ok((_, issuer))) =
         (X509Certificate::from_der(certificate), X509Certificate::from_der(issuer))
@@ -33,8 +33,9 @@ pub fn is_signed_by(certificate: &[u8], issuer: &[u8]) -> bool {
 /// Returns when the first certificate of `chain` stops being verifiable, in milliseconds since the
 /// Unix epoch: the earliest expiry on its longest-lived path to a root in `authorities`.
 ///
-/// Certificates that are on no such path do not count. If there is no path, as for a client whose
-/// authority only the servers know, this is the earliest expiry in `chain`; 0 if that is empty.
+/// Certificates that are not on such a path are ignored. If there is no path, for example because
+/// only the servers know a client's authority, the result is the earliest expiry in `chain`, or 0
+/// if `chain` is empty.
 pub fn chain_expiry(chain: &[ParsedCertificate], authorities: &[ParsedCertificate]) -> u64 {
     let Some((leaf, intermediates)) = chain.split_first() else { return 0 };
     let mut search =
@@ -52,13 +53,13 @@ struct PathSearch<'a> {
 }
 
 impl<'a> PathSearch<'a> {
-    /// Returns `None` if no path leads from `certificate` to an authority.
+    /// Returns the expiry of the longest-lived path from `certificate` to an authority, if any.
     fn expiry(&mut self, certificate: &'a ParsedCertificate, is_trusted: bool) -> Option<u64> {
         let (der, info) = certificate;
         if is_trusted && info.subject == info.issuer {
             return Some(info.expires_ms);
         }
-        // Above a trusted intermediate, only the CA file is searched.
+        // The issuer of a trusted intermediate is searched for only in the CA file.
         let untrusted = if is_trusted { &[] } else { self.intermediates };
         let trusted = self.authorities.iter().map(|issuer| (issuer, true));
         let mut latest = None;

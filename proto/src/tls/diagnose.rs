@@ -1,8 +1,8 @@
 //! Plain-language causes for rejected certificates and keys.
 //!
 //! rustls reports most faults as the name of an enum variant or as a list of DER bytes. The
-//! functions here look at the files again to name the cause and the remedy. They never accept what
-//! rustls rejects.
+//! functions here inspect the files again to report the cause and the remedy. They only explain a
+//! rejection, and never override it.
 
 use rustls::CertificateError as Rejected;
 use rustls::pki_types::UnixTime;
@@ -58,7 +58,7 @@ pub(super) fn unusable_key(leaf: &[u8]) -> String {
     }
 }
 
-/// Returns the fault for which every server would reject `leaf` as a client's certificate, if any.
+/// Returns the reason, if any, why every server would reject `leaf` as a client certificate.
 pub(super) fn leaf_fault(leaf: &[u8]) -> Option<String> {
     let leaf = parse(leaf)?;
     let usage = leaf.extended_key_usage().ok().flatten();
@@ -112,13 +112,13 @@ fn path_fault(chain: &[ParsedCertificate], authorities: &[ParsedCertificate]) ->
         }
         let sent = || chain[1..].iter().filter(named).filter(|issuer| issuer.0 != *der);
         let Some(issuer) = sent().find(signs) else {
-            let Some(namesake) = authorities.iter().find(named).or(sent().next()) else {
+            let Some(same_name) = authorities.iter().find(named).or(sent().next()) else {
                 return Some(format!(
                     "is signed by {name:?}, which tls.ca does not hold; add that authority first, or \
                      append it to this file if it is an intermediate"
                 ));
             };
-            return Some(match unsupported_key(&parse(&namesake.0)?, RSA_MAX_VERIFYING) {
+            return Some(match unsupported_key(&parse(&same_name.0)?, RSA_MAX_VERIFYING) {
                 Some(kind) => {
                     format!("is signed by {name:?} with {kind}, which is not supported; {KEYS}")
                 }

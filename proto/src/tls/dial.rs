@@ -22,9 +22,10 @@ use super::{
 
 /// Read buffer size of each TLS connection. Unbuffered, rustls reads only 4 KiB per system call.
 pub const READ_BUFFER_BYTES: usize = 32 << 10;
-/// Disables hyper's ping timeout, which cannot be switched off.
+/// A ping timeout that never expires in practice, because hyper's cannot be switched off.
 const NO_PING_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3_600);
-/// Minimum time for which a peer may accept no data before a monitored connection is closed.
+/// Minimum `TCP_USER_TIMEOUT`: the time for which a peer may accept no data before a monitored
+/// connection is closed.
 const MIN_USER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Opens connections, in plaintext by default. A dialer with certificates never falls back to
@@ -118,8 +119,8 @@ impl Dialer {
         endpoint.connect_with_connector_lazy(service_fn(move |uri| opener.clone().open_io(uri)))
     }
 
-    /// Moves the connect timeout from the endpoint to an opener: tonic's would include name
-    /// resolution.
+    /// Returns the endpoint and an opener that enforces its connect timeout. tonic's own timeout
+    /// would include name resolution.
     fn opener(&self, endpoint: &Endpoint) -> (Endpoint, StreamOpener) {
         let timeout = endpoint.get_connect_timeout().unwrap_or(Duration::MAX);
         let endpoint = endpoint.clone().connect_timeout(timeout.saturating_add(RESOLVE_TIMEOUT));
@@ -167,7 +168,8 @@ impl StreamOpener {
 /// # Errors
 /// Fails if the address is invalid.
 pub fn endpoint(address: &str) -> Result<Endpoint, transport::Error> {
-    // With `https`, tonic would do the handshake itself, with certificates that it never reloads.
+    // Always use `http`: with `https`, tonic would do the handshake itself, with certificates that
+    // it never reloads.
     Endpoint::from_shared(format!("http://{address}"))
 }
 
@@ -196,7 +198,8 @@ async fn handshake(
     }
     let connector = TlsConnector::from(Arc::clone(&own.current().client));
     let stream = BufReader::with_capacity(READ_BUFFER_BYTES, stream);
-    let stream = connector.connect(server_name(address)?, stream).await.map_err(explained)?;
+    let stream =
+        connector.connect(server_name(address)?, stream).await.map_err(explain_handshake_error)?;
     if is_node {
         let shown = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
         let shown = shown.and_then(|der| CertificateInfo::parse(der));
@@ -209,7 +212,7 @@ async fn handshake(
     Ok(stream)
 }
 
-fn explained(error: io::Error) -> DialError {
+fn explain_handshake_error(error: io::Error) -> DialError {
     use rustls::CertificateError::{BadSignature, UnknownIssuer};
     let message = match error.get_ref().and_then(|inner| inner.downcast_ref()) {
         Some(rustls::Error::InvalidMessage(_)) => "it does not speak TLS".to_owned(),

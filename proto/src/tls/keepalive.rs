@@ -1,9 +1,9 @@
 //! Keepalive that distinguishes a slow link from a dead peer.
 //!
 //! An HTTP/2 ping is queued behind the data that was sent before it, so hyper's ping timeout closes
-//! a healthy connection in the middle of a large upload. Here hyper still sends the pings, but the
-//! timeout is ours: any received byte resets it. If it expires while sent data may still be in
-//! transit, the connection stays open as long as the peer responds on a second connection.
+//! a healthy connection in the middle of a large upload. Here hyper still sends the pings, but this
+//! module enforces the timeout, and any received byte resets it. If it expires while sent data may
+//! still be in transit, the connection stays open as long as the peer responds on a second one.
 
 use std::io;
 use std::pin::Pin;
@@ -62,7 +62,7 @@ impl LinkActivity {
 pub(super) struct MonitoredStream {
     stream: Box<dyn DialedStream>,
     activity: Arc<LinkActivity>,
-    /// `None` after the timeout.
+    /// A future that completes when the peer is considered dead; `None` once it has.
     watchdog: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
 }
 
@@ -127,7 +127,8 @@ async fn until_dead<F: Future<Output = Option<u8>>>(
     let interval = (timeout / 8).clamp(Duration::from_millis(1), CHECK_INTERVAL);
     let (mut received, mut silence) = (activity.received(), Duration::ZERO);
     loop {
-        // Intervals are counted, not measured: a pause of this process is not silence of the peer.
+        // Count intervals instead of reading the clock, so that a pause of this process is not
+        // mistaken for a silent peer.
         tokio::time::sleep(interval).await;
         activity.drain_backlog(interval);
         let before = std::mem::replace(&mut received, activity.received());

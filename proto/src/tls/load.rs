@@ -34,12 +34,12 @@ pub struct TlsConfigs {
     pub grpc: Option<Arc<ServerConfig>>,
     /// The server configuration for the status pages. Only nodes have one.
     pub pages: Option<Arc<ServerConfig>>,
-    /// The earliest expiry on the path from its certificate to the root authority; 0 without a
-    /// certificate.
+    /// The earliest expiry in the chain from the local certificate to the root authority, in
+    /// milliseconds since the Unix epoch; 0 without a certificate.
     pub expires_ms: u64,
 }
 
-/// The bytes of the files.
+/// The contents of the CA, certificate and key files.
 #[derive(PartialEq, Eq)]
 pub(super) struct PemTexts {
     ca: Vec<u8>,
@@ -98,12 +98,12 @@ impl PemTexts {
                 server = Some(node.server(node_names, address)?);
             }
         }
-        let speaking = |protocols: &[&[u8]]| {
+        let with_alpn = |protocols: &[&[u8]]| {
             let mut server = server.clone()?;
             server.alpn_protocols = protocols.iter().map(|name| name.to_vec()).collect();
             Some(Arc::new(server))
         };
-        let (grpc, pages) = (speaking(&[H2, HTTP1]), speaking(&[HTTP1]));
+        let (grpc, pages) = (with_alpn(&[H2, HTTP1]), with_alpn(&[HTTP1]));
         Ok(TlsConfigs { client: Arc::new(client), grpc, pages, expires_ms })
     }
 
@@ -152,7 +152,7 @@ impl PemTexts {
 
 struct NodeCertificate<'a> {
     path: &'a Path,
-    /// The node's own certificate first.
+    /// The certificate chain, starting with the node's own certificate.
     chain: &'a [ParsedCertificate],
     authorities: &'a [ParsedCertificate],
     own: Arc<CertifiedKey>,

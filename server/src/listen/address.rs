@@ -9,15 +9,15 @@ use std::net::{IpAddr, SocketAddr, TcpListener, ToSocketAddrs};
 
 use thiserror::Error;
 
-/// Why an address cannot be used.
+/// The reason that an address cannot be used.
 #[derive(Debug, Error)]
 pub enum ListenError {
     /// The address is malformed, cannot be bound, or is a wildcard that others cannot dial.
     #[error("{setting} {address:?} cannot be used: {reason}")]
     BadAddress {
-        /// The setting.
+        /// The name of the setting.
         setting: &'static str,
-        /// Its value.
+        /// The configured address.
         address: String,
         /// The problem and its remedy.
         reason: String,
@@ -27,14 +27,14 @@ pub enum ListenError {
         "{setting} {address} is taken by another process; stop that one, or set {setting} to a free port"
     )]
     PortInUse {
-        /// The setting.
+        /// The name of the setting.
         setting: &'static str,
-        /// Its value.
+        /// The configured address.
         address: String,
     },
 }
 
-/// Binds the address of the setting `setting`. Returns the listener and the bound address.
+/// Binds `address`, the value of `setting`. Returns the listener and the bound address.
 ///
 /// # Errors
 /// The address is invalid or in use. The message says what to change.
@@ -78,8 +78,8 @@ pub fn bind(
     Err(last)
 }
 
-/// Resolves an address to all its socket addresses, IPv4 first: if a name has both kinds, other
-/// configurations usually give the IPv4 one.
+/// Resolves an address to all its socket addresses. IPv4 comes first, because for a name with both
+/// kinds, other processes are usually configured with the IPv4 address.
 ///
 /// # Errors
 /// The name cannot be resolved.

@@ -51,7 +51,7 @@ fn names_and_both_kinds_of_addresses_can_be_listened_on() {
     }
     for (bad, word) in [
         ("::1:0", "brackets"),
-        // No machine has this name or this address.
+        // Neither this name nor the next address can belong to the local machine.
         (&format!("{}:1", "n".repeat(64)), "write HOST:PORT of this machine"),
         ("[::2]:1", "write HOST:PORT of this machine"),
         ("http://localhost:1", "scheme"),

@@ -34,7 +34,8 @@ enum ConnectionClass {
 #[derive(Debug, Clone)]
 pub struct Caller {
     shared: Arc<CallerState>,
-    /// Per-connection state for use by the services. Initially 0.
+    /// Per-connection flags that services may define, such as placement's key encoding hints.
+    /// Initially 0.
     pub note: Arc<AtomicU32>,
     /// The client on whose behalf another node has forwarded the request.
     origin: Option<Arc<Principal>>,
@@ -81,7 +82,11 @@ impl Caller {
     /// # Errors
     /// The request did not arrive through an [`Incoming`](super::Incoming) and must not be served.
     pub fn of(extensions: &Extensions) -> Result<&Self, Status> {
-        extensions.get().ok_or_else(|| Status::internal("a request has no caller; report this"))
+        extensions.get().ok_or_else(|| {
+            Status::internal(
+                "internal error: the request has no connection identity; report this as a bug",
+            )
+        })
     }
 
     /// Returns the authenticated identity.
@@ -89,9 +94,9 @@ impl Caller {
         self.origin.as_deref().or(self.shared.principal.get()).unwrap_or(&Principal::LacksTls)
     }
 
-    /// Returns the caller of a request that this one forwards for `origin`, or `None` if it may not
-    /// forward. Only a node certificate grants that. A plaintext connection keeps its own identity,
-    /// so that it loses access once the cluster has roles.
+    /// Returns the effective caller of a request that this connection forwards for `origin`, or
+    /// `None` if it may not forward. Only a node certificate can act as `origin`. A plaintext
+    /// connection keeps its own identity, so that it loses access once the cluster has roles.
     pub fn on_behalf_of(&self, origin: Principal) -> Option<Self> {
         match self.principal() {
             Principal::Node => {
@@ -117,7 +122,7 @@ impl Caller {
         is_first
     }
 
-    /// Returns true after [`Self::disconnect`], which wakes `waker`.
+    /// Returns true if [`Self::disconnect`] was called. Registers `waker` to be woken by that call.
     pub(super) fn is_disconnected(&self, waker: &Waker) -> bool {
         self.shared.task.register(waker);
         self.shared.is_disconnected.load(Ordering::Acquire)
@@ -188,7 +193,7 @@ impl fmt::Display for Caller {
 /// they are unchanged, a check costs one atomic load.
 #[derive(Debug)]
 pub struct LivePermissions {
-    /// The caller.
+    /// The caller whose permissions are tracked.
     pub caller: Caller,
     generation: u64,
     permissions: Permissions,
@@ -216,8 +221,8 @@ impl LivePermissions {
         &self.permissions
     }
 
-    /// Returns how often the caller has lost read access to some keys, up to now. A request that
-    /// was authorized at a lower count may no longer be allowed.
+    /// Returns the number of times that the caller has lost read access to some keys. A request
+    /// that was authorized at a lower count may no longer be allowed.
     pub fn revocations(&mut self) -> u64 {
         self.current();
         self.revocations

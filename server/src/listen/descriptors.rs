@@ -63,8 +63,9 @@ pub fn count_descriptors() -> Option<(u64, u64)> {
     Some((open, limit))
 }
 
-/// Returns true if a new connection took a descriptor that the engine may need, because of a
-/// lowered limit or a leak. The OS allocates the lowest free number, so all lower ones are in use.
+/// Returns true if a new connection took one of the descriptors reserved for the engine, which can
+/// happen after a leak or if the limit was lowered. The OS allocates the lowest free number, so a
+/// high number means that all lower ones are in use.
 pub(super) fn is_in_reserved_range(connection: &impl AsRawFd) -> bool {
     let number = u64::from(connection.as_raw_fd().unsigned_abs());
     limits().is_ok_and(|limit| number + RESERVED_FOR_FILES >= limit.rlim_cur)
@@ -86,6 +87,6 @@ fn raise() -> io::Result<u64> {
     let raised = libc::rlimit { rlim_cur: limit.rlim_max, ..limit };
     // SAFETY: the call only reads the structure that it is given.
     let set = unsafe { libc::setrlimit(libc::RLIMIT_NOFILE, &raised) };
-    // If the OS rejects its own hard limit, the previous soft limit remains.
+    // If the call fails, the previous soft limit stays in effect.
     Ok(if set == 0 { raised.rlim_cur } else { limit.rlim_cur })
 }

@@ -1,4 +1,4 @@
-//! The limit on open files.
+//! Tests of checking and raising the file descriptor limit.
 
 #![allow(clippy::unwrap_used)]
 

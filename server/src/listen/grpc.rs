@@ -9,11 +9,12 @@ use std::time::Duration;
 use quorate_proto::limits::{SLOWEST_TRANSFER, STREAM_WINDOW_BYTES};
 use tonic::transport::Server;
 
-/// Receive window of a connection. h2 also derives its limit on unread small DATA frames from it:
-/// one for every 512 bytes. That gives 65,536, as many `Tso` requests as TiKV's Rust client
+/// Receive window of a connection. h2 also allows one unread small DATA frame for every 512 bytes
+/// of it. That gives 65,536 frames, which is the number of `Tso` requests that TiKV's Rust client
 /// pipelines.
 const CONNECTION_WINDOW_BYTES: u32 = 32 << 20;
-/// Calls that a client may cancel before the server has seen them. One more closes the connection.
+/// Maximum calls that a client may cancel before the server has accepted them. Exceeding it closes
+/// the connection.
 const MAX_CANCELLED_CALLS: usize = 16_384;
 /// Time without requests after which a connection is pinged.
 const PING_INTERVAL: Duration = Duration::from_secs(10);

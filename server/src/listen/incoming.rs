@@ -207,7 +207,7 @@ enum Awaited {
     Bytes(usize),
     /// The handshake that identifies it as a peer.
     PeerHandshake,
-    /// Nothing.
+    /// The connection has already delivered the required input.
     Nothing,
 }
 
@@ -224,7 +224,8 @@ impl Connection {
     /// Updates the deadline after `bytes` were read.
     fn on_read(&mut self, bytes: usize) {
         match self.awaited {
-            // An unauthenticated caller will be rejected anyway, so it keeps its first deadline.
+            // An unauthenticated caller's requests will be rejected, so its deadline is never
+            // extended.
             Awaited::Bytes(_) if self.caller.is_unauthenticated() => return,
             Awaited::Bytes(missing) if missing > bytes => {
                 self.awaited = Awaited::Bytes(missing - bytes);

@@ -56,7 +56,7 @@ async fn only_a_connection_without_a_preface_is_closed() {
     assert_eq!(late.unwrap_err().kind(), io::ErrorKind::TimedOut);
     assert!(
         timeout(PREFACE_TIMEOUT * 10, speaking.read_exact(&mut byte)).await.is_err(),
-        "it waits"
+        "a connection that sent the preface must stay open"
     );
 }
 
@@ -66,7 +66,7 @@ async fn clients_cannot_lock_peers_out() {
     let open = incoming.open();
     let (_client, _first) = pair(&mut incoming, address).await;
 
-    // One more may prove that it is a peer, and then does not count as a client.
+    // One connection beyond the limit may identify itself as a peer, and then is not a client.
     let (_peer, mut peer) = pair(&mut incoming, address).await;
     let mut third = TcpStream::connect(address).await.unwrap();
     let closed = async {
@@ -78,7 +78,10 @@ async fn clients_cannot_lock_peers_out() {
     assert!(timeout(TEST_TIMEOUT, closed).await.unwrap().is_err());
     peer.connect_info().mark_as_peer();
     tokio::time::pause();
-    assert!(timeout(PEER_HANDSHAKE_TIMEOUT * 10, peer.read_u8()).await.is_err(), "a peer waits");
+    assert!(
+        timeout(PEER_HANDSHAKE_TIMEOUT * 10, peer.read_u8()).await.is_err(),
+        "a peer must stay connected"
+    );
     drop(peer);
     tokio::time::resume();
 

@@ -25,7 +25,7 @@ pub(super) trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> ByteStream for T {}
 
-/// A connection before, after, or having failed its handshake.
+/// A connection's handshake state: in progress, complete or failed.
 pub(super) enum Transport {
     Opening(BoxFuture<'static, io::Result<Box<dyn ByteStream>>>),
     Open(Box<dyn ByteStream>),

@@ -5,8 +5,8 @@
 //! added to the [`Exposition`], which the `prometheus` crate encodes.
 //!
 //! There is no global registry, because tests run several servers in one process. Values are plain
-//! relaxed atomics: the crate's own histogram takes four atomic operations per observation, one of
-//! them a compare-and-swap loop.
+//! relaxed atomics, because the `prometheus` crate's histogram takes four atomic operations per
+//! observation, one of them a compare-and-swap loop.
 
 mod exposition;
 
@@ -57,7 +57,7 @@ impl Counter {
         self.0.fetch_add(amount, Ordering::Relaxed);
     }
 
-    /// Copies a total that is counted elsewhere.
+    /// Sets the counter to a total that is maintained elsewhere.
     pub fn set_total(&self, total: u64) {
         self.0.store(total, Ordering::Relaxed);
     }

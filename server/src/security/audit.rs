@@ -61,7 +61,7 @@ impl Security {
     }
 
     /// Records an authorized administrative call, at most once per window.
-    pub(super) fn called(&self, caller: &Caller, call: &str) {
+    pub(super) fn record_call(&self, caller: &Caller, call: &str) {
         if self.audit.calls.lock().is_new(format!("{call} {caller}"), usize::MAX) {
             self.record(caller, call);
         }
@@ -75,7 +75,7 @@ impl Security {
         }
     }
 
-    /// Reports `text` as a cluster event, in which it follows this process's name.
+    /// Reports `text` as a cluster event, prefixed with this process's name.
     pub(super) fn record_event(&self, level: Level, kind: &str, text: String) {
         match self.audit.events.get().and_then(Weak::upgrade) {
             Some(events) => events.record_event(level, kind, text),

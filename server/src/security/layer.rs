@@ -62,7 +62,7 @@ fn authorize_call(request: &Request<Body>) -> Result<(), Status> {
     if requirement == Requirement::Admin
         && let Some(call) = audited_as(path)
     {
-        caller.security().called(caller, call);
+        caller.security().record_call(caller, call);
     }
     Ok(())
 }
@@ -70,7 +70,7 @@ fn authorize_call(request: &Request<Body>) -> Result<(), Status> {
 /// Checks that the caller may view the page at `path`.
 ///
 /// # Errors
-/// The HTTP status and body of the denial.
+/// If access is denied, returns the HTTP status and body to respond with.
 pub fn authorize_page(caller: &Caller, path: &str) -> Result<(), (StatusCode, String)> {
     let Some(requirement) = page_requirement(path) else {
         return caller

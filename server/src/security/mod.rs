@@ -138,8 +138,8 @@ impl Security {
         }
     }
 
-    /// Applies this process's TLS settings to a client that another node has accepted under its
-    /// own.
+    /// Returns the principal that a forwarded client would have if it had connected directly. The
+    /// forwarding node may have less strict TLS settings than this process.
     pub(super) fn as_if_direct(&self, client: Principal) -> Principal {
         let requires_certificate = self.config.client_auth == ClientAuth::Require;
         match client {

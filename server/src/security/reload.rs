@@ -26,13 +26,13 @@ impl Security {
                 let certificates = Arc::clone(&certificates);
                 let outcome = tokio::task::spawn_blocking(move || certificates.reload()).await;
                 let (Ok(outcome), Some(this)) = (outcome, this.upgrade()) else { return };
-                this.reloaded(&before, &outcome);
+                this.on_reload(&before, &outcome);
                 before = outcome;
             }
         });
     }
 
-    fn reloaded(&self, before: &ReloadOutcome, outcome: &ReloadOutcome) {
+    fn on_reload(&self, before: &ReloadOutcome, outcome: &ReloadOutcome) {
         match (before, outcome) {
             (_, ReloadOutcome::Unchanged) => self.reload_error.lock().clear(),
             (_, ReloadOutcome::Reloaded) => {

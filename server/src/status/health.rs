@@ -77,7 +77,7 @@ impl Health for WatchAnyName {
         if let Ok(known) = self.0.watch(request).await {
             return Ok(Response::new(known.into_inner().boxed()));
         }
-        // Follow the status of the process, so that this stream ends with the others.
+        // Derive the stream from the whole process's status, so that it also ends at shutdown.
         let process = self.0.watch(Request::new(HealthCheckRequest::default())).await?;
         let status = health_check_response::ServingStatus::ServiceUnknown.into();
         let unknown = process.into_inner().map(move |_| HealthCheckResponse { status }).map(Ok);

@@ -1,4 +1,4 @@
-//! The HTTP side of a process: `/health`, `/ready` and `/metrics`.
+//! The HTTP status pages of a process: `/health`, `/ready` and `/metrics`.
 
 use std::io;
 use std::net::SocketAddr;
@@ -25,7 +25,7 @@ pub trait StatusPages: Send + Sync + 'static {
     /// Checks whether the process is ready to serve requests.
     ///
     /// # Errors
-    /// A human-readable reason why it is not.
+    /// Returns a human-readable reason if the process is not ready.
     fn ready(&self) -> Result<(), String>;
     /// Writes all metrics except the generic process and TLS ones.
     fn metrics(&self, page: &mut Exposition);
@@ -37,7 +37,7 @@ pub trait StatusPages: Send + Sync + 'static {
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-struct MetricsQuery {
+struct HealthQuery {
     regions: u8,
 }
 
@@ -95,7 +95,7 @@ impl axum::serve::Listener for StatusListener {
     }
 }
 
-async fn health(State(pages): State<SharedPages>, Query(options): Query<MetricsQuery>) -> Response {
+async fn health(State(pages): State<SharedPages>, Query(options): Query<HealthQuery>) -> Response {
     Json(pages.health(options.regions != 0)).into_response()
 }
 

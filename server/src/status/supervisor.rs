@@ -11,7 +11,8 @@ use std::time::Duration;
 use sd_notify::NotifyState;
 use tokio::time::{Instant, sleep};
 
-/// Long enough for an election, and for placement to refuse a process.
+/// Maximum time before `READY` is reported. Long enough for an election, and for placement to
+/// reject a process that may not join.
 pub const GRACE: Duration = Duration::from_secs(5);
 /// Polling intervals during startup and afterwards.
 const POLL_INTERVALS: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
