@@ -74,7 +74,7 @@ fn main() {
         let at = now + Duration::from_secs(10 * round);
         for id in 1..=stores {
             let report = report(StoreId(id), &tree);
-            alive.last_seen(&report, at);
+            alive.record_report(&report, at);
             loads.report(&report, at);
         }
     }

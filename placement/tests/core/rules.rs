@@ -152,7 +152,7 @@ fn a_replica_that_fits_two_rules_makes_way() {
     let both = fit(set.at(b""), &both, &stores);
     assert!(both.misplaced.is_empty() && both.surplus.is_empty());
     assert_eq!(both.lacking_voters(), 1);
-    let served: Vec<Vec<u64>> = both.served.iter().map(|(_, peers)| on(peers)).collect();
+    let served: Vec<Vec<u64>> = both.matched.iter().map(|(_, peers)| on(peers)).collect();
     assert_eq!(served, [vec![2], vec![1]]);
 }
 
@@ -205,7 +205,7 @@ proptest! {
             Rule::parse(&format!("{count} {role}{place}{}", conditions.join(", "))).unwrap()
         }).collect();
         let found = fit(&rules, &peers, &stores);
-        let served: usize = found.served.iter().map(|(_, peers)| peers.len()).sum();
+        let served: usize = found.matched.iter().map(|(_, peers)| peers.len()).sum();
         let mut left = rules.iter().map(|rule| rule.count).collect();
         prop_assert_eq!(served, most_served(&rules, &peers, &stores, &mut left));
         let out = found.surplus.len() + found.misplaced.len() + found.spare.len();

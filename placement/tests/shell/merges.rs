@@ -38,7 +38,7 @@ async fn a_merge_on_request_is_followed_until_it_is_done() {
     let operators = admin.operators(req).await.unwrap().into_inner().operators;
     let steps = [
         format!("freeze r{right}"),
-        format!("every replica of r{right} has its log"),
+        format!("every replica of r{right} has caught up"),
         format!("r{left} absorbs r{right}"),
     ];
     assert_eq!((operators[0].kind.as_str(), operators[0].steps.as_slice()), ("merge", &steps[..]));

@@ -2,8 +2,8 @@
 //!
 //! Every addition sends and ingests a snapshot, and every removal deletes a range; too many at once
 //! take disk and network from client requests. Each store therefore has two token buckets, one for
-//! additions and one for removals. A full region ([`FULL_REGION_BYTES`]) costs one token and a
-//! smaller one proportionally less, but at least [`MIN_COST`], because even an empty region
+//! additions and one for removals. A full-size region ([`FULL_REGION_BYTES`]) costs one token and
+//! a smaller one proportionally less, but at least [`MIN_COST`], because even an empty region
 //! needs a configuration change. A bucket's capacity is [`BURST`] worth of tokens, at least one.
 //!
 //! A bucket with any tokens left may go into debt by less than one region, so that small regions
@@ -28,9 +28,9 @@ pub const BURST: Duration = Duration::from_secs(10);
 /// The per-store limits on replica movement.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct LimitRates {
-    /// Full regions per minute that may be added to a store.
+    /// Full-size regions per minute that may be added to a store.
     pub additions: f64,
-    /// Full regions per minute that may be removed from a store.
+    /// Full-size regions per minute that may be removed from a store.
     pub removals: f64,
     /// Maximum number of snapshots in flight to or from a store.
     pub snapshots: u32,
@@ -39,7 +39,7 @@ pub struct LimitRates {
 }
 
 impl Default for LimitRates {
-    /// 15 per minute is the default of TiKV's PD. With full regions that is 25 MB/s.
+    /// 15 per minute is the default of TiKV's PD. With full-size regions that is 25 MB/s.
     fn default() -> Self {
         Self { additions: 15.0, removals: 15.0, snapshots: 8, max_incoming: 16 }
     }

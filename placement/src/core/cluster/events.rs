@@ -51,7 +51,7 @@ pub struct PendingEvent {
     pub kind: String,
     /// The human-readable message.
     pub text: String,
-    /// The affected region; `r0` for none or for the placement group.
+    /// The affected region; 0 for none or for the placement group.
     pub region: RegionId,
     /// The affected store or member; 0 for none.
     pub node: NodeId,
@@ -65,7 +65,7 @@ impl PendingEvent {
     }
 
     /// Sets the affected region.
-    pub fn of(self, region: RegionId) -> Self {
+    pub fn with_region(self, region: RegionId) -> Self {
         Self { region, ..self }
     }
 

@@ -69,7 +69,7 @@ impl KeyspaceRegistry {
                 Ok(KeyspaceEntry { state, state_changed_ms: at_ms, ..entry.clone() })
             }
             (None | Some((State::Removing | State::Removed, _)), State::Enabled) => {
-                self.check_room_for(name)?;
+                self.check_can_create(name)?;
                 let name = name.clone();
                 Ok(KeyspaceEntry { id, name, state, created_ms: at_ms, state_changed_ms: at_ms })
             }
@@ -92,7 +92,7 @@ impl KeyspaceRegistry {
         self.by_id.insert(entry.id, entry);
     }
 
-    fn check_room_for(&self, name: &str) -> Result<(), String> {
+    fn check_can_create(&self, name: &str) -> Result<(), String> {
         match self.named(name) {
             Some(other) if other.state() == State::Removing => Err(format!(
                 "the keyspace {name} is being removed; finish that with `quorate keyspace remove`"

@@ -43,7 +43,8 @@ pub struct RegionLoad {
 }
 
 impl RegionLoad {
-    /// Returns writes per second. Each key counts as one, and so does each [`BYTES_PER_WRITE`].
+    /// Returns the write load per second. Each written key counts as one write, and every
+    /// [`BYTES_PER_WRITE`] bytes count as one more.
     pub fn writes(&self) -> f64 {
         self.written_keys + self.written_bytes / BYTES_PER_WRITE
     }
@@ -108,7 +109,7 @@ impl Loads {
             return;
         }
         let elapsed = now.since(known.at);
-        // Pushed reports can arrive in quick succession; a rate needs a minimum interval.
+        // Reports can arrive in quick succession; a rate needs a minimum interval.
         if elapsed < Duration::from_millis(100) {
             return;
         }
@@ -158,7 +159,8 @@ impl Loads {
         self.cpu_usage.get(&store).map_or(0.0, |cpu| cpu.rate)
     }
 
-    /// Drops regions that are not in the tree. Linear, but skipped unless there is a surplus.
+    /// Drops regions that are not in the tree. The scan is skipped unless more regions are tracked
+    /// here than the tree has.
     pub fn prune(&mut self, tree: &RegionTree) {
         if self.regions.len() > tree.len() {
             self.regions.retain(|region, _| tree.get(*region).is_some());

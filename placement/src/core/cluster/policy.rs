@@ -114,7 +114,8 @@ pub struct HotSettings {
     pub min_reads: f64,
     /// Minimum CPU usage, in cores, for a CPU-hot region.
     pub min_cores: f64,
-    /// Minimum difference between two stores, as a fraction of the mean store load.
+    /// Minimum load difference between two stores that justifies a move, as a fraction of the mean
+    /// store load.
     pub gap: f64,
     /// Assumed relative error of the measurements. A move must still be an improvement despite it.
     pub margin: f64,

@@ -34,7 +34,7 @@ pub struct StoreStats {
     pub operations: u64,
     /// Whether it is shutting down and transferring its leaders away.
     pub stopping: bool,
-    /// Whether its free space is at or below its reserve.
+    /// Whether its free disk space is at or below the reserved minimum.
     pub disk_full: bool,
     /// CPU time since its process started, in microseconds.
     pub cpu_us: u64,
@@ -54,14 +54,14 @@ pub struct StoreStats {
     pub known_version: u32,
 }
 
-/// An order that a store refused or failed to execute.
+/// An order (an operator step) that a store refused or failed to execute.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OrderRefusal {
     /// The id of the order's operator.
     pub operator: u64,
     /// The order's region.
     pub region: RegionId,
-    /// A readable reason.
+    /// Why the store refused the order, for display to users.
     pub reason: String,
 }
 
@@ -91,12 +91,12 @@ pub struct ReceivedReport {
     pub full: bool,
     /// The report's sequence number, echoed in the response.
     pub sequence: u64,
-    /// The newest report whose response the store had received when it built this one; 0 for none.
-    /// `None` from an older version, which does not send it.
+    /// The sequence number of the newest report for which the store had received a response; 0 for
+    /// none. `None` if the store runs an older version that does not send it.
     pub acked: Option<u64>,
     /// Orders that it could not execute since its last report.
     pub refusals: Vec<OrderRefusal>,
-    /// Leaderless regions that placement has said it does not know.
+    /// Leaderless regions that the store hosts and that are missing from placement's region tree.
     pub leaderless: Vec<RegionStatus>,
     /// A rotating subset of the replicas that it does not lead.
     pub hosted: Vec<HostedReplica>,
@@ -114,7 +114,7 @@ pub enum BadReport {
     NoStore,
     #[error("a report carries {0} regions; send at most {MAX_REPORTED_REGIONS} in one")]
     TooManyRegions(usize),
-    #[error("a reported region has no description")]
+    #[error("a reported region has no metadata")]
     NoRegion,
     #[error(transparent)]
     Region(#[from] InvalidRegion),

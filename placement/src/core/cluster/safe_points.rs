@@ -1,10 +1,11 @@
 //! Safe points for MVCC garbage collection.
 //!
 //! There are two timestamps, and neither ever decreases. Reads below the **transaction safe point**
-//! are refused, so the locks of older transactions can be resolved. Up to the **GC safe point**,
-//! which never exceeds it, versions that no later read needs may be removed. A service such as a
-//! backup holds both back by registering its oldest read timestamp with an expiry time. Each change
-//! carries the current time, so all members agree on what has expired; expiry is permanent.
+//! are refused, so the locks of older transactions can be resolved. The **GC safe point** never
+//! exceeds the transaction safe point; versions that no read at or after it needs may be removed.
+//! A service such as a backup keeps both from advancing by registering its oldest read timestamp
+//! with an expiry time. Each change carries the current time, so all placement members agree on
+//! which registrations have expired; expiry is permanent.
 
 use std::collections::BTreeMap;
 
@@ -24,7 +25,7 @@ pub struct SafePoints {
     pub gc: Tso,
 }
 
-/// A service's hold on the safe points.
+/// A service safe point, which keeps both safe points from advancing past it until it expires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ServiceSafePoint {
     /// The oldest timestamp at which the service reads.

@@ -105,7 +105,7 @@ pub enum DataLoss {
     /// Another store has taken its address, which happens if its process restarts with an empty
     /// disk.
     Displaced,
-    /// Its data directory was refused as an older copy.
+    /// Its data directory was refused because it is out of date, such as a restored disk image.
     OlderCopy,
 }
 
@@ -144,9 +144,9 @@ pub struct StoreContact {
 }
 
 impl StoreContact {
-    /// Returns whether the latest statistics are newer than the last [`StoreContacts::outdate`]. A
-    /// report can be delayed arbitrarily, so its arrival time proves nothing: it must acknowledge a
-    /// response that was sent later.
+    /// Returns whether the latest statistics were collected after the last call to
+    /// [`StoreContacts::mark_outdated`]. A report can be delayed arbitrarily, so its arrival time
+    /// proves nothing; it must acknowledge a response that placement sent after that call.
     pub fn is_current(&self) -> bool {
         let (sequence, at) = self.outdated;
         match self.acked {
@@ -164,7 +164,8 @@ pub struct StoreContacts {
     /// When the leader was last known to be running.
     last_running: Instant,
     last_seen: BTreeMap<StoreId, StoreContact>,
-    /// The stores that were refused as older copies, with the incarnation that was refused.
+    /// The stores whose data directory was refused as out of date, each with the refused
+    /// incarnation (run of its process).
     older_copies: BTreeMap<StoreId, u64>,
     suspect_after: Duration,
     down_after: Duration,
@@ -202,9 +203,10 @@ impl StoreContacts {
     }
 
     /// Records a store's report.
-    pub fn last_seen(&mut self, report: &ReceivedReport, now: Instant) {
+    pub fn record_report(&mut self, report: &ReceivedReport, now: Instant) {
         let ReceivedReport { store, incarnation, stats, full, sequence, acked, .. } = *report;
-        // A refused run may report until it exits. Any other run has usable data.
+        // The refused process may keep reporting until it exits. A report from another incarnation
+        // means that the store was restarted with usable data.
         if self.older_copies.get(&store).is_some_and(|refused| *refused != incarnation) {
             self.older_copies.remove(&store);
         }
@@ -214,7 +216,7 @@ impl StoreContacts {
         let operations_per_second = before.map_or(0, |last_seen| {
             let done = stats.operations.saturating_sub(last_seen.stats.operations);
             match u64::try_from(now.since(last_seen.at).as_millis()).unwrap_or(u64::MAX) {
-                // Pushed reports can arrive in quick succession; a rate needs a minimum interval.
+                // Reports can arrive in quick succession; a rate needs a minimum interval.
                 0..100 => last_seen.operations_per_second,
                 millis => done.saturating_mul(1_000) / millis,
             }
@@ -239,7 +241,7 @@ impl StoreContacts {
         self.last_seen.insert(store, last_seen);
     }
     /// Marks all of a store's reports so far as out of date, including those in flight.
-    pub fn outdate(&mut self, store: StoreId, now: Instant) {
+    pub fn mark_outdated(&mut self, store: StoreId, now: Instant) {
         if let Some(last_seen) = self.last_seen.get_mut(&store) {
             last_seen.outdated = (last_seen.sequence, now);
         }
@@ -252,7 +254,7 @@ impl StoreContacts {
         }
     }
 
-    /// Records that a run of a store was refused because its data directory is an older copy.
+    /// Records that a store process was refused because its data directory is out of date.
     pub fn refused_as_older_copy(&mut self, store: StoreId, incarnation: u64) {
         self.older_copies.insert(store, incarnation);
     }

@@ -8,10 +8,10 @@
 //!
 //! All lookups take logarithmic time. Entries are shared, so a view of the tree is cheap.
 //!
-//! The tree keeps the last configuration of regions that others have replaced. A replica that
-//! missed both its own removal and the end of its region belongs to no current region, and only
-//! placement may be left to tell it so (`docs/adr/0041`). A configuration without a replica proves
-//! that replica's removal forever, whatever happens to the region later.
+//! The tree also keeps the last configuration of **former** regions, whose keys now belong to other
+//! regions. A replica may miss both its own removal and the merge of its region; then only
+//! placement can tell its store to destroy it (`docs/adr/0041`). Any newer configuration that lacks
+//! the replica proves its removal, whatever happens to the region later.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -81,7 +81,7 @@ pub struct ReplicaProgress {
     pub silent: Duration,
 }
 
-/// The merge state of a source region that is frozen.
+/// The merge state of a source region that is frozen, which means it has applied `PrepareMerge`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReportedMerge {
     /// The target region.
@@ -151,12 +151,12 @@ impl RegionStatus {
         }
     }
 
-    /// Returns whether this is the cluster's last region; see [`Region::is_sentinel`].
+    /// Returns whether this is the empty last region; see [`Region::is_sentinel`].
     pub fn is_sentinel(&self) -> bool {
         self.region.is_sentinel()
     }
-    /// Returns whether stores refuse to merge this region: it is the sentinel, or starts where the
-    /// initial sentinel did.
+    /// Returns whether stores refuse to merge this region: it is the sentinel (the empty last
+    /// region), or starts at [`SENTINEL_START`], the boundary created at bootstrap.
     pub fn never_merges(&self) -> bool {
         self.is_sentinel() || self.region.range.start == SENTINEL_START
     }
@@ -192,9 +192,9 @@ pub struct InsertResult {
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[allow(missing_docs, reason = "the error messages document the variants")]
 pub enum Stale {
-    #[error("{0} is known in a newer epoch")]
+    #[error("{0} already has a newer epoch")]
     Epoch(RegionId),
-    #[error("{0} is known to be led in a newer term")]
+    #[error("{0} already has a leader in a newer term")]
     Term(RegionId),
     #[error("{region} overlaps {known}, which is at least as new")]
     Overlap { region: RegionId, known: RegionId },

@@ -194,7 +194,7 @@ impl ChangeDetector {
                 }
             };
             let events = PendingEvent::new(Severity::Info, "leader-elected", text, at_ms);
-            Some(events.of(region).with_node(store))
+            Some(events.with_region(region).with_node(store))
         };
         elected.filter_map(events).collect()
     }
@@ -210,7 +210,7 @@ impl ChangeDetector {
     ) -> Vec<PendingEvent> {
         let mut events = Vec::new();
         let mut emit = |severity, kind, text| {
-            events.push(PendingEvent::new(severity, kind, text, at_ms).of(region));
+            events.push(PendingEvent::new(severity, kind, text, at_ms).with_region(region));
         };
         if !led || alive * 2 <= voters {
             self.last_unavailable.insert(region, at_ms);
@@ -256,7 +256,7 @@ impl ChangeDetector {
         let text = format!(
             "{region} is stuck in a joint configuration: it needs both majorities to leave it"
         );
-        Some(PendingEvent::new(Severity::Critical, "joint-stuck", text, at_ms).of(region))
+        Some(PendingEvent::new(Severity::Critical, "joint-stuck", text, at_ms).with_region(region))
     }
 
     /// Drops the state of a region that no longer exists.

@@ -329,7 +329,7 @@ impl Leader {
         region: RegionId,
         at_ms: u64,
     ) {
-        self.batcher.emit(PendingEvent::new(severity, kind, text, at_ms).of(region));
+        self.batcher.emit(PendingEvent::new(severity, kind, text, at_ms).with_region(region));
     }
 
     /// Returns at most `limit` orders for a store and marks them as sent.

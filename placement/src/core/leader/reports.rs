@@ -65,7 +65,7 @@ impl Leader {
     ) -> ReportEffects {
         let now_ms = self.time_ms(now);
         self.loads.report(&report, now);
-        self.stores.last_seen(&report, now);
+        self.stores.record_report(&report, now);
         let ReceivedReport { regions, full, refusals, leaderless, hosted, unreachable, .. } =
             report;
         self.partitions.reported(store.id, &unreachable, now);

@@ -348,7 +348,7 @@ impl Leader {
         for store in state.stores().values().filter(leaves) {
             if self.remaining_replica(state, store.id, now).is_some() {
                 // Require a fresh report: earlier ones predate the removal of the last replica.
-                self.stores.outdate(store.id, now);
+                self.stores.mark_outdated(store.id, now);
             } else if self.unconfirmed_empty(store, now).is_none() {
                 left.push(Command::ChangeStore {
                     store: store.id,

@@ -5,7 +5,7 @@
 //! ([`OperatorController::ended`](crate::core::changes::operators::OperatorController::ended)) and
 //! initializes it from this one. `quorate operator list --ended` therefore survives a failover, and
 //! an operator that has just failed is not retried immediately. The history is bounded: it keeps
-//! the last [`MAX_ENDED`] entries, each truncated (`EndedOperator::brief`).
+//! the last [`MAX_ENDED`] entries, each truncated (`EndedOperator::truncated`).
 
 use std::collections::BTreeMap;
 
@@ -35,7 +35,7 @@ impl EndedOperators {
     ) -> (Vec<(u64, EndedOperator)>, Vec<u64>) {
         let mut added = Vec::new();
         for ended in outcomes {
-            // The log entry was proposed twice.
+            // Skip duplicates: the log entry may have been proposed twice.
             if self.has(ended.operator.id) {
                 continue;
             }

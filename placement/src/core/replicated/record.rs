@@ -79,9 +79,10 @@ impl StoredRecord {
     }
 
     /// Returns the cluster version that introduced this record's format.
-    fn since(&self) -> u32 {
+    fn min_cluster_version(&self) -> u32 {
         match self {
-            // This makes a binary that predates the version refuse the whole data directory.
+            // The cluster record carries the current cluster version, so that an older binary
+            // refuses to open the data directory.
             StoredRecord::Cluster(cluster)
                 if cluster.version >= quorate_proto::limits::OPERATIONS_SINCE =>
             {
@@ -101,7 +102,7 @@ impl StoredRecord {
             },
             StoredRecord::Candidate(_) => MEMBERS_SINCE,
             StoredRecord::Store(store) => v5_encoding::store_state_since(store.persisted_state),
-            StoredRecord::Operator(operator) => operator.since(),
+            StoredRecord::Operator(operator) => operator.min_cluster_version(),
             StoredRecord::Roles(_) => quorate_proto::limits::OPERATIONS_SINCE,
             StoredRecord::Keyspace(_) => quorate_proto::limits::KEYSPACES_SINCE,
             StoredRecord::Ended(..) => OUTCOMES_SINCE,
@@ -154,7 +155,7 @@ impl StoredRecord {
                 wire::record::Kind::SafePoints(safe_points::record_to_wire(*txn, services))
             }
         };
-        let record = wire::Record { version: self.since(), kind: Some(kind) };
+        let record = wire::Record { version: self.min_cluster_version(), kind: Some(kind) };
         batch.put(Cf::Data, self.key(), record.encode_to_vec());
     }
 
@@ -261,7 +262,7 @@ pub(crate) fn delete_ended(batch: &mut WriteBatch, number: u64) {
     batch.delete(Cf::Data, ended_key(number));
 }
 
-/// Removes the record of a group's lifecycles.
+/// Removes the record that holds a group's member lifecycles.
 pub(crate) fn delete_lifecycle(batch: &mut WriteBatch, region: RegionId) {
     batch.delete(Cf::Data, lifecycle_key(region));
 }

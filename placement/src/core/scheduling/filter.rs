@@ -5,8 +5,9 @@
 //! rules allow none there, or the replicas would be less isolated. Each filter gives a readable
 //! reason, so that a checker that finds no store can report what to change.
 //!
-//! For a repair, isolation only ranks the eligible stores: three replicas in two zones are better
-//! than two. A move for balance must never reduce isolation.
+//! Isolation measures how well a region's replicas are spread over failure domains. For a repair it
+//! only ranks the eligible stores, because three replicas in two zones are better than two
+//! replicas. A move for balance must never reduce isolation.
 
 use std::cmp::Reverse;
 use std::fmt;
@@ -180,7 +181,7 @@ pub fn filter_target(
     None
 }
 
-/// Returns why no replica may be moved off a store for balance, if none may.
+/// Returns the reason, if any, why balancing may not move a replica off this store.
 pub fn filter_source(
     view: &ClusterView,
     store: &StoreView,
@@ -200,7 +201,8 @@ pub fn filter_source(
 }
 
 /// Returns why a store cannot hold a replica of the region in `role`, regardless of the store's
-/// state. A recent failure to join counts. The replica on `replacing` is treated as removed.
+/// state: it has one already, recently failed to add one, or does not match the rules. The replica
+/// on `replacing` is treated as removed.
 pub fn filter_placement(
     view: &ClusterView,
     info: &RegionStatus,

@@ -56,10 +56,10 @@ fn check_named(
 ) -> Result<Option<FilterReason>, FilterReason> {
     let there = view.stores.get(&named).ok_or(FilterReason::RuleMismatch)?;
     let why = filter_store(view, info, there, ROLE, Some(from));
-    if let Some(lasts) =
+    if let Some(obstacle) =
         why.clone().filter(|why| !why.is_transient() && *why != FilterReason::Unreported)
     {
-        return Err(lasts);
+        return Err(obstacle);
     }
     let on = |store| isolation_on(view, info, store, ROLE, Some(from));
     match best.and_then(|best| isolation_loss(view, &on(named), &on(*best))) {

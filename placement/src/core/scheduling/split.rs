@@ -19,7 +19,7 @@ pub const MAX_KEYS_PER_SPLIT: usize = 64;
 #[derive(Debug, Error, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the error messages document the variants")]
 pub enum SplitRefusal {
-    #[error("name the keys to split at, or one region to halve")]
+    #[error("name the keys to split at, or one region to split in half")]
     Nothing,
     #[error("a request may name at most {MAX_SPLIT_KEYS} keys, not {0}")]
     TooManyKeys(usize),
@@ -53,8 +53,8 @@ pub fn check_keys(keys: &[Bytes]) -> Result<BTreeSet<Bytes>, SplitRefusal> {
     Ok(keys.iter().cloned().collect())
 }
 
-/// Returns one split for each region that contains a key other than at its start. The result is
-/// empty once every key starts a region.
+/// Returns one split for each region that has any of `keys` strictly inside it. The result is empty
+/// once every key is a region boundary.
 ///
 /// # Errors
 /// If no known region contains one of the keys.

@@ -76,9 +76,9 @@ pub struct StoreTally {
     pub bytes: u64,
     /// Number of running operators that add a replica to it.
     pub incoming: usize,
-    /// Tokens left for adding replicas.
+    /// Store limit tokens left for adding replicas; a full-size region costs one.
     pub additions: f64,
-    /// Tokens left for removing replicas.
+    /// Store limit tokens left for removing replicas.
     pub removals: f64,
 }
 
@@ -187,7 +187,7 @@ pub struct ClusterView {
     pub stores: BTreeMap<StoreId, StoreView>,
     /// Each store's expected counts.
     pub tallies: Tallies,
-    /// All regions but the sentinel, in order of their ids.
+    /// All regions except the empty last one (the sentinel), in order of their ids.
     pub regions: Vec<RegionView>,
     /// Regions that must be skipped because an operator is running or has just failed.
     pub busy: BTreeSet<RegionId>,
@@ -219,9 +219,9 @@ struct StoreContents {
 /// The inputs from which a view is built.
 #[derive(Clone, Copy, Debug)]
 pub struct Sources<'a> {
-    /// The regions.
+    /// The region tree.
     pub tree: &'a RegionTree,
-    /// The stores.
+    /// The replicated records of all stores.
     pub known: &'a BTreeMap<StoreId, Arc<StoreInfo>>,
     /// The liveness of the stores.
     pub alive: &'a StoreContacts,

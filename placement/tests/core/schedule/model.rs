@@ -308,7 +308,7 @@ impl Model {
             let full = self.full.insert(store.id);
             let report = ReceivedReport { stats, ..report(store.id.0, full, regions) };
             self.loads.report(&report, self.now);
-            self.alive.last_seen(&report, self.now);
+            self.alive.record_report(&report, self.now);
             for info in report.regions {
                 self.tree.insert(info).unwrap();
             }

@@ -8,7 +8,7 @@ use super::group::{Group, MemberStatus};
 /// Returns how many of `candidates` ready learners may join `voters` voters in one joint change:
 /// the largest number that makes the total odd and does not exceed `target`.
 ///
-/// This applies to growth only; a swap is always one for one.
+/// This applies only to adding voters; replacing a voter always promotes exactly one learner.
 pub fn safe_batch(voters: usize, candidates: usize, target: usize) -> usize {
     let max = candidates.min(target.saturating_sub(voters));
     (1..=max).rev().find(|batch| (voters + batch) % 2 == 1).unwrap_or(0)

@@ -74,7 +74,7 @@ pub fn begin(
 }
 
 /// Returns the members that would be removed or demoted along with those that `change` names,
-/// because voters leave in pairs. Starts nothing.
+/// because voters leave in pairs to keep their number odd. This is a dry run.
 ///
 /// # Errors
 /// If a rule forbids the change.
@@ -321,7 +321,8 @@ impl ChangeBuilder<'_> {
                         MemberState::Syncing,
                         now_ms,
                     );
-                    // Its purpose is unknown, so keep it as a learner if the promotion is aborted.
+                    // The learner has no record, so its intended role is unknown. Keep it as a
+                    // learner if the promotion is aborted.
                     self.put(MemberRecord { former_intent: Some(MemberIntent::Learn), ..found });
                 }
             }

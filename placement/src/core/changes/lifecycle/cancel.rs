@@ -52,7 +52,7 @@ pub fn cancel(
                 record.intent = MemberIntent::Leave { replaced_by: None };
                 why.clone_into(&mut record.reason);
             }
-            // It was already demoted, so complete its removal.
+            // The member was already demoted, so complete its removal.
             (MemberIntent::Leave { .. }, _) if !votes(record.node) => {
                 record.intent = MemberIntent::Leave { replaced_by: None };
             }

@@ -8,22 +8,22 @@ use super::limits::LifecycleLimits;
 /// Weight of the newest sample in the moving average of the rate.
 const EWMA_WEIGHT: f64 = 0.5;
 
-/// A learner's measured progress. This is soft state: a new placement leader measures from scratch,
-/// which takes one stable window and restarts a stalled learner's timeout. It cannot reuse earlier
-/// measurements, because nothing observed the learner in between. The length of the ready period is
-/// not a measurement; it is kept in the record.
+/// A learner's measured progress. It is not replicated: nothing observes the learner during a
+/// placement failover, so the new leader measures from scratch. That takes
+/// [`LifecycleLimits::stable_ms`] and restarts the stall timer. How long the learner has been ready
+/// does survive a failover, because its lifecycle record stores that.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct CatchUpProgress {
     matched: LogIndex,
     applied: LogIndex,
     snapshot_bytes: u64,
-    /// The last seen counter of the queue in which the snapshot waits.
+    /// The last seen value of [`MemberStatus::queue`], which changes as the snapshot queue drains.
     queue: u64,
     /// False before the first report, which does not count as progress.
     observed: bool,
     /// When `matched` was last seen to grow, for the rate.
     sampled_ms: u64,
-    /// Entries per millisecond.
+    /// The catch-up rate, in log entries per millisecond.
     rate: f64,
     /// When progress was last seen; initially the time of joining.
     progressed_ms: u64,
@@ -175,7 +175,7 @@ impl CatchUpProgress {
         group.apply_lag(member, limits.max_lag)
     }
 
-    /// Checks that the learner has met the readiness conditions for the whole stable window.
+    /// Checks that the learner has met the readiness conditions for [`LifecycleLimits::stable_ms`].
     ///
     /// # Errors
     /// A description of the unmet condition.

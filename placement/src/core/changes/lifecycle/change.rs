@@ -68,9 +68,11 @@ impl MemberChange {
 pub enum ConfChange {
     /// Adds a learner, with a peer id that has never been used.
     AddLearner { node: NodeId, peer: PeerId },
-    /// Enters a joint configuration: learners become incoming voters, voters demoting voters.
+    /// Enters a joint configuration: the learners in `promote` become incoming voters, and the
+    /// voters in `demote` become demoting voters.
     EnterJoint { promote: Vec<PeerId>, demote: Vec<PeerId> },
-    /// Leaves the joint configuration: incoming voters become voters, demoting voters learners.
+    /// Leaves the joint configuration: incoming voters become voters, and demoting voters become
+    /// learners.
     LeaveJoint,
     /// Removes a learner.
     RemoveLearner { peer: PeerId },

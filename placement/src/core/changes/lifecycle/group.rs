@@ -28,7 +28,7 @@ pub struct MemberStatus {
     pub alive: bool,
     /// Whether it is a suitable leader: alive, caught up and not stopping.
     pub can_lead: bool,
-    /// Whether its process is leaving the cluster, so that it could not lead for long.
+    /// Whether its process is leaving the cluster, which makes it a poor leader transfer target.
     pub leaves: bool,
     /// Number of groups that its process leads or is about to lead. Transfers prefer a low count.
     pub leaders: usize,
@@ -51,7 +51,7 @@ pub struct Group {
     pub committed: LogIndex,
     /// The required number of voters.
     pub target: usize,
-    /// All members, roles included.
+    /// All voters and learners.
     pub members: Vec<MemberStatus>,
 }
 

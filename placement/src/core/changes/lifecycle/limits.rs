@@ -5,9 +5,10 @@
 pub struct LifecycleLimits {
     /// Timeout for a joining member to appear in the applied configuration.
     pub join_ms: u64,
-    /// How long a ready learner waits for a partner.
+    /// How long a ready learner waits for a second one. Learners are promoted in pairs to keep the
+    /// number of voters odd.
     pub pairing_ms: u64,
-    /// How long a learner may be ready without being promoted.
+    /// How long a ready learner waits for promotion before it becomes a standby learner.
     pub promotion_ms: u64,
     /// A lagging learner is stale after this long without progress. Each snapshot chunk counts as
     /// progress, so the total time allowed for a snapshot scales with its size and rate.
@@ -26,9 +27,9 @@ pub struct LifecycleLimits {
 }
 
 impl Default for LifecycleLimits {
-    /// The join, pairing and promotion timeouts come from the membership specification. The
-    /// catch-up time is the shortest election timeout of our groups. The rest are our own choice;
-    /// stores report every second, so a two-second stable window covers two reports.
+    /// The join, pairing and promotion timeouts come from the membership specification.
+    /// `catch_up_ms` is the minimum Raft election timeout. Stores report every second, so a
+    /// `stable_ms` of two seconds covers two reports. The other values are our own choice.
     fn default() -> Self {
         Self {
             join_ms: 30_000,

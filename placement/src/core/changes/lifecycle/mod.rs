@@ -4,14 +4,18 @@
 //! The same machine serves the replicas of a region and the members of the placement group. Members
 //! are identified by node and peer; nothing here depends on stores.
 //!
+//! The number of voters stays odd, so a caught-up learner may have to wait for a **partner**: a
+//! second learner that is promoted with it. If none arrives, it becomes a **standby learner**,
+//! which keeps replicating until a voter is needed. An **analytics** replica is never promoted.
+//!
 //! ```text
 //! Joining → Syncing → Ready ─┬─ analytics → KeepAsLearner
-//!                            ├─ target odd → Promoting → Active
+//!                            ├─ voter count would be odd → Promoting → Active
 //!                            ├─ needs a partner → Pairing ─┬─ partner ready → Promoting → Active
 //!                            │                             └─ timeout → StandbyLearner
-//!                            └─ promotion window over → StandbyLearner
+//!                            └─ promotion timeout → StandbyLearner
 //! StandbyLearner → Promoting   when a partner is ready, a voter is lost, or an administrator asks
-//! before Active, without contact → Zombie → Removed
+//! any learner, unreachable for too long → Zombie → Removed
 //! ```
 //!
 //! [`step()`] takes the group **as reported** (an applied configuration, never a proposed one), the
@@ -87,7 +91,7 @@ impl ReplicaRole {
 pub enum MemberIntent {
     /// It is to become a voter.
     Vote {
-        /// The voter that it replaces in one joint change. `None` for growth, which is in pairs.
+        /// The voter that it replaces in one joint change. `None` if it is an additional voter.
         replacing: Option<NodeId>,
     },
     /// It is to remain or become a learner.
@@ -109,12 +113,12 @@ pub enum MemberState {
     },
     /// A learner that is catching up.
     Syncing,
-    /// Caught up throughout the stable window.
+    /// Caught up for at least [`LifecycleLimits::stable_ms`].
     Ready {
-        /// When it became ready, which starts the promotion window.
+        /// When it became ready, which starts the promotion timeout.
         ready_ms: u64,
     },
-    /// Ready and waiting for a partner, so that the number of voters stays odd.
+    /// Ready and waiting for a second learner, so that the number of voters stays odd.
     Pairing {
         /// When it became ready.
         ready_ms: u64,
@@ -222,7 +226,8 @@ pub struct MemberRecord {
     pub former_intent: Option<MemberIntent>,
     /// Whether it lags and has made no progress for too long. It is ignored until it progresses.
     pub stale: bool,
-    /// The start and end of its last ready period, which it may soon resume.
+    /// The start and end of the last period in which it was ready. After a brief lag, the promotion
+    /// timeout continues from that start.
     pub was_ready_ms: Option<(u64, u64)>,
     /// Whether an administrator has paused it: it is neither promoted nor timed out.
     pub held: bool,
@@ -230,8 +235,8 @@ pub struct MemberRecord {
     pub reason: String,
     /// The id of the operator that is changing it; 0 if there is none or it has ended.
     pub operator: u64,
-    /// The version of the first configuration that contained it; 0 for none. Only its absence from
-    /// a later configuration proves its removal; an earlier configuration is merely stale.
+    /// The `conf_ver` of the first configuration that contained the member; 0 for none. Only its
+    /// absence from a later configuration proves its removal; an earlier one is merely stale.
     pub seen: u64,
     /// Its catch-up progress, as measured by this placement leader.
     pub catch_up: CatchUpProgress,
@@ -340,8 +345,8 @@ impl MemberRecord {
         durable(self) == durable(other)
     }
 
-    /// Returns how long the member has been silent. Time before it joined does not count, because
-    /// its process may have shared no group with the leader's.
+    /// Returns the time since the last contact with the member. Time before it joined does not
+    /// count, because until then the leader's process may have had no reason to contact it.
     fn silent_ms(&self, member: &MemberStatus, now_ms: u64) -> u64 {
         match self.state == MemberState::Syncing {
             true => member.silent_ms.min(now_ms.saturating_sub(self.since_ms)),
@@ -354,8 +359,9 @@ impl MemberRecord {
         self.was_ready_ms = Some((ready_ms, now_ms));
     }
 
-    /// Returns the start of the ready period of a member that has just become ready. A lapse
-    /// shorter than the stall limit is ignored, or a flapping learner would never reach standby.
+    /// Returns the time from which a member that has just become ready counts as ready. An
+    /// interruption shorter than `stall_ms` is ignored; otherwise a flapping learner would keep
+    /// resetting its promotion timeout and never become a standby learner.
     fn ready_since(&mut self, limits: &LifecycleLimits, now_ms: u64) -> u64 {
         let before = self.was_ready_ms.take();
         let short =

@@ -1,7 +1,7 @@
 //! Chooses a group's next configuration change.
 //!
-//! The order of priority is: leave a joint configuration, remove learners, swap voters, grow,
-//! demote, and add learners (one at a time, first in first out).
+//! The order of priority is: leave a joint configuration, remove learners, replace voters, add
+//! voters, demote voters, and add learners (one at a time, first in first out).
 
 use quorate_proto::{NodeId, PeerId, Role};
 
@@ -59,16 +59,16 @@ fn transfer_leadership(ctx: &LifecycleStep<'_>, leaving: &[PeerId], why: &str) -
         }
         Role::Learner | Role::DemotingVoter => false,
     };
-    let such = |fits: fn(&MemberStatus) -> bool| -> Vec<&MemberStatus> {
+    let targets_where = |fits: fn(&MemberStatus) -> bool| -> Vec<&MemberStatus> {
         group.members.iter().filter(stays).filter(|member| fits(member)).collect()
     };
-    let mut eligible = such(|member| member.can_lead);
+    let mut eligible = targets_where(|member| member.can_lead);
     if eligible.is_empty() && group.is_joint() {
         // The joint configuration must be left even if all other voters lag or are stopping.
-        eligible = such(|member| member.alive);
+        eligible = targets_where(|member| member.alive);
     }
-    // If all candidates are leaving the cluster, one leads until its own turn comes. Prefer
-    // existing voters to incoming ones, which have only just caught up.
+    // Prefer members that stay in the cluster; a leaving one leads only until it is removed too.
+    // Then prefer existing voters to incoming ones, which have only just caught up.
     eligible.sort_by_key(|member| {
         (member.leaves, member.role != Role::Voter, member.leaders, member.node)
     });
@@ -78,7 +78,7 @@ fn transfer_leadership(ctx: &LifecycleStep<'_>, leaving: &[PeerId], why: &str) -
     }
 }
 
-/// Removes a learner that is a zombie, was asked to leave, or has been replaced.
+/// Removes a learner that is long unreachable (`Zombie`), was asked to leave, or was replaced.
 fn removal(ctx: &mut LifecycleStep<'_>) -> ConfStep {
     let group = ctx.group;
     let is_leaving = |record: &&MemberRecord| {
@@ -128,7 +128,8 @@ fn swap(ctx: &mut LifecycleStep<'_>) -> ConfStep {
         let record = &ctx.records[at];
         let MemberIntent::Vote { replacing: Some(old) } = record.intent else { continue };
         let Some(voter) = ctx.group.on(old).filter(|member| member.role == Role::Voter) else {
-            // The voter is gone, so this becomes growth if a voter is needed, or else a standby.
+            // The voter to replace is gone. The learner is now promoted only if the group needs
+            // another voter; otherwise it becomes a standby learner.
             if ctx.group.on(record.node).is_some() {
                 ctx.records[at].intent = MemberIntent::Vote { replacing: None };
             }
@@ -297,7 +298,8 @@ fn join(ctx: &mut LifecycleStep<'_>) -> ConfStep {
     };
     match first.peer {
         PeerId(0) => ConfStep::Wait("an id is being allocated for the new peer".to_owned()),
-        // Only a faulty store reports this. The join eventually times out and is rolled back.
+        // Only a faulty store reports the new peer id on another node. The join eventually times
+        // out and is rolled back.
         peer if ctx.group.peer(peer).is_some() => {
             ConfStep::Wait(format!("{peer} is reported on another store"))
         }

@@ -40,7 +40,8 @@ impl LifecycleStep<'_> {
         self.keep_unreplaced();
     }
 
-    /// Keeps a voter whose replacement has become a standby learner or now replaces another voter.
+    /// Cancels the removal of each voter whose replacement has become a standby learner or now
+    /// replaces another voter.
     fn keep_unreplaced(&mut self) {
         let replaced: Vec<NodeId> = self
             .records
@@ -59,7 +60,7 @@ impl LifecycleStep<'_> {
     }
 
     /// Creates a record for a demoting voter that has none, because its operator was aborted while
-    /// the `EnterJoint` order was in flight. It is removed, since another voter has replaced it.
+    /// `EnterJoint` was in flight. The member will be removed, since another voter has replaced it.
     fn adopt_demoted(&mut self) {
         let group = self.group;
         for member in group.members.iter().filter(|member| member.role == Role::DemotingVoter) {
@@ -151,7 +152,7 @@ impl LifecycleStep<'_> {
             Role::IncomingVoter => {
                 match record.intent {
                     MemberIntent::Vote { .. } => {}
-                    // The operator was aborted while the `EnterJoint` order was in flight. A joint
+                    // The operator was aborted while `EnterJoint` was in flight. A joint
                     // configuration is never rolled back, so the member becomes a voter anyway.
                     MemberIntent::Learn | MemberIntent::Leave { .. } => {
                         record.intent = MemberIntent::Vote { replacing: None }
@@ -173,7 +174,7 @@ impl LifecycleStep<'_> {
                 let at = self.progress(record, member);
                 self.emit(record.node, "member-syncing", Severity::Info, &at);
             }
-            // A compensating change removes it again.
+            // A delayed `AddLearner` applied after its rollback. A later step removes the learner.
             MemberState::Removed => {}
             MemberState::Active => {
                 let (state, reason) = match record.intent {
@@ -215,9 +216,9 @@ fn retention_ms(limits: &LifecycleLimits) -> u64 {
     REMOVED_RETENTION_MS.max(limits.join_ms.saturating_mul(3))
 }
 
-/// Extends the retention of a removed member that was never seen in a configuration. A late order
-/// may still add it, and that entry stays in the log for as long as the group has no leader or no
-/// quorum. The timer restarts only rarely, because each restart is replicated.
+/// Keeps the record of a rolled-back join for longer. A delayed `AddLearner` may still apply,
+/// because its entry stays in the log for as long as the group has no leader or no quorum. The
+/// retention timer restarts only when it is half over, because each restart is replicated.
 pub(super) fn extend_retention(record: &mut MemberRecord, limits: &LifecycleLimits, now_ms: u64) {
     let age_ms = now_ms.saturating_sub(record.since_ms);
     if record.state == MemberState::Removed

@@ -13,11 +13,11 @@ pub enum UnsafeChange {
     Joint,
     #[error("{0} is not a {1} of this group")]
     WrongRole(PeerId, &'static str),
-    /// A leader must transfer leadership first. Only a sole voter does so in the joint
-    /// configuration.
+    /// The leader must transfer leadership before it is demoted. The exception is a sole voter,
+    /// which can transfer only after entering the joint configuration.
     #[error("the change would demote the leader: leadership must be transferred first")]
     DemotesLeader,
-    #[error("{0} voters would be an even number: it tolerates no more failures than one fewer")]
+    #[error("{0} voters would be an even number, which adds no fault tolerance")]
     EvenVoters(usize),
     #[error("only {alive} of {voters} voters are alive: no majority can agree on a change")]
     OldQuorum { alive: usize, voters: usize },

@@ -102,11 +102,11 @@ impl LifecycleStep<'_> {
 
     fn push_event(&mut self, node: NodeId, kind: &str, severity: Severity, text: String) {
         let events = PendingEvent::new(severity, kind, text, self.now_ms);
-        self.events.push(events.of(self.group.id).with_node(node));
+        self.events.push(events.with_region(self.group.id).with_node(node));
     }
 
-    /// Returns members that are no longer chosen for promotion to `Ready`, and drops the records of
-    /// settled voters.
+    /// Resets members that are no longer chosen for promotion to `Ready`, records the
+    /// `member-ready` events, and drops the records of voters that have no pending change.
     fn settle(&mut self, next: &ConfStep) {
         let mut chosen: &[PeerId] = &[];
         if let ConfStep::Change(ConfChange::EnterJoint { promote, .. }) = next {
@@ -183,7 +183,10 @@ impl LifecycleStep<'_> {
             (MemberState::Ready { ready_ms } | MemberState::Promoting { ready_ms }, Ok(())) => {
                 let over = self.now_ms.saturating_sub(ready_ms) >= self.limits.promotion_ms;
                 if over && !record.held {
-                    self.move_to_standby(record, "the promotion window is over");
+                    self.move_to_standby(
+                        record,
+                        "it was not promoted within lifecycle.promotion_ms",
+                    );
                 }
             }
             (MemberState::Pairing { deadline_ms, .. }, Ok(())) => {
@@ -226,8 +229,8 @@ impl LifecycleStep<'_> {
         if !stalled || record.held || record.stale {
             return false;
         }
-        let still = self.now_ms.saturating_sub(record.catch_up.active_ms()) / 1_000;
-        let reason = format!("no progress for {still} s: {why}");
+        let stalled_secs = self.now_ms.saturating_sub(record.catch_up.active_ms()) / 1_000;
+        let reason = format!("no progress for {stalled_secs} s: {why}");
         let stays = self.enter_standby(record, &reason);
         record.stale = true;
         let what = format!("is stale, {reason}{stays}");
@@ -235,13 +238,15 @@ impl LifecycleStep<'_> {
         true
     }
 
-    /// Puts a learner on standby. Returns a message suffix that names the voter that now stays.
+    /// Makes a learner a standby learner. If that cancels the replacement of a voter, returns a
+    /// message suffix such as `, s2 stays`.
     fn enter_standby(&self, record: &mut MemberRecord, why: &str) -> String {
         record.enter(MemberState::StandbyLearner, why, self.now_ms);
-        // No operator drives a learner that was copied by a split or is in the placement group.
-        let pursued = record.operator != 0 && self.group.id != RegionId(0);
+        // A learner that was inherited in a split, or is in the placement group, has no operator
+        // that would abort the replacement, so the replacement is cancelled here.
+        let has_operator = record.operator != 0 && self.group.id != RegionId(0);
         match &mut record.intent {
-            MemberIntent::Vote { replacing } if !pursued => {
+            MemberIntent::Vote { replacing } if !has_operator => {
                 let old = replacing.take();
                 old.map(|old| format!(", {} stays", self.group.name(old))).unwrap_or_default()
             }

@@ -76,11 +76,11 @@ impl fmt::Display for OperatorOutcome {
 /// An operator that ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EndedOperator {
-    /// The operator.
+    /// The operator as it was when it ended, with long messages and keys truncated.
     pub operator: Operator,
     /// Its outcome.
     pub end: OperatorOutcome,
-    /// When it ended, in placement time.
+    /// When it ended, in placement time (the leader's failover-safe clock).
     pub at_ms: u64,
 }
 

@@ -73,9 +73,10 @@ pub enum MergeError {
     Itself(RegionId),
     #[error("{0} is the cluster's last region, which is never merged")]
     Sentinel(RegionId),
-    /// The region that starts where the initial sentinel region did.
+    /// The region starts at `SENTINEL_START`, the boundary created at bootstrap, which is never
+    /// removed.
     #[error(
-        "{0} begins where the last region of a new cluster does, and that boundary is permanent"
+        "{0} starts at the boundary created at bootstrap, which is permanent; it cannot be merged"
     )]
     FixedBoundary(RegionId),
     #[error("{source_region} and {target} are not neighbours: only adjacent regions can be merged")]

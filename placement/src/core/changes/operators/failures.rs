@@ -14,7 +14,7 @@ use super::{EndedOperator, FAILURE_BACKOFF, OperatorOutcome, millis};
 
 /// Maximum backoff, in milliseconds.
 const MAX_BACKOFF_MS: u64 = 600_000;
-/// The backoff of a region on a store.
+/// The backoff before another attempt to add a region's replica on the same store.
 const BACKOFF: Backoff = Backoff::new(FAILURE_BACKOFF, Duration::from_millis(MAX_BACKOFF_MS));
 /// Maximum number of tracked failures.
 const MAX_FAILURES: usize = 4_096;

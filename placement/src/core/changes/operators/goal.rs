@@ -24,9 +24,9 @@ pub enum OperatorGoal {
     Members(MemberChange),
     /// Leaves a joint configuration that no other operator is driving.
     LeaveJoint,
-    /// Merges the region into its neighbour: it freezes, and the neighbour takes over its keys.
-    /// `start` is the source's first key: after the merge, the region that contains `start`
-    /// contains the source's whole range.
+    /// Merges the region (the source) into the adjacent region `target`. The source freezes (stops
+    /// serving), and the target takes over its keys. `start` is the source's first key: after the
+    /// merge, the region that contains `start` contains the source's whole range.
     MergeInto { target: RegionId, start: Bytes },
     /// Rolls back a merge, so that the frozen region resumes serving.
     RollBackMerge { target: RegionId, start: Bytes },
@@ -168,6 +168,6 @@ pub struct OperatorCandidate {
     pub goal: OperatorGoal,
     /// The proposer, such as `replica-checker`, `balance-region` or `request`.
     pub by: &'static str,
-    /// A readable reason.
+    /// Why the operator is proposed, for display to users.
     pub reason: String,
 }

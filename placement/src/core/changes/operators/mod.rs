@@ -14,8 +14,8 @@
 //! Limits: one operator per region (a merge also occupies its target), and [`MAX_OPERATORS`] in
 //! total. After a failure, the region backs off for [`FAILURE_BACKOFF`], and a store that failed
 //! to add the replica backs off exponentially. The last [`MAX_ENDED`] ended operators are
-//! replicated with their outcomes, so the next placement leader can list
-//! them and keeps their backoffs.
+//! replicated with their outcomes, so the next placement leader can list them and keeps their
+//! backoffs.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -51,8 +51,8 @@ pub const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 pub const SPLIT_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a membership change may run without progress.
 pub const CHANGE_TIMEOUT: Duration = Duration::from_secs(600);
-/// Timeout of a whole merge, after which a frozen source resumes. A merge normally takes well under
-/// a second; if a replica has stopped responding, clients should not wait for it.
+/// Timeout of a whole merge, after which it is rolled back. It is short because the source region
+/// is frozen (not serving) meanwhile; a merge normally takes well under a second.
 pub const MERGE_TIMEOUT: Duration = Duration::from_secs(4);
 /// The longest that a merge rollback takes while both regions have healthy leaders. After that it
 /// continues, but raises a critical event.
@@ -62,7 +62,7 @@ pub const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(60);
 pub const MAX_CHANGE_DURATION: Duration = Duration::from_secs(2 * 3_600);
 /// How long a region is not scheduled after one of its operators failed.
 pub const FAILURE_BACKOFF: Duration = Duration::from_secs(15);
-/// An order is resent if it has shown no effect after this long.
+/// A step is resent if it has shown no effect after this long.
 pub const RESEND_AFTER: Duration = Duration::from_secs(2);
 /// Number of ended operators that are retained.
 pub const MAX_ENDED: usize = 256;
@@ -86,9 +86,9 @@ pub struct Operator {
     pub goal: OperatorGoal,
     /// The checker, scheduler or request that proposed it.
     pub by: String,
-    /// A readable reason.
+    /// Why the operator was started, for display to users.
     pub reason: String,
-    /// When it started, in placement time.
+    /// When it started, in placement time (the leader's failover-safe clock).
     pub began_ms: u64,
     /// When it times out, unless progress extends the deadline.
     pub deadline_ms: u64,
@@ -131,7 +131,7 @@ impl OperatorController {
             Some((over.operator.region, until_ms))
         };
         let mut merge_index = MergeIndex::default();
-        let again = |operator: &Operator| {
+        let resume = |operator: &Operator| {
             merge_index.add(operator);
             let mut operator = operator.clone();
             operator.deadline_ms = operator.deadline_ms.max(now_ms + operator.goal.timeout_ms());
@@ -139,7 +139,7 @@ impl OperatorController {
         };
         Self {
             next_id: term.0 << 32,
-            running: started.into_iter().map(again).collect(),
+            running: started.into_iter().map(resume).collect(),
             merge_index,
             backoffs: ended.iter().filter_map(backoff).collect(),
             failures,
@@ -271,11 +271,11 @@ impl OperatorController {
             let late = now_ms >= operator.deadline_ms && operator.goal.is_one_step();
             late.then_some(OperatorOutcome::TimedOut)
         };
-        let outcome_counts: Vec<(RegionId, OperatorOutcome)> = self
+        let expired: Vec<(RegionId, OperatorOutcome)> = self
             .iter()
             .filter_map(|operator| over(operator).map(|end| (operator.region, end)))
             .collect();
-        for (region, end) in outcome_counts {
+        for (region, end) in expired {
             self.end(region, end, now_ms);
         }
         self.backoffs.retain(|_, until_ms| now_ms < *until_ms);
@@ -316,9 +316,9 @@ impl OperatorController {
         waits_for: String,
     ) {
         let Some(running) = self.running.get_mut(&region) else { return };
-        if running.step != step || running.at != at {
+        if running.step != step || running.step_region != at {
             running.step = step;
-            running.at = at;
+            running.step_region = at;
             running.sent = None;
             running.refusals = 0;
         } else if running.refusals > 0 && running.operator.goal.merge_target().is_some() {
@@ -328,8 +328,9 @@ impl OperatorController {
         running.waits_for = waits_for;
     }
 
-    /// Turns a merge operator into its rollback, against `frozen_for` if the region is frozen for
-    /// that target. Returns false and changes nothing if no order was sent and it is not frozen.
+    /// Turns a merge operator into its rollback. `frozen_for` is the target for which the region is
+    /// reported as frozen, if any, and overrides the operator's target. Returns false and changes
+    /// nothing if there is nothing to roll back: no step was sent and the region is not frozen.
     pub fn convert_to_rollback(
         &mut self,
         region: RegionId,

@@ -21,14 +21,18 @@ pub enum OperatorStep {
     Change(ConfChange),
     /// Destroys the data of a removed replica. Sent to the store that hosted it.
     Destroy { peer: PeerId },
-    /// Sent to a merge's source: freezes it for a merge into `target` at exactly `target_epoch`.
+    /// Sent to a merge's source: freezes it (it stops serving) for a merge into `target` at exactly
+    /// `target_epoch`.
     PrepareMerge { target: RegionId, target_epoch: Epoch },
-    /// Sent to a merge's target: absorbs the source as of the log entry that froze it.
+    /// Sent to a merge's target: absorbs the source. `frozen` is the index of the source's
+    /// `PrepareMerge` entry.
     CommitMerge { source: Region, frozen: LogIndex },
-    /// Sent to a merge's source: undoes the log entry that froze it. `target` is as reported: its
-    /// epoch is newer than the merge expected, and its version is below the source's.
+    /// Sent to a merge's source: undoes the `PrepareMerge` entry at index `frozen`. `target` proves
+    /// that the merge can no longer commit: its epoch is newer than the merge expected, and its
+    /// version is below the source's.
     RollbackMerge { frozen: LogIndex, target: Region },
-    /// Sent to a merge's target: bumps its version, so that the source can resume.
+    /// Bumps a region's version to invalidate a pending merge step: `CommitMerge` on the target,
+    /// or `PrepareMerge` on a source that is not frozen yet.
     RefuseMerge,
 }
 
@@ -41,9 +45,9 @@ pub struct Order {
     pub region: RegionId,
     /// The epoch at which the step applies; for `Destroy`, an epoch without the replica.
     pub epoch: Epoch,
-    /// A readable reason.
+    /// The operator's reason, for display to users.
     pub reason: String,
-    /// The step.
+    /// The step to execute.
     pub step: OperatorStep,
 }
 

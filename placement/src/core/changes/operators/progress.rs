@@ -51,22 +51,22 @@ pub fn progress(
         });
         is_there(node) && by_record.unwrap_or(true)
     };
-    let mut story = OperatorProgress::default();
+    let mut progress = OperatorProgress::default();
     let change = match goal {
         OperatorGoal::TransferLeader { from, to } => {
-            story.push(format!("transfer leadership from {from} to {to}"), false);
-            return story;
+            progress.push(format!("transfer leadership from {from} to {to}"), false);
+            return progress;
         }
         OperatorGoal::LeaveJoint => {
-            story.push(goal.to_string(), !is_joint);
-            return story;
+            progress.push(goal.to_string(), !is_joint);
+            return progress;
         }
-        // A merge's progress depends on both regions; `core::merge` computes it.
+        // A merge's progress depends on both regions; `scheduling::merge::progress` computes it.
         OperatorGoal::Split { .. }
         | OperatorGoal::MergeInto { .. }
         | OperatorGoal::RollBackMerge { .. } => {
-            story.push(goal.to_string(), false);
-            return story;
+            progress.push(goal.to_string(), false);
+            return progress;
         }
         OperatorGoal::Members(change) => change,
     };
@@ -74,47 +74,49 @@ pub fn progress(
     match change.clone() {
         MemberChange::Add { to: node, role } => {
             let to = name(node);
-            story.push(format!("add a learner on {to}"), is_there(node));
-            story.push(format!("sync {to}"), synced(node));
+            progress.push(format!("add a learner on {to}"), is_there(node));
+            progress.push(format!("sync {to}"), synced(node));
             match role {
-                ReplicaRole::Standard => story.push(
+                ReplicaRole::Standard => progress.push(
                     format!("promote {to} with a partner, or keep it on standby"),
                     votes(node),
                 ),
-                ReplicaRole::Analytics => story.push(format!("{to} stays a learner"), synced(node)),
+                ReplicaRole::Analytics => {
+                    progress.push(format!("{to} stays a learner"), synced(node))
+                }
             }
         }
         MemberChange::Move { from: old, to: new } => {
             let (from, to) = (name(old), name(new));
             let was_learner = role(old) == Some(Role::Learner) && !votes(new);
-            story.push(format!("add a learner on {to}"), is_there(new));
-            story.push(format!("sync {to}"), synced(new));
+            progress.push(format!("add a learner on {to}"), is_there(new));
+            progress.push(format!("sync {to}"), synced(new));
             if record(new).is_none_or(|record| record.role() != ReplicaRole::Analytics) {
                 let entered = enters(new) || votes(new);
-                story.push(format!("enter a joint configuration: {to} in, {from} out"), entered);
-                story.push("leave the joint configuration".to_owned(), votes(new) && !is_joint);
+                progress.push(format!("enter a joint configuration: {to} in, {from} out"), entered);
+                progress.push("leave the joint configuration".to_owned(), votes(new) && !is_joint);
             }
             let removed = !is_there(old) && !was_learner;
-            story.push(format!("remove the learner on {from}"), removed);
-            story.push(format!("destroy the data on {from}"), removed);
+            progress.push(format!("remove the learner on {from}"), removed);
+            progress.push(format!("destroy the data on {from}"), removed);
         }
         MemberChange::Remove { from: node } => {
             let from = name(node);
-            story.push(format!("demote {from}"), !votes(node));
-            story.push(format!("remove the learner on {from}"), !is_there(node));
-            story.push(format!("destroy the data on {from}"), !is_there(node));
+            progress.push(format!("demote {from}"), !votes(node));
+            progress.push(format!("remove the learner on {from}"), !is_there(node));
+            progress.push(format!("destroy the data on {from}"), !is_there(node));
         }
         MemberChange::Promote { nodes } => {
             let entered = nodes.iter().all(|node| enters(*node) || votes(*node));
             let done = nodes.into_iter().all(votes) && !is_joint;
-            story.push(format!("enter a joint configuration to {goal}"), entered);
-            story.push("leave the joint configuration".to_owned(), done);
+            progress.push(format!("enter a joint configuration to {goal}"), entered);
+            progress.push("leave the joint configuration".to_owned(), done);
         }
         MemberChange::Demote { nodes } => {
             let entered = !nodes.into_iter().any(votes);
-            story.push(format!("enter a joint configuration to {goal}"), entered);
-            story.push("leave the joint configuration".to_owned(), entered && !is_joint);
+            progress.push(format!("enter a joint configuration to {goal}"), entered);
+            progress.push("leave the joint configuration".to_owned(), entered && !is_joint);
         }
     }
-    story
+    progress
 }

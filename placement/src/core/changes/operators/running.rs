@@ -17,14 +17,14 @@ pub struct RunningOperator {
     /// The current step and the epoch at which it applies.
     pub(super) step: Option<(OperatorStep, Epoch)>,
     /// The region whose leader receives the step: the operator's own, or its merge target.
-    pub(super) at: RegionId,
+    pub(super) step_region: RegionId,
     /// The store to which the step was last sent, and when.
     pub(super) sent: Option<(StoreId, u64)>,
-    /// Whether this or a previous placement leader may have sent one of its orders.
+    /// Whether this or a previous placement leader may have sent one of the operator's steps.
     pub(super) ordered: bool,
     /// Number of times that the step was refused.
     pub(super) refusals: u32,
-    /// An epoch, and the number of `EnterJoint` orders sent at it that were not refused.
+    /// The epoch at which `EnterJoint` was last sent, and how many of those sends were not refused.
     pub(super) entering: Option<(Epoch, u32)>,
 }
 
@@ -41,9 +41,9 @@ impl RunningOperator {
             | OperatorGoal::RollBackMerge { .. } => None,
         };
         let step = step.map(|step| (step, operator.epoch));
-        let (at, waits_for) = (operator.region, String::new());
+        let (step_region, waits_for) = (operator.region, String::new());
         let (sent, ordered, refusals, entering) = (None, false, 0, None);
-        Self { operator, waits_for, step, at, sent, ordered, refusals, entering }
+        Self { operator, waits_for, step, step_region, sent, ordered, refusals, entering }
     }
 
     /// Returns the step's epoch if the step enters a joint configuration.
@@ -103,6 +103,6 @@ impl RunningOperator {
     pub(super) fn order(&self) -> Option<Order> {
         let (step, epoch) = self.step.clone()?;
         let Operator { id, reason, .. } = &self.operator;
-        Some(Order { operator: *id, region: self.at, epoch, reason: reason.clone(), step })
+        Some(Order { operator: *id, region: self.step_region, epoch, reason: reason.clone(), step })
     }
 }

@@ -1,4 +1,4 @@
-//! Sends orders to stores and handles their refusals.
+//! Sends orders (operator steps) to stores and handles their refusals.
 
 use std::collections::BTreeSet;
 
@@ -20,7 +20,7 @@ impl OperatorController {
         let running = self.running.values_mut().find(|running| running.operator.id == id)?;
         let (region, goal) = (running.operator.region, running.operator.goal.clone());
         // Ignore a refusal for an old epoch; this very operator may have changed the region.
-        let current = tree.get(running.at).map(|info| info.region.epoch);
+        let current = tree.get(running.step_region).map(|info| info.region.epoch);
         if running.step.as_ref().map(|(_, epoch)| *epoch) != current && !goal.is_one_step() {
             return None;
         }
@@ -28,7 +28,7 @@ impl OperatorController {
         running.record_refusal();
         running.waits_for = format!("the store refused: {reason}");
         if goal.merge_target().is_some() {
-            // Once the source is frozen, refused steps are retried.
+            // Only a refused `PrepareMerge` aborts a merge. Later steps are retried.
             let begins = matches!(running.step, Some((OperatorStep::PrepareMerge { .. }, _)));
             return begins.then_some(region);
         }
@@ -37,9 +37,9 @@ impl OperatorController {
             return None;
         }
         // A joint configuration is never rolled back. If the region is in one or may be about to
-        // enter one, leave the decision to the deadline.
-        let forward = tree.get(region).is_some_and(|info| info.is_joint());
-        let stays = forward || running.may_enter_joint();
+        // enter one, keep retrying until the operator times out.
+        let is_joint = tree.get(region).is_some_and(|info| info.is_joint());
+        let stays = is_joint || running.may_enter_joint();
         (running.refusals >= MAX_REFUSALS && !stays).then_some(region)
     }
 
@@ -57,7 +57,7 @@ impl OperatorController {
     /// Returns the stores that have orders waiting.
     pub fn due(&self, tree: &RegionTree, now_ms: u64) -> BTreeSet<StoreId> {
         let led = self.running.values().filter_map(|running| {
-            let leader = tree.get(running.at)?.leader?.store;
+            let leader = tree.get(running.step_region)?.leader?.store;
             running.is_due(leader, now_ms).then_some(leader)
         });
         led.chain(self.destroys.iter().map(|(store, _)| *store)).collect()
@@ -79,7 +79,7 @@ impl OperatorController {
             if orders.len() == limit {
                 break;
             }
-            if running.is_due(store, now_ms) && leads(running.at) {
+            if running.is_due(store, now_ms) && leads(running.step_region) {
                 running.record_sent(store, now_ms);
                 orders.extend(running.order());
             }

@@ -1,4 +1,4 @@
-//! The traffic history that every member keeps, at three resolutions.
+//! The heat map's traffic history, which every placement member keeps at three resolutions.
 
 use std::collections::VecDeque;
 
@@ -39,7 +39,7 @@ impl HeatPeriod {
     }
 }
 
-/// One metric over one period, projected onto the current rows.
+/// One metric over one period. Each row is a key range and each column a time interval.
 #[derive(Debug, PartialEq, Eq)]
 pub struct HeatMap {
     /// The first key of each row.
@@ -72,8 +72,8 @@ pub struct HeatHistory {
 #[derive(Debug, Default)]
 struct HeatTier {
     buckets: VecDeque<HeatBucket>,
-    /// The rows as of the start of the newest bucket. They stay fixed for that bucket, because
-    /// redistributing its traffic with every sample would blur it.
+    /// The row boundaries as of the start of the newest bucket. They stay fixed for that bucket,
+    /// because redistributing its traffic over new rows with every sample would lose precision.
     rows: Vec<Bytes>,
 }
 

@@ -4,11 +4,11 @@
 //! to a sample of bounded size. Every member fetches the samples and keeps its own [`HeatHistory`],
 //! which therefore survives a failover without being replicated.
 //!
-//! Traffic is stored by key range, so splits and merges do not displace it. The hottest regions
-//! keep their exact range and id; the rest is summed into [`MAX_ROWS`] rows. Every reduction
-//! preserves the total counts.
+//! A row of the map is a key range and a column is a time interval. Traffic is stored by key range,
+//! so it stays valid across splits and merges. The hottest regions keep their exact range and id;
+//! the rest is summed into [`MAX_ROWS`] rows. Downsampling preserves the total counts.
 //!
-//! Schedulers do not use the heat map; they use the trend in [`load`](super::load).
+//! Schedulers do not use the heat map; they use the moving averages in [`load`](super::load).
 
 mod history;
 mod span;

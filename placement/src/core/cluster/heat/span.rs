@@ -1,4 +1,4 @@
-//! Traffic of key ranges, and how it is distributed over rows.
+//! Traffic of key ranges, and how it is distributed over the rows of the heat map.
 
 use std::cmp::Reverse;
 use std::ops::{AddAssign, Range};
@@ -75,7 +75,8 @@ pub(super) struct HeatSpan {
 }
 
 impl HeatSpan {
-    /// Returns the rows that the span overlaps (at least one). `rows` ascend from the empty key.
+    /// Returns the indexes of the rows that the span overlaps (at least one). `rows` holds their
+    /// start keys in ascending order, beginning with the empty key.
     fn rows(&self, rows: &[Bytes]) -> Range<usize> {
         let KeyRange { start, end } = &self.range;
         let second = rows.partition_point(|row| row <= start);

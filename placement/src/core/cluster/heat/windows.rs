@@ -62,7 +62,7 @@ impl TrafficWindows {
         let start_ms = self.open_ms.checked_sub(WINDOW_MS).filter(|at| *at >= self.began_ms)?;
         Some(self.sample.get_or_insert_with(|| {
             let spans = self.closed.iter().filter_map(|(id, traffic)| {
-                // It may have been merged away since.
+                // The region may have been merged into another since it was reported.
                 let range = &tree.get(*id).or_else(|| tree.former(*id))?.region.range;
                 let range = KeyRange::new(truncated(&range.start), truncated(&range.end));
                 Some(HeatSpan { range, region: Some(*id), traffic: *traffic })
@@ -79,8 +79,8 @@ impl TrafficWindows {
     }
 }
 
-/// Returns the start keys of rows with equal numbers of regions. The empty sentinel region gets no
-/// row.
+/// Returns the start keys of the heat map's rows, which span equal numbers of regions. The sentinel
+/// (the empty last region) gets no row.
 fn rows(tree: &RegionTree) -> Vec<Bytes> {
     let all = KeyRange::default();
     let regions = tree.overlapping(&all).filter(|info| !info.is_sentinel());

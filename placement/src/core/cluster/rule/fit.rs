@@ -31,10 +31,10 @@ impl Labels for BTreeMap<StoreId, BTreeMap<String, String>> {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Fit<'a> {
     /// The rules in order, each with the replicas matched to it.
-    pub served: Vec<(&'a Rule, Vec<Peer>)>,
+    pub matched: Vec<(&'a Rule, Vec<Peer>)>,
     /// Voters that no rule needs.
     pub surplus: Vec<Peer>,
-    /// Unmatched voters while a rule lacks a voter on another store.
+    /// Voters on stores that match no open slot, while a rule still lacks a voter.
     pub misplaced: Vec<Peer>,
     /// Learners that no rule needs.
     pub spare: Vec<Peer>,
@@ -43,7 +43,7 @@ pub struct Fit<'a> {
 impl<'a> Fit<'a> {
     /// Iterates over the rules that lack replicas, with the number missing.
     pub fn lacking(&self) -> impl Iterator<Item = (&'a Rule, u32)> + '_ {
-        self.served.iter().filter_map(|(rule, peers)| {
+        self.matched.iter().filter_map(|(rule, peers)| {
             let missing = rule.count.saturating_sub(u32::try_from(peers.len()).unwrap_or(u32::MAX));
             (missing > 0).then_some((*rule, missing))
         })
@@ -74,10 +74,10 @@ pub fn fit<'a>(rules: &'a [Rule], peers: &[Peer], labels: &impl Labels) -> Fit<'
             left.push(peers[index]);
         }
     }
-    let served = rules.iter().zip(serving).map(|(rule, serving)| {
+    let matched = rules.iter().zip(serving).map(|(rule, serving)| {
         (rule, serving.into_iter().map(|index| peers[index]).collect::<Vec<_>>())
     });
-    let mut fit = Fit { served: served.collect(), ..Fit::default() };
+    let mut fit = Fit { matched: matched.collect(), ..Fit::default() };
     let lacks_voters = fit.lacking_voters() > 0;
     for peer in left {
         match role_of(&peer) {
@@ -112,10 +112,10 @@ fn place(
             serving[at].push(index);
             return true;
         }
-        for seat in 0..serving[at].len() {
-            let seated = serving[at][seat];
-            if place(seated, rules, peers, labels, serving, tried) {
-                serving[at][seat] = index;
+        for slot in 0..serving[at].len() {
+            let occupant = serving[at][slot];
+            if place(occupant, rules, peers, labels, serving, tried) {
+                serving[at][slot] = index;
                 return true;
             }
         }
@@ -147,11 +147,11 @@ pub fn fills_slot<'a>(
         RuleRole::Voters => Role::Voter,
         RuleRole::Learners => Role::Learner,
     };
-    let served = |peers: &[Peer]| -> usize {
-        fit(rules, peers, labels).served.iter().map(|(_, peers)| peers.len()).sum()
+    let matched = |peers: &[Peer]| -> usize {
+        fit(rules, peers, labels).matched.iter().map(|(_, peers)| peers.len()).sum()
     };
     let mut with: Vec<Peer> = others.copied().collect();
-    let before = served(&with);
+    let before = matched(&with);
     with.push(Peer { id: quorate_proto::PeerId(0), store, role: raft_role });
-    served(&with) > before
+    matched(&with) > before
 }

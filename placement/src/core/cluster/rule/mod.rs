@@ -105,7 +105,7 @@ pub enum BadRules {
     #[error("a cluster has at most {MAX_RULES} placement rules, not {0}")]
     TooMany(usize),
     #[error(
-        "the ranges {0} and {1} overlap in part: let one contain the other, or make them disjoint"
+        "the ranges {0} and {1} partly overlap: let one contain the other, or make them disjoint"
     )]
     Crossing(String, String),
     #[error(

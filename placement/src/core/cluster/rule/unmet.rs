@@ -7,7 +7,7 @@ use quorate_proto::{Peer, PeerId, Role, StoreId};
 use super::fit::fit;
 use super::{Rule, RuleRole, RuleSet};
 
-/// Returns the rules that lack stores, each once, with the number of stores that it lacks.
+/// Returns each rule that too few stores can satisfy, with the number of missing stores.
 ///
 /// A store holds at most one replica of a region, so all rules of a key range compete for the same
 /// stores. The matching therefore ignores roles.
@@ -21,7 +21,8 @@ pub fn unmet_rules<'a>(
     for segment in &rules.segments {
         let as_voters = |rule: &Rule| Rule { role: RuleRole::Voters, ..rule.clone() };
         let places: Vec<Rule> = segment.rules.iter().map(as_voters).collect();
-        for (rule, (_, peers)) in segment.rules.iter().zip(fit(&places, &candidates, stores).served)
+        for (rule, (_, peers)) in
+            segment.rules.iter().zip(fit(&places, &candidates, stores).matched)
         {
             let missing = rule.count.saturating_sub(peers.len() as u32);
             if missing > 0 && unmet.iter().all(|(known, _)| *known != rule) {

@@ -19,7 +19,7 @@ use crate::core::replicated::settings;
 
 impl Command {
     /// Returns the cluster version that introduced this command's format.
-    fn since(&self) -> u32 {
+    fn min_cluster_version(&self) -> u32 {
         match self {
             Command::Initialize { .. }
             | Command::JoinStore(_)
@@ -29,7 +29,7 @@ impl Command {
             | Command::ExtendTime { .. }
             | Command::SaveRegions(_)
             | Command::RaiseSafePoint(_) => 1,
-            Command::SavePlan(plan) => plan.since(),
+            Command::SavePlan(plan) => plan.min_cluster_version(),
             Command::ChangeStore { persisted_state, .. } => {
                 v5_encoding::store_state_since(*persisted_state).max(PLANS_SINCE)
             }
@@ -104,7 +104,7 @@ impl Command {
                 Kind::ChangeMembers(wire::ChangeMembers { version, members })
             }
         };
-        let command = wire::Command { version: self.since(), kind: Some(kind) };
+        let command = wire::Command { version: self.min_cluster_version(), kind: Some(kind) };
         command.encode_length_delimited_to_vec().into()
     }
 

@@ -108,7 +108,7 @@ pub enum Command {
     ChangeSafePoints(SafePointChange),
     /// Starts, cancels or completes the removal of a store.
     ChangeStore {
-        /// The store.
+        /// The store whose state changes.
         store: StoreId,
         /// Its new state.
         persisted_state: PersistedStoreState,
@@ -117,7 +117,7 @@ pub enum Command {
     SavePlan(Plan),
     /// Grants and revokes roles.
     ChangeRoles(RoleChange),
-    /// Create a keyspace, or record a step of its removal.
+    /// Creates a keyspace, or records a step of its removal.
     ChangeKeyspace(KeyspaceChange),
     /// Changes settings, given as name and value.
     ChangeSettings(Vec<(String, String)>),
@@ -125,14 +125,15 @@ pub enum Command {
     JoinMember(MemberJoinRequest),
     /// Sets the members of the placement group. Accompanies a Raft configuration change.
     ChangeMembers {
-        /// The number of membership changes so far.
+        /// The expected number of earlier membership changes. The command is refused on a mismatch.
         version: u64,
         /// All members after the change.
         members: Vec<(NodeId, Role)>,
     },
 }
 
-/// The leader's scheduling changes since it last proposed a plan.
+/// A batch of scheduling state to replicate: the changes to operators, member lifecycles and events
+/// since the leader's previous batch.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Plan {
     /// Operators that started or changed.

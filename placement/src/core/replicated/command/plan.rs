@@ -67,7 +67,7 @@ impl TryFrom<wire::SavePlan> for Plan {
 
 impl Operator {
     /// Returns the cluster version that introduced this kind of operator.
-    pub(crate) fn since(&self) -> u32 {
+    pub(crate) fn min_cluster_version(&self) -> u32 {
         match self.goal.merge_target() {
             Some(_) => MERGES_SINCE,
             None => PLANS_SINCE,

@@ -1,5 +1,5 @@
 //! Encoding of the fields added in cluster version 5 (operator outcomes, and the replacement for a
-//! leaving store), and the minimum cluster version that a plan requires.
+//! leaving store), and the minimum cluster version that a [`Plan`] requires.
 
 use quorate_proto::StoreId;
 use quorate_wire::placement_state as wire;
@@ -11,9 +11,9 @@ use crate::core::cluster::stores::PersistedStoreState;
 
 impl Plan {
     /// Returns the minimum cluster version that can represent this plan.
-    pub(super) fn since(&self) -> u32 {
+    pub(super) fn min_cluster_version(&self) -> u32 {
         let lifecycles = self.lifecycles.iter().map(|(_, records)| lifecycle_since(records));
-        let operators = self.operators.iter().map(Operator::since);
+        let operators = self.operators.iter().map(Operator::min_cluster_version);
         let outcomes = self.outcomes.first().map(|_| OUTCOMES_SINCE);
         operators.chain(lifecycles).chain(outcomes).max().unwrap_or(PLANS_SINCE)
     }

@@ -2,8 +2,8 @@
 //!
 //! Only changed values are replicated. All others use their default, so that a later version can
 //! choose a better one. A value is validated before it is proposed and again when it is applied.
-//! All releases must apply a change identically, so whatever only newer ones accept (units) or
-//! refuse (a raised minimum) is handled before the proposal, by [`SettingDefinition::parse`].
+//! All releases must apply a change identically, so rules that only newer releases know (unit
+//! suffixes, a raised minimum) are applied before the proposal, by [`SettingDefinition::parse`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -40,7 +40,8 @@ pub struct SettingDefinition {
     pub default: &'static str,
     /// The type and bounds of its value.
     pub kind: SettingKind,
-    /// The smallest number that can be set now. Stored values may be as small as `kind` allows.
+    /// The smallest number that a user may set. A value that an older release stored may be
+    /// smaller, down to the bound in `kind`.
     pub minimum: u64,
     /// Its user-visible description.
     pub help: &'static str,

@@ -19,8 +19,8 @@ const fn setting(
     SettingDefinition { name, default, kind, minimum, help }
 }
 
-/// A limit in milliseconds on something that placement learns from reports. Stores report once a
-/// second, so a shorter limit would expire on healthy stores and replicas.
+/// Defines a timeout of at least one second. Stores report once a second, so a shorter timeout
+/// would expire on healthy stores and replicas.
 const fn timeout(
     name: &'static str,
     default: &'static str,

@@ -57,7 +57,8 @@ impl SettingUnit {
         total.is_multiple_of(step).then(|| total / step)
     }
 
-    /// Names the unit and its other notation, to follow "a whole number" in an error message.
+    /// Returns the text that follows "a whole number" in an error message: the unit, and an example
+    /// with a unit suffix.
     pub fn hint(self) -> &'static str {
         match self {
             Self::Count => "",
@@ -84,7 +85,7 @@ fn sum(mut text: &str, units: &[(&str, u64)]) -> Option<u64> {
     }
 }
 
-/// Splits off the leading characters that match, and drops the spaces behind them.
+/// Splits off the leading characters that match, and drops the spaces after them.
 fn split_while(text: &str, matches: fn(char) -> bool) -> (&str, &str) {
     let (head, rest) = text.split_at(text.find(|c| !matches(c)).unwrap_or(text.len()));
     (head, rest.trim_start())

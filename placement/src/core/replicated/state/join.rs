@@ -28,7 +28,8 @@ impl ClusterState {
             return Err(JoinRefusal::Incomplete("a data id that identifies its data directory"));
         }
         let Some(id) = joining.store else {
-            // It may have missed the response to an earlier join, and been removed since.
+            // The store has no id, but it may have missed the response to an earlier join and been
+            // removed since.
             return match self.store_of(joining) {
                 Some(store) if store.persisted_state.is_gone() => {
                     Err(JoinRefusal::Left { store: store.id })
@@ -61,7 +62,8 @@ impl ClusterState {
                 (id, PersistedStoreState::Joining)
             }
         };
-        // Clear the address of its previous owners, so that their requests are not routed here.
+        // Clear this address from any store that had it before, so that requests for that store
+        // are not routed to the new one.
         let shadowed: Vec<StoreId> = self
             .stores
             .values()

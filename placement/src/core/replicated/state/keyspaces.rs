@@ -17,7 +17,8 @@ impl ClusterState {
         &self.keyspaces
     }
 
-    /// Applies a change. Both steps of a removal revoke the keyspace's grants in the same batch.
+    /// Applies a keyspace change. Starting or completing a removal also revokes the keyspace's
+    /// grants, in the same write batch.
     pub(super) fn change_keyspace(
         &mut self,
         change: &KeyspaceChange,
@@ -34,7 +35,8 @@ impl ClusterState {
         if change.state() == State::Enabled || revoke.is_empty() {
             return CommandOutcome::Done;
         }
-        // This cannot be refused: an administrator's grant has no prefix.
+        // This cannot be refused for removing the last administrator, because an administrator's
+        // grant is never limited to a keyspace.
         self.change_roles(&RoleChange { revoke, at_ms: change.at_ms, ..Default::default() }, batch)
     }
 }

@@ -78,7 +78,7 @@ impl ClusterState {
     /// Checks the cluster id in a member's request; 0 means that it does not know its cluster yet.
     ///
     /// # Errors
-    /// If it belongs to another cluster, so that this cluster's state says nothing about it.
+    /// If the member belongs to another cluster.
     pub fn check_cluster_id(&self, theirs: u64) -> Result<(), MemberRefusal> {
         match self.cluster {
             Some(ours) if theirs != 0 && theirs != ours.id => {
@@ -149,7 +149,7 @@ impl ClusterState {
     ) -> CommandOutcome {
         if version != self.counters.members_version {
             return CommandOutcome::Refused(
-                "the members of placement have changed meanwhile".to_owned(),
+                "the placement group's members were changed concurrently".to_owned(),
             );
         }
         let mut after = BTreeMap::new();

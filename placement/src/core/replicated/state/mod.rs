@@ -6,8 +6,8 @@
 //! * An id is never allocated twice. The timestamp ceiling and the safe point never decrease.
 //! * The first regions are created exactly once.
 //!
-//! The saved regions are the leader's region tree as of a few seconds ago, combined by the tree's
-//! own rules. A new leader uses them only to route until the stores report.
+//! The saved regions are a copy of the leader's region tree that lags by a few seconds. A new
+//! leader uses them only to route requests until the stores report.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -282,7 +282,7 @@ impl ClusterState {
     pub fn settings(&self) -> &ClusterSettings {
         &self.settings
     }
-    /// Returns a process-local counter that changes whenever a plan is applied.
+    /// Returns a process-local counter that changes whenever a `SavePlan` command is applied.
     pub fn plans_generation(&self) -> u64 {
         self.plans_generation
     }

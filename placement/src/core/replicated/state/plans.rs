@@ -1,4 +1,4 @@
-//! Applies the leader's plans and changes of settings.
+//! Applies changes of settings, and plans: batches of operator, lifecycle and event changes.
 
 use quorate_engine::WriteBatch;
 use quorate_proto::PeerId;
@@ -11,8 +11,8 @@ use crate::core::replicated::settings::{
 };
 
 impl ClusterState {
-    /// Returns whether the cluster version replicates operator outcomes and learners' last ready
-    /// periods.
+    /// Returns whether the cluster version is new enough to replicate operator outcomes and
+    /// `MemberRecord::was_ready_ms`.
     pub fn supports_outcomes(&self) -> bool {
         self.cluster.is_some_and(|cluster| cluster.version >= OUTCOMES_SINCE)
     }

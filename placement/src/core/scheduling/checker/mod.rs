@@ -55,7 +55,8 @@ impl Checker {
             Checker::Boundary => boundary::check(ctx.view, info),
             Checker::Merge => match merging.map(|ctx| merge::check(ctx, info)) {
                 Some(CheckResult::Repair(candidate)) => CheckResult::Repair(candidate),
-                // Report why a region cannot merge only on request: there may be thousands.
+                // Do not report why a region cannot merge: there may be thousands of such
+                // regions. Users can query the reason for a single region.
                 Some(CheckResult::Healthy | CheckResult::Blocked(_)) | None => CheckResult::Healthy,
             },
         }

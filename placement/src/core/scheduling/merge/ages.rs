@@ -1,4 +1,4 @@
-//! Tracks how long regions have been unchanged, and which boundaries users requested.
+//! Tracks how long regions have been unchanged, and which boundaries come from manual splits.
 //!
 //! This state is local to the leader. A new leader counts from a region's first report, so it
 //! merges nothing until it has observed the region for the minimum age. Memory is bounded by the
@@ -22,7 +22,8 @@ pub const MAX_MANUAL_SPLITS: usize = 4_096;
 pub struct RegionAges {
     /// Each region's last seen version and term, and when they were first seen.
     since: BTreeMap<RegionId, (u64, Term, u64)>,
-    /// Each region's version, and its number of co-locating moves in that version.
+    /// Each region's version, and how many of its replicas were moved to the stores of a merge
+    /// target at that version.
     moved: BTreeMap<RegionId, (u64, usize)>,
     manual_splits: VecDeque<(ManualSplit, u64)>,
 }
@@ -59,7 +60,8 @@ impl RegionAges {
         self.moved.insert(info.region.id, (info.region.epoch.version, moved));
     }
 
-    /// Returns the number of co-locating moves since the region's range last changed.
+    /// Returns how many of the region's replicas were moved to the stores of a merge target since
+    /// its range last changed.
     pub fn moves(&self, info: &RegionStatus) -> usize {
         let known = self.moved.get(&info.region.id);
         known.filter(|known| known.0 == info.region.epoch.version).map_or(0, |known| known.1)

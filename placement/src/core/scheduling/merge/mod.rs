@@ -2,17 +2,18 @@
 //!
 //! The step is derived afresh each time from the two reported regions and the operator's goal;
 //! there is no other state (`docs/adr/0040`). There are two goals:
-//! * [`OperatorGoal::MergeInto`]: the source freezes ([`OperatorStep::PrepareMerge`]). Once all its
-//!   replicas have its whole log, it is merged into the target ([`OperatorStep::CommitMerge`]). The
-//!   merge is done when the target owns the source's keys. If it times out or is cancelled, or if
-//!   the target changes for another reason, the same operator continues with the other goal.
-//! * [`OperatorGoal::RollBackMerge`]: if the source is frozen, the target bumps its version, so that no
-//!   merge planned earlier can commit ([`OperatorStep::RefuseMerge`]), and then the source resumes
-//!   ([`OperatorStep::RollbackMerge`]). A source that is not frozen may still have `PrepareMerge`
-//!   in its log, so it bumps its own version, after which that entry cannot apply.
+//! * [`OperatorGoal::MergeInto`]: the source freezes, which means that it stops serving
+//!   ([`OperatorStep::PrepareMerge`]). Once all its replicas have its whole log, it is merged into
+//!   the target ([`OperatorStep::CommitMerge`]). The merge is done when the target owns the
+//!   source's keys. If it times out or is cancelled, or if the target changes for another reason,
+//!   the operator becomes a rollback.
+//! * [`OperatorGoal::RollBackMerge`]: if the source is frozen, the target bumps its version, so
+//!   that no merge planned earlier can commit ([`OperatorStep::RefuseMerge`]), and then the source
+//!   resumes ([`OperatorStep::RollbackMerge`]). A source that is not frozen may still have
+//!   `PrepareMerge` in its log, so it bumps its own version, after which that entry cannot apply.
 //!
 //! An operator therefore ends only when another region with a higher version owns the source's
-//! keys, or when the source is reported to serve at a later epoch than the one it was to freeze at.
+//! keys, or when the source is reported to serve at a newer epoch than that of `PrepareMerge`.
 //! Until then, neither region takes part in another merge ([`OperatorController::may_merge`]).
 //!
 //! A source may safely resume if the target's epoch is newer than the one the merge expected, and
@@ -37,11 +38,11 @@ use crate::core::cluster::tree::{RegionStatus, RegionTree, ReportedMerge};
 pub enum MergeStep {
     /// Send this step to the leader of a region, for exactly this epoch.
     Order {
-        /// The source or the target.
+        /// The region that executes the step: the source or the target.
         at: RegionId,
         /// That region's reported epoch.
         epoch: Epoch,
-        /// The step.
+        /// The step to send.
         step: OperatorStep,
     },
     /// Wait for the described condition.
@@ -52,7 +53,7 @@ pub enum MergeStep {
     Finished(OperatorOutcome),
 }
 
-/// Returns the next action for a merge or its rollback. Any other operator ends as overtaken.
+/// Returns the next action for a merge or its rollback. Any other operator ends as superseded.
 pub fn next(tree: &RegionTree, operator: &Operator, now_ms: u64) -> MergeStep {
     let (is_merge, target, start) = match &operator.goal {
         OperatorGoal::MergeInto { target, start } => (true, *target, start),
@@ -107,7 +108,7 @@ pub fn next(tree: &RegionTree, operator: &Operator, now_ms: u64) -> MergeStep {
 /// Returns whether the operator's region is gone and the target owns its keys. The version check
 /// rules out a stale target from before the source was split from it.
 pub fn is_merged(tree: &RegionTree, operator: &Operator) -> bool {
-    // This also applies to a rollback that came too late.
+    // A rollback can end in a merge too, if `CommitMerge` applied first.
     let (OperatorGoal::MergeInto { target, start } | OperatorGoal::RollBackMerge { target, start }) =
         &operator.goal
     else {
@@ -152,7 +153,7 @@ fn commit(
         }
         TargetEpoch::Unknown => unknown(target),
         TargetEpoch::Expected if !merging.replicated_to_all => MergeStep::Wait(format!(
-            "every replica of {} to have its log up to entry {}",
+            "every replica of {} to catch up to log entry {}",
             source.region.id, merging.frozen.0
         )),
         TargetEpoch::Expected => MergeStep::Order {
@@ -235,7 +236,7 @@ pub fn progress(tree: &RegionTree, operator: &Operator) -> Option<OperatorProgre
         OperatorGoal::MergeInto { target, .. } => vec![
             (format!("freeze {id}"), merging.is_some() || over),
             (
-                format!("every replica of {id} has its log"),
+                format!("every replica of {id} has caught up"),
                 merging.is_some_and(|merging| merging.replicated_to_all) || over,
             ),
             (format!("{target} absorbs {id}"), over),

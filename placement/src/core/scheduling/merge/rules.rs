@@ -16,7 +16,7 @@ use crate::core::scheduling::view::ClusterView;
 /// Checks two regions as they are reported.
 ///
 /// # Errors
-/// If the regions are not adjacent, not healthy, not on the same stores, or never merge.
+/// If the regions are not adjacent, healthy and on the same stores, or one must never be merged.
 pub fn check_pair(source: &RegionStatus, target: &RegionStatus) -> Result<(), MergeError> {
     let (id, into) = (source.region.id, target.region.id);
     if id == into {

@@ -8,7 +8,8 @@
 //! the squared counts, so the next round cannot undo it and scheduling converges. Expected counts
 //! include running transfers, so a repeated round does not repeat a move.
 //!
-//! Hot regions are counted, but only hot-region moves them; colder regions compensate for them.
+//! Hot regions are counted, but only the hot-region scheduler moves them. This scheduler restores
+//! the balance by moving other leaders.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -53,7 +54,7 @@ pub(super) fn plan(round: &mut RoundState<'_>) -> String {
     let max = counts.values().max().copied().unwrap_or_default();
     let spread = format!("stores lead {min} to {max} regions, tolerance {tolerance}");
     if moved > 0 {
-        format!("moves {moved} leaders; then {spread}")
+        format!("moves {moved} leaders; afterwards {spread}")
     } else if max - min <= tolerance {
         spread
     } else if round.transfers_left(MAX_TRANSFERS) == 0 {
@@ -84,15 +85,15 @@ fn best_move<'a>(
             let led =
                 spread(leads.len()).map(|at| round.view.regions[leads[at] as usize].info.as_ref());
             let mut movable = led.filter(|info| round.is_movable(info) && info.can_lead_on(*to));
-            let mut spared = None;
+            let mut fallback = None;
             let fresh = movable.find(|info| {
                 let is_recent = round.recently_moved.contains_key(&info.region.id);
                 if is_recent {
-                    spared.get_or_insert(*info);
+                    fallback.get_or_insert(*info);
                 }
                 !is_recent
             });
-            if let Some(info) = fresh.or(spared) {
+            if let Some(info) = fresh.or(fallback) {
                 return Some((*from, *to, info));
             }
             blocked.insert((*from, *to));

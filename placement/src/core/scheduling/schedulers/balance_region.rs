@@ -35,7 +35,7 @@ use crate::core::scheduling::view::StoreTally;
 
 /// The scheduler's name.
 pub const NAME: &str = "balance-region";
-/// Maximum moves by size per round. Sizes are approximate, so the effect is observed first.
+/// Maximum moves by size per round. Sizes are approximate, so wait for reports before moving more.
 const MOVES_BY_SIZE: usize = 4;
 /// A replica is not worth moving if it is smaller than this, or less than twice the size of the
 /// replica that it would be swapped for.
@@ -116,7 +116,7 @@ impl BalanceScope {
         let spread = format!("stores have {min} to {max} replicas, tolerance {}", self.tolerance);
         let even = max - min <= self.tolerance;
         match obstacle {
-            _ if by_count > 0 => format!("moves {by_count} replicas; then {spread}"),
+            _ if by_count > 0 => format!("moves {by_count} replicas; afterwards {spread}"),
             _ if by_size > 0 => format!("moves {by_size} replicas by size; {spread}"),
             _ if even => spread,
             _ if !round.view.may_move => {
@@ -160,13 +160,13 @@ fn next_by_count<'a>(
     let order = scope.order(round, |tally| tally.replicas);
     for (has, from) in order.iter().rev() {
         for (gets, to) in &order {
-            let apart = has.saturating_sub(*gets);
-            if apart <= scope.tolerance {
+            let difference = has.saturating_sub(*gets);
+            if difference <= scope.tolerance {
                 break;
             }
             let (a, b) = (round.tallies.of(*from), round.tallies.of(*to));
-            // The size per remaining move that would also balance the bytes.
-            let wanted = a.bytes.saturating_sub(b.bytes) / apart as u64;
+            // The ideal replica size: moves of this size would balance the bytes too.
+            let wanted = a.bytes.saturating_sub(b.bytes) / difference as u64;
             match search.any(round, *from, *to, wanted) {
                 Ok(info) => return Some((*from, *to, info)),
                 Err(why) if obstacle.is_none() => *obstacle = why,
@@ -218,12 +218,12 @@ fn next_by_size<'a>(
     let order = scope.order(round, |tally| tally.bytes);
     for (has, from) in order.iter().rev() {
         for (gets, to) in &order {
-            let apart = has.saturating_sub(*gets);
-            if apart <= scope.byte_tolerance {
+            let difference = has.saturating_sub(*gets);
+            if difference <= scope.byte_tolerance {
                 break;
             }
             let (a, b) = (round.tallies.of(*from).replicas, round.tallies.of(*to).replicas);
-            let alone = if even {
+            let needs_no_swap = if even {
                 // Check the two resulting counts against all others.
                 let min = min.min(a.saturating_sub(1));
                 let max = max.max(b + 1);
@@ -231,15 +231,15 @@ fn next_by_size<'a>(
             } else {
                 a > b
             };
-            let small = if alone { None } else { search.any(round, *to, *from, 0).ok() };
-            if !alone && small.is_none() {
+            let small = if needs_no_swap { None } else { search.any(round, *to, *from, 0).ok() };
+            if !needs_no_swap && small.is_none() {
                 continue;
             }
             let back = small.map_or(0, |small| small.stats.bytes);
-            let max_bytes = (apart as f64 * PART_OF_DIFFERENCE) as u64 + back;
+            let max_bytes = (difference as f64 * PART_OF_DIFFERENCE) as u64 + back;
             let min_bytes = MIN_MOVE_BYTES.max(2 * back);
             let sizes = min_bytes..=max_bytes;
-            if let Some(large) = search.sized(round, *from, *to, apart / 2 + back, sizes) {
+            if let Some(large) = search.sized(round, *from, *to, difference / 2 + back, sizes) {
                 return Some(BalanceStep { from: *from, to: *to, large, small });
             }
         }

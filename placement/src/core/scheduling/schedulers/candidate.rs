@@ -131,7 +131,7 @@ fn scan<'a>(
             .or_else(|| filter_target(view, target, &gets, info.stats.bytes));
         match why {
             None => found.push(info),
-            // Not worth reporting: a user cannot change it.
+            // An existing replica is not reported as an obstacle: a user cannot change that.
             Some(FilterReason::HasReplica) => {}
             Some(why) => obstacle = Some((to, why)),
         }

@@ -63,7 +63,7 @@ pub(super) fn plan(round: &mut RoundState<'_>) -> String {
     let marked: Vec<String> = round.no_leaders.iter().map(StoreId::to_string).collect();
     let marked = marked.join(", ");
     match (moved, stuck) {
-        (0, 0) => format!("{marked} lead nothing that could be moved now"),
+        (0, 0) => format!("no leader on {marked} can be moved now"),
         (0, stuck) => format!(
             "{stuck} regions led by {marked} have no other voter that is up to date on a store \
              that may lead"

@@ -1,22 +1,24 @@
 //! The *hot-region* scheduler: spreads the regions that cause most of the load.
 //!
 //! A load is a vector (writes, reads, CPU time), with each component divided by the mean per store,
-//! so that 1 is a fair share. A hot region *r* puts its load *v(r)* on the store that leads it, and
-//! 1/n of it, for n voters, on each store that could lead it next. Let *H(s)* and *P(s)* be those
-//! two sums over the hot regions of store *s*. The goal is to minimize Φ = Σ |H(s)|² + Σ |P(s)|².
+//! so that 1 is a fair share. For a store *s*, let *H(s)* be the total load of the hot regions that
+//! it leads. Let *P(s)* be its potential load: the sum over the hot regions that it has a voter of,
+//! each divided by its number of voters. The goal is to minimize Φ = Σ |H(s)|² + Σ |P(s)|².
 //!
-//! Moving the leadership of *v* from A to B changes Φ by 2·(|v|² − v·(H(A) − H(B))) and leaves P
+//! Moving a leader with load *v* from A to B changes Φ by 2·(|v|² − v·(H(A) − H(B))) and leaves P
 //! unchanged; moving a follower changes the second sum likewise and leaves H unchanged. A move is
 //! made only if `(1 − margin)·v·(H(A) − H(B)) ≥ |v|²`, so that Φ falls by more than the measurement
-//! error, and if the two stores differ by `gap` along *v*. Leaders move first, by largest gain;
-//! followers move only if no leader can. A moved region has a cooldown of [`COOLDOWN`].
+//! error, and if the two stores differ by at least `gap` in the direction of *v* (`margin` and
+//! `gap` are in `HotSettings`). Leaders move first, by largest gain; followers move only if no
+//! leader can. A moved region has a cooldown of [`COOLDOWN`].
 //!
 //! A region is **hot** if it has a tenth of the mean store load in any component. Load that is
 //! spread over many regions is balanced by their counts. The other schedulers skip hot regions, so
 //! they do not undo these moves, and this scheduler skips cold regions, which are in neither sum.
 //!
-//! While a hot region is being changed or is in backoff, the sums misplace its load, so no move is
-//! made. No move is made either until the set of hot regions has been stable for [`STABLE_FOR`].
+//! No move is made while a hot region has an operator or is in backoff, because the sums may then
+//! attribute its load to the wrong store, nor until the set of hot regions has been stable for
+//! [`STABLE_FOR`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -34,12 +36,12 @@ use crate::core::scheduling::view::ClusterView;
 
 /// The scheduler's name.
 pub const NAME: &str = "hot-region";
-/// How long a moved region is not moved again: three times the time constant of the rates.
+/// How long a moved region is not moved again: three time constants of the load's moving average.
 pub const COOLDOWN: Duration = Duration::from_secs(180);
-/// How long the set of hot regions must be stable before a move. A load that rises everywhere does
-/// not cross the threshold everywhere at once.
+/// How long the set of hot regions must be stable before a move. If the load rises on all regions,
+/// the first ones to cross the threshold would otherwise look like a hot spot.
 pub const STABLE_FOR: Duration = Duration::from_secs(30);
-/// Maximum number of moves per round, so that their effect is observed first.
+/// Maximum number of moves per round, so that their effect is reported before more are planned.
 const MAX_MOVES_PER_ROUND: usize = 4;
 /// Number of load dimensions: writes, reads and CPU time.
 const DIMENSIONS: usize = 3;
@@ -129,26 +131,26 @@ impl HotRegion {
         if now.since(self.since) < STABLE_FOR {
             return format!("{count} regions are hot; waiting for the hot set to stabilize");
         }
-        let mut scale = HotLoad::of(round.view, &self.hot);
+        let mut hot_load = HotLoad::of(round.view, &self.hot);
         let mut moved = 0;
         while moved < MAX_MOVES_PER_ROUND {
             let leader = if round.transfers_left(MAX_TRANSFERS) > 0 {
-                self.best_transfer(round, &scale)
+                self.best_transfer(round, &hot_load)
             } else {
                 None
             };
             let follower = || {
-                let capacity = moved == 0 && round.moves_left() > 0;
-                if capacity { self.best_move(round, &scale) } else { None }
+                let may_move = moved == 0 && round.moves_left() > 0;
+                if may_move { self.best_move(round, &hot_load) } else { None }
             };
             let Some(best) = leader.or_else(follower) else { break };
             let reason = best.describe();
             let Move { info, from, to, load, lead, .. } = best;
             let goal = if lead {
-                scale.lead.shift(from, to, &load);
+                hot_load.lead.shift(from, to, &load);
                 OperatorGoal::TransferLeader { from, to }
             } else {
-                scale.replica.shift(from, to, &load);
+                hot_load.replica.shift(from, to, &load);
                 OperatorGoal::move_replica(from, to)
             };
             round.propose(NAME, info, goal, reason);
@@ -157,7 +159,7 @@ impl HotRegion {
         }
         match moved {
             0 => format!("{count} regions are hot; no move would even them out noticeably"),
-            moved => format!("{count} regions are hot; moves {moved}"),
+            moved => format!("{count} regions are hot; moves {moved} of them"),
         }
     }
 
@@ -172,12 +174,12 @@ impl HotRegion {
     }
 
     /// Returns the leader transfer that lowers Φ most.
-    fn best_transfer<'a>(&self, round: &RoundState<'a>, scale: &HotLoad) -> Option<Move<'a>> {
+    fn best_transfer<'a>(&self, round: &RoundState<'a>, hot_load: &HotLoad) -> Option<Move<'a>> {
         let mut best = None;
         for (info, load) in self.candidates(round) {
             let Some(from) = leader_of(info) else { continue };
             for to in round.leading_stores().filter(|to| *to != from && info.can_lead_on(*to)) {
-                let gain = scale.lead.gain(round.view, from, to, &load);
+                let gain = hot_load.lead.gain(round.view, from, to, &load);
                 consider(&mut best, Move { info, from, to, load, gain, lead: true });
             }
         }
@@ -185,7 +187,7 @@ impl HotRegion {
     }
 
     /// Returns the follower move that lowers Φ most.
-    fn best_move<'a>(&self, round: &RoundState<'a>, scale: &HotLoad) -> Option<Move<'a>> {
+    fn best_move<'a>(&self, round: &RoundState<'a>, hot_load: &HotLoad) -> Option<Move<'a>> {
         let (view, role) = (round.view, RuleRole::Voters);
         let mut best = None;
         for (info, load) in self.candidates(round) {
@@ -195,7 +197,7 @@ impl HotRegion {
             for from in followers.filter(|from| round.may_leave(info, *from)) {
                 for (to, store) in &view.stores {
                     let tally = round.tallies.of(*to);
-                    let gain = scale.replica.gain(view, from, *to, &load);
+                    let gain = hot_load.replica.gain(view, from, *to, &load);
                     // Do the cheap check first: most moves gain nothing.
                     if gain.is_some()
                         && filter_target(view, store, &tally, info.stats.bytes).is_none()
@@ -240,7 +242,10 @@ impl Move<'_> {
             (0..DIMENSIONS).max_by(|a, b| self.load[*a].total_cmp(&self.load[*b])).unwrap_or(0);
         let (share, what) = (self.load[kind] * 100.0, DIMENSION_NAMES[kind]);
         let (from, to) = (self.from, self.to);
-        format!("{share:.0} % of a store's mean {what}; {from} has more hot load than {to}")
+        format!(
+            "the region has {share:.0} % of the mean {what} per store; {from} has more hot load \
+             than {to}"
+        )
     }
 }
 
@@ -276,10 +281,11 @@ impl LoadSums {
     /// Returns the decrease in Φ, or `None` if it is not worth a move.
     fn gain(&self, view: &ClusterView, from: StoreId, to: StoreId, load: &Vector) -> Option<f64> {
         let settings = view.policy.hot;
-        let apart = dot(load, &minus(&self.of(from), &self.of(to)));
+        let difference = dot(load, &minus(&self.of(from), &self.of(to)));
         let own = dot(load, load);
-        let improves = apart * (1.0 - settings.margin) >= own;
-        (own > 0.0 && improves && apart / own.sqrt() >= settings.gap).then_some(2.0 * (apart - own))
+        let improves = difference * (1.0 - settings.margin) >= own;
+        (own > 0.0 && improves && difference / own.sqrt() >= settings.gap)
+            .then_some(2.0 * (difference - own))
     }
 }
 
@@ -292,19 +298,19 @@ struct HotLoad {
 
 impl HotLoad {
     fn of(view: &ClusterView, hot: &BTreeMap<RegionId, Vector>) -> Self {
-        let mut scale = Self::default();
+        let mut hot_load = Self::default();
         for (id, load) in hot {
             let Some(region) = view.region(*id) else { continue };
             let info = &region.info;
             if let Some(leader) = leader_of(info) {
-                scale.lead.add(leader, load, 1.0);
+                hot_load.lead.add(leader, load, 1.0);
             }
             let voters = info.region.peers.iter().filter(|peer| peer.role == Role::Voter);
             let part = scaled(load, 1.0 / voters.clone().count().max(1) as f64);
             for peer in voters {
-                scale.replica.add(peer.store, &part, 1.0);
+                hot_load.replica.add(peer.store, &part, 1.0);
             }
         }
-        scale
+        hot_load
     }
 }

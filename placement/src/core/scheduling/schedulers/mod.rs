@@ -3,10 +3,10 @@
 //! A scheduler reads a [`ClusterView`] and proposes operators, each with a reason; only the
 //! operator controller acts. The schedulers run in this order, and each sees the proposals of the
 //! earlier ones: [`evict_leader`], [`hot_region`], [`balance_region`], [`balance_leader`].
-//! Before them, [`scatter`] proposes what clients have requested, in finitely many steps.
+//! Before them, [`scatter`] spreads the regions that clients have asked to scatter.
 //!
 //! # Why scheduling converges
-//! Under constant load, every proposal lowers one **potential**, compared lexicographically:
+//! Under constant load, every proposal lowers this tuple, compared lexicographically:
 //!
 //! (*E*, Φ, *U*, *B*, *L*)
 //!
@@ -103,7 +103,7 @@ pub struct SchedulerStatus {
 impl SchedulerStatus {
     /// Creates the status of a scheduler that has not run yet.
     pub fn new(name: &'static str) -> Self {
-        Self { name, paused: false, started: 0, last: "has not planned yet".to_owned() }
+        Self { name, paused: false, started: 0, last: "has not run yet".to_owned() }
     }
 }
 

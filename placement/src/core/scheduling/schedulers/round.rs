@@ -1,7 +1,8 @@
 //! The working state that the schedulers share during one round.
 //!
-//! A round starts from the view and applies each proposal to this state at once, so that all later
-//! proposals account for it: the store tallies change, the region is taken, and a slot is used.
+//! A round starts from the cluster view and applies each proposal to this state at once, so that
+//! later proposals account for it: the stores' expected counts change, the region becomes
+//! unavailable to other schedulers, and one fewer operator may be proposed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,7 +29,7 @@ pub(super) struct RoundState<'a> {
     pub(super) tallies: Tallies,
     /// Stores that must not lead any region.
     pub(super) no_leaders: &'a BTreeSet<StoreId>,
-    /// Regions that only hot-region moves.
+    /// Regions that only the hot-region scheduler moves.
     pub(super) hot: &'a BTreeSet<RegionId>,
     /// Recently moved regions. They move again only if no other region can.
     pub(super) recently_moved: &'a BTreeMap<RegionId, Instant>,
@@ -80,7 +81,7 @@ impl<'a> RoundState<'a> {
         self.moves > 0
     }
 
-    /// Returns whether a region is neither busy nor taken in this round.
+    /// Returns whether a region is not busy and has no proposal in this round yet.
     pub(super) fn is_free(&self, info: &RegionStatus) -> bool {
         !self.view.busy.contains(&info.region.id) && !self.taken.contains(&info.region.id)
     }

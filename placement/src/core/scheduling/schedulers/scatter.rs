@@ -4,10 +4,10 @@
 //! balance schedulers count all regions, so they may leave those together. Scatter counts only the
 //! regions that were requested under one group name.
 //!
-//! A requested region moves one replica at a time, and then its leader, from a store that has at
-//! least two more of the group than the target. Each step lowers the group's sum of squared counts,
-//! so scattering ends, and scattering an even group moves nothing. Placement rules, isolation and
-//! store limits apply as they do for balance.
+//! A requested region moves one replica at a time, and then its leader. A move requires that the
+//! source store has at least two more of the group's replicas (or leaders) than the target. Each
+//! step lowers the group's sum of squared counts, so scattering ends, and a group that is already
+//! balanced does not move. Placement rules, isolation and store limits apply as for balancing.
 //!
 //! Requests are not replicated. After a placement failover the running operators complete, and
 //! regions that were still waiting stay where they are.
@@ -129,7 +129,7 @@ impl Scatter {
         for (id, requested) in self.regions.iter_mut().filter(|(_, it)| it.end.is_none()) {
             let group = &requested.group;
             let (end, note) = match view.region(*id).zip(groups.get_mut(group)) {
-                // The region was merged, or it is the sentinel region.
+                // The region was merged, or it is the sentinel (the empty last region).
                 None => (OperatorOutcome::Superseded, "there is nothing to scatter".to_owned()),
                 Some(_) if now.since(requested.since) >= DEADLINE => (
                     OperatorOutcome::TimedOut,
@@ -174,7 +174,7 @@ impl Counts {
         self.0.entry(store).and_modify(|count| *count -= 1);
     }
 
-    /// Returns true if moving one from `from` to `to` makes the counts more even.
+    /// Returns whether moving a replica or leader from `from` to `to` makes the counts more even.
     fn improves(&self, from: StoreId, to: StoreId) -> bool {
         self.of(from) >= self.of(to) + 2
     }
@@ -225,7 +225,8 @@ fn move_replica(
     counts: &Counts,
 ) -> Next {
     let (view, role) = (round.view, RuleRole::Voters);
-    // Repair is the checkers' job, and may be half an hour away: the client does not wait for it.
+    // Finish if a replica is down. The checkers repair it only after the store's down timeout
+    // (30 minutes by default), and the client should not wait that long.
     if !view.may_move || !info.down.is_empty() {
         return Next::Done;
     }
