@@ -4,14 +4,14 @@ use std::path::Path;
 use std::process::Command;
 
 fn main() {
-    // The variable serves builds without a repository, such as that of the container image.
+    // Builds outside a git checkout, such as the container image, set the commit in this variable.
     println!("cargo:rerun-if-env-changed=QUORATE_COMMIT");
     let given = std::env::var("QUORATE_COMMIT").ok().filter(|commit| !commit.is_empty());
     let commit = given.or_else(checked_out_commit).unwrap_or_else(|| "unknown".to_owned());
     println!("cargo:rustc-env=QUORATE_BUILD_COMMIT={commit}");
 }
 
-/// Returns the commit of this checkout, and has cargo run this script again when it changes.
+/// Returns the commit of this checkout, and makes cargo rerun this script if the commit changes.
 fn checked_out_commit() -> Option<String> {
     // An unpacked source archive may lie inside some other repository.
     git(&["ls-files", "--error-unmatch", "build.rs"])?;

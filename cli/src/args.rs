@@ -11,8 +11,8 @@ use quorate_workloads::{bench, demo};
 
 use crate::{manual, process};
 
-// Commands on a cluster; `placement`, `store` and `config` have flags made from the settings and
-// are added in `command`. (A doc comment would become the program's help.)
+// All commands except `placement`, `store` and `config`. Those three have flags generated from the
+// settings, so `command` adds them. (A doc comment would become the program's help text.)
 #[derive(Debug, clap::Subcommand)]
 enum Remote {
     /// Start a local cluster, or restart the previous one
@@ -153,7 +153,7 @@ fn process_command<S: Settings>(name: &'static str) -> Command {
 /// Runs the parsed command.
 ///
 /// # Errors
-/// The command fails.
+/// Returns the command's failure, which carries the exit code.
 pub(crate) fn run(matches: &ArgMatches) -> CliResult {
     match matches.subcommand() {
         Some(("placement", matches)) if matches.subcommand().is_some() => {
@@ -232,7 +232,8 @@ fn parsed<T>(result: Result<T, clap::Error>) -> CliResult<T> {
 /// stderr with exit code 1, because clap's usual 2 would mean degraded.
 ///
 /// # Errors
-/// The process should exit immediately with the returned code.
+/// Fails after printing help, the version or a usage error. The process should then exit with the
+/// returned code.
 pub(crate) fn parse() -> CliResult<ArgMatches> {
     command().try_get_matches().map_err(|error| {
         if error.use_stderr() {

@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-/// Frees and reuses small blocks across threads at less cost than the system's allocator.
+/// mimalloc is faster than the system allocator for small blocks that another thread frees.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

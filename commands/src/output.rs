@@ -210,14 +210,14 @@ pub(crate) fn folded(line: &str) -> String {
 
 /// Like [`folded`], for a given width.
 pub(crate) fn fold(line: &str, columns: usize) -> String {
-    let lines = filled(line.split(" · "), " · ", columns);
+    let lines = pack_lines(line.split(" · "), " · ", columns);
     lines.iter().map(|line| wrap(line, columns)).collect::<Vec<_>>().join("\n")
 }
 
-/// Word-wraps text. Each break replaces one space and nothing else changes, since it may quote a
-/// key.
+/// Word-wraps text. Each line break replaces one space and nothing else changes, because the text
+/// may quote a key.
 fn wrap(sentence: &str, columns: usize) -> String {
-    filled(sentence.split(' '), " ", columns).join("\n")
+    pack_lines(sentence.split(' '), " ", columns).join("\n")
 }
 
 /// Formats a label followed by text that is word-wrapped in the remaining width.
@@ -240,7 +240,7 @@ fn fold_beside(label: &str, text: &str, columns: usize) -> String {
 }
 
 /// Packs pieces into lines greedily, with at least one piece per line.
-fn filled<'a>(pieces: impl Iterator<Item = &'a str>, gap: &str, columns: usize) -> Vec<String> {
+fn pack_lines<'a>(pieces: impl Iterator<Item = &'a str>, gap: &str, columns: usize) -> Vec<String> {
     let mut lines: Vec<String> = Vec::new();
     for piece in pieces {
         match lines.last_mut() {
@@ -333,8 +333,8 @@ pub(crate) fn utc_time(unix_ms: u64) -> String {
     }
     let seconds = unix_ms / 1000;
     let (day, second) = (seconds / 86_400, seconds % 86_400);
-    // Civil date from days, with years that begin in March: H. Hinnant, chrono-compatible
-    // low-level date algorithms.
+    // Converts days to a calendar date, using years that begin in March. This is
+    // `civil_from_days` from H. Hinnant, "chrono-Compatible Low-Level Date Algorithms".
     let shifted = day + 719_468;
     let (era, of_era) = (shifted / 146_097, shifted % 146_097);
     let year = (of_era - of_era / 1_460 + of_era / 36_524 - of_era / 146_096) / 365;

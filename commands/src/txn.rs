@@ -89,8 +89,8 @@ pub async fn run(command: Txn) -> CliResult {
             let waits = waits(&client, &locks).await?;
             if versions.is_empty() && locks.is_empty() {
                 let message = format!(
-                    "no transaction has left a value under {text}; `quorate kv get` reads values \
-                     written without one"
+                    "no transactional value exists under {text}; `quorate kv get` reads values \
+                     written with the raw API"
                 );
                 return Err(CliFailure::new(Code::Error, message));
             }

@@ -1,4 +1,4 @@
-//! Prints a starting store's id, and the regions that it has or will get, once it has joined.
+//! Prints a starting store's id and its current or expected region count once it has joined.
 
 use std::time::Duration;
 
@@ -37,7 +37,7 @@ pub(super) fn announce(config: &StoreConfig) {
         // A closed stdout must not stop the store.
         let _ = output::emit(&format!("{message}\n"));
     };
-    // The store also runs without this thread, and its log has the same information.
+    // A failed spawn is harmless: the store's log has the same information.
     drop(std::thread::Builder::new().name("joined".to_owned()).spawn(look));
 }
 
@@ -101,7 +101,7 @@ mod tests {
             ..StoreStatus::default()
         };
         let stores = vec![store(1, "Up", 24), store(4, "Up", 0), store(5, "Suspect", 0)];
-        let told =
+        let announced =
             |status: &StatusResponse, address: &str| announcement(status, &[address.to_owned()]);
         let mut status = StatusResponse {
             bootstrapped: true,
@@ -110,16 +110,17 @@ mod tests {
             stores,
             ..StatusResponse::default()
         };
-        assert_eq!(told(&status, "h:1").as_deref(), Some("serving as s1 with 24 regions"));
+        assert_eq!(announced(&status, "h:1").as_deref(), Some("serving as s1 with 24 regions"));
         assert!(
-            told(&status, "h:4").is_some_and(|message| message.starts_with("joined as s4; about"))
+            announced(&status, "h:4")
+                .is_some_and(|message| message.starts_with("joined as s4; about"))
         );
-        assert_eq!((told(&status, "h:5"), told(&status, "h:9")), (None, None));
+        assert_eq!((announced(&status, "h:5"), announced(&status, "h:9")), (None, None));
         (status.bootstrapped, status.missing_stores) = (false, 2);
-        let message = told(&status, "h:4");
+        let message = announced(&status, "h:4");
         assert_eq!(message.as_deref(), Some("joined as s4; the cluster waits for 2 more stores"));
         status.missing_stores = 0;
-        assert_eq!(told(&status, "h:4"), None);
+        assert_eq!(announced(&status, "h:4"), None);
     }
 
     #[test]

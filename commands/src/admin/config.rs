@@ -15,7 +15,8 @@ use crate::output::{self, Table};
 /// Maximum number of processes contacted concurrently.
 const MAX_CONCURRENT_REQUESTS: usize = 32;
 
-// Flattened next to `config show`. (A doc comment would become the help text of `config`.)
+// These subcommands are siblings of `config show`. (A doc comment would become the help text of
+// `config`.)
 #[derive(Debug, clap::Subcommand)]
 pub enum ConfigCommand {
     /// Show settings of running processes, and where each value comes from

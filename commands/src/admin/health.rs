@@ -49,16 +49,17 @@ impl fmt::Display for Level {
     }
 }
 
-/// The level and the figures behind it; shown as one line.
+/// The health level and the statistics that it is based on. Displayed as one line.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Health {
     /// Overall health.
     pub(crate) level: Level,
     /// Descriptions of the problems, most severe first.
     pub(crate) problems: Vec<String>,
-    /// Stores that may fail before the worst region has no majority of live, caught-up voters.
+    /// Number of stores that can fail while every region keeps a majority of live, caught-up
+    /// voters.
     pub(crate) survives: u64,
-    /// Placement members that may fail before placement loses its quorum.
+    /// Number of placement members that can fail while placement keeps its quorum.
     pub(crate) placement_survives: u64,
     /// Number of `problems` that are placement rules which the stores cannot satisfy.
     unsatisfiable_rules: usize,
@@ -197,7 +198,8 @@ pub(crate) fn evaluate(report: &ClusterReport) -> Health {
 fn store_problem(report: &ClusterReport, entry: &StoreStatus) -> Option<String> {
     let (id, silent) = (store_id(entry), entry.silent_ms / 1000);
     if entry.store.as_ref().is_some_and(|store| store.state() == metapb::StoreState::Offline) {
-        // A leader of this release reports a condition for as long as replicas remain there.
+        // An offline store has lost its address to another store. A leader of this release reports
+        // that as a condition, so describe it here only for an older leader.
         return report
             .resilience
             .is_none()
@@ -305,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn an_older_leader_is_not_believed_that_a_silent_store_is_up() {
+    fn a_silent_store_is_detected_even_with_an_older_leader() {
         let mut status = status();
         status.stores[1].silent_ms = 3_000;
         let health = evaluate(&status);

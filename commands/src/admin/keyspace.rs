@@ -1,7 +1,8 @@
 //! `quorate keyspace`: named keyspaces for clients of API V2 (ADR 0062).
 //!
-//! Placement keeps names and ids. This command does what needs the stores: it checks that a new
-//! keyspace is empty, and deletes the data of a removed one. Every step can be repeated.
+//! Placement stores the names and ids. This command performs the steps that involve the stores: it
+//! checks that a new keyspace is empty, and deletes the data of a removed one. Every step is
+//! idempotent.
 
 use std::time::Duration;
 
@@ -88,10 +89,10 @@ pub async fn keyspace(command: KeyspaceCommand) -> CliResult {
     output::emit(&table(&entries).render(common.shape.format()))
 }
 
-/// Returns the keyspace with this name, unless it is removed.
+/// Returns the keyspace with this name, ignoring removed keyspaces.
 ///
 /// # Errors
-/// There is none.
+/// No such keyspace exists.
 pub(super) fn find<'a>(all: &'a [KeyspaceEntry], name: &str) -> CliResult<&'a KeyspaceEntry> {
     all.iter().find(|it| it.name == name && it.state() != State::Removed).ok_or_else(|| {
         CliFailure::error(format!("there is no keyspace {name:?}; see `quorate keyspace list`"))
@@ -115,7 +116,7 @@ async fn create(args: &CreateArgs) -> CliResult<KeyspaceEntry> {
     let id = args.id.or_else(|| next_id(&all));
     let id = id.ok_or_else(|| CliFailure::error(format!("all {MAX_ID} keyspace ids are used")))?;
     let grants = placement.roles().await?.rules.unwrap_or_default().bindings;
-    // Placement refuses an id that belongs to another name, with a better reason.
+    // Skip the check if the id belongs to another name: placement then gives a better error.
     if !args.adopt && all.iter().all(|other| other.id != id || other.name == *name) {
         check_unused(&client, id, &grants).await.map_err(|failure| {
             let message = format!("{name} was not created: {}", failure.message);
@@ -140,12 +141,13 @@ fn next_id(all: &[KeyspaceEntry]) -> Option<u32> {
     (next..=MAX_ID).chain(1..=MAX_ID).find(is_unused)
 }
 
-/// Refuses an id under whose prefixes there are keys or grants: of API V1, or of a keyspace whose
-/// name was lost.
+/// Fails if keys or grants already exist under the prefixes of `id`. They may belong to API V1
+/// clients, or to a keyspace whose name was lost.
 async fn check_unused(client: &Client, id: u32, grants: &[RoleBinding]) -> CliResult {
     let grant = grants.iter().find(|grant| keyspace::id_of(&grant.prefix) == Some(id));
     let mut found = grant.map(|grant| format!("the grant {}", shown(grant)));
-    // A grant on the keyspace covers both kinds of keys under both prefixes.
+    // Look for raw and transactional keys under both prefixes, because a keyspace grant would
+    // give access to all of them.
     for range in ranges(id) {
         let key = first_key(client, &range, &range).await?;
         found = key.map(|key| format!("the key {key}")).or(found);
@@ -214,7 +216,7 @@ fn ranges(id: u32) -> [KeyRange; 2] {
     keyspace::prefixes(id).map(|prefix| KeyRange::with_prefix(&prefix))
 }
 
-/// Returns a raw key in the first range or a transactional key in the second, for a message.
+/// Formats the first raw key in `raw`, or else the first transactional key in `transactional`.
 async fn first_key(
     client: &Client,
     raw: &KeyRange,

@@ -1,7 +1,7 @@
 //! `quorate may-stop`: whether a store or a placement member can be stopped without an outage.
 //!
 //! A process may stop if every Raft group in which it votes keeps a majority of live, caught-up
-//! voters without it. The check reserves nothing, so it holds for one process at a time.
+//! voters without it. The check takes no lock, so check and stop only one process at a time.
 
 use std::fmt;
 use std::time::{Duration, Instant};
@@ -22,7 +22,7 @@ use crate::output::{self, Format};
 
 /// Interval for polling placement.
 const POLL: Duration = Duration::from_millis(200);
-/// A store that has not reported for this long is already known to be silent and is not awaited.
+/// A store that has not reported for this long counts as silent; the check does not wait for it.
 const LONGEST_WAIT_MS: u64 = 5_000;
 
 /// Checks whether one process may be stopped now.
@@ -92,8 +92,9 @@ pub async fn may_stop(args: &MayStopArgs) -> CliResult {
     if is_safe { Ok(()) } else { Err(CliFailure::quiet(Code::Degraded)) }
 }
 
-/// Decides whether the named process may stop. A store is cleared only after every other live store
-/// has reported once more, so that one which hung a moment ago is not counted.
+/// Decides whether the named process may stop. Stopping a store is reported as safe only after
+/// every other live store has sent a new heartbeat, so that a store that has just hung does not
+/// count as live.
 ///
 /// # Errors
 /// No process has that name, or placement does not respond.
@@ -207,8 +208,8 @@ fn region_safety(store: StoreId, needed: Option<&NeededStore>, causes: &str) -> 
     }
 }
 
-/// Checks a healthy cluster region by region: during an upgrade the leader may not measure
-/// resilience.
+/// Checks a healthy cluster region by region. Used during an upgrade, if the placement leader is
+/// too old to report fault tolerance.
 async fn check_with_older_leader(
     placement: &PlacementClient,
     store: StoreId,

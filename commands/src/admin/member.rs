@@ -1,4 +1,4 @@
-//! `quorate member …`: how replicas and placement members join, are promoted, wait and leave.
+//! `quorate member …`: shows and controls membership changes of regions and of placement.
 
 use std::time::SystemTime;
 
@@ -99,7 +99,7 @@ pub async fn member(command: MemberCommand) -> CliResult {
             let request = EventsRequest { follow: true, after: 0, limit: 1 };
             let mut first = true;
             return events::follow(&placement, request, |event| {
-                // The most recent retained event only marks where the stream starts.
+                // The stream starts with the last past event; skip it if it is over a minute old.
                 let old = std::mem::take(&mut first)
                     && output::ago(event.at_ms, SystemTime::now()).as_secs() > 60;
                 if !old && is_member_event_of(event, group) {
@@ -143,7 +143,7 @@ pub async fn member(command: MemberCommand) -> CliResult {
         Action::Demote => "will be demoted to learner",
         Action::Hold => "is held",
         Action::Release => "is released",
-        Action::Cancel => "has its change cancelled",
+        Action::Cancel => "has its membership change cancelled",
         Action::Remove => "will be removed",
         Action::Replace => "will be replaced",
     };
@@ -159,7 +159,7 @@ pub async fn member(command: MemberCommand) -> CliResult {
     )
 }
 
-/// Formats the notice, printed before a change, of the other members that it affects.
+/// Formats the notice that lists the other members affected by a change.
 fn partner_notice(region_id: u64, member: &MemberId, partners: &[u64]) -> String {
     let names: Vec<String> =
         partners.iter().map(|node| MemberId::from_wire(region_id, *node).to_string()).collect();

@@ -8,12 +8,13 @@ use quorate_proto::wire::placement::{ResilienceResponse, StatusResponse};
 
 use crate::output;
 
-/// The cluster at one moment.
+/// A snapshot of the cluster's status and fault tolerance.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ClusterReport {
     /// The status. A store that has stopped responding has the state [`SILENT`] instead of `Up`.
     pub(crate) status: StatusResponse,
-    /// The tolerated failures, without the status. `None` if the leader runs an older release.
+    /// The fault tolerance, with its `status` field moved out. `None` if the leader runs an older
+    /// release.
     pub(crate) resilience: Option<ResilienceResponse>,
 }
 
@@ -21,7 +22,7 @@ impl ClusterReport {
     /// Fetches the report from the placement leader.
     ///
     /// # Errors
-    /// No leader responds, or it refuses.
+    /// No placement leader responds, or the leader rejects the request.
     pub(crate) async fn fetch(placement: &PlacementClient) -> Result<Self, Error> {
         match placement.resilience().await {
             Ok(mut resilience) => {
@@ -33,8 +34,8 @@ impl ClusterReport {
         }
     }
 
-    /// Creates a report and marks the silent stores. An older leader does not list them, so the age
-    /// of their last heartbeat decides.
+    /// Creates a report and marks the silent (unresponsive) stores. An older leader does not list
+    /// them, so they are then identified by the age of their last heartbeat.
     pub(crate) fn new(mut status: StatusResponse, resilience: Option<ResilienceResponse>) -> Self {
         for entry in status.stores.iter_mut().filter(|entry| entry.state == "Up") {
             let name = format!("s{}", entry.store.as_ref().map_or(0, |store| store.id));

@@ -40,7 +40,7 @@ pub enum SettingsCommand {
 /// Pairs each name with its default in `known`, the list reported by the running cluster.
 fn defaults(names: Vec<String>, known: &[Setting]) -> CliResult<Vec<(String, String)>> {
     let default = |name: String| match known.iter().find(|setting| setting.name == name) {
-        // Its default is the newest version, and raising it cannot be undone.
+        // The default of `cluster_version` is the newest version, and raising it cannot be undone.
         Some(_) if name == CLUSTER_VERSION_NAME => Err(CliFailure::error(
             "cluster_version cannot be reset; raise it with `quorate settings set`",
         )),

@@ -121,7 +121,7 @@ impl BucketArgs {
     }
 }
 
-/// Trusts the authorities in the file `bundle` in addition to the system's.
+/// Returns HTTP options that trust the CA certificates in the file `bundle` and the system's.
 fn client_options(bundle: Option<&String>) -> Result<ClientOptions, String> {
     let mut options = ClientOptions::new().with_timeout(TRANSFER_TIMEOUT);
     let Some(bundle) = bundle else { return Ok(options) };

@@ -29,7 +29,7 @@ const RENEW_EVERY: Duration = Duration::from_secs(30);
 /// Pages per second and minimum page size in bytes for a rate-limited scan. Pages are kept small
 /// because each one delays writers.
 const PAGES: (usize, usize) = (256, 64 << 10);
-/// Default CPU share. It barely affects writers on a two-core machine (`docs/benchmarks.md`).
+/// Default CPU share in percent. It barely affects writers on two cores (`docs/benchmarks.md`).
 const CPU_PERCENT: u8 = 3;
 
 /// Arguments of `backup create`.
@@ -180,7 +180,8 @@ impl BackupJob<'_> {
         }
     }
 
-    /// Reads the ranges that `begun` lacks. Applies backpressure if the uploads fall behind.
+    /// Reads the ranges that the manifest `begun` does not cover yet. Waits if the uploads fall
+    /// behind.
     async fn read(&self, begun: &BackupManifest, uploads: mpsc::Sender<ChunkUpload>) -> CliResult {
         let mut throttle = ByteThrottle::new(self.args.mib_per_sec);
         let page_bytes = match self.args.mib_per_sec as usize {

@@ -1,9 +1,9 @@
 //! The HTTP layer below object_store's S3 client, and the wording of its errors.
 //!
-//! object_store does the retries, and decides on them by status code and [`HttpErrorKind`]. This
-//! layer corrects its input, so that a long retry period covers outages but does not delay the
-//! report of a wrong endpoint or an untrusted certificate. It also removes keys that object_store
-//! cannot parse from listings, since one such key would fail the whole listing.
+//! object_store retries requests based on the status code and [`HttpErrorKind`]. This layer adjusts
+//! both, so that a long retry period covers outages but does not delay the report of a wrong
+//! endpoint or an untrusted certificate. It also removes keys that object_store cannot parse from
+//! listings, since one such key would fail the whole listing.
 
 use std::error::Error;
 use std::io;
@@ -30,7 +30,7 @@ const SMALL_BODY: usize = 64 << 10;
 /// Maximum length of an error text; a proxy may respond with a whole HTML page.
 const MAX_ERROR_CHARS: usize = 800;
 
-/// Makes the HTTP clients of one repository.
+/// Creates the HTTP clients for one repository.
 #[derive(Debug)]
 pub(super) struct BucketConnector;
 
@@ -77,7 +77,7 @@ impl HttpService for BucketService {
         if is_known && !is_final {
             self.warn(&describe(&error));
         }
-        // Every request of a backup may be repeated. object_store always retries the kind
+        // Every backup request is safe to retry. object_store always retries the error kind
         // `Request`, and never the kind `Unknown`.
         let kind = if is_final { HttpErrorKind::Unknown } else { HttpErrorKind::Request };
         Err(HttpError::new(kind, TransportFailure(error)))

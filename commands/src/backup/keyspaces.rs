@@ -1,4 +1,4 @@
-//! The names and ids of keyspaces in a backup. Their keys are in the chunks, like all others.
+//! Backs up and restores keyspace names and ids. A keyspace's keys are in the ordinary chunks.
 
 use quorate_client::Client;
 use quorate_proto::limits::KEYSPACES_SINCE;
@@ -23,8 +23,8 @@ pub(super) async fn read(client: &Client) -> CliResult<Vec<SavedKeyspace>> {
     Ok(named.map(|entry| SavedKeyspace { id: entry.id, name: entry.name }).collect())
 }
 
-/// Refuses a cluster in which the keys of a saved keyspace would appear under another name, or not
-/// under their own. Changes nothing.
+/// Fails if the name or id of a saved keyspace conflicts with a keyspace of the target cluster.
+/// Changes nothing.
 pub(super) async fn check(client: &Client, saved: &[SavedKeyspace]) -> CliResult {
     if saved.is_empty() {
         return Ok(());

@@ -70,7 +70,7 @@ struct ByteThrottle {
 }
 
 impl ByteThrottle {
-    /// A rate of 0 means no limit.
+    /// Creates a throttle. A rate of 0 means no limit.
     fn new(mib_per_sec: u32) -> Self {
         Self { limiter: ByteLimiter::empty(u64::from(mib_per_sec) << 20), started: Instant::now() }
     }
@@ -90,8 +90,8 @@ impl ByteThrottle {
 async fn require_version(client: &Client, needed: u32) -> CliResult {
     let version = match client.placement().status().await {
         Ok(status) => status.cluster_version,
-        // The status needs the role `monitor`. A cluster that enforces roles has at least this
-        // version.
+        // Reading the status requires the `monitor` role. A permission error shows that the cluster
+        // enforces roles, so its version is at least `OPERATIONS_SINCE`.
         Err(error) if error.is_permission_denied() && needed <= OPERATIONS_SINCE => {
             OPERATIONS_SINCE
         }

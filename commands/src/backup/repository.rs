@@ -53,7 +53,7 @@ impl RepositoryArgs {
     /// owner can access the files and directories that this process creates.
     pub(super) fn create(&self) -> CliResult<Repository> {
         if !self.repository.contains("://") {
-            // object_store has no option for the mode of what it creates.
+            // object_store has no option for file permissions.
             // SAFETY: umask has no preconditions and cannot fail.
             unsafe { libc::umask(0o077) };
             std::fs::create_dir_all(&self.repository).map_err(|error| self.unusable(error))?;
@@ -93,8 +93,8 @@ impl Repository {
         Ok(self.listing(dir).await?.0)
     }
 
-    /// Returns the manifests in `backups` or `pending`, and the other files that are not hidden;
-    /// sorted.
+    /// Lists `backups` or `pending`. Returns the sorted names of the manifests, and of all other
+    /// files that are not hidden.
     pub(super) async fn listing(&self, dir: &str) -> CliResult<(Vec<String>, Vec<String>)> {
         let mut names = self.files(dir).await?;
         names.retain(|name| !name.starts_with('.'));
@@ -193,7 +193,7 @@ impl Repository {
     async fn read(&self, path: &str) -> CliResult<CliResult<Bytes>> {
         match self.get(path).await {
             Ok(file) => Ok(file.ok_or_else(|| self.fault(path, "is missing"))),
-            // In a directory, the file is at fault; in a bucket, it is usually the network.
+            // In a directory, a read error concerns this file; in a bucket, usually the network.
             Err(failure) if self.dir.is_some() => Ok(Err(failure)),
             Err(failure) => Err(failure),
         }
@@ -305,7 +305,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_oldest_intact_manifest_has_the_format() {
+    async fn the_oldest_intact_manifest_determines_the_format() {
         let dir = tempfile::tempdir().unwrap();
         let repository = in_dir(&dir);
         let manifest = |format| BackupManifest::new(format, 1, Timestamp::from_u64(1)).encode();

@@ -214,7 +214,7 @@ impl RestoreJob<'_> {
     }
 
     /// Restores the remaining chunks, counting chunks and expired keys in `done`. Returns the
-    /// latter.
+    /// number of expired keys.
     async fn write_all(
         &self,
         manifest: &BackupManifest,

@@ -108,7 +108,7 @@ impl CertificateDir<'_> {
         self.write(&self.cert(name), &params.signed_by(&self.key_of(name)?, &issuer)?.pem(), PUBLIC)
     }
 
-    /// Returns the authority that signs, with its key.
+    /// Returns the certificate and key of the authority that signs new certificates.
     pub(super) fn authority(self) -> CliResult<(CertificateDer<'static>, KeyPair)> {
         let path = self.key(AUTHORITY);
         let wrong = |message| CliFailure::error(format!("{} {message}", path.display()));

@@ -45,8 +45,8 @@ pub(super) fn retire(certs: CertificateDir<'_>, force: bool) -> CliResult {
     Ok(())
 }
 
-/// Returns the files with an unexpired certificate that one of `authorities` signed, but not
-/// `current`.
+/// Returns the files with an unexpired certificate that was signed by one of `authorities` other
+/// than `current`.
 fn dependants(
     certs: CertificateDir<'_>,
     authorities: &[impl AsRef<[u8]>],
@@ -59,7 +59,7 @@ fn dependants(
         let path = entry.map_err(unreadable)?.path();
         let chain = match path.extension().and_then(|extension| extension.to_str()) {
             Some("crt") => read_certificates(&path)?,
-            // Other tools give keys and requests these extensions too.
+            // Other tools also use these extensions for keys and CSRs, so ignore errors.
             Some("pem" | "cer") => read_certificates(&path).unwrap_or_default(),
             Some(_) | None => continue,
         };

@@ -46,7 +46,7 @@ impl fmt::Display for ProcessRole {
 pub struct ProcessDescription {
     /// The process's role.
     pub role: ProcessRole,
-    /// Counted from 1 in each role.
+    /// The process's number within its role, starting at 1.
     pub(crate) number: u16,
     /// HOST:PORT for clients and for the other processes.
     pub(crate) address: String,
@@ -105,7 +105,7 @@ pub struct ClusterDescription {
     tls: bool,
     #[serde(skip)]
     certificates: Option<PathBuf>,
-    /// The node certificate that its settings files name, if `up --tls` did not set TLS up.
+    /// The TLS files named in the cluster's config files. Used if TLS was not set up by `up --tls`.
     #[serde(skip)]
     pub(super) configured_tls: Option<quorate_client::TlsFiles>,
     /// All processes, placement members first.
@@ -292,8 +292,8 @@ impl ClusterDescription {
         &self.founders
     }
 
-    /// Returns whether starting this member would bootstrap a second placement group: it has lost
-    /// its data, and was the only initial member, so it would contact no other.
+    /// Returns whether starting this member would bootstrap a second placement group. That happens
+    /// if it has lost its data and was the only initial member, because it then contacts no peer.
     pub(super) fn would_bootstrap_again(&self, dir: &Path, member: &ProcessDescription) -> bool {
         let has_data = || {
             let mut files = fs::read_dir(Self::data_dir_of(dir, member)).into_iter().flatten();

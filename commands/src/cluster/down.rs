@@ -85,10 +85,10 @@ fn discard(dir: &Path, cluster: &ClusterDescription) -> CliResult {
     let files = [FILE, members::FILE, "placement.toml", "store.toml", "lock"];
     let remove = || {
         for made in dirs.chain([dir.join("logs")]) {
-            absent_is_fine(fs::remove_dir_all(made))?;
+            ignore_not_found(fs::remove_dir_all(made))?;
         }
         for made in files {
-            absent_is_fine(fs::remove_file(dir.join(made)))?;
+            ignore_not_found(fs::remove_file(dir.join(made)))?;
         }
         match fs::remove_dir(dir) {
             Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty => Ok(()),
@@ -103,7 +103,7 @@ fn discard(dir: &Path, cluster: &ClusterDescription) -> CliResult {
     })
 }
 
-fn absent_is_fine(result: io::Result<()>) -> io::Result<()> {
+fn ignore_not_found(result: io::Result<()>) -> io::Result<()> {
     match result {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         other => other,

@@ -101,8 +101,8 @@ impl LocalCluster {
             members.filter(|member| member.running().is_none()).cloned().collect()
         };
         if self.cluster.has_external_members() {
-            // Do not start removed members. If the external members are unreachable, start all of
-            // ours.
+            // Ask the external members which local members were removed, to avoid starting those.
+            // If they are unreachable, start all local members.
             let soon = deadline.min(Instant::now() + EXTERNAL_MEMBER_TIMEOUT);
             let _ = self.forget_removed(soon).await;
         }
@@ -298,7 +298,7 @@ impl LocalCluster {
         let begun = Instant::now();
         let mut waiting: Vec<&ProcessDescription> =
             self.cluster.members.iter().filter(|member| selected(member)).collect();
-        let mut remarked = false;
+        let mut note_printed = false;
         loop {
             if let Some(ended) = waiting.iter().find(|member| member.running().is_none()) {
                 return Err(self.launch().exit_error(ended));
@@ -319,15 +319,16 @@ impl LocalCluster {
                     self.dir.display()
                 )));
             }
-            if !remarked && begun.elapsed() >= NOTE_AFTER {
-                remarked = true;
+            if !note_printed && begun.elapsed() >= NOTE_AFTER {
+                note_printed = true;
                 output::note(&format!("waiting for {}", names()));
             }
             tokio::time::sleep(POLL).await;
         }
     }
 
-    /// Waits until every key has a region, with its replicas and a leader, and every store reports.
+    /// Waits until regions cover all keys, each has its replicas and a leader, and every store has
+    /// sent a heartbeat.
     ///
     /// # Errors
     /// The cluster is not healthy by the deadline.

@@ -81,7 +81,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn ports_are_chosen_by_one_after_the_other() {
+    async fn port_selection_is_serialized() {
         let dir = tempfile::tempdir().unwrap();
         let first = DirLock::ports_of(dir.path()).await.unwrap();
         let second = DirLock::ports_of(dir.path());

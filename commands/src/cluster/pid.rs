@@ -53,7 +53,8 @@ fn started(pid: u32) -> Option<String> {
     (!has_ended(&fields)?).then_some(format!("{}@{}", fields.get(19)?, boot.trim()))
 }
 
-/// Returns whether the process is a zombie with no other threads, which could still write.
+/// Returns whether the process has exited. A zombie whose other threads still run has not, because
+/// they could still write.
 #[cfg(target_os = "linux")]
 fn has_ended(fields: &[&str]) -> Option<bool> {
     let threads: u32 = fields.get(17)?.parse().ok()?;
@@ -70,8 +71,8 @@ fn started(pid: u32) -> Option<String> {
     (!state.starts_with('Z')).then_some(start.trim().to_owned())
 }
 
-/// Returns the fields of `/proc/PID/stat` from the state on. The name before them may contain
-/// spaces and parentheses.
+/// Returns the fields of `/proc/PID/stat` after the process name, starting with the state. The name
+/// may contain spaces and parentheses.
 pub fn fields_after_name(stat: &str) -> Option<Vec<&str>> {
     Some(stat.rsplit_once(')')?.1.split_whitespace().collect())
 }

@@ -11,8 +11,8 @@ pub(crate) const STORE_PORT: u16 = 20160;
 const STEP: u16 = 10;
 /// Consecutive ports that one process needs: service, then status.
 const PORTS_PER_PROCESS: u16 = 2;
-/// Distance between two search attempts. The search stays below the ephemeral port range (32768 and
-/// up on Linux).
+/// Distance between the base ports of two search attempts. The search stays below the ephemeral
+/// port range (32768 and up on Linux).
 const NEXT_ATTEMPT: u16 = 100;
 const ATTEMPTS: u16 = 100;
 
@@ -94,7 +94,7 @@ fn listening_inode(port: u16) -> Option<String> {
         text.lines().skip(1).find_map(|line| {
             let fields: Vec<&str> = line.split_whitespace().collect();
             let (_, local) = fields.get(1)?.rsplit_once(':')?;
-            // 0A: listening.
+            // State 0A is `TCP_LISTEN`.
             let listens = *fields.get(3)? == "0A" && u16::from_str_radix(local, 16) == Ok(port);
             listens.then(|| fields.get(9).map(|inode| (*inode).to_owned()))?
         })

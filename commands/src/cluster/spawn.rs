@@ -80,7 +80,7 @@ impl Launch<'_> {
         // SAFETY: only calls that are allowed between fork and exec; nothing is allocated.
         unsafe {
             command.pre_exec(move || {
-                // The terminal's hangup and Ctrl-C must not reach it.
+                // Shield the child from the terminal's hangup and Ctrl-C.
                 if attachment == Attachment::None {
                     return checked(libc::setsid());
                 }
@@ -101,7 +101,7 @@ impl Launch<'_> {
     pub(super) fn exit_error(&self, member: &ProcessDescription) -> CliFailure {
         let path = ClusterDescription::log_of(self.dir, member);
         let last = tail(&path).unwrap_or_default();
-        // Every failing command ends its output with such a line.
+        // A failing command ends its output with a line that starts with "quorate: ".
         if let Some(message) = last.lines().last().and_then(|line| line.strip_prefix("quorate: ")) {
             return CliFailure::error(format!("{} exited: {message}", member.name()));
         }

@@ -24,7 +24,7 @@ const NODE: &str = "node";
 /// Name of the client certificate that commands use by default.
 const ADMIN: &str = "admin";
 
-// (A doc comment would become the help of commands.)
+// TLS flags of client commands. (A doc comment would become the help text of those commands.)
 #[derive(Clone, Debug, Default, clap::Args)]
 pub(crate) struct TlsArgs {
     /// Connect with TLS and trust these authorities. Default: the authority of `quorate up --tls`.
@@ -64,7 +64,7 @@ impl TlsArgs {
     }
 }
 
-/// Warns, once per process, if the certificate in `cert` or an authority above it expires soon.
+/// Warns, once per process, if the certificate in `cert` or one of its issuers expires soon.
 fn warn_of_expiry(dialer: &Dialer, cert: &Path) {
     static WARNING: Once = Once::new();
     let Some(expires_ms) = dialer.certificates().map(|own| own.current().expires_ms) else {
@@ -90,14 +90,14 @@ impl From<CertificateError> for CliFailure {
 
 /// Returns the TLS files that the config files in a data directory give the processes, if any.
 pub(super) fn configured(dir: &Path) -> Option<TlsFiles> {
-    // A process that starts with invalid settings reports them itself.
+    // Ignore invalid settings here: the process reports them when it starts.
     fn kept<S: RoleSettings>(dir: &Path) -> Option<S> {
         let layers = Layers::of_file(&dir.join(format!("{}.toml", S::ROLE))).ok()?;
         Some(layers.apply::<S>().ok()?.node)
     }
     let placement = kept::<PlacementConfig>(dir).map(|settings| settings.tls);
     let stores = kept::<StoreConfig>(dir).map(|settings| settings.tls);
-    // While `allow` is being rolled out, some processes do not serve TLS yet.
+    // Skip the TLS mode `allow`: during its rollout, some processes do not serve TLS yet.
     let mut all = placement.into_iter().chain(stores);
     let tls = all.find(|tls| !tls.ca.is_empty() && tls.mode != TlsMode::Allow)?;
     Some(TlsFiles::new(tls.ca).with_identity(tls.cert, tls.key))

@@ -227,9 +227,9 @@ fn plan(args: &UpArgs) -> CliResult<ClusterDescription> {
     Ok(ClusterDescription::new(args.ephemeral, members))
 }
 
-/// Describes an ephemeral cluster on free ports away from those of [`up`]. The search starts at a
-/// port derived from the pid, so that concurrent callers rarely collide. Hold the returned lock
-/// until the cluster's processes listen.
+/// Describes an ephemeral cluster on free ports outside the range that [`up`] uses. The search
+/// starts at a port derived from the pid, so that concurrent callers rarely collide. Hold the
+/// returned lock until the cluster's processes listen.
 ///
 /// # Errors
 /// No ports are free.

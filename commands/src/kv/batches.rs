@@ -22,7 +22,7 @@ const BATCH_PAIRS: usize = 256;
 const BATCH_BYTES: usize = 512 * 1024;
 /// Batches read ahead.
 const READ_AHEAD: usize = 4;
-/// Bytes inspected to detect the format. Longer than any key before its TAB.
+/// Bytes inspected to detect the format. Enough to reach the TAB after the longest possible key.
 const HEAD_BYTES: u64 = 64 << 10;
 
 /// Options for parsing an import file.
@@ -47,7 +47,7 @@ impl std::fmt::Display for Dialect {
     }
 }
 
-/// Returns the next record of a file, or `None` at its end.
+/// A function that returns the next record of a file, or `None` at its end.
 type NextLine<'a> = Box<dyn FnMut() -> io::Result<Option<Line>> + 'a>;
 
 /// An item that the reader thread sends to the importer.
@@ -108,7 +108,7 @@ pub(super) fn records<'a>(
     let format = match dialect.format {
         Some(format) => format,
         None if dialect.no_header => FileFormat::Csv,
-        // TSV has neither quoting nor base64.
+        // A header with quotes or an encoding column means tab-delimited CSV: TSV has neither.
         None if !dialect.unquote
             && TsvColumns::of(first).is_some_and(|it| named == FileFormat::Csv || it.is_csv()) =>
         {

@@ -4,9 +4,9 @@
 //! use their own quoting: text is written as it is, and a binary record is in base64 and marked as
 //! such.
 //!
-//! A spreadsheet evaluates a cell that starts with `=`, `+`, `-` or `@`. TSV and CSV hide such
-//! cells with their existing escapes, so every reader of these formats gets the same bytes back.
-//! The usual remedy, a leading apostrophe, would change the data.
+//! A spreadsheet evaluates a cell that starts with `=`, `+`, `-` or `@` as a formula. To prevent
+//! that, TSV escapes the first character and CSV uses base64, so an import still gets the same
+//! bytes back. The usual remedy, a leading apostrophe, would change the data.
 
 use std::borrow::Cow;
 use std::io::{self, Write as _};

@@ -154,7 +154,7 @@ pub fn parse(line: &[u8]) -> Result<(Bytes, Bytes), BadLine> {
 /// One line of a file.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Line {
-    /// Counted from 1.
+    /// The line number, starting at 1.
     pub(super) number: u64,
     /// File offset after this line.
     pub(super) position: u64,
@@ -223,7 +223,7 @@ impl<R: BufRead> LineReader<R> {
         Self { source, number: 0, position: 0, buffer: Vec::new(), syntax, header, pending: None }
     }
 
-    /// Takes the first line as a record even if it looks like a header.
+    /// Makes the reader treat the first line as a record even if it looks like a header.
     pub(super) fn without_header(self) -> Self {
         Self { header: TsvHeader::Absent, ..self }
     }

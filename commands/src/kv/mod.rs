@@ -308,8 +308,8 @@ async fn get(
     };
     if raw {
         let mut stdout = std::io::stdout().lock();
-        let parse_bytes = stdout.write_all(&value).and_then(|()| stdout.flush());
-        return parse_bytes.map_err(output::write_failure);
+        let written = stdout.write_all(&value).and_then(|()| stdout.flush());
+        return written.map_err(output::write_failure);
     }
     let value = key::display(&value);
     emit_result(options.shape.format(), &value, &json!({"key": key::display(&key), "value": value}))

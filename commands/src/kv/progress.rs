@@ -100,7 +100,9 @@ impl FileProgress {
         self.warnings += 1;
         let text = match self.warnings {
             ..=MAX_WARNINGS => text,
-            n if n == MAX_WARNINGS + 1 => "further ones are counted, not shown",
+            n if n == MAX_WARNINGS + 1 => {
+                "further warnings are not shown; bad lines are still counted"
+            }
             _ => return,
         };
         match &self.shown {

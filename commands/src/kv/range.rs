@@ -39,13 +39,13 @@ impl RangeArgs {
         })
     }
 
-    /// Parses the range and rejects an empty one, whose empty result could be mistaken for real
-    /// data.
+    /// Parses the range. Rejects a start that is not below the end, because the empty result could
+    /// be mistaken for an absence of keys.
     pub(super) fn ordered(&self) -> CliResult<KeyRange> {
         let range = self.parse()?;
         if is_empty(&range) {
             let message =
-                format!("there can be no {}: write the smaller key first", describe(&range));
+                format!("the range of {} is empty: write the smaller key first", describe(&range));
             return Err(CliFailure::error(message));
         }
         Ok(range)

@@ -62,8 +62,8 @@ impl ScanOutput {
         Self { format, shown: 0, waiting: Vec::new() }
     }
 
-    /// Buffers pairs and returns the text to print, which is empty until a page is full or the
-    /// last.
+    /// Buffers pairs and returns the text to print. The text is empty until a page is full or
+    /// `last` is set.
     fn take(&mut self, part: Vec<KvPair>, last: bool) -> String {
         self.waiting.extend(part);
         let page = self.waiting.len() >= PAGE || bytes(&self.waiting) >= PAGE_BYTES;

@@ -1,4 +1,4 @@
-//! Reads back what an import wrote, and compares record by record.
+//! Reads back the records that an import wrote and compares them with the file.
 
 use std::collections::BTreeMap;
 

@@ -26,12 +26,12 @@ pub(crate) struct WriteArgs {
 macro_rules! send {
     ($cluster:ident, $args:ident, $method:ident($key:ident $(, $more:expr)*)) => {{
         let (client, key, timed) = $args.common.begin($cluster, $key).await?;
-        let answer = match &$args.operation {
+        let response = match &$args.operation {
             Some(id) => client.operation(id).$method(key $(, $more)*).await?,
             None => client.$method(key $(, $more)*).await?,
         };
         timed.report();
-        answer
+        response
     }};
 }
 

@@ -20,7 +20,7 @@ pub struct LogFilter(reload::Handle<EnvFilter, Registry>);
 impl LogFilter {
     /// Replaces the filter.
     pub(crate) fn set(&self, filter: EnvFilter) {
-        // Fails only once the subscriber is gone, which lives as long as the process.
+        // This fails only if the subscriber is gone, but it lives as long as the process.
         let _ = self.0.reload(filter);
     }
 }
@@ -68,7 +68,7 @@ fn no_level(level: &str, why: &str) -> CliFailure {
 /// Starts logging for the rest of the process's life.
 ///
 /// # Errors
-/// An unknown level or format, or a log file that cannot be opened.
+/// The level or format is unknown, or the log file cannot be opened.
 pub fn start(settings: &LogSettings) -> CliResult<LogFilter> {
     let (filter, handle) = reload::Layer::new(filter(&settings.level)?);
     let filtered = tracing_subscriber::registry().with(filter);
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn the_audit_log_ends_only_where_it_is_named() {
+    fn the_audit_log_is_disabled_only_explicitly() {
         let audits = |level: &str| {
             let subscriber = tracing_subscriber::registry().with(filter(level).expect("a filter"));
             tracing::subscriber::with_default(

@@ -14,7 +14,7 @@ use quorate_server::config::ConfigSource;
 use toml::Value;
 
 use super::{Layered, Layers, Setting, Settings};
-use super::{assign, defaults, file, flag, get, help, variable, written};
+use super::{assign, defaults, file, flag, format_flag_value, get, help, variable};
 use crate::exit::{CliFailure, CliResult};
 use crate::logging::{self, LogFilter};
 use crate::output;
@@ -44,7 +44,9 @@ pub(super) fn load<S: Settings>(dir: &Path) -> CliResult<BTreeMap<String, Value>
         return Ok(BTreeMap::new());
     }
     let damaged = |what: &str| {
-        CliFailure::error(format!("{what}; correct or remove that file of `quorate config set`"))
+        CliFailure::error(format!(
+            "{what}; correct or remove this file, which `quorate config set` writes"
+        ))
     };
     let found = file::parse(&path, &file::read(&path)?, &defaults::<S>()?)
         .map_err(|failure| damaged(failure.message.trim_end_matches(file::ADVICE)))?;
@@ -54,7 +56,8 @@ pub(super) fn load<S: Settings>(dir: &Path) -> CliResult<BTreeMap<String, Value>
     }
 }
 
-/// Clamps a stored number to its range. An earlier release accepted it, so the process must start.
+/// Clamps a stored override to its valid range. An earlier release may have accepted a value
+/// outside the range, and that must not prevent the process from starting.
 fn clamp<S: Settings>(path: &Path, (key, value): (String, Value)) -> (String, Value) {
     let range = S::RANGES.iter().find(|range| range.key == key);
     let stored = value.as_integer().and_then(|number| u64::try_from(number).ok());
@@ -182,7 +185,7 @@ fn entries<S: Settings>(settings: Vec<Setting>, keys: &[String]) -> CliResult<Ve
     let named = settings.into_iter().filter(|one| keys.is_empty() || keys.contains(&one.key));
     let entry = |Setting { key, value, origin }| {
         let dynamic = is_dynamic::<S>(&key);
-        ConfigEntry { key, value: written(&value), origin: origin.to_string(), dynamic }
+        ConfigEntry { key, value: format_flag_value(&value), origin: origin.to_string(), dynamic }
     };
     Ok(named.map(entry).collect())
 }

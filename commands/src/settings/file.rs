@@ -52,7 +52,7 @@ pub(super) fn parse(path: &Path, text: &str, known: &Table) -> CliResult<Vec<(St
     Ok(converted.collect())
 }
 
-/// Reads a duration or a size. Plain numbers are written without quotes.
+/// Parses a quoted duration or size. Rejects a plain number, which must be written without quotes.
 fn with_unit(key: &str, text: &str) -> Option<i64> {
     integer(key, text).filter(|_| text.contains(char::is_alphabetic))
 }

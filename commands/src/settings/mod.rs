@@ -196,7 +196,8 @@ impl Layers {
         Ok(Self { file, ..Self::default() })
     }
 
-    /// Returns the unknown `QUORATE_` variables that resemble a known one, each with that one.
+    /// Returns the unknown `QUORATE_` variables that look like typos, each paired with the known
+    /// variable that it resembles.
     pub fn misspelt(&self) -> Vec<(String, String)> {
         let keys = help::<StoreConfig>().chain(help::<PlacementConfig>());
         let mut known: Vec<String> = keys.map(|(key, _)| variable(key)).collect();
@@ -273,7 +274,7 @@ pub fn flags<S: Settings>() -> Vec<Arg> {
         .value_parser(clap::value_parser!(PathBuf))
         .help("TOML file with any of the settings below (raft.tick_ms = --raft-tick-ms)");
     let settings = help::<S>().map(|(key, help)| {
-        // Lives as long as the process: a few dozen short strings, made once.
+        // clap needs a static string. The leak is a few dozen short strings, created once.
         let long: &'static str = Box::leak(flag(key).into_boxed_str());
         let help = format!("{help} [{}]", variable(key));
         let arg = Arg::new(*key).long(long).value_name("VALUE").help(help);
@@ -283,12 +284,12 @@ pub fn flags<S: Settings>() -> Vec<Arg> {
     std::iter::once(config).chain(settings).collect()
 }
 
-/// `raft.tick_ms` → `raft-tick-ms`.
+/// Converts a key path to its flag name: `raft.tick_ms` → `raft-tick-ms`.
 fn flag(key: &str) -> String {
     key.replace(['.', '_'], "-")
 }
 
-/// `raft.tick_ms` → `QUORATE_RAFT_TICK_MS`.
+/// Converts a key path to its environment variable: `raft.tick_ms` → `QUORATE_RAFT_TICK_MS`.
 fn variable(key: &str) -> String {
     format!("QUORATE_{}", key.replace('.', "_").to_uppercase())
 }
@@ -329,10 +330,10 @@ fn get<'a>(table: &'a Table, key: &str) -> Option<&'a Value> {
 }
 
 /// Formats a value as it would be written in a flag.
-fn written(value: &Value) -> String {
+fn format_flag_value(value: &Value) -> String {
     match value {
         Value::String(text) => text.clone(),
-        Value::Array(items) => items.iter().map(written).collect::<Vec<_>>().join(","),
+        Value::Array(items) => items.iter().map(format_flag_value).collect::<Vec<_>>().join(","),
         number => number.to_string(),
     }
 }

@@ -47,7 +47,7 @@ fn of_process<S: Settings>() -> String {
     let mut table =
         "| Key | Default | Flag | Variable | Meaning |\n|---|---|---|---|---|\n".to_owned();
     for (key, help) in help::<S>() {
-        let default = written(get(&defaults, key).unwrap());
+        let default = format_flag_value(get(&defaults, key).unwrap());
         let names =
             [format!("`{key}`"), format!("`--{}`", flag(key)), format!("`{}`", variable(key))];
         let [name, flag, variable] = &names;

@@ -128,7 +128,7 @@ fn a_wrong_type_names_its_line_and_what_is_wanted() {
 }
 
 #[test]
-fn a_variable_that_was_probably_meant_is_named() {
+fn a_misspelt_variable_gets_a_suggestion() {
     let environment = [
         ("QUORATE_RAFT_TICKMS", "7"),
         ("QUORATE_RAFT_TICK_MS", "7"),
@@ -167,8 +167,8 @@ fn every_setting_of_every_process_is_explained() {
     explains_itself::<PlacementConfig>();
 }
 
-/// Applies and validates one value of a store from the file, the environment and a flag, which must
-/// agree.
+/// Sets one store setting through the file, the environment and a flag, and asserts that all three
+/// agree. Returns the value, or `None` if it is rejected.
 fn from_every_layer(key: &str, text: &str) -> Option<Value> {
     let in_file = if text.parse::<i64>().is_ok() { text.to_owned() } else { format!("'{text}'") };
     let results = [

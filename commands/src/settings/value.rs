@@ -7,9 +7,9 @@ use super::{Setting, get, set};
 use crate::exit::{CliFailure, CliResult};
 use crate::logging;
 
-/// Reads the number of the setting `key`: plain, or a duration or size if the setting has a unit.
+/// Parses an integer for the setting `key`. Also accepts a duration or size if the key has a unit.
 pub(super) fn integer(key: &str, text: &str) -> Option<i64> {
-    // A negative number passes, so that `check` can name its origin.
+    // Accept a negative number here, so that `check` can reject it and name its origin.
     text.parse().ok().or_else(|| i64::try_from(SettingUnit::of(key).parse(text)?).ok())
 }
 
@@ -18,7 +18,7 @@ pub(super) fn integer_form(key: &str) -> String {
     format!("a whole number{}", SettingUnit::of(key).hint())
 }
 
-/// Sets a value from text, read as the type that the default has.
+/// Sets `key` in the table, parsing `text` as the type of the key's default value.
 pub(super) fn assign(table: &mut Table, key: &str, text: &str, source: &str) -> CliResult {
     let Some(default) = get(table, key) else { return Ok(()) };
     let wanted = |what: &str| CliFailure::error(format!("{source}={text:?} is not {what}"));
@@ -39,7 +39,7 @@ pub(super) fn assign(table: &mut Table, key: &str, text: &str, source: &str) -> 
     Ok(())
 }
 
-/// Refuses a malformed value that has the right type, and names its origin.
+/// Rejects a value that has the right type but is invalid. The error names the value's origin.
 pub(super) fn check(Setting { key, value, origin }: &Setting) -> CliResult {
     let advice = match (key.as_str(), value) {
         // Every number is a size, a count or a time.

@@ -56,7 +56,11 @@ fn read(path: &Path) -> CliResult<Value> {
     };
     let file = BufReader::new(File::open(path).map_err(|error| wrong(&error))?.take(MAX_BYTES));
     let result: Value = serde_json::from_reader(file).map_err(|error| wrong(&error))?;
-    if result[MEASUREMENTS[0]].is_number() { Ok(result) } else { Err(wrong(&"it has no rate")) }
+    if result[MEASUREMENTS[0]].is_number() {
+        Ok(result)
+    } else {
+        Err(wrong(&"it has no operations_per_second field"))
+    }
 }
 
 /// Lists differing parameters and error counts first, then the measurements that both runs have.

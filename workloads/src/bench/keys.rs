@@ -8,13 +8,13 @@ use parking_lot::Mutex;
 use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
 
-/// Skew of YCSB's workloads.
+/// The Zipfian skew parameter of YCSB's workloads.
 const THETA: f64 = 0.99;
 /// Riemann's zeta function at [`THETA`].
 const ZETA_OF_THETA: f64 = -99.423_512_977_7;
-/// YCSB draws among this many ranks however many keys there are, and hashes them onto the keys.
+/// Number of Zipfian ranks. YCSB uses this many for any key count, and hashes them onto the keys.
 const RANKS: u64 = 10_000_000_000;
-/// A prime above any number of keys: multiplying by it shuffles them.
+/// A prime above the maximum key count. Multiplying by it modulo the count permutes the keys.
 const SHUFFLE: u64 = 2_654_435_761;
 /// Size of the random pool that values are sliced from, so that they are incompressible.
 const POOL_BYTES: usize = 1 << 20;
@@ -41,7 +41,7 @@ impl Distribution {
     }
 }
 
-/// The keys of a run: those that are loaded, and those that its clients insert.
+/// The keys of a run: the preloaded ones, and those that its clients insert.
 #[derive(Debug)]
 pub(super) struct BenchKeys {
     prefix: String,
@@ -77,8 +77,8 @@ impl BenchKeys {
         self.key(part * self.loaded / parts)
     }
 
-    /// Returns the key of a record, numbered by age. As in YCSB's hashed order, new records are
-    /// spread over the key space.
+    /// Returns the key of a record, given its number in insertion order. As in YCSB's hashed
+    /// order, new records are spread over the key space.
     pub(super) fn record(&self, record: u64) -> Bytes {
         let number = record % self.loaded * SHUFFLE % self.loaded;
         match record / self.loaded {
@@ -87,8 +87,8 @@ impl BenchKeys {
         }
     }
 
-    /// Allocates a record. Key generators return neither it nor any later record until
-    /// [`Self::end_insert`].
+    /// Allocates the number of a record to insert. Key generators skip this and all later records
+    /// until [`Self::end_insert`] is called.
     pub(super) fn begin_insert(&self) -> u64 {
         let (next, pending) = &mut *self.inserts.lock();
         pending.insert(*next);
@@ -169,8 +169,8 @@ impl KeyGenerator {
     }
 }
 
-/// Ranks by Zipf's law: Gray et al., "Quickly generating billion-record synthetic
-/// databases" (1994), as YCSB uses it.
+/// Draws ranks from a Zipfian distribution. Like YCSB, it uses the method of Gray et al., "Quickly
+/// generating billion-record synthetic databases" (1994).
 #[derive(Clone, Debug)]
 struct Zipfian {
     items: f64,
@@ -181,7 +181,7 @@ struct Zipfian {
 impl Zipfian {
     fn new(items: u64) -> Self {
         let items = items as f64;
-        // The sum of rank^-theta by the midpoint rule, which is off by about 1 / (24 items²).
+        // Approximates the sum of rank^-theta by the midpoint rule; error about 1 / (24 items²).
         let zeta = ZETA_OF_THETA + (items + 0.5).powf(1.0 - THETA) / (1.0 - THETA);
         let zeta_two = 1.0 + 0.5f64.powf(THETA);
         let eta = (1.0 - (2.0 / items).powf(1.0 - THETA)) / (1.0 - zeta_two / zeta);
@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_have_sixteen_bytes_and_their_numbers_order() {
+    fn keys_are_sixteen_bytes_and_sort_by_number() {
         let key = |number| keys(1).key(number);
         assert_eq!(key(7).len(), 16);
         assert!(key(9) < key(10) && key(99_999) < key(100_000));
@@ -271,8 +271,8 @@ mod tests {
             *counts.entry(zipfian.rank(random.random())).or_default() += 1;
         }
         assert!(counts.keys().all(|rank| *rank < items));
-        // The law: rank r (from 0) has a share of (r + 1)^-theta / zeta. The two first ranks are
-        // exact in this method, later ones approximate.
+        // By Zipf's law, rank r (from 0) has a share of (r + 1)^-theta / zeta. This method is exact
+        // for the first two ranks and approximate for later ones.
         for (rank, tolerance) in [(0, 0.02), (1, 0.02), (9, 0.15), (99, 0.15)] {
             let expected = f64::from(draws) * ((rank + 1) as f64).powf(-THETA) / zipfian.zeta;
             let seen = f64::from(counts[&rank]);
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn a_seed_draws_the_same_again_and_values_have_their_size() {
+    fn a_seed_is_reproducible_and_values_have_the_given_size() {
         let [generator, reseeded] =
             [3, 4].map(|seed| KeyGenerator::new(seed, keys(1_000), Distribution::Zipfian, 256));
         let (mut one, mut two, mut other) =

@@ -1,4 +1,4 @@
-//! Executes one benchmark run, from idle until every operation sent has completed.
+//! Executes one benchmark run: starts the clients and waits until all their operations complete.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -62,7 +62,7 @@ impl BenchResult {
     }
 }
 
-/// Runs all clients and measures; `rate` and `grace` as in [`Schedule::start`].
+/// Runs all clients and returns the measurements. `rate` and `grace` go to [`Schedule::start`].
 ///
 /// # Errors
 /// The histograms cannot be created.
@@ -75,26 +75,26 @@ pub(super) async fn run(
 ) -> CliResult<BenchResult> {
     let tally = Arc::new(Mutex::new(BenchResult::empty()?));
     let before = monitored.read();
-    let table = Schedule::start(until, rate, grace);
-    let work = |client| work(client, table.clone(), tally.clone(), rate.is_some());
+    let schedule = Schedule::start(until, rate, grace);
+    let work = |client| work(client, schedule.clone(), tally.clone(), rate.is_some());
     let running: JoinSet<_> = clients.drain(..).map(work).collect();
     tokio::select! {
         ended = running.join_all() => *clients = ended,
-        () = show(&table, until) => {}
+        () = show(&schedule, until) => {}
     }
-    let (elapsed, usage) = (table.begun.elapsed(), monitored.read().since(&before));
-    Ok(BenchResult { elapsed, usage, unsent: table.unsent(), ..tally.lock().clone() })
+    let (elapsed, usage) = (schedule.begun.elapsed(), monitored.read().since(&before));
+    Ok(BenchResult { elapsed, usage, unsent: schedule.unsent(), ..tally.lock().clone() })
 }
 
-/// Shows the progress until it is dropped.
-async fn show(table: &Schedule, until: Until) {
+/// Shows a progress bar until this future is dropped.
+async fn show(schedule: &Schedule, until: Until) {
     let bar = ProgressBar::new(100).with_finish(ProgressFinish::AndClear);
     if let Ok(style) = ProgressStyle::with_template("[{bar:30}] {msg}") {
         bar.set_style(style.progress_chars("=> "));
     }
     loop {
         tokio::time::sleep(Duration::from_millis(500)).await;
-        let (sent, seconds) = (table.sent() as f64, table.begun.elapsed().as_secs_f64());
+        let (sent, seconds) = (schedule.sent() as f64, schedule.begun.elapsed().as_secs_f64());
         let done = match until {
             Until::Elapsed(time) => seconds / time.as_secs_f64(),
             Until::Operations(count) => sent / count as f64,
@@ -106,12 +106,12 @@ async fn show(table: &Schedule, until: Until) {
 
 async fn work(
     mut client: BenchClient,
-    table: Arc<Schedule>,
+    schedule: Arc<Schedule>,
     tally: Arc<Mutex<BenchResult>>,
     open: bool,
 ) -> BenchClient {
     let micros = |since: Instant| (since.elapsed().as_micros() as u64).max(1);
-    while let Some(due) = table.next().await {
+    while let Some(due) = schedule.next().await {
         let reads = client.generator.below(100) < usize::from(client.reads_percent);
         let sent = open.then(Instant::now);
         let result = if reads { client.read().await } else { client.write().await };

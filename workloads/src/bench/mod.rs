@@ -38,7 +38,7 @@ use self::workload::{BenchClient, Workload};
 const OWN_SYNCS: &str = "quorate_engine_syncs_total";
 /// The fsync counter in etcd's metrics.
 const ETCD_SYNCS: &str = "etcd_disk_wal_fsync_duration_seconds_count";
-/// Longest phase of a run: its end must be a time that the clock can represent.
+/// Maximum duration of the warm-up or the run (one year), so that its end fits in an `Instant`.
 const MAX_SECONDS: f64 = 31_536_000.0;
 /// Pause between loading and measuring, to let background work finish.
 const SETTLE: Duration = Duration::from_secs(1);

@@ -14,9 +14,9 @@ use tokio::sync::Semaphore;
 /// The end condition of a run.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Until {
-    /// After that time.
+    /// The run ends after this duration.
     Elapsed(Duration),
-    /// After that many operations.
+    /// The run ends after this many operations.
     Operations(u64),
 }
 
@@ -34,7 +34,8 @@ pub(super) struct Schedule {
 }
 
 impl Schedule {
-    /// Starts the schedule now. An open loop that is behind at its end has `grace` to catch up.
+    /// Starts the schedule now. An open loop that is behind schedule when the run ends gets the
+    /// extra time `grace` to catch up.
     pub(super) fn start(until: Until, rate: Option<u32>, grace: Duration) -> Arc<Self> {
         let (operations, cutoff) = match (until, rate) {
             (Until::Elapsed(time), None) => (u64::MAX, time),
@@ -44,13 +45,13 @@ impl Schedule {
             }
         };
         let (begun, taken, released) = (Instant::now(), AtomicU64::new(0), Semaphore::new(0));
-        let table = Arc::new(Self { begun, rate, operations, cutoff, taken, released });
+        let schedule = Arc::new(Self { begun, rate, operations, cutoff, taken, released });
         if let Some(rate) = rate {
-            // A thread, as tokio's timers would add a millisecond to every latency.
-            let table = Arc::clone(&table);
-            std::thread::spawn(move || table.release(rate));
+            // Use a thread, because tokio's timers would add a millisecond to every latency.
+            let schedule = Arc::clone(&schedule);
+            std::thread::spawn(move || schedule.release(rate));
         }
-        table
+        schedule
     }
 
     /// Waits for the next operation and returns its due time, or `None` if the run is over.
@@ -108,19 +109,19 @@ mod tests {
 
     #[tokio::test]
     async fn an_open_loop_keeps_its_times_and_is_never_early() {
-        let table = Schedule::start(SHORT, Some(500), Duration::MAX);
+        let schedule = Schedule::start(SHORT, Some(500), Duration::MAX);
         for number in 1..=10 {
-            let due = table.begun + Duration::from_millis(2 * number);
-            assert_eq!(table.next().await, Some(due));
+            let due = schedule.begun + Duration::from_millis(2 * number);
+            assert_eq!(schedule.next().await, Some(due));
             assert!(Instant::now() >= due);
         }
-        assert_eq!((table.next().await, table.unsent()), (None, 0));
+        assert_eq!((schedule.next().await, schedule.unsent()), (None, 0));
     }
 
     #[tokio::test]
     async fn operations_missed_during_a_stall_count_as_unsent() {
-        let table = Schedule::start(SHORT, Some(500), Duration::ZERO);
-        tokio::time::sleep_until((table.begun + table.cutoff).into()).await;
-        assert_eq!((table.next().await, table.unsent()), (None, 10));
+        let schedule = Schedule::start(SHORT, Some(500), Duration::ZERO);
+        tokio::time::sleep_until((schedule.begun + schedule.cutoff).into()).await;
+        assert_eq!((schedule.next().await, schedule.unsent()), (None, 10));
     }
 }

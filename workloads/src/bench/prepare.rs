@@ -24,7 +24,7 @@ const BALANCE_TIMEOUT: Duration = Duration::from_secs(120);
 const TTL: Duration = Duration::from_secs(5);
 const POLL: Duration = Duration::from_millis(200);
 
-/// Splits the key space of the benchmark evenly into that many regions.
+/// Splits the benchmark's key space evenly into `regions` regions.
 ///
 /// # Errors
 /// Placement rejects the request or does not respond.

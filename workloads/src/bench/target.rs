@@ -13,8 +13,8 @@ use quorate_commands::exit::{CliFailure, CliResult};
 use tonic::transport::{Channel, Endpoint};
 
 use self::wire::kv_client::KvClient;
-use self::wire::request_op::Request as Asked;
-use self::wire::response_op::Response as Given;
+use self::wire::request_op::Request as EtcdRequest;
+use self::wire::response_op::Response as EtcdResponse;
 
 /// Generated types for the subset of etcd's protocol in `etcd.proto`.
 #[allow(missing_docs, unreachable_pub, clippy::all)]
@@ -154,7 +154,7 @@ impl BenchTarget {
                 client.put(request).await.map(|_| ()).map_err(|status| status.to_string())
             }
             Self::EtcdTransactions(client) => {
-                transact(client, Asked::Put(wire::PutRequest { key, value })).await.map(drop)
+                transact(client, EtcdRequest::Put(wire::PutRequest { key, value })).await.map(drop)
             }
         }
     }
@@ -177,8 +177,8 @@ impl BenchTarget {
             }
             Self::EtcdTransactions(client) => {
                 let request = wire::RangeRequest { key, ..wire::RangeRequest::default() };
-                let found = transact(client, Asked::Range(request)).await?;
-                Ok(matches!(found, Some(Given::Range(found)) if !found.kvs.is_empty()))
+                let found = transact(client, EtcdRequest::Range(request)).await?;
+                Ok(matches!(found, Some(EtcdResponse::Range(found)) if !found.kvs.is_empty()))
             }
         }
     }
@@ -214,7 +214,10 @@ async fn range(
 }
 
 /// Runs one operation as an unconditional etcd transaction.
-async fn transact(client: &mut KvClient<Channel>, op: Asked) -> Result<Option<Given>, String> {
+async fn transact(
+    client: &mut KvClient<Channel>,
+    op: EtcdRequest,
+) -> Result<Option<EtcdResponse>, String> {
     let request = wire::TxnRequest { success: vec![wire::RequestOp { request: Some(op) }] };
     let response = client.txn(request).await.map_err(|status| status.to_string())?;
     Ok(response.into_inner().responses.pop().and_then(|one| one.response))

@@ -81,7 +81,7 @@ impl BenchClient {
     ) -> Result<(), String> {
         for key in numbers.map(|number| self.generator.space().key(number)) {
             let value = self.target.raw()?.get(key.clone()).await.map_err(|e| e.to_string())?;
-            // Copied, or it would keep the whole message in memory.
+            // Copy the value, because a slice would keep the whole response in memory.
             self.own.push((key, value.as_deref().map(Bytes::copy_from_slice)));
         }
         Ok(())
@@ -109,7 +109,7 @@ impl BenchClient {
                 self.generator.space().end_insert(record);
                 put.map(|()| true)
             }
-            // Two calls and no condition, as in YCSB.
+            // A read followed by an unconditional write, as in YCSB.
             F => {
                 let key = self.generator.key();
                 let found = self.target.get(key.clone()).await?;

@@ -18,7 +18,7 @@ use super::spread::{Spread, data_regions};
 use super::{DemoArgs, DemoOutcome, Faults};
 use crate::load::CheckedLoad;
 
-/// Regions of the cluster.
+/// Number of regions.
 const REGIONS: usize = 12;
 /// Number of key ranges that the load writes to.
 const KEY_RANGES: usize = 12;

@@ -13,7 +13,7 @@ use super::demo_cluster::{ClusterShape, DemoCluster};
 use super::spread::Spread;
 use super::{DemoArgs, DemoOutcome, Faults};
 
-/// Regions of the cluster.
+/// Number of regions.
 const REGIONS: usize = 30;
 /// Number of key ranges that the load writes to.
 const KEY_RANGES: usize = 24;

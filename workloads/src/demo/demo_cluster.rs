@@ -1,5 +1,5 @@
-//! A demo's temporary cluster. Its processes stop with the demo, however that ends. The user's own
-//! cluster, its ports and the record of the last cluster used are not touched.
+//! A demo's temporary cluster. Its processes stop when the demo exits for any reason. The user's
+//! own cluster, its ports and the record of the last cluster used are not touched.
 
 use std::ops::{Deref, DerefMut};
 use std::path::{Path, PathBuf};
@@ -374,7 +374,7 @@ impl DemoCluster {
             if let Some(one) = self.placement.operators(0, false).await?.first() {
                 since = self.screen.elapsed();
                 self.check_deadline(&format!(
-                    "nothing moves any more ({}: {})",
+                    "no operators are running ({}: {})",
                     one.kind, one.reason
                 ))?;
             }

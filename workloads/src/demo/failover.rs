@@ -15,7 +15,7 @@ use crate::load::{CheckedLoad, WritePace};
 
 /// Default settings, so that failover takes as long as in production.
 const SETTINGS: &str = "";
-/// Acknowledged writes per key range that show that it is served again.
+/// Number of acknowledged writes after which a key range counts as available again.
 const MIN_WRITES: usize = 10;
 /// How long the load runs undisturbed before the first kill.
 const WARM_UP: Duration = Duration::from_secs(5);

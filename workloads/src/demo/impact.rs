@@ -61,8 +61,8 @@ impl ImpactKind {
         match self {
             Self::Growth => "3→5 voters",
             Self::Removal => "5→3 voters",
-            Self::Swap => "replicas that move",
-            Self::Arrival => "a store that arrives",
+            Self::Swap => "replica moves",
+            Self::Arrival => "store join",
         }
     }
 }
@@ -181,7 +181,7 @@ impl Rounds {
         Ok(None)
     }
 
-    /// Moves one follower of several evenly spaced regions to a store without a replica of theirs.
+    /// For several evenly spaced regions, moves one follower to a store that has no replica yet.
     async fn swap(&mut self) -> CliResult<Option<(String, StoreId)>> {
         let stores = self.cluster.ids().await?;
         let regions = self.cluster.regions().await?;
@@ -233,7 +233,7 @@ impl Rounds {
             if left {
                 return self.cluster.local.forget_removed(self.cluster.deadline).await;
             }
-            self.cluster.screen.rows(vec![format!("{name} leaves again"), self.load.line()]);
+            self.cluster.screen.rows(vec![format!("removing {name} again"), self.load.line()]);
             self.cluster.check_deadline(&format!("{name} has left"))?;
             self.cluster.pause().await;
         }

@@ -14,7 +14,7 @@ use super::spread::data_regions;
 use super::{DemoArgs, DemoOutcome, Faults};
 use crate::load::CheckedLoad;
 
-/// Regions of the cluster.
+/// Number of regions.
 const REGIONS: usize = 6;
 /// Number of key ranges that the load writes to.
 const KEY_RANGES: usize = 12;
@@ -99,7 +99,8 @@ pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoOutcome> {
 struct JoinObserver {
     watched: RegionId,
     events: EventFollower,
-    /// Descriptions of configurations with an even number of voters, in either half of a joint one.
+    /// Descriptions of configurations with an even number of voters. In joint consensus, both the
+    /// old and the new voter set count.
     even: Vec<String>,
 }
 

@@ -154,7 +154,7 @@ impl From<LoadError> for CliFailure {
 /// The faults injected while the load ran.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Faults {
-    /// None that a client may notice, other than as a pause.
+    /// No fault was injected. Clients may see pauses, but no errors.
     None,
     /// Stores were killed.
     Killed,

@@ -70,9 +70,10 @@ pub(super) async fn run(args: &RebalanceArgs) -> CliResult<DemoOutcome> {
     let moving = load.with_timeline(|timeline| timeline.stats(from, to));
     cluster.wait_until_idle(&load, IDLE_TIME).await?;
     let rested = cluster.screen.elapsed() - began - IDLE_TIME;
-    cluster
-        .screen
-        .println(&format!("the last operator ended {} after the arrival", output::time(rested)));
+    cluster.screen.println(&format!(
+        "the last operator ended {} after the store joined",
+        output::time(rested)
+    ));
     let tally = load.stop(cluster.deadline).await?;
     let still = Duration::from_secs(args.still);
     let begun = operators_started_within(&mut cluster, still).await?;

@@ -18,8 +18,8 @@ const SETTINGS: &str =
     "[split]\nregion_bytes = 1048576\nregion_keys = 5000\ncheck_interval_ms = 200\n";
 /// Number of key ranges that the load writes to.
 const KEY_RANGES: usize = 24;
-/// Lines of the tree that are shown.
-const TREE: usize = 40;
+/// Maximum number of lines of the split tree that are shown.
+const MAX_TREE_LINES: usize = 40;
 /// Splitting counts as finished after the import if no split occurs for this long.
 const QUIET_TIME: Duration = Duration::from_secs(3);
 
@@ -69,7 +69,7 @@ pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoOutcome> {
         .map_err(|error| CliFailure::error(format!("the import task failed: {error}")))??;
     cluster.screen.clear();
     cluster.screen.println(&format!("{} records loaded", counted.load(Ordering::Relaxed)));
-    for line in lineage.tree(TREE) {
+    for line in lineage.tree(MAX_TREE_LINES) {
         cluster.screen.println(&line);
     }
     let end = load.elapsed();
@@ -82,7 +82,7 @@ pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoOutcome> {
     let after = data_regions(&regions).count();
     let mut outcome = DemoOutcome::default();
     outcome.figure(format!("{before}→{after} regions"));
-    outcome.check(after >= before + 3, format!("only {after} regions: hardly anything split"));
+    outcome.check(after >= before + 3, format!("only {after} regions: too few splits"));
     outcome.check(covers(&regions), "the regions do not cover the key space".to_owned());
     outcome.load(&tally, Faults::None);
     outcome.records(cluster.verify().await);

@@ -54,7 +54,7 @@ impl Spread {
         skew(self.stores.values().map(|counts| counts.voters))
     }
 
-    /// Returns the same measure for leaders.
+    /// Returns the largest minus the smallest leader count, in percent of the mean.
     pub(super) fn leader_skew(&self) -> f64 {
         skew(self.stores.values().map(|counts| counts.leaders))
     }
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn a_place_belongs_to_the_region_that_holds_it() {
+    fn a_key_range_counts_for_the_leader_of_its_region() {
         let led = |start: &'static [u8], store| region(start, &[(store, Role::Voter)]);
         let regions = [led(b"", 1), led(b"d", 2), led(b"m", 1)];
         let ranges = ["a", "d", "k", "x"].map(Bytes::from);

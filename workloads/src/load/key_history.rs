@@ -144,54 +144,54 @@ mod tests {
     use super::*;
 
     fn written(numbers: u64) -> KeyHistory {
-        let mut slot = KeyHistory::new(Bytes::from("k"));
+        let mut history = KeyHistory::new(Bytes::from("k"));
         for _ in 0..numbers {
-            let (number, _) = slot.begin_write();
-            slot.acknowledge(number);
+            let (number, _) = history.begin_write();
+            history.acknowledge(number);
         }
-        slot
+        history
     }
 
     #[test]
     fn a_read_never_goes_behind_what_was_acknowledged_before_it_began() {
-        let mut slot = written(3);
-        let floor = slot.floor();
-        assert_eq!(slot.check_read(floor, Some(&value(3))), Ok(()));
-        let message = slot.check_read(floor, Some(&value(2))).unwrap_err().to_string();
+        let mut history = written(3);
+        let floor = history.floor();
+        assert_eq!(history.check_read(floor, Some(&value(3))), Ok(()));
+        let message = history.check_read(floor, Some(&value(2))).unwrap_err().to_string();
         assert_eq!(message, "k held 2 after 3 was acknowledged");
-        assert!(slot.check_read(floor, None).is_err());
+        assert!(history.check_read(floor, None).is_err());
         // A write in flight may or may not be visible, but once seen it must stay.
-        let (_, fourth) = slot.begin_write();
-        assert_eq!(slot.check_read(floor, Some(&value(3))), Ok(()));
-        assert_eq!(slot.check_read(floor, Some(&fourth)), Ok(()));
-        let later = slot.floor();
-        assert!(slot.check_read(later, Some(&value(3))).is_err());
+        let (_, fourth) = history.begin_write();
+        assert_eq!(history.check_read(floor, Some(&value(3))), Ok(()));
+        assert_eq!(history.check_read(floor, Some(&fourth)), Ok(()));
+        let later = history.floor();
+        assert!(history.check_read(later, Some(&value(3))).is_err());
     }
 
     #[test]
     fn a_value_that_was_never_written_is_a_violation() {
-        let mut slot = written(1);
-        let floor = slot.floor();
-        assert!(slot.check_read(floor, Some(&value(2))).is_err());
-        assert!(slot.check_read(floor, Some(b"1")).is_err());
-        let (number, bytes) = slot.begin_write();
-        slot.refuse(number);
+        let mut history = written(1);
+        let floor = history.floor();
+        assert!(history.check_read(floor, Some(&value(2))).is_err());
+        assert!(history.check_read(floor, Some(b"1")).is_err());
+        let (number, bytes) = history.begin_write();
+        history.refuse(number);
         assert_eq!(
-            slot.check_read(floor, Some(&bytes)),
+            history.check_read(floor, Some(&bytes)),
             Err(ReadViolation::Refused { key: "k".to_owned(), found: 2 })
         );
     }
 
     #[test]
     fn lost_writes_are_counted() {
-        let mut slot = written(5);
-        assert_eq!((slot.lost(Some(&value(5))), slot.lost(Some(&value(3)))), (0, 2));
-        assert_eq!(slot.lost(None), 5);
-        let (refused, _) = slot.begin_write();
-        slot.refuse(refused);
-        let (number, _) = slot.begin_write();
-        slot.acknowledge(number);
-        assert_eq!(slot.lost(Some(&value(5))), 1, "the sixth was never there");
-        assert_eq!((slot.writes(), slot.lost(Some(&value(7)))), (6, 0));
+        let mut history = written(5);
+        assert_eq!((history.lost(Some(&value(5))), history.lost(Some(&value(3)))), (0, 2));
+        assert_eq!(history.lost(None), 5);
+        let (refused, _) = history.begin_write();
+        history.refuse(refused);
+        let (number, _) = history.begin_write();
+        history.acknowledge(number);
+        assert_eq!(history.lost(Some(&value(5))), 1, "the sixth was never there");
+        assert_eq!((history.writes(), history.lost(Some(&value(7)))), (6, 0));
     }
 }

@@ -103,11 +103,12 @@ struct LoadShared {
     origin: Instant,
     options: LoadOptions,
     ranges: Vec<Bytes>,
-    /// Which key ranges are being written. `since_ms` is when that last changed, after `origin`.
+    /// Whether each key range is being written. `since_ms` is the time of the last change, in
+    /// milliseconds since `origin`.
     busy: Vec<AtomicBool>,
     since_ms: AtomicU64,
     /// The histories of each range's keys, including keys that are no longer written.
-    slots: Vec<Mutex<Vec<KeyHistory>>>,
+    histories: Vec<Mutex<Vec<KeyHistory>>>,
     timeline: Mutex<WriteTimeline>,
     reads: AtomicU64,
     undetermined: AtomicU64,
@@ -168,7 +169,7 @@ impl CheckedLoad {
             Keys::Same => KEYS,
             Keys::New => 0,
         };
-        let slots = ranges.iter().map(|range| {
+        let histories = ranges.iter().map(|range| {
             Mutex::new((0..keys).map(|number| KeyHistory::new(key(range, number, 0))).collect())
         });
         let shared = Arc::new(LoadShared {
@@ -178,7 +179,7 @@ impl CheckedLoad {
             ranges: ranges.to_vec(),
             busy: ranges.iter().map(|_| AtomicBool::new(true)).collect(),
             since_ms: AtomicU64::new(0),
-            slots: slots.collect(),
+            histories: histories.collect(),
             timeline: Mutex::new(WriteTimeline::new(ranges.len())),
             reads: AtomicU64::new(0),
             undetermined: AtomicU64::new(0),

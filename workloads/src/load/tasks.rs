@@ -38,14 +38,14 @@ pub(super) async fn run(
 }
 
 async fn write(shared: Arc<LoadShared>, client: Client, range: u16, at: Bytes) {
-    let slots = &shared.slots[usize::from(range)];
-    let open_slot = |number, generation| {
-        let mut slots = slots.lock();
-        slots.push(KeyHistory::new(key(&at, number, generation)));
-        slots.len() - 1
+    let histories = &shared.histories[usize::from(range)];
+    let add_key = |number, generation| {
+        let mut histories = histories.lock();
+        histories.push(KeyHistory::new(key(&at, number, generation)));
+        histories.len() - 1
     };
-    // The index in `slots` of each key that the writer cycles through.
-    let mut open: Vec<usize> = (0..slots.lock().len()).collect();
+    // The index in `histories` of each key that the writer cycles through.
+    let mut open: Vec<usize> = (0..histories.lock().len()).collect();
     let mut generation = 0;
     let mut due = Instant::now();
     for turn in 0.. {
@@ -56,27 +56,27 @@ async fn write(shared: Arc<LoadShared>, client: Client, range: u16, at: Bytes) {
         if shared.stopped() {
             return;
         }
-        let slot = open.get(turn % KEYS).copied().unwrap_or_else(|| open_slot(turn, 0));
+        let index = open.get(turn % KEYS).copied().unwrap_or_else(|| add_key(turn, 0));
         let (key, (number, value)) = {
-            let mut slots = slots.lock();
-            (slots[slot].key().clone(), slots[slot].begin_write())
+            let mut histories = histories.lock();
+            (histories[index].key().clone(), histories[index].begin_write())
         };
         let result = client.put(key, value).await;
         let (at_moment, took) = (shared.origin.elapsed(), due.elapsed());
         match result {
             Ok(()) => {
-                slots.lock()[slot].acknowledge(number);
+                histories.lock()[index].acknowledge(number);
                 shared.timeline.lock().record(range, at_moment, took);
             }
             Err(error) => {
                 shared.failed(&error);
                 if !error.is_undetermined() {
-                    slots.lock()[slot].refuse(number);
+                    histories.lock()[index].refuse(number);
                 } else {
                     shared.undetermined.fetch_add(1, Ordering::Relaxed);
                     if let Some(open) = open.get_mut(turn % KEYS) {
                         generation += 1;
-                        *open = open_slot(turn % KEYS, generation);
+                        *open = add_key(turn % KEYS, generation);
                     }
                 }
             }
@@ -96,12 +96,12 @@ async fn read(shared: Arc<LoadShared>, client: Client, seed: u64) {
             return;
         }
         tokio::time::sleep(PAUSE).await;
-        let range = &shared.slots[random.random_range(0..shared.slots.len())];
+        let range = &shared.histories[random.random_range(0..shared.histories.len())];
         let (at, key, floor) = {
-            let slots = range.lock();
-            let at = random.random_range(0..slots.len().max(1));
-            let Some(slot) = slots.get(at) else { continue };
-            (at, slot.key().clone(), slot.floor())
+            let histories = range.lock();
+            let at = random.random_range(0..histories.len().max(1));
+            let Some(history) = histories.get(at) else { continue };
+            (at, history.key().clone(), history.floor())
         };
         // Leader and follower reads are both linearizable.
         let from = if turn % 3 == 0 { ReadOptions::follower() } else { ReadOptions::default() };
@@ -120,17 +120,17 @@ async fn read(shared: Arc<LoadShared>, client: Client, seed: u64) {
 /// Reads every key back.
 async fn verify(shared: &LoadShared, client: &Client) -> Result<LoadTally, LoadError> {
     let mut tally = LoadTally::default();
-    for range in &shared.slots {
-        let keys: Vec<Bytes> = range.lock().iter().map(|slot| slot.key().clone()).collect();
+    for range in &shared.histories {
+        let keys: Vec<Bytes> = range.lock().iter().map(|history| history.key().clone()).collect();
         for (page, keys) in keys.chunks(PAGE).enumerate() {
             let found = client.batch_get(keys.to_vec()).await?;
-            let mut slots = range.lock();
+            let mut histories = range.lock();
             for (offset, (_, value)) in found.into_iter().enumerate() {
-                let slot = &mut slots[page * PAGE + offset];
-                tally.acknowledged += slot.writes();
-                tally.lost += slot.lost(value.as_deref());
-                let floor = slot.floor();
-                if let Err(violation) = slot.check_read(floor, value.as_deref()) {
+                let history = &mut histories[page * PAGE + offset];
+                tally.acknowledged += history.writes();
+                tally.lost += history.lost(value.as_deref());
+                let floor = history.floor();
+                if let Err(violation) = history.check_read(floor, value.as_deref()) {
                     shared.violation(violation);
                 }
             }

@@ -11,7 +11,7 @@ const MAX_MICROS: u64 = 60_000_000;
 #[derive(Clone, Copy, Debug)]
 struct AcknowledgedWrite {
     range: u16,
-    /// Since the start of the load.
+    /// Time of the acknowledgement, since the start of the load.
     at: Duration,
     took_micros: u32,
 }
@@ -66,7 +66,7 @@ impl WriteTimeline {
     pub fn longest_gap(&self, from: Duration, to: Duration) -> (Duration, usize) {
         self.longest_gap_of(|_| true, from, to)
     }
-    /// Like [`Self::longest_gap`], for the key ranges that `counts` selects.
+    /// Like [`Self::longest_gap`], but only for the key ranges for which `counts` returns true.
     pub fn longest_gap_of(
         &self,
         counts: impl Fn(usize) -> bool,
@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn a_gap_is_that_of_one_place_and_reaches_to_the_end() {
+    fn gaps_are_per_key_range_and_include_the_window_end() {
         let mut timeline = WriteTimeline::new(2);
         let (first, second) = ([10, 20, 30, 40, 500], [15, 300, 480]);
         let mut all: Vec<(u64, u16)> = first.map(|at| (at, 0)).into();
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn figures_are_of_the_window() {
+    fn stats_cover_only_the_window() {
         let mut timeline = WriteTimeline::new(1);
         (1..=1_000).for_each(|at| timeline.record(0, millis(at), Duration::from_micros(at)));
         let stats = timeline.stats(millis(501), millis(1_000));

@@ -20,7 +20,7 @@ use self::source::ConsoleSource;
 
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
-/// Name below `/console/`, media type, content.
+/// The static files, as (path under `/console/`, media type, content).
 const ASSETS: [(&str, &str, &str); 10] = [
     ("", "text/html; charset=utf-8", include_str!("assets/index.html")),
     ("console.css", "text/css; charset=utf-8", include_str!("assets/console.css")),
@@ -39,7 +39,8 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; i
     connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
     require-trusted-types-for 'script'; trusted-types 'none'";
 
-/// Returns the console's routes for `member`. Samples the cluster until they are dropped.
+/// Returns the console's routes for `member`. A background task samples the cluster until the
+/// router is dropped.
 pub fn console(member: &PlacementMember, dialer: Dialer) -> Router {
     // Relative, so that a reverse proxy can serve the console under a path prefix.
     let to_page = get(async || Redirect::temporary("console/"));

@@ -16,12 +16,12 @@ use crate::exit::{CliFailure, CliResult};
 
 /// Timeout for finding the leader. Long enough to cover an election.
 const DEADLINE: Duration = Duration::from_secs(3);
-/// Short enough that no traffic window is missed.
+/// Interval for sampling traffic. Short enough that no traffic window is missed.
 const SAMPLE_EVERY: Duration = Duration::from_millis(WINDOW_MS * 2 / 5);
 /// Refresh interval of the overview while no browser is open. Users tend to open the console only
-/// after a failure, when it may no longer be possible to fetch one.
+/// after a failure, when it may no longer be possible to fetch an overview.
 const IDLE_REFRESH_INTERVAL: Duration = Duration::from_secs(30);
-/// Events in the overview.
+/// Number of recent events in the overview.
 const EVENTS: u32 = 50;
 
 /// A member's connection to the placement leader, and its cached data.

@@ -1,7 +1,7 @@
 //! `quorate recover`: unsafe recovery after the loss of a quorum.
 //!
-//! Placement's core computes the plan. This module surveys the stores, prints the plan and sends
-//! its orders to the stores.
+//! Placement's core computes the plan. This module *surveys* the stores (asks each for the state of
+//! its replicas), prints the plan, and sends each store its part of the plan.
 
 mod file;
 mod placement;
@@ -153,7 +153,8 @@ async fn apply(plan: &RecoveryPlan, admin: &AdminArgs) -> CliResult {
     let stores = survey_and_check(plan, &placement, admin).await?;
     for order in &plan.orders {
         stores.recover(order).await?;
-        // Announce after each store: if this run is interrupted, the next plan omits these ranges.
+        // Notify placement after each store: if this run is interrupted, the next plan omits the
+        // ranges that are already recovered.
         let is_here = |store: StoreId| store.0 == order.store_id && !order.create.is_empty();
         let begun: Vec<_> = plan.ranges.iter().filter(|it| is_here(it.store())).cloned().collect();
         placement.announce_recovery(&begun).await?;

@@ -153,7 +153,7 @@ async fn check_stopped(
             .then_some(address)
     });
     match join_all(probes).await.into_iter().flatten().next() {
-        // The stores may reach a group that this command cannot.
+        // This command reached no member, but the stores may still be able to.
         None => match stores.surveys.iter().find(|survey| survey.hears_placement) {
             None => Ok(()),
             Some(survey) => Err(CliFailure::error(format!(

@@ -27,7 +27,8 @@ pub(super) fn ranges(plan: &RecoveryPlan, format: Format) -> CliResult {
         let (keys, survivor) = (range.keys(), range.survivor.as_ref());
         let routed = range.known.as_ref().and_then(|it| Some(RegionId(it.region.as_ref()?.id)));
         let region = survivor.map(|survivor| survivor.region_id()).or(routed);
-        // Indexes of two regions cannot be compared.
+        // Show the leader's index only for the survivor's own region: log indexes of different
+        // regions are not comparable.
         let known = range.known.as_ref().filter(|known| routed == region && known.last_index > 0);
         let leader_index = known.map(|known| known.last_index);
         table.push(vec![

@@ -1,4 +1,5 @@
-//! Surveys the stores directly. Each store must either respond or be declared lost.
+//! Surveys the stores: asks each directly for the state of its replicas. Each store must either
+//! respond or be declared lost.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -19,7 +20,7 @@ pub(super) struct SurveyedStores {
     links: BTreeMap<StoreId, RecoveryLink>,
     /// The addresses contacted, each with its error if it failed.
     pub(super) contacted: BTreeMap<String, Option<String>>,
-    /// If 0, taken from the first store that responds.
+    /// The expected cluster id. If 0, it is taken from the first store that responds.
     pub(super) cluster_id: u64,
 }
 

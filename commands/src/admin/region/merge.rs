@@ -55,7 +55,7 @@ pub(super) async fn merge(args: MergeArgs) -> CliResult {
         None => true,
         Some(ended) => match ended.kind.as_str() {
             "merge" => ended.ended == "done",
-            // The operator became a rollback, which is too late if the source is already gone.
+            // The operator became a rollback. If the source is gone, the merge committed first.
             _ => placement.get_region_by_id(source).await?.is_none(),
         },
     };

@@ -82,7 +82,7 @@ mod tests {
     use crate::output::Format;
 
     #[test]
-    fn a_learner_that_gets_a_snapshot_is_seen_in_both() {
+    fn a_learner_receiving_a_snapshot_is_in_both_tables() {
         let replica = |id, store, role| ReplicaStatus {
             peer: Some(Peer { id, store_id: store, role }),
             store_state: "Up".to_owned(),

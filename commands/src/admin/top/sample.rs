@@ -16,7 +16,7 @@ const BUSIEST: usize = 32;
 /// Maximum number of concurrent RPCs.
 const CONCURRENCY: usize = 16;
 
-/// The cluster at one moment.
+/// A snapshot of the cluster's status, operators and region load.
 #[derive(Default)]
 pub(super) struct TopSample {
     pub(super) report: ClusterReport,

@@ -96,7 +96,9 @@ impl TopView {
         self.order.sort(&mut self.sample.regions);
         let health = health::evaluate(&self.sample.report);
         let (headline, colour) = match (&self.refresh_error, health.level) {
-            (Some(why), _) => (format!("NO ANSWER · these figures are stale · {why}"), Color::Red),
+            (Some(why), _) => {
+                (format!("NO RESPONSE · these figures are stale · {why}"), Color::Red)
+            }
             (None, Level::Healthy) => (health.to_string(), Color::Green),
             (None, Level::Degraded | Level::Unknown) => (health.to_string(), Color::Yellow),
             (None, Level::Unavailable) => (health.to_string(), Color::Red),
@@ -283,7 +285,10 @@ mod tests {
             }
         }
         let narrow = lines(&mut view, 40, 24).concat();
-        assert!(narrow.starts_with("NO ANSWER") && narrow.contains(r"490  49\x1b[2J"), "{narrow}");
+        assert!(
+            narrow.starts_with("NO RESPONSE") && narrow.contains(r"490  49\x1b[2J"),
+            "{narrow}"
+        );
     }
 
     #[test]

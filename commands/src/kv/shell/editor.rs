@@ -192,8 +192,8 @@ impl ShellCompleter {
                 None => [key.as_ref(), &[0]].concat().into(),
             };
         }
-        // Tab inserts the common prefix of the offers. Adding the last key makes that the common
-        // prefix of all matching keys.
+        // Tab inserts the common prefix of the completions. Include the last matching key, so that
+        // this prefix is shared by all matching keys even though the list is truncated.
         completions.extend(
             self.client.reverse_scan(start, end, 1).await?.iter().map(|(key, _)| offer(key)),
         );

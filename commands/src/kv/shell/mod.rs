@@ -34,8 +34,8 @@ pub(super) async fn shell(cluster: &LazyClient, keep_going: bool) -> CliResult {
     }
 }
 
-/// Runs `work` until `signal`. Polls the work first, so that a watch, which receives the same
-/// signal, can print its revision.
+/// Runs `work` until `signal` completes. Polls `work` first, so that a `watch` command, which
+/// receives the same signal, can print its revision.
 async fn until<T>(
     signal: impl Future<Output = ()>,
     work: impl Future<Output = CliResult<T>>,
@@ -85,7 +85,7 @@ impl KvShell<'_> {
         let typed = io::stdin().is_terminal();
         let mut outcome = Ok(());
         for number in 1_u64.. {
-            // A signal that ended a watch ends the script here, before its next command.
+            // Yield, so that a signal that ended a `watch` also ends the script at this point.
             tokio::task::yield_now().await;
             if typed {
                 // Ignore a closed stderr.
@@ -118,15 +118,15 @@ impl KvShell<'_> {
     }
 
     async fn execute(&mut self, line: &str) -> CliResult<ControlFlow<()>> {
-        let message = syntax::words(line).ok_or_else(|| {
+        let words = syntax::words(line).ok_or_else(|| {
             CliFailure::error(
                 "a quote is not closed: close it, or write \" as \\x22 and ' as \\x27",
             )
         })?;
-        if message.is_empty() {
+        if words.is_empty() {
             return Ok(ControlFlow::Continue(()));
         }
-        let matches = self.grammar.try_get_matches_from_mut(message);
+        let matches = self.grammar.try_get_matches_from_mut(words);
         match matches.and_then(|matches| ShellCommand::from_arg_matches(&matches)) {
             Ok(ShellCommand::Exit) => return Ok(ControlFlow::Break(())),
             Ok(ShellCommand::Kv(command)) if command.reads_stdin() => {

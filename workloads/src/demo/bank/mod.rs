@@ -19,9 +19,9 @@ use super::{DemoArgs, DemoOutcome};
 
 /// Default settings, so that failover takes as long as in production.
 const SETTINGS: &str = "";
-/// Number of accounts. They are named after records, so that they span the key space.
+/// Number of accounts. Their names are keys of the demo's records, so they span the key space.
 const ACCOUNTS: usize = 240;
-/// Initial number of regions. As many are added after each killed store.
+/// Initial number of regions. The same number is added after each store is killed.
 const REGIONS: usize = 12;
 /// Undisturbed time before the first kill.
 const WARM_UP: Duration = Duration::from_secs(5);
@@ -78,8 +78,8 @@ pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoOutcome> {
     Ok(outcome)
 }
 
-/// Splits regions between accounts, at different ones in each round. In transactional data, a
-/// split key must be in memcomparable encoding.
+/// Splits regions at account keys, using different accounts in each round. For transactional data,
+/// a split key must be in memcomparable encoding.
 async fn split(
     cluster: &DemoCluster,
     accounts: &[Bytes],
@@ -128,7 +128,7 @@ fn check_report(outcome: &mut DemoOutcome, report: &Report) {
     outcome.check(*lost == 0, format!("{lost} acknowledged transfers are gone"));
     outcome.check(wrong.is_empty(), wrong.iter().take(3).cloned().collect::<Vec<_>>().join("; "));
     outcome.check(*transfers >= 500, format!("only {transfers} transfers committed"));
-    outcome.check(*audits >= 50, format!("only {audits} sums were taken"));
+    outcome.check(*audits >= 50, format!("only {audits} audits completed"));
 }
 
 #[cfg(test)]

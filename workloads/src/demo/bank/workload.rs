@@ -281,7 +281,7 @@ async fn sum(shared: &Shared, client: &Client) -> bool {
             let sum: Option<u64> = found.iter().map(|(_, held)| value(held)).sum();
             let expected = shared.accounts.len() as u64 * DEPOSIT;
             if sum != Some(expected) || found.len() != shared.accounts.len() {
-                let sum = sum.map_or("no number".to_owned(), |sum| sum.to_string());
+                let sum = sum.map_or("a non-numeric value".to_owned(), |sum| sum.to_string());
                 shared.wrong.lock().push(format!(
                     "at {} the {} accounts held {sum}, not {expected}",
                     at.as_u64(),
