@@ -23,8 +23,8 @@ const STORES: &[u8] = b"s";
 const PLACEMENT: &[u8] = b"p";
 /// Key of the cluster version: four bytes, big-endian.
 const VERSION: &[u8] = b"v";
-/// Keys of a rebuilt placement's first id and of an upper bound of placement's clock: eight bytes
-/// each, big-endian.
+/// Keys of the first id that a rebuilt placement allocates, and of an upper bound of placement's
+/// clock: eight bytes each, big-endian.
 const ID_FLOOR: &[u8] = b"floor";
 const TIME_CEILING: &[u8] = b"time";
 /// Placement's clock is persisted only if it is more than this far ahead of the local clock, and
@@ -39,7 +39,7 @@ pub struct ClusterCache {
     version: AtomicU32,
     id_floor: AtomicU64,
     time_ceiling_ms: AtomicU64,
-    /// Serializes changes of the store list, so that a stale list cannot overwrite a fence.
+    /// Serializes changes of the store list, so that a stale list cannot undo [`Self::fence`].
     changing: Mutex<()>,
 }
 
@@ -104,9 +104,9 @@ impl ClusterCache {
         self.save_stores(response.stores.clone()).map(Ok)
     }
 
-    /// Takes from `orders` the metadata to [persist](Self::persist) before the agent sees them,
-    /// because an order may name a new store. Usually returns `None`. `members` are placement's
-    /// members, if known, and `wall_ms` is the local wall clock.
+    /// Extracts the metadata from `orders` that must be [persisted](Self::persist) before the agent
+    /// sees them, because an order may name a new store. Returns `None` if nothing has changed.
+    /// `members` are placement's members, if known, and `wall_ms` is the local wall clock.
     pub fn pending_update(
         &self,
         orders: &mut StoreOrders,
@@ -128,8 +128,8 @@ impl ClusterCache {
         is_new.then_some(pending_update)
     }
 
-    /// Persists an update, blocking on the engine. Only then may requests use a new version's
-    /// formats.
+    /// Persists an update, blocking on the engine. Requests may use the formats of a new cluster
+    /// version only after that.
     ///
     /// # Errors
     /// The engine cannot be written: the process must stop.
@@ -205,7 +205,8 @@ impl ClusterCache {
         self.write_stores(stores)
     }
 
-    /// Durably fences off the `lost` stores and any placement whose ids are below `id_floor`.
+    /// Durably marks the `lost` stores as tombstones, and rejects from now on any placement group
+    /// whose last allocated id is below `id_floor`.
     ///
     /// # Errors
     /// The engine cannot be written: the process must stop.

@@ -43,15 +43,15 @@ pub enum RegionError {
     /// The key is outside the region.
     #[error("{} is not in {} {}: look the key up again", key::display(key), region.id, region.range)]
     KeyNotInRegion {
-        /// The key.
+        /// The requested key.
         key: Bytes,
-        /// The region.
+        /// The region's current metadata.
         region: Arc<Region>,
     },
     /// Another replica leads the region.
     #[error("not leader of {region}, {}", leader_hint(leader))]
     NotLeader {
-        /// The region.
+        /// The requested region.
         region: RegionId,
         /// The leader, if known.
         leader: Option<Peer>,
@@ -64,7 +64,7 @@ pub enum RegionError {
         silent.len(), stores(silent)
     )]
     NoQuorum {
-        /// The region.
+        /// The region that has lost its quorum.
         region: RegionId,
         /// The number of voters.
         voters: usize,
@@ -74,7 +74,7 @@ pub enum RegionError {
     /// A replica's disk is full.
     #[error("disk full on {}: {region} accepts only reads and deletes", stores(full))]
     DiskFull {
-        /// The region.
+        /// The region that rejected the write.
         region: RegionId,
         /// The stores whose disks are full.
         full: Vec<StoreId>,
@@ -97,9 +97,9 @@ pub enum RegionError {
     /// The replica is staler than a stale read allows, or its staleness is unknown.
     #[error("{peer} of {region} is staler than the read allows: read from the leader")]
     DataIsNotReady {
-        /// The region.
+        /// The requested region.
         region: RegionId,
-        /// The replica.
+        /// The stale replica.
         peer: PeerId,
         /// The replica's closed timestamp in milliseconds by placement's clock, or 0 if unknown.
         fresh_ms: u64,
@@ -110,31 +110,31 @@ pub enum RegionError {
     /// The command does not fit into a log entry.
     #[error("a command of {bytes} bytes does not fit into a log entry: send less at once")]
     EntryTooLarge {
-        /// The region.
+        /// The requested region.
         region: RegionId,
-        /// Its size in bytes.
+        /// The size of the command, in bytes.
         bytes: usize,
     },
     /// The response does not fit into a message.
     #[error("the response is over the limit of {limit} bytes: request fewer keys, or keys only")]
     ResponseTooLarge {
-        /// The region.
+        /// The requested region.
         region: RegionId,
         /// The limit in bytes.
         limit: usize,
     },
-    /// A compare-and-swap names the empty key. The Java client sends one when it connects, and retries
-    /// any other kind of error until its timeout.
+    /// A compare-and-swap names the empty key. The Java client sends one when it connects, and
+    /// retries any other kind of error until its timeout.
     #[error("{}", quorate_proto::limits::OutOfBounds::EmptyKey)]
     EmptyKey,
     /// A scan or batch asks for more items than allowed.
     #[error("{items} items in one request exceed the limit of {limit}: request fewer")]
     TooManyItems {
-        /// The region.
+        /// The requested region.
         region: RegionId,
         /// The number of requested items.
         items: usize,
-        /// The limit.
+        /// The maximum number of items.
         limit: usize,
     },
     /// The region is frozen as the source of a merge.
@@ -143,7 +143,7 @@ pub enum RegionError {
     /// A merge command is invalid for the region's state.
     #[error("{region} cannot be merged as requested: {reason}")]
     BadMerge {
-        /// The region.
+        /// The region that rejected the command.
         region: RegionId,
         /// The violated rule.
         reason: &'static str,
@@ -151,7 +151,7 @@ pub enum RegionError {
     /// A membership change is invalid for the region's state.
     #[error("the replicas of {region} cannot change as requested: {reason}")]
     BadPeers {
-        /// The region.
+        /// The region that rejected the change.
         region: RegionId,
         /// The violated rule.
         reason: String,
@@ -159,7 +159,7 @@ pub enum RegionError {
     /// A split is invalid for the region's state.
     #[error("{region} cannot be split as requested: {reason}")]
     BadSplit {
-        /// The region.
+        /// The region that rejected the split.
         region: RegionId,
         /// The violated rule.
         reason: &'static str,

@@ -6,9 +6,10 @@
 //! replicas, a few per report, and placement orders the removal of those that a newer configuration
 //! excludes.
 //!
-//! If placement does not know a region, its replicas report what they know. Either the region lost
-//! its leader right after a split, and placement adds it; or the region no longer exists and the
-//! replica missed its removal, which placement sees from the last configuration that it recorded.
+//! If placement does not know a region, the region's followers report its metadata. There are two
+//! cases. If the region lost its leader right after a split, placement adds it. If the region no
+//! longer exists and the replica missed its removal, placement detects that from the last
+//! configuration that it recorded.
 
 use std::sync::Arc;
 use std::time::Duration;

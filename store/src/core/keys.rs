@@ -81,9 +81,9 @@ pub fn put_ident(batch: &mut WriteBatch, ident: &StoreIdent) {
     batch.put(Cf::Meta, IDENT, ident.encode_to_vec());
 }
 
-/// Raises the data directory's format to the cluster version, from [`OPERATIONS_SINCE`] on. A store
-/// starts without placement, so the format must stop an older binary from misreading newer
-/// commands.
+/// Raises the data directory's format to the cluster version, if that is at least
+/// [`OPERATIONS_SINCE`]. A store can start without contacting placement, so only the format stops
+/// an older binary from misreading newer commands.
 ///
 /// # Errors
 /// As [`read_ident`].

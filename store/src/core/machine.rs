@@ -20,15 +20,15 @@ pub trait ApplyListener<T>: Send + 'static {
 /// An [`Applier`] and the listener for its responses.
 pub struct StoreMachine<T, A> {
     applier: Arc<Mutex<Applier>>,
-    answers: A,
+    listener: A,
     /// Empty between calls.
     buffer: Vec<AppliedRequest<T>>,
 }
 
 impl<T, A: ApplyListener<T>> StoreMachine<T, A> {
     /// Creates the state machine.
-    pub fn new(applier: Applier, answers: A) -> Self {
-        Self { applier: Arc::new(Mutex::new(applier)), answers, buffer: Vec::new() }
+    pub fn new(applier: Applier, listener: A) -> Self {
+        Self { applier: Arc::new(Mutex::new(applier)), listener, buffer: Vec::new() }
     }
 
     /// Returns the applier for unsafe recovery, which bypasses the log. Locking it pauses apply.
@@ -44,7 +44,7 @@ impl<T: Send + 'static, A: ApplyListener<T>> StateMachine for StoreMachine<T, A>
         let outcome = self.applier.lock().apply(tasks, &mut self.buffer);
         // Deliver even after an error: the writes behind these responses have succeeded.
         if !self.buffer.is_empty() {
-            self.answers.on_applied(&mut self.buffer);
+            self.listener.on_applied(&mut self.buffer);
             self.buffer.clear();
         }
         outcome

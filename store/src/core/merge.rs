@@ -9,11 +9,12 @@
 //!   snapshot on a store that no longer has the source);
 //! - the target can no longer commit the merge before the source resumes.
 //!
-//! **The rollback proof.** Freezing sets the source's version [`MERGE_LEAP`] above its own and the
-//! target's. Committing puts the target one higher, and versions never decrease. So a target that
-//! is past the expected epoch but below the frozen source has not merged it and never will. Its
-//! range would prove nothing: it may have committed the merge and then split those keys off. Only
-//! another merge could raise the target that far, and none is started with it meanwhile.
+//! **The rollback proof.** Freezing raises the source's version to [`MERGE_VERSION_GAP`] above the
+//! greater of the two regions' versions. Committing raises the target's version above the source's,
+//! and versions never decrease. So if the target's epoch is newer than the merge expects, but its
+//! version is below the frozen source's, it has not committed the merge and never will. Only
+//! another merge could raise its version that far, and none is started with it meanwhile. The
+//! target's range would prove nothing: it may have committed the merge and split those keys off.
 
 use std::sync::Arc;
 
@@ -33,7 +34,7 @@ use super::error::RegionError;
 
 /// How far freezing raises a source's version above the target's. It exceeds what splits and other
 /// changes can add to the target's version while the source waits.
-pub const MERGE_LEAP: u64 = 1 << 16;
+pub const MERGE_VERSION_GAP: u64 = 1 << 16;
 
 /// The reason why a merge step is not proposed.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
@@ -76,8 +77,9 @@ pub(super) fn merged_region(target: &Region, source: &Region) -> Result<Region, 
     Ok(Region { id: target.id, range, epoch, peers: target.peers.clone() })
 }
 
-/// Returns true for the region that starts at the initial sentinel boundary. Early versions refuse
-/// to merge it, and all replicas must decide alike, so that boundary is permanent.
+/// Returns true for the region that starts at `SENTINEL_START`, where a new cluster's last region
+/// begins. Early versions refuse to merge it, and all replicas must apply a command identically, so
+/// that boundary is permanent.
 pub(super) fn starts_at_initial_sentinel(region: &Region) -> bool {
     region.range.start == SENTINEL_START
 }
@@ -237,14 +239,14 @@ pub fn rollback(
 /// will.
 ///
 /// # Errors
-/// Returns the reason why it is no proof.
+/// Returns the reason why the epoch does not prove that.
 pub(super) fn check_rollback_proof(
     source: &Region,
     merging: &PendingMerge,
     seen: Epoch,
 ) -> Result<(), &'static str> {
     if seen == merging.target_epoch || seen.is_stale_against(merging.target_epoch) {
-        return Err("the target may still commit the merge: refuse it there first");
+        return Err("the target may still commit the merge: send it RefuseMerge first");
     }
     if seen.version >= source.epoch.version {
         return Err("the target may have committed the merge: its version is too high");

@@ -1,8 +1,8 @@
 //! Turns placement's membership steps into Raft configuration changes.
 //!
-//! A step describes a difference. The resulting change lists all peers, both for Raft (as group
-//! members) and for the state machine (in the accompanying command). Both reject illegal changes;
-//! this module rejects them before they are proposed, with the same errors.
+//! A step names only the peers that change. The resulting change lists all peers, both for Raft (as
+//! group members) and for the state machine (in the accompanying command). Both reject illegal
+//! changes; this module rejects them before they are proposed, with the same errors.
 
 use bytes::Bytes;
 use quorate_consensus::multi_raft::{
@@ -41,35 +41,35 @@ pub enum PeersError {
     /// The peer is not a member of the region.
     #[error("{peer} is not a replica of {region}")]
     NoPeer {
-        /// The region.
+        /// The region whose peer list was checked.
         region: RegionId,
-        /// The replica.
+        /// The peer that is not in it.
         peer: PeerId,
     },
     /// The peer has the wrong role: only learners can be promoted or removed, only voters demoted.
-    #[error("{peer} of {region} is {} at the moment", role(*.is))]
+    #[error("{peer} of {region} is {}, which is the wrong role for this step", role(*.is))]
     Role {
-        /// The region.
+        /// The peer's region.
         region: RegionId,
-        /// The replica.
+        /// The peer with the wrong role.
         peer: PeerId,
-        /// Its role.
+        /// The peer's current role.
         is: Role,
     },
     /// There is no joint configuration to leave.
     #[error("{0} is not in a joint configuration")]
     NotJoint(RegionId),
     /// No store could lead the region afterwards.
-    #[error("{0} has no other voter that could take leadership over now")]
+    #[error("{0} has no other voter that could become leader now")]
     NoSuccessor(RegionId),
     /// The voter lags too far behind or is unreachable.
-    #[error("{peer} of {region} cannot take leadership over: {reason}")]
+    #[error("{peer} of {region} cannot become leader: {reason}")]
     NotReady {
-        /// The region.
+        /// The peer's region.
         region: RegionId,
-        /// The replica.
+        /// The proposed leader.
         peer: PeerId,
-        /// The reason.
+        /// The reason why the peer is not ready.
         reason: String,
     },
     /// The change violates a membership rule.
@@ -245,9 +245,9 @@ pub fn known_conf_ver(local: &LocalRegion) -> Option<u64> {
     }
 }
 
-/// Given a configuration at `epoch` that excludes the local replica, returns true if the replica
-/// was removed, that is, knows only an older one. Otherwise `epoch` may predate the replica's
-/// addition.
+/// Returns true if a configuration at `epoch` that excludes the local replica proves its removal.
+/// That is the case if the replica's own `conf_ver` is older. Otherwise the configuration may be
+/// from before the replica was added.
 pub fn was_removed(local: &LocalRegion, epoch: Epoch) -> bool {
     // A frozen region changes no peers, so a newer configuration implies that it has resumed.
     known_conf_ver(local).is_none_or(|known| known < epoch.conf_ver)

@@ -5,6 +5,9 @@
 //! it are quarantined too. Installing a snapshot ends the quarantine; the group asks for one by
 //! itself (`docs/adr/0055-damaged-replicas-are-rebuilt-in-place.md`).
 //!
+//! Damage is handled in two steps. It is *contained* by quarantining the affected replicas, and
+//! then *excised*: the engine drops the damaged range from its files.
+//!
 //! Invariant: a marker in [`Cf::Meta`] is written before, or together with, the first change that
 //! makes the replica's data readable but wrong.
 
@@ -19,13 +22,14 @@ use super::apply::{AppliedRegion, Applier};
 use super::directory::{LocalRegion, RegionDirectory};
 use super::keys;
 
-/// The first data directory format that knows the marker. Older binaries would serve the replica.
+/// The first data directory format with quarantine markers. Older binaries would ignore the marker
+/// and serve the replica.
 const MARKER_SINCE: u32 = 11;
 
 /// Maximum number of findings queued for reporting. Further ones are only logged.
 const MAX_FINDINGS: usize = 64;
 
-/// The result of containing a damaged range, and the remaining work.
+/// The result of [`Applier::contain`]: the quarantined replicas and the ranges left to excise.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Containment {
     /// The replicas that are quarantined. Their groups must be woken.
@@ -37,7 +41,7 @@ pub struct Containment {
     pub only_replica: Option<RegionId>,
 }
 
-/// Contained damage, to be reported as an event.
+/// Damage whose replicas were quarantined, to be reported as an event.
 #[derive(Debug, PartialEq, Eq)]
 pub struct DamageFinding {
     /// A description of the damage, including the file name.
@@ -55,9 +59,9 @@ pub struct RepairOutcome {
     pub unrepairable: Option<(RegionId, String)>,
 }
 
-/// Contains and excises all damage that the engine lists. The applier is not locked during an
-/// excision, which may block; `on_quarantine` is called before it. See [`Applier::contain`] for
-/// `installing`.
+/// Quarantines the replicas affected by any damage that the engine lists, and excises the damaged
+/// ranges. An excision may block, so the applier is unlocked during it, and `on_quarantine` is
+/// called before it. See [`Applier::contain`] for `installing`.
 ///
 /// # Errors
 /// An engine error: stop the process.
@@ -149,7 +153,7 @@ impl Applier {
         }
         let mut batch = WriteBatch::new();
         if only_replica.is_some() {
-            // An older program would serve the part that stays damaged.
+            // Raise the format: an older binary would serve the part that stays damaged.
             keys::require_version(self.engine.as_ref(), &mut batch, MARKER_SINCE)?;
         }
         for slot in &affected {
@@ -231,12 +235,13 @@ fn can_rebuild(slot: &AppliedRegion) -> bool {
     slot.region.peers.iter().any(|peer| peer.id != slot.local.peer() && peer.role != Role::Learner)
 }
 
-/// Returns true if the replica has a marker.
+/// Returns true if the replica has a quarantine marker.
 pub(super) fn has_marker(reader: &dyn Reader, region: RegionId) -> Result<bool, EngineError> {
     Ok(reader.get(Cf::Meta, &keys::quarantine(region))?.is_some())
 }
 
-/// Adds a marker to a batch, and makes older programs refuse the directory.
+/// Adds a quarantine marker to a batch, and raises the data directory's format so that older
+/// binaries refuse to open it.
 pub(super) fn put_first_marker(
     reader: &dyn Reader,
     batch: &mut WriteBatch,
@@ -246,7 +251,7 @@ pub(super) fn put_first_marker(
     keys::require_version(reader, batch, MARKER_SINCE)
 }
 
-/// Adds a marker to a batch in a directory that has one already.
+/// Adds a quarantine marker to a batch. The data directory's format must already support markers.
 pub(super) fn put_marker(batch: &mut WriteBatch, region: RegionId) {
     batch.put(Cf::Meta, keys::quarantine(region), Bytes::new());
 }

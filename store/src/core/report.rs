@@ -9,8 +9,8 @@
 //!   or unreachable peer) has made progress.
 //!
 //! Regions with an unreachable peer, a snapshot in progress or a pending merge are in every report.
-//! Reports count as delivered; after a broken stream, [`Reporter::restart`] starts over. Each
-//! report also lists a few replicas that this store does not lead.
+//! A sent report is assumed to be delivered; after a broken stream, [`Reporter::restart`] starts
+//! over. Each report also lists a few replicas that this store does not lead.
 //!
 //! A quarantined replica serves nothing, so it is not reported as a leader.
 //!
@@ -115,8 +115,8 @@ impl Reporter {
     /// Builds the next report. It visits every region, so call it on a timer.
     pub fn report(&mut self, directory: &RegionDirectory, now: Instant) -> RegionReports {
         let all = directory.all();
-        // Only a full report withdraws a leadership claim, and no intact replica may remain to
-        // replace it.
+        // Send a full report if a reported leader is now quarantined. Only a full report makes
+        // placement forget that leader, and there may be no intact replica to replace it.
         let withdraws =
             all.iter().any(|it| it.view().is_quarantined() && self.sent.contains_key(&it.id()));
         let full = !std::mem::replace(&mut self.started, true) || withdraws;
@@ -125,7 +125,8 @@ impl Reporter {
         for local in &all {
             let before = self.sent.remove(&local.id());
             if local.view().is_quarantined() {
-                // If the quarantine has only just begun, the next report withdraws the claim.
+                // If the quarantine began after the check above, keep the entry, so that the next
+                // report is a full one.
                 led.extend(before.filter(|_| !full).map(|before| (local.id(), before)));
                 continue;
             }
@@ -157,8 +158,8 @@ impl Reporter {
     }
 }
 
-/// Returns the state that placement will know, and a report if one is due. Returns `None` if this
-/// store does not lead the region.
+/// Returns the region's state as placement will know it, and a report if one is due. Returns `None`
+/// if this store does not lead the region.
 fn build_report(
     local: &LocalRegion,
     before: Option<ReportedRegion>,
@@ -166,8 +167,8 @@ fn build_report(
     at: Instant,
 ) -> Option<(ReportedRegion, Option<RegionReport>)> {
     let view = local.view();
-    // Read the term first: a concurrent election is then reported with an old term, and again
-    // later.
+    // Read the term first. A concurrent election is then reported with the old term, which
+    // triggers another report later.
     let term = view.term();
     if !view.is_leader() {
         return None;

@@ -45,8 +45,8 @@ impl Applier {
         super::unsafe_recovery::resume(&engine, store)?;
         let mut applier = Self::empty(engine, store);
         let mut states = keys::region_states(applier.engine.as_ref())?;
-        // Installations come last: one that finds corruption must be able to quarantine any
-        // replica.
+        // Resume snapshot installations last. If one finds corruption, the affected replicas must
+        // already be loaded to be quarantined.
         states.sort_by_key(|(_, state)| state.state() == PeerState::Installing);
         let applied: BTreeMap<_, _> =
             keys::apply_states(applier.engine.as_ref())?.into_iter().collect();

@@ -160,7 +160,7 @@ fn leadership_goes_to_voters_that_have_the_log() {
     ] {
         script.world.set_progress(1, (10_000, 9_999), peers.to_vec());
         assert_eq!(script.order_result(transfer(1, 1, 2)), "r1 to 2");
-        let refused = format!("refused: p13 of r1 cannot take leadership over: {why}");
+        let refused = format!("refused: p13 of r1 cannot become leader: {why}");
         assert_eq!(script.order_result(transfer(1, 1, 3)), refused);
     }
 }

@@ -6,7 +6,7 @@ use quorate_engine::{Cf, EngineError};
 use quorate_proto::{Epoch, LogIndex, PeerId, Region, RegionId, Role};
 use quorate_store::core::command::{self, Stamp, put};
 use quorate_store::core::directory::PendingMerge;
-use quorate_store::core::merge::MERGE_LEAP;
+use quorate_store::core::merge::MERGE_VERSION_GAP;
 use quorate_store::core::{ApplyResponse, RegionError, ReplicaState, keys};
 use quorate_wire::command::PeerState;
 
@@ -87,7 +87,7 @@ fn region_merges_into_its_right_neighbour<D: Disk>() {
     let mut world = two::<D>();
     let before = world.region(1);
     let (stopped, frozen) = prepare(&mut world, 1, 2);
-    assert_eq!(stopped.epoch, Epoch { conf_ver: 2, version: 1 + MERGE_LEAP });
+    assert_eq!(stopped.epoch, Epoch { conf_ver: 2, version: 1 + MERGE_VERSION_GAP });
     assert_eq!(frozen, LogIndex(7));
 
     // Requests are rejected, with either the old or the new epoch.
@@ -116,7 +116,7 @@ fn region_merges_into_its_right_neighbour<D: Disk>() {
     assert_eq!(outcome.changed, [RegionId(2)]);
     let after = world.region(2);
     assert_eq!(after.range, region(2, "", "t").range);
-    assert_eq!(after.epoch, Epoch { conf_ver: 1, version: 2 + MERGE_LEAP });
+    assert_eq!(after.epoch, Epoch { conf_ver: 1, version: 2 + MERGE_VERSION_GAP });
     assert_eq!(world.directory().len(), 2);
     assert_eq!(world.directory().find(b"a").unwrap().id(), RegionId(2));
     assert_eq!(world.put(2, "b", "1"), ApplyResponse::Done);

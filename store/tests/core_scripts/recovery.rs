@@ -7,7 +7,7 @@ use bytes::Bytes;
 use quorate_engine::Cf;
 use quorate_proto::wire::recovery::RecoveryOrder;
 use quorate_proto::{Epoch, LogIndex, Region};
-use quorate_store::core::merge::MERGE_LEAP;
+use quorate_store::core::merge::MERGE_VERSION_GAP;
 use quorate_store::core::unsafe_recovery::{RecoveryOrderError, survey};
 use quorate_store::core::{Applier, ApplyResponse, command};
 
@@ -29,7 +29,8 @@ fn behind(rolls_back: bool) -> World {
     let mut world: World = World::three();
     world.put(3, "z", "beside");
     let (target, source) = (region(1, "", "m"), region(2, "m", "t"));
-    let (stopped, merged) = (at(&source, 1 + MERGE_LEAP, 2), at(&target, 2 + MERGE_LEAP, 1));
+    let (stopped, merged) =
+        (at(&source, 1 + MERGE_VERSION_GAP, 2), at(&target, 2 + MERGE_VERSION_GAP, 1));
     let prepare = command::prepare_merge(stamp(&source, 0), target.id, target.epoch).unwrap();
     let mut log = vec![put(&source, "n", "source"), prepare];
     if rolls_back {
@@ -44,7 +45,7 @@ fn behind(rolls_back: bool) -> World {
         put(&merged, "n", "merged"),
         command::split(stamp(&merged, 0), vec![child(4, "g")]).unwrap(),
         put(&merged, "d", "refused"),
-        put(&at(&target, 3 + MERGE_LEAP, 1), "h", "split"),
+        put(&at(&target, 3 + MERGE_VERSION_GAP, 1), "h", "split"),
     ];
     write_log(&world, 1, &log);
     world

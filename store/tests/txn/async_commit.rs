@@ -114,7 +114,7 @@ fn a_reader_waits_for_a_commit_that_may_concern_it() {
     let mut memory = MemoryLocks::default();
     let txn = Txn::put(30, "k", "v").and("l", MutationKind::Lock).one_phase();
     let pending = undated(&world, &txn);
-    let published = memory.publish(&pending);
+    let published = memory.add(&pending);
     let wanted = Key::new(b"k");
     let meet = |memory: &MemoryLocks, at| memory.blocks_keys(&ReadAt::new(at), [&wanted]);
     assert!(!meet(&memory, ts(29)), "the transaction started after the read");
@@ -125,10 +125,10 @@ fn a_reader_waits_for_a_commit_that_may_concern_it() {
 
     memory.set_commit_ts(published, ts(40));
     assert!(!meet(&memory, ts(35)));
-    let newer = memory.publish(&undated(&world, &Txn::put(31, "m", "v").one_phase()));
+    let newer = memory.add(&undated(&world, &Txn::put(31, "m", "v").one_phase()));
     world.apply(Ok(pending.at(ts(40)))).unwrap();
     assert!(meet(&memory, ts(45)), "it is not withdrawn yet");
-    memory.withdraw(published);
+    memory.remove(published);
     assert!(!meet(&memory, ts(45)));
     assert_eq!(world.get(45, "k"), "v");
 
@@ -137,7 +137,7 @@ fn a_reader_waits_for_a_commit_that_may_concern_it() {
     };
     assert!(range(b"", b"") && range(b"m", b"n"));
     assert!(!range(b"n", b"") && !range(b"", b"m"));
-    memory.withdraw(newer);
+    memory.remove(newer);
     assert!(!memory.blocks_range(&ReadAt::new(Tso::MAX), &KeyRange::default()));
 }
 
@@ -210,10 +210,10 @@ fn a_secondary_that_is_only_checked_does_not_undo_the_commit() {
 fn max_ts_read_waits_for_memory_locks_only_once() {
     let (world, mut memory) = (World::default(), MemoryLocks::default());
     let (read, key) = (ReadAt::new(Tso::MAX), Key::new(b"k"));
-    let first = memory.publish(&undated(&world, &Txn::put(30, "k", "1").one_phase()));
+    let first = memory.add(&undated(&world, &Txn::put(30, "k", "1").one_phase()));
     assert!(memory.blocks_keys(&read, [&key]) && memory.blocks_keys(&read, [&key]));
-    memory.withdraw(first);
-    memory.publish(&undated(&world, &Txn::put(31, "k", "2").one_phase()));
+    memory.remove(first);
+    memory.add(&undated(&world, &Txn::put(31, "k", "2").one_phase()));
     assert!(
         !memory.blocks_keys(&read, [&key]) && memory.blocks_keys(&ReadAt::new(Tso::MAX), [&key])
     );

@@ -1,4 +1,5 @@
-//! Transfers leadership away before a graceful shutdown, so that clients wait for no election.
+//! Transfers leadership away before a graceful shutdown, so that clients need not wait for an
+//! election.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

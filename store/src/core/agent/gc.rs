@@ -2,11 +2,11 @@
 //!
 //! Each region that this store leads goes through these steps, a few regions at a time:
 //!
-//! 1. The region is *settled* up to the transaction safe point: it rejects older requests under any
-//!    leader, and the locks of older transactions are resolved until none remain. Locks are
-//!    resolved in batches; a full batch is followed immediately by the next.
-//! 2. The next report informs placement, which raises the GC safe point once all regions are
-//!    settled.
+//! 1. The region raises its safe point to the transaction safe point, so that it rejects older
+//!    requests under any leader. The locks of older transactions are then resolved in batches until
+//!    none remain; a full batch is followed immediately by the next.
+//! 2. The next report informs placement, which raises the GC safe point once all regions have
+//!    completed step 1.
 //! 3. The region's old versions are collected up to the GC safe point.
 //!
 //! Failed steps are retried after a delay. Progress is kept only while this store leads: a new
@@ -55,7 +55,8 @@ struct RegionGcState {
     seen_ms: u64,
     /// The last key of the latest batch of locks, if that batch was full.
     batch_end: Option<Bytes>,
-    /// The batch being resolved is full and differs from the one before: the next follows at once.
+    /// True if the batch being resolved is full and differs from the previous one, so that the next
+    /// scan starts without a delay.
     has_backlog: bool,
 }
 
@@ -73,7 +74,8 @@ impl GcState {
 }
 
 impl Agent {
-    /// Records placement's safe points. Ignores decreases, which follow a placement failover.
+    /// Records placement's safe points. Ignores decreases, which can occur after a placement
+    /// failover.
     pub(super) fn on_safe_points(&mut self, points: SafePoints) {
         let state = &mut self.gc;
         state.txn = state.txn.max(Tso(points.txn));

@@ -70,7 +70,7 @@ pub enum AgentEvent {
     Measured(Result<Vec<(RegionId, SplitKeys)>, EngineError>),
     /// The split key of a region that is to be halved.
     Halved(RegionId, Result<SplitKeys, EngineError>),
-    /// A sweep step found these expired keys.
+    /// The expired keys that one step of a TTL sweep found.
     Swept(Box<ExpirySweep>, Result<Vec<Bytes>, EngineError>),
     /// The proposal with this call id was applied, or failed for the given reason.
     ProposalDone(u64, Result<(), String>),
@@ -89,12 +89,13 @@ pub enum AgentEvent {
 /// An action that the [`Agent`] asks its caller to perform.
 #[derive(Debug)]
 pub enum AgentEffect {
-    /// Join placement and open a stream to it: [`AgentEvent::Connected`] or
-    /// [`AgentEvent::Disconnected`].
+    /// Register with placement and open the report stream. The result arrives as
+    /// [`AgentEvent::Connected`] or [`AgentEvent::Disconnected`].
     Connect,
     /// Close the stream to placement.
     Disconnect,
-    /// Send a report on the stream, in order. The caller fills in the process-level fields.
+    /// Send a report on the stream, in order. The caller fills in the fields that describe the
+    /// process rather than its regions.
     Report(Box<StoreReport>),
     /// Ask placement for a region.
     GetRegion(RegionId),
@@ -144,7 +145,8 @@ pub enum AgentEffect {
 pub struct AgentOptions {
     /// Interval between reports to placement.
     pub report_interval: Duration,
-    /// Idle timeout of the stream from placement. At least five report intervals are allowed.
+    /// Idle timeout of the stream from placement. Values below five report intervals are raised to
+    /// that.
     pub stream_silence: Duration,
     /// Backoff between attempts to connect to placement.
     pub reconnect_backoff: Backoff,

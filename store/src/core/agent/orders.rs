@@ -82,7 +82,9 @@ impl Agent {
         };
         match done {
             Ok(what) => tracing::info!(operator, %region, reason, "{what}"),
-            Err(OrderError::Stale(why)) => tracing::debug!(operator, why, "dropped stale order"),
+            Err(OrderError::Stale(why)) => {
+                tracing::debug!(operator, why, "dropped a stale operator step")
+            }
             Err(OrderError::Refused(why)) => self.reports.refuse(operator, region, why),
         }
     }

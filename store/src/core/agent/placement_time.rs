@@ -11,9 +11,9 @@ use quorate_consensus::time::Instant;
 
 /// Maximum number of requests whose send times are remembered.
 const MAX_PENDING_REQUESTS: usize = 64;
-/// Number of recent responses; the one with the least delay gives the lower bound. Kept small
-/// because placement slows its clock after running ahead, and all stores must follow it to agree on
-/// the age of each other's closed timestamps.
+/// Number of recent responses kept; the one with the least delay gives the lower bound. The window
+/// is short because placement slows its clock down if it is ahead. All stores must track that
+/// slowdown to agree on the age of each other's closed timestamps.
 const RECENT_SAMPLES: usize = 8;
 
 /// Milliseconds since the Unix epoch by placement's clock.
@@ -21,7 +21,7 @@ const RECENT_SAMPLES: usize = 8;
 pub struct PlacementTime {
     /// Lower bound of placement's time at the origin of this process's monotonic clock.
     origin_ms: AtomicU64,
-    /// Upper bound of the same time.
+    /// Upper bound of placement's time at that origin.
     latest_origin_ms: AtomicU64,
     /// The lower bound implied by each recent response.
     recent: Mutex<VecDeque<u64>>,
@@ -59,9 +59,9 @@ impl PlacementTime {
         }
     }
 
-    /// Returns a lower bound of placement's time at `now`, or zero before the first response. It
-    /// can move back by as much as placement's clock is slowed; the state machine takes the maximum
-    /// of this value and the log's previous time.
+    /// Returns a lower bound of placement's time at `now`, or zero before the first response. The
+    /// result can decrease while placement slows its clock down, so the state machine uses the
+    /// maximum of this value and the time of the previous command.
     pub fn at(&self, now: Instant) -> u64 {
         match self.origin_ms.load(Ordering::Relaxed) {
             0 => 0,
@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn placement_s_clock_lies_between_two_readings() {
+    fn bounds_enclose_the_placement_clock() {
         let time = PlacementTime::default();
         assert_eq!(time.latest(Instant::from_millis(50)), 0, "unknown yet");
         time.on_request_sent(1, Instant::from_millis(100));

@@ -8,10 +8,10 @@
 //! **Stale replicas.** A replica that was removed while it was down is never contacted by the other
 //! members again. After a long time without a leader, the store queries placement and destroys the
 //! replica if a newer configuration excludes it. Peer ids are never reused, so removal is final.
-//! If placement does not know the region, the store reports it, because its leader may have been
-//! lost before its first report (docs/adr/0041-follower-reports.md). A quiescent replica has no
-//! election timeout, so the store reports it to placement in rotation
-//! ([`Reporter`](crate::core::Reporter)).
+//! If placement does not know the region, the store reports it, because the region's leader may
+//! have failed before reporting it (docs/adr/0041-follower-reports.md). A quiescent replica has no
+//! election timeout and so never notices a missing leader. The store therefore also reports all
+//! replicas to placement, a few at a time ([`Reporter`](crate::core::Reporter)).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,7 +26,7 @@ use crate::core::directory::{LocalRegion, PeerAdmission, RegionDirectory};
 use crate::core::peers;
 use crate::core::snapshot::parse_state;
 
-/// Number of scans over all replicas per leader-silence timeout.
+/// Number of scans over all replicas per `AgentOptions::leader_silence`.
 const CHECKS_PER_TIMEOUT: u32 = 5;
 /// Maximum number of queued lookups. Further unknown peers are ignored until their next message.
 const MAX_QUEUED_LOOKUPS: usize = 1_024;

@@ -24,13 +24,14 @@ use crate::core::report::{RegionReports, Reporter};
 /// [`MAX_FRAME_BYTES`], half of which is left for the other fields.
 const MAX_REGIONS_PER_MESSAGE: usize = 4_096;
 const MAX_BYTES_PER_MESSAGE: usize = MAX_FRAME_BYTES / 2;
-/// Minimum interval between immediate reports. Many elections can finish at once, and a merge
-/// source is polled until all its replicas have its log.
+/// Minimum interval between immediate reports. It limits their rate when many elections finish at
+/// once, and while a merge source is polled until all its replicas have its `PrepareMerge` entry.
 const MIN_URGENT_INTERVAL: Duration = Duration::from_millis(20);
 /// Longest time without any report, whatever the report interval: placement detects a paused store
 /// by missing reports.
 const KEEPALIVE: Duration = Duration::from_secs(1);
-/// Maximum refusals kept for the next report. Placement detects the rest by operator timeouts.
+/// Maximum rejected orders kept for the next report. Placement detects further ones when their
+/// operators time out.
 const MAX_REFUSALS: usize = 1_024;
 
 #[derive(Debug, Clone, Copy)]
@@ -71,7 +72,7 @@ pub(super) struct Reports {
     refusals: Vec<OrderRefusal>,
     /// The store is shutting down and should receive no leaders.
     stopping: bool,
-    /// `stopping` has not been reported yet.
+    /// True if the `stopping` flag has not been reported yet.
     urgent: bool,
 }
 

@@ -1,7 +1,8 @@
 //! Splits regions that exceed a size threshold or that placement orders to be split.
 //!
 //! A split finds its keys, gets ids from placement and is proposed. Each region runs one split at a
-//! time, and the store only a few. Split keys are not cached: a failed split is planned again.
+//! time, and the store at most `AgentOptions::concurrent_splits`. Split keys are not cached: a
+//! failed split is planned again.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -39,7 +40,7 @@ pub struct SplitCounts {
 pub enum Measurement {
     /// A size check of regions that may have grown.
     Grown {
-        /// The regions.
+        /// The regions to measure.
         regions: Vec<Arc<LocalRegion>>,
         /// The split thresholds.
         options: SplitOptions,
@@ -84,7 +85,7 @@ struct PendingSplit {
     admitted: AdmittedRegion,
     /// The split keys, once known.
     keys: SplitKeys,
-    /// The operator that ordered it.
+    /// The id of the operator that ordered the split, if any.
     operator: Option<u64>,
 }
 

@@ -1,5 +1,5 @@
-//! Periodic upkeep of the regions that this store leads: removes expired keys, trims journals and
-//! renews change feeds that still have watchers.
+//! Periodic maintenance (*upkeep*) of the regions that this store leads: removes expired keys,
+//! trims journals and renews change feeds that still have watchers.
 //!
 //! All changes go through Raft commands, so that replicas stay identical. Expired keys are found by
 //! a sweep of the region, which starts once its earliest expiry time has passed.
@@ -23,8 +23,8 @@ use crate::core::{command, value};
 const MAX_CONCURRENT: usize = 4;
 /// Maximum number of keys per command, because applying it delays other commands.
 const STEP_KEYS: usize = 512;
-/// Delay after a sweep, per live key: about 100 times the cost of scanning the key.
-const REST_PER_LIVE_KEY: Duration = Duration::from_micros(50);
+/// Delay between two sweeps of a region, per live key: about 100 times the cost of scanning a key.
+const PAUSE_PER_LIVE_KEY: Duration = Duration::from_micros(50);
 /// Minimum number of deletions that justifies a compaction.
 const MIN_DELETES_TO_COMPACT: u32 = 4_096;
 
@@ -37,7 +37,7 @@ pub(super) struct TtlState {
     busy: BTreeSet<RegionId>,
     /// Sweeps that wait for their command to be applied.
     sweeps: BTreeMap<RegionId, Box<ExpirySweep>>,
-    resting: BTreeMap<RegionId, Instant>,
+    paused: BTreeMap<RegionId, Instant>,
 }
 
 /// A scan of a region's raw keys for expired ones.
@@ -79,12 +79,13 @@ impl ExpirySweep {
 }
 
 impl Agent {
-    /// Starts upkeep of the regions that are due. It is not urgent and sets no timer of its own.
+    /// Starts upkeep of the regions that are due. Upkeep is not urgent, so it runs on other events
+    /// and has no timer of its own.
     pub(super) fn schedule_upkeep(&mut self, now: Instant) {
         let (state, time_ms) = (&mut self.ttl, self.time.at(now));
         if now >= state.next_check && state.round.is_empty() && time_ms != 0 {
             state.next_check = now + self.options.collect_interval / 2;
-            state.resting.retain(|_, until| *until > now);
+            state.paused.retain(|_, until| *until > now);
             let locals = self.directory.all();
             let led = locals.iter().filter(|local| local.view().is_leader());
             state.round.extend(led.map(|local| local.id()));
@@ -107,7 +108,7 @@ impl Agent {
                     time_ms,
                     now,
                 );
-            } else if !self.ttl.resting.contains_key(&id) && signals.take_expiry(time_ms) {
+            } else if !self.ttl.paused.contains_key(&id) && signals.take_expiry(time_ms) {
                 let from = Some(admitted.region.range.start.clone());
                 let sweep =
                     Box::new(ExpirySweep { admitted, time_ms, from, live_keys: 0, expired: 0 });
@@ -151,7 +152,7 @@ impl Agent {
                 let expire = Raw::Expire(Expire { keys, compact });
                 self.propose_upkeep(&sweep.admitted, Some(expire), sweep.time_ms, now);
                 let other = self.ttl.sweeps.insert(region, sweep);
-                assert!(other.is_none(), "{region} is swept twice at once");
+                assert!(other.is_none(), "{region} has two concurrent TTL sweeps");
             }
             Err(error) => {
                 tracing::warn!(%region, %error, "failed to scan for expired keys");
@@ -176,6 +177,6 @@ impl Agent {
         }
         let region = sweep.admitted.region.id;
         self.ttl.busy.remove(&region);
-        self.ttl.resting.insert(region, now + REST_PER_LIVE_KEY * sweep.live_keys);
+        self.ttl.paused.insert(region, now + PAUSE_PER_LIVE_KEY * sweep.live_keys);
     }
 }

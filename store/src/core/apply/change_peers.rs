@@ -5,8 +5,9 @@
 //! state at startup resumes the removal ([`Applier::destroy`]). The range stays reserved until its
 //! data is deleted, so that the deletion cannot affect a new replica's data.
 //!
-//! Leaving a joint configuration is fsynced. The log holds the entry but not its commit status: a
-//! replica that lost that would wait for the outgoing voters, and a sole one may already be gone.
+//! The batch that leaves a joint configuration is fsynced, because the log does not record that the
+//! entry is committed. A replica that lost the batch in a crash would need the outgoing voters for
+//! a quorum again, and if there was only one, it may already have been removed.
 //!
 //! [`Applier::destroy`]: super::Applier::destroy
 

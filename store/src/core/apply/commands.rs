@@ -82,7 +82,8 @@ impl<T> ApplyBatch<T> {
         } else if command.refuse_merge.is_some() {
             self.raise_version(slot, conf_ver)
         } else if let Some(files) = command.ingest {
-            // If another region's ingestion failed, its marker must survive until the next start.
+            // Finish any earlier ingestion first. If that fails, its marker must not be
+            // overwritten, so that it is resumed at the next start.
             ingest::complete(applier.engine.as_ref())?;
             if slot.local.view().is_quarantined() {
                 let raised = self.raise_version(slot, conf_ver);
@@ -155,7 +156,7 @@ fn check_keys(region: &Arc<Region>, command: &Command) -> Result<(), RegionError
 }
 
 /// Checks that membership changes, and only those, arrive in configuration change entries. This
-/// keeps Raft's configuration and the state machine's in step.
+/// keeps Raft's configuration consistent with the state machine's.
 fn check_kind(
     region: &Region,
     command: &Command,

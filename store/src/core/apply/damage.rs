@@ -8,9 +8,9 @@ use crate::core::journal::RegionJournal;
 
 impl Applier {
     /// Runs a step that reads the region's data. Returns `None` if the replica is quarantined, or
-    /// if the step finds corruption, which quarantines it in the same batch as whatever the step
-    /// has written. Even the only replica of a region is quarantined, because a store that stopped
-    /// instead would fail again on the same entry at every start.
+    /// if the step finds corruption. In that case the replica is quarantined in the same batch as
+    /// the step's partial writes. Even the only replica of a region is quarantined, because a store
+    /// that stopped instead would fail again on the same entry at every start.
     pub(super) fn if_intact<T, R>(
         &self,
         slot: &mut AppliedRegion,
@@ -31,7 +31,7 @@ impl Applier {
     }
 }
 
-/// Returns the journals of quarantined regions, which a snapshot will replace.
+/// Returns empty journals for quarantined regions, as placeholders until a snapshot arrives.
 pub(super) fn empty_journals(ranges: &[KeyRange]) -> Vec<RegionJournal> {
     ranges.iter().map(|range| RegionJournal::new(range, None)).collect()
 }

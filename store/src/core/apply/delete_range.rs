@@ -1,5 +1,5 @@
-//! Applies a range deletion to either raw or transactional data. A few keys are deleted one by one.
-//! Otherwise it writes a range tombstone, which slows later reads of the range.
+//! Applies a range deletion to either raw or transactional data. If the range has few keys, they
+//! are deleted one by one. Otherwise a range tombstone is written, which slows later reads.
 //!
 //! The choice depends on the engine's current contents and may differ between replicas. The
 //! remaining data is the same either way.

@@ -1,4 +1,4 @@
-//! Applies the four merge commands, of which `CommitMerge` joins the two adjacent regions.
+//! Applies `PrepareMerge`, `CommitMerge`, `RollbackMerge` and `RefuseMerge`.
 //!
 //! The target's log decides the outcome: the first command to change its epoch wins. Before
 //! `CommitMerge` is proposed, every source replica has durably stored its log up to `PrepareMerge`.
@@ -26,7 +26,7 @@ use crate::core::error::RegionError;
 use crate::core::journal::RegionJournal;
 use crate::core::keys::{self, corrupt};
 use crate::core::merge::{
-    MERGE_LEAP, check_rollback_proof, merged_region, starts_at_initial_sentinel,
+    MERGE_VERSION_GAP, check_rollback_proof, merged_region, starts_at_initial_sentinel,
 };
 use crate::core::snapshot::tombstone_state;
 
@@ -75,7 +75,7 @@ impl<T> ApplyBatch<T> {
             return Err(bad("a membership change is in progress"));
         }
         let before = slot.region.epoch;
-        let above = before.version.max(target_epoch.version).checked_add(MERGE_LEAP);
+        let above = before.version.max(target_epoch.version).checked_add(MERGE_VERSION_GAP);
         let version = above.ok_or_else(|| bad("the target's version is too large"))?;
         let epoch = Epoch { version, conf_ver: before.conf_ver + 1 };
         let merging = PendingMerge { target, target_epoch, frozen: slot.index };
@@ -139,17 +139,17 @@ impl<T> ApplyBatch<T> {
         };
         let (target, frozen) = (&slot.region, LogIndex(commit.frozen_index));
         let merging = PendingMerge { target: target.id, target_epoch: target.epoch, frozen };
-        // Earlier writes in the batch may be the source's own, from a previous task of this call,
-        // so they must precede its catch-up writes. The target's writes since its applied index was
-        // saved are held back: written without that index, they would be reapplied after a crash.
+        // The batch may hold earlier writes of the source, which must precede its catch-up writes.
+        // Catching up may flush the batch, so hold back the target's writes whose applied index is
+        // not in the batch yet: flushed without it, they would be reapplied after a crash.
         let saved = self.saved;
         let (mut ops, mut gathered) = (self.take().into_ops().into_iter(), WriteBatch::new());
         gathered.extend(ops.by_ref().take(saved));
-        let (mut taken, batch) = applier.catch_up::<T>(&source, merging, gathered, outcome)?;
+        let (mut absorbed, batch) = applier.catch_up::<T>(&source, merging, gathered, outcome)?;
         self.batch = batch;
         self.batch.extend(ops);
-        let peer = taken.local.peer();
-        let region = Arc::clone(&taken.region);
+        let peer = absorbed.local.peer();
+        let region = Arc::clone(&absorbed.region);
         let merged = MergedRegion { into: target.id, region };
         let state = tombstone_state(None, peer, Some(&merged));
         keys::put_region_state(&mut self.batch, source.id, &state);
@@ -158,31 +158,31 @@ impl<T> ApplyBatch<T> {
         // The higher version is the proof that the source was merged.
         let (above, below) = (after.epoch.version, source.epoch.version);
         assert!(above > below, "{} absorbs {} without a higher version", after.id, source.id);
-        slot.time_ms = slot.time_ms.max(taken.time_ms);
-        slot.raise_safe_point(taken.safe_point);
-        if taken.local.view().is_quarantined() {
+        slot.time_ms = slot.time_ms.max(absorbed.time_ms);
+        slot.raise_safe_point(absorbed.safe_point);
+        if absorbed.local.view().is_quarantined() {
             applier.mark_quarantined(&slot.local, &mut self.batch)?;
         }
         let (range, engine) = (std::slice::from_ref(&after.range), applier.engine.as_ref());
         let journals = applier.if_intact(slot, self, |slot, work| {
-            let both = &mut [&mut slot.journal, &mut taken.journal];
+            let both = &mut [&mut slot.journal, &mut absorbed.journal];
             RegionJournal::repartition(both, range, slot.time_ms, engine, &mut work.batch)
         })?;
         slot.journal = journals.unwrap_or_else(|| empty_journals(range)).remove(0);
         slot.set_region(Arc::clone(&after));
-        slot.merged_regions.extend(taken.merged_regions);
+        slot.merged_regions.extend(absorbed.merged_regions);
         slot.merged_regions.push(source.id);
         let surplus = slot.merged_regions.len().saturating_sub(MAX_MERGED_REGIONS);
         slot.merged_regions.drain(..surplus);
         keys::put_region_state(&mut self.batch, after.id, &slot.state());
-        self.changes.push(RegionChange::Merge(AppliedMerge { after, source: taken.local }));
+        self.changes.push(RegionChange::Merge(AppliedMerge { after, source: absorbed.local }));
         Ok(Ok(()))
     }
 }
 
 impl Applier {
-    /// Removes the source replica from its slot and applies its local log up to `PrepareMerge`,
-    /// after the writes in `gathered`. Returns the replica and the batch that is not yet written.
+    /// Takes the source replica out of `slots` and applies its local log up to `PrepareMerge`,
+    /// appending to the batch `gathered`. Returns the replica and the batch, not yet written.
     fn catch_up<T>(
         &mut self,
         source: &Region,

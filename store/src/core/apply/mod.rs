@@ -86,9 +86,9 @@ pub struct Applier {
     pub(super) engine: Arc<dyn Engine>,
     pub(super) directory: Arc<RegionDirectory>,
     pub(super) slots: HashMap<RegionId, AppliedRegion, FxBuildHasher>,
-    /// Damaged ranges that the engine is excising now.
+    /// Damaged ranges that the engine is currently excising (dropping from its files).
     pub(super) excising: Vec<Damage>,
-    /// Contained damage that is not reported yet.
+    /// Damage whose replicas are quarantined, but which has not been reported as an event yet.
     pub(super) findings: Vec<super::quarantine::DamageFinding>,
 }
 
@@ -98,11 +98,11 @@ struct ApplyBatch<T> {
     /// Number of leading operations whose applied indexes are already in the batch.
     saved: usize,
     overlay: Overlay,
-    /// Most of a region's keys expired in this batch, so compact after writing it.
+    /// True if the batch deletes most of a region's keys as expired, which triggers a compaction.
     compacts: bool,
-    /// The batch marks files to ingest once it is written.
+    /// True if staged SST files must be ingested once the batch is written.
     has_files: bool,
-    /// The batch leaves a joint configuration: see [`change_peers`].
+    /// True if the batch leaves a joint configuration and so needs an fsync: see [`change_peers`].
     must_sync: bool,
     /// Responses to release once the batch is written.
     responses: Vec<AppliedRequest<T>>,
@@ -271,9 +271,9 @@ impl Applier {
         outcome: &mut ApplyOutcome,
     ) -> bool {
         match change {
-            RegionChange::Split(division) => {
+            RegionChange::Split(split) => {
                 let mut created = Vec::new();
-                outcome.created.extend(division.publish(slot, &self.directory, &mut created));
+                outcome.created.extend(split.publish(slot, &self.directory, &mut created));
                 self.slots.extend(created.into_iter().map(|slot| (slot.region.id, slot)));
             }
             RegionChange::Peers(region) => {
@@ -284,7 +284,7 @@ impl Applier {
                 outcome.changed.push(region.id);
                 self.directory.set_merging(&slot.local, region, merging);
             }
-            RegionChange::Merge(union) => union.publish(slot, &self.directory, outcome),
+            RegionChange::Merge(merged) => merged.publish(slot, &self.directory, outcome),
         }
         true
     }
@@ -306,7 +306,8 @@ impl Applier {
     }
 
     /// Cleans up after the group of `peer` was removed from its worker. If `peer` is the local
-    /// replica, calls [`Applier::destroy`] and returns true; otherwise [`Applier::forget_merged`].
+    /// replica, calls [`Applier::destroy`] and returns true. Otherwise calls
+    /// [`Applier::forget_merged`] and returns false.
     ///
     /// # Errors
     /// Returns an engine error, which is fatal.

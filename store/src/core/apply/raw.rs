@@ -64,8 +64,8 @@ impl<T> DataWriter<'_, T> {
         if let Some(id) = &operation {
             (record.key, record.end) = key_span(&writes, ranges.first(), raw.as_ref());
             let mut known = self.slot.journal.operations.find(id, engine)?;
-            // The client supplies the fingerprint. A recorded response may contain a value, so the
-            // retry must name the same key: that is the key for which its role was checked.
+            // The fingerprint comes from the client and cannot be trusted. A recorded response may
+            // contain a value, so a retry must also name the same key, for which it was authorized.
             let is_duplicate = |before: &OperationRecord| {
                 let has_output = raw.is_some() || before.outcome() != Outcome::Done;
                 before.id.as_ref().is_none_or(|it| it.fingerprint == id.fingerprint)

@@ -1,4 +1,5 @@
-//! A region's apply state, which is ahead of the directory until its batch is written.
+//! A region's apply state. Its changes become visible in the region directory only once their batch
+//! is written.
 
 use std::sync::Arc;
 
@@ -15,9 +16,9 @@ use crate::core::snapshot::replicated_state;
 /// The apply state of an initialized region.
 pub(in crate::core) struct AppliedRegion {
     pub(in crate::core) local: Arc<LocalRegion>,
-    /// The region's metadata. Ahead of the directory's until the batch that changes it is written.
+    /// The region's metadata, including changes that the directory does not show yet.
     pub(in crate::core) region: Arc<Region>,
-    /// The merge that the region is frozen for, if any. Also ahead of the directory.
+    /// The merge that the region is frozen for, if any. The directory may not show it yet.
     pub(in crate::core) merging: Option<PendingMerge>,
     /// Regions merged into this one, directly or transitively, oldest first.
     pub(in crate::core) merged_regions: Vec<RegionId>,

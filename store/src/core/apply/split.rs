@@ -159,7 +159,7 @@ fn local_child_peer(
         | ReplicaState::Installing(other)
         | ReplicaState::Removing(other) => Err(keys::corrupt(
             "the cluster's region map",
-            &format!("{child} is to be split off but holds {} here", other.range),
+            &format!("split child {child} already exists here with range {}", other.range),
         )),
     }
 }

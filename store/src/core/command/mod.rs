@@ -56,10 +56,10 @@ pub enum CommandError {
     /// The encoded command is too large.
     #[error("a batch of {0} bytes is over the limit of {MAX_ENTRY_BYTES}: send less at once")]
     TooLarge(usize),
-    /// Within this version's limits, but over those of the current cluster version.
+    /// An item is within this binary's size limits, but exceeds those of the cluster version.
     #[error(
-        "a {what} of {bytes} bytes is over the limit of {limit} that holds until the whole cluster \
-         runs this version: then `quorate settings set cluster_version={LARGE_SINCE}`"
+        "a {what} of {bytes} bytes is over the limit of {limit} that applies until the whole \
+         cluster runs this version: then `quorate settings set cluster_version={LARGE_SINCE}`"
     )]
     OverClusterLimit {
         /// The item that is too large: "key", "value" or "batch".
@@ -160,8 +160,9 @@ pub(super) fn raw_range(start: &[u8], end: &[u8]) -> Result<DeleteRange, Command
 
 /// Encodes the MVCC writes of a transactional request that the leader of `term` evaluated.
 ///
-/// The command applies only in that term (in any if zero), because a later leader may have decided
-/// differently. `safe_point` is zero except for GC. Requires `TRANSACTIONS_SINCE`.
+/// The command applies only in that term (in any term if it is zero), because a later leader may
+/// have evaluated the request differently. `safe_point` is zero except for GC. Requires cluster
+/// version `TRANSACTIONS_SINCE`.
 ///
 /// # Errors
 /// The command is too large.
@@ -191,7 +192,7 @@ pub fn txn_writes(
 }
 
 /// Encodes a delete of all MVCC data in a memcomparable range, including locks; an empty end means
-/// the region's end. Requires `TRANSACTIONS_SINCE`.
+/// the region's end. Requires cluster version `TRANSACTIONS_SINCE`.
 ///
 /// # Errors
 /// The range is empty.

@@ -148,8 +148,9 @@ impl LocalRegion {
     pub(in crate::core) fn raise_safe_point(&self, to: u64) {
         self.safe_point.fetch_max(to, Ordering::AcqRel);
     }
-    /// Returns the resolved timestamp of the region at `version`: no transaction that started at or
-    /// before it holds a lock in the region, or ever will.
+    /// Returns the timestamp up to which locks are resolved, or zero if it is not known for this
+    /// epoch `version`. No transaction that started at or before it holds a lock in the region, or
+    /// ever will.
     pub fn resolved(&self, version: u64) -> Tso {
         let (known, resolved) = *self.resolved.lock();
         if known == version { resolved } else { Tso::ZERO }
@@ -227,27 +228,27 @@ impl LocalRegionStats {
     pub fn keys(&self) -> u64 {
         self.keys.load(Ordering::Relaxed)
     }
-    /// Bytes of keys and values written.
+    /// Returns the total bytes of keys and values written.
     pub fn written_bytes(&self) -> u64 {
         self.written_bytes.load(Ordering::Relaxed)
     }
-    /// Keys written or removed.
+    /// Returns the total number of keys written or removed.
     pub fn written_keys(&self) -> u64 {
         self.written_keys.load(Ordering::Relaxed)
     }
-    /// Keys read.
+    /// Returns the total number of keys read.
     pub fn read_keys(&self) -> u64 {
         self.read_keys.load(Ordering::Relaxed)
     }
-    /// False until the sizes were measured once in this process.
+    /// Returns true if this process has measured the region's size.
     pub fn is_measured(&self) -> bool {
         self.measured.load(Ordering::Relaxed) != 0
     }
-    /// Bytes written since the sizes were last measured.
+    /// Returns the bytes written since the size was last measured.
     pub fn unchecked_bytes(&self) -> u64 {
         self.written_bytes().saturating_sub(self.checked_bytes.load(Ordering::Relaxed))
     }
-    /// Keys written since the sizes were last measured.
+    /// Returns the number of keys written since the size was last measured.
     pub fn unchecked_keys(&self) -> u64 {
         self.written_keys().saturating_sub(self.checked_keys.load(Ordering::Relaxed))
     }

@@ -130,7 +130,7 @@ impl RegionDirectory {
                 .and_then(|target| target.state().region().cloned())
                 .is_some_and(|target| target.epoch.version <= source.epoch.version)
         });
-        // Otherwise the target's log or a snapshot of the target will remove the replica.
+        // If a local target still needs the replica, the target's log or snapshot removes it later.
         (!waits && !needed).then_some(local)
     }
 
@@ -164,8 +164,9 @@ impl LocalRegion {
     }
 }
 
-/// Builds the merge record of a region that a snapshot of `by` lists as merged. `old` is the local
-/// replica's metadata. The region's final version is below that of `by`.
+/// Builds the merge record of a region that a snapshot of region `by` lists as merged. `old` is the
+/// local replica's metadata. Its final version is unknown, so the record assumes the highest
+/// possible one, just below the version of `by`.
 pub(super) fn merged_by_snapshot(by: &Region, old: &Region) -> MergedRegion {
     let version = old.epoch.version.max(by.epoch.version.saturating_sub(1));
     let epoch = Epoch { version, ..old.epoch };

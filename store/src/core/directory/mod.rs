@@ -73,15 +73,15 @@ pub enum RegionConflict {
     /// The replica was removed from this store.
     #[error("{peer} of {region} was permanently removed from this store")]
     Removed {
-        /// The region.
+        /// The region that the peer belonged to.
         region: RegionId,
-        /// The replica.
+        /// The removed peer.
         peer: PeerId,
     },
     /// Another replica of the region is here.
-    #[error("{region} is {actual} on this store, not {requested}")]
+    #[error("the peer of {region} on this store is {actual}, not {requested}")]
     OtherPeer {
-        /// The region.
+        /// The region that both peers belong to.
         region: RegionId,
         /// The local peer.
         actual: PeerId,
@@ -91,21 +91,21 @@ pub enum RegionConflict {
     /// The region's metadata has no peer on this store, or a different one.
     #[error("{peer} is not in the peer list of {region} for this store")]
     NotMember {
-        /// The region.
+        /// The region whose peer list was checked.
         region: RegionId,
-        /// The replica.
+        /// The rejected peer.
         peer: PeerId,
     },
     /// The received metadata is older than the local one.
     #[error("{region} is newer on this store than the metadata received")]
     Stale {
-        /// The region.
+        /// The region that the metadata describes.
         region: RegionId,
     },
     /// The region already exists with different metadata.
     #[error("{region} is on this store already, with another range, epoch or peer list")]
     Exists {
-        /// The region.
+        /// The region that already exists.
         region: RegionId,
     },
 }

@@ -42,7 +42,8 @@ pub(super) fn staged_for(name: &str) -> Option<(RegionId, Epoch)> {
     Some((region, Epoch { version: numbers.next()?, conf_ver: numbers.next()? }))
 }
 
-/// Adds the marker. Once the batch is written, call [`complete`] before applying anything else.
+/// Adds the ingestion marker to a batch. Once the batch is written, call [`complete`] before
+/// applying anything else.
 pub(super) fn mark(batch: &mut WriteBatch, files: &IngestFiles) {
     batch.put(Cf::Meta, MARKER_KEY, files.encode_to_vec());
 }

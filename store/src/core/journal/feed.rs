@@ -22,7 +22,8 @@ use crate::core::value::NEVER;
 pub const RETENTION_MS: u64 = 3_600_000;
 /// Maximum bytes of changes retained per region.
 pub const RETENTION_BYTES: u64 = 64 << 20;
-/// Records are trimmed in segments of one part in this many of the retention time or size.
+/// Records are trimmed in segments. Each covers `1 / SEGMENT_DIVISOR` of the retention time or
+/// size.
 const SEGMENT_DIVISOR: u64 = 12;
 /// Lifetime of a subscription or a renewal.
 const SUBSCRIPTION_MS: u64 = RETENTION_MS + RETENTION_MS / SEGMENT_DIVISOR;
@@ -180,8 +181,8 @@ impl Feed {
     }
 
     pub(super) fn trim(&mut self, time_ms: u64, batch: &mut WriteBatch) {
-        // End an expired subscription now, or the next watcher would revive all its ranges. Older
-        // versions, which have no range log, end it only at the next write to a watched key.
+        // End an expired subscription now, or the next watcher would revive all its ranges. Without
+        // a log of watched ranges, do as older versions: end it at the next write to a watched key.
         if self.watched.as_ref().is_some_and(|watched| watched.logged > 0) {
             self.check_subscription(time_ms, batch);
         }
@@ -202,7 +203,7 @@ impl Feed {
         reader: &dyn Reader,
         batch: &mut WriteBatch,
     ) -> Result<Vec<Self>, EngineError> {
-        // A range log proves that all stores support holes in the watched set.
+        // A stored log of watched ranges implies that all stores support gaps between those ranges.
         let mut keeps_holes = false;
         // Erase first, because a new region may have the same start key as an old one.
         for watched in before.iter_mut().filter_map(|old| old.watched.as_mut()) {

@@ -34,7 +34,7 @@ pub(super) struct RegionJournal {
     pub(super) operations: Operations,
     pub(super) feed: Feed,
     has_ttl: bool,
-    /// The earliest expiry time written since the last publication.
+    /// The earliest expiry time written since the last update of [`RawSignals`].
     expires_ms: u64,
 }
 
@@ -80,9 +80,9 @@ impl RegionJournal {
     }
 
     /// Builds the journal of a region created by unsafe recovery at `time_ms` from the journals
-    /// `before`, whose records the batch has already deleted. It keeps their operations. Its
-    /// revision jumps to the time in microseconds, beyond any that lost replicas issued, so that
-    /// every watcher detects a gap.
+    /// `before`, whose records the batch has already deleted. Their operation records are kept. The
+    /// feed's revision jumps to the time in microseconds, beyond any revision that the lost
+    /// replicas issued, so that every watcher detects a gap.
     pub(super) fn recovered(
         before: &[&Self],
         range: &KeyRange,

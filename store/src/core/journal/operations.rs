@@ -5,8 +5,8 @@
 //! is obsolete. The log's tail is stored with the applied index, so most operations need no extra
 //! write.
 //!
-//! A record is dropped when its client acknowledges the response, or after [`RETENTION_MS`]. In both
-//! cases later retries of the operation are rejected.
+//! A record is dropped when its client acknowledges the response, or after [`RETENTION_MS`]. In
+//! both cases later retries of the operation are rejected.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -34,8 +34,8 @@ const _: () = assert!(
 );
 /// Extra retention, so that old records are trimmed in batches.
 const TRIM_INTERVAL_MS: u64 = 5 * MINUTE_MS;
-/// Table size at which user-named operations are rejected. At twice this size, so are session
-/// operations that free no space.
+/// Table size at which operations with a user-chosen id are rejected. Operations with an
+/// SDK-generated id are rejected at twice this size, unless they acknowledge earlier records.
 const MAX_TABLE_BYTES: usize = 32 << 20;
 /// Size at which the tail is written out as a chunk.
 const TAIL_BYTES: usize = 768;
@@ -192,7 +192,7 @@ impl Operations {
         let Some(id) = &record.id else { return };
         let session = match self.sessions.get_mut(&*id.client) {
             Some(session) => session,
-            // A user-named operation has one record, and there may be very many of them.
+            // A user-chosen id has a session with a single record, and there may be very many.
             None => self.sessions.entry(id.client[..].into()).or_insert_with(|| ClientSession {
                 acked_below: 0,
                 records: VecDeque::with_capacity(1),
@@ -291,8 +291,9 @@ impl Operations {
         Ok(())
     }
 
-    /// Redistributes records for a split or merge. A user-named operation follows its keys. Session
-    /// records go to every region, because they also carry the acknowledged sequence.
+    /// Redistributes records for a split or merge. The record of a user-chosen id goes to the
+    /// regions of its keys. Records of SDK sessions go to every region, because they also carry the
+    /// session's acknowledged sequence number.
     pub(super) fn repartition(
         before: &mut [&mut Self],
         after: &[KeyRange],

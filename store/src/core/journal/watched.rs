@@ -1,8 +1,8 @@
 //! The set of watched keys in a region. The set only grows, and expires as a whole.
 //!
 //! Its hull (the smallest enclosing range) is stored with the applied index. From cluster version
-//! 10 the set may have holes, and is also stored as a log of added ranges that is loaded on first
-//! use.
+//! 10 the set may have gaps (*holes*) between its ranges. It is then also stored as a log of added
+//! ranges, which is loaded on first use.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -93,7 +93,8 @@ impl WatchedKeys {
         }
     }
 
-    /// Adds `keys`. Unless `keeps_holes` is set, the whole hull is watched, as before version 10.
+    /// Adds `keys`. Unless `keeps_holes` is set, the whole hull is watched, as it was before
+    /// cluster version 10.
     pub(super) fn add(&mut self, keys: KeyRange, keeps_holes: bool, batch: &mut WriteBatch) {
         if self.floor_range(&keys.start).is_some_and(|range| range.covers(&keys)) {
             return;

@@ -25,7 +25,11 @@ impl<A> TxnEffect<A> {
 
 /// Writes a key's lock; `value` is the value of a `Put`.
 pub(super) fn put_lock(batch: &mut WriteBatch, key: &Key, mut lock: Lock, value: Option<Bytes>) {
-    assert_eq!(lock.kind == LockKind::Put, value.is_some(), "a put has a value, and only a put");
+    assert_eq!(
+        lock.kind == LockKind::Put,
+        value.is_some(),
+        "a value is required for a put and invalid otherwise"
+    );
     lock.value = put_value(batch, key, lock.start_ts, value);
     batch.put(Cf::Lock, key.encoded().clone(), lock.encode());
 }
@@ -77,7 +81,11 @@ pub(in crate::core) fn commit_one_phase(
     kind: LockKind,
     value: Option<Bytes>,
 ) {
-    assert_eq!(kind == LockKind::Put, value.is_some(), "a put has a value, and only a put");
+    assert_eq!(
+        kind == LockKind::Put,
+        value.is_some(),
+        "a value is required for a put and invalid otherwise"
+    );
     let value = put_value(batch, key, start_ts, value);
     let kind = match kind {
         LockKind::Put => WriteKind::Put(value.as_deref()),
@@ -92,7 +100,7 @@ pub(in crate::core) fn commit_one_phase(
 pub(super) fn roll_back(batch: &mut WriteBatch, key: &Key, start_ts: Tso, lock: Option<&Lock>) {
     batch.put(Cf::Rollback, key.start_ts_key(start_ts), Bytes::new());
     let Some(lock) = lock else { return };
-    assert_eq!(lock.start_ts, start_ts, "the lock of another transaction is rolled back");
+    assert_eq!(lock.start_ts, start_ts, "cannot roll back the lock of another transaction");
     if lock.has_long_value() {
         batch.delete(Cf::Value, key.start_ts_key(start_ts));
     }

@@ -167,7 +167,8 @@ pub fn resolve_locks(
                 check_order(lock.start_ts, *commit_ts)?;
                 let user_key = key.user_key();
                 // A client can commit its primary below the `min_commit_ts` of a secondary. The
-                // primary decides, so below the safe point that lock must not block GC.
+                // transaction is committed regardless, so once it is behind the safe point, ignore
+                // that bound: the lock would otherwise block GC forever.
                 let is_secondary = lock.async_commit.is_none() && lock.primary != user_key;
                 if is_secondary && *commit_ts <= view.safe_point {
                     lock.min_commit_ts = Tso::ZERO;

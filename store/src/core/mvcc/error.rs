@@ -12,16 +12,16 @@ use super::record::Lock;
 /// A lock and its user key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LockInfo {
-    /// The key.
+    /// The locked user key.
     pub key: Bytes,
-    /// Its lock.
+    /// The lock on the key.
     pub lock: Box<Lock>,
 }
 
 impl LockInfo {
     /// Returns an upper bound on the encoded size of this lock in a response.
     pub fn wire_bytes(&self) -> usize {
-        // Seven numbers, and the tags and lengths of the keys and the enclosing messages.
+        // Covers seven integer fields, and the protobuf tags and lengths of the keys and messages.
         const FIXED: usize = 96;
         let secondaries = self.lock.async_commit.iter().flatten();
         let secondaries: usize = secondaries.map(|key| key.len() + 3).sum();
@@ -98,7 +98,7 @@ pub enum MvccError {
         conflict_start_ts: Tso,
         /// The commit timestamp of the conflicting transaction.
         conflict_commit_ts: Tso,
-        /// The key.
+        /// The user key with the conflict.
         key: Bytes,
         /// The primary of the transaction that failed.
         primary: Bytes,
@@ -108,7 +108,7 @@ pub enum MvccError {
     /// A key that must not exist has a value.
     #[error("{} exists already", key::display(key))]
     AlreadyExists {
-        /// The key.
+        /// The user key that has a value.
         key: Bytes,
     },
     /// The commit timestamp is below the lock's `min_commit_ts`: retry with a new one.
@@ -121,7 +121,7 @@ pub enum MvccError {
         start_ts: Tso,
         /// The requested commit timestamp.
         commit_ts: Tso,
-        /// The key.
+        /// The user key of the lock.
         key: Bytes,
         /// The lowest allowed commit timestamp.
         min_commit_ts: Tso,
@@ -131,7 +131,7 @@ pub enum MvccError {
     TxnNotFound {
         /// The transaction's start timestamp.
         start_ts: Tso,
-        /// Its primary.
+        /// The transaction's primary key.
         primary: Bytes,
     },
     /// The lock to commit is missing, and the transaction has not committed on the key.
@@ -144,7 +144,7 @@ pub enum MvccError {
     TxnLockNotFound {
         /// The transaction's start timestamp.
         start_ts: Tso,
-        /// The key.
+        /// The user key whose lock is missing.
         key: Bytes,
     },
     /// The client's assertion about a key is false.
@@ -152,9 +152,9 @@ pub enum MvccError {
     AssertionFailed {
         /// The transaction's start timestamp.
         start_ts: Tso,
-        /// The key.
+        /// The user key that the assertion is about.
         key: Bytes,
-        /// The assertion.
+        /// The assertion that failed.
         assertion: Assertion,
         /// The start timestamp of the existing value's writer, or zero if there is no value.
         existing_start_ts: Tso,
@@ -184,7 +184,7 @@ pub enum MvccError {
     PessimisticLockNotFound {
         /// The transaction's start timestamp.
         start_ts: Tso,
-        /// The key.
+        /// The user key whose lock is missing.
         key: Bytes,
     },
     /// The transaction was rolled back, by its client or by another that it blocked.
@@ -192,7 +192,7 @@ pub enum MvccError {
     RolledBack {
         /// The transaction's start timestamp.
         start_ts: Tso,
-        /// The key.
+        /// The user key that has the rollback record.
         key: Bytes,
     },
     /// The transaction is committed, and cannot be rolled back.
@@ -200,7 +200,7 @@ pub enum MvccError {
     Committed {
         /// The transaction's start timestamp.
         start_ts: Tso,
-        /// When it committed.
+        /// The transaction's commit timestamp.
         commit_ts: Tso,
     },
     /// The timestamp is behind the safe point, so the versions it needs may have been collected.

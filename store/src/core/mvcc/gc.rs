@@ -1,7 +1,7 @@
 //! MVCC garbage collection: finds the obsolete versions in a region.
 //!
-//! Reads below the safe point are rejected. So of a key's versions up to the safe point only the
-//! newest is needed, and not even that if it is a deletion. Rollback records up to it are obsolete
+//! Reads below the safe point are rejected. So among a key's versions at or below the safe point,
+//! only the newest is needed, unless it is a deletion. Rollback records up to it are obsolete
 //! too, because every request of such a transaction is rejected ([`MvccError::TooOld`]). All locks
 //! up to the safe point must have been resolved first.
 //!
@@ -39,7 +39,7 @@ impl Default for GcLimits {
 /// The position of a GC pass in a region. The default is the region's start.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GcCursor {
-    /// The write records are done, and the pass is in the rollback records.
+    /// True once the pass has finished the write records and is scanning the rollback records.
     in_rollbacks: bool,
     /// The next key to visit in that column family; empty for its start.
     from: Bytes,

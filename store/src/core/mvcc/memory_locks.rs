@@ -1,6 +1,6 @@
 //! Memory locks: the keys of 1PC and async-commit prewrites that are not applied yet.
 //!
-//! Such a prewrite publishes its keys here before it fetches its timestamp, and a reader checks
+//! Such a prewrite adds its keys here before it fetches its timestamp, and a reader checks
 //! here before it reads the engine. So a reader with a later timestamp finds either the memory lock
 //! or the prewrite's result in the engine. If it finds the memory lock, it waits until the write is
 //! applied.
@@ -16,7 +16,7 @@ use super::key::Key;
 use super::prewrite::PendingPrewrite;
 use super::read::ReadAt;
 
-/// Identifies one prewrite's memory locks. Ids increase in order of publication.
+/// Identifies one prewrite's memory locks. Ids increase in the order in which locks are added.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct MemoryLockId(u64);
 
@@ -24,46 +24,46 @@ pub struct MemoryLockId(u64);
 #[derive(Debug, Default)]
 pub struct MemoryLocks {
     next: u64,
-    /// A timestamp fetched after the given publication, and so above all reads under earlier
-    /// leaders.
+    /// A commit timestamp, and the id of the memory lock after which it was fetched. It is above
+    /// all reads under earlier leaders.
     floor: Option<(MemoryLockId, Tso)>,
-    /// The next publication id at the time of the last read at [`Tso::MAX`].
+    /// The value of `next` at the time of the last read at [`Tso::MAX`].
     newest_read: AtomicU64,
     keys: BTreeMap<Key, MemoryLockId>,
-    published: BTreeMap<MemoryLockId, PublishedKeys>,
+    by_id: BTreeMap<MemoryLockId, LockedKeys>,
 }
 
 #[derive(Debug)]
-struct PublishedKeys {
+struct LockedKeys {
     keys: BTreeSet<Key>,
-    /// A lower bound of the commit timestamp: just after the start until the real one is known.
+    /// A lower bound of the commit timestamp: `start_ts + 1` until the real one is known.
     commit_ts: Tso,
 }
 
 impl MemoryLocks {
     /// Makes a prewrite's keys visible to readers. Fetch its timestamp only afterwards.
-    pub fn publish(&mut self, prewrite: &PendingPrewrite) -> MemoryLockId {
-        let publication = MemoryLockId(self.next);
+    pub fn add(&mut self, prewrite: &PendingPrewrite) -> MemoryLockId {
+        let id = MemoryLockId(self.next);
         self.next += 1;
         // A client may name a key twice.
         let keys: BTreeSet<Key> = prewrite.keys().cloned().collect();
         for key in &keys {
-            let before = self.keys.insert(key.clone(), publication);
-            assert!(before.is_none(), "a key is published only under its latch");
+            let before = self.keys.insert(key.clone(), id);
+            assert!(before.is_none(), "a key has two memory locks despite its latch");
         }
         let commit_ts = prewrite.start_ts().next();
-        self.published.insert(publication, PublishedKeys { keys, commit_ts });
-        publication
+        self.by_id.insert(id, LockedKeys { keys, commit_ts });
+        id
     }
 
     /// Sets the commit timestamp, so that reads below it no longer wait.
-    pub fn set_commit_ts(&mut self, publication: MemoryLockId, commit_ts: Tso) {
-        if let Some(published) = self.published.get_mut(&publication) {
-            assert!(commit_ts >= published.commit_ts, "commit_ts is below its lower bound");
-            published.commit_ts = commit_ts;
+    pub fn set_commit_ts(&mut self, id: MemoryLockId, commit_ts: Tso) {
+        if let Some(locked) = self.by_id.get_mut(&id) {
+            assert!(commit_ts >= locked.commit_ts, "commit_ts is below its lower bound");
+            locked.commit_ts = commit_ts;
             // Keep the lower one: a client may have pushed the previous timestamp far ahead.
             if self.floor().is_none_or(|floor| commit_ts < floor) {
-                self.floor = Some((publication, commit_ts));
+                self.floor = Some((id, commit_ts));
             }
         }
     }
@@ -77,15 +77,15 @@ impl MemoryLocks {
     /// reads under earlier leaders and reads at [`Tso::MAX`].
     pub(in crate::core) fn floor(&self) -> Option<Tso> {
         let newest_read = MemoryLockId(self.newest_read.load(Ordering::Relaxed));
-        self.floor.filter(|(publication, _)| *publication >= newest_read).map(|(_, at)| at)
+        self.floor.filter(|(id, _)| *id >= newest_read).map(|(_, at)| at)
     }
 
     /// Removes a prewrite's memory locks once it is applied or never will be. Idempotent.
-    pub fn withdraw(&mut self, publication: MemoryLockId) {
-        let published = self.published.remove(&publication);
-        for key in published.iter().flat_map(|published| &published.keys) {
+    pub fn remove(&mut self, id: MemoryLockId) {
+        let locked = self.by_id.remove(&id);
+        for key in locked.iter().flat_map(|locked| &locked.keys) {
             let owner = self.keys.remove(key);
-            assert_eq!(owner, Some(publication), "only its publisher may withdraw a key");
+            assert_eq!(owner, Some(id), "a key belongs to another memory lock");
         }
     }
 
@@ -104,9 +104,9 @@ impl MemoryLocks {
         self.keys.iter().any(|(key, id)| range.contains(key.encoded()) && self.blocks(at, id))
     }
 
-    fn blocks(&self, at: &ReadAt, publication: &MemoryLockId) -> bool {
+    fn blocks(&self, at: &ReadAt, id: &MemoryLockId) -> bool {
         !at.ignores_locks
-            && self.published[publication].commit_ts <= at.ts
-            && publication < at.memory_lock_cutoff.get_or_init(|| MemoryLockId(self.next))
+            && self.by_id[id].commit_ts <= at.ts
+            && id < at.memory_lock_cutoff.get_or_init(|| MemoryLockId(self.next))
     }
 }

@@ -3,9 +3,9 @@
 //! A client reads at its start timestamp and buffers its writes. It then runs two-phase commit: it
 //! locks all written keys (prewrite) and commits them at a later timestamp. One key, the primary,
 //! decides the outcome, so any client that finds a lock can check the primary and resolve it. This
-//! module is the store's side: pure functions from a [`MvccReader`] of the engine and a request to the
-//! writes to replicate and an output ([`TxnEffect`]). They know nothing of regions, Raft, clocks or
-//! the network.
+//! module is the store's side: pure functions from an [`MvccReader`] of the engine and a request to
+//! the writes to replicate and an output ([`TxnEffect`]). They do not depend on regions, Raft,
+//! clocks or the network.
 //!
 //! * [`get`], [`batch_get`], [`scan`]: reads at a timestamp ([`ReadAt`]).
 //! * [`prewrite`], [`commit`], [`batch_rollback`]: two-phase commit, by the transaction's client.
@@ -25,9 +25,11 @@
 //! * A request writes nothing unless the checks of all its keys pass.
 //! * A rollback record is kept until its transaction is behind the safe point.
 //!
-//! Deliberately absent: read timestamps that outlive a leader (a fresh timestamp is above all of
-//! them), rollback records in the write column family (so commits cannot hide or overwrite them),
-//! and waiting.
+//! Deliberately absent:
+//! * Read timestamps are not passed on to a new leader, because a fresh timestamp is above them
+//!   all.
+//! * Rollback records are not in the write column family, so commits cannot hide or overwrite them.
+//! * No function here waits for a lock; the transaction scheduler does that.
 
 mod changes;
 mod commit;

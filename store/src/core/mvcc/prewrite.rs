@@ -2,9 +2,9 @@
 //!
 //! A 2PC prewrite writes its locks immediately. 1PC and async commit (which commits as soon as all
 //! locks exist) need a timestamp above every timestamp at which their keys may have been read. They
-//! fetch a fresh one from placement **after** publishing the keys as [`MemoryLocks`]: a later read
+//! fetch a fresh one from placement **after** adding the keys to [`MemoryLocks`]: a later read
 //! finds those locks, and an earlier one correctly reads the old value. A new leader therefore
-//! needs no read history. A client can save that round trip by offering its own timestamp
+//! needs no read history. A client can save that round trip by proposing its own timestamp
 //! ([`PendingPrewrite::offered`]), which is used if it is above all reads of the keys.
 //!
 //! All keys are checked before anything is decided, so that the whole request uses a commit mode
@@ -19,22 +19,22 @@ use quorate_proto::Tso;
 use super::changes::{TxnEffect, commit_one_phase, put_lock, remove_lock};
 use super::error::{Assertion, LockInfo, MvccError, TxnFailure};
 use super::key::Key;
-use super::prewrite_check::{KeyCheckResult, KeyClaim, check};
+use super::prewrite_check::{KeyCheckResult, PlannedLock, check};
 use super::record::{Lock, LockKind};
 use super::view::MvccReader;
 
-/// Bytes of conflicting locks after which a prewrite reports no more. The client resolves those and
+/// Maximum bytes of conflicting locks that a prewrite reports. The client resolves those and
 /// retries, and then learns of the others.
 const REPORTED_LOCK_BYTES: usize = 1 << 20;
 
 /// The operation of a mutation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MutationKind {
-    /// Set its value.
+    /// Set the key's value.
     Put(Bytes),
-    /// Set its value; the key must not exist.
+    /// Set the key's value; the key must not exist.
     Insert(Bytes),
-    /// Delete it.
+    /// Delete the key.
     Delete,
     /// Lock the key without changing it.
     Lock,
@@ -143,7 +143,7 @@ pub enum PrewriteOutcome {
 pub enum PrewriteStep {
     /// Replicate the writes.
     Ready(TxnEffect<PrewriteOutcome>),
-    /// Publish the keys as memory locks, fetch a fresh timestamp and call [`PendingPrewrite::at`].
+    /// Add memory locks for the keys, fetch a fresh timestamp and call [`PendingPrewrite::at`].
     NeedsTimestamp(PendingPrewrite),
 }
 
@@ -151,7 +151,7 @@ pub enum PrewriteStep {
 #[derive(Clone, Debug)]
 pub struct PendingPrewrite {
     request: Prewrite,
-    claims: Vec<KeyClaim>,
+    planned_locks: Vec<PlannedLock>,
     /// The highest `min_commit_ts` of the locks from earlier attempts of this request.
     floor: Tso,
 }
@@ -163,15 +163,16 @@ pub struct PendingPrewrite {
 /// The first error that fails the transaction permanently. Nothing is written.
 pub fn prewrite(view: &MvccReader<'_>, request: Prewrite) -> Result<PrewriteStep, TxnFailure> {
     let too_old = view.check_start(request.start_ts);
-    let (mut claims, mut locked, mut assertion) = (Vec::new(), Vec::new(), None);
+    let (mut planned_locks, mut locked, mut assertion) = (Vec::new(), Vec::new(), None);
     let mut locked_bytes = 0;
     // Track the locks of earlier attempts: their highest `min_commit_ts`, and whether all are
     // async.
     let (mut floor, mut repeated, mut all_async) = (Tso::ZERO, false, true);
     for mutation in &request.mutations {
         let checked = check(view, &request, mutation);
-        // A retry gets the original response however old it is, or its client would roll back locks
-        // that others are committing. Any other result may depend on a record that GC removed.
+        // A retry gets the original response even if it is behind the safe point. Otherwise its
+        // client would roll back locks that other clients are committing. Any other result may
+        // depend on a record that GC has removed.
         if !matches!(
             checked,
             Ok(KeyCheckResult::Repeated(_) | KeyCheckResult::Committed(_))
@@ -180,7 +181,7 @@ pub fn prewrite(view: &MvccReader<'_>, request: Prewrite) -> Result<PrewriteStep
             too_old.clone()?;
         }
         match checked? {
-            KeyCheckResult::Free(claim) => claims.push(claim),
+            KeyCheckResult::Free(planned) => planned_locks.push(planned),
             KeyCheckResult::CheckedOnly => {}
             KeyCheckResult::Repeated(lock) => {
                 repeated = true;
@@ -218,11 +219,11 @@ pub fn prewrite(view: &MvccReader<'_>, request: Prewrite) -> Result<PrewriteStep
         }
         CommitMode::OnePhase { .. } => repeated,
     };
-    let pending = PendingPrewrite { request, claims, floor };
+    let pending = PendingPrewrite { request, planned_locks, floor };
     if two_phases {
         return Ok(PrewriteStep::Ready(pending.lock(None)));
     }
-    if !pending.claims.is_empty() {
+    if !pending.planned_locks.is_empty() {
         return Ok(PrewriteStep::NeedsTimestamp(pending));
     }
     // Nothing is written. The response must match the existing locks exactly, so that a client that
@@ -246,9 +247,12 @@ impl PendingPrewrite {
         self.request.start_ts
     }
 
-    /// Returns the keys to publish as memory locks before the timestamp is fetched.
+    /// Returns the keys that need memory locks before the timestamp is fetched.
     pub fn keys(&self) -> impl Iterator<Item = &Key> {
-        self.claims.iter().filter(|claim| claim.kind != LockKind::Lock).map(|claim| &claim.key)
+        self.planned_locks
+            .iter()
+            .filter(|planned| planned.kind != LockKind::Lock)
+            .map(|planned| &planned.key)
     }
 
     /// Returns the user keys of the request.
@@ -256,9 +260,10 @@ impl PendingPrewrite {
         self.request.mutations.iter().map(|mutation| &mutation.key[..])
     }
 
-    /// Returns the commit timestamp that the client offers, as the SDK does. Only an optimistic
-    /// transaction can offer one, because all commits of its keys are then known to be earlier. The
-    /// Go client, recognized by its `max_commit_ts`, sends one that placement may still allocate.
+    /// Returns the commit timestamp that the client proposes in `min_commit_ts`, as the SDK does to
+    /// save a round trip. Only an optimistic 1PC transaction can propose one, because all commits
+    /// of its keys are then known to be earlier. The value from the Go client, which is recognized
+    /// by its `max_commit_ts`, is ignored: placement may not have allocated that timestamp yet.
     pub(in crate::core) fn offered(&self) -> Option<Tso> {
         let Prewrite { start_ts, min_commit_ts, for_update_ts, mode, .. } = &self.request;
         let is_plain = *mode == CommitMode::OnePhase { max_commit_ts: Tso::ZERO };
@@ -270,12 +275,12 @@ impl PendingPrewrite {
     fn min_commit_ts(&self) -> Tso {
         let request = &self.request;
         let after = request.start_ts.max(request.for_update_ts.unwrap_or_default()).next();
-        let claimed = self.claims.iter().map(|claim| claim.min_commit_ts).max();
-        after.max(request.min_commit_ts).max(self.floor).max(claimed.unwrap_or_default())
+        let highest = self.planned_locks.iter().map(|planned| planned.min_commit_ts).max();
+        after.max(request.min_commit_ts).max(self.floor).max(highest.unwrap_or_default())
     }
 
     /// Completes the prewrite with a timestamp above all reads that missed its memory locks, such
-    /// as one fetched from placement after they were published.
+    /// as one fetched from placement after they were added.
     pub fn at(self, fresh: Tso) -> TxnEffect<PrewriteOutcome> {
         let commit_ts = self.min_commit_ts().max(fresh);
         let in_time = |max: Tso| max.is_zero() || commit_ts <= max;
@@ -295,31 +300,31 @@ impl PendingPrewrite {
     /// Locks all keys: for async commit if `async_ts` is set, and otherwise for 2PC.
     fn lock(self, async_ts: Option<Tso>) -> TxnEffect<PrewriteOutcome> {
         let request = self.request;
-        let mut writes = WriteBatch::with_capacity(self.claims.len());
-        for claim in self.claims {
-            let min_commit_ts_floor = claim.min_commit_ts.max(self.floor);
+        let mut writes = WriteBatch::with_capacity(self.planned_locks.len());
+        for planned in self.planned_locks {
+            let min_commit_ts_floor = planned.min_commit_ts.max(self.floor);
             assert!(
                 async_ts.is_none_or(|at| at >= min_commit_ts_floor),
                 "min_commit_ts must not decrease"
             );
             let async_commit = async_ts.map(|_| match &request.mode {
-                CommitMode::Async { secondaries, .. } if claim.is_primary => secondaries.clone(),
+                CommitMode::Async { secondaries, .. } if planned.is_primary => secondaries.clone(),
                 CommitMode::Async { .. } | CommitMode::TwoPhase | CommitMode::OnePhase { .. } => {
                     Vec::new()
                 }
             });
             let lock = Lock {
-                kind: claim.kind,
+                kind: planned.kind,
                 primary: request.primary.clone(),
                 start_ts: request.start_ts,
-                ttl_ms: claim.ttl_ms,
-                for_update_ts: claim.for_update_ts,
-                min_commit_ts: async_ts.unwrap_or(claim.min_commit_ts),
+                ttl_ms: planned.ttl_ms,
+                for_update_ts: planned.for_update_ts,
+                min_commit_ts: async_ts.unwrap_or(planned.min_commit_ts),
                 txn_size: request.txn_size,
                 value: None,
                 async_commit,
             };
-            put_lock(&mut writes, &claim.key, lock, claim.value);
+            put_lock(&mut writes, &planned.key, lock, planned.value);
         }
         let output = async_ts.map_or(PrewriteOutcome::TwoPhase, PrewriteOutcome::Async);
         TxnEffect { writes, output }
@@ -329,12 +334,12 @@ impl PendingPrewrite {
         assert!(commit_ts > self.request.start_ts, "commit_ts must be above start_ts");
         assert!(self.floor.is_zero(), "1PC would leave an earlier attempt's locks behind");
         let at = (self.request.start_ts, commit_ts);
-        let mut writes = WriteBatch::with_capacity(self.claims.len());
-        for claim in self.claims {
-            assert!(commit_ts >= claim.min_commit_ts, "commit_ts must be at least min_commit_ts");
-            commit_one_phase(&mut writes, &claim.key, at, claim.kind, claim.value);
-            if claim.is_held {
-                remove_lock(&mut writes, &claim.key);
+        let mut writes = WriteBatch::with_capacity(self.planned_locks.len());
+        for planned in self.planned_locks {
+            assert!(commit_ts >= planned.min_commit_ts, "commit_ts must be at least min_commit_ts");
+            commit_one_phase(&mut writes, &planned.key, at, planned.kind, planned.value);
+            if planned.is_held {
+                remove_lock(&mut writes, &planned.key);
             }
         }
         TxnEffect { writes, output: PrewriteOutcome::Committed(commit_ts) }

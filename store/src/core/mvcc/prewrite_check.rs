@@ -17,7 +17,7 @@ use super::view::{CommitHistory, MvccReader};
 
 /// A key that passed the checks, with the contents of its new lock.
 #[derive(Clone, Debug)]
-pub(super) struct KeyClaim {
+pub(super) struct PlannedLock {
     pub(super) key: Key,
     pub(super) is_primary: bool,
     pub(super) kind: LockKind,
@@ -31,7 +31,7 @@ pub(super) struct KeyClaim {
 
 /// The result of checking one key.
 pub(super) enum KeyCheckResult {
-    Free(KeyClaim),
+    Free(PlannedLock),
     /// The key was only checked and needs no lock.
     CheckedOnly,
     /// An earlier attempt of this prewrite has locked the key.
@@ -77,7 +77,7 @@ impl KeyCheck<'_> {
             // No other transaction can have committed since the lock was taken.
             if is_locked {
                 let strict = self.request.assertion_level == AssertionLevel::Strict;
-                return self.claim(own, strict);
+                return self.plan_lock(own, strict);
             }
         }
         let since = self.view.commits_since(&self.key, self.request.start_ts)?;
@@ -101,7 +101,7 @@ impl KeyCheck<'_> {
             AssertionLevel::Fast => checks || is_locked,
             AssertionLevel::Strict => true,
         };
-        self.claim(own, checks_assertion)
+        self.plan_lock(own, checks_assertion)
     }
 
     /// Checks that the pessimistic lock is the one that the client expects.
@@ -162,15 +162,15 @@ impl KeyCheck<'_> {
         }
     }
 
-    /// Returns true if a check-only key needs a lock because it decides the commit. The Rust client
-    /// makes such a key the primary or a secondary. The Go client, the only one that sets
-    /// `max_commit_ts`, does neither.
+    /// Returns true if a `CheckNotExists` key needs a lock, because the transaction's outcome
+    /// depends on it. The Rust client uses such a key as the primary or as an async-commit
+    /// secondary. The Go client, the only one that sets `max_commit_ts`, does neither.
     fn needs_lock(&self) -> bool {
         self.mutation.key == self.request.primary
             || matches!(self.request.mode, CommitMode::Async { max_commit_ts: Tso::ZERO, .. })
     }
 
-    fn claim(
+    fn plan_lock(
         self,
         held: Option<Lock>,
         check_assertion: bool,
@@ -188,7 +188,7 @@ impl KeyCheck<'_> {
             MutationKind::CheckNotExists if self.needs_lock() => (LockKind::Lock, None),
             MutationKind::CheckNotExists => return Ok(KeyCheckResult::CheckedOnly),
         };
-        let mut claim = KeyClaim {
+        let mut planned = PlannedLock {
             is_primary: self.mutation.key == request.primary,
             key: self.key,
             kind,
@@ -202,11 +202,11 @@ impl KeyCheck<'_> {
             let is_own = lock.start_ts == request.start_ts && lock.is_pessimistic();
             assert!(is_own, "a prewrite replaces no lock but its own pessimistic one");
             // Heartbeats and readers may have raised the lock's values.
-            claim.ttl_ms = claim.ttl_ms.max(lock.ttl_ms);
-            claim.for_update_ts = claim.for_update_ts.max(lock.for_update_ts);
-            claim.min_commit_ts = claim.min_commit_ts.max(lock.min_commit_ts);
+            planned.ttl_ms = planned.ttl_ms.max(lock.ttl_ms);
+            planned.for_update_ts = planned.for_update_ts.max(lock.for_update_ts);
+            planned.min_commit_ts = planned.min_commit_ts.max(lock.min_commit_ts);
         }
-        Ok(KeyCheckResult::Free(claim))
+        Ok(KeyCheckResult::Free(planned))
     }
 
     fn assertion_error(&self) -> Result<Option<MvccError>, TxnFailure> {

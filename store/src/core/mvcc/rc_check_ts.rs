@@ -1,8 +1,8 @@
 //! The isolation level `RCCheckTS`: a read fails if its result may already be outdated.
 //!
 //! A client at READ COMMITTED reuses an old timestamp to save a round trip, and takes a fresh one
-//! after a write conflict. Any newer put or delete is a conflict. So is a lock for one, whatever
-//! its timestamps, because its transaction may already have been reported as committed.
+//! after a write conflict. Any newer put or delete is a conflict. So is the lock of a put or
+//! delete, whatever its timestamps, because its transaction may already be reported as committed.
 
 use std::ops::ControlFlow;
 

@@ -28,8 +28,9 @@ pub struct ReadAt {
     pub resolved_locks: Vec<Tso>,
     /// Transactions that the client knows to have committed before the read timestamp.
     pub committed_locks: Vec<Tso>,
-    /// Set when the read is first blocked by a memory lock. It ignores locks from this id on;
-    /// otherwise a read at [`Tso::MAX`] could starve while its key is being written.
+    /// The next memory lock id at the time when the read was first blocked. The read ignores memory
+    /// locks added later; otherwise a read at [`Tso::MAX`] could starve on a frequently written
+    /// key.
     pub memory_lock_cutoff: OnceCell<MemoryLockId>,
 }
 
@@ -87,10 +88,11 @@ impl ReadAt {
             return LockEffect::None;
         }
         if self.committed_locks.contains(&lock.start_ts) {
-            // A lock does not know its commit timestamp.
+            // The commit timestamp is not stored in the lock.
             return if self.needs_commit_ts { LockEffect::Blocks } else { LockEffect::Committed };
         }
-        // A read of the newest value can skip a primary lock: it is uncommitted, unless async.
+        // A read at `Tso::MAX` can skip a primary lock: its transaction has not committed yet,
+        // unless it uses async commit.
         if self.ts.is_max() && lock.primary == user_key && lock.async_commit.is_none() {
             return LockEffect::None;
         }

@@ -1,8 +1,8 @@
 //! Reads of a range at a timestamp.
 //!
-//! Clients take fewer rows than requested to mean that the region has no more. So a scan continues
-//! until it reaches its limit, a locked key counts as a row, and an oversized result is rejected as
-//! a whole.
+//! If clients get fewer rows than requested, they assume that the region has no more. So a scan
+//! continues until it reaches its limit, a locked key counts as a row, and an oversized result is
+//! rejected as a whole.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;

@@ -43,7 +43,8 @@ pub struct CheckTxnStatus {
     pub primary: Bytes,
     /// The transaction's start timestamp.
     pub start_ts: Tso,
-    /// The caller's read timestamp: [`Tso::MAX`] for a read of the newest, zero if it is no reader.
+    /// The caller's read timestamp: [`Tso::MAX`] for a read of the newest version, or zero if the
+    /// caller is not reading.
     pub caller_start_ts: Tso,
     /// The current time by placement's clock.
     pub current_ts: Tso,
@@ -81,8 +82,8 @@ pub enum TxnStatus {
 /// left unchanged, because [`check_secondary_locks`] determines its outcome.
 ///
 /// The rollback is permanent even if the transaction had only pessimistic locks, which TiKV would
-/// let it acquire again. Some clients then release all its locks in a region, which would break the
-/// atomicity of anything prewritten in the meantime.
+/// let it acquire again. After a rollback, some clients release all the transaction's locks in a
+/// region. That would break atomicity if the transaction had prewritten keys in the meantime.
 ///
 /// # Errors
 /// [`MvccError::TxnNotFound`], [`MvccError::PrimaryMismatch`].
@@ -126,7 +127,7 @@ fn with_lock(
         return Ok(TxnEffect { writes, output: TxnStatus::TtlExpired });
     }
     let caller = req.caller_start_ts;
-    // A zero `min_commit_ts` means that the client would not notice a push.
+    // A client that sets no `min_commit_ts` would not handle a pushed one, so leave it zero.
     if !lock.min_commit_ts.is_zero() && !caller.is_max() && lock.min_commit_ts <= caller {
         lock.min_commit_ts = caller.next();
         replace_lock(&mut writes, key, &lock);

@@ -1,10 +1,11 @@
 //! TTL handling for reads.
 //!
 //! No read returns a key that has expired by placement's clock. But stores know that clock only
-//! approximately, so a key is not reported absent until the region's *log* time has reached its
-//! expiry. Otherwise the next leader, or a compare-and-swap in flight, could still see the key.
-//! A leader that finds a key between the two times first advances the log time; other replicas
-//! redirect the reader to the leader. Stale reads guarantee no order and simply hide the key.
+//! approximately, so a key is not reported absent until the region's *log time* (the time of its
+//! last applied command) has reached its expiry. Otherwise the next leader, or a compare-and-swap
+//! in flight, could still see the key. If a key has expired by placement's clock but not by the log
+//! time, a leader first advances the log time, and other replicas redirect the reader to the
+//! leader. Stale reads guarantee no order and simply hide the key.
 
 use bytes::Bytes;
 use quorate_wire::kvrpcpb::RawGetKeyTtlResponse;
@@ -28,7 +29,7 @@ impl AdmittedRead {
             Err(RegionError::Busy("this store is waiting for placement's time").into())
         } else if expires_ms > self.time_ms {
             Ok(Some((value, expires_ms)))
-        } else if let ReadGuarantee::Fresh(_) = self.grant {
+        } else if let ReadGuarantee::Fresh(_) = self.guarantee {
             Ok(None)
         } else {
             Err(ReadError::Expiring)

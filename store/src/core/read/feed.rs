@@ -26,9 +26,9 @@ use crate::core::request::RequestResult;
 const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(1);
 /// Approximate size of one read from the feed.
 const PAGE_BYTES: usize = 2 << 20;
-/// The pause after a round: a base, plus an amount per waiting poll and per completed poll. These
-/// far exceed the actual cost, so that many watchers get later, larger batches and writers keep the
-/// CPU.
+/// The pause after a round, in microseconds: a base, an amount per waiting poll and an amount per
+/// completed poll. These far exceed the actual cost, so that with many watchers, changes are
+/// delivered later in larger batches and writers are not starved of CPU.
 const PAUSES_US: (u64, u64, u64) = (2_000, 50, 200);
 
 /// One request for changes.
@@ -48,9 +48,9 @@ pub struct FeedPolls<T>(Vec<(Box<FeedPoll>, T, Instant)>);
 pub struct FeedRound {
     /// Minimum delay before the next round.
     pub pause: Duration,
-    /// Run it once the feed reaches this revision or a new poll arrives.
+    /// Run the round once the feed reaches this revision or a new poll arrives.
     pub revision: u64,
-    /// Run it by this time at the latest. `None` if no poll is waiting.
+    /// Run the round by this time at the latest. `None` if no poll is waiting.
     pub latest: Option<Instant>,
 }
 

@@ -7,7 +7,7 @@
 //!    ([`ReadAdmission::Lease`]). Without a valid lease, as on a follower, the read needs a
 //!    ReadIndex ([`ReadAdmission::NeedsIndex`]): send `Event::Read`, wait for `Reply::ReadAt` and
 //!    continue with [`ReadPath::admit_at_index`].
-//! 2. [`ReadPath::get`] and its siblings read the engine. Their results are provisional.
+//! 2. [`ReadPath::get`] or another read method reads the engine. The result is provisional.
 //! 3. [`ReadPath::confirm`] checks, with a fresh clock reading, that the lease still holds and the
 //!    region is unchanged. Since step 1 the process may have been paused or lost leadership, or the
 //!    region may have been split, replaced by a snapshot or removed. The result is then discarded.
@@ -16,7 +16,7 @@
 //! timestamp and how old that is.
 //!
 //! A scan must start inside the region and stops at its end; the client continues in the next
-//! region. Clients take fewer rows than requested to mean that the region has no more, so an
+//! region. If clients get fewer rows than requested, they assume that the region has no more. So an
 //! oversized response is rejected ([`RegionError::ResponseTooLarge`]), never truncated. It can then
 //! be read page by page from a [`snapshot`].
 
@@ -87,8 +87,8 @@ pub enum ReadAdmission {
 #[derive(Debug, Clone)]
 pub struct AdmittedRead {
     admitted: AdmittedRegion,
-    grant: ReadGuarantee,
-    /// The region's log time before the read.
+    guarantee: ReadGuarantee,
+    /// The time of the region's last applied command (its log time) before the read.
     applied_ms: u64,
     /// Placement's time when the read arrived, or 0 if unknown.
     time_ms: u64,
@@ -135,9 +135,9 @@ pub enum ConfirmError {
 }
 
 impl AdmittedRead {
-    fn new(admitted: AdmittedRegion, grant: ReadGuarantee) -> Self {
+    fn new(admitted: AdmittedRegion, guarantee: ReadGuarantee) -> Self {
         let applied_ms = admitted.local.raw().time_ms();
-        Self { applied_ms, admitted, grant, time_ms: 0, max_bytes: MAX_READ_BYTES }
+        Self { applied_ms, admitted, guarantee, time_ms: 0, max_bytes: MAX_READ_BYTES }
     }
 
     /// Sets the size in bytes above which the response is refused.
@@ -154,9 +154,10 @@ impl AdmittedRead {
     pub fn region(&self) -> RegionId {
         self.admitted.region.id
     }
-    /// Returns true, for one reader only, if the lease expires soon: send `Event::RenewLease`.
+    /// Returns true if the lease expires soon and the caller should send `Event::RenewLease`. Only
+    /// one of the concurrent readers gets true.
     pub fn renew(&self) -> bool {
-        match self.grant {
+        match self.guarantee {
             ReadGuarantee::Lease(lease) => lease.renew,
             ReadGuarantee::Index | ReadGuarantee::Fresh(_) => false,
         }
@@ -206,12 +207,13 @@ impl ReadPath {
         Ok(AdmittedRead::new(self.directory.admit(context)?, ReadGuarantee::Index))
     }
 
-    /// Checks that a result read under `permit` may be returned. `now` must be taken after the read.
+    /// Checks that a result read under `permit` may be returned. `now` must be taken after the
+    /// read.
     ///
     /// # Errors
     /// The result must be discarded; the error says what to do instead.
     pub fn confirm(&self, permit: &AdmittedRead, now: Instant) -> Result<(), ConfirmError> {
-        let holds = match permit.grant {
+        let holds = match permit.guarantee {
             ReadGuarantee::Lease(lease) => permit.admitted.local.view().still_holds(lease, now),
             ReadGuarantee::Index => true,
             ReadGuarantee::Fresh(until) => now <= until,
@@ -219,7 +221,7 @@ impl ReadPath {
         if !permit.admitted.unchanged() {
             return Err(ConfirmError::Region(self.region_changed_error(&permit.admitted)));
         }
-        if let (ReadGuarantee::Fresh(_), false) = (permit.grant, holds) {
+        if let (ReadGuarantee::Fresh(_), false) = (permit.guarantee, holds) {
             return Err(ConfirmError::Region(stale::data_not_ready(&permit.admitted, 0)));
         }
         if holds { Ok(()) } else { Err(ConfirmError::NeedsIndex(permit.region())) }

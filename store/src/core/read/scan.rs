@@ -46,8 +46,8 @@ impl RawScan {
         let scan = |(at, range): (usize, &KeyRange)| {
             let (start, mut end) = (&range.start_key, range.end_key.clone());
             if let Some(next) = ranges.get(at + 1).filter(|_| end.is_empty()) {
-                // Ignore a next range that starts behind this one: too many rows are safer than too
-                // few.
+                // Ignore the next range if it starts before this one in scan order: returning too
+                // many rows is safer than too few.
                 let ahead = match request.reverse {
                     true => start.is_empty() || next.start_key < *start,
                     false => next.start_key > *start,

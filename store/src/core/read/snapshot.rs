@@ -41,8 +41,8 @@ impl ReadPath {
         RegionSnapshot { reader, permit: permit.clone().limited_to(usize::MAX), safe_point }
     }
 
-    /// Fails if the replica has changed since the snapshot was taken. The repair of a damaged
-    /// replica removes files from under snapshots.
+    /// Fails if the replica has changed since the snapshot was taken. This is needed because
+    /// repairing a damaged replica deletes files that open snapshots still use.
     pub(in crate::core) fn check_snapshot(&self, of: &RegionSnapshot) -> Result<(), RegionError> {
         if of.permit.admitted.unchanged() {
             Ok(())

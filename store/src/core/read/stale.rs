@@ -2,9 +2,9 @@
 //!
 //! A replica is as fresh as the latest closed timestamp from its leader that it has caught up with
 //! ([`GroupView::closed_timestamp`]). For a quiescent group, liveness heartbeats advance that
-//! timestamp ([`StoreLiveness`]). Its age is the greater of two measurements: by the upper bound of
-//! placement's clock, which allows for response delay, and by the local time since it was received.
-//! A jump of placement's clock can thus hide at most the time that the timestamp spent in transit.
+//! timestamp ([`StoreLiveness`]). The timestamp's age is the greater of two values: its distance
+//! from the upper bound of placement's clock, and the local time since it was received. So even if
+//! placement's clock jumps, the age is underestimated by at most the timestamp's time in transit.
 //!
 //! [`GroupView::closed_timestamp`]: quorate_consensus::view::GroupView::closed_timestamp
 //! [`StoreLiveness`]: quorate_consensus::liveness::StoreLiveness
@@ -60,12 +60,12 @@ fn closed_timestamp(admitted: &AdmittedRegion, clock: &StaleClock<'_>) -> Closed
     if quiesced.until == 0 {
         return closed;
     }
-    let Some(vouched) = (clock.vouched)(quiesced) else { return closed };
+    let Some(proof) = (clock.vouched)(quiesced) else { return closed };
     let voters = admitted.region.peers.iter().filter(|peer| peer.role == Role::Voter);
     let voters: Vec<NodeId> = voters.map(|peer| peer.store.into()).collect();
-    let time_ms = quorum_time(&vouched.times, &voters);
+    let time_ms = quorum_time(&proof.times, &voters);
     if time_ms > closed.time_ms {
-        ClosedTimestamp { time_ms, received_at: vouched.received }
+        ClosedTimestamp { time_ms, received_at: proof.received }
     } else {
         closed
     }

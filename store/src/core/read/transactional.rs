@@ -188,9 +188,9 @@ impl ReadPath {
         mode: ReadMode,
         read: impl FnOnce(&MvccReader<'_>) -> Result<T, TxnFailure>,
     ) -> Result<Result<T, MvccError>, ReadError> {
-        let brief = NonBlocking(reader);
+        let non_blocking = NonBlocking(reader);
         let reader = match mode {
-            ReadMode::NonBlocking => &brief,
+            ReadMode::NonBlocking => &non_blocking,
             ReadMode::Blocking => reader,
         };
         let found = read(&MvccReader { reader, safe_point: admitted.local.safe_point() });

@@ -22,8 +22,8 @@ use crate::core::RegionError;
 type AccessResult = Result<(), AccessDenial>;
 
 impl ClientRequest {
-    /// Authorizes a request against `permissions` and parses it like [`Self::parse`]. Calls `on_denied` on a
-    /// denial.
+    /// Authorizes a request against `permissions` and parses it like [`Self::parse`]. Calls
+    /// `on_denied` if access is denied.
     pub fn parse_for(
         mut cmd: RequestCmd,
         permissions: &Permissions,
@@ -37,17 +37,19 @@ impl ClientRequest {
         let authorized = authorize(&mut cmd, permissions);
         let (kind, mut request) = Self::parse(cmd)?;
         match (authorized, &mut request) {
-            (Ok(()), Ok(Self::Transaction(task))) => task.release_only(permissions.readable()),
+            (Ok(()), Ok(Self::Transaction(task))) => {
+                task.restrict_lock_release(permissions.readable())
+            }
             (Ok(()), Ok(Self::Read(read))) => read.extend_to(readable),
             (Ok(()), _) => {}
             (Err(AccessDenial::Pending), _) => {
                 request = Err(RegionError::Busy("waiting for the roles from placement").into());
             }
-            // Deny in the response: a gRPC status would end the stream, and TiKV's clients retry
-            // it.
+            // Put the denial in the response. A gRPC status would end the stream, and TiKV's
+            // clients would retry the request.
             (Err(denial), _) => {
                 request = match request {
-                    // Region errors are only for callers with some role.
+                    // Region errors reveal metadata, so only callers with some role may get them.
                     Ok(Self::Read(read))
                         if kind == RequestKind::Get
                             && permissions.check(Requirement::Reader).is_ok() =>
@@ -67,8 +69,8 @@ impl ClientRequest {
 /// running.
 ///
 /// The result may contain data that was written after the revocation, so it is replaced by an error
-/// that clients retry. The retry is authorized again. A write keeps its result, which tells its
-/// outcome.
+/// that clients retry. The retry is authorized again. A write keeps its result, because the caller
+/// needs to know whether it was applied.
 pub(crate) fn after_revocation(kind: RequestKind, result: RequestResult) -> RequestResult {
     // A pessimistic lock waits for other transactions and returns their values. Repeating it is
     // safe.
@@ -126,10 +128,12 @@ pub(crate) fn authorize(cmd: &mut RequestCmd, permissions: &Permissions) -> Acce
         RequestCmd::TxnHeartBeat(req) => write.key(&req.primary_lock),
         RequestCmd::DeleteRange(req) => write.range(&req.start_key, &req.end_key),
         RequestCmd::Cleanup(req) => read.key(&req.key),
-        // A forced synchronous check could roll back a committed async-commit transaction.
+        // `force_sync_commit` could roll back a committed async-commit transaction, so it requires
+        // access to the key.
         RequestCmd::CheckTxnStatus(req) if req.force_sync_commit => read.key(&req.primary_key),
         RequestCmd::CheckTxnStatus(req) => {
-            // A secondary presented as the primary would be rolled back on its own.
+            // Without verification, a caller could pass a secondary as the primary and roll back
+            // only that key.
             req.verify_is_primary |= read.key(&req.primary_key).is_err();
             permissions.check(Requirement::Reader)
         }

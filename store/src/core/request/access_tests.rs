@@ -10,7 +10,7 @@ use quorate_wire::tikvpb::{OnceRequest, batch_commands_request::Request};
 
 use super::*;
 
-macro_rules! ask {
+macro_rules! request {
     ($kind:ident $request:ident $($field:ident: $value:expr),*) => {
         RequestCmd::$kind($request { $($field: $value.into(),)* ..Default::default() }.into())
     };
@@ -39,42 +39,42 @@ fn every_key_and_range_is_authorized() {
         let mutations = || keys().map(|key| Mutation { key, ..Default::default() });
         let cursor = Cursor { start: key.into(), end: end.into(), ..Default::default() };
         for read in [
-            ask!(RawGet RawGetRequest key: key),
-            ask!(RawGetKeyTtl RawGetKeyTtlRequest key: key),
-            ask!(RawBatchGet RawBatchGetRequest keys: keys()),
-            ask!(RawScan RawScanRequest start_key: key, end_key: end),
-            ask!(RawScan RawScanRequest start_key: end, end_key: key, reverse: true),
-            ask!(RawBatchScan RawBatchScanRequest ranges: ranges()),
-            ask!(RawChecksum RawChecksumRequest ranges: ranges()),
-            ask!(Watch WatchRequest cursor: cursor),
-            ask!(Get GetRequest key: key),
-            ask!(BatchGet BatchGetRequest keys: keys()),
-            ask!(Scan ScanRequest start_key: end, end_key: key, reverse: true),
-            ask!(ScanLock ScanLockRequest start_key: key, end_key: end),
-            ask!(Cleanup CleanupRequest key: key),
-            ask!(CheckTxnStatus CheckTxnStatusRequest primary_key: key, force_sync_commit: true),
+            request!(RawGet RawGetRequest key: key),
+            request!(RawGetKeyTtl RawGetKeyTtlRequest key: key),
+            request!(RawBatchGet RawBatchGetRequest keys: keys()),
+            request!(RawScan RawScanRequest start_key: key, end_key: end),
+            request!(RawScan RawScanRequest start_key: end, end_key: key, reverse: true),
+            request!(RawBatchScan RawBatchScanRequest ranges: ranges()),
+            request!(RawChecksum RawChecksumRequest ranges: ranges()),
+            request!(Watch WatchRequest cursor: cursor),
+            request!(Get GetRequest key: key),
+            request!(BatchGet BatchGetRequest keys: keys()),
+            request!(Scan ScanRequest start_key: end, end_key: key, reverse: true),
+            request!(ScanLock ScanLockRequest start_key: key, end_key: end),
+            request!(Cleanup CleanupRequest key: key),
+            request!(CheckTxnStatus CheckTxnStatusRequest primary_key: key, force_sync_commit: true),
         ] {
             assert_eq!(is_allowed(read.clone()), may_read, "{read:?}");
         }
-        let put = Request { cmd: Some(ask!(RawPut RawPutRequest key: key)) };
+        let put = Request { cmd: Some(request!(RawPut RawPutRequest key: key)) };
         let pairs = keys().map(|key| KvPair { key, ..Default::default() });
         for write in [
-            ask!(Once OnceRequest write: Box::new(put)),
-            ask!(RawDelete RawDeleteRequest key: key),
-            ask!(RawCas RawCasRequest key: key),
-            ask!(Increment IncrementRequest key: key),
-            ask!(RawBatchPut RawBatchPutRequest pairs: pairs),
-            ask!(RawBatchDelete RawBatchDeleteRequest keys: keys()),
-            ask!(RawDeleteRange RawDeleteRangeRequest start_key: key, end_key: end),
-            ask!(Prewrite PrewriteRequest primary_lock: key),
-            ask!(Prewrite PrewriteRequest primary_lock: "w", mutations: mutations()),
-            ask!(Prewrite PrewriteRequest primary_lock: "w", secondaries: keys()),
-            ask!(PessimisticLock PessimisticLockRequest primary_lock: key),
-            ask!(PessimisticLock PessimisticLockRequest primary_lock: "w", mutations: mutations()),
-            ask!(Commit CommitRequest keys: keys()),
-            ask!(BatchRollback BatchRollbackRequest keys: keys()),
-            ask!(TxnHeartBeat TxnHeartBeatRequest primary_lock: key),
-            ask!(DeleteRange DeleteRangeRequest start_key: key, end_key: end),
+            request!(Once OnceRequest write: Box::new(put)),
+            request!(RawDelete RawDeleteRequest key: key),
+            request!(RawCas RawCasRequest key: key),
+            request!(Increment IncrementRequest key: key),
+            request!(RawBatchPut RawBatchPutRequest pairs: pairs),
+            request!(RawBatchDelete RawBatchDeleteRequest keys: keys()),
+            request!(RawDeleteRange RawDeleteRangeRequest start_key: key, end_key: end),
+            request!(Prewrite PrewriteRequest primary_lock: key),
+            request!(Prewrite PrewriteRequest primary_lock: "w", mutations: mutations()),
+            request!(Prewrite PrewriteRequest primary_lock: "w", secondaries: keys()),
+            request!(PessimisticLock PessimisticLockRequest primary_lock: key),
+            request!(PessimisticLock PessimisticLockRequest primary_lock: "w", mutations: mutations()),
+            request!(Commit CommitRequest keys: keys()),
+            request!(BatchRollback BatchRollbackRequest keys: keys()),
+            request!(TxnHeartBeat TxnHeartBeatRequest primary_lock: key),
+            request!(DeleteRange DeleteRangeRequest start_key: key, end_key: end),
         ] {
             assert_eq!(is_allowed(write.clone()), may_write, "{write:?}");
         }
@@ -83,18 +83,20 @@ fn every_key_and_range_is_authorized() {
 
 #[test]
 fn ranges_cannot_cross_a_grant_boundary() {
-    assert!(!is_allowed(ask!(RawScan RawScanRequest start_key: "w")));
-    assert!(!is_allowed(ask!(RawScan RawScanRequest start_key: "w", end_key: "x\0")));
-    assert!(!is_allowed(ask!(RawScan RawScanRequest start_key: "w5", end_key: "a", reverse: true)));
+    assert!(!is_allowed(request!(RawScan RawScanRequest start_key: "w")));
+    assert!(!is_allowed(request!(RawScan RawScanRequest start_key: "w", end_key: "x\0")));
+    assert!(!is_allowed(
+        request!(RawScan RawScanRequest start_key: "w5", end_key: "a", reverse: true)
+    ));
     let v2 = Context { api_version: API_V2, ..Context::default() };
-    let scan = |start, end| ask!(RawScan RawScanRequest context: v2, start_key: Bytes::from(start), end_key: Bytes::from(end));
+    let scan = |start, end| request!(RawScan RawScanRequest context: v2, start_key: Bytes::from(start), end_key: Bytes::from(end));
     assert!(is_allowed(scan("r\0\0\0", "r\0\0\x01")));
     assert!(!is_allowed(scan("w", "x")), "the stored form of its end sorts after the key x");
 }
 
 #[test]
 fn status_check_of_unreadable_key_verifies_primary() {
-    let mut requested = ask!(CheckTxnStatus CheckTxnStatusRequest primary_key: "x");
+    let mut requested = request!(CheckTxnStatus CheckTxnStatusRequest primary_key: "x");
     authorize(&mut requested, &app()).unwrap();
     assert!(matches!(requested, RequestCmd::CheckTxnStatus(request) if request.verify_is_primary));
 }

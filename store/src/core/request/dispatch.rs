@@ -61,8 +61,8 @@ impl PendingOp {
     }
 }
 
-/// Checks that a new request may wait for its region. If the local disk is stalled, the wait could
-/// not succeed: the other replicas have elected a leader that this store cannot learn of.
+/// Checks that a new request may wait for its region. If the local disk is stalled, waiting is
+/// useless: the other replicas elect a new leader, and this store cannot process their messages.
 ///
 /// # Errors
 /// Returns `NotLeader`, so that the client tries another replica.

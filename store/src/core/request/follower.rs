@@ -5,13 +5,13 @@
 //! read's timestamp has been recorded. Only the leader knows the commits in flight and records read
 //! timestamps. So the replica takes three steps:
 //!
-//! 1. It sends the leader a *read barrier*: a scan of the same keys at the same timestamp, for no
-//!    rows. Like any read, that records the timestamp and waits for memory locks. Once it returns,
+//! 1. It sends the leader a *read barrier*: a scan of the same keys at the same timestamp, with a
+//!    limit of 0. Like any read, it records the timestamp and waits for memory locks. On return,
 //!    every commit at or below the timestamp is in the committed log, as a version or as a lock.
 //! 2. It asks for a read index, which therefore covers those entries.
 //! 3. It reads its own engine.
 //!
-//! Both messages exist in earlier releases, so this needs no cluster version.
+//! Earlier releases support both requests, so this requires no minimum cluster version.
 
 use bytes::Bytes;
 use quorate_consensus::time::Instant;
@@ -29,7 +29,7 @@ use crate::core::read::{ReadPath, TxnRead};
 pub(super) enum FollowerRead {
     /// The client did not request a replica read.
     Forbidden,
-    /// It may, after a read barrier.
+    /// The replica may serve the read after a read barrier.
     Allowed,
     /// The leader has responded to the barrier.
     Cleared,

@@ -28,10 +28,12 @@ pub(crate) fn check_version(api_version: u32) -> Result<(), RequestFailure> {
     }
 }
 
-/// Ends each range of an API V2 request that reaches the next keyspace at the end of its own.
+/// Normalizes the ranges of an API V2 request: an end at the start of the next keyspace is replaced
+/// by the end of the request's own keyspace prefix.
 ///
-/// The two differ if the id ends in `ff`: clients end `r 00 00 ff` at `r 00 01 00`, but that prefix
-/// ends at `r 00 01`. No keyspace has a key in between, yet a role for the prefix does not cover it.
+/// The two differ if the keyspace id ends in `ff`: clients end keyspace `r 00 00 ff` at
+/// `r 00 01 00`, but its prefix ends at `r 00 01`. No keyspace has a key in between, but a role on
+/// the prefix does not cover that gap, so the request would be denied.
 pub(super) fn clamp_ranges(cmd: &mut RequestCmd) {
     let is_v2 = |api_version: Option<u32>| api_version == Some(API_V2);
     let raw = |context: Option<Context>| is_v2(context.map(|it| it.api_version));

@@ -168,8 +168,8 @@ fn read(context: Option<Context>, cf: &str, op: ReadOp) -> Result<ClientRequest,
     Ok(ClientRequest::Read(ReadRequest::new(context, op)))
 }
 
-/// Reads the empty key, which never has a value. The Java client does so when it connects, and would
-/// retry an error until its timeout.
+/// Creates a read of the empty key, which never has a value. The Java client reads that key when it
+/// connects, and would retry an error until its timeout.
 fn get_of_empty_key(context: Option<Context>, cf: &str) -> Result<ClientRequest, RequestFailure> {
     let context = validated_context(context, cf)?;
     Ok(ClientRequest::Read(ReadRequest::new(context, ReadOp::Get(Bytes::new()))))

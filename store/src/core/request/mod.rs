@@ -8,12 +8,13 @@
 //! Write: validate and encode ──► propose ──► apply ──► respond
 //!
 //! Read:  next step ─┬─► valid lease ─────────────────┬─► execute ──► confirm ──► respond
-//!           ▲       ├─► stale read, fresh enough ────┤                  └──► lease lost: as if
-//!           │       ├─► ReadIndex, wait for apply ───┘                       there had been none
+//!           ▲       ├─► stale read, fresh enough ────┤                  └──► lease lost: retry
+//!           │       ├─► ReadIndex, wait for apply ───┘                       without the lease
 //!           └───────┴── read barrier to the leader (transactional read on a follower)
 //! ```
 //!
-//! A request that waits for Raft may be [`refused`] or get no result at all ([`no_response_failure`]).
+//! A request that waits for Raft may be [`refused`] or get no result at all
+//! ([`no_response_failure`]).
 //!
 //! A request passes through `access` (authorization), `kinds` or `txn_parse` (parsing), `dispatch`
 //! (its first step), then `read`, `write` or the [transaction scheduler](super::txn_scheduler), and

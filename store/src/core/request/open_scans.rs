@@ -2,9 +2,9 @@
 //!
 //! The Java client never sends the end of a scan: it drops the extra rows itself. Such a scan must
 //! start at a readable key, and returns the readable keys of the region from there on. It skips the
-//! gaps between the caller's prefixes instead of ending at the first one, because clients take a
-//! short response to mean that the region has no more. A scan with an explicit end outside the
-//! prefix is denied.
+//! gaps between the caller's prefixes instead of ending at the first one, because after a short
+//! response, clients assume that the region has no more rows. A scan with an explicit end outside
+//! the prefix is denied.
 
 use bytes::Bytes;
 use quorate_proto::access::Permissions;

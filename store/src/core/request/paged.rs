@@ -39,7 +39,8 @@ pub enum Measurement {
     Size(ResponseSize),
     /// The read has failed; this is its response.
     Failed(RequestResult),
-    /// As [`ReadStep::Tick`](super::ReadStep::Tick).
+    /// A key is expiring: propose this command first, as for
+    /// [`ReadStep::Tick`](super::ReadStep::Tick).
     Tick(RegionId, Bytes),
 }
 
@@ -96,7 +97,8 @@ impl ReadRequest {
     /// # Errors
     /// [`ReadError::CommitPending`].
     pub fn paged(&self, reads: &ReadPath, permit: &AdmittedRead) -> Result<PagedRead, ReadError> {
-        // No `..`: a new field that changes what `execute` returns must take effect here too.
+        // List all fields, so that adding one fails to compile here: if it changes what `execute`
+        // returns, it must take effect for paged reads too.
         let Self {
             context,
             op,

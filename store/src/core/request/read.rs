@@ -33,7 +33,8 @@ pub struct ReadRequest {
     /// Placement's time when the read arrived, or 0 if unknown.
     pub(super) time_ms: u64,
     pub(super) follower: FollowerRead,
-    /// If not empty, a scan returns only keys in these ranges: see [`open_scans`](super::open_scans).
+    /// If not empty, a scan returns only keys in these ranges: see
+    /// [`open_scans`](super::open_scans).
     pub(super) readable: Box<[KeyRange]>,
     /// An error to return once the region and leadership checks have passed.
     pub(super) refusal: Option<Box<str>>,
@@ -44,7 +45,7 @@ pub struct ReadRequest {
 /// The next step of a read.
 #[derive(Debug)]
 pub enum ReadStep {
-    /// Renew the lease if [`AdmittedRead::renew`] says so. Call [`ReadRequest::execute`], then
+    /// Renew the lease if [`AdmittedRead::renew`] returns true. Call [`ReadRequest::execute`], then
     /// [`ReadRequest::on_executed`].
     Execute(AdmittedRead),
     /// Request a ReadIndex from the region's group. Once this replica has applied it, call
@@ -90,8 +91,8 @@ impl ReadRequest {
     }
 
     /// Refuses a `RawGet`, but checks region and leadership first. The Java client looks for a
-    /// leader by reading the region's start key from each replica, and takes any response without a
-    /// region error for the leader's.
+    /// leader by reading the region's start key from each replica, and assumes that any response
+    /// without a region error comes from the leader.
     pub(super) fn refused_by_leader(self, reason: String) -> Result<ClientRequest, RequestFailure> {
         match self.context.region_id {
             0 => Err(RequestFailure::Invalid(reason)),
@@ -193,7 +194,8 @@ impl ReadRequest {
         {
             self.term.set(term);
         }
-        // Even without a quorum, it is useful to know that an operation is pending.
+        // A stale query of an operation's status skips the ReadIndex, so that it can report a
+        // pending operation even without a quorum.
         let skips_read_index = self.context.stale_read && matches!(self.op, ReadOp::Operation(_));
         let admitted = match self.read_index_applied || skips_read_index {
             true => reads.admit_at_index(&self.context).map(|permit| self.execute_step(permit)),
@@ -240,7 +242,7 @@ impl ReadRequest {
     /// Reads the engine. The result is provisional until [`Self::on_executed`] confirms it.
     ///
     /// # Errors
-    /// The errors of [`ReadPath::get`] and its siblings.
+    /// The errors of [`ReadPath::get`] and the other read methods.
     pub fn execute(
         &self,
         reads: &ReadPath,
@@ -266,8 +268,8 @@ impl ReadRequest {
         found: Result<RequestOutput, ReadError>,
         now: Instant,
     ) -> ReadStep {
-        // A read index covers acknowledged writes. Commits that have a timestamp but are still in
-        // flight are known only to the memory locks of that term.
+        // A read index covers only acknowledged writes. Commits in flight are visible only as
+        // memory locks, which do not survive a term change, so reject the read after one.
         if self.read_index_applied
             && self.current_term(reads).is_some_and(|term| term != self.term.get())
         {

@@ -45,9 +45,9 @@ impl WriteOutput {
     }
 }
 
-/// Converts a result to its response. A retryable failure travels as `region_error`, an invalid
-/// request as the response's own error, or in its first pair if it has none. If a client ignores
-/// that field, the response also has a [`final_error`].
+/// Converts a result to its response. A retryable failure is sent as `region_error`. An invalid
+/// request is reported in the response's error field, or in its first pair if it has no such field.
+/// If some client ignores that field, the response also has a [`final_error`].
 pub fn to_wire(kind: RequestKind, result: RequestResult) -> ResponseCmd {
     let (mut value, mut not_found, mut pairs) = (Bytes::new(), false, Vec::new());
     let (mut region_error, mut error) = (None, String::new());
@@ -109,12 +109,12 @@ pub fn to_wire(kind: RequestKind, result: RequestResult) -> ResponseCmd {
     }
 }
 
-/// Returns true if a TiKV client takes a response of this kind for a success despite its own error
-/// field.
+/// Returns true if some TiKV client ignores the error field in a response of this kind, and treats
+/// the response as a success.
 ///
-/// Go and Java never read `KvPair.error` of a raw read. Go ignores the error of a checksum, and
-/// takes a `CheckSecondaryLocks` response without locks for proof that the transaction was rolled
-/// back.
+/// The Go and Java clients never read `KvPair.error` of a raw read. The Go client also ignores the
+/// error of a checksum, and treats a `CheckSecondaryLocks` response without locks as proof that the
+/// transaction was rolled back.
 fn is_error_ignored(kind: RequestKind) -> bool {
     matches!(
         kind,

@@ -1,8 +1,10 @@
-//! Checks that a client's route fits its request, and shows region boundaries in the client's form.
+//! Checks that a client routed its request with region boundaries in the right key form, and
+//! converts boundaries to that form.
 //!
-//! Transactional and API V2 clients decode boundaries and need them rounded. Raw API V1 clients
-//! need them exact. Placement sometimes has to guess which kind it serves, but a store always knows
-//! from the request. A route with the wrong [`RouteTag`] gets `epoch_not_match` with the right
+//! Transactional and API V2 clients decode boundaries, so they need them *rounded* up to valid
+//! memcomparable keys. Raw API V1 clients need them exact. Placement sometimes has to guess the
+//! kind of client, and records its guess in the region id as a [`RouteTag`]. A store always knows
+//! the kind from the request. If the tag is wrong, it returns `epoch_not_match` with the right
 //! boundaries, before anything is read or written (ADR 0058).
 
 use quorate_proto::wire::metapb;
@@ -18,8 +20,8 @@ use super::keyspace::API_V2;
 /// Removes the tag from the region id. `decodes` is true if the request's keys are stored in their
 /// memcomparable form.
 ///
-/// If the tag does not fit, the epoch is removed too. No region has version 0, so admission then
-/// fails with `epoch_not_match`.
+/// If the tag does not match the request, the epoch is removed too. No region has version 0, so
+/// admission then fails with `epoch_not_match`.
 pub(in crate::core) fn resolve(context: Context, decodes: bool) -> Context {
     let (region, tag) = RouteTag::detach(context.region_id);
     let fits = match tag {
@@ -30,9 +32,9 @@ pub(in crate::core) fn resolve(context: Context, decodes: bool) -> Context {
     Context { region_id: region.0, region_epoch: context.region_epoch.filter(|_| fits), ..context }
 }
 
-/// Returns the number of the placement connection that was given rounded boundaries although
-/// `cmd` is a raw API V1 request. Placement must be told, because some clients take routes only
-/// from there.
+/// If the raw API V1 request `cmd` was routed with rounded boundaries, returns the number of the
+/// client's connection to placement. Placement must be notified of its wrong guess, because some
+/// clients take routes only from placement and not from region errors.
 pub fn misjudged_connection(cmd: &RequestCmd) -> Option<u32> {
     let context = raw_context(cmd).filter(|context| context.api_version != API_V2)?;
     match RouteTag::detach(context.region_id).1? {

@@ -1,8 +1,8 @@
 //! TiKV's `SplitRegion`: validates the request and builds the response.
 //!
-//! The store asks placement for the split, as `quorate region split` does. So one code path splits
-//! on request, the merge checker leaves the new boundaries alone, and placement knows the new
-//! regions by the time the client asks it to scatter them.
+//! The store asks placement for the split, as `quorate region split` does. So all manual splits
+//! share one code path, the merge checker does not undo them, and placement knows the new regions
+//! by the time the client asks it to scatter them.
 
 use bytes::Bytes;
 use quorate_proto::access::{AccessDenial, Permissions, Requirement};
@@ -29,8 +29,7 @@ pub struct RequestedSplit {
 }
 
 impl RequestedSplit {
-    /// Validates a request from a caller with the permissions `permissions`. Calls `on_denied` if a role is
-    /// missing.
+    /// Authorizes and validates a request. Calls `on_denied` if `permissions` lack the admin role.
     ///
     /// # Errors
     /// The region error for the response. Clients retry all of them but `raft_entry_too_large`.

@@ -22,7 +22,7 @@ use crate::core::mvcc::wire::{
 };
 use crate::core::mvcc::{Key, MvccError, encoded_range};
 use crate::core::read::TxnRead;
-use crate::core::txn_scheduler::{Locked, TxnCommand, TxnTask};
+use crate::core::txn_scheduler::{LockSelection, TxnCommand, TxnTask};
 
 /// Maximum time to wait for another transaction's lock.
 const MAX_LOCK_WAIT: Duration = Duration::from_secs(1);
@@ -172,10 +172,10 @@ fn range_of(start: &[u8], end: &[u8]) -> Result<KeyRange, MvccError> {
     Ok(encoded_range(start, end))
 }
 
-fn locked(keys: &[Bytes]) -> Locked {
+fn locked(keys: &[Bytes]) -> LockSelection {
     match keys {
-        [] => Locked::all(),
-        keys => Locked::Keys(keys.iter().map(|key| Key::new(key)).collect()),
+        [] => LockSelection::all(),
+        keys => LockSelection::Keys(keys.iter().map(|key| Key::new(key)).collect()),
     }
 }
 

@@ -1,7 +1,7 @@
 //! Responses to the unsupported commands of a `BatchCommands` stream.
 //!
-//! The Go client takes an empty response for a broken connection and retries until its deadline. So
-//! each command that it can send on behalf of a caller gets an error in a response of its own kind.
+//! The Go client treats an empty response as a broken connection and retries until its deadline. So
+//! each command that applications can send through it gets an error, in the matching response type.
 
 use quorate_wire::kvrpcpb::{UnsupportedCoprocessorResponse, UnsupportedResponse};
 use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;

@@ -75,7 +75,8 @@ impl WriteRequest {
         Ok((region.region.id, command))
     }
 
-    /// Checks the cluster version and placement's time, which all but plain writes depend on.
+    /// Checks that the cluster version allows the write and that placement's time is known. Plain
+    /// puts and deletes need neither.
     fn check_supported(
         &self,
         version: u32,
@@ -88,8 +89,8 @@ impl WriteRequest {
             RawWrite::CompareAndDelete(..) => COMPARE_AND_DELETE_SINCE,
             _ => WHOLE_RAW_SINCE,
         };
-        // Writes continue without placement, but an idle region's clock cannot validate an id's
-        // age.
+        // Writes continue while placement is down, but an idle region's clock is then too far
+        // behind to check the age of an operation id.
         let cannot_check_age =
             |id: &OperationId| time_ms == 0 && id.issued_ms > region_ms + MAX_CLOCK_SKEW_MS;
         let refuses_id =

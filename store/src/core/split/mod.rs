@@ -1,9 +1,9 @@
 //! Decides when and where to split a region, and builds the split command.
 //!
-//! The leader's store checks its regions periodically. [`needs_check`] uses only counters to find regions
-//! that may exceed a threshold; [`check`] scans such a region and picks split keys. Placement
-//! allocates the new ids ([`ids_request`]), and [`command`] builds the proposal. Nothing is cached: a
-//! failed split is planned again.
+//! The leader's store checks its regions periodically. [`needs_check`] uses only counters to find
+//! regions that may exceed a threshold; [`check`] scans such a region and picks split keys.
+//! Placement allocates the new ids ([`ids_request`]), and [`command`] builds the proposal. Nothing
+//! is cached: a failed split is planned again.
 //!
 //! The last region is split as soon as it has any keys: see [`sentinel`].
 
@@ -43,9 +43,9 @@ pub enum SplitError {
     /// The split key is not strictly inside the region.
     #[error("{} cannot split {region}: it must lie inside, above the first key", key::display(key))]
     BadKey {
-        /// The region.
+        /// The region to split.
         region: RegionId,
-        /// The key.
+        /// The invalid split key.
         key: Bytes,
     },
     /// The region has too few keys.
@@ -73,9 +73,10 @@ const MIN_REMOVED_KEYS: u64 = 1_024;
 /// Returns true if this store leads the region and [`check`] is worth its cost, because:
 ///
 /// - this process has never measured the region;
-/// - its estimate exceeds a threshold, and an eighth of one was written since the last check;
+/// - its estimate exceeds a threshold, and an eighth of a threshold was written since the last
+///   check;
 /// - a quarter of its keys may have been deleted, which the estimate does not reflect; or
-/// - it is the sentinel and was written to.
+/// - it is the cluster's last region (the sentinel) and was written to.
 pub fn needs_check(local: &LocalRegion, options: &SplitOptions) -> bool {
     let stats = local.stats();
     let over = stats.bytes() > options.max_bytes || stats.keys() > options.max_keys;
@@ -93,7 +94,7 @@ const MIN_PAIR_BYTES: u64 = 16;
 
 /// Measures a region and plans its split. Returns `None` if it is within the thresholds or cannot
 /// be split. An unmeasured region is scanned only if the engine's estimate suggests that it is
-/// large. If a plan is returned, the region stays [`needs_check`] until it has split.
+/// large. If a plan is returned, [`needs_check`] stays true until the region has split.
 ///
 /// # Errors
 /// The engine failed.

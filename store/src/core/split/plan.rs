@@ -106,7 +106,8 @@ fn scan_region(
     Ok((plan, merge_samples(all)))
 }
 
-/// Merges the samples of several column families, summing what precedes each key in all of them.
+/// Merges the samples of several column families. Each sample then counts the bytes and keys that
+/// precede it in all of them.
 fn merge_samples(mut all: Vec<(KeySample, Cf)>) -> Vec<KeySample> {
     for (sample, cf) in &mut all {
         sample.key = match cf {

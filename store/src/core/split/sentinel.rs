@@ -28,23 +28,23 @@ pub(super) fn next_sentinel_start(
             ControlFlow::Break(())
         })?;
     }
-    let border = last.map(|highest| boundary(highest + 1));
-    Ok(border.filter(|border| border.len() <= MAX_KEY_BYTES))
+    let encoded = last.map(|highest| boundary(highest + 1));
+    Ok(encoded.filter(|encoded| encoded.len() <= MAX_KEY_BYTES))
 }
 
 /// Returns the memcomparable form of `length` bytes `ff`: groups of eight, the last one padded with
 /// zeros, each followed by a marker that encodes the padding.
 fn boundary(length: usize) -> Bytes {
     const GROUP: usize = 8;
-    let mut border = Vec::new();
+    let mut encoded = Vec::new();
     let mut rest = length;
     loop {
         let part = rest.min(GROUP);
-        border.extend([0xff; GROUP].into_iter().take(part));
-        border.extend([0; GROUP].into_iter().skip(part));
-        border.push(0xff - (GROUP - part) as u8);
+        encoded.extend([0xff; GROUP].into_iter().take(part));
+        encoded.extend([0; GROUP].into_iter().skip(part));
+        encoded.push(0xff - (GROUP - part) as u8);
         if part < GROUP {
-            return border.into();
+            return encoded.into();
         }
         rest -= GROUP;
     }

@@ -1,6 +1,7 @@
-//! Resolves abandoned transactions on behalf of clients that cannot.
+//! Resolves abandoned transactions for clients that cannot resolve them correctly themselves.
 //!
-//! The outcome of an async commit depends on all its locks, so a store never rolls one back alone.
+//! The outcome of an async commit depends on all its locks, so an expired primary lock is not
+//! enough to roll it back.
 //! TiKV's Rust clients do not check the secondary locks: they consider such a transaction alive
 //! forever, which would make its keys unreadable. The store that holds the primary lock therefore
 //! resolves the transaction before it responds.
@@ -18,8 +19,9 @@ use crate::core::mvcc::{
 const MIN_LOCK_TTL_MS: u64 = 3_000;
 
 /// Runs [`mvcc::check_txn_status`] but never returns `TxnNotFound`, which fails reads in the Rust
-/// clients. A recent unknown transaction is reported as alive. For an older one, returns `None` to
-/// wait for its prewrite if `may_wait` is set, and otherwise rolls it back.
+/// clients. An unknown transaction younger than [`MIN_LOCK_TTL_MS`] is reported as alive. An older
+/// one is rolled back, unless `may_wait` is set: then `None` is returned, and the caller waits for
+/// the transaction's prewrite.
 pub(super) fn check_status(
     view: &MvccReader<'_>,
     req: &CheckTxnStatus,

@@ -64,12 +64,12 @@ pub(in crate::core) enum TxnCommand {
         /// Maximum response size.
         max_bytes: usize,
     },
-    Resolve(BTreeMap<Tso, Option<Tso>>, Locked),
+    Resolve(BTreeMap<Tso, Option<Tso>>, LockSelection),
     Lock(PessimisticLock),
     Unlock {
         start_ts: Tso,
         for_update_ts: Tso,
-        locked: Locked,
+        locked: LockSelection,
     },
     DeleteRange(KeyRange),
     /// An internal task of the store.
@@ -78,7 +78,7 @@ pub(in crate::core) enum TxnCommand {
 
 /// The locks that a command releases.
 #[derive(Clone, Debug)]
-pub(in crate::core) enum Locked {
+pub(in crate::core) enum LockSelection {
     Keys(Vec<Key>),
     /// All locks in a range, page by page.
     Range {
@@ -89,28 +89,30 @@ pub(in crate::core) enum Locked {
     },
 }
 
-impl Locked {
+impl LockSelection {
     /// Selects all locks in the region.
     pub(in crate::core) fn all() -> Self {
-        Locked::Range { rest: Some(KeyRange::default()), page: Vec::new(), only: None }
+        LockSelection::Range { rest: Some(KeyRange::default()), page: Vec::new(), only: None }
     }
 
     /// Restricts the selection to the ranges of user keys in `to`.
     pub(super) fn confine(&mut self, to: &[KeyRange]) {
         match self {
-            Locked::Keys(keys) => keys.retain(|key| is_within(key, to)),
-            Locked::Range { only, .. } => *only = Some(to.to_vec()),
+            LockSelection::Keys(keys) => keys.retain(|key| is_within(key, to)),
+            LockSelection::Range { only, .. } => *only = Some(to.to_vec()),
         }
     }
 
     fn released(&self) -> Cow<'_, [Key]> {
-        let Locked::Range { page, only: Some(only), .. } = self else { return self.keys().into() };
+        let LockSelection::Range { page, only: Some(only), .. } = self else {
+            return self.keys().into();
+        };
         page.iter().filter(|key| is_within(key, only)).cloned().collect()
     }
 
     fn keys(&self) -> &[Key] {
         match self {
-            Locked::Keys(keys) | Locked::Range { page: keys, .. } => keys,
+            LockSelection::Keys(keys) | LockSelection::Range { page: keys, .. } => keys,
         }
     }
 }
@@ -208,11 +210,15 @@ impl TxnCommand {
                 return Ok((!is_empty).then(|| LatchScope::Range(range.clone())));
             }
             TxnCommand::Maintenance(task) => return Ok(Some(task.scope(region))),
-            TxnCommand::Resolve(outcomes, Locked::Range { rest, page, .. }) => {
+            TxnCommand::Resolve(outcomes, LockSelection::Range { rest, page, .. }) => {
                 let outcomes = &*outcomes;
                 fill_page(&view, region, rest, page, |by| outcomes.contains_key(&by))?;
             }
-            TxnCommand::Unlock { start_ts, locked: Locked::Range { rest, page, .. }, .. } => {
+            TxnCommand::Unlock {
+                start_ts,
+                locked: LockSelection::Range { rest, page, .. },
+                ..
+            } => {
                 let start_ts = *start_ts;
                 fill_page(&view, region, rest, page, |by| by == start_ts)?;
             }
@@ -227,13 +233,13 @@ impl TxnCommand {
             | TxnCommand::Lock(_)
             | TxnCommand::Unlock { .. } => {}
         }
-        // A paged command has only just found its keys.
+        // A command on all locks of a range names no keys, so use the page that was just filled.
         let keys = if named.is_empty() { self.keys() } else { named };
         Ok((!keys.is_empty()).then_some(LatchScope::Keys(keys)))
     }
 
-    /// Takes the response for the current page. Returns true if it succeeded and more pages may
-    /// follow.
+    /// Advances to the next page, given the response for the current one. Returns true if that page
+    /// succeeded and more may follow.
     pub(super) fn next_page(&mut self, response: &ResponseCmd) -> bool {
         let (locked, is_done) = match (self, response) {
             (TxnCommand::Maintenance(task), _) => return task.next_page(),
@@ -246,11 +252,11 @@ impl TxnCommand {
             _ => return false,
         };
         match locked {
-            Locked::Range { rest, page, .. } if is_done => {
+            LockSelection::Range { rest, page, .. } if is_done => {
                 page.clear();
                 rest.is_some()
             }
-            Locked::Range { .. } | Locked::Keys(_) => false,
+            LockSelection::Range { .. } | LockSelection::Keys(_) => false,
         }
     }
 
@@ -266,8 +272,8 @@ impl TxnCommand {
                     let (writes, response) = prewrite_result(effect);
                     Ok(Evaluation::Done(writes, response))
                 }
-                Ok(PrewriteStep::NeedsTimestamp(undated)) => {
-                    Ok(Evaluation::NeedsTimestamp(undated))
+                Ok(PrewriteStep::NeedsTimestamp(pending)) => {
+                    Ok(Evaluation::NeedsTimestamp(pending))
                 }
                 Err(failure) => {
                     to_evaluation(Err(failure), prewrite_response, ResponseCmd::Prewrite)
@@ -358,7 +364,8 @@ impl TxnCommand {
         }
     }
 
-    /// Returns the deadlock response to a pessimistic lock request; `wait_chain` is the rest of the cycle.
+    /// Returns the deadlock response to a pessimistic lock request. `wait_chain` is the rest of the
+    /// wait-for cycle.
     pub(super) fn deadlock(&self, wait: WaitFor, wait_chain: Vec<WaitFor>) -> ResponseCmd {
         let TxnCommand::Lock(req) = self else { panic!("{self:?} does not wait for locks") };
         let WaitFor { waiter, holder, key } = wait;

@@ -14,12 +14,12 @@ use crate::core::mvcc::{MemoryLockId, MemoryLocks, PendingPrewrite, ReadTimestam
 pub struct ConcurrencyManager {
     regions: RwLock<BTreeMap<RegionId, (Leadership, MemoryLocks)>>,
     /// A read records its timestamp before checking the locks, and a commit checks these timestamps
-    /// after publishing its locks, so at least one of them sees the other.
+    /// after adding its locks, so at least one of them sees the other.
     pub(in crate::core) reads: ReadTimestamps,
 }
 
 impl ConcurrencyManager {
-    /// Returns true if a memory lock of this leadership blocks a read, according to `check`.
+    /// Returns true if `check` finds that a memory lock of this term and version blocks a read.
     pub(in crate::core) fn blocks_read(
         &self,
         region: RegionId,
@@ -47,24 +47,24 @@ impl ConcurrencyManager {
         self.regions.write().remove(&region);
     }
 
-    /// Publishes a prewrite's memory locks. Also returns the timestamp that its client offered, if
-    /// that is above every read that may have missed them.
-    pub(super) fn publish(
+    /// Adds a prewrite's memory locks. Also returns the commit timestamp that its client proposed,
+    /// if that is above the timestamp of every read that may have missed those locks.
+    pub(super) fn add_memory_lock(
         &self,
         region: RegionId,
         leadership: Leadership,
         prewrite: &PendingPrewrite,
     ) -> Option<(MemoryLockId, Option<Tso>)> {
-        let mut published = None;
+        let mut added = None;
         self.change(region, leadership, |locks| {
-            let publication = locks.publish(prewrite);
+            let memory_lock = locks.add(prewrite);
             let accepted = prewrite.offered().filter(|at| {
                 locks.floor().is_some_and(|floor| *at > floor)
                     && *at > self.reads.latest(region, prewrite.user_keys())
             });
-            published = Some((publication, accepted));
+            added = Some((memory_lock, accepted));
         });
-        published
+        added
     }
 
     pub(super) fn change(

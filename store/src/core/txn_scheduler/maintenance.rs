@@ -3,9 +3,10 @@
 //!
 //! GC has two phases, because a transaction's outcome is recorded in one region while its locks are
 //! in others. First **every** region raises its safe point, so that it rejects older requests, and
-//! its older locks are resolved ([`MaintenanceTask::RaiseSafePoint`]). The safe point is replicated and binds later
-//! leaders. Then versions that no read can need are deleted ([`MaintenanceTask::Gc`]). The leader plans
-//! these deletions as commands, so that replicas stay identical.
+//! its older locks are resolved ([`MaintenanceTask::RaiseSafePoint`]). The safe point is
+//! replicated, so later leaders enforce it too. Then versions that no read can need are deleted
+//! ([`MaintenanceTask::Gc`]). The leader plans these deletions as commands, so that replicas stay
+//! identical.
 
 use quorate_engine::{EngineError, WriteBatch};
 use quorate_proto::{KeyRange, Tso};

@@ -16,8 +16,8 @@
 //! proposal is rejected at apply time.
 //!
 //! Requests that wait for a lock are woken in FIFO order when its key changes, and wait at most one
-//! second. If a wait lasts more than a moment, it is reported to placement's leader, which collects
-//! such waits from all stores and detects deadlocks.
+//! second. If a wait lasts 50 ms, it is reported to placement's leader, which collects such waits
+//! from all stores and detects deadlocks.
 
 mod abandoned;
 mod command;
@@ -35,7 +35,7 @@ use quorate_engine::Engine;
 use quorate_proto::RegionId;
 use quorate_wire::kvrpcpb::LockInfo;
 
-pub(super) use self::command::{Locked, TxnCommand};
+pub(super) use self::command::{LockSelection, TxnCommand};
 pub use self::concurrency::ConcurrencyManager;
 pub(super) use self::maintenance::found_locks;
 pub use self::maintenance::{LOCK_BATCH, MaintenanceTask};
@@ -63,11 +63,11 @@ pub enum TxnStep {
     ContinueBlocking,
     /// Call [`TxnTask::advance`] once the request is woken. Wake-ups may be spurious.
     Wait,
-    /// Wait likewise, but at most until this time. If a wait is given, meanwhile ask placement
+    /// Like `Wait`, but with a deadline. If a [`WaitFor`] edge is given, meanwhile ask placement
     /// whether it is part of a wait-for cycle, and if so call [`TxnTask::deadlocked`].
     WaitUntil(Instant, Option<WaitFor>),
-    /// Get a timestamp from placement, with a request sent after now, and call
-    /// [`TxnTask::on_timestamp`].
+    /// Get a timestamp from placement and call [`TxnTask::on_timestamp`]. The timestamp request
+    /// must be sent after this step was returned.
     FetchTimestamp,
     /// Renew the lease of the given region, if any, read the clock and call
     /// [`TxnTask::on_lease_checked`].

@@ -7,7 +7,8 @@
 //! waiters start over.
 //!
 //! After a proposal with an unknown outcome, the table grants no more latches. It is closed once
-//! the last holder releases, and the next table's barrier follows whatever may still be in the log.
+//! the last holder releases. The next table's barrier is ordered after that proposal, if it reached
+//! the log.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -52,7 +53,7 @@ pub(super) enum AcquireResult {
     /// The request is queued, and is woken when it holds them.
     Queued(LatchHandle),
     /// The request must open the table: propose an empty command, call [`TxnScheduler::on_opened`],
-    /// retry.
+    /// and then retry.
     MustOpen(LatchHandle),
     /// The table is closing. The request is woken when it may retry.
     Closed,
@@ -276,8 +277,8 @@ impl<W: Clone> TxnScheduler<W> {
     }
 
     /// Registers `waker` to be woken when `key` changes. The caller holds the key's latch, so no
-    /// change is missed. `before` is its earlier wait, whose queue position it keeps for the same
-    /// key.
+    /// change is missed. `before` is the request's previous wait; if that was for the same key, the
+    /// request keeps its queue position.
     pub(super) fn wait(
         &mut self,
         handle: LatchHandle,
@@ -299,41 +300,41 @@ impl<W: Clone> TxnScheduler<W> {
         }
     }
 
-    /// Publishes memory locks for a prewrite that has no timestamp yet, and returns the client's
-    /// offered timestamp if it is usable. Returns `None` if the table is closed.
-    pub(super) fn publish(
+    /// Adds memory locks for a prewrite that has no timestamp yet, and returns the commit timestamp
+    /// that the client proposed, if it is usable. Returns `None` if the table is closed.
+    pub(super) fn add_memory_lock(
         &mut self,
         handle: LatchHandle,
         prewrite: &PendingPrewrite,
     ) -> Option<(MemoryLockId, Option<Tso>)> {
         let leadership = self.held(handle)?.leadership;
-        self.concurrency.publish(handle.region, leadership, prewrite)
+        self.concurrency.add_memory_lock(handle.region, leadership, prewrite)
     }
 
     pub(super) fn set_commit_ts(
         &mut self,
         handle: LatchHandle,
-        publication: MemoryLockId,
+        memory_lock: MemoryLockId,
         at: Tso,
     ) {
         if let Some(leadership) = self.held(handle).map(|table| table.leadership) {
             self.concurrency
-                .change(handle.region, leadership, |locks| locks.set_commit_ts(publication, at));
+                .change(handle.region, leadership, |locks| locks.set_commit_ts(memory_lock, at));
         }
     }
 
     /// Removes a prewrite's memory locks and wakes blocked readers, whether or not it wrote
     /// anything.
-    pub(super) fn withdraw(
+    pub(super) fn remove_memory_lock(
         &mut self,
         handle: LatchHandle,
-        publication: MemoryLockId,
+        memory_lock: MemoryLockId,
         to_wake: &mut Vec<W>,
     ) {
         if let Some(table) = self.held(handle) {
             to_wake.append(&mut table.watchers);
             let leadership = table.leadership;
-            self.concurrency.change(handle.region, leadership, |locks| locks.withdraw(publication));
+            self.concurrency.change(handle.region, leadership, |locks| locks.remove(memory_lock));
         }
     }
 }

@@ -7,9 +7,8 @@
 //! 2. The retired replicas' logs are applied to their ends ([`replay`]).
 //! 3. One fsynced batch writes the tombstones and new regions and deletes the order.
 //!
-//! A store that finds an order at startup resumes at step 2 before it hosts any group. The old
-//! groups keep running until their workers are notified, but as after a merge their entries are not
-//! applied.
+//! A store that finds an order at startup resumes at step 2 before it hosts any group. The retired
+//! groups keep running until their workers are notified, but their entries are no longer applied.
 
 mod replay;
 mod survey;
@@ -133,7 +132,8 @@ impl Applier {
         replay::finish(&self.engine, directory.store(), &parsed)?;
 
         let mut groups = RecoveredGroups::default();
-        // Insert the tombstones before freeing the ranges, or a message could create barred peers.
+        // `bar` lists peers that must never be created here. Insert their tombstones before freeing
+        // the ranges, or a Raft message could create them.
         for (id, peer) in &parsed.bar {
             if directory.get(*id).is_none() && directory.tombstone(*id) < Some(*peer) {
                 directory.insert_tombstone(*id, *peer, None);

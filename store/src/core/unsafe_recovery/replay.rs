@@ -24,7 +24,8 @@ use crate::core::journal::RegionJournal;
 use crate::core::keys;
 use crate::core::snapshot::{serving_state, tombstone_state};
 
-/// Runs steps 2 and 3 of a persisted order.
+/// Applies the retired replicas' logs and creates the new regions (steps 2 and 3 in the parent
+/// module). The order must already be persisted.
 pub(super) fn finish(
     engine: &Arc<dyn Engine>,
     store: StoreId,
@@ -146,7 +147,8 @@ impl Applier {
         Ok(true)
     }
 
-    /// Returns false if the entry removes the replica or involves one that is not retired or ready.
+    /// Returns false if the entry removes the local replica, splits off a region that already
+    /// exists here, or merges a source that is not a retired replica frozen for that merge.
     fn can_apply(
         &self,
         slot: &AppliedRegion,

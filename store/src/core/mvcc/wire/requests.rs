@@ -28,7 +28,7 @@ pub fn region_context(context: &TxnContext) -> Context {
     route::resolve(Context { replica_read, stale_read, api_version, cluster_id, ..context }, true)
 }
 
-/// Parses an enum field. Its generated getter would take an unknown value for the default.
+/// Parses an enum field. The generated getter would silently map an unknown value to the default.
 ///
 /// # Errors
 /// The value is unknown.
@@ -38,7 +38,7 @@ pub fn parse_enum<E: TryFrom<i32>>(field: &'static str, value: i32) -> Result<E,
 
 /// Parses the operation of a mutation.
 fn parse_op(mutation: &kvrpcpb::Mutation) -> Result<Op, MvccError> {
-    /// `SharedLock` and `SharedPessimisticLock`.
+    /// The `Op` values of TiKV's `SharedLock` and `SharedPessimisticLock`.
     const SHARED: [i32; 2] = [7, 8];
     if SHARED.contains(&mutation.op) {
         return Err(MvccError::Invalid(

@@ -38,13 +38,14 @@ fn lock_info(info: LockInfo) -> kvrpcpb::LockInfo {
     }
 }
 
-/// Never returns 0: the Go client rolls back any lock with a TTL of 0, and in a transaction's
-/// status 0 means that it has finished.
+/// Returns the TTL to send, which is never 0: the Go client rolls back any lock with a TTL of 0,
+/// and in a status response 0 means that the transaction has finished.
 fn ttl(ttl_ms: u64) -> u64 {
     ttl_ms.max(1)
 }
 
-/// Returns the hash by which the Go client recognizes its own key, and so a retryable deadlock.
+/// Returns the hash that the Go client compares with its own keys to decide whether a deadlock is
+/// retryable.
 fn key_hash(key: &[u8]) -> u64 {
     farmhash2::fingerprint64(key)
 }
@@ -309,8 +310,8 @@ pub fn heart_beat_response(result: Result<u64, MvccError>) -> TxnHeartBeatRespon
     }
 }
 
-/// Builds the response to `CheckTxnStatus`. The Rust client panics unless a lock is present exactly
-/// if `lock_ttl` is not 0.
+/// Builds the response to `CheckTxnStatus`. It must contain a lock if and only if `lock_ttl` is not
+/// 0, or the Rust client panics.
 pub fn check_txn_status_response(result: Result<TxnStatus, MvccError>) -> CheckTxnStatusResponse {
     let mut response = CheckTxnStatusResponse::default();
     let action = match result {

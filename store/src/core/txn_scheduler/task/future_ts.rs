@@ -1,9 +1,9 @@
 //! Refuses requests that would store a timestamp in the future.
 //!
 //! A version committed in the future is invisible to readers and conflicts with every writer until
-//! then, and garbage collection never reaches a lock that starts there. The store's reading of
-//! placement's clock decides nearly all requests. That clock can jump, so a request is refused only
-//! after a comparison with a fresh timestamp.
+//! then, and garbage collection never reaches a lock with a future start timestamp. Nearly all
+//! requests pass a check against the store's estimate of placement's clock. That clock can jump, so
+//! the others are refused only after a comparison with a fresh timestamp.
 //!
 //! Rollbacks are not checked: they remove such locks, which earlier releases accepted.
 

@@ -39,13 +39,13 @@ pub struct TxnTask {
     pub(in crate::core) context: Context,
     cmd: TxnCommand,
     phase: TxnPhase,
-    /// Maximum time to wait for other transactions' locks; `wait_deadline` is the resulting deadline.
+    /// Maximum time to wait for other transactions' locks. It determines `wait_deadline`.
     lock_wait: Duration,
     wait_deadline: Option<Instant>,
     /// The lock holder's start timestamp and the start of the wait; `waiter` is the queue entry.
     blocked: Option<(Tso, Instant)>,
     waiter: Option<LockWaiter>,
-    /// Whether the request has already tried to resolve an abandoned transaction, which it does
+    /// Whether the request has already tried to resolve an abandoned transaction. It tries only
     /// once.
     has_resolved_other: bool,
     /// The newest timestamp that the request would store: see [`future_ts`].
@@ -81,7 +81,7 @@ struct TxnAdmission {
 }
 
 impl TxnAdmission {
-    fn holds(&self) -> bool {
+    fn is_still_valid(&self) -> bool {
         self.admitted.unchanged() && self.admitted.local.view().term() == self.term
     }
 
@@ -125,15 +125,15 @@ impl TxnTask {
     }
 
     /// Restricts any lock release to these ranges of user keys.
-    pub(in crate::core) fn release_only(&mut self, within: &[KeyRange]) {
+    pub(in crate::core) fn restrict_lock_release(&mut self, within: &[KeyRange]) {
         if let TxnCommand::Resolve(_, locked) | TxnCommand::Unlock { locked, .. } = &mut self.cmd {
             locked.confine(within);
         }
     }
 
-    /// If this is a `ScanLock`, lowers the limit on its response to `bytes` and returns a read of
-    /// the same locks. Once the task has failed with [`RegionError::ResponseTooLarge`], it has waited
-    /// for all earlier commands in its range, and that read can take its place without latches.
+    /// If this is a `ScanLock`, limits its response to `bytes` and returns an equivalent read as a
+    /// fallback. If the task fails with [`RegionError::ResponseTooLarge`], it has already waited
+    /// for all earlier commands in its range, so that read can run without latches.
     pub(crate) fn limit_lock_scan(&mut self, bytes: usize) -> Option<ReadRequest> {
         let TxnCommand::ScanLocks { max_ts, range, limit, max_bytes } = &mut self.cmd else {
             return None;
@@ -204,11 +204,11 @@ impl TxnTask {
             ReadMode::NonBlocking => &non_blocking,
             ReadMode::Blocking => &*runtime.engine,
         };
-        let entered = match std::mem::replace(&mut self.phase, TxnPhase::Start) {
+        let acquired = match std::mem::replace(&mut self.phase, TxnPhase::Start) {
             TxnPhase::Start => self.acquire_latches(runtime, reader, clock.1, waker, to_wake),
             TxnPhase::Latching(admission, handle) => {
-                let turn = runtime.scheduler.lock().status(handle);
-                match turn {
+                let status = runtime.scheduler.lock().status(handle);
+                match status {
                     LatchStatus::Held => Ok((admission, handle)),
                     LatchStatus::Waiting => {
                         self.phase = TxnPhase::Latching(admission, handle);
@@ -221,7 +221,7 @@ impl TxnTask {
             }
             phase => panic!("cannot advance a request in phase {phase:?}"),
         };
-        match entered {
+        match acquired {
             Ok((admission, handle)) => {
                 self.evaluate(runtime, reader, clock, (admission, handle), (waker, to_wake))
             }
@@ -277,8 +277,8 @@ impl TxnTask {
         };
         let leadership = Leadership { term, version: admitted.region.epoch.version };
         let admission = TxnAdmission { admitted, term };
-        let entered = runtime.scheduler.lock().acquire(region, leadership, scope, waker, to_wake);
-        match entered {
+        let acquired = runtime.scheduler.lock().acquire(region, leadership, scope, waker, to_wake);
+        match acquired {
             AcquireResult::Acquired(handle) => Ok((admission, handle)),
             AcquireResult::Queued(handle) => {
                 self.phase = TxnPhase::Latching(admission, handle);
@@ -318,21 +318,21 @@ impl TxnTask {
                 return TxnStep::ContinueBlocking;
             }
             // Latches do not stop a snapshot or a later leader from changing the data being read.
-            Err(_) if !admission.holds() => {
+            Err(_) if !admission.is_still_valid() => {
                 return self.fail(runtime, handle, RegionError::StaleCommand.into(), to_wake);
             }
             Err(error) => {
                 return self.fail(runtime, handle, RequestFailure::Engine(error), to_wake);
             }
             Ok(Evaluation::NeedsTimestamp(pending_prewrite)) => {
-                let published = runtime.scheduler.lock().publish(handle, &pending_prewrite);
+                let added = runtime.scheduler.lock().add_memory_lock(handle, &pending_prewrite);
                 // Start over if the latch table has just been closed.
-                let Some((publication, offered)) = published else {
+                let Some((memory_lock, offered)) = added else {
                     runtime.scheduler.lock().release(handle, false, to_wake);
                     return TxnStep::Continue;
                 };
                 self.phase =
-                    TxnPhase::AwaitingTimestamp(admission, handle, publication, pending_prewrite);
+                    TxnPhase::AwaitingTimestamp(admission, handle, memory_lock, pending_prewrite);
                 return match offered {
                     Some(_) => self.on_timestamp(runtime, offered, time_ms, to_wake),
                     None => TxnStep::FetchTimestamp,
@@ -400,7 +400,7 @@ impl TxnTask {
         }
     }
 
-    /// Fails the request with a deadlock error. `wait_chain` is the chain of waits that closes the cycle.
+    /// Fails the request with a deadlock error. `wait_chain` is the rest of the wait-for cycle.
     pub fn deadlocked<W: Clone>(
         &mut self,
         runtime: &TxnRuntime<W>,
@@ -459,7 +459,7 @@ impl TxnTask {
         match std::mem::replace(&mut self.phase, TxnPhase::Finished) {
             TxnPhase::Confirming(admission, handle, lease, response) => {
                 let admitted = &admission.admitted;
-                if !admission.holds() || !admitted.local.view().still_holds(lease, now) {
+                if !admission.is_still_valid() || !admitted.local.view().still_holds(lease, now) {
                     return self.confirm(admission, handle, None, response, time_ms);
                 }
                 runtime.scheduler.lock().release(handle, false, to_wake);
@@ -484,11 +484,11 @@ impl TxnTask {
         if matches!(phase, TxnPhase::CheckingTimestamp) {
             return self.compare_with_fresh(timestamp);
         }
-        let TxnPhase::AwaitingTimestamp(admission, handle, publication, prewrite) = phase else {
+        let TxnPhase::AwaitingTimestamp(admission, handle, memory_lock, prewrite) = phase else {
             panic!("unexpected timestamp in phase {phase:?}");
         };
         let Some(timestamp) = timestamp else {
-            runtime.scheduler.lock().withdraw(handle, publication, to_wake);
+            runtime.scheduler.lock().remove_memory_lock(handle, memory_lock, to_wake);
             let message = "could not get a timestamp from placement";
             return self.fail(runtime, handle, RegionError::Busy(message).into(), to_wake);
         };
@@ -497,16 +497,16 @@ impl TxnTask {
             effect.output
         {
             assert!(commit_ts >= timestamp, "commit_ts is below reads that missed the commit");
-            runtime.scheduler.lock().set_commit_ts(handle, publication, commit_ts);
+            runtime.scheduler.lock().set_commit_ts(handle, memory_lock, commit_ts);
         }
         let (writes, response) = prewrite_result(effect);
         match admission.command(time_ms, &writes) {
             Ok(command) => {
-                self.phase = TxnPhase::Proposed(handle, Some(publication), response);
+                self.phase = TxnPhase::Proposed(handle, Some(memory_lock), response);
                 TxnStep::Propose(self.region(), command)
             }
             Err(error) => {
-                runtime.scheduler.lock().withdraw(handle, publication, to_wake);
+                runtime.scheduler.lock().remove_memory_lock(handle, memory_lock, to_wake);
                 self.fail(runtime, handle, error.into(), to_wake)
             }
         }
@@ -522,11 +522,11 @@ impl TxnTask {
         result: Result<(), RequestFailure>,
         to_wake: &mut Vec<W>,
     ) -> TxnStep {
-        let (handle, publication, response) =
+        let (handle, memory_lock, response) =
             match std::mem::replace(&mut self.phase, TxnPhase::Finished) {
                 TxnPhase::Opening(handle) => (handle, None, None),
-                TxnPhase::Proposed(handle, publication, response) => {
-                    (handle, publication, Some(response))
+                TxnPhase::Proposed(handle, memory_lock, response) => {
+                    (handle, memory_lock, Some(response))
                 }
                 phase => panic!("unexpected proposal result in phase {phase:?}"),
             };
@@ -538,7 +538,9 @@ impl TxnTask {
                 TxnStep::Continue
             }
             (Ok(()), Some(response)) => {
-                publication.into_iter().for_each(|it| scheduler.withdraw(handle, it, to_wake));
+                memory_lock
+                    .into_iter()
+                    .for_each(|it| scheduler.remove_memory_lock(handle, it, to_wake));
                 scheduler.release(handle, true, to_wake);
                 drop(scheduler);
                 self.respond(response)
@@ -558,7 +560,9 @@ impl TxnTask {
                 TxnStep::Respond(Err(RequestFailure::Undetermined(region)))
             }
             (Err(failure), Some(_)) => {
-                publication.into_iter().for_each(|it| scheduler.withdraw(handle, it, to_wake));
+                memory_lock
+                    .into_iter()
+                    .for_each(|it| scheduler.remove_memory_lock(handle, it, to_wake));
                 scheduler.release(handle, true, to_wake);
                 TxnStep::Respond(Err(failure))
             }
