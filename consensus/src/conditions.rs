@@ -22,7 +22,7 @@ use crate::time::Instant;
 pub const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum number of incidents queued for placement. Older ones remain only in the log.
 pub const MAX_INCIDENTS: usize = 64;
-/// The kind of incident with which a process reports that its data directory is an older copy.
+/// The incident kind that reports a data directory restored from an older copy.
 pub const DATA_LOST: &str = "data-lost";
 /// Consecutive samples without progress of some Raft worker that count as a stall (5 s or more).
 const STALLED_SAMPLES: u32 = 20;
@@ -32,10 +32,11 @@ const RECOVERY_SAMPLES: u32 = 4;
 pub const PAUSE: Duration = Duration::from_secs(10);
 /// Minimum wall clock jump that is reported, in milliseconds. A leap second exceeds it.
 const JUMP_MS: u64 = 500;
-/// Descriptors are low below this many free ones, until twice as many are free.
+/// The descriptors-low condition starts below this many free file descriptors, and ends at twice
+/// as many.
 const MIN_FREE_DESCRIPTORS: u64 = 128;
-/// A node with a full disk stops blocking writes after this long without a heartbeat, because
-/// nothing is sent to it any more.
+/// A node's disk-full report expires after this long without a heartbeat. A node that is down is
+/// sent no data, so its disk must not block writes.
 const FULL_DISK_EXPIRY: Duration = Duration::from_secs(5);
 
 /// One sample of the host. Values that the OS does not report are `None` and change nothing.
@@ -138,8 +139,8 @@ impl FaultDetector {
         ConditionKind::ALL.into_iter().for_each(|kind| self.update(kind));
     }
 
-    /// Sets or clears the damage that one component knows of. The text follows the name of the
-    /// process.
+    /// Sets or clears the damage reported by the component `source`. `text` is displayed after the
+    /// process name, so it starts with a verb ("has ...").
     pub fn set_damage(&mut self, source: &'static str, text: Option<String>) {
         match text {
             Some(text) => self.damage.insert(source, text),
@@ -160,8 +161,8 @@ impl FaultDetector {
         self.record_incident(Level::Critical, "disk-failed", format!("stopped: {reason}"));
     }
 
-    /// Records that a witness has refused the data directory as an older copy. `has_run` is true if
-    /// this run took part in Raft before that.
+    /// Records that another process rejected this one's data directory as an older copy. `has_run`
+    /// is true if this process had already taken part in Raft since its start.
     pub fn refused_as_older_copy(&mut self, has_run: bool) {
         let text = match has_run {
             true => {

@@ -20,6 +20,6 @@ pub mod time;
 pub mod view;
 pub mod worker;
 
-// The released path of types in the servers' configurations and errors.
+// Keeps the published import path of engine types used in server configurations and errors.
 #[doc(hidden)]
 pub use quorate_engine as engine;

@@ -18,9 +18,10 @@
 //!
 //! The protocol compares only placement's clock, and does not rely on the vote promise.
 //!
-//! Heartbeats go to nodes that share a group with this one, and to nodes whose own heartbeats claim
-//! so. A node that was down when its first replica was added has no groups, and the other members
-//! stay quiescent until they receive its heartbeat.
+//! Heartbeats go to nodes that share a group with this one, and to nodes whose heartbeats announce
+//! quiescent groups with a member here. The latter is needed by a node that was down when its first
+//! replica was added: it has no groups, and the other members stay quiescent until they receive its
+//! heartbeat.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -58,7 +59,7 @@ pub struct StoreLiveness {
     me: NodeId,
     incarnation: u64,
     sequence: u64,
-    /// Sent heartbeats: sequence, placement's time just before, comparison round.
+    /// Sent heartbeats, as (sequence, placement's time just before sending, comparison round).
     sent: VecDeque<(u64, u64, u64)>,
     /// Our latest heartbeat that each node has confirmed: placement's time, comparison round, and
     /// when the confirmation arrived.
@@ -99,7 +100,7 @@ impl StoreLiveness {
         self.last_announced.retain(|_, at| now.since(*at) < RESPOND_FOR);
         let to: BTreeSet<NodeId> = to.iter().chain(self.last_announced.keys()).copied().collect();
         let round = quiescent.round();
-        let led: Vec<u64> = to.iter().map(|node| quiescent.led(*node)).collect();
+        let led: Vec<u64> = to.iter().map(|node| quiescent.leader_digest(*node)).collect();
         // A group that woke up meanwhile may be missing from the digests, so claim no time.
         let time_ms = if quiescent.is_undisturbed(round) { time_ms } else { 0 };
         if self.sent.len() == MAX_UNCONFIRMED {
@@ -114,13 +115,13 @@ impl StoreLiveness {
             time_ms: *time_ms,
         };
         let vouches: Vec<Vouch> = self.confirmed.iter().map(vouch).collect();
-        let heartbeat = |(node, quiescent): (NodeId, u64)| {
+        let heartbeat = |(node, digest): (NodeId, u64)| {
             let (echo_incarnation, echo_sequence) =
                 self.to_confirm.get(&node).copied().unwrap_or_default();
             let heartbeat = Beat {
                 incarnation: self.incarnation,
                 sequence: self.sequence,
-                sleepers: quiescent,
+                sleepers: digest,
                 echo_incarnation,
                 echo_sequence,
                 vouches: vouches.clone(),
@@ -151,8 +152,8 @@ impl StoreLiveness {
             _ => self.last_announced.insert(from, now),
         };
         let round = quiescent.round();
-        let is_equal = quiescent.followed(from) == heartbeat.sleepers;
-        quiescent.compared(from, is_equal, now);
+        let is_equal = quiescent.follower_digest(from) == heartbeat.sleepers;
+        quiescent.record_comparison(from, is_equal, now);
         // A group that woke up meanwhile may be missing from the digest; await the next heartbeat.
         if !is_equal || !quiescent.is_undisturbed(round) {
             return;

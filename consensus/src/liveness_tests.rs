@@ -58,7 +58,7 @@ impl World {
     }
 
     /// Returns the group's closed timestamp on that node.
-    fn fresh(&self, on: usize) -> u64 {
+    fn closed_timestamp(&self, on: usize) -> u64 {
         let vouched = self.liveness[on].proof(self.quiesced[on]);
         vouched.map_or(0, |vouched| quorum_time(&vouched.times, &NODES))
     }
@@ -72,9 +72,15 @@ fn all_three_keep_it_fresh() {
         world.round(time, &[]);
     }
     // Followers confirm a heartbeat in their next one, and learn each other's one round later.
-    assert_eq!([world.fresh(0), world.fresh(1), world.fresh(2)], [1_200, 1_100, 1_100]);
+    assert_eq!(
+        [world.closed_timestamp(0), world.closed_timestamp(1), world.closed_timestamp(2)],
+        [1_200, 1_100, 1_100]
+    );
     world.round(1_300, &[]);
-    assert_eq!([world.fresh(0), world.fresh(1), world.fresh(2)], [1_300, 1_200, 1_200]);
+    assert_eq!(
+        [world.closed_timestamp(0), world.closed_timestamp(1), world.closed_timestamp(2)],
+        [1_300, 1_200, 1_200]
+    );
 }
 
 #[test]
@@ -85,7 +91,10 @@ fn one_of_three_may_be_away() {
     for time in [1_000, 1_100, 1_200] {
         world.round(time, &away);
     }
-    assert_eq!([world.fresh(0), world.fresh(1), world.fresh(2)], [1_200, 1_100, 0]);
+    assert_eq!(
+        [world.closed_timestamp(0), world.closed_timestamp(1), world.closed_timestamp(2)],
+        [1_200, 1_100, 0]
+    );
 }
 
 #[test]
@@ -104,7 +113,7 @@ fn a_leader_alone_vouches_for_nothing() {
         let now = Instant::from_millis(time);
         world.liveness[2].received(NODES[0], &beats[0].1, now, &world.quiescent[2]);
     }
-    assert_eq!([world.fresh(0), world.fresh(2)], [1_200, 1_200]);
+    assert_eq!([world.closed_timestamp(0), world.closed_timestamp(2)], [1_200, 1_200]);
 }
 
 #[test]
@@ -119,15 +128,15 @@ fn a_node_that_voted_for_another_leader_confirms_nothing() {
     for time in [2_000, 2_100, 2_200] {
         world.round(time, &[(1, 2)]);
     }
-    // Process 3 still confirms: with the leader that is a majority as well.
-    assert_eq!(world.fresh(2), 2_100);
+    // Node 3 still confirms, and forms a quorum with the leader.
+    assert_eq!(world.closed_timestamp(2), 2_100);
     // Node 3 also voted, as a quorum requires, so no node confirms any more. Its closed
     // timestamp stays as it was when it woke up.
     world.wake(2);
     for time in [3_000, 3_100, 3_200] {
         world.round(time, &[]);
     }
-    assert_eq!([world.fresh(0), world.fresh(2)], [2_200, 2_100]);
+    assert_eq!([world.closed_timestamp(0), world.closed_timestamp(2)], [2_200, 2_100]);
 }
 
 #[test]
@@ -142,7 +151,7 @@ fn a_group_awake_on_its_leader_is_not_covered() {
     world.round(1_300, &[]);
     world.round(1_400, &[]);
     // The followers have not seen the write, so their closed timestamps stop advancing.
-    assert_eq!([world.fresh(1), world.fresh(2)], [1_100, 1_100]);
+    assert_eq!([world.closed_timestamp(1), world.closed_timestamp(2)], [1_100, 1_100]);
 }
 
 #[test]
@@ -152,11 +161,14 @@ fn heartbeats_from_before_quiescence_do_not_count() {
         world.round(time, &[]);
     }
     world.sleep(&[0, 1, 2]);
-    assert_eq!([world.fresh(0), world.fresh(1), world.fresh(2)], [0, 0, 0]);
+    assert_eq!(
+        [world.closed_timestamp(0), world.closed_timestamp(1), world.closed_timestamp(2)],
+        [0, 0, 0]
+    );
     world.round(1_300, &[]);
-    assert_eq!(world.fresh(0), 1_300, "the followers confirm within the same round");
+    assert_eq!(world.closed_timestamp(0), 1_300, "the followers confirm within the same round");
     world.round(1_400, &[]);
-    assert_eq!(world.fresh(1), 1_300);
+    assert_eq!(world.closed_timestamp(1), 1_300);
 }
 
 #[test]
@@ -165,7 +177,7 @@ fn an_echo_of_an_earlier_incarnation_is_no_confirmation() {
     world.sleep(&[0, 1, 2]);
     world.round(1_000, &[]);
     world.round(1_100, &[]);
-    let old = world.fresh(0);
+    let old = world.closed_timestamp(0);
     assert_eq!(old, 1_100);
     // The leader's node restarts, and the group is no longer quiescent there.
     world.liveness[0] = StoreLiveness::new(NODES[0], 999);
@@ -174,7 +186,7 @@ fn an_echo_of_an_earlier_incarnation_is_no_confirmation() {
     for time in [2_000, 2_100] {
         world.round(time, &[]);
     }
-    assert_eq!([world.fresh(1), world.fresh(2)], [1_000, 1_000]);
+    assert_eq!([world.closed_timestamp(1), world.closed_timestamp(2)], [1_000, 1_000]);
 }
 
 #[test]

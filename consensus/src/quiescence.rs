@@ -1,10 +1,10 @@
 //! Digests of the quiescent groups that two nodes share, one for each direction.
 //!
-//! Each side XORs a hash of (group, term, last index) over its quiescent groups. The leader's node
-//! covers those that it leads and that have a member on the other node. The follower's node covers
-//! those led by the first. Equal digests mean equal sets. A liveness heartbeat carries the leader's
-//! digest and the receiver compares it, so one small message shows that any number of groups are
-//! unchanged (see [`StoreLiveness`](crate::liveness::StoreLiveness)).
+//! Each side XORs a hash of (group, term, last index) over its quiescent groups. Node A's leader
+//! digest covers the groups that A leads and that have a member on node B. B's follower digest
+//! covers its groups that A leads. Equal digests mean equal sets. A liveness heartbeat carries the
+//! leader digest and the receiver compares it, so one small message shows that any number of groups
+//! are unchanged (see [`StoreLiveness`](crate::liveness::StoreLiveness)).
 //!
 //! A lasting mismatch means that a local replica is quiescent under a node that does not lead it,
 //! usually because it missed its own removal. No group between the two nodes can then advance its
@@ -30,7 +30,8 @@ const MISMATCH_TIMEOUT: Duration = Duration::from_secs(5);
 /// The digests of a process's quiescent groups, for each other node. Shared by all its workers.
 #[derive(Debug, Default)]
 pub struct QuiescentGroups {
-    /// Numbers the comparison rounds, so that a group can tell which rounds included it.
+    /// Counts comparison rounds (reads of the digests for a heartbeat), so that a group can
+    /// determine which rounds included it.
     rounds: AtomicU64,
     nodes: RwLock<BTreeMap<NodeId, Arc<QuiescentDigests>>>,
 }
@@ -101,7 +102,7 @@ impl QuiescentGroups {
     }
 
     /// Records whether a node's heartbeat matched the local digest.
-    pub(crate) fn compared(&self, node: NodeId, equal: bool, now: Instant) {
+    pub(crate) fn record_comparison(&self, node: NodeId, equal: bool, now: Instant) {
         let since = &self.of(node).unequal_since;
         if equal {
             since.store(0, Ordering::Relaxed);
@@ -121,12 +122,12 @@ impl QuiescentGroups {
     }
 
     /// Returns the digest of the quiescent groups that are led here and have a member on `node`.
-    pub fn led(&self, node: NodeId) -> u64 {
+    pub fn leader_digest(&self, node: NodeId) -> u64 {
         self.read(node, |digests| &digests.led)
     }
 
     /// Returns the digest of the local quiescent groups that `node` leads.
-    pub fn followed(&self, node: NodeId) -> u64 {
+    pub fn follower_digest(&self, node: NodeId) -> u64 {
         self.read(node, |digests| &digests.followed)
     }
 
@@ -164,7 +165,7 @@ mod tests {
         let (here, there, third) = (NodeId(1), NodeId(2), NodeId(3));
         let led = |group, last| QuiescentMark::led(RegionId(group), 6, last, vec![there, third]);
         let followed = |group, last| QuiescentMark::followed(RegionId(group), 6, last, here);
-        let equal = || leader.led(there) == follower.followed(here);
+        let equal = || leader.leader_digest(there) == follower.follower_digest(here);
         assert!(equal(), "no group is quiescent");
         let marks = [led(1, 10), led(2, 20), led(3, 30)];
         for mark in &marks {
@@ -175,7 +176,7 @@ mod tests {
             follower.enter(&followed(group, last));
         }
         assert!(equal(), "in any order");
-        assert_eq!(leader.led(there), leader.led(third));
+        assert_eq!(leader.leader_digest(there), leader.leader_digest(third));
         leader.leave(&marks[1]);
         assert!(!equal(), "one has woken up");
         // A different last index gives a different hash.
@@ -191,14 +192,14 @@ mod tests {
         let (quiescent, node) = (QuiescentGroups::default(), NodeId(2));
         let at = |seconds: u64| Instant::from_millis(seconds * 1_000);
         for second in 1..4 {
-            quiescent.compared(node, false, at(second));
+            quiescent.record_comparison(node, false, at(second));
         }
-        quiescent.compared(node, true, at(4));
-        quiescent.compared(node, false, at(5));
-        quiescent.compared(node, false, at(9));
+        quiescent.record_comparison(node, true, at(4));
+        quiescent.record_comparison(node, false, at(5));
+        quiescent.record_comparison(node, false, at(9));
         assert!(quiescent.mismatched_nodes(at(9)).is_empty());
         assert_eq!(quiescent.mismatched_nodes(at(10)), [node]);
-        quiescent.compared(node, true, at(11));
+        quiescent.record_comparison(node, true, at(11));
         assert!(quiescent.mismatched_nodes(at(60)).is_empty());
     }
 

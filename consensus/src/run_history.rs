@@ -1,9 +1,9 @@
 //! Detects a data directory that was restored from an older copy (`docs/adr/0055`).
 //!
-//! Such a directory is consistent in itself, so only other processes can tell. A *run* lasts from
-//! the start of a process to its end. Each directory lists its latest runs and the last sync of
-//! each. A witness remembers how far it has seen the directory get, and the list of an older copy
-//! does not include that point.
+//! Such a directory is internally consistent, so only other processes can detect it. A *run* lasts
+//! from the start of a process to its end. Each directory lists its latest runs, each with the
+//! number of its last fsync (*sync number*). Another process, the *witness*, records the latest run
+//! and sync number that it has seen. The list in an older copy does not include that point.
 //!
 //! Invariant: a process announces a run, or a sync number, only after it is durable. A crash
 //! therefore never makes a directory look stale.
@@ -16,17 +16,17 @@ use quorate_proto::NodeId;
 
 use crate::time::Instant;
 
-/// Runs that a directory remembers.
+/// Maximum number of runs in a directory's history.
 const MAX_RUNS: usize = 64;
 const POINT_BYTES: usize = 24;
 /// A run that reported this recently may still be alive. A second process with its id is rejected,
 /// but not as stale: if a copy is started by mistake, the original must not be stopped.
 pub const ALIVE_WINDOW: Duration = Duration::from_secs(2);
 
-/// A point in the life of a data directory.
+/// A position in a data directory's history: a run, and a sync number within it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct RunPoint {
-    /// Counts the runs of the directory.
+    /// The run's sequence number in this directory.
     pub(crate) generation: u64,
     /// Random. Distinguishes two runs of one generation, of which one began on a copy.
     pub(crate) incarnation: u64,
@@ -55,8 +55,8 @@ impl RunPoint {
     }
 }
 
-/// The ends of a directory's latest runs, oldest first. The current run has not ended, so it
-/// includes every sync number.
+/// The end points of a directory's latest runs, oldest first. The current run has not ended, so its
+/// sync number is `u64::MAX`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct RunHistory(Vec<RunPoint>);
 
@@ -112,7 +112,7 @@ pub(crate) enum Verdict {
     OlderCopy(RunPoint),
 }
 
-/// The latest point that a witness has seen of each process that has ever reported to it.
+/// The latest [`RunPoint`] that a witness has observed for each process.
 #[derive(Debug, Default)]
 pub(crate) struct Observations(BTreeMap<NodeId, Observation>);
 
@@ -129,7 +129,7 @@ impl Observations {
         self.0.insert(node, Observation { seen, saved: Some(seen), at: None });
     }
 
-    /// Checks a history against the point seen of `node`. Records nothing.
+    /// Checks a history against the latest point observed for `node`. Records nothing.
     pub(crate) fn check(&self, node: NodeId, history: &RunHistory, now: Instant) -> Verdict {
         match self.0.get(&node).filter(|known| history.lacks(&known.seen)) {
             None => Verdict::Accepted,

@@ -1,4 +1,4 @@
-//! Time as an input: a reading of a monotonic clock, handed to every core.
+//! A monotonic timestamp. The deterministic code takes it as an argument and reads no clock.
 
 use std::ops::{Add, Sub};
 use std::time::Duration;

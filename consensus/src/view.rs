@@ -9,6 +9,7 @@ use quorate_proto::{LogIndex, NodeId, PeerId, RegionId, Term};
 use crate::time::Instant;
 
 /// The shared state of one local peer. The worker that owns the group writes it; any thread reads.
+/// Only that worker may call the methods marked "Owner only".
 ///
 /// A lease read first takes a [`Lease`], then reads the engine, and then calls
 /// [`GroupView::still_holds`] with the current time. In between, the peer may have lost leadership,

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
-use quorate_consensus::consistency::{CheckId, Pace, checksum, mark};
+use quorate_consensus::consistency::{CheckId, ThrottleCallback, checksum, mark};
 use quorate_consensus::multi_raft::GroupMember;
 use quorate_consensus::node::consistency::{CheckHost, ConsistencyService, LocalChecks};
 use quorate_consensus::node::{SnapshotSource, clock};
@@ -73,9 +73,9 @@ impl CheckHost for StoreCheckHost {
     fn checksum(
         &self,
         source: SnapshotSource,
-        pace: Pace<'_>,
+        throttle: ThrottleCallback<'_>,
     ) -> Result<Option<StateChecksum>, EngineError> {
-        checksum(&source, |_| true, pace)
+        checksum(&source, |_| true, throttle)
     }
 
     fn diverged(&self, region: RegionId, peer: PeerId, reason: String) {

@@ -1,4 +1,4 @@
-//! The checksum of a replica: of everything that a Raft snapshot of it would contain.
+//! Computes a replica's checksum over everything that a Raft snapshot of it would contain.
 
 use std::ops::ControlFlow;
 
@@ -8,28 +8,29 @@ use quorate_proto::wire::consistency::StateChecksum;
 
 use crate::snapshot::SnapshotSource;
 
-/// Bytes that are read between two calls of [`Pace`].
-const PACE_BYTES: u64 = 256 << 10;
+/// Bytes that are read between two calls of [`ThrottleCallback`].
+const THROTTLE_BYTES: u64 = 256 << 10;
 /// Bytes charged for each entry on top of its size, so that small entries are rate-limited too.
 const ENTRY_COST: u64 = 32;
 
 /// A callback that receives the number of bytes read. It may block to limit the rate, or cancel the
 /// computation.
-pub type Pace<'a> = &'a mut dyn FnMut(u64) -> ControlFlow<()>;
+pub type ThrottleCallback<'a> = &'a mut dyn FnMut(u64) -> ControlFlow<()>;
 
 /// Computes the checksum of a snapshot in constant memory, over the entries whose keys `includes`
-/// accepts. Returns `None` if `pace` cancels it.
+/// accepts. Returns `None` if `throttle` cancels it.
 ///
 /// # Errors
-/// If the engine cannot be read. That is no evidence of divergence: the replica has no checksum.
+/// Fails if the engine cannot be read. The replica then has no checksum, which does not count as
+/// divergence.
 pub fn checksum(
     source: &SnapshotSource,
     includes: impl Fn(&[u8]) -> bool,
-    pace: Pace<'_>,
+    throttle: ThrottleCallback<'_>,
 ) -> Result<Option<StateChecksum>, EngineError> {
     let metadata = crc64(&[&source.state]);
     let mut sum = StateChecksum { index: source.index.0, metadata, ..StateChecksum::default() };
-    let (mut unpaced, mut flow) = (0, ControlFlow::Continue(()));
+    let (mut unreported, mut flow) = (0, ControlFlow::Continue(()));
     for (cf, range) in Cf::region(&source.start, &source.end) {
         let crc = match cf {
             Cf::Data => &mut sum.raw,
@@ -47,9 +48,9 @@ pub fn checksum(
                 sum.entries += 1;
                 sum.bytes += size;
             }
-            unpaced += size + ENTRY_COST;
-            if unpaced >= PACE_BYTES {
-                flow = pace(std::mem::take(&mut unpaced));
+            unreported += size + ENTRY_COST;
+            if unreported >= THROTTLE_BYTES {
+                flow = throttle(std::mem::take(&mut unreported));
             }
             flow
         })?;
@@ -57,7 +58,7 @@ pub fn checksum(
             return Ok(None);
         }
     }
-    Ok(pace(unpaced).is_continue().then_some(sum))
+    Ok(throttle(unreported).is_continue().then_some(sum))
 }
 
 /// Names the parts in which two checksums differ, such as `raw data, journal`.

@@ -7,7 +7,7 @@ use quorate_proto::wire::placement::Condition;
 
 use super::ConsistencyVerdict;
 
-/// The kind of the condition, and of the event, for replicas that differ without a majority.
+/// The condition and event kind for replicas that differ while no checksum has a majority.
 pub const UNRESOLVED: &str = "replicas-differ";
 /// Maximum number of regions that the condition names.
 const NAMED: usize = 5;
@@ -30,8 +30,8 @@ impl CheckHistory {
         self.verdicts.get(outcome).copied().unwrap_or(0)
     }
 
-    /// Records the verdict for a local replica. Returns true if the group became unresolved, or
-    /// ceased to be.
+    /// Records the verdict for a local replica. Returns true if the group entered or left the
+    /// unresolved state.
     pub fn record(&mut self, group: RegionId, outcome: &ConsistencyVerdict) -> bool {
         match outcome {
             ConsistencyVerdict::Unresolved => self.unresolved.insert(group),

@@ -1,4 +1,4 @@
-//! The log entry at which replicas take their snapshots.
+//! The marker of a consistency check: the log entry at which all replicas take their snapshots.
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -79,7 +79,8 @@ fn find_marker<T>(tasks: &[ApplyTask<T>], pending: &[PendingCheck]) -> Option<(u
     })
 }
 
-/// An entry that cannot be decoded has no marker; the state machine reports it.
+/// Returns true if the entry `data` carries the check's marker. An undecodable entry has none; the
+/// state machine reports the error.
 fn is_marked(check: &PendingCheck, group: RegionId, mut data: &[u8]) -> bool {
     while check.group == group && !data.is_empty() {
         match CheckMarker::decode_length_delimited(&mut data) {

@@ -1,11 +1,11 @@
-//! Consistency checks: do all replicas of a group hold the same state at one log index?
+//! Consistency checks, which verify that a group's replicas hold the same state at one log index.
 //!
 //! 1. The leader announces a check to every replica, then proposes a command that has no effect and
 //!    carries the check's id ([`mark`]).
 //! 2. Each replica takes an engine snapshot right after the entry with that marker
 //!    ([`apply_with_markers`]) and computes its [`checksum`] off the Raft worker.
-//! 3. The leader collects the checksums in a report and sends it to every replica. Each derives the same
-//!    verdict from it ([`judge`]) and acts on its own replica only.
+//! 3. The leader collects the checksums in a report and sends it to every replica. Each derives the
+//!    same verdict from it ([`judge`]) and acts on its own replica only.
 //!
 //! A marker has no effect on a replica that was not notified of the check, so replaying a log
 //! starts no work, and nothing about a check is persisted. `node::consistency` runs these steps in
@@ -18,7 +18,7 @@ mod marker;
 mod tests;
 mod verdict;
 
-pub use self::checksum::{Pace, checksum, differing_parts};
+pub use self::checksum::{ThrottleCallback, checksum, differing_parts};
 pub use self::history::{CheckHistory, UNRESOLVED};
 pub use self::marker::{CheckId, PendingCheck, apply_with_markers, mark};
 pub use self::verdict::{ConsistencyVerdict, checked_replica, judge};

@@ -46,7 +46,8 @@ fn only_a_minority_is_ever_rebuilt() {
         ("V1 V2 V3", "unresolved"),
         ("V1 V2 V-", "unresolved"),
         ("V1 V1 V2 V- V-", "unresolved"),
-        // Learners neither make a quorum nor are overruled by fewer voters.
+        // Learners do not count toward a quorum, but a smaller number of voters cannot overrule
+        // them.
         ("V1 V2 V- L1 L1", "unresolved"),
         ("V1 L2", "unresolved"),
         ("V1 L1 L2", "[p3]"),

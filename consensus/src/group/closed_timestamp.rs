@@ -21,7 +21,7 @@ const MIN_CLAIM_GAP_MS: u64 = 50;
 /// A leader's claim: a replica that has applied `commit` is up to date as of `time_ms`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct ClosedTimestampClaim {
-    /// Placement's clock, in milliseconds since the Unix epoch; 0: nothing is claimed.
+    /// Placement's clock, in milliseconds since the Unix epoch. 0 means no claim.
     pub(crate) time_ms: u64,
     /// The index that must be applied.
     pub(crate) commit: u64,
@@ -44,9 +44,9 @@ impl ClosedTimestampTracker {
         match self.waiting.back_mut() {
             // An outdated claim that was reordered in transit.
             Some((last, _)) if claim.time_ms <= last.time_ms => {}
-            Some((last, receive)) if claim.commit <= last.commit => {
+            Some((last, received_at)) if claim.commit <= last.commit => {
                 last.time_ms = claim.time_ms;
-                *receive = now;
+                *received_at = now;
             }
             Some((last, _)) if claim.time_ms < last.time_ms + MIN_CLAIM_GAP_MS => {}
             Some(_) | None => {
@@ -60,10 +60,10 @@ impl ClosedTimestampTracker {
     /// Removes the claims up to `index`. Returns the newest one's time, and when it was received.
     pub(super) fn applied(&mut self, index: u64) -> Option<(u64, Instant)> {
         let mut newest = None;
-        while let Some((claim, receive)) = self.waiting.front()
+        while let Some((claim, received_at)) = self.waiting.front()
             && claim.commit <= index
         {
-            newest = Some((claim.time_ms, *receive));
+            newest = Some((claim.time_ms, *received_at));
             self.waiting.pop_front();
         }
         newest
@@ -96,8 +96,8 @@ impl<T> RaftGroup<T> {
     /// Publishes the newest claim whose index is applied.
     pub(super) fn publish_closed_timestamp(&mut self) {
         let applied = self.node.store().applied_index();
-        if let Some((time_ms, receive)) = self.closed_timestamp.applied(applied) {
-            self.view.set_closed_timestamp(time_ms, receive);
+        if let Some((time_ms, received_at)) = self.closed_timestamp.applied(applied) {
+            self.view.set_closed_timestamp(time_ms, received_at);
         }
     }
 

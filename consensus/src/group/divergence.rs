@@ -24,7 +24,7 @@ fn contradicts(ours: (u64, u64), theirs: (u64, u64)) -> bool {
 
 impl<T> RaftGroup<T> {
     /// Checks a message for divergence. Returns true if it must be dropped, because raft-rs would
-    /// respond with an index up to which the logs do not match.
+    /// acknowledge an index at which the two logs differ.
     pub(super) fn check_for_divergence(&mut self, message: &Message) -> bool {
         if message.term < self.node.raft.term {
             return false;
@@ -39,7 +39,7 @@ impl<T> RaftGroup<T> {
         if self.diverged_in == Some(message.term) {
             return true;
         }
-        // The term of the applied entry is in memory, unlike that of the committed one.
+        // Compare with the applied entry, not the committed one, because its term is in memory.
         let applied = self.node.store().applied_index();
         let Ok(term @ 1..) = self.node.store().term(applied) else { return false };
         let entries = message.entries.iter().map(|entry| (entry.index, entry.term));

@@ -17,7 +17,7 @@ use super::{GroupContext, RaftGroup, message};
 use crate::multi_raft::{Effects, GroupMember, LeaderChange, RaftRefusal, Reply};
 use crate::time::Instant;
 
-/// Ranks beyond this one campaign together.
+/// Maximum number of distinct election timeouts. Voters of higher ranks share the last one.
 pub(super) const MAX_RANKS: usize = 64;
 
 impl<T> RaftGroup<T> {
@@ -82,7 +82,7 @@ impl<T> RaftGroup<T> {
                 .is_none_or(|leader_contact| context.now.since(leader_contact) >= promise)
     }
 
-    /// Campaigns unless the vote promise forbids it.
+    /// Campaigns, unless this peer has promised its last leader not to vote yet.
     pub(super) fn campaign(&mut self, context: &GroupContext<'_>) {
         if self.is_only_voter() || self.may_vote(context) {
             let _ = self.node.campaign();
@@ -116,9 +116,9 @@ impl<T> RaftGroup<T> {
         true
     }
 
-    /// Returns false for a vote request that the vote promise forbids granting. Otherwise expires
-    /// raft-rs's own check, which counts ticks and can lag behind real time (a quiescent group does
-    /// not tick at all).
+    /// Returns false for a vote request that arrives during the vote promise. Otherwise expires
+    /// raft-rs's own recent-leader check (`check_quorum`), which counts ticks and can lag behind
+    /// real time (a quiescent group does not tick at all).
     pub(super) fn may_respond(&mut self, envelope: &Envelope, context: &GroupContext<'_>) -> bool {
         let is_vote_request = message::is_vote_request(envelope.kind);
         if is_vote_request && self.has_lost_entries() {
@@ -138,8 +138,8 @@ impl<T> RaftGroup<T> {
         true
     }
 
-    /// Wakes a quiescent follower whose leader's liveness heartbeats stopped at `leader_contact`. The
-    /// election timer is set as if it had been running since then.
+    /// Wakes a quiescent follower whose leader's liveness heartbeats stopped at `leader_contact`.
+    /// The election timer is set as if it had been running since then.
     pub(crate) fn wake_orphaned(&mut self, leader_contact: Instant, context: &GroupContext<'_>) {
         if !self.quiescence.is_quiescent() || self.is_leader() {
             return;
@@ -162,7 +162,7 @@ impl<T> RaftGroup<T> {
         if (term, leader) == self.published_leader {
             return;
         }
-        // One leader per term cannot be asserted here, because votes are network input.
+        // Do not assert a single leader per term here, because votes are untrusted network input.
         let before = self.published_leader.0;
         assert!(term >= before, "{}: term regressed from {before} to {term}", self.id);
         if term != self.published_leader.0 || !self.is_leader() {
@@ -225,9 +225,9 @@ impl<T> RaftGroup<T> {
         }
     }
 
-    /// Transfers leadership away if this leader is quarantined or no longer a voter. The latter
-    /// happens if it was elected while being demoted, after its predecessor proposed to complete
-    /// the demotion. raft-rs would let it keep leading, although vote requests no longer reach it.
+    /// Transfers leadership away if this leader is quarantined or no longer a voter. A non-voter
+    /// leads if it was elected after its predecessor had proposed to complete its demotion. raft-rs
+    /// would let it keep leading, although vote requests no longer reach it.
     fn transfer_if_unfit(&mut self, context: &GroupContext<'_>) {
         let may_lead = self.is_voter() && !self.view.is_quarantined();
         if !self.is_leader() || may_lead || self.node.raft.lead_transferee.is_some() {

@@ -99,8 +99,8 @@ impl<T> RaftGroup<T> {
         if self.is_installing() || self.check_for_divergence(&message) {
             return;
         }
-        // With a single voter raft-rs confirms a read at once, even if the leader is not that
-        // voter.
+        // Drop the request: with a single voter, raft-rs would confirm the read immediately, even
+        // though this leader is not that voter.
         if kind == MessageType::MsgReadIndex && self.is_leader() && !self.is_voter() {
             return;
         }
@@ -108,8 +108,9 @@ impl<T> RaftGroup<T> {
         let is_response = kind == MessageType::MsgHeartbeatResponse;
         let is_heartbeat = kind == MessageType::MsgHeartbeat || is_response;
         if is_response && self.quiescence.is_quiescent() && message.term <= self.node.raft.term {
-            // Either the response predates its sender's quiescence, which is no reason to wake up,
-            // or a late heartbeat woke the sender. A learner would not quiesce again on its own.
+            // Stay quiescent. The response was either sent before its sender became quiescent, or a
+            // late heartbeat woke the sender. Ask it to quiesce again; a learner never would by
+            // itself.
             self.propose_quiescence_again(PeerId(message.from), effects);
             return;
         }

@@ -18,7 +18,7 @@ use crate::multi_raft::{
     Effects, GroupMember, RaftRefusal, Reply, SnapshotInstall, SnapshotRequest,
 };
 
-/// A received snapshot: the name of the staged file and the state machine's description.
+/// A received snapshot: the name of its staged file, and the state machine's metadata.
 #[derive(Debug, Default)]
 pub(crate) struct StagedSnapshot {
     pub(crate) id: String,
@@ -140,10 +140,10 @@ impl<T> RaftGroup<T> {
     }
 
     /// Returns true if raft-rs is still waiting for the outcome of this snapshot.
-    pub(crate) fn wants_snapshot(&self, make: &SnapshotRequest) -> bool {
-        let progress = self.node.raft.prs().get(make.to.0);
+    pub(crate) fn wants_snapshot(&self, request: &SnapshotRequest) -> bool {
+        let progress = self.node.raft.prs().get(request.to.0);
         self.is_leader()
-            && self.node.raft.term == make.term.0
+            && self.node.raft.term == request.term.0
             && progress.is_some_and(|progress| progress.state == ProgressState::Snapshot)
     }
 
@@ -160,7 +160,8 @@ impl<T> RaftGroup<T> {
         let status =
             if delivered { raft::SnapshotStatus::Finish } else { raft::SnapshotStatus::Failure };
         self.node.report_snapshot(to.0, status);
-        // raft-rs keeps a request for a rebuild if the receiver's response overtook this report.
+        // Clear any rebuild request. raft-rs keeps it if the receiver's response arrived before
+        // this report.
         if let Some(progress) = self.node.raft.mut_prs().get_mut(to.0) {
             progress.pending_request_snapshot = raft::INVALID_INDEX;
         }

@@ -1,10 +1,10 @@
-//! Probes by which a learner that has lost contact with its leader finds out why.
+//! Leader probes, which a learner sends after losing contact with its leader to learn the cause.
 //!
 //! A learner cannot campaign, so no other peer would notice it. Its leader may have become
 //! quiescent without it, or removed it, or the group may have been merged into another. A quiescent
 //! leader that is probed by a member wakes up, and the whole group later becomes quiescent again. A
-//! node whose group was merged reports that (see [`UnknownPeer`](crate::multi_raft::UnknownPeer)). A
-//! group that has removed the learner does not respond; placement then removes the replica.
+//! node whose group was merged reports that (see [`UnknownPeer`](crate::multi_raft::UnknownPeer)).
+//! A group that has removed the learner does not respond; placement then removes the replica.
 //!
 //! A quiescent follower sends no probes, because its leader's liveness heartbeats cover it. If
 //! those disagree with the local set of quiescent groups (see
@@ -21,8 +21,8 @@ use super::message::{HIBERNATE_ACK, WAKE};
 use super::{GroupContext, RaftGroup, message};
 use crate::multi_raft::Effects;
 
-/// Time without leader contact before the first probe. Probes repeat each time that this duration
-/// has doubled, and at least once a minute.
+/// Time without leader contact before the first probe. Later probes back off exponentially, up to
+/// `MAX_PROBE_INTERVAL`.
 const PROBE_AFTER: Duration = Duration::from_secs(5);
 const MAX_PROBE_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum extra delay per group, so that groups that lost the same leader do not probe at once.
@@ -75,8 +75,8 @@ impl<T> RaftGroup<T> {
         }
     }
 
-    /// Responds to a quiescence acknowledgement with a wake-up, unless this peer leads the sender
-    /// in the sender's term.
+    /// Responds to a quiescence acknowledgement with a wake-up, unless the sender is a member and
+    /// this peer is the leader in the sender's term.
     pub(super) fn reject_unknown_follower(&self, envelope: &Envelope, effects: &mut Effects<T>) {
         let is_member = self.members.iter().any(|member| member.peer.0 == envelope.from_peer);
         let leads_it = self.is_leader() && is_member && self.node.raft.term == envelope.term;
@@ -95,15 +95,16 @@ impl<T> RaftGroup<T> {
             return self.wake();
         }
         let sender = self.members.iter().find(|member| member.peer == from);
-        let last_seen = sender.is_some_and(|sender| !context.nodes.is_down(sender.node));
-        if last_seen && self.is_leader() && self.quiescence.is_quiescent() {
+        let is_live_member = sender.is_some_and(|sender| !context.nodes.is_down(sender.node));
+        if is_live_member && self.is_leader() && self.quiescence.is_quiescent() {
             self.wake();
             self.node.ping();
         }
     }
 }
 
-/// Returns the wake-up for a quiescence acknowledgement whose addressee does not lead the sender.
+/// Builds the wake-up response to a quiescence acknowledgement that was sent to a peer other than
+/// the sender's leader. Returns `None` for any other message.
 pub(crate) fn unknown_follower_response(envelope: &Envelope) -> Option<Envelope> {
     let (from, to) = (PeerId(envelope.to_peer), PeerId(envelope.from_peer));
     let group = RegionId(envelope.group);

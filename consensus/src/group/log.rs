@@ -163,7 +163,7 @@ impl GroupLog {
             old.term,
             hard.term
         );
-        // Two votes in one term elect two leaders.
+        // Voting twice in one term could elect two leaders.
         let is_free = hard.term > old.term || old.vote == 0;
         assert!(is_free || hard.vote == old.vote, "{group}: a second vote in term {}", old.term);
         assert!(hard.commit >= old.commit, "{group}: commit index regressed to {}", hard.commit);
@@ -224,8 +224,9 @@ impl GroupLog {
         Ok(())
     }
 
-    /// Truncates all applied entries and writes the other records before them again, so that no
-    /// stored key below the first unapplied entry is needed any more. Reads nothing.
+    /// Repairs a damaged log without reading it: truncates all applied entries and rewrites the
+    /// hard state and truncated state. No old record before the first unapplied entry is then
+    /// needed.
     pub(crate) fn rewrite_applied(&mut self, batch: &mut WriteBatch) {
         if self.applied.0 == 0 || self.truncate(self.applied.0, batch).is_err() {
             return;
@@ -299,8 +300,8 @@ impl GroupLog {
         );
         match scanned {
             Ok(()) => {}
-            // Applied entries are read only for a lagging member, which can take a snapshot instead.
-            // The engine has recorded the damage and will have the log truncated.
+            // Applied entries are read only for a lagging member, which can take a snapshot
+            // instead. The engine has recorded the damage and will have the log truncated.
             Err(EngineError::Corrupt { .. }) if low <= self.applied.0 => {
                 return Err(raft::Error::Store(StorageError::Compacted));
             }
@@ -340,7 +341,8 @@ impl Storage for GroupLog {
         }
         let limit = max_size.into().unwrap_or(u64::MAX);
         let tail_first = self.tail.front().map_or(u64::MAX, |entry| entry.index);
-        // Without a limit raft-rs needs the whole range: it reads once to find membership changes.
+        // Without a limit, return the whole range: raft-rs reads it once to find membership
+        // changes.
         let mut entries = match low < tail_first {
             true => self.read(low, high.min(tail_first), limit)?,
             // Usually there is one entry, and a growing vector would allocate four.

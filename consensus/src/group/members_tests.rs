@@ -57,7 +57,7 @@ fn a_step_needs_live_majorities_a_leader_that_stays_and_learners_that_are_close(
         ("1 2 3", "1 2 3 4l", &[], None, Ok(())),
         ("1 2 3", "1 2 3 4l", &[3], None, Ok(())),
         ("1 2 3", "1 2 3 4l", &[2, 3], None, Err(R::NoQuorum(Side::Present))),
-        // A learner counts in no majority, and need not be there yet.
+        // A learner does not count toward a quorum, so it may be added while it is down.
         ("1 2 3", "1 2 3 4l", &[4], None, Ok(())),
         ("1 2 3 4l 5l", "1 2 3 4l", &[2, 3], None, Err(R::NoQuorum(Side::Present))),
         ("1 2 3 4l", "1 2 3", &[4], None, Ok(())),
@@ -79,7 +79,7 @@ fn a_step_needs_live_majorities_a_leader_that_stays_and_learners_that_are_close(
         ("1 2l", "1d 2i", &[], Some((2, NO_DATA)), Err(R::NoData(PeerId(2)))),
         ("1 2l", "1d 2i", &[], Some((2, MAX_BEHIND + 1)), behind(2, MAX_BEHIND + 1)),
         ("1 2l 3l 4l", "1d 2i 3i 4i", &[], None, Err(R::LeaderDemoted)),
-        // How close a learner must be.
+        // The maximum lag of a learner that is promoted.
         ("1 2 3 4l", "1 2 3d 4i", &[], Some((4, MAX_BEHIND)), Ok(())),
         ("1 2 3 4l", "1 2 3d 4i", &[], Some((4, MAX_BEHIND + 1)), behind(4, MAX_BEHIND + 1)),
         ("1 2 3 4l 5l", "1 2 3 4l", &[], Some((5, 1_000_000)), Ok(())),

@@ -45,9 +45,9 @@ pub(crate) enum EnvelopeError {
     UnsolicitedVote,
 }
 
-/// Greatest term and index accepted; raft-rs adds to them without a check.
+/// Maximum accepted term or index, because raft-rs increments them without an overflow check.
 const MAX_NUMBER: u64 = 1 << 62;
-/// Longest name of a staged file.
+/// Maximum length of a staged snapshot file's name.
 const MAX_STAGED_NAME: usize = 100;
 
 /// Decodes a message type that is valid on the network. Proposals and leadership transfers are

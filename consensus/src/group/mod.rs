@@ -100,7 +100,8 @@ pub(crate) struct GroupContext<'a> {
     pub(crate) now: Instant,
     /// Liveness of the other nodes.
     pub(crate) nodes: &'a NodeTracker,
-    /// No votes or campaigns before this time, because the previous run may have made a promise.
+    /// No votes or campaigns before this time. Before it restarted, the process may have promised a
+    /// leader not to vote.
     pub(crate) no_votes_before: Instant,
     /// A lower bound on placement's clock in milliseconds, or 0 if unknown.
     pub(crate) time_ms: u64,
@@ -148,7 +149,7 @@ pub(crate) struct RaftGroup<T> {
     /// The highest read index returned to a follower. The response may overtake the entries, in
     /// which case the follower's reads wait for the next append.
     max_read_index_sent: u64,
-    /// From the leader: every member has the log up to here.
+    /// The index up to which every member has the log, as reported by the leader.
     safe_truncate: u64,
     is_log_damaged: bool,
     /// Leader only: inactive members, and since when.
@@ -167,7 +168,7 @@ pub(crate) struct RaftGroup<T> {
     is_published: bool,
     /// When this peer, as a learner, last probed the other members.
     last_probe: Instant,
-    /// Term and leader as published.
+    /// The term and leader that were last published to the view.
     published_leader: (u64, u64),
     pub(crate) touched: bool,
 }
@@ -316,7 +317,7 @@ impl<T> RaftGroup<T> {
         self.node_of(self.last_leader)
     }
 
-    /// Queues a command; it is proposed when the worker collects.
+    /// Queues a command. The next [`RaftGroup::collect`] proposes it.
     pub(crate) fn propose(
         &mut self,
         command: Bytes,

@@ -4,12 +4,12 @@
 //! The state is updated once per tick. Quiescent groups do not tick, but their last published state
 //! stays valid. Nothing is published if no member lags.
 //!
-//! Both also publish the loss of the quorum. Raft cannot distinguish it from an ordinary election,
-//! because neither has a leader. So this module also checks the liveness heartbeats of the voters'
-//! nodes, and counts only outages that outlast any election. Requests then fail immediately with an
-//! explanation instead of timing out. Safety does not depend on this result. It can be wrong
-//! briefly, if this process was paused and has not yet read the heartbeats that arrived meanwhile.
-//! The client then retries.
+//! Leaders and followers also publish the loss of the quorum. Raft cannot distinguish it from an
+//! ordinary election, because neither has a leader. So this module also checks the liveness
+//! heartbeats of the voters' nodes, and counts only outages that outlast any election. Requests
+//! then fail immediately with an explanation instead of timing out. Safety does not depend on this
+//! result. It can be wrong briefly, if this process was paused and has not yet read the heartbeats
+//! that arrived meanwhile. The client then retries.
 
 use std::time::Duration;
 
@@ -40,8 +40,9 @@ impl<T> RaftGroup<T> {
         if self.is_leader() {
             self.note_matches(context);
             let is_established = self.node.raft.apply_to_current_term();
-            // A new leader knows nothing of its members yet. But stalled ones may keep it from
-            // ever committing an entry.
+            // A new leader does not know its members' progress yet, so it waits until it has
+            // applied an entry of its term. Stalled members may prevent that, so they are published
+            // anyway.
             if is_established
                 || self.is_published
                 || self.others().any(|member| self.is_stalled(member.peer, context))

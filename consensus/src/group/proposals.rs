@@ -31,7 +31,7 @@ pub(crate) struct Proposals<T> {
     queue: Vec<Queued<T>>,
     queued_bytes: usize,
     proposed: VecDeque<Proposed<T>>,
-    /// Tokens in `proposed`.
+    /// Total number of tokens in `proposed`.
     waiting: usize,
 }
 
@@ -133,7 +133,7 @@ impl<T> Proposals<T> {
             }
             keeps
         });
-        // Otherwise a write would get the outcome of another one.
+        // Out-of-order proposals would give a write the outcome of another one.
         let in_order = self.proposed.iter().is_sorted_by(|one, next| one.index < next.index);
         assert!(in_order, "pending proposals are not in log order");
     }

@@ -132,11 +132,11 @@ impl<T> RaftGroup<T> {
         // This peer may already be quiescent, if its leader woke up unnoticed and asks again.
         self.leave_quiescence();
         let (term, last) = (self.node.raft.term, self.node.raft.raft_log.last_index());
-        // Liveness heartbeats imply that quiescent replicas have applied everything.
+        // Liveness heartbeats rely on quiescent replicas having applied their whole log.
         let applied = self.node.store().applied_index();
         assert!(applied == last, "{}: quiescent at applied index {applied} of {last}", self.id);
         let mark = if self.is_leader() {
-            // Only members count. Unknown senders are awake.
+            // Cover members only. A non-member that sent messages was not asked to quiesce.
             let others = self.others().map(|member| member.node).collect();
             Some(QuiescentMark::led(self.id, term, last, others))
         } else {
@@ -215,8 +215,8 @@ impl<T> RaftGroup<T> {
             && self.node.raft.raft_log.last_index() == envelope.index
             && self.quiescence.acknowledged(PeerId(envelope.from_peer), at)
         {
-            // A node that was down at the time of the request may be back. Its return is not
-            // reported twice, so its replica would be left behind.
+            // A node that was down when quiescence was requested may be back. Its return is
+            // reported only once, so check again here, or its replica would never catch up.
             if self.are_live_members_caught_up(context) {
                 self.quiesce();
             } else {

@@ -13,7 +13,7 @@ use crate::multi_raft::{
 };
 use crate::time::Instant;
 
-/// The lease is renewed when `1 / RENEW_SHARE` of it is left.
+/// The lease is renewed when `1 / RENEW_DIVISOR` of it is left.
 pub(crate) const RENEW_DIVISOR: u32 = 2;
 /// Between heartbeats, the commit index sent to followers advances in steps of this many entries,
 /// because applying in batches is cheaper (`docs/adr/0004`).
@@ -107,7 +107,8 @@ impl<T> RaftGroup<T> {
                 if batch.suspends_lease {
                     self.lease.suspend(last);
                     self.view.revoke();
-                    // The members should apply it at once, not with the next heartbeat.
+                    // Broadcast the commit index immediately, so that members apply the command
+                    // without waiting for the next heartbeat.
                     self.node.skip_bcast_commit(false);
                 }
             }

@@ -4,10 +4,11 @@
 //!
 //! * The state machine has quarantined it because its data is damaged, or has
 //!   [diverged](super::divergence). Its term and vote, and in the first case its log, are
-//!   intact, so it still votes and acknowledges entries. It may win an election, because it may have
-//!   the longest log, but it takes no proposals and transfers leadership to an intact voter.
-//! * A heartbeat proves that its log has lost entries that it had acknowledged, for example because its
-//!   disk ignored a sync. It neither votes nor campaigns until it has them, also after a restart.
+//!   intact, so it still votes and acknowledges entries. It may win an election, because it may
+//!   have the longest log, but it takes no proposals and transfers leadership to an intact voter.
+//! * A heartbeat proves that its log has lost entries that it had acknowledged, for example because
+//!   its disk ignored an fsync. It neither votes nor campaigns until it has them again, even across
+//!   a restart.
 //!
 //! Either way it notifies all other members periodically. The leader pauses replication to it and
 //! sends a snapshot that covers every entry sent so far, so replacing the log drops no acknowledged
@@ -43,7 +44,7 @@ pub(super) struct Rebuilds {
     requests: BTreeMap<PeerId, Instant>,
     /// When this peer last asked for its own rebuild.
     requested: Option<Instant>,
-    /// The highest index that a leader knew to be in the local log when it was missing.
+    /// The highest index that this peer acknowledged to a leader and then found missing in its log.
     acknowledged: u64,
     /// The value of `acknowledged` in the engine.
     saved: u64,
@@ -131,7 +132,8 @@ impl<T> RaftGroup<T> {
             return;
         }
         progress.pending_request_snapshot = if progress.pending_request_snapshot > applied {
-            // That index may not commit without this member: replicate until the next request.
+            // The index that the snapshot waits for may not commit without this member, so resume
+            // replication until its next request.
             INVALID_INDEX
         } else {
             let sent = progress.matched.max(progress.next_idx.saturating_sub(1));
@@ -140,8 +142,9 @@ impl<T> RaftGroup<T> {
         self.node.raft.send_append(from.0);
     }
 
-    /// A leader's heartbeat carries no commit index above what this peer has acknowledged. If the
-    /// log ends below it, records the loss and lowers the index, on which raft-rs would panic.
+    /// Detects lost log entries. A heartbeat's commit index never exceeds what this peer has
+    /// acknowledged, so a shorter log has lost entries. Records the loss and lowers the message's
+    /// commit index, which would make raft-rs panic.
     pub(super) fn check_for_lost_entries(&mut self, message: &mut Message) {
         let log = &self.node.raft.raft_log;
         let (last, committed) = (log.last_index(), log.committed);
@@ -159,9 +162,9 @@ impl<T> RaftGroup<T> {
         message.commit = committed;
     }
 
-    /// Hands a message to raft-rs, which ignores a snapshot whose last entry is in the log unless
-    /// it has asked for one. A quarantined or diverged replica accepts any snapshot that covers its
-    /// whole log.
+    /// Steps a message into raft-rs. raft-rs ignores an unrequested snapshot whose last entry is
+    /// already in the log. A quarantined or diverged replica overrides this, and accepts any
+    /// snapshot that covers its whole log.
     pub(super) fn step_raft(&mut self, message: Message) -> raft::Result<()> {
         let is_unusable = self.view.is_quarantined() || self.view.is_diverged();
         if message.msg_type != MessageType::MsgSnapshot || !is_unusable {

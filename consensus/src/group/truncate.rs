@@ -1,9 +1,9 @@
 //! Raft log truncation.
 //!
 //! The leader sends the minimum match index of all members with its appends and heartbeats, and
-//! each peer truncates up to it independently, in steps. The log that a lagging or unavailable
+//! each peer truncates up to it independently, in batches. The log that a lagging or unavailable
 //! member needs is retained up to a limit of entries and bytes; beyond that the member gets a
-//! snapshot. A group that becomes quiescent does not wait for a full step, because its log would
+//! snapshot. A group that becomes quiescent does not wait for a full batch, because its log would
 //! keep a copy of data that may have been deleted.
 //!
 //! From the time a snapshot is taken until its receiver has caught up, the log after it is
@@ -99,7 +99,8 @@ impl<T> RaftGroup<T> {
         }
         if span > options.max_log_entries || bytes > options.max_log_bytes {
             let half = first + span.div_ceil(2);
-            // A snapshot at the log's start has used up its limit, but later snapshots have not.
+            // The log is over its limit. Stop retaining it for a snapshot at its start, but keep
+            // the entries after any later snapshot in flight.
             let retained = self.transfers.values().copied().filter(|index| *index > first).min();
             to = to.max(retained.map_or(half, |index| half.min(index)));
         }

@@ -15,7 +15,7 @@ use crate::view::{GroupView, LostQuorum};
 /// A group to host: loaded at startup, bootstrapped, or created by a split.
 #[derive(Clone, Debug)]
 pub struct NewGroup {
-    /// Its id.
+    /// The group's id.
     pub group: RegionId,
     /// The local peer.
     pub peer: PeerId,
@@ -53,7 +53,7 @@ pub enum RaftEvent<T> {
     },
     /// Replicate a command.
     Propose {
-        /// The group.
+        /// The group to propose to.
         group: RegionId,
         /// The length-prefixed command (prost's `encode_length_delimited`).
         command: Bytes,
@@ -66,12 +66,12 @@ pub enum RaftEvent<T> {
     /// Change the membership by one step (see [`crate::multi_raft::check_members`]). Completes like
     /// a proposal. A violated rule yields [`RaftRefusal::Members`].
     ChangeMembers {
-        /// The group.
+        /// The group whose membership changes.
         group: RegionId,
         /// All members afterwards, with their roles.
         members: Vec<GroupMember>,
-        /// One length-prefixed command with which the state machine updates its own description of
-        /// the group. The state machine may reject it.
+        /// One length-prefixed command with which the state machine updates its own metadata of the
+        /// group. The state machine may reject it.
         command: Bytes,
         /// Identifies the request.
         token: T,
@@ -85,23 +85,23 @@ pub enum RaftEvent<T> {
     },
     /// Renew a lease that is in use and about to expire. There is no reply.
     RenewLease {
-        /// The group.
+        /// The group whose lease is renewed.
         group: RegionId,
     },
     /// End a group's quiescence, because its local replica was quarantined.
     Wake {
-        /// The group.
+        /// The group to wake.
         group: RegionId,
     },
     /// A block of the group's log is damaged on disk: truncate all applied entries, and write the
     /// hard state again from memory.
     LogDamaged {
-        /// The group.
+        /// The group whose log is damaged.
         group: RegionId,
     },
     /// Transfer leadership.
     TransferLeader {
-        /// The group.
+        /// The group whose leadership is transferred.
         group: RegionId,
         /// The node of the new leader.
         to: NodeId,
@@ -119,7 +119,7 @@ pub enum RaftEvent<T> {
     /// The state machine has applied a membership change. Sent in log order, before the
     /// [`RaftEvent::Applied`] that covers the entry. Not sent for a rejected change.
     Reconfigured(Reconfigured),
-    /// The state machine has applied up to here (data and applied index are written).
+    /// The state machine has applied entries up to `index`, and written the data and applied index.
     Applied {
         /// The group.
         group: RegionId,
@@ -135,7 +135,7 @@ pub enum RaftEvent<T> {
         group: RegionId,
         /// The receiver.
         to: PeerId,
-        /// Last applied entry in it.
+        /// The snapshot's last applied index.
         index: LogIndex,
     },
     /// The transfer of a snapshot requested by [`SnapshotRequest`] has ended.
@@ -156,7 +156,7 @@ pub enum RaftEvent<T> {
         /// The members recorded in the snapshot.
         members: Vec<GroupMember>,
     },
-    /// Messages to that process were lost: an outbox was full or a connection broke.
+    /// Messages to `node` were lost, because an outbox was full or a connection broke.
     Unreachable {
         /// The destination node.
         node: NodeId,
@@ -166,7 +166,7 @@ pub enum RaftEvent<T> {
 /// A message for another process.
 #[derive(Debug, Clone, PartialEq)]
 pub struct OutgoingMessage {
-    /// The process.
+    /// The destination node.
     pub to: NodeId,
     /// The connection to send it on.
     pub plane: Plane,
@@ -262,9 +262,9 @@ pub enum RaftRefusal {
 pub struct SnapshotRequest {
     /// The group.
     pub group: RegionId,
-    /// Sender.
+    /// The sending peer.
     pub from: PeerId,
-    /// Receiver.
+    /// The receiving peer.
     pub to: PeerId,
     /// The process of the receiver.
     pub node: NodeId,
@@ -287,13 +287,13 @@ pub struct SnapshotInstall {
     pub index: LogIndex,
     /// The term of that entry.
     pub term: Term,
-    /// The state machine's own description (see `SnapshotMeta.state`).
+    /// The state machine's metadata (see `SnapshotMeta.state`).
     pub state: Bytes,
-    /// The consensus part of the first, synced write.
+    /// The Raft records to include in the installation's first synced write.
     pub batch: WriteBatch,
 }
 
-/// Leadership or term of a group changed, seen from the local peer.
+/// A change of a group's leader or term, as seen by the local peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LeaderChange {
     /// The group.
@@ -375,7 +375,7 @@ impl<T> Effects<T> {
     }
 }
 
-/// The combined writes of all touched groups of a worker.
+/// The combined log writes of all groups that were active in one turn of a worker.
 #[derive(Debug)]
 pub struct PersistTask {
     /// Identifies the write when its completion is reported.

@@ -35,8 +35,8 @@ impl<T> MultiRaft<T> {
             // A split may be about to create the group here, or the peer may be about to be
             // replaced.
             let parking = self.parked.park(id, from, envelope, now);
-            // Send liveness heartbeats to the sender while the peer is being resolved. Otherwise
-            // the group may consider this node down and become quiescent without it.
+            // Send liveness heartbeats to the sender until the peer is created here. Otherwise the
+            // group may consider this node down and become quiescent without it.
             self.nodes.track(from, now);
             self.pending.discards.extend(parking.discard);
             if parking.should_report {

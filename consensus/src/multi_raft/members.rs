@@ -13,7 +13,7 @@ use thiserror::Error;
 /// Maximum number of voters in a group.
 pub const MAX_VOTERS: usize = 7;
 /// Maximum lag in entries, in replication or in apply, of a member that counts as caught up. Only
-/// such a member is promoted or given leadership. Catching up must take less than an election
+/// such a member is promoted or given leadership. The lag must be recoverable within an election
 /// timeout, in which a follower applies about ten thousand small entries.
 pub const MAX_BEHIND: u64 = 1_024;
 
@@ -138,7 +138,7 @@ pub enum MembersRefusal {
     /// A leadership transfer is in progress, or the leader is quarantined.
     #[error("leadership is being transferred: retry on the new leader")]
     TransferringLeader,
-    /// Either the change or the entries after it could not be committed.
+    /// A configuration has no live quorum, so the change or later entries could not commit.
     #[error("the {0} configuration has no majority on reachable stores")]
     NoQuorum(Side),
     /// The learner's node is unreachable, so it would delay commits.
@@ -191,9 +191,9 @@ pub fn check_members(
     step_between(present, wanted).map(|_| ())
 }
 
-/// Returns true if the step replaces a group's only voter. That voter is the leader and has no
-/// transfer target beforehand. It transfers leadership in the joint configuration, in which both
-/// vote and which a leader that is being demoted cannot leave.
+/// Returns true if the step replaces a group's only voter. That voter is the leader, and has no
+/// transfer target until the joint configuration is entered. It must transfer leadership then,
+/// because a leader that is being demoted cannot leave a joint configuration.
 pub fn replaces_only_voter(present: &[GroupMember], wanted: &[GroupMember]) -> bool {
     let voters = present.iter().filter(|member| member.is_incoming()).count();
     match step_between(present, wanted) {

@@ -64,7 +64,7 @@ pub struct MultiRaft<T> {
     parked: Parked,
     /// Destroyed peers, reported after the write in flight, which may include their records.
     destroyed: Vec<(RegionId, PeerId)>,
-    /// Effects made by `step`, handed out by the next `collect`.
+    /// Effects produced by `step`, which the next `collect` returns.
     pending: Effects<T>,
     writing: Option<(u64, Vec<RegionId>)>,
     writes: u64,
@@ -84,8 +84,8 @@ type HostedGroup<'a, T> = (&'a mut RaftGroup<T>, GroupContext<'a>, &'a mut Effec
 
 impl<T> MultiRaft<T> {
     /// Creates a worker without groups. `incarnation` must differ from that of every earlier run.
-    /// `now` is the start time. No vote is granted for one vote promise after it, because the
-    /// previous run may have made such a promise.
+    /// `now` is the start time. No vote is granted for [`RaftOptions::vote_promise_ms`] after it,
+    /// because the previous run may have promised a leader not to vote.
     pub fn new(
         options: RaftOptions,
         engine: Arc<dyn Engine>,
@@ -264,8 +264,8 @@ impl<T> MultiRaft<T> {
     }
 
     /// Returns true if the group still needs this snapshot to be sent.
-    pub fn wants_snapshot(&self, make: &SnapshotRequest) -> bool {
-        self.groups.get(&make.group).is_some_and(|group| group.wants_snapshot(make))
+    pub fn wants_snapshot(&self, request: &SnapshotRequest) -> bool {
+        self.groups.get(&request.group).is_some_and(|group| group.wants_snapshot(request))
     }
 
     /// Takes the engine error that occurred while reading a log, if any. The process must stop.

@@ -25,7 +25,7 @@ pub(super) enum LivenessChange {
     TimedOut { node: NodeId, last: Instant },
     /// Heartbeats resumed, from the same incarnation.
     Returned { node: NodeId },
-    /// The node has a new incarnation, so its earlier heartbeats cover no group any more.
+    /// The node has restarted, so its earlier heartbeats no longer cover any quiescent group.
     Restarted { node: NodeId, last: Instant },
 }
 

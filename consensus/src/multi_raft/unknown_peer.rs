@@ -29,7 +29,8 @@ pub struct UnknownPeer {
 }
 
 impl UnknownPeer {
-    /// Builds the response that `region`, in its final state, was merged into `into`.
+    /// Builds a response that reports the merge of this group into `into`. `region` is the group's
+    /// final descriptor.
     pub fn merged_response(&self, into: RegionId, region: metapb::Region) -> OutgoingMessage {
         let UnknownPeer { group, peer, from, from_peer, is_probe: _ } = *self;
         let envelope = Envelope {

@@ -12,7 +12,7 @@ use crate::time::Instant;
 
 /// Maximum number of groups that repeat their quiescence acknowledgement in one tick.
 const MAX_RESYNCS_PER_TICK: usize = 64;
-/// Interval between such repetitions while a digest mismatch persists.
+/// Interval between repeated quiescence acknowledgements while a digest mismatch persists.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Why a quiescent group is to be woken.
@@ -76,8 +76,8 @@ impl<T> MultiRaft<T> {
         }
     }
 
-    /// Makes the quiescent followers of a node repeat their acknowledgements if the digest in its
-    /// heartbeats differs from the local one.
+    /// Compares the quiescence digest in each node's heartbeats with the local one. On a lasting
+    /// mismatch, the local followers of that node repeat their quiescence acknowledgements.
     pub(super) fn compare_quiescent_groups(&mut self, now: Instant) {
         let mut mismatched = self.shared.quiescent.mismatched_nodes(now);
         mismatched.retain(|node| {

@@ -18,7 +18,7 @@ pub trait RaftCallbacks<T>: Send + Sync + 'static {
     fn changed(&self, _group: RegionId) {}
     /// Reports a message for a peer that is not hosted here. If the peer should exist, pass it to
     /// [`Node::create`](super::Node::create). Returns a response if the group is known to be gone.
-    fn unknown_peer(&self, _stranger: UnknownPeer) -> Option<OutgoingMessage> {
+    fn unknown_peer(&self, _unknown: UnknownPeer) -> Option<OutgoingMessage> {
         None
     }
     /// Returns a lower bound on placement's clock at `now`, in milliseconds since the Unix epoch,

@@ -39,7 +39,7 @@ impl Heartbeats {
         self.liveness.lock().received(from, heartbeat, clock::now(), &self.quiescent);
     }
 
-    /// See [`StoreLiveness::proof`].
+    /// Returns the confirmed times for a quiescent group; see [`StoreLiveness::proof`].
     pub(super) fn quiescence_proof(&self, quiesced: QuiescentPeriod) -> Option<QuiescenceProof> {
         self.liveness.lock().proof(quiesced)
     }

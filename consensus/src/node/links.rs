@@ -24,7 +24,8 @@ pub(super) const PROTOCOL: u32 = 1;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const RECONNECT_BACKOFF: Backoff =
     Backoff::new(Duration::from_millis(20), Duration::from_millis(500));
-/// A link that lasted this long was accepted. Its failure is logged again and resets the backoff.
+/// A link that stays up this long counts as established. If it then fails, the backoff restarts
+/// and the error is logged even if it is a repeat.
 const STABLE_AFTER: Duration = Duration::from_secs(1);
 /// Maximum number of messages preallocated for each node and plane.
 const MAX_PREALLOCATED: usize = 32;
@@ -114,7 +115,7 @@ impl Links {
         let capacity = messages.len().div_ceil(2).min(MAX_PREALLOCATED);
         for message in messages {
             let key = (message.to, message.plane);
-            match groups.iter_mut().find(|(last_error, _)| *last_error == key) {
+            match groups.iter_mut().find(|(known, _)| *known == key) {
                 Some((_, envelopes)) => envelopes.push(message.envelope),
                 None => {
                     let mut envelopes = Vec::with_capacity(capacity);
@@ -133,8 +134,8 @@ impl Links {
     }
 
     /// Sends a liveness heartbeat.
-    pub(super) fn send_heartbeat(&self, to: NodeId, send_heartbeat: Beat) {
-        self.outbox(to, Plane::Control).heartbeat(send_heartbeat);
+    pub(super) fn send_heartbeat(&self, to: NodeId, heartbeat: Beat) {
+        self.outbox(to, Plane::Control).heartbeat(heartbeat);
     }
 
     /// Closes all links.
@@ -145,7 +146,8 @@ impl Links {
     }
 }
 
-/// Opens a connection to a process. Data flows towards the server, so the server's window applies.
+/// Opens a connection to a process. Data flows to the server, so its HTTP/2 flow control window
+/// applies.
 pub(super) async fn connect(dialer: &Dialer, address: &str) -> Result<Channel, String> {
     let endpoint =
         endpoint(address).map_err(|error| error.to_string())?.connect_timeout(CONNECT_TIMEOUT);
@@ -165,7 +167,7 @@ async fn keep_link(
     let mut last_error = String::new();
     loop {
         let error = match addresses.address(to) {
-            None => "its address is not known yet".to_owned(),
+            None => "the node's address is not known yet".to_owned(),
             Some(address) => match connect(&addresses.dialer(), &address).await {
                 Err(error) => error,
                 Ok(channel) => {
@@ -189,8 +191,7 @@ async fn keep_link(
                         last_error.clear();
                     }
                     match ended {
-                        // The server ends the stream only when it shuts down, and this side when
-                        // closed.
+                        // Only a shutdown of either side ends the stream without an error.
                         Ok(_) => "the other side closed the stream".to_owned(),
                         Err(status) => {
                             witness.refused(to, &status).await;

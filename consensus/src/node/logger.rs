@@ -1,4 +1,4 @@
-//! raft-rs logs through slog; this hands its warnings to `tracing`.
+//! Forwards raft-rs's `slog` output to `tracing`.
 
 use slog::{Drain, Level, Logger, Never, OwnedKVList, Record, o};
 

@@ -92,7 +92,7 @@ impl<T> Mailbox<T> {
         Ok(())
     }
 
-    /// Adds a hint without waking the worker, which finds it at its next item or tick.
+    /// Adds a droppable item without waking the worker, which sees it at its next input or tick.
     fn push_without_wake(&self, msg: WorkerMsg<T>) {
         let mut queue = self.queue.lock();
         if !queue.closed && queue.msgs.len() < CAPACITY {
@@ -281,9 +281,10 @@ impl<T: 'static> Mailboxes<T> {
         self.deliver(worker, from, vec![envelope])
     }
 
-    /// Asks the worker to take a snapshot for sending. The send slots bound these requests.
-    pub(super) fn snapshot(&self, ticket: SendTicket, make: SnapshotRequest) {
-        let _ = self.of(make.group).push(WorkerMsg::Snapshot(ticket, make), true);
+    /// Asks the worker to take a snapshot for sending. The limit on concurrent transfers bounds
+    /// these requests.
+    pub(super) fn snapshot(&self, ticket: SendTicket, request: SnapshotRequest) {
+        let _ = self.of(request.group).push(WorkerMsg::Snapshot(ticket, request), true);
     }
 
     /// Queues peer messages. Returns false if any were dropped.
@@ -301,12 +302,12 @@ impl<T: 'static> Mailboxes<T> {
 }
 
 impl<T: Send + 'static> SenderHost for Mailboxes<T> {
-    fn take_snapshot(&self, ticket: SendTicket, make: SnapshotRequest) {
-        self.snapshot(ticket, make);
+    fn take_snapshot(&self, ticket: SendTicket, request: SnapshotRequest) {
+        self.snapshot(ticket, request);
     }
 
-    fn sent(&self, make: &SnapshotRequest, delivered: bool) {
-        let (group, to) = (make.group, make.to);
+    fn sent(&self, request: &SnapshotRequest, delivered: bool) {
+        let (group, to) = (request.group, request.to);
         self.notify(group, RaftEvent::SnapshotSent { group, to, delivered });
     }
 }

@@ -42,7 +42,7 @@ pub use monitor::Monitor;
 pub use service::PeerService;
 pub use witness::{Witness, mark_stale, next_history, refuse_stale};
 
-// Released paths of types in the servers' configurations and entry points.
+// Keeps the published import paths of types used in server configurations and entry points.
 #[doc(hidden)]
 pub use quorate_server::{config, listen, ranges, security};
 
@@ -93,7 +93,7 @@ pub struct Node<T> {
     mailboxes: Arc<Mailboxes<T>>,
     links: Arc<Links>,
     receiver: Arc<SnapshotReceiver>,
-    transmitter: Arc<SnapshotSender>,
+    sender: Arc<SnapshotSender>,
     heartbeats: Arc<Heartbeats>,
     monitor: Arc<Monitor>,
     witness: Arc<Witness>,
@@ -153,7 +153,7 @@ impl<T: Send + 'static> Node<T> {
             witness.clone(),
             Arc::new(move |node| link_mailboxes.unreachable(node)),
         ));
-        let transmitter = SnapshotSender::new(
+        let sender = SnapshotSender::new(
             &options.snapshots,
             identity,
             runtime.clone(),
@@ -204,7 +204,7 @@ impl<T: Send + 'static> Node<T> {
                 machine: machine.clone(),
                 replies: replies.clone(),
                 links: links.clone(),
-                transmitter: transmitter.clone(),
+                sender: sender.clone(),
                 counters: counters.clone(),
                 worker_status,
             };
@@ -222,7 +222,7 @@ impl<T: Send + 'static> Node<T> {
                     });
                     let outcome = std::panic::catch_unwind(run).unwrap_or_else(|_| {
                         let during = format!("running raft worker {number}");
-                        let reason = "it panicked; see the log for where".to_owned();
+                        let reason = "the thread panicked; see the log for details".to_owned();
                         Err(EngineError::Fatal { during, reason })
                     });
                     if let Err(error) = outcome {
@@ -244,7 +244,7 @@ impl<T: Send + 'static> Node<T> {
             mailboxes,
             links,
             receiver,
-            transmitter,
+            sender,
             heartbeats,
             monitor,
             witness,
@@ -310,7 +310,7 @@ impl<T: Send + 'static> Node<T> {
     pub fn peer_service(&self) -> PeerServer<PeerService<T>> {
         let service = PeerService {
             identity: self.identity,
-            addresses: self.transmitter.addresses.clone(),
+            addresses: self.sender.addresses.clone(),
             mailboxes: self.mailboxes.clone(),
             receiver: self.receiver.clone(),
             heartbeats: self.heartbeats.clone(),
@@ -321,11 +321,11 @@ impl<T: Send + 'static> Node<T> {
 
     /// Updates the concurrency and rate limits of snapshot transfers, including running ones.
     pub fn limit_snapshots(&self, options: &SnapshotOptions) {
-        self.transmitter.set_limits(options);
+        self.sender.set_limits(options);
         self.receiver.set_limits(options);
     }
 
-    /// Returns this process's run history and what it has seen of others.
+    /// Returns the witness, which detects processes that run on an older copy of their data.
     pub fn witness(&self) -> &Arc<Witness> {
         &self.witness
     }
@@ -355,7 +355,7 @@ impl<T: Send + 'static> Node<T> {
 
     /// Returns the running and queued snapshot transfers in both directions.
     pub fn snapshots(&self) -> Vec<SnapshotProgress> {
-        let mut all = self.transmitter.list();
+        let mut all = self.sender.list();
         all.extend(self.receiver.list());
         all
     }
@@ -388,7 +388,7 @@ impl<T: Send + 'static> Node<T> {
     /// Stops snapshot transfers (keeping partially received data), lets the workers drain their
     /// queues, stops them and closes the links. Blocks, so do not call it on a runtime thread.
     pub fn shutdown(&self) {
-        self.transmitter.close();
+        self.sender.close();
         self.receiver.close();
         self.mailboxes.stop();
         for thread in self.threads.lock().drain(..) {

@@ -117,7 +117,7 @@ impl Outbox {
                     break;
                 }
             }
-            // Uses the same estimate as `push`, so the check costs nothing extra.
+            // `bytes` is the size estimate that was computed anyway, so the check is free.
             assert!(
                 bytes <= MAX_ACCEPTED_FRAME_BYTES,
                 "a frame of {bytes} bytes exceeds the receiver's limit"

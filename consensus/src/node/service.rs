@@ -18,7 +18,7 @@ use super::snapshot_receiver::SnapshotReceiver;
 use super::witness::Witness;
 use crate::multi_raft::LeaseTiming;
 
-/// Responses of one snapshot RPC: the resume position and the result.
+/// Number of responses in one snapshot RPC: the resume position and the result.
 const MAX_RESPONSES: usize = 2;
 
 /// The gRPC service for the other nodes of the cluster.

@@ -25,13 +25,13 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Runs the attempt. Returns the snapshot for a retry, unless its reader thread failed.
 pub(super) async fn run(
-    transmitter: &Arc<SnapshotSender>,
+    sender: &Arc<SnapshotSender>,
     ticket: SendTicket,
     request: &SnapshotRequest,
     mut snapshot: Box<OutgoingSnapshot>,
 ) -> (Option<Box<OutgoingSnapshot>>, DeliveryOutcome) {
-    // The estimate costs a hundred reads.
-    let engine = Arc::clone(&transmitter.engine);
+    // Estimate the size on a background thread, because it takes about a hundred reads.
+    let engine = Arc::clone(&sender.engine);
     let sized = background::spawn("snapshot-size", move || {
         if snapshot.total_bytes == 0 {
             let source = &snapshot.source;
@@ -43,8 +43,8 @@ pub(super) async fn run(
     let Ok(mut snapshot) = sized.await else {
         return (None, DeliveryOutcome::Interrupted("cannot start a reader thread".to_owned()));
     };
-    let header = snapshot.header(Some(transmitter.identity.hello(request.node, Plane::Bulk)));
-    let (chunks, mut responses) = match open(transmitter, request, header).await {
+    let header = snapshot.header(Some(sender.identity.hello(request.node, Plane::Bulk)));
+    let (chunks, mut responses) = match open(sender, request, header).await {
         Ok(call) => call,
         Err(outcome) => return (Some(snapshot), outcome),
     };
@@ -60,15 +60,15 @@ pub(super) async fn run(
         Err(outcome) => return (Some(snapshot), outcome),
     };
     if from > 0 {
-        transmitter.counters.snapshots_resumed.add(1);
+        sender.counters.snapshots_resumed.add(1);
     }
     let total = snapshot.total_bytes;
-    transmitter.progressed(ticket, (sent, total));
-    let transmitter = Arc::clone(transmitter);
+    sender.progressed(ticket, (sent, total));
+    let sender = Arc::clone(sender);
     let reading = background::spawn("snapshot-send", move || {
         let read = snapshot.read(from, CHUNK_BYTES, &mut |chunk, sent| {
-            send(&transmitter, chunk, &chunks) && {
-                transmitter.progressed(ticket, (sent, total));
+            send(&sender, chunk, &chunks) && {
+                sender.progressed(ticket, (sent, total));
                 true
             }
         });
@@ -88,14 +88,15 @@ pub(super) async fn run(
 }
 
 async fn open(
-    transmitter: &SnapshotSender,
+    sender: &SnapshotSender,
     request: &SnapshotRequest,
     header: SnapshotHeader,
 ) -> Result<(mpsc::Sender<SnapshotChunk>, Streaming<SnapshotAnswer>), DeliveryOutcome> {
-    let address = transmitter.addresses.address(request.node);
-    let address = address
-        .ok_or_else(|| DeliveryOutcome::Interrupted("its address is not known".to_owned()))?;
-    let dialer = transmitter.addresses.dialer();
+    let address = sender.addresses.address(request.node);
+    let address = address.ok_or_else(|| {
+        DeliveryOutcome::Interrupted("the receiver's address is not known".to_owned())
+    })?;
+    let dialer = sender.addresses.dialer();
     let channel = connect(&dialer, &address).await.map_err(DeliveryOutcome::Interrupted)?;
     let (chunks, receiver) = mpsc::channel(CHUNK_QUEUE_LEN);
     let first = SnapshotChunk { header: Some(header), ..SnapshotChunk::default() };
@@ -124,19 +125,19 @@ fn outcome_of(response: Result<Option<SnapshotAnswer>, Status>) -> DeliveryOutco
 
 /// Sends one chunk once the rate limit allows it. Returns false if the RPC has ended.
 fn send(
-    transmitter: &SnapshotSender,
+    sender: &SnapshotSender,
     chunk: SnapshotChunk,
     chunks: &mpsc::Sender<SnapshotChunk>,
 ) -> bool {
     let length = chunk.data.len() as u64;
-    let wait = transmitter.limiter.lock().take(length, clock::now());
+    let wait = sender.limiter.lock().take(length, clock::now());
     if !wait.is_zero() {
         std::thread::sleep(wait);
     }
     if chunks.blocking_send(chunk).is_err() {
         return false;
     }
-    transmitter.counters.snapshot_chunks_sent.add(1);
-    transmitter.counters.snapshot_bytes_sent.add(length);
+    sender.counters.snapshot_chunks_sent.add(1);
+    sender.counters.snapshot_bytes_sent.add(length);
     true
 }

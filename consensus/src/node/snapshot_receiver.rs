@@ -366,7 +366,7 @@ pub(super) async fn sweep(receiver: Weak<SnapshotReceiver>) {
 }
 
 async fn wait_for_stop(stopped: &mut watch::Receiver<bool>) {
-    // The sender is dropped only when the RPC itself ends.
+    // The stop signal's sender is dropped only when the RPC ends, so ignore that error.
     let _ = stopped.wait_for(|stopped| *stopped).await;
 }
 

@@ -45,7 +45,7 @@ pub(super) struct SnapshotSender {
 
 struct SenderState {
     queue: SendQueue,
-    /// The running RPCs. Dropping a sender cancels its RPC.
+    /// Cancellation handles of the running RPCs. Dropping a handle cancels its RPC.
     calls: HashMap<SendTicket, oneshot::Sender<()>>,
     closed: bool,
 }
@@ -61,7 +61,7 @@ impl SnapshotSender {
         host: Arc<dyn SenderHost>,
     ) -> Arc<Self> {
         let queue = SendQueue::new(options.sending, options.resume(), identity.incarnation);
-        let transmitter = Arc::new(Self {
+        let sender = Arc::new(Self {
             identity,
             addresses,
             counters,
@@ -72,8 +72,8 @@ impl SnapshotSender {
             state: Mutex::new(SenderState { queue, calls: HashMap::new(), closed: false }),
             changed: Arc::new(Notify::new()),
         });
-        runtime.spawn(run_tasks(Arc::downgrade(&transmitter)));
-        transmitter
+        runtime.spawn(run_tasks(Arc::downgrade(&sender)));
+        sender
     }
 
     pub(super) fn set_limits(&self, options: &SnapshotOptions) {
@@ -121,7 +121,7 @@ impl SnapshotSender {
         self.changed.notify_one();
     }
 
-    fn run_tasks(self: &Arc<Self>, task: SendTask) {
+    fn run_task(self: &Arc<Self>, task: SendTask) {
         match task {
             SendTask::TakeSnapshot(ticket, request) => self.host.take_snapshot(ticket, request),
             SendTask::Call(ticket, request, snapshot) => {
@@ -185,11 +185,11 @@ impl SnapshotSender {
 }
 
 /// Executes the queue's tasks until the sender is closed or dropped.
-async fn run_tasks(transmitter: Weak<SnapshotSender>) {
+async fn run_tasks(sender: Weak<SnapshotSender>) {
     /// Bounds the time until this task notices that the sender was dropped.
     const MAX_WAIT: Duration = Duration::from_secs(1);
     loop {
-        let Some(this) = transmitter.upgrade() else { return };
+        let Some(this) = sender.upgrade() else { return };
         let wait = loop {
             let now = clock::now();
             let task = {
@@ -200,7 +200,7 @@ async fn run_tasks(transmitter: Weak<SnapshotSender>) {
                 state.queue.next(now).ok_or_else(|| state.queue.next_time())
             };
             match task {
-                Ok(task) => this.run_tasks(task),
+                Ok(task) => this.run_task(task),
                 Err(time) => break time.map_or(MAX_WAIT, |time| time.since(now).min(MAX_WAIT)),
             }
         };

@@ -2,10 +2,10 @@
 //! as a *witness*: it records how far the others have progressed, and rejects one that has gone
 //! backwards. The comparison is in [`crate::run_history`].
 //!
-//! A process sends its run history when it opens a stream to a peer, and its sync number with each
-//! heartbeat. A witness accepts no messages from a stale peer. That peer durably marks its directory,
-//! stops, and refuses to start again. Stores send the same to every placement member, in an
-//! [`ObserveRequest`].
+//! A process sends its run history when it opens a stream to a peer, and the number of its latest
+//! fsync (*sync number*) with each heartbeat. A witness accepts no messages from a stale peer. That
+//! peer durably marks its directory, stops, and refuses to start again. Stores also send their
+//! history and sync number to every placement member, in an [`ObserveRequest`].
 //!
 //! The released peer messages cannot gain fields (`docs/adr/0057`). So the history is sent as
 //! request metadata, and the sync number as a `Vouch` for node 0, which older releases ignore.
@@ -36,11 +36,11 @@ const HISTORY: &[u8] = b"history";
 const STALE: &[u8] = b"stale";
 const PEER_PREFIX: &[u8] = b"witness/";
 const STORE_PREFIX: &[u8] = b"witness-store/";
-/// An operator creates this file in a data directory to use it although it is stale.
+/// Creating this file in a stale data directory lets the process use the directory anyway.
 const ACCEPT_FILE: &str = "ACCEPT_STALE";
 const METADATA: &str = "quorate-runs-bin";
 /// The node id of the `Vouch` that carries the sync number. No process has this id.
-const SYNC_NUMBER: u64 = 0;
+const SYNC_NUMBER_NODE_ID: u64 = 0;
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Refuses a data directory that a peer has found to be stale, unless the operator has accepted it.
@@ -76,8 +76,8 @@ pub fn next_history(engine: &dyn Engine, incarnation: u64) -> Result<Bytes, Engi
     Ok(with_new_run(engine, incarnation)?.encode())
 }
 
-/// Durably marks the directory as stale after the `refusal` of a witness, and returns the error with
-/// which the process must stop.
+/// Durably marks the directory as stale after the witness `by` rejected it with `refusal`. Returns
+/// the error with which the process must stop.
 pub async fn mark_stale(
     engine: Arc<dyn Engine>,
     by: impl Display,
@@ -96,7 +96,7 @@ pub async fn mark_stale(
 /// Stops the process with an error.
 type FailureSender = watch::Sender<Option<Arc<EngineError>>>;
 
-/// This process's history, and what it has seen of other processes.
+/// Holds this process's run history, and the latest [`RunPoint`] observed for each other process.
 pub struct Witness {
     engine: Weak<dyn Engine>,
     failure: Weak<FailureSender>,
@@ -108,7 +108,7 @@ pub struct Witness {
 }
 
 impl Witness {
-    /// Durably begins a run.
+    /// Durably appends a new run to the history, and loads the saved observations.
     pub(super) fn open(
         engine: &Arc<dyn Engine>,
         incarnation: u64,
@@ -122,18 +122,18 @@ impl Witness {
         Ok(Self { engine: Arc::downgrade(engine), failure, history, peers, stores })
     }
 
-    /// Returns this process's history, for [`ObserveRequest::history`].
+    /// Returns this process's encoded run history, for [`ObserveRequest::history`].
     pub fn history(&self) -> Bytes {
         self.history.encode()
     }
 
-    /// Returns this run's latest durable point, for [`ObserveRequest::point`].
+    /// Returns the current run and its latest durable sync number, for [`ObserveRequest::point`].
     pub fn point(&self) -> Bytes {
         let point = self.history.current().map(|run| RunPoint { synced: self.synced(), ..run });
         point.as_ref().map(RunPoint::encode).unwrap_or_default()
     }
 
-    /// Checks a store's history and records its point, whichever of them the request has.
+    /// Checks the store's run history and records its progress. The request may omit either.
     ///
     /// # Errors
     /// `DATA_LOSS` for an older copy, or `FAILED_PRECONDITION` while the original may be running.
@@ -164,7 +164,7 @@ impl Witness {
 
     /// Returns the entry that carries the sync number in a heartbeat.
     pub(super) fn progress(&self) -> Vouch {
-        Vouch { node: SYNC_NUMBER, time_ms: self.synced() }
+        Vouch { node: SYNC_NUMBER_NODE_ID, time_ms: self.synced() }
     }
 
     fn synced(&self) -> u64 {
@@ -184,14 +184,15 @@ impl Witness {
 
     /// Removes the sync number from a heartbeat of an admitted `run`, and records it.
     pub(super) fn observe(&self, from: NodeId, run: RunPoint, heartbeat: &mut Beat) {
-        let Some(vouch) = heartbeat.vouches.pop_if(|vouch| vouch.node == SYNC_NUMBER) else {
+        let Some(vouch) = heartbeat.vouches.pop_if(|vouch| vouch.node == SYNC_NUMBER_NODE_ID)
+        else {
             return;
         };
         self.peers.lock().observe(from, RunPoint { synced: vouch.time_ms, ..run }, clock::now());
     }
 
-    /// Marks the directory and stops the process if `status` is a witness's verdict that it is
-    /// stale.
+    /// Marks the data directory as stale and stops the process, if `status` is a witness's
+    /// rejection of the directory.
     pub async fn refused(&self, by: impl Display, status: &Status) {
         if let Some(engine) = self.engine.upgrade().filter(|_| status.code() == Code::DataLoss) {
             self.fail(mark_stale(engine, by, status).await);

@@ -37,9 +37,9 @@ pub(super) struct WorkerStatus {
     pub(super) neighbours: Mutex<Vec<NodeId>>,
     /// The neighbours whose heartbeats have timed out.
     pub(super) unreachable_nodes: Mutex<Vec<NodeId>>,
-    /// Groups hosted.
+    /// Number of hosted groups.
     pub(super) groups: AtomicU64,
-    /// Groups awake.
+    /// Number of hosted groups that are not quiescent.
     pub(super) awake: AtomicU64,
 }
 
@@ -51,7 +51,7 @@ pub(super) struct WorkerContext<M: StateMachine> {
     pub(super) machine: Arc<Mutex<M>>,
     pub(super) replies: Arc<dyn RaftCallbacks<M::Token>>,
     pub(super) links: Arc<Links>,
-    pub(super) transmitter: Arc<SnapshotSender>,
+    pub(super) sender: Arc<SnapshotSender>,
     pub(super) counters: Arc<NodeCounters>,
     pub(super) worker_status: Arc<WorkerStatus>,
 }
@@ -100,7 +100,7 @@ impl<M: StateMachine> Environment<M::Token> for WorkerContext<M> {
     }
 
     fn leader_changed(&mut self, change: LeaderChange) {
-        self.transmitter.leader_changed(&change);
+        self.sender.leader_changed(&change);
         self.replies.leader_changed(change);
     }
 
@@ -133,11 +133,11 @@ impl<M: StateMachine> Environment<M::Token> for WorkerContext<M> {
     }
 
     fn enqueue_snapshot(&mut self, request: SnapshotRequest) {
-        self.transmitter.enqueue(request);
+        self.sender.enqueue(request);
     }
 
     fn snapshot_taken(&mut self, ticket: SendTicket, source: Option<SnapshotSource>) {
-        self.transmitter.snapshot_taken(ticket, source);
+        self.sender.snapshot_taken(ticket, source);
     }
 
     fn write(&mut self, batch: WriteBatch, sync: bool) -> Result<(), EngineError> {

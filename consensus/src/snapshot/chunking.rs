@@ -10,7 +10,7 @@ use super::fold_digest;
 /// Extra buffer capacity for the last record, which takes a chunk beyond its target size.
 const SPARE_BYTES: usize = 4_096;
 
-/// Bit position of the family's number within a record's key length field.
+/// Bit position of the column family's number within a record's key length field.
 pub(super) const FAMILY_SHIFT: u32 = 24;
 
 /// The start of a chunk, and the totals of the chunks before it.
@@ -20,11 +20,11 @@ pub(super) struct ChunkMark {
     pub(super) cf: Cf,
     /// The lowest key of that family that the chunk may contain.
     pub(super) start: Bytes,
-    /// Records before it.
+    /// Number of records in earlier chunks.
     pub(super) records: u64,
-    /// Bytes of chunks before it.
+    /// Total bytes of earlier chunks.
     pub(super) bytes: u64,
-    /// Digest of the chunks before it.
+    /// Digest of the earlier chunks.
     pub(super) digest: u32,
 }
 
@@ -130,5 +130,5 @@ impl<'a> Chunker<'a> {
 }
 
 #[cfg(test)]
-#[path = "cutting_tests.rs"]
+#[path = "chunking_tests.rs"]
 mod tests;

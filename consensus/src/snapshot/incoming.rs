@@ -10,7 +10,6 @@ pub(super) struct IncomingTransfer {
     pub(super) queue_position: u64,
     pub(super) state: TransferState,
     pub(super) staged: TransferPosition,
-    /// The time of its last activity.
     pub(super) last_activity: Instant,
 }
 

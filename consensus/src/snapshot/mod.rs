@@ -2,10 +2,10 @@
 //!
 //! The sender's [`SendQueue`] has one job for each snapshot that Raft requests, in request order. A
 //! job whose receiver is busy, or whose connection broke, waits without losing its position. It
-//! reads chunks from an [`OutgoingSnapshot`]. The receiver's [`ReceiveRegistry`] tracks which transfers
-//! are running, which have staged chunks, and which were rejected first. A [`ChunkWriter`] verifies the
-//! chunks of one transfer and writes them to its staged file. Both sides limit their rate with a
-//! `ByteLimiter`.
+//! reads chunks from an [`OutgoingSnapshot`]. The receiver's [`ReceiveRegistry`] tracks which
+//! transfers are running, which are partly on disk, and the order of those that wait. A
+//! [`ChunkWriter`] verifies the chunks of one transfer and writes them to its *staged file*, which
+//! the engine later ingests. Both sides limit their rate with a `ByteLimiter`.
 //!
 //! Each transfer has a globally unique id. All its attempts send the same chunks, read from the
 //! same engine snapshot. A restarted sender or a new leader starts a new transfer.

@@ -21,7 +21,8 @@ pub struct SnapshotOptions {
     /// Seconds within which an interrupted transfer must resume before its data is removed.
     pub resume_secs: u64,
     /// MiB after which the receiver makes its data durable. This bounds the data resent after a
-    /// crash, and is the size of each SST file, which should be small (see `engine/src/rocks/options.rs`).
+    /// crash, and is the size of each SST file, which should be small (see
+    /// `engine/src/rocks/options.rs`).
     pub checkpoint_mib: u64,
 }
 

@@ -20,9 +20,9 @@ use crate::multi_raft::{GroupMember, SnapshotRequest, conf_of};
 
 /// A consistent snapshot of a group's state machine, ready to be sent.
 pub struct SnapshotSource {
-    /// Last applied entry in it.
+    /// The index of the last applied entry in the snapshot.
     pub index: LogIndex,
-    /// Its term.
+    /// The term of that entry.
     pub term: Term,
     /// The members at that entry.
     pub members: Vec<GroupMember>,
@@ -125,14 +125,14 @@ impl OutgoingSnapshot {
         take: &mut dyn FnMut(SnapshotChunk, u64) -> bool,
     ) -> Result<(), EngineError> {
         // `resume_position` has already checked that this chunk is known.
-        let Some(mut cutter) = Chunker::new(&mut self.chunk_index, from, size) else {
+        let Some(mut chunker) = Chunker::new(&mut self.chunk_index, from, size) else {
             return Ok(());
         };
         let mut more = true;
-        for (cf, range) in cutter.remaining_ranges(&self.source.end) {
+        for (cf, range) in chunker.remaining_ranges(&self.source.end) {
             let visit = &mut |key: &[u8], value: &[u8]| {
-                if let Some(chunk) = cutter.add(cf, key, value) {
-                    more = take(chunk, cutter.bytes());
+                if let Some(chunk) = chunker.add(cf, key, value) {
+                    more = take(chunk, chunker.bytes());
                 }
                 if more { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
             };
@@ -141,8 +141,8 @@ impl OutgoingSnapshot {
                 return Ok(());
             }
         }
-        let before = cutter.bytes();
-        let last = cutter.finish();
+        let before = chunker.bytes();
+        let last = chunker.finish();
         let bytes = before + last.data.len() as u64;
         take(last, bytes);
         Ok(())

@@ -51,8 +51,8 @@ pub struct TransferRequest {
 /// The admission decision for a transfer request.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Admission {
-    /// Start or resume the transfer. It supersedes the transfers in `superseded`, which are for the same
-    /// peer: stop them and remove their staged data.
+    /// Start or resume the transfer. The transfers in `superseded` are for the same peer and are
+    /// now obsolete: stop them and remove their staged data.
     Resume {
         /// The position to resume at.
         from: TransferPosition,
@@ -98,7 +98,7 @@ pub struct CallOutcome {
 }
 
 impl TransferPosition {
-    /// Returns the position recorded in a checkpoint note.
+    /// Returns the position stored with a staged file's checkpoint.
     pub fn of(staged: &StagedTransfer) -> Self {
         Self {
             next: staged.next_sequence,
@@ -126,7 +126,8 @@ impl TransferRequest {
         Ok((request, message))
     }
 
-    /// Returns the checkpoint note from which a later run can resume at `position`.
+    /// Returns the record to store with a checkpoint, so that the transfer can resume at `position`
+    /// after a restart.
     pub fn note(&self, position: TransferPosition) -> StagedTransfer {
         StagedTransfer {
             group: self.group.0,
@@ -152,8 +153,8 @@ impl ReceiveRegistry {
         self.slots = slots;
     }
 
-    /// Restores the unfinished staged files of earlier runs from their notes. Returns the ids of
-    /// those that cannot be resumed, which the caller must remove.
+    /// Restores the unfinished transfers of earlier runs from their checkpoint records. Returns the
+    /// ids of those that cannot be resumed, which the caller must remove.
     pub fn restore_all(&mut self, found: Vec<(String, Bytes)>, now: Instant) -> Vec<String> {
         let mut unreadable = Vec::new();
         for (id, note) in found {
@@ -333,7 +334,7 @@ impl ReceiveRegistry {
     /// Forgets transfers that were not resumed in time. Returns the ids of their staged files.
     pub fn expire(&mut self, now: Instant) -> Vec<String> {
         let keep = self.keep;
-        let mut superseded = Vec::new();
+        let mut expired = Vec::new();
         self.transfers.retain(|id, transfer| {
             let staged = transfer.staged.next > 0;
             let over = match transfer.state {
@@ -346,11 +347,11 @@ impl ReceiveRegistry {
                 }
             };
             if over && staged && transfer.state != TransferState::Finished {
-                superseded.push(id.clone());
+                expired.push(id.clone());
             }
             !over
         });
-        superseded
+        expired
     }
 
     /// Returns true if the transfer still holds its slot and was not superseded.

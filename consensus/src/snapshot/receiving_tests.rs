@@ -44,103 +44,103 @@ fn busy() -> Admission {
 
 #[test]
 fn rejected_senders_are_admitted_in_order() {
-    let mut desk = registry(2);
-    assert_eq!(desk.admit(request("a", 1), at(0)), resume_at(0));
-    assert_eq!(desk.admit(request("b", 2), at(0)), resume_at(0));
-    assert_eq!(desk.admit(request("c", 3), at(0)), busy());
-    assert_eq!(desk.admit(request("d", 4), at(100)), busy());
-    assert_eq!(desk.running(), 2);
-    desk.finished("a", at(200));
+    let mut receiver = registry(2);
+    assert_eq!(receiver.admit(request("a", 1), at(0)), resume_at(0));
+    assert_eq!(receiver.admit(request("b", 2), at(0)), resume_at(0));
+    assert_eq!(receiver.admit(request("c", 3), at(0)), busy());
+    assert_eq!(receiver.admit(request("d", 4), at(100)), busy());
+    assert_eq!(receiver.running(), 2);
+    receiver.finished("a", at(200));
     // The slot is reserved for c, so d waits although it retries first.
-    assert_eq!(desk.admit(request("d", 4), at(300)), busy());
-    assert_eq!(desk.admit(request("c", 3), at(500)), resume_at(0));
-    desk.finished("b", at(600));
-    assert_eq!(desk.admit(request("d", 4), at(800)), resume_at(0));
+    assert_eq!(receiver.admit(request("d", 4), at(300)), busy());
+    assert_eq!(receiver.admit(request("c", 3), at(500)), resume_at(0));
+    receiver.finished("b", at(600));
+    assert_eq!(receiver.admit(request("d", 4), at(800)), resume_at(0));
 }
 
 #[test]
 fn a_retry_with_a_newer_snapshot_keeps_its_position() {
-    let mut desk = registry(1);
-    assert_eq!(desk.admit(request("a", 1), at(0)), resume_at(0));
-    assert_eq!(desk.admit(request("b1", 2), at(0)), busy());
-    assert_eq!(desk.admit(request("c1", 3), at(0)), busy());
-    assert_eq!(desk.admit(request("b2", 2), at(500)), busy());
-    assert_eq!(desk.admit(request("c2", 3), at(500)), busy());
-    desk.finished("a", at(600));
-    assert_eq!(desk.admit(request("c3", 3), at(900)), busy());
+    let mut receiver = registry(1);
+    assert_eq!(receiver.admit(request("a", 1), at(0)), resume_at(0));
+    assert_eq!(receiver.admit(request("b1", 2), at(0)), busy());
+    assert_eq!(receiver.admit(request("c1", 3), at(0)), busy());
+    assert_eq!(receiver.admit(request("b2", 2), at(500)), busy());
+    assert_eq!(receiver.admit(request("c2", 3), at(500)), busy());
+    receiver.finished("a", at(600));
+    assert_eq!(receiver.admit(request("c3", 3), at(900)), busy());
     let superseded = vec!["b2".to_owned()];
     let from = position(0);
-    assert_eq!(desk.admit(request("b3", 2), at(1_000)), Admission::Resume { from, superseded });
-    desk.finished("b3", at(1_100));
+    assert_eq!(receiver.admit(request("b3", 2), at(1_000)), Admission::Resume { from, superseded });
+    receiver.finished("b3", at(1_100));
     let superseded = vec!["c3".to_owned()];
-    assert_eq!(desk.admit(request("c4", 3), at(1_400)), Admission::Resume { from, superseded });
+    assert_eq!(receiver.admit(request("c4", 3), at(1_400)), Admission::Resume { from, superseded });
 }
 
 #[test]
 fn a_sender_that_does_not_retry_loses_its_position() {
-    let mut desk = registry(1);
-    assert_eq!(desk.admit(request("a", 1), at(0)), resume_at(0));
-    assert_eq!(desk.admit(request("b", 2), at(0)), busy());
-    desk.finished("a", at(1_000));
-    assert_eq!(desk.admit(request("c", 3), at(2_000)), busy(), "b may still come");
-    assert_eq!(desk.admit(request("c", 3), at(2_500)), resume_at(0));
+    let mut receiver = registry(1);
+    assert_eq!(receiver.admit(request("a", 1), at(0)), resume_at(0));
+    assert_eq!(receiver.admit(request("b", 2), at(0)), busy());
+    receiver.finished("a", at(1_000));
+    assert_eq!(receiver.admit(request("c", 3), at(2_000)), busy(), "b may still come");
+    assert_eq!(receiver.admit(request("c", 3), at(2_500)), resume_at(0));
 }
 
 #[test]
 fn an_interrupted_transfer_resumes_and_keeps_its_position() {
-    let mut desk = registry(1);
-    assert_eq!(desk.admit(request("a", 1), at(0)), resume_at(0));
-    assert_eq!(desk.admit(request("b", 2), at(100)), busy());
-    desk.progressed("a", position(7), at(200));
+    let mut receiver = registry(1);
+    assert_eq!(receiver.admit(request("a", 1), at(0)), resume_at(0));
+    assert_eq!(receiver.admit(request("b", 2), at(100)), busy());
+    receiver.progressed("a", position(7), at(200));
     // Only five of the seven chunks are durable.
-    assert!(desk.interrupted("a", position(5), at(300)));
-    assert_eq!(desk.admit(request("b", 2), at(400)), resume_at(0), "a is not here");
-    assert_eq!(desk.admit(request("a", 1), at(500)), busy());
-    assert_eq!(desk.admit(request("c", 3), at(500)), busy());
-    desk.finished("b", at(600));
-    assert_eq!(desk.admit(request("c", 3), at(700)), busy(), "a came before c");
-    assert_eq!(desk.admit(request("a", 1), at(1_000)), resume_at(5));
+    assert!(receiver.interrupted("a", position(5), at(300)));
+    assert_eq!(receiver.admit(request("b", 2), at(400)), resume_at(0), "a is not here");
+    assert_eq!(receiver.admit(request("a", 1), at(500)), busy());
+    assert_eq!(receiver.admit(request("c", 3), at(500)), busy());
+    receiver.finished("b", at(600));
+    assert_eq!(receiver.admit(request("c", 3), at(700)), busy(), "a came before c");
+    assert_eq!(receiver.admit(request("a", 1), at(1_000)), resume_at(5));
 }
 
 #[test]
 fn a_transfer_without_chunks_is_forgotten() {
-    let mut desk = registry(1);
-    assert_eq!(desk.admit(request("a", 1), at(0)), resume_at(0));
-    assert!(!desk.interrupted("a", position(0), at(100)));
-    assert!(desk.list().is_empty());
+    let mut receiver = registry(1);
+    assert_eq!(receiver.admit(request("a", 1), at(0)), resume_at(0));
+    assert!(!receiver.interrupted("a", position(0), at(100)));
+    assert!(receiver.list().is_empty());
 }
 
 #[test]
 fn a_call_that_its_sender_gave_up_is_taken_over() {
-    let mut desk = registry(1);
-    assert_eq!(desk.admit(request("a", 1), at(0)), resume_at(0));
-    desk.progressed("a", position(3), at(100));
-    assert_eq!(desk.admit(request("a", 1), at(200)), Admission::TakeOver);
-    assert!(desk.interrupted("a", position(3), at(300)));
-    assert_eq!(desk.admit(request("a", 1), at(300)), resume_at(3));
+    let mut receiver = registry(1);
+    assert_eq!(receiver.admit(request("a", 1), at(0)), resume_at(0));
+    receiver.progressed("a", position(3), at(100));
+    assert_eq!(receiver.admit(request("a", 1), at(200)), Admission::TakeOver);
+    assert!(receiver.interrupted("a", position(3), at(300)));
+    assert_eq!(receiver.admit(request("a", 1), at(300)), resume_at(3));
 }
 
 #[test]
 fn a_new_leaders_transfer_supersedes_the_old_one() {
-    let mut desk = registry(1);
-    assert_eq!(desk.admit(request("old", 1), at(0)), resume_at(0));
-    desk.progressed("old", position(3), at(100));
+    let mut receiver = registry(1);
+    assert_eq!(receiver.admit(request("old", 1), at(0)), resume_at(0));
+    receiver.progressed("old", position(3), at(100));
     let superseded = vec!["old".to_owned()];
     assert_eq!(
-        desk.admit(request("new", 1), at(200)),
+        receiver.admit(request("new", 1), at(200)),
         Admission::Resume { from: position(0), superseded }
     );
     // The old transfer is not readmitted while its RPC is still writing.
-    assert_eq!(desk.admit(request("old", 1), at(250)), Admission::TakeOver);
-    assert_eq!((desk.running(), desk.list().len()), (1, 1), "it holds no slot");
+    assert_eq!(receiver.admit(request("old", 1), at(250)), Admission::TakeOver);
+    assert_eq!((receiver.running(), receiver.list().len()), (1, 1), "it holds no slot");
     // The old RPC ends, and its staged data is discarded.
-    assert!(!desk.interrupted("old", position(3), at(300)));
-    assert!(!desk.runs("old") && desk.runs("new"));
+    assert!(!receiver.interrupted("old", position(3), at(300)));
+    assert!(!receiver.runs("old") && receiver.runs("new"));
     // A transfer that was already interrupted is superseded too.
-    assert!(desk.interrupted("new", position(2), at(400)));
+    assert!(receiver.interrupted("new", position(2), at(400)));
     let superseded = vec!["new".to_owned()];
     assert_eq!(
-        desk.admit(request("newer", 1), at(500)),
+        receiver.admit(request("newer", 1), at(500)),
         Admission::Resume { from: position(0), superseded }
     );
 }
@@ -152,52 +152,52 @@ fn each_end_of_a_call_has_its_outcome() {
     let abort = |keep| CallOutcome { response: Err("cut".to_owned()), keep };
     let refused =
         |why: &str| CallOutcome { response: Ok(result(Err(why.to_owned()))), keep: false };
-    let mut desk = registry(2);
-    assert_eq!(desk.admit(request("a", 1), at(0)), resume_at(0));
+    let mut receiver = registry(2);
+    assert_eq!(receiver.admit(request("a", 1), at(0)), resume_at(0));
     assert_eq!(
-        desk.ended("a", broken(), position(0), at(1), never),
+        receiver.ended("a", broken(), position(0), at(1), never),
         abort(false),
         "nothing to keep"
     );
-    assert_eq!(desk.admit(request("a", 1), at(2)), resume_at(0));
-    assert_eq!(desk.ended("a", broken(), position(3), at(3), never), abort(true));
-    assert_eq!(desk.admit(request("a", 1), at(4)), resume_at(3));
+    assert_eq!(receiver.admit(request("a", 1), at(2)), resume_at(0));
+    assert_eq!(receiver.ended("a", broken(), position(3), at(3), never), abort(true));
+    assert_eq!(receiver.admit(request("a", 1), at(4)), resume_at(3));
     let full = ReceiveOutcome::Failed("the disk is full".to_owned());
-    assert_eq!(desk.ended("a", full, position(3), at(5), never), refused("the disk is full"));
-    assert_eq!(desk.running(), 0);
+    assert_eq!(receiver.ended("a", full, position(3), at(5), never), refused("the disk is full"));
+    assert_eq!(receiver.running(), 0);
     // A complete snapshot is delivered once, and is finished only if the group accepts it.
-    assert_eq!(desk.admit(request("a", 1), at(6)), resume_at(0));
-    let outcome = desk.ended("a", ReceiveOutcome::Finished, position(9), at(7), || false);
+    assert_eq!(receiver.admit(request("a", 1), at(6)), resume_at(0));
+    let outcome = receiver.ended("a", ReceiveOutcome::Finished, position(9), at(7), || false);
     assert_eq!(outcome, refused("Raft worker queue is full"));
-    assert_eq!(desk.admit(request("a", 1), at(9)), resume_at(0));
-    let outcome = desk.ended("a", ReceiveOutcome::Finished, position(9), at(10), || true);
+    assert_eq!(receiver.admit(request("a", 1), at(9)), resume_at(0));
+    let outcome = receiver.ended("a", ReceiveOutcome::Finished, position(9), at(10), || true);
     assert_eq!(outcome, CallOutcome { response: Ok(result(Ok(()))), keep: true });
-    assert_eq!(desk.admit(request("a", 1), at(12)), Admission::Finished);
+    assert_eq!(receiver.admit(request("a", 1), at(12)), Admission::Finished);
     // A superseded transfer is not delivered.
-    assert_eq!(desk.admit(request("old", 2), at(13)), resume_at(0));
+    assert_eq!(receiver.admit(request("old", 2), at(13)), resume_at(0));
     let superseded = vec!["old".to_owned()];
     let from = position(0);
-    assert_eq!(desk.admit(request("new", 2), at(14)), Admission::Resume { from, superseded });
-    let outcome = desk.ended("old", ReceiveOutcome::Finished, position(9), at(15), never);
+    assert_eq!(receiver.admit(request("new", 2), at(14)), Admission::Resume { from, superseded });
+    let outcome = receiver.ended("old", ReceiveOutcome::Finished, position(9), at(15), never);
     assert_eq!(outcome, refused("superseded by another transfer"));
 }
 
 #[test]
 fn a_lost_final_response_is_repeated() {
-    let mut desk = registry(1);
-    assert_eq!(desk.admit(request("a", 1), at(0)), resume_at(0));
-    desk.progressed("a", position(9), at(100));
-    desk.finished("a", at(200));
-    assert_eq!(desk.admit(request("a", 1), at(300)), Admission::Finished);
-    assert_eq!(desk.expire(at(60_199)), [""; 0]);
-    assert_eq!(desk.admit(request("a", 1), at(60_199)), Admission::Finished);
+    let mut receiver = registry(1);
+    assert_eq!(receiver.admit(request("a", 1), at(0)), resume_at(0));
+    receiver.progressed("a", position(9), at(100));
+    receiver.finished("a", at(200));
+    assert_eq!(receiver.admit(request("a", 1), at(300)), Admission::Finished);
+    assert_eq!(receiver.expire(at(60_199)), [""; 0]);
+    assert_eq!(receiver.admit(request("a", 1), at(60_199)), Admission::Finished);
     // The group now owns the file, so it is not listed for removal.
-    assert_eq!(desk.expire(at(60_200)), [""; 0]);
+    assert_eq!(receiver.expire(at(60_200)), [""; 0]);
 }
 
 #[test]
 fn abandoned_transfers_expire() {
-    let mut desk = registry(2);
+    let mut receiver = registry(2);
     let staged = StagedTransfer {
         group: 1,
         to_peer: 9,
@@ -208,19 +208,19 @@ fn abandoned_transfers_expire() {
         digest: 4,
         total_bytes: 1_000,
     };
-    desk.restore("a".to_owned(), &staged, at(0));
-    desk.restore("b".to_owned(), &StagedTransfer { group: 2, ..staged }, at(0));
-    let shown = &desk.list()[0];
+    receiver.restore("a".to_owned(), &staged, at(0));
+    receiver.restore("b".to_owned(), &StagedTransfer { group: 2, ..staged }, at(0));
+    let shown = &receiver.list()[0];
     assert_eq!(
         (shown.group.0, shown.bytes, shown.total_bytes, shown.running),
         (1, 400, 1_000, false)
     );
-    assert_eq!(desk.admit(request("a", 1), at(30_000)), resume_at(4));
-    assert_eq!(desk.expire(at(59_999)), [""; 0]);
-    assert_eq!(desk.expire(at(60_000)), ["b"]);
+    assert_eq!(receiver.admit(request("a", 1), at(30_000)), resume_at(4));
+    assert_eq!(receiver.expire(at(59_999)), [""; 0]);
+    assert_eq!(receiver.expire(at(60_000)), ["b"]);
     // A running transfer never expires, however slow it is.
-    assert_eq!(desk.expire(at(600_000)), [""; 0]);
-    assert!(desk.interrupted("a", position(6), at(600_000)));
-    assert_eq!(desk.expire(at(660_000)), ["a"]);
-    assert!(desk.list().is_empty());
+    assert_eq!(receiver.expire(at(600_000)), [""; 0]);
+    assert!(receiver.interrupted("a", position(6), at(600_000)));
+    assert_eq!(receiver.expire(at(660_000)), ["a"]);
+    assert!(receiver.list().is_empty());
 }

@@ -41,7 +41,7 @@ pub struct SendQueue {
 struct SendJob {
     request: SnapshotRequest,
     state: SendState,
-    /// Kept between two attempts.
+    /// The snapshot, kept here between attempts.
     snapshot: Option<Box<OutgoingSnapshot>>,
     /// Failed attempts since the last progress.
     attempts: u32,
@@ -185,8 +185,8 @@ impl SendQueue {
         };
         if let Some(wait) = wait {
             job.state = SendState::Waiting { until: now + wait };
-            // If the receiver has nothing yet, drop the snapshot, which pins engine data. A newer
-            // one will do as well.
+            // If the receiver has no chunks yet, drop the snapshot, which pins engine data. The
+            // retry takes a newer one.
             job.snapshot = snapshot.filter(|_| job.progress.is_some());
             return true;
         }

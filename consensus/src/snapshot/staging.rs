@@ -73,9 +73,9 @@ impl ChunkWriter {
     /// Verifies and writes the next chunk.
     ///
     /// # Errors
-    /// The outcome to pass to [`ChunkWriter::end`]: [`ReceiveOutcome::Interrupted`] if the chunk is out of order
-    /// or was damaged in transit, so that it is resent; [`ReceiveOutcome::Failed`] if the transfer
-    /// cannot succeed.
+    /// Returns the outcome to pass to [`ChunkWriter::end`]: [`ReceiveOutcome::Interrupted`] if the
+    /// chunk is out of order or was damaged in transit, so that it is resent;
+    /// [`ReceiveOutcome::Failed`] if the transfer cannot succeed.
     pub fn take(&mut self, chunk: SnapshotChunk) -> Result<ChunkTaken, ReceiveOutcome> {
         let failed = |error: EngineError| ReceiveOutcome::Failed(error.to_string());
         let next = self.position.next;

@@ -23,12 +23,12 @@ fn request() -> TransferRequest {
 /// Returns six chunks of one record each, and an empty last chunk.
 fn chunks() -> Vec<SnapshotChunk> {
     let mut marks = ChunkIndex::new(Bytes::new());
-    let mut cutter = Chunker::new(&mut marks, 0, 1).unwrap();
+    let mut chunker = Chunker::new(&mut marks, 0, 1).unwrap();
     let key = |number| format!("k{number}");
     let mut chunks: Vec<_> = (0..6)
-        .filter_map(|number| cutter.add(Cf::Data, key(number).as_bytes(), b"value"))
+        .filter_map(|number| chunker.add(Cf::Data, key(number).as_bytes(), b"value"))
         .collect();
-    chunks.push(cutter.finish());
+    chunks.push(chunker.finish());
     chunks
 }
 
@@ -144,11 +144,11 @@ fn every_family_of_a_region_arrives() {
     let mut writer = open(&receiver, TransferPosition::default());
     loop {
         // Each chunk is sent by a separate attempt.
-        let mut cutter = Chunker::new(&mut marks, next, 1).unwrap();
+        let mut chunker = Chunker::new(&mut marks, next, 1).unwrap();
         let mut chunk = None;
-        for (cf, range) in cutter.remaining_ranges(b"d") {
+        for (cf, range) in chunker.remaining_ranges(b"d") {
             let visit = &mut |key: &[u8], value: &[u8]| {
-                chunk = cutter.add(cf, key, value);
+                chunk = chunker.add(cf, key, value);
                 std::ops::ControlFlow::Break(())
             };
             sender.scan(cf, &range.start, &range.end, Direction::Forward, visit).unwrap();
@@ -156,7 +156,7 @@ fn every_family_of_a_region_arrives() {
                 break;
             }
         }
-        let taken = writer.take(chunk.unwrap_or_else(|| cutter.finish())).unwrap();
+        let taken = writer.take(chunk.unwrap_or_else(|| chunker.finish())).unwrap();
         next += 1;
         if taken == ChunkTaken::Last {
             break;

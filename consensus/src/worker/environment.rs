@@ -38,8 +38,8 @@ pub trait Environment<T> {
     fn admits_snapshot(&mut self, message: &Envelope) -> bool;
     /// Forwards an event to the worker that hosts the group. Returns it if that is this worker.
     fn forward(&mut self, group: RegionId, event: RaftEvent<T>) -> Option<RaftEvent<T>>;
-    /// Queues a snapshot for sending. The worker receives [`WorkerMsg::Snapshot`](super::WorkerMsg::Snapshot)
-    /// when a send slot is free.
+    /// Queues a snapshot for sending. The worker receives
+    /// [`WorkerMsg::Snapshot`](super::WorkerMsg::Snapshot) when a send slot is free.
     fn enqueue_snapshot(&mut self, request: SnapshotRequest);
     /// Supplies the snapshot for a ticket. `None` means that there is nothing to send.
     fn snapshot_taken(&mut self, ticket: SendTicket, source: Option<SnapshotSource>);
@@ -85,7 +85,7 @@ pub trait StateMachine {
     ///
     /// # Errors
     /// An error of the engine stops the process.
-    fn merged(&mut self, _told: MergeNotice) -> Result<Vec<(RegionId, PeerId)>, EngineError> {
+    fn merged(&mut self, _notice: MergeNotice) -> Result<Vec<(RegionId, PeerId)>, EngineError> {
         Ok(Vec::new())
     }
 
@@ -120,9 +120,9 @@ pub struct ApplyOutcome {
     /// a change only if [`crate::multi_raft::check_members`] accepts it. A rejected change is not
     /// listed and has no effect on Raft.
     pub reconfigured: Vec<Reconfigured>,
-    /// Groups of any worker that were merged into another, with their local peers, which are no
-    /// longer hosted. Their data now belongs to the target, so [`StateMachine::destroy`] deletes only
-    /// their Raft records.
+    /// Groups that were merged into another, with their local peers, which must be removed. They
+    /// may be on any worker. Their data now belongs to the target, so [`StateMachine::destroy`]
+    /// deletes only their Raft records.
     pub merged: Vec<(RegionId, PeerId)>,
     /// Groups with other metadata changes to report through [`Environment::changed`].
     pub changed: Vec<RegionId>,
@@ -133,7 +133,7 @@ pub struct ApplyOutcome {
 pub struct InstallOutcome {
     /// The members recorded in the snapshot.
     pub members: Vec<GroupMember>,
-    /// Groups of any worker that the snapshot replaced, with their local peers; see
+    /// Groups, on any worker, that the snapshot replaced, with their local peers; see
     /// [`ApplyOutcome::merged`].
     pub merged: Vec<(RegionId, PeerId)>,
 }

@@ -28,7 +28,8 @@ pub enum TurnStep<T> {
     Apply(Vec<ApplyTask<T>>),
     /// Pass the results of applying to the groups.
     Applied(ApplyOutcome),
-    /// Write the log, with an fsync if needed. Also lists the entry counts of its truncations.
+    /// Write the log, with an fsync if needed. The second field is the number of entries that each
+    /// truncation in the batch removes.
     Write(PersistTask, Vec<u64>),
     /// Report to the groups that the write with this number is durable.
     Written(u64),
@@ -53,7 +54,7 @@ pub enum TurnStep<T> {
 ///    [`MultiRaft::persisted`](crate::multi_raft::MultiRaft::persisted).
 /// 2. Apply the entries that clients are waiting for. They are already committed and in the local
 ///    log, so they need not wait for the write.
-/// 3. Write the log. No later step can make the groups forget what they have acknowledged.
+/// 3. Write the log. All later steps run with the acknowledged entries and votes on disk.
 /// 4. Apply the remaining entries, then request and install snapshots. Their state is in the log.
 /// 5. Delete removed replicas, after the write that may include their records. Remove staged files
 ///    last, because an installation may have needed them.

@@ -55,7 +55,7 @@ async fn a_node_recovers_from_its_engine() {
     eventually("the follower has everything", || cluster.count(follower, 1) == 200).await;
     assert_eq!(cluster.node(follower).counters().snapshots_installed.get(), 0);
 
-    // Now the leader: the others elect, nothing acknowledged is lost.
+    // Stop the leader. The other nodes elect a new one, and no acknowledged write is lost.
     cluster.stop_node(leader).await;
     let next = cluster.leader(1).await;
     assert_ne!(next, leader);
@@ -81,7 +81,7 @@ async fn a_node_that_missed_too_much_gets_a_snapshot() {
     let counters = cluster.node(follower).counters();
     eventually("by a snapshot", || counters.snapshots_installed.get() >= 1).await;
     assert!(counters.snapshots_received.get() >= 1);
-    // It takes part again: with the third node gone, it is needed for a majority.
+    // The follower replicates again: with another node stopped, the quorum depends on it.
     cluster.stop_node(1 + follower % 3).await;
     let leader = cluster.leader(1).await;
     cluster.propose_all(leader, 1, 1_000..1_010).await;

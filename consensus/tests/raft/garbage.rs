@@ -97,7 +97,7 @@ prop_compose! {
         (entries, snapshot) in (entries(), snapshot()),
         in_line in any::<bool>(),
     ) -> Envelope {
-        // Often the entries follow the index they claim to follow.
+        // If `in_line` is set, make the entries contiguous with the message's index.
         let before = entries.first().map(|entry| entry.index.saturating_sub(1));
         let index = before.filter(|_| in_line).unwrap_or(index);
         let entries = if matches!(kind, 3 | 15 | 16) { entries } else { Vec::new() };

@@ -26,7 +26,7 @@ use crate::show::short;
 pub(crate) struct Applied {
     pub(crate) index: u64,
     pub(crate) term: u64,
-    /// Counts the changes of members.
+    /// The configuration version, incremented by each membership change.
     pub(crate) conf_ver: u64,
     /// Empty until the first snapshot.
     pub(crate) members: Vec<GroupMember>,

@@ -24,8 +24,8 @@ fn start(voters: u64) -> (Host, Worker<u64>) {
     (host, worker)
 }
 
-/// Executes up to `max_steps` steps, beginning new turns while there is work. Returns a description of
-/// each step, which is empty unless the step is externally visible.
+/// Executes up to `max_steps` steps, beginning new turns while there is work. Returns a description
+/// of each step, which is empty unless the step is externally visible.
 fn work(
     (host, worker): &mut (Host, Worker<u64>),
     msg: WorkerMsg<u64>,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use quorate_consensus::consistency::{CheckId, Pace, mark};
+use quorate_consensus::consistency::{CheckId, ThrottleCallback, mark};
 use quorate_consensus::multi_raft::GroupMember;
 use quorate_consensus::node::consistency::{CheckHost, ConsistencyService, LocalChecks, connect};
 use quorate_consensus::node::{Monitor, SnapshotSource, clock};
@@ -178,9 +178,9 @@ impl CheckHost for MemberCheckHost {
     fn checksum(
         &self,
         source: SnapshotSource,
-        pace: Pace<'_>,
+        throttle: ThrottleCallback<'_>,
     ) -> Result<Option<StateChecksum>, EngineError> {
-        state_checksum(source, pace)
+        state_checksum(source, throttle)
     }
 
     fn diverged(&self, _: RegionId, _: PeerId, reason: String) {

@@ -57,9 +57,10 @@ impl ConsistencyService {
         let mut sessions = join_all(members.iter().map(invite)).await;
 
         let proposed = timeout(MARKER_TIMEOUT, self.host.propose_marker(group, id)).await;
-        let proposed = proposed.unwrap_or_else(|_| Err("no commit in time".to_owned()));
+        let proposed = proposed
+            .unwrap_or_else(|_| Err("timed out waiting for the marker entry to commit".to_owned()));
         proposed.map_err(|why| Status::unavailable(format!("cannot start the check: {why}")))?;
-        // The verdict must count the voters of the checked index.
+        // The verdict must use the membership at the checked index.
         if self.host.led_members(group).as_ref() != Some(&members) {
             return Err(Status::unavailable(format!("{name} changed during the check")));
         }
@@ -69,7 +70,7 @@ impl ConsistencyService {
         let report = CheckReport { region_id: group.0, replicas: replicas.collect() };
         self.checks.history.lock().count(&judge(&report));
 
-        // The local replica comes last: a placement member that diverged stops.
+        // Deliver to the local replica last, because a diverged placement member stops its process.
         let (mut local, mut remote) = (Vec::new(), Vec::new());
         for (member, session) in members.iter().zip(sessions) {
             if member.node == self.host.node() { &mut local } else { &mut remote }.extend(session);
@@ -94,7 +95,8 @@ impl ConsistencyService {
             self.join(requests.map(Ok).boxed()).await?
         } else {
             let address = self.addresses.address(member.node);
-            let address = address.ok_or_else(|| Status::unavailable("its address is not known"))?;
+            let address =
+                address.ok_or_else(|| Status::unavailable("the replica's address is not known"))?;
             let mut client = connect(&self.addresses.dialer(), &address).await?;
             client.participate(requests).await?.into_inner().boxed()
         };

@@ -18,8 +18,8 @@ use crate::consistency::{
 use crate::multi_raft::{ApplyTask, MergeNotice, SnapshotInstall};
 use crate::node::{ApplyOutcome, InstallOutcome, SnapshotSource, StateMachine, clock};
 
-/// Maximum number of concurrent checks in a process. Each holds one engine snapshot and one thread;
-/// a further one gets no checksum from this process.
+/// Maximum number of concurrent checks in a process. Each holds one engine snapshot and one thread.
+/// Checks beyond the limit get no checksum from this process.
 const MAX_CHECKS: usize = 8;
 /// Bytes per second that all checks of a process read together.
 const READ_RATE: u64 = 32 << 20;
@@ -54,14 +54,15 @@ impl Default for LocalChecks {
 }
 
 impl LocalChecks {
-    /// Starts to watch for a marker. The receiver gets the snapshot that is taken there.
+    /// Starts watching for a check's marker. The returned receiver gets the snapshot taken at it.
     pub(super) fn open(
         self: &Arc<Self>,
         PendingCheck { group, id }: PendingCheck,
     ) -> Result<(CheckGuard, oneshot::Receiver<SnapshotSource>), Status> {
         let mut open = self.open.lock();
         if open.len() >= MAX_CHECKS || open.contains_key(&id) {
-            let message = format!("{MAX_CHECKS} checks are running there; retry later");
+            let message =
+                format!("{MAX_CHECKS} checks are already running on that node; retry later");
             return Err(Status::resource_exhausted(message));
         }
         let (sender, receiver) = oneshot::channel();
@@ -74,7 +75,7 @@ impl LocalChecks {
         self.open.lock().contains_key(&id)
     }
 
-    /// Returns how long to pause after reading so many bytes.
+    /// Returns how long the rate limit requires a check to pause after reading `bytes`.
     pub(super) fn pause_for(&self, bytes: u64) -> Duration {
         self.limiter.lock().take(bytes, clock::now())
     }
@@ -140,7 +141,7 @@ impl<M: StateMachine> StateMachine for CheckedMachine<M> {
     }
 
     fn install(&mut self, install: SnapshotInstall) -> Result<InstallOutcome, EngineError> {
-        // A verdict on the old data says nothing about the new.
+        // Cancel the group's checks, because their verdicts would not apply to the new data.
         self.checks.cancel(install.group);
         self.machine.install(install)
     }

@@ -26,10 +26,10 @@ use tonic::{Request, Response, Status, Streaming};
 
 pub use self::machine::{CheckedMachine, LocalChecks};
 use super::{AddressResolver, Monitor, SnapshotSource};
-use crate::consistency::{CheckId, Pace};
+use crate::consistency::{CheckId, ThrottleCallback};
 use crate::multi_raft::GroupMember;
 
-/// Time limit for connecting, and for each exchange that does no work.
+/// Time limit for connecting, and for announcing a check or delivering its report.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time limit for a replica to apply the marker.
 const MARKER_TIMEOUT: Duration = Duration::from_secs(15);
@@ -52,8 +52,8 @@ pub trait CheckHost: Send + Sync + 'static {
     /// Returns the applied members of a group, if this process leads it.
     fn led_members(&self, group: RegionId) -> Option<Vec<GroupMember>>;
 
-    /// Replicates a command without effect that carries the marker, and waits until it is applied
-    /// here.
+    /// Replicates a no-op command that carries the check's marker, and waits until it is applied
+    /// locally.
     fn propose_marker(&self, group: RegionId, id: CheckId) -> BoxFuture<'_, Result<(), String>>;
 
     /// Computes the checksum of a snapshot, on a background thread.
@@ -63,7 +63,7 @@ pub trait CheckHost: Send + Sync + 'static {
     fn checksum(
         &self,
         source: SnapshotSource,
-        pace: Pace<'_>,
+        throttle: ThrottleCallback<'_>,
     ) -> Result<Option<StateChecksum>, EngineError>;
 
     /// Takes the local replica out of service, because it differs from the majority. Must not
@@ -98,7 +98,7 @@ impl ConsistencyService {
     }
 }
 
-/// Connects to the service of another process. Keepalives end the calls to a process that hangs.
+/// Connects to the service of another process. If that process hangs, keepalives fail the calls.
 ///
 /// # Errors
 /// `UNAVAILABLE` if no connection is made in time.

@@ -27,7 +27,8 @@ type StepStream = BoxStream<'static, Result<CheckStep, Status>>;
 impl ConsistencyService {
     /// Joins the check that the first step announces. The marker may be proposed once this returns.
     pub(super) async fn join(&self, mut steps: StepStream) -> Result<ChecksumStream, Status> {
-        let invalid = || Status::invalid_argument("a check begins with its region, peer and id");
+        let invalid =
+            || Status::invalid_argument("a check must begin with its region, peer and id");
         let Ok(Some(Step::Begin(begin))) = timeout(CALL_TIMEOUT, next(&mut steps)).await else {
             return Err(invalid());
         };

@@ -80,7 +80,7 @@ impl Monitor {
         Err(format!("the receiver's disk has no room for {mib} MiB above its reserve"))
     }
 
-    /// Logs `text` and reports it as a cluster event, in which it follows this process's name.
+    /// Logs `text` and reports it as a cluster event. It is displayed after this process's name.
     pub fn record_event(&self, level: Level, kind: &str, text: String) {
         self.detector.lock().record_incident(level, kind, text);
     }
@@ -93,7 +93,7 @@ impl Monitor {
         }
     }
 
-    /// See [`FaultDetector::set_damage`].
+    /// Sets or clears the damage reported by `source`; see [`FaultDetector::set_damage`].
     pub fn set_damage(&self, source: &'static str, text: Option<String>) {
         self.detector.lock().set_damage(source, text);
     }

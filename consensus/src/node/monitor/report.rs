@@ -16,11 +16,11 @@ use super::Monitor;
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a failing process tries to report the cause. Covers a placement leader election.
 const FAILURE_REPORT_TIMEOUT: Duration = Duration::from_secs(3);
-/// Delay between those attempts.
+/// Delay between attempts to report a failure.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// The file in the data directory that keeps a failure that could not be reported to placement.
 const FAILURE_FILE: &str = "FAILURE";
-/// Maximum number of bytes read from that file.
+/// Maximum number of bytes read from [`FAILURE_FILE`].
 const FAILURE_BYTES: u64 = 1_024;
 
 impl Monitor {

@@ -15,12 +15,13 @@ use crate::conditions::{Descriptors, FaultDetector, MachineSample, SAMPLE_INTERV
 use crate::node::{Node, clock};
 use crate::time::Instant;
 
-/// The two clocks are compared only if both were read within this time.
+/// The wall clock and the monotonic clock are compared only if both were read within this time.
 const MAX_CLOCK_READ_GAP: Duration = Duration::from_millis(50);
 /// Interval between calls of [`Engine::maintain`], and between rounds of compactions on a full
 /// disk.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(3);
-/// Descriptors are counted in one of this many samples, because older kernels must list them.
+/// File descriptors are counted only every this many samples, because on older kernels that
+/// requires listing them.
 const DESCRIPTOR_SAMPLE_RATIO: u64 = 4;
 
 impl<T> Node<T> {

@@ -12,7 +12,7 @@ use quorate_engine::{Engine, EngineError, ScrubStep};
 
 use super::Monitor;
 
-/// Delay of the first pass, which leaves the disk to log replay after a start.
+/// Delay before the first pass, so that it does not compete with log replay at startup.
 const FIRST_PASS: Duration = Duration::from_secs(10);
 /// Bytes verified in one step.
 const STEP_BYTES: u64 = 1 << 20;

@@ -9,7 +9,7 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
-use quorate_consensus::consistency::{Pace, checksum};
+use quorate_consensus::consistency::{ThrottleCallback, checksum};
 use quorate_consensus::node::SnapshotSource;
 use quorate_engine::EngineError;
 use quorate_proto::RegionId;
@@ -71,10 +71,10 @@ impl CheckSchedule {
 /// If the engine cannot be read.
 pub fn state_checksum(
     source: SnapshotSource,
-    pace: Pace<'_>,
+    throttle: ThrottleCallback<'_>,
 ) -> Result<Option<StateChecksum>, EngineError> {
     let source = SnapshotSource { state: Bytes::new(), ..source };
-    checksum(&source, |key| !key.starts_with(b"region/"), pace)
+    checksum(&source, |key| !key.starts_with(b"region/"), throttle)
 }
 
 #[cfg(test)]

@@ -14,15 +14,15 @@ fn records() -> Vec<(String, String)> {
     (0..10).map(|number| (format!("k{number}"), format!("val{number:02}"))).collect()
 }
 
-/// Cuts all records from chunk `sequence` on, as a sender would read them.
+/// Splits the records into chunks, starting at chunk `sequence`, as a sender would.
 fn cut(marks: &mut ChunkIndex, sequence: u64, size: usize) -> Vec<SnapshotChunk> {
-    let mut cutter = Chunker::new(marks, sequence, size).unwrap();
-    let start = cutter.remaining_ranges(b"")[0].1.start.clone();
+    let mut chunker = Chunker::new(marks, sequence, size).unwrap();
+    let start = chunker.remaining_ranges(b"")[0].1.start.clone();
     let mut chunks = Vec::new();
     for (key, value) in records().iter().filter(|(key, _)| key.as_bytes() >= &start[..]) {
-        chunks.extend(cutter.add(Cf::Data, key.as_bytes(), value.as_bytes()));
+        chunks.extend(chunker.add(Cf::Data, key.as_bytes(), value.as_bytes()));
     }
-    chunks.push(cutter.finish());
+    chunks.push(chunker.finish());
     chunks
 }
 
@@ -56,9 +56,9 @@ fn a_chunk_that_was_never_read_cannot_be_resumed() {
         Some(&ChunkMark { cf: Cf::Data, start, records: 0, bytes: 0, digest: 0 })
     );
     assert!(Chunker::new(&mut marks, 1, 100).is_none());
-    let mut cutter = Chunker::new(&mut marks, 0, 1).unwrap();
-    assert!(cutter.add(Cf::Data, b"k0", b"value").is_some());
-    assert_eq!(cutter.bytes(), RECORD);
+    let mut chunker = Chunker::new(&mut marks, 0, 1).unwrap();
+    assert!(chunker.add(Cf::Data, b"k0", b"value").is_some());
+    assert_eq!(chunker.bytes(), RECORD);
     // The connection breaks. The receiver may have this chunk, but no later one.
     let start = Bytes::from_static(b"k0\0");
     let mark = marks.at(1).unwrap();
