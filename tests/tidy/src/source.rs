@@ -3,7 +3,7 @@
 /// Names banned in cores, each with the reason.
 const BANNED_IN_CORES: [(&str, &str); 11] = [
     ("tokio", "a core never waits"),
-    ("tonic", "a core never sends"),
+    ("tonic::", "a core never sends"),
     ("quorate_server", "a core has no threads or sockets"),
     ("std::thread", "a core has no threads"),
     ("std::fs", "a core has no files"),
