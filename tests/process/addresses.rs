@@ -125,7 +125,7 @@ fn invalid_addresses_are_rejected_with_a_hint() {
     }
     for bad in ["localhost", "::1:2379", "host:port"] {
         let ran = run(home.path(), &["status", "--placement", bad, "--timeout", "1"]);
-        ran.assert_fails(1, &[bad, "write HOST:PORT"]);
+        ran.assert_fails(1, &[bad, "expected HOST:PORT"]);
     }
 }
 

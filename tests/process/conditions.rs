@@ -144,7 +144,7 @@ mod on_linux {
             !member.data.join("FAILURE").exists(),
             "the failure would be reported at every start"
         );
-        event(cluster, "disk-failed", &["placement-1 is back", "Input/output error"]).await;
+        event(cluster, "disk-failed", &["placement-1 restarted after", "Input/output error"]).await;
     }
 
     async fn everything_is_suspended(cluster: &mut Cluster) {

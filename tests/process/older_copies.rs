@@ -141,7 +141,7 @@ async fn placement_refuses_an_older_copy_before_it_votes_and_replaces_its_replic
     cluster.stores[1].assert_exits_with_error(TIMEOUT, &["older copy", "the placement member at"]);
     event(&cluster, "data-lost", &[&format!("{stale} was started on an older copy")]).await;
     let log = cluster.stores[1].log_text().split_off(logged);
-    assert!(!log.contains("serving"), "{log}");
+    assert!(!log.contains("serving store="), "{log}");
 
     cluster.stores[0].start();
     let found = retried("a read", TIMEOUT, || client.get("key")).await;

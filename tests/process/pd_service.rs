@@ -44,7 +44,17 @@ async fn leader_and_follower(cluster: &Cluster) -> (String, String) {
 async fn followers_answer_at_start_and_forward_to_the_leader() {
     let mut cluster = Cluster::start(ClusterShape { stores: 1, ..ClusterShape::default() }).await;
     cluster.wait_healthy().await;
-    cluster.split(&cluster.placement().await, vec!["m".into()]).await;
+    let placement = cluster.placement().await;
+    cluster.split(&placement, vec!["m".into()]).await;
+    // The two regions are reported separately, and a raw lookup does not wait for them.
+    for key in ["k", "x"] {
+        eventually("placement knows both regions", RECOVERY_TIMEOUT, || async {
+            let found = placement.get_region(key).await.map_err(|error| error.to_string())?;
+            let range = found.region.range;
+            if range.start == "m" || range.end == "m" { Ok(()) } else { Err(format!("{range:?}")) }
+        })
+        .await;
+    }
     let addresses = cluster.placement_addresses();
     let urls: Vec<String> = addresses.iter().map(|address| format!("http://{address}")).collect();
     for address in &addresses {

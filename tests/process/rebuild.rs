@@ -173,7 +173,15 @@ async fn a_damaged_placement_leader_is_rebuilt_and_a_damaged_applied_log_costs_n
     until("the state is in an SST file", TIMEOUT, || {
         (flip_bit(&member.data, "data", b"cluster") > 0).then_some(()).ok_or("not yet".to_owned())
     });
-    damage(&mut cluster.stores[0], "raft", 10);
+    // The block also holds the term and the vote, so only a running store can replace it.
+    let store = &mut cluster.stores[0];
+    stop(store);
+    store.start();
+    store.wait_ready(TIMEOUT);
+    until("the log is in an SST file", TIMEOUT, || {
+        let flipped = flip_bit(&store.data, "raft", &pairs()[10].1[100..132]);
+        (flipped > 0).then_some(()).ok_or("not yet".to_owned())
+    });
     let _ = cluster.quorate(&["placement", "transfer-leader", "1"]);
 
     event(&cluster, "data-damaged", &["placement-1 ", "waits for a snapshot"]).await;
