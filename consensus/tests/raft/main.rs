@@ -6,6 +6,7 @@
 
 mod chaos;
 mod cluster;
+mod damaged_log;
 mod environment;
 mod garbage;
 mod host;
