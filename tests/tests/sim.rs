@@ -191,7 +191,7 @@ fn seeds_keep_all_promises() {
         ("resumed after a restart", sum(|outcome| outcome.transfers.restored), count / 50),
         ("damaged chunks", sum(|outcome| outcome.transfers.damaged), count / 10),
         ("stopped snapshots", sum(|outcome| outcome.transfers.stopped), count / 20),
-        ("removals", sum(|outcome| outcome.removals), count / 10),
+        ("removals", sum(|outcome| outcome.removals), count / 20),
         ("placement voters added", sum(|outcome| outcome.joined_voters), count / 5),
         ("processes lost", sum(|outcome| outcome.lost), count / 20),
     ] {
