@@ -23,6 +23,7 @@ fi
 
 status=0
 cargo test --locked --workspace --exclude quorate-tests --no-fail-fast || status=$?
+RUSTDOCFLAGS="-D warnings" cargo doc --locked --workspace --no-deps || status=$?
 cargo test --locked --release -p quorate-tests --no-fail-fast || status=$?
 scripts/compat.sh --quick || status=$?
 exit "$status"

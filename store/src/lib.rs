@@ -17,7 +17,7 @@
 //! [`core`] holds the deterministic logic, without IO. The rest of this crate is the shell that
 //! runs it:
 //!
-//! * [`run`](mod@run): startup and shutdown; the entry point is [`run()`].
+//! * `run`: startup and shutdown; the entry point is [`run()`].
 //! * [`config`]: the settings.
 //! * [`identity`], `addresses`: this store's ids, and the addresses of other stores.
 //! * `service`: the gRPC service for clients, which is the hot path.

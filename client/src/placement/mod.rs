@@ -2,9 +2,9 @@
 //!
 //! Any member can name the leader, and the leader serves all other calls. The client discovers the
 //! leader by sending `GetMembers` to all known addresses, follows the `quorate-leader` hint in a
-//! follower's error, and retries with backoff until the call's deadline ([`leader`]). It discovers
+//! follower's error, and retries with backoff until the call's deadline (`leader`). It discovers
 //! new members within [`MEMBER_REFRESH_INTERVAL`]. Timestamp requests are batched on one stream
-//! ([`tso`]).
+//! (`tso`).
 
 use std::{
     sync::{Arc, Weak},

@@ -96,7 +96,7 @@ pub async fn mark_stale(
 /// Stops the process with an error.
 type FailureSender = watch::Sender<Option<Arc<EngineError>>>;
 
-/// Holds this process's run history, and the latest [`RunPoint`] observed for each other process.
+/// Holds this process's run history, and the latest `RunPoint` observed for each other process.
 pub struct Witness {
     engine: Weak<dyn Engine>,
     failure: Weak<FailureSender>,

@@ -1,7 +1,7 @@
 //! One Raft worker as an IO-free state machine that processes its input in turns.
 //!
 //! A turn starts with all queued input ([`Worker::begin`]). The groups then produce effects, which
-//! [`order`] sorts into the fixed order that crash safety depends on. [`Worker::step`] executes the
+//! `order` sorts into the fixed order that crash safety depends on. [`Worker::step`] executes the
 //! next step against an [`Environment`] and feeds its result to the groups before any other step.
 //! Production executes the steps back to back on a thread that blocks on the disk. The simulator
 //! lets time pass between them, during which the process may crash, pause or serve requests.

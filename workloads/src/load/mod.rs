@@ -4,7 +4,7 @@
 //! are spread over the key space so that every region has some. Each range has one sequential
 //! writer, so the time that a range goes without an acknowledged write measures how long its region
 //! was unavailable. Readers concurrently read the same keys from leaders and followers, and
-//! [`key_history`] checks the results. At the end every key is read back.
+//! `key_history` checks the results. At the end every key is read back.
 //!
 //! The load has its own thread and connections, so that the caller's waits do not slow it down.
 

@@ -2,7 +2,7 @@
 //!
 //! It turns committed entries into engine writes. Each region's applied index goes into the same
 //! batch, so after a crash the log is replayed from exactly that point. Batches are not fsynced,
-//! because the log is (but see [`change_peers`]). The writes of all regions in one call share a
+//! because the log is (but see `change_peers`). The writes of all regions in one call share a
 //! batch, which is flushed between entries at [`BATCH_BYTES`]; an entry is always atomic. A request
 //! gets its response after the batch with its effects is written.
 //!
@@ -13,7 +13,7 @@
 //! regions. Ascending writes (an import, a log) thus stay with the group that has a leader and a
 //! lease, and only the idle part needs an election.
 //!
-//! **Merges.** See [`merge`]. The target catches the source up to its `PrepareMerge` entry through
+//! **Merges.** See `merge`. The target catches the source up to its `PrepareMerge` entry through
 //! the normal apply path, which may split the source or merge another region into it.
 //!
 //! Entries of a region without apply state (removed, or waiting for its first snapshot) are

@@ -47,7 +47,7 @@ impl WriteOutput {
 
 /// Converts a result to its response. A retryable failure is sent as `region_error`. An invalid
 /// request is reported in the response's error field, or in its first pair if it has no such field.
-/// If some client ignores that field, the response also has a [`final_error`].
+/// If some client ignores that field, the response also has a `final_error`.
 pub fn to_wire(kind: RequestKind, result: RequestResult) -> ResponseCmd {
     let (mut value, mut not_found, mut pairs) = (Bytes::new(), false, Vec::new());
     let (mut region_error, mut error) = (None, String::new());

@@ -5,7 +5,7 @@
 //! Placement allocates the new ids ([`ids_request`]), and [`command`] builds the proposal. Nothing
 //! is cached: a failed split is planned again.
 //!
-//! The last region is split as soon as it has any keys: see [`sentinel`].
+//! The last region is split as soon as it has any keys: see `sentinel`.
 
 mod plan;
 mod sentinel;

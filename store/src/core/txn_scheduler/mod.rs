@@ -12,7 +12,7 @@
 //! ```
 //!
 //! A command's writes are valid only in the term and region version in which it held its latches
-//! ([`scheduler`]). So leadership need not be confirmed before proposing: a deposed leader's
+//! (`scheduler`). So leadership need not be confirmed before proposing: a deposed leader's
 //! proposal is rejected at apply time.
 //!
 //! Requests that wait for a lock are woken in FIFO order when its key changes, and wait at most one

@@ -4,7 +4,7 @@
 //! have no quorum and creates new regions from their data:
 //!
 //! 1. The order is checked against local state, persisted and fsynced.
-//! 2. The retired replicas' logs are applied to their ends ([`replay`]).
+//! 2. The retired replicas' logs are applied to their ends (`replay`).
 //! 3. One fsynced batch writes the tombstones and new regions and deletes the order.
 //!
 //! A store that finds an order at startup resumes at step 2 before it hosts any group. The retired
