@@ -71,7 +71,7 @@ async fn settings_change_at_once_and_stay() {
 
     let placement = cluster.placement().await;
     run_cli(&cluster, "config set stores split.region_keys=100").with_code(0);
-    eventually("a region that nobody writes to is split", TIMEOUT, || async {
+    eventually("an idle region is split", TIMEOUT, || async {
         let regions = placement.scan_regions("k", "l", 10).await;
         if regions.as_ref().is_ok_and(|all| all.len() > 1) {
             Ok(())

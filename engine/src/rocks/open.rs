@@ -5,7 +5,7 @@
 //! SYNCED    number of the last sync (see the module `synced`)
 //! FAILURE   why the previous process stopped; kept until the next one has read it
 //! db/       RocksDB, with its lock file
-//! staged/   files to be ingested (see the module `stage`)
+//! staged/   SST files that wait for ingestion
 //! ```
 //!
 //! The module `verify` rejects a directory that has lost durable writes.

@@ -81,7 +81,7 @@ pub(super) fn recover_chain(
 }
 
 /// Checks the sizes of the SST files of the Raft log and of metadata. A lost file of region data is
-/// not fatal: it affects only the replicas in its key range (see the module `damage`).
+/// not fatal: it affects only the replicas in its key range.
 fn verify_sst_sizes(path: &Path, database: &DB) -> Result<(), EngineError> {
     for live in database.live_files().map_err(|error| open_failed(path, &error))? {
         if Cf::REGIONAL.iter().any(|cf| cf.name() == live.column_family_name) {

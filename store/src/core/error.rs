@@ -177,7 +177,7 @@ fn stores(stores: &[StoreId]) -> String {
     stores.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
 }
 
-/// Backoff that TiKV's clients are told to use before retrying a region without a quorum.
+/// Backoff in the error for a region without a quorum; TiKV's clients wait that long to retry.
 const NO_QUORUM_BACKOFF_MS: u64 = 1_000;
 
 impl RegionError {

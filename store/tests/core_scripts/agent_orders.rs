@@ -128,7 +128,10 @@ fn a_region_that_waits_for_its_merge_is_not_split() {
     script.apply(stops);
     let epoch = Some(script.world.local(1).merging().unwrap().0.epoch.into());
     let split = Step::Split(SplitStep { region_id: 1, epoch, keys: vec!["b".into()] });
-    assert!(script.order_result(split).starts_with("refused: r1 is"), "it serves nobody");
+    assert!(
+        script.order_result(split).starts_with("refused: r1 is"),
+        "the region serves no requests"
+    );
 }
 
 #[test]

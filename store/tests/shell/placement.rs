@@ -23,7 +23,7 @@ type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 pub(crate) struct PlacementState {
     pub(crate) joins: Vec<JoinRequest>,
     pub(crate) reports: Vec<StoreReport>,
-    /// Number of further joins that are told to wait for another store.
+    /// Number of further join responses that report a missing store.
     pub(crate) missing: u32,
     last_id: u64,
 }
