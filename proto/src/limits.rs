@@ -18,6 +18,9 @@ pub const CONSISTENCY_SINCE: u32 = 11;
 /// The first cluster version with named keyspaces: older placement members cannot apply their
 /// commands.
 pub const KEYSPACES_SINCE: u32 = 11;
+/// The first cluster version that detects slow stores: older placement members accept no disk
+/// latency reports, and would drop the list of slow stores.
+pub const SLOW_STORES_SINCE: u32 = 11;
 /// The first cluster version with `RawCASRequest.delete`: older stores would write an empty value.
 pub const COMPARE_AND_DELETE_SINCE: u32 = 11;
 /// The first cluster version with roles, restore and unsafe recovery. Older stores would not check

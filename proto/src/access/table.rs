@@ -85,6 +85,7 @@ pub fn rpc_requirement(path: &str) -> Option<Requirement> {
         ("quorate.peer.Peer", "Stream" | "Snapshot") => Node,
         ("quorate.placement.Founding", "Compare") => Node,
         ("quorate.placement.Conditions", "Report") => Node,
+        ("quorate.placement.DiskLatency", "Report") => Node,
         ("quorate.placement.Witness", "Observe") => Node,
         ("quorate.placement.Routes", "ReportRawClient") => Node,
         (

@@ -1,7 +1,8 @@
 //! The data model of the cluster, which all other layers use.
 //!
 //! * Regions: the region [`tree`], each region's [`load`], and the [`heat`] map of keys.
-//! * Stores: their records and liveness ([`stores`]), [`labels`] and heartbeats ([`report`]).
+//! * Stores: their records and liveness ([`stores`]), [`labels`], heartbeats ([`report`]) and
+//!   the list of [`slow_stores`].
 //! * The scheduling [`policy`] and its placement [`rule`]s.
 //! * [`keyspaces`], GC [`safe_points`] and the log of [`events`].
 
@@ -14,5 +15,6 @@ pub mod policy;
 pub mod report;
 pub mod rule;
 pub mod safe_points;
+pub mod slow_stores;
 pub mod stores;
 pub mod tree;

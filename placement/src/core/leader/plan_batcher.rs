@@ -86,6 +86,7 @@ impl PlanBatcher {
                 content: self.pending.iter().take(MAX_BATCH).cloned().collect(),
             },
             outcomes: new_outcomes(state, operators),
+            slow_stores: None,
         };
         if plan.is_empty() {
             return None;

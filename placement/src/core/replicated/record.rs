@@ -1,11 +1,11 @@
 //! The on-disk format of the replicated state, in the engine's data column family.
 //!
 //! Each item that changes independently has its own record, so that a command writes little. The
-//! keys are `cluster`, `counters`, `initial`, `settings`, `roles`, `safe_points`, `member/ID`,
-//! `candidate/ID`, `store/ID`, `region/ID`, `operator/ID`, `ended/NUMBER`, `lifecycle/REGION`,
-//! `keyspace/ID` and `event/NUMBER`, with big-endian ids. A Raft snapshot of the group carries the
-//! whole column family. Like a command, each record carries the cluster version that introduced its
-//! format.
+//! keys are `cluster`, `counters`, `initial`, `settings`, `roles`, `safe_points`, `slow_stores`,
+//! `member/ID`, `candidate/ID`, `store/ID`, `region/ID`, `operator/ID`, `ended/NUMBER`,
+//! `lifecycle/REGION`, `keyspace/ID` and `event/NUMBER`, with big-endian ids. A Raft snapshot of
+//! the group carries the whole column family. Like a command, each record carries the cluster
+//! version that introduced its format.
 
 use std::ops::ControlFlow;
 
@@ -28,6 +28,7 @@ use crate::core::changes::lifecycle::MemberRecord;
 use crate::core::changes::operators::{EndedOperator, Operator};
 use crate::core::cluster::events::ClusterEvent;
 use crate::core::cluster::safe_points::ServiceSafePoints;
+use crate::core::cluster::slow_stores::SlowStores;
 use crate::core::cluster::stores::StoreInfo;
 use crate::core::cluster::tree::SavedRegion;
 
@@ -51,6 +52,7 @@ pub(crate) enum StoredRecord {
     Roles(AccessRules),
     Keyspace(KeyspaceEntry),
     Settings(ClusterSettings),
+    SlowStores(SlowStores),
     /// The transaction safe point and the service safe points.
     SafePoints(Tso, ServiceSafePoints),
 }
@@ -74,6 +76,7 @@ impl StoredRecord {
             StoredRecord::Roles(_) => Bytes::from_static(b"roles"),
             StoredRecord::Keyspace(entry) => numbered(b"keyspace/", entry.id.into()),
             StoredRecord::Settings(_) => Bytes::from_static(b"settings"),
+            StoredRecord::SlowStores(_) => Bytes::from_static(b"slow_stores"),
             StoredRecord::SafePoints(..) => Bytes::from_static(b"safe_points"),
         }
     }
@@ -105,6 +108,7 @@ impl StoredRecord {
             StoredRecord::Operator(operator) => operator.min_cluster_version(),
             StoredRecord::Roles(_) => quorate_proto::limits::OPERATIONS_SINCE,
             StoredRecord::Keyspace(_) => quorate_proto::limits::KEYSPACES_SINCE,
+            StoredRecord::SlowStores(_) => quorate_proto::limits::SLOW_STORES_SINCE,
             StoredRecord::Ended(..) => OUTCOMES_SINCE,
             StoredRecord::Lifecycle(_, records) => v5_encoding::lifecycle_since(records),
             StoredRecord::Event(_) | StoredRecord::Settings(_) => PLANS_SINCE,
@@ -147,6 +151,7 @@ impl StoredRecord {
             StoredRecord::Event(event) => Kind::Event(plan::event_to_wire(event)),
             StoredRecord::Roles(rules) => Kind::Roles(rules.into()),
             StoredRecord::Keyspace(entry) => Kind::Keyspace(entry.clone()),
+            StoredRecord::SlowStores(stores) => Kind::SlowStores(plan::slow_stores_to_wire(stores)),
             StoredRecord::Settings(settings) => {
                 let settings = settings.changed().iter().map(plan::setting_to_wire).collect();
                 Kind::Settings(wire::ChangedSettings { settings })
@@ -201,6 +206,7 @@ impl StoredRecord {
             Kind::Event(wire) => StoredRecord::Event(plan::event_from_wire(wire)?),
             Kind::Roles(wire) => StoredRecord::Roles(wire.try_into().map_err(BadCommand::Decode)?),
             Kind::Keyspace(entry) => StoredRecord::Keyspace(entry),
+            Kind::SlowStores(wire) => StoredRecord::SlowStores(plan::slow_stores_from_wire(wire)),
             Kind::Settings(wire) => {
                 let settings = wire.settings.into_iter().map(|set| (set.name, set.value));
                 StoredRecord::Settings(ClusterSettings::new(settings.collect()))

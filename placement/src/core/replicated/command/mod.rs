@@ -20,6 +20,7 @@ use crate::core::changes::lifecycle::MemberRecord;
 use crate::core::changes::operators::{EndedOperator, Operator};
 use crate::core::cluster::events::EventBatch;
 use crate::core::cluster::safe_points::{SafePointChange, SafePoints};
+use crate::core::cluster::slow_stores::SlowStores;
 use crate::core::cluster::stores::PersistedStoreState;
 use crate::core::cluster::tree::SavedRegion;
 
@@ -146,6 +147,8 @@ pub struct Plan {
     pub events: EventBatch,
     /// Outcomes of ended operators, oldest first.
     pub outcomes: Vec<EndedOperator>,
+    /// The new list of slow stores, if it changed.
+    pub slow_stores: Option<SlowStores>,
 }
 
 impl Plan {
@@ -156,6 +159,7 @@ impl Plan {
             && self.ended.is_empty()
             && self.lifecycles.is_empty()
             && self.events.content.is_empty()
+            && self.slow_stores.is_none()
     }
 }
 

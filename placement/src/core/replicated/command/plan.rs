@@ -1,4 +1,7 @@
-//! Encoding of operators, lifecycles and events. Commands and stored records share this format.
+//! Encoding of operators, lifecycles, events and slow stores. Commands and stored records share
+//! this format.
+
+use std::time::Duration;
 
 use quorate_proto::{Epoch, NodeId, PeerId, RegionId, StoreId, Term};
 use quorate_wire::placement_state::goal::{self, Kind};
@@ -11,6 +14,7 @@ use crate::core::changes::lifecycle::{
 };
 use crate::core::changes::operators::{Operator, OperatorGoal};
 use crate::core::cluster::events::{ClusterEvent, EventBatch, MAX_BATCH, PendingEvent, Severity};
+use crate::core::cluster::slow_stores::{SlowStore, SlowStores};
 use crate::core::replicated::operator_history::MAX_OUTCOMES_PER_ENTRY;
 
 impl From<&Plan> for wire::SavePlan {
@@ -27,6 +31,7 @@ impl From<&Plan> for wire::SavePlan {
             first_news: plan.events.first,
             news: plan.events.content.iter().map(Into::into).collect(),
             notes: plan.outcomes.iter().map(|ended| ended_to_wire(ended, 0)).collect(),
+            slow_stores: plan.slow_stores.as_ref().map(slow_stores_to_wire),
         }
     }
 }
@@ -61,8 +66,28 @@ impl TryFrom<wire::SavePlan> for Plan {
                 .into_iter()
                 .map(|note| ended_from_wire(note).map(|(_, ended)| ended))
                 .collect::<Result<_, _>>()?,
+            slow_stores: wire.slow_stores.map(slow_stores_from_wire),
         })
     }
+}
+
+pub(crate) fn slow_stores_to_wire(stores: &SlowStores) -> wire::SlowStores {
+    let micros = |duration: Duration| u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);
+    let stores = stores.iter().map(|(id, slow)| wire::SlowStore {
+        store_id: id.0,
+        fsync_us: micros(slow.fsync),
+        peers_fsync_us: micros(slow.peers_fsync),
+        relapses: slow.relapses,
+    });
+    wire::SlowStores { stores: stores.collect() }
+}
+
+pub(crate) fn slow_stores_from_wire(wire: wire::SlowStores) -> SlowStores {
+    let entry = |wire: wire::SlowStore| {
+        let [fsync, peers_fsync] = [wire.fsync_us, wire.peers_fsync_us].map(Duration::from_micros);
+        (StoreId(wire.store_id), SlowStore { fsync, peers_fsync, relapses: wire.relapses })
+    };
+    wire.stores.into_iter().map(entry).collect()
 }
 
 impl Operator {

@@ -2,6 +2,7 @@
 //! leaving store), and the minimum cluster version that a [`Plan`] requires.
 
 use quorate_proto::StoreId;
+use quorate_proto::limits::SLOW_STORES_SINCE;
 use quorate_wire::placement_state as wire;
 
 use super::{BadCommand, OUTCOMES_SINCE, PLANS_SINCE, Plan};
@@ -15,7 +16,8 @@ impl Plan {
         let lifecycles = self.lifecycles.iter().map(|(_, records)| lifecycle_since(records));
         let operators = self.operators.iter().map(Operator::min_cluster_version);
         let outcomes = self.outcomes.first().map(|_| OUTCOMES_SINCE);
-        operators.chain(lifecycles).chain(outcomes).max().unwrap_or(PLANS_SINCE)
+        let slow_stores = self.slow_stores.as_ref().map(|_| SLOW_STORES_SINCE);
+        operators.chain(lifecycles).chain(outcomes).chain(slow_stores).max().unwrap_or(PLANS_SINCE)
     }
 }
 

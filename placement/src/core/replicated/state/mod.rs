@@ -25,6 +25,7 @@ use crate::core::changes::operators::Operator;
 use crate::core::cluster::events::EventLog;
 use crate::core::cluster::keyspaces::KeyspaceRegistry;
 use crate::core::cluster::safe_points::ServiceSafePoints;
+use crate::core::cluster::slow_stores::SlowStores;
 use crate::core::cluster::stores::{PersistedStoreState, StoreInfo};
 use crate::core::cluster::tree::{RegionStatus, RegionTree, SavedRegion};
 
@@ -79,6 +80,7 @@ pub struct ClusterState {
     roles: Arc<AccessRules>,
     keyspaces: KeyspaceRegistry,
     settings: ClusterSettings,
+    slow_stores: SlowStores,
     txn_safe_point: Tso,
     services: ServiceSafePoints,
     stores_generation: u64,
@@ -122,6 +124,7 @@ impl ClusterState {
             StoredRecord::Keyspace(entry) => state.keyspaces.insert(entry),
             StoredRecord::Event(event) => state.events.load(event),
             StoredRecord::Settings(settings) => state.settings = settings,
+            StoredRecord::SlowStores(stores) => state.slow_stores = stores,
             StoredRecord::SafePoints(txn, services) => {
                 (state.txn_safe_point, state.services) = (txn, services);
             }
@@ -242,6 +245,10 @@ impl ClusterState {
     /// Returns a process-local counter that changes whenever a store's record does.
     pub fn stores_generation(&self) -> u64 {
         self.stores_generation
+    }
+    /// Returns the stores whose disks are slow.
+    pub fn slow_stores(&self) -> &SlowStores {
+        &self.slow_stores
     }
     /// Returns the monotonic counters.
     pub fn counters(&self) -> ClusterCounters {

@@ -18,7 +18,11 @@ impl ClusterState {
     }
 
     pub(super) fn save_plan(&mut self, plan: Plan, batch: &mut WriteBatch) {
-        let Plan { operators, ended, lifecycles, events, outcomes } = plan;
+        let Plan { operators, ended, lifecycles, events, outcomes, slow_stores } = plan;
+        if let Some(stores) = slow_stores {
+            StoredRecord::SlowStores(stores.clone()).put(batch);
+            self.slow_stores = stores;
+        }
         for operator in operators {
             StoredRecord::Operator(operator.clone()).put(batch);
             self.operators.insert(operator.id, operator);
