@@ -58,7 +58,7 @@ quorate_server::metrics! {
         read_index: Counter = "quorate_store_read_index_total",
             "Reads that needed a ReadIndex.";
         stale_reads: Counter = "quorate_store_stale_reads_total",
-            "Stale reads served from the local replica.";
+            "Stale reads served without a leader lease.";
         stale_reads_refused: Counter = "quorate_store_stale_reads_refused_total",
             "Stale reads rejected because the replica was too far behind.";
         disk_reads: Counter = "quorate_store_disk_reads_total",
