@@ -70,6 +70,7 @@ type GrpcResult<T> = Result<tonic::Response<T>, tonic::Status>;
 /// returns.
 ///
 /// Needs a tokio runtime with timers and IO enabled. The Raft group runs on dedicated threads.
+/// Connection tasks on that runtime may keep the data directory locked until they end.
 ///
 /// # Errors
 /// Fails on an invalid configuration, an unusable data directory or port, or a later disk or server

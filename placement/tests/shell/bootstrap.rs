@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use quorate_engine::{RocksEngine, RocksOptions};
+
 use crate::support::{Member, alone, cluster_id, eventually, free_address, group, within};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -67,9 +69,11 @@ async fn a_member_that_lost_its_disk_does_not_vote_again() {
     for number in [2, 1, 0] {
         members[number].take().unwrap().stop().await;
     }
-    // Its engine may still be writing its own log.
-    eventually("the disk is gone", async || std::fs::remove_dir_all(&configs[1].data).is_ok())
-        .await;
+    eventually("its engine is closed", async || {
+        RocksEngine::open(&configs[1].data, &RocksOptions::default()).is_ok()
+    })
+    .await;
+    std::fs::remove_dir_all(&configs[1].data).unwrap();
     let empty = Member::start(configs[1].clone());
     eventually("the second one waits", async || {
         let page = crate::support::page(&empty.status_address, "/ready").await;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use quorate_placement::{PlacementConfig, run};
+use quorate_placement::PlacementConfig;
 use quorate_proto::wire::placement::change_member_request::Action;
 use quorate_proto::wire::placement::{self as wire, admin_client::AdminClient};
 use quorate_wire::pdpb::pd_client::PdClient;
@@ -13,7 +13,9 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use crate::group::timestamp;
-use crate::support::{Member, alone, channel, cluster_id, eventually, free_address, within};
+use crate::support::{
+    Member, alone, channel, cluster_id, eventually, free_address, run_once_unlocked, within,
+};
 
 /// Timeout for a membership change, allowing for a busy machine.
 pub const CHANGE_TIMEOUT: Duration = Duration::from_secs(120);
@@ -171,7 +173,7 @@ async fn eventually_listed(member: &Member, address: &str) -> u64 {
 async fn a_refused_join_reports_the_reason() {
     let (dir, first) = Member::lone().await;
     let refused = async |config: PlacementConfig| {
-        let ended = run(config, std::future::pending());
+        let ended = run_once_unlocked(config, std::future::pending());
         tokio::time::timeout(crate::support::TIMEOUT, ended).await.unwrap().unwrap_err().to_string()
     };
     // The data directory of another group's initial member.

@@ -5,10 +5,10 @@ use std::future::{pending, ready};
 use quorate_engine::{Cf, Engine, RocksEngine, RocksOptions, WriteBatch};
 use quorate_placement::{PlacementConfig, run};
 
-use crate::support::{Member, alone, free_address, group};
+use crate::support::{Member, alone, free_address, group, run_once_unlocked};
 
 async fn refused(config: PlacementConfig) -> String {
-    run(config, pending()).await.unwrap_err().to_string()
+    run_once_unlocked(config, pending()).await.unwrap_err().to_string()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -53,7 +53,7 @@ async fn foreign_data_directories_are_refused() {
     let member = Member::serving(first.clone()).await;
     let (listen, status_address) = (free_address(), String::new());
     let second = PlacementConfig { listen, status_address, ..first.clone() };
-    let error = refused(second).await;
+    let error = run(second, pending()).await.unwrap_err().to_string();
     assert!(error.contains("in use by another process"), "{error}");
     member.stop().await;
 
@@ -67,7 +67,7 @@ async fn foreign_data_directories_are_refused() {
     assert!(error.contains("belongs to placement member 1"), "{error}");
     // `members` and `initial_stores` may be omitted on a restart.
     let bare = PlacementConfig { members: Vec::new(), initial_stores: 0, ..first };
-    run(bare, ready(())).await.unwrap();
+    run_once_unlocked(bare, ready(())).await.unwrap();
 
     let store = dir.path().join("store");
     {

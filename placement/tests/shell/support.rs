@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use futures::FutureExt as _;
+use quorate_engine::EngineError;
 use quorate_placement::{PlacementConfig, PlacementError, run};
 use quorate_proto::wire::metapb;
 use quorate_proto::wire::placement::{self as wire, placement_client::PlacementClient};
@@ -62,11 +64,31 @@ pub fn group(dir: &Path, count: u64) -> Vec<PlacementConfig> {
     addresses.iter().enumerate().map(one).collect()
 }
 
+/// Runs a member, retrying while its data directory is locked.
+///
+/// The connection tasks of a member that has just stopped may still hold its engine, because they
+/// run on the test's runtime and outlive [`run`].
+pub async fn run_once_unlocked(
+    config: PlacementConfig,
+    shutdown: impl Future<Output = ()> + Send + 'static,
+) -> Result<(), PlacementError> {
+    let (shutdown, start) = (shutdown.shared(), Instant::now());
+    loop {
+        match run(config.clone(), shutdown.clone()).await {
+            Err(PlacementError::Engine(EngineError::Locked { .. }))
+                if start.elapsed() < TIMEOUT => {}
+            // A test that waits for another member would otherwise report only a timeout.
+            ended => return ended.inspect_err(|error| eprintln!("{}: {error}", config.listen)),
+        }
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+}
+
 impl Member {
     pub fn start(config: PlacementConfig) -> Self {
         let (stop, stopped) = oneshot::channel::<()>();
         let (address, status_address) = (config.listen.clone(), config.status_address.clone());
-        let running = tokio::spawn(run(config, async move {
+        let running = tokio::spawn(run_once_unlocked(config, async move {
             let _ = stopped.await;
         }));
         Self { address, status_address, stop: Some(stop), running }
