@@ -48,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn waits_grow_to_their_bound_and_spread() {
+    fn delays_are_jittered_and_grow_to_the_maximum() {
         for (kind, max) in [(BackoffKind::Election, 20), (BackoffKind::Ordinary, 200)] {
             let mut backoff = RetryDelays::new(7);
             let waits: Vec<_> = (0..12).map(|_| backoff.next(kind, Duration::ZERO)).collect();

@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_range_has_the_keys_that_rust_says_it_has() {
+    fn ranges_match_the_bounds_of_std_ranges() {
         let keys: [&[u8]; 7] = [b"", b"\0", b"a", b"a\0", b"a\xff", b"b", b"\xff"];
         let bounds = keys
             .iter()

@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn the_cheapest_is_first_and_equals_take_turns() {
+    fn fastest_replica_is_preferred_and_ties_rotate() {
         let costs = [(1, 300), (2, 100), (3, 200)];
         assert_eq!(stores(&costs, 0), [2, 3, 1]);
         assert_eq!(stores(&costs, 1), [2, 3, 1]);
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn now_and_then_the_others_are_tried() {
+    fn slower_replicas_are_probed_periodically() {
         let costs = [(1, 1), (2, 1_000_000)];
         let request: Vec<u64> = (0..64).map(|turn| stores(&costs, turn)[0]).collect();
         assert_eq!(request.iter().filter(|store| **store == 2).count(), 4);

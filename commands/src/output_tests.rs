@@ -99,7 +99,7 @@ fn json_keeps_types_and_names_fields() {
 }
 
 #[test]
-fn moments_are_dates_in_utc() {
+fn times_are_shown_as_utc_dates() {
     assert_eq!(utc_time(0), "-");
     assert_eq!(utc_time(1_000), "1970-01-01T00:00:01Z");
     assert_eq!(utc_time(951_782_399_999), "2000-02-28T23:59:59Z");
@@ -112,7 +112,7 @@ fn moments_are_dates_in_utc() {
 }
 
 #[test]
-fn units_are_for_people() {
+fn units_are_human_readable() {
     assert_eq!(bytes(1023), "1023 B");
     assert_eq!(bytes(1536), "1.5 KiB");
     assert_eq!(bytes(96 * 1024 * 1024), "96.0 MiB");

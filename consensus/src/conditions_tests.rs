@@ -57,7 +57,7 @@ fn small_disks_and_disks_of_unknown_size_are_usable() {
 }
 
 #[test]
-fn a_stall_does_not_end_with_one_sync_that_gets_through() {
+fn one_successful_fsync_does_not_end_a_stall() {
     let mut detector = FaultDetector::default();
     let mut stand = |at, samples| -> String {
         (0..samples).map(|_| after(&mut detector, SAMPLE_INTERVAL, moved(at))).collect()

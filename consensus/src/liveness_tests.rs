@@ -65,7 +65,7 @@ impl World {
 }
 
 #[test]
-fn all_three_keep_it_fresh() {
+fn heartbeats_from_all_three_voters_advance_the_closed_timestamp() {
     let mut world = World::new();
     world.sleep(&[0, 1, 2]);
     for time in [1_000, 1_100, 1_200] {
@@ -84,7 +84,7 @@ fn all_three_keep_it_fresh() {
 }
 
 #[test]
-fn one_of_three_may_be_away() {
+fn one_of_three_voters_may_be_silent() {
     let mut world = World::new();
     world.sleep(&[0, 1, 2]);
     let away = [(0, 2), (1, 2)];
@@ -98,7 +98,7 @@ fn one_of_three_may_be_away() {
 }
 
 #[test]
-fn a_leader_alone_vouches_for_nothing() {
+fn a_leader_without_a_majority_closes_no_timestamp() {
     let mut world = World::new();
     world.sleep(&[0, 1, 2]);
     for time in [1_000, 1_100, 1_200] {

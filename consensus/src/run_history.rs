@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_lacks_later_syncs_and_runs_however_far_it_gets_afterwards() {
+    fn an_older_copy_is_detected_however_far_it_advances() {
         let first = restarted(&RunHistory::default(), 7, 0);
         let second = restarted(&first, 8, 50);
         let third = restarted(&second, 9, 60);

@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn all_transfers_share_it() {
+    fn transfers_share_one_limit() {
         let mut limiter = ByteLimiter::new(MIB);
         let now = Duration::from_millis(10_000);
         let waits: Vec<u128> = (0..4).map(|_| limiter.take(MIB / 2, now).as_millis()).collect();

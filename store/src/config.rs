@@ -301,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn every_setting_is_explained_and_no_other() {
+    fn descriptions_match_the_settings() {
         let mut settings = Vec::new();
         leaves("", &serde_json::to_value(StoreConfig::default()).unwrap(), &mut settings);
         let mut explained: Vec<&str> = HELP.iter().map(|(key, _)| *key).collect();

@@ -8,7 +8,7 @@ use crate::RECOVERY_TIMEOUT;
 use crate::conditions::metric;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn stores_have_a_backup_pause_for_writers_unless_its_limits_are_lifted() {
+async fn backups_are_throttled_for_writers_unless_limits_are_lifted() {
     let cluster = Cluster::start(ClusterShape { stores: 1, ..ClusterShape::small() }).await;
     let client = cluster.client().await;
     let rows = (0..2_000).map(|n| (format!("k/{n:05}").into(), vec![7; 500].into()));

@@ -112,7 +112,7 @@ async fn advance_safe_point(cluster: &Cluster, target_ts: u64) -> Timestamp {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn everything_comes_back_in_a_larger_cluster_across_kills() {
+async fn backup_restores_into_a_larger_cluster_across_kills() {
     let repository = tempfile::tempdir().unwrap();
     let (source, client) = start(1, &repository).await;
     source.split(client.placement(), vec!["k/01500".into(), "m".into()]).await;

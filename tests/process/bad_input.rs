@@ -26,7 +26,7 @@ fn another_store(cluster: &Cluster, name: &str, more: &[String]) -> TestProcess 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn processes_that_cannot_start_say_why() {
+async fn startup_failures_report_their_cause() {
     let mut cluster = Cluster::start(ClusterShape::small()).await;
     let client = cluster.client().await;
     client.put("kept", "value").await.unwrap();
@@ -90,7 +90,7 @@ async fn processes_that_cannot_start_say_why() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn folders_that_do_not_belong_are_refused_and_left_alone() {
+async fn foreign_directories_are_refused_and_left_unchanged() {
     let mut cluster = Cluster::start(ClusterShape::small()).await;
     let client = cluster.client().await;
     client.put("kept", "value").await.unwrap();

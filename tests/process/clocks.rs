@@ -44,7 +44,7 @@ async fn replicas_serve(cluster: &Cluster, when: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_wall_clock_an_hour_ahead_is_corrected_while_timestamps_are_given() {
+async fn timestamps_stay_monotonic_when_a_fast_wall_clock_is_corrected() {
     let mut cluster = Cluster::start(ClusterShape::default()).await;
     let clock = match WallClock::new(cluster.home()) {
         Ok(clock) => clock,

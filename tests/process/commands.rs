@@ -15,7 +15,7 @@ fn description(cluster: &UpCluster) -> [Vec<String>; 4] {
 }
 
 #[test]
-fn a_cluster_from_nothing_and_the_same_one_again() {
+fn up_creates_a_cluster_and_restarts_it() {
     let _alone = SERIAL.lock();
     let cluster = UpCluster::new();
     let up = cluster.up(&[]).with_code(0);

@@ -82,7 +82,7 @@ mod on_linux {
     const HOUR: Duration = Duration::from_secs(3_600);
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn one_machine_lacks_descriptors_loses_its_disk_and_is_suspended() {
+    async fn descriptor_disk_and_suspend_faults_are_reported() {
         let shape = ClusterShape::small().store_flag("--engine-memtable-mib=2");
         let mut cluster = Cluster::start(shape).await;
         descriptors_run_out(&mut cluster).await;

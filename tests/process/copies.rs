@@ -165,7 +165,7 @@ fn a_folder_that_cannot_be_written_is_named() {
 }
 
 #[test]
-fn too_few_open_files_are_refused_with_what_to_do() {
+fn a_low_open_file_limit_is_refused_with_a_remedy() {
     let home = tempfile::tempdir().unwrap();
     for role in ["store", "placement"] {
         let data = format!("--data={}", home.path().join(role).display());

@@ -149,7 +149,7 @@ fn processes_of(dir: &Path) -> Vec<String> {
 }
 
 #[test]
-fn a_demo_that_is_told_to_end_leaves_nothing_behind() {
+fn a_terminated_demo_cleans_up() {
     let _permit = ClusterPermit::take();
     // While its stores are being started, and once all run.
     for stores in [1, 3] {

@@ -22,7 +22,7 @@ fn cached_mib(store: &TestProcess) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn settings_change_at_once_and_stay() {
+async fn dynamic_settings_apply_at_once_and_persist() {
     let shape = ClusterShape::small()
         .store_flag("--engine-block-cache-mib=1")
         .store_flag("--engine-memtable-mib=1");

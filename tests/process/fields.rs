@@ -66,7 +66,7 @@ async fn commit(client: &Client, keys: &[&'static str], value: &'static str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn fields_are_obeyed_and_refusals_are_errors() {
+async fn request_fields_are_honoured_or_rejected() {
     let cluster = Cluster::start(ClusterShape::small()).await;
     let client = cluster.client().await;
     commit(&client, &["a", "b", "c"], "old").await;

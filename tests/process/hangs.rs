@@ -16,7 +16,7 @@ use crate::{RECOVERY_TIMEOUT, all_prefixes, led_by, retried};
 const LONG_KEEPALIVE: Duration = Duration::from_secs(600);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn clients_leave_a_store_that_hangs() {
+async fn clients_fail_over_from_a_hung_store() {
     let mut cluster = Cluster::start(ClusterShape::default()).await;
     let home = cluster.home().to_owned();
     let disk = StuckDisk::install(&mut cluster.stores[1], &home);
@@ -92,7 +92,7 @@ async fn a_disk_hangs_and_then_fails(cluster: &mut Cluster, disk: &StuckDisk, lo
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn clients_and_stores_leave_a_placement_member_that_hangs() {
+async fn clients_and_stores_fail_over_from_a_hung_placement_member() {
     let mut cluster = Cluster::start(ClusterShape::default()).await;
     let options = PlacementOptions { keepalive: LONG_KEEPALIVE, ..PlacementOptions::default() };
     let members = cluster.placement_addresses();
@@ -116,7 +116,7 @@ async fn clients_and_stores_leave_a_placement_member_that_hangs() {
 
 #[cfg(target_os = "linux")]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn clients_and_stores_leave_a_placement_leader_whose_disk_is_stuck() {
+async fn clients_and_stores_fail_over_from_a_placement_leader_with_a_stalled_disk() {
     let mut cluster = Cluster::start(ClusterShape { stores: 1, ..ClusterShape::default() }).await;
     let (member, home) = ((cluster.placement_leader().await + 1) % 3, cluster.home().to_owned());
     let disk = StuckDisk::install(&mut cluster.placements[member], &home).unwrap();

@@ -7,7 +7,7 @@ use quorate_tests::process::{Cluster, ClusterShape, eventually};
 use crate::RECOVERY_TIMEOUT;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_process_tells_how_it_is() {
+async fn every_process_serves_health_readiness_and_metrics() {
     let cluster = Cluster::start(ClusterShape::small()).await;
     let client = cluster.client().await;
     client.put("a", "b").await.unwrap();

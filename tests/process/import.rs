@@ -27,7 +27,7 @@ fn lines() -> (Vec<(String, String)>, String) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn twenty_thousand_lines_while_regions_split() {
+async fn import_succeeds_while_regions_split() {
     let shape = ClusterShape::default()
         .store_flag("--split-region-bytes=400000")
         .store_flag("--split-check-interval-ms=100")

@@ -7,7 +7,7 @@ use quorate_tests::process::{Cluster, ClusterShape, LoadOptions, TestLoad};
 use crate::{RECOVERY_TIMEOUT, all_prefixes, clients, led_by, running_load};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn each_store_in_turn_and_the_placement_leader() {
+async fn killing_each_store_and_the_placement_leader_loses_no_write() {
     let mut cluster = Cluster::start(ClusterShape::default()).await;
     cluster.split_and_spread_leaders().await;
     let all = all_prefixes();
@@ -47,7 +47,7 @@ async fn each_store_in_turn_and_the_placement_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn all_processes_at_once() {
+async fn killing_all_processes_at_once_loses_no_write() {
     let mut cluster = Cluster::start(ClusterShape::default()).await;
     cluster.split_and_spread_leaders().await;
     let all = all_prefixes();

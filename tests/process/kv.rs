@@ -19,7 +19,7 @@ fn document(cluster: &Cluster, line: &str, code: i32) -> Value {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn scripts_can_rely_on_what_is_printed() {
+async fn output_and_exit_codes_are_stable_for_scripts() {
     let cluster = Cluster::start(ClusterShape::small()).await;
     sh(&cluster, "$Q region split f/0300").with_code(0);
     import_resumes(&cluster);

@@ -42,7 +42,7 @@ async fn settled(placement: &PlacementClient) -> Result<(), String> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn regions_that_were_emptied_are_merged_by_themselves() {
+async fn emptied_regions_are_merged_automatically() {
     let shape = ClusterShape::default()
         .store_flag("--split-region-bytes=400000")
         .store_flag("--split-region-keys=1500")

@@ -61,7 +61,7 @@ fn generate_table(page: &str, old: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_page_of_metrics_has_them_all() {
+async fn metrics_page_lists_every_metric() {
     const PATH: &str = "docs/metrics.md";
     let cluster = Cluster::start(ClusterShape::small()).await;
     // A histogram has no sample before its first request.
@@ -74,7 +74,7 @@ async fn the_page_of_metrics_has_them_all() {
         let old = tables::table(manual, name).unwrap_or_default();
         (name, generate_table(&node.page("/metrics").unwrap().body, old))
     });
-    let command = "cargo test --workspace --test process the_page_of_metrics";
+    let command = "cargo test --workspace --test process metrics_page_lists";
     let held = tables::hold(&workspace, PATH, &tables, command);
     held.unwrap_or_else(|wrong| panic!("{wrong}"));
     for (name, table) in tables {

@@ -97,7 +97,7 @@ async fn a_stuck_transaction_is_resolved_through_its_primary() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn collection_ends_malformed_transactions() {
+async fn gc_resolves_malformed_transactions() {
     let cluster = Cluster::start(ClusterShape::small()).await;
     let mut dead = Abandoning::connect(&cluster).await;
     // Two locks that name each other as the primary.

@@ -97,7 +97,7 @@ fn check_order(mut given: Vec<IssuedTimestamp>) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn timestamps_grow_and_routes_are_there_when_leaders_are_killed() {
+async fn timestamps_and_routes_survive_leader_kills() {
     let mut cluster = Cluster::start(ClusterShape::default()).await;
     let before = cluster.split_and_spread_leaders().await;
     let asking = TimestampLoad::start(&cluster, 3).await;

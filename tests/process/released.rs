@@ -66,7 +66,7 @@ fn keeps_expiries_and_transactions_and_so_does_its_backup(up: &UpCluster) {
 /// In this archive `watched/a` and `watched/z` were watched, but `watched/m` between them was not.
 /// `revisions` holds the positions at which the two watches ended.
 #[test]
-fn a_cluster_of_version_10_goes_on_with_watched_keys_that_lie_apart() {
+fn version_10_cluster_upgrades_with_disjoint_watched_keys() {
     let up = open("0219d16");
     let put = |key: &str, value| up.run(&["kv", "put", key, value]).with_code(0);
     let next = |revision: &str| up.run(&["kv", "watch", "--revision", revision, "--limit", "1"]);
@@ -158,7 +158,7 @@ fn a_cluster_of_version_6_gets_transactions_once_it_is_raised() {
 }
 
 #[test]
-fn a_cluster_of_version_5_goes_on_and_is_raised() {
+fn version_5_cluster_upgrades() {
     let up = open("f1725df");
     // The old size limit applies until the cluster version is raised.
     let large = up.home().join("large");

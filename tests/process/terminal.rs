@@ -14,7 +14,7 @@ const EDITING: &str = "\x1b[?2004h";
 const LEFT: &str = "\x1b[?1049l";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_person_at_a_terminal() {
+async fn shell_top_and_completions_work_on_a_terminal() {
     let cluster = Cluster::start(ClusterShape::small()).await;
     a_script_ends_at_its_first_failure(&cluster);
     the_shell_completes_hints_and_remembers(&cluster);

@@ -35,7 +35,7 @@ async fn start() -> (Cluster, TransactionClient) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_transactional_client_of_tikv_reads_writes_and_meets_others() {
+async fn tikv_transactional_client_reads_writes_and_conflicts() {
     let (cluster, client) = start().await;
     let mut first = client.begin_optimistic().await.unwrap();
     for number in 0..ACCOUNTS {
@@ -97,7 +97,7 @@ async fn lock_waiters_are_listed(cluster: &Cluster, client: &TransactionClient) 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_closure_that_only_writes_commits_with_its_start_and_a_later_commit_stays_unseen() {
+async fn write_only_closure_uses_its_prefetched_commit_timestamp() {
     let cluster = Cluster::start(ClusterShape::small()).await;
     let client = cluster.client().await;
     // A leader's first commit, and the first after a read at the maximum timestamp, fetch a

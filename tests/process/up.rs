@@ -38,7 +38,7 @@ fn one_sentence(ran: &CommandOutput) {
 }
 
 #[test]
-fn folders_are_moved_and_copied_and_processes_die() {
+fn up_handles_moved_directories_copies_and_dead_processes() {
     let mut up = UpCluster::new();
     let output = up.first(1, 1).with_code(0).stdout;
     let console =
@@ -167,7 +167,7 @@ fn placement(up: &UpCluster, number: usize, join: &str) -> TestProcess {
 }
 
 #[test]
-fn placement_grows_and_its_first_member_goes() {
+fn placement_grows_and_its_first_member_is_removed() {
     let up = UpCluster::new();
     up.first(1, 1).with_code(0);
     up.run(&["kv", "put", "hello", "world"]).with_code(0);

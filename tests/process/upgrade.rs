@@ -27,7 +27,7 @@ fn is_refused(process: &mut TestProcess, words: &[&str]) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs an older program: scripts/upgrade.sh"]
-async fn a_cluster_rolls_forward_under_load_and_not_back() {
+async fn rolling_upgrade_works_under_load_and_downgrade_is_refused() {
     let older = std::env::var_os("QUORATE_OLDER_PROGRAM").expect("run scripts/upgrade.sh");
     let older = PathBuf::from(older);
     let mut cluster = Cluster::start_program(ClusterShape::default(), &older).await;

@@ -66,7 +66,7 @@ fn expect(text: &str, expected: &[ViolationKind]) {
 }
 
 #[test]
-fn what_snapshot_isolation_allows_passes() {
+fn valid_snapshot_isolation_histories_pass() {
     expect("", &[]);
     // Write skew: both have read what the other one writes.
     expect("A 10-20 r:x=- r:y=- w:x=1 \n B 11-21 r:x=- r:y=- w:y=2 \n C 30-30 r:x=1 r:y=2", &[]);

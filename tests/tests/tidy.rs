@@ -50,7 +50,7 @@ fn placement_layers_import_downwards() {
 }
 
 #[test]
-fn links_and_mentions_lead_somewhere() {
+fn doc_links_and_paths_exist() {
     let workspace = Workspace::open().unwrap();
     let mut wrong = Vec::new();
     for (page, text) in workspace.texts("md").unwrap() {

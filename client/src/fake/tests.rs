@@ -21,7 +21,7 @@ async fn injected_failure_is_not_applied_but_lost_response_is() {
 }
 
 #[tokio::test]
-async fn a_waiting_watcher_is_woken_when_the_time_is_up() -> Result<()> {
+async fn a_waiting_watcher_is_woken_when_a_key_expires() -> Result<()> {
     let (kv, second) = (Fake::new(), Duration::from_secs(1));
     kv.put_with_ttl("k", "v", 3 * second).await?;
     let mut watch = kv.watch(..).await?;

@@ -80,7 +80,7 @@ fn second_request_with_the_old_epoch_retries_immediately() {
 }
 
 #[test]
-fn a_store_that_is_behind_is_waited_for() {
+fn stale_epoch_from_a_store_causes_a_backoff() {
     let mut router = Router::default();
     router.insert(region(1, "a", "m", 5), Some(PeerId(101)));
     let action =
@@ -99,7 +99,7 @@ fn a_refusal_without_regions_asks_placement() {
 }
 
 #[test]
-fn a_merge_evicts_what_it_took_over() {
+fn a_merge_evicts_the_source_route() {
     let mut router = router(&[(1, "a", "m"), (2, "m", "z")]);
     assert!(router.insert(region(2, "a", "z", 3), None));
     assert_eq!((found(&router, "b"), found(&router, "n")), (Some(2), Some(2)));
@@ -248,7 +248,7 @@ fn arbitrary_region() -> impl Strategy<Value = Region> {
 
 proptest! {
     #[test]
-    fn the_router_agrees_with_a_list(regions in prop::collection::vec(arbitrary_region(), 1..60)) {
+    fn router_matches_a_reference_model(regions in prop::collection::vec(arbitrary_region(), 1..60)) {
         let (mut router, mut naive) = (Router::default(), Naive::default());
         for region in regions {
             router.insert(region.clone(), None);

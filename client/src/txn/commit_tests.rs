@@ -52,7 +52,7 @@ fn failure(step: CommitStep) -> TxnError {
 }
 
 #[test]
-fn one_part_commits_in_one_phase() {
+fn single_batch_uses_1pc() {
     let (all, mut commit) = (puts(3), begun(3, 1));
     let request = commit.prewrite(&all, &all);
     assert!(request.try_one_pc && !request.use_async_commit && request.min_commit_ts == 101);
@@ -61,7 +61,7 @@ fn one_part_commits_in_one_phase() {
 }
 
 #[test]
-fn a_timestamp_is_offered_for_one_phase_without_locks_and_the_store_decides() {
+fn optimistic_1pc_offers_a_commit_timestamp() {
     assert!(!begun(3, 2).wants_offer());
     assert!(!begun(3, 1).with_pessimistic_locks(key(0), [key(0)].into()).wants_offer());
     let (all, mut commit) = (puts(3), begun(3, 1));
@@ -123,7 +123,7 @@ fn large_transaction_uses_2pc_and_retries_expired_commit_ts() {
 }
 
 #[test]
-fn locks_of_others_are_handed_back_and_nothing_is_decided() {
+fn foreign_locks_are_returned_without_an_outcome() {
     let mut commit = begun(1, 1);
     let locked = KeyError { locked: Some(LockInfo::default()), ..KeyError::default() };
     assert_eq!(commit.on_prewrite_result(1, false, refusal(locked)).len(), 1);

@@ -131,7 +131,7 @@ async fn batch_is_repartitioned_after_a_split() {
 }
 
 #[tokio::test]
-async fn definite_refusals_are_tried_again() {
+async fn definite_refusals_are_retried() {
     let cluster = MockCluster::new(&[]);
     let client = cluster.client().await;
     client.put("k", "0").await.unwrap();
@@ -233,7 +233,7 @@ async fn a_write_that_may_have_been_applied_is_undetermined_and_never_sent_again
 }
 
 #[tokio::test]
-async fn a_read_is_tried_again_whatever_happens() {
+async fn reads_are_retried_after_any_transient_failure() {
     let cluster = MockCluster::new(&[]);
     let options =
         ClientOptions { read_attempt: Duration::from_millis(100), ..ClientOptions::default() };
@@ -348,7 +348,7 @@ async fn partial_batch_failure_reports_progress() {
 }
 
 #[tokio::test]
-async fn a_request_whose_caller_went_away_is_forgotten() {
+async fn cancelled_request_is_dropped() {
     let cluster = MockCluster::new(&[]);
     let client = cluster.client().await;
     client.put("k", "0").await.unwrap();
@@ -360,7 +360,7 @@ async fn a_request_whose_caller_went_away_is_forgotten() {
 }
 
 #[tokio::test]
-async fn placement_that_is_behind_is_waited_for() {
+async fn stale_placement_route_is_retried() {
     let cluster = MockCluster::new(&[]);
     let behind: Vec<_> = cluster.state().known_regions();
     cluster.state().split("m");

@@ -134,7 +134,7 @@ async fn oversized_responses_are_fetched_in_parts() {
 }
 
 #[tokio::test]
-async fn batches_are_cut_by_region_and_size() {
+async fn batches_are_partitioned_by_region_and_size() {
     let cluster = MockCluster::new(&["k2", "k5"]);
     let client = cluster.client().await;
     let pairs: Vec<KvPair> =

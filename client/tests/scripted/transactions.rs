@@ -239,7 +239,7 @@ async fn commit_survives_lost_responses() {
 }
 
 #[tokio::test]
-async fn a_region_that_splits_on_the_way_is_followed() {
+async fn split_during_a_transaction_is_retried() {
     let cluster = MockCluster::new(&["p"]);
     let client = cluster.client().await;
     write(&client, &["a", "h", "q"], "1").await;

@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn all_is_well() {
+    fn healthy_cluster_has_no_findings() {
         let health = evaluate(&status());
         assert_eq!(health.level, Level::Healthy);
         assert_eq!(
@@ -346,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_of_no_region_are_unavailable() {
+    fn keys_without_a_region_are_unavailable() {
         let condition = |process: &str, kind: &str, text: &str| Condition {
             kind: kind.to_owned(),
             text: text.to_owned(),

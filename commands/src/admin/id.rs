@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ids_are_read_as_they_are_shown() {
+    fn displayed_ids_can_be_parsed() {
         assert_eq!(region_id("r17"), Ok(RegionId(17)));
         assert_eq!(region_id("17"), Ok(RegionId(17)));
         assert_eq!(store_id("s2"), Ok(StoreId(2)));

@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn plain_lines_say_what_they_are_about() {
+    fn plain_lines_start_with_their_subject() {
         let status = example();
         let text = render(&status, &judge(&status), Format::Plain);
         let kinds: Vec<&str> = text.lines().filter_map(|line| line.split('\t').next()).collect();
@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn the_safe_point_is_on_a_line_of_its_own_with_what_holds_it_back() {
+    fn safe_point_line_names_what_blocks_gc() {
         let collection = |held_by: &str, held_until_ms, resolved_ms| CollectionStatus {
             now_ms: 10_000_000,
             gc_safe_point_ms: 2_800_000,

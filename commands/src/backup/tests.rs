@@ -85,14 +85,14 @@ fn a_manifest_of_format_1_is_written_as_it_was_read() {
 }
 
 #[test]
-fn a_later_format_is_refused_as_such() {
+fn a_newer_format_is_refused() {
     let line = "{\"format\":3}\n";
     let file = format!("{line}{}\n", sha256(line.as_bytes()));
     assert!(BackupManifest::decode(file.as_bytes()).is_err_and(|why| why.contains("format 3")));
 }
 
 #[test]
-fn a_backup_resumes_right_behind_its_last_key() {
+fn a_backup_resumes_after_its_last_key() {
     use DataKind::{Raw, Transactional};
     let behind = KeyRange::new([&record(4).key[..], &[0]].concat(), "");
     assert_eq!(manifest(chunks(Raw, 0..5)).remaining(), [(Raw, behind.clone())]);

@@ -20,7 +20,7 @@ fn cluster() -> ClusterDescription {
 }
 
 #[test]
-fn what_is_saved_is_loaded() {
+fn description_round_trips() {
     let dir = tempfile::tempdir().unwrap();
     assert_eq!(ClusterDescription::load(dir.path()).unwrap(), None);
     cluster().save(dir.path()).unwrap();
@@ -71,7 +71,7 @@ fn a_cluster_of_the_first_format_keeps_its_replicas_when_it_grows() {
 }
 
 #[test]
-fn a_group_is_founded_once() {
+fn a_placement_group_is_bootstrapped_once() {
     let dir = tempfile::tempdir().unwrap();
     let text = "format = 2\nephemeral = false\n\n[[member]]\nrole = \"placement\"\nnumber = 1\n\
                 address = \"127.0.0.1:7\"\nstatus_address = \"127.0.0.1:8\"\n";

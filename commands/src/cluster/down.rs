@@ -116,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_up_made_is_discarded() {
+    fn only_files_created_by_up_are_deleted() {
         let dir = tempfile::tempdir().unwrap();
         let member = ProcessDescription {
             role: ProcessRole::Store,

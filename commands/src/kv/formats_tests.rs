@@ -32,7 +32,7 @@ fn read(name: &str, source: impl io::Read) -> Vec<String> {
 }
 
 #[test]
-fn any_bytes_come_back_and_the_format_is_recognised() {
+fn arbitrary_bytes_round_trip_and_the_format_is_detected() {
     let texts =
         ["{\"key\"", "key", "value", "\u{feff}a", "\"a\"", "a,b\r\n", "\\x00", "\n\n", "日本"];
     let mut fields: Vec<Bytes> = texts.map(Bytes::from).to_vec();

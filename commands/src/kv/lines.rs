@@ -367,7 +367,7 @@ mod tests {
     }
 
     #[test]
-    fn empty_lines_are_passed_over() {
+    fn empty_lines_are_skipped() {
         let lines = all(b"\na\t1\r\n\r\n\t\t\nb\t\n\n");
         let numbers: Vec<u64> = lines.iter().map(|line| line.number).collect();
         assert_eq!(numbers, [2, 5]);
@@ -375,7 +375,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_longer_than_anything_is_skipped_without_being_kept() {
+    fn an_oversized_line_is_skipped_without_buffering() {
         let long = vec![b'x'; MAX_LINE_BYTES + 1];
         let text = [b"k\t".to_vec(), long, b"\na\t1\n".to_vec()].concat();
         let mut lines = LineReader::new(BufReader::new(text.as_slice()), LineSyntax::Tsv);

@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn parts_are_shown_together_until_they_are_a_page() {
+    fn partial_results_are_buffered_into_pages() {
         let mut pages = ScanOutput::new(Format::Plain);
         assert_eq!(pages.take(page(&["a"]), false), "");
         assert_eq!(pages.take(page(&["b"]), true), "a\tv\\x09\nb\tv\\x09\n");

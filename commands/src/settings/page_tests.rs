@@ -80,7 +80,7 @@ fn of_dynamic() -> String {
 }
 
 #[test]
-fn the_page_of_settings_has_them_all() {
+fn settings_page_lists_every_setting() {
     let tables = [
         ("cluster", of_cluster()),
         ("dynamic", of_dynamic()),
@@ -89,7 +89,7 @@ fn the_page_of_settings_has_them_all() {
         ("store ranges", of_ranges::<StoreConfig>()),
         ("placement ranges", of_ranges::<PlacementConfig>()),
     ];
-    let command = "cargo test -p quorate-commands the_page_of_settings";
+    let command = "cargo test -p quorate-commands settings_page_lists";
     let held = tables::hold(&Workspace::open().unwrap(), "docs/settings.md", &tables, command);
     held.unwrap_or_else(|wrong| panic!("{wrong}"));
 }

@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn a_claim_counts_once_its_index_is_applied() {
+    fn closed_timestamp_takes_effect_once_its_index_is_applied() {
         let mut tracker = ClosedTimestampTracker::default();
         tracker.receive(claim(1_000, 7), at(1));
         assert_eq!(tracker.applied(6), None);
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn outdated_claims_are_ignored() {
+    fn outdated_closed_timestamps_are_ignored() {
         let mut tracker = ClosedTimestampTracker::default();
         tracker.receive(claim(1_000, 7), at(1));
         tracker.receive(claim(900, 9), at(2));

@@ -35,7 +35,7 @@ fn read(engine: &MemoryEngine, after: u64, to: u64, bytes: usize) -> Result<Vec<
 }
 
 #[test]
-fn entries_come_in_order_as_the_state_machine_gets_them() {
+fn durable_entries_are_read_in_order() {
     let engine = written();
     assert_eq!(read(&engine, 5, 10, usize::MAX).unwrap(), [6, 7, 8, 9, 10]);
     assert_eq!(read(&engine, 7, 9, usize::MAX).unwrap(), [8, 9]);
@@ -46,14 +46,14 @@ fn entries_come_in_order_as_the_state_machine_gets_them() {
 }
 
 #[test]
-fn at_least_one_comes_at_a_time() {
+fn at_least_one_entry_is_returned() {
     let engine = written();
     assert_eq!(read(&engine, 5, 10, 0).unwrap(), [6]);
     assert_eq!(read(&engine, 5, 10, 30).unwrap(), [6, 7]);
 }
 
 #[test]
-fn what_is_missing_is_an_error() {
+fn a_missing_entry_is_an_error() {
     let engine = written();
     assert!(read(&engine, 4, 10, 1_000).unwrap_err().contains("entry 5 is missing"));
     assert!(read(&engine, 10, 11, 1_000).unwrap_err().contains("entry 11 is missing"));

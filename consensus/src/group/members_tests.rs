@@ -48,7 +48,7 @@ fn members(list: &str) -> Vec<GroupMember> {
 }
 
 #[test]
-fn a_step_needs_live_majorities_a_leader_that_stays_and_learners_that_are_close() {
+fn conf_change_needs_live_majorities_a_voting_leader_and_caught_up_learners() {
     use MembersRefusal as R;
     let behind = |peer, behind| Err(R::Behind { peer: PeerId(peer), behind });
     // Current members, new members, dead nodes, (peer, entries behind), result on leader p1.
@@ -166,7 +166,7 @@ proptest! {
     /// Every accepted change keeps both voter sets odd, and leaves raft-rs in the configuration of
     /// `conf_of`, also after a restart.
     #[test]
-    fn raft_follows_the_members_through_any_steps(
+    fn raft_configuration_matches_the_members_after_any_change(
         requests in proptest::collection::vec((0..4u8, proptest::collection::vec(any::<bool>(), 12)), 1..60),
     ) {
         let mut present = members("1 2 3");

@@ -81,7 +81,7 @@ fn refusal(mut envelope: Envelope, change: impl FnOnce(&mut Envelope)) -> Envelo
 }
 
 #[test]
-fn what_raft_must_not_see_is_refused() {
+fn invalid_messages_are_rejected_before_raft() {
     use EnvelopeError as Bad;
     assert_eq!(refusal(vote(), |e| e.kind = 0), Bad::Kind(0));
     assert_eq!(refusal(vote(), |e| e.kind = 2), Bad::Kind(2));
@@ -126,7 +126,7 @@ fn a_staged_file_has_a_plain_name() {
 }
 
 #[test]
-fn entries_travel_apart_from_heartbeats() {
+fn entries_and_heartbeats_use_separate_planes() {
     assert_eq!(plane_of(MessageType::MsgAppend), Plane::Data);
     assert_eq!(plane_of(MessageType::MsgAppendResponse), Plane::Data);
     assert_eq!(plane_of(MessageType::MsgHeartbeat), Plane::Control);

@@ -40,7 +40,7 @@ fn contexts_never_repeat() {
 }
 
 #[test]
-fn two_rounds_at_once_and_the_rest_waits() {
+fn at_most_two_rounds_are_in_flight() {
     let mut queue = ReadQueue::new(3);
     let contexts: Vec<_> = (0..3)
         .map(|token| {
@@ -68,7 +68,7 @@ fn a_lost_round_is_followed_by_another_and_both_count() {
 }
 
 #[test]
-fn readers_of_forgotten_rounds_are_not_forgotten() {
+fn readers_of_evicted_rounds_are_still_served() {
     let mut queue = ReadQueue::new(3);
     queue.push(1, at(1_000));
     let mut last = Vec::new();

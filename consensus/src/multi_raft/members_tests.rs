@@ -46,7 +46,7 @@ fn the_four_steps_are_recognised_in_any_order() {
 }
 
 #[test]
-fn anything_else_is_refused_by_its_rule() {
+fn invalid_changes_are_refused_with_the_violated_rule() {
     use MembersRefusal as R;
     let table = [
         ("1 2 3", "1 2 3", R::InvalidStep),

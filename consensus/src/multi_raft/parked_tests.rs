@@ -21,7 +21,7 @@ fn with_file(id: &str) -> Envelope {
 }
 
 #[test]
-fn messages_are_handed_out_in_order_and_once() {
+fn buffered_messages_are_delivered_once_and_in_order() {
     let mut parked = Parked::default();
     for sender in 1..=3 {
         assert_eq!(parked.park(GROUP, NodeId(sender), with_bytes(1), at(0)).discard, None);
@@ -57,7 +57,7 @@ fn a_dropped_message_returns_its_staged_file() {
 }
 
 #[test]
-fn bytes_and_groups_are_bounded_and_given_back() {
+fn buffered_bytes_and_groups_are_bounded_and_released() {
     let mut parked = Parked::default();
     parked.park(GROUP, NodeId(1), with_bytes(MAX_BYTES), at(0));
     let other = RegionId(5);

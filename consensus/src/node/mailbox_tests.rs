@@ -48,7 +48,7 @@ fn taken(mailbox: &Mailbox<u64>) -> Vec<usize> {
 }
 
 #[test]
-fn commands_are_refused_beyond_their_bytes_and_nothing_else_is() {
+fn only_proposals_are_refused_at_the_byte_limit() {
     let mailbox = Mailbox::new(MAX_BYTES);
     assert!(mailbox.push(command(MAX_BYTES - 1), false).is_ok());
     assert!(mailbox.push(command(1), false).is_ok());
@@ -95,7 +95,7 @@ fn messages_with_entries_are_dropped_first() {
 }
 
 #[test]
-fn a_closed_mailbox_takes_nothing() {
+fn a_closed_mailbox_rejects_events() {
     let mailbox = Mailbox::new(MAX_BYTES);
     assert!(mailbox.push(command(1), false).is_ok());
     assert_eq!(mailbox.close().len(), 1);

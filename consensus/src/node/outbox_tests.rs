@@ -83,7 +83,7 @@ fn bytes_are_bounded_and_frames_are_smaller() {
 }
 
 #[test]
-fn a_link_that_is_down_keeps_little_and_its_end_drops_all() {
+fn a_disconnected_outbox_buffers_little_and_a_disconnect_clears_it() {
     let outbox = Arc::new(Outbox::default());
     let more = CAPACITY_DOWN as u64 + 1;
     assert_eq!(outbox.push((0..more).map(numbered)), 1);

@@ -27,7 +27,7 @@ fn cut(marks: &mut ChunkIndex, sequence: u64, size: usize) -> Vec<SnapshotChunk>
 }
 
 #[test]
-fn every_attempt_cuts_at_the_same_places() {
+fn chunk_boundaries_are_deterministic() {
     let mut marks = ChunkIndex::new(Bytes::from_static(b"k"));
     let all = cut(&mut marks, 0, 3 * RECORD as usize);
     let bytes: Vec<u64> = all.iter().map(|chunk| chunk.data.len() as u64).collect();

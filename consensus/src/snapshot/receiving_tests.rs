@@ -111,7 +111,7 @@ fn a_transfer_without_chunks_is_forgotten() {
 }
 
 #[test]
-fn a_call_that_its_sender_gave_up_is_taken_over() {
+fn a_new_call_replaces_an_abandoned_one() {
     let mut receiver = registry(1);
     assert_eq!(receiver.admit(request("a", 1), at(0)), resume_at(0));
     receiver.progressed("a", position(3), at(100));

@@ -101,7 +101,7 @@ fn broken() -> DeliveryOutcome {
 }
 
 #[test]
-fn two_at_once_and_the_others_in_turn() {
+fn two_transfers_run_concurrently_and_the_rest_queue() {
     let mut sender = Sender::new(2, &[(1, 4), (2, 5), (3, 4), (4, 5)]);
     assert_eq!(sender.work(0), "r1 #1, r2 #2");
     assert_eq!(sender.queue.next_time(), None, "no slot is free");
@@ -215,7 +215,7 @@ fn a_deposed_leader_sends_no_snapshots() {
 }
 
 #[test]
-fn there_may_be_nothing_to_send() {
+fn a_job_ends_if_no_snapshot_is_taken() {
     let mut sender = Sender::new(1, &[(1, 4), (2, 4)]);
     let Some(SendTask::TakeSnapshot(ticket, _)) = sender.queue.next(at(0)) else { panic!() };
     sender.queue.snapshot_taken(ticket, None);
@@ -223,7 +223,7 @@ fn there_may_be_nothing_to_send() {
 }
 
 #[test]
-fn too_many_requests_are_given_back() {
+fn requests_beyond_the_queue_limit_are_rejected() {
     let mut sender = Sender::new(0, &[]);
     (0..4_096).for_each(|group| sender.queue.enqueue(request(group, 4, 6)));
     assert_eq!(sender.work(0), "");

@@ -163,7 +163,7 @@ async fn a_chunk_damaged_in_transit_is_resent() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn limits_hold() {
+async fn concurrency_and_bandwidth_limits_are_enforced() {
     let limits = SnapshotOptions {
         sending: 2,
         receiving: 1,

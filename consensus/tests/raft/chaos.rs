@@ -276,7 +276,7 @@ fn members_change_under_failures() {
 }
 
 #[test]
-fn a_group_of_one_goes_from_process_to_process_under_failures() {
+fn sole_voter_moves_under_failures() {
     let (changes, replacements, cases) = run(1);
     assert!(changes > cases * 3, "only {changes} changes were applied");
     assert!(
@@ -286,7 +286,7 @@ fn a_group_of_one_goes_from_process_to_process_under_failures() {
 }
 
 #[test]
-fn a_removed_peer_that_asks_for_votes_does_not_keep_two_candidates_in_step() {
+fn vote_requests_from_a_removed_peer_cause_no_election_livelock() {
     use Step::{FlipRoles, Leave, Remove, Stop, Tick};
     let mut chaos = Chaos::new(3);
     let first_two = || FlipRoles(vec![true, true]);

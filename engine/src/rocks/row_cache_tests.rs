@@ -40,7 +40,7 @@ fn a_batch_of_more_keys_than_shards_is_written_through() {
 }
 
 #[test]
-fn it_stays_within_its_capacity() {
+fn cache_stays_within_its_capacity() {
     let cache = RowCache::new(4 << 20);
     for key in 0..50_000u64 {
         cache.newest(&key.to_be_bytes(), || Ok(Some(vec![0; 1_000].into()))).unwrap();

@@ -249,7 +249,7 @@ fn a_damaged_staged_file_is_not_fatal() {
 }
 
 #[test]
-fn one_process_at_a_time() {
+fn a_second_process_cannot_open_the_directory() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(dir.path()).unwrap();
     let error = open(dir.path()).err().expect("the directory is in use");

@@ -77,7 +77,7 @@ impl Sampled {
 }
 
 #[test]
-fn traffic_stays_with_its_keys_through_splits_and_merges() {
+fn traffic_follows_its_keys_through_splits_and_merges() {
     let mut heat = Sampled::new(&["m"]);
     heat.window(&[writes(100, 10), writes(101, 61), writes(7, 999)]);
     heat.cut(&["m", "t"]);
@@ -110,7 +110,7 @@ fn a_failover_leaves_a_gap_and_nothing_counts_twice() {
 }
 
 #[test]
-fn one_hot_region_of_ten_thousand_keeps_its_row_and_its_name() {
+fn one_hot_region_of_ten_thousand_keeps_its_row_and_its_id() {
     let mut heat = Sampled::new(&numbered(10_000));
     let mut traffic: Vec<_> = (100..10_100).map(|region| writes(region, 1)).collect();
     traffic.push(writes(7_100, 5_000));

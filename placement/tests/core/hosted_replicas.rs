@@ -136,7 +136,7 @@ fn a_replica_that_missed_its_removal_is_destroyed() {
 }
 
 #[test]
-fn a_replica_that_missed_its_removal_goes_though_its_region_was_merged_since() {
+fn stale_replica_is_destroyed_although_its_region_was_merged() {
     let mut placement = Placement::new();
     let rest = placement.first("m", 2);
     let mut source = region(40, "", "m", 2);

@@ -50,7 +50,7 @@ fn invalid_names_and_ids_are_refused() {
 }
 
 #[test]
-fn an_id_never_goes_to_another_name() {
+fn a_keyspace_id_is_never_reused() {
     let machine = &mut TestState::older(CLUSTER_VERSION, 1);
     refused(machine, "shop", 2, Removing, "there is no keyspace");
     change(machine, "shop", 2, Enabled);

@@ -38,7 +38,7 @@ fn a_bucket_empties_and_fills_again() {
 }
 
 #[test]
-fn in_a_minute_no_more_than_the_rate_and_the_burst_begin() {
+fn operators_per_minute_are_limited_to_rate_plus_burst() {
     let mut limits = limits(15.0);
     let mut begun = 0;
     for tenth in 0..600 {
@@ -52,7 +52,7 @@ fn in_a_minute_no_more_than_the_rate_and_the_burst_begin() {
 }
 
 #[test]
-fn small_regions_cost_their_part_and_large_ones_one_token() {
+fn token_cost_is_proportional_to_region_size_up_to_one() {
     assert_eq!(cost(0), 0.05);
     assert_eq!(cost(FULL_REGION_BYTES / 2), 0.5);
     assert_eq!(cost(10 * FULL_REGION_BYTES), 1.0);
@@ -77,7 +77,7 @@ fn a_move_costs_both_stores_and_a_transfer_none() {
 }
 
 #[test]
-fn a_rate_of_zero_lets_nothing_begin() {
+fn a_rate_of_zero_blocks_all_operators() {
     let mut limits = limits(0.0);
     assert_eq!(limits.tokens(S1, LimitKind::Addition, seconds(9_999)), 0.0);
     limits.set_rates(LimitRates::default());

@@ -35,7 +35,7 @@ fn one_region() -> (OperatorController, RegionTree) {
 }
 
 #[test]
-fn an_order_is_sent_once_repeated_and_seen_done() {
+fn an_order_is_sent_resent_and_completed() {
     let (mut operators, mut tree) = one_region();
     let id = operators.start(transfer(1, 1, 2), ms(0)).unwrap();
     assert_eq!(id >> 32, 3, "ids of two leaders differ");
@@ -106,7 +106,7 @@ fn a_split_is_done_when_the_region_ends_at_a_key() {
 }
 
 #[test]
-fn one_operator_a_region_and_a_bound_on_all() {
+fn operators_are_limited_per_region_and_in_total() {
     let (mut operators, _) = one_region();
     let first = operators.start(transfer(1, 1, 2), ms(0)).unwrap();
     match operators.start(transfer(1, 1, 3), ms(0)) {

@@ -56,7 +56,7 @@ fn follows_the_clock_and_counts_within_a_millisecond() {
 }
 
 #[test]
-fn a_clock_that_jumps_back_does_not_take_time_along() {
+fn timestamps_stay_monotonic_if_the_clock_jumps_back() {
     let mut oracle = take_over(&mut TestState::default(), at(START_MS));
     let before = oracle.allocate(1, at(START_MS + 100)).unwrap();
     let corrected = ClockReading { wall_ms: START_MS - 3_600_000, ..at(START_MS + 100) };
@@ -66,7 +66,7 @@ fn a_clock_that_jumps_back_does_not_take_time_along() {
 }
 
 #[test]
-fn moments_that_come_in_the_wrong_order_move_nothing() {
+fn out_of_order_clock_readings_have_no_effect() {
     let mut oracle = take_over(&mut TestState::default(), at(START_MS));
     let (earlier, later) = (at(START_MS + 10), at(START_MS + 20));
     let mut last = oracle.allocate(1, later).unwrap();
@@ -81,7 +81,7 @@ fn moments_that_come_in_the_wrong_order_move_nothing() {
 }
 
 #[test]
-fn a_clock_that_was_ahead_runs_on_and_is_caught_up_with() {
+fn timestamps_keep_advancing_after_a_fast_clock_is_corrected() {
     let mut machine = TestState::default();
     let hour = 3_600_000;
     let mut at = at(START_MS + hour);
@@ -113,7 +113,7 @@ fn a_clock_that_was_ahead_runs_on_and_is_caught_up_with() {
 }
 
 #[test]
-fn a_full_millisecond_moves_on_to_the_next() {
+fn logical_overflow_advances_the_physical_time() {
     let mut oracle = take_over(&mut TestState::default(), at(START_MS));
     let max = LOGICAL_PER_MS - 1;
     assert_eq!(oracle.allocate(max, at(START_MS)).unwrap().physical_ms, START_MS);
@@ -122,7 +122,7 @@ fn a_full_millisecond_moves_on_to_the_next() {
 }
 
 #[test]
-fn nothing_at_or_above_the_ceiling_is_given() {
+fn no_timestamp_is_issued_at_or_above_the_ceiling() {
     let mut machine = TestState::default();
     let mut oracle = take_over(&mut machine, at(START_MS));
     let ceiling = machine.state.counters().time_ceiling_ms;
@@ -188,7 +188,7 @@ fn moves() -> impl Strategy<Value = Move> {
 
 proptest! {
     #[test]
-    fn strictly_increasing_whatever_happens(
+    fn timestamps_are_strictly_increasing(
         moves in proptest::collection::vec(moves(), 1..200)
     ) {
         let mut machine = TestState::default();

@@ -303,7 +303,7 @@ fn growth_continues_after_a_leader_crash_at_any_tick() {
 }
 
 #[test]
-fn a_leader_that_crashes_after_every_step_is_no_obstacle() {
+fn growth_completes_despite_a_leader_crash_after_every_step() {
     let mut group = Group::bootstrapped(1);
     for number in 2..=5 {
         group.request_join(number);

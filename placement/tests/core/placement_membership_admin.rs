@@ -9,7 +9,7 @@ use super::Group;
 use crate::support::seconds;
 
 #[test]
-fn a_join_that_a_person_cancelled_is_not_tried_again_by_itself() {
+fn a_manually_cancelled_join_is_not_retried() {
     let mut group = Group::bootstrapped(1);
     let second = group.request_join(2);
     let ask_again = |group: &mut Group| {

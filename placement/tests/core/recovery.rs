@@ -49,7 +49,7 @@ fn describe_plan(surveys: &[StoreSurvey]) -> String {
 const ALL: (&str, &str) = ("", "");
 
 #[test]
-fn the_last_term_counts_before_the_last_index_and_a_learner_as_any() {
+fn survivors_rank_by_last_term_then_last_index_including_learners() {
     let r1 = region(1, ALL, 1, "VLVV");
     assert_eq!(
         describe_plan(&[store(1, &[(&r1, (6, 90))]), store(2, &[(&r1, (7, 20))])]),

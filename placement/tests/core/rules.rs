@@ -28,7 +28,7 @@ fn on(peers: &[Peer]) -> Vec<u64> {
 }
 
 #[test]
-fn rules_are_read_and_shown_alike() {
+fn rules_round_trip_through_text() {
     for text in [
         "3 voters",
         "1 voter from \"a\" to \"b c\"",
@@ -144,7 +144,7 @@ fn a_voter_where_no_rule_wants_it_is_misplaced() {
 }
 
 #[test]
-fn a_replica_that_fits_two_rules_makes_way() {
+fn a_replica_that_fits_two_rules_is_matched_to_the_free_one() {
     let stores = stores(&[&[("zone", "a"), ("disk", "ssd")], &[("zone", "b"), ("disk", "ssd")]]);
     let set = RuleSet::parse("1 voter where disk=ssd; 2 voters where zone=a", 3).unwrap();
     // Greedy matching would give the first replica the only slot that the second can fill.
@@ -157,7 +157,7 @@ fn a_replica_that_fits_two_rules_makes_way() {
 }
 
 #[test]
-fn joint_roles_count_as_what_they_become() {
+fn joint_roles_count_as_their_target_roles() {
     let peer = |role| Peer { id: PeerId(1), store: StoreId(1), role };
     assert_eq!(role_of(&peer(Role::IncomingVoter)), RuleRole::Voters);
     assert_eq!(role_of(&peer(Role::DemotingVoter)), RuleRole::Learners);
@@ -213,7 +213,7 @@ proptest! {
     }
 
     #[test]
-    fn any_rule_is_read_back(
+    fn arbitrary_rules_round_trip(
         count in 1u32..9,
         learner in any::<bool>(),
         start in proptest::collection::vec(any::<u8>(), 0..6),

@@ -79,7 +79,7 @@ fn first_regions_have_an_odd_number_of_voters() {
 }
 
 #[test]
-fn joining_again_is_the_same_store() {
+fn rejoining_returns_the_same_store_id() {
     let mut machine = TestState::cluster(1, 1);
     // The response was lost, so the store has no id yet.
     assert_eq!(machine.apply(Command::JoinStore(joining(1))), CommandOutcome::Joined(StoreId(1)));

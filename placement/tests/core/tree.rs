@@ -177,7 +177,7 @@ fn infos() -> impl Strategy<Value = RegionStatus> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(512))]
     #[test]
-    fn agrees_with_a_list(offers in proptest::collection::vec(infos(), 1..60)) {
+    fn tree_matches_a_reference_model(offers in proptest::collection::vec(infos(), 1..60)) {
         let (mut tree, mut naive) = (RegionTree::default(), Naive::default());
         for info in offers {
             let known = tree.get(info.region.id).map(|known| known.region.epoch);

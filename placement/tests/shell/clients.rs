@@ -92,7 +92,7 @@ async fn a_client_starts_finds_its_regions_and_gets_timestamps() {
 
 /// Covers the requests that a transactional client makes in addition to region lookups.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_transactional_client_finds_what_it_looks_for() {
+async fn a_transactional_client_gets_its_routes() {
     let (_dir, member) = Member::lone().await;
     let _store = FakeStore::start(member.placement(), join_request(1), true).await;
     let mut pd = member.pd();

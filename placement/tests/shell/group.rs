@@ -63,7 +63,7 @@ async fn a_restart_remembers_everything_and_routes_at_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn three_members_hand_over_and_timestamps_go_on() {
+async fn timestamps_continue_across_leader_transfers() {
     let dir = tempfile::tempdir().unwrap();
     let configs = group(dir.path(), 3);
     let mut members: Vec<Option<Member>> =

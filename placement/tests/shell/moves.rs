@@ -19,7 +19,7 @@ fn elsewhere(config: &PlacementConfig) -> PlacementConfig {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_lone_member_is_replaced_and_the_one_in_its_place_moves() {
+async fn a_lone_member_is_replaced_and_its_replacement_changes_address() {
     let (dir, first) = Member::lone().await;
     let id = cluster_id(&mut first.pd()).await;
     let config = newcomer(dir.path(), "b", &[&first]);

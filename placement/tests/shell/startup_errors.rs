@@ -12,7 +12,7 @@ async fn refused(config: PlacementConfig) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn settings_that_make_no_sense() {
+async fn invalid_settings_are_refused() {
     let dir = tempfile::tempdir().unwrap();
     let lone = alone(dir.path());
     let list = |members: &[&str]| PlacementConfig {

@@ -113,7 +113,7 @@ async fn splits_on_request_go_to_the_leader_and_show_at_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn leaders_move_on_request_and_the_status_tells() {
+async fn requested_leader_transfer_shows_in_the_status() {
     let dir = tempfile::tempdir().unwrap();
     let config = PlacementConfig { initial_stores: 3, ..alone(dir.path()) };
     let member = Member::serving(config).await;

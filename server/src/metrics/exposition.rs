@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn a_process_has_memory_and_takes_processor_time() {
+    fn process_metrics_report_memory_and_cpu_time() {
         let mut page = Exposition::default();
         page.process();
         let page = page.finish();

@@ -52,7 +52,7 @@ mod tests {
     }
 
     #[test]
-    fn reads_are_handed_over_while_they_are_slow() {
+    fn slow_reads_move_to_the_blocking_pool() {
         let (memory, disk_read) = (Duration::from_micros(6), Duration::from_millis(8));
         let disk = DiskLatency::default();
         assert_eq!(until(&disk, false, disk_read), 2, "two slow reads are enough");

@@ -89,7 +89,7 @@ fn order_is_checked_against_local_state() {
 }
 
 #[test]
-fn an_order_without_an_epoch_is_refused_whatever_it_is() {
+fn any_order_without_an_epoch_is_refused() {
     let mut script = Script::connected();
     let (region_id, epoch) = (1, None);
     let target = Some(script.world.region(2).as_ref().into());

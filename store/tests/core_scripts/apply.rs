@@ -49,7 +49,7 @@ fn one_call_applies_many_regions_in_one_write() {
 }
 
 #[test]
-fn time_never_goes_back() {
+fn applied_time_is_monotonic() {
     let mut world = two_regions();
     for (time, expected) in [(50, 50), (40, 50), (51, 51)] {
         let stamp = stamp(&world.region(1), time);
@@ -130,7 +130,7 @@ fn a_range_delete_sees_what_the_same_batch_wrote() {
 }
 
 #[test]
-fn entries_of_a_region_that_is_not_here_are_undetermined() {
+fn entries_of_an_unhosted_region_are_undetermined() {
     let mut world = two_regions();
     let now = stamp(&world.region(1), 0);
     let unknown = world.task(9, &[put(now, b"a", b"1").unwrap()]);

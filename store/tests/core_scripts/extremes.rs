@@ -205,7 +205,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(512))]
 
     #[test]
-    fn no_number_panics_hides_a_value_or_outlasts_collection(
+    fn extreme_numbers_cause_no_panic_hidden_value_or_uncollectable_lock(
         first in 0..4_usize,
         requests in prop::collection::vec(
             (0..KINDS, prop::collection::vec((2..15_u32, prop::sample::select(&EXTREMES[..])), 0..8)),

@@ -155,7 +155,7 @@ fn named_operations_survive_a_split_and_a_restart_and_expire() {
 }
 
 #[test]
-fn writes_that_had_one_name_in_two_regions_are_both_known_after_their_merge() {
+fn operation_ids_of_both_regions_survive_a_merge() {
     let mut world = World::new(vec![region(1, "", "m"), region(2, "m", "")]);
     let count = |key: &'static str, fingerprint| {
         let id = OperationId { issued_ms: NOW, ..named("shared", fingerprint) };
@@ -180,7 +180,7 @@ fn writes_that_had_one_name_in_two_regions_are_both_known_after_their_merge() {
 }
 
 #[test]
-fn a_store_that_knows_no_version_does_not_say_that_the_cluster_is_too_old() {
+fn unknown_cluster_version_is_not_reported_as_too_old() {
     let world = world();
     let ClientRequest::Write(write) = parse(&world, 1, put("v".into(), 60)) else { panic!() };
     world.directory().set_cluster_version(0);

@@ -83,7 +83,7 @@ fn a_pause_between_admission_and_confirmation_voids_the_read() {
 }
 
 #[test]
-fn a_lease_that_was_taken_back_and_granted_anew_voids_the_read() {
+fn a_revoked_and_regranted_lease_voids_the_read() {
     let world = world();
     let pass = lease(&world, 1);
     let local = world.local(1);
@@ -134,7 +134,7 @@ fn leader_without_a_lease_needs_read_index() {
 }
 
 #[test]
-fn a_follower_sends_readers_to_the_leader_unless_any_replica_will_do() {
+fn follower_redirects_all_but_replica_reads() {
     let world = world();
     let reads = world.reads();
     let local = world.local(1);
@@ -151,7 +151,7 @@ fn a_follower_sends_readers_to_the_leader_unless_any_replica_will_do() {
 }
 
 #[test]
-fn a_batch_of_keys_gives_the_pairs_that_are_there() {
+fn batch_get_returns_only_existing_keys() {
     let world = world();
     let reads = world.reads();
     let pass = lease(&world, 1);

@@ -85,7 +85,7 @@ fn stale_read_that_loses_its_lease_is_served_locally() {
 }
 
 #[test]
-fn a_write_that_a_split_overtakes_changes_nothing() {
+fn a_write_applied_after_a_split_changes_nothing() {
     let (mut world, _) = world();
     let (context, key) = (Some(context(&world.region(1))), "a".into());
     let request = RawPutRequest { context, key, value: "new".into(), ..Default::default() };

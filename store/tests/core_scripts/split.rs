@@ -78,7 +78,7 @@ fn commands_proposed_before_a_split_are_refused_after_it() {
 }
 
 #[test]
-fn a_split_within_an_entry_counts_for_the_commands_behind_it() {
+fn a_split_applies_to_later_commands_of_the_same_entry() {
     let mut world = World::new(vec![region(1, "", "")]);
     let before = stamp(&world.region(1), 0);
     let both =

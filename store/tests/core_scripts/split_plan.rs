@@ -181,7 +181,7 @@ fn split_as_planned(world: &mut World, id: u64, options: &SplitOptions) -> Vec<B
 }
 
 #[test]
-fn the_last_region_is_split_behind_its_keys_as_soon_as_it_has_any() {
+fn the_last_region_is_split_after_its_keys_as_soon_as_it_has_any() {
     let mut last = region(1, "", "");
     last.range = KeyRange::new(SENTINEL_START, Bytes::new());
     let mut world = World::new(vec![last]);

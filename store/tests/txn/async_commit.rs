@@ -29,7 +29,7 @@ fn one_phase_commits_without_locks() {
 }
 
 #[test]
-fn one_phase_takes_pessimistic_locks_away() {
+fn one_phase_commit_removes_pessimistic_locks() {
     let world = World::default();
     world.apply(pessimistic_lock(&world.view(), &request(30, "k", 35))).unwrap();
     let txn = Txn::put(30, "k", "v").locked(35).one_phase();

@@ -31,7 +31,7 @@ fn a_commit_without_a_lock_is_refused_as_a_whole() {
 }
 
 #[test]
-fn a_transaction_commits_after_it_began() {
+fn commit_ts_must_be_above_start_ts() {
     let world = World::default();
     world.prewrite(&Txn::put(10, "a", "1")).unwrap();
     for at in [9, 10] {
@@ -108,7 +108,7 @@ fn resolve(world: &World, outcomes: &[(u64, Option<u64>)]) -> Result<usize, Mvcc
 }
 
 #[test]
-fn the_locks_of_finished_transactions_are_released_all_over_the_region() {
+fn resolve_lock_covers_the_whole_region() {
     let world = World::default();
     let committed = Txn::put(10, "a", "1").and_put("c", "1").and_put("e", "1").and_put("g", "1");
     world.prewrite(&committed).unwrap();
@@ -124,7 +124,7 @@ fn the_locks_of_finished_transactions_are_released_all_over_the_region() {
 
 /// Another transaction may lock a key between the lock scan and the release.
 #[test]
-fn only_the_locks_of_those_transactions_are_released() {
+fn resolve_lock_releases_only_the_named_transactions() {
     let world = World::default();
     world.prewrite(&Txn::put(12, "a", "1")).unwrap();
     let outcomes = BTreeMap::from([(ts(10), None)]);
@@ -134,7 +134,7 @@ fn only_the_locks_of_those_transactions_are_released() {
 }
 
 #[test]
-fn locks_are_found_by_their_age() {
+fn scan_lock_filters_by_start_ts() {
     let world = World::default();
     world.prewrite(&Txn::put(10, "a", "1")).unwrap();
     world.prewrite(&Txn::put(20, "b", "1")).unwrap();

@@ -10,7 +10,7 @@ fn keys(text: &str) -> Vec<Key> {
 }
 
 #[test]
-fn requests_for_a_key_go_one_after_the_other() {
+fn requests_for_a_key_are_serialized() {
     let mut latches = Latches::default();
     let (first, now) = latches.acquire(keys("a b"));
     assert!(now);
@@ -28,7 +28,7 @@ fn requests_for_a_key_go_one_after_the_other() {
 }
 
 #[test]
-fn a_range_waits_for_its_keys_and_they_for_it() {
+fn range_and_key_latches_block_each_other() {
     let mut latches = Latches::default();
     let (inside, _) = latches.acquire(keys("b"));
     let (outside, _) = latches.acquire(keys("x"));

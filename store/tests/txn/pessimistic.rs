@@ -97,7 +97,7 @@ fn forced_lock_returns_the_conflict_and_the_newest_value() {
 }
 
 #[test]
-fn a_key_that_must_be_new_has_no_value() {
+fn should_not_exist_fails_on_an_existing_value() {
     let world = World::default();
     world.write(20, "k", "v", 30);
     let must_be_new = |for_update, force| {

@@ -179,7 +179,7 @@ fn a_pessimistic_lock_must_be_the_one_that_the_client_knows() {
 
 /// tikv #11187, #11264.
 #[test]
-fn keys_that_were_never_locked_are_checked_again_on_a_repeat() {
+fn unlocked_keys_are_rechecked_on_a_retry() {
     let world = World::default();
     world.write(20, "k", "new", 30);
     let txn = |is_retry| {
@@ -193,7 +193,7 @@ fn keys_that_were_never_locked_are_checked_again_on_a_repeat() {
 }
 
 #[test]
-fn a_pessimistic_transaction_may_have_keys_checked_late() {
+fn pessimistic_prewrite_supports_deferred_constraint_checks() {
     let world = World::default();
     world.write(20, "k", "new", 30);
     let txn = |start: u64| {

@@ -124,7 +124,7 @@ fn read_committed_ignores_locks() {
 
 /// tikv #9069: one locked key made the response lose the other keys.
 #[test]
-fn a_batch_tells_values_and_locks_apart() {
+fn batch_get_returns_values_and_locks() {
     let world = World::default();
     world.write(10, "a", "1", 20);
     world.write(10, "c", "3", 20);

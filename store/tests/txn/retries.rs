@@ -36,7 +36,7 @@ fn a_prewrite_that_comes_after_its_rollback_fails() {
 /// tikv #8349, #8439: a rollback record and another transaction's commit record with the same
 /// timestamp overwrote each other.
 #[test]
-fn a_rollback_and_the_commit_of_another_at_one_timestamp_are_both_remembered() {
+fn rollback_and_commit_at_the_same_timestamp_are_both_kept() {
     for rollback_first in [true, false] {
         let world = World::default();
         let rolled_back = Txn::put(20, "k", "v");

@@ -35,7 +35,7 @@ fn world() -> World {
 }
 
 #[test]
-fn a_scan_sees_one_moment() {
+fn a_scan_reads_one_snapshot() {
     let world = world();
     let all = request("", "", 100);
     assert_eq!(run(&world, &ReadAt::new(ts(20)), &all), "a=1 b=2 c=3 d=4 e=5");
@@ -46,7 +46,7 @@ fn a_scan_sees_one_moment() {
 }
 
 #[test]
-fn the_start_belongs_to_a_scan_and_the_end_does_not() {
+fn scan_start_is_inclusive_and_end_is_exclusive() {
     let world = world();
     let at = ReadAt::new(ts(50));
     assert_eq!(run(&world, &at, &request("c", "e", 100)), "c=3 d=new");

@@ -134,7 +134,7 @@ fn expired_pessimistic_primary_rolls_the_transaction_back() {
 /// tidb #42937, #43243: the transaction had chosen a new primary, but its status was read from the
 /// old one.
 #[test]
-fn a_key_that_is_no_primary_decides_nothing() {
+fn status_check_of_a_secondary_decides_nothing() {
     let world = World::default();
     world.prewrite(&Txn::put(10, "p", "v").and_put("k", "v")).unwrap();
     let mismatch = check(&world, &status_request(10, "k", 999));

@@ -121,7 +121,7 @@ fn prewrite_request() -> kvrpcpb::PrewriteRequest {
 }
 
 #[test]
-fn a_prewrite_is_parsed_with_all_that_belongs_to_its_keys() {
+fn prewrite_is_parsed_with_its_per_key_fields() {
     let request = kvrpcpb::PrewriteRequest {
         for_update_ts: ts(20).0,
         pessimistic_actions: vec![1],

@@ -180,7 +180,7 @@ async fn keyspaces_are_isolated_granted_and_removed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn keyspaces_come_back_from_a_backup_and_after_a_rebuild() {
+async fn keyspaces_survive_a_restore_and_a_placement_rebuild() {
     let (mut cluster, _) = SmallCluster::start().await;
     cluster.ok("keyspace create shop --id 7");
     cluster.open("shop").await.unwrap().put("a", "tea").await;

@@ -167,7 +167,7 @@ async fn auditor(client: Arc<TransactionClient>, stats: Arc<BankStats>) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn money_moves_and_the_sum_stays_while_stores_are_killed_and_regions_split() {
+async fn bank_total_is_constant_across_kills_and_splits() {
     let (mut cluster, client) = start().await;
     let mut first = client.begin_optimistic().await.unwrap();
     for number in 0..ACCOUNTS {

@@ -101,7 +101,7 @@ async fn work(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn histories_are_those_of_snapshot_isolation() {
+async fn histories_satisfy_snapshot_isolation() {
     let (mut cluster, _) = start().await;
     let client = cluster.client().await;
     let load = Arc::new(Load {

@@ -46,7 +46,7 @@ async fn the_largest_pair_and_many_keys_are_committed_and_destroyed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn both_apis_raw_and_transactional_share_regions_with_any_borders() {
+async fn raw_and_transactional_apis_share_regions_with_any_boundaries() {
     let (cluster, v1) = start().await;
     let boundaries = ["c", "r\0\0\0c", "x\0\0\0c"].map(Bytes::from);
     cluster.split(&cluster.placement().await, boundaries.to_vec()).await;

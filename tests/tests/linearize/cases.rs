@@ -61,7 +61,7 @@ fn events_at_one_time_are_concurrent() {
 }
 
 #[test]
-fn a_value_read_once_is_not_unread_later() {
+fn a_read_cannot_return_an_older_value_than_an_earlier_read() {
     accepts(&[write(1, 0, 9), read(None, 1, 2), read(1, 3, 4), read(1, 5, 6)]);
     refuses(&[write(1, 0, 9), read(1, 1, 2), read(None, 3, 4)]);
 }
@@ -79,7 +79,7 @@ fn an_unknown_write_takes_effect_once_and_not_early() {
 }
 
 #[test]
-fn an_unknown_swap_has_the_effect_of_its_place() {
+fn an_unknown_swap_takes_effect_at_its_linearization_point() {
     accepts(&[write(1, 0, 1), lost_swap(1, 2, 2), read(1, 3, 4), read(2, 5, 6)]);
     accepts(&[write(1, 0, 1), lost_swap(7, 2, 2), read(1, 3, 4)]);
     refuses(&[write(1, 0, 1), lost_swap(7, 2, 2), read(2, 3, 4)]);
@@ -140,7 +140,7 @@ fn a_return_before_the_call_is_a_broken_recording() {
 }
 
 #[test]
-fn an_explanation_reads_well() {
+fn violation_explanation_is_readable() {
     let history =
         [write(1, 0, 1), write(2, 2, 3), write(3, 4, NEVER), write(4, 5, 99), read(1, 6, 7)];
     let Verdict::Illegal(why) = check(&Register, &history) else { panic!("accepted") };
@@ -159,7 +159,7 @@ overlapping it, and not placed (1):
 }
 
 #[test]
-fn a_key_that_holds_something_at_first() {
+fn a_key_may_have_an_initial_value() {
     let get = |value: Option<&[u8]>| Operation {
         client: 0,
         input: KvInput::Get,

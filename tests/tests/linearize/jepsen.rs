@@ -56,7 +56,7 @@ fn gives_the_published_verdicts() {
 /// The published results treat a failed compare-and-set as an observation. Ignoring it is also
 /// sound, and can only accept more histories.
 #[test]
-fn accepts_no_less_without_refused_swaps() {
+fn dropping_failed_swaps_keeps_a_history_linearizable() {
     for (name, mut history, expected) in logs() {
         history.retain(|op| op.output != Some(RegisterOutput::Swapped(false)));
         let outcome = check_within(&Register, &history, BUDGET);
@@ -114,7 +114,7 @@ fn reads_all_kinds_of_events() {
 }
 
 #[test]
-fn names_file_and_line_of_what_it_cannot_read() {
+fn parse_errors_name_file_and_line() {
     const BEGIN: &str = "INFO  jepsen.util - 0\t:invoke\t:write\t4\n";
     let cases = [
         ("WARN  something else", "expected a line of jepsen.util"),

@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn commands_that_are_not_there_are_caught() {
+    fn unknown_commands_are_caught() {
         let none: [String; 0] = [];
         let right = "see `quorate store list -o json`, `quorate store list|remove`, `quorate store \
                      --join HOST:PORT`, `quorate NAME --any`, `quorate up -- --any`";
@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_that_are_not_there_are_caught_outside_of_commands_too() {
+    fn unknown_flags_are_caught_outside_of_commands_too() {
         let none: [String; 0] = [];
         let flags = |path, text| flags(path, text, &program());
         assert_eq!(
@@ -287,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn settings_that_are_not_there_are_caught() {
+    fn unknown_settings_are_caught() {
         let known = BTreeSet::from(["raft.tick_ms", "replicas", "store.down_ms"]);
         let settings = |path, text| settings(path, text, &known);
         let none: [String; 0] = [];

@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn prose_comes_first() {
+    fn a_module_must_start_with_a_doc_comment() {
         assert!(opens_with_prose("//! What it is for.\nuse a;\n").is_ok());
         assert!(opens_with_prose("#![allow(x)]\n//! What it is for.\n").is_ok());
         assert!(opens_with_prose("use a;\n//! Too late.\n").is_err());

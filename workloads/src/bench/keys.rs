@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn inserts_are_new_and_lie_all_over_the_keys() {
+    fn inserted_keys_are_new_and_spread_over_the_key_space() {
         let keys = keys(1_000);
         assert_eq!((0..3_000).map(|n| keys.record(n)).collect::<BTreeSet<_>>().len(), 3_000);
         let low = (1_000..1_100).filter(|n| keys.record(*n) < keys.boundary(1, 2)).count();

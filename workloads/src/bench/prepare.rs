@@ -146,7 +146,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_tenth_apart_is_balanced() {
+    fn a_difference_of_a_tenth_counts_as_balanced() {
         assert!(is_balanced(&[33, 34, 35]));
         assert!(is_balanced(&[1, 1, 0]));
         assert!(!is_balanced(&[30, 34, 36]));

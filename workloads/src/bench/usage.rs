@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn work_takes_processor_time() {
+    fn cpu_time_increases_with_work() {
         let me =
             MonitoredProcesses { pids: vec![std::process::id()], ..MonitoredProcesses::default() };
         let before = me.read();

@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn a_read_never_goes_behind_what_was_acknowledged_before_it_began() {
+    fn a_read_is_never_older_than_a_write_acknowledged_before_it() {
         let mut history = written(3);
         let floor = history.floor();
         assert_eq!(history.check_read(floor, Some(&value(3))), Ok(()));

@@ -15,7 +15,7 @@ fn act(cluster: &mut Cluster, store: u64, action: MemberAction) -> Result<u64, S
 }
 
 #[test]
-fn refusals_say_what_to_do() {
+fn refusals_suggest_a_remedy() {
     let mut cluster = Cluster::settled(4, 1);
     for (change, message) in [
         (adds(9), "s9 is not known to this cluster: name a store that is up"),

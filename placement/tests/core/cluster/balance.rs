@@ -82,7 +82,7 @@ fn balancing_continues_across_failovers() {
 }
 
 #[test]
-fn a_store_leaves_and_the_others_share_what_it_had() {
+fn replicas_of_a_leaving_store_are_spread_over_the_others() {
     let mut cluster = Cluster::new(5, 80);
     cluster.set("schedule.paused", "");
     cluster.seconds(150);
@@ -129,7 +129,7 @@ fn due(cluster: &mut Cluster, millis: u64) -> Vec<StoreId> {
 }
 
 #[test]
-fn a_hundred_regions_on_one_store_level_out_in_seconds_and_stay() {
+fn a_hundred_regions_on_one_store_are_balanced_quickly_and_stay() {
     let mut cluster = led_by(&[1; 100]);
     cluster.seconds(5);
     assert_eq!(leaders(&cluster), [33, 33, 34]);

@@ -85,7 +85,7 @@ fn a_store_that_peers_cannot_reach_is_silent_sooner() {
 }
 
 #[test]
-fn a_pause_of_the_placement_leader_is_not_the_silence_of_stores() {
+fn placement_leader_pause_does_not_mark_stores_silent() {
     let mut cluster = Cluster::settled(3, 1);
     cluster.now = cluster.now + std::time::Duration::from_secs(4);
     assert_eq!(cluster.measured(), (0, 0, 1));
@@ -141,7 +141,7 @@ fn a_region_is_unavailable_if_its_followers_lag_and_it_commits_nothing() {
 }
 
 #[test]
-fn the_worst_region_decides_and_not_the_setting() {
+fn fault_tolerance_is_that_of_the_worst_region() {
     let mut cluster = Cluster::settled(6, 1);
     cluster.leader.disconnected(StoreId(6));
     assert_eq!(cluster.measured().2, 1, "s6 has no replica");

@@ -61,7 +61,7 @@ fn a_region_freezes_and_its_neighbour_absorbs_it() {
 }
 
 #[test]
-fn nothing_is_ordered_before_it_is_replicated() {
+fn no_step_is_sent_before_the_operator_is_replicated() {
     let mut cluster = Cluster::new(3, 3);
     cluster.replicates = false;
     let id = merge(&mut cluster);
@@ -243,7 +243,7 @@ fn an_older_epoch_of_the_target_proves_nothing() {
 }
 
 #[test]
-fn a_refusal_of_the_store_ends_it_and_names_the_rule() {
+fn store_refusal_ends_the_merge_and_names_the_rule() {
     let mut cluster = Cluster::new(3, 3);
     let slow = "its replica on s3 is behind";
     cluster.stores.get_mut(&2).unwrap().refuses = Some(slow.to_owned());
@@ -259,7 +259,7 @@ fn a_refusal_of_the_store_ends_it_and_names_the_rule() {
 }
 
 #[test]
-fn what_cannot_be_merged_is_refused_with_the_rule() {
+fn invalid_merges_are_refused_with_the_violated_rule() {
     let mut cluster = Cluster::settled(4, 4);
     let sentinel = RegionId(104);
     let elsewhere = cluster.regions.get_mut(&RegionId(103)).unwrap();

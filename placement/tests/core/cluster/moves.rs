@@ -55,7 +55,7 @@ fn a_replica_moves_on_request_step_by_step() {
 }
 
 #[test]
-fn orders_that_arrive_twice_do_no_harm() {
+fn duplicate_orders_are_idempotent() {
     let mut cluster = Cluster::new(4, 1);
     cluster.repeats = true;
     move_replica(&mut cluster, 2, 4);
@@ -161,7 +161,7 @@ fn a_stuck_learner_fails_its_move_and_is_removed() {
 }
 
 #[test]
-fn nothing_is_ordered_before_it_is_replicated() {
+fn no_step_is_sent_before_the_operator_is_replicated() {
     let mut cluster = Cluster::new(4, 1);
     cluster.replicates = false;
     move_replica(&mut cluster, 2, 4);

@@ -27,7 +27,7 @@ fn dies(cluster: &mut Cluster, store: u64) {
 }
 
 #[test]
-fn all_its_voters_go_to_the_store_that_was_named() {
+fn all_voters_move_to_the_named_replacement() {
     let mut cluster = Cluster::settled(6, 6);
     dies(&mut cluster, 3);
     assert_eq!(replace(&mut cluster, 3, 5), Ok((7, Vec::new())));
@@ -85,7 +85,7 @@ fn voters_go_elsewhere_if_the_replacement_is_full() {
 }
 
 #[test]
-fn it_waits_for_a_store_that_is_only_busy() {
+fn a_busy_replacement_store_is_waited_for() {
     let mut cluster = Cluster::settled(6, 6);
     cluster.set("store_limit.arriving", "1");
     dies(&mut cluster, 3);
@@ -95,7 +95,7 @@ fn it_waits_for_a_store_that_is_only_busy() {
 }
 
 #[test]
-fn refusals_say_what_to_do() {
+fn refusals_suggest_a_remedy() {
     let mut cluster = Cluster::settled(6, 6);
     let alive = replace(&mut cluster, 3, 5).unwrap_err();
     assert!(alive.starts_with("s3 is alive: stop it first"), "{alive}");

@@ -46,7 +46,7 @@ fn assert_moved(cluster: &Cluster, from: u64, to: u64, context: &str) {
 }
 
 #[test]
-fn it_moves_on_request_step_by_step() {
+fn sole_voter_moves_on_request_step_by_step() {
     let mut cluster = cluster(4, 1);
     let from = alone_on(&cluster);
     move_replica(&mut cluster, from, 4);
@@ -76,7 +76,7 @@ fn a_store_with_only_sole_voters_is_removed() {
 }
 
 #[test]
-fn it_stays_if_there_is_no_other_store() {
+fn sole_voter_stays_if_there_is_no_other_store() {
     let mut cluster = cluster(3, 1);
     let from = alone_on(&cluster);
     for store in (1..=3).filter(|store| *store != from) {
@@ -101,7 +101,7 @@ fn a_lost_sole_voter_is_not_replaced() {
 }
 
 #[test]
-fn it_moves_exactly_once_whenever_placement_fails_over() {
+fn sole_voter_moves_exactly_once_whenever_placement_fails_over() {
     for at in 1..80 {
         let mut cluster = cluster(4, 1);
         let from = alone_on(&cluster);
@@ -112,7 +112,7 @@ fn it_moves_exactly_once_whenever_placement_fails_over() {
 }
 
 #[test]
-fn it_moves_despite_a_failover_at_every_step() {
+fn sole_voter_moves_despite_a_failover_at_every_step() {
     let mut cluster = cluster(4, 1);
     let from = alone_on(&cluster);
     move_replica(&mut cluster, from, 4);
@@ -133,7 +133,7 @@ fn it_moves_despite_a_failover_at_every_step() {
 
 /// Leadership alternates between the two voters of the joint configuration.
 #[test]
-fn it_moves_despite_alternating_leaders() {
+fn sole_voter_moves_despite_alternating_leaders() {
     let mut cluster = cluster(4, 1);
     let from = alone_on(&cluster);
     move_replica(&mut cluster, from, 4);
@@ -155,7 +155,7 @@ fn it_moves_despite_alternating_leaders() {
 /// Either store dies as soon as the joint configuration takes effect. The move waits for it, and
 /// completes once it is back.
 #[test]
-fn it_waits_for_either_store_in_the_joint_configuration() {
+fn joint_configuration_waits_for_either_store() {
     for dies in ["the old one", "the new one"] {
         let mut cluster = cluster(4, 1);
         let from = alone_on(&cluster);

@@ -338,7 +338,7 @@ fn removal_is_refused_if_the_rules_allow_no_other_store() {
 }
 
 #[test]
-fn a_store_does_not_leave_for_one_whose_disk_is_full() {
+fn removal_does_not_move_replicas_to_a_full_store() {
     let mut cluster = Cluster::new(4, 1);
     cluster.stores.get_mut(&4).unwrap().full = true;
     cluster.seconds(2);
@@ -350,7 +350,7 @@ fn a_store_does_not_leave_for_one_whose_disk_is_full() {
 }
 
 #[test]
-fn a_leaving_store_gives_up_the_voter_that_is_one_too_many() {
+fn a_leaving_store_drops_its_surplus_voter() {
     let mut cluster = Cluster::new(5, 1);
     cluster.set("replicas", "5");
     cluster.seconds(40);

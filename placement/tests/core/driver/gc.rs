@@ -35,7 +35,7 @@ fn gc_status(bench: &mut TestMember) -> wire::CollectionStatus {
 }
 
 #[test]
-fn safe_points_follow_the_retention_and_stores_remove_once_all_regions_are_ready() {
+fn safe_points_follow_the_retention_and_gc_waits_for_all_regions() {
     let mut bench = TestMember::leader(7);
     let regions = bench.request(joining(1)).unwrap().initial_regions;
     set(&mut bench, "gc.retention_ms", "20000");

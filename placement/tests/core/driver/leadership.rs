@@ -144,7 +144,7 @@ fn a_leader_with_a_stalled_log_stops_serving_until_it_recovers() {
 }
 
 #[test]
-fn leadership_is_offered_to_one_after_another() {
+fn leader_transfer_tries_each_member_in_turn() {
     let mut bench = TestMember::leader(6);
     let refused = bench.request(TransferPlacementLeader::default()).unwrap_err();
     assert_eq!(refused.kind, RefusalKind::DeadlineExceeded);

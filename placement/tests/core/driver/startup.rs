@@ -44,7 +44,7 @@ fn a_copy_never_starts_beside_its_original() {
 }
 
 #[test]
-fn only_a_member_that_is_alone_moves_without_asking() {
+fn only_a_sole_member_changes_its_address_without_confirmation() {
     let alone = displaced(AddressProbe::NoListener);
     assert_eq!(alone.clone().decide(), AddressDecision::UpdateLocally("new:1".to_owned()));
     let founder = AddressCheck { is_alone: false, ..alone.clone() };

@@ -13,7 +13,7 @@ use super::leadership::report;
 const NEW: u32 = CLUSTER_VERSION;
 
 #[test]
-fn the_version_waits_for_all_programs_and_then_keeps_older_ones_out() {
+fn cluster_version_waits_for_all_binaries_and_then_bars_older_ones() {
     let mut bench = TestMember::of_version(8, MembershipStatus::NoCheckNeeded, 0);
     bench.elect(6);
     let store = |known_version| wire::JoinRequest {

@@ -107,7 +107,7 @@ fn a_cancelled_promotion_keeps_an_untracked_learner() {
 }
 
 #[test]
-fn leadership_goes_to_the_voter_whose_process_leads_least() {
+fn leadership_goes_to_the_voter_with_the_fewest_leaders() {
     let mut world = World::new(5, 5);
     for (node, leaders) in [(2, 9), (3, 7), (4, 2), (5, 2)] {
         world.member(node).leaders = leaders;

@@ -102,7 +102,7 @@ fn readiness_uses_the_leaders_promotion_limit() {
 }
 
 #[test]
-fn a_lapse_across_placements_failover_does_not_begin_the_promotion_window_anew() {
+fn failover_does_not_restart_the_promotion_window() {
     let mut world = World::new(3, 3);
     world.with_learner(4, MemberIntent::Vote { replacing: None }, MemberState::Syncing);
     world.seconds(5);
@@ -169,7 +169,7 @@ fn a_learner_that_stops_applying_is_stale_though_its_log_grows() {
 }
 
 #[test]
-fn a_learner_of_an_older_version_is_only_asked_for_its_log() {
+fn readiness_of_an_older_learner_depends_only_on_its_log() {
     let mut world = World::new(3, 3);
     world.with_learner(4, MemberIntent::Vote { replacing: None }, MemberState::Syncing);
     world.member(4).applied = None;

@@ -108,7 +108,7 @@ fn a_join_that_is_not_seen_in_time_is_rolled_back_whole() {
 }
 
 #[test]
-fn a_join_that_lies_in_a_log_without_a_majority_is_remembered() {
+fn an_uncommitted_join_without_a_quorum_is_remembered() {
     for leaderless in [false, true] {
         let mut world = World::new(3, 5);
         world.add(4);
@@ -255,7 +255,7 @@ fn a_leader_that_is_being_demoted_hands_over_before_the_joint_configuration_is_l
 }
 
 #[test]
-fn a_cancelled_move_takes_its_new_learner_back() {
+fn a_cancelled_move_removes_its_new_learner() {
     let mut world = World::new(3, 3);
     world.exchange(2, 4);
     world.rates.insert(4, 1);
@@ -269,7 +269,7 @@ fn a_cancelled_move_takes_its_new_learner_back() {
 }
 
 #[test]
-fn a_cancelled_move_leaves_a_standby_learner_standing_by() {
+fn a_cancelled_move_keeps_a_standby_learner() {
     let mut world = World::new(3, 3);
     world.with_learner(4, MemberIntent::Vote { replacing: None }, MemberState::StandbyLearner);
     world.exchange(2, 4);

@@ -95,7 +95,7 @@ fn a_leader_hands_over_before_it_is_replaced() {
 }
 
 #[test]
-fn an_analytics_learner_stays_one() {
+fn an_analytics_learner_is_not_promoted() {
     let mut world = World::new(3, 5);
     world.begin(&MemberChange::Add { to: NodeId(4), role: ReplicaRole::Analytics });
     world.seconds(10);
@@ -216,7 +216,7 @@ fn the_only_voter_hands_over_in_the_joint_configuration() {
 }
 
 #[test]
-fn the_only_voter_waits_for_one_that_could_lead() {
+fn sole_voter_waits_for_an_eligible_successor() {
     let mut world = World::new(1, 1);
     world.exchange(1, 4);
     while world.role(4) != Some(Role::IncomingVoter) {
@@ -284,7 +284,7 @@ fn leaving_voters_lead_until_their_own_removal() {
 }
 
 #[test]
-fn the_only_voter_stays_where_the_other_one_does_not_catch_up() {
+fn sole_voter_stays_if_its_replacement_does_not_catch_up() {
     let mut world = World::new(1, 1);
     world.rates.insert(4, 10);
     world.exchange(1, 4);

@@ -80,7 +80,7 @@ fn a_lost_majority_forbids_everything() {
 }
 
 #[test]
-fn a_forced_removal_takes_a_partner_that_is_dead_rather_than_one_that_lives() {
+fn a_forced_removal_prefers_a_dead_partner() {
     let mut world = World::new(5, 5);
     world.member(5).alive = false;
     world.try_begin(&removes(2), true, 77).unwrap();

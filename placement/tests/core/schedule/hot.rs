@@ -89,7 +89,7 @@ fn followers_move_where_no_leader_can() {
 }
 
 #[test]
-fn load_that_wavers_moves_nothing() {
+fn fluctuating_load_moves_nothing() {
     let mut model = Model::plain(3);
     model.fill(&even(30, 24 * MIB));
     for number in 0..9 {
@@ -107,7 +107,7 @@ fn load_that_wavers_moves_nothing() {
 }
 
 #[test]
-fn while_hot_region_is_paused_its_regions_are_as_any_other() {
+fn hot_regions_are_balanced_normally_while_hot_region_is_paused() {
     let mut model = Model::plain(3);
     let mut regions = even(12, 24 * MIB);
     for (stores, _) in &mut regions {

@@ -83,7 +83,7 @@ fn the_store_limits_hold_at_any_minute() {
 }
 
 #[test]
-fn uneven_sizes_come_out_even_in_count_and_nearly_in_bytes() {
+fn uneven_regions_are_balanced_by_count_and_nearly_by_bytes() {
     let mut model = Model::plain(3);
     let mut regions = even(200, 0);
     for region in &mut regions {
@@ -175,7 +175,7 @@ fn a_zone_that_loses_one_of_its_stores_keeps_its_replicas() {
 }
 
 #[test]
-fn a_fourth_zone_takes_replicas_but_no_region_comes_closer_together() {
+fn a_fourth_zone_takes_replicas_without_reducing_isolation() {
     let zones: [&[(&str, &str)]; 4] =
         [&[("zone", "a")], &[("zone", "b")], &[("zone", "c")], &[("zone", "c")]];
     let mut model = Model::new(&zones);
