@@ -157,6 +157,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has a stalled disk"
 
+      - alert: QuorateStoreIsSlow
+        expr: max by (store) (quorate_placement_slow_store) == 1
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.store }} has a much slower disk than the other stores"
+
       - alert: QuorateClockJumped
         expr: increase(quorate_clock_jumps_total[15m]) > 0
         labels: { severity: warning }

@@ -63,6 +63,10 @@ quorate_server::metrics! {
             "Stale reads rejected because the replica was too far behind.";
         disk_reads: Counter = "quorate_store_disk_reads_total",
             "Small reads moved off the network thread, mostly because of cache misses.";
+        disk_probes: Counter = "quorate_store_disk_probes_total",
+            "Completed fsyncs of the disk probe.";
+        disk_probe_nanoseconds: Counter = "quorate_store_disk_probe_nanoseconds_total",
+            "Nanoseconds that the disk took for the fsyncs of the disk probe.";
         background_pauses: Counter = "quorate_store_background_pauses_total",
             "Pauses of background clients, such as a backup, in favor of foreground requests.";
         splits_proposed: Counter = "quorate_store_splits_proposed_total",

@@ -42,7 +42,8 @@ use crate::identity::{self, StoreIdentity};
 use crate::ingest::IngestService;
 use crate::metrics::StoreMetrics;
 use crate::placement::{
-    AgentDriver, ConditionReporter, DrainRequest, Inputs, Joiner, PlacementHandle, witness,
+    AgentDriver, ConditionReporter, DrainRequest, Inputs, Joiner, PlacementHandle, disk_probe,
+    witness,
 };
 use crate::raft::Raft;
 use crate::raft_callbacks::{self, ChangedRegions, StoreCallbacks};
@@ -376,6 +377,7 @@ impl Store {
             fatal: self.fatal.clone(),
         };
         let conditions = ConditionReporter::start(&driver, &self.config)?;
+        disk_probe::start(&driver)?;
         self.fatal.spawn(witness::keep_reporting(
             Arc::clone(node.witness()),
             Arc::clone(&self.joiner.addresses),

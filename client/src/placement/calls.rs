@@ -55,6 +55,17 @@ impl PlacementClient {
         self.core.call_once("report_conditions", call).await.map(drop)
     }
 
+    /// Reports the results of a store's disk probe. Not retried, because reports are periodic.
+    ///
+    /// # Errors
+    /// As [`Self::join`].
+    pub async fn report_disk_latency(&self, report: wire::DiskLatencyReport) -> Result<()> {
+        let call = |channel| async move {
+            wire::disk_latency_client::DiskLatencyClient::new(channel).report(report).await
+        };
+        self.core.call_once("report_disk_latency", call).await.map(drop)
+    }
+
     /// Reports that a client's connection to placement belongs to a raw API V1 client, which needs
     /// exact region boundaries instead of memcomparable ones. Called by stores, and not retried.
     ///

@@ -4,6 +4,7 @@ use std::fmt;
 
 use quorate_placement::core::health::conditions::RULE_UNSATISFIABLE;
 use quorate_placement::core::health::holes::KEYS_WITHOUT_REGION;
+use quorate_placement::core::health::slow_stores::STORE_SLOW;
 use quorate_placement::core::leader::availability::{SILENT, STORE_SILENT};
 use quorate_proto::StoreId;
 use quorate_proto::wire::metapb;
@@ -61,8 +62,9 @@ pub(crate) struct Health {
     pub(crate) survives: u64,
     /// Number of placement members that can fail while placement keeps its quorum.
     pub(crate) placement_survives: u64,
-    /// Number of `problems` that are placement rules which the stores cannot satisfy.
-    unsatisfiable_rules: usize,
+    /// Number of `problems` that may last indefinitely and put no data at risk: unsatisfiable
+    /// placement rules and slow stores.
+    lasting_problems: usize,
     /// Number of regions, including the sentinel region (the empty last region).
     pub(crate) regions: u64,
     /// Regions with fewer live replicas than their target.
@@ -81,10 +83,10 @@ impl Health {
         self.level == Level::Healthy
     }
 
-    /// Returns whether no problem remains that waiting could fix. An unsatisfiable rule needs
-    /// manual action.
+    /// Returns whether no problem remains that waiting could fix. An unsatisfiable rule or a slow
+    /// disk needs manual action.
     pub(crate) fn is_settled(&self) -> bool {
-        self.problems.len() == self.unsatisfiable_rules
+        self.problems.len() == self.lasting_problems
     }
 }
 
@@ -142,11 +144,11 @@ pub(crate) fn evaluate(report: &ClusterReport) -> Health {
         unknown.push(format!("only {reported} of {of} stores have reported to the new leader"));
     }
     minor.extend(status.stores.iter().filter_map(|store| store_problem(report, store)));
-    let mut rules = Vec::new();
+    let mut lasting = Vec::new();
     for condition in &status.conditions {
         let problems = match condition.kind.as_str() {
             KEYS_WITHOUT_REGION => &mut severe,
-            RULE_UNSATISFIABLE => &mut rules,
+            RULE_UNSATISFIABLE | STORE_SLOW => &mut lasting,
             // Already reported through the store's state.
             STORE_SILENT if is_shown_as_silent(report, &condition.process) => continue,
             _ => &mut minor,
@@ -163,8 +165,8 @@ pub(crate) fn evaluate(report: &ClusterReport) -> Health {
             minor.push(format!("{} is catching up", member.name));
         }
     }
-    let unsatisfiable_rules = rules.len();
-    minor.extend(rules);
+    let lasting_problems = lasting.len();
+    minor.extend(lasting);
     let level = match (severe.is_empty(), unknown.is_empty(), minor.is_empty()) {
         (false, _, _) => Level::Unavailable,
         (true, false, _) => Level::Unknown,
@@ -185,7 +187,7 @@ pub(crate) fn evaluate(report: &ClusterReport) -> Health {
             None => 0,
         },
         placement_survives: caught_up.count().saturating_sub(voters.count() / 2 + 1) as u64,
-        unsatisfiable_rules,
+        lasting_problems,
         regions: status.regions,
         under_replicated: status.under_replicated,
         moving: status.operators,
@@ -323,6 +325,16 @@ mod tests {
         let measured = ResilienceResponse { tolerated_store_failures: 2, ..Default::default() };
         let health = super::evaluate(&ClusterReport::new(status, Some(measured)));
         assert_eq!((health.level, health.survives), (Level::Degraded, 2));
+        assert!(health.is_settled());
+    }
+
+    #[test]
+    fn a_slow_store_degrades_but_does_not_block_a_restart() {
+        let mut status = status();
+        let (process, text) = ("s2".to_owned(), "has a slow disk".to_owned());
+        status.conditions.push(Condition { kind: STORE_SLOW.to_owned(), text, process });
+        let health = evaluate(&status);
+        assert!(health.to_string().starts_with("DEGRADED · s2 has a slow disk ·"), "{health}");
         assert!(health.is_settled());
     }
 

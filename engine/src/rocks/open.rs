@@ -4,6 +4,7 @@
 //! FORMAT    version of this layout, written before anything else
 //! SYNCED    number of the last sync (see the module `synced`)
 //! FAILURE   why the previous process stopped; kept until the next one has read it
+//! PROBE     one block that a store overwrites to measure its fsync latency
 //! db/       RocksDB, with its lock file
 //! staged/   SST files that wait for ingestion
 //! ```

@@ -10,7 +10,10 @@ use quorate_consensus::node::Monitor;
 use quorate_engine::EngineError;
 use quorate_proto::wire::placement::conditions_client::ConditionsClient;
 use quorate_proto::wire::placement::conditions_server::Conditions;
-use quorate_proto::wire::placement::{ConditionReport, ConditionReportResponse};
+use quorate_proto::wire::placement::disk_latency_server::DiskLatency;
+use quorate_proto::wire::placement::{
+    ConditionReport, ConditionReportResponse, DiskLatencyReport, DiskLatencyResponse,
+};
 use tokio::time::timeout;
 use tonic::Request;
 
@@ -23,7 +26,7 @@ pub(super) const RESERVE_BYTES: u64 = 64 << 20;
 /// Timeout for sending a report.
 const RPC_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// Implements the `Conditions` gRPC service.
+/// Implements the `Conditions` and `DiskLatency` gRPC services.
 pub(crate) struct ConditionsService(pub(crate) Arc<ServiceContext>);
 
 #[tonic::async_trait]
@@ -32,6 +35,13 @@ impl Conditions for ConditionsService {
         &self,
         request: Request<ConditionReport>,
     ) -> GrpcResult<ConditionReportResponse> {
+        self.0.handle(request).await
+    }
+}
+
+#[tonic::async_trait]
+impl DiskLatency for ConditionsService {
+    async fn report(&self, request: Request<DiskLatencyReport>) -> GrpcResult<DiskLatencyResponse> {
         self.0.handle(request).await
     }
 }

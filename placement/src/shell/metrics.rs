@@ -164,6 +164,11 @@ pub(super) fn write(cluster: &ServiceContext, engine: &dyn Engine, page: &mut Ex
         let help = "stores by state (leader only)";
         let names = [&StoreState::NAMES[..], &[SILENT]].concat();
         write_labeled_gauge(page, "stores_by_state", help, "state", &names, states);
+        let help = "1 for each store whose disk is much slower than its peers' (leader only)";
+        let mut family = page.labeled_gauge("quorate_placement_slow_store", help);
+        for store in leader.into_iter().flat_map(|leader| leader.slow_stores().keys()) {
+            family.sample(&[("store", &store.to_string())], 1_u8);
+        }
         let members = leader.into_iter().flat_map(|leader| leader.members().iter());
         let states = members.map(|(_, record)| (record.state.name(), 1));
         let help = "replicas in a membership change, by lifecycle state (leader only)";

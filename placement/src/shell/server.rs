@@ -9,6 +9,7 @@ use quorate_proto::wire::access::access_server::AccessServer;
 use quorate_proto::wire::meta_storagepb::meta_storage_server::MetaStorageServer;
 use quorate_proto::wire::placement::admin_server::AdminServer;
 use quorate_proto::wire::placement::conditions_server::ConditionsServer;
+use quorate_proto::wire::placement::disk_latency_server::DiskLatencyServer;
 use quorate_proto::wire::placement::founding_server::FoundingServer;
 use quorate_proto::wire::placement::keyspaces_server::KeyspacesServer;
 use quorate_proto::wire::placement::placement_server::PlacementServer;
@@ -67,6 +68,7 @@ pub(crate) fn routes(
         .add_service(placement)
         .add_service(admin)
         .add_service(ConditionsServer::new(conditions::ConditionsService(Arc::clone(cluster))))
+        .add_service(DiskLatencyServer::new(conditions::ConditionsService(Arc::clone(cluster))))
         .add_service(RoutesServer::new(RoutesService(Arc::clone(cluster))))
         .add_service(ResilienceServer::new(ResilienceService(Arc::clone(cluster))))
         .add_service(super::recovery::server(cluster))

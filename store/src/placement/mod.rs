@@ -3,6 +3,7 @@
 
 mod barriers;
 mod conditions;
+pub(crate) mod disk_probe;
 mod disk_usage;
 mod driver;
 mod join;

@@ -3,6 +3,8 @@
 //! These are plain values with defaults. The leader builds a policy from the cluster settings and
 //! passes it to every [`crate::core::scheduling::view::ClusterView`].
 
+use std::time::Duration;
+
 use super::labels::Levels;
 use super::rule::{BadRules, RuleSet};
 
@@ -134,4 +136,17 @@ impl Default for HotSettings {
             margin: 0.20,
         }
     }
+}
+
+/// The thresholds for detecting slow stores.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SlowStoreSettings {
+    /// Whether slow stores are detected.
+    pub enabled: bool,
+    /// A shorter fsync is never slow, however fast the other stores are.
+    pub min_fsync: Duration,
+    /// The factor by which a store's fsyncs must be slower than those of a majority of the stores.
+    pub ratio: u32,
+    /// How long a slow store's fsyncs must be fast before it may lead again.
+    pub recovery: Duration,
 }

@@ -235,7 +235,9 @@ impl From<TransferRefusal> for PlacementRefusal {
         let kind = match refusal {
             TransferRefusal::UnknownRegion(_) => RefusalKind::NotFound,
             TransferRefusal::NoLeader(_) => RefusalKind::Unavailable,
-            TransferRefusal::NoEligibleVoter { .. } => RefusalKind::FailedPrecondition,
+            TransferRefusal::NoEligibleVoter { .. } | TransferRefusal::SlowStore(_) => {
+                RefusalKind::FailedPrecondition
+            }
             TransferRefusal::Operator(refused) => return refused.into(),
         };
         Self::new(kind, refusal.to_string())

@@ -1,11 +1,12 @@
 //! Detectors that the leader feeds with store reports. All their state is in memory.
 //!
-//! They find unresponsive stores ([`responsiveness`]), network [`partition`]s and [`holes`] in the
-//! key space. [`conditions`] holds the problems that processes report about themselves, and
-//! [`change_detector`] turns changes in the cluster into events.
+//! They find unresponsive stores ([`responsiveness`]), [`slow_stores`], network [`partition`]s and
+//! [`holes`] in the key space. [`conditions`] holds the problems that processes report about
+//! themselves, and [`change_detector`] turns changes in the cluster into events.
 
 pub mod change_detector;
 pub mod conditions;
 pub mod holes;
 pub mod partition;
 pub mod responsiveness;
+pub mod slow_stores;

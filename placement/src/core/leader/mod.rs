@@ -25,6 +25,7 @@
 //! | Region merges | `merge.rs` |
 //! | Adding, removing and replacing stores | `store.rs` |
 //! | Live voters, quorums and tolerated failures | `availability.rs` |
+//! | Stores with slow disks | `slow_stores.rs` |
 //! | Region health, status counts and listings | `summary.rs` |
 //! | Generating events | `event_scan.rs` |
 //!
@@ -55,6 +56,7 @@ pub mod plan_batcher;
 mod raft_progress;
 mod reports;
 mod requests;
+mod slow_stores;
 mod store;
 mod summary;
 
@@ -84,6 +86,7 @@ use crate::core::health::conditions::ClusterConditions;
 use crate::core::health::holes::Holes;
 use crate::core::health::partition::Partitions;
 use crate::core::health::responsiveness::FailureDetector;
+use crate::core::health::slow_stores::SlowStoreDetector;
 use crate::core::replicated::command::{Command, Plan};
 use crate::core::replicated::settings::ClusterSettings;
 use crate::core::replicated::state::ClusterState;
@@ -113,6 +116,7 @@ pub struct Leader {
     tree: RegionTree,
     stores: StoreContacts,
     responsiveness: FailureDetector,
+    slow_stores: SlowStoreDetector,
     operators: OperatorController,
     members: Lifecycles,
     batcher: PlanBatcher,
@@ -169,6 +173,7 @@ impl Leader {
             tree: state.saved_regions().clone(),
             stores: StoreContacts::new(now),
             responsiveness: FailureDetector::new(now),
+            slow_stores: SlowStoreDetector::new(state.slow_stores().clone()),
             operators: OperatorController::new(
                 term,
                 state.operators().values(),
@@ -285,6 +290,7 @@ impl Leader {
         if now >= self.next_scan {
             self.next_scan = now + EVENT_SCAN_INTERVAL;
             self.scan_for_events(state, now);
+            self.scan_for_slow_stores(state, now);
         }
         self.operators.due(&self.tree, now_ms)
     }
@@ -345,7 +351,8 @@ impl Leader {
             return Vec::new();
         }
         let now_ms = self.time_ms(now);
-        let plan = self.batcher.to_save(state, &self.operators, &mut self.members, now_ms);
+        let slow = self.slow_stores.slow();
+        let plan = self.batcher.to_save(state, &self.operators, &mut self.members, slow, now_ms);
         let mut commands = Vec::new();
         if let Some(plan) = plan {
             commands = self.routes_of(&plan, state);

@@ -48,7 +48,10 @@ impl Leader {
         };
         let running = self.operators.iter().map(|operator| (operator.region, &operator.goal));
         let now_ms = self.time_ms(now);
-        let view = ClusterView::of(sources, running, self.operators.busy(now_ms), now);
+        let mut view = ClusterView::of(sources, running, self.operators.busy(now_ms), now);
+        for (id, store) in &mut view.stores {
+            store.slow = self.slow_stores().get(id).copied();
+        }
         let failed = self.operators.failed(now_ms);
         ClusterView { failed, may_move: Self::supports_plans(state), ..view }
     }

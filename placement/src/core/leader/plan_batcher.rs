@@ -11,6 +11,7 @@ use quorate_proto::Term;
 use super::lifecycle_records::Lifecycles;
 use crate::core::changes::operators::{EndedOperator, Operator, OperatorController};
 use crate::core::cluster::events::{EventBatch, MAX_BATCH, PendingEvent};
+use crate::core::cluster::slow_stores::SlowStores;
 use crate::core::replicated::command::Plan;
 use crate::core::replicated::operator_history::MAX_OUTCOMES_PER_ENTRY;
 use crate::core::replicated::state::ClusterState;
@@ -60,6 +61,7 @@ impl PlanBatcher {
         state: &ClusterState,
         operators: &OperatorController,
         members: &mut Lifecycles,
+        slow_stores: &SlowStores,
         now_ms: u64,
     ) -> Option<Plan> {
         if let Some((generation, since_ms)) = self.in_flight {
@@ -86,7 +88,7 @@ impl PlanBatcher {
                 content: self.pending.iter().take(MAX_BATCH).cloned().collect(),
             },
             outcomes: new_outcomes(state, operators),
-            slow_stores: None,
+            slow_stores: (slow_stores != state.slow_stores()).then(|| slow_stores.clone()),
         };
         if plan.is_empty() {
             return None;

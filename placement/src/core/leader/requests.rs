@@ -24,6 +24,11 @@ pub enum TransferRefusal {
     NoLeader(RegionId),
     #[error("{region} has no up-to-date voter on {to}; its voters are on {voters}")]
     NoEligibleVoter { region: RegionId, to: StoreId, voters: String },
+    #[error(
+        "{0} has a slow disk and may not lead; to allow it, run `quorate settings set \
+         slow_store.enabled=off`"
+    )]
+    SlowStore(StoreId),
     #[error(transparent)]
     Operator(#[from] OperatorError),
 }
@@ -92,6 +97,9 @@ impl Leader {
             let eligible = info.region.peers.iter().filter(|peer| info.can_lead_on(peer.store));
             let voters = eligible.map(|peer| peer.store.to_string()).collect::<Vec<_>>().join(", ");
             return Err(TransferRefusal::NoEligibleVoter { region, to, voters });
+        }
+        if self.slow_stores().contains_key(&to) {
+            return Err(TransferRefusal::SlowStore(to));
         }
         let candidate = OperatorCandidate {
             region,

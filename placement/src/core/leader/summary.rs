@@ -114,10 +114,14 @@ impl Leader {
     }
 
     /// Counts the regions that a store leads or is about to lead. Returns 0 for the target of a
-    /// pending transfer of `region`, so that it remains the preferred target.
+    /// pending transfer of `region`, so that it remains the preferred target, and the maximum for a
+    /// slow store, so that it is the last choice.
     fn leaders_of(&self, region: RegionId, store: StoreId) -> usize {
         if self.operators.transfers_to(store).any(|other| other == region) {
             return 0;
+        }
+        if self.slow_stores().contains_key(&store) {
+            return usize::MAX;
         }
         let leads = self.stores.last(store).map_or(0, |contact| contact.stats.leaders as usize);
         leads + self.operators.transfers_to(store).count()
@@ -200,9 +204,10 @@ impl Leader {
     }
 
     /// Returns the current conditions: uncovered key ranges first, then those that processes
-    /// report.
+    /// report, then slow stores.
     pub fn conditions(&self, now: Instant) -> Vec<Condition> {
-        self.holes.condition().into_iter().chain(self.conditions.active(now)).collect()
+        let conditions = self.holes.condition().into_iter().chain(self.conditions.active(now));
+        conditions.chain(self.slow_store_conditions()).collect()
     }
 
     /// Computes the counts for the status page, in time linear in the number of regions.

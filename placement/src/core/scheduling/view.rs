@@ -23,6 +23,7 @@ use crate::core::cluster::policy::Policy;
 use crate::core::cluster::report::StoreStats;
 use crate::core::cluster::rule::Rule;
 use crate::core::cluster::rule::fit::Labels;
+use crate::core::cluster::slow_stores::SlowStore;
 use crate::core::cluster::stores::{StoreContacts, StoreInfo, StoreState};
 use crate::core::cluster::tree::{RegionStatus, RegionTree};
 
@@ -46,6 +47,8 @@ pub struct StoreView {
     pub complete: bool,
     /// Whether it is shutting down and transferring its leaders away by itself.
     pub stopping: bool,
+    /// Set if its disk is much slower than its peers'. It then keeps its replicas but no leaders.
+    pub slow: Option<SlowStore>,
     /// Its latest statistics; zeros if it has sent none.
     pub stats: StoreStats,
     /// The CPU usage of its process, in cores.
@@ -287,6 +290,7 @@ impl ClusterView {
                     state: sources.alive.state(store, now),
                     complete: contact.is_some_and(|contact| contact.complete),
                     stopping: stats.stopping,
+                    slow: None,
                     stats,
                     cores: sources.loads.cores(store.id),
                     location: map.locate(&store.labels),

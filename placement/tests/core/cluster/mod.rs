@@ -15,6 +15,7 @@ mod preemption;
 mod replace;
 mod scatter;
 mod single_voter;
+mod slow_stores;
 mod stores;
 mod timeouts;
 mod unreported;

@@ -1,10 +1,12 @@
-//! Handles reports of host conditions from stores and members.
+//! Handles reports of host conditions from stores and members, and of disk latency from stores.
 
 use quorate_proto::wire::placement as wire;
 use quorate_proto::{NodeId, StoreId};
 
 use super::RequestResult;
-use crate::core::driver::{LeaderContext, LeaderRequest, PlacementRefusal, RefusalKind};
+use crate::core::driver::{
+    LeaderContext, LeaderRequest, PlacementRefusal, RefusalKind, RequestStep,
+};
 
 impl LeaderRequest for wire::ConditionReport {
     type Response = wire::ConditionReportResponse;
@@ -24,5 +26,23 @@ impl LeaderRequest for wire::ConditionReport {
         let is_durable = self.incidents.is_empty()
             || ctx.state.events().replicated_in(ctx.leader.term()) >= last;
         Ok(ctx.when_durable(is_durable).map(|()| wire::ConditionReportResponse {}))
+    }
+}
+
+impl LeaderRequest for wire::DiskLatencyReport {
+    type Response = wire::DiskLatencyResponse;
+
+    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+        ctx.check_cluster(self.cluster_id)?;
+        let store = StoreId(self.store_id);
+        if !ctx.state.stores().contains_key(&store) {
+            let message = format!("{store} is not known to this cluster; join first");
+            return Err(PlacementRefusal::new(RefusalKind::NotFound, message));
+        }
+        // The request may be evaluated again, but must yield only one sample.
+        if ctx.started_id.replace(0).is_none() {
+            ctx.leader.report_disk_latency(self, ctx.at.now);
+        }
+        Ok(RequestStep::Response(wire::DiskLatencyResponse {}))
     }
 }

@@ -1,9 +1,13 @@
 //! Builds the scheduling policy and store limits from the cluster settings.
 
+use std::time::Duration;
+
 use super::{BadSetting, ClusterSettings, LEVELS, ON, RULES};
 use crate::core::changes::limit::LimitRates;
 use crate::core::cluster::labels::Levels;
-use crate::core::cluster::policy::{HotSettings, MergeSettings, Policy, Tolerances};
+use crate::core::cluster::policy::{
+    HotSettings, MergeSettings, Policy, SlowStoreSettings, Tolerances,
+};
 use crate::core::cluster::rule::RuleSet;
 
 impl ClusterSettings {
@@ -35,6 +39,16 @@ impl ClusterSettings {
             },
             min_free: part("store_limit.free_percent"),
         })
+    }
+
+    /// Builds the thresholds for detecting slow stores.
+    pub fn slow_stores(&self) -> SlowStoreSettings {
+        SlowStoreSettings {
+            enabled: self.text("slow_store.enabled") == ON,
+            min_fsync: Duration::from_millis(self.number("slow_store.min_fsync_ms")),
+            ratio: u32::try_from(self.number("slow_store.ratio")).unwrap_or(u32::MAX),
+            recovery: Duration::from_millis(self.number("slow_store.recovery_ms")),
+        }
     }
 
     /// Builds the store limits.

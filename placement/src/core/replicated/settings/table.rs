@@ -104,6 +104,29 @@ pub const DEFINITIONS: &[SettingDefinition] = &[
         "milliseconds without a heartbeat after which a store is down and its replicas are replaced",
     ),
     setting(
+        "slow_store.enabled",
+        ON,
+        SettingKind::Switch,
+        "on: a store whose fsyncs are much slower than its peers' leads no regions",
+    ),
+    setting(
+        "slow_store.min_fsync_ms",
+        "10",
+        SettingKind::Number(1, 60_000),
+        "fsync latency in milliseconds below which a store is never slow",
+    ),
+    setting(
+        "slow_store.ratio",
+        "4",
+        SettingKind::Number(2, 1_000),
+        "factor by which a slow store's fsync latency exceeds that of a majority of the stores",
+    ),
+    timeout(
+        "slow_store.recovery_ms",
+        "30000",
+        "milliseconds of fast fsyncs after which a slow store may lead again; doubles with each relapse",
+    ),
+    setting(
         RULES,
         "",
         SettingKind::Text(16 * 1024),

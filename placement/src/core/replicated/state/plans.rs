@@ -90,6 +90,10 @@ impl ClusterState {
             if name == crate::core::replicated::settings::CHECK_INTERVAL && now < since {
                 return Err(BadSetting::Conflict(format!("{name} needs cluster_version {since}")));
             }
+            let since = quorate_proto::limits::SLOW_STORES_SINCE;
+            if name.starts_with("slow_store.") && now < since {
+                return Err(BadSetting::Conflict(format!("{name} needs cluster_version {since}")));
+            }
         }
         Ok(())
     }

@@ -1,9 +1,10 @@
-//! The *evict-leader* scheduler: moves all leaders off stores that are leaving or stopping.
+//! The *evict-leader* scheduler: moves all leaders off stores that are leaving, stopping or slow.
 //!
 //! Every leader on such a store moves to another store that has an up-to-date voter of its region.
 //! The goal is to finish quickly and to spread the leaders evenly, so each goes to the eligible
 //! store with the lowest expected count. Every move lowers the number of leaders on evicted stores,
-//! and no scheduler moves a leader onto one, so scheduling converges.
+//! and no scheduler moves a leader onto one, so scheduling converges. The one exception is a leader
+//! that must leave a leaving or stopping store and has only slow stores to go to.
 
 use quorate_proto::StoreId;
 
@@ -15,7 +16,7 @@ use crate::core::scheduling::view::{ClusterView, StoreView};
 /// The scheduler's name.
 pub const NAME: &str = "evict-leader";
 
-/// Returns why a store must not lead any region, if it must not.
+/// Returns why a store is going away, if it is.
 fn leaves(store: &StoreView) -> Option<&'static str> {
     if store.stopping {
         return Some("is stopping");
@@ -32,7 +33,8 @@ fn leaves(store: &StoreView) -> Option<&'static str> {
 
 /// Iterates over the stores that must not lead any region.
 pub(super) fn leaving(view: &ClusterView) -> impl Iterator<Item = StoreId> + '_ {
-    view.stores.iter().filter(|(_, store)| leaves(store).is_some()).map(|(id, _)| *id)
+    let stores = view.stores.iter();
+    stores.filter(|(_, store)| leaves(store).is_some() || store.slow.is_some()).map(|(id, _)| *id)
 }
 
 /// Proposes leader transfers. Returns a summary of what it did, or why it did nothing.
@@ -44,14 +46,24 @@ pub(super) fn plan(round: &mut RoundState<'_>) -> String {
     let (mut moved, mut stuck) = (0, 0);
     for from in round.no_leaders {
         let Some(store) = view.stores.get(from) else { continue };
-        let why = leaves(store).unwrap_or("must not lead any region");
+        let why = match (leaves(store), store.slow) {
+            (Some(why), _) => why.to_owned(),
+            (None, Some(slow)) => slow.to_string(),
+            (None, None) => continue,
+        };
         for region in view.led_by(*from) {
             let info = &region.info;
             if !round.is_free(info) || round.transfers_left(MAX_EVICTIONS) == 0 {
                 continue;
             }
             let able = round.leading_stores().filter(|id| info.can_lead_on(*id));
-            let Some(to) = able.min_by_key(|id| (round.tallies.of(*id).leaders, *id)) else {
+            let best = able.min_by_key(|id| (round.tallies.of(*id).leaders, *id));
+            let slow_target = || {
+                let mut stores = info.region.peers.iter().map(|peer| peer.store);
+                let is_slow = |it: &StoreView| it.is_eligible() && it.slow.is_some();
+                stores.find(|id| info.can_lead_on(*id) && view.stores.get(id).is_some_and(is_slow))
+            };
+            let Some(to) = best.or_else(|| leaves(store).and_then(|_| slow_target())) else {
                 stuck += 1;
                 continue;
             };

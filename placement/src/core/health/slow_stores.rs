@@ -1,0 +1,240 @@
+//! Detects stores whose fsyncs are much slower than their peers', and their recovery.
+//!
+//! Every store reports the results of its disk probe once a second; their mean is a *sample*. The
+//! *baseline* is the latency that a majority of the stores has stayed within for the last few
+//! seconds. A sample is an *outlier* if it is far above the baseline, so there is none while half
+//! of the stores or more are slow. A sample is judged only after a delay, when the other stores
+//! have reported the same period: a stall that all of them share then yields no outlier, not even
+//! at its start or end.
+//!
+//! A store becomes slow once its recent outliers reach a score, and recovers after a longer run of
+//! good samples. A disk that hangs completes no fsync and yields no outlier: elections and the
+//! `disk-stalled` condition handle that. `docs/adr/0065-slow-stores.md` gives the reasons.
+//!
+//! Only the list of slow stores is replicated. A new leader starts all counts from zero.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
+
+use quorate_consensus::time::Instant;
+use quorate_proto::StoreId;
+use quorate_proto::wire::placement::DiskLatencyReport;
+
+use crate::core::cluster::events::{PendingEvent, Severity};
+use crate::core::cluster::policy::SlowStoreSettings;
+use crate::core::cluster::slow_stores::{SlowStore, SlowStores};
+
+/// The condition of a slow store, and the event that reports its start.
+pub const STORE_SLOW: &str = "store-slow";
+/// The event that reports that a store no longer counts as slow.
+pub const STORE_SLOW_ENDED: &str = "store-slow-ended";
+
+/// The interval at which stores report, and so the time that one sample stands for.
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+/// The age at which a sample is judged.
+const JUDGE_AFTER: Duration = Duration::from_millis(1_500);
+/// The period that the baseline covers. It extends at least one report to both sides of a sample.
+const BASELINE_WINDOW: Duration = Duration::from_secs(4);
+/// Maximum number of samples per store. Beyond it, the oldest is dropped.
+const MAX_SAMPLES: usize = 8;
+/// Longer fsyncs count as this long, which keeps the arithmetic from overflowing.
+const MAX_LATENCY: Duration = Duration::from_secs(3_600);
+/// The period in which outliers add up. It spans several pauses of an intermittent stall.
+const SCORE_WINDOW: Duration = Duration::from_secs(30);
+/// The score at which a store is slow. An outlier scores 1, and a severe one 2.
+const SLOW_SCORE: usize = 10;
+/// An outlier is severe from this multiple of [`SlowStoreSettings::min_fsync`].
+const SEVERE_FACTOR: u32 = 5;
+/// The progress of a recovery that one bad sample undoes. A store that stalls every few seconds
+/// never recovers, but occasional noise only delays the recovery.
+const RECOVERY_PENALTY: Duration = Duration::from_secs(10);
+/// A store that becomes slow within this time after a recovery has relapsed.
+const RELAPSE_WINDOW: Duration = Duration::from_secs(15 * 60);
+/// Each relapse doubles the recovery time, up to this many times.
+const MAX_DOUBLINGS: u32 = 5;
+
+/// The detector's state. Its size is linear in the number of stores.
+#[derive(Debug)]
+pub struct SlowStoreDetector {
+    slow: SlowStores,
+    histories: BTreeMap<StoreId, History>,
+    /// Samples up to this time have been judged.
+    judged_until: Instant,
+}
+
+/// The recent measurements of one store.
+#[derive(Debug, Default)]
+struct History {
+    samples: VecDeque<Sample>,
+    /// While the store is not slow: its outliers within [`SCORE_WINDOW`].
+    outliers: Vec<(Instant, Duration)>,
+    /// While the store is slow: the time of its good samples, less the penalties.
+    good_for: Duration,
+    /// The time of its last recovery, and its relapses until then.
+    recovered: Option<(Instant, u32)>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Sample {
+    at: Instant,
+    /// The mean duration of the completed fsyncs, if there were any.
+    mean: Option<Duration>,
+    /// The age of the fsync that was still running.
+    running: Duration,
+}
+
+impl SlowStoreDetector {
+    /// Creates the detector for a new leader, from the replicated list.
+    pub fn new(slow: SlowStores) -> Self {
+        Self { slow, histories: BTreeMap::new(), judged_until: Instant::default() }
+    }
+
+    /// Returns the slow stores.
+    pub fn slow(&self) -> &SlowStores {
+        &self.slow
+    }
+
+    /// Records a store's report.
+    pub fn reported(&mut self, report: &DiskLatencyReport, now: Instant) {
+        let latency = |micros: &u64| Duration::from_micros(*micros).min(MAX_LATENCY);
+        let (mean, running) =
+            (mean(report.fsync_us.iter().map(latency)), latency(&report.running_us));
+        // A probe that fails says nothing about latency.
+        if mean.is_none() && running.is_zero() {
+            return;
+        }
+        let samples = &mut self.histories.entry(StoreId(report.store_id)).or_default().samples;
+        if samples.len() == MAX_SAMPLES {
+            samples.pop_front();
+        }
+        samples.push_back(Sample { at: now, mean, running });
+    }
+
+    /// Judges the samples that are due, and returns an event for each store that became slow or
+    /// recovered. `stores` are those to compare. Call it once a second.
+    pub fn scan(
+        &mut self,
+        stores: &BTreeSet<StoreId>,
+        settings: SlowStoreSettings,
+        now: Instant,
+        now_ms: u64,
+    ) -> Vec<PendingEvent> {
+        for history in self.histories.values_mut() {
+            history.samples.retain(|sample| now.since(sample.at) <= BASELINE_WINDOW);
+            history.outliers.retain(|(at, _)| now.since(*at) <= SCORE_WINDOW);
+        }
+        let baseline = self.baseline(stores);
+        let is_outlier = |latency: Duration| {
+            latency >= settings.min_fsync
+                && baseline.is_some_and(|baseline| latency >= baseline * settings.ratio)
+        };
+        let judged_until = self.judged_until;
+        let mut events = Vec::new();
+        for (id, history) in self.histories.iter_mut().filter(|(id, _)| stores.contains(id)) {
+            let is_due = |it: &&Sample| it.at > judged_until && now.since(it.at) >= JUDGE_AFTER;
+            let due: Vec<Sample> = history.samples.iter().filter(is_due).copied().collect();
+            for sample in due {
+                self.judged_until = self.judged_until.max(sample.at);
+                let Some(latency) = sample.mean else { continue };
+                if let Some(slow) = self.slow.get(id) {
+                    // The margin is the hysteresis. The store must also have become faster itself,
+                    // so that it does not recover merely because the others stall too.
+                    let is_good = !is_outlier(latency + latency / 2)
+                        && latency < settings.min_fsync.max(slow.fsync / 2);
+                    if history.count_towards_recovery(is_good, slow.relapses, settings, now) {
+                        self.slow.remove(id);
+                        events.push(ended(*id, "its fsyncs are fast again", now_ms));
+                    }
+                } else if is_outlier(latency)
+                    && let Some(peers_fsync) = baseline
+                    && let Some(fsync) = history.count_outlier(latency, settings, now)
+                {
+                    let slow = SlowStore { fsync, peers_fsync, relapses: history.relapses(now) };
+                    self.slow.insert(*id, slow);
+                    let text = format!("{id} {slow}, so its leaders move away; check the disk");
+                    let event = PendingEvent::new(Severity::Warning, STORE_SLOW, text, now_ms);
+                    events.push(event.with_node(*id));
+                }
+            }
+        }
+        events
+    }
+
+    /// Forgets the stores for which `reason` returns one. Returns an event for each that was slow.
+    pub fn forget(
+        &mut self,
+        reason: impl Fn(StoreId) -> Option<&'static str>,
+        now_ms: u64,
+    ) -> Vec<PendingEvent> {
+        let events = self.slow.keys().filter_map(|id| Some(ended(*id, reason(*id)?, now_ms)));
+        let events = events.collect();
+        self.slow.retain(|id, _| reason(*id).is_none());
+        self.histories.retain(|id, _| reason(*id).is_none());
+        events
+    }
+
+    /// Returns the latency that a majority of `stores` has stayed within. Slow stores and those
+    /// without samples are not part of that majority, so only a minority can become slow.
+    fn baseline(&self, stores: &BTreeSet<StoreId>) -> Option<Duration> {
+        let worst = |id: &StoreId| {
+            let samples = self.histories.get(id)?.samples.iter();
+            samples.map(|sample| sample.mean.unwrap_or_default().max(sample.running)).max()
+        };
+        let others = stores.iter().filter(|id| !self.slow.contains_key(id));
+        let mut latencies: Vec<Duration> = others.filter_map(worst).collect();
+        latencies.sort_unstable();
+        latencies.get(stores.len() / 2).copied()
+    }
+}
+
+impl History {
+    /// Records an outlier. If the store is slow now, returns the mean latency of its outliers.
+    fn count_outlier(
+        &mut self,
+        latency: Duration,
+        settings: SlowStoreSettings,
+        now: Instant,
+    ) -> Option<Duration> {
+        self.outliers.push((now, latency));
+        let severe = self.outliers.iter().filter(|it| it.1 >= settings.min_fsync * SEVERE_FACTOR);
+        if self.outliers.len() + severe.count() < SLOW_SCORE {
+            return None;
+        }
+        mean(self.outliers.drain(..).map(|(_, latency)| latency))
+    }
+
+    /// Records a sample of a slow store. Returns whether the store has recovered.
+    fn count_towards_recovery(
+        &mut self,
+        is_good: bool,
+        relapses: u32,
+        settings: SlowStoreSettings,
+        now: Instant,
+    ) -> bool {
+        self.good_for = match is_good {
+            true => self.good_for + REPORT_INTERVAL,
+            false => self.good_for.saturating_sub(RECOVERY_PENALTY),
+        };
+        let has_recovered = self.good_for >= settings.recovery * (1 << relapses.min(MAX_DOUBLINGS));
+        if has_recovered {
+            (self.good_for, self.recovered) = (Duration::ZERO, Some((now, relapses)));
+        }
+        has_recovered
+    }
+
+    /// Returns the number of consecutive relapses of a store that becomes slow now.
+    fn relapses(&self, now: Instant) -> u32 {
+        let recent = self.recovered.filter(|(at, _)| now.since(*at) < RELAPSE_WINDOW);
+        recent.map_or(0, |(_, relapses)| relapses.saturating_add(1))
+    }
+}
+
+fn ended(store: StoreId, reason: &str, now_ms: u64) -> PendingEvent {
+    let text = format!("{store} no longer counts as slow: {reason}");
+    PendingEvent::new(Severity::Info, STORE_SLOW_ENDED, text, now_ms).with_node(store)
+}
+
+fn mean(latencies: impl ExactSizeIterator<Item = Duration>) -> Option<Duration> {
+    let count = u32::try_from(latencies.len()).ok()?;
+    latencies.sum::<Duration>().checked_div(count)
+}
