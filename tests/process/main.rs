@@ -58,6 +58,7 @@ mod sdk;
 mod security;
 mod settings;
 mod single_replica;
+mod slow_store;
 mod snapshots;
 mod splits;
 mod stale;

@@ -1,11 +1,12 @@
-//! Makes fsync hang or fail in a process that otherwise keeps running.
+//! Makes fsync slow, hang or fail in a process that otherwise keeps running.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use super::{TestProcess, preload};
 
-/// Source of the preloaded library: fsync blocks or fails while the matching marker file exists.
+/// Source of the preloaded library: fsync blocks, fails or takes 400 ms longer while the matching
+/// marker file exists.
 const SOURCE: &str = r#"
 #include <errno.h>
 #include <stdlib.h>
@@ -14,6 +15,7 @@ const SOURCE: &str = r#"
 
 static int once_free(long call, int file) {
     while (access(getenv("DISK_STUCK"), F_OK) == 0) usleep(10000);
+    if (access(getenv("DISK_SLOW"), F_OK) == 0) usleep(400000);
     if (access(getenv("DISK_FAILS"), F_OK) == 0) {
         errno = EIO;
         return -1;
@@ -39,6 +41,7 @@ impl StuckDisk {
         node.set_variable("LD_PRELOAD", preload::build(home, &name, SOURCE)?);
         node.set_variable("DISK_STUCK", &mark);
         node.set_variable("DISK_FAILS", mark.with_extension("fails"));
+        node.set_variable("DISK_SLOW", mark.with_extension("slow"));
         Ok(Self(mark))
     }
 
@@ -49,6 +52,15 @@ impl StuckDisk {
     pub fn set_failing(&self, fails: bool) -> io::Result<()> {
         let mark = self.0.with_extension("fails");
         if fails { fs::write(mark, "") } else { fs::remove_file(mark) }
+    }
+
+    /// Sets whether every fsync takes 400 ms longer.
+    ///
+    /// # Errors
+    /// If the marker file cannot be created or removed.
+    pub fn set_slow(&self, slow: bool) -> io::Result<()> {
+        let mark = self.0.with_extension("slow");
+        if slow { fs::write(mark, "") } else { fs::remove_file(mark) }
     }
 
     /// Sets whether fsync blocks.
