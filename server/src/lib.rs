@@ -11,6 +11,7 @@ pub mod build_info;
 pub mod config;
 mod events;
 pub mod listen;
+pub mod machine;
 pub mod metrics;
 pub mod ranges;
 pub mod security;

@@ -2,10 +2,14 @@
 //!
 //! Each leaf is a number, a string, a boolean or a list of strings, so that a flag, an environment
 //! variable or a TOML file can set it. [`HELP`] describes each setting.
+//!
+//! [`StoreConfig::default`] suits a small, shared machine. The program starts from
+//! [`StoreConfig::for_memory`] instead.
 
 pub(crate) mod dynamic;
 mod help;
 mod ranges;
+mod sizing;
 
 use std::path::PathBuf;
 use std::sync::LazyLock;
@@ -22,6 +26,7 @@ use crate::core::SplitOptions;
 pub use dynamic::DYNAMIC;
 pub use help::HELP;
 pub use ranges::RANGES;
+pub use sizing::{DERIVED, MIN_MEMORY_MIB};
 
 /// Settings of a store node. Unknown keys are rejected.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -121,7 +126,7 @@ pub struct StoreEngineConfig {
     pub wal_mib: u64,
     /// Number of flush and compaction threads.
     pub background_jobs: u32,
-    /// Maximum number of open SST files.
+    /// Maximum number of open SST and blob files.
     pub open_files: u32,
     /// Disk space to keep free, in MiB, capped at a quarter of the disk. Below it, writes are
     /// rejected.

@@ -83,9 +83,9 @@ async fn dynamic_settings_apply_at_once_and_persist() {
     shows(&cluster, "events", "s1 changed split.region_keys from 960000 to 100");
 
     // If one store rejects a value, none gets it. A store that is down does not block the others.
-    let second = cluster.join_store(&[]);
+    let second = cluster.join_store(&["--engine-block-cache-mib=64"]);
     run_cli(&cluster, "config set stores engine.block_cache_mib=100").assert_fails(1, &["s1: "]);
-    shows(&cluster, &format!("config get {second}"), "block_cache_mib\t64\tdefault");
+    shows(&cluster, &format!("config get {second}"), "block_cache_mib\t64\tflag");
     cluster.stores[0].kill();
     run_cli(&cluster, "config set stores snapshot.sending=1").assert_fails(2, &["s1 at", "repeat"]);
     shows(&cluster, &format!("config get {second}"), "sending\t1\tconfig set");

@@ -103,6 +103,9 @@ pub struct ClusterDescription {
     founders: Vec<String>,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     tls: bool,
+    /// The memory of all processes together in MiB, if it is not the default.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) memory_mib: Option<u64>,
     #[serde(skip)]
     certificates: Option<PathBuf>,
     /// The TLS files named in the cluster's config files. Used if TLS was not set up by `up --tls`.
@@ -130,6 +133,7 @@ impl ClusterDescription {
             members,
             joined,
             tls: false,
+            memory_mib: None,
             certificates: None,
             configured_tls: None,
         };

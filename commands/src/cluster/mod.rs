@@ -15,6 +15,7 @@ pub mod local;
 mod location;
 pub(crate) mod lock;
 mod members;
+mod memory;
 pub mod pid;
 mod ports;
 pub mod probe;

@@ -10,14 +10,16 @@ use super::description::{ClusterDescription, ProcessDescription, ProcessRole};
 use super::pid::ProcessIdentity;
 use crate::exit::{CliFailure, CliResult};
 
-/// Environment variables that would give all processes the same address, directory or file.
-const NOT_INHERITED: [&str; 10] = [
+/// Environment variables that would give all processes the same address, directory or file, or
+/// the memory of the whole cluster.
+const NOT_INHERITED: [&str; 11] = [
     "QUORATE_CONFIG",
     "QUORATE_ADVERTISE",
     "QUORATE_JOIN",
     "QUORATE_LABELS",
     "QUORATE_LOG_FILE",
     "QUORATE_MEMBERS",
+    "QUORATE_MEMORY_MIB",
     "QUORATE_NAME",
     "QUORATE_TLS_CA",
     "QUORATE_TLS_CERT",
@@ -123,6 +125,7 @@ impl Launch<'_> {
             format!("--status-address={}", member.status_address),
             format!("--data={}", data.display()),
         ];
+        let config = self.dir.join(format!("{}.toml", member.role));
         match member.role {
             ProcessRole::Placement => {
                 let replicas = self.cluster.replicas();
@@ -139,10 +142,10 @@ impl Launch<'_> {
             }
             ProcessRole::Store => {
                 arguments.push(format!("--placement={}", self.cluster.placement().join(",")));
+                arguments.extend(super::memory::store_flag(self.cluster, &config));
             }
         }
         arguments.extend(self.cluster.certificates().into_iter().flat_map(super::tls::node_flags));
-        let config = self.dir.join(format!("{}.toml", member.role));
         if config.is_file() {
             arguments.push(format!("--config={}", config.display()));
         }

@@ -13,8 +13,8 @@ use super::find::{self, DATA_VARIABLE, DEFAULT_DATA};
 use super::local::LocalCluster;
 use super::location::ProcessLocation;
 use super::lock::DirLock;
-use super::ports;
 use super::spawn::Attachment;
+use super::{memory, ports};
 use crate::exit::{CliFailure, CliResult};
 use crate::output;
 
@@ -30,6 +30,10 @@ pub struct UpArgs {
     /// Stores of a new cluster, 1 to 64 [default: 3]
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=64))]
     stores: Option<u16>,
+    /// Memory of all processes together, in MiB or with a unit; kept for later starts [default: a
+    /// quarter of the machine, at most half of a cgroup limit]
+    #[arg(long, value_name = "SIZE", env = "QUORATE_MEMORY_MIB", value_parser = memory::parse)]
+    memory_mib: Option<u64>,
     /// Discard the data at `quorate down`
     #[arg(long)]
     ephemeral: bool,
@@ -83,6 +87,7 @@ pub async fn up(args: UpArgs) -> CliResult {
             plan(&args)?
         }
     };
+    let is_resized = memory::set_total(&mut cluster, args.memory_mib)?;
     super::tls::prepare(&mut cluster, &dir, args.tls)?;
     let placement = config::save_copy::<PlacementConfig>(&dir, args.placement_config.as_deref())?;
     let stores = config::save_copy::<StoreConfig>(&dir, args.store_config.as_deref())?;
@@ -92,7 +97,10 @@ pub async fn up(args: UpArgs) -> CliResult {
     if already == cluster.members.len() {
         output::note(&format!("already running: {already} processes ({shown})"));
     }
-    if already > 0 && (placement || stores) {
+    if already > 0 && is_resized {
+        cluster.save(&dir)?;
+    }
+    if already > 0 && (placement || stores || is_resized) {
         output::note(
             "the new settings take effect at each process's next start: `quorate rolling-restart`",
         );

@@ -5,10 +5,11 @@
 //! The list of settings is the `Default` of a node's configuration, plus the `log` section that
 //! every process has. A key path (`raft.tick_ms`) determines the flag (`--raft-tick-ms`) and the
 //! variable (`QUORATE_RAFT_TICK_MS`). An unknown key in the file is rejected with its line and the
-//! nearest existing key.
+//! nearest existing key. Some defaults of a store depend on its memory (module `memory`).
 
 pub mod dynamic;
 mod file;
+pub(crate) mod memory;
 #[cfg(test)]
 mod page_tests;
 pub mod show;
@@ -22,12 +23,14 @@ use std::path::{Path, PathBuf};
 
 use clap::{Arg, ArgMatches};
 use quorate_placement::PlacementConfig;
+use quorate_server::machine::Machine;
 use quorate_server::ranges::SettingRange;
 use quorate_store::StoreConfig;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use toml::{Table, Value};
 
+pub use self::memory::MEMORY_HELP;
 use self::value::assign;
 use crate::exit::{CliFailure, CliResult};
 
@@ -43,6 +46,13 @@ pub trait Settings: Default + Serialize + DeserializeOwned + 'static {
     const DYNAMIC: &'static [&'static str];
     /// The ranges of the numeric settings.
     const RANGES: &'static [SettingRange<Self>];
+    /// The keys whose defaults [`Settings::for_memory`] derives. If there are any, the process has
+    /// the setting `memory_mib`.
+    const DERIVED: &'static [&'static str] = &[];
+    /// Returns the defaults of a process with that much memory.
+    fn for_memory(_memory_mib: u64, _machine: &Machine) -> Self {
+        Self::default()
+    }
     /// Returns the data directory.
     fn dir(&self) -> &Path;
     /// Checks the bounds, and describes the first value that violates them.
@@ -53,6 +63,10 @@ impl Settings for StoreConfig {
     const HELP: &'static [(&'static str, &'static str)] = quorate_store::config::HELP;
     const DYNAMIC: &'static [&'static str] = quorate_store::config::DYNAMIC;
     const RANGES: &'static [SettingRange<Self>] = quorate_store::config::RANGES;
+    const DERIVED: &'static [&'static str] = quorate_store::config::DERIVED;
+    fn for_memory(memory_mib: u64, machine: &Machine) -> Self {
+        StoreConfig::for_memory(memory_mib, machine)
+    }
     fn dir(&self) -> &Path {
         &self.data
     }
@@ -100,7 +114,8 @@ pub const LOG_HELP: &[(&str, &str)] = &[
 
 /// Returns every setting of this kind of process with its description.
 fn help<S: Settings>() -> impl Iterator<Item = &'static (&'static str, &'static str)> {
-    S::HELP.iter().chain(LOG_HELP)
+    let memory = if memory::applies::<S>() { MEMORY_HELP } else { &[] };
+    memory.iter().chain(S::HELP).chain(LOG_HELP)
 }
 
 /// The layer that a value came from.
@@ -243,6 +258,7 @@ impl Layers {
             set(&mut table, &key, value);
             origins.insert(key, Origin::Override);
         }
+        memory::derive::<S>(&mut table, &origins)?;
         let settings: Vec<Setting> = flatten(&table)
             .into_iter()
             .map(|(key, value)| {
@@ -259,6 +275,7 @@ impl Layers {
         };
         let log = table.remove("log").unwrap_or_else(|| Value::Table(Table::new()));
         let log = LogSettings::deserialize(log).map_err(invalid)?;
+        table.remove(memory::KEY);
         let node = S::deserialize(table).map_err(invalid)?;
         Ok(Layered { node, log, settings })
     }
@@ -296,12 +313,18 @@ fn variable(key: &str) -> String {
 
 /// Returns the defaults as a table, which also defines the keys that exist.
 pub(crate) fn defaults<S: Settings>() -> CliResult<Table> {
-    let broken =
-        |error| CliFailure::error(format!("the default settings are not a TOML table: {error}"));
-    let mut table = Table::try_from(S::default()).map_err(broken)?;
-    let log = Table::try_from(LogSettings::default()).map_err(broken)?;
-    table.insert("log".to_owned(), Value::Table(log));
+    let mut table = to_table(S::default())?;
+    table.insert("log".to_owned(), Value::Table(to_table(LogSettings::default())?));
+    if memory::applies::<S>() {
+        table.insert(memory::KEY.to_owned(), Value::Integer(0));
+    }
     Ok(table)
+}
+
+fn to_table(defaults: impl Serialize) -> CliResult<Table> {
+    Table::try_from(defaults).map_err(|error| {
+        CliFailure::error(format!("the default settings are not a TOML table: {error}"))
+    })
 }
 
 /// Returns every leaf of a table with its path, sorted with plain keys before sections.

@@ -47,11 +47,14 @@ fn of_process<S: Settings>() -> String {
     let mut table =
         "| Key | Default | Flag | Variable | Meaning |\n|---|---|---|---|---|\n".to_owned();
     for (key, help) in help::<S>() {
-        let default = format_flag_value(get(&defaults, key).unwrap());
+        let default = match S::DERIVED.contains(key) {
+            true => "[derived](#memory)".to_owned(),
+            false => shown(key, &format_flag_value(get(&defaults, key).unwrap())),
+        };
         let names =
             [format!("`{key}`"), format!("`--{}`", flag(key)), format!("`{}`", variable(key))];
         let [name, flag, variable] = &names;
-        table += &tables::row([name.as_str(), &shown(key, &default), flag, variable, help]);
+        table += &tables::row([name.as_str(), &default, flag, variable, help]);
     }
     table
 }

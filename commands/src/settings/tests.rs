@@ -190,6 +190,10 @@ fn every_layer_accepts_and_refuses_the_same() {
     for (key, text, value) in [
         ("split.region_bytes", "10MiB", Some(Value::Integer(10 << 20))),
         ("engine.block_cache_mib", "2GiB", Some(Value::Integer(2_048))),
+        ("memory_mib", "2GiB", Some(Value::Integer(2_048))),
+        ("memory_mib", "255", None),
+        ("memory_mib", "-1", None),
+        ("memory_mib", "2TiB", None),
         ("shutdown_secs", "2m", Some(Value::Integer(120))),
         ("log.level", "warn,audit=off", Some("warn,audit=off".into())),
         ("split.region_bytes", "96", None),
@@ -201,6 +205,15 @@ fn every_layer_accepts_and_refuses_the_same() {
     ] {
         assert_eq!(from_every_layer(key, text), value, "{key} = {text}");
     }
+}
+
+#[test]
+fn memory_determines_only_the_settings_that_no_layer_sets() {
+    let given = layers("engine.memtable_mib = 48", &[("QUORATE_MEMORY_MIB", "1GiB")], &[]);
+    let mut expected = StoreConfig::for_memory(1_024, &Machine::current());
+    assert_ne!(expected.engine.memtable_mib, 48);
+    expected.engine.memtable_mib = 48;
+    assert_eq!(given.apply::<StoreConfig>().unwrap().node, expected);
 }
 
 #[test]
@@ -223,7 +236,7 @@ fn every_number_has_a_range() {
         let numbers = all.filter(|(_, value)| value.is_integer()).map(|(key, _)| key);
         numbers.filter(|key| S::RANGES.iter().all(|range| range.key != key)).collect()
     }
-    assert_eq!(unbounded::<StoreConfig>(), [""; 0]);
+    assert_eq!(unbounded::<StoreConfig>(), ["memory_mib"]);
     assert_eq!(unbounded::<PlacementConfig>(), ["initial_stores", "replicas"]);
 }
 

@@ -28,6 +28,11 @@ pub fn reserve_descriptors(connections: usize, files: u32) -> Result<(), String>
     check_limit(limit, connections as u64, u64::from(files))
 }
 
+/// Returns the hard limit on open files, or 0 if it is unknown.
+pub(crate) fn max_descriptors() -> u64 {
+    limits().map_or(0, |limit| limit.rlim_max)
+}
+
 fn check_limit(limit: u64, connections: u64, files: u64) -> Result<(), String> {
     let needed = connections
         .saturating_add(RESERVED_FOR_PEERS as u64)

@@ -12,6 +12,7 @@ mod transport;
 
 pub use address::{ListenError, advertised, bind, dialable, host_and_port, resolved};
 pub use caller::{Caller, LivePermissions};
+pub(crate) use descriptors::max_descriptors;
 pub use descriptors::{count_descriptors, reserve_descriptors};
 pub use grpc::grpc_server;
 pub use incoming::{Connection, Incoming, ListenerLimits};

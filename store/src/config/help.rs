@@ -52,7 +52,7 @@ pub const HELP: &[(&str, &str)] = &[
     ("engine.memtable_mib", "total memtable size in MiB"),
     ("engine.wal_mib", "MiB of write-ahead log at which memtables are flushed"),
     ("engine.background_jobs", "number of flush and compaction threads"),
-    ("engine.open_files", "maximum number of open SST files"),
+    ("engine.open_files", "maximum number of open SST and blob files"),
     (
         "engine.reserve_mib",
         "disk space to keep free in MiB, capped at a quarter of the disk; below it, writes are rejected",

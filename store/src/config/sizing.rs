@@ -1,0 +1,114 @@
+//! Derives the sizes of a store's caches, memtables and queues from one amount of memory.
+//!
+//! Memtables and queues get fixed shares, up to the sizes beyond which they gain little. The caches
+//! get the rest. See `docs/adr/0063`.
+
+use quorate_server::machine::Machine;
+use quorate_server::ranges::TEBIBYTE_MIB;
+
+use super::StoreConfig;
+use crate::budget::MIN_RESPONSE_BYTES;
+
+/// The smallest amount of memory for which a store can be sized, in MiB.
+pub const MIN_MEMORY_MIB: u64 = 256;
+
+/// The settings that [`StoreConfig::for_memory`] derives.
+pub const DERIVED: &[&str] = &[
+    "engine.background_jobs",
+    "engine.block_cache_mib",
+    "engine.memtable_mib",
+    "engine.open_files",
+    "engine.wal_mib",
+    "limits.answer_bytes",
+    "limits.write_bytes",
+    "raft.truncate_bytes",
+    "raft_mailbox_mib",
+];
+
+/// MiB for the program, its threads and connections, and a few thousand regions.
+const BASE_MIB: u64 = 64;
+const MIN_CACHE_MIB: u64 = 8;
+
+impl StoreConfig {
+    /// Returns the default settings of a store that may use `memory_mib` of memory on `machine`.
+    /// The amount is raised to [`MIN_MEMORY_MIB`].
+    pub fn for_memory(memory_mib: u64, machine: &Machine) -> Self {
+        let memory = memory_mib.clamp(MIN_MEMORY_MIB, TEBIBYTE_MIB);
+        let mut config = Self::default();
+
+        // Larger memtables cause fewer compactions, but a restart has more WAL to replay.
+        let memtables = (memory / 10).min((memory / 64).clamp(128, 1_024));
+        config.engine.memtable_mib = memtables;
+        config.engine.wal_mib = memtables * 4 / 3;
+        // Entries that are truncated before a flush never reach an SST file. At this size, the logs
+        // of a hundred busy regions are a tenth of a flush.
+        config.raft.truncate_bytes = (memtables << 10).max(64 << 10);
+
+        let jobs = (machine.cores / 2).min(memory / 128).clamp(2, 16);
+        config.engine.background_jobs = jobs as u32;
+        config.engine.open_files = memory.min(machine.descriptors / 4).clamp(2_048, 65_536) as u32;
+
+        let (writes, mailbox) = ((memory / 16).min(256), (memory / 32).min(64));
+        config.limits.write_bytes = writes << 20;
+        config.limits.answer_bytes = (writes << 20).max(MIN_RESPONSE_BYTES);
+        config.raft_mailbox_mib = mailbox;
+
+        // Memtables that wait for a flush add up to 1.5 times the setting. A write is held as a
+        // request, as a log entry and in a batch. Each worker has two queues.
+        let workers = (machine.cores / 4).max(1);
+        let reserved = BASE_MIB
+            + memtables * 5 / 2
+            + 3 * writes
+            + (config.limits.answer_bytes >> 20)
+            + 2 * mailbox * workers;
+        // A tenth is left for fragmentation. The row cache takes half as much as the block cache.
+        let caches = (memory / 10 * 9).saturating_sub(reserved);
+        config.engine.block_cache_mib = (caches * 2 / 3).max(MIN_CACHE_MIB);
+        config
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::RANGES;
+
+    fn machine(cores: u64, descriptors: u64) -> Machine {
+        Machine { memory_mib: 0, cgroup_mib: None, cores, descriptors }
+    }
+
+    #[test]
+    fn any_amount_of_memory_gives_valid_settings_that_fit() {
+        for memory in [0, 256, 300, 1_024, 6_000, 100_000, u64::MAX] {
+            for cores in [1, 8, 256] {
+                let config = StoreConfig::for_memory(memory, &machine(cores, u64::MAX));
+                assert_eq!(config.check(), Ok(()));
+                let (engine, limits) = (&config.engine, &config.limits);
+                let used = engine.block_cache_mib * 3 / 2
+                    + engine.memtable_mib * 5 / 2
+                    + ((limits.write_bytes + limits.answer_bytes) >> 20);
+                assert!(BASE_MIB + used <= memory.max(MIN_MEMORY_MIB), "{memory} MiB: {config:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn exactly_the_listed_settings_are_derived() {
+        let (sized, fixed) =
+            (StoreConfig::for_memory(1_000, &machine(16, 1 << 20)), StoreConfig::default());
+        let large = StoreConfig::for_memory(64_000, &machine(16, 1 << 20));
+        let mut changed: Vec<_> = RANGES
+            .iter()
+            .filter(|range| [&sized, &large].map(range.get) != [(range.get)(&fixed); 2])
+            .map(|range| range.key)
+            .collect();
+        changed.sort_unstable();
+        assert_eq!(changed, DERIVED);
+    }
+
+    #[test]
+    fn open_files_leave_room_for_connections() {
+        let files = |limit| StoreConfig::for_memory(32_000, &machine(8, limit)).engine.open_files;
+        assert_eq!([8_192, 65_536, 1 << 20].map(files), [2_048, 16_384, 32_000]);
+    }
+}
