@@ -26,16 +26,20 @@
 use std::sync::Arc;
 
 use rocksdb::{
-    BlockBasedOptions, BlockBasedTablePinningTier, Cache, ColumnFamilyDescriptor,
-    DBCompressionType, DBRecoveryMode, Env, LogLevel, Options, SliceTransform,
+    BlockBasedIndexType, BlockBasedOptions, BlockBasedTablePinningTier, Cache,
+    ColumnFamilyDescriptor, DBCompressionType, DBRecoveryMode, Env, LogLevel, Options,
+    SliceTransform,
 };
 
 use super::ffi;
 use super::suspects::SuspectQueue;
 use crate::{Cf, RocksEngine};
 
-/// Target size of an SST file, before compression.
-const FILE_BYTES: u64 = 8 << 20;
+/// Bounds of the target size of an SST file, which grows with the memtables.
+const MIN_FILE_BYTES: u64 = 8 << 20;
+const MAX_FILE_BYTES: u64 = 64 << 20;
+/// Lower bound of the target size of the first level below level 0. RocksDB's default.
+const MIN_LEVEL_BASE_BYTES: u64 = 256 << 20;
 /// Window size and number of tombstones in it that mark an SST file for compaction. MVCC garbage
 /// collection and expiry delete keys in such runs, and every scan would have to skip them.
 const DELETION_TRIGGER: (usize, usize) = (4_096, 2_048);
@@ -51,7 +55,8 @@ pub struct RocksOptions {
     /// Block cache size in bytes, for uncompressed blocks, indexes and filters. Default 64 MiB. The
     /// row cache for the latest MVCC versions uses up to half as much in addition.
     pub block_cache_bytes: usize,
-    /// Total memtable size in bytes. One column family may use half of it. Default 48 MiB.
+    /// Total memtable size in bytes. One column family may use half of it. Default 48 MiB. The
+    /// sizes of files and levels follow from it.
     pub memtable_bytes: usize,
     /// WAL size in bytes at which the column families that pin the oldest WAL file are flushed.
     /// Bounds recovery time. Default 64 MiB.
@@ -161,6 +166,8 @@ impl RocksOptions {
             Cf::Lock | Cf::Rollback => self.mostly_missing(cache),
             Cf::Write => self.versions(cache),
         };
+        options.set_target_file_size_base(self.file_bytes());
+        options.set_max_bytes_for_level_base(self.level_base_bytes());
         if matches!(cf, Cf::Raft | Cf::Journal | Cf::Write) {
             options.set_level_zero_file_num_compaction_trigger(APPEND_MOSTLY_L0_TRIGGER);
         }
@@ -180,6 +187,17 @@ impl RocksOptions {
             options.add_compact_on_deletion_collector_factory(of, deletions, 0.5);
         }
         options
+    }
+
+    /// Returns the target size of an SST file.
+    fn file_bytes(&self) -> u64 {
+        (self.memtable_bytes as u64 / 8).clamp(MIN_FILE_BYTES, MAX_FILE_BYTES)
+    }
+
+    /// Returns the target size of the first level below level 0. Each compaction of level 0
+    /// rewrites that level, so it is no larger than the four flushes that are merged into it.
+    pub(super) fn level_base_bytes(&self) -> u64 {
+        (self.memtable_bytes as u64).saturating_mul(2).max(MIN_LEVEL_BASE_BYTES)
     }
 
     fn database(&self) -> Options {
@@ -207,6 +225,8 @@ impl RocksOptions {
         options.set_wal_bytes_per_sync(self.bytes_per_sync);
         options.set_enable_pipelined_write(self.pipelined_write);
         options.set_max_background_jobs(self.background_jobs);
+        // Level 0 has one compaction at a time, which only subcompactions can speed up.
+        options.set_max_subcompactions((self.background_jobs.unsigned_abs() / 2).max(1));
         options.set_max_open_files(self.open_files);
         options.set_max_file_opening_threads(self.background_jobs);
         // Disable periodic statistics, so that an idle engine does no work.
@@ -298,7 +318,6 @@ pub(super) fn without_version(key: &[u8]) -> Option<&[u8]> {
 fn family() -> Options {
     let mut options = Options::default();
     options.set_level_compaction_dynamic_level_bytes(true);
-    options.set_target_file_size_base(FILE_BYTES);
     // Level-0 files live for minutes and are not worth compressing. All other levels are
     // compressed, or a compaction's output could be many times larger than its input.
     let (none, lz4) = (DBCompressionType::None, DBCompressionType::Lz4);
@@ -316,20 +335,26 @@ fn table(cache: &Cache, block_bytes: usize) -> BlockBasedOptions {
     let mut table = BlockBasedOptions::default();
     table.set_block_cache(cache);
     table.set_block_size(block_bytes);
-    // The module `sst` can parse only this version, with the default checksum and index type.
+    // The module `sst` can parse only this version, with the default checksum.
     table.set_format_version(6);
-    // Indexes and filters count against the cache, and are pinned, so that a read does not have
-    // to look them up.
+    // Indexes and filters count against the cache. Unpartitioned ones are pinned, so that a read
+    // does not have to look them up.
     table.set_cache_index_and_filter_blocks(true);
     table.set_unpartitioned_pinning_tier(BlockBasedTablePinningTier::All);
     table
 }
 
-/// Returns table options with a whole-key Bloom filter.
+/// Returns table options for region data, with a whole-key Bloom filter. The index and the filter
+/// grow with the data, so they are partitioned: only their top levels are pinned, and the
+/// partitions of level 0, which every read consults.
 fn table_with_filter(cache: &Cache) -> BlockBasedOptions {
     let mut table = table(cache, 4 << 10);
     table.set_bloom_filter(10.0, false);
     table.set_whole_key_filtering(true);
     table.set_optimize_filters_for_memory(true);
+    table.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
+    table.set_partition_filters(true);
+    table.set_top_level_index_pinning_tier(BlockBasedTablePinningTier::All);
+    table.set_partition_pinning_tier(BlockBasedTablePinningTier::FlushAndSimilar);
     table
 }

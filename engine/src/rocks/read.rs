@@ -210,9 +210,8 @@ impl Reader for RocksEngine {
     }
 }
 
-/// Returns options that read only from memtables and the block cache, where the indexes and filters
-/// of open files are pinned. A cache miss fails the read as incomplete and does not load the block.
-/// The last level has no filters, so absent keys miss as often as present ones.
+/// Returns options that read only from memtables and the block cache. A cache miss fails the read as
+/// incomplete and does not load the block. The last level has no filters, so absent keys miss as often as present ones.
 pub(super) fn cache_only_options() -> ReadOptions {
     let mut options = ReadOptions::default();
     options.set_read_tier(ReadTier::BlockCache);

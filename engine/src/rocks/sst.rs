@@ -1,7 +1,8 @@
 //! Verifies and patches individual SST files, which RocksDB's C API cannot do.
 //!
 //! This is the block-based table format as the module `options` configures it: version 6, XXH3
-//! checksums, one binary search index with a restart point at every entry, LZ4 or no compression.
+//! checksums, a binary search index of one or two levels with a restart point at every entry, LZ4
+//! or no compression.
 //!
 //! ```text
 //! data blocks | filter | index | range deletions | properties | metaindex | footer
@@ -23,6 +24,9 @@ pub(super) const TRAILER_BYTES: usize = 5;
 pub(super) const FOOTER_BYTES: usize = 53;
 pub(super) const INDEX_NAME: &[u8] = b"rocksdb.index";
 pub(super) const PROPERTIES_NAME: &[u8] = b"rocksdb.properties";
+const PARTITIONED_FILTER_PREFIX: &[u8] = b"partitionedfilter.";
+/// The value of `IndexType::kTwoLevelIndexSearch`.
+const TWO_LEVEL_INDEX: [u8; 4] = [2, 0, 0, 0];
 const UNCOMPRESSED: u8 = 0;
 const LZ4: u8 = 4;
 /// Selects the number of restart points in a block's last 32-bit word. The other bits are flags.
@@ -54,6 +58,15 @@ pub(super) struct DataBlock {
     pub(super) end: Vec<u8>,
 }
 
+/// The encoding of a file's index blocks.
+#[derive(Clone, Copy)]
+struct IndexFormat {
+    is_partitioned: bool,
+    /// The keys have no sequence numbers.
+    has_user_keys: bool,
+    has_value_lengths: bool,
+}
+
 impl SstFile {
     /// Opens a file that should have `size` bytes, and verifies its metadata.
     ///
@@ -75,17 +88,30 @@ impl SstFile {
         let size = u64::from(metaindex_size);
         let offset = footer_at.checked_sub(size + TRAILER_BYTES as u64).ok_or_else(unsupported)?;
         let metaindex = sst.read(BlockHandle { offset, size })?;
-        let (mut index, mut properties) = (Vec::new(), Vec::new());
+        let (mut index, mut properties, mut filter) = (Vec::new(), Vec::new(), Vec::new());
         for (name, mut value) in entries(&metaindex).ok_or_else(unsupported)? {
             let contents = sst.read(take_handle(&mut value).ok_or_else(unsupported)?)?;
             match &name[..] {
                 INDEX_NAME => index = contents,
                 PROPERTIES_NAME => properties = contents,
+                name if name.starts_with(PARTITIONED_FILTER_PREFIX) => filter = contents,
                 _ => {}
             }
         }
-        sst.blocks = data_blocks(&index, &properties).ok_or_else(unsupported)?;
+        let format = IndexFormat::of(&properties).ok_or_else(unsupported)?;
+        if !filter.is_empty() {
+            sst.partitions(&filter, format)?;
+        }
+        let indexes =
+            if format.is_partitioned { sst.partitions(&index, format)? } else { vec![index] };
+        sst.blocks = data_blocks(&indexes, format).ok_or_else(unsupported)?;
         Ok(sst)
+    }
+
+    /// Reads and verifies the partitions that the top level of an index or filter lists.
+    fn partitions(&self, top_level: &[u8], format: IndexFormat) -> io::Result<Vec<Vec<u8>>> {
+        let entries = format.entries(top_level).ok_or_else(unsupported)?;
+        entries.into_iter().map(|(_, handle)| self.read(handle)).collect()
     }
 
     /// Returns whether the block can be read and matches its checksum.
@@ -193,26 +219,45 @@ pub(super) fn footer(salt: u32, metaindex_size: u32, offset: u64) -> Vec<u8> {
     footer
 }
 
-fn data_blocks(index: &[u8], properties: &[u8]) -> Option<Vec<DataBlock>> {
-    let properties = entries(properties)?;
-    let is_set = |name: &[u8]| properties.iter().any(|(key, value)| key == name && *value != [0]);
-    let has_user_keys = is_set(b"rocksdb.index.key.is.user.key");
-    let has_value_lengths = !is_set(b"rocksdb.index.value.is.delta.encoded");
-    let mut rest = without_restarts(index)?;
-    let (mut blocks, mut start) = (Vec::new(), Vec::new());
-    while !rest.is_empty() {
-        take_varint(&mut rest).filter(|shared| *shared == 0)?;
-        let length = take_varint(&mut rest)?;
-        if has_value_lengths {
-            take_varint(&mut rest)?;
+impl IndexFormat {
+    fn of(properties: &[u8]) -> Option<Self> {
+        let properties = entries(properties)?;
+        let get = |name: &[u8]| properties.iter().find(|(key, _)| key == name).map(|it| it.1);
+        let is_set = |name: &[u8]| get(name).is_some_and(|value| value != [0]);
+        let index_type = get(b"rocksdb.block.based.table.index.type");
+        Some(Self {
+            is_partitioned: index_type == Some(&TWO_LEVEL_INDEX[..]),
+            has_user_keys: is_set(b"rocksdb.index.key.is.user.key"),
+            has_value_lengths: !is_set(b"rocksdb.index.value.is.delta.encoded"),
+        })
+    }
+
+    /// Decodes the keys and block handles of an index block.
+    fn entries(self, index: &[u8]) -> Option<Vec<(&[u8], BlockHandle)>> {
+        let (mut rest, mut entries) = (without_restarts(index)?, Vec::new());
+        while !rest.is_empty() {
+            take_varint(&mut rest).filter(|shared| *shared == 0)?;
+            let length = take_varint(&mut rest)?;
+            if self.has_value_lengths {
+                take_varint(&mut rest)?;
+            }
+            entries.push((take(&mut rest, length)?, take_handle(&mut rest)?));
         }
-        let key = take(&mut rest, length)?;
-        let key = if has_user_keys { key } else { key.split_last_chunk::<8>()?.0 };
-        let end = [key, &[0]].concat();
-        // The index has sequence numbers only if the versions of some key span two blocks.
-        let next = if has_user_keys { end.clone() } else { key.to_vec() };
-        let start = std::mem::replace(&mut start, next);
-        blocks.push(DataBlock { handle: take_handle(&mut rest)?, start, end });
+        Some(entries)
+    }
+}
+
+/// Lists the data blocks, given the whole index or all of its partitions.
+fn data_blocks(indexes: &[Vec<u8>], format: IndexFormat) -> Option<Vec<DataBlock>> {
+    let (mut blocks, mut start) = (Vec::new(), Vec::new());
+    for index in indexes {
+        for (key, handle) in format.entries(index)? {
+            let key = if format.has_user_keys { key } else { key.split_last_chunk::<8>()?.0 };
+            let end = [key, &[0]].concat();
+            // The index has sequence numbers only if the versions of some key span two blocks.
+            let next = if format.has_user_keys { end.clone() } else { key.to_vec() };
+            blocks.push(DataBlock { handle, start: std::mem::replace(&mut start, next), end });
+        }
     }
     Some(blocks)
 }
