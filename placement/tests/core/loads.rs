@@ -104,8 +104,31 @@ fn regions_that_are_gone_are_forgotten() {
     }
     let mut tree = RegionTree::default();
     tree.insert(led(&region(7, "a", "b", 1), 1, 6)).unwrap();
+    loads.mark_departed(RegionId(7));
     loads.prune(&tree);
     assert_eq!(loads.iter(seconds(60) + Duration::ZERO).count(), 1);
     loads.prune(&RegionTree::default());
     assert_eq!(loads.iter(seconds(60)).count(), 0);
+    assert!(loads.total(seconds(60)).work() < 1e-6);
+}
+
+#[test]
+fn the_total_and_the_ranking_match_the_rates_of_the_regions() {
+    let mut loads = Loads::default();
+    for at in 0..300 {
+        // Regions report at different intervals, change leaders, and fall idle one by one.
+        for id in (1..=20).filter(|id| at % id == 0 && at < 100 + id * 10) {
+            let store = 1 + at / 70 % 3;
+            let mut info = led(&region(id, "a", "b", 1), store, 6);
+            (info.stats.written_keys, info.stats.read_keys) = (id * id * id, id % 3 * 500);
+            loads.report(&report(store, false, vec![info]), seconds(at));
+        }
+        let now = seconds(at + 1);
+        let sum: f64 = loads.iter(now).map(|(_, load)| load.work()).sum();
+        assert!((loads.total(now).work() - sum).abs() < 1e-6, "at {at} s");
+        let listed: Vec<RegionId> = loads.with_work(30.0, now).collect();
+        for (id, load) in loads.iter(now).filter(|it| !(28.5..30.0).contains(&it.1.work())) {
+            assert_eq!(listed.contains(&id), load.work() >= 30.0, "{id} at {at} s");
+        }
+    }
 }

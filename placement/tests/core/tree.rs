@@ -169,7 +169,10 @@ fn infos() -> impl Strategy<Value = RegionStatus> {
             let end = if end > 14 { String::new() } else { key(end) };
             // An epoch determines the region's range.
             let version = version * 1_000 + u64::from(start) * 30 + u64::from(length);
-            led(&region(id, &key(start), &end, version), store, term)
+            let mut info = led(&region(id, &key(start), &end, version), store, term);
+            info.stats.bytes = id * 100 + term;
+            info.last_index.0 = term % 2;
+            info
         },
     )
 }
@@ -199,6 +202,19 @@ proptest! {
                 let found = tree.find(key.as_bytes()).map(|info| &info.region);
                 prop_assert_eq!(found, naive.find(key.as_bytes()));
             }
+            let holes: Vec<_> = all.holes(naive.0.iter().map(|info| &info.region.range)).collect();
+            prop_assert_eq!(tree.is_complete(), holes.is_empty());
+            prop_assert_eq!(tree.holes(), holes);
+            for store in (1..=3).map(StoreId) {
+                let scanned = tree.iter().filter(|info| info.reported_leader() == Some(store));
+                prop_assert!(tree.led_by(store).eq(scanned));
+                prop_assert!(tree.hosted_by(store).eq(tree.iter()));
+            }
+            // The indexes do not depend on the history.
+            let rebuilt = tree_of(naive.0.iter().cloned());
+            prop_assert!(tree.stores().eq(rebuilt.stores()));
+            prop_assert!(tree.unsteady().eq(rebuilt.unsteady()));
+            prop_assert_eq!(tree.steady_by_voters(), rebuilt.steady_by_voters());
             let range = KeyRange::new("03", "09");
             let within: Vec<_> = tree.overlapping(&range).map(|info| info.region.id).collect();
             let naive_within: Vec<_> = naive.0.iter().map(|info| &info.region)

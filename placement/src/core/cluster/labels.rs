@@ -108,6 +108,13 @@ impl<'a> LocationInterner<'a> {
         Self { levels, numbers: BTreeMap::new() }
     }
 
+    /// Returns the widest level at which two of the locations so far differ, or [`MAX_LEVELS`].
+    pub fn widest_level(&self) -> usize {
+        let levels = self.numbers.keys().map(|(level, _)| *level);
+        let repeated = levels.clone().zip(levels.skip(1)).find(|(level, next)| level == next);
+        repeated.map_or(MAX_LEVELS, |(level, _)| level)
+    }
+
     /// Returns the location of a store with these labels.
     pub fn locate(&mut self, labels: &'a BTreeMap<String, String>) -> Location {
         let mut location = Location::default();
@@ -135,6 +142,12 @@ impl Isolation {
             }
         }
         isolation
+    }
+
+    /// Returns the isolation of a replica that is separated from `others` replicas at `level`.
+    pub fn best(level: usize, others: usize) -> Self {
+        let pairs = u8::try_from(others).unwrap_or(u8::MAX);
+        Self(std::array::from_fn(|at| if at >= level { pairs } else { 0 }))
     }
 
     /// Counts the separated pairs within a whole group of replicas.

@@ -13,9 +13,13 @@
 //! A store reports the CPU time of its whole process. Each region's share is estimated from its
 //! work ([`RegionLoad::work`]); the work of followers is attributed to the leader.
 //!
+//! The total load and a ranking of the regions are updated with each report, so that finding the
+//! hot regions needs no scan. A clone shares the regions' rates until either copy changes.
+//!
 //! Memory is bounded by the number of regions: [`Loads::prune`] drops those that no longer exist.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_consensus::time::Instant;
@@ -71,6 +75,68 @@ struct KnownLoad {
     load: RegionLoad,
 }
 
+impl KnownLoad {
+    fn load_at(&self, now: Instant) -> RegionLoad {
+        self.load.decayed(decay_factor(now.since(self.at)))
+    }
+}
+
+/// The rates of all regions.
+#[derive(Clone, Debug, Default)]
+struct RegionLoads {
+    by_id: BTreeMap<RegionId, KnownLoad>,
+    /// The regions that have any load, by the [`rank`] of their work.
+    by_work: BTreeSet<(i64, RegionId)>,
+    /// The sum of all rates at `total_at`.
+    total: RegionLoad,
+    total_at: Instant,
+}
+
+impl RegionLoads {
+    /// Sets or removes a region's rates.
+    fn set(&mut self, region: RegionId, new: Option<KnownLoad>) {
+        let old = match new {
+            Some(new) => self.by_id.insert(region, new),
+            None => self.by_id.remove(&region),
+        };
+        let has_load = |known: &KnownLoad| known.load.work() > 0.0;
+        if let Some(old) = old.filter(has_load) {
+            self.by_work.remove(&(rank(old.load.work(), old.at), region));
+            self.add_to_total(&old, -1.0);
+        }
+        if let Some(new) = new.filter(has_load) {
+            self.by_work.insert((rank(new.load.work(), new.at), region));
+            self.add_to_total(&new, 1.0);
+        }
+    }
+
+    fn add_to_total(&mut self, known: &KnownLoad, sign: f64) {
+        let at = self.total_at.max(known.at);
+        let (total, load) = (self.total(at), known.load_at(at));
+        // Rounding must not make a rate negative.
+        let sum = |total: f64, part: f64| (total + sign * part).max(0.0);
+        self.total = RegionLoad {
+            written_bytes: sum(total.written_bytes, load.written_bytes),
+            written_keys: sum(total.written_keys, load.written_keys),
+            read_keys: sum(total.read_keys, load.read_keys),
+        };
+        self.total_at = at;
+    }
+
+    fn total(&self, now: Instant) -> RegionLoad {
+        self.total.decayed(decay_factor(now.since(self.total_at)))
+    }
+}
+
+/// Returns a sort key for `work` measured at `at`. It is the logarithm of the work, projected back
+/// to a fixed time; all rates decay alike, so their order by this key never changes.
+fn rank(work: f64, at: Instant) -> i64 {
+    /// Keys per factor of e.
+    const RESOLUTION: f64 = 64.0;
+    let age = at.since(Instant::default()).as_secs_f64() / TIME_CONSTANT.as_secs_f64();
+    ((work.ln() + age) * RESOLUTION).floor() as i64
+}
+
 #[derive(Clone, Copy, Debug)]
 struct CpuUsage {
     incarnation: u64,
@@ -81,9 +147,11 @@ struct CpuUsage {
 }
 
 /// The load of all regions and the CPU usage of all stores.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct Loads {
-    regions: BTreeMap<RegionId, KnownLoad>,
+    regions: Arc<RegionLoads>,
+    /// Regions that left the region tree or never entered it. They may return.
+    departed: Arc<BTreeSet<RegionId>>,
     cpu_usage: BTreeMap<StoreId, CpuUsage>,
 }
 
@@ -121,37 +189,43 @@ impl Loads {
 
     fn region(&mut self, store: StoreId, info: &RegionStatus, now: Instant) {
         let fresh = KnownLoad { leader: store, at: now, load: RegionLoad::default() };
-        let known = self.regions.entry(info.region.id).or_insert(fresh);
+        let (id, regions) = (info.region.id, Arc::make_mut(&mut self.regions));
+        let known = regions.by_id.get(&id).copied().unwrap_or(fresh);
         let elapsed = now.since(known.at);
         if known.leader != store || elapsed.is_zero() {
-            known.leader = store;
-            known.at = now;
-            return;
+            return regions.set(id, Some(KnownLoad { load: known.load, ..fresh }));
         }
         let keep = decay_factor(elapsed);
         let seconds = elapsed.as_secs_f64();
         let mean = |rate: f64, counted: u64| rate * keep + counted as f64 / seconds * (1.0 - keep);
-        known.load = RegionLoad {
+        let load = RegionLoad {
             written_bytes: mean(known.load.written_bytes, info.stats.written_bytes),
             written_keys: mean(known.load.written_keys, info.stats.written_keys),
             read_keys: mean(known.load.read_keys, info.stats.read_keys),
         };
-        known.at = now;
+        regions.set(id, Some(KnownLoad { load, ..fresh }));
     }
 
     /// Returns a region's current rates; zero for an unknown region.
     pub fn of(&self, region: RegionId, now: Instant) -> RegionLoad {
-        let known = self.regions.get(&region);
-        known.map_or(RegionLoad::default(), |known| {
-            known.load.decayed(decay_factor(now.since(known.at)))
-        })
+        self.regions.by_id.get(&region).map_or(RegionLoad::default(), |known| known.load_at(now))
     }
 
     /// Iterates over the current rates of all known regions, in id order.
     pub fn iter(&self, now: Instant) -> impl Iterator<Item = (RegionId, RegionLoad)> + '_ {
-        self.regions.iter().map(move |(region, known)| {
-            (*region, known.load.decayed(decay_factor(now.since(known.at))))
-        })
+        self.regions.by_id.iter().map(move |(region, known)| (*region, known.load_at(now)))
+    }
+
+    /// Returns the sum of the current rates of all regions.
+    pub fn total(&self, now: Instant) -> RegionLoad {
+        self.regions.total(now)
+    }
+
+    /// Iterates over the regions whose [work](RegionLoad::work) is positive and at least `work`,
+    /// and possibly some with up to 5 % less.
+    pub fn with_work(&self, work: f64, now: Instant) -> impl Iterator<Item = RegionId> {
+        let from = (rank(work, now).saturating_sub(1), RegionId(0));
+        self.regions.by_work.range(from..).map(|(_, region)| *region)
     }
 
     /// Returns the CPU usage of a store's process, in cores.
@@ -159,11 +233,21 @@ impl Loads {
         self.cpu_usage.get(&store).map_or(0.0, |cpu| cpu.rate)
     }
 
-    /// Drops regions that are not in the tree. The scan is skipped unless more regions are tracked
-    /// here than the tree has.
+    /// Records that a region was evicted from the tree, or that its report was rejected.
+    pub fn mark_departed(&mut self, region: RegionId) {
+        if self.regions.by_id.contains_key(&region) {
+            Arc::make_mut(&mut self.departed).insert(region);
+        }
+    }
+
+    /// Drops the departed regions that have not returned to the tree, once more regions are tracked
+    /// here than the tree has. Until then, a split region that is evicted briefly keeps its rates.
     pub fn prune(&mut self, tree: &RegionTree) {
-        if self.regions.len() > tree.len() {
-            self.regions.retain(|region, _| tree.get(*region).is_some());
+        if self.regions.by_id.len() > tree.len() {
+            let departed = std::mem::take(&mut self.departed);
+            for region in departed.iter().filter(|region| tree.get(**region).is_none()) {
+                Arc::make_mut(&mut self.regions).set(*region, None);
+            }
         }
     }
 }

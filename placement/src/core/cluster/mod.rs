@@ -18,3 +18,4 @@ pub mod safe_points;
 pub mod slow_stores;
 pub mod stores;
 pub mod tree;
+mod tree_index;

@@ -6,7 +6,8 @@
 //! * A region never replaces an overlapping one with the same or a higher version. The version of
 //!   the region that holds a key strictly increases, so the higher version is the newer one.
 //!
-//! All lookups take logarithmic time. Entries are shared, so a view of the tree is cheap.
+//! All lookups take logarithmic time. The tree is copy-on-write: a clone takes constant time, and
+//! only a change while the clone exists copies it.
 //!
 //! The tree also keeps the last configuration of **former** regions, whose keys now belong to other
 //! regions. A replica may miss both its own removal and the merge of its region; then only
@@ -24,6 +25,9 @@ use quorate_proto::{
     Epoch, KeyRange, LogIndex, Peer, PeerId, Region, RegionId, Role, StoreId, Term, Tso,
 };
 use thiserror::Error;
+
+pub use super::tree_index::StoreRegions;
+use super::tree_index::{TreeIndex, Update};
 
 /// Maximum number of former regions whose last configuration is kept. The oldest is evicted.
 pub const MAX_FORMER: usize = 16_384;
@@ -169,6 +173,29 @@ impl RegionStatus {
         })
     }
 
+    /// Returns the store of the region's leader, if that leader has reported it.
+    pub fn reported_leader(&self) -> Option<StoreId> {
+        self.leader.filter(|_| self.leader_reported).map(|leader| leader.store)
+    }
+
+    /// Returns the number of voters, without those that a joint configuration adds or demotes.
+    pub fn voter_count(&self) -> usize {
+        self.region.peers.iter().filter(|peer| peer.role == Role::Voter).count()
+    }
+
+    /// Returns whether the last report shows nothing in progress: the region has a leader, has
+    /// committed its whole log, and has no lagging replica or joint configuration. The health of
+    /// such a region depends only on its stores. The sentinel is never steady.
+    pub fn is_steady(&self) -> bool {
+        self.reported_leader().is_some()
+            && self.down.is_empty()
+            && self.pending.is_empty()
+            && self.progress.is_empty()
+            && self.stats.commit >= self.last_index
+            && !self.is_joint()
+            && !self.is_sentinel()
+    }
+
     /// Returns whether `store` has an up-to-date voter, so that it can take over leadership.
     pub fn can_lead_on(&self, store: StoreId) -> bool {
         self.region.peer_on(store).is_some_and(|peer| {
@@ -211,10 +238,11 @@ pub fn first_hole<'a>(
 /// The known regions, indexed by start key and by id.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct RegionTree {
-    by_start: BTreeMap<Bytes, RegionId>,
-    by_id: BTreeMap<RegionId, Arc<RegionStatus>>,
+    by_start: Arc<BTreeMap<Bytes, RegionId>>,
+    by_id: Arc<BTreeMap<RegionId, Arc<RegionStatus>>>,
+    index: Arc<TreeIndex>,
     /// The last known state of regions that no longer exist.
-    former: BTreeMap<RegionId, Arc<RegionStatus>>,
+    former: Arc<BTreeMap<RegionId, Arc<RegionStatus>>>,
 }
 
 impl RegionTree {
@@ -246,7 +274,7 @@ impl RegionTree {
             }
             routes = !same_epoch || info.leader != known.leader || info.term != known.term;
             if same_epoch && info.region == known.region {
-                self.by_id.insert(id, Arc::new(info));
+                self.replace(info);
                 return Ok(InsertResult { routes, evicted: Vec::new() });
             }
         }
@@ -269,12 +297,11 @@ impl RegionTree {
             }
         }
         self.remove(id);
-        self.former.remove(&id);
+        Arc::make_mut(&mut self.former).remove(&id);
         // If two regions held the same key, clients could write to either.
         let is_free = self.overlapping(&info.region.range).next().is_none();
         assert!(is_free, "{id} {} overlaps another region", info.region.range);
-        self.by_start.insert(info.region.range.start.clone(), id);
-        self.by_id.insert(id, Arc::new(info));
+        self.add(info);
         Ok(InsertResult { routes, evicted })
     }
 
@@ -285,22 +312,40 @@ impl RegionTree {
         if self.by_id.contains_key(&id) || self.overlapping(&info.region.range).next().is_some() {
             return false;
         }
-        self.by_start.insert(info.region.range.start.clone(), id);
-        self.by_id.insert(id, Arc::new(info));
+        self.add(info);
         true
     }
 
+    fn add(&mut self, info: RegionStatus) {
+        let id = info.region.id;
+        Arc::make_mut(&mut self.index).update(&info, Update::Add);
+        Arc::make_mut(&mut self.by_start).insert(info.region.range.start.clone(), id);
+        Arc::make_mut(&mut self.by_id).insert(id, Arc::new(info));
+    }
+
+    /// Replaces the status of a known region whose range and peers are unchanged.
+    fn replace(&mut self, mut info: RegionStatus) {
+        if let Some(known) = Arc::make_mut(&mut self.by_id).get_mut(&info.region.id) {
+            // Share the keys with the indexes instead of keeping the report's buffer alive.
+            info.region.range = known.region.range.clone();
+            Arc::make_mut(&mut self.index).replace(known, &info);
+            *known = Arc::new(info);
+        }
+    }
+
     fn remove(&mut self, id: RegionId) -> Option<Arc<RegionStatus>> {
-        let old = self.by_id.remove(&id)?;
-        self.by_start.remove(&old.region.range.start);
+        let old = Arc::make_mut(&mut self.by_id).remove(&id)?;
+        Arc::make_mut(&mut self.by_start).remove(&old.region.range.start);
+        Arc::make_mut(&mut self.index).update(&old, Update::Remove);
         Some(old)
     }
+
     /// Keeps the last configuration of a region whose keys now belong to other regions.
     pub(crate) fn retire(&mut self, old: Arc<RegionStatus>) {
         let conf_ver = old.region.epoch.conf_ver;
         let known = self.former.get(&old.region.id);
         if known.is_none_or(|known| known.region.epoch.conf_ver < conf_ver) {
-            self.former.insert(old.region.id, old);
+            Arc::make_mut(&mut self.former).insert(old.region.id, old);
         }
     }
     /// Returns the last known state of a region whose keys now belong to other regions.
@@ -310,7 +355,7 @@ impl RegionTree {
     /// Evicts the oldest former region if there are too many, and returns its id.
     pub fn forget_surplus(&mut self) -> Option<RegionId> {
         let surplus = self.former.len() > MAX_FORMER;
-        surplus.then(|| self.former.pop_first()).flatten().map(|(id, _)| id)
+        surplus.then(|| Arc::make_mut(&mut self.former).pop_first()).flatten().map(|(id, _)| id)
     }
     /// Returns the region that contains `key`.
     pub fn find(&self, key: &[u8]) -> Option<&Arc<RegionStatus>> {
@@ -350,6 +395,73 @@ impl RegionTree {
         first_hole(range, self.overlapping(range)).is_none()
     }
 
+    /// Returns the key ranges that no region covers, in key order. Scans no regions.
+    pub fn holes(&self) -> Vec<KeyRange> {
+        let mut holes = Vec::new();
+        let mut open = self.find(b"").is_none().then(Bytes::new);
+        for edge in &self.index.edges {
+            match open.take() {
+                Some(start) => holes.push(KeyRange { start, end: edge.clone() }),
+                None => open = Some(edge.clone()),
+            }
+        }
+        holes.extend(open.map(|start| KeyRange { start, end: Bytes::new() }));
+        holes
+    }
+
+    /// Returns whether known regions cover the whole key space.
+    pub fn is_complete(&self) -> bool {
+        !self.is_empty() && self.index.edges.is_empty()
+    }
+
+    /// Returns the sentinel (the empty last region), if it is known.
+    pub fn sentinel(&self) -> Option<&Arc<RegionStatus>> {
+        let (_, last) = self.by_start.last_key_value()?;
+        self.get(*last).filter(|info| info.is_sentinel())
+    }
+
+    /// Iterates over the start keys of all regions except the sentinel, in key order.
+    pub fn start_keys(&self) -> impl Iterator<Item = &Bytes> {
+        self.by_start.keys().take(self.len() - usize::from(self.sentinel().is_some()))
+    }
+
+    /// Iterates over the stores that have replicas, with their regions except the sentinel.
+    pub fn stores(&self) -> impl Iterator<Item = (StoreId, &StoreRegions)> {
+        self.index.stores.iter().map(|(id, regions)| (*id, regions))
+    }
+
+    /// Returns a store's regions except the sentinel; `None` if it has none.
+    pub fn store(&self, store: StoreId) -> Option<&StoreRegions> {
+        self.index.stores.get(&store)
+    }
+
+    /// Iterates over the regions with a replica on `store`, including the sentinel, in id order.
+    pub fn hosted_by(&self, store: StoreId) -> impl Iterator<Item = &Arc<RegionStatus>> {
+        let sentinel = self.sentinel().filter(|info| info.region.peer_on(store).is_some());
+        let sentinel = sentinel.map(|info| info.region.id);
+        let ids = self.store(store).map_or(&[][..], |regions| &regions.replicas);
+        let (low, high) = ids.split_at(ids.partition_point(|id| Some(*id) < sentinel));
+        let ids = low.iter().copied().chain(sentinel).chain(high.iter().copied());
+        ids.filter_map(move |id| self.get(id))
+    }
+
+    /// Iterates over the regions that `store` has reported leading, including the sentinel.
+    pub fn led_by(&self, store: StoreId) -> impl Iterator<Item = &Arc<RegionStatus>> {
+        let sentinel = self.sentinel().filter(|info| info.reported_leader() == Some(store));
+        let ids = self.store(store).map_or(&[][..], |regions| &regions.leads);
+        ids.iter().filter_map(move |id| self.get(*id)).chain(sentinel)
+    }
+
+    /// Iterates over the regions that are not [steady](RegionStatus::is_steady), in id order.
+    pub fn unsteady(&self) -> impl Iterator<Item = RegionId> {
+        self.index.unsteady.iter().copied()
+    }
+
+    /// Returns the number of [steady](RegionStatus::is_steady) regions, by their number of voters.
+    pub fn steady_by_voters(&self) -> &BTreeMap<usize, usize> {
+        &self.index.steady
+    }
+
     /// Iterates over all regions in id order.
     pub fn iter(&self) -> impl Iterator<Item = &Arc<RegionStatus>> {
         self.by_id.values()
@@ -361,19 +473,13 @@ impl RegionTree {
     }
 
     /// Returns the timestamp up to which all regions have resolved their locks, if it exceeds
-    /// `known`. Stops at the first hole, or at the first region that does not exceed `known`.
+    /// `known`. Returns `None` if the tree has a hole.
     pub fn resolved_beyond(&self, known: Tso) -> Option<Tso> {
-        let (all, mut min) = (KeyRange::default(), Tso::MAX);
-        let mut covered = Some(Bytes::new());
-        for info in self.overlapping(&all) {
-            let KeyRange { start, end } = &info.region.range;
-            min = min.min(info.stats.resolved);
-            if covered.as_ref() != Some(start) || min <= known {
-                return None;
-            }
-            covered = (!end.is_empty()).then(|| end.clone());
+        if !self.is_complete() {
+            return None;
         }
-        covered.is_none().then_some(min)
+        let mut resolved = self.iter().map(|info| info.stats.resolved);
+        resolved.try_fold(Tso::MAX, |min, one| (one > known).then_some(min.min(one)))
     }
 
     /// Returns the number of regions.
@@ -389,11 +495,9 @@ impl RegionTree {
     /// Records that `store` no longer leads the region, until a report says otherwise. It remains
     /// the last known leader.
     pub fn clear_leader(&mut self, region: RegionId, store: StoreId) {
-        let led_by_it = |info: &&mut Arc<RegionStatus>| {
-            info.leader_reported && info.leader.is_some_and(|leader| leader.store == store)
-        };
-        if let Some(info) = self.by_id.get_mut(&region).filter(led_by_it) {
-            Arc::make_mut(info).leader_reported = false;
+        if let Some(info) = self.get(region).filter(|info| info.reported_leader() == Some(store)) {
+            let cleared = RegionStatus { leader_reported: false, ..info.as_ref().clone() };
+            self.replace(cleared);
         }
     }
 }

@@ -7,8 +7,8 @@
 
 use std::time::Duration;
 
+use quorate_proto::Tso;
 use quorate_proto::wire::placement as wire;
-use quorate_proto::{KeyRange, Tso};
 
 use super::LeaderContext;
 use super::tasks::LeaderProposal;
@@ -67,8 +67,7 @@ impl LeaderContext<'_> {
         let oldest = self.state.services().oldest(now_ms);
         let holds = oldest.filter(|(_, service)| service.safe_point < due);
         let until_ms = holds.map_or(0, |(_, service)| service.until_ms);
-        let all = KeyRange::default();
-        let collected = self.leader.tree().overlapping(&all).map(|info| info.stats.collected).min();
+        let collected = self.leader.tree().iter().map(|info| info.stats.collected).min();
         wire::CollectionStatus {
             now_ms,
             collected_ms: collected.unwrap_or_default().physical_ms(),

@@ -284,6 +284,11 @@ impl ChangeDetector {
         }
     }
 
+    /// Iterates over the regions that were frozen when they were last observed.
+    pub fn frozen_regions(&self) -> impl Iterator<Item = RegionId> {
+        self.frozen.keys().copied()
+    }
+
     /// Returns the number of regions frozen for longer than [`FROZEN_TOO_LONG`].
     pub fn long_frozen_count(&self, now_ms: u64) -> usize {
         let long = u64::try_from(FROZEN_TOO_LONG.as_millis()).unwrap_or(u64::MAX);

@@ -32,13 +32,11 @@ pub struct Holes {
 }
 
 impl Holes {
-    /// Scans the tree, in time linear in the number of regions. A hole that grew or shrank keeps
-    /// its age.
+    /// Records the tree's current holes. A hole that grew or shrank keeps its age.
     pub fn scan(&mut self, tree: &RegionTree, now: Instant) {
         let step = now.since(std::mem::replace(&mut self.last_scan, now)).min(MAX_AGE_STEP);
         let before = std::mem::take(&mut self.open);
-        let all = KeyRange::default();
-        for hole in all.holes(tree.overlapping(&all).map(|info| &info.region.range)) {
+        for hole in tree.holes() {
             let first =
                 before.partition_point(|(old, _)| !old.end.is_empty() && old.end <= hole.start);
             let same = before[first..].iter().take_while(|(old, _)| old.overlaps(&hole));

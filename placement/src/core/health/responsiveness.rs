@@ -143,6 +143,11 @@ impl FailureDetector {
         misses(one, other) || misses(other, one)
     }
 
+    /// Iterates over the stores that another store cannot reach. Every broken link ends at one.
+    pub fn unreachable_stores(&self) -> impl Iterator<Item = StoreId> {
+        self.stores.values().flat_map(|last| last.unreachable.keys().copied())
+    }
+
     /// Returns whether a replica needs a snapshot or has been behind for `LAGGING_AFTER`.
     pub fn is_lagging(&self, info: &RegionStatus, peer: PeerId, now: Instant) -> bool {
         let since = self.behind.get(&info.region.id).and_then(|peers| peers.get(&peer));

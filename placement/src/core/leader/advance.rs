@@ -6,7 +6,7 @@
 //! operator that require it are replicated.
 
 use quorate_consensus::time::Instant;
-use quorate_proto::{KeyRange, NodeId, PeerId, RegionId, Role, StoreId};
+use quorate_proto::{NodeId, PeerId, RegionId, Role, StoreId};
 
 use super::Leader;
 use crate::core::changes::lifecycle::{
@@ -38,8 +38,8 @@ impl Leader {
             // The region may exist but be unreported, if it was split from a region that is known
             // only from saved routes.
             None => {
-                self.tree.iter().all(|info| info.leader_reported)
-                    && self.tree.covers(&KeyRange::default())
+                let mut unsteady = self.tree.unsteady().filter_map(|id| self.tree.get(id));
+                self.tree.is_complete() && unsteady.all(|info| info.leader_reported)
             }
         }
     }
@@ -60,7 +60,10 @@ impl Leader {
             }
             return;
         };
-        if !Self::supports_plans(state) {
+        let is_idle = info.voter_count() == info.region.peers.len()
+            && self.members.of(region).is_empty()
+            && self.operators.of(region).is_none();
+        if is_idle || !Self::supports_plans(state) {
             return;
         }
         let group = self.group(state, &info, now);

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use quorate_consensus::time::Instant;
 use quorate_proto::wire::placement::{Condition, NeededStore};
-use quorate_proto::{Peer, Role, StoreId};
+use quorate_proto::{Peer, RegionId, Role, StoreId};
 
 use super::Leader;
 use crate::core::cluster::rule::unmet::unmet_rules;
@@ -65,7 +65,7 @@ fn voter_sets(info: &RegionStatus) -> [impl Iterator<Item = &Peer> + Clone; 2] {
     })
 }
 
-fn majority(voters: usize) -> usize {
+pub(super) fn majority(voters: usize) -> usize {
     voters / 2 + 1
 }
 
@@ -89,6 +89,25 @@ impl Leader {
             |store: &&StoreId| self.stores.last(**store).is_none_or(|contact| !contact.complete);
         let unreported = live.iter().filter(is_unreported).copied().collect();
         LiveStores { live, unreported, now }
+    }
+
+    /// Returns the regions that may have an unhealthy replica or no live leader, in id order. All
+    /// other regions are [steady](RegionStatus::is_steady) and have only caught-up replicas.
+    pub(super) fn doubtful_regions(&self, stores: &LiveStores) -> Vec<&RegionStatus> {
+        let unreachable: BTreeSet<StoreId> = self.responsiveness.unreachable_stores().collect();
+        let is_healthy = |store: StoreId| {
+            stores.live.contains(&store)
+                && !stores.unreported.contains(&store)
+                && !unreachable.contains(&store)
+                && self.stores.last(store).is_some_and(|contact| !contact.stats.stopping)
+        };
+        let mut ids: Vec<RegionId> = self.tree.unsteady().collect();
+        for (_, regions) in self.tree.stores().filter(|(store, _)| !is_healthy(*store)) {
+            ids.extend(&regions.replicas);
+        }
+        ids.sort_unstable();
+        ids.dedup();
+        ids.into_iter().filter_map(|id| self.tree.get(id)).map(|info| info.as_ref()).collect()
     }
 
     /// Returns whether a store has stopped responding. This is detected long before it is suspect.
@@ -180,7 +199,12 @@ impl Leader {
     pub fn needed_stores(&self, state: &ClusterState, now: Instant) -> Vec<NeededStore> {
         let stores = self.live_stores(state, now);
         let mut needed: BTreeMap<StoreId, NeededStore> = BTreeMap::new();
-        for info in self.tree.iter() {
+        // A healthy region with three or more voters can spare any one of them.
+        let regions = match self.tree.steady_by_voters().keys().all(|voters| *voters >= 3) {
+            true => self.doubtful_regions(&stores),
+            false => self.tree.iter().map(|info| info.as_ref()).collect(),
+        };
+        for info in regions {
             let is_caught_up =
                 |peer: &Peer| self.replica_health(info, peer, &stores) == ReplicaHealth::CaughtUp;
             for half in voter_sets(info) {
@@ -208,11 +232,10 @@ impl Leader {
     /// voters.
     pub fn store_conditions(&self, state: &ClusterState, now: Instant) -> Vec<Condition> {
         let stores = self.live_stores(state, now);
-        let mut hosting = BTreeSet::new();
+        let is_hosting = |store| self.tree.hosted_by(store).next().is_some();
         let mut voters: BTreeMap<(StoreId, ReplicaHealth), u64> = BTreeMap::new();
-        for info in self.tree.iter() {
+        for info in self.doubtful_regions(&stores) {
             for peer in &info.region.peers {
-                hosting.insert(peer.store);
                 if peer.role != Role::Learner && stores.live.contains(&peer.store) {
                     let health = self.replica_health(info, peer, &stores);
                     *voters.entry((peer.store, health)).or_default() += 1;
@@ -228,15 +251,14 @@ impl Leader {
             let is_silent = match self.stores.state(store, now) {
                 StoreState::Up => self.is_silent(id, now),
                 StoreState::Leaving => {
-                    hosting.contains(&id)
-                        && (self.is_silent(id, now) || !self.stores.serves(store, now))
+                    is_hosting(id) && (self.is_silent(id, now) || !self.stores.serves(store, now))
                 }
                 // The store's state already shows the problem.
                 StoreState::Joining | StoreState::Suspect | StoreState::Down | StoreState::Left => {
                     false
                 }
             };
-            if let Some(loss) = self.stores.data_loss(store).filter(|_| hosting.contains(&id)) {
+            if let Some(loss) = self.stores.data_loss(store).filter(|_| is_hosting(id)) {
                 add(STORE_DATA_LOST, format!("has lost its data: {}", loss.reason()));
             } else if is_silent {
                 add(STORE_SILENT, format!("silent ({} s)", self.stores.silence(id, now).as_secs()));

@@ -4,12 +4,15 @@
 use std::collections::BTreeMap;
 
 use quorate_consensus::time::Instant;
-use quorate_proto::StoreId;
+use quorate_proto::{RegionId, StoreId};
 
 use super::Leader;
 use super::summary::live_voters;
 use crate::core::cluster::stores::StoreState;
 use crate::core::replicated::state::ClusterState;
+
+/// Regions per scan. In a larger cluster, the next scan continues where this one stopped.
+const REGIONS_PER_SCAN: usize = 50_000;
 
 impl Leader {
     /// Records events for changes in stores, leaders and quorums.
@@ -43,7 +46,16 @@ impl Leader {
         let last_seen = |store: StoreId| last_seen.get(&store).copied();
         events.extend(self.partitions.scan(last_seen, now_ms));
         let serving = self.serving(state, now);
-        for info in self.tree.iter() {
+        let mut regions: Vec<_> =
+            self.tree.after(self.scan_cursor).take(REGIONS_PER_SCAN).collect();
+        let last = regions.get(REGIONS_PER_SCAN - 1).map(|info| info.region.id);
+        self.scan_cursor = last.unwrap_or(RegionId(0));
+        if regions.len() < self.tree.len() {
+            // Timeouts depend on the state of these regions, so it must be current.
+            let changing = self.members.groups(|_| true).chain(self.changes.frozen_regions());
+            regions.extend(changing.filter_map(|region| self.tree.get(region)));
+        }
+        for info in regions {
             let led = info.leader_reported
                 && info.leader.is_some_and(|leader| serving.contains(&leader.store));
             let votes = live_voters(info, &serving);

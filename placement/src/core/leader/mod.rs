@@ -93,6 +93,7 @@ use crate::core::replicated::state::ClusterState;
 use crate::core::scheduling::checker::Checkers;
 use crate::core::scheduling::merge::ages::RegionAges;
 use crate::core::scheduling::schedulers::Schedulers;
+pub use patrol::REGIONS_PER_ROUND;
 pub use placement_membership::{MAX_VOTERS, PLACEMENT_GROUP, PlacementGroupStep};
 pub use raft_progress::{MemberProgress, RaftProgress};
 pub use reports::ReportEffects;
@@ -152,6 +153,8 @@ pub struct Leader {
     pub(super) conditions: ClusterConditions,
     /// The checkers' cursor: the last region patrolled.
     patrol_cursor: RegionId,
+    /// The event scan's cursor: the last region scanned.
+    scan_cursor: RegionId,
     next_plan: Instant,
     next_scan: Instant,
 }
@@ -204,6 +207,7 @@ impl Leader {
             deadlocks: DeadlockDetector::default(),
             conditions: ClusterConditions::default(),
             patrol_cursor: RegionId(0),
+            scan_cursor: RegionId(0),
             next_plan: now,
             next_scan: now,
         }

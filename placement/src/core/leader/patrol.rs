@@ -16,7 +16,10 @@ use crate::core::scheduling::schedulers::{SchedulerStatus, evict_leader, scatter
 use crate::core::scheduling::view::{ClusterView, Sources};
 
 /// Regions checked per round. This covers ten thousand regions within two seconds.
-const REGIONS_PER_ROUND: usize = 2_000;
+pub const REGIONS_PER_ROUND: usize = 2_000;
+/// A region that needs a repair is compared with every store. After this many comparisons, the
+/// patrol continues in the next round.
+const COMPARISONS_PER_ROUND: usize = 50_000;
 
 impl Leader {
     pub(super) fn plan(&mut self, state: &ClusterState, now: Instant) {
@@ -52,8 +55,9 @@ impl Leader {
         for (id, store) in &mut view.stores {
             store.slow = self.slow_stores().get(id).copied();
         }
-        let failed = self.operators.failed(now_ms);
-        ClusterView { failed, may_move: Self::supports_plans(state), ..view }
+        view.failed = self.operators.failed(now_ms);
+        view.may_move = Self::supports_plans(state);
+        view
     }
 
     /// Starts the operator that a checker or scheduler proposed, and records the decision. Returns
@@ -104,8 +108,13 @@ impl Leader {
             true => regions.last().map_or(RegionId(0), |info| info.region.id),
             false => RegionId(0),
         };
+        let mut comparisons = 0;
         for info in regions {
             let region = info.region.id;
+            if comparisons >= COMPARISONS_PER_ROUND {
+                self.patrol_cursor = RegionId(region.0 - 1);
+                return;
+            }
             let busy = view.busy.contains(&region);
             if busy && !self.may_preempt(&info, &lost) {
                 continue;
@@ -133,6 +142,7 @@ impl Leader {
             let may_merge = merges && !busy && view.merges < view.policy.merge.max_concurrent;
             let found = self.checkers.check(ctx, may_merge.then_some(merging), &info);
             let Some((checker, outcome)) = found else { continue };
+            comparisons += view.stores.len();
             if busy && checker != Checker::Replica {
                 continue;
             }
@@ -211,13 +221,9 @@ impl Leader {
                     && view.stores.get(&peer.store).is_some_and(|store| store.is_eligible())
             })
         };
-        self.tree
-            .iter()
-            .filter(|info| info.leader_reported && !info.is_sentinel())
-            .filter_map(|info| {
-                let from = info.leader?.store;
-                (leaving.contains(&from) && able(info, from)).then_some(from)
-            })
-            .collect()
+        let has_movable_leader = |from: &StoreId| {
+            self.tree.led_by(*from).any(|info| !info.is_sentinel() && able(info, *from))
+        };
+        leaving.iter().copied().filter(has_movable_leader).collect()
     }
 }

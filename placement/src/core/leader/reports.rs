@@ -77,17 +77,8 @@ impl Leader {
         if full {
             self.operators.resend(store.id);
             let named: BTreeSet<RegionId> = regions.iter().map(|info| info.region.id).collect();
-            let led = |leader: Option<quorate_proto::Peer>| {
-                leader.is_some_and(|leader| leader.store == store.id)
-            };
-            let gone: Vec<RegionId> = self
-                .tree
-                .iter()
-                .filter(|info| {
-                    info.leader_reported && led(info.leader) && !named.contains(&info.region.id)
-                })
-                .map(|info| info.region.id)
-                .collect();
+            let led = self.tree.led_by(store.id).map(|info| info.region.id);
+            let gone: Vec<RegionId> = led.filter(|region| !named.contains(region)).collect();
             for region in gone {
                 self.tree.clear_leader(region, store.id);
             }
@@ -98,6 +89,7 @@ impl Leader {
                 Ok(offered) => {
                     for evicted in offered.evicted {
                         self.changes.forget(evicted);
+                        self.loads.mark_departed(evicted);
                         self.history.forget(evicted);
                         self.ages.forget(evicted);
                         self.responsiveness.forget(evicted);
@@ -118,7 +110,10 @@ impl Leader {
                     self.touched.insert(id);
                     self.touched.extend(self.operators.sources_of(id));
                 }
-                Err(_) => reported.stale += 1,
+                Err(_) => {
+                    self.loads.mark_departed(id);
+                    reported.stale += 1;
+                }
             }
         }
         self.traffic.record(&report.traffic, &self.tree, now_ms);

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_consensus::time::Instant;
-use quorate_proto::{KeyRange, NodeId, Peer, RegionId, Role, StoreId};
+use quorate_proto::{NodeId, Peer, RegionId, Role, StoreId};
 use thiserror::Error;
 
 use super::availability::has_majority;
@@ -138,8 +138,7 @@ impl Leader {
         let store = state.stores().get(&id).ok_or(RemoveRefusal::Unknown(id))?;
         let change_state =
             |change_state| Command::ChangeStore { store: id, persisted_state: change_state };
-        let hosted = self.tree.iter().filter(|info| info.region.peer_on(id).is_some());
-        let replicas = hosted.count() as u64;
+        let replicas = self.tree.hosted_by(id).count() as u64;
         match (store.persisted_state, cancel) {
             (PersistedStoreState::Left, _) => return Err(RemoveRefusal::Left(id)),
             (PersistedStoreState::Leaving { .. }, true) => {
@@ -219,8 +218,7 @@ impl Leader {
             state.stores().get(&peer.store).is_some_and(|it| self.stores.serves(it, now))
                 && !(dead && (peer.store == store || self.is_silent(peer.store, now)))
         };
-        let mut hosted = self.tree.iter().filter(|info| info.region.peer_on(store).is_some());
-        match hosted.find(|info| !has_majority(info, is_live)) {
+        match self.tree.hosted_by(store).find(|info| !has_majority(info, is_live)) {
             Some(info) => Err(RemoveRefusal::NoMajority { store, region: info.region.id }),
             None => Ok(()),
         }
@@ -233,7 +231,7 @@ impl Leader {
         from: StoreId,
         others: &BTreeSet<StoreId>,
     ) -> Result<(), RemoveRefusal> {
-        for info in self.tree.iter() {
+        for info in self.tree.hosted_by(from) {
             // Use the roles as they will be after any joint change completes.
             let shall_vote = |peer: &Peer| match peer.role {
                 Role::Voter | Role::IncomingVoter => true,
@@ -279,7 +277,7 @@ impl Leader {
         let command = Command::ChangeStore { store: id, persisted_state: change_state };
         let mut view = self.view(state, now);
         let mut elsewhere = Vec::new();
-        for info in self.tree.iter() {
+        for info in self.tree.hosted_by(id) {
             let votes = |peer: &Peer| peer.store == id && peer.role == Role::Voter;
             if !info.region.peers.iter().any(votes) {
                 continue;
@@ -384,14 +382,14 @@ impl Leader {
         store: StoreId,
         now: Instant,
     ) -> Option<String> {
-        if let Some(info) = self.tree.iter().find(|it| it.region.peer_on(store).is_some()) {
+        if let Some(info) = self.tree.hosted_by(store).next() {
             return Some(format!("it still has replicas of regions such as {}", info.region.id));
         }
         if let Some(operator) = self.operators.iter().find(|it| it.goal.involves(store)) {
             return Some(format!("operator {} of {} is running", operator.id, operator.region));
         }
         // The unreported half of a split has replicas on the same stores as its parent.
-        if !self.tree.covers(&KeyRange::default()) {
+        if !self.tree.is_complete() {
             return Some("a region has not reported yet, and may have a replica there".to_owned());
         }
         // A region leader may have been ordered to add a replica that no report shows yet.

@@ -11,7 +11,7 @@ use quorate_proto::wire::placement::{self as wire, Condition};
 use quorate_proto::{KeyRange, LogIndex, Peer, RegionId, Role, StoreId};
 
 use super::Leader;
-use super::availability::ReplicaHealth;
+use super::availability::{ReplicaHealth, majority};
 use crate::core::changes::lifecycle::{Group, MemberStatus};
 use crate::core::changes::operators::RunningOperator;
 use crate::core::cluster::heat::{TrafficMetric, WINDOW_MS};
@@ -210,7 +210,8 @@ impl Leader {
         conditions.chain(self.slow_store_conditions()).collect()
     }
 
-    /// Computes the counts for the status page, in time linear in the number of regions.
+    /// Computes the counts for the status page, in time linear in the number of regions that are
+    /// changing or have a replica on an unhealthy store.
     pub fn counts(&self, state: &ClusterState, now: Instant) -> StatusCounts {
         let stores = self.live_stores(state, now);
         let (serving, unreported) = (&stores.live, &stores.unreported);
@@ -221,8 +222,18 @@ impl Leader {
             reported_stores: number(serving.len() - unreported.len()),
             ..StatusCounts::default()
         };
-        for info in self.tree.iter() {
-            counts.under_replicated += u64::from(self.is_under_replicated(info, &stores));
+        let steady = self.tree.steady_by_voters();
+        let lacks_voters =
+            |info: &RegionStatus| info.is_steady() && info.voter_count() < self.target(info);
+        let lacking: usize = match self.policy.rules.uniform_voters() {
+            Some(target) => steady.range(..target as usize).map(|(_, regions)| regions).sum(),
+            None => self.tree.iter().filter(|info| lacks_voters(info)).count(),
+        };
+        counts.under_replicated = lacking as u64;
+        let doubtful = self.doubtful_regions(&stores);
+        for info in &doubtful {
+            counts.under_replicated +=
+                u64::from(!lacks_voters(info) && self.is_under_replicated(info, &stores));
             counts.without_quorum += u64::from(!self.has_quorum(info, &stores));
             match self.has_live_leader(info, &stores) {
                 true => {}
@@ -232,7 +243,9 @@ impl Leader {
         }
         // If some keys have no known region, their replicas are unknown: report no tolerance.
         if self.holes.condition().is_none() {
-            let spare = self.tree.iter().map(|info| self.spare_voters(info, &stores));
+            let spare = doubtful.iter().map(|info| self.spare_voters(info, &stores));
+            let spare =
+                spare.chain(steady.keys().map(|voters| voters.saturating_sub(majority(*voters))));
             counts.tolerated_failures = number(spare.min().unwrap_or(0));
         }
         counts.partitions = self.partitions.announced() as u64;

@@ -15,7 +15,7 @@ use std::fmt;
 use quorate_proto::{Peer, StoreId};
 
 use super::view::{ClusterView, StoreTally, StoreView};
-use crate::core::cluster::labels::Isolation;
+use crate::core::cluster::labels::{Isolation, Location};
 use crate::core::cluster::rule::RuleRole;
 use crate::core::cluster::rule::fit::{fills_slot, fit, role_of};
 use crate::core::cluster::stores::StoreState;
@@ -336,8 +336,14 @@ pub fn better_isolated(view: &ClusterView, info: &RegionStatus) -> Option<(Store
         let from = peer.store;
         let now = isolation_on(view, info, from, role, None);
         let on = |to: StoreId| isolation_on(view, info, to, role, Some(from));
-        let could = |to: &StoreId| info.region.peer_on(*to).is_none() && on(*to) > now;
-        if !view.stores.keys().any(could) {
+        let others = info.region.peers.iter().filter(|it| role_of(it) == role && it.store != from);
+        let others: Vec<Location> = others.map(|it| view.location(it.store)).collect();
+        let could = |(to, store): (&StoreId, &StoreView)| {
+            Isolation::of(&store.location, others.iter().copied()) > now
+                && info.region.peer_on(*to).is_none()
+        };
+        if now >= Isolation::best(view.widest_level, others.len()) || !view.stores.iter().any(could)
+        {
             continue;
         }
         let Ok(to) = select_target(view, info, Some(from)) else { continue };

@@ -1,7 +1,8 @@
 //! A snapshot of the cluster for scheduling.
 //!
-//! This is the input of checkers and schedulers. Building it takes linear time and copies no
-//! region: regions are shared with the tree, and stores refer to them by index.
+//! This is the input of checkers and schedulers. Building it takes time linear in the number of
+//! stores: it shares the region tree and the loads. Drop it before the next report, which would
+//! otherwise have to copy both.
 //!
 //! [`StoreTally`] counts a store's leaders, replicas and bytes **as they will be once all running
 //! operators finish**, so that a repeated round does not repeat a move. After starting an operator,
@@ -28,10 +29,10 @@ use crate::core::cluster::stores::{StoreContacts, StoreInfo, StoreState};
 use crate::core::cluster::tree::{RegionStatus, RegionTree};
 
 /// A region, as a scheduler sees it.
-#[derive(Clone, Debug)]
-pub struct RegionView {
+#[derive(Clone, Copy, Debug)]
+pub struct RegionView<'a> {
     /// Its last reported status.
-    pub info: Arc<RegionStatus>,
+    pub info: &'a Arc<RegionStatus>,
     /// Its read and write rates.
     pub load: RegionLoad,
 }
@@ -55,10 +56,6 @@ pub struct StoreView {
     pub cores: f64,
     /// Its location among the failure domains.
     pub location: Location,
-    /// Indexes into [`ClusterView::regions`] of the regions that it leads.
-    pub leads: Vec<u32>,
-    /// Indexes into [`ClusterView::regions`] of the regions that it has a replica of.
-    pub replicas: Vec<u32>,
 }
 
 impl StoreView {
@@ -190,8 +187,11 @@ pub struct ClusterView {
     pub stores: BTreeMap<StoreId, StoreView>,
     /// Each store's expected counts.
     pub tallies: Tallies,
-    /// All regions except the empty last one (the sentinel), in order of their ids.
-    pub regions: Vec<RegionView>,
+    /// The widest isolation level that separates any two stores.
+    pub widest_level: usize,
+    tree: RegionTree,
+    loads: Loads,
+    now: Instant,
     /// Regions that must be skipped because an operator is running or has just failed.
     pub busy: BTreeSet<RegionId>,
     /// The (region, store) pairs that are in backoff after a failure to add a replica, with the
@@ -209,14 +209,6 @@ pub struct ClusterView {
     pub policy: Arc<Policy>,
     /// The store limits.
     pub rates: LimitRates,
-}
-
-/// A store's current leaders, replicas and bytes.
-#[derive(Clone, Debug, Default)]
-struct StoreContents {
-    leads: Vec<u32>,
-    replicas: Vec<u32>,
-    bytes: u64,
 }
 
 /// The inputs from which a view is built.
@@ -248,7 +240,10 @@ impl ClusterView {
         let mut view = ClusterView {
             stores: BTreeMap::new(),
             tallies: Tallies::default(),
-            regions: Vec::with_capacity(sources.tree.len()),
+            widest_level: 0,
+            tree: sources.tree.clone(),
+            loads: sources.loads.clone(),
+            now,
             busy,
             failed: BTreeMap::new(),
             transfers: 0,
@@ -259,13 +254,12 @@ impl ClusterView {
             rates: sources.limits.rates(),
         };
         view.add_stores(&sources, now);
-        view.add_regions(&sources, now);
         for (region, goal) in running {
             view.transfers += usize::from(matches!(goal, OperatorGoal::TransferLeader { .. }));
             view.moves += usize::from(goal.moves_replica() != (None, None));
             view.merges += usize::from(matches!(goal, OperatorGoal::MergeInto { .. }));
             if let Some(region) = view.region(region) {
-                let info = Arc::clone(&region.info);
+                let info = Arc::clone(region.info);
                 view.tallies.add_expected(&info, goal);
             }
         }
@@ -277,10 +271,14 @@ impl ClusterView {
         for store in sources.known.values() {
             let contact = sources.alive.last(store.id);
             let stats = contact.map(|contact| contact.stats).unwrap_or_default();
+            let regions = sources.tree.store(store.id);
             let tally = StoreTally {
+                leaders: regions.map_or(0, |regions| regions.leads.len()),
+                replicas: regions.map_or(0, |regions| regions.replicas.len()),
+                bytes: regions.map_or(0, |regions| regions.bytes),
+                incoming: 0,
                 additions: sources.limits.tokens(store.id, LimitKind::Addition, now),
                 removals: sources.limits.tokens(store.id, LimitKind::Removal, now),
-                ..StoreTally::default()
             };
             self.tallies.0.insert(store.id, tally);
             self.stores.insert(
@@ -294,61 +292,45 @@ impl ClusterView {
                     stats,
                     cores: sources.loads.cores(store.id),
                     location: map.locate(&store.labels),
-                    leads: Vec::new(),
-                    replicas: Vec::new(),
                 },
             );
         }
+        self.widest_level = map.widest_level();
     }
 
-    fn add_regions(&mut self, sources: &Sources<'_>, now: Instant) {
-        let ids: Vec<StoreId> = self.stores.keys().copied().collect();
-        let place = |store: StoreId| ids.binary_search(&store).ok();
-        let mut has: Vec<StoreContents> = vec![StoreContents::default(); ids.len()];
-        let mut loads = sources.loads.iter(now).peekable();
-        for info in sources.tree.iter().filter(|info| !info.is_sentinel()) {
-            let id = info.region.id;
-            while loads.next_if(|(region, _)| *region < id).is_some() {}
-            let load = loads.next_if(|(region, _)| *region == id).map(|(_, load)| load);
-            let at = u32::try_from(self.regions.len()).expect("the region count fits in a u32");
-            for store in info.region.peers.iter().filter_map(|peer| place(peer.store)) {
-                has[store].replicas.push(at);
-                has[store].bytes += info.stats.bytes;
-            }
-            let leader = info.leader.filter(|_| info.leader_reported);
-            if let Some(store) = leader.and_then(|leader| place(leader.store)) {
-                has[store].leads.push(at);
-            }
-            let load = load.unwrap_or_default();
-            self.regions.push(RegionView { info: Arc::clone(info), load });
-        }
-        for ((id, store), has) in self.stores.iter_mut().zip(has) {
-            self.tallies.change(*id, |tally| {
-                tally.leaders = has.leads.len();
-                tally.replicas = has.replicas.len();
-                tally.bytes = has.bytes;
-            });
-            store.leads = has.leads;
-            store.replicas = has.replicas;
-        }
+    /// Returns the region tree, which includes the sentinel.
+    pub fn tree(&self) -> &RegionTree {
+        &self.tree
     }
 
     /// Returns the region with this id.
-    pub fn region(&self, id: RegionId) -> Option<&RegionView> {
-        let at = self.regions.binary_search_by_key(&id, |region| region.info.region.id);
-        at.ok().map(|at| &self.regions[at])
+    pub fn region(&self, id: RegionId) -> Option<RegionView<'_>> {
+        self.with_load(self.tree.get(id)?)
     }
 
-    /// Iterates over the regions that a store leads.
-    pub fn led_by(&self, store: StoreId) -> impl Iterator<Item = &RegionView> {
-        let leads = self.stores.get(&store).map_or(&[][..], |store| &store.leads);
-        leads.iter().map(|at| &self.regions[*at as usize])
+    /// Iterates over all regions in id order. A scheduling round must not do this.
+    pub fn regions(&self) -> impl Iterator<Item = RegionView<'_>> {
+        self.tree.iter().filter_map(|info| self.with_load(info))
     }
 
-    /// Iterates over the regions that a store has a replica of.
-    pub fn on(&self, store: StoreId) -> impl Iterator<Item = &RegionView> {
-        let replicas = self.stores.get(&store).map_or(&[][..], |store| &store.replicas);
-        replicas.iter().map(|at| &self.regions[*at as usize])
+    /// Iterates over the regions that a store leads, in id order.
+    pub fn led_by(&self, store: StoreId) -> impl Iterator<Item = RegionView<'_>> {
+        self.tree.led_by(store).filter_map(|info| self.with_load(info))
+    }
+
+    /// Iterates over the regions that [`Loads::with_work`] returns, in no particular order.
+    pub fn with_work(&self, work: f64) -> impl Iterator<Item = RegionView<'_>> {
+        self.loads.with_work(work, self.now).filter_map(|id| self.region(id))
+    }
+
+    /// Returns the sum of all regions' rates.
+    pub fn total_load(&self) -> RegionLoad {
+        self.loads.total(self.now)
+    }
+
+    fn with_load<'a>(&self, info: &'a Arc<RegionStatus>) -> Option<RegionView<'a>> {
+        let load = self.loads.of(info.region.id, self.now);
+        (!info.is_sentinel()).then_some(RegionView { info, load })
     }
 
     /// Returns the rules that govern a region.
@@ -364,7 +346,7 @@ impl ClusterView {
     /// Accounts for an operator that has just started, so that later decisions see it.
     pub fn begin(&mut self, candidate: &OperatorCandidate) {
         if let Some(region) = self.region(candidate.region) {
-            let info = Arc::clone(&region.info);
+            let info = Arc::clone(region.info);
             self.tallies.begin(&info, &candidate.goal);
         }
         if let OperatorGoal::MergeInto { target, .. } = &candidate.goal {

@@ -181,7 +181,7 @@ fn a_voter_that_could_be_better_isolated_is_found() {
     model.fill(&[(vec![1, 2, 3], MIB), (vec![1, 3, 4], MIB)]);
     model.observe(STEP);
     let mut view = model.view();
-    let infos: Vec<_> = view.regions.iter().map(|region| region.info.clone()).collect();
+    let infos: Vec<_> = view.regions().map(|region| region.info.clone()).collect();
     // The fifth store has none yet.
     assert_eq!(better_isolated(&view, &infos[0]), Some((StoreId(1), StoreId(5))));
     assert_eq!(better_isolated(&view, &infos[1]), None);
@@ -208,7 +208,7 @@ fn a_region_is_split_where_other_rules_begin() {
     model.observe(STEP);
     let view = model.view();
     let verdicts: Vec<CheckResult> =
-        view.regions.iter().map(|region| boundary::check(&view, &region.info)).collect();
+        view.regions().map(|region| boundary::check(&view, region.info)).collect();
     let CheckResult::Repair(split) = &verdicts[1] else { panic!("{verdicts:?}") };
     let keys = ["k000001a", "k000001b", "k000001c"].map(bytes::Bytes::from);
     assert_eq!(
@@ -226,7 +226,7 @@ fn the_least_valuable_voter_is_the_surplus_one() {
     model.fill(&even(4, MIB));
     model.observe(STEP);
     let view = model.view();
-    let mut info = (*view.region(RegionId(100)).unwrap().info).clone();
+    let mut info = view.region(RegionId(100)).unwrap().info.as_ref().clone();
     assert_eq!(select_surplus(&view, &info), None);
     info.region.peers.push(Peer { id: PeerId(77), store: StoreId(4), role: Role::Voter });
     // The two voters in zone c are equally isolated, and s3 has more replicas.

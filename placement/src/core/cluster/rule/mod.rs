@@ -195,6 +195,13 @@ impl RuleSet {
         voters.map(|rule| rule.count).sum()
     }
 
+    /// Returns the required number of voters, if it is the same for all keys.
+    pub fn uniform_voters(&self) -> Option<u32> {
+        let voters = self.voters_at(b"");
+        let mut segments = self.segments.iter();
+        segments.all(|segment| self.voters_at(&segment.start) == voters).then_some(voters)
+    }
+
     /// Returns whether any rule allows a store with these labels to hold replicas in `role`.
     pub fn may_use(&self, role: RuleRole, labels: &BTreeMap<String, String>) -> bool {
         let mut rules = self.segments.iter().flat_map(|segment| &segment.rules);

@@ -73,17 +73,20 @@ fn best_move<'a>(
 ) -> Option<(StoreId, StoreId, &'a RegionStatus)> {
     let mut order: Vec<(usize, StoreId)> = counts.iter().map(|(id, count)| (*count, *id)).collect();
     order.sort_unstable();
+    let tree = round.view.tree();
     for (has, from) in order.iter().rev() {
+        let Some(source) = tree.store(*from) else { continue };
         for (gets, to) in &order {
             if has.saturating_sub(*gets) <= tolerance {
                 break;
             }
-            if blocked.contains(&(*from, *to)) {
+            if !source.leads_any_on(*to) || blocked.contains(&(*from, *to)) {
                 continue;
             }
-            let leads = &round.view.stores[from].leads;
-            let led =
-                spread(leads.len()).map(|at| round.view.regions[leads[at] as usize].info.as_ref());
+            let Some(target) = tree.store(*to) else { continue };
+            let led = spread(source.leads.len()).map(|at| source.leads[at]);
+            let shared = led.filter(|id| target.replicas.binary_search(id).is_ok());
+            let led = shared.filter_map(|id| tree.get(id)).map(|info| info.as_ref());
             let mut movable = led.filter(|info| round.is_movable(info) && info.can_lead_on(*to));
             let mut fallback = None;
             let fresh = movable.find(|info| {

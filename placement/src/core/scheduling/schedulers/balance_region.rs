@@ -83,6 +83,9 @@ pub(super) fn plan(
     let mut obstacle = None;
     let by_count = move_by_count(round, &scope, search, &mut obstacle);
     let by_size = if round.moves_anything() { 0 } else { move_by_size(round, &scope, search) };
+    if by_count + by_size == 0 && search.is_cut_short() {
+        return "is still searching for a replica that may move".to_owned();
+    }
     scope.describe(round, by_count, by_size, obstacle)
 }
 
@@ -159,6 +162,9 @@ fn next_by_count<'a>(
 ) -> Option<(StoreId, StoreId, &'a RegionStatus)> {
     let order = scope.order(round, |tally| tally.replicas);
     for (has, from) in order.iter().rev() {
+        if search.is_cut_short() {
+            break;
+        }
         for (gets, to) in &order {
             let difference = has.saturating_sub(*gets);
             if difference <= scope.tolerance {
@@ -217,6 +223,9 @@ fn next_by_size<'a>(
     let even = max - min <= scope.tolerance;
     let order = scope.order(round, |tally| tally.bytes);
     for (has, from) in order.iter().rev() {
+        if search.is_cut_short() {
+            break;
+        }
         for (gets, to) in &order {
             let difference = has.saturating_sub(*gets);
             if difference <= scope.byte_tolerance {

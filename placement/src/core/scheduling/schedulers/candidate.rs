@@ -3,6 +3,9 @@
 //! A search scans every replica of a store, so failures are cached for [`CACHE_TTL`]. Otherwise, if
 //! the rules or failure domains allow no move between two unbalanced stores, every round would
 //! repeat the scan. Store states and limits change quickly, so failures from those are not cached.
+//!
+//! A large cluster can have too many such pairs of stores for one round. A round therefore stops
+//! searching after [`MAX_SCANNED`] replicas, and the next one continues behind the cached failures.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -20,6 +23,8 @@ use crate::core::scheduling::filter::{
 
 /// Maximum number of eligible replicas that are compared to find the best fit.
 const MAX_COMPARED: usize = 64;
+/// Number of replicas that failed searches may scan before the rest waits for the next round.
+const MAX_SCANNED: usize = 20_000;
 /// How long a failed search is cached.
 pub(super) const CACHE_TTL: Duration = Duration::from_secs(3);
 
@@ -37,14 +42,25 @@ enum SearchKind {
 #[derive(Debug, Default)]
 pub(super) struct CandidateSearch {
     now: Instant,
+    /// Number of replicas that failed searches have scanned in this round.
+    scanned: usize,
     failed: BTreeMap<(StoreId, StoreId, SearchKind), (Instant, Obstacle)>,
 }
 
 impl CandidateSearch {
-    /// Advances the time and drops expired cache entries.
+    /// Starts a round. Drops expired cache entries, unless the last round was cut short: the later
+    /// pairs of stores would then never be searched.
     pub(super) fn expire(&mut self, now: Instant) {
         self.now = now;
-        self.failed.retain(|_, (at, _)| now.since(*at) < CACHE_TTL);
+        if !self.is_cut_short() {
+            self.failed.retain(|_, (at, _)| now.since(*at) < CACHE_TTL);
+        }
+        self.scanned = 0;
+    }
+
+    /// Returns whether this round may start no more searches.
+    pub(super) fn is_cut_short(&self) -> bool {
+        self.scanned >= MAX_SCANNED
     }
 
     /// Finds a replica that may move from `from` to `to`. Prefers a follower to a leader, then the
@@ -88,6 +104,9 @@ impl CandidateSearch {
         if let Some((_, obstacle)) = self.failed.get(&what) {
             return Err(obstacle.clone());
         }
+        if self.is_cut_short() {
+            return Err(None);
+        }
         let (from, to, _) = what;
         let view = round.view;
         if let Some(why) = filter_source(view, &view.stores[&from], &round.tallies.of(from)) {
@@ -98,6 +117,7 @@ impl CandidateSearch {
         }
         let found = scan(round, from, to, wanted, &sizes);
         if let Err(obstacle) = &found {
+            self.scanned += view.tree().store(from).map_or(0, |source| source.replicas.len());
             self.failed.insert(what, (self.now, obstacle.clone()));
         }
         found
@@ -112,11 +132,12 @@ fn scan<'a>(
     sizes: &RangeInclusive<u64>,
 ) -> Result<&'a RegionStatus, Obstacle> {
     let view = round.view;
-    let (source, target, gets) = (&view.stores[&from], &view.stores[&to], round.tallies.of(to));
+    let (target, gets) = (&view.stores[&to], round.tallies.of(to));
+    let replicas = view.tree().store(from).map_or(&[][..], |source| &source.replicas);
     let mut obstacle = None;
     let mut found = Vec::new();
-    for at in spread(source.replicas.len()) {
-        let info = view.regions[source.replicas[at] as usize].info.as_ref();
+    for info in spread(replicas.len()).filter_map(|at| view.tree().get(replicas[at])) {
+        let info = info.as_ref();
         let votes = info.region.peer_on(from).is_some_and(|peer| peer.role == Role::Voter);
         if !votes
             || !sizes.contains(&info.stats.bytes)

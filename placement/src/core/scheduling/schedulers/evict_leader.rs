@@ -52,7 +52,7 @@ pub(super) fn plan(round: &mut RoundState<'_>) -> String {
             (None, None) => continue,
         };
         for region in view.led_by(*from) {
-            let info = &region.info;
+            let info = region.info;
             if !round.is_free(info) || round.transfers_left(MAX_EVICTIONS) == 0 {
                 continue;
             }

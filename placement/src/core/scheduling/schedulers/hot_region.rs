@@ -28,7 +28,7 @@ use quorate_proto::{RegionId, Role, StoreId};
 
 use super::round::{MAX_TRANSFERS, RoundState};
 use crate::core::changes::operators::OperatorGoal;
-use crate::core::cluster::load::RegionLoad;
+use crate::core::cluster::load::{READS_PER_WRITE, RegionLoad};
 use crate::core::cluster::rule::RuleRole;
 use crate::core::cluster::tree::RegionStatus;
 use crate::core::scheduling::filter::{filter_isolation, filter_placement, filter_target};
@@ -85,15 +85,13 @@ impl HotRegion {
         let min = [settings.min_writes, settings.min_reads, settings.min_cores];
         let cores = cores_per_work(view);
         let loads = |load: &RegionLoad| [load.writes(), load.read_keys, load.work() * cores];
-        let mut mean = [0.0; DIMENSIONS];
-        for region in &view.regions {
-            let load = loads(&region.load);
-            mean = std::array::from_fn(|kind| mean[kind] + load[kind] / stores as f64);
-        }
+        let mean = loads(&view.total_load()).map(|total| total / stores as f64);
         let bound: Vector = std::array::from_fn(|kind| min[kind].max(mean[kind] * settings.share));
         let mut active = [false; DIMENSIONS];
         let mut found = Vec::new();
-        for region in &view.regions {
+        // No region with less work can reach half of any bound.
+        let min_work = bound[0].min(bound[1] / READS_PER_WRITE).min(bound[2] / cores) * 0.5;
+        for region in view.with_work(min_work) {
             let load = loads(&region.load);
             let id = region.info.region.id;
             let factor = if before.contains_key(&id) { 0.5 } else { 1.0 };
@@ -221,7 +219,7 @@ fn leader_of(info: &RegionStatus) -> Option<StoreId> {
 /// move the CPU usage of the two stores does not yet reflect where the work is.
 fn cores_per_work(view: &ClusterView) -> f64 {
     let cores: f64 = view.stores.values().map(|store| store.cores).sum();
-    let work: f64 = view.regions.iter().map(|region| region.load.work()).sum();
+    let work = view.total_load().work();
     if work > 0.0 { cores / work } else { 0.0 }
 }
 
@@ -301,7 +299,7 @@ impl HotLoad {
         let mut hot_load = Self::default();
         for (id, load) in hot {
             let Some(region) = view.region(*id) else { continue };
-            let info = &region.info;
+            let info = region.info;
             if let Some(leader) = leader_of(info) {
                 hot_load.lead.add(leader, load, 1.0);
             }

@@ -124,7 +124,7 @@ impl Scatter {
             let Some(region) = view.region(*id) else { continue };
             requested.step.take_if(|_| !view.busy.contains(id));
             let counts = groups.entry(requested.group.clone()).or_default();
-            counts.add(&region.info, requested.step.as_ref());
+            counts.add(region.info, requested.step.as_ref());
         }
         for (id, requested) in self.regions.iter_mut().filter(|(_, it)| it.end.is_none()) {
             let group = &requested.group;
@@ -135,14 +135,14 @@ impl Scatter {
                     OperatorOutcome::TimedOut,
                     format!("not scattered within {} s", DEADLINE.as_secs()),
                 ),
-                Some((region, counts)) => match next(round, &region.info, counts) {
+                Some((region, counts)) => match next(round, region.info, counts) {
                     Next::Step(goal, reason) => {
-                        counts.remove(&region.info);
-                        counts.add(&region.info, Some(&goal));
+                        counts.remove(region.info);
+                        counts.add(region.info, Some(&goal));
                         requested.step = Some(goal.clone());
                         round.propose(
                             NAME,
-                            &region.info,
+                            region.info,
                             goal,
                             format!("in group {group:?}, {reason}"),
                         );

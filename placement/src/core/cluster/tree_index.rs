@@ -1,0 +1,130 @@
+//! Secondary indexes of the region tree, which spare periodic work a scan of all regions.
+//!
+//! The tree updates them with every change. They depend only on the tree's contents, not on the
+//! order of the changes. The sentinel (the empty last region) is in no store's lists.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use quorate_proto::{RegionId, StoreId};
+
+use super::tree::RegionStatus;
+
+/// The regions of one store.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct StoreRegions {
+    /// The regions that it has reported leading, in id order.
+    pub leads: Vec<RegionId>,
+    /// The regions that it has a replica of, in id order.
+    pub replicas: Vec<RegionId>,
+    /// The total size of those replicas.
+    pub bytes: u64,
+    /// For each store, how many of the regions in `leads` have a replica there.
+    shared: BTreeMap<StoreId, usize>,
+}
+
+impl StoreRegions {
+    /// Returns whether this store leads any region that has a replica on `other`.
+    pub fn leads_any_on(&self, other: StoreId) -> bool {
+        self.shared.contains_key(&other)
+    }
+}
+
+/// The indexes of a region tree.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct TreeIndex {
+    /// The stores that have any replica.
+    pub(super) stores: BTreeMap<StoreId, StoreRegions>,
+    /// The regions that are not [steady](RegionStatus::is_steady).
+    pub(super) unsteady: BTreeSet<RegionId>,
+    /// The number of steady regions, by their number of voters.
+    pub(super) steady: BTreeMap<usize, usize>,
+    /// The boundaries that have a region on one side and a hole on the other.
+    pub(super) edges: BTreeSet<Bytes>,
+}
+
+/// Whether a region enters or leaves the indexes.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Update {
+    Add,
+    Remove,
+}
+
+impl TreeIndex {
+    /// Adds or removes a region.
+    pub(super) fn update(&mut self, info: &RegionStatus, update: Update) {
+        self.update_status(info, update);
+        self.update_leader(info, update);
+        for peer in info.region.peers.iter().filter(|_| !info.is_sentinel()) {
+            let store = self.stores.entry(peer.store).or_default();
+            update.list(&mut store.replicas, info.region.id);
+            if store.replicas.is_empty() {
+                self.stores.remove(&peer.store);
+            }
+        }
+        let range = &info.region.range;
+        for boundary in [&range.start, &range.end].into_iter().filter(|key| !key.is_empty()) {
+            if !self.edges.remove(boundary) {
+                self.edges.insert(boundary.clone());
+            }
+        }
+    }
+
+    /// Replaces the status of a region whose range and peers are unchanged.
+    pub(super) fn replace(&mut self, old: &RegionStatus, new: &RegionStatus) {
+        self.update_status(old, Update::Remove);
+        self.update_status(new, Update::Add);
+        if old.reported_leader() != new.reported_leader() {
+            self.update_leader(old, Update::Remove);
+            self.update_leader(new, Update::Add);
+        }
+    }
+
+    fn update_status(&mut self, info: &RegionStatus, update: Update) {
+        match (info.is_steady(), update) {
+            (true, _) => update.count(&mut self.steady, info.voter_count()),
+            (false, Update::Add) => _ = self.unsteady.insert(info.region.id),
+            (false, Update::Remove) => _ = self.unsteady.remove(&info.region.id),
+        }
+        for peer in info.region.peers.iter().filter(|_| !info.is_sentinel()) {
+            let bytes = &mut self.stores.entry(peer.store).or_default().bytes;
+            // Wrapping keeps the sum exact once an absurd reported size is removed again.
+            *bytes = match update {
+                Update::Add => bytes.wrapping_add(info.stats.bytes),
+                Update::Remove => bytes.wrapping_sub(info.stats.bytes),
+            };
+        }
+    }
+
+    fn update_leader(&mut self, info: &RegionStatus, update: Update) {
+        let Some(leader) = info.reported_leader().filter(|_| !info.is_sentinel()) else { return };
+        let store = self.stores.entry(leader).or_default();
+        update.list(&mut store.leads, info.region.id);
+        for peer in &info.region.peers {
+            update.count(&mut store.shared, peer.store);
+        }
+    }
+}
+
+impl Update {
+    /// Applies the update to a sorted list.
+    fn list(self, list: &mut Vec<RegionId>, id: RegionId) {
+        match (self, list.binary_search(&id)) {
+            (Update::Add, Err(at)) => list.insert(at, id),
+            (Update::Remove, Ok(at)) => _ = list.remove(at),
+            (Update::Add, Ok(_)) | (Update::Remove, Err(_)) => {}
+        }
+    }
+
+    /// Applies the update to a map of counts, which holds no zeros.
+    fn count<K: Ord + Copy>(self, counts: &mut BTreeMap<K, usize>, key: K) {
+        let count = counts.entry(key).or_default();
+        match self {
+            Update::Add => *count += 1,
+            Update::Remove => *count -= 1,
+        }
+        if *count == 0 {
+            counts.remove(&key);
+        }
+    }
+}
