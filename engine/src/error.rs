@@ -31,10 +31,10 @@ pub enum EngineError {
         /// The check that failed.
         reason: String,
     },
-    /// A read hit a damaged SST block in a column family of [`Cf::REGIONAL`]. The engine stays
+    /// A read hit a damaged block or blob in a column family of [`Cf::REGIONAL`]. The engine stays
     /// usable; [`Engine::damage`](super::Engine::damage) lists the affected range.
     #[error(
-        "an SST file of column family {} is damaged: {reason}; the affected replicas must be \
+        "a file of column family {} is damaged: {reason}; the affected replicas must be \
          rebuilt from intact ones",
         cf.name()
     )]

@@ -234,8 +234,8 @@ pub trait Engine: Reader + Send + Sync + 'static {
     fn prepare_ingest(&self, name: &str) -> Result<(), EngineError>;
 
     /// Estimates the size of a range in bytes. Exact up to a few hundred entries; beyond that,
-    /// RocksDB counts the compressed size of SST files and ignores memtables. Costs about a hundred
-    /// reads, so call it periodically per region, not per write.
+    /// RocksDB counts the compressed size of SST files, samples blob files and ignores memtables.
+    /// Costs up to a few milliseconds, so call it periodically per region, not per write.
     ///
     /// # Errors
     /// As [`Reader::get`].
@@ -258,9 +258,10 @@ pub trait Engine: Reader + Send + Sync + 'static {
     /// returns the disk space that compactions may use; returning 0 stops them.
     fn reclaim_space(&self, _free_bytes: &dyn Fn() -> u64) {}
 
-    /// Runs periodic maintenance. Call it every few seconds from a background thread. After four
-    /// consecutive calls with almost no writes in between, it compacts deleted data and blocks
-    /// until done. `free_bytes` returns the disk space that compactions may use.
+    /// Runs periodic maintenance. Call it every few seconds from a background thread: it starts and
+    /// stops the garbage collection of blob files. After four consecutive calls with almost no
+    /// writes in between, it also compacts deleted data and blocks until done. `free_bytes` returns
+    /// the disk space that compactions may use.
     ///
     /// # Errors
     /// A file cannot be read or written. A failure that poisons the engine also fails the next
@@ -306,7 +307,7 @@ pub trait Engine: Reader + Send + Sync + 'static {
     /// Sets the handler for damaged blocks of [`Cf::Raft`]. Only the first call has an effect.
     fn on_log_damage(&self, _handler: LogDamageHandler) {}
 
-    /// Verifies the checksums of about `budget_bytes` of SST files on disk, continuing where the
+    /// Verifies the checksums of about `budget_bytes` of files on disk, continuing where the
     /// last call ended. Findings in [`Cf::REGIONAL`] appear in [`Engine::damage`].
     ///
     /// # Errors

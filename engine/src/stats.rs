@@ -17,6 +17,10 @@ pub struct EngineStats {
     pub table_reader_bytes: u64,
     /// Bytes of live SST files.
     pub sst_bytes: u64,
+    /// Bytes of live blob files, which hold large values.
+    pub blob_bytes: u64,
+    /// The part of `blob_bytes` that is known to be overwritten or deleted.
+    pub blob_garbage_bytes: u64,
     /// Bytes of write-ahead log files, preallocated and recycled ones included.
     pub wal_bytes: u64,
     /// Estimate of the bytes that compaction still has to rewrite.

@@ -248,6 +248,12 @@ fn write_engine(page: &mut Exposition, engine: &dyn Engine) {
         stats.table_reader_bytes,
     );
     page.gauge("quorate_engine_sst_bytes", "Size of live SST files.", stats.sst_bytes);
+    page.gauge("quorate_engine_blob_bytes", "Size of live blob files.", stats.blob_bytes);
+    page.gauge(
+        "quorate_engine_blob_garbage_bytes",
+        "Overwritten and deleted values in blob files.",
+        stats.blob_garbage_bytes,
+    );
     page.gauge("quorate_engine_wal_bytes", "Size of write-ahead log files.", stats.wal_bytes);
     page.gauge(
         "quorate_engine_pending_compaction_bytes",

@@ -14,12 +14,13 @@ use crate::retried;
 
 const KEYS_PER_REGION: usize = 600;
 
+/// Returns the pairs of both regions. The values of the second are large enough for blob files.
 fn pairs() -> Vec<(Bytes, Bytes)> {
     let mut rng = SmallRng::seed_from_u64(1);
     let keys =
         ["a", "b"].map(|prefix| (0..KEYS_PER_REGION).map(move |n| format!("{prefix}{n:04}")));
     let pair = |key: String| {
-        let mut value = vec![0; 1_000];
+        let mut value = vec![0; if key.starts_with('a') { 1_000 } else { 1_100 }];
         rng.fill_bytes(&mut value);
         (key.into(), value.into())
     };
@@ -46,7 +47,7 @@ fn stop(store: &mut TestProcess) {
     assert!(store.wait_for_exit(TIMEOUT).success());
 }
 
-/// Flips the first bit of `value` in place, in every SST file of a column family that has it.
+/// Flips the first bit of `value` in place, in every file of a column family that has it.
 fn flip_bit(dir: &Path, family: &str, value: &[u8]) -> usize {
     let find = |bytes: &[u8], part: &[u8]| bytes.windows(part.len()).position(|it| it == part);
     let mut flipped = 0;
@@ -54,7 +55,9 @@ fn flip_bit(dir: &Path, family: &str, value: &[u8]) -> usize {
         let path = entry.unwrap().path();
         let Ok(bytes) = std::fs::read(&path) else { continue };
         let is_sst = path.extension().is_some_and(|it| it == "sst");
-        let is_of_family = is_sst && find(&bytes, format!("name{family}").as_bytes()).is_some();
+        let is_blob = path.extension().is_some_and(|it| it == "blob");
+        let is_of_family = (is_blob && family == "data")
+            || (is_sst && find(&bytes, format!("name{family}").as_bytes()).is_some());
         if let Some(at) = find(&bytes, value).filter(|_| is_of_family)
             && let Ok(file) = OpenOptions::new().write(true).open(&path)
         {
@@ -65,12 +68,12 @@ fn flip_bit(dir: &Path, family: &str, value: &[u8]) -> usize {
     flipped
 }
 
-/// Restarts a store with a damaged block around that pair.
+/// Restarts a store with a damaged block or blob at that pair.
 fn damage(store: &mut TestProcess, family: &str, pair: usize) {
     let value = &pairs()[pair].1[100..132];
     stop(store);
     // A start flushes what it has replayed to SST files.
-    until("the pair is in an SST file", TIMEOUT, || {
+    until("the pair is in a file", TIMEOUT, || {
         store.start();
         store.wait_ready(TIMEOUT);
         stop(store);
@@ -108,8 +111,8 @@ async fn two_of_three_stores_with_damaged_blocks_rebuild_their_replicas() {
     let pids: Vec<_> = cluster.stores.iter().map(TestProcess::pid).collect();
 
     // No client reads the damaged blocks: the scrub or a compaction finds them.
-    for id in &cluster.store_ids()[..2] {
-        event(&cluster, "damage-found", &[&format!("{id} "), ".sst"]).await;
+    for (id, kind) in cluster.store_ids().iter().zip([".sst", "blob"]) {
+        event(&cluster, "damage-found", &[&format!("{id} "), kind]).await;
         event(&cluster, "data-damaged-ended", &[&format!("{id} ")]).await;
     }
     until("the scrub has run", TIMEOUT, || {

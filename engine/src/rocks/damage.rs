@@ -14,12 +14,12 @@ use parking_lot::{Mutex, RwLock};
 use rocksdb::{ColumnFamily, LiveFile, properties};
 use tracing::warn;
 
-use super::RocksShared;
 use super::excise::{self, ExcisedRanges};
 use super::lost::{self, LostRanges};
 use super::scrub::ScrubCursor;
 use super::sst::{self, DataBlock, SstFile};
 use super::suspects::{self, SuspectQueue, named_file};
+use super::{RocksShared, blob_damage};
 use crate::{Cf, Damage, EngineError, LogDamageHandler, RocksEngine};
 
 /// Number of times that RocksDB may fail on a file that passes verification before the engine is
@@ -196,6 +196,9 @@ pub(super) fn check_at_start(engine: &RocksEngine) -> Result<(), EngineError> {
             shared.damage.suspects.add(Some(file.number), "missing or of the wrong size");
         }
     }
+    if shared.can_link() {
+        blob_damage::check_sizes(shared)?;
+    }
     examine(engine, &mut shared.damage.findings.lock())
 }
 
@@ -218,6 +221,8 @@ pub(super) fn examine(
     findings: &mut DamageFindings,
 ) -> Result<(), EngineError> {
     let shared = &*engine.shared;
+    let blobs = blob_damage::examine(engine, shared.damage.suspects.take_blobs());
+    blobs.map_err(|error| shared.poison(error))?;
     let suspects = shared.damage.suspects.take();
     if suspects.is_empty() && findings.files.is_empty() && findings.lifted.is_empty() {
         return Ok(());

@@ -1,6 +1,7 @@
-//! RocksDB C API calls that are needed to handle damaged files and that the `rocksdb` crate lacks.
+//! RocksDB C API calls for damaged files and blob files that the `rocksdb` crate lacks.
 
 use std::ffi::{CStr, CString, c_char, c_void};
+use std::ops::ControlFlow;
 use std::path::Path;
 use std::ptr::{null, null_mut};
 use std::sync::Arc;
@@ -117,6 +118,47 @@ pub(super) fn compact_file(
             &raw mut error,
         );
         take_error(error).map_or(Ok(()), Err)
+    }
+}
+
+/// Visits the keys of `[start, end)` in ascending order without reading blob files. The second
+/// argument of `visit` is true if the value is in a blob file or empty. A read error ends the scan
+/// silently.
+pub(super) fn scan_keys(
+    database: &DB,
+    family: &ColumnFamily,
+    start: &[u8],
+    end: &[u8],
+    visit: &mut dyn FnMut(&[u8], bool) -> ControlFlow<()>,
+) {
+    // SAFETY: `end` outlives the options, which outlive the iterator. A key is valid until the
+    // iterator moves. If `visit` panics, both objects are only leaked.
+    unsafe {
+        let options = ffi::rocksdb_readoptions_create();
+        ffi::rocksdb_readoptions_set_allow_unprepared_value(options, 1);
+        ffi::rocksdb_readoptions_set_fill_cache(options, 0);
+        if !end.is_empty() {
+            ffi::rocksdb_readoptions_set_iterate_upper_bound(
+                options,
+                end.as_ptr().cast(),
+                end.len(),
+            );
+        }
+        let cursor =
+            ffi::rocksdb_create_iterator_cf(database.as_raw_ptr(), options, family.inner());
+        ffi::rocksdb_iter_seek(cursor, start.as_ptr().cast(), start.len());
+        while ffi::rocksdb_iter_valid(cursor) != 0 {
+            let (mut key_length, mut value_length) = (0, 0);
+            let key = ffi::rocksdb_iter_key(cursor, &raw mut key_length);
+            ffi::rocksdb_iter_value(cursor, &raw mut value_length);
+            let key = std::slice::from_raw_parts(key.cast::<u8>(), key_length);
+            if visit(key, value_length == 0).is_break() {
+                break;
+            }
+            ffi::rocksdb_iter_next(cursor);
+        }
+        ffi::rocksdb_iter_destroy(cursor);
+        ffi::rocksdb_readoptions_destroy(options);
     }
 }
 

@@ -3,7 +3,7 @@
 //! RocksDB compacts only as writes fill its memtables and levels. Once writes have nearly stopped,
 //! this module estimates the bytes that recent deletions made obsolete, and compacts each key range
 //! in which they are a large enough fraction of the files to be rewritten. Without new deletions it
-//! does no IO.
+//! does no IO. Compacting drops only the references to blobs; the module `blob_gc` frees those.
 
 use std::mem;
 use std::ops::ControlFlow;
@@ -13,8 +13,9 @@ use parking_lot::Mutex;
 use rocksdb::LiveFile;
 
 use super::deletions::{Deletions, FamilyDeletions, SampledKey};
-use super::manifest;
 use super::reclaim::STEP_BYTES;
+use super::suspects::named_file;
+use super::{blob, blob_gc, manifest, size};
 use crate::{Cf, EngineError, Op, Reader, RocksEngine};
 
 /// A call of [`maintain`] is *quiet* if fewer bytes than this were written since the previous one.
@@ -28,6 +29,9 @@ const MAX_COST_RATIO: u64 = 8;
 /// After this many further bytes of writes, RocksDB has probably compacted a deleted key by itself.
 const STALE_BYTES: u64 = 1 << 30;
 
+/// Half of a data block, which is the error of RocksDB's size estimates.
+const HALF_BLOCK_BYTES: u64 = 2 << 10;
+
 /// State kept between calls of [`maintain`].
 #[derive(Debug, Default)]
 pub(super) struct IdleReclaimer {
@@ -40,6 +44,8 @@ struct WriteActivity {
     /// Bytes written as of the last call.
     written: u64,
     quiet_calls: u32,
+    /// Calls since reclaimable space was last estimated.
+    calls_since_pass: u32,
     /// True once the SST files have been searched for data deleted before the last restart.
     has_probed: bool,
 }
@@ -75,14 +81,18 @@ pub(super) fn maintain(
     let is_quiet =
         written.saturating_sub(mem::replace(&mut activity.written, written)) < QUIET_BYTES;
     activity.quiet_calls = if is_quiet { activity.quiet_calls.saturating_add(1) } else { 0 };
+    let is_idle = activity.quiet_calls >= QUIET_CALLS;
+    let collecting = blob_gc::adjust(engine, is_idle, free_bytes);
+    activity.calls_since_pass = activity.calls_since_pass.saturating_add(1);
+    let is_due = is_idle && activity.calls_since_pass >= QUIET_CALLS;
     let has_work = !activity.has_probed || shared.idle.deletions.lock().changed;
-    if activity.quiet_calls < QUIET_CALLS || !has_work || has_old_snapshot(engine) {
-        return Ok(());
+    if !is_due || !has_work || has_old_snapshot(engine) {
+        return collecting;
     }
-    activity.quiet_calls = 0;
+    activity.calls_since_pass = 0;
     let probe = !mem::replace(&mut activity.has_probed, true);
     let Deletions { families, .. } = mem::take(&mut *shared.idle.deletions.lock());
-    let mut result = Ok(());
+    let mut result = collecting;
     for (cf, deletions) in Cf::ALL.into_iter().zip(families) {
         // A failure in one family must not skip the others.
         result = result.and(reclaim_family(engine, cf, deletions, probe, free_bytes));
@@ -157,13 +167,24 @@ fn estimate(
         return Ok(Vec::new());
     };
     let past_last = [last.as_slice(), &[0]].concat();
-    let size = |start: &[u8], end: &[u8]| -> u64 {
-        let range = [rocksdb::Range::new(start, end)];
-        shared.database().get_approximate_sizes_cf(shared.family(cf), &range).into_iter().sum()
+    // A byte of an SST file that refers to blobs stands for more bytes on disk.
+    let blobs = blob::list(shared, cf)?;
+    let has_blobs =
+        |file: &&LiveFile| named_file(&file.name).is_some_and(|it| blobs.referrers.contains(&it));
+    let referrers: Vec<_> = files.iter().filter(has_blobs).cloned().collect();
+    let blob_bytes: u64 = blobs.files.iter().map(|it| it.bytes.saturating_sub(it.garbage)).sum();
+    let factor = 1 + blob_bytes / referrers.iter().map(|it| it.size as u64).sum::<u64>().max(1);
+    let weight = |start: &[u8], end: &[u8]| match overlapping(&referrers, start, end).next() {
+        Some(_) => factor,
+        None => 1,
     };
+    let size = |start: &[u8], end: &[u8]| size::sst_bytes(shared, cf, start, end);
     let mut spans = Vec::new();
     for (start, end) in deletions.ranges {
-        spans.push(DeletedSpan { gain: size(&start, &end), start, end, key: None });
+        let weight = weight(&start, &end);
+        // A range within one block has no size, but may refer to many large values.
+        let gain = size(&start, &end) * weight + HALF_BLOCK_BYTES * (weight - 1);
+        spans.push(DeletedSpan { gain, start, end, key: None });
     }
     let written = shared.written_bytes.load(Ordering::Relaxed);
     let mut keys = deletions.keys.into_iter().filter(|(key, _)| *key < past_last).peekable();
@@ -184,7 +205,7 @@ fn estimate(
         let is_recent = written.saturating_sub(key.written) < STALE_BYTES;
         let scattered = if is_recent { entry_bytes(files, &start) << key.level } else { 0 };
         spans.push(DeletedSpan {
-            gain: size(&start, &end).max(scattered),
+            gain: size(&start, &end).max(scattered) * weight(&start, &end),
             start,
             end,
             key: Some(key),

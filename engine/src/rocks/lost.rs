@@ -3,7 +3,7 @@
 //!
 //! A block can hold keys of several regions, of which only some can be rebuilt. Blanking it
 //! uncovers the older versions that it shadowed, so its range is first recorded here, durably, and
-//! reads of it fail.
+//! reads of it fail. Keys whose blobs are damaged are recorded here too (module `blob_damage`).
 
 use std::sync::atomic::{AtomicBool, Ordering};
 

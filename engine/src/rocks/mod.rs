@@ -4,6 +4,9 @@
 //! fsync if possible (group commit). See [`RocksOptions`] for the options, and the module `open`
 //! for the directory layout.
 
+mod blob;
+mod blob_damage;
+mod blob_gc;
 mod chain;
 mod damage;
 mod deletions;
@@ -43,6 +46,7 @@ use rocksdb::{Cache, ColumnFamily, DB, ReadOptions, ReadTier, WriteOptions, prop
 pub use self::open::write_durably;
 pub use self::options::RocksOptions;
 
+use self::blob_gc::BlobCollector;
 use self::chain::SyncChain;
 use self::damage::DamageTracker;
 use self::directory_lock::DirectoryLock;
@@ -79,6 +83,9 @@ struct RocksShared {
     _lock: DirectoryLock,
     manifest: Mutex<ManifestPrefix>,
     idle: IdleReclaimer,
+    blobs: BlobCollector,
+    /// See [`RocksOptions::memtable_bytes`].
+    memtable_bytes: u64,
     reads: ReadOptions,
     /// Options for point reads that must not do disk IO.
     nonblocking_reads: ReadOptions,
@@ -152,6 +159,8 @@ impl RocksEngine {
             _lock: opened.lock,
             manifest: Mutex::default(),
             idle: IdleReclaimer::default(),
+            blobs: BlobCollector::new(options.level_base_bytes()),
+            memtable_bytes: options.memtable_bytes as u64,
             reads: ReadOptions::default(),
             nonblocking_reads: read::cache_only_options(),
             writes: WriteOptions::default(),
@@ -419,12 +428,13 @@ impl Engine for RocksEngine {
             return None;
         }
         let stall_error = failures > shared.recovered_errors.load(Ordering::Relaxed);
-        stall_error.then(|| open::background_failure(shared.database.path()))
+        stall_error.then(|| open::background_failure(shared.database.path(), shared.memtable_bytes))
     }
 
     fn stats(&self) -> EngineStats {
         let shared = &self.shared;
         let snapshots = shared.database.property_int_value(properties::NUM_SNAPSHOTS);
+        let blobs = blob::FAMILIES.map(|cf| blob::usage(shared, cf));
         EngineStats {
             syncs: shared.syncs.load(Ordering::Relaxed),
             batches: shared.batches.load(Ordering::Relaxed),
@@ -433,6 +443,8 @@ impl Engine for RocksEngine {
             block_cache_bytes: shared.cache.get_usage() as u64,
             table_reader_bytes: shared.gauge(properties::ESTIMATE_TABLE_READERS_MEM),
             sst_bytes: shared.gauge(properties::LIVE_SST_FILES_SIZE),
+            blob_bytes: blobs.iter().map(|(total, _)| total).sum(),
+            blob_garbage_bytes: blobs.iter().map(|(_, garbage)| garbage).sum(),
             wal_bytes: open::wal_bytes(shared.database.path()),
             pending_compaction_bytes: shared.gauge(properties::ESTIMATE_PENDING_COMPACTION_BYTES),
             snapshots: snapshots.ok().flatten().unwrap_or(0),

@@ -30,8 +30,8 @@ use crate::{EngineError, RocksOptions};
 /// Opening an older directory upgrades it, after which older programs cannot open it.
 pub(super) const FORMAT: u32 = 3;
 
-/// If less space than this is free, a failed flush or compaction is attributed to a full disk. It
-/// exceeds the size of any output file.
+/// If less space is free than this, or than the memtables hold, a failed flush or compaction is
+/// attributed to a full disk.
 const LOW_SPACE_BYTES: u64 = 64 << 20;
 
 /// An opened data directory.
@@ -210,9 +210,9 @@ pub(super) fn wal_bytes(database_dir: &Path) -> u64 {
 
 /// Infers why flushes and compactions fail. RocksDB reports the cause only in its own log. On a
 /// full disk it keeps retrying while writes are stalled.
-pub(super) fn background_failure(path: &Path) -> EngineError {
+pub(super) fn background_failure(path: &Path, memtable_bytes: u64) -> EngineError {
     let during = "flushing or compacting".to_owned();
-    if space(path).is_some_and(|space| space.available < LOW_SPACE_BYTES) {
+    if space(path).is_some_and(|space| space.available < LOW_SPACE_BYTES.max(memtable_bytes)) {
         return EngineError::Full { during };
     }
     let reason = format!("see {} for the reason", path.join("LOG").display());

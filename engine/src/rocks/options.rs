@@ -31,8 +31,8 @@ use rocksdb::{
     SliceTransform,
 };
 
-use super::ffi;
 use super::suspects::SuspectQueue;
+use super::{blob, ffi};
 use crate::{Cf, RocksEngine};
 
 /// Bounds of the target size of an SST file, which grows with the memtables.
@@ -52,8 +52,8 @@ pub(super) const DEFAULT_FAMILY: &str = "default";
 /// Tunable RocksDB options. The defaults suit a small, shared machine.
 #[derive(Clone)]
 pub struct RocksOptions {
-    /// Block cache size in bytes, for uncompressed blocks, indexes and filters. Default 64 MiB. The
-    /// row cache for the latest MVCC versions uses up to half as much in addition.
+    /// Block cache size in bytes, for uncompressed blocks, blobs, indexes and filters. Default 64
+    /// MiB. The row cache for the latest MVCC versions uses up to half as much in addition.
     pub block_cache_bytes: usize,
     /// Total memtable size in bytes. One column family may use half of it. Default 48 MiB. The
     /// sizes of files and levels follow from it.
@@ -63,7 +63,7 @@ pub struct RocksOptions {
     pub wal_bytes: u64,
     /// Threads that flush and compact. Default 2.
     pub background_jobs: i32,
-    /// Maximum number of open SST files. Default 2,048, about 16 GiB of data.
+    /// Maximum number of open SST and blob files. Default 2,048, about 16 GiB of data.
     pub open_files: i32,
     /// Bytes written by a flush or compaction after which writeback is started, so that a WAL fsync
     /// never waits for a large backlog of dirty pages. Default 1 MiB.
@@ -168,6 +168,14 @@ impl RocksOptions {
         };
         options.set_target_file_size_base(self.file_bytes());
         options.set_max_bytes_for_level_base(self.level_base_bytes());
+        // The module `blob_gc` enables garbage collection while it is needed.
+        if blob::FAMILIES.contains(&cf) {
+            options.set_enable_blob_files(true);
+            options.set_min_blob_size(blob::MIN_BLOB_BYTES);
+            options.set_blob_file_size(4 * self.file_bytes());
+            options.set_blob_compression_type(DBCompressionType::Lz4);
+            options.set_blob_cache(cache);
+        }
         if matches!(cf, Cf::Raft | Cf::Journal | Cf::Write) {
             options.set_level_zero_file_num_compaction_trigger(APPEND_MOSTLY_L0_TRIGGER);
         }

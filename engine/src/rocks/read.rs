@@ -260,11 +260,13 @@ fn multi_get(
     let (database, family) = (view.shared.database(), view.shared.family(cf));
     let found = database.batched_multi_get_cf_opt(&family, keys.iter().copied(), false, options);
     view.check_keys(cf, keys)?;
-    let failed = |error| view.failed(cf, &error);
     let copied = |value: Option<rocksdb::DBPinnableSlice<'_>>| {
         value.map(|value| Bytes::copy_from_slice(&value))
     };
-    found.into_iter().map(|value| value.map(copied).map_err(failed)).collect()
+    let results = found.into_iter().zip(keys);
+    results
+        .map(|(value, key)| value.map(copied).map_err(|error| view.failed_on_key(cf, key, &error)))
+        .collect()
 }
 
 /// Like [`scan`], but fails after more than [`MAX_NONBLOCKING_BYTES`].
@@ -328,7 +330,7 @@ fn scan(
         }
     }
     // The cursor also stops on a read error.
-    cursor.status().map_err(|error| view.failed(cf, &error))?;
+    cursor.status().map_err(|error| view.failed(cf, (start, end), &error))?;
     view.check_lost(cf, is_inside)?;
     view.check_range(cf, start, end)
 }

@@ -1,4 +1,4 @@
-//! The scrub: verifies every block of every live SST file, a few at a time.
+//! The scrub: verifies every block and record of the live SST and blob files, a few at a time.
 //!
 //! It reads the files directly, so it also covers overwritten data and bypasses the block cache. A
 //! pass covers the files that were live when it began.
@@ -7,6 +7,7 @@ use std::io;
 
 use tracing::warn;
 
+use super::blob::{self, BlobVerifier, LiveBlob};
 use super::damage::{self, LiveSst};
 use super::sst::{self, SstFile, TRAILER_BYTES};
 use crate::{EngineError, RocksEngine, ScrubStep};
@@ -18,16 +19,20 @@ pub(super) struct ScrubCursor {
     files: Vec<LiveSst>,
     /// The file being verified (once its metadata has passed), and the index of its next block.
     open: Option<(SstFile, usize)>,
+    /// The same for blob files, which follow the SST files.
+    blobs: Vec<LiveBlob>,
+    open_blob: Option<BlobVerifier>,
 }
 
 /// See [`Engine::scrub`](crate::Engine::scrub).
 pub(super) fn scrub(engine: &RocksEngine, budget_bytes: u64) -> Result<ScrubStep, EngineError> {
     let shared = &*engine.shared;
     shared.writable()?;
-    let ScrubCursor { files, open } = &mut *shared.damage.scrub.lock();
+    let ScrubCursor { files, open, blobs, open_blob } = &mut *shared.damage.scrub.lock();
     // With an injected file system, the files cannot be read directly.
-    if files.is_empty() && shared.can_link() {
+    if files.is_empty() && blobs.is_empty() && shared.can_link() {
         files.extend(damage::live_files(shared)?.into_values().rev());
+        *blobs = blob::list_all(shared)?;
     }
     let (mut bytes, mut has_found) = (0, false);
     while bytes < budget_bytes
@@ -46,12 +51,27 @@ pub(super) fn scrub(engine: &RocksEngine, budget_bytes: u64) -> Result<ScrubStep
         *open = None;
         files.pop();
     }
+    while bytes < budget_bytes
+        && let Some(file) = blobs.last()
+    {
+        match advance_blob(file, open_blob, budget_bytes, &mut bytes) {
+            Ok(false) => continue,
+            Ok(true) => {}
+            Err(error) if sst::is_damage(&error) => {
+                shared.damage.suspects.add_blob_file(file.number);
+                has_found = true;
+            }
+            Err(error) => warn!(path = %file.path.display(), %error, "cannot scrub a blob file"),
+        }
+        *open_blob = None;
+        blobs.pop();
+    }
     if has_found {
         damage::examine(engine, &mut shared.damage.findings.lock())?;
         // Another thread may have examined the file first and poisoned the engine.
         shared.writable()?;
     }
-    Ok(ScrubStep { bytes, pass_complete: files.is_empty() })
+    Ok(ScrubStep { bytes, pass_complete: files.is_empty() && blobs.is_empty() })
 }
 
 /// Verifies the file's metadata, or data blocks until `bytes` reaches `budget`. Returns whether the
@@ -83,4 +103,25 @@ fn advance(
         }
     }
     Ok(*next == sst.blocks.len())
+}
+
+/// Works like [`advance`], for a blob file.
+fn advance_blob(
+    file: &LiveBlob,
+    open: &mut Option<BlobVerifier>,
+    budget: u64,
+    bytes: &mut u64,
+) -> io::Result<bool> {
+    let Some(verifier) = open else {
+        *open = Some(BlobVerifier::open(file)?);
+        *bytes += file.size() - file.bytes;
+        return Ok(false);
+    };
+    verifier.evict(budget - *bytes);
+    while *bytes < budget && !verifier.is_finished() {
+        let start = verifier.offset;
+        verifier.verify_next()?;
+        *bytes += verifier.offset - start;
+    }
+    Ok(verifier.is_finished())
 }

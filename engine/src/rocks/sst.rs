@@ -28,7 +28,7 @@ const PARTITIONED_FILTER_PREFIX: &[u8] = b"partitionedfilter.";
 /// The value of `IndexType::kTwoLevelIndexSearch`.
 const TWO_LEVEL_INDEX: [u8; 4] = [2, 0, 0, 0];
 const UNCOMPRESSED: u8 = 0;
-const LZ4: u8 = 4;
+pub(super) const LZ4: u8 = 4;
 /// Selects the number of restart points in a block's last 32-bit word. The other bits are flags.
 const RESTARTS_MASK: u32 = (1 << 28) - 1;
 
@@ -123,17 +123,21 @@ impl SstFile {
         }
     }
 
-    /// Drops a part of the file from the page cache, so that the next read comes from the disk.
-    #[cfg(target_os = "linux")]
+    /// Drops a part of the file from the page cache.
     pub(super) fn evict(&self, offset: u64, bytes: u64) {
-        let descriptor = std::os::fd::AsRawFd::as_raw_fd(&self.file);
-        let (offset, bytes) = (offset as libc::off_t, bytes as libc::off_t);
-        // SAFETY: the descriptor is open, and no memory is passed.
-        unsafe { libc::posix_fadvise(descriptor, offset, bytes, libc::POSIX_FADV_DONTNEED) };
+        evict(&self.file, offset, bytes);
     }
 
-    #[cfg(not(target_os = "linux"))]
-    pub(super) fn evict(&self, _offset: u64, _bytes: u64) {}
+    /// Visits the internal keys and the values of a data block.
+    pub(super) fn visit_entries(
+        &self,
+        handle: BlockHandle,
+        visit: &mut dyn FnMut(&[u8], &[u8]),
+    ) -> io::Result<()> {
+        let block = self.read(handle)?;
+        entries(&block).ok_or_else(unsupported)?.iter().for_each(|(key, value)| visit(key, value));
+        Ok(())
+    }
 
     /// Durably overwrites data blocks with valid empty ones of the same size. It writes in place,
     /// because RocksDB holds the file open. A torn write leaves the block damaged, as it was.
@@ -173,6 +177,18 @@ impl SstFile {
     }
 }
 
+/// Drops a part of a file from the page cache, so that the next read comes from the disk.
+#[cfg(target_os = "linux")]
+pub(super) fn evict(file: &File, offset: u64, bytes: u64) {
+    let descriptor = std::os::fd::AsRawFd::as_raw_fd(file);
+    let (offset, bytes) = (offset as libc::off_t, bytes as libc::off_t);
+    // SAFETY: the descriptor is open, and no memory is passed.
+    unsafe { libc::posix_fadvise(descriptor, offset, bytes, libc::POSIX_FADV_DONTNEED) };
+}
+
+#[cfg(not(target_os = "linux"))]
+pub(super) fn evict(_file: &File, _offset: u64, _bytes: u64) {}
+
 /// Returns true if the error means that the file is damaged or missing, rather than an unrelated
 /// failure such as a lack of descriptors.
 pub(super) fn is_damage(error: &io::Error) -> bool {
@@ -181,7 +197,7 @@ pub(super) fn is_damage(error: &io::Error) -> bool {
         || error.raw_os_error() == Some(libc::EIO)
 }
 
-fn damaged(reason: String) -> io::Error {
+pub(super) fn damaged(reason: String) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, reason)
 }
 

@@ -1,30 +1,74 @@
-//! A queue of SST files to verify because a read, a compaction or the scrub failed on them.
+//! A queue of files to verify because a read, a compaction or the scrub failed on them.
 //!
 //! RocksDB reports errors as text only, so the file is taken from the message.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 
-/// The first error message per file number; `None` for messages that name no file.
+use crate::Cf;
+
+/// Maximum number of failed reads of blobs that wait to be examined. Further ones are dropped, and
+/// are reported again when they are retried.
+const MAX_BLOB_READS: usize = 64;
+
+/// The first error message per SST file number; `None` for messages that name no file.
 pub(super) type SuspectFiles = BTreeMap<Option<u64>, String>;
 
-/// The SST files that are waiting to be verified. Reporting never blocks for long.
+/// Signs of damage to blob files.
 #[derive(Default)]
-pub(super) struct SuspectQueue(Mutex<SuspectFiles>);
+pub(super) struct BlobSuspects {
+    /// File numbers.
+    pub(super) files: BTreeSet<u64>,
+    /// The family, start and end of reads that failed on a blob.
+    pub(super) reads: BTreeSet<(Cf, Vec<u8>, Vec<u8>)>,
+}
+
+/// The files that are waiting to be verified. Reporting never blocks for long.
+#[derive(Default)]
+pub(super) struct SuspectQueue {
+    ssts: Mutex<SuspectFiles>,
+    blobs: Mutex<BlobSuspects>,
+    /// A compaction has failed on a blob, which only garbage collection reads.
+    collection_failed: AtomicBool,
+}
 
 impl SuspectQueue {
     /// Records an error message of RocksDB.
     pub(super) fn report(&self, message: &str) {
-        self.add(named_file(message), message);
+        if is_blob_damage(message) {
+            self.collection_failed.store(true, Ordering::Relaxed);
+        } else {
+            self.add(named_file(message), message);
+        }
     }
 
     pub(super) fn add(&self, file: Option<u64>, message: &str) {
-        self.0.lock().entry(file).or_insert_with(|| message.to_owned());
+        self.ssts.lock().entry(file).or_insert_with(|| message.to_owned());
+    }
+
+    pub(super) fn add_blob_file(&self, number: u64) {
+        self.blobs.lock().files.insert(number);
+    }
+
+    pub(super) fn add_blob_read(&self, cf: Cf, start: &[u8], end: &[u8]) {
+        let reads = &mut self.blobs.lock().reads;
+        if reads.len() < MAX_BLOB_READS {
+            reads.insert((cf, start.to_vec(), end.to_vec()));
+        }
     }
 
     pub(super) fn take(&self) -> SuspectFiles {
-        std::mem::take(&mut self.0.lock())
+        std::mem::take(&mut self.ssts.lock())
+    }
+
+    pub(super) fn take_blobs(&self) -> BlobSuspects {
+        std::mem::take(&mut self.blobs.lock())
+    }
+
+    pub(super) fn take_collection_failure(&self) -> bool {
+        self.collection_failed.swap(false, Ordering::Relaxed)
     }
 }
 
@@ -32,8 +76,17 @@ impl SuspectQueue {
 pub(super) fn is_file_damage(message: &str) -> bool {
     let is_missing = message.contains("for random read") && message.contains("No such file");
     let is_unreadable = message.contains("While pread") && message.contains("Input/output error");
-    message.starts_with("Corruption")
-        || ((is_missing || is_unreadable) && named_file(message).is_some())
+    let names_file = || named_file(message).is_some() || message.contains(".blob");
+    message.starts_with("Corruption") || ((is_missing || is_unreadable) && names_file())
+}
+
+/// Returns whether the message reports damage to a blob file. The texts are those of RocksDB's
+/// `db/blob/blob_file_reader.cc` and `blob_log_format.cc`.
+pub(super) fn is_blob_damage(message: &str) -> bool {
+    let marks = [".blob", " blob", " Blob ", "Column family ID mismatch"];
+    is_file_damage(message)
+        && named_file(message).is_none()
+        && marks.iter().any(|mark| message.contains(mark))
 }
 
 /// Returns true if the message reports a valid SST file whose unique ID differs from the

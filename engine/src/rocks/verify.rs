@@ -12,6 +12,8 @@
 //! | the end of the MANIFEST, with its ingests | the MANIFEST's checksum (`manifest`) |
 //! | an SST file of the Raft log or of metadata, or its end | its size in the MANIFEST |
 //!
+//! A lost SST or blob file of region data is not fatal (module `damage`).
+//!
 //! The contents of SST files are not read here. RocksDB checks a file's unique id when it first
 //! opens the file, and a block's checksum when it reads the block.
 

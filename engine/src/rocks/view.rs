@@ -5,7 +5,7 @@
 use rocksdb::{DBPinnableSlice, ReadOptions};
 
 use super::RocksShared;
-use super::damage;
+use super::{damage, suspects};
 use crate::{Cf, Damage, EngineError};
 
 /// The database as seen by one read.
@@ -29,7 +29,7 @@ impl<'a> ReadView<'a> {
     ) -> Result<Option<DBPinnableSlice<'a>>, EngineError> {
         let found = self.shared.database().get_pinned_cf_opt(self.shared.family(cf), key, options);
         self.check_keys(cf, &[key])?;
-        found.map_err(|error| self.failed(cf, &error))
+        found.map_err(|error| self.failed_on_key(cf, key, &error))
     }
 
     /// Fails if a key is lost or was excised since this view was created. Call it after the read.
@@ -63,7 +63,22 @@ impl<'a> ReadView<'a> {
         excised.check(since, cf, |it| *start < *it.end && (end.is_empty() || *it.start < *end))
     }
 
-    pub(super) fn failed(self, cf: Cf, error: &rocksdb::Error) -> EngineError {
+    /// Converts the error of a point read, and reports damage.
+    pub(super) fn failed_on_key(self, cf: Cf, key: &[u8], error: &rocksdb::Error) -> EngineError {
+        self.failed(cf, (key, &[key, &[0]].concat()), error)
+    }
+
+    /// Converts the error of a read of `[start, end)`, and reports damage.
+    pub(super) fn failed(
+        self,
+        cf: Cf,
+        (start, end): (&[u8], &[u8]),
+        error: &rocksdb::Error,
+    ) -> EngineError {
+        if suspects::is_blob_damage(error.as_ref()) {
+            self.shared.damage.suspects.add_blob_read(cf, start, end);
+            return EngineError::unreadable(cf, error.to_string());
+        }
         damage::read_failed(self.shared, cf, error)
     }
 }

@@ -84,7 +84,7 @@ fn one_file(cf: Cf) -> (TempDir, RocksEngine, PathBuf) {
     (dir, engine, file)
 }
 
-fn count(reader: &dyn Reader, cf: Cf, direction: Direction) -> Result<u32, EngineError> {
+pub(crate) fn count(reader: &dyn Reader, cf: Cf, direction: Direction) -> Result<u32, EngineError> {
     let mut count = 0;
     reader.scan(cf, b"", b"", direction, &mut |_, _| {
         count += 1;
@@ -94,11 +94,11 @@ fn count(reader: &dyn Reader, cf: Cf, direction: Direction) -> Result<u32, Engin
 }
 
 #[track_caller]
-fn assert_damaged<T: std::fmt::Debug>(result: Result<T, EngineError>) {
+pub(crate) fn assert_damaged<T: std::fmt::Debug>(result: Result<T, EngineError>) {
     assert!(matches!(result, Err(EngineError::Damaged { cf: Cf::Data, .. })), "{result:?}");
 }
 
-fn wait_until(mut condition: impl FnMut() -> bool) {
+pub(crate) fn wait_until(mut condition: impl FnMut() -> bool) {
     let deadline = Instant::now() + Duration::from_secs(60);
     while !condition() {
         assert!(Instant::now() < deadline, "timed out");
@@ -303,6 +303,23 @@ fn damaged_metadata_of_an_open_file_is_repaired_from_memory() {
         assert_eq!(engine.damage(), []);
         assert_eq!(count(&engine, cf, Direction::Forward), Ok(KEYS));
         wait_until(|| !file.exists());
+    }
+}
+
+#[test]
+fn the_scrub_verifies_every_partition_of_the_index_and_the_filter() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = open(dir.path()).unwrap();
+    put(&engine, Cf::Lock, 0..20_000);
+    engine.flush().unwrap();
+    drop(engine);
+    // The file ends with 25 KB of filter, 8 KB of index and 1 KB of properties.
+    for from_end in [3_000, 6_000, 15_000, 25_000] {
+        let damaged = crate::disk::copy(dir.path());
+        let engine = open(damaged.path()).unwrap();
+        flip(&files(damaged.path(), Cf::Lock).pop().unwrap(), |size| size - from_end);
+        scrub(&engine).unwrap();
+        assert_eq!(engine.take_repaired().len() + engine.damage().len(), 1, "{from_end}");
     }
 }
 

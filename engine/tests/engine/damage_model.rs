@@ -1,4 +1,4 @@
-//! Seeded damage to real SST files, checked against a map: no read is ever wrong, and excising
+//! Seeded damage to real SST and blob files, checked against a map: no read is ever wrong, and excising
 //! changes nothing outside the reported ranges.
 
 use std::collections::BTreeMap;
@@ -8,6 +8,7 @@ use std::os::unix::fs::MetadataExt as _;
 
 use quorate_engine::{Cf, Direction, Engine, EngineError, Reader, RocksEngine, WriteBatch};
 
+use crate::blobs::blob_files;
 use crate::damage::{covers, files, flip, key, scrub, truncate};
 use crate::disk::open;
 
@@ -46,7 +47,9 @@ fn write(engine: &RocksEngine, cf: Cf, model: &mut Model, rng: &mut Rng) {
                 batch.delete(cf, key);
             }
             _ => {
-                let value = rng.below(u64::MAX).to_le_bytes().repeat(rng.below(60) as usize);
+                // One value in twenty is large enough for a blob file.
+                let words = if rng.below(20) == 0 { 200 } else { rng.below(60) as usize };
+                let value = rng.below(u64::MAX).to_le_bytes().repeat(words);
                 model.insert(key.clone(), value.clone());
                 batch.put(cf, key, value);
             }
@@ -101,7 +104,7 @@ fn run(seed: u64) -> usize {
     }
     write(&engine, cf, &mut model, &mut rng);
     drop((snapshots, engine));
-    let mut files = files(dir.path(), cf);
+    let mut files = [files(dir.path(), cf), blob_files(dir.path())].concat();
     for _ in 0..files.len().min(1 + rng.below(3) as usize) {
         let file = files.swap_remove(rng.below(files.len() as u64) as usize);
         match rng.below(10) {
@@ -128,7 +131,7 @@ fn run(seed: u64) -> usize {
         let needs_restart = inode().is_some_and(|after| Some(after) != before);
         model.retain(|key, _| !covers(&damage, key));
         excised += 1;
-        assert!(excised < 30, "{damage:?} remains");
+        assert!(excised < 200, "{damage:?} remains");
         write(&engine, cf, &mut model, &mut rng);
         if rng.below(4) == 0 || needs_restart {
             drop(engine);

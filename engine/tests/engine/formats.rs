@@ -48,3 +48,27 @@ fn a_format_1_directory_gains_the_new_families() {
     assert!(Cf::ALL.iter().all(|cf| engine.get(*cf, b"new").unwrap().is_some()));
     assert_eq!(engine.get(Cf::Data, b"k").unwrap().unwrap(), "old");
 }
+
+/// Release 0.1.0 has the same RocksDB, but configures neither blob files nor partitioned indexes.
+#[test]
+fn a_release_without_blob_files_reads_and_compacts_them() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = open(dir.path()).unwrap();
+    crate::blobs::put(&engine, Cf::Data, 0..100, 1);
+    drop(engine);
+
+    let (options, path) = (rocksdb::Options::default(), dir.path().join("db"));
+    let names = rocksdb::DB::list_cf(&options, &path).unwrap();
+    let old = rocksdb::DB::open_cf(&options, &path, names).unwrap();
+    let (data, key) = (old.cf_handle("data").unwrap(), crate::damage::key);
+    old.delete_cf(data, key(7)).unwrap();
+    old.compact_range_cf(data, None::<&[u8]>, None::<&[u8]>);
+    assert_eq!(old.get_cf(data, key(8)).unwrap().unwrap(), crate::blobs::value(8, 1));
+    drop(old);
+
+    let engine = open(dir.path()).unwrap();
+    crate::damage::scrub(&engine).unwrap();
+    assert_eq!(engine.damage(), []);
+    assert_eq!(engine.get(Cf::Data, &key(7)), Ok(None));
+    assert_eq!(engine.get(Cf::Data, &key(9)).unwrap().unwrap(), crate::blobs::value(9, 1));
+}

@@ -29,7 +29,7 @@ pub(super) async fn take(joiner: &Joiner, last: &watch::Sender<DiskUsage>) {
     let taken = tokio::task::spawn_blocking(move || {
         let stats = engine.stats();
         let disk = space(&dir).unwrap_or_default();
-        DiskUsage { disk, used: stats.sst_bytes + stats.wal_bytes }
+        DiskUsage { disk, used: stats.sst_bytes + stats.blob_bytes + stats.wal_bytes }
     });
     match taken.await {
         Ok(sample) => drop(last.send_replace(sample)),

@@ -1,0 +1,187 @@
+//! Finds the keys whose values are in damaged parts of blob files. See `docs/adr/0063`.
+//!
+//! RocksDB's errors name neither the key nor, usually, the file. So this module reads each key that
+//! may be affected, and records those that fail as lost (module `lost`). Damage to a value that was
+//! overwritten or deleted costs nothing. Excising a lost range deletes its references, so no blob
+//! file is ever patched; garbage collection removes the damaged one.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::ops::{ControlFlow, Range};
+
+use rocksdb::ReadOptions;
+use tracing::warn;
+
+use super::blob::{self, BlobVerifier, LiveBlob};
+use super::damage::{LiveSst, live_files};
+use super::sst::{self, SstFile};
+use super::suspects::{BlobSuspects, is_blob_damage};
+use super::{RocksShared, ffi, lost};
+use crate::{Cf, Damage, EngineError, RocksEngine};
+
+/// Maximum number of ranges that one finding adds. More keys than this are merged into ranges,
+/// which also contain intact keys.
+const MAX_RANGES: usize = 64;
+
+type Keys = BTreeSet<Vec<u8>>;
+
+/// Examines the suspects. The caller holds the lock on the damage findings.
+pub(super) fn examine(engine: &RocksEngine, suspects: BlobSuspects) -> Result<(), EngineError> {
+    let shared = &*engine.shared;
+    if suspects.files.is_empty() && suspects.reads.is_empty() {
+        return Ok(());
+    }
+    // With an injected file system, the files cannot be read directly.
+    for file in blob::list_all(shared)?.iter().filter(|_| shared.can_link()) {
+        // A failed read may be the first of many, if a whole file is lost.
+        if suspects.files.contains(&file.number)
+            || (!suspects.reads.is_empty() && BlobVerifier::open(file).is_err())
+        {
+            examine_file(engine, file)?;
+        }
+    }
+    for (cf, start, end) in suspects.reads {
+        let mut keys = Keys::new();
+        ffi::scan_keys(shared.database(), shared.family(cf), &start, &end, &mut |key, is_blob| {
+            keys.extend(is_blob.then(|| key.to_vec()));
+            ControlFlow::Continue(())
+        });
+        let dir = shared.database().path().display();
+        record_unreadable(engine, cf, &keys, &format!("{dir}: a value in a blob file is invalid"))?;
+    }
+    Ok(())
+}
+
+/// Queues the blob files that are missing or have the wrong size.
+pub(super) fn check_sizes(shared: &RocksShared) -> Result<(), EngineError> {
+    for file in blob::list_all(shared)? {
+        if !file.path.metadata().is_ok_and(|found| found.len() == file.size()) {
+            shared.damage.suspects.add_blob_file(file.number);
+        }
+    }
+    Ok(())
+}
+
+/// Examines the files on which garbage collection has failed. It also fails on overwritten and
+/// deleted values whose references still exist, so those are compacted away. Collection must be
+/// disabled.
+pub(super) fn unblock_collection(
+    engine: &RocksEngine,
+    files: &[LiveBlob],
+) -> Result<(), EngineError> {
+    let shared = &*engine.shared;
+    for file in files {
+        let keys = {
+            let _findings = shared.damage.findings.lock();
+            examine_file(engine, file)?
+        };
+        if !keys.is_empty() {
+            shared.database().compact_range_cf(shared.family(file.cf), keys.first(), keys.last());
+        }
+    }
+    Ok(())
+}
+
+/// Verifies a file, and records the keys that it makes unreadable. Returns all keys that have a
+/// version in its damaged part.
+fn examine_file(engine: &RocksEngine, file: &LiveBlob) -> Result<Keys, EngineError> {
+    let (shared, path) = (&*engine.shared, file.path.display());
+    let (offsets, error) = match damaged_part(file) {
+        Ok(Some(found)) => found,
+        Ok(None) => return Ok(Keys::new()),
+        Err(error) => {
+            warn!(%path, %error, "cannot verify a blob file");
+            return Ok(Keys::new());
+        }
+    };
+    let mut keys = Keys::new();
+    // Compactions move references meanwhile, so repeat until every live file has been searched.
+    let mut searched = BTreeSet::new();
+    loop {
+        let (referrers, live) = (blob::list(shared, file.cf)?.referrers, live_files(shared)?);
+        let mut is_complete = true;
+        for number in referrers.into_iter().filter(|number| searched.insert(*number)) {
+            // Damage to the SST file itself is left to the scrub and to reads.
+            is_complete &= live
+                .get(&number)
+                .is_some_and(|sst| find_references(sst, file.number, &offsets, &mut keys).is_ok());
+        }
+        if is_complete {
+            break;
+        }
+    }
+    if !record_unreadable(engine, file.cf, &keys, &format!("{path}: {error}"))? && !keys.is_empty()
+    {
+        warn!(%path, %error, "a blob file is damaged, but no further key is unreadable");
+    }
+    Ok(keys)
+}
+
+/// Returns a range of offsets that contains all damage to the file, and the first error.
+fn damaged_part(file: &LiveBlob) -> io::Result<Option<(Range<u64>, io::Error)>> {
+    let mut verifier = match BlobVerifier::open(file) {
+        Err(error) if sst::is_damage(&error) => return Ok(Some((0..file.size(), error))),
+        result => result?,
+    };
+    let mut found = None;
+    while !verifier.is_finished() {
+        let start = verifier.offset;
+        match verifier.verify_next() {
+            Ok(()) => {}
+            Err(error) if sst::is_damage(&error) => {
+                found.get_or_insert((start..start, error)).0.end = verifier.offset;
+            }
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(found)
+}
+
+/// Adds the keys for which an SST file refers to `offsets` of the blob file `number`.
+fn find_references(
+    file: &LiveSst,
+    number: u64,
+    offsets: &Range<u64>,
+    keys: &mut Keys,
+) -> io::Result<()> {
+    let sst = SstFile::open(&file.path, file.size)?;
+    for block in &sst.blocks {
+        // A damaged or blanked block has no usable references.
+        let _ = sst.visit_entries(block.handle, &mut |key, value| {
+            let reference = blob::reference(key, value);
+            let inside = reference.filter(|(_, file, at)| *file == number && offsets.contains(at));
+            keys.extend(inside.map(|(key, ..)| key.to_vec()));
+        });
+    }
+    Ok(())
+}
+
+/// Reads the keys, and records those whose values are damaged as lost. Returns true if it recorded
+/// any.
+fn record_unreadable(
+    engine: &RocksEngine,
+    cf: Cf,
+    keys: &Keys,
+    reason: &str,
+) -> Result<bool, EngineError> {
+    let shared = &*engine.shared;
+    let mut options = ReadOptions::default();
+    options.fill_cache(false);
+    let is_unreadable = |key: &&Vec<u8>| {
+        let read = || shared.database().get_pinned_cf_opt(shared.family(cf), key, &options);
+        shared.damage.lost.check(cf, |range| range.range().contains(key)).is_ok()
+            && read().is_err_and(|error| is_blob_damage(error.as_ref()))
+    };
+    let unreadable: Vec<_> = keys.iter().filter(is_unreadable).collect();
+    if unreadable.is_empty() {
+        return Ok(false);
+    }
+    let range = |run: &[&Vec<u8>]| Damage {
+        cf,
+        start: run[0].clone().into(),
+        end: [&run[run.len() - 1][..], &[0]].concat().into(),
+        reason: reason.to_owned(),
+    };
+    let ranges = unreadable.chunks(unreadable.len().div_ceil(MAX_RANGES)).map(range);
+    lost::add(engine, ranges.collect()).map(|()| true)
+}
