@@ -82,7 +82,7 @@ crate_tests() {
         cp -r "$(dirname "$manifest")" "$copy"
     fi
     pkg-config --exists openssl || install_packages "OpenSSL's headers" libssl-dev pkg-config
-    # That one scans backwards, so it runs before others have made raw keys split.
+    # raw_write_million scans backwards, so it runs before other tests split the raw key range.
     some_crate_tests raw_write_million &&
         some_crate_tests --skip raw_write_million
 }
@@ -138,7 +138,7 @@ prepare() {
         fi
         ;;
     rust)
-        # They want forty regions among transactional keys. Raw ones stay in one: this client scans
+        # The tests need forty transactional regions. Raw keys stay in one region: this client scans
         # backwards within one region only.
         for byte in $(seq 6 6 255); do
             "$QUORATE" region split "$(printf 'x%s%02x' '\x00\x00\x00\x' "$byte")" >/dev/null

@@ -27,6 +27,9 @@ pub(crate) fn man(dir: &Path) -> CliResult {
             ))
         },
     )?;
-    output::note(&format!("pages written; begin with: man {}", dir.join("quorate.1").display()));
+    output::note(&format!(
+        "man pages written; start with: man {}",
+        dir.join("quorate.1").display()
+    ));
     Ok(())
 }

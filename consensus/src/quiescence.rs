@@ -178,7 +178,7 @@ mod tests {
         assert!(equal(), "in any order");
         assert_eq!(leader.leader_digest(there), leader.leader_digest(third));
         leader.leave(&marks[1]);
-        assert!(!equal(), "one has woken up");
+        assert!(!equal(), "one group has woken up");
         // A different last index gives a different hash.
         leader.enter(&led(2, 21));
         assert!(!equal());

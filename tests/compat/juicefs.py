@@ -57,7 +57,7 @@ def quorate(*arguments):
 
 
 def ask(method, path, body=None, headers=None):
-    """One WebDAV request; what it answers."""
+    """Sends one WebDAV request and returns the response."""
     connection = http.client.HTTPConnection("127.0.0.1", PORT, timeout=120)
     connection.request(method, f"/{path}", body, headers or {})
     answer = connection.getresponse()

@@ -84,7 +84,7 @@ program("region", "split", "compat/many/01000", "compat/many/02000")
 
 
 def read(keys):
-    """All of them that are there, from whichever regions."""
+    """Returns the values of the keys that exist, across regions."""
     found = {}
     for start in range(0, len(keys), 500):
         found.update(client.batch_get(keys[start : start + 500]))

@@ -54,14 +54,14 @@ fn serves_at(host: &str, names: Option<&FakeDns>) {
     let joined = node("placement", 2, &second, &flags);
     let store = node("store", 1, &free(), &[format!("--placement={member}")]);
     ready(&store);
-    let log = until("the store says who it is", RECOVERY_TIMEOUT, || {
+    let log = until("the store reports its id", RECOVERY_TIMEOUT, || {
         let log = store.log_text();
         let says = |line: &str| line.starts_with("joined as s") || line.starts_with("serving as s");
         if log.lines().any(says) { Ok(log) } else { Err(log) }
     });
     assert!(!log.contains("panicked"), "{log}");
     run_cli(&["kv", "put", "a", "b", "--placement", &member]).with_code(0);
-    let members = until("the second member is there", RECOVERY_TIMEOUT, || {
+    let members = until("the second member has joined", RECOVERY_TIMEOUT, || {
         let ran = run_cli(&["status", "-o", "plain", "--placement", &member]);
         if ran.stdout.contains(&second) { Ok(ran.stdout) } else { Err(ran.stdout + &ran.stderr) }
     });

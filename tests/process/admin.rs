@@ -103,13 +103,13 @@ async fn replicas(cluster: &Cluster) {
 
     // Add a permanent learner on the store that lost the replica.
     let add = ["region", "add-replica", &region, &follower, "--learner"];
-    eventually("a learner is taken", RECOVERY_TIMEOUT, || async {
+    eventually("adding a learner is accepted", RECOVERY_TIMEOUT, || async {
         let ran = cluster.quorate(&add);
         if ran.code == 0 { Ok(()) } else { Err(ran.stderr) }
     })
     .await;
     let member = format!("{region}/{follower}");
-    until("the learner stays one", CHANGE_TIMEOUT, || {
+    until("the learner is not promoted", CHANGE_TIMEOUT, || {
         let members = cluster.quorate(&["member", "list", &region]).with_code(0).stdout;
         let line = members.lines().find(|line| line.starts_with(&format!("{member}\t")));
         let kept = line.is_some_and(|line| line.contains("\tKeepAsLearner\tanalytics\t"));
@@ -190,7 +190,7 @@ fn a_store_joins(cluster: &Cluster) {
     let mut node = TestProcess::new(cluster.home(), "store", 5, vec![join]);
     node.start();
     node.wait_ready(RECOVERY_TIMEOUT);
-    let output = until("the store says who it is", RECOVERY_TIMEOUT, || {
+    let output = until("the store reports its id", RECOVERY_TIMEOUT, || {
         let log = node.log_text();
         let line = log.lines().find(|line| line.starts_with("joined as s")).map(str::to_owned);
         line.ok_or(log)

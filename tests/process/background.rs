@@ -26,7 +26,7 @@ async fn backups_are_throttled_for_writers_unless_limits_are_lifted() {
     };
     create(&["--mib-per-sec", "0"]);
     assert_eq!(pauses(), 0);
-    eventually("a backup meets the writer", RECOVERY_TIMEOUT, || async {
+    eventually("a backup pauses for the writer", RECOVERY_TIMEOUT, || async {
         create(&["--cpu-percent", "1"]);
         (pauses() > 0).then_some(()).ok_or("no pause".to_owned())
     })

@@ -95,7 +95,7 @@ async fn advance_safe_point(cluster: &Cluster, target_ts: u64) -> Timestamp {
     let placement = cluster.placement().await;
     // The safe point has a minimum step, so it could otherwise stall just below a held timestamp.
     let due_ms = Timestamp::from_u64(target_ts).physical_ms + 1_500;
-    eventually("one step is enough", TIMEOUT, || async {
+    eventually("one safe point update can reach the target", TIMEOUT, || async {
         let now = placement.timestamp().await.map_err(|error| error.to_string())?;
         (now.physical_ms > due_ms).then_some(()).ok_or(format!("{now:?}"))
     })
@@ -221,7 +221,7 @@ async fn only_recent_backups_resume_and_restores_keep_their_mode() {
 
     let over = command(&cluster, "restore repo latest --overwrite --mib-per-sec 1");
     let running = BackgroundCommand::start(over);
-    eventually("it has begun", TIMEOUT, || async {
+    eventually("the restore has started", TIMEOUT, || async {
         client.get("\0quorate/unfinished-restore").await.unwrap().ok_or("no marker".to_owned())
     })
     .await;
@@ -248,7 +248,7 @@ async fn first_of_two_concurrent_backups_wins() {
     // use.
     client.put("z", "later").await.unwrap();
     signal(libc::SIGCONT);
-    assert!(until("the slow one has ended", TIMEOUT, || slow.exit_status()).success());
+    assert!(until("the slow backup has ended", TIMEOUT, || slow.exit_status()).success());
     let slow: Value = serde_json::from_slice(&std::fs::read(&output_file).unwrap()).unwrap();
     assert!(manifest() == first, "the manifest was replaced");
     assert_eq!((&slow["name"], &slow["keys"]), (&quick["name"], &quick["keys"]));
@@ -293,7 +293,7 @@ async fn a_flipped_byte_is_named_never_restored_and_repaired() {
     client.put_with_ttl("brief", "", Duration::from_secs(2)).await.unwrap();
     let keys = json(backup(&cluster, "create repo"))["keys"].as_u64().unwrap();
     let over_ms = client.placement().timestamp().await.unwrap().physical_ms + 3_000;
-    eventually("it expires", TIMEOUT, || async {
+    eventually("the key expires", TIMEOUT, || async {
         let is_over = client.placement().timestamp().await.unwrap().physical_ms > over_ms;
         (is_over && client.get("brief").await.unwrap().is_none()).then_some(()).ok_or(String::new())
     })

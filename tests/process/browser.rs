@@ -43,7 +43,8 @@ impl Browser {
         for variable in ["HOME", "TMPDIR", "XDG_CONFIG_HOME", "XDG_CACHE_HOME"] {
             command.env(variable, home.path());
         }
-        let driver = spawner::spawn(command).expect("chromedriver, as scripts/test.sh installs it");
+        let driver =
+            spawner::spawn(command).expect("chromedriver on the PATH; scripts/test.sh installs it");
         // Another test may have installed it already.
         #[allow(deprecated, reason = "reqwest wants a provider even for plain HTTP")]
         let _ = rustls::crypto::ring::default_provider().install_default();

@@ -17,28 +17,33 @@ async fn replicas_serve(cluster: &Cluster, when: &str) {
     let client = cluster.client().await;
     client.put("k", when.to_owned()).await.unwrap();
     for (node, id) in cluster.stores.iter().zip(cluster.store_ids()) {
-        eventually(&format!("{} knows its age {when}", node.name), RECOVERY_TIMEOUT, || async {
-            let region = client.locate("k").await.map_err(|error| error.to_string())?.region;
-            let context = kvrpcpb::Context {
-                region_id: region.id.0,
-                region_epoch: Some(region.epoch.into()),
-                peer: region.peer_on(id).copied().map(Into::into),
-                stale_read: true,
-                stale_ms: 2_000,
-                ..Default::default()
-            };
-            let key = "k".into();
-            let request =
-                kvrpcpb::RawGetRequest { context: Some(context), key, ..Default::default() };
-            let mut store =
-                TikvConnection::connect(&node.address).await.map_err(|error| error.to_string())?;
-            let response = store.kv::<_, kvrpcpb::RawGetResponse>("RawGet", request).await;
-            let response = response.map_err(|error| error.to_string())?;
-            match response.region_error {
-                None => Ok(()),
-                Some(error) => Err(format!("{error:?}")),
-            }
-        })
+        eventually(
+            &format!("{} serves stale reads ({when})", node.name),
+            RECOVERY_TIMEOUT,
+            || async {
+                let region = client.locate("k").await.map_err(|error| error.to_string())?.region;
+                let context = kvrpcpb::Context {
+                    region_id: region.id.0,
+                    region_epoch: Some(region.epoch.into()),
+                    peer: region.peer_on(id).copied().map(Into::into),
+                    stale_read: true,
+                    stale_ms: 2_000,
+                    ..Default::default()
+                };
+                let key = "k".into();
+                let request =
+                    kvrpcpb::RawGetRequest { context: Some(context), key, ..Default::default() };
+                let mut store = TikvConnection::connect(&node.address)
+                    .await
+                    .map_err(|error| error.to_string())?;
+                let response = store.kv::<_, kvrpcpb::RawGetResponse>("RawGet", request).await;
+                let response = response.map_err(|error| error.to_string())?;
+                match response.region_error {
+                    None => Ok(()),
+                    Some(error) => Err(format!("{error:?}")),
+                }
+            },
+        )
         .await;
     }
 }
@@ -70,7 +75,7 @@ async fn timestamps_stay_monotonic_when_a_fast_wall_clock_is_corrected() {
         if ahead >= 3_500_000 { Ok(now) } else { Err(format!("{ahead} ms")) }
     })
     .await;
-    asking.await_progress("an hour ahead").await;
+    asking.await_progress("with a clock an hour ahead").await;
     replicas_serve(&cluster, "an hour ahead").await;
 
     let name = cluster.placements[wrong].name.clone();
@@ -80,7 +85,7 @@ async fn timestamps_stay_monotonic_when_a_fast_wall_clock_is_corrected() {
     clock.set_ahead(Duration::ZERO).unwrap();
     let after = placement.timestamp().await.unwrap();
     assert!(after > ahead, "{after:?} after {ahead:?}");
-    asking.await_progress("by a clock that was corrected").await;
+    asking.await_progress("after the clock is corrected").await;
     replicas_serve(&cluster, "corrected").await;
     event(&cluster, "clock-jumped", &[&name, "back by 3600 s"]).await;
     assert_eq!(metric(&cluster.placements[wrong], "quorate_clock_jumps_total"), 2);
@@ -90,7 +95,7 @@ async fn timestamps_stay_monotonic_when_a_fast_wall_clock_is_corrected() {
     cluster.stores[0].kill();
     cluster.stores[0].start();
     cluster.placements[wrong].kill();
-    eventually("another one leads", RECOVERY_TIMEOUT, || async {
+    eventually("another member leads", RECOVERY_TIMEOUT, || async {
         let now = placement.timestamp().await.map_err(|error| error.to_string())?;
         if now > after { Ok(()) } else { Err(format!("{now:?} after {after:?}")) }
     })
@@ -98,6 +103,6 @@ async fn timestamps_stay_monotonic_when_a_fast_wall_clock_is_corrected() {
     cluster.placements[wrong].start();
     cluster.wait_healthy().await;
     replicas_serve(&cluster, "another leader").await;
-    asking.await_progress("by another leader").await;
+    asking.await_progress("from another leader").await;
     asking.check().await;
 }

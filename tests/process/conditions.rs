@@ -39,7 +39,7 @@ pub(crate) fn metric(node: &TestProcess, sample: &str) -> u64 {
 pub(crate) async fn await_condition(cluster: &Cluster, node: &TestProcess, kind: &str) -> String {
     let name = shown(cluster, node, kind, true).await;
     event(cluster, kind, &[&format!("{name} ")]).await;
-    eventually("the status names it", TIMEOUT, || async {
+    eventually("the status names the condition", TIMEOUT, || async {
         let ran = cluster.quorate(&["status", "-o", "plain"]);
         let is_named =
             ["has", "uses"].iter().any(|it| ran.stdout.contains(&format!("· {name} {it}")));
@@ -57,7 +57,9 @@ pub(crate) async fn await_condition_end(cluster: &Cluster, node: &TestProcess, k
 /// Waits until the process and placement agree on a condition. Returns the process's name in
 /// placement.
 async fn shown(cluster: &Cluster, node: &TestProcess, kind: &str, holds: bool) -> String {
-    let page = until("it answers", TIMEOUT, || node.health().map_err(|error| error.to_string()));
+    let page = until("the health page responds", TIMEOUT, || {
+        node.health().map_err(|error| error.to_string())
+    });
     let name = if page["role"] == "store" { format!("s{}", page["id"]) } else { node.name.clone() };
     let placement = cluster.placement().await;
     eventually(&format!("{kind} of {name} is {holds}"), TIMEOUT, || async {

@@ -58,14 +58,14 @@ async fn a_lone_placement_member_is_started_at_another_port() {
             Err(status.stdout + &status.stderr)
         }
     };
-    until("it names itself", RECOVERY_TIMEOUT, || named(&lone));
+    until("the member reports its address", RECOVERY_TIMEOUT, || named(&lone));
     for _ in 0..2 {
         lone.terminate();
         assert_eq!(lone.wait_for_exit(RECOVERY_TIMEOUT).code(), Some(0));
         lone.move_to(free_pair());
         lone.start();
         lone.wait_ready(RECOVERY_TIMEOUT);
-        until("it names itself where it is now", RECOVERY_TIMEOUT, || named(&lone));
+        until("the member reports its new address", RECOVERY_TIMEOUT, || named(&lone));
     }
     // A copy is rejected while the original runs.
     let copy = cluster.home().join("copy");

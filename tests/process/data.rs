@@ -166,7 +166,7 @@ async fn import_handles_common_encodings(cluster: &Cluster, client: &Client) {
 
 /// Runs each command that prints data into a closed pipe and into a narrow terminal.
 fn output_for_pipes_and_narrow_windows(cluster: &Cluster) {
-    until("the status has its sentence about the safe point", RECOVERY_TIMEOUT, || {
+    until("the status reports the safe point", RECOVERY_TIMEOUT, || {
         let status = cluster.quorate(&["status"]).stdout;
         status.contains("safe point").then_some(()).ok_or(status)
     });

@@ -38,7 +38,10 @@ fn demo_in(home: &Path, name: &str, more: &[&str]) -> CommandOutput {
     let ran = finish_within(&mut command, &arguments, LIMIT + Duration::from_secs(60));
     println!("{}{}", ran.stderr, ran.stdout);
     if ran.code == 0 {
-        assert!(ran.stderr.contains(temporary.to_str().unwrap()), "it has run elsewhere");
+        assert!(
+            ran.stderr.contains(temporary.to_str().unwrap()),
+            "the demo ran in another directory"
+        );
         let left: Vec<_> = temporary.read_dir().unwrap().collect();
         assert!(left.is_empty(), "left behind: {left:?}");
     }
@@ -174,7 +177,7 @@ fn interrupted(stores: usize) {
         .stderr(Stdio::piped())
         .spawn()
         .unwrap();
-    until("its stores run", LIMIT, || {
+    until("the demo's stores run", LIMIT, || {
         let running = processes_of(&dir);
         if running.len() >= stores { Ok(()) } else { Err(format!("{running:?}")) }
     });
@@ -185,7 +188,7 @@ fn interrupted(stores: usize) {
     println!("{stores} stores: {said}{}", String::from_utf8_lossy(&ended.stderr));
     assert_eq!(ended.status.code(), Some(1), "{said}");
     assert!(said.starts_with("FAIL: split: interrupted"), "{said}");
-    until("its processes are gone", LIMIT, || {
+    until("the demo's processes have exited", LIMIT, || {
         let running = processes_of(&dir);
         if running.is_empty() { Ok(()) } else { Err(format!("{running:?}")) }
     });

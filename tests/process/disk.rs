@@ -109,7 +109,7 @@ fn value(number: usize) -> Bytes {
 /// Writes a key, retrying until it succeeds.
 async fn put(client: &Client, key: impl Into<Bytes>, value: impl Into<Bytes>) {
     let (key, value) = (key.into(), value.into());
-    retried("a write is taken", TIMEOUT, || client.put(key.clone(), value.clone())).await;
+    retried("a write is accepted", TIMEOUT, || client.put(key.clone(), value.clone())).await;
 }
 
 /// Checks that with `leader`, puts are rejected because of the `full` store, but reads and deletes
@@ -117,7 +117,7 @@ async fn put(client: &Client, key: impl Into<Bytes>, value: impl Into<Bytes>) {
 async fn only_values_are_refused(cluster: &Cluster, leader: StoreId, full: StoreId) {
     let (client, placement) = (cluster.client().await, cluster.placement().await);
     let message = format!("disk full on {full}");
-    eventually("values are refused, and nothing else", TIMEOUT, || async {
+    eventually("only puts are refused", TIMEOUT, || async {
         let attempt = async {
             let info = placement.get_region(key(0)).await?;
             if info.leader.map(|peer| peer.store) != Some(leader) {
@@ -153,7 +153,7 @@ async fn a_full_disk_loses_nothing_that_was_acknowledged() {
     let disk = match Disk::mount(&dir.path().join("disk")) {
         Ok(disk) => disk,
         Err(error) => {
-            println!("skipped: no small disk can be mounted ({error}); it takes root");
+            println!("skipped: no small disk can be mounted ({error}); that requires root");
             return;
         }
     };
@@ -184,7 +184,7 @@ async fn a_full_disk_loses_nothing_that_was_acknowledged() {
     disk.kept_full(is_full).await;
 
     // Deleting data frees space without manual intervention.
-    retried("most is deleted", TIMEOUT, || client.delete_range(key(KEPT), key(WRITES))).await;
+    retried("most keys are deleted", TIMEOUT, || client.delete_range(key(KEPT), key(WRITES))).await;
     await_condition_end(&cluster, &cluster.stores[0], "disk-full").await;
     put(&client, "more", "room").await;
 
@@ -201,7 +201,7 @@ async fn a_full_disk_loses_nothing_that_was_acknowledged() {
         logs.contains("disk has no room for").then_some(()).ok_or("none is".to_owned())
     });
     disk.free();
-    until("the snapshot is taken", TIMEOUT, || {
+    until("the snapshot is installed", TIMEOUT, || {
         let installed = metric(&cluster.stores[0], "quorate_raft_snapshots_installed_total");
         (installed > 0).then_some(()).ok_or("it is not".to_owned())
     });
@@ -229,7 +229,7 @@ async fn a_full_disk_loses_nothing_that_was_acknowledged() {
     store.start();
     event(&cluster, "disk-failed", &[&format!("{} ", ids[0])]).await;
     let placement = cluster.placement().await;
-    eventually("it leads again", TIMEOUT, || async {
+    eventually("the store leads again", TIMEOUT, || async {
         let info = placement.get_region(key(0)).await.map_err(|error| error.to_string())?;
         placement.transfer_leader(info.region.id, ids[0]).await.map_err(|error| error.to_string())
     })

@@ -80,7 +80,7 @@ async fn request_fields_are_honoured_or_rejected() {
     })
     .await;
     client.put("a", "raw").await.unwrap();
-    let mut at = eventually("its leader", RECOVERY_TIMEOUT, || async {
+    let mut at = eventually("the region has a leader", RECOVERY_TIMEOUT, || async {
         client.placement().get_region("a").await.unwrap().leader.ok_or("none is known")?;
         Ok(Replica::find(&client, &Dialer::default(), true).await)
     })

@@ -58,7 +58,7 @@ async fn clients_fail_over_from_a_hung_store() {
 /// Stalls and then fails the second store's disk, while its process stays responsive.
 async fn a_disk_hangs_and_then_fails(cluster: &mut Cluster, disk: &StuckDisk, load: &TestLoad) {
     let (id, all) = (cluster.store_ids()[1], all_prefixes());
-    let key = eventually("it leads something", TIMEOUT, || async {
+    let key = eventually("the store leads a region", TIMEOUT, || async {
         led_by(cluster, id).await.first().map(|letter| [*letter]).ok_or("nothing".to_owned())
     })
     .await;
@@ -139,7 +139,7 @@ async fn clients_and_stores_fail_over_from_a_placement_leader_with_a_stalled_dis
         if leader == member { Err("the same one".to_owned()) } else { Ok(()) }
     })
     .await;
-    let after = eventually("transactions go on", RECOVERY_TIMEOUT, commit).await;
+    let after = eventually("transactions commit again", RECOVERY_TIMEOUT, commit).await;
     assert!(after > before, "{after:?} after {before:?}");
     cluster.split(&placement, vec!["m".into()]).await;
     cluster.quorate(&["kv", "put", "n", "a new client finds its way"]).with_code(0);

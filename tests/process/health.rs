@@ -46,7 +46,7 @@ async fn health_follows_paused_and_killed_stores() {
     cluster.stores[1].pause();
     // Ask only once: the result must not rely on a report from before the pause.
     let refused = cluster.quorate(&["may-stop", &ids[0].to_string()]).with_code(2);
-    assert!(refused.stdout.contains("no majority"), "{}", refused.stdout);
+    assert!(refused.stdout.contains("not a majority"), "{}", refused.stdout);
     let silent = format!("{} silent", ids[1]);
     await_output(&cluster, "status", 2, &["DEGRADED", &silent, "survives no store failure"]);
     await_output(&cluster, &format!("may-stop {}", cluster.stores[1].address), 0, &["yes"]);
@@ -111,7 +111,7 @@ async fn health_covers_placement_members_and_rules() {
     let may_stop = format!("may-stop {}", cluster.placements[other].address);
     await_output(&cluster, &may_stop, 0, &["2 of 3 voters"]);
     cluster.placements[away].kill();
-    await_output(&cluster, &may_stop, 2, &["no majority", "is unreachable"]);
+    await_output(&cluster, &may_stop, 2, &["not a majority", "is unreachable"]);
     let leader = cluster.placement_leader().await;
     has_metric(&cluster.placements[leader], "quorate_placement_silent_members 1");
     has_metric(&cluster.placements[leader], "quorate_placement_unsatisfiable_rules 1");

@@ -229,7 +229,7 @@ fn the_commands_of_the_compose_file_make_a_cluster() {
         assert!(process.data.exists(), "{} writes beside its volume", process.name);
     }
     let placement = on_loopback(value("QUORATE_PLACEMENT"), "");
-    until("it survives a failure", TIMEOUT, || {
+    until("the cluster tolerates one failure", TIMEOUT, || {
         let ran = run(home.path(), &["status", "--placement", &placement]);
         if ran.code == 0 && ran.stdout.contains("survives 1") { Ok(()) } else { Err(ran.stdout) }
     });

@@ -121,7 +121,7 @@ impl InteractiveCommand {
     /// Waits for the exit code.
     #[track_caller]
     pub(crate) fn code(&mut self) -> Option<i32> {
-        until("it ends", RECOVERY_TIMEOUT, || {
+        until("the command exits", RECOVERY_TIMEOUT, || {
             self.child.try_wait().unwrap().ok_or_else(String::new)
         })
         .code()

@@ -47,7 +47,11 @@ fn import_resumes(cluster: &Cluster) {
         fs::read_to_string(&file).unwrap(),
         kv(cluster, "export --prefix i/a --format csv", 0)
     );
-    assert_eq!(file.metadata().unwrap().permissions().mode() & 0o777, 0o400, "as it was");
+    assert_eq!(
+        file.metadata().unwrap().permissions().mode() & 0o777,
+        0o400,
+        "the mode is unchanged"
+    );
 }
 
 async fn killed_export_resumes_without_loss(cluster: &Cluster) {

@@ -112,13 +112,17 @@ async fn now(sdk: &Client) -> u64 {
 
 /// Waits until the bytes that the store holds for responses satisfy `wanted`.
 async fn await_buffered_bytes(cluster: &Cluster, wanted: impl Fn(u64) -> bool) {
-    eventually("the room for responses", RECOVERY_TIMEOUT, || async {
-        let page = cluster.stores[0].page("/metrics").unwrap().body;
-        let metric =
-            |line: &str| line.strip_prefix("quorate_store_answer_bytes_waiting ")?.parse().ok();
-        let bytes = page.lines().find_map(metric).unwrap();
-        if wanted(bytes) { Ok(()) } else { Err(format!("{bytes} bytes")) }
-    })
+    eventually(
+        "the buffered response bytes reach the expected level",
+        RECOVERY_TIMEOUT,
+        || async {
+            let page = cluster.stores[0].page("/metrics").unwrap().body;
+            let metric =
+                |line: &str| line.strip_prefix("quorate_store_answer_bytes_waiting ")?.parse().ok();
+            let bytes = page.lines().find_map(metric).unwrap();
+            if wanted(bytes) { Ok(()) } else { Err(format!("{bytes} bytes")) }
+        },
+    )
     .await;
 }
 

@@ -173,7 +173,7 @@ async fn long_lived_clients_survive_cluster_changes() {
     cluster.stores[1].wait_ready(RECOVERY_TIMEOUT);
     cluster.stores[2].kill();
     for letter in key_prefixes() {
-        retried("one that was away is believed in again", RECOVERY_TIMEOUT, || {
+        retried("the client uses the restarted store again", RECOVERY_TIMEOUT, || {
             clients.sdk.put(vec![letter], "still without placement")
         })
         .await;

@@ -126,7 +126,7 @@ async fn emptied_regions_are_merged_automatically() {
 fn merge(cluster: &Cluster, source: RegionId, into: RegionId, more: &[&str]) -> CommandOutput {
     let (source, into) = (source.to_string(), into.to_string());
     let request = [&["region", "merge", &source, "--into", &into], more].concat();
-    until("the merge is taken on", RECOVERY_TIMEOUT, || {
+    until("the merge is accepted", RECOVERY_TIMEOUT, || {
         let ran = cluster.quorate(&request);
         let is_refused = ran.code == 1 && ran.stderr.contains("merge_region refused");
         let waits = is_refused && ran.stderr.contains("retry once it is healthy");
@@ -183,7 +183,7 @@ async fn manual_merges_survive_process_kills() {
                 eventually("the merge has ended", MERGE_TIMEOUT, || settled(&placement)).await;
                 // If the merge was rolled back, request it again. It must succeed in a healthy
                 // cluster.
-                eventually("the regions are one", MERGE_TIMEOUT, || async {
+                eventually("the regions are merged", MERGE_TIMEOUT, || async {
                     if region_of(&placement, letter).await.id == into {
                         return Ok(());
                     }

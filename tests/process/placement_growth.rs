@@ -64,7 +64,10 @@ async fn one_placement_member_becomes_three_and_the_first_may_die() {
         all_active(&members(&cluster, &second)?, 3)
     })
     .await;
-    retried("the client goes on", RECOVERY_TIMEOUT, || client.put("a/after", "two of three")).await;
+    retried("the client's requests succeed", RECOVERY_TIMEOUT, || {
+        client.put("a/after", "two of three")
+    })
+    .await;
     let fresh = cluster.client().await;
     assert_eq!(fresh.get("a/before").await.unwrap().as_deref(), Some(&b"one member"[..]));
     assert_eq!(fresh.get("a/after").await.unwrap().as_deref(), Some(&b"two of three"[..]));
@@ -122,7 +125,7 @@ async fn a_placement_member_that_joined_is_started_at_another_address() {
     moving.replace_flag(&format!("--listen={to}"));
     moving.address.clone_from(&to);
     moving.start();
-    until("the leader knows it there", PROMOTION_TIMEOUT, || {
+    until("the new address is registered", PROMOTION_TIMEOUT, || {
         let log = cluster.placements[2].log_text();
         log.contains("registered this member's new address").then_some(()).ok_or(log)
     });

@@ -48,6 +48,6 @@ async fn without_a_quorum_writes_fail_fast_and_stale_reads_succeed() {
 
     // One more store restores the quorum.
     cluster.stores[gone[0]].start();
-    retried("writes go on", RECOVERY_TIMEOUT, || client.put("k", "3")).await;
+    retried("writes succeed again", RECOVERY_TIMEOUT, || client.put("k", "3")).await;
     assert_eq!(client.get("k").await.unwrap().as_deref(), Some(&b"3"[..]));
 }

@@ -174,7 +174,7 @@ async fn ranges_without_survivors_need_accept_empty() {
         0,
         "",
     );
-    until("the first store has let go", TIMEOUT, || {
+    until("the first store has removed its replica", TIMEOUT, || {
         let log = cluster.stores[0].log_text();
         log.contains("removed a replica").then_some(()).ok_or(log)
     });
@@ -249,7 +249,7 @@ async fn placement_is_rebuilt_from_a_folder_and_then_from_one_store() {
     cluster.placements[0].start();
     let last = cluster.placement().await.timestamp().await.unwrap();
     let link = RecoveryLink::new(&Dialer::default(), &store, Default::default()).unwrap();
-    eventually("the store has heard the time", TIMEOUT, || async {
+    eventually("the store has received placement's time", TIMEOUT, || async {
         let time_ms = link.survey().await?.time_ms;
         (time_ms >= last.physical_ms).then_some(()).ok_or(time_ms.to_string())
     })

@@ -166,7 +166,7 @@ fn version_5_cluster_upgrades() {
     let put = ["kv", "put", "large", "--file", "large"];
     up.run(&put).assert_fails(1, &["1048576"]);
     up.run(&["settings", "set", "cluster_version=7"]).with_code(0);
-    until("the stores know it", RECOVERY_TIMEOUT, || {
+    until("the stores know the cluster version", RECOVERY_TIMEOUT, || {
         let ran = up.run(&put);
         if ran.code == 0 { Ok(()) } else { Err(ran.stderr) }
     });

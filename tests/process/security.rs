@@ -179,7 +179,7 @@ fn a_local_cluster_changes_its_authority_without_a_restart() {
     run("store remove s1 --watch").with_code(0);
     assert_eq!(run("kv get hello").with_code(0).stdout.trim(), "world");
     stalled.set_read_timeout(Some(TIMEOUT)).unwrap();
-    assert_eq!(stalled.read(&mut [0]).unwrap(), 0, "it is closed in the end");
+    assert_eq!(stalled.read(&mut [0]).unwrap(), 0, "the stalled connection is eventually closed");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -39,7 +39,7 @@ async fn the_only_store_leaves_while_placement_fails_over_and_nothing_is_lost() 
         retried("the removal begins", RECOVERY_TIMEOUT, || placement.remove_store(request)).await;
     // Twelve prefixes and the sentinel region.
     assert_eq!(replicas, 13);
-    eventually("some have moved", CHANGE_TIMEOUT, || async {
+    eventually("some replicas have moved", CHANGE_TIMEOUT, || async {
         match left_on(&placement, first).await {
             left if left < all.len() => Ok(()),
             left => Err(format!("{left} are left")),

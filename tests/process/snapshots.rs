@@ -52,7 +52,7 @@ async fn a_snapshot_that_takes_longer_than_the_stall_limit_is_seen_and_waited_fo
         };
         reported.replicas.iter().find(is_there).cloned()
     };
-    let seen = eventually("some of the snapshot is there", TRANSFER_TIMEOUT, || async {
+    let seen = eventually("part of the snapshot has arrived", TRANSFER_TIMEOUT, || async {
         let reported =
             placement.explain_region(region.id).await.map_err(|error| error.to_string())?;
         let replica = incoming_replica(&reported).ok_or("no replica yet")?;
@@ -63,7 +63,7 @@ async fn a_snapshot_that_takes_longer_than_the_stall_limit_is_seen_and_waited_fo
     .await;
     assert!(seen.snapshot_total_bytes > (MIB - 1) << 20, "{seen:?}");
     let listed = cluster.quorate(&["region", "snapshot-info", &region.id.0.to_string()]);
-    assert!(listed.with_code(0).stdout.contains(&fourth.to_string()), "it is listed");
+    assert!(listed.with_code(0).stdout.contains(&fourth.to_string()), "the snapshot is listed");
 
     let ended = eventually("the move has ended", TRANSFER_TIMEOUT, || async {
         let reported = placement.operators(id, true).await.map_err(|error| error.to_string())?;
@@ -88,7 +88,10 @@ async fn a_snapshot_that_takes_longer_than_the_stall_limit_is_seen_and_waited_fo
     };
     assert_eq!(at("member-stale"), None, "{reported:#?}");
     let (joined, ready) = (at("member-joined").unwrap(), at("member-ready").unwrap());
-    assert!(ready - joined > STALL_MS, "it was no long snapshot: {reported:#?}");
+    assert!(
+        ready - joined > STALL_MS,
+        "the snapshot finished within the stall limit: {reported:#?}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

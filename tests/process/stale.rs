@@ -129,7 +129,7 @@ async fn stale_reads_keep_their_bound_and_survive_quorum_loss() {
     cluster.stores[leads].kill();
     let hour = Duration::from_secs(3_600);
     for _ in 0..20 {
-        eventually("reads go on", RECOVERY_TIMEOUT, || async {
+        eventually("reads succeed", RECOVERY_TIMEOUT, || async {
             let number = read(&client, &written, hour).await?;
             assert!(number >= last, "read {number} after {last}");
             Ok(())
@@ -145,7 +145,10 @@ async fn stale_reads_keep_their_bound_and_survive_quorum_loss() {
     .await;
     // The closed timestamp from before the second store died still applies.
     let minute = read(&client, &written, Duration::from_secs(60)).await;
-    assert!(minute.is_ok_and(|number| number >= last), "it was fresh less than a minute ago");
+    assert!(
+        minute.is_ok_and(|number| number >= last),
+        "the replica was fresh less than a minute ago"
+    );
     let shown = cluster.quorate(&["kv", "get", "k", "--read", "stale:3600000"]).with_code(0);
     assert!(shown.stdout.trim().parse::<u64>().unwrap() >= last, "{}", shown.stdout);
     let scanned = cluster.quorate(&["kv", "scan", "--read", "stale:3600000"]).with_code(0);

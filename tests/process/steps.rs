@@ -65,7 +65,7 @@ async fn grow(scenario: &mut KillScenario, letter: u8, rules: String) -> RegionI
 
     // Until the second learner is released, the first one has no partner.
     let first = scenario.look(change).await.with(Role::Learner)[0];
-    let second = eventually("a partner comes", CHANGE_TIMEOUT, || async {
+    let second = eventually("a second learner is added", CHANGE_TIMEOUT, || async {
         let progress = ChangeProgress::at(&scenario.placement, region).await?;
         let mut others = progress.states.iter().filter(|(store, _)| *store != first);
         others.next().map(|(store, _)| *store).ok_or_else(|| format!("{progress:?}"))

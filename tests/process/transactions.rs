@@ -102,7 +102,7 @@ async fn write_only_closure_uses_its_prefetched_commit_timestamp() {
     let client = cluster.client().await;
     // A leader's first commit, and the first after a read at the maximum timestamp, fetch a
     // timestamp from placement.
-    eventually("a store takes the offer", RECOVERY_TIMEOUT, || async {
+    eventually("a store uses the offered timestamp", RECOVERY_TIMEOUT, || async {
         let put = |txn: Transaction| async move { txn.put("k", "old").map(|()| txn.start()) };
         client.transaction(put).await.unwrap();
         let start = client.transaction(put).await.unwrap().as_u64();

@@ -60,7 +60,7 @@ fn up_handles_moved_directories_copies_and_dead_processes() {
         1,
         &["placement-1 cannot start", "in use by quorate (pid", "stop that process"],
     );
-    assert!(pids.iter().all(|pid| is_alive(*pid)), "the original goes on");
+    assert!(pids.iter().all(|pid| is_alive(*pid)), "the original cluster keeps running");
     assert_eq!(up.run(&["kv", "get", "hello"]).with_code(0).stdout, "world\n");
 
     // A directory moved while running can be stopped at its new path and started again.
@@ -151,7 +151,7 @@ fn invalid_settings_are_rejected_before_anything_starts() {
     let refused = up.up(&["--store-config", &file]);
     one_sentence(&refused);
     refused.assert_fails(1, &["my stores.toml line 2", "did you mean `split.region_bytes`"]);
-    assert!(!up.data.join("cluster.toml").exists(), "nothing was begun");
+    assert!(!up.data.join("cluster.toml").exists(), "no cluster was created");
 }
 
 /// Returns the number of active placement members in a listing.
@@ -180,7 +180,7 @@ fn placement_grows_and_its_first_member_is_removed() {
 
     // Kill the only member that `up` started.
     kill_9(&up.pids()[..1]);
-    until("commands go on with the others", RECOVERY_TIMEOUT, || {
+    until("commands succeed with the other members", RECOVERY_TIMEOUT, || {
         let ran = up.run(&["kv", "get", "hello", "--timeout", "2"]);
         if ran.stdout == "world\n" { Ok(()) } else { Err(ran.stderr) }
     });
@@ -191,7 +191,7 @@ fn placement_grows_and_its_first_member_is_removed() {
 
     // Replace the first member. `up` must not start it again.
     joined.push(placement(&up, 4, &first));
-    let id = until("a fourth one stands by", PROMOTION_TIMEOUT, || {
+    let id = until("a fourth member is on standby", PROMOTION_TIMEOUT, || {
         let ran = up.run(&["member", "list", "placement", "-o", "json"]);
         let rows: serde_json::Value =
             serde_json::from_str(&ran.stdout).map_err(|error| error.to_string())?;
@@ -203,7 +203,7 @@ fn placement_grows_and_its_first_member_is_removed() {
         one.map(str::to_owned).ok_or(ran.stdout)
     });
     up.run(&["member", "replace", "placement/1", "--with", &id]).with_code(0);
-    until("the first one has left", PROMOTION_TIMEOUT, || {
+    until("the first member has left", PROMOTION_TIMEOUT, || {
         let ran = up.run(&["member", "list", "placement", "-o", "plain"]);
         let gone = active(&ran) == 3 && !is_alive(up.pids()[0]);
         if gone { Ok(()) } else { Err(ran.stdout + &ran.stderr) }

@@ -49,7 +49,7 @@ async fn rolling_upgrade_works_under_load_and_downgrade_is_refused() {
         load.wait_for_progress(&all, 20, TIMEOUT).await;
         if machine == 1 {
             let store = format!("{} runs an older program", cluster.store_ids()[2]);
-            until("a newer leader names who holds the version back", TIMEOUT, || {
+            until("a newer leader names the processes that block the version", TIMEOUT, || {
                 cluster.quorate(&["placement", "transfer-leader", "1"]);
                 let ran = cluster.quorate(&raise);
                 assert_ne!(ran.code, 0, "raised too early");
@@ -83,7 +83,7 @@ async fn rolling_upgrade_works_under_load_and_downgrade_is_refused() {
         let ran = cluster.quorate(&raise);
         if ran.code == 0 { Ok(()) } else { Err(ran.stderr) }
     });
-    until("what is new works", TIMEOUT, || {
+    until("the new features work", TIMEOUT, || {
         let ran = cluster.quorate(&["kv", "incr", "visits", "--operation", "first", "-o", "plain"]);
         if ran.stdout == "1\n" { Ok(()) } else { Err(ran.stderr) }
     });

@@ -55,7 +55,7 @@ impl TikvClient {
         assert_eq!(again.region.as_ref(), Some(&region));
         let request = GetStoreRequest { header: self.header.clone(), store_id: leader.store_id };
         let store: GetStoreResponse = self.pd.pd("GetStore", request).await.unwrap();
-        let store = store.store.expect("such clients unwrap it");
+        let store = store.store.expect("TiKV's clients unwrap this field");
         assert_eq!((store.id, store.state), (leader.store_id, 0));
         let context = Context {
             region_id: region.id,

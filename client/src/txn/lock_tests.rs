@@ -82,5 +82,5 @@ fn async_commit_uses_the_largest_min_commit_ts() {
     assert_eq!(recovered(&[part(2, &[4, 8], 0), part(1, &[], 0)]), Some(TxnOutcome::RolledBack));
     // Another client has already resolved some of the locks.
     assert_eq!(recovered(&[part(2, &[4, 8], 0), part(1, &[], 9)]), committed(9));
-    assert_eq!(recovered(&[part(2, &[4, 0], 0)]), None, "one of them fell back to two phases");
+    assert_eq!(recovered(&[part(2, &[4, 0], 0)]), None, "one secondary fell back to 2PC");
 }

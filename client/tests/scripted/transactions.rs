@@ -164,7 +164,11 @@ async fn a_key_that_is_read_for_update_is_locked_until_the_end() {
     assert_eq!(cluster.state().mvcc.locked(), ["a"]);
     first.put("a", "2").unwrap();
     first.put("h", "2").unwrap();
-    assert_eq!(first.get_for_update("a").await.unwrap().as_deref(), Some(&b"2"[..]), "its own");
+    assert_eq!(
+        first.get_for_update("a").await.unwrap().as_deref(),
+        Some(&b"2"[..]),
+        "the transaction reads its own write"
+    );
     // A transaction that has read nothing waits for the lock, then sees the new value.
     let waits = async {
         let seen = second.get_for_update("a").await.unwrap();
@@ -235,7 +239,11 @@ async fn commit_survives_lost_responses() {
             assert_eq!(version.committed, at, "commit returns the actual commit timestamp");
         }
     }
-    assert_eq!(client.key_versions("a", 100).await.unwrap().len(), 7, "each of them once");
+    assert_eq!(
+        client.key_versions("a", 100).await.unwrap().len(),
+        7,
+        "each transaction commits once"
+    );
 }
 
 #[tokio::test]

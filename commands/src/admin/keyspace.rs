@@ -155,7 +155,7 @@ async fn check_unused(client: &Client, id: u32, grants: &[RoleBinding]) -> CliRe
     match found {
         None => Ok(()),
         Some(found) => Err(CliFailure::error(format!(
-            "{found} lies under the prefixes of id {id}; choose another --id, or take over what \
+            "{found} is in the key range of id {id}; choose another --id, or take over what \
              is there with --id {id} --adopt"
         ))),
     }

@@ -169,7 +169,7 @@ fn member_safety(report: &ClusterReport, member: &MemberStatus) -> StopSafety {
         format!("without {name}, placement has {remaining} of {count} voters live and caught up");
     match remaining > count / 2 {
         true => StopSafety::Safe(reason),
-        false => StopSafety::Unsafe(format!("{reason}, which is no majority{causes}")),
+        false => StopSafety::Unsafe(format!("{reason}, which is not a majority{causes}")),
     }
 }
 
@@ -201,7 +201,7 @@ fn region_safety(store: StoreId, needed: Option<&NeededStore>, causes: &str) -> 
         Some(NeededStore { region_id, voters, remaining_voters, .. }) => {
             StopSafety::Unsafe(format!(
                 "without {store}, {} has {remaining_voters} of {voters} voters live and caught up, \
-                 which is no majority{causes}",
+                 which is not a majority{causes}",
                 RegionId(*region_id)
             ))
         }

@@ -71,7 +71,7 @@ mod tests {
         let keep = |from: &Path| save_copy::<StoreConfig>(dir.path(), Some(from));
         fs::write(&given, "[split]\nconcurrent = 2\n").unwrap();
         assert!(keep(&given).unwrap());
-        assert!(!keep(&given).unwrap(), "nothing is new");
+        assert!(!keep(&given).unwrap(), "the settings are unchanged");
         let kept = dir.path().join("store.toml");
         assert!(!keep(&kept).unwrap());
         assert_eq!(fs::read_to_string(&kept).unwrap(), "[split]\nconcurrent = 2\n");

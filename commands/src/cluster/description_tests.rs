@@ -36,7 +36,7 @@ fn members_of_placement_that_joined_later_are_found() {
     let cluster = ClusterDescription::load(dir.path()).unwrap().unwrap();
     assert_eq!(cluster.placement(), ["127.0.0.1:1", "host:2", "[::1]:3"]);
     assert!(cluster.has_external_members() && cluster.may_be_reachable());
-    assert_eq!(cluster.founders(), ["1=127.0.0.1:1"], "it was founded before they joined");
+    assert_eq!(cluster.founders(), ["1=127.0.0.1:1"], "later members are not initial members");
 }
 
 #[test]
@@ -80,12 +80,18 @@ fn a_placement_group_is_bootstrapped_once() {
     let alone = load();
     assert_eq!(alone.founders(), ["1=127.0.0.1:7"]);
     let data = ClusterDescription::data_dir_of(dir.path(), &alone.members[0]);
-    assert!(!alone.would_bootstrap_again(dir.path(), &alone.members[0]), "it is the first start");
+    assert!(
+        !alone.would_bootstrap_again(dir.path(), &alone.members[0]),
+        "a first start may bootstrap"
+    );
 
     fs::write(dir.path().join(members::FILE), "host:2\nhost:3\n").unwrap();
     let grown = load();
     assert!(grown.founders().is_empty(), "the initial members are unknown");
-    assert!(grown.would_bootstrap_again(dir.path(), &grown.members[0]), "its data is lost");
+    assert!(
+        grown.would_bootstrap_again(dir.path(), &grown.members[0]),
+        "the member's data is lost"
+    );
     fs::create_dir(&data).unwrap();
     assert!(grown.would_bootstrap_again(dir.path(), &grown.members[0]));
     fs::write(data.join("CURRENT"), "").unwrap();

@@ -144,7 +144,7 @@ mod tests {
         tracker.receive(claim(1_020, 7), at(3));
         assert_eq!(tracker.applied(7), Some((1_020, at(3))));
         tracker.receive(claim(0, 7), at(4));
-        assert_eq!(tracker.applied(7), None, "a leader without a lease claims nothing");
+        assert_eq!(tracker.applied(7), None, "a leader without a lease closes no timestamp");
     }
 
     #[test]

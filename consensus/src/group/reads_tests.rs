@@ -118,6 +118,6 @@ fn an_invalid_context_confirms_nothing() {
     }
     let mut other = context.clone();
     other[15] ^= 1;
-    assert_eq!(queue.confirm(&other, 9), None, "of another incarnation");
+    assert_eq!(queue.confirm(&other, 9), None, "the context is from another incarnation");
     assert!(served(&mut queue, 100).is_empty());
 }

@@ -213,7 +213,7 @@ mod tests {
         let message = ours.check_compatible(lease_timing(100, 300)).unwrap_err();
         assert!(
             message.contains("vote_promise_ms") && message.contains("300"),
-            "they vote too soon"
+            "the caller's vote promise is too short"
         );
         assert!(
             ours.check_compatible(lease_timing(600, 900)).is_err(),

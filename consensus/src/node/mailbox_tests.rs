@@ -56,7 +56,11 @@ fn only_proposals_are_refused_at_the_byte_limit() {
     assert_eq!(mailbox.bytes(), MAX_BYTES);
     assert!(mailbox.push(read(), false).is_ok());
     assert!(mailbox.push(WorkerMsg::Stop, true).is_ok());
-    assert_eq!(mailbox.push_messages(NodeId(2), vec![message(&[MAX_BYTES / 2])]), 0, "own budget");
+    assert_eq!(
+        mailbox.push_messages(NodeId(2), vec![message(&[MAX_BYTES / 2])]),
+        0,
+        "proposals have a separate limit"
+    );
     assert_eq!(taken(&mailbox), [1]);
     assert_eq!(mailbox.bytes(), 0);
     assert!(mailbox.push(command(3 * MAX_BYTES), false).is_ok(), "accepted if the queue is empty");
@@ -72,8 +76,12 @@ fn messages_with_entries_are_dropped_first() {
     let mixed = || vec![message(&[]), message(&[2_000, 2_000]), message(&[])];
     assert_eq!(mailbox.push_messages(from, mixed()), 0);
     assert_eq!(mailbox.push_messages(from, mixed()), 0);
-    assert_eq!(mailbox.push_messages(from, mixed()), 1, "the third one with entries");
-    assert!(mailbox.push(command(MAX_BYTES), false).is_ok(), "own budget");
+    assert_eq!(
+        mailbox.push_messages(from, mixed()),
+        1,
+        "the third message with entries is dropped"
+    );
+    assert!(mailbox.push(command(MAX_BYTES), false).is_ok(), "proposals have a separate limit");
     assert_eq!(taken(&mailbox), [0, 2, 0, 0, 2, 0, 0, 0]);
 
     // Messages without entries are bounded too.
@@ -88,7 +96,7 @@ fn messages_with_entries_are_dropped_first() {
     let mut kept = 0;
     while mailbox.push_messages(from, vec![message(&[])]) == 0 {
         kept += 1;
-        assert!(kept * small <= 2 * MAX_BYTES, "they are bounded");
+        assert!(kept * small <= 2 * MAX_BYTES, "messages without entries are bounded too");
     }
     assert_eq!(kept, 2 * MAX_BYTES / small);
     assert_eq!(taken(&mailbox).len(), kept);

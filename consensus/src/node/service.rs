@@ -75,7 +75,7 @@ impl<T> PeerService<T> {
     fn check_fence(&self, from: NodeId) -> Result<(), Status> {
         match self.addresses.is_fenced(from) {
             true => {
-                Err(Status::failed_precondition(format!("{from} was taken out of this cluster")))
+                Err(Status::failed_precondition(format!("{from} was removed from this cluster")))
             }
             false => Ok(()),
         }
@@ -123,10 +123,11 @@ impl<T: Send + 'static> Peer for PeerService<T> {
         let caller = request.extensions().get::<Caller>().cloned();
         let mut chunks = request.into_inner();
         let Some(first) = chunks.message().await? else {
-            return Err(Status::invalid_argument("a snapshot without chunks"));
+            return Err(Status::invalid_argument("the snapshot stream has no chunks"));
         };
-        let header =
-            first.header.ok_or_else(|| Status::invalid_argument("a snapshot without a header"))?;
+        let header = first
+            .header
+            .ok_or_else(|| Status::invalid_argument("the snapshot stream has no header"))?;
         let from = check_hello(&self.identity, header.hello)?;
         self.check_fence(from)?;
         mark_peer_connection(caller);

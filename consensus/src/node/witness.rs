@@ -145,7 +145,8 @@ impl Witness {
         }
         if !point.is_empty() {
             let point = RunPoint::decode(point);
-            let point = point.ok_or_else(|| Status::invalid_argument("invalid run point"))?;
+            let point =
+                point.ok_or_else(|| Status::invalid_argument("invalid run and sync numbers"))?;
             stores.observe(store, point, clock::now());
         }
         // The connection of a store must not count against the client limit.

@@ -115,7 +115,7 @@ impl TransferRequest {
     /// # Errors
     /// Fails if the header is invalid. The message is returned to the sender.
     pub fn of(from: NodeId, header: SnapshotHeader) -> Result<(Self, Envelope), String> {
-        let message = header.message.ok_or("a snapshot without its message")?;
+        let message = header.message.ok_or("the snapshot header has no Raft message")?;
         let request = Self {
             id: staged_file(&message).ok_or("the snapshot has an invalid id")?,
             group: RegionId(message.group),

@@ -82,7 +82,7 @@ fn a_sender_that_does_not_retry_loses_its_position() {
     assert_eq!(receiver.admit(request("a", 1), at(0)), resume_at(0));
     assert_eq!(receiver.admit(request("b", 2), at(0)), busy());
     receiver.finished("a", at(1_000));
-    assert_eq!(receiver.admit(request("c", 3), at(2_000)), busy(), "b may still come");
+    assert_eq!(receiver.admit(request("c", 3), at(2_000)), busy(), "the slot is reserved for b");
     assert_eq!(receiver.admit(request("c", 3), at(2_500)), resume_at(0));
 }
 
@@ -132,7 +132,11 @@ fn a_new_leaders_transfer_supersedes_the_old_one() {
     );
     // The old transfer is not readmitted while its RPC is still writing.
     assert_eq!(receiver.admit(request("old", 1), at(250)), Admission::TakeOver);
-    assert_eq!((receiver.running(), receiver.list().len()), (1, 1), "it holds no slot");
+    assert_eq!(
+        (receiver.running(), receiver.list().len()),
+        (1, 1),
+        "the interrupted transfer holds no slot"
+    );
     // The old RPC ends, and its staged data is discarded.
     assert!(!receiver.interrupted("old", position(3), at(300)));
     assert!(!receiver.runs("old") && receiver.runs("new"));
@@ -157,7 +161,7 @@ fn each_end_of_a_call_has_its_outcome() {
     assert_eq!(
         receiver.ended("a", broken(), position(0), at(1), never),
         abort(false),
-        "nothing to keep"
+        "no chunk was staged"
     );
     assert_eq!(receiver.admit(request("a", 1), at(2)), resume_at(0));
     assert_eq!(receiver.ended("a", broken(), position(3), at(3), never), abort(true));

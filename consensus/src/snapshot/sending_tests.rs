@@ -177,7 +177,7 @@ fn progress_resets_the_timeout() {
 fn a_transfer_that_cannot_resume_is_reported_to_raft() {
     let mut sender = Sender::new(1, &[(1, 4), (2, 4)]);
     assert_eq!(sender.work(0), "r1 #1");
-    assert!(!sender.end(1, &broken(), 10), "it had not begun");
+    assert!(!sender.end(1, &broken(), 10), "the transfer had not started");
     assert_eq!(sender.work(10), "r1 not delivered, in 500, r2 #2");
     sender.progressed(2, 20);
     sender.snapshots.clear();
@@ -209,7 +209,7 @@ fn a_deposed_leader_sends_no_snapshots() {
         sender.work(0)
     };
     assert_eq!(change(1, 6, true), "", "its own election cancels nothing");
-    assert_eq!(change(2, 8, false), "", "it had not begun");
+    assert_eq!(change(2, 8, false), "", "the transfer had not started");
     assert_eq!(change(1, 6, false), "stop 1, stop 2");
     assert!(sender.queue.list().is_empty());
 }

@@ -87,7 +87,11 @@ fn a_restarted_transfer_keeps_nothing() {
     take(&mut writer, &chunks[..4]);
     drop(writer);
     assert_eq!(open(&engine, TransferPosition::default()).position(), TransferPosition::default());
-    assert_eq!(open(&engine, next(4)).position(), TransferPosition::default(), "and it is gone");
+    assert_eq!(
+        open(&engine, next(4)).position(),
+        TransferPosition::default(),
+        "the staged data was discarded"
+    );
 }
 
 #[test]
@@ -100,8 +104,12 @@ fn a_damaged_chunk_is_sent_again() {
     };
     let damaged = SnapshotChunk { data: Bytes::from_static(b"other"), ..chunks[1].clone() };
     assert_eq!(writer.take(damaged), broken(1));
-    assert_eq!(writer.take(chunks[2].clone()), broken(1), "not before the one that is missing");
-    assert_eq!(writer.take(chunks[0].clone()), broken(1), "and none twice");
+    assert_eq!(
+        writer.take(chunks[2].clone()),
+        broken(1),
+        "a chunk is rejected until the missing one arrives"
+    );
+    assert_eq!(writer.take(chunks[0].clone()), broken(1), "a duplicate chunk is rejected");
     take(&mut writer, &chunks[1..6]);
     assert_eq!(writer.take(chunks[6].clone()), Ok(ChunkTaken::Last));
 }

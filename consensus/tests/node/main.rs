@@ -52,7 +52,7 @@ async fn a_node_recovers_from_its_engine() {
     cluster.stop_node(follower).await;
     cluster.propose_all(leader, 1, 100..200).await;
     cluster.start_node(follower).await;
-    eventually("the follower has everything", || cluster.count(follower, 1) == 200).await;
+    eventually("the follower has caught up", || cluster.count(follower, 1) == 200).await;
     assert_eq!(cluster.node(follower).counters().snapshots_installed.get(), 0);
 
     // Stop the leader. The other nodes elect a new one, and no acknowledged write is lost.
@@ -61,7 +61,7 @@ async fn a_node_recovers_from_its_engine() {
     assert_ne!(next, leader);
     cluster.propose_all(next, 1, 200..300).await;
     cluster.start_node(leader).await;
-    eventually("the old leader has everything", || cluster.count(leader, 1) == 300).await;
+    eventually("the old leader has caught up", || cluster.count(leader, 1) == 300).await;
     cluster.stop().await;
 }
 
@@ -77,9 +77,10 @@ async fn a_node_that_missed_too_much_gets_a_snapshot() {
         cluster.propose_all(leader, 1, tens * 10..(tens + 1) * 10).await;
     }
     cluster.start_node(follower).await;
-    eventually("the follower has everything", || cluster.count(follower, 1) == 1_000).await;
+    eventually("the follower has caught up", || cluster.count(follower, 1) == 1_000).await;
     let counters = cluster.node(follower).counters();
-    eventually("by a snapshot", || counters.snapshots_installed.get() >= 1).await;
+    eventually("the follower installs a snapshot", || counters.snapshots_installed.get() >= 1)
+        .await;
     assert!(counters.snapshots_received.get() >= 1);
     // The follower replicates again: with another node stopped, the quorum depends on it.
     cluster.stop_node(1 + follower % 3).await;
@@ -97,8 +98,10 @@ async fn leadership_is_handed_over_and_refusals_name_the_leader() {
     let leader = cluster.leader(1).await;
     let next = 1 + leader % 3;
     cluster.transfer_leader(1, leader, next).await;
-    eventually("the old leader knows", || cluster.view(leader, 1).leader() == Some(PeerId(next)))
-        .await;
+    eventually("the old leader knows its successor", || {
+        cluster.view(leader, 1).leader() == Some(PeerId(next))
+    })
+    .await;
     let refused = cluster.propose(leader, 1, 1).await.unwrap();
     let Response::Reply(Reply::Refused(RaftRefusal::NotLeader { leader: Some(named) })) = refused
     else {
@@ -191,8 +194,11 @@ async fn a_replica_moves_to_another_node_while_commands_come() {
     cluster.change(leader, 1, &step(Role::Voter, Role::Learner)).await;
     cluster.host(4, 1, 4).await;
     cluster.propose_all(leader, 1, 100..200).await;
-    eventually("the learner has everything", || cluster.count(4, 1) == 200).await;
-    eventually("by a snapshot", || cluster.node(4).counters().snapshots_installed.get() > 0).await;
+    eventually("the learner has caught up", || cluster.count(4, 1) == 200).await;
+    eventually("the follower installs a snapshot", || {
+        cluster.node(4).counters().snapshots_installed.get() > 0
+    })
+    .await;
     cluster.change(leader, 1, &step(Role::DemotingVoter, Role::IncomingVoter)).await;
     cluster.propose_all(leader, 1, 200..300).await;
     cluster.change(leader, 1, &step(Role::Learner, Role::Voter)).await;
@@ -200,15 +206,15 @@ async fn a_replica_moves_to_another_node_while_commands_come() {
     let mut rest = step(Role::Learner, Role::Voter);
     rest.retain(|member| member.peer != PeerId(removed));
     cluster.change(leader, 1, &rest).await;
-    eventually("the data of the removed one is gone", || cluster.count(removed, 1) == 0).await;
+    eventually("the removed replica's data is deleted", || cluster.count(removed, 1) == 0).await;
     assert_eq!(cluster.view(removed, 1).leader(), None);
 
     // The new replica is a voter, so the group survives the loss of the old leader.
     cluster.stop_node(leader).await;
     let leads = || [4, kept].into_iter().find(|node| cluster.leads(*node, 1));
-    eventually("another leads", || leads().is_some()).await;
+    eventually("another node leads", || leads().is_some()).await;
     let next = cluster.leader(1).await;
     cluster.propose_all(next, 1, 400..500).await;
-    eventually("the newcomer has everything", || cluster.count(4, 1) == 500).await;
+    eventually("the new replica has caught up", || cluster.count(4, 1) == 500).await;
     cluster.stop().await;
 }

@@ -66,7 +66,7 @@ fn receiving(cluster: &Cluster, node: u64) -> Option<SnapshotProgress> {
 /// Waits until `bytes` are staged on `node`, and returns the number of chunks received.
 async fn staged(cluster: &Cluster, node: u64, bytes: u64) -> u64 {
     let so_far = || receiving(cluster, node).is_some_and(|snapshot| snapshot.bytes >= bytes);
-    eventually("a part of the snapshot is there", so_far).await;
+    eventually("part of the snapshot has arrived", so_far).await;
     cluster.node(node).counters().snapshot_chunks_received.get()
 }
 
@@ -76,12 +76,12 @@ async fn has_everything(cluster: &Cluster, node: u64, group: u64) {
     cluster.assert_replicas_equal(group).await;
     // The counter is updated just after the data becomes visible.
     let counted = || cluster.node(node).counters().snapshots_installed.get() >= 1;
-    eventually("it came by a snapshot, not by the log", counted).await;
+    eventually("the replica caught up by a snapshot, not by the log", counted).await;
     let clean = || {
         let engine = cluster.engine(node);
         engine.staged().unwrap().is_empty() && engine.unfinished().unwrap().is_empty()
     };
-    eventually("nothing is left behind", clean).await;
+    eventually("no staged file remains", clean).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -118,7 +118,7 @@ async fn a_transfer_resumes_after_a_receiver_restart() {
             cluster.stop_node(lagging).await;
         }
         cluster.start_node(lagging).await;
-        let found = receiving(&cluster, lagging).expect("what was staged is remembered");
+        let found = receiving(&cluster, lagging).expect("the staged chunks are resumed");
         assert!(found.bytes >= BYTES / 4, "{found:?}");
         let leader = cluster.leader(1).await;
         has_everything(&cluster, lagging, 1).await;
@@ -179,7 +179,8 @@ async fn concurrency_and_bandwidth_limits_are_enforced() {
             cluster.node(1).transfer_leader(RegionId(group), NodeId(2));
         }
     }
-    eventually("one leads them all", || groups.iter().all(|group| cluster.leads(2, *group))).await;
+    eventually("one node leads all groups", || groups.iter().all(|group| cluster.leads(2, *group)))
+        .await;
     cluster.start_node(3).await;
     let began = Instant::now();
     let (mut max_sent, mut max_received) = (0, 0);
@@ -192,12 +193,12 @@ async fn concurrency_and_bandwidth_limits_are_enforced() {
         max_received = max_received.max(count(3, false));
         groups.iter().all(|group| cluster.count(3, *group) as u64 == NUMBERS)
     };
-    eventually("all are installed", done).await;
+    eventually("all snapshots are installed", done).await;
     let took = began.elapsed();
     assert!(max_sent <= 2 && max_received == 1, "{max_sent} sent, {max_received} received");
     let counters = cluster.node(2).counters();
     // The sender counts a delivery slightly after the receiver has it.
-    eventually("all are delivered", || counters.snapshots_sent.get() == 3).await;
+    eventually("all snapshots are delivered", || counters.snapshots_sent.get() == 3).await;
     assert!(counters.snapshots_postponed.get() >= 1, "the second transfer was postponed");
     // Allow for the 100 ms burst, and for the last chunk, whose duration is not awaited.
     let bytes = counters.snapshot_bytes_sent.get();
@@ -217,8 +218,11 @@ async fn an_abandoned_transfer_is_removed() {
     // Stop all possible senders.
     cluster.stop_node(1).await;
     cluster.stop_node(2).await;
-    eventually("it is removed", || receiving(&cluster, 3).is_none()).await;
-    eventually("from the disk too", || cluster.engine(3).unfinished().unwrap().is_empty()).await;
+    eventually("the abandoned transfer is removed", || receiving(&cluster, 3).is_none()).await;
+    eventually("the transfer's file is deleted", || {
+        cluster.engine(3).unfinished().unwrap().is_empty()
+    })
+    .await;
     assert_eq!(cluster.node(3).counters().snapshots_abandoned.get(), 1);
     cluster.stop().await;
 }
@@ -343,7 +347,10 @@ async fn a_damaged_chunk_is_refused_and_what_came_before_is_kept() {
     let Answer::Result(result) = sender.response().await.unwrap() else { panic!("no result") };
     assert!(result.accepted, "{result:?}");
     // The group discards the outdated snapshot.
-    eventually("it is removed", || cluster.engine(1).staged().unwrap().is_empty()).await;
+    eventually("the abandoned transfer is removed", || {
+        cluster.engine(1).staged().unwrap().is_empty()
+    })
+    .await;
     cluster.stop().await;
 }
 

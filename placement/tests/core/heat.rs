@@ -160,7 +160,7 @@ fn over_days_of_changing_regions_every_count_is_kept_in_bounded_memory() {
         for period in HeatPeriod::ALL {
             let age =
                 |at: u64| heat.history.newest_ms() / period.column_ms() - at / period.column_ms();
-            assert!(age(START_MS) > COLUMNS, "seed {seed}: something had to be forgotten");
+            assert!(age(START_MS) > COLUMNS, "seed {seed}: old columns must have been dropped");
             let recent = written.iter().filter(|(at, _)| age(*at) < COLUMNS).map(|(_, sum)| sum);
             let counts = heat.counts(period);
             assert_eq!(counts.iter().flatten().sum::<u64>(), recent.sum::<u64>(), "seed {seed}");

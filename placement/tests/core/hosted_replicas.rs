@@ -63,7 +63,7 @@ impl Placement {
 fn a_region_that_lost_its_leader_before_it_was_reported_is_learnt_from_a_replica() {
     let mut placement = Placement::new();
     let child = region(40, "", "m", 2);
-    assert!(!placement.reports_leaderless(2, &child), "its parent is still known to have the keys");
+    assert!(!placement.reports_leaderless(2, &child), "the parent's route still covers the keys");
     let parent = placement.first("m", 2);
     placement.deliver(report(1, false, vec![led(&parent, 1, 6)]));
     assert!(placement.leader.tree().find(b"a").is_none(), "a hole");
@@ -81,7 +81,10 @@ fn a_region_that_lost_its_leader_before_it_was_reported_is_learnt_from_a_replica
         placement.leader.history().of(child.id).map(|decision| decision.what.as_str()).collect();
     assert_eq!(decisions, [message]);
     let saved = placement.leader.to_save(10);
-    assert!(saved.iter().any(|saved| saved.region == child), "the next leader knows it too");
+    assert!(
+        saved.iter().any(|saved| saved.region == child),
+        "the route is persisted for the next leader"
+    );
 
     // A report from its leader takes precedence.
     assert!(placement.deliver(report(3, false, vec![led(&child, 3, 7)])));
@@ -126,13 +129,25 @@ fn a_replica_that_missed_its_removal_is_destroyed() {
     assert_eq!(orders.len(), 1, "{orders:?}");
     let Order { region: of, epoch, step, .. } = &orders[0];
     assert_eq!((*of, epoch.conf_ver, step), (region.id, 5, &OperatorStep::Destroy { peer: old }));
-    assert_eq!(placement.hosts(3, region.id, old, 4).len(), 1, "until it is gone");
+    assert_eq!(
+        placement.hosts(3, region.id, old, 4).len(),
+        1,
+        "the order is repeated until the replica is destroyed"
+    );
 
-    assert_eq!(placement.hosts(3, region.id, old, 5), [], "it knows as new a configuration");
-    assert_eq!(placement.hosts(3, region.id, PeerId(999), 6), [], "it was added since");
+    assert_eq!(
+        placement.hosts(3, region.id, old, 5),
+        [],
+        "the replica's configuration is as new as placement's"
+    );
+    assert_eq!(
+        placement.hosts(3, region.id, PeerId(999), 6),
+        [],
+        "the replica was added after placement's configuration"
+    );
     let member = region.peers[0].id;
-    assert_eq!(placement.hosts(1, region.id, member, 1), [], "it lags, and is a member");
-    assert_eq!(placement.hosts(3, RegionId(77), old, 1), [], "nothing is known of its region");
+    assert_eq!(placement.hosts(1, region.id, member, 1), [], "a lagging member is not destroyed");
+    assert_eq!(placement.hosts(3, RegionId(77), old, 1), [], "the replica's region is unknown");
 }
 
 #[test]

@@ -34,7 +34,7 @@ fn a_bucket_empties_and_fills_again() {
     assert_eq!(begun, 5);
     assert_eq!(limits.tokens(S2, LimitKind::Addition, seconds(0)), 5.0, "each store has its own");
     assert!((tokens(&limits, seconds(3)) - 1.5).abs() < 1e-9);
-    assert_eq!(tokens(&limits, seconds(60)), 5.0, "no more than it holds");
+    assert_eq!(tokens(&limits, seconds(60)), 5.0, "tokens are capped at the burst size");
 }
 
 #[test]

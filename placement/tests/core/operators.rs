@@ -248,14 +248,18 @@ fn regions_are_unreported_until_the_stores_report() {
     let waits = "its leader has not reported to this placement leader yet";
     assert_eq!(state(&leader, seconds(1)), waits);
     leader.report(&stores[&StoreId(1)], report(1, true, vec![led(&first, 1, 6)]), seconds(1));
-    assert_eq!(counts(&leader, seconds(1)), (0, 1, (1, 3)), "the other one may lead the rest");
+    assert_eq!(
+        counts(&leader, seconds(1)),
+        (0, 1, (1, 3)),
+        "the unreported store may lead the other regions"
+    );
     assert_eq!(state(&leader, seconds(1)), "healthy");
     // A partial report does not mark the store as reported.
     leader.report(&stores[&StoreId(2)], report(2, false, Vec::new()), seconds(2));
     assert_eq!(counts(&leader, seconds(2)), (0, 1, (1, 3)));
     leader.report(&stores[&StoreId(2)], report(2, true, Vec::new()), seconds(2));
     leader.report(&stores[&StoreId(3)], report(3, true, Vec::new()), seconds(2));
-    assert_eq!(counts(&leader, seconds(2)), (1, 0, (3, 3)), "it is leaderless");
+    assert_eq!(counts(&leader, seconds(2)), (1, 0, (3, 3)), "the region is leaderless");
 
     // A store that never reports is waited for only until it is suspect.
     let mut leader = Leader::new(Term(3), &machine.state, seconds(0));

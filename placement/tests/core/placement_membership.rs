@@ -192,7 +192,7 @@ impl Group {
             self.tick();
         }
         panic!(
-            "{what} never came; done: {:?}, waits: {}",
+            "timed out waiting until {what}; done: {:?}, waits: {}",
             self.done,
             self.leader.placement_wait_reason()
         );
@@ -239,13 +239,17 @@ fn a_lone_member_grows_to_three_and_to_five_by_pairs() {
     group.until("a lone learner waits for a partner", |group| {
         group.state_of(second) == Some("Pairing")
     });
-    group.until("it stands by", |group| group.state_of(second) == Some("StandbyLearner"));
-    assert_eq!(group.voters().len(), 1, "two voters survive no more than one");
+    group.until("the learner is on standby", |group| {
+        group.state_of(second) == Some("StandbyLearner")
+    });
+    assert_eq!(group.voters().len(), 1, "two voters tolerate no more failures than one");
     let third = group.request_join(3);
-    group.until("three vote", |group| group.voters().len() == 3);
-    group.until("all is settled", |group| group.leader.members().of(PLACEMENT_GROUP).is_empty());
+    group.until("the group has three voters", |group| group.voters().len() == 3);
+    group.until("no change is in progress", |group| {
+        group.leader.members().of(PLACEMENT_GROUP).is_empty()
+    });
     let (fourth, fifth) = (group.request_join(4), group.request_join(5));
-    group.until("five vote", |group| group.voters().len() == 5);
+    group.until("the group has five voters", |group| group.voters().len() == 5);
     let [two, three, four, five] = [second, third, fourth, fifth].map(|id| id.0);
     assert_eq!(
         group.done,
@@ -271,7 +275,9 @@ fn a_lone_member_grows_to_three_and_to_five_by_pairs() {
     has(format!("placement-{two}+placement-{three} promoted, voters 3"));
     // A sixth member stays on standby: the group has at most five voters.
     let sixth = group.request_join(6);
-    group.until("it stands by", |group| group.state_of(sixth) == Some("StandbyLearner"));
+    group.until("the learner is on standby", |group| {
+        group.state_of(sixth) == Some("StandbyLearner")
+    });
     assert_eq!(group.voters().len(), 5);
 }
 
@@ -287,7 +293,7 @@ fn growth_continues_after_a_leader_crash_at_any_tick() {
             }
             group.tick();
         }
-        group.until("three vote", |group| group.voters().len() == 3);
+        group.until("the group has three voters", |group| group.voters().len() == 3);
         group.request_join(4);
         group.request_join(5);
         for tick in 0..60 {
@@ -296,7 +302,7 @@ fn growth_continues_after_a_leader_crash_at_any_tick() {
             }
             group.tick();
         }
-        group.until("five vote", |group| group.voters().len() == 5);
+        group.until("the group has five voters", |group| group.voters().len() == 5);
         let adds = group.done.iter().filter(|what| what.starts_with("add ")).count();
         assert_eq!(adds, 4, "no member is added twice: {:?}", group.done);
     }
@@ -338,9 +344,11 @@ fn a_dead_member_is_replaced_on_request_and_does_not_come_back() {
         "placement-9 is not a placement member; `quorate member list placement` shows them"
     );
     let new = group.request_join(4);
-    group.until("it is ready", |group| group.state_of(new) == Some("Pairing"));
+    group.until("the learner has caught up", |group| group.state_of(new) == Some("Pairing"));
     group.replace(two, new.0).unwrap();
-    group.until("the dead one is out", |group| !group.machine.state.members().contains_key(&two));
+    group.until("the dead member is removed", |group| {
+        !group.machine.state.members().contains_key(&two)
+    });
     assert_eq!(group.voters(), [NodeId(1), NodeId(3), new].into());
     let back = MemberJoinRequest {
         id: Some(two),
@@ -359,10 +367,10 @@ fn a_dead_member_is_replaced_on_request_and_does_not_come_back() {
 fn a_leader_that_is_replaced_hands_over_first() {
     let mut group = Group::bootstrapped(3);
     let new = group.request_join(4);
-    group.until("it is ready", |group| group.state_of(new) == Some("Pairing"));
+    group.until("the learner has caught up", |group| group.state_of(new) == Some("Pairing"));
     let me = group.me;
     group.replace(me, new.0).unwrap();
-    group.until("it is out", |group| !group.machine.state.members().contains_key(&me));
+    group.until("the member is removed", |group| !group.machine.state.members().contains_key(&me));
     assert!(group.done.iter().any(|what| what == "lead 2"), "{:?}", group.done);
     assert_eq!(group.voters(), [NodeId(2), NodeId(3), new].into());
 }
@@ -371,9 +379,9 @@ fn a_leader_that_is_replaced_hands_over_first() {
 fn a_cancelled_learner_is_removed() {
     let mut group = Group::bootstrapped(3);
     let new = group.request_join(4);
-    group.until("it joined", |group| group.machine.state.members().contains_key(&new));
+    group.until("the member has joined", |group| group.machine.state.members().contains_key(&new));
     group.change(new, MemberAction::Cancel, false).unwrap();
-    group.until("it is out", |group| !group.machine.state.members().contains_key(&new));
+    group.until("the member is removed", |group| !group.machine.state.members().contains_key(&new));
     let refused = group.machine.apply(Command::JoinMember(joining(4)));
     assert_eq!(refused, CommandOutcome::MemberRefused(MemberRefusal::Left(new)));
 }

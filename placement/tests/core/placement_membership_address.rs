@@ -18,8 +18,10 @@ fn group() -> (Group, NodeId) {
     let mut group = Group::bootstrapped(1);
     let second = group.request_join(2);
     group.request_join(3);
-    group.until("three vote", |group| group.voters().len() == 3);
-    group.until("all is settled", |group| group.leader.members().of(PLACEMENT_GROUP).is_empty());
+    group.until("the group has three voters", |group| group.voters().len() == 3);
+    group.until("no change is in progress", |group| {
+        group.leader.members().of(PLACEMENT_GROUP).is_empty()
+    });
     (group, second)
 }
 
@@ -49,7 +51,11 @@ fn address(group: &Group, id: NodeId) -> String {
 fn a_joined_member_moves_once_its_old_address_is_silent() {
     let (mut group, second) = group();
     let there = MemberRefusal::StillRunning { member: second, address: "10.0.0.2:2379".to_owned() };
-    assert_eq!(decide(&group, &moved(second)), Err(there), "it runs, or its copy does");
+    assert_eq!(
+        decide(&group, &moved(second)),
+        Err(there),
+        "the member or a copy runs at the old address"
+    );
     group.dead.insert(second, group.now);
     group.now = group.now + Duration::from_secs(6);
     assert_eq!(decide(&group, &moved(second)), Ok(None));
@@ -64,11 +70,11 @@ fn a_joined_member_moves_once_its_old_address_is_silent() {
     assert_eq!(group.machine.state.counters(), before, "no id is taken, and Raft knows no address");
     assert_eq!(group.machine.reloaded().members(), group.machine.state.members());
     assert_eq!(group.machine.reloaded().candidates(), group.machine.state.candidates());
-    assert_eq!(decide(&group, &moved(second)), Ok(Some(second)), "it is known there now");
+    assert_eq!(decide(&group, &moved(second)), Ok(Some(second)), "the new address is registered");
     // The next membership change keeps the new address.
     group.dead.clear();
     group.request_join(4);
-    group.until("the fourth one is there", |group| group.machine.state.members().len() == 4);
+    group.until("the fourth member has joined", |group| group.machine.state.members().len() == 4);
     assert!(group.machine.state.counters().members_version > version);
     assert_eq!(address(&group, second), ELSEWHERE);
 }
@@ -117,7 +123,9 @@ fn only_the_member_itself_can_change_its_address() {
 fn address_changes_need_a_newer_cluster_version() {
     let mut group = Group::bootstrapped_at(1, MOVES_SINCE - 1);
     let second = group.request_join(2);
-    group.until("it is there", |group| group.machine.state.members().contains_key(&second));
+    group.until("the member has joined", |group| {
+        group.machine.state.members().contains_key(&second)
+    });
     let refused = group.machine.state.may_join_group(&moved(second)).unwrap_err();
     let address_now = "10.0.0.2:2379".to_owned();
     assert_eq!(refused, MemberRefusal::Moved { member: second, address: address_now.clone() });

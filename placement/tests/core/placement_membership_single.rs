@@ -13,7 +13,7 @@ const FIRST: NodeId = NodeId(1);
 fn group() -> (Group, NodeId) {
     let mut group = Group::bootstrapped(1);
     let new = group.request_join(2);
-    group.until("it is ready", |group| group.state_of(new) == Some("Pairing"));
+    group.until("the learner has caught up", |group| group.state_of(new) == Some("Pairing"));
     group.done.clear();
     (group, new)
 }
@@ -22,8 +22,9 @@ fn group() -> (Group, NodeId) {
 fn a_lone_member_is_replaced_by_the_one_that_joined() {
     let (mut group, new) = group();
     group.replace(FIRST, new.0).unwrap();
-    group
-        .until("the first one is out", |group| !group.machine.state.members().contains_key(&FIRST));
+    group.until("the first member is removed", |group| {
+        !group.machine.state.members().contains_key(&FIRST)
+    });
     let name = format!("placement-{}", new.0);
     assert_eq!(
         group.done,
@@ -57,7 +58,7 @@ fn the_lone_member_is_replaced_despite_a_crash_at_any_tick() {
             }
             group.tick();
         }
-        group.until("the first one is out", |group| {
+        group.until("the first member is removed", |group| {
             !group.machine.state.members().contains_key(&FIRST)
         });
         assert_eq!(group.voters(), [new].into(), "{:?}", group.done);

@@ -33,7 +33,7 @@ async fn a_group_bootstraps_once_all_its_members_have_started() {
     let first = Member::start(configs[0].clone());
     let second = Member::start(configs[1].clone());
     for member in [&first, &second] {
-        eventually("it reports that it is waiting", async || {
+        eventually("the member reports that it is waiting", async || {
             let page = crate::support::page(&member.status_address, "/ready").await;
             page.is_some_and(|(status, message)| {
                 status == 503 && message.contains("all of its members")
@@ -75,7 +75,7 @@ async fn a_member_that_lost_its_disk_does_not_vote_again() {
     .await;
     std::fs::remove_dir_all(&configs[1].data).unwrap();
     let empty = Member::start(configs[1].clone());
-    eventually("the second one waits", async || {
+    eventually("the second member waits", async || {
         let page = crate::support::page(&empty.status_address, "/ready").await;
         page.is_some_and(|(status, _)| status == 503)
     })

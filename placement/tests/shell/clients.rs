@@ -69,7 +69,7 @@ async fn a_client_starts_finds_its_regions_and_gets_timestamps() {
     assert_eq!(known.store.unwrap().address, "127.0.0.1:20001");
     let unknown = pd.get_store(ask(99)).await.unwrap().into_inner();
     assert!(unknown.header.unwrap().error.unwrap().message.contains("s99 is not known"));
-    assert!(unknown.store.is_some(), "clients unwrap it");
+    assert!(unknown.store.is_some(), "clients unwrap the store field");
     let all = pdpb::GetAllStoresRequest { header: header(id), exclude_tombstone_stores: true };
     assert_eq!(pd.get_all_stores(all).await.unwrap().into_inner().stores.len(), 1);
 
@@ -232,5 +232,5 @@ async fn health_and_pages_report_the_status() {
     let event = watch.message().await;
     let ended =
         event.map(|event| event.is_none_or(|event| event.status() == ServingStatus::NotServing));
-    assert!(ended.unwrap_or(true), "it does not claim to serve");
+    assert!(ended.unwrap_or(true), "a stopping member does not report serving");
 }

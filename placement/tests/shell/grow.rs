@@ -120,7 +120,7 @@ async fn a_group_grows_under_load_and_replaces_a_member_that_died() {
     let third = Member::start(configs[1].clone());
     within(CHANGE_TIMEOUT, "three vote", async || active(&all).await.len() == 3).await;
     let three = active(&all).await;
-    assert_eq!(cluster_id(&mut third.pd()).await, id, "it knows the cluster");
+    assert_eq!(cluster_id(&mut third.pd()).await, id, "the new member knows the cluster id");
     assert_eq!(second.members().await.unwrap().members.len(), 3, "every member knows all");
 
     // The second member dies and is replaced.

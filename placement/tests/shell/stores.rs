@@ -31,7 +31,7 @@ async fn stores_join_once_and_the_cluster_starts_when_enough_have() {
     assert_eq!(first.initial_regions, third.initial_regions);
     let later = client.join(join_request(4)).await.unwrap().into_inner();
     assert!(later.bootstrapped);
-    assert!(later.initial_regions.is_empty(), "it has no part in the first regions");
+    assert!(later.initial_regions.is_empty(), "a later store hosts no initial region");
     assert_eq!(later.stores.len(), 4);
 
     let copied = wire::JoinRequest { store_id: 1, ..join_request(5) };

@@ -155,7 +155,7 @@ pub async fn eventually(what: &str, check: impl AsyncFnMut() -> bool) {
 pub async fn within(timeout: Duration, what: &str, mut check: impl AsyncFnMut() -> bool) {
     let start = Instant::now();
     while !check().await {
-        assert!(start.elapsed() < timeout, "not in time: {what}");
+        assert!(start.elapsed() < timeout, "timed out waiting until {what}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }

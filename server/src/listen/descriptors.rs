@@ -46,7 +46,7 @@ fn check_limit(limit: u64, connections: u64, files: u64) -> Result<(), String> {
         fits => format!(", or set limits.connections to at most {fits}"),
     };
     Err(format!(
-        "limits.connections {connections} with {files} files of the engine needs {needed} open \
+        "limits.connections {connections} with {files} engine files needs {needed} open \
          files, the system allows this process {limit}; raise its hard limit (ulimit -Hn, \
          LimitNOFILE of systemd){or_less}"
     ))

@@ -108,7 +108,7 @@ pub enum RegionError {
     #[error("the leader of {0} could not confirm the read in time: retry")]
     ReadNotReady(RegionId),
     /// The command does not fit into a log entry.
-    #[error("a command of {bytes} bytes does not fit into a log entry: send less at once")]
+    #[error("a command of {bytes} bytes does not fit into a log entry: use smaller requests")]
     EntryTooLarge {
         /// The requested region.
         region: RegionId,

@@ -227,9 +227,7 @@ pub fn rollback(
     let target = Region::try_from(step.target.clone().unwrap_or_default());
     let target = target.map_err(|error| rule(&error.to_string()))?;
     if target.id != merging.target {
-        return Err(rule(
-            "only the target itself can prove that the region is never merged into it",
-        ));
+        return Err(rule("the rollback proof must be the epoch of the merge's target"));
     }
     check_rollback_proof(&region, &merging, target.epoch).map_err(rule)?;
     Ok(command::rollback_merge(Stamp::of(&region, time_ms), merging.frozen, target.epoch)?)

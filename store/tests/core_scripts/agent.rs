@@ -199,7 +199,10 @@ fn reports_with_long_keys_are_split_to_fit_the_message_limit() {
     let size = |report: &&StoreReport| prost::Message::encoded_len(*report);
     let check = |effects: &[AgentEffect], of: fn(&StoreReport) -> usize| {
         let all = reports(effects);
-        assert!(all.iter().map(size).sum::<usize>() > MAX_FRAME_BYTES, "one would be too large");
+        assert!(
+            all.iter().map(size).sum::<usize>() > MAX_FRAME_BYTES,
+            "a single report would be too large"
+        );
         assert!(all.len() < 10 && all.iter().map(size).all(|bytes| bytes <= MAX_FRAME_BYTES));
         assert_eq!(all.iter().map(|report| of(report)).sum::<usize>(), 3_000);
     };
@@ -311,7 +314,7 @@ fn oversized_region_is_split() {
         script.world.put(1, &format!("a{number:02}"), "value");
     }
     assert_eq!(actions(&script.run_connected(4)), ["ask to split r1 4"], "once");
-    script.step(AgentEvent::SplitIds(RegionId(1), Err("placement is away".to_owned())));
+    script.step(AgentEvent::SplitIds(RegionId(1), Err("placement is unavailable".to_owned())));
     assert_eq!(actions(&script.run_connected(2)), [""; 0], "the retry backs off");
     assert_eq!(actions(&script.run_connected(3)), ["ask to split r1 4"]);
 

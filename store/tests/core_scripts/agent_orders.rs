@@ -85,7 +85,7 @@ fn order_is_checked_against_local_state() {
 
     assert_eq!(script.order_result(split(1, &["c", "b"])), "ask to split r1 2");
     assert_eq!(script.order_result(split(1, &["b"])), "", "one at a time");
-    assert!(script.order_result(split(1, &["b", "z"])).starts_with("refused: z cannot split r1"));
+    assert!(script.order_result(split(1, &["b", "z"])).starts_with("refused: split key z "));
 }
 
 #[test]
@@ -228,6 +228,6 @@ fn destroy_order_requires_a_newer_epoch() {
     let mut script = Script::connected();
     assert_eq!(script.order_result(destroy(1, 11, 2)), "destroy p11 of r1");
     assert!(script.order_result(destroy(1, 11, 1)).contains("at least as new"));
-    assert_eq!(script.order_result(destroy(1, 12, 2)), "", "it is not on this store");
+    assert_eq!(script.order_result(destroy(1, 12, 2)), "", "the peer is not on this store");
     assert_eq!(script.order_result(destroy(9, 91, 2)), "");
 }

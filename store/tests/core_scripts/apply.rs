@@ -213,7 +213,7 @@ fn sizes_and_counters_follow_what_is_written() {
     world.apply(1, delete(now, b"a").unwrap());
     let local = world.local(1);
     let stats = local.stats();
-    assert_eq!((stats.bytes(), stats.keys()), (7 + 3, 2), "an estimate: what was put");
+    assert_eq!((stats.bytes(), stats.keys()), (7 + 3, 2), "the estimate counts the puts");
     assert_eq!((stats.written_bytes(), stats.written_keys()), (10, 3));
     assert_eq!(stats.unchecked_bytes(), 10);
     stats.set_measured(3, 1);

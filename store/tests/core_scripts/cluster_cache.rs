@@ -62,7 +62,7 @@ fn addresses_survive_a_restart_and_an_empty_response() {
     assert_eq!(store.address(2).as_deref(), Some("b:2"), "the peer address takes precedence");
     store.receive(listing(&[(1, "a:9", "")]), &[]);
     assert_eq!(store.address(1).as_deref(), Some("a:9"));
-    assert_eq!(store.address(2), None, "it has left");
+    assert_eq!(store.address(2), None, "the store has left");
 }
 
 #[test]
@@ -76,13 +76,13 @@ fn the_members_of_placement_survive_a_restart() {
     assert_eq!(store.known.placement(), ["a:1", "b:1"]);
     assert_eq!(store.address(1).as_deref(), Some("c:1"));
     store.receive(listing(&[]), &["b:1"]);
-    assert_eq!(store.after_a_loss_of_power().known.placement(), ["b:1"], "one has left");
+    assert_eq!(store.after_a_loss_of_power().known.placement(), ["b:1"], "one member has left");
 }
 
 #[test]
 fn cluster_version_takes_effect_once_durable_and_is_retained() {
     let store = Listener::on(MemoryEngine::new());
-    assert_eq!(store.known.version(), 0, "an older program did not keep it");
+    assert_eq!(store.known.version(), 0, "an older release did not persist the version");
     let mut orders = StoreOrders { cluster_version: Some(6), ..StoreOrders::default() };
     let update = store.known.pending_update(&mut orders, Vec::new(), WALL_MS).unwrap();
     assert_eq!(store.directory.version(), 0);

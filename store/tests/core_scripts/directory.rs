@@ -133,7 +133,7 @@ fn first_regions_are_created_once_or_not_at_all() {
     let groups = empty.applier.bootstrap(vec![region(1, "", "")]).unwrap();
     assert_eq!((groups[0].applied.0.0, groups[0].applied.1.0, groups[0].campaign), (5, 5, false));
     let mut empty = empty.crash(0);
-    assert_eq!(empty.directory().len(), 1, "durable when it returned");
+    assert_eq!(empty.directory().len(), 1, "the change is durable on return");
     assert!(empty.applier.bootstrap(vec![region(1, "", "")]).unwrap().is_empty());
 }
 

@@ -257,7 +257,10 @@ fn a_commit_after_a_jump_of_the_clock_is_accepted() {
         }
     };
     let unknown = store.finish(commit(&store), None);
-    assert!(matches!(unknown, Err(RequestFailure::Region(_))), "it can be retried: {unknown:?}");
+    assert!(
+        matches!(unknown, Err(RequestFailure::Region(_))),
+        "the error is retryable: {unknown:?}"
+    );
     store.finish(commit(&store), Some(Tso(TOMORROW))).unwrap();
     assert_eq!(store.newest_commit(), Tso(TOMORROW));
 }

@@ -180,7 +180,7 @@ fn unchanged_data_is_not_scanned_again() {
     store.deliver_safe_points(at(1), at(1));
     assert_eq!(std::mem::take(&mut store.tasks), 4, "two regions resolve locks and collect");
     store.deliver_safe_points(at(2), at(2));
-    assert_eq!(store.tasks, 2, "they only resolve locks");
+    assert_eq!(store.tasks, 2, "both tasks only resolve locks");
 }
 
 #[test]

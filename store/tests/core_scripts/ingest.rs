@@ -146,7 +146,7 @@ fn a_crash_at_any_step_leaves_all_or_nothing() {
         ingest::remove_stale_files(&world.engine).unwrap();
         assert!(world.engine.staged().unwrap().is_empty());
         if is_through {
-            return assert!(step > 3, "it has {step} steps");
+            return assert!(step > 3, "the ingestion has only {step} steps");
         }
     }
 }

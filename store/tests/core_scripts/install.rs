@@ -111,7 +111,7 @@ fn a_replica_without_data_gets_all_from_its_snapshot() {
     assert!(matches!(&*world.local(1).state(), ReplicaState::Serving(_)));
     let before = dump(&world.engine, Cf::Meta);
     let world = world.crash(0);
-    assert_eq!(dump(&world.engine, Cf::Meta), before, "durable when it returned");
+    assert_eq!(dump(&world.engine, Cf::Meta), before, "the change is durable on return");
     assert_eq!(world.keys(), ["g", "h"]);
 }
 

@@ -225,7 +225,7 @@ fn rollback_requires_proof_that_the_merge_cannot_commit<D: Disk>() {
     }
     assert!(is_bad(&rollback(&mut world, &stopped, frozen.next(), newer)));
     let other = world.region(3);
-    assert!(is_bad(&rollback(&mut world, &other, frozen, newer)), "it is not frozen");
+    assert!(is_bad(&rollback(&mut world, &other, frozen, newer)), "the region is not frozen");
     let members = Epoch { conf_ver: named.conf_ver + 1, ..named };
     assert_eq!(rollback(&mut world, &stopped, frozen, members), ApplyResponse::Done);
 }

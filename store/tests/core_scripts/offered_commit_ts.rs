@@ -75,7 +75,7 @@ impl Store {
             panic!()
         };
         let ReadStep::Execute(pass) = read.next(&self.reads, NOW) else {
-            panic!("there is a lease")
+            panic!("expected a lease read")
         };
         read.execute(&self.reads, &pass, ReadMode::Blocking).map(drop)
     }
@@ -223,7 +223,7 @@ fn barrier(request: impl FnOnce(Option<TxnContext>) -> RequestCmd) -> RequestCmd
     };
     let no_lease = NOW + std::time::Duration::from_secs(60);
     let ReadStep::SendBarrier(to, mut barrier) = read.next(&follower.reads, no_lease) else {
-        panic!("it does not ask the leader")
+        panic!("expected a read barrier to the leader")
     };
     assert_eq!(to, leader.store);
 

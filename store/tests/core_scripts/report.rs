@@ -31,7 +31,7 @@ fn stream_starts_with_a_full_report_and_continues_with_changes() {
 
     let first = reporter.report(&directory, NOW);
     assert!(first.full);
-    assert_eq!(ids(&first.reports), [2, 5], "what this store leads");
+    assert_eq!(ids(&first.reports), [2, 5], "the regions that this store leads");
     let leader = first.reports[1].leader.unwrap();
     assert_eq!((leader.id, leader.store_id, first.reports[1].term), (51, 1, 6));
     let second = reporter.report(&directory, NOW);
@@ -206,7 +206,7 @@ fn follower_replicas_are_reported_round_robin() {
         assert_eq!(reported.len(), count, "turn {turn}");
         seen.extend(hosted(&reported));
     }
-    assert_eq!(seen.len(), 599, "all but the one that is led here");
+    assert_eq!(seen.len(), 599, "all regions except the one led by this store");
     assert!(!seen.contains(&100));
 
     // Then at a lower rate: all of them within 45 minutes, at any report interval.

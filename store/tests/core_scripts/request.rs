@@ -79,7 +79,10 @@ fn stale_read_that_loses_its_lease_is_served_locally() {
     let clock = StaleClock { now: LATE, latest_ms: 101_500, vouched: &|_| None };
     let next = read.stale(&reads, 1_000, &clock);
     let ReadStep::Respond(Err(RequestFailure::Region(refused))) = next else { panic!("{next:?}") };
-    assert!(matches!(refused, RegionError::DataIsNotReady { .. }), "its age is not known");
+    assert!(
+        matches!(refused, RegionError::DataIsNotReady { .. }),
+        "the replica's staleness is unknown"
+    );
     world.local(1).view().set_closed_timestamp(101_000, NOW);
     pass(read.stale(&reads, 1_000, &clock));
 }

@@ -120,7 +120,7 @@ fn a_region_is_due_when_it_has_grown_and_leads() {
     world.lead(1);
     assert!(needs_check(&local, &SMALL), "never measured");
     let plan = check(&world.engine, &local, &SMALL).unwrap().unwrap();
-    assert!(needs_check(&local, &SMALL), "until it is split");
+    assert!(needs_check(&local, &SMALL), "the check stays due until the region is split");
     let mut first = child(2, "");
     first.key = plan.split_keys[0].clone();
     world.split(1, vec![first]);

@@ -154,7 +154,7 @@ fn safe_point_survives_restart_split_and_merge() {
     let mut world = World::new(vec![region(1, "", "m"), region(2, "m", "")]);
     collect(&mut world, 1, 50);
     collect(&mut world, 1, 40);
-    assert_eq!(safe_points(&world), [(1, 50), (2, 0)], "it never decreases");
+    assert_eq!(safe_points(&world), [(1, 50), (2, 0)], "the safe point never decreases");
     world.restart();
     world.split(1, vec![child(3, "g")]);
     assert_eq!(safe_points(&world), [(1, 50), (2, 0), (3, 50)]);

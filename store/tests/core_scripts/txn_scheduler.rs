@@ -221,14 +221,14 @@ fn a_read_waits_for_a_commit_that_gets_its_timestamp() {
             panic!()
         };
         let ReadStep::Execute(pass) = read.next(&store.reads, NOW) else {
-            panic!("there is a lease")
+            panic!("expected a lease read")
         };
         read.execute(&store.reads, &pass, ReadMode::Blocking)
     };
     assert!(look(&store, 9).is_ok(), "the read precedes the transaction's start");
     assert!(matches!(look(&store, 15), Err(ReadError::CommitPending)));
     let step = write.on_timestamp(&store.scheduler, Some(Tso(20)), 0, &mut store.woken);
-    assert!(look(&store, 15).is_ok(), "it commits later");
+    assert!(look(&store, 15).is_ok(), "the write commits after the read timestamp");
     assert!(matches!(look(&store, 25), Err(ReadError::CommitPending)));
     assert_eq!(prewritten(store.replicate(&mut write, step)).min_commit_ts, 20);
     let Ok(RequestOutput::Wire(result)) = look(&store, 25) else { panic!() };

@@ -216,7 +216,7 @@ async fn a_store_that_waits_for_placement_can_be_stopped() {
     let placement = FakePlacement::start(7, u32::MAX).await;
     let store = RunningStore::start(config(dir.path(), &placement.address));
     let status = placement
-        .until("it has joined", |known| Some(known.joins.last()?.status_address.clone()))
+        .until("the store has joined", |known| Some(known.joins.last()?.status_address.clone()))
         .await;
     let ready = http(&status, "/ready").await;
     assert!(ready.starts_with("HTTP/1.1 503"), "{ready}");

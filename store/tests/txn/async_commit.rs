@@ -9,7 +9,7 @@ use crate::world::{Txn, World, key, keys, long, ts};
 fn undated(world: &World, txn: &Txn) -> PendingPrewrite {
     match prewrite(&world.view(), txn.0.clone()).unwrap() {
         PrewriteStep::NeedsTimestamp(undated) => undated,
-        PrewriteStep::Ready(effect) => panic!("it needs no timestamp: {effect:?}"),
+        PrewriteStep::Ready(effect) => panic!("expected a request for a timestamp: {effect:?}"),
     }
 }
 
@@ -127,7 +127,7 @@ fn a_reader_waits_for_a_commit_that_may_concern_it() {
     assert!(!meet(&memory, ts(35)));
     let newer = memory.add(&undated(&world, &Txn::put(31, "m", "v").one_phase()));
     world.apply(Ok(pending.at(ts(40)))).unwrap();
-    assert!(meet(&memory, ts(45)), "it is not withdrawn yet");
+    assert!(meet(&memory, ts(45)), "the memory lock is not removed yet");
     memory.remove(published);
     assert!(!meet(&memory, ts(45)));
     assert_eq!(world.get(45, "k"), "v");

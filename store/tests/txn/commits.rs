@@ -88,7 +88,11 @@ fn cleanup_does_not_roll_back_an_async_commit_lock() {
         let Ok(CleanupOutcome::Unknown(info)) = clean(&world, 10, "p", now) else {
             panic!("expected an unknown outcome")
         };
-        assert_eq!(info.lock.async_commit, Some(vec![key("k")]), "it lists the secondaries");
+        assert_eq!(
+            info.lock.async_commit,
+            Some(vec![key("k")]),
+            "the primary lists the secondaries"
+        );
         assert!(world.lock("p").is_some());
     }
 }
@@ -143,7 +147,11 @@ fn scan_lock_filters_by_start_ts() {
         let page = scan_locks(&world.view(), range, limit, |start| start <= ts(15)).unwrap();
         page.infos().map(|info| info.key).collect::<Vec<_>>()
     };
-    assert_eq!(find(&KeyRange::default(), 0), [key("a"), key("c")], "pessimistic ones too");
+    assert_eq!(
+        find(&KeyRange::default(), 0),
+        [key("a"), key("c")],
+        "pessimistic locks are included"
+    );
     assert_eq!(find(&KeyRange::default(), 1), [key("a")]);
     assert_eq!(find(&encoded_range(b"b", b"d"), 0), [key("c")]);
 }

@@ -17,7 +17,7 @@ fn requests_for_a_key_are_serialized() {
     let (second, now) = latches.acquire(keys("b c"));
     assert!(!now);
     let (third, now) = latches.acquire(keys("c a"));
-    assert!(!now, "it waits for both");
+    assert!(!now, "the request waits for both holders");
     let (other, now) = latches.acquire(keys("d"));
     assert!(now);
     assert_eq!(latches.release(other), []);

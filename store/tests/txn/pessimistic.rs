@@ -69,7 +69,7 @@ fn a_lock_is_taken_again_at_a_later_timestamp() {
     lock(&world, &request(10, "k", 30)).unwrap();
     assert_eq!(world.lock("k").unwrap().for_update_ts, ts(30));
     lock(&world, &request(10, "k", 25)).unwrap();
-    assert_eq!(world.lock("k").unwrap().for_update_ts, ts(30), "it never decreases");
+    assert_eq!(world.lock("k").unwrap().for_update_ts, ts(30), "for_update_ts never decreases");
     world.prewrite(&Txn::put(10, "k", "v").locked(30)).unwrap();
     assert!(matches!(lock(&world, &request(10, "k", 40)), Err(MvccError::Invalid(_))));
 }

@@ -101,7 +101,10 @@ fn max_ts_read_skips_a_primary_lock() {
     world.prewrite(&Txn::put(30, "k", "new").and_put("l", "new")).unwrap();
     let newest = ReadAt::new(Tso::MAX);
     assert_eq!(world.get_at(&newest, "k").unwrap().unwrap(), "old");
-    assert!(matches!(world.get_at(&newest, "l"), Err(MvccError::Locked(_))), "it may be committed");
+    assert!(
+        matches!(world.get_at(&newest, "l"), Err(MvccError::Locked(_))),
+        "the transaction may be committed"
+    );
 }
 
 /// tikv #8589, #18117: an async commit transaction that still holds locks may have been reported as

@@ -132,7 +132,7 @@ fn an_own_rollback_is_not_taken_for_a_commit() {
         assert!(world.prewrite_at(&late, 40).is_err());
     }
     assert!(world.commit(10, "k", 40).is_err());
-    assert_eq!(world.rollback(10, "k"), Ok(()), "it is rolled back already");
+    assert_eq!(world.rollback(10, "k"), Ok(()), "a repeated rollback succeeds");
 }
 
 /// tikv #9884: the client would have considered the transaction committed.
@@ -152,7 +152,7 @@ fn retry_after_fallback_stays_2pc() {
     assert!(["k", "l", "m"].iter().all(|at| world.lock(at).unwrap().async_commit.is_none()));
     let one = txn.one_phase();
     assert_eq!(world.prewrite_at(&one, 20), Ok(PrewriteOutcome::TwoPhase));
-    assert!(world.lock("k").is_some(), "it did not commit in one phase either");
+    assert!(world.lock("k").is_some(), "the retry did not use 1PC either");
 }
 
 #[test]

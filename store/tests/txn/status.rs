@@ -29,7 +29,7 @@ fn pushed(status: Result<TxnStatus, MvccError>) -> (bool, Tso) {
         Ok(TxnStatus::Alive { lock, min_commit_ts_pushed }) => {
             (min_commit_ts_pushed, lock.lock.min_commit_ts)
         }
-        other => panic!("it is not alive: {other:?}"),
+        other => panic!("expected a live transaction: {other:?}"),
     }
 }
 
@@ -85,7 +85,11 @@ fn readers_push_min_commit_ts() {
     let world = World::default();
     let reads = |ms| CheckTxnStatus { caller_start_ts: ts(ms), ..status_request(10, "p", 60) };
     world.prewrite(&Txn::put(10, "p", "v").with(|request| request.min_commit_ts = ts(20))).unwrap();
-    assert_eq!(pushed(check(&world, &reads(19))), (true, ts(20)), "it is later anyway");
+    assert_eq!(
+        pushed(check(&world, &reads(19))),
+        (true, ts(20)),
+        "min_commit_ts is already above the read"
+    );
     assert_eq!(pushed(check(&world, &reads(50))), (true, ts(50).next()));
     assert!(matches!(world.commit(10, "p", 50), Err(MvccError::CommitTsExpired { .. })));
     let newest = CheckTxnStatus { caller_start_ts: Tso::MAX, ..status_request(10, "p", 60) };

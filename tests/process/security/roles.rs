@@ -17,7 +17,7 @@ use super::*;
 fn assert_lacks_role<T, E: Debug>(result: Result<T, E>, role: &str) {
     let error = format!("{:?}", result.err().expect("it is refused"));
     assert!(error.contains(&format!("lacks the role {role}")), "{error}");
-    assert!(!error.contains("Timeout"), "it was tried again: {error}");
+    assert!(!error.contains("Timeout"), "the request was retried: {error}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -128,7 +128,7 @@ async fn only_an_administrator_splits(as_admin: &Dialer, as_shop: &Dialer, store
 }
 
 async fn await_put_result(client: &Client, is_allowed: bool) {
-    eventually("the change holds", TIMEOUT, || async {
+    eventually("the role change takes effect", TIMEOUT, || async {
         match (client.put("shop/1", "again").await, is_allowed) {
             (Ok(()), true) | (Err(Error::Refused { .. }), false) => Ok(()),
             (other, _) => Err(format!("{other:?}")),

@@ -185,14 +185,14 @@ async fn bank_total_is_constant_across_kills_and_splits() {
     let placement = cluster.placement().await;
     for round in 0..2 {
         cluster.stores[round as usize].kill();
-        stats.await_progress("it works without a store").await;
+        stats.await_progress("the bank works without a store").await;
         let boundaries = [2, 6, 10].map(|number| boundary(&account(number + round)));
         cluster.split(&placement, boundaries.to_vec()).await;
-        stats.await_progress("it works after splits").await;
+        stats.await_progress("the bank works after splits").await;
         cluster.stores[round as usize].start();
         cluster.wait_healthy().await;
     }
-    stats.await_progress("it works in the end").await;
+    stats.await_progress("the bank works after all faults").await;
     stats.closed.store(true, Ordering::Relaxed);
     while let Some(ended) = tasks.join_next().await {
         ended.unwrap();

@@ -112,7 +112,7 @@ async fn gc_removes_old_versions_and_locks() {
     let written_ms = client.placement().timestamp().await.unwrap().physical_ms;
 
     cluster.quorate(&["settings", "set", "gc.retention_ms=2000"]).with_code(0);
-    eventually("the collection", 2 * RECOVERY_TIMEOUT, || async {
+    eventually("old versions are collected", 2 * RECOVERY_TIMEOUT, || async {
         let status = client.placement().status().await.unwrap().collection.unwrap();
         if status.collected_ms > written_ms { Ok(()) } else { Err(format!("{status:?}")) }
     })

@@ -191,7 +191,7 @@ mod tests {
         history.refuse(refused);
         let (number, _) = history.begin_write();
         history.acknowledge(number);
-        assert_eq!(history.lost(Some(&value(5))), 1, "the sixth was never there");
+        assert_eq!(history.lost(Some(&value(5))), 1, "the sixth value was never written");
         assert_eq!((history.writes(), history.lost(Some(&value(7)))), (6, 0));
     }
 }

@@ -66,15 +66,23 @@ mod tests {
     fn a_lagging_member_is_stalled_until_it_makes_progress() {
         let (mut stalls, none) = (StallDetector::default(), BTreeSet::new());
         assert_eq!(stalls.update(&raft_progress(10, 7, None), at(1)), none);
-        assert_eq!(stalls.update(&raft_progress(12, 8, None), at(4)), none, "it made progress");
+        assert_eq!(
+            stalls.update(&raft_progress(12, 8, None), at(4)),
+            none,
+            "the member made progress"
+        );
         assert_eq!(stalls.update(&raft_progress(14, 8, None), at(8)), none);
         assert_eq!(stalls.update(&raft_progress(15, 8, None), at(9)), BTreeSet::from([NodeId(2)]));
-        assert_eq!(stalls.update(&raft_progress(15, 15, None), at(10)), none, "it has caught up");
+        assert_eq!(
+            stalls.update(&raft_progress(15, 15, None), at(10)),
+            none,
+            "the member has caught up"
+        );
         assert_eq!(stalls.update(&raft_progress(20, 15, Some((1, 9))), at(11)), none);
         assert_eq!(
             stalls.update(&raft_progress(20, 15, Some((5, 9))), at(17)),
             none,
-            "its snapshot advances"
+            "the member's snapshot advances"
         );
     }
 }

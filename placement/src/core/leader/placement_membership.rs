@@ -260,7 +260,8 @@ impl Leader {
         if let Ok(partners) = lifecycle::partners(&seen, &records, &change, force, &limits, now_ms)
             && !partners.is_empty()
         {
-            what = format!("{what}, and {} with it: voters change in pairs", seen.names(partners));
+            what =
+                format!("{what}, together with {}: voters change in pairs", seen.names(partners));
         }
         match lifecycle::begin(&seen, &records, &change, force, id, &limits, now_ms) {
             Ok(records) => {

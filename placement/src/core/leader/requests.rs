@@ -185,7 +185,7 @@ impl Leader {
         let reason = match along.is_empty() {
             true => "on request".to_owned(),
             false => {
-                format!("on request, and {} with it: voters change in pairs", along.join(", "))
+                format!("on request, together with {}: voters change in pairs", along.join(", "))
             }
         };
         let what = format!("{goal}: {reason}");

@@ -167,7 +167,7 @@ fn a_forced_removal_names_its_partner_in_preview_and_reason() {
     assert_eq!(partners(&cluster.leader, demotes([2]), true).unwrap(), along);
     cluster.leader.change_replica(state, FIRST, removes(2), true, now).unwrap();
     let operator = cluster.leader.operators().iter().next().unwrap();
-    let reason = format!("on request, and {partner} with it: voters change in pairs");
+    let reason = format!("on request, together with {partner}: voters change in pairs");
     assert_eq!(operator.reason, reason);
     cluster.seconds(30);
     // Both are removed as previewed. The missing replicas are repaired afterwards.

@@ -21,7 +21,7 @@ fn a_partition_and_its_end_raise_one_event_each() {
     let mut cluster = Cluster::settled(3, 3);
     cluster.stores.get_mut(&1).unwrap().unheard = vec![StoreId(3)];
     cluster.seconds(2);
-    assert_eq!(recorded(&cluster, "partition-found"), [""; 0], "it may be transient");
+    assert_eq!(recorded(&cluster, "partition-found"), [""; 0], "the partition may be transient");
     cluster.seconds(20);
     let found = ["s1 cannot reach s3, though placement reaches both"];
     assert_eq!(recorded(&cluster, "partition-found"), found);

@@ -244,7 +244,7 @@ fn a_rolled_back_join_is_not_destroyed_while_it_may_still_apply() {
     move_replica(&mut cluster, 2, 4);
     cluster.seconds(60);
     assert_eq!(cluster.voters(FIRST), [1, 2, 3]);
-    assert!(cluster.stores[&4].destroyed.is_empty(), "it was in no configuration");
+    assert!(cluster.stores[&4].destroyed.is_empty(), "the peer was never in a configuration");
 }
 
 /// Returns the cluster version that is sent to stores.

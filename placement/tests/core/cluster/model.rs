@@ -121,7 +121,7 @@ impl Cluster {
                 let proof = target.epoch;
                 assert!(merging.target_epoch.is_stale_against(proof), "no newer epoch");
                 assert!(!proof.is_stale_against(merging.target_epoch), "an older epoch");
-                assert!(proof.version < epoch.version, "it may have been merged");
+                assert!(proof.version < epoch.version, "the source may have been merged");
                 assert_eq!((merging.frozen, merging.target), (frozen, target.id));
                 epoch.version += 1;
                 "resumes".to_owned()

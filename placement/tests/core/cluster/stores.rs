@@ -40,7 +40,7 @@ fn a_store_that_is_silent_for_long_is_replaced() {
     cluster.stores.get_mut(&2).unwrap().dead = true;
     cluster.seconds(30);
     assert_eq!(state(&cluster, 2), StoreState::Suspect);
-    assert_eq!(cluster.voters(FIRST), [1, 2, 3], "it may come back");
+    assert_eq!(cluster.voters(FIRST), [1, 2, 3], "the store may return");
     cluster.seconds(60);
     cluster.assert_all_on([1, 3, 4]);
     let events = cluster.events();
@@ -163,7 +163,7 @@ fn removal_waits_while_a_rolled_back_join_may_still_apply() {
         let model = cluster.stores.get_mut(&1).unwrap();
         model.holds_all = false;
         let held = model.held.take().unwrap();
-        assert!(!held.is_empty(), "nothing was ordered");
+        assert!(!held.is_empty(), "no order was sent");
         if late {
             held.into_iter().for_each(|order| cluster.deliver(StoreId(1), order));
             assert_eq!(cluster.learners(FIRST), [4]);
@@ -210,7 +210,7 @@ fn a_running_move_does_not_block_removal() {
     while !is_joint(&cluster) {
         cluster.tick();
         ticks += 1;
-        assert!(ticks < 600, "the move does not come to its joint change: {:?}", cluster.done);
+        assert!(ticks < 600, "the move never reached its joint configuration: {:?}", cluster.done);
     }
     // All four stores have a replica now, and s3 will have none.
     assert_eq!(remove(&mut cluster, 1, false, false), Ok(2));

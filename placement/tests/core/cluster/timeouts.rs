@@ -61,7 +61,7 @@ fn a_learner_slower_than_the_writes_does_not_hold_its_region_for_ever() {
     cluster.stores.get_mut(&4).unwrap().slow = true;
     let id = move_replica(&mut cluster, 2, 4);
     cluster.seconds(MAX_CHANGE_DURATION.as_secs() - 60);
-    assert_eq!(ended(&cluster, id), None, "it is making progress");
+    assert_eq!(ended(&cluster, id), None, "the operator is making progress");
     cluster.seconds(120);
     assert_eq!(ended(&cluster, id), Some(OperatorOutcome::TimedOut));
     cluster.seconds(20);

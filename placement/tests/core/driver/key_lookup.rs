@@ -163,7 +163,7 @@ fn raw_clients_get_exact_boundaries_even_for_memcomparable_keys() {
     let mut start =
         |form| bench.request(Lookup { request: by_id, form }).unwrap().region.unwrap().start_key;
     assert_eq!(start(KeyForm::Plain), &b"c\0"[..]);
-    assert_eq!(start(memcomparable()), encode(b"c"), "which others decode");
+    assert_eq!(start(memcomparable()), encode(b"c"), "the boundary must be decodable");
 }
 
 #[test]

@@ -121,7 +121,7 @@ fn a_leader_with_a_stalled_log_stops_serving_until_it_recovers() {
             .iter()
             .any(|effect| matches!(effect, DriverEffect::LeadershipChanged(None)))
     );
-    assert_eq!(members(&bench).leader, None, "it names no leader");
+    assert_eq!(members(&bench).leader, None, "a stalled leader names no leader");
     let refused = bench.request(Timestamps(vec![1])).unwrap_err();
     assert_eq!((refused.kind, refused.leader.as_ref()), (RefusalKind::Unavailable, None));
     assert!(refused.message.contains("is stalled"), "{refused}");

@@ -82,7 +82,7 @@ fn services_hold_safe_points_back_until_they_expire() {
     let mut bench = bench();
     let kept = bench.request(service("backup", at(1_000), 5)).unwrap();
     assert_eq!((kept.header.unwrap().error, &kept.service_id[..]), (None, &b"gc_worker"[..]));
-    assert!(kept.min_safe_point <= at(1_000), "what it reads is still there");
+    assert!(kept.min_safe_point <= at(1_000), "the service's versions are retained");
     bench.request(service("cdc", at(3_000), i64::MAX)).unwrap();
 
     let update = |safe_point| pdpb::UpdateGcSafePointRequest { header: None, safe_point };

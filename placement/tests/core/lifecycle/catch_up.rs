@@ -25,7 +25,7 @@ fn a_stalled_standby_is_reported_once() {
     assert_eq!((world.state(4), stale(&world)), (MemberState::StandbyLearner, 1), "recorded once");
     world.rates.remove(&4);
     world.seconds(5);
-    assert!(!world.record(4).stale, "it makes progress again");
+    assert!(!world.record(4).stale, "the learner makes progress again");
     world.rates.insert(4, 0);
     world.seconds(stall + 2);
     assert_eq!(stale(&world), 2);

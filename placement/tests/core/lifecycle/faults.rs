@@ -183,7 +183,7 @@ fn silence_before_joining_makes_no_zombie() {
     world.seconds(3);
     assert_eq!(world.state(4), MemberState::Syncing);
     world.seconds(world.limits.stall_ms / 1_000 + 5);
-    assert!(world.has_event("r7 s4 is a zombie"), "now it was silent for too long");
+    assert!(world.has_event("r7 s4 is a zombie"), "the learner has now been silent for too long");
 }
 
 #[test]
@@ -361,5 +361,5 @@ fn absence_from_a_saved_route_is_not_a_removal() {
     world.group.leader = Some(PeerId(10));
     world.second();
     assert_eq!(world.state(4), MemberState::Syncing);
-    assert!(world.changes.is_empty(), "nothing to compensate for");
+    assert!(world.changes.is_empty(), "no change has to be undone");
 }

@@ -84,13 +84,16 @@ fn check(world: &World) {
             assert_eq!(after.count() % 2, 1);
             for peer in promote {
                 let member = before.peer(*peer).unwrap();
-                assert!(member.silent_ms <= world.limits.contact_ms, "promotes a silent one");
+                assert!(
+                    member.silent_ms <= world.limits.contact_ms,
+                    "a silent learner is promoted"
+                );
             }
         }
         ConfChange::LeaveJoint => {
             assert!(before.is_joint());
             let leads = before.leader_member().unwrap();
-            assert_ne!(leads.role, Role::DemotingVoter, "the leader would go");
+            assert_ne!(leads.role, Role::DemotingVoter, "the leader would be demoted");
         }
         ConfChange::RemoveLearner { peer } => {
             let record = world.records.iter().find(|record| record.peer == *peer).unwrap();

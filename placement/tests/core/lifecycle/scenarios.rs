@@ -110,7 +110,7 @@ fn an_analytics_learner_is_not_promoted() {
     );
     world.begin(&promotes(4));
     world.seconds(10);
-    assert_eq!(world.voters(), [1, 2, 3, 4, 5], "it is promoted on request");
+    assert_eq!(world.voters(), [1, 2, 3, 4, 5], "the learner is promoted on request");
 }
 
 #[test]
@@ -195,7 +195,7 @@ fn the_only_voter_hands_over_in_the_joint_configuration() {
         world.second();
         if let ConfStep::TransferLeader { to, why } = &world.next {
             assert_eq!((to.0, why.as_str()), (4, "the joint configuration demotes the leader"));
-            assert_eq!(world.role(1), Some(Role::DemotingVoter), "it has its vote still");
+            assert_eq!(world.role(1), Some(Role::DemotingVoter), "a demoting voter still votes");
             reported.push(world.changes.len());
         }
     }

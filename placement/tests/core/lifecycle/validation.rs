@@ -119,5 +119,5 @@ fn the_partner_shares_a_failure_domain_with_another_voter() {
     }
     world.begin(&removes(2));
     world.seconds(10);
-    assert_eq!(world.voters(), [1, 3, 5], "one of the two in zone d goes");
+    assert_eq!(world.voters(), [1, 3, 5], "one of the two voters in zone d is removed");
 }

@@ -31,7 +31,7 @@ fn six_hot_leaders_on_one_store_are_shared_by_three() {
     model.run(10, STEP);
     assert_eq!(led_work(&model).into_values().collect::<Vec<_>>(), [4_000; 3]);
     let (_, leaders, _) = model.skews();
-    assert!(leaders <= 0.10, "cold leaders make up for them: {:?}", model.counts());
+    assert!(leaders <= 0.10, "cold leaders offset the hot ones: {:?}", model.counts());
     model.run(5, STEP);
     assert_converged(&model);
     model.assert_no_thrash();
@@ -45,7 +45,7 @@ fn one_hot_region_stays_where_it_is() {
     model.fill(&even(30, 24 * MIB));
     model.truth.get_mut(&hot(0)).unwrap().reads = 50_000;
     model.run(10, STEP);
-    assert_eq!(model.started.len(), 0, "moving it would only move the hot spot");
+    assert_eq!(model.started.len(), 0, "moving the region would only move the hot spot");
     let status = &model.schedulers.list()[1];
     assert_eq!(status.name, "hot-region");
     assert_eq!(status.last, "1 regions are hot; no move would even them out noticeably");

@@ -182,10 +182,10 @@ fn a_voter_that_could_be_better_isolated_is_found() {
     model.observe(STEP);
     let mut view = model.view();
     let infos: Vec<_> = view.regions().map(|region| region.info.clone()).collect();
-    // The fifth store has none yet.
+    // The fifth store has no replicas yet.
     assert_eq!(better_isolated(&view, &infos[0]), Some((StoreId(1), StoreId(5))));
     assert_eq!(better_isolated(&view, &infos[1]), None);
-    // A busy store is waited for, one that is gone is not.
+    // The move waits for a busy store, but not for a store that is down.
     for id in [4, 5] {
         view.stores.get_mut(&StoreId(id)).unwrap().stats.snapshots_receiving = 9;
     }
@@ -232,5 +232,5 @@ fn the_least_valuable_voter_is_the_surplus_one() {
     // The two voters in zone c are equally isolated, and s3 has more replicas.
     assert_eq!(select_surplus(&view, &info), Some(StoreId(3)));
     info.down = vec![info.region.peer_on(StoreId(1)).unwrap().id];
-    assert_eq!(select_surplus(&view, &info), Some(StoreId(1)), "a dead one goes first");
+    assert_eq!(select_surplus(&view, &info), Some(StoreId(1)), "a dead voter is removed first");
 }

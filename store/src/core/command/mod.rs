@@ -54,7 +54,7 @@ pub enum CommandError {
     #[error("{0} items in one batch are over the limit of {MAX_BATCH_ITEMS}: send fewer at once")]
     TooManyItems(usize),
     /// The encoded command is too large.
-    #[error("a batch of {0} bytes is over the limit of {MAX_ENTRY_BYTES}: send less at once")]
+    #[error("a batch of {0} bytes is over the limit of {MAX_ENTRY_BYTES}: use smaller batches")]
     TooLarge(usize),
     /// An item is within this binary's size limits, but exceeds those of the cluster version.
     #[error(

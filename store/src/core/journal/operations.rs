@@ -72,7 +72,8 @@ struct StoredRecord {
 
 impl StoredRecord {
     fn decode(&self) -> OperationRecord {
-        OperationRecord::decode_length_delimited(&*self.encoded).expect("it was encoded here")
+        OperationRecord::decode_length_delimited(&*self.encoded)
+            .expect("the record was encoded by this store")
     }
 }
 

@@ -32,7 +32,7 @@ pub(crate) fn check_version(api_version: u32) -> Result<(), RequestFailure> {
 /// by the end of the request's own keyspace prefix.
 ///
 /// The two differ if the keyspace id ends in `ff`: clients end keyspace `r 00 00 ff` at
-/// `r 00 01 00`, but its prefix ends at `r 00 01`. No keyspace has a key in between, but a role on
+/// `r 00 01 00`, but its prefix ends at `r 00 01`. No keyspace has a key in between, but a grant on
 /// the prefix does not cover that gap, so the request would be denied.
 pub(super) fn clamp_ranges(cmd: &mut RequestCmd) {
     let is_v2 = |api_version: Option<u32>| api_version == Some(API_V2);

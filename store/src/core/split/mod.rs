@@ -41,7 +41,7 @@ impl Default for SplitOptions {
 #[derive(Debug, Error, PartialEq, Eq)]
 pub enum SplitError {
     /// The split key is not strictly inside the region.
-    #[error("{} cannot split {region}: it must lie inside, above the first key", key::display(key))]
+    #[error("split key {} must be inside {region} and above its start key", key::display(key))]
     BadKey {
         /// The region to split.
         region: RegionId,

@@ -55,7 +55,7 @@ pub(super) fn finish(
     for (region, _) in order.retire.iter().filter(|_| !order.create.is_empty()) {
         let last = last_entry(engine.as_ref(), *region)?.unwrap_or_default();
         if let Some(slot) = old.slots.get(region).filter(|slot| slot.index < last) {
-            tracing::warn!(%region, applied = %slot.index, %last, "the rest of a log cannot be recovered");
+            tracing::warn!(%region, applied = %slot.index, %last, "log replay stopped early; later entries are lost");
         }
     }
 

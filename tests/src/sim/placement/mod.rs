@@ -161,7 +161,7 @@ impl MemberRole {
                     self.propose(command, PlacementWaiter::Own(number), host);
                 }
                 DriverEffect::ChangeMembers(number, members, command) => {
-                    host.cx.note(format_args!("{node} wants {members:?}"));
+                    host.cx.note(format_args!("{node} proposes the members {members:?}"));
                     let (group, token) = (GROUP, self.token(PlacementWaiter::Own(number)));
                     host.mail.push(multi_raft::RaftEvent::ChangeMembers {
                         group,
@@ -174,7 +174,7 @@ impl MemberRole {
                     host.mail.push(multi_raft::RaftEvent::RenewLease { group: GROUP })
                 }
                 DriverEffect::TransferLeader(to) => {
-                    host.cx.note(format_args!("{node} hands placement to {to}"));
+                    host.cx.note(format_args!("{node} transfers placement leadership to {to}"));
                     host.mail.push(multi_raft::RaftEvent::TransferLeader { group: GROUP, to });
                 }
                 DriverEffect::Push(store, orders) => {
@@ -204,7 +204,8 @@ impl MemberRole {
                     );
                 }
                 DriverEffect::MembershipConfirmed(certainty) => {
-                    host.cx.note(format_args!("{node} takes part: {certainty:?}"));
+                    host.cx
+                        .note(format_args!("{node} has its membership confirmed: {certainty:?}"));
                     let create = |group| host.mail.push(multi_raft::RaftEvent::Create(group));
                     self.deferred_group.take().into_iter().for_each(create);
                 }
@@ -340,7 +341,7 @@ impl MemberRole {
                 MemberResponse::Refused(self.mutate_membership_error(refusal, host.cx))
             }
             // The simulator sends this on behalf of a process that is down.
-            PdReply::NotLeader(_) => MemberResponse::NoResponse("nobody listens".to_owned()),
+            PdReply::NotLeader(_) => MemberResponse::NoResponse("connection refused".to_owned()),
             PdReply::Joined { .. }
             | PdReply::Orders(_)
             | PdReply::Ids(_)
@@ -350,7 +351,7 @@ impl MemberRole {
             | PdReply::Done => return,
         };
         let node = host.node;
-        host.cx.note(format_args!("{node} is told: {reported:?}"));
+        host.cx.note(format_args!("{node} gets a membership response: {reported:?}"));
         self.step_driver(DriverEvent::MemberResponse(call, reported), host);
     }
 }

@@ -121,7 +121,7 @@ impl BankWorkload {
         let second = now.saturating_sub(Duration::from_secs(1));
         let figures = self.shared.timeline.lock().stats(second, now);
         format!(
-            "{} transfers/s, p99 {}, {} sums taken, {} wrong",
+            "{} transfers/s, p99 {}, {} audits, {} wrong",
             output::count(figures.rate),
             output::time(figures.p99),
             self.shared.audits.load(Ordering::Relaxed),

@@ -46,7 +46,7 @@ fn leave_joint(ctx: &LifecycleStep<'_>) -> ConfStep {
     }
     match can_commit(group) {
         Ok(()) => ConfStep::Change(ConfChange::LeaveJoint),
-        Err(why) => ConfStep::Wait(format!("the joint configuration cannot be left: {why}")),
+        Err(why) => ConfStep::Wait(format!("cannot leave the joint configuration: {why}")),
     }
 }
 
