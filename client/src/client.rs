@@ -322,12 +322,12 @@ mod refreshing_tests {
     #[test]
     fn concurrent_lookups_of_a_region_are_deduplicated() {
         let refreshing = PendingLookups::default();
-        let asking = refreshing.start(RegionId(7));
-        assert!(asking.is_some());
+        let first_lookup = refreshing.start(RegionId(7));
+        assert!(first_lookup.is_some());
         assert!(refreshing.start(RegionId(7)).is_none());
         assert!(refreshing.start(RegionId(7)).is_none(), "a duplicate does not end the lookup");
         assert!(refreshing.start(RegionId(8)).is_some());
-        drop(asking);
+        drop(first_lookup);
         assert!(refreshing.start(RegionId(7)).is_some());
     }
 }

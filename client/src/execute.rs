@@ -164,8 +164,8 @@ impl RetryState {
     /// Waits for another transaction's lock. Gives up if the next check might not finish in time,
     /// so that the caller can report the blocking lock instead of a generic timeout.
     pub(crate) async fn pause_for_lock(&mut self) -> Result<()> {
-        let look = (self.allowed / 2).min(LAST_LOCK_CHECK);
-        self.pause_before(self.deadline - look, BackoffKind::Ordinary, Duration::ZERO).await
+        let check_time = (self.allowed / 2).min(LAST_LOCK_CHECK);
+        self.pause_before(self.deadline - check_time, BackoffKind::Ordinary, Duration::ZERO).await
     }
 
     async fn pause_before(

@@ -112,12 +112,12 @@ fn the_newest_incidents_wait_until_they_are_confirmed() {
 #[test]
 fn a_full_disk_counts_until_its_process_has_room_or_is_silent() {
     let mut full = FullDisks::default();
-    let mut hear = |node, is_full, millis| {
+    let mut on_heartbeat = |node, is_full, millis| {
         full.update(NodeId(node), is_full, Instant::from_millis(millis));
         full.nodes().into_iter().map(|node| node.0).collect::<Vec<_>>()
     };
-    assert_eq!(hear(2, true, 0), [2]);
-    assert_eq!(hear(3, true, 100), [2, 3]);
-    assert_eq!(hear(3, false, 4_900), [2]);
-    assert_eq!(hear(1, false, 5_000), [0; 0]);
+    assert_eq!(on_heartbeat(2, true, 0), [2]);
+    assert_eq!(on_heartbeat(3, true, 100), [2, 3]);
+    assert_eq!(on_heartbeat(3, false, 4_900), [2]);
+    assert_eq!(on_heartbeat(1, false, 5_000), [0; 0]);
 }

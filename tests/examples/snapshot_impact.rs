@@ -212,24 +212,24 @@ async fn main() {
     fill(&client, keys).await;
     let writers = Writers::start(&client, arguments.rate, keys);
     let mut ratios = Vec::new();
-    let away = 2;
+    let stopped_store = 2;
     tokio::time::sleep(Duration::from_secs(10)).await;
-    let (read, window) = (written(&cluster.stores[..away]), 5);
+    let (read, window) = (written(&cluster.stores[..stopped_store]), 5);
     tokio::time::sleep(Duration::from_secs(window)).await;
-    let usual = (written(&cluster.stores[..away]) - read) / window;
+    let usual = (written(&cluster.stores[..stopped_store]) - read) / window;
     for round in 1..=arguments.rounds {
         cluster.wait_healthy().await;
-        cluster.stores[away].kill();
+        cluster.stores[stopped_store].kill();
         fill(&client, keys).await;
-        rest(&cluster.stores[..away], usual).await;
+        rest(&cluster.stores[..stopped_store], usual).await;
         writers.take();
-        let read = syncs(&cluster.stores[..away]);
+        let read = syncs(&cluster.stores[..stopped_store]);
         tokio::time::sleep(Duration::from_secs(arguments.seconds)).await;
         let before = writers.take();
-        let sync_before = mean_sync(read, syncs(&cluster.stores[..away]));
+        let sync_before = mean_sync(read, syncs(&cluster.stores[..stopped_store]));
 
-        cluster.stores[away].start();
-        let node = &cluster.stores[away];
+        cluster.stores[stopped_store].start();
+        let node = &cluster.stores[stopped_store];
         let deadline = Instant::now() + TRANSFER_TIMEOUT;
         let installed = || metric(node, "quorate_raft_snapshots_installed_total").unwrap_or(0.0);
         let received = || metric(node, "quorate_raft_snapshot_bytes_received_total").unwrap_or(0.0);
@@ -238,7 +238,7 @@ async fn main() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
         let began = Instant::now();
-        let read = syncs(&cluster.stores[..away]);
+        let read = syncs(&cluster.stores[..stopped_store]);
         writers.take();
         while installed() < regions as f64 {
             assert!(Instant::now() < deadline, "{} snapshots of {regions}", installed());
@@ -246,7 +246,7 @@ async fn main() {
         }
         let took = began.elapsed().as_secs_f64();
         let during = writers.take();
-        let sync_during = mean_sync(read, syncs(&cluster.stores[..away]));
+        let sync_during = mean_sync(read, syncs(&cluster.stores[..stopped_store]));
         let ratio = during.at(0.99) as f64 / before.at(0.99).max(1) as f64;
         ratios.push(ratio);
         let rate = received() / took / f64::from(1 << 20);

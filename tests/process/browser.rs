@@ -64,8 +64,8 @@ impl Browser {
             flags.push("--no-sandbox");
         }
         let wanted = json!({ "goog:chromeOptions": { "args": flags } });
-        let begun = browser.post("", json!({ "capabilities": { "alwaysMatch": wanted } })).await;
-        browser.session += &format!("/{}", begun["sessionId"].as_str().expect("a session"));
+        let created = browser.post("", json!({ "capabilities": { "alwaysMatch": wanted } })).await;
+        browser.session += &format!("/{}", created["sessionId"].as_str().expect("a session"));
         browser
     }
 
@@ -93,9 +93,9 @@ impl Browser {
 
     /// Waits until the expression is true.
     pub(crate) async fn until(&self, expression: &str) {
-        let look = format!("Boolean({expression}) || document.body.innerText");
+        let condition = format!("Boolean({expression}) || document.body.innerText");
         eventually(expression, TIMEOUT, || async {
-            let seen = self.evaluate(&look).await;
+            let seen = self.evaluate(&condition).await;
             if seen == true { Ok(()) } else { Err(seen.to_string()) }
         })
         .await;

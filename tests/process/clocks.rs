@@ -64,7 +64,7 @@ async fn timestamps_stay_monotonic_when_a_fast_wall_clock_is_corrected() {
     cluster.placements[wrong].kill();
     cluster.placements[wrong].start();
     cluster.wait_healthy().await;
-    let asking = TimestampLoad::start(&cluster, 2).await;
+    let timestamp_load = TimestampLoad::start(&cluster, 2).await;
     let placement = cluster.placement().await;
     let right = placement.timestamp().await.unwrap();
     clock.set_ahead(HOUR).unwrap();
@@ -75,7 +75,7 @@ async fn timestamps_stay_monotonic_when_a_fast_wall_clock_is_corrected() {
         if ahead >= 3_500_000 { Ok(now) } else { Err(format!("{ahead} ms")) }
     })
     .await;
-    asking.await_progress("with a clock an hour ahead").await;
+    timestamp_load.await_progress("with a clock an hour ahead").await;
     replicas_serve(&cluster, "an hour ahead").await;
 
     let name = cluster.placements[wrong].name.clone();
@@ -85,7 +85,7 @@ async fn timestamps_stay_monotonic_when_a_fast_wall_clock_is_corrected() {
     clock.set_ahead(Duration::ZERO).unwrap();
     let after = placement.timestamp().await.unwrap();
     assert!(after > ahead, "{after:?} after {ahead:?}");
-    asking.await_progress("after the clock is corrected").await;
+    timestamp_load.await_progress("after the clock is corrected").await;
     replicas_serve(&cluster, "corrected").await;
     event(&cluster, "clock-jumped", &[&name, "back by 3600 s"]).await;
     assert_eq!(metric(&cluster.placements[wrong], "quorate_clock_jumps_total"), 2);
@@ -103,6 +103,6 @@ async fn timestamps_stay_monotonic_when_a_fast_wall_clock_is_corrected() {
     cluster.placements[wrong].start();
     cluster.wait_healthy().await;
     replicas_serve(&cluster, "another leader").await;
-    asking.await_progress("from another leader").await;
-    asking.check().await;
+    timestamp_load.await_progress("from another leader").await;
+    timestamp_load.check().await;
 }

@@ -184,10 +184,10 @@ fn interrupted(stores: usize) {
     // SAFETY: a signal to a child of our own that has not been waited for.
     assert_eq!(unsafe { libc::kill(child.id().cast_signed(), libc::SIGTERM) }, 0);
     let ended = child.wait_with_output().unwrap();
-    let said = String::from_utf8_lossy(&ended.stdout);
-    println!("{stores} stores: {said}{}", String::from_utf8_lossy(&ended.stderr));
-    assert_eq!(ended.status.code(), Some(1), "{said}");
-    assert!(said.starts_with("FAIL: split: interrupted"), "{said}");
+    let printed = String::from_utf8_lossy(&ended.stdout);
+    println!("{stores} stores: {printed}{}", String::from_utf8_lossy(&ended.stderr));
+    assert_eq!(ended.status.code(), Some(1), "{printed}");
+    assert!(printed.starts_with("FAIL: split: interrupted"), "{printed}");
     until("the demo's processes have exited", LIMIT, || {
         let running = processes_of(&dir);
         if running.is_empty() { Ok(()) } else { Err(format!("{running:?}")) }

@@ -107,10 +107,10 @@ async fn health_covers_placement_members_and_rules() {
     await_output(&cluster, "status", 2, &["zone=nowhere", "add 3 matching stores"]);
 
     let leader = cluster.placement_leader().await;
-    let (away, other) = ((leader + 1) % 3, (leader + 2) % 3);
+    let (stopped, other) = ((leader + 1) % 3, (leader + 2) % 3);
     let may_stop = format!("may-stop {}", cluster.placements[other].address);
     await_output(&cluster, &may_stop, 0, &["2 of 3 voters"]);
-    cluster.placements[away].kill();
+    cluster.placements[stopped].kill();
     await_output(&cluster, &may_stop, 2, &["not a majority", "is unreachable"]);
     let leader = cluster.placement_leader().await;
     has_metric(&cluster.placements[leader], "quorate_placement_silent_members 1");

@@ -44,10 +44,10 @@ async fn import_succeeds_while_regions_split() {
     strict.assert_fails(1, &["line 12", "no TAB", "omit --strict"]);
 
     let import = cluster.quorate(&["kv", "import", &path, "--verify", "-o", "json"]).with_code(2);
-    let said: serde_json::Value = serde_json::from_str(&import.stdout).unwrap();
-    assert_eq!(said["records"], RECORDS);
-    assert_eq!(said["bad_lines"], 4);
-    assert_eq!(said["verified"], RECORDS);
+    let summary: serde_json::Value = serde_json::from_str(&import.stdout).unwrap();
+    assert_eq!(summary["records"], RECORDS);
+    assert_eq!(summary["bad_lines"], 4);
+    assert_eq!(summary["verified"], RECORDS);
     for words in ["line 12: no TAB", "line 5003: an empty key", "line 10004: key:"] {
         assert!(import.stderr.contains(words), "{words:?} is not in {}", import.stderr);
     }

@@ -65,8 +65,9 @@ impl Unit {
         let copy = root.join(&name);
         fs::write(&copy, unit.replace("/usr/bin/", &below("/usr/bin/"))).unwrap();
         // systemd-analyze only warns about unknown keys and values, so check its output.
-        let said = succeeds(Command::new("systemd-analyze").args(["verify", "--man=no"]).arg(copy));
-        assert!(!said.stderr.contains(&name), "{}", said.stderr);
+        let printed =
+            succeeds(Command::new("systemd-analyze").args(["verify", "--man=no"]).arg(copy));
+        assert!(!printed.stderr.contains(&name), "{}", printed.stderr);
 
         // The only directory that the unit may write to.
         let state = format!("/var/lib/{}", value("StateDirectory="));

@@ -98,11 +98,11 @@ async fn running_load(cluster: &Cluster) -> TestLoad {
 }
 
 /// Retries `call` until it succeeds.
-async fn retried<T, E: Display, F>(what: &str, patience: Duration, call: impl Fn() -> F) -> T
+async fn retried<T, E: Display, F>(what: &str, retry_for: Duration, call: impl Fn() -> F) -> T
 where
     F: IntoFuture<Output = Result<T, E>>,
 {
-    eventually(what, patience, || async { call().await.map_err(|error| error.to_string()) }).await
+    eventually(what, retry_for, || async { call().await.map_err(|error| error.to_string()) }).await
 }
 
 /// Runs a command whose arguments have no spaces.

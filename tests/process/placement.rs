@@ -28,14 +28,15 @@ pub(crate) struct TimestampLoad {
 
 impl TimestampLoad {
     pub(crate) async fn start(cluster: &Cluster, clients: usize) -> TimestampLoad {
-        let mut asking =
+        let mut timestamp_load =
             TimestampLoad { clients: Vec::new(), stop: Arc::default(), given: Arc::default() };
         for _ in 0..clients {
             let client = cluster.placement().await;
-            let (stop, given) = (Arc::clone(&asking.stop), Arc::clone(&asking.given));
-            asking.clients.push(tokio::spawn(request_timestamps(client, stop, given)));
+            let (stop, given) =
+                (Arc::clone(&timestamp_load.stop), Arc::clone(&timestamp_load.given));
+            timestamp_load.clients.push(tokio::spawn(request_timestamps(client, stop, given)));
         }
-        asking
+        timestamp_load
     }
 
     /// Waits for 20 more timestamps, so that every phase of a test is covered.
@@ -100,7 +101,7 @@ fn check_order(mut given: Vec<IssuedTimestamp>) {
 async fn timestamps_and_routes_survive_leader_kills() {
     let mut cluster = Cluster::start(ClusterShape::default()).await;
     let before = cluster.split_and_spread_leaders().await;
-    let asking = TimestampLoad::start(&cluster, 3).await;
+    let timestamp_load = TimestampLoad::start(&cluster, 3).await;
     let leading = cluster.placement().await;
     retried("timestamps are given", RECOVERY_TIMEOUT, || leading.timestamp()).await;
     for _ in 0..2 {
@@ -140,7 +141,7 @@ async fn timestamps_and_routes_survive_leader_kills() {
         client.put(format!("a/{leader}"), "through the new leader").await.unwrap();
         cluster.placements[leader].start();
         cluster.wait_healthy().await;
-        asking.await_progress("through the new leader").await;
+        timestamp_load.await_progress("through the new leader").await;
     }
-    asking.check().await;
+    timestamp_load.check().await;
 }

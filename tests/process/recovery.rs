@@ -21,8 +21,8 @@ const TIMEOUT: Duration = Duration::from_secs(90);
 fn await_output(cluster: &Cluster, line: &str, code: i32, message: &str) -> CommandOutput {
     until(line, TIMEOUT, || {
         let ran = run_cli(cluster, line);
-        let is_said = ran.stdout.contains(message) || ran.stderr.contains(message);
-        if ran.code == code && is_said { Ok(ran) } else { Err(format!("{ran:?}")) }
+        let has_message = ran.stdout.contains(message) || ran.stderr.contains(message);
+        if ran.code == code && has_message { Ok(ran) } else { Err(format!("{ran:?}")) }
     })
 }
 

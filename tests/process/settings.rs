@@ -51,10 +51,10 @@ fn config_errors_take_one_line() {
     ] {
         std::fs::write(&file, bytes).unwrap();
         let ran = show(home.path(), &file, &[]).with_code(1);
-        let said = &ran.stderr;
+        let printed = &ran.stderr;
         let text = String::from_utf8_lossy(bytes);
-        assert_eq!((ran.stdout.as_str(), said.lines().count()), ("", 1), "{text}: {said}");
-        assert!(words.iter().all(|word| said.contains(word)), "{text}: {said}");
+        assert_eq!((ran.stdout.as_str(), printed.lines().count()), ("", 1), "{text}: {printed}");
+        assert!(words.iter().all(|word| printed.contains(word)), "{text}: {printed}");
     }
     show(home.path(), home.path(), &[])
         .assert_fails(1, &["cannot read the configuration", "check the path"]);

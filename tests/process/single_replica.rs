@@ -31,7 +31,7 @@ async fn the_only_store_leaves_while_placement_fails_over_and_nothing_is_lost() 
     let refused = placement.remove_store(request).await.unwrap_err().to_string();
     assert!(refused.contains("add a store first"), "{refused}");
 
-    let witness = VoterMonitor::start(cluster.placement().await);
+    let monitor = VoterMonitor::start(cluster.placement().await);
     let load = running_load(&cluster).await;
     let all = all_prefixes();
     let second = cluster.join_store(&[]);
@@ -61,14 +61,15 @@ async fn the_only_store_leaves_while_placement_fails_over_and_nothing_is_lost() 
     load.wait_for_progress(&all, 20, RECOVERY_TIMEOUT).await;
 
     // Every move's outcome is recorded, including those finished by the former placement leader.
-    let told = placement.operators(0, true).await.unwrap();
-    let moves = told.iter().filter(|one| one.kind == "move-replica" && one.ended == "done");
+    let ended_operators = placement.operators(0, true).await.unwrap();
+    let moves =
+        ended_operators.iter().filter(|one| one.kind == "move-replica" && one.ended == "done");
     let mut regions: Vec<u64> = moves.map(|one| one.region_id).collect();
     regions.sort_unstable();
     regions.dedup();
-    assert_eq!(regions.len(), 13, "{told:#?}");
+    assert_eq!(regions.len(), 13, "{ended_operators:#?}");
 
-    let seen = witness.stop().await;
+    let seen = monitor.stop().await;
     assert!(seen.polls > 0 && seen.even.is_empty(), "{seen:?}");
     load.stop().await.check(300);
 }

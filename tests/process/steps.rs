@@ -148,11 +148,11 @@ async fn kill_in_joint(
     };
     let leader = scenario.cluster.placement_leader().await;
     let progress = scenario.look(change).await;
-    let goes = match change.wanted {
+    let departing = match change.wanted {
         ChangeGoal::Growth => None,
         ChangeGoal::Swap { from, .. } => Some(from),
     };
-    let stays = |store: &StoreId| Some(*store) != progress.leader && Some(*store) != goes;
+    let stays = |store: &StoreId| Some(*store) != progress.leader && Some(*store) != departing;
     let mut paused = newcomers.to_vec();
     paused.extend(progress.with(Role::Voter).into_iter().find(stays));
 

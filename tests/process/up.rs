@@ -135,10 +135,10 @@ fn port_conflicts_name_their_owner_and_concurrent_commands_are_serialized() {
     up.run(&["status"]).with_code(0);
     let mut status = Command::new(program());
     status.args(["status", "--timeout", "2"]).env("QUORATE_CLUSTER", &up.data);
-    let said = status.env_remove("QUORATE_PLACEMENT").output().unwrap();
+    let printed = status.env_remove("QUORATE_PLACEMENT").output().unwrap();
     up.run(&["down", "--data", &other]).with_code(0);
-    let words = String::from_utf8_lossy(&said.stderr);
-    assert_eq!(said.status.code(), Some(1), "{words}");
+    let words = String::from_utf8_lossy(&printed.stderr);
+    assert_eq!(printed.status.code(), Some(1), "{words}");
     assert!(words.contains("another cluster"), "{words}");
 }
 

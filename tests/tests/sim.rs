@@ -311,15 +311,15 @@ fn noticed(mutant: Mutant, seed: u64) -> Option<String> {
 const RARELY_NOTICED: [Mutant; 8] = [
     // These need runs in which many stores are removed or many leaders crash.
     Mutant::UnknownRegionForgotten,
-    Mutant::RemovalUnawaited,
+    Mutant::ReplicaRemovalNotAwaited,
     Mutant::RolledBackJoinForgotten,
-    Mutant::OldEmptinessBelieved,
-    Mutant::LeaversNeverLead,
+    Mutant::StaleEmptyReportTrusted,
+    Mutant::LeavingStoreNeverLeads,
     Mutant::DemotedLeaderStays,
     // Needs one particular final scenario, with a well-timed loss.
-    Mutant::LaggardBelieved,
+    Mutant::LaggingMemberTrusted,
     // Masked by any later write to the region, which wakes the readers.
-    Mutant::ReadersUncalled,
+    Mutant::ReadersNotWoken,
 ];
 
 #[test]

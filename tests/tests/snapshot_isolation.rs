@@ -138,12 +138,16 @@ fn unknown_outcomes_are_inferred_from_versions() {
     for torn in ["x@20=1", "x@20=1 y@21=2", "x@20=1 x@21=1 y@20=2"] {
         assert_eq!(kinds(outcome(torn).map(drop)), [ViolationKind::Torn].into(), "{torn}");
     }
-    let told = |line: &str, found: &str| kinds(settle(&mut history(line), &versions(found)));
-    assert_eq!(told("A 10-20 w:x=1", "x@20=1"), [].into());
-    assert_eq!(told("A 10-20 w:x=1", "x@21=1"), [ViolationKind::Torn].into());
-    assert_eq!(told("A 10-20 w:x=1", ""), [ViolationKind::Torn].into());
-    assert_eq!(told("A 10-! w:x=1", "x@20=1"), [ViolationKind::AbortedWriteVisible].into());
-    assert_eq!(told("A 10-? w:x=-", ""), [ViolationKind::Undecidable].into());
+    let settled_kinds =
+        |line: &str, found: &str| kinds(settle(&mut history(line), &versions(found)));
+    assert_eq!(settled_kinds("A 10-20 w:x=1", "x@20=1"), [].into());
+    assert_eq!(settled_kinds("A 10-20 w:x=1", "x@21=1"), [ViolationKind::Torn].into());
+    assert_eq!(settled_kinds("A 10-20 w:x=1", ""), [ViolationKind::Torn].into());
+    assert_eq!(
+        settled_kinds("A 10-! w:x=1", "x@20=1"),
+        [ViolationKind::AbortedWriteVisible].into()
+    );
+    assert_eq!(settled_kinds("A 10-? w:x=-", ""), [ViolationKind::Undecidable].into());
 }
 
 /// Generates a valid history from a fault-free store with one clock.

@@ -31,7 +31,7 @@ fn dependencies_point_down() {
     for (path, text) in &manifests {
         let Some(dir) = path.strip_suffix("/Cargo.toml") else { continue };
         checked += 1;
-        if let Err(why) = crates::point_down(dir, text) {
+        if let Err(why) = crates::check_dependencies(dir, text) {
             wrong.push(format!("{dir} {why}"));
         }
     }

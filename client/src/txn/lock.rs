@@ -53,16 +53,16 @@ pub(super) fn interpret_status(
     response: CheckTxnStatusResponse,
 ) -> Result<StatusDecision, TxnError> {
     if let Some(error) = response.error {
-        let gone = is_expired(encountered, now);
+        let expired = is_expired(encountered, now);
         if error.txn_not_found.is_some() {
             // The request that locks the primary may still be in flight.
             let alive = StatusDecision::Known(TxnOutcome::Alive { pushed: false });
-            return Ok(if gone { StatusDecision::WriteRollback } else { alive });
+            return Ok(if expired { StatusDecision::WriteRollback } else { alive });
         }
         if error.primary_mismatch.is_some() && is_pessimistic(encountered) {
             // The transaction has since chosen another primary, so this lock is stale.
             let outcome =
-                if gone { TxnOutcome::RolledBack } else { TxnOutcome::Alive { pushed: false } };
+                if expired { TxnOutcome::RolledBack } else { TxnOutcome::Alive { pushed: false } };
             return Ok(StatusDecision::Known(outcome));
         }
         return Err(refused("check_txn_status", error));

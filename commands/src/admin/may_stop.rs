@@ -263,13 +263,13 @@ mod tests {
 
     #[test]
     fn a_member_may_stop_if_a_majority_of_caught_up_voters_remains() {
-        let (up, away, learner) = ((true, false), (false, false), (true, true));
+        let (up, stopped, learner) = ((true, false), (false, false), (true, true));
         assert!(matches!(safety(&[up, up, up], &[]), StopSafety::Safe(_)));
-        assert!(matches!(safety(&[away, up, up], &[]), StopSafety::Safe(_)));
-        assert!(matches!(safety(&[up, up, up, up, away], &[]), StopSafety::Safe(_)));
+        assert!(matches!(safety(&[stopped, up, up], &[]), StopSafety::Safe(_)));
+        assert!(matches!(safety(&[up, up, up, up, stopped], &[]), StopSafety::Safe(_)));
         assert!(matches!(safety(&[learner, up], &[]), StopSafety::Safe(_)));
         assert!(matches!(safety(&[up, learner], &[]), StopSafety::OnlyVoter(_)));
-        assert!(matches!(safety(&[up, up, away, learner], &[]), StopSafety::Unsafe(_)));
+        assert!(matches!(safety(&[up, up, stopped, learner], &[]), StopSafety::Unsafe(_)));
         let reason = "without p1, placement has 1 of 3 voters live and caught up, which is no \
                       majority; p3 is catching up";
         assert_eq!(safety(&[up, up, up], &[3]), StopSafety::Unsafe(reason.to_owned()));

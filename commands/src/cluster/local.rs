@@ -103,8 +103,8 @@ impl LocalCluster {
         if self.cluster.has_external_members() {
             // Ask the external members which local members were removed, to avoid starting those.
             // If they are unreachable, start all local members.
-            let soon = deadline.min(Instant::now() + EXTERNAL_MEMBER_TIMEOUT);
-            let _ = self.forget_removed(soon).await;
+            let member_deadline = deadline.min(Instant::now() + EXTERNAL_MEMBER_TIMEOUT);
+            let _ = self.forget_removed(member_deadline).await;
         }
         for member in missing(self, ProcessRole::Placement) {
             self.start(&member.name())?;

@@ -151,8 +151,8 @@ async fn stop_blocker(
     deadline: Instant,
 ) -> CliResult<Option<String>> {
     let members = &local.cluster().members;
-    if let Some(away) = members.iter().find(|member| member.running().is_none()) {
-        return Ok(Some(format!("{} is not running", away.name())));
+    if let Some(not_running) = members.iter().find(|member| member.running().is_none()) {
+        return Ok(Some(format!("{} is not running", not_running.name())));
     }
     let dialer = local.cluster().dialer()?;
     let is_ready =

@@ -102,9 +102,9 @@ impl ChunkWriter {
         if chunk.last {
             let (position, records) = (self.position, chunk.records);
             if position.records != records || position.digest != chunk.digest {
-                let came = position.records;
+                let received_records = position.records;
                 return Err(ReceiveOutcome::Failed(format!(
-                    "snapshot digest or record count mismatch: {came} records of {records}"
+                    "snapshot digest or record count mismatch: {received_records} records of {records}"
                 )));
             }
             return Ok(ChunkTaken::Last);

@@ -111,10 +111,10 @@ impl Chaos {
                 });
             }
             Step::FlipRoles(flips) => self.change(|members| {
-                for (member, turn) in members.iter_mut().zip(flips) {
+                for (member, flip) in members.iter_mut().zip(flips) {
                     member.role = match member.role {
-                        Role::Learner if turn => Role::IncomingVoter,
-                        Role::Voter if turn => Role::DemotingVoter,
+                        Role::Learner if flip => Role::IncomingVoter,
+                        Role::Voter if flip => Role::DemotingVoter,
                         role => role,
                     };
                 }
@@ -209,8 +209,8 @@ impl Chaos {
             }
             self.changes = self.changes.max(applied.conf_ver as usize - 1);
             let vote = |role| applied.members.iter().filter(|member| member.role == role).count();
-            let (comes, goes) = (vote(Role::IncomingVoter), vote(Role::DemotingVoter));
-            if (comes, goes, vote(Role::Voter)) == (1, 1, 0) {
+            let (incoming, demoting) = (vote(Role::IncomingVoter), vote(Role::DemotingVoter));
+            if (incoming, demoting, vote(Role::Voter)) == (1, 1, 0) {
                 self.replacements.insert(applied.conf_ver);
             }
         }

@@ -66,8 +66,8 @@ impl StatusPages for MemberPages {
         let leader_info = cluster.with_leader(|leader, state| {
             let counts = leader.counts(state, now);
             let states = state.stores().values().map(|store| {
-                let word = leader.state_name(store, now);
-                (store.id.0.to_string(), Value::from(word))
+                let state_name = leader.state_name(store, now);
+                (store.id.0.to_string(), Value::from(state_name))
             });
             let states: serde_json::Map<String, Value> = states.collect();
             (counts, states, leader.operators().iter().count())

@@ -48,11 +48,11 @@ impl Sampled {
         let (tree, history) = Default::default();
         let windows = TrafficWindows::new(START_MS);
         let mut sampled = Self { now_ms: START_MS, tree, windows, history };
-        sampled.cut(boundaries);
+        sampled.set_boundaries(boundaries);
         sampled
     }
 
-    fn cut(&mut self, boundaries: &[impl AsRef<str>]) {
+    fn set_boundaries(&mut self, boundaries: &[impl AsRef<str>]) {
         self.tree = RegionTree::default();
         for info in regions(boundaries) {
             self.tree.insert(info).unwrap();
@@ -80,7 +80,7 @@ impl Sampled {
 fn traffic_follows_its_keys_through_splits_and_merges() {
     let mut heat = Sampled::new(&["m"]);
     heat.window(&[writes(100, 10), writes(101, 61), writes(7, 999)]);
-    heat.cut(&["m", "t"]);
+    heat.set_boundaries(&["m", "t"]);
     heat.window(&[writes(102, 30), writes(102, 10)]);
     assert_eq!(heat.counts(HeatPeriod::TenMinutes), [[10, 31, 30], [0, 0, 40]]);
 
@@ -116,7 +116,7 @@ fn one_hot_region_of_ten_thousand_keeps_its_row_and_its_id() {
     traffic.push(writes(7_100, 5_000));
     heat.window(&traffic);
     // Adding regions shifts the row boundaries.
-    heat.cut(&numbered(10_500));
+    heat.set_boundaries(&numbered(10_500));
     heat.window(&traffic);
     assert!(heat.history.spans() <= 4 * (MAX_ROWS + 3 * HOTTEST));
     for HeatMap { rows, columns } in HeatPeriod::ALL.map(|period| heat.map(period)) {
@@ -148,7 +148,7 @@ fn over_days_of_changing_regions_every_count_is_kept_in_bounded_memory() {
         for _ in 0..400 {
             let (mut boundaries, share) = (numbered(400), random.random());
             boundaries.retain(|_| random.random_bool(share));
-            heat.cut(&boundaries);
+            heat.set_boundaries(&boundaries);
             heat.now_ms += WINDOW_MS * [0, 0, 7, 300][random.random_range(0..4)];
             let ids = 100..=100 + boundaries.len() as u64;
             let traffic: Vec<_> = ids.map(|id| writes(id, random.random_range(0..99))).collect();
@@ -178,9 +178,9 @@ fn ten_thousand_regions_are_filtered_sorted_and_paged() {
     let mut all = regions(&numbered(10_000));
     all[1].region.peers.pop();
     for (number, store) in (1..).zip(state.stores().values()) {
-        let told = report(number, true, std::mem::take(&mut all));
+        let full_report = report(number, true, std::mem::take(&mut all));
         let traffic = vec![writes(900, 1), writes(5_000, 2)];
-        leader.report(store, ReceivedReport { traffic, ..told }, seconds(0));
+        leader.report(store, ReceivedReport { traffic, ..full_report }, seconds(0));
     }
     let mut list = |change: fn(&mut wire::ListRegionsRequest)| {
         let mut request = wire::ListRegionsRequest { limit: 3, ..Default::default() };

@@ -127,8 +127,8 @@ fn transfers_on_request_are_checked_first() {
     let unknown = TransferRefusal::UnknownRegion(RegionId(8_888));
     assert_eq!(leader.transfer(RegionId(8_888), StoreId(1), seconds(0)), Err(unknown));
     let first = machine.state.initial_regions().unwrap()[0].clone();
-    let nobody = TransferRefusal::NoLeader(first.id);
-    assert_eq!(leader.transfer(first.id, StoreId(1), seconds(0)), Err(nobody));
+    let no_leader = TransferRefusal::NoLeader(first.id);
+    assert_eq!(leader.transfer(first.id, StoreId(1), seconds(0)), Err(no_leader));
     let store = machine.state.stores()[&StoreId(1)].clone();
     let mut info = led(&first, 1, 6);
     info.pending = vec![first.peer_on(StoreId(3)).unwrap().id];
@@ -157,10 +157,10 @@ fn a_store_is_suspected_then_down_and_back_with_its_next_report() {
     let store = machine.state.stores()[&id].clone();
     assert!(!leader.report(&store, report(1, false, Vec::new()), seconds(2)).activate);
     assert_eq!(state(&leader, &machine, seconds(3)), StoreState::Up);
-    let heard = seconds(2);
-    assert_eq!(state(&leader, &machine, heard + SUSPECT_AFTER), StoreState::Suspect);
-    assert_eq!(state(&leader, &machine, heard + DOWN_AFTER), StoreState::Down);
-    let back = heard + DOWN_AFTER + Duration::from_secs(1);
+    let reported_at = seconds(2);
+    assert_eq!(state(&leader, &machine, reported_at + SUSPECT_AFTER), StoreState::Suspect);
+    assert_eq!(state(&leader, &machine, reported_at + DOWN_AFTER), StoreState::Down);
+    let back = reported_at + DOWN_AFTER + Duration::from_secs(1);
     leader.report(&store, report(1, true, Vec::new()), back);
     assert_eq!(state(&leader, &machine, back), StoreState::Up);
 }

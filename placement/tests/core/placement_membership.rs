@@ -338,9 +338,9 @@ fn a_dead_member_is_replaced_on_request_and_does_not_come_back() {
         message.contains("a voter is removed only in exchange for another one"),
         "the rule is named: {message}"
     );
-    let nobody = group.replace(two, 9).unwrap_err();
+    let unknown_member = group.replace(two, 9).unwrap_err();
     assert_eq!(
-        nobody,
+        unknown_member,
         "placement-9 is not a placement member; `quorate member list placement` shows them"
     );
     let new = group.request_join(4);

@@ -52,8 +52,8 @@ fn the_lone_member_is_replaced_despite_a_crash_at_any_tick() {
         group.replace(FIRST, new.0).unwrap();
         // Replicate the plan first, or the crash would lose it.
         group.tick();
-        for look in 0..40 {
-            if look == crash_at {
+        for crash_tick in 0..40 {
+            if crash_tick == crash_at {
                 group.crash();
             }
             group.tick();
@@ -68,9 +68,9 @@ fn the_lone_member_is_replaced_despite_a_crash_at_any_tick() {
 #[test]
 fn a_lone_member_cannot_be_removed() {
     let (mut group, new) = group();
-    for goes in [removes(FIRST.0), demotes([FIRST.0])] {
+    for removal in [removes(FIRST.0), demotes([FIRST.0])] {
         assert_eq!(
-            group.change(FIRST, MemberAction::Change(goes), true).unwrap_err(),
+            group.change(FIRST, MemberAction::Change(removal), true).unwrap_err(),
             "no voter of placement would be left: add a member and have it replace the last one, \
              or add two members"
         );

@@ -109,7 +109,7 @@ async fn a_group_grows_under_load_and_replaces_a_member_that_died() {
     let addresses = [first.address.clone()].into_iter();
     let addresses = addresses.chain(configs.iter().map(|config| config.listen.clone()));
     let all: Vec<String> = addresses.collect();
-    let asking = tokio::spawn(request_timestamps(all.clone(), Arc::clone(&stop)));
+    let timestamp_load = tokio::spawn(request_timestamps(all.clone(), Arc::clone(&stop)));
 
     let second = Member::start(configs[0].clone());
     within(CHANGE_TIMEOUT, "the second one waits for a partner", async || {
@@ -148,7 +148,7 @@ async fn a_group_grows_under_load_and_replaces_a_member_that_died() {
     .await;
 
     stop.store(true, Ordering::Relaxed);
-    let given = asking.await.unwrap();
+    let given = timestamp_load.await.unwrap();
     assert!(given > 50, "only {given} timestamps were given");
     for member in [fourth, third, first] {
         member.stop().await;

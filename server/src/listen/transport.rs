@@ -82,8 +82,8 @@ async fn open(
     let stream = BufReader::with_capacity(READ_BUFFER_BYTES, stream);
     match TlsAcceptor::from(tls).accept(stream).into_fallible().await {
         Ok(stream) => {
-            let shown = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
-            caller.identify(security.identify(shown.map(AsRef::as_ref)));
+            let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
+            caller.identify(security.identify(certificate.map(AsRef::as_ref)));
             Ok(Box::new(stream))
         }
         Err((error, mut stream)) => {

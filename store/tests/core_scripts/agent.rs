@@ -250,14 +250,14 @@ fn leaderless_replica_is_destroyed_if_placement_has_a_newer_config_without_it() 
 #[test]
 fn unknown_peer_is_created_if_placement_assigns_it_to_this_store() {
     let mut script = Script::connected();
-    let unknown_peer = |group, peer, asks| {
+    let unknown_peer = |group, peer, probe| {
         let (group, peer) = (RegionId(group), PeerId(peer));
         AgentEvent::UnknownPeer(UnknownPeer {
             group,
             peer,
             from: NodeId(2),
             from_peer: PeerId(2),
-            is_probe: asks,
+            is_probe: probe,
         })
     };
     assert_eq!(

@@ -104,8 +104,11 @@ fn prepare_requires_healthy_adjacent_regions<D: Disk>() {
     view.set_lowest_match(LogIndex(0));
     assert!(matches!(try_prepare(&world, 1, 2), Err(MergeError::Rule { .. })));
     view.set_leader(Term(7), Some(PeerId(12)));
-    let away = try_prepare(&world, 1, 2);
-    assert!(matches!(away, Err(MergeError::Region(RegionError::NotLeader { .. }))), "{away:?}");
+    let not_leader = try_prepare(&world, 1, 2);
+    assert!(
+        matches!(not_leader, Err(MergeError::Region(RegionError::NotLeader { .. }))),
+        "{not_leader:?}"
+    );
 }
 
 fn replicas_must_be_on_the_same_stores<D: Disk>() {

@@ -44,7 +44,7 @@ impl Store {
     }
 
     /// Runs a request to completion.
-    fn carry_out(&mut self, request: RequestCmd) -> TxnStep {
+    fn run_to_completion(&mut self, request: RequestCmd) -> TxnStep {
         self.run_observed(request, |_| {})
     }
 
@@ -67,17 +67,17 @@ impl Store {
     }
 
     fn commit(&mut self, request: PrewriteRequest) -> u64 {
-        prewritten(self.carry_out(RequestCmd::Prewrite(request.into()))).one_pc_commit_ts
+        prewritten(self.run_to_completion(RequestCmd::Prewrite(request.into()))).one_pc_commit_ts
     }
 
     fn read(&self, request: RequestCmd) -> Result<(), ReadError> {
         let Some((_, Ok(ClientRequest::Read(read)))) = ClientRequest::parse(request) else {
             panic!()
         };
-        let ReadStep::Execute(pass) = read.next(&self.reads, NOW) else {
+        let ReadStep::Execute(permit) = read.next(&self.reads, NOW) else {
             panic!("expected a lease read")
         };
-        read.execute(&self.reads, &pass, ReadMode::Blocking).map(drop)
+        read.execute(&self.reads, &permit, ReadMode::Blocking).map(drop)
     }
 
     fn get(&self, key: &'static str, version: u64) -> Result<(), ReadError> {
@@ -118,16 +118,18 @@ fn offered_timestamp_is_used_unless_the_key_was_read_at_or_above_it() {
         },
         |store, for_update_ts| {
             let op = Op::PessimisticLock.into();
-            store.carry_out(RequestCmd::PessimisticLock(Box::new(PessimisticLockRequest {
-                context: Some(store.context()),
-                mutations: vec![Mutation { op, key: "a".into(), ..Mutation::default() }],
-                primary_lock: "a".into(),
-                start_version: 12,
-                for_update_ts,
-                return_values: true,
-                lock_only_if_exists: true,
-                ..PessimisticLockRequest::default()
-            })));
+            store.run_to_completion(RequestCmd::PessimisticLock(Box::new(
+                PessimisticLockRequest {
+                    context: Some(store.context()),
+                    mutations: vec![Mutation { op, key: "a".into(), ..Mutation::default() }],
+                    primary_lock: "a".into(),
+                    start_version: 12,
+                    for_update_ts,
+                    return_values: true,
+                    lock_only_if_exists: true,
+                    ..PessimisticLockRequest::default()
+                },
+            )));
         },
     ];
     for (number, read) in reads.into_iter().enumerate() {
@@ -199,15 +201,15 @@ fn min_commit_ts_of_other_clients_is_not_an_offer() {
 
 #[test]
 fn a_commit_in_one_phase_takes_one_entry_and_at_most_one_timestamp() {
-    for (offered, asked_for) in [(0, 1), (50, 0)] {
-        let (mut store, mut entries, mut stamps) = (Store::with_timestamp(), 0, 0);
+    for (offered, expected_fetches) in [(0, 1), (50, 0)] {
+        let (mut store, mut entries, mut fetches) = (Store::with_timestamp(), 0, 0);
         let end =
             store.run_observed(RequestCmd::Prewrite(store.offer("a", offered).into()), |step| {
                 entries += u8::from(matches!(step, TxnStep::Propose(..)));
-                stamps += u8::from(matches!(step, TxnStep::FetchTimestamp));
+                fetches += u8::from(matches!(step, TxnStep::FetchTimestamp));
             });
         assert_ne!(prewritten(end).one_pc_commit_ts, 0);
-        assert_eq!((entries, stamps), (1, asked_for), "with {offered} offered");
+        assert_eq!((entries, fetches), (1, expected_fetches), "with {offered} offered");
     }
 }
 

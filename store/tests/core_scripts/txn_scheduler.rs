@@ -209,7 +209,7 @@ fn a_read_waits_for_a_commit_that_gets_its_timestamp() {
     let mut store = Store::new();
     let mut write = store.prewrite(10, true);
     assert!(matches!(store.open(&mut write, "write"), TxnStep::FetchTimestamp));
-    let look = |store: &Store, version| {
+    let read_at = |store: &Store, version| {
         let context = Some(store.context());
         let request = RequestCmd::Get(Box::new(GetRequest {
             context,
@@ -225,13 +225,13 @@ fn a_read_waits_for_a_commit_that_gets_its_timestamp() {
         };
         read.execute(&store.reads, &pass, ReadMode::Blocking)
     };
-    assert!(look(&store, 9).is_ok(), "the read precedes the transaction's start");
-    assert!(matches!(look(&store, 15), Err(ReadError::CommitPending)));
+    assert!(read_at(&store, 9).is_ok(), "the read precedes the transaction's start");
+    assert!(matches!(read_at(&store, 15), Err(ReadError::CommitPending)));
     let step = write.on_timestamp(&store.scheduler, Some(Tso(20)), 0, &mut store.woken);
-    assert!(look(&store, 15).is_ok(), "the write commits after the read timestamp");
-    assert!(matches!(look(&store, 25), Err(ReadError::CommitPending)));
+    assert!(read_at(&store, 15).is_ok(), "the write commits after the read timestamp");
+    assert!(matches!(read_at(&store, 25), Err(ReadError::CommitPending)));
     assert_eq!(prewritten(store.replicate(&mut write, step)).min_commit_ts, 20);
-    let Ok(RequestOutput::Wire(result)) = look(&store, 25) else { panic!() };
+    let Ok(RequestOutput::Wire(result)) = read_at(&store, 25) else { panic!() };
     let ResponseCmd::Get(result) = *result else { panic!() };
     assert_eq!(result.error.unwrap().locked.unwrap().min_commit_ts, 20);
 }

@@ -121,13 +121,13 @@ proptest! {
             world.prewrite(&Txn::new(start).and(&at, kind)).unwrap();
             world.commit(start, &at, start + 1).unwrap();
         }
-        let look = |world: &World| -> Vec<String> {
+        let read_all = |world: &World| -> Vec<String> {
             (safe_ms..100).flat_map(|ms| (0..4).map(move |at| (ms, format!("k{at}"))))
                 .map(|(ms, at)| world.get(ms, &at)).collect()
         };
-        let before = look(&world);
+        let before = read_all(&world);
         run(&mut world, safe_ms, GcLimits { records, deletions });
-        prop_assert_eq!(look(&world), before);
+        prop_assert_eq!(read_all(&world), before);
         // A second pass finds no more garbage.
         let done = world.records();
         run(&mut world, safe_ms, GcLimits::default());

@@ -161,10 +161,15 @@ fn check_secondary_locks_rolls_back_keys_that_are_not_prewritten() {
     let world = World::default();
     world.prewrite_at(&Txn::put(10, "p", "v").and_put("a", "v").async_commit(), 20).unwrap();
     world.apply(pessimistic_lock(&world.view(), &request(10, "b", 10))).unwrap();
-    let look = |at| world.apply(check_secondary_locks(&world.view(), ts(10), &keys(at))).unwrap();
-    let SecondaryLocks::Locked(locks) = look("p a") else { panic!("both are locked") };
+    let check_secondaries =
+        |at| world.apply(check_secondary_locks(&world.view(), ts(10), &keys(at))).unwrap();
+    let SecondaryLocks::Locked(locks) = check_secondaries("p a") else { panic!("both are locked") };
     assert_eq!(locks.len(), 2);
-    assert_eq!(look("a b"), SecondaryLocks::RolledBack, "a pessimistic lock is not enough");
+    assert_eq!(
+        check_secondaries("a b"),
+        SecondaryLocks::RolledBack,
+        "a pessimistic lock is not enough"
+    );
     assert!(world.lock("b").is_none());
     assert!(world.prewrite(&Txn::put(10, "b", "late")).is_err());
 }

@@ -47,7 +47,9 @@ pub(super) fn mutate_request(request: &mut RequestCmd, cx: &Cx) {
         RequestCmd::Prewrite(req) if cx.is(Mutant::ConflictUnchecked) => {
             req.for_update_ts = req.for_update_ts.max(req.start_version);
         }
-        RequestCmd::Get(req) if cx.is(Mutant::NewestPassesLocks) && req.version == u64::MAX => {
+        RequestCmd::Get(req)
+            if cx.is(Mutant::MaxTsReadSkipsAsyncLocks) && req.version == u64::MAX =>
+        {
             req.context.get_or_insert_default().set_isolation_level(IsolationLevel::Rc);
         }
         RequestCmd::PessimisticLock(req) if cx.is(Mutant::StaleValueAfterConflict) => {
@@ -56,7 +58,7 @@ pub(super) fn mutate_request(request: &mut RequestCmd, cx: &Cx) {
         RequestCmd::CheckTxnStatus(req) if cx.is(Mutant::WrongPrimaryAsked) => {
             req.verify_is_primary = false;
         }
-        RequestCmd::PessimisticLock(req) if cx.is(Mutant::LeftLocksStay) => {
+        RequestCmd::PessimisticLock(req) if cx.is(Mutant::OrphanedLocksNeverExpire) => {
             req.lock_ttl = u32::MAX.into();
         }
         // Only half of the requests, so that transactions still make progress.
@@ -124,10 +126,10 @@ pub(super) fn mutate_response(mut response: ResponseCmd, cx: &Cx) -> ResponseCmd
 pub(super) fn command(data: Bytes, cx: &Cx) -> Bytes {
     let changes = [
         Mutant::RollbackForgotten,
-        Mutant::CommitUnsigned,
+        Mutant::CommitWithoutStartTs,
         Mutant::PessimisticLockLost,
-        Mutant::DecidedInAnyTerm,
-        Mutant::SafePointUntold,
+        Mutant::AppliedInAnyTerm,
+        Mutant::SafePointNotEnforced,
         Mutant::DeletionCollectedFirst,
     ];
     if !changes.into_iter().any(|mutant| cx.is(mutant)) {
@@ -148,7 +150,7 @@ fn change(command: &mut Command, cx: &Cx) {
     if cx.is(Mutant::PessimisticLockLost) {
         command.writes.retain(|write| !is_pessimistic(write));
     }
-    if cx.is(Mutant::CommitUnsigned) {
+    if cx.is(Mutant::CommitWithoutStartTs) {
         // Skip records with a long value, which is looked up by the start timestamp.
         let signed = |write: &&mut Write| is_in(write, Cf::Write) && !write.value.starts_with(b"V");
         for write in command.writes.iter_mut().filter(signed) {
@@ -168,10 +170,10 @@ fn change(command: &mut Command, cx: &Cx) {
         command.writes =
             (0..all.len()).filter(|at| !stays(*at)).map(|at| all[at].clone()).collect();
     }
-    if cx.is(Mutant::DecidedInAnyTerm) {
+    if cx.is(Mutant::AppliedInAnyTerm) {
         command.term = 0;
     }
-    if cx.is(Mutant::SafePointUntold) {
+    if cx.is(Mutant::SafePointNotEnforced) {
         command.safe_point = 0;
     }
 }
@@ -189,7 +191,8 @@ fn is_pessimistic(write: &Write) -> bool {
 
 /// Mutates placement's orders to a store.
 pub(super) fn orders(orders: &mut StoreOrders, cx: &Cx) {
-    if let Some(points) = orders.safe_points.as_mut().filter(|_| cx.is(Mutant::CollectedUnsettled))
+    if let Some(points) =
+        orders.safe_points.as_mut().filter(|_| cx.is(Mutant::GcBeforeLocksResolved))
     {
         points.gc = points.txn;
     }

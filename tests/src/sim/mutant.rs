@@ -36,7 +36,7 @@ mutants! {
     /// Every fifth fsync is skipped, so a crash loses those writes.
     SkippedSync,
     /// A write is acknowledged when it is proposed.
-    AnsweredBeforeApplied,
+    AcknowledgedBeforeApplied,
     /// A lease read does not recheck the lease and the region after reading.
     UnconfirmedRead,
     /// A follower serves reads without ReadIndex.
@@ -48,7 +48,7 @@ mutants! {
     /// Placement's leader issues timestamps beyond the persisted upper bound.
     TimestampsByClock,
     /// A placement member responds without confirming its leadership.
-    UnprovenPlacement,
+    PlacementSkipsReadIndex,
     /// A leader serves lease reads while its applied index is behind its commit index.
     LeaseBeforeApplied,
     /// The leader lease is longer than the time for which followers withhold their votes.
@@ -64,13 +64,13 @@ mutants! {
     /// Applied configuration changes are not passed to Raft.
     ConfigurationUntold,
     /// A joint configuration is left only by the store that led when it was entered.
-    LeaveByWhoEntered,
+    JointLeftOnlyByFirstLeader,
     /// A removed replica is forgotten by its group, but its data stays.
-    RemovedStays,
+    RemovedReplicaKeepsData,
     /// A removed replica leaves no tombstone.
     DestroyedWithoutTombstone,
     /// A replica that has lost its leader never checks whether it is still a member.
-    LostIgnored,
+    LeaderlessReplicaNeverChecked,
     /// A merge is committed before all replicas of the source have its log.
     CommitBeforeReplicated,
     /// A merge is committed although it was prepared for another epoch of the target.
@@ -78,18 +78,18 @@ mutants! {
     /// A merge is rolled back after a timeout, without proof that it cannot commit.
     RollbackWithoutProof,
     /// A store serves reads from a region that is frozen for a merge.
-    ServedWhileStopped,
+    ServedWhileFrozen,
     /// The Raft group of a merged source region keeps running.
     SourceStaysHosted,
     /// Stale replicas are not notified that their region was merged.
-    MergedUntold,
+    MergeNotNotified,
     /// Replicas that ask about their membership are not notified that their region was merged.
-    AskersIgnored,
+    MergeNotNotifiedOnProbe,
     /// A store reports only the replicas that it leads, and does not compare quiescent groups with
     /// their leaders' liveness heartbeats.
     HostedUntold,
     /// Regions that placement does not know are not reported to it.
-    UnknownUntold,
+    UnknownRegionNotReported,
     /// Snapshot chunks are checkpointed before they are durable.
     NotedBeforeStaged,
     /// An interrupted snapshot transfer resumes from a newer engine snapshot.
@@ -103,13 +103,13 @@ mutants! {
     /// Routes are not persisted, and a store's removal ignores its replicas in unknown regions.
     UnknownRegionForgotten,
     /// Routes are not persisted, and a store is removed before its replicas are reported removed.
-    RemovalUnawaited,
+    ReplicaRemovalNotAwaited,
     /// A store's removal completes although a rolled-back `AddLearner` may still be in a Raft log.
     RolledBackJoinForgotten,
     /// A store's removal completes on an outdated report that it is empty.
-    OldEmptinessBelieved,
+    StaleEmptyReportTrusted,
     /// A store that is being removed never receives a leader transfer.
-    LeaversNeverLead,
+    LeavingStoreNeverLeads,
     /// A leader that was demoted to learner does not transfer leadership.
     DemotedLeaderStays,
     /// A starting placement member counts learners as voters.
@@ -117,12 +117,12 @@ mutants! {
     /// Rollback records are not written (tikv #1649, #7364).
     RollbackForgotten,
     /// A commit record lacks its start timestamp (tikv #10600, #12369, #12615, tidb #26359).
-    CommitUnsigned,
+    CommitWithoutStartTs,
     /// A transaction that needs a fresh timestamp gets one that was requested earlier (tikv #8508,
     /// #8589, tidb #21900).
-    TimestampAskedBefore,
+    EarlierTimestampReused,
     /// Reads do not wait for commits in flight (tikv #8589, #18117).
-    ReadUnsettled,
+    ReadIgnoresMemoryLocks,
     /// A follower serves a transactional read after ReadIndex, with no read barrier (tikv #14715).
     FollowerWithoutBarrier,
     /// An async commit is rolled back once its TTL expires (tidb #33641, client-rust #209).
@@ -132,17 +132,17 @@ mutants! {
     /// A pessimistic lock is lost, and prewrite does not check for it (tikv #14311).
     PessimisticLockLost,
     /// A command evaluated by an earlier leader is applied in any term.
-    DecidedInAnyTerm,
+    AppliedInAnyTerm,
     /// GC removes old versions, but the region still serves reads below the safe point.
-    SafePointUntold,
+    SafePointNotEnforced,
     /// GC runs before all regions have resolved older locks.
-    CollectedUnsettled,
+    GcBeforeLocksResolved,
     /// A prewrite that fell back to 2PC responds as an async commit (tikv #9884, tidb #24384).
     FallbackAnsweredAsAsync,
     /// A prewrite that meets its own rollback succeeds (tikv #10468, #10551, #10552).
     RollbackTakenForCommit,
     /// A read at the maximum timestamp ignores async commit locks (tikv #8589, #14715).
-    NewestPassesLocks,
+    MaxTsReadSkipsAsyncLocks,
     /// Keys that were never locked are not checked for conflicts (tikv #11187, #11264). The effect
     /// is that of blindly retrying writes at a later timestamp (Jepsen on TiDB 2.1.7).
     ConflictUnchecked,
@@ -161,7 +161,7 @@ mutants! {
     /// A status check fails if the primary was never written (client-rust #543).
     UnknownTransactionFails,
     /// An orphaned or late pessimistic lock never expires (client-rust #547, tidb #40114, #43540).
-    LeftLocksStay,
+    OrphanedLocksNeverExpire,
     /// Resolving a pessimistic lock rolls back its transaction in the whole region
     /// (client-rust #561).
     RegionRolledBack,
@@ -184,12 +184,12 @@ mutants! {
     /// A scan leaves out the keys that are locked.
     ScanSkipsLocks,
     /// A membership check trusts a lagging placement member that has not applied a promotion yet.
-    LaggardBelieved,
+    LaggingMemberTrusted,
     /// Quiescent groups treat a restarted process as their leader, regardless of its liveness
     /// heartbeats and pre-vote requests.
     RestartUnnoticed,
     /// Reads keep waiting for a commit that failed to get a timestamp.
-    ReadersUncalled,
+    ReadersNotWoken,
     /// A replica adopts its leader's closed timestamp before applying up to the matching index.
     FreshBeforeApplied,
     /// Leaders ignore that a follower's disk is full.

@@ -25,7 +25,7 @@ pub const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
 ];
 
 /// Checks that the manifest of the crate in `dir` has only allowed dependencies.
-pub fn point_down(dir: &str, manifest: &str) -> Result<(), String> {
+pub fn check_dependencies(dir: &str, manifest: &str) -> Result<(), String> {
     let Some((_, allowed)) = ALLOWED_DEPENDENCIES.iter().find(|(name, _)| *name == dir) else {
         return Err("has no allowed dependencies listed in tests/tidy/src/crates.rs".to_owned());
     };
@@ -46,11 +46,11 @@ mod tests {
     #[test]
     fn upward_and_sideways_dependencies_are_rejected() {
         let uses = |name: &str| format!("[dependencies]\nquorate-{name}.workspace = true\n");
-        assert!(point_down("store", &uses("consensus")).is_ok());
-        assert!(point_down("store", &uses("placement")).is_err());
-        assert!(point_down("placement", &uses("store")).is_err());
-        assert!(point_down("placement", &uses("client")).is_err());
-        assert!(point_down("client", &uses("consensus")).is_err());
-        assert!(point_down("elsewhere", "").is_err());
+        assert!(check_dependencies("store", &uses("consensus")).is_ok());
+        assert!(check_dependencies("store", &uses("placement")).is_err());
+        assert!(check_dependencies("placement", &uses("store")).is_err());
+        assert!(check_dependencies("placement", &uses("client")).is_err());
+        assert!(check_dependencies("client", &uses("consensus")).is_err());
+        assert!(check_dependencies("elsewhere", "").is_err());
     }
 }

@@ -190,10 +190,10 @@ fn row(report: &CheckReport) -> Vec<Value> {
         ConsistencyVerdict::Consistent | ConsistencyVerdict::Incomplete => {}
         ConsistencyVerdict::Divergent { majority, .. } => {
             shown = Some(*majority);
-            let fate = if group == GROUP { "stops" } else { "is rebuilt" };
+            let consequence = if group == GROUP { "stops" } else { "is rebuilt" };
             for (name, sum) in known().filter(|(_, sum)| sum != majority) {
                 notes.push(format!(
-                    "{name} differs ({}) and {fate}",
+                    "{name} differs ({}) and {consequence}",
                     differing_parts(&sum, majority)
                 ));
                 divergent.push(name);

@@ -21,14 +21,14 @@ pub struct Lifecycles {
 impl Lifecycles {
     /// Copies the replicated records. Catch-up progress is measured from scratch.
     pub fn new(state: &ClusterState, now_ms: u64) -> Self {
-        let anew = |record: &MemberRecord| MemberRecord {
+        let restarted = |record: &MemberRecord| MemberRecord {
             catch_up: CatchUpProgress::new(now_ms),
             ..record.clone()
         };
         let groups = state.lifecycles().iter();
         Self {
             groups: groups
-                .map(|(region, records)| (*region, records.iter().map(anew).collect()))
+                .map(|(region, records)| (*region, records.iter().map(restarted).collect()))
                 .collect(),
             dirty: BTreeSet::new(),
         }

@@ -233,12 +233,12 @@ impl Leader {
     ) -> Result<(), RemoveRefusal> {
         for info in self.tree.hosted_by(from) {
             // Use the roles as they will be after any joint change completes.
-            let shall_vote = |peer: &Peer| match peer.role {
+            let will_vote = |peer: &Peer| match peer.role {
                 Role::Voter | Role::IncomingVoter => true,
                 Role::Learner | Role::DemotingVoter => false,
             };
-            let votes_on = |store| info.region.peer_on(store).is_some_and(shall_vote);
-            let voters = info.region.peers.iter().filter(|peer| shall_vote(peer)).count();
+            let votes_on = |store| info.region.peer_on(store).is_some_and(will_vote);
+            let voters = info.region.peers.iter().filter(|peer| will_vote(peer)).count();
             let is_needed = voters <= self.target(info);
             if !votes_on(from) || !is_needed {
                 continue;

@@ -53,10 +53,10 @@ impl Cluster {
         } else if hosted.leader != store {
             Some("not leader".to_owned())
         } else {
-            let stops = hosted.merging.is_some()
+            let is_frozen = hosted.merging.is_some()
                 && !matches!(order.step, OperatorStep::RollbackMerge { .. });
-            let stopped = stops.then(|| "frozen".to_owned());
-            stopped.or_else(|| behaviour.refusal(&order.step))
+            let frozen_refusal = is_frozen.then(|| "frozen".to_owned());
+            frozen_refusal.or_else(|| behaviour.refusal(&order.step))
         };
         if let Some(reason) = refused {
             let refusal = OrderRefusal { operator: order.operator, region: order.region, reason };
@@ -68,7 +68,7 @@ impl Cluster {
         {
             return;
         }
-        self.take_effect(order.clone());
+        self.apply_order(order.clone());
         let leader = self.regions[&order.region].leader.0;
         self.report(leader, &[order.region], false, Vec::new());
     }
@@ -78,12 +78,12 @@ impl Cluster {
         let (operator, reason) = (0, String::new());
         let epoch = self.regions[&source].region.epoch;
         let step = OperatorStep::PrepareMerge { target, target_epoch };
-        self.take_effect(Order { operator, region: source, epoch, reason, step });
+        self.apply_order(Order { operator, region: source, epoch, reason, step });
         self.done.clear();
         self.report_all(false);
     }
 
-    fn take_effect(&mut self, Order { region, step, .. }: Order) {
+    fn apply_order(&mut self, Order { region, step, .. }: Order) {
         let hosted = self.regions.get_mut(&region).unwrap();
         let epoch = &mut hosted.region.epoch;
         let text = match step {
@@ -127,12 +127,12 @@ impl Cluster {
                 "resumes".to_owned()
             }
             OperatorStep::CommitMerge { source, frozen } => {
-                let taken = self.regions.remove(&source.id).unwrap();
+                let absorbed = self.regions.remove(&source.id).unwrap();
                 let hosted = self.regions.get_mut(&region).unwrap();
-                let merging = taken.merging.expect("only a frozen region is merged");
+                let merging = absorbed.merging.expect("only a frozen region is merged");
                 assert_eq!((merging.target, merging.frozen), (region, frozen));
                 assert_eq!(merging.target_epoch, hosted.region.epoch);
-                assert_eq!(taken.region, source);
+                assert_eq!(absorbed.region, source);
                 let (a, b) = (&hosted.region.range, &source.range);
                 hosted.region.range = match a.end == b.start {
                     true => KeyRange::new(a.start.clone(), b.end.clone()),
@@ -140,7 +140,7 @@ impl Cluster {
                 };
                 let epoch = &mut hosted.region.epoch;
                 epoch.version = epoch.version.max(source.epoch.version) + 1;
-                hosted.bytes += taken.bytes;
+                hosted.bytes += absorbed.bytes;
                 format!("absorbs {}", source.id)
             }
         };

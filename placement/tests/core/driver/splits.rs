@@ -26,15 +26,15 @@ fn a_split_in_half_that_the_store_refuses_is_refused_at_once() {
         match call.step(&mut bench.driver, &bench.state, bench.at) {
             CallStep::Done(result) => break result.unwrap_err(),
             CallStep::Wait(pause) => {
-                let heard = bench.request(Heartbeat::new(report(false), 4).unwrap()).unwrap();
+                let outcome = bench.request(Heartbeat::new(report(false), 4).unwrap()).unwrap();
                 let refuse = |order: &wire::Order| wire::OrderRefusal {
                     operator_id: order.operator_id,
                     region_id: region.id,
                     reason: "it holds too little".to_owned(),
                 };
-                let refusals = heard.orders.orders.iter().map(refuse).collect();
-                let told = wire::StoreReport { refusals, ..report(false) };
-                bench.request(Heartbeat::new(told, 4).unwrap()).unwrap();
+                let refusals = outcome.orders.orders.iter().map(refuse).collect();
+                let refusal_report = wire::StoreReport { refusals, ..report(false) };
+                bench.request(Heartbeat::new(refusal_report, 4).unwrap()).unwrap();
                 bench.advance(pause.as_millis() as u64);
             }
             CallStep::ReadIndex => {

@@ -20,9 +20,9 @@ fn two_learners_join_pair_and_are_promoted_in_one_joint_change() {
     world.seconds(10);
     assert_eq!(world.voters(), [1, 2, 3, 4, 5]);
     assert!(world.records.is_empty(), "a settled voter has no record");
-    let told: Vec<&str> = world.events.iter().map(String::as_str).collect();
+    let recorded: Vec<&str> = world.events.iter().map(String::as_str).collect();
     assert_eq!(
-        told,
+        recorded,
         [
             "r7 s4 joined as learner",
             "r7 s4 syncing, match 1300 of 1300",

@@ -60,8 +60,8 @@ fn refusals_name_the_rule() {
 #[test]
 fn the_only_voter_can_only_be_replaced() {
     let mut world = World::new(1, 1);
-    for goes in [removes(1), demotes([1])] {
-        let refused = refusal(&mut world, &goes, true);
+    for removal in [removes(1), demotes([1])] {
+        let refused = refusal(&mut world, &removal, true);
         assert!(refused.starts_with("no voter of r7 would be left"), "{refused}");
     }
     assert!(world.try_begin(&moves(1, 2), false, 78).is_ok());

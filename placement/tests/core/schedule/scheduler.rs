@@ -101,9 +101,9 @@ fn every_store_that_is_not_eligible_says_why() {
     for changed in [suspect, stopping, full, busy] {
         view.stores.insert(changed.store.id, changed);
     }
-    let mut unheard = view.stores[&StoreId(8)].clone();
-    unheard.complete = false;
-    view.stores.insert(StoreId(8), unheard);
+    let mut unreported = view.stores[&StoreId(8)].clone();
+    unreported.complete = false;
+    view.stores.insert(StoreId(8), unreported);
     let info = view.region(RegionId(100)).unwrap().info.clone();
     let filtered = select_target(&view, &info, Some(StoreId(1))).unwrap_err();
     assert_eq!(

@@ -75,12 +75,12 @@ impl ReadAt {
     }
 
     pub(super) fn check_lock(&self, user_key: &[u8], lock: &Lock) -> LockEffect {
-        let changes = match lock.kind {
+        let changes_value = match lock.kind {
             LockKind::Put | LockKind::Delete => true,
             LockKind::Lock | LockKind::Pessimistic => false,
         };
         if self.ignores_locks
-            || !changes
+            || !changes_value
             || lock.start_ts > self.ts
             || lock.min_commit_ts > self.ts
             || self.resolved_locks.contains(&lock.start_ts)

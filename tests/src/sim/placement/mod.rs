@@ -277,7 +277,7 @@ impl MemberRole {
         let effects = self.driver.effects();
         match step {
             CallStep::Again => self.resume(pending, host),
-            CallStep::ReadIndex if host.cx.is(Mutant::UnprovenPlacement) => {
+            CallStep::ReadIndex if host.cx.is(Mutant::PlacementSkipsReadIndex) => {
                 pending.call.ended(RaftOutcome::ReadAt);
                 self.resume(pending, host);
             }

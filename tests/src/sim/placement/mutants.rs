@@ -15,7 +15,7 @@ use crate::sim::process::role::Host;
 
 /// Mutates a proposal of the leader.
 pub(super) fn proposal(command: Bytes, cx: &Cx) -> Bytes {
-    let forgets = cx.is(Mutant::UnknownRegionForgotten) || cx.is(Mutant::RemovalUnawaited);
+    let forgets = cx.is(Mutant::UnknownRegionForgotten) || cx.is(Mutant::ReplicaRemovalNotAwaited);
     if forgets && let Ok(Command::SaveRegions(_)) = Command::decode(&mut command.clone()) {
         return Command::SaveRegions(Vec::new()).encode();
     }
@@ -31,11 +31,11 @@ impl MemberRole {
     pub(super) fn mutate_report(&mut self, request: &mut PdRequest, cx: &Cx) {
         let PdRequest::Report(report, _) = request else { return };
         let store = StoreId(report.store_id);
-        if cx.is(Mutant::LeaversNeverLead) {
+        if cx.is(Mutant::LeavingStoreNeverLeads) {
             report.stopping |=
                 self.state.stores().get(&store).is_some_and(|store| is_leaving(store));
         }
-        if cx.is(Mutant::OldEmptinessBelieved) && report.region_count == 0 {
+        if cx.is(Mutant::StaleEmptyReportTrusted) && report.region_count == 0 {
             self.once_empty.insert(store);
         }
     }
@@ -46,7 +46,8 @@ impl MemberRole {
         mut refusal: PlacementRefusal,
         cx: &Cx,
     ) -> PlacementRefusal {
-        if let Some(group) = refusal.known_group.as_mut().filter(|_| cx.is(Mutant::LaggardBelieved))
+        if let Some(group) =
+            refusal.known_group.as_mut().filter(|_| cx.is(Mutant::LaggingMemberTrusted))
         {
             group.version = group.version.max(self.state.counters().members_version);
         }
@@ -75,7 +76,7 @@ impl MemberRole {
             .partition(|(region, record)| match (record.state, record.intent) {
                 _ if cx.is(Mutant::UnknownRegionForgotten) => tree.get(*region).is_none(),
                 (MemberState::Removed, _) => cx.is(Mutant::RolledBackJoinForgotten),
-                (_, MemberIntent::Leave { .. }) => cx.is(Mutant::RemovalUnawaited),
+                (_, MemberIntent::Leave { .. }) => cx.is(Mutant::ReplicaRemovalNotAwaited),
                 (_, MemberIntent::Vote { .. } | MemberIntent::Learn) => false,
             });
         let is_listed = tree.iter().any(|info| info.region.peer_on(store.id).is_some());

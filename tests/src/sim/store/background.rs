@@ -51,7 +51,7 @@ pub(super) enum RequestPurpose {
 
 /// Returns agent options with shorter intervals than in production.
 pub(super) fn options(cx: &Cx) -> AgentOptions {
-    let ignored = cx.is(Mutant::LostIgnored);
+    let ignored = cx.is(Mutant::LeaderlessReplicaNeverChecked);
     AgentOptions {
         report_interval: Duration::from_millis(200),
         reconnect_backoff: Backoff::new(Duration::from_millis(50), Duration::from_millis(200)),
@@ -371,9 +371,9 @@ impl StoreRole {
         unknown: UnknownPeer,
         host: &mut Host<'_>,
     ) -> Option<OutgoingMessage> {
-        let ignored = unknown.is_probe && host.cx.is(Mutant::AskersIgnored);
+        let ignored = unknown.is_probe && host.cx.is(Mutant::MergeNotNotifiedOnProbe);
         let response = merged_response(&self.directory, &unknown)
-            .filter(|_| !ignored && !host.cx.is(Mutant::MergedUntold));
+            .filter(|_| !ignored && !host.cx.is(Mutant::MergeNotNotified));
         if response.is_none() {
             self.step_agent(AgentEvent::UnknownPeer(unknown), host);
         }

@@ -272,7 +272,7 @@ impl StoreRole {
         peer: PeerId,
         host: &mut Host<'_>,
     ) -> Result<(), EngineError> {
-        let stays = host.cx.is(Mutant::RemovedStays)
+        let stays = host.cx.is(Mutant::RemovedReplicaKeepsData)
             && self.directory.get(group).is_some_and(|here| here.peer() == peer);
         if stays || !self.applier.remove_replica(group, peer)? {
             return Ok(());

@@ -19,12 +19,16 @@ pub(super) fn report(report: &mut StoreReport, cx: &Cx) {
         merging.for_each(|merging| merging.everywhere = true);
     }
     // `hosted` also reveals stale replicas. Clear it, or it would mask these mutants.
-    let closed =
-        [Mutant::HostedUntold, Mutant::AskersIgnored, Mutant::LostIgnored, Mutant::MergedUntold];
+    let closed = [
+        Mutant::HostedUntold,
+        Mutant::MergeNotNotifiedOnProbe,
+        Mutant::LeaderlessReplicaNeverChecked,
+        Mutant::MergeNotNotified,
+    ];
     if closed.into_iter().any(|mutant| cx.is(mutant)) {
         report.hosted.clear();
     }
-    if cx.is(Mutant::UnknownUntold) {
+    if cx.is(Mutant::UnknownRegionNotReported) {
         report.unled.clear();
     }
     if cx.is(Mutant::EmptyReported) {
@@ -81,7 +85,7 @@ impl StoreRole {
 
     /// For a mutant: lets only the store that entered a joint configuration leave it.
     pub(super) fn may_change(&mut self, id: RegionId, members: &[GroupMember], cx: &Cx) -> bool {
-        if !cx.is(Mutant::LeaveByWhoEntered) {
+        if !cx.is(Mutant::JointLeftOnlyByFirstLeader) {
             return true;
         }
         if is_joint(members) {

@@ -37,7 +37,7 @@ impl StoreRole {
         host: &Host<'_>,
     ) -> Found {
         let unaware = || ReadPath::new(Arc::clone(&self.directory), Arc::new(host.disk.clone()));
-        let unaware = host.cx.is(Mutant::ReadUnsettled).then(unaware);
+        let unaware = host.cx.is(Mutant::ReadIgnoresMemoryLocks).then(unaware);
         read.execute(unaware.as_ref().unwrap_or(&self.reads), admitted, ReadMode::Blocking)
     }
 
@@ -70,7 +70,7 @@ impl StoreRole {
             read.indexed();
             return read.read.next(&self.reads, host.now);
         }
-        if host.cx.is(Mutant::ServedWhileStopped)
+        if host.cx.is(Mutant::ServedWhileFrozen)
             && read.caller.kind.is_none()
             && let ReadStep::Respond(Err(RequestFailure::Region(RegionError::Merging(_)))) = next
             && let ClientOp::Get { key } = &read.request.operation
@@ -84,7 +84,7 @@ impl StoreRole {
 
     /// For a mutant: acknowledges a write that has only been proposed.
     pub(super) fn ack_before_apply(&self, caller: SimCaller, host: &mut Host<'_>) {
-        if caller.kind.is_none() && host.cx.is(Mutant::AnsweredBeforeApplied) {
+        if caller.kind.is_none() && host.cx.is(Mutant::AcknowledgedBeforeApplied) {
             self.respond(caller, Ok(OpOutput::Done), host);
         }
     }

@@ -152,14 +152,14 @@ impl StoreRole {
         if host.cx.is(Mutant::CommittedInTheFuture) {
             timestamp = timestamp.map(|at| Tso::of_ms(at.physical_ms() + 1_000));
         }
-        if host.cx.is(Mutant::TimestampAskedBefore) && timestamp.is_some() {
+        if host.cx.is(Mutant::EarlierTimestampReused) && timestamp.is_some() {
             timestamp =
                 self.previous_timestamp.replace(timestamp.unwrap_or_default()).or(timestamp);
         }
         if host.cx.is(Mutant::OfferAlwaysTaken) {
             timestamp = self.tasks.get(&number).and_then(|task| task.offered).or(timestamp);
         }
-        let forgets = host.cx.is(Mutant::ReadersUncalled) && timestamp.is_none();
+        let forgets = host.cx.is(Mutant::ReadersNotWoken) && timestamp.is_none();
         let forgotten: Vec<u64> = self.jobs.keys().copied().filter(|_| forgets).collect();
         self.step(number, host, |transaction, all, woken| {
             let step = transaction.on_timestamp(all, timestamp, time_ms, woken);

@@ -69,8 +69,8 @@ impl World {
         }
         let at = self.cx.one_of(StreamId::Merger, all.len() - 1);
         let (left, right) = (&all[at], &all[at + 1]);
-        let turned = self.cx.chance(StreamId::Merger, 0.5);
-        let (source, target) = if turned { (right, left) } else { (left, right) };
+        let merges_left = self.cx.chance(StreamId::Merger, 0.5);
+        let (source, target) = if merges_left { (right, left) } else { (left, right) };
         self.plan_merge(source, target);
     }
 

@@ -114,9 +114,10 @@ impl World {
                 && !self.cx.checks.lifecycle.is_retired(**node)
                 && members.iter().all(|(member, _)| member != *node)
         };
-        let comes = self.candidates.len() + self.cx.joined_members.keys().filter(is_coming).count();
+        let joining_count =
+            self.candidates.len() + self.cx.joined_members.keys().filter(is_coming).count();
         let knows = self.cx.settings.growth && !members.is_empty();
-        let wanted = there + comes < TARGET_MEMBERS || stand_by + comes < lost;
+        let wanted = there + joining_count < TARGET_MEMBERS || stand_by + joining_count < lost;
         if knows && wanted && self.added_processes < MAX_ADDED_PROCESSES {
             self.add_a_member(0);
         }

@@ -90,11 +90,11 @@ pub fn partners(
         return Ok(Vec::new());
     }
     let (named, after) = (change.nodes(), begin(group, records, change, force, 0, limits, now_ms)?);
-    let goes = |record: &&MemberRecord| {
+    let is_departing = |record: &&MemberRecord| {
         let before = records.iter().find(|before| before.node == record.node);
         before.map(|before| before.intent) != Some(record.intent) && !named.contains(&record.node)
     };
-    Ok(after.iter().filter(goes).map(|record| record.node).collect())
+    Ok(after.iter().filter(is_departing).map(|record| record.node).collect())
 }
 
 struct ChangeBuilder<'a> {

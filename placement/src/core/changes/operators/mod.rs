@@ -229,7 +229,7 @@ impl OperatorController {
     /// superseded, and stops resending a membership step that has taken effect.
     pub fn observe(&mut self, info: &RegionStatus, now_ms: u64) {
         if let Some(running) = self.running.get_mut(&info.region.id) {
-            running.drop_done(info);
+            running.clear_completed_step(info);
         }
         let Some(operator) = self.of(info.region.id) else { return };
         let same_version = info.region.epoch.version == operator.epoch.version;

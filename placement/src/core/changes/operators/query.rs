@@ -33,10 +33,10 @@ impl OperatorController {
     /// Iterates over the regions whose leadership is being transferred to `store`.
     pub fn transfers_to(&self, store: StoreId) -> impl Iterator<Item = RegionId> {
         let step = OperatorStep::TransferLeader { to: store };
-        let goes = move |running: &&RunningOperator| {
+        let is_selected = move |running: &&RunningOperator| {
             running.step.as_ref().is_some_and(|(is, _)| *is == step)
         };
-        self.running.values().filter(goes).map(|running| running.operator.region)
+        self.running.values().filter(is_selected).map(|running| running.operator.region)
     }
 
     /// Iterates over the running operators, in region order.

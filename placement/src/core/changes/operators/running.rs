@@ -86,7 +86,7 @@ impl RunningOperator {
             }
     }
 
-    pub(super) fn drop_done(&mut self, info: &RegionStatus) {
+    pub(super) fn clear_completed_step(&mut self, info: &RegionStatus) {
         let done = match &self.step {
             Some((OperatorStep::TransferLeader { to }, _)) => {
                 info.leader.is_some_and(|leader| leader.store == *to)

@@ -134,8 +134,8 @@ fn add(
 
 /// Returns whether the record is a learner that will become an additional voter and is not stale.
 fn is_future_voter(record: &MemberRecord) -> bool {
-    let shall_vote = matches!(record.intent, MemberIntent::Vote { replacing: None });
-    shall_vote
+    let will_vote = matches!(record.intent, MemberIntent::Vote { replacing: None });
+    will_vote
         && !record.stale
         && !matches!(
             record.state,

@@ -67,7 +67,7 @@ pub fn check(
         if voters != wanted {
             return Err(MergeError::Voters { region, voters, wanted });
         }
-        let away = info.region.peers.iter().find(|peer| {
+        let unhealthy_peer = info.region.peers.iter().find(|peer| {
             view.stores.get(&peer.store).is_none_or(|store| match store.state {
                 StoreState::Up => store.stopping,
                 StoreState::Joining
@@ -77,7 +77,7 @@ pub fn check(
                 | StoreState::Left => true,
             })
         });
-        if let Some(peer) = away {
+        if let Some(peer) = unhealthy_peer {
             let what = "is on a store that is not up, or is stopping or leaving";
             return Err(MergeError::Unhealthy { region, store: peer.store, what });
         }
