@@ -34,8 +34,9 @@ impl TikvService {
     async fn destroy_range(
         &self,
         caller: &Caller,
-        request: UnsafeDestroyRangeRequest,
+        mut request: UnsafeDestroyRangeRequest,
     ) -> Result<(), String> {
+        keyspace::clamp_destroyed_range(&mut request);
         if let Err(denial) = caller.permissions().check_range(
             AccessRole::Write,
             &request.start_key,

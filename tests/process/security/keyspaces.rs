@@ -148,6 +148,12 @@ async fn keyspaces_are_isolated_granted_and_removed() {
     let shop = cluster.open("shop").await.unwrap();
     shop.put("z", "rice").await;
     assert_eq!(shop.values().await, ["tea", "rice", "tea", "rice"]);
+    // The client ends keyspace 255 just after the end of the granted prefix.
+    shop.txn.unsafe_destroy_range(..).await.unwrap();
+    assert_eq!(shop.values().await, ["tea", "rice"]);
+    shop.put_txn("a", "tea").await.unwrap();
+    shop.put_txn("z", "rice").await.unwrap();
+    fails(bank.txn.unsafe_destroy_range(..).await, "lacks the role write");
     fails(bank.raw.get("a".to_owned()).await, "lacks the role read");
     fails(bank.put_txn("a", "lead").await, "lacks the role write");
     cluster.ok("role grant app=write:own/ --keyspace bank");

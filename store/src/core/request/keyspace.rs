@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 use quorate_proto::{KeyRange, memcomparable};
-use quorate_wire::kvrpcpb::{Context, TxnContext};
+use quorate_wire::kvrpcpb::{Context, TxnContext, UnsafeDestroyRangeRequest};
 use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 
 use super::read::ReadOp;
@@ -57,6 +57,13 @@ pub(super) fn clamp_ranges(cmd: &mut RequestCmd) {
             clamp(&mut req.start_key, &mut req.end_key);
         }
         _ => {}
+    }
+}
+
+/// Does the same as [`clamp_ranges`] for `UnsafeDestroyRange`, which is not a batch command.
+pub(crate) fn clamp_destroyed_range(req: &mut UnsafeDestroyRangeRequest) {
+    if req.context.as_ref().is_some_and(|context| context.api_version == API_V2) {
+        clamp(&mut req.start_key, &mut req.end_key);
     }
 }
 
