@@ -146,7 +146,7 @@ impl StoreDirectory {
         }
     }
 
-    /// Records that a stream to `store` was opened, and clears its backoff.
+    /// Records that `store` responded to a request for a stream, and clears its backoff.
     pub(crate) fn opened(&self, store: StoreId) {
         if self.backoffs.lock().remove(&store).is_some() {
             self.routers.store_up(store);

@@ -11,7 +11,8 @@
 //! [`Outcome`] that states whether it was sent, and the next request to that store opens a new
 //! lane.
 //!
-//! If the server does not implement `BatchCommands`, the lane falls back to unary calls.
+//! If the server does not implement `BatchCommands`, the lane falls back to unary calls. If it
+//! denies access to the stream, the pending requests fail without a retry.
 
 use std::{
     pin::pin,
@@ -41,7 +42,10 @@ use tokio::{
 use tonic::{Code, Status, Streaming, transport::Channel};
 use tracing::{debug, info};
 
-use crate::{ClientOptions, command::StoreResponse, health_check::monitor, stores::StoreDirectory};
+use crate::{
+    ClientOptions, command::StoreResponse, health_check::monitor, region_error::RegionError,
+    stores::StoreDirectory,
+};
 
 mod outbound;
 mod queue;
@@ -308,6 +312,20 @@ impl Lane {
         let unsent = pending.into_iter().map(|(reply, _)| (reply, SendState::NotSent)).collect();
         self.fail_requests(unsent, &Arc::from("the store supports only unary calls"));
     }
+
+    /// Closes the lane and fails all pending requests permanently. The store denied access to the
+    /// stream, so it executed none of them.
+    fn deny(&self, reason: &str) {
+        self.closed.get_or_init(|| Arc::from(reason));
+        let pending = self.queue.lock().close();
+        for (reply, _) in pending {
+            let error = Box::new(RegionError::Permanent(reason.to_owned()));
+            // The caller may have cancelled.
+            let _ = reply.send(Outcome::Response(StoreResponse::Refused(error)));
+        }
+        self.queue_space.notify_waiters();
+        self.sender.wake();
+    }
 }
 
 /// Connects a lane, then receives responses and expires requests until it closes.
@@ -358,7 +376,8 @@ async fn drive(lane: Arc<Lane>, store: StoreId, directory: Arc<StoreDirectory>) 
     lane.close(&reason);
 }
 
-/// Connects and opens the stream. Returns `None` if the store supports only unary calls.
+/// Connects and opens the stream. Returns `None` if the store supports only unary calls or denies
+/// access.
 async fn open(
     lane: &Arc<Lane>,
     store: StoreId,
@@ -381,6 +400,12 @@ async fn open(
         Err(status) if status.code() == Code::Unimplemented => {
             directory.opened(store);
             lane.fall_back(client);
+            Ok(None)
+        }
+        // `Unauthenticated` is retried: during a certificate rotation, another store may accept.
+        Err(status) if status.code() == Code::PermissionDenied => {
+            directory.opened(store);
+            lane.deny(&status_message(&status));
             Ok(None)
         }
         Err(status) => Err(format!("{store} refused the stream: {}", status_message(&status))),

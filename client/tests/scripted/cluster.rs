@@ -67,6 +67,8 @@ pub(crate) struct State {
     pub(crate) region_lookups: usize,
     /// If true, stores reject `BatchCommands` with `Unimplemented`.
     pub(crate) unary_only: bool,
+    /// If true, stores reject `BatchCommands` with `PermissionDenied`.
+    pub(crate) denies_streams: bool,
     /// The addresses of placement's members, and the index of their leader.
     pub(crate) members: Vec<String>,
     pub(crate) leader_index: usize,

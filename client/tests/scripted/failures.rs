@@ -373,6 +373,20 @@ async fn stale_placement_route_is_retried() {
 }
 
 #[tokio::test]
+async fn a_denied_stream_fails_its_requests_without_a_retry() {
+    let cluster = MockCluster::new(&[]);
+    cluster.state().denies_streams = true;
+    let client = cluster.client().await;
+    for error in [client.put("k", "1").await.unwrap_err(), client.get("k").await.unwrap_err()] {
+        assert!(matches!(error, Error::Refused { .. }), "{error}");
+        assert!(error.to_string().contains("denied by the script"), "{error}");
+    }
+    // The next request opens a new stream.
+    cluster.state().denies_streams = false;
+    assert_eq!(client.get("k").await.unwrap(), None);
+}
+
+#[tokio::test]
 async fn a_rejected_unary_call_is_not_retried() {
     let cluster = MockCluster::new(&[]);
     cluster.state().unary_only = true;

@@ -337,6 +337,9 @@ macro_rules! unary {
                 if self.state.lock().unwrap().unary_only {
                     return Err(Status::unimplemented("no streams here"));
                 }
+                if self.state.lock().unwrap().denies_streams {
+                    return Err(Status::permission_denied("denied by the script"));
+                }
                 let (responses, outgoing) = mpsc::channel(64);
                 tokio::spawn(pump(self.clone(), request.into_inner(), responses));
                 Ok(Response::new(Box::pin(ReceiverStream::new(outgoing))))
