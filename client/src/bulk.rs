@@ -64,12 +64,6 @@ impl BulkScan {
         Ok(Self { client: client.clone(), paging: BulkPaging::Raw(client.inner.paging(scan)?) })
     }
 
-    /// Returns true if a raw scan failed because a store is too old to return expiry times. Such a
-    /// store rejects the scan's column family by name.
-    pub fn is_unsupported(error: &Error) -> bool {
-        matches!(error, Error::Refused { reason, .. } if reason.contains(EXPIRY_CF))
-    }
-
     /// Creates a scan of transactional keys as of `at`. A long scan must hold back GC with
     /// [`hold_safe_point`](crate::PlacementClient::hold_safe_point).
     ///

@@ -11,9 +11,9 @@ use quorate_proto::wire::pdpb::{self, pd_client::PdClient};
 use tonic::{Code, Status, transport::Channel};
 use tracing::info;
 
-use super::leader::LeaderClient;
+use super::{PlacementClient, PlacementOptions, leader::LeaderClient};
 use crate::{
-    Error, Result,
+    Dialer, Error, Result,
     backoff::{BackoffKind, RetryDelays},
     lane::status_message,
     stores::strip_scheme,
@@ -29,17 +29,25 @@ fn address_of(member: &pdpb::Member) -> Option<String> {
     member.client_urls.first().map(|url| strip_scheme(url).to_owned())
 }
 
-/// The error text, after the address, for a member that responded without naming a leader.
-const NO_LEADER: &str = "knows no leader";
-
-impl Error {
-    /// Returns true if the call failed while a reachable placement member had no leader. This
-    /// happens during an election, and lasts if placement has lost its quorum.
-    pub fn is_placement_leaderless(&self) -> bool {
-        matches!(
-            self,
-            Self::Unavailable { last, .. } | Self::Timeout { last, .. } if last.contains(NO_LEADER)
-        )
+impl PlacementClient {
+    /// Returns true if a member at one of `endpoints` responds and knows no leader. This happens
+    /// during an election, and lasts if placement has lost its quorum. Takes at most one second.
+    #[doc(hidden)]
+    pub async fn is_leaderless(dialer: Dialer, endpoints: &[String]) -> bool {
+        let Ok(client) = LeaderClient::new(endpoints, PlacementOptions::default(), dialer) else {
+            return false;
+        };
+        let deadline = Instant::now() + GET_MEMBERS_TIMEOUT;
+        let channels: Vec<Channel> = client.channels.lock().values().cloned().collect();
+        let mut responses: FuturesUnordered<_> =
+            channels.into_iter().map(|channel| get_members(channel, deadline)).collect();
+        while let Some(response) = responses.next().await {
+            if response.is_ok_and(|members| members.leader.as_ref().and_then(address_of).is_none())
+            {
+                return true;
+            }
+        }
+        false
     }
 }
 
@@ -128,7 +136,7 @@ impl LeaderClient {
                     }
                 }
                 Some(leader) => same_leader = Some(leader),
-                None => failures.push(format!("{address} {NO_LEADER}")),
+                None => failures.push(format!("{address} knows no leader")),
             }
         }
         // Fail only if all members reject us: one may have a bad certificate while the others are

@@ -74,7 +74,7 @@ pub async fn may_stop(args: &MayStopArgs) -> CliResult {
             Err(failure) => failure.code == Code::Unavailable,
         };
         if !may_improve || Instant::now() >= deadline {
-            break safety.map_err(with_recovery_hint)?;
+            break with_recovery_hint(safety, &args.common.connection).await?;
         }
         tokio::time::sleep(POLL).await;
     };

@@ -5,7 +5,7 @@ use quorate_server::build_info;
 use serde_json::{Value, json};
 
 use super::health::{self, Health, Level};
-use super::recover::with_recovery_hint;
+use super::recover::{connect, with_recovery_hint};
 use super::report::ClusterReport;
 use super::store::stores;
 use super::transport;
@@ -27,9 +27,9 @@ pub struct StatusArgs {
 /// # Errors
 /// Placement does not respond, or the cluster is not healthy.
 pub async fn status(args: &StatusArgs) -> CliResult {
-    let placement = args.connection.placement_client().await.map_err(with_recovery_hint)?;
+    let placement = connect(&args.connection).await?;
     let report = ClusterReport::fetch(&placement).await;
-    let report = report.map_err(|error| with_recovery_hint(error.into()))?;
+    let report = with_recovery_hint(report.map_err(Into::into), &args.connection).await?;
     let health = health::evaluate(&report);
     output::emit(&render(&report, &health, args.shape.format()))?;
     match health.level {

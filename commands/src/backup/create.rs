@@ -2,10 +2,10 @@
 
 use std::time::{Duration, Instant};
 
-use quorate_client::Client;
 use quorate_client::bulk::{BulkRecord, BulkScan};
+use quorate_client::{Client, Error};
 use quorate_proto::access::{BACKUP_HOLD, BACKUP_SERVICE};
-use quorate_proto::limits::TRANSACTIONS_SINCE;
+use quorate_proto::limits::{TRANSACTIONS_SINCE, WHOLE_RAW_SINCE};
 use quorate_server::background;
 use serde_json::json;
 use tokio::{sync::mpsc, task::JoinHandle};
@@ -75,7 +75,7 @@ pub(super) async fn create(args: &BackupCreateArgs) -> CliResult {
         repository: args.to.create()?,
         client: args.connection.client().await?.with_deadline(deadline).in_background(percent),
     };
-    require_version(&job.client, TRANSACTIONS_SINCE).await?;
+    let cluster_version = require_version(&job.client, TRANSACTIONS_SINCE).await?;
     if job.client.get(CHECKPOINT_KEY).await?.is_some() {
         return Err(CliFailure::error(format!(
             "a restore into this cluster is unfinished: resume it, or delete the key `{}`",
@@ -87,7 +87,7 @@ pub(super) async fn create(args: &BackupCreateArgs) -> CliResult {
     let work =
         futures::future::try_join(job.read(&begun, uploads), job.record(begun.clone(), uploading));
     let ((), (manifest, written)) = tokio::select! {
-        done = work => done.map_err(with_hint)?,
+        done = work => done.map_err(|failure| with_hint(failure, cluster_version))?,
         failure = job.keep_holding(&begun) => return Err(failure),
     };
     let name = manifest.name();
@@ -297,12 +297,13 @@ async fn upload(
     Ok((entry, size))
 }
 
-fn with_hint(failure: CliFailure) -> CliFailure {
-    let is_unsupported = failure.cause.as_deref().is_some_and(BulkScan::is_unsupported);
-    with_resume_hint(match is_unsupported {
-        true => {
-            CliFailure::error("a store runs a version without backup support and must be upgraded")
-        }
-        false => failure,
-    })
+/// Adds advice to a failed backup. Below cluster version [`WHOLE_RAW_SINCE`], a store may be too
+/// old to return expiry times, and then rejects the scan.
+fn with_hint(mut failure: CliFailure, cluster_version: u32) -> CliFailure {
+    let is_refused = matches!(failure.cause.as_deref(), Some(Error::Refused { .. }));
+    if is_refused && cluster_version < WHOLE_RAW_SINCE {
+        failure.message +=
+            "; a store may run a version without backup support and must be upgraded";
+    }
+    with_resume_hint(failure)
 }

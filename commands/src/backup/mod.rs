@@ -87,7 +87,8 @@ impl ByteThrottle {
     }
 }
 
-async fn require_version(client: &Client, needed: u32) -> CliResult {
+/// Fails if the cluster version is below `needed`. Returns a lower bound of the version.
+async fn require_version(client: &Client, needed: u32) -> CliResult<u32> {
     let version = match client.placement().status().await {
         Ok(status) => status.cluster_version,
         // Reading the status requires the `monitor` role. A permission error shows that the cluster
@@ -98,7 +99,7 @@ async fn require_version(client: &Client, needed: u32) -> CliResult {
         Err(error) => return Err(error.into()),
     };
     match version {
-        version if version >= needed => Ok(()),
+        version if version >= needed => Ok(version),
         version => Err(CliFailure::error(format!(
             "this needs cluster version {needed}, not {version}: upgrade every process, then \
              `quorate settings set cluster_version={KNOWN_VERSION}`"

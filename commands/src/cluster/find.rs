@@ -116,6 +116,16 @@ impl ConnectArgs {
         let options = PlacementOptions { deadline, ..PlacementOptions::default() };
         self.target()?.connect(self.dialer()?, options).await
     }
+
+    /// Returns true if a placement member responds and knows no leader.
+    pub(crate) async fn is_placement_leaderless(&self) -> bool {
+        let (Ok(target), Ok(dialer)) = (self.target(), self.dialer()) else { return false };
+        let addresses = match target {
+            TargetCluster::Named(addresses) => addresses,
+            TargetCluster::Local(_, cluster) => cluster.placement(),
+        };
+        PlacementClient::is_leaderless(dialer, &addresses).await
+    }
 }
 
 impl From<quorate_client::Error> for CliFailure {

@@ -20,7 +20,8 @@ use quorate_proto::{RegionId, StoreId};
 use self::stores::SurveyedStores;
 use super::common::AdminArgs;
 use super::id::{region_id, store_id};
-use crate::exit::{CliFailure, CliResult};
+use crate::cluster::find::ConnectArgs;
+use crate::exit::{CliFailure, CliResult, Code};
 use crate::output::{self, plural};
 
 /// Interval for polling a cluster that is still changing.
@@ -86,13 +87,24 @@ pub async fn recover(command: RecoverCommand) -> CliResult {
     }
 }
 
-/// Appends a recovery hint to an error caused by placement having no leader.
-pub(super) fn with_recovery_hint(mut failure: CliFailure) -> CliFailure {
-    if failure.cause.as_ref().is_some_and(|error| error.is_placement_leaderless()) {
+/// Appends a recovery hint to an error if placement is unavailable because it has no leader.
+pub(super) async fn with_recovery_hint<T>(
+    mut result: CliResult<T>,
+    connection: &ConnectArgs,
+) -> CliResult<T> {
+    if let Err(failure) = &mut result
+        && failure.code == Code::Unavailable
+        && connection.is_placement_leaderless().await
+    {
         failure.message +=
             "; if a majority of members is permanently lost, see `quorate recover placement`";
     }
-    failure
+    result
+}
+
+/// Connects to placement. The error has a recovery hint if placement has no leader.
+pub(super) async fn connect(connection: &ConnectArgs) -> CliResult<PlacementClient> {
+    with_recovery_hint(connection.placement_client().await, connection).await
 }
 
 impl From<RecoveryRefusal> for CliFailure {
@@ -102,7 +114,7 @@ impl From<RecoveryRefusal> for CliFailure {
 }
 
 async fn plan(lost: &[u64], admin: &AdminArgs) -> CliResult<RecoveryPlan> {
-    let placement = admin.connection.placement_client().await.map_err(with_recovery_hint)?;
+    let placement = connect(&admin.connection).await?;
     let deadline = Instant::now() + Duration::from_secs(admin.connection.timeout);
     loop {
         let mut known = placement.prepare_recovery(lost, 0).await?;
@@ -139,7 +151,7 @@ fn check_accepted(plan: &RecoveryPlan, accepted: &[RegionId]) -> CliResult {
 }
 
 async fn apply(plan: &RecoveryPlan, admin: &AdminArgs) -> CliResult {
-    let placement = admin.connection.placement_client().await.map_err(with_recovery_hint)?;
+    let placement = connect(&admin.connection).await?;
     let (cluster_id, found) = (plan.cluster_id, placement.cluster_id());
     if cluster_id != found {
         let message = format!("the plan is for cluster {cluster_id}, and this is cluster {found}");
