@@ -33,3 +33,9 @@ pub use timestamp::Tso;
 /// The SDK's user agent. Placement returns exact region boundaries to it, because the SDK sends raw
 /// and transactional lookups on one connection and rounds boundaries itself.
 pub const USER_AGENT: &str = "quorate-client";
+
+/// Returns true if the value of a `user-agent` header belongs to Quorate's own SDK.
+#[doc(hidden)]
+pub fn is_sdk_user_agent(value: &[u8]) -> bool {
+    value.starts_with(USER_AGENT.as_bytes())
+}

@@ -69,7 +69,7 @@ fn flip_bit(dir: &Path, family: &str, value: &[u8]) -> usize {
 }
 
 /// Restarts a store with a damaged block or blob at that pair.
-fn damage(store: &mut TestProcess, family: &str, pair: usize) {
+fn damage(store: &mut TestProcess, pair: usize) {
     let value = &pairs()[pair].1[100..132];
     stop(store);
     // A start flushes what it has replayed to SST files.
@@ -77,7 +77,7 @@ fn damage(store: &mut TestProcess, family: &str, pair: usize) {
         store.start();
         store.wait_ready(TIMEOUT);
         stop(store);
-        (flip_bit(&store.data, family, value) > 0).then_some(()).ok_or("not yet".to_owned())
+        (flip_bit(&store.data, "data", value) > 0).then_some(()).ok_or("not yet".to_owned())
     });
     store.start();
     store.wait_ready(TIMEOUT);
@@ -106,8 +106,8 @@ async fn read_all_from(cluster: &Cluster, store: usize) {
 #[tokio::test(flavor = "multi_thread")]
 async fn two_of_three_stores_with_damaged_blocks_rebuild_their_replicas() {
     let mut cluster = filled(3).await;
-    damage(&mut cluster.stores[0], "data", KEYS_PER_REGION / 2);
-    damage(&mut cluster.stores[1], "data", KEYS_PER_REGION * 3 / 2);
+    damage(&mut cluster.stores[0], KEYS_PER_REGION / 2);
+    damage(&mut cluster.stores[1], KEYS_PER_REGION * 3 / 2);
     let pids: Vec<_> = cluster.stores.iter().map(TestProcess::pid).collect();
 
     // No client reads the damaged blocks: the scrub or a compaction finds them.
@@ -131,7 +131,7 @@ async fn two_of_three_stores_with_damaged_blocks_rebuild_their_replicas() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_that_reads_a_damaged_block_hands_over_and_no_read_fails() {
     let mut cluster = filled(3).await;
-    damage(&mut cluster.stores[0], "data", KEYS_PER_REGION / 2);
+    damage(&mut cluster.stores[0], KEYS_PER_REGION / 2);
     read_all_from(&cluster, 0).await;
     event(&cluster, "data-damaged-ended", &[]).await;
     read_all_from(&cluster, 0).await;
@@ -140,7 +140,7 @@ async fn a_leader_that_reads_a_damaged_block_hands_over_and_no_read_fails() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_single_replica_reports_its_damage_and_serves_the_other_keys() {
     let mut cluster = filled(1).await;
-    damage(&mut cluster.stores[0], "data", KEYS_PER_REGION / 2);
+    damage(&mut cluster.stores[0], KEYS_PER_REGION / 2);
     let damaged = format!("a{:04}", KEYS_PER_REGION / 2);
     let read = cluster.quorate(&["kv", "get", &damaged, "--timeout", "3"]);
     assert!(read.code > 1 && read.stdout.is_empty(), "{read:?}");

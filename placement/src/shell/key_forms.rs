@@ -29,7 +29,7 @@ const FLAG_BITS: u32 = 3;
 /// Returns true if the request comes from Quorate's own SDK.
 pub(super) fn is_sdk<R>(request: &Request<R>) -> bool {
     let agent = request.metadata().get("user-agent");
-    agent.is_some_and(|agent| agent.as_bytes().starts_with(quorate_proto::USER_AGENT.as_bytes()))
+    agent.is_some_and(|agent| quorate_proto::is_sdk_user_agent(agent.as_bytes()))
 }
 
 /// Returns the key form for the response to a lookup of `keys`, and records what they reveal about

@@ -16,7 +16,7 @@ use std::task::{Context, Poll, ready};
 use bytes::{BufMut, Bytes};
 use http_body::{Body as HttpBody, Frame};
 use prost::encoding::{WireType, encode_key, encode_varint};
-use quorate_proto::USER_AGENT;
+use quorate_proto::is_sdk_user_agent;
 use quorate_server::listen::Caller;
 use tokio::sync::mpsc;
 use tonic::Status;
@@ -60,7 +60,7 @@ where
         // Do not stream large responses to our own SDK: every release has a receive limit, and
         // retries with smaller pages if a response is rejected as too large.
         let agent = request.headers().get(header::USER_AGENT);
-        let is_sdk = agent.is_some_and(|it| it.as_bytes().starts_with(USER_AGENT.as_bytes()));
+        let is_sdk = agent.is_some_and(|agent| is_sdk_user_agent(agent.as_bytes()));
         let outbox = Outbox::new(caller, !is_sdk);
         request.extensions_mut().insert(Arc::clone(&outbox));
         let response = self.0.call(request);

@@ -3,7 +3,6 @@
 //! To add a request, add a line to [`RequestKind`] and its gRPC method to
 //! `store/src/service/tikv.rs`. Compile errors then point to the remaining places.
 
-use bytes::Bytes;
 use quorate_proto::KeyRange;
 use quorate_proto::limits::{self, MAX_OPERATION_NAME_BYTES};
 use quorate_wire::kvrpcpb::{Context, KvPair, RawBatchPutRequest, RawChecksumRequest};
@@ -81,9 +80,6 @@ impl ClientRequest {
     /// Parses a wire request. Returns `None` for a keepalive or an unsupported command.
     pub fn parse(cmd: RequestCmd) -> Option<(RequestKind, Result<Self, RequestFailure>)> {
         Some(match cmd {
-            RequestCmd::RawGet(req) if req.key.is_empty() => {
-                (RequestKind::Get, get_of_empty_key(req.context, &req.cf))
-            }
             RequestCmd::RawGet(req) => {
                 (RequestKind::Get, read(req.context, &req.cf, ReadOp::Get(req.key)))
             }
@@ -166,13 +162,6 @@ fn read(context: Option<Context>, cf: &str, op: ReadOp) -> Result<ClientRequest,
     let context = validated_context(context, cf)?;
     op.check().map_err(CommandError::from)?;
     Ok(ClientRequest::Read(ReadRequest::new(context, op)))
-}
-
-/// Creates a read of the empty key, which never has a value. The Java client reads that key when it
-/// connects, and would retry an error until its timeout.
-fn get_of_empty_key(context: Option<Context>, cf: &str) -> Result<ClientRequest, RequestFailure> {
-    let context = validated_context(context, cf)?;
-    Ok(ClientRequest::Read(ReadRequest::new(context, ReadOp::Get(Bytes::new()))))
 }
 
 fn write(

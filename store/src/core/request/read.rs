@@ -326,6 +326,9 @@ impl ReadOp {
             limits::check_bound(&scan.end)
         };
         match self {
+            // The empty key never has a value. The Java client reads it when it connects, and would
+            // retry an error until its timeout.
+            ReadOp::Get(key) if key.is_empty() => Ok(()),
             ReadOp::Get(key) | ReadOp::Ttl(key) => limits::check_key(key),
             ReadOp::Checksum { ranges, .. } => ranges.iter().try_for_each(|range| {
                 limits::check_bound(&range.start).and(limits::check_bound(&range.end))
