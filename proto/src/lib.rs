@@ -22,6 +22,8 @@ pub mod memcomparable;
 pub mod rate_limit;
 mod recovery;
 pub mod region;
+#[doc(hidden)]
+pub mod store_state;
 pub mod timestamp;
 pub mod tls;
 pub mod wire;

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use quorate_client::{Dialer, PlacementClient, PlacementOptions};
 use quorate_commands::{cluster, output};
+use quorate_proto::store_state;
 use quorate_proto::wire::placement::{StatusResponse, StoreStatus};
 use quorate_server::listen;
 use quorate_server::security::Security;
@@ -68,16 +69,18 @@ fn announcement(status: &StatusResponse, addresses: &[String]) -> Option<String>
     let id = entry.store.as_ref()?.id;
     let hosted = entry.last.as_ref().map_or(0, |report| report.region_count);
     match (entry.state.as_str(), status.bootstrapped, hosted) {
-        ("Up", true, 0) => Some(format!("joined as s{id}; {}", cluster::share(status))),
-        ("Up", true, hosted) => {
+        (store_state::UP, true, 0) => Some(format!("joined as s{id}; {}", cluster::share(status))),
+        (store_state::UP, true, hosted) => {
             Some(format!("serving as s{id} with {}", output::plural(u64::from(hosted), "region")))
         }
         // If no store is missing, the bootstrap is imminent, so keep polling.
-        ("Joining" | "Up", false, _) if status.missing_stores > 0 => Some(format!(
-            "joined as s{id}; the cluster waits for {}",
-            output::plural(u64::from(status.missing_stores), "more store")
-        )),
-        ("Leaving", _, hosted) => Some(format!(
+        (store_state::JOINING | store_state::UP, false, _) if status.missing_stores > 0 => {
+            Some(format!(
+                "joined as s{id}; the cluster waits for {}",
+                output::plural(u64::from(status.missing_stores), "more store")
+            ))
+        }
+        (store_state::LEAVING, _, hosted) => Some(format!(
             "serving as s{id}, which is leaving: {} to move",
             output::plural(u64::from(hosted), "replica")
         )),

@@ -2,6 +2,7 @@
 
 use futures::{StreamExt as _, stream};
 use quorate_client::{Error, PlacementClient};
+use quorate_proto::store_state;
 use quorate_proto::wire::placement::{
     ChangeConfigRequest, ConfigChange, ConfigEntry, GetConfigRequest, ProcessId,
 };
@@ -183,7 +184,7 @@ impl ConfigArgs {
         let mut found: Vec<SelectedProcess> = if placement {
             status.members.into_iter().map(|member| process(member.id, member.address)).collect()
         } else {
-            let stores = status.stores.into_iter().filter(|entry| entry.state != "Left");
+            let stores = status.stores.into_iter().filter(|entry| entry.state != store_state::LEFT);
             stores.filter_map(|entry| entry.store).map(|it| process(it.id, it.address)).collect()
         };
         found.retain(|process| node.is_none_or(|node| node == process.id.node_id));

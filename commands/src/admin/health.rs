@@ -7,6 +7,7 @@ use quorate_placement::core::health::holes::KEYS_WITHOUT_REGION;
 use quorate_placement::core::health::slow_stores::STORE_SLOW;
 use quorate_placement::core::leader::availability::{SILENT, STORE_SILENT};
 use quorate_proto::StoreId;
+use quorate_proto::store_state;
 use quorate_proto::wire::metapb;
 use quorate_proto::wire::placement::{MemberStatus, StoreStatus};
 
@@ -208,7 +209,7 @@ fn store_problem(report: &ClusterReport, entry: &StoreStatus) -> Option<String> 
             .then(|| format!("another store has the address of {id}"));
     }
     match entry.state.as_str() {
-        "Up" | "Leaving" | "Left" => None,
+        store_state::UP | store_state::LEAVING | store_state::LEFT => None,
         SILENT => Some(format!("{id} silent ({silent} s)")),
         state => Some(format!("{id} {} (silent {silent} s)", state.to_lowercase())),
     }
@@ -225,7 +226,7 @@ pub(super) fn store_id(entry: &StoreStatus) -> StoreId {
 
 /// Returns whether the store is serving requests.
 pub(super) fn is_serving(store: &StoreStatus) -> bool {
-    matches!(store.state.as_str(), "Up" | "Leaving")
+    matches!(store.state.as_str(), store_state::UP | store_state::LEAVING)
 }
 
 /// Returns whether a placement member is far behind its leader.

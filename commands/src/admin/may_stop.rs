@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use quorate_client::{Error, PlacementClient};
 use quorate_placement::core::health::holes::KEYS_WITHOUT_REGION;
+use quorate_proto::store_state;
 use quorate_proto::wire::placement::{MemberStatus, NeededStore, StoreStatus};
 use quorate_proto::{RegionId, StoreId};
 use serde_json::json;
@@ -227,7 +228,9 @@ async fn check_with_older_leader(
             Err(error) => return Err(error.into()),
         };
         let mut behind = explained.replicas.iter().filter(|replica| {
-            replica.pending || replica.silent_ms >= LONGEST_WAIT_MS || replica.store_state == "Down"
+            replica.pending
+                || replica.silent_ms >= LONGEST_WAIT_MS
+                || replica.store_state == store_state::DOWN
         });
         if let Some(peer) = behind.find_map(|it| it.peer.filter(|peer| peer.store_id != store.0)) {
             return Ok(StopSafety::Unsafe(format!("{id} has not caught up on s{}", peer.store_id)));

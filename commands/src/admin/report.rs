@@ -4,6 +4,7 @@ use quorate_client::{Error, PlacementClient};
 use quorate_placement::core::health::conditions::RULE_UNSATISFIABLE;
 use quorate_placement::core::health::responsiveness::SILENT_AFTER;
 use quorate_placement::core::leader::availability::{SILENT, STORE_SILENT};
+use quorate_proto::store_state;
 use quorate_proto::wire::placement::{ResilienceResponse, StatusResponse};
 
 use crate::output;
@@ -37,7 +38,7 @@ impl ClusterReport {
     /// Creates a report and marks the silent (unresponsive) stores. An older leader does not list
     /// them, so they are then identified by the age of their last heartbeat.
     pub(crate) fn new(mut status: StatusResponse, resilience: Option<ResilienceResponse>) -> Self {
-        for entry in status.stores.iter_mut().filter(|entry| entry.state == "Up") {
+        for entry in status.stores.iter_mut().filter(|entry| entry.state == store_state::UP) {
             let name = format!("s{}", entry.store.as_ref().map_or(0, |store| store.id));
             let is_silent = match resilience {
                 Some(_) => {

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use quorate_proto::store_state;
 use quorate_proto::wire::placement::StatusResponse;
 
 use super::description::ProcessRole;
@@ -63,7 +64,7 @@ impl LocalCluster {
             let status = self.status(deadline).await?;
             let joined = status.stores.iter().find(|entry| {
                 let is_it = entry.store.as_ref().is_some_and(|store| store.address == address);
-                is_it && entry.state == "Up"
+                is_it && entry.state == store_state::UP
             });
             if let Some(id) = joined.and_then(|entry| Some(entry.store.as_ref()?.id)) {
                 return Ok((name, id, status));
@@ -82,7 +83,7 @@ impl LocalCluster {
 
 /// Describes how many regions will move to a new store, not counting the sentinel region.
 pub fn share(status: &StatusResponse) -> String {
-    let stores = status.stores.iter().filter(|entry| entry.state == "Up").count() as u64;
+    let stores = status.stores.iter().filter(|entry| entry.state == store_state::UP).count() as u64;
     let regions = status.regions.saturating_sub(1);
     let share = (regions * u64::from(status.replicas) / stores.max(1)).min(regions);
     match share {

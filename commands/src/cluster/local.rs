@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use quorate_client::{PlacementClient, PlacementOptions};
 use quorate_proto::KeyRange;
+use quorate_proto::store_state;
 use quorate_proto::wire::placement::StatusResponse;
 
 use super::description::{ClusterDescription, ProcessDescription, ProcessRole};
@@ -136,7 +137,7 @@ impl LocalCluster {
             status.stores.iter().any(|entry| {
                 let is_there =
                     entry.store.as_ref().is_some_and(|store| store.address == member.address);
-                is_there && (entry.state == "Left") == left
+                is_there && (entry.state == store_state::LEFT) == left
             })
         };
         let has_left = |member: &&ProcessDescription| match member.role {

@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use quorate_placement::PlacementConfig;
+use quorate_proto::store_state;
 use quorate_proto::wire::placement::StatusResponse;
 use quorate_store::StoreConfig;
 
@@ -296,7 +297,7 @@ fn summary(cluster: &ClusterDescription, status: &StatusResponse, data: &str) ->
             None => format!("leader {}", leader.name),
         },
     );
-    let up = status.stores.iter().filter(|store| store.state == "Up").count();
+    let up = status.stores.iter().filter(|store| store.state == store_state::UP).count();
     let replicas = usize::try_from(status.replicas).unwrap_or(usize::MAX);
     let regions = format!("{} regions, {}/{replicas} replicas", status.regions, up.min(replicas));
     let line = |role: ProcessRole, what: &str| {

@@ -6,6 +6,7 @@ use std::time::Duration;
 use quorate_client::placement::RegionInfo;
 use quorate_commands::exit::CliResult;
 use quorate_commands::output;
+use quorate_proto::store_state;
 use quorate_proto::wire::placement::{ChangeReplicaRequest, RemoveStoreRequest};
 use quorate_proto::{Role, StoreId};
 
@@ -228,7 +229,8 @@ impl Rounds {
         loop {
             let status = self.cluster.status().await?;
             let left = status.stores.iter().any(|entry| {
-                entry.state == "Left" && entry.store.as_ref().is_some_and(|s| s.id == id.get())
+                entry.state == store_state::LEFT
+                    && entry.store.as_ref().is_some_and(|s| s.id == id.get())
             });
             if left {
                 return self.cluster.local.forget_removed(self.cluster.deadline).await;

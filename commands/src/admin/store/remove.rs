@@ -1,6 +1,7 @@
 //! `quorate store remove` and `quorate store replace`.
 
 use quorate_proto::StoreId;
+use quorate_proto::store_state;
 use quorate_proto::wire::placement::{
     RemoveStoreRequest, RemoveStoreResponse, StatusResponse, StoreStatus,
 };
@@ -125,13 +126,13 @@ fn check(status: &StatusResponse, old: StoreId, new: StoreId) -> CliResult<Strin
         )));
     }
     let (gone, fresh) = (find(old)?, find(new)?);
-    if fresh.state != "Up" {
+    if fresh.state != store_state::UP {
         return Err(CliFailure::error(format!(
             "{new} is {}: start it first, or name a store that is up",
             fresh.state.to_lowercase()
         )));
     }
-    if gone.state == "Up" {
+    if gone.state == store_state::UP {
         return Err(CliFailure::error(format!(
             "{old} is up: remove it with `quorate store remove {old}`, which moves its replicas \
              while it still serves"

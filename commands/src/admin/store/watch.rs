@@ -6,6 +6,7 @@ use bytes::Bytes;
 use quorate_client::PlacementClient;
 use quorate_client::placement::RegionInfo;
 use quorate_proto::StoreId;
+use quorate_proto::store_state;
 use quorate_proto::wire::placement::OperatorStatus;
 
 use super::progress::{RemovalProgress, RemovalSample, longest_wait};
@@ -71,9 +72,9 @@ impl RemovalWatcher {
         let mut entries = status.stores.iter();
         let entry =
             entries.find(|entry| entry.store.as_ref().is_some_and(|known| known.id == store.get()));
-        match entry.map_or("Left", |entry| entry.state.as_str()) {
-            "Left" => return Ok(None),
-            state @ ("Up" | "Joining") => {
+        match entry.map_or(store_state::LEFT, |entry| entry.state.as_str()) {
+            store_state::LEFT => return Ok(None),
+            state @ (store_state::UP | store_state::JOINING) => {
                 return Err(CliFailure::error(format!(
                     "{store} is {} again: its removal was cancelled",
                     state.to_lowercase()

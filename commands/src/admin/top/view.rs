@@ -4,6 +4,7 @@ use std::time::SystemTime;
 
 use crossterm::event::KeyCode;
 use crossterm::style::{Color, StyledContent, Stylize as _};
+use quorate_proto::store_state;
 use serde_json::{Value, json};
 use unicode_width::UnicodeWidthStr as _;
 
@@ -143,8 +144,8 @@ impl TopView {
         ]);
         let mut entries: Vec<_> = self.sample.report.status.stores.iter().collect();
         // Unhealthy stores come first, so that they stay visible if not all fit.
-        entries.retain(|entry| entry.state != "Left");
-        entries.sort_by_key(|entry| entry.state == "Up");
+        entries.retain(|entry| entry.state != store_state::LEFT);
+        entries.sort_by_key(|entry| entry.state == store_state::UP);
         let total = self.total();
         for entry in entries {
             let (store, last) = (entry.store.clone().unwrap_or_default(), entry.last.as_ref());

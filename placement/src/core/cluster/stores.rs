@@ -9,6 +9,7 @@ use std::time::Duration;
 use quorate_consensus::conditions::PAUSE;
 use quorate_consensus::time::Instant;
 use quorate_proto::StoreId;
+use quorate_proto::store_state;
 
 use super::report::{ReceivedReport, StoreStats};
 
@@ -86,17 +87,24 @@ impl StoreState {
     /// Returns the user-visible name.
     pub const fn name(self) -> &'static str {
         match self {
-            StoreState::Joining => "Joining",
-            StoreState::Up => "Up",
-            StoreState::Suspect => "Suspect",
-            StoreState::Down => "Down",
-            StoreState::Leaving => "Leaving",
-            StoreState::Left => "Left",
+            StoreState::Joining => store_state::JOINING,
+            StoreState::Up => store_state::UP,
+            StoreState::Suspect => store_state::SUSPECT,
+            StoreState::Down => store_state::DOWN,
+            StoreState::Leaving => store_state::LEAVING,
+            StoreState::Left => store_state::LEFT,
         }
     }
 
     /// All state names, in lifecycle order.
-    pub const NAMES: [&'static str; 6] = ["Joining", "Up", "Suspect", "Down", "Leaving", "Left"];
+    pub const NAMES: [&'static str; 6] = [
+        store_state::JOINING,
+        store_state::UP,
+        store_state::SUSPECT,
+        store_state::DOWN,
+        store_state::LEAVING,
+        store_state::LEFT,
+    ];
 }
 
 /// How a store is known to have lost its replicas.

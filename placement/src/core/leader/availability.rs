@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use quorate_consensus::conditions::ConditionKind;
 use quorate_consensus::time::Instant;
 use quorate_proto::wire::placement::{Condition, NeededStore};
 use quorate_proto::{Peer, RegionId, Role, StoreId};
@@ -81,7 +82,9 @@ impl Leader {
     pub(super) fn live_stores(&self, state: &ClusterState, now: Instant) -> LiveStores {
         let conditions = self.conditions.active(now);
         let is_stalled = |store: &StoreId| {
-            conditions.iter().any(|it| it.kind == "disk-stalled" && it.process == store.to_string())
+            conditions.iter().any(|it| {
+                it.kind == ConditionKind::DiskStalled.name() && it.process == store.to_string()
+            })
         };
         let mut live = self.serving(state, now);
         live.retain(|store| !self.responsiveness.is_silent(*store, now) && !is_stalled(store));
