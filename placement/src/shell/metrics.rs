@@ -180,6 +180,10 @@ pub(super) fn write(cluster: &ServiceContext, engine: &dyn Engine, page: &mut Ex
         let ends = ends.map(|(end, count)| (*end, *count));
         let help = "operators finished since this member became leader, by outcome";
         write_labeled_gauge(page, "operators_ended", help, "end", &OperatorOutcome::NAMES, ends);
+        let splits = leader.map(|it| it.schedulers().load_split.counts()).unwrap_or_default();
+        let splits = [("split", splits.split), ("declined", splits.declined)].into_iter();
+        let help = "attempts to split a region by load since this member became leader, by outcome";
+        write_labeled_gauge(page, "load_splits", help, "outcome", &[], splits);
         metrics.events.0.lock().count(state.events());
     });
     metrics.write(page);

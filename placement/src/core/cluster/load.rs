@@ -59,7 +59,8 @@ impl RegionLoad {
         self.writes() + self.read_keys / READS_PER_WRITE
     }
 
-    fn decayed(&self, by: f64) -> RegionLoad {
+    /// Returns these rates multiplied by a factor.
+    pub fn scaled(&self, by: f64) -> RegionLoad {
         RegionLoad {
             written_bytes: self.written_bytes * by,
             written_keys: self.written_keys * by,
@@ -77,7 +78,7 @@ struct KnownLoad {
 
 impl KnownLoad {
     fn load_at(&self, now: Instant) -> RegionLoad {
-        self.load.decayed(decay_factor(now.since(self.at)))
+        self.load.scaled(decay_factor(now.since(self.at)))
     }
 }
 
@@ -124,7 +125,7 @@ impl RegionLoads {
     }
 
     fn total(&self, now: Instant) -> RegionLoad {
-        self.total.decayed(decay_factor(now.since(self.total_at)))
+        self.total.scaled(decay_factor(now.since(self.total_at)))
     }
 }
 
@@ -204,6 +205,14 @@ impl Loads {
             read_keys: mean(known.load.read_keys, info.stats.read_keys),
         };
         regions.set(id, Some(KnownLoad { load, ..fresh }));
+    }
+
+    /// Replaces the rates of a known region with a better estimate.
+    pub fn set(&mut self, region: RegionId, load: RegionLoad, now: Instant) {
+        if let Some(known) = self.regions.by_id.get(&region).copied() {
+            Arc::make_mut(&mut self.regions)
+                .set(region, Some(KnownLoad { load, at: now, ..known }));
+        }
     }
 
     /// Returns a region's current rates; zero for an unknown region.

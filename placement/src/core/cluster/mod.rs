@@ -1,6 +1,7 @@
 //! The data model of the cluster, which all other layers use.
 //!
-//! * Regions: the region [`tree`], each region's [`load`], and the [`heat`] map of keys.
+//! * Regions: the region [`tree`], each region's [`load`] and [`recent_load`], and the [`heat`] map
+//!   of keys.
 //! * Stores: their records and liveness ([`stores`]), [`labels`], heartbeats ([`report`]) and
 //!   the list of [`slow_stores`].
 //! * The scheduling [`policy`] and its placement [`rule`]s.
@@ -12,6 +13,7 @@ pub mod keyspaces;
 pub mod labels;
 pub mod load;
 pub mod policy;
+pub mod recent_load;
 pub mod report;
 pub mod rule;
 pub mod safe_points;

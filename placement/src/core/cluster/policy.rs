@@ -104,7 +104,7 @@ impl Default for MergeSettings {
     }
 }
 
-/// The thresholds for classifying regions as hot and for moving them.
+/// The thresholds for classifying regions as hot, and for moving and splitting them.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct HotSettings {
     /// Fraction of the mean store load at which a region becomes hot. It stays hot down to half of
@@ -121,6 +121,11 @@ pub struct HotSettings {
     pub gap: f64,
     /// Assumed relative error of the measurements. A move must still be an improvement despite it.
     pub margin: f64,
+    /// Minimum [work](super::load::RegionLoad::work) of a region that is split by load, or 0 if
+    /// none is.
+    pub split_load: f64,
+    /// How long a region must overload its store before it is split.
+    pub split_after: Duration,
 }
 
 impl Default for HotSettings {
@@ -134,6 +139,8 @@ impl Default for HotSettings {
             min_cores: 0.05,
             gap: 0.20,
             margin: 0.20,
+            split_load: 1_000.0,
+            split_after: Duration::from_secs(10),
         }
     }
 }

@@ -418,6 +418,7 @@ fn outcome(
         // These are not driven by lifecycles.
         OperatorGoal::TransferLeader { .. }
         | OperatorGoal::Split { .. }
+        | OperatorGoal::SplitByLoad { .. }
         | OperatorGoal::MergeInto { .. }
         | OperatorGoal::RollBackMerge { .. } => return None,
     };

@@ -297,6 +297,7 @@ impl Leader {
             view: &view,
             tree: &self.tree,
             ages: &self.ages,
+            load_split: &self.schedulers.load_split,
             has_pending_change: &has_pending_change,
             now_ms: self.time_ms(now),
         };

@@ -22,6 +22,7 @@
 //! | Administrative requests for regions and replicas | `requests.rs` |
 //! | Membership changes of a region | `advance.rs` |
 //! | Membership changes of the placement group | `placement_membership.rs` |
+//! | Splits by load | `load_splits.rs` |
 //! | Region merges | `merge.rs` |
 //! | Adding, removing and replacing stores | `store.rs` |
 //! | Live voters, quorums and tolerated failures | `availability.rs` |
@@ -48,6 +49,7 @@ mod event_scan;
 pub mod history;
 pub mod ids;
 pub mod lifecycle_records;
+mod load_splits;
 mod merge;
 pub mod oracle;
 mod patrol;
@@ -289,6 +291,7 @@ impl Leader {
             self.next_plan = now + SCHEDULE_INTERVAL;
             self.apply_settings(state);
             self.loads.prune(&self.tree);
+            self.observe_load_split(now);
             self.plan(state, now);
         }
         if now >= self.next_scan {

@@ -57,6 +57,7 @@ impl Leader {
         }
         view.failed = self.operators.failed(now_ms);
         view.may_move = Self::supports_plans(state);
+        view.cluster_version = state.cluster().map_or(0, |cluster| cluster.version);
         view
     }
 
@@ -136,6 +137,7 @@ impl Leader {
                 view,
                 tree: &self.tree,
                 ages: &self.ages,
+                load_split: &self.schedulers.load_split,
                 has_pending_change: &has_pending_change,
                 now_ms,
             };

@@ -65,6 +65,7 @@ impl Leader {
     ) -> ReportEffects {
         let now_ms = self.time_ms(now);
         self.loads.report(&report, now);
+        self.schedulers.load_split.report(&report, &self.policy.hot, now);
         self.stores.record_report(&report, now);
         let ReceivedReport { regions, full, refusals, leaderless, hosted, unreachable, .. } =
             report;

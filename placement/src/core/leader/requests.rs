@@ -64,6 +64,7 @@ impl Leader {
     ) -> Result<u64, OperatorError> {
         let now_ms = self.time_ms(now);
         let (region, goal) = (candidate.region, candidate.goal.clone());
+        self.preempt_load_split(region, now_ms);
         let id = self.operators.start(candidate, now_ms)?;
         if let (Some(info), OperatorGoal::Split { keys }) = (self.tree.get(region), goal) {
             self.ages.record_manual_split(info.region.range.clone(), &keys, now_ms);
@@ -109,6 +110,7 @@ impl Leader {
             reason: format!("transfer to {to} on request"),
         };
         let now_ms = self.time_ms(now);
+        self.preempt_load_split(region, now_ms);
         let busy = self.operators.of(region).map(|operator| &operator.goal);
         if matches!(busy, Some(OperatorGoal::TransferLeader { .. })) {
             self.operators.end(region, OperatorOutcome::Superseded, now_ms);
@@ -129,6 +131,11 @@ impl Leader {
         now: Instant,
     ) -> Result<u64, OperatorError> {
         let (region, now_ms) = (candidate.region, self.time_ms(now));
+        if candidate.by == BY_REQUEST {
+            for region in [region].into_iter().chain(candidate.goal.merge_target()) {
+                self.preempt_load_split(region, now_ms);
+            }
+        }
         self.operators.check_start(region)?;
         if candidate.goal.merge_target().is_some() {
             return self.start_merge(state, candidate, now);
@@ -327,6 +334,7 @@ impl Leader {
             }
             OperatorGoal::TransferLeader { .. }
             | OperatorGoal::Split { .. }
+            | OperatorGoal::SplitByLoad { .. }
             | OperatorGoal::Members(_)
             | OperatorGoal::LeaveJoint => {}
         }

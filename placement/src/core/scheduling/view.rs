@@ -14,6 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use quorate_consensus::time::Instant;
+use quorate_proto::limits::KNOWN_VERSION;
 use quorate_proto::{RegionId, StoreId};
 
 use crate::core::changes::limit::{LimitKind, LimitRates, StoreLimits, cost};
@@ -136,6 +137,7 @@ impl Tallies {
                 }
             }
             OperatorGoal::Split { .. }
+            | OperatorGoal::SplitByLoad { .. }
             | OperatorGoal::LeaveJoint
             | OperatorGoal::RollBackMerge { .. } => {}
         }
@@ -205,6 +207,8 @@ pub struct ClusterView {
     pub merges: usize,
     /// Whether the cluster version supports moving replicas.
     pub may_move: bool,
+    /// The cluster version.
+    pub cluster_version: u32,
     /// The scheduling policy.
     pub policy: Arc<Policy>,
     /// The store limits.
@@ -250,6 +254,7 @@ impl ClusterView {
             moves: 0,
             merges: 0,
             may_move: true,
+            cluster_version: KNOWN_VERSION,
             policy: Arc::clone(sources.policy),
             rates: sources.limits.rates(),
         };

@@ -30,6 +30,7 @@ fn a_paused_scheduler_reports_it_and_proposes_nothing() {
             ("hot-region", "no region is hot"),
             ("balance-region", "is paused"),
             ("balance-leader", "is paused"),
+            ("load-split", "no region has enough load to be split"),
         ]
     );
     let unknown = model.schedulers.set_paused("balance", true).unwrap_err();

@@ -11,6 +11,7 @@
 
 mod drain;
 mod gc;
+mod load_splits;
 mod orders;
 pub mod placement_time;
 mod replicas;
@@ -33,6 +34,7 @@ use quorate_wire::kvrpcpb::LockInfo;
 
 use self::drain::LeaderDrain;
 use self::gc::GcState;
+use self::load_splits::LoadSplits;
 use self::orders::AgentProposal;
 use self::placement_time::PlacementTime;
 use self::replicas::Replicas;
@@ -192,6 +194,7 @@ pub struct Agent {
     /// The most recently assigned call id.
     call: u64,
     splits: Splits,
+    load_splits: LoadSplits,
     replicas: Replicas,
     gc: GcState,
     ttl: TtlState,
@@ -214,6 +217,7 @@ impl Agent {
             proposals: BTreeMap::new(),
             call: 0,
             splits: Splits::default(),
+            load_splits: LoadSplits::default(),
             replicas: Replicas::default(),
             gc: GcState::default(),
             ttl: TtlState::default(),
@@ -243,6 +247,7 @@ impl Agent {
         }
         self.expire_proposals(now);
         self.drain_leaders(now);
+        self.advance_load_splits(now);
         self.schedule_splits(now);
         self.check_replicas(now);
         self.schedule_gc(now);
@@ -256,7 +261,8 @@ impl Agent {
     pub fn due(&self) -> Instant {
         let drain = self.drain.as_ref().map(LeaderDrain::due);
         let deadlines = [self.splits.due(), self.replicas.due(), self.reports.due(&self.options)];
-        deadlines.into_iter().chain([self.gc.due()]).chain(drain).min().unwrap_or_default()
+        let optional = [drain, self.load_splits.due()].into_iter().flatten();
+        deadlines.into_iter().chain([self.gc.due()]).chain(optional).min().unwrap_or_default()
     }
 
     /// Returns the split counters since process start.

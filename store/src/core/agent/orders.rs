@@ -13,6 +13,7 @@ use quorate_proto::wire::metapb::RegionEpoch;
 use quorate_proto::wire::placement::order::Step;
 use quorate_proto::wire::placement::{self as wire, DestroyPeerStep};
 use quorate_proto::{Epoch, PeerId, RegionId, StoreId};
+use quorate_wire::load_split;
 
 use super::{Agent, AgentEffect, OUTCOME_UNKNOWN};
 use crate::core::RegionError;
@@ -125,8 +126,13 @@ impl Agent {
                 if local.merging().is_some() {
                     return Err(refused(RegionError::Merging(id)));
                 }
-                self.split_on_order(operator, AdmittedRegion { local, region }, step.keys)
-                    .map_err(refused)?;
+                let admitted = AdmittedRegion { local, region };
+                if let Some(parts) = load_split::parts(&step.keys) {
+                    self.split_by_load(operator, admitted, parts, now).map_err(refused)?;
+                    return Ok("sampling requests for a split by load");
+                }
+                self.load_splits.cancel(id);
+                self.split_on_order(operator, admitted, step.keys).map_err(refused)?;
                 return Ok("split requested");
             }
             Step::ChangePeers(step) => {

@@ -105,6 +105,17 @@ impl Splits {
         self.next_check
     }
 
+    /// Returns whether this operator's split of the region is queued or running.
+    pub(super) fn is_ordered(&self, region: RegionId, operator: u64) -> bool {
+        let splits = [&self.ordered, &self.busy].map(|splits| splits.get(&region));
+        splits.into_iter().flatten().any(|split| split.operator == Some(operator))
+    }
+
+    /// Returns whether a split of the region is running.
+    pub(super) fn is_running(&self, region: RegionId) -> bool {
+        self.busy.contains_key(&region)
+    }
+
     /// Returns the regions whose split is still pending although their epoch has already changed.
     pub(super) fn changed(&self) -> impl Iterator<Item = RegionId> {
         let changed = self.busy.iter().filter(|(_, split)| !split.admitted.unchanged());

@@ -10,6 +10,7 @@ use quorate_proto::{Epoch, Peer, PeerId, Region, RegionId, Tso};
 
 use super::merging::{MergedRegion, PendingMerge};
 use crate::core::journal::RawSignals;
+use crate::core::split::KeySampler;
 
 /// The lifecycle state of a local replica. Only the applier replaces it, and always as a whole.
 #[derive(Debug, Clone)]
@@ -46,8 +47,8 @@ impl ReplicaState {
     }
 }
 
-/// A local replica, shared between threads. Its state is read without a lock; only `resolved` is
-/// behind a mutex.
+/// A local replica, shared between threads. Its state is read without a lock; only `resolved` and
+/// the sampled keys are behind a mutex.
 #[derive(Debug)]
 pub struct LocalRegion {
     id: RegionId,
@@ -55,6 +56,7 @@ pub struct LocalRegion {
     view: Arc<GroupView>,
     state: ArcSwap<ReplicaState>,
     stats: LocalRegionStats,
+    sampler: KeySampler,
     raw: RawSignals,
     safe_point: AtomicU64,
     collected: AtomicU64,
@@ -77,6 +79,7 @@ impl LocalRegion {
             view,
             state,
             stats: LocalRegionStats::default(),
+            sampler: KeySampler::default(),
             raw: RawSignals::default(),
             safe_point: AtomicU64::new(0),
             collected: AtomicU64::new(0),
@@ -175,6 +178,10 @@ impl LocalRegion {
     /// Returns the region's size estimates and counters.
     pub fn stats(&self) -> &LocalRegionStats {
         &self.stats
+    }
+    /// Returns the sampler of request keys, for a split by load.
+    pub(in crate::core) fn sampler(&self) -> &KeySampler {
+        &self.sampler
     }
     /// Returns true if the replica still serves this exact `region` (compared by pointer).
     pub(in crate::core) fn is_serving(&self, region: &Arc<Region>) -> bool {

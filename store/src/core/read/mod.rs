@@ -262,6 +262,7 @@ impl ReadPath {
             ReadMode::Blocking => self.engine.get(Cf::Data, key)?,
         };
         permit.admitted.local.stats().record_read(1);
+        permit.admitted.local.sampler().read([key]);
         let Some(stored) = stored else { return Ok(None) };
         Ok(permit
             .live(&stored)?
@@ -313,6 +314,7 @@ impl ReadPath {
             chunk_len = (MAX_ANSWER_BYTES / largest).clamp(1, MAX_MULTI_GET_KEYS);
         }
         permit.admitted.local.stats().record_read(keys.len() as u64);
+        permit.admitted.local.sampler().read(keys);
         Ok(pairs)
     }
 
@@ -374,6 +376,9 @@ impl ReadPath {
     ) -> Result<Vec<KvPair>, ReadError> {
         let pairs = collector.finish();
         permit.admitted.local.stats().record_read(pairs.len() as u64);
+        if let Some(first) = pairs.first() {
+            permit.admitted.local.sampler().scan(&first.key, pairs.len() as u64);
+        }
         Ok(pairs)
     }
 }

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use quorate_engine::{EngineError, NonBlocking, Reader};
 use quorate_proto::limits::{OutOfBounds, check_bound};
-use quorate_proto::{RegionId, Term, Tso};
+use quorate_proto::{RegionId, Term, Tso, memcomparable};
 use quorate_wire::kvrpcpb::ScanRequest;
 use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
@@ -53,6 +53,15 @@ impl TxnRead {
             TxnRead::Get(..) => 1,
             TxnRead::BatchGet(_, keys) => keys.len() as u64,
             TxnRead::Scan(_, req) => u64::from(req.limit) * u64::from(req.sample_step.max(1)),
+        }
+    }
+
+    /// Returns the keys to read, or the key at which the scan starts.
+    fn keys(&self) -> &[Bytes] {
+        match self {
+            TxnRead::Get(_, key) => std::slice::from_ref(key),
+            TxnRead::BatchGet(_, keys) => keys,
+            TxnRead::Scan(_, req) => std::slice::from_ref(&req.start_key),
         }
     }
 
@@ -133,6 +142,7 @@ impl ReadPath {
             }
         };
         admitted.local.stats().record_read(read.items().min(1));
+        admitted.local.sampler().read(read.keys().iter().map(|key| memcomparable::encode(key)));
         Ok(response)
     }
 

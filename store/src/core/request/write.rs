@@ -12,6 +12,7 @@ use quorate_wire::raw::{Cursor, OperationId};
 use super::{RequestFailure, keyspace};
 use crate::core::command::{self, CommandError, Stamp};
 use crate::core::journal::operations::MAX_CLOCK_SKEW_MS;
+use crate::core::split::KeySampler;
 use crate::core::value::{self, NEVER};
 use crate::core::{AdmittedRegion, RegionDirectory, RegionError};
 
@@ -72,6 +73,7 @@ impl WriteRequest {
             0 => RegionError::Busy("size limits unknown: waiting for the cluster version").into(),
             _ => RequestFailure::from(error),
         })?;
+        change.sample(region.local.sampler());
         Ok((region.region.id, command))
     }
 
@@ -139,6 +141,18 @@ impl RawWrite {
             Self::BatchDelete(keys) => region.check_keys(keys.iter().map(Bytes::as_ref)),
             Self::DeleteRange(start, end) => region.check_range(start, end),
             Self::Subscribe(cursor) => region.check_key(&cursor.start),
+        }
+    }
+
+    fn sample(&self, sampler: &KeySampler) {
+        match self {
+            Self::Put(pair) | Self::CompareAndSwap(pair, _) => sampler.write([&pair.key]),
+            Self::Delete(key) | Self::CompareAndDelete(key, _) | Self::Increment(key, _) => {
+                sampler.write([key]);
+            }
+            Self::BatchPut(pairs) => sampler.write(pairs.iter().map(|pair| &pair.key)),
+            Self::BatchDelete(keys) => sampler.write(keys),
+            Self::DeleteRange(..) | Self::Subscribe(_) => {}
         }
     }
 

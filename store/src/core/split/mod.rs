@@ -5,9 +5,12 @@
 //! Placement allocates the new ids ([`ids_request`]), and [`command`] builds the proposal. Nothing
 //! is cached: a failed split is planned again.
 //!
-//! The last region is split as soon as it has any keys: see `sentinel`.
+//! The last region is split as soon as it has any keys: see `sentinel`. Placement decides on splits
+//! by load, for which `sampler` collects the keys of requests and `load` picks the split keys.
 
+mod load;
 mod plan;
+mod sampler;
 mod sentinel;
 
 use bytes::Bytes;
@@ -17,7 +20,9 @@ use quorate_proto::{Region, RegionId, key};
 use quorate_wire::command::SplitTo;
 use thiserror::Error;
 
+pub(in crate::core) use self::load::plan_by_load;
 pub use self::plan::{MAX_PARTS, SplitPlan, plan_half, plan_split};
+pub(in crate::core) use self::sampler::{KeySampler, SampledKey};
 use super::command::{CommandError, split as split_command};
 use super::directory::{AdmittedRegion, LocalRegion};
 use super::error::RegionError;

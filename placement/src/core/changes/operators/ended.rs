@@ -98,6 +98,7 @@ impl EndedOperator {
                 truncate_key(start)
             }
             OperatorGoal::TransferLeader { .. }
+            | OperatorGoal::SplitByLoad { .. }
             | OperatorGoal::Members(_)
             | OperatorGoal::LeaveJoint => {}
         }
@@ -114,7 +115,9 @@ impl EndedOperator {
 
     /// Returns the end of its region's backoff, in placement time; `None` if it did not fail.
     pub(super) fn backoff_until_ms(&self) -> Option<u64> {
-        self.end.is_failure().then(|| self.at_ms + millis(FAILURE_BACKOFF))
+        // A split by load has its own backoff, and must not delay repairs or moves of its region.
+        let is_by_load = matches!(self.operator.goal, OperatorGoal::SplitByLoad { .. });
+        (self.end.is_failure() && !is_by_load).then(|| self.at_ms + millis(FAILURE_BACKOFF))
     }
 }
 

@@ -20,6 +20,9 @@ pub enum OperatorGoal {
     /// Splits the region at these keys, which ascend and lie strictly inside it. Without keys,
     /// splits it in half by size.
     Split { keys: Vec<Bytes> },
+    /// Splits the region into at most this many parts of equal load. Its store chooses the keys,
+    /// and refuses if none divide the load.
+    SplitByLoad { parts: usize },
     /// Changes the region's replicas or their roles.
     Members(MemberChange),
     /// Leaves a joint configuration that no other operator is driving.
@@ -66,7 +69,7 @@ impl OperatorGoal {
     pub const fn kind(&self) -> &'static str {
         match self {
             OperatorGoal::TransferLeader { .. } => "transfer-leader",
-            OperatorGoal::Split { .. } => "split",
+            OperatorGoal::Split { .. } | OperatorGoal::SplitByLoad { .. } => "split",
             OperatorGoal::Members(MemberChange::Add { .. }) => "add-replica",
             OperatorGoal::Members(MemberChange::Move { .. }) => "move-replica",
             OperatorGoal::Members(MemberChange::Remove { .. }) => "remove-replica",
@@ -102,6 +105,7 @@ impl OperatorGoal {
             }
             OperatorGoal::TransferLeader { .. }
             | OperatorGoal::Split { .. }
+            | OperatorGoal::SplitByLoad { .. }
             | OperatorGoal::Members(_)
             | OperatorGoal::LeaveJoint => None,
         }
@@ -119,6 +123,7 @@ impl OperatorGoal {
             OperatorGoal::TransferLeader { from, to } => [from, to].contains(&&store),
             OperatorGoal::Members(change) => change.nodes().contains(&store.into()),
             OperatorGoal::Split { .. }
+            | OperatorGoal::SplitByLoad { .. }
             | OperatorGoal::LeaveJoint
             | OperatorGoal::MergeInto { .. }
             | OperatorGoal::RollBackMerge { .. } => false,
@@ -129,7 +134,7 @@ impl OperatorGoal {
     pub fn timeout_ms(&self) -> u64 {
         super::millis(match self {
             OperatorGoal::TransferLeader { .. } => super::TRANSFER_TIMEOUT,
-            OperatorGoal::Split { .. } => super::SPLIT_TIMEOUT,
+            OperatorGoal::Split { .. } | OperatorGoal::SplitByLoad { .. } => super::SPLIT_TIMEOUT,
             OperatorGoal::Members(_) | OperatorGoal::LeaveJoint => super::CHANGE_TIMEOUT,
             OperatorGoal::MergeInto { .. } => super::MERGE_TIMEOUT,
             OperatorGoal::RollBackMerge { .. } => super::ROLLBACK_TIMEOUT,
@@ -145,6 +150,7 @@ impl fmt::Display for OperatorGoal {
             }
             OperatorGoal::Split { keys } if keys.is_empty() => write!(f, "split in half"),
             OperatorGoal::Split { keys } => write!(f, "split at {} keys", keys.len()),
+            OperatorGoal::SplitByLoad { parts } => write!(f, "split by load into {parts} parts"),
             OperatorGoal::Members(change) => {
                 f.write_str(&change.describe(|node| StoreId::from(node).to_string()))
             }

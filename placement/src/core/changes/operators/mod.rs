@@ -199,6 +199,7 @@ impl OperatorController {
             }
             OperatorGoal::TransferLeader { .. }
             | OperatorGoal::Split { .. }
+            | OperatorGoal::SplitByLoad { .. }
             | OperatorGoal::Members(_)
             | OperatorGoal::LeaveJoint => self.check_start(region)?,
         }
@@ -244,6 +245,12 @@ impl OperatorController {
             }
             OperatorGoal::TransferLeader { .. } => return,
             OperatorGoal::Split { .. } if same_version => return,
+            OperatorGoal::SplitByLoad { .. } if !same_version => OperatorOutcome::Done,
+            // The store drops an order for an older epoch.
+            OperatorGoal::SplitByLoad { .. } if info.region.epoch != operator.epoch => {
+                OperatorOutcome::Superseded
+            }
+            OperatorGoal::SplitByLoad { .. } => return,
             OperatorGoal::Split { keys } if keys.is_empty() => OperatorOutcome::Done,
             // Either half may keep the region's id.
             OperatorGoal::Split { keys }

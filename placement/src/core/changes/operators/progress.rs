@@ -63,6 +63,7 @@ pub fn progress(
         }
         // A merge's progress depends on both regions; `scheduling::merge::progress` computes it.
         OperatorGoal::Split { .. }
+        | OperatorGoal::SplitByLoad { .. }
         | OperatorGoal::MergeInto { .. }
         | OperatorGoal::RollBackMerge { .. } => {
             progress.push(goal.to_string(), false);

@@ -1,6 +1,7 @@
 //! The execution state of a running operator.
 
 use quorate_proto::{Epoch, RegionId, StoreId};
+use quorate_wire::load_split;
 
 use super::{Operator, OperatorGoal, OperatorStep, Order, RESEND_AFTER, millis};
 use crate::core::changes::lifecycle::ConfChange;
@@ -35,6 +36,9 @@ impl RunningOperator {
                 Some(OperatorStep::TransferLeader { to: *to })
             }
             OperatorGoal::Split { keys } => Some(OperatorStep::Split { keys: keys.clone() }),
+            OperatorGoal::SplitByLoad { parts } => {
+                Some(OperatorStep::Split { keys: load_split::placeholders(*parts) })
+            }
             OperatorGoal::Members(_)
             | OperatorGoal::LeaveJoint
             | OperatorGoal::MergeInto { .. }

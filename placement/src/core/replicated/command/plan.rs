@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use quorate_proto::{Epoch, NodeId, PeerId, RegionId, StoreId, Term};
+use quorate_wire::load_split;
 use quorate_wire::placement_state::goal::{self, Kind};
 use quorate_wire::placement_state::{self as wire, LifecycleState as Stage};
 
@@ -141,6 +142,9 @@ fn goal_to_wire(goal: &OperatorGoal) -> Kind {
             Kind::TransferLeader(goal::TransferLeader { from: from.0, to: to.0 })
         }
         OperatorGoal::Split { keys } => Kind::Split(goal::Split { keys: keys.clone() }),
+        OperatorGoal::SplitByLoad { parts } => {
+            Kind::Split(goal::Split { keys: load_split::placeholders(*parts) })
+        }
         OperatorGoal::Members(MemberChange::Add { to, role }) => {
             let analytics = *role == ReplicaRole::Analytics;
             Kind::AddReplica(goal::AddReplica { to: to.0, analytics })
@@ -173,7 +177,12 @@ fn goal_from_wire(goal: Kind) -> OperatorGoal {
         Kind::TransferLeader(goal) => {
             return OperatorGoal::TransferLeader { from: StoreId(goal.from), to: StoreId(goal.to) };
         }
-        Kind::Split(goal) => return OperatorGoal::Split { keys: goal.keys },
+        Kind::Split(goal::Split { keys }) => {
+            return match load_split::parts(&keys) {
+                Some(parts) => OperatorGoal::SplitByLoad { parts },
+                None => OperatorGoal::Split { keys },
+            };
+        }
         Kind::LeaveJoint(goal::LeaveJoint {}) => return OperatorGoal::LeaveJoint,
         Kind::MergeInto(goal) => {
             return OperatorGoal::MergeInto { target: RegionId(goal.target), start: goal.start };

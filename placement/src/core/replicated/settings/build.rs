@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{BadSetting, ClusterSettings, LEVELS, ON, RULES};
+use super::{BadSetting, ClusterSettings, LEVELS, ON, RULES, SPLIT_AFTER, SPLIT_LOAD};
 use crate::core::changes::limit::LimitRates;
 use crate::core::cluster::labels::Levels;
 use crate::core::cluster::policy::{
@@ -29,7 +29,12 @@ impl ClusterSettings {
                 bytes: part("balance.bytes_percent"),
                 ..Tolerances::default()
             },
-            hot: HotSettings { share: part("hot.share_percent"), ..HotSettings::default() },
+            hot: HotSettings {
+                share: part("hot.share_percent"),
+                split_load: self.number(SPLIT_LOAD) as f64,
+                split_after: Duration::from_millis(self.number(SPLIT_AFTER)),
+                ..HotSettings::default()
+            },
             merge: MergeSettings {
                 enabled: self.text("merge.enabled") == ON,
                 max_bytes: self.number("merge.max_bytes"),

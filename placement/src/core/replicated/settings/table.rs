@@ -163,6 +163,19 @@ pub const DEFINITIONS: &[SettingDefinition] = &[
         "load at which a region counts as hot, in percent of the mean store load",
     ),
     setting(
+        super::SPLIT_LOAD,
+        "1000",
+        SettingKind::Number(0, 1_000_000_000),
+        "minimum load of a region that is split by load, in keys written per second; 8 keys read \
+         or 1 KiB written also count as one; 0: never split by load",
+    ),
+    setting(
+        super::SPLIT_AFTER,
+        "10000",
+        SettingKind::Number(1_000, 600_000),
+        "milliseconds for which a region must overload its store before it is split",
+    ),
+    setting(
         "store_limit.additions",
         "15",
         SettingKind::Number(0, 100_000),

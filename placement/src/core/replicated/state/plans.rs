@@ -2,12 +2,13 @@
 
 use quorate_engine::WriteBatch;
 use quorate_proto::PeerId;
+use quorate_wire::load_split::LOAD_SPLITS_SINCE;
 
 use super::ClusterState;
 use crate::core::replicated::command::{CLUSTER_VERSION, OUTCOMES_SINCE, Plan};
 use crate::core::replicated::record::{self, StoredRecord};
 use crate::core::replicated::settings::{
-    BadSetting, CLUSTER_VERSION_NAME, ClusterSettings, REPLICAS,
+    BadSetting, CLUSTER_VERSION_NAME, ClusterSettings, REPLICAS, SPLIT_AFTER, SPLIT_LOAD,
 };
 
 impl ClusterState {
@@ -93,6 +94,10 @@ impl ClusterState {
             let since = quorate_proto::limits::SLOW_STORES_SINCE;
             if name.starts_with("slow_store.") && now < since {
                 return Err(BadSetting::Conflict(format!("{name} needs cluster_version {since}")));
+            }
+            if [SPLIT_LOAD, SPLIT_AFTER].contains(&name.as_str()) && now < LOAD_SPLITS_SINCE {
+                let message = format!("{name} needs cluster_version {LOAD_SPLITS_SINCE}");
+                return Err(BadSetting::Conflict(message));
             }
         }
         Ok(())

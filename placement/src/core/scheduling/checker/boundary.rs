@@ -1,8 +1,8 @@
 //! The split checker: ensures that the same placement rules cover all keys of a region.
 //!
 //! A region that spans a rule boundary follows the rules at its start key. This checker splits it
-//! at the boundary, so that each part follows its own rules. Splits by size and load are decided by
-//! the stores, which know the sizes.
+//! at the boundary, so that each part follows its own rules. Splits by size are decided by the
+//! stores, which know the sizes, and splits by load by the load-split scheduler.
 
 use super::CheckResult;
 use crate::core::changes::operators::{OperatorCandidate, OperatorGoal};

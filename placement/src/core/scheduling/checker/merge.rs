@@ -6,7 +6,8 @@
 //! threshold. A merged region is therefore not split again by size, and the halves of a split are
 //! too large to merge. In addition, both ranges must have been stable for a while, their boundary
 //! must not come from a recent manual split, the source must have almost no load, and the target
-//! must not be hot.
+//! must not be hot. The parts of a split by load stay apart for as long as their load lasts. That
+//! depends only on measured load, so it also holds under a new placement leader.
 //!
 //! Of two neighbours, the one whose leader is on the same store is preferred, then the smaller one.
 //!
@@ -32,6 +33,7 @@ use crate::core::scheduling::filter::{
 use crate::core::scheduling::merge::ages::RegionAges;
 use crate::core::scheduling::merge::neighbours;
 use crate::core::scheduling::merge::rules;
+use crate::core::scheduling::schedulers::load_split::{LoadSplit, MERGE_DIVISOR};
 use crate::core::scheduling::view::{ClusterView, StoreView};
 
 /// The checker's user-visible name.
@@ -53,6 +55,8 @@ pub struct MergeContext<'a> {
     pub tree: &'a RegionTree,
     /// Tracks how long each region has been unchanged.
     pub ages: &'a RegionAges,
+    /// Knows the recent load, and the recent splits by load.
+    pub load_split: &'a LoadSplit,
     /// Returns whether a region has a replica change in progress.
     pub has_pending_change: &'a dyn Fn(RegionId) -> bool,
     /// The current placement time (the leader's failover-safe clock).
@@ -160,6 +164,7 @@ fn check_pair(
             settings.min_age_ms / 1_000
         ));
     }
+    check_recent_load(ctx, source, target)?;
     if view.merges >= settings.max_concurrent {
         return Err(format!("{} merges are already running", view.merges));
     }
@@ -183,6 +188,29 @@ fn check_pair(
     );
     let goal = OperatorGoal::MergeInto { target: into, start: source.region.range.start.clone() };
     Ok(OperatorCandidate { region, epoch, goal, by: NAME, reason })
+}
+
+/// Checks that the merged region would be far from a split by load.
+fn check_recent_load(
+    MergeContext { view, load_split, .. }: MergeContext<'_>,
+    source: &RegionStatus,
+    target: &RegionStatus,
+) -> Result<(), String> {
+    let (min_load, into) = (view.policy.hot.split_load, target.region.id);
+    if min_load == 0.0 {
+        return Ok(());
+    }
+    let loads = load_split.loads();
+    if ![source, target].iter().all(|info| info.leader.is_some_and(|it| loads.knows(it.store))) {
+        return Err("its load has not been measured yet".to_owned());
+    }
+    if loads.work(&source.region) + loads.work(&target.region) >= min_load / MERGE_DIVISOR {
+        return Err(format!("together with {into} it has too much load"));
+    }
+    if rules::boundary(source, target).is_some_and(|key| load_split.is_recent_boundary(key)) {
+        return Err(format!("the region was recently split from {into} by load"));
+    }
+    Ok(())
 }
 
 fn is_above(load: RegionLoad, hot: &HotSettings, part: f64) -> bool {

@@ -60,6 +60,7 @@ pub fn next(tree: &RegionTree, operator: &Operator, now_ms: u64) -> MergeStep {
         OperatorGoal::RollBackMerge { target, start } => (false, *target, start),
         OperatorGoal::TransferLeader { .. }
         | OperatorGoal::Split { .. }
+        | OperatorGoal::SplitByLoad { .. }
         | OperatorGoal::Members(_)
         | OperatorGoal::LeaveJoint => {
             return MergeStep::Finished(OperatorOutcome::Superseded);
@@ -256,6 +257,7 @@ pub fn progress(tree: &RegionTree, operator: &Operator) -> Option<OperatorProgre
         }
         OperatorGoal::TransferLeader { .. }
         | OperatorGoal::Split { .. }
+        | OperatorGoal::SplitByLoad { .. }
         | OperatorGoal::Members(_)
         | OperatorGoal::LeaveJoint => {
             return None;

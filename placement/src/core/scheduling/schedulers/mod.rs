@@ -3,7 +3,8 @@
 //! A scheduler reads a [`ClusterView`] and proposes operators, each with a reason; only the
 //! operator controller acts. The schedulers run in this order, and each sees the proposals of the
 //! earlier ones: [`evict_leader`], [`hot_region`], [`balance_region`], [`balance_leader`].
-//! Before them, [`scatter`] spreads the regions that clients have asked to scatter.
+//! Before them, [`scatter`] spreads the regions that clients have asked to scatter. After them,
+//! [`load_split`] splits a region whose load no move can balance.
 //!
 //! # Why scheduling converges
 //! Under constant load, every proposal lowers this tuple, compared lexicographically:
@@ -22,13 +23,15 @@
 //! In addition, the isolation of a region's voters never decreases. The schedulers therefore cannot
 //! undo each other's moves, and a cluster with constant load reaches a fixed point. Small changes
 //! in load are absorbed by the tolerances (counts and bytes), by the gap and the margin (hot load),
-//! and by the cooldown of hot regions.
+//! and by the cooldown of hot regions. A split by load changes the set of regions, but only finitely
+//! often: it divides the load, and needs a minimum.
 
 pub mod balance_leader;
 pub mod balance_region;
 mod candidate;
 pub mod evict_leader;
 pub mod hot_region;
+pub mod load_split;
 mod round;
 pub mod scatter;
 
@@ -46,6 +49,7 @@ use super::view::ClusterView;
 use crate::core::changes::operators::OperatorCandidate;
 use candidate::CandidateSearch;
 use hot_region::HotRegion;
+use load_split::LoadSplit;
 use round::RoundState;
 use scatter::Scatter;
 
@@ -59,14 +63,16 @@ enum SchedulerKind {
     HotRegion,
     BalanceRegion,
     BalanceLeader,
+    LoadSplit,
 }
 
 impl SchedulerKind {
-    const ALL: [SchedulerKind; 4] = [
+    const ALL: [SchedulerKind; 5] = [
         SchedulerKind::EvictLeader,
         SchedulerKind::HotRegion,
         SchedulerKind::BalanceRegion,
         SchedulerKind::BalanceLeader,
+        SchedulerKind::LoadSplit,
     ];
 
     const fn name(self) -> &'static str {
@@ -75,6 +81,7 @@ impl SchedulerKind {
             SchedulerKind::HotRegion => hot_region::NAME,
             SchedulerKind::BalanceRegion => balance_region::NAME,
             SchedulerKind::BalanceLeader => balance_leader::NAME,
+            SchedulerKind::LoadSplit => load_split::NAME,
         }
     }
 }
@@ -82,8 +89,8 @@ impl SchedulerKind {
 /// The error for an unknown scheduler name.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error(
-    "there is no scheduler {0:?}; there are evict-leader, hot-region, balance-region and \
-     balance-leader"
+    "there is no scheduler {0:?}; there are evict-leader, hot-region, balance-region, \
+     balance-leader and load-split"
 )]
 pub struct UnknownScheduler(pub String);
 
@@ -110,12 +117,14 @@ impl SchedulerStatus {
 /// The schedulers and their state between rounds.
 #[derive(Debug)]
 pub struct Schedulers {
-    status: [SchedulerStatus; 4],
+    status: [SchedulerStatus; SchedulerKind::ALL.len()],
     hot: HotRegion,
     recently_moved: BTreeMap<RegionId, Instant>,
     search: CandidateSearch,
     /// Regions that clients have asked to scatter.
     pub scatter: Scatter,
+    /// The recent load, and the splits by load.
+    pub load_split: LoadSplit,
 }
 
 impl Default for Schedulers {
@@ -126,6 +135,7 @@ impl Default for Schedulers {
             recently_moved: BTreeMap::new(),
             search: CandidateSearch::default(),
             scatter: Scatter::default(),
+            load_split: LoadSplit::default(),
         }
     }
 }
@@ -142,7 +152,8 @@ impl Schedulers {
         self.hot.update(view, now);
         // While hot-region is paused, the other schedulers treat hot regions like any other.
         let hot_paused = self.status[SchedulerKind::HotRegion as usize].paused;
-        let hot = if hot_paused { BTreeSet::new() } else { self.hot.regions() };
+        let mut hot = if hot_paused { BTreeSet::new() } else { self.hot.regions() };
+        hot.extend(self.load_split.parts());
         self.recently_moved.retain(|_, at| now.since(*at) < RECENT_MOVE_WINDOW);
         let mut round = RoundState::new(view, &no_leaders, &hot, &self.recently_moved, capacity);
         self.scatter.plan(&mut round, now);
@@ -159,6 +170,7 @@ impl Schedulers {
                     balance_region::plan(&mut round, &mut self.search, now)
                 }
                 SchedulerKind::BalanceLeader => balance_leader::plan(&mut round),
+                SchedulerKind::LoadSplit => self.load_split.plan(&mut round, now),
             };
             status.started += (round.proposed_count() - before) as u64;
         }

@@ -259,6 +259,7 @@ impl TxnTask {
         admitted.check_leader().map_err(refused)?;
         let keys = self.cmd.keys();
         admitted.check_keys(keys.iter().map(|key| key.encoded().as_ref())).map_err(refused)?;
+        admitted.local.sampler().write(keys.iter().map(|key| key.encoded()));
         let scope = match memcomparable::round(&admitted.region.range) {
             Some(range) => self.cmd.scope(reader, &range, keys),
             None => Ok(None),
