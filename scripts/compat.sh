@@ -140,6 +140,7 @@ prepare() {
     rust)
         # The tests need forty transactional regions. Raw keys stay in one region: this client scans
         # backwards within one region only.
+        "$QUORATE" settings set hot.split_load=0 >/dev/null
         for byte in $(seq 6 6 255); do
             "$QUORATE" region split "$(printf 'x%s%02x' '\x00\x00\x00\x' "$byte")" >/dev/null
         done

@@ -204,6 +204,8 @@ async fn main() {
         shape = shape.store_flag(flag);
     }
     let mut cluster = Cluster::start(shape).await;
+    // The size of the regions is part of the measurement.
+    cluster.quorate(&["settings", "set", "hot.split_load=0"]).with_code(0);
     cluster.split_and_spread_leaders().await;
     let client = cluster.client().await;
     let regions = key_prefixes().count() as u64;

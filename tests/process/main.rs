@@ -41,6 +41,7 @@ mod kills;
 mod kv;
 mod large_responses;
 mod lasting;
+mod load_splits;
 mod log_rotation;
 mod membership;
 mod merges;

@@ -49,6 +49,8 @@ async fn emptied_regions_are_merged_automatically() {
         .store_flag("--split-check-interval-ms=100");
     let mut cluster = Cluster::start(shape).await;
     cluster.quorate(&["settings", "set", "merge.enabled=off"]).with_code(0);
+    // The workload shares a region with the first records, which must still be merged.
+    cluster.quorate(&["settings", "set", "hot.split_load=0"]).with_code(0);
     cluster.split_and_spread_leaders().await;
     let placement = cluster.placement().await;
     let mut file = String::new();
@@ -137,6 +139,8 @@ fn merge(cluster: &Cluster, source: RegionId, into: RegionId, more: &[&str]) -> 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn manual_merges_survive_process_kills() {
     let mut cluster = Cluster::start(ClusterShape::default()).await;
+    // The merges gather the whole workload in one region, which must not be split again.
+    cluster.quorate(&["settings", "set", "hot.split_load=0"]).with_code(0);
     cluster.split_and_spread_leaders().await;
     let all = all_prefixes();
     let load = running_load(&cluster).await;

@@ -15,6 +15,8 @@ const STEP: usize = 6;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_hundred_splits_under_load() {
     let mut cluster = Cluster::start(ClusterShape::default()).await;
+    // The test counts regions, so only its own splits may create any.
+    cluster.quorate(&["settings", "set", "hot.split_load=0"]).with_code(0);
     let all = all_prefixes();
     // Start with a single region, so that the prefix splits also happen under load.
     let load = TestLoad::start(&clients(&cluster).await, LoadOptions::default());

@@ -137,6 +137,15 @@ fn damaged_replicas_are_rebuilt() {
 }
 
 #[test]
+fn regions_are_split_by_load_under_faults() {
+    let outcomes = sweep(|seed| Case::from_seed(seed).with_load_splits());
+    let count = outcomes.len() as u64;
+    let splits: u64 = outcomes.iter().map(|outcome| outcome.load_splits).sum();
+    println!("{splits} splits by load in {count} seeds");
+    assert!(count < 30 || splits > 2, "the seeds covered too little");
+}
+
+#[test]
 fn consistency_checks_find_divergence_and_raise_no_false_alarm() {
     let outcomes = sweep(|seed| {
         let case = Case::from_seed(seed).with_consistency_checks();

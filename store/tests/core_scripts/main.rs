@@ -14,6 +14,7 @@ mod extremes;
 mod gc;
 mod ingest;
 mod install;
+mod load_split;
 mod merge;
 mod merge_catch_up;
 mod merge_steps;

@@ -6,6 +6,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::event_queue::MS;
 use super::mutant::Mutant;
 use super::settings::SimSettings;
 
@@ -79,6 +80,18 @@ impl Case {
     pub fn with_consistency_checks(mut self) -> Self {
         self.settings.consistency = true;
         self
+    }
+
+    /// Lets placement split regions by load, instead of by size or on request. Returns `None` unless
+    /// its schedulers run and regions have several replicas.
+    pub fn with_load_splits(mut self) -> Option<Self> {
+        let settings = &mut self.settings;
+        (settings.load_splits, settings.raise_at) = (true, 0);
+        (settings.split_keys, settings.deeds.split) = (100_000, 0);
+        // A split needs many keys and requests, and a few seconds between faults.
+        (settings.keys, settings.think) = (40, (MS, 20 * MS));
+        settings.nemesis = (500 * MS, 3_000 * MS);
+        (settings.planned && settings.stores >= 3 && settings.replicas >= 3).then_some(self)
     }
 
     /// Parses the output of [`Case::to_text`].

@@ -109,6 +109,8 @@ pub(crate) struct Cx {
     pub(crate) ingestion: Option<Box<super::store::SimIngestion>>,
     /// Number of ingestions staged on all replicas.
     pub(crate) ingested: u64,
+    /// Number of regions that were split by load.
+    pub(crate) load_splits: u64,
     /// Replicas that were quarantined.
     pub(crate) quarantined: u64,
     pub(crate) consistency: super::world::SimConsistency,
@@ -137,6 +139,7 @@ impl Cx {
             stale_locks: Vec::new(),
             ingestion: None,
             ingested: 0,
+            load_splits: 0,
             quarantined: 0,
             consistency: Default::default(),
         }

@@ -99,6 +99,8 @@ pub(crate) struct SimSettings {
     pub(crate) ingestion: bool,
     /// Whether consistency checks run, and one replica is made to diverge at the end.
     pub(crate) consistency: bool,
+    /// Whether placement splits regions by load, at a low threshold.
+    pub(crate) load_splits: bool,
     /// When the cluster version is raised from an old one. If zero, it starts at the newest.
     pub(crate) raise_at: u64,
 }
@@ -326,6 +328,7 @@ impl SimSettings {
             last_act: moving,
             ingestion: false,
             consistency: false,
+            load_splits: false,
             raise_at: match planned && transactors + owners == 0 {
                 true => pick(&mut of("raise"), &[0, 3_000, 6_000, 8_000]) * MS,
                 false => 0,

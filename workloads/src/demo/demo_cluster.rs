@@ -150,6 +150,8 @@ impl DemoCluster {
         drop(ports_lock);
         local.wait_healthy(deadline).await?;
         let (placement, client) = clients(&local).await?;
+        // Demos count regions and follow them by id, so an import must not split one by load.
+        placement.change_settings(vec![("hot.split_load".to_owned(), "0".to_owned())]).await?;
         screen.println("healthy");
         Ok(Self { screen, local, placement, records, deadline, client, _dir: dir })
     }

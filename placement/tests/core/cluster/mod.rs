@@ -6,6 +6,7 @@ mod chaos;
 mod events;
 mod failover;
 mod health;
+mod load_splits;
 mod merge_checker;
 mod merges;
 mod model;
@@ -23,6 +24,7 @@ mod unreported;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use bytes::Bytes;
 use quorate_consensus::time::Instant;
 use quorate_placement::core::changes::operators::Order;
 use quorate_placement::core::cluster::report::{OrderRefusal, ReceivedReport, StoreStats};
@@ -122,6 +124,8 @@ pub struct Cluster {
     pub saves_routes: bool,
     /// Each order arrives twice.
     pub repeats: bool,
+    /// Writes per second by key, which stores report as traffic.
+    pub writes: BTreeMap<Bytes, u64>,
     ticks: u64,
 }
 
@@ -165,6 +169,7 @@ impl Cluster {
             replicates: true,
             saves_routes: true,
             repeats: false,
+            writes: BTreeMap::new(),
             ticks: 0,
         };
         cluster.report_all(true);
@@ -299,7 +304,8 @@ impl Cluster {
     pub fn report_led(&mut self, store: u64, full: bool) {
         let led = self.regions.values().filter(|hosted| hosted.leader.0 == store);
         let led: Vec<RegionId> = led.map(|hosted| hosted.region.id).collect();
-        self.report(store, &led, full, Vec::new());
+        let report = self.make_report(store, &led, full, Vec::new());
+        self.take_report(ReceivedReport { traffic: self.traffic(&led), ..report });
     }
 
     fn report(&mut self, store: u64, led: &[RegionId], full: bool, refusals: Vec<OrderRefusal>) {

@@ -10,6 +10,7 @@ use quorate_placement::core::cluster::tree::{
     RegionStats, RegionStatus, ReplicaProgress, ReportedMerge,
 };
 use quorate_proto::{Epoch, KeyRange, LogIndex, Peer, RegionId, Role, StoreId};
+use quorate_wire::load_split;
 
 use super::{Cluster, ModelRegion};
 use crate::support::led;
@@ -61,6 +62,11 @@ impl Cluster {
         if let Some(reason) = refused {
             let refusal = OrderRefusal { operator: order.operator, region: order.region, reason };
             return self.report(store.0, &[], false, vec![refusal]);
+        }
+        if let OperatorStep::Split { keys } = &order.step
+            && let Some(parts) = load_split::parts(keys)
+        {
+            return self.split_by_load(store, &order, parts);
         }
         // A dead store cannot take over leadership.
         if let OperatorStep::TransferLeader { to } = order.step

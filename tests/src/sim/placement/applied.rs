@@ -41,6 +41,7 @@ impl MemberRole {
                 Command::SavePlan(plan) => {
                     for event in &plan.events.content {
                         host.cx.note(format_args!("placement tells: {}", event.text));
+                        host.cx.load_splits += u64::from(event.kind == "load-split");
                     }
                 }
                 Command::ChangeStore { store, .. } => {

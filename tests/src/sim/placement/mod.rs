@@ -23,7 +23,9 @@ use quorate_placement::core::leader::oracle::ClockReading;
 use quorate_placement::core::replicated::command::{
     self, CLUSTER_VERSION, Command, CommandOutcome,
 };
-use quorate_placement::core::replicated::settings::{CLUSTER_VERSION_NAME, RETENTION};
+use quorate_placement::core::replicated::settings::{
+    CLUSTER_VERSION_NAME, RETENTION, SPLIT_AFTER, SPLIT_LOAD,
+};
 use quorate_placement::core::replicated::state::ClusterState;
 use quorate_proto::wire::placement as wire;
 use quorate_proto::{LogIndex, NodeId, Role, StoreId};
@@ -139,6 +141,11 @@ impl MemberRole {
         if version == Some(CLUSTER_VERSION) {
             if self.state.settings().number(RETENTION) != retention_ms {
                 self.set(RETENTION, retention_ms, host);
+            }
+            for (name, value) in [(SPLIT_LOAD, 5), (SPLIT_AFTER, 1_000)] {
+                if host.cx.settings.load_splits && self.state.settings().number(name) != value {
+                    self.set(name, value, host);
+                }
             }
         } else if version.is_some() && (1..=host.cx.now()).contains(&host.cx.settings.raise_at) {
             self.set(CLUSTER_VERSION_NAME, CLUSTER_VERSION.into(), host);

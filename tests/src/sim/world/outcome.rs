@@ -37,6 +37,8 @@ pub struct SeedOutcome {
     pub regions: u64,
     /// Puts that were staged as files on all replicas.
     pub ingested: u64,
+    /// Regions that were split by load.
+    pub load_splits: u64,
     /// Replicas that were quarantined because of damage.
     pub quarantined: u64,
     /// Consistency checks that compared two or more checksums.
@@ -102,6 +104,7 @@ impl World {
             elections: checks.elections,
             regions: checks.regions().count() as u64,
             ingested: self.cx.ingested,
+            load_splits: self.cx.load_splits,
             quarantined: self.cx.quarantined,
             compared: self.cx.consistency.compared,
             divergences: self.cx.consistency.found,
