@@ -254,6 +254,8 @@ ours_alone() {
     pause "${other_pids[@]}"
     resume "${quorate_pids[@]}"
     wait_for transactions
+    # These parts compare single regions, which must stay whole.
+    "$QUORATE" settings set hot.split_load=0 >/dev/null
 }
 
 if wanted transactions; then

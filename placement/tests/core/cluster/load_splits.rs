@@ -69,7 +69,7 @@ impl Cluster {
     }
 
     /// Runs for `seconds`, with region reports that carry the load too.
-    fn run(&mut self, seconds: u64) {
+    fn serve(&mut self, seconds: u64) {
         for _ in 0..seconds {
             let rates: Vec<u64> =
                 self.regions.values().map(|it| self.write_rate(&it.region)).collect();
@@ -113,9 +113,9 @@ fn a_hot_range_is_spread_while_its_load_lasts_and_merged_afterwards() {
     let mut cluster = cluster(1);
     cluster.set("merge.min_age_ms", "0");
     cluster.load(&["a"], 0..60, 6_000);
-    cluster.run(9);
+    cluster.serve(9);
     assert_eq!(cluster.done, [""; 0], "the load has not lasted long enough");
-    cluster.run(11);
+    cluster.serve(11);
     assert_eq!((cluster.done[0].as_str(), cluster.busiest_share()), ("r100 splits into 3", 33));
     let event = "r100 was split by load into r1001, r1002, r100: it serves 0 reads and 6000 writes \
                  per second, 100 % of the cluster's load";
@@ -125,7 +125,7 @@ fn a_hot_range_is_spread_while_its_load_lasts_and_merged_afterwards() {
     // Nothing more happens, also under a new placement leader that knows no load at first.
     let done = cluster.done.clone();
     assert_eq!(done.len(), 3, "{done:?}");
-    cluster.run(10 * MINUTE);
+    cluster.serve(10 * MINUTE);
     assert!(cluster.load_split_status().ends_with("its store is not overloaded"));
     cluster.failover();
     // Region reports are too rare to show a moderate load in time.
@@ -136,7 +136,7 @@ fn a_hot_range_is_spread_while_its_load_lasts_and_merged_afterwards() {
     assert_eq!(why.unwrap(), "it is small, but together with r1002 it has too much load");
 
     cluster.writes.clear();
-    cluster.run(MINUTE);
+    cluster.serve(MINUTE);
     assert_eq!(cluster.regions.len(), 2, "{:?}", cluster.done);
 }
 
@@ -144,10 +144,10 @@ fn a_hot_range_is_spread_while_its_load_lasts_and_merged_afterwards() {
 fn the_parts_are_spread_among_many_idle_regions() {
     let mut cluster = cluster(30);
     cluster.load(&["k000007"], 0..60, 1_200);
-    cluster.run(30);
+    cluster.serve(30);
     assert_eq!(cluster.busiest_share(), 33, "{:?}", cluster.done);
     let done = cluster.done.clone();
-    cluster.run(10 * MINUTE);
+    cluster.serve(10 * MINUTE);
     assert_eq!(cluster.done, done);
 }
 
@@ -161,18 +161,18 @@ fn load_is_not_split_if_it_is_low_brief_spread_or_movable() {
     ] {
         let mut cluster = cluster(9);
         cluster.load(prefixes, 0..60, total);
-        cluster.run(20);
+        cluster.serve(20);
         assert!(cluster.load_split_status().ends_with(why), "{}", cluster.load_split_status());
-        cluster.run(5 * MINUTE);
+        cluster.serve(5 * MINUTE);
         assert_eq!(cluster.regions.len(), 10, "{:?}", cluster.done);
     }
 
     let mut cluster = cluster(1);
     for _ in 0..10 {
         cluster.load(&["a"], 0..60, 1_800);
-        cluster.run(4);
+        cluster.serve(4);
         cluster.writes.clear();
-        cluster.run(13);
+        cluster.serve(13);
     }
     assert_eq!(cluster.done, [""; 0]);
 }
@@ -182,11 +182,11 @@ fn regions_that_cannot_be_balanced_whole_are_split_until_they_can() {
     for prefixes in [&["k000001", "k000004"][..], &["k000001", "k000002", "k000003", "k000004"]] {
         let mut cluster = cluster(9);
         cluster.load(prefixes, 0..60, 48_000);
-        cluster.run(5 * MINUTE);
+        cluster.serve(5 * MINUTE);
         assert!(cluster.busiest_share() <= 41, "{:?}", cluster.done);
         assert!(cluster.splits().split <= 3, "{:?}", cluster.done);
         let done = cluster.done.clone();
-        cluster.run(20 * MINUTE);
+        cluster.serve(20 * MINUTE);
         assert_eq!(cluster.done, done);
     }
 }
@@ -195,7 +195,7 @@ fn regions_that_cannot_be_balanced_whole_are_split_until_they_can() {
 fn a_declined_split_is_explained_once_and_tried_again() {
     let mut cluster = cluster(1);
     cluster.load(&["a"], 0..1, 6_000);
-    cluster.run(10 * MINUTE);
+    cluster.serve(10 * MINUTE);
     let LoadSplitCounts { split, declined } = cluster.splits();
     assert!(split == 0 && (10..=16).contains(&declined), "{:?}", cluster.done);
     let events = cluster.events();
@@ -203,12 +203,12 @@ fn a_declined_split_is_explained_once_and_tried_again() {
     assert_eq!(events.iter().filter(explained).count(), 1, "{events:?}");
     // A refusal does not hold up repairs and moves.
     for _ in 0..MINUTE {
-        cluster.run(1);
+        cluster.serve(1);
         assert!(!cluster.leader.operators().in_backoff(FIRST, cluster.leader.time_ms(cluster.now)));
     }
 
     cluster.load(&["a"], 0..60, 6_000);
-    cluster.run(MINUTE);
+    cluster.serve(MINUTE);
     assert_eq!(cluster.busiest_share(), 33, "{:?}", cluster.done);
 }
 
@@ -217,7 +217,7 @@ fn a_hot_spot_that_keeps_moving_leaves_few_regions() {
     let mut cluster = cluster(1);
     for step in 0..180 {
         cluster.load(&["a"], step * 60..(step + 1) * 60, 6_000);
-        cluster.run(10);
+        cluster.serve(10);
     }
     assert!((3..=8).contains(&cluster.splits().split), "{:?}", cluster.done);
 }
@@ -228,7 +228,7 @@ fn a_request_preempts_a_split_that_survives_a_failover() {
     let store = cluster.stores.get_mut(&1).unwrap();
     (store.held, store.holds_all) = (Some(Vec::new()), true);
     cluster.load(&["a"], 0..60, 6_000);
-    cluster.run(15);
+    cluster.serve(15);
     cluster.failover();
     let goal = &cluster.leader.operators().of(FIRST).unwrap().goal;
     assert_eq!(*goal, OperatorGoal::SplitByLoad { parts: 3 });
@@ -241,7 +241,7 @@ fn splits_by_load_can_be_turned_off() {
         let mut cluster = cluster(1);
         cluster.set(name, value);
         cluster.load(&["a"], 0..60, 6_000);
-        cluster.run(MINUTE);
+        cluster.serve(MINUTE);
         assert_eq!(cluster.done, [""; 0]);
     }
 }
