@@ -21,7 +21,7 @@ pub enum StoreError {
     Engine(#[from] EngineError),
     /// The data directory belongs to another cluster.
     #[error(
-        "the data directory {dir} belongs to cluster {found}, but placement to cluster {expected}; \
+        "the data directory {dir} belongs to cluster {found}, but placement belongs to {expected}; \
          check the placement addresses, or use another data directory"
     )]
     OtherCluster {

@@ -54,7 +54,7 @@ async fn an_operator_finds_a_hot_spot_and_sees_the_cluster_fail() {
         browser.shows("#stores", &store.address).await;
     }
 
-    only_reads_and_refuses_nonsense(&browser).await;
+    is_read_only_and_rejects_invalid_input(&browser).await;
     keys_are_found_and_stay_text(&browser, &cluster).await;
     scheduling_is_explained(&browser, &cluster).await;
     the_heat_map_leads_to_the_hot_region(&browser, &cluster).await;
@@ -62,7 +62,7 @@ async fn an_operator_finds_a_hot_spot_and_sees_the_cluster_fail() {
     fits_a_narrow_dark_window(&browser, &cluster).await;
     a_lost_store_is_explained(&browser, &mut cluster).await;
     agrees_with_the_command_line(&cluster, &cluster.placements[follower]);
-    without_a_leader_all_is_marked_old(&browser, &mut cluster, follower).await;
+    data_is_marked_stale_without_a_leader(&browser, &mut cluster, follower).await;
     assert_eq!(browser.errors().await, Vec::<Value>::new());
 }
 
@@ -81,7 +81,7 @@ async fn refreshed(browser: &Browser) {
     browser.until(&format!("$('#as-of').innerText !== {before}")).await;
 }
 
-async fn only_reads_and_refuses_nonsense(browser: &Browser) {
+async fn is_read_only_and_rejects_invalid_input(browser: &Browser) {
     for (request, expected) in [
         ("'api/overview', { method: 'POST' }", "405"),
         ("'api/heat?period=ever'", "`24h`"),
@@ -216,7 +216,11 @@ fn agrees_with_the_command_line(cluster: &Cluster, member: &TestProcess) {
     });
 }
 
-async fn without_a_leader_all_is_marked_old(browser: &Browser, cluster: &mut Cluster, own: usize) {
+async fn data_is_marked_stale_without_a_leader(
+    browser: &Browser,
+    cluster: &mut Cluster,
+    own: usize,
+) {
     let others = [(own + 1) % 3, (own + 2) % 3];
     others.iter().for_each(|other| cluster.placements[*other].kill());
     // The stale data is also shown on a fresh page load.

@@ -18,7 +18,7 @@ const COLUMNS: usize = 40;
 async fn unusual_data_round_trips() {
     let cluster = Cluster::start(ClusterShape::default()).await;
     let client = cluster.client().await;
-    the_largest_are_read_back_in_every_way(&cluster, &client).await;
+    largest_pairs_round_trip_through_every_read(&cluster, &client).await;
     keys_of_any_bytes(&cluster, &client).await;
     ranges_without_bounds(&client).await;
     import_handles_common_encodings(&cluster, &client).await;
@@ -33,7 +33,7 @@ fn bash(cluster: &Cluster, line: &str) -> CommandOutput {
     finish(&mut interactive::script("bash", cluster, line), &[line])
 }
 
-async fn the_largest_are_read_back_in_every_way(cluster: &Cluster, client: &Client) {
+async fn largest_pairs_round_trip_through_every_read(cluster: &Cluster, client: &Client) {
     let key = |last: u8| Bytes::from([&[b'k'; MAX_KEY_BYTES - 1][..], &[last]].concat());
     let value = |byte: u8| Bytes::from(vec![byte; MAX_VALUE_BYTES]);
     let pairs: Vec<(Bytes, Bytes)> = (b'1'..=b'3').map(|n| (key(n), value(n))).collect();

@@ -114,7 +114,7 @@ async fn put(client: &Client, key: impl Into<Bytes>, value: impl Into<Bytes>) {
 
 /// Checks that with `leader`, puts are rejected because of the `full` store, but reads and deletes
 /// work.
-async fn only_values_are_refused(cluster: &Cluster, leader: StoreId, full: StoreId) {
+async fn only_puts_are_refused(cluster: &Cluster, leader: StoreId, full: StoreId) {
     let (client, placement) = (cluster.client().await, cluster.placement().await);
     let message = format!("disk full on {full}");
     eventually("only puts are refused", TIMEOUT, || async {
@@ -178,8 +178,8 @@ async fn a_full_disk_loses_nothing_that_was_acknowledged() {
     // The filler file takes the space, including any that compactions free.
     let is_full = async {
         await_condition(&cluster, &cluster.stores[0], "disk-full").await;
-        only_values_are_refused(&cluster, ids[0], ids[0]).await;
-        only_values_are_refused(&cluster, ids[1], ids[0]).await;
+        only_puts_are_refused(&cluster, ids[0], ids[0]).await;
+        only_puts_are_refused(&cluster, ids[1], ids[0]).await;
     };
     disk.kept_full(is_full).await;
 
@@ -189,7 +189,7 @@ async fn a_full_disk_loses_nothing_that_was_acknowledged() {
     put(&client, "more", "room").await;
 
     // The others continue without the full store, which accepts no snapshot until it has space.
-    disk.kept_full(only_values_are_refused(&cluster, ids[1], ids[0])).await;
+    disk.kept_full(only_puts_are_refused(&cluster, ids[1], ids[0])).await;
     cluster.stores[0].kill();
     for number in KEPT..KEPT + MISSED {
         put(&client, key(number), value(number)).await;

@@ -74,36 +74,36 @@ async fn request_fields_are_honoured_or_rejected() {
     commit(&client, &["a"], "new").await;
     let after = now(&client).await;
     // The first write makes the store split off the sentinel, which changes the epoch.
-    eventually("the split", RECOVERY_TIMEOUT, || async {
+    eventually("the sentinel is split off", RECOVERY_TIMEOUT, || async {
         let region = client.placement().get_region("a").await.unwrap().region;
         if region.range.end.is_empty() { Err(format!("{region:?}")) } else { Ok(()) }
     })
     .await;
     client.put("a", "raw").await.unwrap();
-    let mut at = eventually("the region has a leader", RECOVERY_TIMEOUT, || async {
+    let mut replica = eventually("the region has a leader", RECOVERY_TIMEOUT, || async {
         client.placement().get_region("a").await.unwrap().leader.ok_or("none is known")?;
         Ok(Replica::find(&client, &Dialer::default(), true).await)
     })
     .await;
-    let (raw, txn) = (Some(at.raw), Some(at.txn.clone()));
+    let (raw, txn) = (Some(replica.raw), Some(replica.txn.clone()));
 
     for (isolation_level, version, wanted) in [
         (2, after, "value: b\"new\""),
         (2, before, "reason: RcCheckTs"),
         (3, after, "isolation_level 3 is not supported"),
     ] {
-        let context = Some(TxnContext { isolation_level, ..at.txn.clone() });
+        let context = Some(TxnContext { isolation_level, ..replica.txn.clone() });
         let get = GetRequest { context, key: "a".into(), version, need_commit_ts: false };
-        let response = format!("{:?}", at.send(RequestCmd::Get(get.into())).await);
+        let response = format!("{:?}", replica.send(RequestCmd::Get(get.into())).await);
         assert!(response.contains(wanted), "{response}");
     }
     let scan = ScanRequest { context: txn.clone(), version: after, limit: 9, ..Default::default() };
-    let sample = at.store.kv_scan(ScanRequest { sample_step: 2, ..scan }).await.unwrap();
+    let sample = replica.store.kv_scan(ScanRequest { sample_step: 2, ..scan }).await.unwrap();
     assert_eq!(sample.get_ref().pairs.iter().map(|it| &it.key).collect::<Vec<_>>(), ["a", "c"]);
 
     let keys = vec!["a".into()];
     let get = BatchGetRequest { context: txn.clone(), keys, version: after, need_commit_ts: true };
-    let commit_ts = at.store.kv_batch_get(get).await.unwrap().get_ref().pairs[0].commit_ts;
+    let commit_ts = replica.store.kv_batch_get(get).await.unwrap().get_ref().pairs[0].commit_ts;
     assert!((before..after).contains(&commit_ts), "{commit_ts}");
     let prewrite = PrewriteRequest {
         context: txn.clone(),
@@ -113,25 +113,25 @@ async fn request_fields_are_honoured_or_rejected() {
         lock_ttl: 60_000,
         ..Default::default()
     };
-    assert_eq!(at.store.kv_prewrite(prewrite).await.unwrap().get_ref().errors, []);
+    assert_eq!(replica.store.kv_prewrite(prewrite).await.unwrap().get_ref().errors, []);
     for need_commit_ts in [false, true] {
-        let context = Some(TxnContext { committed_locks: vec![after], ..at.txn.clone() });
+        let context = Some(TxnContext { committed_locks: vec![after], ..replica.txn.clone() });
         let get = GetRequest { context, key: "d".into(), version: after, need_commit_ts };
-        let error = at.store.kv_get(get).await.unwrap().into_inner().error;
+        let error = replica.store.kv_get(get).await.unwrap().into_inner().error;
         assert_eq!(error.is_some_and(|it| it.locked.is_some()), need_commit_ts);
     }
 
     let own = client.placement().members().await.unwrap().header.unwrap().cluster_id;
     for (cluster_id, is_refused) in [(own ^ 1, true), (own, false)] {
-        let context = Some(Context { cluster_id, ..at.raw });
+        let context = Some(Context { cluster_id, ..replica.raw });
         let put = RawPutRequest { context, key: "b".into(), ..Default::default() };
-        let put = at.store.raw_put(put).await.unwrap().into_inner().error;
-        let context = Some(TxnContext { cluster_id, ..at.txn.clone() });
+        let put = replica.store.raw_put(put).await.unwrap().into_inner().error;
+        let context = Some(TxnContext { cluster_id, ..replica.txn.clone() });
         let (start_key, end_key) = (Bytes::from("x"), Bytes::from("y"));
         let range = UnsafeDestroyRangeRequest { context: context.clone(), start_key, end_key };
-        let destroyed = at.store.unsafe_destroy_range(range).await.unwrap().into_inner().error;
+        let destroyed = replica.store.unsafe_destroy_range(range).await.unwrap().into_inner().error;
         let commit = CommitRequest { context, start_version: after, ..Default::default() };
-        let commit = format!("{:?}", at.send(RequestCmd::Commit(commit.into())).await);
+        let commit = format!("{:?}", replica.send(RequestCmd::Commit(commit.into())).await);
         for response in [put, destroyed, commit] {
             assert_eq!(response.contains("is for cluster"), is_refused, "{response}");
         }
@@ -143,29 +143,29 @@ async fn request_fields_are_honoured_or_rejected() {
         keys: vec![key, "a".into()],
         cf: String::new(),
     };
-    let found = at.store.raw_batch_get(get(Bytes::new())).await.unwrap().into_inner();
+    let found = replica.store.raw_batch_get(get(Bytes::new())).await.unwrap().into_inner();
     assert_eq!(found.pairs.iter().map(|it| &it.value).collect::<Vec<_>>(), ["raw"]);
-    let long = at.store.raw_batch_get(get(vec![b'a'; 9_000].into())).await.unwrap();
+    let long = replica.store.raw_batch_get(get(vec![b'a'; 9_000].into())).await.unwrap();
     assert_not_retryable(long.into_inner().region_error, "9000 bytes");
     let scan = RawScanRequest { context: raw, cf: "write".into(), ..Default::default() };
     assert_not_retryable(
-        at.store.raw_scan(scan).await.unwrap().into_inner().region_error,
+        replica.store.raw_scan(scan).await.unwrap().into_inner().region_error,
         "column family",
     );
     let scan = RawBatchScanRequest { context: raw, cf: "lock".into(), ..Default::default() };
     assert_not_retryable(
-        at.store.raw_batch_scan(scan).await.unwrap().into_inner().region_error,
+        replica.store.raw_batch_scan(scan).await.unwrap().into_inner().region_error,
         "family",
     );
     let sum = RawChecksumRequest { context: raw, algorithm: 1, ranges: Vec::new() };
     assert_not_retryable(
-        at.store.raw_checksum(sum).await.unwrap().into_inner().region_error,
+        replica.store.raw_checksum(sum).await.unwrap().into_inner().region_error,
         "algorithm",
     );
     let check = CheckSecondaryLocksRequest { context: txn, ..Default::default() };
-    let checked = at.store.kv_check_secondary_locks(check).await.unwrap();
+    let checked = replica.store.kv_check_secondary_locks(check).await.unwrap();
     assert_not_retryable(checked.into_inner().region_error, "timestamp");
-    let ResponseCmd::Flush(flushed) = at.send(RequestCmd::Flush(UnsupportedRequest {})).await
+    let ResponseCmd::Flush(flushed) = replica.send(RequestCmd::Flush(UnsupportedRequest {})).await
     else {
         panic!("expected a Flush response")
     };
@@ -174,7 +174,7 @@ async fn request_fields_are_honoured_or_rejected() {
     let (key, previous_value) = ("a".into(), "raw".into());
     let cas =
         RawCasRequest { context: raw, key, previous_value, delete: true, ..Default::default() };
-    assert!(at.store.raw_compare_and_swap(cas).await.unwrap().get_ref().succeed);
+    assert!(replica.store.raw_compare_and_swap(cas).await.unwrap().get_ref().succeed);
     assert_eq!(client.get("a").await, Ok(None));
 }
 
@@ -189,10 +189,11 @@ async fn followers_serve_snapshot_reads_and_reject_leader_probes() {
 
     // Leadership may move at any time, so each attempt verifies that it reached a follower.
     eventually("reads on a follower", RECOVERY_TIMEOUT, || async {
-        let mut at = Replica::find(&client, &Dialer::default(), false).await;
+        let mut replica = Replica::find(&client, &Dialer::default(), false).await;
         let mut responses = Vec::new();
         for (version, stale_read, wanted) in [(before, true, "old"), (after, false, "new")] {
-            let context = TxnContext { replica_read: !stale_read, stale_read, ..at.txn.clone() };
+            let context =
+                TxnContext { replica_read: !stale_read, stale_read, ..replica.txn.clone() };
             let (context, keys) = (Some(context), vec!["a".into(), "b".into()]);
             let get = GetRequest { context: context.clone(), version, ..Default::default() };
             let scan = ScanRequest { context: context.clone(), version, ..Default::default() };
@@ -202,12 +203,12 @@ async fn followers_serve_snapshot_reads_and_reject_leader_probes() {
                 (RequestCmd::BatchGet(batch.into()), 2),
                 (RequestCmd::Scan(ScanRequest { limit: 9, ..scan }.into()), 2),
             ] {
-                responses.push((format!("{:?}", at.send(command).await), wanted, values));
+                responses.push((format!("{:?}", replica.send(command).await), wanted, values));
             }
         }
         // The Java client's probe for the leader of the first region.
-        let probe = RawGetRequest { context: Some(at.raw), ..Default::default() };
-        let probed = at.store.raw_get(probe).await.unwrap().into_inner();
+        let probe = RawGetRequest { context: Some(replica.raw), ..Default::default() };
+        let probed = replica.store.raw_get(probe).await.unwrap().into_inner();
         if probed.region_error.as_ref().is_none_or(|error| error.not_leader.is_none()) {
             return Err(format!("{probed:?}"));
         }

@@ -161,7 +161,7 @@ async fn a_single_replica_reports_its_damage_and_serves_the_other_keys() {
 async fn a_damaged_placement_leader_is_rebuilt_and_a_damaged_applied_log_costs_nothing() {
     let mut cluster =
         Cluster::start(ClusterShape { placements: 3, ..ClusterShape::default() }).await;
-    // The log is kept for a store that is away.
+    // The log is kept for a store that is down.
     stop(&mut cluster.stores[2]);
     let client = cluster.client().await;
     for (key, value) in pairs().into_iter().take(20) {

@@ -51,7 +51,7 @@ async fn read(client: &Client, written: &Written, bound: Duration) -> Result<u64
     let text = value.map_or(String::new(), |value| String::from_utf8(value.to_vec()).unwrap());
     let number = text.parse().unwrap_or(0);
     let min = begun.checked_sub(bound).map_or(0, |then| written.before(then));
-    assert!(number >= min, "read {number}, but {min} was there {bound:?} before");
+    assert!(number >= min, "read {number}, but {min} was acknowledged {bound:?} earlier");
     Ok(number)
 }
 
@@ -98,8 +98,8 @@ async fn stale_reads_keep_their_bound_and_survive_quorum_loss() {
 
     // Kill one of three stores under load. No read may exceed its bound.
     let leader = cluster.leaders().await[&b'k'];
-    let leads = cluster.store_ids().iter().position(|id| *id == leader).unwrap();
-    cluster.stores[(leads + 1) % 3].kill();
+    let leader_index = cluster.store_ids().iter().position(|id| *id == leader).unwrap();
+    cluster.stores[(leader_index + 1) % 3].kill();
     let (mut reads, until) = (0, Instant::now() + Duration::from_secs(5));
     while Instant::now() < until || reads < 20 {
         assert!(Instant::now() < until + RECOVERY_TIMEOUT, "only {reads} reads succeeded");
@@ -126,7 +126,7 @@ async fn stale_reads_keep_their_bound_and_survive_quorum_loss() {
 
     // Kill another store, so that the quorum is lost. Reads with a long bound still succeed, and
     // those with a short one fail.
-    cluster.stores[leads].kill();
+    cluster.stores[leader_index].kill();
     let hour = Duration::from_secs(3_600);
     for _ in 0..20 {
         eventually("reads succeed", RECOVERY_TIMEOUT, || async {

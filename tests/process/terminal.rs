@@ -19,8 +19,8 @@ async fn shell_top_and_completions_work_on_a_terminal() {
     a_script_ends_at_its_first_failure(&cluster);
     the_shell_completes_hints_and_remembers(&cluster);
     top_puts_the_hot_range_first(&cluster);
-    top_restores_the_terminal_at_any_end(&cluster);
-    completions_and_pages_know_the_commands(&cluster);
+    top_restores_the_terminal_on_any_exit(&cluster);
+    completions_and_man_pages_list_the_commands(&cluster);
 }
 
 fn a_script_ends_at_its_first_failure(cluster: &Cluster) {
@@ -83,7 +83,7 @@ fn top_puts_the_hot_range_first(cluster: &Cluster) {
     assert_eq!(plain, "health\nstore\nregion\nregion\nregion\n");
 }
 
-fn top_restores_the_terminal_at_any_end(cluster: &Cluster) {
+fn top_restores_the_terminal_on_any_exit(cluster: &Cluster) {
     let mut top = InteractiveCommand::on_terminal(cluster, "env NO_COLOR=1 $Q top --interval 3600");
     let wide = top.expect("by load");
     assert!(wide.contains(r"v\x1b]0;title\x07") && wide.contains("ADDRESS"), "{wide:?}");
@@ -103,7 +103,7 @@ fn top_restores_the_terminal_at_any_end(cluster: &Cluster) {
     }
 }
 
-fn completions_and_pages_know_the_commands(cluster: &Cluster) {
+fn completions_and_man_pages_list_the_commands(cluster: &Cluster) {
     let tab = r#"bash -c 'eval "$($Q completions bash)"; COMP_WORDS=(quorate kv cas --ab)
         COMP_CWORD=3; _quorate "${COMP_WORDS[0]}" --ab cas; echo "${COMPREPLY[@]}"'"#;
     assert_eq!(sh(cluster, tab).stdout, "--absent\n");

@@ -136,16 +136,16 @@ pub(crate) struct MockCluster {
 }
 
 impl MockCluster {
-    /// Starts three stores and one placement member, with regions split at `cuts` and led by s1, s2
-    /// and s3 in turn.
-    pub(crate) fn new(cuts: &[&str]) -> Self {
-        Self::with_members(cuts, 1)
+    /// Starts three stores and one placement member, with regions split at `split_keys` and led by
+    /// s1, s2 and s3 in turn.
+    pub(crate) fn new(split_keys: &[&str]) -> Self {
+        Self::with_members(split_keys, 1)
     }
 
-    pub(crate) fn with_members(cuts: &[&str], members: usize) -> Self {
+    pub(crate) fn with_members(split_keys: &[&str], members: usize) -> Self {
         let state = Shared::default();
-        let starts = [""].iter().chain(cuts);
-        let ends = cuts.iter().chain([""].iter());
+        let starts = [""].iter().chain(split_keys);
+        let ends = split_keys.iter().chain([""].iter());
         for (at, (start, end)) in starts.zip(ends).enumerate() {
             let at = at as u64;
             let leader = Some(StoreId(1 + at % 3));

@@ -85,7 +85,8 @@ impl TlsConfig {
             [false, false, false] => {
                 Ok(Some(TlsFiles::new(&self.ca).with_identity(&self.cert, &self.key)))
             }
-            _ => Err("tls.ca, tls.cert and tls.key go together; set all three, or none".to_owned()),
+            _ => Err("tls.ca, tls.cert and tls.key must be set together; set all three, or none"
+                .to_owned()),
         }
     }
 }

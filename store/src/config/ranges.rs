@@ -43,7 +43,7 @@ pub const RANGES: &[SettingRange<StoreConfig>] = setting_ranges! {
     raft.tick_ms: 1, 10_000;
     raft.heartbeat_ticks: 1, MAX_TICKS;
     raft.election_ticks: 2, MAX_TICKS;
-    // Election timeouts are not random: without a stagger, votes can split for ever.
+    // Election timeouts are not random: without a stagger, votes can split forever.
     raft.election_stagger_ticks: 1, MAX_TICKS;
     raft.lease_ms: 0, HOUR_MS;
     raft.vote_promise_ms: 0, HOUR_MS;

@@ -86,12 +86,12 @@ fn is_bad(result: &ApplyResponse) -> bool {
 fn region_merges_into_its_right_neighbour<D: Disk>() {
     let mut world = two::<D>();
     let before = world.region(1);
-    let (stopped, frozen) = prepare(&mut world, 1, 2);
-    assert_eq!(stopped.epoch, Epoch { conf_ver: 2, version: 1 + MERGE_VERSION_GAP });
+    let (frozen_source, frozen) = prepare(&mut world, 1, 2);
+    assert_eq!(frozen_source.epoch, Epoch { conf_ver: 2, version: 1 + MERGE_VERSION_GAP });
     assert_eq!(frozen, LogIndex(7));
 
     // Requests are rejected, with either the old or the new epoch.
-    for known in [&before, &stopped] {
+    for known in [&before, &frozen_source] {
         let refused = world.directory().admit(&context(known)).unwrap_err();
         assert_eq!(refused, RegionError::Merging(RegionId(1)));
     }
@@ -99,18 +99,19 @@ fn region_merges_into_its_right_neighbour<D: Disk>() {
     assert_eq!(wire.proposal_in_merging_mode.unwrap().region_id, 1);
     let late = world.apply(1, put(stamp(&before, 9_999), b"b", b"x").unwrap()).1;
     assert!(matches!(late, ApplyResponse::Refused(RegionError::EpochNotMatch { .. })), "{late:?}");
-    let splits = command::split(stamp(&stopped, 0), vec![child(9, "c")]).unwrap();
-    let writes = put(stamp(&stopped, 0), b"b", b"x").unwrap();
-    let peers = command::change_peers(stamp(&stopped, 0), &stopped.peers).unwrap();
-    let again = command::prepare_merge(stamp(&stopped, 0), RegionId(3), stopped.epoch).unwrap();
-    let refuses = command::refuse_merge(stamp(&stopped, 0)).unwrap();
+    let splits = command::split(stamp(&frozen_source, 0), vec![child(9, "c")]).unwrap();
+    let writes = put(stamp(&frozen_source, 0), b"b", b"x").unwrap();
+    let peers = command::change_peers(stamp(&frozen_source, 0), &frozen_source.peers).unwrap();
+    let again =
+        command::prepare_merge(stamp(&frozen_source, 0), RegionId(3), frozen_source.epoch).unwrap();
+    let refuses = command::refuse_merge(stamp(&frozen_source, 0)).unwrap();
     for command in [splits, writes, peers, again, refuses] {
         let result = world.apply(1, command).1;
         assert_eq!(result, ApplyResponse::Refused(RegionError::Merging(RegionId(1))));
     }
     assert!(world.local(1).view().is_kept_awake());
 
-    let (outcome, result) = commit(&mut world, 2, &stopped, frozen);
+    let (outcome, result) = commit(&mut world, 2, &frozen_source, frozen);
     assert_eq!(result, ApplyResponse::Done);
     assert_eq!(outcome.merged, [(RegionId(1), PeerId(11))]);
     assert_eq!(outcome.changed, [RegionId(2)]);
@@ -121,7 +122,7 @@ fn region_merges_into_its_right_neighbour<D: Disk>() {
     assert_eq!(world.directory().find(b"a").unwrap().id(), RegionId(2));
     assert_eq!(world.put(2, "b", "1"), ApplyResponse::Done);
     assert_eq!(world.keys(), ["a", "b", "n", "z"]);
-    let refused = world.directory().admit(&context(&stopped)).unwrap_err();
+    let refused = world.directory().admit(&context(&frozen_source)).unwrap_err();
     assert_eq!(refused, RegionError::RegionNotFound(RegionId(1)));
 
     let applied = keys::apply_states(&world.engine).unwrap();
@@ -136,13 +137,13 @@ fn region_merges_into_its_right_neighbour<D: Disk>() {
     world = world.restarted();
     assert_eq!(world.region(2), after);
     let gone = world.directory().merged_into(RegionId(1)).unwrap();
-    assert_eq!((gone.into, gone.region.as_ref()), (RegionId(2), &stopped));
+    assert_eq!((gone.into, gone.region.as_ref()), (RegionId(2), &frozen_source));
 }
 
 fn region_merges_into_its_left_neighbour<D: Disk>() {
     let mut world = two::<D>();
-    let (stopped, frozen) = prepare(&mut world, 2, 1);
-    assert_eq!(commit(&mut world, 1, &stopped, frozen).1, ApplyResponse::Done);
+    let (frozen_source, frozen) = prepare(&mut world, 2, 1);
+    assert_eq!(commit(&mut world, 1, &frozen_source, frozen).1, ApplyResponse::Done);
     assert_eq!(world.region(1).range, region(1, "", "t").range);
     assert_eq!(world.keys(), ["a", "n", "z"]);
 }
@@ -179,16 +180,16 @@ fn invalid_prepare_merge_is_refused_and_changes_nothing<D: Disk>() {
 fn commit_merge_fails_if_the_target_changed_first<D: Disk>() {
     let mut world = two::<D>();
     let target = world.region(2);
-    let (stopped, frozen) = prepare(&mut world, 1, 2);
+    let (frozen_source, frozen) = prepare(&mut world, 1, 2);
     refuse(&mut world, 2);
     assert_eq!(world.region(2).epoch, Epoch { conf_ver: 1, version: 2 });
-    let result = world.apply(2, commit_command(&target, &stopped, frozen)).1;
+    let result = world.apply(2, commit_command(&target, &frozen_source, frozen)).1;
     assert!(
         matches!(result, ApplyResponse::Refused(RegionError::EpochNotMatch { .. })),
         "{result:?}"
     );
     let other = Stamp { conf_ver: 2, ..stamp(&world.region(2), 0) };
-    let result = world.apply(2, command::commit_merge(other, &stopped, frozen).unwrap()).1;
+    let result = world.apply(2, command::commit_merge(other, &frozen_source, frozen).unwrap()).1;
     assert!(
         matches!(result, ApplyResponse::Refused(RegionError::EpochNotMatch { .. })),
         "{result:?}"
@@ -196,49 +197,52 @@ fn commit_merge_fails_if_the_target_changed_first<D: Disk>() {
 
     // The source rolls back, with the target's new epoch as proof.
     let seen = world.region(2).epoch;
-    assert_eq!(rollback(&mut world, &stopped, frozen, seen), ApplyResponse::Done);
-    assert_eq!(world.region(1).epoch.version, stopped.epoch.version + 1);
+    assert_eq!(rollback(&mut world, &frozen_source, frozen, seen), ApplyResponse::Done);
+    assert_eq!(world.region(1).epoch.version, frozen_source.epoch.version + 1);
     assert!(!world.local(1).view().is_kept_awake());
     assert_eq!(world.put(1, "b", "1"), ApplyResponse::Done);
     world = world.restarted();
     assert_eq!(world.put(1, "c", "1"), ApplyResponse::Done);
 
     // A second attempt at the merge succeeds.
-    let (stopped, frozen) = prepare(&mut world, 1, 2);
-    assert_eq!(commit(&mut world, 2, &stopped, frozen).1, ApplyResponse::Done);
+    let (frozen_source, frozen) = prepare(&mut world, 1, 2);
+    assert_eq!(commit(&mut world, 2, &frozen_source, frozen).1, ApplyResponse::Done);
     assert_eq!(world.keys(), ["a", "b", "c", "n", "z"]);
 }
 
 fn rollback_requires_proof_that_the_merge_cannot_commit<D: Disk>() {
     let mut world = two::<D>();
     let named = world.region(2).epoch;
-    let (stopped, frozen) = prepare(&mut world, 1, 2);
+    let (frozen_source, frozen) = prepare(&mut world, 1, 2);
     let newer = Epoch { version: named.version + 1, ..named };
     let (older, mixed) = (
         Epoch { version: named.version - 1, ..named },
         Epoch { version: named.version + 1, conf_ver: named.conf_ver - 1 },
     );
-    let (same, above) = (stopped.epoch.version, stopped.epoch.version + 1);
+    let (same, above) = (frozen_source.epoch.version, frozen_source.epoch.version + 1);
     let too_high = [same, above].map(|version| Epoch { version, ..named });
     for seen in [named, older, mixed, too_high[0], too_high[1]] {
-        assert!(is_bad(&rollback(&mut world, &stopped, frozen, seen)), "{seen:?}");
+        assert!(is_bad(&rollback(&mut world, &frozen_source, frozen, seen)), "{seen:?}");
     }
-    assert!(is_bad(&rollback(&mut world, &stopped, frozen.next(), newer)));
+    assert!(is_bad(&rollback(&mut world, &frozen_source, frozen.next(), newer)));
     let other = world.region(3);
     assert!(is_bad(&rollback(&mut world, &other, frozen, newer)), "the region is not frozen");
     let members = Epoch { conf_ver: named.conf_ver + 1, ..named };
-    assert_eq!(rollback(&mut world, &stopped, frozen, members), ApplyResponse::Done);
+    assert_eq!(rollback(&mut world, &frozen_source, frozen, members), ApplyResponse::Done);
 }
 
 fn invalid_sources_are_refused<D: Disk>() {
     let mut world = two::<D>();
-    let (stopped, frozen) = prepare(&mut world, 1, 3);
-    assert!(is_bad(&commit(&mut world, 3, &stopped, frozen).1), "no neighbours");
-    let mut elsewhere = stopped.clone();
+    let (frozen_source, frozen) = prepare(&mut world, 1, 3);
+    assert!(
+        is_bad(&commit(&mut world, 3, &frozen_source, frozen).1),
+        "the regions are not adjacent"
+    );
+    let mut elsewhere = frozen_source.clone();
     elsewhere.peers.pop();
-    let mut joint = stopped.clone();
+    let mut joint = frozen_source.clone();
     joint.peers[0].role = Role::DemotingVoter;
-    for source in [Region { id: RegionId(2), ..stopped.clone() }, elsewhere, joint] {
+    for source in [Region { id: RegionId(2), ..frozen_source.clone() }, elsewhere, joint] {
         assert!(is_bad(&commit(&mut world, 2, &source, frozen).1), "{source:?}");
     }
     assert_eq!(world.directory().len(), 3);
@@ -247,7 +251,7 @@ fn invalid_sources_are_refused<D: Disk>() {
 fn a_store_that_lost_the_source_stops<D: Disk>() {
     for lost in [true, false] {
         let mut world = two::<D>();
-        let (stopped, frozen) = prepare(&mut world, 1, 2);
+        let (frozen_source, frozen) = prepare(&mut world, 1, 2);
         let frozen = match lost {
             true => {
                 world.applier.destroy(RegionId(1)).unwrap();
@@ -256,7 +260,7 @@ fn a_store_that_lost_the_source_stops<D: Disk>() {
             // Its log does not have that entry.
             false => frozen.next(),
         };
-        let command = commit_command(&world.region(2), &stopped, frozen);
+        let command = commit_command(&world.region(2), &frozen_source, frozen);
         let task = world.task(2, &[command]);
         let error = world.try_apply(vec![task]).0.unwrap_err();
         assert!(matches!(error, EngineError::Corrupt { .. }), "{error}");
@@ -265,13 +269,13 @@ fn a_store_that_lost_the_source_stops<D: Disk>() {
 
 fn frozen_state_survives_a_restart_and_is_in_snapshots<D: Disk>() {
     let mut world = two::<D>();
-    let (stopped, frozen) = prepare(&mut world, 1, 2);
+    let (frozen_source, frozen) = prepare(&mut world, 1, 2);
     let merging = PendingMerge { target: RegionId(2), target_epoch: world.region(2).epoch, frozen };
     world = world.restarted();
     assert!(matches!(&*world.local(1).state(), ReplicaState::Merging(_, it) if *it == merging));
     assert!(world.local(1).view().is_kept_awake());
     let source = world.applier.snapshot(RegionId(1)).unwrap().unwrap();
     let described = quorate_store::core::snapshot::parse_state(source.state).unwrap();
-    assert_eq!((described.merging, described.region), (Some(merging), stopped.clone()));
-    assert_eq!(commit(&mut world, 2, &stopped, frozen).1, ApplyResponse::Done);
+    assert_eq!((described.merging, described.region), (Some(merging), frozen_source.clone()));
+    assert_eq!(commit(&mut world, 2, &frozen_source, frozen).1, ApplyResponse::Done);
 }

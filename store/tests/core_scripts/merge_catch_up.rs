@@ -79,9 +79,9 @@ impl<D: Disk> Pair<D> {
     }
 
     fn commit(&mut self, target: u64, source: u64) {
-        let (stopped, merging) = self.ahead.local(source).merging().unwrap();
+        let (frozen_source, merging) = self.ahead.local(source).merging().unwrap();
         let target_region = self.ahead.region(target);
-        self.log(target, commit_command(&target_region, &stopped, merging.frozen));
+        self.log(target, commit_command(&target_region, &frozen_source, merging.frozen));
     }
 
     fn merge(&mut self, source: u64, target: u64) {
@@ -206,9 +206,9 @@ fn catch_up_applies_a_rollback_and_a_second_prepare<D: Disk>() {
     pair.prepare_merge(1, 2);
     let refuse = command::refuse_merge(stamp(&pair.ahead.region(2), 0)).unwrap();
     pair.log(2, refuse);
-    let (stopped, merging) = pair.ahead.local(1).merging().unwrap();
+    let (frozen_source, merging) = pair.ahead.local(1).merging().unwrap();
     let seen = pair.ahead.region(2).epoch;
-    let back = command::rollback_merge(stamp(&stopped, 0), merging.frozen, seen).unwrap();
+    let back = command::rollback_merge(stamp(&frozen_source, 0), merging.frozen, seen).unwrap();
     pair.log(1, back);
     pair.put(1, "a");
     pair.merge(1, 2);

@@ -73,8 +73,8 @@ fn a_merge_step_by_step<D: Disk>() {
     let mut world = leader_world::<D>();
     let command = try_prepare(&world, 1, 2).unwrap();
     assert_eq!(world.apply(1, command).1, ApplyResponse::Done);
-    let (stopped, merging) = world.local(1).merging().unwrap();
-    let step = commit_step(&world.region(2), &stopped, merging.frozen);
+    let (frozen_source, merging) = world.local(1).merging().unwrap();
+    let step = commit_step(&world.region(2), &frozen_source, merging.frozen);
     let command = merge::commit(&world.directory(), &world.local(2), &step, 1).unwrap();
     assert_eq!(world.apply(2, command).1, ApplyResponse::Done);
     assert_eq!(world.region(2).range, region(2, "", "t").range);
@@ -82,7 +82,10 @@ fn a_merge_step_by_step<D: Disk>() {
 
 fn prepare_requires_healthy_adjacent_regions<D: Disk>() {
     let world = leader_world::<D>();
-    assert!(matches!(try_prepare(&world, 1, 3), Err(MergeError::Rule { .. })), "no neighbours");
+    assert!(
+        matches!(try_prepare(&world, 1, 3), Err(MergeError::Rule { .. })),
+        "the regions are not adjacent"
+    );
     let old = Region { epoch: Epoch { conf_ver: 1, version: 0 }, ..(*world.region(2)).clone() };
     let step = prepare_step(&world.region(1), &old);
     let late = merge::prepare(&world.directory(), &world.local(1), &step, 1);
@@ -140,19 +143,19 @@ fn commit_requires_a_local_source_frozen_for_this_target<D: Disk>() {
     };
     let step = commit_step(&target, &world.region(1), LogIndex(6));
     assert!(matches!(commit(&world, step), Err(MergeError::NotYet { .. })));
-    let (stopped, frozen) = prepare(&mut world, 1, 2);
-    let other = Region { range: region(1, "a", "m").range, ..stopped.clone() };
+    let (frozen_source, frozen) = prepare(&mut world, 1, 2);
+    let other = Region { range: region(1, "a", "m").range, ..frozen_source.clone() };
     for step in [
-        commit_step(&target, &stopped, frozen.next()),
+        commit_step(&target, &frozen_source, frozen.next()),
         commit_step(&target, &other, frozen),
-        CommitMergeStep { source: None, ..commit_step(&target, &stopped, frozen) },
+        CommitMergeStep { source: None, ..commit_step(&target, &frozen_source, frozen) },
     ] {
         assert!(matches!(commit(&world, step), Err(MergeError::Rule { .. })));
     }
     // A replica of the target that has no data may still get a snapshot from before the merge.
     let view = std::sync::Arc::clone(world.local(2).view());
     view.set_lowest_match(LogIndex(0));
-    let step = || commit_step(&target, &stopped, frozen);
+    let step = || commit_step(&target, &frozen_source, frozen);
     assert!(matches!(commit(&world, step()), Err(MergeError::NotYet { .. })));
     view.set_lowest_match(LogIndex(5));
     assert_eq!(commit(&world, step()), Ok(()));
@@ -160,22 +163,25 @@ fn commit_requires_a_local_source_frozen_for_this_target<D: Disk>() {
 
 fn rollback_requires_proof_from_the_target<D: Disk>() {
     let mut world = leader_world::<D>();
-    let (stopped, frozen) = prepare(&mut world, 1, 2);
+    let (frozen_source, frozen) = prepare(&mut world, 1, 2);
     let rollback = |world: &World<D>, target: &Region| {
-        let step = rollback_step(&stopped, frozen, target);
+        let step = rollback_step(&frozen_source, frozen, target);
         merge::rollback(&world.local(1), &step, 1)
     };
     let target = (*world.region(2)).clone();
-    assert!(matches!(rollback(&world, &target), Err(MergeError::Rule { .. })), "may still merge");
+    assert!(
+        matches!(rollback(&world, &target), Err(MergeError::Rule { .. })),
+        "the target may still commit the merge"
+    );
     let refuse = RefuseMergeStep { region_id: 2, epoch: Some(target.epoch.into()) };
     let command = merge::refuse(&world.local(2), &refuse, 1).unwrap();
     assert_eq!(world.apply(2, command).1, ApplyResponse::Done);
-    assert!(merge::refuse(&world.local(2), &refuse, 1).is_err(), "another epoch by now");
+    assert!(merge::refuse(&world.local(2), &refuse, 1).is_err(), "the epoch has changed");
     let other = Region { id: world.region(3).id, ..(*world.region(2)).clone() };
     assert!(matches!(rollback(&world, &other), Err(MergeError::Rule { .. })));
     // Judging by its epoch, the target may have merged the source and split it off again.
     let mut above = (*world.region(2)).clone();
-    above.epoch.version = stopped.epoch.version + 2;
+    above.epoch.version = frozen_source.epoch.version + 2;
     assert!(matches!(rollback(&world, &above), Err(MergeError::Rule { .. })));
     let command = rollback(&world, &world.region(2)).unwrap();
     assert_eq!(world.apply(1, command).1, ApplyResponse::Done);

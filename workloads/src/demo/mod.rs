@@ -105,7 +105,7 @@ impl DemoOutcome {
         if *undetermined > 0 {
             self.figure(format!("{undetermined} writes undetermined"));
         }
-        self.check(*lost == 0, format!("{lost} acknowledged writes are gone"));
+        self.check(*lost == 0, format!("{lost} acknowledged writes were lost"));
         self.check(*violated == 0, message.join("; "));
         self.check(*acknowledged >= 500, format!("only {acknowledged} writes were acknowledged"));
         self.check(*reads >= 100, format!("only {reads} reads succeeded"));

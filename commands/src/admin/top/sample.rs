@@ -99,8 +99,8 @@ impl TopSampler {
         }
         let mut busiest: Vec<TopRegion> = self.known.values().cloned().collect();
         TopOrder::Load.sort(&mut busiest);
-        let turn = self.waiting.split_off(self.waiting.len().saturating_sub(count));
-        let selected = busiest.into_iter().take(BUSIEST).chain(turn);
+        let next_regions = self.waiting.split_off(self.waiting.len().saturating_sub(count));
+        let selected = busiest.into_iter().take(BUSIEST).chain(next_regions);
         let selected: BTreeMap<_, _> = selected.map(|region| (region.id, region)).collect();
         let mut responses = stream::iter(selected)
             .map(|(id, region)| async move { (region, placement.explain_region(id).await) })

@@ -1,6 +1,6 @@
 //! The registry of named keyspaces (ADR 0062).
 //!
-//! Invariants: an id belongs to one name for ever, also after its keyspace is removed. A name has
+//! Invariants: an id belongs to one name forever, also after its keyspace is removed. A name has
 //! at most one keyspace that is not removed. Repeating a change has no effect.
 
 use std::collections::BTreeMap;

@@ -252,10 +252,10 @@ impl Leader {
     fn has_timed_out(&mut self, group: &Group, operator: &Operator, now_ms: u64) -> bool {
         let time = operator.goal.timeout_ms();
         let records = self.members.of(operator.region).iter();
-        let of = records.filter(|record| {
+        let syncing = records.filter(|record| {
             record.operator == operator.id && record.state == MemberState::Syncing
         });
-        let progressed = of.map(|record| record.catch_up.progressed_ms()).max().unwrap_or(0);
+        let progressed = syncing.map(|record| record.catch_up.progressed_ms()).max().unwrap_or(0);
         // Extend rarely, since each extension is replicated.
         if progressed + time / 2 > operator.deadline_ms
             && self.operators.extend(operator.region, now_ms)

@@ -249,13 +249,13 @@ impl MemberRole {
         host.job(after, number);
     }
 
-    fn respond(&self, to: NodeId, call: u64, reported: PdReply, host: &mut Host<'_>) {
-        if let PdReply::Orders(wire::StoreOrders { orders, .. }) = &reported {
+    fn respond(&self, to: NodeId, call: u64, pd_reply: PdReply, host: &mut Host<'_>) {
+        if let PdReply::Orders(wire::StoreOrders { orders, .. }) = &pd_reply {
             for wire::Order { reason, step, .. } in orders {
                 host.cx.note(format_args!("placement orders {to}: {step:?}: {reason}"));
             }
         }
-        host.cx.send(host.node, to, LinkLane::Services, Body::PdResponse { call, reply: reported });
+        host.cx.send(host.node, to, LinkLane::Services, Body::PdResponse { call, reply: pd_reply });
     }
 
     /// Handles an incoming request.
@@ -299,8 +299,8 @@ impl MemberRole {
                 self.resume_after(pause.as_nanos() as u64, true, pending, host)
             }
             CallStep::Done(result) => {
-                let reported = result.unwrap_or_else(|refusal| pending.refused(refusal, host.cx));
-                self.respond(pending.from, pending.number, reported, host);
+                let pd_reply = result.unwrap_or_else(|refusal| pending.refused(refusal, host.cx));
+                self.respond(pending.from, pending.number, pd_reply, host);
             }
         }
         // Effects run after the request's own step, because they may wake other requests.
@@ -341,8 +341,8 @@ impl MemberRole {
     }
 
     /// Handles another member's response to a membership check.
-    pub(crate) fn on_placement_reply(&mut self, call: u64, reported: PdReply, host: &mut Host<'_>) {
-        let reported = match reported {
+    pub(crate) fn on_placement_reply(&mut self, call: u64, pd_reply: PdReply, host: &mut Host<'_>) {
+        let pd_reply = match pd_reply {
             PdReply::MemberJoined { .. } => MemberResponse::Accepted(LogIndex(0)),
             PdReply::Refused(refusal) => {
                 MemberResponse::Refused(self.mutate_membership_error(refusal, host.cx))
@@ -358,7 +358,7 @@ impl MemberRole {
             | PdReply::Done => return,
         };
         let node = host.node;
-        host.cx.note(format_args!("{node} gets a membership response: {reported:?}"));
-        self.step_driver(DriverEvent::MemberResponse(call, reported), host);
+        host.cx.note(format_args!("{node} gets a membership response: {pd_reply:?}"));
+        self.step_driver(DriverEvent::MemberResponse(call, pd_reply), host);
     }
 }

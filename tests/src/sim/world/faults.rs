@@ -95,7 +95,7 @@ impl World {
             Fault::Stop { node } => {
                 let process = self.processes.get_mut(&node).filter(|process| process.up.is_some());
                 if let Some(process) = process {
-                    self.cx.note(format_args!("{node} is told to stop"));
+                    self.cx.note(format_args!("{node} gets a stop signal"));
                     process.with_store(&mut self.cx, |store, host| store.stop(host));
                 }
             }
@@ -152,7 +152,7 @@ impl World {
                 if let Some(leader) = self.leader_of(group)
                     && let Some(process) = self.processes.get_mut(&leader)
                 {
-                    self.cx.note(format_args!("{leader} is told to hand {group} to {to}"));
+                    self.cx.note(format_args!("{leader} is ordered to transfer {group} to {to}"));
                     process.mail(multi_raft::RaftEvent::TransferLeader { group, to }, &mut self.cx);
                 }
             }

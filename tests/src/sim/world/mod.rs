@@ -175,7 +175,7 @@ impl World {
     /// Stops a removed process. It restarts once, to check that it is rejected again.
     fn end(&mut self, node: NodeId) {
         let Some(process) = self.processes.get_mut(&node) else { return };
-        self.cx.note(format_args!("{node} is told to go"));
+        self.cx.note(format_args!("{node} is ordered to exit"));
         if self.returned.insert(node) {
             process.crash(&mut self.cx);
             let after = self.cx.within(StreamId::Process(node), (MS, 1_000 * MS));
@@ -193,7 +193,7 @@ impl World {
 
     /// Simulates the permanent loss of a process and its disk.
     fn lose(&mut self, node: NodeId) {
-        self.cx.note(format_args!("{node} is lost for good"));
+        self.cx.note(format_args!("{node} is lost permanently"));
         self.remove(node);
         self.cx.checks.lost(node);
     }

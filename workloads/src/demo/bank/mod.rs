@@ -125,7 +125,7 @@ fn check_report(outcome: &mut DemoOutcome, report: &Report) {
     for (message, count) in failures {
         outcome.figure(format!("{count} times: {message}"));
     }
-    outcome.check(*lost == 0, format!("{lost} acknowledged transfers are gone"));
+    outcome.check(*lost == 0, format!("{lost} acknowledged transfers were lost"));
     outcome.check(wrong.is_empty(), wrong.iter().take(3).cloned().collect::<Vec<_>>().join("; "));
     outcome.check(*transfers >= 500, format!("only {transfers} transfers committed"));
     outcome.check(*audits >= 50, format!("only {audits} audits completed"));

@@ -152,7 +152,7 @@ fn parse_mutation(mutation: kvrpcpb::Mutation) -> Result<Mutation, MvccError> {
         kvrpcpb::Assertion::Exist => Assertion::Exist,
         kvrpcpb::Assertion::NotExist => Assertion::NotExist,
     };
-    check_stored(&mutation.key)?;
+    check_key_len(&mutation.key)?;
     check_value(&mutation.value)?;
     let kind = match parse_op(&mutation)? {
         Op::Put => MutationKind::Put(mutation.value),
@@ -175,7 +175,7 @@ fn parse_mutation(mutation: kvrpcpb::Mutation) -> Result<Mutation, MvccError> {
 
 /// Rejects a request whose locks, each with a copy of the primary, would not fit into a log entry.
 fn check_locks(locks: usize, primary: &[u8]) -> Result<(), MvccError> {
-    check_stored(primary)?;
+    check_key_len(primary)?;
     match locks * memcomparable::encoded_len(primary.len()) > MAX_ENTRY_BYTES {
         true => Err(MvccError::Invalid(
             "too many keys for one request: send fewer, or use a shorter primary",
@@ -185,7 +185,7 @@ fn check_locks(locks: usize, primary: &[u8]) -> Result<(), MvccError> {
 }
 
 /// Checks a key's length. Unlike a raw key, a transactional one may be empty, as in TiKV.
-fn check_stored(key: &[u8]) -> Result<(), OutOfBounds> {
+fn check_key_len(key: &[u8]) -> Result<(), OutOfBounds> {
     if key.len() > MAX_KEY_BYTES { Err(OutOfBounds::LongKey(key.len())) } else { Ok(()) }
 }
 
@@ -224,14 +224,14 @@ pub fn parse_pessimistic_lock(
     let force = mode == pessimistic_lock_request::WakeUpMode::ForceLock;
     let mut keys = Vec::with_capacity(request.mutations.len());
     for mutation in request.mutations {
-        check_stored(&mutation.key)?;
+        check_key_len(&mutation.key)?;
         parse_op(&mutation)?;
         let assertion: kvrpcpb::Assertion = parse_enum("assertion", mutation.assertion)?;
         let must_be_new = assertion == kvrpcpb::Assertion::NotExist;
         keys.push((mutation.key, must_be_new));
     }
 
-    let wants = match (request.return_values, request.check_existence) {
+    let returned = match (request.return_values, request.check_existence) {
         (true, _) => ReturnMode::Values,
         (false, true) => ReturnMode::Existence,
         (false, false) => ReturnMode::Nothing,
@@ -243,7 +243,7 @@ pub fn parse_pessimistic_lock(
         ttl_ms: parse_lock_ttl(request.lock_ttl)?,
         for_update_ts: Tso(request.for_update_ts),
         min_commit_ts: Tso(request.min_commit_ts),
-        return_mode: wants,
+        return_mode: returned,
         only_if_exists: request.lock_only_if_exists,
         force,
     })
