@@ -94,7 +94,7 @@ pub(crate) enum StoreResponse {
     /// The complete response to any other raw request.
     Other(Box<ResponseCmd>),
     /// The store does not support the request and has not executed it.
-    Nothing,
+    Unsupported,
     /// A region error.
     Refused(Box<RegionError>),
     /// A request error, with the store's message.
@@ -114,7 +114,7 @@ impl StoreResponse {
             Self::Pairs(_) => "scan or batch get",
             Self::Transactional(_) => "transactional request",
             Self::Other(_) => "request of another kind",
-            Self::Nothing => "empty",
+            Self::Unsupported => "empty",
             Self::Refused(_) | Self::Failed(_) => "refusal",
         }
     }
@@ -229,7 +229,7 @@ impl From<ResponseCmd> for StoreResponse {
             ResponseCmd::Increment(mut m) => other!(Increment, m),
             ResponseCmd::Operation(mut m) => other!(Operation, m),
             ResponseCmd::Watch(mut m) => other!(Watch, m),
-            ResponseCmd::Empty(_) => Self::Nothing,
+            ResponseCmd::Empty(_) => Self::Unsupported,
         }
     }
 }

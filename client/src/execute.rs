@@ -305,7 +305,7 @@ impl Inner {
                     }
                     Box::pin(self.on_region_error(attempt, &route, peer, req, *refusal)).await?;
                 }
-                Outcome::Response(StoreResponse::Nothing) => {
+                Outcome::Response(StoreResponse::Unsupported) => {
                     let refusal = match (&attempt.operation_id, &attempt.name) {
                         (Some(_), None) => RegionError::NoOperationIds,
                         _ => RegionError::Permanent(format!(

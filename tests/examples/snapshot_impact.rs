@@ -28,7 +28,6 @@ const VALUE_BYTES: usize = 1024;
 const BATCH: u64 = 128;
 /// Number of concurrent batches.
 const FILLERS: u64 = 4;
-/// Timeout of a transfer.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(300);
 
 struct Arguments {

@@ -119,7 +119,7 @@ async fn placement_refuses_an_older_copy_before_it_votes_and_replaces_its_replic
     let client = cluster.client().await;
     retried("a put", TIMEOUT, || client.put("key", "old")).await;
 
-    // Only the first two stores acknowledge the new value, and only the first sees the second do so.
+    // Only the first two stores acknowledge the new value, so the first is the second's only witness.
     cluster.stores[2].kill();
     cluster.stores[1].kill();
     let copy = cluster.stores[1].data.with_extension("copy");

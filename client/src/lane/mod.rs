@@ -277,7 +277,7 @@ impl Lane {
                 if let Some(reply) = queue.complete(id) {
                     ready.push((
                         reply,
-                        response.cmd.map_or(StoreResponse::Nothing, StoreResponse::from),
+                        response.cmd.map_or(StoreResponse::Unsupported, StoreResponse::from),
                     ));
                 }
             }

@@ -150,6 +150,6 @@ async fn dispatch(
         | RequestCmd::Increment(_)
         | RequestCmd::Operation(_)
         | RequestCmd::Watch(_)
-        | RequestCmd::Once(_) => return Ok(StoreResponse::Nothing),
+        | RequestCmd::Once(_) => return Ok(StoreResponse::Unsupported),
     }))
 }

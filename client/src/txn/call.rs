@@ -30,9 +30,8 @@ pub(super) trait TxnCall: Sized {
     /// Extracts this request's response, or fails if the response has another type.
     fn reply(attempt: &RetryState, reply: StoreResponse) -> Result<Self::Response> {
         match reply {
-            StoreResponse::Transactional(wire) => {
-                Self::response(*wire).ok_or_else(|| unexpected(attempt, &StoreResponse::Nothing))
-            }
+            StoreResponse::Transactional(wire) => Self::response(*wire)
+                .ok_or_else(|| unexpected(attempt, &StoreResponse::Unsupported)),
             other => Err(unexpected(attempt, &other)),
         }
     }

@@ -54,7 +54,7 @@ async fn nothing_is_sent_before_a_successful_health_check() {
     cluster.state().addresses.insert(StoreId(1), hung.local_addr().unwrap().to_string());
     let client = cluster.client_with(without_timeouts()).await;
     let write = tokio::spawn(async move { client.put("k", "1").await });
-    // Its followers name it as the leader until they notice.
+    // The other stores name the hung store as the leader until they elect a new one.
     tokio::time::sleep(Duration::from_millis(100)).await;
     cluster.set_leader(1, Some(3));
     tokio::time::timeout(TIMEOUT, write).await.expect("the write fails over").unwrap().unwrap();

@@ -185,7 +185,6 @@ enum TsvHeader {
     Present(TsvColumns),
 }
 
-/// The syntax of a line.
 #[derive(Clone, Copy)]
 pub(super) enum LineSyntax {
     /// KEY TAB VALUE.

@@ -31,11 +31,11 @@ async fn clients_can_do_only_what_is_granted() {
     let mut member = TestProcess::new(home, "placement", 1, alone.map(str::to_owned).into());
     let members = [member.address.clone()];
     let mut store = TestProcess::new(home, "store", 1, vec![format!("--placement={}", members[0])]);
-    let nameless = Dialer::tls(TlsFiles::new(certs.join("ca.crt"))).unwrap();
+    let anonymous = Dialer::tls(TlsFiles::new(certs.join("ca.crt"))).unwrap();
     let start = |node: &mut TestProcess| {
         use_certificates(node, certs);
         node.start();
-        await_text("200 OK", || https(&nameless, &node.status_address, "/ready"));
+        await_text("200 OK", || https(&anonymous, &node.status_address, "/ready"));
     };
     let run = |name: &str, line: &str| {
         let own = format!("--tls-cert=certs/{name}.crt --tls-key=certs/{name}.key");
@@ -89,9 +89,9 @@ async fn clients_can_do_only_what_is_granted() {
     assert_eq!(leader.unwrap().client_urls, [format!("https://{}", member.address)]);
     await_text("lacks the role monitor", || https(&as_shop, &store.status_address, "/metrics"));
     await_text("requires a client certificate", || {
-        https(&nameless, &store.status_address, "/metrics")
+        https(&anonymous, &store.status_address, "/metrics")
     });
-    await_text("200 OK", || https(&nameless, &member.status_address, "/metrics"));
+    await_text("200 OK", || https(&anonymous, &member.status_address, "/metrics"));
     run("shop", "status").assert_fails(1, &["\"shop\" lacks the role monitor"]);
     run("shop", "role grant shop=admin").assert_fails(1, &["lacks the role admin"]);
     run("shop", "settings set replicas=3").assert_fails(1, &["lacks the role admin"]);

@@ -153,7 +153,7 @@ impl Checks {
             if known != mine {
                 self.fail(|| {
                     format!(
-                        "{node} applied another entry of {group} at {index}: {mine:?}, not {known:?}"
+                        "{node} applied a different entry of {group} at {index}: {mine:?}, not {known:?}"
                     )
                 });
             }
@@ -229,7 +229,7 @@ impl Checks {
             let epoch = region.epoch;
             let last = seen.insert(region.id, epoch).unwrap_or_default();
             if epoch.is_stale_against(last) {
-                self.fail(|| format!("{} went back to {epoch:?} on {node}", region.id));
+                self.fail(|| format!("{} regressed to {epoch:?} on {node}", region.id));
             }
             self.region(node, region);
         }
@@ -362,11 +362,11 @@ impl Checks {
     pub(crate) fn timestamp(&mut self, member: NodeId, floor: u64, timestamp: u64) {
         if timestamp <= floor {
             self.fail(|| {
-                format!("{member} gave the timestamp {timestamp} after {floor} had been seen")
+                format!("{member} issued the timestamp {timestamp} after {floor} had been seen")
             });
         }
         if let Some(other) = self.timestamps.insert(timestamp, member.0) {
-            self.fail(|| format!("n{other} and {member} both gave the timestamp {timestamp}"));
+            self.fail(|| format!("n{other} and {member} both issued the timestamp {timestamp}"));
         }
         self.highest_returned = self.highest_returned.max(timestamp);
     }

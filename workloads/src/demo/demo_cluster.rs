@@ -251,9 +251,7 @@ impl DemoCluster {
         let compared = import::verify_counted(&self.client, &self.records.file, counted);
         match tokio::time::timeout_at(self.deadline.into(), compared).await {
             Ok(compared) => compared,
-            Err(_) => {
-                Err(CliFailure::error("not done in time: all records are read back and compared"))
-            }
+            Err(_) => Err(CliFailure::error("timed out verifying the records")),
         }
     }
 
@@ -357,7 +355,7 @@ impl DemoCluster {
             return Ok(());
         }
         Err(CliFailure::error(format!(
-            "not done in time: {what} (allow more with --limit SECONDS, or see {})",
+            "timed out waiting for: {what} (allow more with --limit SECONDS, or see {})",
             self.dir().join("logs").display()
         )))
     }

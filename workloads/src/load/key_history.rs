@@ -56,7 +56,6 @@ impl KeyHistory {
     pub(super) fn new(key: Bytes) -> Self {
         Self { key, attempted: 0, acknowledged: 0, seen: 0, refused: BTreeSet::new(), writes: 0 }
     }
-    /// Returns the key.
     pub(super) fn key(&self) -> &Bytes {
         &self.key
     }

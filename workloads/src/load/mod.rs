@@ -45,7 +45,7 @@ pub enum LoadError {
     #[error(transparent)]
     Client(#[from] Error),
     /// The load did not finish by the deadline.
-    #[error("not done in time: stopping the load and reading its keys back")]
+    #[error("timed out stopping the load and reading its keys back")]
     TimedOut,
     /// The load's thread panicked.
     #[error("the load's thread panicked")]

@@ -188,7 +188,7 @@ impl Checks {
         let nodes: BTreeSet<NodeId> = members.iter().map(|member| member.node).collect();
         self.lifecycle.retired.extend(self.lifecycle.members.difference(&nodes));
         if let Some(member) = nodes.intersection(&self.lifecycle.retired).next().copied() {
-            self.fail(|| format!("{member} is in placement's group again"));
+            self.fail(|| format!("removed member {member} is in placement's group again"));
         }
         self.lifecycle.members = nodes;
         self.has_quorum("placement", members);

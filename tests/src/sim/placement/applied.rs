@@ -40,7 +40,7 @@ impl MemberRole {
             match command {
                 Command::SavePlan(plan) => {
                     for event in &plan.events.content {
-                        host.cx.note(format_args!("placement tells: {}", event.text));
+                        host.cx.note(format_args!("placement event: {}", event.text));
                         host.cx.load_splits += u64::from(event.kind == "load-split");
                     }
                 }

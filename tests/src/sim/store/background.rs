@@ -281,8 +281,8 @@ impl StoreRole {
             (Some(RequestPurpose::Time(read)), PdReply::Timestamp(timestamp)) => {
                 return self.on_current_time(read, Some(timestamp), host);
             }
-            (Some(RequestPurpose::Deadlock(task)), PdReply::Deadlock(way)) => {
-                return self.on_deadlock_result(task, way, host);
+            (Some(RequestPurpose::Deadlock(task)), PdReply::Deadlock(cycle)) => {
+                return self.on_deadlock_result(task, cycle, host);
             }
             (Some(purpose), PdReply::NotLeader(hint)) => {
                 self.placement = hint.unwrap_or_else(|| host.cx.next_member(self.placement));
@@ -349,7 +349,7 @@ impl StoreRole {
         if self.hosting {
             return AgentEvent::Connected;
         }
-        let Some(regions) = bootstrap_regions(&joined).expect("placement names real regions")
+        let Some(regions) = bootstrap_regions(&joined).expect("the bootstrap regions are valid")
         else {
             return AgentEvent::Disconnected("the cluster waits for more stores".to_owned());
         };

@@ -16,7 +16,6 @@ use crate::snapshot_isolation::Outcome;
 /// The distance of `max_commit_ts` from the start timestamp, in milliseconds.
 const BOUND_MS: u64 = 100;
 
-/// A commit protocol.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum CommitProtocol {
     TwoPhase,

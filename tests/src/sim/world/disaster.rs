@@ -87,7 +87,7 @@ impl World {
             let unled = self.cx.checks.regions().find(|region| !is_led(region.id));
             return unled.map_or(Ok(()), |it| Err(format!("{it:?} is left without a leader")));
         }
-        self.cx.note(format_args!("recovers by {plan:?}"));
+        self.cx.note(format_args!("recovery plan: {plan:?}"));
         self.count(&plan, &surveys);
         for order in &plan.orders {
             // Execute each order twice, like an administrator who repeats the command.

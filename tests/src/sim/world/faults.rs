@@ -107,22 +107,22 @@ impl World {
                 }
             }
             Fault::Cut { from, to } => {
-                self.cx.note(format_args!("nothing gets from {from} to {to}"));
+                self.cx.note(format_args!("the link from {from} to {to} is cut"));
                 self.cx.net.cut(from, to);
             }
             Fault::CutOff { node } => self.isolate(node),
             Fault::CutInbound { node } => {
-                self.cx.note(format_args!("nothing gets to {node}"));
+                self.cx.note(format_args!("all links to {node} are cut"));
                 for other in self.nodes() {
                     self.cx.net.cut(other, node);
                 }
             }
             Fault::HealLink { from, to } => {
-                self.cx.note(format_args!("what {from} sends to {to} gets there again"));
+                self.cx.note(format_args!("the link from {from} to {to} is healed"));
                 self.cx.heal_link(from, to);
             }
             Fault::Reconnect { node } => {
-                self.cx.note(format_args!("{node} is reached again"));
+                self.cx.note(format_args!("all links of {node} are healed"));
                 for other in self.nodes() {
                     self.cx.heal_link(node, other);
                     self.cx.heal_link(other, node);
@@ -189,7 +189,6 @@ impl World {
         }
     }
 
-    /// Schedules a fault.
     pub(super) fn schedule_fault(&mut self, after: u64, fault: Fault) {
         self.cx.after(after, SimEvent::Fault(fault));
     }

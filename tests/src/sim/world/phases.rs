@@ -122,7 +122,7 @@ impl World {
     }
 
     pub(super) fn heal(&mut self) {
-        self.cx.note(format_args!("all is healed"));
+        self.cx.note(format_args!("all faults are healed"));
         self.cx.net.faulty = false;
         self.cx.heal_all();
         let now = self.cx.now();

@@ -50,7 +50,7 @@ impl World {
             (2 * u64::from(settings.deeds.leave > 0), World::leave_with_a_hung_disk),
             (2 * u64::from(settings.planned), World::block_a_merge),
         ];
-        self.cx.note(format_args!("the last act begins"));
+        self.cx.note(format_args!("the final phase begins"));
         // Lost messages must not be delivered later.
         (self.cx.settings.late, self.cx.settings.held, self.cx.settings.destroy_orders) =
             (0.0, 0.0, 0.0);

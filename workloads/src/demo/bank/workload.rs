@@ -151,7 +151,7 @@ impl BankWorkload {
         while self.thread.as_ref().is_some_and(|thread| !thread.is_finished()) {
             if Instant::now() >= deadline {
                 return Err(CliFailure::error(
-                    "not done in time: the bank's final audit (allow more with --limit SECONDS)",
+                    "timed out waiting for the bank's final audit (allow more with --limit SECONDS)",
                 ));
             }
             tokio::time::sleep(PAUSE).await;

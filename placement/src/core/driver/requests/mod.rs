@@ -49,7 +49,6 @@ const REPLICATION_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 impl LeaderContext<'_> {
-    /// Returns the cluster id.
     fn cluster_id(&self) -> u64 {
         self.state.cluster().map_or(0, |cluster| cluster.id)
     }

@@ -17,7 +17,7 @@ use crate::core::scheduling::view::{ClusterView, StoreView};
 pub const NAME: &str = "evict-leader";
 
 /// Returns why a store is going away, if it is.
-fn leaves(store: &StoreView) -> Option<&'static str> {
+fn departure_reason(store: &StoreView) -> Option<&'static str> {
     if store.stopping {
         return Some("is stopping");
     }
@@ -34,7 +34,9 @@ fn leaves(store: &StoreView) -> Option<&'static str> {
 /// Iterates over the stores that must not lead any region.
 pub(super) fn leaving(view: &ClusterView) -> impl Iterator<Item = StoreId> + '_ {
     let stores = view.stores.iter();
-    stores.filter(|(_, store)| leaves(store).is_some() || store.slow.is_some()).map(|(id, _)| *id)
+    stores
+        .filter(|(_, store)| departure_reason(store).is_some() || store.slow.is_some())
+        .map(|(id, _)| *id)
 }
 
 /// Proposes leader transfers. Returns a summary of what it did, or why it did nothing.
@@ -46,7 +48,7 @@ pub(super) fn plan(round: &mut RoundState<'_>) -> String {
     let (mut moved, mut stuck) = (0, 0);
     for from in round.no_leaders {
         let Some(store) = view.stores.get(from) else { continue };
-        let why = match (leaves(store), store.slow) {
+        let why = match (departure_reason(store), store.slow) {
             (Some(why), _) => why.to_owned(),
             (None, Some(slow)) => slow.to_string(),
             (None, None) => continue,
@@ -56,14 +58,15 @@ pub(super) fn plan(round: &mut RoundState<'_>) -> String {
             if !round.is_free(info) || round.transfers_left(MAX_EVICTIONS) == 0 {
                 continue;
             }
-            let able = round.leading_stores().filter(|id| info.can_lead_on(*id));
-            let best = able.min_by_key(|id| (round.tallies.of(*id).leaders, *id));
+            let eligible = round.leading_stores().filter(|id| info.can_lead_on(*id));
+            let best = eligible.min_by_key(|id| (round.tallies.of(*id).leaders, *id));
             let slow_target = || {
                 let mut stores = info.region.peers.iter().map(|peer| peer.store);
                 let is_slow = |it: &StoreView| it.is_eligible() && it.slow.is_some();
                 stores.find(|id| info.can_lead_on(*id) && view.stores.get(id).is_some_and(is_slow))
             };
-            let Some(to) = best.or_else(|| leaves(store).and_then(|_| slow_target())) else {
+            let Some(to) = best.or_else(|| departure_reason(store).and_then(|_| slow_target()))
+            else {
                 stuck += 1;
                 continue;
             };
