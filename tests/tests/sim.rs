@@ -146,6 +146,11 @@ fn regions_are_split_by_load_under_faults() {
 }
 
 #[test]
+fn leaders_leave_a_slow_store() {
+    sweep(|seed| Case::from_seed(seed).with_slow_disks());
+}
+
+#[test]
 fn consistency_checks_find_divergence_and_raise_no_false_alarm() {
     let outcomes = sweep(|seed| {
         let case = Case::from_seed(seed).with_consistency_checks();

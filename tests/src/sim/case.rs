@@ -94,6 +94,19 @@ impl Case {
         (settings.planned && settings.stores >= 3 && settings.replicas >= 3).then_some(self)
     }
 
+    /// Makes disks slow at the end. Returns `None` unless placement's schedulers run at the newest
+    /// cluster version, and there are three stores and replicas or more.
+    pub fn with_slow_disks(mut self) -> Option<Self> {
+        let settings = &mut self.settings;
+        // The scenario is long, so the other phases are brief.
+        (settings.slow_disks, settings.last_act, settings.chaos) =
+            (true, false, settings.chaos / 4);
+        // Keep all stores.
+        (settings.deeds.replace, settings.deeds.leave, settings.deeds.leave_trouble) = (0, 0, 0);
+        let is_scheduled = settings.planned && settings.raise_at == 0;
+        (is_scheduled && settings.stores >= 3 && settings.replicas >= 3).then_some(self)
+    }
+
     /// Parses the output of [`Case::to_text`].
     ///
     /// # Errors

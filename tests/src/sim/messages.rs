@@ -180,6 +180,8 @@ pub(crate) enum PdRequest {
     Timestamps(u8),
     /// Reports a wait-for edge to the deadlock detector.
     Deadlock(LockWait),
+    /// Reports the results of a store's disk probe.
+    DiskLatency(wire::DiskLatencyReport),
     Region(Bytes),
     RegionById(RegionId),
     /// Splits the region that contains this key.

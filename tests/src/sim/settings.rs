@@ -101,6 +101,8 @@ pub(crate) struct SimSettings {
     pub(crate) consistency: bool,
     /// Whether placement splits regions by load, at a low threshold.
     pub(crate) load_splits: bool,
+    /// Whether disks become slow at the end: first all, then one.
+    pub(crate) slow_disks: bool,
     /// When the cluster version is raised from an old one. If zero, it starts at the newest.
     pub(crate) raise_at: u64,
 }
@@ -328,6 +330,7 @@ impl SimSettings {
             last_act: moving,
             ingestion: false,
             consistency: false,
+            slow_disks: false,
             load_splits: false,
             raise_at: match planned && transactors + owners == 0 {
                 true => pick(&mut of("raise"), &[0, 3_000, 6_000, 8_000]) * MS,

@@ -135,6 +135,7 @@ impl PendingCall {
                 done(wire::MergeRegionRequest { source_id: source.0, target_id: 0 }, now)
             }
             PdRequest::Transfer(request) => done(TransferRegionLeader::from(request), now),
+            PdRequest::DiskLatency(report) => done(report, now),
             PdRequest::Replica(request) => done(request, now),
             PdRequest::RemoveStore(request) => done(request, now),
             PdRequest::JoinMember(joining) => {

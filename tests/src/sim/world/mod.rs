@@ -16,6 +16,7 @@ mod packets;
 mod phases;
 mod placement_membership;
 mod scenarios;
+mod slow_disks;
 mod store_removal;
 mod targeted_faults;
 mod transactions;

@@ -56,6 +56,9 @@ impl World {
         if self.cx.settings.deeds.disk > 0 && self.cx.checks.violation.is_none() {
             self.check_single_disk_fault();
         }
+        if self.cx.settings.slow_disks && self.cx.checks.violation.is_none() {
+            self.check_slow_disks();
+        }
     }
 
     pub(super) fn start_clients(&mut self, after: u64) {
