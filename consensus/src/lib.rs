@@ -16,6 +16,7 @@ pub mod node;
 pub mod quiescence;
 mod run_history;
 pub mod snapshot;
+pub mod support;
 pub mod time;
 pub mod view;
 pub mod worker;

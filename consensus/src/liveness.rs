@@ -16,7 +16,8 @@
 //!
 //! After a group wakes up, its last result stays valid until a newer heartbeat replaces it.
 //!
-//! The protocol compares only placement's clock, and does not rely on the vote promise.
+//! The protocol compares only placement's clock, and does not rely on the vote promise. The same
+//! heartbeats also carry leases, which do (see [`StoreSupport`]).
 //!
 //! Heartbeats go to nodes that share a group with this one, and to nodes whose heartbeats announce
 //! quiescent groups with a member here. The latter is needed by a node that was down when its first
@@ -24,12 +25,14 @@
 //! heartbeat.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_proto::NodeId;
 use quorate_proto::wire::peer::{Beat, Vouch};
 
 use crate::quiescence::QuiescentGroups;
+use crate::support::StoreSupport;
 use crate::time::Instant;
 use crate::view::QuiescentPeriod;
 
@@ -59,6 +62,7 @@ pub struct StoreLiveness {
     me: NodeId,
     incarnation: u64,
     sequence: u64,
+    support: Arc<StoreSupport>,
     /// Sent heartbeats, as (sequence, placement's time just before sending, comparison round).
     sent: VecDeque<(u64, u64, u64)>,
     /// Our latest heartbeat that each node has confirmed: placement's time, comparison round, and
@@ -73,12 +77,14 @@ pub struct StoreLiveness {
 }
 
 impl StoreLiveness {
-    /// Creates the state of node `me`. `incarnation` is sent in its heartbeats.
-    pub fn new(me: NodeId, incarnation: u64) -> Self {
+    /// Creates the state of node `me`. `incarnation` is sent in its heartbeats. `support` must be
+    /// shared with all workers of the node.
+    pub fn new(me: NodeId, incarnation: u64, support: Arc<StoreSupport>) -> Self {
         Self {
             me,
             incarnation,
             sequence: 0,
+            support,
             sent: VecDeque::new(),
             confirmed: BTreeMap::new(),
             to_confirm: BTreeMap::new(),
@@ -97,6 +103,7 @@ impl StoreLiveness {
         quiescent: &QuiescentGroups,
     ) -> Vec<(NodeId, Beat)> {
         self.sequence += 1;
+        self.support.sending(self.sequence, now);
         self.last_announced.retain(|_, at| now.since(*at) < RESPOND_FOR);
         let to: BTreeSet<NodeId> = to.iter().chain(self.last_announced.keys()).copied().collect();
         let round = quiescent.round();
@@ -124,7 +131,7 @@ impl StoreLiveness {
                 sleepers: digest,
                 echo_incarnation,
                 echo_sequence,
-                vouches: vouches.clone(),
+                vouches: [vouches.as_slice(), &self.support.echo(node)].concat(),
                 ..Beat::default()
             };
             (node, heartbeat)
@@ -140,6 +147,7 @@ impl StoreLiveness {
         now: Instant,
         quiescent: &QuiescentGroups,
     ) {
+        self.support.on_heartbeat(from, heartbeat, now);
         if heartbeat.echo_incarnation == self.incarnation
             && let Some((_, time_ms, round)) =
                 self.sent.iter().find(|(sequence, _, _)| *sequence == heartbeat.echo_sequence)

@@ -1,9 +1,13 @@
 //! Tests liveness heartbeats between three nodes, and the times that a quorum confirms.
 
+use std::sync::Arc;
+
 use quorate_proto::{NodeId, RegionId};
 
 use super::{StoreLiveness, quorum_time};
+use crate::multi_raft::RaftOptions;
 use crate::quiescence::{QuiescentGroups, QuiescentMark};
+use crate::support::StoreSupport;
 use crate::time::Instant;
 use crate::view::QuiescentPeriod;
 
@@ -18,13 +22,18 @@ struct World {
 
 const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 
+fn start(node: NodeId, incarnation: u64) -> StoreLiveness {
+    let support = StoreSupport::new(incarnation, RaftOptions::default().lease_timing());
+    StoreLiveness::new(node, incarnation, Arc::new(support))
+}
+
 impl World {
     fn new() -> Self {
         let others = vec![NODES[1], NODES[2]];
         let mut marks = vec![QuiescentMark::led(RegionId(7), 6, 10, others)];
         marks.extend((1..3).map(|_| QuiescentMark::followed(RegionId(7), 6, 10, NODES[0])));
         Self {
-            liveness: NODES.iter().map(|node| StoreLiveness::new(*node, node.0 * 100)).collect(),
+            liveness: NODES.iter().map(|node| start(*node, node.0 * 100)).collect(),
             quiescent: NODES.iter().map(|_| QuiescentGroups::default()).collect(),
             marks,
             quiesced: vec![QuiescentPeriod::default(); 3],
@@ -180,7 +189,7 @@ fn an_echo_of_an_earlier_incarnation_is_no_confirmation() {
     let old = world.closed_timestamp(0);
     assert_eq!(old, 1_100);
     // The leader's node restarts, and the group is no longer quiescent there.
-    world.liveness[0] = StoreLiveness::new(NODES[0], 999);
+    world.liveness[0] = start(NODES[0], 999);
     world.quiescent[0] = QuiescentGroups::default();
     world.quiesced[0] = QuiescentPeriod::default();
     for time in [2_000, 2_100] {

@@ -3,9 +3,10 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock};
 use quorate_proto::{LogIndex, NodeId, PeerId, RegionId, Term};
 
+use crate::support::SupportQuorum;
 use crate::time::Instant;
 
 /// The shared state of one local peer. The worker that owns the group writes it; any thread reads.
@@ -22,6 +23,8 @@ pub struct GroupView {
     leader: AtomicU64,
     lease_until: AtomicU64,
     renew_at: AtomicU64,
+    /// The store support that extends the lease beyond `lease_until`.
+    support: RwLock<Option<SupportQuorum>>,
     generation: AtomicU64,
     committed: AtomicU64,
     applied: AtomicU64,
@@ -140,6 +143,7 @@ impl GroupView {
             leader: AtomicU64::new(0),
             lease_until: AtomicU64::new(0),
             renew_at: AtomicU64::new(0),
+            support: RwLock::new(None),
             generation: AtomicU64::new(0),
             committed: AtomicU64::new(0),
             applied: AtomicU64::new(0),
@@ -264,12 +268,12 @@ impl GroupView {
     /// A follower may already have applied such an entry and served it to a client.
     pub fn lease(&self, now: Instant) -> Option<Lease> {
         let generation = self.generation.load(Ordering::Acquire);
-        let until = self.lease_until.load(Ordering::Acquire);
-        if now.0 >= until || self.applied() < self.committed() {
+        if !self.holds_lease(now) {
             return None;
         }
         let at = self.renew_at.load(Ordering::Relaxed);
         let renew = now.0 >= at
+            && !self.has_ample_support(now)
             && self
                 .renew_at
                 .compare_exchange(at, u64::MAX, Ordering::Relaxed, Ordering::Relaxed)
@@ -278,15 +282,27 @@ impl GroupView {
     }
     /// Returns true if [`GroupView::lease`] would return a lease. Does not request a renewal.
     pub fn holds_lease(&self, now: Instant) -> bool {
-        let until = self.lease_until.load(Ordering::Acquire);
-        now.0 < until && self.applied() >= self.committed()
+        self.is_unexpired(now) && self.applied() >= self.committed()
+    }
+
+    fn is_unexpired(&self, now: Instant) -> bool {
+        now.0 < self.lease_until.load(Ordering::Acquire) || now < self.supported_until()
+    }
+
+    /// Returns the end of the lease that store support gives; zero if there is none.
+    pub(crate) fn supported_until(&self) -> Instant {
+        self.support.read().as_ref().map(SupportQuorum::until).unwrap_or_default()
+    }
+
+    /// Returns true if store support lasts long enough that the lease needs no renewal.
+    pub(crate) fn has_ample_support(&self, now: Instant) -> bool {
+        self.support.read().as_ref().is_some_and(|quorum| now + quorum.margin < quorum.until())
     }
 
     /// Returns true if `lease` is still valid at `now`, which must be read after the data.
     pub fn still_holds(&self, lease: Lease, now: Instant) -> bool {
         std::sync::atomic::fence(Ordering::SeqCst);
-        now.0 < self.lease_until.load(Ordering::Acquire)
-            && self.generation.load(Ordering::Acquire) == lease.generation
+        self.is_unexpired(now) && self.generation.load(Ordering::Acquire) == lease.generation
     }
 
     /// Owner only: grants a lease until `until`. Readers request a renewal from `renew_at` on.
@@ -294,8 +310,13 @@ impl GroupView {
         self.renew_at.store(renew_at.0, Ordering::Relaxed);
         self.lease_until.store(until.0, Ordering::Release);
     }
+    /// Owner only: sets the store support that extends the lease.
+    pub(crate) fn set_support(&self, quorum: Option<SupportQuorum>) {
+        *self.support.write() = quorum;
+    }
     /// Owner only: revokes the lease and invalidates every [`Lease`] already handed out.
     pub fn revoke(&self) {
+        self.set_support(None);
         self.lease_until.store(0, Ordering::Release);
         self.generation.fetch_add(1, Ordering::AcqRel);
         std::sync::atomic::fence(Ordering::SeqCst);

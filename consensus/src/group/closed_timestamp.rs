@@ -73,7 +73,7 @@ impl ClosedTimestampTracker {
 impl<T> RaftGroup<T> {
     /// Updates the leader's claim. Must be called before messages are sent.
     pub(super) fn make_claim(&mut self, context: &GroupContext<'_>) {
-        let holds = self.lease_until(context.now).is_some();
+        let holds = self.holds_lease(context.now);
         self.closed_timestamp.claim = ClosedTimestampClaim::default();
         if holds && context.time_ms > 0 {
             let commit = self.node.raft.raft_log.committed;

@@ -5,7 +5,8 @@
 //! [`RaftOptions::vote_promise`](crate::multi_raft::RaftOptions) after its last contact with the
 //! leader, a peer neither votes nor campaigns, except in a leadership transfer. The leader lease
 //! depends on this vote promise. It survives restarts, because a process also grants no votes for
-//! that long after it starts.
+//! that long after it starts. A pledge extends the promise for as long as the leader's node sends
+//! liveness heartbeats (see `support.rs`).
 
 use raft::{CAMPAIGN_TRANSFER, StateRole};
 
@@ -77,6 +78,7 @@ impl<T> RaftGroup<T> {
         let promise = context.options.vote_promise();
         context.now >= context.no_votes_before
             && !self.has_lost_entries()
+            && !self.is_pledged(context.now)
             && self
                 .leader_contact
                 .is_none_or(|leader_contact| context.now.since(leader_contact) >= promise)
@@ -102,6 +104,11 @@ impl<T> RaftGroup<T> {
         if self.propose_quiescence(context, effects) {
             return true;
         }
+        if self.can_skip_heartbeat(context) {
+            self.make_claim(context);
+            return false;
+        }
+        let is_pledged = self.tick_pledge(context, effects);
         let waits = !self.is_leader() && !self.is_only_voter() && !self.may_vote(context);
         if waits && self.node.raft.election_elapsed + 1 >= self.timeout {
             // This tick would start an election, which the vote promise forbids, so skip it.
@@ -113,7 +120,8 @@ impl<T> RaftGroup<T> {
             self.transfer(node, context);
         }
         self.renew_closed_timestamp(context);
-        true
+        // A pledged follower does not campaign, so the tick can only affect its reads.
+        !is_pledged || self.is_only_voter() || !self.reads.is_idle()
     }
 
     /// Returns false for a vote request that arrives during the vote promise. Otherwise expires
@@ -146,10 +154,14 @@ impl<T> RaftGroup<T> {
         }
         self.leader_contact = self.leader_contact.max(Some(leader_contact));
         self.wake();
-        let tick = context.options.tick_ms.max(1) * 1_000_000;
-        let elapsed = context.now.since(leader_contact).as_nanos() as u64 / tick;
-        let min = self.election_ticks.0.saturating_sub(1);
-        self.node.raft.election_elapsed = (elapsed as usize).min(min);
+        self.restart_election_timer(leader_contact, context);
+    }
+
+    /// Sets the election timer as if it had been running since `since`, but at most to one tick
+    /// before the first voter campaigns, which preserves the stagger.
+    pub(super) fn restart_election_timer(&mut self, since: Instant, context: &GroupContext<'_>) {
+        let elapsed = context.options.ticks_in(context.now.since(since));
+        self.node.raft.election_elapsed = elapsed.min(self.election_ticks.0.saturating_sub(1));
     }
 
     pub(super) fn publish_leader(&mut self) {
@@ -167,10 +179,14 @@ impl<T> RaftGroup<T> {
         assert!(term >= before, "{}: term regressed from {before} to {term}", self.id);
         if term != self.published_leader.0 || !self.is_leader() {
             self.lease.reset();
+            self.forget_pledges();
             self.view.revoke();
             // Match indexes from another term do not apply to this term's log.
             self.view.set_lowest_match(LogIndex(0));
             self.node.skip_bcast_commit(true);
+        }
+        if self.published_leader == (term, self.peer.0) {
+            self.release_members(effects);
         }
         self.published_leader = (term, leader);
         if leader != 0 && leader != self.last_leader {
@@ -178,6 +194,7 @@ impl<T> RaftGroup<T> {
             self.set_timeout();
         }
         if self.is_leader() {
+            self.pledge = None;
             self.clear_unresponsive();
             self.safe_truncate = 0;
             self.peer_applied.clear();

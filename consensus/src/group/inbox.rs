@@ -12,6 +12,7 @@ use raft::eraftpb::{Message, MessageType};
 use super::closed_timestamp::ClosedTimestampClaim;
 use super::leader_probe::unknown_follower_response;
 use super::message::{EnvelopeError, HIBERNATE, HIBERNATE_ACK, REBUILD};
+use super::support::QUERY_INDEX;
 use super::{GroupContext, GroupLog, RaftGroup, message};
 use crate::multi_raft::Effects;
 
@@ -43,10 +44,15 @@ impl<T> RaftGroup<T> {
             tracing::debug!(group = %self.id, to = envelope.to_peer, "dropped a message to another peer");
             return;
         }
+        self.note_pledge(&envelope, context);
+        self.check_release(&envelope, context);
         match envelope.kind {
             HIBERNATE => return self.quiescence_proposed(envelope, context, effects),
             HIBERNATE_ACK => {
-                self.reject_unknown_follower(&envelope, effects);
+                let is_rejected = self.reject_unknown_follower(&envelope, effects);
+                if !is_rejected && envelope.index == QUERY_INDEX {
+                    return self.answer_query();
+                }
                 return self.quiescence_acknowledged(envelope, context);
             }
             REBUILD => return self.rebuild_requested(&envelope, context),
@@ -119,8 +125,12 @@ impl<T> RaftGroup<T> {
         if !is_stale && (self.quiescence.is_quiescent() || !is_heartbeat) {
             self.wake();
         }
+        let sender = (message.from, message.term);
         if let Err(error) = self.step_raft(message) {
             tracing::debug!(group = %self.id, %error, "raft rejected a message");
+        }
+        if is_from_leader(kind) && sender == (self.node.raft.leader_id, self.node.raft.term) {
+            self.pledge_to_leader(context);
         }
         self.stagger();
     }

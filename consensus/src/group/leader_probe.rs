@@ -76,20 +76,28 @@ impl<T> RaftGroup<T> {
     }
 
     /// Responds to a quiescence acknowledgement with a wake-up, unless the sender is a member and
-    /// this peer is the leader in the sender's term.
-    pub(super) fn reject_unknown_follower(&self, envelope: &Envelope, effects: &mut Effects<T>) {
+    /// this peer is the leader in the sender's term. Returns true if it responded.
+    pub(super) fn reject_unknown_follower(
+        &self,
+        envelope: &Envelope,
+        effects: &mut Effects<T>,
+    ) -> bool {
         let is_member = self.members.iter().any(|member| member.peer.0 == envelope.from_peer);
         let leads_it = self.is_leader() && is_member && self.node.raft.term == envelope.term;
         if !leads_it && let Some(response) = unknown_follower_response(envelope) {
             self.send(response, effects);
         }
+        !leads_it
     }
+
     /// Handles a probe from a member, or a wake-up from a peer that is no longer this one's leader.
     ///
     /// Probes from non-members are ignored. So are probes from nodes that are considered down: the
     /// group wakes when such a node is back. Followers stay quiescent, because without an awake
     /// leader they would soon start an election.
-    pub(crate) fn on_probe(&mut self, from: PeerId, context: &GroupContext<'_>) {
+    pub(crate) fn on_probe(&mut self, probe: &Envelope, context: &GroupContext<'_>) {
+        self.check_release(probe, context);
+        let from = PeerId(probe.from_peer);
         if !self.is_leader() && self.quiescence.is_quiescent() && from.0 == self.last_leader {
             self.credit_liveness(context);
             return self.wake();

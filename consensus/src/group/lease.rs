@@ -16,6 +16,9 @@
 //! The lease is suspended while a command that changes the region is in flight, because a new
 //! leader elsewhere may apply the change first. It is forfeited for the rest of the term once a
 //! leadership transfer starts, because the target does not wait for the promise.
+//!
+//! Store support normally extends the lease without any message of the group (see `support.rs`).
+//! The group renews it itself only if that support is missing or late.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -97,10 +100,13 @@ impl LeaderLease {
         self.is_forfeited = true;
     }
 
-    /// Returns the lease's expiry, given the applied index, or `None` if there is no usable lease.
-    pub(crate) fn valid_until(&self, applied: u64) -> Option<Instant> {
-        let valid =
-            !self.is_forfeited && !self.is_suspended(applied) && self.until != Instant::default();
-        valid.then_some(self.until)
+    /// Returns true if the lease is neither forfeited nor suspended at this applied index.
+    pub(crate) fn is_usable(&self, applied: u64) -> bool {
+        !self.is_forfeited && !self.is_suspended(applied)
+    }
+
+    /// Returns the lease's expiry; zero if no quorum has acknowledged anything yet.
+    pub(crate) fn until(&self) -> Instant {
+        self.until
     }
 }

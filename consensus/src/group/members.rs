@@ -230,6 +230,7 @@ impl<T> RaftGroup<T> {
         let is_member = |peer: &u64| members.iter().any(|member| member.peer.0 == *peer);
         self.unknown_senders.retain(|peer, _| !is_member(peer));
         self.peer_applied.retain(|peer, _| is_member(peer));
+        self.forget_pledges();
         self.set_timeout();
         self.wake();
         true

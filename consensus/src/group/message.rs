@@ -139,6 +139,24 @@ pub(super) fn is_response(kind: u32) -> bool {
         || kind == MessageType::MsgHeartbeatResponse as u32
 }
 
+/// Returns true for the responses that carry a support epoch. The released envelope cannot gain
+/// fields (`docs/adr/0057`), so they use `merged_into`, which older releases leave at 0.
+fn carries_support(kind: u32) -> bool {
+    is_response(kind) || kind == HIBERNATE_ACK
+}
+
+/// Returns the support epoch under which the sender of a response has pledged, if it has.
+pub(super) fn support_epoch(envelope: &Envelope) -> Option<u64> {
+    (carries_support(envelope.kind) && envelope.merged_into != 0).then_some(envelope.merged_into)
+}
+
+/// Sets the support epoch, if this kind of message carries one.
+pub(super) fn set_support_epoch(envelope: &mut Envelope, epoch: u64) {
+    if carries_support(envelope.kind) {
+        envelope.merged_into = epoch;
+    }
+}
+
 /// Returns true for a vote or pre-vote request.
 pub(super) fn is_vote_request(kind: u32) -> bool {
     kind == MessageType::MsgRequestVote as u32 || kind == MessageType::MsgRequestPreVote as u32

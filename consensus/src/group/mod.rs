@@ -14,6 +14,7 @@
 //! | Ticks, elections, the vote promise, leadership transfer | `elections.rs` |
 //! | Membership changes | `members.rs` |
 //! | Quiescence of an idle group | `quiescence.rs` |
+//! | Leases and heartbeats that store support carries | `support.rs` |
 //! | Probes for a lost leader | `leader_probe.rs` |
 //! | Closed timestamps for stale reads | `closed_timestamp.rs` |
 //! | Published health: lagging members, an unresponsive leader, quorum loss | `progress.rs` |
@@ -47,6 +48,7 @@ mod reads;
 mod ready;
 mod rebuild;
 pub(crate) mod records;
+mod support;
 mod truncate;
 
 use std::collections::BTreeMap;
@@ -63,6 +65,7 @@ use crate::multi_raft::{
     conf_of,
 };
 use crate::quiescence::QuiescentGroups;
+use crate::support::StoreSupport;
 use crate::time::Instant;
 use crate::view::GroupView;
 use closed_timestamp::ClosedTimestampTracker;
@@ -79,6 +82,7 @@ use reads::ReadQueue;
 pub(crate) use ready::RENEW_DIVISOR;
 use rebuild::Rebuilds;
 pub use records::forget_group;
+use support::{Pledge, Pledges};
 
 /// Returns the name of the staged file that belongs to a received snapshot message.
 pub(crate) fn staged_file(envelope: &Envelope) -> Option<String> {
@@ -107,6 +111,8 @@ pub(crate) struct GroupContext<'a> {
     pub(crate) time_ms: u64,
     /// The quiescent groups of this process.
     pub(crate) quiescent: &'a Arc<QuiescentGroups>,
+    /// The support between this process and the others.
+    pub(crate) support: &'a StoreSupport,
 }
 
 const UNCOMMITTED: RaftRefusal =
@@ -123,6 +129,9 @@ pub(crate) struct RaftGroup<T> {
     proposals: Proposals<T>,
     reads: ReadQueue<T>,
     lease: LeaderLease,
+    /// This peer's pledge to its leader, and the pledges that it has received as the leader.
+    pledge: Option<Pledge>,
+    pledges: Pledges,
     quiescence: Quiescence,
     quiescent: Arc<QuiescentGroups>,
     closed_timestamp: ClosedTimestampTracker,
@@ -225,6 +234,8 @@ impl<T> RaftGroup<T> {
             proposals: Proposals::new(),
             reads: ReadQueue::new(incarnation),
             lease: LeaderLease::new(options.lease()),
+            pledge: None,
+            pledges: Pledges::default(),
             quiescence: Quiescence::Awake { idle_ticks: 0 },
             quiescent: Arc::clone(context.quiescent),
             closed_timestamp: ClosedTimestampTracker::default(),

@@ -3,8 +3,10 @@
 //! A leader that has been idle for a while, and whose members on live nodes all have its whole log,
 //! asks them to become quiescent. A member agrees only if its term and its last, commit and applied
 //! indexes match the request. Once all have agreed, the leader also stops ticking and sending
-//! heartbeats, and its node's liveness heartbeats stand in for them. Any message or request wakes a
-//! peer. A follower that became quiescent while its leader did not is woken by the next heartbeat.
+//! heartbeats, and its node's liveness heartbeats stand in for them. Lease reads need no message, but
+//! any message or other request wakes a peer.
+//!
+//! A follower that became quiescent while its leader did not is woken by the next heartbeat.
 //! A peer that the state machine keeps awake neither requests quiescence nor agrees to it.
 
 use std::collections::BTreeSet;
@@ -178,6 +180,7 @@ impl<T> RaftGroup<T> {
         let (term, index) = (envelope.term, envelope.index);
         let from = PeerId(envelope.from_peer);
         self.leader_contact = Some(context.now);
+        self.pledge_to_leader(context);
         self.clear_unresponsive();
         self.safe_truncate = self.safe_truncate.max(envelope.safe_truncate);
         self.quiesce();

@@ -139,9 +139,11 @@ impl<T> RaftGroup<T> {
         if self.reads.is_idle() {
             return;
         }
-        if let Some(until) = self.lease_until(context.now) {
+        if self.holds_lease(context.now) {
             self.reads.confirm_waiting(self.node.raft.raft_log.committed);
-            if until.since(context.now) * RENEW_DIVISOR < self.lease.length() {
+            if self.lease.until().since(context.now) * RENEW_DIVISOR < self.lease.length()
+                && !self.view.has_ample_support(context.now)
+            {
                 self.reads.renew();
             }
         }
@@ -271,22 +273,35 @@ impl<T> RaftGroup<T> {
             // Set at send time, because the message may have been held for a write.
             envelope.applied = self.node.store().applied_index();
         }
+        self.attach_pledge(&mut envelope);
+        if (envelope.kind == message::WAKE || message::is_vote_request(envelope.kind))
+            && !self.is_leader()
+        {
+            // These release pledges, and a step-down may not have been published yet.
+            self.view.revoke();
+        }
         let plane = message::kind_of(envelope.kind).map_or(Plane::Control, message::plane_of);
         if let Some(to) = self.node_of(envelope.to_peer) {
             effects.send.push(OutgoingMessage { to, plane, envelope });
         }
     }
 
-    /// Returns when the lease ends, if this peer holds one at `now`.
-    pub(super) fn lease_until(&self, now: Instant) -> Option<Instant> {
-        let until = self.lease.valid_until(self.node.store().applied_index())?;
+    /// Returns true if this peer meets all conditions for a lease, apart from a quorum's promise.
+    pub(super) fn may_hold_lease(&self) -> bool {
         // An entry of an earlier term may demote this leader, so all of them must be applied.
         let leads = self.is_leader() && self.node.raft.apply_to_current_term();
-        (until > now && leads && self.is_voter()).then_some(until)
+        leads && self.is_voter() && self.lease.is_usable(self.node.store().applied_index())
+    }
+
+    /// Returns true if this peer holds a lease at `now`, its own or one by store support.
+    pub(super) fn holds_lease(&self, now: Instant) -> bool {
+        self.may_hold_lease() && (now < self.lease.until() || now < self.view.supported_until())
     }
 
     fn publish_lease(&mut self, context: &GroupContext<'_>) {
-        if let Some(until) = self.lease_until(context.now) {
+        self.publish_pledges();
+        let until = self.lease.until();
+        if context.now < until && self.may_hold_lease() {
             let renew_at =
                 until.0 - self.lease.length().as_nanos() as u64 / u64::from(RENEW_DIVISOR);
             self.view.grant(until, Instant(renew_at));

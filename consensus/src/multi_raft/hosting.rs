@@ -46,7 +46,7 @@ impl<T> MultiRaft<T> {
         }
         if is_probe {
             // The sender may no longer be a member, so its node is not tracked.
-            return self.with(id, now, |group, context, _| group.on_probe(from_peer, context));
+            return self.with(id, now, |group, context, _| group.on_probe(&envelope, context));
         }
         if self.groups.get(&id).is_some_and(|group| !group.is_initialised()) {
             // The leader must get our liveness heartbeats, or the group may quiesce without us.

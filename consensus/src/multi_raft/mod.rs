@@ -40,6 +40,7 @@ pub use unknown_peer::{MergeNotice, UnknownPeer};
 use crate::group::{GroupContext, RaftGroup};
 pub use crate::group::{durable_entries, forget_group, has_records, last_entry};
 use crate::quiescence::QuiescentGroups;
+use crate::support::StoreSupport;
 use crate::time::Instant;
 pub(crate) use nodes::NodeTracker;
 use parked::Parked;
@@ -77,6 +78,7 @@ struct SharedContext {
     votes_from: Instant,
     time_ms: u64,
     quiescent: Arc<QuiescentGroups>,
+    support: Arc<StoreSupport>,
 }
 
 /// A hosted group, with its context and the effects to add to.
@@ -94,13 +96,14 @@ impl<T> MultiRaft<T> {
         now: Instant,
     ) -> Self {
         let votes_from = now + options.vote_promise();
+        let support = Arc::new(StoreSupport::new(incarnation, options.lease_timing()));
         Self {
             nodes: NodeTracker::new(options.node_silence()),
             options: options.bounded(),
             engine,
             incarnation,
             logger,
-            shared: SharedContext { votes_from, time_ms: 0, quiescent: Arc::default() },
+            shared: SharedContext { votes_from, time_ms: 0, quiescent: Arc::default(), support },
             groups: HashMap::default(),
             awake: BTreeSet::new(),
             touched: Vec::new(),
@@ -120,6 +123,12 @@ impl<T> MultiRaft<T> {
     /// group is created.
     pub fn share_quiescent_groups(&mut self, quiescent: Arc<QuiescentGroups>) {
         self.shared.quiescent = quiescent;
+    }
+
+    /// Shares the store support that the process's liveness heartbeats maintain. Call it before any
+    /// group is created.
+    pub fn share_support(&mut self, support: Arc<StoreSupport>) {
+        self.shared.support = support;
     }
 
     /// Sets a lower bound on placement's clock for the following calls, in milliseconds since the
@@ -380,6 +389,14 @@ fn context<'a>(
     shared: &'a SharedContext,
     now: Instant,
 ) -> GroupContext<'a> {
-    let SharedContext { votes_from, time_ms, quiescent } = shared;
-    GroupContext { options, now, nodes, no_votes_before: *votes_from, time_ms: *time_ms, quiescent }
+    let SharedContext { votes_from, time_ms, quiescent, support } = shared;
+    GroupContext {
+        options,
+        now,
+        nodes,
+        no_votes_before: *votes_from,
+        time_ms: *time_ms,
+        quiescent,
+        support,
+    }
 }

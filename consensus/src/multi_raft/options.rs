@@ -133,6 +133,14 @@ impl RaftOptions {
     pub(crate) fn vote_promise(&self) -> Duration {
         Duration::from_millis(self.vote_promise_ms)
     }
+    /// Returns the election timeout of the first voter to campaign.
+    pub(crate) fn election_timeout(&self) -> Duration {
+        Duration::from_millis(self.tick_ms.saturating_mul(self.election_ticks as u64))
+    }
+    /// Returns the number of whole ticks in `duration`.
+    pub(crate) fn ticks_in(&self, duration: Duration) -> usize {
+        (duration.as_millis() as u64 / self.tick_ms.max(1)) as usize
+    }
     pub(crate) fn node_silence(&self) -> Duration {
         Duration::from_millis(self.node_silence_ms)
     }

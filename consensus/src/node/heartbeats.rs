@@ -14,6 +14,7 @@ use super::worker::WorkerStatus;
 use super::{Monitor, clock};
 use crate::liveness::{HEARTBEAT_INTERVAL, QuiescenceProof, STALL_TIMEOUT, StoreLiveness};
 use crate::quiescence::QuiescentGroups;
+use crate::support::StoreSupport;
 use crate::view::QuiescentPeriod;
 
 /// The liveness state shared by the heartbeat task and the peer service.
@@ -27,9 +28,10 @@ impl Heartbeats {
     pub(super) fn new(
         identity: NodeIdentity,
         quiescent: Arc<QuiescentGroups>,
+        support: Arc<StoreSupport>,
         monitor: Arc<Monitor>,
     ) -> Self {
-        let liveness = Mutex::new(StoreLiveness::new(identity.node, identity.incarnation));
+        let liveness = Mutex::new(StoreLiveness::new(identity.node, identity.incarnation, support));
         Self { liveness, quiescent, monitor }
     }
 

@@ -54,6 +54,7 @@ use crate::group::records;
 use crate::liveness::QuiescenceProof;
 use crate::multi_raft::{GroupMember, MultiRaft, NewGroup, RaftEvent, RaftOptions};
 use crate::quiescence::QuiescentGroups;
+use crate::support::StoreSupport;
 use crate::view::QuiescentPeriod;
 use crate::worker::Worker;
 use heartbeats::{Heartbeats, send_heartbeats};
@@ -174,7 +175,13 @@ impl<T: Send + 'static> Node<T> {
         ));
         runtime.spawn(snapshot_receiver::sweep(Arc::downgrade(&receiver)));
         let quiescent = Arc::new(QuiescentGroups::default());
-        let heartbeats = Arc::new(Heartbeats::new(identity, quiescent.clone(), monitor.clone()));
+        let support = Arc::new(StoreSupport::new(identity.incarnation, identity.lease_timing));
+        let heartbeats = Arc::new(Heartbeats::new(
+            identity,
+            quiescent.clone(),
+            support.clone(),
+            monitor.clone(),
+        ));
         let machine = Arc::new(Mutex::new(machine));
         runtime.spawn(watchdog::watch_engine(Arc::downgrade(&engine), Arc::downgrade(&report)));
         let now = clock::now();
@@ -196,6 +203,7 @@ impl<T: Send + 'static> Node<T> {
                 now,
             );
             multi_raft.share_quiescent_groups(quiescent.clone());
+            multi_raft.share_support(support.clone());
             let tick = Duration::from_millis(options.raft.tick_ms);
             let context = WorkerContext {
                 number,

@@ -7,6 +7,7 @@ use quorate_consensus::multi_raft::{
     OutgoingMessage, Plane, RaftEvent, RaftOptions, SnapshotRequest, conf_of,
 };
 use quorate_consensus::snapshot::{SendTicket, SnapshotSource};
+use quorate_consensus::support::EPOCH_ENTRY;
 use quorate_consensus::time::Instant;
 use quorate_consensus::worker::{Worker, WorkerMsg};
 use quorate_engine::MemoryEngine;
@@ -161,7 +162,12 @@ impl Cluster {
             let neighbours: Vec<NodeId> = self.workers[node].multi_raft().neighbours().collect();
             let beats =
                 host.liveness.heartbeats(&neighbours, self.time_ms, self.now, &host.quiescent);
-            for (to, beat) in beats {
+            for (to, mut beat) in beats {
+                let is_old =
+                    |node: u64| self.hosts.get(&node).is_some_and(|host| host.is_old_version);
+                if is_old(*node) || is_old(to.0) {
+                    beat.vouches.retain(|vouch| vouch.node < EPOCH_ENTRY);
+                }
                 self.post(*node, to.0, InFlight::Heartbeat(Box::new(beat)));
             }
             // A busy worker skips ticks.

@@ -12,6 +12,7 @@ use quorate_consensus::multi_raft::{
 };
 use quorate_consensus::quiescence::QuiescentGroups;
 use quorate_consensus::snapshot::{SendTicket, SnapshotSource};
+use quorate_consensus::support::StoreSupport;
 use quorate_consensus::time::Instant;
 use quorate_consensus::view::{GroupView, Lease};
 use quorate_consensus::worker::{ApplyOutcome, ApplyProgress, TurnStep, Worker, WorkerMsg};
@@ -49,7 +50,8 @@ pub(crate) struct Host {
     pub(crate) stalls: bool,
     pub(crate) installs_slowly: bool,
     pub(crate) applies_slowly: bool,
-    /// Simulates an older version, which does not report its applied index.
+    /// Simulates an older version, which neither reports its applied index nor takes part in
+    /// store support.
     pub(crate) is_old_version: bool,
     pub(crate) runs: bool,
     pub(crate) starts: u64,
@@ -149,12 +151,14 @@ impl Host {
             MultiRaft::new(options.clone(), Arc::new(engine.clone()), incarnation, logger(), now);
         let quiescent = Arc::new(QuiescentGroups::default());
         multi_raft.share_quiescent_groups(Arc::clone(&quiescent));
+        let support = Arc::new(StoreSupport::new(incarnation, options.lease_timing()));
+        multi_raft.share_support(Arc::clone(&support));
         let host = Self {
             node,
             now,
             time_ms: 0,
             quiescent,
-            liveness: StoreLiveness::new(NodeId(node), incarnation),
+            liveness: StoreLiveness::new(NodeId(node), incarnation, support),
             engine,
             groups: BTreeMap::new(),
             msgs: Vec::new(),

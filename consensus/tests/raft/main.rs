@@ -13,6 +13,7 @@ mod host;
 mod script;
 mod show;
 mod stuck_replicas;
+mod support;
 mod turns;
 
 macro_rules! scripts {
@@ -74,6 +75,7 @@ scripts!(
     concurrent_snapshots_retain_their_logs,
     snapshots_keep_the_log_they_need,
     obsolete_snapshots_are_discarded,
+    store_support_carries_leases,
     the_only_voter_is_replaced,
     the_only_voter_is_replaced_across_crashes,
     simultaneous_candidates_elect_a_leader,

@@ -30,7 +30,7 @@
 //! quarantine N rG                     the state machine has found its data damaged
 //! damage-log N rG                     the engine has found a damaged block in the log
 //! copy-disk N · restore-disk N        the disk goes back to a copy, while N is stopped
-//! older N                             N stops reporting its applied index
+//! older N                             N neither reports its applied index nor gives support
 //! manual · auto              step by hand · run until idle after each command
 //! work N · deliver [1->2 …] · deliver-one 1->2 · drop 1->2 … · repeat 1->2
 //! vouched N rG                        the closed timestamp of a quiescent replica

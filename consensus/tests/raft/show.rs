@@ -150,6 +150,7 @@ pub(crate) fn describe(envelope: &Envelope) -> String {
         (102, "wake"),
     ];
     let kind = kinds.iter().find(|(number, _)| *number == envelope.kind).unwrap().1;
+    let kind = if envelope.kind == 101 && envelope.index == 0 { "leader?" } else { kind };
     let mut message = format!("r{} {kind} t{}", envelope.group, envelope.term);
     if envelope.reject {
         message += " rejected";

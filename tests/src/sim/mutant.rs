@@ -53,6 +53,8 @@ mutants! {
     LeaseBeforeApplied,
     /// The leader lease is longer than the time for which followers withhold their votes.
     LeaseOutlivesPromise,
+    /// A leader ignores support epochs, so support that was withdrawn revives its lease.
+    SupportEpochIgnored,
     /// A leader serves lease reads after starting a leader transfer.
     LeaseThroughTransfer,
     /// A store ignores Raft messages for unknown peers instead of asking placement about them.

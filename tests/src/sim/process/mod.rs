@@ -19,6 +19,7 @@ use quorate_consensus::liveness::{self, STALL_TIMEOUT, StoreLiveness};
 use quorate_consensus::multi_raft::{self, MultiRaft};
 use quorate_consensus::node::raft_logger;
 use quorate_consensus::quiescence::QuiescentGroups;
+use quorate_consensus::support::{EPOCH_ENTRY, StoreSupport};
 use quorate_consensus::time::Instant;
 use quorate_consensus::worker::{Worker, WorkerMsg, worker_index};
 use quorate_engine::{Engine, EngineError, MemoryEngine};
@@ -99,15 +100,17 @@ impl Process {
         let engine: Arc<dyn Engine> = Arc::new(self.disk.clone());
         let tick = Duration::from_millis(cx.settings.raft.tick_ms);
         let quiescent = Arc::new(QuiescentGroups::default());
+        let mut options = cx.settings.raft.clone();
+        if cx.is(Mutant::LeaseOutlivesPromise) {
+            options.lease_ms = options.vote_promise_ms * 3 / 2;
+        }
+        let support = Arc::new(StoreSupport::new(incarnation, options.lease_timing()));
         let mut threads = Vec::new();
         for _ in 0..cx.settings.workers {
-            let mut options = cx.settings.raft.clone();
-            if cx.is(Mutant::LeaseOutlivesPromise) {
-                options.lease_ms = options.vote_promise_ms * 3 / 2;
-            }
             let mut multi_raft =
-                MultiRaft::new(options, engine.clone(), incarnation, raft_logger(), now);
+                MultiRaft::new(options.clone(), engine.clone(), incarnation, raft_logger(), now);
             multi_raft.share_quiescent_groups(Arc::clone(&quiescent));
+            multi_raft.share_support(Arc::clone(&support));
             threads.push(Thread::new(Worker::new(multi_raft, tick, self.local(cx)), cx.now()));
         }
         let delay = cx.within(StreamId::Process(node), (0, HEARTBEAT_INTERVAL));
@@ -119,7 +122,7 @@ impl Process {
         }
         let sending = Sending::new(&snapshots, incarnation);
         let receiving = Receiving::new(&snapshots, &self.disk, self.local(cx))?;
-        let liveness = StoreLiveness::new(node, incarnation);
+        let liveness = StoreLiveness::new(node, incarnation, support);
         let monitor = SimMonitor::new();
         self.up = Some(RunningProcess {
             threads,
@@ -261,6 +264,10 @@ impl Process {
             if cx.is(Mutant::FreshBeforeApplied) {
                 envelope.fresh_commit = 0;
             }
+            // A merge notification has a region. Other messages carry an epoch in this field.
+            if cx.is(Mutant::SupportEpochIgnored) && envelope.region.is_none() {
+                envelope.merged_into = envelope.merged_into.min(1);
+            }
             if cx.is(Mutant::RestartUnnoticed) && self.is_prevote_from_quiescent_leader(&envelope) {
                 continue;
             }
@@ -296,7 +303,11 @@ impl Process {
             .flat_map(|thread| thread.worker().multi_raft().neighbours())
             .collect();
         let disk_full = up.monitor.is_full();
-        for (to, beat) in up.liveness.heartbeats(&to, time_ms, local, &up.quiescent) {
+        for (to, mut beat) in up.liveness.heartbeats(&to, time_ms, local, &up.quiescent) {
+            if cx.is(Mutant::SupportEpochIgnored) {
+                let epochs = beat.vouches.iter_mut().filter(|vouch| vouch.node == EPOCH_ENTRY);
+                epochs.for_each(|epoch| epoch.time_ms = 1);
+            }
             if self.reaches(to) {
                 cx.send(
                     node,

@@ -1,0 +1,243 @@
+//! Leases and heartbeats that store support carries (see [`crate::support`]).
+//!
+//! A follower *pledges* its vote to its leader under the current epoch of its node's support for
+//! the leader's node, and names that epoch in its responses. It then neither votes nor campaigns,
+//! except in a leadership transfer, until one of these happens:
+//!
+//! * The epoch is withdrawn, or the process restarts and its initial vote promise ends.
+//! * It accepts a leader of a later term, whose election proves that the old lease is over.
+//! * The leader *releases* it, by a wake-up or a vote request that shows that it no longer leads.
+//!   The leader revokes its lease before it sends either.
+//!
+//! A higher term alone does not end a pledge. The leader holds a lease while it and the voters with
+//! lasting epochs form a majority, whether or not the group is quiescent. The other conditions of
+//! `lease.rs` apply too. There is no such lease in a joint configuration: a leader elected under a
+//! neighbouring configuration needs a majority of the current voters, and the leader drops the
+//! lease when it applies a change, before it can propose the next.
+//!
+//! Liveness heartbeats reset a pledged follower's election timer, so the leader sends no heartbeats
+//! on most ticks. An awake group still exchanges one within each election timeout, which advances
+//! the closed timestamp. A follower that misses it queries the leader, and gets a heartbeat or a
+//! release. So a group whose leader is gone from a running node does not stay leaderless.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_proto::wire::peer::Envelope;
+use quorate_proto::{NodeId, PeerId, Role};
+use raft::StateRole;
+
+use super::members::MAX_BEHIND;
+use super::message::{self, HIBERNATE_ACK, WAKE};
+use super::quiescence::Quiescence;
+use super::{GroupContext, RaftGroup};
+use crate::multi_raft::{Effects, OutgoingMessage, Plane, is_joint};
+use crate::support::{GivenSupport, ReceivedSupport, SupportQuorum};
+use crate::time::Instant;
+
+/// The index that makes a quiescence acknowledgement a query. No log ends there. Reusing that
+/// message means that every receiver but the leader responds with a wake-up, in any release.
+pub(super) const QUERY_INDEX: u64 = 0;
+/// A group renews its own lease if less than `1 / MARGIN_DIVISOR` of a lease is left of its
+/// support. Timely heartbeats leave at least half.
+const MARGIN_DIVISOR: u32 = 4;
+
+/// A follower's promise not to replace its leader while an epoch of support lasts.
+#[derive(Debug)]
+pub(super) struct Pledge {
+    leader: PeerId,
+    term: u64,
+    support: Arc<GivenSupport>,
+}
+
+/// The pledges that a leader has received in its term and its current configuration.
+#[derive(Debug, Default)]
+pub(super) struct Pledges {
+    members: Vec<PledgedMember>,
+    /// Whether the view has the current pledges.
+    is_published: bool,
+}
+
+#[derive(Debug)]
+struct PledgedMember {
+    peer: PeerId,
+    support: Arc<ReceivedSupport>,
+    responded: Instant,
+}
+
+/// The follower's side.
+impl<T> RaftGroup<T> {
+    /// Pledges to the current leader. Call it after accepting a message from that leader.
+    pub(super) fn pledge_to_leader(&mut self, context: &GroupContext<'_>) {
+        let raft = &self.node.raft;
+        let (leader, term) = (PeerId(raft.leader_id), raft.term);
+        // A split replaces an uninitialized peer, which would forget the pledge.
+        if raft.state != StateRole::Follower
+            || !self.is_initialised()
+            || self.pledge.as_ref().is_some_and(|pledge| pledge.term == term)
+        {
+            return;
+        }
+        let support = self.node_of(leader.0).and_then(|node| context.support.given(node));
+        self.pledge = support.map(|support| Pledge { leader, term, support });
+    }
+
+    /// Returns true if a pledge forbids voting and campaigning.
+    pub(super) fn is_pledged(&self, now: Instant) -> bool {
+        self.pledge.as_ref().is_some_and(|pledge| pledge.support.check(now).is_some())
+    }
+
+    /// Adds the pledge to a response to the leader, if there is one.
+    pub(super) fn attach_pledge(&self, response: &mut Envelope) {
+        if let Some(pledge) = &self.pledge
+            && (pledge.leader.0, pledge.term) == (response.to_peer, response.term)
+        {
+            message::set_support_epoch(response, pledge.support.epoch);
+        }
+    }
+
+    /// Ends the pledge if the message shows that its leader no longer leads.
+    pub(super) fn check_release(&mut self, envelope: &Envelope, context: &GroupContext<'_>) {
+        let is_release = |pledge: &mut Pledge| {
+            let has_stepped_down = match envelope.kind {
+                WAKE => envelope.term >= pledge.term,
+                // A request for the pledge's own term is left over from that leader's election.
+                kind => message::is_vote_request(kind) && envelope.term > pledge.term,
+            };
+            has_stepped_down
+                && (envelope.from_peer, envelope.to_peer) == (pledge.leader.0, self.peer.0)
+        };
+        if self.pledge.take_if(is_release).is_some()
+            && !self.quiescence.is_quiescent()
+            && let Some(contact) = self.leader_contact
+        {
+            // The node's heartbeats since that contact did not stand for a leader.
+            self.restart_election_timer(contact, context);
+        }
+    }
+
+    /// Counts the liveness heartbeats of the leader's node toward the election timer, and queries
+    /// a silent leader. Called before each tick of raft-rs. Returns true if the pledge lasts.
+    pub(super) fn tick_pledge(
+        &mut self,
+        context: &GroupContext<'_>,
+        effects: &mut Effects<T>,
+    ) -> bool {
+        let Some(pledge) = &self.pledge else { return false };
+        let Some(heartbeat) = pledge.support.check(context.now) else {
+            self.pledge = None;
+            return false;
+        };
+        let silence = context.now.since(self.leader_contact.unwrap_or(self.opened));
+        if silence >= context.options.election_timeout() {
+            let (to, term) = (pledge.leader, pledge.term);
+            let envelope =
+                message::control_message(self.id, HIBERNATE_ACK, self.peer, to, term, QUERY_INDEX);
+            let to = pledge.support.node;
+            effects.send.push(OutgoingMessage { to, plane: Plane::Control, envelope });
+        }
+        // Exclude the current tick, which raft-rs is about to count.
+        let elapsed = context.now.since(heartbeat).saturating_sub(Duration::from_nanos(1));
+        let raft = &mut self.node.raft;
+        raft.election_elapsed = raft.election_elapsed.min(context.options.ticks_in(elapsed));
+        true
+    }
+}
+
+/// The leader's side.
+impl<T> RaftGroup<T> {
+    /// Records the pledge in a member's response.
+    pub(super) fn note_pledge(&mut self, response: &Envelope, context: &GroupContext<'_>) {
+        let Some(epoch) = message::support_epoch(response) else { return };
+        if !self.is_leader() || response.term != self.node.raft.term {
+            return;
+        }
+        let (peer, responded) = (PeerId(response.from_peer), context.now);
+        if let Some(known) = self.pledges.members.iter_mut().find(|known| known.peer == peer)
+            && known.support.epoch == epoch
+            && known.support.until() > responded
+        {
+            known.responded = responded;
+            return;
+        }
+        let node = self.others().find(|member| member.peer == peer).map(|member| member.node);
+        if let Some(support) = node.and_then(|node| context.support.received(node, epoch)) {
+            self.pledges.members.retain(|known| known.peer != peer);
+            self.pledges.members.push(PledgedMember { peer, support, responded });
+            self.pledges.is_published = false;
+        }
+    }
+
+    /// Forgets all received pledges, after a change of term, role or membership.
+    pub(super) fn forget_pledges(&mut self) {
+        self.pledges = Pledges::default();
+        self.view.set_support(None);
+    }
+
+    /// Publishes the pledges of the voters, if this peer may hold a lease.
+    pub(super) fn publish_pledges(&mut self) {
+        if !self.may_hold_lease() {
+            // Whatever ended the lease has revoked it in the view.
+            self.pledges.is_published = false;
+            return;
+        }
+        if std::mem::replace(&mut self.pledges.is_published, true) || is_joint(&self.members) {
+            return;
+        }
+        let voters = || self.members.iter().filter(|member| member.role == Role::Voter);
+        let pledged = self.pledges.members.iter();
+        let pledged = pledged.filter(|pledged| voters().any(|voter| voter.peer == pledged.peer));
+        self.view.set_support(Some(SupportQuorum {
+            supporters: pledged.map(|pledged| Arc::clone(&pledged.support)).collect(),
+            needed: voters().count() / 2,
+            margin: self.lease.length() / MARGIN_DIVISOR,
+        }));
+    }
+
+    /// Returns true if this is a leader whose heartbeat would tell its members nothing: all those
+    /// on live nodes are pledged, have responded recently, and know that the log is committed.
+    pub(super) fn can_skip_heartbeat(&self, context: &GroupContext<'_>) -> bool {
+        let raft = &self.node.raft;
+        let is_busy = !self.reads.is_idle()
+            || raft.lead_transferee.is_some()
+            || self.pending_transfer.is_some()
+            || self.view.is_kept_awake()
+            || self.rebuilds.is_needed();
+        if !self.is_leader() || is_busy {
+            return false;
+        }
+        let last = raft.raft_log.last_index();
+        // This leaves time for a heartbeat to arrive before the member queries.
+        let max_silence = context.options.election_timeout() * 2 / 3;
+        let is_covered = |peer: PeerId| {
+            let pledged = self.pledges.members.iter().find(|pledged| pledged.peer == peer);
+            pledged.is_some_and(|pledged| {
+                pledged.support.until() > context.now
+                    && context.now.since(pledged.responded) < max_silence
+            }) && raft.prs().get(peer.0).is_some_and(|progress| progress.committed_index >= last)
+                && self.unapplied(peer) <= MAX_BEHIND
+        };
+        let is_down = |node: NodeId| context.nodes.is_down(node);
+        self.others().all(|member| is_down(member.node) || is_covered(member.peer))
+            && context.now < self.view.supported_until()
+    }
+
+    /// Responds with heartbeats to the query of a member that has pledged in this term.
+    pub(super) fn answer_query(&mut self) {
+        if !matches!(self.quiescence, Quiescence::Awake { .. }) {
+            self.wake();
+        }
+        self.node.ping();
+    }
+
+    /// Releases all members, after stepping down for lack of a quorum. Their queries may not reach
+    /// this node, although its liveness heartbeats reach them.
+    pub(super) fn release_members(&self, effects: &mut Effects<T>) {
+        let raft = &self.node.raft;
+        let (term, last) = (raft.term, raft.raft_log.last_index());
+        for to in self.others() {
+            let release = message::control_message(self.id, WAKE, self.peer, to.peer, term, last);
+            self.send(release, effects);
+        }
+    }
+}

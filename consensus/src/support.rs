@@ -1,0 +1,201 @@
+//! Store support: a promise between two nodes that carries the leases of all their groups.
+//!
+//! A node *supports* every node whose liveness heartbeats it receives. Support is given in
+//! *epochs*. A node may withdraw an epoch only after a whole vote promise without a heartbeat, and
+//! never resumes it: the next heartbeat begins a new one. Epochs differ across restarts.
+//!
+//! Each heartbeat echoes the last heartbeat from its receiver, with the epoch that this extended.
+//! An echo of a heartbeat sent at time `t` proves that the epoch is not withdrawn before `t` plus
+//! the lease duration. As with a group's own lease, no clocks are compared, and the vote promise is
+//! long enough to tolerate drift. Nothing is persisted, because a restarted process grants no votes
+//! for one vote promise.
+//!
+//! A follower ties its vote to an epoch, and its leader derives a lease from that (see
+//! `group/support.rs` and `docs/adr/0067`). Older releases send no echo, so they neither give nor
+//! get support.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use quorate_proto::NodeId;
+use quorate_proto::wire::peer::{Beat, Vouch};
+
+use crate::multi_raft::LeaseTiming;
+use crate::time::Instant;
+
+/// The reserved node id of the `Vouch` that carries the epoch. The released heartbeat cannot gain
+/// fields (`docs/adr/0057`), and older releases ignore entries for nodes that are not voters.
+pub const EPOCH_ENTRY: u64 = 1 << 62;
+/// The reserved node ids of the entries that identify the echoed heartbeat.
+const INCARNATION_ENTRY: u64 = EPOCH_ENTRY + 1;
+const SEQUENCE_ENTRY: u64 = EPOCH_ENTRY + 2;
+/// Number of sent heartbeats for which an echo is still accepted.
+const MAX_UNECHOED: usize = 128;
+
+/// The support that a process gives and gets. Shared by its workers and its heartbeat task.
+#[derive(Debug)]
+pub struct StoreSupport {
+    incarnation: u64,
+    lease: Duration,
+    vote_promise: Duration,
+    state: Mutex<SupportState>,
+}
+
+#[derive(Debug, Default)]
+struct SupportState {
+    last_epoch: u64,
+    /// The sequence numbers and send times of recent heartbeats.
+    sent: VecDeque<(u64, Instant)>,
+    /// The latest epoch given to each node, with the incarnation and sequence number of the last
+    /// heartbeat that extended it.
+    given: BTreeMap<NodeId, (Arc<GivenSupport>, u64, u64)>,
+    /// The latest epoch received from each node.
+    received: BTreeMap<NodeId, Arc<ReceivedSupport>>,
+}
+
+/// One epoch of this node's support for another node.
+#[derive(Debug)]
+pub(crate) struct GivenSupport {
+    pub(crate) node: NodeId,
+    pub(crate) epoch: u64,
+    vote_promise: Duration,
+    /// `None` once the epoch is withdrawn.
+    last_heartbeat: Mutex<Option<Instant>>,
+}
+
+/// One epoch of another node's support for this node.
+#[derive(Debug)]
+pub(crate) struct ReceivedSupport {
+    pub(crate) epoch: u64,
+    until: AtomicU64,
+}
+
+/// The epochs to which a group's other voters have tied their votes.
+#[derive(Debug)]
+pub(crate) struct SupportQuorum {
+    pub(crate) supporters: Vec<Arc<ReceivedSupport>>,
+    /// Number of supporters that form a majority with the leader.
+    pub(crate) needed: usize,
+    /// If less than this is left, heartbeats are late, and the group renews its own lease.
+    pub(crate) margin: Duration,
+}
+
+impl StoreSupport {
+    /// Creates the state of a process. `incarnation` is the one in its heartbeats.
+    pub fn new(incarnation: u64, timing: LeaseTiming) -> Self {
+        // Incarnations may be consecutive, so spread their first epochs over all numbers.
+        let last_epoch = incarnation.wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        Self {
+            incarnation,
+            lease: Duration::from_millis(timing.lease_ms),
+            vote_promise: Duration::from_millis(timing.vote_promise_ms),
+            state: Mutex::new(SupportState { last_epoch, ..SupportState::default() }),
+        }
+    }
+
+    /// Records that the heartbeats with this sequence number are about to be sent.
+    pub(crate) fn sending(&self, sequence: u64, now: Instant) {
+        let sent = &mut self.state.lock().sent;
+        if sent.len() == MAX_UNECHOED {
+            sent.pop_front();
+        }
+        sent.push_back((sequence, now));
+    }
+
+    /// Returns the entries for a heartbeat to `node`. All values are 0 if there is nothing to echo.
+    pub(crate) fn echo(&self, node: NodeId) -> [Vouch; 3] {
+        let state = self.state.lock();
+        let (epoch, incarnation, sequence) = match state.given.get(&node) {
+            Some((given, incarnation, sequence)) => (given.epoch, *incarnation, *sequence),
+            None => (0, 0, 0),
+        };
+        [(EPOCH_ENTRY, epoch), (INCARNATION_ENTRY, incarnation), (SEQUENCE_ENTRY, sequence)]
+            .map(|(node, time_ms)| Vouch { node, time_ms })
+    }
+
+    /// Handles a heartbeat: extends the support for its sender, and records its echo.
+    pub(crate) fn on_heartbeat(&self, from: NodeId, heartbeat: &Beat, now: Instant) {
+        let entry =
+            |id: u64| heartbeat.vouches.iter().find(|it| it.node == id).map(|it| it.time_ms);
+        let Some(epoch) = entry(EPOCH_ENTRY) else { return };
+        let mut state = self.state.lock();
+        let given = match state.given.remove(&from) {
+            Some((given, ..)) if given.extend(now) => given,
+            Some(_) | None => {
+                state.last_epoch = state.last_epoch.wrapping_add(1).max(1);
+                Arc::new(GivenSupport {
+                    node: from,
+                    epoch: state.last_epoch,
+                    vote_promise: self.vote_promise,
+                    last_heartbeat: Mutex::new(Some(now)),
+                })
+            }
+        };
+        state.given.insert(from, (given, heartbeat.incarnation, heartbeat.sequence));
+
+        let echoed = entry(SEQUENCE_ENTRY)
+            .filter(|_| entry(INCARNATION_ENTRY) == Some(self.incarnation))
+            .and_then(|echoed| state.sent.iter().rfind(|(sequence, _)| *sequence == echoed));
+        let Some(until) = echoed.map(|(_, sent)| *sent + self.lease) else { return };
+        match state.received.get(&from) {
+            // A duplicate, or an echo that was reordered in transit.
+            Some(known) if known.until() >= until => {}
+            Some(known) if known.epoch == epoch => known.until.store(until.0, Ordering::Release),
+            Some(_) | None => {
+                let until = AtomicU64::new(until.0);
+                state.received.insert(from, Arc::new(ReceivedSupport { epoch, until }));
+            }
+        }
+    }
+
+    /// Returns the latest epoch given to `node`, which may be withdrawn.
+    pub(crate) fn given(&self, node: NodeId) -> Option<Arc<GivenSupport>> {
+        self.state.lock().given.get(&node).map(|(given, ..)| Arc::clone(given))
+    }
+
+    /// Returns this epoch of `node`'s support, if it is the latest one that was echoed.
+    pub(crate) fn received(&self, node: NodeId, epoch: u64) -> Option<Arc<ReceivedSupport>> {
+        self.state.lock().received.get(&node).filter(|known| known.epoch == epoch).cloned()
+    }
+}
+
+impl GivenSupport {
+    /// Returns the time of the last heartbeat while the epoch lasts. Withdraws the epoch if that
+    /// was a vote promise ago, so a result of `None` is final.
+    pub(crate) fn check(&self, now: Instant) -> Option<Instant> {
+        let mut last = self.last_heartbeat.lock();
+        *last = last.filter(|last| now.since(*last) < self.vote_promise);
+        *last
+    }
+
+    /// Records a heartbeat. Returns false if the epoch is withdrawn.
+    fn extend(&self, now: Instant) -> bool {
+        let mut last = self.last_heartbeat.lock();
+        *last = last.map(|last| last.max(now));
+        last.is_some()
+    }
+}
+
+impl ReceivedSupport {
+    /// Returns the local time before which the epoch is certainly not withdrawn. It only grows.
+    pub(crate) fn until(&self) -> Instant {
+        Instant(self.until.load(Ordering::Acquire))
+    }
+}
+
+impl SupportQuorum {
+    /// Returns the time until which enough supporters' epochs last; zero if there are too few.
+    pub(crate) fn until(&self) -> Instant {
+        let ends = || self.supporters.iter().map(|supporter| supporter.until());
+        let has_quorum = |end: &Instant| ends().filter(|other| other >= end).count() >= self.needed;
+        ends().filter(has_quorum).max().unwrap_or_default()
+    }
+}
+
+#[cfg(test)]
+#[path = "support_tests.rs"]
+#[allow(clippy::unwrap_used)]
+mod tests;

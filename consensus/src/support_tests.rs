@@ -1,0 +1,95 @@
+//! Tests the support between two nodes: extension, withdrawal, restarts and older releases.
+
+use super::*;
+
+const LEADER: NodeId = NodeId(1);
+const FOLLOWER: NodeId = NodeId(2);
+
+fn at(millis: u64) -> Instant {
+    Instant::from_millis(millis)
+}
+
+fn start(incarnation: u64) -> StoreSupport {
+    StoreSupport::new(incarnation, LeaseTiming { lease_ms: 400, vote_promise_ms: 600 })
+}
+
+/// Builds a heartbeat at `millis`, which is also its sequence number.
+fn heartbeat(from: &StoreSupport, to: NodeId, millis: u64) -> Beat {
+    from.sending(millis, at(millis));
+    let vouches = from.echo(to).to_vec();
+    Beat { incarnation: from.incarnation, sequence: millis, vouches, ..Beat::default() }
+}
+
+/// Sends a heartbeat at `millis` and delivers its echo 50 ms later. Returns the follower's epoch.
+fn exchange(leader: &StoreSupport, follower: &StoreSupport, millis: u64) -> u64 {
+    follower.on_heartbeat(LEADER, &heartbeat(leader, FOLLOWER, millis), at(millis + 10));
+    leader.on_heartbeat(FOLLOWER, &heartbeat(follower, LEADER, millis + 40), at(millis + 50));
+    follower.given(LEADER).unwrap().epoch
+}
+
+#[test]
+fn support_runs_from_the_send_time_of_the_echoed_heartbeat() {
+    let (leader, follower) = (start(10), start(20));
+    let epoch = exchange(&leader, &follower, 1_000);
+    let support = leader.received(FOLLOWER, epoch).unwrap();
+    assert_eq!(support.until(), at(1_400));
+    let late = heartbeat(&follower, LEADER, 1_060);
+    assert_eq!(exchange(&leader, &follower, 1_100), epoch);
+    leader.on_heartbeat(FOLLOWER, &late, at(1_300));
+    assert_eq!(support.until(), at(1_500));
+}
+
+#[test]
+fn a_withdrawn_epoch_is_never_extended() {
+    let (leader, follower) = (start(10), start(20));
+    let epoch = exchange(&leader, &follower, 1_000);
+    let support = leader.received(FOLLOWER, epoch).unwrap();
+    let given = follower.given(LEADER).unwrap();
+    assert_eq!(given.check(at(1_609)), Some(at(1_010)));
+    assert_eq!(given.check(at(1_610)), None);
+    // This heartbeat is timed before the withdrawal, as in a race between two threads.
+    let next = exchange(&leader, &follower, 1_590);
+    assert_ne!(next, epoch);
+    assert_eq!(given.check(at(1_620)), None);
+    assert_eq!(support.until(), at(1_400));
+    assert_eq!(leader.received(FOLLOWER, next).unwrap().until(), at(1_990));
+}
+
+#[test]
+fn a_restarted_follower_begins_a_new_epoch() {
+    let leader = start(10);
+    let epoch = exchange(&leader, &start(20), 1_000);
+    let support = leader.received(FOLLOWER, epoch).unwrap();
+    assert_ne!(exchange(&leader, &start(21), 1_100), epoch);
+    assert_eq!(support.until(), at(1_400));
+}
+
+#[test]
+fn a_restarted_leader_ignores_echoes_of_its_earlier_run() {
+    let follower = start(20);
+    let epoch = exchange(&start(10), &follower, 1_000);
+    let restarted = start(11);
+    restarted.sending(1_000, at(9_000));
+    restarted.on_heartbeat(FOLLOWER, &heartbeat(&follower, LEADER, 9_010), at(9_020));
+    assert!(restarted.received(FOLLOWER, epoch).is_none());
+}
+
+#[test]
+fn an_older_release_gets_no_support() {
+    let follower = start(20);
+    let heartbeat = Beat { incarnation: 10, sequence: 1, ..Beat::default() };
+    follower.on_heartbeat(LEADER, &heartbeat, at(1_000));
+    assert!(follower.given(LEADER).is_none());
+}
+
+#[test]
+fn a_quorum_lasts_as_long_as_enough_supporters() {
+    let until = |ends: &[u64], needed| {
+        let support = |end: &u64| ReceivedSupport { epoch: 1, until: AtomicU64::new(*end) };
+        let supporters = ends.iter().map(support).map(Arc::new).collect();
+        SupportQuorum { supporters, needed, margin: Duration::ZERO }.until().0
+    };
+    assert_eq!(until(&[5, 9], 1), 9);
+    assert_eq!(until(&[5, 9, 7, 3], 2), 7);
+    assert_eq!(until(&[9], 2), 0);
+}
