@@ -79,6 +79,7 @@ impl Bench {
             self.applied += tokens as u64;
             let (index, term) = (last.index, last.term);
             process.multi_raft.step(RaftEvent::Applied { group: task.group, index, term }, now);
+            process.multi_raft.apply_finished(task.group);
         }
         process.raft_seconds += (collected - began) + (cpu() - written);
         process.engine_seconds += written - collected;

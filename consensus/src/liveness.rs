@@ -38,8 +38,8 @@ use crate::view::QuiescentPeriod;
 
 /// Interval between liveness heartbeats.
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
-/// Heartbeats stop if a worker makes no progress for this long. It is blocked on the disk or hung,
-/// so the groups that it leads must not appear alive.
+/// Heartbeats stop if a worker begins no turn for this long. It or its disk is hung, so the groups
+/// that it leads must not appear alive.
 pub const STALL_TIMEOUT: Duration = Duration::from_millis(300);
 /// How long heartbeats are sent to a node after it announced quiescent groups with a member here.
 const RESPOND_FOR: Duration = Duration::from_secs(2);

@@ -335,6 +335,7 @@ impl Store {
             incarnation: self.joiner.incarnation,
             workers: self.config.effective_raft_workers(),
             mailbox_bytes: self.config.mailbox_bytes(),
+            hang_timeout: quorate_consensus::worker::STORE_HANG_TIMEOUT,
             raft: self.config.raft.clone(),
             snapshots: self.config.snapshot.clone(),
         };

@@ -109,9 +109,11 @@ impl<T> RaftGroup<T> {
             return false;
         }
         let is_pledged = self.tick_pledge(context, effects);
-        let waits = !self.is_leader() && !self.is_only_voter() && !self.may_vote(context);
-        if waits && self.node.raft.election_elapsed + 1 >= self.timeout {
-            // This tick would start an election, which the vote promise forbids, so skip it.
+        let may_campaign = !self.is_writing() && (self.is_only_voter() || self.may_vote(context));
+        let would_campaign =
+            !self.is_leader() && self.node.raft.election_elapsed + 1 >= self.timeout;
+        if self.pauses_election_timer() || (would_campaign && !may_campaign) {
+            // Skip the tick. A campaign must wait for the vote promise and for the log's fsync.
             return !self.reads.is_idle();
         }
         self.node.tick();
@@ -267,7 +269,7 @@ impl<T> RaftGroup<T> {
     }
 
     /// Returns true if the peer is known to have the commit index of the last membership change. A
-    /// peer applies its committed entries before it processes further messages.
+    /// peer applies its committed entries before it campaigns for a transfer.
     fn knows_members(&self, peer: PeerId) -> bool {
         let raft = &self.node.raft;
         raft.prs().get(peer.0).is_some_and(|it| it.committed_index >= raft.pending_conf_index)

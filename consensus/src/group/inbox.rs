@@ -125,6 +125,8 @@ impl<T> RaftGroup<T> {
         if !is_stale && (self.quiescence.is_quiescent() || !is_heartbeat) {
             self.wake();
         }
+        self.limit_to_durable(&mut message);
+        let Some(message) = self.defer_transfer(message, context.now) else { return };
         let sender = (message.from, message.term);
         if let Err(error) = self.step_raft(message) {
             tracing::debug!(group = %self.id, %error, "raft rejected a message");

@@ -40,6 +40,11 @@ impl<T> RaftGroup<T> {
         self.installing.is_some() || self.node.raft.raft_log.unstable_snapshot().is_some()
     }
 
+    /// Returns true once the snapshot has been passed to the state machine.
+    pub(crate) fn has_install_in_flight(&self) -> bool {
+        self.installing.is_some()
+    }
+
     /// Keeps the staged file of a snapshot message if raft-rs accepted the snapshot, and otherwise
     /// requests its removal. Call it after stepping the message.
     pub(super) fn keep_or_discard(&mut self, staged: StagedSnapshot, effects: &mut Effects<T>) {
@@ -63,6 +68,7 @@ impl<T> RaftGroup<T> {
         effects: &mut Effects<T>,
     ) {
         assert!(self.installing.is_none(), "{} installs two snapshots at once", self.id);
+        assert!(!self.is_applying(), "{} accepted a snapshot while applying", self.id);
         self.clear_divergence();
         let meta = ready.snapshot().get_metadata();
         let (index, term, conf) = (meta.index, meta.term, meta.get_conf_state().clone());

@@ -2,7 +2,7 @@
 //!
 //! [`RaftGroup`] owns the leader lease, the ReadIndex queue, quiescence, staggered elections, the
 //! vote promise and log truncation. It never sends, writes or applies: [`RaftGroup::collect`]
-//! returns these as effects. At most one write is in flight between two calls of it.
+//! returns these as effects.
 //!
 //! This file has the group's state and the entry points for requests. The rest is divided by
 //! subject:
@@ -11,6 +11,7 @@
 //! |---|---|
 //! | Incoming messages: validation, and stepping raft-rs | `inbox.rs` |
 //! | Effects: proposing, starting reads, publishing the lease, raft-rs's `Ready` | `ready.rs` |
+//! | Writes and applies in flight, and what waits for them | `pending_io.rs` |
 //! | Ticks, elections, the vote promise, leadership transfer | `elections.rs` |
 //! | Membership changes | `members.rs` |
 //! | Quiescence of an idle group | `quiescence.rs` |
@@ -41,6 +42,7 @@ mod lease;
 mod log;
 mod members;
 mod message;
+mod pending_io;
 mod progress;
 mod proposals;
 mod quiescence;
@@ -76,6 +78,7 @@ pub(crate) use leader_probe::unknown_follower_response;
 use lease::LeaderLease;
 use log::GroupLog;
 pub(crate) use message::{MERGED, WAKE};
+use pending_io::PendingIo;
 use proposals::Proposals;
 use quiescence::Quiescence;
 use reads::ReadQueue;
@@ -152,9 +155,7 @@ pub(crate) struct RaftGroup<T> {
     diverged_in: Option<u64>,
     /// The index of each snapshot in flight, by receiver.
     transfers: BTreeMap<u64, u64>,
-    /// Messages held until the write in flight is durable, and the number of its `Ready`.
-    held: Vec<Envelope>,
-    writing: Option<u64>,
+    io: PendingIo<T>,
     /// The highest read index returned to a follower. The response may overtake the entries, in
     /// which case the follower's reads wait for the next append.
     max_read_index_sent: u64,
@@ -217,7 +218,7 @@ impl<T> RaftGroup<T> {
             // after a rejected probe the follower then acknowledges entries it never got.
             batch_append: false,
             max_uncommitted_size: options.max_uncommitted_bytes,
-            max_committed_size_per_ready: options.max_append_bytes * 4,
+            max_committed_size_per_ready: options.max_apply_bytes(),
             ..raft::Config::default()
         };
         let node = RawNode::new(&config, log, logger).map_err(|error| EngineError::Corrupt {
@@ -250,8 +251,7 @@ impl<T> RaftGroup<T> {
             rebuilds,
             diverged_in: None,
             transfers: BTreeMap::new(),
-            held: Vec::new(),
-            writing: None,
+            io: PendingIo::new(),
             max_read_index_sent: 0,
             safe_truncate: 0,
             is_log_damaged: false,
@@ -417,6 +417,8 @@ impl<T> RaftGroup<T> {
         let mut refuse = |token, refusal| effects.replies.push((token, Reply::Refused(refusal)));
         self.proposals.drain_queued(|token| refuse(token, RaftRefusal::NoGroup));
         self.proposals.drain_proposed(|token| refuse(token, RaftRefusal::Undetermined));
+        let unapplied = self.io.to_apply.drain(..).flat_map(|entry| entry.tokens);
+        unapplied.for_each(|token| refuse(token, RaftRefusal::Undetermined));
         self.reads.drain(|token| refuse(token, RaftRefusal::NoGroup));
         effects.discards.extend(self.incoming.take().map(|staged| staged.id));
     }

@@ -151,7 +151,7 @@ impl<T> RaftGroup<T> {
         self.node.mut_store().shrink_tail(applied);
         self.node.raft.maybe_free_inflight_buffers();
         self.proposals.shrink();
-        self.held = Vec::new();
+        self.io.shrink();
         // Every member that agreed has applied the whole log.
         self.peer_applied.clear();
     }
@@ -172,7 +172,7 @@ impl<T> RaftGroup<T> {
             && raft.raft_log.committed == envelope.index
             && log.applied_index() == envelope.index
             && self.reads.is_idle()
-            && self.writing.is_none()
+            && !self.is_writing()
             && !self.is_installing();
         if !agrees {
             return;

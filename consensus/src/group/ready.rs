@@ -7,10 +7,9 @@ use raft::Error;
 use raft::eraftpb::{Entry, EntryType, HardState, Message, MessageType};
 use raft::prelude::Ready;
 
+use super::pending_io::PendingWrite;
 use super::{GroupContext, GroupLog, RaftGroup, UNCOMMITTED, message};
-use crate::multi_raft::{
-    ApplyTask, CommittedEntry, Effects, OutgoingMessage, Plane, RaftRefusal, Reply,
-};
+use crate::multi_raft::{CommittedEntry, Effects, OutgoingMessage, Plane, RaftRefusal, Reply};
 use crate::time::Instant;
 
 /// The lease is renewed when `1 / RENEW_DIVISOR` of it is left.
@@ -20,22 +19,19 @@ pub(crate) const RENEW_DIVISOR: u32 = 2;
 const COMMIT_STEP: u64 = 16;
 
 impl<T> RaftGroup<T> {
-    /// Collects the group's effects. Must not be called while a write of the group is in flight.
-    /// Returns true if the write must be synced.
+    /// Collects the group's effects. `batch` becomes the worker's write number `write`. Returns true
+    /// if it must be synced.
     pub(crate) fn collect(
         &mut self,
+        write: u64,
         context: &GroupContext<'_>,
         effects: &mut Effects<T>,
         batch: &mut WriteBatch,
     ) -> bool {
-        assert!(
-            self.writing.is_none(),
-            "{}: only one write may be in flight, or writes could become durable out of order",
-            self.id
-        );
         if self.installing.is_some() {
             return false;
         }
+        self.resume_transfer(context);
         self.propose_queued(context, effects);
         // Process confirmations first, so that a late response is not treated as lost.
         self.confirm_reads();
@@ -45,9 +41,13 @@ impl<T> RaftGroup<T> {
         self.confirm_reads();
         let mut sync = false;
         if self.node.has_ready() {
+            // While the state machine is busy, load as few further entries as raft-rs allows.
+            let max_bytes = if self.is_applying() { 0 } else { context.options.max_apply_bytes() };
+            self.node.raft.set_max_committed_size_per_ready(max_bytes);
             let ready = self.node.ready();
-            sync = self.handle_ready(ready, effects, batch);
+            sync = self.handle_ready(write, ready, effects, batch);
         }
+        self.start_apply(effects);
         let applied = self.node.store().applied_index();
         self.reads.ready(applied, |token| {
             effects.replies.push((token, Reply::ReadAt(LogIndex(applied))));
@@ -59,22 +59,8 @@ impl<T> RaftGroup<T> {
 
     /// Returns true if [`RaftGroup::collect`] has more effects to return.
     pub(crate) fn has_more(&self) -> bool {
-        self.writing.is_none() && self.installing.is_none() && self.node.has_ready()
-    }
-
-    /// Returns true if the group is waiting for [`RaftGroup::persisted`].
-    pub(crate) fn is_writing(&self) -> bool {
-        self.writing.is_some()
-    }
-
-    /// Marks the write in flight as durable, and sends the messages held for it.
-    pub(crate) fn persisted(&mut self, effects: &mut Effects<T>) {
-        for envelope in std::mem::take(&mut self.held) {
-            self.send(envelope, effects);
-        }
-        if let Some(number) = self.writing.take() {
-            self.node.on_persist_ready(number);
-        }
+        let has_messages = !self.node.raft.msgs.is_empty();
+        self.installing.is_none() && (has_messages || !self.is_applying()) && self.node.has_ready()
     }
 
     fn propose_queued(&mut self, context: &GroupContext<'_>, effects: &mut Effects<T>) {
@@ -159,12 +145,15 @@ impl<T> RaftGroup<T> {
 
     fn handle_ready(
         &mut self,
+        write: u64,
         mut ready: Ready,
         effects: &mut Effects<T>,
         batch: &mut WriteBatch,
     ) -> bool {
         self.note_leader(effects);
         self.stagger();
+        let changes_vote = ready.hs().is_some_and(|it| ready_changes_vote(self.node.store(), it));
+        let sent_before = effects.send.len();
         for message in ready.take_messages() {
             if message.msg_type == MessageType::MsgReadIndexResp {
                 self.max_read_index_sent = self.max_read_index_sent.max(message.index);
@@ -174,6 +163,12 @@ impl<T> RaftGroup<T> {
                 self.view.revoke();
             }
             self.send_raft(message, effects);
+        }
+        // A sole voter leads before its term is durable. If it crashed, it could write other
+        // entries in that term, so its learners must not get any yet.
+        let mut held_envelopes = Vec::new();
+        if changes_vote || self.io.is_saving_vote() {
+            held_envelopes.extend(effects.send.drain(sent_before..).map(|sent| sent.envelope));
         }
         let number = ready.number();
         let sync = ready.must_sync();
@@ -188,7 +183,7 @@ impl<T> RaftGroup<T> {
         self.node.mut_store().append(entries, batch);
         if let Some(hard) = ready.hs() {
             self.view.set_committed(LogIndex(hard.commit));
-            if sync && ready_changes_vote(self.node.store(), hard) {
+            if changes_vote {
                 let hard = hard.clone();
                 self.node.mut_store().set_hard_state(hard, batch);
             } else {
@@ -204,26 +199,32 @@ impl<T> RaftGroup<T> {
         }
         let committed = ready.take_committed_entries();
         self.node.advance_append_async(ready);
-        self.apply(committed, effects);
-        let held = held.into_iter().map(|message| message::pack(self.id, message));
+        self.queue_for_apply(committed, effects);
         if wrote {
-            self.held = held.collect();
-            self.writing = Some(number);
-        } else {
-            self.node.on_persist_ready(number);
-            let held: Vec<Envelope> = held.collect();
-            for envelope in held {
-                self.send(envelope, effects);
+            let held = Vec::new();
+            let write = PendingWrite { number: write, ready: number, changes_vote, held };
+            self.io.writes.push_back(write);
+        }
+        for message in held {
+            let waits = self.is_writing() && depends_on_log(message.msg_type);
+            let envelope = message::pack(self.id, message);
+            if waits { held_envelopes.push(envelope) } else { self.send(envelope, effects) }
+        }
+        match self.io.writes.back_mut() {
+            Some(last) => {
+                last.ready = number;
+                last.held.append(&mut held_envelopes);
             }
+            None => self.node.on_persist_ready(number),
         }
         sync
     }
 
-    fn apply(&mut self, committed: Vec<Entry>, effects: &mut Effects<T>) {
+    fn queue_for_apply(&mut self, committed: Vec<Entry>, effects: &mut Effects<T>) {
         let Some(last) = committed.last().map(|entry| entry.index) else { return };
         self.lease.committed(last);
         let not_leader = RaftRefusal::NotLeader { leader: self.leader() };
-        let mut entries = Vec::with_capacity(committed.len());
+        self.io.to_apply.reserve_exact(committed.len());
         for entry in committed {
             let tokens = self.proposals.committed(entry.index, entry.term, |token| {
                 // Another leader's entry overwrote this one, so it can never commit.
@@ -233,7 +234,7 @@ impl<T> RaftGroup<T> {
                 EntryType::EntryNormal => (entry.data, false),
                 EntryType::EntryConfChange | EntryType::EntryConfChangeV2 => (entry.context, true),
             };
-            entries.push(CommittedEntry {
+            self.io.to_apply.push(CommittedEntry {
                 index: LogIndex(entry.index),
                 term: Term(entry.term),
                 data,
@@ -241,7 +242,6 @@ impl<T> RaftGroup<T> {
                 tokens,
             });
         }
-        effects.apply.push(ApplyTask { group: self.id, entries });
     }
 
     fn send_raft(&self, mut message: Message, effects: &mut Effects<T>) {
@@ -324,6 +324,12 @@ impl<T> RaftGroup<T> {
             effects.replies.push((token, Reply::Refused(RaftRefusal::Undetermined)));
         });
     }
+}
+
+/// Returns false for the messages of a follower that promise nothing about its disk. raft-rs would
+/// hold them too, which makes leases and reads depend on the follower's fsyncs.
+fn depends_on_log(kind: MessageType) -> bool {
+    !matches!(kind, MessageType::MsgHeartbeatResponse | MessageType::MsgReadIndex)
 }
 
 fn ready_changes_vote(log: &GroupLog, hard: &HardState) -> bool {

@@ -306,15 +306,15 @@ pub struct LeaderChange {
     pub is_local: bool,
 }
 
-/// The effects of a worker's groups, to be executed in the order of
-/// [`TurnStep`](crate::worker::TurnStep). At most one write is in flight.
+/// The effects of a worker's groups. [`crate::worker`] defines the order of their execution.
 #[derive(Debug)]
 pub struct Effects<T> {
     /// Messages that may be sent immediately, in parallel with the write.
     pub send: Vec<OutgoingMessage>,
     /// Completed requests.
     pub replies: Vec<(T, Reply)>,
-    /// Committed entries: already durable on a majority and in the local log.
+    /// Committed entries: already durable on a majority and in the local log. Call
+    /// [`crate::multi_raft::MultiRaft::apply_finished`] for each task afterwards.
     pub apply: Vec<ApplyTask<T>>,
     /// Snapshots to produce.
     pub snapshots: Vec<SnapshotRequest>,

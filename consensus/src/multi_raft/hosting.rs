@@ -1,5 +1,7 @@
 //! Creates and destroys groups, routes their messages, and applies membership changes.
 
+use std::collections::btree_map::Entry;
+
 use quorate_proto::wire::peer::Envelope;
 use quorate_proto::{NodeId, PeerId, RegionId};
 
@@ -60,13 +62,22 @@ impl<T> MultiRaft<T> {
 
     pub(super) fn create(&mut self, new: NewGroup, now: Instant) {
         let id = new.group;
+        let earlier = self.to_create.iter().rev().find(|(waiting, _)| waiting.group == id);
+        let mut last_write = earlier.map_or(0, |(_, write)| *write);
+        let is_queued = earlier.is_some();
         if let Some(known) = self.groups.get(&id) {
-            if known.is_initialised() || new.members.is_empty() {
+            if known.is_initialised() || known.has_install_in_flight() || new.members.is_empty() {
                 return;
             }
-            // A split created the group while its empty peer waited for a snapshot. Term and vote
-            // are in the engine, and unpersisted state was never sent to another peer.
+            // A split created the group while its empty peer waited for a snapshot. The new peer
+            // loads that peer's term and vote from the engine, once they are written.
+            if known.is_writing() {
+                last_write = self.writes;
+            }
             self.close(id);
+        }
+        if is_queued || !self.is_settled(id, last_write) {
+            return self.to_create.push((new, last_write));
         }
         let context = context(&self.options, &self.nodes, &self.shared, now);
         let engine = self.engine.clone();
@@ -87,11 +98,39 @@ impl<T> MultiRaft<T> {
         }
     }
 
+    /// Returns true if no queued job changes the group's stored state, given its last log write.
+    pub(super) fn is_settled(&self, group: RegionId, last_write: u64) -> bool {
+        last_write <= self.written && !self.deleting.contains_key(&group)
+    }
+
+    /// Creates the groups whose stored state has settled.
+    pub(super) fn create_waiting(&mut self, now: Instant) {
+        for (new, last_write) in std::mem::take(&mut self.to_create) {
+            if self.is_settled(new.group, last_write) {
+                self.create(new, now);
+            } else {
+                self.to_create.push((new, last_write));
+            }
+        }
+    }
+
+    /// Reports that the state machine has handled one of [`Effects::destroyed`](super::Effects).
+    pub fn deleted(&mut self, group: RegionId) {
+        if let Entry::Occupied(mut queued) = self.deleting.entry(group) {
+            *queued.get_mut() -= 1;
+            if *queued.get() == 0 {
+                queued.remove();
+            }
+        }
+    }
+
     /// Stops hosting a peer permanently.
     pub(super) fn destroy(&mut self, id: RegionId, peer: PeerId) {
         if self.groups.get(&id).is_none_or(|group| group.peer() == peer) {
             self.close(id);
-            self.destroyed.push((id, peer));
+            self.to_create.retain(|(new, _)| (new.group, new.peer) != (id, peer));
+            *self.deleting.entry(id).or_default() += 1;
+            self.pending.destroyed.push((id, peer));
         }
     }
 

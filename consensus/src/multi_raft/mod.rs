@@ -2,9 +2,9 @@
 //!
 //! A [`MultiRaft`] owns the groups of one Raft worker. [`MultiRaft::step`] handles one event.
 //! [`MultiRaft::collect`] gathers the effects of all touched groups and merges their writes into
-//! one batch. [`MultiRaft::persisted`] reports that batch as durable. At most one write is in
-//! flight; until it is durable, events may be stepped but no group is collected. [`crate::worker`]
-//! defines the order in which the effects are executed.
+//! one batch. [`MultiRaft::persisted`] reports such batches as durable, in order. Groups keep
+//! running while their writes and applies are in flight. [`crate::worker`] defines the order in
+//! which the effects are executed.
 //!
 //! Idle groups cost nothing: a tick visits only groups that are awake, and one liveness heartbeat
 //! per pair of nodes covers all quiescent ones.
@@ -18,7 +18,7 @@ mod parked;
 mod unknown_peer;
 mod waking;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 
 pub use api::{
@@ -63,12 +63,18 @@ pub struct MultiRaft<T> {
     to_wake: BTreeMap<RegionId, WakeReason>,
     resync: ResyncQueue,
     parked: Parked,
-    /// Destroyed peers, reported after the write in flight, which may include their records.
-    destroyed: Vec<(RegionId, PeerId)>,
+    /// The number of queued deletions of each group's stored state.
+    deleting: BTreeMap<RegionId, usize>,
+    /// Groups to create once the state of their previous peer is settled: it is deleted, or the
+    /// write with this number is durable.
+    to_create: Vec<(NewGroup, u64)>,
     /// Effects produced by `step`, which the next `collect` returns.
     pending: Effects<T>,
-    writing: Option<(u64, Vec<RegionId>)>,
+    /// The writes in flight, with the groups that wait for each.
+    writing: VecDeque<(u64, Vec<RegionId>)>,
+    /// The numbers of the last issued and the last durable write.
     writes: u64,
+    written: u64,
     ticks: u64,
     failed: Option<EngineError>,
 }
@@ -110,10 +116,12 @@ impl<T> MultiRaft<T> {
             to_wake: BTreeMap::new(),
             resync: ResyncQueue::default(),
             parked: Parked::default(),
-            destroyed: Vec::new(),
+            deleting: BTreeMap::new(),
+            to_create: Vec::new(),
             pending: Effects::default(),
-            writing: None,
+            writing: VecDeque::new(),
             writes: 0,
+            written: 0,
             ticks: 0,
             failed: None,
         }
@@ -207,13 +215,11 @@ impl<T> MultiRaft<T> {
         }
     }
 
-    /// Returns the pending effects. Groups are not collected while a write is in flight.
+    /// Returns the pending effects.
     pub fn collect(&mut self, now: Instant) -> Effects<T> {
+        self.create_waiting(now);
         let mut effects = std::mem::take(&mut self.pending);
-        if self.writing.is_some() {
-            return effects;
-        }
-        effects.destroyed.append(&mut self.destroyed);
+        let number = self.writes + 1;
         let context = context(&self.options, &self.nodes, &self.shared, now);
         let mut batch = WriteBatch::new();
         let mut sync = false;
@@ -224,7 +230,7 @@ impl<T> MultiRaft<T> {
             let Some(group) = self.groups.get_mut(&id) else { continue };
             group.touched = false;
             let before = effects.send.len();
-            sync |= group.collect(&context, &mut effects, &mut batch);
+            sync |= group.collect(number, &context, &mut effects, &mut batch);
             if group.is_writing() {
                 let durable = group.durable_index();
                 assert!(
@@ -233,6 +239,8 @@ impl<T> MultiRaft<T> {
                         .any(|message| acknowledges_unpersisted(message, durable)),
                     "{id} sent a vote or acknowledgement before it was durable"
                 );
+            }
+            if group.waits_for_write(number) {
                 writing.push(id);
             } else if group.has_more() {
                 group.touched = true;
@@ -243,33 +251,52 @@ impl<T> MultiRaft<T> {
             }
         }
         if !batch.is_empty() || !writing.is_empty() {
-            self.writes += 1;
-            self.writing = Some((self.writes, writing));
-            effects.persist = Some(PersistTask { number: self.writes, batch, sync });
+            self.writes = number;
+            self.writing.push_back((number, writing));
+            effects.persist = Some(PersistTask { number, batch, sync });
         }
         effects
     }
 
-    /// Reports that the write in flight, which must have this number, is durable.
+    /// Reports that all writes up to this number are durable.
     pub fn persisted(&mut self, number: u64) {
-        let writing = self.writing.take();
-        let Some((_, groups)) = writing.filter(|(writing, _)| *writing == number) else {
-            panic!("write {number} was reported durable but is not in flight");
-        };
-        self.pending.send.reserve(groups.len());
-        self.touched.reserve(groups.len());
-        for id in groups {
-            if let Some(group) = self.groups.get_mut(&id) {
-                group.persisted(&mut self.pending);
-                touch(&mut self.touched, group);
+        assert!(
+            (self.written + 1..=self.writes).contains(&number),
+            "write {number} was reported durable but is not in flight"
+        );
+        self.written = number;
+        while self.writing.front().is_some_and(|(write, _)| *write <= number)
+            && let Some((_, groups)) = self.writing.pop_front()
+        {
+            self.pending.send.reserve(groups.len());
+            self.touched.reserve(groups.len());
+            for id in groups {
+                if let Some(group) = self.groups.get_mut(&id) {
+                    group.persisted(number, &mut self.pending);
+                    touch(&mut self.touched, group);
+                }
             }
         }
     }
 
+    /// Reports that the state machine has finished with the group's last [`ApplyTask`].
+    pub fn apply_finished(&mut self, group: RegionId) {
+        if let Some(group) = self.groups.get_mut(&group) {
+            group.apply_finished();
+            touch(&mut self.touched, group);
+        }
+    }
+
+    /// Returns true if the group has committed entries on their way through the state machine.
+    pub(crate) fn is_applying(&self, group: RegionId) -> bool {
+        self.groups.get(&group).is_some_and(RaftGroup::is_applying)
+    }
+
     /// Returns true if [`MultiRaft::collect`] may return effects.
     pub fn has_work(&self) -> bool {
-        let idle = self.touched.is_empty() && self.pending.is_idle() && self.destroyed.is_empty();
-        self.writing.is_none() && !idle
+        !self.touched.is_empty()
+            || !self.pending.is_idle()
+            || self.to_create.iter().any(|(new, write)| self.is_settled(new.group, *write))
     }
 
     /// Returns true if the group still needs this snapshot to be sent.

@@ -40,6 +40,8 @@ struct MailQueue<T> {
     commands: usize,
     messages: usize,
     sleeping: bool,
+    /// Set by [`Mailbox::interrupt`].
+    is_interrupted: bool,
     closed: bool,
 }
 
@@ -73,6 +75,7 @@ impl<T> Mailbox<T> {
             commands: 0,
             messages: 0,
             sleeping: false,
+            is_interrupted: false,
             closed: false,
         };
         Self { queue: Mutex::new(queue), arrived: Condvar::new(), max_bytes }
@@ -139,15 +142,21 @@ impl<T> Mailbox<T> {
         }
     }
 
+    /// Makes the current or the next [`Mailbox::take`] return without waiting.
+    pub(super) fn interrupt(&self) {
+        self.queue.lock().is_interrupted = true;
+        self.arrived.notify_one();
+    }
+
     /// Swaps all queued items into `empty`. If there are none, waits for up to `wait`.
     pub(super) fn take(&self, empty: &mut Vec<WorkerMsg<T>>, wait: Option<Duration>) {
         let mut queue = self.queue.lock();
-        if let Some(wait) = wait.filter(|_| queue.msgs.is_empty()) {
+        if let Some(wait) = wait.filter(|_| queue.msgs.is_empty() && !queue.is_interrupted) {
             queue.sleeping = true;
             self.arrived.wait_for(&mut queue, wait);
             queue.sleeping = false;
         }
-        (queue.commands, queue.messages) = (0, 0);
+        (queue.commands, queue.messages, queue.is_interrupted) = (0, 0, false);
         std::mem::swap(&mut queue.msgs, empty);
     }
 

@@ -1,6 +1,6 @@
 //! The production shell: worker threads, streams between processes, snapshots.
 //!
-//! A [`Node`] runs each [worker](crate::worker) on its own thread, with the real engine, network
+//! A [`Node`] runs each [worker](crate::worker) on its own threads, with the real engine, network
 //! and clock. It contains no protocol logic.
 
 mod api;
@@ -20,6 +20,7 @@ mod snapshot_sender;
 mod watchdog;
 mod witness;
 mod worker;
+mod worker_slot;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -56,13 +57,13 @@ use crate::multi_raft::{GroupMember, MultiRaft, NewGroup, RaftEvent, RaftOptions
 use crate::quiescence::QuiescentGroups;
 use crate::support::StoreSupport;
 use crate::view::QuiescentPeriod;
-use crate::worker::Worker;
+use crate::worker::{DiskLimits, Worker};
 use heartbeats::{Heartbeats, send_heartbeats};
 use links::{Links, NodeIdentity};
 use mailbox::{Mailbox, Mailboxes};
 use snapshot_receiver::SnapshotReceiver;
 use snapshot_sender::SnapshotSender;
-use worker::{WorkerContext, WorkerStatus};
+use worker::{RunningWorker, WorkerContext, WorkerStatus};
 
 /// The options of a [`Node`].
 #[derive(Debug, Clone)]
@@ -73,13 +74,15 @@ pub struct NodeOptions {
     pub cluster_id: u64,
     /// Identifies this run. Must differ at every start.
     pub incarnation: u64,
-    /// Number of Raft worker threads. One is enough for up to four cores.
+    /// Number of Raft workers. One is enough for up to four cores.
     pub workers: usize,
     /// Maximum bytes of commands queued for one worker, and likewise of messages with entries.
     /// Beyond it, commands are rejected as busy and such messages are dropped (Raft resends them).
     /// Messages without entries get the same amount again, and the batch being processed is extra,
     /// so the worst case is six times this value.
     pub mailbox_bytes: usize,
+    /// See [`DiskLimits::hang_timeout`].
+    pub hang_timeout: Duration,
     /// Raft settings.
     pub raft: RaftOptions,
     /// Snapshot transfer settings.
@@ -193,7 +196,7 @@ impl<T: Send + 'static> Node<T> {
         let mut threads = Vec::new();
         for (number, groups) in parts.into_iter().enumerate() {
             let worker_status = Arc::new(WorkerStatus::default());
-            worker_status.record_progress(now);
+            worker_status.record_turn(now, None);
             worker_statuses.push(worker_status.clone());
             let mut multi_raft = MultiRaft::new(
                 options.raft.clone(),
@@ -205,40 +208,53 @@ impl<T: Send + 'static> Node<T> {
             multi_raft.share_quiescent_groups(quiescent.clone());
             multi_raft.share_support(support.clone());
             let tick = Duration::from_millis(options.raft.tick_ms);
-            let context = WorkerContext {
-                number,
-                mailboxes: mailboxes.clone(),
-                engine: engine.clone(),
-                machine: machine.clone(),
-                replies: replies.clone(),
-                links: links.clone(),
-                sender: sender.clone(),
-                counters: counters.clone(),
-                worker_status,
+            let limits = DiskLimits {
+                hang_timeout: options.hang_timeout,
+                backlog_bytes: options.mailbox_bytes,
             };
-            let (report, mailboxes) = (report.clone(), mailboxes.clone());
-            threads.push(std::thread::Builder::new().name(format!("raft-{number}")).spawn(
-                move || {
+            let slot = Arc::new(worker::Slot::new());
+            // The first thread opens the groups.
+            let mut to_open = Some((multi_raft, groups));
+            for _ in 0..worker::THREADS {
+                let context = WorkerContext {
+                    number,
+                    mailboxes: mailboxes.clone(),
+                    engine: engine.clone(),
+                    machine: machine.clone(),
+                    replies: replies.clone(),
+                    links: links.clone(),
+                    sender: sender.clone(),
+                    counters: counters.clone(),
+                    worker_status: worker_status.clone(),
+                };
+                let (report, mailboxes, slot) = (report.clone(), mailboxes.clone(), slot.clone());
+                let to_open = to_open.take();
+                let thread = std::thread::Builder::new().name(format!("raft-{number}"));
+                threads.push(thread.spawn(move || {
                     // A panic leaves groups in an unknown state, so it is as fatal as an engine
                     // failure.
                     let run = std::panic::AssertUnwindSafe(|| {
-                        for group in groups {
-                            multi_raft.step(RaftEvent::Create(Box::new(group)), clock::now());
+                        if let Some((mut multi_raft, groups)) = to_open {
+                            for group in groups {
+                                multi_raft.step(RaftEvent::Create(Box::new(group)), clock::now());
+                            }
+                            let worker = Worker::new(multi_raft, tick, limits, clock::now());
+                            slot.put(RunningWorker::new(worker), false);
                         }
-                        let worker = Worker::new(multi_raft, tick, clock::now());
-                        worker::run(worker, &mailboxes.workers[number], context)
+                        worker::run(&slot, &mailboxes.workers[number], context)
                     });
                     let outcome = std::panic::catch_unwind(run).unwrap_or_else(|_| {
                         let during = format!("running raft worker {number}");
                         let reason = "the thread panicked; see the log for details".to_owned();
                         Err(EngineError::Fatal { during, reason })
                     });
+                    slot.close();
                     if let Err(error) = outcome {
                         report.send_replace(Some(Arc::new(error)));
                     }
                     mailboxes.close(number);
-                },
-            )?);
+                })?);
+            }
         }
         runtime.spawn(send_heartbeats(
             heartbeats.clone(),

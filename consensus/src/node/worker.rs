@@ -1,9 +1,8 @@
-//! The thread of a Raft worker: drains the mailbox and executes the steps of each turn.
+//! The threads of a Raft worker, which run its turns and its disk jobs.
 //!
-//! The same thread writes the log and applies entries. On a small machine this causes fewer
-//! wake-ups than a pipeline of three threads. While it waits for an fsync its mailbox fills, which
-//! yields group commit. It sleeps only when it has no work. [`crate::worker`] defines the steps and
-//! their order.
+//! Any of them can do either; `worker_slot` decides which does what. While the disk is fast, one
+//! thread does everything, which causes the fewest wake-ups, and its mailbox fills during an fsync.
+//! [`crate::worker`] defines the turns and jobs.
 
 use std::ops::DerefMut;
 use std::sync::Arc;
@@ -18,18 +17,26 @@ use quorate_proto::{NodeId, RegionId};
 use super::links::Links;
 use super::mailbox::{Mailbox, Mailboxes};
 use super::snapshot_sender::SnapshotSender;
+use super::worker_slot::{JobSpeed, WorkerSlot};
 use super::{NodeCounters, RaftCallbacks, StateMachine, clock};
 use crate::multi_raft::{
     LeaderChange, OutgoingMessage, RaftEvent, Reply, SnapshotRequest, UnknownPeer,
 };
 use crate::snapshot::{SendTicket, SnapshotSource};
 use crate::time::Instant;
-use crate::worker::{Environment, TurnStep, Worker, WorkerMsg};
+use crate::worker::{DiskJob, Environment, JobOutcome, TurnStep, Worker, WorkerMsg};
+
+/// The threads of one worker: one for each lane of disk jobs, and one for its turns.
+pub(super) const THREADS: usize = 3;
+/// How often a worker with a hung job checks whether it has finished.
+const HUNG_POLL: Duration = Duration::from_millis(20);
 
 /// The status that a worker publishes to the rest of the node.
 #[derive(Default)]
 pub(super) struct WorkerStatus {
-    /// When the worker last made progress.
+    /// When the worker last began a turn.
+    last_turn: AtomicU64,
+    /// When the worker's oldest running job started, or its last turn began if there is none.
     pub(super) last_progress: AtomicU64,
     /// Whether the worker has opened its groups, which can be slow even on a healthy disk.
     pub(super) has_started: AtomicBool,
@@ -56,24 +63,106 @@ pub(super) struct WorkerContext<M: StateMachine> {
     pub(super) worker_status: Arc<WorkerStatus>,
 }
 
-/// Runs a worker until it is stopped or the engine fails.
+/// A worker, with the state that moves between its threads.
+pub(super) struct RunningWorker<T> {
+    worker: Worker<T>,
+    fsyncs: JobSpeed,
+    machine_jobs: JobSpeed,
+}
+
+impl<T> RunningWorker<T> {
+    pub(super) fn new(worker: Worker<T>) -> Box<Self> {
+        Box::new(Self { worker, fsyncs: JobSpeed::default(), machine_jobs: JobSpeed::default() })
+    }
+
+    fn speed(&mut self, kind: JobKind) -> Option<&mut JobSpeed> {
+        match kind {
+            JobKind::SyncedWrite => Some(&mut self.fsyncs),
+            JobKind::UnsyncedWrite => None,
+            JobKind::Machine => Some(&mut self.machine_jobs),
+        }
+    }
+}
+
+/// Jobs of one kind take about equally long.
+#[derive(Clone, Copy)]
+enum JobKind {
+    SyncedWrite,
+    UnsyncedWrite,
+    Machine,
+}
+
+/// A job's outcome and how long it took.
+pub(super) struct FinishedJob {
+    outcome: JobOutcome,
+    kind: JobKind,
+    took: Duration,
+}
+
+pub(super) type Slot<T> = WorkerSlot<Box<RunningWorker<T>>, FinishedJob>;
+
+/// Runs one of a worker's threads until the worker is stopped or the engine fails. The caller must
+/// then close the slot.
 pub(super) fn run<M: StateMachine>(
-    mut worker: Worker<M::Token>,
+    slot: &Slot<M::Token>,
     mailbox: &Mailbox<M::Token>,
     mut node: WorkerContext<M>,
 ) -> Result<(), EngineError> {
-    let mut msgs = Vec::new();
+    let (mut msgs, mut finished) = (Vec::new(), Vec::new());
+    let Some(mut running) = slot.take() else { return Ok(()) };
     node.worker_status.has_started.store(true, Ordering::Relaxed);
-    while !(worker.has_ended() && mailbox.is_empty()) {
-        let wait = worker.sleeps_until().map(|until| until.since(clock::now()));
+    // A thread that takes over runs a turn first, because none may have run for a while.
+    let mut has_taken_over = true;
+    while slot.take_outcomes(&mut finished) {
+        for FinishedJob { outcome, kind, took } in finished.drain(..) {
+            if let Some(speed) = running.speed(kind) {
+                speed.record(took);
+            }
+            if matches!(outcome, JobOutcome::Installed(..)) {
+                node.counters.snapshots_installed.add(1);
+            }
+            running.worker.finish_job(outcome, &mut node);
+        }
+        let now = clock::now();
+        if running.worker.is_hung(now) {
+            std::thread::sleep(HUNG_POLL);
+            continue;
+        }
+        if !has_taken_over && let Some(job) = running.worker.take_job(now) {
+            let kind = match &job {
+                DiskJob::Write(persist, _) if persist.sync => JobKind::SyncedWrite,
+                DiskJob::Write(..) => JobKind::UnsyncedWrite,
+                _ => JobKind::Machine,
+            };
+            let is_slow = running.speed(kind).is_some_and(|speed| speed.is_slow());
+            slot.put(running, is_slow);
+            node.counters.count_job(&job);
+            let outcome = job.run(&mut node)?;
+            let resumed = slot.finish(FinishedJob { outcome, kind, took: clock::now().since(now) });
+            has_taken_over = resumed.is_none();
+            if has_taken_over {
+                mailbox.interrupt();
+            }
+            let Some(next) = resumed.or_else(|| slot.take()) else { break };
+            running = next;
+            continue;
+        }
+        let worker = &mut running.worker;
+        if worker.has_ended() && mailbox.is_empty() {
+            break;
+        }
+        let wait = worker.sleeps_until().filter(|_| !has_taken_over).map(|until| until.since(now));
+        has_taken_over = false;
         mailbox.take(&mut msgs, wait);
-        node.worker_status.record_progress(clock::now());
+        node.worker_status.record_turn(clock::now(), worker.busy_since());
         node.counters.count_msgs(&msgs);
-        if worker.begin(&mut msgs, &mut node)? {
-            node.worker_status.update(&worker);
+        if worker.begin(&mut msgs, &mut node) {
+            node.worker_status.update(worker);
         }
         while let Some(step) = worker.next() {
-            node.counters.count_step(step);
+            if let TurnStep::Leaders(changes) = step {
+                node.counters.leader_changes.add(changes.len() as u64);
+            }
             worker.step(&mut node)?;
         }
     }
@@ -147,9 +236,7 @@ impl<M: StateMachine> Environment<M::Token> for WorkerContext<M> {
         } else {
             self.engine.write(batch)?;
         }
-        let done = clock::now();
-        self.counters.log_nanoseconds.add(done.since(began).as_nanos() as u64);
-        self.worker_status.record_progress(done);
+        self.counters.log_nanoseconds.add(clock::now().since(began).as_nanos() as u64);
         Ok(())
     }
 
@@ -181,43 +268,37 @@ impl NodeCounters {
         self.read_indexes.add(reads);
     }
 
-    fn count_step<T>(&self, step: &TurnStep<T>) {
-        match step {
-            TurnStep::Leaders(changes) => self.leader_changes.add(changes.len() as u64),
-            TurnStep::Apply(tasks) => {
+    fn count_job<T>(&self, job: &DiskJob<T>) {
+        match job {
+            DiskJob::Apply(tasks) => {
                 let entries: usize = tasks.iter().map(|task| task.entries.len()).sum();
                 self.applied_entries.add(entries as u64);
             }
-            TurnStep::Write(persist, truncated) => {
+            DiskJob::Write(persist, truncated) => {
                 self.log_writes.add(u64::from(!persist.batch.is_empty()));
                 self.log_syncs.add(u64::from(!persist.batch.is_empty() && persist.sync));
                 self.log_truncations.add(truncated.len() as u64);
                 self.log_truncated_entries.add(truncated.iter().sum());
             }
-            TurnStep::Installed(..) => self.snapshots_installed.add(1),
-            TurnStep::Collect(_)
-            | TurnStep::Send(_)
-            | TurnStep::Reply(_)
-            | TurnStep::UnknownPeers(_)
-            | TurnStep::Applied(_)
-            | TurnStep::Written(_)
-            | TurnStep::EnqueueSnapshot(_)
-            | TurnStep::Install(_)
-            | TurnStep::Merged(_)
-            | TurnStep::Destroy(..)
-            | TurnStep::Discard(_) => {}
+            DiskJob::TakeSnapshot(..)
+            | DiskJob::Install(_)
+            | DiskJob::Merged(_)
+            | DiskJob::Destroy(..)
+            | DiskJob::Discard(_) => {}
         }
     }
 }
 
 impl WorkerStatus {
-    pub(super) fn record_progress(&self, now: Instant) {
-        self.last_progress.store(now.0, Ordering::Relaxed);
+    /// Records the start of a turn, and of the oldest running job.
+    pub(super) fn record_turn(&self, now: Instant, busy_since: Option<Instant>) {
+        self.last_turn.store(now.0, Ordering::Relaxed);
+        self.last_progress.store(busy_since.unwrap_or(now).0, Ordering::Relaxed);
     }
 
-    /// Returns true if the worker has made progress within `limit`.
+    /// Returns true if the worker has begun a turn within `limit`.
     pub(super) fn is_making_progress(&self, now: Instant, limit: Duration) -> bool {
-        now.since(Instant(self.last_progress.load(Ordering::Relaxed))) < limit
+        now.since(Instant(self.last_turn.load(Ordering::Relaxed))) < limit
     }
 
     fn update<T>(&self, worker: &Worker<T>) {

@@ -13,7 +13,7 @@ use crate::multi_raft::{
 use crate::snapshot::{SendTicket, SnapshotSource};
 use crate::time::Instant;
 
-/// All IO of a worker. Only disk writes and the state machine may block for long.
+/// All IO of a worker. Only the last three methods may block; only disk jobs call them.
 pub trait Environment<T> {
     /// The state machine of all groups of the process.
     type StateMachine: StateMachine<Token = T>;
@@ -52,7 +52,7 @@ pub trait Environment<T> {
     fn write(&mut self, batch: WriteBatch, sync: bool) -> Result<(), EngineError>;
     /// Removes the staged file of an unwanted snapshot.
     fn discard(&mut self, id: &str);
-    /// Locks the state machine for one call. Other workers block meanwhile.
+    /// Locks the state machine for one call. The jobs of other workers block meanwhile.
     fn machine(&mut self) -> impl DerefMut<Target = Self::StateMachine>;
 }
 

@@ -1,16 +1,19 @@
 //! One Raft worker as an IO-free state machine that processes its input in turns.
 //!
-//! A turn starts with all queued input ([`Worker::begin`]). The groups then produce effects, which
-//! `order` sorts into the fixed order that crash safety depends on. [`Worker::step`] executes the
-//! next step against an [`Environment`] and feeds its result to the groups before any other step.
-//! Production executes the steps back to back on a thread that blocks on the disk. The simulator
-//! lets time pass between them, during which the process may crash, pause or serve requests.
+//! A turn starts with all queued input ([`Worker::begin`]) and never blocks: its steps
+//! ([`Worker::step`]) only send messages and complete requests. Work that needs the disk is queued
+//! as jobs in two [lanes](Lane), one for the log and one for the state machine. The caller takes a
+//! job ([`Worker::take_job`]), runs it, and reports its outcome ([`Worker::finish_job`]). It may
+//! run further turns meanwhile, so heartbeats, lease renewals and reads do not wait for the disk
+//! (`docs/adr/0068-raft-does-not-wait-for-the-disk.md`).
 //!
-//! Turns deliberately do not overlap. While one waits for its write, input accumulates, and the
-//! next turn writes it all in one batch: this is the group commit.
+//! Production runs turns and jobs on a few threads. The simulator lets time pass between any two
+//! steps and during each job, in which the process may crash, pause or serve requests.
 
+mod disk_job;
+mod disk_queue;
 mod environment;
-mod order;
+mod turn;
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -19,13 +22,34 @@ use quorate_engine::EngineError;
 use quorate_proto::wire::peer::Envelope;
 use quorate_proto::{NodeId, PeerId, RegionId};
 
+pub use disk_job::{DiskJob, JobOutcome, Lane};
 pub use environment::{ApplyOutcome, ApplyProgress, Environment, InstallOutcome, StateMachine};
-pub use order::TurnStep;
+pub use turn::TurnStep;
 
 use crate::group::staged_file;
-use crate::multi_raft::{MultiRaft, RaftEvent, SnapshotRequest};
+use crate::multi_raft::{MultiRaft, RaftEvent, RaftRefusal, Reply, SnapshotRequest};
 use crate::snapshot::SendTicket;
 use crate::time::Instant;
+use disk_queue::DiskQueue;
+
+/// [`DiskLimits::hang_timeout`] of a store. A throttled volume may need a few seconds for a write,
+/// because one write can take several fsyncs.
+pub const STORE_HANG_TIMEOUT: Duration = Duration::from_secs(5);
+/// [`DiskLimits::hang_timeout`] of a placement member. It is shorter, because every transaction
+/// depends on the leader and replacing it takes only one election.
+pub const PLACEMENT_HANG_TIMEOUT: Duration = Duration::from_secs(2);
+
+const BACKLOGGED: RaftRefusal = RaftRefusal::Busy { reason: "the disk is behind with writes" };
+
+/// How far a worker may run ahead of its disk.
+#[derive(Debug, Clone, Copy)]
+pub struct DiskLimits {
+    /// A job that runs this long counts as hung; see [`Worker::is_hung`].
+    pub hang_timeout: Duration,
+    /// Maximum bytes of log that wait for a running job. Beyond it, commands are rejected as busy
+    /// and appends are dropped; their leader resends them.
+    pub backlog_bytes: usize,
+}
 
 /// An input to a worker.
 #[derive(Debug)]
@@ -46,23 +70,33 @@ pub fn worker_index(group: RegionId, workers: usize) -> usize {
     ((u64::from(crate::group::spread(group)) * workers as u64) >> 32) as usize
 }
 
-/// Drives a [`MultiRaft`] through turns of input, log write and apply.
+/// Drives a [`MultiRaft`] through turns of input, and schedules its disk jobs.
 pub struct Worker<T> {
     multi_raft: MultiRaft<T>,
     /// The remaining steps of the current turn.
     steps: VecDeque<TurnStep<T>>,
+    disk: DiskQueue<T>,
+    limits: DiskLimits,
+    /// Received snapshots that wait until their groups have applied earlier entries.
+    waiting_snapshots: Vec<(NodeId, Envelope)>,
     tick: Duration,
     next_tick: Instant,
-    /// The number of the last write that was reported to the groups as durable.
-    written: u64,
     stopping: bool,
 }
 
 impl<T> Worker<T> {
     /// Creates a worker for the groups of `multi_raft`, which ticks every `tick` from `now` on.
-    pub fn new(multi_raft: MultiRaft<T>, tick: Duration, now: Instant) -> Self {
-        let (steps, next_tick) = (VecDeque::new(), now + tick);
-        Self { multi_raft, steps, tick, next_tick, written: 0, stopping: false }
+    pub fn new(multi_raft: MultiRaft<T>, tick: Duration, limits: DiskLimits, now: Instant) -> Self {
+        Self {
+            multi_raft,
+            steps: VecDeque::new(),
+            disk: DiskQueue::new(),
+            limits,
+            waiting_snapshots: Vec::new(),
+            tick,
+            next_tick: now + tick,
+            stopping: false,
+        }
     }
 
     /// Returns the worker's groups.
@@ -75,32 +109,49 @@ impl<T> Worker<T> {
         self.steps.front()
     }
 
-    /// Returns until when the worker may sleep without input, or `None` if it has work.
+    /// Returns until when the worker may sleep, if no input arrives and no job finishes. Returns
+    /// `None` if a turn has work.
     pub fn sleeps_until(&self) -> Option<Instant> {
-        let idle = self.steps.is_empty() && !self.multi_raft.has_work() && !self.stopping;
-        idle.then_some(self.next_tick)
+        (self.steps.is_empty() && !self.multi_raft.has_work()).then_some(self.next_tick)
     }
 
     /// Returns true if the worker was stopped and has no work left.
     pub fn has_ended(&self) -> bool {
-        self.stopping && self.steps.is_empty() && !self.multi_raft.has_work()
+        self.stopping && self.sleeps_until().is_some() && self.disk.is_idle()
+    }
+
+    /// Returns when the oldest running job started.
+    pub fn busy_since(&self) -> Option<Instant> {
+        [Lane::Log, Lane::Machine].into_iter().filter_map(|lane| self.disk.busy_since(lane)).min()
+    }
+
+    /// Returns true while a job has been running for [`DiskLimits::hang_timeout`]. The caller must
+    /// then begin no turn. All heartbeats stop, and the other replicas elect new leaders.
+    pub fn is_hung(&self, now: Instant) -> bool {
+        self.busy_since().is_some_and(|since| now.since(since) >= self.limits.hang_timeout)
     }
 
     /// Begins a turn with all queued input. Returns true if a tick was due.
-    ///
-    /// # Errors
-    /// As [`Worker::step`].
     pub fn begin(
         &mut self,
         msgs: &mut Vec<WorkerMsg<T>>,
         environment: &mut impl Environment<T>,
-    ) -> Result<bool, EngineError> {
+    ) -> bool {
         assert!(self.steps.is_empty(), "one turn at a time");
         // Read the clock after taking the input, so that every queued read arrived before `now`.
         let now = environment.now();
         self.multi_raft.set_placement_time(environment.placement_ms(now));
+        for (from, envelope) in std::mem::take(&mut self.waiting_snapshots) {
+            self.on_message(from, envelope, now, environment);
+        }
         for msg in msgs.drain(..) {
             match msg {
+                WorkerMsg::Event(RaftEvent::Propose { token, .. }) if self.is_backlogged() => {
+                    environment.reply(token, Reply::Refused(BACKLOGGED));
+                }
+                WorkerMsg::Event(RaftEvent::Message { from, envelope }) => {
+                    self.on_message(from, *envelope, now, environment);
+                }
                 WorkerMsg::Event(event) => self.multi_raft.step(event, now),
                 WorkerMsg::Frame(from, envelopes) => {
                     for envelope in envelopes {
@@ -108,7 +159,11 @@ impl<T> Worker<T> {
                     }
                 }
                 WorkerMsg::Snapshot(ticket, request) => {
-                    self.take_snapshot(ticket, &request, environment)?
+                    if self.multi_raft.wants_snapshot(&request) {
+                        self.disk.push(DiskJob::TakeSnapshot(ticket, request));
+                    } else {
+                        environment.snapshot_taken(ticket, None);
+                    }
                 }
                 WorkerMsg::Stop => self.stopping = true,
             }
@@ -121,11 +176,16 @@ impl<T> Worker<T> {
             self.multi_raft.step(RaftEvent::Tick, now);
         }
         self.steps.push_back(TurnStep::Collect(now));
-        Ok(ticks)
+        ticks
+    }
+
+    fn is_backlogged(&self) -> bool {
+        self.disk.backlog_bytes() > self.limits.backlog_bytes
     }
 
     /// Handles a peer message. A snapshot's admission is checked again, because neighbouring
-    /// regions may have changed since its first chunk arrived.
+    /// regions may have changed since its first chunk arrived. The group's own entries may change
+    /// them too, so the check waits until these are applied.
     fn on_message(
         &mut self,
         from: NodeId,
@@ -133,32 +193,22 @@ impl<T> Worker<T> {
         now: Instant,
         environment: &mut impl Environment<T>,
     ) {
-        if envelope.snapshot.is_some() && !environment.admits_snapshot(&envelope) {
-            tracing::info!(group = %RegionId(envelope.group), "dropped a snapshot");
-            return staged_file(&envelope).iter().for_each(|id| environment.discard(id));
+        if !envelope.entries.is_empty() && self.is_backlogged() {
+            return;
+        }
+        if envelope.snapshot.is_some() {
+            let (group, staged) = (RegionId(envelope.group), staged_file(&envelope));
+            // The same snapshot may have been rejected before.
+            staged.iter().for_each(|id| self.disk.keep_staged(id));
+            if self.multi_raft.is_applying(group) {
+                return self.waiting_snapshots.push((from, envelope));
+            }
+            if !environment.admits_snapshot(&envelope) {
+                tracing::info!(%group, "dropped a snapshot");
+                return staged.into_iter().for_each(|id| self.disk.push(DiskJob::Discard(id)));
+            }
         }
         self.multi_raft.message(from, envelope, now);
-    }
-
-    fn take_snapshot(
-        &mut self,
-        ticket: SendTicket,
-        request: &SnapshotRequest,
-        environment: &mut impl Environment<T>,
-    ) -> Result<(), EngineError> {
-        let mut source = None;
-        if self.multi_raft.wants_snapshot(request) {
-            let (group, to) = (request.group, request.to);
-            source = environment.machine().snapshot(group)?;
-            source = source.filter(|source| source.index >= request.min_index);
-            let event = match &source {
-                Some(source) => RaftEvent::SnapshotTaken { group, to, index: source.index },
-                None => RaftEvent::SnapshotSent { group, to, delivered: false },
-            };
-            self.multi_raft.step(event, environment.now());
-        }
-        environment.snapshot_taken(ticket, source);
-        Ok(())
     }
 
     /// Executes the next step of the turn.
@@ -173,7 +223,7 @@ impl<T> Worker<T> {
                 if let Some(error) = self.multi_raft.take_failure() {
                     return Err(error);
                 }
-                order::order(effects, &mut self.steps);
+                turn::order(effects, &mut self.steps, &mut self.disk);
             }
             TurnStep::Send(messages) => environment.send(messages),
             TurnStep::Reply(replies) => {
@@ -191,46 +241,51 @@ impl<T> Worker<T> {
                     environment.send(responses);
                 }
             }
-            TurnStep::Apply(tasks) => {
-                let outcome = environment.machine().apply(tasks)?;
-                self.steps.push_front(TurnStep::Applied(outcome));
-            }
-            TurnStep::Applied(outcome) => self.applied(outcome, environment),
-            TurnStep::Write(persist, _) => {
-                assert!(persist.number > self.written, "write was reported durable before it ran");
-                if !persist.batch.is_empty() {
-                    environment.write(persist.batch, persist.sync)?;
-                }
-                self.steps.push_front(TurnStep::Written(persist.number));
-            }
-            TurnStep::Written(number) => {
-                assert_eq!(number, self.written + 1, "each write is durable once, in order");
-                self.written = number;
-                self.multi_raft.persisted(number);
-            }
             TurnStep::EnqueueSnapshot(request) => environment.enqueue_snapshot(request),
-            TurnStep::Install(install) => {
-                let (group, index) = (install.group, install.index);
-                let installed = environment.machine().install(install)?;
-                tracing::info!(%group, %index, "installed a snapshot");
-                self.steps.push_front(TurnStep::Installed(group, index, installed));
+        }
+        Ok(())
+    }
+
+    /// Starts a job whose lane is free. Call it between turns, until it returns `None`.
+    pub fn take_job(&mut self, now: Instant) -> Option<DiskJob<T>> {
+        assert!(self.steps.is_empty(), "jobs start between turns");
+        self.disk.take(now)
+    }
+
+    /// Passes a job's outcome to the groups. Call it between turns.
+    pub fn finish_job(&mut self, outcome: JobOutcome, environment: &mut impl Environment<T>) {
+        assert!(self.steps.is_empty(), "jobs finish between turns");
+        match outcome {
+            JobOutcome::Written(number) => {
+                self.disk.finish_write(number);
+                return self.multi_raft.persisted(number);
             }
-            TurnStep::Installed(group, index, InstallOutcome { members, merged }) => {
+            JobOutcome::Applied(groups, outcome) => {
+                self.applied(outcome, environment);
+                groups.into_iter().for_each(|group| self.multi_raft.apply_finished(group));
+            }
+            JobOutcome::SnapshotTaken(ticket, request, source) => {
+                let (group, to) = (request.group, request.to);
+                let is_wanted = self.multi_raft.wants_snapshot(&request);
+                if is_wanted {
+                    let event = match &source {
+                        Some(source) => RaftEvent::SnapshotTaken { group, to, index: source.index },
+                        None => RaftEvent::SnapshotSent { group, to, delivered: false },
+                    };
+                    self.multi_raft.step(event, environment.now());
+                }
+                environment.snapshot_taken(ticket, source.filter(|_| is_wanted));
+            }
+            JobOutcome::Installed(group, index, InstallOutcome { members, merged }) => {
                 let event = RaftEvent::Installed { group, index, members };
                 self.multi_raft.step(event, environment.now());
                 self.stop_hosting(merged, environment);
             }
-            TurnStep::Merged(notice) => {
-                let removed = environment.machine().merged(notice)?;
-                self.stop_hosting(removed, environment);
-            }
-            TurnStep::Destroy(group, peer) => {
-                environment.machine().destroy(group, peer)?;
-                tracing::info!(%group, %peer, "removed a replica");
-            }
-            TurnStep::Discard(id) => environment.discard(&id),
+            JobOutcome::Merged(removed) => self.stop_hosting(removed, environment),
+            JobOutcome::Destroyed(group) => self.multi_raft.deleted(group),
+            JobOutcome::Discarded => {}
         }
-        Ok(())
+        self.disk.finish_machine_job();
     }
 
     fn applied(&mut self, outcome: ApplyOutcome, environment: &mut impl Environment<T>) {

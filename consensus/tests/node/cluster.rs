@@ -138,6 +138,7 @@ impl Cluster {
         self.starts += 1;
         let options = NodeOptions {
             mailbox_bytes: MAILBOX_BYTES,
+            hang_timeout: quorate_consensus::worker::STORE_HANG_TIMEOUT,
             node: NodeId(node),
             cluster_id: CLUSTER,
             incarnation: self.starts,

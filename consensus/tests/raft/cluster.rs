@@ -9,7 +9,7 @@ use quorate_consensus::multi_raft::{
 use quorate_consensus::snapshot::{SendTicket, SnapshotSource};
 use quorate_consensus::support::EPOCH_ENTRY;
 use quorate_consensus::time::Instant;
-use quorate_consensus::worker::{Worker, WorkerMsg};
+use quorate_consensus::worker::{Lane, Worker, WorkerMsg};
 use quorate_engine::MemoryEngine;
 use quorate_proto::wire::peer::{Beat, Envelope, SnapshotMeta};
 use quorate_proto::{NodeId, RegionId};
@@ -240,35 +240,40 @@ impl Cluster {
         moved
     }
 
-    /// Starts or continues a node's turn. Returns false if it is idle or waits for a command.
+    /// Runs one turn of a node, and then its jobs. Returns false if it is idle or hung.
     pub(crate) fn work(&mut self, node: u64) -> bool {
         let Some(host) = self.hosts.get_mut(&node).filter(|host| host.runs) else { return false };
         let worker = self.workers.get_mut(&node).unwrap();
         (host.now, host.time_ms) = (self.now, self.time_ms);
-        if worker.next().is_none() {
-            let mut msgs = std::mem::take(&mut host.msgs);
-            if msgs.is_empty() && worker.sleeps_until().is_some() {
-                return false;
-            }
-            worker.begin(&mut msgs, host).unwrap();
+        if worker.is_hung(self.now) || (host.msgs.is_empty() && worker.sleeps_until().is_some()) {
+            return false;
         }
-        let mut moved = false;
-        while worker.next().is_some_and(|step| !host.is_paused_at(step)) {
+        let mut msgs = std::mem::take(&mut host.msgs);
+        worker.begin(&mut msgs, host);
+        while worker.next().is_some() {
             worker.step(host).unwrap();
-            moved = true;
         }
-        self.show(node);
-        moved
+        self.run_jobs(node);
+        true
     }
 
-    /// Executes the node's paused step and finishes its turn.
-    pub(crate) fn resume(&mut self, node: u64) {
-        let (host, worker) = (self.hosts.get_mut(&node).unwrap(), self.workers.get_mut(&node));
-        let worker = worker.filter(|worker| host.runs && worker.next().is_some());
-        if let Some(worker) = worker {
-            worker.step(host).unwrap();
-            self.work(node);
+    fn run_jobs(&mut self, node: u64) {
+        let host = self.hosts.get_mut(&node).unwrap();
+        let worker = self.workers.get_mut(&node).unwrap();
+        while let Some(job) = worker.take_job(self.now) {
+            host.run_or_pause(worker, job);
         }
+        self.show(node);
+    }
+
+    /// Finishes the node's paused job in a lane, if there is one, and starts the next jobs.
+    pub(crate) fn resume(&mut self, node: u64, lane: Lane) {
+        let Some(host) = self.hosts.get_mut(&node).filter(|host| host.runs) else { return };
+        let Some(at) = host.paused_jobs.iter().position(|job| job.lane() == lane) else { return };
+        host.now = self.now;
+        let job = host.paused_jobs.remove(at);
+        host.run(self.workers.get_mut(&node).unwrap(), job);
+        self.run_jobs(node);
     }
 
     fn show(&mut self, node: u64) {

@@ -8,6 +8,7 @@ use proptest::collection::vec;
 use proptest::option;
 use proptest::prelude::*;
 use quorate_consensus::multi_raft::{RaftEvent, RaftOptions};
+use quorate_consensus::worker::Lane;
 use quorate_proto::wire::peer::{ConfState, Entry, Envelope, SnapshotMeta};
 use quorate_proto::{NodeId, RegionId};
 
@@ -167,7 +168,7 @@ fn run(cluster: &mut Cluster, step: Step) {
         }
         Step::Tick => cluster.tick(&[1]),
         Step::Work => _ = cluster.work(1),
-        Step::Resume => cluster.resume(1),
+        Step::Resume => [Lane::Log, Lane::Machine].into_iter().for_each(|it| cluster.resume(1, it)),
         Step::Propose => cluster.propose(1, 1, "x", false),
         // The state machine rejects the change, so only snapshots change the members.
         Step::Change(joint) => {

@@ -15,12 +15,16 @@ use quorate_consensus::snapshot::{SendTicket, SnapshotSource};
 use quorate_consensus::support::StoreSupport;
 use quorate_consensus::time::Instant;
 use quorate_consensus::view::{GroupView, Lease};
-use quorate_consensus::worker::{ApplyOutcome, ApplyProgress, TurnStep, Worker, WorkerMsg};
+use quorate_consensus::worker::{
+    ApplyOutcome, ApplyProgress, DiskJob, DiskLimits, STORE_HANG_TIMEOUT, Worker, WorkerMsg,
+};
 use quorate_engine::{Cf, Direction, Engine, MemoryEngine, Reader, WriteBatch};
 use quorate_proto::wire::peer::Beat;
 use quorate_proto::{LogIndex, NodeId, PeerId, RegionId, Role, Term};
 
 use crate::show::short;
+
+pub(crate) const BACKLOG_BYTES: usize = 1 << 20;
 
 /// The state machine's state for one group.
 #[derive(Debug, Clone, Default)]
@@ -50,6 +54,8 @@ pub(crate) struct Host {
     pub(crate) stalls: bool,
     pub(crate) installs_slowly: bool,
     pub(crate) applies_slowly: bool,
+    /// The started jobs that wait for such a command.
+    pub(crate) paused_jobs: Vec<DiskJob<u64>>,
     /// Simulates an older version, which neither reports its applied index nor takes part in
     /// store support.
     pub(crate) is_old_version: bool,
@@ -166,22 +172,30 @@ impl Host {
             stalls: false,
             installs_slowly: false,
             applies_slowly: false,
+            paused_jobs: Vec::new(),
             is_old_version: false,
             runs: true,
             starts,
         };
-        (host, Worker::new(multi_raft, Duration::MAX, now))
+        let limits = DiskLimits { hang_timeout: STORE_HANG_TIMEOUT, backlog_bytes: BACKLOG_BYTES };
+        (host, Worker::new(multi_raft, Duration::MAX, limits, now))
     }
 
     pub(crate) fn emit(&mut self, message: String) {
         self.done.output.push(format!("n{} {message}", self.node));
     }
 
-    /// Returns true if the step must wait for a script command.
-    pub(crate) fn is_paused_at(&self, step: &TurnStep<u64>) -> bool {
-        (self.stalls && matches!(step, TurnStep::Write(..)))
-            || (self.installs_slowly && matches!(step, TurnStep::Install(_)))
-            || (self.applies_slowly && matches!(step, TurnStep::Apply(_)))
+    /// Runs a job and reports its outcome, or keeps it until a script command.
+    pub(crate) fn run_or_pause(&mut self, worker: &mut Worker<u64>, job: DiskJob<u64>) {
+        let pauses = (self.stalls && matches!(job, DiskJob::Write(..)))
+            || (self.installs_slowly && matches!(job, DiskJob::Install(_)))
+            || (self.applies_slowly && matches!(job, DiskJob::Apply(_)));
+        if pauses { self.paused_jobs.push(job) } else { self.run(worker, job) }
+    }
+
+    pub(crate) fn run(&mut self, worker: &mut Worker<u64>, job: DiskJob<u64>) {
+        let outcome = job.run(self).unwrap();
+        worker.finish_job(outcome, self);
     }
 
     /// Handles a liveness heartbeat and returns the event for the worker.

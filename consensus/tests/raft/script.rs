@@ -25,7 +25,7 @@
 //! stall N · persist N                 writes on N finish only at `persist`
 //! stop N [keep COUNT] · restart N     unsynced writes beyond COUNT are lost (default: none)
 //! hold snapshots · take snapshots · send snapshots · lose snapshots · slow installs N · install N
-//! slow applying N · apply N           entries are applied only at `apply`, and N blocks until then
+//! slow applying N · apply N           entries are applied only at `apply`
 //! flow N                              ends `stall` and `slow applying`
 //! quarantine N rG                     the state machine has found its data damaged
 //! damage-log N rG                     the engine has found a damaged block in the log
@@ -42,6 +42,7 @@ use std::fmt::Write as _;
 use std::ops::ControlFlow;
 
 use quorate_consensus::multi_raft::{RaftEvent, RaftOptions};
+use quorate_consensus::worker::Lane;
 use quorate_engine::{Cf, Engine, MemoryEngine, Reader, WriteBatch};
 use quorate_proto::{NodeId, PeerId, RegionId};
 
@@ -216,11 +217,13 @@ impl Runner {
             ["cut", which @ ..] => cluster.cuts.extend(links(which)),
             ["heal"] => cluster.cuts.clear(),
             ["stall", node] => cluster.host(number(node)).stalls = true,
-            ["persist" | "install" | "apply", node] => cluster.resume(number(node)),
+            ["persist", node] => cluster.resume(number(node), Lane::Log),
+            ["install" | "apply", node] => cluster.resume(number(node), Lane::Machine),
             ["flow", node] => {
                 let host = cluster.host(number(node));
                 (host.stalls, host.applies_slowly) = (false, false);
-                cluster.work(number(node));
+                cluster.resume(number(node), Lane::Log);
+                cluster.resume(number(node), Lane::Machine);
             }
             ["stop", node] => cluster.stop(number(node), 0),
             ["stop", node, "keep", count] => cluster.stop(number(node), number(count) as usize),

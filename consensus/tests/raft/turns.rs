@@ -2,52 +2,60 @@
 
 use quorate_consensus::multi_raft::{RaftEvent, RaftOptions, durable_entries};
 use quorate_consensus::time::Instant;
-use quorate_consensus::worker::{TurnStep, Worker, WorkerMsg};
+use quorate_consensus::worker::{DiskJob, TurnStep, Worker, WorkerMsg};
 use quorate_engine::MemoryEngine;
 use quorate_proto::wire::peer::{Entry, Envelope};
 use quorate_proto::{LogIndex, NodeId, RegionId};
 
-use crate::host::{Host, framed, members};
+use crate::host::{BACKLOG_BYTES, Host, framed, members};
 
 const GROUP: RegionId = RegionId(1);
 
 /// Starts peer 1 of a group with `voters` voters.
 fn start(voters: u64) -> (Host, Worker<u64>) {
     let now = Instant::from_millis(10_000);
-    let (mut host, mut worker) =
-        Host::start(1, &RaftOptions::default(), MemoryEngine::new(), 1, now);
-    let new = host.open(GROUP.0, 1, members(&(1..=voters).collect()), false).unwrap();
-    worker.begin(&mut vec![WorkerMsg::Event(RaftEvent::Create(Box::new(new)))], &mut host).unwrap();
-    while worker.next().is_some() {
-        worker.step(&mut host).unwrap();
-    }
-    (host, worker)
+    let mut process = Host::start(1, &RaftOptions::default(), MemoryEngine::new(), 1, now);
+    let new = process.0.open(GROUP.0, 1, members(&(1..=voters).collect()), false).unwrap();
+    work(&mut process, WorkerMsg::Event(RaftEvent::Create(Box::new(new))), usize::MAX);
+    process
 }
 
-/// Executes up to `max_steps` steps, beginning new turns while there is work. Returns a description
-/// of each step, which is empty unless the step is externally visible.
+/// Executes up to `max_steps` steps and jobs, beginning new turns while there is work. Returns a
+/// description of each, which is empty unless it is externally visible.
 fn work(
     (host, worker): &mut (Host, Worker<u64>),
     msg: WorkerMsg<u64>,
     max_steps: usize,
 ) -> Vec<String> {
     let (mut msgs, mut steps) = (vec![msg], Vec::new());
-    for _ in 0..max_steps {
-        if worker.next().is_none() {
-            if msgs.is_empty() && worker.sleeps_until().is_some() {
-                break;
-            }
-            worker.begin(&mut msgs, host).unwrap();
+    while steps.len() < max_steps {
+        if let Some(step) = worker.next() {
+            steps.push(match step {
+                TurnStep::Send(messages) => format!("has {}", messages[0].envelope.index),
+                _ => String::new(),
+            });
+            worker.step(host).unwrap();
+        } else if let Some(job) = worker.take_job(host.now) {
+            steps.push(match &job {
+                DiskJob::Write(..) => "write".to_owned(),
+                DiskJob::Apply(tasks) => {
+                    format!("apply {}", tasks[0].entries.last().unwrap().index)
+                }
+                _ => String::new(),
+            });
+            host.run_or_pause(worker, job);
+        } else if msgs.is_empty() && worker.sleeps_until().is_some() {
+            break;
+        } else {
+            worker.begin(&mut msgs, host);
         }
-        steps.push(match worker.next().unwrap() {
-            TurnStep::Send(messages) => format!("has {}", messages[0].envelope.index),
-            TurnStep::Write(..) => "write".to_owned(),
-            TurnStep::Apply(tasks) => format!("apply {}", tasks[0].entries.last().unwrap().index),
-            _ => String::new(),
-        });
-        worker.step(host).unwrap();
     }
     steps
+}
+
+fn propose(token: u64, text: &str) -> WorkerMsg<u64> {
+    let command = framed(text);
+    WorkerMsg::Event(RaftEvent::Propose { group: GROUP, command, token, suspends_lease: false })
 }
 
 fn seen(steps: &[String]) -> Vec<&str> {
@@ -84,17 +92,32 @@ fn acknowledged_entries_survive_a_crash_at_any_step() {
 #[test]
 fn an_awaited_command_is_applied_before_the_next_write() {
     let mut process = start(1);
-    let propose = |token| {
-        let command = framed("x");
-        WorkerMsg::Event(RaftEvent::Propose { group: GROUP, command, token, suspends_lease: false })
-    };
-    work(&mut process, WorkerMsg::Event(RaftEvent::RenewLease { group: GROUP }), usize::MAX);
-    // Run a single turn: it writes the command, and the next turn applies it.
-    let (host, worker) = &mut process;
-    worker.begin(&mut vec![propose(1)], host).unwrap();
-    while worker.next().is_some() {
-        worker.step(host).unwrap();
-    }
-    let steps = work(&mut process, propose(2), usize::MAX);
+    // Stop after the write of the first command. The next turn applies it.
+    assert_eq!(seen(&work(&mut process, propose(1, "x"), 2)), ["write"]);
+    let steps = work(&mut process, propose(2, "x"), usize::MAX);
     assert_eq!(seen(&steps), ["apply i7", "write", "apply i8"]);
+}
+
+#[test]
+fn commands_are_refused_while_too_much_log_waits_for_the_disk() {
+    let mut process = start(1);
+    process.0.stalls = true;
+    let large = "x".repeat(BACKLOG_BYTES * 2 / 3);
+    // The first is being written, and two more fill the backlog.
+    for token in 1..=4 {
+        work(&mut process, propose(token, &large), usize::MAX);
+    }
+    let refused = |host: &Host| -> Vec<String> {
+        host.done.output.iter().filter(|line| line.contains("refused")).cloned().collect()
+    };
+    let expected = ["n1 #4 refused: Busy { reason: \"the disk is behind with writes\" }"];
+    assert_eq!(refused(&process.0), expected);
+
+    let (host, worker) = &mut process;
+    host.stalls = false;
+    let job = host.paused_jobs.remove(0);
+    host.run(worker, job);
+    work(&mut process, propose(5, &large), usize::MAX);
+    assert_eq!(refused(&process.0), expected);
+    assert_eq!(process.0.groups[&GROUP.0].applied.commands.len(), 4);
 }

@@ -157,6 +157,7 @@ async fn member(
     let new_group = applied.group(&cluster.local);
     let options = NodeOptions {
         mailbox_bytes: MAILBOX_BYTES,
+        hang_timeout: quorate_consensus::worker::PLACEMENT_HANG_TIMEOUT,
         node: me.id,
         cluster_id: fingerprint,
         incarnation: rand::random::<u64>().max(1),

@@ -91,6 +91,8 @@ pub(crate) struct Cx {
     /// Number of Raft messages that stores have sent.
     pub(crate) envelopes: u64,
     pub(crate) campaigns: Campaigns,
+    /// When each group last started a leadership transfer.
+    pub(crate) last_transfers: BTreeMap<RegionId, u64>,
     /// The most recently ordered critical step of each kind.
     pub(crate) ordered: Vec<OrderedStep>,
     /// Number of stores that have joined. They join in order, so each gets the expected id.
@@ -130,6 +132,7 @@ impl Cx {
             mutant,
             envelopes: 0,
             campaigns: Campaigns::default(),
+            last_transfers: BTreeMap::new(),
             ordered: Vec::new(),
             joined: 0,
             members,

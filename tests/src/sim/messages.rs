@@ -4,6 +4,7 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use quorate_consensus::multi_raft::SnapshotRequest;
+use quorate_consensus::worker::Lane;
 use quorate_placement::core::driver::PlacementRefusal;
 use quorate_placement::core::replicated::command::{MemberJoinRequest, StoreJoinRequest};
 use quorate_proto::wire::peer::{Beat, Envelope, SnapshotAnswer, SnapshotChunk, SnapshotHeader};
@@ -28,6 +29,8 @@ pub(crate) struct SimToken(pub(crate) u64);
 pub(crate) enum SimEvent {
     /// Resumes a Raft worker thread, unless a message has already woken it.
     Turn { node: NodeId, life: u64, worker: usize, number: u64 },
+    /// Advances the running job in a lane of a Raft worker.
+    DiskJob { node: NodeId, life: u64, worker: usize, lane: Lane },
     /// Sends the process's liveness heartbeats.
     Beat { node: NodeId, life: u64 },
     /// The streams to another process broke.
@@ -65,6 +68,7 @@ impl SimEvent {
     pub(crate) fn stream_id(&self) -> StreamId {
         match self {
             SimEvent::Turn { node, .. }
+            | SimEvent::DiskJob { node, .. }
             | SimEvent::Beat { node, .. }
             | SimEvent::Broken { node, .. }
             | SimEvent::Start(node) => StreamId::Process(*node),

@@ -35,6 +35,10 @@ mutants! {
     PersistedBeforeSync,
     /// Every fifth fsync is skipped, so a crash loses those writes.
     SkippedSync,
+    /// A Raft worker runs no turn while a disk job is running.
+    TurnsWaitForDisk,
+    /// A Raft worker keeps sending heartbeats although its disk hangs.
+    HungLeaderStays,
     /// A write is acknowledged when it is proposed.
     AcknowledgedBeforeApplied,
     /// A lease read does not recheck the lease and the region after reading.

@@ -30,6 +30,9 @@ use crate::sim::random::StreamId;
 /// The offset that the `SnapshotUntold` mutant adds to a snapshot's index.
 const INDEX_SKEW: u64 = 1 << 32;
 
+/// The extra latency of an fsync on a throttled disk.
+const THROTTLED_SYNC: u64 = 1_000 * MS;
+
 /// Connects one Raft worker to its simulated process.
 pub(super) struct SimEnvironment<'a> {
     pub(super) process: &'a mut Process,
@@ -129,8 +132,11 @@ impl Environment<SimToken> for SimEnvironment<'_> {
             if self.cx.net.faulty && self.cx.chance(disk, self.cx.settings.stall) {
                 takes += self.cx.within(disk, (100 * MS, 2_000 * MS));
             }
+            if self.cx.now() < self.process.throttled_until {
+                takes += THROTTLED_SYNC;
+            }
             let at = self.cx.now().max(self.process.hangs_until) + takes;
-            self.process.running().threads[self.worker].synced_at.get_or_insert(at);
+            self.process.running().threads[self.worker].synced_at = Some(at);
         }
         Ok(())
     }
@@ -289,6 +295,9 @@ impl Process {
             ));
             if e.kind == MessageType::MsgRequestPreVote as u32 {
                 cx.campaigns.begun(RegionId(e.group), self.id, cx.now());
+            }
+            if e.kind == MessageType::MsgTimeoutNow as u32 {
+                cx.last_transfers.insert(RegionId(e.group), cx.now());
             }
             let key = (message.to, message.plane);
             match frames.iter_mut().find(|(known, _)| *known == key) {

@@ -21,7 +21,9 @@ use quorate_consensus::node::raft_logger;
 use quorate_consensus::quiescence::QuiescentGroups;
 use quorate_consensus::support::{EPOCH_ENTRY, StoreSupport};
 use quorate_consensus::time::Instant;
-use quorate_consensus::worker::{Worker, WorkerMsg, worker_index};
+use quorate_consensus::worker::{
+    DiskLimits, PLACEMENT_HANG_TIMEOUT, STORE_HANG_TIMEOUT, Worker, WorkerMsg, worker_index,
+};
 use quorate_engine::{Engine, EngineError, MemoryEngine};
 use quorate_proto::wire::peer::{Beat, Envelope};
 use quorate_proto::{NodeId, PeerId, RegionId};
@@ -44,6 +46,8 @@ use crate::sim::store::StoreRole;
 
 const HEARTBEAT_INTERVAL: u64 = liveness::HEARTBEAT_INTERVAL.as_nanos() as u64;
 const TICK_INTERVAL: u64 = 50 * MS;
+/// Small enough that a long disk stall under load reaches it.
+const BACKLOG_BYTES: usize = 8 << 10;
 
 /// A process, running or not.
 pub(crate) struct Process {
@@ -56,6 +60,8 @@ pub(crate) struct Process {
     pub(crate) paused_until: u64,
     /// No Raft log fsync completes before this time.
     pub(crate) hangs_until: u64,
+    /// Raft log fsyncs are very slow until this time.
+    pub(crate) throttled_until: u64,
     /// The disk is full, except for its reserve, until this time.
     pub(crate) full_until: u64,
     pub(crate) up: Option<RunningProcess>,
@@ -80,7 +86,17 @@ fn incarnation(node: NodeId, life: u64) -> u64 {
 impl Process {
     pub(crate) fn new(id: NodeId, clock: SimClock) -> Self {
         let disk = MemoryEngine::new();
-        Self { id, clock, disk, life: 0, paused_until: 0, hangs_until: 0, full_until: 0, up: None }
+        Self {
+            id,
+            clock,
+            disk,
+            life: 0,
+            paused_until: 0,
+            hangs_until: 0,
+            throttled_until: 0,
+            full_until: 0,
+            up: None,
+        }
     }
 
     pub(crate) fn local(&self, cx: &Cx) -> Instant {
@@ -105,13 +121,19 @@ impl Process {
             options.lease_ms = options.vote_promise_ms * 3 / 2;
         }
         let support = Arc::new(StoreSupport::new(incarnation, options.lease_timing()));
+        let hang_timeout = match role {
+            SimRole::Store(_) => STORE_HANG_TIMEOUT,
+            SimRole::Member(_) => PLACEMENT_HANG_TIMEOUT,
+        };
+        let limits = DiskLimits { hang_timeout, backlog_bytes: BACKLOG_BYTES };
         let mut threads = Vec::new();
         for _ in 0..cx.settings.workers {
             let mut multi_raft =
                 MultiRaft::new(options.clone(), engine.clone(), incarnation, raft_logger(), now);
             multi_raft.share_quiescent_groups(Arc::clone(&quiescent));
             multi_raft.share_support(Arc::clone(&support));
-            threads.push(Thread::new(Worker::new(multi_raft, tick, self.local(cx)), cx.now()));
+            threads
+                .push(Thread::new(Worker::new(multi_raft, tick, limits, self.local(cx)), cx.now()));
         }
         let delay = cx.within(StreamId::Process(node), (0, HEARTBEAT_INTERVAL));
         cx.after(delay, SimEvent::Beat { node, life });
@@ -293,7 +315,7 @@ impl Process {
         if up
             .threads
             .iter()
-            .any(|thread| Instant(now).since(Instant(thread.last_progress)) >= STALL_TIMEOUT)
+            .any(|thread| Instant(now).since(Instant(thread.last_turn)) >= STALL_TIMEOUT)
         {
             return;
         }

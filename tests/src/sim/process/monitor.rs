@@ -46,7 +46,7 @@ impl Process {
             return;
         }
         let space = Some(Space { capacity: CAPACITY, available });
-        let moved = up.threads.iter().map(|thread| Instant(thread.last_progress)).min();
+        let moved = up.threads.iter().map(|thread| thread.last_progress(now)).min();
         let monitor = &mut up.monitor;
         monitor.due = now + SAMPLE_INTERVAL;
         monitor.detector.observe(MachineSample {

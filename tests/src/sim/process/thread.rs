@@ -1,9 +1,10 @@
-//! The simulated thread of a Raft worker, which models the latency of its steps.
+//! The simulated threads of a Raft worker, which model the latency of its steps and disk jobs.
 //!
-//! Each step is atomic. Between steps the thread waits for the disk or a CPU, and meanwhile the
-//! process may crash or pause, other workers run, and requests are served.
+//! Each step and each job is atomic. Time passes between steps, and before and after a job runs.
+//! Meanwhile the process may crash or pause, other workers and jobs run, and requests are served.
 
-use quorate_consensus::worker::{TurnStep, Worker, WorkerMsg};
+use quorate_consensus::time::Instant;
+use quorate_consensus::worker::{DiskJob, JobOutcome, Lane, Worker, WorkerMsg};
 use quorate_engine::{Engine, EngineError};
 
 use super::Process;
@@ -23,23 +24,39 @@ pub(super) struct Thread {
     is_idle: bool,
     /// The number of the event that resumes it. Events with older numbers are ignored.
     event: u64,
-    /// When the pending fsync completes.
+    /// The running job of each lane.
+    jobs: [Option<RunningJob>; 2],
+    /// The outcomes of finished jobs, for the end of the current turn.
+    outcomes: Vec<JobOutcome>,
+    /// When the fsync of the write that has just run completes.
     pub(super) synced_at: Option<u64>,
-    /// When it last began a turn or completed a write.
-    pub(super) last_progress: u64,
+    /// When it last began a turn.
+    pub(super) last_turn: u64,
+}
+
+enum RunningJob {
+    Started(DiskJob<SimToken>),
+    /// A log write that waits for its fsync. A mutant has already reported the outcome.
+    Syncing(Option<JobOutcome>),
 }
 
 impl Thread {
     pub(super) fn new(worker: Worker<SimToken>, now: u64) -> Self {
-        let worker = Some(Box::new(worker));
         Self {
-            worker,
+            worker: Some(Box::new(worker)),
             mail: Vec::new(),
             is_idle: true,
             event: 0,
+            jobs: [None, None],
+            outcomes: Vec::new(),
             synced_at: None,
-            last_progress: now,
+            last_turn: now,
         }
+    }
+
+    /// Returns when its oldest running job started, or `now` if there is none.
+    pub(super) fn last_progress(&self, now: Instant) -> Instant {
+        self.worker().busy_since().unwrap_or(now)
     }
 
     pub(super) fn worker(&self) -> &Worker<SimToken> {
@@ -76,17 +93,11 @@ impl Process {
         number: u64,
         cx: &mut Cx,
     ) -> Result<(), EngineError> {
-        let now = cx.now();
         let thread = &mut self.running().threads[index];
         if thread.event != number {
             return Ok(());
         }
         thread.is_idle = false;
-        if thread.synced_at.take_if(|at| *at <= now).is_some() {
-            thread.last_progress = now;
-            self.sync(index, cx)?;
-        }
-        let thread = &mut self.running().threads[index];
         let Some(mut worker) = thread.worker.take() else { return Ok(()) };
         let step_delay = self.take_steps(&mut worker, index, cx)?;
         self.running().threads[index].worker = Some(worker);
@@ -101,68 +112,117 @@ impl Process {
         index: usize,
         cx: &mut Cx,
     ) -> Result<u64, EngineError> {
+        let own = StreamId::Process(self.id);
         loop {
             if worker.next().is_some() {
                 worker.step(&mut SimEnvironment { process: self, worker: index, cx })?;
-            } else {
-                let thread = &mut self.running().threads[index];
-                thread.last_progress = cx.now();
-                let mut mail = std::mem::take(&mut thread.mail);
-                worker
-                    .begin(&mut mail, &mut SimEnvironment { process: self, worker: index, cx })?;
+            } else if !self.begin_turn(worker, index, cx) {
+                self.running().threads[index].is_idle = true;
+                return Ok(100 * MS);
             }
-            let Some(next) = worker.next() else { break };
-            let step_delay = self.step_delay(index, next, cx);
-            if step_delay > 0 {
-                return Ok(step_delay);
+            if worker.next().is_none() {
+                break;
+            }
+            // Usually no delay, but sometimes the thread waits for a CPU.
+            match cx.within(own, (0, 99)) {
+                0 => return Ok(cx.within(own, (1, 20 * MS))),
+                1..=19 => return Ok(cx.within(own, (1, MS / 20))),
+                _ => {}
             }
         }
-        let now = self.local(cx);
-        let clock = self.clock;
+        self.start_jobs(worker, index, cx);
+        let (now, clock) = (self.local(cx), self.clock);
         let thread = &mut self.running().threads[index];
-        match worker.sleeps_until().filter(|_| thread.mail.is_empty()) {
+        let has_input = !thread.mail.is_empty() || !thread.outcomes.is_empty();
+        match worker.sleeps_until().filter(|_| !has_input) {
             Some(until) => {
                 thread.is_idle = true;
                 // Round up, so that the thread never wakes early.
                 Ok(clock.to_virtual(until.since(now).as_nanos() as u64) + 3)
             }
-            None => Ok(cx.within(StreamId::Process(self.id), (0, MS / 10))),
+            None => Ok(cx.within(own, (0, MS / 10))),
         }
     }
 
-    /// Returns the delay before `step`.
-    fn step_delay(&mut self, worker: usize, step: &TurnStep<SimToken>, cx: &mut Cx) -> u64 {
-        let (disk, own) = (StreamId::Disk(self.id), StreamId::Process(self.id));
-        match step {
-            TurnStep::Apply(_) => {
-                let stall = cx.net.faulty && cx.chance(disk, cx.settings.apply_stall);
-                let more = if stall { cx.within(disk, (50 * MS, 1_500 * MS)) } else { 0 };
-                cx.within(disk, cx.settings.apply) + more
-            }
-            TurnStep::Written(_) if !cx.is(Mutant::PersistedBeforeSync) => {
-                let synced_at = self.running().threads[worker].synced_at;
-                synced_at.map_or(0, |at| at.saturating_sub(cx.now()))
-            }
-            // Usually no delay, but sometimes the thread waits for a CPU.
-            TurnStep::Collect(_)
-            | TurnStep::Send(_)
-            | TurnStep::Reply(_)
-            | TurnStep::Leaders(_)
-            | TurnStep::UnknownPeers(_)
-            | TurnStep::Applied(_)
-            | TurnStep::Write(..)
-            | TurnStep::Written(_)
-            | TurnStep::EnqueueSnapshot(_)
-            | TurnStep::Install(_)
-            | TurnStep::Installed(..)
-            | TurnStep::Merged(_)
-            | TurnStep::Destroy(..)
-            | TurnStep::Discard(_) => match cx.within(own, (0, 99)) {
-                0 => cx.within(own, (0, 20 * MS)),
-                1..=19 => cx.within(own, (0, MS / 20)),
-                _ => 0,
-            },
+    /// Reports the finished jobs and begins a turn. Returns false if the worker waits for the disk.
+    fn begin_turn(&mut self, worker: &mut Worker<SimToken>, index: usize, cx: &mut Cx) -> bool {
+        for outcome in std::mem::take(&mut self.running().threads[index].outcomes) {
+            worker.finish_job(outcome, &mut SimEnvironment { process: self, worker: index, cx });
         }
+        let is_hung = worker.is_hung(self.local(cx)) && !cx.is(Mutant::HungLeaderStays);
+        if is_hung || (cx.is(Mutant::TurnsWaitForDisk) && worker.busy_since().is_some()) {
+            return false;
+        }
+        let thread = &mut self.running().threads[index];
+        thread.last_turn = cx.now();
+        let mut mail = std::mem::take(&mut thread.mail);
+        worker.begin(&mut mail, &mut SimEnvironment { process: self, worker: index, cx });
+        true
+    }
+
+    /// Starts the jobs that may run now. Each takes effect after a delay.
+    fn start_jobs(&mut self, worker: &mut Worker<SimToken>, index: usize, cx: &mut Cx) {
+        let disk = StreamId::Disk(self.id);
+        // With a mutant, a lane can be busy although the worker considers it free.
+        if matches!(self.running().threads[index].jobs[0], Some(RunningJob::Syncing(None))) {
+            return;
+        }
+        while let Some(job) = worker.take_job(self.local(cx)) {
+            let delay = match (&job, job.lane()) {
+                (DiskJob::Apply(_) | DiskJob::Install(_), _) => {
+                    let stall = cx.net.faulty && cx.chance(disk, cx.settings.apply_stall);
+                    let more = if stall { cx.within(disk, (50 * MS, 1_500 * MS)) } else { 0 };
+                    cx.within(disk, cx.settings.apply) + more
+                }
+                _ if cx.chance(disk, 0.01) => cx.within(disk, (0, 20 * MS)),
+                (_, Lane::Log) => 0,
+                (_, Lane::Machine) => cx.within(disk, (0, MS / 20)),
+            };
+            self.continue_job(index, job.lane(), RunningJob::Started(job), delay, cx);
+        }
+    }
+
+    fn continue_job(
+        &mut self,
+        worker: usize,
+        lane: Lane,
+        job: RunningJob,
+        after: u64,
+        cx: &mut Cx,
+    ) {
+        self.running().threads[worker].jobs[lane as usize] = Some(job);
+        cx.after(after, SimEvent::DiskJob { node: self.id, life: self.life, worker, lane });
+    }
+
+    /// Runs a lane's started job, or completes its fsync.
+    pub(crate) fn advance_job(
+        &mut self,
+        index: usize,
+        lane: Lane,
+        cx: &mut Cx,
+    ) -> Result<(), EngineError> {
+        let outcome = match self.running().threads[index].jobs[lane as usize].take() {
+            Some(RunningJob::Started(job)) => {
+                let environment = &mut SimEnvironment { process: self, worker: index, cx };
+                let mut outcome = Some(job.run(environment)?);
+                if let Some(at) = self.running().threads[index].synced_at.take() {
+                    let held = outcome.take_if(|_| !cx.is(Mutant::PersistedBeforeSync));
+                    self.continue_job(index, lane, RunningJob::Syncing(held), at - cx.now(), cx);
+                    if outcome.is_none() {
+                        return Ok(());
+                    }
+                }
+                outcome
+            }
+            Some(RunningJob::Syncing(outcome)) => {
+                self.sync(index, cx)?;
+                outcome
+            }
+            None => unreachable!("every event belongs to a running job"),
+        };
+        self.running().threads[index].outcomes.extend(outcome);
+        self.wake(index, cx);
+        Ok(())
     }
 
     /// Completes the pending fsync, which may fail.

@@ -1,6 +1,6 @@
-//! Full and hung disks.
+//! Full, throttled and hung disks.
 
-use quorate_proto::NodeId;
+use quorate_proto::{NodeId, Region, Role};
 
 use super::World;
 use crate::sim::event_queue::MS;
@@ -9,6 +9,7 @@ use crate::sim::random::Span;
 
 /// The duration of a disk fault: from less than an election to long enough to count as a stall.
 const FAULT_DURATION: Span = (500 * MS, 9_000 * MS);
+const THROTTLE_DURATION: u64 = 6_000 * MS;
 /// The time for a process to detect a full disk and announce it in its heartbeats.
 const DETECTION_TIME: u64 = 1_000 * MS;
 
@@ -31,22 +32,79 @@ impl World {
         self.processes.entry(node).and_modify(|process| process.hangs_until = until);
     }
 
-    /// Injects a single disk fault into an otherwise healthy cluster.
+    /// Injects one kind of disk fault into an otherwise healthy cluster.
     pub(super) fn check_single_disk_fault(&mut self) {
-        self.do_one_of(&[(2, World::check_full_disk), (1, World::check_disk_stall)]);
+        self.do_one_of(&[
+            (2, World::check_full_disk),
+            (1, World::check_disk_stall),
+            (1, World::check_throttled_disks),
+        ]);
     }
 
-    /// Hangs a leader's disk under load until it counts as stalled, then checks for progress.
+    /// Hangs a leader's disk under load. The other voters must campaign before it recovers.
     fn check_disk_stall(&mut self) {
         let key = self.some_key();
-        let region = self.cx.checks.region_of(&key);
-        let Some(node) = region.and_then(|region| self.leader_of(region.id)) else { return };
-        self.hang(node, self.cx.now() + FAULT_DURATION.1);
+        let Some(region) = self.cx.checks.region_of(&key) else { return };
+        let Some(node) = self.leader_of(region.id) else { return };
+        let start = self.cx.now();
+        self.hang(node, start + FAULT_DURATION.1);
+        self.queue_scripted_ops([ClientOp::Put { key, value: "hangs".into() }].into_iter());
         self.start_clients(0);
-        self.run_for(FAULT_DURATION.1);
+        self.run_for(FAULT_DURATION.1 - MS);
+        if region.peers.len() >= 3
+            && self.is_undisturbed(&region, start)
+            && !self.has_campaigned(&region, start)
+        {
+            self.cx.checks.fail(|| format!("{node} leads {} although its disk hangs", region.id));
+        }
         if self.check_progress() {
             self.converge();
         }
+    }
+
+    /// Makes every store's fsyncs take a second, under load. Nothing has failed, so no replica may
+    /// campaign, and the leader must keep committing.
+    fn check_throttled_disks(&mut self) {
+        let key = self.some_key();
+        let Some(region) = self.cx.checks.region_of(&key) else { return };
+        self.run_scripted_ops(
+            [ClientOp::Put { key: key.clone(), value: "fast".into() }].into_iter(),
+        );
+        let Some(leader) = self.leader_of(region.id) else { return };
+        let applied =
+            |it: &World| Some(it.store(leader)?.directory.get(region.id)?.view().applied());
+        let (start, before) = (self.cx.now(), applied(self));
+        self.cx.note(format_args!("all disks are throttled"));
+        for node in self.store_nodes() {
+            let until = start + THROTTLE_DURATION;
+            self.processes.entry(node).and_modify(|process| process.throttled_until = until);
+        }
+        self.queue_scripted_ops([ClientOp::Put { key, value: "slow".into() }].into_iter());
+        self.start_clients(0);
+        self.run_for(THROTTLE_DURATION);
+        if self.is_undisturbed(&region, start) {
+            if self.has_campaigned(&region, start) {
+                self.cx.checks.fail(|| format!("slow disks caused an election in {}", region.id));
+            } else if applied(self) == before {
+                self.cx.checks.fail(|| format!("{} applied nothing on slow disks", region.id));
+            }
+        }
+        if self.check_progress() {
+            self.converge();
+        }
+    }
+
+    /// Returns true if the region is unchanged, has only voters, and has had no recent leadership
+    /// transfer.
+    fn is_undisturbed(&self, region: &Region, since: u64) -> bool {
+        let transfer = self.cx.last_transfers.get(&region.id);
+        self.cx.checks.newest(region.id).is_some_and(|now| now.epoch == region.epoch)
+            && region.peers.iter().all(|peer| peer.role == Role::Voter)
+            && transfer.is_none_or(|at| at + DETECTION_TIME < since)
+    }
+
+    fn has_campaigned(&self, region: &Region, since: u64) -> bool {
+        region.peers.iter().any(|peer| self.cx.campaigns.of(region.id, peer.store.into()).1 > since)
     }
 
     /// Checks that while one replica's disk is full, its region serves reads and deletes, and a put

@@ -202,6 +202,7 @@ impl World {
     fn dispatch_event(&mut self, event: SimEvent) -> Result<(), (NodeId, EngineError)> {
         let (node, life) = match &event {
             SimEvent::Turn { node, life, .. }
+            | SimEvent::DiskJob { node, life, .. }
             | SimEvent::Beat { node, life }
             | SimEvent::Broken { node, life, .. }
             | SimEvent::Job { node, life, .. }
@@ -256,6 +257,7 @@ impl World {
         }
         let result = match event {
             SimEvent::Turn { worker, number, .. } => process.turn(worker, number, cx),
+            SimEvent::DiskJob { worker, lane, .. } => process.advance_job(worker, lane, cx),
             SimEvent::Beat { .. } => {
                 process.beat(cx);
                 Ok(())

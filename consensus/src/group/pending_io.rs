@@ -1,0 +1,187 @@
+//! A group's log writes and applies that are in flight, and the messages that wait for them.
+//!
+//! The group keeps running while the disk works. Only these wait:
+//!
+//! * Outgoing votes and append responses, until all earlier writes are durable.
+//! * A follower's acknowledgement of entries that the leader has not fsynced yet. The leader cannot
+//!   apply them before that, and committing them earlier would block its lease reads meanwhile.
+//! * A leadership transfer to this peer, because raft-rs does not campaign with an unapplied
+//!   membership change, and a sole voter must not become leader with entries that are not durable.
+//! * Committed entries, until the previous ones are applied. Those may remove this peer.
+
+use std::collections::VecDeque;
+
+use quorate_proto::wire::peer::Envelope;
+use raft::StateRole;
+use raft::eraftpb::{Message, MessageType};
+
+use super::{GroupContext, RaftGroup};
+use crate::multi_raft::{ApplyTask, CommittedEntry, Effects};
+use crate::time::Instant;
+
+/// A log write of the group that is not durable yet.
+pub(super) struct PendingWrite {
+    /// The number of the worker's write that includes it.
+    pub(super) number: u64,
+    /// The number of the last `Ready` that is durable with it.
+    pub(super) ready: u64,
+    pub(super) changes_vote: bool,
+    /// Messages to send once it is durable.
+    pub(super) held: Vec<Envelope>,
+}
+
+/// An acknowledgement of entries that the leader has not fsynced yet.
+struct EarlyAck {
+    from: u64,
+    term: u64,
+    index: u64,
+}
+
+pub(super) struct PendingIo<T> {
+    pub(super) writes: VecDeque<PendingWrite>,
+    early_acks: Vec<EarlyAck>,
+    /// A `MsgTimeoutNow`, and when it arrived.
+    transfer: Option<Box<(Message, Instant)>>,
+    is_applying: bool,
+    /// Committed entries that were not passed to the state machine yet.
+    pub(super) to_apply: Vec<CommittedEntry<T>>,
+    /// Ticks that a candidate waits for votes in addition to its election timeout.
+    extra_election_ticks: u32,
+}
+
+impl<T> PendingIo<T> {
+    pub(super) fn new() -> Self {
+        Self {
+            writes: VecDeque::new(),
+            early_acks: Vec::new(),
+            transfer: None,
+            is_applying: false,
+            to_apply: Vec::new(),
+            extra_election_ticks: 0,
+        }
+    }
+
+    /// Releases unused memory.
+    pub(super) fn shrink(&mut self) {
+        self.writes.shrink_to_fit();
+        self.early_acks.shrink_to_fit();
+    }
+
+    /// Returns true if the current term or vote is not durable yet.
+    pub(super) fn is_saving_vote(&self) -> bool {
+        self.writes.iter().any(|write| write.changes_vote)
+    }
+}
+
+impl<T> RaftGroup<T> {
+    /// Returns true if the group is waiting for [`RaftGroup::persisted`].
+    pub(crate) fn is_writing(&self) -> bool {
+        !self.io.writes.is_empty()
+    }
+
+    /// Returns true if the worker's write with this number is the last that the group waits for.
+    pub(crate) fn waits_for_write(&self, number: u64) -> bool {
+        self.io.writes.back().is_some_and(|write| write.number == number)
+    }
+
+    /// Returns true if committed entries are with the state machine, or queued for it.
+    pub(crate) fn is_applying(&self) -> bool {
+        self.io.is_applying || !self.io.to_apply.is_empty()
+    }
+
+    /// Marks the worker's writes up to `number` as durable, and sends the messages held for them.
+    pub(crate) fn persisted(&mut self, number: u64, effects: &mut Effects<T>) {
+        while self.io.writes.front().is_some_and(|write| write.number <= number)
+            && let Some(write) = self.io.writes.pop_front()
+        {
+            write.held.into_iter().for_each(|envelope| self.send(envelope, effects));
+            self.node.on_persist_ready(write.ready);
+        }
+        for EarlyAck { from, term, index } in std::mem::take(&mut self.io.early_acks) {
+            let mut ack = Message { from, to: self.peer.0, term, index, ..Message::default() };
+            ack.set_msg_type(MessageType::MsgAppendResponse);
+            if self.is_leader() && self.node.raft.term == term {
+                self.limit_to_durable(&mut ack);
+                // Fails only if the sender is no longer a member.
+                let _ = self.node.step(ack);
+            }
+        }
+    }
+
+    /// Records that the state machine has finished with the entries passed to it.
+    pub(crate) fn apply_finished(&mut self) {
+        self.io.is_applying = false;
+    }
+
+    /// Passes the queued entries to the state machine, unless it still has earlier ones.
+    pub(super) fn start_apply(&mut self, effects: &mut Effects<T>) {
+        if !self.io.is_applying && !self.io.to_apply.is_empty() {
+            self.io.is_applying = true;
+            let entries = std::mem::take(&mut self.io.to_apply);
+            effects.apply.push(ApplyTask { group: self.id, entries });
+        }
+    }
+
+    /// Lowers a follower's acknowledgement to the leader's durable index, and keeps the rest for
+    /// [`RaftGroup::persisted`].
+    pub(super) fn limit_to_durable(&mut self, message: &mut Message) {
+        let (from, term, index) = (message.from, message.term, message.index);
+        if message.msg_type != MessageType::MsgAppendResponse
+            || message.reject
+            || index <= self.durable_index()
+            || !self.is_leader()
+            || term != self.node.raft.term
+            || self.node.raft.prs().get(from).is_none()
+        {
+            return;
+        }
+        message.index = self.durable_index();
+        match self.io.early_acks.iter_mut().find(|ack| (ack.from, ack.term) == (from, term)) {
+            Some(known) => known.index = known.index.max(index),
+            None => self.io.early_acks.push(EarlyAck { from, term, index }),
+        }
+    }
+
+    fn waits_for_disk(&self) -> bool {
+        self.is_applying()
+            || self.is_writing()
+            || self.durable_index() < self.node.raft.raft_log.last_index()
+    }
+
+    /// Keeps a `MsgTimeoutNow` that arrives while the disk is busy. Returns any other message.
+    pub(super) fn defer_transfer(&mut self, message: Message, now: Instant) -> Option<Message> {
+        if message.msg_type != MessageType::MsgTimeoutNow || !self.waits_for_disk() {
+            return Some(message);
+        }
+        self.io.transfer = Some(Box::new((message, now)));
+        None
+    }
+
+    /// Campaigns for a deferred transfer once the disk is done, unless the leader has given up.
+    pub(super) fn resume_transfer(&mut self, context: &GroupContext<'_>) {
+        if self.io.transfer.is_none() || self.waits_for_disk() {
+            return;
+        }
+        if let Some((message, arrived)) = self.io.transfer.take().map(|boxed| *boxed)
+            && context.now.since(arrived) < context.options.vote_promise()
+        {
+            self.wake();
+            let _ = self.node.step(message);
+            self.stagger();
+        }
+    }
+
+    /// Counts a tick, and returns true if it must not advance the election timer. The timer stops
+    /// while a vote is being fsynced. A candidate then waits twice that long for the other voters'
+    /// fsyncs, or no election could finish on disks that are slower than the election timeout.
+    pub(super) fn pauses_election_timer(&mut self) -> bool {
+        if self.io.is_saving_vote() && !self.is_leader() {
+            self.io.extra_election_ticks = self.io.extra_election_ticks.saturating_add(2);
+            return true;
+        }
+        let waits =
+            self.node.raft.state == StateRole::Candidate && self.io.extra_election_ticks > 0;
+        self.io.extra_election_ticks = if waits { self.io.extra_election_ticks - 1 } else { 0 };
+        waits
+    }
+}

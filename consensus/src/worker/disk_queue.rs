@@ -1,0 +1,231 @@
+//! The queued disk jobs of a worker, and the rules for when each may start.
+//!
+//! All log writes that are queued during a write are merged into one batch: this is the group
+//! commit. Merging is also needed for safety. raft-rs identifies a durable entry by index and term,
+//! so an entry that was overwritten and then restored must never be on disk in between.
+
+use std::collections::VecDeque;
+
+use super::disk_job::{DiskJob, Lane};
+use crate::multi_raft::{ApplyTask, PersistTask};
+use crate::time::Instant;
+
+/// A queued job of the state machine's lane.
+struct MachineJob<T> {
+    job: DiskJob<T>,
+    /// The log write that must be durable before the job starts.
+    after_write: u64,
+    /// Whether clients are waiting for the job.
+    is_awaited: bool,
+}
+
+pub(super) struct DiskQueue<T> {
+    next_write: Option<(PersistTask, Vec<u64>)>,
+    machine_jobs: VecDeque<MachineJob<T>>,
+    /// The numbers of the last queued and the last durable write.
+    last_write: u64,
+    written: u64,
+    /// When the running job of each lane started.
+    log_busy_since: Option<Instant>,
+    machine_busy_since: Option<Instant>,
+    /// Bytes of log queued since the running job of the state machine started.
+    bytes_during_machine_job: usize,
+}
+
+impl<T> DiskQueue<T> {
+    pub(super) fn new() -> Self {
+        Self {
+            next_write: None,
+            machine_jobs: VecDeque::new(),
+            last_write: 0,
+            written: 0,
+            log_busy_since: None,
+            machine_busy_since: None,
+            bytes_during_machine_job: 0,
+        }
+    }
+
+    pub(super) fn push_write(&mut self, persist: PersistTask, truncated: Vec<u64>) {
+        assert_eq!(persist.number, self.last_write + 1, "writes are queued in order");
+        self.last_write = persist.number;
+        if self.machine_busy_since.is_some() {
+            self.bytes_during_machine_job += persist.batch.bytes();
+        }
+        match &mut self.next_write {
+            Some((queued, queued_truncated)) => {
+                queued.number = persist.number;
+                queued.sync |= persist.sync;
+                queued.batch.append(persist.batch);
+                queued_truncated.extend(truncated);
+            }
+            None => self.next_write = Some((persist, truncated)),
+        }
+    }
+
+    /// Queues entries to apply. They join a queued batch if that lets them overtake only other
+    /// entries, which belong to other groups.
+    pub(super) fn push_apply(&mut self, tasks: Vec<ApplyTask<T>>, is_awaited: bool) {
+        if tasks.is_empty() {
+            return;
+        }
+        for queued in self.machine_jobs.iter_mut().rev() {
+            let DiskJob::Apply(batch) = &mut queued.job else { break };
+            if queued.is_awaited == is_awaited {
+                return batch.extend(tasks);
+            }
+        }
+        let job = DiskJob::Apply(tasks);
+        self.machine_jobs.push_back(MachineJob { job, after_write: 0, is_awaited });
+    }
+
+    /// Queues a job of the state machine that does not depend on the log.
+    pub(super) fn push(&mut self, job: DiskJob<T>) {
+        self.machine_jobs.push_back(MachineJob { job, after_write: 0, is_awaited: false });
+    }
+
+    /// Queues a job of the state machine that rewrites Raft records, so that no earlier log write
+    /// can overwrite its result.
+    pub(super) fn push_after_writes(&mut self, job: DiskJob<T>) {
+        let after_write = self.last_write;
+        self.machine_jobs.push_back(MachineJob { job, after_write, is_awaited: false });
+    }
+
+    /// Cancels the queued removal of a staged file.
+    pub(super) fn keep_staged(&mut self, id: &str) {
+        self.machine_jobs.retain(|queued| !matches!(&queued.job, DiskJob::Discard(it) if it == id));
+    }
+
+    fn startable_machine_job(&self) -> Option<&MachineJob<T>> {
+        let is_free = self.machine_busy_since.is_none();
+        self.machine_jobs.front().filter(|next| is_free && next.after_write <= self.written)
+    }
+
+    /// Starts the most urgent job that may run now: one that clients are waiting for, then the log
+    /// write, then any other.
+    pub(super) fn take(&mut self, now: Instant) -> Option<DiskJob<T>> {
+        let is_awaited = self.startable_machine_job().map(|next| next.is_awaited);
+        if is_awaited != Some(true)
+            && self.log_busy_since.is_none()
+            && let Some((persist, truncated)) = self.next_write.take()
+        {
+            self.log_busy_since = Some(now);
+            return Some(DiskJob::Write(persist, truncated));
+        }
+        is_awaited?;
+        self.machine_busy_since = Some(now);
+        self.machine_jobs.pop_front().map(|next| next.job)
+    }
+
+    pub(super) fn finish_write(&mut self, number: u64) {
+        assert!(self.log_busy_since.take().is_some(), "write {number} finished but never started");
+        self.written = number;
+    }
+
+    pub(super) fn finish_machine_job(&mut self) {
+        assert!(self.machine_busy_since.take().is_some(), "a job finished but never started");
+        self.bytes_during_machine_job = 0;
+    }
+
+    /// Returns when the running job of a lane started.
+    pub(super) fn busy_since(&self, lane: Lane) -> Option<Instant> {
+        match lane {
+            Lane::Log => self.log_busy_since,
+            Lane::Machine => self.machine_busy_since,
+        }
+    }
+
+    /// Returns the bytes of log that have accumulated behind the running jobs.
+    pub(super) fn backlog_bytes(&self) -> usize {
+        let unwritten = self.next_write.as_ref().map_or(0, |(persist, _)| persist.batch.bytes());
+        unwritten.max(self.bytes_during_machine_job)
+    }
+
+    /// Returns true if no job is queued or running.
+    pub(super) fn is_idle(&self) -> bool {
+        self.written == self.last_write
+            && self.machine_jobs.is_empty()
+            && self.machine_busy_since.is_none()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_engine::{Cf, WriteBatch};
+    use quorate_proto::{PeerId, RegionId};
+
+    use super::*;
+
+    const NOW: Instant = Instant(1);
+
+    fn write(queue: &mut DiskQueue<()>, number: u64, sync: bool) {
+        let mut batch = WriteBatch::new();
+        batch.put(Cf::Raft, vec![1], vec![0; 99]);
+        queue.push_write(PersistTask { number, batch, sync }, Vec::new());
+    }
+
+    fn tasks(group: u64) -> Vec<ApplyTask<()>> {
+        vec![ApplyTask { group: RegionId(group), entries: Vec::new() }]
+    }
+
+    fn take(queue: &mut DiskQueue<()>) -> String {
+        match queue.take(NOW) {
+            Some(DiskJob::Write(it, _)) => {
+                format!("write {}: {} ops, sync {}", it.number, it.batch.len(), it.sync)
+            }
+            Some(DiskJob::Apply(tasks)) => {
+                format!("apply {:?}", tasks.iter().map(|it| it.group.0).collect::<Vec<_>>())
+            }
+            Some(DiskJob::Destroy(..)) => "destroy".to_owned(),
+            Some(other) => format!("{other:?}"),
+            None => "nothing".to_owned(),
+        }
+    }
+
+    #[test]
+    fn writes_queued_during_a_write_share_the_next_one() {
+        let mut queue = DiskQueue::new();
+        write(&mut queue, 1, false);
+        assert_eq!(take(&mut queue), "write 1: 1 ops, sync false");
+        write(&mut queue, 2, true);
+        write(&mut queue, 3, false);
+        assert_eq!((take(&mut queue).as_str(), queue.backlog_bytes()), ("nothing", 200));
+        queue.finish_write(1);
+        assert_eq!(take(&mut queue), "write 3: 2 ops, sync true");
+        assert!(!queue.is_idle());
+        queue.finish_write(3);
+        assert!(queue.is_idle());
+    }
+
+    #[test]
+    fn entries_are_applied_during_a_write_but_a_deletion_waits_for_it() {
+        let mut queue = DiskQueue::new();
+        write(&mut queue, 1, true);
+        queue.push_apply(tasks(1), false);
+        queue.push_apply(tasks(2), false);
+        queue.push_after_writes(DiskJob::Destroy(RegionId(1), PeerId(1)));
+        queue.push_apply(tasks(3), false);
+        assert_eq!(take(&mut queue), "write 1: 1 ops, sync true");
+        assert_eq!(take(&mut queue), "apply [1, 2]");
+        queue.finish_machine_job();
+        assert_eq!(take(&mut queue), "nothing");
+        queue.finish_write(1);
+        assert_eq!(take(&mut queue), "destroy");
+        queue.finish_machine_job();
+        assert_eq!(take(&mut queue), "apply [3]");
+    }
+
+    #[test]
+    fn log_written_during_a_long_apply_counts_as_backlog() {
+        let mut queue = DiskQueue::new();
+        queue.push_apply(tasks(1), true);
+        assert_eq!(take(&mut queue), "apply [1]");
+        for number in 1..=3 {
+            write(&mut queue, number, true);
+            take(&mut queue);
+            queue.finish_write(number);
+        }
+        assert_eq!(queue.backlog_bytes(), 300);
+        queue.finish_machine_job();
+        assert_eq!(queue.backlog_bytes(), 0);
+    }
+}

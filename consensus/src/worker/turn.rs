@@ -1,0 +1,77 @@
+//! The steps of a turn, none of which blocks, and the order of a turn's effects.
+
+use std::collections::VecDeque;
+
+use super::disk_job::DiskJob;
+use super::disk_queue::DiskQueue;
+use crate::multi_raft::{
+    ApplyTask, Effects, LeaderChange, OutgoingMessage, Reply, SnapshotRequest, UnknownPeer,
+};
+use crate::time::Instant;
+
+/// One step of a turn. Its effect must not be observable before the step is executed.
+#[derive(Debug)]
+pub enum TurnStep<T> {
+    /// Collect the groups' effects as of this time.
+    Collect(Instant),
+    /// Send messages.
+    Send(Vec<OutgoingMessage>),
+    /// Complete the requests that do not end in an applied entry.
+    Reply(Vec<(T, Reply)>),
+    /// Report leader changes.
+    Leaders(Vec<LeaderChange>),
+    /// Report messages for peers that are not hosted here.
+    UnknownPeers(Vec<UnknownPeer>),
+    /// Queue a snapshot for sending.
+    EnqueueSnapshot(SnapshotRequest),
+}
+
+/// Appends the effects that do not block to `steps`, and queues the others as disk jobs.
+///
+/// 1. Messages are sent in parallel with the write. Those that depend on the write are held until
+///    [`MultiRaft::persisted`](crate::multi_raft::MultiRaft::persisted).
+/// 2. Entries that clients are waiting for are applied first. All entries to apply are already
+///    committed and durable locally, so none has to wait for the write.
+/// 3. Snapshots are installed and replicas deleted after the entries, and after the write, which
+///    may include their records. Staged files are removed last, because an installation may need
+///    them.
+pub(super) fn order<T>(
+    effects: Effects<T>,
+    steps: &mut VecDeque<TurnStep<T>>,
+    disk: &mut DiskQueue<T>,
+) {
+    // Destructure exhaustively, so that a new effect must be given a position.
+    let Effects {
+        send,
+        replies,
+        apply,
+        snapshots,
+        installs,
+        destroyed,
+        discards,
+        leaders,
+        unknown_peers,
+        merged,
+        truncated,
+        persist,
+    } = effects;
+    steps.extend((!send.is_empty()).then_some(TurnStep::Send(send)));
+    steps.extend((!replies.is_empty()).then_some(TurnStep::Reply(replies)));
+    steps.extend((!leaders.is_empty()).then_some(TurnStep::Leaders(leaders)));
+    steps.extend((!unknown_peers.is_empty()).then_some(TurnStep::UnknownPeers(unknown_peers)));
+    steps.extend(snapshots.into_iter().map(TurnStep::EnqueueSnapshot));
+
+    let is_awaited = |task: &ApplyTask<T>| task.entries.iter().any(|it| !it.tokens.is_empty());
+    let (awaited, rest): (Vec<_>, Vec<_>) = apply.into_iter().partition(is_awaited);
+    disk.push_apply(awaited, true);
+    disk.push_apply(rest, false);
+    if let Some(persist) = persist {
+        disk.push_write(persist, truncated);
+    }
+    installs.into_iter().for_each(|install| disk.push_after_writes(DiskJob::Install(install)));
+    merged.into_iter().for_each(|notice| disk.push(DiskJob::Merged(notice)));
+    for (group, peer) in destroyed {
+        disk.push_after_writes(DiskJob::Destroy(group, peer));
+    }
+    discards.into_iter().for_each(|id| disk.push(DiskJob::Discard(id)));
+}
