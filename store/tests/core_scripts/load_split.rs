@@ -36,7 +36,7 @@ impl<'a> Client<'a> {
         world.local(1).view().grant(Instant::from_millis(1_400), Instant::from_millis(1_300));
         let (reads, context) = (world.reads(), Some(context(&world.region(1))));
         let request = RawGetRequest { context, key: key(0), ..Default::default() };
-        let Some((_, Ok(ClientRequest::Read(mut read)))) =
+        let Some((_, Ok(ClientRequest::Read(read)))) =
             ClientRequest::parse(RequestCmd::RawGet(request))
         else {
             panic!("not a read");
