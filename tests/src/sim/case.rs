@@ -82,8 +82,8 @@ impl Case {
         self
     }
 
-    /// Lets placement split regions by load, instead of by size or on request. Returns `None` unless
-    /// its schedulers run and regions have several replicas.
+    /// Lets placement split regions by load, instead of by size or on request. Returns `None`
+    /// unless its schedulers run and regions have several replicas.
     pub fn with_load_splits(mut self) -> Option<Self> {
         let settings = &mut self.settings;
         (settings.load_splits, settings.raise_at) = (true, 0);

@@ -18,7 +18,7 @@ use super::heat::{KeyTraffic, TrafficMetric};
 use super::load::RegionLoad;
 use super::report::ReceivedReport;
 
-/// A store that has sent no traffic counts for this long had no traffic. It sends them every second.
+/// The longest that traffic goes unreported. Stores report it every second.
 const TRAFFIC_DELAY: Duration = Duration::from_secs(2);
 
 /// The load that one store served during one window.
@@ -84,8 +84,8 @@ impl RecentLoads {
         }
     }
 
-    /// Returns a store's last two windows, oldest first. Returns `None` if it has not completed two,
-    /// or has stopped reporting.
+    /// Returns a store's last two windows, oldest first. Returns `None` if it has not completed
+    /// two, or has stopped reporting.
     pub fn windows(&self, store: StoreId, now: Instant) -> Option<[&LoadWindow; 2]> {
         let store = self.0.get(&store).filter(|it| now.since(it.last_report) <= TRAFFIC_DELAY)?;
         Some([store.previous.as_ref()?, store.last.as_ref()?])

@@ -7,11 +7,14 @@ use bytes::Bytes;
 use quorate_placement::core::changes::operators::{OperatorGoal, Order};
 use quorate_placement::core::cluster::heat::KeyTraffic;
 use quorate_placement::core::cluster::report::OrderRefusal;
+use quorate_placement::core::replicated::command::Command;
 use quorate_placement::core::scheduling::schedulers::load_split::LoadSplitCounts;
 use quorate_proto::wire::placement::TrafficCounts;
 use quorate_proto::{Region, RegionId, StoreId};
+use quorate_wire::load_split::LOAD_SPLITS_SINCE;
 
 use super::{Cluster, FIRST, ModelRegion};
+use crate::support::TestState;
 
 const MINUTE: u64 = 60;
 
@@ -244,4 +247,25 @@ fn splits_by_load_can_be_turned_off() {
         cluster.serve(MINUTE);
         assert_eq!(cluster.done, [""; 0]);
     }
+}
+
+#[test]
+fn splits_by_load_wait_for_the_cluster_version() {
+    let mut machine = TestState::older(LOAD_SPLITS_SINCE - 1, 3);
+    machine.apply(Command::Bootstrap);
+    for store in 1..=3 {
+        machine.apply(Command::ActivateStore(StoreId(store)));
+    }
+    let mut cluster = Cluster::on(machine, 3, 1);
+    cluster.load(&["a"], 0..60, 6_000);
+    cluster.serve(MINUTE);
+    assert_eq!(cluster.load_split_status(), "needs cluster_version 11");
+    assert_eq!(cluster.done, [""; 0]);
+    let change = [("hot.split_load".to_owned(), "1".to_owned())];
+    let refused = cluster.machine.state.check_settings(&change).unwrap_err();
+    assert_eq!(refused.to_string(), "hot.split_load needs cluster_version 11");
+
+    cluster.set("cluster_version", "11");
+    cluster.serve(5);
+    assert_eq!(cluster.busiest_share(), 33, "{:?}", cluster.done);
 }

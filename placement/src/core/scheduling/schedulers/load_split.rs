@@ -14,8 +14,8 @@
 //! load. One split runs at a time. After each, its key range is paused, twice as long as after the
 //! previous one, so that a hot spot that keeps moving leaves few regions behind.
 //!
-//! The state is local to the placement leader. If that changes after a split, [`hot_region`] spreads
-//! the parts instead.
+//! The state is local to the placement leader. If that changes after a split, [`hot_region`]
+//! spreads the parts instead.
 //!
 //! [`hot_region`]: super::hot_region
 
@@ -221,8 +221,8 @@ impl LoadSplit {
         }
     }
 
-    /// Proposes a split, or the leader transfers after one. Returns a summary of what it did, or why
-    /// it did nothing.
+    /// Proposes a split, or the leader transfers after one. Returns a summary of what it did, or
+    /// why it did nothing.
     pub(super) fn plan(&mut self, round: &mut RoundState<'_>, now: Instant) -> String {
         let Some(attempt) = &self.running else { return self.start(round, now) };
         let region = attempt.region.id;
