@@ -105,7 +105,7 @@ impl BucketService {
         if status == StatusCode::NOT_IMPLEMENTED {
             // Servers without conditional PUT return this; object_store would retry it like any
             // 5xx.
-            let error = io::Error::other(format!("the server responds {status}"));
+            let error = io::Error::other(format!("the server responded with {status}"));
             return Err(HttpError::new(HttpErrorKind::Decode, error));
         }
         if !(is_listing && status.is_success()) && status != StatusCode::BAD_REQUEST {

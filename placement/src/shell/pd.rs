@@ -290,7 +290,8 @@ async fn serve_tso(
         };
         let Some(batch) = batch else { return Ok(()) };
         let batch = batch.into_iter().collect::<Result<Vec<_>, _>>()?;
-        // Note this per batch, not at open: raw clients open the stream too, but send nothing.
+        // Record the timestamp request per batch, not when the stream opens: raw clients open it
+        // too, but send nothing.
         note_decoder(caller);
         let counts: Vec<u64> = batch.iter().map(|request| u64::from(request.count)).collect();
         let given = counts.iter().sum();

@@ -20,7 +20,7 @@ use super::{ingest, quarantine};
 #[derive(Debug, Error)]
 pub enum BootstrapError {
     /// The regions overlap each other or a local region.
-    #[error("placement's first regions do not fit this store: {0}")]
+    #[error("the bootstrap regions conflict with a region on this store: {0}")]
     Conflict(#[from] RegionConflict),
     /// This store is not a member of a region.
     #[error("placement's first region {0} has no replica on this store, {1}")]

@@ -43,7 +43,7 @@ fn propose(
     time_ms: u64,
     request: impl Fn(Option<Context>) -> RequestCmd,
 ) -> Bytes {
-    let ClientRequest::Write(write) = parse(world, id, request) else { panic!("no write") };
+    let ClientRequest::Write(write) = parse(world, id, request) else { panic!("expected a write") };
     write.prepare_command(&world.directory(), time_ms).unwrap().1
 }
 
@@ -209,10 +209,12 @@ fn key_expires_only_once_the_log_time_has_passed_its_ttl() {
         let request = |context| {
             RequestCmd::RawGet(RawGetRequest { context, key: "a".into(), cf: String::new() })
         };
-        let ClientRequest::Read(read) = parse(world, 1, request) else { panic!("no read") };
+        let ClientRequest::Read(read) = parse(world, 1, request) else { panic!("expected a read") };
         let (mut read, reads) = (read.at(time_ms), world.reads());
         read.read_index_applied();
-        let ReadStep::Execute(pass) = read.next(&reads, Instant(0)) else { panic!("refused") };
+        let ReadStep::Execute(pass) = read.next(&reads, Instant(0)) else {
+            panic!("the read was refused")
+        };
         read.on_executed(&reads, &pass, read.execute(&reads, &pass, ReadMode::Blocking), Instant(0))
     };
     let mut world = world();
@@ -245,13 +247,15 @@ fn watch(cursor: &Cursor) -> impl Fn(Option<Context>) -> RequestCmd {
 
 fn poll(world: &World, revision: u64) -> WatchResponse {
     let cursor = Cursor { revision, ..Cursor::default() };
-    let ClientRequest::Watch(poll) = parse(world, 1, watch(&cursor)) else { panic!("no poll") };
+    let ClientRequest::Watch(poll) = parse(world, 1, watch(&cursor)) else {
+        panic!("expected a watch")
+    };
     let (mut polls, mut polled) = (FeedPolls::default(), None);
     polls.push(poll, (), Instant(0));
     polls.round(&world.reads(), Instant(0), |(), result| {
         polled = Some(to_wire(RequestKind::Watch, result))
     });
-    let Some(ResponseCmd::Watch(result)) = polled else { panic!("it waits") };
+    let Some(ResponseCmd::Watch(result)) = polled else { panic!("the poll is waiting") };
     *result
 }
 
@@ -287,7 +291,9 @@ fn a_compare_and_delete_needs_its_version_and_is_seen_by_watchers() {
     };
     let mut world = world();
     write(&mut world, 1, NOW, put("1".into(), 0));
-    let ClientRequest::Write(early) = parse(&world, 1, delete("1")) else { panic!("no write") };
+    let ClientRequest::Write(early) = parse(&world, 1, delete("1")) else {
+        panic!("expected a write")
+    };
     world.directory().set_cluster_version(10);
     let refused = early.prepare_command(&world.directory(), NOW).unwrap_err();
     assert!(matches!(refused, RequestFailure::Invalid(why) if why.contains("cluster_version=11")));

@@ -58,8 +58,8 @@ pub enum CommandError {
     TooLarge(usize),
     /// An item is within this binary's size limits, but exceeds those of the cluster version.
     #[error(
-        "a {what} of {bytes} bytes is over the limit of {limit} that applies until the whole \
-         cluster runs this version: then `quorate settings set cluster_version={LARGE_SINCE}`"
+        "a {what} of {bytes} bytes is over the limit of {limit} at this cluster version: \
+         upgrade all processes, then run `quorate settings set cluster_version={LARGE_SINCE}`"
     )]
     OverClusterLimit {
         /// The item that is too large: "key", "value" or "batch".

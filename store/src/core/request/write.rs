@@ -107,7 +107,7 @@ impl WriteRequest {
             // Return a retryable error: another store may have applied an earlier attempt.
             _ if refuses_id => Err(RegionError::NoOperationIds.into()),
             Some(feature) if version < since => Err(RequestFailure::Invalid(format!(
-                "{feature} is available once the whole cluster runs this version: then \
+                "{feature} needs a newer cluster version: upgrade all processes, then run \
                  `quorate settings set cluster_version={since}`"
             ))),
             Some(_) | None => Ok(()),

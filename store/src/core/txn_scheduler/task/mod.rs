@@ -245,7 +245,7 @@ impl TxnTask {
             // Older stores would treat MVCC writes as raw data.
             version if version < TRANSACTIONS_SINCE => {
                 return Err(TxnStep::Respond(Err(RequestFailure::Invalid(format!(
-                    "transactions are available once the whole cluster runs this version: then \
+                    "transactions need a newer cluster version: upgrade all processes, then run \
                      `quorate settings set cluster_version={TRANSACTIONS_SINCE}`"
                 )))));
             }
