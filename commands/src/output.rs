@@ -8,6 +8,7 @@ use std::io::{self, IsTerminal as _, Write as _};
 use std::time::{Duration, SystemTime};
 
 use quorate_proto::key;
+pub use quorate_proto::text::plural;
 use serde_json::{Map, Value};
 use unicode_width::UnicodeWidthStr as _;
 
@@ -351,11 +352,6 @@ pub(crate) fn utc_time(unix_ms: u64) -> String {
 pub(crate) fn ago(unix_ms: u64, now: SystemTime) -> Duration {
     let now = now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     now.saturating_sub(Duration::from_millis(unix_ms))
-}
-
-/// Formats a count with its noun: `1 region`, `2 regions`.
-pub fn plural(count: u64, one: &str) -> String {
-    if count == 1 { format!("1 {one}") } else { format!("{count} {one}s") }
 }
 
 /// Formats a count in human-readable units: `8.1k`.

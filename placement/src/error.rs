@@ -1,6 +1,7 @@
 //! Errors that keep a placement member from starting or force it to stop.
 
 use quorate_engine::EngineError;
+use quorate_proto::text::plural;
 use quorate_server::listen::ListenError;
 use thiserror::Error;
 
@@ -65,8 +66,9 @@ pub enum PlacementError {
     #[error("{0}")]
     Left(String),
     #[error(
-        "this cluster was set up to start with {first} stores, which cannot be changed; \
-         remove initial_stores (now {now}): further stores can join without it"
+        "this cluster was set up to start with {}, which cannot be changed; \
+         remove initial_stores (now {now}): further stores can join without it",
+        plural(*.first, "store")
     )]
     InitialStoresChanged { first: u32, now: u32 },
     #[error(

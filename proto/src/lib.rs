@@ -24,6 +24,8 @@ mod recovery;
 pub mod region;
 #[doc(hidden)]
 pub mod store_state;
+#[doc(hidden)]
+pub mod text;
 pub mod timestamp;
 pub mod tls;
 pub mod wire;

@@ -7,6 +7,7 @@ use std::time::Instant;
 use parking_lot::RwLock;
 use quorate_engine::Engine;
 use quorate_proto::key;
+use quorate_proto::text::plural;
 use quorate_server::build_info;
 use quorate_server::metrics::Exposition;
 use quorate_server::status::StatusPages;
@@ -137,7 +138,7 @@ impl StatusPages for StorePages {
                 Err("starting: waiting for a response from placement".to_owned())
             }
             StorePhase::Waiting { missing_stores } => {
-                Err(format!("the cluster starts once {missing_stores} more stores have joined"))
+                Err(format!("the cluster waits for {}", plural(missing_stores, "more store")))
             }
             StorePhase::Stopping => Err("stopping".to_owned()),
         }

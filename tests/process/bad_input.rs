@@ -81,7 +81,7 @@ async fn startup_failures_report_their_cause() {
     cluster.placements[0].start();
     cluster.placements[0].assert_exits_with_error(
         EXIT_TIMEOUT,
-        &["set up to start with 1 stores", "remove initial_stores"],
+        &["set up to start with 1 store,", "remove initial_stores"],
     );
     cluster.placements[0].replace_flag("--initial-stores=1");
     cluster.placements[0].start();

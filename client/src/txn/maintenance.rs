@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use futures::{StreamExt, future::BoxFuture, stream};
+use quorate_proto::text::plural;
 use quorate_proto::{
     Tso,
     wire::kvrpcpb::{DeleteRangeRequest, LockInfo},
@@ -112,7 +113,8 @@ impl Client {
         match self.locks_of(lock.start).await?.len() {
             0 => Ok(resolved),
             left => {
-                let reason = format!("{left} locks of the transaction remain; try again");
+                let reason =
+                    format!("the transaction still has {}; try again", plural(left, "lock"));
                 Err(Error::Refused { operation, reason }.into())
             }
         }

@@ -104,8 +104,10 @@ impl fmt::Display for Health {
         }
         write!(
             f,
-            " · {} regions · {} under-replicated · {} moving",
-            self.regions, self.under_replicated, self.moving
+            " · {} · {} under-replicated · {} moving",
+            output::plural(self.regions, "region"),
+            self.under_replicated,
+            self.moving
         )?;
         if let Some(percent) = self.fullest_percent {
             write!(f, " · fullest store {percent} %")?;
@@ -128,7 +130,7 @@ pub(crate) fn evaluate(report: &ClusterReport) -> Health {
         });
     }
     if status.leaderless > 0 {
-        severe.push(format!("{} regions without a leader", status.leaderless));
+        severe.push(format!("{} without a leader", output::plural(status.leaderless, "region")));
     }
     if status.without_quorum > 0 {
         let regions = output::plural(status.without_quorum, "region");
@@ -137,7 +139,8 @@ pub(crate) fn evaluate(report: &ClusterReport) -> Health {
         ));
     }
     if status.stopped > 0 {
-        severe.push(format!("{} regions blocked by a stalled merge", status.stopped));
+        let regions = output::plural(status.stopped, "region");
+        severe.push(format!("{regions} blocked by a stalled merge"));
     }
     // An older placement release reports neither number, so both are 0.
     if status.reported_stores < status.reporting_stores {
@@ -355,7 +358,7 @@ mod tests {
         status.stopped = 1;
         let health = evaluate(&status);
         assert_eq!(health.level, Level::Unavailable);
-        assert_eq!(health.problems, ["1 regions blocked by a stalled merge"]);
+        assert_eq!(health.problems, ["1 region blocked by a stalled merge"]);
     }
 
     #[test]

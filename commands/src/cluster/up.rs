@@ -299,7 +299,11 @@ fn summary(cluster: &ClusterDescription, status: &StatusResponse, data: &str) ->
     );
     let up = status.stores.iter().filter(|store| store.state == store_state::UP).count();
     let replicas = usize::try_from(status.replicas).unwrap_or(usize::MAX);
-    let regions = format!("{} regions, {}/{replicas} replicas", status.regions, up.min(replicas));
+    let regions = format!(
+        "{}, {}/{replicas} replicas",
+        output::plural(status.regions, "region"),
+        up.min(replicas)
+    );
     let line = |role: ProcessRole, what: &str| {
         let members: Vec<&ProcessDescription> = cluster.of(role).collect();
         let name = match members.as_slice() {

@@ -142,7 +142,8 @@ pub(super) async fn import(args: ImportArgs, cluster: &LazyClient) -> CliResult 
             let read_back =
                 verified.map_or_else(String::new, |count| format!(", {count} read back and equal"));
             format!(
-                "imported {records} records in {seconds:.1} s ({}/s){skipped}{read_back}",
+                "imported {} in {seconds:.1} s ({}/s){skipped}{read_back}",
+                output::plural(records, "record"),
                 output::count(rate)
             )
         }

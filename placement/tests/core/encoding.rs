@@ -32,7 +32,7 @@ fn operator_goals_and_outcomes() {
             Kind::TransferLeader(goal::TransferLeader { from: 1, to: 2 }),
             "leadership from s1 to s2",
         ),
-        (2, Kind::Split(goal::Split { keys: vec![start.clone()] }), "split at 1 keys"),
+        (2, Kind::Split(goal::Split { keys: vec![start.clone()] }), "split at 1 key"),
         (
             2,
             Kind::AddReplica(goal::AddReplica { to: 4, analytics: false }),

@@ -61,7 +61,7 @@ async fn foreign_data_directories_are_refused() {
     let error = refused(other).await;
     assert!(error.contains("was first started with members 1="), "{error}");
     let error = refused(PlacementConfig { initial_stores: 3, ..first.clone() }).await;
-    assert!(error.contains("set up to start with 1 stores"), "{error}");
+    assert!(error.contains("set up to start with 1 store,"), "{error}");
     let other = PlacementConfig { id: 2, members: Vec::new(), ..first.clone() };
     let error = refused(other).await;
     assert!(error.contains("belongs to placement member 1"), "{error}");

@@ -95,7 +95,7 @@ pub(super) async fn run(args: &ImpactArgs) -> CliResult<DemoOutcome> {
     let mut outcome = DemoOutcome::default();
     outcome.figure(format!(
         "p99 of writes during each change relative to before, median of {} (wanted: at most {MAX_P99_RATIO})",
-        output::plural(args.rounds.into(), "round")
+        output::plural(args.rounds, "round")
     ));
     for kind in ImpactKind::ALL {
         let of = ratios.iter().filter(|(of, _)| *of == kind).map(|(_, ratio)| *ratio);

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use quorate_commands::exit::{CliFailure, CliResult};
 use quorate_commands::kv::lines;
+use quorate_proto::text::plural;
 
 /// The demo's own copy of the records, and their keys.
 #[derive(Debug)]
@@ -63,8 +64,8 @@ impl Records {
                 false => "give a larger file of KEY TAB VALUE lines",
             };
             return Err(CliFailure::error(format!(
-                "{name} has {} records, a demo needs {MIN_RECORDS}: {advice}",
-                keys.len()
+                "{name} has {}, a demo needs {MIN_RECORDS}: {advice}",
+                plural(keys.len(), "record")
             )));
         }
         Ok(Self { file, keys })
@@ -130,6 +131,6 @@ mod tests {
         let given = dir.path().join("given");
         std::fs::write(&given, "a\tb\n").unwrap();
         let message = Records::take(Some(&given), dir.path(), 10).unwrap_err().message;
-        assert!(message.contains("has 1 records"), "{message}");
+        assert!(message.contains("has 1 record,"), "{message}");
     }
 }

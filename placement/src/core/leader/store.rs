@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_consensus::time::Instant;
+use quorate_proto::text::plural;
 use quorate_proto::{NodeId, Peer, RegionId, Role, StoreId};
 use thiserror::Error;
 
@@ -428,8 +429,8 @@ impl Leader {
         match contact.filter(|contact| contact.complete && contact.is_current()) {
             Some(contact) if contact.stats.regions == 0 => None,
             Some(contact) => Some(format!(
-                "it still has {} replicas that were removed or whose regions no longer exist",
-                contact.stats.regions
+                "it still has {} that no region lists",
+                plural(contact.stats.regions, "replica")
             )),
             None => Some("it has not yet reported that it is empty".to_owned()),
         }

@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use quorate_consensus::time::Instant;
+use quorate_proto::text::plural;
 use quorate_proto::wire::placement::list_regions_request::Order;
 use quorate_proto::wire::placement::{self as wire, Condition};
 use quorate_proto::{KeyRange, LogIndex, Peer, RegionId, Role, StoreId};
@@ -166,7 +167,7 @@ impl Leader {
             problems.push("in a joint configuration".to_owned());
         }
         if voters < target {
-            problems.push(format!("{voters} voters, {target} required"));
+            problems.push(format!("{}, {target} required", plural(voters, "voter")));
         } else if voters > target {
             problems.push(format!("{voters} voters, only {target} required"));
         }

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use quorate_proto::limits::{OutOfBounds, check_key};
+use quorate_proto::text::plural;
 use quorate_proto::{RegionId, key};
 use thiserror::Error;
 
@@ -77,7 +78,7 @@ pub fn plan(
     let candidate = |(info, keys): (&RegionStatus, Vec<Bytes>)| OperatorCandidate {
         region: info.region.id,
         epoch: info.region.epoch,
-        reason: format!("split at {} keys on request", keys.len()),
+        reason: format!("split at {} on request", plural(keys.len(), "key")),
         goal: OperatorGoal::Split { keys },
         by: BY_REQUEST,
     };

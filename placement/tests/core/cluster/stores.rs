@@ -378,7 +378,7 @@ fn a_delayed_empty_report_does_not_complete_a_removal() {
     remove(&mut cluster, 4, false, false).unwrap();
     cluster.seconds(60);
     assert_eq!(cluster.voters(FIRST), [1, 2, 3]);
-    let has_more = "it still has 1 replicas that were removed or whose regions no longer exist";
+    let has_more = "it still has 1 replica that no region lists";
     assert_eq!(removal_blocker(&cluster, 4), has_more);
     cluster.take_report(late);
     cluster.replicate();

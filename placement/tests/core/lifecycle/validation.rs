@@ -44,7 +44,7 @@ fn refusals_name_the_rule() {
         assert_eq!(
             refusal(&mut world, &promotes(4), false),
             format!(
-                "with 3 voters and a target of {target}, 1 learners cannot be promoted: the number \
+                "with 3 voters and a target of {target}, 1 learner cannot be promoted: the number \
                  of voters must stay odd, so {needs}"
             )
         );

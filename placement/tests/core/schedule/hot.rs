@@ -48,7 +48,7 @@ fn one_hot_region_stays_where_it_is() {
     assert_eq!(model.started.len(), 0, "moving the region would only move the hot spot");
     let status = &model.schedulers.list()[1];
     assert_eq!(status.name, "hot-region");
-    assert_eq!(status.last, "1 regions are hot; no move would even them out noticeably");
+    assert_eq!(status.last, "1 region is hot; no move would even them out noticeably");
 }
 
 #[test]

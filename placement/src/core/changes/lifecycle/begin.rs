@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use quorate_proto::text::plural;
 use quorate_proto::{NodeId, PeerId, Role};
 use thiserror::Error;
 
@@ -34,8 +35,10 @@ pub enum MemberChangeError {
     )]
     TooFewVoters { title: String, voters: usize, target: usize },
     #[error(
-        "with {voters} voters and a target of {target}, {candidates} learners cannot be promoted: \
-         the number of voters must stay odd, so {needs}"
+        "with {} and a target of {target}, {} cannot be promoted: the number of voters must stay \
+         odd, so {needs}",
+        plural(*.voters, "voter"),
+        plural(*.candidates, "learner")
     )]
     Unpaired { voters: usize, target: usize, candidates: usize, needs: &'static str },
     #[error("no other voter of {0} can be removed with it, and the number of voters must stay odd")]

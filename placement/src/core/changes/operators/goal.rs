@@ -7,6 +7,7 @@
 use std::fmt;
 
 use bytes::Bytes;
+use quorate_proto::text::plural;
 use quorate_proto::{Epoch, RegionId, StoreId};
 
 use crate::core::changes::lifecycle::{MemberChange, ReplicaRole};
@@ -149,7 +150,7 @@ impl fmt::Display for OperatorGoal {
                 write!(f, "leadership from {from} to {to}")
             }
             OperatorGoal::Split { keys } if keys.is_empty() => write!(f, "split in half"),
-            OperatorGoal::Split { keys } => write!(f, "split at {} keys", keys.len()),
+            OperatorGoal::Split { keys } => write!(f, "split at {}", plural(keys.len(), "key")),
             OperatorGoal::SplitByLoad { parts } => write!(f, "split by load into {parts} parts"),
             OperatorGoal::Members(change) => {
                 f.write_str(&change.describe(|node| StoreId::from(node).to_string()))

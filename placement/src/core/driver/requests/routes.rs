@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use prost::Message as _;
 use quorate_proto::limits::MAX_ANSWER_BYTES;
+use quorate_proto::text::plural;
 use quorate_proto::{KeyRange, StoreId};
 use quorate_wire::pdpb;
 
@@ -91,8 +92,10 @@ impl LeaderContext<'_> {
     ) -> Option<pdpb::ResponseHeader> {
         self.check_header(requested).or_else(|| {
             let missing = self.state.missing_stores();
-            let message =
-                format!("the cluster has no regions yet: it waits for {missing} more stores");
+            let message = format!(
+                "the cluster has no regions yet: it waits for {}",
+                plural(missing, "more store")
+            );
             let waits = self.state.initial_regions().is_none();
             waits.then(|| error(self.state, pdpb::ErrorType::NotBootstrapped, message))
         })

@@ -9,6 +9,7 @@
 
 use std::collections::BTreeSet;
 
+use quorate_proto::text::plural;
 use quorate_proto::{Peer, Role, StoreId};
 
 use super::CheckResult;
@@ -81,7 +82,7 @@ pub fn check(ctx: ReplicaContext<'_>, info: &RegionStatus) -> CheckResult {
         return add(ctx, info, ReplicaRole::Standard, reason);
     }
     if let Some(from) = select_surplus(ctx.view, info).filter(|_| voters.len() > wanted) {
-        let reason = format!("{} voters, {wanted} required", voters.len());
+        let reason = format!("{}, {wanted} required", plural(voters.len(), "voter"));
         return repair(info, OperatorGoal::remove_replica(from), reason);
     }
     if let Some(misplaced) = fit.misplaced.first() {
@@ -95,7 +96,8 @@ pub fn check(ctx: ReplicaContext<'_>, info: &RegionStatus) -> CheckResult {
     let syncing = ctx.records.iter().filter(|record| record.intent == MemberIntent::Learn).count();
     let analytics = learners().count();
     if lacks_learners > 0 && syncing <= analytics {
-        let reason = format!("the placement rules require {lacks_learners} more learners");
+        let reason =
+            format!("the placement rules require {}", plural(lacks_learners, "more learner"));
         return add(ctx, info, ReplicaRole::Analytics, reason);
     }
     // Improving isolation can wait until no other replica is being added.

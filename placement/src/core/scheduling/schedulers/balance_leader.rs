@@ -14,6 +14,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_proto::StoreId;
+use quorate_proto::text::plural;
 
 use super::round::{MAX_TRANSFERS, RoundState, spread};
 use crate::core::changes::operators::OperatorGoal;
@@ -54,7 +55,7 @@ pub(super) fn plan(round: &mut RoundState<'_>) -> String {
     let max = counts.values().max().copied().unwrap_or_default();
     let spread = format!("stores lead {min} to {max} regions, tolerance {tolerance}");
     if moved > 0 {
-        format!("moves {moved} leaders; afterwards {spread}")
+        format!("moves {}; afterwards {spread}", plural(moved, "leader"))
     } else if max - min <= tolerance {
         spread
     } else if round.transfers_left(MAX_TRANSFERS) == 0 {

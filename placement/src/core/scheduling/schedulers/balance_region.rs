@@ -24,6 +24,7 @@
 
 use quorate_consensus::time::Instant;
 use quorate_proto::StoreId;
+use quorate_proto::text::plural;
 
 use super::candidate::{CandidateSearch, Obstacle};
 use super::round::RoundState;
@@ -119,8 +120,10 @@ impl BalanceScope {
         let spread = format!("stores have {min} to {max} replicas, tolerance {}", self.tolerance);
         let even = max - min <= self.tolerance;
         match obstacle {
-            _ if by_count > 0 => format!("moves {by_count} replicas; afterwards {spread}"),
-            _ if by_size > 0 => format!("moves {by_size} replicas by size; {spread}"),
+            _ if by_count > 0 => {
+                format!("moves {}; afterwards {spread}", plural(by_count, "replica"))
+            }
+            _ if by_size > 0 => format!("moves {} by size; {spread}", plural(by_size, "replica")),
             _ if even => spread,
             _ if !round.view.may_move => {
                 format!("{spread}; {}", OperatorError::ReplicaChangesUnsupported)

@@ -7,6 +7,7 @@
 //! that must leave a leaving or stopping store and has only slow stores to go to.
 
 use quorate_proto::StoreId;
+use quorate_proto::text::plural;
 
 use super::round::{MAX_EVICTIONS, RoundState};
 use crate::core::changes::operators::OperatorGoal;
@@ -83,6 +84,6 @@ pub(super) fn plan(round: &mut RoundState<'_>) -> String {
             "{stuck} regions led by {marked} have no other voter that is up to date on a store \
              that may lead"
         ),
-        (moved, _) => format!("moves {moved} leaders off {marked}"),
+        (moved, _) => format!("moves {} off {marked}", plural(moved, "leader")),
     }
 }

@@ -122,12 +122,15 @@ impl HotRegion {
         if self.hot.is_empty() {
             return "no region is hot".to_owned();
         }
-        let count = self.hot.len();
+        let hot = match self.hot.len() {
+            1 => "1 region is hot".to_owned(),
+            count => format!("{count} regions are hot"),
+        };
         if let Some(busy) = self.hot.keys().find(|id| round.view.busy.contains(id)) {
-            return format!("{count} regions are hot; waiting for {busy}, which is being changed");
+            return format!("{hot}; waiting for {busy}, which is being changed");
         }
         if now.since(self.since) < STABLE_FOR {
-            return format!("{count} regions are hot; waiting for the hot set to stabilize");
+            return format!("{hot}; waiting for the hot set to stabilize");
         }
         let mut hot_load = HotLoad::of(round.view, &self.hot);
         let mut moved = 0;
@@ -156,8 +159,8 @@ impl HotRegion {
             moved += 1;
         }
         match moved {
-            0 => format!("{count} regions are hot; no move would even them out noticeably"),
-            moved => format!("{count} regions are hot; moves {moved} of them"),
+            0 => format!("{hot}; no move would even them out noticeably"),
+            moved => format!("{hot}; moves {moved} of them"),
         }
     }
 
