@@ -20,7 +20,7 @@ impl StoreRole {
 
     /// Quarantines a replica that a consistency check has found to differ.
     pub(crate) fn rebuild(&mut self, group: RegionId, host: &mut Host<'_>) {
-        self.applier.quarantine(group).expect("a healed disk takes writes");
+        self.applier.quarantine(group).expect("a healed disk accepts writes");
         host.mail.push(RaftEvent::Wake { group });
     }
 

@@ -95,7 +95,7 @@ impl World {
         self.until(2 * TIMEOUT, "the end of a check", |it| it.cx.consistency.running.is_none());
         self.cx.note(format_args!("{} of {} diverges in {family:?}", victim.id, region.id));
         self.cx.consistency.injected = Some((node, region.id));
-        self.processes[&node].disk.write_synced(put).expect("a healed disk takes writes");
+        self.processes[&node].disk.write_synced(put).expect("a healed disk accepts writes");
         match self.check_at_rest(region.id) {
             Some(ConsistencyVerdict::Divergent { minority, .. }) if minority == [victim.id] => {
                 self.cx.consistency.found += 1;

@@ -182,7 +182,7 @@ impl World {
     }
 
     pub(super) fn isolate(&mut self, node: NodeId) {
-        self.cx.note(format_args!("{node} is cut off"));
+        self.cx.note(format_args!("{node} is partitioned"));
         for other in self.nodes() {
             self.cx.net.cut(node, other);
             self.cx.net.cut(other, node);

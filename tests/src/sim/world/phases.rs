@@ -71,16 +71,21 @@ impl World {
     /// Checks that each client makes progress, then stops the raw clients.
     pub(super) fn check_progress(&mut self) -> bool {
         let before: Vec<u64> = self.clients.iter().map(|client| client.completed).collect();
-        if !self.until(20_000 * MS, "progress of each client after all is healed", |world| {
-            let mut clients = world.clients.iter().zip(&before);
-            clients
-                .all(|(client, before)| !client.follows_leader() || client.completed > before + 3)
-        }) {
+        if !self.until(
+            20_000 * MS,
+            "progress of each client after all faults are healed",
+            |world| {
+                let mut clients = world.clients.iter().zip(&before);
+                clients.all(|(client, before)| {
+                    !client.follows_leader() || client.completed > before + 3
+                })
+            },
+        ) {
             return false;
         }
         let before: Vec<u64> =
             self.timestamp_clients.iter().map(|ts_client| ts_client.received).collect();
-        if !self.until(20_000 * MS, "timestamps after all is healed", |world| {
+        if !self.until(20_000 * MS, "timestamps after all faults are healed", |world| {
             let mut ts_clients = world.timestamp_clients.iter().zip(&before);
             ts_clients.all(|(ts_client, before)| {
                 !ts_client.follows_leader() || ts_client.received > *before

@@ -47,7 +47,7 @@ impl World {
     /// Starts a process whose join was accepted. It then waits for a snapshot.
     pub(super) fn member_has_joined(&mut self, member: NodeId, data_id: u64) {
         if self.candidates.remove(&data_id) {
-            self.cx.note(format_args!("{member} is going to be a member of placement"));
+            self.cx.note(format_args!("{member} will join placement"));
             self.cx.joined_members.insert(member, data_id);
             self.cx.members.push(member);
             self.add(member, 200 * MS);
