@@ -141,7 +141,7 @@ async fn unknown_files_are_left_alone() {
 }
 
 #[test]
-fn a_folder_that_cannot_be_written_is_named() {
+fn an_unwritable_directory_is_named() {
     let home = tempfile::tempdir().unwrap();
     let file = home.path().join("file");
     std::fs::write(&file, "a file").unwrap();

@@ -152,7 +152,7 @@ fn damage(dir: &Path, older: &BTreeMap<PathBuf, Vec<u8>>, seed: u64, rng: &mut S
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_damaged_file_causes_a_wrong_answer_or_a_lost_write() {
+async fn no_damaged_file_causes_a_wrong_result_or_a_lost_write() {
     let number = |name, default| std::env::var(name).map_or(default, |it| it.parse().unwrap());
     let first: u64 = number("QUORATE_FIRST", 0);
     let mut subject = Subject::start().await;

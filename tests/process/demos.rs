@@ -134,7 +134,7 @@ fn bank() {
 }
 
 #[test]
-fn with_too_few_records_a_demo_says_what_to_change() {
+fn a_demo_with_too_few_records_suggests_a_remedy() {
     let home = tempfile::tempdir().unwrap();
     let ran = run(home.path(), &["demo", "split", "--count", "10"]).with_code(1);
     let verdict =

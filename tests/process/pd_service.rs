@@ -41,7 +41,7 @@ async fn leader_and_follower(cluster: &Cluster) -> (String, String) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn followers_answer_at_start_and_forward_to_the_leader() {
+async fn followers_respond_at_start_and_forward_to_the_leader() {
     let mut cluster = Cluster::start(ClusterShape { stores: 1, ..ClusterShape::default() }).await;
     cluster.wait_healthy().await;
     let placement = cluster.placement().await;

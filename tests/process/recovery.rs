@@ -212,7 +212,7 @@ fn rebuild(cluster: &mut Cluster, name: &str, flags: &str) -> Vec<TestProcess> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn placement_is_rebuilt_from_a_folder_and_then_from_one_store() {
+async fn placement_is_rebuilt_from_a_directory_and_then_from_one_store() {
     let mut cluster = Cluster::start(ClusterShape::default()).await;
     let (before, ids) = (cluster.wait_healthy().await, cluster.store_ids());
     let client = cluster.client().await;

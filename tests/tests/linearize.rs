@@ -34,7 +34,7 @@ fn agrees_with_brute_force_on_arbitrary_histories() {
 }
 
 #[test]
-fn agrees_with_brute_force_when_one_answer_is_changed() {
+fn agrees_with_brute_force_when_one_response_is_changed() {
     let small = Simulated { clients: 3, operations: 7, latency: 8, unknown: 15, all_kinds: true };
     let mut tally = [0u32; 2];
     for seed in 0..10_000 {

@@ -293,7 +293,7 @@ async fn writes_fail_over_after_the_leader_is_killed() {
 }
 
 #[tokio::test]
-async fn a_half_open_connection_is_noticed() {
+async fn a_half_open_connection_is_detected() {
     let cluster = MockCluster::new(&[]);
     let proxy = Proxy::start(cluster.stores[&StoreId(1)].address.to_string()).await;
     cluster.state().addresses.insert(StoreId(1), proxy.address.clone());

@@ -397,7 +397,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fresh_cluster_says_what_it_waits_for() {
+    fn a_fresh_cluster_reports_what_it_waits_for() {
         let status = StatusResponse { missing_stores: 2, ..StatusResponse::default() };
         let health = evaluate(&status);
         assert_eq!(health.level, Level::Unavailable);

@@ -185,7 +185,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_operator_says_what_it_waits_for_and_how_it_ended() {
+    fn an_operator_shows_its_blocker_and_its_outcome() {
         let mut operator = OperatorStatus {
             id: 3,
             region_id: 7,

@@ -99,7 +99,7 @@ fn a_placement_group_is_bootstrapped_once() {
 }
 
 #[test]
-fn a_newer_format_and_a_damaged_file_are_told_apart() {
+fn a_newer_format_is_distinguished_from_a_damaged_file() {
     let dir = tempfile::tempdir().unwrap();
     fs::write(dir.path().join(FILE), "format = 4\nsurprise = 1\n").unwrap();
     assert!(ClusterDescription::load(dir.path()).unwrap_err().message.contains("newer quorate"));

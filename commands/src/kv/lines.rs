@@ -315,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn every_kind_of_bad_line_says_what_is_wrong() {
+    fn every_kind_of_bad_line_has_its_own_error() {
         assert_eq!(parse(b"no tab"), Err(BadLine::NoTab));
         assert_eq!(parse(b"\tvalue"), Err(OutOfBounds::EmptyKey.into()));
         assert_eq!(parse(b"\xff\tvalue"), Err(BadLine::NotText));

@@ -119,7 +119,7 @@ impl RaftCallbacks<u64> for NoCallbacks {
 }
 
 #[test]
-fn a_renewal_wakes_its_worker_only_where_the_next_tick_may_come_too_late() {
+fn a_renewal_wakes_its_worker_only_if_the_next_tick_may_be_too_late() {
     let usual = RaftOptions::default();
     let slow = RaftOptions { tick_ms: usual.lease_ms / 4 + 1, ..usual.clone() };
     for (options, sleeps_on) in [(usual, true), (slow, false)] {

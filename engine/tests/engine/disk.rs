@@ -111,7 +111,7 @@ fn a_power_failure_may_lose_unsynced_writes() {
 }
 
 #[test]
-fn synced_entries_that_vanish_are_noticed() {
+fn lost_synced_entries_are_detected() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(dir.path()).unwrap();
     for number in 1..=3 {

@@ -120,7 +120,7 @@ fn missing_and_surplus_replicas_are_found() {
 }
 
 #[test]
-fn a_voter_where_no_rule_wants_it_is_misplaced() {
+fn a_voter_that_matches_no_rule_is_misplaced() {
     let stores = stores(&[
         &[("disk", "ssd")],
         &[("disk", "ssd")],

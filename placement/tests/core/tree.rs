@@ -40,7 +40,7 @@ fn a_split_replaces_the_parent_in_either_order() {
 }
 
 #[test]
-fn a_leader_of_an_older_term_is_not_believed() {
+fn a_report_from_an_older_term_is_ignored() {
     let mut tree = tree_of([led(&region(1, "", "", 1), 2, 7)]);
     let late = led(&region(1, "", "", 1), 1, 6);
     assert_eq!(tree.insert(late.clone()), Err(Stale::Term(RegionId(1))));

@@ -48,7 +48,7 @@ async fn stores_join_once_and_the_cluster_starts_when_enough_have() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_address_of_a_living_store_is_refused_until_it_is_gone() {
+async fn an_address_of_a_live_store_is_refused_until_it_is_gone() {
     let (_dir, member) = Member::lone().await;
     let store = FakeStore::start(member.placement(), join_request(1), true).await;
     let mut client = member.placement();

@@ -63,7 +63,7 @@ fn a_leader_with_a_lease_reads_at_once() {
 }
 
 #[test]
-fn one_reader_is_told_to_renew_the_lease() {
+fn only_one_reader_requests_a_lease_renewal() {
     let world = world();
     let context = context(&world.region(1));
     let renew = |now| match world.reads().admit(&context, now).unwrap() {

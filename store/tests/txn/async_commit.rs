@@ -164,7 +164,7 @@ fn a_transaction_whose_locks_all_exist_is_committed() {
 }
 
 #[test]
-fn a_transaction_that_lacks_a_lock_is_rolled_back_for_good() {
+fn a_transaction_that_lacks_a_lock_is_rolled_back_permanently() {
     let world = World::default();
     let txn = Txn::put(30, "p", "1").and_put("k", "2").async_commit();
     world.prewrite_at(&txn, 40).unwrap();

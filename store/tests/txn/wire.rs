@@ -61,7 +61,7 @@ fn one_pc_commit_ts_is_set_only_if_requested() {
 
 /// The Rust client panics if a status has a TTL without a lock, or a lock without a TTL.
 #[test]
-fn the_status_has_a_lock_exactly_where_it_has_a_ttl() {
+fn the_status_has_a_lock_iff_it_has_a_ttl() {
     let mut lock = lock_info(10);
     lock.lock.ttl_ms = 0;
     let alive =

@@ -66,7 +66,7 @@ mod tests {
     }
 
     #[test]
-    fn cores_and_shells_are_told_apart() {
+    fn cores_are_distinguished_from_shells() {
         assert!(is_core("store/src/core/applier/mod.rs"));
         assert!(is_core("consensus/src/multi_raft/mod.rs"));
         assert!(!is_core("consensus/src/node/mod.rs"));

@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn a_follower_goes_where_no_replica_is() {
+    fn a_follower_moves_to_a_store_without_a_replica() {
         let peer = |store| Peer { id: PeerId(store), store: StoreId(store), role: Role::Voter };
         let region = Region {
             id: RegionId(7),

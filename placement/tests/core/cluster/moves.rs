@@ -108,7 +108,7 @@ fn a_lone_learner_waits_and_is_never_removed() {
 }
 
 #[test]
-fn an_analytics_replica_stays_a_learner_and_goes_on_request() {
+fn an_analytics_replica_stays_a_learner_and_is_removed_on_request() {
     let mut cluster = Cluster::new(4, 1);
     let analytics = MemberChange::Add { to: NodeId(4), role: ReplicaRole::Analytics };
     request(&mut cluster, analytics).unwrap();

@@ -56,7 +56,7 @@ fn writes_do_not_extend_the_deadline_of_a_stuck_change() {
 }
 
 #[test]
-fn a_learner_slower_than_the_writes_does_not_hold_its_region_for_ever() {
+fn a_learner_slower_than_the_writes_does_not_block_its_region_indefinitely() {
     let mut cluster = Cluster::new(4, 1);
     cluster.stores.get_mut(&4).unwrap().slow = true;
     let id = move_replica(&mut cluster, 2, 4);

@@ -8,7 +8,7 @@ use quorate_proto::{LogIndex, NodeId, PeerId, Role};
 use super::{World, member};
 
 #[test]
-fn a_client_supplied_status_is_never_believed() {
+fn a_client_supplied_status_is_ignored() {
     let mut world = World::new(3, 5);
     for node in [4, 5] {
         // The record says ready, but the group leader's measurements do not.
@@ -201,7 +201,7 @@ fn a_replacement_for_a_removed_voter_goes_on_standby() {
 }
 
 #[test]
-fn a_held_learner_is_neither_promoted_nor_given_up() {
+fn a_held_learner_is_neither_promoted_nor_removed() {
     let mut world = World::new(3, 5);
     world.add(4);
     world.seconds(8);

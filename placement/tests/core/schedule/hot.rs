@@ -64,7 +64,7 @@ fn work_spread_over_many_regions_makes_none_hot() {
 }
 
 #[test]
-fn followers_move_where_no_leader_can() {
+fn followers_move_if_no_leader_can() {
     // The hot regions are all on the first three of six stores.
     let mut model = Model::plain(6);
     let near = (0..30).map(|n: u64| (vec![n % 3 + 1, (n + 1) % 3 + 1, (n + 2) % 3 + 1], 24 * MIB));

@@ -87,7 +87,7 @@ fn a_store_that_stops_gives_its_leaders_away() {
 }
 
 #[test]
-fn every_store_that_is_not_eligible_says_why() {
+fn every_ineligible_store_has_a_reason() {
     let mut model = Model::plain(8);
     model.fill(&even(12, 50 * MIB));
     model.observe(STEP);
@@ -146,7 +146,7 @@ fn a_started_operator_counts_at_once() {
 }
 
 #[test]
-fn rules_say_where_replicas_go() {
+fn rules_determine_replica_placement() {
     let disks: [&[(&str, &str)]; 6] = [
         &[("disk", "ssd")],
         &[("disk", "ssd")],
