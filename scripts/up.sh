@@ -9,4 +9,4 @@ set -euo pipefail
 build
 cd "$QUORATE_ROOT"
 ./quorate up "$@"
-say "Here    ./quorate is the program; from other folders: export PATH=\"$QUORATE_ROOT:\$PATH\""
+say "Here    ./quorate is the program; from other directories: export PATH=\"$QUORATE_ROOT:\$PATH\""
