@@ -1,27 +1,30 @@
 # shellcheck shell=bash disable=SC2154
-# Fetches, starts and loads the etcd that bench.sh compares with. Sourced, not run.
-# Uses that script's $work, $keys, $value_size and `wait_for`, and adds the nodes' pids to `other_pids`.
+# Builds, starts and loads the etcd that bench.sh compares with. Sourced, not run.
+# Uses that script's $work, $keys, $value_size, `launcher` and `wait_for`.
+# Adds the nodes' pids to `other_pids`.
 
-# Unpacks Debian's etcd into the cache. Installing the package would start a service.
-fetch_etcd() {
-    local folder="$QUORATE_CACHE/etcd"
-    if [ ! -x "$folder/usr/bin/etcd" ]; then
-        command -v apt-get >/dev/null || fail "etcd is missing: put etcd 3.4 or newer into the PATH"
-        say "fetching Debian's etcd-server into $folder"
-        mkdir -p "$folder"
-        if ! (cd "$folder" && apt-get download etcd-server >/dev/null 2>&1); then
-            as_root apt-get update >&2
-            (cd "$folder" && apt-get download etcd-server >&2) || fail "etcd-server cannot be fetched"
-        fi
-        dpkg-deb -x "$folder"/etcd-server_*.deb "$folder"
-    fi
-    PATH="$folder/usr/bin:$PATH"
+ETCD_VERSION=3.7.4
+
+# Builds etcd from its Go module into the cache, unless it is there. Sets $etcd.
+build_etcd() {
+    local directory="$QUORATE_CACHE/etcd-$ETCD_VERSION" module=go.etcd.io/etcd/server/v3
+    etcd="$directory/etcd"
+    [ ! -x "$etcd" ] || return 0
+    set_up_go
+    say "building etcd $ETCD_VERSION in $directory"
+    mkdir -p "$directory"
+    # `go install` rejects etcd's module because of its replace directives, so build it as a dependency.
+    echo "module etcd" >"$directory/go.mod"
+    (cd "$directory" && go get "$module@v$ETCD_VERSION" && CGO_ENABLED=0 go build -mod=mod -o etcd "$module") >&2 ||
+        fail "etcd $ETCD_VERSION cannot be built: name another one with --etcd"
 }
 
-# Prints the first free port at or above $1.
+etcd_version() { "$etcd" --version | sed -n 's/^etcd Version: //p'; }
+
+# Prints the first port at or above $1 that no socket uses.
 free_port() {
     local port="$1"
-    while (exec 3<>"/dev/tcp/127.0.0.1/$port") 2>/dev/null; do port=$((port + 1)); done
+    while grep -qs "^ *[0-9]*: [0-9A-F]*:$(printf %04X "$port") " /proc/net/tcp{,6}; do port=$((port + 1)); done
     echo "$port"
 }
 
@@ -36,11 +39,11 @@ start_etcd() {
         cluster="$cluster${cluster:+,}etcd-$node=${peer[node]}"
     done
     for node in 0 1 2; do
-        etcd --name "etcd-$node" --data-dir "$work/etcd-$node" \
+        "${launcher[@]}" "$etcd" --name "etcd-$node" --data-dir "$work/etcd-$node" \
             --listen-client-urls "http://${client[node]}" --advertise-client-urls "http://${client[node]}" \
             --listen-peer-urls "${peer[node]}" --initial-advertise-peer-urls "${peer[node]}" \
             --initial-cluster "$cluster" --initial-cluster-state new --initial-cluster-token bench \
-            --quota-backend-bytes 8589934592 --logger zap --log-level error \
+            --quota-backend-bytes $((64 << 30)) --logger zap --log-level error \
             >"$work/etcd-$node.log" 2>&1 </dev/null &
         other_pids+=($!)
     done

@@ -34,6 +34,14 @@ write_csv() {
     } >"$1"
 }
 
+# Draws throughput against latency of Quorate and the system $other into the SVG file $1.
+write_plot() {
+    local label="$against"
+    [ "$other" != etcd ] || label="etcd $(etcd_version)"
+    write_csv "$work/runs.csv"
+    python3 -B "$QUORATE_ROOT/tests/bench/plot.py" "$work/runs.csv" quorate=Quorate "$other=$label" >"$1"
+}
+
 # Compares the throughput of the systems $1 and $2 for each workload and client count.
 ratios() {
     awk -F'\t' -v one="$1" -v other="$2" '

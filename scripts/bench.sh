@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
-# Benchmarks Quorate (3 stores, 3 placement members) against 3 etcd nodes, on the same machine and disk
-# and with the same load generator. Both fsync every write on a majority. Rounds are interleaved, and
-# the idle system is paused. Prints the minimum, median and maximum throughput ratio of each comparison:
+# Benchmarks Quorate (3 stores, 3 placement members) against 3 nodes of etcd 3.7, on the same machine
+# and disk and with the same load generator. etcd is built from its Go module at the first run.
+# Both fsync every write on a majority. Rounds are interleaved, and the idle system is paused.
+# Prints the minimum, median and maximum throughput ratio of each comparison:
 #   raw           puts and gets, against etcd
 #   transactions  one-key transactions with 64 clients, against raw calls and against etcd
 #   cas, ids      compare-and-swap against puts; puts with operation ids against puts without
@@ -18,7 +19,12 @@
 #   --quick       one round of 3 seconds
 #   --clients L   list of client counts (default "1 64 256")
 #   --workloads L list of workloads (default "put get")
+#   --keys N      number of keys, of 16 B each (default 100000)
+#   --value-size N  bytes per value (default 256)
+#   --sync-ms N   once the keys are loaded, delay every fsync of both systems by N ms
+#   --etcd P      compare with the etcd binary P
 #   --csv FILE    also write all runs to a CSV file
+#   --plot FILE   also draw throughput against latency of the part raw as SVG
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 . "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
@@ -29,6 +35,7 @@ set -euo pipefail
 
 rounds=3 seconds=10 clients="1 64 256" workloads="put get" slice_ms="" csv="" against="" other=etcd
 parts="raw transactions cas ids watchers expiry versions" keys=100000 value_size=256 regions=100
+sync_ms="" etcd="" plot="" launcher=()
 while [ $# -gt 0 ]; do
     needs_value "$1" $#
     case "$1" in
@@ -38,14 +45,24 @@ while [ $# -gt 0 ]; do
     --quick) rounds=1 seconds=3; shift ;;
     --clients) clients="$2"; shift 2 ;;
     --workloads) workloads="$2"; shift 2 ;;
+    --keys) keys="$2"; shift 2 ;;
+    --value-size) value_size="$2"; shift 2 ;;
+    --sync-ms) sync_ms="$2"; shift 2 ;;
+    --etcd) etcd="$(realpath -- "$2")"; shift 2 ;;
     --csv) csv="$2"; shift 2 ;;
+    --plot) plot="$(realpath -- "$2")"; shift 2 ;;
     --against) against="$(realpath -- "$2")" other=other parts=raw; shift 2 ;;
     --parts) parts="$2"; shift 2 ;;
-    -h | --help) sed -n '2,21s/^# \{0,1\}//p' "$0"; exit 0 ;;
+    -h | --help) sed -n '2,27s/^# \{0,1\}//p' "$0"; exit 0 ;;
     *) fail "unknown argument $1: see --help" ;;
     esac
 done
 [[ "$slice_ms" =~ ^([1-9][0-9]{1,2})?$ ]] || fail "--slice-ms takes a number from 10 to 999"
+[[ "$keys" =~ ^[1-9][0-9]{2,11}$ ]] || fail "--keys takes a number from 100"
+[[ "$value_size" =~ ^[1-9][0-9]{0,6}$ ]] || fail "--value-size takes a number of bytes"
+[[ "$sync_ms" =~ ^([1-9][0-9]{0,3})?$ ]] || fail "--sync-ms takes a number from 1 to 9999"
+[ -z "$slice_ms" ] || [ -z "$sync_ms" ] || fail "--sync-ms excludes --slice-ms: delays would pass during pauses"
+[ -z "$slice_ms" ] || [ -z "$plot" ] || fail "--plot excludes --slice-ms, which measures no latency"
 [ "$parts" != tls ] || other=tls
 for part in $parts; do
     case "$part/$other" in
@@ -55,11 +72,14 @@ for part in $parts; do
 done
 wanted() { [[ " $parts " == *" $1 "* ]]; }
 needs_etcd() { [ -z "$against" ] && { wanted raw || wanted transactions; }; }
+[ -z "$plot" ] || wanted raw || fail "--plot needs the part raw"
 
 set_up
+[ -z "$plot" ] || command -v python3 >/dev/null || install_packages "Python" python3
 [ -z "$against" ] || "$against" --version >/dev/null || fail "$against is not a quorate binary that runs on this machine"
-if needs_etcd && ! command -v etcd >/dev/null; then
-    fetch_etcd
+if needs_etcd; then
+    [ -n "$etcd" ] || build_etcd
+    [ -n "$(etcd_version)" ] || fail "$etcd is not an etcd binary that runs on this machine"
 fi
 build
 [ "$other" != tls ] || against="$QUORATE"
@@ -68,6 +88,10 @@ own_cluster bench
 results="$work/results"
 : >"$results"
 other_pids=() quorate_pids=() generators=()
+if [ -n "$sync_ms" ]; then
+    build_slow_sync
+    launcher=("$work/slow-sync" "$work/sync-ms")
+fi
 
 # On any exit, stop every process that this script started, by pid.
 finish() {
@@ -92,7 +116,7 @@ trap finish EXIT
 start_cluster() {
     # Use default settings instead of the small regions of a local cluster.
     : >"$work/store-settings.toml"
-    "$1" up --same-session --ephemeral --data "$2" --store-config "$work/store-settings.toml" "${@:3}" >&2
+    "${launcher[@]}" "$1" up --same-session --ephemeral --data "$2" --store-config "$work/store-settings.toml" "${@:3}" >&2
     mapfile -t started < <(sed -n 's/^pid = \([0-9]*\)$/\1/p' "$2/cluster.toml")
     [ "${#started[@]}" -eq 6 ] || fail "expected 6 processes in $2/cluster.toml"
 }
@@ -217,9 +241,10 @@ elif [ -n "$against" ]; then
     bench_other --regions "$regions" --load --balanced --prepare
 elif needs_etcd; then
     start_etcd
-    say "loading the same keys into etcd ($(etcd --version | head -n 1))"
+    say "loading the same keys into etcd $(etcd_version)"
     bench_etcd --load --prepare
 fi
+[ -z "$sync_ms" ] || echo "$sync_ms" >"$work/sync-ms"
 
 # Runs systems in sequence, reversed in every second round. $1: workload, $2: clients, then systems.
 in_turns() {
@@ -337,6 +362,7 @@ if wanted versions; then
 fi
 
 [ -z "$csv" ] || write_csv "$csv"
+[ -z "$plot" ] || write_plot "$plot"
 if wanted raw; then ratios quorate "$other"; fi
 if [ "$other" = other ] && [[ " $workloads " == *" put "* ]]; then ratios without-ids other; fi
 if wanted transactions; then

@@ -57,6 +57,6 @@ lint_compat() {
         [ -z "$unformatted" ] || fail "run gofmt -w in tests/compat/go: $unformatted"
         go vet ./...
     )
-    "$COMPAT_VENV/bin/ruff" check --quiet --no-cache "$QUORATE_ROOT/tests/compat"
-    "$COMPAT_VENV/bin/ruff" format --quiet --no-cache --diff "$QUORATE_ROOT/tests/compat"
+    "$COMPAT_VENV/bin/ruff" check --quiet --no-cache "$QUORATE_ROOT"/tests/{compat,bench}
+    "$COMPAT_VENV/bin/ruff" format --quiet --no-cache --diff "$QUORATE_ROOT"/tests/{compat,bench}
 }

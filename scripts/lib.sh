@@ -113,7 +113,8 @@ lint() {
     done
     command -v shellcheck >/dev/null || install_packages "ShellCheck" shellcheck
     cargo fmt --all --check
-    shellcheck --external-sources scripts/{cargo,check,compat,compat-lib,lib,licences,rocksdb-lib,test}.sh
+    shellcheck --external-sources scripts/{cargo,check,compat,compat-lib,lib,licences,rocksdb-lib,test}.sh \
+        scripts/{bench,bench-etcd-lib,bench-report-lib,conditions}.sh
     scripts/licences.sh
     lint_compat
     cargo clippy --locked --workspace --all-targets -- -D warnings
@@ -176,6 +177,12 @@ end_own_cluster() {
         "$QUORATE" down --force >/dev/null || true
     fi
     rm -rf "$work"
+}
+
+# Compiles the launcher that delays a program's syncs into $work/slow-sync.
+build_slow_sync() {
+    cc -O2 -Wall -o "$work/slow-sync" "$QUORATE_ROOT/tests/bench/slow_sync.c" ||
+        fail "slow syncs need a C compiler and the headers of Linux 5.19 or newer"
 }
 
 # Prints the page $2 of the status address $1. Fails unless the HTTP status is 200.

@@ -1,0 +1,278 @@
+"""Benchmarks Quorate under adverse conditions, and compares each figure with its target.
+
+Exits with 0 if all targets are met, 1 if one is missed, and 2 if the benchmark cannot run.
+"""
+
+from __future__ import annotations
+
+import argparse
+import inspect
+import math
+import os
+import signal
+import sys
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from pathlib import Path
+
+from cluster import BenchmarkError, Cluster, Environment, start_cluster
+
+GIB = 1 << 30
+KEY_BYTES = 16
+# A number of keys that fits in every cache.
+FEW_KEYS = 20_000
+# Values from this size on have a stricter target for write amplification.
+LARGE_VALUE_BYTES = 4096
+
+
+@dataclass(frozen=True)
+class Figure:
+    """A measured value and the range that it should be in."""
+
+    name: str
+    value: float
+    at_most: float = math.inf
+    at_least: float = -math.inf
+
+    def is_met(self) -> bool:
+        return self.at_least <= self.value <= self.at_most
+
+    def __str__(self) -> str:
+        target = f"at most {self.at_most:g}" if self.at_most < math.inf else f"at least {self.at_least:g}"
+        return f"{'PASS' if self.is_met() else 'FAIL'}  {self.name}: {round(self.value, 2):g} ({target})"
+
+
+def cloud_disk(environment: Environment, *, delay_ms: float = 3, seconds: float = 6) -> list[Figure]:
+    """Every sync takes a few milliseconds. Concurrent writers should share syncs."""
+    with start_cluster(environment, slow_disks=True) as cluster:
+        _load_few_keys(cluster)
+        for store in cluster.stores:
+            store.delay_syncs(delay_ms)
+        one, some, many = (
+            cluster.bench(f"put, {clients} clients", workload="put", keys=FEW_KEYS, clients=clients, seconds=seconds)
+            for clients in (1, 16, 256)
+        )
+    return [
+        Figure("median put of 16 clients against one", some.p50_ms / one.p50_ms, at_most=1.5),
+        Figure("errors", one.errors + some.errors + many.errors, at_most=0),
+    ]
+
+
+def slow_store(environment: Environment, *, delay_ms: float = 100, seconds: float = 15) -> list[Figure]:
+    """One store's disk becomes slow. After two runs, the other stores should lead its regions."""
+    load = {"workload": "mixed", "keys": FEW_KEYS, "rate": 1000, "clients": 256, "seconds": seconds}
+    with start_cluster(environment, slow_disks=True) as cluster:
+        _load_few_keys(cluster)
+        before = cluster.bench("all disks fast", **load)
+        slow = cluster.stores[0]
+        slow.delay_syncs(delay_ms)
+        runs = [cluster.bench(f"one slow disk, run {number}", **load) for number in (1, 2, 3)]
+        leaders = slow.metric("quorate_store_leaders")
+    return [
+        Figure("p99 of the last run against the first", runs[-1].p99_ms / before.p99_ms, at_most=3),
+        # Placement does not move the leader of the empty last region.
+        Figure("regions that the slow store leads", leaders, at_most=1),
+        Figure("errors", sum(run.errors for run in runs), at_most=0),
+    ]
+
+
+def stalled_disks(environment: Environment, *, delay_ms: float = 1000, seconds: float = 20) -> list[Figure]:
+    """All disks are very slow. Leaders should stay, and reads should not wait for a sync."""
+    load = {"keys": FEW_KEYS, "clients": 16, "seconds": seconds}
+    with start_cluster(environment, slow_disks=True) as cluster, ThreadPoolExecutor() as pool:
+        _load_few_keys(cluster)
+        changes = cluster.leader_changes()
+        for store in cluster.stores:
+            store.delay_syncs(delay_ms)
+        writer = pool.submit(cluster.bench, "put", workload="put", **load)
+        gets = cluster.bench("get, 200 a second", workload="get", rate=200, **load)
+        puts = writer.result()
+        changes = cluster.leader_changes() - changes
+    return [
+        Figure("leader changes", changes, at_most=0),
+        Figure("p99 of gets in ms", gets.p99_ms, at_most=delay_ms / 10),
+        Figure("errors", puts.errors + gets.errors, at_most=0),
+    ]
+
+
+def far_stores(environment: Environment, *, delay_ms: float = 150, seconds: float = 12) -> list[Figure]:
+    """The stores and the client are a long round trip apart. A get should need one, a put two."""
+    load = {"keys": 1000, "seconds": seconds}
+    with start_cluster(environment, round_trip_ms=delay_ms) as cluster:
+        cluster.prepare(keys=1000, regions=12, load=True)
+        puts = cluster.bench("put", workload="put", clients=16, **load)
+        gets = cluster.bench("get", workload="get", clients=16, **load)
+        rare = cluster.bench("get, 2 a second", workload="get", clients=4, rate=2, **load)
+    return [
+        Figure("round trips of a put", puts.p50_ms / delay_ms, at_most=2.2),
+        Figure("round trips of a get", gets.p50_ms / delay_ms, at_most=1.2),
+        Figure("round trips of a get from an idle region", rare.p50_ms / delay_ms, at_most=1.2),
+        Figure("errors", puts.errors + gets.errors + rare.errors, at_most=0),
+    ]
+
+
+def big_data(environment: Environment, *, gib: float = 4, value_size: int = 1024, seconds: float = 20) -> list[Figure]:
+    """Each of three stores holds much data, which is overwritten and read at random."""
+    keys = _key_count(gib, value_size)
+    few = {"prefix": "few", "keys": min(keys, FEW_KEYS), "value_size": value_size}
+    many = {"keys": keys, "value_size": value_size, "seconds": seconds}
+    with start_cluster(environment) as cluster:
+        cluster.prepare(regions=30, load=True, balanced=True, **few)
+        few_gets, few_puts = (
+            cluster.bench(f"{it}, few keys", workload=it, seconds=seconds, **few) for it in ("get", "put")
+        )
+        _load(cluster, keys, value_size)
+        store = cluster.stores[0]
+        written, changes = store.written_bytes(), cluster.leader_changes()
+        # Without a warm-up, all writes are counted. Each seed overwrites other keys.
+        puts = [
+            cluster.bench(f"put, run {run}", workload="put", warm_up=0, seed=1 + run, **many) for run in range(1, 9)
+        ]
+        written = store.written_bytes() - written
+        gets = cluster.bench("get", workload="get", **many)
+        changes, space = cluster.leader_changes() - changes, store.disk_bytes()
+    record_bytes = KEY_BYTES + value_size
+    amplification = written / (sum(run.operations for run in puts) * record_bytes)
+    return [
+        Figure("slowest puts against few keys", min(it.per_second for it in puts) / few_puts.per_second, at_least=0.6),
+        Figure("gets against few keys", gets.per_second / few_gets.per_second, at_least=0.35),
+        Figure("write amplification", amplification, at_most=4 if value_size >= LARGE_VALUE_BYTES else 6),
+        Figure("space amplification", space / ((keys + min(keys, FEW_KEYS)) * record_bytes), at_most=2),
+        Figure("leader changes, including those of splits and balancing", changes, at_most=30),
+        Figure("errors", gets.errors + sum(run.errors for run in puts), at_most=0),
+    ]
+
+
+def memory(
+    environment: Environment, *, gib: float = 10, value_size: int = 1024, memory_mib: int = 1024, seconds: float = 20
+) -> list[Figure]:
+    """A single store holds much more data than its memory setting, which it should keep to."""
+    keys = _key_count(gib, value_size)
+    with start_cluster(environment, stores=1, store_flags=[f"--memory-mib={memory_mib}"]) as cluster:
+        _load(cluster, keys, value_size)
+        load = {"keys": keys, "value_size": value_size, "seconds": seconds}
+        runs = [cluster.bench(workload, workload=workload, **load) for workload in ("get", "put", "mixed")]
+        peak = cluster.stores[0].peak_resident_mib()
+    return [
+        Figure("peak resident memory in MiB", peak, at_most=memory_mib),
+        Figure("errors", sum(run.errors for run in runs), at_most=0),
+    ]
+
+
+def hot_range(environment: Environment, *, seconds: float = 60) -> list[Figure]:
+    """All load is on one small region. It should be split, and its parts led by different stores."""
+    load = {"workload": "b", "distribution": "uniform", "keys": FEW_KEYS}
+    with start_cluster(environment) as cluster:
+
+        def requests() -> list[float]:
+            return [store.metric("quorate_store_requests_total") for store in cluster.stores]
+
+        cluster.prepare(keys=FEW_KEYS, load=True)
+        first = cluster.bench("95 % reads", seconds=seconds, **load)
+        before = requests()
+        second = cluster.bench("afterwards", seconds=min(seconds, 3), **load)
+        served = [new - old for new, old in zip(requests(), before, strict=True)]
+    return [
+        Figure("percent of requests on the busiest store", 100 * max(served) / sum(served), at_most=50),
+        Figure("errors", first.errors + second.errors, at_most=0),
+    ]
+
+
+def many_regions(environment: Environment, *, regions: int = 2000, seconds: float = 8) -> list[Figure]:
+    """The same keys are in 10 regions and then in many. An operation should cost about the same."""
+    loads: dict[str, dict[str, object]] = {
+        "put": {"workload": "put"},
+        "get": {"workload": "get"},
+        "light load": {"workload": "mixed", "rate": 500},
+    }
+    keys = max(FEW_KEYS, 50 * regions)
+    timing = {"keys": keys, "seconds": seconds, "warm_up": min(seconds, 3)}
+    with start_cluster(environment) as cluster:
+        cluster.prepare(keys=keys, load=True)
+
+        def measure(count: int) -> list[float]:
+            cluster.prepare(keys=keys, regions=count, balanced=True)
+            runs = (cluster.bench(f"{name}, {count} regions", **load, **timing) for name, load in loads.items())
+            return [run.cpu_us_per_operation for run in runs]
+
+        costs = zip(loads, measure(10), measure(regions), strict=True)
+    return [Figure(f"CPU of {name} against 10 regions", many / few, at_most=1.5) for name, few, many in costs]
+
+
+CONDITIONS: dict[str, Callable[..., list[Figure]]] = {
+    "cloud-disk": cloud_disk,
+    "slow-store": slow_store,
+    "stalled-disks": stalled_disks,
+    "far-stores": far_stores,
+    "big-data": big_data,
+    "memory": memory,
+    "hot-range": hot_range,
+    "many-regions": many_regions,
+}
+
+
+def _load_few_keys(cluster: Cluster) -> None:
+    cluster.prepare(keys=FEW_KEYS, regions=60, load=True, balanced=True)
+
+
+def _key_count(gib: float, value_size: int) -> int:
+    return math.ceil(gib * GIB / (KEY_BYTES + value_size))
+
+
+def _load(cluster: Cluster, keys: int, value_size: int) -> None:
+    """Writes the keys in order, and prints the rate and the write amplification."""
+    store, size = cluster.stores[0], keys * (KEY_BYTES + value_size)
+    start, written = time.monotonic(), store.written_bytes()
+    cluster.prepare(keys=keys, value_size=value_size, load=True)
+    rate, amplification = size / (1 << 20) / (time.monotonic() - start), (store.written_bytes() - written) / size
+    print(f"  loaded {size / GIB:.2f} GiB at {rate:.0f} MiB/s, write amplification {amplification:.1f}", flush=True)
+
+
+def _positive(number_type: type[int | float]) -> Callable[[str], float]:
+    def positive_number(text: str) -> float:
+        number = number_type(text)
+        if not 0 < number < math.inf:
+            raise ValueError(text)
+        return number
+
+    return positive_number
+
+
+def _parse_arguments() -> dict[str, object]:
+    """Parses the command line. The keyword parameters of a condition are its flags."""
+    parser = argparse.ArgumentParser(prog="scripts/conditions.sh", description=__doc__)
+    commands = parser.add_subparsers(dest="condition", metavar="CONDITION", required=True)
+    for name, condition in CONDITIONS.items():
+        command = commands.add_parser(name, help=condition.__doc__, description=condition.__doc__)
+        for parameter in list(inspect.signature(condition).parameters.values())[1:]:
+            command.add_argument(
+                f"--{parameter.name.replace('_', '-')}",
+                type=_positive(int if parameter.annotation == "int" else float),
+                default=parameter.default,
+                metavar="N",
+                help="default %(default)s",
+            )
+    return vars(parser.parse_args())
+
+
+def main() -> int:
+    arguments = _parse_arguments()
+    condition = CONDITIONS[str(arguments.pop("condition"))]
+    # Exit through an exception, so that the cluster is stopped.
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
+    environment = Environment(*(Path(os.environ[name]) for name in ("BENCH_QUORATE", "BENCH_SLOW_SYNC", "BENCH_WORK")))
+    try:
+        figures = condition(environment, **arguments)
+    except (BenchmarkError, OSError) as error:
+        print(f"conditions.sh: {error}", file=sys.stderr)
+        return 2
+    except KeyboardInterrupt:
+        return 130
+    print(*figures, sep="\n")
+    return 0 if all(figure.is_met() for figure in figures) else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())
