@@ -328,7 +328,7 @@ fn repair(view: &ClusterView) -> Vec<OperatorCandidate> {
         .collect();
     for from in lost {
         let infos: Vec<Arc<RegionStatus>> =
-            view.on(from).map(|region| Arc::clone(&region.info)).collect();
+            view.tree().hosted_by(from).filter(|info| !info.is_sentinel()).cloned().collect();
         for info in infos.iter().filter(|info| info.leader_reported) {
             if view.busy.contains(&info.region.id) || view.busy.len() >= 64 {
                 continue;
