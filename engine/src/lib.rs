@@ -19,6 +19,7 @@
 
 mod batch;
 mod damage;
+mod debt;
 mod error;
 mod family;
 mod memory;
@@ -34,6 +35,7 @@ use bytes::Bytes;
 
 pub use self::batch::{Op, WriteBatch};
 pub use self::damage::{Damage, LogDamageHandler, ScrubStep};
+pub use self::debt::{Backlog, WriteDebt};
 pub use self::error::EngineError;
 pub use self::family::Cf;
 pub use self::memory::MemoryEngine;
@@ -275,6 +277,12 @@ pub trait Engine: Reader + Send + Sync + 'static {
     /// from a thread that does not write.
     fn stall_error(&self) -> Option<EngineError> {
         None
+    }
+
+    /// Returns the flush and compaction work that is outstanding. Takes microseconds, but may wait
+    /// for an engine lock, so poll it from a background thread.
+    fn write_debt(&self) -> WriteDebt {
+        WriteDebt::default()
     }
 
     /// Returns the sync sequence numbers of the data directory, without blocking. They are zero for

@@ -294,6 +294,7 @@ fn record(
     if let Some(cf) = file.cf
         && findings.lifted.insert(cf)
     {
+        shared.stall_thresholds[cf.index()].set_lifted(true);
         set_stall_limits(shared, cf, STALL_LIMITS.map(|(name, _, lifted)| (name, lifted)))?;
     }
     let is_regional = file.cf.is_some_and(|cf| cf.number().is_some());
@@ -355,6 +356,7 @@ fn restore_stall_limits(
         {
             set_stall_limits(shared, cf, STALL_LIMITS.map(|(name, usual, _)| (name, usual)))?;
             findings.lifted.remove(&cf);
+            shared.stall_thresholds[cf.index()].set_lifted(false);
             // Keep `stall_error` from reporting the compactions that failed on the damage.
             shared
                 .recovered_errors

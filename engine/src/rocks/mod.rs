@@ -9,6 +9,7 @@ mod blob_damage;
 mod blob_gc;
 mod chain;
 mod damage;
+mod debt;
 mod deletions;
 mod directory_lock;
 mod excise;
@@ -49,6 +50,7 @@ pub use self::options::RocksOptions;
 use self::blob_gc::BlobCollector;
 use self::chain::SyncChain;
 use self::damage::DamageTracker;
+use self::debt::StallThresholds;
 use self::directory_lock::DirectoryLock;
 use self::idle::IdleReclaimer;
 use self::manifest::ManifestPrefix;
@@ -60,7 +62,7 @@ use self::stage::RocksStage;
 use self::synced::SyncedFile;
 use crate::{
     Cf, Damage, Engine, EngineError, EngineStats, LogDamageHandler, Op, Reader, ResumedStage,
-    ScrubStep, Stage, SyncNumbers, WriteBatch, check_staged_name,
+    ScrubStep, Stage, SyncNumbers, WriteBatch, WriteDebt, check_staged_name,
 };
 
 /// Maximum bytes that RocksDB adds to an operation in a batch: tag, family and two lengths.
@@ -93,6 +95,8 @@ struct RocksShared {
     cache: Cache,
     rows: RowCache,
     damage: DamageTracker,
+    /// Indexed by [`Cf::index`].
+    stall_thresholds: [StallThresholds; Cf::ALL.len()],
     /// Options for staged files, for each family of [`Cf::REGIONAL`].
     staged_options: Vec<StagedOptions>,
     staged_dir: PathBuf,
@@ -152,6 +156,8 @@ impl RocksEngine {
             families[cf.index()] = family(cf.name())?;
         }
         let (file, readahead) = (opened.synced, LogReadahead::default());
+        let stall_thresholds =
+            Cf::ALL.map(|cf| StallThresholds::of(&options.family(cf, &opened.cache)));
         let shared = RocksShared {
             families,
             default,
@@ -167,6 +173,7 @@ impl RocksEngine {
             cache: opened.cache,
             rows: RowCache::new(options.block_cache_bytes / 2),
             damage: DamageTracker { suspects: opened.suspects, ..DamageTracker::default() },
+            stall_thresholds,
             staged_options: opened.staged_options,
             staged_dir: opened.staged_dir,
             can_link: options.env.is_none(),
@@ -388,6 +395,10 @@ impl Engine for RocksEngine {
 
     fn approximate_size(&self, cf: Cf, start: &[u8], end: &[u8]) -> Result<u64, EngineError> {
         size::approximate_size(self, cf, start, end)
+    }
+
+    fn write_debt(&self) -> WriteDebt {
+        debt::measure(&self.shared)
     }
 
     fn sync_numbers(&self) -> SyncNumbers {

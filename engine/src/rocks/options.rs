@@ -157,7 +157,7 @@ impl RocksOptions {
         families
     }
 
-    fn family(&self, cf: Cf, cache: &Cache) -> Options {
+    pub(super) fn family(&self, cf: Cf, cache: &Cache) -> Options {
         let mut options = match cf {
             Cf::Raft => self.raft(cache),
             Cf::Meta => self.with_insert_hints(self.small(cache)),
