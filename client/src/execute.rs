@@ -335,9 +335,12 @@ impl Inner {
     fn attempt_deadline(&self, attempt: &RetryState, bytes: usize) -> Instant {
         let times = match attempt.kind {
             OperationKind::Write if attempt.operation_id.is_none() => return attempt.deadline,
-            // Retrying a write that is merely slow would slow it further.
-            OperationKind::Write => (1 + (bytes >> 20) as u32) << attempt.expired.min(8),
-            OperationKind::Read(_) | OperationKind::Transactional => 1,
+            // Retrying a write that is merely slow would slow it further, and with a fixed timeout
+            // no attempt would succeed while disks are slower than that.
+            OperationKind::Write | OperationKind::Transactional => {
+                (1 + (bytes >> 20) as u32) << attempt.expired.min(8)
+            }
+            OperationKind::Read(_) => 1,
         };
         attempt.deadline.min(Instant::now() + self.options.read_attempt.min(MAX_TIMEOUT) * times)
     }

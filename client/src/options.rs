@@ -15,8 +15,8 @@ pub struct ClientOptions {
     /// Total time allowed for one operation, including retries. Default: 10 s.
     pub deadline: Duration,
     /// Timeout of one read or write attempt, after which the request is retried on a fresh route.
-    /// For a write it grows with each MiB and each earlier timeout. No attempt times out while a
-    /// large message is in transit on its connection. Default: 2 s.
+    /// For a write or a transactional request it grows with each MiB and each earlier timeout. No
+    /// attempt times out while a large message is in transit on its connection. Default: 2 s.
     pub read_attempt: Duration,
     /// Connections to each store (1 to 64), each with one batched stream. One is best on a shared
     /// machine; more help only if one stream saturates a CPU core. Default: 1.

@@ -223,6 +223,18 @@ async fn an_insert_needs_a_key_without_a_value() {
 }
 
 #[tokio::test]
+async fn each_attempt_on_a_slow_store_waits_longer() {
+    let cluster = MockCluster::new(&[]);
+    let options = ClientOptions { deadline: Duration::from_millis(1_500), ..quick() };
+    let txn = cluster.client_with(options).await.begin().await.unwrap();
+    cluster.inject(1, std::iter::repeat_with(|| Fault::NoResponse).take(100));
+    txn.get("a").await.unwrap_err();
+    // Attempts of 100, 200, 400 and 800 ms use up the deadline.
+    let attempts = 100 - cluster.state().faults.values().map(|left| left.len()).sum::<usize>();
+    assert!(attempts <= 4, "{attempts} attempts");
+}
+
+#[tokio::test]
 async fn commit_survives_lost_responses() {
     let cluster = MockCluster::new(&["g", "p"]);
     let client = cluster.client_with(quick()).await;
