@@ -13,6 +13,7 @@ mod group;
 pub mod liveness;
 pub mod multi_raft;
 pub mod node;
+pub mod pressure;
 pub mod quiescence;
 mod run_history;
 pub mod snapshot;

@@ -69,6 +69,12 @@ quorate_server::metrics! {
             "Nanoseconds that the disk took for the fsyncs of the disk probe.";
         background_pauses: Counter = "quorate_store_background_pauses_total",
             "Pauses of background clients, such as a backup, in favor of foreground requests.";
+        writes_delayed: Counter = "quorate_store_writes_delayed_total",
+            "Writes that admission control delayed.";
+        write_delay: MicrosCounter = "quorate_store_write_delay_seconds_total",
+            "Sum of the delays that admission control imposed.";
+        writes_rejected: Counter = "quorate_store_writes_rejected_total",
+            "Writes that admission control rejected as busy.";
         splits_proposed: Counter = "quorate_store_splits_proposed_total",
             "Splits proposed.";
         splits_failed: Counter = "quorate_store_splits_failed_total",
@@ -99,6 +105,22 @@ impl StoreMetrics {
     /// Returns the number of completed requests, of any outcome.
     pub(crate) fn operations(&self) -> u64 {
         self.requests.0.iter().flatten().map(Counter::get).sum()
+    }
+}
+
+/// A sum of durations, counted in microseconds and exported in seconds.
+#[derive(Debug, Default)]
+pub(crate) struct MicrosCounter(Counter);
+
+impl MicrosCounter {
+    pub(crate) fn add(&self, duration: Duration) {
+        self.0.add(duration.as_micros() as u64);
+    }
+}
+
+impl Metric for MicrosCounter {
+    fn write(&self, page: &mut Exposition, name: &str, help: &str) {
+        page.counter(name, help, Duration::from_micros(self.0.get()).as_secs_f64());
     }
 }
 

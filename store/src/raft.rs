@@ -1,8 +1,10 @@
 //! The interface between request handling and the Raft node, as a trait so that tests can fake it.
 
 use bytes::Bytes;
+use parking_lot::MutexGuard;
 use quorate_consensus::liveness::QuiescenceProof;
 use quorate_consensus::node::{Node, SnapshotProgress};
+use quorate_consensus::pressure::NodePressures;
 use quorate_consensus::view::QuiescentPeriod;
 use quorate_proto::{NodeId, RegionId};
 use quorate_server::metrics::Exposition;
@@ -24,6 +26,8 @@ pub(crate) trait Raft: Send + Sync + 'static {
     fn full_nodes(&self) -> Vec<NodeId> {
         Vec::new()
     }
+    /// Returns the write pressures of the stores, or `None` if no store is under pressure.
+    fn pressures(&self) -> Option<MutexGuard<'_, NodePressures>>;
     /// Returns true while the local disk is stalled.
     fn is_stalled(&self) -> bool {
         false
@@ -50,6 +54,9 @@ impl Raft for Node<RequestToken> {
     fn full_nodes(&self) -> Vec<NodeId> {
         self.monitor().full_nodes()
     }
+    fn pressures(&self) -> Option<MutexGuard<'_, NodePressures>> {
+        self.monitor().pressures()
+    }
     fn is_stalled(&self) -> bool {
         self.monitor().is_stalled()
     }
@@ -67,6 +74,7 @@ pub(crate) fn write(node: &Node<RequestToken>, page: &mut Exposition) {
     let help = "Bytes of commands and messages queued for the Raft workers.";
     page.gauge("quorate_raft_mailbox_bytes", help, node.mailbox_bytes());
     node.monitor().write(page);
+    node.monitor().write_pressure(page);
     write_snapshots(&node.snapshots(), page);
 }
 

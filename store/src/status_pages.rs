@@ -261,5 +261,10 @@ fn write_engine(page: &mut Exposition, engine: &dyn Engine) {
         "Bytes that compaction still has to rewrite.",
         stats.pending_compaction_bytes,
     );
+    let debt = engine.write_debt();
+    let help = "Level-0 files of the column family that is closest to a write stall.";
+    page.gauge("quorate_engine_level0_files", help, debt.level0_files.current);
+    let help = "Memtables that wait for a flush, in the family that is closest to a write stall.";
+    page.gauge("quorate_engine_immutable_memtables", help, debt.immutable_memtables.current);
     page.gauge("quorate_engine_snapshots", "Open engine snapshots.", stats.snapshots);
 }

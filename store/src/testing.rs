@@ -11,10 +11,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::{StreamExt, stream};
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use quorate_consensus::liveness::QuiescenceProof;
 use quorate_consensus::multi_raft::{ApplyTask, CommittedEntry, RaftRefusal, Reply};
 use quorate_consensus::node::{StateMachine, clock};
+use quorate_consensus::pressure::NodePressures;
 use quorate_consensus::view::QuiescentPeriod;
 use quorate_engine::{Engine, MemoryEngine};
 use quorate_proto::limits::{INITIAL_INDEX, KNOWN_VERSION};
@@ -63,6 +64,7 @@ pub(crate) struct FakeRaft {
     holding: Mutex<Option<Vec<HeldRequest>>>,
     pub(crate) refusal: Mutex<Option<RaftRefusal>>,
     pub(crate) renewals: AtomicUsize,
+    pub(crate) pressures: Mutex<NodePressures>,
     /// Number of entries that count as applied by followers on this store.
     pub(crate) follower_entries: AtomicU64,
 }
@@ -140,6 +142,9 @@ impl Raft for FakeRaft {
     fn quiescence_proof(&self, _quiesced: QuiescentPeriod) -> Option<QuiescenceProof> {
         None
     }
+    fn pressures(&self) -> Option<MutexGuard<'_, NodePressures>> {
+        Some(self.pressures.lock()).filter(|pressures| !pressures.is_empty())
+    }
     fn applied_entries(&self) -> u64 {
         self.follower_entries.load(Ordering::Relaxed)
     }
@@ -211,6 +216,7 @@ impl TestStore {
             holding: Mutex::default(),
             refusal: Mutex::default(),
             renewals: AtomicUsize::new(0),
+            pressures: Mutex::default(),
             follower_entries: AtomicU64::new(0),
         });
         let metrics = Arc::new(StoreMetrics::default());

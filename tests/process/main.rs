@@ -7,6 +7,7 @@
 
 mod addresses;
 mod admin;
+mod admission;
 mod background;
 mod backup;
 mod bad_input;

@@ -128,6 +128,15 @@ fn files_go_in_like_puts() {
 }
 
 #[test]
+fn writes_stay_correct_under_admission_control() {
+    let outcomes = sweep(|seed| Some(Case::from_seed(seed).with_write_pressure()));
+    let count = outcomes.len() as u64;
+    let delayed: u64 = outcomes.iter().map(|outcome| outcome.delayed_writes).sum();
+    println!("{delayed} delayed writes in {count} seeds");
+    assert!(count < 30 || delayed > count, "the seeds covered too little");
+}
+
+#[test]
 fn damaged_replicas_are_rebuilt() {
     let outcomes = sweep(|seed| Some(Case::from_seed(seed).with_damage()));
     let count = outcomes.len() as u64;

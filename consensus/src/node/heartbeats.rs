@@ -13,6 +13,7 @@ use super::witness::Witness;
 use super::worker::WorkerStatus;
 use super::{Monitor, clock};
 use crate::liveness::{HEARTBEAT_INTERVAL, QuiescenceProof, STALL_TIMEOUT, StoreLiveness};
+use crate::pressure::Pressure;
 use crate::quiescence::QuiescentGroups;
 use crate::support::StoreSupport;
 use crate::view::QuiescentPeriod;
@@ -38,6 +39,7 @@ impl Heartbeats {
     /// Handles a heartbeat from another node.
     pub(super) fn on_heartbeat(&self, from: NodeId, heartbeat: &Beat) {
         self.monitor.update_disk_full(from, heartbeat.disk_full, clock::now());
+        self.monitor.record_pressure(from, Pressure::reported_by(heartbeat));
         self.liveness.lock().received(from, heartbeat, clock::now(), &self.quiescent);
     }
 
@@ -79,7 +81,9 @@ pub(super) async fn send_heartbeats(
         // since that time.
         let time_ms = placement_ms(now);
         let disk_full = heartbeats.monitor.is_full();
+        let pressure = heartbeats.monitor.own_pressure();
         for (node, mut heartbeat) in heartbeats.make(&to, time_ms) {
+            pressure.attach(&mut heartbeat);
             heartbeat.vouches.push(witness.progress());
             links.send_heartbeat(node, Beat { disk_full, ..heartbeat });
         }

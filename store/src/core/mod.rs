@@ -12,6 +12,7 @@
 //!
 //! * [`request`]: parses, authorizes and validates a client request, chooses its steps and builds
 //!   its response.
+//! * [`admission`]: delays writes while a replica's engine is close to a write stall.
 //! * [`read`]: lease, ReadIndex and stale reads: [`ReadPath::admit`], then [`ReadPath::get`] or a
 //!   scan, then [`ReadPath::confirm`].
 //! * [`txn_scheduler`]: orders transactional commands with latches, and queues lock waiters.
@@ -46,6 +47,7 @@
 //!   and about its other replicas.
 //! * [`cluster_cache`]: persists store addresses, the cluster version and placement's time.
 
+pub mod admission;
 pub mod agent;
 pub mod apply;
 pub mod backoff;

@@ -24,6 +24,7 @@ impl ConditionReporter {
         let AgentDriver { node, placement, joiner, identity, fatal, .. } = driver;
         joiner.security.report_to(node.monitor());
         node.watch_machine(&joiner.engine, &config.data, config.engine.reserve_mib << 20)
+            .and_then(|()| node.monitor().watch_pressure(&joiner.engine))
             .map_err(|error| StoreError::System { what: "start the machine monitor", error })?;
         let (placement, monitor) = (Arc::clone(placement), Arc::clone(node.monitor()));
         let reporter = Self { placement, monitor, cluster_id: identity.cluster_id };

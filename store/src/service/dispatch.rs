@@ -72,8 +72,8 @@ impl RequestHandler {
         Some((kind, progress))
     }
 
-    /// Starts the operation that a request waits for. `quota` is its connection's response quota.
-    pub(super) fn dispatch(
+    /// Starts an admitted operation. `quota` is its connection's response quota.
+    pub(super) fn start_op(
         self: &Arc<Self>,
         region: RegionId,
         op: PendingOp,

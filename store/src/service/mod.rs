@@ -3,6 +3,7 @@
 //! * [`tikv`]: the gRPC methods.
 //! * [`stream`]: `BatchCommands` streams, the hot path; [`throttle`]: pauses background clients.
 //! * [`dispatch`]: starts a request, hands it to whatever it waits for, and resumes it.
+//! * [`admission`]: delays writes while compaction is behind.
 //! * [`read`]: executes the steps of reads that [`core::request`](crate::core::request) chooses.
 //! * [`txn_runner`]: executes the steps of [`core::txn_scheduler`](crate::core::txn_scheduler).
 //! * [`watchers`]: long polls for changes to watched keys.
@@ -20,6 +21,7 @@
 //! group is destroyed, from dropping its [`RequestToken`]. The response states one of three
 //! outcomes: applied, definitely not applied, or unknown (`stale_command`).
 
+mod admission;
 mod blocking_read;
 mod cluster;
 mod delivery;
@@ -54,6 +56,7 @@ use tokio::sync::Semaphore;
 
 use crate::budget::{Budget, ResponseQuota};
 use crate::config::StoreLimitsConfig;
+use crate::core::admission::WriteAdmission;
 use crate::core::request::{RequestOutput, access::after_revocation, route, to_wire};
 use crate::core::txn_scheduler::TxnRuntime;
 use crate::core::{ReadPath, RegionDirectory, RegionError};
@@ -87,6 +90,7 @@ pub(crate) struct RequestHandler {
     directory: Arc<RegionDirectory>,
     raft: Arc<dyn Raft>,
     budget: Arc<Budget>,
+    admission: Mutex<WriteAdmission>,
     metrics: Arc<StoreMetrics>,
     time: Arc<PlacementTime>,
     fatal: FatalErrors,
@@ -154,6 +158,7 @@ impl RequestHandler {
             directory,
             raft,
             budget: Budget::new(limits.requests, limits.write_bytes, limits.answer_bytes),
+            admission: Mutex::default(),
             metrics,
             time,
             fatal,
@@ -282,6 +287,8 @@ impl RequestHandler {
     }
 }
 
+#[cfg(test)]
+mod admission_tests;
 #[cfg(test)]
 mod disk_tests;
 #[cfg(test)]

@@ -29,11 +29,11 @@ macro_rules! call {
     };
 }
 
-fn put(key: &str, value: &str) -> Mutation {
+pub(super) fn put(key: &str, value: &str) -> Mutation {
     Mutation { key: key.to_owned().into(), value: value.to_owned().into(), ..Default::default() }
 }
 
-fn prewrite(start_version: u64, mutations: Vec<Mutation>) -> PrewriteRequest {
+pub(super) fn prewrite(start_version: u64, mutations: Vec<Mutation>) -> PrewriteRequest {
     let primary_lock = mutations[0].key.clone();
     let context = txn_context(LEFT);
     PrewriteRequest {
@@ -55,7 +55,7 @@ fn get(key: &str, version: u64) -> GetRequest {
     }
 }
 
-fn commit(start_version: u64, commit_version: u64, keys: &[&str]) -> CommitRequest {
+pub(super) fn commit(start_version: u64, commit_version: u64, keys: &[&str]) -> CommitRequest {
     let keys = keys.iter().map(|key| Bytes::copy_from_slice(key.as_bytes())).collect();
     CommitRequest { context: txn_context(LEFT), start_version, keys, commit_version }
 }

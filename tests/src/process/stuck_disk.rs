@@ -10,11 +10,24 @@ use super::{TestProcess, preload};
 const SOURCE: &str = r#"
 #include <errno.h>
 #include <stdlib.h>
+#include <stdio.h>
+#include <string.h>
+#include <sys/prctl.h>
 #include <sys/syscall.h>
 #include <unistd.h>
 
+static int is_compaction_output(int file) {
+    char thread[17] = "", link[32], path[4096] = "";
+    prctl(PR_GET_NAME, thread);
+    snprintf(link, sizeof link, "/proc/self/fd/%d", file);
+    return strncmp(thread, "rocksdb:low", 11) == 0 && readlink(link, path, sizeof path - 1) > 0
+        && strstr(path, ".sst");
+}
+
 static int once_free(long call, int file) {
     while (access(getenv("DISK_STUCK"), F_OK) == 0) usleep(10000);
+    while (access(getenv("COMPACTIONS_STUCK"), F_OK) == 0 && is_compaction_output(file))
+        usleep(10000);
     if (access(getenv("DISK_SLOW"), F_OK) == 0) usleep(400000);
     if (access(getenv("DISK_FAILS"), F_OK) == 0) {
         errno = EIO;
@@ -42,6 +55,7 @@ impl StuckDisk {
         node.set_variable("DISK_STUCK", &mark);
         node.set_variable("DISK_FAILS", mark.with_extension("fails"));
         node.set_variable("DISK_SLOW", mark.with_extension("slow"));
+        node.set_variable("COMPACTIONS_STUCK", mark.with_extension("compactions"));
         Ok(Self(mark))
     }
 
@@ -61,6 +75,15 @@ impl StuckDisk {
     pub fn set_slow(&self, slow: bool) -> io::Result<()> {
         let mark = self.0.with_extension("slow");
         if slow { fs::write(mark, "") } else { fs::remove_file(mark) }
+    }
+
+    /// Sets whether fsync blocks for the output of compactions. Flushes and the WAL are unaffected.
+    ///
+    /// # Errors
+    /// If the marker file cannot be created or removed.
+    pub fn set_compactions_stuck(&self, stuck: bool) -> io::Result<()> {
+        let mark = self.0.with_extension("compactions");
+        if stuck { fs::write(mark, "") } else { fs::remove_file(mark) }
     }
 
     /// Sets whether fsync blocks.

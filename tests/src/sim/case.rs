@@ -68,6 +68,13 @@ impl Case {
         self
     }
 
+    /// Makes stores report write pressure, so that leaders delay and reject writes.
+    #[must_use]
+    pub fn with_write_pressure(mut self) -> Self {
+        self.settings.write_pressure = true;
+        self
+    }
+
     /// Repeatedly corrupts the files of one store.
     #[must_use]
     pub fn with_damage(mut self) -> Self {

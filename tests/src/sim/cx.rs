@@ -113,6 +113,8 @@ pub(crate) struct Cx {
     pub(crate) ingested: u64,
     /// Number of regions that were split by load.
     pub(crate) load_splits: u64,
+    /// Number of writes that admission control delayed.
+    pub(crate) delayed_writes: u64,
     /// Replicas that were quarantined.
     pub(crate) quarantined: u64,
     pub(crate) consistency: super::world::SimConsistency,
@@ -143,6 +145,7 @@ impl Cx {
             ingestion: None,
             ingested: 0,
             load_splits: 0,
+            delayed_writes: 0,
             quarantined: 0,
             consistency: Default::default(),
         }

@@ -97,6 +97,8 @@ pub(crate) struct SimSettings {
     pub(crate) last_act: bool,
     /// Whether some puts use SST ingestion during the fault phase.
     pub(crate) ingestion: bool,
+    /// Whether stores report write pressure during the fault phase.
+    pub(crate) write_pressure: bool,
     /// Whether consistency checks run, and one replica is made to diverge at the end.
     pub(crate) consistency: bool,
     /// Whether placement splits regions by load, at a low threshold.
@@ -329,6 +331,7 @@ impl SimSettings {
             disaster: false,
             last_act: moving,
             ingestion: false,
+            write_pressure: false,
             consistency: false,
             slow_disks: false,
             load_splits: false,

@@ -4,6 +4,7 @@
 //! and without placement (`docs/adr/0052-full-disks.md`).
 
 mod metrics;
+mod pressure;
 mod report;
 mod sample;
 mod scrub;
@@ -20,6 +21,7 @@ use quorate_server::EventSink;
 use super::consistency::LocalChecks;
 use super::links::NodeIdentity;
 use crate::conditions::{ConditionKind, FaultDetector, FullDisks, MachineSample};
+use crate::pressure::NodePressures;
 use crate::time::Instant;
 
 /// The health state of a node's host. Sampling starts with
@@ -30,8 +32,10 @@ pub struct Monitor {
     checks: OnceLock<Arc<LocalChecks>>,
     detector: Mutex<FaultDetector>,
     full: Mutex<FullDisks>,
+    pressures: Mutex<NodePressures>,
     /// Cached flags, so that the request path takes no lock on a healthy node.
     any_full: AtomicBool,
+    any_pressure: AtomicBool,
     stalled: AtomicBool,
     scrub: metrics::ScrubMetrics,
 }
@@ -44,7 +48,9 @@ impl Monitor {
             checks: OnceLock::new(),
             detector: Mutex::default(),
             full: Mutex::default(),
+            pressures: Mutex::default(),
             any_full: AtomicBool::new(false),
+            any_pressure: AtomicBool::new(false),
             stalled: AtomicBool::new(false),
             scrub: metrics::ScrubMetrics::default(),
         }

@@ -46,6 +46,22 @@ pub enum PendingOp {
 }
 
 impl PendingOp {
+    /// Returns true if the operation is subject to [admission control](crate::core::admission).
+    #[inline]
+    pub fn is_throttled(&self) -> bool {
+        match self {
+            PendingOp::Propose(_) => true,
+            PendingOp::Transaction(transaction) => transaction.is_prewrite(),
+            PendingOp::Tick(..)
+            | PendingOp::ReadIndex(_)
+            | PendingOp::ReadBarrier(..)
+            | PendingOp::BlockingRead(_)
+            | PendingOp::InFlightCommit(_)
+            | PendingOp::TimestampCheck(_)
+            | PendingOp::Watch(_) => false,
+        }
+    }
+
     /// Returns the bytes that count against `limits.write_bytes` while the request waits.
     pub fn bytes(&self) -> usize {
         match self {

@@ -18,6 +18,7 @@ use std::time::Duration;
 use quorate_consensus::liveness::{self, STALL_TIMEOUT, StoreLiveness};
 use quorate_consensus::multi_raft::{self, MultiRaft};
 use quorate_consensus::node::raft_logger;
+use quorate_consensus::pressure::Pressure;
 use quorate_consensus::quiescence::QuiescentGroups;
 use quorate_consensus::support::{EPOCH_ENTRY, StoreSupport};
 use quorate_consensus::time::Instant;
@@ -259,6 +260,7 @@ impl Process {
         let now = self.local(cx);
         let up = self.running();
         up.monitor.full.update(from, beat.disk_full && !cx.is(Mutant::FullDiskUnheard), now);
+        up.monitor.pressures.record(from, Pressure::reported_by(beat), now);
         if !cx.is(Mutant::HostedUntold) && incarnation == beat.incarnation {
             up.liveness.received(from, beat, now, &up.quiescent);
         }
@@ -325,7 +327,9 @@ impl Process {
             .flat_map(|thread| thread.worker().multi_raft().neighbours())
             .collect();
         let disk_full = up.monitor.is_full();
+        let pressure = up.monitor.pressures.last(node);
         for (to, mut beat) in up.liveness.heartbeats(&to, time_ms, local, &up.quiescent) {
+            pressure.attach(&mut beat);
             if cx.is(Mutant::SupportEpochIgnored) {
                 let epochs = beat.vouches.iter_mut().filter(|vouch| vouch.node == EPOCH_ENTRY);
                 epochs.for_each(|epoch| epoch.time_ms = 1);

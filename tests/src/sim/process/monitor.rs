@@ -3,11 +3,14 @@
 use quorate_consensus::conditions::{
     ConditionKind, FaultDetector, FullDisks, MachineSample, SAMPLE_INTERVAL,
 };
+use quorate_consensus::pressure::{NodePressures, Pressure};
 use quorate_consensus::time::Instant;
 use quorate_engine::Space;
+use quorate_proto::NodeId;
 
 use super::Process;
 use crate::sim::cx::Cx;
+use crate::sim::event_queue::MS;
 
 const CAPACITY: u64 = 1 << 30;
 const RESERVE: u64 = 1 << 20;
@@ -16,6 +19,7 @@ const RESERVE: u64 = 1 << 20;
 pub(crate) struct SimMonitor {
     pub(crate) detector: FaultDetector,
     pub(crate) full: FullDisks,
+    pub(crate) pressures: NodePressures,
     /// When the next sample is taken.
     due: Instant,
 }
@@ -23,7 +27,12 @@ pub(crate) struct SimMonitor {
 impl SimMonitor {
     pub(super) fn new() -> Self {
         let detector = FaultDetector::new(RESERVE);
-        Self { detector, full: FullDisks::default(), due: Instant::default() }
+        Self {
+            detector,
+            full: FullDisks::default(),
+            pressures: NodePressures::default(),
+            due: Instant::default(),
+        }
     }
 
     pub(crate) fn is_full(&self) -> bool {
@@ -56,5 +65,18 @@ impl Process {
             ..MachineSample::default()
         });
         monitor.full.update(node, monitor.is_full(), now);
+        monitor.pressures.forget_silent(now);
+        monitor.pressures.record(node, pressure(node, cx), now);
     }
+}
+
+/// Returns a node's write pressure. The in-memory engine has no compactions, so the pressure
+/// follows a schedule: every fourth node is stalled for the whole fault phase, and the others vary.
+fn pressure(node: NodeId, cx: &Cx) -> Pressure {
+    const CYCLE: [u64; 5] = [0, 60, 150, 0, 120];
+    if !(cx.settings.write_pressure && cx.net.faulty) {
+        return Pressure::NONE;
+    }
+    let phase = (cx.now() / (1_500 * MS) + node.0) as usize % CYCLE.len();
+    if node.0.is_multiple_of(4) { Pressure::MAX } else { Pressure::from_percent(CYCLE[phase]) }
 }

@@ -3,6 +3,7 @@
 //! This file holds its state and applies its logs. [`serving`] handles requests, and [`background`]
 //! runs background work.
 
+mod admission;
 mod background;
 mod barriers;
 mod consistency;
@@ -26,6 +27,7 @@ use quorate_consensus::time::Instant;
 use quorate_engine::{Cf, Damage, Engine, EngineError, MemoryEngine, WriteBatch};
 use quorate_proto::wire::placement::StoreReport;
 use quorate_proto::{Epoch, NodeId, PeerId, RegionId, StoreId, Tso};
+use quorate_store::core::admission::WriteAdmission;
 use quorate_store::core::agent::placement_time::PlacementTime;
 use quorate_store::core::agent::{Agent, AgentEvent, OUTCOME_UNKNOWN};
 use quorate_store::core::cluster_cache::ClusterCache;
@@ -54,6 +56,7 @@ pub(crate) struct StoreRole {
     pub(crate) applier: Applier,
     pub(crate) directory: Arc<RegionDirectory>,
     reads: ReadPath,
+    admission: WriteAdmission,
     waiting: BTreeMap<u64, TokenWaiter>,
     jobs: BTreeMap<u64, ServingJob>,
     transactions: TxnRuntime<u64>,
@@ -124,6 +127,7 @@ impl StoreRole {
         let role = Self {
             id,
             reads,
+            admission: WriteAdmission::default(),
             transactions: TxnRuntime::new(Arc::clone(&directory), engine, published),
             tasks: BTreeMap::new(),
             polls: BTreeMap::new(),

@@ -13,9 +13,9 @@ use quorate_wire::kvrpcpb::{RawDeleteRequest, RawGetRequest, RawPutRequest, RawS
 use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 
 use super::StoreRole;
+use super::admission::PendingWrite;
 use super::background::RequestPurpose;
 use super::reading::PendingRead;
-use super::transactions::TaskOrigin;
 use crate::sim::api_mutants;
 use crate::sim::event_queue::MS;
 use crate::sim::messages::{
@@ -62,6 +62,8 @@ pub(super) enum ServingJob {
     AwaitCommit(Box<PendingRead>),
     /// The read barrier with this token times out, if it is still pending.
     BarrierTimeout(u64),
+    /// Starts a write that admission control has delayed.
+    Admitted(Box<PendingWrite>),
     /// The next step of a task.
     Transaction(u64),
     /// Serves one round of a region's watch polls.
@@ -140,18 +142,15 @@ impl StoreRole {
                     );
                 }
             }
-            Ok(FirstStep::Wait(region, PendingOp::Propose(command))) => {
+            Ok(FirstStep::Wait(
+                region,
+                op @ (PendingOp::Propose(_) | PendingOp::Transaction(_)),
+            )) => {
                 if self.may_wait(caller, region, host) {
-                    let token = self.token(TokenWaiter::Write { caller, region });
-                    host.propose(region, command, token, false);
-                    self.ack_before_apply(caller, host);
-                }
-            }
-            Ok(FirstStep::Wait(_, PendingOp::Transaction(task))) => {
-                if self.may_wait(caller, task.region(), host) {
-                    let task =
-                        self.begin_task(TaskOrigin::Client(caller, kind), expected, task, host);
-                    self.tasks.entry(task).and_modify(|task| task.offered = offered);
+                    self.admit_write(
+                        PendingWrite { caller, kind, region, op, expected, offered },
+                        host,
+                    );
                 }
             }
             Ok(FirstStep::Wait(_, PendingOp::Watch(poll))) => {
@@ -212,6 +211,7 @@ impl StoreRole {
             ServingJob::BarrierTimeout(token) => {
                 return self.on_barrier_response(token, None, host);
             }
+            ServingJob::Admitted(write) => return self.start_write(*write, host),
             ServingJob::Transaction(task) => return self.task(task, host),
             ServingJob::WatchRound(region) => return self.serve_feed(region, host),
             ServingJob::Ingest(caller, region, command) => {

@@ -39,6 +39,8 @@ pub struct SeedOutcome {
     pub ingested: u64,
     /// Regions that were split by load.
     pub load_splits: u64,
+    /// Writes that admission control delayed.
+    pub delayed_writes: u64,
     /// Replicas that were quarantined because of damage.
     pub quarantined: u64,
     /// Consistency checks that compared two or more checksums.
@@ -105,6 +107,7 @@ impl World {
             regions: checks.regions().count() as u64,
             ingested: self.cx.ingested,
             load_splits: self.cx.load_splits,
+            delayed_writes: self.cx.delayed_writes,
             quarantined: self.cx.quarantined,
             compared: self.cx.consistency.compared,
             divergences: self.cx.consistency.found,

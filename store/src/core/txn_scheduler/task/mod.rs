@@ -163,6 +163,11 @@ impl TxnTask {
         self.cmd.bytes()
     }
 
+    /// Returns true for a prewrite.
+    pub fn is_prewrite(&self) -> bool {
+        matches!(self.cmd, TxnCommand::Prewrite(_))
+    }
+
     /// Returns true for a prewrite that stores a value.
     pub fn stores_values(&self) -> bool {
         let TxnCommand::Prewrite(prewrite) = &self.cmd else { return false };
