@@ -192,13 +192,16 @@ def many_regions(environment: Environment, *, regions: int = 2000, seconds: floa
     with start_cluster(environment) as cluster:
         cluster.prepare(keys=keys, load=True)
 
-        def measure(count: int) -> list[float]:
+        def measure(count: int) -> list[Run]:
             cluster.prepare(keys=keys, regions=count, balanced=True)
-            runs = (cluster.bench(f"{name}, {count} regions", **load, **timing) for name, load in loads.items())
-            return [run.cpu_us_per_operation for run in runs]
+            return [cluster.bench(f"{name}, {count} regions", **load, **timing) for name, load in loads.items()]
 
-        costs = zip(loads, measure(10), measure(regions), strict=True)
-    return [Figure(f"CPU of {name} against 10 regions", many / few, at_most=1.5) for name, few, many in costs]
+        few, many = measure(10), measure(regions)
+    costs = [
+        Figure(f"CPU of {name} against 10 regions", new.cpu_us_per_operation / old.cpu_us_per_operation, at_most=1.5)
+        for name, old, new in zip(loads, few, many, strict=True)
+    ]
+    return [*costs, Figure("errors", sum(run.errors for run in few + many), at_most=0)]
 
 
 CONDITIONS: dict[str, Callable[..., list[Figure]]] = {

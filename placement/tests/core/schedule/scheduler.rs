@@ -235,3 +235,20 @@ fn the_least_valuable_voter_is_the_surplus_one() {
     info.down = vec![info.region.peer_on(StoreId(1)).unwrap().id];
     assert_eq!(select_surplus(&view, &info), Some(StoreId(1)), "a dead voter is removed first");
 }
+
+#[test]
+fn a_long_search_for_a_movable_replica_spans_several_rounds() {
+    let zones: [&[(&str, &str)]; 4] =
+        [&[("zone", "a")], &[("zone", "b")], &[("zone", "c")], &[("zone", "a")]];
+    let mut model = Model::new(&zones);
+    model.fill(&vec![(vec![1, 2, 3], MIB); 20_000]);
+    model.schedulers.set_paused("balance-leader", true).unwrap();
+    model.observe(STEP);
+    let view = model.view();
+    // s3 and s2 are searched first, in vain: only s1 is in the zone of the empty s4. The rounds are
+    // further apart than a failed search is normally cached.
+    let mut round = |at: u32| model.schedulers.plan(&view, 1, model.now + STEP * 20 * at);
+    assert_eq!(round(0), []);
+    assert_eq!(round(1), []);
+    assert_eq!(round(2)[0].goal, OperatorGoal::move_replica(StoreId(1), StoreId(4)));
+}
