@@ -20,9 +20,10 @@ pub struct CliCommand {
 }
 
 /// Flags of `cargo test`, git and systemctl that the docs and scripts mention.
-const FOREIGN_FLAGS: [&str; 11] = [
+const FOREIGN_FLAGS: [&str; 12] = [
     "--release",
     "--workspace",
+    "--example",
     "--test",
     "--lib",
     "--exact",
