@@ -42,7 +42,7 @@ enum TargetCluster {
     /// A cluster given by the addresses of its placement members.
     Named(Vec<String>),
     /// The local cluster, with its data directory.
-    Local(PathBuf, ClusterDescription),
+    Local(PathBuf, Box<ClusterDescription>),
 }
 
 impl TargetCluster {
@@ -70,7 +70,7 @@ impl ConnectArgs {
         if !self.placement.is_empty() {
             return Ok(TargetCluster::Named(self.placement.clone()));
         }
-        local().map(|(dir, cluster)| TargetCluster::Local(dir, cluster))
+        local().map(|(dir, cluster)| TargetCluster::Local(dir, Box::new(cluster)))
     }
 
     /// Returns the dialer for the cluster's processes.
