@@ -47,6 +47,8 @@ fn up_handles_moved_directories_copies_and_dead_processes() {
     up.run(&["kv", "put", "hello", "world"]).with_code(0);
     let pids = up.pids();
     assert_eq!(pids.len(), 2);
+    up.up(&["--memory-mib", "100"]).assert_fails(1, &["needs 384"]);
+    assert!(up.up(&["--memory-mib", "1GiB"]).with_code(0).stderr.contains("next start"));
 
     // A copy is a separate cluster with no running processes.
     let copy = up.home().join("copy");
@@ -74,6 +76,8 @@ fn up_handles_moved_directories_copies_and_dead_processes() {
     assert!(down.stdout.starts_with("stopped 2 processes"), "{}", down.stdout);
     up.up(&[]).with_code(0);
     assert_eq!(up.run(&["kv", "get", "hello"]).with_code(0).stdout, "world\n");
+    let memory = up.run(&["config", "get", "s1", "memory_mib"]).with_code(0).stdout;
+    assert!(memory.contains("\t896\t"), "the store has all but placement's share: {memory}");
 
     // Restart from another working directory, after all processes were killed.
     let pids = up.pids();

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 
 use super::blob::{self, FAMILIES, LiveBlob};
 use super::{RocksShared, blob_damage};
-use crate::{Cf, EngineError, RocksEngine};
+use crate::{Cf, EngineError, RocksEngine, RocksOptions};
 
 /// The limit on garbage under load. With uniform overwrites, collection then writes about 0.6 bytes
 /// for each byte of new values.
@@ -26,6 +26,10 @@ const ROUND_DIVISOR: u64 = 3;
 /// Lower bound of the scaled size of the first level below level 0.
 const MIN_LEVEL_BASE_BYTES: u64 = 128 << 10;
 
+/// An SST file is at most this many times that level. It then refers to about 1 GiB of blobs, which
+/// bounds the duration of one compaction that collects garbage.
+const MAX_FILE_RATIO: u64 = 4;
+
 /// Garbage is collected if it exceeds both a share of all blob bytes and an absolute size.
 struct GarbageLimit {
     percent: u64,
@@ -36,6 +40,8 @@ struct GarbageLimit {
 pub(super) struct BlobCollector {
     /// The unscaled size of the first level below level 0.
     level_base_bytes: u64,
+    /// The unscaled target size of an SST file.
+    file_bytes: u64,
     current: Mutex<[FamilyOptions; FAMILIES.len()]>,
 }
 
@@ -56,9 +62,10 @@ struct Round {
 }
 
 impl BlobCollector {
-    pub(super) fn new(level_base_bytes: u64) -> Self {
+    pub(super) fn new(options: &RocksOptions) -> Self {
+        let (level_base_bytes, file_bytes) = (options.level_base_bytes(), options.file_bytes());
         let options = FamilyOptions { level_base_bytes, round: None };
-        Self { level_base_bytes, current: Mutex::new([options; FAMILIES.len()]) }
+        Self { level_base_bytes, file_bytes, current: Mutex::new([options; FAMILIES.len()]) }
     }
 }
 
@@ -129,7 +136,9 @@ fn level_base(shared: &RocksShared, cf: Cf) -> u64 {
 
 fn set_options(shared: &RocksShared, cf: Cf, options: FamilyOptions) -> Result<(), EngineError> {
     let Round { age_cutoff, force_threshold } = options.round.unwrap_or_default();
+    let file_bytes = shared.blobs.file_bytes.min(options.level_base_bytes * MAX_FILE_RATIO);
     let values = [
+        ("target_file_size_base", file_bytes.to_string()),
         ("max_bytes_for_level_base", options.level_base_bytes.to_string()),
         ("enable_blob_garbage_collection", options.round.is_some().to_string()),
         ("blob_garbage_collection_age_cutoff", age_cutoff.to_string()),

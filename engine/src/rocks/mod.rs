@@ -165,7 +165,7 @@ impl RocksEngine {
             _lock: opened.lock,
             manifest: Mutex::default(),
             idle: IdleReclaimer::default(),
-            blobs: BlobCollector::new(options.level_base_bytes()),
+            blobs: BlobCollector::new(options),
             memtable_bytes: options.memtable_bytes as u64,
             reads: ReadOptions::default(),
             nonblocking_reads: read::cache_only_options(),

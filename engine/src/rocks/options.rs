@@ -198,7 +198,7 @@ impl RocksOptions {
     }
 
     /// Returns the target size of an SST file.
-    fn file_bytes(&self) -> u64 {
+    pub(super) fn file_bytes(&self) -> u64 {
         (self.memtable_bytes as u64 / 8).clamp(MIN_FILE_BYTES, MAX_FILE_BYTES)
     }
 

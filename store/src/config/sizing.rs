@@ -44,7 +44,8 @@ impl StoreConfig {
         // of a hundred busy regions are a tenth of a flush.
         config.raft.truncate_bytes = (memtables << 10).max(64 << 10);
 
-        let jobs = (machine.cores / 2).min(memory / 128).clamp(2, 16);
+        // With three jobs, level 0 need not wait for a long compaction of another level.
+        let jobs = (machine.cores / 2).min(memory / 128).clamp(3, 16);
         config.engine.background_jobs = jobs as u32;
         config.engine.open_files = memory.min(machine.descriptors / 4).clamp(2_048, 65_536) as u32;
 
