@@ -253,9 +253,6 @@ fn splits_by_load_can_be_turned_off() {
 fn splits_by_load_wait_for_the_cluster_version() {
     let mut machine = TestState::older(LOAD_SPLITS_SINCE - 1, 3);
     machine.apply(Command::Bootstrap);
-    for store in 1..=3 {
-        machine.apply(Command::ActivateStore(StoreId(store)));
-    }
     let mut cluster = Cluster::on(machine, 3, 1);
     cluster.load(&["a"], 0..60, 6_000);
     cluster.serve(MINUTE);
