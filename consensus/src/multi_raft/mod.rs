@@ -32,7 +32,7 @@ pub use members::{
 pub use options::{LeaseTiming, RaftOptions};
 use quorate_engine::{Engine, EngineError, WriteBatch};
 use quorate_proto::wire::peer::Envelope;
-use quorate_proto::{NodeId, PeerId, RegionId};
+use quorate_proto::{NodeId, RegionId};
 use raft::eraftpb::MessageType;
 use rustc_hash::FxBuildHasher;
 pub use unknown_peer::{MergeNotice, UnknownPeer};
