@@ -42,6 +42,10 @@ pub(super) struct LiveStores {
     pub(super) live: BTreeSet<StoreId>,
     /// The live stores that have not yet reported to this leader which regions they lead.
     pub(super) unreported: BTreeSet<StoreId>,
+    /// The live stores that are shutting down.
+    stopping: BTreeSet<StoreId>,
+    /// The stores that another store cannot reach.
+    unreachable: BTreeSet<StoreId>,
     now: Instant,
 }
 
@@ -91,18 +95,21 @@ impl Leader {
         let is_unreported =
             |store: &&StoreId| self.stores.last(**store).is_none_or(|contact| !contact.complete);
         let unreported = live.iter().filter(is_unreported).copied().collect();
-        LiveStores { live, unreported, now }
+        let is_stopping =
+            |store: &&StoreId| self.stores.last(**store).is_some_and(|it| it.stats.stopping);
+        let stopping = live.iter().filter(is_stopping).copied().collect();
+        let unreachable = self.responsiveness.unreachable_stores().collect();
+        LiveStores { live, unreported, stopping, unreachable, now }
     }
 
     /// Returns the regions that may have an unhealthy replica or no live leader, in id order. All
     /// other regions are [steady](RegionStatus::is_steady) and have only caught-up replicas.
     pub(super) fn doubtful_regions(&self, stores: &LiveStores) -> Vec<&RegionStatus> {
-        let unreachable: BTreeSet<StoreId> = self.responsiveness.unreachable_stores().collect();
         let is_healthy = |store: StoreId| {
             stores.live.contains(&store)
                 && !stores.unreported.contains(&store)
-                && !unreachable.contains(&store)
-                && self.stores.last(store).is_some_and(|contact| !contact.stats.stopping)
+                && !stores.unreachable.contains(&store)
+                && !stores.stopping.contains(&store)
         };
         let mut ids: Vec<RegionId> = self.tree.unsteady().collect();
         for (_, regions) in self.tree.stores().filter(|(store, _)| !is_healthy(*store)) {
@@ -130,22 +137,23 @@ impl Leader {
         peer: &Peer,
         stores: &LiveStores,
     ) -> ReplicaHealth {
-        let leader = info
-            .leader
-            .filter(|leader| info.leader_reported && stores.live.contains(&leader.store));
         // A quiescent leader reports nothing about its followers, so use the store-level link.
-        let is_cut_off =
-            leader.is_some_and(|it| self.responsiveness.is_link_broken(it.store, peer.store));
-        let is_stopping =
-            self.stores.last(peer.store).is_some_and(|contact| contact.stats.stopping);
-        if !stores.live.contains(&peer.store) || is_unreachable(info, peer) || is_cut_off {
+        let is_cut_off = |leader: StoreId| {
+            (stores.unreachable.contains(&leader) || stores.unreachable.contains(&peer.store))
+                && stores.live.contains(&leader)
+                && self.responsiveness.is_link_broken(leader, peer.store)
+        };
+        if !stores.live.contains(&peer.store)
+            || is_unreachable(info, peer)
+            || info.reported_leader().is_some_and(is_cut_off)
+        {
             ReplicaHealth::Unreachable
         } else if self.responsiveness.is_lagging(info, peer.id, stores.now) {
             ReplicaHealth::Lagging
         } else if !info.leader_reported
             || info.pending.contains(&peer.id)
             || stores.unreported.contains(&peer.store)
-            || is_stopping
+            || stores.stopping.contains(&peer.store)
         {
             ReplicaHealth::Unconfirmed
         } else {
