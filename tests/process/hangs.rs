@@ -55,6 +55,41 @@ async fn clients_fail_over_from_a_hung_store() {
     load.stop().await.check(500);
 }
 
+#[cfg(target_os = "linux")]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn reads_continue_while_every_disk_stalls() {
+    // Longer than a lease and an election timeout together, and well below the hang timeout.
+    const STALL: Duration = Duration::from_millis(1_500);
+    let mut cluster = Cluster::start(ClusterShape { placements: 1, ..Default::default() }).await;
+    let home = cluster.home().to_owned();
+    let mut disks = Vec::new();
+    for store in &mut cluster.stores {
+        disks.push(StuckDisk::install(store, &home).unwrap());
+        store.kill();
+        store.start();
+    }
+    cluster.wait_healthy().await;
+    let client = cluster.client().await;
+    let read_during_stall = async {
+        let begun = std::time::Instant::now();
+        while begun.elapsed() < STALL {
+            let value = client.get("k").await.map_err(|error| error.to_string())?;
+            assert_eq!(value.as_deref(), Some(&b"before"[..]));
+        }
+        Ok::<(), String>(())
+    };
+    client.put("k", "before").await.unwrap();
+    disks.iter().for_each(|disk| disk.set_stuck(true).unwrap());
+    let mut put = std::pin::pin!(client.put("k", "after"));
+    tokio::select! {
+        result = &mut put => panic!("a put ended without an fsync: {result:?}"),
+        result = read_during_stall => result.unwrap(),
+    }
+    disks.iter().for_each(|disk| disk.set_stuck(false).unwrap());
+    put.await.unwrap();
+    assert_eq!(client.get("k").await.unwrap().as_deref(), Some(&b"after"[..]));
+}
+
 /// Stalls and then fails the second store's disk, while its process stays responsive.
 async fn a_disk_hangs_and_then_fails(cluster: &mut Cluster, disk: &StuckDisk, load: &TestLoad) {
     let (id, all) = (cluster.store_ids()[1], all_prefixes());

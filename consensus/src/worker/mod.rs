@@ -5,7 +5,7 @@
 //! as jobs in two [lanes](Lane), one for the log and one for the state machine. The caller takes a
 //! job ([`Worker::take_job`]), runs it, and reports its outcome ([`Worker::finish_job`]). It may
 //! run further turns meanwhile, so heartbeats, lease renewals and reads do not wait for the disk
-//! (`docs/adr/0068-raft-does-not-wait-for-the-disk.md`).
+//! (`docs/adr/0001-raft-does-not-wait-for-the-disk.md`).
 //!
 //! Production runs turns and jobs on a few threads. The simulator lets time pass between any two
 //! steps and during each job, in which the process may crash, pause or serve requests.

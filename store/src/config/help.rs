@@ -17,7 +17,7 @@ pub const HELP: &[(&str, &str)] = &[
     ("data", "data directory, created if it is missing"),
     ("labels", "location labels of this store, as KEY=VALUE"),
     ("network_threads", "number of network threads (0: based on the number of cores)"),
-    ("raft_workers", "number of Raft worker threads (0: based on the number of cores)"),
+    ("raft_workers", "number of Raft workers (0: based on the number of cores)"),
     (
         "raft_mailbox_mib",
         "queue limit of each Raft worker in MiB, for commands and for messages; above it, writes are rejected as busy",
