@@ -222,12 +222,13 @@ impl<T> RaftGroup<T> {
             && context.now < self.view.supported_until()
     }
 
-    /// Responds with heartbeats to the query of a member that has pledged in this term.
+    /// Handles the query of a member that has pledged in this term. An awake leader sends its
+    /// heartbeats anyway; more of them would add to the load that has delayed them.
     pub(super) fn answer_query(&mut self) {
         if !matches!(self.quiescence, Quiescence::Awake { .. }) {
             self.wake();
+            self.node.ping();
         }
-        self.node.ping();
     }
 
     /// Releases all members, after stepping down for lack of a quorum. Their queries may not reach
