@@ -93,8 +93,14 @@ impl<T> RaftGroup<T> {
         self.wake();
     }
 
-    /// Advances the group by one tick. Returns true if there may be effects to collect.
-    pub(crate) fn tick(&mut self, context: &GroupContext<'_>, effects: &mut Effects<T>) -> bool {
+    /// Advances the group by one tick. Returns true if there may be effects to collect. With
+    /// `defer_commit`, a leader sends no heartbeat merely for a new commit index.
+    pub(crate) fn tick(
+        &mut self,
+        defer_commit: bool,
+        context: &GroupContext<'_>,
+        effects: &mut Effects<T>,
+    ) -> bool {
         if self.quiescence.is_quiescent() || self.is_installing() {
             return false;
         }
@@ -104,7 +110,9 @@ impl<T> RaftGroup<T> {
         if self.propose_quiescence(context, effects) {
             return true;
         }
-        if self.can_skip_heartbeat(context) {
+        let skips_heartbeat = self.can_skip_heartbeat(defer_commit, context);
+        self.sends_exact_commit = skips_heartbeat && defer_commit;
+        if skips_heartbeat {
             self.make_claim(context);
             return false;
         }

@@ -159,6 +159,8 @@ pub(crate) struct RaftGroup<T> {
     /// The highest read index returned to a follower. The response may overtake the entries, in
     /// which case the follower's reads wait for the next append.
     max_read_index_sent: u64,
+    /// Whether appends carry the exact commit index, in place of the heartbeat of the last tick.
+    sends_exact_commit: bool,
     /// The index up to which every member has the log, as reported by the leader.
     safe_truncate: u64,
     is_log_damaged: bool,
@@ -253,6 +255,7 @@ impl<T> RaftGroup<T> {
             transfers: BTreeMap::new(),
             io: PendingIo::new(),
             max_read_index_sent: 0,
+            sends_exact_commit: false,
             safe_truncate: 0,
             is_log_damaged: false,
             inactive_since: BTreeMap::new(),

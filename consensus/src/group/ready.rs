@@ -253,6 +253,7 @@ impl<T> RaftGroup<T> {
             && !message.entries.is_empty()
             && message.entries.iter().all(|entry| entry.entry_type == EntryType::EntryNormal)
             && !self.node.raft.should_bcast_commit()
+            && !self.sends_exact_commit
         {
             let step = message.commit - message.commit % COMMIT_STEP;
             message.commit = step.max(self.max_read_index_sent.min(message.commit));

@@ -25,7 +25,7 @@ use std::time::Duration;
 
 use quorate_proto::wire::peer::Envelope;
 use quorate_proto::{NodeId, PeerId, Role};
-use raft::StateRole;
+use raft::{Progress, StateRole};
 
 use super::members::MAX_BEHIND;
 use super::message::{self, HIBERNATE_ACK, WAKE};
@@ -196,7 +196,12 @@ impl<T> RaftGroup<T> {
 
     /// Returns true if this is a leader whose heartbeat would tell its members nothing: all those
     /// on live nodes are pledged, have responded recently, and know that the log is committed.
-    pub(super) fn can_skip_heartbeat(&self, context: &GroupContext<'_>) -> bool {
+    /// With `defer_commit` they only need to have the log.
+    pub(super) fn can_skip_heartbeat(
+        &self,
+        defer_commit: bool,
+        context: &GroupContext<'_>,
+    ) -> bool {
         let raft = &self.node.raft;
         let is_busy = !self.reads.is_idle()
             || raft.lead_transferee.is_some()
@@ -209,12 +214,15 @@ impl<T> RaftGroup<T> {
         let last = raft.raft_log.last_index();
         // This leaves time for a heartbeat to arrive before the member queries.
         let max_silence = context.options.election_timeout() * 2 / 3;
+        let is_caught_up = |progress: &Progress| {
+            progress.committed_index >= last || (defer_commit && progress.matched == last)
+        };
         let is_covered = |peer: PeerId| {
             let pledged = self.pledges.members.iter().find(|pledged| pledged.peer == peer);
             pledged.is_some_and(|pledged| {
                 pledged.support.until() > context.now
                     && context.now.since(pledged.responded) < max_silence
-            }) && raft.prs().get(peer.0).is_some_and(|progress| progress.committed_index >= last)
+            }) && raft.prs().get(peer.0).is_some_and(is_caught_up)
                 && self.unapplied(peer) <= MAX_BEHIND
         };
         let is_down = |node: NodeId| context.nodes.is_down(node);

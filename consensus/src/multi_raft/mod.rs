@@ -48,6 +48,9 @@ use waking::{ResyncQueue, WakeReason};
 
 /// Ticks between checks of which nodes still share a group with this worker.
 const PRUNE_INTERVAL_TICKS: u64 = 100;
+/// With more awake groups than this, a commit index waits for the next append or periodic
+/// heartbeat. A heartbeat for each write would double the number of messages (`docs/adr/0004`).
+const MANY_AWAKE_GROUPS: usize = 128;
 
 /// The groups of one raft worker.
 pub struct MultiRaft<T> {
@@ -365,6 +368,7 @@ impl<T> MultiRaft<T> {
         }
         self.pending.discards.extend(self.parked.expire(now));
         let context = context(&self.options, &self.nodes, &self.shared, now);
+        let defer_commit = self.awake.len() > MANY_AWAKE_GROUPS;
         let mut quiescent_ids = Vec::new();
         for id in &self.awake {
             let Some(group) = self.groups.get_mut(id) else {
@@ -372,7 +376,7 @@ impl<T> MultiRaft<T> {
                 continue;
             };
             group.expire(&context, &mut self.pending);
-            if group.tick(&context, &mut self.pending) {
+            if group.tick(defer_commit, &context, &mut self.pending) {
                 touch(&mut self.touched, group);
             }
             group.publish_progress(&context);

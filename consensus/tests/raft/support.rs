@@ -97,3 +97,16 @@ fn a_joint_configuration_gets_no_lease_from_support() {
     runner.play("cut 2-1 2-4; tick 4");
     assert!(!holds_lease(&runner, 2));
 }
+
+#[test]
+fn with_many_awake_groups_the_commit_index_waits_for_another_message() {
+    let mut runner = start("tick");
+    (2..=130).for_each(|group| runner.play(&format!("create r{group} 1,2,3")));
+    let applied = |runner: &Runner| runner.cluster.hosts[&1].groups[&1].applied.commands.join(" ");
+    runner.play("propose 2 r1 a; tick");
+    assert_eq!(applied(&runner), "");
+    runner.play("propose 2 r1 b");
+    assert_eq!(applied(&runner), "a");
+    runner.play("tick 4");
+    assert_eq!(applied(&runner), "a b");
+}
