@@ -74,8 +74,8 @@ pub(crate) fn generator(codec: &str) -> Builder {
     let mut config = tonic_prost_build::configure();
     // Unboxed, these would set the size of every get and put.
     for command in BOXED {
-        for way in ["Request", "Response"] {
-            config = config.boxed(format!(".tikvpb.BatchCommands{way}.{way}.cmd.{command}"));
+        for suffix in ["Request", "Response"] {
+            config = config.boxed(format!(".tikvpb.BatchCommands{suffix}.{suffix}.cmd.{command}"));
         }
     }
     config

@@ -24,12 +24,12 @@ fn main() {
         let key = |number: u64| format!("user{number:012}").into_bytes();
         let keys: Vec<u8> =
             (0..KEYS).flat_map(|_| key(random.random_range(0..1_000_000_000_000))).collect();
-        let began = Instant::now();
+        let started_at = Instant::now();
         for key in keys.chunks_exact(KEY_BYTES).cycle().take(LOOKUPS) {
             let route = router.read().lookup(black_box(key)).cloned();
             black_box(route);
         }
-        let each = began.elapsed().as_nanos() as f64 / LOOKUPS as f64;
+        let each = started_at.elapsed().as_nanos() as f64 / LOOKUPS as f64;
         println!("{regions:>7} regions  {each:>6.0} ns per lookup");
     }
 }

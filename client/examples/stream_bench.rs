@@ -67,10 +67,10 @@ fn main() {
     for write in [false, true] {
         for clients in numbers.clone() {
             let before = (messages.load(Ordering::Relaxed), cpu("self"), cpu(&server));
-            let began = Instant::now();
+            let started_at = Instant::now();
             let operations =
                 runtime.block_on(run(&client, clients, write, Duration::from_secs(seconds)));
-            let took = began.elapsed().as_secs_f64();
+            let took = started_at.elapsed().as_secs_f64();
             let count = operations as f64;
             let sent = messages.load(Ordering::Relaxed) - before.0;
             println!(

@@ -13,7 +13,7 @@ use crate::{
     Client, Error, KvPair, ReadOptions, Result,
     client::{Inner, check_key, check_pair, unexpected},
     command::StoreResponse,
-    parts::{PartShape, WRITE_ITEMS},
+    parts::{BatchSpec, WRITE_ITEMS},
     single::seconds,
 };
 
@@ -49,7 +49,7 @@ impl Client {
         wanted.sort_unstable();
         wanted.dedup();
         let attempt = self.inner.read("batch_get", options);
-        let shape = PartShape {
+        let shape = BatchSpec {
             key: |key| key,
             bytes: Bytes::len,
             max_items: READ_ITEMS,
@@ -108,7 +108,7 @@ impl Client {
                 check_pair(key, value)?;
             }
             let pairs = last_of_each(pairs, |pair| &pair.0);
-            let shape = PartShape {
+            let shape = BatchSpec {
                 key: |pair: &KvPair| &pair.0,
                 bytes: |pair| pair.0.len() + pair.1.len() + 8,
                 max_items: WRITE_ITEMS,
@@ -141,7 +141,7 @@ impl Client {
         for key in &keys {
             check_key(key)?;
         }
-        let shape = PartShape {
+        let shape = BatchSpec {
             key: |key| key,
             bytes: |key: &Bytes| key.len() + 4,
             max_items: WRITE_ITEMS,
@@ -164,7 +164,7 @@ impl Inner {
         &self,
         operation: &'static str,
         items: Vec<T>,
-        shape: &PartShape<T, impl Fn(&[T], kvrpcpb::Context) -> RequestCmd + Sync>,
+        shape: &BatchSpec<T, impl Fn(&[T], kvrpcpb::Context) -> RequestCmd + Sync>,
     ) -> Result<()> {
         let attempt = self.write(operation);
         let total = items.len();

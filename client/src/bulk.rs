@@ -13,7 +13,7 @@ use crate::{
     Client, Error, KeyRange, Result, Timestamp, TxnResult,
     batch::last_of_each,
     client::check_pair,
-    parts::{PartShape, WRITE_ITEMS},
+    parts::{BatchSpec, WRITE_ITEMS},
     scan::{PAGE_BYTES, Paging, ScanRequest},
     txn::bulk::SnapshotPaging,
 };
@@ -134,7 +134,7 @@ impl Client {
             key: one.key.clone(),
             value: one.value.clone(),
         };
-        let shape = PartShape {
+        let shape = BatchSpec {
             key: |record: &BulkRecord| &record.key,
             bytes: BulkRecord::size,
             max_items: WRITE_ITEMS,

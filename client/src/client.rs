@@ -78,7 +78,7 @@ pub(crate) struct Inner {
     pub(crate) refreshing: Arc<PendingLookups>,
     pub(crate) replica_selector: Arc<ReplicaSelector>,
     pub(crate) operation_ids: Arc<OperationIdIssuer>,
-    turn: Arc<AtomicUsize>,
+    round_robin: Arc<AtomicUsize>,
 }
 
 /// Regions with a lookup in flight, which deduplicates concurrent lookups.
@@ -105,8 +105,8 @@ impl Drop for LookupGuard<'_> {
 
 impl Inner {
     /// Returns the next round-robin counter value, which spreads reads over the replicas.
-    pub(crate) fn replica_turn(&self) -> usize {
-        self.turn.fetch_add(1, Ordering::Relaxed)
+    pub(crate) fn next_round_robin(&self) -> usize {
+        self.round_robin.fetch_add(1, Ordering::Relaxed)
     }
 
     pub(crate) fn read(&self, operation: &'static str, options: ReadOptions) -> RetryState {
@@ -198,7 +198,7 @@ impl Client {
                 refreshing: Arc::default(),
                 replica_selector: Arc::default(),
                 operation_ids: OperationIdIssuer::new().into(),
-                turn: Arc::default(),
+                round_robin: Arc::default(),
             }),
         })
     }

@@ -71,7 +71,7 @@ pub(crate) struct RetryState {
     pub(crate) operation: &'static str,
     pub(crate) kind: OperationKind,
     pub(crate) deadline: Instant,
-    allowed: Duration,
+    time_limit: Duration,
     /// Created on the first retry.
     backoff: Option<Box<RetryDelays>>,
     /// Number of replicas that could not serve this read.
@@ -96,12 +96,12 @@ pub(crate) struct RetryState {
 pub(crate) const MAX_HOPS: u32 = 6;
 
 impl RetryState {
-    pub(crate) fn new(operation: &'static str, kind: OperationKind, allowed: Duration) -> Self {
+    pub(crate) fn new(operation: &'static str, kind: OperationKind, time_limit: Duration) -> Self {
         Self {
             operation,
             kind,
-            deadline: Instant::now() + allowed.min(MAX_TIMEOUT),
-            allowed,
+            deadline: Instant::now() + time_limit.min(MAX_TIMEOUT),
+            time_limit,
             backoff: None,
             replicas_tried: 0,
             hops: 0,
@@ -116,7 +116,7 @@ impl RetryState {
 
     /// Returns a fresh state for one part of this operation, with the same deadline.
     pub(crate) fn part(&self) -> Self {
-        Self { deadline: self.deadline, ..Self::new(self.operation, self.kind, self.allowed) }
+        Self { deadline: self.deadline, ..Self::new(self.operation, self.kind, self.time_limit) }
     }
 
     pub(crate) fn timeout(&self) -> Error {
@@ -126,7 +126,7 @@ impl RetryState {
         };
         Error::Timeout {
             operation: self.operation,
-            after: self.allowed,
+            after: self.time_limit,
             last: last_error.to_owned(),
         }
     }
@@ -136,7 +136,7 @@ impl RetryState {
     }
 
     /// Turns the final error of a write into `Undetermined` if an earlier attempt got no response.
-    pub(crate) fn conclude(&self, error: Error) -> Error {
+    pub(crate) fn final_error(&self, error: Error) -> Error {
         match self.kind == OperationKind::Write && self.maybe_applied && !error.is_undetermined() {
             true => {
                 self.undetermined(&format!("a response was lost, and then: {}", self.last_error))
@@ -153,7 +153,7 @@ impl RetryState {
             return Error::Refused { operation: self.operation, reason };
         }
         self.last_error.clone_from(&reason);
-        self.conclude(Error::Refused { operation: self.operation, reason })
+        self.final_error(Error::Refused { operation: self.operation, reason })
     }
 
     /// Waits before the next attempt.
@@ -164,7 +164,7 @@ impl RetryState {
     /// Waits for another transaction's lock. Gives up if the next check might not finish in time,
     /// so that the caller can report the blocking lock instead of a generic timeout.
     pub(crate) async fn pause_for_lock(&mut self) -> Result<()> {
-        let check_time = (self.allowed / 2).min(LAST_LOCK_CHECK);
+        let check_time = (self.time_limit / 2).min(LAST_LOCK_CHECK);
         self.pause_before(self.deadline - check_time, BackoffKind::Ordinary, Duration::ZERO).await
     }
 
@@ -212,7 +212,7 @@ impl RetryState {
 }
 
 /// Builds the request for a region, or returns `None` if it does not fit that region.
-type RequestMaker<'a> = dyn Fn(&Region, kvrpcpb::Context) -> Option<RequestCmd> + Sync + 'a;
+type RequestBuilder<'a> = dyn Fn(&Region, kvrpcpb::Context) -> Option<RequestCmd> + Sync + 'a;
 
 /// The result of a request to one region.
 pub(crate) enum Exchange {
@@ -234,7 +234,7 @@ impl Inner {
         &'a self,
         attempt: &'a mut RetryState,
         lookup: &'a RegionLookup,
-        make: &'a RequestMaker<'a>,
+        make: &'a RequestBuilder<'a>,
     ) -> BoxFuture<'a, Result<Exchange>> {
         Box::pin(async move {
             let error = match self.send_with_retries(attempt, lookup, make).await {
@@ -244,7 +244,7 @@ impl Inner {
                 Ok(exchange) => return Ok(exchange),
                 Err(error) => error,
             };
-            Err(attempt.conclude(error))
+            Err(attempt.final_error(error))
         })
     }
 
@@ -252,7 +252,7 @@ impl Inner {
         &self,
         attempt: &mut RetryState,
         lookup: &RegionLookup,
-        make: &RequestMaker<'_>,
+        make: &RequestBuilder<'_>,
     ) -> Result<Exchange> {
         loop {
             let route = match self.cached(attempt.keys(), lookup) {
@@ -368,7 +368,8 @@ impl Inner {
             }
             // Try one replica, then the leader if that one is too stale, then the other replicas.
             OperationKind::Read(ReadFrom::Stale(bound)) => {
-                let order = self.replica_selector.order(&route.region.peers, self.replica_turn());
+                let order =
+                    self.replica_selector.order(&route.region.peers, self.next_round_robin());
                 match attempt.replicas_tried % (order.len() + 1) {
                     1 => as_leader,
                     turn => order
@@ -396,7 +397,7 @@ impl Inner {
             return leader.map(|peer| (peer, RequestMode::Replica));
         }
         let turn = attempt.replicas_tried % (others.len() + 1);
-        let order = self.replica_selector.order(&others, self.replica_turn());
+        let order = self.replica_selector.order(&others, self.next_round_robin());
         let as_leader = leader.map(|peer| (peer, RequestMode::Leader));
         order.get(turn).map(|peer| (*peer, RequestMode::Replica)).or(as_leader)
     }

@@ -53,7 +53,7 @@ pub(crate) async fn monitor(
         let (waiting, messages) = lane.progress();
         let is_silent = waiting > 0 && messages == before;
         before = messages;
-        if !lane.takes_requests() {
+        if !lane.accepts_requests() {
             if waiting == 0 {
                 lane.close("the store was unresponsive");
                 return;
@@ -72,7 +72,7 @@ pub(crate) async fn monitor(
             biased;
             responded = probe_with_retry(&channel) => responded || activity.received() != received,
             true = is_uploading => {
-                lane.upload_continues();
+                lane.record_upload_progress();
                 true
             }
         };

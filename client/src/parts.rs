@@ -19,7 +19,7 @@ pub(crate) const WRITE_ITEMS: usize = 1_024;
 pub(crate) const PART_BYTES: usize = 512 * 1024;
 
 /// Describes a batch: the key and size of an item, the item limit, and how to build a request.
-pub(crate) struct PartShape<T, M> {
+pub(crate) struct BatchSpec<T, M> {
     pub(crate) key: fn(&T) -> &Bytes,
     pub(crate) bytes: fn(&T) -> usize,
     pub(crate) max_items: usize,
@@ -40,7 +40,7 @@ impl Inner {
         &self,
         attempt: &RetryState,
         items: Vec<T>,
-        shape: &PartShape<T, M>,
+        shape: &BatchSpec<T, M>,
     ) -> Vec<BatchPart<T>>
     where
         T: Sync,
@@ -63,7 +63,7 @@ impl Inner {
         &self,
         attempt: &RetryState,
         mut items: Vec<T>,
-        shape: &PartShape<T, M>,
+        shape: &BatchSpec<T, M>,
     ) -> (Vec<Vec<T>>, Option<BatchPart<T>>) {
         let keys = attempt.keys();
         let mut parts = Vec::new();
@@ -101,7 +101,7 @@ impl Inner {
         &self,
         mut attempt: RetryState,
         items: Vec<T>,
-        shape: &PartShape<T, M>,
+        shape: &BatchSpec<T, M>,
     ) -> Vec<BatchPart<T>>
     where
         T: Sync,
@@ -129,16 +129,17 @@ impl Inner {
                     continue;
                 }
                 Ok(Exchange::TooLarge(_)) if items.len() > 1 => {
-                    let beyond = items.split_off(items.len() / 2);
-                    waiting.extend([beyond, items]);
+                    let rest = items.split_off(items.len() / 2);
+                    waiting.extend([rest, items]);
                     continue;
                 }
                 Ok(Exchange::TooLarge(reason)) => {
                     Err(Error::Refused { operation: attempt.operation, reason })
                 }
-                Ok(Exchange::Moved) => {
-                    self.route(&mut attempt, &lookup).await.map_err(|error| attempt.conclude(error))
-                }
+                Ok(Exchange::Moved) => self
+                    .route(&mut attempt, &lookup)
+                    .await
+                    .map_err(|error| attempt.final_error(error)),
                 Err(error) => Err(error),
             };
             match moved {
@@ -147,8 +148,8 @@ impl Inner {
                     let inside = items.partition_point(|item| {
                         range.contains(&keys.routing_key((shape.key)(item)))
                     });
-                    let beyond = items.split_off(inside.max(1));
-                    waiting.extend([beyond, items]);
+                    let rest = items.split_off(inside.max(1));
+                    waiting.extend([rest, items]);
                 }
                 Err(error) => done.push(BatchPart {
                     items,

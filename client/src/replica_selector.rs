@@ -50,11 +50,11 @@ impl ReplicaSelector {
         TimedRead { load, begun: Instant::now() }
     }
 
-    /// Returns the peers in the order in which to try them. `turn` is the round-robin counter.
-    pub(crate) fn order(&self, peers: &[Peer], turn: usize) -> Vec<Peer> {
+    /// Returns the peers in the order in which to try them. The counter `round_robin` breaks ties.
+    pub(crate) fn order(&self, peers: &[Peer], round_robin: usize) -> Vec<Peer> {
         let loads = self.0.read();
         let cost = |peer: &Peer| loads.get(&peer.store).map_or(0, |load| load.cost());
-        rank(peers.iter().map(|peer| (*peer, cost(peer))).collect(), turn)
+        rank(peers.iter().map(|peer| (*peer, cost(peer))).collect(), round_robin)
     }
 }
 
@@ -89,12 +89,12 @@ impl Drop for TimedRead {
 
 /// Sorts peers by cost and breaks ties by round robin. One read in `ROUND_ROBIN_INTERVAL` ignores
 /// the cost.
-fn rank(mut costs: Vec<(Peer, u64)>, turn: usize) -> Vec<Peer> {
+fn rank(mut costs: Vec<(Peer, u64)>, round_robin: usize) -> Vec<Peer> {
     if !costs.is_empty() {
-        let first = turn % costs.len();
+        let first = round_robin % costs.len();
         costs.rotate_left(first);
     }
-    if turn % ROUND_ROBIN_INTERVAL != ROUND_ROBIN_INTERVAL - 1 {
+    if round_robin % ROUND_ROBIN_INTERVAL != ROUND_ROBIN_INTERVAL - 1 {
         costs.sort_by_key(|(_, cost)| *cost);
     }
     costs.into_iter().map(|(peer, _)| peer).collect()
@@ -110,9 +110,9 @@ mod tests {
         Peer { id: PeerId(store * 10), store: StoreId(store), role: Role::Voter }
     }
 
-    fn stores(costs: &[(u64, u64)], turn: usize) -> Vec<u64> {
+    fn stores(costs: &[(u64, u64)], round_robin: usize) -> Vec<u64> {
         let costs = costs.iter().map(|(store, cost)| (peer(*store), *cost)).collect();
-        rank(costs, turn).into_iter().map(|peer| peer.store.0).collect()
+        rank(costs, round_robin).into_iter().map(|peer| peer.store.0).collect()
     }
 
     #[test]
@@ -129,14 +129,14 @@ mod tests {
     #[test]
     fn slower_replicas_are_probed_periodically() {
         let costs = [(1, 1), (2, 1_000_000)];
-        let request: Vec<u64> = (0..64).map(|turn| stores(&costs, turn)[0]).collect();
+        let request: Vec<u64> = (0..64).map(|round_robin| stores(&costs, round_robin)[0]).collect();
         assert_eq!(request.iter().filter(|store| **store == 2).count(), 4);
     }
 
     #[test]
     fn latency_is_smoothed_and_failures_are_penalized() {
         let selector = ReplicaSelector::default();
-        let near = |turn| selector.order(&[peer(1), peer(2)], turn)[0].store.0;
+        let near = |round_robin| selector.order(&[peer(1), peer(2)], round_robin)[0].store.0;
         selector.begin(StoreId(1)).end(true);
         assert_eq!(near(0), 2, "an unmeasured store comes first");
         selector.begin(StoreId(2)).end(false);

@@ -276,7 +276,7 @@ impl Inner {
     /// Looks up the region that now contains the start key of `region`. Does nothing if a lookup is
     /// in flight or placement is down; the caller then backs off and relies on the stores' hints.
     async fn refresh(&self, region: &Region, keys: KeyMode, deadline: Instant) {
-        let Some(_asking) = self.refreshing.start(region.id) else { return };
+        let Some(_guard) = self.refreshing.start(region.id) else { return };
         let deadline = deadline.min(Instant::now() + self.options.connect_timeout);
         if let Ok(found) = self.placement.region_until(keys.start(region), deadline).await {
             let leader = found.leader.map(|peer| peer.id);

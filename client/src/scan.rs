@@ -266,7 +266,8 @@ impl Inner {
         found: &'a mut Vec<KvPair>,
     ) -> BoxFuture<'a, Result<bool>> {
         Box::pin(async move {
-            let Some(from) = cursor.clone().filter(|at| scan.limit > 0 && !scan.is_over(at)) else {
+            let Some(from) = cursor.clone().filter(|at| scan.limit > 0 && !scan.is_exhausted(at))
+            else {
                 return Ok(false);
             };
             let before = found.len();
@@ -375,7 +376,7 @@ impl ScanRequest {
         }
     }
 
-    fn is_over(&self, cursor: &Bytes) -> bool {
+    fn is_exhausted(&self, cursor: &Bytes) -> bool {
         match self.reverse {
             false => !self.end.is_empty() && *cursor >= self.end,
             true => !cursor.is_empty() && *cursor <= self.start,

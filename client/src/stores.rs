@@ -294,7 +294,7 @@ impl LaneSlot {
         in_flight: usize,
         directory: &Arc<StoreDirectory>,
     ) -> Result<Arc<Lane>, Arc<str>> {
-        let usable = |lane: Option<Arc<Lane>>| lane.filter(|lane| lane.takes_requests());
+        let usable = |lane: Option<Arc<Lane>>| lane.filter(|lane| lane.accepts_requests());
         if let Some(lane) = usable(self.lane.load_full()) {
             return Ok(lane);
         }

@@ -17,7 +17,7 @@ const BAR_WIDTH: usize = 24;
 
 /// The progress display of one command.
 pub struct Screen {
-    begun: Instant,
+    started_at: Instant,
     drawn: Option<Drawn>,
     last_line: Instant,
     last_rows: Vec<String>,
@@ -43,17 +43,17 @@ impl Screen {
             rows: Vec::new(),
         });
         let now = Instant::now();
-        Self { begun: now, drawn, last_line: now, last_rows: Vec::new() }
+        Self { started_at: now, drawn, last_line: now, last_rows: Vec::new() }
     }
 
     /// Returns the time since the display was created.
     pub fn elapsed(&self) -> Duration {
-        self.begun.elapsed()
+        self.started_at.elapsed()
     }
 
     /// Prints a permanent line, prefixed with the seconds since the start.
     pub fn println(&self, text: &str) {
-        let line = format!("{:>5.1} s  {text}", self.begun.elapsed().as_secs_f64());
+        let line = format!("{:>5.1} s  {text}", self.started_at.elapsed().as_secs_f64());
         match &self.drawn {
             // Ignore terminal write errors.
             Some(drawn) => drop(drawn.all.println(line)),
@@ -61,9 +61,9 @@ impl Screen {
         }
     }
 
-    /// Updates the status rows, or shows `brief` instead if there is no terminal.
-    pub fn rows_or(&mut self, rows: Vec<String>, brief: impl FnOnce() -> String) {
-        if self.drawn.is_some() { self.rows(rows) } else { self.rows(vec![brief()]) }
+    /// Updates the status rows, or shows `summary` instead if there is no terminal.
+    pub fn update_rows(&mut self, rows: Vec<String>, summary: impl FnOnce() -> String) {
+        if self.drawn.is_some() { self.rows(rows) } else { self.rows(vec![summary()]) }
     }
 
     /// Updates the status rows.

@@ -105,7 +105,9 @@ pub async fn run(command: Txn) -> CliResult {
                 output::note("no transaction holds a key");
             }
             let waits = waits(&client, &locks).await?;
-            output::emit(&held(&locks, &waits, SystemTime::now()).render(options.shape.format()))
+            output::emit(
+                &locks_table(&locks, &waits, SystemTime::now()).render(options.shape.format()),
+            )
         }
         Txn::Resolve { key, force, options } => resolve(&key, force, &options).await,
     }
@@ -151,7 +153,7 @@ fn waiters<'a>(waits: &'a [LockWait], lock: &'a TxnLock) -> impl Iterator<Item =
 }
 
 /// Formats a timestamp's physical part as a UTC time.
-fn moment(at: Timestamp) -> Value {
+fn format_time(at: Timestamp) -> Value {
     json!(output::utc_time(at.physical_ms))
 }
 
@@ -159,20 +161,30 @@ fn history(locks: &[TxnLock], waits: &[LockWait], versions: &[KeyVersion]) -> Ta
     let mut table = Table::new(&["state", "timestamp", "time", "value"]);
     for lock in locks {
         let state = format!("held ({})", lock.kind);
-        table.push(vec![json!(state), json!(lock.start.as_u64()), moment(lock.start), Value::Null]);
+        table.push(vec![
+            json!(state),
+            json!(lock.start.as_u64()),
+            format_time(lock.start),
+            Value::Null,
+        ]);
         for waiter in waiters(waits, lock) {
-            table.push(vec![json!("waits"), json!(waiter.as_u64()), moment(waiter), Value::Null]);
+            table.push(vec![
+                json!("waits"),
+                json!(waiter.as_u64()),
+                format_time(waiter),
+                Value::Null,
+            ]);
         }
     }
     for version in versions {
         let at = version.committed;
         let value = output::escaped(&version.value);
-        table.push(vec![json!("committed"), json!(at.as_u64()), moment(at), value]);
+        table.push(vec![json!("committed"), json!(at.as_u64()), format_time(at), value]);
     }
     table
 }
 
-fn held(locks: &[TxnLock], waits: &[LockWait], now: SystemTime) -> Table {
+fn locks_table(locks: &[TxnLock], waits: &[LockWait], now: SystemTime) -> Table {
     let mut table = Table::new(&[
         "key",
         "held for",
@@ -191,7 +203,7 @@ fn held(locks: &[TxnLock], waits: &[LockWait], now: SystemTime) -> Table {
             output::escaped(&lock.key),
             json!(lock.kind),
             json!(lock.start.as_u64()),
-            moment(lock.start),
+            format_time(lock.start),
             json!(age),
             json!(if lock.expired { "silent" } else { "alive" }),
             output::escaped(&lock.primary),

@@ -1,6 +1,7 @@
 //! Benchmarks consensus alone: three workers in one thread, in a closed loop without a network.
 //!
-//! `cargo run --release -p quorate-consensus --example multi_raft_bench -- [--rocks] [--groups N] [--value BYTES]`
+//! `cargo run --release -p quorate-consensus --example multi_raft_bench -- [--rocks] [--groups N]
+//! [--value BYTES]`
 //!
 //! The first node leads all groups. Each round spreads a batch of commands over the groups and runs
 //! until all are applied. The output is the CPU time per command of the leader's worker, of one
@@ -57,7 +58,7 @@ impl Bench {
         if process.inbox.is_empty() && !process.multi_raft.has_work() {
             return Ok(false);
         }
-        let began = cpu();
+        let started_at = cpu();
         for (from, envelope) in process.inbox.drain(..) {
             process.multi_raft.step(RaftEvent::Message { from, envelope: Box::new(envelope) }, now);
         }
@@ -81,7 +82,7 @@ impl Bench {
             process.multi_raft.step(RaftEvent::Applied { group: task.group, index, term }, now);
             process.multi_raft.apply_finished(task.group);
         }
-        process.raft_seconds += (collected - began) + (cpu() - written);
+        process.raft_seconds += (collected - started_at) + (cpu() - written);
         process.engine_seconds += written - collected;
         for OutgoingMessage { to, envelope, .. } in effects.send {
             self.processes[to.0 as usize - 1].inbox.push((NodeId(at as u64 + 1), envelope));
@@ -108,8 +109,8 @@ impl Bench {
         }
         self.applied = 0;
         let groups = self.views.len() as u64;
-        let (began, mut turn, mut rounds) = (std::time::Instant::now(), 0u64, 0u64);
-        while began.elapsed().as_secs_f64() < SECONDS {
+        let (started_at, mut turn, mut rounds) = (std::time::Instant::now(), 0u64, 0u64);
+        while started_at.elapsed().as_secs_f64() < SECONDS {
             let start = cpu();
             for _ in 0..batch {
                 turn = turn
@@ -133,7 +134,7 @@ impl Bench {
         let engines: f64 = self.processes.iter().map(|process| process.engine_seconds).sum();
         println!(
             "{batch:>5}  {:>9.0}/s  {:>10.2}  {:>10.2}  {:>10.2}",
-            self.applied as f64 / began.elapsed().as_secs_f64(),
+            self.applied as f64 / started_at.elapsed().as_secs_f64(),
             micros(self.processes[0].raft_seconds),
             micros((self.processes[1].raft_seconds + self.processes[2].raft_seconds) / 2.0),
             micros(engines),

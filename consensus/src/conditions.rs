@@ -95,7 +95,7 @@ impl ConditionKind {
 /// Derives conditions and incidents from samples of the host.
 #[derive(Debug, Default)]
 pub struct FaultDetector {
-    wanted_reserve: u64,
+    configured_reserve: u64,
     /// The latest known value of each field.
     last: MachineSample,
     holds: [bool; ConditionKind::ALL.len()],
@@ -114,7 +114,7 @@ pub struct FaultDetector {
 impl FaultDetector {
     /// Creates a detector that keeps `reserve` bytes of the disk free.
     pub fn new(reserve: u64) -> Self {
-        Self { wanted_reserve: reserve, ..Self::default() }
+        Self { configured_reserve: reserve, ..Self::default() }
     }
 
     /// Processes a sample.
@@ -217,7 +217,7 @@ impl FaultDetector {
     /// Returns the bytes to keep free for flushes and compactions. The reserve does not grow with
     /// the disk, and is at most a quarter of its capacity.
     pub fn reserve(&self) -> u64 {
-        self.last.space.map_or(0, |space| self.wanted_reserve.min(space.capacity / 4))
+        self.last.space.map_or(0, |space| self.configured_reserve.min(space.capacity / 4))
     }
 
     /// Returns true if `bytes` more can be written without using the reserve.
@@ -228,8 +228,8 @@ impl FaultDetector {
 
     /// Returns true if the disk is full but has enough space left to compact deleted data away.
     pub fn should_reclaim(&self) -> bool {
-        let can_work = |space: Space| space.available >= self.reserve() / 4;
-        self.holds(ConditionKind::DiskFull) && self.last.space.is_some_and(can_work)
+        let has_minimum_space = |space: Space| space.available >= self.reserve() / 4;
+        self.holds(ConditionKind::DiskFull) && self.last.space.is_some_and(has_minimum_space)
     }
 
     /// Returns the free bytes at which the disk-full condition ends.
@@ -306,10 +306,11 @@ impl FaultDetector {
             && old.abs_diff(new) >= JUMP_MS
         {
             self.clock_jumps += 1;
-            let way = if new > old { "ahead" } else { "back" };
+            let direction = if new > old { "ahead" } else { "back" };
             let seconds = (old.abs_diff(new) + 500) / 1_000;
-            let text =
-                format!("saw its wall clock jump {way} by {seconds} s; check its time service");
+            let text = format!(
+                "saw its wall clock jump {direction} by {seconds} s; check its time service"
+            );
             self.record_incident(Level::Warning, "clock-jumped", text);
         }
     }

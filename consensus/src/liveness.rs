@@ -42,7 +42,7 @@ pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
 /// that it leads must not appear alive.
 pub const STALL_TIMEOUT: Duration = Duration::from_millis(300);
 /// How long heartbeats are sent to a node after it announced quiescent groups with a member here.
-const RESPOND_FOR: Duration = Duration::from_secs(2);
+const HEARTBEAT_REPLY_WINDOW: Duration = Duration::from_secs(2);
 /// Number of sent heartbeats for which a confirmation is still accepted.
 const MAX_UNCONFIRMED: usize = 128;
 
@@ -104,7 +104,7 @@ impl StoreLiveness {
     ) -> Vec<(NodeId, Beat)> {
         self.sequence += 1;
         self.support.sending(self.sequence, now);
-        self.last_announced.retain(|_, at| now.since(*at) < RESPOND_FOR);
+        self.last_announced.retain(|_, at| now.since(*at) < HEARTBEAT_REPLY_WINDOW);
         let to: BTreeSet<NodeId> = to.iter().chain(self.last_announced.keys()).copied().collect();
         let round = quiescent.round();
         let led: Vec<u64> = to.iter().map(|node| quiescent.leader_digest(*node)).collect();

@@ -93,11 +93,11 @@ pub struct NodePressures {
     /// The time of each node's last report.
     reported: BTreeMap<NodeId, Instant>,
     /// The nodes whose last report was not [`Pressure::NONE`].
-    pressured: BTreeMap<NodeId, Pressured>,
+    pressured: BTreeMap<NodeId, PressuredNode>,
 }
 
 #[derive(Debug, Default)]
-struct Pressured {
+struct PressuredNode {
     pressure: Pressure,
     stalled_since: Option<Instant>,
     is_overloaded: bool,

@@ -41,7 +41,7 @@ struct QuiescentDigests {
     led: AtomicU64,
     followed: AtomicU64,
     /// Since when the node's heartbeats have differed from the local digest; 0 if they match.
-    unequal_since: AtomicU64,
+    mismatch_since: AtomicU64,
 }
 
 /// A quiescent group's contribution to the digests.
@@ -103,7 +103,7 @@ impl QuiescentGroups {
 
     /// Records whether a node's heartbeat matched the local digest.
     pub(crate) fn record_comparison(&self, node: NodeId, equal: bool, now: Instant) {
-        let since = &self.of(node).unequal_since;
+        let since = &self.of(node).mismatch_since;
         if equal {
             since.store(0, Ordering::Relaxed);
         } else {
@@ -114,7 +114,7 @@ impl QuiescentGroups {
     /// Returns the nodes whose heartbeats have mismatched for too long.
     pub(crate) fn mismatched_nodes(&self, now: Instant) -> Vec<NodeId> {
         let is_mismatched = |digests: &QuiescentDigests| {
-            let since = digests.unequal_since.load(Ordering::Relaxed);
+            let since = digests.mismatch_since.load(Ordering::Relaxed);
             since != 0 && now.since(Instant(since)) >= MISMATCH_TIMEOUT
         };
         let nodes = self.nodes.read();
@@ -131,9 +131,9 @@ impl QuiescentGroups {
         self.read(node, |digests| &digests.followed)
     }
 
-    fn read(&self, node: NodeId, which: impl Fn(&QuiescentDigests) -> &AtomicU64) -> u64 {
+    fn read(&self, node: NodeId, digest_of: impl Fn(&QuiescentDigests) -> &AtomicU64) -> u64 {
         let nodes = self.nodes.read();
-        nodes.get(&node).map_or(0, |digests| which(digests).load(Ordering::SeqCst))
+        nodes.get(&node).map_or(0, |digests| digest_of(digests).load(Ordering::SeqCst))
     }
 
     fn of(&self, node: NodeId) -> Arc<QuiescentDigests> {

@@ -83,7 +83,7 @@ impl RunHistory {
     }
 
     /// Returns true if the directory has provably lost a point that a peer has `seen`.
-    pub(crate) fn lacks(&self, seen: &RunPoint) -> bool {
+    pub(crate) fn has_lost(&self, seen: &RunPoint) -> bool {
         self.0.first().is_some_and(|oldest| oldest.generation <= seen.generation)
             && !self.0.iter().any(|run| run.is_same_run(seen) && run.synced >= seen.synced)
     }
@@ -131,7 +131,7 @@ impl Observations {
 
     /// Checks a history against the latest point observed for `node`. Records nothing.
     pub(crate) fn check(&self, node: NodeId, history: &RunHistory, now: Instant) -> Verdict {
-        match self.0.get(&node).filter(|known| history.lacks(&known.seen)) {
+        match self.0.get(&node).filter(|known| history.has_lost(&known.seen)) {
             None => Verdict::Accepted,
             Some(Observation { at: Some(at), .. }) if now.since(*at) < ALIVE_WINDOW => {
                 Verdict::InUse
@@ -182,7 +182,7 @@ mod tests {
         let mut seen = Vec::new();
         for run in 1..3 * MAX_RUNS as u64 {
             seen.push(at(&history, run * 10));
-            assert!(!seen.iter().any(|point| history.lacks(point)), "in run {run}");
+            assert!(!seen.iter().any(|point| history.has_lost(point)), "in run {run}");
             history = restarted(&history, 100 + run, run * 10);
         }
         assert_eq!(history.encode().len(), MAX_RUNS * POINT_BYTES);
@@ -196,16 +196,16 @@ mod tests {
         // The copy was made in the first run, after sync 40.
         let mut copy = restarted(&first, 20, 40);
         for run in 1..5 {
-            assert!(!copy.lacks(&at(&first, 40)));
+            assert!(!copy.has_lost(&at(&first, 40)));
             for seen in [at(&first, 41), at(&second, 0), at(&third, 0)] {
-                assert!(copy.lacks(&seen), "{copy:?} includes {seen:?}");
+                assert!(copy.has_lost(&seen), "{copy:?} includes {seen:?}");
             }
             copy = restarted(&copy, 20 + run, run * 1_000);
         }
         copy.forget_before(1_000);
         let accepted = restarted(&copy, 30, 5_000);
-        assert!(!accepted.lacks(&at(&third, 0)));
-        assert!(restarted(&accepted, 31, 5_001).lacks(&at(&accepted, 5_002)));
+        assert!(!accepted.has_lost(&at(&third, 0)));
+        assert!(restarted(&accepted, 31, 5_001).has_lost(&at(&accepted, 5_002)));
     }
 
     #[test]

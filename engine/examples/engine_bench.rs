@@ -78,13 +78,13 @@ fn main() -> Result<(), Failure> {
         batch.put(Cf::Data, data_key(key), value.clone());
         engine.write(batch)?;
     }
-    for place in ["memtable and files", "files"] {
-        report.line(&format!("get, {place}"), 1, || {
+    for source in ["memtable and files", "files"] {
+        report.line(&format!("get, {source}"), 1, || {
             assert!(engine.get(Cf::Data, &data_key(next_random(&mut random) % KEYS))?.is_some());
             Ok(())
         })?;
         let mut from_disk = 0;
-        report.line(&format!("non-blocking get, {place}"), 1, || {
+        report.line(&format!("non-blocking get, {source}"), 1, || {
             let key = data_key(next_random(&mut random) % KEYS);
             let found = match engine.get_nonblocking(Cf::Data, &key) {
                 Err(EngineError::Incomplete) => {
@@ -166,15 +166,15 @@ impl Report {
         operations: u64,
         mut work: impl FnMut() -> Result<(), Failure>,
     ) -> Result<(), Failure> {
-        let (began, cpu) = (Instant::now(), cpu_nanoseconds()?);
+        let (started, cpu) = (Instant::now(), cpu_nanoseconds()?);
         let mut rounds = 0_u64;
-        while began.elapsed() < self.duration {
+        while started.elapsed() < self.duration {
             for _ in 0..if operations == 1 { 16 } else { 1 } {
                 work()?;
                 rounds += 1;
             }
         }
-        let micros = began.elapsed().as_secs_f64() * 1e6;
+        let micros = started.elapsed().as_secs_f64() * 1e6;
         let cpu = (cpu_nanoseconds()? - cpu) as f64 / 1e3;
         let (rounds, all) = (rounds as f64, (rounds * operations) as f64);
         println!(

@@ -58,7 +58,7 @@ impl Cf {
     /// Returns the position in [`Cf::REGIONAL`], which identifies the family in logs and files, or
     /// `None` if the family holds no region data.
     pub fn number(self) -> Option<u8> {
-        Cf::REGIONAL.iter().position(|cf| *cf == self).map(|place| place as u8)
+        Cf::REGIONAL.iter().position(|cf| *cf == self).map(|position| position as u8)
     }
 
     /// Returns the family with this [`Cf::number`], or `None` if this version does not know it.

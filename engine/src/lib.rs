@@ -223,7 +223,7 @@ pub trait Engine: Reader + Send + Sync + 'static {
     ///
     /// # Errors
     /// As [`Engine::ingest`].
-    fn ingest_over(&self, name: &str) -> Result<(), EngineError> {
+    fn ingest_overwriting(&self, name: &str) -> Result<(), EngineError> {
         let reason = "this engine can only ingest whole regions".to_owned();
         Err(EngineError::BadStaged { name: name.to_owned(), reason })
     }

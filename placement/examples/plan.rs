@@ -98,18 +98,18 @@ fn main() {
     println!("a view {} KiB", (in_use() - before) / 1_024);
     drop(view);
 
-    let (mut view_times, mut plan_times, mut drafted) = (Vec::new(), Vec::new(), 0);
+    let (mut view_times, mut plan_times, mut planned) = (Vec::new(), Vec::new(), 0);
     for _ in 0..200 {
         let mut schedulers = Schedulers::default();
         let start = Clock::now();
         let view = build_view(&BTreeMap::new());
         view_times.push(start.elapsed());
         let start = Clock::now();
-        drafted = schedulers.plan(&view, 256, now).len();
+        planned = schedulers.plan(&view, 256, now).len();
         plan_times.push(start.elapsed());
     }
     print("to build a view", view_times);
-    print(&format!("to plan {drafted} moves"), plan_times);
+    print(&format!("to plan {planned} moves"), plan_times);
 
     // The worst case: the stores are unbalanced, but the rules forbid every move. The new store is
     // eligible for a key range that has no regions, so it counts but can receive nothing.

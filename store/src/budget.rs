@@ -20,7 +20,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use crate::outbox::{MemoryHolder, MemoryHolders, Outbox};
 
 /// Number of in-flight requests that each stream is allowed, regardless of the store-wide limits.
-pub(crate) const ALWAYS_ADMITTED: usize = 4;
+pub(crate) const GUARANTEED_REQUESTS: usize = 4;
 
 /// Response memory is counted in units of this many bytes, one semaphore permit each.
 const UNIT: usize = 1_024;
@@ -98,7 +98,7 @@ impl Budget {
     /// Returns true if a stream with `own` requests in flight may start another. The check is not
     /// atomic with [`Self::take`], so the limit can be exceeded by at most one request per stream.
     pub(crate) fn has_capacity(&self, own: usize) -> bool {
-        own < ALWAYS_ADMITTED
+        own < GUARANTEED_REQUESTS
             || (self.requests.load(Ordering::Relaxed) < self.max_requests
                 && self.bytes.load(Ordering::Relaxed) < self.max_bytes)
     }
@@ -265,8 +265,8 @@ mod tests {
         let budget = Budget::new(2, 100, MIN_RESPONSE_BYTES);
         assert!(budget.has_capacity(1_000));
         let first = budget.take(100);
-        assert!(!budget.has_capacity(ALWAYS_ADMITTED), "the byte limit is reached");
-        assert!(budget.has_capacity(ALWAYS_ADMITTED - 1));
+        assert!(!budget.has_capacity(GUARANTEED_REQUESTS), "the byte limit is reached");
+        assert!(budget.has_capacity(GUARANTEED_REQUESTS - 1));
         drop(first);
         let _two = [budget.take(0), budget.take(0)];
         assert!(!budget.has_capacity(1_000), "the request limit is reached");

@@ -228,7 +228,7 @@ impl StoreConfig {
             return Err("placement is empty; write HOST:PORT of at least one member".to_owned());
         }
         for address in &self.placement {
-            listen::host_and_port(bare_address(address))
+            listen::host_and_port(without_scheme(address))
                 .map_err(|reason| format!("placement: {address:?} cannot be used: {reason}"))?;
         }
         if let Some(label) = self.labels.iter().find(|label| split_label(label).is_none()) {
@@ -282,7 +282,7 @@ fn threads_or_default(setting: usize) -> usize {
 }
 
 /// Returns the `HOST:PORT` of a placement address in any form that clients accept, such as a URL.
-pub(crate) fn bare_address(address: &str) -> &str {
+pub(crate) fn without_scheme(address: &str) -> &str {
     address.trim().trim_start_matches("http://").trim_end_matches('/')
 }
 
@@ -292,13 +292,13 @@ mod tests {
 
     use super::*;
 
-    fn leaves(prefix: &str, value: &serde_json::Value, into: &mut Vec<String>) {
+    fn leaf_keys(prefix: &str, value: &serde_json::Value, into: &mut Vec<String>) {
         match value.as_object() {
             Some(section) => {
                 for (key, value) in section {
                     let path =
                         if prefix.is_empty() { key.clone() } else { format!("{prefix}.{key}") };
-                    leaves(&path, value, into);
+                    leaf_keys(&path, value, into);
                 }
             }
             None => into.push(prefix.to_owned()),
@@ -308,7 +308,7 @@ mod tests {
     #[test]
     fn descriptions_match_the_settings() {
         let mut settings = Vec::new();
-        leaves("", &serde_json::to_value(StoreConfig::default()).unwrap(), &mut settings);
+        leaf_keys("", &serde_json::to_value(StoreConfig::default()).unwrap(), &mut settings);
         let mut explained: Vec<&str> = HELP.iter().map(|(key, _)| *key).collect();
         settings.sort();
         explained.sort_unstable();

@@ -195,7 +195,7 @@ impl IngestService {
         };
         let monitor = Arc::clone(&self.monitor);
         let writing = background::spawn("ingest", move || {
-            let _place = permit;
+            let _permit = permit;
             loop {
                 match parts.blocking_recv() {
                     Some(Part::Records(records)) => {

@@ -5,7 +5,7 @@
 //! memory reservations of encoded responses, and the time since the client last accepted data.
 //!
 //! HTTP/2 cannot take back data that is queued for a client, so a client that does not read is
-//! disconnected: after [`STALL_UNDER_PRESSURE`] if the store is out of response memory, and
+//! disconnected: after [`STALL_TIMEOUT_UNDER_PRESSURE`] if the store is out of response memory, and
 //! otherwise only if it pins a snapshot for too long.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -29,7 +29,7 @@ use crate::fatal::FatalErrors;
 pub(crate) const CHUNK_BYTES: usize = 256 << 10;
 /// How long a client may stall while response memory is exhausted: the time that one chunk takes on
 /// the slowest supported link.
-const STALL_UNDER_PRESSURE: Duration =
+const STALL_TIMEOUT_UNDER_PRESSURE: Duration =
     Duration::from_secs(CHUNK_BYTES as u64 / SLOWEST_LINK_BYTES_PER_SEC);
 /// Minimum time between two searches for stalled connections.
 const SEARCH_INTERVAL: Duration = Duration::from_millis(100);
@@ -195,7 +195,7 @@ impl MemoryHolders {
         // Dropping the last reference to an outbox drops its reservations, which takes this lock.
         drop(table);
         for outbox in outboxes.iter().filter_map(Weak::upgrade) {
-            outbox.disconnect_if_stalled(STALL_UNDER_PRESSURE);
+            outbox.disconnect_if_stalled(STALL_TIMEOUT_UNDER_PRESSURE);
         }
     }
 }

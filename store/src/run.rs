@@ -42,8 +42,8 @@ use crate::identity::{self, StoreIdentity};
 use crate::ingest::IngestService;
 use crate::metrics::StoreMetrics;
 use crate::placement::{
-    AgentDriver, ConditionReporter, DrainRequest, Inputs, Joiner, PlacementHandle, disk_probe,
-    witness,
+    AgentDriver, ConditionReporter, DrainRequest, DriverInputs, Joiner, PlacementHandle,
+    disk_probe, witness,
 };
 use crate::raft::Raft;
 use crate::raft_callbacks::{self, ChangedRegions, StoreCallbacks};
@@ -379,7 +379,7 @@ impl Store {
         };
         let conditions = ConditionReporter::start(&driver, &self.config)?;
         disk_probe::start(&driver)?;
-        self.fatal.spawn(witness::keep_reporting(
+        self.fatal.spawn(witness::report_loop(
             Arc::clone(node.witness()),
             Arc::clone(&self.joiner.addresses),
             self.identity.clone(),
@@ -400,7 +400,8 @@ impl Store {
         let (drain_sender, drain_requests) = mpsc::channel(1);
         let agent = Agent::new(directory, time, options);
         self.fatal.spawn(
-            driver.run(agent, Inputs { changed_regions, unknown_peers, drain_requests, split }),
+            driver
+                .run(agent, DriverInputs { changed_regions, unknown_peers, drain_requests, split }),
         );
         Ok(RunningStore {
             node,

@@ -62,10 +62,10 @@ async fn poll(dialer: &Dialer, placement: &[String], addresses: &[String]) -> Op
 
 /// Describes the store at one of these addresses, or returns `None` if it is not up yet.
 fn announcement(status: &StatusResponse, addresses: &[String]) -> Option<String> {
-    let is_it = |entry: &&StoreStatus| {
+    let is_this_store = |entry: &&StoreStatus| {
         entry.store.as_ref().is_some_and(|store| addresses.contains(&store.address))
     };
-    let entry = status.stores.iter().find(is_it)?;
+    let entry = status.stores.iter().find(is_this_store)?;
     let id = entry.store.as_ref()?.id;
     let hosted = entry.last.as_ref().map_or(0, |report| report.region_count);
     match (entry.state.as_str(), status.bootstrapped, hosted) {

@@ -33,7 +33,7 @@ pub(crate) async fn placement(matches: &ArgMatches) -> CliResult {
     cpu_features::check()?;
     let (node, source) = settings::<PlacementConfig>(matches)?;
     let ended = quorate_placement::run_with(node, admin::console, source, shutdown()).await;
-    conclude(ended.map_err(|error| error.to_string()))
+    exit_result(ended.map_err(|error| error.to_string()))
 }
 
 /// Runs a store until it stops. Blocks, because a store creates its own runtime.
@@ -48,7 +48,7 @@ pub(crate) fn store(matches: &ArgMatches) -> CliResult {
         joined::announce(&announced);
         shutdown().await;
     });
-    conclude(ended.map_err(|error| error.to_string()))
+    exit_result(ended.map_err(|error| error.to_string()))
 }
 
 /// Loads this process's settings and starts logging accordingly.
@@ -57,8 +57,8 @@ fn settings<S: Settings>(matches: &ArgMatches) -> CliResult<(S, Arc<RunningSetti
     let misspelt = layers.misspelt();
     let Layered { node, log, settings } = layers.clone().apply::<S>()?;
     let filter = logging::start(&log)?;
-    for (variable, meant) in misspelt {
-        warn!(%variable, %meant, "ignoring unknown environment variable");
+    for (variable, suggestion) in misspelt {
+        warn!(%variable, %suggestion, "ignoring unknown environment variable");
     }
     for (key, value) in &layers.overrides {
         info!(%key, %value, "set by `quorate config set`, which overrides flags, environment and file");
@@ -66,7 +66,7 @@ fn settings<S: Settings>(matches: &ArgMatches) -> CliResult<(S, Arc<RunningSetti
     Ok((node, Arc::new(RunningSettings::new(layers, &settings, filter))))
 }
 
-fn conclude(ended: Result<(), String>) -> CliResult {
+fn exit_result(ended: Result<(), String>) -> CliResult {
     match ended {
         Ok(()) => {
             info!("ended");
@@ -93,16 +93,16 @@ async fn shutdown() {
             return;
         }
     };
-    let name = either(&mut terminate, &mut interrupt).await;
+    let name = next_signal(&mut terminate, &mut interrupt).await;
     supervisor::stopping();
     info!(signal = name, "shutting down gracefully; a second signal exits immediately");
     tokio::spawn(async move {
-        either(&mut terminate, &mut interrupt).await;
+        next_signal(&mut terminate, &mut interrupt).await;
         std::process::exit(FORCED_EXIT_CODE);
     });
 }
 
-async fn either(terminate: &mut Signal, interrupt: &mut Signal) -> &'static str {
+async fn next_signal(terminate: &mut Signal, interrupt: &mut Signal) -> &'static str {
     tokio::select! {
         _ = terminate.recv() => "SIGTERM",
         _ = interrupt.recv() => "SIGINT",

@@ -83,13 +83,13 @@ impl Fake {
     }
 
     /// Yields to other tasks, as a network call would, so that calls can race.
-    async fn arrive(&self) -> Result<()> {
+    async fn simulate_call(&self) -> Result<()> {
         tokio::task::yield_now().await;
         self.0.lock().failures.pop_front().map_or(Ok(()), Err)
     }
 
     async fn read<T>(&self, read: impl FnOnce(&FakeState) -> T) -> Result<T> {
-        self.arrive().await?;
+        self.simulate_call().await?;
         Ok(read(&self.0.lock().state))
     }
 
@@ -98,7 +98,7 @@ impl Fake {
         operation: &'static str,
         write: impl FnOnce(&mut FakeState) -> T,
     ) -> Result<T> {
-        self.arrive().await?;
+        self.simulate_call().await?;
         self.change(|shared| {
             let response = write(&mut shared.state);
             if shared.responses_to_lose == 0 {

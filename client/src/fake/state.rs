@@ -22,7 +22,7 @@ pub(super) struct FakeState {
     history: VecDeque<WatchEvent>,
     history_bytes: usize,
     /// Number of changes before the start of `history`.
-    forgotten: u64,
+    trimmed: u64,
 }
 
 impl FakeState {
@@ -84,8 +84,9 @@ impl FakeState {
 
     pub(super) fn advance(&mut self, by: Duration) {
         self.now = self.now.saturating_add(by);
-        let over = self.pairs.iter().filter(|(_, (_, end))| end.is_some_and(|end| end <= self.now));
-        for key in Vec::from_iter(over.map(|(key, _)| key.clone())) {
+        let expired =
+            self.pairs.iter().filter(|(_, (_, end))| end.is_some_and(|end| end <= self.now));
+        for key in Vec::from_iter(expired.map(|(key, _)| key.clone())) {
             self.pairs.remove(&key);
             self.record(WatchEvent::Expire { key });
         }
@@ -93,21 +94,21 @@ impl FakeState {
 
     /// Returns the total number of changes so far.
     pub(super) fn changes(&self) -> u64 {
-        self.forgotten + self.history.len() as u64
+        self.trimmed + self.history.len() as u64
     }
 
     pub(super) fn forget_changes(&mut self) {
-        (self.forgotten, self.history_bytes) = (self.changes(), 0);
+        (self.trimmed, self.history_bytes) = (self.changes(), 0);
         self.history.clear();
     }
 
     /// Returns the next change in `watched` after position `seen`, and advances `seen`.
     pub(super) fn next_change(&self, watched: &KeyRange, seen: &mut u64) -> Option<WatchEvent> {
-        if !(self.forgotten..=self.changes()).contains(seen) {
+        if !(self.trimmed..=self.changes()).contains(seen) {
             *seen = self.changes();
             return Some(WatchEvent::Missed { range: watched.clone() });
         }
-        self.history.range((*seen - self.forgotten) as usize..).find_map(|change| {
+        self.history.range((*seen - self.trimmed) as usize..).find_map(|change| {
             *seen += 1;
             match change {
                 WatchEvent::Put { key, .. }
@@ -127,18 +128,18 @@ impl FakeState {
     }
 
     fn record(&mut self, change: WatchEvent) {
-        self.history_bytes += weight(&change);
+        self.history_bytes += history_size(&change);
         self.history.push_back(change);
         while self.history_bytes > HISTORY_BYTES
             && let Some(oldest) = self.history.pop_front()
         {
-            self.history_bytes -= weight(&oldest);
-            self.forgotten += 1;
+            self.history_bytes -= history_size(&oldest);
+            self.trimmed += 1;
         }
     }
 }
 
-fn weight(change: &WatchEvent) -> usize {
+fn history_size(change: &WatchEvent) -> usize {
     let held = match change {
         WatchEvent::Put { key, value } => key.len() + value.len(),
         WatchEvent::Delete { key } | WatchEvent::Expire { key } => key.len(),

@@ -241,12 +241,12 @@ impl Lane {
     }
 
     /// Records that a large request is still being uploaded.
-    pub(crate) fn upload_continues(&self) {
+    pub(crate) fn record_upload_progress(&self) {
         self.transfer.lock().extend(Instant::now());
     }
 
     /// Returns true unless the lane is closed or retired.
-    pub(crate) fn takes_requests(&self) -> bool {
+    pub(crate) fn accepts_requests(&self) -> bool {
         !self.is_closed() && self.retired.get().is_none()
     }
 

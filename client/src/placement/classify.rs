@@ -12,7 +12,7 @@ const LEADER_HINT: &str = "quorate-leader";
 /// The reason that an attempt failed, which determines how to retry.
 pub(super) enum PlacementFailure {
     /// Another member is the leader. Holds its address and the error message.
-    Elsewhere(Arc<str>, String),
+    Redirect(Arc<str>, String),
     /// The leader is unknown or unreachable, and must be rediscovered.
     Lost(String),
     /// The leader is not ready. Retry after a backoff.
@@ -27,7 +27,7 @@ pub(super) fn classify(operation: &'static str, leader: &str, status: &Status) -
     let hint = status.metadata().get(LEADER_HINT).and_then(|hint| hint.to_str().ok());
     match status.code() {
         Code::Unavailable => match hint.map(strip_scheme).filter(|hint| *hint != leader) {
-            Some(hint) => PlacementFailure::Elsewhere(Arc::from(hint), last),
+            Some(hint) => PlacementFailure::Redirect(Arc::from(hint), last),
             None => PlacementFailure::Lost(last),
         },
         Code::Unknown | Code::Cancelled | Code::DeadlineExceeded | Code::Internal | Code::Ok => {

@@ -144,7 +144,7 @@ impl LeaderClient {
             };
             let last = match failure {
                 PlacementFailure::Final(error) => return Err(error),
-                PlacementFailure::Elsewhere(leader, last) => {
+                PlacementFailure::Redirect(leader, last) => {
                     self.set_leader(&leader);
                     hops += 1;
                     // Back off after every third redirect, in case two members name each other.
@@ -184,7 +184,7 @@ impl LeaderClient {
         };
         match failure {
             PlacementFailure::Final(error) => Err(error),
-            PlacementFailure::Elsewhere(leader, last) => {
+            PlacementFailure::Redirect(leader, last) => {
                 self.set_leader(&leader);
                 Err(self.unavailable(last))
             }

@@ -84,8 +84,9 @@ impl PlacementClient {
             let Some(last) = page.last() else { return Ok(found) };
             let next = last.region.range.end.clone();
             found.extend(page);
-            let over = next.is_empty() || (!end.is_empty() && next >= end) || next <= cursor;
-            if over || found.len() == limit {
+            let is_last_page =
+                next.is_empty() || (!end.is_empty() && next >= end) || next <= cursor;
+            if is_last_page || found.len() == limit {
                 return Ok(found);
             }
             cursor = next;

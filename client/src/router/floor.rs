@@ -29,7 +29,7 @@ pub(super) struct FloorMap {
     ends: Vec<u128>,
     routes: Vec<Arc<Route>>,
     /// The number of regions at which the prefix is next recomputed.
-    choose_at: usize,
+    recompute_prefix_at: usize,
 }
 
 impl FloorMap {
@@ -74,7 +74,7 @@ impl FloorMap {
                 self.starts.insert(at, start);
                 self.ends.insert(at, end);
                 self.routes.insert(at, route);
-                if self.routes.len() >= self.choose_at {
+                if self.routes.len() >= self.recompute_prefix_at {
                     self.choose_prefix();
                 }
             }
@@ -122,7 +122,7 @@ impl FloorMap {
     /// shorten it.
     fn choose_prefix(&mut self) {
         let count = self.routes.len();
-        self.choose_at = count * 2;
+        self.recompute_prefix_at = count * 2;
         let start = |at: usize| &self.routes[at].region.range.start;
         let (low, high) = (start(count / 4), start(count - 1 - count / 4));
         let shared = low.iter().zip(high.iter()).take_while(|(a, b)| a == b).count();

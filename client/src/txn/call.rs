@@ -37,7 +37,7 @@ pub(super) trait TxnCall: Sized {
     }
 }
 
-fn addressed(own: Option<TxnContext>, to: Context) -> TxnContext {
+fn with_routing(own: Option<TxnContext>, to: Context) -> TxnContext {
     TxnContext {
         region_id: to.region_id,
         region_epoch: to.region_epoch,
@@ -53,7 +53,7 @@ macro_rules! calls {
             type Response = kvrpcpb::$response;
 
             fn command(mut self, context: Context) -> RequestCmd {
-                self.context = Some(addressed(self.context.take(), context));
+                self.context = Some(with_routing(self.context.take(), context));
                 RequestCmd::$kind(self.into())
             }
 

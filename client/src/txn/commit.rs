@@ -112,7 +112,7 @@ impl Committer {
     }
 
     /// Returns true if the store can use a commit timestamp that the client proposes.
-    pub(super) fn wants_offer(&self) -> bool {
+    pub(super) fn can_propose_commit_ts(&self) -> bool {
         self.protocol == CommitProtocol::OnePhase && self.held.is_empty()
     }
 
@@ -192,10 +192,10 @@ impl Committer {
         if self.failure.is_some() || !locks.is_empty() {
             return locks;
         }
-        let whole = keys == self.keys;
+        let has_all_keys = keys == self.keys;
         self.min_commit_ts = self.min_commit_ts.max(Tso(response.min_commit_ts));
         match self.protocol {
-            CommitProtocol::OnePhase if whole && response.one_pc_commit_ts > 0 => {
+            CommitProtocol::OnePhase if has_all_keys && response.one_pc_commit_ts > 0 => {
                 self.committed = Some(Tso(response.one_pc_commit_ts));
             }
             CommitProtocol::Async if response.min_commit_ts > 0 => {}
@@ -212,12 +212,12 @@ impl Committer {
     /// keeps waiting only for older transactions that are committing. It tries to resolve any other
     /// transaction's lock once, which rolls that transaction back if its client has died.
     pub(super) fn on_conflicting_locks(&mut self, locks: &[LockInfo]) {
-        let may_wait_for_us = |lock: &&LockInfo| {
+        let may_wait_for_this_txn = |lock: &&LockInfo| {
             self.locked
                 && self.seen_txns.contains(&lock.lock_version)
                 && (lock.lock_version > self.start.0 || is_pessimistic(lock))
         };
-        if let Some(lock) = locks.iter().find(may_wait_for_us) {
+        if let Some(lock) = locks.iter().find(may_wait_for_this_txn) {
             self.fail(blocked(lock));
         }
         self.seen_txns.extend(locks.iter().map(|lock| lock.lock_version));

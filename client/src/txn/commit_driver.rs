@@ -26,7 +26,7 @@ use super::{
 use crate::{
     Client,
     execute::RetryState,
-    parts::{PART_BYTES, PartShape, WRITE_ITEMS},
+    parts::{BatchSpec, PART_BYTES, WRITE_ITEMS},
 };
 
 /// How long locks outlive their client's last heartbeat. TiKV's clients use the same value.
@@ -158,7 +158,7 @@ impl CommitDriver {
         // Each lock stores a copy of the primary key.
         let max_items = WRITE_ITEMS.min(PART_BYTES / self.primary.len().max(1));
         let mut attempt = self.attempt();
-        let shape = PartShape { key, bytes, max_items, make: () };
+        let shape = BatchSpec { key, bytes, max_items, make: () };
         let mut parts = 1;
         if self.mutations.len() > 1 {
             let (cut, failed) = inner.partition(&attempt, self.mutations.clone(), &shape).await;
@@ -168,7 +168,7 @@ impl CommitDriver {
         let (start, held) = (self.txn_start.start, self.held.clone());
         let mut commit = Committer::new(start, &self.mutations, parts)
             .with_pessimistic_locks(self.primary.clone(), held);
-        if commit.wants_offer() {
+        if commit.can_propose_commit_ts() {
             commit.offer(match self.offer {
                 Some(offer) => offer,
                 None => Tso(inner.placement.timestamps(1, inner.options.deadline).await?.as_u64()),
@@ -182,7 +182,7 @@ impl CommitDriver {
                     let request = commit.prewrite(mutations, &self.mutations);
                     PrewriteRequest { lock_ttl, ..request }.command(context)
                 };
-                let shape = PartShape { key, bytes, max_items, make };
+                let shape = BatchSpec { key, bytes, max_items, make };
                 inner.run_parts(&attempt, std::mem::take(&mut left), &shape).await
             };
             let mut locks = Vec::new();
@@ -241,7 +241,7 @@ impl CommitDriver {
                     }
                 }
             };
-            let shape = PartShape { key, bytes: |one| one.key.len(), max_items: WRITE_ITEMS, make };
+            let shape = BatchSpec { key, bytes: |one| one.key.len(), max_items: WRITE_ITEMS, make };
             let attempt = self.attempt();
             for part in self.client.inner.run_parts(&attempt, self.mutations, &shape).await {
                 if let Err(error) = part.result {

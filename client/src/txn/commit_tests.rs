@@ -62,10 +62,10 @@ fn single_batch_uses_1pc() {
 
 #[test]
 fn optimistic_1pc_offers_a_commit_timestamp() {
-    assert!(!begun(3, 2).wants_offer());
-    assert!(!begun(3, 1).with_pessimistic_locks(key(0), [key(0)].into()).wants_offer());
+    assert!(!begun(3, 2).can_propose_commit_ts());
+    assert!(!begun(3, 1).with_pessimistic_locks(key(0), [key(0)].into()).can_propose_commit_ts());
     let (all, mut commit) = (puts(3), begun(3, 1));
-    assert!(commit.wants_offer());
+    assert!(commit.can_propose_commit_ts());
     commit.offer(Tso(110));
     assert_eq!(commit.prewrite(&all, &all).min_commit_ts, 110);
     commit.on_prewrite_result(3, false, prewrite_ok(0, 120));

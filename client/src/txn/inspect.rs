@@ -108,16 +108,16 @@ impl Client {
         // Heartbeats extend only the primary lock, so secondaries take their TTL from it.
         let mut primary_ttls = BTreeMap::new();
         for lock in locks.iter_mut().filter(|lock| lock.key != lock.primary_lock) {
-            if let Entry::Vacant(life) = primary_ttls.entry(lock.lock_version) {
+            if let Entry::Vacant(entry) = primary_ttls.entry(lock.lock_version) {
                 let primary = self
                     .scan_locks(lock.primary_lock.clone(), after(&lock.primary_lock), 1)
                     .await?;
                 let own = primary.iter().find(|it| it.lock_version == lock.lock_version);
-                life.insert(own.map_or(0, |it| it.lock_ttl));
+                entry.insert(own.map_or(0, |it| it.lock_ttl));
             }
             lock.lock_ttl = lock.lock_ttl.max(primary_ttls[&lock.lock_version]);
         }
-        Ok(locks.into_iter().map(|lock| described(lock, now)).collect())
+        Ok(locks.into_iter().map(|lock| to_txn_lock(lock, now)).collect())
     }
 
     pub(super) async fn scan_locks(
@@ -165,7 +165,7 @@ impl Client {
     }
 }
 
-fn described(lock: LockInfo, now: Tso) -> TxnLock {
+fn to_txn_lock(lock: LockInfo, now: Tso) -> TxnLock {
     let kind = match lock.lock_type() {
         Op::Put | Op::Insert => "put",
         Op::Del => "delete",

@@ -182,7 +182,7 @@ impl Client {
             Poll::Ready(value) => (value?, Some(reserved)),
             Poll::Pending => (body.await?, None),
         };
-        match transaction.commit_offering(offer).await {
+        match transaction.commit_with_proposed_ts(offer).await {
             // `Ended` means that the body itself committed or rolled back.
             Ok(_) | Err(TxnError::Ended) => Ok(value),
             Err(error) => Err(error),
@@ -302,11 +302,11 @@ impl Transaction {
     /// [`TxnError::AlreadyExists`] or [`TxnError::Failed`], nothing is applied. After
     /// [`TxnError::Undetermined`], either all writes or none are applied.
     pub async fn commit(self) -> TxnResult<Timestamp> {
-        self.commit_offering(None).await
+        self.commit_with_proposed_ts(None).await
     }
 
     /// Commits, proposing `offer` as the 1PC commit timestamp (see [`CommitDriver::offer`]).
-    async fn commit_offering(self, offer: Option<Tso>) -> TxnResult<Timestamp> {
+    async fn commit_with_proposed_ts(self, offer: Option<Tso>) -> TxnResult<Timestamp> {
         let pending = self.shared.open.lock().take().ok_or(TxnError::Ended)?;
         let mutations = pending.writes.into_mutations();
         let Some(first) = mutations.first().map(|one| one.key.clone()) else {
@@ -336,7 +336,7 @@ impl Transaction {
         TxnSnapshot { client, at: txn_start.start, resolved_locks }
     }
 
-    fn write<T>(&self, bytes: usize, what: impl FnOnce(&mut WriteBuffer) -> T) -> TxnResult<T> {
+    fn write<T>(&self, bytes: usize, update: impl FnOnce(&mut WriteBuffer) -> T) -> TxnResult<T> {
         self.shared
             .with(|pending| {
                 if pending.bytes + bytes > MAX_BYTES {
@@ -346,14 +346,14 @@ impl Transaction {
                     )));
                 }
                 pending.bytes += bytes;
-                Ok(what(&mut pending.writes))
+                Ok(update(&mut pending.writes))
             })?
             .map_err(TxnError::from)
     }
 }
 
 impl TxnShared {
-    fn with<T>(&self, what: impl FnOnce(&mut PendingTxn) -> T) -> TxnResult<T> {
-        self.open.lock().as_mut().map(what).ok_or(TxnError::Ended)
+    fn with<T>(&self, update: impl FnOnce(&mut PendingTxn) -> T) -> TxnResult<T> {
+        self.open.lock().as_mut().map(update).ok_or(TxnError::Ended)
     }
 }

@@ -86,8 +86,8 @@ impl TxnSnapshot<'_> {
                     Some(_) | None => lower_end(end, &region_end),
                 };
                 let pairs = response.pairs.into_iter().map(|pair| (pair.key, pair.value)).collect();
-                let over = next.is_empty() || (!end.is_empty() && next >= *end);
-                return Ok((pairs, (!over).then_some(next)));
+                let is_last_page = next.is_empty() || (!end.is_empty() && next >= *end);
+                return Ok((pairs, (!is_last_page).then_some(next)));
             }
         })
     }

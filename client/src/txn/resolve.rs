@@ -30,7 +30,7 @@ use crate::{
     Client,
     backoff::BackoffKind,
     execute::{OperationKind, RetryState},
-    parts::{PartShape, WRITE_ITEMS},
+    parts::{BatchSpec, WRITE_ITEMS},
 };
 
 /// Maximum number of transactions whose locks a reader bypasses. Each request lists them all.
@@ -159,7 +159,7 @@ impl Client {
             // decides.
             if now.is_max()
                 && !is_pessimistic(lock)
-                && let Some(named) = other_primary(&response)
+                && let Some(named) = mismatched_primary(&response)
             {
                 visited.insert(std::mem::replace(&mut primary, named));
                 continue;
@@ -199,7 +199,7 @@ impl Client {
         attempt: &RetryState,
         primary: &LockInfo,
     ) -> TxnResult<Option<TxnOutcome>> {
-        let shape = PartShape {
+        let shape = BatchSpec {
             key: |key: &Bytes| key,
             bytes: Bytes::len,
             max_items: WRITE_ITEMS,
@@ -238,7 +238,7 @@ impl Client {
             TxnOutcome::RolledBack | TxnOutcome::Alive { .. } => 0,
         };
         locks.sort_unstable_by(|a, b| a.key.cmp(&b.key));
-        let shape = PartShape {
+        let shape = BatchSpec {
             key: |lock: &LockInfo| &lock.key,
             bytes: |lock| lock.key.len(),
             max_items: WRITE_ITEMS,
@@ -286,7 +286,7 @@ impl Client {
 }
 
 /// Returns the primary that the queried key's lock names, if that is another key.
-fn other_primary(response: &CheckTxnStatusResponse) -> Option<Bytes> {
+fn mismatched_primary(response: &CheckTxnStatusResponse) -> Option<Bytes> {
     let mismatch = response.error.as_ref()?.primary_mismatch.as_ref()?;
     Some(mismatch.lock_info.as_ref()?.primary_lock.clone())
 }

@@ -22,7 +22,7 @@ enum BufferedWrite {
 
 impl BufferedWrite {
     /// Returns the value that the transaction reads, or `None` if it reads the committed value.
-    fn seen(&self) -> Option<Option<&Bytes>> {
+    fn visible_value(&self) -> Option<Option<&Bytes>> {
         match self {
             Self::Put(value) | Self::Insert(value) => Some(Some(value)),
             Self::Delete | Self::Absent => Some(None),
@@ -78,7 +78,7 @@ impl WriteBuffer {
 
     /// Returns the transaction's own write to `key`, or `None` if it has not written the key.
     pub(super) fn get(&self, key: &Bytes) -> Option<Option<Bytes>> {
-        self.keys.get(key)?.seen().map(|value| value.cloned())
+        self.keys.get(key)?.visible_value().map(|value| value.cloned())
     }
 
     /// Overlays the buffered writes on the committed pairs of `[start, end)`. An empty `end` is
@@ -94,7 +94,7 @@ impl WriteBuffer {
             return committed;
         }
         let own = self.keys.range::<Bytes, _>((Bound::Included(start), upper));
-        let mut own = own.filter_map(|(key, write)| Some((key, write.seen()?))).peekable();
+        let mut own = own.filter_map(|(key, write)| Some((key, write.visible_value()?))).peekable();
         if own.peek().is_none() {
             return committed;
         }
@@ -131,10 +131,10 @@ mod tests {
     fn script(steps: &str) -> WriteBuffer {
         let mut writes = WriteBuffer::default();
         for step in steps.split_whitespace() {
-            let (what, value) = step.split_once('=').unwrap_or((step, ""));
-            let (what, key) = what.split_at(1);
+            let (action, value) = step.split_once('=').unwrap_or((step, ""));
+            let (action, key) = action.split_at(1);
             let (key, value) = (Bytes::from(key.to_owned()), Bytes::from(value.to_owned()));
-            match what {
+            match action {
                 "+" => writes.put(key, value),
                 "-" => writes.delete(key),
                 "!" => assert!(writes.insert(key, value), "{step}"),

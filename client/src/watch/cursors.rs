@@ -59,15 +59,18 @@ impl Cursors {
         if self.all.get(&polled.start) == Some(polled) {
             // Do not advance past an adjacent cursor that waits further ahead in the same region's
             // change feed, or the two cursors might never merge.
-            let is_further = |it: &Cursor| {
+            let is_ahead_of_polled = |it: &Cursor| {
                 (&it.feed_start, &it.feed_end) == (&polled.feed_start, &polled.feed_end)
                     && it.revision > polled.revision
             };
-            let waits_at =
-                self.neighbours(polled).filter(|it| is_further(it)).map(|it| it.revision).min();
+            let waits_at = self
+                .neighbours(polled)
+                .filter(|it| is_ahead_of_polled(it))
+                .map(|it| it.revision)
+                .min();
             if let (Some(revision), [next], 1..) =
                 (waits_at, &mut response.next[..], polled.revision)
-                && is_further(next)
+                && is_ahead_of_polled(next)
             {
                 next.revision = next.revision.min(revision);
                 response.changes.retain(|change| change.revision < revision);

@@ -187,9 +187,9 @@ async fn server_is_busy_backoff_is_honoured() {
     client.put("k", "0").await.unwrap();
     let busy = errorpb::ServerIsBusy { reason: "compaction".to_owned(), backoff_ms: 150 };
     cluster.inject(1, [error(|e| e.server_is_busy = Some(busy))]);
-    let began = Instant::now();
+    let started_at = Instant::now();
     client.put("k", "1").await.unwrap();
-    assert!(began.elapsed() >= Duration::from_millis(150));
+    assert!(started_at.elapsed() >= Duration::from_millis(150));
 }
 
 #[tokio::test]
@@ -254,10 +254,10 @@ async fn write_without_a_response_is_undetermined_at_its_deadline() {
     let client = cluster.client_with(quick(200)).await;
     client.put("k", "0").await.unwrap();
     cluster.inject(1, [Fault::NoResponse]);
-    let began = Instant::now();
+    let started_at = Instant::now();
     let error = client.put("k", "1").await.unwrap_err();
     assert!(error.is_undetermined(), "{error}");
-    assert!(began.elapsed() < Duration::from_millis(500));
+    assert!(started_at.elapsed() < Duration::from_millis(500));
     client.put("k", "2").await.unwrap();
 }
 
@@ -309,7 +309,7 @@ async fn a_half_open_connection_is_detected() {
         let client = client.clone();
         async move { client.put("k", "1").await }
     });
-    let began = Instant::now();
+    let started_at = Instant::now();
     let read = tokio::spawn({
         let client = client.clone();
         async move { client.get("k").await }
@@ -317,10 +317,10 @@ async fn a_half_open_connection_is_detected() {
     tokio::time::sleep(Duration::from_millis(50)).await;
     cluster.set_leader(1, Some(2));
     assert_eq!(read.await.unwrap().unwrap(), Some(Bytes::from("0")));
-    assert!(began.elapsed() < Duration::from_secs(2), "{:?}", began.elapsed());
+    assert!(started_at.elapsed() < Duration::from_secs(2), "{:?}", started_at.elapsed());
     let error = write.await.unwrap().unwrap_err();
     assert!(error.is_undetermined(), "{error}");
-    assert!(began.elapsed() < Duration::from_secs(3), "{:?}", began.elapsed());
+    assert!(started_at.elapsed() < Duration::from_secs(3), "{:?}", started_at.elapsed());
     client.put("k", "2").await.unwrap();
 }
 

@@ -88,9 +88,9 @@ async fn leader_is_found_by_hint_and_by_discovery() {
     // After a kill, there is no hint.
     cluster.members[1].kill();
     cluster.state().leader_index = 0;
-    let began = Instant::now();
+    let started_at = Instant::now();
     placement.status().await.unwrap();
-    assert!(began.elapsed() < Duration::from_secs(1), "{:?}", began.elapsed());
+    assert!(started_at.elapsed() < Duration::from_secs(1), "{:?}", started_at.elapsed());
     assert_eq!(placement.leader_address().unwrap(), cluster.endpoints()[0]);
 }
 

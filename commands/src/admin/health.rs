@@ -60,12 +60,12 @@ pub(crate) struct Health {
     pub(crate) problems: Vec<String>,
     /// Number of stores that can fail while every region keeps a majority of live, caught-up
     /// voters.
-    pub(crate) survives: u64,
+    pub(crate) tolerated_store_failures: u64,
     /// Number of placement members that can fail while placement keeps its quorum.
-    pub(crate) placement_survives: u64,
+    pub(crate) tolerated_member_failures: u64,
     /// Number of `problems` that may last indefinitely and put no data at risk: unsatisfiable
     /// placement rules and slow stores.
-    lasting_problems: usize,
+    tolerable_problems: usize,
     /// Number of regions, including the sentinel region (the empty last region).
     pub(crate) regions: u64,
     /// Regions with fewer live replicas than their target.
@@ -87,7 +87,7 @@ impl Health {
     /// Returns whether no problem remains that waiting could fix. An unsatisfiable rule or a slow
     /// disk needs manual action.
     pub(crate) fn is_settled(&self) -> bool {
-        self.problems.len() == self.lasting_problems
+        self.problems.len() == self.tolerable_problems
     }
 }
 
@@ -97,7 +97,7 @@ impl fmt::Display for Health {
         for problem in &self.problems {
             write!(f, " · {problem}")?;
         }
-        match self.survives {
+        match self.tolerated_store_failures {
             0 => f.write_str(" · survives no store failure")?,
             1 => f.write_str(" · survives 1 store failure")?,
             n => write!(f, " · survives {n} store failures")?,
@@ -169,7 +169,7 @@ pub(crate) fn evaluate(report: &ClusterReport) -> Health {
             minor.push(format!("{} is catching up", member.name));
         }
     }
-    let lasting_problems = lasting.len();
+    let tolerable_problems = lasting.len();
     minor.extend(lasting);
     let level = match (severe.is_empty(), unknown.is_empty(), minor.is_empty()) {
         (false, _, _) => Level::Unavailable,
@@ -184,14 +184,14 @@ pub(crate) fn evaluate(report: &ClusterReport) -> Health {
     Health {
         level,
         problems: severe,
-        survives: match &report.resilience {
+        tolerated_store_failures: match &report.resilience {
             Some(measured) => measured.tolerated_store_failures.into(),
             // An older leader does not measure this: claim fault tolerance only if healthy.
             None if level == Level::Healthy => (status.replicas.saturating_sub(1) / 2).into(),
             None => 0,
         },
-        placement_survives: caught_up.count().saturating_sub(voters.count() / 2 + 1) as u64,
-        lasting_problems,
+        tolerated_member_failures: caught_up.count().saturating_sub(voters.count() / 2 + 1) as u64,
+        tolerable_problems,
         regions: status.regions,
         under_replicated: status.under_replicated,
         moving: status.operators,
@@ -317,7 +317,7 @@ mod tests {
         let mut status = status();
         status.stores[1].silent_ms = 3_000;
         let health = evaluate(&status);
-        assert_eq!((health.level, health.survives), (Level::Degraded, 0));
+        assert_eq!((health.level, health.tolerated_store_failures), (Level::Degraded, 0));
         assert_eq!(health.problems, ["s2 silent (3 s)"]);
     }
 
@@ -328,7 +328,7 @@ mod tests {
         status.conditions.push(Condition { kind, ..Condition::default() });
         let measured = ResilienceResponse { tolerated_store_failures: 2, ..Default::default() };
         let health = super::evaluate(&ClusterReport::new(status, Some(measured)));
-        assert_eq!((health.level, health.survives), (Level::Degraded, 2));
+        assert_eq!((health.level, health.tolerated_store_failures), (Level::Degraded, 2));
         assert!(health.is_settled());
     }
 

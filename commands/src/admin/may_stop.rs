@@ -100,9 +100,9 @@ pub async fn may_stop(args: &MayStopArgs) -> CliResult {
 /// # Errors
 /// No process has that name, or placement does not respond.
 pub(crate) async fn check_stop(placement: &PlacementClient, name: &str) -> CliResult<StopSafety> {
-    let begun = Instant::now();
+    let started_at = Instant::now();
     loop {
-        let waited_ms = begun.elapsed().as_millis() as u64;
+        let waited_ms = started_at.elapsed().as_millis() as u64;
         let report = ClusterReport::fetch(placement).await?;
         if let Some(member) = report.status.members.iter().find(|it| names_member(name, it)) {
             return Ok(member_safety(&report, member));
@@ -176,7 +176,7 @@ fn member_safety(report: &ClusterReport, member: &MemberStatus) -> StopSafety {
 
 fn store_safety(report: &ClusterReport, store: StoreId) -> StopSafety {
     let health = health::evaluate(report);
-    let causes: String = health.problems.iter().map(|trouble| format!("; {trouble}")).collect();
+    let causes: String = health.problems.iter().map(|problem| format!("; {problem}")).collect();
     let is_known = match report.resilience {
         Some(_) => {
             report.status.bootstrapped

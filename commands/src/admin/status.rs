@@ -80,8 +80,8 @@ pub(super) fn document(report: &ClusterReport, health: &Health) -> Value {
         "commit": build_info::commit(),
         "health": health.level.to_string(),
         "troubles": health.problems,
-        "survives_store_failures": health.survives,
-        "survives_placement_failures": health.placement_survives,
+        "survives_store_failures": health.tolerated_store_failures,
+        "survives_placement_failures": health.tolerated_member_failures,
         "regions": status.regions,
         "tls": transport::document(&status.transports),
         "replicas": status.replicas,
@@ -95,7 +95,7 @@ pub(super) fn document(report: &ClusterReport, health: &Health) -> Value {
         "moving": status.operators,
         "fullest_store_percent": health.fullest_percent,
         "operations_per_second": status.operations_per_second,
-        "collection": status.collection.as_ref().map(collection),
+        "collection": status.collection.as_ref().map(gc_json),
         "placement": with_builds(members(&status.members), builds).to_json(),
         "stores": with_builds(stores(&status.stores), builds).to_json(),
     })
@@ -137,7 +137,7 @@ fn safe_point_line(collection: &CollectionStatus) -> Option<String> {
     (*gc_safe_point_ms != 0).then_some(message)
 }
 
-fn collection(collection: &CollectionStatus) -> Value {
+fn gc_json(collection: &CollectionStatus) -> Value {
     let text = Some(collection.held_by.as_str()).filter(|name| !name.is_empty());
     let until_ms = Some(collection.held_until_ms).filter(|end| *end != 0);
     json!({
@@ -177,7 +177,7 @@ mod tests {
         super::render(&ClusterReport::new(status.clone(), None), health, format)
     }
 
-    fn judge(status: &StatusResponse) -> Health {
+    fn health_of(status: &StatusResponse) -> Health {
         health::evaluate(&ClusterReport::new(status.clone(), None))
     }
 
@@ -202,7 +202,7 @@ mod tests {
     #[test]
     fn plain_lines_start_with_their_subject() {
         let status = example();
-        let text = render(&status, &judge(&status), Format::Plain);
+        let text = render(&status, &health_of(&status), Format::Plain);
         let kinds: Vec<&str> = text.lines().filter_map(|line| line.split('\t').next()).collect();
         assert_eq!(kinds, ["health", "program", "placement"]);
         assert!(text.contains("placement-1\t127.0.0.1:2379\tleader\tup"));
@@ -220,7 +220,7 @@ mod tests {
         };
         let shown = |collection, format| {
             let status = StatusResponse { collection: Some(collection), ..example() };
-            render(&status, &judge(&status), format)
+            render(&status, &health_of(&status), format)
         };
         let line = |collection| shown(collection, Format::Plain).lines().nth(1).unwrap().to_owned();
         let point =
@@ -263,7 +263,7 @@ mod tests {
     #[test]
     fn json_keeps_large_ids_whole() {
         let status = example();
-        let text = render(&status, &judge(&status), Format::Json);
+        let text = render(&status, &health_of(&status), Format::Json);
         let document: Value = serde_json::from_str(&text).unwrap();
         assert_eq!(document["cluster_id"], u64::MAX.to_string());
         assert_eq!(document["placement"][0]["role"], "leader");

@@ -15,8 +15,8 @@ use super::manifest::{BackupFormat, BackupManifest, ChunkEntry, DataKind};
 use super::repository::{Repository, RepositoryArgs};
 use super::restore::CHECKPOINT_KEY;
 use super::{
-    ByteThrottle, CHECKPOINT_EVERY, MAX_TRANSFERS, TIMEOUT_FACTOR, joined, report, require_version,
-    with_resume_hint,
+    ByteThrottle, CHECKPOINT_EVERY, MAX_TRANSFERS, TIMEOUT_FACTOR, join_task, report,
+    require_version, with_resume_hint,
 };
 use crate::cluster::find::ConnectArgs;
 use crate::exit::{CliFailure, CliResult};
@@ -82,13 +82,15 @@ pub(super) async fn create(args: &BackupCreateArgs) -> CliResult {
             quorate_proto::key::display(CHECKPOINT_KEY)
         )));
     }
-    let (started, begun) = (Instant::now(), job.begin().await?);
+    let (started, initial) = (Instant::now(), job.begin().await?);
     let (uploads, uploading) = mpsc::channel(MAX_TRANSFERS);
-    let work =
-        futures::future::try_join(job.read(&begun, uploads), job.record(begun.clone(), uploading));
+    let work = futures::future::try_join(
+        job.read(&initial, uploads),
+        job.record(initial.clone(), uploading),
+    );
     let ((), (manifest, written)) = tokio::select! {
         done = work => done.map_err(|failure| with_hint(failure, cluster_version))?,
-        failure = job.keep_holding(&begun) => return Err(failure),
+        failure = job.renew_hold_loop(&initial) => return Err(failure),
     };
     let name = manifest.name();
     let path = format!("backups/{name}");
@@ -129,7 +131,7 @@ pub(super) async fn create(args: &BackupCreateArgs) -> CliResult {
         ("keys", json!(keys)),
         ("bytes", json!(bytes)),
         ("written_bytes", json!(written)),
-        ("resumed_keys", json!(begun.sum(|chunk| chunk.keys))),
+        ("resumed_keys", json!(initial.sum(|chunk| chunk.keys))),
         ("seconds", json!(started.elapsed().as_secs_f64())),
     ];
     report(args.shape, &sentence, fields)
@@ -180,18 +182,22 @@ impl BackupJob<'_> {
         }
     }
 
-    /// Reads the ranges that the manifest `begun` does not cover yet. Waits if the uploads fall
+    /// Reads the ranges that the manifest `initial` does not cover yet. Waits if the uploads fall
     /// behind.
-    async fn read(&self, begun: &BackupManifest, uploads: mpsc::Sender<ChunkUpload>) -> CliResult {
+    async fn read(
+        &self,
+        initial: &BackupManifest,
+        uploads: mpsc::Sender<ChunkUpload>,
+    ) -> CliResult {
         let mut throttle = ByteThrottle::new(self.args.mib_per_sec);
         let page_bytes = match self.args.mib_per_sec as usize {
             0 => usize::MAX,
             rate => (rate.saturating_mul(1 << 20) / PAGES.0).max(PAGES.1),
         };
-        for (kind, range) in begun.remaining() {
+        for (kind, range) in initial.remaining() {
             let scan = match kind {
                 DataKind::Transactional => {
-                    BulkScan::transactional(&self.client, range, begun.at())?
+                    BulkScan::transactional(&self.client, range, initial.at())?
                 }
                 DataKind::Raw => BulkScan::raw(&self.client, range)?,
             };
@@ -202,7 +208,8 @@ impl BackupJob<'_> {
                     && let Ok(permit) = uploads.reserve().await
                 {
                     let repository = self.repository.clone();
-                    let upload = upload(repository, begun.format, kind, records, self.args.repair);
+                    let upload =
+                        upload(repository, initial.format, kind, records, self.args.repair);
                     permit.send(tokio::spawn(upload));
                 }
             };
@@ -232,17 +239,18 @@ impl BackupJob<'_> {
     ) -> CliResult<(BackupManifest, u64)> {
         let mut progress = FileProgress::new("backup", None);
         // Use the local clock rather than the TSO, so that a backup survives placement elections.
-        let (begun_ms, begun) = (manifest.checkpoint_ms, Instant::now());
-        let (mut read, mut written, mut due) = (0, 0, begun);
+        let (begun_ms, started_at) = (manifest.checkpoint_ms, Instant::now());
+        let (mut read, mut written, mut due) = (0, 0, started_at);
         while let Some(upload) = uploads.recv().await {
-            let (entry, bytes) = joined(upload).await??;
+            let (entry, bytes) = join_task(upload).await??;
             read += entry.bytes;
             written += bytes;
             progress.advance(entry.keys, read);
             manifest.chunks.push(entry);
             let now = Instant::now();
             if now >= due {
-                manifest.checkpoint_ms = begun_ms + now.duration_since(begun).as_millis() as u64;
+                manifest.checkpoint_ms =
+                    begun_ms + now.duration_since(started_at).as_millis() as u64;
                 self.repository.put(&self.pending(), manifest.encode()).await?;
                 // Spend at most 5 % of the time on checkpoints, however large the manifest grows.
                 due = now + CHECKPOINT_EVERY.max(now.elapsed() * 20);
@@ -253,7 +261,7 @@ impl BackupJob<'_> {
 
     /// Renews the safe point hold. Returns only if GC has passed the backup's timestamp. A failed
     /// renewal is harmless, because many more follow before the hold expires.
-    async fn keep_holding(&self, manifest: &BackupManifest) -> CliFailure {
+    async fn renew_hold_loop(&self, manifest: &BackupManifest) -> CliFailure {
         loop {
             tokio::time::sleep(RENEW_EVERY).await;
             if self.hold(manifest, HOLD_TTL).await == Ok(false) {
@@ -283,11 +291,12 @@ async fn upload(
     repair: bool,
 ) -> CliResult<(ChunkEntry, u64)> {
     let (entry, file) =
-        joined(tokio::task::spawn_blocking(move || chunk::encode(format, kind, records))).await?;
+        join_task(tokio::task::spawn_blocking(move || chunk::encode(format, kind, records)))
+            .await?;
     let (path, size) = (entry.path(), entry.stored_bytes);
     let exists = match repair {
         // An unreadable chunk is rewritten too.
-        true => to.get(&path).await.is_ok_and(|there| there.as_ref() == Some(&file)),
+        true => to.get(&path).await.is_ok_and(|stored| stored.as_ref() == Some(&file)),
         false => to.size(&path).await? == Some(size),
     };
     if exists {

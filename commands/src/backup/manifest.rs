@@ -155,8 +155,8 @@ impl BackupManifest {
     /// Returns the backup's name: its time in UTC, such as `20260131T093005.120Z`. Names sort by
     /// age.
     pub(super) fn name(&self) -> String {
-        let moment = UNIX_EPOCH + Duration::from_millis(self.at().physical_ms);
-        humantime::format_rfc3339_millis(moment).to_string().replace(['-', ':'], "")
+        let time = UNIX_EPOCH + Duration::from_millis(self.at().physical_ms);
+        humantime::format_rfc3339_millis(time).to_string().replace(['-', ':'], "")
     }
 
     pub(super) fn sum(&self, of: impl Fn(&ChunkEntry) -> u64) -> u64 {

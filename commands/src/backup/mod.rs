@@ -107,7 +107,7 @@ async fn require_version(client: &Client, needed: u32) -> CliResult<u32> {
     }
 }
 
-async fn joined<T>(task: JoinHandle<T>) -> CliResult<T> {
+async fn join_task<T>(task: JoinHandle<T>) -> CliResult<T> {
     task.await.map_err(|error| CliFailure::error(error.to_string()))
 }
 

@@ -22,7 +22,7 @@ use quorate_engine::writeback;
 
 use super::bucket::BucketArgs;
 use super::manifest::{BackupFormat, BackupManifest, ChunkEntry};
-use super::{chunk, http, joined};
+use super::{chunk, http, join_task};
 use crate::exit::{CliFailure, CliResult};
 
 /// File name prefix of a chunk that is being written.
@@ -166,9 +166,10 @@ impl Repository {
     }
 
     pub(super) async fn manifest(&self, path: &str) -> CliResult<BackupManifest> {
-        let missing = || self.fault(path, "is missing: `quorate backup list` lists the backups");
+        let missing =
+            || self.file_error(path, "is missing: `quorate backup list` lists the backups");
         let file = self.get(path).await?.ok_or_else(missing)?;
-        BackupManifest::decode(&file).map_err(|why| self.fault(path, why))
+        BackupManifest::decode(&file).map_err(|why| self.file_error(path, why))
     }
 
     /// Reads and verifies a chunk, and returns its records.
@@ -184,15 +185,15 @@ impl Repository {
             Err(failure) => return Ok(Err(failure)),
         };
         let records =
-            joined(tokio::task::spawn_blocking(move || chunk::decode(&entry, &file))).await?;
-        Ok(records.map_err(|why| self.fault(&path, format!("is damaged: {why}"))))
+            join_task(tokio::task::spawn_blocking(move || chunk::decode(&entry, &file))).await?;
+        Ok(records.map_err(|why| self.file_error(&path, format!("is damaged: {why}"))))
     }
 
     /// Reads a file that should exist. Separates repository errors (outer) from file errors
     /// (inner).
     async fn read(&self, path: &str) -> CliResult<CliResult<Bytes>> {
         match self.get(path).await {
-            Ok(file) => Ok(file.ok_or_else(|| self.fault(path, "is missing"))),
+            Ok(file) => Ok(file.ok_or_else(|| self.file_error(path, "is missing"))),
             // In a directory, a read error concerns this file; in a bucket, usually the network.
             Err(failure) if self.dir.is_some() => Ok(Err(failure)),
             Err(failure) => Err(failure),
@@ -201,11 +202,11 @@ impl Repository {
 
     pub(super) async fn get(&self, path: &str) -> CliResult<Option<Bytes>> {
         let read = async { self.store.get(&path.into()).await?.bytes().await };
-        self.found(path, "read", read.await)
+        self.if_found(path, "read", read.await)
     }
 
     pub(super) async fn size(&self, path: &str) -> CliResult<Option<u64>> {
-        self.found(path, "read", self.store.head(&path.into()).await.map(|file| file.size))
+        self.if_found(path, "read", self.store.head(&path.into()).await.map(|file| file.size))
     }
 
     pub(super) async fn put(&self, path: &str, file: impl Into<Bytes>) -> CliResult {
@@ -240,7 +241,7 @@ impl Repository {
         let write = tokio::task::spawn_blocking(move || {
             writeback::write_in_pieces(&fs::File::create_new(target)?, &file)
         });
-        let put = match joined(write).await? {
+        let put = match join_task(write).await? {
             Ok(()) => {
                 let renamed = self.store.rename(&name.into(), &path.into()).await;
                 renamed.map_err(|error| self.failed(path, "written", &error))
@@ -266,10 +267,10 @@ impl Repository {
     }
 
     pub(super) async fn delete(&self, path: &str) -> CliResult {
-        self.found(path, "removed", self.store.delete(&path.into()).await).map(drop)
+        self.if_found(path, "removed", self.store.delete(&path.into()).await).map(drop)
     }
 
-    fn found<T>(
+    fn if_found<T>(
         &self,
         path: &str,
         verb: &str,
@@ -283,10 +284,10 @@ impl Repository {
     }
 
     fn failed(&self, path: &str, verb: &str, error: &(dyn Error + 'static)) -> CliFailure {
-        self.fault(path, format!("cannot be {verb}: {}", http::describe(error)))
+        self.file_error(path, format!("cannot be {verb}: {}", http::describe(error)))
     }
 
-    fn fault(&self, path: &str, what: impl Display) -> CliFailure {
+    fn file_error(&self, path: &str, what: impl Display) -> CliFailure {
         CliFailure::error(format!("{}/{path} {what}", self.location))
     }
 }

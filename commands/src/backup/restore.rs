@@ -237,8 +237,8 @@ impl RestoreJob<'_> {
             rate => rate.div_ceil(2) as usize,
         };
         let mut fills = stream::iter(fills).buffered(max_streams.min(self.args.concurrency.into()));
-        while let Some((span, left_out)) = fills.try_next().await? {
-            expired += left_out;
+        while let Some((span, span_expired)) = fills.try_next().await? {
+            expired += span_expired;
             done.set((done.get().0 + span.len(), expired));
             for entry in span {
                 position += entry.bytes;

@@ -63,8 +63,8 @@ impl LocalCluster {
             self.process(&name)?;
             let status = self.status(deadline).await?;
             let joined = status.stores.iter().find(|entry| {
-                let is_it = entry.store.as_ref().is_some_and(|store| store.address == address);
-                is_it && entry.state == store_state::UP
+                let is_target = entry.store.as_ref().is_some_and(|store| store.address == address);
+                is_target && entry.state == store_state::UP
             });
             if let Some(id) = joined.and_then(|entry| Some(entry.store.as_ref()?.id)) {
                 return Ok((name, id, status));

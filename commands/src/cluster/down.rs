@@ -41,7 +41,7 @@ pub fn down(args: &DownArgs) -> CliResult {
         None => find::local()?,
     };
     let _lock = DirLock::take(&dir)?;
-    let begun = Instant::now();
+    let started_at = Instant::now();
     // Stop stores first, because they need placement to transfer their leaders. Stop them one at a
     // time, so that each has another store to transfer them to.
     let stores = running(&cluster, ProcessRole::Store);
@@ -67,7 +67,7 @@ pub fn down(args: &DownArgs) -> CliResult {
     let message = if stopped == 0 {
         format!("not running; {kept} ({})\n", dir.display())
     } else {
-        let took = begun.elapsed().as_secs_f64();
+        let took = started_at.elapsed().as_secs_f64();
         format!("stopped {stopped} processes in {took:.1} s; {kept} ({})\n", dir.display())
     };
     output::emit(&message)
@@ -84,11 +84,11 @@ fn discard(dir: &Path, cluster: &ClusterDescription) -> CliResult {
     let dirs = cluster.members.iter().map(|member| ClusterDescription::data_dir_of(dir, member));
     let files = [FILE, members::FILE, "placement.toml", "store.toml", "lock"];
     let remove = || {
-        for made in dirs.chain([dir.join("logs")]) {
-            ignore_not_found(fs::remove_dir_all(made))?;
+        for created in dirs.chain([dir.join("logs")]) {
+            ignore_not_found(fs::remove_dir_all(created))?;
         }
-        for made in files {
-            ignore_not_found(fs::remove_file(dir.join(made)))?;
+        for created in files {
+            ignore_not_found(fs::remove_file(dir.join(created)))?;
         }
         match fs::remove_dir(dir) {
             Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty => Ok(()),

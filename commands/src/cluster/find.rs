@@ -188,7 +188,7 @@ fn nearest(here: &Path) -> Option<PathBuf> {
 /// Records a data directory as the last one used. A failure is only a warning, because only
 /// commands run from unrelated directories need the record.
 pub(super) fn remember(dir: &Path) {
-    let Some(pointer) = pointer() else { return };
+    let Some(pointer) = last_dir_file() else { return };
     let written = pointer
         .parent()
         .map(fs::create_dir_all)
@@ -205,14 +205,14 @@ pub(super) fn remember(dir: &Path) {
 
 /// Removes the record of a deleted data directory.
 pub(super) fn forget(dir: &Path) {
-    if remembered_in(pointer().as_deref()).is_some_and(|remembered| remembered == dir) {
+    if remembered_in(last_dir_file().as_deref()).is_some_and(|remembered| remembered == dir) {
         // If this fails, the stale record points to a directory without a cluster and is ignored.
-        let _ = pointer().map(fs::remove_file);
+        let _ = last_dir_file().map(fs::remove_file);
     }
 }
 
 fn remembered() -> Option<PathBuf> {
-    remembered_in(pointer().as_deref()).filter(|dir| dir.join(FILE).is_file())
+    remembered_in(last_dir_file().as_deref()).filter(|dir| dir.join(FILE).is_file())
 }
 
 fn remembered_in(pointer: Option<&Path>) -> Option<PathBuf> {
@@ -221,7 +221,7 @@ fn remembered_in(pointer: Option<&Path>) -> Option<PathBuf> {
 }
 
 /// Returns the path of the file that records the last data directory.
-fn pointer() -> Option<PathBuf> {
+fn last_dir_file() -> Option<PathBuf> {
     Some(state_dir()?.join("cluster"))
 }
 

@@ -28,7 +28,7 @@ const EXTERNAL_MEMBER_TIMEOUT: Duration = Duration::from_secs(3);
 /// Interval for polling whether a process is ready.
 const POLL: Duration = Duration::from_millis(50);
 /// Delay before printing which processes are not ready yet.
-const NOTE_AFTER: Duration = Duration::from_secs(5);
+const PROGRESS_AFTER: Duration = Duration::from_secs(5);
 
 /// A local cluster, locked for exclusive management by this command.
 pub struct LocalCluster {
@@ -296,7 +296,7 @@ impl LocalCluster {
         deadline: Instant,
     ) -> CliResult {
         let dialer = self.cluster.dialer()?;
-        let begun = Instant::now();
+        let started_at = Instant::now();
         let mut waiting: Vec<&ProcessDescription> =
             self.cluster.members.iter().filter(|member| selected(member)).collect();
         let mut note_printed = false;
@@ -320,7 +320,7 @@ impl LocalCluster {
                     self.dir.display()
                 )));
             }
-            if !note_printed && begun.elapsed() >= NOTE_AFTER {
+            if !note_printed && started_at.elapsed() >= PROGRESS_AFTER {
                 note_printed = true;
                 output::note(&format!("waiting for {}", names()));
             }

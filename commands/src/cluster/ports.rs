@@ -36,7 +36,7 @@ impl fmt::Display for PortHolder {
 pub(crate) fn choose(base: u16, count: u16) -> Option<Vec<u16>> {
     let attempts = (0..ATTEMPTS).map_while(|attempt| base.checked_add(attempt * NEXT_ATTEMPT));
     attempts.take_while(|base| *base < 32_000).find_map(|base| {
-        let ports = spaced(base, count)?;
+        let ports = port_sequence(base, count)?;
         ports.iter().all(|port| first_taken(*port).is_none()).then_some(ports)
     })
 }
@@ -56,7 +56,7 @@ pub(crate) fn choose_additional(base: u16, taken: &[u16]) -> Option<u16> {
 /// # Errors
 /// Returns the holder of a required port, or `None` if the ports would exceed 65535.
 pub(crate) fn fixed(base: u16, count: u16) -> Result<Vec<u16>, Option<PortHolder>> {
-    let ports = spaced(base, count).ok_or(None)?;
+    let ports = port_sequence(base, count).ok_or(None)?;
     match ports.iter().find_map(|port| first_taken(*port)) {
         Some(port) => Err(Some(holder(port))),
         None => Ok(ports),
@@ -68,7 +68,7 @@ pub(crate) fn holder_if_taken(port: u16) -> Option<PortHolder> {
     (!is_free(port)).then(|| holder(port))
 }
 
-fn spaced(base: u16, count: u16) -> Option<Vec<u16>> {
+fn port_sequence(base: u16, count: u16) -> Option<Vec<u16>> {
     let port = |number: u16| base.checked_add(number.checked_mul(STEP)?);
     (0..count)
         .map(|number| port(number).filter(|port| *port <= u16::MAX - PORTS_PER_PROCESS))

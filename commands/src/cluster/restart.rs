@@ -55,13 +55,13 @@ pub(crate) enum Only {
 pub async fn restart(args: &RestartArgs) -> CliResult {
     let dir = find::dir(args.data.as_deref())?;
     let mut local = LocalCluster::open(&dir, Attachment::None)?;
-    let begun = Instant::now();
+    let started_at = Instant::now();
     if !local.cluster().may_be_reachable() {
         return Err(CliFailure::unavailable(
             "the cluster is not running: start it with `quorate up`",
         ));
     }
-    local.forget_removed(begun + Duration::from_secs(args.wait)).await?;
+    local.forget_removed(started_at + Duration::from_secs(args.wait)).await?;
     let names: Vec<String> = [ProcessRole::Store, ProcessRole::Placement]
         .into_iter()
         .filter(|role| match args.only {
@@ -82,13 +82,13 @@ pub async fn restart(args: &RestartArgs) -> CliResult {
     output::emit(&format!(
         "restarted {} in {}\n",
         output::plural(names.len() as u64, "process").replace("processs", "processes"),
-        output::time(begun.elapsed())
+        output::time(started_at.elapsed())
     ))
 }
 
 /// Stops one process and starts it again. Returns a description of how long each step took.
 async fn restart_one(local: &mut LocalCluster, name: &str, deadline: Instant) -> CliResult<String> {
-    let begun = Instant::now();
+    let started_at = Instant::now();
     let member = local.member(name)?.clone();
     if member.role == ProcessRole::Placement {
         step_down(local, &member.address, deadline).await?;
@@ -100,13 +100,13 @@ async fn restart_one(local: &mut LocalCluster, name: &str, deadline: Instant) ->
              up`"
         )));
     }
-    let ended = begun.elapsed();
+    let ended = started_at.elapsed();
     local.start(name)?;
     local.wait_ready(|other| other.name() == name, deadline).await?;
     Ok(format!(
         "stopped gracefully in {}, ready again after {}",
         output::time(ended),
-        output::time(begun.elapsed())
+        output::time(started_at.elapsed())
     ))
 }
 

@@ -91,12 +91,12 @@ impl From<CertificateError> for CliFailure {
 /// Returns the TLS files that the config files in a data directory give the processes, if any.
 pub(super) fn configured(dir: &Path) -> Option<TlsFiles> {
     // Ignore invalid settings here: the process reports them when it starts.
-    fn kept<S: RoleSettings>(dir: &Path) -> Option<S> {
+    fn saved_settings<S: RoleSettings>(dir: &Path) -> Option<S> {
         let layers = Layers::of_file(&dir.join(format!("{}.toml", S::ROLE))).ok()?;
         Some(layers.apply::<S>().ok()?.node)
     }
-    let placement = kept::<PlacementConfig>(dir).map(|settings| settings.tls);
-    let stores = kept::<StoreConfig>(dir).map(|settings| settings.tls);
+    let placement = saved_settings::<PlacementConfig>(dir).map(|settings| settings.tls);
+    let stores = saved_settings::<StoreConfig>(dir).map(|settings| settings.tls);
     // Skip the TLS mode `allow`: during its rollout, some processes do not serve TLS yet.
     let mut all = placement.into_iter().chain(stores);
     let tls = all.find(|tls| !tls.ca.is_empty() && tls.mode != TlsMode::Allow)?;

@@ -26,7 +26,7 @@ pub struct UpArgs {
     #[arg(long, value_name = "DIR", default_value = DEFAULT_DATA, env = DATA_VARIABLE)]
     data: PathBuf,
     /// Placement members of a new cluster: 1, 3 or 5 [default: 3]
-    #[arg(long, value_name = "COUNT", value_parser = odd)]
+    #[arg(long, value_name = "COUNT", value_parser = parse_odd)]
     placements: Option<u16>,
     /// Stores of a new cluster, 1 to 64 [default: 3]
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=64))]
@@ -64,7 +64,7 @@ pub struct UpArgs {
     same_session: bool,
 }
 
-fn odd(text: &str) -> Result<u16, String> {
+fn parse_odd(text: &str) -> Result<u16, String> {
     match text.parse() {
         Ok(count @ (1 | 3 | 5)) => Ok(count),
         Ok(_) | Err(_) => Err("a placement group has 1, 3 or 5 members".to_owned()),
@@ -94,14 +94,14 @@ pub async fn up(args: UpArgs) -> CliResult {
     let stores = config::save_copy::<StoreConfig>(&dir, args.store_config.as_deref())?;
     find::remember(&dir);
 
-    let already = cluster.members.iter().filter(|member| member.running().is_some()).count();
-    if already == cluster.members.len() {
-        output::note(&format!("already running: {already} processes ({shown})"));
+    let running_count = cluster.members.iter().filter(|member| member.running().is_some()).count();
+    if running_count == cluster.members.len() {
+        output::note(&format!("already running: {running_count} processes ({shown})"));
     }
-    if already > 0 && is_resized {
+    if running_count > 0 && is_resized {
         cluster.save(&dir)?;
     }
-    if already > 0 && (placement || stores || is_resized) {
+    if running_count > 0 && (placement || stores || is_resized) {
         output::note(
             "the new settings take effect at each process's next start: `quorate rolling-restart`",
         );

@@ -104,7 +104,8 @@ pub(super) fn records<'a>(
         start = head.len();
     }
     let first = &head[start..];
-    let columns = if dialect.no_header { Some(CsvColumns::BARE) } else { CsvColumns::of(first) };
+    let columns =
+        if dialect.no_header { Some(CsvColumns::HEADERLESS) } else { CsvColumns::of(first) };
     let format = match dialect.format {
         Some(format) => format,
         None if dialect.no_header => FileFormat::Csv,
@@ -119,7 +120,7 @@ pub(super) fn records<'a>(
         None if columns.is_some() => FileFormat::Csv,
         None => named,
     };
-    let columns = columns.or(first.is_empty().then_some(CsvColumns::BARE));
+    let columns = columns.or(first.is_empty().then_some(CsvColumns::HEADERLESS));
     let source = io::Cursor::new(head).chain(source);
     let syntax = match format {
         FileFormat::Tsv if dialect.unquote => LineSyntax::QuotedTsv,

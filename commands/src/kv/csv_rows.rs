@@ -23,7 +23,7 @@ pub(super) struct CsvColumns {
 
 impl CsvColumns {
     /// The layout of a file without a header.
-    pub(super) const BARE: Self = Self {
+    pub(super) const HEADERLESS: Self = Self {
         delimiter: b',',
         header: false,
         padded: false,
@@ -82,7 +82,7 @@ pub(super) fn rows(
         .delimiter(columns.delimiter)
         .has_headers(false)
         .flexible(true)
-        .from_reader(LineByLine { source, number: 0, within: false, ended: false });
+        .from_reader(LineByLine { source, number: 0, is_mid_line: false, ended: false });
     let mut row = ByteRecord::new();
     move || loop {
         reader.get_mut().source.set_limit(MAX_LINE_BYTES as u64);
@@ -113,7 +113,7 @@ struct LineByLine<R> {
     source: R,
     number: u64,
     /// Whether line `number` has not been read to its end yet.
-    within: bool,
+    is_mid_line: bool,
     ended: bool,
 }
 
@@ -122,8 +122,8 @@ impl<R: BufRead> Read for LineByLine<R> {
         let mut lines = self.source.fill_buf()?.split_inclusive(|byte| *byte == b'\n');
         let count = lines.next().unwrap_or_default().read(buffer)?;
         self.source.consume(count);
-        self.number += u64::from(!self.within);
-        self.within = !buffer[..count].ends_with(b"\n");
+        self.number += u64::from(!self.is_mid_line);
+        self.is_mid_line = !buffer[..count].ends_with(b"\n");
         self.ended = count == 0;
         Ok(count)
     }

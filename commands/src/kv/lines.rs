@@ -232,12 +232,12 @@ impl<R: BufRead> LineReader<R> {
     /// # Errors
     /// Reading the file fails.
     pub(super) fn next(&mut self) -> io::Result<Option<Line>> {
-        while let Some(whole) = self.fill()? {
+        while let Some(fits) = self.fill()? {
             self.number += 1;
             let line = self.buffer.strip_suffix(b"\n").unwrap_or(&self.buffer);
             let line = line.strip_suffix(b"\r").unwrap_or(line);
             // Spreadsheets write empty rows as bare TABs.
-            if whole && line.iter().all(|byte| b" \t".contains(byte)) {
+            if fits && line.iter().all(|byte| b" \t".contains(byte)) {
                 continue;
             }
             if matches!(self.header, TsvHeader::Possible) && line.contains(&b'\t') {
@@ -248,7 +248,7 @@ impl<R: BufRead> LineReader<R> {
                 }
             }
             let (pair, warning) = match self.header {
-                _ if !whole => (Err(BadLine::LongLine), None),
+                _ if !fits => (Err(BadLine::LongLine), None),
                 TsvHeader::Present(columns) => columns.read(line, self.syntax),
                 TsvHeader::Possible | TsvHeader::Absent => self.syntax.read(line),
             };
@@ -263,7 +263,7 @@ impl<R: BufRead> LineReader<R> {
     /// end.
     fn fill(&mut self) -> io::Result<Option<bool>> {
         self.buffer.clear();
-        let mut whole = true;
+        let mut fits = true;
         loop {
             let available = match self.source.fill_buf() {
                 Ok(available) => available,
@@ -271,21 +271,21 @@ impl<R: BufRead> LineReader<R> {
                 Err(error) => return Err(error),
             };
             if available.is_empty() {
-                return Ok((!self.buffer.is_empty() || !whole).then_some(whole));
+                return Ok((!self.buffer.is_empty() || !fits).then_some(fits));
             }
             let end = available.iter().position(|byte| *byte == b'\n');
             let taken = end.map_or(available.len(), |end| end + 1);
             if self.buffer.len() + taken > MAX_LINE_BYTES + 2 {
-                whole = false;
+                fits = false;
                 self.buffer.clear();
             }
-            if whole {
+            if fits {
                 self.buffer.extend_from_slice(&available[..taken]);
             }
             self.source.consume(taken);
             self.position += taken as u64;
             if end.is_some() {
-                return Ok(Some(whole));
+                return Ok(Some(fits));
             }
         }
     }

@@ -352,7 +352,7 @@ fn emit_result(format: Format, text: impl std::fmt::Display, document: &Value) -
 
 /// The route and start time of an operation, for `--verbose`.
 struct TimedOperation {
-    begun: Instant,
+    started_at: Instant,
     route: Option<String>,
 }
 
@@ -365,11 +365,11 @@ impl TimedOperation {
         } else {
             None
         };
-        Ok(Self { begun: Instant::now(), route })
+        Ok(Self { started_at: Instant::now(), route })
     }
     fn report(&self) {
         if let Some(route) = &self.route {
-            output::note(&format!("{route}, {} µs", self.begun.elapsed().as_micros()));
+            output::note(&format!("{route}, {} µs", self.started_at.elapsed().as_micros()));
         }
     }
 }

@@ -18,7 +18,7 @@ const MAX_WARNINGS: u32 = 20;
 pub(crate) struct FileProgress {
     what: &'static str,
     total: Option<u64>,
-    begun: Instant,
+    started_at: Instant,
     last_line: Instant,
     records: u64,
     /// Bytes already processed by an earlier run.
@@ -46,7 +46,16 @@ impl FileProgress {
         } else {
             ProgressDisplay::Lines
         };
-        Self { what, total, begun: now, last_line: now, records: 0, skipped: 0, shown, warnings: 0 }
+        Self {
+            what,
+            total,
+            started_at: now,
+            last_line: now,
+            records: 0,
+            skipped: 0,
+            shown,
+            warnings: 0,
+        }
     }
 
     /// Creates a tracker that only updates `count`, which the caller displays.
@@ -54,7 +63,16 @@ impl FileProgress {
         let now = Instant::now();
         let shown = ProgressDisplay::Count(count);
         let (what, total) = ("", None);
-        Self { what, total, begun: now, last_line: now, records: 0, skipped: 0, shown, warnings: 0 }
+        Self {
+            what,
+            total,
+            started_at: now,
+            last_line: now,
+            records: 0,
+            skipped: 0,
+            shown,
+            warnings: 0,
+        }
     }
 
     /// Sets the starting offset of a resumed run.
@@ -87,7 +105,8 @@ impl FileProgress {
         self.last_line = Instant::now();
         let share = self.total.filter(|total| *total > 0).map_or_else(String::new, |total| {
             let done = position as f64 / total as f64;
-            let left = self.begun.elapsed().as_secs_f64() * total.saturating_sub(position) as f64
+            let left = self.started_at.elapsed().as_secs_f64()
+                * total.saturating_sub(position) as f64
                 / position.saturating_sub(self.skipped).max(1) as f64;
             format!(", {:.0} %, {left:.0} s left", done * 100.0)
         });
@@ -118,7 +137,7 @@ impl FileProgress {
 
     /// Returns the seconds since the start.
     pub(crate) fn seconds(&self) -> f64 {
-        self.begun.elapsed().as_secs_f64()
+        self.started_at.elapsed().as_secs_f64()
     }
 
     /// Returns the average records per second.

@@ -89,7 +89,7 @@ impl ScanOutput {
             Format::Table => {
                 let mut table = Table::new(&["key", "value"]);
                 for (key, value) in page {
-                    table.push(vec![output::escaped(key), brief(value)]);
+                    table.push(vec![output::escaped(key), truncated_cell(value)]);
                 }
                 let text = table.aligned();
                 if first {
@@ -111,7 +111,7 @@ impl ScanOutput {
 }
 
 /// Formats a value as a table cell, truncating a long one.
-pub(super) fn brief(value: &[u8]) -> Value {
+pub(super) fn truncated_cell(value: &[u8]) -> Value {
     let shown = key::display(&value[..value.len().min(4 * MAX_VALUE_CHARS)]);
     match shown.char_indices().nth(MAX_VALUE_CHARS) {
         Some((end, _)) => {
@@ -164,7 +164,10 @@ mod tests {
 
     #[test]
     fn a_table_shows_the_beginning_of_a_long_value() {
-        assert_eq!(brief(&vec![b'x'; MAX_VALUE_CHARS]), "x".repeat(MAX_VALUE_CHARS));
-        assert_eq!(brief(&vec![b'x'; 8 << 20]), "x".repeat(MAX_VALUE_CHARS) + "… (8.0 MiB)");
+        assert_eq!(truncated_cell(&vec![b'x'; MAX_VALUE_CHARS]), "x".repeat(MAX_VALUE_CHARS));
+        assert_eq!(
+            truncated_cell(&vec![b'x'; 8 << 20]),
+            "x".repeat(MAX_VALUE_CHARS) + "… (8.0 MiB)"
+        );
     }
 }

@@ -146,7 +146,7 @@ fn line(event: &WatchEvent, format: Format, revision: impl FnOnce() -> String) -
         Format::Table => {
             format!(
                 "{kind:6}  {}\n",
-                joined(|bytes| output::shown(&super::scan::brief(bytes)), "  ")
+                joined(|bytes| output::shown(&super::scan::truncated_cell(bytes)), "  ")
             )
         }
         Format::Json => {

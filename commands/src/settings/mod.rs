@@ -219,8 +219,9 @@ impl Layers {
         known.extend(OTHER_VARIABLES.map(str::to_owned));
         let unknown = self.environment.keys().filter(|name| name.starts_with("QUORATE_"));
         let unknown = unknown.filter(|name| !known.contains(name));
-        let meant = |name: &String| Some((name.clone(), file::nearest(name, &known)?.to_owned()));
-        unknown.filter_map(meant).collect()
+        let suggestion =
+            |name: &String| Some((name.clone(), file::nearest(name, &known)?.to_owned()));
+        unknown.filter_map(suggestion).collect()
     }
 
     /// Returns the text of the configuration file.

@@ -29,8 +29,8 @@ pub fn own_flags() -> [Arg; 2] {
 /// The settings are not valid.
 pub fn show<S: Settings>(matches: &ArgMatches) -> CliResult {
     let layers = Layers::of_process::<S>(matches)?;
-    for (variable, meant) in layers.misspelt() {
-        output::note(&format!("{variable} is not a known variable: did you mean {meant}?"));
+    for (variable, suggestion) in layers.misspelt() {
+        output::note(&format!("{variable} is not a known variable: did you mean {suggestion}?"));
     }
     let layered = layers.apply::<S>()?;
     // Still print invalid settings: their origins show where to correct them.

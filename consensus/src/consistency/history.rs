@@ -10,7 +10,7 @@ use super::ConsistencyVerdict;
 /// The condition and event kind for replicas that differ while no checksum has a majority.
 pub const UNRESOLVED: &str = "replicas-differ";
 /// Maximum number of regions that the condition names.
-const NAMED: usize = 5;
+const MAX_NAMED_REGIONS: usize = 5;
 
 /// Counts verdicts, and tracks the local replicas whose last conclusive check found no majority.
 #[derive(Debug, Default)]
@@ -55,10 +55,11 @@ impl CheckHistory {
 
     /// Returns the condition that `status` shows while any group is unresolved.
     pub fn condition(&self) -> Option<Condition> {
-        let names = self.unresolved.iter().take(NAMED).map(|group| Self::group_name(*group));
+        let names =
+            self.unresolved.iter().take(MAX_NAMED_REGIONS).map(|group| Self::group_name(*group));
         let mut names = names.collect::<Vec<_>>().join(", ");
-        if self.unresolved.len() > NAMED {
-            names += &format!(" and {} more", self.unresolved.len() - NAMED);
+        if self.unresolved.len() > MAX_NAMED_REGIONS {
+            names += &format!(" and {} more", self.unresolved.len() - MAX_NAMED_REGIONS);
         }
         (!self.unresolved.is_empty()).then(|| Condition {
             kind: UNRESOLVED.to_owned(),

@@ -105,7 +105,7 @@ impl<T> RaftGroup<T> {
             return false;
         }
         self.request_rebuild(context, effects);
-        self.transfer_if_unfit(context);
+        self.transfer_if_ineligible(context);
         self.probe_for_leader(context, effects);
         if self.propose_quiescence(context, effects) {
             return true;
@@ -158,7 +158,11 @@ impl<T> RaftGroup<T> {
 
     /// Wakes a quiescent follower whose leader's liveness heartbeats stopped at `leader_contact`.
     /// The election timer is set as if it had been running since then.
-    pub(crate) fn wake_orphaned(&mut self, leader_contact: Instant, context: &GroupContext<'_>) {
+    pub(crate) fn wake_on_leader_loss(
+        &mut self,
+        leader_contact: Instant,
+        context: &GroupContext<'_>,
+    ) {
         if !self.quiescence.is_quiescent() || self.is_leader() {
             return;
         }
@@ -208,10 +212,10 @@ impl<T> RaftGroup<T> {
             self.clear_unresponsive();
             self.safe_truncate = 0;
             self.peer_applied.clear();
-            self.unchanged_matches.clear();
+            self.match_stall_ticks.clear();
             let (log, leader) = (&self.node.raft.raft_log, self.leader());
             let is_logged = |index, term| log.match_term(index, term);
-            self.proposals.keep_logged(is_logged, |token| {
+            self.proposals.fail_overwritten(is_logged, |token| {
                 let refusal = RaftRefusal::NotLeader { leader };
                 effects.replies.push((token, Reply::Refused(refusal)));
             });
@@ -240,10 +244,10 @@ impl<T> RaftGroup<T> {
         let to = self.members.iter().find(|m| m.node == node && m.is_incoming()).copied();
         if let Some(to) = to
             && self.is_leader()
-            && self.may_take_over(&to, context)
+            && self.is_transfer_candidate(&to, context)
         {
             self.wake();
-            if self.knows_members(to.peer) {
+            if self.has_latest_conf(to.peer) {
                 self.node.transfer_leader(to.peer.0);
             } else {
                 self.pending_transfer = Some(node);
@@ -255,22 +259,22 @@ impl<T> RaftGroup<T> {
     /// Transfers leadership away if this leader is quarantined or no longer a voter. A non-voter
     /// leads if it was elected after its predecessor had proposed to complete its demotion. raft-rs
     /// would let it keep leading, although vote requests no longer reach it.
-    fn transfer_if_unfit(&mut self, context: &GroupContext<'_>) {
+    fn transfer_if_ineligible(&mut self, context: &GroupContext<'_>) {
         let may_lead = self.is_voter() && !self.view.is_quarantined();
         if !self.is_leader() || may_lead || self.node.raft.lead_transferee.is_some() {
             return;
         }
         let voters = self.others().filter(|member| member.is_incoming());
-        let able = voters.filter(|member| self.may_take_over(member, context));
+        let candidates = voters.filter(|member| self.is_transfer_candidate(member, context));
         let behind =
             |member: &&GroupMember| (self.behind(member.peer), self.unapplied(member.peer));
-        if let Some(node) = able.min_by_key(behind).map(|member| member.node) {
+        if let Some(node) = candidates.min_by_key(behind).map(|member| member.node) {
             self.transfer(node, context);
         }
     }
 
     /// Returns true if the member is alive and does not lag in replication or apply.
-    fn may_take_over(&self, member: &GroupMember, context: &GroupContext<'_>) -> bool {
+    fn is_transfer_candidate(&self, member: &GroupMember, context: &GroupContext<'_>) -> bool {
         !context.nodes.is_down(member.node)
             && self.behind(member.peer).is_some_and(|behind| behind <= MAX_BEHIND)
             && self.unapplied(member.peer) <= MAX_BEHIND
@@ -278,7 +282,7 @@ impl<T> RaftGroup<T> {
 
     /// Returns true if the peer is known to have the commit index of the last membership change. A
     /// peer applies its committed entries before it campaigns for a transfer.
-    fn knows_members(&self, peer: PeerId) -> bool {
+    fn has_latest_conf(&self, peer: PeerId) -> bool {
         let raft = &self.node.raft;
         raft.prs().get(peer.0).is_some_and(|it| it.committed_index >= raft.pending_conf_index)
     }

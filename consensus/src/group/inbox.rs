@@ -27,7 +27,7 @@ impl<T> RaftGroup<T> {
         let staged = message::staged(&envelope);
         self.take_message(envelope, context, effects);
         if let Some(staged) = staged {
-            self.keep_or_discard(staged, effects);
+            self.keep_or_discard_snapshot(staged, effects);
         }
     }
 
@@ -58,7 +58,7 @@ impl<T> RaftGroup<T> {
             REBUILD => return self.rebuild_requested(&envelope, context),
             _ => {}
         }
-        self.credit_liveness(context);
+        self.count_liveness_as_contact(context);
         if self.quiescence.is_quiescent()
             && envelope.from_peer == self.node.raft.leader_id
             && message::is_vote_request(envelope.kind)
@@ -153,7 +153,7 @@ fn check_against_state(message: &Message, raft: &Raft<GroupLog>) -> Result<(), E
     }
     match message.msg_type {
         MessageType::MsgAppendResponse if message.index > last && message.term >= raft.term => {
-            Err(EnvelopeError::BeyondOurLog { last, claimed: message.index })
+            Err(EnvelopeError::BeyondLocalLog { last, claimed: message.index })
         }
         // A vote request is sent only after the log is persisted, so this response is unsolicited.
         MessageType::MsgRequestVoteResponse | MessageType::MsgRequestPreVoteResponse

@@ -47,7 +47,11 @@ impl<T> RaftGroup<T> {
 
     /// Keeps the staged file of a snapshot message if raft-rs accepted the snapshot, and otherwise
     /// requests its removal. Call it after stepping the message.
-    pub(super) fn keep_or_discard(&mut self, staged: StagedSnapshot, effects: &mut Effects<T>) {
+    pub(super) fn keep_or_discard_snapshot(
+        &mut self,
+        staged: StagedSnapshot,
+        effects: &mut Effects<T>,
+    ) {
         let accepted = self.node.raft.raft_log.unstable_snapshot().is_some();
         if accepted && self.incoming.is_none() {
             self.incoming = Some(staged);

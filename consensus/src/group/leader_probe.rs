@@ -40,7 +40,7 @@ impl<T> RaftGroup<T> {
         }
         let last_seen = self.leader_contact.unwrap_or(self.opened);
         let before = self.last_probe.since(last_seen);
-        let part = super::spread(self.id) >> 24;
+        let part = super::fibonacci_hash(self.id) >> 24;
         let first = PROBE_AFTER + PROBE_JITTER * part / 256;
         if context.now.since(last_seen) < (before * 2).min(before + MAX_PROBE_INTERVAL).max(first) {
             return;
@@ -83,11 +83,11 @@ impl<T> RaftGroup<T> {
         effects: &mut Effects<T>,
     ) -> bool {
         let is_member = self.members.iter().any(|member| member.peer.0 == envelope.from_peer);
-        let leads_it = self.is_leader() && is_member && self.node.raft.term == envelope.term;
-        if !leads_it && let Some(response) = unknown_follower_response(envelope) {
+        let leads_sender = self.is_leader() && is_member && self.node.raft.term == envelope.term;
+        if !leads_sender && let Some(response) = unknown_follower_response(envelope) {
             self.send(response, effects);
         }
-        !leads_it
+        !leads_sender
     }
 
     /// Handles a probe from a member, or a wake-up from a peer that is no longer this one's leader.
@@ -99,7 +99,7 @@ impl<T> RaftGroup<T> {
         self.check_release(probe, context);
         let from = PeerId(probe.from_peer);
         if !self.is_leader() && self.quiescence.is_quiescent() && from.0 == self.last_leader {
-            self.credit_liveness(context);
+            self.count_liveness_as_contact(context);
             return self.wake();
         }
         let sender = self.members.iter().find(|member| member.peer == from);

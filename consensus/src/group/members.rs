@@ -48,7 +48,7 @@ pub(super) fn check_step(
     if !wanted.iter().any(keeps) && !replaces_only_voter(present, wanted) {
         return Err(MembersRefusal::LeaderDemoted);
     }
-    check_quorum(Side::Present, present, leader, progress)?;
+    check_quorum(Side::Current, present, leader, progress)?;
     check_quorum(Side::Next, wanted, leader, progress)?;
     match step {
         ConfigurationStep::EnterJoint { promote, .. } => {
@@ -175,7 +175,7 @@ impl<T> RaftGroup<T> {
             return Err(MembersRefusal::TransferringLeader.into());
         }
         if !raft.apply_to_current_term() {
-            return Err(MembersRefusal::FreshLeader.into());
+            return Err(MembersRefusal::NoEntryInTerm.into());
         }
         if raft.has_pending_conf() {
             return Err(MembersRefusal::Pending.into());

@@ -56,10 +56,10 @@ fn conf_change_needs_live_majorities_a_voting_leader_and_caught_up_learners() {
     let table: [Row; 24] = [
         ("1 2 3", "1 2 3 4l", &[], None, Ok(())),
         ("1 2 3", "1 2 3 4l", &[3], None, Ok(())),
-        ("1 2 3", "1 2 3 4l", &[2, 3], None, Err(R::NoQuorum(Side::Present))),
+        ("1 2 3", "1 2 3 4l", &[2, 3], None, Err(R::NoQuorum(Side::Current))),
         // A learner does not count toward a quorum, so it may be added while it is down.
         ("1 2 3", "1 2 3 4l", &[4], None, Ok(())),
-        ("1 2 3 4l 5l", "1 2 3 4l", &[2, 3], None, Err(R::NoQuorum(Side::Present))),
+        ("1 2 3 4l 5l", "1 2 3 4l", &[2, 3], None, Err(R::NoQuorum(Side::Current))),
         ("1 2 3 4l", "1 2 3", &[4], None, Ok(())),
         // Replacing a dead voter; a change whose quorum would depend on a dead new voter.
         ("1 2 3 4l", "1 2 3d 4i", &[3], None, Ok(())),

@@ -38,7 +38,7 @@ pub(crate) enum EnvelopeError {
     #[error(
         "response acknowledges index {claimed}, but the local log ends at {last}; if this repeats, the log has lost entries: replace this store"
     )]
-    BeyondOurLog { last: u64, claimed: u64 },
+    BeyondLocalLog { last: u64, claimed: u64 },
     #[error("p{claims} claims to lead term {term}, but its leader is p{leader}")]
     SecondLeader { term: u64, leader: u64, claims: u64 },
     #[error("unsolicited vote response")]
@@ -46,7 +46,7 @@ pub(crate) enum EnvelopeError {
 }
 
 /// Maximum accepted term or index, because raft-rs increments them without an overflow check.
-const MAX_NUMBER: u64 = 1 << 62;
+const MAX_TERM_OR_INDEX: u64 = 1 << 62;
 /// Maximum length of a staged snapshot file's name.
 const MAX_STAGED_NAME: usize = 100;
 
@@ -182,7 +182,9 @@ pub(crate) fn unpack(envelope: Envelope) -> Result<Message, EnvelopeError> {
     ];
     // Only ReadIndex requests have no term. raft-rs treats other messages of term 0 as local.
     let is_read_index = kind == MessageType::MsgReadIndex;
-    if numbers.iter().any(|number| *number > MAX_NUMBER) || (envelope.term == 0) != is_read_index {
+    if numbers.iter().any(|number| *number > MAX_TERM_OR_INDEX)
+        || (envelope.term == 0) != is_read_index
+    {
         return Err(EnvelopeError::InvalidTermOrIndex);
     }
     // No peer sets `request_snapshot`, and raft-rs would keep sending snapshots in response.
@@ -221,7 +223,7 @@ pub(crate) fn unpack(envelope: Envelope) -> Result<Message, EnvelopeError> {
         snapshot.mut_metadata().index = meta.index;
         snapshot.mut_metadata().term = meta.term;
         let conf = meta.conf.ok_or(EnvelopeError::NoSnapshot)?;
-        let fits = |number: u64| (1..=MAX_NUMBER).contains(&number);
+        let fits = |number: u64| (1..=MAX_TERM_OR_INDEX).contains(&number);
         if !fits(meta.index) || !fits(meta.term) || meta.term > message.term {
             return Err(EnvelopeError::InvalidTermOrIndex);
         }

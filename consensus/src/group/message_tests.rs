@@ -9,8 +9,15 @@ use super::*;
 fn network_message() -> impl Strategy<Value = Message> {
     let kinds: Vec<u32> = (0..20).filter(|kind| kind_of(*kind).is_some() && *kind != 7).collect();
     let data = || vec(any::<u8>(), 0..20).prop_map(Bytes::from);
-    let numbers = (1..=MAX_NUMBER, 1..=MAX_NUMBER, 1..1_000_000u64, 0..=MAX_NUMBER, 0..=MAX_NUMBER);
-    let rest = (any::<bool>(), 0..=MAX_NUMBER, any::<i64>(), data(), vec((data(), data()), 0..4));
+    let numbers = (
+        1..=MAX_TERM_OR_INDEX,
+        1..=MAX_TERM_OR_INDEX,
+        1..1_000_000u64,
+        0..=MAX_TERM_OR_INDEX,
+        0..=MAX_TERM_OR_INDEX,
+    );
+    let rest =
+        (any::<bool>(), 0..=MAX_TERM_OR_INDEX, any::<i64>(), data(), vec((data(), data()), 0..4));
     (proptest::sample::select(kinds), numbers, rest).prop_map(|(kind, numbers, rest)| {
         let (term, log_term, index, commit, commit_term) = numbers;
         let (reject, reject_hint, priority, context, entries) = rest;

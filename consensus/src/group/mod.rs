@@ -147,7 +147,7 @@ pub(crate) struct RaftGroup<T> {
     /// The target of a leadership transfer that waits for the target to learn the membership.
     pending_transfer: Option<NodeId>,
     /// Whether some member's node was down when the group became quiescent.
-    has_missed_member: bool,
+    quiesced_with_member_down: bool,
     installing: Option<Box<PendingInstall>>,
     incoming: Option<StagedSnapshot>,
     rebuilds: Rebuilds,
@@ -171,12 +171,12 @@ pub(crate) struct RaftGroup<T> {
     peer_applied: BTreeMap<u64, u64>,
     /// Leader only: the match index of each member that lacks entries, and for how many ticks it
     /// has not changed.
-    unchanged_matches: BTreeMap<u64, (u64, u64)>,
+    match_stall_ticks: BTreeMap<u64, (u64, u64)>,
     /// When the group was opened, and whether the leader is published as unresponsive.
     opened: Instant,
     is_unresponsive: bool,
     /// Consecutive ticks without a quorum, and whether replication progress is published.
-    lost_ticks: u32,
+    no_quorum_ticks: u32,
     is_published: bool,
     /// When this peer, as a learner, last probed the other members.
     last_probe: Instant,
@@ -247,7 +247,7 @@ impl<T> RaftGroup<T> {
             election_ticks: (options.election_ticks, options.election_stagger_ticks),
             timeout: options.election_ticks,
             pending_transfer: None,
-            has_missed_member: false,
+            quiesced_with_member_down: false,
             installing: None,
             incoming: None,
             rebuilds,
@@ -260,11 +260,11 @@ impl<T> RaftGroup<T> {
             is_log_damaged: false,
             inactive_since: BTreeMap::new(),
             peer_applied: BTreeMap::new(),
-            unchanged_matches: BTreeMap::new(),
+            match_stall_ticks: BTreeMap::new(),
             opened: context.now,
             last_probe: context.now,
             is_unresponsive: false,
-            lost_ticks: 0,
+            no_quorum_ticks: 0,
             is_published: false,
             published_leader: (0, 0),
             touched: false,
@@ -373,7 +373,7 @@ impl<T> RaftGroup<T> {
             effects.replies.push((token, Reply::Refused(RaftRefusal::NoQuorum(lost))));
             return;
         }
-        self.credit_liveness(context);
+        self.count_liveness_as_contact(context);
         self.wake();
         self.reads.push(token, context.now);
     }
@@ -433,6 +433,6 @@ impl<T> RaftGroup<T> {
 }
 
 /// Maps ids with regular gaps evenly onto the range of `u32` (Fibonacci hashing).
-pub(crate) fn spread(group: RegionId) -> u32 {
+pub(crate) fn fibonacci_hash(group: RegionId) -> u32 {
     (group.0.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32) as u32
 }

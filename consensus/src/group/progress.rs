@@ -59,7 +59,7 @@ impl<T> RaftGroup<T> {
         }
         self.inactive_since.clear();
         self.peer_applied.clear();
-        self.unchanged_matches.clear();
+        self.match_stall_ticks.clear();
         self.view.set_lowest_match(LogIndex(0));
         self.set_replication(None);
         let since = self.leader_contact.unwrap_or(self.opened);
@@ -103,14 +103,14 @@ impl<T> RaftGroup<T> {
         let behind = live.filter_map(|member| {
             let peer = member.peer.0;
             let matched = raft.prs().get(peer).map(|it| it.matched).filter(|it| *it < last)?;
-            let before = self.unchanged_matches.get(&peer).filter(|(index, _)| *index == matched);
+            let before = self.match_stall_ticks.get(&peer).filter(|(index, _)| *index == matched);
             Some((peer, (matched, before.map_or(0, |(_, ticks)| ticks + 1))))
         });
-        self.unchanged_matches = behind.collect();
+        self.match_stall_ticks = behind.collect();
     }
 
     fn is_stalled(&self, peer: PeerId, context: &GroupContext<'_>) -> bool {
-        let unchanged = self.unchanged_matches.get(&peer.0);
+        let unchanged = self.match_stall_ticks.get(&peer.0);
         unchanged.is_some_and(|(_, ticks)| ticks * context.options.tick_ms >= STALL_TIMEOUT_MS)
     }
 
@@ -202,13 +202,13 @@ impl<T> RaftGroup<T> {
     fn publish_quorum(&mut self, context: &GroupContext<'_>) {
         let lost = self.without_quorum(context);
         if lost.is_none() {
-            if std::mem::take(&mut self.lost_ticks) >= CONFIRM_TICKS {
+            if std::mem::take(&mut self.no_quorum_ticks) >= CONFIRM_TICKS {
                 self.view.set_lost_quorum(None);
             }
             return;
         }
-        self.lost_ticks = self.lost_ticks.saturating_add(1);
-        if self.lost_ticks >= CONFIRM_TICKS {
+        self.no_quorum_ticks = self.no_quorum_ticks.saturating_add(1);
+        if self.no_quorum_ticks >= CONFIRM_TICKS {
             self.view.set_lost_quorum(lost);
         }
     }

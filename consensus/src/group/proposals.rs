@@ -119,7 +119,7 @@ impl<T> Proposals<T> {
 
     /// Fails the proposals of earlier terms that are no longer in the log; call it on re-election.
     /// They can never commit, and must not precede new proposals, which may have lower indexes.
-    pub(crate) fn keep_logged(
+    pub(crate) fn fail_overwritten(
         &mut self,
         is_logged: impl Fn(u64, u64) -> bool,
         mut refuse: impl FnMut(T),

@@ -55,7 +55,7 @@ fn a_reelected_leader_fails_overwritten_proposals() {
     // with an empty entry at 12.
     let log = |index, term| (index, term) == (10, 6);
     let mut refused = Vec::new();
-    proposals.keep_logged(log, |token| refused.push(token));
+    proposals.fail_overwritten(log, |token| refused.push(token));
     assert_eq!((refused.as_slice(), proposals.len()), ([1, 2].as_slice(), 1));
     proposals.proposed(13, 8, Instant(2), vec![vec![3]]);
     let unexpected = |token| panic!("{token} is refused");

@@ -3,8 +3,8 @@
 //! A leader that has been idle for a while, and whose members on live nodes all have its whole log,
 //! asks them to become quiescent. A member agrees only if its term and its last, commit and applied
 //! indexes match the request. Once all have agreed, the leader also stops ticking and sending
-//! heartbeats, and its node's liveness heartbeats stand in for them. Lease reads need no message, but
-//! any message or other request wakes a peer.
+//! heartbeats, and its node's liveness heartbeats stand in for them. Lease reads need no message,
+//! but any message or other request wakes a peer.
 //!
 //! A follower that became quiescent while its leader did not is woken by the next heartbeat.
 //! A peer that the state machine keeps awake neither requests quiescence nor agrees to it.
@@ -106,7 +106,7 @@ impl<T> RaftGroup<T> {
             return false;
         }
         let missing: BTreeSet<PeerId> = live.iter().map(|member| member.peer).collect();
-        self.has_missed_member = !silent.is_empty();
+        self.quiesced_with_member_down = !silent.is_empty();
         let term = raft.term;
         let safe_truncate = self.truncation_for_quiescence();
         for to in &missing {
@@ -239,7 +239,7 @@ impl<T> RaftGroup<T> {
     }
 
     /// Counts the leader's last liveness heartbeat as leader contact, if the group is quiescent.
-    pub(crate) fn credit_liveness(&mut self, context: &GroupContext<'_>) {
+    pub(crate) fn count_liveness_as_contact(&mut self, context: &GroupContext<'_>) {
         if self.quiescence.is_quiescent()
             && let Some(beat) =
                 self.leader_node().and_then(|node| context.nodes.last_heartbeat(node))
@@ -261,16 +261,16 @@ impl<T> RaftGroup<T> {
     }
 
     /// Wakes a quiescent leader because a member's node is back.
-    pub(crate) fn wake_for_return(&mut self) {
+    pub(crate) fn wake_on_node_recovery(&mut self) {
         if self.quiescence.is_quiescent() && self.is_leader() {
-            self.has_missed_member = false;
+            self.quiesced_with_member_down = false;
             self.wake();
             self.node.ping();
         }
     }
 
     /// Returns true if the group became quiescent while a member's node was down.
-    pub(crate) fn has_missed_member(&self) -> bool {
-        self.has_missed_member
+    pub(crate) fn quiesced_with_member_down(&self) -> bool {
+        self.quiesced_with_member_down
     }
 }

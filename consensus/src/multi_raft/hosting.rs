@@ -36,12 +36,12 @@ impl<T> MultiRaft<T> {
             }
             // A split may be about to create the group here, or the peer may be about to be
             // replaced.
-            let parking = self.parked.park(id, from, envelope, now);
+            let outcome = self.parked.park(id, from, envelope, now);
             // Send liveness heartbeats to the sender until the peer is created here. Otherwise the
             // group may consider this node down and become quiescent without it.
             self.nodes.track(from, now);
-            self.pending.discards.extend(parking.discard);
-            if parking.should_report {
+            self.pending.discards.extend(outcome.discard);
+            if outcome.should_report {
                 self.pending.unknown_peers.push(unknown_peer);
             }
             return;

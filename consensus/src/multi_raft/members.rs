@@ -82,7 +82,7 @@ pub struct Reconfigured {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Side {
     /// The current, or outgoing, configuration.
-    Present,
+    Current,
     /// The proposed, or incoming, configuration.
     Next,
 }
@@ -90,7 +90,7 @@ pub enum Side {
 impl std::fmt::Display for Side {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
-            Side::Present => "present",
+            Side::Current => "present",
             Side::Next => "next",
         })
     }
@@ -134,7 +134,7 @@ pub enum MembersRefusal {
     /// The leader must first apply an entry of its own term (Ongaro 2015, on single-server
     /// changes).
     #[error("the leader has not applied an entry of its term yet: try again")]
-    FreshLeader,
+    NoEntryInTerm,
     /// A leadership transfer is in progress, or the leader is quarantined.
     #[error("leadership is being transferred: retry on the new leader")]
     TransferringLeader,
@@ -264,7 +264,7 @@ pub(crate) fn step_between(
         ([], [old], false, false) => Err(MembersRefusal::VoterRemoved(old.peer)),
         ([], [], false, true) if !is_joint(wanted) => Ok(ConfigurationStep::LeaveJoint),
         ([], [], true, false) => {
-            check_voters(Side::Present, wanted.iter().filter(|m| m.is_outgoing()).count())?;
+            check_voters(Side::Current, wanted.iter().filter(|m| m.is_outgoing()).count())?;
             check_voters(Side::Next, wanted.iter().filter(|m| m.is_incoming()).count())?;
             Ok(ConfigurationStep::EnterJoint { promote, demote })
         }

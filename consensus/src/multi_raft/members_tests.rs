@@ -66,7 +66,7 @@ fn invalid_changes_are_refused_with_the_violated_rule() {
         ("1 2 3 4l", "1 2 3 4i", R::Voters { side: Side::Next, voters: 4 }),
         ("1 2 3", "1 2 3d", R::Voters { side: Side::Next, voters: 2 }),
         ("1", "1d", R::Voters { side: Side::Next, voters: 0 }),
-        ("1 2 3l", "1 2 3i", R::Voters { side: Side::Present, voters: 2 }),
+        ("1 2 3l", "1 2 3i", R::Voters { side: Side::Current, voters: 2 }),
         ("1 2 3 4 5 6 7 8l 9l", "1 2 3 4 5 6 7 8i 9i", R::Voters { side: Side::Next, voters: 9 }),
         // A joint configuration can only be left, and only completely.
         ("1d 2 3 4i", "1d 2 3 4i 5l", R::Joint),

@@ -84,7 +84,7 @@ pub struct MultiRaft<T> {
 
 /// State that is common to all groups.
 struct SharedContext {
-    votes_from: Instant,
+    no_votes_before: Instant,
     time_ms: u64,
     quiescent: Arc<QuiescentGroups>,
     support: Arc<StoreSupport>,
@@ -104,7 +104,7 @@ impl<T> MultiRaft<T> {
         logger: slog::Logger,
         now: Instant,
     ) -> Self {
-        let votes_from = now + options.vote_promise();
+        let no_votes_before = now + options.vote_promise();
         let support = Arc::new(StoreSupport::new(incarnation, options.lease_timing()));
         Self {
             nodes: NodeTracker::new(options.node_silence()),
@@ -112,7 +112,12 @@ impl<T> MultiRaft<T> {
             engine,
             incarnation,
             logger,
-            shared: SharedContext { votes_from, time_ms: 0, quiescent: Arc::default(), support },
+            shared: SharedContext {
+                no_votes_before,
+                time_ms: 0,
+                quiescent: Arc::default(),
+                support,
+            },
             groups: HashMap::default(),
             awake: BTreeSet::new(),
             touched: Vec::new(),
@@ -189,7 +194,7 @@ impl<T> MultiRaft<T> {
                 self.with(group, now, |group, _, _| group.renew_lease())
             }
             RaftEvent::Wake { group } => self.with(group, now, |group, context, _| {
-                group.credit_liveness(context);
+                group.count_liveness_as_contact(context);
                 group.wake();
             }),
             RaftEvent::LogDamaged { group } => {
@@ -360,7 +365,7 @@ impl<T> MultiRaft<T> {
         for change in self.nodes.detect_timeouts(now) {
             self.node_changed(change);
         }
-        self.wake_some(now);
+        self.wake_next_batch(now);
         self.compare_quiescent_groups(now);
         self.ticks += 1;
         if self.ticks.is_multiple_of(PRUNE_INTERVAL_TICKS) {
@@ -420,12 +425,12 @@ fn context<'a>(
     shared: &'a SharedContext,
     now: Instant,
 ) -> GroupContext<'a> {
-    let SharedContext { votes_from, time_ms, quiescent, support } = shared;
+    let SharedContext { no_votes_before, time_ms, quiescent, support } = shared;
     GroupContext {
         options,
         now,
         nodes,
-        no_votes_before: *votes_from,
+        no_votes_before: *no_votes_before,
         time_ms: *time_ms,
         quiescent,
         support,

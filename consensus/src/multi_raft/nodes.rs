@@ -24,7 +24,7 @@ pub(super) enum LivenessChange {
     /// Heartbeats timed out. The last one arrived at `last`.
     TimedOut { node: NodeId, last: Instant },
     /// Heartbeats resumed, from the same incarnation.
-    Returned { node: NodeId },
+    NodeRecovered { node: NodeId },
     /// The node has restarted, so its earlier heartbeats no longer cover any quiescent group.
     Restarted { node: NodeId, last: Instant },
 }
@@ -85,7 +85,7 @@ impl NodeTracker {
         if before != 0 && before != incarnation {
             Some(LivenessChange::Restarted { node, last })
         } else {
-            was_silent.then_some(LivenessChange::Returned { node })
+            was_silent.then_some(LivenessChange::NodeRecovered { node })
         }
     }
 

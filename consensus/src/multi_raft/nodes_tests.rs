@@ -27,7 +27,7 @@ fn a_new_node_is_alive_for_one_timeout() {
     // The node is alive after all.
     assert_eq!(
         nodes.on_heartbeat(NODE, 7, at(9_100)),
-        Some(LivenessChange::Returned { node: NODE })
+        Some(LivenessChange::NodeRecovered { node: NODE })
     );
     assert!(!nodes.is_down(NODE));
 }

@@ -108,9 +108,9 @@ impl LeaseTiming {
             lease_ms: or(theirs.lease_ms, default.lease_ms),
             vote_promise_ms: or(theirs.vote_promise_ms, default.vote_promise_ms),
         };
-        let ours_for_them = LeaseTiming { lease_ms: theirs.lease_ms, ..self };
-        let theirs_for_us = LeaseTiming { lease_ms: self.lease_ms, ..theirs };
-        if ours_for_them.is_safe() && theirs_for_us.is_safe() {
+        let our_promise_their_lease = LeaseTiming { lease_ms: theirs.lease_ms, ..self };
+        let their_promise_our_lease = LeaseTiming { lease_ms: self.lease_ms, ..theirs };
+        if our_promise_their_lease.is_safe() && their_promise_our_lease.is_safe() {
             return Ok(());
         }
         Err(format!(

@@ -19,9 +19,9 @@ const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum WakeReason {
     /// The leader's node is down or has restarted. Holds the time of its last heartbeat.
-    Orphaned(Instant),
+    LeaderDown(Instant),
     /// A member's node is back.
-    Returned,
+    NodeRecovered,
 }
 
 /// Quiescent groups that must repeat their acknowledgement to their leader.
@@ -48,7 +48,7 @@ impl<T> MultiRaft<T> {
     pub(super) fn on_heartbeat(&mut self, from: NodeId, incarnation: u64, now: Instant) {
         if let Some(change) = self.nodes.on_heartbeat(from, incarnation, now) {
             self.node_changed(change);
-            self.wake_some(now);
+            self.wake_next_batch(now);
         }
     }
 
@@ -57,21 +57,21 @@ impl<T> MultiRaft<T> {
         let (node, orphaned, returned, restarted) = match change {
             LivenessChange::TimedOut { node, last } => (node, Some(last), false, false),
             LivenessChange::Restarted { node, last } => (node, Some(last), true, true),
-            LivenessChange::Returned { node } => (node, None, true, false),
+            LivenessChange::NodeRecovered { node } => (node, None, true, false),
         };
         for group in self.groups.values().filter(|group| group.is_quiescent()) {
             if let Some(last) = orphaned
                 && group.leader_node() == Some(node)
             {
-                self.to_wake.insert(group.id(), WakeReason::Orphaned(last));
+                self.to_wake.insert(group.id(), WakeReason::LeaderDown(last));
             } else if returned
                 // A restarted node has forgotten that its peers were quiescent, so they would
                 // campaign.
-                && (restarted || group.has_missed_member())
+                && (restarted || group.quiesced_with_member_down())
                 && group.nodes().any(|member| member == node)
             {
-                // A pending `Orphaned` reason takes precedence.
-                self.to_wake.entry(group.id()).or_insert(WakeReason::Returned);
+                // A pending `LeaderDown` reason takes precedence.
+                self.to_wake.entry(group.id()).or_insert(WakeReason::NodeRecovered);
             }
         }
     }
@@ -98,14 +98,14 @@ impl<T> MultiRaft<T> {
         }
     }
 
-    pub(super) fn wake_some(&mut self, now: Instant) {
+    pub(super) fn wake_next_batch(&mut self, now: Instant) {
         for _ in 0..self.options.wakes_per_tick {
             let Some((id, why)) = self.to_wake.pop_first() else { return };
             let context = context(&self.options, &self.nodes, &self.shared, now);
             let Some(group) = self.groups.get_mut(&id) else { continue };
             match why {
-                WakeReason::Orphaned(last) => group.wake_orphaned(last, &context),
-                WakeReason::Returned => group.wake_for_return(),
+                WakeReason::LeaderDown(last) => group.wake_on_leader_loss(last, &context),
+                WakeReason::NodeRecovered => group.wake_on_node_recovery(),
             }
             if !group.is_quiescent() {
                 self.awake.insert(id);

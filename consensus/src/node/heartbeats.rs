@@ -48,7 +48,7 @@ impl Heartbeats {
         self.liveness.lock().proof(quiesced)
     }
 
-    fn make(&self, to: &[NodeId], time_ms: u64) -> Vec<(NodeId, Beat)> {
+    fn build(&self, to: &[NodeId], time_ms: u64) -> Vec<(NodeId, Beat)> {
         self.liveness.lock().heartbeats(to, time_ms, clock::now(), &self.quiescent)
     }
 }
@@ -82,7 +82,7 @@ pub(super) async fn send_heartbeats(
         let time_ms = placement_ms(now);
         let disk_full = heartbeats.monitor.is_full();
         let pressure = heartbeats.monitor.own_pressure();
-        for (node, mut heartbeat) in heartbeats.make(&to, time_ms) {
+        for (node, mut heartbeat) in heartbeats.build(&to, time_ms) {
             pressure.attach(&mut heartbeat);
             heartbeat.vouches.push(witness.progress());
             links.send_heartbeat(node, Beat { disk_full, ..heartbeat });

@@ -94,7 +94,7 @@ impl Links {
             .entry((to, plane))
             .or_insert_with(|| {
                 let outbox = Arc::new(Outbox::default());
-                self.runtime.spawn(keep_link(
+                self.runtime.spawn(run_link(
                     outbox.clone(),
                     self.identity,
                     (to, plane),
@@ -154,7 +154,7 @@ pub(super) async fn connect(dialer: &Dialer, address: &str) -> Result<Channel, S
     Ok(dialer.connect_monitored(&endpoint, KEEPALIVE).await?.0)
 }
 
-async fn keep_link(
+async fn run_link(
     outbox: Arc<Outbox>,
     identity: NodeIdentity,
     (to, plane): (NodeId, Plane),
@@ -171,7 +171,7 @@ async fn keep_link(
             Some(address) => match connect(&addresses.dialer(), &address).await {
                 Err(error) => error,
                 Ok(channel) => {
-                    outbox.set_up(true);
+                    outbox.set_link_up(true);
                     let since = tokio::time::Instant::now();
                     let first = Frame {
                         hello: Some(identity.hello(to, plane)),
@@ -201,7 +201,7 @@ async fn keep_link(
                 }
             },
         };
-        let dropped = outbox.set_up(false);
+        let dropped = outbox.set_link_up(false);
         counters.messages_dropped.add(dropped as u64);
         unreachable(to);
         if outbox.is_closed() {

@@ -239,7 +239,7 @@ impl<T: 'static> Mailboxes<T> {
     }
 
     /// Queues an event that is dropped if the mailbox is full.
-    pub(super) fn hint(&self, group: RegionId, event: RaftEvent<T>) {
+    pub(super) fn try_notify(&self, group: RegionId, event: RaftEvent<T>) {
         let _ = self.of(group).push(WorkerMsg::Event(event), false);
     }
 
@@ -249,7 +249,7 @@ impl<T: 'static> Mailboxes<T> {
         let event = RaftEvent::RenewLease { group };
         match self.can_defer_renewals {
             true => self.of(group).push_without_wake(WorkerMsg::Event(event)),
-            false => self.hint(group, event),
+            false => self.try_notify(group, event),
         }
     }
 

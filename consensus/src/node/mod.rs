@@ -141,11 +141,11 @@ impl<T: Send + 'static> Node<T> {
         let report = Arc::new(report);
         let witness = Witness::open(&engine, options.incarnation, Arc::downgrade(&report));
         let witness = Arc::new(witness.map_err(std::io::Error::other)?);
-        runtime.spawn(witness.clone().keep_saving());
+        runtime.spawn(witness.clone().save_loop());
         let owners = Arc::downgrade(&mailboxes);
         engine.on_log_damage(Box::new(move |key| {
             if let Some((owners, group)) = owners.upgrade().zip(records::group_of(key)) {
-                owners.hint(group, RaftEvent::LogDamaged { group });
+                owners.try_notify(group, RaftEvent::LogDamaged { group });
             }
         }));
         let link_mailboxes = mailboxes.clone();
@@ -312,7 +312,7 @@ impl<T: Send + 'static> Node<T> {
 
     /// Requests a leadership transfer to another node, on a best-effort basis.
     pub fn transfer_leader(&self, group: RegionId, to: NodeId) {
-        self.mailboxes.hint(group, RaftEvent::TransferLeader { group, to });
+        self.mailboxes.try_notify(group, RaftEvent::TransferLeader { group, to });
     }
 
     /// Ends the quiescence of a group whose local replica was quarantined.

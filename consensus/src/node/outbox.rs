@@ -18,7 +18,7 @@ const CAPACITY: usize = 16_384;
 /// Maximum queued bytes.
 const CAPACITY_BYTES: usize = 64 * 1024 * 1024;
 /// Maximum number of queued messages while the link is down: enough for the elections at startup.
-const CAPACITY_DOWN: usize = 4_096;
+const CAPACITY_WHILE_DOWN: usize = 4_096;
 /// Target size of a frame in bytes.
 const FRAME_BYTES: usize = MAX_FRAME_BYTES / 4;
 /// Maximum frame size that a receiver accepts. Only a frame's last message can take it beyond
@@ -52,7 +52,7 @@ impl Outbox {
         let mut dropped = 0;
         {
             let mut queue = self.queue.lock();
-            let capacity = if queue.up { CAPACITY } else { CAPACITY_DOWN };
+            let capacity = if queue.up { CAPACITY } else { CAPACITY_WHILE_DOWN };
             let envelopes = envelopes.into_iter();
             queue.envelopes.reserve(envelopes.size_hint().0.min(capacity));
             for envelope in envelopes {
@@ -76,7 +76,7 @@ impl Outbox {
     }
 
     /// Sets the link state. Going down drops the queued messages; returns their number.
-    pub(super) fn set_up(&self, up: bool) -> usize {
+    pub(super) fn set_link_up(&self, up: bool) -> usize {
         let mut queue = self.queue.lock();
         let was_up = std::mem::replace(&mut queue.up, up);
         if was_up && !up {

@@ -34,7 +34,7 @@ fn drain(frames: &mut Frames) -> (Vec<Frame>, bool) {
 #[test]
 fn the_handshake_comes_first_and_messages_stay_in_order() {
     let outbox = Arc::new(Outbox::default());
-    outbox.set_up(true);
+    outbox.set_link_up(true);
     assert_eq!(outbox.push((0..3).map(numbered)), 0);
     assert_eq!(outbox.push((3..5).map(numbered)), 0);
     outbox.heartbeat(Beat { incarnation: 1, sequence: 1, ..Beat::default() });
@@ -57,7 +57,7 @@ fn the_handshake_comes_first_and_messages_stay_in_order() {
 #[test]
 fn the_newest_messages_are_dropped_and_counted() {
     let outbox = Arc::new(Outbox::default());
-    outbox.set_up(true);
+    outbox.set_link_up(true);
     let more = CAPACITY as u64 + 10;
     assert_eq!(outbox.push((0..more).map(numbered)), 10);
     let (all, _) = drain(&mut frames(&outbox));
@@ -70,7 +70,7 @@ fn the_newest_messages_are_dropped_and_counted() {
 #[test]
 fn bytes_are_bounded_and_frames_are_smaller() {
     let outbox = Arc::new(Outbox::default());
-    outbox.set_up(true);
+    outbox.set_link_up(true);
     let size = 1024 * 1024;
     let dropped = outbox.push((0..100).map(|_| sized(size)));
     let kept = 100 - dropped;
@@ -85,12 +85,12 @@ fn bytes_are_bounded_and_frames_are_smaller() {
 #[test]
 fn a_disconnected_outbox_buffers_little_and_a_disconnect_clears_it() {
     let outbox = Arc::new(Outbox::default());
-    let more = CAPACITY_DOWN as u64 + 1;
+    let more = CAPACITY_WHILE_DOWN as u64 + 1;
     assert_eq!(outbox.push((0..more).map(numbered)), 1);
     // Messages queued while the link was down are kept when it comes up.
-    assert_eq!(outbox.set_up(true), 0);
-    assert_eq!(outbox.set_up(false), CAPACITY_DOWN);
-    assert_eq!(outbox.set_up(false), 0);
+    assert_eq!(outbox.set_link_up(true), 0);
+    assert_eq!(outbox.set_link_up(false), CAPACITY_WHILE_DOWN);
+    assert_eq!(outbox.set_link_up(false), 0);
     assert!(drain(&mut frames(&outbox)).0.is_empty());
 }
 

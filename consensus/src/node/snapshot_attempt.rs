@@ -63,12 +63,12 @@ pub(super) async fn run(
         sender.counters.snapshots_resumed.add(1);
     }
     let total = snapshot.total_bytes;
-    sender.progressed(ticket, (sent, total));
+    sender.record_progress(ticket, (sent, total));
     let sender = Arc::clone(sender);
     let reading = background::spawn("snapshot-send", move || {
         let read = snapshot.read(from, CHUNK_BYTES, &mut |chunk, sent| {
             send(&sender, chunk, &chunks) && {
-                sender.progressed(ticket, (sent, total));
+                sender.record_progress(ticket, (sent, total));
                 true
             }
         });

@@ -18,7 +18,7 @@ use tonic::{Status, Streaming};
 
 use super::{Monitor, NodeCounters, SnapshotProgress, clock};
 use crate::snapshot::{
-    Admission, ChunkTaken, ChunkWriter, ReceiveOutcome, ReceiveRegistry, SnapshotOptions,
+    Admission, ChunkOutcome, ChunkWriter, ReceiveOutcome, ReceiveRegistry, SnapshotOptions,
     TransferPosition, TransferRequest, busy, result, resume_at,
 };
 
@@ -58,7 +58,7 @@ pub(super) struct SnapshotReceiver {
 struct ReceiverState {
     registry: ReceiveRegistry,
     /// Stop signals of the running RPCs, by transfer id.
-    stops: HashMap<String, watch::Sender<bool>>,
+    stop_signals: HashMap<String, watch::Sender<bool>>,
     closed: bool,
 }
 
@@ -90,7 +90,11 @@ impl SnapshotReceiver {
             deliver,
             monitor,
             limiter: Mutex::new(ByteLimiter::new(options.receive_mib_per_sec << 20)),
-            state: Mutex::new(ReceiverState { registry, stops: HashMap::new(), closed: false }),
+            state: Mutex::new(ReceiverState {
+                registry,
+                stop_signals: HashMap::new(),
+                closed: false,
+            }),
             ended: Notify::new(),
             closed: Condvar::new(),
         }
@@ -139,7 +143,7 @@ impl SnapshotReceiver {
         };
         let (position, ended) =
             self.receive_chunks(&request, position, stopped, chunks, responses).await;
-        self.conclude(&request, position, ended, message)
+        self.finish_rpc(&request, position, ended, message)
     }
 
     /// Acquires a receive slot. First stops and awaits any earlier RPC of the same transfer.
@@ -158,7 +162,7 @@ impl SnapshotReceiver {
                 match state.registry.admit(request.clone(), clock::now()) {
                     Admission::Resume { from, superseded: gone } => {
                         let (stop, stopped) = watch::channel(false);
-                        state.stops.insert(request.id.clone(), stop);
+                        state.stop_signals.insert(request.id.clone(), stop);
                         for id in &gone {
                             state.stop(id);
                         }
@@ -268,8 +272,9 @@ impl SnapshotReceiver {
                 return (TransferPosition::default(), ReceiveOutcome::Failed(error.to_string()));
             }
         };
-        let progressed = |at| self.state.lock().registry.progressed(&id, at, clock::now());
-        progressed(staging.position());
+        let record_progress =
+            |at| self.state.lock().registry.record_progress(&id, at, clock::now());
+        record_progress(staging.position());
         // If the RPC was cancelled, the channel is closed and no chunks follow.
         let _ = opened.send(staging.position().next);
         let taken = loop {
@@ -282,8 +287,8 @@ impl SnapshotReceiver {
                 Ok(taken) => {
                     self.counters.snapshot_chunks_received.add(1);
                     self.counters.snapshot_bytes_received.add(length);
-                    progressed(staging.position());
-                    if taken == ChunkTaken::Last {
+                    record_progress(staging.position());
+                    if taken == ChunkOutcome::Last {
                         break Ok(());
                     }
                 }
@@ -292,7 +297,7 @@ impl SnapshotReceiver {
         staging.end(taken, engine)
     }
 
-    fn conclude(
+    fn finish_rpc(
         &self,
         request: &TransferRequest,
         position: TransferPosition,
@@ -310,7 +315,7 @@ impl SnapshotReceiver {
             // Remove it under the lock, before the sender can restart under the same name.
             remove(&*self.engine, id);
         }
-        state.stops.remove(id);
+        state.stop_signals.remove(id);
         drop(state);
         self.ended.notify_waiters();
         self.closed.notify_all();
@@ -326,7 +331,7 @@ impl SnapshotReceiver {
     pub(super) fn close(&self) {
         let mut state = self.state.lock();
         state.closed = true;
-        for stop in state.stops.values() {
+        for stop in state.stop_signals.values() {
             stop.send_replace(true);
         }
         let deadline = std::time::Instant::now() + SHUTDOWN_TIMEOUT;
@@ -341,7 +346,7 @@ impl SnapshotReceiver {
 
 impl ReceiverState {
     fn stop(&self, id: &str) {
-        if let Some(stop) = self.stops.get(id) {
+        if let Some(stop) = self.stop_signals.get(id) {
             stop.send_replace(true);
         }
     }

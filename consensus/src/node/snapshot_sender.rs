@@ -104,8 +104,8 @@ impl SnapshotSender {
     }
 
     /// Records a transfer's progress as (bytes sent, estimated total).
-    pub(super) fn progressed(&self, ticket: SendTicket, bytes: (u64, u64)) {
-        self.state.lock().queue.progressed(ticket, bytes, clock::now());
+    pub(super) fn record_progress(&self, ticket: SendTicket, bytes: (u64, u64)) {
+        self.state.lock().queue.record_progress(ticket, bytes, clock::now());
     }
 
     /// Returns the running and queued transfers, in queue order.

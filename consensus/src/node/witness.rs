@@ -201,7 +201,7 @@ impl Witness {
     }
 
     /// Periodically saves the observed points, until the engine is closed.
-    pub(super) async fn keep_saving(self: Arc<Self>) {
+    pub(super) async fn save_loop(self: Arc<Self>) {
         while self.engine.strong_count() > 0 {
             tokio::time::sleep(SAVE_INTERVAL).await;
             let witness = Arc::clone(&self);

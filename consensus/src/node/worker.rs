@@ -230,13 +230,13 @@ impl<M: StateMachine> Environment<M::Token> for WorkerContext<M> {
     }
 
     fn write(&mut self, batch: WriteBatch, sync: bool) -> Result<(), EngineError> {
-        let began = clock::now();
+        let started_at = clock::now();
         if sync {
             self.engine.write_synced(batch)?;
         } else {
             self.engine.write(batch)?;
         }
-        self.counters.log_nanoseconds.add(clock::now().since(began).as_nanos() as u64);
+        self.counters.log_nanoseconds.add(clock::now().since(started_at).as_nanos() as u64);
         Ok(())
     }
 

@@ -31,7 +31,7 @@ impl IncomingTransfer {
     }
 
     /// Returns true if this transfer is actively waiting ahead of position `queue_position`.
-    pub(super) fn is_before(&self, queue_position: u64, now: Instant) -> bool {
+    pub(super) fn is_queued_ahead_of(&self, queue_position: u64, now: Instant) -> bool {
         match self.state {
             TransferState::Waiting { last_request: Some(last_request) } => {
                 self.queue_position < queue_position && now.since(last_request) < WAITER_TIMEOUT

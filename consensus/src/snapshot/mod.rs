@@ -31,7 +31,7 @@ pub use receiving::{
 };
 pub use responses::{DeliveryOutcome, busy, result, resume_at};
 pub use sending::{SendQueue, SendTask, SendTicket};
-pub use staging::{ChunkTaken, ChunkWriter};
+pub use staging::{ChunkOutcome, ChunkWriter};
 
 /// The progress of a running or queued snapshot transfer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

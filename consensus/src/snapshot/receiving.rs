@@ -213,7 +213,8 @@ impl ReceiveRegistry {
             .min();
         let queue_position = queue_position.unwrap_or(self.last_position + 1);
         let held = self.transfers.values().filter(|other| other.is_running() && !same(other));
-        let ahead = self.transfers.values().filter(|other| other.is_before(queue_position, now));
+        let ahead =
+            self.transfers.values().filter(|other| other.is_queued_ahead_of(queue_position, now));
         if held.count() + ahead.count() >= self.slots {
             self.enqueue(request, queue_position, now);
             return Admission::Busy(RETRY_AFTER);
@@ -270,7 +271,7 @@ impl ReceiveRegistry {
     }
 
     /// Records that more chunks were staged.
-    pub fn progressed(&mut self, id: &str, staged: TransferPosition, now: Instant) {
+    pub fn record_progress(&mut self, id: &str, staged: TransferPosition, now: Instant) {
         if let Some(transfer) = self.transfers.get_mut(id) {
             transfer.staged = staged;
             transfer.last_activity = now;
@@ -294,7 +295,7 @@ impl ReceiveRegistry {
                     keep: self.interrupted(id, durable, now),
                 };
             }
-            ReceiveOutcome::Finished if !self.runs(id) => {
+            ReceiveOutcome::Finished if !self.is_active(id) => {
                 Err("superseded by another transfer".to_owned())
             }
             ReceiveOutcome::Finished if deliver() => Ok(()),
@@ -337,7 +338,7 @@ impl ReceiveRegistry {
         let mut expired = Vec::new();
         self.transfers.retain(|id, transfer| {
             let staged = transfer.staged.next > 0;
-            let over = match transfer.state {
+            let is_expired = match transfer.state {
                 TransferState::Running | TransferState::Superseded => false,
                 TransferState::Waiting { last_request: Some(last_request) } if !staged => {
                     now.since(last_request) >= WAITER_TIMEOUT
@@ -346,16 +347,16 @@ impl ReceiveRegistry {
                     now.since(transfer.last_activity) >= keep
                 }
             };
-            if over && staged && transfer.state != TransferState::Finished {
+            if is_expired && staged && transfer.state != TransferState::Finished {
                 expired.push(id.clone());
             }
-            !over
+            !is_expired
         });
         expired
     }
 
     /// Returns true if the transfer still holds its slot and was not superseded.
-    fn runs(&self, id: &str) -> bool {
+    fn is_active(&self, id: &str) -> bool {
         self.transfers.get(id).is_some_and(IncomingTransfer::is_running)
     }
 
@@ -388,8 +389,8 @@ impl ReceiveRegistry {
 
     /// Returns the free space needed for `total_bytes` plus the remainder of all running transfers.
     pub fn space_needed(&self, total_bytes: u64) -> u64 {
-        let coming = self.list().into_iter().filter(|it| it.running);
-        coming
+        let in_progress = self.list().into_iter().filter(|it| it.running);
+        in_progress
             .map(|it| it.total_bytes.saturating_sub(it.bytes))
             .fold(total_bytes, u64::saturating_add)
     }

@@ -91,7 +91,7 @@ fn an_interrupted_transfer_resumes_and_keeps_its_position() {
     let mut receiver = registry(1);
     assert_eq!(receiver.admit(request("a", 1), at(0)), resume_at(0));
     assert_eq!(receiver.admit(request("b", 2), at(100)), busy());
-    receiver.progressed("a", position(7), at(200));
+    receiver.record_progress("a", position(7), at(200));
     // Only five of the seven chunks are durable.
     assert!(receiver.interrupted("a", position(5), at(300)));
     assert_eq!(receiver.admit(request("b", 2), at(400)), resume_at(0), "a is not here");
@@ -114,7 +114,7 @@ fn a_transfer_without_chunks_is_forgotten() {
 fn a_new_call_replaces_an_abandoned_one() {
     let mut receiver = registry(1);
     assert_eq!(receiver.admit(request("a", 1), at(0)), resume_at(0));
-    receiver.progressed("a", position(3), at(100));
+    receiver.record_progress("a", position(3), at(100));
     assert_eq!(receiver.admit(request("a", 1), at(200)), Admission::TakeOver);
     assert!(receiver.interrupted("a", position(3), at(300)));
     assert_eq!(receiver.admit(request("a", 1), at(300)), resume_at(3));
@@ -124,7 +124,7 @@ fn a_new_call_replaces_an_abandoned_one() {
 fn a_new_leaders_transfer_supersedes_the_old_one() {
     let mut receiver = registry(1);
     assert_eq!(receiver.admit(request("old", 1), at(0)), resume_at(0));
-    receiver.progressed("old", position(3), at(100));
+    receiver.record_progress("old", position(3), at(100));
     let superseded = vec!["old".to_owned()];
     assert_eq!(
         receiver.admit(request("new", 1), at(200)),
@@ -139,7 +139,7 @@ fn a_new_leaders_transfer_supersedes_the_old_one() {
     );
     // The old RPC ends, and its staged data is discarded.
     assert!(!receiver.interrupted("old", position(3), at(300)));
-    assert!(!receiver.runs("old") && receiver.runs("new"));
+    assert!(!receiver.is_active("old") && receiver.is_active("new"));
     // A transfer that was already interrupted is superseded too.
     assert!(receiver.interrupted("new", position(2), at(400)));
     let superseded = vec!["new".to_owned()];
@@ -190,7 +190,7 @@ fn each_end_of_a_call_has_its_outcome() {
 fn a_lost_final_response_is_repeated() {
     let mut receiver = registry(1);
     assert_eq!(receiver.admit(request("a", 1), at(0)), resume_at(0));
-    receiver.progressed("a", position(9), at(100));
+    receiver.record_progress("a", position(9), at(100));
     receiver.finished("a", at(200));
     assert_eq!(receiver.admit(request("a", 1), at(300)), Admission::Finished);
     assert_eq!(receiver.expire(at(60_199)), [""; 0]);

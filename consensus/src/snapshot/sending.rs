@@ -123,10 +123,10 @@ impl SendQueue {
         });
     }
 
-    fn stop(&mut self, unwanted: impl Fn(&SendJob) -> bool) {
+    fn stop(&mut self, should_stop: impl Fn(&SendJob) -> bool) {
         let tasks = &mut self.tasks;
         self.jobs.retain(|ticket, job| {
-            let stays = !unwanted(job);
+            let stays = !should_stop(job);
             if !stays && job.state == SendState::Running {
                 tasks.push_back(SendTask::Stop(*ticket));
             }
@@ -149,7 +149,7 @@ impl SendQueue {
     }
 
     /// Records that the receiver admitted the job or accepted a chunk. `bytes` is (sent, total).
-    pub fn progressed(&mut self, ticket: SendTicket, bytes: (u64, u64), now: Instant) {
+    pub fn record_progress(&mut self, ticket: SendTicket, bytes: (u64, u64), now: Instant) {
         if let Some(job) = self.jobs.get_mut(&ticket) {
             job.attempts = 0;
             job.progress = Some(now);

@@ -87,8 +87,8 @@ impl Sender {
         self.queue.ended(SendTicket(ticket), outcome, snapshot, at(millis))
     }
 
-    fn progressed(&mut self, ticket: u64, millis: u64) {
-        self.queue.progressed(SendTicket(ticket), (100, 1_000), at(millis));
+    fn record_progress(&mut self, ticket: u64, millis: u64) {
+        self.queue.record_progress(SendTicket(ticket), (100, 1_000), at(millis));
     }
 }
 
@@ -136,7 +136,7 @@ fn a_rejected_job_keeps_its_position() {
 fn an_interrupted_transfer_backs_off_until_it_times_out() {
     let mut sender = Sender::new(1, &[(1, 4), (2, 5)]);
     assert_eq!(sender.work(0), "r1 #1");
-    sender.progressed(1, 1_000);
+    sender.record_progress(1, 1_000);
     assert!(sender.end(1, &broken(), 2_000));
     // Meanwhile another job uses the slot.
     assert_eq!(sender.work(2_000), "r2 #2");
@@ -165,7 +165,7 @@ fn progress_resets_the_timeout() {
     for minute in 0..10 {
         let now = minute * 59_000;
         assert_eq!(sender.work(now), "r1 #1");
-        sender.progressed(1, now);
+        sender.record_progress(1, now);
         assert!(sender.end(1, &broken(), now + 10));
         assert_eq!(sender.queue.next_time(), Some(at(now + 110)), "the backoff is reset");
     }
@@ -179,7 +179,7 @@ fn a_transfer_that_cannot_resume_is_reported_to_raft() {
     assert_eq!(sender.work(0), "r1 #1");
     assert!(!sender.end(1, &broken(), 10), "the transfer had not started");
     assert_eq!(sender.work(10), "r1 not delivered, in 500, r2 #2");
-    sender.progressed(2, 20);
+    sender.record_progress(2, 20);
     sender.snapshots.clear();
     assert!(!sender.end(2, &broken(), 30), "the reader thread failed");
     assert_eq!(sender.work(30), "r2 not delivered, in 500");

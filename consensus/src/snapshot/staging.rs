@@ -23,7 +23,7 @@ pub struct ChunkWriter {
 
 /// The result of accepting a chunk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ChunkTaken {
+pub enum ChunkOutcome {
     /// More chunks follow.
     More,
     /// It was the last chunk, and the whole snapshot is verified.
@@ -76,7 +76,7 @@ impl ChunkWriter {
     /// Returns the outcome to pass to [`ChunkWriter::end`]: [`ReceiveOutcome::Interrupted`] if the
     /// chunk is out of order or was damaged in transit, so that it is resent;
     /// [`ReceiveOutcome::Failed`] if the transfer cannot succeed.
-    pub fn take(&mut self, chunk: SnapshotChunk) -> Result<ChunkTaken, ReceiveOutcome> {
+    pub fn take(&mut self, chunk: SnapshotChunk) -> Result<ChunkOutcome, ReceiveOutcome> {
         let failed = |error: EngineError| ReceiveOutcome::Failed(error.to_string());
         let next = self.position.next;
         if chunk.sequence != next || crc32fast::hash(&chunk.data) != chunk.crc {
@@ -107,12 +107,12 @@ impl ChunkWriter {
                     "snapshot digest or record count mismatch: {received_records} records of {records}"
                 )));
             }
-            return Ok(ChunkTaken::Last);
+            return Ok(ChunkOutcome::Last);
         }
         if self.position.bytes - self.durable.bytes >= self.checkpoint_bytes {
             self.checkpoint().map_err(failed)?;
         }
-        Ok(ChunkTaken::More)
+        Ok(ChunkOutcome::More)
     }
 
     fn checkpoint(&mut self) -> Result<(), EngineError> {

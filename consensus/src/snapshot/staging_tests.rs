@@ -6,7 +6,7 @@ use quorate_engine::{Cf, Direction, Engine, MemoryEngine, Reader, WriteBatch};
 use quorate_proto::wire::peer::SnapshotChunk;
 use quorate_proto::{NodeId, PeerId, RegionId};
 
-use super::{ChunkTaken, ChunkWriter};
+use super::{ChunkOutcome, ChunkWriter};
 use crate::snapshot::chunking::{ChunkIndex, Chunker};
 use crate::snapshot::{ReceiveOutcome, TransferPosition, TransferRequest};
 
@@ -39,7 +39,7 @@ fn open(engine: &MemoryEngine, expected: TransferPosition) -> ChunkWriter {
 
 fn take(writer: &mut ChunkWriter, chunks: &[SnapshotChunk]) {
     for chunk in chunks {
-        assert_eq!(writer.take(chunk.clone()), Ok(ChunkTaken::More));
+        assert_eq!(writer.take(chunk.clone()), Ok(ChunkOutcome::More));
     }
 }
 
@@ -52,7 +52,7 @@ fn a_snapshot_is_complete_with_its_last_chunk() {
     let (engine, chunks) = (MemoryEngine::new(), chunks());
     let mut writer = open(&engine, TransferPosition::default());
     take(&mut writer, &chunks[..6]);
-    assert_eq!(writer.take(chunks[6].clone()), Ok(ChunkTaken::Last));
+    assert_eq!(writer.take(chunks[6].clone()), Ok(ChunkOutcome::Last));
     assert_eq!(writer.position().records, 6);
     assert_eq!(writer.end(Ok(()), &engine).1, ReceiveOutcome::Finished);
     engine.ingest(&request().id, b"", b"").unwrap();
@@ -76,7 +76,7 @@ fn chunks_after_the_last_checkpoint_are_requested_again() {
     assert_eq!((durable.next, ended), (6, ReceiveOutcome::Interrupted("cut".to_owned())));
     let mut writer = open(&engine, durable);
     assert_eq!(writer.position(), durable);
-    assert_eq!(writer.take(chunks[6].clone()), Ok(ChunkTaken::Last));
+    assert_eq!(writer.take(chunks[6].clone()), Ok(ChunkOutcome::Last));
     assert_eq!(writer.end(Ok(()), &engine).1, ReceiveOutcome::Finished);
 }
 
@@ -111,7 +111,7 @@ fn a_damaged_chunk_is_sent_again() {
     );
     assert_eq!(writer.take(chunks[0].clone()), broken(1), "a duplicate chunk is rejected");
     take(&mut writer, &chunks[1..6]);
-    assert_eq!(writer.take(chunks[6].clone()), Ok(ChunkTaken::Last));
+    assert_eq!(writer.take(chunks[6].clone()), Ok(ChunkOutcome::Last));
 }
 
 #[test]
@@ -166,7 +166,7 @@ fn every_family_of_a_region_arrives() {
         }
         let taken = writer.take(chunk.unwrap_or_else(|| chunker.finish())).unwrap();
         next += 1;
-        if taken == ChunkTaken::Last {
+        if taken == ChunkOutcome::Last {
             break;
         }
     }

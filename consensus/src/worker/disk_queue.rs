@@ -16,7 +16,7 @@ struct MachineJob<T> {
     /// The log write that must be durable before the job starts.
     after_write: u64,
     /// Whether clients are waiting for the job.
-    is_awaited: bool,
+    has_waiting_clients: bool,
 }
 
 pub(super) struct DiskQueue<T> {
@@ -64,30 +64,30 @@ impl<T> DiskQueue<T> {
 
     /// Queues entries to apply. They join a queued batch if that lets them overtake only other
     /// entries, which belong to other groups.
-    pub(super) fn push_apply(&mut self, tasks: Vec<ApplyTask<T>>, is_awaited: bool) {
+    pub(super) fn push_apply(&mut self, tasks: Vec<ApplyTask<T>>, has_waiting_clients: bool) {
         if tasks.is_empty() {
             return;
         }
         for queued in self.machine_jobs.iter_mut().rev() {
             let DiskJob::Apply(batch) = &mut queued.job else { break };
-            if queued.is_awaited == is_awaited {
+            if queued.has_waiting_clients == has_waiting_clients {
                 return batch.extend(tasks);
             }
         }
         let job = DiskJob::Apply(tasks);
-        self.machine_jobs.push_back(MachineJob { job, after_write: 0, is_awaited });
+        self.machine_jobs.push_back(MachineJob { job, after_write: 0, has_waiting_clients });
     }
 
     /// Queues a job of the state machine that does not depend on the log.
     pub(super) fn push(&mut self, job: DiskJob<T>) {
-        self.machine_jobs.push_back(MachineJob { job, after_write: 0, is_awaited: false });
+        self.machine_jobs.push_back(MachineJob { job, after_write: 0, has_waiting_clients: false });
     }
 
     /// Queues a job of the state machine that rewrites Raft records, so that no earlier log write
     /// can overwrite its result.
     pub(super) fn push_after_writes(&mut self, job: DiskJob<T>) {
         let after_write = self.last_write;
-        self.machine_jobs.push_back(MachineJob { job, after_write, is_awaited: false });
+        self.machine_jobs.push_back(MachineJob { job, after_write, has_waiting_clients: false });
     }
 
     /// Cancels the queued removal of a staged file.
@@ -103,15 +103,15 @@ impl<T> DiskQueue<T> {
     /// Starts the most urgent job that may run now: one that clients are waiting for, then the log
     /// write, then any other.
     pub(super) fn take(&mut self, now: Instant) -> Option<DiskJob<T>> {
-        let is_awaited = self.startable_machine_job().map(|next| next.is_awaited);
-        if is_awaited != Some(true)
+        let has_waiting_clients = self.startable_machine_job().map(|next| next.has_waiting_clients);
+        if has_waiting_clients != Some(true)
             && self.log_busy_since.is_none()
             && let Some((persist, truncated)) = self.next_write.take()
         {
             self.log_busy_since = Some(now);
             return Some(DiskJob::Write(persist, truncated));
         }
-        is_awaited?;
+        has_waiting_clients?;
         self.machine_busy_since = Some(now);
         self.machine_jobs.pop_front().map(|next| next.job)
     }

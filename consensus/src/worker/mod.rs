@@ -67,7 +67,7 @@ pub enum WorkerMsg<T> {
 /// Returns the index of the worker that hosts a group. Region ids have regular gaps, because peer
 /// ids come from the same sequence, so a plain modulo could leave workers without groups.
 pub fn worker_index(group: RegionId, workers: usize) -> usize {
-    ((u64::from(crate::group::spread(group)) * workers as u64) >> 32) as usize
+    ((u64::from(crate::group::fibonacci_hash(group)) * workers as u64) >> 32) as usize
 }
 
 /// Drives a [`MultiRaft`] through turns of input, and schedules its disk jobs.

@@ -61,8 +61,9 @@ pub(super) fn order<T>(
     steps.extend((!unknown_peers.is_empty()).then_some(TurnStep::UnknownPeers(unknown_peers)));
     steps.extend(snapshots.into_iter().map(TurnStep::EnqueueSnapshot));
 
-    let is_awaited = |task: &ApplyTask<T>| task.entries.iter().any(|it| !it.tokens.is_empty());
-    let (awaited, rest): (Vec<_>, Vec<_>) = apply.into_iter().partition(is_awaited);
+    let has_waiting_clients =
+        |task: &ApplyTask<T>| task.entries.iter().any(|it| !it.tokens.is_empty());
+    let (awaited, rest): (Vec<_>, Vec<_>) = apply.into_iter().partition(has_waiting_clients);
     disk.push_apply(awaited, true);
     disk.push_apply(rest, false);
     if let Some(persist) = persist {

@@ -182,7 +182,7 @@ async fn concurrency_and_bandwidth_limits_are_enforced() {
     eventually("one node leads all groups", || groups.iter().all(|group| cluster.leads(2, *group)))
         .await;
     cluster.start_node(3).await;
-    let began = Instant::now();
+    let started_at = Instant::now();
     let (mut max_sent, mut max_received) = (0, 0);
     let done = || {
         let count = |node: u64, sending: bool| {
@@ -194,7 +194,7 @@ async fn concurrency_and_bandwidth_limits_are_enforced() {
         groups.iter().all(|group| cluster.count(3, *group) as u64 == NUMBERS)
     };
     eventually("all snapshots are installed", done).await;
-    let took = began.elapsed();
+    let took = started_at.elapsed();
     assert!(max_sent <= 2 && max_received == 1, "{max_sent} sent, {max_received} received");
     let counters = cluster.node(2).counters();
     // The sender counts a delivery slightly after the receiver has it.

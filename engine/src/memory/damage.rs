@@ -43,16 +43,18 @@ impl MemoryState {
         end: &[u8],
         direction: Direction,
     ) -> Option<(Bytes, EngineError)> {
-        let met = self.damage.iter().filter(|it| {
+        let overlapping = self.damage.iter().filter(|it| {
             it.cf == cf
                 && is_below(start, end)
                 && is_below(start, &it.end)
                 && is_below(&it.start, end)
         });
         let (damage, edge) = match direction {
-            Direction::Forward => met.min_by_key(|it| &it.start).map(|it| (it, &it.start))?,
+            Direction::Forward => {
+                overlapping.min_by_key(|it| &it.start).map(|it| (it, &it.start))?
+            }
             Direction::Reverse => {
-                met.max_by_key(|it| (it.end.is_empty(), &it.end)).map(|it| (it, &it.end))?
+                overlapping.max_by_key(|it| (it.end.is_empty(), &it.end)).map(|it| (it, &it.end))?
             }
         };
         Some((edge.clone(), read_error(damage)))

@@ -78,7 +78,7 @@ impl MemoryEngine {
             old_state.crashed = true;
         }
         state.snapshots.clear();
-        state.families.iter_mut().for_each(Versions::forget_stale);
+        state.families.iter_mut().for_each(Versions::drop_old_versions);
         let kept = keep(state.unsynced.len()).min(state.unsynced.len());
         state.number += 1;
         let number = state.number;
@@ -247,7 +247,7 @@ impl Engine for MemoryEngine {
         self.state.lock().ingest(name, &Cf::region(start, end))
     }
 
-    fn ingest_over(&self, name: &str) -> Result<(), EngineError> {
+    fn ingest_overwriting(&self, name: &str) -> Result<(), EngineError> {
         self.state.lock().ingest(name, &[])
     }
 

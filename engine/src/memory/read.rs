@@ -66,7 +66,7 @@ impl Drop for MemoryView {
             state.snapshots.remove(&self.number);
         }
         if state.snapshots.is_empty() {
-            state.families.iter_mut().for_each(Versions::forget_stale);
+            state.families.iter_mut().for_each(Versions::drop_old_versions);
         }
     }
 }

@@ -69,7 +69,7 @@ impl Versions {
     }
 
     /// Drops old versions. Called when the last snapshot is closed.
-    pub(super) fn forget_stale(&mut self) {
+    pub(super) fn drop_old_versions(&mut self) {
         for key in std::mem::take(&mut self.stale) {
             let Some(versions) = self.keys.get_mut(&key) else { continue };
             versions.drain(..versions.len() - 1);

@@ -137,10 +137,10 @@ impl BlobVerifier {
         file.read_exact_at(&mut header, 0)?;
         file.read_exact_at(&mut footer, size - FOOTER_BYTES)?;
         // The header has no checksum. After the family's id come no flags, LZ4 and no expiration.
-        let is_usual = header[..8] == MAGIC_AND_VERSION
+        let is_known_format = header[..8] == MAGIC_AND_VERSION
             && header[12..14] == [0, sst::LZ4]
             && header[14..] == [0; 16];
-        if !is_usual || footer[28..] != checksum(&footer[..28]).to_le_bytes() {
+        if !is_known_format || footer[28..] != checksum(&footer[..28]).to_le_bytes() {
             return Err(damaged("invalid header or footer".to_owned()));
         }
         Ok(Self { file, offset: HEADER_BYTES, end: size - FOOTER_BYTES })

@@ -354,7 +354,7 @@ fn restore_stall_limits(
         if files.ok().flatten().is_none_or(|files| files < L0_SLOWDOWN_FILES)
             && findings.files.values().all(|damaged| damaged.file.cf != Some(cf))
         {
-            set_stall_limits(shared, cf, STALL_LIMITS.map(|(name, usual, _)| (name, usual)))?;
+            set_stall_limits(shared, cf, STALL_LIMITS.map(|(name, normal, _)| (name, normal)))?;
             findings.lifted.remove(&cf);
             shared.stall_thresholds[cf.index()].set_lifted(false);
             // Keep `stall_error` from reporting the compactions that failed on the damage.

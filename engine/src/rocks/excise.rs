@@ -17,7 +17,7 @@ use super::sst::{self, DataBlock, SstFile};
 use super::{ffi, lost, sst_empty};
 use crate::{Cf, Damage, Direction, Engine, EngineError, Reader, RocksEngine, WriteBatch};
 
-const DURING: &str = "excising a damaged SST file";
+const OPERATION: &str = "excising a damaged SST file";
 /// Maximum attempts to rewrite a file that another compaction is using; [`REWRITE_PAUSE`] apart.
 const REWRITE_ATTEMPTS: u32 = 100;
 const REWRITE_PAUSE: Duration = Duration::from_millis(50);
@@ -48,8 +48,8 @@ impl ExcisedRanges {
             return Ok(());
         }
         let ranges = self.ranges.lock();
-        let met = ranges[since..].iter().find(|range| range.cf == cf && overlaps(range));
-        met.map_or(Ok(()), |range| Err(EngineError::unreadable(cf, range.reason.clone())))
+        let overlapping = ranges[since..].iter().find(|range| range.cf == cf && overlaps(range));
+        overlapping.map_or(Ok(()), |range| Err(EngineError::unreadable(cf, range.reason.clone())))
     }
 
     pub(super) fn add(&self, added: Vec<Damage>) {
@@ -71,7 +71,7 @@ pub(super) fn excise(engine: &RocksEngine, damage: &Damage) -> Result<(), Engine
         lost::add(engine, findings.files[&number].ranges())?;
         findings.unexplained.remove(&Some(number));
         if let Some(damaged) = findings.files.remove(&number) {
-            patch(shared, &damaged)
+            drop_damaged_part(shared, &damaged)
                 .inspect_err(|_| shared.damage.suspects.add(Some(number), &damage.reason))?;
         }
         rewrite(shared, number)?;
@@ -122,7 +122,7 @@ fn remove(engine: &RocksEngine, damaged: &DamagedFile, is_all: bool) -> Result<(
     }
     shared.damage.excised.add(ranges);
     engine.write_synced(batch)?;
-    patch(shared, damaged)?;
+    drop_damaged_part(shared, damaged)?;
     // The file is valid now. If this rewrite fails, an ordinary compaction replaces it later.
     if is_all && !rewrite(shared, file.number)? && matches!(damaged.part, DamagedPart::Whole(_)) {
         // RocksDB may still have the old file open. All keys of the range are deleted, so the files
@@ -130,30 +130,34 @@ fn remove(engine: &RocksEngine, damaged: &DamagedFile, is_all: bool) -> Result<(
         let (database, family) = (shared.database(), file.family(shared));
         let dropped = || database.delete_file_in_range_cf(family, &file.smallest, &file.largest);
         let dropped = shared.rows.clear(dropped);
-        dropped.map_err(|error| shared.poison(EngineError::from_rocks(DURING, &error)))?;
+        dropped.map_err(|error| shared.poison(EngineError::from_rocks(OPERATION, &error)))?;
     }
     Ok(())
 }
 
 /// Makes a file valid by dropping its damaged part.
-fn patch(
+fn drop_damaged_part(
     shared: &RocksShared,
     DamagedFile { file, part }: &DamagedFile,
 ) -> Result<(), EngineError> {
     match part {
-        DamagedPart::Blocks(blocks) => blank(shared, file, blocks),
+        DamagedPart::Blocks(blocks) => empty_blocks(shared, file, blocks),
         DamagedPart::Whole(_) => match sst_empty::replace(&file.path, file.number, file.size) {
             Err(error) if live_files(shared)?.contains_key(&file.number) => {
-                Err(shared.poison(EngineError::from_io(DURING, &error)))
+                Err(shared.poison(EngineError::from_io(OPERATION, &error)))
             }
             Ok(_) | Err(_) => Ok(()),
         },
     }
 }
 
-fn blank(shared: &RocksShared, file: &LiveSst, blocks: &[DataBlock]) -> Result<(), EngineError> {
+fn empty_blocks(
+    shared: &RocksShared,
+    file: &LiveSst,
+    blocks: &[DataBlock],
+) -> Result<(), EngineError> {
     let blanked =
-        SstFile::open(&file.path, file.size).and_then(|sst| sst.blank(&file.path, blocks));
+        SstFile::open(&file.path, file.size).and_then(|sst| sst.empty_blocks(&file.path, blocks));
     // A staged file can be a hard link to this one, so its checksum must be verified again.
     shared.verified().lock().clear();
     match blanked {
@@ -164,7 +168,7 @@ fn blank(shared: &RocksShared, file: &LiveSst, blocks: &[DataBlock]) -> Result<(
             let reason = format!("{}: {error}", file.path.display());
             Err(EngineError::unreadable(file.cf.unwrap_or(Cf::Meta), reason))
         }
-        Err(error) => Err(shared.poison(EngineError::from_io(DURING, &error))),
+        Err(error) => Err(shared.poison(EngineError::from_io(OPERATION, &error))),
     }
 }
 
@@ -212,7 +216,7 @@ pub(super) fn copy_forward(
     engine.sync()?;
     let damaged = DamagedFile { file: file.clone(), part: DamagedPart::Blocks(blocks.to_vec()) };
     shared.damage.excised.add(damaged.ranges());
-    blank(shared, file, blocks)?;
+    empty_blocks(shared, file, blocks)?;
     rewrite(shared, file.number)?;
     Ok(true)
 }

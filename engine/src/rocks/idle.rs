@@ -47,7 +47,7 @@ struct WriteActivity {
     /// Calls since reclaimable space was last estimated.
     calls_since_pass: u32,
     /// True once the SST files have been searched for data deleted before the last restart.
-    has_probed: bool,
+    has_scanned_ssts: bool,
 }
 
 /// A key range that holds only deleted data.
@@ -85,12 +85,12 @@ pub(super) fn maintain(
     let collecting = blob_gc::adjust(engine, is_idle, free_bytes);
     activity.calls_since_pass = activity.calls_since_pass.saturating_add(1);
     let is_due = is_idle && activity.calls_since_pass >= QUIET_CALLS;
-    let has_work = !activity.has_probed || shared.idle.deletions.lock().changed;
+    let has_work = !activity.has_scanned_ssts || shared.idle.deletions.lock().changed;
     if !is_due || !has_work || has_old_snapshot(engine) {
         return collecting;
     }
     activity.calls_since_pass = 0;
-    let probe = !mem::replace(&mut activity.has_probed, true);
+    let probe = !mem::replace(&mut activity.has_scanned_ssts, true);
     let Deletions { families, .. } = mem::take(&mut *shared.idle.deletions.lock());
     let mut result = collecting;
     for (cf, deletions) in Cf::ALL.into_iter().zip(families) {

@@ -40,8 +40,8 @@ impl LostRanges {
             return Ok(());
         }
         let ranges = self.ranges.read();
-        let met = ranges.iter().find(|range| range.cf == cf && overlaps(range));
-        met.map_or(Ok(()), |range| Err(EngineError::unreadable(cf, range.reason.clone())))
+        let overlapping = ranges.iter().find(|range| range.cf == cf && overlaps(range));
+        overlapping.map_or(Ok(()), |range| Err(EngineError::unreadable(cf, range.reason.clone())))
     }
 
     fn set(&self, ranges: Vec<Damage>) {

@@ -127,7 +127,7 @@ struct SyncState {
     file: SyncedFile,
     chain: SyncChain,
     /// Number of calls of `sync` covered by the last fsync.
-    served: u64,
+    covered_calls: u64,
     readahead: LogReadahead,
 }
 
@@ -182,7 +182,12 @@ impl RocksEngine {
             recovered_errors: AtomicU64::new(0),
             poison: OnceLock::new(),
             sync_calls: AtomicU64::new(0),
-            syncing: Mutex::new(SyncState { file, chain: opened.chain, served: 0, readahead }),
+            syncing: Mutex::new(SyncState {
+                file,
+                chain: opened.chain,
+                covered_calls: 0,
+                readahead,
+            }),
             recovered_sync: opened.chain.number,
             durable_sync: AtomicU64::new(opened.chain.number),
             batches: AtomicU64::new(0),
@@ -276,14 +281,14 @@ impl RocksShared {
     /// Writes the batch, then makes it and everything before it durable.
     fn write_synced(&self, batch: &WriteBatch, syncing: &mut SyncState) -> Result<(), EngineError> {
         // All callers of `sync` so far have completed their writes, so this fsync covers them.
-        let served = self.sync_calls.load(Ordering::Acquire);
+        let covered_calls = self.sync_calls.load(Ordering::Acquire);
         self.write(batch, Some(&syncing.chain))?;
         self.database
             .flush_wal(true)
             .map_err(|error| self.poison(EngineError::from_rocks("syncing the log", &error)))?;
         syncing.file.set(syncing.chain.advance());
         self.durable_sync.store(syncing.chain.number, Ordering::Release);
-        syncing.served = served;
+        syncing.covered_calls = covered_calls;
         self.syncs.fetch_add(1, Ordering::Relaxed);
         syncing.readahead.synced(self.database.path(), self.logged_bytes.load(Ordering::Relaxed));
         Ok(())
@@ -310,7 +315,7 @@ impl Engine for RocksEngine {
     fn sync(&self) -> Result<(), EngineError> {
         let call = self.shared.sync_calls.fetch_add(1, Ordering::AcqRel) + 1;
         let mut syncing = self.shared.syncing.lock();
-        if syncing.served >= call {
+        if syncing.covered_calls >= call {
             return Ok(());
         }
         self.shared.write_synced(&WriteBatch::new(), &mut syncing)
@@ -361,7 +366,7 @@ impl Engine for RocksEngine {
         ingest::ingest(self, name, &Cf::region(start, end))
     }
 
-    fn ingest_over(&self, name: &str) -> Result<(), EngineError> {
+    fn ingest_overwriting(&self, name: &str) -> Result<(), EngineError> {
         ingest::ingest(self, name, &[])
     }
 

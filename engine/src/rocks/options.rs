@@ -150,7 +150,7 @@ impl RocksOptions {
     }
 
     pub(super) fn families(&self, cache: &Cache) -> Vec<ColumnFamilyDescriptor> {
-        let mut families = vec![ColumnFamilyDescriptor::new(DEFAULT_FAMILY, self.small(cache))];
+        let mut families = vec![ColumnFamilyDescriptor::new(DEFAULT_FAMILY, self.metadata(cache))];
         for cf in Cf::ALL {
             families.push(ColumnFamilyDescriptor::new(cf.name(), self.family(cf, cache)));
         }
@@ -160,10 +160,10 @@ impl RocksOptions {
     pub(super) fn family(&self, cf: Cf, cache: &Cache) -> Options {
         let mut options = match cf {
             Cf::Raft => self.raft(cache),
-            Cf::Meta => self.with_insert_hints(self.small(cache)),
+            Cf::Meta => self.with_insert_hints(self.metadata(cache)),
             // Lookups in these families usually hit.
             Cf::Data | Cf::Value | Cf::Journal => self.data(cache),
-            Cf::Lock | Cf::Rollback => self.mostly_missing(cache),
+            Cf::Lock | Cf::Rollback => self.miss_optimized(cache),
             Cf::Write => self.versions(cache),
         };
         options.set_target_file_size_base(self.file_bytes());
@@ -273,7 +273,7 @@ impl RocksOptions {
     /// Options for metadata: a few hundred bytes per region, constantly overwritten. The memtable
     /// is still full-sized, because every write adds an applied index, and one full memtable
     /// flushes all column families.
-    fn small(&self, cache: &Cache) -> Options {
+    fn metadata(&self, cache: &Cache) -> Options {
         let mut options = family();
         options.set_write_buffer_size((self.memtable_bytes / 2).max(1 << 20));
         options.set_max_write_buffer_number(3);
@@ -293,7 +293,7 @@ impl RocksOptions {
     }
 
     /// Options for families whose lookups mostly miss: Bloom filters in every level.
-    fn mostly_missing(&self, cache: &Cache) -> Options {
+    fn miss_optimized(&self, cache: &Cache) -> Options {
         let mut options = family();
         options.set_write_buffer_size((self.memtable_bytes / 4).max(1 << 20));
         options.set_max_write_buffer_number(4);

@@ -210,8 +210,9 @@ impl Reader for RocksEngine {
     }
 }
 
-/// Returns options that read only from memtables and the block cache. A cache miss fails the read as
-/// incomplete and does not load the block. The last level has no filters, so absent keys miss as often as present ones.
+/// Returns options that read only from memtables and the block cache. A cache miss fails the read
+/// as incomplete and does not load the block. The last level has no filters, so absent keys miss as
+/// often as present ones.
 pub(super) fn cache_only_options() -> ReadOptions {
     let mut options = ReadOptions::default();
     options.set_read_tier(ReadTier::BlockCache);
@@ -305,8 +306,8 @@ fn scan(
         options.set_iterate_lower_bound(start);
     }
     if cf == Cf::Write {
-        let is_one = direction == Direction::Forward && is_one_key(start, end);
-        options.set_total_order_seek(!is_one);
+        let is_point_read = direction == Direction::Forward && is_one_key(start, end);
+        options.set_total_order_seek(!is_point_read);
     }
     let mut cursor = view.shared.database().raw_iterator_cf_opt(&view.shared.family(cf), options);
     match direction {

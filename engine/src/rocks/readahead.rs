@@ -22,7 +22,7 @@ pub(super) const RECORD_HEADER: u64 = 11;
 const STEP: u64 = 128 << 10;
 /// Readahead distance. With small batches the estimated position lags by at most one step, and the
 /// next check is one step later.
-const AHEAD: u64 = 4 * STEP;
+const DISTANCE: u64 = 4 * STEP;
 /// Minimum fsyncs per [`STEP`] for readahead to be used. With fewer, most pages are overwritten
 /// completely and need not be read.
 const MIN_SYNCS_PER_STEP: u64 = 16;
@@ -72,7 +72,7 @@ impl LogReadahead {
             return 0..0;
         }
         let at = (logged - self.file_start) / STEP * STEP;
-        std::mem::replace(&mut self.requested, at + AHEAD).max(at)..at + AHEAD
+        std::mem::replace(&mut self.requested, at + DISTANCE).max(at)..at + DISTANCE
     }
 
     /// Finds the current WAL file. Lists the directory, which may be large, only if the known file
@@ -121,14 +121,14 @@ mod tests {
     #[test]
     fn the_newest_wal_is_prefetched_once_while_syncs_are_small() {
         let dir = tempfile::tempdir().unwrap();
-        let (mut ahead, mut logged) = (LogReadahead::default(), 0);
+        let (mut readahead, mut logged) = (LogReadahead::default(), 0);
         // Writes one step to a file with `syncs` fsyncs. Returns the prefetched steps.
         let mut write = |name: &str, syncs: u64| {
             let file = File::create(dir.path().join(name)).unwrap();
             file.set_modified(SystemTime::UNIX_EPOCH + Duration::from_secs(logged)).unwrap();
             let sync = |_| {
                 logged += STEP / syncs;
-                ahead.next_range(dir.path(), logged).step_by(STEP as usize).map(|at| at / STEP)
+                readahead.next_range(dir.path(), logged).step_by(STEP as usize).map(|at| at / STEP)
             };
             (0..syncs).flat_map(sync).collect::<Vec<_>>()
         };
@@ -138,6 +138,6 @@ mod tests {
         assert_eq!(write("999999.log", 16), [13, 14, 15, 16]);
         (0..19).for_each(|_| assert_eq!(write("1000000.log", 8), [0; 0]));
         assert_eq!(write("1000000.log", 64), [20, 21, 22, 23], "found late, at the right offset");
-        assert_eq!(ahead.file, dir.path().join("1000000.log"));
+        assert_eq!(readahead.file, dir.path().join("1000000.log"));
     }
 }

@@ -34,7 +34,7 @@ pub(super) fn scrub(engine: &RocksEngine, budget_bytes: u64) -> Result<ScrubStep
         files.extend(damage::live_files(shared)?.into_values().rev());
         *blobs = blob::list_all(shared)?;
     }
-    let (mut bytes, mut has_found) = (0, false);
+    let (mut bytes, mut found_damage) = (0, false);
     while bytes < budget_bytes
         && let Some(file) = files.last()
     {
@@ -44,7 +44,7 @@ pub(super) fn scrub(engine: &RocksEngine, budget_bytes: u64) -> Result<ScrubStep
             // A file that a compaction has removed also ends up here; `examine` ignores it.
             Err(error) if sst::is_damage(&error) => {
                 shared.damage.suspects.add(Some(file.number), &error.to_string());
-                has_found = true;
+                found_damage = true;
             }
             Err(error) => warn!(path = %file.path.display(), %error, "cannot scrub an SST file"),
         }
@@ -59,14 +59,14 @@ pub(super) fn scrub(engine: &RocksEngine, budget_bytes: u64) -> Result<ScrubStep
             Ok(true) => {}
             Err(error) if sst::is_damage(&error) => {
                 shared.damage.suspects.add_blob_file(file.number);
-                has_found = true;
+                found_damage = true;
             }
             Err(error) => warn!(path = %file.path.display(), %error, "cannot scrub a blob file"),
         }
         *open_blob = None;
         blobs.pop();
     }
-    if has_found {
+    if found_damage {
         damage::examine(engine, &mut shared.damage.findings.lock())?;
         // Another thread may have examined the file first and poisoned the engine.
         shared.writable()?;

@@ -141,7 +141,7 @@ impl SstFile {
 
     /// Durably overwrites data blocks with valid empty ones of the same size. It writes in place,
     /// because RocksDB holds the file open. A torn write leaves the block damaged, as it was.
-    pub(super) fn blank(&self, path: &Path, blocks: &[DataBlock]) -> io::Result<()> {
+    pub(super) fn empty_blocks(&self, path: &Path, blocks: &[DataBlock]) -> io::Result<()> {
         let file = OpenOptions::new().write(true).open(path)?;
         for DataBlock { handle, .. } in blocks {
             // RocksDB treats a block with zero restart points as empty, whatever its size.

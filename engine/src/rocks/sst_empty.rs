@@ -85,8 +85,11 @@ fn varint(number: u64) -> Vec<u8> {
 }
 
 fn base36(number: u64, digits: u32) -> Vec<u8> {
-    let digit = |place| (number / 36_u64.pow(place) % 36) as usize;
-    (0..digits).rev().map(|place| b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZ"[digit(place)]).collect()
+    let digit = |position| (number / 36_u64.pow(position) % 36) as usize;
+    (0..digits)
+        .rev()
+        .map(|position| b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZ"[digit(position)])
+        .collect()
 }
 
 /// Concatenates the records of a MANIFEST without their headers (checksum, length, type).

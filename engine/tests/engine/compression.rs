@@ -27,7 +27,7 @@ fn stored_bytes(count: u32, noisy: u32) -> u64 {
         stage.add(Cf::Data, &number.to_be_bytes(), &value(number)).unwrap();
     }
     assert_eq!(stage.finish().unwrap().entries, u64::from(count));
-    engine.ingest_over("file").unwrap();
+    engine.ingest_overwriting("file").unwrap();
     for number in 0..count {
         assert_eq!(engine.get(Cf::Data, &number.to_be_bytes()).unwrap().unwrap(), value(number));
     }

@@ -199,7 +199,7 @@ fn an_ingestion_fails_on_damage_and_succeeds_after_the_excision() {
     let mut stage = engine.stage("copy").unwrap();
     stage.put(&lost, b"new").unwrap();
     stage.finish().unwrap();
-    assert_damaged(engine.ingest_over("copy"));
+    assert_damaged(engine.ingest_overwriting("copy"));
     assert_damaged(engine.ingest("copy", &damage.start, &damage.end));
     engine.excise(&damage).unwrap();
     engine.ingest("copy", b"", b"").unwrap();

@@ -35,7 +35,7 @@ fn seeded_damage_is_refused_or_harmless() {
     let mut stage = engine.stage("file").unwrap();
     stage.put(b"ingested", b"ingested").unwrap();
     stage.finish().unwrap();
-    engine.ingest_over("file").unwrap();
+    engine.ingest_overwriting("file").unwrap();
     put(&engine, "d");
     drop(engine);
     let files = names(dir.path());

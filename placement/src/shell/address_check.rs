@@ -43,12 +43,14 @@ pub(crate) async fn check_address(
     let known = start.me.address.clone();
     let advertised = Some(&config.advertise)
         .filter(|advertised| !advertised.is_empty() && **advertised != known);
-    if advertised.is_none() && is_here(&known, bound) {
+    if advertised.is_none() && is_own_address(&known, bound) {
         return Ok(start);
     }
     let connected = timeout(RPC_TIMEOUT, TcpStream::connect(&known)).await;
     let probe = match connected {
-        Ok(Ok(_)) if !is_here(&known, bound) && is_duplicate_running(&start, dialer).await => {
+        Ok(Ok(_))
+            if !is_own_address(&known, bound) && is_duplicate_running(&start, dialer).await =>
+        {
             AddressProbe::SameMember
         }
         Ok(Ok(_)) => AddressProbe::Other,
@@ -89,7 +91,7 @@ pub(crate) async fn check_address(
 }
 
 /// Returns true if `address` can only refer to this process, which has bound its port.
-fn is_here(address: &str, bound: SocketAddr) -> bool {
+fn is_own_address(address: &str, bound: SocketAddr) -> bool {
     let is_ours = |one: &SocketAddr| {
         one.port() == bound.port()
             && (one.ip() == bound.ip()

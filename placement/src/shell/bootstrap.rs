@@ -78,8 +78,8 @@ pub(crate) async fn bootstrap(
 ) -> Result<(), PlacementError> {
     let dir = disk::pending_dir_id(engine.as_ref(), &config.data)?;
     let fingerprint = disk::fingerprint(group);
-    let asker = BootstrapMember { me: NodeId(config.id), dir_id: dir, fingerprint };
-    let Some(me) = group.iter().find(|member| member.id == asker.me) else { return Ok(()) };
+    let local_member = BootstrapMember { me: NodeId(config.id), dir_id: dir, fingerprint };
+    let Some(me) = group.iter().find(|member| member.id == local_member.me) else { return Ok(()) };
     // This context only backs the services: there is no leader, and nothing is replicated.
     let state = ClusterState::load(&**engine)?;
     let local = start::local(config, me, group, fingerprint);
@@ -94,7 +94,7 @@ pub(crate) async fn bootstrap(
     let own = DataDirIds::from([(me.id, dir)]);
     let service = BootstrapService(response(me.id, fingerprint, false, &own));
     let dir_name = config.data.display().to_string();
-    let outcome = asker.poll_members(sockets.security.dialer(), group, &dir_name);
+    let outcome = local_member.poll_members(sockets.security.dialer(), group, &dir_name);
     let outcome = server::serve_until(outcome, config, engine, &cluster, service, sockets).await?;
     disk::init(engine.as_ref(), me.id, group, &outcome?)?;
     Ok(())

@@ -47,8 +47,8 @@ impl DiskLatency for ConditionsService {
 }
 
 /// Reports this member's conditions to the leader. Never returns.
-pub(super) async fn keep_reporting(cluster: Arc<ServiceContext>, monitor: Arc<Monitor>) {
-    monitor.keep_reporting(|report| send(&cluster, report, true)).await;
+pub(super) async fn report_loop(cluster: Arc<ServiceContext>, monitor: Arc<Monitor>) {
+    monitor.report_loop(|report| send(&cluster, report, true)).await;
 }
 
 /// Reports a fatal engine error to the other members, since the local log is no longer writable.

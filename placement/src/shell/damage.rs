@@ -34,12 +34,12 @@ pub(super) async fn watch(
         let Ok((found, repaired)) = tokio::task::spawn_blocking(poll).await else { return };
         let Some((cluster, node)) = cluster.upgrade().zip(node.upgrade()) else { return };
         node.monitor().report_repairs(repaired);
-        act(cluster, node, found.first().map(|damage| damage.reason.as_str()), round);
+        handle_damage(cluster, node, found.first().map(|damage| damage.reason.as_str()), round);
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-fn act(
+fn handle_damage(
     cluster: Arc<ServiceContext>,
     node: Arc<Node<ProposalToken>>,
     damage: Option<&str>,
@@ -65,13 +65,14 @@ fn act(
         node.wake(GROUP);
     }
     let progress = local.view.replication().map_or(Vec::new(), |status| status.peers);
-    let text = problem.map(|problem| format!("{problem} and {}", remedy(&voters, &progress)));
+    let text =
+        problem.map(|problem| format!("{problem} and {}", repair_advice(&voters, &progress)));
     node.monitor().set_damage("files", text);
 }
 
 /// Describes how a damaged member is repaired, given the other voters. Only the leader has their
 /// `progress`, so only it can tell that none of them is intact.
-fn remedy(voters: &[NodeId], progress: &[PeerProgress]) -> &'static str {
+fn repair_advice(voters: &[NodeId], progress: &[PeerProgress]) -> &'static str {
     let needs_snapshot =
         |voter: &NodeId| progress.iter().any(|it| it.peer.0 == voter.0 && it.snapshot);
     if voters.is_empty() {
@@ -101,11 +102,11 @@ mod tests {
                 stalled: false,
                 unresponsive_since: None,
             });
-            remedy(&[NodeId(2), NodeId(3)], &progress)
+            repair_advice(&[NodeId(2), NodeId(3)], &progress)
         };
         assert!(advice([true, true]).contains("do not restart"));
         assert!(advice([true, false]).starts_with("waits"));
-        assert!(remedy(&[NodeId(2)], &[]).starts_with("waits"));
-        assert!(remedy(&[], &[]).contains("recover placement"));
+        assert!(repair_advice(&[NodeId(2)], &[]).starts_with("waits"));
+        assert!(repair_advice(&[], &[]).contains("recover placement"));
     }
 }

@@ -88,7 +88,7 @@ pub(crate) fn open(
         }
         Some(known) => known.initial_members,
         None => {
-            must_be_empty(engine.as_ref(), dir)?;
+            check_empty(engine.as_ref(), dir)?;
             // A single-member group also gets a directory id, so that a restart with an empty disk
             // is recognized as a different group.
             let dir_ids = match group.len() {
@@ -171,7 +171,7 @@ pub(crate) fn init_joining(
     dir: &Path,
     joined: &JoinedMember,
 ) -> Result<(), PlacementError> {
-    must_be_empty(engine, dir)?;
+    check_empty(engine, dir)?;
     let mut batch = joined_batch(NodeId(0), joined, &[]);
     batch.delete(Cf::Meta, DATA_DIR_IDS);
     Ok(engine.write_synced(batch)?)
@@ -221,13 +221,13 @@ fn joined_batch(member: NodeId, joined: &JoinedMember, members: &[PlacementMembe
 }
 
 fn is_same_group(one: &[PlacementMember], other: &[PlacementMember]) -> bool {
-    let places = |group: &[PlacementMember]| -> Vec<(NodeId, String)> {
+    let ids_and_addresses = |group: &[PlacementMember]| -> Vec<(NodeId, String)> {
         group.iter().map(|member| (member.id, member.address.clone())).collect()
     };
-    places(one) == places(other)
+    ids_and_addresses(one) == ids_and_addresses(other)
 }
 
-fn must_be_empty(engine: &dyn Engine, dir: &Path) -> Result<(), PlacementError> {
+fn check_empty(engine: &dyn Engine, dir: &Path) -> Result<(), PlacementError> {
     match is_empty(engine)? {
         true => Ok(()),
         false => Err(PlacementError::ForeignFolder { folder: dir.display().to_string() }),
@@ -253,7 +253,7 @@ pub(super) fn is_empty(engine: &dyn Engine) -> Result<bool, EngineError> {
 /// # Errors
 /// Fails if the directory is not empty or is damaged.
 pub(crate) fn pending_dir_id(engine: &dyn Engine, dir: &Path) -> Result<u64, PlacementError> {
-    must_be_empty(engine, dir)?;
+    check_empty(engine, dir)?;
     if let Some(number) = dir_ids(engine, dir)?.values().next() {
         return Ok(*number);
     }

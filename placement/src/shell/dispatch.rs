@@ -85,14 +85,14 @@ async fn regions(cluster: &ServiceContext, caller: &Caller) -> Response<Body> {
     };
     let leader = cluster.with_driver(|driver, state, _| driver.leader(state));
     let elsewhere = leader.filter(|leader| leader.id != cluster.local.me.id);
-    let there = elsewhere.and_then(|leader| {
+    let leader_url = elsewhere.and_then(|leader| {
         HeaderValue::try_from(format!("{}://{}{REGIONS}", scheme(caller), leader.address)).ok()
     });
     let message = format!("{}\n", refused.message());
-    match there {
-        Some(there) => {
+    match leader_url {
+        Some(leader_url) => {
             let mut page = text(StatusCode::TEMPORARY_REDIRECT, message);
-            page.headers_mut().insert(header::LOCATION, there);
+            page.headers_mut().insert(header::LOCATION, leader_url);
             page
         }
         None => text(StatusCode::SERVICE_UNAVAILABLE, message),

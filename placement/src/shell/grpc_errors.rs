@@ -7,7 +7,7 @@ use crate::core::driver::{KnownGroup, MemberResponse, PlacementRefusal, RefusalK
 /// Metadata key for the leader's address in an error.
 const LEADER_HINT: &str = "quorate-leader";
 /// Metadata key for the address that a follower has on record for the requesting member.
-const KNOWN_AT: &str = "quorate-known-at";
+const RECORDED_ADDRESS: &str = "quorate-known-at";
 /// Metadata key for the follower's [`KnownGroup`], encoded as three numbers.
 const KNOWN_GROUP: &str = "quorate-known-group";
 
@@ -29,7 +29,7 @@ impl From<PlacementRefusal> for Status {
         let known_group = refusal.known_group.map(encode_group);
         for (key, value) in [
             (LEADER_HINT, refusal.leader),
-            (KNOWN_AT, recorded_address),
+            (RECORDED_ADDRESS, recorded_address),
             (KNOWN_GROUP, known_group),
         ] {
             if let Some(Ok(value)) = value.map(|value| value.parse()) {
@@ -85,7 +85,7 @@ pub(crate) fn from_status<A>(status: &Status, own: &str) -> MemberResponse<A> {
         | Code::Unauthenticated => RefusalKind::Unavailable,
     };
     let sent = |key| Some(status.metadata().get(key)?.to_str().ok()?.to_owned());
-    let recorded_address = Some(sent(KNOWN_AT).unwrap_or_else(|| own.to_owned()));
+    let recorded_address = Some(sent(RECORDED_ADDRESS).unwrap_or_else(|| own.to_owned()));
     MemberResponse::Refused(PlacementRefusal {
         leader: sent(LEADER_HINT),
         recorded_address,

@@ -19,7 +19,7 @@ use tonic::{Request, Response};
 
 use super::GrpcResult;
 use super::context::ServiceContext;
-use crate::core::driver::requests::key_lookup::{FormHints, KeyForm};
+use crate::core::driver::requests::key_lookup::{EncodingHints, KeyEncoding};
 
 const RAW: u32 = 1;
 const MEMCOMPARABLE: u32 = 1 << 1;
@@ -34,29 +34,29 @@ pub(super) fn is_sdk<R>(request: &Request<R>) -> bool {
 
 /// Returns the key form for the response to a lookup of `keys`, and records what they reveal about
 /// the connection. Every call that returns regions to a client gets its form here.
-pub(super) fn key_form<'k, R>(
+pub(super) fn key_encoding<'k, R>(
     cluster: &ServiceContext,
     request: &Request<R>,
     keys: impl IntoIterator<Item = &'k [u8]>,
-) -> KeyForm {
+) -> KeyEncoding {
     if is_sdk(request) {
         // The SDK rounds region boundaries itself.
-        return KeyForm::Plain;
+        return KeyEncoding::Plain;
     }
     let note = request.extensions().get::<Caller>().map(|caller| &caller.note);
     let state = note.map_or(0, |note| note.load(Relaxed));
-    let hints = FormHints {
+    let hints = EncodingHints {
         raw: state & RAW != 0,
         memcomparable: state & MEMCOMPARABLE != 0,
         decodes: state & DECODES != 0,
         connection: state >> FLAG_BITS,
         tags: cluster.state.read().cluster().is_some_and(|it| it.version >= TAGS_SINCE),
     };
-    let mut form = keys.into_iter().fold(KeyForm::Guessed(hints), KeyForm::after);
+    let mut form = keys.into_iter().fold(KeyEncoding::Guessed(hints), KeyEncoding::after);
     let Some(note) = note else { return form };
     let flags = match &mut form {
-        KeyForm::Plain => RAW,
-        KeyForm::Guessed(hints) => {
+        KeyEncoding::Plain => RAW,
+        KeyEncoding::Guessed(hints) => {
             if hints.connection == 0 && hints.rounds() {
                 hints.connection = cluster.connections.number(note);
             }
@@ -69,7 +69,7 @@ pub(super) fn key_form<'k, R>(
 
 /// Records that the connection has requested a timestamp or a keyspace. Raw API V1 clients do
 /// neither.
-pub(super) fn note_decoder(caller: &Caller) {
+pub(super) fn mark_as_decoding_client(caller: &Caller) {
     caller.note.fetch_or(DECODES, Relaxed);
 }
 

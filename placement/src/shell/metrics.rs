@@ -17,7 +17,7 @@ use crate::core::leader::availability::SILENT;
 
 /// Event kinds used by alerts. They are exported at 0, so that the first event shows as an
 /// increase.
-const ALERTED: [&str; 7] = [
+const ALERT_EVENT_KINDS: [&str; 7] = [
     "damage-found",
     "data-damaged",
     "disk-failed",
@@ -52,7 +52,7 @@ pub(crate) struct EventCounter(Mutex<EventCounts>);
 impl Metric for EventCounter {
     fn write(&self, page: &mut Exposition, name: &str, help: &str) {
         let mut kinds = self.0.lock().kinds.clone();
-        for kind in ALERTED {
+        for kind in ALERT_EVENT_KINDS {
             kinds.entry(kind.to_owned()).or_default();
         }
         let mut family = page.labeled_counter(name, help);

@@ -194,7 +194,7 @@ async fn member(
 
     let driver_task = tokio::spawn(drive(Arc::clone(&cluster), event_rx));
     let monitor = Arc::clone(node.monitor());
-    let reports = tokio::spawn(conditions::keep_reporting(Arc::clone(&cluster), monitor));
+    let reports = tokio::spawn(conditions::report_loop(Arc::clone(&cluster), monitor));
     let pages =
         pages::MemberPages { cluster: Arc::clone(&cluster), engine: Arc::clone(&engine), extra };
     let pages = Arc::new(pages);
@@ -211,7 +211,7 @@ async fn member(
             None => std::future::pending().await,
         }
     });
-    let tuning = tuning::MemberTuning {
+    let tuning = tuning::DynamicSettings {
         cluster: Arc::clone(&cluster),
         engine: rocks,
         monitor: Arc::clone(node.monitor()),

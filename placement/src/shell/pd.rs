@@ -19,7 +19,7 @@ use tonic::{Request, Response, Status, Streaming};
 use super::GrpcResult;
 use super::context::ServiceContext;
 use super::forward::Upstream;
-use super::key_forms::{is_sdk, key_form, note_decoder};
+use super::key_forms::{is_sdk, key_encoding, mark_as_decoding_client};
 use super::server::shutdown_signal;
 use crate::core::driver::PlacementRefusal;
 use crate::core::driver::requests::key_lookup::{ByKey, Lookup};
@@ -96,7 +96,7 @@ impl Pd for PdService {
         request: Request<pdpb::GetRegionByIdRequest>,
     ) -> GrpcResult<pdpb::GetRegionResponse> {
         self.0.metrics.lookups.add(1);
-        let form = key_form(&self.0, &request, []);
+        let form = key_encoding(&self.0, &request, []);
         self.0.handle(request.map(|request| Lookup { request, form })).await
     }
 
@@ -242,7 +242,7 @@ fn report_protocol_version<'a>(
 
 /// Attaches the connection's key form to a request.
 fn lookup<R: ByKey>(cluster: &ServiceContext, request: Request<R>) -> Request<Lookup<R>> {
-    let form = key_form(cluster, &request, [request.get_ref().key()]);
+    let form = key_encoding(cluster, &request, [request.get_ref().key()]);
     request.map(|request| Lookup { request, form })
 }
 
@@ -269,7 +269,7 @@ async fn next_query(
         .add((query.keys.len() + query.prev_keys.len() + query.ids.len()) as u64);
     // The response lists each region once, so one key form applies to the whole request.
     let keys = query.keys.iter().chain(&query.prev_keys);
-    let form = key_form(cluster, opened, keys.map(|key| &key[..]));
+    let form = key_encoding(cluster, opened, keys.map(|key| &key[..]));
     Ok(Some(cluster.execute(Lookup { request: query, form }).await?.into()))
 }
 
@@ -292,7 +292,7 @@ async fn serve_tso(
         let batch = batch.into_iter().collect::<Result<Vec<_>, _>>()?;
         // Record the timestamp request per batch, not when the stream opens: raw clients open it
         // too, but send nothing.
-        note_decoder(caller);
+        mark_as_decoding_client(caller);
         let counts: Vec<u64> = batch.iter().map(|request| u64::from(request.count)).collect();
         let given = counts.iter().sum();
         let timestamps = cluster.execute(Timestamps(counts)).await?;

@@ -241,8 +241,8 @@ async fn confirm_membership(
         &sockets.security,
     );
     // Dropping the set aborts the task on every return path.
-    let mut driving = JoinSet::new();
-    driving.spawn(drive(Arc::clone(&cluster), event_rx));
+    let mut driver_tasks = JoinSet::new();
+    driver_tasks.spawn(drive(Arc::clone(&cluster), event_rx));
     let mut membership = cluster.membership.subscribe();
     let mut entered = std::pin::pin!(async {
         tokio::select! {

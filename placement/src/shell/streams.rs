@@ -57,12 +57,13 @@ mod tests {
     #[test]
     fn orders_go_to_the_newest_stream() {
         let (streams, store) = (Streams::default(), StoreId(1));
-        let [(older, mut by_older), (newer, mut by_newer)] = [mpsc::channel(1), mpsc::channel(1)];
+        let [(older, mut older_receiver), (newer, mut newer_receiver)] =
+            [mpsc::channel(1), mpsc::channel(1)];
         streams.open(store, 2, newer);
         streams.open(store, 1, older);
         assert!(streams.push(store, wire::StoreOrders::default()));
-        assert!(by_older.try_recv().is_err());
-        by_newer.try_recv().unwrap().unwrap();
+        assert!(older_receiver.try_recv().is_err());
+        newer_receiver.try_recv().unwrap().unwrap();
         streams.close(store, 1);
         assert_eq!(streams.count(), 1);
         streams.close(store, 2);

@@ -12,13 +12,13 @@ use super::context::ServiceContext;
 use crate::config::PlacementConfig;
 
 /// The components of a member that have dynamic settings.
-pub(super) struct MemberTuning {
+pub(super) struct DynamicSettings {
     pub(super) cluster: Arc<ServiceContext>,
     pub(super) engine: RocksEngine,
     pub(super) monitor: Arc<Monitor>,
 }
 
-impl ConfigTarget<PlacementConfig> for MemberTuning {
+impl ConfigTarget<PlacementConfig> for DynamicSettings {
     fn id(&self) -> ProcessId {
         let (cluster_id, node_id) = (self.cluster.cluster_id(), self.cluster.local.me.id.0);
         ProcessId { cluster_id, node_id, placement: true }

@@ -22,7 +22,7 @@ fn levels_are_read_and_shown() {
     assert_eq!(Levels::parse(" zone , host ").unwrap().to_string(), "zone,host");
     assert_eq!(Levels::parse("").unwrap().names().len(), 0);
     assert_eq!(Levels::parse("zone,,host"), Err(BadLevels::Name(String::new())));
-    assert_eq!(Levels::parse("zone,zone"), Err(BadLevels::Twice("zone".to_owned())));
+    assert_eq!(Levels::parse("zone,zone"), Err(BadLevels::Duplicate("zone".to_owned())));
     assert_eq!(Levels::parse("a,b,c,d,e,f,g,h,i"), Err(BadLevels::TooMany(9)));
     assert!(Levels::parse("zo ne").unwrap_err().to_string().contains("zone,rack,host"));
 }

@@ -73,9 +73,9 @@ fn former_regions_are_bounded() {
     }
     let (first, second) = (RegionId(1), RegionId(2));
     assert!(tree.former(first).is_some());
-    assert_eq!(tree.forget_surplus(), Some(first));
-    assert_eq!(tree.forget_surplus(), Some(second));
-    assert_eq!(tree.forget_surplus(), None);
+    assert_eq!(tree.evict_oldest_former(), Some(first));
+    assert_eq!(tree.evict_oldest_former(), Some(second));
+    assert_eq!(tree.evict_oldest_former(), None);
     assert!(tree.former(RegionId(3)).is_some() && tree.former(second).is_none());
 }
 

@@ -118,7 +118,7 @@ impl Permissions {
                 (matches!(self.scope, PermissionScope::Everything), "a node's certificate")
             }
         };
-        if is_met { Ok(()) } else { Err(self.lacks(missing)) }
+        if is_met { Ok(()) } else { Err(self.forbidden(missing)) }
     }
 
     /// Checks that the principal has `role` on `key`.
@@ -128,7 +128,11 @@ impl Permissions {
     pub fn check_key(&self, role: AccessRole, key: &[u8]) -> Result<(), AccessDenial> {
         match self.end_of(role, key) {
             Some(_) => Ok(()),
-            None => Err(self.lacks(&format!("the role {} on the key {}", role.name(), shown(key)))),
+            None => Err(self.forbidden(&format!(
+                "the role {} on the key {}",
+                role.name(),
+                display_key(key)
+            ))),
         }
     }
 
@@ -146,11 +150,11 @@ impl Permissions {
         if self.covers(role, start, end) {
             return Ok(());
         }
-        let end = if end.is_empty() { "the end".to_owned() } else { shown(end) };
-        Err(self.lacks(&format!(
+        let end = if end.is_empty() { "the end".to_owned() } else { display_key(end) };
+        Err(self.forbidden(&format!(
             "the role {} on some keys from {} to {end}",
             role.name(),
-            shown(start)
+            display_key(start)
         )))
     }
 
@@ -188,7 +192,7 @@ impl Permissions {
         range.contains(key).then_some(&range.end)
     }
 
-    fn lacks(&self, missing: &str) -> AccessDenial {
+    fn forbidden(&self, missing: &str) -> AccessDenial {
         if let PermissionScope::Nothing(denial) = &self.scope {
             return denial.clone();
         }
@@ -215,7 +219,7 @@ fn ranges(grants: &[&RoleGrant], role: AccessRole) -> Vec<KeyRange> {
     ranges
 }
 
-fn shown(key: &[u8]) -> String {
+fn display_key(key: &[u8]) -> String {
     let more = if key.len() > SHOWN_BYTES { "…" } else { "" };
     format!("\"{}{more}\"", key::display(&key[..key.len().min(SHOWN_BYTES)]))
 }

@@ -249,7 +249,7 @@ pub fn with_causes(mut message: String, error: &dyn Error) -> String {
         source = cause.source();
     }
     match diagnose::alert(&message) {
-        Some(meaning) if !message.contains(meaning) => format!("{message} ({meaning})"),
+        Some(explanation) if !message.contains(explanation) => format!("{message} ({explanation})"),
         Some(_) | None => message,
     }
 }

@@ -100,7 +100,7 @@ impl Caller {
     pub fn on_behalf_of(&self, origin: Principal) -> Option<Self> {
         match self.principal() {
             Principal::Node => {
-                let origin = Some(Arc::new(self.security().as_if_direct(origin)));
+                let origin = Some(Arc::new(self.security().direct_principal(origin)));
                 Some(Self { origin, ..self.clone() })
             }
             Principal::Plain => Some(self.clone()),

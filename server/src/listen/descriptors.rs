@@ -41,14 +41,14 @@ fn check_limit(limit: u64, connections: u64, files: u64) -> Result<(), String> {
     if needed <= limit {
         return Ok(());
     }
-    let or_less = match connections.saturating_sub(needed - limit) {
+    let lower_limit_hint = match connections.saturating_sub(needed - limit) {
         0 => String::new(),
         fits => format!(", or set limits.connections to at most {fits}"),
     };
     Err(format!(
         "limits.connections {connections} with {files} engine files needs {needed} open \
          files, the system allows this process {limit}; raise its hard limit (ulimit -Hn, \
-         LimitNOFILE of systemd){or_less}"
+         LimitNOFILE of systemd){lower_limit_hint}"
     ))
 }
 

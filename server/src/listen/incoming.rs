@@ -122,8 +122,8 @@ impl Incoming {
         }
         self.counts.open.fetch_add(1, Ordering::Relaxed);
         let (awaited, timeout) = match is_over_limit {
-            true => (Awaited::PeerHandshake, PEER_HANDSHAKE_TIMEOUT),
-            false => (Awaited::Bytes(PREFACE_BYTES), PREFACE_TIMEOUT),
+            true => (ExpectedInput::PeerHandshake, PEER_HANDSHAKE_TIMEOUT),
+            false => (ExpectedInput::Bytes(PREFACE_BYTES), PREFACE_TIMEOUT),
         };
         let caller = Caller::new(from.ip(), Arc::clone(&self.counts), Arc::clone(&self.security));
         let tls = self.security.certificates().map(|own| own.current());
@@ -202,7 +202,7 @@ impl Acceptor {
 
 /// The input that a connection must deliver before its deadline.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Awaited {
+enum ExpectedInput {
     /// This many more bytes of the preface.
     Bytes(usize),
     /// The handshake that identifies it as a peer.
@@ -215,7 +215,7 @@ enum Awaited {
 pub struct Connection {
     transport: Transport,
     caller: Caller,
-    awaited: Awaited,
+    awaited: ExpectedInput,
     deadline: Option<Pin<Box<Sleep>>>,
     idle_timeout: Option<Duration>,
 }
@@ -226,14 +226,14 @@ impl Connection {
         match self.awaited {
             // An unauthenticated caller's requests will be rejected, so its deadline is never
             // extended.
-            Awaited::Bytes(_) if self.caller.is_unauthenticated() => return,
-            Awaited::Bytes(missing) if missing > bytes => {
-                self.awaited = Awaited::Bytes(missing - bytes);
+            ExpectedInput::Bytes(_) if self.caller.is_unauthenticated() => return,
+            ExpectedInput::Bytes(missing) if missing > bytes => {
+                self.awaited = ExpectedInput::Bytes(missing - bytes);
                 return;
             }
-            Awaited::Bytes(_) => self.awaited = Awaited::Nothing,
-            Awaited::PeerHandshake => return,
-            Awaited::Nothing => {}
+            ExpectedInput::Bytes(_) => self.awaited = ExpectedInput::Nothing,
+            ExpectedInput::PeerHandshake => return,
+            ExpectedInput::Nothing => {}
         }
         match (self.idle_timeout, self.deadline.as_mut()) {
             (None, _) => self.deadline = None,
@@ -255,8 +255,8 @@ impl Connection {
 
     /// Returns true if the connection's deadline has passed.
     fn is_timed_out(&mut self, cx: &mut Context<'_>) -> bool {
-        if self.awaited == Awaited::PeerHandshake && self.caller.is_peer_confirmed() {
-            self.awaited = Awaited::Nothing;
+        if self.awaited == ExpectedInput::PeerHandshake && self.caller.is_peer_confirmed() {
+            self.awaited = ExpectedInput::Nothing;
             self.deadline = None;
         }
         self.deadline.as_mut().is_some_and(|deadline| deadline.as_mut().poll(cx).is_ready())

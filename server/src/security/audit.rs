@@ -15,7 +15,7 @@ use crate::listen::Caller;
 
 const WINDOW: Duration = Duration::from_secs(60);
 /// Maximum number of callers whose denials are logged in one window. The rest are only counted.
-const MAX_REFUSED: usize = 100;
+const MAX_LOGGED_CALLERS: usize = 100;
 
 #[derive(Debug, Default)]
 pub(super) struct AuditLog {
@@ -47,7 +47,7 @@ impl Security {
             return;
         }
         self.counters.denied.add(1);
-        if self.audit.refusals.lock().is_new(caller.to_string(), MAX_REFUSED) {
+        if self.audit.refusals.lock().is_new(caller.to_string(), MAX_LOGGED_CALLERS) {
             tracing::warn!(target: "audit", %caller, %denial, "refused");
         }
     }
@@ -55,7 +55,7 @@ impl Security {
     pub(crate) fn handshake_failed(&self, caller: &Caller, error: &std::io::Error) {
         self.counters.failed_handshakes.add(1);
         let from = caller.address();
-        if self.audit.refusals.lock().is_new(format!("{from} {error}"), MAX_REFUSED) {
+        if self.audit.refusals.lock().is_new(format!("{from} {error}"), MAX_LOGGED_CALLERS) {
             tracing::warn!(target: "audit", %from, %error, "a TLS handshake failed");
         }
     }

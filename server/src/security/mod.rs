@@ -140,7 +140,7 @@ impl Security {
 
     /// Returns the principal that a forwarded client would have if it had connected directly. The
     /// forwarding node may have less strict TLS settings than this process.
-    pub(super) fn as_if_direct(&self, client: Principal) -> Principal {
+    pub(super) fn direct_principal(&self, client: Principal) -> Principal {
         let requires_certificate = self.config.client_auth == ClientAuth::Require;
         match client {
             Principal::Plain if self.requires_tls() => Principal::LacksTls,

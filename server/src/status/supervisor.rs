@@ -23,12 +23,12 @@ static STOPPING: AtomicBool = AtomicBool::new(false);
 /// Keeps systemd informed of whether the process is serving, and if not, why.
 pub async fn report(ready: impl Fn() -> Result<(), String>) -> Infallible {
     let is_supervised = std::env::var_os("NOTIFY_SOCKET").is_some();
-    let (began, mut started, mut last_status) = (Instant::now(), false, String::new());
+    let (started_at, mut started, mut last_status) = (Instant::now(), false, String::new());
     while is_supervised && !STOPPING.load(Ordering::Relaxed) {
         let state = ready();
         // A newline would start another field of the notification.
         let status = state.as_ref().err().map_or("serving", String::as_str).replace('\n', " ");
-        if !started && (state.is_ok() || began.elapsed() >= GRACE) {
+        if !started && (state.is_ok() || started_at.elapsed() >= GRACE) {
             started = true;
             notify(&[NotifyState::Ready, NotifyState::Status(&status)]);
         } else if status != last_status {

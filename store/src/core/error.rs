@@ -84,7 +84,7 @@ pub enum RegionError {
     StaleCommand,
     /// The operation id is outside the deduplication window, so a retry could be applied twice.
     #[error("the operation id is too old, or its client's clock is wrong")]
-    OperationOutOfTime {
+    OperationIdOutOfWindow {
         /// The region's clock.
         time_ms: u64,
     },
@@ -246,7 +246,7 @@ impl RegionError {
                 });
             }
             RegionError::StaleCommand => error.stale_command = Some(errorpb::StaleCommand {}),
-            &RegionError::OperationOutOfTime { time_ms } => {
+            &RegionError::OperationIdOutOfWindow { time_ms } => {
                 error.operation_out_of_time = Some(errorpb::OperationOutOfTime { time_ms });
             }
             RegionError::NoOperationIds => {

@@ -49,7 +49,7 @@ pub enum MergeError {
     },
     /// This store lags; the step may succeed later.
     #[error("{region} cannot be merged yet: {reason}")]
-    NotYet {
+    NotReady {
         /// The region whose log the step is for.
         region: RegionId,
         /// The unmet precondition.
@@ -103,8 +103,8 @@ fn check_pair(target: &Region, source: &Region) -> Result<(), &'static str> {
     if is_joint(&members(target)) || is_joint(&members(source)) {
         return Err("source or target has a membership change in progress");
     }
-    let together = source.peers.iter().all(|peer| target.peer_on(peer.store).is_some());
-    if !together || source.peers.len() != target.peers.len() {
+    let is_colocated = source.peers.iter().all(|peer| target.peer_on(peer.store).is_some());
+    if !is_colocated || source.peers.len() != target.peers.len() {
         return Err("the replicas of source and target are not on the same stores");
     }
     Ok(())
@@ -131,7 +131,7 @@ pub fn prepare(
     let here = here.ok_or_else(|| rule("the target is not serving on this store"))?;
     if here.epoch != target_epoch {
         let reason = "the target has a different epoch on this store";
-        return Err(MergeError::NotYet { region: id, reason });
+        return Err(MergeError::NotReady { region: id, reason });
     }
     check_pair(&here, &region).map_err(rule)?;
     if here.is_sentinel() || region.is_sentinel() {
@@ -194,7 +194,7 @@ pub fn commit(
     let here = directory.get(requested.id).and_then(|source| source.merging());
     let Some((source, merging)) = here else {
         let reason = "the source is not frozen on this store";
-        return Err(MergeError::NotYet { region: id, reason });
+        return Err(MergeError::NotReady { region: id, reason });
     };
     if merging != expected || *source != requested {
         return Err(rule("the source is frozen for another target or at another log index"));
@@ -202,7 +202,7 @@ pub fn commit(
     merged_region(&region, &source).map_err(rule)?;
     if target.view().lowest_match().0 < INITIAL_INDEX {
         let reason = "a replica of the target has no data yet, or its progress is unknown";
-        return Err(MergeError::NotYet { region: id, reason });
+        return Err(MergeError::NotReady { region: id, reason });
     }
     Ok(command::commit_merge(Stamp::of(&region, time_ms), &source, frozen)?)
 }

@@ -57,7 +57,7 @@ impl Applier {
         groups.sort_by_key(|new| new.group);
         let mut staged = applier.engine.staged()?;
         // Keep files staged for ingestion, because a log entry may still refer to them.
-        staged.retain(|name| ingest::staged_for(name).is_none());
+        staged.retain(|name| ingest::parse_staged_name(name).is_none());
         staged.iter().try_for_each(|name| applier.engine.discard_staged(name))?;
         Ok((applier, groups))
     }

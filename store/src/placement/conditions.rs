@@ -29,7 +29,7 @@ impl ConditionReporter {
         let (placement, monitor) = (Arc::clone(placement), Arc::clone(node.monitor()));
         let reporter = Self { placement, monitor, cluster_id: identity.cluster_id };
         let task = reporter.clone();
-        fatal.spawn(async move { task.monitor.keep_reporting(|report| task.send(report)).await });
+        fatal.spawn(async move { task.monitor.report_loop(|report| task.send(report)).await });
         Ok(reporter)
     }
 

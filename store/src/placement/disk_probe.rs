@@ -48,7 +48,7 @@ pub(crate) fn start(driver: &AgentDriver) -> Result<(), StoreError> {
     let metrics = Arc::clone(&driver.metrics);
     std::thread::Builder::new()
         .name("disk-probe".to_owned())
-        .spawn(move || keep_probing(&path, &shared, &metrics))
+        .spawn(move || probe_loop(&path, &shared, &metrics))
         .map_err(|error| StoreError::System { what: "start the disk probe", error })?;
 
     let placement = Arc::clone(&driver.placement);
@@ -84,7 +84,7 @@ impl Measurements {
 }
 
 /// Probes the disk until `shared` is dropped.
-fn keep_probing(path: &Path, shared: &Weak<Mutex<Measurements>>, metrics: &StoreMetrics) {
+fn probe_loop(path: &Path, shared: &Weak<Mutex<Measurements>>, metrics: &StoreMetrics) {
     let (mut file, mut was_failing) = (None, false);
     loop {
         // All stores probe at the same wall clock times, so that a brief stall of shared storage
@@ -117,14 +117,14 @@ fn probe(path: &Path, file: &mut Option<File>) -> io::Result<Duration> {
         Some(file) => file,
         None => file.insert(File::create(path)?),
     };
-    let (waited_before, began) = (cpu_wait(), clock::now());
+    let (waited_before, started_at) = (cpu_wait(), clock::now());
     file.rewind()?;
     // Some storage layers skip a write that changes nothing.
     let mut block = [0; PROBE_BYTES];
-    block[..8].copy_from_slice(&began.0.to_le_bytes());
+    block[..8].copy_from_slice(&started_at.0.to_le_bytes());
     file.write_all(&block)?;
     file.sync_data()?;
-    let took = clock::now().since(began);
+    let took = clock::now().since(started_at);
     let waited = cpu_wait().zip(waited_before).map(|(after, before)| after.saturating_sub(before));
     Ok(took.saturating_sub(waited.unwrap_or_default()))
 }

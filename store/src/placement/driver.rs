@@ -41,7 +41,7 @@ const MAX_UNREACHABLE: usize = 64;
 pub(crate) type DrainRequest = (Instant, oneshot::Sender<usize>);
 
 /// The driver's inputs from the Raft workers, the shutdown sequence and the dynamic settings.
-pub(crate) struct Inputs {
+pub(crate) struct DriverInputs {
     pub(crate) changed_regions: Arc<ChangedRegions>,
     pub(crate) unknown_peers: mpsc::Receiver<UnknownPeer>,
     pub(crate) drain_requests: mpsc::Receiver<DrainRequest>,
@@ -60,7 +60,7 @@ pub(crate) struct AgentDriver {
 }
 
 /// The driver's running tasks and open streams.
-struct AgentWork {
+struct DriverTasks {
     sample: watch::Receiver<DiskUsage>,
     tasks: JoinSet<AgentEvent>,
     reports: Option<mpsc::Sender<StoreReport>>,
@@ -70,10 +70,10 @@ struct AgentWork {
 
 impl AgentDriver {
     /// Runs until the process exits.
-    pub(crate) async fn run(self, agent: Agent, inputs: Inputs) {
+    pub(crate) async fn run(self, agent: Agent, inputs: DriverInputs) {
         let last = watch::Sender::new(DiskUsage::default());
         disk_usage::take(&self.joiner, &last).await;
-        let work = AgentWork {
+        let work = DriverTasks {
             sample: last.subscribe(),
             tasks: JoinSet::new(),
             reports: None,
@@ -86,7 +86,7 @@ impl AgentDriver {
         }
     }
 
-    async fn drive(&self, mut agent: Agent, mut inputs: Inputs, mut work: AgentWork) {
+    async fn drive(&self, mut agent: Agent, mut inputs: DriverInputs, mut work: DriverTasks) {
         loop {
             let wait = agent.due().since(clock::now());
             let event = tokio::select! {
@@ -126,20 +126,20 @@ impl AgentDriver {
     }
 
     /// Performs the IO that must precede the agent's handling of `event`.
-    async fn prepare_event(&self, mut event: AgentEvent, work: &mut AgentWork) -> AgentEvent {
+    async fn prepare_event(&self, mut event: AgentEvent, work: &mut DriverTasks) -> AgentEvent {
         match &mut event {
             AgentEvent::Connected => self.open_heartbeat_stream(work).await,
             AgentEvent::Orders(orders) => self.persist_orders(orders).await,
             AgentEvent::Measured(Err(error))
-            | AgentEvent::Halved(_, Err(error))
-            | AgentEvent::Swept(_, Err(error)) => self.fatal.report_engine_error(error),
+            | AgentEvent::HalfSplitKey(_, Err(error))
+            | AgentEvent::ExpiredKeys(_, Err(error)) => self.fatal.report_engine_error(error),
             AgentEvent::Tick
             | AgentEvent::Disconnected(_)
             | AgentEvent::Region(..)
             | AgentEvent::SplitIds(..)
             | AgentEvent::Measured(Ok(_))
-            | AgentEvent::Halved(_, Ok(_))
-            | AgentEvent::Swept(_, Ok(_))
+            | AgentEvent::HalfSplitKey(_, Ok(_))
+            | AgentEvent::ExpiredKeys(_, Ok(_))
             | AgentEvent::ProposalDone(..)
             | AgentEvent::Maintenance(..)
             | AgentEvent::LocksResolved(_)
@@ -151,7 +151,7 @@ impl AgentDriver {
     }
 
     /// Opens the heartbeat stream. Placement responds to the call once it has the first report.
-    async fn open_heartbeat_stream(&self, work: &mut AgentWork) {
+    async fn open_heartbeat_stream(&self, work: &mut DriverTasks) {
         let (reports, outbox) = mpsc::channel(MAX_QUEUED_REPORTS);
         let client = self.placement.client().await.clone();
         let call = async move { client.heartbeat(ReceiverStream::new(outbox)).await };
@@ -172,12 +172,13 @@ impl AgentDriver {
             self.run_blocking(move || crate::roles::update(engine.as_ref(), &security, rules))
                 .await;
         }
-        let book = Arc::clone(&self.joiner.addresses);
-        book.placement_connected.store(true, Ordering::Relaxed);
+        let address_book = Arc::clone(&self.joiner.addresses);
+        address_book.placement_connected.store(true, Ordering::Relaxed);
         let members = self.placement.client().await.known_members();
-        if let Some(update) = book.cluster.pending_update(orders, members, clock::wall_ms()) {
+        if let Some(update) = address_book.cluster.pending_update(orders, members, clock::wall_ms())
+        {
             let directory = Arc::clone(self.handler.directory());
-            self.run_blocking(move || book.cluster.persist(update, &directory)).await;
+            self.run_blocking(move || address_book.cluster.persist(update, &directory)).await;
         }
     }
 
@@ -192,7 +193,7 @@ impl AgentDriver {
     }
 
     /// Executes an effect. Returns the resulting event if it is known immediately.
-    fn execute(&self, effect: AgentEffect, work: &mut AgentWork) -> Option<AgentEvent> {
+    fn execute(&self, effect: AgentEffect, work: &mut DriverTasks) -> Option<AgentEvent> {
         let placement = Arc::clone(&self.placement);
         match effect {
             AgentEffect::Connect => {
@@ -267,7 +268,7 @@ impl AgentDriver {
     }
 
     /// Returns a token for a proposal of `bytes` bytes, whose result comes back as an event.
-    fn token(&self, call: u64, bytes: usize, work: &mut AgentWork) -> RequestToken {
+    fn token(&self, call: u64, bytes: usize, work: &mut DriverTasks) -> RequestToken {
         let (token, response) = RequestToken::for_call(self.handler.budget().take(bytes));
         work.tasks.spawn(async move {
             let result = match response.await {

@@ -10,7 +10,7 @@ mod join;
 pub(crate) mod witness;
 
 pub(crate) use self::conditions::ConditionReporter;
-pub(crate) use self::driver::{AgentDriver, DrainRequest, Inputs};
+pub(crate) use self::driver::{AgentDriver, DrainRequest, DriverInputs};
 pub(crate) use self::join::Joiner;
 
 use std::path::PathBuf;

@@ -24,7 +24,7 @@ use tonic::{Code, Status};
 
 use super::{Joiner, PlacementHandle};
 use crate::addresses::AddressBook;
-use crate::config::bare_address;
+use crate::config::without_scheme;
 use crate::error::StoreError;
 use crate::identity::StoreIdentity;
 
@@ -48,7 +48,7 @@ pub(crate) async fn check_directory(
     let history = next_history(joiner.engine.as_ref(), joiner.incarnation)?;
     let request = ObserveRequest { history, ..empty_request(identity) };
     let mut addresses = BTreeSet::from_iter(joiner.addresses.cluster.placement());
-    addresses.extend(placement.configured_members.iter().map(|it| bare_address(it).to_owned()));
+    addresses.extend(placement.configured_members.iter().map(|it| without_scheme(it).to_owned()));
     let mut members: Vec<_> = addresses.into_iter().map(Member::new).collect();
     // A previous process with this store id that has stopped is considered dead by this deadline.
     let deadline = Instant::now() + ALIVE_WINDOW + INTERVAL;
@@ -79,7 +79,7 @@ pub(crate) async fn check_directory(
 }
 
 /// Reports this run's progress to all current members. Never returns.
-pub(crate) async fn keep_reporting(
+pub(crate) async fn report_loop(
     witness: Arc<Witness>,
     addresses: Arc<AddressBook>,
     identity: StoreIdentity,
@@ -190,11 +190,17 @@ impl Member {
         format!("the placement member at {}", self.address)
     }
 
-    async fn observe(&mut self, book: &AddressBook, request: ObserveRequest) -> Result<(), Status> {
+    async fn observe(
+        &mut self,
+        address_book: &AddressBook,
+        request: ObserveRequest,
+    ) -> Result<(), Status> {
         let call = async {
             let channel = match self.channel.take() {
                 Some(channel) => channel,
-                None => book.dialer().dial(&self.address).await.map_err(Status::unavailable)?,
+                None => {
+                    address_book.dialer().dial(&self.address).await.map_err(Status::unavailable)?
+                }
             };
             let result = WitnessClient::new(channel.clone()).observe(request).await;
             // A channel reconnects by itself after an error, but not after a timeout.

@@ -143,7 +143,7 @@ impl DeliveryBody {
                     self.pending = if reservations.is_empty() {
                         data
                     } else {
-                        self.holding(data, reservations)
+                        self.with_guard(data, reservations)
                     };
                 }
                 self.small_frames += 1;
@@ -172,7 +172,7 @@ impl DeliveryBody {
             Some(chunk) if chunk.len() <= transfer.missing_bytes => {
                 transfer.missing_bytes -= chunk.len();
                 let reservation = Arc::clone(&transfer.reservation);
-                self.pending = self.holding(chunk, reservation);
+                self.pending = self.with_guard(chunk, reservation);
             }
             None if transfer.missing_bytes == 0 => self.transfer = None,
             // The message's length is already sent, so only a stream reset can signal failure.
@@ -186,7 +186,7 @@ impl DeliveryBody {
 
     /// Returns `data` as bytes that keep `held` alive. They may outlive this body in the transport,
     /// so they also keep the outbox, through which a stalled client is found.
-    fn holding(&self, data: Bytes, held: impl Send + 'static) -> Bytes {
+    fn with_guard(&self, data: Bytes, held: impl Send + 'static) -> Bytes {
         Bytes::from_owner(BytesInFlight { data, _held: (held, Arc::clone(&self.outbox)) })
     }
 }

@@ -34,7 +34,7 @@ impl DiskLatency {
     }
 
     /// Records that reading `keys` keys took `total` in total.
-    pub(super) fn took(&self, total: Duration, keys: u64) {
+    pub(super) fn record(&self, total: Duration, keys: u64) {
         let per_key = (total.min(MAX_LATENCY).as_nanos() as u64) / keys.max(1);
         let mean = self.mean.load(Ordering::Relaxed);
         self.mean.store(mean - mean / AVERAGE_WINDOW + per_key / AVERAGE_WINDOW, Ordering::Relaxed);
@@ -45,39 +45,39 @@ impl DiskLatency {
 mod tests {
     use super::*;
 
-    /// Returns the number of reads of latency `took` until `is_fast` returns `quick`.
-    fn until(disk: &DiskLatency, quick: bool, took: Duration) -> usize {
-        let reads = (0..10_000).take_while(|_| disk.is_fast() != quick);
-        reads.inspect(|_| disk.took(took, 1)).count()
+    /// Returns the number of reads of latency `took` until `is_fast` returns `expected`.
+    fn reads_until(disk: &DiskLatency, expected: bool, took: Duration) -> usize {
+        let reads = (0..10_000).take_while(|_| disk.is_fast() != expected);
+        reads.inspect(|_| disk.record(took, 1)).count()
     }
 
     #[test]
     fn slow_reads_move_to_the_blocking_pool() {
         let (memory, disk_read) = (Duration::from_micros(6), Duration::from_millis(8));
         let disk = DiskLatency::default();
-        assert_eq!(until(&disk, false, disk_read), 2, "two slow reads are enough");
-        assert!((30..300).contains(&until(&disk, true, memory)));
-        assert_eq!(until(&disk, false, memory), 10_000, "fast reads stay inline");
-        assert_eq!(until(&disk, false, Duration::from_secs(3_600)), 1);
-        assert!(until(&disk, true, memory) < 2_000, "even a long stall is forgotten");
+        assert_eq!(reads_until(&disk, false, disk_read), 2, "two slow reads are enough");
+        assert!((30..300).contains(&reads_until(&disk, true, memory)));
+        assert_eq!(reads_until(&disk, false, memory), 10_000, "fast reads stay inline");
+        assert_eq!(reads_until(&disk, false, Duration::from_secs(3_600)), 1);
+        assert!(reads_until(&disk, true, memory) < 2_000, "even a long stall is forgotten");
         // One slow read in a hundred blocks the others for longer than they take in total.
         for _ in 0..10 {
-            disk.took(disk_read, 1);
-            (0..99).for_each(|_| disk.took(memory, 1));
+            disk.record(disk_read, 1);
+            (0..99).for_each(|_| disk.record(memory, 1));
         }
         assert!(!disk.is_fast());
         // An occasional pause of the thread does not count as a slow disk.
         for _ in 0..10 {
-            (0..1_000).for_each(|_| disk.took(memory, 1));
+            (0..1_000).for_each(|_| disk.record(memory, 1));
             assert!(disk.is_fast());
-            disk.took(Duration::from_millis(3), 1);
+            disk.record(Duration::from_millis(3), 1);
         }
     }
 
     #[test]
     fn a_batch_counts_by_its_keys() {
         let disk = DiskLatency::default();
-        (0..1_000).for_each(|_| disk.took(Duration::from_micros(600), 100));
+        (0..1_000).for_each(|_| disk.record(Duration::from_micros(600), 100));
         assert!(disk.is_fast());
     }
 }

@@ -36,7 +36,7 @@ async fn store(values: usize, bytes: usize) -> (TestStore, RocksEngine, tempfile
     }
     engine.flush().unwrap();
     // Simulate a slow disk. About a thousand fast reads would reset the estimate.
-    store.handler.disk.took(Duration::from_secs(1), 1);
+    store.handler.disk.record(Duration::from_secs(1), 1);
     (store, engine, dir)
 }
 
@@ -86,7 +86,7 @@ async fn disk_read_does_not_block_other_reads() {
 async fn cache_miss_is_read_inline_if_the_disk_is_fast() {
     let (store, _engine, _dir) = store(2, 5_000).await;
     for _ in 0..3_000 {
-        store.handler.disk.took(Duration::from_micros(5), 1);
+        store.handler.disk.record(Duration::from_micros(5), 1);
     }
     let all = store.stream(vec![get(0)]).next().now_or_never().unwrap().unwrap().unwrap();
     assert_eq!(all.request_ids, [1]);
@@ -98,7 +98,7 @@ async fn large_value_is_read_on_a_blocking_thread_and_does_not_count_as_disk_lat
     const VALUE: usize = 4 << 20;
     let (store, _engine, _dir) = store(0, 0).await;
     while !store.handler.disk.is_fast() {
-        store.handler.disk.took(Duration::from_micros(5), 1);
+        store.handler.disk.record(Duration::from_micros(5), 1);
     }
     store.handler.call(put(key(0), vec![7; VALUE])).await;
     let before = format!("{:?}", store.handler.disk);

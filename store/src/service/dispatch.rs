@@ -40,7 +40,7 @@ impl RequestHandler {
         permissions: Option<&mut LivePermissions>,
         now: Instant,
     ) -> Option<(RequestKind, RequestProgress)> {
-        let misjudged = request::route::misjudged_connection(&cmd);
+        let misrouted_connection = request::route::connection_with_wrong_encoding(&cmd);
         let (kind, request) = match permissions {
             Some(permissions) => {
                 let mut denied = None;
@@ -54,7 +54,7 @@ impl RequestHandler {
             // There is no connection whose permissions could be checked.
             None => ClientRequest::parse(cmd)?,
         };
-        if let (Some(connection), Ok(_)) = (misjudged, &request) {
+        if let (Some(connection), Ok(_)) = (misrouted_connection, &request) {
             self.report_raw_client(connection);
         }
         let full = self.raft.full_nodes();

@@ -24,11 +24,11 @@ use crate::core::{AdmittedRead, ReadError, ReadMode, RegionError, StaleClock};
 impl RequestHandler {
     /// Advances a read until it completes or has to wait.
     pub(super) fn read(&self, read: ReadRequest, now: Instant, mode: ReadMode) -> RequestProgress {
-        self.read_by(read, now, mode, |read, admitted| self.read_engine(read, admitted, mode))
+        self.read_with(read, now, mode, |read, admitted| self.read_engine(read, admitted, mode))
     }
 
     /// Works like [`Self::read`], with `read_engine` as the step that accesses the engine.
-    pub(super) fn read_by(
+    pub(super) fn read_with(
         &self,
         read: ReadRequest,
         now: Instant,
@@ -92,8 +92,12 @@ impl RequestHandler {
     }
 
     fn stale(&self, read: &ReadRequest, now: Instant) -> ReadStep {
-        let vouched = |quiesced| self.raft.quiescence_proof(quiesced);
-        let clock = StaleClock { now, latest_ms: self.time.latest(now), vouched: &vouched };
+        let quiescence_proof = |quiesced| self.raft.quiescence_proof(quiesced);
+        let clock = StaleClock {
+            now,
+            latest_ms: self.time.latest(now),
+            quiescence_proof: &quiescence_proof,
+        };
         let next = read.stale(&self.reads, self.limits.stale_read_ms(), &clock);
         let counter = match &next {
             ReadStep::Execute(_) => &self.metrics.stale_reads,
@@ -127,12 +131,12 @@ impl RequestHandler {
                 return found;
             }
         }
-        let began = clock::now();
+        let started_at = clock::now();
         let found = read.execute(&self.reads, admitted, ReadMode::Blocking);
         // The latency of a read that copies a lot of data says nothing about the disk.
         let copied = found.as_ref().map_or(0, response_accounting::size);
         if !read.is_scan() && !self.is_large(read) && copied <= MAX_NONBLOCKING_BYTES {
-            self.disk.took(clock::now().since(began), read.items());
+            self.disk.record(clock::now().since(started_at), read.items());
         }
         found
     }

@@ -35,7 +35,7 @@ pub(super) fn outcome(response: &RequestResult) -> RequestOutcome {
         | RegionError::KeyNotInRegion { .. }
         | RegionError::NotLeader { .. }
         | RegionError::DataIsNotReady { .. }
-        | RegionError::OperationOutOfTime { .. }
+        | RegionError::OperationIdOutOfWindow { .. }
         | RegionError::NoOperationIds
         | RegionError::StaleCommand => RequestOutcome::Rerouted,
         RegionError::Busy(_)
@@ -78,7 +78,7 @@ pub(super) fn attach_reservation(reply: &mut RequestResult, reservation: MemoryP
     let first = match reply {
         Ok(RequestOutput::Value(value)) => value.as_mut(),
         Ok(RequestOutput::Pairs(pairs)) => pairs.first_mut().map(|pair| &mut pair.key),
-        Ok(RequestOutput::Wire(response)) => first_bytes(response),
+        Ok(RequestOutput::Wire(response)) => retained_field(response),
         Ok(RequestOutput::Done) | Err(_) => None,
     };
     if let Some(bytes) = first {
@@ -88,7 +88,7 @@ pub(super) fn attach_reservation(reply: &mut RequestResult, reservation: MemoryP
 }
 
 /// Returns a field of a read's response that stays alive until the response is encoded.
-fn first_bytes(response: &mut ResponseCmd) -> Option<&mut Bytes> {
+fn retained_field(response: &mut ResponseCmd) -> Option<&mut Bytes> {
     let pairs = match response {
         ResponseCmd::Get(reply) => return Some(&mut reply.value),
         ResponseCmd::RawCas(reply) => return Some(&mut reply.previous_value),

@@ -102,7 +102,7 @@ pub(crate) struct BatchStream {
     permissions: Option<LivePermissions>,
     throttle: Option<StreamThrottle>,
     /// Responses that did not fit into the last message. Bounded by the number of slots.
-    spilled: VecDeque<(u64, Option<ResponseCmd>)>,
+    overflow: VecDeque<(u64, Option<ResponseCmd>)>,
     deadline: Pin<Box<tokio::time::Sleep>>,
     armed: bool,
     /// The idle timer that closes the stream during shutdown.
@@ -129,7 +129,7 @@ impl BatchStream {
             quota,
             permissions: None,
             throttle: None,
-            spilled: VecDeque::new(),
+            overflow: VecDeque::new(),
             deadline: Box::pin(tokio::time::sleep(Duration::ZERO)),
             armed: false,
             linger: None,
@@ -232,7 +232,7 @@ impl BatchStream {
 
     /// Adds a response to `out`, or keeps it for the next message if it does not fit.
     fn put(&mut self, out: &mut OutgoingBatch, request_id: u64, response: Option<ResponseCmd>) {
-        self.spilled.extend(out.push(request_id, response));
+        self.overflow.extend(out.push(request_id, response));
     }
 
     /// Starts the decoded requests. Returns false if a limit stops it.
@@ -254,7 +254,7 @@ impl BatchStream {
             };
             // Read the clock once for all requests that arrived together.
             let now = *now.get_or_insert_with(clock::now);
-            self.begin_one(request, request_id, now, out);
+            self.start_request(request, request_id, now, out);
         }
     }
 
@@ -268,7 +268,7 @@ impl BatchStream {
         }
     }
 
-    fn begin_one(
+    fn start_request(
         &mut self,
         request: Request,
         request_id: u64,
@@ -386,7 +386,7 @@ impl Stream for BatchStream {
         let this = self.get_mut();
         let mut out = OutgoingBatch::default();
         while out.has_capacity() {
-            let Some((request_id, response)) = this.spilled.pop_front() else { break };
+            let Some((request_id, response)) = this.overflow.pop_front() else { break };
             this.put(&mut out, request_id, response);
         }
         this.collect(cx, &mut out);

@@ -129,7 +129,7 @@ impl RequestHandler {
     fn measure(&self, read: ReadRequest) -> Result<(PagedRead, ResponseSize), RequestProgress> {
         let mut paged = None;
         let progress =
-            self.read_by(read.clone(), clock::now(), ReadMode::Blocking, |read, admitted| {
+            self.read_with(read.clone(), clock::now(), ReadMode::Blocking, |read, admitted| {
                 paged = Some(read.paged(&self.reads, admitted)?);
                 Ok(RequestOutput::Done)
             });

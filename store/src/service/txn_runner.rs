@@ -31,10 +31,10 @@ impl RequestHandler {
         let handler = Arc::clone(self);
         self.runtime.spawn(async move {
             // A long list of locks needs a memory reservation, like any other large response.
-            let as_read = transaction
+            let read_context = transaction
                 .limit_lock_scan(super::response_accounting::MIN_CHARGED_BYTES)
                 .map(Box::new);
-            match (handler.run_txn_task(transaction).await, as_read) {
+            match (handler.run_txn_task(transaction).await, read_context) {
                 (Err(RequestFailure::Region(RegionError::ResponseTooLarge { .. })), Some(read)) => {
                     token.complete(WaitOutcome::ReadReady(read));
                 }

@@ -20,14 +20,14 @@ use crate::core::request::RequestFailure;
 
 /// A pending poll's token, its connection's response quota, and its permit.
 type Poller = (RequestToken, ResponseQuota, OwnedSemaphorePermit);
-type PollArrival = (Box<FeedPoll>, Poller);
+type QueuedPoll = (Box<FeedPoll>, Poller);
 
 /// Maximum number of regions whose polls are processed concurrently.
 const MAX_ROUNDS: usize = 4;
 
 /// The channels to the per-region tasks, and the limits that those tasks share.
 pub(super) struct Watchers {
-    regions: Mutex<HashMap<RegionId, mpsc::UnboundedSender<PollArrival>>>,
+    regions: Mutex<HashMap<RegionId, mpsc::UnboundedSender<QueuedPoll>>>,
     permits: Arc<Semaphore>,
     rounds: Semaphore,
 }
@@ -65,7 +65,7 @@ impl RequestHandler {
     async fn serve_feed(
         self: Arc<Self>,
         region: RegionId,
-        mut arrivals: mpsc::UnboundedReceiver<PollArrival>,
+        mut arrivals: mpsc::UnboundedReceiver<QueuedPoll>,
     ) {
         let mut polls = FeedPolls::<Poller>::default();
         loop {
@@ -77,7 +77,7 @@ impl RequestHandler {
             let round = self.runtime.spawn_blocking(move || {
                 let mut streams = Vec::new();
                 let next =
-                    polls.round(&handler.reads, now, |(token, quota, _place), mut result| {
+                    polls.round(&handler.reads, now, |(token, quota, _permit), mut result| {
                         if let Err(RequestFailure::Engine(error)) = &result {
                             handler.fatal.report_engine_error(error);
                         }

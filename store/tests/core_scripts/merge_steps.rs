@@ -89,7 +89,7 @@ fn prepare_requires_healthy_adjacent_regions<D: Disk>() {
     let old = Region { epoch: Epoch { conf_ver: 1, version: 0 }, ..(*world.region(2)).clone() };
     let step = prepare_step(&world.region(1), &old);
     let late = merge::prepare(&world.directory(), &world.local(1), &step, 1);
-    assert!(matches!(late, Err(MergeError::NotYet { .. })), "{late:?}");
+    assert!(matches!(late, Err(MergeError::NotReady { .. })), "{late:?}");
     let step = prepare_step(&old, &world.region(1));
     let other = merge::prepare(&world.directory(), &world.local(2), &step, 1);
     assert!(matches!(other, Err(MergeError::Region(RegionError::EpochNotMatch { .. }))));
@@ -142,7 +142,7 @@ fn commit_requires_a_local_source_frozen_for_this_target<D: Disk>() {
         merge::commit(&world.directory(), &world.local(2), &step, 1).map(|_| ())
     };
     let step = commit_step(&target, &world.region(1), LogIndex(6));
-    assert!(matches!(commit(&world, step), Err(MergeError::NotYet { .. })));
+    assert!(matches!(commit(&world, step), Err(MergeError::NotReady { .. })));
     let (frozen_source, frozen) = prepare(&mut world, 1, 2);
     let other = Region { range: region(1, "a", "m").range, ..frozen_source.clone() };
     for step in [
@@ -156,7 +156,7 @@ fn commit_requires_a_local_source_frozen_for_this_target<D: Disk>() {
     let view = std::sync::Arc::clone(world.local(2).view());
     view.set_lowest_match(LogIndex(0));
     let step = || commit_step(&target, &frozen_source, frozen);
-    assert!(matches!(commit(&world, step()), Err(MergeError::NotYet { .. })));
+    assert!(matches!(commit(&world, step()), Err(MergeError::NotReady { .. })));
     view.set_lowest_match(LogIndex(5));
     assert_eq!(commit(&world, step()), Ok(()));
 }

@@ -100,7 +100,7 @@ fn delayed_put_does_not_overwrite_an_acknowledged_cas() {
         WriteOutput::Sum(3).into()
     );
     world.restart();
-    let forgotten = RegionError::OperationOutOfTime { time_ms: NOW };
+    let forgotten = RegionError::OperationIdOutOfWindow { time_ms: NOW };
     assert_eq!(world.apply(1, copy).1, ApplyResponse::Refused(forgotten));
     assert_eq!(world.get("a").unwrap(), "3");
 }
@@ -149,7 +149,7 @@ fn named_operations_survive_a_split_and_a_restart_and_expire() {
     assert!(!dump(&world.engine, Cf::Journal).is_empty());
 
     let time_ms = NOW + 2 * operations::RETENTION_MS;
-    let refused = ApplyResponse::Refused(RegionError::OperationOutOfTime { time_ms });
+    let refused = ApplyResponse::Refused(RegionError::OperationIdOutOfWindow { time_ms });
     assert_eq!(write(&mut world, 7, time_ms, increment(&id(1))), refused);
     assert!(dump(&world.engine, Cf::Journal).is_empty());
 }

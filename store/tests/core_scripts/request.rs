@@ -76,7 +76,7 @@ fn stale_read_that_loses_its_lease_is_served_locally() {
     let found = read.execute(&reads, &first, ReadMode::Blocking);
     let next = read.on_executed(&reads, &first, found, LATE);
     assert!(matches!(next, ReadStep::Stale), "{next:?}");
-    let clock = StaleClock { now: LATE, latest_ms: 101_500, vouched: &|_| None };
+    let clock = StaleClock { now: LATE, latest_ms: 101_500, quiescence_proof: &|_| None };
     let next = read.stale(&reads, 1_000, &clock);
     let ReadStep::Respond(Err(RequestFailure::Region(refused))) = next else { panic!("{next:?}") };
     assert!(

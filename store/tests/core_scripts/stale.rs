@@ -30,16 +30,16 @@ fn world() -> World {
 
 /// Admits a stale read at `now` with a maximum staleness of `bound`, both in milliseconds.
 fn admit(world: &World, now: u64, bound: u64) -> Result<AdmittedRead, RegionError> {
-    vouched(world, now, bound, &|_| None)
+    read_with_proof(world, now, bound, &|_| None)
 }
 
-fn vouched(
+fn read_with_proof(
     world: &World,
     now: u64,
     bound: u64,
-    vouched: &dyn Fn(QuiescentPeriod) -> Option<QuiescenceProof>,
+    quiescence_proof: &dyn Fn(QuiescentPeriod) -> Option<QuiescenceProof>,
 ) -> Result<AdmittedRead, RegionError> {
-    let clock = StaleClock { now: at(now), latest_ms: 100_000 + now, vouched };
+    let clock = StaleClock { now: at(now), latest_ms: 100_000 + now, quiescence_proof };
     world.reads().admit_stale(&context(&world.region(1)), millis(bound), &clock)
 }
 
@@ -52,7 +52,7 @@ fn replica_with_unknown_staleness_serves_nothing() {
     let world = world();
     assert_eq!(admit(&world, 1_000, 1_000_000).unwrap_err(), too_old(0));
     world.local(1).view().set_closed_timestamp(101_000, at(1_000));
-    let clock = StaleClock { now: at(1_000), latest_ms: 0, vouched: &|_| None };
+    let clock = StaleClock { now: at(1_000), latest_ms: 0, quiescence_proof: &|_| None };
     let refused = world.reads().admit_stale(&context(&world.region(1)), millis(9_999), &clock);
     assert_eq!(refused.unwrap_err(), too_old(0), "placement's clock is not known");
     let wire = too_old(101_000).to_wire().data_is_not_ready.unwrap();
@@ -113,18 +113,18 @@ fn liveness_heartbeats_bound_the_staleness_of_a_quiescent_group() {
         let times = vec![(NodeId(2), 160_800), (NodeId(3), 160_700)];
         Some(QuiescenceProof { times, received: at(60_850) })
     };
-    assert!(vouched(&world, 61_000, 300, &heartbeats).is_ok());
-    assert_eq!(vouched(&world, 61_000, 299, &heartbeats).unwrap_err(), too_old(160_700));
+    assert!(read_with_proof(&world, 61_000, 300, &heartbeats).is_ok());
+    assert_eq!(read_with_proof(&world, 61_000, 299, &heartbeats).unwrap_err(), too_old(160_700));
     // One voter of three is no majority.
     let alone =
         |_| Some(QuiescenceProof { times: vec![(NodeId(2), 160_800)], received: at(60_850) });
-    assert_eq!(vouched(&world, 61_000, 300, &alone).unwrap_err(), too_old(100_900));
+    assert_eq!(read_with_proof(&world, 61_000, 300, &alone).unwrap_err(), too_old(100_900));
     // A confirmation counts only if the group was still quiescent when it was made.
     view.set_quiesced(QuiescentPeriod { until: 51, ..quiesced });
     assert!(!view.is_quiescent());
-    assert!(vouched(&world, 61_000, 300, &heartbeats).is_ok());
+    assert!(read_with_proof(&world, 61_000, 300, &heartbeats).is_ok());
     view.set_quiesced(QuiescentPeriod { until: 50, ..quiesced });
-    assert_eq!(vouched(&world, 61_000, 300, &heartbeats).unwrap_err(), too_old(100_900));
+    assert_eq!(read_with_proof(&world, 61_000, 300, &heartbeats).unwrap_err(), too_old(100_900));
 }
 
 #[test]
@@ -139,7 +139,7 @@ fn concurrent_split_invalidates_a_stale_read() {
         panic!("it was split")
     };
     assert!(matches!(changed, RegionError::EpochNotMatch { .. }));
-    let clock = StaleClock { now: at(1_000), latest_ms: 101_000, vouched: &|_| None };
+    let clock = StaleClock { now: at(1_000), latest_ms: 101_000, quiescence_proof: &|_| None };
     let refused = reads.admit_stale(&old, millis(500), &clock).unwrap_err();
     assert!(matches!(refused, RegionError::EpochNotMatch { .. }));
     // The new region has no closed timestamp yet.

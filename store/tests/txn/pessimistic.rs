@@ -100,19 +100,19 @@ fn forced_lock_returns_the_conflict_and_the_newest_value() {
 fn should_not_exist_fails_on_an_existing_value() {
     let world = World::default();
     world.write(20, "k", "v", 30);
-    let must_be_new = |for_update, force| {
+    let must_not_exist = |for_update, force| {
         let mut request = PessimisticLock { force, ..request(10, "k", for_update) };
         request.keys[0].1 = true;
         request
     };
     assert_eq!(
-        lock(&world, &must_be_new(40, false)),
+        lock(&world, &must_not_exist(40, false)),
         Err(MvccError::AlreadyExists { key: key("k") })
     );
     // A write conflict takes precedence, because the key may be deleted by the time of the retry.
-    assert!(is_retry(&lock(&world, &must_be_new(15, true)), 30));
+    assert!(is_retry(&lock(&world, &must_not_exist(15, true)), 30));
     world.delete(40, "k", 50);
-    assert!(lock(&world, &must_be_new(50, false)).is_ok());
+    assert!(lock(&world, &must_not_exist(50, false)).is_ok());
 }
 
 #[test]

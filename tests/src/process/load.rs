@@ -119,7 +119,8 @@ impl TestLoad {
         let since = self.elapsed();
         let all: Vec<u8> = key_prefixes().collect();
         eventually("writes make progress", timeout, || async {
-            let behind = self.writers.silent(since, more).into_iter().map(|place| all[place]);
+            let behind =
+                self.writers.stalled_ranges(since, more).into_iter().map(|place| all[place]);
             let behind: String =
                 behind.filter(|letter| of.contains(letter)).map(char::from).collect();
             if behind.is_empty() {

@@ -9,7 +9,7 @@
 //! Transactional scans, batch scans and range deletions end at the route's boundary.
 
 use bytes::Bytes;
-use quorate_placement::core::driver::requests::key_lookup::{FormHints, KeyForm, Lookup};
+use quorate_placement::core::driver::requests::key_lookup::{EncodingHints, KeyEncoding, Lookup};
 use quorate_placement::core::driver::requests::routes::Previous;
 use quorate_proto::checksum::Checksum;
 use quorate_proto::memcomparable;
@@ -58,7 +58,7 @@ pub(crate) struct ModelClient {
     kind: ClientKind,
     language: Language,
     connection: Connection,
-    hints: FormHints,
+    hints: EncodingHints,
     /// Routes with decoded boundaries, sorted by their start.
     cache: Vec<Region>,
     rng: SmallRng,
@@ -74,9 +74,9 @@ impl ModelClient {
     ) -> Self {
         let is_mixed = connection == Connection::Mixed;
         let number = u32::from(connection != Connection::Relayed);
-        let hints = FormHints { raw: is_mixed, decodes: is_mixed, tags, ..Default::default() };
+        let hints = EncodingHints { raw: is_mixed, decodes: is_mixed, tags, ..Default::default() };
         let (hints, rng) =
-            (FormHints { connection: number, ..hints }, SmallRng::seed_from_u64(seed));
+            (EncodingHints { connection: number, ..hints }, SmallRng::seed_from_u64(seed));
         Self { kind, language, connection, hints, cache: Vec::new(), rng }
     }
 
@@ -234,7 +234,8 @@ impl ModelClient {
                     ..Default::default()
                 },
             );
-            let reported = quorate_store::core::request::route::misjudged_connection(&built);
+            let reported =
+                quorate_store::core::request::route::connection_with_wrong_encoding(&built);
             self.hints.raw |= reported == Some(self.hints.connection);
             let mut response = cluster.serve(built);
             let error = match &mut response {
@@ -290,17 +291,17 @@ impl ModelClient {
     ) -> Outcome<Option<Region>> {
         let hints = match self.connection {
             Connection::Own | Connection::Mixed => self.hints,
-            Connection::Relayed => FormHints { tags: self.hints.tags, ..Default::default() },
+            Connection::Relayed => EncodingHints { tags: self.hints.tags, ..Default::default() },
             Connection::Arbitrary => {
                 let (raw, memcomparable, decodes) = self.rng.random();
-                FormHints { raw, memcomparable, decodes, ..self.hints }
+                EncodingHints { raw, memcomparable, decodes, ..self.hints }
             }
         };
         let request = GetRegionRequest { header: None, region_key: self.kind.position(key).into() };
-        let form = KeyForm::Guessed(hints).after(&request.region_key);
+        let form = KeyEncoding::Guessed(hints).after(&request.region_key);
         self.hints = match form {
-            KeyForm::Plain => FormHints { raw: true, ..hints },
-            KeyForm::Guessed(hints) => hints,
+            KeyEncoding::Plain => EncodingHints { raw: true, ..hints },
+            KeyEncoding::Guessed(hints) => hints,
         };
         let found = match previous {
             true => Lookup { request: Previous(request), form }.find_previous(&cluster.tree),

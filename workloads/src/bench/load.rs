@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use quorate_commands::exit::{CliFailure, CliResult};
 use tokio::task::JoinSet;
 
-use super::pace::{Schedule, Until};
+use super::pace::{Schedule, StopCondition};
 use super::usage::{MonitoredProcesses, Usage};
 use super::workload::BenchClient;
 
@@ -68,7 +68,7 @@ impl BenchResult {
 /// The histograms cannot be created.
 pub(super) async fn run(
     clients: &mut Vec<BenchClient>,
-    until: Until,
+    until: StopCondition,
     rate: Option<u32>,
     grace: Duration,
     monitored: &MonitoredProcesses,
@@ -82,22 +82,22 @@ pub(super) async fn run(
         ended = running.join_all() => *clients = ended,
         () = show(&schedule, until) => {}
     }
-    let (elapsed, usage) = (schedule.begun.elapsed(), monitored.read().since(&before));
+    let (elapsed, usage) = (schedule.started_at.elapsed(), monitored.read().since(&before));
     Ok(BenchResult { elapsed, usage, unsent: schedule.unsent(), ..tally.lock().clone() })
 }
 
 /// Shows a progress bar until this future is dropped.
-async fn show(schedule: &Schedule, until: Until) {
+async fn show(schedule: &Schedule, until: StopCondition) {
     let bar = ProgressBar::new(100).with_finish(ProgressFinish::AndClear);
     if let Ok(style) = ProgressStyle::with_template("[{bar:30}] {msg}") {
         bar.set_style(style.progress_chars("=> "));
     }
     loop {
         tokio::time::sleep(Duration::from_millis(500)).await;
-        let (sent, seconds) = (schedule.sent() as f64, schedule.begun.elapsed().as_secs_f64());
+        let (sent, seconds) = (schedule.sent() as f64, schedule.started_at.elapsed().as_secs_f64());
         let done = match until {
-            Until::Elapsed(time) => seconds / time.as_secs_f64(),
-            Until::Operations(count) => sent / count as f64,
+            StopCondition::Elapsed(time) => seconds / time.as_secs_f64(),
+            StopCondition::Operations(count) => sent / count as f64,
         };
         bar.set_position((done * 100.0) as u64);
         bar.set_message(format!("{} op/s", quorate_commands::output::count(sent / seconds)));

@@ -27,7 +27,7 @@ use serde_json::json;
 
 use self::keys::{BenchKeys, Distribution, KeyGenerator};
 use self::load::BenchResult;
-use self::pace::Until;
+use self::pace::StopCondition;
 use self::report::BenchReport;
 use self::target::{BenchTarget, System};
 use self::usage::MonitoredProcesses;
@@ -35,7 +35,7 @@ use self::watchers::{WatchShape, WatcherSet};
 use self::workload::{BenchClient, Workload};
 
 /// The fsync counter in Quorate's metrics.
-const OWN_SYNCS: &str = "quorate_engine_syncs_total";
+const QUORATE_SYNCS: &str = "quorate_engine_syncs_total";
 /// The fsync counter in etcd's metrics.
 const ETCD_SYNCS: &str = "etcd_disk_wal_fsync_duration_seconds_count";
 /// Maximum duration of the warm-up or the run (one year), so that its end fits in an `Instant`.
@@ -160,8 +160,8 @@ pub async fn bench(args: BenchArgs) -> CliResult {
         return compare::compare(files);
     }
     check(&args).map_err(CliFailure::error)?;
-    let (workload, reads, usual) = args.workload.shape(args.reads);
-    let distribution = args.distribution.unwrap_or(usual);
+    let (workload, reads, default_distribution) = args.workload.shape(args.reads);
+    let distribution = args.distribution.unwrap_or(default_distribution);
     let length = |seconds: f64, flag: &str| {
         if seconds > MAX_SECONDS {
             return Err(CliFailure::error(format!("--{flag} is at most {MAX_SECONDS}, a year")));
@@ -186,7 +186,7 @@ pub async fn bench(args: BenchArgs) -> CliResult {
     if args.prepare {
         return Ok(());
     }
-    let until = args.ops.map_or(Until::Elapsed(time), Until::Operations);
+    let until = args.ops.map_or(StopCondition::Elapsed(time), StopCondition::Operations);
     let measured = measure(&args, targets, &generator, warm_up, until, &watched).await?;
     let mut requested = vec![
         ("system", json!(args.target.name())),
@@ -251,7 +251,7 @@ async fn measure(
     targets: Vec<BenchTarget>,
     generator: &KeyGenerator,
     warm_up: Duration,
-    until: Until,
+    until: StopCondition,
     monitored: &MonitoredProcesses,
 ) -> CliResult<BenchResult> {
     let watcher_set =
@@ -275,7 +275,7 @@ async fn measure(
         try_join_all(reads).await.map_err(CliFailure::error)?;
     }
     let timeout = Duration::from_secs(args.connection.timeout);
-    let (warm_up, unmonitored) = (Until::Elapsed(warm_up), MonitoredProcesses::default());
+    let (warm_up, unmonitored) = (StopCondition::Elapsed(warm_up), MonitoredProcesses::default());
     load::run(&mut clients, warm_up, args.rate, Duration::ZERO, &unmonitored).await?;
     watcher_set.deliveries(timeout).await?;
     let mut measured = load::run(&mut clients, until, args.rate, timeout, monitored).await?;
@@ -338,7 +338,7 @@ fn monitored(args: &BenchArgs) -> CliResult<MonitoredProcesses> {
             watched.sync_metric = ETCD_SYNCS.to_owned();
         }
         System::Quorate | System::Transactions | System::Snapshots => {
-            watched.sync_metric = OWN_SYNCS.to_owned();
+            watched.sync_metric = QUORATE_SYNCS.to_owned();
             watched.dialer = args.connection.dialer()?;
             if args.connection.placement.is_empty() {
                 let (_, cluster) = find::local()?;

@@ -13,7 +13,7 @@ use tokio::sync::Semaphore;
 
 /// The end condition of a run.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Until {
+pub(super) enum StopCondition {
     /// The run ends after this duration.
     Elapsed(Duration),
     /// The run ends after this many operations.
@@ -22,7 +22,7 @@ pub(super) enum Until {
 
 /// Hands out the operations of one run to its clients.
 pub(super) struct Schedule {
-    pub(super) begun: Instant,
+    pub(super) started_at: Instant,
     /// Operations per second, for an open loop.
     rate: Option<u32>,
     operations: u64,
@@ -36,16 +36,16 @@ pub(super) struct Schedule {
 impl Schedule {
     /// Starts the schedule now. An open loop that is behind schedule when the run ends gets the
     /// extra time `grace` to catch up.
-    pub(super) fn start(until: Until, rate: Option<u32>, grace: Duration) -> Arc<Self> {
+    pub(super) fn start(until: StopCondition, rate: Option<u32>, grace: Duration) -> Arc<Self> {
         let (operations, cutoff) = match (until, rate) {
-            (Until::Elapsed(time), None) => (u64::MAX, time),
-            (Until::Operations(count), _) => (count, Duration::MAX),
-            (Until::Elapsed(time), Some(rate)) => {
+            (StopCondition::Elapsed(time), None) => (u64::MAX, time),
+            (StopCondition::Operations(count), _) => (count, Duration::MAX),
+            (StopCondition::Elapsed(time), Some(rate)) => {
                 (due_within(time, rate), time.saturating_add(grace))
             }
         };
-        let (begun, taken, released) = (Instant::now(), AtomicU64::new(0), Semaphore::new(0));
-        let schedule = Arc::new(Self { begun, rate, operations, cutoff, taken, released });
+        let (started_at, taken, released) = (Instant::now(), AtomicU64::new(0), Semaphore::new(0));
+        let schedule = Arc::new(Self { started_at, rate, operations, cutoff, taken, released });
         if let Some(rate) = rate {
             // Use a thread, because tokio's timers would add a millisecond to every latency.
             let schedule = Arc::clone(&schedule);
@@ -62,7 +62,7 @@ impl Schedule {
             permit.forget();
         }
         let now = Instant::now();
-        if now - self.begun >= self.cutoff {
+        if now - self.started_at >= self.cutoff {
             return None;
         }
         let number = self.taken.fetch_add(1, Relaxed) + 1;
@@ -80,7 +80,7 @@ impl Schedule {
     }
 
     fn due(&self, number: u64, rate: u32) -> Instant {
-        self.begun + Duration::from_secs(number) / rate
+        self.started_at + Duration::from_secs(number) / rate
     }
 
     fn release(&self, rate: u32) {
@@ -88,7 +88,7 @@ impl Schedule {
         while released < self.operations {
             let next = self.due(released + 1, rate);
             std::thread::sleep(next.saturating_duration_since(Instant::now()));
-            let due = due_within(self.begun.elapsed(), rate).max(released + 1);
+            let due = due_within(self.started_at.elapsed(), rate).max(released + 1);
             self.released.add_permits((due - released) as usize);
             released = due;
         }
@@ -105,13 +105,13 @@ fn due_within(time: Duration, rate: u32) -> u64 {
 mod tests {
     use super::*;
 
-    const SHORT: Until = Until::Elapsed(Duration::from_millis(20));
+    const SHORT: StopCondition = StopCondition::Elapsed(Duration::from_millis(20));
 
     #[tokio::test]
     async fn an_open_loop_keeps_its_times_and_is_never_early() {
         let schedule = Schedule::start(SHORT, Some(500), Duration::MAX);
         for number in 1..=10 {
-            let due = schedule.begun + Duration::from_millis(2 * number);
+            let due = schedule.started_at + Duration::from_millis(2 * number);
             assert_eq!(schedule.next().await, Some(due));
             assert!(Instant::now() >= due);
         }
@@ -121,7 +121,7 @@ mod tests {
     #[tokio::test]
     async fn operations_missed_during_a_stall_count_as_unsent() {
         let schedule = Schedule::start(SHORT, Some(500), Duration::ZERO);
-        tokio::time::sleep_until((schedule.begun + schedule.cutoff).into()).await;
+        tokio::time::sleep_until((schedule.started_at + schedule.cutoff).into()).await;
         assert_eq!((schedule.next().await, schedule.unsent()), (None, 10));
     }
 }

@@ -66,7 +66,7 @@ pub(super) async fn load(
     versions: u32,
     expiring: u16,
 ) -> CliResult {
-    let begun = Instant::now();
+    let started_at = Instant::now();
     let mut generator = generator.fork(0);
     let mut writing = FuturesUnordered::new();
     let group = 1 + u64::from(expiring);
@@ -94,7 +94,7 @@ pub(super) async fn load(
     while let Some(done) = writing.next().await {
         written(Some(done))?;
     }
-    let rate = writes as f64 / begun.elapsed().as_secs_f64();
+    let rate = writes as f64 / started_at.elapsed().as_secs_f64();
     let times = if versions == 1 { String::new() } else { format!(" {versions} times") };
     output::note(&format!("{keys} keys written{times}, {}/s", output::count(rate)));
     Ok(())

@@ -87,8 +87,8 @@ impl WatcherSet {
     /// # Errors
     /// The number of deliveries differs from the number of writes.
     pub(super) async fn deliveries(&self, timeout: Duration) -> CliResult<u64> {
-        let (due, begun) = (self.due.swap(0, Relaxed), Instant::now());
-        while self.delivered.load(Relaxed) < due && begun.elapsed() < timeout {
+        let (due, started_at) = (self.due.swap(0, Relaxed), Instant::now());
+        while self.delivered.load(Relaxed) < due && started_at.elapsed() < timeout {
             tokio::time::sleep(POLL).await;
         }
         let delivered = self.delivered.swap(0, Relaxed);

@@ -82,7 +82,7 @@ pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoOutcome> {
         "every region has a learner on {store} ({name}), which will not be promoted"
     ));
 
-    let alone = measure(&mut cluster, &load, None, "no scans").await?;
+    let baseline = measure(&mut cluster, &load, None, "no scans").await?;
     let leaders =
         measure(&mut cluster, &load, Some(ReadOptions::default()), "scans from leaders").await?;
     let before = scans_served(&cluster, &name)?;
@@ -98,7 +98,7 @@ pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoOutcome> {
     let tally = load.stop(cluster.deadline).await?;
 
     let mut outcome = DemoOutcome::default();
-    outcome.figure(format!("{} learners stayed learners", counts.learners));
+    outcome.add_measurement(format!("{} learners stayed learners", counts.learners));
     outcome.check(
         counts.learners == REGIONS as u64 && counts.voters == 0,
         format!("{store} has {} learners and {} voters", counts.learners, counts.voters),
@@ -109,12 +109,12 @@ pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoOutcome> {
         format!("a full scan of the learners did not find all {records} records"),
     );
     let pages = records / PAGE as u64;
-    outcome.figure(format!("{name} served {served} scans as a learner"));
+    outcome.add_measurement(format!("{name} served {served} scans as a learner"));
     outcome.check(
         served >= pages,
         format!("{name} served {served} scans, but one full scan needs {pages}"),
     );
-    let allowed = alone.p99.max(leaders.p99) + P99_MARGIN;
+    let allowed = baseline.p99.max(leaders.p99) + P99_MARGIN;
     outcome.check(
         learners.p99 <= allowed,
         format!(
@@ -123,10 +123,10 @@ pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoOutcome> {
             output::time(allowed)
         ),
     );
-    outcome.figure(format!(
+    outcome.add_measurement(format!(
         "p99 of writes {} alone, {} with scans from leaders ({} pairs/s), {} with scans from \
          learners ({} pairs/s; allowed: {})",
-        output::time(alone.p99),
+        output::time(baseline.p99),
         output::time(leaders.p99),
         output::count(leaders.pairs),
         output::time(learners.p99),
@@ -178,7 +178,7 @@ async fn measure(
         cluster.pause().await;
     }
     let end = load.elapsed();
-    let figures = load.with_timeline(|timeline| timeline.stats(begin, end));
+    let stats = load.with_timeline(|timeline| timeline.stats(begin, end));
     let (pairs, min_pairs) = match scanner {
         Some(scanner) => {
             let seconds = (end - begin).as_secs_f64();
@@ -189,15 +189,15 @@ async fn measure(
     };
     cluster.screen.println(&format!(
         "{what}: {} writes/s, p99 {}{}",
-        output::count(figures.rate),
-        output::time(figures.p99),
+        output::count(stats.rate),
+        output::time(stats.p99),
         if pairs > 0.0 {
             format!(", {} pairs/s scanned", output::count(pairs))
         } else {
             String::new()
         }
     ));
-    Ok(WriteSample { p99: figures.p99, pairs, min_pairs })
+    Ok(WriteSample { p99: stats.p99, pairs, min_pairs })
 }
 
 /// Scans the whole key space repeatedly, on its own thread.

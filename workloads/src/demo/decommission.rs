@@ -27,13 +27,13 @@ const LEAVING: &str = "store-1";
 pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoOutcome> {
     let shape = ClusterShape { placements: 3, stores: 4, store_settings: "" };
     let mut cluster = DemoCluster::start("decommission", common, &shape).await?;
-    cluster.move_fast().await?;
+    cluster.relax_move_limits().await?;
     let load = cluster.prepare(REGIONS, KEY_RANGES).await?;
 
     let ids = cluster.local.store_ids(cluster.deadline).await?;
     let id = |name: &str| ids.get(name).copied().map(StoreId);
     let leaving = id(LEAVING).ok_or_else(|| CliFailure::error(format!("{LEAVING} has no id")))?;
-    let began = cluster.screen.elapsed();
+    let started_at = cluster.screen.elapsed();
     let replicas = cluster.placement.remove_store(remove(leaving)).await?;
     cluster.screen.println(&format!(
         "{leaving} ({LEAVING}) is leaving: {} to move",
@@ -46,7 +46,7 @@ pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoOutcome> {
         cluster.check_deadline(&format!("{leaving} has left"))?;
         cluster.pause().await;
     }
-    let took = cluster.screen.elapsed() - began;
+    let took = cluster.screen.elapsed() - started_at;
     cluster.screen.clear();
     cluster.screen.println(&format!("{leaving} has left after {}", output::time(took)));
     let stores: Vec<StoreId> = ids.values().copied().map(StoreId).collect();
@@ -60,7 +60,7 @@ pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoOutcome> {
     shutdown::stop(&[cluster.local.member(LEAVING)?], false)?;
     cluster.screen.println(&format!("{LEAVING} is stopped permanently"));
     let silent = load.elapsed();
-    while !load.silent(silent, 5).is_empty() {
+    while !load.stalled_ranges(silent, 5).is_empty() {
         cluster.screen.rows(vec![load.line()]);
         cluster.check_deadline("all key ranges are written without it")?;
         cluster.pause().await;
@@ -71,7 +71,7 @@ pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoOutcome> {
     let tally = load.stop(cluster.deadline).await?;
 
     let mut outcome = DemoOutcome::default();
-    outcome.figure(format!(
+    outcome.add_measurement(format!(
         "{leaving} moved {} and left in {}, longest gap of any region {}",
         output::plural(replicas, "replica"),
         output::time(took),
@@ -84,7 +84,7 @@ pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoOutcome> {
     match refused {
         Err(Error::Refused { reason, .. }) => {
             cluster.screen.println(&format!("removing another store is refused: {reason}"));
-            outcome.figure("a removal that could not finish was refused");
+            outcome.add_measurement("a removal that could not finish was refused");
         }
         Err(other) => outcome.check(false, other.to_string()),
         Ok(_) => outcome.check(false, "a removal that can never finish was accepted"),

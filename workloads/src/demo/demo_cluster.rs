@@ -306,7 +306,7 @@ impl DemoCluster {
     ///
     /// # Errors
     /// Placement rejects the change.
-    pub(super) async fn move_fast(&self) -> CliResult {
+    pub(super) async fn relax_move_limits(&self) -> CliResult {
         self.change_settings(&[
             ("lifecycle.stable_ms", "500"),
             ("store_limit.additions", "1000"),

@@ -63,26 +63,26 @@ pub(super) async fn run(args: &FailoverArgs) -> CliResult<DemoOutcome> {
     let pace = WritePace::After(Duration::from_millis(args.pause.into()));
     let load = cluster.paced_load(regions, pace)?;
     if args.led_only {
-        focus(&cluster, &load, &cluster.stores()[0]).await?;
+        restrict_writes(&cluster, &load, &cluster.stores()[0]).await?;
     }
     wait_until_served(&mut cluster, &load, "the load begins").await?;
     while load.elapsed() < WARM_UP {
         cluster.screen.rows(vec![load.line()]);
         cluster.pause().await;
     }
-    let calm = load.with_timeline(|timeline| timeline.stats(WARM_UP / 2, load.elapsed()));
+    let baseline = load.with_timeline(|timeline| timeline.stats(WARM_UP / 2, load.elapsed()));
     cluster.screen.println(&format!(
         "undisturbed: {} writes/s, p50 {}, p99 {}",
-        output::count(calm.rate),
-        output::time(calm.p50),
-        output::time(calm.p99)
+        output::count(baseline.rate),
+        output::time(baseline.p50),
+        output::time(baseline.p99)
     ));
 
     let mut gaps = Vec::new();
     let victims = cluster.stores().into_iter().cycle().take(args.kills.into());
     for (number, name) in victims.enumerate() {
         if args.led_only {
-            focus(&cluster, &load, &name).await?;
+            restrict_writes(&cluster, &load, &name).await?;
             wait_until_served(&mut cluster, &load, "its regions are written").await?;
         }
         let gap = kill(&mut cluster, &load, &name).await?;
@@ -105,7 +105,7 @@ pub(super) async fn run(args: &FailoverArgs) -> CliResult<DemoOutcome> {
     gaps.sort_unstable();
     let (longest, median) = (gaps[gaps.len() - 1], gaps[gaps.len() / 2]);
     let mut outcome = DemoOutcome::default();
-    outcome.figure(format!(
+    outcome.add_measurement(format!(
         "{} stores killed, longest gap of any region {}, median of the kills {} (wanted: under {})",
         args.kills,
         output::time(longest),
@@ -129,18 +129,18 @@ async fn kill(cluster: &mut DemoCluster, load: &CheckedLoad, name: &str) -> CliR
     let count = led.len();
     cluster.screen.println(&format!("kill -9 {process}: {name}, which led {count} of the regions"));
     wait_until_served(cluster, load, "all key ranges are written again").await?;
-    let (busy, to) = (load.busy(), load.elapsed());
+    let (busy, to) = (load.active_ranges(), load.elapsed());
     let counts = |range| busy.contains(&range);
     Ok(load.with_timeline(|timeline| timeline.longest_gap_of(counts, from, to)).0)
 }
 
 /// Restricts the load to the regions that a store leads.
-async fn focus(cluster: &DemoCluster, load: &CheckedLoad, name: &str) -> CliResult {
+async fn restrict_writes(cluster: &DemoCluster, load: &CheckedLoad, name: &str) -> CliResult {
     let led = led_ranges(cluster, load, name).await?;
     if led.is_empty() {
         return Err(CliFailure::error(format!("{name} leads no region: nothing can be measured")));
     }
-    load.focus(&led);
+    load.restrict_writes(&led);
     Ok(())
 }
 
@@ -160,7 +160,7 @@ async fn led_ranges(
 async fn wait_until_served(cluster: &mut DemoCluster, load: &CheckedLoad, what: &str) -> CliResult {
     let since = load.elapsed();
     loop {
-        let silent = load.silent(since, MIN_WRITES);
+        let silent = load.stalled_ranges(since, MIN_WRITES);
         if silent.is_empty() {
             return Ok(());
         }

@@ -52,18 +52,18 @@ enum ImpactKind {
     Growth,
     Removal,
     Swap,
-    Arrival,
+    NewStore,
 }
 
 impl ImpactKind {
-    const ALL: [Self; 4] = [Self::Growth, Self::Removal, Self::Swap, Self::Arrival];
+    const ALL: [Self; 4] = [Self::Growth, Self::Removal, Self::Swap, Self::NewStore];
 
     const fn name(self) -> &'static str {
         match self {
             Self::Growth => "3→5 voters",
             Self::Removal => "5→3 voters",
             Self::Swap => "replica moves",
-            Self::Arrival => "store join",
+            Self::NewStore => "store join",
         }
     }
 }
@@ -93,14 +93,14 @@ pub(super) async fn run(args: &ImpactArgs) -> CliResult<DemoOutcome> {
     let tally = load.stop(cluster.deadline).await?;
 
     let mut outcome = DemoOutcome::default();
-    outcome.figure(format!(
+    outcome.add_measurement(format!(
         "p99 of writes during each change relative to before, median of {} (wanted: at most {MAX_P99_RATIO})",
         output::plural(args.rounds, "round")
     ));
     for kind in ImpactKind::ALL {
         let of = ratios.iter().filter(|(of, _)| *of == kind).map(|(_, ratio)| *ratio);
         let median = median(of.collect());
-        outcome.figure(format!("{} × {median:.2}", kind.name()));
+        outcome.add_measurement(format!("{} × {median:.2}", kind.name()));
         let message = format!("{}: p99 × {median:.2}", kind.name());
         outcome.check(median <= MAX_P99_RATIO, message);
     }
@@ -124,7 +124,7 @@ struct Rounds {
 impl Rounds {
     /// Measures a baseline window, performs one change, and records the ratio of their p99.
     async fn measure(&mut self, round: u16, kind: ImpactKind) -> CliResult {
-        self.cluster.placement.set_scheduler(BALANCE, kind != ImpactKind::Arrival).await?;
+        self.cluster.placement.set_scheduler(BALANCE, kind != ImpactKind::NewStore).await?;
         self.cluster.wait_until_idle(&self.load, IDLE_TIME).await?;
         let from = self.load.elapsed();
         while self.load.elapsed() < from + self.window {
@@ -132,17 +132,17 @@ impl Rounds {
             self.cluster.check_deadline("the window before a change")?;
             self.cluster.pause().await;
         }
-        let begun = self.load.elapsed();
+        let started_at = self.load.elapsed();
         let arrived = match kind {
             ImpactKind::Growth => self.replicas(5).await?,
             ImpactKind::Removal => self.replicas(3).await?,
             ImpactKind::Swap => self.swap().await?,
-            ImpactKind::Arrival => Some(self.arrive().await?),
+            ImpactKind::NewStore => Some(self.join_store().await?),
         };
         let ended = self.load.elapsed();
-        let (before, during) = self
-            .load
-            .with_timeline(|timeline| (timeline.stats(from, begun), timeline.stats(begun, ended)));
+        let (before, during) = self.load.with_timeline(|timeline| {
+            (timeline.stats(from, started_at), timeline.stats(started_at, ended))
+        });
         let ratio = during.p99.as_secs_f64() / before.p99.as_secs_f64().max(1e-6);
         self.ratios.push((kind, ratio));
         self.cluster.screen.println(&format!(
@@ -150,7 +150,7 @@ impl Rounds {
             kind.name(),
             output::time(before.p99),
             output::time(during.p99),
-            output::time(ended - begun),
+            output::time(ended - started_at),
         ));
         match arrived {
             Some((name, id)) => self.remove_store(&name, id).await,
@@ -213,7 +213,7 @@ impl Rounds {
     }
 
     /// Adds a store and waits until it has its share of replicas and leaders.
-    async fn arrive(&mut self) -> CliResult<(String, StoreId)> {
+    async fn join_store(&mut self) -> CliResult<(String, StoreId)> {
         let (name, id) = self.cluster.add_store().await?;
         let stores = self.cluster.ids().await?;
         let even = |regions: &[RegionInfo]| Spread::of(regions, &stores).is_even();

@@ -51,11 +51,11 @@ pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoOutcome> {
 
     cluster.change_settings(&[("replicas", "5")]).await?;
     cluster.screen.println(&format!("showing the membership events of {watched}"));
-    let began = cluster.screen.elapsed();
+    let started_at = cluster.screen.elapsed();
     cluster.add_store().await?;
     cluster.add_store().await?;
     observer.until(&mut cluster, &load, 5, "every region has five voters").await?;
-    let took = cluster.screen.elapsed() - began;
+    let took = cluster.screen.elapsed() - started_at;
     cluster.screen.println(&format!("all regions have five voters after {}", output::time(took)));
 
     cluster.change_settings(&[("replicas", "7")]).await?;
@@ -73,7 +73,7 @@ pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoOutcome> {
         .filter(|one| one.together == 2 && one.voters == 5)
         .map(|one| one.region)
         .collect();
-    outcome.figure(format!(
+    outcome.add_measurement(format!(
         "3→5 voters in {} regions after {}, promoted in pairs",
         REGIONS,
         output::time(took)
@@ -84,8 +84,8 @@ pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoOutcome> {
     // Each event reports a configuration that was applied.
     let even = promoted.iter().filter(|one| one.voters % 2 == 0);
     observer.even.extend(even.map(|one| format!("{} had {} voters", one.region, one.voters)));
-    outcome.figure(format!("{standby} lone learners on {name} stand by"));
-    outcome.figure(format!("{} even voter sets seen", observer.even.len()));
+    outcome.add_measurement(format!("{standby} lone learners on {name} stand by"));
+    outcome.add_measurement(format!("{} even voter sets seen", observer.even.len()));
     outcome.check(observer.even.is_empty(), observer.even.join("; "));
     let regions = cluster.regions().await?;
     let grown = data_regions(&regions).all(|info| info.region.voters() == (5, 5));
@@ -163,11 +163,11 @@ impl JoinObserver {
             let alone = members
                 .iter()
                 .filter(|one| one.node_id == store && one.region_id != 0 && one.region_id != last);
-            let standing = alone.filter(|one| one.state == "StandbyLearner").count();
-            if standing >= regions && self.events.has_printed("member-standby") {
-                return Ok(standing);
+            let standby_count = alone.filter(|one| one.state == "StandbyLearner").count();
+            if standby_count >= regions && self.events.has_printed("member-standby") {
+                return Ok(standby_count);
             }
-            let row = format!("{standing} of {regions} lone learners stand by");
+            let row = format!("{standby_count} of {regions} lone learners stand by");
             cluster.screen.rows(vec![row, load.line()]);
             cluster.check_deadline("lone learners stand by")?;
             cluster.pause().await;

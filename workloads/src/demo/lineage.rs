@@ -7,7 +7,7 @@ use quorate_proto::{RegionId, key};
 
 /// An observed split.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct SeenSplit {
+pub(super) struct ObservedSplit {
     /// The region that was split.
     pub(super) parent: RegionId,
     /// The new region.
@@ -28,7 +28,7 @@ pub(super) struct Lineage {
 impl Lineage {
     /// Takes the id and start key of all regions, in key order, and returns the splits since the
     /// last call. Several splits between two calls are inferred from their result.
-    pub(super) fn observe(&mut self, regions: &[(RegionId, Bytes)]) -> Vec<SeenSplit> {
+    pub(super) fn observe(&mut self, regions: &[(RegionId, Bytes)]) -> Vec<ObservedSplit> {
         let first = self.starts.is_empty();
         let known: Vec<RegionId> = self.starts.values().copied().collect();
         let mut splits = Vec::new();
@@ -42,7 +42,7 @@ impl Lineage {
                 let Some(parent) = parent.or_else(|| self.covering(start)) else { continue };
                 let at = regions.get(index + 1).map_or(Bytes::new(), |(_, start)| start.clone());
                 self.children.entry(parent).or_default().push(*id);
-                splits.push(SeenSplit { parent, child: *id, at });
+                splits.push(ObservedSplit { parent, child: *id, at });
             }
         }
         self.starts = regions.iter().map(|(id, start)| (start.clone(), *id)).collect();
@@ -110,7 +110,7 @@ mod tests {
     fn a_parent_keeps_the_right_end() {
         let mut lineage = Lineage::default();
         assert_eq!(lineage.observe(&regions(&[(4, "")])), []);
-        let split = |parent, child, at: &'static str| SeenSplit {
+        let split = |parent, child, at: &'static str| ObservedSplit {
             parent: RegionId(parent),
             child: RegionId(child),
             at: Bytes::from(at),

@@ -72,20 +72,20 @@ pub struct DemoArgs {
 #[derive(Debug, Default)]
 struct DemoOutcome {
     /// Measurements, printed in order whether the demo passes or fails.
-    figures: Vec<String>,
+    measurements: Vec<String>,
     /// Descriptions of the failed checks.
     failed: Vec<String>,
 }
 
 impl DemoOutcome {
     /// Adds a measurement to the final line.
-    fn figure(&mut self, text: impl Into<String>) {
-        self.figures.push(text.into());
+    fn add_measurement(&mut self, text: impl Into<String>) {
+        self.measurements.push(text.into());
     }
-    /// Records the failure `otherwise` unless the condition holds.
-    fn check(&mut self, holds: bool, otherwise: impl Into<String>) {
+    /// Records `failure` unless the condition holds.
+    fn check(&mut self, holds: bool, failure: impl Into<String>) {
         if !holds {
-            self.failed.push(otherwise.into());
+            self.failed.push(failure.into());
         }
     }
     /// Checks the load's results: no write is lost, no read is wrong, and enough operations ran for
@@ -100,10 +100,10 @@ impl DemoOutcome {
             undetermined,
             failures,
         } = tally;
-        self.figure(format!("{lost} of {acknowledged} acknowledged writes lost"));
-        self.figure(format!("{violated} of {reads} reads wrong"));
+        self.add_measurement(format!("{lost} of {acknowledged} acknowledged writes lost"));
+        self.add_measurement(format!("{violated} of {reads} reads wrong"));
         if *undetermined > 0 {
-            self.figure(format!("{undetermined} writes undetermined"));
+            self.add_measurement(format!("{undetermined} writes undetermined"));
         }
         self.check(*lost == 0, format!("{lost} acknowledged writes were lost"));
         self.check(*violated == 0, message.join("; "));
@@ -113,7 +113,7 @@ impl DemoOutcome {
         let failed = failures.iter().filter(|(kind, _)| **kind != UNDETERMINED);
         let message: Vec<String> = failed.map(|(kind, count)| format!("{count} {kind}")).collect();
         if !message.is_empty() {
-            self.figure(format!("operations that failed: {}", message.join(", ")));
+            self.add_measurement(format!("operations that failed: {}", message.join(", ")));
         }
         let allowed: &[&str] = match faults {
             Faults::None => &[],
@@ -125,15 +125,15 @@ impl DemoOutcome {
         }
     }
     /// Checks that the demo finished within its time limit.
-    fn within(&mut self, took: Duration, limit: Duration) {
+    fn check_duration(&mut self, took: Duration, limit: Duration) {
         let message = format!("{} of {} allowed", output::time(took), output::time(limit));
         self.check(took <= limit, format!("it took {message}"));
-        self.figure(message);
+        self.add_measurement(message);
     }
     /// Records the result of reading back and comparing all records.
     fn records(&mut self, compared: CliResult<u64>) {
         match compared {
-            Ok(count) => self.figure(format!("{count} records equal")),
+            Ok(count) => self.add_measurement(format!("{count} records equal")),
             Err(failure) => self.check(false, failure.message),
         }
     }
@@ -170,7 +170,7 @@ const EXPECTED: [&str; 3] = ["timeout", "unavailable", "without quorum"];
 /// # Errors
 /// The demo failed; the reason is already printed.
 pub async fn demo(demo: Demo) -> CliResult {
-    let begun = Instant::now();
+    let started_at = Instant::now();
     let (name, common) = match &demo {
         Demo::Split(common) => ("split", common),
         Demo::Failover(args) => ("failover", &args.common),
@@ -199,22 +199,22 @@ pub async fn demo(demo: Demo) -> CliResult {
         result = scenario => result,
         () = interrupted => Err(CliFailure::error("interrupted")),
     };
-    let took = begun.elapsed();
+    let took = started_at.elapsed();
     let result = result.map(|mut outcome| {
-        outcome.within(took, limit);
+        outcome.check_duration(took, limit);
         outcome
     });
     let took = output::time(took);
     let (passed, message) = match result {
-        Ok(outcome) if outcome.failed.is_empty() => (true, outcome.figures.join(", ")),
+        Ok(outcome) if outcome.failed.is_empty() => (true, outcome.measurements.join(", ")),
         Ok(outcome) => {
-            let figures = outcome.figures.join(", ");
-            (false, format!("{} ({figures})", outcome.failed.join("; ")))
+            let measurements = outcome.measurements.join(", ");
+            (false, format!("{} ({measurements})", outcome.failed.join("; ")))
         }
         Err(failure) => (false, failure.message),
     };
-    let word = if passed { "PASS" } else { "FAIL" };
-    output::emit(&format!("{word}: {name}: {} ({took})\n", message.replace('\n', " ")))?;
+    let verdict = if passed { "PASS" } else { "FAIL" };
+    output::emit(&format!("{verdict}: {name}: {} ({took})\n", message.replace('\n', " ")))?;
     if passed { Ok(()) } else { Err(CliFailure::quiet(Code::Error)) }
 }
 
@@ -231,7 +231,7 @@ mod tests {
         let mut outcome = DemoOutcome::default();
         outcome.load(&tally(), Faults::None);
         assert!(outcome.failed.is_empty(), "{:?}", outcome.failed);
-        assert_eq!(outcome.figures[0], "0 of 1000 acknowledged writes lost");
+        assert_eq!(outcome.measurements[0], "0 of 1000 acknowledged writes lost");
     }
 
     #[test]
@@ -256,12 +256,12 @@ mod tests {
         let mut killed = DemoOutcome::default();
         killed.load(&tally, Faults::Killed);
         assert!(killed.failed.is_empty(), "{:?}", killed.failed);
-        let mut calm = DemoOutcome::default();
-        calm.load(&tally, Faults::None);
-        assert_eq!(calm.failed.len(), 2, "{:?}", calm.failed);
-        for outcome in [killed, calm] {
-            let figures = outcome.figures.join(", ");
-            assert!(figures.contains("failed: 2 timeout, 1 unavailable"), "{figures}");
+        let mut no_faults = DemoOutcome::default();
+        no_faults.load(&tally, Faults::None);
+        assert_eq!(no_faults.failed.len(), 2, "{:?}", no_faults.failed);
+        for outcome in [killed, no_faults] {
+            let measurements = outcome.measurements.join(", ");
+            assert!(measurements.contains("failed: 2 timeout, 1 unavailable"), "{measurements}");
         }
     }
 
@@ -269,9 +269,9 @@ mod tests {
     fn a_demo_that_took_too_long_fails() {
         let (second, limit) = (Duration::from_secs(1), Duration::from_secs(180));
         let mut outcome = DemoOutcome::default();
-        outcome.within(limit - second, limit);
-        assert!(outcome.failed.is_empty() && outcome.figures[0].contains("allowed"));
-        outcome.within(limit + second, limit);
+        outcome.check_duration(limit - second, limit);
+        assert!(outcome.failed.is_empty() && outcome.measurements[0].contains("allowed"));
+        outcome.check_duration(limit + second, limit);
         assert_eq!(outcome.failed.len(), 1);
     }
 }

@@ -50,7 +50,7 @@ pub(super) async fn run(args: &RebalanceArgs) -> CliResult<DemoOutcome> {
     if args.defaults {
         cluster.screen.println("demo settings: none, all defaults");
     } else {
-        cluster.move_fast().await?;
+        cluster.relax_move_limits().await?;
     }
     cluster.import_all().await?;
     cluster.split_into(args.regions.into()).await?;
@@ -59,44 +59,45 @@ pub(super) async fn run(args: &RebalanceArgs) -> CliResult<DemoOutcome> {
         cluster.screen.rows(vec![load.line()]);
         cluster.pause().await;
     }
-    let calm = load.with_timeline(|timeline| timeline.stats(WARM_UP / 2, WARM_UP));
+    let baseline = load.with_timeline(|timeline| timeline.stats(WARM_UP / 2, WARM_UP));
 
     let (name, _) = cluster.add_store().await?;
-    let (from, began) = (load.elapsed(), cluster.screen.elapsed());
+    let (from, started_at) = (load.elapsed(), cluster.screen.elapsed());
     let mut outcome = DemoOutcome::default();
     let spread = wait_until_balanced(&mut cluster, &load).await?;
-    let (to, took) = (load.elapsed(), cluster.screen.elapsed() - began);
+    let (to, took) = (load.elapsed(), cluster.screen.elapsed() - started_at);
     cluster.screen.println(&format!("balanced after {}: {}", output::time(took), spread.summary()));
     let moving = load.with_timeline(|timeline| timeline.stats(from, to));
     cluster.wait_until_idle(&load, IDLE_TIME).await?;
-    let rested = cluster.screen.elapsed() - began - IDLE_TIME;
+    let settle_time = cluster.screen.elapsed() - started_at - IDLE_TIME;
     cluster.screen.println(&format!(
         "the last operator ended {} after the store joined",
-        output::time(rested)
+        output::time(settle_time)
     ));
     let tally = load.stop(cluster.deadline).await?;
     let still = Duration::from_secs(args.still);
-    let begun = operators_started_within(&mut cluster, still).await?;
+    let started = operators_started_within(&mut cluster, still).await?;
     cluster.screen.clear();
     let spread = Spread::of(&cluster.regions().await?, &cluster.ids().await?);
 
-    outcome.figure(format!(
+    outcome.add_measurement(format!(
         "{name} has its share after {}, skew of replicas {:.1} %, of leaders {:.1} % (wanted: at \
          most {MAX_SKEW} %)",
         output::time(took),
         spread.replica_skew(),
         spread.leader_skew()
     ));
-    if begun.is_empty() {
-        outcome.figure(format!("then nothing moved for {}", output::time(IDLE_TIME + still)));
+    if started.is_empty() {
+        outcome
+            .add_measurement(format!("then nothing moved for {}", output::time(IDLE_TIME + still)));
     }
-    outcome.check(begun.is_empty(), format!("unexpected operators: {}", begun.join("; ")));
+    outcome.check(started.is_empty(), format!("unexpected operators: {}", started.join("; ")));
     outcome.check(is_balanced(&spread), format!("uneven: {}", spread.summary()));
     outcome.load(&tally, Faults::None);
     outcome.records(cluster.verify().await);
-    outcome.figure(format!(
+    outcome.add_measurement(format!(
         "p99 of writes {} before, {} while moving",
-        output::time(calm.p99),
+        output::time(baseline.p99),
         output::time(moving.p99)
     ));
     Ok(outcome)
@@ -130,11 +131,11 @@ async fn operators_started_within(
     let known: BTreeSet<u64> =
         cluster.placement.operators(0, true).await?.iter().map(|one| one.id).collect();
     let since = cluster.screen.elapsed();
-    let mut begun = BTreeMap::new();
-    while cluster.screen.elapsed() - since < still && begun.len() < SHOWN {
+    let mut started = BTreeMap::new();
+    while cluster.screen.elapsed() - since < still && started.len() < SHOWN {
         for one in cluster.placement.operators(0, true).await? {
             if !known.contains(&one.id) {
-                begun
+                started
                     .insert(one.id, format!("{} of r{} ({})", one.kind, one.region_id, one.reason));
             }
         }
@@ -143,11 +144,11 @@ async fn operators_started_within(
         cluster.check_deadline("no operator has started for long enough")?;
         cluster.pause().await;
     }
-    Ok(begun.into_values().collect())
+    Ok(started.into_values().collect())
 }
 
 fn show(cluster: &mut DemoCluster, load: &CheckedLoad, spread: &Spread) {
     let mut rows = spread.rows();
     rows.push(load.line());
-    cluster.screen.rows_or(rows, || format!("{} · {}", spread.summary(), load.line()));
+    cluster.screen.update_rows(rows, || format!("{} · {}", spread.summary(), load.line()));
 }

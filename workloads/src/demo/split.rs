@@ -57,8 +57,8 @@ pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoOutcome> {
             load.line(),
         ];
         cluster.screen.rows(rows);
-        let still = cluster.screen.elapsed().saturating_sub(last_split) > QUIET_TIME;
-        if import.is_finished() && still {
+        let is_quiet = cluster.screen.elapsed().saturating_sub(last_split) > QUIET_TIME;
+        if import.is_finished() && is_quiet {
             break;
         }
         cluster.check_deadline("the records are loaded and regions stop splitting")?;
@@ -73,7 +73,7 @@ pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoOutcome> {
         cluster.screen.println(&line);
     }
     let end = load.elapsed();
-    let (figures, gap) = load.with_timeline(|timeline| {
+    let (stats, gap) = load.with_timeline(|timeline| {
         (timeline.stats(Duration::ZERO, end), timeline.longest_gap(Duration::ZERO, end).0)
     });
     let tally = load.stop(cluster.deadline).await?;
@@ -81,15 +81,15 @@ pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoOutcome> {
     let regions = cluster.regions().await?;
     let after = data_regions(&regions).count();
     let mut outcome = DemoOutcome::default();
-    outcome.figure(format!("{before}→{after} regions"));
+    outcome.add_measurement(format!("{before}→{after} regions"));
     outcome.check(after >= before + 3, format!("only {after} regions: too few splits"));
     outcome.check(covers(&regions), "the regions do not cover the key space".to_owned());
     outcome.load(&tally, Faults::None);
     outcome.records(cluster.verify().await);
-    outcome.figure(format!(
+    outcome.add_measurement(format!(
         "writes while splitting p50 {} p99 {}, longest gap {}",
-        output::time(figures.p50),
-        output::time(figures.p99),
+        output::time(stats.p50),
+        output::time(stats.p99),
         output::time(gap)
     ));
     Ok(outcome)
@@ -98,7 +98,7 @@ pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoOutcome> {
 async fn poll_splits(
     lineage: &mut Lineage,
     cluster: &DemoCluster,
-) -> CliResult<Vec<super::lineage::SeenSplit>> {
+) -> CliResult<Vec<super::lineage::ObservedSplit>> {
     let regions = cluster.regions().await?;
     let seen: Vec<_> = data_regions(&regions)
         .map(|info| (info.region.id, info.region.range.start.clone()))

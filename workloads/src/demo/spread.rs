@@ -64,8 +64,8 @@ impl Spread {
         let even = |of: fn(&StoreCounts) -> u64| {
             let counts = self.stores.values().map(of);
             let (min, max) = (counts.clone().min(), counts.clone().max());
-            let apart = max.unwrap_or(0) - min.unwrap_or(0);
-            apart <= (counts.sum::<u64>() / self.stores.len().max(1) as u64 / 10).max(1)
+            let difference = max.unwrap_or(0) - min.unwrap_or(0);
+            difference <= (counts.sum::<u64>() / self.stores.len().max(1) as u64 / 10).max(1)
         };
         even(|counts| counts.voters) && even(|counts| counts.leaders)
     }
@@ -78,12 +78,12 @@ impl Spread {
             .iter()
             .map(|(store, counts)| {
                 let all = counts.voters + counts.learners;
-                let learning = match counts.learners {
+                let learners_text = match counts.learners {
                     0 => String::new(),
                     some => format!(" ({some} learners)"),
                 };
                 format!(
-                    "{store:<4} replicas {} {all:>4}{learning}   leaders {} {:>4}",
+                    "{store:<4} replicas {} {all:>4}{learners_text}   leaders {} {:>4}",
                     screen::bar(all, replicas),
                     screen::bar(counts.leaders, leaders),
                     counts.leaders

@@ -114,8 +114,8 @@ impl KeyHistory {
         if number >= self.acknowledged {
             return 0;
         }
-        let never_there = self.refused.range(number + 1..=self.acknowledged).count() as u64;
-        self.acknowledged - number - never_there
+        let refused_count = self.refused.range(number + 1..=self.acknowledged).count() as u64;
+        self.acknowledged - number - refused_count
     }
 }
 

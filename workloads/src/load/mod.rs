@@ -201,7 +201,7 @@ impl CheckedLoad {
     }
 
     /// Restricts writes to the key ranges with these indexes. All ranges are still read.
-    pub fn focus(&self, ranges: &BTreeSet<usize>) {
+    pub fn restrict_writes(&self, ranges: &BTreeSet<usize>) {
         for (range, busy) in self.shared.busy.iter().enumerate() {
             busy.store(ranges.contains(&range), Ordering::Relaxed);
         }
@@ -210,7 +210,7 @@ impl CheckedLoad {
     }
 
     /// Returns the indexes of the key ranges being written.
-    pub fn busy(&self) -> BTreeSet<usize> {
+    pub fn active_ranges(&self) -> BTreeSet<usize> {
         let busy = self.shared.busy.iter().enumerate();
         busy.filter(|(_, busy)| busy.load(Ordering::Relaxed)).map(|(range, _)| range).collect()
     }
@@ -226,16 +226,16 @@ impl CheckedLoad {
     }
 
     /// Returns the active key ranges with fewer than `enough` acknowledged writes after `since`.
-    pub fn silent(&self, since: Duration, enough: usize) -> Vec<usize> {
+    pub fn stalled_ranges(&self, since: Duration, enough: usize) -> Vec<usize> {
         let written = self.with_timeline(|timeline| timeline.writes_after(since));
-        self.busy().into_iter().filter(|range| written[*range] < enough).collect()
+        self.active_ranges().into_iter().filter(|range| written[*range] < enough).collect()
     }
 
     /// Returns a one-line progress summary. The rate and p99 cover the last second.
     pub fn line(&self) -> String {
         let now = self.elapsed();
         let second = now.saturating_sub(Duration::from_secs(1));
-        let busy = self.busy();
+        let busy = self.active_ranges();
         let since = Duration::from_millis(self.shared.since_ms.load(Ordering::Relaxed));
         let from = since.max(now.saturating_sub(LOOK_BACK));
         let (figures, gap) = self.with_timeline(|timeline| {

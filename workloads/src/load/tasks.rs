@@ -62,11 +62,11 @@ async fn write(shared: Arc<LoadShared>, client: Client, range: u16, at: Bytes) {
             (histories[index].key().clone(), histories[index].begin_write())
         };
         let result = client.put(key, value).await;
-        let (at_moment, took) = (shared.origin.elapsed(), due.elapsed());
+        let (acknowledged_at, took) = (shared.origin.elapsed(), due.elapsed());
         match result {
             Ok(()) => {
                 histories.lock()[index].acknowledge(number);
-                shared.timeline.lock().record(range, at_moment, took);
+                shared.timeline.lock().record(range, acknowledged_at, took);
             }
             Err(error) => {
                 shared.failed(&error);

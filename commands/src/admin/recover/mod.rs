@@ -168,8 +168,9 @@ async fn apply(plan: &RecoveryPlan, admin: &AdminArgs) -> CliResult {
         // Notify placement after each store: if this run is interrupted, the next plan omits the
         // ranges that are already recovered.
         let is_here = |store: StoreId| store.0 == order.store_id && !order.create.is_empty();
-        let begun: Vec<_> = plan.ranges.iter().filter(|it| is_here(it.store())).cloned().collect();
-        placement.announce_recovery(&begun).await?;
+        let ranges_to_announce: Vec<_> =
+            plan.ranges.iter().filter(|it| is_here(it.store())).cloned().collect();
+        placement.announce_recovery(&ranges_to_announce).await?;
     }
 
     let deadline = Instant::now() + Duration::from_secs(admin.connection.timeout);

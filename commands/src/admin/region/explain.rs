@@ -99,9 +99,9 @@ fn lines(response: &ExplainRegionResponse, now: SystemTime) -> String {
 
 /// Converts the response to JSON.
 pub(in crate::admin) fn document(response: &ExplainRegionResponse, now: SystemTime) -> Value {
-    let facts = properties(response).into_iter();
+    let property_rows = properties(response).into_iter();
     let mut document: serde_json::Map<String, Value> =
-        facts.map(|(name, value)| (name.replace(' ', "_"), json!(value))).collect();
+        property_rows.map(|(name, value)| (name.replace(' ', "_"), json!(value))).collect();
     document.insert("replicas".to_owned(), replicas::peers(response).to_json());
     document.insert("snapshots".to_owned(), replicas::snapshots(response).to_json());
     let operator = response.operator.as_ref().map(operator::to_json);

@@ -31,12 +31,12 @@ pub(super) fn peers(response: &ExplainRegionResponse) -> Table {
             json!(role(replica)),
             json!(if replica.leader { "leader" } else { "" }),
             json!(replica.store_state.to_lowercase()),
-            known(replica.match_index),
+            index_or_null(replica.match_index),
             match replica.match_index {
                 0 => Value::Null,
                 index => json!(response.last_index.saturating_sub(index)),
             },
-            known(replica.unapplied),
+            index_or_null(replica.unapplied),
             json!(output::time(Duration::from_millis(replica.silent_ms))),
         ]);
     }
@@ -70,7 +70,7 @@ fn role(replica: &ReplicaStatus) -> &'static str {
     })
 }
 
-fn known(index: u64) -> Value {
+fn index_or_null(index: u64) -> Value {
     if index == 0 { Value::Null } else { json!(index) }
 }
 

@@ -115,8 +115,9 @@ fn summary(old: StoreId, silent: &str, new: StoreId, response: &RemoveStoreRespo
 /// Checks that the old store is not up and the new one is. Returns the old store's downtime.
 fn check(status: &StatusResponse, old: StoreId, new: StoreId) -> CliResult<String> {
     let find = |id: StoreId| {
-        let is_it = |entry: &&StoreStatus| entry.store.as_ref().is_some_and(|s| s.id == id.get());
-        status.stores.iter().find(is_it).ok_or_else(|| {
+        let is_target =
+            |entry: &&StoreStatus| entry.store.as_ref().is_some_and(|s| s.id == id.get());
+        status.stores.iter().find(is_target).ok_or_else(|| {
             CliFailure::error(format!("there is no store {id}: see `quorate store list`"))
         })
     };

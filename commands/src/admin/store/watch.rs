@@ -52,14 +52,14 @@ pub(super) async fn watch(placement: &PlacementClient, store: StoreId, total: u6
 /// Polls the progress of one store's removal.
 pub struct RemovalWatcher {
     store: StoreId,
-    begun: Instant,
+    started_at: Instant,
     progress: RemovalProgress,
 }
 
 impl RemovalWatcher {
     /// Creates a watcher for a store with `total` replicas.
     pub fn new(store: StoreId, total: u64) -> Self {
-        Self { store, begun: Instant::now(), progress: RemovalProgress::new(total) }
+        Self { store, started_at: Instant::now(), progress: RemovalProgress::new(total) }
     }
 
     /// Returns the current progress as display rows, or `None` if the store has left.
@@ -87,7 +87,7 @@ impl RemovalWatcher {
         let leads =
             hosted.iter().filter(|info| info.leader.is_some_and(|peer| peer.store == store));
         self.progress.sample(RemovalSample {
-            at: self.begun.elapsed(),
+            at: self.started_at.elapsed(),
             left: hosted.len() as u64,
             leaders: leads.count() as u64,
         });
@@ -110,17 +110,18 @@ impl RemovalWatcher {
         hosted: &[&RegionInfo],
     ) -> CliResult<Option<String>> {
         let operators = placement.operators(0, false).await?;
-        let is_of = |operator: &&OperatorStatus, info: &RegionInfo| {
+        let is_for_region = |operator: &&OperatorStatus, info: &RegionInfo| {
             operator.region_id == info.region.id.get()
         };
-        let concerned: Vec<&OperatorStatus> = operators
+        let relevant: Vec<&OperatorStatus> = operators
             .iter()
-            .filter(|operator| hosted.iter().any(|info| is_of(operator, info)))
+            .filter(|operator| hosted.iter().any(|info| is_for_region(operator, info)))
             .collect();
-        if let Some(message) = longest_wait(&concerned) {
+        if let Some(message) = longest_wait(&relevant) {
             return Ok(Some(message));
         }
-        let mut idle = hosted.iter().filter(|info| !concerned.iter().any(|one| is_of(one, info)));
+        let mut idle =
+            hosted.iter().filter(|info| !relevant.iter().any(|one| is_for_region(one, info)));
         match idle.next().filter(|_| self.progress.stalled_for() >= STALL_THRESHOLD) {
             Some(info) => reason(placement, info).await.map(Some),
             None => Ok(None),

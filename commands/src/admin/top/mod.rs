@@ -76,7 +76,7 @@ pub async fn top(args: &TopArgs) -> CliResult {
                 let Event::Key(key) = event.map_err(terminal::failure)? else { continue };
                 match (key.code, key.modifiers.contains(KeyModifiers::CONTROL)) {
                     (KeyCode::Char('q') | KeyCode::Esc, _) | (KeyCode::Char('c' | 'd'), true) => return Ok(()),
-                    (code, false) => view.press(code),
+                    (code, false) => view.on_key(code),
                     (_, true) => {}
                 }
             }

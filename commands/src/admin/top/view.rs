@@ -41,7 +41,7 @@ impl TopView {
         self.refresh_error = sample.map(|sample| self.sample = sample).err();
     }
 
-    pub(super) fn press(&mut self, key: KeyCode) {
+    pub(super) fn on_key(&mut self, key: KeyCode) {
         (self.order, self.scrolled) = match key {
             KeyCode::Char('l') => (TopOrder::Load, 0),
             KeyCode::Char('r') => (TopOrder::Reads, 0),
@@ -296,7 +296,7 @@ mod tests {
     fn keys_sort_and_scroll_within_the_list() {
         let mut view = view();
         let mut ends = |key| {
-            view.press(key);
+            view.on_key(key);
             let lines = lines(&mut view, 200, 17);
             [5, 15].map(|row| lines[row][..3].trim().to_owned())
         };

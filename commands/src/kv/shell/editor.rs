@@ -43,7 +43,7 @@ pub(super) fn new(client: Client) -> Reedline {
     });
     let menu = ColumnarMenu::default().with_name(MENU).with_marker("> ");
     let (grammar, runtime) = (syntax::grammar(), Handle::current());
-    let hinter = ShellHinter { grammar: grammar.clone(), earlier: DefaultHinter::default() };
+    let hinter = ShellHinter { grammar: grammar.clone(), history_hinter: DefaultHinter::default() };
     let editor = Reedline::create()
         .with_history(Box::new(history))
         .with_history_exclusion_prefix(Some(" ".to_owned()))
@@ -95,7 +95,7 @@ impl EditMode for ShellKeys {
 /// Shows a hint after the cursor: the rest of a history line, or else the remaining argument names.
 struct ShellHinter {
     grammar: Command,
-    earlier: DefaultHinter,
+    history_hinter: DefaultHinter,
 }
 
 impl Hinter for ShellHinter {
@@ -112,14 +112,14 @@ impl Hinter for ShellHinter {
         if !colours {
             return names();
         }
-        let earlier = self.earlier.handle(line, at, history, false, cwd);
-        if earlier.is_empty() { names() } else { earlier }.dim().to_string()
+        let history_hinter = self.history_hinter.handle(line, at, history, false, cwd);
+        if history_hinter.is_empty() { names() } else { history_hinter }.dim().to_string()
     }
     fn complete_hint(&self) -> String {
-        self.earlier.complete_hint()
+        self.history_hinter.complete_hint()
     }
     fn next_hint_token(&self) -> String {
-        self.earlier.next_hint_token()
+        self.history_hinter.next_hint_token()
     }
 }
 
@@ -132,31 +132,31 @@ struct ShellCompleter {
 impl Completer for ShellCompleter {
     fn complete(&mut self, line: &str, at: usize) -> Vec<Suggestion> {
         let line = line.get(..at).unwrap_or(line);
-        let (before, begun) = line.split_at(line.rfind(' ').map_or(0, |space| space + 1));
+        let (before, partial) = line.split_at(line.rfind(' ').map_or(0, |space| space + 1));
         let suggestion = |value: String| Suggestion {
             append_whitespace: !value.as_bytes().last().is_some_and(is_separator),
             span: Span::new(before.len(), line.len()),
             value,
             ..Suggestion::default()
         };
-        match self.completions(before, begun).filter(|completions| !completions.is_empty()) {
+        match self.completions(before, partial).filter(|completions| !completions.is_empty()) {
             Some(completions) => completions.into_iter().map(suggestion).collect(),
             // Suggest the unchanged word, so that no empty menu opens.
-            None => vec![Suggestion { append_whitespace: false, ..suggestion(begun.to_owned()) }],
+            None => vec![Suggestion { append_whitespace: false, ..suggestion(partial.to_owned()) }],
         }
     }
 }
 
 impl ShellCompleter {
-    fn completions(&self, before: &str, begun: &str) -> Option<Vec<String>> {
+    fn completions(&self, before: &str, partial: &str) -> Option<Vec<String>> {
         let words = syntax::words(before)?;
         let mut completions: Vec<String> = if words.is_empty() || words == ["help"] {
             self.grammar.get_subcommands().map(|command| command.get_name().to_owned()).collect()
         } else {
             let (command, arguments) = syntax::expected(&self.grammar, &words)?;
-            match arguments.first().filter(|_| !begun.starts_with('-')) {
+            match arguments.first().filter(|_| !partial.starts_with('-')) {
                 Some(arg) if ["key", "start", "end", "prefix"].contains(&arg.get_id().as_str()) => {
-                    let keys = self.keys(key::parse(begun).ok()?.into());
+                    let keys = self.keys(key::parse(partial).ok()?.into());
                     let keys = async { tokio::time::timeout(COMPLETION_TIMEOUT, keys).await };
                     return self.runtime.block_on(keys).ok()?.ok();
                 }
@@ -169,16 +169,16 @@ impl ShellCompleter {
                 }
             }
         };
-        completions.retain(|offer| offer.starts_with(begun));
+        completions.retain(|offer| offer.starts_with(partial));
         Some(completions)
     }
 
     /// Returns the keys with this prefix, each cut after its next separator, like path completion.
-    async fn keys(&self, begun: Bytes) -> quorate_client::Result<Vec<String>> {
-        let KeyRange { mut start, end } = prefix(begun.clone()).into_key_range();
+    async fn keys(&self, partial: Bytes) -> quorate_client::Result<Vec<String>> {
+        let KeyRange { mut start, end } = prefix(partial.clone()).into_key_range();
         let dir = |key: &Bytes| {
-            let at = key.iter().skip(begun.len()).position(is_separator)?;
-            Some(key.slice(..=begun.len() + at))
+            let at = key.iter().skip(partial.len()).position(is_separator)?;
+            Some(key.slice(..=partial.len() + at))
         };
         let offer = |key: &Bytes| syntax::word(dir(key).as_ref().unwrap_or(key));
         let mut completions = Vec::new();

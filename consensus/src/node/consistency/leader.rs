@@ -53,7 +53,8 @@ impl ConsistencyService {
         }
         // Random, so that the marker of an earlier check or process is never mistaken for this one.
         let id = CheckId(NonZeroU64::MIN | RandomState::new().hash_one(group));
-        let invite = |member| within(CALL_TIMEOUT, self.invite(group, member, id));
+        let invite =
+            |member| with_timeout(CALL_TIMEOUT, self.open_replica_stream(group, member, id));
         let mut sessions = join_all(members.iter().map(invite)).await;
 
         let proposed = timeout(MARKER_TIMEOUT, self.host.propose_marker(group, id)).await;
@@ -81,7 +82,7 @@ impl ConsistencyService {
         Ok(report)
     }
 
-    async fn invite(
+    async fn open_replica_stream(
         &self,
         group: RegionId,
         member: &GroupMember,
@@ -107,7 +108,7 @@ impl ConsistencyService {
 async fn receive(session: &mut Result<CheckSession, String>) -> Result<StateChecksum, String> {
     let checksums = &mut session.as_mut().map_err(|why| why.clone())?.checksums;
     let ended = || Err(Status::aborted("the replica ended the check"));
-    within(CHECK_TIMEOUT, async { checksums.next().await.unwrap_or_else(ended) }).await
+    with_timeout(CHECK_TIMEOUT, async { checksums.next().await.unwrap_or_else(ended) }).await
 }
 
 /// Sends the report and waits until the replica has handled it. If the report is lost, the next
@@ -119,7 +120,7 @@ async fn deliver(mut session: CheckSession, report: &CheckReport) {
     }
 }
 
-async fn within<T>(
+async fn with_timeout<T>(
     limit: Duration,
     call: impl Future<Output = Result<T, Status>>,
 ) -> Result<T, String> {

@@ -115,7 +115,7 @@ impl<M: StateMachine> CheckedMachine<M> {
         Self { machine, checks: Arc::clone(checks) }
     }
 
-    fn reached(&mut self, PendingCheck { group, id }: PendingCheck, index: LogIndex) {
+    fn on_marker_applied(&mut self, PendingCheck { group, id }: PendingCheck, index: LogIndex) {
         let sender = self.checks.open.lock().get_mut(&id).and_then(|check| check.snapshot.take());
         // A replica that dropped the entry, or cannot take a snapshot, contributes no checksum.
         if let Some(sender) = sender
@@ -133,7 +133,7 @@ impl<M: StateMachine> StateMachine for CheckedMachine<M> {
     fn apply(&mut self, tasks: Vec<ApplyTask<M::Token>>) -> Result<ApplyOutcome, EngineError> {
         let pending = self.checks.pending();
         let apply = |this: &mut Self, tasks| this.machine.apply(tasks);
-        apply_with_markers(self, &pending, tasks, apply, Self::reached)
+        apply_with_markers(self, &pending, tasks, apply, Self::on_marker_applied)
     }
 
     fn snapshot(&mut self, group: RegionId) -> Result<Option<SnapshotSource>, EngineError> {

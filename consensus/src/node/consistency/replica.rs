@@ -47,7 +47,7 @@ impl ConsistencyService {
                 responses.send(checksum.clone()).await.ok()?;
                 let checksum = checksum.ok()?;
                 if let Step::Report(report) = next(&mut steps).await? {
-                    this.conclude(check, peer, &checksum, &report);
+                    this.handle_report(check, peer, &checksum, &report);
                 }
                 Some(())
             };
@@ -86,7 +86,7 @@ impl ConsistencyService {
     }
 
     /// Acts on a report, unless it is about a different replica or state.
-    fn conclude(
+    fn handle_report(
         &self,
         check: PendingCheck,
         peer: PeerId,

@@ -25,10 +25,7 @@ const FAILURE_BYTES: u64 = 1_024;
 
 impl Monitor {
     /// Reports periodically while there are conditions or incidents. Never returns.
-    pub async fn keep_reporting<F: Future<Output = bool>>(
-        &self,
-        send: impl Fn(ConditionReport) -> F,
-    ) {
+    pub async fn report_loop<F: Future<Output = bool>>(&self, send: impl Fn(ConditionReport) -> F) {
         loop {
             self.report(&send).await;
             sleep(REPORT_INTERVAL).await;

@@ -50,12 +50,12 @@ impl<T> Node<T> {
         monitor.observe(with_clocks(first));
         let (probes, probed) = watch::channel(first);
         let thread = std::thread::Builder::new().name("monitor".to_owned());
-        thread.spawn(move || keep_probing(dir, &probes))?;
+        thread.spawn(move || probe_loop(dir, &probes))?;
         let (scrubbed, files) = (Arc::clone(&monitor), Arc::downgrade(engine));
         drop(background::spawn("scrub", move || super::scrub::run(&scrubbed, &files)));
         let (shared, engine) = (Arc::clone(&monitor), Arc::downgrade(engine));
         let thread = std::thread::Builder::new().name("reclaim".to_owned());
-        thread.spawn(move || keep_maintaining(&shared, &engine))?;
+        thread.spawn(move || maintenance_loop(&shared, &engine))?;
         let (worker_statuses, workers) = (self.worker_statuses.clone(), self.failed.clone());
         tokio::spawn(async move {
             while workers.has_changed().is_ok() {
@@ -79,7 +79,7 @@ fn probe(dir: &Path, round: u64) -> MachineSample {
     MachineSample { space: space(dir), descriptors, ..MachineSample::default() }
 }
 
-fn keep_probing(dir: PathBuf, probes: &watch::Sender<MachineSample>) {
+fn probe_loop(dir: PathBuf, probes: &watch::Sender<MachineSample>) {
     for round in (1..u64::MAX).take_while(|_| !probes.is_closed()) {
         std::thread::sleep(SAMPLE_INTERVAL);
         let new = probe(&dir, round);
@@ -98,7 +98,7 @@ fn with_clocks(sample: MachineSample) -> MachineSample {
 
 /// Runs the engine's periodic work until the engine is dropped. Deletions free nothing until they
 /// are compacted, and without writes RocksDB starts no compaction.
-fn keep_maintaining(monitor: &Monitor, engine: &Weak<dyn Engine>) {
+fn maintenance_loop(monitor: &Monitor, engine: &Weak<dyn Engine>) {
     background::lower_priority();
     let free_bytes = || monitor.detector.lock().last().space.map_or(0, |space| space.available);
     let free_bytes_if_full = || {

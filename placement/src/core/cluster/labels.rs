@@ -40,7 +40,7 @@ pub enum BadLevels {
     )]
     Name(String),
     #[error("the isolation level {0} is named twice")]
-    Twice(String),
+    Duplicate(String),
 }
 
 impl Levels {
@@ -55,7 +55,7 @@ impl Levels {
                 return Err(BadLevels::Name(name.to_owned()));
             }
             if levels.iter().any(|known| known == name) {
-                return Err(BadLevels::Twice(name.to_owned()));
+                return Err(BadLevels::Duplicate(name.to_owned()));
             }
             levels.push(name.to_owned());
         }
@@ -132,11 +132,11 @@ impl<'a> LocationInterner<'a> {
 pub struct Isolation([u8; MAX_LEVELS]);
 
 impl Isolation {
-    /// Counts the separated pairs that a replica at `place` forms with those at `others`.
-    pub fn of(place: &Location, others: impl Iterator<Item = Location>) -> Self {
+    /// Counts the separated pairs that a replica at `location` forms with those at `others`.
+    pub fn of(location: &Location, others: impl Iterator<Item = Location>) -> Self {
         let mut isolation = Self::default();
         for other in others {
-            if let Some(level) = place.separated_at(&other) {
+            if let Some(level) = location.separated_at(&other) {
                 // Separation by zone implies separation by rack and host.
                 isolation.0[level..].iter_mut().for_each(|pairs| *pairs = pairs.saturating_add(1));
             }
@@ -151,10 +151,10 @@ impl Isolation {
     }
 
     /// Counts the separated pairs within a whole group of replicas.
-    pub fn among(places: &[Location]) -> Self {
+    pub fn among(locations: &[Location]) -> Self {
         let mut isolation = Self::default();
-        for (index, place) in places.iter().enumerate() {
-            let more = Self::of(place, places[index + 1..].iter().copied());
+        for (index, location) in locations.iter().enumerate() {
+            let more = Self::of(location, locations[index + 1..].iter().copied());
             for (sum, pairs) in isolation.0.iter_mut().zip(more.0) {
                 *sum = sum.saturating_add(pairs);
             }

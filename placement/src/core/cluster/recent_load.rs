@@ -77,8 +77,8 @@ impl RecentLoads {
             *store.counts.entry(*region).or_default() += *traffic;
         }
         // A report without traffic may be an extra one between two regular reports.
-        let is_extra = report.traffic.is_empty() && !store.counts.is_empty();
-        let length = if is_extra { window + TRAFFIC_DELAY } else { window };
+        let is_out_of_cycle = report.traffic.is_empty() && !store.counts.is_empty();
+        let length = if is_out_of_cycle { window + TRAFFIC_DELAY } else { window };
         if now.since(store.start) >= length {
             store.close(now);
         }
@@ -92,7 +92,7 @@ impl RecentLoads {
     }
 
     /// Returns whether a store has reported for long enough that its load is known.
-    pub fn knows(&self, store: StoreId) -> bool {
+    pub fn has_load_of(&self, store: StoreId) -> bool {
         self.0.get(&store).is_some_and(|it| it.last_report.since(it.first_report) >= TRAFFIC_DELAY)
     }
 

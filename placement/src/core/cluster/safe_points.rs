@@ -52,8 +52,8 @@ pub struct ServiceSafePoints(pub BTreeMap<String, ServiceSafePoint>);
 impl ServiceSafePoints {
     /// Returns the unexpired service with the oldest safe point.
     pub fn oldest(&self, now_ms: u64) -> Option<(&str, ServiceSafePoint)> {
-        let lasting = self.0.iter().filter(|(_, service)| service.until_ms > now_ms);
-        let oldest = lasting.min_by_key(|(_, service)| service.safe_point);
+        let unexpired = self.0.iter().filter(|(_, service)| service.until_ms > now_ms);
+        let oldest = unexpired.min_by_key(|(_, service)| service.safe_point);
         oldest.map(|(name, service)| (name.as_str(), *service))
     }
 

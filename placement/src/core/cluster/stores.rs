@@ -112,7 +112,7 @@ impl StoreState {
 pub enum DataLoss {
     /// Another store has taken its address, which happens if its process restarts with an empty
     /// disk.
-    Displaced,
+    AddressTaken,
     /// Its data directory was refused because it is out of date, such as a restored disk image.
     OlderCopy,
 }
@@ -121,7 +121,7 @@ impl DataLoss {
     /// Returns the user-visible reason.
     pub const fn reason(self) -> &'static str {
         match self {
-            DataLoss::Displaced => "another store has its address",
+            DataLoss::AddressTaken => "another store has its address",
             DataLoss::OlderCopy => "its data directory is an older copy",
         }
     }
@@ -317,7 +317,7 @@ impl StoreContacts {
     /// such a store.
     pub fn data_loss(&self, store: &StoreInfo) -> Option<DataLoss> {
         let loss = if store.address.is_empty() {
-            DataLoss::Displaced
+            DataLoss::AddressTaken
         } else if self.older_copies.contains_key(&store.id) {
             DataLoss::OlderCopy
         } else {

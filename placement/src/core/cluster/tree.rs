@@ -353,7 +353,7 @@ impl RegionTree {
         self.former.get(&id)
     }
     /// Evicts the oldest former region if there are too many, and returns its id.
-    pub fn forget_surplus(&mut self) -> Option<RegionId> {
+    pub fn evict_oldest_former(&mut self) -> Option<RegionId> {
         let surplus = self.former.len() > MAX_FORMER;
         surplus.then(|| Arc::make_mut(&mut self.former).pop_first()).flatten().map(|(id, _)| id)
     }

@@ -12,7 +12,7 @@ use quorate_consensus::multi_raft;
 use quorate_consensus::time::Instant;
 use quorate_consensus::view::Lease;
 
-use super::refusal::{PlacementRefusal, RefusalKind, refused_by};
+use super::refusal::{PlacementRefusal, RefusalKind, refusal_of};
 use super::{LeaderContext, PlacementDriver};
 use crate::core::leader::ids::IdRange;
 use crate::core::leader::oracle::ClockReading;
@@ -45,7 +45,7 @@ pub trait LeaderRequest {
     /// As [`LeaderRequest::response`].
     fn applied(
         &mut self,
-        _answer: &CommandOutcome,
+        _outcome: &CommandOutcome,
         ctx: &mut LeaderContext<'_>,
     ) -> Result<RequestStep<Self::Response>, PlacementRefusal> {
         self.response(ctx)
@@ -189,10 +189,10 @@ impl<R: LeaderRequest> LeaderCall<R> {
 
     /// Delivers the result of the call's proposal or ReadIndex request.
     pub fn raft_result(&mut self, raft_result: RaftOutcome) {
-        let CallPhase::AwaitingRaft(then) = &mut self.phase else {
+        let CallPhase::AwaitingRaft(response_on_success) = &mut self.phase else {
             panic!("Raft result for a call with no Raft request in flight");
         };
-        self.phase = CallPhase::RaftCompleted(raft_result, then.take());
+        self.phase = CallPhase::RaftCompleted(raft_result, response_on_success.take());
     }
 
     /// Advances the call by one step.
@@ -223,8 +223,8 @@ impl<R: LeaderRequest> LeaderCall<R> {
             CallPhase::RaftCompleted(RaftOutcome::Refused(refusal), _) => {
                 CallStep::Done(Err(driver.refusal(refusal, state)))
             }
-            CallPhase::RaftCompleted(RaftOutcome::Applied(response), then) => {
-                self.applied(&response, then, driver, state, at)
+            CallPhase::RaftCompleted(RaftOutcome::Applied(response), response_on_success) => {
+                self.applied(&response, response_on_success, driver, state, at)
             }
             CallPhase::ResponseReady(response, lease)
                 if driver.view().still_holds(lease, at.now) =>
@@ -277,16 +277,16 @@ impl<R: LeaderRequest> LeaderCall<R> {
     fn applied(
         &mut self,
         response: &CommandOutcome,
-        then: Option<R::Response>,
+        response_on_success: Option<R::Response>,
         driver: &mut PlacementDriver,
         state: &ClusterState,
         at: ClockReading,
     ) -> CallStep<R::Response> {
-        if let Some(refusal) = refused_by(response) {
+        if let Some(refusal) = refusal_of(response) {
             return CallStep::Done(Err(refusal));
         }
-        if let Some(then) = then {
-            return CallStep::Done(Ok(then));
+        if let Some(response_on_success) = response_on_success {
+            return CallStep::Done(Ok(response_on_success));
         }
         let waited = at.now.since(self.started);
         let Some(mut ctx) = driver.leader_context(state, at, waited, &mut self.started_id) else {

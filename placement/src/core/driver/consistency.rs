@@ -21,7 +21,7 @@ const SCANS: u64 = 1_000;
 /// due at once.
 const MAX_DELAY_MS: u64 = 60_000;
 /// 2^64 divided by the golden ratio: multiples of it are spread evenly (Fibonacci hashing).
-const SPREAD: u64 = 0x9e37_79b9_7f4a_7c15;
+const FIBONACCI_MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
 
 /// The queue of regions that are due. It holds each region at most once.
 #[derive(Debug, Default)]
@@ -45,7 +45,7 @@ impl CheckSchedule {
         self.scanned_ms = Some(now_ms);
         let from_ms = scanned.max(now_ms.saturating_sub(step + MAX_DELAY_MS));
         for region in all {
-            let fraction = u128::from(region.0.wrapping_mul(SPREAD));
+            let fraction = u128::from(region.0.wrapping_mul(FIBONACCI_MULTIPLIER));
             let phase = ((fraction * u128::from(interval_ms)) >> 64) as u64;
             let is_due = (now_ms + phase) / interval_ms > (from_ms + phase) / interval_ms;
             if is_due && self.queued.insert(region) {

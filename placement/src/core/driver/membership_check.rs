@@ -73,7 +73,7 @@ struct FollowerResponse {
 #[derive(Debug)]
 pub struct LeaderSearch {
     next: VecDeque<String>,
-    asked: Vec<String>,
+    queried: Vec<String>,
     /// The responses of members that are not the leader.
     followers: Vec<FollowerResponse>,
     /// The last error, with the address that it came from.
@@ -84,14 +84,14 @@ impl LeaderSearch {
     /// Starts a round with these addresses.
     pub fn new(seeds: impl IntoIterator<Item = String>) -> Self {
         let last = "no address to ask".to_owned();
-        Self { next: seeds.into_iter().collect(), asked: Vec::new(), followers: Vec::new(), last }
+        Self { next: seeds.into_iter().collect(), queried: Vec::new(), followers: Vec::new(), last }
     }
 
     /// Returns the next address to ask, or `None` if the round is over.
     pub fn next_address(&mut self) -> Option<String> {
-        while let Some(address) = self.next.pop_front().filter(|_| self.asked.len() < MAX_HOPS) {
-            if !self.asked.contains(&address) {
-                self.asked.push(address.clone());
+        while let Some(address) = self.next.pop_front().filter(|_| self.queried.len() < MAX_HOPS) {
+            if !self.queried.contains(&address) {
+                self.queried.push(address.clone());
                 return Some(address);
             }
         }
@@ -103,7 +103,7 @@ impl LeaderSearch {
         &mut self,
         reply: MemberResponse<A>,
     ) -> Option<Result<A, PlacementRefusal>> {
-        let address = self.asked.last().cloned().unwrap_or_default();
+        let address = self.queried.last().cloned().unwrap_or_default();
         let message = match reply {
             MemberResponse::Accepted(response) => return Some(Ok(response)),
             MemberResponse::Refused(refusal) if refusal.is_final() => return Some(Err(refusal)),
@@ -174,8 +174,8 @@ impl LocalMember {
     /// Returns this member's view of the group for the membership check of `requester`.
     pub(super) fn known_group(&self, requester: NodeId, state: &ClusterState) -> KnownGroup {
         let voters = self.voters(state);
-        let is_one = |id| voters.iter().any(|voter| voter.id == id);
-        let required_confirmations = match is_one(requester) {
+        let is_voter = |id| voters.iter().any(|voter| voter.id == id);
+        let required_confirmations = match is_voter(requester) {
             true => voters.len() / 2,
             // Require a full majority: the requester may have been promoted by a change that this
             // member has not applied yet.
@@ -183,7 +183,7 @@ impl LocalMember {
         };
         KnownGroup {
             version: state.counters().members_version,
-            votes: is_one(self.me.id),
+            votes: is_voter(self.me.id),
             required_confirmations,
         }
     }

@@ -346,14 +346,18 @@ impl PlacementDriver {
     }
 
     /// Returns the address to which this member forwards a client's call, or `None` if it handles
-    /// the call itself. `believed_leader` is the URL that the client named.
+    /// the call itself. `requested_leader` is the URL that the client named.
     ///
     /// The target is always the leader as this member knows it, never an address from the client.
     /// If the client believes that this member is the leader, the call is not forwarded, so that
     /// the not-leader error informs the client of the change.
-    pub fn forwarding_target(&self, believed_leader: &str, state: &ClusterState) -> Option<String> {
+    pub fn forwarding_target(
+        &self,
+        requested_leader: &str,
+        state: &ClusterState,
+    ) -> Option<String> {
         let me = &self.local.me;
-        let named = believed_leader.split_once("://").map_or(believed_leader, |(_, host)| host);
+        let named = requested_leader.split_once("://").map_or(requested_leader, |(_, host)| host);
         let leader = self.leader(state).filter(|leader| leader.id != me.id && named != me.address);
         leader.map(|leader| leader.address)
     }

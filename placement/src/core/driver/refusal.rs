@@ -94,7 +94,7 @@ pub(super) fn wrong_cluster(theirs: u64, ours: u64) -> String {
 }
 
 /// Returns the error if an applied command was refused.
-pub(super) fn refused_by(response: &CommandOutcome) -> Option<PlacementRefusal> {
+pub(super) fn refusal_of(response: &CommandOutcome) -> Option<PlacementRefusal> {
     match response {
         CommandOutcome::JoinRefused(refusal) => Some(refusal.clone().into()),
         CommandOutcome::MemberRefused(refusal) => Some(refusal.clone().into()),

@@ -141,8 +141,8 @@ impl AppliedStatus {
     /// Returns the membership status of a member that starts from this state; `None` if removed.
     pub fn membership(&self, member: NodeId, origin: MemberOrigin) -> Option<MembershipStatus> {
         // A joining member has no member list until its first snapshot.
-        let belongs = self.index.0 == 0 || self.members.iter().any(|one| one.id == member);
-        belongs.then_some(match origin {
+        let is_member = self.index.0 == 0 || self.members.iter().any(|one| one.id == member);
+        is_member.then_some(match origin {
             MemberOrigin::Initial | MemberOrigin::JustJoined => MembershipStatus::NoCheckNeeded,
             MemberOrigin::JoinedBefore => MembershipStatus::Unchecked,
         })

@@ -250,7 +250,7 @@ impl LeaderContext<'_> {
     }
 
     /// Returns whether the first regions can be created and do not exist yet.
-    pub(super) fn lacks_regions(&self) -> bool {
+    pub(super) fn needs_bootstrap(&self) -> bool {
         self.state.initial_regions().is_none() && self.state.missing_stores() == 0
     }
 
@@ -283,7 +283,7 @@ fn raise_ceiling(ctx: &mut LeaderContext<'_>) -> Duration {
 
 /// Creates the first regions once enough stores have joined.
 fn bootstrap_regions(ctx: &mut LeaderContext<'_>) -> Duration {
-    if ctx.lacks_regions() {
+    if ctx.needs_bootstrap() {
         ctx.propose(LeaderProposal::FirstRegions, &Command::Bootstrap);
     }
     SCHEDULE_INTERVAL

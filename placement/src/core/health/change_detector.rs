@@ -22,7 +22,7 @@ const COMPACTION_EVENT_INTERVAL_MS: u64 = 60_000;
 
 /// A store's log truncation counters as of its last event, and the time of that event.
 #[derive(Clone, Copy, Debug)]
-struct Compacted {
+struct TruncationCounters {
     incarnation: u64,
     truncations: u64,
     entries: u64,
@@ -35,7 +35,7 @@ pub struct ChangeDetector {
     /// Each store's last observed state; `None` if the store existed when this leader started and
     /// has not been observed yet.
     stores: BTreeMap<StoreId, Option<StoreState>>,
-    compacted: BTreeMap<StoreId, Compacted>,
+    compacted: BTreeMap<StoreId, TruncationCounters>,
     /// Whether each placement member is unresponsive.
     members: BTreeMap<NodeId, bool>,
     /// Regions with a new leader since the last scan, by the leader's store.
@@ -112,7 +112,7 @@ impl ChangeDetector {
         at_ms: u64,
     ) -> Option<PendingEvent> {
         let (truncations, entries) = (stats.log_truncations, stats.log_truncated_entries);
-        let is = Compacted { incarnation, truncations, entries, at_ms };
+        let is = TruncationCounters { incarnation, truncations, entries, at_ms };
         let was = *self.compacted.entry(store).or_insert(is);
         if was.incarnation != incarnation {
             // The store restarted, which reset its counters.
@@ -165,7 +165,7 @@ impl ChangeDetector {
     }
 
     /// Drops the state of processes that are no longer placement members.
-    pub fn keep_members(&mut self, is_member: impl Fn(NodeId) -> bool) {
+    pub fn retain_members(&mut self, is_member: impl Fn(NodeId) -> bool) {
         self.members.retain(|member, _| is_member(*member));
     }
 

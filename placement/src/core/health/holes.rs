@@ -47,13 +47,13 @@ impl Holes {
 
     /// Returns the status condition for the lasting holes, as of the last scan.
     pub fn condition(&self) -> Option<Condition> {
-        let mut lasting = self.open.iter().filter(|(_, age)| *age >= REPORT_HOLE_AFTER);
+        let mut reportable = self.open.iter().filter(|(_, age)| *age >= REPORT_HOLE_AFTER);
         let named: Vec<String> =
-            lasting.by_ref().take(MAX_LISTED).map(|(keys, _)| keys.to_string()).collect();
+            reportable.by_ref().take(MAX_LISTED).map(|(keys, _)| keys.to_string()).collect();
         if named.is_empty() {
             return None;
         }
-        let more = match lasting.count() {
+        let more = match reportable.count() {
             0 => String::new(),
             more => format!(" and {more} more"),
         };

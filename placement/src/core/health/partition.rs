@@ -70,8 +70,8 @@ impl Partitions {
             let (Some(one), Some(two)) = (last_seen(*store), last_seen(*other)) else {
                 return false;
             };
-            let proven = one.min(two) >= link.since + CONFIRM_AFTER;
-            if proven && !link.announced {
+            let is_confirmed = one.min(two) >= link.since + CONFIRM_AFTER;
+            if is_confirmed && !link.announced {
                 link.announced = true;
                 found.entry(*store).or_default().push(*other);
             }

@@ -32,7 +32,7 @@ pub const STORE_SLOW_ENDED: &str = "store-slow-ended";
 /// The interval at which stores report, and so the time that one sample stands for.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// The age at which a sample is judged.
-const JUDGE_AFTER: Duration = Duration::from_millis(1_500);
+const EVALUATE_AFTER: Duration = Duration::from_millis(1_500);
 /// The period that the baseline covers. It extends at least one report to both sides of a sample.
 const BASELINE_WINDOW: Duration = Duration::from_secs(4);
 /// Maximum number of samples per store. Beyond it, the oldest is dropped.
@@ -59,7 +59,7 @@ pub struct SlowStoreDetector {
     slow: SlowStores,
     histories: BTreeMap<StoreId, History>,
     /// Samples up to this time have been judged.
-    judged_until: Instant,
+    evaluated_until: Instant,
 }
 
 /// The recent measurements of one store.
@@ -69,7 +69,7 @@ struct History {
     /// While the store is not slow: its outliers within [`SCORE_WINDOW`].
     outliers: Vec<(Instant, Duration)>,
     /// While the store is slow: the time of its good samples, less the penalties.
-    good_for: Duration,
+    healthy_time: Duration,
     /// The time of its last recovery, and its relapses until then.
     recovered: Option<(Instant, u32)>,
 }
@@ -86,7 +86,7 @@ struct Sample {
 impl SlowStoreDetector {
     /// Creates the detector for a new leader, from the replicated list.
     pub fn new(slow: SlowStores) -> Self {
-        Self { slow, histories: BTreeMap::new(), judged_until: Instant::default() }
+        Self { slow, histories: BTreeMap::new(), evaluated_until: Instant::default() }
     }
 
     /// Returns the slow stores.
@@ -128,13 +128,14 @@ impl SlowStoreDetector {
             latency >= settings.min_fsync
                 && baseline.is_some_and(|baseline| latency >= baseline * settings.ratio)
         };
-        let judged_until = self.judged_until;
+        let evaluated_until = self.evaluated_until;
         let mut events = Vec::new();
         for (id, history) in self.histories.iter_mut().filter(|(id, _)| stores.contains(id)) {
-            let is_due = |it: &&Sample| it.at > judged_until && now.since(it.at) >= JUDGE_AFTER;
+            let is_due =
+                |it: &&Sample| it.at > evaluated_until && now.since(it.at) >= EVALUATE_AFTER;
             let due: Vec<Sample> = history.samples.iter().filter(is_due).copied().collect();
             for sample in due {
-                self.judged_until = self.judged_until.max(sample.at);
+                self.evaluated_until = self.evaluated_until.max(sample.at);
                 let Some(latency) = sample.mean else { continue };
                 if let Some(slow) = self.slow.get(id) {
                     // The margin is the hysteresis. The store must also have become faster itself,
@@ -211,13 +212,14 @@ impl History {
         settings: SlowStoreSettings,
         now: Instant,
     ) -> bool {
-        self.good_for = match is_good {
-            true => self.good_for + REPORT_INTERVAL,
-            false => self.good_for.saturating_sub(RECOVERY_PENALTY),
+        self.healthy_time = match is_good {
+            true => self.healthy_time + REPORT_INTERVAL,
+            false => self.healthy_time.saturating_sub(RECOVERY_PENALTY),
         };
-        let has_recovered = self.good_for >= settings.recovery * (1 << relapses.min(MAX_DOUBLINGS));
+        let has_recovered =
+            self.healthy_time >= settings.recovery * (1 << relapses.min(MAX_DOUBLINGS));
         if has_recovered {
-            (self.good_for, self.recovered) = (Duration::ZERO, Some((now, relapses)));
+            (self.healthy_time, self.recovered) = (Duration::ZERO, Some((now, relapses)));
         }
         has_recovered
     }

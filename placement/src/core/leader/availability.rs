@@ -104,7 +104,7 @@ impl Leader {
 
     /// Returns the regions that may have an unhealthy replica or no live leader, in id order. All
     /// other regions are [steady](RegionStatus::is_steady) and have only caught-up replicas.
-    pub(super) fn doubtful_regions(&self, stores: &LiveStores) -> Vec<&RegionStatus> {
+    pub(super) fn possibly_unhealthy_regions(&self, stores: &LiveStores) -> Vec<&RegionStatus> {
         let is_healthy = |store: StoreId| {
             stores.live.contains(&store)
                 && !stores.unreported.contains(&store)
@@ -212,7 +212,7 @@ impl Leader {
         let mut needed: BTreeMap<StoreId, NeededStore> = BTreeMap::new();
         // A healthy region with three or more voters can spare any one of them.
         let regions = match self.tree.steady_by_voters().keys().all(|voters| *voters >= 3) {
-            true => self.doubtful_regions(&stores),
+            true => self.possibly_unhealthy_regions(&stores),
             false => self.tree.iter().map(|info| info.as_ref()).collect(),
         };
         for info in regions {
@@ -245,7 +245,7 @@ impl Leader {
         let stores = self.live_stores(state, now);
         let is_hosting = |store| self.tree.hosted_by(store).next().is_some();
         let mut voters: BTreeMap<(StoreId, ReplicaHealth), u64> = BTreeMap::new();
-        for info in self.doubtful_regions(&stores) {
+        for info in self.possibly_unhealthy_regions(&stores) {
             for peer in &info.region.peers {
                 if peer.role != Role::Learner && stores.live.contains(&peer.store) {
                     let health = self.replica_health(info, peer, &stores);

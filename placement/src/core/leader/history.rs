@@ -43,12 +43,12 @@ impl DecisionHistory {
             let what = format!("{}: {}", operator.goal, operator.reason);
             (operator.began_ms, operator.region, operator.by.clone(), what)
         };
-        let over = |ended: &EndedOperator| {
+        let to_decision = |ended: &EndedOperator| {
             let EndedOperator { operator, end, at_ms } = ended;
             let what = format!("{}: {end}", operator.goal);
             [begun(operator), (*at_ms, operator.region, operator.by.clone(), what)]
         };
-        let ended = state.ended().iter().flat_map(over);
+        let ended = state.ended().iter().flat_map(to_decision);
         let running = state.operators().values().map(begun);
         let mut all: Vec<_> = from_events.chain(ended).chain(running).collect();
         all.sort_by_key(|(at_ms, ..)| *at_ms);

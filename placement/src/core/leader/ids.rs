@@ -35,8 +35,8 @@ impl IdRange {
     /// Switches to `range` if it has more ids left. The smaller range is discarded.
     pub fn refill(&mut self, range: IdRange) {
         let end = |range: &IdRange| range.next.saturating_add(range.left);
-        let are_apart = end(self) <= range.next || end(&range) <= self.next;
-        assert!(are_apart, "ids were reserved twice: {self:?} and {range:?}");
+        let are_disjoint = end(self) <= range.next || end(&range) <= self.next;
+        assert!(are_disjoint, "ids were reserved twice: {self:?} and {range:?}");
         if range.left > self.left {
             *self = range;
         }

@@ -19,7 +19,7 @@ use crate::core::scheduling::checker::{CheckResult, merge as checker};
 use crate::core::scheduling::merge::rules;
 use crate::core::scheduling::merge::{self, MergeStep};
 
-const BY: &str = "merge-checker";
+const PROPOSER: &str = "merge-checker";
 
 impl Leader {
     /// Returns whether the cluster version supports merges. This suffices to continue a merge;
@@ -110,8 +110,11 @@ impl Leader {
                 frozen_merge.is_some_and(|it| it.replicated_to_all && it.frozen == *frozen);
             assert!(is_whole, "{region} is merged before all of its replicas have its log");
         } else if let OperatorStep::RollbackMerge { target, .. } = step {
-            let is_past = |it: ReportedMerge| target.epoch != it.target_epoch;
-            assert!(frozen_merge.is_some_and(is_past), "{region} resumes while it may be merged");
+            let epoch_changed = |it: ReportedMerge| target.epoch != it.target_epoch;
+            assert!(
+                frozen_merge.is_some_and(epoch_changed),
+                "{region} resumes while it may be merged"
+            );
         }
     }
 
@@ -122,13 +125,13 @@ impl Leader {
             region,
             epoch: info.region.epoch,
             goal: OperatorGoal::RollBackMerge { target, start: info.region.range.start.clone() },
-            by: BY,
+            by: PROPOSER,
             reason: "the region is frozen but no merge is running".to_owned(),
         };
         let what = format!("{}: {}", candidate.goal, candidate.reason);
         // Only an existing operator could block this one, and the region has none.
         if self.operators.start(candidate, now_ms).is_ok() {
-            self.history.record(region, BY, what, now_ms);
+            self.history.record(region, PROPOSER, what, now_ms);
             self.touched.insert(region);
         }
     }

@@ -164,12 +164,12 @@ pub struct Leader {
 impl Leader {
     /// Creates the leader of `term` from the replicated state.
     pub fn new(term: Term, state: &ClusterState, now: Instant) -> Self {
-        let mut leader = Self::bare(term, state, now);
+        let mut leader = Self::empty(term, state, now);
         leader.apply_settings(state);
         leader
     }
 
-    fn bare(term: Term, state: &ClusterState, now: Instant) -> Self {
+    fn empty(term: Term, state: &ClusterState, now: Instant) -> Self {
         // Start placement time at a value that no previous leader has reached.
         let now_ms = state.counters().time_ceiling_ms.saturating_sub(CEILING_AHEAD_MS);
         Self {

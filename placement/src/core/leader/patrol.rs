@@ -216,7 +216,7 @@ impl Leader {
         if leaving.is_empty() || !self.schedulers.list().iter().any(evicts) {
             return BTreeSet::new();
         }
-        let able = |info: &RegionStatus, from: StoreId| {
+        let has_target = |info: &RegionStatus, from: StoreId| {
             info.region.peers.iter().any(|peer| {
                 peer.store != from
                     && info.can_lead_on(peer.store)
@@ -224,7 +224,7 @@ impl Leader {
             })
         };
         let has_movable_leader = |from: &StoreId| {
-            self.tree.led_by(*from).any(|info| !info.is_sentinel() && able(info, *from))
+            self.tree.led_by(*from).any(|info| !info.is_sentinel() && has_target(info, *from))
         };
         leaving.iter().copied().filter(has_movable_leader).collect()
     }

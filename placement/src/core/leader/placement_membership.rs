@@ -127,7 +127,7 @@ impl Leader {
             let event = self.changes.member((member.node, &name), !member.alive, now_ms);
             event.into_iter().for_each(|event| self.batcher.emit(event));
         }
-        self.changes.keep_members(|member| seen.on(member).is_some());
+        self.changes.retain_members(|member| seen.on(member).is_some());
     }
 
     /// Records that a step was refused.
@@ -186,7 +186,7 @@ impl Leader {
         known: Option<NodeId>,
     ) -> Result<(), MemberRefusal> {
         let group = self.placement_group(state, raft_progress);
-        if let Some(PlacementMember { id, address, .. }) = state.moving_member(joining)
+        if let Some(PlacementMember { id, address, .. }) = state.readdressed_member(joining)
             && group.on(*id).is_some_and(|member| member.alive)
         {
             return Err(MemberRefusal::StillRunning { member: *id, address: address.clone() });
@@ -255,7 +255,7 @@ impl Leader {
         if let Some(unknown) = others.find(|other| seen.on(*other).is_none()) {
             return Err(OperatorError::NoMember(unknown));
         }
-        let id = self.operators.fresh_id();
+        let id = self.operators.allocate_id();
         let mut what = change.describe(|node| seen.name(node));
         if let Ok(partners) = lifecycle::partners(&seen, &records, &change, force, &limits, now_ms)
             && !partners.is_empty()
@@ -314,7 +314,7 @@ impl Leader {
         if group.is_joint() {
             return Err(MemberChangeError::Joint(group.title()).into());
         }
-        let fresh = self.operators.fresh_id();
+        let fresh = self.operators.allocate_id();
         let record = records.iter_mut().find(|record| record.node == node);
         let Some(record) = record.filter(|record| record.state != MemberState::Removed) else {
             let name = group.name(node);

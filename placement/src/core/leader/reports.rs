@@ -118,7 +118,7 @@ impl Leader {
             }
         }
         self.traffic.record(&report.traffic, &self.tree, now_ms);
-        while self.tree.forget_surplus().is_some() {}
+        while self.tree.evict_oldest_former().is_some() {}
         reported.routes |= self.learn_leaderless_regions(store.id, leaderless, now_ms);
         self.destroy_stale_replicas(store.id, &hosted);
         for refusal in refusals {

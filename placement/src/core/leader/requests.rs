@@ -187,12 +187,15 @@ impl Leader {
                 Some(_) => return Err(OperatorError::NoStore(to, "is not up")),
             }
         }
-        let along: Vec<String> =
+        let partner_names: Vec<String> =
             partners.into_iter().map(|node| StoreId::from(node).to_string()).collect();
-        let reason = match along.is_empty() {
+        let reason = match partner_names.is_empty() {
             true => "on request".to_owned(),
             false => {
-                format!("on request, together with {}: voters change in pairs", along.join(", "))
+                format!(
+                    "on request, together with {}: voters change in pairs",
+                    partner_names.join(", ")
+                )
             }
         };
         let what = format!("{goal}: {reason}");
@@ -258,8 +261,8 @@ impl Leader {
         let (id, node) = (operator.id, NodeId::from(store));
         // Check the records too: voters are removed in pairs, and the goal names only one of them.
         let records = self.members.of(region).iter();
-        let mut its = records.filter(|record| record.operator == id);
-        if !operator.goal.involves(store) && !its.any(|record| record.node == node) {
+        let mut operator_records = records.filter(|record| record.operator == id);
+        if !operator.goal.involves(store) && !operator_records.any(|record| record.node == node) {
             let what = operator.goal.to_string();
             return Err(OperatorError::UnrelatedStore { region, store, operator: id, what });
         }
@@ -314,11 +317,11 @@ impl Leader {
         }
         match &operator.goal {
             OperatorGoal::Members(MemberChange::Remove { from }) => {
-                let learns = self.tree.get(region).is_some_and(|info| {
+                let is_learner = self.tree.get(region).is_some_and(|info| {
                     let peer = info.region.peer_on((*from).into());
                     peer.is_none_or(|peer| peer.role == Role::Learner)
                 });
-                if learns {
+                if is_learner {
                     return Err(OperatorError::NotCancellable(
                         id,
                         "a learner is removed in one step",

@@ -187,7 +187,7 @@ impl Leader {
         // Replicas on other leaving or down stores need a target too, and this store may be their
         // only one. A dead store cannot be a target, so the check does not apply to it.
         if !dead {
-            let with_it: BTreeSet<StoreId> = others.iter().copied().chain([id]).collect();
+            let including_store: BTreeSet<StoreId> = others.iter().copied().chain([id]).collect();
             for other in departing {
                 let Err(
                     RemoveRefusal::TooFewStores { region, .. }
@@ -196,7 +196,7 @@ impl Leader {
                 else {
                     continue;
                 };
-                if self.check_targets(&view, other, &with_it).is_ok() {
+                if self.check_targets(&view, other, &including_store).is_ok() {
                     return Err(RemoveRefusal::NeededAsTarget { store: id, other, region });
                 }
             }
@@ -283,13 +283,14 @@ impl Leader {
             if !info.region.peers.iter().any(votes) {
                 continue;
             }
-            match replacement::named_store_obstacle(&view, info, id, with) {
+            match replacement::requested_target_blocker(&view, info, id, with) {
                 Some(why) => elsewhere.push((info.region.id, why)),
                 // This replica reduces the space available for the next one.
                 None => {
-                    if let Some(there) = view.stores.get_mut(&with) {
-                        let left = there.stats.available_bytes.saturating_sub(info.stats.bytes);
-                        there.stats.available_bytes = left;
+                    if let Some(store_view) = view.stores.get_mut(&with) {
+                        let left =
+                            store_view.stats.available_bytes.saturating_sub(info.stats.bytes);
+                        store_view.stats.available_bytes = left;
                     }
                 }
             }
@@ -307,22 +308,22 @@ impl Leader {
         others: &BTreeSet<StoreId>,
     ) -> Result<(), RemoveRefusal> {
         let records = self.members.of(info.region.id);
-        let learns = |peer: &Peer| {
+        let is_learner = |peer: &Peer| {
             let node = NodeId::from(peer.store);
             records.iter().any(|record| record.node == node && record.intent == MemberIntent::Learn)
         };
         // A learner that will be promoted or removed does not block a store.
-        let mut then = info.clone();
-        then.region.peers.retain(|peer| match peer.role {
+        let mut after_removal = info.clone();
+        after_removal.region.peers.retain(|peer| match peer.role {
             Role::Voter | Role::IncomingVoter => true,
-            Role::Learner => learns(peer),
+            Role::Learner => is_learner(peer),
             Role::DemotingVoter => false,
         });
         let role = RuleRole::Voters;
         let mut filtered = Vec::new();
         for store in others {
-            let Some(there) = view.stores.get(store) else { continue };
-            match filter_store(view, &then, there, role, Some(from))
+            let Some(store_view) = view.stores.get(store) else { continue };
+            match filter_store(view, &after_removal, store_view, role, Some(from))
                 .filter(FilterReason::is_permanent)
             {
                 None => return Ok(()),
@@ -348,7 +349,7 @@ impl Leader {
             if self.remaining_replica(state, store.id, now).is_some() {
                 // Require a fresh report: earlier ones predate the removal of the last replica.
                 self.stores.mark_outdated(store.id, now);
-            } else if self.unconfirmed_empty(store, now).is_none() {
+            } else if self.why_not_known_empty(store, now).is_none() {
                 left.push(Command::ChangeStore {
                     store: store.id,
                     persisted_state: PersistedStoreState::Left,
@@ -369,7 +370,7 @@ impl Leader {
         match store.persisted_state {
             PersistedStoreState::Leaving { .. } => self
                 .remaining_replica(state, store.id, now)
-                .or_else(|| self.unconfirmed_empty(store, now)),
+                .or_else(|| self.why_not_known_empty(store, now)),
             PersistedStoreState::Joining
             | PersistedStoreState::Active
             | PersistedStoreState::Left => None,
@@ -400,7 +401,7 @@ impl Leader {
                 return None;
             }
             match (record.state, record.intent) {
-                (MemberState::Removed, _) => self.may_yet_appear(state, region, record, now).then(|| {
+                (MemberState::Removed, _) => self.addition_may_still_apply(state, region, record, now).then(|| {
                     format!(
                         "adding a replica of {region} there was rolled back, but its leader may \
                          have started the change; this is known within a minute, or once the \
@@ -419,7 +420,7 @@ impl Leader {
     }
 
     /// Returns why a store may still hold data even though placement knows of no replica on it.
-    fn unconfirmed_empty(&self, store: &StoreInfo, now: Instant) -> Option<String> {
+    fn why_not_known_empty(&self, store: &StoreInfo, now: Instant) -> Option<String> {
         let dead = matches!(store.persisted_state, PersistedStoreState::Leaving { dead: true, .. });
         if dead || self.stores.is_lost(store, now) {
             return None;
@@ -443,7 +444,7 @@ impl Leader {
     /// and its leader has reported since. Without a quorum, the change can stay in the region's log
     /// indefinitely. A new placement leader counts only time in its own term, because placement
     /// time jumps forward at a failover.
-    fn may_yet_appear(
+    fn addition_may_still_apply(
         &self,
         state: &ClusterState,
         region: RegionId,

@@ -231,7 +231,7 @@ impl Leader {
             None => self.tree.iter().filter(|info| lacks_voters(info)).count(),
         };
         counts.under_replicated = lacking as u64;
-        let doubtful = self.doubtful_regions(&stores);
+        let doubtful = self.possibly_unhealthy_regions(&stores);
         for info in &doubtful {
             counts.under_replicated +=
                 u64::from(!lacks_voters(info) && self.is_under_replicated(info, &stores));

@@ -104,13 +104,15 @@ impl StoredRecord {
                 Role::Learner | Role::IncomingVoter | Role::DemotingVoter => MEMBERS_SINCE,
             },
             StoredRecord::Candidate(_) => MEMBERS_SINCE,
-            StoredRecord::Store(store) => v5_encoding::store_state_since(store.persisted_state),
+            StoredRecord::Store(store) => {
+                v5_encoding::store_state_min_version(store.persisted_state)
+            }
             StoredRecord::Operator(operator) => operator.min_cluster_version(),
             StoredRecord::Roles(_) => quorate_proto::limits::OPERATIONS_SINCE,
             StoredRecord::Keyspace(_) => quorate_proto::limits::KEYSPACES_SINCE,
             StoredRecord::SlowStores(_) => quorate_proto::limits::SLOW_STORES_SINCE,
             StoredRecord::Ended(..) => OUTCOMES_SINCE,
-            StoredRecord::Lifecycle(_, records) => v5_encoding::lifecycle_since(records),
+            StoredRecord::Lifecycle(_, records) => v5_encoding::lifecycle_min_version(records),
             StoredRecord::Event(_) | StoredRecord::Settings(_) => PLANS_SINCE,
             StoredRecord::SafePoints(..) => SAFE_POINTS_SINCE,
         }

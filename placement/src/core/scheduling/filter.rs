@@ -14,7 +14,7 @@ use std::fmt;
 
 use quorate_proto::{Peer, StoreId};
 
-use super::view::{ClusterView, StoreTally, StoreView};
+use super::view::{ClusterView, ExpectedCounts, StoreView};
 use crate::core::cluster::labels::{Isolation, Location};
 use crate::core::cluster::rule::RuleRole;
 use crate::core::cluster::rule::fit::{fills_slot, fit, role_of};
@@ -151,7 +151,7 @@ pub fn describe_filtered(filtered: &[(StoreId, FilterReason)]) -> String {
 pub fn filter_target(
     view: &ClusterView,
     store: &StoreView,
-    tally: &StoreTally,
+    expected: &ExpectedCounts,
     bytes: u64,
 ) -> Option<FilterReason> {
     if store.state != StoreState::Up {
@@ -172,10 +172,10 @@ pub fn filter_target(
     if store.stats.snapshots_receiving >= view.rates.snapshots {
         return Some(FilterReason::Snapshots(store.stats.snapshots_receiving));
     }
-    if tally.incoming >= view.rates.max_incoming {
-        return Some(FilterReason::TooManyIncoming(tally.incoming));
+    if expected.incoming >= view.rates.max_incoming {
+        return Some(FilterReason::TooManyIncoming(expected.incoming));
     }
-    if tally.additions <= 0.0 {
+    if expected.additions <= 0.0 {
         return Some(FilterReason::AddLimit { per_minute: view.rates.additions });
     }
     None
@@ -185,7 +185,7 @@ pub fn filter_target(
 pub fn filter_source(
     view: &ClusterView,
     store: &StoreView,
-    tally: &StoreTally,
+    expected: &ExpectedCounts,
 ) -> Option<FilterReason> {
     if store.state != StoreState::Up {
         Some(FilterReason::State(store.state))
@@ -193,7 +193,7 @@ pub fn filter_source(
         Some(FilterReason::Unreported)
     } else if store.stopping {
         Some(FilterReason::Stopping)
-    } else if tally.removals <= 0.0 {
+    } else if expected.removals <= 0.0 {
         Some(FilterReason::RemoveLimit { per_minute: view.rates.removals })
     } else {
         None
@@ -246,17 +246,17 @@ pub fn filter_isolation(
     role: RuleRole,
 ) -> Option<FilterReason> {
     let now = isolation_on(view, info, from, role, None);
-    let then = isolation_on(view, info, to, role, Some(from));
-    isolation_loss(view, &then, &now)
+    let after = isolation_on(view, info, to, role, Some(from));
+    isolation_loss(view, &after, &now)
 }
 
-/// Returns a reason if the isolation `then` is worse than `now`.
+/// Returns a reason if the isolation `after` is worse than `now`.
 pub(crate) fn isolation_loss(
     view: &ClusterView,
-    then: &Isolation,
+    after: &Isolation,
     now: &Isolation,
 ) -> Option<FilterReason> {
-    let level = then.worse_at(now)?;
+    let level = after.worse_at(now)?;
     let level = view.policy.levels.names().get(level).cloned().unwrap_or_default();
     Some(FilterReason::Isolation { level })
 }
@@ -266,13 +266,13 @@ pub(crate) fn isolation_loss(
 pub(crate) fn filter_store(
     view: &ClusterView,
     info: &RegionStatus,
-    there: &StoreView,
+    store_view: &StoreView,
     role: RuleRole,
     replacing: Option<StoreId>,
 ) -> Option<FilterReason> {
-    let id = there.store.id;
+    let id = store_view.store.id;
     filter_placement(view, info, id, role, replacing)
-        .or_else(|| filter_target(view, there, &view.tallies.of(id), info.stats.bytes))
+        .or_else(|| filter_target(view, store_view, &view.expected_counts.of(id), info.stats.bytes))
 }
 
 /// Selects the best store for an additional voter, or for one that replaces the voter on
@@ -303,11 +303,11 @@ pub fn select_target_for(
     let mut best = None;
     let mut awaited = Isolation::default();
     for (id, store) in &view.stores {
-        let tally = view.tallies.of(*id);
+        let expected = view.expected_counts.of(*id);
         let isolation = isolation_on(view, info, *id, role, replacing);
         match filter_store(view, info, store, role, replacing) {
             None => {
-                let rank = (Reverse(isolation), tally.replicas, tally.bytes, *id);
+                let rank = (Reverse(isolation), expected.replicas, expected.bytes, *id);
                 if best.is_none_or(|best| rank < best) {
                     best = Some(rank);
                 }
@@ -347,9 +347,9 @@ pub fn better_isolated(view: &ClusterView, info: &RegionStatus) -> Option<(Store
             continue;
         }
         let Ok(to) = select_target(view, info, Some(from)) else { continue };
-        let then = on(to);
-        if then > now && best.is_none_or(|(max, ..)| then > max) {
-            best = Some((then, from, to));
+        let after = on(to);
+        if after > now && best.is_none_or(|(max, ..)| after > max) {
+            best = Some((after, from, to));
         }
     }
     best.map(|(_, from, to)| (from, to))
@@ -369,13 +369,13 @@ pub fn select_surplus(view: &ClusterView, info: &RegionStatus) -> Option<StoreId
             info.region.peers.iter().filter(|other| other.id != peer.id).copied().collect();
         fit(rules, &without, view).lacking_voters() == 0
     });
-    let worth = |peer: &&Peer| {
+    let keep_priority = |peer: &&Peer| {
         let up = view.stores.get(&peer.store).is_some_and(StoreView::is_eligible);
         let down = info.down.contains(&peer.id);
         let isolation = isolation_on(view, info, peer.store, RuleRole::Voters, None);
         let leads = info.leader.is_some_and(|leader| leader.id == peer.id);
-        let replicas = view.tallies.of(peer.store).replicas;
+        let replicas = view.expected_counts.of(peer.store).replicas;
         (up && !down, isolation, leads, Reverse(replicas), peer.store)
     };
-    spare.min_by_key(worth).map(|peer| peer.store)
+    spare.min_by_key(keep_priority).map(|peer| peer.store)
 }

@@ -25,7 +25,7 @@ pub fn select(
 ) -> Result<StoreId, Vec<(StoreId, FilterReason)>> {
     let best = select_target(view, info, Some(from));
     let Some(named) = named(view, from) else { return best };
-    match check_named(view, info, from, named, best.as_ref().ok()) {
+    match check_requested_target(view, info, from, named, best.as_ref().ok()) {
         Err(_) => best,
         Ok(Some(why)) => Err(vec![(named, why)]),
         // If a store with better isolation is busy, wait for it, as any other move does.
@@ -35,27 +35,27 @@ pub fn select(
 
 /// Returns why the voter on `from` currently cannot go to `named`; `None` if it can, possibly after
 /// a wait.
-pub fn named_store_obstacle(
+pub fn requested_target_blocker(
     view: &ClusterView,
     info: &RegionStatus,
     from: StoreId,
     named: StoreId,
 ) -> Option<FilterReason> {
     let best = select_target(view, info, Some(from)).ok();
-    check_named(view, info, from, named, best.as_ref()).err()
+    check_requested_target(view, info, from, named, best.as_ref()).err()
 }
 
 /// Checks whether the voter can move to `named`. Returns `Ok(Some(reason))` if it must wait, and an
 /// error if it must go to another store.
-fn check_named(
+fn check_requested_target(
     view: &ClusterView,
     info: &RegionStatus,
     from: StoreId,
     named: StoreId,
     best: Option<&StoreId>,
 ) -> Result<Option<FilterReason>, FilterReason> {
-    let there = view.stores.get(&named).ok_or(FilterReason::RuleMismatch)?;
-    let why = filter_store(view, info, there, ROLE, Some(from));
+    let store_view = view.stores.get(&named).ok_or(FilterReason::RuleMismatch)?;
+    let why = filter_store(view, info, store_view, ROLE, Some(from));
     if let Some(obstacle) =
         why.clone().filter(|why| !why.is_transient() && *why != FilterReason::Unreported)
     {

@@ -4,9 +4,9 @@
 //! stores: it shares the region tree and the loads. Drop it before the next report, which would
 //! otherwise have to copy both.
 //!
-//! [`StoreTally`] counts a store's leaders, replicas and bytes **as they will be once all running
-//! operators finish**, so that a repeated round does not repeat a move. After starting an operator,
-//! add it to the view with [`ClusterView::begin`] before scheduling continues.
+//! [`ExpectedCounts`] counts a store's leaders, replicas and bytes **as they will be once all
+//! running operators finish**, so that a repeated round does not repeat a move. After starting an
+//! operator, add it to the view with [`ClusterView::begin`] before scheduling continues.
 //!
 //! The sentinel region (the empty last region) is excluded from all lists and counts.
 
@@ -68,7 +68,7 @@ impl StoreView {
 
 /// A store's expected counts once all running operators finish.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub struct StoreTally {
+pub struct ExpectedCounts {
     /// Number of regions that it leads.
     pub leaders: usize,
     /// Number of replicas.
@@ -85,17 +85,17 @@ pub struct StoreTally {
 
 /// All stores' tallies.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Tallies(BTreeMap<StoreId, StoreTally>);
+pub struct ExpectedStoreCounts(BTreeMap<StoreId, ExpectedCounts>);
 
-impl Tallies {
+impl ExpectedStoreCounts {
     /// Returns a store's tally; zeros for an unknown store.
-    pub fn of(&self, store: StoreId) -> StoreTally {
+    pub fn of(&self, store: StoreId) -> ExpectedCounts {
         self.0.get(&store).copied().unwrap_or_default()
     }
 
-    fn change(&mut self, store: StoreId, change: impl FnOnce(&mut StoreTally)) {
-        if let Some(tally) = self.0.get_mut(&store) {
-            change(tally);
+    fn change(&mut self, store: StoreId, change: impl FnOnce(&mut ExpectedCounts)) {
+        if let Some(expected) = self.0.get_mut(&store) {
+            change(expected);
         }
     }
 
@@ -106,32 +106,36 @@ impl Tallies {
         match goal {
             OperatorGoal::TransferLeader { from, to } => {
                 if leads(*from) {
-                    self.change(*from, |tally| tally.leaders = tally.leaders.saturating_sub(1));
-                    self.change(*to, |tally| tally.leaders += 1);
+                    self.change(*from, |expected| {
+                        expected.leaders = expected.leaders.saturating_sub(1)
+                    });
+                    self.change(*to, |expected| expected.leaders += 1);
                 }
             }
             OperatorGoal::Members(_) => {
                 let (from, to) = goal.moves_replica();
                 if let Some(from) = from {
-                    self.departs(info, from);
+                    self.remove_replica(info, from);
                     if leads(from) && to.is_some() {
                         // The new leader is not known yet.
-                        self.change(from, |tally| tally.leaders = tally.leaders.saturating_sub(1));
+                        self.change(from, |expected| {
+                            expected.leaders = expected.leaders.saturating_sub(1)
+                        });
                     }
                 }
                 if let Some(to) = to {
-                    self.arrives(info, to);
+                    self.add_replica(info, to);
                 }
             }
             // The source's replicas disappear, but their bytes stay on the same stores.
             OperatorGoal::MergeInto { .. } => {
                 for peer in &info.region.peers {
-                    self.change(peer.store, |tally| {
-                        tally.replicas = tally.replicas.saturating_sub(1);
+                    self.change(peer.store, |expected| {
+                        expected.replicas = expected.replicas.saturating_sub(1);
                     });
                     if leads(peer.store) {
-                        self.change(peer.store, |tally| {
-                            tally.leaders = tally.leaders.saturating_sub(1);
+                        self.change(peer.store, |expected| {
+                            expected.leaders = expected.leaders.saturating_sub(1);
                         });
                     }
                 }
@@ -143,42 +147,42 @@ impl Tallies {
         }
     }
 
-    fn arrives(&mut self, info: &RegionStatus, to: StoreId) {
+    fn add_replica(&mut self, info: &RegionStatus, to: StoreId) {
         let is_new = info.region.peer_on(to).is_none();
-        self.change(to, |tally| {
-            tally.incoming += 1;
+        self.change(to, |expected| {
+            expected.incoming += 1;
             if is_new {
-                tally.replicas += 1;
-                tally.bytes += info.stats.bytes;
+                expected.replicas += 1;
+                expected.bytes += info.stats.bytes;
             }
         });
     }
 
-    fn departs(&mut self, info: &RegionStatus, from: StoreId) {
+    fn remove_replica(&mut self, info: &RegionStatus, from: StoreId) {
         if info.region.peer_on(from).is_some() {
-            self.change(from, |tally| {
-                tally.replicas = tally.replicas.saturating_sub(1);
-                tally.bytes = tally.bytes.saturating_sub(info.stats.bytes);
+            self.change(from, |expected| {
+                expected.replicas = expected.replicas.saturating_sub(1);
+                expected.bytes = expected.bytes.saturating_sub(info.stats.bytes);
             });
         }
     }
 
     /// Deducts the tokens that a new operator costs.
-    fn spend(&mut self, info: &RegionStatus, goal: &OperatorGoal) {
+    fn consume_tokens(&mut self, info: &RegionStatus, goal: &OperatorGoal) {
         let cost = cost(info.stats.bytes);
         let (from, to) = goal.moves_replica();
         if let Some(from) = from {
-            self.change(from, |tally| tally.removals -= cost);
+            self.change(from, |expected| expected.removals -= cost);
         }
         if let Some(to) = to {
-            self.change(to, |tally| tally.additions -= cost);
+            self.change(to, |expected| expected.additions -= cost);
         }
     }
 
     /// Accounts for an operator that is about to start.
     pub fn begin(&mut self, info: &RegionStatus, goal: &OperatorGoal) {
         self.add_expected(info, goal);
-        self.spend(info, goal);
+        self.consume_tokens(info, goal);
     }
 }
 
@@ -188,7 +192,7 @@ pub struct ClusterView {
     /// All stores.
     pub stores: BTreeMap<StoreId, StoreView>,
     /// Each store's expected counts.
-    pub tallies: Tallies,
+    pub expected_counts: ExpectedStoreCounts,
     /// The widest isolation level that separates any two stores.
     pub widest_level: usize,
     tree: RegionTree,
@@ -243,7 +247,7 @@ impl ClusterView {
     ) -> Self {
         let mut view = ClusterView {
             stores: BTreeMap::new(),
-            tallies: Tallies::default(),
+            expected_counts: ExpectedStoreCounts::default(),
             widest_level: 0,
             tree: sources.tree.clone(),
             loads: sources.loads.clone(),
@@ -265,7 +269,7 @@ impl ClusterView {
             view.merges += usize::from(matches!(goal, OperatorGoal::MergeInto { .. }));
             if let Some(region) = view.region(region) {
                 let info = Arc::clone(region.info);
-                view.tallies.add_expected(&info, goal);
+                view.expected_counts.add_expected(&info, goal);
             }
         }
         view
@@ -277,7 +281,7 @@ impl ClusterView {
             let contact = sources.alive.last(store.id);
             let stats = contact.map(|contact| contact.stats).unwrap_or_default();
             let regions = sources.tree.store(store.id);
-            let tally = StoreTally {
+            let expected = ExpectedCounts {
                 leaders: regions.map_or(0, |regions| regions.leads.len()),
                 replicas: regions.map_or(0, |regions| regions.replicas.len()),
                 bytes: regions.map_or(0, |regions| regions.bytes),
@@ -285,7 +289,7 @@ impl ClusterView {
                 additions: sources.limits.tokens(store.id, LimitKind::Addition, now),
                 removals: sources.limits.tokens(store.id, LimitKind::Removal, now),
             };
-            self.tallies.0.insert(store.id, tally);
+            self.expected_counts.0.insert(store.id, expected);
             self.stores.insert(
                 store.id,
                 StoreView {
@@ -352,7 +356,7 @@ impl ClusterView {
     pub fn begin(&mut self, candidate: &OperatorCandidate) {
         if let Some(region) = self.region(candidate.region) {
             let info = Arc::clone(region.info);
-            self.tallies.begin(&info, &candidate.goal);
+            self.expected_counts.begin(&info, &candidate.goal);
         }
         if let OperatorGoal::MergeInto { target, .. } = &candidate.goal {
             self.busy.insert(*target);

@@ -1,7 +1,7 @@
 //! Calls and error texts that TiKV's current clients depend on.
 
 use quorate_placement::core::cluster::stores::PersistedStoreState;
-use quorate_placement::core::driver::requests::key_lookup::{FormHints, KeyForm, Lookup};
+use quorate_placement::core::driver::requests::key_lookup::{EncodingHints, KeyEncoding, Lookup};
 use quorate_placement::core::driver::requests::routes::Previous;
 use quorate_placement::core::driver::{MembershipStatus, RefusalKind};
 use quorate_placement::core::replicated::command::Command;
@@ -21,9 +21,9 @@ fn error(header: Option<pdpb::ResponseHeader>) -> pdpb::Error {
 fn query_region_agrees_with_the_single_lookups() {
     let mut bench = with_boundaries(&[b"a".to_vec(), encode(b"b"), b"c".to_vec(), b"c\0".to_vec()]);
     let plain = [&b""[..], b"c", b"a", b"zz", b"b", b"c"];
-    let hints = FormHints { memcomparable: true, ..FormHints::default() };
-    for form in [KeyForm::Plain, KeyForm::Guessed(hints)] {
-        let key = |key: &[u8]| if form == KeyForm::Plain { key.to_vec() } else { encode(key) };
+    let hints = EncodingHints { memcomparable: true, ..EncodingHints::default() };
+    for form in [KeyEncoding::Plain, KeyEncoding::Guessed(hints)] {
+        let key = |key: &[u8]| if form == KeyEncoding::Plain { key.to_vec() } else { encode(key) };
         let keys: Vec<bytes::Bytes> = plain.map(|it| key(it).into()).into();
         let (prev_keys, ids) = (keys.clone(), vec![101, 999]);
         let request = pdpb::QueryRegionRequest { header: None, ids, keys: keys.clone(), prev_keys };
@@ -43,7 +43,7 @@ fn query_region_agrees_with_the_single_lookups() {
         assert!(listed(101).is_some());
     }
     let request = pdpb::QueryRegionRequest { ids: vec![100; 16_385], ..Default::default() };
-    let refused = bench.request(Lookup { request, form: KeyForm::Plain }).unwrap_err();
+    let refused = bench.request(Lookup { request, form: KeyEncoding::Plain }).unwrap_err();
     assert_eq!(refused.kind, RefusalKind::InvalidArgument);
 }
 

@@ -4,7 +4,7 @@ use proptest::prelude::*;
 use prost::Message;
 use prost::encoding::{WireType, encode_key, encode_varint};
 use quorate_placement::core::cluster::rule::{MAX_LEARNERS, MAX_VOTERS, RuleSet};
-use quorate_placement::core::driver::requests::key_lookup::{KeyForm, Lookup};
+use quorate_placement::core::driver::requests::key_lookup::{KeyEncoding, Lookup};
 use quorate_placement::core::driver::requests::regions::{SplitRegions, TransferRegionLeader};
 use quorate_placement::core::driver::requests::tso::Timestamps;
 use quorate_placement::core::replicated::command::Command;
@@ -59,7 +59,7 @@ fn ask_all(bench: &mut TestMember, numbers: &[u64]) {
     macro_rules! send {
         ($($request:expr),* $(,)?) => { $(let _ = bench.request($request);)* };
     }
-    let (service_id, form) = ("service".into(), KeyForm::Plain);
+    let (service_id, form) = ("service".into(), KeyEncoding::Plain);
     send!(
         Timestamps(numbers.to_vec()),
         of::<pdpb::GetStoreRequest>(numbers),

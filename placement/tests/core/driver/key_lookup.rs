@@ -1,7 +1,9 @@
 //! Tests of region lookups by raw and transactional clients in one key space.
 
 use quorate_placement::core::driver::LeaderRequest;
-use quorate_placement::core::driver::requests::key_lookup::{ByKey, FormHints, KeyForm, Lookup};
+use quorate_placement::core::driver::requests::key_lookup::{
+    ByKey, EncodingHints, KeyEncoding, Lookup,
+};
 use quorate_placement::core::driver::requests::routes::{FoundRegions, Previous};
 use quorate_placement::core::driver::requests::stores::Heartbeat;
 use quorate_proto::memcomparable::{decode, encode};
@@ -13,12 +15,12 @@ use super::TestMember;
 use crate::support::joining;
 
 /// Returns the key form of a new connection to a cluster without route tags.
-fn fresh() -> KeyForm {
-    KeyForm::Guessed(FormHints::default())
+fn fresh() -> KeyEncoding {
+    KeyEncoding::Guessed(EncodingHints::default())
 }
 
 /// Like `fresh`, after the connection has sent a memcomparable key.
-fn memcomparable() -> KeyForm {
+fn memcomparable() -> KeyEncoding {
     fresh().after(&encode(b"k"))
 }
 
@@ -56,7 +58,7 @@ pub(super) fn with_boundaries(boundaries: &[Vec<u8>]) -> TestMember {
 fn ask<R: ByKey>(
     bench: &mut TestMember,
     request: R,
-    form: KeyForm,
+    form: KeyEncoding,
 ) -> <Lookup<R> as LeaderRequest>::Response
 where
     Lookup<R>: LeaderRequest,
@@ -155,14 +157,14 @@ fn raw_clients_get_exact_boundaries_even_for_memcomparable_keys() {
         key = region.end_key.to_vec();
     }
     assert_eq!(seen, (100..=106).collect::<Vec<u64>>());
-    assert_eq!(form, KeyForm::Plain);
+    assert_eq!(form, KeyEncoding::Plain);
     assert_eq!(ranges(ask(&mut bench, scan(b"", b"", 0), fresh())).len(), 7);
     // One plain key is conclusive, regardless of earlier lookups.
-    assert_eq!(memcomparable().after(b"k"), KeyForm::Plain);
+    assert_eq!(memcomparable().after(b"k"), KeyEncoding::Plain);
     let by_id = pdpb::GetRegionByIdRequest { header: None, region_id: 105 };
     let mut start =
         |form| bench.request(Lookup { request: by_id, form }).unwrap().region.unwrap().start_key;
-    assert_eq!(start(KeyForm::Plain), &b"c\0"[..]);
+    assert_eq!(start(KeyEncoding::Plain), &b"c\0"[..]);
     assert_eq!(start(memcomparable()), encode(b"c"), "the boundary must be decodable");
 }
 
@@ -170,9 +172,9 @@ fn raw_clients_get_exact_boundaries_even_for_memcomparable_keys() {
 fn a_route_is_tagged_if_a_wrong_guess_could_go_unnoticed() {
     let misread = [encode(b"e"), b"x".to_vec()].concat();
     let mut bench = with_boundaries(&[b"a".to_vec(), encode(b"b"), encode(b"c"), misread]);
-    let new = FormHints { connection: 5, tags: true, ..FormHints::default() };
+    let new = EncodingHints { connection: 5, tags: true, ..EncodingHints::default() };
     let (raw, mixed) =
-        (FormHints { raw: true, ..new }, FormHints { raw: true, decodes: true, ..new });
+        (EncodingHints { raw: true, ..new }, EncodingHints { raw: true, decodes: true, ..new });
     let rounded = Some(RouteTag::Rounded { connection: 5 });
     for (hints, key, region, tag) in [
         (new, encode(b"a"), 101, rounded),
@@ -182,18 +184,19 @@ fn a_route_is_tagged_if_a_wrong_guess_could_go_unnoticed() {
         (raw, encode(b"a"), 101, None),
         (raw, encode(b"c"), 103, Some(RouteTag::Exact)),
         (raw, b"d".to_vec(), 103, None),
-        (FormHints { tags: false, ..new }, encode(b"a"), 101, None),
+        (EncodingHints { tags: false, ..new }, encode(b"a"), 101, None),
     ] {
-        let found = ask(&mut bench, at(&key), KeyForm::Guessed(hints)).region.unwrap();
+        let found = ask(&mut bench, at(&key), KeyEncoding::Guessed(hints)).region.unwrap();
         assert_eq!(RouteTag::detach(found.id), (region.into(), tag), "{hints:?}, {key:?}");
         if tag.is_some() {
             let request = pdpb::GetRegionByIdRequest { header: None, region_id: found.id };
-            let again = bench.request(Lookup { request, form: KeyForm::Guessed(hints) }).unwrap();
+            let again =
+                bench.request(Lookup { request, form: KeyEncoding::Guessed(hints) }).unwrap();
             assert_eq!(again.region, Some(found));
         }
     }
     // Without tags no store detects a wrong guess, so a connection with a raw client gets exact
     // keys.
-    let old = KeyForm::Guessed(FormHints { tags: false, ..mixed });
+    let old = KeyEncoding::Guessed(EncodingHints { tags: false, ..mixed });
     assert_eq!(ask(&mut bench, at(&encode(b"a")), old).region.unwrap().start_key, "a");
 }

@@ -2,7 +2,7 @@
 
 use quorate_consensus::time::Instant;
 use quorate_placement::core::driver::requests::group::TransferPlacementLeader;
-use quorate_placement::core::driver::requests::key_lookup::{self, KeyForm};
+use quorate_placement::core::driver::requests::key_lookup::{self, KeyEncoding};
 use quorate_placement::core::driver::requests::stores::Heartbeat;
 use quorate_placement::core::driver::requests::tso::Timestamps;
 use quorate_placement::core::driver::{
@@ -51,7 +51,7 @@ fn a_leader_sets_the_cluster_up_and_serves_it() {
     let again: StoreJoinRequest = joining(1);
     assert_eq!(bench.request(again).unwrap().store_id, 1);
     let find = pdpb::GetRegionRequest { header: None, region_key: "k".into() };
-    let found = bench.request(key_lookup::Lookup::new(find, KeyForm::Plain)).unwrap();
+    let found = bench.request(key_lookup::Lookup::new(find, KeyEncoding::Plain)).unwrap();
     assert_eq!(found.region.unwrap().id, joined.initial_regions[0].id);
     let region = joined.initial_regions[0].clone();
     let request = wire::AskSplitRequest { cluster_id: 9, region: Some(region), count: 2 };

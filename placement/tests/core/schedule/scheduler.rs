@@ -137,9 +137,9 @@ fn a_started_operator_counts_at_once() {
         by: "replica-checker",
         reason: "test".to_owned(),
     };
-    let before = view.tallies.of(first);
+    let before = view.expected_counts.of(first);
     view.begin(&candidate);
-    let after = view.tallies.of(first);
+    let after = view.expected_counts.of(first);
     assert_eq!((after.replicas, after.incoming), (before.replicas + 1, before.incoming + 1));
     assert!(after.additions < before.additions);
     assert!(view.busy.contains(&info.region.id));

@@ -48,8 +48,8 @@ impl Agent {
             return;
         };
         let chosen = targets(&self.directory, drain.round);
-        let gives_up = drain.round == MAX_ROUNDS && now >= drain.next;
-        if chosen.is_empty() || gives_up || now >= drain.deadline {
+        let rounds_exhausted = drain.round == MAX_ROUNDS && now >= drain.next;
+        if chosen.is_empty() || rounds_exhausted || now >= drain.deadline {
             self.drain = None;
             let all = self.directory.all();
             let left = all.iter().filter(|local| local.view().is_leader()).count();

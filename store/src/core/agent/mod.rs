@@ -71,9 +71,9 @@ pub enum AgentEvent {
     /// The result of a size check: the regions to split, with their split keys.
     Measured(Result<Vec<(RegionId, SplitKeys)>, EngineError>),
     /// The split key of a region that is to be halved.
-    Halved(RegionId, Result<SplitKeys, EngineError>),
+    HalfSplitKey(RegionId, Result<SplitKeys, EngineError>),
     /// The expired keys that one step of a TTL sweep found.
-    Swept(Box<ExpirySweep>, Result<Vec<Bytes>, EngineError>),
+    ExpiredKeys(Box<ExpirySweep>, Result<Vec<Bytes>, EngineError>),
     /// The proposal with this call id was applied, or failed for the given reason.
     ProposalDone(u64, Result<(), String>),
     /// The result of the [`AgentEffect::Maintenance`] with this call id.
@@ -236,8 +236,8 @@ impl Agent {
             AgentEvent::Region(region, response) => self.on_region_lookup(region, response),
             AgentEvent::SplitIds(region, response) => self.on_split_ids(region, response, now),
             AgentEvent::Measured(plans) => self.on_size_check(plans, now),
-            AgentEvent::Halved(region, keys) => self.on_split_keys(region, keys, now),
-            AgentEvent::Swept(sweep, keys) => self.on_sweep_step(sweep, keys, now),
+            AgentEvent::HalfSplitKey(region, keys) => self.on_split_keys(region, keys, now),
+            AgentEvent::ExpiredKeys(sweep, keys) => self.on_sweep_step(sweep, keys, now),
             AgentEvent::ProposalDone(call, result) => self.on_proposal_done(call, result, now),
             AgentEvent::Maintenance(call, response) => self.on_gc_task_done(call, response, now),
             AgentEvent::LocksResolved(region) => self.on_locks_resolved(region),
@@ -251,7 +251,7 @@ impl Agent {
         self.schedule_splits(now);
         self.check_replicas(now);
         self.schedule_gc(now);
-        self.schedule_upkeep(now);
+        self.schedule_housekeeping(now);
         // Report last, to include the changes made above.
         self.send_reports(now);
         std::mem::take(&mut self.effects)

@@ -40,7 +40,7 @@ pub(super) enum ProposalPurpose {
     /// A split into this many parts.
     Split(usize),
     /// Key expiry, journal trimming or feed renewal.
-    Upkeep,
+    Housekeeping,
 }
 
 /// The reason why an order is not executed.
@@ -204,7 +204,7 @@ impl Agent {
         let Some(AgentProposal { region, purpose, .. }) = self.proposals.remove(&call) else {
             return;
         };
-        if result.is_ok() && !matches!(purpose, ProposalPurpose::Upkeep) {
+        if result.is_ok() && !matches!(purpose, ProposalPurpose::Housekeeping) {
             self.reports.report_soon(region);
         }
         match (purpose, result) {
@@ -215,7 +215,9 @@ impl Agent {
                 self.reports.refuse(operator, region, why)
             }
             (ProposalPurpose::Order(_), Ok(())) => {}
-            (ProposalPurpose::Upkeep, result) => self.on_upkeep_done(region, result.is_ok(), now),
+            (ProposalPurpose::Housekeeping, result) => {
+                self.on_housekeeping_done(region, result.is_ok(), now)
+            }
         }
     }
 
@@ -231,7 +233,7 @@ impl Agent {
 fn checked(command: Result<Bytes, MergeError>) -> Result<Bytes, OrderError> {
     command.map_err(|error| match error {
         // This store merely lags; placement will repeat the order.
-        MergeError::NotYet { .. } => OrderError::Stale(error.to_string()),
+        MergeError::NotReady { .. } => OrderError::Stale(error.to_string()),
         MergeError::Rule { .. } | MergeError::Region(_) | MergeError::Command(_) => refused(error),
     })
 }

@@ -47,8 +47,8 @@ impl PlacementTime {
             recent.pop_front();
         }
         recent.push_back(earliest);
-        let quickest = recent.iter().copied().max().unwrap_or(earliest);
-        self.origin_ms.store(quickest, Ordering::Relaxed);
+        let best_estimate = recent.iter().copied().max().unwrap_or(earliest);
+        self.origin_ms.store(best_estimate, Ordering::Relaxed);
         // Matching an older request with the same number only loosens the upper bound.
         let requests = self.requests.lock();
         let sent = requests.iter().rev().find(|(known, _)| *known == number).map(|(_, sent)| *sent);

@@ -45,7 +45,7 @@ enum ReportStream {
         /// When the next regular report is due.
         next: Instant,
         /// The earliest time for the next immediate report.
-        soonest: Instant,
+        earliest_urgent: Instant,
     },
 }
 
@@ -102,9 +102,9 @@ impl Reports {
         match self.stream {
             ReportStream::Broken(again) => again,
             ReportStream::Opening => Instant(u64::MAX),
-            ReportStream::Open { last_seen, next, soonest, .. } => {
+            ReportStream::Open { last_seen, next, earliest_urgent, .. } => {
                 let next = next.min(last_seen + idle_timeout(options)).min(self.sent + KEEPALIVE);
-                if self.has_urgent() { next.min(soonest) } else { next }
+                if self.has_urgent() { next.min(earliest_urgent) } else { next }
             }
         }
     }
@@ -119,7 +119,7 @@ impl Agent {
     /// Starts a new stream with a full report.
     pub(super) fn connected(&mut self, now: Instant) {
         self.reports.stream =
-            ReportStream::Open { since: now, last_seen: now, next: now, soonest: now };
+            ReportStream::Open { since: now, last_seen: now, next: now, earliest_urgent: now };
         self.reports.reporter.restart();
     }
 
@@ -161,13 +161,13 @@ impl Agent {
                 return self.effects.push(AgentEffect::Connect);
             }
             ReportStream::Broken(_) | ReportStream::Opening => return,
-            ReportStream::Open { last_seen, next, soonest, .. } => {
-                let (regular, expedited) = (now >= *next, has_urgent && now >= *soonest);
+            ReportStream::Open { last_seen, next, earliest_urgent, .. } => {
+                let (regular, expedited) = (now >= *next, has_urgent && now >= *earliest_urgent);
                 if regular {
                     *next = now + self.options.report_interval;
                 }
                 if expedited {
-                    *soonest = now + MIN_URGENT_INTERVAL;
+                    *earliest_urgent = now + MIN_URGENT_INTERVAL;
                 }
                 (now.since(*last_seen), regular, expedited)
             }
@@ -216,7 +216,7 @@ impl Agent {
     fn send(&mut self, mut regions: RegionReports, now: Instant) {
         loop {
             let more = split_overflow(&mut regions);
-            let RegionReports { reports, full, leaderless: unled, hosted, traffic } = regions;
+            let RegionReports { reports, full, leaderless, hosted, traffic } = regions;
             let all = self.directory.all();
             let leaders = all.iter().filter(|local| local.view().is_leader()).count();
             self.reports.sequence += 1;
@@ -233,7 +233,7 @@ impl Agent {
                 answered: self.reports.acknowledged + 1,
                 stopping: self.reports.stopping,
                 refusals: std::mem::take(&mut self.reports.refusals),
-                unled,
+                unled: leaderless,
                 hosted,
                 traffic,
                 split_bytes: self.options.split.max_bytes,

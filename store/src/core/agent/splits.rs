@@ -39,7 +39,7 @@ pub struct SplitCounts {
 #[derive(Debug)]
 pub enum Measurement {
     /// A size check of regions that may have grown.
-    Grown {
+    SizeCheck {
         /// The regions to measure.
         regions: Vec<Arc<LocalRegion>>,
         /// The split thresholds.
@@ -57,7 +57,7 @@ impl Measurement {
     /// Runs the scan and returns its result as an event for the agent.
     pub fn run(self, engine: &dyn Engine) -> AgentEvent {
         match self {
-            Measurement::Grown { regions, options, max_splits } => {
+            Measurement::SizeCheck { regions, options, max_splits } => {
                 let plan = |local: Arc<LocalRegion>| {
                     let plan = split::check(engine, &local, &options).transpose()?;
                     Some(plan.map(|plan| (local.id(), plan.split_keys)))
@@ -68,11 +68,11 @@ impl Measurement {
             }
             Measurement::Expired(mut sweep) => {
                 let keys = sweep.step(engine);
-                AgentEvent::Swept(sweep, keys)
+                AgentEvent::ExpiredKeys(sweep, keys)
             }
             Measurement::Half(region) => {
                 let half = split::plan_half(engine.snapshot().as_ref(), &region);
-                AgentEvent::Halved(region.id, half.map(|plan| plan.split_keys))
+                AgentEvent::HalfSplitKey(region.id, half.map(|plan| plan.split_keys))
             }
         }
     }
@@ -191,7 +191,7 @@ impl Agent {
         regions.retain(|local| !waits(local.id()) && split::needs_check(local, &options));
         if !regions.is_empty() {
             *measuring = true;
-            self.effects.push(AgentEffect::Measure(Measurement::Grown {
+            self.effects.push(AgentEffect::Measure(Measurement::SizeCheck {
                 regions,
                 options,
                 max_splits,

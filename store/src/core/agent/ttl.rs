@@ -81,7 +81,7 @@ impl ExpirySweep {
 impl Agent {
     /// Starts upkeep of the regions that are due. Upkeep is not urgent, so it runs on other events
     /// and has no timer of its own.
-    pub(super) fn schedule_upkeep(&mut self, now: Instant) {
+    pub(super) fn schedule_housekeeping(&mut self, now: Instant) {
         let (state, time_ms) = (&mut self.ttl, self.time.at(now));
         if now >= state.next_check && state.round.is_empty() && time_ms != 0 {
             state.next_check = now + self.options.collect_interval / 2;
@@ -102,7 +102,7 @@ impl Agent {
             let signals = admitted.local.raw();
             let renews = signals.take_renewal(time_ms);
             if renews || signals.can_trim(time_ms) {
-                self.propose_upkeep(
+                self.propose_housekeeping(
                     &admitted,
                     renews.then_some(Raw::RenewFeed(true)),
                     time_ms,
@@ -118,7 +118,7 @@ impl Agent {
         }
     }
 
-    fn propose_upkeep(
+    fn propose_housekeeping(
         &mut self,
         admitted: &AdmittedRegion,
         raw: Option<Raw>,
@@ -128,7 +128,7 @@ impl Agent {
         let (region, stamp) = (admitted.region.id, admitted.stamp(time_ms));
         let command = command::encode(Command { raw, ..command::stamped(stamp) });
         let command = command.expect("the keys of one step fit into a command");
-        let call = self.propose(region, ProposalPurpose::Upkeep, now);
+        let call = self.propose(region, ProposalPurpose::Housekeeping, now);
         self.ttl.busy.insert(region);
         self.effects.push(AgentEffect::Propose { call, region, command, suspends_lease: false });
     }
@@ -145,12 +145,12 @@ impl Agent {
             Ok(keys) if keys.is_empty() => self.end_sweep(&sweep, true, now),
             Ok(keys) => {
                 let range = &sweep.admitted.region.range;
-                let are_own = keys.iter().all(|key| range.contains(key));
-                assert!(are_own, "{region} removes keys of another region");
+                let are_in_range = keys.iter().all(|key| range.contains(key));
+                assert!(are_in_range, "{region} removes keys of another region");
                 let compact = sweep.from.is_none()
                     && sweep.expired >= sweep.live_keys.max(MIN_DELETES_TO_COMPACT);
                 let expire = Raw::Expire(Expire { keys, compact });
-                self.propose_upkeep(&sweep.admitted, Some(expire), sweep.time_ms, now);
+                self.propose_housekeeping(&sweep.admitted, Some(expire), sweep.time_ms, now);
                 let other = self.ttl.sweeps.insert(region, sweep);
                 assert!(other.is_none(), "{region} has two concurrent TTL sweeps");
             }
@@ -161,7 +161,12 @@ impl Agent {
         }
     }
 
-    pub(super) fn on_upkeep_done(&mut self, region: RegionId, is_applied: bool, now: Instant) {
+    pub(super) fn on_housekeeping_done(
+        &mut self,
+        region: RegionId,
+        is_applied: bool,
+        now: Instant,
+    ) {
         match self.ttl.sweeps.remove(&region) {
             Some(sweep) if is_applied && sweep.from.is_some() => {
                 self.effects.push(AgentEffect::Measure(Measurement::Expired(sweep)));

@@ -34,11 +34,11 @@ impl<T> ApplyBatch<T> {
         }
         let after = Arc::new(region_after(&slot.region, change)?);
         // The quorums must intersect; otherwise each configuration could elect a leader.
-        let votes_on = |old: &Peer| {
+        let stays_voter = |old: &Peer| {
             old.role != Role::Learner
                 && after.peer(old.id).is_some_and(|it| it.role != Role::Learner)
         };
-        assert!(slot.region.peers.iter().any(votes_on), "{} changes all its voters", after.id);
+        assert!(slot.region.peers.iter().any(stays_voter), "{} changes all its voters", after.id);
         self.must_sync |= is_joint(&members(&slot.region));
         // Store the new peers even if they exclude this replica: that marks it as removed.
         slot.set_region(Arc::clone(&after));

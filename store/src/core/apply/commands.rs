@@ -117,7 +117,7 @@ impl<T> ApplyBatch<T> {
         // Raise the version even if the files are rejected, so that they are cleaned up.
         self.raise_version(slot, conf_ver)?;
         if slot.journal.feed.check_subscription(slot.time_ms, &mut self.batch) {
-            return Err(RegionError::Busy(ingest::WATCHED));
+            return Err(RegionError::Busy(ingest::WATCHED_REGION_ERROR));
         }
         assert!(!self.has_files, "files were staged at an unapplied epoch");
         self.has_files = true;

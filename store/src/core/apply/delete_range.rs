@@ -43,7 +43,7 @@ impl<T> ApplyBatch<T> {
         range: KeyRange,
         written: &mut RegionWrites,
     ) -> Result<(), EngineError> {
-        match self.few_keys(engine, cf, &range)? {
+        match self.keys_if_few(engine, cf, &range)? {
             Some(few) => {
                 written.deletes += few.len() as u64;
                 for key in few {
@@ -60,7 +60,7 @@ impl<T> ApplyBatch<T> {
     }
 
     /// Returns the range's keys from the engine and the pending batch, or `None` if too many.
-    fn few_keys(
+    fn keys_if_few(
         &self,
         engine: &dyn Engine,
         cf: Cf,

@@ -143,13 +143,14 @@ impl<T> ApplyBatch<T> {
         // Catching up may flush the batch, so hold back the target's writes whose applied index is
         // not in the batch yet: flushed without it, they would be reapplied after a crash.
         let saved = self.saved;
-        let (mut ops, mut gathered) = (self.take().into_ops().into_iter(), WriteBatch::new());
-        gathered.extend(ops.by_ref().take(saved));
-        let (mut absorbed, batch) = applier.catch_up::<T>(&source, merging, gathered, outcome)?;
+        let (mut ops, mut source_writes) = (self.take().into_ops().into_iter(), WriteBatch::new());
+        source_writes.extend(ops.by_ref().take(saved));
+        let (mut source_state, batch) =
+            applier.catch_up::<T>(&source, merging, source_writes, outcome)?;
         self.batch = batch;
         self.batch.extend(ops);
-        let peer = absorbed.local.peer();
-        let region = Arc::clone(&absorbed.region);
+        let peer = source_state.local.peer();
+        let region = Arc::clone(&source_state.region);
         let merged = MergedRegion { into: target.id, region };
         let state = tombstone_state(None, peer, Some(&merged));
         keys::put_region_state(&mut self.batch, source.id, &state);
@@ -158,36 +159,36 @@ impl<T> ApplyBatch<T> {
         // The higher version is the proof that the source was merged.
         let (above, below) = (after.epoch.version, source.epoch.version);
         assert!(above > below, "{} absorbs {} without a higher version", after.id, source.id);
-        slot.time_ms = slot.time_ms.max(absorbed.time_ms);
-        slot.raise_safe_point(absorbed.safe_point);
-        if absorbed.local.view().is_quarantined() {
+        slot.time_ms = slot.time_ms.max(source_state.time_ms);
+        slot.raise_safe_point(source_state.safe_point);
+        if source_state.local.view().is_quarantined() {
             applier.mark_quarantined(&slot.local, &mut self.batch)?;
         }
         let (range, engine) = (std::slice::from_ref(&after.range), applier.engine.as_ref());
         let journals = applier.if_intact(slot, self, |slot, work| {
-            let both = &mut [&mut slot.journal, &mut absorbed.journal];
+            let both = &mut [&mut slot.journal, &mut source_state.journal];
             RegionJournal::repartition(both, range, slot.time_ms, engine, &mut work.batch)
         })?;
         slot.journal = journals.unwrap_or_else(|| empty_journals(range)).remove(0);
         slot.set_region(Arc::clone(&after));
-        slot.merged_regions.extend(absorbed.merged_regions);
+        slot.merged_regions.extend(source_state.merged_regions);
         slot.merged_regions.push(source.id);
         let surplus = slot.merged_regions.len().saturating_sub(MAX_MERGED_REGIONS);
         slot.merged_regions.drain(..surplus);
         keys::put_region_state(&mut self.batch, after.id, &slot.state());
-        self.changes.push(RegionChange::Merge(AppliedMerge { after, source: absorbed.local }));
+        self.changes.push(RegionChange::Merge(AppliedMerge { after, source: source_state.local }));
         Ok(Ok(()))
     }
 }
 
 impl Applier {
     /// Takes the source replica out of `slots` and applies its local log up to `PrepareMerge`,
-    /// appending to the batch `gathered`. Returns the replica and the batch, not yet written.
+    /// appending to the batch `source_writes`. Returns the replica and the batch, not yet written.
     fn catch_up<T>(
         &mut self,
         source: &Region,
         merging: PendingMerge,
-        gathered: WriteBatch,
+        source_writes: WriteBatch,
         outcome: &mut ApplyOutcome,
     ) -> Result<(AppliedRegion, WriteBatch), EngineError> {
         let (id, store) = (source.id, self.directory.store());
@@ -198,7 +199,7 @@ impl Applier {
             .ok_or_else(|| {
                 lost_source_error(id, store, "this store has no initialized replica of it")
             })?;
-        let mut work: ApplyBatch<T> = ApplyBatch::new(0, gathered);
+        let mut work: ApplyBatch<T> = ApplyBatch::new(0, source_writes);
         let mut responses = Vec::new();
         while slot.index < merging.frozen {
             let (engine, from) = (Arc::clone(&self.engine), slot.index);

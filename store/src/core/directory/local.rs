@@ -9,7 +9,7 @@ use quorate_consensus::view::GroupView;
 use quorate_proto::{Epoch, Peer, PeerId, Region, RegionId, Tso};
 
 use super::merging::{MergedRegion, PendingMerge};
-use crate::core::journal::RawSignals;
+use crate::core::journal::RawRegionState;
 use crate::core::split::KeySampler;
 
 /// The lifecycle state of a local replica. Only the applier replaces it, and always as a whole.
@@ -57,7 +57,7 @@ pub struct LocalRegion {
     state: ArcSwap<ReplicaState>,
     stats: LocalRegionStats,
     sampler: KeySampler,
-    raw: RawSignals,
+    raw: RawRegionState,
     safe_point: AtomicU64,
     collected: AtomicU64,
     /// The region version and the timestamp up to which locks were resolved at that version.
@@ -80,7 +80,7 @@ impl LocalRegion {
             state,
             stats: LocalRegionStats::default(),
             sampler: KeySampler::default(),
-            raw: RawSignals::default(),
+            raw: RawRegionState::default(),
             safe_point: AtomicU64::new(0),
             collected: AtomicU64::new(0),
             resolved: Mutex::default(),
@@ -172,7 +172,7 @@ impl LocalRegion {
         self.collected.store(up_to.0, Ordering::Relaxed);
     }
     /// Returns the region's clock and journal progress.
-    pub fn raw(&self) -> &RawSignals {
+    pub fn raw(&self) -> &RawRegionState {
         &self.raw
     }
     /// Returns the region's size estimates and counters.

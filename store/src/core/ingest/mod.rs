@@ -28,7 +28,8 @@ use super::keys::{self, corrupt};
 const MARKER_KEY: &[u8] = b"files";
 
 /// Error message for ingestion into a watched region.
-pub(super) const WATCHED: &str = "the region is watched, and watchers would miss ingested files";
+pub(super) const WATCHED_REGION_ERROR: &str =
+    "the region is watched, and watchers would miss ingested files";
 
 fn file_name(region: &Region, id: u64, cf: Cf) -> String {
     let Epoch { version, conf_ver } = region.epoch;
@@ -36,7 +37,7 @@ fn file_name(region: &Region, id: u64, cf: Cf) -> String {
 }
 
 /// Returns the region and epoch that a file was staged for, or `None` for a snapshot file.
-pub(super) fn staged_for(name: &str) -> Option<(RegionId, Epoch)> {
+pub(super) fn parse_staged_name(name: &str) -> Option<(RegionId, Epoch)> {
     let mut numbers = name.strip_prefix("ingest-")?.split('-').map_while(|it| it.parse().ok());
     let region = RegionId(numbers.next()?);
     Some((region, Epoch { version: numbers.next()?, conf_ver: numbers.next()? }))
@@ -54,12 +55,12 @@ pub(super) fn complete(engine: &dyn Engine) -> Result<bool, EngineError> {
     let what = "the files of a restore";
     let Some(mark) = engine.get(Cf::Meta, MARKER_KEY)? else { return Ok(false) };
     let names = IngestFiles::decode(mark).map_err(|error| corrupt(what, &error))?.names;
-    let (mut batch, mut met_damage) = (WriteBatch::new(), false);
+    let (mut batch, mut found_damage) = (WriteBatch::new(), false);
     for name in &names {
-        match (engine.ingest_over(name), staged_for(name)) {
+        match (engine.ingest_overwriting(name), parse_staged_name(name)) {
             (Err(EngineError::Damaged { .. }), Some((region, _))) => {
                 super::quarantine::put_first_marker(engine, &mut batch, region)?;
-                met_damage = true;
+                found_damage = true;
             }
             (Err(EngineError::NotStaged { .. } | EngineError::BadStaged { .. }), _) => {
                 return Err(corrupt(what, &format!("{name} is missing or damaged")));
@@ -70,7 +71,7 @@ pub(super) fn complete(engine: &dyn Engine) -> Result<bool, EngineError> {
     batch.delete(Cf::Meta, MARKER_KEY);
     engine.write_synced(batch)?;
     names.iter().try_for_each(|name| engine.discard_staged(name))?;
-    Ok(met_damage)
+    Ok(found_damage)
 }
 
 /// Removes staged files that no command can refer to any more, and returns the regions that still
@@ -81,7 +82,7 @@ pub(super) fn complete(engine: &dyn Engine) -> Result<bool, EngineError> {
 pub fn remove_stale_files(engine: &dyn Engine) -> Result<BTreeSet<RegionId>, EngineError> {
     let mut waiting = BTreeSet::new();
     for name in engine.staged()? {
-        let Some((region, epoch)) = staged_for(&name) else { continue };
+        let Some((region, epoch)) = parse_staged_name(&name) else { continue };
         let state = keys::read_region_state(engine, region)?;
         let state = state.filter(|state| state.state() != PeerState::Tombstone);
         if state.and_then(|state| state.region?.region_epoch) == Some(epoch.into()) {

@@ -14,7 +14,7 @@ use quorate_wire::ingest::{IngestHeader, IngestRecord, IngestRecords};
 use quorate_wire::kvrpcpb::Context;
 use thiserror::Error;
 
-use super::{WATCHED, file_name};
+use super::{WATCHED_REGION_ERROR, file_name};
 use crate::core::mvcc::{Key, LockKind, commit_one_phase};
 use crate::core::value::{self, NEVER};
 use crate::core::{AdmittedRegion, RegionDirectory, RegionError, command};
@@ -55,7 +55,7 @@ impl IngestPlan {
         let admitted = directory.admit(&header.context.unwrap_or_default())?;
         admitted.check_leader()?;
         if admitted.local.raw().is_watched(Tso(header.commit_ts).physical_ms()) {
-            return Err(RegionError::Busy(WATCHED));
+            return Err(RegionError::Busy(WATCHED_REGION_ERROR));
         }
         Ok(Self { term: admitted.local.view().term(), admitted, header })
     }

@@ -18,7 +18,7 @@ use quorate_wire::command::{FeedState, RawState};
 
 use self::feed::Feed;
 use self::operations::Operations;
-pub use self::signals::RawSignals;
+pub use self::signals::RawRegionState;
 use super::value::NEVER;
 
 /// Returns the engine key of record `number` of type `kind` for a region starting at `start`.
@@ -34,7 +34,7 @@ pub(super) struct RegionJournal {
     pub(super) operations: Operations,
     pub(super) feed: Feed,
     has_ttl: bool,
-    /// The earliest expiry time written since the last update of [`RawSignals`].
+    /// The earliest expiry time written since the last update of [`RawRegionState`].
     expires_ms: u64,
 }
 

@@ -157,7 +157,7 @@ impl Operations {
         if !in_time.contains(&id.issued_ms)
             || session.is_some_and(|it| id.sequence < it.acked_below)
         {
-            return Err(RegionError::OperationOutOfTime { time_ms });
+            return Err(RegionError::OperationIdOutOfWindow { time_ms });
         }
         let capacity = if id.sequence == 0 { MAX_TABLE_BYTES } else { 2 * MAX_TABLE_BYTES };
         let frees_space = session

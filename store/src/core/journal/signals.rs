@@ -14,7 +14,7 @@ use crate::core::value::NEVER;
 
 /// A region's published clock and journal state. Times are milliseconds by placement's clock.
 #[derive(Debug)]
-pub struct RawSignals {
+pub struct RawRegionState {
     time_ms: AtomicU64,
     revision: AtomicU64,
     trim_ms: AtomicU64,
@@ -24,7 +24,7 @@ pub struct RawSignals {
     watchers: Mutex<Option<Waker>>,
 }
 
-impl Default for RawSignals {
+impl Default for RawRegionState {
     fn default() -> Self {
         Self {
             time_ms: 0.into(),
@@ -38,7 +38,7 @@ impl Default for RawSignals {
     }
 }
 
-impl RawSignals {
+impl RawRegionState {
     pub(in crate::core) fn publish(&self, time_ms: u64, journal: &mut RegionJournal) {
         self.time_ms.store(time_ms, Release);
         self.trim_ms.store(journal.operations.trim_ms().min(journal.feed.trim_ms()), Relaxed);

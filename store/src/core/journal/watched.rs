@@ -36,7 +36,7 @@ pub(super) struct WatchedKeys {
 }
 
 /// Returns the smallest range that contains both.
-fn hull_of(one: &KeyRange, other: &KeyRange) -> KeyRange {
+fn bounding_range(one: &KeyRange, other: &KeyRange) -> KeyRange {
     let is_open = one.end.is_empty() || other.end.is_empty();
     let end = if is_open { Bytes::new() } else { (&one.end).max(&other.end).clone() };
     KeyRange::new((&one.start).min(&other.start).clone(), end)
@@ -100,7 +100,7 @@ impl WatchedKeys {
             return;
         }
         let before = std::mem::take(&mut self.hull);
-        self.hull = hull_of(&before, &keys);
+        self.hull = bounding_range(&before, &keys);
         self.insert(keys.clone());
         if keeps_holes && self.logged < LOG_LIMITS.0 && self.logged_bytes < LOG_LIMITS.1 {
             if self.logged == 0 {
@@ -140,7 +140,7 @@ impl WatchedKeys {
             };
             let touching = last.filter(|(_, it)| it.end.is_empty() || it.end >= keys.start);
             let Some((start, other)) = touching else { break };
-            keys = hull_of(&keys, other);
+            keys = bounding_range(&keys, other);
             self.single.remove(start);
             self.ranges.remove(&start.clone());
         }

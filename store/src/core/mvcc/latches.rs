@@ -45,8 +45,8 @@ impl Latches {
         let mut before = BTreeSet::new();
         for key in &keys {
             before.extend(self.last.get(key));
-            let around = |range: &KeyRange| range.contains(key.encoded());
-            before.extend(self.ranges().filter(|(_, range)| around(range)).map(|(at, _)| at));
+            let contains_key = |range: &KeyRange| range.contains(key.encoded());
+            before.extend(self.ranges().filter(|(_, range)| contains_key(range)).map(|(at, _)| at));
         }
         let ticket = self.queue(before, keys, None);
         let keys = &self.requests[&ticket.0].keys;

@@ -76,9 +76,9 @@ pub fn pessimistic_lock(
     }
     let (mut writes, mut output) = (WriteBatch::with_capacity(request.keys.len()), Vec::new());
     let mut bytes = 0;
-    for (user_key, must_be_new) in &request.keys {
+    for (user_key, must_not_exist) in &request.keys {
         let one = KeyLocker { view, request, user_key, key: Key::new(user_key) };
-        let (locked, lock) = one.take(*must_be_new)?;
+        let (locked, lock) = one.take(*must_not_exist)?;
         bytes += PAIR_OVERHEAD + locked.value.as_ref().map_or(0, Bytes::len);
         if bytes > MAX_READ_BYTES {
             return Err(MvccError::Invalid(
@@ -104,7 +104,7 @@ struct KeyLocker<'a> {
 
 impl KeyLocker<'_> {
     /// Returns the key's result and the lock to write, if any.
-    fn take(&self, must_be_new: bool) -> Result<(LockedKey, Option<Lock>), TxnFailure> {
+    fn take(&self, must_not_exist: bool) -> Result<(LockedKey, Option<Lock>), TxnFailure> {
         let PessimisticLock { start_ts, for_update_ts, .. } = *self.request;
         let held = match self.view.lock(&self.key)? {
             Some(lock) if lock.start_ts != start_ts => {
@@ -124,7 +124,7 @@ impl KeyLocker<'_> {
             None => self.check_history()?,
         };
         let newest = self.view.version(&self.key, Tso::MAX)?;
-        if must_be_new && newest.is_some() {
+        if must_not_exist && newest.is_some() {
             // Prefer the conflict: the key may no longer exist when the client reads again.
             return Err(match conflict {
                 Some(with) => self.conflict(with),

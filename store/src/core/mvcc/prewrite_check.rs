@@ -93,7 +93,7 @@ impl KeyCheck<'_> {
         }
         self.check_history(since)?;
         let checks = self.checks_constraints();
-        if checks && self.must_be_new() && self.view.version(&self.key, Tso::MAX)?.is_some() {
+        if checks && self.must_not_exist() && self.view.version(&self.key, Tso::MAX)?.is_some() {
             return Err(MvccError::AlreadyExists { key: self.mutation.key.clone() }.into());
         }
         let checks_assertion = match self.request.assertion_level {
@@ -155,7 +155,7 @@ impl KeyCheck<'_> {
         }
     }
 
-    fn must_be_new(&self) -> bool {
+    fn must_not_exist(&self) -> bool {
         match self.mutation.kind {
             MutationKind::Insert(_) | MutationKind::CheckNotExists => true,
             MutationKind::Put(_) | MutationKind::Delete | MutationKind::Lock => false,

@@ -106,11 +106,13 @@ pub fn visit_rows(
             }
             final_key = Some(key);
         }
-        rest = last.map(|last| beyond(&range, &last, scan.reverse));
+        rest = last.map(|last| range_after(&range, &last, scan.reverse));
     }
     match final_key {
         _ if rows < scan.limit => rc_check_ts::check_range(view, at, &scan.range)?,
-        Some(key) => rc_check_ts::check_range(view, at, &up_to(&scan.range, &key, scan.reverse))?,
+        Some(key) => {
+            rc_check_ts::check_range(view, at, &range_through(&scan.range, &key, scan.reverse))?
+        }
         None => {}
     }
     Ok(true)
@@ -141,16 +143,18 @@ fn page(
     if at.ignores_locks {
         return Ok((page, last));
     }
-    let covered = last.as_ref().map_or(range.clone(), |key| up_to(range, key, scan.reverse));
-    let matters = |key: &Key, lock: &Lock| at.check_lock(&key.user_key(), lock) != LockEffect::None;
-    let found = find_locks(view, &covered, scan.reverse, wanted, &matters)?;
+    let covered =
+        last.as_ref().map_or(range.clone(), |key| range_through(range, key, scan.reverse));
+    let affects_read =
+        |key: &Key, lock: &Lock| at.check_lock(&key.user_key(), lock) != LockEffect::None;
+    let found = find_locks(view, &covered, scan.reverse, wanted, &affects_read)?;
     if found.locks.is_empty() && found.last.is_none() {
         return Ok((page, last));
     }
     let last = match found.last {
         // The lock scan ended early, so shrink the page to the part that it covered.
         Some(key) => {
-            let covered = up_to(range, &key, scan.reverse);
+            let covered = range_through(range, &key, scan.reverse);
             page.retain(|(key, _)| covered.contains(key.encoded()));
             Some(key)
         }
@@ -173,7 +177,7 @@ fn page(
 }
 
 /// Returns the part of a range up to and including `key`, in scan order.
-fn up_to(range: &KeyRange, key: &Key, reverse: bool) -> KeyRange {
+fn range_through(range: &KeyRange, key: &Key, reverse: bool) -> KeyRange {
     match reverse {
         false => KeyRange::new(range.start.clone(), key.versions_end()),
         true => KeyRange::new(key.encoded().clone(), range.end.clone()),
@@ -181,7 +185,7 @@ fn up_to(range: &KeyRange, key: &Key, reverse: bool) -> KeyRange {
 }
 
 /// Returns the part of a range after `key`, in scan order.
-fn beyond(range: &KeyRange, key: &Key, reverse: bool) -> KeyRange {
+fn range_after(range: &KeyRange, key: &Key, reverse: bool) -> KeyRange {
     match reverse {
         false => KeyRange::new(key.versions_end(), range.end.clone()),
         true => KeyRange::new(range.start.clone(), key.encoded().clone()),
@@ -229,7 +233,7 @@ fn versions(
         let (mut failed, mut needs_seek) = (None, false);
         let visit = &mut |stored: &[u8], value: &[u8]| match run.visit(stored, value) {
             Ok(ScanNext::More) => ControlFlow::Continue(()),
-            Ok(ScanNext::Enough) => ControlFlow::Break(()),
+            Ok(ScanNext::Stop) => ControlFlow::Break(()),
             Ok(ScanNext::Seek) => {
                 needs_seek = true;
                 ControlFlow::Break(())
@@ -250,7 +254,7 @@ fn versions(
         if found.len() == limit {
             return Ok(found);
         }
-        range = beyond(&range, &key, reverse);
+        range = range_after(&range, &key, reverse);
     }
 }
 
@@ -268,7 +272,7 @@ struct VersionRun<'a> {
 
 enum ScanNext {
     More,
-    Enough,
+    Stop,
     /// The key has too many versions to iterate over.
     Seek,
 }
@@ -279,7 +283,7 @@ impl VersionRun<'_> {
         if !is_same {
             self.end_key();
             if self.found.len() == self.limit {
-                return Ok(ScanNext::Enough);
+                return Ok(ScanNext::Stop);
             }
             self.key = Some(Key::parse(key_of(Cf::Write, stored))?);
         }

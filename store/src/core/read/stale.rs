@@ -26,7 +26,7 @@ pub struct StaleClock<'a> {
     /// An upper bound of placement's clock in milliseconds, or 0 if unknown.
     pub latest_ms: u64,
     /// Returns the times that liveness heartbeats have confirmed for a quiescent group.
-    pub vouched: &'a dyn Fn(QuiescentPeriod) -> Option<QuiescenceProof>,
+    pub quiescence_proof: &'a dyn Fn(QuiescentPeriod) -> Option<QuiescenceProof>,
 }
 
 impl ReadPath {
@@ -60,7 +60,7 @@ fn closed_timestamp(admitted: &AdmittedRegion, clock: &StaleClock<'_>) -> Closed
     if quiesced.until == 0 {
         return closed;
     }
-    let Some(proof) = (clock.vouched)(quiesced) else { return closed };
+    let Some(proof) = (clock.quiescence_proof)(quiesced) else { return closed };
     let voters = admitted.region.peers.iter().filter(|peer| peer.role == Role::Voter);
     let voters: Vec<NodeId> = voters.map(|peer| peer.store.into()).collect();
     let time_ms = quorum_time(&proof.times, &voters);

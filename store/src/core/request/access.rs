@@ -33,7 +33,7 @@ impl ClientRequest {
             return Self::parse(cmd);
         }
         keyspace::clamp_ranges(&mut cmd);
-        let readable = open_scans::confine(&mut cmd, permissions);
+        let readable = open_scans::restrict_to_readable(&mut cmd, permissions);
         let authorized = authorize(&mut cmd, permissions);
         let (kind, mut request) = Self::parse(cmd)?;
         match (authorized, &mut request) {

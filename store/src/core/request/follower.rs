@@ -32,7 +32,7 @@ pub(super) enum FollowerRead {
     /// The replica may serve the read after a read barrier.
     Allowed,
     /// The leader has responded to the barrier.
-    Cleared,
+    BarrierPassed,
 }
 
 impl ReadRequest {
@@ -42,7 +42,7 @@ impl ReadRequest {
         match self.follower {
             _ if self.read_index_applied => None,
             FollowerRead::Forbidden => None,
-            FollowerRead::Cleared => Some(ReadStep::ReadIndex(self.region())),
+            FollowerRead::BarrierPassed => Some(ReadStep::ReadIndex(self.region())),
             FollowerRead::Allowed => {
                 // Skip uninitialized replicas, which also return `NotLeader` with a leader.
                 reads.admit_at_index(&self.context).ok()?;
@@ -67,7 +67,7 @@ impl ReadRequest {
     ) -> Result<(), RequestFailure> {
         match response {
             Some(ScanResponse { region_error: None, error: None, .. }) => {
-                self.follower = FollowerRead::Cleared;
+                self.follower = FollowerRead::BarrierPassed;
                 Ok(())
             }
             // For example, the timestamp is too old.

@@ -22,7 +22,10 @@ use crate::core::read::{AdmittedRead, ReadError, TxnRead};
 
 /// Limits an open scan to the readable range that it starts in. Returns all readable ranges of the
 /// original scan, for [`ReadRequest::extend_to`], or an empty vector for any other request.
-pub(super) fn confine(cmd: &mut RequestCmd, permissions: &Permissions) -> Vec<KeyRange> {
+pub(super) fn restrict_to_readable(
+    cmd: &mut RequestCmd,
+    permissions: &Permissions,
+) -> Vec<KeyRange> {
     let (api_version, start, end) = match cmd {
         RequestCmd::RawScan(req) if !req.reverse => {
             (req.context.map(|it| it.api_version), &req.start_key, &mut req.end_key)
@@ -52,7 +55,7 @@ pub(super) fn confine(cmd: &mut RequestCmd, permissions: &Permissions) -> Vec<Ke
 }
 
 impl ReadRequest {
-    /// Lets a scan that [`confine`] has cut continue in the other ranges that it returned.
+    /// Lets a scan continue in the other ranges that [`restrict_to_readable`] returned.
     pub(super) fn extend_to(&mut self, ranges: Vec<KeyRange>) {
         let [_, .., last] = &ranges[..] else { return };
         // Memory locks and read barriers use these bounds, so they must span all ranges.

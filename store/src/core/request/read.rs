@@ -109,7 +109,8 @@ impl ReadRequest {
     /// Returns the region's current term if the read depends on it.
     fn current_term(&self, reads: &ReadPath) -> Option<Term> {
         // After a read barrier, memory locks no longer matter.
-        (matches!(self.op, ReadOp::Transactional(_)) && self.follower != FollowerRead::Cleared)
+        (matches!(self.op, ReadOp::Transactional(_))
+            && self.follower != FollowerRead::BarrierPassed)
             .then(|| reads.term(self.region()))
     }
 

@@ -35,7 +35,7 @@ pub(in crate::core) fn resolve(context: Context, decodes: bool) -> Context {
 /// If the raw API V1 request `cmd` was routed with rounded boundaries, returns the number of the
 /// client's connection to placement. Placement must be notified of its wrong guess, because some
 /// clients take routes only from placement and not from region errors.
-pub fn misjudged_connection(cmd: &RequestCmd) -> Option<u32> {
+pub fn connection_with_wrong_encoding(cmd: &RequestCmd) -> Option<u32> {
     let context = raw_context(cmd).filter(|context| context.api_version != API_V2)?;
     match RouteTag::detach(context.region_id).1? {
         RouteTag::Rounded { connection } => (connection != 0).then_some(connection),

@@ -20,13 +20,13 @@ const MIN_SHARE_DIVISOR: u64 = 4;
 
 /// The reason why a split would not divide a region's load.
 #[derive(Debug, Error, PartialEq, Eq)]
-pub(in crate::core) enum Indivisible {
+pub(in crate::core) enum NoLoadSplit {
     #[error("too few requests arrived to choose split keys")]
     TooFewRequests,
     #[error("a single key takes most of the load")]
     SingleKey,
     #[error("the load moves through the keys, as in a sequential write or scan")]
-    Moving,
+    MovingHotspot,
 }
 
 /// Returns the split keys for at most `parts` parts, in ascending order.
@@ -35,19 +35,19 @@ pub(in crate::core) fn plan_by_load(
     mut first: Vec<SampledKey>,
     mut second: Vec<SampledKey>,
     parts: usize,
-) -> Result<Vec<Bytes>, Indivisible> {
+) -> Result<Vec<Bytes>, NoLoadSplit> {
     for samples in [&mut first, &mut second] {
         samples.retain(|sample| range.contains(&sample.key));
         if samples.len() < MIN_SAMPLES {
-            return Err(Indivisible::TooFewRequests);
+            return Err(NoLoadSplit::TooFewRequests);
         }
     }
     first.sort_by(|left, right| left.key.cmp(&right.key));
     let keys = quantiles(&first, (parts as u64).clamp(2, MAX_PARTS));
-    if !divides(&keys, &first) {
-        Err(Indivisible::SingleKey)
-    } else if !divides(&keys, &second) {
-        Err(Indivisible::Moving)
+    if !balances_load(&keys, &first) {
+        Err(NoLoadSplit::SingleKey)
+    } else if !balances_load(&keys, &second) {
+        Err(NoLoadSplit::MovingHotspot)
     } else {
         Ok(keys)
     }
@@ -78,7 +78,7 @@ fn quantiles(sorted: &[SampledKey], parts: u64) -> Vec<Bytes> {
 }
 
 /// Returns whether a split at `keys` leaves no part with most of the samples' weight.
-fn divides(keys: &[Bytes], samples: &[SampledKey]) -> bool {
+fn balances_load(keys: &[Bytes], samples: &[SampledKey]) -> bool {
     let mut weights = vec![0_u64; keys.len() + 1];
     for sample in samples {
         weights[keys.partition_point(|key| *key <= sample.key)] += sample.weight;

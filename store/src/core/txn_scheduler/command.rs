@@ -96,7 +96,7 @@ impl LockSelection {
     }
 
     /// Restricts the selection to the ranges of user keys in `to`.
-    pub(super) fn confine(&mut self, to: &[KeyRange]) {
+    pub(super) fn restrict_to(&mut self, to: &[KeyRange]) {
         match self {
             LockSelection::Keys(keys) => keys.retain(|key| is_within(key, to)),
             LockSelection::Range { only, .. } => *only = Some(to.to_vec()),
@@ -143,7 +143,7 @@ pub(super) enum Evaluation {
 
 impl TxnCommand {
     /// Returns true if the command may scan a whole region, which is too slow for a network thread.
-    pub(super) fn is_long(&self) -> bool {
+    pub(super) fn may_scan_region(&self) -> bool {
         matches!(self, TxnCommand::Maintenance(_) | TxnCommand::ScanLocks { .. })
     }
 

@@ -223,8 +223,8 @@ impl<W: Clone> TxnScheduler<W> {
         if let Some(table) = self.held(handle) {
             // Internal tasks without latches do not wait for the table to open.
             let mut others = table.holders.iter().filter(|ticket| **ticket != handle.ticket);
-            let are_keyless = others.all(|it| matches!(table.latches.scope(*it), ([], None)));
-            assert!(are_keyless, "keys are latched before their table is open");
+            let hold_no_keys = others.all(|it| matches!(table.latches.scope(*it), ([], None)));
+            assert!(hold_no_keys, "keys are latched before their table is open");
             let leadership = table.leadership;
             self.concurrency.open(handle.region, leadership);
             self.release(handle, true, to_wake);

@@ -165,11 +165,11 @@ impl Applier {
             }
         }
         let retired: BTreeSet<_> = parsed.retire.iter().map(|(id, _)| *id).collect();
-        let barred: BTreeSet<_> = parsed.bar.iter().map(|(id, _)| *id).collect();
+        let tombstoned: BTreeSet<_> = parsed.bar.iter().map(|(id, _)| *id).collect();
         for local in self.directory.all().iter().filter(|local| !retired.contains(&local.id())) {
             let overlaps_new_region =
                 |old: &Arc<Region>| !replay::overlapping(&parsed.create, &old.range).is_empty();
-            if barred.contains(&local.id())
+            if tombstoned.contains(&local.id())
                 || local.state().region().is_some_and(overlaps_new_region)
             {
                 return Err(RecoveryOrderError::Changed(local.id()));

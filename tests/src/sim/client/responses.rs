@@ -134,7 +134,7 @@ impl SimClient {
             | RegionError::ResponseTooLarge { .. }
             | RegionError::EmptyKey
             | RegionError::TooManyItems { .. }
-            | RegionError::OperationOutOfTime { .. }
+            | RegionError::OperationIdOutOfWindow { .. }
             | RegionError::NoOperationIds
             | RegionError::BadSplit { .. }
             | RegionError::BadMerge { .. }

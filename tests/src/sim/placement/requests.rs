@@ -1,7 +1,7 @@
 //! Converts simulated placement requests into the production driver's requests.
 
 use quorate_consensus::time::Instant;
-use quorate_placement::core::driver::requests::key_lookup::{KeyForm, Lookup};
+use quorate_placement::core::driver::requests::key_lookup::{KeyEncoding, Lookup};
 use quorate_placement::core::driver::requests::regions::{SplitRegions, TransferRegionLeader};
 use quorate_placement::core::driver::requests::stores::{Heartbeat, ReportOutcome};
 use quorate_placement::core::driver::requests::tso::Timestamps;
@@ -121,11 +121,11 @@ impl PendingCall {
             }
             PdRequest::Region(region_key) => {
                 let request = pdpb::GetRegionRequest { header: None, region_key };
-                mapped_call(Lookup { request, form: KeyForm::Plain }, now, found)
+                mapped_call(Lookup { request, form: KeyEncoding::Plain }, now, found)
             }
             PdRequest::RegionById(id) => {
                 let request = pdpb::GetRegionByIdRequest { header: None, region_id: id.0 };
-                mapped_call(Lookup { request, form: KeyForm::Plain }, now, found)
+                mapped_call(Lookup { request, form: KeyEncoding::Plain }, now, found)
             }
             PdRequest::Split(key) => {
                 let request = wire::SplitRegionRequest { keys: vec![key], region_id: 0 };

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use quorate_consensus::snapshot::{
-    Admission, ChunkTaken, ChunkWriter, ReceiveOutcome, ReceiveRegistry, TransferPosition,
+    Admission, ChunkOutcome, ChunkWriter, ReceiveOutcome, ReceiveRegistry, TransferPosition,
     TransferRequest, busy, result, resume_at,
 };
 use quorate_consensus::time::Instant;
@@ -177,7 +177,7 @@ impl Process {
             );
         }
         let receiving = &mut self.running().receiving;
-        receiving.registry.progressed(&id, at, now);
+        receiving.registry.record_progress(&id, at, now);
         if receiving.found.remove(&id) && at.next > 0 {
             cx.checks.transfers.restored += 1;
         }
@@ -218,17 +218,17 @@ impl Process {
             Err(ended) => return self.conclude(call, Err(ended), cx),
         };
         cx.checks.transfers.chunks += 1;
-        receiving.registry.progressed(&incoming.arrival.id, incoming.staging.position(), now);
+        receiving.registry.record_progress(&incoming.arrival.id, incoming.staging.position(), now);
         if cx.net.faulty && cx.chance(StreamId::Transfers(node), cx.settings.snapshots.deaths) {
             let down = cx.within(StreamId::Transfers(node), DOWN);
             cx.after(0, SimEvent::Fault(Fault::Kill { node, down }));
         }
         match taken {
-            ChunkTaken::More => {
+            ChunkOutcome::More => {
                 self.schedule_write(call, cx);
                 Ok(())
             }
-            ChunkTaken::Last => self.conclude(call, Ok(()), cx),
+            ChunkOutcome::Last => self.conclude(call, Ok(()), cx),
         }
     }
 

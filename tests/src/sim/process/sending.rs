@@ -199,7 +199,7 @@ impl Process {
             }
         };
         outgoing.next = Some(next);
-        sending.queue.progressed(outgoing.ticket, (sent, 0), now);
+        sending.queue.record_progress(outgoing.ticket, (sent, 0), now);
         if next > 0 {
             cx.checks.transfers.resumed += 1;
             let id = outgoing.snapshot.name();
@@ -243,7 +243,7 @@ impl Process {
         let (own, now) = (StreamId::Transfers(self.id), self.local(cx));
         let sending = &mut self.running().sending;
         let Some(outgoing) = sending.calls.get(&call) else { return Ok(()) };
-        sending.queue.progressed(outgoing.ticket, (chunk.sequence, 0), now);
+        sending.queue.record_progress(outgoing.ticket, (chunk.sequence, 0), now);
         self.check_log(call, cx)?;
         let last = chunk.last;
         let damage = if cx.net.faulty { cx.settings.snapshots.damage } else { 0.0 };

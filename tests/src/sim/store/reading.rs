@@ -93,9 +93,9 @@ impl PendingRead {
 impl StoreRole {
     /// Advances a stale read, which is served locally if the replica is fresh enough.
     pub(super) fn stale(&self, pending: &mut PendingRead, host: &Host<'_>) -> ReadStep {
-        let vouched = |quiesced| host.liveness.proof(quiesced);
+        let quiescence_proof = |quiesced| host.liveness.proof(quiesced);
         let latest_ms = self.time.latest(host.now);
-        let clock = StaleClock { now: host.now, latest_ms, vouched: &vouched };
+        let clock = StaleClock { now: host.now, latest_ms, quiescence_proof: &quiescence_proof };
         let bound_ms = pending.request.context.stale_ms;
         let since = host.cx.checks.clock.reached(latest_ms.saturating_sub(bound_ms));
         pending.since = since.into_iter().chain(pending.since).min().or(Some(host.cx.now()));

@@ -50,8 +50,8 @@ pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoOutcome> {
     let rounds = stores.len() + 1;
     split(&cluster, &accounts, 0, rounds).await?;
     cluster.balanced().await?;
-    let calm = cluster.screen.elapsed() + WARM_UP;
-    while cluster.screen.elapsed() < calm {
+    let warm_up_end = cluster.screen.elapsed() + WARM_UP;
+    while cluster.screen.elapsed() < warm_up_end {
         cluster.screen.rows(vec![bank.line()]);
         cluster.pause().await;
     }
@@ -72,7 +72,7 @@ pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoOutcome> {
     let report = bank.close(cluster.deadline).await?;
     let regions = data_regions(&cluster.regions().await?).count();
     let mut outcome = DemoOutcome::default();
-    outcome.figure(format!("{} stores killed, {regions} regions", stores.len()));
+    outcome.add_measurement(format!("{} stores killed, {regions} regions", stores.len()));
     outcome.check(regions >= rounds * REGIONS, format!("only {regions} regions"));
     check_report(&mut outcome, &report);
     Ok(outcome)
@@ -116,14 +116,18 @@ async fn wait_for_transfers(
 
 fn check_report(outcome: &mut DemoOutcome, report: &Report) {
     let Report { transfers, lost, audits, wrong, undetermined, failures, p50, p99 } = report;
-    outcome.figure(format!("{lost} of {transfers} transfers lost"));
-    outcome.figure(format!("{} of {audits} sums wrong", wrong.len()));
-    outcome.figure(format!("transfers p50 {} p99 {}", output::time(*p50), output::time(*p99)));
+    outcome.add_measurement(format!("{lost} of {transfers} transfers lost"));
+    outcome.add_measurement(format!("{} of {audits} sums wrong", wrong.len()));
+    outcome.add_measurement(format!(
+        "transfers p50 {} p99 {}",
+        output::time(*p50),
+        output::time(*p99)
+    ));
     if *undetermined > 0 {
-        outcome.figure(format!("{undetermined} transfers undetermined"));
+        outcome.add_measurement(format!("{undetermined} transfers undetermined"));
     }
     for (message, count) in failures {
-        outcome.figure(format!("{count} times: {message}"));
+        outcome.add_measurement(format!("{count} times: {message}"));
     }
     outcome.check(*lost == 0, format!("{lost} acknowledged transfers were lost"));
     outcome.check(wrong.is_empty(), wrong.iter().take(3).cloned().collect::<Vec<_>>().join("; "));

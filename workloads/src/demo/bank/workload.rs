@@ -112,18 +112,18 @@ impl BankWorkload {
 
     /// Returns the number of acknowledged transfers of each teller.
     pub(super) fn transfers(&self) -> Vec<u64> {
-        self.shared.tellers.iter().map(|(made, _)| made.load(Ordering::Relaxed)).collect()
+        self.shared.tellers.iter().map(|(committed, _)| committed.load(Ordering::Relaxed)).collect()
     }
 
     /// Returns a one-line progress summary.
     pub(super) fn line(&self) -> String {
         let now = self.shared.origin.elapsed();
         let second = now.saturating_sub(Duration::from_secs(1));
-        let figures = self.shared.timeline.lock().stats(second, now);
+        let stats = self.shared.timeline.lock().stats(second, now);
         format!(
             "{} transfers/s, p99 {}, {} audits, {} wrong",
-            output::count(figures.rate),
-            output::time(figures.p99),
+            output::count(stats.rate),
+            output::time(stats.p99),
             self.shared.audits.load(Ordering::Relaxed),
             self.shared.wrong.lock().len()
         )
@@ -211,31 +211,31 @@ async fn run(shared: Arc<Shared>, placement: Vec<String>) -> CliResult<Report> {
 /// Transfers money until the workload stops.
 async fn transfer(shared: Arc<Shared>, client: Client, teller: usize) {
     let mut random = SmallRng::seed_from_u64(teller as u64);
-    let (made, maybe) = &shared.tellers[teller];
+    let (committed, maybe_committed) = &shared.tellers[teller];
     while !shared.stopped() {
         let from = random.random_range(0..shared.accounts.len());
         let to = (from + random.random_range(1..shared.accounts.len())) % shared.accounts.len();
         let (from, to) = (&shared.accounts[from], &shared.accounts[to]);
         let amount = random.random_range(1..=MAX_AMOUNT);
-        let begun = Instant::now();
+        let started_at = Instant::now();
         let done = client.transaction(|txn| async move {
-            let (had, has) = (number(&txn, from).await?, number(&txn, to).await?);
+            let (from_balance, to_balance) = (number(&txn, from).await?, number(&txn, to).await?);
             // No overdrafts.
-            let amount = amount.min(had);
-            txn.put(from.clone(), (had - amount).to_string())?;
-            txn.put(to.clone(), (has + amount).to_string())?;
+            let amount = amount.min(from_balance);
+            txn.put(from.clone(), (from_balance - amount).to_string())?;
+            txn.put(to.clone(), (to_balance + amount).to_string())?;
             let count = number(&txn, &counter(teller)).await?;
             txn.put(counter(teller), (count + 1).to_string())
         });
         match done.await {
             Ok(()) => {
-                made.fetch_add(1, Ordering::Relaxed);
+                committed.fetch_add(1, Ordering::Relaxed);
                 let at = shared.origin.elapsed();
-                shared.timeline.lock().record(teller as u16, at, begun.elapsed());
+                shared.timeline.lock().record(teller as u16, at, started_at.elapsed());
             }
             Err(error) => {
                 if error.is_undetermined() {
-                    maybe.fetch_add(1, Ordering::Relaxed);
+                    maybe_committed.fetch_add(1, Ordering::Relaxed);
                 } else {
                     shared.failed(&error);
                 }
@@ -304,20 +304,21 @@ async fn final_check(shared: &Shared, client: &Client) -> CliResult<Report> {
     }
     let mut report = Report::default();
     let txn = client.begin().await?;
-    for (teller, (made, maybe)) in shared.tellers.iter().enumerate() {
-        let (made, maybe) = (made.load(Ordering::Relaxed), maybe.load(Ordering::Relaxed));
+    for (teller, (committed, maybe_committed)) in shared.tellers.iter().enumerate() {
+        let (committed, maybe_committed) =
+            (committed.load(Ordering::Relaxed), maybe_committed.load(Ordering::Relaxed));
         let counted = number(&txn, &counter(teller)).await?;
-        report.transfers += made;
-        report.undetermined += maybe;
-        report.lost += made.saturating_sub(counted);
-        if counted > made + maybe {
+        report.transfers += committed;
+        report.undetermined += maybe_committed;
+        report.lost += committed.saturating_sub(counted);
+        if counted > committed + maybe_committed {
             let message =
-                format!("teller {teller} made {made} transfers, and {counted} are counted");
+                format!("teller {teller} made {committed} transfers, and {counted} are counted");
             shared.wrong.lock().push(message);
         }
     }
-    let figures = shared.timeline.lock().stats(Duration::ZERO, shared.origin.elapsed());
-    (report.p50, report.p99) = (figures.p50, figures.p99);
+    let stats = shared.timeline.lock().stats(Duration::ZERO, shared.origin.elapsed());
+    (report.p50, report.p99) = (stats.p50, stats.p99);
     report.audits = shared.audits.load(Ordering::Relaxed);
     report.wrong = shared.wrong.lock().clone();
     report.failures = shared.failures.lock().clone();

@@ -146,8 +146,9 @@ impl ChangeBuilder<'_> {
     fn exchange(&mut self, from: NodeId, to: NodeId) -> Result<(), MemberChangeError> {
         let old = self.member(from)?.clone();
         let votes = old.role == Role::Voter;
-        let learns = self.record(from).map(|record| record.intent) == Some(MemberIntent::Learn);
-        let intent = match (votes, learns) {
+        let stays_learner =
+            self.record(from).map(|record| record.intent) == Some(MemberIntent::Learn);
+        let intent = match (votes, stays_learner) {
             (true, _) => MemberIntent::Vote { replacing: Some(from) },
             (false, true) => MemberIntent::Learn,
             (false, false) => MemberIntent::Vote { replacing: None },

@@ -118,12 +118,12 @@ impl Group {
     }
 
     /// Returns a node's name qualified by this group: `r7 s4`, `placement-4`.
-    pub fn subject(&self, node: NodeId) -> String {
-        self.subjects([node])
+    pub fn qualified_name(&self, node: NodeId) -> String {
+        self.qualified_names([node])
     }
 
     /// Returns several names qualified by this group: `r7 s4+s5`, `placement-4+placement-5`.
-    pub fn subjects(&self, nodes: impl IntoIterator<Item = NodeId>) -> String {
+    pub fn qualified_names(&self, nodes: impl IntoIterator<Item = NodeId>) -> String {
         match self.id {
             RegionId(0) => self.names(nodes),
             region @ RegionId(_) => format!("{region} {}", self.names(nodes)),

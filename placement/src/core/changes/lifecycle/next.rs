@@ -25,7 +25,7 @@ pub(super) fn next(ctx: &mut LifecycleStep<'_>) -> ConfStep {
         };
     }
     let mut waits = Vec::new();
-    for decide in [removal, swap, growth, demotion, join] {
+    for decide in [removal, swap, promote_learners, demotion, join] {
         match decide(ctx) {
             ConfStep::Nothing => {}
             ConfStep::Wait(why) => waits.push(why),
@@ -59,13 +59,13 @@ fn transfer_leadership(ctx: &LifecycleStep<'_>, leaving: &[PeerId], why: &str) -
         }
         Role::Learner | Role::DemotingVoter => false,
     };
-    let targets_where = |fits: fn(&MemberStatus) -> bool| -> Vec<&MemberStatus> {
+    let matching_targets = |fits: fn(&MemberStatus) -> bool| -> Vec<&MemberStatus> {
         group.members.iter().filter(stays).filter(|member| fits(member)).collect()
     };
-    let mut eligible = targets_where(|member| member.can_lead);
+    let mut eligible = matching_targets(|member| member.can_lead);
     if eligible.is_empty() && group.is_joint() {
         // The joint configuration must be left even if all other voters lag or are stopping.
-        eligible = targets_where(|member| member.alive);
+        eligible = matching_targets(|member| member.alive);
     }
     // Prefer members that stay in the cluster; a leaving one leads only until it is removed too.
     // Then prefer existing voters to incoming ones, which have only just caught up.
@@ -89,7 +89,7 @@ fn removal(ctx: &mut LifecycleStep<'_>) -> ConfStep {
         match (record.state, record.intent) {
             (MemberState::Zombie | MemberState::Removed, _) => true,
             (_, MemberIntent::Leave { replaced_by: None }) => true,
-            (_, MemberIntent::Leave { replaced_by: Some(by) }) => is_in_place(ctx, by),
+            (_, MemberIntent::Leave { replaced_by: Some(by) }) => is_replacement_ready(ctx, by),
             (_, MemberIntent::Vote { .. } | MemberIntent::Learn) => false,
         }
     };
@@ -100,7 +100,7 @@ fn removal(ctx: &mut LifecycleStep<'_>) -> ConfStep {
 }
 
 /// Returns whether the replacement on `node` is a voter, or a caught-up learner that remains one.
-fn is_in_place(ctx: &LifecycleStep<'_>, node: NodeId) -> bool {
+fn is_replacement_ready(ctx: &LifecycleStep<'_>, node: NodeId) -> bool {
     let votes = ctx.group.on(node).is_some_and(|member| member.role == Role::Voter);
     let settled = |record: &MemberRecord| {
         record.node == node
@@ -159,7 +159,7 @@ fn swap(ctx: &mut LifecycleStep<'_>) -> ConfStep {
 }
 
 /// Promotes ready learners so that the number of voters becomes or stays odd.
-fn growth(ctx: &mut LifecycleStep<'_>) -> ConfStep {
+fn promote_learners(ctx: &mut LifecycleStep<'_>) -> ConfStep {
     let group = ctx.group;
     let (voters, target) = (group.voters().count(), group.target);
     let candidates: Vec<(&MemberRecord, &MemberStatus)> = ctx

@@ -37,12 +37,12 @@ impl LifecycleStep<'_> {
             }
         }
         self.adopt_demoted();
-        self.keep_unreplaced();
+        self.cancel_unreplaced_removals();
     }
 
     /// Cancels the removal of each voter whose replacement has become a standby learner or now
     /// replaces another voter.
-    fn keep_unreplaced(&mut self) {
+    fn cancel_unreplaced_removals(&mut self) {
         let replaced: Vec<NodeId> = self
             .records
             .iter()

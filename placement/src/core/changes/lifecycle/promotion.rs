@@ -23,8 +23,8 @@ impl Promotion {
 
     /// Returns the text of the event, such as `r7 s4+s5 promoted, voters 5`.
     pub(super) fn text(names: &str, replaced: Option<&str>, voters: usize) -> String {
-        let place = replaced.map(|old| format!(" in place of {old}")).unwrap_or_default();
-        format!("{names} promoted{place}, voters {voters}")
+        let suffix = replaced.map(|old| format!(" in place of {old}")).unwrap_or_default();
+        format!("{names} promoted{suffix}, voters {voters}")
     }
 
     /// Returns the promotion that an event reports, or `None` for any other event.

@@ -61,8 +61,8 @@ fn check(group: &Group, next: &ConfStep) {
     let ConfStep::Change(change) = next else { return };
     match change {
         ConfChange::EnterJoint { promote, demote } => {
-            let proven = check_joint_change(group, promote, demote);
-            assert!(proven.is_ok(), "{}: {promote:?} for {demote:?}: {proven:?}", group.id);
+            let verdict = check_joint_change(group, promote, demote);
+            assert!(verdict.is_ok(), "{}: {promote:?} for {demote:?}: {verdict:?}", group.id);
         }
         ConfChange::AddLearner { node, peer } => {
             assert!(group.on(*node).is_none(), "{}: {node:?} gets a second replica", group.id);
@@ -74,9 +74,9 @@ fn check(group: &Group, next: &ConfStep) {
             assert!(!is_demoted, "{}: the leader is left without a vote", group.id);
         }
         ConfChange::RemoveLearner { peer } => {
-            let learns =
+            let is_learner =
                 group.members.iter().any(|it| it.peer == *peer && it.role == Role::Learner);
-            assert!(learns, "{}: {peer} is being removed but is not a learner", group.id);
+            assert!(is_learner, "{}: {peer} is being removed but is not a learner", group.id);
         }
     }
 }
@@ -97,7 +97,12 @@ pub(super) struct LifecycleStep<'a> {
 
 impl LifecycleStep<'_> {
     pub(super) fn emit(&mut self, node: NodeId, kind: &str, severity: Severity, what: &str) {
-        self.push_event(node, kind, severity, format!("{} {what}", self.group.subject(node)));
+        self.push_event(
+            node,
+            kind,
+            severity,
+            format!("{} {what}", self.group.qualified_name(node)),
+        );
     }
 
     fn push_event(&mut self, node: NodeId, kind: &str, severity: Severity, text: String) {
@@ -114,9 +119,10 @@ impl LifecycleStep<'_> {
         }
         let (group, now_ms) = (self.group, self.now_ms);
         for record in &mut self.records {
-            let learns = group.on(record.node).is_some_and(|member| member.role == Role::Learner);
+            let is_learner =
+                group.on(record.node).is_some_and(|member| member.role == Role::Learner);
             if let MemberState::Promoting { ready_ms } = record.state
-                && learns
+                && is_learner
                 && !chosen.contains(&record.peer)
             {
                 record.enter(MemberState::Ready { ready_ms }, "not promoted yet", now_ms);
@@ -181,8 +187,8 @@ impl LifecycleStep<'_> {
                 self.emit(record.node, "member-behind", Severity::Info, &what);
             }
             (MemberState::Ready { ready_ms } | MemberState::Promoting { ready_ms }, Ok(())) => {
-                let over = self.now_ms.saturating_sub(ready_ms) >= self.limits.promotion_ms;
-                if over && !record.held {
+                let timed_out = self.now_ms.saturating_sub(ready_ms) >= self.limits.promotion_ms;
+                if timed_out && !record.held {
                     self.move_to_standby(
                         record,
                         "it was not promoted within lifecycle.promotion_ms",
@@ -266,7 +272,7 @@ impl LifecycleStep<'_> {
     fn emit_promoted(&mut self) {
         let promoted = std::mem::take(&mut self.promoted);
         let Some((first, replaced)) = promoted.first().copied() else { return };
-        let names = self.group.subjects(promoted.iter().map(|(node, _)| *node));
+        let names = self.group.qualified_names(promoted.iter().map(|(node, _)| *node));
         let replaced = replaced.map(|old| self.group.name(old));
         let text = Promotion::text(&names, replaced.as_deref(), self.group.voters().count());
         self.push_event(first, Promotion::KIND, Severity::Info, text);

@@ -70,7 +70,7 @@ impl OperatorError {
 #[allow(missing_docs, reason = "the error messages document the variants")]
 pub enum MergeError {
     #[error("{0} cannot be merged into itself: name one of its neighbours")]
-    Itself(RegionId),
+    SameRegion(RegionId),
     #[error("{0} is the cluster's last region, which is never merged")]
     Sentinel(RegionId),
     /// The region starts at `SENTINEL_START`, the boundary created at bootstrap, which is never

@@ -125,10 +125,10 @@ impl OperatorController {
     ) -> Self {
         let ended: VecDeque<EndedOperator> = ended.into_iter().cloned().collect();
         let mut failures = Failures::default();
-        ended.iter().for_each(|over| failures.ended(over));
-        let backoff = |over: &EndedOperator| {
-            let until_ms = over.backoff_until_ms().filter(|until_ms| now_ms < *until_ms)?;
-            Some((over.operator.region, until_ms))
+        ended.iter().for_each(|finished| failures.ended(finished));
+        let backoff = |finished: &EndedOperator| {
+            let until_ms = finished.backoff_until_ms().filter(|until_ms| now_ms < *until_ms)?;
+            Some((finished.operator.region, until_ms))
         };
         let mut merge_index = MergeIndex::default();
         let resume = |operator: &Operator| {
@@ -203,7 +203,7 @@ impl OperatorController {
             | OperatorGoal::Members(_)
             | OperatorGoal::LeaveJoint => self.check_start(region)?,
         }
-        let id = self.fresh_id();
+        let id = self.allocate_id();
         let deadline_ms = now_ms + goal.timeout_ms();
         let by = by.to_owned();
         let operator =
@@ -216,7 +216,7 @@ impl OperatorController {
     }
 
     /// Returns an id that is unique across all leaders. Also used for changes without an operator.
-    pub fn fresh_id(&mut self) -> u64 {
+    pub fn allocate_id(&mut self) -> u64 {
         self.next_id += 1;
         self.next_id
     }
@@ -271,7 +271,7 @@ impl OperatorController {
     /// Ends transfers and splits that are past their deadline, and operators whose region is gone.
     /// Merges are exempt, because removing the region is their purpose.
     pub fn expire(&mut self, gone: impl Fn(RegionId) -> bool, now_ms: u64) {
-        let over = |operator: &Operator| {
+        let outcome_of = |operator: &Operator| {
             if gone(operator.region) && operator.goal.merge_target().is_none() {
                 return Some(OperatorOutcome::Superseded);
             }
@@ -280,7 +280,7 @@ impl OperatorController {
         };
         let expired: Vec<(RegionId, OperatorOutcome)> = self
             .iter()
-            .filter_map(|operator| over(operator).map(|end| (operator.region, end)))
+            .filter_map(|operator| outcome_of(operator).map(|end| (operator.region, end)))
             .collect();
         for (region, end) in expired {
             self.end(region, end, now_ms);
@@ -293,15 +293,15 @@ impl OperatorController {
         let Some(RunningOperator { operator, .. }) = self.running.remove(&region) else { return };
         self.merge_index.remove(&operator);
         *self.outcome_counts.entry(end.name()).or_default() += 1;
-        let over = EndedOperator { operator, end, at_ms: now_ms }.truncated();
-        if let Some(until_ms) = over.backoff_until_ms() {
+        let finished = EndedOperator { operator, end, at_ms: now_ms }.truncated();
+        if let Some(until_ms) = finished.backoff_until_ms() {
             self.backoffs.insert(region, until_ms);
         }
-        self.failures.ended(&over);
+        self.failures.ended(&finished);
         if self.ended.len() >= MAX_ENDED {
             self.ended.pop_front();
         }
-        self.ended.push_back(over);
+        self.ended.push_back(finished);
     }
 
     /// Sets the operator's current step and its epoch, or the reason why it waits.

@@ -31,7 +31,7 @@ pub fn progress(
     records: &[MemberRecord],
 ) -> OperatorProgress {
     let role = |node: NodeId| region.peer_on(node.into()).map(|peer| peer.role);
-    let is_there = |node| role(node).is_some();
+    let has_replica = |node| role(node).is_some();
     let votes = |node| role(node) == Some(Role::Voter);
     let enters = |node| matches!(role(node), Some(Role::IncomingVoter | Role::DemotingVoter));
     let is_joint = region.peers.iter().any(|peer| enters(peer.store.into()));
@@ -49,7 +49,7 @@ pub fn progress(
             | MemberState::KeepAsLearner
             | MemberState::Active => true,
         });
-        is_there(node) && by_record.unwrap_or(true)
+        has_replica(node) && by_record.unwrap_or(true)
     };
     let mut progress = OperatorProgress::default();
     let change = match goal {
@@ -75,7 +75,7 @@ pub fn progress(
     match change.clone() {
         MemberChange::Add { to: node, role } => {
             let to = name(node);
-            progress.push(format!("add a learner on {to}"), is_there(node));
+            progress.push(format!("add a learner on {to}"), has_replica(node));
             progress.push(format!("sync {to}"), synced(node));
             match role {
                 ReplicaRole::Standard => progress.push(
@@ -90,22 +90,22 @@ pub fn progress(
         MemberChange::Move { from: old, to: new } => {
             let (from, to) = (name(old), name(new));
             let was_learner = role(old) == Some(Role::Learner) && !votes(new);
-            progress.push(format!("add a learner on {to}"), is_there(new));
+            progress.push(format!("add a learner on {to}"), has_replica(new));
             progress.push(format!("sync {to}"), synced(new));
             if record(new).is_none_or(|record| record.role() != ReplicaRole::Analytics) {
                 let entered = enters(new) || votes(new);
                 progress.push(format!("enter a joint configuration: {to} in, {from} out"), entered);
                 progress.push("leave the joint configuration".to_owned(), votes(new) && !is_joint);
             }
-            let removed = !is_there(old) && !was_learner;
+            let removed = !has_replica(old) && !was_learner;
             progress.push(format!("remove the learner on {from}"), removed);
             progress.push(format!("destroy the data on {from}"), removed);
         }
         MemberChange::Remove { from: node } => {
             let from = name(node);
             progress.push(format!("demote {from}"), !votes(node));
-            progress.push(format!("remove the learner on {from}"), !is_there(node));
-            progress.push(format!("destroy the data on {from}"), !is_there(node));
+            progress.push(format!("remove the learner on {from}"), !has_replica(node));
+            progress.push(format!("destroy the data on {from}"), !has_replica(node));
         }
         MemberChange::Promote { nodes } => {
             let entered = nodes.iter().all(|node| enters(*node) || votes(*node));

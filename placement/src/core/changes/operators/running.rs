@@ -26,7 +26,7 @@ pub struct RunningOperator {
     /// Number of times that the step was refused.
     pub(super) refusals: u32,
     /// The epoch at which `EnterJoint` was last sent, and how many of those sends were not refused.
-    pub(super) entering: Option<(Epoch, u32)>,
+    pub(super) enter_joint_sends: Option<(Epoch, u32)>,
 }
 
 impl RunningOperator {
@@ -46,12 +46,12 @@ impl RunningOperator {
         };
         let step = step.map(|step| (step, operator.epoch));
         let (step_region, waits_for) = (operator.region, String::new());
-        let (sent, ordered, refusals, entering) = (None, false, 0, None);
-        Self { operator, waits_for, step, step_region, sent, ordered, refusals, entering }
+        let (sent, ordered, refusals, enter_joint_sends) = (None, false, 0, None);
+        Self { operator, waits_for, step, step_region, sent, ordered, refusals, enter_joint_sends }
     }
 
     /// Returns the step's epoch if the step enters a joint configuration.
-    fn enters_at(&self) -> Option<Epoch> {
+    fn enter_joint_epoch(&self) -> Option<Epoch> {
         let (step, epoch) = self.step.as_ref()?;
         let enters = matches!(step, OperatorStep::Change(ConfChange::EnterJoint { .. }));
         enters.then_some(*epoch)
@@ -61,15 +61,16 @@ impl RunningOperator {
     pub(super) fn record_sent(&mut self, store: StoreId, now_ms: u64) {
         self.sent = Some((store, now_ms));
         self.ordered = true;
-        if let Some(epoch) = self.enters_at() {
-            let before = self.entering.filter(|(at, _)| *at == epoch).map_or(0, |(_, sent)| sent);
-            self.entering = Some((epoch, before.saturating_add(1)));
+        if let Some(epoch) = self.enter_joint_epoch() {
+            let before =
+                self.enter_joint_sends.filter(|(at, _)| *at == epoch).map_or(0, |(_, sent)| sent);
+            self.enter_joint_sends = Some((epoch, before.saturating_add(1)));
         }
     }
 
     /// Records that a store refused the step.
     pub(super) fn record_refusal(&mut self) {
-        if let Some((_, sent)) = &mut self.entering {
+        if let Some((_, sent)) = &mut self.enter_joint_sends {
             *sent = sent.saturating_sub(1);
         }
     }
@@ -77,7 +78,8 @@ impl RunningOperator {
     /// Returns whether an `EnterJoint` entry may be in a log and still be applied: it was sent at
     /// the step's epoch and was not refused.
     pub(super) fn may_enter_joint(&self) -> bool {
-        self.entering.is_some_and(|(at, sent)| sent > 0 && self.enters_at() == Some(at))
+        self.enter_joint_sends
+            .is_some_and(|(at, sent)| sent > 0 && self.enter_joint_epoch() == Some(at))
     }
 
     pub(super) fn is_due(&self, store: StoreId, now_ms: u64) -> bool {

@@ -82,10 +82,10 @@ impl TrafficWindows {
 /// Returns the start keys of the heat map's rows, which span equal numbers of regions. The sentinel
 /// (the empty last region) gets no row.
 fn rows(tree: &RegionTree) -> Vec<Bytes> {
-    let firsts = tree.start_keys().step_by(tree.len().div_ceil(MAX_ROWS).max(1));
+    let start_keys = tree.start_keys().step_by(tree.len().div_ceil(MAX_ROWS).max(1));
     // The first row starts at the empty key even if the tree has a hole there.
     let mut rows = vec![Bytes::new()];
-    rows.extend(firsts.skip(1).map(truncated));
+    rows.extend(start_keys.skip(1).map(truncated));
     rows.dedup();
     rows
 }

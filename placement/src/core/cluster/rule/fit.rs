@@ -131,16 +131,16 @@ pub fn fills_slot<'a>(
     store: StoreId,
     labels: &impl Labels,
 ) -> bool {
-    let Some(its_labels) = labels.labels_of(store) else { return false };
+    let Some(store_labels) = labels.labels_of(store) else { return false };
     let mut others = others.filter(|peer| role_of(peer) == role);
-    let mut mine = rules.iter().filter(|rule| rule.role == role);
+    let mut role_rules = rules.iter().filter(|rule| rule.role == role);
     // Fast path for the common case: one rule without conditions.
-    if let (Some(rule), None) = (mine.next(), mine.next())
+    if let (Some(rule), None) = (role_rules.next(), role_rules.next())
         && rule.conditions.is_empty()
     {
         return others.nth(rule.count as usize - 1).is_none();
     }
-    if !rules.iter().any(|rule| rule.role == role && rule.allows(its_labels)) {
+    if !rules.iter().any(|rule| rule.role == role && rule.allows(store_labels)) {
         return false;
     }
     let raft_role = match role {

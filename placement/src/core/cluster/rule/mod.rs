@@ -165,11 +165,11 @@ impl RuleSet {
         }
         let mut segments: Vec<RuleSegment> = Vec::new();
         for start in starts {
-            let mut rules = governing(&given, RuleRole::Voters, &start);
+            let mut rules = most_specific_rules(&given, RuleRole::Voters, &start);
             if rules.is_empty() {
                 rules.push(Rule::voters(replicas));
             }
-            rules.extend(governing(&given, RuleRole::Learners, &start));
+            rules.extend(most_specific_rules(&given, RuleRole::Learners, &start));
             check_counts(&start, &rules)?;
             if segments.last().is_none_or(|before| before.rules != rules) {
                 segments.push(RuleSegment { start, rules });
@@ -216,7 +216,7 @@ impl RuleSet {
 }
 
 /// Returns the rules for `role` whose range is the narrowest that contains `key`.
-fn governing(given: &[Rule], role: RuleRole, key: &[u8]) -> Vec<Rule> {
+fn most_specific_rules(given: &[Rule], role: RuleRole, key: &[u8]) -> Vec<Rule> {
     let applies = |rule: &&Rule| rule.role == role && rule.range.contains(key);
     let narrowest =
         given.iter().filter(applies).fold(None, |best: Option<&KeyRange>, rule| match best {

@@ -20,9 +20,9 @@ pub fn unmet_rules<'a>(
     let mut unmet: Vec<(&Rule, u32)> = Vec::new();
     for segment in &rules.segments {
         let as_voters = |rule: &Rule| Rule { role: RuleRole::Voters, ..rule.clone() };
-        let places: Vec<Rule> = segment.rules.iter().map(as_voters).collect();
+        let voter_rules: Vec<Rule> = segment.rules.iter().map(as_voters).collect();
         for (rule, (_, peers)) in
-            segment.rules.iter().zip(fit(&places, &candidates, stores).matched)
+            segment.rules.iter().zip(fit(&voter_rules, &candidates, stores).matched)
         {
             let missing = rule.count.saturating_sub(peers.len() as u32);
             if missing > 0 && unmet.iter().all(|(known, _)| *known != rule) {

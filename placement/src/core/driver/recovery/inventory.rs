@@ -64,10 +64,11 @@ impl<'a> Inventory<'a> {
         let mut claims = Vec::new();
         for all in surveys {
             let store = StoreId(all.store_id);
-            let place = |it: &ReplicaId| ((store, RegionId(it.region_id)), PeerId(it.peer_id));
+            let replica_key =
+                |it: &ReplicaId| ((store, RegionId(it.region_id)), PeerId(it.peer_id));
             inventory.stores.insert(store);
-            inventory.uninitialized.extend(all.uninitialized.iter().map(place));
-            inventory.tombstones.extend(all.tombstones.iter().map(place));
+            inventory.uninitialized.extend(all.uninitialized.iter().map(replica_key));
+            inventory.tombstones.extend(all.tombstones.iter().map(replica_key));
             for survey in &all.replicas {
                 let replica = inventory.replicas.len();
                 let claim = |of: &Region, by_merge| {
@@ -89,12 +90,12 @@ impl<'a> Inventory<'a> {
             let region = Region::try_from(route.region.clone().unwrap_or_default())?;
             inventory.routes.insert(region.id, (region, route));
         }
-        inventory.cut(&claims);
+        inventory.build_segments(&claims);
         inventory.find_live();
         Ok(inventory)
     }
 
-    fn cut(&mut self, claims: &[(KeyRange, SegmentClaim)]) {
+    fn build_segments(&mut self, claims: &[(KeyRange, SegmentClaim)]) {
         let routes = self.routes.values().map(|(region, _)| &region.range);
         let ranges = claims.iter().map(|(range, _)| range).chain(routes);
         let mut boundaries = BTreeSet::from([Bytes::new(), Bytes::from_static(SENTINEL_START)]);
@@ -112,8 +113,8 @@ impl<'a> Inventory<'a> {
     }
 
     fn find_live(&mut self) {
-        let able = self.replicas.iter().filter(|replica| self.can_lead(replica));
-        self.live = able.map(|replica| replica.region.id).collect();
+        let candidates = self.replicas.iter().filter(|replica| self.can_lead(replica));
+        self.live = candidates.map(|replica| replica.region.id).collect();
         // The source of a pending merge stays frozen until its target commits or refuses the merge,
         // so it is live only if the target is.
         loop {
@@ -155,8 +156,8 @@ impl<'a> Inventory<'a> {
 
     /// Returns whether a store hosts this peer uninitialized, or would create it on a Raft message.
     fn votes_without_data(&self, region: &Region, peer: &Peer) -> bool {
-        let place = (peer.store, region.id);
-        if let Some(hosted) = self.uninitialized.get(&place) {
+        let replica_key = (peer.store, region.id);
+        if let Some(hosted) = self.uninitialized.get(&replica_key) {
             return *hosted == peer.id;
         }
         let (is_named, range) = match self.routes.get(&region.id) {
@@ -166,7 +167,7 @@ impl<'a> Inventory<'a> {
         };
         is_named
             && self.stores.contains(&peer.store)
-            && self.tombstones.get(&place) < Some(&peer.id)
+            && self.tombstones.get(&replica_key) < Some(&peer.id)
             && self.holders(self.span(range)).all(|it| self.replicas[it].store != peer.store)
     }
 
@@ -238,10 +239,10 @@ impl<'a> Inventory<'a> {
                 *highest = peer.id.max(*highest);
             }
         }
-        peers.retain(|place @ (store, region), peer| {
+        peers.retain(|replica_key @ (store, region), peer| {
             self.stores.contains(store)
                 && self.replica(*region, *store).is_none()
-                && self.tombstones.get(place) < Some(peer)
+                && self.tombstones.get(replica_key) < Some(peer)
         });
         peers
     }

@@ -66,7 +66,7 @@ pub fn plan(
     let emptiest = surveys.iter().min_by_key(|survey| (survey.replicas.len(), survey.store_id));
     let emptiest = StoreId(emptiest.ok_or(RecoveryRefusal::NoStore)?.store_id);
     let epoch = Epoch { conf_ver: 1, version: inventory.highest_version() + VERSION_GAP };
-    let mut orders = StoreOrderBook { known, orders: BTreeMap::new() };
+    let mut orders = StoreOrders { known, orders: BTreeMap::new() };
     let mut ranges = Vec::new();
     // `replaced`: replicas that a new region replaces on the same store. `stranded`: replicas that
     // hold any key that has lost its quorum.
@@ -201,12 +201,12 @@ enum RecoveryRound {
 }
 
 /// The recovery orders, in execution order.
-struct StoreOrderBook<'a> {
+struct StoreOrders<'a> {
     known: &'a PrepareResponse,
     orders: BTreeMap<(RecoveryRound, StoreId), RecoveryOrder>,
 }
 
-impl StoreOrderBook<'_> {
+impl StoreOrders<'_> {
     fn of(&mut self, round: RecoveryRound, store: StoreId) -> &mut RecoveryOrder {
         let &PrepareResponse { cluster_id, time_ms, .. } = self.known;
         let empty = RecoveryOrder { cluster_id, store_id: store.0, time_ms, ..Default::default() };

@@ -36,7 +36,7 @@ impl LeaderRequest for wire::JoinPlacementRequest {
         let (state, raft_progress) = (ctx.state, ctx.raft_progress());
         let known = state.may_join_group(&joining)?;
         ctx.check_binary_version(self.known_version)?;
-        if let Some(PlacementMember { id, address, .. }) = state.moving_member(&joining)
+        if let Some(PlacementMember { id, address, .. }) = state.readdressed_member(&joining)
             && !self.known_address.is_empty()
             && self.known_address != *address
         {
@@ -85,8 +85,8 @@ impl LeaderRequest for wire::JoinPlacementRequest {
         state.check_cluster_id(self.cluster_id)?;
         // The address is empty if the member is unknown here or was removed.
         let id = NodeId(self.member_id);
-        let is_out = state.candidates().get(&id).is_some_and(|candidate| candidate.left);
-        let known = member.address(id, state).filter(|_| !is_out);
+        let has_left = state.candidates().get(&id).is_some_and(|candidate| candidate.left);
+        let known = member.address(id, state).filter(|_| !has_left);
         let recorded_address = Some(known.unwrap_or_default().to_owned());
         let known_group = Some(member.local().known_group(id, state));
         Err(PlacementRefusal { recorded_address, known_group, ..refusal })

@@ -18,17 +18,17 @@ use crate::core::cluster::tree::{RegionStatus, RegionTree};
 
 /// The key encoding of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum KeyForm {
+pub enum KeyEncoding {
     /// The caller certainly needs exact boundaries: it is the SDK, or a key is not memcomparable.
     Plain,
     /// The request could come from either kind of client.
-    Guessed(FormHints),
+    Guessed(EncodingHints),
 }
 
 /// Evidence about a connection's key encoding, from its requests so far. All flags are false for a
 /// connection that several clients share.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct FormHints {
+pub struct EncodingHints {
     /// The connection has sent a plain key, or a store has seen a raw API V1 request that used a
     /// route returned on this connection.
     pub raw: bool,
@@ -43,7 +43,7 @@ pub struct FormHints {
     pub tags: bool,
 }
 
-impl FormHints {
+impl EncodingHints {
     /// Returns true if the client is assumed to decode boundaries, so that they must be rounded.
     ///
     /// If both kinds of client share a connection, rounding is preferred: a raw client recovers
@@ -54,7 +54,7 @@ impl FormHints {
     }
 }
 
-impl KeyForm {
+impl KeyEncoding {
     /// Returns the form updated with the evidence from `key`.
     #[must_use]
     pub fn after(self, key: &[u8]) -> Self {
@@ -63,10 +63,10 @@ impl KeyForm {
             // Both kinds of client may use the empty key for the start of the key space. If it is
             // the first lookup, it suggests a raw client.
             Self::Guessed(hints) if key.is_empty() => {
-                Self::Guessed(FormHints { raw: hints.raw || !hints.rounds(), ..hints })
+                Self::Guessed(EncodingHints { raw: hints.raw || !hints.rounds(), ..hints })
             }
             Self::Guessed(hints) if memcomparable::decode(key).is_ok() => {
-                Self::Guessed(FormHints { memcomparable: true, ..hints })
+                Self::Guessed(EncodingHints { memcomparable: true, ..hints })
             }
             Self::Guessed(_) => Self::Plain,
         }
@@ -119,12 +119,12 @@ pub struct Lookup<R> {
     /// The request.
     pub request: R,
     /// The key encoding.
-    pub form: KeyForm,
+    pub form: KeyEncoding,
 }
 
 impl<R: ByKey> Lookup<R> {
     /// Creates a lookup. `before` is the form that the caller's earlier requests revealed.
-    pub fn new(request: R, before: KeyForm) -> Self {
+    pub fn new(request: R, before: KeyEncoding) -> Self {
         let form = before.after(request.key());
         Self { request, form }
     }
@@ -133,10 +133,10 @@ impl<R: ByKey> Lookup<R> {
     pub fn find(&self, tree: &RegionTree) -> Option<Arc<RegionStatus>> {
         let key = self.request.key();
         let found = match self.form {
-            KeyForm::Guessed(hints) if key.is_empty() && hints.rounds() => {
+            KeyEncoding::Guessed(hints) if key.is_empty() && hints.rounds() => {
                 tree.find(&memcomparable::encode(key))
             }
-            KeyForm::Guessed(_) | KeyForm::Plain => tree.find(key),
+            KeyEncoding::Guessed(_) | KeyEncoding::Plain => tree.find(key),
         };
         found.and_then(|info| self.visible(info))
     }
@@ -153,8 +153,8 @@ impl<R> Lookup<R> {
     pub fn find_by_id(&self, tree: &RegionTree, id: u64) -> Option<Arc<RegionStatus>> {
         let (region, tag) = RouteTag::detach(id);
         let form = match (self.form, tag) {
-            (KeyForm::Guessed(hints), Some(RouteTag::Rounded { .. })) => {
-                KeyForm::Guessed(FormHints { memcomparable: true, ..hints })
+            (KeyEncoding::Guessed(hints), Some(RouteTag::Rounded { .. })) => {
+                KeyEncoding::Guessed(EncodingHints { memcomparable: true, ..hints })
             }
             (form, Some(RouteTag::Rounded { .. } | RouteTag::Exact) | None) => form,
         };

@@ -27,12 +27,12 @@ pub(super) fn region_of(id: u64) -> Result<RegionId, PlacementRefusal> {
 pub struct SplitRegions {
     request: wire::SplitRegionRequest,
     /// The region before it is halved, and the id of the operator that halves it.
-    whole: Option<(Region, u64)>,
+    parent: Option<(Region, u64)>,
 }
 
 impl From<wire::SplitRegionRequest> for SplitRegions {
     fn from(request: wire::SplitRegionRequest) -> Self {
-        Self { request, whole: None }
+        Self { request, parent: None }
     }
 }
 
@@ -61,16 +61,16 @@ impl SplitRegions {
         ctx: &mut LeaderContext<'_>,
     ) -> Result<Option<Vec<Region>>, PlacementRefusal> {
         let region = RegionId(self.request.region_id);
-        let Some((whole, operator)) = &self.whole else {
+        let Some((parent, operator)) = &self.parent else {
             let candidate = split::halve(ctx.leader.tree(), region)?;
             let known = ctx.leader.tree().get(region).ok_or(SplitRefusal::UnknownRegion(region))?;
-            let whole = known.region.clone();
-            let begun = ctx.leader.operators().of(region).filter(|it| it.goal == candidate.goal);
-            let operator = match begun.map(|operator| operator.id) {
+            let parent = known.region.clone();
+            let started = ctx.leader.operators().of(region).filter(|it| it.goal == candidate.goal);
+            let operator = match started.map(|operator| operator.id) {
                 Some(operator) => operator,
                 None => ctx.leader.split(candidate, ctx.at.now)?,
             };
-            self.whole = Some((whole, operator));
+            self.parent = Some((parent, operator));
             return Ok(None);
         };
         // A store that finds no split key refuses at once, so fail without waiting.
@@ -81,9 +81,10 @@ impl SplitRegions {
         }
         let tree = ctx.leader.tree();
         let version = tree.get(region).map(|info| info.region.epoch.version);
-        let parts = tree.overlapping(&whole.range).map(|info| info.region.clone());
+        let parts = tree.overlapping(&parent.range).map(|info| info.region.clone());
         let parts: Vec<Region> = parts.collect();
-        let is_cut = version.is_none_or(|version| version > whole.epoch.version) && parts.len() > 1;
+        let is_cut =
+            version.is_none_or(|version| version > parent.epoch.version) && parts.len() > 1;
         Ok(is_cut.then_some(parts))
     }
 }
@@ -116,13 +117,13 @@ impl LeaderRequest for SplitRegions {
 pub struct TransferRegionLeader {
     region: RegionId,
     to: StoreId,
-    begun: bool,
+    started: bool,
 }
 
 impl From<wire::TransferLeaderRequest> for TransferRegionLeader {
     fn from(request: wire::TransferLeaderRequest) -> Self {
         let (region, to) = (RegionId(request.region_id), StoreId(request.to_store));
-        Self { region, to, begun: false }
+        Self { region, to, started: false }
     }
 }
 
@@ -137,9 +138,9 @@ impl LeaderRequest for TransferRegionLeader {
         if leads {
             return Ok(RequestStep::Response(wire::TransferLeaderResponse {}));
         }
-        if !self.begun {
+        if !self.started {
             ctx.leader.transfer(region, to, ctx.at.now)?;
-            self.begun = true;
+            self.started = true;
         }
         if ctx.leader.operators().of(region).is_none() {
             let message = format!(
@@ -173,10 +174,10 @@ impl LeaderRequest for wire::ChangeReplicaRequest {
             (0, from) => MemberChange::Remove { from: NodeId(from) },
             (to, from) => MemberChange::Move { from: NodeId(from), to: NodeId(to) },
         };
-        let begun = ctx.start_operator(|leader, state, now| {
+        let started = ctx.start_operator(|leader, state, now| {
             leader.change_replica(state, region, change, false, now)
         });
-        Ok(begun?.map(|operator_id| wire::ChangeReplicaResponse { operator_id }))
+        Ok(started?.map(|operator_id| wire::ChangeReplicaResponse { operator_id }))
     }
 }
 
@@ -187,14 +188,14 @@ impl LeaderRequest for wire::MergeRegionRequest {
         let source = region_of(self.source_id)?;
         let into = (self.target_id != 0).then_some(RegionId(self.target_id));
         let target_id = &mut self.target_id;
-        let begun = ctx.start_operator(|leader, state, now| {
+        let started = ctx.start_operator(|leader, state, now| {
             let (id, chosen) = leader.merge(state, source, into, now)?;
             // Remember the chosen target, so that a re-evaluation returns the same one.
             *target_id = chosen.0;
             Ok(id)
         });
         let target_id = self.target_id;
-        Ok(begun?.map(|operator_id| wire::MergeRegionResponse { operator_id, target_id }))
+        Ok(started?.map(|operator_id| wire::MergeRegionResponse { operator_id, target_id }))
     }
 }
 
@@ -223,7 +224,7 @@ impl LeaderRequest for wire::ChangeMemberRequest {
                 partner_ids,
             }));
         }
-        let begun = match region {
+        let started = match region {
             PLACEMENT_GROUP => {
                 ctx.change_placement_member(store.into(), action, force)?.map(|()| 0)
             }
@@ -232,7 +233,7 @@ impl LeaderRequest for wire::ChangeMemberRequest {
             })?,
         };
         let partner_ids = Vec::new();
-        Ok(begun.map(|operator_id| wire::ChangeMemberResponse { operator_id, partner_ids }))
+        Ok(started.map(|operator_id| wire::ChangeMemberResponse { operator_id, partner_ids }))
     }
 }
 

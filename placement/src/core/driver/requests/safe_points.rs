@@ -205,12 +205,12 @@ impl LeaderRequest for pdpb::UpdateServiceGcSafePointRequest {
     type Response = pdpb::UpdateServiceGcSafePointResponse;
 
     fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
-        let is_over = self.ttl <= 0;
+        let is_removal = self.ttl <= 0;
         let named = std::str::from_utf8(&self.service_id).ok();
         let named = named.filter(|name| (1..=MAX_SERVICE_NAME).contains(&name.len()));
         let refused = ctx
             .check_header(self.header.as_ref())
-            .or_else(|| ctx.refuse_change(if is_over { 0 } else { self.safe_point }));
+            .or_else(|| ctx.refuse_change(if is_removal { 0 } else { self.safe_point }));
         let refused = refused.or_else(|| {
             let message = format!("service_id must be a string of 1 to {MAX_SERVICE_NAME} bytes");
             named.is_none().then(|| error(ctx.state, pdpb::ErrorType::Unknown, message))
@@ -223,7 +223,7 @@ impl LeaderRequest for pdpb::UpdateServiceGcSafePointRequest {
         };
         let safe_point = Tso(self.safe_point);
         if name == GC_WORKER {
-            let to = if is_over { Tso::ZERO } else { safe_point };
+            let to = if is_removal { Tso::ZERO } else { safe_point };
             return Ok(RequestStep::Propose(ctx.raise(to, Tso::ZERO)));
         }
         let now_ms = ctx.clock_ms();

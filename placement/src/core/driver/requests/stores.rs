@@ -44,7 +44,7 @@ impl LeaderRequest for StoreJoinRequest {
         let Some(store) = state.has_joined(self) else {
             return Ok(RequestStep::Propose(Command::JoinStore(self.clone())));
         };
-        if ctx.lacks_regions() {
+        if ctx.needs_bootstrap() {
             return Ok(RequestStep::Propose(Command::Bootstrap));
         }
         let here = |region: &&Region| region.peer_on(store).is_some();

@@ -31,7 +31,7 @@ impl Command {
             | Command::RaiseSafePoint(_) => 1,
             Command::SavePlan(plan) => plan.min_cluster_version(),
             Command::ChangeStore { persisted_state, .. } => {
-                v5_encoding::store_state_since(*persisted_state).max(PLANS_SINCE)
+                v5_encoding::store_state_min_version(*persisted_state).max(PLANS_SINCE)
             }
             Command::ChangeRoles(_) => quorate_proto::limits::OPERATIONS_SINCE,
             Command::ChangeKeyspace(_) => quorate_proto::limits::KEYSPACES_SINCE,

@@ -13,7 +13,7 @@ use crate::core::cluster::stores::PersistedStoreState;
 impl Plan {
     /// Returns the minimum cluster version that can represent this plan.
     pub(super) fn min_cluster_version(&self) -> u32 {
-        let lifecycles = self.lifecycles.iter().map(|(_, records)| lifecycle_since(records));
+        let lifecycles = self.lifecycles.iter().map(|(_, records)| lifecycle_min_version(records));
         let operators = self.operators.iter().map(Operator::min_cluster_version);
         let outcomes = self.outcomes.first().map(|_| OUTCOMES_SINCE);
         let slow_stores = self.slow_stores.as_ref().map(|_| SLOW_STORES_SINCE);
@@ -22,7 +22,7 @@ impl Plan {
 }
 
 /// Returns the minimum cluster version that can represent a group's lifecycle records.
-pub(crate) fn lifecycle_since(records: &[MemberRecord]) -> u32 {
+pub(crate) fn lifecycle_min_version(records: &[MemberRecord]) -> u32 {
     match records.iter().any(|record| record.was_ready_ms.is_some()) {
         true => OUTCOMES_SINCE,
         false => PLANS_SINCE,
@@ -64,7 +64,7 @@ pub(crate) fn ended_from_wire(
 }
 
 /// Returns the minimum cluster version that can represent a store's state.
-pub(crate) fn store_state_since(persisted_state: PersistedStoreState) -> u32 {
+pub(crate) fn store_state_min_version(persisted_state: PersistedStoreState) -> u32 {
     match persisted_state {
         PersistedStoreState::Joining | PersistedStoreState::Active => 1,
         PersistedStoreState::Leaving { to: None, .. } | PersistedStoreState::Left => PLANS_SINCE,

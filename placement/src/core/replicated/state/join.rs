@@ -64,13 +64,13 @@ impl ClusterState {
         };
         // Clear this address from any store that had it before, so that requests for that store
         // are not routed to the new one.
-        let shadowed: Vec<StoreId> = self
+        let displaced: Vec<StoreId> = self
             .stores
             .values()
             .filter(|store| store.id != id && store.address == joining.address)
             .map(|store| store.id)
             .collect();
-        for other in shadowed {
+        for other in displaced {
             self.change_store(other, |store| store.address.clear(), batch);
         }
         let StoreJoinRequest {

@@ -90,9 +90,10 @@ impl ClusterState {
 
     /// Returns the member whose address this request would change: it has the same data id, and is
     /// known at another address.
-    pub fn moving_member(&self, joining: &MemberJoinRequest) -> Option<&PlacementMember> {
-        let is_it = |known: &&MemberCandidate| known.data_id == joining.data_id && !known.left;
-        let candidate = self.candidates.values().find(is_it)?;
+    pub fn readdressed_member(&self, joining: &MemberJoinRequest) -> Option<&PlacementMember> {
+        let is_same_process =
+            |known: &&MemberCandidate| known.data_id == joining.data_id && !known.left;
+        let candidate = self.candidates.values().find(is_same_process)?;
         self.members.get(&candidate.id).filter(|member| member.address != joining.address)
     }
 
@@ -114,7 +115,7 @@ impl ClusterState {
         let known = self.candidates.values().find(|known| known.data_id == joining.data_id);
         let id = match known {
             Some(known) => known.id,
-            None => self.take_member_id(batch),
+            None => self.allocate_member_id(batch),
         };
         let name = match joining.name.is_empty() {
             true => format!("placement-{}", id.0),
@@ -131,7 +132,7 @@ impl ClusterState {
         Ok(id)
     }
 
-    fn take_member_id(&mut self, batch: &mut WriteBatch) -> NodeId {
+    fn allocate_member_id(&mut self, batch: &mut WriteBatch) -> NodeId {
         loop {
             let id = NodeId(self.take_ids(1, batch));
             if !self.members.contains_key(&id) && !self.candidates.contains_key(&id) {

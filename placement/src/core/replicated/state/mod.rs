@@ -212,7 +212,7 @@ impl ClusterState {
                 }
             }
         }
-        while let Some(region) = self.saved.forget_surplus() {
+        while let Some(region) = self.saved.evict_oldest_former() {
             record::delete_region(batch, region);
         }
     }

@@ -146,10 +146,10 @@ fn check_pair(
         return Err(MergeError::PendingChange(region).to_string());
     }
     let load = |region| view.region(region).map(|region| region.load).unwrap_or_default();
-    if is_above(load(id), &view.policy.hot, MAX_SOURCE_LOAD) {
+    if exceeds_hot_threshold(load(id), &view.policy.hot, MAX_SOURCE_LOAD) {
         return Err("the region has too much load".to_owned());
     }
-    if is_above(load(into), &view.policy.hot, 1.0) {
+    if exceeds_hot_threshold(load(into), &view.policy.hot, 1.0) {
         return Err(format!("{into} is hot"));
     }
     let boundary = rules::boundary(source, target);
@@ -201,7 +201,10 @@ fn check_recent_load(
         return Ok(());
     }
     let loads = load_split.loads();
-    if ![source, target].iter().all(|info| info.leader.is_some_and(|it| loads.knows(it.store))) {
+    if ![source, target]
+        .iter()
+        .all(|info| info.leader.is_some_and(|it| loads.has_load_of(it.store)))
+    {
         return Err("its load has not been measured yet".to_owned());
     }
     if loads.work(&source.region) + loads.work(&target.region) >= min_load / MERGE_DIVISOR {
@@ -213,7 +216,7 @@ fn check_recent_load(
     Ok(())
 }
 
-fn is_above(load: RegionLoad, hot: &HotSettings, part: f64) -> bool {
+fn exceeds_hot_threshold(load: RegionLoad, hot: &HotSettings, part: f64) -> bool {
     load.writes() >= hot.min_writes * part || load.read_keys >= hot.min_reads * part
 }
 
@@ -231,7 +234,7 @@ fn find_colocating_move(
     let votes = |info: &RegionStatus, store: &StoreId| {
         info.region.peer_on(*store).is_some_and(|peer| peer.role == Role::Voter)
     };
-    let replicas = |store: &StoreId| view.tallies.of(*store).replicas;
+    let replicas = |store: &StoreId| view.expected_counts.of(*store).replicas;
     let mut from: Vec<StoreId> =
         here.difference(&there).copied().filter(|store| votes(source, store)).collect();
     from.sort_by_key(|store| (std::cmp::Reverse(replicas(store)), *store));
@@ -240,19 +243,22 @@ fn find_colocating_move(
     to.sort_by_key(|store| (replicas(store), *store));
     for from in &from {
         for to in &to {
-            let (gives, gets) = (view.tallies.of(*from), view.tallies.of(*to));
+            let (from_counts, to_counts) =
+                (view.expected_counts.of(*from), view.expected_counts.of(*to));
             // Stay well within balance-region's byte tolerance.
             let slack = view.policy.balance.bytes_floor / 2;
-            let evens = gets.replicas <= gives.replicas && gets.bytes <= gives.bytes + slack;
-            let (Some(giver), Some(taker)) = (view.stores.get(from), view.stores.get(to)) else {
+            let keeps_balance = to_counts.replicas <= from_counts.replicas
+                && to_counts.bytes <= from_counts.bytes + slack;
+            let (Some(from_store), Some(to_store)) = (view.stores.get(from), view.stores.get(to))
+            else {
                 continue;
             };
             let role = RuleRole::Voters;
             let obstacle = filter_placement(view, source, *to, role, Some(*from))
                 .or_else(|| filter_isolation(view, source, *from, *to, role))
-                .or_else(|| filter_target(view, taker, &gets, source.stats.bytes))
-                .or_else(|| filter_source(view, giver, &gives));
-            if evens && obstacle.is_none() {
+                .or_else(|| filter_target(view, to_store, &to_counts, source.stats.bytes))
+                .or_else(|| filter_source(view, from_store, &from_counts));
+            if keeps_balance && obstacle.is_none() {
                 return Ok((*from, *to));
             }
         }

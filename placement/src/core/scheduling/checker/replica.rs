@@ -178,8 +178,8 @@ fn replace_lost(
 fn replace(ctx: ReplicaContext<'_>, info: &RegionStatus, from: StoreId, why: &str) -> CheckResult {
     let learners = ctx.records.iter().filter(|record| {
         let store = StoreId::from(record.node);
-        let there = info.region.peer_on(store).is_some_and(|peer| peer.role == Role::Learner);
-        there
+        let has_learner = info.region.peer_on(store).is_some_and(|peer| peer.role == Role::Learner);
+        has_learner
             && !record.held
             && is_future_voter(record)
             && !ctx.lost.contains(&store)

@@ -74,11 +74,11 @@ impl RegionAges {
 
     /// Records a manual split of `range` at `keys`, or in half if there are none.
     pub fn record_manual_split(&mut self, range: KeyRange, keys: &[Bytes], now_ms: u64) {
-        let made = match keys.is_empty() {
+        let split = match keys.is_empty() {
             true => vec![ManualSplit::Within(range)],
             false => keys.iter().cloned().map(ManualSplit::At).collect(),
         };
-        self.manual_splits.extend(made.into_iter().map(|one| (one, now_ms)));
+        self.manual_splits.extend(split.into_iter().map(|one| (one, now_ms)));
         let surplus = self.manual_splits.len().saturating_sub(MAX_MANUAL_SPLITS);
         self.manual_splits.drain(..surplus);
     }
@@ -86,9 +86,9 @@ impl RegionAges {
     /// Returns whether `boundary` is, or may be, the result of a recent manual split.
     pub fn is_manual_boundary(&self, boundary: &[u8], now_ms: u64) -> bool {
         let protected_ms = u64::try_from(MANUAL_SPLIT_PROTECTION.as_millis()).unwrap_or(u64::MAX);
-        self.manual_splits.iter().any(|(made, at_ms)| {
+        self.manual_splits.iter().any(|(split, at_ms)| {
             now_ms.saturating_sub(*at_ms) < protected_ms
-                && match made {
+                && match split {
                     ManualSplit::At(key) => key == boundary,
                     ManualSplit::Within(range) => range.can_split_at(boundary),
                 }

@@ -20,7 +20,7 @@ use crate::core::scheduling::view::ClusterView;
 pub fn check_pair(source: &RegionStatus, target: &RegionStatus) -> Result<(), MergeError> {
     let (id, into) = (source.region.id, target.region.id);
     if id == into {
-        return Err(MergeError::Itself(id));
+        return Err(MergeError::SameRegion(id));
     }
     for info in [source, target] {
         if info.is_sentinel() {

@@ -29,14 +29,14 @@ const MOVING_TOLERANCE_FACTOR: f64 = 2.0;
 /// Proposes leader transfers. Returns a summary of what it did, or why it did nothing.
 pub(super) fn plan(round: &mut RoundState<'_>) -> String {
     let mut counts: BTreeMap<StoreId, usize> =
-        round.leading_stores().map(|id| (id, round.tallies.of(id).leaders)).collect();
+        round.leading_stores().map(|id| (id, round.expected_counts.of(id).leaders)).collect();
     if counts.len() < 2 {
         return "fewer than two stores are up and have reported the regions they lead".to_owned();
     }
     let mean = counts.values().sum::<usize>() as f64 / counts.len() as f64;
     let part = round.view.policy.balance.leaders;
     // Replica moves will also move leaders, so correct only a clear imbalance meanwhile.
-    let part = if round.moves_anything() { part * MOVING_TOLERANCE_FACTOR } else { part };
+    let part = if round.has_replica_moves() { part * MOVING_TOLERANCE_FACTOR } else { part };
     let tolerance = Tolerances::counts(part, mean);
     let mut blocked = BTreeSet::new();
     let mut moved = 0;

@@ -26,13 +26,13 @@ use quorate_consensus::time::Instant;
 use quorate_proto::StoreId;
 use quorate_proto::text::plural;
 
-use super::candidate::{CandidateSearch, Obstacle};
+use super::candidate::{Blocker, CandidateSearch};
 use super::round::RoundState;
 use crate::core::changes::operators::{OperatorError, OperatorGoal};
 use crate::core::cluster::policy::Tolerances;
 use crate::core::cluster::rule::RuleRole;
 use crate::core::cluster::tree::RegionStatus;
-use crate::core::scheduling::view::StoreTally;
+use crate::core::scheduling::view::ExpectedCounts;
 
 /// The scheduler's name.
 pub const NAME: &str = "balance-region";
@@ -44,7 +44,7 @@ const MIN_MOVE_BYTES: u64 = 8 * MIB;
 const MIB: u64 = 1024 * 1024;
 /// Maximum fraction of the byte difference that one move transfers. A replica as large as the
 /// difference would only reverse the imbalance.
-const PART_OF_DIFFERENCE: f64 = 0.8;
+const MAX_MOVE_FRACTION: f64 = 0.8;
 
 /// The stores between which replicas may move, and the tolerances.
 struct BalanceScope {
@@ -71,10 +71,11 @@ pub(super) fn plan(
     if stores.len() < 2 {
         return "fewer than two stores are up and have reported the regions they lead".to_owned();
     }
-    let tallies: Vec<StoreTally> = stores.iter().map(|id| round.tallies.of(*id)).collect();
-    let mean = |sum: f64| sum / tallies.len() as f64;
-    let replicas = mean(tallies.iter().map(|tally| tally.replicas as f64).sum());
-    let bytes = mean(tallies.iter().map(|tally| tally.bytes as f64).sum());
+    let expected_counts: Vec<ExpectedCounts> =
+        stores.iter().map(|id| round.expected_counts.of(*id)).collect();
+    let mean = |sum: f64| sum / expected_counts.len() as f64;
+    let replicas = mean(expected_counts.iter().map(|expected| expected.replicas as f64).sum());
+    let bytes = mean(expected_counts.iter().map(|expected| expected.bytes as f64).sum());
     let balance = round.view.policy.balance;
     let scope = BalanceScope {
         stores,
@@ -83,8 +84,8 @@ pub(super) fn plan(
     };
     let mut obstacle = None;
     let by_count = move_by_count(round, &scope, search, &mut obstacle);
-    let by_size = if round.moves_anything() { 0 } else { move_by_size(round, &scope, search) };
-    if by_count + by_size == 0 && search.is_cut_short() {
+    let by_size = if round.has_replica_moves() { 0 } else { move_by_size(round, &scope, search) };
+    if by_count + by_size == 0 && search.is_budget_exhausted() {
         return "is still searching for a replica that may move".to_owned();
     }
     scope.describe(round, by_count, by_size, obstacle)
@@ -95,9 +96,9 @@ impl BalanceScope {
     fn order<T: Ord>(
         &self,
         round: &RoundState<'_>,
-        by: impl Fn(&StoreTally) -> T,
+        by: impl Fn(&ExpectedCounts) -> T,
     ) -> Vec<(T, StoreId)> {
-        let keyed = self.stores.iter().map(|id| (by(&round.tallies.of(*id)), *id));
+        let keyed = self.stores.iter().map(|id| (by(&round.expected_counts.of(*id)), *id));
         let mut order: Vec<(T, StoreId)> = keyed.collect();
         order.sort_unstable();
         order
@@ -105,7 +106,7 @@ impl BalanceScope {
 
     /// Returns the minimum and maximum replica count.
     fn counts(&self, round: &RoundState<'_>) -> (usize, usize) {
-        let counts = self.stores.iter().map(|id| round.tallies.of(*id).replicas);
+        let counts = self.stores.iter().map(|id| round.expected_counts.of(*id).replicas);
         (counts.clone().min().unwrap_or_default(), counts.max().unwrap_or_default())
     }
 
@@ -114,7 +115,7 @@ impl BalanceScope {
         round: &RoundState<'_>,
         by_count: usize,
         by_size: usize,
-        obstacle: Obstacle,
+        obstacle: Blocker,
     ) -> String {
         let (min, max) = self.counts(round);
         let spread = format!("stores have {min} to {max} replicas, tolerance {}", self.tolerance);
@@ -141,14 +142,15 @@ fn move_by_count(
     round: &mut RoundState<'_>,
     scope: &BalanceScope,
     search: &mut CandidateSearch,
-    obstacle: &mut Obstacle,
+    obstacle: &mut Blocker,
 ) -> usize {
     let mut moved = 0;
     while round.moves_left() > 0 {
         let Some((from, to, info)) = next_by_count(round, scope, search, obstacle) else {
             break;
         };
-        let (has, gets) = (round.tallies.of(from).replicas, round.tallies.of(to).replicas);
+        let (has, gets) =
+            (round.expected_counts.of(from).replicas, round.expected_counts.of(to).replicas);
         let reason = format!("{from} has {has} replicas, {to} has {gets}");
         round.propose(NAME, info, OperatorGoal::move_replica(from, to), reason);
         moved += 1;
@@ -161,11 +163,11 @@ fn next_by_count<'a>(
     round: &RoundState<'a>,
     scope: &BalanceScope,
     search: &mut CandidateSearch,
-    obstacle: &mut Obstacle,
+    obstacle: &mut Blocker,
 ) -> Option<(StoreId, StoreId, &'a RegionStatus)> {
-    let order = scope.order(round, |tally| tally.replicas);
+    let order = scope.order(round, |expected| expected.replicas);
     for (has, from) in order.iter().rev() {
-        if search.is_cut_short() {
+        if search.is_budget_exhausted() {
             break;
         }
         for (gets, to) in &order {
@@ -173,7 +175,7 @@ fn next_by_count<'a>(
             if difference <= scope.tolerance {
                 break;
             }
-            let (a, b) = (round.tallies.of(*from), round.tallies.of(*to));
+            let (a, b) = (round.expected_counts.of(*from), round.expected_counts.of(*to));
             // The ideal replica size: moves of this size would balance the bytes too.
             let wanted = a.bytes.saturating_sub(b.bytes) / difference as u64;
             match search.any(round, *from, *to, wanted) {
@@ -205,7 +207,7 @@ fn move_by_size(
         else {
             break;
         };
-        let mib = |store| round.tallies.of(store).bytes / MIB;
+        let mib = |store| round.expected_counts.of(store).bytes / MIB;
         let reason = format!("{from} has {} MiB, {to} has {} MiB", mib(from), mib(to));
         if let Some(small) = small {
             let reason = format!("{reason}; swapped for a replica of {}", large.region.id);
@@ -224,9 +226,9 @@ fn next_by_size<'a>(
 ) -> Option<BalanceStep<'a>> {
     let (min, max) = scope.counts(round);
     let even = max - min <= scope.tolerance;
-    let order = scope.order(round, |tally| tally.bytes);
+    let order = scope.order(round, |expected| expected.bytes);
     for (has, from) in order.iter().rev() {
-        if search.is_cut_short() {
+        if search.is_budget_exhausted() {
             break;
         }
         for (gets, to) in &order {
@@ -234,7 +236,8 @@ fn next_by_size<'a>(
             if difference <= scope.byte_tolerance {
                 break;
             }
-            let (a, b) = (round.tallies.of(*from).replicas, round.tallies.of(*to).replicas);
+            let (a, b) =
+                (round.expected_counts.of(*from).replicas, round.expected_counts.of(*to).replicas);
             let needs_no_swap = if even {
                 // Check the two resulting counts against all others.
                 let min = min.min(a.saturating_sub(1));
@@ -248,7 +251,7 @@ fn next_by_size<'a>(
                 continue;
             }
             let back = small.map_or(0, |small| small.stats.bytes);
-            let max_bytes = (difference as f64 * PART_OF_DIFFERENCE) as u64 + back;
+            let max_bytes = (difference as f64 * MAX_MOVE_FRACTION) as u64 + back;
             let min_bytes = MIN_MOVE_BYTES.max(2 * back);
             let sizes = min_bytes..=max_bytes;
             if let Some(large) = search.sized(round, *from, *to, difference / 2 + back, sizes) {

@@ -29,7 +29,7 @@ const MAX_SCANNED: usize = 20_000;
 pub(super) const CACHE_TTL: Duration = Duration::from_secs(3);
 
 /// The store and filter that blocked a move, if any did.
-pub(super) type Obstacle = Option<(StoreId, FilterReason)>;
+pub(super) type Blocker = Option<(StoreId, FilterReason)>;
 
 /// The kind of search: for any replica, or for one within a size range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -44,7 +44,7 @@ pub(super) struct CandidateSearch {
     now: Instant,
     /// Number of replicas that failed searches have scanned in this round.
     scanned: usize,
-    failed: BTreeMap<(StoreId, StoreId, SearchKind), (Instant, Obstacle)>,
+    failed: BTreeMap<(StoreId, StoreId, SearchKind), (Instant, Blocker)>,
 }
 
 impl CandidateSearch {
@@ -52,14 +52,14 @@ impl CandidateSearch {
     /// pairs of stores would then never be searched.
     pub(super) fn expire(&mut self, now: Instant) {
         self.now = now;
-        if !self.is_cut_short() {
+        if !self.is_budget_exhausted() {
             self.failed.retain(|_, (at, _)| now.since(*at) < CACHE_TTL);
         }
         self.scanned = 0;
     }
 
     /// Returns whether this round may start no more searches.
-    pub(super) fn is_cut_short(&self) -> bool {
+    pub(super) fn is_budget_exhausted(&self) -> bool {
         self.scanned >= MAX_SCANNED
     }
 
@@ -74,7 +74,7 @@ impl CandidateSearch {
         from: StoreId,
         to: StoreId,
         wanted: u64,
-    ) -> Result<&'a RegionStatus, Obstacle> {
+    ) -> Result<&'a RegionStatus, Blocker> {
         self.search(round, (from, to, SearchKind::Any), wanted, 0..=u64::MAX)
     }
 
@@ -100,19 +100,21 @@ impl CandidateSearch {
         what: (StoreId, StoreId, SearchKind),
         wanted: u64,
         sizes: RangeInclusive<u64>,
-    ) -> Result<&'a RegionStatus, Obstacle> {
+    ) -> Result<&'a RegionStatus, Blocker> {
         if let Some((_, obstacle)) = self.failed.get(&what) {
             return Err(obstacle.clone());
         }
-        if self.is_cut_short() {
+        if self.is_budget_exhausted() {
             return Err(None);
         }
         let (from, to, _) = what;
         let view = round.view;
-        if let Some(why) = filter_source(view, &view.stores[&from], &round.tallies.of(from)) {
+        if let Some(why) = filter_source(view, &view.stores[&from], &round.expected_counts.of(from))
+        {
             return Err(Some((from, why)));
         }
-        if let Some(why) = filter_target(view, &view.stores[&to], &round.tallies.of(to), 0) {
+        if let Some(why) = filter_target(view, &view.stores[&to], &round.expected_counts.of(to), 0)
+        {
             return Err(Some((to, why)));
         }
         let found = scan(round, from, to, wanted, &sizes);
@@ -130,9 +132,9 @@ fn scan<'a>(
     to: StoreId,
     wanted: u64,
     sizes: &RangeInclusive<u64>,
-) -> Result<&'a RegionStatus, Obstacle> {
+) -> Result<&'a RegionStatus, Blocker> {
     let view = round.view;
-    let (target, gets) = (&view.stores[&to], round.tallies.of(to));
+    let (target, gets) = (&view.stores[&to], round.expected_counts.of(to));
     let replicas = view.tree().store(from).map_or(&[][..], |source| &source.replicas);
     let mut obstacle = None;
     let mut found = Vec::new();

@@ -60,7 +60,7 @@ pub(super) fn plan(round: &mut RoundState<'_>) -> String {
                 continue;
             }
             let eligible = round.leading_stores().filter(|id| info.can_lead_on(*id));
-            let best = eligible.min_by_key(|id| (round.tallies.of(*id).leaders, *id));
+            let best = eligible.min_by_key(|id| (round.expected_counts.of(*id).leaders, *id));
             let slow_target = || {
                 let mut stores = info.region.peers.iter().map(|peer| peer.store);
                 let is_slow = |it: &StoreView| it.is_eligible() && it.slow.is_some();

@@ -197,11 +197,11 @@ impl HotRegion {
             let followers = voters.map(|peer| peer.store).filter(|id| Some(*id) != leader_of(info));
             for from in followers.filter(|from| round.may_leave(info, *from)) {
                 for (to, store) in &view.stores {
-                    let tally = round.tallies.of(*to);
+                    let expected = round.expected_counts.of(*to);
                     let gain = hot_load.replica.gain(view, from, *to, &load);
                     // Do the cheap check first: most moves gain nothing.
                     if gain.is_some()
-                        && filter_target(view, store, &tally, info.stats.bytes).is_none()
+                        && filter_target(view, store, &expected, info.stats.bytes).is_none()
                         && filter_placement(view, info, *to, role, Some(from)).is_none()
                         && filter_isolation(view, info, from, *to, role).is_none()
                     {

@@ -124,7 +124,7 @@ struct Pause {
 }
 
 /// The work of the stores that may lead, in one of the two windows.
-struct Levels {
+struct WorkStats {
     mean: f64,
     least: f64,
 }
@@ -250,7 +250,7 @@ impl LoadSplit {
         let levels = [0_usize, 1].map(|at| {
             let works = stores.values().map(|windows| windows[at].work);
             let mean = works.clone().sum::<f64>() / stores.len().max(1) as f64;
-            Levels { mean, least: works.fold(f64::INFINITY, f64::min) }
+            WorkStats { mean, least: works.fold(f64::INFINITY, f64::min) }
         });
         let mut busiest: Vec<(StoreId, RegionId, RegionLoad)> = stores
             .iter()
@@ -295,11 +295,11 @@ impl LoadSplit {
         info: &RegionStatus,
         store: StoreId,
         windows: [&LoadWindow; 2],
-        levels: &[Levels; 2],
+        levels: &[WorkStats; 2],
         now: Instant,
     ) -> Result<(), &'static str> {
         let margin = round.view.policy.hot.margin;
-        for (window, Levels { mean, least }) in windows.into_iter().zip(levels) {
+        for (window, WorkStats { mean, least }) in windows.into_iter().zip(levels) {
             if window.work < mean * OVERLOAD {
                 return Err("its store is not overloaded");
             }

@@ -12,7 +12,7 @@ use quorate_proto::{RegionId, StoreId};
 use crate::core::changes::operators::{OperatorCandidate, OperatorGoal};
 use crate::core::cluster::tree::RegionStatus;
 use crate::core::scheduling::filter::filter_source;
-use crate::core::scheduling::view::{ClusterView, Tallies};
+use crate::core::scheduling::view::{ClusterView, ExpectedStoreCounts};
 
 /// Maximum concurrent leader transfers for balance. Each stalls its region for some milliseconds.
 pub const MAX_TRANSFERS: usize = 16;
@@ -26,7 +26,7 @@ pub const MAX_MOVES: usize = 32;
 #[derive(Debug)]
 pub(super) struct RoundState<'a> {
     pub(super) view: &'a ClusterView,
-    pub(super) tallies: Tallies,
+    pub(super) expected_counts: ExpectedStoreCounts,
     /// Stores that must not lead any region.
     pub(super) no_leaders: &'a BTreeSet<StoreId>,
     /// Regions that only the hot-region scheduler moves.
@@ -51,7 +51,7 @@ impl<'a> RoundState<'a> {
     ) -> Self {
         Self {
             view,
-            tallies: view.tallies.clone(),
+            expected_counts: view.expected_counts.clone(),
             no_leaders,
             hot,
             recently_moved,
@@ -77,7 +77,7 @@ impl<'a> RoundState<'a> {
     }
 
     /// Returns whether any replica move is running or was proposed in this round.
-    pub(super) fn moves_anything(&self) -> bool {
+    pub(super) fn has_replica_moves(&self) -> bool {
         self.moves > 0
     }
 
@@ -102,11 +102,10 @@ impl<'a> RoundState<'a> {
     /// Returns whether a replica may leave `from`, and its leader can send another snapshot.
     pub(super) fn may_leave(&self, info: &RegionStatus, from: StoreId) -> bool {
         let view = self.view;
-        let gives = view
-            .stores
-            .get(&from)
-            .is_some_and(|store| filter_source(view, store, &self.tallies.of(from)).is_none());
-        gives && is_settled(info) && {
+        let source_allows = view.stores.get(&from).is_some_and(|store| {
+            filter_source(view, store, &self.expected_counts.of(from)).is_none()
+        });
+        source_allows && is_settled(info) && {
             let sender = info.leader.and_then(|leader| view.stores.get(&leader.store));
             sender.is_some_and(|store| store.stats.snapshots_sending < view.rates.snapshots)
         }
@@ -123,7 +122,7 @@ impl<'a> RoundState<'a> {
         self.transfers += usize::from(matches!(goal, OperatorGoal::TransferLeader { .. }));
         self.moves += usize::from(goal.moves_replica() != (None, None));
         self.capacity = self.capacity.saturating_sub(1);
-        self.tallies.begin(info, &goal);
+        self.expected_counts.begin(info, &goal);
         self.taken.insert(info.region.id);
         let (region, epoch) = (info.region.id, info.region.epoch);
         self.candidates.push(OperatorCandidate { region, epoch, goal, by, reason });

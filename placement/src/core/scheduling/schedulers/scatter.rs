@@ -72,7 +72,7 @@ struct GroupCounts {
 struct Counts(BTreeMap<StoreId, usize>);
 
 /// The next action for a region.
-enum Next {
+enum NextAction {
     Step(OperatorGoal, String),
     Wait,
     Done,
@@ -136,7 +136,7 @@ impl Scatter {
                     format!("not scattered within {} s", DEADLINE.as_secs()),
                 ),
                 Some((region, counts)) => match next(round, region.info, counts) {
-                    Next::Step(goal, reason) => {
+                    NextAction::Step(goal, reason) => {
                         counts.remove(region.info);
                         counts.add(region.info, Some(&goal));
                         requested.step = Some(goal.clone());
@@ -148,8 +148,8 @@ impl Scatter {
                         );
                         continue;
                     }
-                    Next::Wait => continue,
-                    Next::Done => (
+                    NextAction::Wait => continue,
+                    NextAction::Done => (
                         OperatorOutcome::Done,
                         format!("no allowed move spreads group {group:?} further"),
                     ),
@@ -208,13 +208,13 @@ fn leader(info: &RegionStatus) -> Option<StoreId> {
     info.leader.filter(|_| info.leader_reported).map(|leader| leader.store)
 }
 
-fn next(round: &RoundState<'_>, info: &RegionStatus, counts: &GroupCounts) -> Next {
+fn next(round: &RoundState<'_>, info: &RegionStatus, counts: &GroupCounts) -> NextAction {
     let is_catching_up = info.pending.iter().any(|peer| !info.down.contains(peer));
     let is_ready = round.is_free(info) && !info.is_joint() && !is_catching_up;
-    let Some(leader) = leader(info).filter(|_| is_ready) else { return Next::Wait };
+    let Some(leader) = leader(info).filter(|_| is_ready) else { return NextAction::Wait };
     match move_replica(round, info, leader, &counts.voters) {
-        Next::Done => move_leader(round, info, leader, &counts.leaders),
-        next @ (Next::Step(..) | Next::Wait) => next,
+        NextAction::Done => move_leader(round, info, leader, &counts.leaders),
+        next @ (NextAction::Step(..) | NextAction::Wait) => next,
     }
 }
 
@@ -223,12 +223,12 @@ fn move_replica(
     info: &RegionStatus,
     leader: StoreId,
     counts: &Counts,
-) -> Next {
+) -> NextAction {
     let (view, role) = (round.view, RuleRole::Voters);
     // Finish if a replica is down. The checkers repair it only after the store's down timeout
     // (30 minutes by default), and the client should not wait that long.
     if !view.may_move || !info.down.is_empty() {
-        return Next::Done;
+        return NextAction::Done;
     }
     let (mut possible, mut is_limited) = (Vec::new(), false);
     for from in voters(info) {
@@ -236,8 +236,10 @@ fn move_replica(
         for (&to, target) in view.stores.iter().filter(|(to, _)| counts.improves(from, **to)) {
             let obstacle = filter_placement(view, info, to, role, Some(from))
                 .or_else(|| filter_isolation(view, info, from, to, role))
-                .or_else(|| filter_target(view, target, &round.tallies.of(to), info.stats.bytes))
-                .or_else(|| filter_source(view, source, &round.tallies.of(from)));
+                .or_else(|| {
+                    filter_target(view, target, &round.expected_counts.of(to), info.stats.bytes)
+                })
+                .or_else(|| filter_source(view, source, &round.expected_counts.of(from)));
             match obstacle {
                 None if round.moves_left() > 0 && round.may_leave(info, from) => {
                     possible.push((from, to));
@@ -248,16 +250,20 @@ fn move_replica(
         }
     }
     let rank = |&(from, to): &(StoreId, StoreId)| {
-        (Reverse(counts.of(from) - counts.of(to)), from == leader, round.tallies.of(to).replicas)
+        (
+            Reverse(counts.of(from) - counts.of(to)),
+            from == leader,
+            round.expected_counts.of(to).replicas,
+        )
     };
     match possible.into_iter().min_by_key(rank) {
         Some((from, to)) => {
             let (has, gets) = (counts.of(from), counts.of(to));
             let reason = format!("{from} has {has} replicas, {to} has {gets}");
-            Next::Step(OperatorGoal::move_replica(from, to), reason)
+            NextAction::Step(OperatorGoal::move_replica(from, to), reason)
         }
-        None if is_limited => Next::Wait,
-        None => Next::Done,
+        None if is_limited => NextAction::Wait,
+        None => NextAction::Done,
     }
 }
 
@@ -266,16 +272,16 @@ fn move_leader(
     info: &RegionStatus,
     from: StoreId,
     counts: &Counts,
-) -> Next {
-    let able = round.leading_stores().filter(|to| info.can_lead_on(*to));
-    let better = able.filter(|to| counts.improves(from, *to));
-    match better.min_by_key(|to| (counts.of(*to), round.tallies.of(*to).leaders)) {
-        None => Next::Done,
-        Some(_) if round.transfers_left(MAX_TRANSFERS) == 0 => Next::Wait,
+) -> NextAction {
+    let candidates = round.leading_stores().filter(|to| info.can_lead_on(*to));
+    let better = candidates.filter(|to| counts.improves(from, *to));
+    match better.min_by_key(|to| (counts.of(*to), round.expected_counts.of(*to).leaders)) {
+        None => NextAction::Done,
+        Some(_) if round.transfers_left(MAX_TRANSFERS) == 0 => NextAction::Wait,
         Some(to) => {
             let (has, gets) = (counts.of(from), counts.of(to));
             let reason = format!("{from} leads {has} regions, {to} leads {gets}");
-            Next::Step(OperatorGoal::TransferLeader { from, to }, reason)
+            NextAction::Step(OperatorGoal::TransferLeader { from, to }, reason)
         }
     }
 }

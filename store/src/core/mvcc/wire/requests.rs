@@ -227,8 +227,8 @@ pub fn parse_pessimistic_lock(
         check_key_len(&mutation.key)?;
         parse_op(&mutation)?;
         let assertion: kvrpcpb::Assertion = parse_enum("assertion", mutation.assertion)?;
-        let must_be_new = assertion == kvrpcpb::Assertion::NotExist;
-        keys.push((mutation.key, must_be_new));
+        let must_not_exist = assertion == kvrpcpb::Assertion::NotExist;
+        keys.push((mutation.key, must_not_exist));
     }
 
     let returned = match (request.return_values, request.check_existence) {

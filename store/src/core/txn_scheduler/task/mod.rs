@@ -47,7 +47,7 @@ pub struct TxnTask {
     waiter: Option<LockWaiter>,
     /// Whether the request has already tried to resolve an abandoned transaction. It tries only
     /// once.
-    has_resolved_other: bool,
+    has_tried_resolving: bool,
     /// The newest timestamp that the request would store: see [`future_ts`].
     newest: Tso,
 }
@@ -119,7 +119,7 @@ impl TxnTask {
             wait_deadline: None,
             blocked: None,
             waiter: None,
-            has_resolved_other: false,
+            has_tried_resolving: false,
             newest: Tso::ZERO,
         }
     }
@@ -127,7 +127,7 @@ impl TxnTask {
     /// Restricts any lock release to these ranges of user keys.
     pub(in crate::core) fn restrict_lock_release(&mut self, within: &[KeyRange]) {
         if let TxnCommand::Resolve(_, locked) | TxnCommand::Unlock { locked, .. } = &mut self.cmd {
-            locked.confine(within);
+            locked.restrict_to(within);
         }
     }
 
@@ -201,7 +201,7 @@ impl TxnTask {
         if let Some(waiter) = &self.waiter {
             runtime.scheduler.lock().stop_waiting(waiter);
         }
-        if mode == ReadMode::NonBlocking && self.cmd.is_long() {
+        if mode == ReadMode::NonBlocking && self.cmd.may_scan_region() {
             return TxnStep::ContinueBlocking;
         }
         let non_blocking = NonBlocking(&*runtime.engine);
@@ -361,10 +361,10 @@ impl TxnTask {
                 response,
             ),
             Ok(Evaluation::Done(writes, response)) if writes.is_empty() => {
-                if !self.has_resolved_other
+                if !self.has_tried_resolving
                     && let Some(primary) = abandoned_primary(&self.cmd, &response, time_ms)
                 {
-                    self.has_resolved_other = true;
+                    self.has_tried_resolving = true;
                     runtime.scheduler.lock().release(handle, false, to_wake);
                     return TxnStep::ResolveTxn(Box::new(primary.clone()));
                 }
