@@ -5,8 +5,8 @@
 //! it with `QUORATE_PIN=name QUORATE_STORY='What the bug was.'`.
 //!
 //! The mutation score counts the seeds that detect each mutant:
-//! `scripts/cargo.sh test --release -p quorate-tests --test sim -- --ignored mutation_score --nocapture`
-//! (`QUORATE_SEEDS=200` seeds for each instead of a hundred).
+//! `scripts/cargo.sh test --release -p quorate-tests --test sim -- --ignored mutation_score
+//! --nocapture` (`QUORATE_SEEDS=200` seeds for each instead of a hundred).
 #![allow(clippy::unwrap_used)]
 
 use std::cell::Cell;
@@ -180,7 +180,7 @@ fn seeds_keep_all_promises() {
     let only_raw = from_environment("QUORATE_RAW").is_some();
     let is_wanted = |seed: &u64| {
         let case = Case::from_seed(*seed);
-        (!only_transactions || case.has_transactions()) && (!only_raw || case.has_whole_raw_api())
+        (!only_transactions || case.has_transactions()) && (!only_raw || case.has_single_writers())
     };
     let seeds: Vec<u64> = (first..).filter(is_wanted).take(count as usize).collect();
     let results = for_all(&seeds, |seed| {
@@ -203,7 +203,11 @@ fn seeds_keep_all_promises() {
         ("rolled-back merges", sum(|outcome| outcome.rollbacks), count / 20),
         ("targeted faults", sum(|outcome| outcome.targeted_faults), count / 3),
         ("transactions", sum(|outcome| outcome.transactions), count * 10),
-        ("commits at an offered timestamp", sum(|outcome| outcome.offers_taken), count / 10),
+        (
+            "commits at an offered timestamp",
+            sum(|outcome| outcome.client_commit_ts_used),
+            count / 10,
+        ),
         ("follower reads", sum(|outcome| outcome.follower_reads), count),
         ("deadlocks", sum(|outcome| outcome.deadlocks), count / 50),
         ("collected versions", sum(|outcome| outcome.collected), count),
@@ -259,18 +263,19 @@ fn pinned_cases_pass() {
 /// events, so its bug may now show in another seed.
 const NEARBY_SEEDS: u64 = 400;
 
-/// `QUORATE_REWRITE=1` saves the seed that was found, and `QUORATE_SEEDS` then sets how many to try.
+/// `QUORATE_REWRITE=1` saves the seed that was found, and `QUORATE_SEEDS` then sets how many to
+/// try.
 #[test]
 fn pinned_cases_show_their_bugs() {
     let rewrites = std::env::var("QUORATE_REWRITE").is_ok();
     let max_seeds = from_environment("QUORATE_SEEDS").filter(|_| rewrites).unwrap_or(NEARBY_SEEDS);
     let hidden = for_all(&pinned(), |(path, case)| {
-        let mutant = case.shows?;
-        let shows = |seed: &u64| {
+        let mutant = case.bug_mutant?;
+        let reproduces = |seed: &u64| {
             let case = case.with_seed(*seed);
             run_case(case.clone().with_mutant(mutant)).is_err() && run_case(case).is_ok()
         };
-        let Some(seed) = (case.seed..case.seed + max_seeds).find(shows) else {
+        let Some(seed) = (case.seed..case.seed + max_seeds).find(reproduces) else {
             let name = path.display();
             return Some(format!(
                 "{name} no longer detects {mutant:?}, in any of {max_seeds} seeds"
@@ -333,12 +338,12 @@ fn noticed(mutant: Mutant, seed: u64) -> Option<String> {
 /// Mutants that may need more seeds than a test can run. Each has a pinned case.
 const RARELY_NOTICED: [Mutant; 8] = [
     // These need runs in which many stores are removed or many leaders crash.
-    Mutant::UnknownRegionForgotten,
+    Mutant::RemovalIgnoresUnknownRegions,
     Mutant::ReplicaRemovalNotAwaited,
-    Mutant::RolledBackJoinForgotten,
+    Mutant::RemovalIgnoresPendingLearner,
     Mutant::StaleEmptyReportTrusted,
     Mutant::LeavingStoreNeverLeads,
-    Mutant::DemotedLeaderStays,
+    Mutant::DemotedLeaderKeepsLeading,
     // Needs one particular final scenario, with a well-timed loss.
     Mutant::LaggingMemberTrusted,
     // Masked by any later write to the region, which wakes the readers.
@@ -348,7 +353,7 @@ const RARELY_NOTICED: [Mutant; 8] = [
 #[test]
 fn mutants_are_noticed() {
     const MAX_SEEDS: u64 = 250;
-    let shown: Vec<_> = pinned().into_iter().filter_map(|(_, case)| case.shows).collect();
+    let shown: Vec<_> = pinned().into_iter().filter_map(|(_, case)| case.bug_mutant).collect();
     let unpinned: Vec<_> = RARELY_NOTICED.iter().filter(|rare| !shown.contains(rare)).collect();
     assert!(unpinned.is_empty(), "no pinned case shows {unpinned:?}");
     let mutants: Vec<Mutant> =

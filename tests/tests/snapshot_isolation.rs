@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_tests::snapshot_isolation::{
-    Outcome, Step, Transaction, Value, Version, Violation, ViolationKind, check, settle,
+    Outcome, Step, Transaction, Value, Version, Violation, ViolationKind, check, resolve_unknown,
 };
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
@@ -15,8 +15,8 @@ fn value(text: &str) -> Value {
     (text != "-").then(|| text.as_bytes().to_vec())
 }
 
-/// `T1 10-20 r:x=1 w:y=2`: a name, start and commit (`?` unknown, `!` aborted), reads at the start, and
-/// writes. Real time is that of the timestamps.
+/// `T1 10-20 r:x=1 w:y=2`: a name, start and commit (`?` unknown, `!` aborted), reads at the start,
+/// and writes. Real time is that of the timestamps.
 fn transaction(line: &str) -> Transaction {
     let mut words = line.split_whitespace();
     let name = words.next().unwrap().to_owned();
@@ -131,7 +131,7 @@ fn versions(text: &str) -> BTreeSet<Version> {
 fn unknown_outcomes_are_inferred_from_versions() {
     let outcome = |found: &str| {
         let mut history = history("A 10-? w:x=1 w:y=2 w:z=-");
-        settle(&mut history, &versions(found)).map(|()| history[0].outcome)
+        resolve_unknown(&mut history, &versions(found)).map(|()| history[0].outcome)
     };
     assert_eq!(outcome("x@20=1 y@20=2"), Ok(Outcome::Committed(20)));
     assert_eq!(outcome("x@5=other"), Ok(Outcome::Aborted));
@@ -139,7 +139,7 @@ fn unknown_outcomes_are_inferred_from_versions() {
         assert_eq!(kinds(outcome(torn).map(drop)), [ViolationKind::Torn].into(), "{torn}");
     }
     let settled_kinds =
-        |line: &str, found: &str| kinds(settle(&mut history(line), &versions(found)));
+        |line: &str, found: &str| kinds(resolve_unknown(&mut history(line), &versions(found)));
     assert_eq!(settled_kinds("A 10-20 w:x=1", "x@20=1"), [].into());
     assert_eq!(settled_kinds("A 10-20 w:x=1", "x@21=1"), [ViolationKind::Torn].into());
     assert_eq!(settled_kinds("A 10-20 w:x=1", ""), [ViolationKind::Torn].into());

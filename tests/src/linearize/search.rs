@@ -100,7 +100,7 @@ struct OrderSearch<'a, M: Model> {
     /// For each operation, the pass in which it is a candidate.
     passes: Vec<CandidatePass>,
     /// For each unknown operation, the previous unknown operation with equal input.
-    twins: Vec<Option<OpId>>,
+    equal_predecessors: Vec<Option<OpId>>,
     placed: Placed,
     seen: SeenNodes<M::State>,
     stack: Vec<Frame<M::State>>,
@@ -130,7 +130,7 @@ impl<'a, M: Model> OrderSearch<'a, M> {
             model,
             ops,
             passes: timeline.indices().iter().map(pass).collect(),
-            twins: timeline.indices().iter().enumerate().map(twin).collect(),
+            equal_predecessors: timeline.indices().iter().enumerate().map(twin).collect(),
             placed: Placed::new(timeline.completed(), ops.len()),
             seen: SeenNodes::default(),
             stack: Vec::new(),
@@ -151,7 +151,8 @@ impl<'a, M: Model> OrderSearch<'a, M> {
             (TimelineEvent::Call(id), pass) => {
                 let node = self.cursor;
                 self.cursor = self.timeline.after(node);
-                let twin_first = self.twins[id.0].is_some_and(|twin| !self.placed.contains(twin));
+                let twin_first =
+                    self.equal_predecessors[id.0].is_some_and(|twin| !self.placed.contains(twin));
                 if self.passes[id.0] != pass || twin_first {
                     return SearchProgress::Continue;
                 }
@@ -195,7 +196,7 @@ impl<'a, M: Model> OrderSearch<'a, M> {
             CandidatePass::Known | CandidatePass::Unknown => {}
         }
 
-        if self.pass != CandidatePass::Observers && self.hides_unknown(id, &after) {
+        if self.pass != CandidatePass::Observers && self.overwrites_unknown(id, &after) {
             return SearchProgress::Continue;
         }
 
@@ -219,7 +220,7 @@ impl<'a, M: Model> OrderSearch<'a, M> {
 
     /// Returns whether `id` overwrites the effect of the last placed operation, if that one is
     /// unknown: `id` would produce the state `after` without it too.
-    fn hides_unknown(&mut self, id: OpId, after: &M::State) -> bool {
+    fn overwrites_unknown(&mut self, id: OpId, after: &M::State) -> bool {
         let Some(frame) = self.stack.last().filter(|frame| frame.pass == CandidatePass::Unknown)
         else {
             return false;

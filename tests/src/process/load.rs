@@ -120,7 +120,7 @@ impl TestLoad {
         let all: Vec<u8> = key_prefixes().collect();
         eventually("writes make progress", timeout, || async {
             let behind =
-                self.writers.stalled_ranges(since, more).into_iter().map(|place| all[place]);
+                self.writers.stalled_ranges(since, more).into_iter().map(|index| all[index]);
             let behind: String =
                 behind.filter(|letter| of.contains(letter)).map(char::from).collect();
             if behind.is_empty() {

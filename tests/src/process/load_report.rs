@@ -65,6 +65,6 @@ impl LoadReport {
     /// the interval `from..to` of the workload.
     pub fn longest_gap(&self, of: &[u8], from: Duration, to: Duration) -> Duration {
         let all: Vec<u8> = key_prefixes().collect();
-        self.timeline.longest_gap_of(|place| of.contains(&all[place]), from, to).0
+        self.timeline.longest_gap_of(|index| of.contains(&all[index]), from, to).0
     }
 }

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 const FIRST: u16 = 22_000;
 const COUNT: u16 = 10_000;
 /// Number of extra stores to reserve ports for: `quorate store add` uses the next ones.
-const ADDED: u16 = 3;
+const EXTRA_STORES: u16 = 3;
 /// Number of ports tried so far.
 static NEXT: AtomicU32 = AtomicU32::new(0);
 
@@ -36,7 +36,7 @@ pub fn free_pair() -> (String, String) {
 /// # Panics
 /// If there are none.
 pub fn free_ports(processes: u16) -> u16 {
-    reserve(10 * (processes + ADDED))
+    reserve(10 * (processes + EXTRA_STORES))
 }
 
 /// Reserves `width` consecutive free ports and returns the first.

@@ -85,21 +85,21 @@ impl CommandOutput {
     /// If any of these checks fails.
     #[track_caller]
     pub fn assert_fails(self, code: i32, fragments: &[&str]) {
-        let ran = self.with_code(code);
+        let output = self.with_code(code);
         for fragment in fragments {
             assert!(
-                ran.stderr.contains(fragment),
+                output.stderr.contains(fragment),
                 "`quorate {}` did not print {fragment:?}: {}",
-                ran.command_line,
-                ran.stderr
+                output.command_line,
+                output.stderr
             );
         }
         for trace in ["panicked", "RUST_BACKTRACE", "stack backtrace"] {
             assert!(
-                !ran.stderr.contains(trace),
+                !output.stderr.contains(trace),
                 "{} shows {trace}: {}",
-                ran.command_line,
-                ran.stderr
+                output.command_line,
+                output.stderr
             );
         }
     }

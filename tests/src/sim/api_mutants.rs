@@ -12,11 +12,11 @@ use quorate_wire::kvrpcpb::{Action, IsolationLevel, ResolveLockRequest};
 use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
-use super::cx::Cx;
+use super::cx::SimContext;
 use super::mutant::Mutant;
 
 /// Mutates a client's request to a store.
-pub(super) fn mutate_request(request: &mut RequestCmd, cx: &Cx) {
+pub(super) fn mutate_request(request: &mut RequestCmd, cx: &SimContext) {
     match request {
         RequestCmd::Once(req) => {
             let Some(RequestCmd::Increment(write)) =
@@ -27,43 +27,43 @@ pub(super) fn mutate_request(request: &mut RequestCmd, cx: &Cx) {
             let (context, id) = (write.context.unwrap_or_default(), req.id.get_or_insert_default());
             let mut only_within =
                 |scope: u64| id.client = [&id.client, &scope.to_be_bytes()[..]].concat().into();
-            if cx.is(Mutant::OperationsLostInSplit) {
+            if cx.has_mutant(Mutant::OperationIdsLostInSplit) {
                 only_within(context.region_epoch.unwrap_or_default().version);
-            } else if cx.is(Mutant::OperationsKeptByLeader) {
+            } else if cx.has_mutant(Mutant::OperationIdsNotReplicated) {
                 only_within(context.peer.unwrap_or_default().store_id);
-            } else if cx.is(Mutant::OperationIdIgnored) {
+            } else if cx.has_mutant(Mutant::OperationIdIgnored) {
                 *request = RequestCmd::Increment(write);
             }
         }
-        RequestCmd::CheckTxnStatus(req) if cx.is(Mutant::AsyncCommitRolledBack) => {
+        RequestCmd::CheckTxnStatus(req) if cx.has_mutant(Mutant::AsyncCommitRolledBack) => {
             req.force_sync_commit = true;
         }
-        RequestCmd::Prewrite(req) if cx.is(Mutant::SecondaryUnlisted) => {
+        RequestCmd::Prewrite(req) if cx.has_mutant(Mutant::PrimaryOmitsSecondary) => {
             req.secondaries.pop();
         }
-        RequestCmd::Prewrite(req) if cx.is(Mutant::PessimisticLockLost) => {
+        RequestCmd::Prewrite(req) if cx.has_mutant(Mutant::PessimisticLockLost) => {
             req.pessimistic_actions.clear();
         }
-        RequestCmd::Prewrite(req) if cx.is(Mutant::ConflictUnchecked) => {
+        RequestCmd::Prewrite(req) if cx.has_mutant(Mutant::ConflictUnchecked) => {
             req.for_update_ts = req.for_update_ts.max(req.start_version);
         }
         RequestCmd::Get(req)
-            if cx.is(Mutant::MaxTsReadSkipsAsyncLocks) && req.version == u64::MAX =>
+            if cx.has_mutant(Mutant::MaxTsReadSkipsAsyncLocks) && req.version == u64::MAX =>
         {
             req.context.get_or_insert_default().set_isolation_level(IsolationLevel::Rc);
         }
-        RequestCmd::PessimisticLock(req) if cx.is(Mutant::StaleValueAfterConflict) => {
+        RequestCmd::PessimisticLock(req) if cx.has_mutant(Mutant::StaleValueAfterConflict) => {
             req.return_values = req.for_update_ts == req.start_version;
         }
-        RequestCmd::CheckTxnStatus(req) if cx.is(Mutant::WrongPrimaryAsked) => {
+        RequestCmd::CheckTxnStatus(req) if cx.has_mutant(Mutant::StatusCheckedOnSecondary) => {
             req.verify_is_primary = false;
         }
-        RequestCmd::PessimisticLock(req) if cx.is(Mutant::OrphanedLocksNeverExpire) => {
+        RequestCmd::PessimisticLock(req) if cx.has_mutant(Mutant::OrphanedLocksNeverExpire) => {
             req.lock_ttl = u32::MAX.into();
         }
         // Only half of the requests, so that transactions still make progress.
         RequestCmd::CheckTxnStatus(req)
-            if cx.is(Mutant::RegionRolledBack)
+            if cx.has_mutant(Mutant::LockResolutionRollsBackRegion)
                 && req.resolving_pessimistic_lock
                 && (req.current_ts >> 18).is_multiple_of(2) =>
         {
@@ -82,39 +82,41 @@ pub(super) fn offered(request: &RequestCmd) -> Option<Tso> {
 }
 
 /// Mutates a store's response.
-pub(super) fn mutate_response(mut response: ResponseCmd, cx: &Cx) -> ResponseCmd {
+pub(super) fn mutate_response(mut response: ResponseCmd, cx: &SimContext) -> ResponseCmd {
     match &mut response {
         ResponseCmd::Watch(it)
-            if cx.is(Mutant::FeedSkipsAtSplit) && it.next.len() > 1 && !it.changes.is_empty() =>
+            if cx.has_mutant(Mutant::WatchMissesChangeAtSplit)
+                && it.next.len() > 1
+                && !it.changes.is_empty() =>
         {
             it.next.iter_mut().for_each(|cursor| cursor.revision += 1);
         }
-        ResponseCmd::Watch(it) if cx.is(Mutant::FeedResumesEarly) => {
+        ResponseCmd::Watch(it) if cx.has_mutant(Mutant::WatchRepeatsLastChange) => {
             it.changes.iter_mut().for_each(|change| change.revision -= 1);
         }
-        ResponseCmd::Prewrite(it) if cx.is(Mutant::FallbackAnsweredAsAsync) => {
+        ResponseCmd::Prewrite(it) if cx.has_mutant(Mutant::FallbackReportedAsAsync) => {
             it.min_commit_ts = it.min_commit_ts.max(1);
         }
-        ResponseCmd::Prewrite(it) if cx.is(Mutant::RollbackTakenForCommit) => {
+        ResponseCmd::Prewrite(it) if cx.has_mutant(Mutant::PrewriteIgnoresRollback) => {
             let conflict = it.errors.first().and_then(|error| error.conflict.as_ref());
             if let Some(own) = conflict.filter(|with| with.conflict_ts == with.start_ts) {
                 it.one_pc_commit_ts = own.start_ts;
                 it.errors.clear();
             }
         }
-        ResponseCmd::CheckTxnStatus(it) if cx.is(Mutant::AsyncLocksOrphaned) => {
+        ResponseCmd::CheckTxnStatus(it) if cx.has_mutant(Mutant::AsyncLocksOrphaned) => {
             it.lock_info.iter_mut().for_each(|lock| lock.use_async_commit = false);
         }
         ResponseCmd::CheckTxnStatus(it)
-            if cx.is(Mutant::UnknownTransactionFails)
+            if cx.has_mutant(Mutant::UnknownTransactionFails)
                 && it.action() == Action::LockNotExistRollback =>
         {
             it.error.get_or_insert_default().txn_not_found = Some(Default::default());
         }
-        ResponseCmd::Scan(it) if cx.is(Mutant::ScanSkipsLocks) => {
+        ResponseCmd::Scan(it) if cx.has_mutant(Mutant::ScanSkipsLocks) => {
             it.pairs.retain(|pair| pair.error.is_none())
         }
-        ResponseCmd::BatchGet(it) if cx.is(Mutant::LockedRowsDropped) => {
+        ResponseCmd::BatchGet(it) if cx.has_mutant(Mutant::LockedRowsDropped) => {
             it.pairs.retain(|pair| pair.error.is_none())
         }
         _ => {}
@@ -123,16 +125,16 @@ pub(super) fn mutate_response(mut response: ResponseCmd, cx: &Cx) -> ResponseCmd
 }
 
 /// Mutates the commands that a transactional request proposes.
-pub(super) fn command(data: Bytes, cx: &Cx) -> Bytes {
+pub(super) fn command(data: Bytes, cx: &SimContext) -> Bytes {
     let changes = [
-        Mutant::RollbackForgotten,
+        Mutant::RollbackRecordNotWritten,
         Mutant::CommitWithoutStartTs,
         Mutant::PessimisticLockLost,
         Mutant::AppliedInAnyTerm,
         Mutant::SafePointNotEnforced,
-        Mutant::DeletionCollectedFirst,
+        Mutant::GcResurrectsDeletedValue,
     ];
-    if !changes.into_iter().any(|mutant| cx.is(mutant)) {
+    if !changes.into_iter().any(|mutant| cx.has_mutant(mutant)) {
         return data;
     }
     let mut changed = BytesMut::new();
@@ -143,14 +145,14 @@ pub(super) fn command(data: Bytes, cx: &Cx) -> Bytes {
     changed.freeze()
 }
 
-fn change(command: &mut Command, cx: &Cx) {
-    if cx.is(Mutant::RollbackForgotten) {
+fn change(command: &mut Command, cx: &SimContext) {
+    if cx.has_mutant(Mutant::RollbackRecordNotWritten) {
         command.writes.retain(|write| !is_in(write, Cf::Rollback));
     }
-    if cx.is(Mutant::PessimisticLockLost) {
+    if cx.has_mutant(Mutant::PessimisticLockLost) {
         command.writes.retain(|write| !is_pessimistic(write));
     }
-    if cx.is(Mutant::CommitWithoutStartTs) {
+    if cx.has_mutant(Mutant::CommitWithoutStartTs) {
         // Skip records with a long value, which is looked up by the start timestamp.
         let signed = |write: &&mut Write| is_in(write, Cf::Write) && !write.value.starts_with(b"V");
         for write in command.writes.iter_mut().filter(signed) {
@@ -159,7 +161,7 @@ fn change(command: &mut Command, cx: &Cx) {
             write.value = value.into();
         }
     }
-    if cx.is(Mutant::DeletionCollectedFirst) {
+    if cx.has_mutant(Mutant::GcResurrectsDeletedValue) {
         // Among a key's records, only a delete marker is collected after older versions.
         let all = std::mem::take(&mut command.writes);
         let is_collected = |write: &Write| is_in(write, Cf::Write) && write.delete;
@@ -170,10 +172,10 @@ fn change(command: &mut Command, cx: &Cx) {
         command.writes =
             (0..all.len()).filter(|at| !stays(*at)).map(|at| all[at].clone()).collect();
     }
-    if cx.is(Mutant::AppliedInAnyTerm) {
+    if cx.has_mutant(Mutant::AppliedInAnyTerm) {
         command.term = 0;
     }
-    if cx.is(Mutant::SafePointNotEnforced) {
+    if cx.has_mutant(Mutant::SafePointNotEnforced) {
         command.safe_point = 0;
     }
 }
@@ -190,9 +192,9 @@ fn is_pessimistic(write: &Write) -> bool {
 }
 
 /// Mutates placement's orders to a store.
-pub(super) fn orders(orders: &mut StoreOrders, cx: &Cx) {
+pub(super) fn orders(orders: &mut StoreOrders, cx: &SimContext) {
     if let Some(points) =
-        orders.safe_points.as_mut().filter(|_| cx.is(Mutant::GcBeforeLocksResolved))
+        orders.safe_points.as_mut().filter(|_| cx.has_mutant(Mutant::GcBeforeLocksResolved))
     {
         points.gc = points.txn;
     }

@@ -17,7 +17,7 @@ pub struct Case {
     pub story: String,
     /// The mutant that reintroduces the bug, if there is one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub shows: Option<Mutant>,
+    pub bug_mutant: Option<Mutant>,
     /// The seed of all randomness.
     pub seed: u64,
     pub(crate) settings: SimSettings,
@@ -32,18 +32,18 @@ pub struct Case {
 impl Case {
     /// Returns whether the case has transactional clients.
     pub fn has_transactions(&self) -> bool {
-        self.settings.transactors > 0
+        self.settings.txn_clients > 0
     }
 
     /// Returns whether the case has clients that use operation ids, TTLs and watches.
-    pub fn has_whole_raw_api(&self) -> bool {
-        self.settings.owners > 0
+    pub fn has_single_writers(&self) -> bool {
+        self.settings.single_writers > 0
     }
 
     /// Creates the case for a seed.
     pub fn from_seed(seed: u64) -> Self {
         let settings = SimSettings::draw(seed);
-        Self { story: String::new(), shows: None, seed, settings, mutant: None, print: false }
+        Self { story: String::new(), bug_mutant: None, seed, settings, mutant: None, print: false }
     }
 
     /// Adds the loss of a majority of stores, followed by unsafe recovery. Returns `None` unless
@@ -53,11 +53,11 @@ impl Case {
         let settings = &mut self.settings;
         (
             settings.disaster,
-            settings.deeds.replace,
-            settings.deeds.leave,
-            settings.deeds.leave_trouble,
+            settings.fault_weights.replace,
+            settings.fault_weights.leave,
+            settings.fault_weights.store_removal_fault,
         ) = (true, 0, 0, 0);
-        let is_plain = settings.transactors + settings.owners == 0;
+        let is_plain = settings.txn_clients + settings.single_writers == 0;
         (is_plain && settings.down_ms > 0 && settings.stores >= 3).then_some(self)
     }
 
@@ -78,7 +78,7 @@ impl Case {
     /// Repeatedly corrupts the files of one store.
     #[must_use]
     pub fn with_damage(mut self) -> Self {
-        self.settings.deeds.damage = 6;
+        self.settings.fault_weights.damage = 6;
         self
     }
 
@@ -94,11 +94,11 @@ impl Case {
     pub fn with_load_splits(mut self) -> Option<Self> {
         let settings = &mut self.settings;
         (settings.load_splits, settings.raise_at) = (true, 0);
-        (settings.split_keys, settings.deeds.split) = (100_000, 0);
+        (settings.split_keys, settings.fault_weights.split) = (100_000, 0);
         // A split needs many keys and requests, and a few seconds between faults.
-        (settings.keys, settings.think) = (40, (MS, 20 * MS));
+        (settings.keys, settings.think_time) = (40, (MS, 20 * MS));
         settings.nemesis = (500 * MS, 3_000 * MS);
-        (settings.planned && settings.stores >= 3 && settings.replicas >= 3).then_some(self)
+        (settings.schedulers_run && settings.stores >= 3 && settings.replicas >= 3).then_some(self)
     }
 
     /// Makes disks slow at the end. Returns `None` unless placement's schedulers run at the newest
@@ -106,11 +106,15 @@ impl Case {
     pub fn with_slow_disks(mut self) -> Option<Self> {
         let settings = &mut self.settings;
         // The scenario is long, so the other phases are brief.
-        (settings.slow_disks, settings.last_act, settings.chaos) =
-            (true, false, settings.chaos / 4);
+        (settings.slow_disks, settings.final_scenario, settings.fault_phase) =
+            (true, false, settings.fault_phase / 4);
         // Keep all stores.
-        (settings.deeds.replace, settings.deeds.leave, settings.deeds.leave_trouble) = (0, 0, 0);
-        let is_scheduled = settings.planned && settings.raise_at == 0;
+        (
+            settings.fault_weights.replace,
+            settings.fault_weights.leave,
+            settings.fault_weights.store_removal_fault,
+        ) = (0, 0, 0);
+        let is_scheduled = settings.schedulers_run && settings.raise_at == 0;
         (is_scheduled && settings.stores >= 3 && settings.replicas >= 3).then_some(self)
     }
 
@@ -127,10 +131,10 @@ impl Case {
         serde_json::to_string_pretty(self).expect("settings are plain numbers") + "\n"
     }
 
-    /// Sets the description and records the enabled mutant, if any, in `shows`.
+    /// Sets the description and records the enabled mutant, if any, in `bug_mutant`.
     #[must_use]
     pub fn with_story(mut self, story: &str) -> Self {
-        self.shows = self.mutant.or(self.shows);
+        self.bug_mutant = self.mutant.or(self.bug_mutant);
         story.clone_into(&mut self.story);
         self
     }

@@ -373,7 +373,7 @@ impl Checks {
 }
 
 /// Converts an error caused by injected data corruption into `Ok(None)`.
-pub(crate) fn unless_damaged<T>(read: Result<T, EngineError>) -> Result<Option<T>, EngineError> {
+pub(crate) fn ignore_damage<T>(read: Result<T, EngineError>) -> Result<Option<T>, EngineError> {
     match read {
         Err(EngineError::Damaged { .. }) => Ok(None),
         read => read.map(Some),

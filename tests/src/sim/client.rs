@@ -10,7 +10,7 @@ use std::sync::Arc;
 use quorate_proto::{NodeId, Peer, Region, RegionId, StoreId};
 use quorate_wire::kvrpcpb::Context;
 
-use super::cx::Cx;
+use super::cx::SimContext;
 use super::event_queue::MS;
 use super::messages::{Body, ClientOp, ClientWake, OpOutput, PdRequest, SimEvent, StoreRequest};
 use super::placement::MEMBERS;
@@ -47,7 +47,7 @@ pub(crate) struct SimClient {
     /// Gets served as stale reads, without a lease or ReadIndex.
     pub(crate) stale: u64,
     /// Attempts that found the store unreachable.
-    unreached: u64,
+    unreachable_attempts: u64,
     /// Whether it has stopped generating random operations.
     pub(crate) stopped: bool,
     /// Scripted operations, which run before random ones.
@@ -64,7 +64,7 @@ struct SimRoute {
 struct CurrentOp {
     operation: ClientOp,
     number: u64,
-    begun: u64,
+    started_at: u64,
     pending: Option<PendingOp<KeyedInput, KvOutput>>,
     /// The attempt in flight.
     in_flight: Option<SimAttempt>,
@@ -94,7 +94,7 @@ impl SimClient {
             completed: 0,
             written: 0,
             stale: 0,
-            unreached: 0,
+            unreachable_attempts: 0,
             stopped: false,
             scripted_ops: Vec::new(),
             reads: Vec::new(),
@@ -119,7 +119,7 @@ impl SimClient {
         self.current.is_none() && self.scripted_ops.is_empty()
     }
 
-    pub(crate) fn wake(&mut self, wake: ClientWake, history: &ClientHistory, cx: &mut Cx) {
+    pub(crate) fn wake(&mut self, wake: ClientWake, history: &ClientHistory, cx: &mut SimContext) {
         match wake {
             ClientWake::Next if self.current.is_none() => self.begin(history, cx),
             ClientWake::Retry(number) if self.is_at(number) => self.attempt(cx),
@@ -132,28 +132,29 @@ impl SimClient {
         self.current.as_ref().is_some_and(|current| current.number == number)
     }
 
-    fn retry_after(&self, after: u64, cx: &mut Cx) {
+    fn retry_after(&self, after: u64, cx: &mut SimContext) {
         let wake = ClientWake::Retry(self.operations);
         cx.after(after, SimEvent::Client { client: self.number, wake });
     }
 
-    fn begin(&mut self, history: &ClientHistory, cx: &mut Cx) {
+    fn begin(&mut self, history: &ClientHistory, cx: &mut SimContext) {
         let scripted_op = self.scripted_ops.pop();
         if scripted_op.is_none() && self.stopped {
             return;
         }
-        let begun = cx.now();
+        let started_at = cx.now();
         self.operations += 1;
         let me = self.stream_id();
-        let follower = scripted_op.is_none() && cx.chance(me, cx.settings.followers);
-        let ignores_leader = scripted_op.is_none() && cx.chance(me, cx.settings.wander);
+        let follower = scripted_op.is_none() && cx.random_bool(me, cx.settings.followers);
+        let ignores_leader =
+            scripted_op.is_none() && cx.random_bool(me, cx.settings.random_replica_fraction);
         // Packets held on cut links can delay an election for seconds after healing.
         let timeout = if scripted_op.is_some() { 10_000 * MS } else { cx.settings.deadline };
         let may_be_stale = scripted_op.is_none();
         let operation = scripted_op.unwrap_or_else(|| self.draw(cx));
         let is_get = matches!(operation, ClientOp::Get { .. });
-        let is_stale = may_be_stale && is_get && cx.chance(me, cx.settings.stale);
-        let stale_ms = if is_stale { STALE_MS[cx.one_of(me, STALE_MS.len())] } else { 0 };
+        let is_stale = may_be_stale && is_get && cx.random_bool(me, cx.settings.stale);
+        let stale_ms = if is_stale { STALE_MS[cx.random_index(me, STALE_MS.len())] } else { 0 };
         let input = match &operation {
             ClientOp::Get { key } => Some((key, KvInput::Get)),
             ClientOp::Put { key, value } => Some((key, KvInput::Put(value.to_vec()))),
@@ -161,13 +162,13 @@ impl SimClient {
             ClientOp::Scan { .. } => None,
         };
         let pending = input.map(|(key, input)| {
-            history.invoke_at(self.number, KeyedInput::new(key.to_vec(), input), begun)
+            history.invoke_at(self.number, KeyedInput::new(key.to_vec(), input), started_at)
         });
         let number = self.operations;
         self.current = Some(CurrentOp {
             operation,
             number,
-            begun,
+            started_at,
             pending,
             in_flight: None,
             follower: follower || is_stale,
@@ -179,26 +180,26 @@ impl SimClient {
         self.attempt(cx);
     }
 
-    fn draw(&mut self, cx: &mut Cx) -> ClientOp {
+    fn draw(&mut self, cx: &mut SimContext) -> ClientOp {
         let me = self.stream_id();
-        let hot = cx.chance(me, cx.settings.hot);
+        let hot = cx.random_bool(me, cx.settings.hot);
         let last = if hot { 0 } else { cx.settings.keys - 1 };
-        let number = cx.within(me, (0, last));
+        let number = cx.random_in(me, (0, last));
         let key = cx.settings.key(number);
-        if cx.chance(me, cx.settings.writes) {
-            if cx.chance(me, 0.1) {
+        if cx.random_bool(me, cx.settings.writes) {
+            if cx.random_bool(me, 0.1) {
                 return ClientOp::Delete { key };
             }
             let value = format!("{}.{}", self.number, self.operations);
             return ClientOp::Put { key, value: value.into() };
         }
-        if cx.chance(me, 0.1) {
+        if cx.random_bool(me, 0.1) {
             return ClientOp::Scan { start: key };
         }
         ClientOp::Get { key }
     }
 
-    fn attempt(&mut self, cx: &mut Cx) {
+    fn attempt(&mut self, cx: &mut SimContext) {
         let Some(current) = &mut self.current else { return };
         if current.in_flight.is_some() {
             return;
@@ -215,7 +216,8 @@ impl SimClient {
             return;
         };
         let region = Arc::clone(&route.region);
-        let random = region.peers[cx.one_of(StreamId::Client(self.number), region.peers.len())];
+        let random =
+            region.peers[cx.random_index(StreamId::Client(self.number), region.peers.len())];
         let reads_follower = current.follower && !current.operation.is_write();
         let here = self.pinned_to.and_then(|store| region.peer_on(store).copied());
         let peer = match here.or(route.leader) {
@@ -242,7 +244,7 @@ impl SimClient {
         cx.send(self.node(), peer.store.into(), LinkLane::Services, Body::Request(request));
     }
 
-    fn complete(&mut self, output: OpOutput, cx: &mut Cx) {
+    fn complete(&mut self, output: OpOutput, cx: &mut SimContext) {
         let Some(current) = &mut self.current else { return };
         let pending = current.pending.take();
         let now = cx.now();
@@ -255,7 +257,7 @@ impl SimClient {
             OpOutput::Stale(value, since) => {
                 let input = KeyedInput::new(current.operation.key().to_vec(), KvInput::Get);
                 let output = Some(KvOutput::Value(value.map(|value| value.to_vec())));
-                let (client, invoke) = (self.number, since.min(current.begun));
+                let (client, invoke) = (self.number, since.min(current.started_at));
                 self.reads.push(linearize::Operation { client, input, output, invoke, ret: now });
                 pending.into_iter().for_each(PendingOp::fail);
                 self.stale += 1;
@@ -269,7 +271,7 @@ impl SimClient {
                 let pairs: Vec<(Vec<u8>, Vec<u8>)> =
                     pairs.into_iter().map(|(key, value)| (key.to_vec(), value.to_vec())).collect();
                 let (input, output) = kv::scanned(&covered, &pairs);
-                let (client, invoke) = (self.number, current.begun);
+                let (client, invoke) = (self.number, current.started_at);
                 let output = Some(output);
                 let scan = linearize::Operation { client, input, output, invoke, ret: now };
                 self.reads.extend(kv::parts(scan));
@@ -282,7 +284,7 @@ impl SimClient {
         self.end(cx);
     }
 
-    fn give_up(&mut self, cx: &mut Cx) {
+    fn give_up(&mut self, cx: &mut SimContext) {
         let Some(current) = &mut self.current else { return };
         match &current.in_flight {
             // The peer did not respond, so the leader may have changed.
@@ -302,12 +304,12 @@ impl SimClient {
     }
 
     /// Finishes the current operation. If it has no response yet, its outcome stays unknown.
-    fn end(&mut self, cx: &mut Cx) {
+    fn end(&mut self, cx: &mut SimContext) {
         if let Some(current) = self.current.take() {
             let operation = &current.operation;
             cx.note(format_args!("client {} ended {operation:?}", self.number));
         }
-        let think = cx.within(self.stream_id(), cx.settings.think);
-        cx.after(think, SimEvent::Client { client: self.number, wake: ClientWake::Next });
+        let think_time = cx.random_in(self.stream_id(), cx.settings.think_time);
+        cx.after(think_time, SimEvent::Client { client: self.number, wake: ClientWake::Next });
     }
 }

@@ -19,7 +19,7 @@ use super::messages::{Body, Packet, SimEvent, SnapshotCall, SnapshotPacket};
 use super::mutant::Mutant;
 use super::network::Network;
 use super::placement::{MEMBERS, initial_members};
-use super::random::{LinkLane, RandomStreams, Span, StreamId, happens, within};
+use super::random::{LinkLane, RandomStreams, Span, StreamId, happens, random_in};
 use super::settings::SimSettings;
 use super::trace::Trace;
 
@@ -30,7 +30,7 @@ pub(crate) struct Campaigns {
 }
 
 impl Campaigns {
-    pub(crate) fn begun(&mut self, group: RegionId, node: NodeId, now: u64) {
+    pub(crate) fn record(&mut self, group: RegionId, node: NodeId, now: u64) {
         let (_, last) = self.times.entry((group, node)).or_default();
         if now > *last {
             let before = *last;
@@ -80,8 +80,8 @@ struct SendResult {
 const KEEPALIVE_TIMEOUT: u64 = 4_000 * MS;
 
 /// The state shared by all simulated processes and clients.
-pub(crate) struct Cx {
-    chance: RandomStreams,
+pub(crate) struct SimContext {
+    streams: RandomStreams,
     pub(crate) events: EventQueue<SimEvent>,
     pub(crate) net: Network,
     pub(crate) checks: Checks,
@@ -120,12 +120,12 @@ pub(crate) struct Cx {
     pub(crate) consistency: super::world::SimConsistency,
 }
 
-impl Cx {
+impl SimContext {
     pub(crate) fn new(case: Case) -> Self {
         let Case { seed, settings, mutant, print, .. } = case;
         let members = initial_members(settings.members).iter().map(|member| member.node).collect();
         Self {
-            chance: RandomStreams::new(seed),
+            streams: RandomStreams::new(seed),
             events: EventQueue::new(),
             net: Network::default(),
             checks: Checks::default(),
@@ -155,7 +155,7 @@ impl Cx {
         self.events.now()
     }
 
-    pub(crate) fn is(&self, mutant: Mutant) -> bool {
+    pub(crate) fn has_mutant(&self, mutant: Mutant) -> bool {
         self.mutant == Some(mutant)
     }
 
@@ -207,17 +207,17 @@ impl Cx {
         self.trace.note(self.events.now(), message);
     }
 
-    pub(crate) fn chance(&mut self, stream_id: StreamId, share: f64) -> bool {
-        happens(self.chance.of(stream_id), share)
+    pub(crate) fn random_bool(&mut self, stream_id: StreamId, share: f64) -> bool {
+        happens(self.streams.of(stream_id), share)
     }
 
-    pub(crate) fn within(&mut self, stream_id: StreamId, span: Span) -> u64 {
-        within(self.chance.of(stream_id), span)
+    pub(crate) fn random_in(&mut self, stream_id: StreamId, span: Span) -> u64 {
+        random_in(self.streams.of(stream_id), span)
     }
 
     /// Returns a random index below `count`.
-    pub(crate) fn one_of(&mut self, stream_id: StreamId, count: usize) -> usize {
-        within(self.chance.of(stream_id), (0, count as u64 - 1)) as usize
+    pub(crate) fn random_index(&mut self, stream_id: StreamId, count: usize) -> usize {
+        random_in(self.streams.of(stream_id), (0, count as u64 - 1)) as usize
     }
 
     /// Schedules an event `after` nanoseconds from now.
@@ -226,14 +226,14 @@ impl Cx {
     }
 
     fn at(&mut self, at: u64, event: SimEvent) {
-        let tie = self.chance.of(event.stream_id()).random();
-        self.events.at(at, tie, event);
+        let tie_breaker = self.streams.of(event.stream_id()).random();
+        self.events.at(at, tie_breaker, event);
     }
 
-    /// Sends Raft messages. `life` is the sender's incarnation.
+    /// Sends Raft messages. `run_number` is the sender's incarnation.
     pub(crate) fn send_frame(
         &mut self,
-        (from, life): (NodeId, u64),
+        (from, run_number): (NodeId, u64),
         to: NodeId,
         plane: Plane,
         envelopes: Vec<Envelope>,
@@ -244,8 +244,8 @@ impl Cx {
         let lane = LinkLane::Raft(plane);
         let body = Body::Frame(envelopes);
         if self.transmit(Packet { from, to, lane, body }, true).broken {
-            let delay = self.within(StreamId::Link(from, to, lane), (0, 50 * MS));
-            self.after(delay, SimEvent::Broken { node: from, life, to });
+            let delay = self.random_in(StreamId::Link(from, to, lane), (0, 50 * MS));
+            self.after(delay, SimEvent::ConnectionBroken { node: from, run_number, to });
         }
     }
 
@@ -273,15 +273,15 @@ impl Cx {
     pub(crate) fn break_stream(&mut self, call: SnapshotCall, ends: &[NodeId]) {
         for &node in ends {
             let own = StreamId::Transfers(node);
-            let soon = self.chance(own, 0.5);
-            let after = self.within(own, (0, if soon { 50 * MS } else { KEEPALIVE_TIMEOUT }));
+            let soon = self.random_bool(own, 0.5);
+            let after = self.random_in(own, (0, if soon { 50 * MS } else { KEEPALIVE_TIMEOUT }));
             self.after(after, SimEvent::StreamBroken { node, call });
         }
     }
 
     fn transmit(&mut self, packet: Packet, may_repeat: bool) -> SendResult {
         let now = self.now();
-        let rng = self.chance.of(packet.stream_id());
+        let rng = self.streams.of(packet.stream_id());
         let fate = self.net.send(packet.link(), now, &self.settings, rng);
         let broken = fate.broken;
         if fate.held {
@@ -311,7 +311,7 @@ impl Cx {
 
     fn release(&mut self, held: Vec<Packet>) {
         for packet in held {
-            let (now, rng) = (self.now(), self.chance.of(packet.stream_id()));
+            let (now, rng) = (self.now(), self.streams.of(packet.stream_id()));
             let at = self.net.in_order(packet.link(), now, &self.settings, rng);
             self.at(at, SimEvent::Packet(Box::new(packet)));
         }

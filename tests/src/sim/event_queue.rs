@@ -11,14 +11,14 @@ pub(crate) const MS: u64 = 1_000_000;
 
 struct ScheduledEvent<E> {
     at: u64,
-    tie: u64,
+    tie_breaker: u64,
     number: u64,
     event: E,
 }
 
 impl<E> ScheduledEvent<E> {
     fn key(&self) -> (u64, u64, u64) {
-        (self.at, self.tie, self.number)
+        (self.at, self.tie_breaker, self.number)
     }
 }
 impl<E> PartialEq for ScheduledEvent<E> {
@@ -55,10 +55,11 @@ impl<E> EventQueue<E> {
         self.now
     }
 
-    /// Schedules an event for `at`, or for now if `at` is past. `tie` orders simultaneous events.
-    pub(crate) fn at(&mut self, at: u64, tie: u64, event: E) {
+    /// Schedules an event for `at`, or for now if `at` is past. `tie_breaker` orders simultaneous
+    /// events.
+    pub(crate) fn at(&mut self, at: u64, tie_breaker: u64, event: E) {
         self.number += 1;
-        let slot = ScheduledEvent { at: at.max(self.now), tie, number: self.number, event };
+        let slot = ScheduledEvent { at: at.max(self.now), tie_breaker, number: self.number, event };
         self.heap.push(Reverse(slot));
     }
 

@@ -24,29 +24,29 @@ use super::world::Fault;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct SimToken(pub(crate) u64);
 
-/// A scheduled event. It is dropped if its process's incarnation (`life`) has ended.
+/// A scheduled event. It is dropped if its process's incarnation (`run_number`) has ended.
 #[derive(Debug)]
 pub(crate) enum SimEvent {
     /// Resumes a Raft worker thread, unless a message has already woken it.
-    Turn { node: NodeId, life: u64, worker: usize, number: u64 },
+    Turn { node: NodeId, run_number: u64, worker: usize, number: u64 },
     /// Advances the running job in a lane of a Raft worker.
-    DiskJob { node: NodeId, life: u64, worker: usize, lane: Lane },
+    DiskJob { node: NodeId, run_number: u64, worker: usize, lane: Lane },
     /// Sends the process's liveness heartbeats.
-    Beat { node: NodeId, life: u64 },
+    SendHeartbeats { node: NodeId, run_number: u64 },
     /// The streams to another process broke.
-    Broken { node: NodeId, life: u64, to: NodeId },
+    ConnectionBroken { node: NodeId, run_number: u64, to: NodeId },
     /// Runs the next step of a request in the process's services.
-    Job { node: NodeId, life: u64, job: u64 },
+    Job { node: NodeId, run_number: u64, job: u64 },
     /// Periodic work of the process's services.
-    Tick { node: NodeId, life: u64 },
+    Tick { node: NodeId, run_number: u64 },
     /// A packet arrives.
     Packet(Box<Packet>),
     /// A process starts.
     Start(NodeId),
     /// Wakes a timestamp client.
-    Stamp { client: u64, call: u64 },
+    TimestampClient { client: u64, call: u64 },
     /// Wakes a transactional client.
-    Transactor { client: u64, call: u64 },
+    TxnClient { client: u64, call: u64 },
     /// Wakes a raw client.
     Client { client: u64, wake: ClientWake },
     /// The nemesis injects its next fault.
@@ -58,7 +58,7 @@ pub(crate) enum SimEvent {
     /// Advances the simulator's own merges.
     Merge,
     /// The next step of sending or receiving snapshots.
-    Transfer { node: NodeId, life: u64, step: SnapshotStep },
+    Transfer { node: NodeId, run_number: u64, step: SnapshotStep },
     /// One end of a snapshot stream detects that its connection broke.
     StreamBroken { node: NodeId, call: SnapshotCall },
 }
@@ -69,14 +69,14 @@ impl SimEvent {
         match self {
             SimEvent::Turn { node, .. }
             | SimEvent::DiskJob { node, .. }
-            | SimEvent::Beat { node, .. }
-            | SimEvent::Broken { node, .. }
+            | SimEvent::SendHeartbeats { node, .. }
+            | SimEvent::ConnectionBroken { node, .. }
             | SimEvent::Start(node) => StreamId::Process(*node),
             SimEvent::Job { node, .. } | SimEvent::Tick { node, .. } => StreamId::Services(*node),
             SimEvent::Packet(packet) => packet.stream_id(),
             SimEvent::Client { client, .. } => StreamId::Client(*client),
-            SimEvent::Stamp { client, .. } => StreamId::Stamper(*client),
-            SimEvent::Transactor { client, .. } => StreamId::Transactor(*client),
+            SimEvent::TimestampClient { client, .. } => StreamId::Stamper(*client),
+            SimEvent::TxnClient { client, .. } => StreamId::TxnClient(*client),
             SimEvent::Nemesis | SimEvent::Fault(_) => StreamId::Nemesis,
             SimEvent::Move => StreamId::Mover,
             SimEvent::Merge => StreamId::Merger,
@@ -231,7 +231,7 @@ pub(crate) enum PdReply {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct SnapshotCall {
     pub(crate) from: NodeId,
-    pub(crate) life: u64,
+    pub(crate) run_number: u64,
     pub(crate) number: u64,
 }
 

@@ -38,19 +38,19 @@ mutants! {
     /// A Raft worker runs no turn while a disk job is running.
     TurnsWaitForDisk,
     /// A Raft worker keeps sending heartbeats although its disk hangs.
-    HungLeaderStays,
+    HungLeaderKeepsLeading,
     /// A write is acknowledged when it is proposed.
     AcknowledgedBeforeApplied,
     /// A lease read does not recheck the lease and the region after reading.
-    UnconfirmedRead,
+    LeaseNotRechecked,
     /// A follower serves reads without ReadIndex.
-    FollowerWithoutIndex,
+    FollowerSkipsReadIndex,
     /// A restarted process votes at once, although its previous leader's lease may still be valid.
-    ForgottenPromise,
+    VotesRightAfterRestart,
     /// A crash loses applied data but keeps the applied index.
     AppliedWithoutData,
     /// Placement's leader issues timestamps beyond the persisted upper bound.
-    TimestampsByClock,
+    TimestampsBeyondCeiling,
     /// A placement member responds without confirming its leadership.
     PlacementSkipsReadIndex,
     /// A leader serves lease reads while its applied index is behind its commit index.
@@ -62,13 +62,13 @@ mutants! {
     /// A leader serves lease reads after starting a leader transfer.
     LeaseThroughTransfer,
     /// A store ignores Raft messages for unknown peers instead of asking placement about them.
-    StrangersIgnored,
+    UnknownPeerMessagesIgnored,
     /// A snapshot omits its last key.
-    SnapshotWithoutAll,
+    SnapshotOmitsLastKey,
     /// A snapshot taken in a joint configuration lists only the incoming voters.
-    SnapshotWithoutJoint,
+    SnapshotOmitsOutgoingVoters,
     /// Applied configuration changes are not passed to Raft.
-    ConfigurationUntold,
+    ConfChangeNotPassedToRaft,
     /// A joint configuration is left only by the store that led when it was entered.
     JointLeftOnlyByFirstLeader,
     /// A removed replica is forgotten by its group, but its data stays.
@@ -78,50 +78,50 @@ mutants! {
     /// A replica that has lost its leader never checks whether it is still a member.
     LeaderlessReplicaNeverChecked,
     /// A merge is committed before all replicas of the source have its log.
-    CommitBeforeReplicated,
+    MergeCommitBeforeReplicated,
     /// A merge is committed although it was prepared for another epoch of the target.
-    CommitAtAnyEpoch,
+    MergeCommitIgnoresEpoch,
     /// A merge is rolled back after a timeout, without proof that it cannot commit.
-    RollbackWithoutProof,
+    MergeRollbackWithoutProof,
     /// A store serves reads from a region that is frozen for a merge.
     ServedWhileFrozen,
     /// The Raft group of a merged source region keeps running.
-    SourceStaysHosted,
+    MergeSourceKeepsRunning,
     /// Stale replicas are not notified that their region was merged.
     MergeNotNotified,
     /// Replicas that ask about their membership are not notified that their region was merged.
     MergeNotNotifiedOnProbe,
     /// A store reports only the replicas that it leads, and does not compare quiescent groups with
     /// their leaders' liveness heartbeats.
-    HostedUntold,
+    FollowerReplicasNotReported,
     /// Regions that placement does not know are not reported to it.
     UnknownRegionNotReported,
     /// Snapshot chunks are checkpointed before they are durable.
-    NotedBeforeStaged,
+    CheckpointBeforeChunkSync,
     /// An interrupted snapshot transfer resumes from a newer engine snapshot.
-    SnapshotTakenAnew,
+    ResumeFromNewerSnapshot,
     /// Raft is given a later snapshot index than the one at which the data was read.
-    SnapshotUntold,
+    SnapshotIndexAheadOfData,
     /// A store's removal completes at once, while regions still list it.
-    LeftWhileListed,
+    StoreRemovedWithReplicas,
     /// A store always reports that it has no replicas.
-    EmptyReported,
+    StoreAlwaysReportsEmpty,
     /// Routes are not persisted, and a store's removal ignores its replicas in unknown regions.
-    UnknownRegionForgotten,
+    RemovalIgnoresUnknownRegions,
     /// Routes are not persisted, and a store is removed before its replicas are reported removed.
     ReplicaRemovalNotAwaited,
     /// A store's removal completes although a rolled-back `AddLearner` may still be in a Raft log.
-    RolledBackJoinForgotten,
+    RemovalIgnoresPendingLearner,
     /// A store's removal completes on an outdated report that it is empty.
     StaleEmptyReportTrusted,
     /// A store that is being removed never receives a leader transfer.
     LeavingStoreNeverLeads,
     /// A leader that was demoted to learner does not transfer leadership.
-    DemotedLeaderStays,
+    DemotedLeaderKeepsLeading,
     /// A starting placement member counts learners as voters.
-    MemberVotesEarly,
+    LearnersCountedAsVoters,
     /// Rollback records are not written (tikv #1649, #7364).
-    RollbackForgotten,
+    RollbackRecordNotWritten,
     /// A commit record lacks its start timestamp (tikv #10600, #12369, #12615, tidb #26359).
     CommitWithoutStartTs,
     /// A transaction that needs a fresh timestamp gets one that was requested earlier (tikv #8508,
@@ -134,7 +134,7 @@ mutants! {
     /// An async commit is rolled back once its TTL expires (tidb #33641, client-rust #209).
     AsyncCommitRolledBack,
     /// An async commit's primary lock omits one secondary (tidb #69832).
-    SecondaryUnlisted,
+    PrimaryOmitsSecondary,
     /// A pessimistic lock is lost, and prewrite does not check for it (tikv #14311).
     PessimisticLockLost,
     /// A command evaluated by an earlier leader is applied in any term.
@@ -144,9 +144,9 @@ mutants! {
     /// GC runs before all regions have resolved older locks.
     GcBeforeLocksResolved,
     /// A prewrite that fell back to 2PC responds as an async commit (tikv #9884, tidb #24384).
-    FallbackAnsweredAsAsync,
+    FallbackReportedAsAsync,
     /// A prewrite that meets its own rollback succeeds (tikv #10468, #10551, #10552).
-    RollbackTakenForCommit,
+    PrewriteIgnoresRollback,
     /// A read at the maximum timestamp ignores async commit locks (tikv #8589, #14715).
     MaxTsReadSkipsAsyncLocks,
     /// Keys that were never locked are not checked for conflicts (tikv #11187, #11264). The effect
@@ -157,9 +157,9 @@ mutants! {
     /// A pessimistic lock acquired after a conflict does not return the newest value (tikv #10570).
     StaleValueAfterConflict,
     /// Lock resolution checks the status on a key that is not the primary (tidb #42937, #43243).
-    WrongPrimaryAsked,
+    StatusCheckedOnSecondary,
     /// GC removes a delete marker but keeps the older value (tikv #8439).
-    DeletionCollectedFirst,
+    GcResurrectsDeletedValue,
     /// A commit gets a timestamp that placement has not issued yet (tidb #25680, #57769).
     CommittedInTheFuture,
     /// The async commit of a crashed client is never resolved (client-rust #528).
@@ -170,7 +170,7 @@ mutants! {
     OrphanedLocksNeverExpire,
     /// Resolving a pessimistic lock rolls back its transaction in the whole region
     /// (client-rust #561).
-    RegionRolledBack,
+    LockResolutionRollsBackRegion,
     /// A consistency check takes its snapshot after the batch of entries that holds its marker.
     ChecksumAfterBatch,
     /// A consistency check compares raw data only.
@@ -178,15 +178,15 @@ mutants! {
     /// Operation ids are ignored, so duplicates are applied.
     OperationIdIgnored,
     /// Operation ids are forgotten in a split or merge.
-    OperationsLostInSplit,
+    OperationIdsLostInSplit,
     /// Only the leader that accepted an operation remembers its id.
-    OperationsKeptByLeader,
+    OperationIdsNotReplicated,
     /// A watch misses the first change after a split or merge.
-    FeedSkipsAtSplit,
+    WatchMissesChangeAtSplit,
     /// A resumed watch repeats its last change.
-    FeedResumesEarly,
+    WatchRepeatsLastChange,
     /// A commit uses the timestamp that its client offers, despite later reads (tikv #8468).
-    OfferAlwaysTaken,
+    ClientCommitTsAlwaysUsed,
     /// A scan leaves out the keys that are locked.
     ScanSkipsLocks,
     /// A membership check trusts a lagging placement member that has not applied a promotion yet.
@@ -197,9 +197,9 @@ mutants! {
     /// Reads keep waiting for a commit that failed to get a timestamp.
     ReadersNotWoken,
     /// A replica adopts its leader's closed timestamp before applying up to the matching index.
-    FreshBeforeApplied,
+    ClosedTimestampBeforeApplied,
     /// Leaders ignore that a follower's disk is full.
-    FullDiskUnheard,
+    FullFollowerDiskIgnored,
     /// A damaged range is excised while its replicas keep serving.
     ExcisedWithoutQuarantine,
     /// A restart ends a quarantine.

@@ -10,7 +10,7 @@ use rand::rngs::SmallRng;
 
 use super::event_queue::MS;
 use super::messages::Packet;
-use super::random::{LinkLane, Span, happens, within};
+use super::random::{LinkLane, Span, happens, random_in};
 use super::settings::SimSettings;
 
 /// The delay of a packet that gets through a cut link.
@@ -23,7 +23,7 @@ pub(crate) type Link = (NodeId, NodeId, LinkLane);
 
 /// The network's decision about one frame.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct FrameFate {
+pub(crate) struct FrameDelivery {
     /// The arrival time of each copy. Empty if the frame is dropped or held.
     pub(crate) arrivals: Vec<u64>,
     /// Whether the link holds the frame until it heals.
@@ -88,7 +88,7 @@ impl Network {
         settings: &SimSettings,
         rng: &mut SmallRng,
     ) -> u64 {
-        let at = now + within(rng, settings.delay);
+        let at = now + random_in(rng, settings.delay);
         let last = self.last.entry(link).or_default();
         *last = at.max(*last);
         *last
@@ -101,33 +101,41 @@ impl Network {
         now: u64,
         settings: &SimSettings,
         rng: &mut SmallRng,
-    ) -> FrameFate {
+    ) -> FrameDelivery {
         let (from, to, _) = link;
         if self.is_cut(from, to) {
             if happens(rng, settings.held) {
-                return FrameFate { held: true, broken: happens(rng, 0.1), ..FrameFate::default() };
+                return FrameDelivery {
+                    held: true,
+                    broken: happens(rng, 0.1),
+                    ..FrameDelivery::default()
+                };
             }
             let mut arrivals = Vec::new();
             if happens(rng, settings.late) {
-                let at = now + within(rng, LATE);
+                let at = now + random_in(rng, LATE);
                 self.late_until = self.late_until.max(at);
                 arrivals.push(at);
             }
-            return FrameFate { arrivals, broken: happens(rng, 0.3), ..FrameFate::default() };
+            return FrameDelivery {
+                arrivals,
+                broken: happens(rng, 0.3),
+                ..FrameDelivery::default()
+            };
         }
         if self.faulty && happens(rng, settings.loss) {
-            return FrameFate { broken: happens(rng, 0.5), ..FrameFate::default() };
+            return FrameDelivery { broken: happens(rng, 0.5), ..FrameDelivery::default() };
         }
         let mut arrivals = Vec::new();
         if self.faulty && happens(rng, settings.reorder) {
-            let at = now + within(rng, settings.delay);
-            arrivals.push(at + within(rng, (0, 4 * settings.delay.1)));
+            let at = now + random_in(rng, settings.delay);
+            arrivals.push(at + random_in(rng, (0, 4 * settings.delay.1)));
         } else {
             arrivals.push(self.in_order(link, now, settings, rng));
         }
         if self.faulty && happens(rng, settings.duplicate) {
-            arrivals.push(now + within(rng, (0, 300 * MS)));
+            arrivals.push(now + random_in(rng, (0, 300 * MS)));
         }
-        FrameFate { arrivals, ..FrameFate::default() }
+        FrameDelivery { arrivals, ..FrameDelivery::default() }
     }
 }

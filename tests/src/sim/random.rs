@@ -74,7 +74,7 @@ pub(crate) fn pick<T: Copy>(rng: &mut SmallRng, choices: &[T]) -> T {
     choices[rng.random_range(0..choices.len())]
 }
 
-pub(crate) fn within(rng: &mut SmallRng, (low, high): Span) -> u64 {
+pub(crate) fn random_in(rng: &mut SmallRng, (low, high): Span) -> u64 {
     rng.random_range(low..=high)
 }
 

@@ -2,7 +2,7 @@
 //!
 //! Each setting is drawn from its own named stream, so adding one does not change the others. Each
 //! default reproduces the behaviour from before the setting existed, so that saved regression cases
-//! (`tests/pinned/`) still replay. Those files store the field names, so do not rename fields.
+//! (`tests/pinned/`) still replay. Those files store the field names, so rename a field there too.
 
 use bytes::Bytes;
 use quorate_consensus::multi_raft::RaftOptions;
@@ -28,10 +28,10 @@ pub(crate) struct SimSettings {
     /// A region with more keys is split.
     pub(crate) split_keys: u64,
     /// The duration of the fault phase.
-    pub(crate) chaos: u64,
+    pub(crate) fault_phase: u64,
     /// The interval between nemesis faults.
     pub(crate) nemesis: Span,
-    pub(crate) deeds: FaultWeights,
+    pub(crate) fault_weights: FaultWeights,
     pub(crate) delay: Span,
     pub(crate) loss: f64,
     pub(crate) duplicate: f64,
@@ -47,7 +47,7 @@ pub(crate) struct SimSettings {
     pub(crate) apply: Span,
     /// Slowest and fastest clock, in millionths of real time.
     pub(crate) rates: Span,
-    pub(crate) think: Span,
+    pub(crate) think_time: Span,
     pub(crate) deadline: u64,
     /// Fraction of operations that write.
     pub(crate) writes: f64,
@@ -56,21 +56,21 @@ pub(crate) struct SimSettings {
     /// Fraction of gets that may be stale.
     pub(crate) stale: f64,
     /// Fraction of operations sent to a random replica although the leader is known.
-    pub(crate) wander: f64,
+    pub(crate) random_replica_fraction: f64,
     /// Fraction of operations that go to the first key.
     pub(crate) hot: f64,
     /// Whether each store and each placement member has a client pinned to it.
-    pub(crate) sticking: bool,
+    pub(crate) pinned_clients: bool,
     /// Fraction of apply batches that stall.
     pub(crate) apply_stall: f64,
     /// The interval between steps of the simulator's replica mover. Zero disables moves.
     pub(crate) moves: Span,
     /// Whether placement's schedulers run. Otherwise only the simulator moves replicas.
-    pub(crate) planned: bool,
+    pub(crate) schedulers_run: bool,
     /// Fraction of removed replicas whose store gets a destroy order.
     pub(crate) destroy_orders: f64,
     /// Whether a store may be permanently lost while a voter elsewhere has no data yet.
-    pub(crate) hollow: bool,
+    pub(crate) allow_uninitialized_voters: bool,
     /// Fraction of read steps after which the process is paused.
     pub(crate) pause_in_read: f64,
     /// Fraction of admitted reads that wait long for a thread while their process keeps running.
@@ -79,22 +79,22 @@ pub(crate) struct SimSettings {
     /// other timeouts are shortened to match. If zero, all of them outlast the run.
     pub(crate) down_ms: u64,
     /// Whether placement starts with one member, and others join and replace each other.
-    pub(crate) growth: bool,
+    pub(crate) placement_grows: bool,
     pub(crate) snapshots: SnapshotSettings,
     /// Every nth key sorts at the end of the key space, near the last region. Zero for none.
-    pub(crate) beyond: u64,
+    pub(crate) tail_key_interval: u64,
     /// The number of transactional clients, and of their bank accounts.
-    pub(crate) transactors: u64,
+    pub(crate) txn_clients: u64,
     pub(crate) accounts: u64,
     /// The number of single-writer raw clients. Only in runs without transactions.
     #[serde(default)]
-    pub(crate) owners: u64,
+    pub(crate) single_writers: u64,
     /// The MVCC retention. If zero, it outlasts the run.
     pub(crate) retention_ms: u64,
     /// Whether the fault phase ends with the loss of a majority of stores.
     pub(crate) disaster: bool,
     /// Whether the run ends with a scripted scenario.
-    pub(crate) last_act: bool,
+    pub(crate) final_scenario: bool,
     /// Whether some puts use SST ingestion during the fault phase.
     pub(crate) ingestion: bool,
     /// Whether stores report write pressure during the fault phase.
@@ -131,7 +131,7 @@ pub(crate) struct SnapshotSettings {
     /// Fraction of chunks at which the connection breaks.
     pub(crate) breaks: f64,
     /// Fraction of chunks after which the receiver crashes.
-    pub(crate) deaths: f64,
+    pub(crate) crashes: f64,
 }
 
 /// Unthrottled transfers without faults.
@@ -146,7 +146,7 @@ impl Default for SnapshotSettings {
             resume: 60_000 * MS,
             damage: 0.0,
             breaks: 0.0,
-            deaths: 0.0,
+            crashes: 0.0,
         }
     }
 }
@@ -166,9 +166,9 @@ pub(crate) struct FaultWeights {
     /// All processes of one kind lose power at once.
     pub(crate) blackout: u64,
     /// A leader is cut off from all followers, one of which was already partitioned from it.
-    pub(crate) usurp: u64,
+    pub(crate) vote_promise_attack: u64,
     /// A leader transfers leadership and then receives no more messages.
-    pub(crate) orphan: u64,
+    pub(crate) isolate_after_transfer: u64,
     /// The leader of placement dies.
     pub(crate) placement_kill: u64,
     /// The leader of placement is cut off.
@@ -180,19 +180,19 @@ pub(crate) struct FaultWeights {
     /// A region is merged with one of its neighbours.
     pub(crate) merge: u64,
     /// The leader of a merge's frozen source or of its target crashes or is cut off.
-    pub(crate) merge_trouble: u64,
+    pub(crate) merge_fault: u64,
     /// The receiver or the sender of a snapshot dies, or their connection breaks.
-    pub(crate) snapshot_trouble: u64,
+    pub(crate) snapshot_fault: u64,
     /// A store's removal is requested.
     pub(crate) leave: u64,
     /// A fault hits a store that is being removed, or the placement leader that manages it.
-    pub(crate) leave_trouble: u64,
+    pub(crate) store_removal_fault: u64,
     /// A member of placement is permanently lost, or replaced on request.
     pub(crate) member: u64,
     /// A store transfers its leaders away and shuts down.
     pub(crate) stop: u64,
     /// A fault is aimed at a critical step of a merge or membership change.
-    pub(crate) spoil: u64,
+    pub(crate) targeted: u64,
     /// A disk is full, or hangs, for a while.
     pub(crate) disk: u64,
     /// A store's files are corrupted. Only in cases that enable it.
@@ -233,28 +233,28 @@ impl SimSettings {
         let stores = pick(&mut of("stores"), &[1, 3, 3, 3, 3, 3, 3, 4, 5]);
         let stores = if moving { stores.max(3) + of("spare").random_range(0..=2) } else { stores };
         let weight = |name: &str, weights: &[u64]| pick(&mut of(name), weights);
-        let planned = of("planned").random_bool(0.5);
-        let leaving = planned && moving && of("leaving").random_bool(0.7);
-        let growth = planned && of("growth").random_bool(0.6);
+        let schedulers_run = of("planned").random_bool(0.5);
+        let leaving = schedulers_run && moving && of("leaving").random_bool(0.7);
+        let placement_grows = schedulers_run && of("growth").random_bool(0.6);
         let merge = weight("merge", &[0, 2, 4, 8]);
-        let transactors = pick(&mut of("transactors"), &[0, 2, 3]);
-        let owners = if transactors == 0 { pick(&mut of("owners"), &[0, 2]) } else { 0 };
+        let txn_clients = pick(&mut of("transactors"), &[0, 2, 3]);
+        let single_writers = if txn_clients == 0 { pick(&mut of("owners"), &[0, 2]) } else { 0 };
         // MVCC versions and journals enlarge regions by this factor. Scale the chunk size to keep
         // the number of chunks per snapshot similar.
-        let bulk = if transactors + owners > 0 { 50 } else { 1 };
+        let bulk = if txn_clients + single_writers > 0 { 50 } else { 1 };
         let down_ms = pick(&mut of("down"), &[2_500, 4_000, 7_000]);
         Self {
             stores,
-            members: if growth { 1 } else { pick(&mut of("members"), &[1, 3, 3, 3]) },
+            members: if placement_grows { 1 } else { pick(&mut of("members"), &[1, 3, 3, 3]) },
             replicas: pick(&mut of("replicas"), &[1, 3, 3, 3, 5, 5]),
             workers: of("workers").random_range(1..=3),
             clients: of("clients").random_range(2..=6),
             keys: pick(&mut of("keys"), &[1, 2, 4, 12, 40, 80]),
             raft,
             split_keys: bulk.min(5) * pick(&mut of("split keys"), &[3, 8, 20, 1_000]),
-            chaos: of("chaos").random_range(8_000..16_000) * MS,
+            fault_phase: of("chaos").random_range(8_000..16_000) * MS,
             nemesis: (100 * MS, pick(&mut of("nemesis"), &[500, 1_500, 3_000]) * MS),
-            deeds: FaultWeights {
+            fault_weights: FaultWeights {
                 kill: weight("kill", &[0, 1, 1, 3]),
                 pause: weight("pause", &[0, 1, 1, 3]),
                 cut: weight("cut", &[0, 1, 1, 3]),
@@ -264,20 +264,20 @@ impl SimSettings {
                 placement_transfer: weight("placement transfer", &[0, 1, 1, 3]),
                 split: weight("split", &[0, 1, 1, 3]),
                 blackout: weight("blackout", &[0, 1, 1, 3]),
-                usurp: weight("usurp", &[0, 0, 2, 6]),
-                orphan: weight("orphan", &[0, 0, 2, 6]),
+                vote_promise_attack: weight("usurp", &[0, 0, 2, 6]),
+                isolate_after_transfer: weight("orphan", &[0, 0, 2, 6]),
                 placement_kill: weight("placement kill", &[0, 1, 2]),
                 placement_cut: weight("placement cut", &[0, 1, 2]),
                 replace: if moving { weight("replace", &[0, 1, 2]) } else { 0 },
                 joint_kill: if moving { weight("joint kill", &[0, 1, 3]) } else { 0 },
                 merge,
-                merge_trouble: weight("merge trouble", &[0, 1, 4]),
-                snapshot_trouble: weight("snapshot trouble", &[0, 4, 8]),
+                merge_fault: weight("merge trouble", &[0, 1, 4]),
+                snapshot_fault: weight("snapshot trouble", &[0, 4, 8]),
                 leave: if leaving { weight("leave", &[1, 3, 6]) } else { 0 },
-                leave_trouble: if leaving { weight("leave trouble", &[1, 3, 6]) } else { 0 },
-                member: if growth { weight("member", &[0, 3, 6]) } else { 0 },
+                store_removal_fault: if leaving { weight("leave trouble", &[1, 3, 6]) } else { 0 },
+                member: if placement_grows { weight("member", &[0, 3, 6]) } else { 0 },
                 stop: weight("stop", &[0, 1, 3]),
-                spoil: if merge > 0 { weight("spoil", &[2, 6, 12]) } else { 0 },
+                targeted: if merge > 0 { weight("spoil", &[2, 6, 12]) } else { 0 },
                 disk: weight("disk", &[0, 0, 2]),
                 damage: 0,
             },
@@ -292,23 +292,23 @@ impl SimSettings {
             sync_failure: some("sync failure", 0.000_5),
             apply: pick(&mut of("apply"), &[(0, MS / 20), (MS / 20, 2 * MS), (MS, 25 * MS)]),
             rates: rates(&mut of("rates")),
-            think: pick(&mut of("think"), &[(0, 2 * MS), (MS, 20 * MS), (5 * MS, 150 * MS)]),
+            think_time: pick(&mut of("think"), &[(0, 2 * MS), (MS, 20 * MS), (5 * MS, 150 * MS)]),
             deadline: pick(&mut of("deadline"), &[800, 3_000, 6_000]) * MS,
             writes: pick(&mut of("writes"), &[0.2, 0.5, 0.9]),
             followers: pick(&mut of("followers"), &[0.0, 0.3]),
             stale: pick(&mut of("stale"), &[0.0, 0.5]),
             hot: pick(&mut of("hot"), &[0.0, 0.3, 0.7]),
-            sticking: pick(&mut of("sticking"), &[false, true, true]),
+            pinned_clients: pick(&mut of("sticking"), &[false, true, true]),
             apply_stall: some("apply stall", 0.01),
-            wander: pick(&mut of("wander"), &[0.0, 0.05, 0.25]),
+            random_replica_fraction: pick(&mut of("wander"), &[0.0, 0.05, 0.25]),
             moves: if moving {
                 (20 * MS, pick(&mut of("moves"), &[100, 400, 1_500]) * MS)
             } else {
                 (0, 0)
             },
-            planned,
+            schedulers_run,
             destroy_orders: pick(&mut of("destroy orders"), &[0.0, 0.5, 1.0]),
-            hollow: of("hollow").random_bool(0.5),
+            allow_uninitialized_voters: of("hollow").random_bool(0.5),
             pause_in_read: if calm {
                 0.0
             } else {
@@ -324,32 +324,36 @@ impl SimSettings {
                 resume: pick(&mut of("resume"), &[1_500, 5_000, 60_000]) * MS,
                 damage: some("damage", 0.05),
                 breaks: some("breaks", 0.2),
-                deaths: some("deaths", 0.1),
+                crashes: some("deaths", 0.1),
             },
-            down_ms: if leaving || growth { down_ms } else { 0 },
-            growth,
+            down_ms: if leaving || placement_grows { down_ms } else { 0 },
+            placement_grows,
             disaster: false,
-            last_act: moving,
+            final_scenario: moving,
             ingestion: false,
             write_pressure: false,
             consistency: false,
             slow_disks: false,
             load_splits: false,
-            raise_at: match planned && transactors + owners == 0 {
+            raise_at: match schedulers_run && txn_clients + single_writers == 0 {
                 true => pick(&mut of("raise"), &[0, 3_000, 6_000, 8_000]) * MS,
                 false => 0,
             },
-            beyond: pick(&mut of("beyond"), &[0, 0, 2, 5]),
-            transactors,
-            owners,
+            tail_key_interval: pick(&mut of("beyond"), &[0, 0, 2, 5]),
+            txn_clients,
+            single_writers,
             accounts: pick(&mut of("accounts"), &[2, 5, 12]),
-            retention_ms: if planned { pick(&mut of("retention"), &[0, 1_000, 3_000]) } else { 0 },
+            retention_ms: if schedulers_run {
+                pick(&mut of("retention"), &[0, 1_000, 3_000])
+            } else {
+                0
+            },
         }
     }
 
     /// Returns the key with this number.
     pub(crate) fn key(&self, number: u64) -> Bytes {
-        let is_beyond = self.beyond > 0 && number.is_multiple_of(self.beyond);
+        let is_beyond = self.tail_key_interval > 0 && number.is_multiple_of(self.tail_key_interval);
         let prefix: &[u8] = match is_beyond {
             true => &[0xff; 3][..1 + number as usize % 3],
             false => b"",
@@ -363,7 +367,7 @@ impl SimSettings {
 
     /// Returns false if placement's timeout for a down store outlasts the run.
     pub(crate) fn replaces_stores(&self) -> bool {
-        !self.planned || self.down_ms > 0
+        !self.schedulers_run || self.down_ms > 0
     }
 
     /// Returns cluster settings that shorten production timeouts from minutes to seconds.

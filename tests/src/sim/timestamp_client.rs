@@ -2,7 +2,7 @@
 
 use quorate_proto::NodeId;
 
-use super::cx::Cx;
+use super::cx::SimContext;
 use super::event_queue::MS;
 use super::messages::{Body, PdReply, PdRequest, SimEvent};
 use super::placement::MEMBERS;
@@ -38,14 +38,14 @@ impl TimestampClient {
         !self.is_pinned
     }
 
-    fn switch_member(&mut self, hint: Option<NodeId>, cx: &Cx) {
+    fn switch_member(&mut self, hint: Option<NodeId>, cx: &SimContext) {
         if !self.is_pinned {
             self.placement = hint.unwrap_or_else(|| cx.next_member(self.placement));
         }
     }
 
     /// Sends a new request, abandoning any that is in flight.
-    pub(crate) fn send_request(&mut self, cx: &mut Cx) {
+    pub(crate) fn send_request(&mut self, cx: &mut SimContext) {
         self.call += 1;
         self.in_flight = true;
         self.floor = cx.checks.timestamp_floor();
@@ -56,11 +56,11 @@ impl TimestampClient {
             LinkLane::Services,
             body,
         );
-        cx.after(500 * MS, SimEvent::Stamp { client: self.number, call: self.call });
+        cx.after(500 * MS, SimEvent::TimestampClient { client: self.number, call: self.call });
     }
 
     /// Sends the next request after a pause or timeout, unless `call` is outdated.
-    pub(crate) fn wake(&mut self, call: u64, cx: &mut Cx) {
+    pub(crate) fn wake(&mut self, call: u64, cx: &mut SimContext) {
         if call == self.call {
             if self.in_flight {
                 self.switch_member(None, cx);
@@ -75,7 +75,7 @@ impl TimestampClient {
         from: NodeId,
         call: u64,
         placement_reply: &PdReply,
-        cx: &mut Cx,
+        cx: &mut SimContext,
     ) {
         if call != self.call {
             return;
@@ -97,7 +97,7 @@ impl TimestampClient {
         }
         self.call += 1;
         self.in_flight = false;
-        let pause = cx.within(StreamId::Stamper(self.number), (0, 40 * MS));
-        cx.after(pause, SimEvent::Stamp { client: self.number, call: self.call });
+        let pause = cx.random_in(StreamId::Stamper(self.number), (0, 40 * MS));
+        cx.after(pause, SimEvent::TimestampClient { client: self.number, call: self.call });
     }
 }

@@ -21,7 +21,7 @@ pub(crate) struct TxnGuarantees {
 /// The expectation for a response, determined when the request arrives.
 #[derive(Debug)]
 pub(crate) enum Expected {
-    Anything,
+    Any,
     /// The prewrite of this transaction must fail.
     Refusal(u64),
     /// If the response reports success, the transaction is rolled back on these keys.
@@ -37,13 +37,13 @@ impl TxnGuarantees {
                 let mut keys = req.mutations.iter().map(|it| (req.start_version, it.key.clone()));
                 match keys.any(|key| self.rolled_back.contains(&key)) {
                     true => Expected::Refusal(req.start_version),
-                    false => Expected::Anything,
+                    false => Expected::Any,
                 }
             }
             RequestCmd::BatchRollback(req) => {
                 Expected::Rollback(req.start_version, req.keys.clone())
             }
-            _ => Expected::Anything,
+            _ => Expected::Any,
         }
     }
 

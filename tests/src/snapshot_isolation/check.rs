@@ -21,9 +21,9 @@ type Commits<'a> = BTreeMap<&'a Key, BTreeMap<u64, Commit<'a>>>;
 /// Returns all violations.
 ///
 /// # Panics
-/// If a transaction's outcome is unknown. Call [`settle`] first.
+/// If a transaction's outcome is unknown. Call [`resolve_unknown`] first.
 ///
-/// [`settle`]: super::settle()
+/// [`resolve_unknown`]: super::resolve_unknown()
 pub fn check(transactions: &[Transaction]) -> Result<(), Vec<Violation>> {
     let mut violations = Vec::new();
     let commits = sort(transactions, &mut violations);
@@ -43,7 +43,7 @@ fn sort<'a>(transactions: &'a [Transaction], violations: &mut Vec<Violation>) ->
         let commit_ts = match transaction.outcome {
             Outcome::Committed(commit_ts) => commit_ts,
             Outcome::Aborted => continue,
-            Outcome::Unknown => panic!("{}: settle the history first", transaction.name),
+            Outcome::Unknown => panic!("{}: resolve unknown outcomes first", transaction.name),
         };
         let mut writes = false;
         for step in &transaction.steps {

@@ -10,17 +10,17 @@
 //!
 //! Write skew passes: snapshot isolation allows it.
 //!
-//! If a client never learned its transaction's outcome, [`settle()`] infers it by searching all
-//! committed [`Version`]s for its values. Values must therefore be unique, and such a transaction
-//! must put at least one.
+//! If a client never learned its transaction's outcome, [`resolve_unknown()`] infers it by
+//! searching all committed [`Version`]s for its values. Values must therefore be unique, and such a
+//! transaction must put at least one.
 
 mod check;
-mod settle;
+mod resolve_unknown;
 
 use std::fmt;
 
 pub use check::check;
-pub use settle::settle;
+pub use resolve_unknown::resolve_unknown;
 
 /// A key.
 pub type Key = Vec<u8>;
@@ -75,7 +75,7 @@ pub enum Outcome {
     Committed(u64),
     /// Not committed, and never will be.
     Aborted,
-    /// Undetermined; see [`settle()`].
+    /// Undetermined; see [`resolve_unknown()`].
     Unknown,
 }
 

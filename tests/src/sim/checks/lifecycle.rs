@@ -99,8 +99,8 @@ impl Checks {
     }
 
     /// Records a store's lifecycle change when it is first applied.
-    pub(crate) fn record_store_state(&mut self, store: StoreId, life: PersistedStoreState) {
-        match life {
+    pub(crate) fn record_store_state(&mut self, store: StoreId, store_state: PersistedStoreState) {
+        match store_state {
             PersistedStoreState::Joining
             | PersistedStoreState::Active
             | PersistedStoreState::Leaving { dead: false, .. } => {

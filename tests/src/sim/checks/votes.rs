@@ -23,17 +23,17 @@ impl Checks {
     /// the promise counts from the leader's message, whose arrival time is not known here.
     pub(crate) fn check_vote_promise(
         &mut self,
-        (node, life): (NodeId, u64),
+        (node, run_number): (NodeId, u64),
         message: &Envelope,
         (now, promise_ms): (Instant, u64),
     ) {
         let is = |kind: MessageType| message.kind == kind as u32 && !message.reject;
         let group = message.group;
         if is(MessageType::MsgHeartbeatResponse) || is(MessageType::MsgAppendResponse) {
-            self.vote_responses.0.insert((node, group), (life, now));
+            self.vote_responses.0.insert((node, group), (run_number, now));
         } else if is(MessageType::MsgRequestPreVoteResponse)
             && let Some(&(then, at)) = self.vote_responses.0.get(&(node, group))
-            && then < life
+            && then < run_number
             && now.0 < at.0 + promise_ms * MS
         {
             let after = now.since(at);

@@ -6,13 +6,18 @@ use quorate_proto::Region;
 use quorate_store::core::RegionError;
 
 use super::{SimClient, SimRoute};
-use crate::sim::cx::Cx;
+use crate::sim::cx::SimContext;
 use crate::sim::event_queue::MS;
 use crate::sim::messages::{OpFailure, OpOutput, PdReply};
 
 impl SimClient {
     /// Handles a response from placement.
-    pub(crate) fn placement_reply(&mut self, call: u64, placement_reply: PdReply, cx: &mut Cx) {
+    pub(crate) fn placement_reply(
+        &mut self,
+        call: u64,
+        placement_reply: PdReply,
+        cx: &mut SimContext,
+    ) {
         if call != self.calls {
             return;
         }
@@ -60,7 +65,7 @@ impl SimClient {
         &mut self,
         call: u64,
         result: Result<OpOutput, OpFailure>,
-        cx: &mut Cx,
+        cx: &mut SimContext,
     ) {
         let Some(current) = &mut self.current else { return };
         let Some(attempt) = current.in_flight.take_if(|attempt| attempt.call == call) else {
@@ -80,8 +85,8 @@ impl SimClient {
             }
             Err(OpFailure::Undetermined) => return self.end(cx),
             Err(OpFailure::Unreachable) => {
-                self.unreached += 1;
-                if self.unreached.is_multiple_of(10) {
+                self.unreachable_attempts += 1;
+                if self.unreachable_attempts.is_multiple_of(10) {
                     // All cached peers may have been removed.
                     self.routes.remove(&attempt.region.id);
                 } else if let Some(route) = self.routes.get_mut(&attempt.region.id) {

@@ -45,11 +45,11 @@ impl MemberRole {
                     }
                 }
                 Command::ChangeStore { store, .. } => {
-                    if let Some(life) =
+                    if let Some(store_state) =
                         self.state.stores().get(&store).map(|store| store.persisted_state)
                     {
-                        host.cx.note(format_args!("{store} is {life:?}"));
-                        host.cx.checks.record_store_state(store, life);
+                        host.cx.note(format_args!("{store} is {store_state:?}"));
+                        host.cx.checks.record_store_state(store, store_state);
                     }
                 }
                 Command::ChangeMembers { members, .. } => {

@@ -32,7 +32,7 @@ use quorate_proto::{LogIndex, NodeId, Role, StoreId};
 
 use self::requests::PendingCall;
 pub(crate) use self::requests::joining_member;
-use crate::sim::cx::Cx;
+use crate::sim::cx::SimContext;
 use crate::sim::event_queue::MS;
 use crate::sim::messages::{Body, PdReply, PdRequest, SimToken};
 use crate::sim::mutant::Mutant;
@@ -61,7 +61,7 @@ pub(crate) struct MemberRole {
     /// The Raft group, held back until this member's membership is confirmed.
     deferred_group: Option<Box<NewGroup>>,
     /// For a mutant: stores that have ever reported being empty.
-    once_empty: BTreeSet<StoreId>,
+    ever_reported_empty: BTreeSet<StoreId>,
 }
 
 enum PlacementWaiter {
@@ -86,12 +86,12 @@ fn address(member: NodeId, data_id: u64) -> String {
 }
 
 /// Returns the placement member with this address.
-fn member_at(address: &str, cx: &Cx) -> Option<NodeId> {
+fn member_at(address: &str, cx: &SimContext) -> Option<NodeId> {
     let of = |node: &&NodeId| self::address(**node, data_id(**node, cx)) == address;
     cx.members.iter().find(of).copied()
 }
 
-fn data_id(node: NodeId, cx: &Cx) -> u64 {
+fn data_id(node: NodeId, cx: &SimContext) -> u64 {
     cx.joined_members.get(&node).copied().unwrap_or_default()
 }
 
@@ -210,9 +210,10 @@ impl MemberRole {
                         Body::PdRequest { call, request: req },
                     );
                 }
-                DriverEffect::MembershipConfirmed(certainty) => {
-                    host.cx
-                        .note(format_args!("{node} has its membership confirmed: {certainty:?}"));
+                DriverEffect::MembershipConfirmed(membership_status) => {
+                    host.cx.note(format_args!(
+                        "{node} has its membership confirmed: {membership_status:?}"
+                    ));
                     let create = |group| host.mail.push(multi_raft::RaftEvent::Create(group));
                     self.deferred_group.take().into_iter().for_each(create);
                 }
@@ -231,8 +232,8 @@ impl MemberRole {
     /// Schedules the next step of a request after a short random delay.
     fn resume(&mut self, pending: PendingCall, host: &mut Host<'_>) {
         let services = StreamId::Services(host.node);
-        let slow = host.cx.chance(services, 0.05);
-        let after = host.cx.within(services, (0, if slow { 20 * MS } else { MS / 20 }));
+        let slow = host.cx.random_bool(services, 0.05);
+        let after = host.cx.random_in(services, (0, if slow { 20 * MS } else { MS / 20 }));
         self.resume_after(after, false, pending, host);
     }
 
@@ -284,7 +285,7 @@ impl MemberRole {
         let effects = self.driver.effects();
         match step {
             CallStep::Again => self.resume(pending, host),
-            CallStep::ReadIndex if host.cx.is(Mutant::PlacementSkipsReadIndex) => {
+            CallStep::ReadIndex if host.cx.has_mutant(Mutant::PlacementSkipsReadIndex) => {
                 pending.call.ended(RaftOutcome::ReadAt);
                 self.resume(pending, host);
             }
@@ -310,7 +311,7 @@ impl MemberRole {
     fn ended(&mut self, waiting: PlacementWaiter, ended: RaftOutcome, host: &mut Host<'_>) {
         let ended = match ended {
             RaftOutcome::Applied(CommandOutcome::Time { .. })
-                if host.cx.is(Mutant::TimestampsByClock) =>
+                if host.cx.has_mutant(Mutant::TimestampsBeyondCeiling) =>
             {
                 RaftOutcome::Applied(CommandOutcome::Time {
                     previous_ms: 0,

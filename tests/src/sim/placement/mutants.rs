@@ -8,15 +8,16 @@ use quorate_placement::core::replicated::command::Command;
 use quorate_proto::StoreId;
 
 use super::{MemberRole, PlacementWaiter};
-use crate::sim::cx::Cx;
+use crate::sim::cx::SimContext;
 use crate::sim::messages::PdRequest;
 use crate::sim::mutant::Mutant;
 use crate::sim::process::role::Host;
 
 /// Mutates a proposal of the leader.
-pub(super) fn proposal(command: Bytes, cx: &Cx) -> Bytes {
-    let forgets = cx.is(Mutant::UnknownRegionForgotten) || cx.is(Mutant::ReplicaRemovalNotAwaited);
-    if forgets && let Ok(Command::SaveRegions(_)) = Command::decode(&mut command.clone()) {
+pub(super) fn proposal(command: Bytes, cx: &SimContext) -> Bytes {
+    let is_mutated = cx.has_mutant(Mutant::RemovalIgnoresUnknownRegions)
+        || cx.has_mutant(Mutant::ReplicaRemovalNotAwaited);
+    if is_mutated && let Ok(Command::SaveRegions(_)) = Command::decode(&mut command.clone()) {
         return Command::SaveRegions(Vec::new()).encode();
     }
     command
@@ -28,15 +29,15 @@ fn is_leaving(store: &StoreInfo) -> bool {
 
 impl MemberRole {
     /// Mutates an incoming store report.
-    pub(super) fn mutate_report(&mut self, request: &mut PdRequest, cx: &Cx) {
+    pub(super) fn mutate_report(&mut self, request: &mut PdRequest, cx: &SimContext) {
         let PdRequest::Report(report, _) = request else { return };
         let store = StoreId(report.store_id);
-        if cx.is(Mutant::LeavingStoreNeverLeads) {
+        if cx.has_mutant(Mutant::LeavingStoreNeverLeads) {
             report.stopping |=
                 self.state.stores().get(&store).is_some_and(|store| is_leaving(store));
         }
-        if cx.is(Mutant::StaleEmptyReportTrusted) && report.region_count == 0 {
-            self.once_empty.insert(store);
+        if cx.has_mutant(Mutant::StaleEmptyReportTrusted) && report.region_count == 0 {
+            self.ever_reported_empty.insert(store);
         }
     }
 
@@ -44,10 +45,10 @@ impl MemberRole {
     pub(super) fn mutate_membership_error(
         &self,
         mut refusal: PlacementRefusal,
-        cx: &Cx,
+        cx: &SimContext,
     ) -> PlacementRefusal {
         if let Some(group) =
-            refusal.known_group.as_mut().filter(|_| cx.is(Mutant::LaggingMemberTrusted))
+            refusal.known_group.as_mut().filter(|_| cx.has_mutant(Mutant::LaggingMemberTrusted))
         {
             group.version = group.version.max(self.state.counters().members_version);
         }
@@ -57,7 +58,8 @@ impl MemberRole {
     /// Completes store removals that the real leader would still defer.
     pub(super) fn remove_stores_early(&mut self, host: &mut Host<'_>) {
         let stores = self.state.stores().values();
-        let early = stores.filter(|store| is_leaving(store) && self.seems_drained(store, host));
+        let early =
+            stores.filter(|store| is_leaving(store) && self.is_drained_for_mutant(store, host));
         for store in early.map(|store| store.id).collect::<Vec<_>>() {
             let command =
                 Command::ChangeStore { store, persisted_state: PersistedStoreState::Left }.encode();
@@ -67,22 +69,26 @@ impl MemberRole {
     }
 
     /// Returns whether only the condition that the mutant ignores blocks the store's removal.
-    fn seems_drained(&self, store: &StoreInfo, host: &Host<'_>) -> bool {
+    fn is_drained_for_mutant(&self, store: &StoreInfo, host: &Host<'_>) -> bool {
         let Some(leader) = self.driver.leader_state() else { return false };
         let (cx, tree) = (&host.cx, leader.tree());
         let records = leader.members().iter().filter(|(_, it)| it.node == store.id.into());
-        let (overlooked, respected): (Vec<_>, Vec<_>) = records
+        let (ignored, checked): (Vec<_>, Vec<_>) = records
             .filter(|(_, record)| record.state != MemberState::Removed || record.seen == 0)
             .partition(|(region, record)| match (record.state, record.intent) {
-                _ if cx.is(Mutant::UnknownRegionForgotten) => tree.get(*region).is_none(),
-                (MemberState::Removed, _) => cx.is(Mutant::RolledBackJoinForgotten),
-                (_, MemberIntent::Leave { .. }) => cx.is(Mutant::ReplicaRemovalNotAwaited),
+                _ if cx.has_mutant(Mutant::RemovalIgnoresUnknownRegions) => {
+                    tree.get(*region).is_none()
+                }
+                (MemberState::Removed, _) => cx.has_mutant(Mutant::RemovalIgnoresPendingLearner),
+                (_, MemberIntent::Leave { .. }) => cx.has_mutant(Mutant::ReplicaRemovalNotAwaited),
                 (_, MemberIntent::Vote { .. } | MemberIntent::Learn) => false,
             });
         let is_listed = tree.iter().any(|info| info.region.peer_on(store.id).is_some());
         let is_empty = leader.stores().is_lost(store, host.now)
-            || leader.stores().last(store.id).is_some_and(|heard| heard.stats.regions == 0);
-        let errs = self.once_empty.contains(&store.id) || (is_empty && !overlooked.is_empty());
-        cx.is(Mutant::LeftWhileListed) || (errs && !is_listed && respected.is_empty())
+            || leader.stores().last(store.id).is_some_and(|contact| contact.stats.regions == 0);
+        let errs =
+            self.ever_reported_empty.contains(&store.id) || (is_empty && !ignored.is_empty());
+        cx.has_mutant(Mutant::StoreRemovedWithReplicas)
+            || (errs && !is_listed && checked.is_empty())
     }
 }

@@ -17,7 +17,7 @@ use quorate_proto::{NodeId, Peer, Region};
 use quorate_wire::pdpb;
 
 use super::{address, member_at};
-use crate::sim::cx::Cx;
+use crate::sim::cx::SimContext;
 use crate::sim::messages::{PdReply, PdRequest};
 use crate::sim::process::role::Host;
 
@@ -168,7 +168,7 @@ impl PendingCall {
     }
 
     /// Converts an error into a reply.
-    pub(super) fn refused(&self, refusal: PlacementRefusal, cx: &Cx) -> PdReply {
+    pub(super) fn refused(&self, refusal: PlacementRefusal, cx: &SimContext) -> PdReply {
         if refusal.kind == RefusalKind::Unavailable && !self.is_membership_check {
             return PdReply::NotLeader(refusal.leader.and_then(|leader| member_at(&leader, cx)));
         }

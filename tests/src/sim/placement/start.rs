@@ -18,19 +18,19 @@ use quorate_proto::{NodeId, PeerId, Role};
 
 use super::{MemberRole, address, data_id, initial_members};
 use crate::sim::clock::WALL_MS;
-use crate::sim::cx::Cx;
+use crate::sim::cx::SimContext;
 use crate::sim::mutant::Mutant;
 use crate::sim::random::StreamId;
 
 /// The oldest released `cluster_version`.
-const FIRST_RELEASED: u32 = 5;
+const OLDEST_RELEASED_VERSION: u32 = 5;
 
 impl MemberRole {
     pub(crate) fn start(
         id: NodeId,
-        life: u64,
+        run_number: u64,
         disk: &MemoryEngine,
-        cx: &mut Cx,
+        cx: &mut SimContext,
     ) -> Result<(Self, Vec<NewGroup>), EngineError> {
         let known = |node: &NodeId| command::PlacementMember {
             id: *node,
@@ -40,7 +40,7 @@ impl MemberRole {
         };
         let (me, data_id) = (known(&id), data_id(id, cx));
         let found = AppliedStatus::load(disk)?;
-        let origin = match (data_id, life) {
+        let origin = match (data_id, run_number) {
             (0, _) => MemberOrigin::Initial,
             (_, 1) => MemberOrigin::JustJoined,
             (_, _) => MemberOrigin::JoinedBefore,
@@ -61,11 +61,11 @@ impl MemberRole {
             cluster_id: 7,
             initial_stores: cx.settings.stores as u32,
             replicas: cx.settings.replicas,
-            version: match (cx.settings.planned, cx.settings.raise_at) {
+            version: match (cx.settings.schedulers_run, cx.settings.raise_at) {
                 // Placement does not schedule below this cluster version.
                 (false, _) => PLANS_SINCE - 1,
                 (true, 0) => CLUSTER_VERSION,
-                (true, _) => FIRST_RELEASED,
+                (true, _) => OLDEST_RELEASED_VERSION,
             },
             save_interval: Duration::from_secs(1),
         };
@@ -79,24 +79,25 @@ impl MemberRole {
             view: Arc::clone(&view),
             options,
         };
-        let (mut group, certainty) = (applied.group(&local), applied.membership(id, origin));
+        let (mut group, membership_status) =
+            (applied.group(&local), applied.membership(id, origin));
         let members = &mut group.members;
-        if certainty.is_none() {
+        if membership_status.is_none() {
             if !cx.checks.lifecycle.is_retired(id) {
                 cx.checks
                     .fail(|| format!("{id} is missing from its own configuration: {members:?}"));
             }
             cx.ended.push(id);
         }
-        if cx.is(Mutant::MemberVotesEarly) {
+        if cx.has_mutant(Mutant::LearnersCountedAsVoters) {
             for member in members.iter_mut().filter(|member| member.role == Role::Learner) {
                 member.role = Role::Voter;
             }
         }
         cx.checks.check_placement_voters(id, members);
-        let certainty = certainty.unwrap_or(MembershipStatus::NoCheckNeeded);
+        let membership_status = membership_status.unwrap_or(MembershipStatus::NoCheckNeeded);
         let is_out = cx.ended.contains(&id);
-        let (outside, groups) = match certainty {
+        let (outside, groups) = match membership_status {
             _ if is_out => (None, Vec::new()),
             MembershipStatus::Unchecked => (Some(Box::new(group)), Vec::new()),
             MembershipStatus::ConfirmedByVoters
@@ -108,14 +109,14 @@ impl MemberRole {
             state,
             applied,
             view,
-            driver: PlacementDriver::new(Arc::new(local), certainty),
+            driver: PlacementDriver::new(Arc::new(local), membership_status),
             waiting: BTreeMap::new(),
             pending: BTreeMap::new(),
             next: 0,
             // Wall clocks differ by seconds between machines, and jump on restart.
-            wall_offset: WALL_MS + cx.within(StreamId::Services(id), (0, 10_000)),
+            wall_offset: WALL_MS + cx.random_in(StreamId::Services(id), (0, 10_000)),
             deferred_group: outside,
-            once_empty: BTreeSet::new(),
+            ever_reported_empty: BTreeSet::new(),
         };
         Ok((role, groups))
     }

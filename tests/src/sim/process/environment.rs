@@ -21,13 +21,13 @@ use raft::eraftpb::MessageType;
 use super::Process;
 use super::role::SimRole;
 use crate::sim::checks::{self, data_hash};
-use crate::sim::cx::Cx;
+use crate::sim::cx::SimContext;
 use crate::sim::event_queue::MS;
 use crate::sim::messages::SimToken;
 use crate::sim::mutant::Mutant;
 use crate::sim::random::StreamId;
 
-/// The offset that the `SnapshotUntold` mutant adds to a snapshot's index.
+/// The offset that the `SnapshotIndexAheadOfData` mutant adds to a snapshot's index.
 const INDEX_SKEW: u64 = 1 << 32;
 
 /// The extra latency of an fsync on a throttled disk.
@@ -38,7 +38,7 @@ pub(super) struct SimEnvironment<'a> {
     pub(super) process: &'a mut Process,
     /// The worker's number.
     pub(super) worker: usize,
-    pub(super) cx: &'a mut Cx,
+    pub(super) cx: &'a mut SimContext,
 }
 
 impl Environment<SimToken> for SimEnvironment<'_> {
@@ -53,10 +53,10 @@ impl Environment<SimToken> for SimEnvironment<'_> {
     }
 
     fn send(&mut self, mut messages: Vec<OutgoingMessage>) {
-        if self.cx.is(Mutant::DemotedLeaderStays) {
+        if self.cx.has_mutant(Mutant::DemotedLeaderKeepsLeading) {
             messages.retain(|message| !self.is_transfer_from_learner(&message.envelope));
         }
-        if self.cx.is(Mutant::LeaseThroughTransfer) {
+        if self.cx.has_mutant(Mutant::LeaseThroughTransfer) {
             self.keep_leases(&messages);
         }
         self.process.send(messages, self.cx);
@@ -88,7 +88,7 @@ impl Environment<SimToken> for SimEnvironment<'_> {
     }
 
     fn unknown_peer(&mut self, unknown: UnknownPeer) -> Option<OutgoingMessage> {
-        if self.cx.is(Mutant::StrangersIgnored) {
+        if self.cx.has_mutant(Mutant::UnknownPeerMessagesIgnored) {
             return None;
         }
         self.process.with_store(self.cx, |store, host| store.on_unknown_peer(unknown, host))?
@@ -106,7 +106,7 @@ impl Environment<SimToken> for SimEnvironment<'_> {
         if self.process.worker_of(group) == self.worker {
             return Some(event);
         }
-        self.process.mail(event, self.cx);
+        self.process.post_event(event, self.cx);
         None
     }
 
@@ -116,7 +116,9 @@ impl Environment<SimToken> for SimEnvironment<'_> {
     }
 
     fn snapshot_taken(&mut self, ticket: SendTicket, mut source: Option<SnapshotSource>) {
-        if let Some(source) = source.as_mut().filter(|_| self.cx.is(Mutant::SnapshotUntold)) {
+        if let Some(source) =
+            source.as_mut().filter(|_| self.cx.has_mutant(Mutant::SnapshotIndexAheadOfData))
+        {
             source.index.0 -= INDEX_SKEW;
         }
         self.process.running().sending.queue.snapshot_taken(ticket, source);
@@ -128,14 +130,14 @@ impl Environment<SimToken> for SimEnvironment<'_> {
         self.process.disk.write(batch)?;
         if sync {
             let disk = StreamId::Disk(self.process.id);
-            let mut takes = self.cx.within(disk, self.cx.settings.sync);
-            if self.cx.net.faulty && self.cx.chance(disk, self.cx.settings.stall) {
-                takes += self.cx.within(disk, (100 * MS, 2_000 * MS));
+            let mut duration = self.cx.random_in(disk, self.cx.settings.sync);
+            if self.cx.net.faulty && self.cx.random_bool(disk, self.cx.settings.stall) {
+                duration += self.cx.random_in(disk, (100 * MS, 2_000 * MS));
             }
             if self.cx.now() < self.process.throttled_until {
-                takes += THROTTLED_SYNC;
+                duration += THROTTLED_SYNC;
             }
-            let at = self.cx.now().max(self.process.hangs_until) + takes;
+            let at = self.cx.now().max(self.process.hangs_until) + duration;
             self.process.running().threads[self.worker].synced_at = Some(at);
         }
         Ok(())
@@ -170,7 +172,7 @@ impl StateMachine for SimEnvironment<'_> {
         for change in &outcome.reconfigured {
             self.cx.note(format_args!("{node} {}: {:?}", change.group, change.members));
         }
-        if self.cx.is(Mutant::ConfigurationUntold) {
+        if self.cx.has_mutant(Mutant::ConfChangeNotPassedToRaft) {
             outcome.reconfigured.clear();
         }
         outcome.merged = self.gone(outcome.merged);
@@ -180,11 +182,13 @@ impl StateMachine for SimEnvironment<'_> {
     fn snapshot(&mut self, group: RegionId) -> Result<Option<SnapshotSource>, EngineError> {
         let mut source = self.process.with_role(self.cx, |role, _| role.snapshot(group))?;
         if let Some(source) = &mut source {
-            if self.cx.is(Mutant::SnapshotUntold) {
+            if self.cx.has_mutant(Mutant::SnapshotIndexAheadOfData) {
                 source.index.0 += INDEX_SKEW;
             }
-            for member in
-                source.members.iter_mut().filter(|_| self.cx.is(Mutant::SnapshotWithoutJoint))
+            for member in source
+                .members
+                .iter_mut()
+                .filter(|_| self.cx.has_mutant(Mutant::SnapshotOmitsOutgoingVoters))
             {
                 member.role = match member.role {
                     Role::Voter | Role::IncomingVoter => Role::Voter,
@@ -200,7 +204,7 @@ impl StateMachine for SimEnvironment<'_> {
         let (node, disk) = (self.process.id, self.process.disk.clone());
         let before = disk.unsynced();
         if self.cx.net.faulty
-            && self.cx.chance(StreamId::Disk(node), self.cx.settings.sync_failure * 20.0)
+            && self.cx.random_bool(StreamId::Disk(node), self.cx.settings.sync_failure * 20.0)
         {
             self.cx.note(format_args!("{node} cannot sync"));
             disk.fail_next_sync();
@@ -212,7 +216,7 @@ impl StateMachine for SimEnvironment<'_> {
         self.cx.note(format_args!("{node} installed {group} at {index} after {before}"));
         let known = self.cx.checks.snapshot(&id);
         let range = known.map(|snapshot| snapshot.range.clone()).unwrap_or_default();
-        if let Some(hash) = checks::unless_damaged(data_hash(&disk, &range))? {
+        if let Some(hash) = checks::ignore_damage(data_hash(&disk, &range))? {
             let found = checks::SnapshotContent { group, index: index.0, range, hash };
             self.cx.checks.installed(node, &id, &found);
         }
@@ -247,7 +251,7 @@ impl SimEnvironment<'_> {
             let node = self.process.id;
             self.cx.note(format_args!("{node} has no {peer} of {group} any more"));
         }
-        if self.cx.is(Mutant::SourceStaysHosted) { Vec::new() } else { merged }
+        if self.cx.has_mutant(Mutant::MergeSourceKeepsRunning) { Vec::new() } else { merged }
     }
 
     /// Returns whether the message is a leader transfer from a leader that was demoted to learner.
@@ -274,13 +278,13 @@ impl SimEnvironment<'_> {
 }
 
 impl Process {
-    fn send(&mut self, messages: Vec<OutgoingMessage>, cx: &mut Cx) {
+    fn send(&mut self, messages: Vec<OutgoingMessage>, cx: &mut SimContext) {
         let mut frames: Vec<((NodeId, Plane), Vec<Envelope>)> = Vec::new();
         for message in messages {
             let e = &message.envelope;
             cx.checks.record_acknowledgement(self.id, e);
             let promise = (self.local(cx), cx.settings.raft.vote_promise_ms);
-            cx.checks.check_vote_promise((self.id, self.life), e, promise);
+            cx.checks.check_vote_promise((self.id, self.run_number), e, promise);
             cx.note(format_args!(
                 "{}→{} r{} kind {} t{} i{} c{} n{} {}",
                 self.id,
@@ -294,7 +298,7 @@ impl Process {
                 e.reject
             ));
             if e.kind == MessageType::MsgRequestPreVote as u32 {
-                cx.campaigns.begun(RegionId(e.group), self.id, cx.now());
+                cx.campaigns.record(RegionId(e.group), self.id, cx.now());
             }
             if e.kind == MessageType::MsgTimeoutNow as u32 {
                 cx.last_transfers.insert(RegionId(e.group), cx.now());
@@ -305,9 +309,9 @@ impl Process {
                 None => frames.push((key, vec![message.envelope])),
             }
         }
-        frames.retain(|((to, _), _)| self.reaches(*to));
+        frames.retain(|((to, _), _)| self.knows_address_of(*to));
         for ((to, plane), envelopes) in frames {
-            cx.send_frame((self.id, self.life), to, plane, envelopes);
+            cx.send_frame((self.id, self.run_number), to, plane, envelopes);
         }
     }
 }

@@ -32,12 +32,12 @@ use quorate_store::core::agent::admit_snapshot;
 use raft::eraftpb::MessageType;
 
 use self::monitor::SimMonitor;
-use self::receiving::Receiving;
+use self::receiving::IncomingSnapshots;
 use self::role::{Host, SimRole};
-use self::sending::Sending;
+use self::sending::OutgoingSnapshots;
 use self::thread::Thread;
 use crate::sim::clock::SimClock;
-use crate::sim::cx::Cx;
+use crate::sim::cx::SimContext;
 use crate::sim::event_queue::MS;
 use crate::sim::messages::{Body, SimEvent, SimToken};
 use crate::sim::mutant::Mutant;
@@ -56,7 +56,7 @@ pub(crate) struct Process {
     pub(crate) clock: SimClock,
     pub(crate) disk: MemoryEngine,
     /// The incarnation: the number of starts so far.
-    pub(crate) life: u64,
+    pub(crate) run_number: u64,
     /// The process is paused until this time.
     pub(crate) paused_until: u64,
     /// No Raft log fsync completes before this time.
@@ -72,16 +72,16 @@ pub(crate) struct Process {
 pub(crate) struct RunningProcess {
     threads: Vec<Thread>,
     pub(crate) role: SimRole,
-    pub(crate) sending: Sending,
-    pub(crate) receiving: Receiving,
+    pub(crate) sending: OutgoingSnapshots,
+    pub(crate) receiving: IncomingSnapshots,
     /// Tracks the liveness heartbeats that cover quiescent groups.
     liveness: StoreLiveness,
     quiescent: Arc<QuiescentGroups>,
     monitor: SimMonitor,
 }
 
-fn incarnation(node: NodeId, life: u64) -> u64 {
-    (node.0 << 32) | life
+fn incarnation(node: NodeId, run_number: u64) -> u64 {
+    (node.0 << 32) | run_number
 }
 
 impl Process {
@@ -91,7 +91,7 @@ impl Process {
             id,
             clock,
             disk,
-            life: 0,
+            run_number: 0,
             paused_until: 0,
             hangs_until: 0,
             throttled_until: 0,
@@ -100,25 +100,25 @@ impl Process {
         }
     }
 
-    pub(crate) fn local(&self, cx: &Cx) -> Instant {
+    pub(crate) fn local(&self, cx: &SimContext) -> Instant {
         self.clock.read(cx.now())
     }
 
     /// Starts the process from its disk.
-    pub(crate) fn start(&mut self, cx: &mut Cx) -> Result<(), EngineError> {
-        self.life += 1;
-        let (node, life) = (self.id, self.life);
-        let incarnation = incarnation(node, life);
+    pub(crate) fn start(&mut self, cx: &mut SimContext) -> Result<(), EngineError> {
+        self.run_number += 1;
+        let (node, run_number) = (self.id, self.run_number);
+        let incarnation = incarnation(node, run_number);
         let mut now = self.local(cx);
-        if cx.is(Mutant::ForgottenPromise) {
+        if cx.has_mutant(Mutant::VotesRightAfterRestart) {
             now = Instant(now.0.saturating_sub(10_000 * MS).max(1));
         }
-        let (role, groups) = SimRole::start(node, life, incarnation, &self.disk, cx)?;
+        let (role, groups) = SimRole::start(node, run_number, incarnation, &self.disk, cx)?;
         let engine: Arc<dyn Engine> = Arc::new(self.disk.clone());
         let tick = Duration::from_millis(cx.settings.raft.tick_ms);
         let quiescent = Arc::new(QuiescentGroups::default());
         let mut options = cx.settings.raft.clone();
-        if cx.is(Mutant::LeaseOutlivesPromise) {
+        if cx.has_mutant(Mutant::LeaseOutlivesPromise) {
             options.lease_ms = options.vote_promise_ms * 3 / 2;
         }
         let support = Arc::new(StoreSupport::new(incarnation, options.lease_timing()));
@@ -136,15 +136,15 @@ impl Process {
             threads
                 .push(Thread::new(Worker::new(multi_raft, tick, limits, self.local(cx)), cx.now()));
         }
-        let delay = cx.within(StreamId::Process(node), (0, HEARTBEAT_INTERVAL));
-        cx.after(delay, SimEvent::Beat { node, life });
-        cx.after(delay, SimEvent::Tick { node, life });
+        let delay = cx.random_in(StreamId::Process(node), (0, HEARTBEAT_INTERVAL));
+        cx.after(delay, SimEvent::SendHeartbeats { node, run_number });
+        cx.after(delay, SimEvent::Tick { node, run_number });
         let mut snapshots = cx.settings.snapshots;
         if role.member().is_some() {
             snapshots.rate *= 100;
         }
-        let sending = Sending::new(&snapshots, incarnation);
-        let receiving = Receiving::new(&snapshots, &self.disk, self.local(cx))?;
+        let sending = OutgoingSnapshots::new(&snapshots, incarnation);
+        let receiving = IncomingSnapshots::new(&snapshots, &self.disk, self.local(cx))?;
         let liveness = StoreLiveness::new(node, incarnation, support);
         let monitor = SimMonitor::new();
         self.up = Some(RunningProcess {
@@ -161,22 +161,22 @@ impl Process {
             self.wake(worker, cx);
         }
         for group in groups {
-            self.mail(multi_raft::RaftEvent::Create(Box::new(group)), cx);
+            self.post_event(multi_raft::RaftEvent::Create(Box::new(group)), cx);
         }
         Ok(())
     }
 
     /// Crashes the process. Only some of its unsynced writes survive.
-    pub(crate) fn crash(&mut self, cx: &mut Cx) {
+    pub(crate) fn crash(&mut self, cx: &mut SimContext) {
         self.up = None;
         self.paused_until = 0;
         let mut kept = (0, 0);
         self.disk = self.disk.crash(|unsynced| {
-            let survives = cx.within(StreamId::Disk(self.id), (0, unsynced as u64));
+            let survives = cx.random_in(StreamId::Disk(self.id), (0, unsynced as u64));
             kept = (survives, unsynced as u64);
             survives as usize
         });
-        if cx.is(Mutant::AppliedWithoutData) {
+        if cx.has_mutant(Mutant::AppliedWithoutData) {
             role::lose_data(self.id, &self.disk, cx);
         }
         cx.checks.check_after_power_loss(self.id, &self.disk);
@@ -186,9 +186,9 @@ impl Process {
         ));
     }
 
-    /// Returns whether incarnation `life` is running.
-    pub(crate) fn is_running_as(&self, life: u64) -> bool {
-        self.up.is_some() && self.life == life
+    /// Returns whether incarnation `run_number` is running.
+    pub(crate) fn is_running_as(&self, run_number: u64) -> bool {
+        self.up.is_some() && self.run_number == run_number
     }
 
     /// Returns the store role, if this is a running store.
@@ -202,7 +202,7 @@ impl Process {
     }
 
     /// Returns false if this is a store that does not know the address of `node`.
-    fn reaches(&self, node: NodeId) -> bool {
+    fn knows_address_of(&self, node: NodeId) -> bool {
         self.store().is_none_or(|store| store.known.address(node).is_some())
     }
 
@@ -220,7 +220,11 @@ impl Process {
     }
 
     /// Posts an event to the worker that owns its group.
-    pub(crate) fn mail(&mut self, event: multi_raft::RaftEvent<SimToken>, cx: &mut Cx) {
+    pub(crate) fn post_event(
+        &mut self,
+        event: multi_raft::RaftEvent<SimToken>,
+        cx: &mut SimContext,
+    ) {
         use multi_raft::RaftEvent as E;
         let group = match &event {
             E::Message { envelope, .. } => RegionId(envelope.group),
@@ -246,35 +250,43 @@ impl Process {
     }
 
     /// Posts an event to every worker.
-    fn mail_all(&mut self, event: impl Fn() -> multi_raft::RaftEvent<SimToken>, cx: &mut Cx) {
+    fn post_to_all(
+        &mut self,
+        event: impl Fn() -> multi_raft::RaftEvent<SimToken>,
+        cx: &mut SimContext,
+    ) {
         for worker in 0..self.running().threads.len() {
             self.post(worker, WorkerMsg::Event(event()), cx);
         }
     }
 
-    pub(crate) fn on_heartbeat(&mut self, from: NodeId, beat: &Beat, cx: &mut Cx) {
-        let incarnation = match cx.is(Mutant::RestartUnnoticed) {
+    pub(crate) fn on_heartbeat(&mut self, from: NodeId, beat: &Beat, cx: &mut SimContext) {
+        let incarnation = match cx.has_mutant(Mutant::RestartUnnoticed) {
             true => incarnation(from, 1),
             false => beat.incarnation,
         };
         let now = self.local(cx);
         let up = self.running();
-        up.monitor.full.update(from, beat.disk_full && !cx.is(Mutant::FullDiskUnheard), now);
+        up.monitor.full.update(
+            from,
+            beat.disk_full && !cx.has_mutant(Mutant::FullFollowerDiskIgnored),
+            now,
+        );
         up.monitor.pressures.record(from, Pressure::reported_by(beat), now);
-        if !cx.is(Mutant::HostedUntold) && incarnation == beat.incarnation {
+        if !cx.has_mutant(Mutant::FollowerReplicasNotReported) && incarnation == beat.incarnation {
             up.liveness.received(from, beat, now, &up.quiescent);
         }
-        self.mail_all(|| multi_raft::RaftEvent::LivenessHeartbeat { from, incarnation }, cx);
+        self.post_to_all(|| multi_raft::RaftEvent::LivenessHeartbeat { from, incarnation }, cx);
     }
 
-    pub(crate) fn unreachable(&mut self, node: NodeId, cx: &mut Cx) {
-        self.mail_all(|| multi_raft::RaftEvent::Unreachable { node }, cx);
+    pub(crate) fn unreachable(&mut self, node: NodeId, cx: &mut SimContext) {
+        self.post_to_all(|| multi_raft::RaftEvent::Unreachable { node }, cx);
     }
 
     /// Runs the services' periodic work.
-    pub(crate) fn tick(&mut self, cx: &mut Cx) {
-        let (node, life) = (self.id, self.life);
-        cx.after(self.clock.to_virtual(TICK_INTERVAL), SimEvent::Tick { node, life });
+    pub(crate) fn tick(&mut self, cx: &mut SimContext) {
+        let (node, run_number) = (self.id, self.run_number);
+        cx.after(self.clock.to_virtual(TICK_INTERVAL), SimEvent::Tick { node, run_number });
         self.sample_disk(cx);
         self.with_role(cx, |role, host| match role {
             SimRole::Store(store) => store.tick(host),
@@ -283,16 +295,18 @@ impl Process {
     }
 
     /// Handles an incoming frame of Raft messages.
-    pub(crate) fn frame(&mut self, from: NodeId, envelopes: Vec<Envelope>, cx: &mut Cx) {
+    pub(crate) fn frame(&mut self, from: NodeId, envelopes: Vec<Envelope>, cx: &mut SimContext) {
         for mut envelope in envelopes {
-            if cx.is(Mutant::FreshBeforeApplied) {
+            if cx.has_mutant(Mutant::ClosedTimestampBeforeApplied) {
                 envelope.fresh_commit = 0;
             }
             // A merge notification has a region. Other messages carry an epoch in this field.
-            if cx.is(Mutant::SupportEpochIgnored) && envelope.region.is_none() {
+            if cx.has_mutant(Mutant::SupportEpochIgnored) && envelope.region.is_none() {
                 envelope.merged_into = envelope.merged_into.min(1);
             }
-            if cx.is(Mutant::RestartUnnoticed) && self.is_prevote_from_quiescent_leader(&envelope) {
+            if cx.has_mutant(Mutant::RestartUnnoticed)
+                && self.is_prevote_from_quiescent_leader(&envelope)
+            {
                 continue;
             }
             let worker = self.worker_of(RegionId(envelope.group));
@@ -309,9 +323,12 @@ impl Process {
             })
     }
 
-    pub(crate) fn beat(&mut self, cx: &mut Cx) {
-        let (node, life, now, local) = (self.id, self.life, cx.now(), self.local(cx));
-        cx.after(self.clock.to_virtual(HEARTBEAT_INTERVAL), SimEvent::Beat { node, life });
+    pub(crate) fn send_heartbeats(&mut self, cx: &mut SimContext) {
+        let (node, run_number, now, local) = (self.id, self.run_number, cx.now(), self.local(cx));
+        cx.after(
+            self.clock.to_virtual(HEARTBEAT_INTERVAL),
+            SimEvent::SendHeartbeats { node, run_number },
+        );
         let time_ms = self.placement_ms(local, cx);
         let up = self.running();
         if up
@@ -330,11 +347,11 @@ impl Process {
         let pressure = up.monitor.pressures.last(node);
         for (to, mut beat) in up.liveness.heartbeats(&to, time_ms, local, &up.quiescent) {
             pressure.attach(&mut beat);
-            if cx.is(Mutant::SupportEpochIgnored) {
+            if cx.has_mutant(Mutant::SupportEpochIgnored) {
                 let epochs = beat.vouches.iter_mut().filter(|vouch| vouch.node == EPOCH_ENTRY);
                 epochs.for_each(|epoch| epoch.time_ms = 1);
             }
-            if self.reaches(to) {
+            if self.knows_address_of(to) {
                 cx.send(
                     node,
                     to,
@@ -346,7 +363,7 @@ impl Process {
     }
 
     /// Returns the store's estimate of placement's clock, used for closed timestamps.
-    fn placement_ms(&self, now: Instant, cx: &Cx) -> u64 {
+    fn placement_ms(&self, now: Instant, cx: &SimContext) -> u64 {
         let time_ms = self.store().map_or(0, |store| store.time_ms(now));
         cx.checks.clock.read(time_ms, cx.now());
         time_ms
@@ -355,15 +372,15 @@ impl Process {
     /// Runs `act` on the process's services, then posts the Raft events that it produced.
     pub(crate) fn with_role<R>(
         &mut self,
-        cx: &mut Cx,
+        cx: &mut SimContext,
         act: impl FnOnce(&mut SimRole, &mut Host<'_>) -> R,
     ) -> R {
         let now = self.local(cx);
-        let (node, life) = (self.id, self.life);
+        let (node, run_number) = (self.id, self.run_number);
         let up = self.up.as_mut().expect("only a running process is stepped");
         let (disk, monitor, liveness) = (&self.disk, &up.monitor, &up.liveness);
         let mut host =
-            Host { node, life, now, cx, disk, monitor, liveness, mail: Vec::new(), pause: 0 };
+            Host { node, run_number, now, cx, disk, monitor, liveness, mail: Vec::new(), pause: 0 };
         let result = act(&mut up.role, &mut host);
         let (mail, pause) = (host.mail, host.pause);
         if pause > 0 {
@@ -371,7 +388,7 @@ impl Process {
             self.paused_until = self.paused_until.max(cx.now() + pause);
         }
         for event in mail {
-            self.mail(event, cx);
+            self.post_event(event, cx);
         }
         result
     }
@@ -379,7 +396,7 @@ impl Process {
     /// Like [`Process::with_role`] for a store. Does nothing on a placement member.
     pub(crate) fn with_store<R>(
         &mut self,
-        cx: &mut Cx,
+        cx: &mut SimContext,
         act: impl FnOnce(&mut StoreRole, &mut Host<'_>) -> R,
     ) -> Option<R> {
         self.with_role(cx, |role, host| match role {

@@ -9,7 +9,7 @@ use quorate_engine::Space;
 use quorate_proto::NodeId;
 
 use super::Process;
-use crate::sim::cx::Cx;
+use crate::sim::cx::SimContext;
 use crate::sim::event_queue::MS;
 
 const CAPACITY: u64 = 1 << 30;
@@ -47,7 +47,7 @@ impl SimMonitor {
 impl Process {
     /// Samples the disk state if a sample is due. A full disk still has reserved space, so writes
     /// do not fail.
-    pub(super) fn sample_disk(&mut self, cx: &Cx) {
+    pub(super) fn sample_disk(&mut self, cx: &SimContext) {
         let (node, now) = (self.id, self.local(cx));
         let available = if cx.now() < self.full_until { RESERVE / 2 } else { CAPACITY / 2 };
         let up = self.running();
@@ -72,7 +72,7 @@ impl Process {
 
 /// Returns a node's write pressure. The in-memory engine has no compactions, so the pressure
 /// follows a schedule: every fourth node is stalled for the whole fault phase, and the others vary.
-fn pressure(node: NodeId, cx: &Cx) -> Pressure {
+fn pressure(node: NodeId, cx: &SimContext) -> Pressure {
     const CYCLE: [u64; 5] = [0, 60, 150, 0, 120];
     if !(cx.settings.write_pressure && cx.net.faulty) {
         return Pressure::NONE;

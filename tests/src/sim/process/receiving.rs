@@ -16,7 +16,7 @@ use quorate_proto::wire::peer::{Envelope, SnapshotAnswer, SnapshotChunk, Snapsho
 use super::Process;
 use super::snapshot_stream::ReorderBuffer;
 use super::stage_mutant::EarlyCheckpointStage;
-use crate::sim::cx::Cx;
+use crate::sim::cx::SimContext;
 use crate::sim::event_queue::MS;
 use crate::sim::messages::{SimEvent, SnapshotCall, SnapshotMessage, SnapshotPacket, SnapshotStep};
 use crate::sim::mutant::Mutant;
@@ -31,7 +31,7 @@ const WRITE_DELAY: (u64, u64) = (0, 3 * MS);
 const DOWN: (u64, u64) = (5 * MS, 800 * MS);
 
 /// The incoming snapshot transfers of a process.
-pub(crate) struct Receiving {
+pub(crate) struct IncomingSnapshots {
     registry: ReceiveRegistry,
     limiter: ByteLimiter,
     calls: BTreeMap<SnapshotCall, SnapshotReceiving>,
@@ -50,7 +50,7 @@ struct SnapshotReceiving {
     chunks: VecDeque<SnapshotChunk>,
 }
 
-impl Receiving {
+impl IncomingSnapshots {
     /// Restores the partial transfers that earlier incarnations left on disk.
     pub(super) fn new(
         settings: &SnapshotSettings,
@@ -78,11 +78,11 @@ impl Receiving {
     }
 
     /// Returns the open streams that have staged at least one chunk.
-    pub(crate) fn begun(&self) -> impl Iterator<Item = SnapshotCall> {
-        let begun = |(_, incoming): &(&SnapshotCall, &SnapshotReceiving)| {
+    pub(crate) fn started_streams(&self) -> impl Iterator<Item = SnapshotCall> {
+        let has_started = |(_, incoming): &(&SnapshotCall, &SnapshotReceiving)| {
             incoming.staging.position().next > 0
         };
-        self.calls.iter().filter(begun).map(|(call, _)| *call)
+        self.calls.iter().filter(has_started).map(|(call, _)| *call)
     }
 }
 
@@ -93,7 +93,7 @@ impl Process {
         from: NodeId,
         call: SnapshotCall,
         header: SnapshotHeader,
-        cx: &mut Cx,
+        cx: &mut SimContext,
     ) -> Result<(), EngineError> {
         let up = self.running();
         let has_space = up
@@ -112,7 +112,13 @@ impl Process {
         Ok(())
     }
 
-    fn reply(&self, call: SnapshotCall, number: u64, response: SnapshotAnswer, cx: &mut Cx) {
+    fn reply(
+        &self,
+        call: SnapshotCall,
+        number: u64,
+        response: SnapshotAnswer,
+        cx: &mut SimContext,
+    ) {
         cx.send_snapshot_packet(
             self.id,
             call.from,
@@ -125,7 +131,7 @@ impl Process {
         call: SnapshotCall,
         arrival: TransferRequest,
         message: Envelope,
-        cx: &mut Cx,
+        cx: &mut SimContext,
     ) -> Result<(), EngineError> {
         let now = self.local(cx);
         let response = match self.running().receiving.registry.admit(arrival.clone(), now) {
@@ -158,13 +164,13 @@ impl Process {
         arrival: TransferRequest,
         expected: TransferPosition,
         message: Envelope,
-        cx: &mut Cx,
+        cx: &mut SimContext,
     ) -> Result<u64, EngineError> {
         let (id, now) = (arrival.id.clone(), self.local(cx));
         let bytes = cx.settings.snapshots.checkpoint_bytes;
         let mut staging = ChunkWriter::open(&self.disk, arrival.clone(), expected, bytes)?;
         let at = staging.position();
-        if cx.is(Mutant::NotedBeforeStaged) {
+        if cx.has_mutant(Mutant::CheckpointBeforeChunkSync) {
             let stage = match self.disk.resume_stage(&id)? {
                 Some((stage, _)) => stage,
                 None => self.disk.stage(&id)?,
@@ -189,7 +195,12 @@ impl Process {
     }
 
     /// Queues a received chunk, to be written when the rate limit allows.
-    pub(super) fn on_chunk(&mut self, call: SnapshotCall, chunk: SnapshotChunk, cx: &mut Cx) {
+    pub(super) fn on_chunk(
+        &mut self,
+        call: SnapshotCall,
+        chunk: SnapshotChunk,
+        cx: &mut SimContext,
+    ) {
         let Some(incoming) = self.running().receiving.calls.get_mut(&call) else { return };
         incoming.chunks.push_back(chunk);
         if incoming.chunks.len() == 1 {
@@ -197,30 +208,35 @@ impl Process {
         }
     }
 
-    fn schedule_write(&mut self, call: SnapshotCall, cx: &mut Cx) {
+    fn schedule_write(&mut self, call: SnapshotCall, cx: &mut SimContext) {
         let now = self.local(cx);
         let receiving = &mut self.running().receiving;
         let incoming = receiving.calls.get(&call);
         let Some(chunk) = incoming.and_then(|incoming| incoming.chunks.front()) else { return };
         let wait = receiving.limiter.take(chunk.data.len() as u64, now);
-        let takes = cx.within(StreamId::Transfers(self.id), WRITE_DELAY);
-        self.schedule_step(wait, takes, SnapshotStep::Write(call), cx);
+        let duration = cx.random_in(StreamId::Transfers(self.id), WRITE_DELAY);
+        self.schedule_step(wait, duration, SnapshotStep::Write(call), cx);
     }
 
     /// Writes the next queued chunk.
-    pub(super) fn write(&mut self, call: SnapshotCall, cx: &mut Cx) -> Result<(), EngineError> {
+    pub(super) fn write(
+        &mut self,
+        call: SnapshotCall,
+        cx: &mut SimContext,
+    ) -> Result<(), EngineError> {
         let (node, now) = (self.id, self.local(cx));
         let receiving = &mut self.running().receiving;
         let Some(incoming) = receiving.calls.get_mut(&call) else { return Ok(()) };
         let Some(chunk) = incoming.chunks.pop_front() else { return Ok(()) };
         let taken = match incoming.staging.take(chunk) {
             Ok(taken) => taken,
-            Err(ended) => return self.conclude(call, Err(ended), cx),
+            Err(ended) => return self.finish(call, Err(ended), cx),
         };
         cx.checks.transfers.chunks += 1;
         receiving.registry.record_progress(&incoming.arrival.id, incoming.staging.position(), now);
-        if cx.net.faulty && cx.chance(StreamId::Transfers(node), cx.settings.snapshots.deaths) {
-            let down = cx.within(StreamId::Transfers(node), DOWN);
+        if cx.net.faulty && cx.random_bool(StreamId::Transfers(node), cx.settings.snapshots.crashes)
+        {
+            let down = cx.random_in(StreamId::Transfers(node), DOWN);
             cx.after(0, SimEvent::Fault(Fault::Kill { node, down }));
         }
         match taken {
@@ -228,7 +244,7 @@ impl Process {
                 self.schedule_write(call, cx);
                 Ok(())
             }
-            ChunkOutcome::Last => self.conclude(call, Ok(()), cx),
+            ChunkOutcome::Last => self.finish(call, Ok(()), cx),
         }
     }
 
@@ -237,28 +253,28 @@ impl Process {
         &mut self,
         call: SnapshotCall,
         reason: &str,
-        cx: &mut Cx,
+        cx: &mut SimContext,
     ) -> Result<(), EngineError> {
         self.running().receiving.waiting.retain(|(waiting, ..)| *waiting != call);
-        self.conclude(call, Err(ReceiveOutcome::Interrupted(reason.to_owned())), cx)
+        self.finish(call, Err(ReceiveOutcome::Interrupted(reason.to_owned())), cx)
     }
 
     /// Cancels the open stream of transfer `id` after a short delay.
-    fn cancel(&mut self, id: &str, cx: &mut Cx) {
+    fn cancel(&mut self, id: &str, cx: &mut SimContext) {
         let its = |(call, incoming): (&SnapshotCall, &SnapshotReceiving)| {
             (incoming.arrival.id == id).then_some(*call)
         };
         if let Some(call) = self.running().receiving.calls.iter().find_map(its) {
-            let takes = cx.within(StreamId::Transfers(self.id), WRITE_DELAY);
-            self.schedule_step(Duration::ZERO, takes, SnapshotStep::Cancel(call), cx);
+            let duration = cx.random_in(StreamId::Transfers(self.id), WRITE_DELAY);
+            self.schedule_step(Duration::ZERO, duration, SnapshotStep::Cancel(call), cx);
         }
     }
 
-    fn conclude(
+    fn finish(
         &mut self,
         call: SnapshotCall,
         taken: Result<(), ReceiveOutcome>,
-        cx: &mut Cx,
+        cx: &mut SimContext,
     ) -> Result<(), EngineError> {
         let (node, now, disk) = (self.id, self.local(cx), self.disk.clone());
         let receiving = &mut self.running().receiving;
@@ -299,7 +315,7 @@ impl Process {
     }
 
     /// Removes expired partial snapshots.
-    pub(crate) fn expire(&mut self, cx: &mut Cx) -> Result<(), EngineError> {
+    pub(crate) fn expire(&mut self, cx: &mut SimContext) -> Result<(), EngineError> {
         let now = self.local(cx);
         for id in self.running().receiving.registry.expire(now) {
             cx.checks.transfers.abandoned += 1;

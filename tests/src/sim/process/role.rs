@@ -12,7 +12,7 @@ use quorate_engine::{EngineError, MemoryEngine};
 use quorate_proto::{NodeId, RegionId};
 
 use super::monitor::SimMonitor;
-use crate::sim::cx::Cx;
+use crate::sim::cx::SimContext;
 use crate::sim::messages::{SimEvent, SimToken};
 use crate::sim::placement::{GROUP, MemberRole};
 use crate::sim::random::StreamId;
@@ -21,10 +21,10 @@ use crate::sim::store::StoreRole;
 /// The services' interface to their process and to the simulator.
 pub(crate) struct Host<'a> {
     pub(crate) node: NodeId,
-    pub(crate) life: u64,
+    pub(crate) run_number: u64,
     /// The current time on the process's own clock.
     pub(crate) now: Instant,
-    pub(crate) cx: &'a mut Cx,
+    pub(crate) cx: &'a mut SimContext,
     pub(crate) disk: &'a MemoryEngine,
     pub(crate) monitor: &'a SimMonitor,
     pub(crate) liveness: &'a StoreLiveness,
@@ -53,8 +53,8 @@ impl Host<'_> {
 
     /// Schedules a service job after `after` nanoseconds.
     pub(crate) fn job(&mut self, after: u64, job: u64) {
-        let (node, life) = (self.node, self.life);
-        self.cx.after(after, SimEvent::Job { node, life, job });
+        let (node, run_number) = (self.node, self.run_number);
+        self.cx.after(after, SimEvent::Job { node, run_number, job });
     }
 }
 
@@ -68,13 +68,13 @@ impl SimRole {
     /// Recovers the role from disk, and returns it with the Raft groups to host.
     pub(crate) fn start(
         node: NodeId,
-        life: u64,
+        run_number: u64,
         incarnation: u64,
         disk: &MemoryEngine,
-        cx: &mut Cx,
+        cx: &mut SimContext,
     ) -> Result<(Self, Vec<NewGroup>), EngineError> {
         if cx.is_member(node) {
-            let (member, groups) = MemberRole::start(node, life, disk, cx)?;
+            let (member, groups) = MemberRole::start(node, run_number, disk, cx)?;
             return Ok((SimRole::Member(Box::new(member)), groups));
         }
         let (store, groups) = StoreRole::start(node, incarnation, disk, cx)?;
@@ -115,7 +115,7 @@ impl SimRole {
 }
 
 /// For a mutant: silently deletes a random raw key.
-pub(crate) fn lose_data(node: NodeId, disk: &MemoryEngine, cx: &mut Cx) {
+pub(crate) fn lose_data(node: NodeId, disk: &MemoryEngine, cx: &mut SimContext) {
     use quorate_engine::{Cf, Direction, Engine, Reader, WriteBatch};
     let mut keys = Vec::new();
     let visit = &mut |key: &[u8], _: &[u8]| {
@@ -124,7 +124,7 @@ pub(crate) fn lose_data(node: NodeId, disk: &MemoryEngine, cx: &mut Cx) {
     };
     let scanned = disk.scan(Cf::Data, b"", b"", Direction::Forward, visit);
     if scanned.is_ok() && !keys.is_empty() {
-        let at = cx.one_of(StreamId::Disk(node), keys.len());
+        let at = cx.random_index(StreamId::Disk(node), keys.len());
         let mut batch = WriteBatch::new();
         batch.delete(Cf::Data, keys[at].clone());
         let _ = disk.write_synced(batch);

@@ -17,7 +17,7 @@ use quorate_proto::{KeyRange, LogIndex, NodeId};
 use super::Process;
 use super::snapshot_stream::ReorderBuffer;
 use crate::sim::checks::{self, data_hash};
-use crate::sim::cx::Cx;
+use crate::sim::cx::SimContext;
 use crate::sim::event_queue::MS;
 use crate::sim::messages::{SimToken, SnapshotCall, SnapshotMessage, SnapshotPacket, SnapshotStep};
 use crate::sim::mutant::Mutant;
@@ -30,12 +30,12 @@ const READ_DELAY: (u64, u64) = (0, 2 * MS);
 const LONG_LOG: u64 = 1 << 20;
 
 /// The outgoing snapshot transfers of a process.
-pub(crate) struct Sending {
+pub(crate) struct OutgoingSnapshots {
     pub(super) queue: SendQueue,
     limiter: ByteLimiter,
     calls: BTreeMap<SnapshotCall, SnapshotSending>,
     /// Number of streams opened so far.
-    called: u64,
+    streams_opened: u64,
     /// The time of the next queue poll.
     due: Option<u64>,
 }
@@ -51,7 +51,7 @@ struct SnapshotSending {
     next: Option<u64>,
 }
 
-impl Sending {
+impl OutgoingSnapshots {
     pub(super) fn new(settings: &SnapshotSettings, incarnation: u64) -> Self {
         Self {
             queue: SendQueue::new(
@@ -61,7 +61,7 @@ impl Sending {
             ),
             limiter: ByteLimiter::new(settings.rate),
             calls: BTreeMap::new(),
-            called: 0,
+            streams_opened: 0,
             due: None,
         }
     }
@@ -79,7 +79,7 @@ impl Sending {
 
 impl Process {
     /// Schedules a queue poll after `wait`, unless one is due sooner.
-    pub(super) fn schedule_dispatch(&mut self, wait: u64, cx: &mut Cx) {
+    pub(super) fn schedule_dispatch(&mut self, wait: u64, cx: &mut SimContext) {
         let at = cx.now() + wait;
         let due = &mut self.running().sending.due;
         if due.is_none_or(|due| at < due) {
@@ -89,7 +89,7 @@ impl Process {
     }
 
     /// Executes all due tasks of the queue.
-    pub(super) fn dispatch(&mut self, cx: &mut Cx) -> Result<(), EngineError> {
+    pub(super) fn dispatch(&mut self, cx: &mut SimContext) -> Result<(), EngineError> {
         let now = self.local(cx);
         self.running().sending.due = None;
         while let Some(task) = self.running().sending.queue.next(now) {
@@ -122,20 +122,20 @@ impl Process {
         ticket: SendTicket,
         request: SnapshotRequest,
         mut snapshot: Box<OutgoingSnapshot>,
-        cx: &mut Cx,
+        cx: &mut SimContext,
     ) -> Result<(), EngineError> {
         let id = snapshot.name();
-        let (from, life, to) = (self.id, self.life, request.node);
+        let (from, run_number, to) = (self.id, self.run_number, request.node);
         cx.note(format_args!("{from}→{to} snapshot {id}"));
         if cx.checks.snapshot(&id).is_none() {
             let source = &mut snapshot.source;
             let (group, index) = (request.group, source.index.0);
             let range = KeyRange { start: source.start.clone(), end: source.end.clone() };
-            if let Some(hash) = checks::unless_damaged(data_hash(&*source.reader, &range))? {
+            if let Some(hash) = checks::ignore_damage(data_hash(&*source.reader, &range))? {
                 cx.checks
                     .snapshot_taken(&id, checks::SnapshotContent { group, index, range, hash });
             }
-            if cx.is(Mutant::SnapshotWithoutAll) {
+            if cx.has_mutant(Mutant::SnapshotOmitsLastKey) {
                 let (start, end) = (source.start.clone(), source.end.clone());
                 let visit = &mut |last: &[u8], _: &[u8]| {
                     source.end = last.to_vec().into();
@@ -143,15 +143,15 @@ impl Process {
                 };
                 source.reader.scan(Cf::Data, &start, &end, Direction::Reverse, visit)?;
             }
-        } else if cx.is(Mutant::SnapshotTakenAnew)
+        } else if cx.has_mutant(Mutant::ResumeFromNewerSnapshot)
             && let Some(newer) = self.with_role(cx, |role, _| role.snapshot(request.group))?
         {
             snapshot.source.reader = newer.reader;
         }
         let header = snapshot.header(None);
         let sending = &mut self.running().sending;
-        sending.called += 1;
-        let call = SnapshotCall { from, life, number: sending.called };
+        sending.streams_opened += 1;
+        let call = SnapshotCall { from, run_number, number: sending.streams_opened };
         let outgoing = SnapshotSending {
             ticket,
             request,
@@ -165,7 +165,12 @@ impl Process {
         Ok(())
     }
 
-    fn send_on_stream(&mut self, call: SnapshotCall, message: SnapshotMessage, cx: &mut Cx) {
+    fn send_on_stream(
+        &mut self,
+        call: SnapshotCall,
+        message: SnapshotMessage,
+        cx: &mut SimContext,
+    ) {
         let from = self.id;
         let Some(outgoing) = self.running().sending.calls.get_mut(&call) else { return };
         let number = outgoing.sent_messages;
@@ -182,7 +187,7 @@ impl Process {
         &mut self,
         call: SnapshotCall,
         response: SnapshotAnswer,
-        cx: &mut Cx,
+        cx: &mut SimContext,
     ) -> Result<(), EngineError> {
         let (node, now) = (self.id, self.local(cx));
         let sending = &mut self.running().sending;
@@ -209,7 +214,7 @@ impl Process {
     }
 
     /// Reads the next chunk and schedules it for when the rate limit allows.
-    fn read_next(&mut self, call: SnapshotCall, cx: &mut Cx) -> Result<(), EngineError> {
+    fn read_next(&mut self, call: SnapshotCall, cx: &mut SimContext) -> Result<(), EngineError> {
         let now = self.local(cx);
         let sending = &mut self.running().sending;
         let Some(outgoing) = sending.calls.get_mut(&call) else { return Ok(()) };
@@ -220,7 +225,7 @@ impl Process {
             read = Some(chunk);
             false
         });
-        if checks::unless_damaged(result)?.is_none() {
+        if checks::ignore_damage(result)?.is_none() {
             cx.break_stream(call, &[outgoing.request.node]);
             self.ended(call, DeliveryOutcome::Refused("the data is damaged".to_owned()), cx);
             return Ok(());
@@ -228,8 +233,8 @@ impl Process {
         let Some(chunk) = read else { return Ok(()) };
         outgoing.next = Some(sequence + 1);
         let wait = sending.limiter.take(chunk.data.len() as u64, now);
-        let takes = cx.within(StreamId::Transfers(self.id), READ_DELAY);
-        self.schedule_step(wait, takes, SnapshotStep::SendChunk(call, Box::new(chunk)), cx);
+        let duration = cx.random_in(StreamId::Transfers(self.id), READ_DELAY);
+        self.schedule_step(wait, duration, SnapshotStep::SendChunk(call, Box::new(chunk)), cx);
         Ok(())
     }
 
@@ -238,7 +243,7 @@ impl Process {
         &mut self,
         call: SnapshotCall,
         mut chunk: SnapshotChunk,
-        cx: &mut Cx,
+        cx: &mut SimContext,
     ) -> Result<(), EngineError> {
         let (own, now) = (StreamId::Transfers(self.id), self.local(cx));
         let sending = &mut self.running().sending;
@@ -247,14 +252,14 @@ impl Process {
         self.check_log(call, cx)?;
         let last = chunk.last;
         let damage = if cx.net.faulty { cx.settings.snapshots.damage } else { 0.0 };
-        if !chunk.data.is_empty() && cx.chance(own, damage) {
+        if !chunk.data.is_empty() && cx.random_bool(own, damage) {
             cx.checks.transfers.damaged += 1;
             let mut data = chunk.data.to_vec();
-            let at = cx.one_of(own, data.len());
+            let at = cx.random_index(own, data.len());
             data[at] ^= 1;
             chunk.data = data.into();
         }
-        let breaks = cx.net.faulty && cx.chance(own, cx.settings.snapshots.breaks);
+        let breaks = cx.net.faulty && cx.random_bool(own, cx.settings.snapshots.breaks);
         if breaks && let Some(outgoing) = self.running().sending.calls.get(&call) {
             cx.break_stream(call, &[call.from, outgoing.request.node]);
         }
@@ -264,7 +269,7 @@ impl Process {
 
     /// Checks that the log after an in-flight snapshot's index is not truncated, unless that suffix
     /// alone exceeds the log limit.
-    fn check_log(&mut self, call: SnapshotCall, cx: &mut Cx) -> Result<(), EngineError> {
+    fn check_log(&mut self, call: SnapshotCall, cx: &mut SimContext) -> Result<(), EngineError> {
         let options = &cx.settings.raft;
         let Some(outgoing) = self.running().sending.calls.get(&call) else { return Ok(()) };
         let (request, index) = (outgoing.request.clone(), outgoing.snapshot.source.index);
@@ -294,7 +299,12 @@ impl Process {
     }
 
     /// Handles the end of a stream.
-    pub(super) fn ended(&mut self, call: SnapshotCall, outcome: DeliveryOutcome, cx: &mut Cx) {
+    pub(super) fn ended(
+        &mut self,
+        call: SnapshotCall,
+        outcome: DeliveryOutcome,
+        cx: &mut SimContext,
+    ) {
         let (node, now) = (self.id, self.local(cx));
         let sending = &mut self.running().sending;
         let Some(SnapshotSending { ticket, snapshot, .. }) = sending.calls.remove(&call) else {
@@ -306,7 +316,7 @@ impl Process {
     }
 
     /// Cancels a transfer that is no longer needed.
-    fn stop(&mut self, ticket: SendTicket, cx: &mut Cx) {
+    fn stop(&mut self, ticket: SendTicket, cx: &mut SimContext) {
         let mut calls = self.running().sending.calls.iter();
         let running = calls.find(|(_, outgoing)| outgoing.ticket == ticket);
         if let Some(call) = running.map(|(call, _)| *call) {

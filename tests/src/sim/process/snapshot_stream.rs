@@ -2,7 +2,7 @@
 //!
 //! A transfer is a bidirectional stream. The network drops, delays and reorders packets, but a
 //! stream delivers them in order and without gaps. A dropped packet therefore breaks the
-//! connection (`Cx::send_snapshot_packet`), which each end detects independently.
+//! connection (`SimContext::send_snapshot_packet`), which each end detects independently.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use quorate_engine::EngineError;
 use quorate_proto::NodeId;
 
 use super::Process;
-use crate::sim::cx::Cx;
+use crate::sim::cx::SimContext;
 use crate::sim::messages::{SimEvent, SnapshotCall, SnapshotMessage, SnapshotPacket, SnapshotStep};
 
 /// Restores the order of one direction of a stream.
@@ -47,7 +47,7 @@ impl Process {
         &mut self,
         from: NodeId,
         snapshot_packet: SnapshotPacket,
-        cx: &mut Cx,
+        cx: &mut SimContext,
     ) -> Result<(), EngineError> {
         let SnapshotPacket { call, number, message } = snapshot_packet;
         if matches!(message, SnapshotMessage::Unknown) {
@@ -88,7 +88,7 @@ impl Process {
     pub(crate) fn on_stream_broken(
         &mut self,
         call: SnapshotCall,
-        cx: &mut Cx,
+        cx: &mut SimContext,
     ) -> Result<(), EngineError> {
         self.on_interrupted(call, "the connection broke", cx)
     }
@@ -97,7 +97,7 @@ impl Process {
         &mut self,
         call: SnapshotCall,
         reason: &str,
-        cx: &mut Cx,
+        cx: &mut SimContext,
     ) -> Result<(), EngineError> {
         if call.from == self.id {
             self.ended(call, DeliveryOutcome::Interrupted(reason.to_owned()), cx);
@@ -106,27 +106,34 @@ impl Process {
         self.interrupt(call, reason, cx)
     }
 
-    /// Schedules `step` after `wait` on this process's clock plus `takes` of virtual time.
+    /// Schedules `step` after `wait` on this process's clock plus `duration` of virtual time.
     pub(super) fn schedule_step(
         &self,
         wait: Duration,
-        takes: u64,
+        duration: u64,
         step: SnapshotStep,
-        cx: &mut Cx,
+        cx: &mut SimContext,
     ) {
         let wait = self.clock.to_virtual(wait.as_nanos() as u64);
-        cx.after(wait + takes, SimEvent::Transfer { node: self.id, life: self.life, step });
+        cx.after(
+            wait + duration,
+            SimEvent::Transfer { node: self.id, run_number: self.run_number, step },
+        );
     }
 
     /// Runs a scheduled step of a snapshot transfer.
-    pub(crate) fn transfer(&mut self, step: SnapshotStep, cx: &mut Cx) -> Result<(), EngineError> {
+    pub(crate) fn transfer(
+        &mut self,
+        step: SnapshotStep,
+        cx: &mut SimContext,
+    ) -> Result<(), EngineError> {
         match step {
             SnapshotStep::Dispatch => self.dispatch(cx)?,
             SnapshotStep::SendChunk(call, chunk) => self.send_chunk(call, *chunk, cx)?,
             SnapshotStep::Write(call) => self.write(call, cx)?,
             SnapshotStep::Cancel(call) => self.interrupt(call, "the call was given up", cx)?,
             SnapshotStep::ReportStatus(SnapshotRequest { group, to, .. }, delivered) => {
-                self.mail(RaftEvent::SnapshotSent { group, to, delivered }, cx);
+                self.post_event(RaftEvent::SnapshotSent { group, to, delivered }, cx);
             }
         }
         Ok(())

@@ -1,4 +1,4 @@
-//! The staged snapshot file of the `NotedBeforeStaged` mutant.
+//! The staged snapshot file of the `CheckpointBeforeChunkSync` mutant.
 
 use bytes::Bytes;
 use quorate_engine::{Cf, EngineError, Stage, StagedFile};

@@ -9,7 +9,7 @@ use quorate_engine::{Engine, EngineError};
 
 use super::Process;
 use super::environment::SimEnvironment;
-use crate::sim::cx::Cx;
+use crate::sim::cx::SimContext;
 use crate::sim::event_queue::MS;
 use crate::sim::messages::{SimEvent, SimToken};
 use crate::sim::mutant::Mutant;
@@ -66,24 +66,24 @@ impl Thread {
 
 impl Process {
     /// Posts a message to a worker and wakes it.
-    pub(super) fn post(&mut self, worker: usize, mail: WorkerMsg<SimToken>, cx: &mut Cx) {
+    pub(super) fn post(&mut self, worker: usize, mail: WorkerMsg<SimToken>, cx: &mut SimContext) {
         self.running().threads[worker].mail.push(mail);
         self.wake(worker, cx);
     }
 
-    pub(super) fn wake(&mut self, worker: usize, cx: &mut Cx) {
+    pub(super) fn wake(&mut self, worker: usize, cx: &mut SimContext) {
         if std::mem::take(&mut self.running().threads[worker].is_idle) {
-            let step_delay = cx.within(StreamId::Process(self.id), (0, MS / 10));
+            let step_delay = cx.random_in(StreamId::Process(self.id), (0, MS / 10));
             self.schedule_turn(worker, step_delay, cx);
         }
     }
 
     /// Schedules the thread to resume after `after` nanoseconds.
-    fn schedule_turn(&mut self, worker: usize, after: u64, cx: &mut Cx) {
-        let (node, life) = (self.id, self.life);
+    fn schedule_turn(&mut self, worker: usize, after: u64, cx: &mut SimContext) {
+        let (node, run_number) = (self.id, self.run_number);
         let thread = &mut self.running().threads[worker];
         thread.event += 1;
-        cx.after(after, SimEvent::Turn { node, life, worker, number: thread.event });
+        cx.after(after, SimEvent::Turn { node, run_number, worker, number: thread.event });
     }
 
     /// Resumes a worker thread.
@@ -91,7 +91,7 @@ impl Process {
         &mut self,
         index: usize,
         number: u64,
-        cx: &mut Cx,
+        cx: &mut SimContext,
     ) -> Result<(), EngineError> {
         let thread = &mut self.running().threads[index];
         if thread.event != number {
@@ -110,7 +110,7 @@ impl Process {
         &mut self,
         worker: &mut Worker<SimToken>,
         index: usize,
-        cx: &mut Cx,
+        cx: &mut SimContext,
     ) -> Result<u64, EngineError> {
         let own = StreamId::Process(self.id);
         loop {
@@ -124,9 +124,9 @@ impl Process {
                 break;
             }
             // Usually no delay, but sometimes the thread waits for a CPU.
-            match cx.within(own, (0, 99)) {
-                0 => return Ok(cx.within(own, (1, 20 * MS))),
-                1..=19 => return Ok(cx.within(own, (1, MS / 20))),
+            match cx.random_in(own, (0, 99)) {
+                0 => return Ok(cx.random_in(own, (1, 20 * MS))),
+                1..=19 => return Ok(cx.random_in(own, (1, MS / 20))),
                 _ => {}
             }
         }
@@ -140,17 +140,23 @@ impl Process {
                 // Round up, so that the thread never wakes early.
                 Ok(clock.to_virtual(until.since(now).as_nanos() as u64) + 3)
             }
-            None => Ok(cx.within(own, (0, MS / 10))),
+            None => Ok(cx.random_in(own, (0, MS / 10))),
         }
     }
 
     /// Reports the finished jobs and begins a turn. Returns false if the worker waits for the disk.
-    fn begin_turn(&mut self, worker: &mut Worker<SimToken>, index: usize, cx: &mut Cx) -> bool {
+    fn begin_turn(
+        &mut self,
+        worker: &mut Worker<SimToken>,
+        index: usize,
+        cx: &mut SimContext,
+    ) -> bool {
         for outcome in std::mem::take(&mut self.running().threads[index].outcomes) {
             worker.finish_job(outcome, &mut SimEnvironment { process: self, worker: index, cx });
         }
-        let is_hung = worker.is_hung(self.local(cx)) && !cx.is(Mutant::HungLeaderStays);
-        if is_hung || (cx.is(Mutant::TurnsWaitForDisk) && worker.busy_since().is_some()) {
+        let is_hung =
+            worker.is_hung(self.local(cx)) && !cx.has_mutant(Mutant::HungLeaderKeepsLeading);
+        if is_hung || (cx.has_mutant(Mutant::TurnsWaitForDisk) && worker.busy_since().is_some()) {
             return false;
         }
         let thread = &mut self.running().threads[index];
@@ -161,7 +167,7 @@ impl Process {
     }
 
     /// Starts the jobs that may run now. Each takes effect after a delay.
-    fn start_jobs(&mut self, worker: &mut Worker<SimToken>, index: usize, cx: &mut Cx) {
+    fn start_jobs(&mut self, worker: &mut Worker<SimToken>, index: usize, cx: &mut SimContext) {
         let disk = StreamId::Disk(self.id);
         // With a mutant, a lane can be busy although the worker considers it free.
         if matches!(self.running().threads[index].jobs[0], Some(RunningJob::Syncing(None))) {
@@ -170,13 +176,13 @@ impl Process {
         while let Some(job) = worker.take_job(self.local(cx)) {
             let delay = match (&job, job.lane()) {
                 (DiskJob::Apply(_) | DiskJob::Install(_), _) => {
-                    let stall = cx.net.faulty && cx.chance(disk, cx.settings.apply_stall);
-                    let more = if stall { cx.within(disk, (50 * MS, 1_500 * MS)) } else { 0 };
-                    cx.within(disk, cx.settings.apply) + more
+                    let stall = cx.net.faulty && cx.random_bool(disk, cx.settings.apply_stall);
+                    let more = if stall { cx.random_in(disk, (50 * MS, 1_500 * MS)) } else { 0 };
+                    cx.random_in(disk, cx.settings.apply) + more
                 }
-                _ if cx.chance(disk, 0.01) => cx.within(disk, (0, 20 * MS)),
+                _ if cx.random_bool(disk, 0.01) => cx.random_in(disk, (0, 20 * MS)),
                 (_, Lane::Log) => 0,
-                (_, Lane::Machine) => cx.within(disk, (0, MS / 20)),
+                (_, Lane::Machine) => cx.random_in(disk, (0, MS / 20)),
             };
             self.continue_job(index, job.lane(), RunningJob::Started(job), delay, cx);
         }
@@ -188,10 +194,13 @@ impl Process {
         lane: Lane,
         job: RunningJob,
         after: u64,
-        cx: &mut Cx,
+        cx: &mut SimContext,
     ) {
         self.running().threads[worker].jobs[lane as usize] = Some(job);
-        cx.after(after, SimEvent::DiskJob { node: self.id, life: self.life, worker, lane });
+        cx.after(
+            after,
+            SimEvent::DiskJob { node: self.id, run_number: self.run_number, worker, lane },
+        );
     }
 
     /// Runs a lane's started job, or completes its fsync.
@@ -199,14 +208,14 @@ impl Process {
         &mut self,
         index: usize,
         lane: Lane,
-        cx: &mut Cx,
+        cx: &mut SimContext,
     ) -> Result<(), EngineError> {
         let outcome = match self.running().threads[index].jobs[lane as usize].take() {
             Some(RunningJob::Started(job)) => {
                 let environment = &mut SimEnvironment { process: self, worker: index, cx };
                 let mut outcome = Some(job.run(environment)?);
                 if let Some(at) = self.running().threads[index].synced_at.take() {
-                    let held = outcome.take_if(|_| !cx.is(Mutant::PersistedBeforeSync));
+                    let held = outcome.take_if(|_| !cx.has_mutant(Mutant::PersistedBeforeSync));
                     self.continue_job(index, lane, RunningJob::Syncing(held), at - cx.now(), cx);
                     if outcome.is_none() {
                         return Ok(());
@@ -226,13 +235,13 @@ impl Process {
     }
 
     /// Completes the pending fsync, which may fail.
-    fn sync(&mut self, worker: usize, cx: &mut Cx) -> Result<(), EngineError> {
-        if cx.net.faulty && cx.chance(StreamId::Disk(self.id), cx.settings.sync_failure) {
+    fn sync(&mut self, worker: usize, cx: &mut SimContext) -> Result<(), EngineError> {
+        if cx.net.faulty && cx.random_bool(StreamId::Disk(self.id), cx.settings.sync_failure) {
             cx.note(format_args!("{} cannot sync", self.id));
             self.disk.fail_next_sync();
         }
         let number = self.running().threads[worker].event;
-        if cx.is(Mutant::SkippedSync) && number.is_multiple_of(5) {
+        if cx.has_mutant(Mutant::SkippedSync) && number.is_multiple_of(5) {
             return Ok(());
         }
         self.disk.sync()

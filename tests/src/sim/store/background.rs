@@ -21,7 +21,7 @@ use quorate_store::identity::{StoreIdentity, bootstrap_regions};
 
 use super::{StoreRole, mutants};
 use crate::sim::clock::WALL_MS;
-use crate::sim::cx::Cx;
+use crate::sim::cx::SimContext;
 use crate::sim::event_queue::MS;
 use crate::sim::messages::{Body, PdReply, PdRequest, SimToken};
 use crate::sim::mutant::Mutant;
@@ -50,8 +50,8 @@ pub(super) enum RequestPurpose {
 }
 
 /// Returns agent options with shorter intervals than in production.
-pub(super) fn options(cx: &Cx) -> AgentOptions {
-    let ignored = cx.is(Mutant::LeaderlessReplicaNeverChecked);
+pub(super) fn options(cx: &SimContext) -> AgentOptions {
+    let ignored = cx.has_mutant(Mutant::LeaderlessReplicaNeverChecked);
     AgentOptions {
         report_interval: Duration::from_millis(200),
         reconnect_backoff: Backoff::new(Duration::from_millis(50), Duration::from_millis(200)),
@@ -312,7 +312,7 @@ impl StoreRole {
 
     fn on_orders(&mut self, mut orders: StoreOrders, host: &mut Host<'_>) -> AgentEvent {
         crate::sim::api_mutants::orders(&mut orders, host.cx);
-        if !host.cx.settings.planned {
+        if !host.cx.settings.schedulers_run {
             // Placement runs an old cluster version only to disable scheduling. Stores use the
             // newest.
             orders.cluster_version = Some(KNOWN_VERSION);
@@ -346,7 +346,7 @@ impl StoreRole {
             host.cx.checks.fail(|| format!("{id} rejected the join response: {why}"));
         }
         host.cx.joined = host.cx.joined.max(id.0);
-        if self.hosting {
+        if self.is_bootstrapped {
             return AgentEvent::Connected;
         }
         let Some(regions) = bootstrap_regions(&joined).expect("the bootstrap regions are valid")
@@ -357,7 +357,7 @@ impl StoreRole {
             Ok(groups) => {
                 let create = |group| multi_raft::RaftEvent::Create(Box::new(group));
                 host.mail.extend(groups.into_iter().map(create));
-                self.hosting = true;
+                self.is_bootstrapped = true;
                 self.check_directory(host);
             }
             Err(error) => host.cx.checks.fail(|| format!("{id} cannot bootstrap: {error}")),
@@ -371,9 +371,9 @@ impl StoreRole {
         unknown: UnknownPeer,
         host: &mut Host<'_>,
     ) -> Option<OutgoingMessage> {
-        let ignored = unknown.is_probe && host.cx.is(Mutant::MergeNotNotifiedOnProbe);
+        let ignored = unknown.is_probe && host.cx.has_mutant(Mutant::MergeNotNotifiedOnProbe);
         let response = merged_response(&self.directory, &unknown)
-            .filter(|_| !ignored && !host.cx.is(Mutant::MergeNotNotified));
+            .filter(|_| !ignored && !host.cx.has_mutant(Mutant::MergeNotNotified));
         if response.is_none() {
             self.step_agent(AgentEvent::UnknownPeer(unknown), host);
         }

@@ -28,7 +28,7 @@ impl StoreRole {
     ) {
         read.is_on_follower = true;
         let call = self.token(TokenWaiter::Read(read)).0;
-        if host.cx.is(Mutant::FollowerWithoutBarrier) {
+        if host.cx.has_mutant(Mutant::FollowerWithoutBarrier) {
             let cleared = ResponseCmd::Scan(Box::<ScanResponse>::default());
             return self.on_barrier_response(call, Some(&cleared), host);
         }

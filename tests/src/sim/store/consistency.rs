@@ -46,11 +46,11 @@ impl StoreRole {
             |applier, check, index| found = sum(applier, check, Some(index)),
         )?;
         if let (Some(check), Some(mut found)) = (pending, found) {
-            if host.cx.is(Mutant::ChecksumAfterBatch) {
+            if host.cx.has_mutant(Mutant::ChecksumAfterBatch) {
                 let late = sum(&self.applier, check, None).unwrap_or(found);
                 found = StateChecksum { index: found.index, ..late };
             }
-            if host.cx.is(Mutant::ChecksumOfRawOnly) {
+            if host.cx.has_mutant(Mutant::ChecksumOfRawOnly) {
                 found = StateChecksum { index: found.index, raw: found.raw, ..Default::default() };
             }
             host.cx.consistency.checksums.insert(host.node, found);

@@ -32,10 +32,10 @@ impl StoreRole {
         else {
             return Ok(());
         };
-        if !host.cx.chance(StreamId::Disk(host.node), 0.3) {
+        if !host.cx.random_bool(StreamId::Disk(host.node), 0.3) {
             return Ok(());
         }
-        if host.cx.is(Mutant::ExcisedWithoutQuarantine) {
+        if host.cx.has_mutant(Mutant::ExcisedWithoutQuarantine) {
             return host.disk.excise(&damage);
         }
         if let Some(damage) = self.excising.pop() {
@@ -50,7 +50,7 @@ impl StoreRole {
         }
         host.cx.note(format_args!("{} quarantines {regions:?}", host.node));
         host.cx.quarantined += regions.len() as u64;
-        if host.cx.is(Mutant::QuarantineNotDurable) {
+        if host.cx.has_mutant(Mutant::QuarantineNotDurable) {
             let mut batch = WriteBatch::new();
             regions.iter().for_each(|region| batch.delete(Cf::Meta, keys::quarantine(*region)));
             host.disk.write_synced(batch)?;

@@ -35,7 +35,10 @@ impl StoreRole {
     ) -> bool {
         let (cx, leader) = (&mut *host.cx, host.node);
         let ClientOp::Put { key, value } = &request.operation else { return false };
-        if !(cx.settings.ingestion && cx.net.faulty && cx.chance(StreamId::Services(leader), 0.1)) {
+        if !(cx.settings.ingestion
+            && cx.net.faulty
+            && cx.random_bool(StreamId::Services(leader), 0.1))
+        {
             return false;
         }
         let header = IngestHeader {
@@ -66,7 +69,7 @@ impl StoreRole {
         };
         host.cx.ingested += 1;
         let command = ingestion.plan.command(files, self.time_ms(host.now));
-        let after = host.cx.within(StreamId::Services(host.node), (0, 50 * MS));
+        let after = host.cx.random_in(StreamId::Services(host.node), (0, 50 * MS));
         self.schedule_after(after, ServingJob::Ingest(caller, region, command), host);
     }
 

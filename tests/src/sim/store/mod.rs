@@ -43,8 +43,8 @@ pub(crate) use self::background::joining;
 pub(crate) use self::ingesting::SimIngestion;
 use self::serving::{ServingJob, SimCaller, TokenWaiter};
 use self::transactions::Task;
-use crate::sim::checks::{region_hash, unless_damaged};
-use crate::sim::cx::Cx;
+use crate::sim::checks::{ignore_damage, region_hash};
+use crate::sim::cx::SimContext;
 use crate::sim::messages::{OpOutput, SimToken};
 use crate::sim::mutant::Mutant;
 use crate::sim::placement::MEMBERS;
@@ -70,7 +70,7 @@ pub(crate) struct StoreRole {
     /// The last region epochs seen in this incarnation.
     epochs: BTreeMap<RegionId, Epoch>,
     /// For a mutant: regions whose joint configuration this store entered.
-    entered: BTreeSet<RegionId>,
+    joint_entered: BTreeSet<RegionId>,
     /// The state machine of background work.
     agent: Agent,
     /// The estimate of placement's clock.
@@ -82,7 +82,7 @@ pub(crate) struct StoreRole {
     identity: StoreIdentity,
     pub(crate) known: ClusterCache,
     /// Whether the store has bootstrapped its first regions.
-    hosting: bool,
+    is_bootstrapped: bool,
     incarnation: u64,
     /// The placement member that requests go to.
     placement: NodeId,
@@ -99,7 +99,7 @@ pub(crate) struct StoreRole {
 }
 
 /// Loads or creates the store's identity on `disk`.
-fn identity(node: NodeId, disk: &MemoryEngine, cx: &Cx) -> StoreIdentity {
+fn identity(node: NodeId, disk: &MemoryEngine, cx: &SimContext) -> StoreIdentity {
     let data_id = cx.data_ids.get(&node).copied().unwrap_or(node.0);
     StoreIdentity::open(disk, Path::new(""), data_id).expect("the disk is that of a store")
 }
@@ -109,7 +109,7 @@ impl StoreRole {
         node: NodeId,
         incarnation: u64,
         disk: &MemoryEngine,
-        cx: &mut Cx,
+        cx: &mut SimContext,
     ) -> Result<(Self, Vec<NewGroup>), EngineError> {
         let id = StoreId::from(node);
         let engine = Arc::new(disk.clone());
@@ -140,14 +140,14 @@ impl StoreRole {
             // Keeps numbers unique across incarnations.
             next: incarnation << 32,
             epochs,
-            entered: BTreeSet::new(),
+            joint_entered: BTreeSet::new(),
             agent,
             time,
             changed: BTreeSet::new(),
             proposed: BTreeMap::new(),
             identity,
             known,
-            hosting: !groups.is_empty(),
+            is_bootstrapped: !groups.is_empty(),
             incarnation,
             placement: NodeId(MEMBERS + 1),
             stream: 0,
@@ -243,7 +243,7 @@ impl StoreRole {
         let local = self.directory.get(group).filter(|local| !local.view().is_quarantined());
         if let Some(region) = local.and_then(|local| local.replicated())
             && host.cx.consistency.injected != Some((host.node, group))
-            && let Some(hash) = unless_damaged(region_hash(host.disk, &region))?
+            && let Some(hash) = ignore_damage(region_hash(host.disk, &region))?
         {
             host.cx.checks.state(host.node, group, index, hash);
         }
@@ -276,13 +276,13 @@ impl StoreRole {
         peer: PeerId,
         host: &mut Host<'_>,
     ) -> Result<(), EngineError> {
-        let stays = host.cx.is(Mutant::RemovedReplicaKeepsData)
+        let stays = host.cx.has_mutant(Mutant::RemovedReplicaKeepsData)
             && self.directory.get(group).is_some_and(|here| here.peer() == peer);
         if stays || !self.applier.remove_replica(group, peer)? {
             return Ok(());
         }
         host.cx.checks.destroyed(host.node, group, peer);
-        if host.cx.is(Mutant::DestroyedWithoutTombstone) {
+        if host.cx.has_mutant(Mutant::DestroyedWithoutTombstone) {
             let mut batch = WriteBatch::new();
             batch.delete(Cf::Meta, keys::region_state(group));
             host.disk.write_synced(batch)?;

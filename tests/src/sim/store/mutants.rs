@@ -7,31 +7,31 @@ use quorate_proto::{Epoch, LogIndex, Region, RegionId, Role};
 use quorate_store::core::command::{self, Stamp};
 
 use super::StoreRole;
-use crate::sim::cx::Cx;
+use crate::sim::cx::SimContext;
 use crate::sim::mutant::Mutant;
 use crate::sim::process::role::Host;
 use crate::sim::random::StreamId;
 
 /// Mutates an outgoing report.
-pub(super) fn report(report: &mut StoreReport, cx: &Cx) {
-    if cx.is(Mutant::CommitBeforeReplicated) {
+pub(super) fn report(report: &mut StoreReport, cx: &SimContext) {
+    if cx.has_mutant(Mutant::MergeCommitBeforeReplicated) {
         let merging = report.regions.iter_mut().filter_map(|report| report.merging.as_mut());
         merging.for_each(|merging| merging.everywhere = true);
     }
     // `hosted` also reveals stale replicas. Clear it, or it would mask these mutants.
     let closed = [
-        Mutant::HostedUntold,
+        Mutant::FollowerReplicasNotReported,
         Mutant::MergeNotNotifiedOnProbe,
         Mutant::LeaderlessReplicaNeverChecked,
         Mutant::MergeNotNotified,
     ];
-    if closed.into_iter().any(|mutant| cx.is(mutant)) {
+    if closed.into_iter().any(|mutant| cx.has_mutant(mutant)) {
         report.hosted.clear();
     }
-    if cx.is(Mutant::UnknownRegionNotReported) {
+    if cx.has_mutant(Mutant::UnknownRegionNotReported) {
         report.unled.clear();
     }
-    if cx.is(Mutant::EmptyReported) {
+    if cx.has_mutant(Mutant::StoreAlwaysReportsEmpty) {
         report.region_count = 0;
     }
 }
@@ -39,8 +39,10 @@ pub(super) fn report(report: &mut StoreReport, cx: &Cx) {
 impl StoreRole {
     /// For a mutant: rolls back prepared merges at random, without proof that they cannot commit.
     pub(super) fn roll_back_merges_early(&mut self, host: &mut Host<'_>) {
-        let now_and_then = StreamId::Services(host.node);
-        if !host.cx.is(Mutant::RollbackWithoutProof) || !host.cx.chance(now_and_then, 0.25) {
+        let stream_id = StreamId::Services(host.node);
+        if !host.cx.has_mutant(Mutant::MergeRollbackWithoutProof)
+            || !host.cx.random_bool(stream_id, 0.25)
+        {
             return;
         }
         for local in self.directory.all().iter().filter(|local| local.view().is_leader()) {
@@ -59,7 +61,7 @@ impl StoreRole {
         mut orders: StoreOrders,
         host: &mut Host<'_>,
     ) -> StoreOrders {
-        if host.cx.is(Mutant::CommitAtAnyEpoch) {
+        if host.cx.has_mutant(Mutant::MergeCommitIgnoresEpoch) {
             orders.orders.retain(|order| match &order.step {
                 Some(Step::CommitMerge(step)) => {
                     self.commit(step, host);
@@ -84,18 +86,23 @@ impl StoreRole {
     }
 
     /// For a mutant: lets only the store that entered a joint configuration leave it.
-    pub(super) fn may_change(&mut self, id: RegionId, members: &[GroupMember], cx: &Cx) -> bool {
-        if !cx.is(Mutant::JointLeftOnlyByFirstLeader) {
+    pub(super) fn may_change(
+        &mut self,
+        id: RegionId,
+        members: &[GroupMember],
+        cx: &SimContext,
+    ) -> bool {
+        if !cx.has_mutant(Mutant::JointLeftOnlyByFirstLeader) {
             return true;
         }
         if is_joint(members) {
-            self.entered.insert(id);
+            self.joint_entered.insert(id);
             return true;
         }
         let region = self.directory.get(id).and_then(|local| local.region());
         let passing = |role| matches!(role, Role::IncomingVoter | Role::DemotingVoter);
         let leaves = region.is_some_and(|it| it.peers.iter().any(|peer| passing(peer.role)));
-        !leaves || self.entered.contains(&id)
+        !leaves || self.joint_entered.contains(&id)
     }
 
     fn stamp(&self, region: &Region, host: &Host<'_>) -> Stamp {

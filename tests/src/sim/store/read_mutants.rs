@@ -13,13 +13,13 @@ use crate::sim::messages::{ClientOp, OpOutput};
 use crate::sim::mutant::Mutant;
 use crate::sim::process::role::Host;
 
-type Found = Result<RequestOutput, ReadError>;
+type ReadResult = Result<RequestOutput, ReadError>;
 
 impl StoreRole {
     /// Calls [`ReadRequest::next`]. A mutant hides committed entries that are not yet applied.
     pub(super) fn next(&self, read: &ReadRequest, host: &Host<'_>) -> ReadStep {
         let local = self.directory.get(read.region());
-        let Some(local) = local.filter(|_| host.cx.is(Mutant::LeaseBeforeApplied)) else {
+        let Some(local) = local.filter(|_| host.cx.has_mutant(Mutant::LeaseBeforeApplied)) else {
             return read.next(&self.reads, host.now);
         };
         let (view, committed) = (local.view(), local.view().committed());
@@ -35,10 +35,16 @@ impl StoreRole {
         read: &ReadRequest,
         admitted: &AdmittedRead,
         host: &Host<'_>,
-    ) -> Found {
-        let unaware = || ReadPath::new(Arc::clone(&self.directory), Arc::new(host.disk.clone()));
-        let unaware = host.cx.is(Mutant::ReadIgnoresMemoryLocks).then(unaware);
-        read.execute(unaware.as_ref().unwrap_or(&self.reads), admitted, ReadMode::Blocking)
+    ) -> ReadResult {
+        let without_memory_locks =
+            || ReadPath::new(Arc::clone(&self.directory), Arc::new(host.disk.clone()));
+        let without_memory_locks =
+            host.cx.has_mutant(Mutant::ReadIgnoresMemoryLocks).then(without_memory_locks);
+        read.execute(
+            without_memory_locks.as_ref().unwrap_or(&self.reads),
+            admitted,
+            ReadMode::Blocking,
+        )
     }
 
     /// Calls [`ReadRequest::on_executed`]. A mutant returns the result without revalidating it.
@@ -46,10 +52,10 @@ impl StoreRole {
         &self,
         read: &ReadRequest,
         admitted: &AdmittedRead,
-        found: Found,
+        found: ReadResult,
         host: &Host<'_>,
     ) -> ReadStep {
-        match host.cx.is(Mutant::UnconfirmedRead) {
+        match host.cx.has_mutant(Mutant::LeaseNotRechecked) {
             true => ReadStep::Respond(found.map_err(RequestFailure::from)),
             false => read.on_executed(&self.reads, admitted, found, host.now),
         }
@@ -63,14 +69,14 @@ impl StoreRole {
         host: &Host<'_>,
     ) -> ReadStep {
         let is_follower = read.caller.kind.is_none() && read.request.context.replica_read;
-        if host.cx.is(Mutant::FollowerWithoutIndex)
+        if host.cx.has_mutant(Mutant::FollowerSkipsReadIndex)
             && is_follower
             && matches!(next, ReadStep::ReadIndex(_))
         {
-            read.indexed();
+            read.on_read_index();
             return read.read.next(&self.reads, host.now);
         }
-        if host.cx.is(Mutant::ServedWhileFrozen)
+        if host.cx.has_mutant(Mutant::ServedWhileFrozen)
             && read.caller.kind.is_none()
             && let ReadStep::Respond(Err(RequestFailure::Region(RegionError::Merging(_)))) = next
             && let ClientOp::Get { key } = &read.request.operation
@@ -84,7 +90,7 @@ impl StoreRole {
 
     /// For a mutant: acknowledges a write that has only been proposed.
     pub(super) fn ack_before_apply(&self, caller: SimCaller, host: &mut Host<'_>) {
-        if caller.kind.is_none() && host.cx.is(Mutant::AcknowledgedBeforeApplied) {
+        if caller.kind.is_none() && host.cx.has_mutant(Mutant::AcknowledgedBeforeApplied) {
             self.respond(caller, Ok(OpOutput::Done), host);
         }
     }

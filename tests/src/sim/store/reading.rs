@@ -8,7 +8,7 @@ use super::StoreRole;
 use super::serving::SimCaller;
 use crate::sim::messages::{ClientOp, OpOutput, StoreRequest};
 use crate::sim::process::role::Host;
-use crate::sim::transactor::OWNED;
+use crate::sim::transactor::SINGLE_WRITER_MARKER;
 
 /// A read in progress.
 pub(crate) struct PendingRead {
@@ -20,7 +20,7 @@ pub(crate) struct PendingRead {
     /// Whether some store had applied the region's merge before the read arrived.
     arrived_after_merge: bool,
     /// Whether ReadIndex has completed.
-    pub(super) indexed: bool,
+    pub(super) has_read_index: bool,
     pub(super) has_waited: bool,
     /// Whether it has sent a read barrier.
     pub(super) is_on_follower: bool,
@@ -45,15 +45,15 @@ impl PendingRead {
             read,
             range_at_read: None,
             arrived_after_merge,
-            indexed: false,
+            has_read_index: false,
             has_waited: false,
             is_on_follower: false,
             since: None,
         })
     }
 
-    pub(super) fn indexed(&mut self) {
-        self.indexed = true;
+    pub(super) fn on_read_index(&mut self) {
+        self.has_read_index = true;
         self.read.read_index_applied();
     }
 
@@ -77,7 +77,7 @@ impl PendingRead {
                 None => OpOutput::Value(value),
             },
             request::RequestOutput::Pairs(mut pairs) => {
-                pairs.retain(|pair| !pair.key.contains(&OWNED));
+                pairs.retain(|pair| !pair.key.contains(&SINGLE_WRITER_MARKER));
                 let end = self.range_at_read.map(|range| range.end).unwrap_or_default();
                 let range = KeyRange::new(self.request.operation.key().clone(), end);
                 OpOutput::Pairs(

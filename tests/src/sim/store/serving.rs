@@ -79,13 +79,13 @@ pub(super) enum ServingJob {
 impl StoreRole {
     pub(super) fn schedule(&mut self, job: ServingJob, host: &mut Host<'_>) {
         let services = StreamId::Services(host.node);
-        if host.cx.net.faulty && host.cx.chance(services, host.cx.settings.pause_in_read) {
-            host.pause = host.cx.within(services, PAUSE);
+        if host.cx.net.faulty && host.cx.random_bool(services, host.cx.settings.pause_in_read) {
+            host.pause = host.cx.random_in(services, PAUSE);
         }
         let may_stall = host.cx.net.faulty && matches!(job, ServingJob::Execute(..));
-        let stalls = may_stall && host.cx.chance(services, host.cx.settings.stall_in_read);
-        let step = if host.cx.chance(services, 0.05) { SLOW_STEP } else { STEP };
-        let after = host.cx.within(services, (0, if stalls { STALL } else { step }));
+        let stalls = may_stall && host.cx.random_bool(services, host.cx.settings.stall_in_read);
+        let step = if host.cx.random_bool(services, 0.05) { SLOW_STEP } else { STEP };
+        let after = host.cx.random_in(services, (0, if stalls { STALL } else { step }));
         self.schedule_after(after, job, host);
     }
 
@@ -191,7 +191,7 @@ impl StoreRole {
         let (mut read, next) = match job {
             ServingJob::Next(read) => {
                 let next = self.next(&read.read, host);
-                if !read.indexed && matches!(next, ReadStep::Execute(_)) {
+                if !read.has_read_index && matches!(next, ReadStep::Execute(_)) {
                     host.cx.checks.read_under_lease(host.node, read.read.region());
                 }
                 (read, next)
@@ -306,7 +306,7 @@ impl StoreRole {
         };
         match (waiting, reply) {
             (TokenWaiter::Read(mut read), Reply::ReadAt(_)) => {
-                read.indexed();
+                read.on_read_index();
                 self.schedule(ServingJob::Next(read), host);
             }
             (TokenWaiter::Read(read), Reply::Refused(refusal)) => {

@@ -149,18 +149,18 @@ impl StoreRole {
         host: &mut Host<'_>,
     ) {
         let (time_ms, mut timestamp) = (self.time_ms(host.now), timestamp.map(Tso));
-        if host.cx.is(Mutant::CommittedInTheFuture) {
+        if host.cx.has_mutant(Mutant::CommittedInTheFuture) {
             timestamp = timestamp.map(|at| Tso::of_ms(at.physical_ms() + 1_000));
         }
-        if host.cx.is(Mutant::EarlierTimestampReused) && timestamp.is_some() {
+        if host.cx.has_mutant(Mutant::EarlierTimestampReused) && timestamp.is_some() {
             timestamp =
                 self.previous_timestamp.replace(timestamp.unwrap_or_default()).or(timestamp);
         }
-        if host.cx.is(Mutant::OfferAlwaysTaken) {
+        if host.cx.has_mutant(Mutant::ClientCommitTsAlwaysUsed) {
             timestamp = self.tasks.get(&number).and_then(|task| task.offered).or(timestamp);
         }
-        let forgets = host.cx.is(Mutant::ReadersNotWoken) && timestamp.is_none();
-        let forgotten: Vec<u64> = self.jobs.keys().copied().filter(|_| forgets).collect();
+        let is_mutated = host.cx.has_mutant(Mutant::ReadersNotWoken) && timestamp.is_none();
+        let forgotten: Vec<u64> = self.jobs.keys().copied().filter(|_| is_mutated).collect();
         self.step(number, host, |transaction, all, woken| {
             let step = transaction.on_timestamp(all, timestamp, time_ms, woken);
             woken.retain(|called| !forgotten.contains(called));
@@ -264,9 +264,9 @@ impl StoreRole {
             TxnStep::Propose(group, command) => {
                 let command = api_mutants::command(command, host.cx);
                 let thread = StreamId::Services(host.node);
-                if host.cx.net.faulty && host.cx.chance(thread, 0.02) {
+                if host.cx.net.faulty && host.cx.random_bool(thread, 0.02) {
                     // Stall the thread, so that leadership can be lost and regained meanwhile.
-                    let pause = host.cx.within(thread, (0, 3_000 * MS));
+                    let pause = host.cx.random_in(thread, (0, 3_000 * MS));
                     self.schedule_after(pause, ServingJob::Propose(number, group, command), host);
                 } else {
                     self.propose_for(number, group, command, host);
@@ -327,7 +327,7 @@ impl StoreRole {
             MemoryLockStep::Ready => return self.schedule(ServingJob::Next(read), host),
             MemoryLockStep::Wait => {}
             MemoryLockStep::RunBarrier(task) => {
-                self.begin_task(TaskOrigin::Read(number), Expected::Anything, task, host);
+                self.begin_task(TaskOrigin::Read(number), Expected::Any, task, host);
             }
         }
         self.jobs.insert(number, ServingJob::AwaitCommit(read));

@@ -21,12 +21,12 @@ const INITIAL_BALANCE: i64 = 100;
 /// The lock TTL in milliseconds, beyond the transaction's current age.
 pub(super) const TTL_MS: u64 = 300;
 /// Number of extra timestamps reserved with the start timestamp, as in the SDK.
-pub(super) const RESERVED: u8 = 2;
+pub(super) const RESERVED_TIMESTAMPS: u8 = 2;
 
 pub(super) struct TxnClient {
     number: u64,
     pub(super) accounts: u64,
-    pub(super) world: SimHandle,
+    pub(super) sim: SimHandle,
     pub(super) routes: RegionCache,
 }
 
@@ -43,13 +43,13 @@ pub(super) struct OpenTxn {
 }
 
 impl TxnClient {
-    pub(super) fn new(number: u64, accounts: u64, world: SimHandle) -> Self {
-        Self { number, accounts, world, routes: RegionCache::default() }
+    pub(super) fn new(number: u64, accounts: u64, sim: SimHandle) -> Self {
+        Self { number, accounts, sim, routes: RegionCache::default() }
     }
 
     /// Returns the lock TTL in milliseconds, counted from the transaction's start.
     pub(super) fn lock_ttl(&self, txn: &OpenTxn) -> u64 {
-        (self.world.now() - txn.began) / MS + TTL_MS
+        (self.sim.now() - txn.began) / MS + TTL_MS
     }
 
     fn key(&self, account: u64) -> Bytes {
@@ -57,18 +57,18 @@ impl TxnClient {
     }
 
     pub(super) fn fail(&self, message: String) {
-        self.world.0.borrow_mut().violation.get_or_insert(message);
+        self.sim.0.borrow_mut().violation.get_or_insert(message);
     }
 
     pub(super) async fn run(self) {
         // A long-running reader, whose versions GC may remove in the meantime.
         let mut slow: Option<OpenTxn> = None;
         for number in 0.. {
-            if self.world.0.borrow().stopped {
+            if self.sim.0.borrow().stopped {
                 return;
             }
             let name = format!("t{}.{number}", self.number);
-            match self.world.below(9) {
+            match self.sim.below(9) {
                 0 => drop(self.sum(self.begin(name).await).await),
                 8 => {
                     if let Some(txn) = slow.replace(self.begin(name).await) {
@@ -79,8 +79,8 @@ impl TxnClient {
                 2 | 3 => self.edit_lists(name).await,
                 _ => self.transfer(name).await,
             }
-            let pause = self.world.below(200);
-            self.world.sleep(pause).await;
+            let pause = self.sim.below(200);
+            self.sim.sleep(pause).await;
         }
     }
 
@@ -90,35 +90,35 @@ impl TxnClient {
     }
 
     pub(super) async fn begin(&self, name: String) -> OpenTxn {
-        let began = self.world.now();
-        let start = self.world.timestamps(1 + RESERVED).await;
+        let began = self.sim.now();
+        let start = self.sim.timestamps(1 + RESERVED_TIMESTAMPS).await;
         OpenTxn {
             name,
             began,
             start,
             for_update: 0,
             steps: Vec::new(),
-            sets_bounds: self.world.once_in(2),
+            sets_bounds: self.sim.once_in(2),
         }
     }
 
     pub(super) fn end(&self, txn: OpenTxn, outcome: Outcome) {
         let ended = match outcome {
-            Outcome::Committed(_) | Outcome::Aborted => Some(self.world.now()),
+            Outcome::Committed(_) | Outcome::Aborted => Some(self.sim.now()),
             Outcome::Unknown => None,
         };
         let OpenTxn { name, began, start: start_ts, steps, .. } = txn;
-        let mut shared = self.world.0.borrow_mut();
+        let mut shared = self.sim.0.borrow_mut();
         shared.committed += u64::from(matches!(outcome, Outcome::Committed(_)));
         shared.history.push(Transaction { name, began, ended, start_ts, steps, outcome });
     }
 
     /// Reads one account at the maximum timestamp.
     async fn read_latest(&self, name: String) {
-        let (began, steps) = (self.world.now(), Vec::new());
+        let (began, steps) = (self.sim.now(), Vec::new());
         let mut txn =
             OpenTxn { name, began, start: u64::MAX, for_update: 0, steps, sets_bounds: false };
-        let key = self.key(self.world.below(self.accounts));
+        let key = self.key(self.sim.below(self.accounts));
         let outcome = match self.read(&mut txn, &key).await {
             Ok(_) => Outcome::Committed(0),
             Err(Undetermined) => Outcome::Aborted,
@@ -129,8 +129,8 @@ impl TxnClient {
     /// Checks that the total balance in a snapshot is unchanged. Returns false if the read failed.
     async fn sum(&self, mut txn: OpenTxn) -> bool {
         // The final read must also resolve the locks on the index-like `note` keys.
-        let is_last = self.world.0.borrow().stopped;
-        let read = match self.world.below(3) {
+        let is_last = self.sim.0.borrow().stopped;
+        let read = match self.sim.below(3) {
             0 if !is_last => self.read_all(&mut txn).await,
             way => self.read_regions(&mut txn, way == 1).await,
         };
@@ -166,7 +166,7 @@ impl TxnClient {
     ) -> Result<Option<Vec<u8>>, Undetermined> {
         let mut passed = Vec::new();
         loop {
-            let request = self.routes.read(&self.world, key, |_, mut context| {
+            let request = self.routes.read(&self.sim, key, |_, mut context| {
                 context.resolved_locks.clone_from(&passed);
                 let (key, version) = (key.clone(), txn.start);
                 RequestCmd::Get(Box::new(GetRequest {
@@ -204,7 +204,7 @@ impl TxnClient {
         let (mut from, mut found) = (b"k".to_vec(), BTreeMap::new());
         while !from.is_empty() && from.as_slice() < b"l".as_slice() {
             let end = Cell::new(Vec::new());
-            let request = self.routes.read(&self.world, &from, |route, context| {
+            let request = self.routes.read(&self.sim, &from, |route, context| {
                 end.set(route.end());
                 let (context, version) = (Some(context), txn.start);
                 if !scans {
@@ -256,17 +256,17 @@ impl TxnClient {
     }
 
     async fn run_transfer(&self, txn: &mut OpenTxn) -> Outcome {
-        let count = 2 + self.world.below(2);
-        let mut accounts: Vec<u64> = (0..count).map(|_| self.world.below(self.accounts)).collect();
+        let count = 2 + self.sim.below(2);
+        let mut accounts: Vec<u64> = (0..count).map(|_| self.sim.below(self.accounts)).collect();
         accounts.sort_unstable();
         accounts.dedup();
-        let locks = self.world.once_in(3);
-        if locks && self.world.once_in(2) {
+        let locks = self.sim.once_in(3);
+        if locks && self.sim.once_in(2) {
             // Lock in the opposite order, to provoke deadlocks.
             accounts.reverse();
         }
         let keys: Vec<Bytes> = accounts.iter().map(|account| self.key(*account)).collect();
-        let (mut puts, amount) = (Vec::new(), 1 + self.world.below(9) as i64);
+        let (mut puts, amount) = (Vec::new(), 1 + self.sim.below(9) as i64);
         let others = accounts.len() as i64 - 1;
         if locks
             && changes_primary(txn.start)
@@ -290,11 +290,11 @@ impl TxnClient {
             let after = if place == 0 { before - amount * others } else { before + amount };
             // Sometimes too long to be inlined in the write record.
             let tail =
-                if self.world.once_in(6) { "-".repeat(SHORT_VALUE_BYTES) } else { String::new() };
+                if self.sim.once_in(6) { "-".repeat(SHORT_VALUE_BYTES) } else { String::new() };
             let value = format!("{after}:{}{tail}", txn.name).into();
             puts.push(Mutation { key: key.clone(), value, ..Mutation::default() });
         }
-        if locks && self.world.once_in(2) {
+        if locks && self.sim.once_in(2) {
             let (key, value) = (note(accounts[0]), txn.name.clone().into());
             puts.push(Mutation { key, value, ..Mutation::default() });
         }

@@ -8,7 +8,7 @@ use quorate_wire::kvrpcpb::{
 use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
-use super::client::{OpenTxn, RESERVED, TxnClient};
+use super::client::{OpenTxn, RESERVED_TIMESTAMPS, TxnClient};
 use super::lock::NOTE;
 use super::routes::Undetermined;
 use crate::snapshot_isolation::Outcome;
@@ -34,9 +34,9 @@ enum PrewriteOutcome {
 
 impl TxnClient {
     pub(super) async fn commit(&self, txn: &OpenTxn, puts: &[Mutation]) -> Outcome {
-        let route = self.routes.find(&self.world, &puts[0].key).await;
+        let route = self.routes.find(&self.sim, &puts[0].key).await;
         let is_one_region = puts.iter().all(|Mutation { key, .. }| route.has(key));
-        let protocol = match self.world.below(3) {
+        let protocol = match self.sim.below(3) {
             0 if is_one_region => CommitProtocol::OnePhase,
             1 => CommitProtocol::Async,
             _ => CommitProtocol::TwoPhase,
@@ -44,7 +44,7 @@ impl TxnClient {
         let (mut async_commit_ts, mut is_async) = (0, protocol == CommitProtocol::Async);
         let mut rest: &[Mutation] = puts;
         while let Some(Mutation { key: first, .. }) = rest.first() {
-            let route = self.routes.find(&self.world, first).await;
+            let route = self.routes.find(&self.sim, first).await;
             let part = rest.iter().take_while(|Mutation { key, .. }| route.has(key)).count();
             match self.prewrite(txn, puts, &rest[..part], protocol).await {
                 Ok(PrewriteOutcome::Locked) => is_async = false,
@@ -54,13 +54,13 @@ impl TxnClient {
                 Err(Undetermined) => return Outcome::Unknown,
             }
             rest = &rest[part..];
-            if self.world.once_in(10) {
+            if self.sim.once_in(10) {
                 // The client crashes, leaving some or all of its locks.
                 return Outcome::Unknown;
             }
         }
 
-        if self.world.once_in(6) {
+        if self.sim.once_in(6) {
             self.heartbeat_past_ttl(txn, &puts[0].key).await;
         }
         if is_async {
@@ -68,7 +68,7 @@ impl TxnClient {
             return Outcome::Committed(async_commit_ts);
         }
         loop {
-            let at = self.world.timestamp().await;
+            let at = self.sim.timestamp().await;
             let Ok(response) = self.commit_key(txn, &puts[0].key, at).await else {
                 return Outcome::Unknown;
             };
@@ -91,7 +91,7 @@ impl TxnClient {
         key: &Bytes,
         commit_version: u64,
     ) -> Result<Result<u64, bool>, Undetermined> {
-        let request = self.routes.call(&self.world, key, |_, context| {
+        let request = self.routes.call(&self.sim, key, |_, context| {
             let (start_version, keys) = (txn.start, vec![key.clone()]);
             let context = Some(context);
             RequestCmd::Commit(Box::new(CommitRequest {
@@ -111,7 +111,7 @@ impl TxnClient {
     /// Commits the remaining keys of a decided transaction. The client may crash partway.
     async fn commit_secondaries(&self, txn: &OpenTxn, puts: &[Mutation], at: u64) {
         for Mutation { key, .. } in puts {
-            if self.world.once_in(6) {
+            if self.sim.once_in(6) {
                 return;
             }
             let _ = self.commit_key(txn, key, at).await;
@@ -133,14 +133,14 @@ impl TxnClient {
             false
                 if protocol == CommitProtocol::OnePhase
                     && txn.for_update == 0
-                    && !self.world.once_in(4) =>
+                    && !self.sim.once_in(4) =>
             {
-                let offered = match self.world.once_in(2) {
-                    true => txn.start + u64::from(RESERVED),
-                    false => self.world.timestamp().await,
+                let offered = match self.sim.once_in(2) {
+                    true => txn.start + u64::from(RESERVED_TIMESTAMPS),
+                    false => self.sim.timestamp().await,
                 };
-                if self.world.once_in(2) {
-                    self.world.sleep(self.world.below(300)).await;
+                if self.sim.once_in(2) {
+                    self.sim.sleep(self.sim.below(300)).await;
                 }
                 (offered, 0)
             }
@@ -154,7 +154,7 @@ impl TxnClient {
         });
         let actions: Vec<i32> = actions.map(i32::from).collect();
         loop {
-            let request = self.routes.call(&self.world, &part[0].key, |_, context| {
+            let request = self.routes.call(&self.sim, &part[0].key, |_, context| {
                 let is_primary = part[0].key == all[0].key;
                 let secondaries = all[1..].iter().map(|Mutation { key, .. }| key.clone());
                 RequestCmd::Prewrite(Box::new(PrewriteRequest {
@@ -181,7 +181,7 @@ impl TxnClient {
             match errors.first() {
                 None if one_pc_commit_ts > 0 => {
                     let is_taken = !txn.sets_bounds && one_pc_commit_ts == offered;
-                    self.world.0.borrow_mut().offers_taken += u64::from(is_taken);
+                    self.sim.0.borrow_mut().client_commit_ts_used += u64::from(is_taken);
                     return Ok(PrewriteOutcome::Committed(one_pc_commit_ts));
                 }
                 None if min_commit_ts > 0 => return Ok(PrewriteOutcome::Async(min_commit_ts)),
@@ -197,7 +197,7 @@ impl TxnClient {
     /// Rolls back all keys. The outcome is unknown if any rollback fails.
     async fn rollback(&self, txn: &OpenTxn, puts: &[Mutation]) -> Outcome {
         for Mutation { key, .. } in puts {
-            let request = self.routes.call(&self.world, key, |_, context| {
+            let request = self.routes.call(&self.sim, key, |_, context| {
                 let (start_version, keys) = (txn.start, vec![key.clone()]);
                 let context = Some(context);
                 RequestCmd::BatchRollback(Box::new(BatchRollbackRequest {

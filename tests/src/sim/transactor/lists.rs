@@ -25,15 +25,15 @@ impl TxnClient {
     }
 
     async fn edit(&self, txn: &mut OpenTxn) -> Result<Outcome, Undetermined> {
-        let [key, other] = [(); 2].map(|()| list(self.world.below(self.accounts)));
+        let [key, other] = [(); 2].map(|()| list(self.sim.below(self.accounts)));
         self.get(txn, &other).await?;
 
         let before = self.get(txn, &key).await?;
-        let op = if self.world.once_in(3) { Op::Insert } else { Op::Put };
+        let op = if self.sim.once_in(3) { Op::Insert } else { Op::Put };
         let value = [before.as_deref().unwrap_or_default(), txn.name.as_bytes()].join(&b' ').into();
         let mut mutations =
             vec![Mutation { op: op.into(), key: key.clone(), value, ..Mutation::default() }];
-        if other != key && self.world.once_in(2) {
+        if other != key && self.sim.once_in(2) {
             mutations.push(Mutation { op: Op::Del.into(), key: other, ..Mutation::default() });
         }
         let outcome = self.write(txn, &mutations).await;

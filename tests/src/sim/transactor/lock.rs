@@ -36,7 +36,7 @@ impl TxnClient {
     ) -> Result<i64, Undetermined> {
         txn.for_update = txn.for_update.max(txn.start);
         loop {
-            let request = self.routes.call(&self.world, key, |_, context| {
+            let request = self.routes.call(&self.sim, key, |_, context| {
                 let op = Op::PessimisticLock.into();
                 RequestCmd::PessimisticLock(Box::new(PessimisticLockRequest {
                     context: Some(context),
@@ -58,18 +58,18 @@ impl TxnClient {
                     let value = response.values.pop().filter(|_| found).map(|value| value.to_vec());
                     let (balance, key) = (balance(value.as_deref()), key.to_vec());
                     txn.steps.push(Step::Read { key, at: txn.for_update, value });
-                    if self.world.once_in(6) {
+                    if self.sim.once_in(6) {
                         self.heartbeat_past_ttl(txn, primary).await;
                     }
                     return Ok(balance);
                 }
                 Some(error) if error.conflict.is_some() => {
-                    txn.for_update = self.world.timestamp().await;
+                    txn.for_update = self.sim.timestamp().await;
                 }
                 Some(error) => match &error.locked {
                     Some(lock) => self.resolve(lock).await,
                     None => {
-                        let mut shared = self.world.0.borrow_mut();
+                        let mut shared = self.sim.0.borrow_mut();
                         shared.deadlocks += u64::from(error.deadlock.is_some());
                         return Err(Undetermined);
                     }
@@ -81,7 +81,7 @@ impl TxnClient {
     /// Releases pessimistic locks. Sometimes stops early and leaves them to be resolved.
     pub(super) async fn unlock(&self, txn: &OpenTxn, keys: &[Bytes]) {
         for key in keys {
-            if self.world.once_in(4) {
+            if self.sim.once_in(4) {
                 return;
             }
             self.unlock_key(key, txn.start, txn.for_update).await;
@@ -89,7 +89,7 @@ impl TxnClient {
     }
 
     pub(super) async fn unlock_key(&self, key: &Bytes, start_version: u64, for_update_ts: u64) {
-        let request = self.routes.call(&self.world, key, |_, context| {
+        let request = self.routes.call(&self.sim, key, |_, context| {
             let (context, keys) = (Some(context), vec![key.clone()]);
             let req = PessimisticRollbackRequest { context, start_version, for_update_ts, keys };
             RequestCmd::PessimisticRollback(Box::new(req))
@@ -100,8 +100,8 @@ impl TxnClient {
     /// Stays open beyond its TTL while sending heartbeats.
     pub(super) async fn heartbeat_past_ttl(&self, txn: &OpenTxn, primary: &Bytes) {
         for _ in 0..4 {
-            self.world.sleep(TTL_MS / 2).await;
-            let request = self.routes.call(&self.world, primary, |_, context| {
+            self.sim.sleep(TTL_MS / 2).await;
+            let request = self.routes.call(&self.sim, primary, |_, context| {
                 RequestCmd::TxnHeartBeat(Box::new(TxnHeartBeatRequest {
                     context: Some(context),
                     primary_lock: primary.clone(),

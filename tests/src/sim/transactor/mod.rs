@@ -26,14 +26,14 @@ use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 use rand::rngs::SmallRng;
 
 use self::client::TxnClient;
-pub(crate) use self::single_writer::OWNED;
+pub(crate) use self::single_writer::SINGLE_WRITER_MARKER;
 use self::single_writer::SingleWriter;
 use super::api_mutants;
-use super::cx::Cx;
+use super::cx::SimContext;
 use super::event_queue::MS;
 use super::messages::{Body, PdReply, PdRequest, SimEvent};
 use super::placement::MEMBERS;
-use super::random::{LinkLane, happens, stream, within};
+use super::random::{LinkLane, happens, random_in, stream};
 use super::settings::SimSettings;
 use crate::snapshot_isolation::Transaction;
 
@@ -73,7 +73,7 @@ struct SharedState {
     /// Transactions aborted by deadlock detection.
     deadlocks: u64,
     /// Commits at the timestamp that the client offered.
-    offers_taken: u64,
+    client_commit_ts_used: u64,
     /// A violation that the client detected, such as a wrong total.
     violation: Option<String>,
 }
@@ -137,7 +137,7 @@ impl SimHandle {
     }
 
     fn below(&self, end: u64) -> u64 {
-        within(&mut self.0.borrow_mut().rng, (0, end - 1))
+        random_in(&mut self.0.borrow_mut().rng, (0, end - 1))
     }
 
     fn once_in(&self, times: u32) -> bool {
@@ -158,14 +158,14 @@ impl TxnClientDriver {
             history: Vec::new(),
             committed: 0,
             deadlocks: 0,
-            offers_taken: 0,
+            client_commit_ts_used: 0,
             violation: None,
         };
         let shared = Rc::new(RefCell::new(shared));
         let client = TxnClient::new(number, settings.accounts, SimHandle(Rc::clone(&shared)));
         let run = || -> Pin<Box<dyn Future<Output = ()>>> { Box::pin(client.run()) };
-        let mut task = (number <= settings.transactors).then(run);
-        if number <= settings.owners {
+        let mut task = (number <= settings.txn_clients).then(run);
+        if number <= settings.single_writers {
             task = Some(Box::pin(SingleWriter::run(number, SimHandle(Rc::clone(&shared)))));
         }
         Self {
@@ -195,8 +195,8 @@ impl TxnClientDriver {
         self.shared.borrow().committed
     }
 
-    pub(crate) fn offers_taken(&self) -> u64 {
-        self.shared.borrow().offers_taken
+    pub(crate) fn client_commit_ts_used(&self) -> u64 {
+        self.shared.borrow().client_commit_ts_used
     }
 
     pub(crate) fn deadlocks(&self) -> u64 {
@@ -208,14 +208,14 @@ impl TxnClientDriver {
     }
 
     /// Reads all accounts once more, resolving any locks that other clients left.
-    pub(crate) fn sweep(&mut self, accounts: u64, cx: &mut Cx) {
+    pub(crate) fn sweep(&mut self, accounts: u64, cx: &mut SimContext) {
         let client = TxnClient::new(self.number, accounts, SimHandle(Rc::clone(&self.shared)));
         self.task = Some(Box::pin(client.sweep()));
         self.poll(cx);
     }
 
     /// Resolves the transactions of these locks, unless the client is busy.
-    pub(crate) fn end_transactions(&mut self, locks: Vec<LockInfo>, cx: &mut Cx) {
+    pub(crate) fn end_transactions(&mut self, locks: Vec<LockInfo>, cx: &mut SimContext) {
         if self.task.is_none() {
             let client = TxnClient::new(self.number, 0, SimHandle(Rc::clone(&self.shared)));
             self.task = Some(Box::pin(client.end_all(locks)));
@@ -224,7 +224,7 @@ impl TxnClientDriver {
     }
 
     /// Polls the client's future and executes the IO that it requested.
-    pub(crate) fn poll(&mut self, cx: &mut Cx) {
+    pub(crate) fn poll(&mut self, cx: &mut SimContext) {
         self.shared.borrow_mut().now = cx.now();
         if let Some(task) = &mut self.task
             && task.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_ready()
@@ -246,7 +246,7 @@ impl TxnClientDriver {
                     if self.duplicate_later(store, call, &request, cx) {
                         cx.after(
                             REQUEST_TIMEOUT,
-                            SimEvent::Transactor { client: self.number, call },
+                            SimEvent::TxnClient { client: self.number, call },
                         );
                         continue;
                     }
@@ -255,12 +255,12 @@ impl TxnClientDriver {
                     (store.into(), Body::KvRequest { call, request }, times * REQUEST_TIMEOUT)
                 }
                 IoRequest::Sleep(time) => {
-                    cx.after(time, SimEvent::Transactor { client: self.number, call });
+                    cx.after(time, SimEvent::TxnClient { client: self.number, call });
                     continue;
                 }
             };
             cx.send(self.node(), to, LinkLane::Services, body);
-            cx.after(timeout, SimEvent::Transactor { client: self.number, call });
+            cx.after(timeout, SimEvent::TxnClient { client: self.number, call });
         }
     }
 
@@ -271,27 +271,27 @@ impl TxnClientDriver {
         store: StoreId,
         call: u64,
         requested: &RequestCmd,
-        cx: &mut Cx,
+        cx: &mut SimContext,
     ) -> bool {
-        let world = SimHandle(Rc::clone(&self.shared));
-        if !cx.net.faulty || !world.once_in(5) {
+        let sim = SimHandle(Rc::clone(&self.shared));
+        if !cx.net.faulty || !sim.once_in(5) {
             return false;
         }
-        let latest_ms = if world.once_in(3) { 5_000 } else { 600 };
+        let latest_ms = if sim.once_in(3) { 5_000 } else { 600 };
         let copy = u64::MAX - call;
         self.late.insert(
             copy,
             (store.into(), Body::KvRequest { call, request: Box::new(requested.clone()) }),
         );
         cx.after(
-            world.below(latest_ms) * MS,
-            SimEvent::Transactor { client: self.number, call: copy },
+            sim.below(latest_ms) * MS,
+            SimEvent::TxnClient { client: self.number, call: copy },
         );
         matches!(requested, RequestCmd::Prewrite(_) | RequestCmd::Commit(_) | RequestCmd::Once(_))
-            && world.once_in(3)
+            && sim.once_in(3)
     }
 
-    fn complete(&mut self, call: u64, completed: IoResult, cx: &mut Cx) {
+    fn complete(&mut self, call: u64, completed: IoResult, cx: &mut SimContext) {
         let waits = self.shared.borrow_mut().waits.remove(&call);
         if waits {
             self.shared.borrow_mut().completed.insert(call, completed);
@@ -300,7 +300,7 @@ impl TxnClientDriver {
     }
 
     /// Handles a timer: a request timeout, the end of a sleep, or a delayed duplicate.
-    pub(crate) fn wake(&mut self, call: u64, cx: &mut Cx) {
+    pub(crate) fn wake(&mut self, call: u64, cx: &mut SimContext) {
         if call == 0 {
             return self.poll(cx);
         }
@@ -317,7 +317,12 @@ impl TxnClientDriver {
         self.complete(call, IoResult::Elapsed, cx);
     }
 
-    pub(crate) fn placement_reply(&mut self, call: u64, placement_reply: PdReply, cx: &mut Cx) {
+    pub(crate) fn placement_reply(
+        &mut self,
+        call: u64,
+        placement_reply: PdReply,
+        cx: &mut SimContext,
+    ) {
         if let PdReply::NotLeader(hint) = &placement_reply {
             self.placement = hint.unwrap_or_else(|| cx.next_member(self.placement));
         }
@@ -329,7 +334,7 @@ impl TxnClientDriver {
         &mut self,
         call: u64,
         response: Option<Box<ResponseCmd>>,
-        cx: &mut Cx,
+        cx: &mut SimContext,
     ) {
         self.complete(call, response.map_or(IoResult::Elapsed, IoResult::StoreResponse), cx);
     }

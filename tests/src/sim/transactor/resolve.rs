@@ -33,7 +33,7 @@ impl TxnClient {
     /// Like `resolve`, for a read at `reader`. Returns the transaction's start timestamp if its
     /// locks can be bypassed.
     pub(super) async fn resolve_for_read(&self, lock: &LockInfo, reader: u64) -> Option<u64> {
-        let now = self.world.timestamp().await;
+        let now = self.sim.timestamp().await;
         self.resolve_at(lock, reader, now).await
     }
 
@@ -53,8 +53,8 @@ impl TxnClient {
             Ok(TxnStatus::Ended(commit_version)) => {
                 let start_version = lock.lock_version;
                 // Resolve either this key or all of the transaction's locks in the region.
-                let keys = if self.world.once_in(2) { vec![lock.key.clone()] } else { Vec::new() };
-                let request = self.routes.call(&self.world, &lock.key, |_, context| {
+                let keys = if self.sim.once_in(2) { vec![lock.key.clone()] } else { Vec::new() };
+                let request = self.routes.call(&self.sim, &lock.key, |_, context| {
                     RequestCmd::ResolveLock(Box::new(ResolveLockRequest {
                         context: Some(context),
                         start_version,
@@ -69,14 +69,14 @@ impl TxnClient {
                     self.fail(format!("{start_version} is not resolved: {error:?}"));
                 }
             }
-            Ok(TxnStatus::Alive) | Err(Undetermined) => self.world.sleep(20).await,
+            Ok(TxnStatus::Alive) | Err(Undetermined) => self.sim.sleep(20).await,
         }
         None
     }
 
     /// Resolves a lock with the `Cleanup` RPC, as SurrealDB's client does.
     async fn clean_up(&self, lock: &LockInfo) -> Result<TxnStatus, Undetermined> {
-        let request = self.routes.call(&self.world, &lock.primary_lock, |_, context| {
+        let request = self.routes.call(&self.sim, &lock.primary_lock, |_, context| {
             RequestCmd::Cleanup(Box::new(CleanupRequest {
                 context: Some(context),
                 key: lock.primary_lock.clone(),
@@ -106,20 +106,20 @@ impl TxnClient {
         let is_last = current_ts == u64::MAX;
         let verify_is_primary = changes_primary(lock.lock_version);
         let resolving_pessimistic_lock = lock.lock_type() == Op::PessimisticLock;
-        if is_old && !is_last && !verify_is_primary && self.world.once_in(4) {
+        if is_old && !is_last && !verify_is_primary && self.sim.once_in(4) {
             return self.clean_up(lock).await;
         }
         // Some clients neither roll back missing primaries nor check secondaries.
-        let is_thorough = is_last || self.world.once_in(2);
+        let checks_secondaries = is_last || self.sim.once_in(2);
         loop {
-            let request = self.routes.call(&self.world, &lock.primary_lock, |_, context| {
+            let request = self.routes.call(&self.sim, &lock.primary_lock, |_, context| {
                 RequestCmd::CheckTxnStatus(Box::new(CheckTxnStatusRequest {
                     context: Some(context),
                     primary_key: lock.primary_lock.clone(),
                     lock_ts: lock.lock_version,
                     caller_start_ts,
                     current_ts,
-                    rollback_if_not_exist: is_old && is_thorough,
+                    rollback_if_not_exist: is_old && checks_secondaries,
                     force_sync_commit,
                     resolving_pessimistic_lock,
                     verify_is_primary,
@@ -142,8 +142,12 @@ impl TxnClient {
                 return Ok(TxnStatus::Ended(status.commit_version));
             };
             let age_ms = (current_ts >> 18).saturating_sub(lock.lock_version >> 18);
-            let is_young = age_ms <= primary.lock_ttl;
-            if !primary.use_async_commit || force_sync_commit || is_young || !is_thorough {
+            let is_within_ttl = age_ms <= primary.lock_ttl;
+            if !primary.use_async_commit
+                || force_sync_commit
+                || is_within_ttl
+                || !checks_secondaries
+            {
                 return Ok(TxnStatus::Alive);
             }
             match self.secondaries(&primary).await? {
@@ -159,7 +163,7 @@ impl TxnClient {
     async fn secondaries(&self, primary: &LockInfo) -> Result<Option<u64>, Undetermined> {
         let (mut commit_ts, mut all_async) = (primary.min_commit_ts, true);
         for key in &primary.secondaries {
-            let request = self.routes.call(&self.world, key, |_, context| {
+            let request = self.routes.call(&self.sim, key, |_, context| {
                 RequestCmd::CheckSecondaryLocks(Box::new(CheckSecondaryLocksRequest {
                     context: Some(context),
                     keys: vec![Bytes::clone(key)],

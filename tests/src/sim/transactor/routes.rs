@@ -54,7 +54,7 @@ impl RegionCache {
         Self { is_raw: true, ..Self::default() }
     }
 
-    pub(super) async fn find(&self, world: &SimHandle, plain: &[u8]) -> CachedRegion {
+    pub(super) async fn find(&self, sim: &SimHandle, plain: &[u8]) -> CachedRegion {
         let key = if self.is_raw { plain.to_vec() } else { memcomparable::encode(plain) };
         loop {
             let known =
@@ -63,13 +63,13 @@ impl RegionCache {
                 return route;
             }
             let request = PdRequest::Region(key.clone().into());
-            match world.io(IoRequest::Placement(request.into())).await {
+            match sim.io(IoRequest::Placement(request.into())).await {
                 IoResult::PlacementReply(PdReply::Region(Some((region, leader)))) => {
                     self.forget(&region);
                     self.known.borrow_mut().push(CachedRegion { region, leader });
                 }
                 IoResult::PlacementReply(_) | IoResult::StoreResponse(_) | IoResult::Elapsed => {
-                    world.sleep(20).await
+                    sim.sleep(20).await
                 }
             }
         }
@@ -83,39 +83,39 @@ impl RegionCache {
     /// each attempt from the route and the context.
     pub(super) async fn call(
         &self,
-        world: &SimHandle,
+        sim: &SimHandle,
         plain: &[u8],
         make: impl Fn(&CachedRegion, TxnContext) -> RequestCmd,
     ) -> Result<ResponseCmd, Undetermined> {
         // Occasionally set `replica_read`, to check that a follower still rejects writes.
-        self.send(world, plain, 16, make).await
+        self.send(sim, plain, 16, make).await
     }
 
     /// Like [`Self::call`], but often asks a follower first.
     pub(super) async fn read(
         &self,
-        world: &SimHandle,
+        sim: &SimHandle,
         plain: &[u8],
         make: impl Fn(&CachedRegion, TxnContext) -> RequestCmd,
     ) -> Result<ResponseCmd, Undetermined> {
-        self.send(world, plain, 3, make).await
+        self.send(sim, plain, 3, make).await
     }
 
     /// Sends a request with retries. The first attempt goes to a random replica with probability
     /// 1 / `replica_odds`.
     async fn send(
         &self,
-        world: &SimHandle,
+        sim: &SimHandle,
         plain: &[u8],
         replica_odds: u32,
         make: impl Fn(&CachedRegion, TxnContext) -> RequestCmd,
     ) -> Result<ResponseCmd, Undetermined> {
-        let (until, mut is_retry_request) = (world.now() + RETRY_TIMEOUT, false);
-        while world.now() < until {
-            let route = self.find(world, plain).await;
+        let (until, mut is_retry_request) = (sim.now() + RETRY_TIMEOUT, false);
+        while sim.now() < until {
+            let route = self.find(sim, plain).await;
             let peers = &route.region.peers;
-            let some = peers[world.below(peers.len() as u64) as usize];
-            let replica_read = !self.is_raw && !is_retry_request && world.once_in(replica_odds);
+            let some = peers[sim.below(peers.len() as u64) as usize];
+            let replica_read = !self.is_raw && !is_retry_request && sim.once_in(replica_odds);
             let peer = route.leader.filter(|_| !replica_read).unwrap_or(some);
             let context = TxnContext {
                 region_id: route.region.id.0,
@@ -126,11 +126,11 @@ impl RegionCache {
                 ..TxnContext::default()
             };
             let request = make(&route, context);
-            let result = world.io(IoRequest::Store(peer.store, Box::new(request))).await;
+            let result = sim.io(IoRequest::Store(peer.store, Box::new(request))).await;
             is_retry_request = true;
             let IoResult::StoreResponse(mut response) = result else {
                 self.forget(&route.region);
-                world.sleep(10).await;
+                sim.sleep(10).await;
                 continue;
             };
             match region_error(&mut response) {
@@ -139,7 +139,7 @@ impl RegionCache {
                 Some(error) if error.key_not_in_region.is_some() => return Err(Undetermined),
                 Some(error) => self.on_region_error(&route, &error),
             }
-            world.sleep(10).await;
+            sim.sleep(10).await;
         }
         Err(Undetermined)
     }

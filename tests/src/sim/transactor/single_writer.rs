@@ -20,10 +20,10 @@ use super::SimHandle;
 use super::routes::RegionCache;
 
 /// A marker byte in these clients' keys, which interleave with those of other clients.
-pub(crate) const OWNED: u8 = b'~';
+pub(crate) const SINGLE_WRITER_MARKER: u8 = b'~';
 
 pub(super) struct SingleWriter {
-    world: SimHandle,
+    sim: SimHandle,
     routes: RegionCache,
     counters: Vec<Bytes>,
     /// The key that is written with a TTL.
@@ -55,11 +55,12 @@ fn text(number: i64) -> Bytes {
 }
 
 impl SingleWriter {
-    pub(super) async fn run(number: u64, world: SimHandle) {
-        let key = |at: u64| Bytes::from(format!("k{at:03}{}{number}", OWNED as char));
+    pub(super) async fn run(number: u64, sim: SimHandle) {
+        let key =
+            |at: u64| Bytes::from(format!("k{at:03}{}{number}", SINGLE_WRITER_MARKER as char));
         let (counters, lease) = ([0, 1, 3, 9].map(key).to_vec(), key(2));
         let owner = Self {
-            world,
+            sim,
             routes: RegionCache::raw(),
             counters,
             lease,
@@ -79,7 +80,7 @@ impl SingleWriter {
             watches.push(owner.watch(keys, cursors));
         }
         if let Err(message) = try_join(owner.write(number), try_join_all(watches)).await {
-            owner.world.0.borrow_mut().violation = Some(message);
+            owner.sim.0.borrow_mut().violation = Some(message);
         }
     }
 
@@ -90,7 +91,7 @@ impl SingleWriter {
         make: impl Fn(&KeyRange, Option<Context>) -> RequestCmd,
     ) -> ResponseCmd {
         loop {
-            let request = self.routes.call(&self.world, key, |route, it| {
+            let request = self.routes.call(&self.sim, key, |route, it| {
                 let (region_id, region_epoch, peer) = (it.region_id, it.region_epoch, it.peer);
                 make(
                     &route.region.range,
@@ -105,11 +106,11 @@ impl SingleWriter {
     }
 
     async fn refresh_time(&self) {
-        self.time_ms.set(Tso(self.world.timestamp().await).physical_ms());
+        self.time_ms.set(Tso(self.sim.timestamp().await).physical_ms());
     }
 
     /// Sends an idempotent write, and sometimes repeats it as if the response had been lost.
-    async fn once(
+    async fn write_once(
         &self,
         id: &OperationId,
         key: &Bytes,
@@ -118,8 +119,8 @@ impl SingleWriter {
         let id = || OperationId { issued_ms: self.time_ms.get(), ..id.clone() };
         let send = || self.call(key, |region, context| wrap(&id(), make(region, context)));
         let first = send().await;
-        if self.world.once_in(3) {
-            self.world.sleep(self.world.below(800)).await;
+        if self.sim.once_in(3) {
+            self.sim.sleep(self.sim.below(800)).await;
             expect("a repeated write", key, &send().await, &first)?;
         }
         Ok(first)
@@ -151,7 +152,7 @@ impl SingleWriter {
             ttl,
             ..Default::default()
         };
-        let response = self.once(id, key, |_, context| {
+        let response = self.write_once(id, key, |_, context| {
             RequestCmd::RawCas(Box::new(RawCasRequest { context, ..req.clone() }))
         });
         Ok(matches!(response.await?, ResponseCmd::RawCas(response) if response.succeed))
@@ -164,20 +165,20 @@ impl SingleWriter {
     async fn write(&self, number: u64) -> Result<(), String> {
         let (mut session, mut values) = (WriteSession::new(number), BTreeMap::<Bytes, i64>::new());
         self.refresh_time().await;
-        while !self.world.0.borrow().stopped {
+        while !self.sim.0.borrow().stopped {
             let id = session.begin(self.time_ms.get());
-            let key = &self.counters[self.world.below(self.counters.len() as u64) as usize];
+            let key = &self.counters[self.sim.below(self.counters.len() as u64) as usize];
             let (before, fresh) = (values.get(key).copied(), 1_000 * id.sequence as i64);
             let mut set = |key: &Bytes, value: Option<i64>| {
                 self.expect_event(key, value);
                 values.remove(key);
                 values.extend(value.map(|value| (key.clone(), value)));
             };
-            match self.world.below(8) {
+            match self.sim.below(8) {
                 0 => expect("a get", key, self.get(key).await, before.map(text))?,
                 1 => {
                     set(key, None);
-                    self.once(&id, key, |_, context| {
+                    self.write_once(&id, key, |_, context| {
                         RequestCmd::RawDelete(RawDeleteRequest {
                             context,
                             key: key.clone(),
@@ -188,7 +189,7 @@ impl SingleWriter {
                 }
                 2 => {
                     let expected =
-                        if self.world.once_in(3) { Some(before.unwrap_or(0) + 1) } else { before };
+                        if self.sim.once_in(3) { Some(before.unwrap_or(0) + 1) } else { before };
                     if expected == before {
                         set(key, Some(fresh));
                     }
@@ -199,7 +200,7 @@ impl SingleWriter {
                     self.counters.iter().for_each(|key| set(key, Some(fresh)));
                     // For each key, send the part of the batch that lies in its current region.
                     for key in &self.counters {
-                        self.once(&id, key, |region, context| {
+                        self.write_once(&id, key, |region, context| {
                             let inside = self.counters.iter().filter(|key| region.contains(key));
                             let pairs = inside.map(|key| KvPair {
                                 commit_ts: 0,
@@ -225,7 +226,7 @@ impl SingleWriter {
                 _ => {
                     let value = before.unwrap_or(0) + 1;
                     set(key, Some(value));
-                    let response = self.once(&id, key, |_, context| {
+                    let response = self.write_once(&id, key, |_, context| {
                         RequestCmd::Increment(IncrementRequest { context, key: key.clone(), by: 1 })
                     });
                     let ResponseCmd::Increment(sum) = response.await? else {
@@ -235,14 +236,14 @@ impl SingleWriter {
                 }
             }
             session.end(&id);
-            self.world.sleep(self.world.below(100)).await;
+            self.sim.sleep(self.sim.below(100)).await;
         }
         self.is_done.set(true);
         Ok(())
     }
 
     async fn poll(&self, cursor: &Cursor) -> WatchResponse {
-        let limit_bytes = if self.world.once_in(4) { 100 } else { 1 << 20 };
+        let limit_bytes = if self.sim.once_in(4) { 100 } else { 1 << 20 };
         let req = |_: &KeyRange, context| {
             RequestCmd::Watch(Box::new(WatchRequest {
                 context,
@@ -299,13 +300,13 @@ impl SingleWriter {
                     };
                     expect("a watch", &key, Some(value), wanted)?;
                     is_leased |= key == self.lease;
-                    if self.world.once_in(20) {
+                    if self.sim.once_in(20) {
                         // Simulate a client restart in the middle of a response.
                         cursors = Cursors::resume(cursors.positions().cloned().collect::<Vec<_>>());
                     }
                 }
             }
-            self.world.sleep(self.world.below(200)).await;
+            self.sim.sleep(self.sim.below(200)).await;
         }
         Ok(())
     }

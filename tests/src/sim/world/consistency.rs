@@ -56,7 +56,7 @@ impl World {
         let age = self.cx.now() - state.started;
         let has_all = state.peers.iter().all(|it| state.checksums.contains_key(&it.store.into()));
         match state.running {
-            Some(check) if has_all || age >= TIMEOUT => self.conclude(check),
+            Some(check) if has_all || age >= TIMEOUT => self.finish(check),
             None if self.cx.net.faulty && age >= PAUSE => {
                 let led = self.led_regions();
                 if !led.is_empty() {
@@ -150,7 +150,7 @@ impl World {
         process.with_store(&mut self.cx, |store, host| store.propose_marker(region, check, host));
     }
 
-    fn conclude(&mut self, check: PendingCheck) {
+    fn finish(&mut self, check: PendingCheck) {
         let state = &mut self.cx.consistency;
         let replica = |peer: &Peer| {
             let member = GroupMember { peer: peer.id, node: peer.store.into(), role: peer.role };
@@ -162,13 +162,13 @@ impl World {
         let replicas = state.peers.iter().map(replica).collect();
         let report = CheckReport { region_id: check.group.0, replicas };
         let outcome = judge(&report);
-        let is_alarm = match outcome {
+        let is_divergence = match outcome {
             ConsistencyVerdict::Consistent | ConsistencyVerdict::Incomplete => false,
             ConsistencyVerdict::Divergent { .. } | ConsistencyVerdict::Unresolved => true,
         };
         state.compared += u64::from(state.checksums.len() > 1);
         (state.running, state.outcome) = (None, Some(outcome));
-        if is_alarm && state.injected.is_none() {
+        if is_divergence && state.injected.is_none() {
             self.cx.checks.fail(|| format!("a consistency check raised a false alarm: {report:?}"));
         }
     }

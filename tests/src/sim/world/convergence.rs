@@ -18,7 +18,7 @@ use crate::sim::event_queue::MS;
 use crate::sim::messages::ClientOp;
 use crate::sim::process::Process;
 use crate::sim::store::StoreRole;
-use crate::sim::transactor::OWNED;
+use crate::sim::transactor::SINGLE_WRITER_MARKER;
 
 /// The interval between convergence checks.
 const CHECK_INTERVAL: u64 = 50 * MS;
@@ -77,8 +77,9 @@ impl World {
         // Quiescent regions must wake on demand.
         let starts: Vec<Bytes> =
             self.cx.checks.regions().map(|region| region.range.start.clone()).collect();
-        let user =
-            |start: &Bytes| start.is_empty() || (start.contains(&b'k') && !start.contains(&OWNED));
+        let user = |start: &Bytes| {
+            start.is_empty() || (start.contains(&b'k') && !start.contains(&SINGLE_WRITER_MARKER))
+        };
         // Keys cannot be empty, so use the smallest valid key.
         let first = |key: Bytes| if key.is_empty() { Bytes::from_static(b"\0") } else { key };
         let gets = starts.into_iter().filter(user).map(|key| ClientOp::Get { key: first(key) });
@@ -90,8 +91,8 @@ impl World {
         let mut awake = Vec::new();
         for store in self.stores() {
             let locals = store.directory.all();
-            let not_asleep = locals.iter().filter(|local| !local.view().is_quiescent());
-            awake.extend(not_asleep.map(|local| (NodeId::from(store.id), local.id())));
+            let active = locals.iter().filter(|local| !local.view().is_quiescent());
+            awake.extend(active.map(|local| (NodeId::from(store.id), local.id())));
         }
         awake
     }

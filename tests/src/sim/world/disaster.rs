@@ -50,7 +50,7 @@ impl World {
         let mut lost = Vec::new();
         for _ in 0..self.draw((count.div_ceil(2), count - 1)) {
             let node = self.one_of(&self.store_nodes());
-            self.lose(node);
+            self.lose_permanently(node);
             self.break_streams_with(node);
             lost.push(node.0);
         }

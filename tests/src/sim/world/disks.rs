@@ -34,7 +34,7 @@ impl World {
 
     /// Injects one kind of disk fault into an otherwise healthy cluster.
     pub(super) fn check_single_disk_fault(&mut self) {
-        self.do_one_of(&[
+        self.run_weighted(&[
             (2, World::check_full_disk),
             (1, World::check_disk_stall),
             (1, World::check_throttled_disks),
@@ -43,7 +43,7 @@ impl World {
 
     /// Hangs a leader's disk under load. The other voters must campaign before it recovers.
     fn check_disk_stall(&mut self) {
-        let key = self.some_key();
+        let key = self.random_key();
         let Some(region) = self.cx.checks.region_of(&key) else { return };
         let Some(node) = self.leader_of(region.id) else { return };
         let start = self.cx.now();
@@ -65,7 +65,7 @@ impl World {
     /// Makes every store's fsyncs take a second, under load. Nothing has failed, so no replica may
     /// campaign, and the leader must keep committing.
     fn check_throttled_disks(&mut self) {
-        let key = self.some_key();
+        let key = self.random_key();
         let Some(region) = self.cx.checks.region_of(&key) else { return };
         self.run_scripted_ops(
             [ClientOp::Put { key: key.clone(), value: "fast".into() }].into_iter(),
@@ -110,7 +110,7 @@ impl World {
     /// Checks that while one replica's disk is full, its region serves reads and deletes, and a put
     /// waits until space is available.
     fn check_full_disk(&mut self) {
-        let key = self.some_key();
+        let key = self.random_key();
         let Some(region) = self.cx.checks.region_of(&key) else { return };
         let node = NodeId::from(self.one_of(&region.peers).store);
         self.fill(node, u64::MAX);

@@ -153,7 +153,10 @@ impl World {
                     && let Some(process) = self.processes.get_mut(&leader)
                 {
                     self.cx.note(format_args!("{leader} is ordered to transfer {group} to {to}"));
-                    process.mail(multi_raft::RaftEvent::TransferLeader { group, to }, &mut self.cx);
+                    process.post_event(
+                        multi_raft::RaftEvent::TransferLeader { group, to },
+                        &mut self.cx,
+                    );
                 }
             }
         }

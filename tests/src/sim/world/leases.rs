@@ -15,10 +15,10 @@ const CHECK_INTERVAL: u64 = 2 * MS;
 
 impl World {
     pub(super) fn compare_leases(&mut self) {
-        if self.cx.now() < self.leases_from {
+        if self.cx.now() < self.next_lease_check {
             return;
         }
-        self.leases_from = self.cx.now() + CHECK_INTERVAL;
+        self.next_lease_check = self.cx.now() + CHECK_INTERVAL;
         let mut held = Vec::new();
         let mut leaders: BTreeMap<RegionId, (Term, NodeId)> = BTreeMap::new();
         for process in self.processes.values() {

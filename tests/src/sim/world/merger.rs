@@ -45,18 +45,18 @@ pub(crate) struct PlannedMerge {
 impl World {
     /// Advances all merges by one step, and sometimes starts another.
     pub(super) fn merge_regions(&mut self) {
-        if self.cx.settings.planned {
+        if self.cx.settings.schedulers_run {
             return;
         }
-        let next = self.cx.within(StreamId::Merger, POLL_INTERVAL);
+        let next = self.cx.random_in(StreamId::Merger, POLL_INTERVAL);
         self.cx.after(next, SimEvent::Merge);
         for merge in std::mem::take(&mut self.planned_merges) {
             if self.advance_merge(&merge) {
                 self.planned_merges.push(merge);
             }
         }
-        let weight = self.cx.settings.deeds.merge as f64;
-        let begins = self.cx.net.faulty && self.cx.chance(StreamId::Merger, weight * 0.04);
+        let weight = self.cx.settings.fault_weights.merge as f64;
+        let begins = self.cx.net.faulty && self.cx.random_bool(StreamId::Merger, weight * 0.04);
         if begins && self.planned_merges.len() < MAX_MERGES {
             self.begin_merge();
         }
@@ -67,9 +67,9 @@ impl World {
         if all.len() < 2 {
             return;
         }
-        let at = self.cx.one_of(StreamId::Merger, all.len() - 1);
+        let at = self.cx.random_index(StreamId::Merger, all.len() - 1);
         let (left, right) = (&all[at], &all[at + 1]);
-        let merges_left = self.cx.chance(StreamId::Merger, 0.5);
+        let merges_left = self.cx.random_bool(StreamId::Merger, 0.5);
         let (source, target) = if merges_left { (right, left) } else { (left, right) };
         self.plan_merge(source, target);
     }
@@ -132,15 +132,15 @@ impl World {
         merging: PendingMerge,
     ) {
         let faulty = self.cx.net.faulty;
-        if faulty && self.cx.chance(StreamId::Merger, 0.1) {
-            self.offer_any_proof(store, region, merging);
+        if faulty && self.cx.random_bool(StreamId::Merger, 0.1) {
+            self.roll_back_with_random_proof(store, region, merging);
         }
         let Some((at, target)) = self.local_at_leader(merging.target) else { return };
         let Some(target) = target.replicated() else { return };
         let (region_id, epoch) = (target.id.0, Some(target.epoch.into()));
         if target.epoch != merging.target_epoch {
             self.roll_back(store, region, merging, &target);
-        } else if faulty && self.cx.chance(StreamId::Merger, 0.1) {
+        } else if faulty && self.cx.random_bool(StreamId::Merger, 0.1) {
             self.order(at, Step::RefuseMerge(RefuseMergeStep { region_id, epoch }));
         } else if source.view().lowest_match() >= merging.frozen {
             let (source, frozen_index) = (Some(region.into()), merging.frozen.0);
@@ -150,11 +150,16 @@ impl World {
     }
 
     /// Orders a rollback with a random store's descriptor of the target, which may be outdated.
-    fn offer_any_proof(&mut self, store: StoreId, region: &Region, merging: PendingMerge) {
+    fn roll_back_with_random_proof(
+        &mut self,
+        store: StoreId,
+        region: &Region,
+        merging: PendingMerge,
+    ) {
         let locals = self.stores().filter_map(|other| other.directory.get(merging.target));
         let known: Vec<_> = locals.filter_map(|local| local.replicated()).collect();
         if !known.is_empty() {
-            let target = known[self.cx.one_of(StreamId::Merger, known.len())].clone();
+            let target = known[self.cx.random_index(StreamId::Merger, known.len())].clone();
             self.roll_back(store, region, merging, &target);
         }
     }

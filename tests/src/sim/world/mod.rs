@@ -34,7 +34,7 @@ pub use self::outcome::SeedOutcome;
 use super::case::Case;
 use super::client::{ClientHistory, SimClient};
 use super::clock::SimClock;
-use super::cx::Cx;
+use super::cx::SimContext;
 use super::event_queue::MS;
 use super::messages::SimEvent;
 use super::process::Process;
@@ -50,7 +50,7 @@ const MAX_EVENTS: u64 = 20_000_000;
 
 /// All processes and clients of one run.
 pub(crate) struct World {
-    pub(crate) cx: Cx,
+    pub(crate) cx: SimContext,
     pub(crate) processes: BTreeMap<NodeId, Process>,
     pub(crate) clients: Vec<SimClient>,
     pub(crate) history: ClientHistory,
@@ -67,21 +67,21 @@ pub(crate) struct World {
     /// All processes that have ever existed.
     pub(crate) known: BTreeSet<NodeId>,
     /// Removed processes that have been restarted once.
-    pub(crate) returned: BTreeSet<NodeId>,
+    pub(crate) restarted_after_removal: BTreeSet<NodeId>,
     /// Number of replicas that the mover has created.
     pub(crate) created_replicas: u64,
     /// The merges that the simulator is driving.
     pub(crate) planned_merges: Vec<PlannedMerge>,
     pub(crate) events: u64,
     /// When leases are compared next.
-    pub(crate) leases_from: u64,
+    pub(crate) next_lease_check: u64,
     recovered: DisasterOutcome,
 }
 
 impl World {
     pub(crate) fn new(case: Case) -> Self {
         let (print, seed) = (case.print, case.seed);
-        let cx = Cx::new(case);
+        let cx = SimContext::new(case);
         if print {
             println!("{:#?}", cx.settings);
         }
@@ -91,10 +91,11 @@ impl World {
         let history = ClientHistory::new(|| 0);
         let ts_clients = timestamp_clients(&cx.settings);
         // The last client only resolves locks that the others left.
-        let lock_resolver = u64::from(cx.settings.transactors > 0);
-        let txn_clients = (1..=cx.settings.transactors + lock_resolver + cx.settings.owners)
-            .map(|number| TxnClientDriver::new(number, seed, &cx.settings))
-            .collect();
+        let lock_resolver = u64::from(cx.settings.txn_clients > 0);
+        let txn_clients =
+            (1..=cx.settings.txn_clients + lock_resolver + cx.settings.single_writers)
+                .map(|number| TxnClientDriver::new(number, seed, &cx.settings))
+                .collect();
         let mut world = Self {
             cx,
             processes: BTreeMap::new(),
@@ -107,11 +108,11 @@ impl World {
             added_processes: 0,
             candidates: BTreeSet::new(),
             known: BTreeSet::new(),
-            returned: BTreeSet::new(),
+            restarted_after_removal: BTreeSet::new(),
             created_replicas: 0,
             planned_merges: Vec::new(),
             events: 0,
-            leases_from: 0,
+            next_lease_check: 0,
             recovered: DisasterOutcome::default(),
         };
         for node in nodes {
@@ -134,12 +135,12 @@ impl World {
     fn add(&mut self, node: NodeId, within: u64) {
         let own = StreamId::Process(node);
         let clock = SimClock {
-            rate: self.cx.within(own, self.cx.settings.rates),
-            origin: self.cx.within(own, (1_000 * MS, 1_000_000 * MS)),
+            rate: self.cx.random_in(own, self.cx.settings.rates),
+            origin: self.cx.random_in(own, (1_000 * MS, 1_000_000 * MS)),
         };
         self.known.insert(node);
         self.processes.insert(node, Process::new(node, clock));
-        let delay = self.cx.within(own, (0, within));
+        let delay = self.cx.random_in(own, (0, within));
         self.cx.after(delay, SimEvent::Start(node));
     }
 
@@ -165,7 +166,7 @@ impl World {
             match error {
                 EngineError::Fatal { .. } | EngineError::Full { .. } => {
                     self.cx.note(format_args!("{node} stops: {error}"));
-                    let down = self.cx.within(StreamId::Disk(node), (5 * MS, 1_000 * MS));
+                    let down = self.cx.random_in(StreamId::Disk(node), (5 * MS, 1_000 * MS));
                     self.kill(node, down);
                 }
                 error => self.cx.checks.fail(|| format!("{node}: {error}")),
@@ -177,9 +178,9 @@ impl World {
     fn end(&mut self, node: NodeId) {
         let Some(process) = self.processes.get_mut(&node) else { return };
         self.cx.note(format_args!("{node} is ordered to exit"));
-        if self.returned.insert(node) {
+        if self.restarted_after_removal.insert(node) {
             process.crash(&mut self.cx);
-            let after = self.cx.within(StreamId::Process(node), (MS, 1_000 * MS));
+            let after = self.cx.random_in(StreamId::Process(node), (MS, 1_000 * MS));
             self.cx.after(after, SimEvent::Start(node));
         } else {
             self.remove(node);
@@ -193,24 +194,24 @@ impl World {
     }
 
     /// Simulates the permanent loss of a process and its disk.
-    fn lose(&mut self, node: NodeId) {
+    fn lose_permanently(&mut self, node: NodeId) {
         self.cx.note(format_args!("{node} is lost permanently"));
         self.remove(node);
         self.cx.checks.lost(node);
     }
 
     fn dispatch_event(&mut self, event: SimEvent) -> Result<(), (NodeId, EngineError)> {
-        let (node, life) = match &event {
-            SimEvent::Turn { node, life, .. }
-            | SimEvent::DiskJob { node, life, .. }
-            | SimEvent::Beat { node, life }
-            | SimEvent::Broken { node, life, .. }
-            | SimEvent::Job { node, life, .. }
-            | SimEvent::Transfer { node, life, .. }
-            | SimEvent::Tick { node, life } => (*node, *life),
+        let (node, run_number) = match &event {
+            SimEvent::Turn { node, run_number, .. }
+            | SimEvent::DiskJob { node, run_number, .. }
+            | SimEvent::SendHeartbeats { node, run_number }
+            | SimEvent::ConnectionBroken { node, run_number, .. }
+            | SimEvent::Job { node, run_number, .. }
+            | SimEvent::Transfer { node, run_number, .. }
+            | SimEvent::Tick { node, run_number } => (*node, *run_number),
             // The stream id identifies the incarnation.
             SimEvent::StreamBroken { node, .. } => {
-                (*node, self.processes.get(node).map_or(0, |process| process.life))
+                (*node, self.processes.get(node).map_or(0, |process| process.run_number))
             }
             SimEvent::Packet(_) => return self.packet(event),
             SimEvent::Start(node) => return self.start(*node),
@@ -219,11 +220,11 @@ impl World {
                 client.wake(*wake, &self.history, &mut self.cx);
                 return Ok(());
             }
-            SimEvent::Stamp { client, call } => {
+            SimEvent::TimestampClient { client, call } => {
                 self.timestamp_clients[*client as usize - 1].wake(*call, &mut self.cx);
                 return Ok(());
             }
-            SimEvent::Transactor { client, call } => {
+            SimEvent::TxnClient { client, call } => {
                 self.txn_clients[*client as usize - 1].wake(*call, &mut self.cx);
                 return Ok(());
             }
@@ -247,7 +248,7 @@ impl World {
         };
         let Some(process) = self.processes.get_mut(&node) else { return Ok(()) };
         let cx = &mut self.cx;
-        if !process.is_running_as(life) {
+        if !process.is_running_as(run_number) {
             return Ok(());
         }
         if cx.now() < process.paused_until {
@@ -258,11 +259,11 @@ impl World {
         let result = match event {
             SimEvent::Turn { worker, number, .. } => process.turn(worker, number, cx),
             SimEvent::DiskJob { worker, lane, .. } => process.advance_job(worker, lane, cx),
-            SimEvent::Beat { .. } => {
-                process.beat(cx);
+            SimEvent::SendHeartbeats { .. } => {
+                process.send_heartbeats(cx);
                 Ok(())
             }
-            SimEvent::Broken { to, .. } => {
+            SimEvent::ConnectionBroken { to, .. } => {
                 process.unreachable(to, cx);
                 Ok(())
             }
@@ -283,8 +284,8 @@ impl World {
             SimEvent::Packet(_)
             | SimEvent::Start(_)
             | SimEvent::Client { .. }
-            | SimEvent::Stamp { .. }
-            | SimEvent::Transactor { .. }
+            | SimEvent::TimestampClient { .. }
+            | SimEvent::TxnClient { .. }
             | SimEvent::Nemesis
             | SimEvent::Move
             | SimEvent::Merge
@@ -304,20 +305,20 @@ impl World {
 }
 
 fn clients(settings: &SimSettings) -> Vec<SimClient> {
-    let roaming = (0..settings.clients).map(|_| None);
-    let sticking =
-        (1..=settings.stores).filter(|_| settings.sticking).map(|store| Some(StoreId(store)));
+    let unpinned = (0..settings.clients).map(|_| None);
+    let pinned_clients =
+        (1..=settings.stores).filter(|_| settings.pinned_clients).map(|store| Some(StoreId(store)));
     (1..)
-        .zip(roaming.chain(sticking))
+        .zip(unpinned.chain(pinned_clients))
         .map(|(number, store)| SimClient::new(number, store))
         .collect()
 }
 
 fn timestamp_clients(settings: &SimSettings) -> Vec<TimestampClient> {
-    let roaming = (0..2).map(|_| None);
-    let sticking = (1..=settings.members).filter(|_| settings.sticking).map(Some);
+    let unpinned = (0..2).map(|_| None);
+    let pinned_clients = (1..=settings.members).filter(|_| settings.pinned_clients).map(Some);
     (1..)
-        .zip(roaming.chain(sticking))
+        .zip(unpinned.chain(pinned_clients))
         .map(|(number, to)| TimestampClient::new(number, to))
         .collect()
 }

@@ -37,7 +37,7 @@ impl World {
         }
         let faulty = self.cx.net.faulty;
         let next = if faulty {
-            self.cx.within(StreamId::Mover, self.cx.settings.moves)
+            self.cx.random_in(StreamId::Mover, self.cx.settings.moves)
         } else {
             HEALED_INTERVAL
         };
@@ -45,7 +45,7 @@ impl World {
         let regions: Vec<RegionId> = self.cx.checks.regions().map(|region| region.id).collect();
         let chosen = if faulty { vec![self.choose(&regions)] } else { regions };
         for id in chosen {
-            if self.cx.settings.planned {
+            if self.cx.settings.schedulers_run {
                 if faulty {
                     self.ask_for_move(id);
                 }
@@ -56,10 +56,15 @@ impl World {
         }
     }
 
-    /// Orders the next membership change of a region. The store `away` is treated as lost.
-    pub(super) fn order_next_change(&mut self, id: RegionId, faulty: bool, away: Option<StoreId>) {
+    /// Orders the next membership change of a region. The store `lost_store` is treated as lost.
+    pub(super) fn order_next_change(
+        &mut self,
+        id: RegionId,
+        faulty: bool,
+        lost_store: Option<StoreId>,
+    ) {
         let Some((leader, region)) = self.region_at_leader(id) else { return };
-        if let Some(change) = self.next_change(&region, leader, faulty, away) {
+        if let Some(change) = self.next_change(&region, leader, faulty, lost_store) {
             self.order_change(id, change);
         }
     }
@@ -71,7 +76,7 @@ impl World {
     }
 
     fn choose<T: Copy>(&mut self, choices: &[T]) -> T {
-        choices[self.cx.one_of(StreamId::Mover, choices.len())]
+        choices[self.cx.random_index(StreamId::Mover, choices.len())]
     }
 
     fn region_at_leader(&self, id: RegionId) -> Option<(StoreId, Arc<Region>)> {
@@ -91,7 +96,7 @@ impl World {
         let Some((_, region)) = self.region_at_leader(id) else { return };
         let from = self.choose(&region.peers).store;
         let spare = self.spare(&region);
-        let (add_store_id, remove_store_id) = match self.cx.within(StreamId::Mover, (0, 5)) {
+        let (add_store_id, remove_store_id) = match self.cx.random_in(StreamId::Mover, (0, 5)) {
             0..=2 if !spare.is_empty() => (self.choose(&spare).0, from.0),
             3 | 4 if !spare.is_empty() => (self.choose(&spare).0, 0),
             _ => (0, from.0),
@@ -112,17 +117,17 @@ impl World {
         region: &Region,
         leader: StoreId,
         faulty: bool,
-        away: Option<StoreId>,
+        lost_store: Option<StoreId>,
     ) -> Option<Change> {
-        let having = |roles: &[Role]| -> Vec<Peer> {
+        let with_roles = |roles: &[Role]| -> Vec<Peer> {
             region.peers.iter().filter(|peer| roles.contains(&peer.role)).copied().collect()
         };
-        if !having(&[Role::IncomingVoter, Role::DemotingVoter]).is_empty() {
+        if !with_roles(&[Role::IncomingVoter, Role::DemotingVoter]).is_empty() {
             return Some(Change::LeaveJoint(LeaveJoint {}));
         }
-        let (voters, learners) = (having(&[Role::Voter]), having(&[Role::Learner]));
+        let (voters, learners) = (with_roles(&[Role::Voter]), with_roles(&[Role::Learner]));
         let is_lost = |peer: &&Peer| {
-            self.cx.checks.lifecycle.is_lost(peer.store.into()) || away == Some(peer.store)
+            self.cx.checks.lifecycle.is_lost(peer.store.into()) || lost_store == Some(peer.store)
         };
         let ready: Vec<Peer> = learners.iter().filter(|peer| !is_lost(peer)).copied().collect();
         if let Some(peer) = learners.iter().find(is_lost) {
@@ -137,7 +142,7 @@ impl World {
         if !faulty {
             return None;
         }
-        match self.cx.within(StreamId::Mover, (0, 9)) {
+        match self.cx.random_in(StreamId::Mover, (0, 9)) {
             0..=3 if learners.len() < MAX_LEARNERS => self.add_learner(region),
             0..=5 if !learners.is_empty() => {
                 let (learner, voter) = (self.choose(&learners), self.choose(&voters));
@@ -183,9 +188,10 @@ impl World {
     fn destroy_stale_replicas(&mut self, id: RegionId) {
         let Some(newest) = self.cx.checks.newest(id).cloned() else { return };
         let hosts = self.stores().filter_map(|it| Some((it.id, it.directory.get(id)?.peer())));
-        let leftovers: Vec<_> = hosts.filter(|(_, peer)| newest.peer(*peer).is_none()).collect();
-        for (store, peer) in leftovers {
-            if self.cx.chance(StreamId::Mover, self.cx.settings.destroy_orders) {
+        let stale_replicas: Vec<_> =
+            hosts.filter(|(_, peer)| newest.peer(*peer).is_none()).collect();
+        for (store, peer) in stale_replicas {
+            if self.cx.random_bool(StreamId::Mover, self.cx.settings.destroy_orders) {
                 let (region_id, peer_id) = (id.0, peer.0);
                 let epoch = Some(newest.epoch.into());
                 let step = DestroyPeerStep { region_id, epoch, peer_id };

@@ -42,11 +42,11 @@ impl World {
         }
         let next = self.draw(self.cx.settings.nemesis);
         self.cx.after(next, SimEvent::Nemesis);
-        self.do_one_of(&actions(&self.cx.settings.deeds));
+        self.run_weighted(&actions(&self.cx.settings.fault_weights));
     }
 
     /// Runs one action, chosen at random by weight.
-    pub(super) fn do_one_of(&mut self, actions: &[(u64, Action)]) {
+    pub(super) fn run_weighted(&mut self, actions: &[(u64, Action)]) {
         let all: u64 = actions.iter().map(|(weight, _)| weight).sum();
         let mut at = self.draw((0, all.max(1) - 1));
         for &(weight, act) in actions {
@@ -58,11 +58,11 @@ impl World {
     }
 
     pub(super) fn draw(&mut self, span: Span) -> u64 {
-        self.cx.within(StreamId::Nemesis, span)
+        self.cx.random_in(StreamId::Nemesis, span)
     }
 
     pub(super) fn one_of<T: Copy>(&mut self, choices: &[T]) -> T {
-        choices[self.cx.one_of(StreamId::Nemesis, choices.len())]
+        choices[self.cx.random_index(StreamId::Nemesis, choices.len())]
     }
 
     fn any_node(&mut self) -> NodeId {
@@ -72,20 +72,20 @@ impl World {
 
     /// Picks a process for a fault, often the leader of a region that clients use.
     pub(super) fn victim(&mut self) -> NodeId {
-        let (region, any_node) = (self.some_region(), self.any_node());
-        let aims = self.cx.chance(StreamId::Nemesis, 0.5);
-        let leader = region.filter(|_| aims).and_then(|region| self.leader_of(region.id));
+        let (region, any_node) = (self.random_region(), self.any_node());
+        let targets_leader = self.cx.random_bool(StreamId::Nemesis, 0.5);
+        let leader = region.filter(|_| targets_leader).and_then(|region| self.leader_of(region.id));
         leader.unwrap_or(any_node)
     }
 
-    pub(super) fn some_key(&mut self) -> Bytes {
+    pub(super) fn random_key(&mut self) -> Bytes {
         let number = self.draw((0, self.cx.settings.keys - 1));
         self.cx.settings.key(number)
     }
 
     /// Returns the region of a random key.
-    fn some_region(&mut self) -> Option<Arc<Region>> {
-        let key = self.some_key();
+    fn random_region(&mut self) -> Option<Arc<Region>> {
+        let key = self.random_key();
         self.cx.checks.region_of(&key)
     }
 
@@ -143,7 +143,7 @@ impl World {
 
     /// Starts a [`VotePromiseAttack`] on a random region.
     fn attack_vote_promise(&mut self) {
-        let Some(region) = self.some_region() else { return };
+        let Some(region) = self.random_region() else { return };
         let Some(leader) = self.leader_of(region.id) else { return };
         let mut others: Vec<NodeId> =
             region.peers.iter().map(|peer| peer.store.into()).filter(|it| *it != leader).collect();
@@ -167,7 +167,7 @@ impl World {
     /// Tests that a leader transfer ends the lease: the old leader is cut off from the election
     /// that it triggered.
     fn isolate_transferring_leader(&mut self) {
-        let Some(region) = self.some_region() else { return };
+        let Some(region) = self.random_region() else { return };
         let Some(leader) = self.leader_of(region.id) else { return };
         let peers: Vec<NodeId> = region.peers.iter().map(|peer| peer.store.into()).collect();
         let to = self.one_of(&peers);
@@ -179,14 +179,14 @@ impl World {
 
     /// Requests a leader transfer of a random region.
     fn transfer(&mut self) {
-        let Some(region) = self.some_region() else { return };
+        let Some(region) = self.random_region() else { return };
         let (region_id, to_store) = (region.id.0, self.one_of(&region.peers).store.0);
         self.ask_placement(&PdRequest::Transfer(TransferLeaderRequest { region_id, to_store }));
     }
 
     /// Requests a split at a random key.
     pub(super) fn split_somewhere(&mut self) {
-        let at = self.some_key();
+        let at = self.random_key();
         if self.cx.checks.regions().count() < MAX_REGIONS {
             self.ask_placement(&PdRequest::Split(at));
         }
@@ -233,27 +233,28 @@ impl World {
                 || region.peers.iter().any(is_lost)
         };
         // Lose one store at a time, and never a region's quorum. An uninitialized voter counts as
-        // healthy only with the `hollow` setting. Such a voter may have missed the split that
-        // created the region, and placement may not know of that split yet.
+        // healthy only with the `allow_uninitialized_voters` setting. Such a voter may have missed
+        // the split that created the region, and placement may not know of that split yet.
         let is_healthy = |it: &Arc<Region>| !is_degraded(it) && self.has_all_replicas(it);
         self.joining.is_none() && self.cx.checks.regions().all(is_healthy)
     }
 
     /// Permanently loses a store and adds another to take over its replicas.
     pub(super) fn replace(&mut self, node: NodeId) {
-        self.lose(node);
+        self.lose_permanently(node);
         self.break_streams_with(node);
         self.join_a_store();
         self.maybe_declare_dead(node.into());
     }
 
-    /// Returns whether all replicas are running and, unless `hollow` is set, initialized.
+    /// Returns whether all replicas are running and, unless `allow_uninitialized_voters` is set,
+    /// initialized.
     fn has_all_replicas(&self, region: &Region) -> bool {
         region.peers.iter().all(|peer| {
             let store = self.store(peer.store.into());
             let local = store.and_then(|store| store.directory.get(region.id));
             let has_data = local.is_some_and(|local| local.region().is_some());
-            has_data || (self.cx.settings.hollow && store.is_some())
+            has_data || (self.cx.settings.allow_uninitialized_voters && store.is_some())
         })
     }
 
@@ -273,7 +274,7 @@ impl World {
 
     /// Requests the merge of a random region.
     fn merge_somewhere(&mut self) {
-        let Some(region) = self.some_region() else { return };
+        let Some(region) = self.random_region() else { return };
         self.ask_placement(&PdRequest::Merge(region.id));
     }
 
@@ -307,7 +308,7 @@ impl World {
         let mut calls = Vec::new();
         for process in self.processes.values() {
             let Some(up) = &process.up else { continue };
-            calls.extend(up.receiving.begun().map(|call| (call, process.id)));
+            calls.extend(up.receiving.started_streams().map(|call| (call, process.id)));
         }
         if calls.is_empty() {
             if self.cx.now() < until {
@@ -349,20 +350,20 @@ fn actions(weights: &FaultWeights) -> [(u64, Action); 25] {
         (weights.placement_transfer, World::transfer_placement_leader),
         (weights.split, World::split_somewhere),
         (weights.blackout, World::blackout),
-        (weights.usurp, World::attack_vote_promise),
-        (weights.orphan, World::isolate_transferring_leader),
+        (weights.vote_promise_attack, World::attack_vote_promise),
+        (weights.isolate_after_transfer, World::isolate_transferring_leader),
         (weights.placement_kill, World::kill_placement_leader),
         (weights.placement_cut, World::cut_placement_leader_off),
         (weights.replace, World::replace_store),
         (weights.joint_kill, World::kill_in_joint),
         (weights.merge, World::merge_somewhere),
-        (weights.merge_trouble, World::disrupt_merge),
-        (weights.snapshot_trouble, World::disrupt_snapshot),
+        (weights.merge_fault, World::disrupt_merge),
+        (weights.snapshot_fault, World::disrupt_snapshot),
         (weights.leave, World::ask_a_store_to_leave),
-        (weights.leave_trouble, World::disrupt_store_removal),
+        (weights.store_removal_fault, World::disrupt_store_removal),
         (weights.member, World::replace_a_member),
         (weights.stop, World::restart_gracefully),
-        (weights.spoil, World::start_targeted_fault),
+        (weights.targeted, World::start_targeted_fault),
         (weights.disk, World::inject_disk_fault),
         (weights.damage, World::damage_a_replica),
     ]

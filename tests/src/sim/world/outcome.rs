@@ -26,7 +26,7 @@ pub struct SeedOutcome {
     /// Transactions aborted by deadlock detection.
     pub deadlocks: u64,
     /// Commits at the timestamp that their client offered.
-    pub offers_taken: u64,
+    pub client_commit_ts_used: u64,
     /// Old versions that were removed, over all replicas.
     pub collected: u64,
     /// Entries applied over all replicas.
@@ -78,7 +78,7 @@ impl World {
         // Count first, so that the statistics measure the random fault phase only.
         let statistics = self.statistics();
         let settings = &self.cx.settings;
-        (settings.last_act && !settings.disaster && self.cx.checks.violation.is_none())
+        (settings.final_scenario && !settings.disaster && self.cx.checks.violation.is_none())
             .then(|| self.run_final_scenario());
         (self.cx.checks.violation.is_none() && !self.recovered.lossy).then(|| self.check_history());
         self.cx.checks.violation.is_none().then(|| self.check_transactions());
@@ -97,7 +97,11 @@ impl World {
             completed: self.clients.iter().map(|client| client.completed).sum(),
             stale: self.clients.iter().map(|client| client.stale).sum(),
             transactions: self.txn_clients.iter().map(TxnClientDriver::committed).sum(),
-            offers_taken: self.txn_clients.iter().map(TxnClientDriver::offers_taken).sum(),
+            client_commit_ts_used: self
+                .txn_clients
+                .iter()
+                .map(TxnClientDriver::client_commit_ts_used)
+                .sum(),
             deadlocks: self.txn_clients.iter().map(TxnClientDriver::deadlocks).sum(),
             collected: checks.promises.collected,
             redirected: checks.redirected,

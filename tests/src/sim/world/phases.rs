@@ -17,11 +17,11 @@ impl World {
             ts_client.send_request(&mut self.cx);
         }
         for client in 1..=self.txn_clients.len() as u64 {
-            self.cx.after(1_000 * MS, SimEvent::Transactor { client, call: 0 });
+            self.cx.after(1_000 * MS, SimEvent::TxnClient { client, call: 0 });
         }
         if !self.until(30_000 * MS, "a first write of each client", |world| {
-            let mut roaming = world.clients.iter().filter(|client| client.follows_leader());
-            roaming.all(|client| client.written > 0 || client.completed > 20)
+            let mut unpinned = world.clients.iter().filter(|client| client.follows_leader());
+            unpinned.all(|client| client.written > 0 || client.completed > 20)
         }) {
             return;
         }
@@ -33,7 +33,7 @@ impl World {
             self.begin_growth();
             self.perform(Fault::Administer);
         }
-        self.run_for(self.cx.settings.chaos);
+        self.run_for(self.cx.settings.fault_phase);
         if self.cx.settings.disaster {
             return self.disaster();
         }
@@ -53,7 +53,7 @@ impl World {
         if self.cx.settings.consistency && self.cx.checks.violation.is_none() {
             self.check_divergence_is_repaired();
         }
-        if self.cx.settings.deeds.disk > 0 && self.cx.checks.violation.is_none() {
+        if self.cx.settings.fault_weights.disk > 0 && self.cx.checks.violation.is_none() {
             self.check_single_disk_fault();
         }
         if self.cx.settings.slow_disks && self.cx.checks.violation.is_none() {
@@ -150,13 +150,13 @@ impl World {
         what: &str,
         holds: impl Fn(&World) -> bool,
     ) -> bool {
-        let has_come = self.wait(within, holds);
-        if !has_come {
+        let was_reached = self.wait(within, holds);
+        if !was_reached {
             self.cx
                 .checks
                 .fail(|| format!("timed out after {} ms waiting for {what}", within / MS));
         }
-        has_come
+        was_reached
     }
 
     /// Runs events until `holds` is true. Returns false on a timeout or an invariant violation.

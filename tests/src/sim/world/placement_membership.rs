@@ -21,7 +21,7 @@ const JOIN_RETRY: u64 = 300 * MS;
 impl World {
     /// Schedules two more members to join, if growth is enabled.
     pub(super) fn begin_growth(&mut self) {
-        if self.cx.settings.growth {
+        if self.cx.settings.placement_grows {
             for _ in 1..TARGET_MEMBERS {
                 let after = self.draw(FIRST_JOIN_DELAY);
                 self.add_a_member(after);
@@ -60,7 +60,7 @@ impl World {
         members.map(|member| (member.id, member.role)).collect()
     }
 
-    pub(super) fn members_as(&self, wanted: Role) -> Vec<NodeId> {
+    pub(super) fn members_with_role(&self, wanted: Role) -> Vec<NodeId> {
         let members = self.placement_members().into_iter();
         members.filter(|(_, role)| *role == wanted).map(|(node, _)| node).collect()
     }
@@ -69,7 +69,8 @@ impl World {
     /// a new member, possibly after permanently losing a voter.
     pub(super) fn replace_a_member(&mut self) {
         let members = self.placement_members();
-        let (voters, learners) = (self.members_as(Role::Voter), self.members_as(Role::Learner));
+        let (voters, learners) =
+            (self.members_with_role(Role::Voter), self.members_with_role(Role::Learner));
         let is_up = |(node, _): &(NodeId, Role)| {
             self.processes.get(node).is_some_and(|process| process.up.is_some())
         };
@@ -84,9 +85,9 @@ impl World {
                 self.ask_placement(&PdRequest::ReplaceMember { member: node, with: *with });
             }
             None => {
-                let is_spare = voters.iter().any(|it| *it != node && self.has_grown(*it));
-                if self.draw((0, 1)) == 0 && is_spare {
-                    self.lose(node);
+                let is_expendable = voters.iter().any(|it| *it != node && self.has_grown(*it));
+                if self.draw((0, 1)) == 0 && is_expendable {
+                    self.lose_permanently(node);
                 }
                 self.add_a_member(0);
             }
@@ -109,23 +110,23 @@ impl World {
         let lost = members.len() - there;
         let stand_by = |(node, role): &&(NodeId, Role)| *role == Role::Learner && !is_lost(node);
         let stand_by = members.iter().filter(stand_by).count();
-        let is_coming = |node: &&NodeId| {
+        let is_joining = |node: &&NodeId| {
             self.processes.contains_key(*node)
                 && !self.cx.checks.lifecycle.is_retired(**node)
                 && members.iter().all(|(member, _)| member != *node)
         };
         let joining_count =
-            self.candidates.len() + self.cx.joined_members.keys().filter(is_coming).count();
-        let knows = self.cx.settings.growth && !members.is_empty();
+            self.candidates.len() + self.cx.joined_members.keys().filter(is_joining).count();
+        let has_members = self.cx.settings.placement_grows && !members.is_empty();
         let wanted = there + joining_count < TARGET_MEMBERS || stand_by + joining_count < lost;
-        if knows && wanted && self.added_processes < MAX_ADDED_PROCESSES {
+        if has_members && wanted && self.added_processes < MAX_ADDED_PROCESSES {
             self.add_a_member(0);
         }
     }
 
     /// Returns why placement's membership has not converged, if it has not.
     pub(super) fn membership_problem(&self) -> Option<String> {
-        if !self.cx.settings.growth {
+        if !self.cx.settings.placement_grows {
             return None;
         }
         if let Some(data_id) = self.candidates.first() {

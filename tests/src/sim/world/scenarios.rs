@@ -42,19 +42,19 @@ impl World {
     pub(super) fn run_final_scenario(&mut self) {
         let settings = &self.cx.settings;
         let is_short = settings.raft.max_log_entries <= MAX_WRITES;
-        let acts: [(u64, Action); 6] = [
+        let scenarios: [(u64, Action); 6] = [
             (1, World::restart_undetected),
             (u64::from(settings.replaces_stores() && is_short), World::miss_a_split),
-            (2 * u64::from(settings.growth), World::miss_a_promotion),
-            (4 * u64::from(!settings.planned), World::miss_a_removal),
-            (2 * u64::from(settings.deeds.leave > 0), World::leave_with_a_hung_disk),
-            (2 * u64::from(settings.planned), World::block_a_merge),
+            (2 * u64::from(settings.placement_grows), World::miss_a_promotion),
+            (4 * u64::from(!settings.schedulers_run), World::miss_a_removal),
+            (2 * u64::from(settings.fault_weights.leave > 0), World::leave_with_a_hung_disk),
+            (2 * u64::from(settings.schedulers_run), World::block_a_merge),
         ];
         self.cx.note(format_args!("the final phase begins"));
         // Lost messages must not be delivered later.
         (self.cx.settings.late, self.cx.settings.held, self.cx.settings.destroy_orders) =
             (0.0, 0.0, 0.0);
-        self.do_one_of(&acts);
+        self.run_weighted(&scenarios);
         self.cx.heal_all();
         self.converge();
         self.start_clients(0);
@@ -87,7 +87,7 @@ impl World {
     /// Removes a replica while its store is isolated. The store returns before its absence is
     /// detected, or after the region has been merged.
     fn miss_a_removal(&mut self) {
-        let key = self.some_key();
+        let key = self.random_key();
         let Some(region) = self.cx.checks.region_of(&key) else { return };
         if self.spare(&region).is_empty() {
             self.join_a_store();
@@ -163,7 +163,7 @@ impl World {
 
     /// Requests a merge while one replica is isolated.
     fn block_a_merge(&mut self) {
-        let key = self.some_key();
+        let key = self.random_key();
         let Some(id) = self.split_after(&key) else { return };
         self.run_for(UNDETECTED_ABSENCE);
         let Some(&node) = self.followers(id).first() else { return };
@@ -196,7 +196,7 @@ impl World {
     /// A follower misses a split and gets a snapshot of only the parent's remaining range. The new
     /// region then loses another replica before placement learns of it.
     fn miss_a_split(&mut self) {
-        let key = self.some_key();
+        let key = self.random_key();
         let Some(region) = self.cx.checks.region_of(&key) else { return };
         let [follower, lost] = self.followers(region.id)[..] else { return };
         self.isolate(follower);
@@ -210,7 +210,7 @@ impl World {
         self.kill_placement(DOWN);
         self.cx.heal_all();
         self.run_for(DOWN / 2);
-        self.cx.settings.hollow = true;
+        self.cx.settings.allow_uninitialized_voters = true;
         if self.may_lose_a_store() {
             self.replace(lost);
         }
@@ -219,20 +219,20 @@ impl World {
     /// A restarted placement member checks its membership, and its quorum depends on a member that
     /// has not yet learned of its own promotion.
     fn miss_a_promotion(&mut self) {
-        if self.members_as(Role::Learner).is_empty() {
+        if self.members_with_role(Role::Learner).is_empty() {
             self.add_a_member(0);
         }
-        self.wait(STEP_TIMEOUT, |it| !it.members_as(Role::Learner).is_empty());
-        let mut voters = self.members_as(Role::Voter);
+        self.wait(STEP_TIMEOUT, |it| !it.members_with_role(Role::Learner).is_empty());
+        let mut voters = self.members_with_role(Role::Voter);
         // An initial member does not check its membership, so restart a later one.
         voters.sort_by_key(|node| self.cx.joined_members.contains_key(node));
         let (&[member, lost, restarted], &[with]) =
-            (&voters[..], &self.members_as(Role::Learner)[..])
+            (&voters[..], &self.members_with_role(Role::Learner)[..])
         else {
             return;
         };
         self.ask_placement(&PdRequest::ReplaceMember { member, with });
-        self.wait(STEP_TIMEOUT, |it| it.members_as(Role::IncomingVoter) == [with]);
+        self.wait(STEP_TIMEOUT, |it| it.members_with_role(Role::IncomingVoter) == [with]);
         self.isolate(with);
         self.kill(with, POLL_INTERVAL);
         let is_replaced = |it: &World| {
@@ -242,7 +242,7 @@ impl World {
         };
         self.wait(STEP_TIMEOUT / 4, is_replaced);
         if is_replaced(self) {
-            self.lose(lost);
+            self.lose_permanently(lost);
             self.kill(restarted, POLL_INTERVAL);
         }
     }

@@ -66,7 +66,7 @@ impl World {
     /// If placement schedules, sometimes declares a lost store dead before placement does.
     pub(super) fn maybe_declare_dead(&mut self, store: StoreId) {
         let down = self.cx.settings.down_ms * MS;
-        if self.cx.settings.planned && self.cx.chance(StreamId::Nemesis, 0.5) {
+        if self.cx.settings.schedulers_run && self.cx.random_bool(StreamId::Nemesis, 0.5) {
             // Placement rejects this until it suspects the store itself.
             self.schedule_fault(down * 3 / 4, Fault::DeclareDead { store });
             self.schedule_fault(down * 3 / 2, Fault::DeclareDead { store });
@@ -74,7 +74,7 @@ impl World {
     }
 
     pub(super) fn ask_a_store_to_leave(&mut self) {
-        let store = self.one_of(&self.staying());
+        let store = self.one_of(&self.unfenced_stores());
         self.ask_to_leave(store);
     }
 
@@ -89,7 +89,7 @@ impl World {
     /// Returns the number of stores that are neither removed nor being removed.
     fn usable_stores(&self) -> usize {
         let leaving = self.leaving();
-        self.staying().iter().filter(|store| !leaving.contains(store)).count()
+        self.unfenced_stores().iter().filter(|store| !leaving.contains(store)).count()
     }
 
     /// Adds a store, unless the fault phase has reached its limit of additions.
@@ -100,7 +100,7 @@ impl World {
     }
 
     /// Returns the stores that are not fenced.
-    fn staying(&self) -> Vec<StoreId> {
+    fn unfenced_stores(&self) -> Vec<StoreId> {
         let stores = self.store_nodes().into_iter().map(StoreId::from);
         stores.filter(|store| !self.cx.checks.lifecycle.is_fenced(*store)).collect()
     }
@@ -177,7 +177,8 @@ impl World {
     fn removal_blockers(&self, store: StoreId) -> String {
         let hosted = self.store(store.into()).into_iter().flat_map(|role| role.directory.hosted());
         let hosted: Vec<RegionId> = hosted.map(|local| local.id()).collect();
-        let listed = self.planner().into_iter().flat_map(|planner| planner.tree().iter());
+        let listed =
+            self.placement_leader_state().into_iter().flat_map(|planner| planner.tree().iter());
         let listed = listed.filter(|info| info.region.peer_on(store).is_some());
         let listed: Vec<RegionId> = listed.map(|info| info.region.id).collect();
         let decision = listed.first().map(|region| self.last_decision(*region)).unwrap_or_default();
@@ -188,12 +189,13 @@ impl World {
 
     /// Describes placement's last decision for a region.
     fn last_decision(&self, region: RegionId) -> String {
-        let last = self.planner().and_then(|planner| planner.history().of(region).last());
+        let last =
+            self.placement_leader_state().and_then(|planner| planner.history().of(region).last());
         last.map(|last| format!("; {}: {}", last.by, last.what)).unwrap_or_default()
     }
 
     /// Returns the in-memory state of placement's leader.
-    fn planner(&self) -> Option<&Leader> {
+    fn placement_leader_state(&self) -> Option<&Leader> {
         let process = self.processes.get(&self.leader_of(GROUP)?)?;
         process.member()?.driver.leader_state()
     }
@@ -203,8 +205,9 @@ impl World {
         if self.cx.settings.down_ms == 0 {
             return None;
         }
-        let wanted =
-            round_down_to_odd((self.cx.settings.replicas as usize).min(self.staying().len()));
+        let wanted = round_down_to_odd(
+            (self.cx.settings.replicas as usize).min(self.unfenced_stores().len()),
+        );
         let voters = region.peers.iter().filter(|peer| peer.role == Role::Voter).count();
         let (id, peers) = (region.id, &region.peers);
         (voters != wanted).then(|| {

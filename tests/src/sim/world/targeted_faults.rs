@@ -60,9 +60,9 @@ impl World {
         if pairs.is_empty() {
             return self.split_somewhere();
         }
-        let pair = pairs[self.cx.one_of(StreamId::Nemesis, pairs.len())];
-        let source = self.cx.one_of(StreamId::Nemesis, 2);
-        if self.cx.settings.planned {
+        let pair = pairs[self.cx.random_index(StreamId::Nemesis, pairs.len())];
+        let source = self.cx.random_index(StreamId::Nemesis, 2);
+        if self.cx.settings.schedulers_run {
             self.ask_placement(&PdRequest::Merge(pair[source].id));
         } else {
             self.plan_merge(&pair[source], &pair[1 - source]);

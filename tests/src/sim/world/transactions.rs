@@ -30,7 +30,9 @@ impl World {
         if !self.until(60_000 * MS, "the end of all transactions", is_idle) {
             return;
         }
-        if let Some(first) = self.txn_clients.first_mut().filter(|_| self.cx.settings.owners == 0) {
+        if let Some(first) =
+            self.txn_clients.first_mut().filter(|_| self.cx.settings.single_writers == 0)
+        {
             first.sweep(self.cx.settings.accounts, &mut self.cx);
             self.until(60_000 * MS, "the final read of all accounts", is_idle);
         }

@@ -10,7 +10,7 @@ use super::{Key, Outcome, Step, Transaction, Version, Violation, ViolationKind, 
 ///
 /// # Errors
 /// If the versions contradict atomicity or a reported outcome, or cannot decide an unknown one.
-pub fn settle(
+pub fn resolve_unknown(
     transactions: &mut [Transaction],
     versions: &BTreeSet<Version>,
 ) -> Result<(), Vec<Violation>> {
@@ -22,14 +22,14 @@ pub fn settle(
     }
     let mut wrong = Vec::new();
     for transaction in transactions {
-        if let Err(violation) = settle_one(transaction, &found) {
+        if let Err(violation) = resolve_one(transaction, &found) {
             wrong.push(violation);
         }
     }
     if wrong.is_empty() { Ok(()) } else { Err(wrong) }
 }
 
-fn settle_one(
+fn resolve_one(
     transaction: &mut Transaction,
     found: &BTreeMap<(&Key, &Vec<u8>), BTreeSet<u64>>,
 ) -> Result<(), Violation> {
