@@ -14,7 +14,7 @@ use crate::{manual, process};
 // All commands except `placement`, `store` and `config`. Those three have flags generated from the
 // settings, so `command` adds them. (A doc comment would become the program's help text.)
 #[derive(Debug, clap::Subcommand)]
-enum Remote {
+enum ClientCommand {
     /// Start a local cluster, or restart the previous one
     Up(cluster::UpArgs),
     /// Stop the local cluster and keep its data
@@ -140,7 +140,10 @@ pub(crate) fn command() -> Command {
         .about("View and change the settings of individual processes")
         .subcommand_required(true)
         .subcommand(show);
-    Remote::augment_subcommands(root).subcommand(placement).subcommand(store).subcommand(config)
+    ClientCommand::augment_subcommands(root)
+        .subcommand(placement)
+        .subcommand(store)
+        .subcommand(config)
 }
 
 fn process_command<S: Settings>(name: &'static str) -> Command {
@@ -172,30 +175,30 @@ pub(crate) fn run(matches: &ArgMatches) -> CliResult {
         }
         Some(("store", matches)) => process::store(matches),
         Some(("config", matches)) => config(matches),
-        Some(_) | None => match parsed(Remote::from_arg_matches(matches))? {
-            Remote::Up(args) => wait(cluster::up(args)),
-            Remote::Down(args) => cluster::down(&args),
-            Remote::Kv(command) => wait(kv::run(command)),
-            Remote::Cert(args) => cert::run(&args),
-            Remote::Role(command) => wait(admin::role(command)),
-            Remote::Keyspace(command) => wait(admin::keyspace(command)),
-            Remote::Txn(command) => wait(txn::run(command)),
-            Remote::Backup(command) => wait(backup::run(command)),
-            Remote::Status(args) => wait(admin::status(&args)),
-            Remote::MayStop(args) => wait(admin::may_stop(&args)),
-            Remote::Region(command) => wait(admin::region(command)),
-            Remote::RollingRestart(args) => wait(cluster::restart(&args)),
-            Remote::Operator(command) => wait(admin::operator(command)),
-            Remote::Scheduler(command) => wait(admin::scheduler(command)),
-            Remote::Member(command) => wait(admin::member(command)),
-            Remote::Recover(command) => wait(admin::recover(command)),
-            Remote::Events(args) => wait(admin::events(&args)),
-            Remote::Settings(command) => wait(admin::settings(command)),
-            Remote::Demo(demo) => wait(demo::demo(demo)),
-            Remote::Bench(args) => wait(bench::bench(args)),
-            Remote::Top(args) => wait(admin::top(&args)),
-            Remote::Completions { shell } => manual::completions(shell),
-            Remote::Man { folder } => manual::man(&folder),
+        Some(_) | None => match parsed(ClientCommand::from_arg_matches(matches))? {
+            ClientCommand::Up(args) => wait(cluster::up(args)),
+            ClientCommand::Down(args) => cluster::down(&args),
+            ClientCommand::Kv(command) => wait(kv::run(command)),
+            ClientCommand::Cert(args) => cert::run(&args),
+            ClientCommand::Role(command) => wait(admin::role(command)),
+            ClientCommand::Keyspace(command) => wait(admin::keyspace(command)),
+            ClientCommand::Txn(command) => wait(txn::run(command)),
+            ClientCommand::Backup(command) => wait(backup::run(command)),
+            ClientCommand::Status(args) => wait(admin::status(&args)),
+            ClientCommand::MayStop(args) => wait(admin::may_stop(&args)),
+            ClientCommand::Region(command) => wait(admin::region(command)),
+            ClientCommand::RollingRestart(args) => wait(cluster::restart(&args)),
+            ClientCommand::Operator(command) => wait(admin::operator(command)),
+            ClientCommand::Scheduler(command) => wait(admin::scheduler(command)),
+            ClientCommand::Member(command) => wait(admin::member(command)),
+            ClientCommand::Recover(command) => wait(admin::recover(command)),
+            ClientCommand::Events(args) => wait(admin::events(&args)),
+            ClientCommand::Settings(command) => wait(admin::settings(command)),
+            ClientCommand::Demo(demo) => wait(demo::demo(demo)),
+            ClientCommand::Bench(args) => wait(bench::bench(args)),
+            ClientCommand::Top(args) => wait(admin::top(&args)),
+            ClientCommand::Completions { shell } => manual::completions(shell),
+            ClientCommand::Man { folder } => manual::man(&folder),
         },
     }
 }

@@ -85,7 +85,7 @@ fn docs_name_only_existing_commands_flags_and_settings() {
 }
 
 #[test]
-fn a_store_runs_or_lists() {
+fn store_command_starts_a_store_or_runs_a_subcommand() {
     let matches = |line: &str| command().try_get_matches_from(line.split(' '));
     let run = matches("quorate store --listen 127.0.0.1:1").unwrap();
     let (_, store) = run.subcommand().unwrap();

@@ -38,7 +38,7 @@ struct StoreLoad {
 /// A read in flight whose latency is being measured.
 pub(crate) struct TimedRead {
     load: Arc<StoreLoad>,
-    begun: Instant,
+    started_at: Instant,
 }
 
 impl ReplicaSelector {
@@ -47,7 +47,7 @@ impl ReplicaSelector {
         let known = self.0.read().get(&store).cloned();
         let load = known.unwrap_or_else(|| Arc::clone(self.0.write().entry(store).or_default()));
         load.in_flight.fetch_add(1, Ordering::Relaxed);
-        TimedRead { load, begun: Instant::now() }
+        TimedRead { load, started_at: Instant::now() }
     }
 
     /// Returns the peers in the order in which to try them. The counter `round_robin` breaks ties.
@@ -68,7 +68,7 @@ impl StoreLoad {
 impl TimedRead {
     /// Records the latency of the read. `responded` is false if it got no response.
     pub(crate) fn end(self, responded: bool) {
-        let took = self.begun.elapsed();
+        let took = self.started_at.elapsed();
         let took = if responded { took } else { took.max(FAILURE_LATENCY) };
         let took = (took.as_micros() as u64).max(1);
         let old = self.load.micros.load(Ordering::Relaxed);

@@ -22,7 +22,7 @@ fn tables_are_aligned_with_numbers_to_the_right() {
 }
 
 #[test]
-fn columns_are_as_wide_as_they_look_and_one_long_cell_moves_only_its_own_line() {
+fn columns_use_display_width_and_a_long_cell_shifts_only_its_row() {
     let mut table = Table::new(&["key", "value"]);
     table.push(vec![escaped("日本".as_bytes()), json!(1)]);
     table.push(vec![escaped(b"abcde"), json!(2)]);

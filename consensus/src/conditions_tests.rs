@@ -26,7 +26,7 @@ fn wall(offset_ms: i64) -> MachineSample {
 }
 
 #[test]
-fn a_disk_is_full_below_its_reserve_until_clearly_more_is_free() {
+fn disk_full_condition_has_hysteresis() {
     let mut detector = FaultDetector::new(GIB);
     for (free_mib, expected, takes_snapshot, reclaims) in [
         (2_048, "", true, false),
@@ -59,13 +59,13 @@ fn small_disks_and_disks_of_unknown_size_are_usable() {
 #[test]
 fn one_successful_fsync_does_not_end_a_stall() {
     let mut detector = FaultDetector::default();
-    let mut stand = |at, samples| -> String {
+    let mut stall_for = |at, samples| -> String {
         (0..samples).map(|_| after(&mut detector, SAMPLE_INTERVAL, moved(at))).collect()
     };
-    assert_eq!(stand(1, STALLED_SAMPLES), "");
-    assert_eq!(stand(1, 1), "disk-stalled");
-    (2..10).for_each(|at| assert_eq!(stand(at, 2 * STALLED_SAMPLES), ""));
-    assert_eq!([10, 11, 12, 13].map(|at| stand(at, 1)), ["", "", "", "disk-stalled-ended"]);
+    assert_eq!(stall_for(1, STALLED_SAMPLES), "");
+    assert_eq!(stall_for(1, 1), "disk-stalled");
+    (2..10).for_each(|at| assert_eq!(stall_for(at, 2 * STALLED_SAMPLES), ""));
+    assert_eq!([10, 11, 12, 13].map(|at| stall_for(at, 1)), ["", "", "", "disk-stalled-ended"]);
 }
 
 #[test]
@@ -110,7 +110,7 @@ fn the_newest_incidents_wait_until_they_are_confirmed() {
 }
 
 #[test]
-fn a_full_disk_counts_until_its_process_has_room_or_is_silent() {
+fn peer_disk_full_ends_on_free_space_or_heartbeat_timeout() {
     let mut full = FullDisks::default();
     let mut on_heartbeat = |node, is_full, millis| {
         full.update(NodeId(node), is_full, Instant::from_millis(millis));

@@ -40,7 +40,7 @@ impl World {
         }
     }
 
-    fn sleep(&mut self, on: &[usize]) {
+    fn quiesce(&mut self, on: &[usize]) {
         for node in on {
             let since = self.quiescent[*node].enter(&self.marks[*node]);
             self.quiesced[*node] = QuiescentPeriod { leader: NODES[0], since, until: u64::MAX };
@@ -56,8 +56,9 @@ impl World {
         for (from, me) in NODES.into_iter().enumerate() {
             let to: Vec<NodeId> = NODES.into_iter().filter(|node| *node != me).collect();
             let now = Instant::from_millis(time_ms);
-            let beats = self.liveness[from].heartbeats(&to, time_ms, now, &self.quiescent[from]);
-            for (node, beat) in beats {
+            let heartbeats =
+                self.liveness[from].heartbeats(&to, time_ms, now, &self.quiescent[from]);
+            for (node, beat) in heartbeats {
                 let to = node.0 as usize - 1;
                 if !cut.contains(&(from, to)) && !cut.contains(&(to, from)) {
                     self.liveness[to].received(me, &beat, now, &self.quiescent[to]);
@@ -76,7 +77,7 @@ impl World {
 #[test]
 fn heartbeats_from_all_three_voters_advance_the_closed_timestamp() {
     let mut world = World::new();
-    world.sleep(&[0, 1, 2]);
+    world.quiesce(&[0, 1, 2]);
     for time in [1_000, 1_100, 1_200] {
         world.round(time, &[]);
     }
@@ -95,10 +96,10 @@ fn heartbeats_from_all_three_voters_advance_the_closed_timestamp() {
 #[test]
 fn one_of_three_voters_may_be_silent() {
     let mut world = World::new();
-    world.sleep(&[0, 1, 2]);
-    let away = [(0, 2), (1, 2)];
+    world.quiesce(&[0, 1, 2]);
+    let cut_links = [(0, 2), (1, 2)];
     for time in [1_000, 1_100, 1_200] {
-        world.round(time, &away);
+        world.round(time, &cut_links);
     }
     assert_eq!(
         [world.closed_timestamp(0), world.closed_timestamp(1), world.closed_timestamp(2)],
@@ -109,18 +110,18 @@ fn one_of_three_voters_may_be_silent() {
 #[test]
 fn a_leader_without_a_majority_closes_no_timestamp() {
     let mut world = World::new();
-    world.sleep(&[0, 1, 2]);
+    world.quiesce(&[0, 1, 2]);
     for time in [1_000, 1_100, 1_200] {
         world.round(time, &[]);
     }
     // The leader still reaches node 3 but receives nothing, so the others may have a new leader.
     for time in [2_000, 2_100] {
-        let beats = {
+        let heartbeats = {
             let now = Instant::from_millis(time);
             world.liveness[0].heartbeats(&[NODES[2]], time, now, &world.quiescent[0])
         };
         let now = Instant::from_millis(time);
-        world.liveness[2].received(NODES[0], &beats[0].1, now, &world.quiescent[2]);
+        world.liveness[2].received(NODES[0], &heartbeats[0].1, now, &world.quiescent[2]);
     }
     assert_eq!([world.closed_timestamp(0), world.closed_timestamp(2)], [1_200, 1_200]);
 }
@@ -128,7 +129,7 @@ fn a_leader_without_a_majority_closes_no_timestamp() {
 #[test]
 fn a_node_that_voted_for_another_leader_confirms_nothing() {
     let mut world = World::new();
-    world.sleep(&[0, 1, 2]);
+    world.quiesce(&[0, 1, 2]);
     world.round(1_000, &[]);
     world.round(1_100, &[]);
     // Node 1 was partitioned, and node 2 woke up and took part in an election. After the
@@ -151,7 +152,7 @@ fn a_node_that_voted_for_another_leader_confirms_nothing() {
 #[test]
 fn a_group_awake_on_its_leader_is_not_covered() {
     let mut world = World::new();
-    world.sleep(&[0, 1, 2]);
+    world.quiesce(&[0, 1, 2]);
     world.round(1_000, &[]);
     world.round(1_100, &[]);
     world.round(1_200, &[]);
@@ -169,7 +170,7 @@ fn heartbeats_from_before_quiescence_do_not_count() {
     for time in [1_000, 1_100, 1_200] {
         world.round(time, &[]);
     }
-    world.sleep(&[0, 1, 2]);
+    world.quiesce(&[0, 1, 2]);
     assert_eq!(
         [world.closed_timestamp(0), world.closed_timestamp(1), world.closed_timestamp(2)],
         [0, 0, 0]
@@ -181,9 +182,9 @@ fn heartbeats_from_before_quiescence_do_not_count() {
 }
 
 #[test]
-fn an_echo_of_an_earlier_incarnation_is_no_confirmation() {
+fn echo_from_an_earlier_incarnation_is_ignored() {
     let mut world = World::new();
-    world.sleep(&[0, 1, 2]);
+    world.quiesce(&[0, 1, 2]);
     world.round(1_000, &[]);
     world.round(1_100, &[]);
     let old = world.closed_timestamp(0);
@@ -212,14 +213,14 @@ fn a_majority_of_the_voters_counts() {
 #[test]
 fn a_node_without_groups_responds_to_announced_quiescent_groups() {
     let mut world = World::new();
-    world.sleep(&[0]);
+    world.quiesce(&[0]);
     let at = Instant::from_millis;
     let sent = world.liveness[0].heartbeats(&[NODES[1]], 5, at(1), &world.quiescent[0]);
     world.liveness[1].received(NODES[0], &sent[0].1, at(1), &world.quiescent[1]);
     let mut recipients = |now| -> Vec<NodeId> {
-        let beats = world.liveness[1].heartbeats(&[], 0, at(now), &world.quiescent[1]);
-        assert!(beats.iter().all(|(_, beat)| beat.sleepers == 0), "no response is requested");
-        beats.into_iter().map(|(node, _)| node).collect()
+        let heartbeats = world.liveness[1].heartbeats(&[], 0, at(now), &world.quiescent[1]);
+        assert!(heartbeats.iter().all(|(_, beat)| beat.sleepers == 0), "no response is requested");
+        heartbeats.into_iter().map(|(node, _)| node).collect()
     };
     assert_eq!(recipients(1_000), [NODES[0]]);
     assert_eq!(recipients(3_000), [], "the announcement has expired");

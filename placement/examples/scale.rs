@@ -216,7 +216,7 @@ impl Cluster {
     fn tick(&mut self, leader: &mut Leader, steps: &mut Steps) {
         self.now = self.now + SCHEDULE_INTERVAL;
         let commands = steps.time(|| {
-            leader.note_running(self.now);
+            leader.record_running(self.now);
             leader.tick(&self.state, self.now);
             leader.to_propose(&self.state, self.now)
         });

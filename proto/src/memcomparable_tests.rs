@@ -116,7 +116,7 @@ proptest! {
     }
 
     #[test]
-    fn up_is_the_smallest_encoding_at_or_above(bound in boundary(), any in prop::collection::vec(key(), 8)) {
+    fn rounding_up_gives_the_smallest_encoding_at_or_above(bound in boundary(), any in prop::collection::vec(key(), 8)) {
         let rounded = up(&bound);
         prop_assert!(rounded >= bound);
         prop_assert!(bound.is_empty() == rounded.is_empty());

@@ -316,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bad_setting_is_named() {
+    fn errors_name_the_invalid_setting() {
         assert_eq!(StoreConfig::default().check(), Ok(()));
         let mut config = StoreConfig::default();
         config.split.concurrent = 0;

@@ -7,7 +7,8 @@
 //! region, and measures until the last one is installed.
 //!
 //! ```text
-//! cargo run --release -p quorate-tests --example snapshot_impact -- [--rounds N] [--seconds N] [--mib N]
+//! cargo run --release -p quorate-tests --example snapshot_impact -- [--rounds N] [--seconds N]
+//! [--mib N]
 //!     [--rate N] [--store-flag --NAME=VALUE]…
 //! ```
 #![allow(clippy::unwrap_used)]
@@ -179,7 +180,7 @@ fn written(nodes: &[TestProcess]) -> u64 {
 
 /// Waits for flushes and compactions to finish: until the disk write rate over three seconds is at
 /// most 1.5 times `usual` bytes per second.
-async fn rest(nodes: &[TestProcess], usual: u64) {
+async fn await_idle_disks(nodes: &[TestProcess], usual: u64) {
     const SPAN: u64 = 3;
     for _ in 0..TRANSFER_TIMEOUT.as_secs() / SPAN {
         let before = written(nodes);
@@ -222,7 +223,7 @@ async fn main() {
         cluster.wait_healthy().await;
         cluster.stores[stopped_store].kill();
         fill(&client, keys).await;
-        rest(&cluster.stores[..stopped_store], usual).await;
+        await_idle_disks(&cluster.stores[..stopped_store], usual).await;
         writers.take();
         let read = syncs(&cluster.stores[..stopped_store]);
         tokio::time::sleep(Duration::from_secs(arguments.seconds)).await;

@@ -56,8 +56,9 @@ fn serves_at(host: &str, names: Option<&FakeDns>) {
     ready(&store);
     let log = until("the store reports its id", RECOVERY_TIMEOUT, || {
         let log = store.log_text();
-        let says = |line: &str| line.starts_with("joined as s") || line.starts_with("serving as s");
-        if log.lines().any(says) { Ok(log) } else { Err(log) }
+        let is_start_line =
+            |line: &str| line.starts_with("joined as s") || line.starts_with("serving as s");
+        if log.lines().any(is_start_line) { Ok(log) } else { Err(log) }
     });
     assert!(!log.contains("panicked"), "{log}");
     run_cli(&["kv", "put", "a", "b", "--placement", &member]).with_code(0);
@@ -115,9 +116,9 @@ fn invalid_addresses_are_rejected_with_a_hint() {
                 let ran = run(home.path(), &arguments).with_code(1);
                 let output = ran.stderr.lines().last().unwrap_or_default();
                 assert!(output.contains(bad), "{role} {flag} {bad}: {}", ran.stderr);
-                let helps = ["write", "scheme or a path", "needs brackets"];
+                let hints = ["write", "scheme or a path", "needs brackets"];
                 assert!(
-                    helps.iter().any(|help| output.contains(help)),
+                    hints.iter().any(|help| output.contains(help)),
                     "{role} {flag} {bad}: {output}"
                 );
             }

@@ -59,8 +59,8 @@ async fn admin_commands() {
     settings(&cluster);
     replicas(&cluster).await;
     leaders(&cluster);
-    a_store_leaves(&cluster);
-    a_store_joins(&cluster);
+    check_store_removal(&cluster);
+    check_store_join(&cluster);
     assert_eq!(client.get("a").await.unwrap().as_deref(), Some(&b"1"[..]));
 }
 
@@ -165,7 +165,7 @@ fn leaders(cluster: &Cluster) {
     });
 }
 
-fn a_store_leaves(cluster: &Cluster) {
+fn check_store_removal(cluster: &Cluster) {
     let RegionLayout { follower, .. } = RegionLayout::of(cluster, "a");
     cluster.quorate(&["scheduler", "resume", "balance-region"]).with_code(0);
     let replace = ["store", "replace", &follower, "--with", "s1"];
@@ -185,7 +185,7 @@ fn a_store_leaves(cluster: &Cluster) {
 }
 
 /// Joins a store with only placement's address, as on another machine.
-fn a_store_joins(cluster: &Cluster) {
+fn check_store_join(cluster: &Cluster) {
     let join = format!("--join={}", cluster.placement_addresses().join(","));
     let mut node = TestProcess::new(cluster.home(), "store", 5, vec![join]);
     node.start();

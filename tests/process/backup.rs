@@ -256,7 +256,7 @@ async fn first_of_two_concurrent_backups_wins() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_flipped_byte_is_named_never_restored_and_repaired() {
+async fn a_corrupt_chunk_is_reported_never_restored_and_repaired() {
     let repository = tempfile::tempdir().unwrap();
     let (cluster, client) = start(1, &repository).await;
     client.batch_put(rows(10)).await.unwrap();
@@ -368,11 +368,11 @@ fn s3_server() -> (BackgroundCommand, String) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn s3_backup_resolves_locks_of_crashed_clients() {
     let (cluster, client) = start(1, &tempfile::tempdir().unwrap()).await;
-    for death in ["locked", "committed"] {
-        let mut dying = Command::new(std::env::current_exe().unwrap());
-        dying.args(["--ignored", "--exact", "transactions::dead::a_client_that_dies"]);
-        dying.env("TEST_DEATH", format!("{death}@{}", cluster.placement_addresses()[0]));
-        finish(&mut dying, &[death]).with_code(0);
+    for crash_point in ["locked", "committed"] {
+        let mut crashing = Command::new(std::env::current_exe().unwrap());
+        crashing.args(["--ignored", "--exact", "transactions::dead::crashing_client"]);
+        crashing.env("TEST_DEATH", format!("{crash_point}@{}", cluster.placement_addresses()[0]));
+        finish(&mut crashing, &[crash_point]).with_code(0);
     }
     client.batch_put(rows(500)).await.unwrap();
     let (_server, endpoint) = s3_server();

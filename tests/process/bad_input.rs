@@ -155,10 +155,11 @@ async fn foreign_directories_are_refused_and_left_unchanged() {
     other.assert_exits_with_error(EXIT_TIMEOUT, &[&has, &reads, "newer version"]);
 
     // A member does not start on a store's directory.
-    let mut confused = TestProcess::new(cluster.home(), "placement", 9, vec!["--id=1".to_owned()]);
-    confused.replace_flag(&format!("--data={}", copy.display()));
-    confused.start();
-    confused
+    let mut misconfigured =
+        TestProcess::new(cluster.home(), "placement", 9, vec!["--id=1".to_owned()]);
+    misconfigured.replace_flag(&format!("--data={}", copy.display()));
+    misconfigured.start();
+    misconfigured
         .assert_exits_with_error(EXIT_TIMEOUT, &["not a placement member's", "another directory"]);
 }
 

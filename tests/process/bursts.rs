@@ -70,7 +70,7 @@ fn ping(socket: &mut TcpStream) {
     receive(socket, PING, ACK);
 }
 
-fn survives(process: &TestProcess, burst: &[u8]) {
+fn assert_survives(process: &TestProcess, burst: &[u8]) {
     let (mut socket, _) = connect(process);
     process.pause();
     let written = socket.write_all(burst);
@@ -87,8 +87,8 @@ async fn cancelled_calls_do_not_close_the_connection() {
         [call(stream, "/grpc.health.v1.Health/Check"), cancel].concat()
     };
     let burst: Vec<u8> = (1..4_000).step_by(2).flat_map(cancelled).collect();
-    survives(&cluster.placements[0], &burst);
-    survives(&cluster.stores[0], &burst);
+    assert_survives(&cluster.placements[0], &burst);
+    assert_survives(&cluster.stores[0], &burst);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -100,8 +100,8 @@ async fn pipelined_requests_do_not_close_the_connection() {
     };
     let header = Some(RequestHeader { cluster_id: cluster.client().await.cluster_id() });
     let timestamp = TsoRequest { header, count: 1 }.encode_to_vec();
-    survives(&cluster.placements[0], &pipelined("/pdpb.PD/Tso", &timestamp));
-    survives(&cluster.stores[0], &pipelined("/tikvpb.Tikv/BatchCommands", &[]));
+    assert_survives(&cluster.placements[0], &pipelined("/pdpb.PD/Tso", &timestamp));
+    assert_survives(&cluster.stores[0], &pipelined("/tikvpb.Tikv/BatchCommands", &[]));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

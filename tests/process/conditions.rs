@@ -64,9 +64,9 @@ async fn shown(cluster: &Cluster, node: &TestProcess, kind: &str, holds: bool) -
     let placement = cluster.placement().await;
     eventually(&format!("{kind} of {name} is {holds}"), TIMEOUT, || async {
         let all = placement.status().await.map_err(|error| error.to_string())?.conditions;
-        let is_so = all.iter().any(|it| it.process == name && it.kind == kind) == holds
+        let is_as_expected = all.iter().any(|it| it.process == name && it.kind == kind) == holds
             && metric(node, &format!("quorate_condition{{kind=\"{kind}\"}}")) == u64::from(holds);
-        if is_so { Ok(()) } else { Err(format!("{all:?}")) }
+        if is_as_expected { Ok(()) } else { Err(format!("{all:?}")) }
     })
     .await;
     name
@@ -118,13 +118,14 @@ mod on_linux {
         let (client, store) = (cluster.client().await, &cluster.stores[0]);
         client.put("kept", "value").await.unwrap();
         set_soft_limit(store, 140);
-        let crowd: Vec<_> = (0..140).map(|_| TcpStream::connect(&store.address).unwrap()).collect();
+        let connections: Vec<_> =
+            (0..140).map(|_| TcpStream::connect(&store.address).unwrap()).collect();
         // Several memtables, each of which needs new files.
         for number in 0..16 {
             client.put(format!("large/{number}"), vec![7; 256 << 10]).await.unwrap();
         }
         await_condition(cluster, store, "descriptors-low").await;
-        drop(crowd);
+        drop(connections);
         set_soft_limit(store, HARD_LIMIT);
         await_condition_end(cluster, store, "descriptors-low").await;
         cluster.quorate(&["kv", "get", "kept"]).with_code(0);

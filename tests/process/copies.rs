@@ -77,7 +77,7 @@ async fn a_lone_placement_member_is_started_at_another_port() {
     cluster.wait_healthy().await;
 }
 
-async fn leaves(cluster: &Cluster, store: StoreId) {
+async fn remove_store(cluster: &Cluster, store: StoreId) {
     eventually("a store leaves", RECOVERY_TIMEOUT * 3, || async {
         let ran = cluster.quorate(&["store", "remove", &store.to_string(), "--watch"]);
         if ran.code == 0 { Ok(()) } else { Err(ran.stderr) }
@@ -92,7 +92,7 @@ async fn a_new_store_takes_the_address_of_one_that_has_left() {
     client.put("kept", "value").await.unwrap();
     let first = cluster.store_ids()[0];
     let second = cluster.join_store(&[]);
-    leaves(&cluster, first).await;
+    remove_store(&cluster, first).await;
     let mut gone = cluster.stores.remove(0);
     gone.terminate();
     assert_eq!(gone.wait_for_exit(RECOVERY_TIMEOUT * 2).code(), Some(0));
@@ -110,7 +110,7 @@ async fn a_new_store_takes_the_address_of_one_that_has_left() {
     cluster.stores.push(new);
     assert_ne!(cluster.store_ids()[1], first);
     // The client remembers another store at that address.
-    leaves(&cluster, second).await;
+    remove_store(&cluster, second).await;
     assert_eq!(client.get("kept").await.unwrap().as_deref(), Some(&b"value"[..]));
     client.put("kept", "goes on").await.unwrap();
 }
@@ -120,11 +120,12 @@ async fn unknown_files_are_left_alone() {
     let mut cluster = Cluster::start(ClusterShape::small()).await;
     let client = cluster.client().await;
     client.put("kept", "value").await.unwrap();
-    let litter = ["notes.txt", "lost+found/inode", "db/notes.txt", ".nfs0001", "db/old.sst.bak"];
+    let stray_files =
+        ["notes.txt", "lost+found/inode", "db/notes.txt", ".nfs0001", "db/old.sst.bak"];
     for node in cluster.placements.iter_mut().chain(&mut cluster.stores) {
         node.terminate();
         assert_eq!(node.wait_for_exit(RECOVERY_TIMEOUT * 2).code(), Some(0), "{}", node.log_text());
-        for name in litter {
+        for name in stray_files {
             let path = node.data.join(name);
             std::fs::create_dir_all(path.parent().unwrap()).unwrap();
             std::fs::write(path, "mine").unwrap();
@@ -134,14 +135,14 @@ async fn unknown_files_are_left_alone() {
     cluster.wait_healthy().await;
     assert_eq!(client.get("kept").await.unwrap().as_deref(), Some(&b"value"[..]));
     for node in cluster.placements.iter().chain(&cluster.stores) {
-        for name in litter {
+        for name in stray_files {
             assert_eq!(std::fs::read(node.data.join(name)).unwrap(), b"mine", "{name}");
         }
     }
 }
 
 #[test]
-fn an_unwritable_directory_is_named() {
+fn an_unwritable_directory_is_reported() {
     let home = tempfile::tempdir().unwrap();
     let file = home.path().join("file");
     std::fs::write(&file, "a file").unwrap();

@@ -82,8 +82,8 @@ async fn named_operation_reports_its_status() {
     let (leads, ids) = (client.locate("k").await.unwrap().leader.store, cluster.store_ids());
     let followers = || (0..3).filter(|store| ids[*store] != leads);
     followers().for_each(|store| cluster.stores[store].kill());
-    let hasty = client.with_deadline(Duration::from_secs(1)).operation("order-17");
-    assert!(hasty.increment("k", 5).await.unwrap_err().may_have_written());
+    let short_deadline = client.with_deadline(Duration::from_secs(1)).operation("order-17");
+    assert!(short_deadline.increment("k", 5).await.unwrap_err().may_have_written());
     eventually("the operation is pending", RECOVERY_TIMEOUT, || async {
         match order.status_at("k").await {
             Ok(OperationStatus::Pending) => Ok(()),

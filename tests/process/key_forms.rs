@@ -38,7 +38,7 @@ fn boundaries(regions: &[metapb::Region]) -> Vec<Vec<u8>> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_wrong_guess_of_the_key_form_loses_no_keys() {
+async fn a_wrong_guess_of_the_key_encoding_loses_no_keys() {
     let cluster = Cluster::start(ClusterShape::small()).await;
     let addresses = cluster.placement_addresses();
     // Each new connection starts with a memcomparable key, so placement guesses wrong.

@@ -62,7 +62,7 @@ impl Clients {
 }
 
 /// Replaces an initial (`--members`) member with a new one on new ports.
-fn replace_founder(cluster: &mut Cluster, number: usize) {
+fn replace_initial_member(cluster: &mut Cluster, number: usize) {
     let all = cluster.placement_addresses().join(",");
     let flags = vec![format!("--join={all}")];
     let name = cluster.placements.len() + number + 1;
@@ -73,8 +73,8 @@ fn replace_founder(cluster: &mut Cluster, number: usize) {
         let ready = members.iter().find(|(_, state)| state == "Pairing");
         ready.map(|(name, _)| name.clone()).ok_or_else(|| format!("{members:?}"))
     });
-    let founder = format!("placement/{}", number + 1);
-    cluster.quorate(&["member", "replace", &founder, "--with", &with]).with_code(0);
+    let initial_member = format!("placement/{}", number + 1);
+    cluster.quorate(&["member", "replace", &initial_member, "--with", &with]).with_code(0);
     // A removed member exits by itself.
     cluster.placements[number].wait_for_exit(PROMOTION_TIMEOUT);
     cluster.placements[number] = new;
@@ -87,7 +87,7 @@ fn replace_founder(cluster: &mut Cluster, number: usize) {
 }
 
 /// How long the clients work without placement: `QUORATE_ABSENCE_SECONDS`, or 2 s.
-fn absence() -> Duration {
+fn outage_duration() -> Duration {
     let seconds = std::env::var("QUORATE_ABSENCE_SECONDS").ok();
     let parse = |text: String| text.parse().expect("QUORATE_ABSENCE_SECONDS is a whole number");
     Duration::from_secs(seconds.map_or(2, parse))
@@ -95,7 +95,7 @@ fn absence() -> Duration {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn long_lived_clients_survive_cluster_changes() {
-    let absence = absence();
+    let absence = outage_duration();
     let mut cluster = Cluster::start(ClusterShape::default()).await;
     // Shorten the store address cache's TTL from a minute to a second.
     let options = ClientOptions { address_ttl: Duration::from_secs(1), ..ClientOptions::default() };
@@ -140,7 +140,7 @@ async fn long_lived_clients_survive_cluster_changes() {
     // Change all of placement's ports twice, so that no configured address remains valid. Initial
     // members cannot move and are replaced; joined members move with their data directories.
     for number in 0..cluster.placements.len() {
-        replace_founder(&mut cluster, number);
+        replace_initial_member(&mut cluster, number);
         clients.follow(&mut cluster, number, &format!("placement {number} replaced")).await;
     }
     for number in 0..cluster.placements.len() {

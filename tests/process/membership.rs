@@ -61,7 +61,7 @@ pub(crate) async fn pause_balance(placement: &PlacementClient) {
     }
 }
 
-pub(crate) fn without(stores: &[StoreId], gone: StoreId, new: StoreId) -> Vec<StoreId> {
+pub(crate) fn with_replacement(stores: &[StoreId], gone: StoreId, new: StoreId) -> Vec<StoreId> {
     let mut stores: Vec<StoreId> = stores.iter().copied().filter(|store| *store != gone).collect();
     stores.push(new);
     stores.sort_unstable();
@@ -89,7 +89,7 @@ async fn replicas_move_to_a_fourth_store_while_placement_fails_over() {
         analytics: false,
     };
     let id = change(&placement, request).await;
-    let moved = settled(&placement, b'a', &without(&three, from, fourth)).await;
+    let moved = settled(&placement, b'a', &with_replacement(&three, from, fourth)).await;
     // Add the learner, enter joint, leave joint, remove the old peer.
     assert_eq!(moved.epoch.conf_ver, region.epoch.conf_ver + 4);
     let ended = eventually("the operator has ended", RECOVERY_TIMEOUT, || async {
@@ -109,7 +109,7 @@ async fn replicas_move_to_a_fourth_store_while_placement_fails_over() {
     change(&placement, request).await;
     let leader = cluster.placement_leader().await;
     cluster.placements[leader].kill();
-    settled(&placement, b'b', &without(&three, from, fourth)).await;
+    settled(&placement, b'b', &with_replacement(&three, from, fourth)).await;
     cluster.placements[leader].start();
     cluster.wait_healthy().await;
     load.wait_for_progress(&all, 20, RECOVERY_TIMEOUT).await;
@@ -186,7 +186,7 @@ async fn a_store_leaves_and_does_not_come_back() {
     // Twelve prefixes and the sentinel region.
     assert_eq!(replicas, 13);
     await_removal(&placement, leaving).await;
-    let wanted = without(&three, leaving, fourth);
+    let wanted = with_replacement(&three, leaving, fourth);
     for letter in all.iter().copied() {
         settled(&placement, letter, &wanted).await;
     }

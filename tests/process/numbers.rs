@@ -17,13 +17,13 @@ fn run(cluster: &Cluster, line: &str) -> CommandOutput {
 }
 
 /// A client that sends single requests to the only store, and never finishes a transaction.
-struct Abandoning {
+struct AbandoningClient {
     client: Client,
     store: TikvClient<Channel>,
     context: Option<TxnContext>,
 }
 
-impl Abandoning {
+impl AbandoningClient {
     async fn connect(cluster: &Cluster) -> Self {
         let client = cluster.client().await;
         // Once this returns, the region has a leader that serves transactions.
@@ -74,7 +74,7 @@ impl Abandoning {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stuck_transaction_is_resolved_through_its_primary() {
     let cluster = Cluster::start(ClusterShape::small()).await;
-    let mut dead = Abandoning::connect(&cluster).await;
+    let mut dead = AbandoningClient::connect(&cluster).await;
     let (open, committed) = (dead.now().await, dead.now().await);
     dead.prewrite(open, "a", &["a", "b", "c"], 0).await;
     dead.prewrite(committed, "x", &["x", "y", "z"], 0).await;
@@ -99,7 +99,7 @@ async fn a_stuck_transaction_is_resolved_through_its_primary() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn gc_resolves_malformed_transactions() {
     let cluster = Cluster::start(ClusterShape::small()).await;
-    let mut dead = Abandoning::connect(&cluster).await;
+    let mut dead = AbandoningClient::connect(&cluster).await;
     // Two locks that name each other as the primary.
     let start = dead.now().await;
     dead.prewrite(start, "b", &["a"], 0).await;

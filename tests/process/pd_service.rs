@@ -75,12 +75,12 @@ async fn followers_respond_at_start_and_forward_to_the_leader() {
     assert_eq!(raw.get_region(again).await.unwrap_err().code(), Code::Unavailable);
 
     // The address in the metadata is never dialed.
-    let stranger = TcpListener::bind("127.0.0.1:0").unwrap();
-    stranger.set_nonblocking(true).unwrap();
-    let named = stranger.local_addr().unwrap().to_string();
+    let non_member = TcpListener::bind("127.0.0.1:0").unwrap();
+    non_member.set_nonblocking(true).unwrap();
+    let named = non_member.local_addr().unwrap().to_string();
     let found = raw.get_region(forwarded(&named, region_of(b"k"))).await.unwrap().into_inner();
     assert_eq!(found.region.unwrap().end_key, "m");
-    assert_eq!(stranger.accept().unwrap_err().kind(), ErrorKind::WouldBlock);
+    assert_eq!(non_member.accept().unwrap_err().kind(), ErrorKind::WouldBlock);
 
     // The raw client's lookup has no effect on the boundaries that a transactional client gets.
     let mut txn = PdClient::new(dial(&follower).await);

@@ -114,7 +114,7 @@ fn a_cluster_of_version_9_keeps_expiries_and_transactions_and_so_does_its_backup
 }
 
 #[test]
-fn a_cluster_of_version_7_gets_the_whole_raw_api_once_it_is_raised() {
+fn version_7_cluster_gets_cas_ttls_and_watches_after_the_upgrade() {
     let up = open("09dba6d");
     up.run(&["kv", "put", "visits", "41"]).with_code(0);
     let count = ["kv", "incr", "visits", "--operation", "first", "-o", "plain"];

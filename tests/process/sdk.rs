@@ -21,14 +21,14 @@ const HOUR: Duration = Duration::from_secs(3_600);
 #[tokio::test(flavor = "multi_thread")]
 async fn the_fake_and_a_cluster_conform() {
     let fake = Fake::new();
-    conforms(&fake, |time| fake.advance(time)).await;
+    check_conformance(&fake, |time| fake.advance(time)).await;
 
     // Scans cross pages and regions.
     let cluster = Cluster::start(ClusterShape::small()).await;
     cluster.split(&cluster.placement().await, vec!["d".into(), "ee".into()]).await;
     let options = ClientOptions { scan_page: 2, ..ClientOptions::default() };
     let client = Client::connect(&cluster.placement_addresses(), options).await.unwrap();
-    conforms(&client, |_| {}).await;
+    check_conformance(&client, |_| {}).await;
 
     assert_eq!(refusals(&fake).await, refusals(&client).await);
 }
@@ -58,7 +58,7 @@ async fn the_examples_run() {
 }
 
 /// Runs the conformance suite. `pass` advances the fake's clock, and does nothing for a cluster.
-async fn conforms(kv: &impl RawKv, pass: impl Fn(Duration)) {
+async fn check_conformance(kv: &impl RawKv, pass: impl Fn(Duration)) {
     ranges(kv).await;
     conditions(kv).await;
     watches(kv).await;

@@ -11,7 +11,7 @@ use crate::membership::{
 use crate::{RECOVERY_TIMEOUT, all_prefixes, retried, running_load};
 
 /// Returns the number of the workload's regions with a replica on `store`.
-async fn left_on(placement: &quorate_client::PlacementClient, store: StoreId) -> usize {
+async fn replicas_on(placement: &quorate_client::PlacementClient, store: StoreId) -> usize {
     let mut left = 0;
     for letter in all_prefixes() {
         let region = region_of(placement, letter).await;
@@ -40,7 +40,7 @@ async fn the_only_store_leaves_while_placement_fails_over_and_nothing_is_lost() 
     // Twelve prefixes and the sentinel region.
     assert_eq!(replicas, 13);
     eventually("some replicas have moved", CHANGE_TIMEOUT, || async {
-        match left_on(&placement, first).await {
+        match replicas_on(&placement, first).await {
             left if left < all.len() => Ok(()),
             left => Err(format!("{left} are left")),
         }

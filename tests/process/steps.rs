@@ -20,8 +20,8 @@ use quorate_proto::{RegionId, Role, StoreId};
 use quorate_tests::process::{Cluster, eventually};
 
 use self::progress::{ChangeGoal, ChangeProgress, Step};
-use self::scenario::{Change, Down, KillScenario, Victim};
-use crate::membership::{CHANGE_TIMEOUT, change, region_of, settled, without};
+use self::scenario::{Change, KillScenario, Killed, Victim};
+use crate::membership::{CHANGE_TIMEOUT, change, region_of, settled, with_replacement};
 
 /// Maximum number of regions to grow. At least two are needed.
 const MAX_GROWTHS: usize = 5;
@@ -34,7 +34,7 @@ const NO_ADDITIONS: (&str, &str) = ("store_limit.additions", "0");
 const DATA_KIB: usize = 3_072;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_step_of_a_join_and_a_promotion_survives_either_leader() {
+async fn join_and_promotion_survive_a_leader_kill_at_every_step() {
     let steps = [Step::Added, Step::Syncing, Step::Pairing, Step::Joint, Step::Left];
     let mut scenario = KillScenario::begin(2, &steps).await;
     let (mut grown, mut rules) = (Vec::new(), Vec::new());
@@ -64,7 +64,7 @@ async fn grow(scenario: &mut KillScenario, letter: u8, rules: String) -> RegionI
     scenario.set(&[ADDITIONS]).await;
 
     // Until the second learner is released, the first one has no partner.
-    let first = scenario.look(change).await.with(Role::Learner)[0];
+    let first = scenario.fetch_progress(change).await.with(Role::Learner)[0];
     let second = eventually("a second learner is added", CHANGE_TIMEOUT, || async {
         let progress = ChangeProgress::at(&scenario.placement, region).await?;
         let mut others = progress.states.iter().filter(|(store, _)| *store != first);
@@ -84,7 +84,7 @@ async fn grow(scenario: &mut KillScenario, letter: u8, rules: String) -> RegionI
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_step_of_a_move_survives_either_leader() {
+async fn move_survives_a_leader_kill_at_every_step() {
     let steps = [Step::Added, Step::Joint, Step::Left, Step::Removed];
     let mut scenario = KillScenario::begin(1, &steps).await;
     let mut moved = Vec::new();
@@ -126,7 +126,7 @@ async fn swap(scenario: &mut KillScenario, letter: u8) -> RegionId {
 
     scenario.kill_at_step(moving, Step::Removed).await;
     let stores: Vec<StoreId> = region.peers.iter().map(|peer| peer.store).collect();
-    settled(&scenario.placement, letter, &without(&stores, from, to)).await;
+    settled(&scenario.placement, letter, &with_replacement(&stores, from, to)).await;
     scenario.await_idle().await;
     region.id
 }
@@ -147,7 +147,7 @@ async fn kill_in_joint(
         return scenario.hold(change, held, false).await;
     };
     let leader = scenario.cluster.placement_leader().await;
-    let progress = scenario.look(change).await;
+    let progress = scenario.fetch_progress(change).await;
     let departing = match change.wanted {
         ChangeGoal::Growth => None,
         ChangeGoal::Swap { from, .. } => Some(from),
@@ -162,7 +162,7 @@ async fn kill_in_joint(
     let down = match (joint, step) {
         (Some(joint), Step::Joint) => {
             let down = scenario.kill(victim, leader, &joint);
-            scenario.hit(step, victim);
+            scenario.kill_victim(step, victim);
             scenario.resume(&paused);
             down
         }
@@ -181,7 +181,7 @@ async fn kill_after_joint(
     paused: &[StoreId],
     victim: Victim,
     leader: usize,
-) -> Option<Down> {
+) -> Option<Killed> {
     let members = &scenario.cluster.placements;
     let followers: Vec<usize> = (0..members.len()).filter(|member| *member != leader).collect();
     followers.iter().for_each(|member| members[*member].pause());
@@ -189,7 +189,7 @@ async fn kill_after_joint(
     let left = scenario.await_brief_step(change, Step::Left).await;
     let down = left.and_then(|left| scenario.kill(victim, leader, &left));
     if down.is_some() {
-        scenario.hit(Step::Left, victim);
+        scenario.kill_victim(Step::Left, victim);
     }
     followers.iter().for_each(|member| scenario.cluster.placements[*member].resume());
     down

@@ -9,9 +9,9 @@ use crate::RECOVERY_TIMEOUT;
 use crate::interactive::{InteractiveCommand, sh};
 
 /// The escape sequence that the line editor prints when it starts reading a line.
-const EDITING: &str = "\x1b[?2004h";
+const LINE_EDITOR_START: &str = "\x1b[?2004h";
 /// The escape sequence that leaves the alternate screen.
-const LEFT: &str = "\x1b[?1049l";
+const LEAVE_ALTERNATE_SCREEN: &str = "\x1b[?1049l";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn shell_top_and_completions_work_on_a_terminal() {
@@ -40,31 +40,31 @@ fn a_script_ends_at_its_first_failure(cluster: &Cluster) {
 fn the_shell_completes_hints_and_remembers(cluster: &Cluster) {
     cluster.quorate(&["kv", "put", "user/ada l", "Lovelace"]).with_code(0);
     let mut shell = InteractiveCommand::on_terminal(cluster, "$Q kv shell");
-    shell.expect(EDITING);
+    shell.expect(LINE_EDITOR_START);
     shell.send("nonsense\r").expect("unrecognized");
-    shell.expect(EDITING);
+    shell.expect(LINE_EDITOR_START);
     shell.send("watch\r").expect("watching from");
     shell.send("\x03").expect("to resume");
-    shell.expect(EDITING);
+    shell.expect(LINE_EDITOR_START);
     // Enter must work after a Tab with no completions, and after typing past an open menu.
     for keys in ["get none\t\r", "get \tnone\r"] {
         shell.send(keys).expect("no value under none");
-        shell.expect(EDITING);
+        shell.expect(LINE_EDITOR_START);
     }
     shell.send("pu\t").expect("<KEY> <VALUE>");
     shell.send("\x15ge\t").expect("none");
     shell.send("us\t").expect("get user/");
     shell.send("\t").expect(r"get user/ada\x20l");
     shell.send("\r").expect("Lovelace");
-    shell.expect(EDITING);
+    shell.expect(LINE_EDITOR_START);
     assert!(shell.is_raw());
     assert_eq!(shell.signal(libc::SIGTERM).code(), Some(1));
     assert!(!shell.is_raw());
 
     let mut shell = InteractiveCommand::on_terminal(cluster, "$Q kv shell");
-    shell.expect(EDITING);
+    shell.expect(LINE_EDITOR_START);
     shell.send("\x1b[A\r").expect("Lovelace");
-    shell.expect(EDITING);
+    shell.expect(LINE_EDITOR_START);
     assert_eq!(shell.send("\x04").code(), Some(0));
     let history = cluster.home().join("state/quorate/history").metadata().unwrap();
     assert_eq!(history.mode() & 0o077, 0, "others can read values");
@@ -92,13 +92,13 @@ fn top_restores_the_terminal_on_any_exit(cluster: &Cluster) {
     top.resize(40);
     let narrow = top.expect("by key");
     assert!(narrow.contains("WRITES/S") && !narrow.contains("ADDRESS"), "{narrow:?}");
-    top.send("q").expect(LEFT);
+    top.send("q").expect(LEAVE_ALTERNATE_SCREEN);
     assert_eq!((top.code(), top.is_raw()), (Some(0), false));
 
     for signal in [libc::SIGINT, libc::SIGTERM, libc::SIGHUP, libc::SIGQUIT] {
         let mut top = InteractiveCommand::on_terminal(cluster, "$Q top");
         assert!(top.expect("q quit").contains("\x1b[7m") && top.is_raw());
-        top.signal(signal).expect(LEFT);
+        top.signal(signal).expect(LEAVE_ALTERNATE_SCREEN);
         assert_eq!((top.code(), top.is_raw()), (Some(0), false));
     }
 }

@@ -68,10 +68,10 @@ async fn tikv_transactional_client_reads_writes_and_conflicts() {
     assert_eq!(some.count(), 2);
     reader.commit().await.unwrap();
 
-    let mut careful = client.begin_pessimistic().await.unwrap();
-    assert_eq!(careful.get_for_update(account(3)).await.unwrap().unwrap(), b"3");
-    careful.put(account(3), "locked").await.unwrap();
-    careful.commit().await.unwrap();
+    let mut pessimistic = client.begin_pessimistic().await.unwrap();
+    assert_eq!(pessimistic.get_for_update(account(3)).await.unwrap().unwrap(), b"3");
+    pessimistic.put(account(3), "locked").await.unwrap();
+    pessimistic.commit().await.unwrap();
     let mut last = client.begin_optimistic().await.unwrap();
     assert_eq!(last.get(account(3)).await.unwrap().unwrap(), b"locked");
     assert!(last.insert(account(3), "again").await.is_err() || last.commit().await.is_err());

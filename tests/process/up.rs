@@ -33,7 +33,7 @@ pub(crate) fn kill_9(pids: &[u32]) {
     }
 }
 
-fn one_sentence(ran: &CommandOutput) {
+fn assert_one_line_error(ran: &CommandOutput) {
     assert_eq!(ran.stderr.trim_end().lines().count(), 1, "{}", ran.stderr);
 }
 
@@ -57,7 +57,7 @@ fn up_handles_moved_directories_copies_and_dead_processes() {
     let down = up.run(&["down", "--data", &of_copy]).with_code(0);
     assert!(down.stdout.starts_with("not running"), "{}", down.stdout);
     let refused = up.run(&["up", "--data", &of_copy]);
-    one_sentence(&refused);
+    assert_one_line_error(&refused);
     refused.assert_fails(
         1,
         &["placement-1 cannot start", "in use by quorate (pid", "stop that process"],
@@ -70,7 +70,7 @@ fn up_handles_moved_directories_copies_and_dead_processes() {
     std::fs::rename(&up.data, &moved).unwrap();
     up.data = moved;
     let refused = up.up(&[]);
-    one_sentence(&refused);
+    assert_one_line_error(&refused);
     refused.assert_fails(1, &["placement-1 still runs from", "my data", "quorate down --data"]);
     let down = up.down().with_code(0);
     assert!(down.stdout.starts_with("stopped 2 processes"), "{}", down.stdout);
@@ -110,7 +110,7 @@ fn port_conflicts_name_their_owner_and_concurrent_commands_are_serialized() {
     up.down().with_code(0);
     let taken = TcpListener::bind(&up.manifest_values("address")[1]).unwrap();
     let refused = up.up(&[]);
-    one_sentence(&refused);
+    assert_one_line_error(&refused);
     let port = format!("port {} is in use by", taken.local_addr().unwrap().port());
     let pid = format!("(pid {})", std::process::id());
     refused.assert_fails(1, &["store-1 cannot start", &port, &pid, "left running", "quorate down"]);
@@ -123,7 +123,7 @@ fn port_conflicts_name_their_owner_and_concurrent_commands_are_serialized() {
         both.into_iter().partition(|ran| ran.code == 0);
     assert!(!done.is_empty(), "{refused:?}");
     for ran in refused {
-        one_sentence(&ran);
+        assert_one_line_error(&ran);
         ran.assert_fails(1, &["another `quorate` command is using", "wait for it to finish"]);
     }
     up.run(&["status"]).with_code(0);
@@ -153,7 +153,7 @@ fn invalid_settings_are_rejected_before_anything_starts() {
     std::fs::write(&file, "[split]\nregion_byte = 7\n").unwrap();
     let file = file.display().to_string();
     let refused = up.up(&["--store-config", &file]);
-    one_sentence(&refused);
+    assert_one_line_error(&refused);
     refused.assert_fails(1, &["my stores.toml line 2", "did you mean `split.region_bytes`"]);
     assert!(!up.data.join("cluster.toml").exists(), "no cluster was created");
 }

@@ -55,10 +55,10 @@ thread_local! {
 fn run_case(case: Case) -> Result<SeedOutcome, String> {
     static HOOK: Once = Once::new();
     HOOK.call_once(|| {
-        let loud = std::panic::take_hook();
+        let default_hook = std::panic::take_hook();
         std::panic::set_hook(Box::new(move |info| {
             if !QUIET.get() {
-                loud(info);
+                default_hook(info);
             }
         }));
     });
@@ -98,7 +98,7 @@ fn sweep(case: impl Fn(u64) -> Option<Case>) -> Vec<SeedOutcome> {
 }
 
 #[test]
-fn a_lost_majority_is_recovered_from() {
+fn unsafe_recovery_restores_a_lost_majority() {
     let outcomes = sweep(|seed| Case::from_seed(seed).with_disaster());
     let met: Vec<_> = outcomes.iter().map(|outcome| outcome.recovered).collect();
     let whole = met.iter().filter(|it| it.ranges > 0 && !it.lossy).count();
@@ -115,7 +115,7 @@ fn a_lost_majority_is_recovered_from() {
 }
 
 #[test]
-fn files_go_in_like_puts() {
+fn ingested_files_behave_like_puts() {
     // Unsafe recovery also applies logged entries, including ingestions.
     let outcomes = sweep(|seed| {
         let case = Case::from_seed(seed).with_ingestion();
@@ -331,12 +331,12 @@ fn replay() {
 }
 
 /// Returns the violation with which a seed detects a mutant, if it does.
-fn noticed(mutant: Mutant, seed: u64) -> Option<String> {
+fn detect(mutant: Mutant, seed: u64) -> Option<String> {
     run_case(Case::from_seed(seed).with_mutant(mutant)).err()
 }
 
 /// Mutants that may need more seeds than a test can run. Each has a pinned case.
-const RARELY_NOTICED: [Mutant; 8] = [
+const RARELY_DETECTED: [Mutant; 8] = [
     // These need runs in which many stores are removed or many leaders crash.
     Mutant::RemovalIgnoresUnknownRegions,
     Mutant::ReplicaRemovalNotAwaited,
@@ -354,16 +354,16 @@ const RARELY_NOTICED: [Mutant; 8] = [
 fn mutants_are_noticed() {
     const MAX_SEEDS: u64 = 250;
     let shown: Vec<_> = pinned().into_iter().filter_map(|(_, case)| case.bug_mutant).collect();
-    let unpinned: Vec<_> = RARELY_NOTICED.iter().filter(|rare| !shown.contains(rare)).collect();
+    let unpinned: Vec<_> = RARELY_DETECTED.iter().filter(|rare| !shown.contains(rare)).collect();
     assert!(unpinned.is_empty(), "no pinned case shows {unpinned:?}");
     let mutants: Vec<Mutant> =
-        Mutant::ALL.into_iter().filter(|mutant| !RARELY_NOTICED.contains(mutant)).collect();
-    let unnoticed = for_all(&mutants, |mutant| {
-        let found = (0..MAX_SEEDS).find_map(|seed| noticed(*mutant, seed));
+        Mutant::ALL.into_iter().filter(|mutant| !RARELY_DETECTED.contains(mutant)).collect();
+    let undetected = for_all(&mutants, |mutant| {
+        let found = (0..MAX_SEEDS).find_map(|seed| detect(*mutant, seed));
         found.is_none().then(|| format!("{mutant:?} goes unnoticed in {MAX_SEEDS} seeds"))
     });
-    let unnoticed: Vec<String> = unnoticed.into_iter().flatten().collect();
-    assert!(unnoticed.is_empty(), "\n{}", unnoticed.join("\n"));
+    let undetected: Vec<String> = undetected.into_iter().flatten().collect();
+    assert!(undetected.is_empty(), "\n{}", undetected.join("\n"));
 }
 
 #[test]
@@ -371,16 +371,16 @@ fn mutants_are_noticed() {
 fn mutation_score() {
     let count = from_environment("QUORATE_SEEDS").unwrap_or(100);
     let only = std::env::var("QUORATE_MUTANT").ok();
-    let like = std::env::var("QUORATE_CASE").ok().map(|path| read(Path::new(&path)));
+    let template = std::env::var("QUORATE_CASE").ok().map(|path| read(Path::new(&path)));
     println!("| Bug | noticed | of seeds | first | violation |\n|---|---|---|---|---|");
     for mutant in Mutant::ALL {
         if only.as_ref().is_some_and(|only| *only != format!("{mutant:?}")) {
             continue;
         }
         let seeds: Vec<u64> = (0..count).collect();
-        let message = for_all(&seeds, |seed| match &like {
+        let message = for_all(&seeds, |seed| match &template {
             Some(case) => run_case(case.with_seed(*seed).with_mutant(mutant)).err(),
-            None => noticed(mutant, *seed),
+            None => detect(mutant, *seed),
         });
         let noticed = message.iter().flatten().count();
         let first = message.iter().position(Option::is_some);

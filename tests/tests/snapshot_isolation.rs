@@ -206,7 +206,7 @@ fn random(rng: &mut SmallRng) -> Vec<Transaction> {
 }
 
 #[test]
-fn a_store_without_faults_passes_and_each_change_is_noticed() {
+fn a_correct_history_passes_and_each_mutation_is_detected() {
     let mut noticed = 0;
     for seed in 0..300 {
         let mut rng = SmallRng::seed_from_u64(seed);

@@ -16,7 +16,7 @@ fn source_files_are_tidy() {
     assert!(files.len() > 50, "only {} source files found", files.len());
     let mut wrong = Vec::new();
     for (path, text) in &files {
-        let rules = [source::opens_with_prose(text), source::is_pure(path, text)];
+        let rules = [source::check_module_doc(text), source::is_pure(path, text)];
         wrong.extend(rules.into_iter().filter_map(Result::err).map(|why| format!("{path} {why}")));
     }
     assert!(files.iter().any(|(path, _)| source::is_core(path)), "no core found");

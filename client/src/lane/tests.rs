@@ -34,7 +34,7 @@ impl Script {
 }
 
 #[test]
-fn only_the_first_in_the_queue_wakes_the_sender() {
+fn only_the_first_queued_request_wakes_the_sender() {
     let mut script = Script::new();
     assert_eq!(script.push("a", 1, 9), Ok(true));
     assert_eq!(script.push("b", 1, 9), Ok(false));
@@ -90,7 +90,7 @@ fn during_a_transfer_requests_wait_until_their_operation_ends() {
 }
 
 #[test]
-fn overdue_requests_learn_whether_they_were_sent() {
+fn expired_requests_report_whether_they_were_sent() {
     let mut script = Script::new();
     script.push("sent", 1, 5).unwrap();
     script.push("patient", 1, 50).unwrap();

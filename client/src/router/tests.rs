@@ -176,7 +176,7 @@ fn learners_are_never_tried_as_leader() {
 }
 
 #[test]
-fn invalidation_spares_a_newer_description() {
+fn invalidation_keeps_a_newer_descriptor() {
     let mut router = router(&[(1, "a", "z")]);
     let old = region(1, "a", "z", 1);
     router.insert(region(1, "a", "m", 2), None);

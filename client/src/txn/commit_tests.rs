@@ -16,7 +16,7 @@ fn key(number: usize) -> Bytes {
 
 const START: Tso = Tso(100);
 
-fn begun(keys: usize, parts: usize) -> Committer {
+fn committer(keys: usize, parts: usize) -> Committer {
     Committer::new(START, &puts(keys), parts)
 }
 
@@ -53,7 +53,7 @@ fn failure(step: CommitStep) -> TxnError {
 
 #[test]
 fn single_batch_uses_1pc() {
-    let (all, mut commit) = (puts(3), begun(3, 1));
+    let (all, mut commit) = (puts(3), committer(3, 1));
     let request = commit.prewrite(&all, &all);
     assert!(request.try_one_pc && !request.use_async_commit && request.min_commit_ts == 101);
     assert!(commit.on_prewrite_result(3, true, prewrite_ok(0, 120)).is_empty());
@@ -62,9 +62,11 @@ fn single_batch_uses_1pc() {
 
 #[test]
 fn optimistic_1pc_offers_a_commit_timestamp() {
-    assert!(!begun(3, 2).can_propose_commit_ts());
-    assert!(!begun(3, 1).with_pessimistic_locks(key(0), [key(0)].into()).can_propose_commit_ts());
-    let (all, mut commit) = (puts(3), begun(3, 1));
+    assert!(!committer(3, 2).can_propose_commit_ts());
+    assert!(
+        !committer(3, 1).with_pessimistic_locks(key(0), [key(0)].into()).can_propose_commit_ts()
+    );
+    let (all, mut commit) = (puts(3), committer(3, 1));
     assert!(commit.can_propose_commit_ts());
     commit.offer(Tso(110));
     assert_eq!(commit.prewrite(&all, &all).min_commit_ts, 110);
@@ -74,7 +76,7 @@ fn optimistic_1pc_offers_a_commit_timestamp() {
 
 #[test]
 fn split_during_1pc_falls_back_to_2pc() {
-    let (all, mut commit) = (puts(3), begun(3, 1));
+    let (all, mut commit) = (puts(3), committer(3, 1));
     let request = commit.prewrite(&all[..2], &all);
     assert!(!request.try_one_pc && !request.use_async_commit);
     // The first attempt, with all keys, was lost. If it committed, the primary reports that.
@@ -87,7 +89,7 @@ fn split_during_1pc_falls_back_to_2pc() {
 
 #[test]
 fn few_keys_in_several_regions_use_async_commit() {
-    let (all, mut commit) = (puts(3), begun(3, 2));
+    let (all, mut commit) = (puts(3), committer(3, 2));
     let (first, second) = (commit.prewrite(&all[..2], &all), commit.prewrite(&all[2..], &all));
     assert!(first.use_async_commit && second.use_async_commit && !first.try_one_pc);
     assert_eq!(first.secondaries, vec![key(1), key(2)]);
@@ -99,7 +101,7 @@ fn few_keys_in_several_regions_use_async_commit() {
 
 #[test]
 fn fallback_of_one_part_switches_all_to_2pc() {
-    let (all, mut commit) = (puts(3), begun(3, 3));
+    let (all, mut commit) = (puts(3), committer(3, 3));
     commit.on_prewrite_result(1, false, prewrite_ok(140, 0));
     commit.on_prewrite_result(1, false, prewrite_ok(0, 0));
     assert!(!commit.prewrite(&all[2..], &all).use_async_commit);
@@ -109,7 +111,7 @@ fn fallback_of_one_part_switches_all_to_2pc() {
 
 #[test]
 fn large_transaction_uses_2pc_and_retries_expired_commit_ts() {
-    let mut commit = begun(ASYNC_KEYS + 1, 2);
+    let mut commit = committer(ASYNC_KEYS + 1, 2);
     let all = puts(ASYNC_KEYS + 1);
     assert!(!commit.prewrite(&all, &all).use_async_commit);
     commit.on_prewrite_result(all.len(), false, prewrite_ok(0, 0));
@@ -124,7 +126,7 @@ fn large_transaction_uses_2pc_and_retries_expired_commit_ts() {
 
 #[test]
 fn foreign_locks_are_returned_without_an_outcome() {
-    let mut commit = begun(1, 1);
+    let mut commit = committer(1, 1);
     let locked = KeyError { locked: Some(LockInfo::default()), ..KeyError::default() };
     assert_eq!(commit.on_prewrite_result(1, false, refusal(locked)).len(), 1);
     assert!(!commit.has_failed());
@@ -135,10 +137,10 @@ fn foreign_locks_are_returned_without_an_outcome() {
 #[test]
 fn a_conflict_fails_at_once_unless_a_lost_request_may_have_committed() {
     for parts in [1, 2] {
-        let mut commit = begun(2, parts);
+        let mut commit = committer(2, parts);
         commit.on_prewrite_result(2, false, refusal(conflict()));
         assert!(matches!(failure(commit.next()), TxnError::Conflict { .. }));
-        let mut commit = begun(2, parts);
+        let mut commit = committer(2, parts);
         commit.on_prewrite_result(2, true, refusal(conflict()));
         assert!(matches!(commit.next(), CommitStep::DetermineOutcome));
         let settled = commit.on_outcome(Ok(TxnOutcome::RolledBack));
@@ -149,7 +151,7 @@ fn a_conflict_fails_at_once_unless_a_lost_request_may_have_committed() {
 #[test]
 fn locks_are_tracked_before_and_after_a_failure() {
     for order in [[true, false], [false, true]] {
-        let mut commit = begun(2, 2);
+        let mut commit = committer(2, 2);
         for locks in order {
             commit.on_prewrite_result(
                 1,
@@ -159,14 +161,14 @@ fn locks_are_tracked_before_and_after_a_failure() {
         }
         assert!(commit.has_locked());
     }
-    let mut commit = begun(2, 1);
+    let mut commit = committer(2, 1);
     commit.on_prewrite_result(2, false, refusal(conflict()));
     assert!(!commit.has_locked(), "nothing is to be rolled back");
 }
 
 #[test]
 fn lost_2pc_prewrite_is_retryable() {
-    let mut commit = begun(ASYNC_KEYS + 1, 2);
+    let mut commit = committer(ASYNC_KEYS + 1, 2);
     commit.on_prewrite_result(1, true, Err(timeout()));
     assert!(failure(commit.next()).is_retryable());
 }
@@ -174,7 +176,7 @@ fn lost_2pc_prewrite_is_retryable() {
 #[test]
 fn primary_status_decides_after_a_lost_commit() {
     let lost = || {
-        let mut commit = begun(ASYNC_KEYS + 1, 2);
+        let mut commit = committer(ASYNC_KEYS + 1, 2);
         commit.on_prewrite_result(ASYNC_KEYS + 1, false, prewrite_ok(0, 0));
         assert!(matches!(commit.next(), CommitStep::CommitPrimary));
         assert!(matches!(
@@ -192,7 +194,7 @@ fn primary_status_decides_after_a_lost_commit() {
 
 #[test]
 fn unsent_commit_or_missing_lock_is_a_definite_failure() {
-    let mut commit = begun(2, 1);
+    let mut commit = committer(2, 1);
     commit.on_prewrite_result(2, false, prewrite_ok(0, 0));
     let never = commit.primary(Tso(130), false, Err(timeout()));
     assert!(!failure(never).is_undetermined());

@@ -20,39 +20,42 @@ fn failed(error: KeyError) -> CheckTxnStatusResponse {
     CheckTxnStatusResponse { error: Some(error), ..Default::default() }
 }
 
-const SOON: Tso = Tso::of_ms(150);
-const LATE: Tso = Tso::of_ms(151);
+const BEFORE_EXPIRY: Tso = Tso::of_ms(150);
+const AFTER_EXPIRY: Tso = Tso::of_ms(151);
 
 #[test]
 fn primary_determines_the_outcome() {
-    let judged = |now, response| interpret_status(&lock(0, false), now, response).unwrap();
+    let decide = |now, response| interpret_status(&lock(0, false), now, response).unwrap();
     let known = StatusDecision::Known;
     let committed = CheckTxnStatusResponse { commit_version: 7, ..Default::default() };
-    assert_eq!(judged(SOON, committed), known(TxnOutcome::Committed(Tso(7))));
-    assert_eq!(judged(SOON, CheckTxnStatusResponse::default()), known(TxnOutcome::RolledBack));
+    assert_eq!(decide(BEFORE_EXPIRY, committed), known(TxnOutcome::Committed(Tso(7))));
+    assert_eq!(
+        decide(BEFORE_EXPIRY, CheckTxnStatusResponse::default()),
+        known(TxnOutcome::RolledBack)
+    );
     let response = alive(lock(0, false), Action::NoAction);
-    assert_eq!(judged(LATE, response), known(TxnOutcome::Alive { pushed: false }));
+    assert_eq!(decide(AFTER_EXPIRY, response), known(TxnOutcome::Alive { pushed: false }));
     let response = alive(lock(0, false), Action::MinCommitTsPushed);
-    assert_eq!(judged(SOON, response), known(TxnOutcome::Alive { pushed: true }));
+    assert_eq!(decide(BEFORE_EXPIRY, response), known(TxnOutcome::Alive { pushed: true }));
 }
 
 #[test]
 fn secondaries_are_checked_only_after_expiry() {
-    let judged = |now| {
+    let decide = |now| {
         interpret_status(&lock(0, true), now, alive(lock(9, true), Action::NoAction)).unwrap()
     };
-    assert_eq!(judged(SOON), StatusDecision::Known(TxnOutcome::Alive { pushed: false }));
-    assert_eq!(judged(LATE), StatusDecision::CheckSecondaries(lock(9, true)));
-    assert_eq!(judged(Tso::MAX), StatusDecision::CheckSecondaries(lock(9, true)));
+    assert_eq!(decide(BEFORE_EXPIRY), StatusDecision::Known(TxnOutcome::Alive { pushed: false }));
+    assert_eq!(decide(AFTER_EXPIRY), StatusDecision::CheckSecondaries(lock(9, true)));
+    assert_eq!(decide(Tso::MAX), StatusDecision::CheckSecondaries(lock(9, true)));
 }
 
 #[test]
 fn unknown_transaction_is_rolled_back_only_after_expiry() {
     let unknown =
         || KeyError { txn_not_found: Some(TxnNotFound::default()), ..KeyError::default() };
-    let judged = |now| interpret_status(&lock(0, false), now, failed(unknown())).unwrap();
-    assert_eq!(judged(SOON), StatusDecision::Known(TxnOutcome::Alive { pushed: false }));
-    assert_eq!(judged(LATE), StatusDecision::WriteRollback);
+    let decide = |now| interpret_status(&lock(0, false), now, failed(unknown())).unwrap();
+    assert_eq!(decide(BEFORE_EXPIRY), StatusDecision::Known(TxnOutcome::Alive { pushed: false }));
+    assert_eq!(decide(AFTER_EXPIRY), StatusDecision::WriteRollback);
 }
 
 #[test]
@@ -61,10 +64,10 @@ fn only_a_pessimistic_lock_may_have_a_mismatched_primary() {
         let primary_mismatch = Some(PrimaryMismatch::default());
         failed(KeyError { primary_mismatch, ..KeyError::default() })
     };
-    assert!(interpret_status(&lock(0, false), LATE, mismatch()).is_err());
+    assert!(interpret_status(&lock(0, false), AFTER_EXPIRY, mismatch()).is_err());
     let taken = LockInfo { lock_type: Op::PessimisticLock.into(), ..lock(0, false) };
     assert_eq!(
-        interpret_status(&taken, LATE, mismatch()).unwrap(),
+        interpret_status(&taken, AFTER_EXPIRY, mismatch()).unwrap(),
         StatusDecision::Known(TxnOutcome::RolledBack)
     );
 }

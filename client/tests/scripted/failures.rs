@@ -18,7 +18,7 @@ fn error(set: impl FnOnce(&mut errorpb::Error)) -> Fault {
     Fault::Refuse(error)
 }
 
-fn quick(deadline_ms: u64) -> ClientOptions {
+fn short_deadline(deadline_ms: u64) -> ClientOptions {
     ClientOptions { deadline: Duration::from_millis(deadline_ms), ..ClientOptions::default() }
 }
 
@@ -36,7 +36,7 @@ async fn a_leader_hint_is_followed_without_asking_placement() {
 }
 
 #[tokio::test]
-async fn an_election_is_waited_for_and_found_soon() {
+async fn client_finds_the_new_leader_soon_after_an_election() {
     let cluster = MockCluster::new(&[]);
     let client = cluster.client().await;
     client.put("k", "1").await.unwrap();
@@ -82,7 +82,7 @@ async fn many_operations_wait_for_one_election_together() {
 #[tokio::test]
 async fn timeout_names_the_missing_leader() {
     let cluster = MockCluster::new(&[]);
-    let client = cluster.client_with(quick(2_000)).await;
+    let client = cluster.client_with(short_deadline(2_000)).await;
     client.put("k", "1").await.unwrap();
     cluster.set_leader(1, None);
     let error = client.put("k", "2").await.unwrap_err();
@@ -155,7 +155,7 @@ async fn definite_refusals_are_retried() {
 }
 
 #[tokio::test]
-async fn a_region_that_is_merged_is_waited_for_and_looked_up_again() {
+async fn request_is_retried_during_a_merge() {
     let cluster = MockCluster::new(&["m"]);
     let client = cluster.client().await;
     client.put("a", "1").await.unwrap();
@@ -174,7 +174,7 @@ async fn a_region_that_is_merged_is_waited_for_and_looked_up_again() {
     let all = client.locate("a").await.unwrap();
     assert_eq!(all.region.id, client.locate("z").await.unwrap().region.id);
     // If the region stays frozen, the write fails at its deadline.
-    let client = cluster.client_with(quick(300)).await;
+    let client = cluster.client_with(short_deadline(300)).await;
     cluster.inject(all.leader.store.0, (0..10_000).map(|_| merging()));
     let late = client.put("a", "4").await.unwrap_err();
     assert!(!late.is_undetermined() && late.to_string().contains("merged"), "{late}");
@@ -251,7 +251,7 @@ async fn reads_are_retried_after_any_transient_failure() {
 #[tokio::test]
 async fn write_without_a_response_is_undetermined_at_its_deadline() {
     let cluster = MockCluster::new(&[]);
-    let client = cluster.client_with(quick(200)).await;
+    let client = cluster.client_with(short_deadline(200)).await;
     client.put("k", "0").await.unwrap();
     cluster.inject(1, [Fault::NoResponse]);
     let started_at = Instant::now();

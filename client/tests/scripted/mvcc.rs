@@ -355,7 +355,7 @@ macro_rules! kinds {
         }
 
         /// Returns the context, and the memcomparable key range that the region must cover.
-        pub(crate) fn shape(command: &RequestCmd) -> (kv::Context, KeyRange) {
+        pub(crate) fn context_and_range(command: &RequestCmd) -> (kv::Context, KeyRange) {
             let (context, (start, end)) = match command {
                 $(RequestCmd::$kind($m) => ($m.context.clone().unwrap(), $keys),)*
                 other => panic!("the client does not send {other:?}"),
@@ -377,7 +377,7 @@ macro_rules! kinds {
     };
 }
 
-fn points<'a>(keys: impl IntoIterator<Item = &'a Bytes>) -> (Vec<u8>, Vec<u8>) {
+fn covering_range<'a>(keys: impl IntoIterator<Item = &'a Bytes>) -> (Vec<u8>, Vec<u8>) {
     let mut keys: Vec<_> = keys.into_iter().map(|key| memcomparable::encode(key)).collect();
     keys.sort();
     let mut end = keys.last().unwrap().clone();
@@ -391,16 +391,16 @@ fn range(start: &Bytes, end: &Bytes) -> (Vec<u8>, Vec<u8>) {
 }
 
 kinds! {
-    Get GetResponse |m| points([&m.key]),
+    Get GetResponse |m| covering_range([&m.key]),
     Scan ScanResponse |m| range(&m.start_key, &m.end_key),
-    Prewrite PrewriteResponse |m| points(m.mutations.iter().map(|one| &one.key)),
-    Commit CommitResponse |m| points(&m.keys),
-    BatchRollback BatchRollbackResponse |m| points(&m.keys),
-    PessimisticLock PessimisticLockResponse |m| points(m.mutations.iter().map(|one| &one.key)),
-    PessimisticRollback PessimisticRollbackResponse |m| points(&m.keys),
-    TxnHeartBeat TxnHeartBeatResponse |m| points([&m.primary_lock]),
-    CheckTxnStatus CheckTxnStatusResponse |m| points([&m.primary_key]),
-    CheckSecondaryLocks CheckSecondaryLocksResponse |m| points(&m.keys),
-    ResolveLock ResolveLockResponse |m| points(&m.keys),
+    Prewrite PrewriteResponse |m| covering_range(m.mutations.iter().map(|one| &one.key)),
+    Commit CommitResponse |m| covering_range(&m.keys),
+    BatchRollback BatchRollbackResponse |m| covering_range(&m.keys),
+    PessimisticLock PessimisticLockResponse |m| covering_range(m.mutations.iter().map(|one| &one.key)),
+    PessimisticRollback PessimisticRollbackResponse |m| covering_range(&m.keys),
+    TxnHeartBeat TxnHeartBeatResponse |m| covering_range([&m.primary_lock]),
+    CheckTxnStatus CheckTxnStatusResponse |m| covering_range([&m.primary_key]),
+    CheckSecondaryLocks CheckSecondaryLocksResponse |m| covering_range(&m.keys),
+    ResolveLock ResolveLockResponse |m| covering_range(&m.keys),
     ScanLock ScanLockResponse |m| range(&m.start_key, &m.end_key),
 }

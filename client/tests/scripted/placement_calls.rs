@@ -18,7 +18,7 @@ async fn connect(cluster: &MockCluster) -> PlacementClient {
     PlacementClient::connect(&cluster.endpoints(), PlacementOptions::default()).await.unwrap()
 }
 
-fn quick(deadline_ms: u64) -> PlacementOptions {
+fn short_deadline(deadline_ms: u64) -> PlacementOptions {
     PlacementOptions { deadline: Duration::from_millis(deadline_ms), ..PlacementOptions::default() }
 }
 
@@ -138,14 +138,19 @@ async fn a_member_of_another_cluster_is_refused() {
     other.lock().unwrap().members = vec![other_member.address.to_string()];
     let mut endpoints = cluster.endpoints();
     endpoints.push(other_member.address.to_string());
-    let error = PlacementClient::connect(&endpoints, quick(2_000)).await.err().unwrap();
+    let error = PlacementClient::connect(&endpoints, short_deadline(2_000)).await.err().unwrap();
     assert!(matches!(error, Error::WrongCluster { .. }), "{error}");
 
     // A client that knows its cluster id ignores members of other clusters.
-    let known = PlacementClient::connect_to(CLUSTER, &endpoints, quick(2_000)).await.unwrap();
+    let known =
+        PlacementClient::connect_to(CLUSTER, &endpoints, short_deadline(2_000)).await.unwrap();
     assert_eq!(known.cluster_id(), CLUSTER);
     known.timestamp().await.unwrap();
-    let error = PlacementClient::connect_to(CLUSTER, &endpoints[endpoints.len() - 1..], quick(200));
+    let error = PlacementClient::connect_to(
+        CLUSTER,
+        &endpoints[endpoints.len() - 1..],
+        short_deadline(200),
+    );
     let error = error.await.err().unwrap();
     assert!(matches!(error, Error::WrongCluster { expected: CLUSTER, .. }), "{error}");
 }
@@ -155,15 +160,18 @@ async fn unreachable_and_invalid_addresses_give_clear_errors() {
     let free = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let address = free.local_addr().unwrap().to_string();
     drop(free);
-    let error =
-        PlacementClient::connect(std::slice::from_ref(&address), quick(200)).await.err().unwrap();
+    let error = PlacementClient::connect(std::slice::from_ref(&address), short_deadline(200))
+        .await
+        .err()
+        .unwrap();
     assert!(matches!(error, Error::Unavailable { .. }), "{error}");
     assert!(error.to_string().contains(&address), "{error}");
     for bad in ["", "no port", "127.0.0.1"] {
-        let error = PlacementClient::connect(&[bad.to_owned()], quick(200)).await.err().unwrap();
+        let error =
+            PlacementClient::connect(&[bad.to_owned()], short_deadline(200)).await.err().unwrap();
         assert!(matches!(error, Error::InvalidArgument(_)), "{bad}: {error}");
     }
-    let error = PlacementClient::connect(&[], quick(200)).await.err().unwrap();
+    let error = PlacementClient::connect(&[], short_deadline(200)).await.err().unwrap();
     assert!(error.to_string().contains("HOST:PORT"), "{error}");
 }
 
@@ -174,7 +182,7 @@ async fn a_cluster_that_is_starting_is_waited_for() {
     drop(taken);
     let connecting = tokio::spawn({
         let address = address.clone();
-        async move { PlacementClient::connect(&[address], quick(5_000)).await }
+        async move { PlacementClient::connect(&[address], short_deadline(5_000)).await }
     });
     tokio::time::sleep(Duration::from_millis(100)).await;
     let state = Shared::default();

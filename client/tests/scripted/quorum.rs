@@ -8,10 +8,10 @@ use quorate_proto::{StoreId, wire::errorpb};
 use crate::cluster::{Fault, MockCluster};
 
 /// Far less than the deadline of an operation, which is ten seconds.
-const SOON: Duration = Duration::from_secs(4);
+const FAIL_FAST_LIMIT: Duration = Duration::from_secs(4);
 
 /// Returns the error of a store that cannot reach the stores in `silent`.
-fn lost(silent: &[u64]) -> Fault {
+fn no_quorum_fault(silent: &[u64]) -> Fault {
     let message = "r1 has lost its quorum: start s2 and s3 again".to_owned();
     let reason = message.clone();
     Fault::Refuse(errorpb::Error {
@@ -25,7 +25,7 @@ fn lost(silent: &[u64]) -> Fault {
 async fn fails(client: &Client) -> Error {
     let begun = Instant::now();
     let error = client.put("k", "2").await.unwrap_err();
-    assert!(begun.elapsed() < SOON, "{error} after {:?}", begun.elapsed());
+    assert!(begun.elapsed() < FAIL_FAST_LIMIT, "{error} after {:?}", begun.elapsed());
     error
 }
 
@@ -35,7 +35,7 @@ async fn lost_quorum_fails_after_one_retry() {
     let client = cluster.client().await;
     client.put("k", "1").await.unwrap();
     let lookups = cluster.state().region_lookups;
-    cluster.inject(1, (0..8).map(|_| lost(&[2, 3])));
+    cluster.inject(1, (0..8).map(|_| no_quorum_fault(&[2, 3])));
     let error = fails(&client).await;
     assert!(matches!(error, Error::NoQuorum { .. }) && error.is_retryable(), "{error}");
     assert!(!error.is_undetermined(), "nothing was written");
@@ -52,7 +52,7 @@ async fn write_avoids_a_store_reported_as_unreachable() {
     let client = cluster.client().await;
     client.put("k", "1").await.unwrap();
     cluster.state().regions[0].leader = Some(StoreId(2));
-    cluster.inject(1, (0..8).map(|_| lost(&[2, 3])));
+    cluster.inject(1, (0..8).map(|_| no_quorum_fault(&[2, 3])));
     cluster.inject(2, [Fault::NoResponse]);
     let error = fails(&client).await;
     assert!(matches!(error, Error::NoQuorum { .. }), "{error}");
@@ -66,7 +66,7 @@ async fn client_fails_over_from_a_partitioned_store() {
     client.put("k", "1").await.unwrap();
     // s1 is partitioned, but placement can reach s2, the new leader.
     cluster.state().regions[0].leader = Some(StoreId(2));
-    cluster.inject(1, (0..8).map(|_| lost(&[3])));
+    cluster.inject(1, (0..8).map(|_| no_quorum_fault(&[3])));
     client.put("k", "2").await.unwrap();
     assert_eq!(client.locate("k").await.unwrap().leader.store, StoreId(2));
 }
@@ -82,7 +82,7 @@ async fn stale_reads_work_without_a_quorum() {
     // One replica is too stale and one has lost its quorum. In any order, the third serves the
     // read.
     cluster.state().staleness_ms.remove(&StoreId(3));
-    cluster.inject(1, (0..64).map(|_| lost(&[2])));
+    cluster.inject(1, (0..64).map(|_| no_quorum_fault(&[2])));
     for _ in 0..8 {
         let options = ReadOptions::stale(Duration::from_secs(5));
         assert_eq!(client.get_with("k", options).await.unwrap().as_deref(), Some(&b"1"[..]));

@@ -32,7 +32,7 @@ struct Store {
 }
 
 /// The result of handling one request.
-enum Done {
+enum Handled {
     Answer(ResponseCmd),
     Nothing,
     Failed(Status),
@@ -49,23 +49,25 @@ pub(crate) async fn serve(id: StoreId, state: Shared, listener: TcpListener) {
 }
 
 impl Store {
-    fn handle(&self, command: RequestCmd) -> Done {
+    fn handle(&self, command: RequestCmd) -> Handled {
         let mut state = self.state.lock().unwrap();
         state.requests += 1;
         let next = state.faults.get_mut(&self.id).and_then(|faults| faults.pop_front());
         match next {
-            None => Done::Answer(self.serve(&mut state, command)),
-            Some(Fault::NoResponse) => Done::Nothing,
-            Some(Fault::Reset) => Done::Failed(Status::unavailable("reset by the script")),
-            Some(Fault::Status(code)) => Done::Failed(Status::new(code, "rejected by the script")),
+            None => Handled::Answer(self.serve(&mut state, command)),
+            Some(Fault::NoResponse) => Handled::Nothing,
+            Some(Fault::Reset) => Handled::Failed(Status::unavailable("reset by the script")),
+            Some(Fault::Status(code)) => {
+                Handled::Failed(Status::new(code, "rejected by the script"))
+            }
             Some(Fault::ApplyAndReset) => {
                 self.serve(&mut state, command);
-                Done::Failed(Status::unavailable("reset by the script"))
+                Handled::Failed(Status::unavailable("reset by the script"))
             }
-            Some(Fault::Refuse(error)) => Done::Answer(refuse(&command, error)),
+            Some(Fault::Refuse(error)) => Handled::Answer(refuse(&command, error)),
             Some(Fault::Fail(message)) => {
                 let error = message.to_owned();
-                Done::Answer(ResponseCmd::RawPut(kvrpcpb::RawPutResponse {
+                Handled::Answer(ResponseCmd::RawPut(kvrpcpb::RawPutResponse {
                     region_error: None,
                     error,
                 }))
@@ -82,7 +84,7 @@ impl Store {
 
     /// Validates the region, epoch, leader and key range, like a real store.
     fn check(&self, state: &mut State, command: &RequestCmd) -> Result<(), errorpb::Error> {
-        let (context, range) = shape(command);
+        let (context, range) = context_and_range(command);
         let led = state.regions.iter().find(|led| led.region.id.0 == context.region_id);
         let Some(led) = led else {
             let region_not_found = Some(errorpb::RegionNotFound { region_id: context.region_id });
@@ -128,21 +130,21 @@ impl Store {
 
     fn unary(&self, command: RequestCmd) -> Result<ResponseCmd, Status> {
         match self.handle(command) {
-            Done::Answer(response) => Ok(response),
-            Done::Nothing => Err(Status::deadline_exceeded("swallowed")),
-            Done::Failed(status) => Err(status),
+            Handled::Answer(response) => Ok(response),
+            Handled::Nothing => Err(Status::deadline_exceeded("swallowed")),
+            Handled::Failed(status) => Err(status),
         }
     }
 }
 
 /// Returns the context, and the key range that the region must cover.
-fn shape(command: &RequestCmd) -> (kvrpcpb::Context, KeyRange) {
+fn context_and_range(command: &RequestCmd) -> (kvrpcpb::Context, KeyRange) {
     fn point(key: &Bytes) -> KeyRange {
         let mut end = key.to_vec();
         end.push(0);
         KeyRange::new(key.clone(), end)
     }
-    fn points(mut keys: Vec<Bytes>) -> KeyRange {
+    fn covering_range(mut keys: Vec<Bytes>) -> KeyRange {
         keys.sort();
         KeyRange::new(keys[0].clone(), point(keys.last().unwrap()).end)
     }
@@ -150,11 +152,11 @@ fn shape(command: &RequestCmd) -> (kvrpcpb::Context, KeyRange) {
         RequestCmd::RawGet(m) => (m.context, point(&m.key)),
         RequestCmd::RawPut(m) => (m.context, point(&m.key)),
         RequestCmd::RawDelete(m) => (m.context, point(&m.key)),
-        RequestCmd::RawBatchGet(m) => (m.context, points(m.keys.clone())),
+        RequestCmd::RawBatchGet(m) => (m.context, covering_range(m.keys.clone())),
         RequestCmd::RawBatchPut(m) => {
-            (m.context, points(m.pairs.iter().map(|pair| pair.key.clone()).collect()))
+            (m.context, covering_range(m.pairs.iter().map(|pair| pair.key.clone()).collect()))
         }
-        RequestCmd::RawBatchDelete(m) => (m.context, points(m.keys.clone())),
+        RequestCmd::RawBatchDelete(m) => (m.context, covering_range(m.keys.clone())),
         RequestCmd::RawScan(m) if m.reverse => {
             (m.context, KeyRange::new(m.end_key.clone(), m.start_key.clone()))
         }
@@ -164,7 +166,7 @@ fn shape(command: &RequestCmd) -> (kvrpcpb::Context, KeyRange) {
         RequestCmd::RawDeleteRange(m) => {
             (m.context, KeyRange::new(m.start_key.clone(), m.end_key.clone()))
         }
-        other => return mvcc::shape(other),
+        other => return mvcc::context_and_range(other),
     };
     (context.unwrap(), range)
 }
@@ -364,12 +366,12 @@ async fn pump(
                 continue;
             }
             match store.handle(request.cmd.unwrap()) {
-                Done::Answer(cmd) => {
+                Handled::Answer(cmd) => {
                     response.responses.push(Entry { cmd: Some(cmd) });
                     response.request_ids.push(id);
                 }
-                Done::Nothing => {}
-                Done::Failed(status) => {
+                Handled::Nothing => {}
+                Handled::Failed(status) => {
                     let _ = responses.send(Err(status)).await;
                     return;
                 }

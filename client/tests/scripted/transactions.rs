@@ -14,7 +14,7 @@ use crate::cluster::{Fault, MockCluster};
 /// One key in each region, given boundaries at `g` and `p`.
 const KEYS: [&str; 3] = ["a", "h", "q"];
 
-fn quick() -> ClientOptions {
+fn short_deadline() -> ClientOptions {
     let (deadline, read_attempt) = (Duration::from_millis(400), Duration::from_millis(100));
     ClientOptions { deadline, read_attempt, ..ClientOptions::default() }
 }
@@ -225,7 +225,7 @@ async fn an_insert_needs_a_key_without_a_value() {
 #[tokio::test]
 async fn each_attempt_on_a_slow_store_waits_longer() {
     let cluster = MockCluster::new(&[]);
-    let options = ClientOptions { deadline: Duration::from_millis(1_500), ..quick() };
+    let options = ClientOptions { deadline: Duration::from_millis(1_500), ..short_deadline() };
     let txn = cluster.client_with(options).await.begin().await.unwrap();
     cluster.inject(1, std::iter::repeat_with(|| Fault::NoResponse).take(100));
     txn.get("a").await.unwrap_err();
@@ -237,7 +237,7 @@ async fn each_attempt_on_a_slow_store_waits_longer() {
 #[tokio::test]
 async fn commit_survives_lost_responses() {
     let cluster = MockCluster::new(&["g", "p"]);
-    let client = cluster.client_with(quick()).await;
+    let client = cluster.client_with(short_deadline()).await;
     write(&client, &KEYS, "0").await;
     unlocked(&cluster).await;
     for keys in [&["a", "b"][..], &KEYS] {
@@ -283,7 +283,7 @@ async fn locks_of_a_dead_client_are_resolved() {
     ];
     for (locked, async_commit, expected) in left {
         let cluster = MockCluster::new(&["g", "p"]);
-        let client = cluster.client_with(quick()).await;
+        let client = cluster.client_with(short_deadline()).await;
         write(&client, &KEYS, "1").await;
         unlocked(&cluster).await;
         abandon(&cluster, &KEYS, locked, async_commit);
@@ -299,7 +299,7 @@ async fn locks_of_a_dead_client_are_resolved() {
 #[tokio::test]
 async fn a_secondary_without_its_primary_is_rolled_back_once_it_has_expired() {
     let cluster = MockCluster::new(&["g", "p"]);
-    let client = cluster.client_with(quick()).await;
+    let client = cluster.client_with(short_deadline()).await;
     abandon(&cluster, &KEYS, &["h"], false);
     let txn = client.begin().await.unwrap();
     let error = txn.get("h").await.unwrap_err();
@@ -312,7 +312,7 @@ async fn a_secondary_without_its_primary_is_rolled_back_once_it_has_expired() {
 #[tokio::test]
 async fn live_locks_block_writers_but_not_readers() {
     let cluster = MockCluster::new(&["g", "p"]);
-    let client = cluster.client_with(quick()).await;
+    let client = cluster.client_with(short_deadline()).await;
     let start = abandon(&cluster, &KEYS, &KEYS, false);
     assert_eq!(all(&client).await, "");
     let txn = client.begin().await.unwrap();
@@ -329,7 +329,7 @@ async fn live_locks_block_writers_but_not_readers() {
 #[tokio::test]
 async fn only_an_unknown_outcome_is_undetermined() {
     let mut cluster = MockCluster::new(&["g", "p"]);
-    let client = cluster.client_with(quick()).await;
+    let client = cluster.client_with(short_deadline()).await;
     write(&client, &KEYS, "1").await;
     unlocked(&cluster).await;
     // The commit is applied, and then the store stops responding.

@@ -79,7 +79,7 @@ async fn member_of_another_cluster_at_an_old_address_is_ignored() {
         let state = Arc::clone(state);
         Server::start_on(address, |listener| placement::serve(at, state, listener))
     };
-    let _stranger = serve(0, &addresses[0], &other.state);
+    let _foreign_member = serve(0, &addresses[0], &other.state);
     // Only the other cluster's member is up, and its rejection does not count for this cluster.
     let join = JoinRequest { store_id: 2, ..Default::default() };
     let error = client.join(join).await.unwrap_err();

@@ -299,7 +299,7 @@ impl LocalCluster {
         let started_at = Instant::now();
         let mut waiting: Vec<&ProcessDescription> =
             self.cluster.members.iter().filter(|member| selected(member)).collect();
-        let mut note_printed = false;
+        let mut progress_printed = false;
         loop {
             if let Some(ended) = waiting.iter().find(|member| member.running().is_none()) {
                 return Err(self.launch().exit_error(ended));
@@ -320,8 +320,8 @@ impl LocalCluster {
                     self.dir.display()
                 )));
             }
-            if !note_printed && started_at.elapsed() >= PROGRESS_AFTER {
-                note_printed = true;
+            if !progress_printed && started_at.elapsed() >= PROGRESS_AFTER {
+                progress_printed = true;
                 output::note(&format!("waiting for {}", names()));
             }
             tokio::time::sleep(POLL).await;

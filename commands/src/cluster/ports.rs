@@ -126,7 +126,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_taken_port_moves_the_whole_cluster_and_a_fixed_one_names_its_holder() {
+    fn a_port_conflict_shifts_all_ports_or_names_the_owning_process() {
         let ports = choose(21_000, 3).unwrap();
         let taken = TcpListener::bind(("127.0.0.1", ports[1])).unwrap();
         let moved = choose(ports[0], 3).unwrap();

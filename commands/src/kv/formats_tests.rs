@@ -135,7 +135,7 @@ fn bad_records_do_not_stop_the_rest() {
 }
 
 #[test]
-fn an_open_quote_swallows_neither_the_file_nor_all_memory() {
+fn unclosed_quote_consumes_bounded_input_and_memory() {
     let text = &b"key,value\na,1\nb,\"2\nc,3\n"[..];
     let wanted = ["2 a=1", "line 3: a row does not end: close its double quote"];
     assert_eq!(read("-", text), wanted);

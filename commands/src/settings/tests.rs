@@ -149,7 +149,7 @@ fn lists_are_written_with_commas() {
 }
 
 /// Asserts that every setting has a description, and every description a setting.
-fn explains_itself<S: Settings>() {
+fn assert_all_described<S: Settings>() {
     let settings: Vec<String> =
         flatten(&defaults::<S>().unwrap()).into_iter().map(|(key, _)| key).collect();
     let mut explained: Vec<String> = help::<S>().map(|(key, _)| (*key).to_owned()).collect();
@@ -162,9 +162,9 @@ fn explains_itself<S: Settings>() {
 
 #[test]
 fn every_setting_of_every_process_is_explained() {
-    explains_itself::<TestSettings>();
-    explains_itself::<StoreConfig>();
-    explains_itself::<PlacementConfig>();
+    assert_all_described::<TestSettings>();
+    assert_all_described::<StoreConfig>();
+    assert_all_described::<PlacementConfig>();
 }
 
 /// Sets one store setting through the file, the environment and a flag, and asserts that all three
@@ -186,7 +186,7 @@ fn from_every_layer(key: &str, text: &str) -> Option<Value> {
 }
 
 #[test]
-fn every_layer_accepts_and_refuses_the_same() {
+fn every_layer_validates_values_alike() {
     for (key, text, value) in [
         ("split.region_bytes", "10MiB", Some(Value::Integer(10 << 20))),
         ("engine.block_cache_mib", "2GiB", Some(Value::Integer(2_048))),

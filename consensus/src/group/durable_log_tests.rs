@@ -66,7 +66,7 @@ fn a_missing_entry_is_an_error() {
 }
 
 #[test]
-fn records_are_found_until_they_are_forgotten() {
+fn records_are_found_until_the_group_is_deleted() {
     let engine = written();
     assert!(has_records(&engine, GROUP).unwrap());
     assert!(!has_records(&engine, RegionId(6)).unwrap());

@@ -183,7 +183,7 @@ impl<T> RaftGroup<T> {
     }
 
     /// Publishes and reports a change of term or leader.
-    pub(super) fn note_leader(&mut self, effects: &mut Effects<T>) {
+    pub(super) fn record_leader(&mut self, effects: &mut Effects<T>) {
         let (term, leader) = (self.node.raft.term, self.node.raft.leader_id);
         if (term, leader) == self.published_leader {
             return;

@@ -44,7 +44,7 @@ impl<T> RaftGroup<T> {
             tracing::debug!(group = %self.id, to = envelope.to_peer, "dropped a message to another peer");
             return;
         }
-        self.note_pledge(&envelope, context);
+        self.record_pledge(&envelope, context);
         self.check_release(&envelope, context);
         match envelope.kind {
             HIBERNATE => return self.quiescence_proposed(envelope, context, effects),
@@ -100,7 +100,7 @@ impl<T> RaftGroup<T> {
             }
         }
         if let Some(applied) = applied.filter(|_| message.term == self.node.raft.term) {
-            self.note_applied(message.from, applied);
+            self.record_applied(message.from, applied);
         }
         if self.is_installing() || self.check_for_divergence(&message) {
             return;

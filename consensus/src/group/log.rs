@@ -171,7 +171,7 @@ impl GroupLog {
         self.hard = hard;
     }
 
-    pub(crate) fn note_commit(&mut self, commit: u64) {
+    pub(crate) fn record_commit(&mut self, commit: u64) {
         let (group, known) = (self.group, self.hard.commit);
         assert!(commit >= known, "{group}: commit index regressed from {known} to {commit}");
         self.hard.commit = commit;

@@ -175,10 +175,10 @@ proptest! {
             let wanted = next(&present, &flips, kind);
             let Ok(step) = step_between(&present, &wanted) else { continue };
             let conf = node.apply_conf_change(&conf_change(&step)).unwrap();
-            let should = message::unpack_conf(conf_of(&wanted));
-            prop_assert!(message::same_conf(&conf, &should), "{step:?}: {conf:?} is not {should:?}");
+            let wanted_conf = message::unpack_conf(conf_of(&wanted));
+            prop_assert!(message::same_conf(&conf, &wanted_conf), "{step:?}: {conf:?} is not {wanted_conf:?}");
             let restarted = raft_of(&wanted).raft.prs().conf().to_conf_state();
-            prop_assert!(message::same_conf(&restarted, &should));
+            prop_assert!(message::same_conf(&restarted, &wanted_conf));
             for votes in [GroupMember::is_incoming, GroupMember::is_outgoing] {
                 let voters = wanted.iter().filter(|member| votes(member)).count();
                 prop_assert!(voters % 2 == 1 && voters <= 7, "{voters} voters after {step:?}");

@@ -38,7 +38,7 @@ impl<T> RaftGroup<T> {
     /// Updates the published state. Called once per tick and after a membership change.
     pub(crate) fn publish_progress(&mut self, context: &GroupContext<'_>) {
         if self.is_leader() {
-            self.note_matches(context);
+            self.record_matches(context);
             let is_established = self.node.raft.apply_to_current_term();
             // A new leader does not know its members' progress yet, so it waits until it has
             // applied an entry of its term. Stalled members may prevent that, so they are published
@@ -47,7 +47,7 @@ impl<T> RaftGroup<T> {
                 || self.is_published
                 || self.others().any(|member| self.is_stalled(member.peer, context))
             {
-                self.note_activity(context.now);
+                self.record_activity(context.now);
                 let replication = self.replication(context);
                 self.set_replication(replication);
             }
@@ -84,7 +84,7 @@ impl<T> RaftGroup<T> {
         }
     }
 
-    fn note_activity(&mut self, now: Instant) {
+    fn record_activity(&mut self, now: Instant) {
         let progress = self.node.raft.prs();
         for peer in self.members.iter().map(|member| member.peer.0) {
             if progress.get(peer).is_none_or(|progress| progress.recent_active) {
@@ -96,7 +96,7 @@ impl<T> RaftGroup<T> {
     }
 
     /// Counts a tick for each member on a live node that lacks entries and has not advanced.
-    fn note_matches(&mut self, context: &GroupContext<'_>) {
+    fn record_matches(&mut self, context: &GroupContext<'_>) {
         let raft = &self.node.raft;
         let last = raft.raft_log.last_index();
         let live = self.others().filter(|member| !context.nodes.is_down(member.node));
@@ -160,7 +160,7 @@ impl<T> RaftGroup<T> {
     }
 
     /// Records the applied index in a member's response of this term. 0 means not reported.
-    pub(super) fn note_applied(&mut self, peer: u64, applied: u64) {
+    pub(super) fn record_applied(&mut self, peer: u64, applied: u64) {
         if !self.is_leader() || self.node.raft.prs().get(peer).is_none() {
             return;
         }

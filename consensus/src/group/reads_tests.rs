@@ -56,7 +56,7 @@ fn at_most_two_rounds_are_in_flight() {
 }
 
 #[test]
-fn a_lost_round_is_followed_by_another_and_both_count() {
+fn lost_read_index_round_is_retried_and_either_response_counts() {
     let mut queue = ReadQueue::new(3);
     queue.push(1, at(1_000));
     let first = queue.begin(6, at(1_000)).unwrap();

@@ -19,8 +19,8 @@ pub(crate) const RENEW_DIVISOR: u32 = 2;
 const COMMIT_STEP: u64 = 16;
 
 impl<T> RaftGroup<T> {
-    /// Collects the group's effects. `batch` becomes the worker's write number `write`. Returns true
-    /// if it must be synced.
+    /// Collects the group's effects. `batch` becomes the worker's write number `write`. Returns
+    /// true if it must be synced.
     pub(crate) fn collect(
         &mut self,
         write: u64,
@@ -150,7 +150,7 @@ impl<T> RaftGroup<T> {
         effects: &mut Effects<T>,
         batch: &mut WriteBatch,
     ) -> bool {
-        self.note_leader(effects);
+        self.record_leader(effects);
         self.stagger();
         let changes_vote = ready.hs().is_some_and(|it| ready_changes_vote(self.node.store(), it));
         let sent_before = effects.send.len();
@@ -187,7 +187,7 @@ impl<T> RaftGroup<T> {
                 let hard = hard.clone();
                 self.node.mut_store().set_hard_state(hard, batch);
             } else {
-                self.node.mut_store().note_commit(hard.commit);
+                self.node.mut_store().record_commit(hard.commit);
             }
         }
         if reconfigures {

@@ -147,7 +147,7 @@ impl<T> RaftGroup<T> {
 /// The leader's side.
 impl<T> RaftGroup<T> {
     /// Records the pledge in a member's response.
-    pub(super) fn note_pledge(&mut self, response: &Envelope, context: &GroupContext<'_>) {
+    pub(super) fn record_pledge(&mut self, response: &Envelope, context: &GroupContext<'_>) {
         let Some(epoch) = message::support_epoch(response) else { return };
         if !self.is_leader() || response.term != self.node.raft.term {
             return;

@@ -33,7 +33,7 @@ fn a_new_node_is_alive_for_one_timeout() {
 }
 
 #[test]
-fn tracking_a_node_again_is_no_heartbeat() {
+fn tracking_a_node_again_does_not_reset_its_timeout() {
     let mut nodes = nodes();
     nodes.track(NODE, at(1_500));
     assert_eq!(nodes.last_heartbeat(NODE), Some(at(1_000)));

@@ -37,7 +37,7 @@ fn message(entry_bytes: &[usize]) -> Envelope {
 }
 
 /// Drains the mailbox and returns the entry count of each message, in order.
-fn taken(mailbox: &Mailbox<u64>) -> Vec<usize> {
+fn drain_counts(mailbox: &Mailbox<u64>) -> Vec<usize> {
     let mut msgs = Vec::new();
     mailbox.take(&mut msgs, None);
     let envelopes = msgs.into_iter().flat_map(|msg| match msg {
@@ -61,7 +61,7 @@ fn only_proposals_are_refused_at_the_byte_limit() {
         0,
         "proposals have a separate limit"
     );
-    assert_eq!(taken(&mailbox), [1]);
+    assert_eq!(drain_counts(&mailbox), [1]);
     assert_eq!(mailbox.bytes(), 0);
     assert!(mailbox.push(command(3 * MAX_BYTES), false).is_ok(), "accepted if the queue is empty");
     assert!(mailbox.push(command(1), false).is_err());
@@ -82,7 +82,7 @@ fn messages_with_entries_are_dropped_first() {
         "the third message with entries is dropped"
     );
     assert!(mailbox.push(command(MAX_BYTES), false).is_ok(), "proposals have a separate limit");
-    assert_eq!(taken(&mailbox), [0, 2, 0, 0, 2, 0, 0, 0]);
+    assert_eq!(drain_counts(&mailbox), [0, 2, 0, 0, 2, 0, 0, 0]);
 
     // Messages without entries are bounded too.
     assert_eq!(
@@ -91,7 +91,7 @@ fn messages_with_entries_are_dropped_first() {
         "the queue is empty"
     );
     assert_eq!(mailbox.push_messages(from, mixed()), 3);
-    assert_eq!(taken(&mailbox), [1]);
+    assert_eq!(drain_counts(&mailbox), [1]);
     let small = size_of(&message(&[]));
     let mut kept = 0;
     while mailbox.push_messages(from, vec![message(&[])]) == 0 {
@@ -99,7 +99,7 @@ fn messages_with_entries_are_dropped_first() {
         assert!(kept * small <= 2 * MAX_BYTES, "messages without entries are bounded too");
     }
     assert_eq!(kept, 2 * MAX_BYTES / small);
-    assert_eq!(taken(&mailbox).len(), kept);
+    assert_eq!(drain_counts(&mailbox).len(), kept);
 }
 
 #[test]
@@ -122,7 +122,7 @@ impl RaftCallbacks<u64> for NoCallbacks {
 fn a_renewal_wakes_its_worker_only_if_the_next_tick_may_be_too_late() {
     let usual = RaftOptions::default();
     let slow = RaftOptions { tick_ms: usual.lease_ms / 4 + 1, ..usual.clone() };
-    for (options, sleeps_on) in [(usual, true), (slow, false)] {
+    for (options, keeps_sleeping) in [(usual, true), (slow, false)] {
         let mailbox = Arc::new(Mailbox::new(MAX_BYTES));
         let mailboxes = Mailboxes {
             workers: vec![Arc::clone(&mailbox)],
@@ -132,7 +132,12 @@ fn a_renewal_wakes_its_worker_only_if_the_next_tick_may_be_too_late() {
         };
         mailbox.queue.lock().sleeping = true;
         mailboxes.renew_lease(RegionId(1));
-        assert_eq!(mailbox.queue.lock().sleeping, sleeps_on, "ticks of {} ms", options.tick_ms);
+        assert_eq!(
+            mailbox.queue.lock().sleeping,
+            keeps_sleeping,
+            "ticks of {} ms",
+            options.tick_ms
+        );
         assert!(mailbox.push(read(), false).is_ok());
         assert!(!mailbox.queue.lock().sleeping);
         let mut msgs = Vec::new();

@@ -15,7 +15,7 @@ fn records() -> Vec<(String, String)> {
 }
 
 /// Splits the records into chunks, starting at chunk `sequence`, as a sender would.
-fn cut(marks: &mut ChunkIndex, sequence: u64, size: usize) -> Vec<SnapshotChunk> {
+fn split_into_chunks(marks: &mut ChunkIndex, sequence: u64, size: usize) -> Vec<SnapshotChunk> {
     let mut chunker = Chunker::new(marks, sequence, size).unwrap();
     let start = chunker.remaining_ranges(b"")[0].1.start.clone();
     let mut chunks = Vec::new();
@@ -29,20 +29,20 @@ fn cut(marks: &mut ChunkIndex, sequence: u64, size: usize) -> Vec<SnapshotChunk>
 #[test]
 fn chunk_boundaries_are_deterministic() {
     let mut marks = ChunkIndex::new(Bytes::from_static(b"k"));
-    let all = cut(&mut marks, 0, 3 * RECORD as usize);
+    let all = split_into_chunks(&mut marks, 0, 3 * RECORD as usize);
     let bytes: Vec<u64> = all.iter().map(|chunk| chunk.data.len() as u64).collect();
     assert_eq!(bytes, [3 * RECORD, 3 * RECORD, 3 * RECORD, RECORD]);
     assert!(all[..3].iter().all(|chunk| !chunk.last && chunk.records == 0));
     assert!(all[3].last && all[3].records == 10);
     for from in 0..4 {
-        assert_eq!(cut(&mut marks, from, 3 * RECORD as usize), all[from as usize..]);
+        assert_eq!(split_into_chunks(&mut marks, from, 3 * RECORD as usize), all[from as usize..]);
     }
 }
 
 #[test]
 fn a_record_may_end_the_last_chunk() {
     let mut marks = ChunkIndex::new(Bytes::from_static(b"k"));
-    let all = cut(&mut marks, 0, 5 * RECORD as usize);
+    let all = split_into_chunks(&mut marks, 0, 5 * RECORD as usize);
     assert_eq!(all.len(), 3);
     assert!(all[2].last && all[2].data.is_empty() && all[2].records == 10);
 }

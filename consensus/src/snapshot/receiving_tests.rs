@@ -150,7 +150,7 @@ fn a_new_leaders_transfer_supersedes_the_old_one() {
 }
 
 #[test]
-fn each_end_of_a_call_has_its_outcome() {
+fn rpc_results_map_to_transfer_outcomes() {
     let never = || -> bool { panic!("unexpected delivery") };
     let broken = || ReceiveOutcome::Interrupted("cut".to_owned());
     let abort = |keep| CallOutcome { response: Err("cut".to_owned()), keep };

@@ -96,7 +96,7 @@ fn busy() -> DeliveryOutcome {
     DeliveryOutcome::Busy(Duration::from_millis(500))
 }
 
-fn broken() -> DeliveryOutcome {
+fn interrupted() -> DeliveryOutcome {
     DeliveryOutcome::Interrupted("cut".to_owned())
 }
 
@@ -137,7 +137,7 @@ fn an_interrupted_transfer_backs_off_until_it_times_out() {
     let mut sender = Sender::new(1, &[(1, 4), (2, 5)]);
     assert_eq!(sender.work(0), "r1 #1");
     sender.record_progress(1, 1_000);
-    assert!(sender.end(1, &broken(), 2_000));
+    assert!(sender.end(1, &interrupted(), 2_000));
     // Meanwhile another job uses the slot.
     assert_eq!(sender.work(2_000), "r2 #2");
     assert_eq!(sender.work(2_100), "");
@@ -149,7 +149,7 @@ fn an_interrupted_transfer_backs_off_until_it_times_out() {
         waits.push(due - now);
         now = due;
         assert_eq!(sender.work(now), "r1 #1", "all attempts send the same");
-        if !sender.end(1, &broken(), now) {
+        if !sender.end(1, &interrupted(), now) {
             break;
         }
     }
@@ -166,7 +166,7 @@ fn progress_resets_the_timeout() {
         let now = minute * 59_000;
         assert_eq!(sender.work(now), "r1 #1");
         sender.record_progress(1, now);
-        assert!(sender.end(1, &broken(), now + 10));
+        assert!(sender.end(1, &interrupted(), now + 10));
         assert_eq!(sender.queue.next_time(), Some(at(now + 110)), "the backoff is reset");
     }
     assert_eq!(sender.work(600_000), "r1 #1");
@@ -177,11 +177,11 @@ fn progress_resets_the_timeout() {
 fn a_transfer_that_cannot_resume_is_reported_to_raft() {
     let mut sender = Sender::new(1, &[(1, 4), (2, 4)]);
     assert_eq!(sender.work(0), "r1 #1");
-    assert!(!sender.end(1, &broken(), 10), "the transfer had not started");
+    assert!(!sender.end(1, &interrupted(), 10), "the transfer had not started");
     assert_eq!(sender.work(10), "r1 not delivered, in 500, r2 #2");
     sender.record_progress(2, 20);
     sender.snapshots.clear();
-    assert!(!sender.end(2, &broken(), 30), "the reader thread failed");
+    assert!(!sender.end(2, &interrupted(), 30), "the reader thread failed");
     assert_eq!(sender.work(30), "r2 not delivered, in 500");
 }
 

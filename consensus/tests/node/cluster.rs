@@ -21,7 +21,7 @@ use tokio::sync::oneshot;
 use tokio_stream::wrappers::TcpListenerStream;
 
 use crate::machine::{
-    Numbers, Response, TestCallbacks, Token, applied, change_members, checksum, count,
+    NumbersMachine, Response, TestCallbacks, Token, applied, change_members, checksum, count,
 };
 use crate::proxy::Proxy;
 
@@ -148,7 +148,7 @@ impl Cluster {
         };
         let members = groups.iter().map(|group| (group.group, group.members.clone())).collect();
         let padding = self.setup.padding;
-        let machine = Numbers { engine: engine.clone(), members, padding };
+        let machine = NumbersMachine { engine: engine.clone(), members, padding };
         // Each node has its own runtime, so that stopping it closes all its connections.
         let runtime = runtime();
         let (sender, unknown_peers) = mpsc::sync_channel(64);
@@ -198,7 +198,7 @@ impl Cluster {
     }
 
     /// Routes all connections to a node through a proxy, also after restarts.
-    pub(crate) async fn put_proxy_before(&mut self, node: u64) {
+    pub(crate) async fn route_through_proxy(&mut self, node: u64) {
         let proxy = Proxy::start(self.address(node)).await;
         self.address_book.0.lock().insert(NodeId(node), proxy.address());
         self.proxies.insert(node, proxy);

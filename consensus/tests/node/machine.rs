@@ -25,7 +25,7 @@ pub(crate) enum Response {
 
 pub(crate) type Token = oneshot::Sender<Response>;
 
-pub(crate) struct Numbers {
+pub(crate) struct NumbersMachine {
     pub(crate) engine: Arc<dyn Engine>,
     pub(crate) members: HashMap<RegionId, Vec<GroupMember>>,
     /// Extra bytes stored with each number.
@@ -108,7 +108,7 @@ pub(crate) fn checksum(reader: &dyn Reader, group: RegionId) -> u32 {
     hasher.finalize()
 }
 
-impl StateMachine for Numbers {
+impl StateMachine for NumbersMachine {
     type Token = Token;
 
     fn apply(&mut self, tasks: Vec<ApplyTask<Token>>) -> Result<ApplyOutcome, EngineError> {

@@ -66,7 +66,7 @@ async fn a_node_recovers_from_its_engine() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_missed_too_much_gets_a_snapshot() {
+async fn a_node_behind_the_truncated_log_gets_a_snapshot() {
     let mut cluster = Cluster::start(small_logs(), &[1]).await;
     let leader = cluster.leader(1).await;
     cluster.propose_all(leader, 1, 0..10).await;
@@ -178,7 +178,7 @@ async fn a_failed_sync_stops_the_node() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replica_moves_to_another_node_while_commands_come() {
+async fn a_replica_moves_to_another_node_under_load() {
     let setup = Setup { raft: small_logs(), ..Setup::default() };
     let mut cluster = Cluster::set_up(setup, &[1], 4).await;
     let leader = cluster.leader(1).await;

@@ -87,17 +87,17 @@ async fn forward(caller: TcpStream, state: Arc<Mutex<ProxyState>>) {
         let _ = tokio::io::copy(&mut from_node, &mut to_caller).await;
     });
     let mut buffer = vec![0; 16 * 1024];
-    let mut carried = 0;
+    let mut forwarded_bytes = 0;
     while let Ok(read @ 1..) = from_caller.read(&mut buffer).await {
-        carried += read as u64;
+        forwarded_bytes += read as u64;
         {
             let mut state = state.lock();
-            if state.cut_after.is_some_and(|limit| carried >= limit) {
+            if state.cut_after.is_some_and(|limit| forwarded_bytes >= limit) {
                 state.cut_after = None;
                 state.cuts += 1;
                 break;
             }
-            if state.flip_after.is_some_and(|limit| carried >= limit) {
+            if state.flip_after.is_some_and(|limit| forwarded_bytes >= limit) {
                 state.flip_after = None;
                 state.flips += 1;
                 buffer[read / 2] ^= 0x10;

@@ -32,7 +32,7 @@ fn slow() -> SnapshotOptions {
 }
 
 /// Stops `lagging` and writes until the other nodes have truncated the log that it needs.
-async fn leave_behind(cluster: &mut Cluster, lagging: u64, groups: &[u64]) {
+async fn make_lag(cluster: &mut Cluster, lagging: u64, groups: &[u64]) {
     for group in groups {
         let leader = cluster.leader(*group).await;
         if leader == lagging {
@@ -54,7 +54,7 @@ async fn leave_behind(cluster: &mut Cluster, lagging: u64, groups: &[u64]) {
 /// Returns a cluster with one group, in which `lagging` has just restarted and needs a snapshot.
 async fn catching_up(snapshots: SnapshotOptions, lagging: u64) -> Cluster {
     let mut cluster = start(snapshots, &[1]).await;
-    leave_behind(&mut cluster, lagging, &[1]).await;
+    make_lag(&mut cluster, lagging, &[1]).await;
     cluster.start_node(lagging).await;
     cluster
 }
@@ -65,12 +65,12 @@ fn receiving(cluster: &Cluster, node: u64) -> Option<SnapshotProgress> {
 
 /// Waits until `bytes` are staged on `node`, and returns the number of chunks received.
 async fn staged(cluster: &Cluster, node: u64, bytes: u64) -> u64 {
-    let so_far = || receiving(cluster, node).is_some_and(|snapshot| snapshot.bytes >= bytes);
-    eventually("part of the snapshot has arrived", so_far).await;
+    let has_received = || receiving(cluster, node).is_some_and(|snapshot| snapshot.bytes >= bytes);
+    eventually("part of the snapshot has arrived", has_received).await;
     cluster.node(node).counters().snapshot_chunks_received.get()
 }
 
-async fn has_everything(cluster: &Cluster, node: u64, group: u64) {
+async fn await_caught_up(cluster: &Cluster, node: u64, group: u64) {
     let all = || cluster.count(node, group) as u64 == NUMBERS;
     eventually("the snapshot is installed", all).await;
     cluster.assert_replicas_equal(group).await;
@@ -89,10 +89,10 @@ async fn a_transfer_resumes_after_a_cut_connection() {
     // Node 1 is on RocksDB, node 3 in memory.
     for lagging in [1, 3] {
         let mut cluster = catching_up(slow(), lagging).await;
-        cluster.put_proxy_before(lagging).await;
+        cluster.route_through_proxy(lagging).await;
         cluster.proxy(lagging).cut_after(BYTES / 2);
         let leader = cluster.leader(1).await;
-        has_everything(&cluster, lagging, 1).await;
+        await_caught_up(&cluster, lagging, 1).await;
         assert_eq!(cluster.proxy(lagging).fault_counts().0, 1, "the connection was cut");
         let counters = cluster.node(leader).counters();
         assert!(counters.snapshots_broken.get() >= 1);
@@ -121,7 +121,7 @@ async fn a_transfer_resumes_after_a_receiver_restart() {
         let found = receiving(&cluster, lagging).expect("the staged chunks are resumed");
         assert!(found.bytes >= BYTES / 4, "{found:?}");
         let leader = cluster.leader(1).await;
-        has_everything(&cluster, lagging, 1).await;
+        await_caught_up(&cluster, lagging, 1).await;
         let counters = cluster.node(leader).counters();
         assert!(counters.snapshots_resumed.get() >= 1);
         let (chunks, all) = (counters.snapshot_chunks_sent.get(), BYTES / (256 * 1024));
@@ -142,7 +142,7 @@ async fn a_restarted_sender_starts_a_new_transfer() {
     let leader = cluster.leader(1).await;
     cluster.stop_node(leader).await;
     cluster.start_node(leader).await;
-    has_everything(&cluster, 3, 1).await;
+    await_caught_up(&cluster, 3, 1).await;
     // The new transfer has another id, and the old one's file is removed.
     let after = cluster.node(3).counters().snapshot_chunks_received.get() - before;
     assert!(after >= BYTES / (256 * 1024), "{after} chunks after {before}");
@@ -153,9 +153,9 @@ async fn a_restarted_sender_starts_a_new_transfer() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_chunk_damaged_in_transit_is_resent() {
     let mut cluster = catching_up(slow(), 1).await;
-    cluster.put_proxy_before(1).await;
+    cluster.route_through_proxy(1).await;
     cluster.proxy(1).flip_after(BYTES / 3);
-    has_everything(&cluster, 1, 1).await;
+    await_caught_up(&cluster, 1, 1).await;
     assert_eq!(cluster.proxy(1).fault_counts().1, 1, "a byte was flipped");
     let leader = cluster.leader(1).await;
     assert!(cluster.node(leader).counters().snapshots_broken.get() >= 1, "and noticed");
@@ -172,7 +172,7 @@ async fn concurrency_and_bandwidth_limits_are_enforced() {
     };
     let groups = [1, 2, 3];
     let mut cluster = start(limits, &groups).await;
-    leave_behind(&mut cluster, 3, &groups).await;
+    make_lag(&mut cluster, 3, &groups).await;
     // Make one node the sender of all snapshots.
     for group in groups {
         if !cluster.leads(2, group) {
@@ -357,12 +357,12 @@ async fn a_damaged_chunk_is_refused_and_what_came_before_is_kept() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_slow_link_does_not_break_the_transfer() {
     let mut cluster = start(SnapshotOptions::default(), &[1]).await;
-    cluster.put_proxy_before(3).await;
-    leave_behind(&mut cluster, 3, &[1]).await;
+    cluster.route_through_proxy(3).await;
+    make_lag(&mut cluster, 3, &[1]).await;
     // Keepalive pings wait for seconds behind the chunks in the socket buffers.
     cluster.proxy(3).limit_rate(640 * 1024);
     cluster.start_node(3).await;
-    has_everything(&cluster, 3, 1).await;
+    await_caught_up(&cluster, 3, 1).await;
     assert_eq!([1, 2].map(|node| cluster.node(node).counters().snapshots_resumed.get()), [0, 0]);
     cluster.stop().await;
 }

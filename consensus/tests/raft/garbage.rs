@@ -43,7 +43,7 @@ fn term() -> impl Strategy<Value = u64> {
 }
 
 fn entries() -> impl Strategy<Value = Vec<Entry>> {
-    let loose = vec((0..4u32, term(), number()), 0..4).prop_map(|entries| {
+    let arbitrary = vec((0..4u32, term(), number()), 0..4).prop_map(|entries| {
         let entry = |(kind, term, index)| Entry { kind, term, index, ..Entry::default() };
         entries.into_iter().map(entry).collect()
     });
@@ -51,12 +51,12 @@ fn entries() -> impl Strategy<Value = Vec<Entry>> {
         let entry = |index| Entry { term, index, data: framed("x"), ..Entry::default() };
         (first..first + count).map(entry).collect()
     });
-    prop_oneof![1 => loose, 3 => in_order]
+    prop_oneof![1 => arbitrary, 3 => in_order]
 }
 
 fn configuration() -> impl Strategy<Value = ConfState> {
     let ids = || vec(0..5u64, 0..4);
-    let loose = (ids(), ids(), ids(), ids(), any::<bool>()).prop_map(
+    let arbitrary = (ids(), ids(), ids(), ids(), any::<bool>()).prop_map(
         |(voters, learners, voters_outgoing, learners_next, auto_leave)| ConfState {
             voters,
             learners,
@@ -66,7 +66,7 @@ fn configuration() -> impl Strategy<Value = ConfState> {
         },
     );
     let plain = Just(ConfState { voters: vec![1, 2, 3], ..ConfState::default() });
-    prop_oneof![3 => loose, 1 => plain]
+    prop_oneof![3 => arbitrary, 1 => plain]
 }
 
 /// Returns the state machine's metadata for a snapshot.
@@ -114,7 +114,7 @@ prop_compose! {
 }
 
 /// Generates a snapshot message that is valid except possibly for its configuration.
-fn likely_snapshot() -> impl Strategy<Value = Envelope> {
+fn plausible_snapshot() -> impl Strategy<Value = Envelope> {
     (6..9u64, 6..16u64, configuration()).prop_map(|(term, index, conf)| Envelope {
         group: 1,
         from_peer: 2,
@@ -134,7 +134,7 @@ fn likely_snapshot() -> impl Strategy<Value = Envelope> {
 
 fn step() -> impl Strategy<Value = Step> {
     prop_oneof![
-        3 => likely_snapshot().prop_map(|envelope| Step::Message(Box::new(envelope))),
+        3 => plausible_snapshot().prop_map(|envelope| Step::Message(Box::new(envelope))),
         16 => envelope().prop_map(|envelope| Step::Message(Box::new(envelope))),
         6 => Just(Step::Tick),
         8 => Just(Step::Work),
@@ -148,7 +148,7 @@ fn step() -> impl Strategy<Value = Step> {
 }
 
 /// Returns a cluster that has only the node under test.
-fn subject() -> Cluster {
+fn single_node() -> Cluster {
     let options =
         RaftOptions { sleep_after_ticks: 3, truncate_entries: 2, ..RaftOptions::default() };
     let mut cluster = Cluster::new(options);
@@ -189,7 +189,7 @@ proptest! {
         quiet in 0..10usize,
         steps in vec(step(), 1..80),
     ) {
-        let mut subject = subject();
+        let mut subject = single_node();
         for _ in 0..quiet {
             run(&mut subject, Step::Tick);
             run(&mut subject, Step::Work);

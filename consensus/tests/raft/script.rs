@@ -75,8 +75,13 @@ pub(crate) fn run(name: &str) {
         std::fs::write(&path, written).unwrap();
         return;
     }
-    for (at, (is, should)) in written.lines().zip(script.lines()).enumerate() {
-        assert_eq!(is, should, "{name}.txt:{}: actual (left) and expected (right) differ", at + 1);
+    for (at, (is, expected)) in written.lines().zip(script.lines()).enumerate() {
+        assert_eq!(
+            is,
+            expected,
+            "{name}.txt:{}: actual (left) and expected (right) differ",
+            at + 1
+        );
     }
     assert_eq!(written.lines().count(), script.lines().count(), "{name}.txt ends differently");
 }
@@ -246,8 +251,8 @@ impl Runner {
             ["older", node] => cluster.host(number(node)).is_old_version = true,
             ["trace", switch] => cluster.traces = *switch == "on",
             ["clock", millis] => cluster.time_ms = number(millis),
-            ["fresh", id] => cluster.fresh(group(id)),
-            ["vouched", node, id] => cluster.vouched(number(node), group(id)),
+            ["fresh", id] => cluster.closed_timestamps(group(id)),
+            ["vouched", node, id] => cluster.quiescent_closed_timestamp(number(node), group(id)),
             ["status", id] => cluster.status(group(id)),
             ["log", node, id] => {
                 let words = match cluster.host(number(node)).log(group(id)) {

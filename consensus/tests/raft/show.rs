@@ -78,7 +78,7 @@ impl Cluster {
     }
 
     /// Prints each replica's closed timestamp.
-    pub(crate) fn fresh(&mut self, group: u64) {
+    pub(crate) fn closed_timestamps(&mut self, group: u64) {
         let running = self.hosts.iter().filter(|(_, host)| host.runs);
         let hosted = running.filter_map(|(node, host)| Some((node, host.groups.get(&group)?)));
         let lines: Vec<String> = hosted
@@ -91,15 +91,15 @@ impl Cluster {
     }
 
     /// Prints the closed timestamp that liveness heartbeats give a quiescent replica.
-    pub(crate) fn vouched(&mut self, node: u64, group: u64) {
+    pub(crate) fn quiescent_closed_timestamp(&mut self, node: u64, group: u64) {
         let host = &self.hosts[&node];
         let hosted = &host.groups[&group];
         let is_voter = |member: &&GroupMember| member.role == Role::Voter;
         let voters = hosted.applied.members.iter().filter(is_voter);
         let voters: Vec<NodeId> = voters.map(|member| member.node).collect();
         let (_, quiesced) = hosted.view.staleness();
-        let vouched = host.liveness.proof(quiesced);
-        let words = match vouched.map_or(0, |vouched| quorum_time(&vouched.times, &voters)) {
+        let proof = host.liveness.proof(quiesced);
+        let words = match proof.map_or(0, |proof| quorum_time(&proof.times, &voters)) {
             0 => "nobody vouches for it".to_owned(),
             time => format!("it has everything as of {time}"),
         };

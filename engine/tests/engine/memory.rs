@@ -58,7 +58,7 @@ fn handles_and_snapshots_of_a_crashed_engine_are_closed() {
 }
 
 #[test]
-fn an_ingest_is_durable_with_everything_before_it() {
+fn ingestion_makes_earlier_writes_durable() {
     let engine = MemoryEngine::new();
     let mut stage = engine.stage("file").unwrap();
     stage.put(b"b", b"new").unwrap();
@@ -124,7 +124,7 @@ fn a_visitor_may_write() {
 
 proptest! {
     #[test]
-    fn a_crash_equals_a_replay(
+    fn state_after_a_crash_equals_a_replay(
         synced in prop::collection::vec(changes(), 0..6),
         unsynced in prop::collection::vec(changes(), 0..6),
         kept in 0_usize..7,

@@ -11,7 +11,7 @@ fn labels(labels: &[(&str, &str)]) -> BTreeMap<String, String> {
     labels.iter().map(|(name, value)| (name.to_string(), value.to_string())).collect()
 }
 
-fn places(levels: &Levels, stores: &[BTreeMap<String, String>]) -> Vec<Location> {
+fn locations(levels: &Levels, stores: &[BTreeMap<String, String>]) -> Vec<Location> {
     let mut map = LocationInterner::new(levels);
     stores.iter().map(|labels| map.locate(labels)).collect()
 }
@@ -28,7 +28,7 @@ fn levels_are_read_and_shown() {
 }
 
 #[test]
-fn stores_are_apart_at_the_widest_level_that_differs() {
+fn stores_are_separated_at_the_widest_level_that_differs() {
     let levels = Levels::default();
     let stores = [
         labels(&[("zone", "a"), ("rack", "r1"), ("host", "h1")]),
@@ -37,7 +37,7 @@ fn stores_are_apart_at_the_widest_level_that_differs() {
         labels(&[("zone", "a"), ("rack", "r1"), ("host", "h2")]),
         labels(&[]),
     ];
-    let at = places(&levels, &stores);
+    let at = locations(&levels, &stores);
     assert_eq!(at[0].separated_at(&at[0]), None);
     assert_eq!(at[0].separated_at(&at[1]), Some(1));
     assert_eq!(at[0].separated_at(&at[2]), Some(0));
@@ -50,7 +50,7 @@ fn a_wider_level_outweighs_narrower_ones() {
     let levels = Levels::default();
     let store = |zone, host| labels(&[("zone", zone), ("host", host)]);
     let all = [store("a", "1"), store("a", "2"), store("b", "1"), store("b", "2"), store("c", "1")];
-    let at = places(&levels, &all);
+    let at = locations(&levels, &all);
     let group = |stores: &[usize]| {
         Isolation::among(&stores.iter().map(|store| at[*store]).collect::<Vec<_>>())
     };
@@ -76,7 +76,7 @@ proptest! {
             set.map(|(name, value)| (name.to_string(), value.to_string())).collect()
         });
         let named: Vec<BTreeMap<String, String>> = named.collect();
-        let at = places(&levels, &named);
+        let at = locations(&levels, &named);
         let (last, others) = at.split_last().unwrap();
         let (with, without) = (Isolation::among(&at), Isolation::among(others));
         let more = Isolation::of(last, others.iter().copied());

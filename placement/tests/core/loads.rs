@@ -42,7 +42,7 @@ fn a_steady_rate_is_independent_of_the_report_interval() {
 }
 
 #[test]
-fn the_first_report_gives_no_rate_and_a_burst_a_small_one() {
+fn rate_needs_two_reports_and_smooths_bursts() {
     let mut loads = Loads::default();
     counted(&mut loads, 1, 0, 1_000_000, 0);
     assert_eq!(load(&loads, 0), RegionLoad::default(), "the interval is unknown");

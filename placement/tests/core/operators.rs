@@ -166,7 +166,7 @@ fn a_store_is_suspected_then_down_and_back_with_its_next_report() {
 }
 
 #[test]
-fn the_address_of_a_live_store_is_taken() {
+fn the_address_of_a_live_store_cannot_be_reused() {
     let machine = TestState::cluster(2, 2);
     let mut leader = Leader::new(Term(1), &machine.state, seconds(0));
     let store = machine.state.stores()[&StoreId(1)].clone();

@@ -102,12 +102,12 @@ fn timestamps_keep_advancing_after_a_fast_clock_is_corrected() {
         let passed = oracle.clock_ms(at) - begun;
         assert!((9_800..10_000).contains(&passed), "{passed} ms in ten seconds");
     }
-    let mut looks = 0;
+    let mut polls = 0;
     while oracle.clock_ms(at) > at.wall_ms {
         pass(&mut at, 1_000);
-        looks += 1;
+        polls += 1;
         raise(&mut machine, &mut oracle, at);
-        assert!(looks < 80 * 3_600, "an hour takes less than 80 hours");
+        assert!(polls < 80 * 3_600, "an hour takes less than 80 hours");
     }
     assert_eq!(oracle.clock_ms(at), at.wall_ms);
 }
@@ -158,7 +158,7 @@ fn requests_are_bounded() {
 }
 
 #[derive(Debug, Clone)]
-enum Move {
+enum OracleStep {
     Ask {
         count: u64,
     },
@@ -175,14 +175,14 @@ enum Move {
     },
 }
 
-fn moves() -> impl Strategy<Value = Move> {
+fn moves() -> impl Strategy<Value = OracleStep> {
     prop_oneof![
-        6 => (1u64..LOGICAL_PER_MS).prop_map(|count| Move::Ask { count }),
-        3 => Just(Move::Raise),
-        3 => (-2_000_000i64..2_000_000).prop_map(|millis| Move::Clock { millis }),
-        3 => (-20i64..50).prop_map(|millis| Move::Clock { millis }),
-        1 => (-600_000i64..600_000).prop_map(|skew| Move::Failover { skew }),
-        1 => (1u64..100).prop_map(|count| Move::Deposed { count }),
+        6 => (1u64..LOGICAL_PER_MS).prop_map(|count| OracleStep::Ask { count }),
+        3 => Just(OracleStep::Raise),
+        3 => (-2_000_000i64..2_000_000).prop_map(|millis| OracleStep::Clock { millis }),
+        3 => (-20i64..50).prop_map(|millis| OracleStep::Clock { millis }),
+        1 => (-600_000i64..600_000).prop_map(|skew| OracleStep::Failover { skew }),
+        1 => (1u64..100).prop_map(|count| OracleStep::Deposed { count }),
     ]
 }
 
@@ -198,7 +198,7 @@ proptest! {
         let (mut last, mut last_clock) = (0u64, 0u64);
         for step in moves {
             match step {
-                Move::Ask { count } => {
+                OracleStep::Ask { count } => {
                     if let Ok(timestamp) = oracle.allocate(count, at) {
                         let first = timestamp.composed() - (count - 1);
                         prop_assert!(timestamp.logical + 1 >= count);
@@ -209,18 +209,18 @@ proptest! {
                     prop_assert!(clock >= last_clock);
                     last_clock = clock;
                 }
-                Move::Raise => raise(&mut machine, &mut oracle, at),
-                Move::Clock { millis } => {
+                OracleStep::Raise => raise(&mut machine, &mut oracle, at),
+                OracleStep::Clock { millis } => {
                     at.wall_ms = at.wall_ms.saturating_add_signed(millis);
                     at.now = Instant(at.now.0.saturating_add_signed(millis * 500_000));
                 }
-                Move::Failover { skew } => {
+                OracleStep::Failover { skew } => {
                     at.wall_ms = at.wall_ms.saturating_add_signed(skew);
                     machine.state = machine.reloaded();
                     let next = take_over(&mut machine, at);
                     deposed = Some(std::mem::replace(&mut oracle, next));
                 }
-                Move::Deposed { count } => {
+                OracleStep::Deposed { count } => {
                     if let Some(Ok(late)) = deposed.as_mut().map(|old| old.allocate(count, at)) {
                         let mut probe = oracle.clone();
                         if let Ok(new) = probe.allocate(1, at) {

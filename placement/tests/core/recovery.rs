@@ -80,7 +80,7 @@ fn a_quorum_needs_real_votes_in_both_halves() {
 }
 
 #[test]
-fn a_replica_that_missed_a_split_is_better_than_nothing() {
+fn a_replica_that_missed_a_split_is_used_as_a_last_resort() {
     let (before, after) = (region(1, ALL, 1, "VVVVV"), region(1, ("m", ""), 2, "VVVVV"));
     let (behind, ahead) = (store(1, &[(&before, (6, 9))]), store(2, &[(&after, (6, 30))]));
     assert_eq!(describe_plan(std::slice::from_ref(&ahead)), "[, m) empty; [m, ∞) r1/s2");

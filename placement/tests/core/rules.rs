@@ -164,14 +164,19 @@ fn joint_roles_count_as_their_target_roles() {
 }
 
 /// Returns the size of a maximum matching, by brute force.
-fn most_served(rules: &[Rule], peers: &[Peer], stores: &Stores, left: &mut Vec<u32>) -> usize {
+fn max_matching_size(
+    rules: &[Rule],
+    peers: &[Peer],
+    stores: &Stores,
+    left: &mut Vec<u32>,
+) -> usize {
     let Some((peer, rest)) = peers.split_first() else { return 0 };
-    let mut best = most_served(rules, rest, stores, left);
+    let mut best = max_matching_size(rules, rest, stores, left);
     for at in 0..rules.len() {
         let rule = &rules[at];
         if left[at] > 0 && rule.role == role_of(peer) && rule.allows(&stores[&peer.store]) {
             left[at] -= 1;
-            best = best.max(1 + most_served(rules, rest, stores, left));
+            best = best.max(1 + max_matching_size(rules, rest, stores, left));
             left[at] += 1;
         }
     }
@@ -207,7 +212,7 @@ proptest! {
         let found = fit(&rules, &peers, &stores);
         let served: usize = found.matched.iter().map(|(_, peers)| peers.len()).sum();
         let mut left = rules.iter().map(|rule| rule.count).collect();
-        prop_assert_eq!(served, most_served(&rules, &peers, &stores, &mut left));
+        prop_assert_eq!(served, max_matching_size(&rules, &peers, &stores, &mut left));
         let out = found.surplus.len() + found.misplaced.len() + found.spare.len();
         prop_assert_eq!(served + out, peers.len());
     }

@@ -28,7 +28,7 @@ fn keys(keys: &[&'static str]) -> Vec<Bytes> {
 }
 
 #[test]
-fn keys_are_grouped_by_region_and_boundaries_are_done() {
+fn keys_are_grouped_by_region_and_existing_boundaries_are_skipped() {
     let wanted = check_keys(&keys(&["x", "c", "m", "f", "c"])).unwrap();
     let candidates = plan(&tree(), &wanted).unwrap();
     assert_eq!(candidates.len(), 2);
@@ -48,7 +48,7 @@ fn the_last_region_is_split_like_any_other() {
 }
 
 #[test]
-fn a_long_list_is_cut_into_steps() {
+fn a_long_key_list_is_split_in_several_steps() {
     let many: Vec<Bytes> = (0..200).map(|number| format!("a{number:04}").into()).collect();
     let candidates = plan(&tree(), &check_keys(&many).unwrap()).unwrap();
     let OperatorGoal::Split { keys } = &candidates[0].goal else { panic!("not a split") };

@@ -112,10 +112,10 @@ fn joins_that_would_mix_up_stores_are_refused() {
     assert_eq!(refused(foreign), JoinRefusal::WrongCluster { theirs: 78, ours: 77 });
     let unknown = StoreJoinRequest { store: Some(StoreId(9)), ..joining(3) };
     assert_eq!(refused(unknown), JoinRefusal::UnknownStore { store: StoreId(9) });
-    let nameless = StoreJoinRequest { address: String::new(), ..joining(3) };
-    assert!(matches!(refused(nameless), JoinRefusal::Incomplete(_)));
-    let folderless = StoreJoinRequest { data_id: 0, ..joining(3) };
-    assert!(matches!(refused(folderless), JoinRefusal::Incomplete(_)));
+    let without_address = StoreJoinRequest { address: String::new(), ..joining(3) };
+    assert!(matches!(refused(without_address), JoinRefusal::Incomplete(_)));
+    let without_data_id = StoreJoinRequest { data_id: 0, ..joining(3) };
+    assert!(matches!(refused(without_data_id), JoinRefusal::Incomplete(_)));
     assert_same(&machine.state, &before);
 }
 
@@ -183,7 +183,7 @@ fn counters_only_grow() {
 }
 
 #[test]
-fn routes_are_saved_by_the_rules_of_the_tree_and_loaded_as_they_were() {
+fn saved_routes_follow_epoch_rules_and_round_trip() {
     let mut machine = TestState::cluster(3, 3);
     let parent = machine.state.initial_regions().unwrap()[0].clone();
     let mut left = parent.clone();

@@ -7,7 +7,7 @@ use quorate_engine::{RocksEngine, RocksOptions};
 use crate::support::{Member, alone, cluster_id, eventually, free_address, group, within};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lone_first_member_is_known_by_what_it_advertises() {
+async fn a_sole_initial_member_uses_its_advertised_address() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = alone(dir.path());
     let port = config.listen.rsplit(':').next().unwrap().to_owned();

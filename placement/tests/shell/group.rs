@@ -19,7 +19,7 @@ pub async fn timestamp(pd: &mut PdClient<Channel>) -> Option<i64> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_restart_remembers_everything_and_routes_at_once() {
+async fn a_restarted_member_keeps_its_state_and_serves_routes_at_once() {
     let dir = tempfile::tempdir().unwrap();
     let config = alone(dir.path());
     let member = Member::serving(config.clone()).await;

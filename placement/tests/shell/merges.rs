@@ -8,7 +8,7 @@ use tonic::Code;
 use crate::support::{FakeStore, Member, alone, channel, eventually, header, join_request, page};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_merge_on_request_is_followed_until_it_is_done() {
+async fn a_requested_merge_runs_to_completion() {
     let dir = tempfile::tempdir().unwrap();
     let member = Member::serving(PlacementConfig { replicas: 1, ..alone(dir.path()) }).await;
     let mut store = FakeStore::start(member.placement(), join_request(1), true).await;

@@ -8,13 +8,13 @@ use crate::grow::{CHANGE_TIMEOUT, active, change, members, newcomer};
 use crate::support::{Member, cluster_id, free_address, within};
 
 /// Returns the addresses of all members, as `member` knows them.
-async fn known_to(member: &Member) -> Vec<String> {
+async fn addresses_known_to(member: &Member) -> Vec<String> {
     let members = member.members().await.unwrap_or_default().members;
     let urls = members.into_iter().flat_map(|member| member.client_urls);
     urls.map(|url| url.trim_start_matches("http://").to_owned()).collect()
 }
 
-fn elsewhere(config: &PlacementConfig) -> PlacementConfig {
+fn at_new_address(config: &PlacementConfig) -> PlacementConfig {
     PlacementConfig { listen: free_address(), status_address: free_address(), ..config.clone() }
 }
 
@@ -41,11 +41,12 @@ async fn a_lone_member_is_replaced_and_its_replacement_changes_address() {
     second.stop().await;
 
     // With no other member to ask, it records the new address itself.
-    let config = elsewhere(&config);
+    let config = at_new_address(&config);
     let to = config.listen.clone();
     let moved = Member::start(config);
     within(CHANGE_TIMEOUT, "it leads at its new address", async || {
-        known_to(&moved).await == [to.clone()] && active(std::slice::from_ref(&to)).await == [fresh]
+        addresses_known_to(&moved).await == [to.clone()]
+            && active(std::slice::from_ref(&to)).await == [fresh]
     })
     .await;
     assert_eq!(cluster_id(&mut moved.pd()).await, id);

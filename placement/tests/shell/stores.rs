@@ -8,7 +8,7 @@ use tonic::Code;
 use crate::support::{FakeStore, Member, alone, cluster_id, eventually, header, join_request};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn stores_join_once_and_the_cluster_starts_when_enough_have() {
+async fn cluster_bootstraps_once_enough_stores_have_joined() {
     let dir = tempfile::tempdir().unwrap();
     let config = PlacementConfig { initial_stores: 3, ..alone(dir.path()) };
     let member = Member::serving(config).await;
@@ -42,8 +42,8 @@ async fn stores_join_once_and_the_cluster_starts_when_enough_have() {
     assert_eq!(client.join(foreign).await.unwrap_err().code(), Code::FailedPrecondition);
     let unknown = wire::JoinRequest { store_id: 50, ..join_request(5) };
     assert_eq!(client.join(unknown).await.unwrap_err().code(), Code::NotFound);
-    let nameless = wire::JoinRequest { address: String::new(), ..join_request(5) };
-    assert_eq!(client.join(nameless).await.unwrap_err().code(), Code::InvalidArgument);
+    let without_address = wire::JoinRequest { address: String::new(), ..join_request(5) };
+    assert_eq!(client.join(without_address).await.unwrap_err().code(), Code::InvalidArgument);
     member.stop().await;
 }
 
@@ -66,7 +66,7 @@ async fn splits_on_request_go_to_the_leader_and_show_at_once() {
     let (_dir, member) = Member::lone().await;
     let mut store = FakeStore::start(member.placement(), join_request(1), true).await;
     let cluster = store.joined.cluster_id;
-    let obeying = tokio::spawn(async move {
+    let executor = tokio::spawn(async move {
         for _ in 0..2 {
             store.execute_order().await;
         }
@@ -90,7 +90,7 @@ async fn splits_on_request_go_to_the_leader_and_show_at_once() {
     let parts = client.split_region(halve).await.unwrap().into_inner().regions;
     assert_eq!(parts.len(), 2);
     assert_eq!(parts[1].start_key, "half");
-    let store = obeying.await.unwrap();
+    let store = executor.await.unwrap();
     assert_eq!(store.regions.len(), 5);
     let mut ids: Vec<u64> = store
         .regions

@@ -43,10 +43,10 @@ async fn accepting_pauses_when_the_system_has_no_descriptors_left() {
 async fn only_a_connection_without_a_preface_is_closed() {
     let (mut incoming, address) = listen(4, 0);
     let (_silent_client, mut silent) = pair(&mut incoming, address).await;
-    let (mut speaking_client, mut speaking) = pair(&mut incoming, address).await;
-    speaking_client.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await.unwrap();
+    let (mut active_client, mut active) = pair(&mut incoming, address).await;
+    active_client.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await.unwrap();
     let mut preface = [0; PREFACE_BYTES];
-    speaking.read_exact(&mut preface).await.unwrap();
+    active.read_exact(&mut preface).await.unwrap();
 
     tokio::time::pause();
     let mut byte = [0; 1];
@@ -55,7 +55,7 @@ async fn only_a_connection_without_a_preface_is_closed() {
         .unwrap();
     assert_eq!(late.unwrap_err().kind(), io::ErrorKind::TimedOut);
     assert!(
-        timeout(PREFACE_TIMEOUT * 10, speaking.read_exact(&mut byte)).await.is_err(),
+        timeout(PREFACE_TIMEOUT * 10, active.read_exact(&mut byte)).await.is_err(),
         "a connection that sent the preface must stay open"
     );
 }

@@ -45,12 +45,12 @@ async fn slow_client_is_limited_to_its_quota_and_blocks_no_others() {
     let mut streams = select_all([stream(), stream()]);
     assert!(streams.next().now_or_never().is_none(), "all scans run on blocking threads");
     // The streams are not polled, so responses pile up to the connection's quota.
-    let piled = async {
+    let backlog = async {
         while budget.response_bytes() < MIN_RESPONSE_BYTES / 2 {
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(TIMEOUT, piled).await.unwrap();
+    tokio::time::timeout(TIMEOUT, backlog).await.unwrap();
     for _ in 0..REQUESTS {
         assert_eq!(ask!(store, RawScan = scan_all()).region_error, None, "another client");
         assert!(budget.response_bytes() <= MIN_RESPONSE_BYTES, "{}", budget.response_bytes());

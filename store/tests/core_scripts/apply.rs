@@ -59,7 +59,7 @@ fn applied_time_is_monotonic() {
 }
 
 #[test]
-fn a_command_of_another_version_is_refused_and_only_that_one() {
+fn only_the_command_with_a_stale_epoch_is_refused() {
     let mut world = two_regions();
     let now = stamp(&world.region(1), 0);
     let stale = command::Stamp { version: 0, ..now };
@@ -146,7 +146,7 @@ fn entries_of_an_unhosted_region_are_undetermined() {
 }
 
 #[test]
-fn a_destroyed_region_leaves_nothing_but_its_id() {
+fn a_destroyed_region_leaves_only_a_tombstone() {
     let mut world = two_regions();
     world.put(1, "a", "1");
     world.put(2, "x", "2");

@@ -24,7 +24,7 @@ impl Listener {
         Self { engine, known, directory: RegionDirectory::new(StoreId(1)) }
     }
 
-    fn after_a_loss_of_power(&self) -> Self {
+    fn after_power_loss(&self) -> Self {
         Self::on(self.engine.crash(|_| 0))
     }
 
@@ -57,7 +57,7 @@ fn addresses_survive_a_restart_and_an_empty_response() {
     store.receive(listing(&[(1, "a:1", ""), (2, "b:1", "b:2")]), &[]);
     assert!(!store.receive(listing(&[]), &[]));
 
-    let store = store.after_a_loss_of_power();
+    let store = store.after_power_loss();
     assert_eq!(store.address(1).as_deref(), Some("a:1"));
     assert_eq!(store.address(2).as_deref(), Some("b:2"), "the peer address takes precedence");
     store.receive(listing(&[(1, "a:9", "")]), &[]);
@@ -72,11 +72,11 @@ fn the_members_of_placement_survive_a_restart() {
     store.receive(listing(&[]), &["a:1", "b:1"]);
     store.receive(listing(&[(1, "c:1", "")]), &[]);
 
-    let store = store.after_a_loss_of_power();
+    let store = store.after_power_loss();
     assert_eq!(store.known.placement(), ["a:1", "b:1"]);
     assert_eq!(store.address(1).as_deref(), Some("c:1"));
     store.receive(listing(&[]), &["b:1"]);
-    assert_eq!(store.after_a_loss_of_power().known.placement(), ["b:1"], "one member has left");
+    assert_eq!(store.after_power_loss().known.placement(), ["b:1"], "one member has left");
 }
 
 #[test]
@@ -88,7 +88,7 @@ fn cluster_version_takes_effect_once_durable_and_is_retained() {
     assert_eq!(store.directory.version(), 0);
     store.known.persist(update, &store.directory).unwrap();
     store.receive(listing(&[(1, "a:1", "")]), &[]);
-    assert_eq!((store.directory.version(), store.after_a_loss_of_power().known.version()), (6, 6));
+    assert_eq!((store.directory.version(), store.after_power_loss().known.version()), (6, 6));
 }
 
 #[test]
@@ -98,7 +98,7 @@ fn placement_time_is_persisted_rarely_and_only_if_far_ahead() {
     let kept = [9_000, 60_000, 69_000, 71_000].map(|ahead_ms| store.receive(at(ahead_ms), &[]));
     assert_eq!(kept, [false, true, false, true]);
     let mut survey = StoreSurvey::default();
-    store.after_a_loss_of_power().known.fill_survey(&mut survey);
+    store.after_power_loss().known.fill_survey(&mut survey);
     assert_eq!(survey.time_ms, WALL_MS + 81_000);
 }
 
@@ -106,7 +106,7 @@ fn placement_time_is_persisted_rarely_and_only_if_far_ahead() {
 fn fence_overrides_placement_responses() {
     let store = Listener::on(MemoryEngine::new());
     store.known.fence(&[2], 500).unwrap();
-    let store = store.after_a_loss_of_power();
+    let store = store.after_power_loss();
     let stores = listing(&[(2, "b:1", ""), (3, "c:1", "")]).stores;
     let result = |last_id| JoinResponse { last_id, stores: stores.clone(), ..Default::default() };
     assert!(store.known.on_joined(&result(499)).unwrap().unwrap_err().contains("former group"));

@@ -67,7 +67,7 @@ proptest! {
     }
 
     #[test]
-    fn an_entry_gives_back_its_commands_in_order(
+    fn commands_are_decoded_from_an_entry_in_order(
         all in vec(vec((key(), bytes(100)), 1..4), 0..5),
     ) {
         let mut entry = Vec::new();
@@ -87,7 +87,7 @@ proptest! {
     }
 
     #[test]
-    fn garbage_ends_with_at_most_one_error(entry in bytes(200)) {
+    fn decoding_garbage_yields_at_most_one_error(entry in bytes(200)) {
         let parsed: Vec<_> = Commands::new(entry.into()).collect();
         let errors = parsed.iter().filter(|command| command.is_err()).count();
         prop_assert!(errors <= 1);
@@ -95,7 +95,7 @@ proptest! {
     }
 
     #[test]
-    fn an_entry_cut_short_is_an_error(value in bytes(300), cut in 1..50usize) {
+    fn a_truncated_entry_is_an_error(value in bytes(300), cut in 1..50usize) {
         let entry = put(STAMP, b"key", &value).unwrap();
         let cut = entry.slice(..entry.len() - cut.min(entry.len() - 1));
         prop_assert!(Commands::new(cut).last().unwrap().is_err());

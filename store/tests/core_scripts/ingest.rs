@@ -62,7 +62,7 @@ fn is_refused<D: Disk>(world: &mut World<D>, command: Bytes) -> bool {
 }
 
 fn files_are_added_once_and_in_the_order_of_the_log<D: Disk>() {
-    let world = World::<D>::three();
+    let world = World::<D>::three_regions();
     let files = stage(&world, 1, false, &[("a", "file"), ("c", "file")]).unwrap();
     let mut world = world.crash(0);
     let before =
@@ -77,7 +77,7 @@ fn files_are_added_once_and_in_the_order_of_the_log<D: Disk>() {
 }
 
 fn bad_records_leave_nothing<D: Disk>() {
-    let (world, long) = (World::<D>::three(), "c".repeat(MAX_KEY_BYTES + 1));
+    let (world, long) = (World::<D>::three_regions(), "c".repeat(MAX_KEY_BYTES + 1));
     for second in ["", "a", "b", "n", &long] {
         for transactional in [false, true] {
             assert!(
@@ -90,7 +90,7 @@ fn bad_records_leave_nothing<D: Disk>() {
 }
 
 fn staged_files_are_discarded_when_the_epoch_changes<D: Disk>() {
-    let mut world = World::<D>::three();
+    let mut world = World::<D>::three_regions();
     for is_aborted in [true, false] {
         let files = stage(&world, 1, false, &[("a", "file")]).unwrap();
         assert_eq!(ingest::remove_stale_files(&world.engine).unwrap(), [RegionId(1)].into());
@@ -113,7 +113,7 @@ fn staged_files_are_discarded_when_the_epoch_changes<D: Disk>() {
 
 #[test]
 fn watchers_miss_nothing() {
-    let mut world = World::<MemoryEngine>::three();
+    let mut world = World::<MemoryEngine>::three_regions();
     let files = stage(&world, 1, false, &[("a", "file")]).unwrap();
     let watch =
         Command { version: 1, raw: Some(Raw::Subscribe(Box::default())), ..Command::default() };
@@ -132,10 +132,10 @@ fn watchers_miss_nothing() {
 #[test]
 fn a_crash_at_any_step_leaves_all_or_nothing() {
     for step in 0.. {
-        let mut world = World::<MemoryEngine>::three();
+        let mut world = World::<MemoryEngine>::three_regions();
         let log = [stage(&world, 1, true, &[("a", "short"), ("b", &"long".repeat(500))]).unwrap()];
         world.engine.fail_after(step);
-        let is_through = world.try_apply(vec![task(1, &log, 0)]).0.is_ok();
+        let succeeded = world.try_apply(vec![task(1, &log, 0)]).0.is_ok();
         let mut world = world.crash(0);
         let counts = |world: &World| [Cf::Write, Cf::Value].map(|cf| dump(&world.engine, cf).len());
         if world.region(1).epoch.version == 1 {
@@ -145,7 +145,7 @@ fn a_crash_at_any_step_leaves_all_or_nothing() {
         assert_eq!(counts(&world), [2, 1], "step {step}");
         ingest::remove_stale_files(&world.engine).unwrap();
         assert!(world.engine.staged().unwrap().is_empty());
-        if is_through {
+        if succeeded {
             return assert!(step > 3, "the ingestion has only {step} steps");
         }
     }
@@ -153,7 +153,7 @@ fn a_crash_at_any_step_leaves_all_or_nothing() {
 
 #[test]
 fn missing_staged_files_stop_the_store() {
-    let mut world = World::<MemoryEngine>::three();
+    let mut world = World::<MemoryEngine>::three_regions();
     let lost = stage(&world, 1, false, &[("a", "file")]).unwrap();
     world.engine.discard_staged(&world.engine.staged().unwrap()[0]).unwrap();
     let intact = stage(&world, 2, false, &[("n", "file")]).unwrap();

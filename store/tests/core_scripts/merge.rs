@@ -24,8 +24,8 @@ crate::on_both!(
     frozen_state_survives_a_restart_and_is_in_snapshots,
 );
 
-fn two<D: Disk>() -> World<D> {
-    let mut world = World::<D>::three();
+fn two_regions<D: Disk>() -> World<D> {
+    let mut world = World::<D>::three_regions();
     for (id, key) in [(1, "a"), (2, "n"), (3, "z")] {
         assert_eq!(world.put(id, key, key), ApplyResponse::Done);
     }
@@ -84,7 +84,7 @@ fn is_bad(result: &ApplyResponse) -> bool {
 }
 
 fn region_merges_into_its_right_neighbour<D: Disk>() {
-    let mut world = two::<D>();
+    let mut world = two_regions::<D>();
     let before = world.region(1);
     let (frozen_source, frozen) = prepare(&mut world, 1, 2);
     assert_eq!(frozen_source.epoch, Epoch { conf_ver: 2, version: 1 + MERGE_VERSION_GAP });
@@ -141,7 +141,7 @@ fn region_merges_into_its_right_neighbour<D: Disk>() {
 }
 
 fn region_merges_into_its_left_neighbour<D: Disk>() {
-    let mut world = two::<D>();
+    let mut world = two_regions::<D>();
     let (frozen_source, frozen) = prepare(&mut world, 2, 1);
     assert_eq!(commit(&mut world, 1, &frozen_source, frozen).1, ApplyResponse::Done);
     assert_eq!(world.region(1).range, region(1, "", "t").range);
@@ -178,7 +178,7 @@ fn invalid_prepare_merge_is_refused_and_changes_nothing<D: Disk>() {
 }
 
 fn commit_merge_fails_if_the_target_changed_first<D: Disk>() {
-    let mut world = two::<D>();
+    let mut world = two_regions::<D>();
     let target = world.region(2);
     let (frozen_source, frozen) = prepare(&mut world, 1, 2);
     refuse(&mut world, 2);
@@ -211,7 +211,7 @@ fn commit_merge_fails_if_the_target_changed_first<D: Disk>() {
 }
 
 fn rollback_requires_proof_that_the_merge_cannot_commit<D: Disk>() {
-    let mut world = two::<D>();
+    let mut world = two_regions::<D>();
     let named = world.region(2).epoch;
     let (frozen_source, frozen) = prepare(&mut world, 1, 2);
     let newer = Epoch { version: named.version + 1, ..named };
@@ -232,7 +232,7 @@ fn rollback_requires_proof_that_the_merge_cannot_commit<D: Disk>() {
 }
 
 fn invalid_sources_are_refused<D: Disk>() {
-    let mut world = two::<D>();
+    let mut world = two_regions::<D>();
     let (frozen_source, frozen) = prepare(&mut world, 1, 3);
     assert!(
         is_bad(&commit(&mut world, 3, &frozen_source, frozen).1),
@@ -250,7 +250,7 @@ fn invalid_sources_are_refused<D: Disk>() {
 
 fn a_store_that_lost_the_source_stops<D: Disk>() {
     for lost in [true, false] {
-        let mut world = two::<D>();
+        let mut world = two_regions::<D>();
         let (frozen_source, frozen) = prepare(&mut world, 1, 2);
         let frozen = match lost {
             true => {
@@ -268,7 +268,7 @@ fn a_store_that_lost_the_source_stops<D: Disk>() {
 }
 
 fn frozen_state_survives_a_restart_and_is_in_snapshots<D: Disk>() {
-    let mut world = two::<D>();
+    let mut world = two_regions::<D>();
     let (frozen_source, frozen) = prepare(&mut world, 1, 2);
     let merging = PendingMerge { target: RegionId(2), target_epoch: world.region(2).epoch, frozen };
     world = world.restarted();

@@ -48,7 +48,11 @@ pub(crate) fn write_log(world: &World<impl Disk>, id: u64, log: &[Bytes]) {
 
 impl<D: Disk> Pair<D> {
     fn new() -> Self {
-        Self { ahead: World::three(), behind: World::three(), logs: BTreeMap::new() }
+        Self {
+            ahead: World::three_regions(),
+            behind: World::three_regions(),
+            logs: BTreeMap::new(),
+        }
     }
 
     /// Appends an entry to both logs and applies it on `ahead`.

@@ -29,7 +29,7 @@ const NOW: Instant = Instant::from_millis(60_000);
 
 /// Returns a store that leads three regions whose replicas are all caught up.
 fn leader_world<D: Disk>() -> World<D> {
-    let world = World::<D>::three();
+    let world = World::<D>::three_regions();
     for id in 1..=3 {
         world.lead(id);
         world.local(id).view().set_lowest_match(LogIndex(5));

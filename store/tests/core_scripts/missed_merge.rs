@@ -1,5 +1,5 @@
-//! Tests of stores that missed a merge: the `MergeNotice` notifications that they get, and the snapshots
-//! that replace their stale source replicas.
+//! Tests of stores that missed a merge: the `MergeNotice` notifications that they get, and the
+//! snapshots that replace their stale source replicas.
 
 use std::sync::Arc;
 
@@ -39,7 +39,7 @@ fn sender<D: Disk>() -> (World<D>, Region) {
 
 /// Returns a store that has all three regions and has not seen the merge.
 fn receiver<D: Disk>() -> World<D> {
-    let mut world = World::<D>::three();
+    let mut world = World::<D>::three_regions();
     for (id, key) in [(1, "a"), (1, "c"), (2, "n"), (3, "x")] {
         world.put(id, key, "old");
     }

@@ -94,7 +94,7 @@ fn change_bumps_the_epoch_and_is_passed_to_raft() {
 }
 
 #[test]
-fn the_end_of_a_joint_configuration_outlives_a_loss_of_power() {
+fn leaving_a_joint_configuration_survives_a_power_loss() {
     let world = demoted();
     let left = world.region(1);
     assert_eq!(world.crash(0).region(1), left);
@@ -207,7 +207,7 @@ fn clients_need_not_know_the_newest_members() {
 }
 
 #[test]
-fn a_split_passes_the_roles_on() {
+fn split_children_inherit_peer_roles() {
     let mut world = World::new(vec![region(1, "", "")]);
     apply(&mut world, 1, "1 2 3 4l");
     apply(&mut world, 1, "1 2d 3 4i");

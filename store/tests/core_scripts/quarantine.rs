@@ -59,7 +59,7 @@ fn only_the_damaged_replica_stops_serving_until_it_is_rebuilt() {
 }
 
 #[test]
-fn damage_that_an_installation_meets_is_excised_and_reported() {
+fn damage_found_during_snapshot_install_is_excised_and_reported() {
     let mut world = filled();
     world.engine.corrupt(Cf::Data, b"g", b"n");
     rebuild(&mut world);
@@ -89,7 +89,7 @@ fn regions_that_split_off_inherit_the_quarantine() {
 }
 
 #[test]
-fn a_command_that_meets_damage_quarantines_its_replica() {
+fn a_command_that_reads_damaged_data_quarantines_its_replica() {
     let mut world = filled();
     world.engine.corrupt(Cf::Data, b"g", b"h");
     let command = delete_range(stamp(&world.region(1), 0), b"a", b"k").unwrap();
@@ -99,7 +99,7 @@ fn a_command_that_meets_damage_quarantines_its_replica() {
 }
 
 /// Returns a store with r1 and the only voter of r9.
-fn beside_an_only_voter() -> World {
+fn with_sole_voter_neighbour() -> World {
     let mut alone = region(9, "m", "");
     let others = alone.peers.iter_mut().filter(|peer| peer.store != super::world::STORE);
     others.for_each(|peer| peer.role = quorate_proto::Role::Learner);
@@ -110,7 +110,7 @@ fn beside_an_only_voter() -> World {
 
 #[test]
 fn the_only_voter_of_a_region_keeps_serving_its_intact_keys() {
-    let mut world = beside_an_only_voter();
+    let mut world = with_sole_voter_neighbour();
     world.engine.corrupt(Cf::Data, b"n", b"p");
     let damage = world.engine.damage().remove(0);
     let untouched = Containment { only_replica: Some(RegionId(9)), ..Containment::default() };
@@ -122,7 +122,7 @@ fn the_only_voter_of_a_region_keeps_serving_its_intact_keys() {
 #[test]
 fn damage_in_an_only_voter_does_not_block_the_rebuild_of_its_neighbour() {
     for is_found_before_the_snapshot in [true, false] {
-        let mut world = beside_an_only_voter();
+        let mut world = with_sole_voter_neighbour();
         world.engine.corrupt(Cf::Data, b"g", b"p");
         if is_found_before_the_snapshot {
             let outcome = repair(&parking_lot::Mutex::new(&mut world.applier), None, || ());

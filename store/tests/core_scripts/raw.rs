@@ -189,7 +189,7 @@ fn unknown_cluster_version_is_not_reported_as_too_old() {
 }
 
 #[test]
-fn a_repeated_range_delete_spares_what_it_has_covered() {
+fn a_retried_range_delete_skips_the_range_already_deleted() {
     let (mut world, id) = (world(), WriteSession::new(1).begin(NOW));
     for end in ["m", ""] {
         world.put(1, "a", "new");

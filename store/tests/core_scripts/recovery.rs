@@ -26,7 +26,7 @@ fn put(region: &Region, key: &str, value: &str) -> Bytes {
 /// Returns a store with unapplied log entries in which `r2` is merged into `r1`, which then splits.
 /// If `rolls_back`, the log of `r2` rolls the merge back.
 fn behind(rolls_back: bool) -> World {
-    let mut world: World = World::three();
+    let mut world: World = World::three_regions();
     world.put(3, "z", "beside");
     let (target, source) = (region(1, "", "m"), region(2, "m", "t"));
     let (stopped, merged) =

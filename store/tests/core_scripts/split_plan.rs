@@ -113,7 +113,7 @@ fn split_in_half_is_balanced_and_needs_two_keys() {
 }
 
 #[test]
-fn a_region_is_due_when_it_has_grown_and_leads() {
+fn a_grown_region_is_size_checked_by_its_leader() {
     let mut world = filled(200);
     let local = world.local(1);
     assert!(!needs_check(&local, &SMALL), "another replica leads");

@@ -45,7 +45,7 @@ pub(crate) fn puts(start: u64, pairs: &[(&str, &str)]) -> Prewrite {
 fn writes(world: &World, start: u64, pairs: &[(&str, &str)]) -> WriteBatch {
     let view = MvccReader { reader: &world.engine, safe_point: Tso::ZERO };
     match prewrite(&view, puts(start, pairs)).unwrap() {
-        PrewriteStep::NeedsTimestamp(undated) => undated.at(NOW).writes,
+        PrewriteStep::NeedsTimestamp(pending_prewrite) => pending_prewrite.at(NOW).writes,
         PrewriteStep::Ready(effect) => panic!("{effect:?}"),
     }
 }
@@ -66,7 +66,7 @@ fn read(world: &World, key: &str) -> Option<String> {
     found.map(|found| String::from_utf8(found.value.to_vec()).unwrap())
 }
 
-fn long() -> String {
+fn long_value() -> String {
     "x".repeat(quorate_store::core::mvcc::SHORT_VALUE_BYTES + 1)
 }
 
@@ -84,8 +84,8 @@ fn safe_points(world: &World) -> Vec<(u64, u64)> {
 #[test]
 fn a_transaction_goes_through_the_log_of_its_region() {
     let mut world = World::new(vec![region(1, "", "m"), region(2, "m", "")]);
-    assert_eq!(write(&mut world, 1, &[("a", "1"), ("b", &long())]), ApplyResponse::Done);
-    assert_eq!((read(&world, "a"), read(&world, "b")), (Some("1".into()), Some(long())));
+    assert_eq!(write(&mut world, 1, &[("a", "1"), ("b", &long_value())]), ApplyResponse::Done);
+    assert_eq!((read(&world, "a"), read(&world, "b")), (Some("1".into()), Some(long_value())));
     assert!(world.keys().is_empty(), "raw data is stored separately");
     let refused = write_from(&mut world, 1, 30, &[("a", "2"), ("m", "2")]);
     assert!(
@@ -102,12 +102,12 @@ fn all_versions_of_a_key_are_in_one_region() {
     let with = |id, range| Region { range, ..region(id, "", "") };
     let (left, right) = (KeyRange::new("", boundary.clone()), KeyRange::new(boundary, ""));
     let mut world = World::new(vec![with(1, left), with(2, right.clone())]);
-    assert_eq!(write(&mut world, 1, &[("k", &long())]), ApplyResponse::Done);
+    assert_eq!(write(&mut world, 1, &[("k", &long_value())]), ApplyResponse::Done);
     assert_ne!(write_from(&mut world, 2, 30, &[("k", "2")]), ApplyResponse::Done);
     let mut gone = WriteBatch::new();
     keys::delete_data(&mut gone, &right);
     world.engine.write(gone).unwrap();
-    assert_eq!(read(&world, "k"), Some(long()));
+    assert_eq!(read(&world, "k"), Some(long_value()));
 }
 
 #[test]
@@ -119,7 +119,7 @@ fn range_delete_removes_either_versions_or_raw_data() {
             (0..if many { 1500 } else { 3 }).map(|n| format!("b{n}")).collect();
         let pairs: Vec<_> = names.iter().map(|name| (name.as_str(), "v")).collect();
         assert_eq!(write(&mut world, 1, &pairs), ApplyResponse::Done);
-        assert_eq!(write(&mut world, 1, &[("a", "1"), ("c", &long())]), ApplyResponse::Done);
+        assert_eq!(write(&mut world, 1, &[("a", "1"), ("c", &long_value())]), ApplyResponse::Done);
         world.put(1, "b", "raw");
         let stamp = stamp(&world.region(1), 0);
         world.apply(1, delete_range(stamp, b"a", b"c").unwrap());
@@ -142,10 +142,10 @@ fn range_delete_removes_either_versions_or_raw_data() {
 #[test]
 fn destroying_a_region_removes_its_transactional_data() {
     let mut world = World::new(vec![region(1, "", "m"), region(2, "m", "")]);
-    write(&mut world, 1, &[("a", &long())]);
-    write(&mut world, 2, &[("z", &long())]);
+    write(&mut world, 1, &[("a", &long_value())]);
+    write(&mut world, 2, &[("z", &long_value())]);
     world.applier.destroy(RegionId(1)).unwrap();
-    assert_eq!((read(&world, "a"), read(&world, "z")), (None, Some(long())));
+    assert_eq!((read(&world, "a"), read(&world, "z")), (None, Some(long_value())));
     assert_eq!(dump(&world.engine, Cf::Value).len(), 1);
 }
 
@@ -165,14 +165,14 @@ fn safe_point_survives_restart_split_and_merge() {
 }
 
 #[test]
-fn a_snapshot_brings_all_families_and_the_safe_point() {
+fn a_snapshot_contains_all_families_and_the_safe_point() {
     let mut sender = World::new(vec![region(1, "b", "m")]);
-    write(&mut sender, 1, &[("c", &long()), ("d", "new")]);
+    write(&mut sender, 1, &[("c", &long_value()), ("d", "new")]);
     sender.put(1, "c", "raw");
     collect(&mut sender, 1, 5);
     let mut receiver = World::new(vec![region(8, "a", "b"), region(1, "b", "m")]);
     write(&mut receiver, 8, &[("a", "other")]);
-    write(&mut receiver, 1, &[("c", "old"), ("k", &long())]);
+    write(&mut receiver, 1, &[("c", "old"), ("k", &long_value())]);
     receiver.engine.sync().unwrap();
 
     let source = sender.applier.snapshot(RegionId(1)).unwrap().unwrap();
@@ -189,7 +189,10 @@ fn a_snapshot_brings_all_families_and_the_safe_point() {
     receiver.applier.install(SnapshotInstall { group, id, index, term, state, batch }).unwrap();
     let receiver = receiver.crash(0);
     assert_eq!(safe_points(&receiver), [(1, 5), (8, 0)]);
-    assert_eq!((read(&receiver, "c"), read(&receiver, "d")), (Some(long()), Some("new".into())));
+    assert_eq!(
+        (read(&receiver, "c"), read(&receiver, "d")),
+        (Some(long_value()), Some("new".into()))
+    );
     assert_eq!((read(&receiver, "k"), read(&receiver, "a")), (None, Some("other".into())));
     assert_eq!((receiver.keys(), dump(&receiver.engine, Cf::Value).len()), (vec!["c".into()], 1));
 }
@@ -199,12 +202,12 @@ fn transactional_region_is_split_at_memcomparable_keys() {
     let mut world = World::new(vec![region(1, "", "")]);
     let names: Vec<String> = (0..100).map(|number| format!("key{number:02}")).collect();
     for name in &names {
-        world.put(1, name, &long());
+        world.put(1, name, &long_value());
     }
-    let small = SplitOptions { max_bytes: 130 * long().len() as u64, max_keys: 1_000 };
+    let small = SplitOptions { max_bytes: 130 * long_value().len() as u64, max_keys: 1_000 };
     let raw = plan_split(&world.engine, &world.region(1), &small).unwrap();
     assert!(raw.split_keys.is_empty(), "{} bytes", raw.bytes);
-    let value = long();
+    let value = long_value();
     let pairs: Vec<_> = names.iter().map(|name| (name.as_str(), value.as_str())).collect();
     assert_eq!(write(&mut world, 1, &pairs), ApplyResponse::Done);
     let both = plan_split(&world.engine, &world.region(1), &small).unwrap();

@@ -127,7 +127,7 @@ impl<D: Disk> World<D> {
         Self { engine, applier, next: BTreeMap::new(), dir }
     }
     /// Bootstraps a store with three adjacent regions.
-    pub(crate) fn three() -> Self {
+    pub(crate) fn three_regions() -> Self {
         Self::on_disk(vec![region(1, "", "m"), region(2, "m", "t"), region(3, "t", "")])
     }
     fn on((engine, dir): (D, D::Dir), next: BTreeMap<RegionId, u64>) -> Self {

@@ -54,9 +54,13 @@ impl FakePlacement {
         }));
         let (orders, _) = broadcast::channel(16);
         let address = listener.local_addr().unwrap().to_string();
-        let (known_too, orders_too) = (Arc::clone(&state), orders.clone());
-        let member =
-            Member { address: address.clone(), cluster_id, state: known_too, orders: orders_too };
+        let (server_state, server_orders) = (Arc::clone(&state), orders.clone());
+        let member = Member {
+            address: address.clone(),
+            cluster_id,
+            state: server_state,
+            orders: server_orders,
+        };
         let server = tonic::transport::Server::builder()
             .add_service(PdServer::new(member.clone()))
             .add_service(PlacementServer::new(member))

@@ -6,9 +6,9 @@ use quorate_store::core::mvcc::*;
 use crate::pessimistic::request;
 use crate::world::{Txn, World, key, keys, long, ts};
 
-fn undated(world: &World, txn: &Txn) -> PendingPrewrite {
+fn pending_prewrite(world: &World, txn: &Txn) -> PendingPrewrite {
     match prewrite(&world.view(), txn.0.clone()).unwrap() {
-        PrewriteStep::NeedsTimestamp(undated) => undated,
+        PrewriteStep::NeedsTimestamp(pending_prewrite) => pending_prewrite,
         PrewriteStep::Ready(effect) => panic!("expected a request for a timestamp: {effect:?}"),
     }
 }
@@ -109,11 +109,11 @@ fn a_transaction_with_async_locks_does_not_commit_in_one_phase() {
 /// A read above the future commit timestamp must not miss the commit; a read below it need not
 /// wait.
 #[test]
-fn a_reader_waits_for_a_commit_that_may_concern_it() {
+fn a_reader_waits_for_a_commit_that_may_be_visible_to_it() {
     let world = World::default();
     let mut memory = MemoryLocks::default();
     let txn = Txn::put(30, "k", "v").and("l", MutationKind::Lock).one_phase();
-    let pending = undated(&world, &txn);
+    let pending = pending_prewrite(&world, &txn);
     let published = memory.add(&pending);
     let wanted = Key::new(b"k");
     let meet = |memory: &MemoryLocks, at| memory.blocks_keys(&ReadAt::new(at), [&wanted]);
@@ -125,7 +125,7 @@ fn a_reader_waits_for_a_commit_that_may_concern_it() {
 
     memory.set_commit_ts(published, ts(40));
     assert!(!meet(&memory, ts(35)));
-    let newer = memory.add(&undated(&world, &Txn::put(31, "m", "v").one_phase()));
+    let newer = memory.add(&pending_prewrite(&world, &Txn::put(31, "m", "v").one_phase()));
     world.apply(Ok(pending.at(ts(40)))).unwrap();
     assert!(meet(&memory, ts(45)), "the memory lock is not removed yet");
     memory.remove(published);
@@ -186,7 +186,7 @@ fn committed_secondary_decides_the_transaction() {
 
 /// tidb #24384: a transaction with both async commit locks and 2PC locks could not be resolved.
 #[test]
-fn a_transaction_that_fell_back_in_part_is_decided_by_its_primary() {
+fn primary_decides_after_a_partial_fallback_to_2pc() {
     let world = World::default();
     world.prewrite_at(&Txn::put(30, "p", "1").and_put("k", "2").async_commit(), 40).unwrap();
     world.prewrite(&Txn::put(30, "l", "3").with(|request| request.primary = key("p"))).unwrap();
@@ -210,10 +210,10 @@ fn a_secondary_that_is_only_checked_does_not_undo_the_commit() {
 fn max_ts_read_waits_for_memory_locks_only_once() {
     let (world, mut memory) = (World::default(), MemoryLocks::default());
     let (read, key) = (ReadAt::new(Tso::MAX), Key::new(b"k"));
-    let first = memory.add(&undated(&world, &Txn::put(30, "k", "1").one_phase()));
+    let first = memory.add(&pending_prewrite(&world, &Txn::put(30, "k", "1").one_phase()));
     assert!(memory.blocks_keys(&read, [&key]) && memory.blocks_keys(&read, [&key]));
     memory.remove(first);
-    memory.add(&undated(&world, &Txn::put(31, "k", "2").one_phase()));
+    memory.add(&pending_prewrite(&world, &Txn::put(31, "k", "2").one_phase()));
     assert!(
         !memory.blocks_keys(&read, [&key]) && memory.blocks_keys(&ReadAt::new(Tso::MAX), [&key])
     );

@@ -48,7 +48,7 @@ fn a_prewrite_reports_a_bounded_part_of_the_conflicting_locks() {
 }
 
 #[test]
-fn a_check_of_secondaries_is_refused_rather_than_cut() {
+fn oversized_secondary_check_is_refused_rather_than_truncated() {
     let world = world();
     let check =
         |times| world.apply(check_secondary_locks(&world.view(), ts(10), &vec![key("p0"); times]));

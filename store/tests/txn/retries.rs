@@ -123,7 +123,7 @@ fn retry_after_commit_ignores_max_commit_ts() {
 
 /// tikv #10468, #10551, #10552.
 #[test]
-fn an_own_rollback_is_not_taken_for_a_commit() {
+fn own_rollback_record_is_not_mistaken_for_a_commit() {
     let world = World::default();
     world.rollback(10, "k").unwrap();
     world.write(20, "k", "other", 30);

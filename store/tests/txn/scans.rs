@@ -129,7 +129,7 @@ proptest! {
 
     /// A paged scan, in either direction, returns the same rows as point reads of its keys.
     #[test]
-    fn a_scan_equals_its_gets(
+    fn a_scan_agrees_with_point_reads(
         changes in prop::collection::vec(change(), 0..60),
         (start, end) in (0_u8..12, 0_u8..13),
         limit in 1_usize..6,

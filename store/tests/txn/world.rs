@@ -133,7 +133,7 @@ impl World {
     ) -> Result<PrewriteOutcome, MvccError> {
         self.apply(prewrite(&self.view(), txn.0.clone()).map(|step| match step {
             PrewriteStep::Ready(effect) => effect,
-            PrewriteStep::NeedsTimestamp(undated) => undated.at(ts(fresh_ms)),
+            PrewriteStep::NeedsTimestamp(pending_prewrite) => pending_prewrite.at(ts(fresh_ms)),
         }))
     }
 

@@ -73,8 +73,8 @@ async fn clients_can_do_only_what_is_granted() {
     start(&mut store);
 
     let admin = connect(as_admin.clone(), &members).await;
-    the_sdk_keeps_to_its_prefix(&shop).await;
-    tikv_client_keeps_to_its_prefix(certs, &members).await;
+    the_sdk_is_confined_to_its_prefix(&shop).await;
+    tikv_client_is_confined_to_its_prefix(certs, &members).await;
     a_scan_without_an_end_returns_the_readable_keys(&admin, &as_shop).await;
     a_reader_releases_only_its_own_locks(&admin, &shop, &address).await;
     only_an_administrator_splits(&as_admin, &as_shop, &address).await;
@@ -148,7 +148,7 @@ async fn await_response(dialer: &Dialer, store: &str, wanted: &str) {
     .await;
 }
 
-async fn the_sdk_keeps_to_its_prefix(shop: &Client) {
+async fn the_sdk_is_confined_to_its_prefix(shop: &Client) {
     shop.put("shop/1", "tea").await.unwrap();
     assert_eq!(shop.scan("shop/", "shop0", 9).await.unwrap().len(), 1);
     assert_eq!(shop.get("news/1").await, Ok(None));
@@ -168,7 +168,7 @@ async fn the_sdk_keeps_to_its_prefix(shop: &Client) {
     assert_eq!(shop.begin().await.unwrap().get("shop/t").await.unwrap(), None);
 }
 
-async fn tikv_client_keeps_to_its_prefix(certs: &Path, members: &[String]) {
+async fn tikv_client_is_confined_to_its_prefix(certs: &Path, members: &[String]) {
     let [ca, cert, key] = ["ca.crt", "shop.crt", "shop.key"].map(|file| certs.join(file));
     let config = Config::default().with_security(ca, cert, key).with_timeout(TIMEOUT);
     let raw = RawClient::new_with_config(members.to_vec(), config.clone()).await.unwrap();

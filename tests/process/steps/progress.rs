@@ -99,7 +99,7 @@ impl ChangeProgress {
             Step::Syncing => self.is_catching_up() && self.snapshot,
             Step::Pairing => self.states.iter().any(|(_, state)| state == "Pairing"),
             Step::Joint => self.is_joint(),
-            Step::Left => self.is_over_joint(wanted) && !self.is_past(step, wanted),
+            Step::Left => self.has_left_joint(wanted) && !self.is_past(step, wanted),
             Step::Removed => self.is_removed(wanted),
         }
     }
@@ -113,8 +113,8 @@ impl ChangeProgress {
                 };
                 self.states.iter().any(ready) || self.is_past(Step::Pairing, wanted)
             }
-            Step::Pairing => self.is_joint() || self.is_over_joint(wanted),
-            Step::Joint => self.is_over_joint(wanted),
+            Step::Pairing => self.is_joint() || self.has_left_joint(wanted),
+            Step::Joint => self.has_left_joint(wanted),
             Step::Left => match wanted {
                 ChangeGoal::Growth => false,
                 ChangeGoal::Swap { .. } => self.is_removed(wanted),
@@ -123,7 +123,7 @@ impl ChangeProgress {
         }
     }
 
-    fn is_over_joint(&self, wanted: ChangeGoal) -> bool {
+    fn has_left_joint(&self, wanted: ChangeGoal) -> bool {
         !self.is_joint()
             && match wanted {
                 ChangeGoal::Growth => self.region.voters() == (5, 5),
@@ -135,7 +135,7 @@ impl ChangeProgress {
         match wanted {
             ChangeGoal::Growth => false,
             ChangeGoal::Swap { from, .. } => {
-                self.is_over_joint(wanted) && self.region.peer_on(from).is_none()
+                self.has_left_joint(wanted) && self.region.peer_on(from).is_none()
             }
         }
     }

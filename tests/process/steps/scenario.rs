@@ -38,7 +38,7 @@ pub(super) enum Victim {
 
 /// A process that was killed.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Down {
+pub(super) enum Killed {
     Placement(usize),
     Store(usize),
 }
@@ -114,13 +114,13 @@ impl KillScenario {
         self.outstanding.is_empty()
     }
 
-    pub(super) fn hit(&mut self, step: Step, victim: Victim) {
+    pub(super) fn kill_victim(&mut self, step: Step, victim: Victim) {
         println!("{:>5.1} s: {victim:?} killed at {step:?}", self.load.elapsed().as_secs_f64());
         self.outstanding.remove(&(step, victim));
     }
 
     /// Returns the region's state, retrying until placement responds.
-    pub(super) async fn look(&self, change: Change) -> ChangeProgress {
+    pub(super) async fn fetch_progress(&self, change: Change) -> ChangeProgress {
         eventually("a region is explained", RECOVERY_TIMEOUT, || {
             ChangeProgress::at(&self.placement, change.region)
         })
@@ -128,13 +128,13 @@ impl KillScenario {
     }
 
     /// Waits for a step. Returns `None` if the region is already past it.
-    pub(super) async fn reach(&self, change: Change, step: Step) -> Option<ChangeProgress> {
+    pub(super) async fn await_step(&self, change: Change, step: Step) -> Option<ChangeProgress> {
         eventually(&format!("{} comes to {step:?}", change.region), CHANGE_TIMEOUT, || async {
-            let look = ChangeProgress::at(&self.placement, change.region).await?;
-            match (look.is_at(step, change.wanted), look.is_past(step, change.wanted)) {
-                (true, _) => Ok(Some(look)),
+            let current = ChangeProgress::at(&self.placement, change.region).await?;
+            match (current.is_at(step, change.wanted), current.is_past(step, change.wanted)) {
+                (true, _) => Ok(Some(current)),
                 (false, true) => Ok(None),
-                (false, false) => Err(format!("{look:?}")),
+                (false, false) => Err(format!("{current:?}")),
             }
         })
         .await
@@ -146,17 +146,17 @@ impl KillScenario {
         change: Change,
         step: Step,
     ) -> Option<ChangeProgress> {
-        let looking = async {
+        let polling = async {
             loop {
-                if let Ok(look) = ChangeProgress::at(&self.quick, change.region).await
-                    && look.is_at(step, change.wanted)
+                if let Ok(current) = ChangeProgress::at(&self.quick, change.region).await
+                    && current.is_at(step, change.wanted)
                 {
-                    return look;
+                    return current;
                 }
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
         };
-        tokio::time::timeout(BRIEF_STEP_TIMEOUT, looking).await.ok()
+        tokio::time::timeout(BRIEF_STEP_TIMEOUT, polling).await.ok()
     }
 
     /// Kills the victim as soon as a long-lived step is observed. The kill counts as a hit if the
@@ -164,12 +164,12 @@ impl KillScenario {
     pub(super) async fn kill_at_step(&mut self, change: Change, step: Step) {
         // Look up the leader first, to minimize the delay between observation and kill.
         let leader = self.cluster.placement_leader().await;
-        let seen = self.reach(change, step).await;
+        let seen = self.await_step(change, step).await;
         let (Some(victim), Some(seen)) = (self.outstanding(step), seen) else { return };
         let down = self.kill(victim, leader, &seen);
-        let after = self.look(change).await;
+        let after = self.fetch_progress(change).await;
         if !after.is_past(step, change.wanted) {
-            self.hit(step, victim);
+            self.kill_victim(step, victim);
         }
         self.restart(down).await;
     }
@@ -180,17 +180,17 @@ impl KillScenario {
         victim: Victim,
         leader: usize,
         seen: &ChangeProgress,
-    ) -> Option<Down> {
+    ) -> Option<Killed> {
         let down = match victim {
-            Victim::Placement => Down::Placement(leader),
-            Victim::Region => Down::Store(self.place_of(seen.leader?)),
+            Victim::Placement => Killed::Placement(leader),
+            Victim::Region => Killed::Store(self.index_of(seen.leader?)),
         };
         self.node(down).kill();
         Some(down)
     }
 
     /// Restarts the victim and waits for the workload to progress in all regions.
-    pub(super) async fn restart(&mut self, down: Option<Down>) {
+    pub(super) async fn restart(&mut self, down: Option<Killed>) {
         if let Some(down) = down {
             let node = self.node(down);
             node.start();
@@ -199,24 +199,24 @@ impl KillScenario {
         self.load.wait_for_progress(&all_prefixes(), 5, RECOVERY_TIMEOUT).await;
     }
 
-    fn node(&mut self, down: Down) -> &mut TestProcess {
+    fn node(&mut self, down: Killed) -> &mut TestProcess {
         match down {
-            Down::Placement(at) => &mut self.cluster.placements[at],
-            Down::Store(at) => &mut self.cluster.stores[at],
+            Killed::Placement(at) => &mut self.cluster.placements[at],
+            Killed::Store(at) => &mut self.cluster.stores[at],
         }
     }
 
-    fn place_of(&self, store: StoreId) -> usize {
+    fn index_of(&self, store: StoreId) -> usize {
         self.stores.iter().position(|one| *one == store).expect("a store of this cluster")
     }
 
     /// Sends SIGSTOP to these stores.
     pub(super) fn pause(&self, stores: &[StoreId]) {
-        stores.iter().for_each(|store| self.cluster.stores[self.place_of(*store)].pause());
+        stores.iter().for_each(|store| self.cluster.stores[self.index_of(*store)].pause());
     }
 
     pub(super) fn resume(&self, stores: &[StoreId]) {
-        stores.iter().for_each(|store| self.cluster.stores[self.place_of(*store)].resume());
+        stores.iter().for_each(|store| self.cluster.stores[self.index_of(*store)].resume());
     }
 
     /// Holds a joining member in its current state, or releases it.
@@ -241,12 +241,13 @@ impl KillScenario {
     /// already voters.
     pub(super) async fn ready(&self, change: Change, stores: &[StoreId]) -> bool {
         eventually("the learners are ready", CHANGE_TIMEOUT, || async {
-            let look = ChangeProgress::at(&self.placement, change.region).await?;
-            let ready = |store: &StoreId| matches!(look.state(*store), Some("Ready" | "Pairing"));
-            match (stores.iter().all(ready), look.is_past(Step::Joint, change.wanted)) {
+            let current = ChangeProgress::at(&self.placement, change.region).await?;
+            let ready =
+                |store: &StoreId| matches!(current.state(*store), Some("Ready" | "Pairing"));
+            match (stores.iter().all(ready), current.is_past(Step::Joint, change.wanted)) {
                 (true, _) => Ok(true),
                 (false, true) => Ok(false),
-                (false, false) => Err(format!("{look:?}")),
+                (false, false) => Err(format!("{current:?}")),
             }
         })
         .await

@@ -28,7 +28,7 @@ fn keys(crash_point: &str) -> [Vec<u8>; 3] {
 
 #[test]
 #[ignore = "not a test: a crashing client that other tests spawn"]
-fn a_client_that_dies() {
+fn crashing_client() {
     let Ok(given) = std::env::var(CRASH_VARIABLE) else { return };
     let (crash_point, placement) = given.split_once('@').unwrap();
     // With a single thread, the client's background tasks never run before the exit.
@@ -88,7 +88,7 @@ async fn locks_of_crashed_clients_are_resolved() {
     let placement = &cluster.placement_addresses()[0];
     for crash_point in CRASH_POINTS {
         let died = Command::new(std::env::current_exe().unwrap())
-            .args(["transactions::dead::a_client_that_dies", "--exact", "--ignored", "--nocapture"])
+            .args(["transactions::dead::crashing_client", "--exact", "--ignored", "--nocapture"])
             .env(CRASH_VARIABLE, format!("{crash_point}@{placement}"))
             .output()
             .unwrap();

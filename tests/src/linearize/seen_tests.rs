@@ -25,7 +25,7 @@ fn every_operation_has_a_bit_of_its_own() {
 }
 
 #[test]
-fn a_node_is_known_again_by_its_operations_and_its_state() {
+fn a_search_node_is_identified_by_its_operations_and_state() {
     let mut seen = SeenNodes::default();
     let prefixes = (0..=COMPLETED).map(|end| (0..end).collect::<Vec<_>>());
     let gaps = (0..COMPLETED - 1).map(|gap| (0..COMPLETED).filter(|&id| id != gap).collect());

@@ -93,7 +93,7 @@ fn a_history_of_unknown_outcomes_only_is_linearizable() {
 }
 
 #[test]
-fn many_unknown_writes_do_not_explode() {
+fn many_unknown_writes_take_few_steps() {
     let mut history: Vec<Op> = (0..200).map(|i| write(1_000 + i, 10, NEVER)).collect();
     let sequential = |i: u64| {
         let value = i as i64;
@@ -127,7 +127,7 @@ fn equal_unknown_writes_are_exchangeable() {
 }
 
 #[test]
-fn an_exhausted_budget_is_no_verdict() {
+fn an_exhausted_budget_gives_an_unknown_verdict() {
     let history = [write(1, 0, 1), read(1, 2, 3)];
     assert_eq!(check_within(&Register, &history, 1), Verdict::Unknown { steps: 1 });
     assert_eq!(check_within(&Register, &history, 100), Verdict::Linearizable);
@@ -135,7 +135,7 @@ fn an_exhausted_budget_is_no_verdict() {
 
 #[test]
 #[should_panic(expected = "the clock of the recording is not monotonic")]
-fn a_return_before_the_call_is_a_broken_recording() {
+fn a_return_before_its_call_is_an_invalid_history() {
     let _ = check(&Register, &[write(1, 5, 4)]);
 }
 
@@ -173,7 +173,7 @@ fn a_key_may_have_an_initial_value() {
 }
 
 #[test]
-fn a_batch_and_a_scan_are_judged_key_by_key() {
+fn a_batch_and_a_scan_are_checked_key_by_key() {
     let put = |key: &str| KeyedInput::new(key, KvInput::Put(b"x".to_vec()));
     let batch = |invoke, ret| Operation {
         client: 0,

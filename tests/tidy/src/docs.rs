@@ -13,7 +13,7 @@ pub fn links(page: &str, text: &str) -> Vec<PathBuf> {
         let path = target.split(['#', ' ']).next().unwrap_or("");
         let elsewhere = path.is_empty() || path.contains("://") || path.starts_with("mailto:");
         if !elsewhere {
-            targets.push(normal(&dir.join(path)));
+            targets.push(normalize(&dir.join(path)));
         }
     }
     targets
@@ -32,7 +32,7 @@ pub fn mentions(text: &str) -> Vec<PathBuf> {
     found
 }
 
-fn normal(path: &Path) -> PathBuf {
+fn normalize(path: &Path) -> PathBuf {
     let mut parts = PathBuf::new();
     for part in path.components() {
         match part {

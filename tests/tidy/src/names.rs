@@ -154,8 +154,8 @@ pub fn pages(text: &str) -> BTreeSet<&str> {
 /// Returns the HTTP endpoints in a source file's sentences, with or without backticks. A literal
 /// that is only a path is code, and is skipped.
 pub fn pages_in_source(path: &str, text: &str) -> BTreeSet<String> {
-    let said = prose(path, text);
-    let words = said.iter().filter(|part| part.contains(' ')).flat_map(|part| part.split(' '));
+    let mentioned = prose(path, text);
+    let words = mentioned.iter().filter(|part| part.contains(' ')).flat_map(|part| part.split(' '));
     let bare = words.map(|word| {
         word.trim_start_matches(['`', '(']).trim_end_matches(['`', ')', ',', '.', ';', ':'])
     });
@@ -193,13 +193,13 @@ fn prose(path: &str, text: &str) -> Vec<String> {
     }
     let text = joined(path, text);
     let product = text.split("#[cfg(test)]").next().unwrap_or("");
-    let mut said: Vec<String> =
+    let mut mentioned: Vec<String> =
         product.lines().filter_map(|line| Some(line.split_once(COMMENT)?.1.to_owned())).collect();
     let code = product.lines().filter(|line| !line.trim_start().starts_with("//"));
     // A literal lies between two quotes; a quote within one is written with a backslash.
     let code = code.collect::<Vec<_>>().join("\n").replace("\\\"", "'").replace("'\"'", "");
-    said.extend(code.split('"').skip(1).step_by(2).map(str::to_owned));
-    said
+    mentioned.extend(code.split('"').skip(1).step_by(2).map(str::to_owned));
+    mentioned
 }
 
 /// Joins continuation lines and consecutive comment lines.
@@ -246,7 +246,7 @@ mod tests {
         CliCommand { below, ..leaf("quorate", &["--help"]) }
     }
 
-    fn wrong(path: &str, text: &str) -> Vec<String> {
+    fn violations(path: &str, text: &str) -> Vec<String> {
         commands(path, text, &program())
     }
 
@@ -255,19 +255,22 @@ mod tests {
         let none: [String; 0] = [];
         let right = "see `quorate store list -o json`, `quorate store list|remove`, `quorate store \
                      --join HOST:PORT`, `quorate NAME --any`, `quorate up -- --any`";
-        assert_eq!(wrong("a.md", right), none);
-        assert_eq!(wrong("a.md", "`quorate store lst`"), ["there is no `store lst`"]);
-        assert_eq!(wrong("a.md", "`quorate up --dat x`"), ["`up` has no --dat"]);
-        assert_eq!(wrong("a.md", "$ ./quorate store add\n"), ["there is no `store add`"]);
-        assert_eq!(wrong("a.sh", "\"$QUORATE\" up \\\n    --dta x >&2\n"), ["`up` has no --dta"]);
-        let literal = "error(\"run `quorate \\\n    stroe list`\")";
-        assert_eq!(wrong("a.rs", literal), ["there is no `quorate stroe`"]);
+        assert_eq!(violations("a.md", right), none);
+        assert_eq!(violations("a.md", "`quorate store lst`"), ["there is no `store lst`"]);
+        assert_eq!(violations("a.md", "`quorate up --dat x`"), ["`up` has no --dat"]);
+        assert_eq!(violations("a.md", "$ ./quorate store add\n"), ["there is no `store add`"]);
         assert_eq!(
-            wrong("a.rs", "/// See `quorate\n/// store gone`.\n"),
+            violations("a.sh", "\"$QUORATE\" up \\\n    --dta x >&2\n"),
+            ["`up` has no --dta"]
+        );
+        let literal = "error(\"run `quorate \\\n    stroe list`\")";
+        assert_eq!(violations("a.rs", literal), ["there is no `quorate stroe`"]);
+        assert_eq!(
+            violations("a.rs", "/// See `quorate\n/// store gone`.\n"),
             ["there is no `store gone`"]
         );
-        assert_eq!(wrong("a.rs", "//! `quorate show`: settings\n"), none);
-        assert_eq!(wrong("a.rs", "\"see `quorate show`\""), ["`show` alone does nothing"]);
+        assert_eq!(violations("a.rs", "//! `quorate show`: settings\n"), none);
+        assert_eq!(violations("a.rs", "\"see `quorate show`\""), ["`show` alone does nothing"]);
     }
 
     #[test]

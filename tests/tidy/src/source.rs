@@ -26,7 +26,7 @@ pub fn is_core(path: &str) -> bool {
 }
 
 /// Checks that a file starts with a `//!` module doc.
-pub fn opens_with_prose(text: &str) -> Result<(), String> {
+pub fn check_module_doc(text: &str) -> Result<(), String> {
     // Inner attributes and plain comments may precede it.
     let skipped =
         |line: &&str| line.trim().is_empty() || line.starts_with("#![") || line.starts_with("// ");
@@ -58,11 +58,11 @@ mod tests {
 
     #[test]
     fn a_module_must_start_with_a_doc_comment() {
-        assert!(opens_with_prose("//! What it is for.\nuse a;\n").is_ok());
-        assert!(opens_with_prose("#![allow(x)]\n//! What it is for.\n").is_ok());
-        assert!(opens_with_prose("use a;\n//! Too late.\n").is_err());
-        assert!(opens_with_prose("//! x\n").is_err());
-        assert!(opens_with_prose("").is_err());
+        assert!(check_module_doc("//! What it is for.\nuse a;\n").is_ok());
+        assert!(check_module_doc("#![allow(x)]\n//! What it is for.\n").is_ok());
+        assert!(check_module_doc("use a;\n//! Too late.\n").is_err());
+        assert!(check_module_doc("//! x\n").is_err());
+        assert!(check_module_doc("").is_err());
     }
 
     #[test]

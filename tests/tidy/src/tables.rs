@@ -57,12 +57,12 @@ pub fn hold(
         }
         if !rewrite {
             let lines = found.lines().zip(wanted.lines());
-            let (is, should) = lines
+            let (actual, expected) = lines
                 .into_iter()
-                .find(|(is, should)| is != should)
+                .find(|(actual, expected)| actual != expected)
                 .unwrap_or(("(a different number of rows)", ""));
             return Err(format!(
-                "{path}, table {name:?}, has\n  {is}\nbut should have\n  {should}\nRegenerate \
+                "{path}, table {name:?}, has\n  {actual}\nbut should have\n  {expected}\nRegenerate \
                  it with\n  {REWRITE}=1 {command}"
             ));
         }

@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn differences_and_flaws_come_before_the_ratios() {
+    fn parameter_differences_and_errors_are_printed_before_ratios() {
         let run = |clients, rate, p99, syncs| {
             json!({"clients": clients, "keys": 9, "errors": 2, "misses": 0, "operations": rate,
                 "operations_per_second": rate, "latency_us": {"p99": p99}, "syncs_per_second": syncs})

@@ -108,7 +108,7 @@ mod tests {
     const SHORT: StopCondition = StopCondition::Elapsed(Duration::from_millis(20));
 
     #[tokio::test]
-    async fn an_open_loop_keeps_its_times_and_is_never_early() {
+    async fn an_open_loop_keeps_its_schedule_and_is_never_early() {
         let schedule = Schedule::start(SHORT, Some(500), Duration::MAX);
         for number in 1..=10 {
             let due = schedule.started_at + Duration::from_millis(2 * number);

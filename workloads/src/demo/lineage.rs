@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn a_parent_keeps_the_right_end() {
+    fn a_parent_keeps_the_rightmost_range() {
         let mut lineage = Lineage::default();
         assert_eq!(lineage.observe(&regions(&[(4, "")])), []);
         let split = |parent, child, at: &'static str| ObservedSplit {

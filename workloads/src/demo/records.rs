@@ -100,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_good_lines_are_taken() {
+    fn the_first_valid_lines_are_used() {
         let dir = tempfile::tempdir().unwrap();
         let given = dir.path().join("given");
         let mut text = "no tab\n".to_owned();

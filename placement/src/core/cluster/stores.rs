@@ -200,7 +200,7 @@ impl StoreContacts {
 
     /// Records that the leader is running; call it many times a second. Without it, a leader that
     /// resumes from a pause would declare all stores down at once.
-    pub fn note_running(&mut self, now: Instant) {
+    pub fn record_running(&mut self, now: Instant) {
         let pause = now.since(std::mem::replace(&mut self.last_running, now));
         if pause >= PAUSE {
             self.since = self.since + pause;

@@ -290,7 +290,7 @@ fn bootstrap_regions(ctx: &mut LeaderContext<'_>) -> Duration {
 }
 
 fn plan(ctx: &mut LeaderContext<'_>) -> Duration {
-    ctx.leader.note_running(ctx.at.now);
+    ctx.leader.record_running(ctx.at.now);
     for store in ctx.leader.tick(ctx.state, ctx.at.now) {
         if ctx.streams.contains_key(&store) {
             let orders = ctx.orders(store);

@@ -157,8 +157,8 @@ impl Leader {
     }
 
     /// Records that the leader is running, so that its own pauses do not count as store silence.
-    pub fn note_running(&mut self, now: Instant) {
-        self.stores.note_running(now);
+    pub fn record_running(&mut self, now: Instant) {
+        self.stores.record_running(now);
     }
 
     /// Records that a store's report stream has ended.

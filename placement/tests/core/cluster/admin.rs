@@ -8,7 +8,7 @@ use super::moves::{move_replica, request};
 use super::{Cluster, FIRST};
 use crate::support::{adds, demotes, removes};
 
-fn act(cluster: &mut Cluster, store: u64, action: MemberAction) -> Result<u64, String> {
+fn member_action(cluster: &mut Cluster, store: u64, action: MemberAction) -> Result<u64, String> {
     let (state, now) = (&cluster.machine.state, cluster.now);
     let begun = cluster.leader.change_member(state, FIRST, StoreId(store), action, false, now);
     begun.map_err(|refused| refused.to_string())
@@ -63,18 +63,18 @@ fn an_operator_can_be_cancelled_until_its_joint_change() {
 #[test]
 fn members_are_held_promoted_and_demoted() {
     let mut cluster = Cluster::settled(5, 1);
-    let refused = act(&mut cluster, 2, MemberAction::Hold).unwrap_err();
+    let refused = member_action(&mut cluster, 2, MemberAction::Hold).unwrap_err();
     assert_eq!(refused, "s2 is not a member with a pending change of r100");
     for store in [4, 5] {
         request(&mut cluster, adds(store)).unwrap();
         cluster.seconds(10);
-        act(&mut cluster, store, MemberAction::Hold).unwrap();
+        member_action(&mut cluster, store, MemberAction::Hold).unwrap();
     }
     cluster.set("replicas", "5");
     cluster.seconds(600);
     assert_eq!((cluster.voters(FIRST), cluster.learners(FIRST)), (vec![1, 2, 3], vec![4, 5]));
-    act(&mut cluster, 4, MemberAction::Release).unwrap();
-    act(&mut cluster, 5, MemberAction::Release).unwrap();
+    member_action(&mut cluster, 4, MemberAction::Release).unwrap();
+    member_action(&mut cluster, 5, MemberAction::Release).unwrap();
     cluster.seconds(20);
     assert_eq!(cluster.voters(FIRST), [1, 2, 3, 4, 5]);
     // Shrink again with a manual demotion.
@@ -95,11 +95,11 @@ fn an_operator_reports_its_progress_as_steps() {
         let Some(running) = cluster.leader.operator(id) else { continue };
         let info = cluster.leader.tree().get(FIRST).unwrap();
         let records = cluster.leader.members().of(FIRST);
-        let story = progress(&running.operator.goal, &info.region, records);
-        if seen.last() != Some(&story.done) {
-            seen.push(story.done);
+        let operator_progress = progress(&running.operator.goal, &info.region, records);
+        if seen.last() != Some(&operator_progress.done) {
+            seen.push(operator_progress.done);
         }
-        assert_eq!(story.steps.len(), 6, "{:?}", story.steps);
+        assert_eq!(operator_progress.steps.len(), 6, "{:?}", operator_progress.steps);
     }
     assert!(seen.is_sorted(), "{seen:?}");
     assert!(seen.len() >= 4, "{seen:?}");
@@ -205,15 +205,15 @@ fn a_member_is_cancelled_only_by_its_own_name() {
     let mut cluster = Cluster::new(4, 1);
     let id = move_replica(&mut cluster, 2, 4);
     assert_eq!(
-        act(&mut cluster, 3, MemberAction::Cancel).unwrap_err(),
+        member_action(&mut cluster, 3, MemberAction::Cancel).unwrap_err(),
         format!(
             "operator {id} of r100 (move a replica from s2 to s4) does not involve s3; cancel it with \
              `quorate operator cancel {id}`"
         )
     );
-    assert_eq!(act(&mut cluster, 4, MemberAction::Cancel), Ok(id));
+    assert_eq!(member_action(&mut cluster, 4, MemberAction::Cancel), Ok(id));
     assert_eq!(
-        act(&mut cluster, 4, MemberAction::Cancel).unwrap_err(),
+        member_action(&mut cluster, 4, MemberAction::Cancel).unwrap_err(),
         "r100 has no running operator"
     );
 }

@@ -168,7 +168,7 @@ fn silent_and_stopping_stores_get_no_leaders() {
 }
 
 #[test]
-fn a_peer_that_is_behind_does_not_get_to_lead() {
+fn a_lagging_peer_receives_no_leadership() {
     let mut cluster = led_by(&[1; 6]);
     let led: Vec<RegionId> = cluster.regions.keys().copied().collect();
     let mut report = cluster.make_report(1, &led, true, Vec::new());

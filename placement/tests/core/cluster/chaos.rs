@@ -70,7 +70,7 @@ fn inject(cluster: &mut Cluster, rng: &mut Rng) {
         // Start delaying a store's orders, or deliver the delayed ones.
         let id = 1 + rng.below(3);
         let store = cluster.stores.get_mut(&id).unwrap();
-        store.holds_all = true;
+        store.delays_all_orders = true;
         match (store.held.take(), store.dead) {
             (None, _) => store.held = Some(Vec::new()),
             (Some(_), true) => {}

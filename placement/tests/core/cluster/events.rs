@@ -19,14 +19,14 @@ fn recorded(cluster: &Cluster, kind: &str) -> Vec<String> {
 #[test]
 fn a_partition_and_its_end_raise_one_event_each() {
     let mut cluster = Cluster::settled(3, 3);
-    cluster.stores.get_mut(&1).unwrap().unheard = vec![StoreId(3)];
+    cluster.stores.get_mut(&1).unwrap().unreachable_stores = vec![StoreId(3)];
     cluster.seconds(2);
     assert_eq!(recorded(&cluster, "partition-found"), [""; 0], "the partition may be transient");
     cluster.seconds(20);
     let found = ["s1 cannot reach s3, though placement reaches both"];
     assert_eq!(recorded(&cluster, "partition-found"), found);
     assert_eq!(recorded(&cluster, "partition-healed"), [""; 0]);
-    cluster.stores.get_mut(&1).unwrap().unheard.clear();
+    cluster.stores.get_mut(&1).unwrap().unreachable_stores.clear();
     cluster.seconds(5);
     assert_eq!(recorded(&cluster, "partition-found"), found);
     assert_eq!(recorded(&cluster, "partition-healed"), ["s1 can reach s3 again"]);
@@ -48,11 +48,11 @@ fn an_unsatisfiable_rule_raises_one_event_and_so_does_its_end() {
 }
 
 #[test]
-fn a_store_that_dies_is_no_partition() {
+fn a_dead_store_is_not_reported_as_a_partition() {
     let mut cluster = Cluster::settled(3, 3);
     cluster.stores.get_mut(&3).unwrap().dead = true;
     for store in [1, 2] {
-        cluster.stores.get_mut(&store).unwrap().unheard = vec![StoreId(3)];
+        cluster.stores.get_mut(&store).unwrap().unreachable_stores = vec![StoreId(3)];
     }
     cluster.seconds(60);
     assert_eq!(recorded(&cluster, "partition-found"), [""; 0]);

@@ -77,7 +77,7 @@ fn paused_stores_count_within_three_seconds_and_one_late_report_does_not() {
 #[test]
 fn a_store_that_peers_cannot_reach_is_silent_sooner() {
     let mut cluster = Cluster::settled(3, 1);
-    cluster.stores.get_mut(&1).unwrap().unheard = vec![StoreId(3)];
+    cluster.stores.get_mut(&1).unwrap().unreachable_stores = vec![StoreId(3)];
     cluster.idle_second(&[1, 2]);
     assert_eq!(cluster.conditions(), [""; 0]);
     cluster.idle_second(&[1, 2]);
@@ -94,7 +94,7 @@ fn placement_leader_pause_does_not_mark_stores_silent() {
 #[test]
 fn a_voter_that_is_cut_off_from_its_leader_does_not_count() {
     let mut cluster = Cluster::settled(3, 1);
-    cluster.stores.get_mut(&1).unwrap().unheard = vec![StoreId(3)];
+    cluster.stores.get_mut(&1).unwrap().unreachable_stores = vec![StoreId(3)];
     cluster.idle_second(&[1, 2, 3]);
     assert_eq!(cluster.measured(), (0, 0, 1), "a single report is not enough");
     cluster.idle_second(&[1, 2, 3]);

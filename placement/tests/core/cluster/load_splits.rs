@@ -229,7 +229,7 @@ fn a_hot_spot_that_keeps_moving_leaves_few_regions() {
 fn a_request_preempts_a_split_that_survives_a_failover() {
     let mut cluster = cluster(1);
     let store = cluster.stores.get_mut(&1).unwrap();
-    (store.held, store.holds_all) = (Some(Vec::new()), true);
+    (store.held, store.delays_all_orders) = (Some(Vec::new()), true);
     cluster.load(&["a"], 0..60, 6_000);
     cluster.serve(15);
     cluster.failover();

@@ -56,7 +56,7 @@ fn many_small_regions_become_few_and_then_nothing_moves() {
 #[test]
 fn a_low_split_threshold_limits_merges() {
     let mut cluster = cluster(3, &[MIB; 40]);
-    cluster.stores.values_mut().for_each(|store| store.splits_at = 8 * MIB);
+    cluster.stores.values_mut().for_each(|store| store.split_bytes = 8 * MIB);
     cluster.report_all(true);
     cluster.seconds(10 * MINUTE);
     let sizes: Vec<u64> = cluster.regions.values().map(|one| one.bytes / MIB).collect();

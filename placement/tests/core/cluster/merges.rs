@@ -37,9 +37,9 @@ fn assert_idle(cluster: &Cluster) {
 
 #[test]
 fn a_region_freezes_and_its_neighbour_absorbs_it() {
-    for repeats in [false, true] {
+    for duplicates_orders in [false, true] {
         let mut cluster = Cluster::new(3, 3);
-        cluster.repeats = repeats;
+        cluster.duplicates_orders = duplicates_orders;
         let id = merge(&mut cluster);
         cluster.seconds(5);
         assert_eq!(cluster.done, ["r101 freezes for r100", "r100 absorbs r101"]);
@@ -226,7 +226,7 @@ fn a_frozen_region_without_an_operator_resumes() {
 }
 
 #[test]
-fn an_older_epoch_of_the_target_proves_nothing() {
+fn a_stale_target_epoch_does_not_allow_a_rollback() {
     let mut cluster = Cluster::new(3, 3);
     let mut target_epoch = cluster.regions[&FIRST].region.epoch;
     // Placement has a stale report of the target.

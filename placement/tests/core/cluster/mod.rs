@@ -81,16 +81,16 @@ pub struct ModelStore {
     /// It drops all orders for membership changes.
     pub drops_changes: bool,
     /// Its first `EnterJoint` stays uncommitted in the log, and further changes are refused.
-    pub holds: bool,
+    pub holds_enter_joint: bool,
     pub entering: Option<Order>,
     /// Its learners make no progress.
     pub stuck: bool,
     /// If set, `PrepareMerge` orders are delayed in this queue.
     pub held: Option<Vec<Order>>,
     /// All orders are delayed in `held`.
-    pub holds_all: bool,
+    pub delays_all_orders: bool,
     /// Stores that it cannot reach.
-    pub unheard: Vec<StoreId>,
+    pub unreachable_stores: Vec<StoreId>,
     /// Its learners replicate at half the write rate.
     pub slow: bool,
     /// Its disk is full.
@@ -100,11 +100,11 @@ pub struct ModelStore {
     /// It runs an older binary.
     pub old: bool,
     /// Its split threshold in bytes.
-    pub splits_at: u64,
+    pub split_bytes: u64,
     /// Replicas it destroyed.
     pub destroyed: BTreeSet<PeerId>,
     /// Number of replicas on its disk that no region lists any more.
-    pub leftovers: u32,
+    pub unlisted_replicas: u32,
     /// Number of reports sent. Each acknowledges the response to the previous one.
     pub reports: u64,
 }
@@ -123,7 +123,7 @@ pub struct Cluster {
     /// If false, plans are replicated without their routes, as older versions do.
     pub saves_routes: bool,
     /// Each order arrives twice.
-    pub repeats: bool,
+    pub duplicates_orders: bool,
     /// Writes per second by key, which stores report as traffic.
     pub writes: BTreeMap<Bytes, u64>,
     ticks: u64,
@@ -168,7 +168,7 @@ impl Cluster {
             done: Vec::new(),
             replicates: true,
             saves_routes: true,
-            repeats: false,
+            duplicates_orders: false,
             writes: BTreeMap::new(),
             ticks: 0,
         };
@@ -227,7 +227,7 @@ impl Cluster {
         for store in due {
             for order in self.leader.orders_for(store, 64, self.now) {
                 if !self.stores[&store.0].dead {
-                    if self.repeats {
+                    if self.duplicates_orders {
                         self.deliver(store, order.clone());
                     }
                     self.deliver(store, order);
@@ -262,20 +262,20 @@ impl Cluster {
     fn second(&mut self) {
         let dead: BTreeSet<u64> = self.dead();
         for hosted in self.regions.values_mut() {
-            let lives = |peer: &&Peer| !dead.contains(&peer.store.0);
+            let is_alive = |peer: &&Peer| !dead.contains(&peer.store.0);
             let voters = hosted.region.peers.iter().filter(|peer| peer.role != Role::Learner);
-            let alive = voters.clone().filter(lives).count();
+            let alive = voters.clone().filter(is_alive).count();
             if alive * 2 <= voters.count() {
                 continue;
             }
             if dead.contains(&hosted.leader.0) {
-                let mut able = hosted.region.peers.iter().filter(lives);
+                let mut able = hosted.region.peers.iter().filter(is_alive);
                 let able = able.find(|peer| peer.role != Role::Learner).unwrap();
                 hosted.leader = able.store;
                 hosted.term += 1;
             }
             hosted.last += 10;
-            for peer in hosted.region.peers.iter().filter(lives) {
+            for peer in hosted.region.peers.iter().filter(is_alive) {
                 let (model, known) = (&self.stores[&peer.store.0], hosted.matched[&peer.id]);
                 let matched = match (model.stuck, model.slow) {
                     (true, _) => known,
@@ -329,16 +329,16 @@ impl Cluster {
     ) -> ReceivedReport {
         let model = self.stores.get_mut(&store).unwrap();
         model.reports += 1;
-        let (sequence, leftovers) = (model.reports, model.leftovers);
+        let (sequence, unlisted_replicas) = (model.reports, model.unlisted_replicas);
         let regions = led.iter().map(|id| model::info(&self.regions[id], &self.dead())).collect();
         let hosted = |one: &&ModelRegion| one.region.peer_on(StoreId(store)).is_some();
         let capacity_bytes = if self.stores[&store].full { 1 << 30 } else { 0 };
         let stats = StoreStats {
-            regions: self.regions.values().filter(hosted).count() as u32 + leftovers,
+            regions: self.regions.values().filter(hosted).count() as u32 + unlisted_replicas,
             capacity_bytes,
             available_bytes: 1 << 20,
             stopping: self.stores[&store].stopping,
-            split_bytes: self.stores[&store].splits_at,
+            split_bytes: self.stores[&store].split_bytes,
             known_version: if self.stores[&store].old { 0 } else { CLUSTER_VERSION },
             ..StoreStats::default()
         };
@@ -347,7 +347,7 @@ impl Cluster {
             sequence,
             acked: if self.stores[&store].old { None } else { Some(sequence - 1) },
             refusals,
-            unreachable: self.stores[&store].unheard.clone(),
+            unreachable: self.stores[&store].unreachable_stores.clone(),
             ..report(store, full, regions)
         }
     }

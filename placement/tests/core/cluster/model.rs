@@ -33,7 +33,8 @@ impl Cluster {
             self.done.push(format!("{} {store} destroys {peer}", order.region));
             return;
         }
-        let holds = behaviour.holds_all || matches!(order.step, OperatorStep::PrepareMerge { .. });
+        let holds =
+            behaviour.delays_all_orders || matches!(order.step, OperatorStep::PrepareMerge { .. });
         if let (Some(held), true) = (&mut behaviour.held, holds) {
             held.push(order);
             return;

@@ -57,7 +57,7 @@ fn a_replica_moves_on_request_step_by_step() {
 #[test]
 fn duplicate_orders_are_idempotent() {
     let mut cluster = Cluster::new(4, 1);
-    cluster.repeats = true;
+    cluster.duplicates_orders = true;
     move_replica(&mut cluster, 2, 4);
     cluster.seconds(30);
     assert_eq!(cluster.voters(FIRST), [1, 3, 4]);
@@ -93,8 +93,8 @@ fn a_lone_learner_waits_and_is_never_removed() {
     assert_eq!((cluster.voters(FIRST), cluster.learners(FIRST)), (vec![1, 2, 3], vec![4]));
     cluster.seconds(3_600);
     assert_eq!((cluster.voters(FIRST), cluster.learners(FIRST)), (vec![1, 2, 3], vec![4]));
-    let stands_by = "r100 s4 is now a standby learner: no partner became ready in time";
-    assert!(cluster.events().iter().any(|event| event == stands_by));
+    let standby_event = "r100 s4 is now a standby learner: no partner became ready in time";
+    assert!(cluster.events().iter().any(|event| event == standby_event));
     let stuck = cluster.decisions(FIRST);
     assert!(
         stuck

@@ -21,7 +21,7 @@ fn replace(cluster: &mut Cluster, old: u64, new: u64) -> Result<(u64, Vec<String
     Ok((replacement.replicas, reasons))
 }
 
-fn dies(cluster: &mut Cluster, store: u64) {
+fn kill_store(cluster: &mut Cluster, store: u64) {
     cluster.stores.get_mut(&store).unwrap().dead = true;
     cluster.seconds(30);
 }
@@ -29,7 +29,7 @@ fn dies(cluster: &mut Cluster, store: u64) {
 #[test]
 fn all_voters_move_to_the_named_replacement() {
     let mut cluster = Cluster::settled(6, 6);
-    dies(&mut cluster, 3);
+    kill_store(&mut cluster, 3);
     assert_eq!(replace(&mut cluster, 3, 5), Ok((7, Vec::new())));
     cluster.seconds(5);
     // The choice of replacement is replicated.
@@ -44,7 +44,7 @@ fn the_replacement_gets_no_second_replica_of_a_region() {
     let mut cluster = Cluster::settled(6, 6);
     move_replica(&mut cluster, 2, 5);
     cluster.seconds(20);
-    dies(&mut cluster, 3);
+    kill_store(&mut cluster, 3);
     let reasons = vec!["r100: s5 has a replica already".to_owned()];
     assert_eq!(replace(&mut cluster, 3, 5), Ok((7, reasons)));
     cluster.seconds(120);
@@ -61,7 +61,7 @@ fn a_replacement_does_not_reduce_isolation() {
     for (store, zone) in [(1, "a"), (2, "b"), (3, "c"), (4, "c"), (5, "a")] {
         label(&mut cluster, store, &[("zone", zone)]);
     }
-    dies(&mut cluster, 3);
+    kill_store(&mut cluster, 3);
     let (replicas, reasons) = replace(&mut cluster, 3, 5).unwrap();
     assert_eq!((replicas, reasons.len()), (7, 7));
     assert_eq!(reasons[0], "r100: s5 would reduce replica isolation by zone");
@@ -73,7 +73,7 @@ fn a_replacement_does_not_reduce_isolation() {
 fn voters_go_elsewhere_if_the_replacement_is_full() {
     let mut cluster = Cluster::settled(6, 6);
     cluster.stores.get_mut(&5).unwrap().full = true;
-    dies(&mut cluster, 3);
+    kill_store(&mut cluster, 3);
     let (_, reasons) = replace(&mut cluster, 3, 5).unwrap();
     assert_eq!(reasons.len(), 7);
     assert_eq!(reasons[0], "r100: s5 has 1 of 1024 MiB free");
@@ -88,7 +88,7 @@ fn voters_go_elsewhere_if_the_replacement_is_full() {
 fn a_busy_replacement_store_is_waited_for() {
     let mut cluster = Cluster::settled(6, 6);
     cluster.set("store_limit.arriving", "1");
-    dies(&mut cluster, 3);
+    kill_store(&mut cluster, 3);
     assert_eq!(replace(&mut cluster, 3, 5), Ok((7, Vec::new())));
     cluster.seconds(300);
     cluster.assert_all_on([1, 2, 5]);
@@ -99,7 +99,7 @@ fn refusals_suggest_a_remedy() {
     let mut cluster = Cluster::settled(6, 6);
     let alive = replace(&mut cluster, 3, 5).unwrap_err();
     assert!(alive.starts_with("s3 is alive: stop it first"), "{alive}");
-    dies(&mut cluster, 3);
+    kill_store(&mut cluster, 3);
     for (with, message) in [
         (9, "s9 is not known to this cluster"),
         (3, "s3 is not up, or is the store being replaced: name a store that is up"),
@@ -107,7 +107,7 @@ fn refusals_suggest_a_remedy() {
         let refused = replace(&mut cluster, 3, with).unwrap_err();
         assert!(refused.starts_with(message), "{refused}");
     }
-    dies(&mut cluster, 5);
+    kill_store(&mut cluster, 5);
     let refused = replace(&mut cluster, 3, 5).unwrap_err();
     assert!(refused.starts_with("s5 is not up"), "{refused}");
     assert_eq!(state(&cluster, 3), StoreState::Suspect, "nothing has changed");
@@ -119,7 +119,7 @@ fn naming_a_replacement_needs_a_newer_cluster_version() {
     cluster.machine = crate::support::TestState::older(OUTCOMES_SINCE - 1, 6);
     cluster.set("schedule.paused", "balance-leader,balance-region,hot-region");
     cluster.failover();
-    dies(&mut cluster, 3);
+    kill_store(&mut cluster, 3);
     let refused = replace(&mut cluster, 3, 5).unwrap_err();
     assert!(refused.contains("until then `quorate store remove --dead`"), "{refused}");
     cluster.set("cluster_version", &OUTCOMES_SINCE.to_string());

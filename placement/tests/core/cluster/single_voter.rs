@@ -28,7 +28,7 @@ fn cluster(stores: u64, regions: u64) -> Cluster {
     cluster
 }
 
-fn alone_on(cluster: &Cluster) -> u64 {
+fn sole_voter_store(cluster: &Cluster) -> u64 {
     let [store] = cluster.voters(FIRST)[..] else { panic!("{:?}", cluster.voters(FIRST)) };
     store
 }
@@ -48,7 +48,7 @@ fn assert_moved(cluster: &Cluster, from: u64, to: u64, context: &str) {
 #[test]
 fn sole_voter_moves_on_request_step_by_step() {
     let mut cluster = cluster(4, 1);
-    let from = alone_on(&cluster);
+    let from = sole_voter_store(&cluster);
     move_replica(&mut cluster, from, 4);
     cluster.seconds(20);
     let steps = ["r100 add s4", "r100 enter +1 -1", "r100 leader s4", "r100 leave", "r100 remove"];
@@ -61,7 +61,7 @@ fn sole_voter_moves_on_request_step_by_step() {
 #[test]
 fn a_store_with_only_sole_voters_is_removed() {
     let mut cluster = cluster(4, 6);
-    let leaving = alone_on(&cluster);
+    let leaving = sole_voter_store(&cluster);
     let hosts = |cluster: &Cluster| {
         let regions = cluster.regions.values();
         regions.filter(|one| one.region.peer_on(StoreId(leaving)).is_some()).count()
@@ -78,7 +78,7 @@ fn a_store_with_only_sole_voters_is_removed() {
 #[test]
 fn sole_voter_stays_if_there_is_no_other_store() {
     let mut cluster = cluster(3, 1);
-    let from = alone_on(&cluster);
+    let from = sole_voter_store(&cluster);
     for store in (1..=3).filter(|store| *store != from) {
         cluster.stores.get_mut(&store).unwrap().dead = true;
     }
@@ -93,7 +93,7 @@ fn sole_voter_stays_if_there_is_no_other_store() {
 #[test]
 fn a_lost_sole_voter_is_not_replaced() {
     let mut cluster = cluster(4, 1);
-    let from = alone_on(&cluster);
+    let from = sole_voter_store(&cluster);
     cluster.stores.get_mut(&from).unwrap().dead = true;
     cluster.seconds(4_000);
     assert!(cluster.done.iter().all(|step| !step.starts_with("r100")), "{:?}", cluster.done);
@@ -104,7 +104,7 @@ fn a_lost_sole_voter_is_not_replaced() {
 fn sole_voter_moves_exactly_once_whenever_placement_fails_over() {
     for at in 1..80 {
         let mut cluster = cluster(4, 1);
-        let from = alone_on(&cluster);
+        let from = sole_voter_store(&cluster);
         move_replica(&mut cluster, from, 4);
         cluster.run_with_failover(300, at);
         assert_moved(&cluster, from, 4, &format!("failover at tick {at}"));
@@ -114,7 +114,7 @@ fn sole_voter_moves_exactly_once_whenever_placement_fails_over() {
 #[test]
 fn sole_voter_moves_despite_a_failover_at_every_step() {
     let mut cluster = cluster(4, 1);
-    let from = alone_on(&cluster);
+    let from = sole_voter_store(&cluster);
     move_replica(&mut cluster, from, 4);
     // Destroy orders are repeated once per term, so do not count them.
     let steps =
@@ -135,7 +135,7 @@ fn sole_voter_moves_despite_a_failover_at_every_step() {
 #[test]
 fn sole_voter_moves_despite_alternating_leaders() {
     let mut cluster = cluster(4, 1);
-    let from = alone_on(&cluster);
+    let from = sole_voter_store(&cluster);
     move_replica(&mut cluster, from, 4);
     for tick in 0..600 {
         let hosted = cluster.regions.get_mut(&FIRST).unwrap();
@@ -158,7 +158,7 @@ fn sole_voter_moves_despite_alternating_leaders() {
 fn joint_configuration_waits_for_either_store() {
     for dies in ["the old one", "the new one"] {
         let mut cluster = cluster(4, 1);
-        let from = alone_on(&cluster);
+        let from = sole_voter_store(&cluster);
         move_replica(&mut cluster, from, 4);
         cluster.until("r100 enter +1 -1");
         let dead = if dies == "the old one" { from } else { 4 };

@@ -12,7 +12,7 @@ const PROBE_MS: u64 = 250;
 const REPORT_MS: u64 = 1_000;
 
 /// A cluster whose stores probe their disks as real ones do.
-struct Probed {
+struct ProbedCluster {
     cluster: Cluster,
     /// Milliseconds since the start.
     now_ms: u64,
@@ -26,7 +26,7 @@ struct Probe {
     running: Option<(u64, u64)>,
 }
 
-impl Probed {
+impl ProbedCluster {
     /// Creates a cluster with 30 regions on stores 1 to 3, whose leaders are balanced.
     fn new(stores: u64) -> Self {
         let mut cluster = Cluster::new(stores, 30);
@@ -38,8 +38,8 @@ impl Probed {
         probed
     }
 
-    /// Runs for `seconds`. `fsync_ms` gets a store and the milliseconds since this call, and returns
-    /// the duration of an fsync that starts then.
+    /// Runs for `seconds`. `fsync_ms` gets a store and the milliseconds since this call, and
+    /// returns the duration of an fsync that starts then.
     fn run(&mut self, seconds: u64, fsync_ms: impl Fn(u64, u64) -> u64) {
         for elapsed in 0..seconds * 1_000 {
             let now = self.now_ms;
@@ -71,7 +71,7 @@ impl Probed {
     /// Returns a cluster in which store 1 has lost its leaders to fsyncs of 100 ms.
     fn with_slow_store() -> Self {
         let mut probed = Self::new(3);
-        probed.run(15, first_takes(100));
+        probed.run(15, first_disk_latency(100));
         assert_eq!(probed.leaders(), [0, 15, 15]);
         probed
     }
@@ -96,7 +96,7 @@ impl Probed {
 }
 
 /// Returns disks of which only the first takes `millis`, and the others 1 ms.
-fn first_takes(millis: u64) -> impl Fn(u64, u64) -> u64 {
+fn first_disk_latency(millis: u64) -> impl Fn(u64, u64) -> u64 {
     move |store, _| if store == 1 { millis } else { 1 }
 }
 
@@ -108,13 +108,13 @@ fn stalling(at: u64, stall: u64, period: u64) -> u64 {
 #[test]
 fn leaders_leave_a_slow_store_within_15_seconds_and_return_after_its_recovery() {
     for millis in [20, 100, 1_000] {
-        let mut probed = Probed::new(3);
-        probed.run(15, first_takes(millis));
+        let mut probed = ProbedCluster::new(3);
+        probed.run(15, first_disk_latency(millis));
         assert_eq!(probed.leaders(), [0, 15, 15], "{millis} ms");
-        probed.run(120, first_takes(millis));
-        probed.run(25, first_takes(1));
+        probed.run(120, first_disk_latency(millis));
+        probed.run(25, first_disk_latency(1));
         assert_eq!((probed.slow(), probed.moves()), (vec![1], 10), "{millis} ms");
-        probed.run(15, first_takes(1));
+        probed.run(15, first_disk_latency(1));
         assert_eq!((probed.leaders(), probed.moves()), ([10, 10, 10], 20), "{millis} ms");
         assert_eq!(probed.slow(), [0; 0]);
     }
@@ -122,7 +122,7 @@ fn leaders_leave_a_slow_store_within_15_seconds_and_return_after_its_recovery() 
 
 #[test]
 fn a_slow_store_is_explained_and_refused_as_a_target() {
-    let mut probed = Probed::new(3);
+    let mut probed = ProbedCluster::new(3);
     probed.run(15, |store, _| if store == 1 { 100 } else { 2 });
     let events = probed.events();
     assert!(events[0].starts_with("s1 has a slow disk (fsync took "), "{events:?}");
@@ -141,7 +141,7 @@ fn a_slow_store_is_explained_and_refused_as_a_target() {
 
 #[test]
 fn an_intermittent_stall_moves_leaders_once() {
-    let mut probed = Probed::new(3);
+    let mut probed = ProbedCluster::new(3);
     let disks = |store, at| if store == 1 { stalling(at, 500, 3_000) } else { 1 };
     probed.run(18, disks);
     assert_eq!(probed.leaders(), [0, 15, 15]);
@@ -168,7 +168,7 @@ fn nothing_moves_unless_a_minority_is_slow_for_a_while() {
         ("one is slower, but fast enough", |store, _| if store == 1 { 9 } else { 1 }),
     ];
     for (name, disks) in cases {
-        let mut probed = Probed::new(3);
+        let mut probed = ProbedCluster::new(3);
         probed.run(45, disks);
         assert_eq!((probed.moves(), probed.events()), (0, vec![]), "{name}");
     }
@@ -176,7 +176,7 @@ fn nothing_moves_unless_a_minority_is_slow_for_a_while() {
 
 #[test]
 fn at_most_a_minority_is_slow() {
-    let mut probed = Probed::new(5);
+    let mut probed = ProbedCluster::new(5);
     probed.run(15, |store, _| if store <= 2 { 100 } else { 1 });
     assert_eq!((probed.slow(), probed.leaders()), (vec![1, 2], [0, 0, 30]));
     // The first two are fast again, but have not recovered yet.
@@ -186,75 +186,75 @@ fn at_most_a_minority_is_slow() {
 
 #[test]
 fn a_silent_store_does_not_count_as_fast() {
-    let mut probed = Probed::new(3);
+    let mut probed = ProbedCluster::new(3);
     probed.cluster.stores.get_mut(&3).unwrap().dead = true;
-    probed.run(60, first_takes(100));
+    probed.run(60, first_disk_latency(100));
     assert_eq!(probed.events(), [""; 0]);
 }
 
 #[test]
 fn a_slow_store_does_not_recover_because_the_others_stall_too() {
-    let mut probed = Probed::with_slow_store();
+    let mut probed = ProbedCluster::with_slow_store();
     probed.run(90, |_, _| 1_000);
     assert_eq!((probed.slow(), probed.moves()), (vec![1], 10));
 }
 
 #[test]
 fn a_store_near_the_threshold_does_not_flap() {
-    let mut probed = Probed::new(3);
+    let mut probed = ProbedCluster::new(3);
     probed.run(600, |store, at| if store == 1 { [12, 8][(at / 60_000 % 2) as usize] } else { 1 });
     assert_eq!((probed.slow(), probed.moves()), (vec![1], 10));
 }
 
 #[test]
 fn failovers_neither_return_leaders_nor_repeat_the_warning() {
-    let mut probed = Probed::with_slow_store();
+    let mut probed = ProbedCluster::with_slow_store();
     for _ in 0..3 {
         probed.cluster.failover();
         // Region reports arrive before the first latencies.
         probed.cluster.seconds(5);
-        probed.run(40, first_takes(100));
+        probed.run(40, first_disk_latency(100));
     }
     assert_eq!((probed.moves(), probed.events().len()), (10, 1));
     probed.cluster.failover();
-    probed.run(40, first_takes(1));
+    probed.run(40, first_disk_latency(1));
     assert_eq!((probed.leaders(), probed.events().len()), ([10, 10, 10], 2));
 }
 
 #[test]
 fn a_relapse_doubles_the_recovery_time_even_after_a_failover() {
-    let mut probed = Probed::with_slow_store();
-    probed.run(40, first_takes(1));
-    probed.run(15, first_takes(100));
+    let mut probed = ProbedCluster::with_slow_store();
+    probed.run(40, first_disk_latency(1));
+    probed.run(15, first_disk_latency(100));
     probed.cluster.failover();
-    probed.run(55, first_takes(1));
+    probed.run(55, first_disk_latency(1));
     assert_eq!((probed.slow(), probed.moves()), (vec![1], 30));
-    probed.run(15, first_takes(1));
+    probed.run(15, first_disk_latency(1));
     assert_eq!(probed.leaders(), [10, 10, 10]);
 }
 
 #[test]
 fn switching_detection_off_returns_the_leaders() {
-    let mut probed = Probed::with_slow_store();
+    let mut probed = ProbedCluster::with_slow_store();
     probed.cluster.set("slow_store.enabled", "off");
-    probed.run(30, first_takes(100));
+    probed.run(30, first_disk_latency(100));
     assert_eq!((probed.leaders(), probed.moves()), ([10, 10, 10], 20));
     assert_eq!(probed.events()[1], "s1 no longer counts as slow: slow_store.enabled is off");
 }
 
 #[test]
 fn a_slow_store_leads_if_the_others_are_stopping() {
-    let mut probed = Probed::with_slow_store();
+    let mut probed = ProbedCluster::with_slow_store();
     for store in [2, 3] {
         probed.cluster.stores.get_mut(&store).unwrap().stopping = true;
     }
-    probed.run(30, first_takes(100));
+    probed.run(30, first_disk_latency(100));
     assert_eq!((probed.leaders(), probed.moves()), ([30, 0, 0], 40));
 }
 
 #[test]
 fn extreme_latencies_and_settings_do_not_overflow() {
-    let mut probed = Probed::new(3);
+    let mut probed = ProbedCluster::new(3);
     let extremes = [("ratio", "1000"), ("min_fsync_ms", "60000"), ("recovery_ms", "86400000")];
     let changes = extremes.map(|(name, value)| (format!("slow_store.{name}"), value.to_owned()));
     let outcome = probed.cluster.machine.apply(Command::ChangeSettings(changes.to_vec()));

@@ -56,7 +56,7 @@ fn a_store_that_is_silent_for_long_is_replaced() {
 }
 
 #[test]
-fn a_store_leaves_leaders_first_and_its_return_is_refused() {
+fn removal_moves_leaders_first_and_rejoining_is_refused() {
     let mut cluster = Cluster::settled(4, 6);
     assert_eq!(removal_blocker(&cluster, 1), "");
     assert_eq!(remove(&mut cluster, 1, false, false), Ok(7));
@@ -147,7 +147,7 @@ fn removal_waits_while_a_rolled_back_join_may_still_apply() {
     for late in [true, false] {
         let mut cluster = Cluster::settled(4, 1);
         let model = cluster.stores.get_mut(&1).unwrap();
-        (model.holds_all, model.held) = (true, Some(Vec::new()));
+        (model.delays_all_orders, model.held) = (true, Some(Vec::new()));
         move_replica(&mut cluster, 3, 4);
         cluster.stores.get_mut(&4).unwrap().dead = true;
         cluster.leader.disconnected(StoreId(4));
@@ -161,7 +161,7 @@ fn removal_waits_while_a_rolled_back_join_may_still_apply() {
              change; this is known within a minute, or once the region has a quorum"
         );
         let model = cluster.stores.get_mut(&1).unwrap();
-        model.holds_all = false;
+        model.delays_all_orders = false;
         let held = model.held.take().unwrap();
         assert!(!held.is_empty(), "no order was sent");
         if late {
@@ -177,10 +177,10 @@ fn removal_waits_while_a_rolled_back_join_may_still_apply() {
 }
 
 #[test]
-fn a_store_has_not_left_while_half_of_a_split_is_known() {
+fn removal_waits_until_both_halves_of_a_split_are_reported() {
     let mut cluster = Cluster::settled(4, 1);
     let model = cluster.stores.get_mut(&1).unwrap();
-    (model.holds_all, model.held) = (true, Some(Vec::new()));
+    (model.delays_all_orders, model.held) = (true, Some(Vec::new()));
     move_replica(&mut cluster, 3, 4);
     remove(&mut cluster, 4, false, false).unwrap();
     // Another store leads the new half. The old half's leader is silent and has added the replica.
@@ -265,8 +265,8 @@ fn a_dead_store_is_not_waited_for() {
         state.replace(loaded);
         state
     };
-    let as_it_is = replaced_by(cluster.machine.state.clone());
-    assert_eq!(replaced_by(cluster.machine.reloaded()), as_it_is);
+    let unchanged = replaced_by(cluster.machine.state.clone());
+    assert_eq!(replaced_by(cluster.machine.reloaded()), unchanged);
 }
 
 #[test]
@@ -374,7 +374,7 @@ fn a_delayed_empty_report_does_not_complete_a_removal() {
     cluster.seconds(60);
     assert_eq!(cluster.voters(FIRST), [1, 2, 4]);
     // One removed replica stays on its disk.
-    cluster.stores.get_mut(&4).unwrap().leftovers = 1;
+    cluster.stores.get_mut(&4).unwrap().unlisted_replicas = 1;
     remove(&mut cluster, 4, false, false).unwrap();
     cluster.seconds(60);
     assert_eq!(cluster.voters(FIRST), [1, 2, 3]);
@@ -383,7 +383,7 @@ fn a_delayed_empty_report_does_not_complete_a_removal() {
     cluster.take_report(late);
     cluster.replicate();
     assert_eq!(state(&cluster, 4), StoreState::Leaving);
-    cluster.stores.get_mut(&4).unwrap().leftovers = 0;
+    cluster.stores.get_mut(&4).unwrap().unlisted_replicas = 0;
     cluster.seconds(3);
     assert_eq!(state(&cluster, 4), StoreState::Left);
 }

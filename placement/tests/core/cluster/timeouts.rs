@@ -15,7 +15,7 @@ impl ModelStore {
     /// log.
     pub fn drops(&mut self, order: &Order) -> bool {
         let OperatorStep::Change(change) = &order.step else { return false };
-        let held = self.holds
+        let held = self.holds_enter_joint
             && self.entering.is_none()
             && matches!(change, ConfChange::EnterJoint { .. });
         if held {
@@ -28,7 +28,7 @@ impl ModelStore {
     pub fn refusal(&self, step: &OperatorStep) -> Option<String> {
         let changes = matches!(step, OperatorStep::Change(_));
         let may_refuse = changes || matches!(step, OperatorStep::PrepareMerge { .. });
-        let is_pending = changes && self.holds && self.entering.is_some();
+        let is_pending = changes && self.holds_enter_joint && self.entering.is_some();
         let pending = is_pending.then(|| "a change is pending".to_owned());
         self.refuses.clone().filter(|_| may_refuse).or(pending)
     }
@@ -141,7 +141,7 @@ fn a_requested_move_is_not_preempted() {
 fn refusals_do_not_abort_a_joint_change_that_may_still_commit() {
     let mut cluster = Cluster::new(4, 1);
     let leader = cluster.regions[&FIRST].leader.0;
-    cluster.stores.get_mut(&leader).unwrap().holds = true;
+    cluster.stores.get_mut(&leader).unwrap().holds_enter_joint = true;
     let id = move_replica(&mut cluster, 2, 4);
     cluster.seconds(60);
     let held = cluster.stores.get_mut(&leader).unwrap().entering.take().expect("an order to enter");
@@ -149,7 +149,7 @@ fn refusals_do_not_abort_a_joint_change_that_may_still_commit() {
     let decisions = cluster.decisions(FIRST);
     assert!(decisions.iter().any(|why| why.ends_with("a change is pending")), "{decisions:?}");
     assert_eq!(ended(&cluster, id), None);
-    cluster.stores.get_mut(&leader).unwrap().holds = false;
+    cluster.stores.get_mut(&leader).unwrap().holds_enter_joint = false;
     cluster.execute(StoreId(leader), held);
     cluster.seconds(10);
     assert_eq!(ended(&cluster, id), Some(OperatorOutcome::Done));
@@ -214,8 +214,8 @@ fn repeated_failures_back_off_exponentially() {
     let times = tried(&cluster);
     assert!((5..=9).contains(&times), "{times}");
     let decisions = cluster.decisions(FIRST);
-    let rests = "s4 failed to add this replica";
-    assert!(decisions.iter().any(|why| why.contains(rests)), "{decisions:?}");
+    let backoff_reason = "s4 failed to add this replica";
+    assert!(decisions.iter().any(|why| why.contains(backoff_reason)), "{decisions:?}");
     // The backoff does not apply to another store.
     let fifth = cluster.join(5);
     cluster.seconds(120);

@@ -55,7 +55,7 @@ fn set(bench: &mut TestMember, name: &str, value: &str) -> Result<(), String> {
 }
 
 /// Sends every client and admin request that has a numeric field, and ignores the responses.
-fn ask_all(bench: &mut TestMember, numbers: &[u64]) {
+fn send_all_requests(bench: &mut TestMember, numbers: &[u64]) {
     macro_rules! send {
         ($($request:expr),* $(,)?) => { $(let _ = bench.request($request);)* };
     }
@@ -104,7 +104,7 @@ proptest! {
             };
             let _ = set(&mut bench, known.name, &value);
         }
-        ask_all(&mut bench, &numbers);
+        send_all_requests(&mut bench, &numbers);
         bench.advance(2_000);
         prop_assert!(bench.request(wire::StatusRequest::default()).is_ok());
         prop_assert!(bench.request(Timestamps(vec![1])).is_ok());

@@ -30,7 +30,7 @@ pub(super) fn report(full: bool) -> wire::StoreReport {
 }
 
 #[test]
-fn a_leader_sets_the_cluster_up_and_serves_it() {
+fn a_leader_initializes_the_cluster_and_serves_requests() {
     let mut bench = TestMember::leader(6);
     assert_eq!(bench.state.cluster().unwrap().id, 9);
     assert!(

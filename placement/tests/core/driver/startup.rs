@@ -24,7 +24,7 @@ fn only_an_empty_directory_bootstraps_and_no_member_joins_twice() {
 }
 
 /// Returns the only initial member of a group, restarted with a different listen address.
-fn displaced(occupant: AddressProbe) -> AddressCheck {
+fn restarted_at_new_address(occupant: AddressProbe) -> AddressCheck {
     let listens = Some("new:1".to_owned());
     AddressCheck {
         probe: occupant,
@@ -36,19 +36,20 @@ fn displaced(occupant: AddressProbe) -> AddressCheck {
 }
 
 #[test]
-fn a_copy_never_starts_beside_its_original() {
+fn a_copied_member_does_not_start_while_the_original_runs() {
     for has_joined in [false, true] {
-        let copy = AddressCheck { has_joined, ..displaced(AddressProbe::SameMember) };
+        let copy =
+            AddressCheck { has_joined, ..restarted_at_new_address(AddressProbe::SameMember) };
         assert_eq!(copy.decide(), AddressDecision::DuplicateRunning);
     }
 }
 
 #[test]
 fn only_a_sole_member_changes_its_address_without_confirmation() {
-    let alone = displaced(AddressProbe::NoListener);
+    let alone = restarted_at_new_address(AddressProbe::NoListener);
     assert_eq!(alone.clone().decide(), AddressDecision::UpdateLocally("new:1".to_owned()));
-    let founder = AddressCheck { is_alone: false, ..alone.clone() };
-    assert_eq!(founder.decide(), AddressDecision::WrongAddress("new:1".to_owned()));
+    let initial_member = AddressCheck { is_alone: false, ..alone.clone() };
+    assert_eq!(initial_member.decide(), AddressDecision::WrongAddress("new:1".to_owned()));
     let joined = AddressCheck { has_joined: true, is_alone: false, ..alone.clone() };
     assert_eq!(joined.decide(), AddressDecision::Keep);
     let listed = AddressCheck { listen_address: None, ..alone };
@@ -57,7 +58,7 @@ fn only_a_sole_member_changes_its_address_without_confirmation() {
 
 #[test]
 fn a_member_behind_a_proxy_moves_only_to_an_advertised_address() {
-    let behind = displaced(AddressProbe::Other);
+    let behind = restarted_at_new_address(AddressProbe::Other);
     assert_eq!(behind.clone().decide(), AddressDecision::Keep);
     let reported = AddressCheck { advertised: Some("told:1".to_owned()), ..behind };
     assert_eq!(reported.decide(), AddressDecision::UpdateLocally("told:1".to_owned()));

@@ -9,7 +9,7 @@ use super::{World, member};
 use crate::support::{promotes, removes};
 
 /// Runs until the next step is `EnterJoint`, and returns that change without applying it.
-fn until_it_enters(world: &mut World) -> ConfChange {
+fn run_until_enter_joint(world: &mut World) -> ConfChange {
     for _ in 0..60 {
         world.executes_orders = false;
         world.second();
@@ -31,7 +31,7 @@ fn abort(world: &mut World) {
 fn an_aborted_swap_that_is_already_logged_completes() {
     let mut world = World::new(3, 3);
     world.exchange(2, 4);
-    let enter = until_it_enters(&mut world);
+    let enter = run_until_enter_joint(&mut world);
     abort(&mut world);
     assert_eq!(world.record(4).intent, MemberIntent::Leave { replaced_by: None });
     world.apply(enter);
@@ -48,7 +48,7 @@ fn an_aborted_promotion_that_is_already_logged_completes() {
     let mut world = World::new(3, 5);
     world.add(4);
     world.add(5);
-    let enter = until_it_enters(&mut world);
+    let enter = run_until_enter_joint(&mut world);
     abort(&mut world);
     world.apply(enter);
     world.executes_orders = true;
@@ -61,7 +61,7 @@ fn an_aborted_promotion_that_is_already_logged_completes() {
 fn an_aborted_demotion_that_is_already_logged_leaves_no_learner() {
     let mut world = World::new(5, 3);
     world.begin(&removes(5));
-    let enter = until_it_enters(&mut world);
+    let enter = run_until_enter_joint(&mut world);
     abort(&mut world);
     world.apply(enter);
     world.executes_orders = true;

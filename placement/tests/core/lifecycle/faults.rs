@@ -24,7 +24,7 @@ fn a_client_supplied_status_is_ignored() {
 }
 
 #[test]
-fn a_million_entries_behind_is_not_ready_at_ten_million() {
+fn readiness_uses_absolute_lag() {
     let mut world = World::new(3, 5);
     world.group.last_index = LogIndex(10_000_000);
     for node in [4, 5] {
@@ -88,7 +88,7 @@ fn a_learner_falls_behind_and_is_checked_again_before_the_joint_change() {
 }
 
 #[test]
-fn a_join_that_is_not_seen_in_time_is_rolled_back_whole() {
+fn a_join_that_times_out_is_fully_rolled_back() {
     let mut world = World::new(3, 5);
     world.add(4);
     world.executes_orders = false;
@@ -173,7 +173,7 @@ fn zombies_are_removed_unless_they_return_in_time() {
 }
 
 #[test]
-fn silence_before_joining_makes_no_zombie() {
+fn inactivity_before_joining_does_not_mark_a_zombie() {
     let mut world = World::new(3, 5);
     world.add(4);
     world.rates.insert(4, 0);
@@ -309,7 +309,7 @@ fn without_a_leader_or_a_majority_everything_waits() {
 }
 
 #[test]
-fn a_removed_member_that_others_removed_is_noticed() {
+fn externally_removed_member_is_detected() {
     let mut world = World::new(3, 5);
     world.with_learner(4, MemberIntent::Vote { replacing: None }, MemberState::StandbyLearner);
     world.group.members.pop().unwrap();
@@ -326,7 +326,7 @@ fn a_removed_member_that_others_removed_is_noticed() {
 }
 
 #[test]
-fn an_old_configuration_decides_nothing() {
+fn a_stale_configuration_is_ignored() {
     let mut world = World::new(3, 3);
     let before = world.group.clone();
     world.exchange(2, 4);

@@ -58,7 +58,7 @@ fn events() -> impl Strategy<Value = Event> {
     ]
 }
 
-fn living<'a>(members: impl Iterator<Item = &'a MemberStatus>) -> bool {
+fn has_live_majority<'a>(members: impl Iterator<Item = &'a MemberStatus>) -> bool {
     let (all, alive) =
         members.fold((0, 0), |(all, alive), member| (all + 1, alive + usize::from(member.alive)));
     alive * 2 > all
@@ -68,7 +68,10 @@ fn living<'a>(members: impl Iterator<Item = &'a MemberStatus>) -> bool {
 fn check(world: &World) {
     let ConfStep::Change(change) = &world.next else { return };
     let before: &Group = &world.group;
-    assert!(living(before.voters()) && living(before.outgoing()), "{change:?} without a majority");
+    assert!(
+        has_live_majority(before.voters()) && has_live_majority(before.outgoing()),
+        "{change:?} without a majority"
+    );
     match change {
         ConfChange::AddLearner { .. } => {}
         ConfChange::EnterJoint { promote, demote } => {
@@ -80,7 +83,7 @@ fn check(world: &World) {
                 (member.role == Role::Voter && !demote.contains(&member.peer))
                     || promote.contains(&member.peer)
             });
-            assert!(living(after.clone()), "no live majority afterwards");
+            assert!(has_live_majority(after.clone()), "no live majority afterwards");
             assert_eq!(after.count() % 2, 1);
             for peer in promote {
                 let member = before.peer(*peer).unwrap();
@@ -105,25 +108,26 @@ fn check(world: &World) {
     }
 }
 
-fn pass(world: &mut World, seconds: u64) {
+fn advance(world: &mut World, seconds: u64) {
     for _ in 0..seconds {
         for member in &mut world.group.members {
             member.silent_ms = if member.alive { 100 } else { member.silent_ms + 1_000 };
             member.can_lead = member.alive && member.role != Role::Learner;
         }
         let led = world.group.leader_member().is_some_and(|leader| leader.alive);
-        let commits = living(world.group.voters()) && living(world.group.outgoing());
+        let commits =
+            has_live_majority(world.group.voters()) && has_live_majority(world.group.outgoing());
         if !led {
             // Elect an eligible voter if there is a quorum.
             let able = world.group.members.iter().find(|m| m.can_lead && commits);
             world.group.leader = able.map(|member| member.peer);
         }
-        let obeys = world.executes_orders;
+        let executed_orders = world.executes_orders;
         world.executes_orders = false;
         world.second();
         check(world);
-        world.executes_orders = obeys;
-        if obeys && commits && world.group.leader.is_some() {
+        world.executes_orders = executed_orders;
+        if executed_orders && commits && world.group.leader.is_some() {
             world.execute_order();
         }
     }
@@ -173,7 +177,7 @@ proptest! {
                 }
                 Event::Lost(seconds) => {
                     world.executes_orders = false;
-                    pass(&mut world, seconds);
+                    advance(&mut world, seconds);
                     world.executes_orders = true;
                 }
                 // A placement failover: the records survive, but the progress measurements do not.
@@ -188,7 +192,7 @@ proptest! {
                         world.member(node).matched = Some(LogIndex(0));
                     }
                 }
-                Event::Seconds(seconds) => pass(&mut world, seconds),
+                Event::Seconds(seconds) => advance(&mut world, seconds),
             }
         }
         // Heal all faults. The group must settle in a non-joint configuration with nothing to do.
@@ -201,7 +205,7 @@ proptest! {
         for record in &mut world.records {
             record.held = false;
         }
-        pass(&mut world, 300);
+        advance(&mut world, 300);
         prop_assert!(!world.group.is_joint());
         prop_assert!(
             !matches!(world.next, ConfStep::Change(_) | ConfStep::TransferLeader { .. }),

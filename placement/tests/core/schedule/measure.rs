@@ -49,8 +49,8 @@ impl Model {
     /// Returns the operators started in the last `minutes`.
     pub fn recently_started(&self, minutes: u64) -> Vec<&OperatorCandidate> {
         let since = Duration::from_secs(minutes * 60);
-        let lately = self.started.iter().filter(|begun| self.now.since(begun.at) < since);
-        lately.map(|begun| &begun.candidate).collect()
+        let recent = self.started.iter().filter(|begun| self.now.since(begun.at) < since);
+        recent.map(|begun| &begun.candidate).collect()
     }
 
     /// Asserts that no replica or leader returned to a store that it had left.

@@ -26,8 +26,8 @@ fn even(regions: usize, bytes: u64) -> Vec<(Vec<u64>, u64)> {
 
 /// Asserts that no operator started in the last five minutes.
 fn assert_converged(model: &Model) {
-    let lately = model.recently_started(5);
-    assert!(lately.is_empty(), "still scheduling: {lately:?}");
+    let recent = model.recently_started(5);
+    assert!(recent.is_empty(), "still scheduling: {recent:?}");
     assert_eq!(model.view().moves + model.view().transfers, 0);
 }
 
@@ -159,7 +159,7 @@ fn a_zone_that_loses_one_of_its_stores_keeps_its_replicas() {
         let regions = model.truth.values().filter(|truth| truth.region.id != SENTINEL);
         let stores =
             regions.map(|truth| truth.region.peers.iter().map(|peer| peer.store).collect());
-        stores.map(|stores| potential::pairs_apart(model, &stores)).min().unwrap()
+        stores.map(|stores| potential::separated_pairs(model, &stores)).min().unwrap()
     };
     assert_eq!(apart(&model), [3, 3, 3]);
     model.kill(StoreId(1));
@@ -197,18 +197,18 @@ fn a_fourth_zone_takes_replicas_without_reducing_isolation() {
 
 /// A random cluster: stores with or without zones, and regions on any of them.
 #[derive(Clone, Debug)]
-struct Any {
+struct RandomCluster {
     zones: Vec<u64>,
     regions: Vec<(Vec<u64>, u64)>,
 }
 
-fn any_cluster() -> impl Strategy<Value = Any> {
+fn any_cluster() -> impl Strategy<Value = RandomCluster> {
     let zones = proptest::collection::vec(0u64..4, 3..8);
     zones.prop_flat_map(|zones| {
         let stores: Vec<u64> = (1..=zones.len() as u64).collect();
         let region = (Just(stores).prop_shuffle(), 0..300u64);
         let regions = proptest::collection::vec(region, 1..150);
-        (Just(zones), regions).prop_map(|(zones, regions)| Any {
+        (Just(zones), regions).prop_map(|(zones, regions)| RandomCluster {
             zones,
             regions: regions
                 .into_iter()

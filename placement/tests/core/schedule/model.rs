@@ -180,8 +180,8 @@ impl Model {
             limits: &self.limits,
             policy: &self.policy,
         };
-        let under_way = self.running.iter().map(|(region, running)| (*region, &running.goal));
-        ClusterView::of(sources, under_way, self.running.keys().copied().collect(), self.now)
+        let in_progress = self.running.iter().map(|(region, running)| (*region, &running.goal));
+        ClusterView::of(sources, in_progress, self.running.keys().copied().collect(), self.now)
     }
 
     /// Returns each region's stores and leader as they will be once all running operators finish.
@@ -216,7 +216,7 @@ impl Model {
         let room = 256 - self.running.len();
         let candidates = self.schedulers.plan(&view, room, self.now);
         assert!(candidates.len() <= room);
-        potential::assert_falls(self, &view, &candidates);
+        potential::assert_decreases(self, &view, &candidates);
         for candidate in candidates {
             assert!(!view.busy.contains(&candidate.region), "{candidate:?} is for a busy region");
             self.begin(candidate);

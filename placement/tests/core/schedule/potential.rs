@@ -79,7 +79,7 @@ fn potential(model: &Model, plan: &Plan, eligible: &BTreeSet<StoreId>) -> Potent
 }
 
 /// Asserts that each operator lowers the potential and does not reduce its region's isolation.
-pub fn assert_falls(model: &Model, view: &ClusterView, candidates: &[OperatorCandidate]) {
+pub fn assert_decreases(model: &Model, view: &ClusterView, candidates: &[OperatorCandidate]) {
     if candidates.is_empty() {
         return;
     }
@@ -91,19 +91,22 @@ pub fn assert_falls(model: &Model, view: &ClusterView, candidates: &[OperatorCan
     for step in candidates.chunk_by(|first, _| first.reason.contains("swapped")) {
         for candidate in step {
             let promised = plan.get_mut(&candidate.region).unwrap();
-            let apart = pairs_apart(model, &promised.stores);
+            let apart = separated_pairs(model, &promised.stores);
             promised.follow(&candidate.goal);
-            let then = pairs_apart(model, &promised.stores);
+            let then = separated_pairs(model, &promised.stores);
             assert!(then >= apart, "{candidate:?} brings replicas from {apart:?} to {then:?}");
         }
         let after = potential(model, &plan, &eligible);
-        assert!(falls(before, after), "{step:?} takes the potential from {before:?} to {after:?}");
+        assert!(
+            decreases(before, after),
+            "{step:?} takes the potential from {before:?} to {after:?}"
+        );
         before = after;
     }
 }
 
 /// Compares lexicographically, ignoring floating-point rounding.
-fn falls(before: Potential, after: Potential) -> bool {
+fn decreases(before: Potential, after: Potential) -> bool {
     let parts =
         [(before.0, after.0), (before.1, after.1), (before.2, after.2), (before.3, after.3)];
     let equal = |a: f64, b: f64| (a - b).abs() <= 1e-9 * a.abs().max(b.abs()).max(1.0);
@@ -112,7 +115,7 @@ fn falls(before: Potential, after: Potential) -> bool {
 }
 
 /// Counts the pairs of stores that are separated by zone, by rack and by host.
-pub fn pairs_apart(model: &Model, stores: &BTreeSet<StoreId>) -> Vec<usize> {
+pub fn separated_pairs(model: &Model, stores: &BTreeSet<StoreId>) -> Vec<usize> {
     let labels: Vec<_> = stores.iter().map(|store| &model.stores[store].labels).collect();
     let mut apart = Vec::new();
     for until in 1..=3 {

@@ -58,7 +58,7 @@ fn a_round_respects_its_operator_limit() {
 }
 
 #[test]
-fn leaders_do_not_make_room_for_replicas_that_may_not_move() {
+fn leaders_are_not_transferred_for_moves_that_cannot_start() {
     let mut model = Model::plain(4);
     // Leaders are balanced now, but would not be if replicas moved to the empty store.
     model.fill(&even(40, MIB));
@@ -72,7 +72,7 @@ fn leaders_do_not_make_room_for_replicas_that_may_not_move() {
 }
 
 #[test]
-fn a_store_that_stops_gives_its_leaders_away() {
+fn leaders_are_evicted_from_a_stopping_store() {
     let mut model = Model::plain(3);
     model.fill(&even(30, MIB));
     model.observe(STEP);

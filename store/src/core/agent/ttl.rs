@@ -72,7 +72,7 @@ impl ExpirySweep {
                 ControlFlow::Continue(())
             }
         })?;
-        self.admitted.local.raw().note_expiry(earliest);
+        self.admitted.local.raw().record_expiry(earliest);
         self.expired = self.expired.saturating_add(keys.len() as u32);
         bad.map_or(Ok(keys), Err)
     }
@@ -178,7 +178,7 @@ impl Agent {
 
     fn end_sweep(&mut self, sweep: &ExpirySweep, is_complete: bool, now: Instant) {
         if !is_complete {
-            sweep.admitted.local.raw().note_expiry(0);
+            sweep.admitted.local.raw().record_expiry(0);
         }
         let region = sweep.admitted.region.id;
         self.ttl.busy.remove(&region);

@@ -122,7 +122,7 @@ impl<T> ApplyBatch<T> {
         assert!(!self.has_files, "files were staged at an unapplied epoch");
         self.has_files = true;
         ingest::mark(&mut self.batch, files);
-        slot.journal.note_expiry(files.expires_ms);
+        slot.journal.record_expiry(files.expires_ms);
         written.puts += files.entries;
         written.bytes += files.bytes;
         Ok(())

@@ -333,7 +333,7 @@ impl Applier {
                 return None;
             }
         };
-        let local = self.directory.note_merged(into, region)?;
+        let local = self.directory.record_merged(into, region)?;
         tracing::info!(region = %group, peer = %local.peer(), %into, "removing merged replica");
         Some((group, local.peer()))
     }

@@ -224,7 +224,7 @@ impl<T> DataWriter<'_, T> {
         }
         if cf == Cf::Data {
             let (plain, expires_ms) = value::parse(&value)?;
-            self.slot.journal.note_expiry(expires_ms);
+            self.slot.journal.record_expiry(expires_ms);
             self.notify_watchers(|| (Kind::Put, key.clone(), value.slice(..plain.len())));
         }
         self.written.puts += 1;

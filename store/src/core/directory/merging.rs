@@ -105,7 +105,7 @@ impl RegionDirectory {
 
     /// Records that a region was merged into `into`; `region` is its final metadata. Returns the
     /// local replica if this store no longer needs it.
-    pub(in crate::core) fn note_merged(
+    pub(in crate::core) fn record_merged(
         &self,
         into: RegionId,
         region: Arc<Region>,

@@ -54,7 +54,8 @@ impl Feed {
     pub(super) fn state(&self) -> Option<FeedState> {
         assert!(self.changes.is_empty(), "an entry's changes are written with it");
         (self.revision != 0 || self.watched.is_some()).then(|| {
-            let watched = self.watched.as_ref().map(|it| (it.hull.clone(), it.until_ms, it.logged));
+            let watched =
+                self.watched.as_ref().map(|it| (it.covering_range.clone(), it.until_ms, it.logged));
             let (KeyRange { start, end }, until_ms, ranges) = watched.unwrap_or_default();
             FeedState {
                 revision: self.revision,
@@ -130,7 +131,7 @@ impl Feed {
         let is_relevant = |it: &&WatchedKeys| kind == Kind::DeleteRange || it.contains(&key);
         let Some(watched) = self.watched.as_ref().filter(is_relevant) else { return };
         let change = Change { kind: kind.into(), key, value, revision: self.revision + 1 };
-        let Some(change) = clip_change(&change, &watched.hull) else { return };
+        let Some(change) = clip_change(&change, &watched.covering_range) else { return };
         if self.check_subscription(time_ms, batch) {
             self.changes.push(change);
             self.revision += 1;

@@ -62,7 +62,7 @@ impl RegionJournal {
     }
 
     /// Records that a value with this expiry time was written.
-    pub(super) fn note_expiry(&mut self, expires_ms: u64) {
+    pub(super) fn record_expiry(&mut self, expires_ms: u64) {
         self.has_ttl |= expires_ms != NEVER;
         self.expires_ms = self.expires_ms.min(expires_ms);
     }

@@ -43,7 +43,7 @@ impl RawRegionState {
         self.time_ms.store(time_ms, Release);
         self.trim_ms.store(journal.operations.trim_ms().min(journal.feed.trim_ms()), Relaxed);
         self.renew_ms.store(journal.feed.renew_ms(), Relaxed);
-        self.note_expiry(std::mem::replace(&mut journal.expires_ms, NEVER));
+        self.record_expiry(std::mem::replace(&mut journal.expires_ms, NEVER));
         if self.revision() != journal.feed.revision() {
             self.revision.store(journal.feed.revision(), Release);
             self.watchers.lock().take().into_iter().for_each(Waker::wake);
@@ -70,7 +70,7 @@ impl RawRegionState {
             .contains(&self.renew_ms.load(Relaxed))
     }
 
-    pub(in crate::core) fn note_poll(&self) {
+    pub(in crate::core) fn record_poll(&self) {
         self.is_polled.store(true, Relaxed);
     }
 
@@ -85,7 +85,7 @@ impl RawRegionState {
     }
 
     /// Records that a key may expire at `expires_ms`.
-    pub(in crate::core) fn note_expiry(&self, expires_ms: u64) {
+    pub(in crate::core) fn record_expiry(&self, expires_ms: u64) {
         if expires_ms != NEVER {
             self.expires_ms.fetch_min(expires_ms, AcqRel);
         }

@@ -1,6 +1,6 @@
 //! The set of watched keys in a region. The set only grows, and expires as a whole.
 //!
-//! Its hull (the smallest enclosing range) is stored with the applied index. From cluster version
+//! The smallest range that covers it is stored with the applied index. From cluster version
 //! 10 the set may have gaps (*holes*) between its ranges. It is then also stored as a log of added
 //! ranges, which is loaded on first use.
 
@@ -15,7 +15,7 @@ use rustc_hash::FxBuildHasher;
 
 use crate::core::keys::corrupt;
 
-/// Maximum ranges and key bytes in the log. Beyond either, the whole hull is watched.
+/// Maximum ranges and key bytes in the log. Beyond either, the whole covering range is watched.
 pub const LOG_LIMITS: (u64, usize) = (4_096, 1 << 20);
 const RANGE: u8 = b'w';
 
@@ -23,9 +23,9 @@ const RANGE: u8 = b'w';
 pub(super) struct WatchedKeys {
     /// The first key of the region.
     start: Bytes,
-    pub(super) hull: KeyRange,
+    pub(super) covering_range: KeyRange,
     pub(super) until_ms: u64,
-    /// Number of ranges in the log, or 0 if the whole hull is watched.
+    /// Number of ranges in the log, or 0 if the whole covering range is watched.
     pub(super) logged: u64,
     logged_bytes: usize,
     /// Disjoint ranges by start key. Empty until loaded.
@@ -44,11 +44,12 @@ fn bounding_range(one: &KeyRange, other: &KeyRange) -> KeyRange {
 
 impl WatchedKeys {
     /// Restores the set from the stored state of the region that starts at `start`.
-    pub(super) fn new(start: Bytes, hull: KeyRange, until_ms: u64, logged: u64) -> Self {
+    pub(super) fn new(start: Bytes, covering_range: KeyRange, until_ms: u64, logged: u64) -> Self {
         let (ranges, single) = Default::default();
-        let mut watched = Self { start, hull, until_ms, logged, logged_bytes: 0, ranges, single };
+        let mut watched =
+            Self { start, covering_range, until_ms, logged, logged_bytes: 0, ranges, single };
         if logged == 0 {
-            watched.insert(watched.hull.clone());
+            watched.insert(watched.covering_range.clone());
         }
         watched
     }
@@ -93,14 +94,14 @@ impl WatchedKeys {
         }
     }
 
-    /// Adds `keys`. Unless `keeps_holes` is set, the whole hull is watched, as it was before
-    /// cluster version 10.
+    /// Adds `keys`. Unless `keeps_holes` is set, the whole covering range is watched, as it was
+    /// before cluster version 10.
     pub(super) fn add(&mut self, keys: KeyRange, keeps_holes: bool, batch: &mut WriteBatch) {
         if self.floor_range(&keys.start).is_some_and(|range| range.covers(&keys)) {
             return;
         }
-        let before = std::mem::take(&mut self.hull);
-        self.hull = bounding_range(&before, &keys);
+        let before = std::mem::take(&mut self.covering_range);
+        self.covering_range = bounding_range(&before, &keys);
         self.insert(keys.clone());
         if keeps_holes && self.logged < LOG_LIMITS.0 && self.logged_bytes < LOG_LIMITS.1 {
             if self.logged == 0 {
@@ -109,7 +110,7 @@ impl WatchedKeys {
             self.log(keys, batch);
         } else {
             self.erase(batch);
-            *self = Self::new(self.start.clone(), self.hull.clone(), self.until_ms, 0);
+            *self = Self::new(self.start.clone(), self.covering_range.clone(), self.until_ms, 0);
         }
     }
 

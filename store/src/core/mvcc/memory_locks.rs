@@ -69,7 +69,7 @@ impl MemoryLocks {
     }
 
     /// Records a read at [`Tso::MAX`], which is equivalent to a read at a fresh timestamp.
-    pub(in crate::core) fn note_newest_read(&self) {
+    pub(in crate::core) fn record_newest_read(&self) {
         self.newest_read.store(self.next, Ordering::Relaxed);
     }
 

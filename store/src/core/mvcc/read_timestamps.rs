@@ -28,12 +28,12 @@ impl Default for ReadTimestamps {
 
 impl ReadTimestamps {
     /// Records a read of a user key.
-    pub(in crate::core) fn note_key(&self, key: &[u8], at: Tso) {
+    pub(in crate::core) fn record_key(&self, key: &[u8], at: Tso) {
         self.note(key, at);
     }
 
     /// Records a read of any key in the region.
-    pub(in crate::core) fn note_region(&self, region: RegionId, at: Tso) {
+    pub(in crate::core) fn record_region(&self, region: RegionId, at: Tso) {
         self.note(region, at);
     }
 

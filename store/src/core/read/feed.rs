@@ -145,7 +145,7 @@ impl FeedPoll {
         let admitted = reads.directory.admit(&self.context)?;
         admitted.check_leader()?;
         admitted.check_key(&self.cursor.feed_start)?;
-        admitted.local.raw().note_poll();
+        admitted.local.raw().record_poll();
         if self.cursor.revision > admitted.local.raw().revision() {
             return Ok(None);
         }

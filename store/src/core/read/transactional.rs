@@ -154,10 +154,10 @@ impl ReadPath {
     ) -> Result<(), ReadError> {
         let (region, reads) = (permit.region(), &self.concurrency.reads);
         match read {
-            _ if read.at().is_max() => self.concurrency.note_newest_read(region),
-            TxnRead::Get(at, key) => reads.note_key(key, at.ts),
-            TxnRead::BatchGet(at, keys) => keys.iter().for_each(|key| reads.note_key(key, at.ts)),
-            TxnRead::Scan(at, _) => reads.note_region(region, at.ts),
+            _ if read.at().is_max() => self.concurrency.record_newest_read(region),
+            TxnRead::Get(at, key) => reads.record_key(key, at.ts),
+            TxnRead::BatchGet(at, keys) => keys.iter().for_each(|key| reads.record_key(key, at.ts)),
+            TxnRead::Scan(at, _) => reads.record_region(region, at.ts),
         }
         // Check memory locks first: the opposite order would miss a commit applied in between.
         if self.is_blocked_by_memory_lock(permit, read) {

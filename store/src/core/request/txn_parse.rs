@@ -213,7 +213,7 @@ fn write_with_lock_wait(
     keyspace::check_version(context.api_version)?;
     let req = req.map_err(|error| RequestFailure::Invalid(error.to_string()))?;
     let mut transaction = TxnTask::new(region_context(&context), req, lock_wait);
-    transaction.note_timestamps(&context.committed_locks);
+    transaction.record_timestamps(&context.committed_locks);
     Ok(ClientRequest::Transaction(Box::new(transaction)))
 }
 

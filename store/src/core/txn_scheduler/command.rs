@@ -185,12 +185,12 @@ impl TxnCommand {
 
     /// Records read timestamps for commands that reveal a key's value or existence but may leave no
     /// record on it.
-    pub(super) fn note_reads(&self, reads: &ReadTimestamps) {
+    pub(super) fn record_reads(&self, reads: &ReadTimestamps) {
         if let TxnCommand::Prewrite(req) = self {
             let at = req.for_update_ts.unwrap_or_default().max(req.start_ts);
-            req.mutations.iter().for_each(|mutation| reads.note_key(&mutation.key, at));
+            req.mutations.iter().for_each(|mutation| reads.record_key(&mutation.key, at));
         } else if let TxnCommand::Lock(req) = self {
-            req.keys.iter().for_each(|(key, _)| reads.note_key(key, req.for_update_ts));
+            req.keys.iter().for_each(|(key, _)| reads.record_key(key, req.for_update_ts));
         }
     }
 

@@ -33,9 +33,9 @@ impl ConcurrencyManager {
     }
 
     /// Records a read at the maximum timestamp. Call it before checking the locks.
-    pub(in crate::core) fn note_newest_read(&self, region: RegionId) {
+    pub(in crate::core) fn record_newest_read(&self, region: RegionId) {
         if let Some((_, locks)) = self.regions.read().get(&region) {
-            locks.note_newest_read();
+            locks.record_newest_read();
         }
     }
 

@@ -23,7 +23,7 @@ impl TxnTask {
     ///
     /// `committed` lists transactions whose commit the client has read from their primary. Their
     /// secondaries must commit too, even if an earlier release accepted a future commit timestamp.
-    pub(in crate::core) fn note_timestamps(&mut self, committed: &[u64]) {
+    pub(in crate::core) fn record_timestamps(&mut self, committed: &[u64]) {
         self.newest = match &self.cmd {
             TxnCommand::Prewrite(req) => {
                 req.start_ts.max(req.min_commit_ts).max(req.for_update_ts.unwrap_or_default())

@@ -311,7 +311,7 @@ impl TxnTask {
         let lease = admission.admitted.local.view().lease(now);
         let safe_point = admission.admitted.local.safe_point();
         let wait_deadline = *self.wait_deadline.get_or_insert(now + self.lock_wait);
-        self.cmd.note_reads(&runtime.concurrency.reads);
+        self.cmd.record_reads(&runtime.concurrency.reads);
         let evaluated = self.cmd.evaluate(&MvccReader { reader, safe_point }, now < wait_deadline);
         let mut enqueue_waiter = |key: &[u8]| {
             let mut scheduler = runtime.scheduler.lock();
