@@ -11,7 +11,9 @@ use std::time::Instant;
 
 use quorate_client::{Client, TxnResult};
 use quorate_tests::process::eventually;
-use quorate_tests::snapshot_isolation::{Outcome, Step, Transaction, Version, check, settle};
+use quorate_tests::snapshot_isolation::{
+    Outcome, Step, Transaction, Version, check, resolve_unknown,
+};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
@@ -155,5 +157,5 @@ async fn histories_satisfy_snapshot_isolation() {
         }
     }
     assert!(versions.len() > 300, "{}", versions.len());
-    assert_eq!(settle(&mut history, &versions).and_then(|()| check(&history)), Ok(()));
+    assert_eq!(resolve_unknown(&mut history, &versions).and_then(|()| check(&history)), Ok(()));
 }

@@ -3,7 +3,7 @@
 use super::World;
 use crate::sim::event_queue::MS;
 use crate::sim::transactor::TxnClientDriver;
-use crate::snapshot_isolation::{Transaction, check, settle};
+use crate::snapshot_isolation::{Transaction, check, resolve_unknown};
 
 impl World {
     /// Resolves the old locks that stores found during GC.
@@ -45,7 +45,7 @@ impl World {
             return;
         }
         let versions = &self.cx.checks.versions;
-        let checked = settle(&mut history, versions).and_then(|()| check(&history));
+        let checked = resolve_unknown(&mut history, versions).and_then(|()| check(&history));
         if let Err(violations) = checked {
             let message: Vec<String> = violations.iter().take(5).map(ToString::to_string).collect();
             self.cx.checks.fail(|| message.join("; "));
