@@ -239,14 +239,14 @@ async fn main() {
             assert!(Instant::now() < deadline, "no snapshot is sent");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
-        let began = Instant::now();
+        let started_at = Instant::now();
         let read = syncs(&cluster.stores[..stopped_store]);
         writers.take();
         while installed() < regions as f64 {
             assert!(Instant::now() < deadline, "{} snapshots of {regions}", installed());
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
-        let took = began.elapsed().as_secs_f64();
+        let took = started_at.elapsed().as_secs_f64();
         let during = writers.take();
         let sync_during = mean_sync(read, syncs(&cluster.stores[..stopped_store]));
         let ratio = during.at(0.99) as f64 / before.at(0.99).max(1) as f64;

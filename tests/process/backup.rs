@@ -370,7 +370,7 @@ async fn s3_backup_resolves_locks_of_crashed_clients() {
     let (cluster, client) = start(1, &tempfile::tempdir().unwrap()).await;
     for crash_point in ["locked", "committed"] {
         let mut crashing = Command::new(std::env::current_exe().unwrap());
-        crashing.args(["--ignored", "--exact", "transactions::dead::crashing_client"]);
+        crashing.args(["--ignored", "--exact", "transactions::crashed_clients::crashing_client"]);
         crashing.env("TEST_DEATH", format!("{crash_point}@{}", cluster.placement_addresses()[0]));
         finish(&mut crashing, &[crash_point]).with_code(0);
     }

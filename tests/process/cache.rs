@@ -58,9 +58,9 @@ async fn an_old_cache_works_after_splits_moves_and_without_placement() {
     for node in &cluster.placements {
         node.pause();
     }
-    let begun = Instant::now();
+    let started_at = Instant::now();
     write_and_read(&old, 5, "placement paused").await;
-    println!("120 operations while placement stood still: {:?}", begun.elapsed());
+    println!("120 operations while placement stood still: {:?}", started_at.elapsed());
     for node in &cluster.placements {
         node.resume();
     }

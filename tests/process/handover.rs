@@ -41,11 +41,11 @@ async fn terminated_store_transfers_its_leaders_first() {
     let ids = cluster.store_ids();
     for (number, id) in ids.iter().enumerate().take(2) {
         let led = led_by(&cluster, *id).await;
-        let (from, begun) = (load.elapsed(), Instant::now());
+        let (from, started_at) = (load.elapsed(), Instant::now());
         cluster.stores[number].terminate();
         let status = cluster.stores[number].wait_for_exit(DRAIN);
         assert_eq!(status.code(), Some(0), "{}", cluster.stores[number].log_text());
-        println!("{id} with {} leaders ended after {:?}", led.len(), begun.elapsed());
+        println!("{id} with {} leaders ended after {:?}", led.len(), started_at.elapsed());
         // Leaders were transferred, not re-elected: they move faster than an election could.
         let others: Vec<_> = (0..ids.len()).filter(|other| *other != number).collect();
         let leaders = |other: &usize| cluster.stores[*other].health().unwrap()["leaders"].as_u64();

@@ -42,9 +42,12 @@ async fn clients_fail_over_from_a_hung_store() {
     tikv.put(&key, b"after", RECOVERY_TIMEOUT).await;
     // Requests in flight fail at their deadline, and later ones go to other stores.
     load.wait_for_progress(&all, 20, RECOVERY_TIMEOUT).await;
-    let begun = load.elapsed();
+    let started_at = load.elapsed();
     load.wait_for_progress(&all, 50, RECOVERY_TIMEOUT).await;
-    println!("50 writes of each letter in {:?} beside a store that hangs", load.elapsed() - begun);
+    println!(
+        "50 writes of each letter in {:?} beside a store that hangs",
+        load.elapsed() - started_at
+    );
     cluster.stores[0].resume();
     cluster.wait_healthy().await;
     load.wait_for_progress(&all, 20, RECOVERY_TIMEOUT).await;
@@ -71,8 +74,8 @@ async fn reads_continue_while_every_disk_stalls() {
     cluster.wait_healthy().await;
     let client = cluster.client().await;
     let read_during_stall = async {
-        let begun = std::time::Instant::now();
-        while begun.elapsed() < STALL {
+        let started_at = std::time::Instant::now();
+        while started_at.elapsed() < STALL {
             let value = client.get("k").await.map_err(|error| error.to_string())?;
             assert_eq!(value.as_deref(), Some(&b"before"[..]));
         }

@@ -191,8 +191,8 @@ async fn manual_merges_survive_process_kills() {
                     if region_of(&placement, letter).await.id == into {
                         return Ok(());
                     }
-                    let begun = placement.merge_region(taken, Some(into)).await;
-                    Err(format!("{begun:?}"))
+                    let started = placement.merge_region(taken, Some(into)).await;
+                    Err(format!("{started:?}"))
                 })
                 .await;
             }

@@ -22,7 +22,7 @@ async fn a_hundred_splits_under_load() {
     let load = TestLoad::start(&clients(&cluster).await, LoadOptions::default());
     load.wait_for_progress(&all, 5, RECOVERY_TIMEOUT).await;
     let placement = cluster.placement().await;
-    let begun = load.elapsed();
+    let started_at = load.elapsed();
     let mut splits = key_prefixes().skip(1).count();
     cluster.split_and_spread_leaders().await;
     for round in 0..ROUNDS {
@@ -37,7 +37,7 @@ async fn a_hundred_splits_under_load() {
         let typed = String::from_utf8(typed.to_vec()).unwrap();
         cluster.quorate(&["region", "split", &typed]).with_code(0);
     }
-    let took = load.elapsed() - begun;
+    let took = load.elapsed() - started_at;
     load.wait_for_progress(&all, 20, RECOVERY_TIMEOUT).await;
     load.stop().await.check(1_000);
     println!("{splits} splits in {took:?}");

@@ -44,13 +44,13 @@ fn write(
 
 /// Reads `k` and asserts that it reflects all writes acknowledged at least `bound` ago.
 async fn read(client: &Client, written: &Written, bound: Duration) -> Result<u64, String> {
-    let begun = Instant::now();
+    let started_at = Instant::now();
     let options =
         ReadOptions { deadline: Some(Duration::from_secs(3)), ..ReadOptions::stale(bound) };
     let value = client.get_with("k", options).await.map_err(|error| error.to_string())?;
     let text = value.map_or(String::new(), |value| String::from_utf8(value.to_vec()).unwrap());
     let number = text.parse().unwrap_or(0);
-    let min = begun.checked_sub(bound).map_or(0, |then| written.before(then));
+    let min = started_at.checked_sub(bound).map_or(0, |then| written.before(then));
     assert!(number >= min, "read {number}, but {min} was acknowledged {bound:?} earlier");
     Ok(number)
 }

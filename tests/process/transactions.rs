@@ -2,8 +2,8 @@
 
 mod bank;
 mod checked;
-mod dead;
-mod edges;
+mod crashed_clients;
+mod edge_cases;
 
 use bytes::Bytes;
 use quorate_client::Transaction;

@@ -43,7 +43,7 @@ fn transaction(line: &str) -> Transaction {
     };
     Transaction {
         name,
-        began: start_ts,
+        started_at: start_ts,
         ended,
         start_ts,
         steps: words.map(step).collect(),
@@ -106,7 +106,7 @@ fn later_transactions_must_see_acknowledged_commits() {
     let mut late = history("A 10-50 w:x=1 \n B 30-31 r:x=-");
     assert_eq!(check(&late), Ok(()));
     // A commit in the future: B begins after A was acknowledged, but does not see it.
-    (late[0].ended, late[1].began) = (Some(12), 13);
+    (late[0].ended, late[1].started_at) = (Some(12), 13);
     assert_eq!(kinds(check(&late)), [ViolationKind::OutOfRealTime].into());
 }
 
@@ -161,7 +161,14 @@ fn random(rng: &mut SmallRng) -> Vec<Transaction> {
             let name = format!("T{number}");
             let outcome = Outcome::Aborted;
             let steps = Vec::new();
-            open.push(Transaction { name, began: now, ended: None, start_ts: now, steps, outcome });
+            open.push(Transaction {
+                name,
+                started_at: now,
+                ended: None,
+                start_ts: now,
+                steps,
+                outcome,
+            });
         }
         let at = rng.random_range(0..open.len());
         let transaction = &mut open[at];

@@ -159,8 +159,8 @@ impl PlacementClient {
         let (source_id, target_id) = (source.0, into.map_or(0, |into| into.0));
         let request = wire::MergeRegionRequest { source_id, target_id };
         let call = |channel| async move { admin(channel).merge_region(request).await };
-        let begun = self.core.call("merge_region", self.deadline(), call).await?;
-        Ok((begun.operator_id, RegionId(begun.target_id)))
+        let response = self.core.call("merge_region", self.deadline(), call).await?;
+        Ok((response.operator_id, RegionId(response.target_id)))
     }
 
     /// Starts removing a store from the cluster, or cancels an unfinished removal. Returns the

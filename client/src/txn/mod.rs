@@ -153,7 +153,7 @@ impl Client {
     where
         F: Future<Output = TxnResult<T>>,
     {
-        let begun = Instant::now();
+        let started_at = Instant::now();
         let allowed = self.inner.options.deadline.saturating_mul(DEADLINE_MULTIPLIER);
         let mut backoff = RetryDelays::new(rand::random());
         loop {
@@ -162,7 +162,7 @@ impl Client {
                 Err(error) => error,
             };
             let wait = backoff.next(BackoffKind::Ordinary, Duration::ZERO);
-            if !error.is_retryable() || begun.elapsed() + wait >= allowed {
+            if !error.is_retryable() || started_at.elapsed() + wait >= allowed {
                 return Err(error);
             }
             tokio::time::sleep(wait).await;

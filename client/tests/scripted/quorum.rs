@@ -23,9 +23,9 @@ fn no_quorum_fault(silent: &[u64]) -> Fault {
 }
 
 async fn fails(client: &Client) -> Error {
-    let begun = Instant::now();
+    let started_at = Instant::now();
     let error = client.put("k", "2").await.unwrap_err();
-    assert!(begun.elapsed() < FAIL_FAST_LIMIT, "{error} after {:?}", begun.elapsed());
+    assert!(started_at.elapsed() < FAIL_FAST_LIMIT, "{error} after {:?}", started_at.elapsed());
     error
 }
 

@@ -16,7 +16,7 @@ use tonic::{Request, Response, Status};
 
 use super::access::StoreTransports;
 use super::joining;
-use super::key_forms::NumberedConnections;
+use super::key_encodings::NumberedConnections;
 use super::metrics::PlacementMetrics;
 use super::state_machine::ProposalToken;
 use super::streams::Streams;

@@ -24,7 +24,7 @@ impl Keyspace for KeyspaceService {
         &self,
         request: Request<keyspacepb::LoadKeyspaceRequest>,
     ) -> GrpcResult<keyspacepb::LoadKeyspaceResponse> {
-        super::key_forms::mark_as_decoding_client(Caller::of(request.extensions())?);
+        super::key_encodings::mark_as_decoding_client(Caller::of(request.extensions())?);
         self.0.handle(request).await
     }
 

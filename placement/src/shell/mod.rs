@@ -22,7 +22,7 @@ mod forward;
 mod grpc_errors;
 mod heartbeat;
 mod joining;
-mod key_forms;
+mod key_encodings;
 mod keyspaces;
 mod metrics;
 mod pages;

@@ -19,7 +19,7 @@ use tonic::{Request, Response, Status, Streaming};
 use super::GrpcResult;
 use super::context::ServiceContext;
 use super::forward::Upstream;
-use super::key_forms::{is_sdk, key_encoding, mark_as_decoding_client};
+use super::key_encodings::{is_sdk, key_encoding, mark_as_decoding_client};
 use super::server::shutdown_signal;
 use crate::core::driver::PlacementRefusal;
 use crate::core::driver::requests::key_lookup::{ByKey, Lookup};
@@ -240,7 +240,7 @@ fn report_protocol_version<'a>(
     }
 }
 
-/// Attaches the connection's key form to a request.
+/// Attaches the connection's key encoding to a request.
 fn lookup<R: ByKey>(cluster: &ServiceContext, request: Request<R>) -> Request<Lookup<R>> {
     let form = key_encoding(cluster, &request, [request.get_ref().key()]);
     request.map(|request| Lookup { request, form })
@@ -267,7 +267,7 @@ async fn next_query(
         .metrics
         .lookups
         .add((query.keys.len() + query.prev_keys.len() + query.ids.len()) as u64);
-    // The response lists each region once, so one key form applies to the whole request.
+    // The response lists each region once, so one key encoding applies to the whole request.
     let keys = query.keys.iter().chain(&query.prev_keys);
     let form = key_encoding(cluster, opened, keys.map(|key| &key[..]));
     Ok(Some(cluster.execute(Lookup { request: query, form }).await?.into()))

@@ -28,7 +28,7 @@ use super::access::AccessService;
 use super::bootstrap::{BootstrapService, Sockets};
 use super::context::ServiceContext;
 use super::dispatch::Dispatcher;
-use super::key_forms::RoutesService;
+use super::key_encodings::RoutesService;
 use super::keyspaces::KeyspaceService;
 use super::pages::MemberPages;
 use super::status::ResilienceService;

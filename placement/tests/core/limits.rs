@@ -26,12 +26,12 @@ fn a_bucket_empties_and_fills_again() {
     let mut limits = limits(30.0);
     let tokens = |limits: &StoreLimits, now| limits.tokens(S1, LimitKind::Addition, now);
     assert_eq!(tokens(&limits, seconds(0)), 5.0, "ten seconds' worth");
-    let mut begun = 0;
+    let mut started = 0;
     while tokens(&limits, seconds(0)) > 0.0 {
         limits.consume(&add(S1), FULL_REGION_BYTES, seconds(0));
-        begun += 1;
+        started += 1;
     }
-    assert_eq!(begun, 5);
+    assert_eq!(started, 5);
     assert_eq!(limits.tokens(S2, LimitKind::Addition, seconds(0)), 5.0, "each store has its own");
     assert!((tokens(&limits, seconds(3)) - 1.5).abs() < 1e-9);
     assert_eq!(tokens(&limits, seconds(60)), 5.0, "tokens are capped at the burst size");
@@ -40,15 +40,15 @@ fn a_bucket_empties_and_fills_again() {
 #[test]
 fn operators_per_minute_are_limited_to_rate_plus_burst() {
     let mut limits = limits(15.0);
-    let mut begun = 0;
+    let mut started = 0;
     for tenth in 0..600 {
         let now = seconds(0) + Duration::from_millis(tenth * 100);
         if limits.tokens(S1, LimitKind::Addition, now) > 0.0 {
             limits.consume(&add(S1), FULL_REGION_BYTES, now);
-            begun += 1;
+            started += 1;
         }
     }
-    assert!((15..=18).contains(&begun), "{begun}");
+    assert!((15..=18).contains(&started), "{started}");
 }
 
 #[test]

@@ -138,8 +138,8 @@ fn transfers_on_request_are_checked_first() {
         Err(TransferRefusal::NoEligibleVoter { voters, .. }) => assert_eq!(voters, "s1, s2"),
         other => panic!("{other:?}"),
     }
-    let begun = leader.transfer(first.id, StoreId(2), seconds(0)).unwrap().unwrap();
-    assert_eq!(leader.operators().of(first.id).unwrap().id, begun);
+    let operator_id = leader.transfer(first.id, StoreId(2), seconds(0)).unwrap().unwrap();
+    assert_eq!(leader.operators().of(first.id).unwrap().id, operator_id);
 }
 
 #[test]

@@ -92,14 +92,14 @@ fn timestamps_keep_advancing_after_a_fast_clock_is_corrected() {
         if failover {
             oracle = take_over(&mut machine, at);
         }
-        let begun = oracle.clock_ms(at);
-        assert!(begun >= START_MS + hour);
+        let started_at = oracle.clock_ms(at);
+        assert!(started_at >= START_MS + hour);
         for _ in 0..10_000 {
             pass(&mut at, 1);
             raise(&mut machine, &mut oracle, at);
             oracle.allocate(1, at).unwrap();
         }
-        let passed = oracle.clock_ms(at) - begun;
+        let passed = oracle.clock_ms(at) - started_at;
         assert!((9_800..10_000).contains(&passed), "{passed} ms in ten seconds");
     }
     let mut polls = 0;

@@ -32,9 +32,9 @@ async fn a_requested_merge_runs_to_completion() {
         assert!(refused.message().contains(message), "{refused}");
     }
 
-    let begun = admin.merge_region(request(right, 0)).await.unwrap().into_inner();
-    assert_eq!(begun.target_id, left);
-    let req = wire::OperatorsRequest { operator_id: begun.operator_id, ended: true };
+    let response = admin.merge_region(request(right, 0)).await.unwrap().into_inner();
+    assert_eq!(response.target_id, left);
+    let req = wire::OperatorsRequest { operator_id: response.operator_id, ended: true };
     let operators = admin.operators(req).await.unwrap().into_inner().operators;
     let steps = [
         format!("freeze r{right}"),

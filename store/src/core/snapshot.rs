@@ -173,8 +173,8 @@ impl Applier {
             return Err(refused(&format!("it belongs to {}", region.id)));
         }
         let old = local.state().region().cloned();
-        let begun = self.directory.begin_install(&local, &region, &merged_regions);
-        let replaced = begun.map_err(|conflict| refused(&conflict))?;
+        let started = self.directory.begin_install(&local, &region, &merged_regions);
+        let replaced = started.map_err(|conflict| refused(&conflict))?;
         self.slots.remove(&group);
 
         let (at, term) = (index.0, term.0);

@@ -212,14 +212,14 @@ fn follower_replicas_are_reported_round_robin() {
     // Then at a lower rate: all of them within 45 minutes, at any report interval.
     let mut now = NOW;
     for (seconds, max) in [(1, 1), (10, 3), (60, 14)] {
-        let (mut seen, begun) = (BTreeSet::new(), now);
+        let (mut seen, started_at) = (BTreeSet::new(), now);
         while seen.len() < 599 {
             now = now + Duration::from_secs(seconds);
             let reported = reporter.report(&directory, now).hosted;
             assert!(reported.len() <= max, "{reported:?}");
             seen.extend(hosted(&reported));
         }
-        assert!(now.since(begun) <= Duration::from_secs(46 * 60), "{seconds} s apart");
+        assert!(now.since(started_at) <= Duration::from_secs(46 * 60), "{seconds} s apart");
     }
     let first = &reporter.report(&directory, now + Duration::from_secs(60)).hosted[0];
     let known = world.region(first.region_id);

@@ -101,8 +101,8 @@ async fn transfer(
     from: u32,
     to: u32,
 ) -> Result<(), (Option<Transaction>, Error)> {
-    let begun = client.begin_with_options(mode.options()).await;
-    let mut txn = begun.map_err(|error| (None, error))?;
+    let started = client.begin_with_options(mode.options()).await;
+    let mut txn = started.map_err(|error| (None, error))?;
     let moved: Result<(), Error> = async {
         // Lock in key order to avoid deadlocks.
         let (low, high) = (from.min(to), from.max(to));

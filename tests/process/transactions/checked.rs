@@ -37,7 +37,7 @@ impl Load {
     async fn run(self: Arc<Self>, seed: u64) -> Vec<Transaction> {
         let (mut rng, mut history) = (SmallRng::seed_from_u64(seed), Vec::new());
         while !self.stopped.load(Ordering::Relaxed) {
-            let (name, began) = (format!("t{seed}.{}", history.len()), self.now());
+            let (name, started_at) = (format!("t{seed}.{}", history.len()), self.now());
             let Ok(txn) = self.client.begin().await else { continue };
             let mut steps = Vec::new();
             let worked = work(&txn, &name, &mut rng, &mut steps).await;
@@ -57,7 +57,7 @@ impl Load {
                 Err(error) => panic!("{name}: {error}"),
             };
             let ended = (outcome != Outcome::Unknown).then(|| self.now());
-            history.push(Transaction { name, began, ended, start_ts, steps, outcome });
+            history.push(Transaction { name, started_at, ended, start_ts, steps, outcome });
         }
         history
     }

@@ -134,8 +134,10 @@ fn read_newest<'a>(
     commits: Option<&BTreeMap<u64, Commit<'a>>>,
     value: &Value,
 ) -> Result<(), &'a Value> {
-    let acknowledged = |by: usize| transactions[by].ended.is_some_and(|ended| ended < reader.began);
-    let too_late = |by: usize| reader.ended.is_some_and(|ended| transactions[by].began > ended);
+    let acknowledged =
+        |by: usize| transactions[by].ended.is_some_and(|ended| ended < reader.started_at);
+    let too_late =
+        |by: usize| reader.ended.is_some_and(|ended| transactions[by].started_at > ended);
     for commit in commits.into_iter().flat_map(|commits| commits.values().rev()) {
         if commit.value == value && !too_late(commit.by) {
             return Ok(());
@@ -149,8 +151,8 @@ fn read_newest<'a>(
 
 /// Checks that each transaction sees all commits acknowledged before it began.
 fn check_real_time(transactions: &[Transaction], violations: &mut Vec<Violation>) {
-    let mut begun: Vec<&Transaction> = transactions.iter().collect();
-    begun.sort_by_key(|transaction| transaction.began);
+    let mut by_start: Vec<&Transaction> = transactions.iter().collect();
+    by_start.sort_by_key(|transaction| transaction.started_at);
     let writes = |step: &Step| matches!(step, Step::Write { .. });
     let ended = |transaction: &Transaction| match (transaction.outcome, transaction.ended) {
         (Outcome::Committed(commit_ts), Some(ended)) => {
@@ -164,9 +166,9 @@ fn check_real_time(transactions: &[Transaction], violations: &mut Vec<Violation>
         .collect();
     committed.sort();
     let (mut committed, mut highest) = (committed.into_iter().peekable(), None);
-    for transaction in begun {
+    for transaction in by_start {
         while let Some((_, ts, name)) =
-            committed.next_if(|(ended, _, _)| *ended < transaction.began)
+            committed.next_if(|(ended, _, _)| *ended < transaction.started_at)
         {
             highest = highest.max(Some((ts, name)));
         }

@@ -33,7 +33,7 @@ pub struct Transaction {
     /// The name used in explanations.
     pub name: String,
     /// When its client began it, in a unit of real time that all transactions share.
-    pub began: u64,
+    pub started_at: u64,
     /// When its client learned the outcome, or `None` if it never did.
     pub ended: Option<u64>,
     /// The timestamp that it reads at.

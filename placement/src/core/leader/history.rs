@@ -39,17 +39,17 @@ impl DecisionHistory {
         let events = state.events().after(0, 0).into_iter().map(|event| event.content);
         let from_events =
             events.map(|notice| (notice.at_ms, notice.region, notice.kind, notice.text));
-        let begun = |operator: &Operator| {
+        let start_decision = |operator: &Operator| {
             let what = format!("{}: {}", operator.goal, operator.reason);
             (operator.began_ms, operator.region, operator.by.clone(), what)
         };
         let to_decision = |ended: &EndedOperator| {
             let EndedOperator { operator, end, at_ms } = ended;
             let what = format!("{}: {end}", operator.goal);
-            [begun(operator), (*at_ms, operator.region, operator.by.clone(), what)]
+            [start_decision(operator), (*at_ms, operator.region, operator.by.clone(), what)]
         };
         let ended = state.ended().iter().flat_map(to_decision);
-        let running = state.operators().values().map(begun);
+        let running = state.operators().values().map(start_decision);
         let mut all: Vec<_> = from_events.chain(ended).chain(running).collect();
         all.sort_by_key(|(at_ms, ..)| *at_ms);
         let mut history = Self::default();

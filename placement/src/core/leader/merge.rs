@@ -222,13 +222,13 @@ impl Leader {
             reason: "on request".to_owned(),
         };
         let what = format!("{}: {}", candidate.goal, candidate.reason);
-        let begun = self.start_operator(state, candidate, false, now);
-        let what = match &begun {
+        let started = self.start_operator(state, candidate, false, now);
+        let what = match &started {
             Ok(_) => what,
             Err(why) => format!("{what}; refused: {why}"),
         };
         self.history.record(region, BY_REQUEST, what, now_ms);
-        Ok((begun?, target))
+        Ok((started?, target))
     }
 
     /// Validates the requested merge target, or chooses the best eligible neighbour.

@@ -166,9 +166,9 @@ impl Leader {
                         return;
                     }
                     let what = format!("{region} {}: {}", candidate.goal, candidate.reason);
-                    let begun = self.start_candidate(state, candidate.clone(), now);
-                    self.checkers.record_action(checker, what, begun);
-                    if begun {
+                    let started = self.start_candidate(state, candidate.clone(), now);
+                    self.checkers.record_action(checker, what, started);
+                    if started {
                         if merge::is_colocating_move(&candidate) {
                             self.ages.record_move(&info);
                         }

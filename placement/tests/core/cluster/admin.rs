@@ -10,8 +10,8 @@ use crate::support::{adds, demotes, removes};
 
 fn member_action(cluster: &mut Cluster, store: u64, action: MemberAction) -> Result<u64, String> {
     let (state, now) = (&cluster.machine.state, cluster.now);
-    let begun = cluster.leader.change_member(state, FIRST, StoreId(store), action, false, now);
-    begun.map_err(|refused| refused.to_string())
+    let started = cluster.leader.change_member(state, FIRST, StoreId(store), action, false, now);
+    started.map_err(|refused| refused.to_string())
 }
 
 #[test]

@@ -19,8 +19,8 @@ fn request_merge(
     source: RegionId,
     into: Option<RegionId>,
 ) -> Result<u64, String> {
-    let begun = cluster.leader.merge(&cluster.machine.state, source, into, cluster.now);
-    begun.map(|(id, _)| id).map_err(|refused| refused.to_string())
+    let started = cluster.leader.merge(&cluster.machine.state, source, into, cluster.now);
+    started.map(|(id, _)| id).map_err(|refused| refused.to_string())
 }
 
 fn ended(cluster: &Cluster, id: u64) -> Option<(Operator, OperatorOutcome)> {

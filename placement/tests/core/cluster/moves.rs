@@ -13,8 +13,8 @@ pub fn move_replica(cluster: &mut Cluster, from: u64, to: u64) -> u64 {
 
 pub fn request(cluster: &mut Cluster, change: MemberChange) -> Result<u64, String> {
     let (state, now) = (&cluster.machine.state, cluster.now);
-    let begun = cluster.leader.change_replica(state, FIRST, change, false, now);
-    begun.map_err(|refused| refused.to_string())
+    let started = cluster.leader.change_replica(state, FIRST, change, false, now);
+    started.map_err(|refused| refused.to_string())
 }
 
 #[test]

@@ -14,7 +14,7 @@ use quorate_wire::route::RouteTag;
 use super::TestMember;
 use crate::support::joining;
 
-/// Returns the key form of a new connection to a cluster without route tags.
+/// Returns the key encoding of a new connection to a cluster without route tags.
 fn fresh() -> KeyEncoding {
     KeyEncoding::Guessed(EncodingHints::default())
 }

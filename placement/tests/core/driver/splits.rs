@@ -20,8 +20,8 @@ fn a_split_in_half_that_the_store_refuses_is_refused_at_once() {
     bench.request(Heartbeat::new(full, 4).unwrap()).unwrap();
 
     let halve = wire::SplitRegionRequest { keys: Vec::new(), region_id: region.id };
-    let began = bench.at.now;
-    let mut call = LeaderCall::new(SplitRegions::from(halve), began);
+    let started_at = bench.at.now;
+    let mut call = LeaderCall::new(SplitRegions::from(halve), started_at);
     let refused = loop {
         match call.step(&mut bench.driver, &bench.state, bench.at) {
             CallStep::Done(result) => break result.unwrap_err(),
@@ -46,5 +46,5 @@ fn a_split_in_half_that_the_store_refuses_is_refused_at_once() {
     };
     assert_eq!(refused.kind, RefusalKind::FailedPrecondition);
     assert!(refused.message.contains("refused: it holds too little"), "{refused}");
-    assert!(bench.at.now.since(began).as_secs() < 2, "before the deadline");
+    assert!(bench.at.now.since(started_at).as_secs() < 2, "before the deadline");
 }

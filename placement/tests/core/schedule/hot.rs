@@ -35,7 +35,7 @@ fn six_hot_leaders_on_one_store_are_shared_by_three() {
     model.run(5, STEP);
     assert_converged(&model);
     model.assert_no_thrash();
-    let moves = model.started.iter().filter(|begun| begun.candidate.by == "hot-region");
+    let moves = model.started.iter().filter(|operator| operator.candidate.by == "hot-region");
     assert_eq!(moves.count(), 4);
 }
 
@@ -77,8 +77,8 @@ fn followers_move_if_no_leader_can() {
     let work = led_work(&model);
     let max = *work.values().max().unwrap();
     assert!(max <= 20_000, "each store leads one: {work:?}");
-    let followers = model.started.iter().filter(|begun| {
-        begun.candidate.by == "hot-region" && begun.candidate.goal.moves_replica().0.is_some()
+    let followers = model.started.iter().filter(|operator| {
+        operator.candidate.by == "hot-region" && operator.candidate.goal.moves_replica().0.is_some()
     });
     assert!(followers.count() >= 3);
     let (replicas, leaders, _) = model.skews();
@@ -128,5 +128,5 @@ fn hot_regions_are_balanced_normally_while_hot_region_is_paused() {
     }
     model.run(1, STEP);
     assert!(model.skews().1 <= 0.01, "{:?}", model.counts());
-    assert!(model.started.iter().all(|begun| begun.candidate.by == "balance-leader"));
+    assert!(model.started.iter().all(|operator| operator.candidate.by == "balance-leader"));
 }

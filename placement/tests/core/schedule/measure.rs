@@ -49,8 +49,8 @@ impl Model {
     /// Returns the operators started in the last `minutes`.
     pub fn recently_started(&self, minutes: u64) -> Vec<&OperatorCandidate> {
         let since = Duration::from_secs(minutes * 60);
-        let recent = self.started.iter().filter(|begun| self.now.since(begun.at) < since);
-        recent.map(|begun| &begun.candidate).collect()
+        let recent = self.started.iter().filter(|operator| self.now.since(operator.at) < since);
+        recent.map(|operator| &operator.candidate).collect()
     }
 
     /// Asserts that no replica or leader returned to a store that it had left.
@@ -74,12 +74,12 @@ impl Model {
     }
 
     pub fn history(&self, region: RegionId) -> String {
-        let mine = self.started.iter().filter(|begun| begun.candidate.region == region);
-        let message = mine.map(|begun| {
-            let seconds = begun.at.since(seconds(0)).as_secs();
+        let mine = self.started.iter().filter(|operator| operator.candidate.region == region);
+        let message = mine.map(|operator| {
+            let seconds = operator.at.since(seconds(0)).as_secs();
             format!(
                 "{seconds} s {}: {} ({})",
-                begun.candidate.by, begun.candidate.goal, begun.candidate.reason
+                operator.candidate.by, operator.candidate.goal, operator.candidate.reason
             )
         });
         message.collect::<Vec<_>>().join("; ")

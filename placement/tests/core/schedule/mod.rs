@@ -46,13 +46,14 @@ fn a_fourth_store_joins_three_with_200_regions() {
     model.run(5, STEP);
     assert_converged(&model);
     model.assert_no_thrash();
-    let moves = model.started.iter().filter(|begun| begun.candidate.by == "balance-region").count();
+    let moves =
+        model.started.iter().filter(|operator| operator.candidate.by == "balance-region").count();
     assert!(moves <= 150, "{moves} moves, where 150 make it perfectly even");
     let moved: BTreeSet<RegionId> = model
         .started
         .iter()
-        .filter(|begun| begun.candidate.goal.moves_replica().0.is_some())
-        .map(|begun| begun.candidate.region)
+        .filter(|operator| operator.candidate.goal.moves_replica().0.is_some())
+        .map(|operator| operator.candidate.region)
         .collect();
     assert_eq!(moved.len(), moves, "each region at most once");
     assert_eq!(model.truth[&SENTINEL].region.epoch.conf_ver, 1);
@@ -68,9 +69,9 @@ fn the_store_limits_hold_at_any_minute() {
     model.limits = StoreLimits::new(rates);
     model.run(8, STEP);
     let mut minutes: BTreeMap<(u64, StoreId, bool), usize> = BTreeMap::new();
-    for begun in &model.started {
-        if let (Some(from), Some(to)) = begun.candidate.goal.moves_replica() {
-            let minute = begun.at.0 / 60_000_000_000;
+    for operator in &model.started {
+        if let (Some(from), Some(to)) = operator.candidate.goal.moves_replica() {
+            let minute = operator.at.0 / 60_000_000_000;
             *minutes.entry((minute, from, false)).or_default() += 1;
             *minutes.entry((minute, to, true)).or_default() += 1;
         }
@@ -110,7 +111,7 @@ fn large_regions_on_one_side_are_moved_for_their_size() {
     let (replicas, leaders, bytes) = model.skews();
     assert!(replicas <= 0.10 && leaders <= 0.10, "{:?}", model.counts());
     assert!(bytes <= 0.15, "bytes: {:?}", model.counts());
-    assert!(model.started.iter().any(|begun| begun.candidate.reason.contains("swapped")));
+    assert!(model.started.iter().any(|operator| operator.candidate.reason.contains("swapped")));
     assert_converged(&model);
     model.assert_no_thrash();
 }
@@ -235,9 +236,9 @@ proptest! {
         });
         model.fill(&any.regions);
         model.run(6, STEP);
-        let begun = model.started.len();
+        let started_count = model.started.len();
         model.run(3, STEP);
-        prop_assert_eq!(model.started.len(), begun, "scheduling has converged");
+        prop_assert_eq!(model.started.len(), started_count, "scheduling has converged");
         if any.zones.iter().all(|zone| *zone == any.zones[0]) {
             let counts = model.counts();
             let replicas: Vec<usize> = counts.values().map(|count| count.0).collect();

@@ -37,9 +37,9 @@ fn a_paused_scheduler_reports_it_and_proposes_nothing() {
     assert!(unknown.to_string().starts_with("there is no scheduler \"balance\"; there are evict-"));
     model.schedulers.set_paused("balance-region", false).unwrap();
     model.run(5, STEP);
-    let begun = model.started.len();
-    assert_eq!(model.schedulers.list()[2].started, begun as u64);
-    assert!(begun > 20 && model.started.iter().all(|b| b.candidate.by == "balance-region"));
+    let started_count = model.started.len();
+    assert_eq!(model.schedulers.list()[2].started, started_count as u64);
+    assert!(started_count > 20 && model.started.iter().all(|b| b.candidate.by == "balance-region"));
     assert_eq!(model.schedulers.list()[2].last, "stores have 30 to 30 replicas, tolerance 1");
 }
 

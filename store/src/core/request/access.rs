@@ -1,4 +1,5 @@
-//! Authorization: the role that a request needs on every key it touches, in the client's key form.
+//! Authorization: the role that a request needs on every key it touches, in the client's key
+//! encoding.
 //!
 //! Resolving other transactions' locks is part of reading, and those transactions may extend beyond
 //! the reader's keys. A reader may therefore check the status of any transaction, in ways that keep

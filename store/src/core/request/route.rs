@@ -1,4 +1,4 @@
-//! Checks that a client routed its request with region boundaries in the right key form, and
+//! Checks that a client routed its request with region boundaries in the right key encoding, and
 //! converts boundaries to that form.
 //!
 //! Transactional and API V2 clients decode boundaries, so they need them *rounded* up to valid

@@ -33,7 +33,7 @@ pub(super) struct TxnClient {
 /// The client-side state of a running transaction.
 pub(super) struct OpenTxn {
     pub(super) name: String,
-    pub(super) began: u64,
+    pub(super) started_at: u64,
     pub(super) start: u64,
     /// The `for_update_ts` of a pessimistic transaction, else 0.
     pub(super) for_update: u64,
@@ -49,7 +49,7 @@ impl TxnClient {
 
     /// Returns the lock TTL in milliseconds, counted from the transaction's start.
     pub(super) fn lock_ttl(&self, txn: &OpenTxn) -> u64 {
-        (self.sim.now() - txn.began) / MS + TTL_MS
+        (self.sim.now() - txn.started_at) / MS + TTL_MS
     }
 
     fn key(&self, account: u64) -> Bytes {
@@ -90,11 +90,11 @@ impl TxnClient {
     }
 
     pub(super) async fn begin(&self, name: String) -> OpenTxn {
-        let began = self.sim.now();
+        let started_at = self.sim.now();
         let start = self.sim.timestamps(1 + RESERVED_TIMESTAMPS).await;
         OpenTxn {
             name,
-            began,
+            started_at,
             start,
             for_update: 0,
             steps: Vec::new(),
@@ -107,17 +107,17 @@ impl TxnClient {
             Outcome::Committed(_) | Outcome::Aborted => Some(self.sim.now()),
             Outcome::Unknown => None,
         };
-        let OpenTxn { name, began, start: start_ts, steps, .. } = txn;
+        let OpenTxn { name, started_at, start: start_ts, steps, .. } = txn;
         let mut shared = self.sim.0.borrow_mut();
         shared.committed += u64::from(matches!(outcome, Outcome::Committed(_)));
-        shared.history.push(Transaction { name, began, ended, start_ts, steps, outcome });
+        shared.history.push(Transaction { name, started_at, ended, start_ts, steps, outcome });
     }
 
     /// Reads one account at the maximum timestamp.
     async fn read_latest(&self, name: String) {
-        let (began, steps) = (self.sim.now(), Vec::new());
+        let (started_at, steps) = (self.sim.now(), Vec::new());
         let mut txn =
-            OpenTxn { name, began, start: u64::MAX, for_update: 0, steps, sets_bounds: false };
+            OpenTxn { name, started_at, start: u64::MAX, for_update: 0, steps, sets_bounds: false };
         let key = self.key(self.sim.below(self.accounts));
         let outcome = match self.read(&mut txn, &key).await {
             Ok(_) => Outcome::Committed(0),

@@ -97,17 +97,17 @@ impl CandidateSearch {
     fn search<'a>(
         &mut self,
         round: &RoundState<'a>,
-        what: (StoreId, StoreId, SearchKind),
+        search_key: (StoreId, StoreId, SearchKind),
         wanted: u64,
         sizes: RangeInclusive<u64>,
     ) -> Result<&'a RegionStatus, Blocker> {
-        if let Some((_, obstacle)) = self.failed.get(&what) {
+        if let Some((_, obstacle)) = self.failed.get(&search_key) {
             return Err(obstacle.clone());
         }
         if self.is_budget_exhausted() {
             return Err(None);
         }
-        let (from, to, _) = what;
+        let (from, to, _) = search_key;
         let view = round.view;
         if let Some(why) = filter_source(view, &view.stores[&from], &round.expected_counts.of(from))
         {
@@ -120,7 +120,7 @@ impl CandidateSearch {
         let found = scan(round, from, to, wanted, &sizes);
         if let Err(obstacle) = &found {
             self.scanned += view.tree().store(from).map_or(0, |source| source.replicas.len());
-            self.failed.insert(what, (self.now, obstacle.clone()));
+            self.failed.insert(search_key, (self.now, obstacle.clone()));
         }
         found
     }

@@ -1,4 +1,4 @@
-//! Clients of every key form on regions with arbitrary boundaries, and TiKV's `SplitRegion`.
+//! Clients of every key encoding on regions with arbitrary boundaries, and TiKV's `SplitRegion`.
 
 use bytes::Bytes;
 use quorate_proto::memcomparable::encode;

@@ -157,8 +157,8 @@ async fn long_lived_clients_survive_cluster_changes() {
     for node in &mut cluster.placements {
         node.kill();
     }
-    let begun = std::time::Instant::now();
-    while begun.elapsed() < absence {
+    let started_at = std::time::Instant::now();
+    while started_at.elapsed() < absence {
         clients.work("placement is gone").await;
     }
     cluster.stores[1].kill();

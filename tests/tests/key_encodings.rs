@@ -5,9 +5,9 @@
 //! guesses. On a connection of its own, it never fails. A failure prints its seed.
 #![allow(clippy::unwrap_used)]
 
-#[path = "key_forms/client.rs"]
+#[path = "key_encodings/client.rs"]
 mod client;
-#[path = "key_forms/cluster.rs"]
+#[path = "key_encodings/cluster.rs"]
 mod cluster;
 
 use std::collections::BTreeSet;

@@ -88,7 +88,12 @@ async fn locks_of_crashed_clients_are_resolved() {
     let placement = &cluster.placement_addresses()[0];
     for crash_point in CRASH_POINTS {
         let died = Command::new(std::env::current_exe().unwrap())
-            .args(["transactions::dead::crashing_client", "--exact", "--ignored", "--nocapture"])
+            .args([
+                "transactions::crashed_clients::crashing_client",
+                "--exact",
+                "--ignored",
+                "--nocapture",
+            ])
             .env(CRASH_VARIABLE, format!("{crash_point}@{placement}"))
             .output()
             .unwrap();

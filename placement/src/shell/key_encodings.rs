@@ -32,8 +32,8 @@ pub(super) fn is_sdk<R>(request: &Request<R>) -> bool {
     agent.is_some_and(|agent| quorate_proto::is_sdk_user_agent(agent.as_bytes()))
 }
 
-/// Returns the key form for the response to a lookup of `keys`, and records what they reveal about
-/// the connection. Every call that returns regions to a client gets its form here.
+/// Returns the key encoding for the response to a lookup of `keys`, and records what they reveal
+/// about the connection. Every call that returns regions to a client gets its form here.
 pub(super) fn key_encoding<'k, R>(
     cluster: &ServiceContext,
     request: &Request<R>,
