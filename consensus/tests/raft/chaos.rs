@@ -214,6 +214,13 @@ impl Chaos {
                 self.replacements.insert(applied.conf_ver);
             }
         }
+        let newest = self.cluster.leaders.iter().map(|(term, _)| *term).max().unwrap_or(0);
+        for host in self.cluster.hosts.values().filter(|host| host.runs) {
+            let Some(hosted) = host.groups.get(&GROUP) else { continue };
+            let is_stale =
+                hosted.view.holds_lease(self.cluster.now) && hosted.view.term().0 < newest;
+            assert!(!is_stale, "n{} has a lease although t{newest} has a leader", host.node);
+        }
         let mut leaders = BTreeMap::new();
         for (term, leader) in &self.cluster.leaders {
             let known = leaders.entry(*term).or_insert(*leader);
