@@ -24,14 +24,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_proto::wire::peer::Envelope;
-use quorate_proto::{NodeId, PeerId, Role};
+use quorate_proto::{PeerId, Role};
 use raft::{Progress, StateRole};
 
 use super::members::MAX_BEHIND;
 use super::message::{self, HIBERNATE_ACK, WAKE};
 use super::quiescence::Quiescence;
 use super::{GroupContext, RaftGroup};
-use crate::multi_raft::{Effects, OutgoingMessage, Plane, is_joint};
+use crate::multi_raft::{Effects, GroupMember, OutgoingMessage, Plane, is_joint};
 use crate::support::{GivenSupport, ReceivedSupport, SupportQuorum};
 use crate::time::Instant;
 
@@ -194,9 +194,9 @@ impl<T> RaftGroup<T> {
         }));
     }
 
-    /// Returns true if this is a leader whose heartbeat would tell its members nothing: all those
-    /// on live nodes are pledged, have responded recently, and know that the log is committed.
-    /// With `defer_commit` they only need to have the log.
+    /// Returns true if this is a leader whose heartbeat would tell its members nothing: all are
+    /// pledged, have responded recently, and know that the log is committed. With `defer_commit`
+    /// they only need to have the log. Voters on nodes that are down do not count.
     pub(super) fn can_skip_heartbeat(
         &self,
         defer_commit: bool,
@@ -225,8 +225,10 @@ impl<T> RaftGroup<T> {
             }) && raft.prs().get(peer.0).is_some_and(is_caught_up)
                 && self.unapplied(peer) <= MAX_BEHIND
         };
-        let is_down = |node: NodeId| context.nodes.is_down(node);
-        self.others().all(|member| is_down(member.node) || is_covered(member.peer))
+        // A new learner's node sends no liveness heartbeats until a message of the group reaches it.
+        let is_down =
+            |member: &GroupMember| member.role == Role::Voter && context.nodes.is_down(member.node);
+        self.others().all(|member| is_down(member) || is_covered(member.peer))
             && context.now < self.view.supported_until()
     }
 
