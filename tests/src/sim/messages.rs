@@ -76,7 +76,7 @@ impl SimEvent {
             SimEvent::Packet(packet) => packet.stream_id(),
             SimEvent::Client { client, .. } => StreamId::Client(*client),
             SimEvent::TimestampClient { client, .. } => StreamId::Stamper(*client),
-            SimEvent::TxnClient { client, .. } => StreamId::TxnClient(*client),
+            SimEvent::TxnClient { client, .. } => StreamId::Transactor(*client),
             SimEvent::Nemesis | SimEvent::Fault(_) => StreamId::Nemesis,
             SimEvent::Move => StreamId::Mover,
             SimEvent::Merge => StreamId::Merger,
