@@ -15,7 +15,7 @@ use rocksdb::LiveFile;
 use super::deletions::{Deletions, FamilyDeletions, SampledKey};
 use super::reclaim::STEP_BYTES;
 use super::suspects::named_file;
-use super::{blob, blob_gc, manifest, size};
+use super::{blob, blob_gc, ffi, manifest, size};
 use crate::{Cf, EngineError, Op, Reader, RocksEngine};
 
 /// A call of [`maintain`] is *quiet* if fewer bytes than this were written since the previous one.
@@ -191,12 +191,7 @@ fn estimate(
     while let Some((start, key)) = keys.next() {
         // The span ends at the next live key or the next sample, whichever comes first.
         let limit = keys.peek().map_or(&past_last, |(next, _)| next);
-        let mut live = None;
-        engine.sweep(cf, &start, limit, &mut |key, _| {
-            live = Some(key.to_vec());
-            ControlFlow::Break(())
-        })?;
-        let end = live.unwrap_or_else(|| limit.clone());
+        let end = first_key(engine, cf, &start, limit)?.unwrap_or_else(|| limit.clone());
         if end == start {
             continue;
         }
@@ -214,6 +209,26 @@ fn estimate(
     spans.retain(|span| span.gain > 0);
     spans.sort_by(|left, right| left.start.cmp(&right.start));
     Ok(spans)
+}
+
+/// Returns the first key of `[start, end)`. Reads no blob, which could be large or damaged.
+fn first_key(
+    engine: &RocksEngine,
+    cf: Cf,
+    start: &[u8],
+    end: &[u8],
+) -> Result<Option<Vec<u8>>, EngineError> {
+    let (shared, mut first) = (&*engine.shared, None);
+    let mut visit = |key: &[u8]| {
+        first = Some(key.to_vec());
+        ControlFlow::Break(())
+    };
+    if blob::FAMILIES.contains(&cf) {
+        ffi::scan_keys(shared.database(), shared.family(cf), start, end, &mut |key, _| visit(key));
+    } else {
+        engine.sweep(cf, start, end, &mut |key, _| visit(key))?;
+    }
+    Ok(first)
 }
 
 /// Returns the greatest average size of an entry among the files that may hold `key`.
