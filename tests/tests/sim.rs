@@ -83,11 +83,16 @@ const REPLAY: &str =
 /// Runs the first 30 seeds for which `case` returns a case, and asserts that all pass. With
 /// `QUORATE_SEED`, runs only that seed and prints its events.
 fn sweep(case: impl Fn(u64) -> Option<Case>) -> Vec<SeedOutcome> {
+    sweep_seeds(30, case)
+}
+
+/// Like [`sweep`], with `count` seeds unless `QUORATE_SEEDS` is set.
+fn sweep_seeds(count: u64, case: impl Fn(u64) -> Option<Case>) -> Vec<SeedOutcome> {
     if let Some(seed) = from_environment("QUORATE_SEED") {
         return vec![run_case(case(seed).unwrap().printed()).unwrap()];
     }
     let first = from_environment("QUORATE_FIRST").unwrap_or(0);
-    let count = from_environment("QUORATE_SEEDS").unwrap_or(30) as usize;
+    let count = from_environment("QUORATE_SEEDS").unwrap_or(count) as usize;
     let cases: Vec<Case> = (first..).filter_map(case).take(count).collect();
     let results = for_all(&cases, |case| {
         run_case(case.clone()).map_err(|message| format!("QUORATE_SEED={}: {message}", case.seed))
@@ -156,7 +161,8 @@ fn regions_are_split_by_load_under_faults() {
 
 #[test]
 fn leaders_leave_a_slow_store() {
-    sweep(|seed| Case::from_seed(seed).with_slow_disks());
+    // Every seed runs the whole scenario, which takes a minute of virtual time.
+    sweep_seeds(4, |seed| Case::from_seed(seed).with_slow_disks());
 }
 
 #[test]
