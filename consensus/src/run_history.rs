@@ -19,8 +19,9 @@ use crate::time::Instant;
 /// Maximum number of runs in a directory's history.
 const MAX_RUNS: usize = 64;
 const POINT_BYTES: usize = 24;
-/// A run that reported this recently may still be alive. A second process with its id is rejected,
-/// but not as stale: if a copy is started by mistake, the original must not be stopped.
+/// How long after its last report a run may still be alive. During that time, a second process with
+/// the same node id is rejected, but its directory is not marked as stale: if a copy is started by
+/// mistake, the original must not be stopped.
 pub const ALIVE_WINDOW: Duration = Duration::from_secs(2);
 
 /// A position in a data directory's history: a run, and a sync number within it.
@@ -28,7 +29,8 @@ pub const ALIVE_WINDOW: Duration = Duration::from_secs(2);
 pub(crate) struct RunPoint {
     /// The run's sequence number in this directory.
     pub(crate) generation: u64,
-    /// Random. Distinguishes two runs of one generation, of which one began on a copy.
+    /// A random id. Distinguishes two runs with the same `generation`, one of which began on a
+    /// copy.
     pub(crate) incarnation: u64,
     /// The engine's sync number.
     pub(crate) synced: u64,
@@ -71,7 +73,8 @@ impl RunHistory {
         self.0.drain(..self.0.len().saturating_sub(MAX_RUNS));
     }
 
-    /// Drops all runs, so that no point of a generation below `generation` counts as missing.
+    /// Clears the history and renumbers from `generation` on, so that earlier runs that a witness
+    /// has seen no longer make the directory look stale.
     pub(crate) fn forget_before(&mut self, generation: u64) {
         let generation = generation.max(self.next_generation());
         self.0 = vec![RunPoint { generation, incarnation: 0, synced: 0 }];

@@ -232,7 +232,7 @@ async fn data_is_marked_stale_without_a_leader(
     cluster.placements[others[0]].start();
     browser.until("!$('#notice').innerText && !$('.old')").await;
     go_to(browser, "heat").await;
-    // The load ended under the former leader.
+    // The heat map still shows the client load, which stopped before the leader changed.
     browser.shows("figcaption", "keys/s").await;
 
     cluster.placements[own].kill();

@@ -57,8 +57,8 @@ async fn read(client: &Client, written: &Written, bound: Duration) -> Result<u64
 
 /// Reads often enough to reach every replica, and returns the lowest number read.
 ///
-/// The SDK prefers the fastest replica, which may be the leader. Only one read in 16 goes to the
-/// three replicas in round-robin order.
+/// The SDK prefers the fastest replica, which may be the leader. Only every 16th read picks its
+/// replica round-robin, so reaching all three takes 48 reads.
 async fn read_from_all(client: &Client, written: &Written, bound: Duration) -> Result<u64, String> {
     let mut lowest = u64::MAX;
     for _ in 0..16 * 3 {

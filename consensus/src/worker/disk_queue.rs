@@ -10,7 +10,7 @@ use super::disk_job::{DiskJob, Lane};
 use crate::multi_raft::{ApplyTask, PersistTask};
 use crate::time::Instant;
 
-/// A queued job of the state machine's lane.
+/// A queued job of the state machine. These run one at a time, concurrently with log writes.
 struct MachineJob<T> {
     job: DiskJob<T>,
     /// The log write that must be durable before the job starts.
@@ -62,8 +62,9 @@ impl<T> DiskQueue<T> {
         }
     }
 
-    /// Queues entries to apply. They join a queued batch if that lets them overtake only other
-    /// entries, which belong to other groups.
+    /// Queues entries to apply. They are added to a queued apply batch with the same
+    /// `has_waiting_clients`, unless another kind of job is queued after it. They may thus overtake
+    /// other apply batches, which is safe because those belong to other groups.
     pub(super) fn push_apply(&mut self, tasks: Vec<ApplyTask<T>>, has_waiting_clients: bool) {
         if tasks.is_empty() {
             return;

@@ -137,8 +137,8 @@ fn lost_synced_entries_are_detected() {
     }
 }
 
-/// RocksDB's sequence numbers would not reveal this loss, because the flush and the ingest record
-/// higher ones.
+/// RocksDB's sequence numbers would not reveal the loss of a synced WAL record here, because the
+/// flush and the ingest record higher ones.
 #[test]
 fn a_flush_and_an_ingest_do_not_hide_the_loss() {
     let dir = tempfile::tempdir().unwrap();

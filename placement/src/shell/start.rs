@@ -1,9 +1,9 @@
 //! Determines this member's identity at startup: from the configuration for an initial member, by
 //! joining a running group, or from the data directory.
 //!
-//! A joining member first generates and persists a data id, which makes its join request
-//! idempotent. It then requests a member id and persists that. It has no replicated state until the
-//! leader sends it a snapshot.
+//! A joining member first generates and persists a random data directory id, which makes its join
+//! request idempotent. It then requests a member id and persists that. It has no replicated state
+//! until the leader sends it a snapshot.
 //!
 //! On a restart, a joined member contacts the group before it takes part in Raft. It checks that it
 //! is still a member and registers its current address, so that Raft messages reach it.

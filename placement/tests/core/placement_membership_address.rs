@@ -1,5 +1,5 @@
-//! Tests of changing a joined member's address. The member requests it with its data id, and may do
-//! so only once it has stopped responding at the old address.
+//! Tests of changing a joined member's address. The member requests it with its data directory id,
+//! and may do so only once it has stopped responding at the old address.
 
 use std::time::Duration;
 
@@ -30,7 +30,7 @@ fn moved(id: NodeId) -> MemberJoinRequest {
     MemberJoinRequest { id: Some(id), address: ELSEWHERE.to_owned(), ..joining(2) }
 }
 
-/// Returns that request as it is replicated. The data id alone identifies the member.
+/// Returns that request as it is replicated. The data directory id alone identifies the member.
 fn command(id: NodeId) -> Command {
     Command::JoinMember(MemberJoinRequest { id: None, ..moved(id) })
 }
@@ -94,7 +94,7 @@ fn only_the_member_itself_can_change_its_address() {
     let to = MemberJoinRequest { address: "10.0.1.1:2379".to_owned(), ..moved(second) };
     let refused = decide(&group, &to);
     assert!(matches!(refused, Err(MemberRefusal::AddressInUse { .. })), "{refused:?}");
-    // The group has no data id for an initial member.
+    // The group has no data directory id for an initial member.
     let first = MemberJoinRequest {
         id: Some(NodeId(1)),
         address: ELSEWHERE.to_owned(),

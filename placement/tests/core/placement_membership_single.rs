@@ -50,7 +50,7 @@ fn the_lone_member_is_replaced_despite_a_crash_at_any_tick() {
     for crash_at in 0..40 {
         let (mut group, new) = group();
         group.replace(FIRST, new.0).unwrap();
-        // Replicate the plan first, or the crash would lose it.
+        // Replicate the requested change first, or the crash would lose it.
         group.tick();
         for crash_tick in 0..40 {
             if crash_tick == crash_at {

@@ -40,8 +40,9 @@ impl StoreConfig {
         let memtables = (memory / 10).min((memory / 64).clamp(128, 1_024));
         config.engine.memtable_mib = memtables;
         config.engine.wal_mib = memtables * 4 / 3;
-        // Entries that are truncated before a flush never reach an SST file. At this size, the logs
-        // of a hundred busy regions are a tenth of a flush.
+        // Raft log entries that are truncated before a flush never reach an SST file. Truncating at
+        // a thousandth of the memtable size keeps the logs of a hundred busy regions to a tenth of
+        // the flushed data.
         config.raft.truncate_bytes = (memtables << 10).max(64 << 10);
 
         // With three jobs, level 0 need not wait for a long compaction of another level.
@@ -54,8 +55,9 @@ impl StoreConfig {
         config.limits.answer_bytes = (writes << 20).max(MIN_RESPONSE_BYTES);
         config.raft_mailbox_mib = mailbox;
 
-        // Memtables that wait for a flush add up to 1.5 times the setting. A write is held as a
-        // request, as a log entry and in a batch. Each worker has two queues.
+        // Memtables that wait for a flush take up to 1.5 times `memtable_mib` on top of the active
+        // ones. A write is in memory three times: as a request, as a log entry and in a write
+        // batch. Each worker has two queues.
         let workers = (machine.cores / 4).max(1);
         let reserved = BASE_MIB
             + memtables * 5 / 2

@@ -50,7 +50,8 @@ pub(crate) async fn check_directory(
     let mut addresses = BTreeSet::from_iter(joiner.addresses.cluster.placement());
     addresses.extend(placement.configured_members.iter().map(|it| without_scheme(it).to_owned()));
     let mut members: Vec<_> = addresses.into_iter().map(Member::new).collect();
-    // A previous process with this store id that has stopped is considered dead by this deadline.
+    // Retry until this deadline, because the members consider this store's previous process alive
+    // for `ALIVE_WINDOW` after its last report.
     let deadline = Instant::now() + ALIVE_WINDOW + INTERVAL;
     loop {
         let is_last_attempt = Instant::now() >= deadline;

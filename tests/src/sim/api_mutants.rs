@@ -162,7 +162,8 @@ fn change(command: &mut Command, cx: &SimContext) {
         }
     }
     if cx.has_mutant(Mutant::GcResurrectsDeletedValue) {
-        // Among a key's records, only a delete marker is collected after older versions.
+        // Keep the version that GC removes just before a delete marker. The marker is recognized by
+        // its position: it is the only record of a key that is removed after older versions.
         let all = std::mem::take(&mut command.writes);
         let is_collected = |write: &Write| is_in(write, Cf::Write) && write.delete;
         let stays = |at: usize| {

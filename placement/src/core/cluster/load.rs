@@ -132,7 +132,7 @@ impl RegionLoads {
 /// Returns a sort key for `work` measured at `at`. It is the logarithm of the work, projected back
 /// to a fixed time; all rates decay alike, so their order by this key never changes.
 fn rank(work: f64, at: Instant) -> i64 {
-    /// Keys per factor of e.
+    /// The sort key grows by this much when the work grows by a factor of e.
     const RESOLUTION: f64 = 64.0;
     let age = at.since(Instant::default()).as_secs_f64() / TIME_CONSTANT.as_secs_f64();
     ((work.ln() + age) * RESOLUTION).floor() as i64

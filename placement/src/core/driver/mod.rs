@@ -8,9 +8,10 @@
 //!
 //! A **session** is one term of this member's leadership: the leader state, the timestamp oracle,
 //! the reserved ids and the stores' streams. It starts when the member has raised the timestamp
-//! ceiling in its own term, and ends when it steps down. A leader whose log is stalled (its fsync
-//! hangs, or it has no quorum) behaves like a deposed one: it refuses requests, names no leader and
-//! closes its streams, so that clients and stores look for the leader that the others elect.
+//! ceiling (the replicated upper bound of all issued timestamps) in its own term, and ends when it
+//! steps down. A leader whose log is stalled (its fsync hangs, or it has no quorum) behaves like a
+//! deposed one: it refuses requests, names no leader and closes its streams, so that clients and
+//! stores look for the leader that the others elect.
 
 mod addresses;
 pub mod applied;

@@ -37,7 +37,7 @@ pub enum DataDirState {
 pub enum StartPath {
     /// Bootstrap a new group with the other initial members.
     Bootstrap,
-    /// Request an id from an existing group. A retry uses the same data id.
+    /// Request an id from an existing group. A retry uses the same data directory id.
     Join,
     /// Resume as an initial member.
     Resume,

@@ -9,7 +9,8 @@ use crate::core::cluster::events::Severity;
 use crate::core::scheduling::schedulers::load_split::{self, LoadSplitOutcome};
 
 impl Leader {
-    /// Follows the running split by load. Its outcome becomes an event and a decision.
+    /// Checks whether the running split by load has ended, and records its outcome in the event log
+    /// and in the history of scheduling decisions.
     pub(super) fn observe_load_split(&mut self, now: Instant) {
         let now_ms = self.time_ms(now);
         let scheduler = &mut self.schedulers.load_split;

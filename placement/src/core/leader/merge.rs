@@ -278,7 +278,8 @@ impl Leader {
         }
     }
 
-    /// Returns whether one of the region's replicas is joining, leaving or waiting for a partner.
+    /// Returns whether one of the region's replicas is joining, leaving or waiting to be promoted
+    /// together with a second learner.
     pub(super) fn has_pending_change(&self, region: RegionId) -> bool {
         self.members.of(region).iter().any(|record| record.has_pending_change())
     }

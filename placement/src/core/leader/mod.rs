@@ -351,8 +351,9 @@ impl Leader {
         self.operators.send(store, &self.tree, limit, now_ms)
     }
 
-    /// Returns the commands to propose now: plans and completed store removals. Call it regularly;
-    /// a command that was lost is returned again.
+    /// Returns the commands to propose now: changes to operators, lifecycles and events (a
+    /// [`Plan`]), and completed store removals. Call it regularly; a command that was lost is
+    /// returned again.
     pub fn to_propose(&mut self, state: &ClusterState, now: Instant) -> Vec<Command> {
         if !Self::supports_plans(state) {
             return Vec::new();
@@ -369,7 +370,7 @@ impl Leader {
         commands
     }
 
-    /// Returns the `SaveRegions` commands that must precede a plan in the log, for two reasons.
+    /// Returns the `SaveRegions` commands that must precede a [`Plan`] in the log, for two reasons.
     ///
     /// A replica's lifecycle record is dropped once its region lists the replica, so a new leader
     /// with the plan but an older route would not know of the replica at all. And a merged region

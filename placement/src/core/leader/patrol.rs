@@ -120,7 +120,8 @@ impl Leader {
             if busy && !self.may_preempt(&info, &lost) {
                 continue;
             }
-            // Plan a preempting repair with the records as they would be after the preemption.
+            // If the repair would preempt an operator, plan it with the member lifecycle records as
+            // they would be after that operator is aborted.
             let preempted = self.operators.of(region);
             let records = preempted.map(|it| {
                 self.records_after_abort(&info, it, &OperatorOutcome::Superseded, now_ms)

@@ -303,7 +303,8 @@ impl Leader {
         Ok(lifecycle::partners(&seen, records, change, force, &limits, now_ms)?)
     }
 
-    /// Cancels a member's pending change, including that of its partners.
+    /// Cancels a member's pending change, including that of its partners (the members that change
+    /// together with it to keep the number of voters odd).
     fn cancel_placement_change(
         &mut self,
         group: &Group,

@@ -32,7 +32,7 @@ pub struct ReportEffects {
     pub routes: bool,
     /// Number of regions that were rejected as stale.
     pub stale: usize,
-    /// Whether the store must now be activated through the log.
+    /// Whether the store is still joining, so that the caller must propose `ActivateStore`.
     pub activate: bool,
 }
 

@@ -120,7 +120,8 @@ fn failover_does_not_restart_the_promotion_window() {
     world.rates.remove(&4);
     world.seconds(6);
     assert_eq!(world.state(4), MemberState::Ready { ready_ms });
-    // A long lapse does restart the promotion window.
+    // Lagging for longer than the stall timeout does reset `ready_ms`, the start of the promotion
+    // window.
     world.writes = 5_000;
     world.rates.insert(4, 4_000);
     world.seconds(world.limits.stall_ms / 1_000 + 5);

@@ -122,7 +122,8 @@ fn hot_regions_are_balanced_normally_while_hot_region_is_paused() {
     model.run(4, STEP);
     assert_eq!(model.started.len(), 0);
     model.schedulers.set_paused("balance-leader", false).unwrap();
-    // Remove the load: the model's potential would count these regions as hot and not decrease.
+    // Remove the load. The model's convergence check (`potential.rs`) would count these regions as
+    // hot, and fail the moves for not reducing the imbalance.
     for truth in model.truth.values_mut() {
         truth.reads = 0;
     }

@@ -201,7 +201,7 @@ impl KeyCheck<'_> {
         if let Some(lock) = held {
             let is_own = lock.start_ts == request.start_ts && lock.is_pessimistic();
             assert!(is_own, "a prewrite replaces no lock but its own pessimistic one");
-            // Heartbeats and readers may have raised the lock's values.
+            // Heartbeats and readers may have raised the lock's TTL and `min_commit_ts`.
             planned.ttl_ms = planned.ttl_ms.max(lock.ttl_ms);
             planned.for_update_ts = planned.for_update_ts.max(lock.for_update_ts);
             planned.min_commit_ts = planned.min_commit_ts.max(lock.min_commit_ts);

@@ -22,7 +22,7 @@ use crate::core::keys::corrupt;
 pub const MAX_LOCK_TTL_MS: u64 = 400 * 86_400_000;
 
 /// Maximum length in bytes of a value inlined in lock and write records. It is four times TiKV's,
-/// because a second lookup costs a read more than copying that much.
+/// because copying that many bytes is cheaper than a second lookup in the value column family.
 pub const SHORT_VALUE_BYTES: usize = 1_024;
 
 /// The mutation that a lock stands for.

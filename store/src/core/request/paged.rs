@@ -39,8 +39,8 @@ pub enum Measurement {
     Size(ResponseSize),
     /// The read has failed; this is its response.
     Failed(RequestResult),
-    /// A key is expiring: propose this command first, as for
-    /// [`ReadStep::Tick`](super::ReadStep::Tick).
+    /// A key's TTL has passed, but not yet by the time in the region's log. Propose this command to
+    /// advance that time, as for [`ReadStep::Tick`](super::ReadStep::Tick).
     Tick(RegionId, Bytes),
 }
 

@@ -313,8 +313,8 @@ impl StoreRole {
     fn on_orders(&mut self, mut orders: StoreOrders, host: &mut Host<'_>) -> AgentEvent {
         crate::sim::api_mutants::orders(&mut orders, host.cx);
         if !host.cx.settings.schedulers_run {
-            // Placement runs an old cluster version only to disable scheduling. Stores use the
-            // newest.
+            // If the simulation gives placement an old cluster version, it does so only to disable
+            // scheduling. Stores still use the newest version.
             orders.cluster_version = Some(KNOWN_VERSION);
         }
         let answers_report = orders.sequence > 0;

@@ -170,7 +170,8 @@ impl StoreRole {
         }
     }
 
-    /// Admits a request to its first wait. Returns false after rejecting it for a stalled disk.
+    /// Returns true if a request may start to wait. If the disk is stalled, fails the request and
+    /// returns false.
     fn may_wait(&self, caller: SimCaller, region: RegionId, host: &mut Host<'_>) -> bool {
         let Err(failure) = request::check_not_stalled(region, host.monitor.is_stalled()) else {
             return true;

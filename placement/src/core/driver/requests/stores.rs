@@ -72,8 +72,8 @@ impl LeaderRequest for StoreJoinRequest {
     }
 }
 
-/// One report on a store's heartbeat stream. A stream starts with a full report and ends with the
-/// leader's session. A store has one stream at a time; a newer one replaces the older.
+/// One report on a store's heartbeat stream. A stream starts with a full report and ends when the
+/// leader steps down. A store has one stream at a time; a newer one replaces the older.
 #[derive(Debug)]
 pub struct Heartbeat {
     cluster_id: u64,

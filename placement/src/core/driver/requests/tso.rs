@@ -10,7 +10,8 @@ use crate::core::driver::{
 };
 use crate::core::leader::oracle::{GrantedTimestamp, TimestampError};
 
-/// How long a request for timestamps waits for the ceiling to be raised.
+/// How long a request for timestamps waits for the timestamp ceiling (the replicated upper bound of
+/// all issued timestamps) to be raised.
 const CEILING_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A batch of timestamp requests, each given as a count. They are served in order.

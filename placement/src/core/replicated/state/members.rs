@@ -3,7 +3,7 @@
 //! The Raft configuration and this list change in the same log entry. A member id comes from the
 //! common id allocator, skips the ids assigned by hand to the initial members, and is never reused:
 //! a removed member is kept as a candidate marked `left`. A member that joined may change its
-//! address by joining again with the data id of its directory.
+//! address by joining again with the id of its data directory.
 
 use std::collections::BTreeMap;
 
@@ -88,8 +88,8 @@ impl ClusterState {
         }
     }
 
-    /// Returns the member whose address this request would change: it has the same data id, and is
-    /// known at another address.
+    /// Returns the member whose address this request would change: it has the same data directory
+    /// id, and is known at another address.
     pub fn readdressed_member(&self, joining: &MemberJoinRequest) -> Option<&PlacementMember> {
         let is_same_process =
             |known: &&MemberCandidate| known.data_id == joining.data_id && !known.left;

@@ -11,8 +11,8 @@
 //!   the difference to the least loaded store. Otherwise it is left to [`hot_region`].
 //!
 //! The store chooses the keys from a sample of the requests, and declines if no split divides the
-//! load. One split runs at a time. After each, its key range is paused, twice as long as after the
-//! previous one, so that a hot spot that keeps moving leaves few regions behind.
+//! load. One split runs at a time. After each, its key range is not split again for a while. This
+//! pause doubles with every split, so that a hot spot that keeps moving leaves few regions behind.
 //!
 //! The state is local to the placement leader. If that changes after a split, [`hot_region`]
 //! spreads the parts instead.
@@ -39,8 +39,8 @@ use crate::core::cluster::tree::{RegionStatus, RegionTree};
 pub const NAME: &str = "load-split";
 /// A store is overloaded at this multiple of the mean load per store.
 pub const OVERLOAD: f64 = 1.25;
-/// Neighbours are not merged while their combined load is at least the minimum load of a split
-/// divided by this. No split plans smaller parts, so any two of them have twice that load.
+/// Adjacent regions are merged only if their combined load is below `split_load / MERGE_DIVISOR`.
+/// Each part of a split is planned to have at least that load, so a merge does not undo the split.
 pub const MERGE_DIVISOR: f64 = 4.0;
 /// Maximum number of parts of one split.
 const MAX_PARTS: f64 = 8.0;
@@ -92,7 +92,7 @@ struct Attempt {
     region: Region,
     store: StoreId,
     load: RegionLoad,
-    /// The work of each store without this region.
+    /// The load of each store without this region, as [`RegionLoad::work`].
     others: BTreeMap<StoreId, f64>,
     reason: String,
     phase: Phase,
@@ -123,7 +123,7 @@ struct Pause {
     protects: bool,
 }
 
-/// The work of the stores that may lead, in one of the two windows.
+/// The mean and lowest load ([`RegionLoad::work`]) of the stores that may lead, in one window.
 struct WorkStats {
     mean: f64,
     least: f64,
