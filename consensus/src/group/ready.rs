@@ -19,8 +19,8 @@ pub(crate) const RENEW_DIVISOR: u32 = 2;
 const COMMIT_STEP: u64 = 16;
 
 impl<T> RaftGroup<T> {
-    /// Collects the group's effects. `batch` becomes the worker's write number `write`. Returns
-    /// true if it must be synced.
+    /// Collects the group's effects. Log writes are added to `batch`, which the worker writes under
+    /// the sequence number `write`. Returns true if the batch must be fsynced.
     pub(crate) fn collect(
         &mut self,
         write: u64,
@@ -278,7 +278,8 @@ impl<T> RaftGroup<T> {
         if (envelope.kind == message::WAKE || message::is_vote_request(envelope.kind))
             && !self.is_leader()
         {
-            // These release pledges, and a step-down may not have been published yet.
+            // These messages free followers from their pledge not to vote (see `support.rs`), so
+            // revoke the lease first: readers may not have seen this peer's step-down yet.
             self.view.revoke();
         }
         let plane = message::kind_of(envelope.kind).map_or(Plane::Control, message::plane_of);
@@ -287,14 +288,16 @@ impl<T> RaftGroup<T> {
         }
     }
 
-    /// Returns true if this peer meets all conditions for a lease, apart from a quorum's promise.
+    /// Returns true if this peer meets the local conditions for a lease. It does not check that a
+    /// quorum has promised not to vote for another leader.
     pub(super) fn may_hold_lease(&self) -> bool {
         // An entry of an earlier term may demote this leader, so all of them must be applied.
         let leads = self.is_leader() && self.node.raft.apply_to_current_term();
         leads && self.is_voter() && self.lease.is_usable(self.node.store().applied_index())
     }
 
-    /// Returns true if this peer holds a lease at `now`, its own or one by store support.
+    /// Returns true if this peer holds a lease at `now`, from the group's own messages or from the
+    /// liveness heartbeats between nodes (store support).
     pub(super) fn holds_lease(&self, now: Instant) -> bool {
         self.may_hold_lease() && (now < self.lease.until() || now < self.view.supported_until())
     }
@@ -327,8 +330,9 @@ impl<T> RaftGroup<T> {
     }
 }
 
-/// Returns false for the messages of a follower that promise nothing about its disk. raft-rs would
-/// hold them too, which makes leases and reads depend on the follower's fsyncs.
+/// Returns whether a follower's message must wait for its log to be fsynced. Heartbeat responses
+/// and ReadIndex requests need not. raft-rs would hold them too, which would make leases and reads
+/// depend on the follower's fsyncs.
 fn depends_on_log(kind: MessageType) -> bool {
     !matches!(kind, MessageType::MsgHeartbeatResponse | MessageType::MsgReadIndex)
 }

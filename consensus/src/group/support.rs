@@ -1,4 +1,5 @@
-//! Leases and heartbeats that store support carries (see [`crate::support`]).
+//! Leader leases based on the liveness heartbeats between nodes (*store support*, see
+//! [`crate::support`]), which also replace most of a group's own heartbeats.
 //!
 //! A follower *pledges* its vote to its leader under the current epoch of its node's support for
 //! the leader's node, and names that epoch in its responses. It then neither votes nor campaigns,
@@ -54,7 +55,7 @@ pub(super) struct Pledge {
 #[derive(Debug, Default)]
 pub(super) struct Pledges {
     members: Vec<PledgedMember>,
-    /// Whether the view has the current pledges.
+    /// Whether the current pledges have been published to readers, in the group's view.
     is_published: bool,
 }
 
@@ -111,7 +112,8 @@ impl<T> RaftGroup<T> {
             && !self.quiescence.is_quiescent()
             && let Some(contact) = self.leader_contact
         {
-            // The node's heartbeats since that contact did not stand for a leader.
+            // The leader may have stepped down at any time since that contact, so its node's later
+            // liveness heartbeats must not delay an election.
             self.restart_election_timer(contact, context);
         }
     }

@@ -13,7 +13,7 @@ use super::transactions_tests::{commit, prewrite, put as mutation};
 use crate::config::StoreLimitsConfig;
 use crate::testing::{LEFT, TestStore, ask, get, put};
 
-/// Takes 16 s to pay for at the highest pressure.
+/// A write size that uses up 16 s of the rate limit at the highest write pressure.
 const LARGE: usize = 4 << 20;
 
 fn pressured_store() -> TestStore {

@@ -135,7 +135,7 @@ impl TimestampOracle {
         (now + CEILING_AHEAD_MS / 2 >= self.ceiling_ms).then_some(now + CEILING_AHEAD_MS)
     }
 
-    /// Records that the ceiling was raised through the log.
+    /// Records that a higher ceiling has been replicated.
     pub fn set_ceiling(&mut self, ceiling_ms: u64) {
         self.ceiling_ms = self.ceiling_ms.max(ceiling_ms);
     }

@@ -47,7 +47,8 @@ impl World {
         }
     }
 
-    /// Runs for a second in which the fsyncs of `slow` are delayed, and reports every store's.
+    /// Runs for a second in which the fsyncs of `slow` are delayed, and reports every store's fsync
+    /// latency to placement.
     fn run_a_second_with_slow(&mut self, slow: &[NodeId]) {
         for _ in 0..STEPS {
             let until = self.cx.now() + DELAY;
