@@ -110,6 +110,12 @@ impl<T> RaftGroup<T> {
         if kind == MessageType::MsgReadIndex && self.is_leader() && !self.is_voter() {
             return;
         }
+        if !message.entries.is_empty()
+            && kind == MessageType::MsgAppend
+            && self.is_far_behind_in_apply(context)
+        {
+            return;
+        }
         self.check_for_lost_entries(&mut message);
         let is_response = kind == MessageType::MsgHeartbeatResponse;
         let is_heartbeat = kind == MessageType::MsgHeartbeat || is_response;

@@ -89,6 +89,13 @@ impl<T> RaftGroup<T> {
         self.io.is_applying || !self.io.to_apply.is_empty()
     }
 
+    /// Returns true if a follower must drop appends, which its leader resends. Entries stay in memory
+    /// until they are applied, and the log may be written faster than that.
+    pub(super) fn is_far_behind_in_apply(&self, context: &GroupContext<'_>) -> bool {
+        let max = context.options.max_uncommitted_bytes.max(2 * context.options.max_apply_bytes());
+        self.is_applying() && self.node.store().tail_bytes() as u64 > max
+    }
+
     /// Marks the worker's writes up to `number` as durable, and sends the messages held for them.
     pub(crate) fn persisted(&mut self, number: u64, effects: &mut Effects<T>) {
         while self.io.writes.front().is_some_and(|write| write.number <= number)

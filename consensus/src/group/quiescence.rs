@@ -16,7 +16,7 @@ use quorate_proto::{PeerId, Role};
 
 use super::message::{self, HIBERNATE, HIBERNATE_ACK};
 use super::{GroupContext, RaftGroup};
-use crate::multi_raft::{Effects, GroupMember};
+use crate::multi_raft::{Effects, GroupMember, NodeTracker};
 use crate::quiescence::QuiescentMark;
 use crate::time::Instant;
 use crate::view::QuiescentPeriod;
@@ -260,8 +260,14 @@ impl<T> RaftGroup<T> {
         self.quiescence = Quiescence::Awake { idle_ticks: 0 };
     }
 
-    /// Wakes a quiescent leader because a member's node is back.
-    pub(crate) fn wake_on_node_recovery(&mut self) {
+    /// Returns true if a majority of the voters is on nodes that have not timed out.
+    pub(crate) fn has_live_majority(&self, nodes: &NodeTracker) -> bool {
+        let voters = || self.members.iter().filter(|member| member.role == Role::Voter);
+        voters().filter(|voter| !nodes.is_down(voter.node)).count() > voters().count() / 2
+    }
+
+    /// Wakes a quiescent leader and sends heartbeats, because a member's node went down or is back.
+    pub(crate) fn wake_leader(&mut self) {
         if self.quiescence.is_quiescent() && self.is_leader() {
             self.quiesced_with_member_down = false;
             self.wake();

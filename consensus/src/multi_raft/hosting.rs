@@ -62,6 +62,10 @@ impl<T> MultiRaft<T> {
 
     pub(super) fn create(&mut self, new: NewGroup, now: Instant) {
         let id = new.group;
+        if self.deleting.get(&id).is_some_and(|peers| peers.contains(&new.peer)) {
+            // The peer was destroyed while the split that creates it was being applied.
+            return;
+        }
         let earlier = self.to_create.iter().rev().find(|(waiting, _)| waiting.group == id);
         let mut last_write = earlier.map_or(0, |(_, write)| *write);
         let is_queued = earlier.is_some();
@@ -117,8 +121,8 @@ impl<T> MultiRaft<T> {
     /// Reports that the state machine has handled one of [`Effects::destroyed`](super::Effects).
     pub fn deleted(&mut self, group: RegionId) {
         if let Entry::Occupied(mut queued) = self.deleting.entry(group) {
-            *queued.get_mut() -= 1;
-            if *queued.get() == 0 {
+            queued.get_mut().remove(0);
+            if queued.get().is_empty() {
                 queued.remove();
             }
         }
@@ -129,7 +133,7 @@ impl<T> MultiRaft<T> {
         if self.groups.get(&id).is_none_or(|group| group.peer() == peer) {
             self.close(id);
             self.to_create.retain(|(new, _)| (new.group, new.peer) != (id, peer));
-            *self.deleting.entry(id).or_default() += 1;
+            self.deleting.entry(id).or_default().push(peer);
             self.pending.destroyed.push((id, peer));
         }
     }

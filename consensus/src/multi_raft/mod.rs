@@ -32,7 +32,7 @@ pub use members::{
 pub use options::{LeaseTiming, RaftOptions};
 use quorate_engine::{Engine, EngineError, WriteBatch};
 use quorate_proto::wire::peer::Envelope;
-use quorate_proto::{NodeId, RegionId};
+use quorate_proto::{NodeId, PeerId, RegionId};
 use raft::eraftpb::MessageType;
 use rustc_hash::FxBuildHasher;
 pub use unknown_peer::{MergeNotice, UnknownPeer};
@@ -66,8 +66,8 @@ pub struct MultiRaft<T> {
     to_wake: BTreeMap<RegionId, WakeReason>,
     resync: ResyncQueue,
     parked: Parked,
-    /// The number of queued deletions of each group's stored state.
-    deleting: BTreeMap<RegionId, usize>,
+    /// The peers of each group whose stored state is queued for deletion, in order.
+    deleting: BTreeMap<RegionId, Vec<PeerId>>,
     /// Groups to create once the state of their previous peer is settled: it is deleted, or the
     /// write with this number is durable.
     to_create: Vec<(NewGroup, u64)>,

@@ -22,6 +22,9 @@ pub(super) enum WakeReason {
     LeaderDown(Instant),
     /// A member's node is back.
     NodeRecovered,
+    /// The local leader has lost contact with a majority. It must step down, because its followers
+    /// may still receive its node's heartbeats and keep their pledges.
+    QuorumLost,
 }
 
 /// Quiescent groups that must repeat their acknowledgement to their leader.
@@ -64,6 +67,8 @@ impl<T> MultiRaft<T> {
                 && group.leader_node() == Some(node)
             {
                 self.to_wake.insert(group.id(), WakeReason::LeaderDown(last));
+            } else if !returned && group.is_leader() && !group.has_live_majority(&self.nodes) {
+                self.to_wake.insert(group.id(), WakeReason::QuorumLost);
             } else if returned
                 // A restarted node has forgotten that its peers were quiescent, so they would
                 // campaign.
@@ -105,7 +110,7 @@ impl<T> MultiRaft<T> {
             let Some(group) = self.groups.get_mut(&id) else { continue };
             match why {
                 WakeReason::LeaderDown(last) => group.wake_on_leader_loss(last, &context),
-                WakeReason::NodeRecovered => group.wake_on_node_recovery(),
+                WakeReason::NodeRecovered | WakeReason::QuorumLost => group.wake_leader(),
             }
             if !group.is_quiescent() {
                 self.awake.insert(id);

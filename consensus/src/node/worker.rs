@@ -36,7 +36,7 @@ const HUNG_POLL: Duration = Duration::from_millis(20);
 pub(super) struct WorkerStatus {
     /// When the worker last began a turn.
     last_turn: AtomicU64,
-    /// When the worker's oldest running job started, or its last turn began if there is none.
+    /// When the worker's running log write started, or its last turn began if there is none.
     pub(super) last_progress: AtomicU64,
     /// Whether the worker has opened its groups, which can be slow even on a healthy disk.
     pub(super) has_started: AtomicBool,
@@ -154,7 +154,7 @@ pub(super) fn run<M: StateMachine>(
         let wait = worker.sleeps_until().filter(|_| !has_taken_over).map(|until| until.since(now));
         has_taken_over = false;
         mailbox.take(&mut msgs, wait);
-        node.worker_status.record_turn(clock::now(), worker.busy_since());
+        node.worker_status.record_turn(clock::now(), worker.writing_since());
         node.counters.count_msgs(&msgs);
         if worker.begin(&mut msgs, &mut node) {
             node.worker_status.update(worker);
@@ -290,10 +290,10 @@ impl NodeCounters {
 }
 
 impl WorkerStatus {
-    /// Records the start of a turn, and of the oldest running job.
-    pub(super) fn record_turn(&self, now: Instant, busy_since: Option<Instant>) {
+    /// Records the start of a turn, and of the running log write.
+    pub(super) fn record_turn(&self, now: Instant, writing_since: Option<Instant>) {
         self.last_turn.store(now.0, Ordering::Relaxed);
-        self.last_progress.store(busy_since.unwrap_or(now).0, Ordering::Relaxed);
+        self.last_progress.store(writing_since.unwrap_or(now).0, Ordering::Relaxed);
     }
 
     /// Returns true if the worker has begun a turn within `limit`.

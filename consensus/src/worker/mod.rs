@@ -39,12 +39,16 @@ pub const STORE_HANG_TIMEOUT: Duration = Duration::from_secs(5);
 /// depends on the leader and replacing it takes only one election.
 pub const PLACEMENT_HANG_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// A job of the state machine may take this many hang timeouts. Installing a snapshot needs many
+/// fsyncs, and the job may also wait for another worker's.
+const MACHINE_TIMEOUT_FACTOR: u32 = 6;
+
 const BACKLOGGED: RaftRefusal = RaftRefusal::Busy { reason: "the disk is behind with writes" };
 
 /// How far a worker may run ahead of its disk.
 #[derive(Debug, Clone, Copy)]
 pub struct DiskLimits {
-    /// A job that runs this long counts as hung; see [`Worker::is_hung`].
+    /// A log write that takes this long counts as hung; see [`Worker::is_hung`].
     pub hang_timeout: Duration,
     /// Maximum bytes of log that wait for a running job. Beyond it, commands are rejected as busy
     /// and appends are dropped; their leader resends them.
@@ -120,15 +124,18 @@ impl<T> Worker<T> {
         self.stopping && self.sleeps_until().is_some() && self.disk.is_idle()
     }
 
-    /// Returns when the oldest running job started.
-    pub fn busy_since(&self) -> Option<Instant> {
-        [Lane::Log, Lane::Machine].into_iter().filter_map(|lane| self.disk.busy_since(lane)).min()
+    /// Returns when the running log write started.
+    pub fn writing_since(&self) -> Option<Instant> {
+        self.disk.busy_since(Lane::Log)
     }
 
-    /// Returns true while a job has been running for [`DiskLimits::hang_timeout`]. The caller must
-    /// then begin no turn. All heartbeats stop, and the other replicas elect new leaders.
+    /// Returns true while a job is overdue; see [`DiskLimits::hang_timeout`]. The caller must then
+    /// begin no turn. All heartbeats stop, and the other replicas elect new leaders.
     pub fn is_hung(&self, now: Instant) -> bool {
-        self.busy_since().is_some_and(|since| now.since(since) >= self.limits.hang_timeout)
+        let exceeds =
+            |lane, limit| self.disk.busy_since(lane).is_some_and(|at| now.since(at) >= limit);
+        let timeout = self.limits.hang_timeout;
+        exceeds(Lane::Log, timeout) || exceeds(Lane::Machine, timeout * MACHINE_TIMEOUT_FACTOR)
     }
 
     /// Begins a turn with all queued input. Returns true if a tick was due.

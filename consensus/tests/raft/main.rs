@@ -26,6 +26,7 @@ macro_rules! scripts {
 }
 
 scripts!(
+    a_quiescent_leader_that_cannot_receive_is_replaced,
     slow_disks_cause_no_election,
     an_election_finishes_on_slow_disks,
     a_transfer_waits_for_the_targets_apply,

@@ -5,7 +5,7 @@ use quorate_consensus::time::Instant;
 use quorate_consensus::worker::{DiskJob, TurnStep, Worker, WorkerMsg};
 use quorate_engine::MemoryEngine;
 use quorate_proto::wire::peer::{Entry, Envelope};
-use quorate_proto::{LogIndex, NodeId, RegionId};
+use quorate_proto::{LogIndex, NodeId, PeerId, RegionId};
 
 use crate::host::{BACKLOG_BYTES, Host, framed, members};
 
@@ -120,4 +120,16 @@ fn commands_are_refused_while_too_much_log_waits_for_the_disk() {
     work(&mut process, propose(5, &large), usize::MAX);
     assert_eq!(refused(&process.0), expected);
     assert_eq!(process.0.groups[&GROUP.0].applied.commands.len(), 4);
+}
+
+#[test]
+fn a_peer_is_not_created_while_its_deletion_is_queued() {
+    let mut process = start(3);
+    let (host, worker) = &mut process;
+    let (group, peer) = (RegionId(2), PeerId(1));
+    let new = host.open(group.0, peer.0, members(&[1, 2, 3].into()), false).unwrap();
+    let events = [RaftEvent::Destroy { group, peer }, RaftEvent::Create(Box::new(new))];
+    worker.begin(&mut events.map(WorkerMsg::Event).into(), host);
+    work(&mut process, WorkerMsg::Event(RaftEvent::Tick), usize::MAX);
+    assert_eq!(process.1.multi_raft().counts().0, 1, "only the first group is hosted");
 }

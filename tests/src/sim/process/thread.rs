@@ -54,9 +54,9 @@ impl Thread {
         }
     }
 
-    /// Returns when its oldest running job started, or `now` if there is none.
+    /// Returns when its running log write started, or `now` if there is none.
     pub(super) fn last_progress(&self, now: Instant) -> Instant {
-        self.worker().busy_since().unwrap_or(now)
+        self.worker().writing_since().unwrap_or(now)
     }
 
     pub(super) fn worker(&self) -> &Worker<SimToken> {
@@ -156,7 +156,8 @@ impl Process {
         }
         let is_hung =
             worker.is_hung(self.local(cx)) && !cx.has_mutant(Mutant::HungLeaderKeepsLeading);
-        if is_hung || (cx.has_mutant(Mutant::TurnsWaitForDisk) && worker.busy_since().is_some()) {
+        if is_hung || (cx.has_mutant(Mutant::TurnsWaitForDisk) && worker.writing_since().is_some())
+        {
             return false;
         }
         let thread = &mut self.running().threads[index];
