@@ -86,8 +86,9 @@ async fn a_replica_whose_writes_an_older_copy_has_undone_is_reported_and_rebuilt
     cluster.stores[0].kill();
     cluster.stores[1].kill();
 
-    // The other two write a longer history. Only a difference in terms is detected, so three
-    // elections take it past the terms of the first history early on.
+    // The other two write a longer history. Divergence is detected only if the two histories differ
+    // in their terms, so first force three elections, which raise the term above any in the first
+    // history.
     fs::remove_dir_all(&cluster.stores[1].data).unwrap();
     copy_dir(&copy, &cluster.stores[1].data);
     for puts in [1, 1, 30] {

@@ -282,7 +282,8 @@ fn read_waiting_for_a_commit_is_woken_on_every_outcome() {
     }
 }
 
-/// The next leader may commit a transaction that got its timestamp here, after the read's index.
+/// A transaction that got its commit timestamp from this leader may be committed by the next
+/// leader, at a log index above the read's ReadIndex.
 #[test]
 fn a_read_at_an_index_does_not_outlive_the_memory_locks_of_its_term() {
     let store = Store::new();

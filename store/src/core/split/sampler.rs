@@ -1,9 +1,9 @@
 //! Samples the keys of the requests that a replica serves, for a split by load.
 //!
 //! A sampler is off unless placement has ordered such a split, and then costs a request one relaxed
-//! load. While it is on, it keeps a uniform sample of at most [`MAX_SAMPLES`] keys (reservoir
-//! sampling). A hash of the key count replaces the random numbers, so that runs are repeatable but
-//! a periodic access pattern does not bias the sample.
+//! atomic load. While it is on, it keeps a uniform sample of at most [`MAX_SAMPLES`] keys
+//! (reservoir sampling). A hash of the key count replaces the random numbers, so that runs are
+//! repeatable but a periodic access pattern does not bias the sample.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
