@@ -1,14 +1,16 @@
-//! Store support: a promise between two nodes that carries the leases of all their groups.
+//! Store support: one promise between two nodes, which renews the leader leases of all their
+//! groups.
 //!
 //! A node *supports* every node whose liveness heartbeats it receives. Support is given in
-//! *epochs*. A node may withdraw an epoch only after a whole vote promise without a heartbeat, and
-//! never resumes it: the next heartbeat begins a new one. Epochs differ across restarts.
+//! *epochs*. A node may withdraw an epoch only after it has received no heartbeat for the duration
+//! of the *vote promise* (the time after hearing from a leader during which a follower grants no
+//! vote), and never resumes it: the next heartbeat begins a new one. Epochs differ across restarts.
 //!
-//! Each heartbeat echoes the last heartbeat from its receiver, with the epoch that this extended.
-//! An echo of a heartbeat sent at time `t` proves that the epoch is not withdrawn before `t` plus
-//! the lease duration. As with a group's own lease, no clocks are compared, and the vote promise is
-//! long enough to tolerate drift. Nothing is persisted, because a restarted process grants no votes
-//! for one vote promise.
+//! Each heartbeat echoes the last heartbeat from its receiver, with the epoch that the echoed
+//! heartbeat extended. An echo of a heartbeat sent at time `t` proves that the epoch is not
+//! withdrawn before `t` plus the lease duration. As with a group's own lease, no clocks are
+//! compared, and the vote promise is long enough to tolerate drift. Nothing is persisted, because a
+//! restarted process grants no votes for one vote promise.
 //!
 //! A follower ties its vote to an epoch, and its leader derives a lease from that (see
 //! `group/support.rs` and `docs/adr/0067`). Older releases send no echo, so they neither give nor
@@ -26,8 +28,9 @@ use quorate_proto::wire::peer::{Beat, Vouch};
 use crate::multi_raft::LeaseTiming;
 use crate::time::Instant;
 
-/// The reserved node id of the `Vouch` that carries the epoch. The released heartbeat cannot gain
-/// fields (`docs/adr/0057`), and older releases ignore entries for nodes that are not voters.
+/// The epoch is sent in a heartbeat's list of per-node entries (`Vouch`), under this reserved node
+/// id. The heartbeat message is released and cannot gain fields (`docs/adr/0057`), and older
+/// releases ignore entries for nodes that are not voters.
 pub const EPOCH_ENTRY: u64 = 1 << 62;
 /// The reserved node ids of the entries that identify the echoed heartbeat.
 const INCARNATION_ENTRY: u64 = EPOCH_ENTRY + 1;

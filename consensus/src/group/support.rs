@@ -19,7 +19,8 @@
 //! Liveness heartbeats reset a pledged follower's election timer, so the leader sends no heartbeats
 //! on most ticks. An awake group still exchanges one within each election timeout, which advances
 //! the closed timestamp. A follower that misses it queries the leader, and gets a heartbeat or a
-//! release. So a group whose leader is gone from a running node does not stay leaderless.
+//! release. The followers therefore notice if the leader replica is gone while its node keeps
+//! running.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,11 +37,13 @@ use crate::multi_raft::{Effects, GroupMember, OutgoingMessage, Plane, is_joint};
 use crate::support::{GivenSupport, ReceivedSupport, SupportQuorum};
 use crate::time::Instant;
 
-/// The index that makes a quiescence acknowledgement a query. No log ends there. Reusing that
-/// message means that every receiver but the leader responds with a wake-up, in any release.
+/// A follower queries a silent leader by sending it a quiescence acknowledgement with this index,
+/// at which no log ends. That message is reused because, in every release, a receiver that is not
+/// the leader responds to it with a wake-up.
 pub(super) const QUERY_INDEX: u64 = 0;
-/// A group renews its own lease if less than `1 / MARGIN_DIVISOR` of a lease is left of its
-/// support. Timely heartbeats leave at least half.
+/// A group renews its lease with its own messages once the lease from store support has less than
+/// `1 / MARGIN_DIVISOR` of its duration left. If liveness heartbeats arrive on time, at least half
+/// is always left.
 const MARGIN_DIVISOR: u32 = 4;
 
 /// A follower's promise not to replace its leader while an epoch of support lasts.
@@ -179,7 +182,7 @@ impl<T> RaftGroup<T> {
     /// Publishes the pledges of the voters, if this peer may hold a lease.
     pub(super) fn publish_pledges(&mut self) {
         if !self.may_hold_lease() {
-            // Whatever ended the lease has revoked it in the view.
+            // Nothing to revoke here: the code that ended the lease has already done so.
             self.pledges.is_published = false;
             return;
         }

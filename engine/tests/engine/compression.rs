@@ -36,7 +36,7 @@ fn stored_bytes(count: u32, noisy: u32) -> u64 {
 
 #[test]
 fn compression_depends_on_a_segments_first_entries() {
-    // The smaller count is less than one sample.
+    // 60 values are fewer than the engine samples to decide on compression.
     for count in [60, 1_000] {
         let plain = u64::from(count) * VALUE_BYTES as u64;
         assert!(stored_bytes(count, 0) < plain / 4, "{count} values are not compressed");

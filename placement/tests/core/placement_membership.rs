@@ -166,7 +166,7 @@ impl Group {
     }
 
     fn elect(&mut self, to: NodeId) {
-        // No former leader's time has reached the ceiling that the next one finds.
+        // Keep the replicated timestamp ceiling above the old leader's clock, as production does.
         let ceiling_ms = self.leader.time_ms(self.now) + CEILING_AHEAD_MS + 1;
         self.machine.apply(Command::ExtendTime { ceiling_ms });
         self.me = to;
