@@ -100,7 +100,7 @@ impl Cluster {
         let (_, quiesced) = hosted.view.staleness();
         let proof = host.liveness.proof(quiesced);
         let words = match proof.map_or(0, |proof| quorum_time(&proof.times, &voters)) {
-            0 => "nobody vouches for it".to_owned(),
+            0 => "not confirmed".to_owned(),
             time => format!("it has everything as of {time}"),
         };
         self.emit(words);
@@ -115,7 +115,7 @@ impl Cluster {
             }
             let Some(hosted) = host.groups.get(&group) else { continue };
             let view = &hosted.view;
-            let leader = view.leader().map_or("nobody".to_owned(), |peer: PeerId| peer.to_string());
+            let leader = view.leader().map_or("none".to_owned(), |peer: PeerId| peer.to_string());
             let asleep = if view.is_quiescent() { " asleep" } else { "" };
             let (term, committed, applied) = (view.term(), view.committed(), view.applied());
             lines.push(format!(

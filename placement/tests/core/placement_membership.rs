@@ -271,7 +271,9 @@ fn a_lone_member_grows_to_three_and_to_five_by_pairs() {
     let has = |text: String| assert!(events.contains(&text), "{text} in {events:#?}");
     has(format!("placement-{two} joined as learner"));
     has(format!("placement-{two} ready, waiting for a partner (voters 1, target 3)"));
-    has(format!("placement-{two} is now a standby learner: no partner became ready in time"));
+    has(format!(
+        "placement-{two} is now a standby learner: no second learner became ready in time"
+    ));
     has(format!("placement-{two}+placement-{three} promoted, voters 3"));
     // A sixth member stays on standby: the group has at most five voters.
     let sixth = group.request_join(6);

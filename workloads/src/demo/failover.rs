@@ -113,8 +113,10 @@ pub(super) async fn run(args: &FailoverArgs) -> CliResult<DemoOutcome> {
         output::time(TARGET_GAP)
     ));
     let limit = Duration::from_millis(args.within);
-    outcome
-        .check(longest < limit, format!("a region was not written for {}", output::time(longest)));
+    outcome.check(
+        longest < limit,
+        format!("a region accepted no writes for {}", output::time(longest)),
+    );
     outcome.load(&tally, Faults::Killed);
     outcome.records(cluster.verify().await);
     Ok(outcome)

@@ -220,7 +220,7 @@ impl Leader {
         let is_durable = self.members.is_durable(region, state)
             && state.operators().get(&operator.id) == self.operators.of(region);
         if !is_durable {
-            let waits = "the plan is being replicated".to_owned();
+            let waits = "the change is being replicated".to_owned();
             return self.operators.set_step(region, None, waits);
         }
         let epoch = info.region.epoch;

@@ -94,7 +94,7 @@ impl Leader {
         self.emit_lifecycle_events(stepped.events);
         self.members.put(PLACEMENT_GROUP, stepped.records);
         if !self.members.is_durable(PLACEMENT_GROUP, state) {
-            "the plan is being replicated".clone_into(&mut self.placement_wait_reason);
+            "the change is being replicated".clone_into(&mut self.placement_wait_reason);
             return None;
         }
         self.placement_wait_reason.clear();

@@ -93,7 +93,7 @@ fn a_lone_learner_waits_and_is_never_removed() {
     assert_eq!((cluster.voters(FIRST), cluster.learners(FIRST)), (vec![1, 2, 3], vec![4]));
     cluster.seconds(3_600);
     assert_eq!((cluster.voters(FIRST), cluster.learners(FIRST)), (vec![1, 2, 3], vec![4]));
-    let standby_event = "r100 s4 is now a standby learner: no partner became ready in time";
+    let standby_event = "r100 s4 is now a standby learner: no second learner became ready in time";
     assert!(cluster.events().iter().any(|event| event == standby_event));
     let stuck = cluster.decisions(FIRST);
     assert!(
@@ -168,7 +168,7 @@ fn no_step_is_sent_before_the_operator_is_replicated() {
     cluster.seconds(5);
     assert!(cluster.done.is_empty(), "{:?}", cluster.done);
     let waits = cluster.leader.operators().running().next().unwrap().waits_for.clone();
-    assert_eq!(waits, "the plan is being replicated");
+    assert_eq!(waits, "the change is being replicated");
     cluster.replicates = true;
     cluster.seconds(20);
     assert_eq!(cluster.voters(FIRST), [1, 3, 4]);

@@ -45,7 +45,9 @@ fn a_lone_learner_waits_stands_by_and_is_promoted_once_a_partner_is_ready() {
     world.seconds(8);
     world.seconds(world.limits.pairing_ms / 1_000 + 1);
     assert_eq!(world.state(4), MemberState::StandbyLearner);
-    assert!(world.has_event("r7 s4 is now a standby learner: no partner became ready in time"));
+    assert!(
+        world.has_event("r7 s4 is now a standby learner: no second learner became ready in time")
+    );
     // A day later it is still there, and healthy.
     world.seconds(24 * 3_600);
     assert_eq!(world.state(4), MemberState::StandbyLearner);

@@ -319,7 +319,7 @@ impl Process {
         let now = self.local(cx);
         for id in self.running().receiving.registry.expire(now) {
             cx.checks.transfers.abandoned += 1;
-            cx.note(format_args!("{} removes {id}: nobody goes on with it", self.id));
+            cx.note(format_args!("{} removes {id}: its transfer was not resumed", self.id));
             self.disk.discard_staged(&id)?;
         }
         Ok(())

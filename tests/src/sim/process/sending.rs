@@ -323,7 +323,7 @@ impl Process {
             cx.checks.transfers.stopped += 1;
             self.send_on_stream(
                 call,
-                SnapshotMessage::Ended("nobody wants it any more".to_owned()),
+                SnapshotMessage::Ended("it is no longer needed".to_owned()),
                 cx,
             );
             self.running().sending.calls.remove(&call);

@@ -67,7 +67,7 @@ pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoOutcome> {
         cluster.local.wait_healthy(cluster.deadline).await?;
         cluster.screen.println(&format!("{name} is back"));
     }
-    wait_for_transfers(&mut cluster, &bank, "all tellers transfer in the end").await?;
+    wait_for_transfers(&mut cluster, &bank, "a final transfer by every teller").await?;
     cluster.screen.clear();
     let report = bank.close(cluster.deadline).await?;
     let regions = data_regions(&cluster.regions().await?).count();

@@ -197,7 +197,7 @@ impl LifecycleStep<'_> {
             }
             (MemberState::Pairing { deadline_ms, .. }, Ok(())) => {
                 if self.now_ms >= deadline_ms && !record.held {
-                    self.move_to_standby(record, "no partner became ready in time");
+                    self.move_to_standby(record, "no second learner became ready in time");
                 }
             }
             (MemberState::StandbyLearner, Ok(())) if record.intent == MemberIntent::Learn => {
