@@ -64,8 +64,8 @@ impl StoreConfig {
             + 3 * writes
             + (config.limits.answer_bytes >> 20)
             + 2 * mailbox * workers;
-        // A tenth is left for fragmentation. The row cache takes half as much as the block cache.
-        let caches = (memory / 10 * 9).saturating_sub(reserved);
+        // A fifth is left for fragmentation. The row cache takes half as much as the block cache.
+        let caches = (memory / 5 * 4).saturating_sub(reserved);
         config.engine.block_cache_mib = (caches * 2 / 3).max(MIN_CACHE_MIB);
         config
     }
