@@ -17,7 +17,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 
-from cluster import BenchmarkError, Cluster, Environment, start_cluster
+from cluster import BenchmarkError, Cluster, Environment, Run, start_cluster
 
 GIB = 1 << 30
 KEY_BYTES = 16
