@@ -166,8 +166,11 @@ pub(super) fn write(cluster: &ServiceContext, engine: &dyn Engine, page: &mut Ex
         write_labeled_gauge(page, "stores_by_state", help, "state", &names, states);
         let help = "1 for each store whose disk is much slower than its peers' (leader only)";
         let mut family = page.labeled_gauge("quorate_placement_slow_store", help);
-        for store in leader.into_iter().flat_map(|leader| leader.slow_stores().keys()) {
-            family.sample(&[("store", &store.to_string())], 1_u8);
+        if let Some(leader) = leader {
+            for store in state.stores().keys() {
+                let is_slow = leader.slow_stores().contains_key(store);
+                family.sample(&[("store", &store.to_string())], u8::from(is_slow));
+            }
         }
         let members = leader.into_iter().flat_map(|leader| leader.members().iter());
         let states = members.map(|(_, record)| (record.state.name(), 1));
