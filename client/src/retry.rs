@@ -82,7 +82,11 @@ impl Inner {
         mode: RequestMode,
         refusal: RegionError,
     ) -> Result<()> {
-        attempt.last_error = format!("{} on {}: {}", route.region.id, peer.store, refusal.reason());
+        // The write is resent at once without its id, so that rejection never explains a timeout.
+        if !matches!(refusal, RegionError::NoOperationIds) || attempt.maybe_applied {
+            attempt.last_error =
+                format!("{} on {}: {}", route.region.id, peer.store, refusal.reason());
+        }
         attempt.maybe_applied |= !refusal.is_definite();
         if !attempt.may_retry() && !refusal.is_definite() {
             return Err(attempt.undetermined(&attempt.last_error.clone()));
