@@ -142,7 +142,9 @@ async fn recovery_from_one_of_three_stores_bars_the_others() {
     fenced.start();
     until("the survivor refuses", TIMEOUT, || {
         let log = fenced.log_text();
-        log.contains(&format!("n{} was removed from this cluster", ids[1].0)).then_some(()).ok_or(log)
+        log.contains(&format!("n{} was removed from this cluster", ids[1].0))
+            .then_some(())
+            .ok_or(log)
     });
     cluster.placements[0].start();
     fenced.assert_exits_with_error(TIMEOUT, &["was removed"]);

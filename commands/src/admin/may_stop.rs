@@ -273,8 +273,8 @@ mod tests {
         assert!(matches!(safety(&[learner, up], &[]), StopSafety::Safe(_)));
         assert!(matches!(safety(&[up, learner], &[]), StopSafety::OnlyVoter(_)));
         assert!(matches!(safety(&[up, up, stopped, learner], &[]), StopSafety::Unsafe(_)));
-        let reason = "without p1, placement has 1 of 3 voters live and caught up, which is no \
-                      majority; p3 is catching up";
+        let reason = "without p1, placement has 1 of 3 voters live and caught up, which is not \
+                      a majority; p3 is catching up";
         assert_eq!(safety(&[up, up, up], &[3]), StopSafety::Unsafe(reason.to_owned()));
     }
 }
