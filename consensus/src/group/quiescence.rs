@@ -99,10 +99,10 @@ impl<T> RaftGroup<T> {
             && !joint;
         let (silent, live): (Vec<&GroupMember>, Vec<&GroupMember>) =
             self.others().partition(|member| context.nodes.is_down(member.node));
-        let voters = self.members.iter().filter(|m| m.role == Role::Voter).count();
-        let live_voters = live.iter().filter(|m| m.role == Role::Voter).count();
-        // The leader is a live voter too.
-        if !settled || !self.are_live_members_caught_up(context) || live_voters < voters / 2 {
+        if !settled
+            || !self.are_live_members_caught_up(context)
+            || !self.has_live_majority(context.nodes)
+        {
             return false;
         }
         let missing: BTreeSet<PeerId> = live.iter().map(|member| member.peer).collect();
