@@ -57,7 +57,7 @@ struct Round {
     /// The fraction of the blob files, from the oldest on, whose values are copied.
     age_cutoff: f64,
     /// RocksDB starts compactions while those files have this share of garbage. It is slightly
-    /// below their current share, so that RocksDB does not go on to files with less.
+    /// below their current share, so that RocksDB does not also compact files with less garbage.
     force_threshold: f64,
 }
 
