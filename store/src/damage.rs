@@ -4,14 +4,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use quorate_consensus::node::Node;
 use quorate_engine::EngineError;
 use quorate_proto::wire::placement::incident::Level;
 use quorate_proto::{PeerId, RegionId};
 
 use crate::core::quarantine::{DamageFinding, rebuilding, repair};
-use crate::core::{Applier, RegionDirectory};
+use crate::core::{RegionDirectory, SharedApplier};
 use crate::fatal::FatalErrors;
 use crate::placement::AgentDriver;
 use crate::service::RequestToken;
@@ -25,14 +24,14 @@ const MAX_NAMED: usize = 8;
 #[derive(Clone)]
 pub(crate) struct DamageHandler {
     directory: Arc<RegionDirectory>,
-    applier: Arc<Mutex<Applier>>,
+    applier: Arc<SharedApplier>,
     node: Arc<Node<RequestToken>>,
     fatal: FatalErrors,
 }
 
 impl DamageHandler {
     /// Starts a task that polls the engine for damage until the process exits.
-    pub(crate) fn start(store: &AgentDriver, applier: Arc<Mutex<Applier>>) -> Self {
+    pub(crate) fn start(store: &AgentDriver, applier: Arc<SharedApplier>) -> Self {
         let directory = Arc::clone(applier.lock().directory());
         let node = Arc::clone(&store.node);
         let handler = Self { directory, applier, node, fatal: store.fatal.clone() };
@@ -71,7 +70,7 @@ impl DamageHandler {
             self.report_rebuilds();
         };
         self.quarantine_diverged()?;
-        let unrepairable = repair(&self.applier, None, report)?.unrepairable;
+        let unrepairable = repair(|| self.applier.lock(), None, report)?.unrepairable;
         let repaired = self.applier.lock().take_repaired();
         self.node.monitor().report_repairs(repaired);
         let text = |(region, reason)| {

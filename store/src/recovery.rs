@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use parking_lot::Mutex;
 use quorate_consensus::node::{Node, clock};
 use quorate_engine::{Engine, EngineError};
 use quorate_proto::limits::MAX_RECOVERY_BYTES;
@@ -15,7 +14,7 @@ use tonic::{Request, Response, Status};
 
 use crate::addresses::AddressBook;
 use crate::core::unsafe_recovery::{RecoveryOrderError, survey};
-use crate::core::{Applier, RegionDirectory};
+use crate::core::{RegionDirectory, SharedApplier};
 use crate::fatal::FatalErrors;
 use crate::identity::StoreIdentity;
 use crate::placement::AgentDriver;
@@ -28,7 +27,7 @@ pub(crate) struct StoreRecoveryService {
     identity: StoreIdentity,
     engine: Arc<dyn Engine>,
     directory: Arc<RegionDirectory>,
-    applier: Arc<Mutex<Applier>>,
+    applier: Arc<SharedApplier>,
     node: Arc<Node<RequestToken>>,
     addresses: Arc<AddressBook>,
     time: Arc<PlacementTime>,
@@ -38,7 +37,7 @@ pub(crate) struct StoreRecoveryService {
 impl StoreRecoveryService {
     pub(crate) fn new(
         store: &AgentDriver,
-        applier: Arc<Mutex<Applier>>,
+        applier: Arc<SharedApplier>,
         time: &Arc<PlacementTime>,
     ) -> Self {
         let directory = Arc::clone(applier.lock().directory());

@@ -44,6 +44,8 @@ async fn settled(placement: &PlacementClient) -> Result<(), String> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn emptied_regions_are_merged_automatically() {
     let shape = ClusterShape::default()
+        // Neighbouring regions then belong to different workers, which apply in parallel.
+        .store_flag("--raft-workers=3")
         .store_flag("--split-region-bytes=400000")
         .store_flag("--split-region-keys=1500")
         .store_flag("--split-check-interval-ms=100");

@@ -186,6 +186,13 @@ impl<T: Send + 'static> Node<T> {
             monitor.clone(),
         ));
         let machine = Arc::new(Mutex::new(machine));
+        let mut machines = vec![machine; workers];
+        for machine in &mut machines[1..] {
+            let fork = machine.lock().fork();
+            if let Some(fork) = fork {
+                *machine = Arc::new(Mutex::new(fork));
+            }
+        }
         runtime.spawn(watchdog::watch_engine(Arc::downgrade(&engine), Arc::downgrade(&report)));
         let now = clock::now();
         let mut parts: Vec<Vec<NewGroup>> = (0..workers).map(|_| Vec::new()).collect();
@@ -220,7 +227,7 @@ impl<T: Send + 'static> Node<T> {
                     number,
                     mailboxes: mailboxes.clone(),
                     engine: engine.clone(),
-                    machine: machine.clone(),
+                    machine: machines[number].clone(),
                     replies: replies.clone(),
                     links: links.clone(),
                     sender: sender.clone(),

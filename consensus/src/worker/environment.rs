@@ -52,7 +52,7 @@ pub trait Environment<T> {
     fn write(&mut self, batch: WriteBatch, sync: bool) -> Result<(), EngineError>;
     /// Removes the staged file of an unwanted snapshot.
     fn discard(&mut self, id: &str);
-    /// Locks the state machine for one call. The jobs of other workers block meanwhile.
+    /// Locks the state machine for one call. See [`StateMachine::fork`].
     fn machine(&mut self) -> impl DerefMut<Target = Self::StateMachine>;
 }
 
@@ -60,6 +60,15 @@ pub trait Environment<T> {
 pub trait StateMachine {
     /// Identifies a request.
     type Token: Send + 'static;
+
+    /// Returns another handle of the same state, which a further worker may call concurrently for
+    /// its own groups. With `None`, all workers share this handle under one lock.
+    fn fork(&mut self) -> Option<Self>
+    where
+        Self: Sized,
+    {
+        None
+    }
 
     /// Applies entries in order and completes their tokens. Writes data and applied index
     /// atomically, without a sync, because the log can replay them.

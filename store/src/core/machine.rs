@@ -2,16 +2,15 @@
 
 use std::sync::Arc;
 
-use parking_lot::Mutex;
 use quorate_consensus::multi_raft::{ApplyTask, MergeNotice, SnapshotInstall};
 use quorate_consensus::node::{ApplyOutcome, InstallOutcome, SnapshotSource, StateMachine};
 use quorate_engine::EngineError;
 use quorate_proto::{PeerId, RegionId};
 
-use super::apply::{AppliedRequest, Applier};
+use super::apply::{AppliedRequest, Applier, SharedApplier};
 
 /// Receives the results of applied requests.
-pub trait ApplyListener<T>: Send + 'static {
+pub trait ApplyListener<T>: Clone + Send + 'static {
     /// Drains the responses from the vector, keeping its capacity. Runs on a Raft worker thread
     /// after each [`StateMachine::apply`] that produces responses, so it must not block.
     fn on_applied(&mut self, responses: &mut Vec<AppliedRequest<T>>);
@@ -19,8 +18,10 @@ pub trait ApplyListener<T>: Send + 'static {
 
 /// An [`Applier`] and the listener for its responses.
 pub struct StoreMachine<T, A> {
-    applier: Arc<Mutex<Applier>>,
+    applier: Arc<SharedApplier>,
     listener: A,
+    /// Whether other workers use the applier too. A single worker need not detach its regions.
+    is_forked: bool,
     /// Empty between calls.
     buffer: Vec<AppliedRequest<T>>,
 }
@@ -28,11 +29,12 @@ pub struct StoreMachine<T, A> {
 impl<T, A: ApplyListener<T>> StoreMachine<T, A> {
     /// Creates the state machine.
     pub fn new(applier: Applier, listener: A) -> Self {
-        Self { applier: Arc::new(Mutex::new(applier)), listener, buffer: Vec::new() }
+        let applier = Arc::new(SharedApplier::new(applier));
+        Self { applier, listener, is_forked: false, buffer: Vec::new() }
     }
 
     /// Returns the applier for unsafe recovery, which bypasses the log. Locking it pauses apply.
-    pub fn applier(&self) -> Arc<Mutex<Applier>> {
+    pub fn applier(&self) -> Arc<SharedApplier> {
         Arc::clone(&self.applier)
     }
 }
@@ -40,8 +42,18 @@ impl<T, A: ApplyListener<T>> StoreMachine<T, A> {
 impl<T: Send + 'static, A: ApplyListener<T>> StateMachine for StoreMachine<T, A> {
     type Token = T;
 
+    fn fork(&mut self) -> Option<Self> {
+        self.is_forked = true;
+        let (applier, listener) = (self.applier(), self.listener.clone());
+        Some(Self { applier, listener, is_forked: true, buffer: Vec::new() })
+    }
+
     fn apply(&mut self, tasks: Vec<ApplyTask<T>>) -> Result<ApplyOutcome, EngineError> {
-        let outcome = self.applier.lock().apply(tasks, &mut self.buffer);
+        let outcome = if self.is_forked {
+            self.applier.apply(tasks, &mut self.buffer)
+        } else {
+            self.applier.lock().apply(tasks, &mut self.buffer)
+        };
         // Deliver even after an error: the writes behind these responses have succeeded.
         if !self.buffer.is_empty() {
             self.listener.on_applied(&mut self.buffer);

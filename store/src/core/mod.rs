@@ -76,7 +76,7 @@ pub mod txn_scheduler;
 pub mod unsafe_recovery;
 pub mod value;
 
-pub use apply::{AppliedRequest, Applier, ApplyResponse, WriteOutput};
+pub use apply::{AppliedRequest, Applier, ApplyResponse, SharedApplier, WriteOutput};
 pub use directory::{AdmittedRegion, LocalRegion, PeerAdmission, RegionDirectory, ReplicaState};
 pub use error::RegionError;
 pub use follower_report::{leaderless_region, leaderless_replica};

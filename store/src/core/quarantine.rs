@@ -11,10 +11,10 @@
 //! Invariant: a marker in [`Cf::Meta`] is written before, or together with, the first change that
 //! makes the replica's data readable but wrong.
 
-use std::borrow::BorrowMut;
+use std::cell::{RefCell, RefMut};
+use std::ops::DerefMut;
 
 use bytes::Bytes;
-use parking_lot::Mutex;
 use quorate_engine::{Cf, Damage, EngineError, Reader, WriteBatch};
 use quorate_proto::{KeyRange, Region, RegionId, Role};
 
@@ -65,12 +65,11 @@ pub struct RepairOutcome {
 ///
 /// # Errors
 /// An engine error: stop the process.
-pub fn repair<A: BorrowMut<Applier>>(
-    applier: &Mutex<A>,
+pub fn repair<G: DerefMut<Target = Applier>>(
+    lock: impl Fn() -> G,
     installing: Option<&Region>,
     on_quarantine: impl Fn(),
 ) -> Result<RepairOutcome, EngineError> {
-    let lock = || parking_lot::MutexGuard::map(applier.lock(), A::borrow_mut);
     let engine = lock().engine.clone();
     let mut outcome = RepairOutcome::default();
     for damage in engine.damage() {
@@ -212,7 +211,9 @@ impl Applier {
                 Err(error @ EngineError::Damaged { .. }) => error,
                 result => return result,
             };
-            if !repair(&Mutex::new(&mut *self), Some(region), || ())?.has_excised {
+            let this = RefCell::new(&mut *self);
+            let borrow = || RefMut::map(this.borrow_mut(), |this| &mut **this);
+            if !repair(borrow, Some(region), || ())?.has_excised {
                 return Err(error);
             }
         }

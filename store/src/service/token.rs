@@ -180,7 +180,7 @@ impl Drop for RequestToken {
 }
 
 /// Completes a batch of applied requests on the Raft worker, then wakes each stream once.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, Clone)]
 pub(crate) struct ApplyNotifier {
     /// A reused buffer of the streams to wake. Empty between calls.
     to_wake: Vec<Arc<Inbox>>,

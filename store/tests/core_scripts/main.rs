@@ -21,6 +21,7 @@ mod merge_steps;
 mod missed_merge;
 mod offered_commit_ts;
 mod paged;
+mod parallel_apply;
 mod peers;
 mod quarantine;
 mod raw;

@@ -125,7 +125,9 @@ fn damage_in_an_only_voter_does_not_block_the_rebuild_of_its_neighbour() {
         let mut world = with_sole_voter_neighbour();
         world.engine.corrupt(Cf::Data, b"g", b"p");
         if is_found_before_the_snapshot {
-            let outcome = repair(&parking_lot::Mutex::new(&mut world.applier), None, || ());
+            let applier = std::cell::RefCell::new(&mut world.applier);
+            let borrow = || std::cell::RefMut::map(applier.borrow_mut(), |it| &mut **it);
+            let outcome = repair(borrow, None, || ());
             assert_eq!(outcome.unwrap().unrepairable.map(|it| it.0), Some(RegionId(9)));
             assert_eq!(rebuilding(&world.directory()), [RegionId(1)]);
         }

@@ -130,6 +130,10 @@ impl<M: StateMachine> CheckedMachine<M> {
 impl<M: StateMachine> StateMachine for CheckedMachine<M> {
     type Token = M::Token;
 
+    fn fork(&mut self) -> Option<Self> {
+        Some(Self::new(self.machine.fork()?, &self.checks))
+    }
+
     fn apply(&mut self, tasks: Vec<ApplyTask<M::Token>>) -> Result<ApplyOutcome, EngineError> {
         let pending = self.checks.pending();
         let apply = |this: &mut Self, tasks| this.machine.apply(tasks);

@@ -29,6 +29,7 @@ mod merge;
 mod overlay;
 mod raw;
 mod region;
+mod shared;
 mod split;
 
 use std::collections::HashMap;
@@ -47,6 +48,7 @@ use self::merge::AppliedMerge;
 use self::overlay::Overlay;
 pub use self::raw::WriteOutput;
 pub(super) use self::region::AppliedRegion;
+pub use self::shared::SharedApplier;
 use self::split::AppliedSplit;
 use super::directory::{
     LocalRegion, MergedRegion, PendingMerge, RegionDirectory, RegionWrites, new_group,
@@ -80,8 +82,7 @@ pub struct AppliedRequest<T> {
     pub response: ApplyResponse,
 }
 
-/// The state machine of all regions of a store. The Raft workers and unsafe recovery share it
-/// under a mutex.
+/// The state machine of all regions of a store. Threads share it as a [`SharedApplier`].
 pub struct Applier {
     pub(super) engine: Arc<dyn Engine>,
     pub(super) directory: Arc<RegionDirectory>,

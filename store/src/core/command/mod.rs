@@ -12,6 +12,7 @@ mod writes;
 
 use bytes::Bytes;
 use prost::Message;
+use prost::encoding::{DecodeContext, decode_key, skip_field};
 use quorate_engine::{Cf, Op, WriteBatch};
 use quorate_proto::limits::{
     LARGE_SINCE, MAX_BATCH_ITEMS, MAX_ENTRY_BYTES, OutOfBounds, SizeLimits, check_bound, check_key,
@@ -326,4 +327,27 @@ impl Iterator for Commands {
         }
         Some(command.map_err(|error| InvalidCommand(error.to_string())))
     }
+}
+
+/// Returns true if an entry's data is well-formed, and none of its commands changes a region's
+/// epoch. Reads only the field numbers, so it is much cheaper than [`Commands`].
+pub fn has_only_data_commands(mut data: &[u8]) -> bool {
+    while !data.is_empty() {
+        let length = prost::decode_length_delimiter(&mut data).ok();
+        let Some((mut command, rest)) = length.and_then(|at| data.split_at_checked(at)) else {
+            return false;
+        };
+        data = rest;
+        while !command.is_empty() {
+            let Ok((field, kind)) = decode_key(&mut command) else { return false };
+            // These are the fields of `Command` other than splits, merges, membership changes and
+            // ingestion. A new field counts as an epoch change until it is listed here.
+            if !matches!(field, 1..=5 | 12..=19 | 21)
+                || skip_field(kind, field, &mut command, DecodeContext::default()).is_err()
+            {
+                return false;
+            }
+        }
+    }
+    true
 }

@@ -42,7 +42,16 @@ impl StoreRole {
             &mut self.applier,
             pending.as_slice(),
             tasks,
-            |applier, tasks| applier.apply(tasks, responses),
+            |applier, tasks| {
+                // Detach the regions if possible, as a store with several Raft workers does.
+                if !Applier::can_detach(&tasks) {
+                    return applier.apply(tasks, responses);
+                }
+                let mut detached = applier.detach(&tasks);
+                let outcome = detached.apply(tasks, responses)?;
+                applier.attach(detached);
+                Ok(outcome)
+            },
             |applier, check, index| found = sum(applier, check, Some(index)),
         )?;
         if let (Some(check), Some(mut found)) = (pending, found) {

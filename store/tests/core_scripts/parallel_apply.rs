@@ -1,0 +1,88 @@
+//! Several Raft workers that apply entries at the same time.
+
+use std::sync::mpsc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_consensus::node::StateMachine;
+use quorate_proto::{LogIndex, RegionId};
+use quorate_store::core::command::{self, has_only_data_commands};
+use quorate_store::core::{AppliedRequest, ApplyListener, ApplyResponse, StoreMachine};
+use quorate_wire::command::Command;
+
+use super::world::{World, child, region, stamp, task};
+
+#[derive(Clone)]
+struct ExpectDone;
+
+impl ApplyListener<u64> for ExpectDone {
+    fn on_applied(&mut self, responses: &mut Vec<AppliedRequest<u64>>) {
+        responses.iter().for_each(|it| assert_eq!(it.response, ApplyResponse::Done));
+    }
+}
+
+/// The data of an entry. The applier drops it in the middle of a batch, and is then paused.
+struct PausingData {
+    data: Bytes,
+    paused: mpsc::Sender<()>,
+    resume: mpsc::Receiver<()>,
+}
+
+impl AsRef<[u8]> for PausingData {
+    fn as_ref(&self) -> &[u8] {
+        &self.data
+    }
+}
+
+impl Drop for PausingData {
+    fn drop(&mut self) {
+        self.paused.send(()).unwrap();
+        self.resume.recv_timeout(Duration::from_secs(30)).expect("the other worker is blocked");
+    }
+}
+
+#[test]
+fn a_worker_applies_while_another_is_in_the_middle_of_a_batch() {
+    let (left, right) = (region(1, "", "m"), region(2, "m", ""));
+    let world = World::new(vec![left.clone(), right.clone()]);
+    let mut first = StoreMachine::new(world.applier, ExpectDone);
+    let mut second = first.fork().unwrap();
+    let ((paused, is_paused), (resumer, resume)) = (mpsc::channel(), mpsc::channel());
+    let data = command::tick(stamp(&left, 1));
+    let slow = task(1, &[Bytes::from_owner(PausingData { data, paused, resume })], 0);
+    let log = [
+        command::put(stamp(&right, 1), b"n", b"1").unwrap(),
+        command::split(stamp(&right, 2), vec![child(3, "p")]).unwrap(),
+    ];
+    std::thread::scope(|scope| {
+        scope.spawn(|| first.apply(vec![slow]).unwrap());
+        is_paused.recv().unwrap();
+        second.apply(vec![task(2, &log[..1], 0)]).unwrap();
+        resumer.send(()).unwrap();
+        // A snapshot waits for the detached region, instead of reporting it as absent.
+        assert_eq!(second.snapshot(RegionId(1)).unwrap().unwrap().index, LogIndex(6));
+    });
+    assert_eq!(second.apply(vec![task(2, &log, 1)]).unwrap().created.len(), 1);
+    assert!(first.snapshot(RegionId(3)).unwrap().is_some());
+}
+
+#[test]
+fn commands_that_change_a_region_are_not_applied_in_parallel() {
+    let stamp = stamp(&region(1, "", ""), 1);
+    let put = command::put(stamp, b"k", b"v").unwrap();
+    let delete = command::delete_range(stamp, b"a", b"b").unwrap();
+    assert!(has_only_data_commands(&[&put[..], &delete].concat()));
+    assert!(!has_only_data_commands(&put[..put.len() - 1]));
+    for change in [
+        Command { split: Some(Default::default()), ..Command::default() },
+        Command { change_peers: Some(Default::default()), ..Command::default() },
+        Command { prepare_merge: Some(Default::default()), ..Command::default() },
+        Command { commit_merge: Some(Default::default()), ..Command::default() },
+        Command { rollback_merge: Some(Default::default()), ..Command::default() },
+        Command { refuse_merge: Some(Default::default()), ..Command::default() },
+        Command { ingest: Some(Default::default()), ..Command::default() },
+    ] {
+        let encoded = prost::Message::encode_length_delimited_to_vec(&change);
+        assert!(!has_only_data_commands(&[&put[..], &encoded, &put].concat()), "{change:?}");
+    }
+}
