@@ -73,14 +73,14 @@ const newest = () => log.events.at(-1)?.sequence ?? 0;
 
 export const events = {
   title: "Events",
-  requests({ answers, cluster }) {
+  requests({ responses, cluster }) {
     if (!cluster) return {};
     // A new cluster at the same address restarts its sequence numbers at 1.
     if (log.cluster !== cluster.status.cluster_id) {
       Object.assign(log, { cluster: cluster.status.cluster_id, events: [] });
-      delete answers.events;
+      delete responses.events;
     }
-    const fresh = answers.events?.data?.filter((one) => one.sequence > newest()) ?? [];
+    const fresh = responses.events?.data?.filter((one) => one.sequence > newest()) ?? [];
     log.events = log.events.concat(fresh).slice(-KEPT);
     const behind = cluster.events.at(-1)?.sequence > newest();
     return { events: behind && `events?after=${newest()}` };

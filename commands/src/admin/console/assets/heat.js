@@ -41,8 +41,8 @@ let selected = null;
 
 /** Lays out a response: `columns` has one slot per interval, empty if nothing was sampled. */
 class Grid {
-  static of(answer) {
-    return answer?.data?.columns.length ? (answer.grid ??= new Grid(answer)) : null;
+  static of(response) {
+    return response?.data?.columns.length ? (response.grid ??= new Grid(response)) : null;
   }
 
   constructor({ url, data: { rows, columns, column_ms, max_columns } }) {
@@ -67,7 +67,7 @@ class Grid {
     return column && (1e3 * column.counts[y]) / column.sampled_ms;
   }
 
-  words(rate) {
+  formatRate(rate) {
     if (rate === undefined) return "not sampled";
     return this.metric === "written_bytes" ? `${bytes(rate)}/s` : `${count(rate)} keys/s`;
   }
@@ -102,23 +102,23 @@ function sortable(key) {
 
 export const heat = {
   title: "Heat map",
-  requests({ params: { metric, period }, answers }) {
-    const grid = Grid.of(answers.heat);
+  requests({ params: { metric, period }, responses }) {
+    const grid = Grid.of(responses.heat);
     const row = grid && address("regions", grid.filters());
     return { heat: address("heat", { metric, period }), row };
   },
-  render({ answers, update }) {
-    const grid = Grid.of(answers.heat);
+  render({ responses, update }) {
+    const grid = Grid.of(responses.heat);
     const tools = [choice("Metric", "metric", METRICS), choice("Period", "period", PERIODS)];
     const show = () =>
       grid ? figure(grid, update) : empty("The first sample takes a few seconds.");
     return [
-      card("heat-map", "Heat map", h("div.tools", tools), loaded(answers.heat, show)),
-      grid && cell(grid, answers.row),
+      card("heat-map", "Heat map", h("div.tools", tools), loaded(responses.heat, show)),
+      grid && cell(grid, responses.row),
     ];
   },
-  drawn({ answers }) {
-    const grid = Grid.of(answers.heat);
+  drawn({ responses }) {
+    const grid = Grid.of(responses.heat);
     if (grid) paint(grid);
   },
 };
@@ -142,7 +142,7 @@ function figure(grid, update) {
       "figcaption",
       h("span", { id: "hint" }, "Click a cell, or use the arrow keys; Enter lists its regions."),
       h("span.legend", grid.columns.includes(undefined) && [h("i"), "not sampled"]),
-      h("span.legend", "0", scale, grid.peak ? grid.words(grid.peak) : "no traffic"),
+      h("span.legend", "0", scale, grid.peak ? grid.formatRate(grid.peak) : "no traffic"),
     ),
   );
 }
@@ -197,11 +197,11 @@ function plot(grid, update) {
   return h("div", attributes, h("canvas", { width, height }), h("div.cursor", { style }));
 }
 
-function cell(grid, answer) {
+function cell(grid, response) {
   const [x, y] = grid.cursor();
   const [filters, region] = [grid.filters(), grid.columns[x]?.regions[y]];
   const about = facts([
-    ["Rate", grid.words(grid.rate(x, y))],
+    ["Rate", grid.formatRate(grid.rate(x, y))],
     ["Time", `${clock(grid.time(x))}, for ${duration(grid.step)}`],
     ["Mostly in", region ? regionLink(`r${region}`) : muted("–")],
     ["Keys", keyRange(filters.from, filters.to)],
@@ -216,7 +216,7 @@ function cell(grid, answer) {
     null,
     h("div", { id: "readout", "aria-live": selected ? "polite" : "off" }, about),
     h("h3", "Regions with these keys now"),
-    loaded(answer, list),
+    loaded(response, list),
   );
 }
 

@@ -12,16 +12,16 @@ const REFRESH_MS = 1000;
 const TIMEOUT_MS = 10000;
 
 /** Responses by name: `{ url, data, at, error }`. A failure keeps the same URL's earlier data. */
-const answers = {};
+const responses = {};
 /** The URL in flight for each name; at most one per name. */
-const asking = new Map();
+const inFlight = new Map();
 let paused = false;
 
 const currentView = () => VIEWS.get(route().view) ?? overview;
 
 function context() {
-  const cluster = answers.overview?.data?.cluster;
-  return { params: route().params, answers, cluster, outage: outage(), update, get };
+  const cluster = responses.overview?.data?.cluster;
+  return { params: route().params, responses, cluster, outage: outage(), update, get };
 }
 
 async function get(url) {
@@ -36,14 +36,14 @@ async function get(url) {
 }
 
 async function load(name, url) {
-  asking.set(name, url);
+  inFlight.set(name, url);
   try {
-    answers[name] = { url, data: await get(url), at: Date.now() };
+    responses[name] = { url, data: await get(url), at: Date.now() };
   } catch (error) {
-    const before = answers[name]?.url === url ? answers[name] : {};
-    answers[name] = { ...before, url, error: error.message };
+    const before = responses[name]?.url === url ? responses[name] : {};
+    responses[name] = { ...before, url, error: error.message };
   }
-  asking.delete(name);
+  inFlight.delete(name);
   update();
 }
 
@@ -51,15 +51,15 @@ async function load(name, url) {
 function update(refresh = false) {
   const requests = { overview: "overview", ...currentView().requests?.(context()) };
   for (const [name, url] of Object.entries(requests)) {
-    if (!url) delete answers[name];
-    else if (!asking.has(name) && (refresh || answers[name]?.url !== url)) load(name, url);
+    if (!url) delete responses[name];
+    else if (!inFlight.has(name) && (refresh || responses[name]?.url !== url)) load(name, url);
   }
   draw();
 }
 
 /** Returns why the displayed data is stale, if it is. */
 function outage() {
-  const { data, error } = answers.overview ?? {};
+  const { data, error } = responses.overview ?? {};
   if (error) {
     const advice = "Every placement member serves this console at its status address.";
     return { label: "Disconnected", title: "No data from this member.", advice, error };
@@ -73,7 +73,7 @@ function outage() {
 function draw() {
   const [view, now] = [currentView(), context()];
   const { cluster, outage } = now;
-  const { data, at } = answers.overview ?? {};
+  const { data, at } = responses.overview ?? {};
   const asOf = cluster && `${clock(at - data.age_ms)} UTC`;
   let [tone, word] = cluster ? verdict(cluster.status) : ["idle", "Connecting"];
   if (outage) [tone, word] = ["bad", outage.label];

@@ -127,7 +127,7 @@ function stores(all) {
     ["Disk", (one) => bar(one.disk, parseInt(one.disk))],
     ["Data", (one) => one.data, "number"],
     [
-      "Heard",
+      "Last heartbeat",
       ({ silent_ms }) => (silent_ms < 3e3 ? "now" : `${duration(silent_ms)} ago`),
       "number",
     ],

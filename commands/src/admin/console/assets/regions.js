@@ -39,7 +39,7 @@ export const regions = {
     region: region && `regions/${encodeURIComponent(region)}`,
   }),
   render(context) {
-    const { params, answers } = context;
+    const { params, responses } = context;
     const close = link(changed({ region: null }), "Close");
     const tools = h(
       "div.tools",
@@ -53,11 +53,11 @@ export const regions = {
       regionTable(list.regions, (region) => changed({ region })),
       pager(list, Number(params.offset ?? 0)),
     ];
-    const title = `Region ${answers.region?.data?.region ?? params.region}`;
+    const title = `Region ${responses.region?.data?.region ?? params.region}`;
     return [
       search(context),
-      params.region && card("region", title, close, loaded(answers.region, explanation)),
-      card("region-list", "Regions", tools, scope(params), loaded(answers.regions, page)),
+      params.region && card("region", title, close, loaded(responses.region, explanation)),
+      card("region-list", "Regions", tools, scope(params), loaded(responses.regions, page)),
     ];
   },
 };
@@ -158,7 +158,7 @@ function explanation(region) {
       ["Progress", progress, "wide"],
     ]),
     region.operator &&
-      h("div", { id: "operator" }, h("h3", "Under way"), operatorList([region.operator])),
+      h("div", { id: "operator" }, h("h3", "Running operator"), operatorList([region.operator])),
     region.decisions.length > 0 && [h("h3", "Decisions"), decisionList(region.decisions)],
   ];
 }
