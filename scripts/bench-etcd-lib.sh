@@ -16,7 +16,7 @@ build_etcd() {
     # `go install` rejects etcd's module because of its replace directives, so build it as a dependency.
     echo "module etcd" >"$directory/go.mod"
     (cd "$directory" && go get "$module@v$ETCD_VERSION" && CGO_ENABLED=0 go build -mod=mod -o etcd "$module") >&2 ||
-        fail "etcd $ETCD_VERSION cannot be built: name another one with --etcd"
+        fail "cannot build etcd $ETCD_VERSION: pass an etcd binary with --etcd"
 }
 
 etcd_version() { "$etcd" --version | sed -n 's/^etcd Version: //p'; }

@@ -47,10 +47,10 @@ as_root() {
 
 # Installs Debian packages, or prints instructions on other systems. $1: a description, then packages.
 install_packages() {
-    local words="$1"
+    local description="$1"
     shift
     if ! command -v apt-get >/dev/null; then
-        fail "$words is missing. Install it and run this again:
+        fail "$description is missing. Install it and run this again:
   Fedora, RHEL   sudo dnf install clang-devel gcc-c++
   Arch           sudo pacman -S clang gcc
   macOS          brew install llvm   (then: export LIBCLANG_PATH=\"\$(brew --prefix llvm)/lib\")"
@@ -66,18 +66,18 @@ install_packages() {
 # The bare library, which other programs pull in, cannot parse any C++ file.
 have_libclang() {
     [ -n "${LIBCLANG_PATH:-}" ] && return 0
-    local folder headers=""
-    for folder in /usr/lib/llvm-*/lib/clang /usr/lib/clang /usr/lib64/clang \
+    local clang_dir headers=""
+    for clang_dir in /usr/lib/llvm-*/lib/clang /usr/lib/clang /usr/lib64/clang \
         /opt/homebrew/opt/llvm/lib/clang /usr/local/opt/llvm/lib/clang \
         /Library/Developer/CommandLineTools/usr/lib/clang; do
-        compgen -G "$folder/*/include/stddef.h" >/dev/null && headers=yes
+        compgen -G "$clang_dir/*/include/stddef.h" >/dev/null && headers=yes
     done
     [ -n "$headers" ] || return 1
-    for folder in /usr/lib/llvm-*/lib /usr/lib/*-linux-gnu /usr/lib64 /usr/lib64/llvm*/lib /usr/lib \
+    for clang_dir in /usr/lib/llvm-*/lib /usr/lib/*-linux-gnu /usr/lib64 /usr/lib64/llvm*/lib /usr/lib \
         /opt/homebrew/opt/llvm/lib /usr/local/opt/llvm/lib; do
-        compgen -G "$folder/libclang.so*" >/dev/null && return 0
-        compgen -G "$folder/libclang-[0-9]*.so*" >/dev/null && return 0
-        compgen -G "$folder/libclang.dylib" >/dev/null && return 0
+        compgen -G "$clang_dir/libclang.so*" >/dev/null && return 0
+        compgen -G "$clang_dir/libclang-[0-9]*.so*" >/dev/null && return 0
+        compgen -G "$clang_dir/libclang.dylib" >/dev/null && return 0
     done
     return 1
 }

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Tests the use without a checkout: installs the binary with `cargo install --git`, starts a cluster,
+# Tests Quorate without a checkout: installs the binary with `cargo install --git`, starts a cluster,
 # and runs a project that has the SDK as a git dependency. Both come from this checkout's last commit and
 # are built without optimisation. Prints PASS on success.
 set -euo pipefail

@@ -48,7 +48,7 @@ for shell in bash:bash-completion/completions/quorate zsh:zsh/vendor-completions
     mkdir -p "$(dirname "usr/share/${shell#*:}")"
     "$program" completions "${shell%%:*}" >"usr/share/${shell#*:}"
 done
-said="$("$program" man usr/share/man/man1 2>&1)" || fail "$said"
+man_output="$("$program" man usr/share/man/man1 2>&1)" || fail "$man_output"
 gzip -9n usr/share/man/man1/*
 mkdir -p usr/share/doc
 cp -r --no-preserve=mode "$QUORATE_ROOT/docs" usr/share/doc/quorate

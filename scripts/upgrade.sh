@@ -24,21 +24,21 @@ older="$QUORATE_CACHE/released/$commit/quorate"
 
 # Build without optimisation, and link the cached RocksDB if the version matches: minutes, not half an hour.
 build_older() (
-    folder="$(dirname "$older")/build"
-    mkdir -p "$folder"
-    git -C "$QUORATE_ROOT" archive "$commit" | tar -x -C "$folder"
-    if [ "$(rocksdb_crate_version "$folder")" = "$(rocksdb_crate_version "$QUORATE_ROOT")" ]; then
+    build_dir="$(dirname "$older")/build"
+    mkdir -p "$build_dir"
+    git -C "$QUORATE_ROOT" archive "$commit" | tar -x -C "$build_dir"
+    if [ "$(rocksdb_crate_version "$build_dir")" = "$(rocksdb_crate_version "$QUORATE_ROOT")" ]; then
         set_up_rocksdb
         say "building $name with the cached RocksDB"
     else
         unset ROCKSDB_LIB_DIR ROCKSDB_STATIC
         say "building $name with its own RocksDB, which takes 11 to 30 minutes on 2 cores"
     fi
-    cd "$folder"
+    cd "$build_dir"
     CARGO_TARGET_DIR=target CARGO_PROFILE_DEV_OPT_LEVEL=0 CARGO_PROFILE_DEV_DEBUG=false \
         cargo build --locked -p quorate-cli --bin quorate
     mv target/debug/quorate "$older"
-    rm -rf "$folder"
+    rm -rf "$build_dir"
 )
 
 [ -n "${QUORATE_PROGRAM:-}" ] || set_up
