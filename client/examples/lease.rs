@@ -9,7 +9,8 @@ use bytes::Bytes;
 use futures::TryStreamExt;
 use quorate_client::{Client, ClientOptions, RawKv, Result, Swap, only};
 
-/// Short, so that the example shows an expiry. Use several times your longest pause.
+/// The lease duration. It is short so that the example shows an expiry. In production, use several
+/// times the longest pause that a holder may suffer.
 const TTL: Duration = Duration::from_secs(2);
 /// The value of a released lease. Releasing with a delete could remove a successor's lease.
 const FREE: Bytes = Bytes::new();

@@ -150,7 +150,7 @@ impl Table {
             let cells = self.columns.iter().zip(row);
             let line = |(name, cell): (&&str, &Value)| {
                 let width = if self.sentences.contains(name) { columns } else { usize::MAX };
-                fold_beside(&format!("{:names$}  ", name.to_uppercase()), &shown(cell), width)
+                wrap_after_label(&format!("{:names$}  ", name.to_uppercase()), &shown(cell), width)
                     + "\n"
             };
             cells.map(line).collect::<String>()
@@ -222,11 +222,11 @@ fn wrap(sentence: &str, columns: usize) -> String {
 }
 
 /// Formats a label followed by text that is word-wrapped in the remaining width.
-pub(crate) fn folded_beside(label: &str, text: &str) -> String {
-    fold_beside(label, text, columns().unwrap_or(usize::MAX))
+pub(crate) fn wrapped_after_label(label: &str, text: &str) -> String {
+    wrap_after_label(label, text, columns().unwrap_or(usize::MAX))
 }
 
-fn fold_beside(label: &str, text: &str, columns: usize) -> String {
+fn wrap_after_label(label: &str, text: &str, columns: usize) -> String {
     if label.width() + text.width() <= columns {
         return format!("{label}{text}");
     }

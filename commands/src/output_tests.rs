@@ -66,9 +66,9 @@ fn sentences_are_folded_between_their_words() {
     assert_eq!(fold(line, usize::MAX), line);
     let narrow = "safe point 1970-01-01T00:46:40Z:\nversions older than 120 min are removed";
     assert_eq!(fold(line, 40), narrow);
-    assert_eq!(fold_beside("why  ", "it  is full", 16), "why  it  is full");
-    assert_eq!(fold_beside("why  ", "it is full", 12), "why  it is\n     full");
-    assert_eq!(fold_beside("the reason  ", "it is full", 10), "the reason\n  it is\n  full");
+    assert_eq!(wrap_after_label("why  ", "it  is full", 16), "why  it  is full");
+    assert_eq!(wrap_after_label("why  ", "it is full", 12), "why  it is\n     full");
+    assert_eq!(wrap_after_label("the reason  ", "it is full", 10), "the reason\n  it is\n  full");
 }
 
 #[test]
@@ -131,6 +131,6 @@ fn units_are_human_readable() {
 fn a_key_in_a_sentence_keeps_its_blanks_and_dots() {
     let sentence = "split at a  b · c";
     for columns in 1..20 {
-        assert_eq!(fold_beside("", sentence, columns).replace('\n', " "), sentence);
+        assert_eq!(wrap_after_label("", sentence, columns).replace('\n', " "), sentence);
     }
 }

@@ -69,8 +69,8 @@ impl World {
 
     /// Returns the group's closed timestamp on that node.
     fn closed_timestamp(&self, on: usize) -> u64 {
-        let vouched = self.liveness[on].proof(self.quiesced[on]);
-        vouched.map_or(0, |vouched| quorum_time(&vouched.times, &NODES))
+        let time_proof = self.liveness[on].proof(self.quiesced[on]);
+        time_proof.map_or(0, |time_proof| quorum_time(&time_proof.times, &NODES))
     }
 }
 
@@ -206,7 +206,7 @@ fn a_majority_of_the_voters_counts() {
     assert_eq!(quorum_time(&times, &voters(&[1])), 50);
     assert_eq!(quorum_time(&times, &voters(&[1, 2, 3])), 40);
     assert_eq!(quorum_time(&times, &voters(&[1, 2, 3, 4, 5])), 30);
-    assert_eq!(quorum_time(&times, &voters(&[1, 4, 5])), 0, "two are not known");
+    assert_eq!(quorum_time(&times, &voters(&[1, 4, 5])), 0, "two voters have no known time");
     assert_eq!(quorum_time(&times, &[]), 0);
 }
 

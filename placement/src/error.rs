@@ -40,12 +40,12 @@ pub enum PlacementError {
     FoundedAlready { by: String, member: u64, folder: String },
     #[error(
         "the data directory {folder} belongs to initial member {found}, which cannot join a \
-         group: remove join, or use an empty data directory"
+         group: remove --join, or use an empty data directory"
     )]
     NotEmpty { folder: String, found: u64 },
     #[error(
         "the data directory {folder} belongs to a member whose join request has not completed \
-         yet; start it with join again, or use an empty data directory"
+         yet; start it with --join again, or use an empty data directory"
     )]
     JoinBegun { folder: String },
     #[error("cannot join the placement group: {0}")]

@@ -82,7 +82,7 @@ async fn replicas(cluster: &Cluster) {
     let shown = cluster.quorate(&["operator", "show", &operator, "-o", "table"]).with_code(0);
     assert!(shown.stdout.contains("move-replica"), "{}", shown.stdout);
     let twice = cluster.quorate(&["region", "move-replica", &region, &follower, &fourth]);
-    assert!(twice.code == 0 || twice.code == 1, "taken or refused, in words: {twice:?}");
+    assert!(twice.code == 0 || twice.code == 1, "expected success or a clean error: {twice:?}");
     until("the replica has moved", CHANGE_TIMEOUT, || {
         let peers = cluster.quorate(&["region", "peers", &region]).with_code(0).stdout;
         let (old, new) = (format!("\t{follower}\t"), format!("\t{fourth}\tvoter"));

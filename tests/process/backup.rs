@@ -58,7 +58,7 @@ fn rows(count: usize) -> Vec<(Bytes, Bytes)> {
     (0..count).map(|n| (format!("k/{n:05}").into(), format!("{n:0100}").into())).collect()
 }
 
-/// Raw and transactional keys.
+/// Returns all raw and transactional key-value pairs.
 async fn contents(client: &Client) -> [BTreeMap<Bytes, Bytes>; 2] {
     let raw = client.scan("", "", usize::MAX).await.unwrap();
     let transactional = client.begin().await.unwrap().scan("", "", usize::MAX).await.unwrap();
@@ -162,10 +162,14 @@ async fn backup_restores_into_a_larger_cluster_across_kills() {
     assert_eq!(number(&second["keys"]), number(&first["keys"]) + 1 - 10);
     let stored = number(&json(backup(&source, "list repo"))[0]["stored_bytes"]);
     assert!(number(&second["written_bytes"]) * 10 < stored, "{second} of {stored}");
-    // Also counted in files, since the run that was killed has stored some of them.
+    // Count the new chunk files too, because the killed run already stored some chunks.
     let after = chunks(&repository);
     let new = after.difference(&before).count();
-    assert!(before.len() > 20 && (1..=5).contains(&new), "{new} beside {}", before.len());
+    assert!(
+        before.len() > 20 && (1..=5).contains(&new),
+        "{new} new chunks, compared with {}",
+        before.len()
+    );
     backup(&source, "restore repo latest").assert_fails(1, &["not empty", "--overwrite"]);
     backup(&source, "restore repo latest --into-prefix p").assert_fails(1, &["leaves 0 bytes"]);
     drop(source);
@@ -234,10 +238,10 @@ async fn first_of_two_concurrent_backups_wins() {
     let repository = tempfile::tempdir().unwrap();
     let (cluster, client) = start(1, &repository).await;
     client.batch_put(rows(80_000)).await.unwrap();
-    let (mut slow, output_file) = (command(&cluster, SLOW_BACKUP), cluster.home().join("said"));
+    let (mut slow, output_file) = (command(&cluster, SLOW_BACKUP), cluster.home().join("output"));
     slow.stdout(std::fs::File::create(&output_file).unwrap()).stderr(Stdio::inherit());
     let mut slow = BackgroundCommand::start(slow);
-    // SAFETY: a signal to a child of our own that has not been waited for.
+    // SAFETY: the pid is that of a child process that has not been reaped yet.
     let signal = |signal| assert_eq!(unsafe { libc::kill(slow.id().cast_signed(), signal) }, 0);
     let (name, _) = unfinished(&cluster);
     signal(libc::SIGSTOP);

@@ -189,7 +189,7 @@ async fn unwritable_log_does_not_stop_a_store() {
 /// Rewrites one record in a data directory that no process has open.
 fn make_newer(dir: &std::path::Path, change: impl Fn(&[u8]) -> Vec<u8>, key: &[u8]) {
     let engine = RocksEngine::open(dir, &RocksOptions::default()).unwrap();
-    let before = engine.get(Cf::Meta, key).unwrap().expect("every folder has an identity");
+    let before = engine.get(Cf::Meta, key).unwrap().expect("every data directory has an identity");
     let mut batch = WriteBatch::default();
     batch.put(Cf::Meta, key.to_vec(), change(&before));
     engine.write_synced(batch).unwrap();
@@ -261,7 +261,7 @@ async fn unreachable_placement_gives_a_clear_error() {
     let mut store =
         TestProcess::new(home.path(), "store", 1, vec![format!("--placement={unused_address}")]);
     store.start();
-    let page = until("the store answers", EXIT_TIMEOUT, || {
+    let page = until("the store responds", EXIT_TIMEOUT, || {
         store.page("/ready").map_err(|error| error.to_string())
     });
     assert_eq!(

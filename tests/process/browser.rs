@@ -37,7 +37,7 @@ pub(crate) struct Browser {
 impl Browser {
     /// Starts the `chromedriver` of the `PATH`, and a browser with an empty profile.
     pub(crate) async fn start() -> Browser {
-        let (home, port) = (tempfile::tempdir().expect("a temporary folder"), free_port());
+        let (home, port) = (tempfile::tempdir().expect("a temporary directory"), free_port());
         let mut command = Command::new("chromedriver");
         command.arg(format!("--port={port}")).stdout(Stdio::null()).process_group(0);
         for variable in ["HOME", "TMPDIR", "XDG_CONFIG_HOME", "XDG_CACHE_HOME"] {

@@ -12,14 +12,15 @@ use quorate_tests::process::{Cluster, TestProcess, eventually, until};
 /// Timeout for a fault to be detected and reported on a busy machine.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Waits for an event of `kind` that contains all of `words`, and returns all events so far.
-pub(crate) async fn event(cluster: &Cluster, kind: &str, words: &[&str]) -> Vec<Event> {
+/// Waits for an event of `kind` that contains all of `fragments`, and returns all events so far.
+pub(crate) async fn event(cluster: &Cluster, kind: &str, fragments: &[&str]) -> Vec<Event> {
     let placement = cluster.placement().await;
-    eventually(&format!("an event {kind} says {words:?}"), TIMEOUT, || async {
+    eventually(&format!("an event {kind} says {fragments:?}"), TIMEOUT, || async {
         let events = placement.events(EventsRequest::default()).await;
         let events = events.map_err(|error| error.to_string())?.try_collect().await;
         let events: Vec<Event> = events.map_err(|error| error.to_string())?;
-        let fits = |it: &Event| it.kind == kind && words.iter().all(|word| it.text.contains(word));
+        let fits =
+            |it: &Event| it.kind == kind && fragments.iter().all(|word| it.text.contains(word));
         if events.iter().any(fits) { Ok(events) } else { Err(format!("{events:?}")) }
     })
     .await

@@ -60,13 +60,18 @@ fn lines(count: usize) -> String {
     text
 }
 
-/// Asserts that stdout is a single PASS line that contains `words`.
-fn passed(ran: CommandOutput, name: &str, words: &[&str]) {
+/// Asserts that stdout is a single PASS line that contains `fragments`.
+fn passed(ran: CommandOutput, name: &str, fragments: &[&str]) {
     let ran = ran.with_code(0);
     let last = ran.stdout.lines().last().unwrap_or_default();
     assert!(last.starts_with(&format!("PASS: {name}: ")), "{last}");
-    assert_eq!(ran.stdout.lines().count(), 1, "only the verdict is data: {}", ran.stdout);
-    for word in words.iter().chain(&["0 of", "acknowledged writes lost", "records equal"]) {
+    assert_eq!(
+        ran.stdout.lines().count(),
+        1,
+        "stdout must contain only the verdict: {}",
+        ran.stdout
+    );
+    for word in fragments.iter().chain(&["0 of", "acknowledged writes lost", "records equal"]) {
         assert!(last.contains(word), "{word:?} is not in {last}");
     }
 }
@@ -154,7 +159,7 @@ fn processes_of(dir: &Path) -> Vec<String> {
 #[test]
 fn a_terminated_demo_cleans_up() {
     let _permit = ClusterPermit::take();
-    // While its stores are being started, and once all run.
+    // Terminate the demo while its stores are starting, and again once all are running.
     for stores in [1, 3] {
         interrupted(stores);
     }
@@ -181,7 +186,7 @@ fn interrupted(stores: usize) {
         let running = processes_of(&dir);
         if running.len() >= stores { Ok(()) } else { Err(format!("{running:?}")) }
     });
-    // SAFETY: a signal to a child of our own that has not been waited for.
+    // SAFETY: the pid is that of a child process that has not been reaped yet.
     assert_eq!(unsafe { libc::kill(child.id().cast_signed(), libc::SIGTERM) }, 0);
     let ended = child.wait_with_output().unwrap();
     let printed = String::from_utf8_lossy(&ended.stdout);

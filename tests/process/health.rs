@@ -17,12 +17,12 @@ async fn start(placements: usize) -> Cluster {
 }
 
 /// Waits until the command exits with that code and prints all of the words.
-fn await_output(cluster: &Cluster, command: &str, code: i32, words: &[&str]) {
+fn await_output(cluster: &Cluster, command: &str, code: i32, fragments: &[&str]) {
     let arguments: Vec<&str> = command.split(' ').collect();
-    until(&format!("{command} says {words:?}"), TIMEOUT, || {
+    until(&format!("{command} says {fragments:?}"), TIMEOUT, || {
         let ran = cluster.quorate(&arguments);
         let text = format!("{}{}", ran.stdout, ran.stderr);
-        let is_expected = ran.code == code && words.iter().all(|word| text.contains(word));
+        let is_expected = ran.code == code && fragments.iter().all(|word| text.contains(word));
         if is_expected { Ok(()) } else { Err(format!("exit code {}: {text}", ran.code)) }
     });
 }

@@ -209,8 +209,8 @@ async fn every_kind_of_large_read_is_served_whole() {
     };
     assert_eq!(scanned.pairs.len(), ROWS + locked.len(), "{:?}", scanned.region_error);
     assert!(scanned.pairs[..ROWS] == rows);
-    let met = scanned.pairs[ROWS..].iter().map(|row| row.error.as_ref()?.locked.as_ref());
-    assert!(met.eq(listed.locks.iter().map(Some)), "{:?}", listed.region_error);
+    let found_locks = scanned.pairs[ROWS..].iter().map(|row| row.error.as_ref()?.locked.as_ref());
+    assert!(found_locks.eq(listed.locks.iter().map(Some)), "{:?}", listed.region_error);
     assert!(listed.locks.iter().map(|lock| &lock.key).eq(locked.iter().map(|row| &row.key)));
     assert!(got.pairs == rows, "{:?}", got.region_error);
     assert!(refused.region_error.is_some() || !refused.error.is_empty());

@@ -99,7 +99,7 @@ async fn emptied_regions_are_merged_automatically() {
         if regions <= 2 { Ok(regions) } else { Err(format!("{regions} regions")) }
     })
     .await;
-    eventually("no merge is under way", MERGE_TIMEOUT, || settled(&placement)).await;
+    eventually("no merge is running", MERGE_TIMEOUT, || settled(&placement)).await;
     println!("{many} regions became {few}");
     load.wait_for_progress(&all, 20, RECOVERY_TIMEOUT).await;
     load.stop().await.check(500);
@@ -199,7 +199,7 @@ async fn manual_merges_survive_process_kills() {
         }
         load.wait_for_progress(&all, 5, RECOVERY_TIMEOUT).await;
     }
-    eventually("no merge is under way", MERGE_TIMEOUT, || settled(&placement)).await;
+    eventually("no merge is running", MERGE_TIMEOUT, || settled(&placement)).await;
     load.wait_for_progress(&all, 20, RECOVERY_TIMEOUT).await;
     load.stop().await.check(1_000);
     let after = cluster.covering_regions().await.len();

@@ -36,7 +36,7 @@ async fn a_store_and_a_member_on_older_copies_stop_and_stay_stopped() {
     let mut cluster =
         Cluster::start(ClusterShape { placements: 3, ..ClusterShape::default() }).await;
     let copies = [copy(&mut cluster.stores[0]), copy(&mut cluster.placements[0])];
-    // Only the first two of each kind acknowledge the writes.
+    // Only the first two stores and placement members acknowledge the writes.
     cluster.stores[2].kill();
     cluster.placements[2].kill();
     let client = cluster.client().await;
@@ -55,7 +55,8 @@ async fn a_store_and_a_member_on_older_copies_stop_and_stay_stopped() {
         witness.start();
         restore(stale, copy);
         stale.assert_exits_with_error(TIMEOUT, &REFUSAL);
-        // Without a witness, it would now elect the third process, which lacks the writes too.
+        // The refusal must persist while the witness is down. Otherwise the stale process would
+        // elect the third one, which lacks the writes too.
         witness.kill();
         stale.start();
         stale.assert_exits_with_error(TIMEOUT, &REFUSAL);
@@ -114,7 +115,7 @@ async fn placement_refuses_an_older_copy_before_it_votes_and_replaces_its_replic
         Cluster::start(ClusterShape { placements: 1, ..ClusterShape::default() }).await;
     let placement = cluster.placement().await;
     pause_balance(&placement).await;
-    // The spare store shares no region with the others, so it is no witness.
+    // The spare store shares no region with the others, so it is not a witness.
     let spare = cluster.join_store(&[]);
     let stale = cluster.store_ids()[1];
     let client = cluster.client().await;

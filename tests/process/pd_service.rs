@@ -91,7 +91,7 @@ async fn followers_respond_at_start_and_forward_to_the_leader() {
         queries.unbounded_send(pdpb::QueryRegionRequest { keys, ..Default::default() }).unwrap();
         let response = responses.message().await.unwrap().unwrap();
         let region = response.regions_by_id[&response.key_id_map[0]].region.clone().unwrap();
-        let end = decode(&region.end_key).expect("a transactional client decodes the border");
+        let end = decode(&region.end_key).expect("a transactional client decodes the boundary");
         assert!(region.start_key <= encode(key) && key[..] < end[..], "{region:?}");
     }
 

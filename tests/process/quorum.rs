@@ -18,9 +18,10 @@ async fn without_a_quorum_writes_fail_fast_and_stale_reads_succeed() {
     client.put("k", "1").await.unwrap();
     let ids = cluster.store_ids();
     // The leader has the write; the followers may not yet.
-    let leads = client.locate("k").await.unwrap().leader.store;
-    let (kept, gone): (Vec<usize>, Vec<usize>) = (0..3).partition(|place| ids[*place] == leads);
-    assert_eq!(kept.len(), 1, "{leads} of {ids:?}");
+    let leader_store = client.locate("k").await.unwrap().leader.store;
+    let (kept, gone): (Vec<usize>, Vec<usize>) =
+        (0..3).partition(|place| ids[*place] == leader_store);
+    assert_eq!(kept.len(), 1, "{leader_store} of {ids:?}");
     gone.iter().for_each(|place| cluster.stores[*place].kill());
 
     // Once the remaining store detects the lost quorum, it returns that as the reason.

@@ -72,7 +72,7 @@ fn flip_bit(dir: &Path, family: &str, value: &[u8]) -> usize {
 fn damage(store: &mut TestProcess, pair: usize) {
     let value = &pairs()[pair].1[100..132];
     stop(store);
-    // A start flushes what it has replayed to SST files.
+    // At startup, the store flushes the replayed WAL to SST files.
     until("the pair is in a file", TIMEOUT, || {
         store.start();
         store.wait_ready(TIMEOUT);
@@ -122,7 +122,7 @@ async fn two_of_three_stores_with_damaged_blocks_rebuild_their_replicas() {
     cluster.wait_healthy().await;
     for store in 0..2 {
         read_all_from(&cluster, store).await;
-        // A request that crosses the snapshot, or a change of leader, can cause a second one.
+        // A request sent during the transfer, or a leader change, can cause a second snapshot.
         assert!(metric(&cluster.stores[store], "quorate_raft_snapshots_received_total") >= 1);
     }
     assert_eq!(pids, cluster.stores.iter().map(TestProcess::pid).collect::<Vec<_>>());
@@ -168,7 +168,7 @@ async fn a_damaged_placement_leader_is_rebuilt_and_a_damaged_applied_log_costs_n
         retried("a put", TIMEOUT, || client.put(key.clone(), value.clone())).await;
     }
 
-    // A start flushes the member's state to an SST file, which begins with a data block.
+    // At startup, the member flushes its state to an SST file, which begins with a data block.
     let member = &mut cluster.placements[0];
     stop(member);
     member.start();

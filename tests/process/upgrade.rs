@@ -20,8 +20,8 @@ fn restart(process: &mut TestProcess, program: &Path) {
     process.start();
 }
 
-fn is_refused(process: &mut TestProcess, words: &[&str]) {
-    process.assert_exits_with_error(TIMEOUT, words);
+fn is_refused(process: &mut TestProcess, fragments: &[&str]) {
+    process.assert_exits_with_error(TIMEOUT, fragments);
     println!("{}: {}", process.name, process.log_text().lines().last().unwrap());
 }
 
@@ -79,7 +79,7 @@ async fn rolling_upgrade_works_under_load_and_downgrade_is_refused() {
         }
     }
     assert_eq!(cluster.wait_healthy().await.cluster_version, version);
-    until("all have answered, and the version is raised", TIMEOUT, || {
+    until("all processes have responded, and the version is raised", TIMEOUT, || {
         let ran = cluster.quorate(&raise);
         if ran.code == 0 { Ok(()) } else { Err(ran.stderr) }
     });

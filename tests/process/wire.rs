@@ -26,7 +26,7 @@ impl TikvClient {
             // No header, since the client does not know the cluster id yet.
             let request = GetMembersRequest { header: None };
             let response: GetMembersResponse = wire.pd("GetMembers", request).await.unwrap();
-            let header = response.header.expect("every answer has a header");
+            let header = response.header.expect("every response has a header");
             assert_eq!(header.error, None);
             assert_eq!(response.members.len(), 3);
             assert!(

@@ -105,16 +105,16 @@ fn sweep_seeds(count: u64, case: impl Fn(u64) -> Option<Case>) -> Vec<SeedOutcom
 #[test]
 fn unsafe_recovery_restores_a_lost_majority() {
     let outcomes = sweep(|seed| Case::from_seed(seed).with_disaster());
-    let met: Vec<_> = outcomes.iter().map(|outcome| outcome.recovered).collect();
-    let whole = met.iter().filter(|it| it.ranges > 0 && !it.lossy).count();
-    let counts = met.iter().map(|it| [it.ranges, it.holes, it.merging, it.crashes]);
+    let recoveries: Vec<_> = outcomes.iter().map(|outcome| outcome.recovered).collect();
+    let whole = recoveries.iter().filter(|it| it.ranges > 0 && !it.lossy).count();
+    let counts = recoveries.iter().map(|it| [it.ranges, it.holes, it.merging, it.crashes]);
     let [ranges, holes, merging, crashes] =
         counts.fold([0; 4], |sum, one| std::array::from_fn(|at| sum[at] + one[at]));
     println!(
         "{ranges} ranges, {holes} holes, {merging} merging, {crashes} crashes; {whole} without loss"
     );
     assert!(
-        met.len() < 30 || (whole > 0 && holes > 0 && crashes > 0),
+        recoveries.len() < 30 || (whole > 0 && holes > 0 && crashes > 0),
         "the seeds covered too little"
     );
 }

@@ -23,7 +23,7 @@ pub(super) fn announce(config: &StoreConfig) {
     }
     let Ok(dialer) = Security::open(&config.tls, []).map(|own| own.dialer()) else { return };
     let placement = config.placement.clone();
-    let look = move || {
+    let poll_status = move || {
         let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_all().build() else {
             return;
         };
@@ -39,7 +39,7 @@ pub(super) fn announce(config: &StoreConfig) {
         let _ = output::emit(&format!("{message}\n"));
     };
     // A failed spawn is harmless: the store's log has the same information.
-    drop(std::thread::Builder::new().name("joined".to_owned()).spawn(look));
+    drop(std::thread::Builder::new().name("joined".to_owned()).spawn(poll_status));
 }
 
 /// Returns the addresses under which placement may list the store: the advertised one, or else the

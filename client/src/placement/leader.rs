@@ -240,11 +240,11 @@ impl LeaderClient {
         if channels.len() >= MAX_ENDPOINTS {
             // Evict the addresses of former members.
             let members = self.members.lock();
-            let stays = |known: &Arc<str>| {
+            let should_keep = |known: &Arc<str>| {
                 let is = |other: &String| other.as_str() == known.as_ref();
                 self.configured.iter().chain(members.iter()).any(is)
             };
-            channels.retain(|known, _| stays(known));
+            channels.retain(|known, _| should_keep(known));
         }
         if channels.len() >= MAX_ENDPOINTS {
             return Err(Error::InvalidArgument(format!(

@@ -123,7 +123,7 @@ pub(super) fn line(event: &Event, format: Format) -> String {
         Format::Table => {
             let Event { at_ms, severity, kind, text, .. } = event;
             let label = format!("{}  {severity:<8}  {kind:<18}  ", output::utc_time(*at_ms));
-            output::folded_beside(&label, text) + "\n"
+            output::wrapped_after_label(&label, text) + "\n"
         }
     }
 }

@@ -129,7 +129,7 @@ pub(super) fn format_steps(operator: &OperatorStatus, now: SystemTime) -> String
         if current && !operator.waits_for.is_empty() {
             let _ = write!(step, " (waits for {})", operator.waits_for);
         }
-        let _ = writeln!(text, "{}", output::folded_beside(&format!("  {mark} "), &step));
+        let _ = writeln!(text, "{}", output::wrapped_after_label(&format!("  {mark} "), &step));
     }
     let times = format!(
         "began {} ({} ago), deadline {}{}",
@@ -142,7 +142,7 @@ pub(super) fn format_steps(operator: &OperatorStatus, now: SystemTime) -> String
             format!("; ended: {}", operator.ended)
         }
     );
-    let _ = writeln!(text, "{}", output::folded_beside("  ", &times));
+    let _ = writeln!(text, "{}", output::wrapped_after_label("  ", &times));
     text
 }
 

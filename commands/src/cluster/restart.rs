@@ -169,7 +169,7 @@ async fn stop_blocker(
         StopSafety::Safe(_) => Ok(None),
         // Waiting cannot help, so proceed.
         StopSafety::OnlyVoter(reason) => {
-            output::note(&format!("{reason}: requests to it wait until {next} is back"));
+            output::note(&format!("{reason}: that group is unavailable until {next} is back"));
             Ok(None)
         }
         StopSafety::Unsafe(reason) => Ok(Some(reason)),

@@ -216,7 +216,7 @@ fn plan(args: &UpArgs) -> CliResult<ClusterDescription> {
         let chosen = match requested {
             Some(port) => ports::fixed(port, count).map_err(|holder| {
                 let why = holder.map_or_else(
-                    || format!("{count} processes do not fit above port {port}"),
+                    || format!("not enough ports above {port} for {count} processes"),
                     |holder| holder.to_string(),
                 );
                 CliFailure::error(format!(

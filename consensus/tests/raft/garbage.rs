@@ -96,11 +96,11 @@ prop_compose! {
             1 => vec(any::<u8>(), 0..30).prop_map(Bytes::from),
         ],
         (entries, snapshot) in (entries(), snapshot()),
-        in_line in any::<bool>(),
+        is_contiguous in any::<bool>(),
     ) -> Envelope {
-        // If `in_line` is set, make the entries contiguous with the message's index.
+        // If `is_contiguous` is set, make the entries contiguous with the message's index.
         let before = entries.first().map(|entry| entry.index.saturating_sub(1));
-        let index = before.filter(|_| in_line).unwrap_or(index);
+        let index = before.filter(|_| is_contiguous).unwrap_or(index);
         let entries = if matches!(kind, 3 | 15 | 16) { entries } else { Vec::new() };
         let entries = if kind == 15 || kind == 16 { entries.into_iter().take(1).collect() } else { entries };
         let term = if kind == 15 { 0 } else { term };

@@ -226,7 +226,7 @@ proptest! {
     ) {
         let mut end = start.clone();
         end.extend(&more);
-        // An empty end is no bound; a range is never empty.
+        // An empty end key means unbounded, so the range is never empty.
         let end = if more.is_empty() { Vec::new() } else { end };
         let role = if learner { RuleRole::Learners } else { RuleRole::Voters };
         let range = KeyRange::new(start, end);

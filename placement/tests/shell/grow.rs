@@ -183,7 +183,7 @@ async fn a_refused_join_reports_the_reason() {
     let mut config = founded;
     config.join = vec![first.address.clone()];
     let message = refused(config).await;
-    assert!(message.contains("remove join, or use an empty data directory"), "{message}");
+    assert!(message.contains("remove --join, or use an empty data directory"), "{message}");
     // A live member has that address.
     let mut config = newcomer(dir.path(), "taken", &[&first]);
     config.advertise = first.address.clone();

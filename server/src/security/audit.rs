@@ -71,7 +71,11 @@ impl Security {
     pub(crate) fn record(&self, caller: &Caller, act: &str) {
         tracing::info!(target: "audit", %caller, act);
         if *caller.principal() != Principal::Plain {
-            self.record_event(Level::Info, "audit", format!("was asked for {act} by {caller}"));
+            self.record_event(
+                Level::Info,
+                "audit",
+                format!("received a request for {act} by {caller}"),
+            );
         }
     }
 

@@ -58,7 +58,7 @@ pub enum MergeError {
     /// The region has changed, or this store is not its leader.
     #[error(transparent)]
     Region(#[from] RegionError),
-    /// The command is out of bounds.
+    /// The command is invalid or exceeds a size limit.
     #[error(transparent)]
     Command(#[from] CommandError),
 }

@@ -167,7 +167,10 @@ async fn report_refusal(
         }
     };
     if timeout(REPORT_TIMEOUT, reporting).await.is_err() {
-        tracing::warn!("cannot report the refusal to placement; repair waits for store.down_ms");
+        tracing::warn!(
+            "cannot report the stale data directory to placement; its replicas will be replaced \
+             only after store.down_ms"
+        );
     }
 }
 

@@ -152,8 +152,8 @@ fn reads_of_other_keys_do_not_matter_and_later_reads_wait() {
     assert_eq!(prewritten(store.replicate(&mut write, step)).one_pc_commit_ts, 50);
 }
 
-/// tikv #8468: a leader does not know about reads under an earlier leader or other region
-/// boundaries.
+/// Guards against TiKV bug #8468: a leader does not know about reads under an earlier leader or
+/// other region boundaries.
 #[test]
 fn an_offer_must_be_above_a_timestamp_that_was_fetched_under_this_leadership() {
     let mut store = Store::with_timestamp();

@@ -155,18 +155,18 @@ fn leadership_is_not_transferred_to_a_peer_being_demoted() {
         let (promote, demote) = (promote.to_vec(), demote.to_vec());
         Step::EnterJoint(EnterJoint { promote, demote })
     };
-    let know = |world: &World, list: &[(u64, u64)]| {
+    let set_match_indexes = |world: &World, list: &[(u64, u64)]| {
         let peers = list.iter().map(|(peer, at)| matched(*peer, *at)).collect();
         world.set_progress(1, (100, 100), peers);
     };
     // The most up-to-date follower is being demoted too.
-    know(&world, &[(12, 100), (13, 90), (14, 95), (15, 80)]);
+    set_match_indexes(&world, &[(12, 100), (13, 90), (14, 95), (15, 80)]);
     let planned = plan(&world.admitted(1), &step(&[], &[11, 12]), 7);
     assert_eq!(planned, Ok(PeersPlan::TransferLeader(StoreId(4))));
     // A learner that is about to be promoted is not a candidate either.
     apply(&mut world, 1, "1 2 3 4 5 6l");
     world.lead(1);
-    know(&world, &[(12, 90), (13, 90), (14, 95), (15, 80), (16, 100)]);
+    set_match_indexes(&world, &[(12, 90), (13, 90), (14, 95), (15, 80), (16, 100)]);
     let planned = plan(&world.admitted(1), &step(&[16], &[11]), 7);
     assert_eq!(planned, Ok(PeersPlan::TransferLeader(StoreId(4))));
 }

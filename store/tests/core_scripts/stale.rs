@@ -115,7 +115,7 @@ fn liveness_heartbeats_bound_the_staleness_of_a_quiescent_group() {
     };
     assert!(read_with_proof(&world, 61_000, 300, &heartbeats).is_ok());
     assert_eq!(read_with_proof(&world, 61_000, 299, &heartbeats).unwrap_err(), too_old(160_700));
-    // One voter of three is no majority.
+    // One voter of three is not a majority.
     let alone =
         |_| Some(QuiescenceProof { times: vec![(NodeId(2), 160_800)], received: at(60_850) });
     assert_eq!(read_with_proof(&world, 61_000, 300, &alone).unwrap_err(), too_old(100_900));

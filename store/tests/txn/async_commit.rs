@@ -184,7 +184,8 @@ fn committed_secondary_decides_the_transaction() {
     assert_eq!(check_secondaries(&world, "m"), SecondaryLocks::Committed(ts(41)));
 }
 
-/// tidb #24384: a transaction with both async commit locks and 2PC locks could not be resolved.
+/// Guards against TiDB bug #24384: a transaction with both async commit locks and 2PC locks could
+/// not be resolved.
 #[test]
 fn primary_decides_after_a_partial_fallback_to_2pc() {
     let world = World::default();

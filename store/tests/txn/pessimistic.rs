@@ -40,8 +40,8 @@ fn all_keys_are_locked_or_none() {
     assert_eq!(lock(&world, &request(10, "a b", 10)), Ok(vec![LockedKey::default(); 2]));
     assert!(world.lock("b").unwrap().is_pessimistic());
     world.write(10, "d", "v", 20);
-    let met = lock(&world, &request(30, "c b", 30));
-    assert!(matches!(met, Err(MvccError::Locked(info)) if info.key == key("b")));
+    let blocked = lock(&world, &request(30, "c b", 30));
+    assert!(matches!(blocked, Err(MvccError::Locked(info)) if info.key == key("b")));
     assert!(is_retry(&lock(&world, &request(12, "c d", 12)), 20));
     assert!(world.lock("c").is_none());
 }
@@ -82,7 +82,7 @@ fn stale_for_update_ts_gets_a_write_conflict() {
     assert!(lock(&world, &request(10, "k", 30)).is_ok());
 }
 
-/// tikv #10570: the response had the previous value.
+/// Guards against TiKV bug #10570: the response had the previous value.
 #[test]
 fn forced_lock_returns_the_conflict_and_the_newest_value() {
     let world = World::default();
@@ -139,7 +139,8 @@ fn rolled_back_transaction_gets_no_lock() {
     assert_eq!(lock(&world, &request(10, "k", 50)), refused);
 }
 
-/// tidb #43540, #40114: a request arrived after its transaction had ended, and its lock stayed.
+/// Guards against TiDB bug #43540, #40114: a request arrived after its transaction had ended, and
+/// its lock stayed.
 #[test]
 fn a_late_request_locks_nothing_once_the_transaction_is_committed() {
     let world = World::default();

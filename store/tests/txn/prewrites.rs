@@ -160,8 +160,8 @@ fn lost_pessimistic_lock_is_amended_only_if_the_key_is_unchanged() {
     assert!(is_lost(&world.prewrite(&txn(30))), "another transaction holds the lock");
 }
 
-/// tikv #14311: the lock was lost in a leader change, another transaction committed, and a delayed
-/// retry of the request locked the key again.
+/// Guards against TiKV bug #14311: the lock was lost in a leader change, another transaction
+/// committed, and a delayed retry of the request locked the key again.
 #[test]
 fn a_pessimistic_lock_must_be_the_one_that_the_client_knows() {
     let world = World::default();
@@ -177,7 +177,7 @@ fn a_pessimistic_lock_must_be_the_one_that_the_client_knows() {
     assert_eq!(world.prewrite(&txn(30)), Ok(PrewriteOutcome::TwoPhase));
 }
 
-/// tikv #11187, #11264.
+/// Guards against TiKV bug #11187, #11264.
 #[test]
 fn unlocked_keys_are_rechecked_on_a_retry() {
     let world = World::default();

@@ -107,8 +107,8 @@ fn max_ts_read_skips_a_primary_lock() {
     );
 }
 
-/// tikv #8589, #18117: an async commit transaction that still holds locks may have been reported as
-/// committed.
+/// Guards against TiKV bug #8589, #18117: an async commit transaction that still holds locks may
+/// have been reported as committed.
 #[test]
 fn max_ts_read_does_not_skip_an_async_commit_lock() {
     let world = World::default();
@@ -125,7 +125,7 @@ fn read_committed_ignores_locks() {
     assert_eq!(world.get_at(&at, "k").unwrap().unwrap(), "old");
 }
 
-/// tikv #9069: one locked key made the response lose the other keys.
+/// Guards against TiKV bug #9069: one locked key made the response lose the other keys.
 #[test]
 fn batch_get_returns_values_and_locks() {
     let world = World::default();

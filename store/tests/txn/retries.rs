@@ -6,7 +6,8 @@ use quorate_store::core::mvcc::*;
 use crate::prewrites::conflict;
 use crate::world::{Txn, World, key, long, ts};
 
-/// tikv #1649, #7364: the rollback was collapsed or hidden, and the late prewrite succeeded.
+/// Guards against TiKV bug #1649, #7364: the rollback was collapsed or hidden, and the late
+/// prewrite succeeded.
 #[test]
 fn a_late_prewrite_fails_after_a_rollback_however_long_ago() {
     let world = World::default();
@@ -33,8 +34,8 @@ fn a_prewrite_that_comes_after_its_rollback_fails() {
     assert_eq!(conflict(late).0, ConflictReason::SelfRolledBack);
 }
 
-/// tikv #8349, #8439: a rollback record and another transaction's commit record with the same
-/// timestamp overwrote each other.
+/// Guards against TiKV bug #8349, #8439: a rollback record and another transaction's commit record
+/// with the same timestamp overwrote each other.
 #[test]
 fn rollback_and_commit_at_the_same_timestamp_are_both_kept() {
     for rollback_first in [true, false] {
@@ -67,7 +68,8 @@ fn a_repeated_prewrite_finds_its_lock() {
     assert_eq!(world.lock("k"), before);
 }
 
-/// tikv #10600, tidb #26359: the retry locked the key again, and the transaction committed twice.
+/// Guards against TiKV bug #10600, TiDB bug #26359: the retry locked the key again, and the
+/// transaction committed twice.
 #[test]
 fn a_prewrite_repeated_after_the_commit_succeeds_and_does_nothing() {
     let world = World::default();
@@ -109,7 +111,7 @@ fn a_pessimistic_prewrite_repeated_after_the_commit_does_nothing() {
     }
 }
 
-/// tikv #12615: the retry got an error that its commit timestamp was too large.
+/// Guards against TiKV bug #12615: the retry got an error that its commit timestamp was too large.
 #[test]
 fn retry_after_commit_ignores_max_commit_ts() {
     let world = World::default();
@@ -121,7 +123,7 @@ fn retry_after_commit_ignores_max_commit_ts() {
     assert!(world.lock("k").is_none());
 }
 
-/// tikv #10468, #10551, #10552.
+/// Guards against TiKV bug #10468, #10551, #10552.
 #[test]
 fn own_rollback_record_is_not_mistaken_for_a_commit() {
     let world = World::default();
@@ -135,7 +137,7 @@ fn own_rollback_record_is_not_mistaken_for_a_commit() {
     assert_eq!(world.rollback(10, "k"), Ok(()), "a repeated rollback succeeds");
 }
 
-/// tikv #9884: the client would have considered the transaction committed.
+/// Guards against TiKV bug #9884: the client would have considered the transaction committed.
 #[test]
 fn retry_after_fallback_stays_2pc() {
     let world = World::default();

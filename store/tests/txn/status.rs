@@ -107,7 +107,8 @@ fn lock_without_min_commit_ts_is_not_pushed() {
     assert_eq!(pushed(check(&world, &reads)), (false, Tso::ZERO));
 }
 
-/// tidb #33641: a transaction that had been reported as committed was rolled back.
+/// Guards against TiDB bug #33641: a transaction that had been reported as committed was rolled
+/// back.
 #[test]
 fn async_commit_transaction_is_neither_rolled_back_nor_pushed() {
     let world = World::default();
@@ -135,8 +136,8 @@ fn expired_pessimistic_primary_rolls_the_transaction_back() {
     assert!(lock("q").is_err());
 }
 
-/// tidb #42937, #43243: the transaction had chosen a new primary, but its status was read from the
-/// old one.
+/// Guards against TiDB bug #42937, #43243: the transaction had chosen a new primary, but its status
+/// was read from the old one.
 #[test]
 fn status_check_of_a_secondary_decides_nothing() {
     let world = World::default();

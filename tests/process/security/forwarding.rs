@@ -92,7 +92,7 @@ async fn a_store_forwards_to_stores_only_and_with_the_callers_role() {
     let denied = shop.raw_put(with(&onward, put("bank/1"))).await.unwrap().into_inner();
     assert!(format!("{denied:?}").contains("lacks the role write"), "{denied:?}");
 
-    // A stream is authorized request by request, by the rules of that moment.
+    // Each request on a stream is authorized against the current grants.
     let (sender, messages) = futures::channel::mpsc::unbounded();
     let mut stream = shop.batch_commands(with(&onward, messages)).await.unwrap().into_inner();
     let mut ask = async |key| {
@@ -107,7 +107,7 @@ async fn a_store_forwards_to_stores_only_and_with_the_callers_role() {
     run("role revoke shop=write:shop/");
     assert!(ask("shop/4").await.contains("lacks the role read"));
 
-    // Placement is reachable and has a node's certificate, but it is no store.
+    // Placement is reachable and has a node's certificate, but it is not a store.
     let admin_name = r#"{"client":["admin"]}"#;
     for (metadata, code) in [
         (&[(HOST, placement.as_str())][..], Code::FailedPrecondition),

@@ -141,7 +141,7 @@ async fn a_forwarding_follower_enforces_the_callers_role() {
     let advance = pdpb::UpdateGcSafePointRequest { header: None, safe_point: 1 };
     let refused = pd.update_gc_safe_point(forwarded(&leader, advance)).await.unwrap_err();
     assert_eq!(refused.code(), tonic::Code::PermissionDenied, "{refused}");
-    // A reader may hold the safe point only for a backup, which the message decides.
+    // A reader may hold the safe point only for a backup, so authorization depends on the request body.
     let hold = |name: &'static str| {
         let (service_id, ttl) = (name.into(), 60);
         let hold = pdpb::UpdateServiceGcSafePointRequest { service_id, ttl, ..Default::default() };
@@ -151,7 +151,7 @@ async fn a_forwarding_follower_enforces_the_callers_role() {
     assert_eq!(refused.code(), tonic::Code::PermissionDenied, "{refused}");
     pd.update_service_gc_safe_point(hold("backup 1")).await.unwrap();
 
-    // Open streams end with the role, at the leader and through a follower.
+    // Open streams end when the role is revoked, at the leader and through a follower.
     let query = pdpb::QueryRegionRequest { keys: vec!["k".into()], ..Default::default() };
     let mut streams = Vec::new();
     for mut pd in [pd, PdClient::new(dial(&leader).await)] {

@@ -121,10 +121,10 @@ async fn histories_satisfy_snapshot_isolation() {
         cluster.wait_healthy().await;
     }
     // Split among the accounts at a boundary that is not a valid memcomparable key.
-    let border = super::boundary(&account(6)).slice(..10);
-    cluster.split(client.placement(), vec![border.clone()]).await;
+    let split_key = super::boundary(&account(6)).slice(..10);
+    cluster.split(client.placement(), vec![split_key.clone()]).await;
     load.await_progress("after a split").await;
-    let source = cluster.client().await.locate(border).await.unwrap().region.id;
+    let source = cluster.client().await.locate(split_key).await.unwrap().region.id;
     eventually("a merge", RECOVERY_TIMEOUT, || async {
         let request = cluster.quorate(&["region", "merge", &source.to_string()]);
         let is_there = cluster.covering_regions().await.iter().any(|info| info.region.id == source);

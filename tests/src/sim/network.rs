@@ -59,11 +59,11 @@ impl Network {
     /// Heals one link and returns its held packets.
     pub(crate) fn heal_link(&mut self, from: NodeId, to: NodeId) -> Vec<Packet> {
         self.cut.remove(&(from, to));
-        let (its, rest): (BTreeMap<Link, Vec<Packet>>, _) = std::mem::take(&mut self.held)
+        let (released, rest): (BTreeMap<Link, Vec<Packet>>, _) = std::mem::take(&mut self.held)
             .into_iter()
             .partition(|((f, t, _), _)| (*f, *t) == (from, to));
         self.held = rest;
-        its.into_values().flatten().collect()
+        released.into_values().flatten().collect()
     }
 
     pub(crate) fn is_cut(&self, from: NodeId, to: NodeId) -> bool {

@@ -7,8 +7,8 @@ use quorate_tests::linearize::jepsen::{RegisterOperation, parse, parse_verdicts}
 use quorate_tests::linearize::register::{Register, RegisterInput, RegisterOutput};
 use quorate_tests::linearize::{Verdict, check, check_within};
 
-/// Far below the default, so that a loss of pruning shows: the longest search
-/// takes 552 steps.
+/// The search budget in steps. It is far below the default, so that a pruning regression fails the
+/// test. The longest search takes 552 steps.
 const BUDGET: u64 = 2_000;
 
 fn directory() -> PathBuf {

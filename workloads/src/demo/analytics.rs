@@ -118,7 +118,7 @@ pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoOutcome> {
     outcome.check(
         learners.p99 <= allowed,
         format!(
-            "with scans from learners the p99 of writes is {}, {} are allowed",
+            "with scans from learners the p99 of writes is {}, above the limit of {}",
             output::time(learners.p99),
             output::time(allowed)
         ),

@@ -62,7 +62,7 @@ pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoOutcome> {
     let silent = load.elapsed();
     while !load.stalled_ranges(silent, 5).is_empty() {
         cluster.screen.rows(vec![load.line()]);
-        cluster.check_deadline("all key ranges are written without it")?;
+        cluster.check_deadline("all key ranges accept writes after the removal")?;
         cluster.pause().await;
     }
     cluster.screen.clear();

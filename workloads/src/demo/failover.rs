@@ -83,12 +83,12 @@ pub(super) async fn run(args: &FailoverArgs) -> CliResult<DemoOutcome> {
     for (number, name) in victims.enumerate() {
         if args.led_only {
             restrict_writes(&cluster, &load, &name).await?;
-            wait_until_served(&mut cluster, &load, "its regions are written").await?;
+            wait_until_served(&mut cluster, &load, "the store's regions accept writes").await?;
         }
         let gap = kill(&mut cluster, &load, &name).await?;
         gaps.push(gap);
         cluster.screen.println(&format!(
-            "kill {} of {}: every region is written again; the longest gap was {}",
+            "kill {} of {}: every region accepts writes again; the longest gap was {}",
             number + 1,
             args.kills,
             output::time(gap)
@@ -122,7 +122,7 @@ pub(super) async fn run(args: &FailoverArgs) -> CliResult<DemoOutcome> {
     Ok(outcome)
 }
 
-/// Kills a store and waits until every key range is written again. Returns the longest write gap.
+/// Kills a store and waits until every key range accepts writes again. Returns the longest write gap.
 async fn kill(cluster: &mut DemoCluster, load: &CheckedLoad, name: &str) -> CliResult<Duration> {
     let led = led_ranges(cluster, load, name).await?;
     let process = cluster.local.process(name)?.pid;
@@ -130,7 +130,7 @@ async fn kill(cluster: &mut DemoCluster, load: &CheckedLoad, name: &str) -> CliR
     shutdown::kill(&[cluster.local.member(name)?])?;
     let count = led.len();
     cluster.screen.println(&format!("kill -9 {process}: {name}, which led {count} of the regions"));
-    wait_until_served(cluster, load, "all key ranges are written again").await?;
+    wait_until_served(cluster, load, "all key ranges accept writes again").await?;
     let (busy, to) = (load.active_ranges(), load.elapsed());
     let counts = |range| busy.contains(&range);
     Ok(load.with_timeline(|timeline| timeline.longest_gap_of(counts, from, to)).0)

@@ -146,7 +146,7 @@ impl Rounds {
         let ratio = during.p99.as_secs_f64() / before.p99.as_secs_f64().max(1e-6);
         self.ratios.push((kind, ratio));
         self.cluster.screen.println(&format!(
-            "round {round}, {}: p99 {} before, {} during {} of it: × {ratio:.2}",
+            "round {round}, {}: p99 {} before, {} during the change ({}): × {ratio:.2}",
             kind.name(),
             output::time(before.p99),
             output::time(during.p99),

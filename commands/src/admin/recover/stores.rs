@@ -104,8 +104,10 @@ impl SurveyedStores {
 
     pub(super) async fn recover(&self, order: &RecoveryOrder) -> CliResult {
         let store = StoreId(order.store_id);
-        let link =
-            self.links.get(&store).ok_or_else(|| recovery_failed(store, "it was not surveyed"))?;
+        let link = self
+            .links
+            .get(&store)
+            .ok_or_else(|| recovery_failed(store, "its replicas were not listed"))?;
         link.recover(order).await.map_err(|why| recovery_failed(store, &why))
     }
 }

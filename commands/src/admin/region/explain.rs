@@ -60,7 +60,7 @@ fn page(response: &ExplainRegionResponse, now: SystemTime) -> String {
         let value = if value.is_empty() { "-" } else { value.as_str() };
         let label = format!("{name:<11}");
         let is_key = matches!(name, "start" | "end");
-        let line = if is_key { label + value } else { output::folded_beside(&label, value) };
+        let line = if is_key { label + value } else { output::wrapped_after_label(&label, value) };
         // Writing to a String cannot fail.
         let _ = writeln!(text, "{line}");
     }

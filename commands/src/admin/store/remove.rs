@@ -102,7 +102,8 @@ pub async fn replace(args: &ReplaceArgs) -> CliResult {
 fn summary(old: StoreId, silent: &str, new: StoreId, response: &RemoveStoreResponse) -> String {
     let RemoveStoreResponse { replicas, not_to_it, why } = response;
     let replicas = output::plural(*replicas, "replica");
-    let mut message = format!("{old} silent {silent}; {replicas} to rebuild on {new}");
+    let mut message =
+        format!("{old} has sent no heartbeat for {silent}; {replicas} to rebuild on {new}");
     if *not_to_it > 0 {
         message += &format!(", except {not_to_it} placed on other stores: {}", why.join("; "));
         if *not_to_it > why.len() as u64 {
@@ -177,10 +178,13 @@ mod tests {
         };
         let report =
             |response: &RemoveStoreResponse| summary(StoreId(3), "12 min", StoreId(5), response);
-        assert_eq!(report(&response(0, &[])), "s3 silent 12 min; 13 replicas to rebuild on s5");
+        assert_eq!(
+            report(&response(0, &[])),
+            "s3 has sent no heartbeat for 12 min; 13 replicas to rebuild on s5"
+        );
         assert_eq!(
             report(&response(1, &["r7: s5 has a replica already"])),
-            "s3 silent 12 min; 13 replicas to rebuild on s5, except 1 placed on other stores: \
+            "s3 has sent no heartbeat for 12 min; 13 replicas to rebuild on s5, except 1 placed on other stores: \
              r7: s5 has a replica already"
         );
         assert!(report(&response(9, &["r7: s5 has a replica already"])).ends_with("already; …"));

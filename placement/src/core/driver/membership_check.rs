@@ -83,7 +83,7 @@ pub struct LeaderSearch {
 impl LeaderSearch {
     /// Starts a round with these addresses.
     pub fn new(seeds: impl IntoIterator<Item = String>) -> Self {
-        let last = "no address to ask".to_owned();
+        let last = "no member address is known".to_owned();
         Self { next: seeds.into_iter().collect(), queried: Vec::new(), followers: Vec::new(), last }
     }
 

@@ -161,7 +161,7 @@ impl SlowStoreDetector {
         events
     }
 
-    /// Forgets the stores for which `reason` returns one. Returns an event for each that was slow.
+    /// Forgets the stores for which `reason` returns `Some`. Returns an event for each slow one.
     pub fn forget(
         &mut self,
         reason: impl Fn(StoreId) -> Option<&'static str>,

@@ -276,8 +276,8 @@ impl Leader {
         let gone: BTreeSet<RegionId> = regions.filter(|region| self.is_gone(*region)).collect();
         self.operators.expire(|region| gone.contains(&region), now_ms);
         let mut due = std::mem::take(&mut self.touched);
-        let plans = now >= self.next_plan;
-        if plans {
+        let is_round_due = now >= self.next_plan;
+        if is_round_due {
             // Records in a steady state are only revisited with the periodic event scan.
             let all = now >= self.next_scan;
             let groups = self.members.groups(|record| all || record.has_pending_change());
@@ -287,7 +287,7 @@ impl Leader {
         for region in due {
             self.advance(state, region, now);
         }
-        if plans {
+        if is_round_due {
             self.next_plan = now + SCHEDULE_INTERVAL;
             self.apply_settings(state);
             self.loads.prune(&self.tree);

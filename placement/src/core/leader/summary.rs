@@ -231,8 +231,8 @@ impl Leader {
             None => self.tree.iter().filter(|info| lacks_voters(info)).count(),
         };
         counts.under_replicated = lacking as u64;
-        let doubtful = self.possibly_unhealthy_regions(&stores);
-        for info in &doubtful {
+        let possibly_unhealthy = self.possibly_unhealthy_regions(&stores);
+        for info in &possibly_unhealthy {
             counts.under_replicated +=
                 u64::from(!lacks_voters(info) && self.is_under_replicated(info, &stores));
             counts.without_quorum += u64::from(!self.has_quorum(info, &stores));
@@ -244,7 +244,7 @@ impl Leader {
         }
         // If some keys have no known region, their replicas are unknown: report no tolerance.
         if self.holes.condition().is_none() {
-            let spare = doubtful.iter().map(|info| self.spare_voters(info, &stores));
+            let spare = possibly_unhealthy.iter().map(|info| self.spare_voters(info, &stores));
             let spare =
                 spare.chain(steady.keys().map(|voters| voters.saturating_sub(majority(*voters))));
             counts.tolerated_failures = number(spare.min().unwrap_or(0));

@@ -15,9 +15,9 @@ use super::stores::{remove, state};
 /// Returns each store's replica and leader counts, excluding the sentinel region.
 fn counts(cluster: &Cluster) -> BTreeMap<u64, (usize, usize)> {
     let stores = cluster.machine.state.stores().values();
-    let stays = stores.filter(|store| store.persisted_state == PersistedStoreState::Active);
+    let active_stores = stores.filter(|store| store.persisted_state == PersistedStoreState::Active);
     let mut counts: BTreeMap<u64, (usize, usize)> =
-        stays.map(|store| (store.id.0, (0, 0))).collect();
+        active_stores.map(|store| (store.id.0, (0, 0))).collect();
     let last = *cluster.regions.last_key_value().unwrap().0;
     for hosted in cluster.regions.values().filter(|hosted| hosted.region.id != last) {
         for peer in &hosted.region.peers {
@@ -62,7 +62,7 @@ fn a_fourth_store_gets_its_share_of_two_hundred_regions() {
     let moves = cluster.leader.schedulers().list().iter().find(|one| one.name == "balance-region");
     assert_eq!(moves.unwrap().started, adds as u64);
     let transfers = cluster.done.iter().filter(|step| step.contains("leader")).count();
-    assert!(transfers <= 120, "{transfers} transfers, where 50 would do at best");
+    assert!(transfers <= 120, "{transfers} transfers, but the optimum is 50");
     let (last, _) = cluster.regions.last_key_value().unwrap();
     assert_eq!(cluster.voters(*last), [1, 2, 3], "the last region stays");
 }
@@ -78,7 +78,7 @@ fn balancing_continues_across_failovers() {
     cluster.seconds(120);
     assert_balanced_and_stable(&mut cluster);
     let adds = cluster.done.iter().filter(|step| step.contains("add")).count();
-    assert!(adds <= 47, "{adds} replicas were copied, where 45 would do");
+    assert!(adds <= 47, "{adds} replicas were copied, but the optimum is 45");
 }
 
 #[test]
@@ -96,7 +96,7 @@ fn replicas_of_a_leaving_store_are_spread_over_the_others() {
     assert_eq!(state(&cluster, 2), StoreState::Left);
     assert_balanced_and_stable(&mut cluster);
     assert!(!counts(&cluster).contains_key(&2));
-    // No replica moved to the removed store, and few more were copied than it had.
+    // No replica moved to the removed store, and the number of copies barely exceeds its replicas.
     let adds = cluster.done[before..].iter().filter(|step| step.contains("add"));
     assert!(adds.clone().all(|step| !step.ends_with("add s2")));
     assert!(adds.count() as u64 <= hosted + sentinel + 12);

@@ -49,7 +49,7 @@ fn newer_clients_advance_the_txn_safe_point_first() {
     );
     let gc = bench.request(advance_gc(at(1_000))).unwrap();
     assert_eq!((gc.old_gc_safe_point, gc.new_gc_safe_point), (old, at(1_000)));
-    // Placement advances both by itself, so a client's target may be behind: that is no error.
+    // Placement advances both safe points itself, so a client's older target is not an error.
     let gc = bench.request(advance_gc(at(999))).unwrap();
     assert_eq!((gc.header.unwrap().error, gc.new_gc_safe_point), (None, at(1_000)));
     let txn = bench.request(advance_txn(at(1_999))).unwrap();

@@ -39,8 +39,9 @@ fn cluster_version_waits_for_all_binaries_and_then_bars_older_ones() {
     bench.request(store(0)).unwrap();
     bench.request(heartbeat(8)).unwrap();
     let message = bench.request(raise(&[0])).unwrap_err().message;
-    let who = "placement-2 runs an older program, placement-3 does not respond, s1 runs an older";
-    assert!(message.contains(who), "{message}");
+    let blockers =
+        "placement-2 runs an older program, placement-3 does not respond, s1 runs an older";
+    assert!(message.contains(blockers), "{message}");
     bench.request(raise(&[NEW, NEW])).unwrap_err();
     bench.request(heartbeat(NEW)).unwrap();
     bench.request(raise(&[NEW, NEW])).unwrap();

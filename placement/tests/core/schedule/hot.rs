@@ -95,7 +95,7 @@ fn fluctuating_load_moves_nothing() {
     for number in 0..9 {
         model.truth.get_mut(&hot(number)).unwrap().writes = 3_000;
     }
-    // Three hot leaders a store; each region's work goes up and down by a quarter every minute.
+    // Each store leads three hot regions, whose load varies by a quarter every minute.
     for _ in 0..20 {
         for number in 0..9 {
             let wave = model.draw(1_500);

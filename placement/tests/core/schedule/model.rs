@@ -213,9 +213,9 @@ impl Model {
             view.begin(&candidate);
             self.begin(candidate);
         }
-        let room = 256 - self.running.len();
-        let candidates = self.schedulers.plan(&view, room, self.now);
-        assert!(candidates.len() <= room);
+        let free_slots = 256 - self.running.len();
+        let candidates = self.schedulers.plan(&view, free_slots, self.now);
+        assert!(candidates.len() <= free_slots);
         potential::assert_decreases(self, &view, &candidates);
         for candidate in candidates {
             assert!(!view.busy.contains(&candidate.region), "{candidate:?} is for a busy region");

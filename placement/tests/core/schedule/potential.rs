@@ -91,10 +91,13 @@ pub fn assert_decreases(model: &Model, view: &ClusterView, candidates: &[Operato
     for step in candidates.chunk_by(|first, _| first.reason.contains("swapped")) {
         for candidate in step {
             let promised = plan.get_mut(&candidate.region).unwrap();
-            let apart = separated_pairs(model, &promised.stores);
+            let isolation_before = separated_pairs(model, &promised.stores);
             promised.follow(&candidate.goal);
-            let then = separated_pairs(model, &promised.stores);
-            assert!(then >= apart, "{candidate:?} brings replicas from {apart:?} to {then:?}");
+            let isolation = separated_pairs(model, &promised.stores);
+            assert!(
+                isolation >= isolation_before,
+                "{candidate:?} reduces isolation from {isolation_before:?} to {isolation:?}"
+            );
         }
         let after = potential(model, &plan, &eligible);
         assert!(
@@ -117,7 +120,7 @@ fn decreases(before: Potential, after: Potential) -> bool {
 /// Counts the pairs of stores that are separated by zone, by rack and by host.
 pub fn separated_pairs(model: &Model, stores: &BTreeSet<StoreId>) -> Vec<usize> {
     let labels: Vec<_> = stores.iter().map(|store| &model.stores[store].labels).collect();
-    let mut apart = Vec::new();
+    let mut isolation_before = Vec::new();
     for until in 1..=3 {
         let mut count = 0;
         for (index, a) in labels.iter().enumerate() {
@@ -130,7 +133,7 @@ pub fn separated_pairs(model: &Model, stores: &BTreeSet<StoreId>) -> Vec<usize> 
                 count += usize::from(differ);
             }
         }
-        apart.push(count);
+        isolation_before.push(count);
     }
-    apart
+    isolation_before
 }

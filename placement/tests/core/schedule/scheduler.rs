@@ -245,7 +245,7 @@ fn a_long_search_for_a_movable_replica_spans_several_rounds() {
     model.schedulers.set_paused("balance-leader", true).unwrap();
     model.observe(STEP);
     let view = model.view();
-    // s3 and s2 are searched first, in vain: only s1 is in the zone of the empty s4. The rounds are
+    // The searches of s3 and s2 fail first: only s1 is in the zone of the empty s4. The rounds are
     // further apart than a failed search is normally cached.
     let mut round = |at: u32| model.schedulers.plan(&view, 1, model.now + STEP * 20 * at);
     assert_eq!(round(0), []);

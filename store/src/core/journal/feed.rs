@@ -52,7 +52,7 @@ impl Feed {
     }
 
     pub(super) fn state(&self) -> Option<FeedState> {
-        assert!(self.changes.is_empty(), "an entry's changes are written with it");
+        assert!(self.changes.is_empty(), "the feed has unwritten changes");
         (self.revision != 0 || self.watched.is_some()).then(|| {
             let watched =
                 self.watched.as_ref().map(|it| (it.covering_range.clone(), it.until_ms, it.logged));
@@ -233,7 +233,7 @@ impl Feed {
             }
             for segment in old.segments.drain(..) {
                 let owner = parts.iter_mut().find(|part| part.region.contains(&segment.feed_start));
-                owner.expect("every key has a region afterwards").segments.push(segment);
+                owner.expect("the resulting regions cover every key").segments.push(segment);
             }
         }
         parts.iter_mut().for_each(|part| part.segments.sort_by_key(|segment| segment.time_ms));

@@ -29,12 +29,12 @@ impl Default for ReadTimestamps {
 impl ReadTimestamps {
     /// Records a read of a user key.
     pub(in crate::core) fn record_key(&self, key: &[u8], at: Tso) {
-        self.note(key, at);
+        self.record(key, at);
     }
 
     /// Records a read of any key in the region.
     pub(in crate::core) fn record_region(&self, region: RegionId, at: Tso) {
-        self.note(region, at);
+        self.record(region, at);
     }
 
     /// Returns an upper bound of the timestamps at which these user keys of the region were read.
@@ -47,7 +47,7 @@ impl ReadTimestamps {
         Tso(slots.map(|slot| slot.load(Ordering::Relaxed)).fold(0, u64::max))
     }
 
-    fn note(&self, what: impl Hash, at: Tso) {
+    fn record(&self, what: impl Hash, at: Tso) {
         self.slot(what).fetch_max(at.0, Ordering::Relaxed);
     }
 

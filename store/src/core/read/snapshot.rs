@@ -16,7 +16,7 @@ use crate::core::mvcc::wire::{batch_get_response, parse_scan, scan_lock_response
 use crate::core::mvcc::{self, Key, MvccError, MvccReader, Row, TxnFailure};
 use crate::core::request::RequestOutput;
 
-/// A page ends with the row that brings it to this many bytes.
+/// A page ends once it holds at least this many bytes.
 const PAGE_BYTES: usize = 256 << 10;
 /// Maximum number of rows in a page: a decoded row takes up to 1 KiB besides its key and value.
 const PAGE_ROWS: usize = 1_024;

@@ -67,7 +67,7 @@ pub enum SplitError {
         /// The number of valid id sets received.
         got: usize,
     },
-    /// The command is out of bounds.
+    /// The command is invalid or exceeds a size limit.
     #[error(transparent)]
     Command(#[from] CommandError),
 }

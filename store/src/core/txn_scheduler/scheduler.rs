@@ -214,7 +214,7 @@ impl<W: Clone> TxnScheduler<W> {
     /// Returns the table in which `handle` holds its latches, unless it is closed.
     fn held(&mut self, handle: LatchHandle) -> Option<&mut LatchTable<W>> {
         let table = self.table(handle)?;
-        assert!(table.holders.contains(&handle.ticket), "{handle:?} acts without its latches");
+        assert!(table.holders.contains(&handle.ticket), "{handle:?} does not hold its latches");
         Some(table)
     }
 

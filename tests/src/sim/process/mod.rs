@@ -384,7 +384,7 @@ impl Process {
         let result = act(&mut up.role, &mut host);
         let (mail, pause) = (host.mail, host.pause);
         if pause > 0 {
-            cx.note(format_args!("{node} stands still for {} ms", pause / MS));
+            cx.note(format_args!("{node} stalls for {} ms", pause / MS));
             self.paused_until = self.paused_until.max(cx.now() + pause);
         }
         for event in mail {

@@ -28,7 +28,7 @@ use crate::sim::world::Fault;
 const WRITE_DELAY: (u64, u64) = (0, 3 * MS);
 
 /// The downtime of a process that crashes while writing a chunk.
-const DOWN: (u64, u64) = (5 * MS, 800 * MS);
+const DOWNTIME: (u64, u64) = (5 * MS, 800 * MS);
 
 /// The incoming snapshot transfers of a process.
 pub(crate) struct IncomingSnapshots {
@@ -101,11 +101,11 @@ impl Process {
             .detector
             .has_space_for(up.receiving.registry.space_needed(header.total_bytes));
         let reason = match TransferRequest::of(from, header) {
-            Ok(_) if !has_space => "there is no room".to_owned(),
+            Ok(_) if !has_space => "not enough disk space".to_owned(),
             Ok((arrival, message)) if self.admits(&message) => {
                 return self.admit(call, arrival, message, cx);
             }
-            Ok(_) => "it is not wanted".to_owned(),
+            Ok(_) => "the snapshot was not admitted".to_owned(),
             Err(reason) => reason,
         };
         self.reply(call, 0, result(Err(reason)), cx);
@@ -236,7 +236,7 @@ impl Process {
         receiving.registry.record_progress(&incoming.arrival.id, incoming.staging.position(), now);
         if cx.net.faulty && cx.random_bool(StreamId::Transfers(node), cx.settings.snapshots.crashes)
         {
-            let down = cx.random_in(StreamId::Transfers(node), DOWN);
+            let down = cx.random_in(StreamId::Transfers(node), DOWNTIME);
             cx.after(0, SimEvent::Fault(Fault::Kill { node, down }));
         }
         match taken {
@@ -261,10 +261,10 @@ impl Process {
 
     /// Cancels the open stream of transfer `id` after a short delay.
     fn cancel(&mut self, id: &str, cx: &mut SimContext) {
-        let its = |(call, incoming): (&SnapshotCall, &SnapshotReceiving)| {
+        let matching_call = |(call, incoming): (&SnapshotCall, &SnapshotReceiving)| {
             (incoming.arrival.id == id).then_some(*call)
         };
-        if let Some(call) = self.running().receiving.calls.iter().find_map(its) {
+        if let Some(call) = self.running().receiving.calls.iter().find_map(matching_call) {
             let duration = cx.random_in(StreamId::Transfers(self.id), WRITE_DELAY);
             self.schedule_step(Duration::ZERO, duration, SnapshotStep::Cancel(call), cx);
         }
@@ -283,7 +283,7 @@ impl Process {
             arrival: TransferRequest { id, from, .. }, message, staging, ..
         } = incoming;
         let (durable, ended) = staging.end(taken, &disk);
-        cx.note(format_args!("{node} has {id} up to {}: {ended:?}", durable.next));
+        cx.note(format_args!("{node} has staged {id} up to {}: {ended:?}", durable.next));
         let mut delivered = false;
         let deliver = || {
             delivered = true;

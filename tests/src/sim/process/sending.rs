@@ -72,8 +72,8 @@ impl OutgoingSnapshots {
 
     /// Returns the open streams to `node`.
     pub(crate) fn calls_to(&self, node: NodeId) -> impl Iterator<Item = SnapshotCall> {
-        let its = self.calls.iter().filter(move |(_, outgoing)| outgoing.request.node == node);
-        its.map(|(call, _)| *call)
+        let to_node = self.calls.iter().filter(move |(_, outgoing)| outgoing.request.node == node);
+        to_node.map(|(call, _)| *call)
     }
 }
 
@@ -208,7 +208,7 @@ impl Process {
         if next > 0 {
             cx.checks.transfers.resumed += 1;
             let id = outgoing.snapshot.name();
-            cx.note(format_args!("{node} goes on with {id} at chunk {next}"));
+            cx.note(format_args!("{node} resumes {id} at chunk {next}"));
         }
         self.read_next(call, cx)
     }

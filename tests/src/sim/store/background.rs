@@ -228,7 +228,7 @@ impl StoreRole {
         for call in late.map(|(call, _)| *call).collect::<Vec<u64>>() {
             if let Some((purpose, _)) = self.placement_requests.remove(&call) {
                 self.placement = host.cx.next_member(self.placement);
-                self.on_placement_failure(purpose, "no answer", host);
+                self.on_placement_failure(purpose, "no response", host);
             }
         }
         for region in std::mem::take(&mut self.changed) {
@@ -317,8 +317,9 @@ impl StoreRole {
             // scheduling. Stores still use the newest version.
             orders.cluster_version = Some(KNOWN_VERSION);
         }
-        let answers_report = orders.sequence > 0;
-        if answers_report && orders.cluster_version.is_none() && host.cx.settings.raise_at == 0 {
+        let is_report_response = orders.sequence > 0;
+        if is_report_response && orders.cluster_version.is_none() && host.cx.settings.raise_at == 0
+        {
             let node = host.node;
             host.cx.checks.fail(|| format!("{node} got no cluster version from placement"));
         }

@@ -180,7 +180,7 @@ impl StoreRole {
         let outcome = self.apply_checked(tasks, &mut results, host);
         // If this store is damaged, intact replicas record the same versions.
         if !committed.is_empty() && !self.is_damaged(host.disk) {
-            self::versions::note(&committed, host)?;
+            self::versions::record_current(&committed, host)?;
         }
         for applied in results {
             if let Some(call) = self.proposed.remove(&applied.token.0) {

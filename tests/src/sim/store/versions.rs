@@ -25,7 +25,10 @@ pub(super) fn committed<T>(tasks: &[ApplyTask<T>], host: &mut Host<'_>) -> BTree
 }
 
 /// Records all current versions of these keys.
-pub(super) fn note(keys: &BTreeSet<Vec<u8>>, host: &mut Host<'_>) -> Result<(), EngineError> {
+pub(super) fn record_current(
+    keys: &BTreeSet<Vec<u8>>,
+    host: &mut Host<'_>,
+) -> Result<(), EngineError> {
     let view = MvccReader { reader: host.disk, safe_point: Tso::ZERO };
     for key in keys {
         let found = versions_of(&view, key)?;

@@ -39,9 +39,9 @@ pub struct DisasterOutcome {
 impl World {
     /// Runs the scenario, starting at the end of the fault phase.
     pub(super) fn disaster(&mut self) {
-        // Strike during a merge, if one starts soon.
-        let stops = self.cx.checks.merge_freezes.len();
-        self.wait(3_000 * MS, |it| it.cx.checks.merge_freezes.len() > stops);
+        // Lose the stores during a merge, if one starts soon.
+        let freezes_before = self.cx.checks.merge_freezes.len();
+        self.wait(3_000 * MS, |it| it.cx.checks.merge_freezes.len() > freezes_before);
         let wait = self.draw((0, 20 * self.cx.settings.delay.1 + 50 * MS));
         self.run_for(wait);
 
@@ -84,11 +84,11 @@ impl World {
         if plan.orders.is_empty() {
             let replicas = || surveys.iter().flat_map(|survey| &survey.replicas);
             let is_led = |id| replicas().any(|it| it.region_id() == id && it.leads);
-            let unled = self.cx.checks.regions().find(|region| !is_led(region.id));
-            return unled.map_or(Ok(()), |it| Err(format!("{it:?} is left without a leader")));
+            let leaderless = self.cx.checks.regions().find(|region| !is_led(region.id));
+            return leaderless.map_or(Ok(()), |it| Err(format!("{it:?} is left without a leader")));
         }
         self.cx.note(format_args!("recovery plan: {plan:?}"));
-        self.count(&plan, &surveys);
+        self.record_plan(&plan, &surveys);
         for order in &plan.orders {
             // Execute each order twice, like an administrator who repeats the command.
             for may_crash in [true, false] {
@@ -128,7 +128,7 @@ impl World {
     }
 
     /// Retires the regions that the plan replaces, and records whether any of them loses entries.
-    fn count(&mut self, plan: &RecoveryPlan, surveys: &[StoreSurvey]) {
+    fn record_plan(&mut self, plan: &RecoveryPlan, surveys: &[StoreSurvey]) {
         let replicas = || surveys.iter().flat_map(|survey| &survey.replicas);
         let is_over =
             |it: &&Arc<Region>| plan.ranges.iter().any(|new| new.keys().overlaps(&it.range));

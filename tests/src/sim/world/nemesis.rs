@@ -185,7 +185,7 @@ impl World {
     }
 
     /// Requests a split at a random key.
-    pub(super) fn split_somewhere(&mut self) {
+    pub(super) fn split_at_random_key(&mut self) {
         let at = self.random_key();
         if self.cx.checks.regions().count() < MAX_REGIONS {
             self.ask_placement(&PdRequest::Split(at));
@@ -206,7 +206,7 @@ impl World {
         }
     }
 
-    fn cut_placement_leader_off(&mut self) {
+    fn isolate_placement_leader(&mut self) {
         if let Some(node) = self.leader_of(GROUP) {
             self.cut_off(node);
         }
@@ -273,7 +273,7 @@ impl World {
     }
 
     /// Requests the merge of a random region.
-    fn merge_somewhere(&mut self) {
+    fn merge_random_region(&mut self) {
         let Some(region) = self.random_region() else { return };
         self.ask_placement(&PdRequest::Merge(region.id));
     }
@@ -285,7 +285,7 @@ impl World {
         let stopped: BTreeSet<_> = stopped.map(|(region, it)| (region.id, it.target)).collect();
         let stopped = Vec::from_iter(stopped);
         if stopped.is_empty() {
-            return self.merge_somewhere();
+            return self.merge_random_region();
         }
         let (source, target) = self.one_of(&stopped);
         let group = self.one_of(&[source, target]);
@@ -338,7 +338,8 @@ impl World {
     }
 }
 
-/// Returns the faults with their weights. Append new ones, so that a zero weight changes no draw.
+/// Returns the faults with their weights. Add new faults at the end, so that existing seeds
+/// choose the same faults while the new weight is zero.
 fn actions(weights: &FaultWeights) -> [(u64, Action); 25] {
     [
         (weights.kill, World::kill_process),
@@ -348,18 +349,18 @@ fn actions(weights: &FaultWeights) -> [(u64, Action); 25] {
         (weights.heal, |world| world.perform(Fault::HealAll)),
         (weights.transfer, World::transfer),
         (weights.placement_transfer, World::transfer_placement_leader),
-        (weights.split, World::split_somewhere),
+        (weights.split, World::split_at_random_key),
         (weights.blackout, World::blackout),
         (weights.vote_promise_attack, World::attack_vote_promise),
         (weights.isolate_after_transfer, World::isolate_transferring_leader),
         (weights.placement_kill, World::kill_placement_leader),
-        (weights.placement_cut, World::cut_placement_leader_off),
+        (weights.placement_cut, World::isolate_placement_leader),
         (weights.replace, World::replace_store),
         (weights.joint_kill, World::kill_in_joint),
-        (weights.merge, World::merge_somewhere),
+        (weights.merge, World::merge_random_region),
         (weights.merge_fault, World::disrupt_merge),
         (weights.snapshot_fault, World::disrupt_snapshot),
-        (weights.leave, World::ask_a_store_to_leave),
+        (weights.leave, World::decommission_random_store),
         (weights.store_removal_fault, World::disrupt_store_removal),
         (weights.member, World::replace_a_member),
         (weights.stop, World::restart_gracefully),

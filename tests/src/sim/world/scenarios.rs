@@ -187,7 +187,7 @@ impl World {
         let store = StoreId::from(node);
         self.repeat_until(DRAIN, |it| {
             let leaves = it.leaving().contains(&store) || it.cx.checks.lifecycle.is_fenced(store);
-            (!leaves).then(|| it.ask_to_leave(store));
+            (!leaves).then(|| it.decommission_store(store));
             leaves
         });
         self.run_for(until.saturating_sub(self.cx.now()));

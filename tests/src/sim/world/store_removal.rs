@@ -73,13 +73,13 @@ impl World {
         }
     }
 
-    pub(super) fn ask_a_store_to_leave(&mut self) {
+    pub(super) fn decommission_random_store(&mut self) {
         let store = self.one_of(&self.unfenced_stores());
-        self.ask_to_leave(store);
+        self.decommission_store(store);
     }
 
     /// Requests a store's removal or, if too few stores would remain, adds a store instead.
-    pub(super) fn ask_to_leave(&mut self, store: StoreId) {
+    pub(super) fn decommission_store(&mut self, store: StoreId) {
         match self.usable_stores() <= self.cx.settings.replicas as usize {
             true => self.add_store_if_allowed(),
             false => self.ask_placement(&PdRequest::RemoveStore(removal(store))),
@@ -115,7 +115,7 @@ impl World {
         }
         let leaving = self.leaving();
         if leaving.is_empty() {
-            return self.ask_a_store_to_leave();
+            return self.decommission_random_store();
         }
         let store = self.one_of(&leaving);
         let (what, down) = (self.draw((0, 5)), self.draw((5 * MS, 2_500 * MS)));

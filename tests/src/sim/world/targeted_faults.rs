@@ -58,7 +58,7 @@ impl World {
         let fits = |pair: &&[Arc<Region>]| can_merge(&pair[0], &pair[1]);
         let pairs: Vec<_> = all.windows(2).filter(fits).collect();
         if pairs.is_empty() {
-            return self.split_somewhere();
+            return self.split_at_random_key();
         }
         let pair = pairs[self.cx.random_index(StreamId::Nemesis, pairs.len())];
         let source = self.cx.random_index(StreamId::Nemesis, 2);

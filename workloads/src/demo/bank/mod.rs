@@ -40,7 +40,7 @@ pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoOutcome> {
     let accounts = bank.accounts().to_vec();
     wait_for_transfers(&mut cluster, &bank, "the accounts are opened").await?;
     cluster.screen.println(&format!(
-        "{ACCOUNTS} accounts with {} each; {} tellers transfer, {} auditors add up",
+        "{ACCOUNTS} accounts with {} each; {} tellers transfer, {} auditors check the total",
         workload::DEPOSIT,
         workload::TELLERS,
         workload::AUDITORS

@@ -8,8 +8,9 @@ use super::{FAILURE_BACKOFF, Operator, OperatorGoal, millis};
 
 /// Maximum length in bytes of a retained message.
 const MAX_MESSAGE_BYTES: usize = 256;
-/// Maximum length in bytes of a retained key, and maximum number of retained split keys.
-const MAX_KEY: usize = 64;
+/// Maximum length in bytes of a retained key.
+const MAX_KEY_BYTES: usize = 64;
+/// Maximum number of retained split keys.
 const MAX_KEYS: usize = 16;
 
 /// The outcome of an operator.
@@ -131,8 +132,8 @@ fn truncate_message(mut message: String) -> String {
 }
 
 fn truncate_key(key: &mut Bytes) {
-    if key.len() > MAX_KEY {
+    if key.len() > MAX_KEY_BYTES {
         // Copy, so that the rest of the key is freed.
-        *key = Bytes::copy_from_slice(&key[..MAX_KEY]);
+        *key = Bytes::copy_from_slice(&key[..MAX_KEY_BYTES]);
     }
 }

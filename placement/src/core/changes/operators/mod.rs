@@ -211,7 +211,7 @@ impl OperatorController {
         self.merge_index.add(&operator);
         // Two operators on one region would invalidate each other's safety checks.
         let other = self.running.insert(region, RunningOperator::new(operator));
-        assert!(other.is_none(), "{region} has two operators: {id} beside {other:?}");
+        assert!(other.is_none(), "{region} has two operators: {id} and {other:?}");
         Ok(id)
     }
 

@@ -29,8 +29,9 @@ impl OperatorController {
         running.waits_for = format!("the store refused: {reason}");
         if goal.merge_target().is_some() {
             // Only a refused `PrepareMerge` aborts a merge. Later steps are retried.
-            let begins = matches!(running.step, Some((OperatorStep::PrepareMerge { .. }, _)));
-            return begins.then_some(region);
+            let is_prepare_merge =
+                matches!(running.step, Some((OperatorStep::PrepareMerge { .. }, _)));
+            return is_prepare_merge.then_some(region);
         }
         if goal.is_one_step() {
             self.end(region, OperatorOutcome::Refused(reason.to_owned()), now_ms);
@@ -39,8 +40,8 @@ impl OperatorController {
         // A joint configuration is never rolled back. If the region is in one or may be about to
         // enter one, keep retrying until the operator times out.
         let is_joint = tree.get(region).is_some_and(|info| info.is_joint());
-        let stays = is_joint || running.may_enter_joint();
-        (running.refusals >= MAX_REFUSALS && !stays).then_some(region)
+        let must_finish = is_joint || running.may_enter_joint();
+        (running.refusals >= MAX_REFUSALS && !must_finish).then_some(region)
     }
 
     /// Queues an order to destroy a removed replica. It is sent once; a store that misses it finds

@@ -10,10 +10,10 @@ impl LeaderRequest for wire::DetectDeadlockRequest {
 
     fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         ctx.check_cluster(self.cluster_id)?;
-        let (now, all) = (ctx.at.now, &mut ctx.leader.deadlocks);
+        let (now, detector) = (ctx.at.now, &mut ctx.leader.deadlocks);
         let chain = match &self.wait {
-            Some(wait) => all.wait(wait, now),
-            None => all.waits(now),
+            Some(wait) => detector.wait(wait, now),
+            None => detector.waits(now),
         };
         Ok(RequestStep::Response(Self::Response { way: chain }))
     }

@@ -122,7 +122,8 @@ impl LeaderRequest for wire::AnnounceRequest {
             }
             let empty = self.ranges.iter().filter(|range| range.survivor.is_none()).count();
             let text = format!(
-                "recovered on {}, writes may be lost: ranges {}, empty {empty}",
+                "recovered on {}, writes may be lost: {empty} of {} key ranges had no surviving \
+                 replica",
                 self.ranges[0].store(),
                 self.ranges.len()
             );

@@ -99,7 +99,7 @@ pub enum MemberRefusal {
     NotInitialized,
     #[error(
         "the member belongs to cluster {theirs}, this is cluster {ours}: list members of its own \
-         cluster in join, or start it with an empty data directory"
+         cluster in --join, or start it with an empty data directory"
     )]
     WrongCluster { theirs: u64, ours: u64 },
     #[error(

@@ -97,8 +97,8 @@ pub fn is_colocating_move(candidate: &OperatorCandidate) -> bool {
 
 /// Returns the sort key of a merge target; lower is better.
 pub fn preference(source: &RegionStatus, target: &RegionStatus) -> (bool, u64, RegionId) {
-    let leads = |info: &RegionStatus| info.leader.map(|leader| leader.store);
-    (leads(source) != leads(target), target.stats.bytes, target.region.id)
+    let leader_store_of = |info: &RegionStatus| info.leader.map(|leader| leader.store);
+    (leader_store_of(source) != leader_store_of(target), target.stats.bytes, target.region.id)
 }
 
 fn rank(info: &RegionStatus) -> (u64, u64, RegionId) {

@@ -270,8 +270,8 @@ impl LoadSplit {
             }
             // Each part should be a store's fair share.
             let (work, mean) = (load.work(), levels[1].mean);
-            let most = (work * MERGE_DIVISOR / settings.split_load).floor().min(MAX_PARTS);
-            let parts = (work / mean).round().min(most).max(2.0) as usize;
+            let max_parts = (work * MERGE_DIVISOR / settings.split_load).floor().min(MAX_PARTS);
+            let parts = (work / mean).round().min(max_parts).max(2.0) as usize;
             let reason = format!(
                 "it serves {:.0} reads and {:.0} writes per second, {:.0} % of the cluster's load",
                 load.read_keys,

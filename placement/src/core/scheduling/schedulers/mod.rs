@@ -24,7 +24,7 @@
 //! undo each other's moves, and a cluster with constant load reaches a fixed point. Small changes
 //! in load are absorbed by the tolerances (counts and bytes), by the gap and the margin (hot load),
 //! and by the cooldown of hot regions. A split by load changes the set of regions, but only
-//! finitely often: it divides the load, and needs a minimum.
+//! finitely often: each split divides the load, and a region below `hot.split_load` is not split.
 
 pub mod balance_leader;
 pub mod balance_region;
