@@ -150,8 +150,8 @@ impl FaultDetector {
     }
 
     fn update(&mut self, kind: ConditionKind) {
-        let holds = self.evaluate(kind);
-        if std::mem::replace(&mut self.holds[kind as usize], holds) != holds {
+        let is_active = self.evaluate(kind);
+        if std::mem::replace(&mut self.holds[kind as usize], is_active) != is_active {
             self.record_change(kind);
         }
     }
@@ -190,13 +190,13 @@ impl FaultDetector {
 
     /// Returns the active conditions with their descriptions.
     pub fn conditions(&self) -> Vec<Condition> {
-        let holding = ConditionKind::ALL.into_iter().filter(|kind| self.holds(*kind));
+        let active = ConditionKind::ALL.into_iter().filter(|kind| self.holds(*kind));
         let condition = |kind: ConditionKind| Condition {
             kind: kind.name().to_owned(),
             text: self.describe(kind),
             process: String::new(),
         };
-        holding.map(condition).collect()
+        active.map(condition).collect()
     }
 
     /// Returns the incidents that placement has not acknowledged, oldest first.

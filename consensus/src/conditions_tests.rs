@@ -17,7 +17,7 @@ fn disk(capacity: u64, available: u64) -> MachineSample {
     MachineSample { space: Some(Space { capacity, available }), ..MachineSample::default() }
 }
 
-fn moved(at: u64) -> MachineSample {
+fn progress_at(at: u64) -> MachineSample {
     MachineSample { last_progress: Some(Instant(at)), ..MachineSample::default() }
 }
 
@@ -60,7 +60,7 @@ fn small_disks_and_disks_of_unknown_size_are_usable() {
 fn one_successful_fsync_does_not_end_a_stall() {
     let mut detector = FaultDetector::default();
     let mut stall_for = |at, samples| -> String {
-        (0..samples).map(|_| after(&mut detector, SAMPLE_INTERVAL, moved(at))).collect()
+        (0..samples).map(|_| after(&mut detector, SAMPLE_INTERVAL, progress_at(at))).collect()
     };
     assert_eq!(stall_for(1, STALLED_SAMPLES), "");
     assert_eq!(stall_for(1, 1), "disk-stalled");
@@ -71,7 +71,7 @@ fn one_successful_fsync_does_not_end_a_stall() {
 #[test]
 fn a_pause_is_neither_a_disk_stall_nor_a_clock_jump() {
     let mut detector = FaultDetector::default();
-    let sample = MachineSample { wall_offset_ms: Some(7), ..moved(1) };
+    let sample = MachineSample { wall_offset_ms: Some(7), ..progress_at(1) };
     for (seconds, expected) in [(9_999, ""), (9, ""), (9, ""), (600, "process-paused"), (1, "")] {
         assert_eq!(after(&mut detector, Duration::from_secs(seconds), sample), expected);
     }
@@ -90,7 +90,7 @@ fn a_clock_may_drift_but_not_jump() {
 }
 
 #[test]
-fn descriptors_are_low_until_twice_as_many_are_free() {
+fn descriptors_low_condition_has_hysteresis() {
     let mut detector = FaultDetector::default();
     let steps = [(896, ""), (897, "descriptors-low"), (2_000, ""), (769, "")];
     for (open, expected) in steps.into_iter().chain([(768, "descriptors-low-ended")]) {
@@ -101,7 +101,7 @@ fn descriptors_are_low_until_twice_as_many_are_free() {
 }
 
 #[test]
-fn the_newest_incidents_wait_until_they_are_confirmed() {
+fn the_newest_incidents_stay_queued_until_acknowledged() {
     let mut detector = FaultDetector::default();
     (0..=100).for_each(|step| detector.observe(wall(step * 1_000)));
     assert_eq!(detector.incidents().len(), MAX_INCIDENTS);

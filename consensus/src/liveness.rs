@@ -187,8 +187,9 @@ impl StoreLiveness {
 
 /// Returns the time up to which a quorum of `voters` is known to have been quiescent, or 0.
 pub fn quorum_time(times: &[(NodeId, u64)], voters: &[NodeId]) -> u64 {
-    let of = |voter: &NodeId| times.iter().find(|(node, _)| node == voter).map_or(0, |(_, t)| *t);
-    let mut known: Vec<u64> = voters.iter().map(of).collect();
+    let time_of =
+        |voter: &NodeId| times.iter().find(|(node, _)| node == voter).map_or(0, |(_, t)| *t);
+    let mut known: Vec<u64> = voters.iter().map(time_of).collect();
     known.sort_unstable_by(|a, b| b.cmp(a));
     known.get(voters.len() / 2).copied().unwrap_or(0)
 }

@@ -200,7 +200,7 @@ fn echo_from_an_earlier_incarnation_is_ignored() {
 }
 
 #[test]
-fn a_majority_of_the_voters_counts() {
+fn quorum_time_is_the_latest_that_a_majority_confirmed() {
     let times = [(NodeId(1), 50), (NodeId(2), 40), (NodeId(3), 30), (NodeId(9), 90)];
     let voters = |numbers: &[u64]| numbers.iter().map(|n| NodeId(*n)).collect::<Vec<_>>();
     assert_eq!(quorum_time(&times, &voters(&[1])), 50);

@@ -160,7 +160,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_sides_count_the_same_groups() {
+    fn digests_match_only_for_the_same_quiescent_groups() {
         let (leader, follower) = (QuiescentGroups::default(), QuiescentGroups::default());
         let (here, there, third) = (NodeId(1), NodeId(2), NodeId(3));
         let led = |group, last| QuiescentMark::led(RegionId(group), 6, last, vec![there, third]);
@@ -175,7 +175,7 @@ mod tests {
         for (group, last) in [(3, 30), (1, 10), (2, 20)] {
             follower.enter(&followed(group, last));
         }
-        assert!(equal(), "in any order");
+        assert!(equal(), "the digest does not depend on the order of groups");
         assert_eq!(leader.leader_digest(there), leader.leader_digest(third));
         leader.leave(&marks[1]);
         assert!(!equal(), "one group has woken up");

@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn restarts_never_raise_an_alarm() {
+    fn restarts_never_make_a_directory_look_stale() {
         let mut history = restarted(&RunHistory::default(), 7, 0);
         let mut seen = Vec::new();
         for run in 1..3 * MAX_RUNS as u64 {

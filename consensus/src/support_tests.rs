@@ -83,7 +83,7 @@ fn an_older_release_gets_no_support() {
 }
 
 #[test]
-fn a_quorum_lasts_as_long_as_enough_supporters() {
+fn quorum_support_expires_when_too_few_supporters_remain() {
     let until = |ends: &[u64], needed| {
         let support = |end: &u64| ReceivedSupport { epoch: 1, until: AtomicU64::new(*end) };
         let supporters = ends.iter().map(support).map(Arc::new).collect();

@@ -220,10 +220,10 @@ impl MemoryPermit {
             permits.reverse();
         }
         permits.into_iter().all(|permit| {
-            let have = permit.num_permits();
+            let held_units = permit.num_permits();
             // Dropping the excess permits releases them.
-            drop(permit.split(have.saturating_sub(needed)));
-            let more = u32::try_from(needed.saturating_sub(have)).unwrap_or(u32::MAX);
+            drop(permit.split(held_units.saturating_sub(needed)));
+            let more = u32::try_from(needed.saturating_sub(held_units)).unwrap_or(u32::MAX);
             let store_permit = Arc::clone(permit.semaphore()).try_acquire_many_owned(more);
             store_permit.map(|store_permit| permit.merge(store_permit)).is_ok()
         })

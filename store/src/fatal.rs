@@ -71,8 +71,8 @@ mod tests {
     #[tokio::test]
     async fn panic_stops_the_process_with_its_message() {
         let fatal = FatalErrors::default();
-        fatal.spawn(async { panic!("no plan for this") });
+        fatal.spawn(async { panic!("injected panic") });
         let error = fatal.wait().await.to_string();
-        assert!(error.contains("no plan for this") && error.contains("start it again"), "{error}");
+        assert!(error.contains("injected panic") && error.contains("start it again"), "{error}");
     }
 }

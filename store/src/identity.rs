@@ -32,10 +32,10 @@ impl StoreIdentity {
     /// # Errors
     /// Fails if the directory has a newer format or is damaged.
     pub fn open(engine: &dyn Engine, dir: &Path, data_id: u64) -> Result<Self, StoreError> {
-        let shown = || dir.display().to_string();
+        let dir_name = || dir.display().to_string();
         let ident = keys::read_ident(engine).map_err(|error| match error {
             EngineError::NewerFormat { found, supported, .. } => {
-                StoreError::NewerFormat { dir: shown(), found, known: supported }
+                StoreError::NewerFormat { dir: dir_name(), found, known: supported }
             }
             error => StoreError::Engine(error),
         })?;
@@ -46,7 +46,7 @@ impl StoreIdentity {
         }
         if !keys::region_states(engine)?.is_empty() {
             let what = "it contains regions but no store identity".to_owned();
-            return Err(StoreError::Damaged { dir: shown(), what });
+            return Err(StoreError::Damaged { dir: dir_name(), what });
         }
         let identity = Self { cluster_id: 0, store: StoreId(0), data_id };
         identity.write(engine)?;

@@ -88,8 +88,9 @@ fn write_snapshots(all: &[SnapshotProgress], page: &mut Exposition) {
     let mut family = page.labeled_gauge(name, "Snapshot transfers, running and queued.");
     for (sending, direction) in directions {
         for (running, state) in [(true, "running"), (false, "waiting")] {
-            let here = |s: &&SnapshotProgress| s.sending == sending && s.running == running;
-            let count = all.iter().filter(here).count();
+            let matches_labels =
+                |s: &&SnapshotProgress| s.sending == sending && s.running == running;
+            let count = all.iter().filter(matches_labels).count();
             family.sample(&[("direction", direction), ("state", state)], count);
         }
     }

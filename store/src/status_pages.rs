@@ -162,7 +162,7 @@ impl StatusPages for StorePages {
 fn region(local: &LocalRegion) -> Value {
     let view = local.view();
     let state = local.state();
-    let mut shown = json!({
+    let mut description = json!({
         "id": local.id().0,
         "peer": local.peer().0,
         "leader": view.leader().map(|peer| peer.0),
@@ -175,19 +175,19 @@ fn region(local: &LocalRegion) -> Value {
         "approximate_keys": local.stats().keys(),
     });
     if let Some(region) = state.region() {
-        shown["start"] = json!(key::display(&region.range.start));
-        shown["end"] = json!(key::display(&region.range.end));
-        shown["conf_ver"] = json!(region.epoch.conf_ver);
-        shown["version"] = json!(region.epoch.version);
+        description["start"] = json!(key::display(&region.range.start));
+        description["end"] = json!(key::display(&region.range.end));
+        description["conf_ver"] = json!(region.epoch.conf_ver);
+        description["version"] = json!(region.epoch.version);
         let peers = region.peers.iter().map(|peer| {
             json!({ "id": peer.id.0, "store": peer.store.0, "role": format!("{:?}", peer.role) })
         });
-        shown["peers"] = peers.collect();
+        description["peers"] = peers.collect();
     }
     if let Some((_, merging)) = local.merging() {
-        shown["merging_into"] = json!(merging.target.0);
+        description["merging_into"] = json!(merging.target.0);
     }
-    shown
+    description
 }
 
 fn write_running(page: &mut Exposition, running: &RunningComponents) {

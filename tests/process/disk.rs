@@ -198,7 +198,7 @@ async fn a_full_disk_loses_nothing_that_was_acknowledged() {
     cluster.stores[0].start();
     until("a snapshot is refused", TIMEOUT, || {
         let logs: String = cluster.stores.iter().map(|store| store.log_text()).collect();
-        logs.contains("disk has no room for")
+        logs.contains("disk has no free space for")
             .then_some(())
             .ok_or("no snapshot was rejected".to_owned())
     });

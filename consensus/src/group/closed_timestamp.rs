@@ -73,9 +73,9 @@ impl ClosedTimestampTracker {
 impl<T> RaftGroup<T> {
     /// Updates the leader's claim. Must be called before messages are sent.
     pub(super) fn make_claim(&mut self, context: &GroupContext<'_>) {
-        let holds = self.holds_lease(context.now);
+        let holds_lease = self.holds_lease(context.now);
         self.closed_timestamp.claim = ClosedTimestampClaim::default();
-        if holds && context.time_ms > 0 {
+        if holds_lease && context.time_ms > 0 {
             let commit = self.node.raft.raft_log.committed;
             let claim = ClosedTimestampClaim { time_ms: context.time_ms, commit };
             self.closed_timestamp.claim = claim;

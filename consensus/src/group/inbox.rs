@@ -51,7 +51,7 @@ impl<T> RaftGroup<T> {
             HIBERNATE_ACK => {
                 let is_rejected = self.reject_unknown_follower(&envelope, effects);
                 if !is_rejected && envelope.index == QUERY_INDEX {
-                    return self.answer_query();
+                    return self.on_pledge_query();
                 }
                 return self.quiescence_acknowledged(envelope, context);
             }

@@ -40,8 +40,8 @@ impl<T> RaftGroup<T> {
         }
         let last_seen = self.leader_contact.unwrap_or(self.opened);
         let before = self.last_probe.since(last_seen);
-        let part = super::fibonacci_hash(self.id) >> 24;
-        let first = PROBE_AFTER + PROBE_JITTER * part / 256;
+        let jitter_fraction = super::fibonacci_hash(self.id) >> 24;
+        let first = PROBE_AFTER + PROBE_JITTER * jitter_fraction / 256;
         if context.now.since(last_seen) < (before * 2).min(before + MAX_PROBE_INTERVAL).max(first) {
             return;
         }

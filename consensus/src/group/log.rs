@@ -164,8 +164,8 @@ impl GroupLog {
             hard.term
         );
         // Voting twice in one term could elect two leaders.
-        let is_free = hard.term > old.term || old.vote == 0;
-        assert!(is_free || hard.vote == old.vote, "{group}: a second vote in term {}", old.term);
+        let may_vote = hard.term > old.term || old.vote == 0;
+        assert!(may_vote || hard.vote == old.vote, "{group}: a second vote in term {}", old.term);
         assert!(hard.commit >= old.commit, "{group}: commit index regressed to {}", hard.commit);
         records::put_hard_state(self.group, &hard, batch);
         self.hard = hard;

@@ -44,8 +44,8 @@ pub(super) fn check_step(
     leader: PeerId,
     progress: &impl MemberProgress,
 ) -> Result<(), MembersRefusal> {
-    let keeps = |member: &GroupMember| member.peer == leader && member.is_incoming();
-    if !wanted.iter().any(keeps) && !replaces_only_voter(present, wanted) {
+    let is_voting_leader = |member: &GroupMember| member.peer == leader && member.is_incoming();
+    if !wanted.iter().any(is_voting_leader) && !replaces_only_voter(present, wanted) {
         return Err(MembersRefusal::LeaderDemoted);
     }
     check_quorum(Side::Current, present, leader, progress)?;

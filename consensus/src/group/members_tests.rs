@@ -31,7 +31,8 @@ impl MemberProgress for FakeProgress {
     }
 }
 
-/// Parses a member list such as `1 2l 3i 4d`. Peer k is on node k.
+/// Parses a member list such as `1 2l 3i 4d`: `l` is a learner, `i` an incoming voter and `d` a
+/// demoting voter. Peer k is on node k.
 fn members(list: &str) -> Vec<GroupMember> {
     let member = |word: &str| {
         let digits = word.trim_end_matches(['l', 'i', 'd']);

@@ -303,13 +303,13 @@ pub(crate) fn unpack_conf(conf: peer::ConfState) -> ConfState {
 
 /// Returns true if both are the same configuration, ignoring the order of members.
 pub(crate) fn same_conf(one: &ConfState, other: &ConfState) -> bool {
-    let same = |one: &[u64], other: &[u64]| {
+    let same_peers = |one: &[u64], other: &[u64]| {
         one.len() == other.len() && one.iter().all(|peer| other.contains(peer))
     };
-    same(&one.voters, &other.voters)
-        && same(&one.learners, &other.learners)
-        && same(&one.voters_outgoing, &other.voters_outgoing)
-        && same(&one.learners_next, &other.learners_next)
+    same_peers(&one.voters, &other.voters)
+        && same_peers(&one.learners, &other.learners)
+        && same_peers(&one.voters_outgoing, &other.voters_outgoing)
+        && same_peers(&one.learners_next, &other.learners_next)
         && one.auto_leave == other.auto_leave
 }
 

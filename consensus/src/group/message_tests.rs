@@ -82,7 +82,7 @@ fn snapshot() -> Envelope {
 
 /// Returns the error with which a valid envelope is rejected after `change`.
 fn refusal(mut envelope: Envelope, change: impl FnOnce(&mut Envelope)) -> EnvelopeError {
-    assert!(unpack(envelope.clone()).is_ok(), "good before the change");
+    assert!(unpack(envelope.clone()).is_ok(), "the envelope must be valid before the change");
     change(&mut envelope);
     unpack(envelope).unwrap_err()
 }
@@ -107,17 +107,17 @@ fn invalid_messages_are_rejected_before_raft() {
 
 #[test]
 fn snapshots_of_impossible_configurations_are_refused() {
-    let with = |change: fn(&mut peer::ConfState)| {
+    let refusal_after = |change: fn(&mut peer::ConfState)| {
         refusal(snapshot(), |envelope| {
             change(envelope.snapshot.as_mut().unwrap().conf.as_mut().unwrap());
         })
     };
-    assert_eq!(with(|conf| conf.voters.clear()), EnvelopeError::Configuration);
-    assert_eq!(with(|conf| conf.voters.push(1)), EnvelopeError::Configuration);
-    assert_eq!(with(|conf| conf.voters.push(0)), EnvelopeError::Configuration);
-    assert_eq!(with(|conf| conf.learners.push(1)), EnvelopeError::Configuration);
-    assert_eq!(with(|conf| conf.learners_next.push(3)), EnvelopeError::Configuration);
-    assert_eq!(with(|conf| conf.auto_leave = true), EnvelopeError::Configuration);
+    assert_eq!(refusal_after(|conf| conf.voters.clear()), EnvelopeError::Configuration);
+    assert_eq!(refusal_after(|conf| conf.voters.push(1)), EnvelopeError::Configuration);
+    assert_eq!(refusal_after(|conf| conf.voters.push(0)), EnvelopeError::Configuration);
+    assert_eq!(refusal_after(|conf| conf.learners.push(1)), EnvelopeError::Configuration);
+    assert_eq!(refusal_after(|conf| conf.learners_next.push(3)), EnvelopeError::Configuration);
+    assert_eq!(refusal_after(|conf| conf.auto_leave = true), EnvelopeError::Configuration);
 }
 
 #[test]

@@ -15,7 +15,7 @@
 //! | Ticks, elections, the vote promise, leadership transfer | `elections.rs` |
 //! | Membership changes | `members.rs` |
 //! | Quiescence of an idle group | `quiescence.rs` |
-//! | Leases and heartbeats that store support carries | `support.rs` |
+//! | Leases based on liveness heartbeats (store support) | `support.rs` |
 //! | Probes for a lost leader | `leader_probe.rs` |
 //! | Closed timestamps for stale reads | `closed_timestamp.rs` |
 //! | Published health: lagging members, an unresponsive leader, quorum loss | `progress.rs` |

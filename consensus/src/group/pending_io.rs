@@ -186,9 +186,10 @@ impl<T> RaftGroup<T> {
             self.io.extra_election_ticks = self.io.extra_election_ticks.saturating_add(2);
             return true;
         }
-        let waits =
+        let awaits_votes =
             self.node.raft.state == StateRole::Candidate && self.io.extra_election_ticks > 0;
-        self.io.extra_election_ticks = if waits { self.io.extra_election_ticks - 1 } else { 0 };
-        waits
+        self.io.extra_election_ticks =
+            if awaits_votes { self.io.extra_election_ticks - 1 } else { 0 };
+        awaits_votes
     }
 }

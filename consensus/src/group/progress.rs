@@ -131,12 +131,12 @@ impl<T> RaftGroup<T> {
         };
         let all = self.node.raft.prs();
         let others = || self.others().filter_map(|member| Some((member, all.get(member.peer.0)?)));
-        let settled = others().all(|(member, progress)| {
+        let all_healthy = others().all(|(member, progress)| {
             member.role == Role::Voter
                 && !lags(member, progress)
                 && self.silent_since(member, context).is_none()
         });
-        if settled {
+        if all_healthy {
             return None;
         }
         let peer = |(member, progress): (&GroupMember, &Progress)| PeerProgress {
@@ -192,10 +192,10 @@ impl<T> RaftGroup<T> {
     pub(super) fn behind(&self, peer: PeerId) -> Option<u64> {
         let raft = &self.node.raft;
         let progress = raft.prs().get(peer.0)?;
-        let follows = !self.needs_snapshot(peer, progress)
+        let replicates_from_log = !self.needs_snapshot(peer, progress)
             && progress.matched > 0
             && progress.matched >= self.node.store().truncated_index();
-        follows.then(|| raft.raft_log.last_index().saturating_sub(progress.matched))
+        replicates_from_log.then(|| raft.raft_log.last_index().saturating_sub(progress.matched))
     }
 
     /// Publishes whether the quorum is lost. Called once per tick.

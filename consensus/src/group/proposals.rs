@@ -126,12 +126,12 @@ impl<T> Proposals<T> {
     ) {
         let waiting = &mut self.waiting;
         self.proposed.retain_mut(|proposed| {
-            let keeps = is_logged(proposed.index, proposed.term);
-            if !keeps {
+            let is_in_log = is_logged(proposed.index, proposed.term);
+            if !is_in_log {
                 *waiting -= proposed.tokens.len();
                 proposed.tokens.drain(..).for_each(&mut refuse);
             }
-            keeps
+            is_in_log
         });
         // Out-of-order proposals would give a write the outcome of another one.
         let in_order = self.proposed.iter().is_sorted_by(|one, next| one.index < next.index);

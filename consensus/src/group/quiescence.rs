@@ -91,7 +91,7 @@ impl<T> RaftGroup<T> {
             .members
             .iter()
             .any(|m| matches!(m.role, Role::IncomingVoter | Role::DemotingVoter));
-        let settled = raft.raft_log.committed == last
+        let is_log_settled = raft.raft_log.committed == last
             && self.node.store().applied_index() == last
             && raft.raft_log.persisted == last
             && raft.lead_transferee.is_none()
@@ -99,7 +99,7 @@ impl<T> RaftGroup<T> {
             && !joint;
         let (silent, live): (Vec<&GroupMember>, Vec<&GroupMember>) =
             self.others().partition(|member| context.nodes.is_down(member.node));
-        if !settled
+        if !is_log_settled
             || !self.are_live_members_caught_up(context)
             || !self.has_live_majority(context.nodes)
         {

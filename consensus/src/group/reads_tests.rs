@@ -23,7 +23,7 @@ fn readers_of_a_round_wait_for_its_index() {
     assert!(served(&mut queue, 8).is_empty());
     assert_eq!(served(&mut queue, 9), [1, 2]);
     assert!(queue.is_idle() && queue.len() == 0);
-    assert_eq!(queue.confirm(&context, 9), None, "a context counts once");
+    assert_eq!(queue.confirm(&context, 9), None, "a round is confirmed only once");
 }
 
 #[test]

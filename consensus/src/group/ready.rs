@@ -133,12 +133,12 @@ impl<T> RaftGroup<T> {
                 self.reads.renew();
             }
         }
-        let can = if self.is_leader() {
+        let can_read_index = if self.is_leader() {
             self.is_voter() && self.node.raft.commit_to_current_term()
         } else {
             self.node.raft.leader_id != 0
         };
-        if can && let Some(round) = self.reads.begin(self.node.raft.term, context.now) {
+        if can_read_index && let Some(round) = self.reads.begin(self.node.raft.term, context.now) {
             self.node.read_index(round);
         }
     }
@@ -178,7 +178,7 @@ impl<T> RaftGroup<T> {
             return false;
         }
         let entries = ready.take_entries();
-        let wrote = !entries.is_empty() || sync;
+        let has_log_write = !entries.is_empty() || sync;
         let reconfigures = entries.iter().any(|e| e.entry_type != EntryType::EntryNormal);
         self.node.mut_store().append(entries, batch);
         if let Some(hard) = ready.hs() {
@@ -200,15 +200,19 @@ impl<T> RaftGroup<T> {
         let committed = ready.take_committed_entries();
         self.node.advance_append_async(ready);
         self.queue_for_apply(committed, effects);
-        if wrote {
+        if has_log_write {
             let held = Vec::new();
             let write = PendingWrite { number: write, ready: number, changes_vote, held };
             self.io.writes.push_back(write);
         }
         for message in held {
-            let waits = self.is_writing() && depends_on_log(message.msg_type);
+            let must_await_fsync = self.is_writing() && depends_on_log(message.msg_type);
             let envelope = message::pack(self.id, message);
-            if waits { held_envelopes.push(envelope) } else { self.send(envelope, effects) }
+            if must_await_fsync {
+                held_envelopes.push(envelope)
+            } else {
+                self.send(envelope, effects)
+            }
         }
         match self.io.writes.back_mut() {
             Some(last) => {

@@ -10,11 +10,11 @@
 //! * The leader *releases* it, by a wake-up or a vote request that shows that it no longer leads.
 //!   The leader revokes its lease before it sends either.
 //!
-//! A higher term alone does not end a pledge. The leader holds a lease while it and the voters with
-//! lasting epochs form a majority, whether or not the group is quiescent. The other conditions of
-//! `lease.rs` apply too. There is no such lease in a joint configuration: a leader elected under a
-//! neighbouring configuration needs a majority of the current voters, and the leader drops the
-//! lease when it applies a change, before it can propose the next.
+//! A higher term alone does not end a pledge. The leader holds a lease while it and the voters
+//! whose support epochs are still valid form a majority, whether or not the group is quiescent. The
+//! other conditions of `lease.rs` apply too. There is no such lease in a joint configuration: a
+//! leader elected under a neighbouring configuration needs a majority of the current voters, and
+//! the leader drops the lease when it applies a change, before it can propose the next.
 //!
 //! Liveness heartbeats reset a pledged follower's election timer, so the leader sends no heartbeats
 //! on most ticks. An awake group still exchanges one within each election timeout, which advances
@@ -122,7 +122,8 @@ impl<T> RaftGroup<T> {
     }
 
     /// Counts the liveness heartbeats of the leader's node toward the election timer, and queries
-    /// a silent leader. Called before each tick of raft-rs. Returns true if the pledge lasts.
+    /// a silent leader. Called before each tick of raft-rs. Returns true if the pledge is still
+    /// valid.
     pub(super) fn tick_pledge(
         &mut self,
         context: &GroupContext<'_>,
@@ -239,7 +240,7 @@ impl<T> RaftGroup<T> {
 
     /// Handles the query of a member that has pledged in this term. An awake leader sends its
     /// heartbeats anyway; more of them would add to the load that has delayed them.
-    pub(super) fn answer_query(&mut self) {
+    pub(super) fn on_pledge_query(&mut self) {
         if !matches!(self.quiescence, Quiescence::Awake { .. }) {
             self.wake();
             self.node.ping();

@@ -41,8 +41,8 @@ impl<T> RaftGroup<T> {
                 ProgressState::Probe | ProgressState::Replicate => 0,
             };
             // The snapshot may have been taken at a later index than raft-rs requested.
-            let taken = self.transfers.get(&peer).copied();
-            Some(taken.unwrap_or(requested).max(progress.matched))
+            let snapshot_index = self.transfers.get(&peer).copied();
+            Some(snapshot_index.unwrap_or(requested).max(progress.matched))
         };
         self.members
             .iter()

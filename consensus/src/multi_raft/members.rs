@@ -249,11 +249,11 @@ pub(crate) fn step_between(
             }
         }
     }
-    let enters = !promote.is_empty() || !demote.is_empty();
-    if is_joint(present) && (enters || !added.is_empty() || !removed.is_empty()) {
+    let enters_joint = !promote.is_empty() || !demote.is_empty();
+    if is_joint(present) && (enters_joint || !added.is_empty() || !removed.is_empty()) {
         return Err(MembersRefusal::Joint);
     }
-    match (added.as_slice(), removed.as_slice(), enters, left) {
+    match (added.as_slice(), removed.as_slice(), enters_joint, left) {
         ([new], [], false, false) if new.role == Role::Learner => {
             Ok(ConfigurationStep::AddLearner(new.peer))
         }

@@ -103,10 +103,11 @@ impl LeaseTiming {
     /// Fails if either lease is unsafe. The message names the settings to change.
     pub fn check_compatible(self, theirs: LeaseTiming) -> Result<(), String> {
         let default = RaftOptions::default().lease_timing();
-        let or = |reported: u64, default: u64| if reported == 0 { default } else { reported };
+        let or_default =
+            |reported: u64, default: u64| if reported == 0 { default } else { reported };
         let theirs = LeaseTiming {
-            lease_ms: or(theirs.lease_ms, default.lease_ms),
-            vote_promise_ms: or(theirs.vote_promise_ms, default.vote_promise_ms),
+            lease_ms: or_default(theirs.lease_ms, default.lease_ms),
+            vote_promise_ms: or_default(theirs.vote_promise_ms, default.vote_promise_ms),
         };
         let our_promise_their_lease = LeaseTiming { lease_ms: theirs.lease_ms, ..self };
         let their_promise_our_lease = LeaseTiming { lease_ms: self.lease_ms, ..theirs };

@@ -134,6 +134,6 @@ mod tests {
         assert_eq!(resync.due(&[one, other], at(60)), [other]);
         assert_eq!(resync.due(&[one, other], at(61)), [one], "the mismatch persists");
         assert!(resync.due(&[other], at(62)).is_empty());
-        assert_eq!(resync.due(&[one, other], at(63)), [one], "once more");
+        assert_eq!(resync.due(&[one, other], at(63)), [one], "a new mismatch is scanned at once");
     }
 }

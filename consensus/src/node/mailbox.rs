@@ -120,9 +120,9 @@ impl<T> Mailbox<T> {
                     false => self.max_bytes,
                 };
                 let size = size_of(envelope);
-                let taken = fits(queued + bytes, size, max);
-                bytes += if taken { size } else { 0 };
-                taken
+                let is_accepted = fits(queued + bytes, size, max);
+                bytes += if is_accepted { size } else { 0 };
+                is_accepted
             });
         }
         let dropped = count - envelopes.len();

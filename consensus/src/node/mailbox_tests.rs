@@ -13,8 +13,9 @@ fn groups_spread_over_workers_whatever_the_gaps_of_their_ids() {
         for number in 0..1_000 {
             groups[worker_index(RegionId(2 + number * gap), workers)] += 1;
         }
-        let fair = 1_000 / workers;
-        let uneven = groups.iter().any(|count| count * 10 < fair * 9 || count * 10 > fair * 11);
+        let fair_share = 1_000 / workers;
+        let uneven =
+            groups.iter().any(|count| count * 10 < fair_share * 9 || count * 10 > fair_share * 11);
         assert!(!uneven, "{workers} workers, every {gap}th id: {groups:?}");
     }
 }
@@ -52,7 +53,7 @@ fn only_proposals_are_refused_at_the_byte_limit() {
     let mailbox = Mailbox::new(MAX_BYTES);
     assert!(mailbox.push(command(MAX_BYTES - 1), false).is_ok());
     assert!(mailbox.push(command(1), false).is_ok());
-    assert!(mailbox.push(command(1), false).is_err(), "full to the byte");
+    assert!(mailbox.push(command(1), false).is_err(), "the byte limit is reached");
     assert_eq!(mailbox.bytes(), MAX_BYTES);
     assert!(mailbox.push(read(), false).is_ok());
     assert!(mailbox.push(WorkerMsg::Stop, true).is_ok());
@@ -120,9 +121,9 @@ impl RaftCallbacks<u64> for NoCallbacks {
 
 #[test]
 fn a_renewal_wakes_its_worker_only_if_the_next_tick_may_be_too_late() {
-    let usual = RaftOptions::default();
-    let slow = RaftOptions { tick_ms: usual.lease_ms / 4 + 1, ..usual.clone() };
-    for (options, keeps_sleeping) in [(usual, true), (slow, false)] {
+    let defaults = RaftOptions::default();
+    let slow = RaftOptions { tick_ms: defaults.lease_ms / 4 + 1, ..defaults.clone() };
+    for (options, keeps_sleeping) in [(defaults, true), (slow, false)] {
         let mailbox = Arc::new(Mailbox::new(MAX_BYTES));
         let mailboxes = Mailboxes {
             workers: vec![Arc::clone(&mailbox)],

@@ -32,7 +32,7 @@ pub(super) async fn run(
 ) -> (Option<Box<OutgoingSnapshot>>, DeliveryOutcome) {
     // Estimate the size on a background thread, because it takes about a hundred reads.
     let engine = Arc::clone(&sender.engine);
-    let sized = background::spawn("snapshot-size", move || {
+    let size_task = background::spawn("snapshot-size", move || {
         if snapshot.total_bytes == 0 {
             let source = &snapshot.source;
             let size = engine.approximate_region_size(&source.start, &source.end);
@@ -40,7 +40,7 @@ pub(super) async fn run(
         }
         snapshot
     });
-    let Ok(mut snapshot) = sized.await else {
+    let Ok(mut snapshot) = size_task.await else {
         return (None, DeliveryOutcome::Interrupted("cannot start a reader thread".to_owned()));
     };
     let header = snapshot.header(Some(sender.identity.hello(request.node, Plane::Bulk)));

@@ -357,14 +357,14 @@ pub(super) async fn sweep(receiver: Weak<SnapshotReceiver>) {
     loop {
         tokio::time::sleep(SWEEP_INTERVAL).await;
         let Some(receiver) = receiver.upgrade() else { return };
-        let gone = receiver.state.lock().registry.expire(clock::now());
-        if gone.is_empty() {
+        let expired = receiver.state.lock().registry.expire(clock::now());
+        if expired.is_empty() {
             continue;
         }
-        receiver.counters.snapshots_abandoned.add(gone.len() as u64);
-        tracing::info!(count = gone.len(), "removing abandoned partial snapshots");
+        receiver.counters.snapshots_abandoned.add(expired.len() as u64);
+        tracing::info!(count = expired.len(), "removing abandoned partial snapshots");
         let _ = background::spawn("snapshot-sweep", move || {
-            gone.iter().for_each(|id| remove(&*receiver.engine, id));
+            expired.iter().for_each(|id| remove(&*receiver.engine, id));
         })
         .await;
     }

@@ -84,7 +84,7 @@ impl<T> RunningWorker<T> {
     }
 }
 
-/// Jobs of one kind take about equally long.
+/// A class of disk jobs with similar durations, used to predict whether a job will be slow.
 #[derive(Clone, Copy)]
 enum JobKind {
     SyncedWrite,

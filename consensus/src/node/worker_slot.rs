@@ -10,7 +10,7 @@ use parking_lot::{Condvar, Mutex};
 
 /// How often standby threads look for a worker that was left for a job expected to be fast.
 const STANDBY_POLL: Duration = Duration::from_millis(50);
-/// A job counts as slow if it takes longer than this. It then pays for the wake-ups of a handover.
+/// A job counts as slow if it takes longer than this. A handover is then worth its wake-ups.
 const SLOW_JOB: Duration = Duration::from_micros(1_500);
 /// Consecutive slow jobs after which the next one is expected to be slow. Single slow jobs are
 /// common on a busy CPU.

@@ -198,7 +198,7 @@ impl ReceiveRegistry {
             Some(TransferState::Finished) => return Admission::Finished,
             Some(TransferState::Waiting { .. }) | None => {}
         }
-        let same = |other: &IncomingTransfer| {
+        let is_for_same_peer = |other: &IncomingTransfer| {
             other.request.group == request.group
                 && other.request.to == request.to
                 && !matches!(other.state, TransferState::Finished | TransferState::Superseded)
@@ -208,11 +208,12 @@ impl ReceiveRegistry {
         let queue_position = self
             .transfers
             .values()
-            .filter(|other| same(other))
+            .filter(|other| is_for_same_peer(other))
             .map(|other| other.queue_position)
             .min();
         let queue_position = queue_position.unwrap_or(self.last_position + 1);
-        let held = self.transfers.values().filter(|other| other.is_running() && !same(other));
+        let held =
+            self.transfers.values().filter(|other| other.is_running() && !is_for_same_peer(other));
         let ahead =
             self.transfers.values().filter(|other| other.is_queued_ahead_of(queue_position, now));
         if held.count() + ahead.count() >= self.slots {
@@ -222,16 +223,16 @@ impl ReceiveRegistry {
         let superseded: Vec<String> = self
             .transfers
             .values()
-            .filter(|other| same(other) && other.request.id != request.id)
+            .filter(|other| is_for_same_peer(other) && other.request.id != request.id)
             .map(|other| other.request.id.clone())
             .collect();
         self.transfers.retain(|id, other| {
             let is_superseded = superseded.contains(id);
-            let runs = other.is_running();
-            if is_superseded && runs {
+            let is_running = other.is_running();
+            if is_superseded && is_running {
                 other.state = TransferState::Superseded;
             }
-            !is_superseded || runs
+            !is_superseded || is_running
         });
         self.last_position = self.last_position.max(queue_position);
         let id = request.id.clone();
@@ -374,7 +375,7 @@ impl ReceiveRegistry {
         };
         let mut all: Vec<&IncomingTransfer> = self.transfers.values().filter(is_shown).collect();
         all.sort_by_key(|transfer| transfer.queue_position);
-        let shown = |transfer: &IncomingTransfer| SnapshotProgress {
+        let to_progress = |transfer: &IncomingTransfer| SnapshotProgress {
             group: transfer.request.group,
             peer: transfer.request.to,
             node: transfer.request.from,
@@ -384,7 +385,7 @@ impl ReceiveRegistry {
             total_bytes: transfer.request.total_bytes.max(transfer.staged.bytes),
             queue: 0,
         };
-        all.into_iter().map(shown).collect()
+        all.into_iter().map(to_progress).collect()
     }
 
     /// Returns the free space needed for `total_bytes` plus the remainder of all running transfers.

@@ -94,11 +94,15 @@ fn an_interrupted_transfer_resumes_and_keeps_its_position() {
     receiver.record_progress("a", position(7), at(200));
     // Only five of the seven chunks are durable.
     assert!(receiver.interrupted("a", position(5), at(300)));
-    assert_eq!(receiver.admit(request("b", 2), at(400)), resume_at(0), "a is not here");
+    assert_eq!(
+        receiver.admit(request("b", 2), at(400)),
+        resume_at(0),
+        "transfer a has not retried yet"
+    );
     assert_eq!(receiver.admit(request("a", 1), at(500)), busy());
     assert_eq!(receiver.admit(request("c", 3), at(500)), busy());
     receiver.finished("b", at(600));
-    assert_eq!(receiver.admit(request("c", 3), at(700)), busy(), "a came before c");
+    assert_eq!(receiver.admit(request("c", 3), at(700)), busy(), "transfer a is queued ahead of c");
     assert_eq!(receiver.admit(request("a", 1), at(1_000)), resume_at(5));
 }
 
@@ -151,7 +155,7 @@ fn a_new_leaders_transfer_supersedes_the_old_one() {
 
 #[test]
 fn rpc_results_map_to_transfer_outcomes() {
-    let never = || -> bool { panic!("unexpected delivery") };
+    let must_not_deliver = || -> bool { panic!("unexpected delivery") };
     let broken = || ReceiveOutcome::Interrupted("cut".to_owned());
     let abort = |keep| CallOutcome { response: Err("cut".to_owned()), keep };
     let refused =
@@ -159,15 +163,18 @@ fn rpc_results_map_to_transfer_outcomes() {
     let mut receiver = registry(2);
     assert_eq!(receiver.admit(request("a", 1), at(0)), resume_at(0));
     assert_eq!(
-        receiver.ended("a", broken(), position(0), at(1), never),
+        receiver.ended("a", broken(), position(0), at(1), must_not_deliver),
         abort(false),
         "no chunk was staged"
     );
     assert_eq!(receiver.admit(request("a", 1), at(2)), resume_at(0));
-    assert_eq!(receiver.ended("a", broken(), position(3), at(3), never), abort(true));
+    assert_eq!(receiver.ended("a", broken(), position(3), at(3), must_not_deliver), abort(true));
     assert_eq!(receiver.admit(request("a", 1), at(4)), resume_at(3));
     let full = ReceiveOutcome::Failed("the disk is full".to_owned());
-    assert_eq!(receiver.ended("a", full, position(3), at(5), never), refused("the disk is full"));
+    assert_eq!(
+        receiver.ended("a", full, position(3), at(5), must_not_deliver),
+        refused("the disk is full")
+    );
     assert_eq!(receiver.running(), 0);
     // A complete snapshot is delivered once, and is finished only if the group accepts it.
     assert_eq!(receiver.admit(request("a", 1), at(6)), resume_at(0));
@@ -182,7 +189,8 @@ fn rpc_results_map_to_transfer_outcomes() {
     let superseded = vec!["old".to_owned()];
     let from = position(0);
     assert_eq!(receiver.admit(request("new", 2), at(14)), Admission::Resume { from, superseded });
-    let outcome = receiver.ended("old", ReceiveOutcome::Finished, position(9), at(15), never);
+    let outcome =
+        receiver.ended("old", ReceiveOutcome::Finished, position(9), at(15), must_not_deliver);
     assert_eq!(outcome, refused("superseded by another transfer"));
 }
 
@@ -214,9 +222,9 @@ fn abandoned_transfers_expire() {
     };
     receiver.restore("a".to_owned(), &staged, at(0));
     receiver.restore("b".to_owned(), &StagedTransfer { group: 2, ..staged }, at(0));
-    let shown = &receiver.list()[0];
+    let listed = &receiver.list()[0];
     assert_eq!(
-        (shown.group.0, shown.bytes, shown.total_bytes, shown.running),
+        (listed.group.0, listed.bytes, listed.total_bytes, listed.running),
         (1, 400, 1_000, false)
     );
     assert_eq!(receiver.admit(request("a", 1), at(30_000)), resume_at(4));

@@ -126,11 +126,11 @@ impl SendQueue {
     fn stop(&mut self, should_stop: impl Fn(&SendJob) -> bool) {
         let tasks = &mut self.tasks;
         self.jobs.retain(|ticket, job| {
-            let stays = !should_stop(job);
-            if !stays && job.state == SendState::Running {
+            let keep = !should_stop(job);
+            if !keep && job.state == SendState::Running {
                 tasks.push_back(SendTask::Stop(*ticket));
             }
-            stays
+            keep
         });
     }
 
@@ -226,14 +226,14 @@ impl SendQueue {
         if self.running() >= self.slots {
             return None;
         }
-        let waits = |job: &SendJob| match job.state {
+        let due_time = |job: &SendJob| match job.state {
             SendState::Waiting { until } => {
                 let busy = self.busy.get(&job.request.node).copied().unwrap_or_default();
                 Some(until.max(busy))
             }
             SendState::Running => None,
         };
-        self.jobs.values().filter_map(waits).min()
+        self.jobs.values().filter_map(due_time).min()
     }
 
     fn running(&self) -> usize {
@@ -243,7 +243,7 @@ impl SendQueue {
     /// Returns all jobs in queue order.
     pub fn list(&self) -> Vec<SnapshotProgress> {
         let mut ahead = 0_u64;
-        let shown = |job: &SendJob| {
+        let to_progress = |job: &SendJob| {
             let (bytes, total) = job.bytes;
             let queue = ahead.wrapping_add(job.busy_responses);
             ahead = ahead.wrapping_add(bytes).wrapping_add(1);
@@ -258,7 +258,7 @@ impl SendQueue {
                 queue,
             }
         };
-        self.jobs.values().map(shown).collect()
+        self.jobs.values().map(to_progress).collect()
     }
 }
 

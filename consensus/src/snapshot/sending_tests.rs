@@ -148,7 +148,7 @@ fn an_interrupted_transfer_backs_off_until_it_times_out() {
         let due = sender.queue.next_time().unwrap().0 / 1_000_000;
         waits.push(due - now);
         now = due;
-        assert_eq!(sender.work(now), "r1 #1", "all attempts send the same");
+        assert_eq!(sender.work(now), "r1 #1", "every attempt sends the same snapshot");
         if !sender.end(1, &interrupted(), now) {
             break;
         }

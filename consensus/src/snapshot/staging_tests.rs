@@ -164,9 +164,9 @@ fn every_family_of_a_region_arrives() {
                 break;
             }
         }
-        let taken = writer.take(chunk.unwrap_or_else(|| chunker.finish())).unwrap();
+        let outcome = writer.take(chunk.unwrap_or_else(|| chunker.finish())).unwrap();
         next += 1;
-        if taken == ChunkOutcome::Last {
+        if outcome == ChunkOutcome::Last {
             break;
         }
     }

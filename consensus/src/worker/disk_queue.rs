@@ -97,8 +97,8 @@ impl<T> DiskQueue<T> {
     }
 
     fn startable_machine_job(&self) -> Option<&MachineJob<T>> {
-        let is_free = self.machine_busy_since.is_none();
-        self.machine_jobs.front().filter(|next| is_free && next.after_write <= self.written)
+        let is_lane_free = self.machine_busy_since.is_none();
+        self.machine_jobs.front().filter(|next| is_lane_free && next.after_write <= self.written)
     }
 
     /// Starts the most urgent job that may run now: one that clients are waiting for, then the log

@@ -43,7 +43,8 @@ pub const PLACEMENT_HANG_TIMEOUT: Duration = Duration::from_secs(2);
 /// fsyncs, and the job may also wait for another worker's.
 const MACHINE_TIMEOUT_FACTOR: u32 = 6;
 
-const BACKLOGGED: RaftRefusal = RaftRefusal::Busy { reason: "the disk is behind with writes" };
+const BACKLOGGED: RaftRefusal =
+    RaftRefusal::Busy { reason: "too many Raft log writes are waiting for the disk" };
 
 /// How far a worker may run ahead of its disk.
 #[derive(Debug, Clone, Copy)]

@@ -185,7 +185,8 @@ impl Cluster {
         });
         stopping.await.unwrap();
         // The directory can be reopened once the last engine handle is dropped.
-        eventually("the engine is free", || Arc::strong_count(&engine) == 1).await;
+        eventually("all other engine handles are dropped", || Arc::strong_count(&engine) == 1)
+            .await;
     }
 
     /// Kills an in-memory node like `kill -9`, without a graceful shutdown.
@@ -210,7 +211,7 @@ impl Cluster {
 
     /// Waits until all replicas of a group hold the same data.
     pub(crate) async fn assert_replicas_equal(&self, group: u64) {
-        let level = || {
+        let checksums_match = || {
             let sums: Vec<u32> = self
                 .nodes
                 .values()
@@ -218,7 +219,7 @@ impl Cluster {
                 .collect();
             sums.windows(2).all(|pair| pair[0] == pair[1])
         };
-        eventually("the replicas are equal", level).await;
+        eventually("the replicas are equal", checksums_match).await;
     }
 
     pub(crate) async fn stop(mut self) {

@@ -211,8 +211,8 @@ async fn a_replica_moves_to_another_node_under_load() {
 
     // The new replica is a voter, so the group survives the loss of the old leader.
     cluster.stop_node(leader).await;
-    let leads = || [4, kept].into_iter().find(|node| cluster.leads(*node, 1));
-    eventually("another node leads", || leads().is_some()).await;
+    let find_leader = || [4, kept].into_iter().find(|node| cluster.leads(*node, 1));
+    eventually("another node leads", || find_leader().is_some()).await;
     let next = cluster.leader(1).await;
     cluster.propose_all(next, 1, 400..500).await;
     eventually("the new replica has caught up", || cluster.count(4, 1) == 500).await;

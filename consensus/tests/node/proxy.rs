@@ -83,7 +83,7 @@ async fn forward(caller: TcpStream, state: Arc<Mutex<ProxyState>>) {
     let Ok(node) = TcpStream::connect(target).await else { return };
     let (mut from_caller, mut to_caller) = caller.into_split();
     let (mut from_node, mut to_node) = node.into_split();
-    let back = tokio::spawn(async move {
+    let response_task = tokio::spawn(async move {
         let _ = tokio::io::copy(&mut from_node, &mut to_caller).await;
     });
     let mut buffer = vec![0; 16 * 1024];
@@ -112,5 +112,5 @@ async fn forward(caller: TcpStream, state: Arc<Mutex<ProxyState>>) {
         }
     }
     // Close both directions, so that both sides notice.
-    back.abort();
+    response_task.abort();
 }

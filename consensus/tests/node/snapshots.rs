@@ -75,13 +75,13 @@ async fn await_caught_up(cluster: &Cluster, node: u64, group: u64) {
     eventually("the snapshot is installed", all).await;
     cluster.assert_replicas_equal(group).await;
     // The counter is updated just after the data becomes visible.
-    let counted = || cluster.node(node).counters().snapshots_installed.get() >= 1;
-    eventually("the replica caught up by a snapshot, not by the log", counted).await;
-    let clean = || {
+    let is_install_counted = || cluster.node(node).counters().snapshots_installed.get() >= 1;
+    eventually("the replica caught up by a snapshot, not by the log", is_install_counted).await;
+    let has_no_staged_files = || {
         let engine = cluster.engine(node);
         engine.staged().unwrap().is_empty() && engine.unfinished().unwrap().is_empty()
     };
-    eventually("no staged file remains", clean).await;
+    eventually("no staged file remains", has_no_staged_files).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -158,7 +158,10 @@ async fn a_chunk_damaged_in_transit_is_resent() {
     await_caught_up(&cluster, 1, 1).await;
     assert_eq!(cluster.proxy(1).fault_counts().1, 1, "a byte was flipped");
     let leader = cluster.leader(1).await;
-    assert!(cluster.node(leader).counters().snapshots_broken.get() >= 1, "and noticed");
+    assert!(
+        cluster.node(leader).counters().snapshots_broken.get() >= 1,
+        "the corruption was detected"
+    );
     cluster.stop().await;
 }
 

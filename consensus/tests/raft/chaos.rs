@@ -177,15 +177,15 @@ impl Chaos {
         let newest = newest.max_by_key(|hosted| hosted.applied.conf_ver);
         let members = newest.map(|hosted| hosted.applied.members.clone()).unwrap_or_default();
         for (node, peer) in std::mem::take(&mut self.cluster.unknown_peers) {
-            let belongs = members.iter().any(|member| member.peer.0 == peer);
-            let here = self.cluster.host(node).groups.get(&GROUP).map(|hosted| hosted.peer);
-            if belongs && here.is_some_and(|here| here < peer) {
+            let is_member = members.iter().any(|member| member.peer.0 == peer);
+            let hosted_peer = self.cluster.host(node).groups.get(&GROUP).map(|hosted| hosted.peer);
+            if is_member && hosted_peer.is_some_and(|hosted_peer| hosted_peer < peer) {
                 // The peer was replaced while its node was down.
-                let old = PeerId(here.unwrap_or_default());
+                let old = PeerId(hosted_peer.unwrap_or_default());
                 self.cluster.step(node, RaftEvent::Destroy { group: RegionId(GROUP), peer: old });
                 self.cluster.settle();
             }
-            if belongs && !self.cluster.host(node).groups.contains_key(&GROUP) {
+            if is_member && !self.cluster.host(node).groups.contains_key(&GROUP) {
                 self.cluster.host_empty(node, GROUP, peer);
                 self.cluster.settle();
             }

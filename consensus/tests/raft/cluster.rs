@@ -187,13 +187,13 @@ impl Cluster {
     /// Runs all nodes and delivers all messages until the cluster is idle.
     pub(crate) fn settle(&mut self) {
         for _ in 0..1_000 {
-            let mut moved = false;
+            let mut made_progress = false;
             let nodes: Vec<u64> = self.hosts.keys().copied().collect();
             for node in nodes {
-                moved |= self.work(node);
+                made_progress |= self.work(node);
             }
-            moved |= self.deliver(|_, _| true);
-            if !moved {
+            made_progress |= self.deliver(|_, _| true);
+            if !made_progress {
                 return;
             }
         }
@@ -213,13 +213,13 @@ impl Cluster {
     /// Delivers, in order, the messages on the links that `which` selects.
     pub(crate) fn deliver(&mut self, which: impl Fn(u64, u64) -> bool) -> bool {
         let in_flight = std::mem::take(&mut self.in_flight);
-        let mut moved = false;
+        let mut made_progress = false;
         for (from, to, wire) in in_flight {
             if !which(from, to) {
                 self.in_flight.push((from, to, wire));
                 continue;
             }
-            moved = true;
+            made_progress = true;
             let from_node = NodeId(from);
             let event = match wire {
                 InFlight::Message(envelope) => {
@@ -237,7 +237,7 @@ impl Cluster {
                 self.step(to, event);
             }
         }
-        moved
+        made_progress
     }
 
     /// Runs one turn of a node, and then its jobs. Returns false if it is idle or hung.
@@ -342,11 +342,11 @@ impl Cluster {
             };
             let (from, request) = (snapshot.from, snapshot.request);
             let (group, peer, to) = (request.group, request.to, request.node.0);
-            let reaches = arrive && !self.cuts.contains(&(from, to)) && self.runs(to);
-            if reaches {
+            let is_delivered = arrive && !self.cuts.contains(&(from, to)) && self.runs(to);
+            if is_delivered {
                 self.post(from, to, InFlight::Message(message));
             }
-            self.step(from, RaftEvent::SnapshotSent { group, to: peer, delivered: reaches });
+            self.step(from, RaftEvent::SnapshotSent { group, to: peer, delivered: is_delivered });
         }
     }
 }

@@ -44,7 +44,7 @@ impl Environment<u64> for Host {
     fn changed(&mut self, _group: RegionId) {}
     fn unknown_peer(&mut self, unknown_peer: UnknownPeer) -> Option<OutgoingMessage> {
         self.done.unknown_peers.push(unknown_peer.peer.0);
-        self.emit(format!("is asked for {} {}", unknown_peer.group, unknown_peer.peer));
+        self.emit(format!("reports unknown peer {} {}", unknown_peer.group, unknown_peer.peer));
         None
     }
     fn admits_snapshot(&mut self, _message: &Envelope) -> bool {

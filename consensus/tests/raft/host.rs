@@ -78,7 +78,7 @@ pub(crate) struct TurnOutput {
 
 pub(crate) struct Hosted {
     pub(crate) peer: u64,
-    /// Its members when it was created.
+    /// The group's members when this peer was created.
     pub(crate) first: Vec<GroupMember>,
     pub(crate) view: Arc<GroupView>,
     pub(crate) lease: Option<Lease>,

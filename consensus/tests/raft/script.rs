@@ -334,10 +334,10 @@ impl Runner {
             }
             ["repeat", which @ ..] => {
                 let which = links(which);
-                let again =
+                let duplicates =
                     cluster.in_flight.iter().filter(|(from, to, _)| which.contains(&(*from, *to)));
-                let again: Vec<_> = again.cloned().collect();
-                cluster.in_flight.extend(again);
+                let duplicates: Vec<_> = duplicates.cloned().collect();
+                cluster.in_flight.extend(duplicates);
             }
             other => panic!("unknown command {other:?}"),
         }

@@ -58,7 +58,7 @@ impl Cluster {
             return self.emit("settled".to_owned());
         };
         let lines = replication.peers.iter().map(|peer| match peer.applied {
-            None => format!("{} does not say what it has applied", peer.peer),
+            None => format!("{} does not report its applied index", peer.peer),
             Some(_) => format!("{} has {} not applied", peer.peer, replication.unapplied(peer)),
         });
         self.output.extend(lines);
@@ -67,7 +67,7 @@ impl Cluster {
     /// Prints the minimum match index that a peer publishes.
     pub(crate) fn lowest_match(&mut self, node: u64, group: u64) {
         let index = self.hosts[&node].groups[&group].view.lowest_match();
-        self.output.push(format!("all have {index}"));
+        self.output.push(format!("lowest match index {index}"));
     }
 
     /// Prevents or allows the group's quiescence on all nodes.
@@ -83,8 +83,8 @@ impl Cluster {
         let hosted = running.filter_map(|(node, host)| Some((node, host.groups.get(&group)?)));
         let lines: Vec<String> = hosted
             .map(|(node, hosted)| match hosted.view.closed_timestamp().time_ms {
-                0 => format!("n{node} cannot tell"),
-                time => format!("n{node} is fresh as of {time}"),
+                0 => format!("n{node} has no closed timestamp"),
+                time => format!("n{node} has closed timestamp {time}"),
             })
             .collect();
         self.output.extend(lines);
@@ -101,7 +101,7 @@ impl Cluster {
         let proof = host.liveness.proof(quiesced);
         let words = match proof.map_or(0, |proof| quorum_time(&proof.times, &voters)) {
             0 => "not confirmed".to_owned(),
-            time => format!("it has everything as of {time}"),
+            time => format!("closed timestamp {time}"),
         };
         self.emit(words);
     }
@@ -127,7 +127,7 @@ impl Cluster {
 }
 
 pub(crate) fn short(command: &str) -> &str {
-    if command.len() > 30 { "a long one" } else { command }
+    if command.len() > 30 { "<long command>" } else { command }
 }
 
 /// Formats a message on one line.

@@ -110,7 +110,8 @@ fn commands_are_refused_while_too_much_log_waits_for_the_disk() {
     let refused = |host: &Host| -> Vec<String> {
         host.done.output.iter().filter(|line| line.contains("refused")).cloned().collect()
     };
-    let expected = ["n1 #4 refused: Busy { reason: \"the disk is behind with writes\" }"];
+    let expected =
+        ["n1 #4 refused: Busy { reason: \"too many Raft log writes are waiting for the disk\" }"];
     assert_eq!(refused(&process.0), expected);
 
     let (host, worker) = &mut process;

@@ -211,7 +211,7 @@ fn a_lost_blob_file_loses_only_its_keys() {
         drop(engine);
         fault(&file);
         let engine = open(dir.path()).unwrap();
-        // The start checks the sizes. Other damage is found by the first read.
+        // Opening the engine checks file sizes. Other damage is found by the first read.
         if number >= 2 {
             let read = engine.get(Cf::Data, &key(7));
             assert!(matches!(read, Err(EngineError::Damaged { .. })), "fault {number}");

@@ -23,7 +23,7 @@ fn entry(number: u32) -> WriteBatch {
     batch
 }
 
-fn has(engine: &RocksEngine, number: u32) -> bool {
+fn has_entry(engine: &RocksEngine, number: u32) -> bool {
     engine.get(Cf::Raft, &number.to_be_bytes()).unwrap().is_some()
 }
 
@@ -88,7 +88,7 @@ fn a_killed_process_keeps_all_writes_before_the_last_sync() {
     engine.write(entry(3)).unwrap();
     let killed = copy(dir.path());
     let restarted = open(killed.path()).unwrap();
-    assert!(has(&restarted, 1) && has(&restarted, 2) && !has(&restarted, 3));
+    assert!(has_entry(&restarted, 1) && has_entry(&restarted, 2) && !has_entry(&restarted, 3));
 }
 
 #[test]
@@ -103,10 +103,10 @@ fn a_power_failure_may_lose_unsynced_writes() {
         let failed = copy(dir.path());
         truncate(&log_file(failed.path()), kept);
         let restarted = open(failed.path()).unwrap();
-        assert!(has(&restarted, 1) && !has(&restarted, 2) && !has(&restarted, 3));
+        assert!(has_entry(&restarted, 1) && !has_entry(&restarted, 2) && !has_entry(&restarted, 3));
         restarted.write_synced(entry(4)).unwrap();
         drop(restarted);
-        assert!(has(&open(failed.path()).unwrap(), 4));
+        assert!(has_entry(&open(failed.path()).unwrap(), 4));
     }
 }
 
@@ -140,7 +140,7 @@ fn lost_synced_entries_are_detected() {
 /// RocksDB's sequence numbers would not reveal the loss of a synced WAL record here, because the
 /// flush and the ingest record higher ones.
 #[test]
-fn a_flush_and_an_ingest_do_not_hide_the_loss() {
+fn a_flush_and_an_ingest_do_not_hide_a_lost_wal_record() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(dir.path()).unwrap();
     engine.write_synced(entry(1)).unwrap();
@@ -179,8 +179,8 @@ fn recycled_logs_recover_to_their_end() {
         if round % 3 == 2 {
             let killed = copy(dir.path());
             let restarted = open(killed.path()).unwrap();
-            assert!((0..number).step_by(37).all(|number| has(&restarted, number)), "{round}");
-            assert!(has(&restarted, number - 1));
+            assert!((0..number).step_by(37).all(|number| has_entry(&restarted, number)), "{round}");
+            assert!(has_entry(&restarted, number - 1));
         }
     }
     let report = fs::read_to_string(dir.path().join("db/LOG")).unwrap();
@@ -203,16 +203,16 @@ fn a_damaged_or_missing_sync_number_is_tolerated() {
     engine.write_synced(entry(1)).unwrap();
     let damaged = copy(dir.path());
     flip(&damaged.path().join("SYNCED"), 6);
-    assert!(has(&open(damaged.path()).unwrap(), 1));
+    assert!(has_entry(&open(damaged.path()).unwrap(), 1));
     fs::remove_file(damaged.path().join("SYNCED")).unwrap();
-    assert!(has(&open(damaged.path()).unwrap(), 1));
+    assert!(has_entry(&open(damaged.path()).unwrap(), 1));
     // The file is recreated, and the check works again.
     let engine = open(damaged.path()).unwrap();
     engine.write_synced(entry(2)).unwrap();
-    let again = copy(damaged.path());
-    let log = log_file(again.path());
+    let second_copy = copy(damaged.path());
+    let log = log_file(second_copy.path());
     truncate(&log, length(&log) - 1);
-    assert!(matches!(open(again.path()).err(), Some(EngineError::LostWrites { .. })));
+    assert!(matches!(open(second_copy.path()).err(), Some(EngineError::LostWrites { .. })));
 }
 
 #[test]
@@ -299,7 +299,7 @@ fn concurrent_syncs_cover_their_writers() {
     let failed = copy(dir.path());
     let restarted = open(failed.path()).unwrap();
     for writer in 0..4 {
-        assert!((0..50).all(|number| has(&restarted, writer * 1000 + number)));
+        assert!((0..50).all(|number| has_entry(&restarted, writer * 1000 + number)));
     }
 }
 
@@ -377,7 +377,7 @@ fn a_nonblocking_read_does_no_disk_io() {
 
     assert_eq!(engine.get(Cf::Data, b"a").map(value), Ok(Some(10_000)));
     assert_eq!(nonblocking("a"), Ok(Some(10_000)), "in the cache");
-    assert_eq!(nonblocking("b"), Err(EngineError::Incomplete), "in another block");
+    assert_eq!(nonblocking("b"), Err(EngineError::Incomplete), "the key's block is not cached");
     engine.multi_get(Cf::Data, &both).unwrap();
     assert_eq!(engine.multi_get_nonblocking(Cf::Data, &both).unwrap().len(), 2);
 

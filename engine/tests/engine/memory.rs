@@ -14,8 +14,8 @@ fn put(key: &'static str, value: &'static str) -> WriteBatch {
 
 fn data(engine: &dyn Reader) -> Vec<String> {
     let entries = collect(engine, Cf::Data, (b"", b""), Direction::Forward, usize::MAX);
-    let shown = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    entries.iter().map(|(key, value)| format!("{}={}", shown(key), shown(value))).collect()
+    let to_text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+    entries.iter().map(|(key, value)| format!("{}={}", to_text(key), to_text(value))).collect()
 }
 
 #[test]
@@ -100,7 +100,7 @@ fn a_failed_write_poisons_the_engine_until_it_restarts() {
 }
 
 #[test]
-fn a_visitor_may_write() {
+fn a_scan_callback_may_write_to_the_engine() {
     let engine = MemoryEngine::new();
     for key in 0_u8..100 {
         let mut batch = WriteBatch::new();

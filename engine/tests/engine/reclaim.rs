@@ -5,7 +5,7 @@ use quorate_engine::{Cf, Engine, WriteBatch};
 use crate::disk::open;
 
 #[test]
-fn space_returns_after_deletes_and_range_deletes() {
+fn space_is_reclaimed_after_deletes_and_range_deletes() {
     for by_range in [false, true] {
         let dir = tempfile::tempdir().unwrap();
         let engine = open(dir.path()).unwrap();

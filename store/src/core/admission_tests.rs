@@ -30,9 +30,9 @@ fn delay_ms(
 
 #[test]
 fn rate_falls_with_pressure_and_never_reaches_zero() {
-    let of = |percent| rate(Pressure::from_percent(percent)).per_second / MIB as f64;
-    assert_eq!([0, 50, 100, 150, 9_999].map(of), [128.0, 16.0, 2.0, 0.25, 0.25]);
-    assert!((0..150).all(|percent| of(percent) > of(percent + 1)));
+    let mib_per_sec_at = |percent| rate(Pressure::from_percent(percent)).per_second / MIB as f64;
+    assert_eq!([0, 50, 100, 150, 9_999].map(mib_per_sec_at), [128.0, 16.0, 2.0, 0.25, 0.25]);
+    assert!((0..150).all(|percent| mib_per_sec_at(percent) > mib_per_sec_at(percent + 1)));
 }
 
 #[test]

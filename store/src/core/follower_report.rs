@@ -40,9 +40,10 @@ impl ReplicaCycle {
     /// Returns the replicas to report next. `all` holds the initialized regions in key order.
     pub(super) fn next(&mut self, all: &[Arc<LocalRegion>], now: Instant) -> Vec<HostedReplica> {
         let since = self.last.replace(now).map_or(Duration::ZERO, |last| now.since(last));
-        let share = (all.len() as u128 * since.as_millis()).div_ceil(CYCLE_DURATION.as_millis());
+        let due_count =
+            (all.len() as u128 * since.as_millis()).div_ceil(CYCLE_DURATION.as_millis());
         let max = if self.completed_once {
-            share.min(MAX_PER_REPORT as u128) as usize
+            due_count.min(MAX_PER_REPORT as u128) as usize
         } else {
             MAX_PER_REPORT
         };

@@ -127,14 +127,15 @@ pub fn prepare(
     check_epoch(&region, step.epoch)?;
     let target = RegionId(step.target_id);
     let target_epoch = Epoch::from(step.target_epoch.ok_or_else(|| rule("no target epoch"))?);
-    let here = directory.get(target).and_then(|target| target.region());
-    let here = here.ok_or_else(|| rule("the target is not serving on this store"))?;
-    if here.epoch != target_epoch {
+    let local_target = directory.get(target).and_then(|target| target.region());
+    let local_target =
+        local_target.ok_or_else(|| rule("the target is not serving on this store"))?;
+    if local_target.epoch != target_epoch {
         let reason = "the target has a different epoch on this store";
         return Err(MergeError::NotReady { region: id, reason });
     }
-    check_pair(&here, &region).map_err(rule)?;
-    if here.is_sentinel() || region.is_sentinel() {
+    check_pair(&local_target, &region).map_err(rule)?;
+    if local_target.is_sentinel() || region.is_sentinel() {
         return Err(rule("the cluster's last region is kept empty, and never merged"));
     }
     if pending_source(directory, id).is_some() {
@@ -165,10 +166,10 @@ fn check_replicas_caught_up(local: &LocalRegion) -> Result<(), &'static str> {
 fn pending_source(directory: &RegionDirectory, target: RegionId) -> Option<RegionId> {
     let at = directory.get(target)?.replicated()?.epoch;
     let all = directory.all();
-    let waits = |local: &LocalRegion| {
+    let is_frozen_for_target = |local: &LocalRegion| {
         local.merging().is_some_and(|(_, it)| it.target == target && it.target_epoch == at)
     };
-    all.iter().find(|local| waits(local)).map(|local| local.id())
+    all.iter().find(|local| is_frozen_for_target(local)).map(|local| local.id())
 }
 
 /// Returns the `CommitMerge` command for the target. Propose it with `suspends_lease`, so that all
@@ -191,8 +192,8 @@ pub fn commit(
     let requested = requested.map_err(|error| rule(&error.to_string()))?;
     let frozen = LogIndex(step.frozen_index);
     let expected = PendingMerge { target: id, target_epoch: region.epoch, frozen };
-    let here = directory.get(requested.id).and_then(|source| source.merging());
-    let Some((source, merging)) = here else {
+    let local_source = directory.get(requested.id).and_then(|source| source.merging());
+    let Some((source, merging)) = local_source else {
         let reason = "the source is not frozen on this store";
         return Err(MergeError::NotReady { region: id, reason });
     };

@@ -114,9 +114,9 @@ pub fn plan(
     let after = Region { peers, ..region.as_ref().clone() };
     let wanted = members(&after);
     check_members(&members(region), &wanted)?;
-    let stays = after.peer(admitted.local.peer()).is_some_and(remains_voter);
+    let keeps_vote = after.peer(admitted.local.peer()).is_some_and(remains_voter);
     // A sole voter can transfer leadership only once it is in a joint configuration.
-    if !stays && !replaces_only_voter(&members(region), &wanted) {
+    if !keeps_vote && !replaces_only_voter(&members(region), &wanted) {
         let next = successor(region, &after, admitted.local.view());
         return next.map(PeersPlan::TransferLeader).ok_or(PeersError::NoSuccessor(region.id));
     }
@@ -167,11 +167,11 @@ fn successor(region: &Region, after: &Region, view: &GroupView) -> Option<StoreI
         let known = replication.as_ref()?.peers.iter().find(|known| known.peer == peer.id)?;
         Some(known.matched)
     };
-    let stays = |peer: &Peer| after.peer(peer.id).is_some_and(remains_voter);
-    let fit = |peer: &&Peer| {
-        peer.id != view.peer() && stays(peer) && check_successor(region, view, peer).is_ok()
+    let keeps_vote = |peer: &Peer| after.peer(peer.id).is_some_and(remains_voter);
+    let is_eligible = |peer: &&Peer| {
+        peer.id != view.peer() && keeps_vote(peer) && check_successor(region, view, peer).is_ok()
     };
-    region.peers.iter().filter(fit).max_by_key(|peer| matched(peer)).map(|peer| peer.store)
+    region.peers.iter().filter(is_eligible).max_by_key(|peer| matched(peer)).map(|peer| peer.store)
 }
 
 fn peers_after(region: &Region, step: &ConfChange) -> Result<Vec<Peer>, PeersError> {

@@ -106,10 +106,12 @@ impl Reporter {
     /// Returns true if the region's current metadata and term were reported on this stream.
     pub fn has_sent(&self, local: &LocalRegion) -> bool {
         let sent = self.sent.get(&local.id()).filter(|_| self.started);
-        let same = |sent: &ReportedRegion, region: &Arc<Region>| {
+        let is_unchanged = |sent: &ReportedRegion, region: &Arc<Region>| {
             Arc::ptr_eq(&sent.region, region) && sent.term == local.view().term()
         };
-        sent.is_some_and(|sent| local.replicated().is_some_and(|region| same(sent, &region)))
+        sent.is_some_and(|sent| {
+            local.replicated().is_some_and(|region| is_unchanged(sent, &region))
+        })
     }
 
     /// Builds the next report. It visits every region, so call it on a timer.
@@ -117,9 +119,9 @@ impl Reporter {
         let all = directory.all();
         // Send a full report if a reported leader is now quarantined. Only a full report makes
         // placement forget that leader, and there may be no intact replica to replace it.
-        let withdraws =
+        let has_quarantined_leader =
             all.iter().any(|it| it.view().is_quarantined() && self.sent.contains_key(&it.id()));
-        let full = !std::mem::replace(&mut self.started, true) || withdraws;
+        let full = !std::mem::replace(&mut self.started, true) || has_quarantined_leader;
         let mut led = BTreeMap::new();
         let mut reports = Vec::new();
         for local in &all {
@@ -284,8 +286,8 @@ fn replication_changed(
     before: Option<&ReplicationStatus>,
     now: Option<&ReplicationStatus>,
 ) -> bool {
-    let moves = |peer: &PeerProgress| peer.snapshot || peer.unresponsive_since.is_some();
-    before != now || now.is_some_and(|now| now.peers.iter().any(moves))
+    let needs_report = |peer: &PeerProgress| peer.snapshot || peer.unresponsive_since.is_some();
+    before != now || now.is_some_and(|now| now.peers.iter().any(needs_report))
 }
 
 /// Adds the number of snapshot transfers and the progress of outgoing ones. A queued snapshot is
@@ -298,10 +300,10 @@ pub fn add_snapshots(report: &mut StoreReport, snapshots: &[SnapshotProgress]) {
     for report in &mut report.regions {
         let region = report.region.as_ref().map_or(0, |region| region.id);
         for progress in &mut report.progress {
-            let leaves = |one: &&SnapshotProgress| {
+            let is_sent_to_peer = |one: &&SnapshotProgress| {
                 one.sending && (one.group.0, one.peer.0) == (region, progress.peer_id)
             };
-            let Some(one) = snapshots.iter().find(leaves) else { continue };
+            let Some(one) = snapshots.iter().find(is_sent_to_peer) else { continue };
             let estimated_bytes = match one.total_bytes {
                 0 => report.approximate_bytes,
                 known => known,

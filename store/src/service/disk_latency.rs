@@ -75,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_counts_by_its_keys() {
+    fn a_batch_read_records_its_latency_per_key() {
         let disk = DiskLatency::default();
         (0..1_000).for_each(|_| disk.record(Duration::from_micros(600), 100));
         assert!(disk.is_fast());

@@ -30,9 +30,12 @@ async fn stream_at_its_in_flight_limit_is_not_read() {
     client.send(vec![(1, put("a", "1")), (2, put("b", "1")), (3, large)]).await;
     client.send(vec![(4, put("d", "1"))]).await;
     assert!(client.poll().is_none());
-    assert_eq!(store.raft.count(), 2, "the rest waits");
-    let waits = store.handler.budget().bytes();
-    assert!(waits > LARGE as u64, "{waits}: decoded requests count before they start");
+    assert_eq!(store.raft.count(), 2, "the other requests wait for a slot");
+    let charged_bytes = store.handler.budget().bytes();
+    assert!(
+        charged_bytes > LARGE as u64,
+        "{charged_bytes}: decoded requests count before they start"
+    );
 
     let mut held = store.raft.held();
     store.raft.finish(held.remove(0));

@@ -52,7 +52,11 @@ async fn slow_client_is_limited_to_its_quota_and_blocks_no_others() {
     };
     tokio::time::timeout(TIMEOUT, backlog).await.unwrap();
     for _ in 0..REQUESTS {
-        assert_eq!(ask!(store, RawScan = scan_all()).region_error, None, "another client");
+        assert_eq!(
+            ask!(store, RawScan = scan_all()).region_error,
+            None,
+            "other clients are still served"
+        );
         assert!(budget.response_bytes() <= MIN_RESPONSE_BYTES, "{}", budget.response_bytes());
     }
     let mut completed = 0;

@@ -195,17 +195,17 @@ async fn follower_redirects_writes_and_serves_replica_reads() {
 async fn invalid_requests_get_an_error_message() {
     let store = TestStore::new(StoreLimitsConfig::default());
     let put = RawPutRequest { context: context(LEFT), key: "a".into(), ..Default::default() };
-    let with = |change: &dyn Fn(&mut RawPutRequest)| {
+    let modified_put = |change: &dyn Fn(&mut RawPutRequest)| {
         let mut put = put.clone();
         change(&mut put);
         put
     };
     for (bad, word) in [
-        (with(&|put| put.key.clear()), "empty key"),
-        (with(&|put| put.key = vec![b'a'; MAX_KEY_BYTES + 1].into()), "over the limit"),
-        (with(&|put| put.value = vec![0; MAX_VALUE_BYTES + 1].into()), "over the limit"),
-        (with(&|put| put.cf = "write".into()), "column family"),
-        (with(&|put| put.context.as_mut().unwrap().api_version = 1), "api_version"),
+        (modified_put(&|put| put.key.clear()), "empty key"),
+        (modified_put(&|put| put.key = vec![b'a'; MAX_KEY_BYTES + 1].into()), "over the limit"),
+        (modified_put(&|put| put.value = vec![0; MAX_VALUE_BYTES + 1].into()), "over the limit"),
+        (modified_put(&|put| put.cf = "write".into()), "column family"),
+        (modified_put(&|put| put.context.as_mut().unwrap().api_version = 1), "api_version"),
     ] {
         let response = ask!(store, RawPut(bad));
         assert_eq!(response.region_error, None);

@@ -90,10 +90,10 @@ async fn two_phase_commit_blocks_concurrent_readers_and_writers() {
 #[tokio::test]
 async fn one_phase_and_async_commit_get_fresh_timestamps() {
     let store = TestStore::new(StoreLimitsConfig::default());
-    let once = PrewriteRequest { try_one_pc: true, ..prewrite(10, vec![put("a", "1")]) };
-    let done = call!(store, Prewrite once.clone());
+    let one_phase = PrewriteRequest { try_one_pc: true, ..prewrite(10, vec![put("a", "1")]) };
+    let done = call!(store, Prewrite one_phase.clone());
     assert!(done.one_pc_commit_ts >= 1 << 40 && done.min_commit_ts == 0, "{done:?}");
-    assert_eq!(call!(store, Prewrite once), done, "a retry gets the same response");
+    assert_eq!(call!(store, Prewrite one_phase), done, "a retry gets the same response");
     assert_eq!(call!(store, Get get("a", done.one_pc_commit_ts)).value, "1");
 
     let secondaries = vec!["c".into()];

@@ -151,7 +151,11 @@ fn actions(effects: &[AgentEffect]) -> Vec<String> {
 fn every_new_stream_starts_with_a_full_report() {
     let mut script = Script::new(vec![region(1, "", "m"), region(2, "m", "")]);
     assert_eq!(describe(&script.step(AgentEvent::Tick)), ["connect"]);
-    assert_eq!(describe(&script.after(20_000)), [""; 0], "one at a time");
+    assert_eq!(
+        describe(&script.after(20_000)),
+        [""; 0],
+        "only one connection attempt runs at a time"
+    );
     let first = script.step(AgentEvent::Connected);
     assert_eq!(describe(&first), ["report [1, 2]"]);
     let report = reports(&first)[0].clone();
@@ -225,7 +229,11 @@ fn leaderless_replica_is_destroyed_if_placement_has_a_newer_config_without_it() 
     let local = script.world.local(1);
     local.view().set_leader(Term(6), Some(PeerId(12)));
     local.view().set_unresponsive_since(Some(script.now));
-    assert_eq!(actions(&script.run_connected(9)), [""; 0], "not silent for long");
+    assert_eq!(
+        actions(&script.run_connected(9)),
+        [""; 0],
+        "the leader has not been silent for long enough"
+    );
     assert_eq!(actions(&script.run_connected(3)), ["ask for r1"]);
     let mut known = Region::clone(&script.world.region(1));
     for (conf_ver, why) in [(1, "the epoch is not newer"), (0, "placement is behind")] {

@@ -84,7 +84,7 @@ fn order_is_checked_against_local_state() {
     assert!(script.order_result(None).contains("not supported"));
 
     assert_eq!(script.order_result(split(1, &["c", "b"])), "ask to split r1 2");
-    assert_eq!(script.order_result(split(1, &["b"])), "", "one at a time");
+    assert_eq!(script.order_result(split(1, &["b"])), "", "a region runs one split at a time");
     assert!(script.order_result(split(1, &["b", "z"])).starts_with("refused: split key z "));
 }
 
@@ -123,9 +123,9 @@ fn a_region_that_waits_for_its_merge_is_not_split() {
     (1..=2).for_each(|id| script.world.local(id).view().set_lowest_match(LogIndex(5)));
     let prepare =
         PrepareMergeStep { region_id: 1, epoch: at(1), target_id: 2, target_epoch: at(1) };
-    let stops = script.order(Step::PrepareMerge(prepare));
-    assert_eq!(describe(&stops), ["propose to r1"]);
-    script.apply(stops);
+    let prepare_effects = script.order(Step::PrepareMerge(prepare));
+    assert_eq!(describe(&prepare_effects), ["propose to r1"]);
+    script.apply(prepare_effects);
     let epoch = Some(script.world.local(1).merging().unwrap().0.epoch.into());
     let split = Step::Split(SplitStep { region_id: 1, epoch, keys: vec!["b".into()] });
     assert!(

@@ -114,7 +114,7 @@ proptest! {
     }
 
     #[test]
-    fn overlap_and_cover_agree_with_the_keys(
+    fn range_overlap_and_cover_agree_with_key_containment(
         left in (0..8u8, 0..8u8), right in (0..8u8, 0..8u8),
     ) {
         let range = |(start, end): (u8, u8)| match start < end {
@@ -122,10 +122,10 @@ proptest! {
             false => KeyRange::new(vec![start], vec![]),
         };
         let (left, right) = (range(left), range(right));
-        let has = |range: &KeyRange, key: u8| range.contains(&[key]);
-        let shared = (0..9).any(|key| has(&left, key) && has(&right, key));
+        let contains = |range: &KeyRange, key: u8| range.contains(&[key]);
+        let shared = (0..9).any(|key| contains(&left, key) && contains(&right, key));
         prop_assert_eq!(left.overlaps(&right), shared);
-        let all = (0..9).all(|key| !has(&right, key) || has(&left, key));
+        let all = (0..9).all(|key| !contains(&right, key) || contains(&left, key));
         prop_assert!(!left.covers(&right) || all);
     }
 }
@@ -220,9 +220,9 @@ fn newer_data_format_is_refused() {
     let engine = MemoryEngine::new();
     assert_eq!(keys::read_ident(&engine), Ok(None));
     let mut batch = WriteBatch::new();
-    let later = quorate_proto::limits::KNOWN_VERSION + 1;
-    keys::put_ident(&mut batch, &StoreIdent { format: later, ..StoreIdent::default() });
+    let newer_version = quorate_proto::limits::KNOWN_VERSION + 1;
+    keys::put_ident(&mut batch, &StoreIdent { format: newer_version, ..StoreIdent::default() });
     engine.write(batch).unwrap();
     let error = keys::read_ident(&engine).unwrap_err();
-    assert!(matches!(error, EngineError::NewerFormat { found, .. } if found == later));
+    assert!(matches!(error, EngineError::NewerFormat { found, .. } if found == newer_version));
 }

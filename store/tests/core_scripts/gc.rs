@@ -95,9 +95,11 @@ impl Store {
     /// Returns the resolved safe point that a region reports.
     fn reported_safe_point(&mut self, region: u64) -> u64 {
         let effects = self.script.after(1_000);
-        let scheduler = reports(&effects).into_iter().flat_map(|report| &report.regions);
-        let mut of = scheduler.filter(|it| it.region.as_ref().is_some_and(|it| it.id == region));
-        let reported_safe_point = of.next().map_or(0, |report| report.resolved_safe_point);
+        let all_reports = reports(&effects).into_iter().flat_map(|report| &report.regions);
+        let mut region_reports =
+            all_reports.filter(|it| it.region.as_ref().is_some_and(|it| it.id == region));
+        let reported_safe_point =
+            region_reports.next().map_or(0, |report| report.resolved_safe_point);
         self.work(effects);
         reported_safe_point
     }

@@ -17,7 +17,7 @@ use super::world::{STORE, World, context, dump, peer, stamp, task};
 
 crate::on_both!(
     files_are_added_once_and_in_the_order_of_the_log,
-    bad_records_leave_nothing,
+    invalid_records_leave_no_staged_files,
     staged_files_are_discarded_when_the_epoch_changes
 );
 
@@ -76,7 +76,7 @@ fn files_are_added_once_and_in_the_order_of_the_log<D: Disk>() {
     assert!(world.engine.staged().unwrap().is_empty());
 }
 
-fn bad_records_leave_nothing<D: Disk>() {
+fn invalid_records_leave_no_staged_files<D: Disk>() {
     let (world, long) = (World::<D>::three_regions(), "c".repeat(MAX_KEY_BYTES + 1));
     for second in ["", "a", "b", "n", &long] {
         for transactional in [false, true] {
@@ -112,7 +112,7 @@ fn staged_files_are_discarded_when_the_epoch_changes<D: Disk>() {
 }
 
 #[test]
-fn watchers_miss_nothing() {
+fn ingestion_never_silently_bypasses_watchers() {
     let mut world = World::<MemoryEngine>::three_regions();
     let files = stage(&world, 1, false, &[("a", "file")]).unwrap();
     let watch =

@@ -98,7 +98,7 @@ fn a_snapshot_replaces_data_range_and_applied_index() {
 }
 
 #[test]
-fn a_replica_without_data_gets_all_from_its_snapshot() {
+fn a_snapshot_initializes_an_empty_replica() {
     let sender = sender();
     let mut world = World::new(vec![region(8, "a", "b")]);
     let described = sender.region(1);
@@ -175,9 +175,9 @@ fn a_crash_at_any_step_leaves_the_old_region_or_leads_to_the_new_one() {
 }
 
 #[test]
-fn a_crash_during_recovery_is_recovered_from() {
+fn recovery_resumes_after_a_second_crash() {
     let sender = sender();
-    // Ingest, write, sync, discard.
+    // Crash at each step of the recovery: ingest, write, sync and discard.
     for steps in 0..4 {
         let mut world = receiver();
         let install = receive(&sender, 1, &world.engine);

@@ -169,8 +169,9 @@ fn skewed_load_is_split_by_cost() {
 fn load_that_no_split_divides_is_refused() {
     let why = |send: fn(&Client<'_>, u64)| split(Script::connected(), send).unwrap_err();
     assert_eq!(why(|client, _| client.put(7)), "a single key takes most of the load");
-    let nearly = why(|client, n| client.get(if n.is_multiple_of(11) { n % 100 } else { 50 }));
-    assert_eq!(nearly, "a single key takes most of the load");
+    let mostly_one_key =
+        why(|client, n| client.get(if n.is_multiple_of(11) { n % 100 } else { 50 }));
+    assert_eq!(mostly_one_key, "a single key takes most of the load");
     assert!(why(|client, n| client.put(n)).starts_with("the load moves through the keys"));
     assert!(why(|client, n| client.put(900_000 - n)).starts_with("the load moves"));
     assert!(why(|_, _| ()).starts_with("too few requests"));
@@ -180,7 +181,7 @@ fn load_that_no_split_divides_is_refused() {
 fn sampling_yields_to_other_changes_of_the_region() {
     let uniform = |client: &Client<'_>, n: u64| client.get(n % 256);
 
-    // A split on request.
+    // A manually requested split.
     let mut script = Script::connected();
     order(&mut script, 9, placeholders(3));
     period(&mut script, 0, uniform);

@@ -102,10 +102,10 @@ fn region_merges_into_its_right_neighbour<D: Disk>() {
     let splits = command::split(stamp(&frozen_source, 0), vec![child(9, "c")]).unwrap();
     let writes = put(stamp(&frozen_source, 0), b"b", b"x").unwrap();
     let peers = command::change_peers(stamp(&frozen_source, 0), &frozen_source.peers).unwrap();
-    let again =
+    let second_prepare =
         command::prepare_merge(stamp(&frozen_source, 0), RegionId(3), frozen_source.epoch).unwrap();
-    let refuses = command::refuse_merge(stamp(&frozen_source, 0)).unwrap();
-    for command in [splits, writes, peers, again, refuses] {
+    let refuse_command = command::refuse_merge(stamp(&frozen_source, 0)).unwrap();
+    for command in [splits, writes, peers, second_prepare, refuse_command] {
         let result = world.apply(1, command).1;
         assert_eq!(result, ApplyResponse::Refused(RegionError::Merging(RegionId(1))));
     }
@@ -136,8 +136,8 @@ fn region_merges_into_its_right_neighbour<D: Disk>() {
     assert_eq!(states[1].1.taken_in, [1]);
     world = world.restarted();
     assert_eq!(world.region(2), after);
-    let gone = world.directory().merged_into(RegionId(1)).unwrap();
-    assert_eq!((gone.into, gone.region.as_ref()), (RegionId(2), &frozen_source));
+    let merge_record = world.directory().merged_into(RegionId(1)).unwrap();
+    assert_eq!((merge_record.into, merge_record.region.as_ref()), (RegionId(2), &frozen_source));
 }
 
 fn region_merges_into_its_left_neighbour<D: Disk>() {
@@ -212,22 +212,22 @@ fn commit_merge_fails_if_the_target_changed_first<D: Disk>() {
 
 fn rollback_requires_proof_that_the_merge_cannot_commit<D: Disk>() {
     let mut world = two_regions::<D>();
-    let named = world.region(2).epoch;
+    let planned_epoch = world.region(2).epoch;
     let (frozen_source, frozen) = prepare(&mut world, 1, 2);
-    let newer = Epoch { version: named.version + 1, ..named };
+    let newer = Epoch { version: planned_epoch.version + 1, ..planned_epoch };
     let (older, mixed) = (
-        Epoch { version: named.version - 1, ..named },
-        Epoch { version: named.version + 1, conf_ver: named.conf_ver - 1 },
+        Epoch { version: planned_epoch.version - 1, ..planned_epoch },
+        Epoch { version: planned_epoch.version + 1, conf_ver: planned_epoch.conf_ver - 1 },
     );
     let (same, above) = (frozen_source.epoch.version, frozen_source.epoch.version + 1);
-    let too_high = [same, above].map(|version| Epoch { version, ..named });
-    for seen in [named, older, mixed, too_high[0], too_high[1]] {
+    let too_high = [same, above].map(|version| Epoch { version, ..planned_epoch });
+    for seen in [planned_epoch, older, mixed, too_high[0], too_high[1]] {
         assert!(is_bad(&rollback(&mut world, &frozen_source, frozen, seen)), "{seen:?}");
     }
     assert!(is_bad(&rollback(&mut world, &frozen_source, frozen.next(), newer)));
     let other = world.region(3);
     assert!(is_bad(&rollback(&mut world, &other, frozen, newer)), "the region is not frozen");
-    let members = Epoch { conf_ver: named.conf_ver + 1, ..named };
+    let members = Epoch { conf_ver: planned_epoch.conf_ver + 1, ..planned_epoch };
     assert_eq!(rollback(&mut world, &frozen_source, frozen, members), ApplyResponse::Done);
 }
 
@@ -238,11 +238,11 @@ fn invalid_sources_are_refused<D: Disk>() {
         is_bad(&commit(&mut world, 3, &frozen_source, frozen).1),
         "the regions are not adjacent"
     );
-    let mut elsewhere = frozen_source.clone();
-    elsewhere.peers.pop();
+    let mut on_other_stores = frozen_source.clone();
+    on_other_stores.peers.pop();
     let mut joint = frozen_source.clone();
     joint.peers[0].role = Role::DemotingVoter;
-    for source in [Region { id: RegionId(2), ..frozen_source.clone() }, elsewhere, joint] {
+    for source in [Region { id: RegionId(2), ..frozen_source.clone() }, on_other_stores, joint] {
         assert!(is_bad(&commit(&mut world, 2, &source, frozen).1), "{source:?}");
     }
     assert_eq!(world.directory().len(), 3);

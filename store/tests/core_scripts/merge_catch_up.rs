@@ -104,11 +104,11 @@ impl<D: Disk> Pair<D> {
         for cf in [Cf::Data, Cf::Meta] {
             assert_eq!(dump(&self.ahead.engine, cf), dump(&self.behind.engine, cf));
         }
-        let shown = |world: &World<D>| {
+        let describe = |world: &World<D>| {
             let all = world.directory().all();
             all.iter().map(|it| it.replicated().unwrap().as_ref().clone()).collect::<Vec<_>>()
         };
-        assert_eq!(shown(&self.ahead), shown(&self.behind));
+        assert_eq!(describe(&self.ahead), describe(&self.behind));
     }
 }
 
@@ -166,7 +166,7 @@ fn overwritten_and_merged<D: Disk>() -> Pair<D> {
 }
 
 fn source_entries_may_arrive_in_the_same_batch_as_the_merge<D: Disk>() {
-    let together = |pair: &mut Pair<D>, applied: usize| {
+    let apply_in_one_batch = |pair: &mut Pair<D>, applied: usize| {
         let mut first = task(1, &pair.logs[&1], 0);
         first.entries.truncate(applied);
         let second = task(2, &pair.logs[&2], 0);
@@ -174,11 +174,11 @@ fn source_entries_may_arrive_in_the_same_batch_as_the_merge<D: Disk>() {
     };
     for applied in 1..4 {
         let mut pair = overwritten_and_merged::<D>();
-        together(&mut pair, applied);
+        apply_in_one_batch(&mut pair, applied);
         pair.assert_converged();
         for kept in 0..=pair.behind.engine.losable() {
             let mut pair = overwritten_and_merged::<D>();
-            together(&mut pair, applied);
+            apply_in_one_batch(&mut pair, applied);
             pair.behind = pair.behind.crash(kept);
             pair.catch_up(2);
             pair.assert_converged();
@@ -212,8 +212,8 @@ fn catch_up_applies_a_rollback_and_a_second_prepare<D: Disk>() {
     pair.log(2, refuse);
     let (frozen_source, merging) = pair.ahead.local(1).merging().unwrap();
     let seen = pair.ahead.region(2).epoch;
-    let back = command::rollback_merge(stamp(&frozen_source, 0), merging.frozen, seen).unwrap();
-    pair.log(1, back);
+    let rollback = command::rollback_merge(stamp(&frozen_source, 0), merging.frozen, seen).unwrap();
+    pair.log(1, rollback);
     pair.put(1, "a");
     pair.merge(1, 2);
     pair.catch_up(2);
@@ -236,14 +236,14 @@ fn crash_at_any_write_converges<D: Disk>() {
 }
 
 fn source_raft_records_are_removed_with_its_group_or_at_restart<D: Disk>() {
-    let has = |world: &World<D>| has_records(&world.engine, RegionId(1)).unwrap();
+    let has_source_records = |world: &World<D>| has_records(&world.engine, RegionId(1)).unwrap();
     let mut pair = split_and_merged::<D>();
     pair.catch_up(2);
-    assert!(has(&pair.behind) && has(&pair.ahead));
+    assert!(has_source_records(&pair.behind) && has_source_records(&pair.ahead));
     pair.behind = pair.behind.restarted();
-    assert!(!has(&pair.behind));
+    assert!(!has_source_records(&pair.behind));
     pair.ahead.applier.forget_merged(RegionId(1)).unwrap();
-    assert!(!has(&pair.ahead));
+    assert!(!has_source_records(&pair.ahead));
     // A region that was not merged keeps its Raft records.
     pair.ahead.applier.forget_merged(RegionId(2)).unwrap();
     assert!(has_records(&pair.ahead.engine, RegionId(2)).unwrap());

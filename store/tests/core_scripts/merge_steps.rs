@@ -115,9 +115,9 @@ fn prepare_requires_healthy_adjacent_regions<D: Disk>() {
 }
 
 fn replicas_must_be_on_the_same_stores<D: Disk>() {
-    let mut elsewhere = region(2, "m", "t");
-    elsewhere.peers[2] = peer(2, 4);
-    let world = World::<D>::on_disk(vec![region(1, "", "m"), elsewhere]);
+    let mut on_other_stores = region(2, "m", "t");
+    on_other_stores.peers[2] = peer(2, 4);
+    let world = World::<D>::on_disk(vec![region(1, "", "m"), on_other_stores]);
     for id in [1, 2] {
         world.lead(id);
         world.local(id).view().set_lowest_match(LogIndex(5));

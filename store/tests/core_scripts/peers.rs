@@ -96,8 +96,8 @@ fn change_bumps_the_epoch_and_is_passed_to_raft() {
 #[test]
 fn leaving_a_joint_configuration_survives_a_power_loss() {
     let world = demoted();
-    let left = world.region(1);
-    assert_eq!(world.crash(0).region(1), left);
+    let after_leave = world.region(1);
+    assert_eq!(world.crash(0).region(1), after_leave);
 }
 
 #[test]
@@ -252,13 +252,13 @@ fn replica_that_applies_its_own_removal_stops_serving_and_is_destroyed() {
     assert!(matches!(&*local.state(), ReplicaState::Removing(_)));
     let id = RegionId(1);
     assert_eq!(directory.admit(&known).unwrap_err(), RegionError::RegionNotFound(id));
-    let mut back = region(1, "", "m");
-    back.epoch.conf_ver = 9;
-    back.peers[0].id = PeerId(19);
-    assert!(matches!(directory.admit_peer(&back, PeerId(19)), PeerAdmission::Refuse(_)));
+    let mut rejoined = region(1, "", "m");
+    rejoined.epoch.conf_ver = 9;
+    rejoined.peers[0].id = PeerId(19);
+    assert!(matches!(directory.admit_peer(&rejoined, PeerId(19)), PeerAdmission::Refuse(_)));
     let other = region(7, "b", "c");
     assert!(matches!(directory.admit_peer(&other, PeerId(71)), PeerAdmission::Hold));
-    let snapshot = directory.admit_snapshot(Arc::new(back.clone()), &[], PeerId(11));
+    let snapshot = directory.admit_snapshot(Arc::new(rejoined.clone()), &[], PeerId(11));
     assert_eq!(snapshot, Err(RegionConflict::Removed { region: id, peer: PeerId(11) }));
     assert!(world.applier.snapshot(id).unwrap().is_none());
 
@@ -273,7 +273,7 @@ fn replica_that_applies_its_own_removal_stops_serving_and_is_destroyed() {
         assert!(matches!(old, PeerAdmission::Refuse(RegionConflict::Removed { .. })), "{old:?}");
         world.restart();
     }
-    let new = world.directory().admit_peer(&back, PeerId(19));
+    let new = world.directory().admit_peer(&rejoined, PeerId(19));
     let PeerAdmission::Create(group) = new else { panic!("{new:?}") };
     assert!(group.members.is_empty() && group.peer == PeerId(19));
 }

@@ -163,16 +163,16 @@ fn operation_ids_of_both_regions_survive_a_merge() {
             wrap(&id, RequestCmd::Increment(IncrementRequest { context, key: key.into(), by: 1 }))
         }
     };
-    let once = || ApplyResponse::from(WriteOutput::Sum(1));
-    assert_eq!(write(&mut world, 1, NOW, count("a", 7)), once());
-    assert_eq!(write(&mut world, 2, NOW, count("n", 8)), once());
+    let incremented_once = || ApplyResponse::from(WriteOutput::Sum(1));
+    assert_eq!(write(&mut world, 1, NOW, count("a", 7)), incremented_once());
+    assert_eq!(write(&mut world, 2, NOW, count("n", 8)), incremented_once());
     let (stopped, frozen) = prepare(&mut world, 1, 2);
     let merge = commit_command(&world.region(2), &stopped, frozen);
     assert_eq!(world.apply(2, merge).1, ApplyResponse::Done);
 
-    assert_eq!(write(&mut world, 2, NOW, count("a", 7)), once());
-    assert_eq!(write(&mut world, 2, NOW, count("n", 8)), once());
-    assert_ne!(write(&mut world, 2, NOW, count("x", 9)), once());
+    assert_eq!(write(&mut world, 2, NOW, count("a", 7)), incremented_once());
+    assert_eq!(write(&mut world, 2, NOW, count("n", 8)), incremented_once());
+    assert_ne!(write(&mut world, 2, NOW, count("x", 9)), incremented_once());
     assert_eq!(
         ["a", "n", "x"].map(|key| world.get(key)),
         [Some("1".into()), Some("1".into()), None]

@@ -35,7 +35,7 @@ fn world() -> World {
 
 fn lease(world: &World, id: u64) -> AdmittedRead {
     match world.reads().admit(&context(&world.region(id)), NOW).unwrap() {
-        ReadAdmission::Lease(pass) => pass,
+        ReadAdmission::Lease(permit) => permit,
         ReadAdmission::NeedsIndex(region) => panic!("{region} has a lease"),
     }
 }
@@ -52,12 +52,12 @@ fn refusal<T: std::fmt::Debug>(result: Result<T, ReadError>) -> RegionError {
 fn a_leader_with_a_lease_reads_at_once() {
     let world = world();
     let reads = world.reads();
-    let pass = lease(&world, 1);
-    assert_eq!(reads.get(&pass, b"a", ReadMode::Blocking).unwrap().unwrap(), "aaa");
-    assert_eq!(reads.get(&pass, b"e", ReadMode::Blocking).unwrap(), None);
-    assert_eq!(reads.confirm(&pass, SOON), Ok(()));
-    assert!(!pass.renew());
-    let outside = refusal(reads.get(&pass, b"x", ReadMode::Blocking));
+    let permit = lease(&world, 1);
+    assert_eq!(reads.get(&permit, b"a", ReadMode::Blocking).unwrap().unwrap(), "aaa");
+    assert_eq!(reads.get(&permit, b"e", ReadMode::Blocking).unwrap(), None);
+    assert_eq!(reads.confirm(&permit, SOON), Ok(()));
+    assert!(!permit.renew());
+    let outside = refusal(reads.get(&permit, b"x", ReadMode::Blocking));
     assert!(matches!(outside, RegionError::KeyNotInRegion { .. }));
     assert_eq!(world.local(1).stats().read_keys(), 2);
 }
@@ -67,7 +67,7 @@ fn only_one_reader_requests_a_lease_renewal() {
     let world = world();
     let context = context(&world.region(1));
     let renew = |now| match world.reads().admit(&context, now).unwrap() {
-        ReadAdmission::Lease(pass) => pass.renew(),
+        ReadAdmission::Lease(permit) => permit.renew(),
         ReadAdmission::NeedsIndex(_) => panic!("the lease holds"),
     };
     let late = Instant::from_millis(1_350);
@@ -77,19 +77,19 @@ fn only_one_reader_requests_a_lease_renewal() {
 #[test]
 fn a_pause_between_admission_and_confirmation_voids_the_read() {
     let world = world();
-    let pass = lease(&world, 1);
-    let late = world.reads().confirm(&pass, LATE);
+    let permit = lease(&world, 1);
+    let late = world.reads().confirm(&permit, LATE);
     assert_eq!(late, Err(ConfirmError::NeedsIndex(RegionId(1))));
 }
 
 #[test]
 fn a_revoked_and_regranted_lease_voids_the_read() {
     let world = world();
-    let pass = lease(&world, 1);
+    let permit = lease(&world, 1);
     let local = world.local(1);
     local.view().revoke();
     local.view().grant(Instant::from_millis(9_000), Instant::from_millis(8_000));
-    let confirmed = world.reads().confirm(&pass, SOON);
+    let confirmed = world.reads().confirm(&permit, SOON);
     assert_eq!(confirmed, Err(ConfirmError::NeedsIndex(RegionId(1))));
 }
 
@@ -98,12 +98,12 @@ fn a_split_voids_reads_of_either_kind() {
     let mut world = world();
     let reads = world.reads();
     let context = context(&world.region(1));
-    let pass = lease(&world, 1);
+    let permit = lease(&world, 1);
     let indexed = reads.admit_at_index(&context).unwrap();
     world.split(1, vec![child(3, "c")]);
     let current = vec![world.region(1), world.region(3)];
     let changed = RegionError::EpochNotMatch { current };
-    assert_eq!(reads.confirm(&pass, SOON), Err(ConfirmError::Region(changed.clone())));
+    assert_eq!(reads.confirm(&permit, SOON), Err(ConfirmError::Region(changed.clone())));
     assert_eq!(reads.confirm(&indexed, SOON), Err(ConfirmError::Region(changed.clone())));
     assert_eq!(reads.admit(&context, NOW).unwrap_err(), changed);
     assert_eq!(reads.admit_at_index(&context).unwrap_err(), changed);
@@ -113,10 +113,10 @@ fn a_split_voids_reads_of_either_kind() {
 fn a_region_that_was_removed_voids_the_read() {
     let mut world = world();
     let reads = world.reads();
-    let pass = lease(&world, 1);
+    let permit = lease(&world, 1);
     world.applier.destroy(RegionId(1)).unwrap();
-    let gone = RegionError::RegionNotFound(RegionId(1));
-    assert_eq!(reads.confirm(&pass, SOON), Err(ConfirmError::Region(gone)));
+    let not_found = RegionError::RegionNotFound(RegionId(1));
+    assert_eq!(reads.confirm(&permit, SOON), Err(ConfirmError::Region(not_found)));
 }
 
 #[test]
@@ -127,10 +127,10 @@ fn leader_without_a_lease_needs_read_index() {
     let needed = reads.admit(&context, LATE).unwrap();
     assert!(matches!(needed, ReadAdmission::NeedsIndex(RegionId(1))));
     // Once the read index is applied locally, a leader change does not matter.
-    let pass = reads.admit_at_index(&context).unwrap();
+    let permit = reads.admit_at_index(&context).unwrap();
     world.local(1).view().set_leader(Term(7), Some(PeerId(12)));
-    assert_eq!(reads.get(&pass, b"a", ReadMode::Blocking).unwrap().unwrap(), "aaa");
-    assert_eq!(reads.confirm(&pass, LATE), Ok(()));
+    assert_eq!(reads.get(&permit, b"a", ReadMode::Blocking).unwrap().unwrap(), "aaa");
+    assert_eq!(reads.confirm(&permit, LATE), Ok(()));
 }
 
 #[test]
@@ -154,18 +154,19 @@ fn follower_redirects_all_but_replica_reads() {
 fn batch_get_returns_only_existing_keys() {
     let world = world();
     let reads = world.reads();
-    let pass = lease(&world, 1);
+    let permit = lease(&world, 1);
     let keys = ["c", "e", "a", "c"].map(|key| Bytes::from_static(key.as_bytes()));
-    let pairs = reads.batch_get(&pass, &keys, ReadMode::Blocking).unwrap();
-    assert_eq!(shown(&pairs), ["c=ccc", "a=aaa", "c=ccc"]);
-    let outside = refusal(reads.batch_get(&pass, &[Bytes::from_static(b"z")], ReadMode::Blocking));
+    let pairs = reads.batch_get(&permit, &keys, ReadMode::Blocking).unwrap();
+    assert_eq!(format_pairs(&pairs), ["c=ccc", "a=aaa", "c=ccc"]);
+    let outside =
+        refusal(reads.batch_get(&permit, &[Bytes::from_static(b"z")], ReadMode::Blocking));
     assert!(matches!(outside, RegionError::KeyNotInRegion { .. }));
     let many = vec![Bytes::from_static(b"a"); 10_241];
-    let refused = refusal(reads.batch_get(&pass, &many, ReadMode::Blocking));
+    let refused = refusal(reads.batch_get(&permit, &many, ReadMode::Blocking));
     assert!(matches!(refused, RegionError::TooManyItems { items: 10_241, .. }));
 }
 
-fn shown(pairs: &[KvPair]) -> Vec<String> {
+fn format_pairs(pairs: &[KvPair]) -> Vec<String> {
     let text = |bytes: &Bytes| String::from_utf8(bytes.to_vec()).unwrap();
     pairs.iter().map(|pair| format!("{}={}", text(&pair.key), text(&pair.value))).collect()
 }
@@ -180,9 +181,9 @@ fn reverse(start: &str, end: &str, limit: u32) -> RawScan {
 }
 
 fn scan(world: &World, id: u64, scan: &RawScan) -> Result<Vec<String>, RegionError> {
-    let pass = lease(world, id);
-    match world.reads().scan(&pass, scan, ReadMode::Blocking) {
-        Ok(pairs) => Ok(shown(&pairs)),
+    let permit = lease(world, id);
+    match world.reads().scan(&permit, scan, ReadMode::Blocking) {
+        Ok(pairs) => Ok(format_pairs(&pairs)),
         Err(ReadError::Region(error)) => Err(error),
         Err(ReadError::Engine(error)) => panic!("{error}"),
         Err(unsettled @ (ReadError::CommitPending | ReadError::Expiring)) => panic!("{unsettled}"),
@@ -211,8 +212,8 @@ fn scans_end_with_their_region_their_range_or_their_limit() {
     assert_eq!(keys(1, &reverse("b", "c", 100)), "");
     assert_eq!(keys(2, &reverse("", "", 100)), "x");
     assert_eq!(keys(2, &reverse("z", "a", 100)), "x");
-    let bare = RawScan { key_only: true, ..forward("", "", 1) };
-    assert_eq!(scan(&world, 1, &bare).unwrap(), ["a="]);
+    let keys_only = RawScan { key_only: true, ..forward("", "", 1) };
+    assert_eq!(scan(&world, 1, &keys_only).unwrap(), ["a="]);
 }
 
 #[test]
@@ -231,7 +232,10 @@ fn a_scan_begins_in_its_region() {
             "{outside:?} gave {refused:?}"
         );
     }
-    assert!(scan(&world, 1, &forward("", "", MAX_SCAN_LIMIT + 1)).is_ok(), "as in TiKV");
+    assert!(
+        scan(&world, 1, &forward("", "", MAX_SCAN_LIMIT + 1)).is_ok(),
+        "a larger limit is accepted, as in TiKV"
+    );
 }
 
 #[test]
@@ -248,8 +252,8 @@ fn oversized_response_is_refused_and_never_truncated() {
     assert!(wire.raft_entry_too_large.is_some(), "shown to users, not retried");
     assert!(wire.message.contains("request fewer keys"), "{}", wire.message);
     assert_eq!(scan(&world, 1, &forward("", "", 7)).unwrap().len(), 7);
-    let bare = RawScan { key_only: true, ..forward("", "", 100) };
-    assert_eq!(scan(&world, 1, &bare).unwrap().len(), 8);
+    let keys_only = RawScan { key_only: true, ..forward("", "", 100) };
+    assert_eq!(scan(&world, 1, &keys_only).unwrap().len(), 8);
     let keys = ["e", "f", "g", "h"].map(|key| Bytes::from_static(key.as_bytes()));
     let refused = refusal(world.reads().batch_get(&lease(&world, 1), &keys, ReadMode::Blocking));
     assert!(matches!(refused, RegionError::ResponseTooLarge { .. }));
@@ -261,18 +265,21 @@ fn the_largest_value_is_read_in_every_way_and_a_key_as_often_as_it_is_asked_for(
     let value = vec![b'v'; MAX_VALUE_BYTES];
     let stamp = stamp(&world.region(1), 0);
     world.apply(1, put_all(stamp, &[("e", &value)]).unwrap());
-    let (reads, pass) = (world.reads(), lease(&world, 1));
-    assert_eq!(reads.get(&pass, b"e", ReadMode::Blocking).unwrap().unwrap().len(), MAX_VALUE_BYTES);
+    let (reads, permit) = (world.reads(), lease(&world, 1));
+    assert_eq!(
+        reads.get(&permit, b"e", ReadMode::Blocking).unwrap().unwrap().len(),
+        MAX_VALUE_BYTES
+    );
     assert_eq!(scan(&world, 1, &forward("e", "", 1)).unwrap().len(), 1);
     let key = |name: &'static str| Bytes::from_static(name.as_bytes());
-    let found = reads.batch_get(&pass, &[key("e")], ReadMode::Blocking).unwrap();
+    let found = reads.batch_get(&permit, &[key("e")], ReadMode::Blocking).unwrap();
     assert_eq!(found[0].value.len(), MAX_VALUE_BYTES);
     // More keys than one engine batch, including missing and duplicate ones.
     let request: Vec<Bytes> = ["a", "gone", "c", "a"].repeat(10).into_iter().map(key).collect();
-    let found = reads.batch_get(&pass, &request, ReadMode::Blocking).unwrap();
+    let found = reads.batch_get(&permit, &request, ReadMode::Blocking).unwrap();
     let keys: Vec<&[u8]> = found.iter().map(|pair| pair.key.as_ref()).collect();
     assert_eq!(keys, [&b"a"[..], b"c", b"a"].repeat(10));
-    let refused = refusal(reads.batch_get(&pass, &vec![key("e"); 1_000], ReadMode::Blocking));
+    let refused = refusal(reads.batch_get(&permit, &vec![key("e"); 1_000], ReadMode::Blocking));
     assert!(matches!(refused, RegionError::ResponseTooLarge { .. }));
 }
 
@@ -289,7 +296,7 @@ fn batch_scan_concatenates_its_ranges() {
     let request = RawBatchScanRequest { ranges, each_limit, ..RawBatchScanRequest::default() };
     let scans = RawScan::batch(&request);
     let pairs = world.reads().batch_scan(&lease(&world, 1), &scans, ReadMode::Blocking).unwrap();
-    assert_eq!(shown(&pairs), ["c=ccc", "d=ddd", "a=aaa", "b=bbb", "c=ccc"]);
+    assert_eq!(format_pairs(&pairs), ["c=ccc", "d=ddd", "a=aaa", "b=bbb", "c=ccc"]);
     // If the next range starts at a lower key, it does not bound this one.
     let ranges = vec![range("c", ""), range("a", "b")];
     let request = RawBatchScanRequest { ranges, each_limit, ..RawBatchScanRequest::default() };
@@ -297,7 +304,7 @@ fn batch_scan_concatenates_its_ranges() {
         .reads()
         .batch_scan(&lease(&world, 1), &RawScan::batch(&request), ReadMode::Blocking)
         .unwrap();
-    assert_eq!(shown(&pairs), ["c=ccc", "d=ddd", "a=aaa"]);
+    assert_eq!(format_pairs(&pairs), ["c=ccc", "d=ddd", "a=aaa"]);
     let ranges = vec![range("d", ""), range("b", "")];
     let mut request = RawBatchScanRequest { ranges, each_limit: 9, ..request };
     request.reverse = true;
@@ -305,7 +312,7 @@ fn batch_scan_concatenates_its_ranges() {
         .reads()
         .batch_scan(&lease(&world, 1), &RawScan::batch(&request), ReadMode::Blocking)
         .unwrap();
-    assert_eq!(shown(&pairs), ["c=ccc", "b=bbb", "a=aaa"]);
+    assert_eq!(format_pairs(&pairs), ["c=ccc", "b=bbb", "a=aaa"]);
     let many = vec![forward("a", "b", 1); 10_241];
     let refused = refusal(world.reads().batch_scan(&lease(&world, 1), &many, ReadMode::Blocking));
     assert!(matches!(refused, RegionError::TooManyItems { .. }));

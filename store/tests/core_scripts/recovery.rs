@@ -93,7 +93,7 @@ fn replay_stops_before_a_merge_whose_source_rolled_back() {
 }
 
 #[test]
-fn an_order_that_does_not_fit_changes_nothing() {
+fn a_stale_or_invalid_order_changes_nothing() {
     let changes: [fn(&mut RecoveryOrder); 4] = [
         |order| order.retire[0].last_index -= 1,
         |order| order.retire.truncate(1),

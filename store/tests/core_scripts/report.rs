@@ -47,8 +47,8 @@ fn stream_starts_with_a_full_report_and_continues_with_changes() {
     world.lead(3);
     assert_eq!(ids(&reporter.report(&directory, NOW).reports), [3]);
     world.local(2).view().set_leader(Term(8), Some(PeerId(21)));
-    let back = reporter.report_one(&world.local(2), NOW).unwrap();
-    assert_eq!(back.term, 8);
+    let reelected = reporter.report_one(&world.local(2), NOW).unwrap();
+    assert_eq!(reelected.term, 8);
     assert!(reporter.report(&directory, NOW).reports.is_empty());
 
     reporter.restart();
@@ -95,7 +95,7 @@ fn any_traffic_is_reported_once_and_writes_only_by_the_leader() {
 }
 
 #[test]
-fn load_is_reported_once_there_is_enough_of_it() {
+fn load_is_reported_once_it_reaches_the_threshold() {
     let mut world = World::new(vec![region(1, "", "")]);
     let directory = world.directory();
     world.put(1, "before", "this store led");
@@ -111,7 +111,7 @@ fn load_is_reported_once_there_is_enough_of_it() {
         world.put(1, &format!("large{n}"), &"v".repeat(200_000));
     }
     let second = reporter.report(&directory, NOW).reports.remove(0);
-    assert_eq!(second.written_keys, 11, "since it was last reported");
+    assert_eq!(second.written_keys, 11, "writes count since the region's last report");
     assert!(second.written_bytes > 2_000_000);
     assert_eq!(second.approximate_keys, 12);
 
@@ -125,7 +125,7 @@ fn load_is_reported_once_there_is_enough_of_it() {
 }
 
 #[test]
-fn a_stalled_replica_is_pending_however_little_it_lacks() {
+fn a_stalled_replica_is_pending_even_with_a_small_lag() {
     let world = World::new(vec![region(1, "", "")]);
     world.lead(1);
     let peers = vec![matched(12, 9), PeerProgress { stalled: true, ..matched(13, 9) }];
@@ -270,8 +270,9 @@ fn snapshot_is_reported_with_its_bytes_and_queue_position() {
     world.put(1, "a", &"v".repeat(1_000));
     for id in [1, 2] {
         world.lead(id);
-        let waits = |store| PeerProgress { snapshot: true, ..matched(id * 10 + store, 0) };
-        world.set_progress(id, (9, 9), vec![waits(4), waits(5)]);
+        let awaiting_snapshot =
+            |store| PeerProgress { snapshot: true, ..matched(id * 10 + store, 0) };
+        world.set_progress(id, (9, 9), vec![awaiting_snapshot(4), awaiting_snapshot(5)]);
     }
     let regions = Reporter::new().report(&directory, NOW).reports;
     let mut report = StoreReport { regions, ..StoreReport::default() };

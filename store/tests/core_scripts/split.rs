@@ -24,13 +24,13 @@ fn the_region_keeps_its_right_end_and_its_children_take_the_rest() {
     let (outcome, result) = world.split(1, vec![child(2, "g"), child(3, "n")]);
     assert_eq!(result, ApplyResponse::Done);
 
-    let shown: Vec<String> = world
+    let descriptions: Vec<String> = world
         .directory()
         .all()
         .iter()
         .map(|local| format!("{} {}", local.id(), local.region().unwrap().range))
         .collect();
-    assert_eq!(shown, ["r2 [, g)", "r3 [g, n)", "r1 [n, ∞)"]);
+    assert_eq!(descriptions, ["r2 [, g)", "r3 [g, n)", "r1 [n, ∞)"]);
     for id in 1..=3 {
         assert_eq!(world.region(id).epoch, Epoch { conf_ver: 1, version: 3 });
     }
@@ -127,16 +127,16 @@ fn invalid_splits_are_refused_and_change_nothing() {
 }
 
 #[test]
-fn a_replica_that_waited_for_its_region_keeps_its_view() {
+fn an_uninitialized_split_child_keeps_its_group_view() {
     let mut world = World::new(vec![region(1, "", "m"), region(9, "m", "")]);
     world.put(9, "x", "1");
     // A message for the new region arrived first, while no region covered its range.
     world.applier.destroy(RegionId(1)).unwrap();
     let new = region(2, "", "g");
     let PeerAdmission::Create(waiting) = world.directory().admit_peer(&new, PeerId(21)) else {
-        panic!("nothing is in the way");
+        panic!("expected a new replica, because no local region overlaps it");
     };
-    // The range comes back under another id, and splits.
+    // Another region is created on this store, and splits off the region that is waiting.
     world.applier.bootstrap(vec![region(3, "g", "m")]).unwrap();
     let (outcome, result) = world.split(3, vec![child(2, "h")]);
     assert_eq!(result, ApplyResponse::Done);

@@ -49,7 +49,7 @@ fn parts(world: &World, keys: &[Bytes]) -> Vec<u64> {
 }
 
 #[test]
-fn a_region_within_its_bounds_is_left_alone() {
+fn a_region_below_the_thresholds_is_not_split() {
     let world = filled(100);
     let plan = plan_split(&world.engine, &world.region(1), &SMALL).unwrap();
     assert_eq!((plan.bytes, plan.keys, plan.complete), (3_000, 100, true));
@@ -69,7 +69,7 @@ fn a_region_over_a_bound_is_cut_into_equal_parts_well_below_it() {
 }
 
 #[test]
-fn the_number_of_keys_counts_as_well() {
+fn a_region_over_the_key_limit_is_split() {
     let world = filled(100);
     let options = SplitOptions { max_keys: 60, ..SplitOptions::default() };
     let plan = plan_split(&world.engine, &world.region(1), &options).unwrap();
@@ -77,7 +77,7 @@ fn the_number_of_keys_counts_as_well() {
 }
 
 #[test]
-fn a_plan_reads_and_cuts_no_more_than_its_bounds() {
+fn a_plan_limits_its_scan_and_its_number_of_parts() {
     let world = filled(20_000);
     let options = SplitOptions { max_bytes: 300, ..SMALL };
     let plan = plan_split(&world.engine, &world.region(1), &options).unwrap();
@@ -105,7 +105,7 @@ fn split_in_half_is_balanced_and_needs_two_keys() {
     let half = |world: &World| plan_half(&world.engine, &world.region(1)).unwrap().split_keys;
     assert!(half(&world).is_empty());
     world.put(1, "a", "at the very start");
-    assert!(half(&world).is_empty(), "never at the start");
+    assert!(half(&world).is_empty(), "the region's start key is never a split key");
     world.put(1, "b", &"heavy".repeat(100));
     assert_eq!(half(&world), ["b"]);
     world.put(1, "c", "light");
@@ -152,13 +152,13 @@ fn a_region_is_measured_again_once_much_of_it_was_removed() {
     local.stats().set_measured(8 << 20, 4_096);
     let defaults = SplitOptions::default();
     let stamp = stamp(&world.region(1), 0);
-    let gone: Vec<String> = (0..1_023).map(|number| format!("gone-{number}")).collect();
-    assert_eq!(world.apply(1, delete_all(stamp, &gone).unwrap()).1, ApplyResponse::Done);
+    let deleted_keys: Vec<String> = (0..1_023).map(|number| format!("gone-{number}")).collect();
+    assert_eq!(world.apply(1, delete_all(stamp, &deleted_keys).unwrap()).1, ApplyResponse::Done);
     assert!(!needs_check(&local, &defaults), "less than a quarter was deleted");
     assert_eq!(world.apply(1, delete_all(stamp, &["gone"]).unwrap()).1, ApplyResponse::Done);
     assert!(needs_check(&local, &defaults));
     assert!(check(&world.engine, &local, &defaults).unwrap().is_none());
-    assert_eq!(local.stats().keys(), 10, "the actual count");
+    assert_eq!(local.stats().keys(), 10, "the check replaces the estimate with the actual count");
     assert!(!needs_check(&local, &defaults));
 }
 
@@ -199,7 +199,7 @@ fn the_last_region_is_split_after_its_keys_as_soon_as_it_has_any() {
         world.apply(1, command).1
     };
     assert_eq!(put(&mut world, b"\xff\x01"), ApplyResponse::Done);
-    assert!(needs_check(&world.local(1), &options), "one key is too many");
+    assert!(needs_check(&world.local(1), &options), "any key in the last region triggers a check");
     let second = split_as_planned(&mut world, 10, &options);
     assert_eq!(second, [&b"\xff\xff\x00\x00\x00\x00\x00\x00\xf9"[..]]);
     is_left_alone(&world);
@@ -211,8 +211,8 @@ fn the_last_region_is_split_after_its_keys_as_soon_as_it_has_any() {
     for number in 0..101u8 {
         assert_eq!(put(&mut world, &[0xff, 0xff, number + 1]), ApplyResponse::Done);
     }
-    let few = SplitOptions { max_keys: 100, ..options };
-    let third = split_as_planned(&mut world, 11, &few);
+    let low_key_limit = SplitOptions { max_keys: 100, ..options };
+    let third = split_as_planned(&mut world, 11, &low_key_limit);
     assert_eq!(third[0], [0xff, 0xff, 51][..]);
     assert_eq!(third[1], &b"\xff\xff\xff\x00\x00\x00\x00\x00\xfa"[..]);
     assert_eq!(third.len(), 2);

@@ -64,15 +64,15 @@ fn read_is_served_within_its_staleness_bound() {
     let world = world();
     // At 1.0 s, the replica receives a closed timestamp of 0.9 s.
     world.local(1).view().set_closed_timestamp(100_900, at(1_000));
-    let pass = admit(&world, 1_200, 300).unwrap();
-    let value = world.reads().get(&pass, b"a", ReadMode::Blocking).unwrap();
+    let permit = admit(&world, 1_200, 300).unwrap();
+    let value = world.reads().get(&permit, b"a", ReadMode::Blocking).unwrap();
     assert_eq!(value.unwrap(), "1");
-    assert_eq!(world.reads().confirm(&pass, at(1_200)), Ok(()));
+    assert_eq!(world.reads().confirm(&permit, at(1_200)), Ok(()));
     assert_eq!(admit(&world, 1_200, 299).unwrap_err(), too_old(100_900));
     // The bound must also hold at the time of the response.
-    let pass = admit(&world, 1_200, 400).unwrap();
-    assert_eq!(world.reads().confirm(&pass, at(1_300)), Ok(()));
-    let late = world.reads().confirm(&pass, at(1_301));
+    let permit = admit(&world, 1_200, 400).unwrap();
+    assert_eq!(world.reads().confirm(&permit, at(1_300)), Ok(()));
+    let late = world.reads().confirm(&permit, at(1_301));
     assert_eq!(late, Err(ConfirmError::Region(too_old(0))));
 }
 
@@ -116,9 +116,12 @@ fn liveness_heartbeats_bound_the_staleness_of_a_quiescent_group() {
     assert!(read_with_proof(&world, 61_000, 300, &heartbeats).is_ok());
     assert_eq!(read_with_proof(&world, 61_000, 299, &heartbeats).unwrap_err(), too_old(160_700));
     // One voter of three is not a majority.
-    let alone =
+    let one_voter_proof =
         |_| Some(QuiescenceProof { times: vec![(NodeId(2), 160_800)], received: at(60_850) });
-    assert_eq!(read_with_proof(&world, 61_000, 300, &alone).unwrap_err(), too_old(100_900));
+    assert_eq!(
+        read_with_proof(&world, 61_000, 300, &one_voter_proof).unwrap_err(),
+        too_old(100_900)
+    );
     // A confirmation counts only if the group was still quiescent when it was made.
     view.set_quiesced(QuiescentPeriod { until: 51, ..quiesced });
     assert!(!view.is_quiescent());
@@ -132,11 +135,11 @@ fn concurrent_split_invalidates_a_stale_read() {
     let mut world = world();
     world.local(1).view().set_closed_timestamp(100_900, at(1_000));
     let old = context(&world.region(1));
-    let pass = admit(&world, 1_000, 500).unwrap();
+    let permit = admit(&world, 1_000, 500).unwrap();
     world.split(1, vec![child(2, "m")]);
     let reads = world.reads();
-    let Err(ConfirmError::Region(changed)) = reads.confirm(&pass, at(1_000)) else {
-        panic!("it was split")
+    let Err(ConfirmError::Region(changed)) = reads.confirm(&permit, at(1_000)) else {
+        panic!("expected a region error after the split")
     };
     assert!(matches!(changed, RegionError::EpochNotMatch { .. }));
     let clock = StaleClock { now: at(1_000), latest_ms: 101_000, quiescence_proof: &|_| None };

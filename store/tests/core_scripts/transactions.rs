@@ -99,14 +99,15 @@ fn a_transaction_goes_through_the_log_of_its_region() {
 #[test]
 fn all_versions_of_a_key_are_in_one_region() {
     let boundary = [&memcomparable::encode(b"k")[..], &[1]].concat();
-    let with = |id, range| Region { range, ..region(id, "", "") };
+    let region_with_range = |id, range| Region { range, ..region(id, "", "") };
     let (left, right) = (KeyRange::new("", boundary.clone()), KeyRange::new(boundary, ""));
-    let mut world = World::new(vec![with(1, left), with(2, right.clone())]);
+    let mut world =
+        World::new(vec![region_with_range(1, left), region_with_range(2, right.clone())]);
     assert_eq!(write(&mut world, 1, &[("k", &long_value())]), ApplyResponse::Done);
     assert_ne!(write_from(&mut world, 2, 30, &[("k", "2")]), ApplyResponse::Done);
-    let mut gone = WriteBatch::new();
-    keys::delete_data(&mut gone, &right);
-    world.engine.write(gone).unwrap();
+    let mut deletions = WriteBatch::new();
+    keys::delete_data(&mut deletions, &right);
+    world.engine.write(deletions).unwrap();
     assert_eq!(read(&world, "k"), Some(long_value()));
 }
 
@@ -134,8 +135,8 @@ fn range_delete_removes_either_versions_or_raw_data() {
         let all = delete_versions(stamp, Term(0), encoded_range(b"", b"")).unwrap();
         assert_eq!(world.apply(1, all).1, ApplyResponse::Done);
         assert_eq!((versions(&world), dump(&world.engine, Cf::Value).len()), (0, 0));
-        let nothing = delete_versions(stamp, Term(0), encoded_range(b"b", b"b"));
-        assert_eq!(nothing, Err(CommandError::EmptyRange));
+        let empty_delete = delete_versions(stamp, Term(0), encoded_range(b"b", b"b"));
+        assert_eq!(empty_delete, Err(CommandError::EmptyRange));
     }
 }
 

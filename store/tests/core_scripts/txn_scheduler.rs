@@ -182,9 +182,9 @@ fn command_from_an_earlier_term_or_epoch_is_rejected() {
     let step = store.open(&mut late, "late");
     store.world.split(1, vec![child(2, "A")]);
     let step = store.replicate(&mut late, step);
-    let moved = |error: &RegionError| matches!(error, RegionError::EpochNotMatch { .. });
+    let is_stale = |error: &RegionError| matches!(error, RegionError::EpochNotMatch { .. });
     assert!(
-        matches!(&step, TxnStep::Respond(Err(RequestFailure::Region(error))) if moved(error)),
+        matches!(&step, TxnStep::Respond(Err(RequestFailure::Region(error))) if is_stale(error)),
         "{step:?}"
     );
 }
@@ -253,10 +253,10 @@ fn read_waiting_for_a_commit_is_woken_on_every_outcome() {
         else {
             panic!()
         };
-        let settle = |it: &Store| {
+        let wait_step = |it: &Store| {
             read.wait_for_memory_lock(&it.world.directory(), &it.reads, &it.scheduler, "read")
         };
-        assert!(matches!(settle(&store), MemoryLockStep::Wait));
+        assert!(matches!(wait_step(&store), MemoryLockStep::Wait));
         let timestamp = (end != "without a timestamp").then_some(Tso(20));
         let step = write.on_timestamp(&store.scheduler, timestamp, 0, &mut store.woken);
         let failure = match end {
@@ -270,7 +270,7 @@ fn read_waiting_for_a_commit_is_woken_on_every_outcome() {
             store.replicate(&mut write, step);
         }
         assert_eq!(store.woken, ["read"], "{end}");
-        match settle(&store) {
+        match wait_step(&store) {
             MemoryLockStep::RunBarrier(_) => assert_eq!(end, "unknown"),
             step => {
                 assert!(
@@ -285,7 +285,7 @@ fn read_waiting_for_a_commit_is_woken_on_every_outcome() {
 /// A transaction that got its commit timestamp from this leader may be committed by the next
 /// leader, at a log index above the read's ReadIndex.
 #[test]
-fn a_read_at_an_index_does_not_outlive_the_memory_locks_of_its_term() {
+fn a_transactional_read_index_read_is_rejected_after_a_term_change() {
     let store = Store::new();
     let request = GetRequest {
         context: Some(store.context()),
@@ -366,7 +366,11 @@ fn long_lock_wait_is_reported_and_ends_on_deadlock_or_timeout() {
     let chain = vec![WaitFor { waiter: Tso(10), holder: Tso(12), key: "b".into() }];
     let result = locked(second.deadlocked(&store.scheduler, wait, chain));
     let deadlock = result.errors[0].deadlock.as_ref().unwrap();
-    assert_eq!((deadlock.lock_ts, deadlock.wait_chain.len()), (10, 2), "the whole cycle");
+    assert_eq!(
+        (deadlock.lock_ts, deadlock.wait_chain.len()),
+        (10, 2),
+        "the error lists the whole wait-for cycle"
+    );
 
     // Without a deadlock, the wait times out.
     let mut third = store.lock(13);

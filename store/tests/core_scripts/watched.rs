@@ -34,7 +34,7 @@ impl Script {
         self.world.lead(id);
         self.world.directory().set_cluster_version(self.version);
         let Some((_, Ok(ClientRequest::Write(write)))) = ClientRequest::parse(request) else {
-            panic!("no write")
+            panic!("expected a write")
         };
         let command = write.prepare_command(&self.world.directory(), self.time_ms).unwrap().1;
         let result = self.world.apply(id, command).1;

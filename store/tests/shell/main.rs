@@ -197,10 +197,11 @@ async fn a_store_joins_serves_splits_restarts_alone_and_is_refused_by_another_cl
             known.reports.last().is_some_and(|report| report.stopping).then_some(())
         })
         .await;
-    let gone = placement.address.clone();
+    let stopped_placement = placement.address.clone();
     placement.kill().await;
-    let again = StoreConfig { listen: join.address.clone(), ..config(&data, &gone) };
-    let store = RunningStore::start(again);
+    let restart_config =
+        StoreConfig { listen: join.address.clone(), ..config(&data, &stopped_placement) };
+    let store = RunningStore::start(restart_config);
     let mut client = TikvClient::new(connect(&join.address).await);
     assert_eq!(get(&mut client, &regions[0], "apple").await.value, "red");
     store.stop().await;

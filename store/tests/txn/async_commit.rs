@@ -116,20 +116,24 @@ fn a_reader_waits_for_a_commit_that_may_be_visible_to_it() {
     let pending = pending_prewrite(&world, &txn);
     let published = memory.add(&pending);
     let wanted = Key::new(b"k");
-    let meet = |memory: &MemoryLocks, at| memory.blocks_keys(&ReadAt::new(at), [&wanted]);
-    assert!(!meet(&memory, ts(29)), "the transaction started after the read");
-    assert!(meet(&memory, ts(35)) && meet(&memory, ts(45)) && meet(&memory, Tso::MAX));
+    let blocks_read = |memory: &MemoryLocks, at| memory.blocks_keys(&ReadAt::new(at), [&wanted]);
+    assert!(!blocks_read(&memory, ts(29)), "the transaction started after the read");
+    assert!(
+        blocks_read(&memory, ts(35))
+            && blocks_read(&memory, ts(45))
+            && blocks_read(&memory, Tso::MAX)
+    );
     assert!(!memory.blocks_keys(&ReadAt::new(ts(45)), [&Key::new(b"l"), &Key::new(b"m")]));
     let committed = ReadAt { ignores_locks: true, ..ReadAt::new(ts(45)) };
     assert!(!memory.blocks_keys(&committed, [&wanted]));
 
     memory.set_commit_ts(published, ts(40));
-    assert!(!meet(&memory, ts(35)));
+    assert!(!blocks_read(&memory, ts(35)));
     let newer = memory.add(&pending_prewrite(&world, &Txn::put(31, "m", "v").one_phase()));
     world.apply(Ok(pending.at(ts(40)))).unwrap();
-    assert!(meet(&memory, ts(45)), "the memory lock is not removed yet");
+    assert!(blocks_read(&memory, ts(45)), "the memory lock is not removed yet");
     memory.remove(published);
-    assert!(!meet(&memory, ts(45)));
+    assert!(!blocks_read(&memory, ts(45)));
     assert_eq!(world.get(45, "k"), "v");
 
     let range = |start: &[u8], end: &[u8]| {

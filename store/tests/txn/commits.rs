@@ -57,7 +57,7 @@ fn a_rollback_removes_locks_and_their_values() {
     assert_eq!(world.rollback(10, "a b c"), Ok(()));
 }
 
-fn clean(world: &World, start: u64, at: &str, now: u64) -> Result<CleanupOutcome, MvccError> {
+fn run_cleanup(world: &World, start: u64, at: &str, now: u64) -> Result<CleanupOutcome, MvccError> {
     let now = if now == 0 { Tso::ZERO } else { ts(now) };
     world.apply(cleanup(&world.view(), ts(start), &key(at), now))
 }
@@ -67,15 +67,15 @@ fn cleanup_with_current_ts_respects_the_lock_ttl() {
     let world = World::default();
     world.prewrite(&Txn::put(10, "k", "1")).unwrap();
     assert!(
-        matches!(clean(&world, 10, "k", 110), Err(MvccError::Locked(_))),
+        matches!(run_cleanup(&world, 10, "k", 110), Err(MvccError::Locked(_))),
         "the TTL of 100 ms has not expired"
     );
-    assert_eq!(clean(&world, 10, "k", 111), Ok(CleanupOutcome::RolledBack));
+    assert_eq!(run_cleanup(&world, 10, "k", 111), Ok(CleanupOutcome::RolledBack));
     world.prewrite(&Txn::put(20, "k", "1")).unwrap();
-    assert_eq!(clean(&world, 20, "k", 0), Ok(CleanupOutcome::RolledBack));
+    assert_eq!(run_cleanup(&world, 20, "k", 0), Ok(CleanupOutcome::RolledBack));
     world.write(30, "k", "1", 40);
-    assert_eq!(clean(&world, 30, "k", 0), Ok(CleanupOutcome::Committed(ts(40))));
-    assert_eq!(clean(&world, 35, "k", 0), Ok(CleanupOutcome::RolledBack));
+    assert_eq!(run_cleanup(&world, 30, "k", 0), Ok(CleanupOutcome::Committed(ts(40))));
+    assert_eq!(run_cleanup(&world, 35, "k", 0), Ok(CleanupOutcome::RolledBack));
     assert!(world.prewrite(&Txn::put(35, "k", "late")).is_err());
 }
 
@@ -85,7 +85,7 @@ fn cleanup_does_not_roll_back_an_async_commit_lock() {
     let world = World::default();
     world.prewrite_at(&Txn::put(10, "p", "1").and_put("k", "2").async_commit(), 20).unwrap();
     for now in [0, 999] {
-        let Ok(CleanupOutcome::Unknown(info)) = clean(&world, 10, "p", now) else {
+        let Ok(CleanupOutcome::Unknown(info)) = run_cleanup(&world, 10, "p", now) else {
             panic!("expected an unknown outcome")
         };
         assert_eq!(

@@ -43,10 +43,10 @@ fn delete_is_collected_with_the_versions_it_hides() {
         world.write(10 + 2 * round, "k", &long('x'), 11 + 2 * round);
     }
     world.delete(40, "k", 50);
-    let few = GcLimits { records: 100, deletions: 3 };
-    assert!(run(&mut world, 49, few) > 3);
+    let small_pages = GcLimits { records: 100, deletions: 3 };
+    assert!(run(&mut world, 49, small_pages) > 3);
     assert_eq!(world.get(49, "k"), long('x'));
-    assert!(run(&mut world, 50, few) >= 2);
+    assert!(run(&mut world, 50, small_pages) >= 2);
     assert_eq!(world.records(), [].into());
 }
 

@@ -93,7 +93,7 @@ proptest! {
                     let next = waiting.remove(at);
                     let earlier = waiting.iter().filter(|(ticket, _)| *ticket < next.0);
                     for (_, other) in earlier {
-                        prop_assert!(other.is_disjoint(&next.1), "it was overtaken");
+                        prop_assert!(other.is_disjoint(&next.1), "FIFO order was violated");
                     }
                     active.push(next);
                 }

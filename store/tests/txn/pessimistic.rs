@@ -47,7 +47,7 @@ fn all_keys_are_locked_or_none() {
 }
 
 #[test]
-fn the_newest_values_come_with_the_locks() {
+fn a_lock_request_can_return_the_newest_values() {
     let world = World::default();
     world.write(10, "a", &long('x'), 20);
     world.write(10, "b", "1", 20);
@@ -119,13 +119,13 @@ fn should_not_exist_fails_on_an_existing_value() {
 fn keys_without_a_value_may_stay_unlocked() {
     let world = World::default();
     world.write(10, "a", "1", 20);
-    let only = PessimisticLock { only_if_exists: true, ..request(30, "a b", 30) };
+    let if_exists = PessimisticLock { only_if_exists: true, ..request(30, "a b", 30) };
     assert!(
-        matches!(lock(&world, &only), Err(MvccError::Invalid(_))),
+        matches!(lock(&world, &if_exists), Err(MvccError::Invalid(_))),
         "only_if_exists requires returning values"
     );
-    let only = PessimisticLock { return_mode: ReturnMode::Values, ..only };
-    assert_eq!(values(lock(&world, &only).unwrap()), [Some("1".to_owned()), None]);
+    let if_exists = PessimisticLock { return_mode: ReturnMode::Values, ..if_exists };
+    assert_eq!(values(lock(&world, &if_exists).unwrap()), [Some("1".to_owned()), None]);
     assert!(world.lock("a").is_some() && world.lock("b").is_none());
 }
 
@@ -165,7 +165,7 @@ fn a_pessimistic_rollback_leaves_no_trace_and_takes_no_other_lock() {
     let keys: Vec<Key> =
         ["old", "new", "other", "written", "none"].map(|at| Key::new(at.as_bytes())).into();
     world.apply(pessimistic_rollback(&world.view(), ts(10), &keys, ts(20))).unwrap();
-    let left = ["old", "new", "other", "written"].map(|at| world.lock(at).is_some());
-    assert_eq!(left, [false, true, true, true]);
+    let still_locked = ["old", "new", "other", "written"].map(|at| world.lock(at).is_some());
+    assert_eq!(still_locked, [false, true, true, true]);
     assert!(lock(&world, &request(10, "old", 40)).is_ok(), "the key can be locked again");
 }

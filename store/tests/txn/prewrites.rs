@@ -46,7 +46,9 @@ fn all_conflicting_locks_are_returned_together() {
     world.prewrite(&Txn::put(10, "a", "v")).unwrap();
     world.prewrite(&Txn::put(11, "c", "v")).unwrap();
     let txn = Txn::put(20, "a", "v").and_put("b", "v").and_put("c", "v");
-    let Ok(PrewriteOutcome::Locked(locks)) = world.prewrite(&txn) else { panic!("it is locked") };
+    let Ok(PrewriteOutcome::Locked(locks)) = world.prewrite(&txn) else {
+        panic!("expected conflicting locks")
+    };
     let locks: Vec<_> = locks.into_iter().map(|info| (info.key, info.lock.start_ts)).collect();
     assert_eq!(locks, [(key("a"), ts(10)), (key("c"), ts(11))]);
     assert!(world.lock("b").is_none());
@@ -99,27 +101,27 @@ fn assertions_follow_their_level_and_are_reported_last() {
     let world = World::default();
     world.write(10, "k", "old", 20);
     world.write(31, "later", "v", 32);
-    let claim = |at: &str, assertion, assertion_level| {
+    let with_assertion = |at: &str, assertion, assertion_level| {
         Txn::put(30, at, "v").with(|request| {
             request.assertion_level = assertion_level;
             request.mutations[0].assertion = assertion;
         })
     };
     for level in [AssertionLevel::Fast, AssertionLevel::Strict] {
-        let wrong = world.prewrite(&claim("k", Assertion::NotExist, level)).unwrap_err();
+        let wrong = world.prewrite(&with_assertion("k", Assertion::NotExist, level)).unwrap_err();
         let existing = (ts(10), ts(20));
         assert!(
             matches!(wrong, MvccError::AssertionFailed { existing_start_ts, existing_commit_ts, .. }
             if (existing_start_ts, existing_commit_ts) == existing)
         );
-        let wrong = world.prewrite(&claim("new", Assertion::Exist, level)).unwrap_err();
+        let wrong = world.prewrite(&with_assertion("new", Assertion::Exist, level)).unwrap_err();
         assert!(matches!(wrong, MvccError::AssertionFailed { .. }));
         // A write conflict takes precedence, because it explains the failed assertion.
-        let txn = claim("k", Assertion::NotExist, level).and_put("later", "v");
+        let txn = with_assertion("k", Assertion::NotExist, level).and_put("later", "v");
         assert_eq!(conflict(world.prewrite(&txn)), (ConflictReason::Optimistic, 32));
     }
-    let off = claim("k", Assertion::NotExist, AssertionLevel::Off);
-    assert_eq!(world.prewrite(&off), Ok(PrewriteOutcome::TwoPhase));
+    let unchecked = with_assertion("k", Assertion::NotExist, AssertionLevel::Off);
+    assert_eq!(world.prewrite(&unchecked), Ok(PrewriteOutcome::TwoPhase));
 }
 
 #[test]

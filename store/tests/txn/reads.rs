@@ -81,8 +81,8 @@ fn read_honors_resolved_and_committed_locks() {
     let world = World::default();
     world.write(10, "k", "old", 20);
     world.prewrite(&Txn::put(30, "p", "v").and_put("k", "new")).unwrap();
-    let passed = ReadAt { resolved_locks: vec![ts(30)], ..ReadAt::new(ts(50)) };
-    assert_eq!(world.get_at(&passed, "k").unwrap().unwrap(), "old");
+    let with_resolved_lock = ReadAt { resolved_locks: vec![ts(30)], ..ReadAt::new(ts(50)) };
+    assert_eq!(world.get_at(&with_resolved_lock, "k").unwrap().unwrap(), "old");
     let committed = ReadAt { committed_locks: vec![ts(30)], ..ReadAt::new(ts(50)) };
     assert_eq!(world.get_at(&committed, "k").unwrap().unwrap(), "new");
     // The same holds for a long value and for a delete.
@@ -133,12 +133,12 @@ fn batch_get_returns_values_and_locks() {
     world.write(10, "c", "3", 20);
     world.prewrite(&Txn::put(30, "p", "v").and_put("b", "2")).unwrap();
     let rows = batch_get(&world.view(), &ReadAt::new(ts(50)), &keys("c b missing a")).unwrap();
-    let shown: Vec<_> = rows
+    let actual: Vec<_> = rows
         .into_iter()
         .map(|(key, row)| (text(&key), row.map(|found| text(&found.value)).map_err(|_| "locked")))
         .collect();
     let value = |value: &str| Ok(value.to_owned());
     let expected =
         [("c".into(), value("3")), ("b".into(), Err("locked")), ("a".into(), value("1"))];
-    assert_eq!(shown, expected);
+    assert_eq!(actual, expected);
 }

@@ -152,8 +152,8 @@ fn retry_after_fallback_stays_2pc() {
     });
     assert_eq!(world.prewrite_at(&rest, 20), Ok(PrewriteOutcome::TwoPhase));
     assert!(["k", "l", "m"].iter().all(|at| world.lock(at).unwrap().async_commit.is_none()));
-    let one = txn.one_phase();
-    assert_eq!(world.prewrite_at(&one, 20), Ok(PrewriteOutcome::TwoPhase));
+    let one_phase = txn.one_phase();
+    assert_eq!(world.prewrite_at(&one_phase, 20), Ok(PrewriteOutcome::TwoPhase));
     assert!(world.lock("k").is_some(), "the retry did not use 1PC either");
 }
 

@@ -89,11 +89,11 @@ fn oversized_scan_is_refused_rather_than_truncated() {
     for at in ["a", "b", "c"] {
         world.write(10, at, &long('x'), 20);
     }
-    let enough = 3 * (long('x').len() + 1 + quorate_proto::limits::PAIR_OVERHEAD);
+    let three_rows_bytes = 3 * (long('x').len() + 1 + quorate_proto::limits::PAIR_OVERHEAD);
     let request = |max_bytes| TxnScan { max_bytes, ..request("", "", 100) };
     let at = ReadAt::new(ts(50));
-    assert_eq!(scan(&world.view(), &at, &request(enough)).unwrap().unwrap().len(), 3);
-    assert_eq!(scan(&world.view(), &at, &request(enough - 1)).unwrap(), None);
+    assert_eq!(scan(&world.view(), &at, &request(three_rows_bytes)).unwrap().unwrap().len(), 3);
+    assert_eq!(scan(&world.view(), &at, &request(three_rows_bytes - 1)).unwrap(), None);
 }
 
 #[test]

@@ -36,16 +36,17 @@ fn pushed(status: Result<TxnStatus, MvccError>) -> (bool, Tso) {
 #[test]
 fn a_heartbeat_keeps_a_transaction_alive() {
     let world = World::default();
-    let beat = |start, ttl_ms| world.apply(heart_beat(&world.view(), ts(start), &key("p"), ttl_ms));
+    let heartbeat =
+        |start, ttl_ms| world.apply(heart_beat(&world.view(), ts(start), &key("p"), ttl_ms));
     let not_found = Err(MvccError::TxnNotFound { start_ts: ts(10), primary: key("p") });
-    assert_eq!(beat(10, 500), not_found);
+    assert_eq!(heartbeat(10, 500), not_found);
     world.apply(pessimistic_lock(&world.view(), &request(10, "p", 10))).unwrap();
-    assert_eq!((beat(10, 500), beat(10, 50)), (Ok(500), Ok(500)));
+    assert_eq!((heartbeat(10, 500), heartbeat(10, 50)), (Ok(500), Ok(500)));
     assert!(matches!(check(&world, &status_request(10, "p", 510)), Ok(TxnStatus::Alive { .. })));
     world.prewrite(&Txn::put(10, "p", "v").locked(10)).unwrap();
-    assert_eq!((beat(10, 900), beat(11, 900).is_err()), (Ok(900), true));
+    assert_eq!((heartbeat(10, 900), heartbeat(11, 900).is_err()), (Ok(900), true));
     world.commit(10, "p", 20).unwrap();
-    assert_eq!(beat(10, 999), not_found);
+    assert_eq!(heartbeat(10, 999), not_found);
 }
 
 #[test]
@@ -93,7 +94,11 @@ fn readers_push_min_commit_ts() {
     assert_eq!(pushed(check(&world, &reads(50))), (true, ts(50).next()));
     assert!(matches!(world.commit(10, "p", 50), Err(MvccError::CommitTsExpired { .. })));
     let newest = CheckTxnStatus { caller_start_ts: Tso::MAX, ..status_request(10, "p", 60) };
-    assert_eq!(pushed(check(&world, &newest)), (true, ts(50).next()), "reported, not pushed");
+    assert_eq!(
+        pushed(check(&world, &newest)),
+        (true, ts(50).next()),
+        "a read at the maximum timestamp reports a push but leaves min_commit_ts unchanged"
+    );
     assert_eq!(pushed(check(&world, &status_request(10, "p", 60))), (false, ts(50).next()));
 }
 
@@ -126,12 +131,12 @@ fn expired_pessimistic_primary_rolls_the_transaction_back() {
     let world = World::default();
     let lock = |key| world.apply(pessimistic_lock(&world.view(), &request(10, key, 10)));
     lock("p").unwrap();
-    let met =
+    let pessimistic_check =
         |key| CheckTxnStatus { resolving_pessimistic_lock: true, ..status_request(10, key, 999) };
-    assert_eq!(check(&world, &met("p")), Ok(TxnStatus::TtlExpired));
+    assert_eq!(check(&world, &pessimistic_check("p")), Ok(TxnStatus::TtlExpired));
     assert!(lock("p").is_err() && world.prewrite(&Txn::put(10, "p", "late")).is_err());
     // A transaction that is known only from a secondary lock cannot lock its primary later either.
-    let end = CheckTxnStatus { rollback_if_not_exist: true, ..met("q") };
+    let end = CheckTxnStatus { rollback_if_not_exist: true, ..pessimistic_check("q") };
     assert_eq!(check(&world, &end), Ok(TxnStatus::LockNotExistRolledBack));
     assert!(lock("q").is_err());
 }

@@ -141,8 +141,9 @@ fn prewrite_is_parsed_with_its_per_key_fields() {
     assert_eq!((parsed.for_update_ts, parsed.is_retry), (Some(ts(20)), true));
     let secondaries = vec![key("l")];
     assert_eq!(parsed.mode, CommitMode::Async { secondaries, max_commit_ts: Tso::ZERO });
-    let one = parse_prewrite(kvrpcpb::PrewriteRequest { try_one_pc: true, ..request }).unwrap();
-    assert_eq!(one.mode, CommitMode::OnePhase { max_commit_ts: Tso::ZERO });
+    let one_phase =
+        parse_prewrite(kvrpcpb::PrewriteRequest { try_one_pc: true, ..request }).unwrap();
+    assert_eq!(one_phase.mode, CommitMode::OnePhase { max_commit_ts: Tso::ZERO });
     assert_eq!(parse_prewrite(prewrite_request()).unwrap().for_update_ts, None);
 }
 

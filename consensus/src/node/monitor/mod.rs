@@ -83,7 +83,7 @@ impl Monitor {
             return Ok(());
         }
         let mib = bytes.div_ceil(1 << 20);
-        Err(format!("the receiver's disk has no room for {mib} MiB above its reserve"))
+        Err(format!("the receiver's disk has no free space for {mib} MiB above its reserve"))
     }
 
     /// Logs `text` and reports it as a cluster event. It is displayed after this process's name.

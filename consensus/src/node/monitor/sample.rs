@@ -60,10 +60,11 @@ impl<T> Node<T> {
         tokio::spawn(async move {
             while workers.has_changed().is_ok() {
                 tokio::time::sleep(SAMPLE_INTERVAL).await;
-                let working =
+                let started_workers =
                     worker_statuses.iter().filter(|it| it.has_started.load(Ordering::Relaxed));
-                let last_progress =
-                    working.map(|it| Instant(it.last_progress.load(Ordering::Relaxed))).min();
+                let last_progress = started_workers
+                    .map(|it| Instant(it.last_progress.load(Ordering::Relaxed)))
+                    .min();
                 let sample = MachineSample { last_progress, ..*probed.borrow() };
                 monitor.observe(with_clocks(sample));
             }

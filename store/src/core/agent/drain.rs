@@ -67,7 +67,7 @@ impl Agent {
 /// Picks a new leader for each locally led region: the remote voter with the fewest transfers so
 /// far. Ties rotate with `round`, in case a voter is down.
 fn targets(directory: &RegionDirectory, round: usize) -> Vec<(RegionId, NodeId)> {
-    let here = directory.store();
+    let local_store = directory.store();
     let mut load: BTreeMap<StoreId, usize> = BTreeMap::new();
     let mut chosen = Vec::new();
     for local in directory.all().iter().filter(|local| local.view().is_leader()) {
@@ -75,7 +75,7 @@ fn targets(directory: &RegionDirectory, round: usize) -> Vec<(RegionId, NodeId)>
         let mut others: Vec<StoreId> = region
             .peers
             .iter()
-            .filter(|peer| peer.store != here)
+            .filter(|peer| peer.store != local_store)
             .filter(|peer| peers::check_successor(&region, local.view(), peer).is_ok())
             .map(|peer| peer.store)
             .collect();
@@ -83,8 +83,8 @@ fn targets(directory: &RegionDirectory, round: usize) -> Vec<(RegionId, NodeId)>
             continue;
         }
         others.sort_unstable();
-        let turn = round % others.len();
-        others.rotate_left(turn);
+        let rotation = round % others.len();
+        others.rotate_left(rotation);
         others.sort_by_key(|store| load.get(store).copied().unwrap_or(0));
         let store = others[0];
         *load.entry(store).or_default() += 1;

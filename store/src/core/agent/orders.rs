@@ -175,8 +175,9 @@ impl Agent {
         epoch: Epoch,
     ) -> Result<&'static str, OrderError> {
         let (id, peer) = (RegionId(step.region_id), PeerId(step.peer_id));
-        let gone = || OrderError::Stale(format!("{peer} of {id} is not on this store"));
-        let local = self.directory.get(id).filter(|local| local.peer() == peer).ok_or_else(gone)?;
+        let not_hosted = || OrderError::Stale(format!("{peer} of {id} is not on this store"));
+        let local =
+            self.directory.get(id).filter(|local| local.peer() == peer).ok_or_else(not_hosted)?;
         if !peers::was_removed(&local, epoch) {
             let newer = "has a configuration at least as new as the order's";
             return Err(refused(format!("{peer} of {id} {newer}")));

@@ -86,7 +86,7 @@ mod tests {
     #[test]
     fn time_advances_monotonically_between_responses() {
         let time = PlacementTime::default();
-        assert_eq!(time.at(Instant::from_millis(50)), 0, "unknown yet");
+        assert_eq!(time.at(Instant::from_millis(50)), 0, "placement has not responded yet");
         time.on_response(1, 1_000_000, Instant::from_millis(100));
         assert_eq!(time.at(Instant::from_millis(350)), 1_000_250);
         time.on_response(2, 1_000_100, Instant::from_millis(400));
@@ -116,7 +116,7 @@ mod tests {
     #[test]
     fn bounds_enclose_the_placement_clock() {
         let time = PlacementTime::default();
-        assert_eq!(time.latest(Instant::from_millis(50)), 0, "unknown yet");
+        assert_eq!(time.latest(Instant::from_millis(50)), 0, "placement has not responded yet");
         time.on_request_sent(1, Instant::from_millis(100));
         // Placement read its clock between 100 and 180.
         time.on_response(1, 1_000_000, Instant::from_millis(180));

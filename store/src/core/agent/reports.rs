@@ -253,8 +253,8 @@ impl Agent {
 /// be on all replicas.
 fn awaits_merge_replication(local: &LocalRegion) -> bool {
     let view = local.view();
-    let waits = |frozen| view.is_leader() && view.lowest_match() < frozen;
-    local.merging().is_some_and(|(_, merging)| waits(merging.frozen))
+    let awaits_replication = |frozen| view.is_leader() && view.lowest_match() < frozen;
+    local.merging().is_some_and(|(_, merging)| awaits_replication(merging.frozen))
 }
 
 /// Keeps what fits into one message and returns the rest. Leaderless regions go last.

@@ -183,12 +183,13 @@ impl Agent {
         paused.retain(|_, until| *until > now);
         let options = self.options.split;
         let max_splits = self.options.concurrent_splits.saturating_sub(busy.len());
-        let waits = |id| busy.contains_key(&id) || paused.contains_key(&id);
+        let is_busy_or_paused = |id| busy.contains_key(&id) || paused.contains_key(&id);
         if *measuring || max_splits == 0 {
             return;
         }
         let mut regions = self.directory.all();
-        regions.retain(|local| !waits(local.id()) && split::needs_check(local, &options));
+        regions
+            .retain(|local| !is_busy_or_paused(local.id()) && split::needs_check(local, &options));
         if !regions.is_empty() {
             *measuring = true;
             self.effects.push(AgentEffect::Measure(Measurement::SizeCheck {

@@ -100,11 +100,11 @@ impl Agent {
                 continue;
             };
             let signals = admitted.local.raw();
-            let renews = signals.take_renewal(time_ms);
-            if renews || signals.can_trim(time_ms) {
+            let is_renewal_due = signals.take_renewal(time_ms);
+            if is_renewal_due || signals.can_trim(time_ms) {
                 self.propose_housekeeping(
                     &admitted,
-                    renews.then_some(Raw::RenewFeed(true)),
+                    is_renewal_due.then_some(Raw::RenewFeed(true)),
                     time_ms,
                     now,
                 );

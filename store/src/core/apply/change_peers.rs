@@ -67,8 +67,8 @@ pub(super) fn publish(
     region: Arc<Region>,
     reconfigured: &mut Vec<Reconfigured>,
 ) -> bool {
-    let stays = region.peer(slot.local.peer()).is_some();
+    let is_still_member = region.peer(slot.local.peer()).is_some();
     reconfigured.push(Reconfigured { group: region.id, members: members(&region) });
     directory.change_peers(&slot.local, region);
-    stays
+    is_still_member
 }

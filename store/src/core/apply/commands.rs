@@ -29,7 +29,11 @@ impl<T> ApplyBatch<T> {
     ) -> Result<(), EngineError> {
         let (region, applied) = (slot.region.id, slot.index);
         // A skipped entry or a decreasing term would make replicas diverge permanently.
-        assert!(entry.index == applied.next(), "{region}: {} comes after {applied}", entry.index);
+        assert!(
+            entry.index == applied.next(),
+            "{region}: entry {} does not follow the applied index {applied}",
+            entry.index
+        );
         assert!(entry.term >= slot.term, "{region}: {} comes after {}", entry.term, slot.term);
         slot.index = entry.index;
         slot.term = entry.term;

@@ -158,7 +158,12 @@ impl<T> ApplyBatch<T> {
         let after = Arc::new(after);
         // The higher version is the proof that the source was merged.
         let (above, below) = (after.epoch.version, source.epoch.version);
-        assert!(above > below, "{} absorbs {} without a higher version", after.id, source.id);
+        assert!(
+            above > below,
+            "the version of {} must exceed that of its merge source {}",
+            after.id,
+            source.id
+        );
         slot.time_ms = slot.time_ms.max(source_state.time_ms);
         slot.raise_safe_point(source_state.safe_point);
         if source_state.local.view().is_quarantined() {
@@ -166,8 +171,8 @@ impl<T> ApplyBatch<T> {
         }
         let (range, engine) = (std::slice::from_ref(&after.range), applier.engine.as_ref());
         let journals = applier.if_intact(slot, self, |slot, work| {
-            let both = &mut [&mut slot.journal, &mut source_state.journal];
-            RegionJournal::repartition(both, range, slot.time_ms, engine, &mut work.batch)
+            let old_journals = &mut [&mut slot.journal, &mut source_state.journal];
+            RegionJournal::repartition(old_journals, range, slot.time_ms, engine, &mut work.batch)
         })?;
         slot.journal = journals.unwrap_or_else(|| empty_journals(range)).remove(0);
         slot.set_region(Arc::clone(&after));
@@ -209,8 +214,9 @@ impl Applier {
             }
         }
         if slot.merging != Some(merging) || slot.region.as_ref() != source {
-            let is = format!("it is {:?} at entry {}, {:?}", slot.region, slot.index, slot.merging);
-            return Err(lost_source_error(id, store, &is));
+            let mismatch =
+                format!("it is {:?} at entry {}, {:?}", slot.region, slot.index, slot.merging);
+            return Err(lost_source_error(id, store, &mismatch));
         }
         Ok((slot, work.batch))
     }

@@ -77,10 +77,19 @@ impl AppliedRegion {
     /// Replaces the region's metadata. The epoch must increase.
     pub(super) fn set_region(&mut self, after: Arc<Region>) {
         let (before, peer) = (&self.region, self.local.peer());
-        assert!(before.id == after.id, "{peer} of {} becomes one of {}", before.id, after.id);
+        assert!(
+            before.id == after.id,
+            "the region id of {peer} changed from {} to {}",
+            before.id,
+            after.id
+        );
         let is_not_newer =
             after.epoch.is_stale_against(before.epoch) || after.epoch == before.epoch;
-        assert!(!is_not_newer, "{} goes from {:?} to {:?}", after.id, before.epoch, after.epoch);
+        assert!(
+            !is_not_newer,
+            "the epoch of {} did not advance: {:?} to {:?}",
+            after.id, before.epoch, after.epoch
+        );
         self.region = after;
     }
     /// Publishes the clock and journal once everything applied is in the engine.

@@ -48,8 +48,9 @@ impl<T> ApplyBatch<T> {
             children.iter().chain([&parent]).map(|part| part.range.clone()).collect();
         // A gap would lose keys; an overlap would give them two leaders.
         let (whole, id) = (&slot.region.range, slot.region.id);
-        let touch = |pair: &[KeyRange]| !pair[0].end.is_empty() && pair[0].end == pair[1].start;
-        assert!(ranges.windows(2).all(touch), "the parts of {id} are not contiguous");
+        let are_adjacent =
+            |pair: &[KeyRange]| !pair[0].end.is_empty() && pair[0].end == pair[1].start;
+        assert!(ranges.windows(2).all(are_adjacent), "the parts of {id} are not contiguous");
         let spans = ranges[0].start == whole.start && parent.range.end == whole.end;
         assert!(spans, "the parts of {id} do not cover its range");
         let journals = applier.if_intact(slot, self, |slot, work| {
@@ -57,7 +58,7 @@ impl<T> ApplyBatch<T> {
             RegionJournal::repartition(old, &ranges, slot.time_ms, engine, &mut work.batch)
         })?;
         let mut journals = journals.unwrap_or_else(|| empty_journals(&ranges));
-        slot.journal = journals.pop().expect("one for each range");
+        slot.journal = journals.pop().expect("there is one journal for each range");
         let (mut hosted, mut applied) = (Vec::new(), Vec::new());
         for (child, journal) in children.into_iter().zip(journals) {
             let peer = child.peer_on(directory.store()).map(|peer| peer.id);

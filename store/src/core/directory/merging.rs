@@ -119,19 +119,19 @@ impl RegionDirectory {
         }
         let version = region.epoch.version;
         let _ = local.merged_into.set(MergedRegion { into, region });
-        let waits = self.get(into).is_some_and(|target| {
+        let reported_target_is_behind = self.get(into).is_some_and(|target| {
             let state = target.state();
             state.region().is_some_and(|target| target.epoch.version <= version)
         });
         // The target may have committed the merge without this store having applied it yet.
-        let needed = local.merging().is_some_and(|(source, merging)| {
+        let pending_target_is_behind = local.merging().is_some_and(|(source, merging)| {
             let target = self.get(merging.target);
             target
                 .and_then(|target| target.state().region().cloned())
                 .is_some_and(|target| target.epoch.version <= source.epoch.version)
         });
         // If a local target still needs the replica, the target's log or snapshot removes it later.
-        (!waits && !needed).then_some(local)
+        (!reported_target_is_behind && !pending_target_is_behind).then_some(local)
     }
 
     /// Replaces a replica with a tombstone. Its range must already be removed from the index.
@@ -213,19 +213,19 @@ impl RegionIndex {
         region: &Region,
         named: &[RegionId],
     ) -> Result<Vec<Arc<LocalRegion>>, RegionConflict> {
-        let free = self.check_free(region);
-        if free.is_ok() && named.is_empty() {
+        let overlap_check = self.check_free(region);
+        if overlap_check.is_ok() && named.is_empty() {
             return Ok(Vec::new());
         }
         let obsolete_replicas = self.obsolete_replicas(region, named);
-        let Err(conflict) = free else { return Ok(obsolete_replicas) };
-        let here = |local: &&Arc<LocalRegion>| {
+        let Err(conflict) = overlap_check else { return Ok(obsolete_replicas) };
+        let overlaps_snapshot = |local: &&Arc<LocalRegion>| {
             let overlaps = |other: &Arc<Region>| other.range.overlaps(&region.range);
             local.id() != region.id && local.state().region().is_some_and(overlaps)
         };
         let is_obsolete =
             |local: &Arc<LocalRegion>| obsolete_replicas.iter().any(|it| it.id() == local.id());
-        match self.ranges.values().filter(here).all(is_obsolete) {
+        match self.ranges.values().filter(overlaps_snapshot).all(is_obsolete) {
             true => Ok(obsolete_replicas),
             false => Err(conflict),
         }

@@ -87,10 +87,10 @@ impl Feed {
         batch: &mut WriteBatch,
     ) -> Vec<Cursor> {
         self.watch(keys, keeps_holes, time_ms + SUBSCRIPTION_MS, batch);
-        let here = keys.intersection(&self.region).map(|keys| self.cursor(keys));
+        let local_cursor = keys.intersection(&self.region).map(|keys| self.cursor(keys));
         let beyond = (!self.region.covers(keys))
             .then(|| unsubscribed(self.region.end.clone(), keys.end.clone()));
-        here.into_iter().chain(beyond).collect()
+        local_cursor.into_iter().chain(beyond).collect()
     }
 
     pub(in crate::core) fn renew(&mut self, time_ms: u64) {
@@ -166,13 +166,14 @@ impl Feed {
         let (feed_start, last_revision) = (self.region.start.clone(), self.revision);
         let (key, record) =
             (super::key(&feed_start, RECORD, last_revision), record.encode_to_vec());
-        let open = self.segments.pop_if(|last| {
+        let open_segment = self.segments.pop_if(|last| {
             last.feed_start == feed_start
                 && last.bytes < RETENTION_BYTES / SEGMENT_DIVISOR
                 && last.time_ms / (RETENTION_MS / SEGMENT_DIVISOR)
                     == time_ms / (RETENTION_MS / SEGMENT_DIVISOR)
         });
-        let bytes = open.map_or(0, |open| open.bytes) + (key.len() + record.len()) as u64;
+        let bytes = open_segment.map_or(0, |open_segment| open_segment.bytes)
+            + (key.len() + record.len()) as u64;
         self.segments.push(Segment { feed_start, last_revision, time_ms, bytes });
         batch.put(Cf::Journal, key, record);
     }
@@ -251,8 +252,8 @@ pub(in crate::core) fn clip_change(change: &Change, keys: &KeyRange) -> Option<C
     if change.kind() != Kind::DeleteRange {
         return keys.contains(&change.key).then(|| change.clone());
     }
-    let both = keys.intersection(&KeyRange::new(change.key.clone(), change.value.clone()))?;
-    Some(Change { key: both.start, value: both.end, ..*change })
+    let overlap = keys.intersection(&KeyRange::new(change.key.clone(), change.value.clone()))?;
+    Some(Change { key: overlap.start, value: overlap.end, ..*change })
 }
 
 /// Reads about `bytes` of consecutive changes from a cursor, as one record. The record is empty if

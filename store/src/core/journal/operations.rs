@@ -207,10 +207,10 @@ impl Operations {
         };
         let records = &mut session.records;
         let at = records.partition_point(|stored| stored.sequence <= id.sequence);
-        let mut same =
+        let mut same_sequence =
             records.range(..at).rev().take_while(|stored| stored.sequence == id.sequence);
         // If the halves of a split are merged again, both bring the same record.
-        if !same.any(|stored| *stored == new) {
+        if !same_sequence.any(|stored| *stored == new) {
             self.live_bytes += new.encoded.len();
             records.insert(at, new);
         }

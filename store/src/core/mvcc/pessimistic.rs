@@ -77,8 +77,8 @@ pub fn pessimistic_lock(
     let (mut writes, mut output) = (WriteBatch::with_capacity(request.keys.len()), Vec::new());
     let mut bytes = 0;
     for (user_key, must_not_exist) in &request.keys {
-        let one = KeyLocker { view, request, user_key, key: Key::new(user_key) };
-        let (locked, lock) = one.take(*must_not_exist)?;
+        let locker = KeyLocker { view, request, user_key, key: Key::new(user_key) };
+        let (locked, lock) = locker.take(*must_not_exist)?;
         bytes += PAIR_OVERHEAD + locked.value.as_ref().map_or(0, Bytes::len);
         if bytes > MAX_READ_BYTES {
             return Err(MvccError::Invalid(
@@ -87,7 +87,7 @@ pub fn pessimistic_lock(
             .into());
         }
         if let Some(lock) = lock {
-            replace_lock(&mut writes, &one.key, &lock);
+            replace_lock(&mut writes, &locker.key, &lock);
         }
         output.push(locked);
     }
@@ -155,11 +155,11 @@ impl KeyLocker<'_> {
         if self.view.is_rolled_back(&self.key, start_ts)? {
             return Err(MvccError::RolledBack { start_ts, key: self.user_key.clone() }.into());
         }
-        let later = since.newest.filter(|(commit_ts, _)| *commit_ts > for_update_ts);
-        let later = later.map(|(commit_ts, by)| (by, commit_ts));
-        match later {
+        let later_commit = since.newest.filter(|(commit_ts, _)| *commit_ts > for_update_ts);
+        let later_commit = later_commit.map(|(commit_ts, by)| (by, commit_ts));
+        match later_commit {
             Some(with) if !force => Err(self.conflict(with)),
-            later => Ok(later),
+            later_commit => Ok(later_commit),
         }
     }
 

@@ -223,7 +223,11 @@ mod tests {
             value: Some(Bytes::new()),
             async_commit: Some(Vec::new()),
         };
-        assert_eq!(Lock::decode(lock.encode()).unwrap(), lock, "empty is not absent");
+        assert_eq!(
+            Lock::decode(lock.encode()).unwrap(),
+            lock,
+            "empty fields must not decode as `None`"
+        );
         let unknown = StoredLock { kind: 9, ..StoredLock::default() };
         let error = Lock::decode(Bytes::from(unknown.encode_to_vec())).unwrap_err();
         assert!(error.to_string().contains("unknown kind 9: a later version wrote it"), "{error}");

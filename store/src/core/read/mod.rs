@@ -213,7 +213,7 @@ impl ReadPath {
     /// # Errors
     /// The result must be discarded; the error says what to do instead.
     pub fn confirm(&self, permit: &AdmittedRead, now: Instant) -> Result<(), ConfirmError> {
-        let holds = match permit.guarantee {
+        let is_still_valid = match permit.guarantee {
             ReadGuarantee::Lease(lease) => permit.admitted.local.view().still_holds(lease, now),
             ReadGuarantee::Index => true,
             ReadGuarantee::Fresh(until) => now <= until,
@@ -221,10 +221,10 @@ impl ReadPath {
         if !permit.admitted.unchanged() {
             return Err(ConfirmError::Region(self.region_changed_error(&permit.admitted)));
         }
-        if let (ReadGuarantee::Fresh(_), false) = (permit.guarantee, holds) {
+        if let (ReadGuarantee::Fresh(_), false) = (permit.guarantee, is_still_valid) {
             return Err(ConfirmError::Region(stale::data_not_ready(&permit.admitted, 0)));
         }
-        if holds { Ok(()) } else { Err(ConfirmError::NeedsIndex(permit.region())) }
+        if is_still_valid { Ok(()) } else { Err(ConfirmError::NeedsIndex(permit.region())) }
     }
 
     fn region_changed_error(&self, admitted: &AdmittedRegion) -> RegionError {

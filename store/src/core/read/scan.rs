@@ -48,11 +48,11 @@ impl RawScan {
             if let Some(next) = ranges.get(at + 1).filter(|_| end.is_empty()) {
                 // Ignore the next range if it starts before this one in scan order: returning too
                 // many rows is safer than too few.
-                let ahead = match request.reverse {
+                let next_is_ahead = match request.reverse {
                     true => start.is_empty() || next.start_key < *start,
                     false => next.start_key > *start,
                 };
-                if ahead {
+                if next_is_ahead {
                     end = next.start_key.clone();
                 }
             }

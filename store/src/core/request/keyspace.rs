@@ -163,6 +163,6 @@ fn encoded(key: &Bytes) -> Bytes {
 /// Encodes a range bound. Clients see the region's end rounded up, outside the region, so that
 /// value is mapped back to the real end.
 fn encode_bound(key: &Bytes, region: &KeyRange) -> Bytes {
-    let form = encoded(key);
-    if form == memcomparable::up(&region.end) { region.end.clone() } else { form }
+    let encoded_key = encoded(key);
+    if encoded_key == memcomparable::up(&region.end) { region.end.clone() } else { encoded_key }
 }

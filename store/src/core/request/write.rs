@@ -68,8 +68,8 @@ impl WriteRequest {
         let stamp = region.stamp(time_ms.max(region.local.raw().time_ms()));
         let command = change.encode(stamp, self.operation.as_ref(), directory.version())?;
         change.check_inside(&region)?;
-        let within = command::check_bounds(&command, directory.size_limits());
-        within.map_err(|error| match directory.version() {
+        let size_check = command::check_bounds(&command, directory.size_limits());
+        size_check.map_err(|error| match directory.version() {
             0 => RegionError::Busy("size limits unknown: waiting for the cluster version").into(),
             _ => RequestFailure::from(error),
         })?;

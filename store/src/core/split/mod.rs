@@ -84,14 +84,14 @@ const MIN_REMOVED_KEYS: u64 = 1_024;
 /// - it is the cluster's last region (the sentinel) and was written to.
 pub fn needs_check(local: &LocalRegion, options: &SplitOptions) -> bool {
     let stats = local.stats();
-    let over = stats.bytes() > options.max_bytes || stats.keys() > options.max_keys;
+    let exceeds_threshold = stats.bytes() > options.max_bytes || stats.keys() > options.max_keys;
     let grown = stats.unchecked_bytes() >= options.max_bytes / 8
         || stats.unchecked_keys() >= options.max_keys / 8;
     let min_removed = if stats.bytes() > options.max_bytes / 8 { 1 } else { MIN_REMOVED_KEYS };
     let shrunk = stats.removed_keys() >= min_removed.max(stats.keys() / 4);
     let Some(region) = local.region().filter(|_| local.view().is_leader()) else { return false };
-    let used = region.is_sentinel() && stats.unchecked_keys() > 0;
-    !stats.is_measured() || (over && grown) || shrunk || used
+    let is_sentinel_written = region.is_sentinel() && stats.unchecked_keys() > 0;
+    !stats.is_measured() || (exceeds_threshold && grown) || shrunk || is_sentinel_written
 }
 
 /// Assumed minimum size of a pair, for estimating a key count from a size.
@@ -172,9 +172,9 @@ pub fn command(
         return Err(RegionError::EpochNotMatch { current: vec![current] }.into());
     }
     let peers = admitted.region.peers.len();
-    let fitting = ids.iter().filter(|ids| ids.peer_ids.len() == peers).count();
-    if ids.len() != keys.len() || fitting != keys.len() {
-        return Err(SplitError::Ids { wanted: keys.len(), got: fitting });
+    let valid_id_sets = ids.iter().filter(|ids| ids.peer_ids.len() == peers).count();
+    if ids.len() != keys.len() || valid_id_sets != keys.len() {
+        return Err(SplitError::Ids { wanted: keys.len(), got: valid_id_sets });
     }
     let child = |(key, ids): (Bytes, SplitIds)| SplitTo {
         key,

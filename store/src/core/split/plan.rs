@@ -93,8 +93,8 @@ fn scan_region(
     let mut plan = SplitPlan { complete: true, ..SplitPlan::default() };
     let mut all: Vec<(KeySample, Cf)> = Vec::new();
     for (cf, range) in Cf::contents(&region.range.start, &region.range.end) {
-        let left = (max_bytes - plan.bytes.min(max_bytes), max_keys - plan.keys.min(max_keys));
-        let (part, samples) = scan_family(reader, cf, &range, left.0, left.1)?;
+        let remaining = (max_bytes - plan.bytes.min(max_bytes), max_keys - plan.keys.min(max_keys));
+        let (part, samples) = scan_family(reader, cf, &range, remaining.0, remaining.1)?;
         plan.bytes += part.bytes;
         plan.keys += part.keys;
         plan.complete &= part.complete;

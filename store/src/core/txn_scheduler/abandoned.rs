@@ -43,9 +43,9 @@ pub(super) fn check_status(
         async_commit: None,
     };
     if lock.is_expired(req.current_ts) {
-        let waits = may_wait && !req.current_ts.is_max();
+        let should_wait = may_wait && !req.current_ts.is_max();
         let req = CheckTxnStatus { rollback_if_not_exist: true, ..req.clone() };
-        return (!waits).then(|| mvcc::check_txn_status(view, &req));
+        return (!should_wait).then(|| mvcc::check_txn_status(view, &req));
     }
     let lock = mvcc::LockInfo { key: req.primary.clone(), lock: Box::new(lock) };
     Some(Ok(TxnEffect::none(TxnStatus::Alive { lock, min_commit_ts_pushed: false })))

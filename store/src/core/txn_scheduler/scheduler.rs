@@ -109,10 +109,10 @@ impl<W> LatchTable<W> {
             return;
         }
         let (keys, range) = self.latches.scope(by);
-        let of = |key: &Key| (key.clone(), 0)..=(key.clone(), u64::MAX);
+        let waiter_range = |key: &Key| (key.clone(), 0)..=(key.clone(), u64::MAX);
         let mut changed: Vec<(Key, u64)> = keys
             .iter()
-            .flat_map(|key| self.waiters.range(of(key)))
+            .flat_map(|key| self.waiters.range(waiter_range(key)))
             .map(|it| it.0.clone())
             .collect();
         if let Some(range) = range {

@@ -83,10 +83,10 @@ impl ParsedOrder {
         let is_alone = |it: &Region| {
             it.peers.len() == 1 && it.voters() == (1, 1) && it.peers[0].store == store
         };
-        let follows = |left: &Region, right: &Region| {
+        let are_in_order = |left: &Region, right: &Region| {
             !left.range.end.is_empty() && left.range.end <= right.range.start
         };
-        if !create.iter().all(is_alone) || !create.is_sorted_by(follows) {
+        if !create.iter().all(is_alone) || !create.is_sorted_by(are_in_order) {
             return Err("new regions must be sorted and have one voter, on this store".to_owned());
         }
         let mut seen = BTreeSet::new();

@@ -176,11 +176,11 @@ impl Applier {
             if let Some(merge) = command.commit_merge {
                 let (source, frozen) =
                     (merge.source.unwrap_or_default(), LogIndex(merge.frozen_index));
-                let waits = Some(PendingMerge { target, target_epoch: epoch, frozen });
-                let here = self.slots.get(&RegionId(source.id));
-                if !here
-                    .is_some_and(|it| it.merging == waits && source == it.region.as_ref().into())
-                {
+                let expected_merge = Some(PendingMerge { target, target_epoch: epoch, frozen });
+                let source_slot = self.slots.get(&RegionId(source.id));
+                if !source_slot.is_some_and(|it| {
+                    it.merging == expected_merge && source == it.region.as_ref().into()
+                }) {
                     return Ok(false);
                 }
             }

@@ -286,8 +286,8 @@ pub fn parse_outcomes(
 ) -> Result<BTreeMap<Tso, Option<Tso>>, MvccError> {
     let committed = |version: u64| Some(Tso(version)).filter(|ts| !ts.is_zero());
     if request.txn_infos.is_empty() {
-        let one = (start(request.start_version)?, committed(request.commit_version));
-        return Ok(BTreeMap::from([one]));
+        let outcome = (start(request.start_version)?, committed(request.commit_version));
+        return Ok(BTreeMap::from([outcome]));
     }
     request.txn_infos.iter().map(|info| Ok((start(info.txn)?, committed(info.status)))).collect()
 }

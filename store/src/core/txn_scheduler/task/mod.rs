@@ -396,8 +396,8 @@ impl TxnTask {
     /// Waits for a lock. Most are released quickly; longer waits are reported for deadlock
     /// detection.
     fn wait_for(&mut self, wait: WaitFor, wait_deadline: Instant, now: Instant) -> TxnStep {
-        let same = self.blocked.filter(|(holder, _)| *holder == wait.holder);
-        let (_, since) = *self.blocked.insert(same.unwrap_or((wait.holder, now)));
+        let ongoing_wait = self.blocked.filter(|(holder, _)| *holder == wait.holder);
+        let (_, since) = *self.blocked.insert(ongoing_wait.unwrap_or((wait.holder, now)));
         match now.since(since) >= DEADLOCK_CHECK_DELAY {
             true => {
                 TxnStep::WaitUntil(wait_deadline.min(now + DEADLOCK_CHECK_INTERVAL), Some(wait))
